@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use harness::Bed;
 use harness::load::Load;
-use harness::nodes::Runs;
+use harness::nodes::{Node, Runs};
 
 use super::{IMAGE, NAMED, TARGET, agree, identities, is_served, names, plan, swarm_on, turn, until_ready};
 
@@ -47,6 +47,7 @@ fn check_upgrade(order: [usize; NODES]) {
         nodes.nodes[order[0]].install(meshd).unwrap();
         until_ready(&nodes, NODES);
         nodes.until("all are reached", |nodes| Ok(is_served(nodes, &all, PORT, &names(REPLICAS)))).unwrap();
+        nodes.until("its tasks find all by name", |nodes| finds_all(&nodes.nodes[order[0]])).unwrap();
     }
     assert_eq!(identities(&nodes, 0, "web").0, tasks);
 
@@ -73,6 +74,14 @@ fn check_upgrade(order: [usize; NODES]) {
     // What older nodes could not read is taken when there are none.
     nodes.until("it has all that is new", |nodes| nodes.docker(0, &many_ports("late")).map(|_| true)).unwrap();
     agree(&nodes, 0);
+}
+
+/// Does each task of a node find all tasks of the service?
+fn finds_all(node: &Node) -> anyhow::Result<bool> {
+    let spaces = node.spaces()?;
+    let found = spaces.iter().map(|space| Ok(node.resolve(space, "tasks.web.net")?.len()));
+    let found: Vec<usize> = found.collect::<anyhow::Result<_>>()?;
+    Ok(!found.is_empty() && found.iter().all(|found| *found == REPLICAS as usize))
 }
 
 /// A service whose ports are more than the first format has room for.
