@@ -88,6 +88,8 @@ pub(super) struct Inner {
     pub(super) timing: Timing,
     pub(super) room: Semaphore,
     pub(super) arriving: tokio::sync::Mutex<Option<Arriving>>,
+    /// Written while a snapshot is installed, read while entries are appended.
+    pub(super) installing: tokio::sync::RwLock<()>,
     pub(super) election_timeout: Arc<ElectionTimeout>,
     /// Says when this manager may stand for election, and keeps its log short; ends with it.
     _watching: JoinSet<()>,
@@ -121,8 +123,19 @@ impl Raft {
         let (election_timeout, mut watching) = (Arc::new(ElectionTimeout::default()), JoinSet::new());
         watching.spawn(Arc::clone(&election_timeout).keep(engine.clone(), timing.heartbeat, timing.election));
         watching.spawn(purge::keep_short(engine.clone(), disk.clone()));
-        let inner =
-            Inner { id, engine, asker, replica, disk, timing, room, arriving, election_timeout, _watching: watching };
+        let inner = Inner {
+            id,
+            engine,
+            asker,
+            replica,
+            disk,
+            timing,
+            room,
+            arriving,
+            installing: Default::default(),
+            election_timeout,
+            _watching: watching,
+        };
         Ok(Self { inner: Arc::new(inner) })
     }
 

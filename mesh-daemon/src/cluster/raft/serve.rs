@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use openraft::error::{ClientWriteError, LinearizableReadError, RaftError};
+use openraft::raft::AppendEntriesRequest;
 use openraft::{ReadPolicy, Snapshot as Complete};
 
 use super::peer::Raft;
@@ -41,6 +42,7 @@ impl Raft {
         match request {
             Request::Append(request) => {
                 self.inner.election_timeout.hear(request.vote.leader_id().term);
+                let _no_snapshot = self.inner.installing.read().await;
                 replied(engine.append_entries(request).await, Reply::Append)
             }
             Request::Vote(request) => replied(engine.vote(request).await, Reply::Vote),
@@ -103,6 +105,15 @@ impl Raft {
             return Reply::Failed("a piece of a snapshot is missing".to_owned());
         };
         drop(arriving);
+        // openraft panics if a snapshot waits in its queue while entries can be applied (its issue 2116), and loses track of a log
+        // that goes on beyond the snapshot. So the snapshot's end is first said as a heartbeat would: the answer comes when the
+        // queue is empty, and a log that has this entry is applied in the snapshot's place (Raft paper, section 7).
+        let _no_entries = self.inner.installing.write().await;
+        let end = meta.last_log_id;
+        let heartbeat = AppendEntriesRequest { vote, prev_log_id: end, entries: Vec::new(), leader_commit: end };
+        if let Err(error) = self.inner.engine.append_entries(heartbeat).await {
+            return Reply::Failed(error.to_string());
+        }
         let complete = Complete { meta, snapshot: Bytes::from(bytes) };
         replied(self.inner.engine.install_full_snapshot(vote, complete).await, Reply::Snapshot)
     }

@@ -3,8 +3,11 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
+use bytes::Bytes;
 use jiff::Timestamp;
+use openraft::raft::AppendEntriesRequest;
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::vote::RaftLeaderId;
@@ -13,14 +16,15 @@ use openraft::{EntryPayload, StorageError};
 use super::log::Log;
 use super::machine::Machine;
 use super::types::{Command, Entry, LogId, SnapshotMeta, Types, Vote};
-use super::wire::{Question, Reply};
+use super::wire::{Question, Reply, Request, SnapshotPiece};
 use super::written::Written;
 use super::*;
 use crate::cluster::ca::{Cipher, DataKey};
 use crate::model::id::ServiceId;
 use crate::model::meta::Annotations;
+use crate::model::payload::Payload;
 use crate::model::service::{Service, ServiceSpec};
-use crate::store::{AnyObject, Change, Proposal, Replica};
+use crate::store::{AnyObject, Change, Pending, Proposal, Replica};
 
 fn cipher(key: u8) -> Arc<Cipher> {
     Arc::new(Cipher::new(vec![DataKey::from_bytes([key; 32])]).unwrap())
@@ -333,5 +337,55 @@ fn what_is_stored_and_said_of_the_log_is_spelled_as_in_format_1() {
         r#"{"proposed":{"Applied":7}}"#.to_owned(),
     ] {
         said::<Reply>(&reply);
+    }
+}
+
+/// A disk that takes 50 ms for everything, on a manager that reaches nobody.
+struct Slow;
+
+impl Work for Slow {
+    fn run(&self, job: Box<dyn FnOnce() + Send>) -> Pending<'_, ()> {
+        Box::pin(async {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            job();
+        })
+    }
+}
+
+impl Transport for Slow {
+    fn call(&self, _: RaftId, _: &Member, _: Bytes) -> Pending<'_, Result<Bytes, TransportError>> {
+        Box::pin(std::future::pending())
+    }
+}
+
+/// Without the guard in `serve`, openraft panics at each row: the first is its issue 2116.
+#[tokio::test(start_paused = true)]
+async fn a_slow_follower_takes_a_snapshot_before_it_has_applied_its_log() {
+    let append = |term, after: Option<u64>, entries: std::ops::Range<u64>| {
+        let (vote, prev_log_id) = (Vote::new_committed(term, 1), after.map(|index| entry(index).log_id));
+        let entries = entries.map(entry).collect();
+        Request::Append(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: None })
+    };
+    let snapshot = |term, index| {
+        let meta = SnapshotMeta { last_log_id: Some(entry(index).log_id), ..SnapshotMeta::default() };
+        let mut bytes = Payload::default();
+        Replica::save(&Replica::default().view(), &mut bytes.0).unwrap();
+        Request::Snapshot(SnapshotPiece { vote: Vote::new_committed(term, 1), meta, offset: 0, bytes, last: true })
+    };
+    // While one snapshot is written come entries, the probes of the next leader, and a snapshot that purges those entries.
+    let probe = |index| append(2, Some(index), 0..0);
+    let purged = vec![snapshot(1, 20), append(1, Some(20), 21..26), probe(22), probe(25), snapshot(2, 40)];
+    for (requests, applied) in [(purged, 40), (vec![snapshot(1, 4)], 4)] {
+        let backend = redb::backends::InMemoryBackend::new();
+        let disk = Disk::simulated(backend, Path::new("raft.redb"), cipher(1), Arc::new(Slow)).unwrap();
+        let follower = Raft::start(2, disk, Arc::new(Slow), Timing::default()).await.unwrap();
+        let ask = async |(after_ms, request)| {
+            tokio::time::sleep(Duration::from_millis(after_ms)).await;
+            follower.handle(&serde_json::to_vec(&Question { epoch: 1, from: 1, request }).unwrap()).await
+        };
+        ask((0, append(1, None, 0..10))).await;
+        futures_util::future::join_all((0..).step_by(5).zip(requests).map(&ask)).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!((follower.status().applied, follower.status().stopped), (applied, None));
     }
 }
