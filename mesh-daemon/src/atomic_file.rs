@@ -41,13 +41,24 @@ pub enum ReadError {
     },
 }
 
+/// A step of replacing a file.
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Write,
+    Sync,
+    Rename,
+    SyncFolder,
+}
+
+/// Whichever of them is the last before the power fails, the file is whole.
+const DURABLE: [Step; 4] = [Step::Write, Step::Sync, Step::Rename, Step::SyncFolder];
+
 /// Replaces a file, for its owner only where `mode` is 0600. It is on the disk when this returns. May block.
 ///
 /// # Errors
 /// If it cannot be written; then what was there before still is, and nothing is left beside it.
 pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    replace(path, bytes, mode, File::sync_all)?;
-    sync_folder(path)
+    replace(path, bytes, mode, &DURABLE)
 }
 
 /// As [`write()`], for what means nothing any more once the machine has lost its power: nobody waits for the disk.
@@ -55,7 +66,7 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 /// # Errors
 /// As [`write()`].
 pub fn write_volatile(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    replace(path, bytes, mode, |_| Ok(()))
+    replace(path, bytes, mode, &[Step::Write, Step::Rename])
 }
 
 /// Moves what is whole, and on the disk, to its place. It is there for good when this returns. May block.
@@ -92,15 +103,18 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ReadErro
     })
 }
 
-fn replace(path: &Path, bytes: &[u8], mode: u32, sync: fn(&File) -> io::Result<()>) -> io::Result<()> {
+fn replace(path: &Path, bytes: &[u8], mode: u32, steps: &[Step]) -> io::Result<()> {
     let beside = beside(path);
     // What a crash left may have another mode.
     remove(&beside)?;
     let write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside)?;
-        file.write_all(bytes)?;
-        sync(&file)?;
-        fs::rename(&beside, path)
+        steps.iter().try_for_each(|step| match step {
+            Step::Write => file.write_all(bytes),
+            Step::Sync => file.sync_all(),
+            Step::Rename => fs::rename(&beside, path),
+            Step::SyncFolder => sync_folder(path),
+        })
     };
     write().inspect_err(|_| {
         // The first error is the one to tell. On a full disk its room is needed.
@@ -149,6 +163,35 @@ mod tests {
         fs::create_dir_all(&place).unwrap();
         write(&place, b"text", 0o600).unwrap_err();
         assert_eq!(fs::read_dir(place.parent().unwrap()).unwrap().count(), 1);
+    }
+
+    /// What the file may hold if the power fails after these steps: bytes that were not synced are lost, and a name that was
+    /// not synced may be.
+    fn after_a_power_cut(steps: &[Step]) -> Vec<String> {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("node.json");
+        write(&path, b"old", 0o600).unwrap();
+        replace(&path, b"new", 0o600, steps).unwrap();
+        let (mut has_dirty_bytes, mut has_dirty_name) = (false, false);
+        for step in steps {
+            match step {
+                Step::Write | Step::Sync => has_dirty_bytes = matches!(step, Step::Write),
+                Step::Rename | Step::SyncFolder => has_dirty_name = matches!(step, Step::Rename),
+            }
+        }
+        if has_dirty_bytes {
+            fs::write(if beside(&path).exists() { beside(&path) } else { path.clone() }, "").unwrap();
+        }
+        let held = fs::read_to_string(&path).unwrap();
+        write(&path, b"next", 0o600).expect("what the cut has left is in nobody's way");
+        has_dirty_name.then(|| "old".to_owned()).into_iter().chain([held]).collect()
+    }
+
+    #[test]
+    fn a_power_cut_at_any_step_leaves_the_old_file_or_the_new_one() {
+        let held: Vec<_> = (0..=DURABLE.len()).map(|done| after_a_power_cut(&DURABLE[..done]).join(" or ")).collect();
+        assert_eq!(held, ["old", "old", "old", "old or new", "new"]);
+        assert_eq!(after_a_power_cut(&[Step::Write, Step::Rename]), ["old", ""], "why a volatile file must not count");
     }
 
     #[test]

@@ -59,7 +59,7 @@ impl Aside {
 
 /// The folder itself may be a file system of its own: its files move.
 fn move_files(from: &Path, to: &Path) -> io::Result<()> {
-    files(from)?.into_iter().try_for_each(|(path, name)| fs::rename(path, to.join(name)))
+    files(from)?.into_iter().try_for_each(|(path, name)| atomic_file::put(&path, &to.join(name)))
 }
 
 fn files(folder: &Path) -> io::Result<Vec<(PathBuf, OsString)>> {

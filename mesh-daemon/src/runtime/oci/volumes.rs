@@ -17,6 +17,7 @@ use serde_json::Value;
 use super::bundle::Bind;
 use super::record::{self, Directory, Record};
 use super::rootfs::{open_below, open_inside};
+use crate::atomic_file;
 use crate::model::container::{Mount, MountKind};
 use crate::runtime::images::{Digest, ImageConfig};
 use crate::runtime::{Container, ContainerId, RuntimeError, Volume};
@@ -378,8 +379,7 @@ fn begin(volume: &Path, fill: impl FnOnce(&Path) -> Result<bool, RuntimeError>) 
             // All at once: one by one they would take a sync each.
             rustix::fs::syncfs(File::open(&new)?)?;
         }
-        fs::rename(&new, &data)?;
-        File::open(volume)?.sync_all()
+        atomic_file::put(&new, &data)
     };
     let done = fill(&new).and_then(|filled| put(filled).map_err(RuntimeError::file("put in place", &data)));
     done.inspect_err(|_| {

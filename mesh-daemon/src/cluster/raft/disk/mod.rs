@@ -5,6 +5,7 @@
 //! anew because of it.
 
 mod pages;
+mod reserve;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::pages::Pages;
+use self::reserve::Reserve;
 use super::types::Entry;
 use super::written::Written;
 use crate::cluster::ca::Cipher;
@@ -134,6 +136,8 @@ pub(super) struct File {
     ends: CancellationToken,
     /// How many bytes the entries of the log have.
     log_bytes: AtomicU64,
+    /// A simulated disk has none.
+    reserve: Option<Mutex<Reserve>>,
 }
 
 pub(super) type Again = Box<dyn Fn() -> Result<Database, DatabaseError> + Send + Sync>;
@@ -188,7 +192,8 @@ impl Disk {
             let (failure, ends) = (watch::Sender::new(None), CancellationToken::new());
             let (is_spent, begins) = (AtomicBool::new(false), AtomicBool::new(false));
             let (path, log_bytes) = (path.clone(), AtomicU64::new(0));
-            let file = File { database, again, cipher, path, failure, is_spent, begins, ends, log_bytes };
+            let reserve = again.as_ref().map(|_| Mutex::new(Reserve::new(&path)));
+            let file = File { database, again, cipher, path, failure, is_spent, begins, ends, log_bytes, reserve };
             file.prepare()?;
             file.check()?;
             file.weigh()?;
@@ -472,6 +477,9 @@ impl File {
         self.log_bytes.fetch_add(added, Ordering::Relaxed);
         self.log_bytes.fetch_sub(removed, Ordering::Relaxed);
         self.has_room();
+        if let Some(reserve) = &self.reserve {
+            reserve.lock().unwrap_or_else(PoisonError::into_inner).keep();
+        }
         Ok(())
     }
 
