@@ -26,8 +26,8 @@ const OWN: u32 = 4094;
 const INGRESS: u32 = 4095;
 
 /// What one node's packet path does with services and tasks, without what is the node's own: numbers, places
-/// and interfaces. By what is dialled or looked up, what comes of it.
-type Path = BTreeMap<String, String>;
+/// and interfaces. By network and what is dialled or looked up there, what comes of it.
+type Path = BTreeMap<(u32, String), String>;
 
 /// A protocol's number and a port.
 type Port = (u8, u16);
@@ -57,6 +57,10 @@ struct Own {
 struct Told {
     /// Addresses of each task that should run and does, each in its network.
     endpoints: BTreeSet<(u32, IpAddr)>,
+    /// Those that every node must know: of services with ports in the routing mesh.
+    everywhere: BTreeSet<(u32, IpAddr)>,
+    /// The networks in which each node has a task: it must know everything there.
+    attached: BTreeSet<(String, u32)>,
     /// Names, by the network in which they are known, and their addresses.
     names: BTreeMap<(String, String), BTreeSet<IpAddr>>,
     /// The networks of each task, by its id.
@@ -97,17 +101,15 @@ impl Nodes {
         let told = told(self, at)?;
         let mut differences = told.wrong.clone();
         let running: Vec<&Node> = self.nodes.iter().filter(|node| node.is_running()).collect();
-        let mut first: Option<(&str, Path)> = None;
+        let mut paths = Vec::new();
         for node in running {
             let name = node.host.name.as_str();
             let held = held(&tables(node).with_context(|| format!("maps of {name}"))?, &told.published);
             differences.extend(task_differences(name, &held, &told));
-            match &first {
-                None => first = Some((name, held.path)),
-                Some((other, expected)) => differences.extend(path_differences(other, expected, name, &held.path)),
-            }
+            paths.push((name, held.path));
             differences.extend(name_differences(node, &told)?);
         }
+        differences.extend(path_differences(&paths, &told));
         Ok(differences)
     }
 }
@@ -152,7 +154,10 @@ fn held(tables: &Tables, published: &BTreeSet<Port>) -> Held {
         let slots = tables.slots.get(&service.slots_at).filter(|_| service.slots != 0);
         let slots: Vec<_> = slots.into_iter().flatten().map(|slot| backend(slot.current)).collect();
         let what = format!("service {dialled} vni {} proto {} port {}", key.vni, port.0, port.1);
-        held.path.insert(what, format!("to port {}: {}", u16::from_be_bytes(service.target_port), slots.join(", ")));
+        held.path.insert(
+            (key.vni, what),
+            format!("to port {}: {}", u16::from_be_bytes(service.target_port), slots.join(", ")),
+        );
     }
     for (key, endpoint) in &tables.endpoints {
         if key.vni == OWN {
@@ -161,31 +166,37 @@ fn held(tables: &Tables, published: &BTreeSet<Port>) -> Held {
         }
         let v4 = Ipv4Addr::from(endpoint.addr4);
         let way = format!("{v4} {} at {}", text(endpoint.addr6), vtep(endpoint.node));
-        held.path.insert(format!("endpoint {} vni {}", mac::format(key.mac), key.vni), way);
+        held.path.insert((key.vni, format!("endpoint {} vni {}", mac::format(key.mac), key.vni)), way);
         let both = [IpAddr::from(v4), ip(endpoint.addr6)].into_iter().filter(|address| !address.is_unspecified());
         held.endpoints.extend(both.map(|address| (key.vni, address)));
     }
     for (key, neighbour) in tables.neighbours.iter().filter(|(key, _)| key.vni != OWN) {
-        held.path.insert(format!("neighbour {} vni {}", text(key.addr), key.vni), mac::format(neighbour.mac));
+        held.path
+            .insert((key.vni, format!("neighbour {} vni {}", text(key.addr), key.vni)), mac::format(neighbour.mac));
     }
     held
 }
 
-fn path_differences(one: &str, expected: &Path, other: &str, path: &Path) -> Vec<String> {
-    let keys: BTreeSet<_> = expected.keys().chain(path.keys()).collect();
-    let differs = keys.into_iter().filter(|key| expected.get(*key) != path.get(*key));
-    let nothing = "nothing".to_owned();
-    let said = |path: &Path, key: &String| {
-        let mut said = path.get(key).unwrap_or(&nothing).clone();
-        said.truncate(300);
-        said
-    };
-    differs.map(|key| format!("{key}: {one} has {}; {other} has {}", said(expected, key), said(path, key))).collect()
+/// What two nodes hold is the same. What one holds, all do that have a task in its network, and all of published ports.
+fn path_differences(paths: &[(&str, Path)], told: &Told) -> Vec<String> {
+    let all = paths.iter().flat_map(|(node, path)| path.iter().map(move |(key, value)| (key, (node, value))));
+    let mut differences = Vec::new();
+    for (key @ (vni, what), (one, expected)) in all.collect::<BTreeMap<_, _>>() {
+        for (other, path) in paths {
+            let is_needed = || [0, INGRESS].contains(vni) || told.is_attached(other, *vni);
+            if path.get(key).map_or_else(is_needed, |value| value != expected) {
+                let found = path.get(key).map_or("nothing", String::as_str);
+                differences.push(format!("{what}: {one} has {expected:.300}; {other} has {found:.300}"));
+            }
+        }
+    }
+    differences
 }
 
-/// Each running task is an endpoint, by each of its addresses, and no other is; what is the node's own is there.
+/// Each running task that the node must know is an endpoint, by each of its addresses, and none that does not run; what is the node's own is there.
 fn task_differences(node: &str, held: &Held, told: &Told) -> Vec<String> {
     let missing = told.endpoints.difference(&held.endpoints);
+    let missing = missing.filter(|it| told.everywhere.contains(it) || told.is_attached(node, it.0));
     let missing = missing.map(|(vni, address)| format!("{node} has no endpoint {address} in {vni}"));
     let is_known = |wanted: &IpAddr| told.endpoints.iter().any(|(_, address)| address == wanted);
     let surplus = held.endpoints.difference(&told.endpoints);
@@ -298,7 +309,10 @@ fn told(nodes: &Nodes, at: usize) -> Result<Told> {
                 told.wrong.push(format!("{place} runs twice"));
             }
             if runs {
-                told.add(&format!("tasks.{name}"), task, &networks, host(&task["NodeID"]));
+                let endpoints = told.add(&format!("tasks.{name}"), task, &networks, host(&task["NodeID"]));
+                if list(&service["Endpoint"]["Ports"]).any(|of| port(of, "ingress").is_some()) {
+                    told.everywhere.extend(endpoints);
+                }
             }
         }
     }
@@ -306,9 +320,19 @@ fn told(nodes: &Nodes, at: usize) -> Result<Told> {
 }
 
 impl Told {
-    /// A task that runs, by the name under which all of its service are found, or it alone.
-    fn add(&mut self, name: &str, task: &Value, networks: &BTreeMap<String, Network>, host: String) {
-        let own = self.own.entry(host).or_default();
+    fn is_attached(&self, node: &str, vni: u32) -> bool {
+        self.attached.contains(&(node.to_owned(), vni))
+    }
+
+    /// A task that runs, by the name under which all of its service are found, or it alone; returns its endpoints.
+    fn add(
+        &mut self,
+        name: &str,
+        task: &Value,
+        networks: &BTreeMap<String, Network>,
+        host: String,
+    ) -> Vec<(u32, IpAddr)> {
+        let (own, mut endpoints) = (self.own.entry(host.clone()).or_default(), Vec::new());
         own.ports.extend(list(&task["Status"]["PortStatus"]["Ports"]).filter_map(|of| port(of, "host")));
         if list(&task["NetworksAttachments"]).next().is_none() {
             own.alone += 1;
@@ -316,7 +340,8 @@ impl Told {
         for attachment in list(&task["NetworksAttachments"]) {
             let Some(network) = networks.get(&word(&attachment["Network"]["ID"])) else { continue };
             for address in list(&attachment["Addresses"]).filter_map(address) {
-                self.endpoints.insert((network.vni, address));
+                endpoints.push((network.vni, address));
+                self.attached.insert((host.clone(), network.vni));
                 if !network.is_ingress {
                     let name = (network.name.clone(), name.to_owned());
                     self.names.entry(name).or_default().insert(address);
@@ -326,5 +351,7 @@ impl Told {
                 self.networks.entry(word(&task["ID"])).or_default().insert(network.name.clone());
             }
         }
+        self.endpoints.extend(&endpoints);
+        endpoints
     }
 }

@@ -10,8 +10,6 @@ use crate::model::id::TaskId;
 use crate::model::state::TaskState;
 use crate::model::task::TaskStatus;
 
-/// What went wrong is told in so many bytes at most.
-const MAX_TEXT: usize = 4096;
 /// A report aims at so many bytes. As JSON a text may have six times as many, and a manager takes 4 MiB.
 const REPORT_BYTES: usize = 512 << 10;
 /// A status has about so many without its text and its ports, and a port so many.
@@ -52,7 +50,7 @@ impl Outbox {
     }
 
     pub(super) fn put(&self, task: TaskId, mut status: TaskStatus) {
-        status.err.truncate(status.err.floor_char_boundary(MAX_TEXT));
+        status.cut_texts();
         let mut waiting = self.waiting();
         waiting.said.insert(task, status.clone());
         waiting.put(task, status);

@@ -196,6 +196,10 @@ impl Session {
                 if since == 0 && self.told.send(Told::Anew).await.is_err() {
                     return Ok(());
                 }
+                // A complete picture that breaks off halfway is no base for changes.
+                if since == 0 {
+                    self.version = 0;
+                }
                 if !batch.more {
                     self.version = version;
                 }

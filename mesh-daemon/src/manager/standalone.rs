@@ -22,6 +22,8 @@ const WATCHED: Duration = Duration::from_secs(20);
 
 /// A node has at most so many: whoever has its certificate could fill the store otherwise.
 const MAX_OF_NODE: usize = 1000;
+/// Together they have at most so many bytes, as JSON.
+const MAX_BYTES_OF_NODE: usize = 16 << 20;
 
 /// The standalone containers among tasks.
 pub(super) fn among<'a>(tasks: impl IntoIterator<Item = &'a Arc<Task>>) -> impl Iterator<Item = TaskId> {
@@ -49,7 +51,7 @@ pub async fn fulfil(store: &Store, node: NodeId, wish: Wish, now: Timestamp) -> 
         Wish::Make(wanted) => {
             let view = store.fresh_view().await.map_err(refused)?;
             let task = task(&view, node, *wanted, now)?;
-            let made = store.update(|tx| make(tx, &task)).await;
+            let made = store.update(|tx| make(tx, node, &task)).await;
             made.map_err(refused).map(|()| task.status)
         }
         Wish::Start(task) => want(store, node, task, TaskState::Running, now).await,
@@ -59,7 +61,8 @@ pub async fn fulfil(store: &Store, node: NodeId, wish: Wish, now: Timestamp) -> 
 }
 
 fn refused(error: Error) -> Refusal {
-    Refusal::new(Code::Unavailable, error.to_string())
+    let code = if matches!(error, Error::Refused(_)) { Code::ResourceExhausted } else { Code::Unavailable };
+    Refusal::new(code, error.to_string())
 }
 
 /// The task that a standalone container is.
@@ -68,10 +71,6 @@ fn task(view: &Tables, node: NodeId, wanted: Standalone, now: Timestamp) -> Resu
     if !wanted.container.secrets.is_empty() || !wanted.container.configs.is_empty() {
         let text = "standalone containers get no secrets and configs: services do";
         return Err(Refusal::new(Code::PermissionDenied, text));
-    }
-    if among(view.tasks().by_key(Key::Node(node))).count() >= MAX_OF_NODE {
-        let text = format!("this node has {MAX_OF_NODE} standalone containers already: remove some");
-        return Err(Refusal::new(Code::ResourceExhausted, text));
     }
     ports_are_free(view, &wanted.ports)?;
     let networks = wanted.networks.iter().map(|wanted| attachment(view, wanted)).collect::<Result<_, _>>()?;
@@ -133,14 +132,33 @@ fn attachment(view: &Tables, wanted: &Attachment) -> Result<NetworkAttachmentSpe
     })
 }
 
+/// Whether a node's share of the store has room for one more.
+fn has_room(view: &Tables, node: NodeId, new: &Task) -> Result<(), Error> {
+    let there = || view.tasks().by_key(Key::Node(node)).map(AsRef::as_ref).filter(|task| task.service_id.is_none());
+    if there().count() >= MAX_OF_NODE {
+        return Err(Error::Refused(format!("this node has {MAX_OF_NODE} standalone containers already: remove some")));
+    }
+    let bytes: usize = there().chain([new]).map(|task| serde_json::to_vec(task).map_or(0, |json| json.len())).sum();
+    if bytes > MAX_BYTES_OF_NODE {
+        return Err(Error::Refused(format!(
+            "the standalone containers of this node would take {bytes} bytes at the managers; the limit is {MAX_BYTES_OF_NODE}: remove some"
+        )));
+    }
+    Ok(())
+}
+
 /// One that was asked for twice is made once.
-fn make(tx: &mut Tx, task: &Task) -> Result<(), Error> {
+fn make(tx: &mut Tx, node: NodeId, task: &Task) -> Result<(), Error> {
+    if tx.tasks().get(task.id).is_some() {
+        return Ok(());
+    }
+    has_room(tx, node, task)?;
     let host = Network::host();
     let is_on_host = task.spec.networks.iter().any(|network| network.network_id == host.id);
     if is_on_host && tx.networks().get(host.id).is_none() {
         tx.create(host)?;
     }
-    if tx.tasks().get(task.id).is_some() { Ok(()) } else { tx.create(task.clone()) }
+    tx.create(task.clone())
 }
 
 fn own(view: &Tables, node: NodeId, id: TaskId) -> Result<&Arc<Task>, Refusal> {

@@ -18,7 +18,7 @@ use super::network::Network;
 use super::node::{NodeDescription, Role};
 use super::payload::{Config, Secret};
 use super::service::{Endpoint, EndpointMode};
-use super::task::{NetworkAttachment, NetworkAttachmentSpec, Task, TaskStatus};
+use super::task::{NetworkAttachment, NetworkAttachmentSpec, Progress, Task, TaskStatus};
 
 /// A task that the node is to run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -33,6 +33,14 @@ pub struct Assigned {
     pub configs: Vec<Config>,
     /// Of a task that is to stop: no node sends new connections to it any more.
     pub drained: bool,
+}
+
+impl Assigned {
+    /// What a node is told that has the task already.
+    #[must_use]
+    pub fn progress(&self) -> Item {
+        Item::Progress { id: self.task.id, progress: Box::new(self.task.progress()), drained: self.drained }
+    }
 }
 
 /// A node as others reach it.
@@ -163,6 +171,15 @@ pub enum Item {
     Backend(Backend),
     /// A task of this node.
     Task(Box<Assigned>),
+    /// A task that this node has already has moved on.
+    Progress {
+        /// Which.
+        id: TaskId,
+        /// How far.
+        progress: Box<Progress>,
+        /// As [`Assigned::drained`].
+        drained: bool,
+    },
 }
 
 impl Item {
@@ -175,6 +192,7 @@ impl Item {
             Self::Service(service) => ItemKey::Service(service.id),
             Self::Backend(backend) => ItemKey::Backend(backend.id),
             Self::Task(assigned) => ItemKey::Task(assigned.task.id),
+            Self::Progress { id, .. } => ItemKey::Task(*id),
         }
     }
 }
@@ -273,9 +291,9 @@ pub struct Picture {
     pub networks: BTreeMap<NetworkId, Network>,
     /// Nodes.
     pub members: BTreeMap<NodeId, Member>,
-    /// Services.
+    /// Services that are published, or in a network of this node's tasks.
     pub services: BTreeMap<ServiceId, Reachable>,
-    /// Running tasks of all nodes.
+    /// Their tasks, and what else runs in these networks.
     pub backends: BTreeMap<TaskId, Backend>,
     /// The tasks of this node.
     pub tasks: BTreeMap<TaskId, Assigned>,
@@ -306,6 +324,11 @@ impl Picture {
                 Item::Service(service) => drop(self.services.insert(service.id, *service)),
                 Item::Backend(backend) => drop(self.backends.insert(backend.id, backend)),
                 Item::Task(assigned) => drop(self.tasks.insert(assigned.task.id, *assigned)),
+                Item::Progress { id, progress, drained } => {
+                    if let Some(assigned) = self.tasks.get_mut(&id) {
+                        (assigned.task, assigned.drained) = (assigned.task.with_progress(*progress), drained);
+                    }
+                }
             }
         }
     }

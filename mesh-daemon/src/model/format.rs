@@ -4,6 +4,7 @@
 //! |---|---|
 //! | 1 | f8e7b47 |
 //! | 2 | a long list of ports is written as [ranges](super::ports); nodes are told of tasks that only speak ([`SPEAKING`]) |
+//! | 3 | a task that only moves on is written and told without its spec ([`PROGRESS`]) |
 //!
 //! A cluster has the highest format that all its nodes read. The leader raises it, never lowers it, and nothing of a format is
 //! written before. Members that are new in an object need no format: older managers [keep](super::unknown) them.
@@ -12,7 +13,11 @@ use super::cluster::Cluster;
 use super::node::{Node, NodeState};
 
 /// The newest format that this version reads.
-pub const FORMAT: u32 = 2;
+pub const FORMAT: u32 = 3;
+
+/// From this one on the [progress](super::task::Progress) of a task stands for the task, in the log and in sessions. Older managers
+/// do not keep what they do not know of it: a new member of a task's status needs a format.
+pub const PROGRESS: u32 = 3;
 
 /// From this one on nodes are told of tasks that serve nobody ([`Backend::only_speaks`](super::assignment::Backend::only_speaks)): older ones
 /// would send them connections.

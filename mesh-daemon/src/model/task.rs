@@ -16,6 +16,11 @@ use super::resources::{GenericResource, Placement, ResourceRequirements};
 use super::service::{Endpoint, Port};
 use super::state::TaskState;
 
+/// What went wrong with a task is told in so many bytes at most.
+const MAX_ERROR: usize = 4096;
+/// Each other text of its status has so many.
+const MAX_WORD: usize = 256;
+
 /// What a task is made from: a service's template.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -185,6 +190,25 @@ impl Task {
         }
     }
 
+    /// How far it is.
+    #[must_use]
+    pub fn progress(&self) -> Progress {
+        Progress { node_id: self.node_id, desired_state: self.desired_state, status: self.status.clone() }
+    }
+
+    /// The same task, so far.
+    #[must_use]
+    pub fn with_progress(&self, progress: Progress) -> Self {
+        let Progress { node_id, desired_state, status } = progress;
+        Self { node_id, desired_state, status, ..self.clone() }
+    }
+
+    /// Whether it differs from what it was in nothing but its progress, version and times.
+    #[must_use]
+    pub fn is_progress_of(&self, before: &Self) -> bool {
+        *self == Self { meta: self.meta.clone(), ..before.with_progress(self.progress()) }
+    }
+
     /// How people call it: `web.1.<id>`, or `web.<node id>.<id>` for a task of a global service.
     #[must_use]
     pub fn name(&self) -> String {
@@ -196,6 +220,17 @@ impl Task {
             _ => format!("{}.{}.{}", self.service_name, self.slot, self.id),
         }
     }
+}
+
+/// What changes of a task from step to step: some hundred bytes, whatever its spec has.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// Where it runs.
+    pub node_id: Option<NodeId>,
+    /// What the cluster wants of it.
+    pub desired_state: TaskState,
+    /// What was seen of it.
+    pub status: TaskStatus,
 }
 
 /// What was seen of a task.
@@ -216,6 +251,17 @@ pub struct TaskStatus {
     pub ports: Vec<Port>,
     /// Who applied this state, when a node did.
     pub applied_by: Option<NodeId>,
+}
+
+impl TaskStatus {
+    /// Cuts its texts to what managers keep.
+    pub fn cut_texts(&mut self) {
+        let cut = |text: &mut String, bytes| text.truncate(text.floor_char_boundary(bytes));
+        cut(&mut self.err, MAX_ERROR);
+        cut(&mut self.message, MAX_WORD);
+        self.container.iter_mut().for_each(|container| cut(&mut container.container_id, MAX_WORD));
+        self.ports.iter_mut().for_each(|port| cut(&mut port.name, MAX_WORD));
+    }
 }
 
 /// What was seen of a container.

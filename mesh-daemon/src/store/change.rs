@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::object::{AnyObject, Kind};
 use crate::model::meta::Version;
+use crate::model::task::Progress;
 
 /// One change.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -16,6 +17,15 @@ pub enum Change {
         object: AnyObject,
         /// The version it takes the place of; None: there is none.
         seen: Option<Version>,
+    },
+    /// A task moves on; the rest of it stays.
+    Progress {
+        /// Which.
+        id: Bits,
+        /// The version that moves on.
+        seen: Version,
+        /// How far.
+        progress: Box<Progress>,
     },
     /// An object goes.
     Remove {
@@ -59,6 +69,7 @@ impl Change {
     pub(super) fn target(&self) -> (Kind, u128) {
         match self {
             Self::Put { object, .. } => (object.kind(), object.id_bits()),
+            Self::Progress { id, .. } => (Kind::Task, id.0),
             Self::Remove { kind, id, .. } | Self::Require { kind, id, .. } => (*kind, id.0),
         }
     }
@@ -67,7 +78,7 @@ impl Change {
     pub(super) fn seen(&self) -> Option<Version> {
         match self {
             Self::Put { seen, .. } => *seen,
-            Self::Remove { seen, .. } | Self::Require { seen, .. } => Some(*seen),
+            Self::Progress { seen, .. } | Self::Remove { seen, .. } | Self::Require { seen, .. } => Some(*seen),
         }
     }
 }

@@ -39,6 +39,9 @@ fn has_happened(view: &Tables, proposal: &Proposal) -> bool {
             (Change::Put { object, .. }, Some(there)) => {
                 there.meta().updated_at == proposal.at && is_same(object, &there)
             }
+            (Change::Progress { progress, .. }, there) => {
+                matches!(there, Some(AnyObject::Task(task)) if task.progress() == **progress)
+            }
             (Change::Put { .. }, None) | (Change::Remove { .. }, Some(_)) => false,
         }
     })

@@ -114,16 +114,13 @@ impl Tables {
             let is_new = matches!(change, Change::Put { seen: None, .. });
             return Err(if is_new { Rejection::Exists { kind, id } } else { Rejection::OutOfSequence { kind, id } });
         }
-        match (there, change) {
-            (Some(AnyObject::Task(from)), Change::Put { object: AnyObject::Task(to), .. }) => only_grows(&from, to),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
     fn take_out(&mut self, change: &Change) -> Option<AnyObject> {
         let (kind, id) = change.target();
         match change {
-            Change::Put { .. } | Change::Remove { .. } => self.take(kind, id),
+            Change::Put { .. } | Change::Progress { .. } | Change::Remove { .. } => self.take(kind, id),
             Change::Require { .. } => None,
         }
     }
@@ -134,18 +131,24 @@ impl Tables {
         before: Option<AnyObject>,
         proposal: &Proposal,
     ) -> Result<Option<Event>, Rejection> {
-        match change {
-            Change::Put { object, .. } => {
-                let object = stamp(object, before.as_ref(), self.version, proposal.at);
-                self.put(object.clone())?;
-                Ok(Some(match before {
-                    Some(before) => Event::Changed { before, after: object },
-                    None => Event::Created(object),
-                }))
+        let object = match (change, &before) {
+            (Change::Put { object, .. }, _) => object.clone(),
+            (Change::Progress { progress, .. }, Some(AnyObject::Task(task))) => {
+                AnyObject::Task(Arc::new(task.with_progress((**progress).clone())))
             }
-            Change::Remove { .. } => Ok(before.map(Event::Removed)),
-            Change::Require { .. } => Ok(None),
+            (Change::Remove { .. }, _) => return Ok(before.map(Event::Removed)),
+            // `check` has refused progress without its task.
+            (Change::Progress { .. } | Change::Require { .. }, _) => return Ok(None),
+        };
+        if let (Some(AnyObject::Task(from)), AnyObject::Task(to)) = (&before, &object) {
+            only_grows(from, to)?;
         }
+        let object = stamp(&object, before.as_ref(), self.version, proposal.at);
+        self.put(object.clone())?;
+        Ok(Some(match before {
+            Some(before) => Event::Changed { before, after: object },
+            None => Event::Created(object),
+        }))
     }
 }
 

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::model::cluster::Cluster;
+use crate::model::format;
 use crate::model::id::{ClusterId, NetworkId, NodeId, SecretId, ServiceId, TaskId};
 use crate::model::meta::Annotations;
 use crate::model::node::{Node, NodeDescription, Role};
@@ -303,7 +304,7 @@ async fn a_snapshot_of_a_cluster_that_has_a_newer_format_is_named() {
     let mut bytes = Vec::new();
     Replica::save(&store.view(), &mut bytes).unwrap();
     let refused = Replica::default().restore(&bytes[..]).unwrap_err().to_string();
-    assert!(refused.starts_with("its swarm has format 3, and this version of meshd reads up to 2"), "{refused}");
+    assert!(refused.starts_with("its swarm has format 4, and this version of meshd reads up to 3"), "{refused}");
 }
 
 #[tokio::test]
@@ -520,5 +521,26 @@ async fn a_write_whose_leader_is_lost_happens_once() {
             assert_eq!(store.version().0, before + 1);
         }
         assert!(store.view().services().get(id).is_none());
+    }
+}
+
+#[tokio::test]
+async fn a_step_of_a_task_is_written_without_its_spec_once_all_managers_read_that() {
+    for (format, bytes) in [(format::PROGRESS, 100..500), (format::PROGRESS - 1, 100_000..110_000)] {
+        let (store, mut large) = (store(), task(1, 1, Some(1)));
+        large.spec.container.env = vec!["x".repeat(100_000)];
+        let cluster = Cluster { format, ..Cluster::new(ClusterId::from_u128(1)) };
+        store.update(|tx| tx.create(cluster.clone()).and_then(|()| tx.create(large.clone()))).await.unwrap();
+        let id = large.id;
+        let step = |state| move |tx: &mut Tx| tx.modify::<Task>(id, |task| task.status.state = state);
+        let mut tx = Tx::new(store.view());
+        step(TaskState::Running)(&mut tx).unwrap();
+        let written = serde_json::to_vec(&tx.into_changes()).unwrap().len();
+        assert!(bytes.contains(&written), "format {format}: {written} bytes");
+        store.update(step(TaskState::Running)).await.unwrap();
+        let back = store.update(step(TaskState::Ready)).await.unwrap_err();
+        assert!(matches!(back, Error::Rejected(Rejection::TaskWentBack { .. })), "{back}");
+        let now = store.view().tasks().get(id).cloned().unwrap();
+        assert!(now.status.state == TaskState::Running && now.is_progress_of(&large));
     }
 }

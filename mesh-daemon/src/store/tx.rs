@@ -7,6 +7,7 @@ use super::error::{Error, Rejection};
 use super::object::{AnyObject, Kind, Object};
 use super::tables::Tables;
 use super::{MAX_BYTES, MAX_CHANGES, View};
+use crate::model::format;
 use crate::model::meta::Version;
 
 /// A transaction: reads see its own writes, nobody else does.
@@ -133,8 +134,17 @@ impl Tx {
         let id = T::id_bits(object.id());
         let object = Arc::new(object);
         T::table_mut(&mut self.tables).put(Arc::clone(&object))?;
-        let seen = self.seen(T::KIND, id);
-        self.record(Change::Put { object: T::wrap(object), seen })
+        let (object, seen) = (T::wrap(object), self.seen(T::KIND, id));
+        self.record(self.progress(&object).unwrap_or(Change::Put { object, seen }))
+    }
+
+    /// The short form of a change, if it only moves a task on and all managers read that.
+    fn progress(&self, object: &AnyObject) -> Option<Change> {
+        let AnyObject::Task(task) = object else { return None };
+        self.base.cluster().filter(|cluster| cluster.format >= format::PROGRESS)?;
+        let before = self.base.tasks().get(task.id).filter(|before| task.is_progress_of(before))?;
+        let (id, progress) = (Bits(task.id.to_u128()), Box::new(task.progress()));
+        Some(Change::Progress { id, seen: before.meta.version, progress })
     }
 
     /// The version of an object before this transaction.

@@ -1,90 +1,32 @@
 //! What nodes are told, item by item, each with the version of the store that brought it.
 //!
-//! One board serves all sessions: what all nodes get is made and written as JSON once.
+//! One board serves all sessions: what several nodes get is made and written as JSON once. Every node is told of all nodes and
+//! networks, and of services with ports in the routing mesh; of other services and their tasks only where it has a task of theirs
+//! or in one of their networks.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, OnceLock};
+use std::collections::HashMap;
+use std::sync::Arc;
 
-use serde_json::value::RawValue;
-
+use super::feed::{Feed, News, Topic};
 use crate::model::assignment::{Assigned, Backend, Item, ItemKey, Member, Reachable};
 use crate::model::format;
 use crate::model::id::{NodeId, TaskId};
 use crate::model::network::Network;
 use crate::model::node::{Node, NodeState};
-use crate::model::service::Service;
+use crate::model::service::{PublishMode, Service};
 use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{AnyObject, Event, Key, Tables};
 
-/// So many removals are remembered; a node that was away for longer gets everything.
-const MAX_REMOVALS: usize = 65_536;
-
 /// A leader's versions begin at its term, so far to the left.
 const TERM_SHIFT: u32 = 32;
-
-/// An item on the board, or that it is gone.
-#[derive(Debug, Clone)]
-struct Entry {
-    /// For this node alone; None: for all.
-    audience: Option<NodeId>,
-    version: u64,
-    item: Option<Arc<Told>>,
-}
-
-/// An item, and how it is sent.
-#[derive(Debug)]
-pub(super) struct Told {
-    item: Item,
-    json: OnceLock<Box<RawValue>>,
-}
-
-impl Told {
-    fn new(item: Item) -> Arc<Self> {
-        Arc::new(Self { item, json: OnceLock::new() })
-    }
-
-    /// The item as JSON, made when the first node is told.
-    pub(super) fn json(&self) -> &RawValue {
-        self.json.get_or_init(|| json(&self.item))
-    }
-}
-
-/// Plain data always has a JSON form; `null` is what its reader refuses.
-pub(super) fn json(item: &Item) -> Box<RawValue> {
-    serde_json::value::to_raw_value(item).unwrap_or_default()
-}
-
-impl std::ops::Deref for Told {
-    type Target = Item;
-
-    fn deref(&self) -> &Item {
-        &self.item
-    }
-}
 
 /// All items.
 #[derive(Debug, Default)]
 pub(super) struct Board {
-    entries: BTreeMap<ItemKey, Entry>,
-    /// Keys by audience and version: what is new to a node is found without a look at what is not, or is for another.
-    order: BTreeSet<(Option<NodeId>, u64, ItemKey)>,
-    removals: usize,
-    version: u64,
-    /// Who is further behind gets everything.
-    oldest: u64,
+    feed: Feed,
     /// Tasks that are to stop, and the version from which on no node sends to them.
     draining: HashMap<TaskId, u64>,
-}
-
-/// What a node has not been told yet.
-#[derive(Debug, Default)]
-pub(super) struct News {
-    pub(super) set: Vec<Arc<Told>>,
-    pub(super) gone: Vec<ItemKey>,
-    /// Whether this is all there is, in the place of what the node had.
-    pub(super) complete: bool,
-    pub(super) version: u64,
 }
 
 /// Whether a node has the address of one that is down: of several that are, the last by id counts.
@@ -93,15 +35,43 @@ fn follows(node: &Node, down: &Node) -> bool {
     node.id != down.id && is_later && node.vteps.iter().any(|vtep| down.vteps.contains(vtep))
 }
 
+/// Who is told of a service. Its previous spec counts too: tasks of that run on during an update.
+fn service_topics(service: &Service) -> Vec<Topic> {
+    let specs = || std::iter::once(&service.spec).chain(service.previous_spec.as_deref());
+    if specs().flat_map(|spec| &spec.endpoint.ports).any(|port| port.publish_mode == PublishMode::Ingress) {
+        return vec![Topic::All];
+    }
+    let networks = specs().flat_map(|spec| spec.networks()).map(|network| Topic::Network(network.network_id));
+    distinct(networks.chain([Topic::Service(service.id)]).collect())
+}
+
+/// Who is told how to reach a task. A node that knows a service knows all its tasks: Maglev tables must be the same everywhere.
+fn backend_topics(view: &Tables, task: &Task) -> Vec<Topic> {
+    let service = task.service_id.and_then(|service| view.services().get(service));
+    // Connections through the ports of a service that was removed end in order, at whichever node.
+    let mut ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
+    let without = || Vec::from_iter(ports.any(|port| port.publish_mode == PublishMode::Ingress).then_some(Topic::All));
+    let mut topics = service.map_or_else(without, |service| service_topics(service));
+    if topics != [Topic::All] {
+        topics.extend(task.networks.iter().map(|attachment| Topic::Network(attachment.network_id)));
+    }
+    distinct(topics)
+}
+
+fn distinct(mut topics: Vec<Topic>) -> Vec<Topic> {
+    topics.sort_unstable();
+    topics.dedup();
+    topics
+}
+
 impl Board {
     /// Everything anew.
     pub(super) fn rebuild(&mut self, view: &Tables) {
-        *self = Self { version: self.version, ..Self::default() };
-        self.version = self.version.max(view.version().0) + 1;
-        self.oldest = self.version;
+        let feed = Feed::starting_at(self.feed.version.max(view.version().0) + 1);
+        *self = Self { feed, draining: HashMap::new() };
         view.networks().iter().for_each(|network| self.network(network));
         view.nodes().iter().for_each(|node| self.node(view, node));
-        view.services().iter().for_each(|service| self.service(service));
+        view.services().iter().for_each(|service| self.service(view, service));
         view.tasks().iter().for_each(|task| self.task(view, task));
     }
 
@@ -109,23 +79,23 @@ impl Board {
     /// has put in force for one of them must not count as an answer to this one.
     pub(super) fn lead(&mut self, term: u64) {
         let first = term << TERM_SHIFT;
-        if self.version < first {
-            self.version = first;
+        if self.feed.version < first {
+            self.feed.version = first;
             self.draining.values_mut().for_each(|since| *since = first);
         }
     }
 
     /// This happened.
     pub(super) fn note(&mut self, view: &Tables, events: &[Event]) {
-        self.version = (self.version + 1).max(view.version().0);
+        self.feed.version = (self.feed.version + 1).max(view.version().0);
         for event in events {
             match (event, event.object()) {
-                (Event::Removed(_), AnyObject::Network(network)) => self.put(ItemKey::Network(network.id), None, None),
-                (Event::Removed(_), AnyObject::Node(node)) => self.put(ItemKey::Member(node.id), None, None),
-                (Event::Removed(_), AnyObject::Service(service)) => self.put(ItemKey::Service(service.id), None, None),
+                (Event::Removed(_), AnyObject::Network(network)) => self.feed.remove(ItemKey::Network(network.id)),
+                (Event::Removed(_), AnyObject::Node(node)) => self.feed.remove(ItemKey::Member(node.id)),
+                (Event::Removed(_), AnyObject::Service(service)) => self.feed.remove(ItemKey::Service(service.id)),
                 (Event::Removed(_), AnyObject::Task(task)) => {
-                    self.put(ItemKey::Backend(task.id), None, None);
-                    self.put(ItemKey::Task(task.id), task.node_id, None);
+                    self.feed.remove(ItemKey::Backend(task.id));
+                    self.feed.remove(ItemKey::Task(task.id));
                     self.draining.remove(&task.id);
                 }
                 (_, AnyObject::Network(network)) => self.network(network),
@@ -136,7 +106,7 @@ impl Board {
                     // Whether its tasks are reached depends on whether it is there.
                     view.tasks().by_key(Key::Node(node.id)).for_each(|task| self.task(view, task));
                 }
-                (_, AnyObject::Service(service)) => self.service(service),
+                (_, AnyObject::Service(service)) => self.service(view, service),
                 (_, AnyObject::Task(task)) => self.task(view, task),
                 (_, AnyObject::Cluster(_) | AnyObject::Secret(_) | AnyObject::Config(_)) => {}
             }
@@ -145,7 +115,7 @@ impl Board {
 
     fn network(&mut self, network: &Arc<Network>) {
         let item = network.vni.is_some().then(|| Item::Network(Box::new(Network::clone(network))));
-        self.put(ItemKey::Network(network.id), None, item);
+        self.feed.put(ItemKey::Network(network.id), &[Topic::All], item);
     }
 
     fn node(&mut self, view: &Tables, node: &Node) {
@@ -161,10 +131,10 @@ impl Board {
         // But its machine may have joined as another node.
         let is_there = node.status.state != NodeState::Down || !view.nodes().iter().any(|other| follows(other, node));
         let item = is_there.then_some(Item::Member(member));
-        self.put(ItemKey::Member(node.id), None, item);
+        self.feed.put(ItemKey::Member(node.id), &[Topic::All], item);
     }
 
-    fn service(&mut self, service: &Service) {
+    fn service(&mut self, view: &Tables, service: &Service) {
         let item = service.endpoint.as_ref().map(|endpoint| {
             Item::Service(Box::new(Reachable {
                 id: service.id,
@@ -175,7 +145,13 @@ impl Board {
                 networks: service.spec.networks().to_vec(),
             }))
         });
-        self.put(ItemKey::Service(service.id), None, item);
+        let (key, topics) = (ItemKey::Service(service.id), service_topics(service));
+        let before = self.feed.topics(key);
+        let has_moved = !before.is_empty() && before != topics;
+        self.feed.put(key, &topics, item);
+        if has_moved {
+            view.tasks().by_key(Key::Service(service.id)).for_each(|task| self.task(view, task));
+        }
     }
 
     fn task(&mut self, view: &Tables, task: &Task) {
@@ -198,7 +174,7 @@ impl Board {
                 only_speaks,
             })
         });
-        self.put(ItemKey::Backend(task.id), None, backend);
+        self.feed.put(ItemKey::Backend(task.id), &backend_topics(view, task), backend);
         let on_node = (TaskState::Assigned..=TaskState::Running).contains(&task.status.state);
         let drained = match (on_node, wanted) {
             (true, false) => self.drained(task),
@@ -213,16 +189,16 @@ impl Board {
         let assigned = task.node_id.filter(|_| has_node).map(|_| {
             Item::Task(Box::new(Assigned { task: task.clone(), secrets: Vec::new(), configs: Vec::new(), drained }))
         });
-        self.put(ItemKey::Task(task.id), task.node_id, assigned);
+        self.feed.put(ItemKey::Task(task.id), task.node_id.map(Topic::Node).as_slice(), assigned);
     }
 
     /// Whether a task that is to stop is drained; one that nobody was told of is at once.
     fn drained(&mut self, task: &Task) -> bool {
-        let was = matches!(self.item(ItemKey::Task(task.id)), Some(Item::Task(assigned)) if assigned.drained);
+        let was = matches!(self.feed.item(ItemKey::Task(task.id)), Some(Item::Task(assigned)) if assigned.drained);
         if was || task.status.state < TaskState::Running || task.networks.is_empty() {
             return true;
         }
-        self.draining.entry(task.id).or_insert(self.version);
+        self.draining.entry(task.id).or_insert(self.feed.version);
         false
     }
 
@@ -245,67 +221,18 @@ impl Board {
     pub(super) fn let_stop(&mut self, task: TaskId) {
         self.draining.remove(&task);
         let key = ItemKey::Task(task);
-        let Some(Item::Task(assigned)) = self.item(key) else { return };
+        let Some(Item::Task(assigned)) = self.feed.item(key) else { return };
         let (node, stops) = (assigned.task.node_id, Assigned { drained: true, ..(**assigned).clone() });
-        self.version += 1;
-        self.put(key, node, Some(Item::Task(Box::new(stops))));
-    }
-
-    fn item(&self, key: ItemKey) -> Option<&Item> {
-        self.entries.get(&key)?.item.as_deref().map(|told| &told.item)
-    }
-
-    fn put(&mut self, key: ItemKey, audience: Option<NodeId>, item: Option<Item>) {
-        let before = self.entries.get(&key);
-        match (before, &item) {
-            (None, None) => return,
-            (Some(before), _) if before.item.as_ref().map(|told| &told.item) == item.as_ref() => return,
-            _ => {}
-        }
-        if let Some(before) = self.entries.remove(&key) {
-            self.order.remove(&(before.audience, before.version, key));
-            self.removals -= usize::from(before.item.is_none());
-        }
-        self.removals += usize::from(item.is_none());
-        self.order.insert((audience, self.version, key));
-        self.entries.insert(key, Entry { audience, version: self.version, item: item.map(Told::new) });
-        if self.removals > MAX_REMOVALS {
-            self.forget_removals();
-        }
-    }
-
-    fn forget_removals(&mut self) {
-        let gone: Vec<_> = self
-            .entries
-            .iter()
-            .filter(|(_, entry)| entry.item.is_none())
-            .map(|(key, entry)| (entry.audience, entry.version, *key))
-            .collect();
-        for place in gone {
-            self.order.remove(&place);
-            self.entries.remove(&place.2);
-        }
-        (self.removals, self.oldest) = (0, self.version);
+        self.feed.version += 1;
+        self.feed.put(key, node.map(Topic::Node).as_slice(), Some(Item::Task(Box::new(stops))));
     }
 
     pub(super) fn version(&self) -> u64 {
-        self.version
+        self.feed.version
     }
 
     /// What a node that knows everything up to `since` has not been told; 0: it knows nothing.
     pub(super) fn news(&self, node: NodeId, since: u64) -> News {
-        let complete = since == 0 || since < self.oldest;
-        let from = if complete { 0 } else { since + 1 };
-        let mut news = News { complete, version: self.version, ..News::default() };
-        let first = ItemKey::Network(crate::model::id::NetworkId::from_u128(0));
-        let of = |audience| self.order.range((audience, from, first)..(audience, u64::MAX, first));
-        for (.., key) in of(None).chain(of(Some(node))) {
-            match self.entries.get(key).and_then(|entry| entry.item.as_ref()) {
-                Some(item) => news.set.push(Arc::clone(item)),
-                None if complete => {}
-                None => news.gone.push(*key),
-            }
-        }
-        news
+        self.feed.news(node, since)
     }
 }

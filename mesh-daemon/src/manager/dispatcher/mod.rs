@@ -9,6 +9,8 @@
 //! said that it sends it nothing new, or after `MAX_DRAIN` at most.
 
 mod board;
+mod feed;
+mod intake;
 mod liveness;
 mod payloads;
 mod pieces;
@@ -24,22 +26,20 @@ use futures_util::StreamExt as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use self::board::{Board, News};
+use self::board::Board;
+use self::feed::News;
 use self::liveness::{HEARD, Signs, judge};
 use self::session::Session;
 use super::standalone;
 use crate::cluster::ca::Peer;
 use crate::cluster::rpc::{self, Code, Downward, PayloadPiece, Reach, Refusal, Relays, Stream, Upward, async_trait};
-use crate::model::assignment::{Announcement, Report};
 use crate::model::clock::Clock;
 use crate::model::cluster::{Cluster, DispatcherSpec};
 use crate::model::id::{NodeId, TaskId};
 use crate::model::meta::Version;
 use crate::model::node::{Node, NodeState};
 use crate::model::payload::PayloadId;
-use crate::model::state::Actor;
-use crate::model::task::{Task, TaskStatus};
-use crate::store::{Error, Notice, Store, Tables, Tx};
+use crate::store::{Error, Notice, Store, Tables};
 
 /// A task that is to stop waits so long for nodes of which nothing is heard, or that have put nothing in force yet.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(2);
@@ -111,12 +111,16 @@ struct Sessions {
     of: HashMap<NodeId, Live>,
     /// Since when nodes have been known here.
     known: HashMap<NodeId, Instant>,
+    /// When the next description of each may be written.
+    describes_at: HashMap<NodeId, Instant>,
 }
 
 impl Sessions {
     fn know(&mut self, view: &Tables) {
         if self.known.len() > view.nodes().len() {
             self.known.retain(|node, _| view.nodes().get(*node).is_some());
+            self.of.retain(|node, live| live.connected || self.known.contains_key(node));
+            self.describes_at.retain(|node, _| self.known.contains_key(node));
         }
         for node in view.nodes().iter() {
             self.known.entry(node.id).or_insert_with(Instant::now);
@@ -275,8 +279,8 @@ impl rpc::Dispatcher for Dispatcher {
         let Some(Upward::Hello(hello)) = first else {
             return Err(Refusal::new(Code::InvalidArgument, "a session begins with Hello"));
         };
-        let announcement: Announcement = serde_json::from_slice(&hello.description)
-            .map_err(|error| Refusal::new(Code::InvalidArgument, format!("description: {error}")))?;
+        let announcement = intake::description(&hello.description)?;
+        let format = announcement.description.format;
         if inner.leader_node() == Some(from.node) {
             // One that was demoted while it was cut off is told nothing: its own node looks for who leads now.
             inner.store.fresh_view().await.map_err(|_| inner.not_leading())?;
@@ -293,7 +297,7 @@ impl rpc::Dispatcher for Dispatcher {
             sessions.of.insert(from.node, live);
             number
         };
-        Ok(Session::new(Arc::clone(inner), from.node, number, up, invitations, &hello).into_stream())
+        Ok(Session::new(Arc::clone(inner), from.node, number, up, invitations, &hello, format).into_stream())
     }
 
     async fn payload(&self, from: Peer, id: PayloadId, offset: u64) -> Result<PayloadPiece, Refusal> {
@@ -463,54 +467,6 @@ impl Inner {
         }
     }
 
-    async fn announce(&self, node: NodeId, announcement: Announcement) -> Result<(), Refusal> {
-        let now = self.clock.now();
-        let view = self.store.view();
-        let Some(there) = view.nodes().get(node) else {
-            return Err(Refusal::new(
-                Code::Unavailable,
-                format!("node {node} is not known to this manager, or not yet"),
-            ));
-        };
-        // Who was let in before is left alone: other nodes leave out what they cannot reach.
-        if there.vteps.is_empty() {
-            let others = view.nodes().iter().map(AsRef::as_ref);
-            Node::check_tunnels(&announcement.vteps, others)
-                .map_err(|why| Refusal::new(Code::FailedPrecondition, why))?;
-        }
-        let take = |node: &mut Node| {
-            node.description = Some(announcement.description.clone());
-            node.status.addr.clone_from(&announcement.addr);
-            node.vteps.clone_from(&announcement.vteps);
-            node.addresses.clone_from(&announcement.addresses);
-            node.subnets.clone_from(&announcement.subnets);
-            node.gossip_addr = announcement.gossip;
-            node.listens = announcement.listens;
-            node.salt = announcement.salt;
-            if node.status.state != NodeState::Ready {
-                node.status.state = NodeState::Ready;
-                node.status.message.clear();
-                node.status.since = Some(now);
-            }
-        };
-        let mut same = Node::clone(there);
-        take(&mut same);
-        if same == **there {
-            return Ok(());
-        }
-        self.store.update(|tx| tx.modify::<Node>(node, take)).await.map_err(refused)
-    }
-
-    async fn report(&self, node: NodeId, report: Report) -> Result<(), Refusal> {
-        if report.statuses.len() > MAX_STATUSES {
-            return Err(Refusal::new(Code::ResourceExhausted, format!("at most {MAX_STATUSES} statuses in a report")));
-        }
-        let term = *self.leading.borrow();
-        let written =
-            self.store.batch(term, &report.statuses, |tx, (task, status)| take_status(tx, node, *task, status));
-        written.await.map_err(|(_, error)| refused(error))
-    }
-
     fn judge_all(&self, since: Instant, presence: &Presence) -> Vec<(NodeId, NodeState, &'static str)> {
         let view = self.store.view();
         let period = period(&view);
@@ -548,20 +504,6 @@ impl Inner {
     }
 }
 
-/// Takes what a node says of a task of its own, as far as it may move it. A daemon that starts anew says it all again: since
-/// when it has been so stays.
-fn take_status(tx: &mut Tx, node: NodeId, id: TaskId, status: &TaskStatus) -> Result<(), Error> {
-    let taken = |task: &Task| {
-        let is_same = task.status.state == status.state;
-        let timestamp = if is_same { task.status.timestamp } else { status.timestamp };
-        let now = TaskStatus { applied_by: Some(node), timestamp, ..status.clone() };
-        let may = if is_same { now != task.status } else { Actor::Agent.may_move(task.status.state, status.state) };
-        (task.node_id == Some(node) && may).then_some(now)
-    };
-    let Some(now) = tx.tasks().get(id).and_then(|task| taken(task)) else { return Ok(()) };
-    tx.modify::<Task>(id, |task| task.status = now)
-}
-
 /// The heartbeat period that is set for the swarm.
 fn period(view: &Tables) -> Duration {
     let default = DispatcherSpec::default().heartbeat_period;
@@ -575,8 +517,4 @@ fn managers(view: &Tables) -> Vec<Reach> {
         Some(Reach { node: node.id, address: manager.addr.to_string(), leader: manager.leader })
     });
     managers.collect()
-}
-
-fn refused(error: Error) -> Refusal {
-    Refusal::new(Code::Unavailable, error.to_string())
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use super::board::{News, Told};
+use super::feed::{News, Told};
 use super::session::write;
 use crate::cluster::rpc::MAX_MESSAGE;
 use crate::model::assignment::ItemKey;

@@ -10,11 +10,12 @@ use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 
 use super::pieces::{self, MAX_ITEM};
-use super::{Common, Inner, board, payloads};
+use super::{Common, Inner, feed, intake, payloads};
 use crate::cluster::ca;
 use crate::cluster::rpc::{Code, Downward, Hello, Reach, Refusal, Stream, Upward};
 use crate::model::assignment::{Batch, Item, OwnNode, Report};
 use crate::model::cluster::Cluster;
+use crate::model::format;
 use crate::model::id::NodeId;
 use crate::model::node::{Node, TlsDescription};
 use crate::model::state::TaskState;
@@ -40,6 +41,8 @@ pub(super) struct Session {
     outbox: VecDeque<Downward>,
     /// Whether the node fetches what secrets and configs hold.
     fetches_payloads: bool,
+    /// The newest format that it reads.
+    format: u32,
     /// Tasks that it cannot be told of: still to be written.
     rejected: Report,
     /// The version that the node was told last.
@@ -64,6 +67,7 @@ impl Session {
         up: Stream<Upward>,
         invitations: mpsc::Receiver<Downward>,
         hello: &Hello,
+        format: u32,
     ) -> Self {
         let since = if hello.session == inner.name() { hello.version } else { 0 };
         let (changed, leading) = (inner.changed.subscribe(), inner.leading.clone());
@@ -78,6 +82,7 @@ impl Session {
             leading,
             outbox: VecDeque::from([welcome]),
             fetches_payloads: hello.fetches_payloads,
+            format,
             rejected: Report::default(),
             sent: since,
             looked: since,
@@ -149,7 +154,7 @@ impl Session {
                 self.inner.report(self.node, report).await?;
                 self.outbox.push_back(Downward::StatusesTaken(batch));
             }
-            Upward::Description(body) => self.inner.announce(self.node, read(&body, "description")?).await?,
+            Upward::Description(body) => self.inner.announce(self.node, intake::description(&body)?).await?,
             Upward::Unknown => tracing::debug!(node = %self.node, "it says what this version does not know"),
             Upward::Hello(_) => return Err(Refusal::new(Code::InvalidArgument, "a session begins once")),
         }
@@ -219,7 +224,10 @@ impl Session {
         let view = self.inner.store.view();
         let cut = pieces::cut(&news, |told| match &**told {
             Item::Task(assigned) if !self.fetches_payloads => {
-                Cow::Owned(board::json(&Item::Task(Box::new(payloads::with_payloads(&view, assigned)))))
+                Cow::Owned(feed::json(&Item::Task(Box::new(payloads::with_payloads(&view, assigned)))))
+            }
+            Item::Task(assigned) if self.format >= format::PROGRESS && !news.complete && told.base <= self.looked => {
+                Cow::Owned(feed::json(&assigned.progress()))
             }
             _ => Cow::Borrowed(told.json()),
         });

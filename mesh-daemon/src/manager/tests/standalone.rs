@@ -123,3 +123,16 @@ fn a_port_that_a_service_has_on_all_nodes_is_no_containers() {
     // Both leave the number open.
     ask(&mut world, 2, wish(0)).unwrap();
 }
+
+#[test]
+fn those_of_one_node_have_a_share_of_the_store() {
+    let mut world = with_networks();
+    let large = |number: u128| {
+        let mut large = Standalone { id: TaskId::from_u128(100 + number), ..wanted("front", false) };
+        large.container.env = vec!["x".repeat(1_450_000)];
+        Wish::Make(Box::new(large))
+    };
+    let refused = (0..20).find_map(|number| Some((number, ask(&mut world, 1, large(number)).err()?.code)));
+    assert_eq!(refused, Some((11, Code::ResourceExhausted)));
+    ask(&mut world, 2, large(20)).unwrap();
+}

@@ -1,3 +1,5 @@
+mod cost;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -18,12 +20,28 @@ use crate::model::id::{ClusterId, ConfigId, NetworkId, NodeId, TaskId};
 use crate::model::meta::Annotations;
 use crate::model::node::{ManagerStatus, Node, NodeDescription, NodeState, Reachability, Role};
 use crate::model::payload::{Config, Payload, PayloadId, PayloadSpec};
+use crate::model::service::{Endpoint, Port};
 use crate::model::state::TaskState;
 use crate::model::task::{NetworkAttachment, Task, TaskSpec};
 use crate::store::{Notice, Store};
 
 fn node_id(number: u128) -> NodeId {
     NodeId::from_u128(number)
+}
+
+/// A task in network 1.
+fn attached(number: u128, node: u128, state: TaskState) -> Task {
+    let mut task = Task::new(TaskId::from_u128(number), None, TaskSpec::default());
+    task.node_id = Some(node_id(node));
+    task.status.state = state;
+    let address = Cidr { address: [10, 0, 0, u8::try_from(number).unwrap()].into(), prefix: 24 };
+    task.networks = vec![NetworkAttachment {
+        network_id: NetworkId::from_u128(1),
+        addresses: vec![address],
+        aliases: Vec::new(),
+        driver_options: BTreeMap::new(),
+    }];
+    task
 }
 
 /// A store, a board that follows it, and what two nodes know.
@@ -77,17 +95,10 @@ impl World {
         self.known[&node_id(number)].1.clone()
     }
 
+    /// With a published port: all nodes are told of it.
     fn task(&mut self, number: u128, node: u128, state: TaskState) {
-        let mut task = Task::new(TaskId::from_u128(number), None, TaskSpec::default());
-        task.node_id = Some(node_id(node));
-        task.status.state = state;
-        let address = Cidr { address: [10, 0, 0, u8::try_from(number).unwrap()].into(), prefix: 24 };
-        task.networks = vec![NetworkAttachment {
-            network_id: NetworkId::from_u128(1),
-            addresses: vec![address],
-            aliases: Vec::new(),
-            driver_options: BTreeMap::new(),
-        }];
+        let endpoint = Some(Endpoint { ports: vec![Port::default()], ..Endpoint::default() });
+        let task = Task { endpoint, ..attached(number, node, state) };
         self.write(|tx| tx.create(task.clone()));
     }
 

@@ -1,0 +1,237 @@
+//! Items by topic and version, and the topics that each node subscribes to.
+//!
+//! What is new to a node is found without a look at what is old, or of other topics. Knows nothing of the store: that is
+//! `board`'s part.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::{Arc, OnceLock};
+
+use serde_json::value::RawValue;
+
+use crate::model::assignment::{Item, ItemKey};
+use crate::model::id::{NetworkId, NodeId, ServiceId};
+
+/// So many removals are remembered; a node that was away for longer gets everything.
+const MAX_TOMBSTONES: usize = 65_536;
+/// Sorts before every other key.
+const FIRST: ItemKey = ItemKey::Network(NetworkId::from_u128(0));
+
+/// Who is told of an item.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Topic {
+    /// Every node.
+    All,
+    /// This node.
+    Node(NodeId),
+    /// Nodes with a task in this network.
+    Network(NetworkId),
+    /// Nodes with a task of this service.
+    Service(ServiceId),
+}
+
+/// An item, and how it is sent.
+#[derive(Debug)]
+pub(super) struct Told {
+    item: Item,
+    /// Of a task: since this version nothing but its progress has changed.
+    pub(super) base: u64,
+    json: OnceLock<Box<RawValue>>,
+}
+
+impl Told {
+    /// The item as JSON, made when the first node is told.
+    pub(super) fn json(&self) -> &RawValue {
+        self.json.get_or_init(|| json(&self.item))
+    }
+}
+
+/// Plain data always has a JSON form; `null` is what its reader refuses.
+pub(super) fn json(item: &Item) -> Box<RawValue> {
+    serde_json::value::to_raw_value(item).unwrap_or_default()
+}
+
+impl std::ops::Deref for Told {
+    type Target = Item;
+
+    fn deref(&self) -> &Item {
+        &self.item
+    }
+}
+
+/// What a node has not been told yet.
+#[derive(Debug, Default)]
+pub(super) struct News {
+    pub(super) set: Vec<Arc<Told>>,
+    pub(super) gone: Vec<ItemKey>,
+    /// Whether this is all there is, in the place of what the node had.
+    pub(super) complete: bool,
+    pub(super) version: u64,
+}
+
+/// An item, or that it is gone.
+#[derive(Debug, Default)]
+struct Entry {
+    item: Option<Arc<Told>>,
+    topics: Vec<Topic>,
+    /// When it changed last in each topic that it has, and when it left those that it had.
+    versions: Vec<(Topic, u64)>,
+}
+
+/// A node's interest in a network or a service.
+#[derive(Debug, Default)]
+struct Subscription {
+    /// Its tasks there. Those that have ended count until their records go: a crash loop does not subscribe again and again.
+    tasks: usize,
+    /// When the first one came, or the last one went.
+    version: u64,
+}
+
+#[derive(Debug, Default)]
+struct Subscriber {
+    topics: HashMap<Topic, Subscription>,
+    /// The newest version of its subscriptions.
+    version: u64,
+}
+
+/// All items.
+#[derive(Debug, Default)]
+pub(super) struct Feed {
+    /// What is put has this version.
+    pub(super) version: u64,
+    /// Who is further behind gets everything.
+    oldest: u64,
+    entries: BTreeMap<ItemKey, Entry>,
+    order: BTreeSet<(Topic, u64, ItemKey)>,
+    /// Networks and services by their last change.
+    changed: BTreeSet<(u64, Topic)>,
+    subscribers: HashMap<NodeId, Subscriber>,
+    tombstones: usize,
+}
+
+impl Feed {
+    /// An empty one: nodes that know an earlier version get everything.
+    pub(super) fn starting_at(version: u64) -> Self {
+        Self { version, oldest: version, ..Self::default() }
+    }
+
+    pub(super) fn item(&self, key: ItemKey) -> Option<&Item> {
+        self.entries.get(&key)?.item.as_deref().map(|told| &told.item)
+    }
+
+    pub(super) fn topics(&self, key: ItemKey) -> &[Topic] {
+        self.entries.get(&key).map_or(&[], |entry| &entry.topics)
+    }
+
+    pub(super) fn remove(&mut self, key: ItemKey) {
+        self.put(key, &[], None);
+    }
+
+    /// Sets an item, or removes it. A task subscribes its node to its networks and its service.
+    pub(super) fn put(&mut self, key: ItemKey, topics: &[Topic], item: Option<Item>) {
+        let topics = if item.is_some() { topics } else { &[] };
+        if self.item(key) == item.as_ref() && self.topics(key) == topics {
+            return;
+        }
+        let mut entry = self.entries.remove(&key).unwrap_or_default();
+        let before = entry.item.take();
+        // In this order: a subscription that stays never falls to zero.
+        item.iter().for_each(|item| self.subscribe(item, 1));
+        before.iter().for_each(|told| self.subscribe(told, -1));
+        for topic in entry.topics.iter().chain(topics).copied().collect::<BTreeSet<_>>() {
+            self.touch(topic);
+            if let Some(at) = entry.versions.iter().position(|(of, _)| *of == topic) {
+                self.order.remove(&(topic, entry.versions.swap_remove(at).1, key));
+            }
+            entry.versions.push((topic, self.version));
+            self.order.insert((topic, self.version, key));
+        }
+        self.tombstones += usize::from(entry.topics.iter().any(|topic| !topics.contains(topic)));
+        entry.topics = topics.to_vec();
+        entry.item = item.map(|item| {
+            let base = before.filter(|before| only_progressed(before, &item)).map_or(self.version, |told| told.base);
+            Arc::new(Told { item, base, json: OnceLock::new() })
+        });
+        self.entries.insert(key, entry);
+        if self.tombstones > MAX_TOMBSTONES {
+            self.forget_tombstones();
+        }
+    }
+
+    /// A topic is about to change.
+    fn touch(&mut self, topic: Topic) {
+        if matches!(topic, Topic::Network(_) | Topic::Service(_)) {
+            let last = self.after(topic, 0).next_back().map_or(0, |(version, _)| version);
+            self.changed.remove(&(last, topic));
+            self.changed.insert((self.version, topic));
+        }
+    }
+
+    fn subscribe(&mut self, item: &Item, tasks: isize) {
+        let Item::Task(assigned) = item else { return };
+        let Some(node) = assigned.task.node_id else { return };
+        let subscriber = self.subscribers.entry(node).or_default();
+        let networks = assigned.task.networks.iter().map(|attachment| Topic::Network(attachment.network_id));
+        for topic in networks.chain(assigned.task.service_id.map(Topic::Service)) {
+            let subscription = subscriber.topics.entry(topic).or_default();
+            let before = subscription.tasks;
+            subscription.tasks = before.saturating_add_signed(tasks);
+            if before == 0 || subscription.tasks == 0 {
+                (subscription.version, subscriber.version) = (self.version, self.version);
+            }
+        }
+    }
+
+    fn forget_tombstones(&mut self) {
+        self.entries.retain(|key, entry| {
+            for (topic, version) in entry.versions.extract_if(.., |(topic, _)| !entry.topics.contains(topic)) {
+                self.order.remove(&(topic, version, *key));
+            }
+            entry.item.is_some()
+        });
+        self.subscribers.retain(|_, subscriber| {
+            subscriber.topics.retain(|_, subscription| subscription.tasks > 0);
+            !subscriber.topics.is_empty()
+        });
+        self.changed.clear();
+        (self.tombstones, self.oldest) = (0, self.version);
+    }
+
+    /// What has changed in a topic after a version, the oldest first.
+    fn after(&self, topic: Topic, since: u64) -> impl DoubleEndedIterator<Item = (u64, ItemKey)> {
+        let range = (topic, since.saturating_add(1), FIRST)..(topic, u64::MAX, FIRST);
+        self.order.range(range).map(|(_, version, key)| (*version, *key))
+    }
+
+    /// What a node that knows everything up to `since` has not been told; 0: it knows nothing.
+    pub(super) fn news(&self, node: NodeId, since: u64) -> News {
+        let complete = since == 0 || since < self.oldest;
+        let since = if complete { 0 } else { since };
+        let (subscriber, always) = (self.subscribers.get(&node), [Topic::All, Topic::Node(node)]);
+        let follows = |topic: &Topic| {
+            always.contains(topic) || subscriber.and_then(|it| it.topics.get(topic)).is_some_and(|it| it.tasks > 0)
+        };
+        let changed = self.changed.range((since.saturating_add(1), Topic::All)..).map(|(_, topic)| *topic);
+        let changed = always.into_iter().chain(changed.filter(follows));
+        let mut keys: BTreeSet<_> = changed.flat_map(|topic| self.after(topic, since)).map(|(_, key)| key).collect();
+        // Of a topic that the node has entered or left, everything is news.
+        let subscriptions = subscriber.filter(|it| it.version > since).into_iter().flat_map(|it| &it.topics);
+        for (topic, _) in subscriptions.filter(|(_, subscription)| subscription.version > since) {
+            let counts = |(version, key): &(u64, ItemKey)| *version > since || self.topics(*key).contains(topic);
+            keys.extend(self.after(*topic, 0).filter(counts).map(|(_, key)| key));
+        }
+        let mut news = News { complete, version: self.version, ..News::default() };
+        for key in keys {
+            let entry = self.entries.get(&key).filter(|entry| entry.topics.iter().any(follows));
+            match entry.and_then(|entry| entry.item.as_ref()) {
+                Some(item) => news.set.push(Arc::clone(item)),
+                None if complete => {}
+                None => news.gone.push(key),
+            }
+        }
+        news
+    }
+}
+
+fn only_progressed(before: &Item, after: &Item) -> bool {
+    matches!((before, after), (Item::Task(before), Item::Task(after)) if after.task.is_progress_of(&before.task))
+}
