@@ -38,6 +38,13 @@ groups:
         annotations:
           summary: Something is wrong on a node, as a full disk or a part of the daemon that broke off
           action: "`docker info` there, and `meshctl doctor`"
+      - alert: MeshNodeProblem
+        expr: max by (node, problem) (mesh_node_problem) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.node }}: {{ $labels.problem }}"
+          action: "`docker info` at a manager says more, and `meshctl doctor` what to do."
       - alert: MeshCertificateEnds
         expr: mesh_certificate_end_seconds - time() < 7 * 86400
         for: 1h

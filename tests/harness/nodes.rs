@@ -346,6 +346,11 @@ impl Node {
         Ok(())
     }
 
+    /// Ends the programs of its tasks by SIGKILL.
+    pub fn kill_tasks(&self) -> Result<()> {
+        registry::kill_inside(&self.spaces()?)
+    }
+
     /// Pulls the machine's cable.
     pub fn unplug(&self, bed: &Bed) -> Result<()> {
         bed.wire.ip(&[format!("link set {} down", self.host.port)])

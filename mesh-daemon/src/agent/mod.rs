@@ -21,6 +21,8 @@ mod picture;
 mod ports;
 mod session;
 mod shown;
+#[cfg(test)]
+pub(crate) mod simulated;
 mod template;
 #[cfg(test)]
 mod tests;

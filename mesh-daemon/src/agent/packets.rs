@@ -16,6 +16,9 @@ use crate::report::chain;
 /// How often the kernel is looked at although nothing is to change: interfaces and neighbours may have.
 const LOOK: Duration = Duration::from_millis(500);
 
+/// So many passes in a row fail before the packet path counts as broken: one may meet a link that has just gone.
+const MAX_FAILURES: u32 = 4;
+
 /// Where and how.
 #[derive(Debug, Clone)]
 pub struct PacketPathConfig {
@@ -49,7 +52,7 @@ impl PacketPath {
     pub(super) async fn run(&self, mut wanted: watch::Receiver<Option<Desired>>) {
         let _turn = self.shown.packets.lock().await;
         let mut datapath: Option<Datapath> = None;
-        let mut said = String::new();
+        let (mut said, mut failures) = (String::new(), 0_u32);
         loop {
             let now = wanted.borrow_and_update().clone();
             if let Some(desired) = now {
@@ -70,6 +73,9 @@ impl PacketPath {
                 let robbed = datapath.as_ref().and_then(Datapath::robbed);
                 self.robbed.send_if_modified(|was| std::mem::replace(was, robbed) != robbed);
                 self.shown.put_places(datapath.as_ref().map(Datapath::fill).unwrap_or_default());
+                failures = if done.is_ok() { 0 } else { failures.saturating_add(1) };
+                let lasting = done.as_ref().err().filter(|_| failures >= MAX_FAILURES);
+                self.shown.put_datapath_failure(lasting.map(|error| chain(error)));
                 match done {
                     Ok(()) => {
                         said.clear();

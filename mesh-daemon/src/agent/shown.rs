@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
 use super::desired::LeftOut;
-use crate::model::assignment::Picture;
+use crate::model::assignment::{Member, Picture};
 use crate::model::id::{NetworkId, ServiceId, TaskId};
 use crate::model::service::{Protocol, PublishMode};
 use crate::model::task::Task;
@@ -21,6 +21,7 @@ pub struct Shown {
     pub(super) picture: Arc<Mutex<Picture>>,
     places: Arc<Mutex<Vec<Places>>>,
     left_out: Arc<Mutex<LeftOut>>,
+    datapath_failure: Arc<Mutex<Option<String>>>,
     removed: Arc<watch::Sender<bool>>,
     /// Links of tasks that packets find, and whether those to a service do; None until the packet path follows this daemon.
     linked: Arc<watch::Sender<Option<BTreeMap<String, bool>>>>,
@@ -34,6 +35,22 @@ impl Shown {
     pub fn service_names(&self) -> BTreeMap<ServiceId, String> {
         let picture = lock(&self.picture);
         picture.services.values().map(|service| (service.id, service.name.clone())).collect()
+    }
+
+    /// The nodes of the swarm.
+    #[must_use]
+    pub fn members(&self) -> Vec<Member> {
+        lock(&self.picture).members.values().cloned().collect()
+    }
+
+    /// Why the packet path does not follow what the node is told, if that lasts.
+    #[must_use]
+    pub fn datapath_failure(&self) -> Option<String> {
+        lock(&self.datapath_failure).clone()
+    }
+
+    pub(super) fn put_datapath_failure(&self, why: Option<String>) {
+        *lock(&self.datapath_failure) = why;
     }
 
     /// A task of this node.
@@ -87,6 +104,9 @@ impl Shown {
     /// The agent has ended: nothing is to be in the packet path.
     pub fn end(&self) {
         self.put_removed(false);
+        self.put_datapath_failure(None);
+        // The next agent may be of another swarm.
+        lock(&self.picture).members.clear();
         lock(&self.left_out).clear();
     }
 

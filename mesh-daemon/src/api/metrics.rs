@@ -2,7 +2,7 @@
 //!
 //! `METRICS` is the one list: of what is served, and of docs/reference/metrics.md.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::containers::describe;
 use super::error::{Error, refusal};
+use super::problems;
 use super::router::is_stale;
 use super::services::count;
 use super::{Shared, convert};
@@ -78,6 +79,8 @@ struct Swarm {
     managers: BTreeMap<&'static str, u64>,
     /// How many nodes are how.
     nodes: BTreeMap<&'static str, u64>,
+    /// Names of nodes, and kinds of problems.
+    problems: BTreeSet<(String, String)>,
     /// By name of service: tasks that run, and that should.
     services: BTreeMap<String, (u64, u64)>,
 }
@@ -169,6 +172,15 @@ const METRICS: &[Metric] = &[
         let nodes = seen.swarm.iter().flat_map(|swarm| &swarm.nodes);
         nodes.map(|(state, count)| (vec![*state], *count)).collect()
     }),
+    gauge(
+        "mesh_node_problem",
+        &["node", "problem"],
+        "1 while a node has a problem: silent, unreachable, behind, no_vote, certificate, disk_full, datapath, daemon",
+        |seen| {
+            let problems = seen.swarm.iter().flat_map(|swarm| &swarm.problems);
+            problems.map(|(node, kind)| (vec![node.as_str(), kind.as_str()], 1)).collect()
+        },
+    ),
     gauge("mesh_service_tasks_running", &["service"], "Tasks of a service that run", |seen| {
         of_swarm(seen, |(running, _)| running)
     }),
@@ -235,6 +247,11 @@ fn swarm(api: &Shared, view: &View) -> Swarm {
         leads: own.and_then(|node| node.manager.as_ref()).is_some_and(|manager| manager.leader),
         ..Swarm::default()
     };
+    // Nodes choose both, and the encoder escapes nothing.
+    let label = |text: &str| text.replace(['"', '\\', '\n'], "_");
+    for (node, problem) in problems::all(api, view) {
+        swarm.problems.insert((label(&problems::name(node)), label(&problem.kind)));
+    }
     for node in view.nodes().iter() {
         if let Some(manager) = &node.manager {
             *swarm.managers.entry(convert::reachability(manager.reachability)).or_default() += 1;

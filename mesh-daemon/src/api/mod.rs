@@ -34,6 +34,7 @@ mod networks;
 mod nodes;
 mod pass;
 mod payloads;
+mod problems;
 mod query;
 mod router;
 mod server;

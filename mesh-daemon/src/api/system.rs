@@ -184,10 +184,10 @@ pub(super) async fn info(State(api): Api) -> Json<wire::SystemInfo> {
     })
 }
 
-/// From what this manager knows: `info` must answer whatever the others do.
 /// What `docker info` says of a swarm in which nothing changes. Swarm's words.
 const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers are online. Make sure more than half of the managers are online.";
 
+/// From what this manager knows: `info` must answer whatever the others do.
 fn swarm_info(api: &Shared) -> wire::SwarmInfo {
     let local = api.cluster.local();
     let (state, error) = match local.standing {
@@ -219,6 +219,7 @@ fn swarm_info(api: &Shared) -> wire::SwarmInfo {
     info.managers = managers as u64;
     info.cluster = view.cluster().map(|cluster| convert::cluster(cluster, Tokens::Hidden));
     info.warnings = warnings(managers, answering);
+    info.warnings.extend(super::problems::warnings(api, &view));
     info
 }
 

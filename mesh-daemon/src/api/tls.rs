@@ -14,10 +14,15 @@ use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tracing::debug;
+
+use crate::cluster::guests::{Guests, Place};
+
+/// Handshakes at once, so that half of the port's connections stay for who has a certificate; and those from one address.
+const MAX_GUESTS: usize = 256;
+const MAX_GUESTS_OF_ADDRESS: usize = 128;
 
 /// A handshake that takes longer is given up.
 const HANDSHAKE: Duration = Duration::from_secs(5);
@@ -88,6 +93,7 @@ pub enum RemoteError {
 /// A port that lets in whom it trusts.
 pub(super) struct TlsListener {
     listener: TcpListener,
+    guests: Guests,
     acceptor: TlsAcceptor,
 }
 
@@ -95,6 +101,7 @@ pub(super) struct TlsListener {
 pub(super) struct Stranger {
     stream: TcpStream,
     from: SocketAddr,
+    place: Place,
     acceptor: TlsAcceptor,
 }
 
@@ -103,7 +110,11 @@ impl TlsListener {
         let config = config(remote)?;
         let listen = |source| RemoteError::Listen { address: remote.address, source };
         let listener = TcpListener::bind(remote.address).await.map_err(listen)?;
-        Ok(Self { listener, acceptor: TlsAcceptor::from(Arc::new(config)) })
+        Ok(Self {
+            listener,
+            guests: Guests::new(MAX_GUESTS, MAX_GUESTS_OF_ADDRESS),
+            acceptor: TlsAcceptor::from(Arc::new(config)),
+        })
     }
 
     pub(super) fn address(&self) -> Option<SocketAddr> {
@@ -111,26 +122,31 @@ impl TlsListener {
     }
 
     pub(super) async fn accept(&self) -> io::Result<Stranger> {
-        let (stream, from) = self.listener.accept().await?;
-        Ok(Stranger { stream, from, acceptor: self.acceptor.clone() })
+        loop {
+            let (stream, from) = self.listener.accept().await?;
+            match self.guests.admit(from.ip()) {
+                Some(place) => return Ok(Stranger { stream, from, place, acceptor: self.acceptor.clone() }),
+                None => debug!(%from, "a client of the Docker API is refused: too many handshakes are open"),
+            }
+        }
     }
 }
 
 impl Stranger {
     /// The connection, if who is there may use it.
     pub(super) async fn admit(self) -> Option<TlsStream<TcpStream>> {
-        let Self { stream, from, acceptor } = self;
+        let Self { stream, from, place, acceptor } = self;
         // Without these it works all the same.
         let _ = stream.set_nodelay(true);
         let _ = setsockopt(&stream, sockopt::KeepAlive, &true);
         let _ = setsockopt(&stream, sockopt::TcpKeepIdle, &KEEPALIVE);
-        match timeout(HANDSHAKE, acceptor.accept(stream)).await {
-            Ok(Ok(stream)) => Some(stream),
-            Ok(Err(error)) => {
+        match place.run(HANDSHAKE, acceptor.accept(stream)).await {
+            Some(Ok(stream)) => Some(stream),
+            Some(Err(error)) => {
                 debug!(%from, %error, "a client of the Docker API is not let in");
                 None
             }
-            Err(_) => {
+            None => {
                 debug!(%from, "a client of the Docker API says nothing");
                 None
             }

@@ -123,6 +123,9 @@ enum Command {
         /// Where the next daemon finds it.
         #[arg(long)]
         socket: PathBuf,
+        /// Which tasks the node has.
+        #[arg(long)]
+        assignments: PathBuf,
         /// It waits so long for one.
         #[arg(long)]
         seconds: u64,
@@ -217,8 +220,8 @@ fn start(args: Args) -> Result<()> {
     if let Command::Inside { order } = &args.command {
         return Ok(inside::run(order)?);
     }
-    if let Command::Hold { socket, seconds } = &args.command {
-        return Ok(node::hold::run(socket, Duration::from_secs(*seconds))?);
+    if let Command::Hold { socket, assignments, seconds } = &args.command {
+        return Ok(node::hold::run(socket, assignments, Duration::from_secs(*seconds))?);
     }
     if let Command::Pages { folder } = &args.command {
         return pages(folder);

@@ -28,6 +28,7 @@
 pub mod backup;
 pub mod ca;
 pub mod gossip;
+pub mod guests;
 mod line;
 pub mod raft;
 pub mod rpc;

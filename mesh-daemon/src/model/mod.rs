@@ -27,6 +27,7 @@ pub mod network;
 pub mod node;
 pub mod payload;
 pub mod ports;
+pub mod problem;
 pub mod resources;
 pub mod service;
 pub mod standalone;

@@ -10,6 +10,7 @@ use super::cidr::Cidr;
 use super::format;
 use super::id::NodeId;
 use super::meta::{Annotations, Labels, Meta, Version};
+use super::problem::Problem;
 use super::resources::{Platform, Resources};
 
 /// What a user wants of a node.
@@ -70,6 +71,9 @@ pub struct NodeDescription {
     /// Its machine is about to go down: until its daemon has begun anew, the tasks it has move away.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub leaving: bool,
+    /// What it finds wrong with itself, one of each kind.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub problems: Vec<Problem>,
 }
 
 impl Default for NodeDescription {
@@ -82,6 +86,7 @@ impl Default for NodeDescription {
             tls: TlsDescription::default(),
             format: format::first(),
             leaving: false,
+            problems: Vec::new(),
         }
     }
 }

@@ -26,7 +26,7 @@ impl Node {
     /// the node goes on: as it was, if it cannot be.
     pub(super) async fn begin_anew(&mut self, advertise: &str) -> Result<NodeId, NodeError> {
         let member = match std::mem::replace(&mut self.state, State::Outside) {
-            State::Member(member) if member.manager.is_some() => member,
+            State::Member(member) if member.role.manager.is_some() => member,
             other => {
                 self.state = other;
                 return Err(NodeError::NotManager);
@@ -140,7 +140,7 @@ impl Node {
     /// So that whoever asked can go on with it.
     async fn until_it_leads(&self) {
         let State::Member(member) = &self.state else { return };
-        if let Some(manager) = &member.manager {
+        if let Some(manager) = &member.role.manager {
             let leads = async { manager.raft.watch().until(|status| status.leads().is_some()).await };
             // If it takes longer, that is for who goes on to see.
             let _late = tokio::time::timeout(LET_GO, leads).await;

@@ -17,7 +17,7 @@ use crate::api::{
     Cluster, Connection, Doing, Error, Init, Join, Local, LogLine, LogOptions, Restore, RuntimeFacts, Standing, wire,
 };
 use crate::cluster::rpc::Code;
-use crate::doctor::{Finding, Level};
+use crate::doctor::Finding;
 use crate::manager::standalone;
 use crate::model::id::{NetworkId, NodeId, TaskId};
 use crate::model::node::{Node, NodeState};
@@ -73,18 +73,6 @@ impl Face {
             let answer = tokio::time::timeout(PATIENCE, answered).await;
             answer.map_err(|_| Error::internal(format!("not done within {PATIENCE:?}")))?.map_err(|_| stopping())?
         })
-    }
-}
-
-impl Face {
-    fn full_disks(&self) -> Vec<String> {
-        use std::os::unix::fs::MetadataExt as _;
-        let mut folders = vec![self.base.paths.root.clone(), self.base.paths.swarm()];
-        // What is kept of the swarm may have a file system of its own.
-        folders.dedup_by_key(|folder| folder.metadata().map(|of| of.dev()).ok());
-        let findings = folders.iter().map(|folder| crate::doctor::disk(folder));
-        let findings = findings.filter(|finding| finding.level == Level::Broken);
-        findings.map(|finding| format!("{}: {}", finding.found, finding.fix)).collect()
     }
 }
 
@@ -254,9 +242,7 @@ impl Cluster for Face {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let broken = self.base.supervisor.broken().into_iter();
-        let broken = broken.map(|(part, cause)| format!("{part} broke off and is begun anew: {cause}"));
-        broken.chain(self.base.shown.left_out()).chain(self.full_disks()).collect()
+        self.base.problems().into_iter().map(|problem| problem.message).chain(self.base.shown.left_out()).collect()
     }
 
     fn containers(&self) -> Arc<dyn Runtime> {

@@ -5,7 +5,7 @@
 //! this machine and its processes are there ([`crate::cluster::gossip`]). When the daemon has ended, the holder
 //! waits for the next one, gives it the sockets of the tasks' resolvers ([`dns::Kept`]), and ends. It ends too when the
 //! time is over: then nobody has the socket, and all others know at once that the node is given up. What ends all processes
-//! of the node ends it as well.
+//! of the node ends it as well, and so does the end of the node's last task: there is nothing left to wait for.
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -14,9 +14,14 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use crate::agent;
 use crate::dns::{self, Held, Kept};
+use crate::model::state::TaskState;
+
+/// How often it looks whether a task still runs, while the daemon is away.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a place is not held.
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +44,7 @@ pub enum HoldError {
 ///
 /// # Errors
 /// The next daemon would not find it.
-pub fn run(socket: &Path, absence: Duration) -> Result<(), HoldError> {
+pub fn run(socket: &Path, assignments: &Path, absence: Duration) -> Result<(), HoldError> {
     // Whoever stops the daemon's process group does not mean us. Ours alone already: fine.
     let _ = nix::unistd::setsid();
     let failed = |source| HoldError::Listen { path: socket.to_owned(), source };
@@ -48,12 +53,15 @@ pub fn run(socket: &Path, absence: Duration) -> Result<(), HoldError> {
     let (tell, told) = mpsc::channel();
     let by_time = tell.clone();
     let held = Arc::new(Mutex::new(Held::new()));
-    let holds = Arc::clone(&held);
+    let (holds, assignments) = (Arc::clone(&held), assignments.to_owned());
     std::thread::spawn(move || {
         if let Ok(daemon) = io::stdin().as_fd().try_clone_to_owned() {
             dns::follow(&daemon.into(), &holds);
         }
-        std::thread::sleep(absence);
+        let (since, tasks) = (Instant::now(), processes(&assignments).unwrap_or_default());
+        while since.elapsed() < absence && (tasks.is_empty() || tasks.iter().any(|pid| is_alive(*pid))) {
+            std::thread::sleep(POLL_INTERVAL);
+        }
         let _told = by_time.send(None);
     });
     // The next daemon's connection ends with this process.
@@ -70,6 +78,22 @@ pub fn run(socket: &Path, absence: Duration) -> Result<(), HoldError> {
     Ok(())
 }
 
+/// The first processes of the node's tasks; None if one may run whose process is not recorded yet, or none is meant to last.
+fn processes(assignments: &Path) -> Option<Vec<u32>> {
+    let picture = agent::picture_at(assignments).ok()?;
+    let tasks = picture.tasks.values().map(|assigned| &assigned.task);
+    // One that is only to be ready has no process.
+    let live = tasks.filter(|task| task.status.state.is_on_node() && task.desired_state >= TaskState::Running);
+    live.clone().find(|task| task.service_id.is_some() && task.desired_state == TaskState::Running)?;
+    live.map(|task| task.status.container.as_ref().map(|container| container.pid).filter(|pid| *pid != 0)).collect()
+}
+
+/// A zombie is not, unless its other threads run on (proc_pid_status(5)).
+fn is_alive(pid: u32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
+    status.is_ok_and(|status| !(status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n")))
+}
+
 /// Has the holder of the daemon before this one go, if there is one, and takes what it kept. May block, for a moment.
 pub(super) fn take_over(socket: &Path) -> Held {
     UnixStream::connect(socket).map(|holder| dns::take(&holder)).unwrap_or_default()
@@ -79,6 +103,7 @@ pub(super) fn take_over(socket: &Path) -> Held {
 pub(super) struct Holder {
     place: OwnedFd,
     resolvers: Kept,
+    assignments: PathBuf,
     socket: PathBuf,
     absence: Duration,
     /// It lives as long as `resolvers` has the other end of its input.
@@ -87,8 +112,16 @@ pub(super) struct Holder {
 
 impl Holder {
     /// Starts it. A node without one works; but its daemon's end is taken for the node's.
-    pub(super) fn start(place: OwnedFd, resolvers: Kept, socket: PathBuf, absence: Duration) -> Self {
-        let mut holder = Self { place, resolvers, socket, absence, running: None };
+    pub(super) fn start(
+        place: OwnedFd,
+        resolvers: Kept,
+        socket: PathBuf,
+        assignments: &Path,
+        absence: Duration,
+    ) -> Self {
+        // It works in another folder.
+        let assignments = std::path::absolute(assignments).unwrap_or_default();
+        let mut holder = Self { place, resolvers, assignments, socket, absence, running: None };
         holder.keep();
         holder
     }
@@ -117,6 +150,7 @@ impl Holder {
         // The file of this program may have been replaced.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("meshd").arg("hold").arg("--socket").arg(&self.socket);
+        command.arg("--assignments").arg(&self.assignments);
         command.arg("--seconds").arg(self.absence.as_secs().to_string());
         command.stdin(OwnedFd::from(theirs)).stdout(place).stderr(Stdio::null()).current_dir("/");
         let child = command.spawn().map_err(HoldError::Start)?;

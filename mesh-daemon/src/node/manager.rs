@@ -1,19 +1,18 @@
 //! A node as a manager: its log and store, the management port, and, while it leads, the controllers.
 
 use std::convert::Infallible;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::relay::Ways;
 use super::wire::{Book, Serving};
-use super::{NodeError, backups, presence, roles, rotation};
+use super::{NodeError, Paths, backups, presence, roles, rotation};
 use crate::cluster::Line;
 use crate::cluster::ca::UnlockKey;
 use crate::cluster::gossip;
@@ -49,22 +48,21 @@ pub(super) struct Manager {
 }
 
 /// What a manager is made of.
+#[derive(Clone)]
 pub(super) struct Parts {
     pub(super) keeper: Arc<Keeper>,
     pub(super) peers: Arc<Peers>,
     pub(super) book: Arc<Book>,
-    pub(super) gossip: gossip::Handle,
+    pub(super) members: watch::Receiver<Arc<gossip::Members>>,
     pub(super) clock: Clock,
     pub(super) supervisor: Supervisor,
-    /// Where backups are kept.
-    pub(super) backups: PathBuf,
 }
 
 impl Manager {
     /// Opens the log and the port.
-    pub(super) async fn start(parts: Parts, dir: &Path, raft_id: u64) -> Result<Self, NodeError> {
+    pub(super) async fn start(parts: Parts, paths: &Paths, raft_id: u64) -> Result<Self, NodeError> {
         let settings = parts.book.settings();
-        let (path, keeper) = (dir.join("raft.redb"), Arc::clone(&parts.keeper));
+        let (path, keeper) = (paths.log(), Arc::clone(&parts.keeper));
         let is_known = settings.raft_id == Some(raft_id);
         let opened = tokio::task::spawn_blocking(move || -> Result<Disk, NodeError> {
             if is_known {
@@ -77,9 +75,8 @@ impl Manager {
         let wire = Arc::new(Line::new(Arc::clone(&parts.peers)));
         let raft = Raft::start(raft_id, disk, wire, Timing::default()).await?;
         let store = raft.store(parts.clock.clone());
-        let listener = TcpListener::bind(settings.listen)
-            .await
-            .map_err(|source| NodeError::Listen { address: settings.listen, source })?;
+        let listener = parts.peers.network().listen(settings.listen).await;
+        let listener = listener.map_err(|source| NodeError::Listen { address: settings.listen, source })?;
         let relays = Relays::new(rand::random::<u64>);
         let (leads, leading) = watch::channel(None);
         let book = Arc::clone(&parts.book);
@@ -103,12 +100,12 @@ impl Manager {
         tasks.spawn(server.serve(listener, stop.clone()));
         let following = dispatcher.clone();
         tasks.spawn(async move { following.run().await });
-        tasks.spawn(backups::keep(store.clone(), parts.backups, parts.clock.clone()));
+        tasks.spawn(backups::keep(store.clone(), paths.backups(), parts.clock.clone()));
         let leader = Leader {
             raft: raft.clone(),
             store: store.clone(),
             dispatcher: dispatcher.clone(),
-            gossip: parts.gossip,
+            members: parts.members,
             clock: parts.clock,
             leads,
             supervisor: parts.supervisor,
@@ -172,7 +169,7 @@ struct Leader {
     raft: Raft,
     store: Store,
     dispatcher: Dispatcher,
-    gossip: gossip::Handle,
+    members: watch::Receiver<Arc<gossip::Members>>,
     clock: Clock,
     /// The term in which nodes are told what to do.
     leads: watch::Sender<Option<u64>>,
@@ -222,7 +219,7 @@ impl Leader {
         }
         self.leads.send_replace(Some(term));
         let ids = Box::new(|| TaskId::random(&mut rand::rng()));
-        let (presence, members) = (watch::Sender::new(Presence::default()), self.gossip.members());
+        let (presence, members) = (watch::Sender::new(Presence::default()), self.members.clone());
         let ended = tokio::select! {
             ended = crate::manager::lead(&self.store, term, &self.clock, ids) => ended,
             ended = self.dispatcher.supervise(term, presence.subscribe()) => ended,

@@ -12,22 +12,21 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::hold::{self, Holder};
-use super::manager::{Manager, Parts};
+use super::manager::Parts;
+use super::own_role::OwnRole;
 use super::settings::Settings;
-use super::trouble::Trouble;
 use super::wire::Book;
-use super::{Base, NodeError, backups, doctor, ended, place, relay};
+use super::{Base, NodeError, doctor, ended, place, relay};
 use crate::agent::{self, Agent, Heard};
 use crate::cluster::ca;
 use crate::cluster::gossip::{self, Detector, Endpoint, KeyRing, Me, NodeKey, RingKey, Timing};
 use crate::cluster::rpc::Peers;
-use crate::cluster::trust::{Keeper, Renewal};
+use crate::cluster::trust::Keeper;
 use crate::datapath::esp;
 use crate::dns::Kept;
-use crate::model::assignment::{Announcement, OwnNode};
+use crate::model::assignment::Announcement;
 use crate::model::cluster::SharedKey;
 use crate::model::id::NodeId;
-use crate::model::node::Role;
 use crate::model::service::Protocol;
 
 /// Streams to managers at once.
@@ -58,19 +57,14 @@ pub(super) enum Event {
 pub(super) struct Member {
     pub(super) keeper: Arc<Keeper>,
     pub(super) book: Arc<Book>,
-    pub(super) manager: Option<Manager>,
-    pub(super) trouble: Option<Trouble>,
-    /// What the managers hold of it, as last heard.
-    held: Option<OwnNode>,
+    pub(super) role: OwnRole,
     /// When to ask for another certificate again, as long as the managers say that it should be renewed.
     renew_again: Option<tokio::time::Instant>,
     /// When to look again whether a manager must sign its own.
     signs_at: tokio::time::Instant,
     base: Arc<Base>,
-    peers: Arc<Peers>,
     gossip: gossip::Handle,
     holder: Option<Holder>,
-    renewal: Arc<Renewal>,
     heard: mpsc::Receiver<Heard>,
     /// What this node says of itself.
     announcement: watch::Sender<Announcement>,
@@ -155,15 +149,19 @@ impl Member {
             shown: base.shown.clone(),
             supervisor: base.supervisor.clone(),
         });
-        base.examiner.send_replace(Some(Arc::new(examiner(&base, &keeper, &book, &peers, &gossip))));
+        let parts = Parts {
+            keeper: Arc::clone(&keeper),
+            peers,
+            book: Arc::clone(&book),
+            members: gossip.members(),
+            clock: base.clock.clone(),
+            supervisor: base.supervisor.clone(),
+        };
+        base.examiner.send_replace(Some(Arc::new(examiner(&base, parts.clone()))));
+        let role = OwnRole::new(parts, base.paths.clone(), base.stores.clone());
         let stop = CancellationToken::new();
-        let asking = Arc::clone(&book);
-        let managers = move || asking.reaches();
-        let renewal =
-            Renewal::new(Arc::clone(&keeper), Arc::clone(&peers), base.clock.clone(), managers, rand::random::<f64>);
-        let renewal = Arc::new(renewal);
         let mut tasks: JoinSet<Result<(), NodeError>> = JoinSet::new();
-        let (renewing, stopping) = (Arc::clone(&renewal), stop.clone());
+        let (renewing, stopping) = (Arc::clone(&role.renewal), stop.clone());
         tasks.spawn(async move {
             renewing.run(stopping).await;
             Ok(())
@@ -177,16 +175,12 @@ impl Member {
         Ok(Self {
             keeper,
             book,
-            manager: None,
-            trouble: None,
-            held: None,
+            role,
             renew_again: None,
             signs_at: tokio::time::Instant::now(),
             base,
-            peers,
             gossip,
             holder,
-            renewal,
             heard,
             announcement,
             stop,
@@ -195,90 +189,6 @@ impl Member {
             tick: tokio::time::interval(TICK),
             seen: BTreeMap::new(),
         })
-    }
-
-    /// Whether the leader has said what it holds of this node.
-    pub(super) fn is_known(&self) -> bool {
-        self.held.is_some()
-    }
-
-    /// Becomes a manager of this number, if it is not one.
-    pub(super) async fn manage(&mut self, raft_id: u64) -> Result<&Manager, NodeError> {
-        if self.was_another(raft_id) {
-            self.step_down().await;
-        }
-        if self.manager.is_none() {
-            let parts = Parts {
-                keeper: Arc::clone(&self.keeper),
-                peers: Arc::clone(&self.peers),
-                book: Arc::clone(&self.book),
-                gossip: self.gossip.clone(),
-                clock: self.base.clock.clone(),
-                supervisor: self.base.supervisor.clone(),
-                backups: self.base.paths.backups(),
-            };
-            let manager = Manager::start(parts, &self.base.paths.swarm(), raft_id).await?;
-            self.book.keep(|settings| settings.raft_id = Some(raft_id));
-            self.base.stores.send_replace(Some(manager.store.clone()));
-            self.manager = Some(manager);
-        }
-        self.manager.as_ref().ok_or(NodeError::Stopping)
-    }
-
-    /// Whether it was demoted and promoted while it was away: its log is that of a manager that is no more. Numbers grow,
-    /// and none is given twice; a lower one is old news.
-    fn was_another(&self, raft_id: u64) -> bool {
-        self.book.settings().raft_id.is_some_and(|former| former < raft_id)
-    }
-
-    /// As [`Member::manage`]. Where files do not let it, the rest of the node goes on, and says why.
-    ///
-    /// # Errors
-    ///
-    /// For any other reason.
-    pub(super) async fn try_to_manage(&mut self, raft_id: u64) -> Result<(), NodeError> {
-        let is_one = self.manager.is_some() || !self.trouble.as_ref().is_none_or(Trouble::is_due);
-        if is_one && !self.was_another(raft_id) {
-            return Ok(());
-        }
-        match self.manage(raft_id).await.map(drop) {
-            Ok(()) => self.trouble = None,
-            Err(error) if error.is_lasting() => {
-                let now = Trouble::of(&error);
-                if self.trouble.as_ref().is_none_or(|trouble| trouble.why != now.why) {
-                    tracing::error!(why = now.why, "this manager takes no part; the tasks of the node go on");
-                }
-                self.trouble = Some(now);
-            }
-            Err(error) => return Err(error),
-        }
-        Ok(())
-    }
-
-    /// Is a manager no longer: its log goes.
-    async fn step_down(&mut self) {
-        let (manager, trouble) = (self.manager.take(), self.trouble.take());
-        if manager.is_none() && trouble.is_none() && self.book.settings().raft_id.is_none() {
-            return;
-        }
-        self.base.stores.send_replace(None);
-        if let Some(manager) = manager {
-            manager.stop().await;
-        }
-        self.book.keep(|settings| settings.raft_id = None);
-        let keeper = Arc::clone(&self.keeper);
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || keeper.lock(None)).await {
-            // It would wait for a key at its next start, and workers are not asked for one.
-            tracing::error!(error = &error as &dyn std::error::Error, "the keys of the former manager stay locked");
-        }
-        if let Err(error) = std::fs::remove_file(self.base.paths.log()) {
-            tracing::warn!(%error, "the log of the former manager stays behind");
-        }
-        // No worker's disk has the secrets of its swarm. The managers have backups of their own.
-        let cluster = self.keeper.credentials().own().cluster;
-        if let Err(error) = backups::remove(&self.base.paths.backups(), cluster) {
-            tracing::warn!(%error, "backups of the former manager stay behind");
-        }
     }
 
     /// Waits for the next thing that happens. Nothing is lost if it is dropped.
@@ -300,7 +210,7 @@ impl Member {
                         Err(error) => Err(NodeError::Broken(error.to_string())),
                     };
                 }
-                cause = breaks_off(&mut self.manager) => return Err(NodeError::Broken(cause)),
+                cause = self.role.breaks_off() => return Err(NodeError::Broken(cause)),
                 Some(_) = self.streams.join_next() => {}
                 _ = self.tick.tick() => return Ok(Event::Tick),
             }
@@ -318,10 +228,11 @@ impl Member {
             Event::Tick => {
                 self.introduce();
                 self.look_at_addresses();
+                self.announce_problems();
                 let now = tokio::time::Instant::now();
                 if self.renew_again.is_some_and(|at| at <= now) {
                     self.renew_again = Some(now + RENEW_AGAIN);
-                    self.renewal.at_once();
+                    self.role.renewal.at_once();
                 }
                 self.renew_ended(now).await;
                 if let Some(holder) = &mut self.holder {
@@ -329,28 +240,36 @@ impl Member {
                 }
                 // What there was no room for.
                 self.book.keep(|_| {});
-                if self.trouble.is_some()
-                    && let Some(raft_id) = self.book.settings().raft_id
-                {
-                    self.try_to_manage(raft_id).await?;
-                }
-                // The certificate may have come since.
-                self.follow_role().await
+                self.role.tick().await
             }
         }
     }
 
     async fn renew_ended(&mut self, now: tokio::time::Instant) {
-        let Some(manager) = self.manager.as_ref().filter(|_| self.signs_at <= now) else { return };
+        let Some(manager) = self.role.manager.as_ref().filter(|_| self.signs_at <= now) else { return };
         match ended::renew(&self.keeper, &manager.store, &self.base.clock).await {
             // It is to be recorded too.
-            Ok(true) => self.renewal.at_once(),
+            Ok(true) => self.role.renewal.at_once(),
             Ok(false) => {}
             Err(error) => {
                 self.signs_at = now + RENEW_AGAIN;
                 tracing::warn!(error = &error as &dyn std::error::Error, "this manager's certificate has ended");
             }
         }
+    }
+
+    /// Each is announced when it comes and when it goes. Its words may change each second, and would be written as often.
+    fn announce_problems(&self) {
+        let mut problems = self.base.problems();
+        problems.dedup_by(|one, other| one.kind == other.kind);
+        self.announcement.send_if_modified(|said| {
+            let said = &mut said.description.problems;
+            let is_new = !said.iter().map(|it| &it.kind).eq(problems.iter().map(|it| &it.kind));
+            if is_new {
+                *said = problems;
+            }
+            is_new
+        });
     }
 
     /// Addresses come late, and go with a card that fails: published ports answer at those that are there.
@@ -388,12 +307,7 @@ impl Member {
             Heard::Own(own) => {
                 let port = own.data_path_port;
                 self.book.keep(|settings| settings.data_path_port = Some(port));
-                let steps_down = (own.role, own.raft_id) == (Role::Worker, None);
-                self.held = Some(own);
-                if steps_down {
-                    self.step_down().await;
-                }
-                self.follow_role().await?;
+                self.role.hear(own).await?;
             }
             Heard::Keys(keys) => self.rotate(&keys),
             Heard::Renew(roots, now) => self.trust(roots, now).await,
@@ -404,21 +318,6 @@ impl Member {
             Heard::Robbed => self.announcement.send_modify(|said| said.salt = Some(rand::random())),
         }
         Ok(())
-    }
-
-    /// Becomes the manager that it is to be, once its certificate says so too; asks for one that does. The
-    /// manager that was asked before may not have known of the change yet.
-    async fn follow_role(&mut self) -> Result<(), NodeError> {
-        let Some(held) = &self.held else { return Ok(()) };
-        if held.role != self.keeper.credentials().own().role {
-            self.renewal.at_once();
-            return Ok(());
-        }
-        match (held.role, held.raft_id) {
-            (Role::Manager, Some(raft_id)) => self.try_to_manage(raft_id).await,
-            // A worker, or on its way from one to the other: the next word says more.
-            (Role::Manager, None) | (Role::Worker, _) => Ok(()),
-        }
     }
 
     fn rotate(&self, keys: &[SharedKey]) {
@@ -438,15 +337,14 @@ impl Member {
         }
         self.renew_again = now.then(|| tokio::time::Instant::now() + RENEW_AGAIN);
         if now {
-            self.renewal.at_once();
+            self.role.renewal.at_once();
         }
     }
 
     /// Passes on the members that managers know, so that nobody has to be found.
     fn introduce(&self) {
-        let Ok(picture) = agent::picture_at(&self.base.paths.picture()) else { return };
         let own = self.keeper.credentials().own().node;
-        let others = picture.members.values().filter(|member| member.id != own);
+        let others = self.base.shown.members().into_iter().filter(|member| member.id != own);
         let peers: Vec<_> = others
             .filter_map(|member| {
                 Some(gossip::Peer { node: NodeKey(member.id.to_u128()), address: member.gossip?, generation: None })
@@ -470,25 +368,15 @@ impl Member {
     }
 
     async fn end(&mut self) {
-        self.base.stores.send_replace(None);
         self.base.examiner.send_replace(None);
         self.base.book.send_replace(None);
-        if let Some(manager) = self.manager.take() {
-            manager.stop().await;
-        }
+        self.role.stop().await;
         self.stop.cancel();
         // What it has to say yet is said.
         let ended = async { while self.tasks.join_next().await.is_some() {} };
         let _in_time = tokio::time::timeout(LAST_WORDS, ended).await;
         self.tasks.shutdown().await;
         self.base.shown.end();
-    }
-}
-
-async fn breaks_off(manager: &mut Option<Manager>) -> String {
-    match manager {
-        Some(manager) => manager.breaks_off().await,
-        None => std::future::pending().await,
     }
 }
 
@@ -526,20 +414,14 @@ async fn announce_leaving(
 }
 
 /// What looks at this node when a user asks for it.
-fn examiner(
-    base: &Base,
-    keeper: &Arc<Keeper>,
-    book: &Arc<Book>,
-    peers: &Arc<Peers>,
-    gossip: &gossip::Handle,
-) -> doctor::Examiner {
+fn examiner(base: &Base, parts: Parts) -> doctor::Examiner {
     doctor::Examiner {
         pins: base.packets.pins.clone(),
-        keeper: Arc::clone(keeper),
-        book: Arc::clone(book),
-        peers: Arc::clone(peers),
-        members: gossip.members(),
-        clock: base.clock.clone(),
+        keeper: parts.keeper,
+        book: parts.book,
+        peers: parts.peers,
+        members: parts.members,
+        clock: parts.clock,
         picture: base.paths.picture(),
         hostname: base.description.hostname.clone(),
         supervisor: base.supervisor.clone(),
@@ -558,7 +440,7 @@ async fn hold_place(base: &Base, endpoint: &Endpoint) -> (Option<Holder>, Kept) 
         return (None, resolvers);
     }
     let holder = match endpoint.place() {
-        Ok(place) => Some(Holder::start(place, resolvers.clone(), socket, base.absence)),
+        Ok(place) => Some(Holder::start(place, resolvers.clone(), socket, &base.paths.picture(), base.absence)),
         Err(error) => {
             tracing::warn!(%error, "a restart of this daemon will be taken for the node's end");
             None

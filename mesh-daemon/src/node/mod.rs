@@ -17,8 +17,10 @@ pub mod hold;
 mod logs;
 mod manager;
 mod member;
+mod own_role;
 mod place;
 mod presence;
+mod problems;
 mod registries;
 mod relay;
 mod repair;
@@ -26,6 +28,8 @@ mod roles;
 mod rotation;
 mod runtime;
 mod settings;
+#[cfg(test)]
+mod simulation;
 mod swarm;
 mod trouble;
 mod usage;
@@ -122,6 +126,7 @@ pub struct Config {
 }
 
 /// Where things lie.
+#[derive(Clone)]
 struct Paths {
     root: PathBuf,
     run: PathBuf,
@@ -357,7 +362,7 @@ impl Node {
         let raft_id = settings.raft_id;
         let mut member = Member::start(Arc::clone(&self.base), keeper, settings).await?;
         if let Some(raft_id) = raft_id {
-            member.try_to_manage(raft_id).await?;
+            member.role.try_to_manage(raft_id).await?;
         }
         self.state = State::Member(Box::new(member));
         Ok(())
@@ -449,14 +454,14 @@ impl Node {
         let (settings, own) = (member.book.settings(), member.keeper.credentials().own());
         let is_removed = self.base.shown.is_removed();
         Local {
-            standing: match (&member.manager, &member.trouble) {
+            standing: match (&member.role.manager, &member.role.trouble) {
                 _ if is_removed => Standing::Error,
                 (Some(_), _) => Standing::Manager,
                 (None, Some(_)) => Standing::Error,
                 (None, None) => Standing::Worker,
             },
             error: if is_removed { REMOVED.to_owned() } else { error },
-            passes: member.trouble.as_ref().is_some_and(Trouble::passes),
+            passes: member.role.trouble.as_ref().is_some_and(Trouble::passes),
             is_removed,
             node_id: Some(own.node),
             certificate_end: Timestamp::try_from(own.not_after).ok(),
@@ -467,7 +472,7 @@ impl Node {
 
     fn ways(&self) -> Option<Ways> {
         match &self.state {
-            State::Member(member) => member.manager.as_ref().map(|manager| manager.ways.clone()),
+            State::Member(member) => member.role.manager.as_ref().map(|manager| manager.ways.clone()),
             State::Outside | State::Locked(_) | State::Broken(_) => None,
         }
     }

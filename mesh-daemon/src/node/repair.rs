@@ -31,7 +31,7 @@ impl Node {
     pub(super) fn broken(&self) -> Option<&str> {
         match &self.state {
             State::Broken(trouble) => Some(&trouble.why),
-            State::Member(member) => member.trouble.as_ref().map(|trouble| trouble.why.as_str()),
+            State::Member(member) => member.role.trouble.as_ref().map(|trouble| trouble.why.as_str()),
             State::Outside | State::Locked(_) => None,
         }
     }

@@ -10,6 +10,7 @@ use super::{Node, NodeError, State, anew, clean, place, repair};
 use crate::api::{Init, Join};
 use crate::cluster::ca::NodeFiles;
 use crate::cluster::raft::{Raft, Status};
+use crate::cluster::rpc;
 use crate::cluster::trust::{self, Keeper, KeeperError};
 use crate::model::cluster::{Cluster, RootCa};
 use crate::model::format::FORMAT;
@@ -87,7 +88,7 @@ impl Node {
         let node_id = own.id;
         let mut member =
             Member::start(std::sync::Arc::clone(&self.base), std::sync::Arc::new(keeper), settings).await?;
-        let manager = member.manage(FIRST).await?;
+        let manager = member.role.manage(FIRST).await?;
         manager.found(node_id, advertise, rand::random()).await?;
         manager.store.update(|tx| begin(tx, &cluster, &own)).await?;
         member.book.keep(|settings| {
@@ -120,7 +121,8 @@ impl Node {
         // First: a node that cannot be one would stay in the list.
         let data_path = place::data_path(&join.data_path_addr, advertise)?;
         let listen = place::listen(&join.listen_addr, advertise)?;
-        let joined = trust::join(&remotes, &join.token, availability, Some(data_path), &base.clock, JOIN).await?;
+        let joined =
+            trust::join(&rpc::tcp(), &remotes, &join.token, availability, Some(data_path), &base.clock, JOIN).await?;
         let managers: Vec<_> = remotes.into_iter().map(|address| Known::new(None, address, false)).collect();
         let settings = Settings {
             listen,
@@ -206,7 +208,7 @@ impl Node {
 /// on becoming known.
 async fn be_known(member: &mut Member) -> Result<(), NodeError> {
     let deadline = tokio::time::Instant::now() + BECOME;
-    while !member.is_known() {
+    while !member.role.is_known() {
         match tokio::time::timeout_at(deadline, member.next()).await {
             Ok(event) => member.act(event?).await?,
             Err(_) => return is_awaited(member).await,
@@ -226,7 +228,7 @@ async fn is_awaited(member: &Member) -> Result<(), NodeError> {
 async fn become_manager(member: &mut Member, advertise: std::net::SocketAddr) -> Result<(), NodeError> {
     let deadline = tokio::time::Instant::now() + BECOME;
     loop {
-        let raft = member.manager.as_ref().map(|manager| manager.raft.clone());
+        let raft = member.role.manager.as_ref().map(|manager| manager.raft.clone());
         let event = tokio::select! {
             event = member.next() => event?,
             Some(_) = gets_vote(raft) => return Ok(()),
@@ -235,7 +237,7 @@ async fn become_manager(member: &mut Member, advertise: std::net::SocketAddr) ->
         member.act(event).await?;
     }
     is_awaited(member).await?;
-    match &member.manager {
+    match &member.role.manager {
         Some(manager) if !manager.raft.was_asked() => Err(NodeError::NotReached { advertise, within: BECOME }),
         _ => Ok(()),
     }
@@ -280,5 +282,6 @@ pub(super) fn description(runtime: &dyn Runtime, generic: Vec<GenericResource>) 
         tls: Default::default(),
         format: FORMAT,
         leaving: false,
+        problems: Vec::new(),
     }
 }

@@ -135,8 +135,9 @@ impl Managers for Book {
     }
 
     fn is_in_place(&self) -> bool {
+        let address = self.settings().data_path;
         // A machine that cannot say so has it.
-        !matches!(place::interface_of(self.settings().data_path), Ok(None))
+        address.is_loopback() || !matches!(place::interface_of(address), Ok(None))
     }
 
     /// Whichever node it is: the manager that was there may have been replaced while this node was away.

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use mesh_daemon::cluster::ca::{Keys, begin_rotation, rotate_token};
-use mesh_daemon::cluster::rpc::{Code, Link, Refusal};
+use mesh_daemon::cluster::rpc::{Code, Link, Refusal, tcp};
 use mesh_daemon::cluster::trust::join;
 use mesh_daemon::cluster::trust::{JoinError, Recorded};
 use mesh_daemon::model::node::{Availability, Role};
@@ -80,7 +80,7 @@ async fn guessing_is_slowed_down_and_says_so_while_members_go_on() {
 async fn an_answer_that_was_lost_is_given_again_for_the_same_key() {
     let world = World::new().await;
     let (token, roots) = (world.token(Role::Worker), world.own.credentials().roots());
-    let link = Link::guest(&world.address, &roots, &world.hands.clock()).unwrap();
+    let link = Link::guest(&tcp(), &world.address, &roots, &world.hands.clock()).unwrap();
     let (_, csr) = Keys::request().unwrap();
     let first = link.join(&csr, &token, "drain", None, SOON).await.unwrap();
     assert_eq!(link.join(&csr, &token, "drain", None, SOON).await.unwrap(), first);
@@ -102,11 +102,11 @@ async fn the_next_address_is_asked_when_one_does_not_answer() {
     let token = world.token(Role::Worker);
     let wait = Duration::from_millis(500);
     let all = [silent.clone(), world.address.clone()];
-    join(&all, &token, "", None, &clock, wait).await.unwrap();
-    let error = join(&[silent], &token, "", None, &clock, wait).await.unwrap_err();
+    join(&tcp(), &all, &token, "", None, &clock, wait).await.unwrap();
+    let error = join(&tcp(), &[silent], &token, "", None, &clock, wait).await.unwrap_err();
     assert!(error.is_passing(), "{error}");
     assert_eq!(
-        join(&[], &token, "", None, &clock, wait).await.unwrap_err().to_string(),
+        join(&tcp(), &[], &token, "", None, &clock, wait).await.unwrap_err().to_string(),
         "no address of a manager to join at"
     );
 }

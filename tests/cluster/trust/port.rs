@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use mesh_daemon::cluster::ca::Keys;
-use mesh_daemon::cluster::rpc::{Code, Downward, Hello, Link, MAX_MESSAGE, Peers, Upward};
+use mesh_daemon::cluster::rpc::{Code, Downward, Hello, Link, MAX_MESSAGE, Peers, Upward, tcp};
 use mesh_daemon::model::id::NodeId;
 use mesh_daemon::model::node::Role;
 use tokio::net::TcpSocket;
@@ -16,7 +16,7 @@ use super::world::{SOON, World};
 async fn who_has_no_certificate_may_ask_to_join_and_nothing_else() {
     let world = World::new().await;
     let roots = world.own.credentials().roots();
-    let guest = Link::guest(&world.address, &roots, &world.hands.clock()).unwrap();
+    let guest = Link::guest(&tcp(), &world.address, &roots, &world.hands.clock()).unwrap();
     assert!(!guest.root(SOON).await.unwrap().is_empty());
     let refused = [
         guest.raft(1, Bytes::new(), SOON).await.unwrap_err(),
@@ -113,7 +113,7 @@ async fn a_message_that_is_too_long_is_refused_and_the_connection_goes_on() {
     let fits = Bytes::from(vec![0; MAX_MESSAGE]);
     assert_eq!(link.raft(1, fits.clone(), SOON).await.unwrap().len(), fits.len() + 4);
     let roots = world.own.credentials().roots();
-    let guest = Link::guest(&world.address, &roots, &world.hands.clock()).unwrap();
+    let guest = Link::guest(&tcp(), &world.address, &roots, &world.hands.clock()).unwrap();
     let long = guest.join(&"x".repeat(100_000), &world.token(Role::Worker), "", None, SOON).await.unwrap_err();
     assert_eq!(long.code, Code::OutOfRange, "{long}");
 }

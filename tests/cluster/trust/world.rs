@@ -206,7 +206,7 @@ impl World {
     #[expect(clippy::disallowed_methods, reason = "the test is the parent: it aborts or awaits the handle")]
     fn serve(&self, listener: TcpListener) {
         let stop = CancellationToken::new();
-        let serving = tokio::spawn(self.server.clone().serve(listener, stop.clone()));
+        let serving = tokio::spawn(self.server.clone().serve(Box::new(listener), stop.clone()));
         *self.stop.lock().unwrap() = stop;
         *self.serving.lock().unwrap() = Some(serving);
     }
@@ -233,7 +233,8 @@ impl World {
     }
 
     pub(super) async fn try_join(&self, token: &str) -> Result<Member, JoinError> {
-        let joined = join(std::slice::from_ref(&self.address), token, "", None, &self.hands.clock(), SOON).await?;
+        let joined =
+            join(&rpc::tcp(), std::slice::from_ref(&self.address), token, "", None, &self.hands.clock(), SOON).await?;
         let node = joined.keys.own().unwrap().node;
         let files = NodeFiles::new(self.disk.path().join(node.to_string()));
         let keeper = Arc::new(Keeper::adopt(files, joined, self.hands.clock()).unwrap());

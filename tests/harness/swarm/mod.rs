@@ -145,6 +145,7 @@ fn description(hostname: &str) -> NodeDescription {
         },
         format: FORMAT,
         leaving: false,
+        problems: Vec::new(),
     }
 }
 

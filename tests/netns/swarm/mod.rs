@@ -13,6 +13,7 @@ mod meshctl;
 mod mishaps;
 mod payloads;
 mod place;
+mod problems;
 mod reboot;
 mod recovery;
 mod service;

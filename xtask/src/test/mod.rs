@@ -7,7 +7,8 @@ mod boot;
 mod failures;
 mod layers;
 mod leftovers;
-mod released;
+mod mutants;
+pub(crate) mod released;
 mod runner;
 
 use crate::setup::Purpose;
@@ -63,6 +64,8 @@ enum Apart {
     },
     /// Install, upgrade and purge the package on a Debian of its own, through a power cut and a reboot.
     Boot,
+    /// Take each rule of the managers' membership out of a copy of the code: the simulation must find it.
+    Mutants,
 }
 
 /// What came of one layer.
@@ -102,6 +105,7 @@ impl Test {
                 self.passed.splice(..0, ["--ignored", layers::UPGRADE].map(str::to_owned));
             }
             Some(Apart::Boot) => return boot::run(),
+            Some(Apart::Mutants) => return mutants::run(),
             None => {}
         }
         self.run_after(Vec::new())

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 
 /// The `meshd` of a revision of this repository; built once.
-pub(super) fn meshd(revision: &str) -> Result<PathBuf> {
+pub(crate) fn meshd(revision: &str) -> Result<PathBuf> {
     let commit =
         command::read(command::program("git").args(["rev-parse", "--verify", &format!("{revision}^{{commit}}")]))
             .with_context(|| format!("{revision} is no revision of this repository (a shallow clone has few)"))?;

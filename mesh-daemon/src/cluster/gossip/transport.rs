@@ -21,14 +21,16 @@ use super::knock::Knocker;
 use super::member::{Members, NodeKey, Peer};
 use super::notices::{Fact, FactError, Gone};
 use super::seal::KeyRing;
+use crate::cluster::guests::Guests;
 
 /// How many packets are read in a row before timers have their turn.
 const READ_AT_ONCE: usize = 256;
 /// Larger than any packet; what is longer is cut, and then does not authenticate.
 const PACKET: usize = 2048;
-/// How many exchanges of each direction run at a time; more wait. Who holds
-/// connections without a key takes no place from those that this node begins.
+/// How many exchanges this node begins at a time, and takes from one address.
 const EXCHANGES: usize = 4;
+/// How many it takes in all; the oldest makes room for a new one.
+const MAX_SERVED: usize = 16;
 /// So many connections wait to be taken: one of each node that misses this one, and then some.
 const BACKLOG: u32 = 1024;
 /// How long an exchange may take.
@@ -158,6 +160,7 @@ pub struct Endpoint {
     shared: Arc<Shared>,
     udp: Arc<UdpSocket>,
     tcp: TcpListener,
+    guests: Guests,
     address: SocketAddr,
 }
 
@@ -181,7 +184,13 @@ impl Endpoint {
             members: watch::Sender::default(),
             gone: watch::Sender::default(),
         };
-        Ok(Self { shared: Arc::new(shared), udp: Arc::new(udp), tcp, address })
+        Ok(Self {
+            shared: Arc::new(shared),
+            udp: Arc::new(udp),
+            tcp,
+            guests: Guests::new(MAX_SERVED, EXCHANGES),
+            address,
+        })
     }
 
     /// What the rest of the daemon needs.
@@ -228,7 +237,7 @@ impl Endpoint {
                 Some(_) = asked.join_next() => {}
                 Some(_) = served.join_next() => {}
                 Some(_) = knocks.join_next() => {}
-                accepted = self.tcp.accept(), if served.len() < EXCHANGES => self.accept(accepted, &mut served),
+                accepted = self.tcp.accept(), if served.len() <= MAX_SERVED => self.accept(accepted, &mut served),
             }
         }
         self.flush(&mut asked, &mut knocks);
@@ -272,7 +281,7 @@ impl Endpoint {
                 }
                 Transmit::Exchange { with } if asked.len() < EXCHANGES => {
                     let shared = Arc::clone(&self.shared);
-                    asked.spawn(async move { finish(timeout(PATIENCE, ask(&shared, with)).await, with, &shared) });
+                    asked.spawn(async move { finish(timeout(PATIENCE, ask(&shared, with)).await.ok(), with, &shared) });
                 }
                 Transmit::Exchange { .. } => {}
                 // The detector bounds their number.
@@ -289,8 +298,11 @@ impl Endpoint {
     fn accept(&self, accepted: io::Result<(TcpStream, SocketAddr)>, served: &mut JoinSet<()>) {
         match accepted {
             Ok((stream, from)) => {
+                let Some(place) = self.guests.admit(from.ip()) else {
+                    return tracing::debug!(%from, "an exchange of membership is refused: too many are open");
+                };
                 let shared = Arc::clone(&self.shared);
-                served.spawn(async move { finish(timeout(PATIENCE, serve(&shared, stream)).await, from, &shared) });
+                served.spawn(async move { finish(place.run(PATIENCE, serve(&shared, stream)).await, from, &shared) });
             }
             Err(error) => {
                 tracing::debug!(%error, "an exchange of membership was not accepted");
@@ -322,11 +334,11 @@ fn is_of_a_peer(error: &io::Error) -> bool {
     matches!(error.kind(), ConnectionRefused | ConnectionReset | HostUnreachable | NetworkUnreachable | Interrupted)
 }
 
-fn finish(done: Result<io::Result<()>, tokio::time::error::Elapsed>, with: SocketAddr, shared: &Shared) {
+fn finish(done: Option<io::Result<()>>, with: SocketAddr, shared: &Shared) {
     match done {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, %with, "an exchange of membership"),
-        Err(_) => tracing::debug!(%with, "an exchange of membership took too long"),
+        Some(Ok(())) => {}
+        Some(Err(error)) => tracing::debug!(%error, %with, "an exchange of membership"),
+        None => tracing::debug!(%with, "an exchange of membership took too long"),
     }
     shared.wake.notify_one();
 }

@@ -17,7 +17,7 @@ pub(super) const MAX_GUEST_STREAMS: u32 = 4;
 
 /// Connections at once; a new one beyond is closed. Five thousand nodes have a session each, and some more.
 pub(super) const MAX_CONNECTIONS: usize = 16 * 1024;
-/// Connections at once of which nobody has shown a certificate that is good; a new one beyond is closed.
+/// Connections at once of which nobody has shown a certificate that is good; the oldest makes room for a new one.
 pub(super) const MAX_GUESTS: usize = 512;
 /// The same, from one address (of IPv6: one /64), so that nobody takes all the places.
 pub(super) const MAX_GUESTS_OF_ADDRESS: usize = 32;

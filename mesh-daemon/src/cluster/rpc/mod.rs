@@ -18,6 +18,7 @@ mod client;
 mod convert;
 mod face;
 mod limits;
+mod network;
 mod refusal;
 mod relays;
 mod server;
@@ -31,9 +32,9 @@ pub use face::{
     Trust, Upward,
 };
 pub use limits::{MAX_MESSAGE, MAX_RAFT_MESSAGE, MAX_TRUST_MESSAGE};
+pub use network::{Listener, Network, Socket, tcp};
 pub use refusal::{Code, REMOVED, Refusal};
 pub use relays::{Invited, Relays};
-pub(in crate::cluster) use server::neighbourhood;
 pub use server::{Gate, Server, Services};
 pub use tls::{Credentials, TlsError};
 /// For implementations of the traits here, whose methods wait.

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cluster::rpc::{Code, Refusal, neighbourhood};
+use crate::cluster::guests::neighbourhood;
+use crate::cluster::rpc::{Code, Refusal};
 
 /// Failures in a row that an address has free.
 const FREE: u32 = 10;

@@ -2,12 +2,13 @@
 //! manager that has one of that root.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use thiserror::Error;
 
 use crate::cluster::ca::{InvalidToken, JoinToken, KeepError, Keys, RootDigest, root_digest};
-use crate::cluster::rpc::{Code, Link, Refusal};
+use crate::cluster::rpc::{Code, Link, Network, Refusal};
 use crate::model::clock::Clock;
 
 /// Why a node did not join. The texts are Docker's.
@@ -67,6 +68,7 @@ pub struct Joined {
 /// If the token is none, the cluster another, or no manager gives a certificate; of several addresses, the error
 /// of the last one that was asked.
 pub async fn join(
+    network: &Arc<dyn Network>,
     addresses: &[String],
     token: &str,
     availability: &str,
@@ -80,7 +82,7 @@ pub async fn join(
     for address in addresses {
         let asking =
             Asking { address, token, expected: parsed.digest(), availability, data_path, csr: &csr, key: &key };
-        match asking.ask(clock, deadline).await {
+        match asking.ask(network, clock, deadline).await {
             Ok(joined) => return Ok(joined),
             Err(error) if error.is_passing() => last = error,
             Err(error) => return Err(error),
@@ -100,13 +102,13 @@ struct Asking<'a> {
 }
 
 impl Asking<'_> {
-    async fn ask(&self, clock: &Clock, deadline: Duration) -> Result<Joined, JoinError> {
+    async fn ask(&self, network: &Arc<dyn Network>, clock: &Clock, deadline: Duration) -> Result<Joined, JoinError> {
         let wrong = |what| JoinError::Answer { address: self.address.to_owned(), what };
-        let roots = Link::stranger(self.address, clock)?.root(deadline).await?;
+        let roots = Link::stranger(network, self.address, clock)?.root(deadline).await?;
         let roots = std::str::from_utf8(&roots).map_err(|_| wrong("roots that are not PEM"))?;
         let root = self.the_one_of_the_token(roots)?;
         // From here on the other side has shown a certificate of that root: the token's secret is safe with it.
-        let link = Link::guest(self.address, &root, clock)?;
+        let link = Link::guest(network, self.address, &root, clock)?;
         let granted = link.join(self.csr, self.token, self.availability, self.data_path, deadline).await?;
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| wrong("certificates that are not PEM"));
         let keys = Keys { chain: text(&granted.chain)?, key: self.key.to_owned(), data_keys: Vec::new() };

@@ -2,7 +2,9 @@
 
 use crate::model::constraint::{Constraint, architecture};
 use crate::model::id::ServiceId;
+use crate::model::network::HOST_ID;
 use crate::model::node::NodeState;
+use crate::model::problem::DATAPATH;
 use crate::model::resources::Platform;
 use crate::model::task::Task;
 
@@ -13,6 +15,8 @@ use super::candidate::{Candidate, host_ports};
 pub(super) enum Filter {
     /// The node is there and takes tasks.
     Ready,
+    /// Its packet path works, or the task needs none.
+    Datapath,
     /// What the task reserves is left.
     Resources,
     /// The node meets the constraints.
@@ -26,8 +30,15 @@ pub(super) enum Filter {
 }
 
 impl Filter {
-    const ALL: [Self; 6] =
-        [Self::Ready, Self::Resources, Self::Constraints, Self::Platform, Self::HostPorts, Self::MaxReplicas];
+    const ALL: [Self; 7] = [
+        Self::Ready,
+        Self::Datapath,
+        Self::Resources,
+        Self::Constraints,
+        Self::Platform,
+        Self::HostPorts,
+        Self::MaxReplicas,
+    ];
 
     /// How so many refusals read, in SwarmKit's words.
     fn explain(self, nodes: usize) -> String {
@@ -38,6 +49,7 @@ impl Filter {
         match self {
             Self::Ready if nodes == 1 => "1 node not available for new tasks".to_owned(),
             Self::Ready => format!("{nodes} nodes not available for new tasks"),
+            Self::Datapath => on_nodes("packet path not working"),
             Self::Resources => on_nodes("insufficient resources"),
             Self::Constraints => on_nodes("scheduling constraints not satisfied"),
             Self::Platform => on_nodes("unsupported platform"),
@@ -70,6 +82,10 @@ impl<'a> Filters<'a> {
         let placement = &self.task.spec.placement;
         match filter {
             Filter::Ready => node.node.status.state != NodeState::Ready || !node.node.takes_tasks(),
+            Filter::Datapath => {
+                node.node.reported_problems().any(|problem| problem.kind == DATAPATH)
+                    && self.task.networks.iter().any(|network| network.network_id != HOST_ID)
+            }
             Filter::Resources => !node.available.has(&self.task.spec.resources.reservations),
             Filter::Constraints => match &self.constraints {
                 Some(constraints) => constraints.iter().any(|constraint| !constraint.fits(&node.node)),

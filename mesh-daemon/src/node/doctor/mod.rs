@@ -120,7 +120,9 @@ pub(super) fn parts(supervisor: &Supervisor, shown: &agent::Shown) -> Vec<Findin
         };
         Finding::broken("packet path", line, fix)
     });
-    broken.chain(left_out).collect()
+    let fix = "it is tried again twice a second; until it works, this node gets no new task that is in a network";
+    let failure = shown.datapath_failure().map(|why| Finding::broken("packet path", why, fix));
+    broken.chain(failure).chain(left_out).collect()
 }
 
 impl Examiner {
@@ -165,6 +167,10 @@ impl Examiner {
         let answers = futures_util::future::join_all(asked).await;
         let (mut findings, mut reports, mut silent) = (Vec::new(), Vec::new(), Vec::new());
         for (node, answer, now) in answers {
+            if let Some(problem) = node.manager_problem(|node| ways.vote(node.id).is_some()) {
+                let fix = "it could not take over now; if this stays, see its daemon's log, or `docker node demote` it";
+                findings.extend(named(vec![Finding::warning("manager", problem.message, fix)], node.name()));
+            }
             match answer {
                 Ok(report) => {
                     findings.extend(named(report.findings.clone(), &report.hostname));
@@ -219,8 +225,7 @@ impl Examiner {
     fn others(&self) -> Vec<IpAddr> {
         let own = self.keeper.credentials().own().node;
         let family = self.book.settings().data_path.is_ipv4();
-        let members = agent::picture_at(&self.picture).map(|picture| picture.members).unwrap_or_default();
-        let others = members.into_values().filter(|member| member.id != own);
+        let others = self.shown.members().into_iter().filter(|member| member.id != own);
         others.filter_map(|it| it.vteps.into_iter().find(|vtep| vtep.is_ipv4() == family)).take(MAX_MEMBERS).collect()
     }
 

@@ -8,15 +8,15 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use thiserror::Error;
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::Uri;
 
-use super::source::{Sources, connect_from};
+use super::source::Sources;
 use crate::cluster::ca::{Peer, PeerError};
 use crate::cluster::rpc::limits::{REDIAL_FIRST, REDIAL_LAST};
+use crate::cluster::rpc::network::{Network, Socket};
 use crate::model::id::{ClusterId, NodeId};
 use crate::model::node::Role;
 
@@ -62,6 +62,7 @@ pub(in crate::cluster::rpc) enum DialError {
 pub(super) struct Dialler {
     address: String,
     config: Arc<ClientConfig>,
+    network: Arc<dyn Network>,
     whom: Whom,
     sources: Arc<Sources>,
     failed: Arc<Mutex<Option<Failed>>>,
@@ -75,8 +76,9 @@ struct Failed {
 }
 
 impl Dialler {
-    pub(super) fn new(address: &str, config: Arc<ClientConfig>, whom: Whom) -> Self {
-        Self { address: address.to_owned(), config, whom, sources: Arc::default(), failed: Arc::default() }
+    pub(super) fn new(network: &Arc<dyn Network>, address: &str, config: Arc<ClientConfig>, whom: Whom) -> Self {
+        let (network, address) = (Arc::clone(network), address.to_owned());
+        Self { address, config, network, whom, sources: Arc::default(), failed: Arc::default() }
     }
 
     /// It goes on from the address that another had before it.
@@ -93,9 +95,9 @@ impl Dialler {
         self,
     ) -> impl tower::Service<
         Uri,
-        Response = TokioIo<TlsStream<TcpStream>>,
+        Response = TokioIo<TlsStream<Box<dyn Socket>>>,
         Error = DialError,
-        Future = impl Future<Output = Result<TokioIo<TlsStream<TcpStream>>, DialError>> + Send,
+        Future = impl Future<Output = Result<TokioIo<TlsStream<Box<dyn Socket>>>, DialError>> + Send,
     > + Send
     + 'static {
         tower::service_fn(move |_| {
@@ -104,7 +106,7 @@ impl Dialler {
         })
     }
 
-    async fn dial(&self) -> Result<TlsStream<TcpStream>, DialError> {
+    async fn dial(&self) -> Result<TlsStream<Box<dyn Socket>>, DialError> {
         self.may_try()?;
         let dialled = self.connect().await;
         let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
@@ -130,11 +132,10 @@ impl Dialler {
         Err(DialError::Waiting { address: self.address.clone(), reason: failed.reason.clone(), left })
     }
 
-    async fn connect(&self) -> Result<TlsStream<TcpStream>, DialError> {
+    async fn connect(&self) -> Result<TlsStream<Box<dyn Socket>>, DialError> {
         let connect = |source| DialError::Connect { address: self.address.clone(), source };
-        let tcp = connect_from(self.sources.of(&self.address), &self.address).await.map_err(connect)?;
-        tcp.set_nodelay(true).map_err(connect)?;
-        let source = tcp.local_addr().map_err(connect)?.ip();
+        let connected = self.network.connect(self.sources.of(&self.address), &self.address).await;
+        let (tcp, source) = connected.map_err(connect)?;
         let name = ServerName::try_from(MANAGER).map_err(|error| self.handshake(error.to_string()))?;
         let tls = TlsConnector::from(self.config.clone())
             .connect(name, tcp)
@@ -150,7 +151,7 @@ impl Dialler {
     }
 
     /// TLS has seen that a manager's certificate of a trusted root answers; whose, is seen here.
-    fn check(&self, tls: &TlsStream<TcpStream>) -> Result<(), DialError> {
+    fn check(&self, tls: &TlsStream<Box<dyn Socket>>) -> Result<(), DialError> {
         let Whom::Manager { cluster, node } = &self.whom else {
             return Ok(());
         };

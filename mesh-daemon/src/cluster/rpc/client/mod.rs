@@ -16,7 +16,9 @@ pub(super) use self::dial::DialError;
 pub(super) use self::dial::explain;
 use self::dial::{Dialler, Whom};
 use self::source::Sources;
+pub(super) use self::source::connect_from;
 use super::limits::{DIAL, KEEPALIVE, KEEPALIVE_ANSWER, MAX_HEADERS, MAX_PEERS};
+use super::network::{Network, tcp};
 use super::refusal::{Code, Refusal};
 use super::tls::{self, Credentials};
 use crate::model::clock::Clock;
@@ -28,6 +30,7 @@ use crate::model::id::NodeId;
 /// the next call to an address dials anew.
 pub struct Peers {
     credentials: Arc<Credentials>,
+    network: Arc<dyn Network>,
     sources: Arc<Sources>,
     links: Mutex<Table>,
 }
@@ -59,7 +62,17 @@ impl fmt::Debug for Link {
 impl Peers {
     /// No connections yet; they will show these credentials.
     pub fn new(credentials: Arc<Credentials>) -> Self {
-        Self { credentials, sources: Arc::default(), links: Mutex::default() }
+        Self::over(tcp(), credentials)
+    }
+
+    /// The same over any network.
+    pub fn over(network: Arc<dyn Network>, credentials: Arc<Credentials>) -> Self {
+        Self { credentials, network, sources: Arc::default(), links: Mutex::default() }
+    }
+
+    /// What carries its connections.
+    pub fn network(&self) -> &dyn Network {
+        &*self.network
     }
 
     /// The way to the manager at an address (`host:port`). If its node is known, nobody else is spoken with there.
@@ -92,7 +105,7 @@ impl Peers {
     pub fn anew(&self, address: &str, node: Option<NodeId>) -> Result<Link, Refusal> {
         let live = self.credentials.live();
         let whom = Whom::Manager { cluster: live.own.cluster, node };
-        Link::new(Dialler::new(address, live.client.clone(), whom).after(&self.sources))
+        Link::new(Dialler::new(&self.network, address, live.client.clone(), whom).after(&self.sources))
     }
 
     /// Closes connections that nobody is using at the moment; others end with their last call.
@@ -106,19 +119,19 @@ impl Link {
     ///
     /// # Errors
     /// If the address is none.
-    pub fn stranger(address: &str, clock: &Clock) -> Result<Self, Refusal> {
+    pub fn stranger(network: &Arc<dyn Network>, address: &str, clock: &Clock) -> Result<Self, Refusal> {
         let config = tls::stranger(clock).map_err(|error| Refusal::new(Code::Internal, error.to_string()))?;
-        Self::new(Dialler::new(address, config, Whom::Anybody))
+        Self::new(Dialler::new(network, address, config, Whom::Anybody))
     }
 
     /// To a manager of a cluster with these roots (PEM), without a certificate of one's own.
     ///
     /// # Errors
     /// If the address is none, or the roots are none.
-    pub fn guest(address: &str, roots: &str, clock: &Clock) -> Result<Self, Refusal> {
+    pub fn guest(network: &Arc<dyn Network>, address: &str, roots: &str, clock: &Clock) -> Result<Self, Refusal> {
         let config =
             tls::guest(roots, clock).map_err(|error| Refusal::new(Code::InvalidArgument, error.to_string()))?;
-        Self::new(Dialler::new(address, config, Whom::Unknown))
+        Self::new(Dialler::new(network, address, config, Whom::Unknown))
     }
 
     fn new(dialler: Dialler) -> Result<Self, Refusal> {

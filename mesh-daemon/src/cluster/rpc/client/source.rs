@@ -36,7 +36,7 @@ impl Sources {
 }
 
 /// Connects from an address of this node, if it is still one.
-pub(super) async fn connect_from(source: Option<IpAddr>, to: &str) -> io::Result<TcpStream> {
+pub(in crate::cluster::rpc) async fn connect_from(source: Option<IpAddr>, to: &str) -> io::Result<TcpStream> {
     let Some(source) = source else { return TcpStream::connect(to).await };
     let mut last = None;
     for address in lookup_host(to).await?.filter(|address| address.is_ipv4() == source.is_ipv4()) {

@@ -4,7 +4,6 @@
 //! is looked at in the handshake, and held against [`Gate`] then, at each call, and each second: a node that was
 //! removed or changed its role loses its connections at once.
 
-mod guests;
 mod services;
 
 use std::io;
@@ -15,24 +14,23 @@ use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use rustls_pki_types::CertificateDer;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-pub(in crate::cluster) use self::guests::neighbourhood;
-use self::guests::{Guests, Place};
 use super::face::{Dispatcher, Health, Raft, Relay, Trust};
 use super::limits::{
-    GUEST_STAY, HANDSHAKE, KEEPALIVE, KEEPALIVE_ANSWER, MAX_CONNECTIONS, MAX_GUEST_STREAMS, MAX_HEADERS, MAX_STREAMS,
-    RECHECK,
+    GUEST_STAY, HANDSHAKE, KEEPALIVE, KEEPALIVE_ANSWER, MAX_CONNECTIONS, MAX_GUEST_STREAMS, MAX_GUESTS,
+    MAX_GUESTS_OF_ADDRESS, MAX_HEADERS, MAX_STREAMS, RECHECK,
 };
+use super::network::{Listener, Socket};
 use super::refusal::Refusal;
 use super::tls::Credentials;
 use crate::cluster::ca::Peer;
+use crate::cluster::guests::{Guests, Place};
 use crate::model::node::Role;
 
 /// What the cluster says of a certificate that is good by itself: whether the node has been removed, or has
@@ -86,14 +84,14 @@ impl Server {
     }
 
     /// Serves until `stop`; then closes what is open. A connection that fails ends alone.
-    pub async fn serve(self: Arc<Self>, listener: TcpListener, stop: CancellationToken) {
-        let guests = Guests::default();
+    pub async fn serve(self: Arc<Self>, mut listener: Box<dyn Listener>, stop: CancellationToken) {
+        let guests = Guests::new(MAX_GUESTS, MAX_GUESTS_OF_ADDRESS);
         let mut connections = JoinSet::new();
         loop {
             let accepted = tokio::select! {
                 () = stop.cancelled() => break,
                 Some(_) = connections.join_next() => continue,
-                accepted = listener.accept() => accepted,
+                accepted = listener.next() => accepted,
             };
             let (tcp, from) = match accepted {
                 Ok(accepted) => accepted,
@@ -112,15 +110,13 @@ impl Server {
         connections.shutdown().await;
     }
 
-    async fn connection(self: Arc<Self>, tcp: TcpStream, from: SocketAddr, place: Place) {
+    async fn connection(self: Arc<Self>, tcp: Box<dyn Socket>, from: SocketAddr, place: Place) {
         let generation = self.credentials.generation();
         let acceptor = TlsAcceptor::from(self.credentials.live().server.clone());
-        // Small messages wait for nothing; a socket that cannot be told so works all the same.
-        let _ = tcp.set_nodelay(true);
-        let tls = match timeout(HANDSHAKE, acceptor.accept(tcp)).await {
-            Ok(Ok(tls)) => tls,
-            Ok(Err(error)) => return tracing::debug!(%from, %error, "handshake failed"),
-            Err(_) => return tracing::debug!(%from, "handshake took too long"),
+        let tls = match place.run(HANDSHAKE, acceptor.accept(tcp)).await {
+            Some(Ok(tls)) => tls,
+            Some(Err(error)) => return tracing::debug!(%from, %error, "handshake failed"),
+            None => return tracing::debug!(%from, "handshake took too long"),
         };
         let Ok(peer) = self.identify(&tls) else {
             return tracing::warn!(%from, "certificate of this cluster's root does not name a node of it");
@@ -141,14 +137,13 @@ impl Server {
             }
             // It is still told why, call by call, but not for long.
             None => {
-                let _ = timeout(GUEST_STAY, self.speak(tls, caller, MAX_GUEST_STREAMS)).await;
-                drop(place);
+                place.run(GUEST_STAY, self.speak(tls, caller, MAX_GUEST_STREAMS)).await;
             }
         }
     }
 
     /// Whom the certificate names: Ok(None) if there is none, an error if it is not of a node of this cluster.
-    fn identify(&self, tls: &TlsStream<TcpStream>) -> Result<Option<Peer>, ()> {
+    fn identify(&self, tls: &TlsStream<Box<dyn Socket>>) -> Result<Option<Peer>, ()> {
         let Some(leaf) = tls.get_ref().1.peer_certificates().and_then(<[_]>::first) else {
             return Ok(None);
         };
@@ -163,7 +158,7 @@ impl Server {
         Instant::now() + left.min(std::time::Duration::from_secs(365 * 24 * 3600))
     }
 
-    async fn speak(&self, tls: TlsStream<TcpStream>, caller: Caller, streams: u32) {
+    async fn speak(&self, tls: TlsStream<Box<dyn Socket>>, caller: Caller, streams: u32) {
         let routes = self.routes.clone();
         let service = tower::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
             request.extensions_mut().insert(caller.clone());

@@ -1,0 +1,115 @@
+//! What is wrong with a node: the one list for `docker info`, `meshctl doctor` and `/metrics`.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::node::{Node, NodeState, Reachability, Role};
+
+/// Managers hear nothing of it.
+pub const SILENT: &str = "silent";
+/// A manager that does not answer the leader.
+pub const UNREACHABLE: &str = "unreachable";
+/// A manager that lacks much of the log.
+pub const BEHIND: &str = "behind";
+/// It is to be a manager, and has no vote.
+pub const NO_VOTE: &str = "no_vote";
+/// Its certificate should have been renewed by now.
+pub const CERTIFICATE: &str = "certificate";
+/// Its disk is full.
+pub const DISK_FULL: &str = "disk_full";
+/// Its packet path does not follow what it is told.
+pub const DATAPATH: &str = "datapath";
+/// A part of its daemon has failed.
+pub const DAEMON: &str = "daemon";
+
+/// One thing that is wrong.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Problem {
+    /// One of the words of this module. Text, so that managers pass on what only newer nodes know.
+    pub kind: String,
+    /// For people.
+    pub message: String,
+}
+
+impl Problem {
+    /// A problem of this kind.
+    #[must_use]
+    pub fn new(kind: &str, message: impl Into<String>) -> Self {
+        Self { kind: kind.to_owned(), message: message.into() }
+    }
+}
+
+impl Node {
+    /// What it says is wrong with it, as long as it is heard.
+    pub fn reported_problems(&self) -> impl Iterator<Item = &Problem> {
+        let heard = self.description.iter().filter(|_| self.status.state == NodeState::Ready);
+        heard.flat_map(|description| &description.problems)
+    }
+
+    /// What keeps it from being the manager that it is to be; `has_vote` says who is a voter.
+    pub fn manager_problem(&self, has_vote: impl Fn(&Self) -> bool) -> Option<Problem> {
+        if self.spec.role != Role::Manager {
+            return None;
+        }
+        let why = self.manager.as_ref().map(|manager| manager.message.as_str()).filter(|why| !why.is_empty());
+        match (self.manager.as_ref().map(|manager| manager.reachability), why) {
+            (Some(Reachability::Reachable), _) => None,
+            _ if !has_vote(self) => {
+                Some(Problem::new(NO_VOTE, format!("has no vote: {}", why.unwrap_or("its promotion is under way"))))
+            }
+            (Some(Reachability::Unreachable), _) => {
+                Some(Problem::new(UNREACHABLE, why.unwrap_or("manager does not answer the leader")))
+            }
+            (Some(Reachability::Unknown) | None, why) => why.map(|why| Problem::new(BEHIND, why)),
+        }
+    }
+
+    /// What managers see of it beside that, where certificates last for `life`.
+    pub fn observed_problems(&self, now: Timestamp, life: Duration) -> impl Iterator<Item = Problem> {
+        let is_silent = matches!(self.status.state, NodeState::Down | NodeState::Disconnected);
+        let silent = is_silent.then(|| Problem::new(SILENT, format!("does not answer: {}", self.status.message)));
+        // Renewal is due at four fifths. A life that was raised since says nothing of this certificate, hence the week.
+        let soon = (life / 6).min(Duration::from_hours(7 * 24));
+        let end = self.certificate.not_after.filter(|end| end.duration_since(now).as_secs_f64() < soon.as_secs_f64());
+        silent.into_iter().chain(end.map(|end| Problem::new(CERTIFICATE, format!("its certificate ends {end:.0}"))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::id::NodeId;
+    use crate::model::node::ManagerStatus;
+
+    #[test]
+    fn a_manager_that_could_not_take_over_is_told_by_its_reason() {
+        for (reachability, message, has_vote, kind) in [
+            (Reachability::Reachable, "", true, None),
+            (Reachability::Unknown, "", true, None),
+            (Reachability::Unknown, "catching up", true, Some(BEHIND)),
+            (Reachability::Unknown, "catching up", false, Some(NO_VOTE)),
+            (Reachability::Unreachable, "port closed", false, Some(NO_VOTE)),
+            (Reachability::Unreachable, "", true, Some(UNREACHABLE)),
+        ] {
+            let mut node = Node::new(NodeId::from_u128(1), Role::Manager);
+            let (addr, text) = (([192, 0, 2, 1], 2377).into(), message.to_owned());
+            node.manager = Some(ManagerStatus { raft_id: 1, addr, leader: false, reachability, message: text });
+            let problem = node.manager_problem(|_| has_vote);
+            assert_eq!(problem.as_ref().map(|problem| problem.kind.as_str()), kind, "{reachability:?} {has_vote}");
+            assert!(problem.is_none_or(|problem| problem.message.contains(message)));
+        }
+    }
+
+    #[test]
+    fn a_certificate_is_a_problem_once_its_renewal_is_overdue() {
+        for (life_h, left_h, problems) in [(2160, 400, 0), (2160, 100, 1), (2160, -1, 1), (24, 5, 0), (24, 3, 1)] {
+            let mut node = Node::new(NodeId::from_u128(1), Role::Worker);
+            node.certificate.not_after = Timestamp::from_second(left_h * 3600).ok();
+            let found = node.observed_problems(Timestamp::UNIX_EPOCH, Duration::from_hours(life_h));
+            assert_eq!(found.count(), problems, "{left_h} of {life_h} h");
+        }
+    }
+}

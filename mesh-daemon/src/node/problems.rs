@@ -1,0 +1,29 @@
+//! What this node finds wrong with itself, for its own API and for the managers.
+
+use std::os::unix::fs::MetadataExt as _;
+
+use super::Base;
+use crate::doctor::{self, Level};
+use crate::model::problem::{DAEMON, DATAPATH, DISK_FULL, Problem};
+
+/// A message is cut to so many bytes: the verifier's log has megabytes.
+const MAX_MESSAGE: usize = 512;
+
+impl Base {
+    /// What is wrong now.
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let broken = self.supervisor.broken().into_iter();
+        let broken =
+            broken.map(|(part, cause)| Problem::new(DAEMON, format!("{part} broke off and is begun anew: {cause}")));
+        let datapath = self.shown.datapath_failure();
+        let datapath = datapath.map(|why| Problem::new(DATAPATH, format!("the packet path does not work: {why}")));
+        let mut folders = vec![self.paths.root.clone(), self.paths.swarm()];
+        // What is kept of the swarm may have a file system of its own.
+        folders.dedup_by_key(|folder| folder.metadata().map(|of| of.dev()).ok());
+        let full = folders.iter().map(|folder| doctor::disk(folder)).filter(|finding| finding.level == Level::Broken);
+        let full = full.map(|finding| Problem::new(DISK_FULL, format!("{}: {}", finding.found, finding.fix)));
+        let mut all: Vec<_> = broken.chain(datapath).chain(full).collect();
+        all.iter_mut().for_each(|Problem { message, .. }| message.truncate(message.floor_char_boundary(MAX_MESSAGE)));
+        all
+    }
+}

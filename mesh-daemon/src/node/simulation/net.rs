@@ -1,0 +1,102 @@
+//! Wires in memory that behave as TCP does: bytes come late, in order, or once a cut has healed.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf, duplex, split};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::cluster::rpc::{Listener, Network, Socket, async_trait};
+
+const WINDOW: usize = 64 << 10;
+const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// What is wrong with a host's link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Link {
+    /// Nothing passes.
+    Cut,
+    /// A firewall refuses connections to it; its own go out.
+    Closed,
+    /// What it sends is so late.
+    Slow(Duration),
+}
+
+type Accepted = (DuplexStream, SocketAddr);
+
+/// All wires.
+#[derive(Debug, Default)]
+pub(super) struct Net {
+    pub(super) faults: Mutex<BTreeMap<IpAddr, Link>>,
+    ports: Mutex<BTreeMap<SocketAddr, mpsc::Sender<Accepted>>>,
+    connections: Mutex<JoinSet<()>>,
+}
+
+/// One host's end of them.
+#[derive(Debug)]
+pub(super) struct Host(pub(super) Arc<Net>, pub(super) IpAddr);
+
+impl Net {
+    fn fault(&self, host: IpAddr) -> Option<Link> {
+        self.faults.lock().unwrap().get(&host).copied()
+    }
+
+    /// Waits for as long as a segment takes.
+    async fn cross(&self, from: IpAddr, to: IpAddr) {
+        if from == to {
+            return;
+        }
+        sleep(if let Some(Link::Slow(late)) = self.fault(from) { late } else { Duration::from_millis(1) }).await;
+        while [from, to].iter().any(|host| self.fault(*host) == Some(Link::Cut)) {
+            sleep(RETRANSMIT_INTERVAL).await;
+        }
+    }
+
+    async fn carry(&self, way: [IpAddr; 2], mut sent: ReadHalf<DuplexStream>, mut to: WriteHalf<DuplexStream>) {
+        let mut segment = vec![0; WINDOW];
+        loop {
+            let length = sent.read(&mut segment).await.unwrap_or(0);
+            self.cross(way[0], way[1]).await;
+            if length == 0 || to.write_all(&segment[..length]).await.is_err() {
+                return drop(to.shutdown().await);
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl Network for Host {
+    async fn connect(&self, _: Option<IpAddr>, to: &str) -> io::Result<(Box<dyn Socket>, IpAddr)> {
+        let (net, from, to) = (Arc::clone(&self.0), self.1, to.parse::<SocketAddr>().unwrap());
+        net.cross(from, to.ip()).await;
+        let is_open = from == to.ip() || net.fault(to.ip()) != Some(Link::Closed);
+        let port = net.ports.lock().unwrap().get(&to).filter(|_| is_open).cloned();
+        let ((client, near), (far, server)) = (duplex(WINDOW), duplex(WINDOW));
+        port.and_then(|port| port.try_send((server, (from, 40_000).into())).ok())
+            .ok_or(ErrorKind::ConnectionRefused)?;
+        let (near, far) = (split(near), split(far));
+        self.0.connections.lock().unwrap().spawn(async move {
+            tokio::join!(net.carry([from, to.ip()], near.0, far.1), net.carry([to.ip(), from], far.0, near.1));
+        });
+        Ok((Box::new(client), from))
+    }
+
+    async fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {
+        let (port, backlog) = mpsc::channel(128);
+        self.0.ports.lock().unwrap().insert(address, port);
+        Ok(Box::new(backlog))
+    }
+}
+
+#[async_trait]
+impl Listener for mpsc::Receiver<Accepted> {
+    async fn next(&mut self) -> io::Result<(Box<dyn Socket>, SocketAddr)> {
+        let (socket, from) = self.recv().await.ok_or(ErrorKind::NotConnected)?;
+        Ok((Box::new(socket), from))
+    }
+}
