@@ -66,7 +66,7 @@ use crate::report::chain;
 use crate::runtime::{Runtime, RuntimeError};
 use crate::supervisor::Supervisor;
 
-pub use self::desired::KEPT;
+pub use self::desired::{KEPT, NO_ROOM};
 pub use self::gro::is_on as gro_is_on;
 pub use self::packets::{PacketPath, PacketPathConfig};
 pub use self::picture::load as picture_at;
@@ -217,7 +217,7 @@ impl Agent {
         let mut links = links.subscribe();
         let mut names = Names::new(parts.supervisor.clone(), parts.resolvers.clone(), parts.packets.pins.clone());
         let (mut members, mut gone) = (parts.gossip.members(), parts.gossip.gone());
-        let mut removed = parts.shown.watch_removed();
+        let (mut removed, mut news) = (parts.shown.watch_removed(), Vec::new());
         loop {
             let rumours = rumours(&members.borrow_and_update(), &gone.borrow_and_update());
             let linked = links.borrow_and_update().clone();
@@ -236,15 +236,12 @@ impl Agent {
                 parts.shown.put_left_out(left_out);
                 want(&wanted, now);
             }
+            stop.run_until_cancelled(tokio::time::sleep(picture::rest(&running.picture))).await;
             tokio::select! {
-                told = telling.recv() => {
-                    let Some(told) = told else { break };
-                    let mut next = Some(told);
-                    while let Some(told) = next {
-                        running.take(told, &heard, &mut worker).await;
-                        next = telling.try_recv().ok();
-                    }
-                }
+                count = telling.recv_many(&mut news, TOLD_QUEUE) => match count {
+                    0 => break,
+                    _ => running.take_all(&mut news, &heard, &mut worker).await,
+                },
                 // One after the other follows: a look at all of them together is enough.
                 Ok(()) = links.changed() => tokio::time::sleep(SETTLE).await,
                 Ok(()) = members.changed() => {}
@@ -397,7 +394,21 @@ impl Running {
         (running, keeping)
     }
 
-    async fn take(&mut self, told: Told, heard: &mpsc::Sender<Heard>, worker: &mut Worker) {
+    /// Tasks follow once, after the last change that is whole.
+    async fn take_all(&mut self, news: &mut Vec<Told>, heard: &mpsc::Sender<Heard>, worker: &mut Worker) {
+        let last = news.iter().rposition(|told| matches!(told, Told::Change(_, batch, _) if !batch.more));
+        for (at, told) in news.drain(..).enumerate() {
+            self.take(told, heard).await;
+            if last == Some(at) {
+                self.payloads.follow(&mut self.picture.tasks);
+                self.shown.put_picture(&self.picture);
+                worker.follow(&self.picture.tasks, self.fresh);
+                self.changed.send_replace(());
+            }
+        }
+    }
+
+    async fn take(&mut self, told: Told, heard: &mpsc::Sender<Heard>) {
         // The node is gone: the agent is dropped next.
         let tell = async |what: Heard| drop(heard.send(what).await);
         match told {
@@ -421,10 +432,6 @@ impl Running {
                     (self.picture, self.fresh) = (coming, true);
                 }
                 self.version = version;
-                self.payloads.follow(&mut self.picture.tasks);
-                self.shown.put_picture(&self.picture);
-                worker.follow(&self.picture.tasks, self.fresh);
-                self.changed.send_replace(());
             }
             Told::Own(body) => match serde_json::from_slice::<OwnNode>(&body) {
                 Ok(own) => {

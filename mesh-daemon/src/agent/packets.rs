@@ -55,6 +55,13 @@ impl PacketPath {
         let (mut said, mut failures) = (String::new(), 0_u32);
         loop {
             let now = wanted.borrow_and_update().clone();
+            // A node that leaves removes them itself, once nothing is wanted any more.
+            if datapath.is_some() && !self.config.pins.maps().exists() && wanted.has_changed().is_ok() {
+                tracing::error!(
+                    "packet path: its pins were removed, which has detached its programs; it is loaded anew"
+                );
+                datapath = None;
+            }
             if let Some(desired) = now {
                 let done = match &mut datapath {
                     Some(datapath) => datapath.reconcile(&desired).await,

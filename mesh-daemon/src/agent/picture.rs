@@ -18,6 +18,16 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// What the disk did not take is tried again after this.
 const AGAIN: Duration = Duration::from_secs(5);
 
+/// How long to wait after a pass over the whole picture: some times what the pass costs, so that in a burst many changes share
+/// one. A change that comes alone does not wait.
+pub(super) fn rest(picture: &Picture) -> Duration {
+    const PER_ITEM: Duration = Duration::from_micros(150);
+    const MAX_REST: Duration = Duration::from_millis(300);
+    let services: usize = picture.services.values().map(|service| 1 + service.endpoint.ports.len() / 4).sum();
+    let items = services + picture.backends.len() + picture.tasks.len();
+    PER_ITEM.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX)).min(MAX_REST)
+}
+
 /// What was kept; nothing if nothing was.
 ///
 /// # Errors
@@ -48,11 +58,12 @@ pub(super) async fn keep(path: PathBuf, shown: Shown, mut changed: watch::Receiv
     let mut said = None;
     while changed.changed().await.is_ok() {
         let (path, picture) = (path.clone(), shown.picture());
+        let pause = PAUSE.max(4 * rest(&picture));
         // A disk may take its time, and tasks do not wait for it.
         let kept = tokio::task::spawn_blocking(move || save(&path, picture)).await;
         let Err(error) = kept.map_err(io::Error::other).flatten() else {
             said = None;
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(pause).await;
             continue;
         };
         if said.replace(error.kind()) != Some(error.kind()) {

@@ -244,7 +244,7 @@ fn swarm(api: &Shared, view: &View) -> Swarm {
     let own = api.cluster.local().node_id.and_then(|id| view.nodes().get(id));
     let mut swarm = Swarm {
         is_led: !is_stale(),
-        leads: own.and_then(|node| node.manager.as_ref()).is_some_and(|manager| manager.leader),
+        leads: !is_stale() && own.and_then(|node| node.manager.as_ref()).is_some_and(|manager| manager.leader),
         ..Swarm::default()
     };
     // Nodes choose both, and the encoder escapes nothing.

@@ -13,6 +13,7 @@ use super::{Shared, body, convert, lookup, wire};
 use crate::model::id::{ConfigId, SecretId};
 use crate::model::meta::Annotations;
 use crate::model::payload::{CONFIG_BYTES, Config, PayloadSpec, SECRET_BYTES, Secret};
+use crate::model::problem::DISK_FULL;
 use crate::model::service::Service;
 use crate::store::{Key, Tables};
 
@@ -72,6 +73,7 @@ pub(super) async fn create_secret(State(api): Api, body: Body) -> Result<(Status
         return Err(Error::invalid("secret drivers are not supported: give the secret its data"));
     }
     check_size("secret", &spec, SECRET_BYTES)?;
+    check_room("secret", &spec, &api.store()?.view())?;
     let id = SecretId::from_u128(api.cluster.random());
     api.update(|tx| Ok(tx.create(Secret::new(id, spec.clone()))?)).await?;
     Ok(created(id.to_string()))
@@ -83,6 +85,7 @@ pub(super) async fn create_config(State(api): Api, body: Body) -> Result<(Status
     let spec = convert::payload_of_config(&spec)?;
     check_name("config", &spec.annotations.name)?;
     check_size("config", &spec, CONFIG_BYTES)?;
+    check_room("config", &spec, &api.store()?.view())?;
     let id = ConfigId::from_u128(api.cluster.random());
     api.update(|tx| Ok(tx.create(Config::new(id, spec.clone()))?)).await?;
     Ok(created(id.to_string()))
@@ -102,6 +105,21 @@ fn check_name(what: &str, name: &str) -> Result<(), Error> {
         )));
     }
     Ok(())
+}
+
+/// The reserve of managers whose disks are full is for the commands that make room.
+fn check_room(what: &str, spec: &PayloadSpec, view: &Tables) -> Result<(), Error> {
+    const SMALL_BYTES: usize = 16 << 10;
+    let managers = || view.nodes().iter().filter(|node| node.manager.is_some());
+    let full = managers().filter(|node| node.reported_problems().any(|problem| problem.kind == DISK_FULL));
+    let full: Vec<_> = full.map(|node| node.name()).collect();
+    if spec.data.0.len() <= SMALL_BYTES || full.is_empty() || 2 * full.len() < managers().count() {
+        return Ok(());
+    }
+    Err(Error::precondition(format!(
+        "the disk is full on {}: no {what} of more than {SMALL_BYTES} bytes is taken until most managers have room",
+        full.join(", ")
+    )))
 }
 
 fn check_size(what: &str, spec: &PayloadSpec, limit: usize) -> Result<(), Error> {

@@ -38,4 +38,5 @@ pub mod tables;
 
 pub use desired::Desired;
 pub use mesh_common::addr::Mac;
+pub use mesh_common::limits::SERVICES as MAX_SERVICES;
 pub use pins::Pins;

@@ -100,17 +100,17 @@ macro_rules! define {
         }) ),* ];
 
         /// The writes that turn `from` into `to`: first everything that is put, in an order in
-        /// which nothing refers to what is not there yet; then everything that goes, backwards.
+        /// which nothing refers to what is not there yet; then everything that goes, backwards. Of a map
+        /// that has no room for both, what goes goes first.
         pub fn plan(from: &Tables, to: &Tables) -> Vec<Change> {
             let mut puts = Vec::new();
             let mut removals = Vec::new();
             $(
-                for edit in difference(&from.$field, &to.$field) {
-                    match edit {
-                        Edit::Put(..) => puts.push(Change::$variant(edit)),
-                        Edit::Remove(..) => removals.push(Change::$variant(edit)),
-                    }
-                }
+                let (put, gone): (Vec<_>, Vec<_>) =
+                    difference(&from.$field, &to.$field).into_iter().partition(|edit| matches!(edit, Edit::Put(..)));
+                let has_room = to.$field.len() + gone.len() <= $capacity as usize;
+                if has_room { &mut removals } else { &mut puts }.extend(gone.into_iter().map(Change::$variant));
+                puts.extend(put.into_iter().map(Change::$variant));
             )*
             puts.extend(removals.into_iter().rev());
             puts

@@ -85,8 +85,10 @@ pub fn disk(folder: &Path) -> Finding {
             return Finding::warning("disk", format!("{} cannot be looked at: {errno}", folder.display()), "");
         }
     };
+    // ext4 keeps up to 4,096 blocks from root too, and calls them free.
+    let free = stat.f_bfree.saturating_sub(4096).max(stat.f_bavail);
     // Some file systems do not count files: they say that there are none at all.
-    room(folder, stat.f_bfree.saturating_mul(stat.f_frsize), stat.f_files > 0 && stat.f_ffree == 0)
+    room(folder, free.saturating_mul(stat.f_frsize), stat.f_files > 0 && stat.f_ffree == 0)
 }
 
 fn room(folder: &Path, free: u64, no_files: bool) -> Finding {

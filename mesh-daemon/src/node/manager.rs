@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::relay::Ways;
 use super::wire::{Book, Serving};
-use super::{NodeError, Paths, backups, presence, roles, rotation};
+use super::{NodeError, Paths, backups, handover, presence, roles, rotation};
 use crate::cluster::Line;
 use crate::cluster::ca::UnlockKey;
 use crate::cluster::gossip;
@@ -226,6 +226,7 @@ impl Leader {
             ended = roles::lead(&self.raft, &self.store, term) => ended,
             ended = rotation::lead(&self.store, term, &self.clock) => ended,
             ended = upkeep(&self.store, term, &self.clock) => ended,
+            () = handover::lead(&self.raft, &self.dispatcher, &self.leads, term) => Ok(()),
             () = presence::watch(members, &self.store, &presence) => Ok(()),
         };
         if let Err(error) = ended {

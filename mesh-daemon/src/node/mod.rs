@@ -13,6 +13,7 @@ mod ended;
 mod error;
 mod face;
 mod format;
+mod handover;
 pub mod hold;
 mod logs;
 mod manager;

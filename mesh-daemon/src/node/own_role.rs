@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use super::manager::{Manager, Parts};
 use super::trouble::Trouble;
 use super::{NodeError, Paths, backups};
+use crate::cluster::raft;
 use crate::cluster::trust::Renewal;
 use crate::model::assignment::OwnNode;
 use crate::model::node::Role;
@@ -133,7 +134,7 @@ impl OwnRole {
             // It would wait for a key at its next start, and workers are not asked for one.
             tracing::error!(error = &error as &dyn std::error::Error, "the keys of the former manager stay locked");
         }
-        if let Err(error) = std::fs::remove_file(self.paths.log()) {
+        if let Err(error) = raft::remove_log(&self.paths.log()) {
             tracing::warn!(%error, "the log of the former manager stays behind");
         }
         // No worker's disk has the secrets of its swarm. The managers have backups of their own.

@@ -36,10 +36,10 @@ pub(super) async fn watch(
             let them = now.iter().filter(|(_, member)| these.contains(&member.liveness));
             them.map(|(node, _)| NodeId::from_u128(node.0)).collect()
         };
-        use gossip::Liveness::{Away, Down};
+        use gossip::Liveness::{Alive, Away, Down, Suspect};
         let mut away = of(&[Away]);
         away.extend(held.iter().filter(|node: &&NodeId| !now.contains_key(&NodeKey(node.to_u128()))));
-        presence.send_replace(Presence { dead: of(&[Down]), away });
+        presence.send_replace(Presence { alive: of(&[Alive, Suspect]), dead: of(&[Down]), away });
         let looks = began.elapsed() < HELD;
         tokio::select! {
             changed = members.changed() => if changed.is_err() {

@@ -9,7 +9,7 @@ use super::wire::with_port;
 use super::{Node, NodeError, State, anew, clean, place, repair};
 use crate::api::{Init, Join};
 use crate::cluster::ca::NodeFiles;
-use crate::cluster::raft::{Raft, Status};
+use crate::cluster::raft::{Raft, Status, remove_log};
 use crate::cluster::rpc;
 use crate::cluster::trust::{self, Keeper, KeeperError};
 use crate::model::cluster::{Cluster, RootCa};
@@ -189,7 +189,10 @@ impl Node {
         if let Err(error) = self.aside().remove() {
             tracing::warn!(%error, "files that a backup was to replace stay behind");
         }
-        for path in [base.paths.settings(), base.paths.log(), base.paths.picture()] {
+        if let Err(error) = remove_log(&base.paths.log()) {
+            tracing::warn!(%error, "the manager's log stays behind");
+        }
+        for path in [base.paths.settings(), base.paths.picture()] {
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     tracing::warn!(path = %path.display(), %error, "stays behind");

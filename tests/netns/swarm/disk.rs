@@ -18,7 +18,7 @@ const ENOUGH: usize = 200;
 #[test]
 fn a_leader_whose_disk_is_full_steps_down_says_so_and_comes_back() {
     let _turn = turn();
-    let nodes = swarm_on_small_disks(3, 3, 24);
+    let nodes = swarm_on_small_disks(3, 3, 48);
     let publish = format!("{PORT}:{TARGET}");
     let fixed = ["service", "create", "-d", "-q", "--name", "web", "--replicas", "3", "-p", &publish];
     nodes.docker(0, &[&fixed[..], &super::NAMED, &[IMAGE]].concat()).unwrap();

@@ -2,10 +2,17 @@
 
 use std::time::Duration;
 
+use harness::Transport;
+use harness::clients::ask;
 use harness::nodes::Nodes;
 
 use super::failure::with_service;
 use super::{IMAGE, agree, swarm, swarm_on_small_disks, turn};
+
+fn metrics(nodes: &Nodes) -> anyhow::Result<String> {
+    let socket = nodes.nodes[0].socket().display().to_string();
+    Ok(nodes.nodes[0].ns().run(["curl", "-s", "--unix-socket", &socket, "http://localhost/metrics"])?.stdout)
+}
 
 fn warnings(nodes: &Nodes) -> anyhow::Result<String> {
     nodes.docker(0, &["info", "--format", "{{.Warnings}}"])
@@ -37,16 +44,21 @@ fn managers_write_on_when_all_disks_are_full_and_say_whose() {
     let ballast = |at: usize| nodes.nodes[at].state_dir().join("ballast");
     (0..2).for_each(|at| drop(std::fs::write(ballast(at), vec![0; 65 << 20]).unwrap_err()));
     let config = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&config, vec![b'x'; 100_000]).unwrap();
-    for number in 0..12 {
+    std::fs::write(&config, vec![b'x'; 16_000]).unwrap();
+    for number in 0..30 {
         nodes.docker(0, &["config", "create", &format!("c{number}"), config.path().to_str().unwrap()]).unwrap();
     }
+    nodes
+        .until("the manager has said it", |nodes| {
+            Ok(metrics(nodes)?.contains(r#"{node="node1",problem="disk_full"} 1"#))
+        })
+        .unwrap();
     let is_named = |nodes: &Nodes| anyhow::Ok(warnings(nodes)?.contains("node node2: "));
     nodes.until("the worker is named", is_named).unwrap();
-    let socket = nodes.nodes[0].socket().display().to_string();
-    let metrics =
-        nodes.nodes[0].ns().run(["curl", "-s", "--unix-socket", &socket, "http://localhost/metrics"]).unwrap();
-    assert!(metrics.stdout.contains(r#"mesh_node_problem{node="node2",problem="disk_full"} 1"#), "{metrics}");
+    assert!(metrics(&nodes).unwrap().contains(r#"mesh_node_problem{node="node2",problem="disk_full"} 1"#));
+    std::fs::write(&config, vec![b'x'; 17_000]).unwrap();
+    let refused = nodes.nodes[0].refused(&["config", "create", "large", config.path().to_str().unwrap()]).unwrap();
+    assert!(refused.contains("the disk is full on node1"), "{refused}");
     std::fs::remove_file(ballast(1)).unwrap();
     nodes.until("it is named no more", |nodes| Ok(!is_named(nodes)?)).unwrap();
 }
@@ -67,4 +79,13 @@ fn a_node_without_a_packet_path_is_named_and_gets_no_task_that_needs_one() {
         .unwrap();
     drop(taken);
     nodes.until_running(0, "web", 2).unwrap();
+    // Its programs go with their pins.
+    std::fs::remove_dir_all(&nodes.nodes[1].pins).unwrap();
+    agree(&nodes, 0);
+    let (client, node) = (&nodes.bed.clients[0].ns, nodes.nodes[1].host.ip4);
+    nodes
+        .until("it answers again", |_| {
+            (0..10).try_for_each(|_| ask(client, Transport::Tcp, node, 80).map(drop)).map(|()| true)
+        })
+        .unwrap();
 }

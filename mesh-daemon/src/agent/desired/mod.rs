@@ -14,7 +14,7 @@ use super::own;
 use super::wire::Cable;
 use crate::datapath::desired::{Bind, Endpoint, Member, Network, Port, PortRange, Protocol, Service, Subnet, ThisNode};
 use crate::datapath::esp::{self, Secret};
-use crate::datapath::{Desired, Mac, maglev};
+use crate::datapath::{Desired, MAX_SERVICES, Mac, maglev};
 use crate::model::assignment::{Assigned, Backend, Member as Reached, Picture, Reachable};
 use crate::model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::model::meta::Labels;
@@ -33,6 +33,9 @@ const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
 /// How a reason ends why a published port leads nowhere.
 pub const KEPT: &str = "is the swarm's own";
+
+/// How a reason ends why some of many ports do.
+pub const NO_ROOM: &str = "do not fit the map SERVICES";
 
 /// What the node itself knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -145,6 +148,7 @@ pub(super) fn desired(
         }
     }
     give_ports(&mut desired, links, picture);
+    fit_ports(&mut desired, &mut left_out);
     for wrong in desired.sift() {
         *left_out.entry(wrong.to_string()).or_default() += 1;
     }
@@ -214,6 +218,26 @@ fn keep_ports(services: &mut [Service], facts: &Facts) -> LeftOut {
         });
     }
     left_out
+}
+
+/// Where a node has too many addresses for all ports, whoever has the most loses the last ones, and nobody else anything.
+fn fit_ports(desired: &mut Desired, left_out: &mut LeftOut) {
+    let addresses = desired.node.addresses.len();
+    let vips: usize = desired.services.iter().map(|service| service.vips.len()).sum();
+    // One entry an address, and one a family for what other nodes send on.
+    let mut room = (MAX_SERVICES as usize).saturating_sub(vips) / (addresses + 2);
+    let of_services = desired.services.iter_mut().map(|service| &mut service.ports);
+    let mut all: Vec<_> = of_services.chain(desired.endpoints.iter_mut().map(|endpoint| &mut endpoint.ports)).collect();
+    all.sort_by_key(|ports| ports.len());
+    for ports in all {
+        let fitting = ports.len().min(room);
+        room -= fitting;
+        if let Some(first) = ports.get(fitting) {
+            let why = format!("ports from {} on, at {addresses} addresses, {NO_ROOM}", first.published);
+            left_out.insert(why, ports.len() - fitting);
+            ports.truncate(fitting);
+        }
+    }
 }
 
 /// How many tasks of a service are in a network, without those that drain.

@@ -269,3 +269,22 @@ fn each_word_that_a_label_may_say_means_another_thing() {
     let paths: Vec<ReturnPath> = words(RETURN_PATHS).iter().map(|word| named(Some(word))).collect();
     assert_eq!(paths, [ReturnPath::Tunnel, ReturnPath::Direct]);
 }
+
+#[test]
+fn ports_that_do_not_fit_a_node_of_many_addresses_cost_the_largest_service_alone() {
+    let (mut picture, mut facts) = (picture(&[]), facts("192.0.2.1", 1));
+    for (id, ports) in [(ServiceId::from_u128(1), 10_000..20_000), (ServiceId::from_u128(2), 80..81)] {
+        let mut service = Reachable { id, ..reachable() };
+        service.endpoint.vips.clear();
+        service.endpoint.ports =
+            ports.map(|published_port| service::Port { published_port, ..Default::default() }).collect();
+        picture.services.insert(id, service);
+    }
+    facts.addresses = (1..=14).map(|last| [192, 0, 2, last].into()).collect();
+    let (desired, left_out) = desired(&picture, &facts, &BTreeMap::new(), &Rumours::default(), 1);
+    assert_eq!(desired.services.iter().map(|service| service.ports.len()).collect::<Vec<_>>(), [8191, 1]);
+    assert_eq!(
+        left_out,
+        [("ports from 18191 on, at 14 addresses, do not fit the map SERVICES".to_owned(), 1809)].into()
+    );
+}

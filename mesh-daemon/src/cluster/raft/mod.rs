@@ -46,7 +46,7 @@ mod types;
 mod wire;
 mod written;
 
-pub use disk::{Disk, DiskError, Threads, Work};
+pub use disk::{Disk, DiskError, Threads, Work, remove_log};
 pub use members::MemberError;
 pub use peer::{Follower, Raft, StartError, Status, StatusWatch, Timing};
 pub use revive::{Remains, ReviveError, backup};

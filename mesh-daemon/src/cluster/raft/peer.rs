@@ -122,7 +122,7 @@ impl Raft {
         let (room, arriving) = (Semaphore::new(WAITING), tokio::sync::Mutex::new(None));
         let (election_timeout, mut watching) = (Arc::new(ElectionTimeout::default()), JoinSet::new());
         watching.spawn(Arc::clone(&election_timeout).keep(engine.clone(), timing.heartbeat, timing.election));
-        watching.spawn(purge::keep_short(engine.clone(), disk.clone()));
+        watching.spawn(purge::keep_short(engine.clone(), disk.clone(), replica.clone()));
         let inner = Inner {
             id,
             engine,

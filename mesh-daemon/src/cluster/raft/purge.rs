@@ -10,8 +10,9 @@ use tokio::time::{sleep, timeout};
 
 use super::disk::Disk;
 use super::peer::{Engine, Follower};
+use crate::store::{Replica, Tables};
 
-/// A log of so many bytes is large, if its snapshot has not more than half of it.
+/// A log of so many bytes is large, if neither its snapshot nor the payloads that there are have more than half of it.
 const LARGE: u64 = 32 << 20;
 /// How often it is looked at.
 const LOOK: Duration = Duration::from_secs(10);
@@ -20,17 +21,24 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Who has not answered for so long gets a snapshot when it is back.
 const SILENCE: Duration = Duration::from_secs(10);
 
-/// Makes a snapshot and forgets what it has, each time that the log is large.
-pub(super) async fn keep_short(engine: Engine, disk: Disk) {
+/// Makes a snapshot and forgets what it has, each time that the log is large, or most payloads were removed.
+pub(super) async fn keep_short(engine: Engine, disk: Disk, replica: Replica) {
+    // The most that the last snapshot may have of them.
+    let mut most = 0;
     loop {
         sleep(LOOK).await;
-        if disk.log_bytes() < LARGE {
-            continue;
+        let payloads = payload_bytes(&replica.view());
+        most = payloads.max(most);
+        if most < LARGE + 2 * payloads {
+            if disk.log_bytes() < LARGE {
+                continue;
+            }
+            let Ok(snapshot) = disk.snapshot_bytes().await else { return };
+            if disk.log_bytes() < 2 * snapshot.max(payloads) {
+                continue;
+            }
         }
-        let Ok(snapshot) = disk.snapshot_bytes().await else { return };
-        if disk.log_bytes() < 2 * snapshot {
-            continue;
-        }
+        most = payloads;
         let applied = engine.metrics().borrow_watched().last_applied.map_or(0, |log_id| log_id.index);
         let is_made = || engine.metrics().borrow_watched().snapshot.is_some_and(|log_id| log_id.index >= applied);
         // It may be there, and wait for a manager that lags.
@@ -48,6 +56,13 @@ pub(super) async fn keep_short(engine: Engine, disk: Disk) {
             return;
         }
     }
+}
+
+/// What secrets and configs hold.
+fn payload_bytes(view: &Tables) -> u64 {
+    let specs =
+        view.configs().iter().map(|config| &config.spec).chain(view.secrets().iter().map(|secret| &secret.spec));
+    specs.map(|spec| spec.data.0.len() as u64).sum()
 }
 
 /// The last entry up to this one that all managers have which answer this one, if it leads.

@@ -260,3 +260,17 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_plan_between_two_tables_that_fit_a_map_never_overfills_it() {
+    let capacity = mesh_common::limits::LOCALS;
+    let [mut tables, wanted] = [0, capacity / 2].map(|first| Tables {
+        locals: (first..first + capacity).map(|number| (Addr::v4(number.to_be_bytes()), 1)).collect(),
+        ..Tables::default()
+    });
+    for change in plan(&tables, &wanted) {
+        tables.apply(change);
+        assert!(tables.locals.len() <= capacity as usize);
+    }
+    assert_eq!(tables, wanted);
+}

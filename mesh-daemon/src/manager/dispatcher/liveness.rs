@@ -57,3 +57,9 @@ pub(super) fn judge(node: &Node, signs: Signs) -> Option<(NodeState, &'static st
     };
     (now.0 != node.status.state).then_some(now)
 }
+
+/// The same of a node that lives, by a leader whom nobody reaches: the silence is likely the leader's fault.
+pub(super) fn spared(judged: (NodeState, &'static str)) -> (NodeState, &'static str) {
+    let unreached = (NodeState::Disconnected, "no node reaches the leader: is its port (2377/tcp) open?");
+    if judged.0 == NodeState::Down { unreached } else { judged }
+}

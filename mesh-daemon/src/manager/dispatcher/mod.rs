@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 use self::board::Board;
 use self::feed::News;
-use self::liveness::{HEARD, Signs, judge};
+use self::liveness::{HEARD, Signs, judge, spared};
 use self::session::Session;
 use super::standalone;
 use crate::cluster::ca::Peer;
@@ -65,6 +65,8 @@ pub const MAX_STATUSES: usize = 10_000;
 /// Which nodes are there, as membership has it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Presence {
+    /// Their daemons run.
+    pub alive: BTreeSet<NodeId>,
     /// They are dead.
     pub dead: BTreeSet<NodeId>,
     /// Their daemons are away, and will be back.
@@ -111,6 +113,8 @@ struct Sessions {
     of: HashMap<NodeId, Live>,
     /// Since when nodes have been known here.
     known: HashMap<NodeId, Instant>,
+    /// When this leader last had no session but its own.
+    unreached_at: Option<Instant>,
     /// When the next description of each may be written.
     describes_at: HashMap<NodeId, Instant>,
 }
@@ -125,6 +129,11 @@ impl Sessions {
         for node in view.nodes().iter() {
             self.known.entry(node.id).or_insert_with(Instant::now);
         }
+    }
+
+    /// Whether any node but the leader's own has a session.
+    fn has_others(&self, leader: Option<NodeId>) -> bool {
+        self.of.iter().any(|(node, live)| Some(*node) != leader && live.connected && live.heard.elapsed() < HEARD)
     }
 
     /// What the slowest node has in force, of those that are there and have ever put anything in force.
@@ -214,6 +223,11 @@ impl Dispatcher {
                 // Nobody could come either.
                 since += late;
             }
+            if self.inner.leading.borrow().is_none() {
+                // It takes no sessions now.
+                since = Instant::now() + REUNION;
+                continue;
+            }
             let changes = self.inner.judge_all(since, &presence.borrow());
             if changes.is_empty() {
                 continue;
@@ -247,6 +261,12 @@ impl Dispatcher {
                 Ok(()) => {}
             }
         }
+    }
+
+    /// Whether other nodes get through to this leader.
+    #[must_use]
+    pub fn is_reached(&self) -> bool {
+        self.inner.sessions().has_others(self.inner.leader_node())
     }
 
     /// Has a node open a stream to this manager: `down` is sent to it, what it sends is returned.
@@ -472,6 +492,10 @@ impl Inner {
         let period = period(&view);
         let mut sessions = self.sessions();
         sessions.know(&view);
+        if !sessions.has_others(self.leader_node()) {
+            sessions.unreached_at = Some(Instant::now());
+        }
+        let is_unreached = sessions.unreached_at.is_some_and(|at| at.elapsed() < REUNION);
         let there = view.nodes().iter().filter(|node| sessions.of.get(&node.id).is_some_and(|live| live.connected));
         let addresses: BTreeSet<_> = there.filter_map(|node| node.gossip_addr).collect();
         let judged = view.nodes().iter().filter_map(|node| {
@@ -494,6 +518,8 @@ impl Inner {
             let judged = if is_replaced {
                 let replaced = (NodeState::Down, "another node has joined at its address");
                 (node.status.state != NodeState::Down).then_some(replaced)
+            } else if is_unreached && presence.alive.contains(&node.id) {
+                judge(node, signs).map(spared).filter(|(state, _)| *state != node.status.state)
             } else {
                 judge(node, signs)
             };

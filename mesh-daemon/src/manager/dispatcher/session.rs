@@ -37,7 +37,6 @@ pub(super) struct Session {
     up: Stream<Upward>,
     changed: watch::Receiver<u64>,
     invitations: mpsc::Receiver<Downward>,
-    leading: watch::Receiver<Option<u64>>,
     outbox: VecDeque<Downward>,
     /// Whether the node fetches what secrets and configs hold.
     fetches_payloads: bool,
@@ -70,7 +69,7 @@ impl Session {
         format: u32,
     ) -> Self {
         let since = if hello.session == inner.name() { hello.version } else { 0 };
-        let (changed, leading) = (inner.changed.subscribe(), inner.leading.clone());
+        let changed = inner.changed.subscribe();
         let welcome = Downward::Welcome { session: inner.name(), heartbeat_ms: inner.heartbeat_ms() };
         let mut session = Self {
             inner,
@@ -79,7 +78,6 @@ impl Session {
             up,
             changed,
             invitations,
-            leading,
             outbox: VecDeque::from([welcome]),
             fetches_payloads: hello.fetches_payloads,
             format,
@@ -101,7 +99,14 @@ impl Session {
     pub(super) fn into_stream(self) -> Stream<Downward> {
         futures_util::stream::unfold(Some(self), |session| async move {
             let mut session = session?;
-            match session.next().await {
+            let mut leading = session.inner.leading.clone();
+            // Also in the middle of a write, which may hang for the same reason.
+            let next = tokio::select! {
+                biased;
+                () = async { drop(leading.wait_for(Option::is_none).await) } => None,
+                next = session.next() => Some(next),
+            };
+            match next.unwrap_or_else(|| Err(session.inner.not_leading())) {
                 Ok(Some(down)) => Some((Ok(down), Some(session))),
                 Ok(None) => None,
                 Err(refusal) => Some((Err(refusal), None)),
@@ -132,11 +137,6 @@ impl Session {
                     // The node has begun another session.
                     None => return Err(Refusal::new(Code::Aborted, "another session of this node has begun")),
                 },
-                moved = self.leading.changed() => {
-                    if moved.is_err() || self.leading.borrow().is_none() {
-                        return Err(self.inner.not_leading());
-                    }
-                }
             }
         }
     }

@@ -115,6 +115,8 @@ pub(super) fn parts(supervisor: &Supervisor, shown: &agent::Shown) -> Vec<Findin
     let left_out = shown.left_out().into_iter().map(|line| {
         let fix = if line.ends_with(agent::KEPT) {
             "publish another port: `docker service update --publish-rm`, `--publish-add`"
+        } else if line.ends_with(agent::NO_ROOM) {
+            "publish fewer ports, or at fewer addresses (`meshd node --published-at data-path`)"
         } else {
             "let that node leave and join with a `--data-path-addr` of the family that the others have"
         };
@@ -418,9 +420,8 @@ fn away(node: &Node, why: &str) -> Finding {
             format!("down: {}", node.status.message),
             "start its daemon, or remove it: `docker node rm`",
         ),
-        NodeState::Ready | NodeState::Unknown | NodeState::Disconnected => {
-            Finding::broken("node", why, "see its daemon's log")
-        }
+        NodeState::Disconnected => Finding::broken("node", &node.status.message, "see its daemon's log"),
+        NodeState::Ready | NodeState::Unknown => Finding::broken("node", why, "see its daemon's log"),
     };
     let name = if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() };
     Finding { node: name, ..finding }

@@ -239,3 +239,35 @@ fn managers_come_and_go_in_any_order_and_the_swarm_keeps_its_rules() {
             .block_on(play(seed));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_whose_port_is_closed_gives_the_lead_away_and_no_task_up() {
+    let mut world = World::new(0).await;
+    for command in [Command::Join(1, Role::Manager), Command::Join(2, Role::Manager), Command::Deploy] {
+        world.settle().await;
+        world.play(command, Fault::None).await;
+    }
+    let closed = world.leader().unwrap().0;
+    world.impair(closed, Link::Closed);
+    sleep(Duration::from_secs(40)).await;
+    assert_ne!(world.leader().unwrap().0, closed);
+    world.check_quorum().await;
+    world.net.faults.lock().unwrap().clear();
+    world.settle().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_without_a_quorum_sends_its_workers_to_the_next_one() {
+    let mut world = World::new(0).await;
+    for (machine, role) in [(1, Role::Manager), (2, Role::Manager), (3, Role::Worker)] {
+        world.settle().await;
+        world.play(Command::Join(machine, role), Fault::None).await;
+    }
+    let (former, worker) = (world.leader().unwrap().0, &world.machines[3]);
+    let status = || world.leader().unwrap().1.store.view().nodes().get(worker.node.unwrap()).unwrap().status.clone();
+    let before = status();
+    world.impair(former, Link::CutBut(worker.address.ip()));
+    sleep(Duration::from_secs(30)).await;
+    assert_ne!(world.leader().unwrap().0, former);
+    assert_eq!(status(), before);
+}

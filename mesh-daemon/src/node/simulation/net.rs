@@ -21,7 +21,9 @@ const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) enum Link {
     /// Nothing passes.
     Cut,
-    /// A firewall refuses connections to it; its own go out.
+    /// Nothing passes, but to and from this host.
+    CutBut(IpAddr),
+    /// A firewall refuses connections to it, and resets those that it has; its own go out.
     Closed,
     /// What it sends is so late.
     Slow(Duration),
@@ -46,13 +48,21 @@ impl Net {
         self.faults.lock().unwrap().get(&host).copied()
     }
 
+    fn is_open(&self, from: IpAddr, to: IpAddr) -> bool {
+        from == to || self.fault(to) != Some(Link::Closed)
+    }
+
     /// Waits for as long as a segment takes.
     async fn cross(&self, from: IpAddr, to: IpAddr) {
         if from == to {
             return;
         }
         sleep(if let Some(Link::Slow(late)) = self.fault(from) { late } else { Duration::from_millis(1) }).await;
-        while [from, to].iter().any(|host| self.fault(*host) == Some(Link::Cut)) {
+        let is_cut = |host, other| match self.fault(host) {
+            Some(Link::CutBut(reached)) => reached != other,
+            fault => fault == Some(Link::Cut),
+        };
+        while is_cut(from, to) || is_cut(to, from) {
             sleep(RETRANSMIT_INTERVAL).await;
         }
     }
@@ -74,14 +84,25 @@ impl Network for Host {
     async fn connect(&self, _: Option<IpAddr>, to: &str) -> io::Result<(Box<dyn Socket>, IpAddr)> {
         let (net, from, to) = (Arc::clone(&self.0), self.1, to.parse::<SocketAddr>().unwrap());
         net.cross(from, to.ip()).await;
-        let is_open = from == to.ip() || net.fault(to.ip()) != Some(Link::Closed);
+        let is_open = net.is_open(from, to.ip());
         let port = net.ports.lock().unwrap().get(&to).filter(|_| is_open).cloned();
         let ((client, near), (far, server)) = (duplex(WINDOW), duplex(WINDOW));
         port.and_then(|port| port.try_send((server, (from, 40_000).into())).ok())
             .ok_or(ErrorKind::ConnectionRefused)?;
         let (near, far) = (split(near), split(far));
         self.0.connections.lock().unwrap().spawn(async move {
-            tokio::join!(net.carry([from, to.ip()], near.0, far.1), net.carry([to.ip(), from], far.0, near.1));
+            let carried = async {
+                tokio::join!(net.carry([from, to.ip()], near.0, far.1), net.carry([to.ip(), from], far.0, near.1))
+            };
+            let closed = async {
+                while net.is_open(from, to.ip()) {
+                    sleep(RETRANSMIT_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                _ = carried => {}
+                () = closed => {}
+            }
         });
         Ok((Box::new(client), from))
     }

@@ -21,7 +21,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::pages::Pages;
-use self::reserve::Reserve;
+use self::reserve::Reserved;
+pub use self::reserve::remove_log;
 use super::types::Entry;
 use super::written::Written;
 use crate::cluster::ca::Cipher;
@@ -36,8 +37,8 @@ const SNAPSHOT_BYTES: &str = "snapshot-bytes";
 
 /// redb's own cache: entries are read once, so a large one would only hold memory.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
-/// A snapshot lies in pieces of this size.
-const PIECE_BYTES: usize = 1024 * 1024;
+/// A snapshot lies in pieces of this size: redb rounds each up to a power of two, with its seal.
+const PIECE_BYTES: usize = 1023 * 1024;
 
 /// A full disk is looked at so often.
 const LOOK_FOR_ROOM: Duration = Duration::from_millis(500);
@@ -136,8 +137,6 @@ pub(super) struct File {
     ends: CancellationToken,
     /// How many bytes the entries of the log have.
     log_bytes: AtomicU64,
-    /// A simulated disk has none.
-    reserve: Option<Mutex<Reserve>>,
 }
 
 pub(super) type Again = Box<dyn Fn() -> Result<Database, DatabaseError> + Send + Sync>;
@@ -159,8 +158,8 @@ impl Disk {
     /// If it cannot be opened, or is damaged, or was encrypted under another key.
     pub fn open(path: &Path, cipher: Arc<Cipher>) -> Result<Self, DiskError> {
         let own = path.to_owned();
-        let again: Again = Box::new(move || builder().create(&own));
-        Self::with(|| builder().create(path), Some(again), path, cipher, Arc::new(Threads))
+        let open = move || builder().create_with_backend(Reserved::open(&own)?);
+        Self::with(open.clone(), Some(Box::new(open)), path, cipher, Arc::new(Threads))
     }
 
     /// As [`Disk::open`], on a disk that is none: for simulations. `name` stands in errors.
@@ -192,8 +191,7 @@ impl Disk {
             let (failure, ends) = (watch::Sender::new(None), CancellationToken::new());
             let (is_spent, begins) = (AtomicBool::new(false), AtomicBool::new(false));
             let (path, log_bytes) = (path.clone(), AtomicU64::new(0));
-            let reserve = again.as_ref().map(|_| Mutex::new(Reserve::new(&path)));
-            let file = File { database, again, cipher, path, failure, is_spent, begins, ends, log_bytes, reserve };
+            let file = File { database, again, cipher, path, failure, is_spent, begins, ends, log_bytes };
             file.prepare()?;
             file.check()?;
             file.weigh()?;
@@ -477,9 +475,6 @@ impl File {
         self.log_bytes.fetch_add(added, Ordering::Relaxed);
         self.log_bytes.fetch_sub(removed, Ordering::Relaxed);
         self.has_room();
-        if let Some(reserve) = &self.reserve {
-            reserve.lock().unwrap_or_else(PoisonError::into_inner).keep();
-        }
         Ok(())
     }
 

@@ -1,54 +1,137 @@
-//! Keeps disk blocks allocated beyond the end of the log's file.
+//! The log's file, and a file of ballast beside it that gives way when the disk is full.
 //!
-//! Images, volumes and logs of containers share its file system, and one global service can fill that of every manager. A file
-//! of ballast would not do: whoever fills the disk takes its room the moment that it is removed.
+//! Images, volumes and logs of containers share the file system, and one global service can fill that of every manager. The
+//! ballast gives one write's worth at a time: whoever fills the disk would take the rest.
 
-use std::fs::OpenOptions;
+use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use redb::backends::FileBackend;
+use redb::{BackendError, DatabaseError, StorageBackend};
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 
-/// Some hundred thousand changes of tasks.
-const RESERVE_BYTES: u64 = 128 << 20;
+use super::is_full;
+
+/// Some ten thousand changes of tasks.
+const RESERVE_BYTES: u64 = 64 << 20;
 /// Of a small file system it is this part.
 const SHARE: u64 = 8;
-/// A reserve that could not be had is asked for again after this.
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// What a file system needs beside the bytes of a write.
+const SLACK_BYTES: u64 = 16 << 10;
+/// What was used of it is asked for again so often.
+const REFILL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The reserve of one file.
-pub(super) struct Reserve {
-    path: PathBuf,
-    /// How long the file was at the last attempt.
-    length: u64,
-    /// When that failed.
-    failed: Option<Instant>,
+/// Removes a manager's log, and its reserve.
+///
+/// # Errors
+///
+/// If one of them is there and stays.
+pub fn remove_log(path: &Path) -> io::Result<()> {
+    [path, &ballast(path)].into_iter().try_for_each(|file| match fs::remove_file(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    })
 }
 
-impl Reserve {
-    pub(super) fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), length: 0, failed: None }
+fn ballast(log: &Path) -> PathBuf {
+    log.with_extension("reserve")
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
+}
+
+/// What redb writes to.
+#[derive(Debug)]
+pub(super) struct Reserved {
+    file: FileBackend,
+    ballast: PathBuf,
+    refill_at: Mutex<Instant>,
+}
+
+impl Reserved {
+    pub(super) fn open(path: &Path) -> Result<Self, DatabaseError> {
+        Ok(Self { file: FileBackend::new(open(path)?)?, ballast: ballast(path), refill_at: Mutex::new(Instant::now()) })
     }
 
-    /// Called after each write: a file that grows uses its reserve up, and one that shrinks loses it.
-    pub(super) fn keep(&mut self) {
-        let Ok(length) = self.path.metadata().map(|file| file.len()) else { return };
-        if length == self.length && self.failed.is_none_or(|at| at.elapsed() < RETRY_INTERVAL) {
-            return;
+    /// Frees so many bytes; false if there are none left.
+    fn release(&self, bytes: u64) -> io::Result<bool> {
+        let ballast = open(&self.ballast)?;
+        let left = ballast.metadata()?.len();
+        ballast.set_len(left.saturating_sub(bytes))?;
+        Ok(left > 0)
+    }
+
+    /// Only where as much stays free: the first room that an operator makes is for others.
+    fn refill(&self) -> io::Result<()> {
+        let ballast = open(&self.ballast)?;
+        let disk = fstatvfs(&ballast)?;
+        let wanted = RESERVE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / SHARE);
+        if ballast.metadata()?.len() < wanted && disk.f_bfree.saturating_mul(disk.f_frsize) >= 2 * wanted {
+            fallocate(&ballast, FallocateFlags::empty(), 0, wanted)?;
         }
-        let allocated = allocate(&self.path, length);
-        if let (Err(error), None) = (&allocated, self.failed) {
-            tracing::warn!(path = %self.path.display(), %error, "cannot reserve disk space for the Raft log");
-        }
-        (self.length, self.failed) = (length, allocated.is_err().then(Instant::now));
+        Ok(())
     }
 }
 
-fn allocate(path: &Path, length: u64) -> io::Result<()> {
-    let file = OpenOptions::new().write(true).open(path)?;
-    let disk = fstatvfs(&file)?;
-    let reserve = RESERVE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / SHARE);
-    // From its start: redb leaves holes.
-    Ok(fallocate(&file, FallocateFlags::KEEP_SIZE, 0, length + reserve)?)
+/// Locks are the file's own affair.
+macro_rules! locks {
+    ($($name:ident -> $answer:ty;)*) => { $(
+        fn $name(&self, start: Bound<u64>, end: Bound<u64>) -> Result<$answer, BackendError> {
+            self.file.$name(start, end)
+        }
+    )* };
+}
+
+impl StorageBackend for Reserved {
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let mut bytes = data.len() as u64 + SLACK_BYTES;
+        loop {
+            match self.file.write(offset, data) {
+                Err(error) if is_full(&error) && self.release(bytes).unwrap_or(false) => bytes *= 2,
+                written => return written,
+            }
+        }
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.file.sync_data()?;
+        let mut refill_at = self.refill_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if *refill_at <= Instant::now() {
+            *refill_at = Instant::now() + REFILL_INTERVAL;
+            if let Err(error) = self.refill() {
+                tracing::debug!(path = %self.ballast.display(), %error, "cannot reserve disk space for the Raft log");
+            }
+        }
+        Ok(())
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.file.read(offset, out)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.file.set_len(len)
+    }
+
+    fn close(&self) -> io::Result<()> {
+        self.file.close()
+    }
+
+    locks! {
+        try_lock_range -> bool;
+        try_lock_shared_range -> bool;
+        query_lock_range -> bool;
+        lock_range -> ();
+        lock_shared_range -> ();
+        unlock_range -> ();
+    }
 }

@@ -190,6 +190,18 @@ async fn what_a_manager_did_not_hear_while_it_did_not_run_is_no_silence() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_whom_nobody_reaches_gives_up_no_node_that_lives() {
+    let store = Store::local(Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
+    store.update(|tx| (2..4).try_for_each(|id| tx.create(Node::new(node_id(id), Role::Worker)))).await.unwrap();
+    let (_leads, leading) = watch::channel(Some(1));
+    let (_present, presence) = watch::channel(Presence { alive: [node_id(2)].into(), ..Presence::default() });
+    let dispatcher = dispatcher(&store, leading);
+    tokio::time::timeout(Duration::from_mins(5), dispatcher.supervise(1, presence)).await.unwrap_err();
+    let states: Vec<_> = store.view().nodes().iter().map(|node| node.status.state).collect();
+    assert_eq!(states, [NodeState::Disconnected, NodeState::Down]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_came_when_a_manager_led_before_is_given_time_to_come_again() {
     let store = Store::local(Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
     store.update(|tx| tx.create(Node::new(node_id(2), Role::Worker))).await.unwrap();
