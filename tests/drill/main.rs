@@ -2,20 +2,24 @@
 //!
 //! `drill SEED SECONDS` draws one step after the other from the seed. After each step the swarm must be whole: every node
 //! ready, each task once, no acknowledged write lost, the packet paths of all nodes as the managers say. No request may
-//! fail but for a reason that the step names.
+//! fail but for a reason that the step names. With `MESH_RELEASED`, the swarm is made by that daemon and upgraded first.
 
 #![expect(clippy::print_stdout, reason = "a drill talks to the person who started it")]
 
+mod checks;
+mod inputs;
 mod requests;
 mod steps;
 mod world;
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use checks::CHECKS;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use steps::STEPS;
+use steps::{Kind, STEPS, Step};
 use world::World;
 
 fn main() -> Result<()> {
@@ -28,35 +32,35 @@ fn main() -> Result<()> {
     let (seed, limit) = (number("seed")?, Duration::from_secs(number("seconds")?));
     let mut chance = StdRng::seed_from_u64(seed);
     println!("seed {seed}: five nodes, three of them managers, for {} s", limit.as_secs());
-    let mut world = World::new()?;
-    let begun = Instant::now();
-    let (mut played, mut kinds) = (0, Vec::new());
-    while begun.elapsed() < limit {
-        let step = steps::draw(&mut chance, &world)?;
+    let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
+    let mut world = World::new(released.as_ref())?;
+    let mut first = released.map(|_| Step { kind: Kind::Upgrade, node: 0, much: 0 });
+    let (begun, mut played, mut kinds, mut outcome) = (Instant::now(), 0, Vec::new(), Ok(()));
+    while outcome.is_ok() && begun.elapsed() < limit {
+        let step = first.take().map_or_else(|| steps::draw(&mut chance, &world), Ok)?;
         played += 1;
         if !kinds.contains(&step.kind) {
             kinds.push(step.kind);
         }
-        let since = Instant::now();
-        println!("{played:>4}  {:>6.1} s  {step}", begun.elapsed().as_secs_f64());
-        let done = world.play(&step).and_then(|()| world.settle(step.moves()));
-        if let Err(error) = done {
-            let logs = world.keep_logs()?;
-            let failed = world.end().failed;
-            let failed =
-                if failed.is_empty() { String::new() } else { format!("\nfailed requests:\n{}", failed.join("\n")) };
-            return Err(error.context(format!("seed {seed}, step {played}: {step}\nlogs: {}{failed}", logs.display())));
-        }
-        println!("      whole again after {:.1} s", since.elapsed().as_secs_f64());
+        // Logs of daemons have the time of day.
+        let now = jiff::Timestamp::now().strftime("%T");
+        println!("{played:>4}  {now}  {:>6.1} s  {step}", begun.elapsed().as_secs_f64());
+        outcome = world
+            .play(&step)
+            .and_then(|()| CHECKS.iter().try_for_each(|(what, check)| check(&mut world, &step).context(*what)));
     }
-    let logs = world.keep_logs()?;
-    let (writes, asked) = (world.writes(), world.end());
-    println!("{played} steps, {} of {STEPS} kinds; {writes} writes, none lost; {} requests", kinds.len(), asked.asked);
-    ensure!(
-        asked.failed.is_empty(),
-        "seed {seed}: these requests failed for no reason that a step gives:\n{}\nlogs: {}",
-        asked.failed.join("\n"),
-        logs.display()
-    );
+    let (logs, asked) = (world.keep_logs(seed)?, world.requests.end());
+    println!("seed {seed}: {played} steps in {} s, {} of {STEPS} kinds", begun.elapsed().as_secs(), kinds.len());
+    println!("  writes acknowledged: {}\n  requests: {}", world.written.len(), asked.asked);
+    println!("  requests failed at a node or in a task that was killed or cut off: {}", asked.excused);
+    println!("  requests failed otherwise: {}", asked.failed.len());
+    asked.failed.iter().for_each(|failed| println!("    {failed}"));
+    for (what, _) in CHECKS {
+        let is_found = outcome.as_ref().is_err_and(|error| error.to_string() == what);
+        println!("  {what}: {}", if is_found { "found, see below" } else { "none" });
+    }
+    println!("  logs: {}", logs.display());
+    outcome.with_context(|| format!("seed {seed}, step {played}"))?;
+    ensure!(asked.failed.is_empty(), "seed {seed}: requests failed for no reason that a step gives");
     Ok(())
 }

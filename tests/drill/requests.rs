@@ -46,6 +46,8 @@ pub(crate) struct Requests {
 pub(crate) struct Asked {
     /// How many were made.
     pub(crate) asked: u64,
+    /// How many failed at a node, or in a task, that a step had killed or cut off.
+    pub(crate) excused: usize,
     /// Those without an excuse; of many the first.
     pub(crate) failed: Vec<String>,
 }
@@ -87,7 +89,7 @@ impl Requests {
         self.stop.store(true, Ordering::Relaxed);
         let panicked = self.clients.drain(..).filter_map(|client| client.join().err()).count();
         let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_excused = |failed: &&Failed| {
+        let has_no_excuse = |failed: &&Failed| {
             let covers = |excuse: &Excuse| {
                 let is_there = excuse.at.is_none_or(|at| at == failed.at);
                 is_there && excuse.from <= failed.until && excuse.until.is_none_or(|until| failed.from <= until)
@@ -98,9 +100,10 @@ impl Requests {
             let since = failed.from.duration_since(self.begun).as_secs_f64();
             format!("at {since:.1} s, node{}: {}", failed.at + 1, failed.why)
         };
-        let mut told: Vec<_> = failed.iter().filter(is_excused).map(say).take(TOLD).collect();
+        let excused = failed.len() - failed.iter().filter(has_no_excuse).count();
+        let mut told: Vec<_> = failed.iter().filter(has_no_excuse).map(say).take(TOLD).collect();
         told.extend((panicked > 0).then(|| "a client panicked".to_owned()));
-        Asked { asked: self.asked.load(Ordering::Relaxed), failed: told }
+        Asked { asked: self.asked.load(Ordering::Relaxed), excused, failed: told }
     }
 }
 

@@ -22,6 +22,16 @@ pub(crate) enum Kind {
     Hang,
     /// Everything on a machine is killed, and its daemon begins again.
     Machine,
+    /// The tasks of a node are killed.
+    Tasks,
+    /// They are killed together with its daemon, on a machine that lives.
+    OutOfMemory,
+    /// All daemons are replaced.
+    Upgrade,
+    /// The swarm gets another root, and every node another certificate.
+    Rotate,
+    /// Commands that must be refused.
+    Wrong,
     /// A cable is out for less time than a node is given.
     Flap,
     /// A cable is out until the node is given up.
@@ -54,7 +64,12 @@ pub(crate) enum Kind {
     Loop,
 }
 
-const KINDS: [Kind; 19] = [
+const KINDS: [Kind; 24] = [
+    Kind::Tasks,
+    Kind::OutOfMemory,
+    Kind::Upgrade,
+    Kind::Rotate,
+    Kind::Wrong,
     Kind::Crash,
     Kind::Restart,
     Kind::Hang,
@@ -87,11 +102,17 @@ pub(crate) struct Step {
 }
 
 impl Step {
-    /// Whether tasks may be others afterwards.
-    pub(crate) fn moves(&self) -> bool {
+    /// Whether it is a reason for tasks of this node to end.
+    pub(crate) fn may_end_tasks_of(&self, node: &str) -> bool {
         match self.kind {
-            Kind::Machine | Kind::Cut | Kind::OneWay | Kind::Rejoin | Kind::Drain | Kind::Scale | Kind::Update => true,
-            Kind::Crash
+            Kind::Scale | Kind::Update => true,
+            Kind::Machine | Kind::Tasks | Kind::OutOfMemory | Kind::Cut | Kind::OneWay | Kind::Rejoin | Kind::Drain => {
+                node == format!("node{}", self.node + 1)
+            }
+            Kind::Upgrade
+            | Kind::Rotate
+            | Kind::Wrong
+            | Kind::Crash
             | Kind::Restart
             | Kind::Hang
             | Kind::Flap

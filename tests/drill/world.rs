@@ -1,16 +1,18 @@
-//! The swarm, what is done to it, and what must be so afterwards.
+//! The swarm, and what is done to it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use harness::nodes::{Node, Nodes, Runs, Way};
 use harness::process::Cmd;
 use harness::{Bed, Plan, image};
 use nix::sys::signal::Signal;
 
-use crate::requests::{Asked, Requests};
+use crate::checks::AGREE;
+use crate::inputs::WRONG;
+use crate::requests::Requests;
 use crate::steps::{Kind, Step};
 
 /// Machines.
@@ -19,31 +21,32 @@ pub(crate) const NODES: usize = 5;
 const PORT: u16 = 8080;
 const IMAGE: &str = "whoami:drill";
 /// The disk of each node, in MiB.
-const DISK: u32 = 96;
-/// The packet paths of a busy machine agree within this time.
-const AGREE: Duration = Duration::from_secs(60);
+const DISK: u32 = 256;
 /// Requests may fail for so long after something died that answered them.
 const DEAD: Duration = Duration::from_secs(8);
+/// And for so long after tasks were killed on a machine that lives.
+const KILLED: Duration = Duration::from_secs(3);
 const DAY: i64 = 24 * 3600;
 
 /// The swarm.
 pub(crate) struct World {
-    nodes: Nodes,
+    pub(crate) nodes: Nodes,
     /// Who they are.
     pub(crate) managers: BTreeSet<usize>,
-    requests: Requests,
-    replicas: usize,
-    /// The identities of the service's tasks.
-    tasks: BTreeSet<String>,
+    pub(crate) requests: Requests,
+    pub(crate) replicas: usize,
+    /// The service's tasks, each with its node.
+    pub(crate) tasks: BTreeSet<(String, String)>,
     /// Configs that managers said they have.
-    written: Vec<String>,
+    pub(crate) written: Vec<String>,
     folder: tempfile::TempDir,
 }
 
 impl World {
-    pub(crate) fn new() -> Result<Self> {
+    /// `meshd` is the daemon that it begins with, if that is of an earlier version.
+    pub(crate) fn new(meshd: Option<&PathBuf>) -> Result<Self> {
         let plan = Plan { nodes: u8::try_from(NODES)?, clients: 1, ..Plan::default() };
-        let runs = |_| Runs { own_clock: true, disk: Some(DISK), ..Runs::default() };
+        let runs = |_| Runs { own_clock: true, disk: Some(DISK), meshd: meshd.cloned(), ..Runs::default() };
         let nodes = Nodes::start_on(Bed::new(&plan)?, &image::whoami(IMAGE)?, runs)?;
         nodes.form(3)?;
         let publish = format!("{PORT}:7000");
@@ -64,7 +67,7 @@ impl World {
     }
 
     /// A manager that nothing happens to.
-    fn at(&self, but: usize) -> usize {
+    pub(crate) fn at(&self, but: usize) -> usize {
         self.managers.iter().copied().find(|manager| *manager != but).unwrap_or_default()
     }
 
@@ -76,9 +79,10 @@ impl World {
         format!("node{}", at + 1)
     }
 
-    fn identities(&self) -> Result<BTreeSet<String>> {
-        let wanted = ["service", "ps", "web", "-q", "--no-trunc", "--filter", "desired-state=running"];
-        Ok(self.nodes.docker(self.at(NODES), &wanted)?.lines().map(str::to_owned).collect())
+    pub(crate) fn identities(&self) -> Result<BTreeSet<(String, String)>> {
+        let wanted = ["service", "ps", "web", "--format", "{{.ID}} {{.Node}}", "--filter", "desired-state=running"];
+        let tasks = self.nodes.docker(self.at(NODES), &wanted)?;
+        Ok(tasks.lines().filter_map(|line| line.split_once(' ')).map(|(id, node)| (id.into(), node.into())).collect())
     }
 
     /// Does it, to its end: every machine runs again.
@@ -102,6 +106,10 @@ impl World {
                 self.node(node)?.signal(Signal::SIGCONT)
             }
             Kind::Machine | Kind::Flap | Kind::Cut | Kind::OneWay => self.fail(step),
+            Kind::Tasks | Kind::OutOfMemory => self.kill_tasks(step),
+            Kind::Upgrade => self.upgrade(node),
+            Kind::Rotate => self.nodes.docker(other, &["swarm", "ca", "--rotate", "--quiet"]).map(drop),
+            Kind::Wrong => self.ask_wrongly(other),
             Kind::Clock => {
                 let by = if step.much.is_multiple_of(2) { DAY } else { -DAY };
                 self.node(node)?.set_clock(by)?;
@@ -124,6 +132,43 @@ impl World {
             Kind::Update => self.nodes.docker(other, &["service", "update", "-q", "--force", "web"]).map(drop),
             Kind::Configs | Kind::Ports | Kind::Missing | Kind::Loop => self.visit(step),
         }
+    }
+
+    /// The programs of a node's tasks are killed, with its daemon or without.
+    fn kill_tasks(&mut self, step: &Step) -> Result<()> {
+        let (node, other, name) = (step.node, self.at(step.node), self.name(step.node));
+        self.requests.excuse_all(KILLED);
+        if step.kind == Kind::OutOfMemory {
+            self.requests.excuse(node);
+            self.node(node)?.kill()?;
+        }
+        self.node(node)?.kill_tasks()?;
+        self.write_during(other, Duration::from_secs(step.much))?;
+        let are_replaced = |_: &Nodes| Ok(self.identities()?.intersection(&self.tasks).all(|(_, at)| *at != name));
+        self.nodes.until("its tasks are replaced", are_replaced)?;
+        if step.kind == Kind::OutOfMemory { self.node(node)?.start() } else { Ok(()) }
+    }
+
+    /// Every daemon is replaced by a new file, one after the other.
+    fn upgrade(&mut self, first: usize) -> Result<()> {
+        let (new, meshd) = (self.folder.path().join("meshd.new"), self.folder.path().join("meshd"));
+        std::fs::copy(harness::program("meshd")?, &new)?;
+        std::fs::rename(new, &meshd)?;
+        for node in (0..NODES).map(|count| (first + count) % NODES) {
+            self.node(node)?.install(Some(meshd.clone()))?;
+            self.write_during(self.at(node), Duration::from_secs(2))?;
+        }
+        Ok(())
+    }
+
+    fn ask_wrongly(&mut self, at: usize) -> Result<()> {
+        let huge = self.folder.path().join("huge");
+        std::fs::write(&huge, vec![b'x'; 2 << 20])?;
+        for line in WRONG {
+            let line = line.replace("HUGE", &huge.display().to_string());
+            self.node(at)?.refused(&line.split(' ').collect::<Vec<_>>())?;
+        }
+        Ok(())
     }
 
     /// Machines and links that fail.
@@ -249,46 +294,9 @@ impl World {
         }
     }
 
-    /// Waits until everything is as it should be.
-    pub(crate) fn settle(&mut self, moved: bool) -> Result<()> {
-        let at = self.at(NODES);
-        let are_ready = |nodes: &Nodes| {
-            let states = nodes.docker(at, &["node", "ls", "--format", "{{.Status}} {{.ManagerStatus}}"])?;
-            let good = |line: &&str| matches!(line.trim_end(), "Ready" | "Ready Leader" | "Ready Reachable");
-            Ok(states.lines().count() == NODES && states.lines().all(|line| good(&line)))
-        };
-        self.nodes.until("all nodes are ready", are_ready)?;
-        self.nodes.until_running(at, "web", self.replicas)?;
-        self.nodes.agree(at, AGREE)?;
-        self.requests.end_excuses();
-        for manager in &self.managers {
-            let there = self.nodes.docker(*manager, &["config", "ls", "--format", "{{.Name}}"])?;
-            let there: BTreeSet<_> = there.lines().collect();
-            let lost: Vec<_> = self.written.iter().filter(|name| !there.contains(name.as_str())).collect();
-            ensure!(lost.is_empty(), "node{} has lost {lost:?}", manager + 1);
-        }
-        let tasks = self.identities()?;
-        if !moved && tasks != self.tasks {
-            let said = self.nodes.docker(at, &["service", "ps", "--no-trunc", "web"])?;
-            bail!("tasks were replaced for no reason:\n{said}");
-        }
-        self.tasks = tasks;
-        Ok(())
-    }
-
-    /// How many writes were acknowledged.
-    pub(crate) fn writes(&self) -> usize {
-        self.written.len()
-    }
-
-    /// Ends the requests, and tells of them.
-    pub(crate) fn end(&mut self) -> Asked {
-        self.requests.end()
-    }
-
     /// Puts what the daemons said where it stays.
-    pub(crate) fn keep_logs(&self) -> Result<PathBuf> {
-        let folder = std::env::temp_dir().join("mesh-drill");
+    pub(crate) fn keep_logs(&self, seed: u64) -> Result<PathBuf> {
+        let folder = std::env::temp_dir().join(format!("mesh-drill-{seed}"));
         std::fs::create_dir_all(&folder)?;
         for node in &self.nodes.nodes {
             std::fs::write(folder.join(format!("{}.log", node.host.name)), node.log()?)?;

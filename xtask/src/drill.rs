@@ -1,5 +1,6 @@
 //! Builds and runs the drill (tests/drill): a swarm under requests, to which happens what happens in a year.
 
+use crate::test::released;
 use crate::{bpffs, command, setup, workspace};
 use anyhow::{Result, bail};
 use clap::Args;
@@ -14,6 +15,12 @@ pub(crate) struct Drill {
     /// How long.
     #[arg(long, default_value_t = 10)]
     minutes: u64,
+    /// Have the daemon of this commit make the swarm, and upgrade it first.
+    #[arg(long, value_name = "COMMIT")]
+    from: Option<String>,
+    /// Run the daemons of `cargo build --release`: several drills fit on two cores then.
+    #[arg(long)]
+    release: bool,
 }
 
 impl Drill {
@@ -29,7 +36,15 @@ impl Drill {
         let _bpffs = bpffs::ensure()?;
         let programs = workspace::target().join("debug");
         let mut drill = command::program(programs.join("drill"));
-        drill.env("MESH_BIN_DIR", &programs).args([self.seed, 60 * self.minutes].map(|number| number.to_string()));
+        drill.env("MESH_BIN_DIR", &programs);
+        if self.release {
+            command::run(command::cargo().args(["build", "--release"]))?;
+            drill.env("MESH_BIN_DIR", workspace::target().join("release"));
+        }
+        if let Some(revision) = &self.from {
+            drill.env("MESH_RELEASED", released::meshd(revision)?);
+        }
+        drill.args([self.seed, 60 * self.minutes].map(|number| number.to_string()));
         command::run(&mut drill)
     }
 }

@@ -1,0 +1,90 @@
+//! What must be so after each step: the one list, of which the report has a line each.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use harness::nodes::Nodes;
+
+use crate::steps::Step;
+use crate::world::{NODES, World};
+
+/// The packet paths of a busy machine agree within this time.
+pub(crate) const AGREE: Duration = Duration::from_secs(60);
+
+/// What is looked for, and how.
+type Check = (&'static str, fn(&mut World, &Step) -> Result<()>);
+
+/// In the order in which a swarm comes to rest.
+pub(crate) const CHECKS: [Check; 6] = [
+    ("nodes that stay away, managers that are behind", nodes_are_ready),
+    ("slots with no task or two", slots_have_one_task),
+    ("tables that disagree", tables_agree),
+    ("writes lost", writes_stay),
+    ("tasks killed for no reason", tasks_stay),
+    ("things left over", nothing_is_left),
+];
+
+fn nodes_are_ready(world: &mut World, _: &Step) -> Result<()> {
+    let are_ready = |nodes: &Nodes| {
+        let states = nodes.docker(world.at(NODES), &["node", "ls", "--format", "{{.Status}} {{.ManagerStatus}}"])?;
+        let count = |state: &str| states.lines().filter(|line| line.trim_end() == state).count();
+        let managers = world.managers.len();
+        ensure!(["Ready Leader", "Ready Reachable", "Ready"].map(count) == [1, managers - 1, NODES - managers], states);
+        Ok(true)
+    };
+    world.nodes.until("all nodes are ready", are_ready).map(drop)
+}
+
+fn slots_have_one_task(world: &mut World, _: &Step) -> Result<()> {
+    let running = world.nodes.until_running(world.at(NODES), "web", world.replicas)?;
+    let slots: BTreeSet<_> = running.iter().map(|(slot, _)| slot).collect();
+    ensure!(slots.len() == running.len(), "{running:?}");
+    Ok(())
+}
+
+fn tables_agree(world: &mut World, _: &Step) -> Result<()> {
+    world.nodes.agree(world.at(NODES), AGREE)?;
+    world.requests.end_excuses();
+    Ok(())
+}
+
+fn writes_stay(world: &mut World, _: &Step) -> Result<()> {
+    for manager in &world.managers {
+        let has_all = |nodes: &Nodes| {
+            let there = nodes.docker(*manager, &["config", "ls", "--format", "{{.Name}}"])?;
+            let there: BTreeSet<_> = there.lines().collect();
+            let lost: Vec<_> = world.written.iter().filter(|name| !there.contains(name.as_str())).collect();
+            ensure!(lost.is_empty(), "node{} has lost {lost:?}", manager + 1);
+            Ok(true)
+        };
+        world.nodes.until("a manager has all writes", has_all)?;
+    }
+    Ok(())
+}
+
+fn tasks_stay(world: &mut World, step: &Step) -> Result<()> {
+    let now = world.identities()?;
+    let killed: Vec<_> = world.tasks.difference(&now).filter(|(_, node)| !step.may_end_tasks_of(node)).collect();
+    let history = || world.nodes.docker(world.at(NODES), &["service", "ps", "--no-trunc", "web"]);
+    ensure!(killed.is_empty(), "{killed:?}\n{}", history()?);
+    world.tasks = now;
+    Ok(())
+}
+
+/// Each node has the namespaces of its tasks and one holder, and no more.
+fn nothing_is_left(world: &mut World, _: &Step) -> Result<()> {
+    let is_clean = |nodes: &Nodes| {
+        for node in &nodes.nodes {
+            let (name, spaces, holders) = (&node.host.name, node.spaces()?, node.holders()?);
+            let tasks = world.tasks.iter().filter(|(_, at)| at == name).count();
+            ensure!(spaces.len() == tasks, "{name} has {tasks} tasks, and {spaces:?}");
+            ensure!(holders.len() == 1, "{name} has the holders {holders:?}");
+            // A shim and a program for each.
+            let processes = node.processes()?;
+            ensure!(processes.len() == 2 * tasks, "{name} has {tasks} tasks, and the processes {processes:?}");
+        }
+        Ok(true)
+    };
+    world.nodes.until("nothing is left over", is_clean).map(drop)
+}
