@@ -248,10 +248,29 @@ fn peer_hash(dial: &Dial) -> u32 {
     maglev::Tuple { client: dial.ip.dst, client_port: ports.dst, port: ports.src, proto: dial.ip.proto }.hash()
 }
 
+/// Addresses a frame to the task that has its IP address now. Addresses are given again, and a task's neighbour cache keeps the
+/// link-layer address of the former owner for half a minute.
+///
+/// A function of its own in the kernel too: see `verdict`.
+#[inline(never)]
+fn to_successor(packet: &mut TcPacket<'_>, dial: &mut Dial) -> Packed {
+    let Some(mac) = maps::neighbour(dial.link.vni, dial.ip.dst) else {
+        return Packed::new(Err(DropReason::UnknownEndpoint));
+    };
+    dial.eth.dst = mac;
+    Packed::new(packet.write(0, &mac).map(|()| Verdict::Pass))
+}
+
 /// Sends the frame to the task of its link-layer address.
 #[inline(always)]
 fn to_endpoint(packet: &mut TcPacket<'_>, dial: &mut Dial) -> Result<Verdict, DropReason> {
-    let endpoint = *dial.recent.endpoint(dial.link.vni, dial.eth.dst).ok_or(DropReason::UnknownEndpoint)?;
+    let endpoint = match dial.recent.endpoint(dial.link.vni, dial.eth.dst) {
+        Some(endpoint) => *endpoint,
+        None => {
+            to_successor(packet, dial).outcome()?;
+            *maps::endpoint(dial.link.vni, dial.eth.dst).ok_or(DropReason::UnknownEndpoint)?
+        }
+    };
     if endpoint.node == Endpoint::HERE {
         maps::count(Counter::Local);
         return Ok(Verdict::Redirect(endpoint.ifindex));

@@ -206,8 +206,8 @@ fn what_an_overlay_does_not_carry_is_dropped_by_name() {
         ("a frame with two tags", plain(V4).vlan(5).vlan(6), drops(UnknownProtocol)),
         ("its own VXLAN to a neighbour", nested, drops(Nested)),
         ("its own VXLAN to a node", to_node, drops(Nested)),
-        ("nobody's address", plain(V4).macs(own, mac(99)), drops(UnknownEndpoint)),
-        ("an address of the other network", plain(V4).macs(own, mac(14)), drops(UnknownEndpoint)),
+        ("nobody's address", datagram(V4, 11, 99), drops(UnknownEndpoint)),
+        ("an address of the other network", datagram(V4, 11, 14), drops(UnknownEndpoint)),
         ("a version that lies", plain(V4).set(14, &[0x65]), drops(Malformed)),
         ("a header too short", plain(V4).set(14, &[0x44]), drops(Malformed)),
     ]);
@@ -276,4 +276,12 @@ fn an_interface_of_no_task_carries_nothing() {
         // Task 2 is on another node.
         check(&site.nodes[0], from_task(2), "no task's interface", packet, &drops(UnknownLink));
     }
+}
+
+#[test]
+fn a_frame_to_the_former_owner_of_an_address_reaches_the_task_that_has_it_now() {
+    check_rows(BOTH.map(|family| {
+        let now = datagram(family, 11, 12);
+        ("a stale neighbour entry", now.clone().macs(mac(11), mac(99)), redirects(now).counting(&[Local]))
+    }));
 }
