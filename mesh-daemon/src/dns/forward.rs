@@ -66,9 +66,9 @@ pub(super) enum ForwardError {
 /// It cannot be read, or names none.
 pub fn upstreams(path: &str) -> Result<Vec<SocketAddr>, UpstreamError> {
     let text = std::fs::read(path).map_err(|source| UpstreamError::Read { path: path.to_owned(), source })?;
-    let (config, _) = hickory_resolver::system_conf::parse_resolv_conf(text)
-        .map_err(|_| UpstreamError::NoServer { path: path.to_owned() })?;
-    let servers: Vec<_> = config.name_servers().iter().map(|server| SocketAddr::new(server.ip, PORT)).collect();
+    // As the C library does, it passes over lines that it does not know.
+    let (config, _) = resolv_conf::Config::parse_with_errors(&text);
+    let servers: Vec<_> = config.nameservers.iter().map(|server| SocketAddr::new(server.into(), PORT)).collect();
     if servers.is_empty() {
         return Err(UpstreamError::NoServer { path: path.to_owned() });
     }
