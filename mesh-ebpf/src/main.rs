@@ -247,6 +247,16 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, dial: &mut Dial)
         passes::<P>();
         return Ok(Step::Pass);
     }
+    // Answers first: a service may publish the ports that are lent too. Who sends from the address it sends to is the node itself,
+    // or a forger.
+    if config.is_lent(dial.transport.ports.dst) {
+        if P::LEAVES_BULK_TO_GRO && dial.ip.proto == proto::TCP {
+            return Ok(Step::Pass); // the kernel coalesces it first, `underlay_bulk` decides
+        }
+        if dial.ip.src != dial.ip.dst && maps::is_local(dial.ip.dst) && masquerade::find(config, dial) {
+            return Ok(Step::Return);
+        }
+    }
     if dial.finds_published(dial.ip.dst) {
         let here = packet.ifindex();
         dial.vni = config.ingress_vni;
@@ -256,16 +266,6 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, dial: &mut Dial)
             return if dial.is_of_process(packet) { Ok(Step::Pass) } else { Err(reason) };
         }
         return Ok(Step::Balance);
-    }
-    // Who sends from the address it sends to is the node itself, or a forger.
-    let is_bulk = P::LEAVES_BULK_TO_GRO && dial.ip.proto == proto::TCP;
-    if config.is_lent(dial.transport.ports.dst)
-        && !is_bulk
-        && dial.ip.src != dial.ip.dst
-        && maps::is_local(dial.ip.dst)
-        && masquerade::find(config, dial)
-    {
-        return Ok(Step::Return);
     }
     passes::<P>();
     Ok(Step::Pass)

@@ -5,6 +5,7 @@ use harness::packet::{icmp_echo, icmp_echo_reply, icmp_error, ip, tcp, udp};
 use harness::run::Hook;
 use mesh_common::counter::Counter::{ErrorReturned, FlowNew, FromHost, Local, Masqueraded, Reply, Unmasqueraded};
 use mesh_common::drop::DropReason::{self, Fragment, Internal, NoRoute, OtherNetwork, PortsExhausted, UnknownFlow};
+use mesh_daemon::datapath::desired::{Port, Protocol};
 use mesh_daemon::datapath::desired::{PortRange, Service};
 
 use crate::check::{check, drops, left_to_the_host, passes, redirects};
@@ -318,4 +319,23 @@ fn a_nodes_own_process_dials_by_each_of_its_names() {
 /// A TCP segment between two ends.
 fn segment(src: &str, dst: &str) -> Packet {
     tcp(src, dst)
+}
+
+#[test]
+fn a_service_that_publishes_the_ports_that_are_lent_gets_its_clients_and_nobodys_answers() {
+    let mut world = World::new(V4, &[red(0, 11), web(0, TASK)]).with_web();
+    let ports = |protocol| (61_000..=65_535).map(move |port| Port::new(protocol, port, 80));
+    world.services[0].ports = ports(Protocol::Tcp).chain(ports(Protocol::Udp)).collect();
+    let site = Site::new(world, 1);
+    let talks: [(Ask, _); 2] = [(|src, dst| tcp(src, dst).syn(), BULK), (|src, dst| udp(src, dst), XDP)];
+    for (say, hook) in talks {
+        let (node, server) = (&site.nodes[0], at(&V4.client(CLIENT), 443));
+        let sent = say(&at(&V4.host(11), 4000), &server).macs(mac(11), ROUTER).build();
+        let lent = at(&V4.node(0), source_port(V4, &node.run(Hook::Outward(link(0)), &sent).unwrap().frame));
+        for (from, task) in [(server, 11), (at(&V4.client(CLIENT), 444), TASK)] {
+            let seen = node.run(hook, &say(&from, &lent).macs(CLIENT_MAC, uplink_mac(0)).build()).unwrap();
+            // The last byte of the destination address.
+            assert_eq!(seen.frame[33], task, "from {from}: {:?}", seen.drops);
+        }
+    }
 }

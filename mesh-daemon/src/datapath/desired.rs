@@ -366,7 +366,7 @@ impl Desired {
                     return Err(wrong("vips", format!("{vip} is a VIP of another service too")));
                 }
             }
-            self.check_ports(&service.ports, &mut ports).map_err(|problem| wrong("ports", problem))?;
+            Self::check_ports(&service.ports, &mut ports).map_err(|problem| wrong("ports", problem))?;
             if !service.ports.is_empty() && self.node.ingress_vni.is_none() {
                 return Err(wrong("ports", "published ports need node.ingress_vni".to_owned()));
             }
@@ -376,7 +376,7 @@ impl Desired {
             if !endpoint.ports.is_empty() && endpoint.node != self.node.name {
                 return Err(wrong("only tasks of this node have ports of their own".to_owned()));
             }
-            self.check_ports(&endpoint.ports, &mut ports).map_err(wrong)?;
+            Self::check_ports(&endpoint.ports, &mut ports).map_err(wrong)?;
         }
         let all = self.services.iter().flat_map(|service| &service.ports);
         let all = all.chain(self.endpoints.iter().flat_map(|endpoint| &endpoint.ports));
@@ -387,12 +387,9 @@ impl Desired {
     }
 
     /// Are these ports of nodes free? They are taken then.
-    fn check_ports(&self, ports: &[Port], taken: &mut BTreeSet<(Protocol, u16)>) -> Result<(), String> {
+    fn check_ports(ports: &[Port], taken: &mut BTreeSet<(Protocol, u16)>) -> Result<(), String> {
         for port in ports {
             port.check()?;
-            if self.node.masquerade_ports.contains(port.published) {
-                return Err(format!("{} is among node.masquerade_ports", port.published));
-            }
             if !taken.insert((port.protocol, port.published)) {
                 return Err(format!("{} is published by another service too", port.published));
             }
