@@ -59,7 +59,8 @@ async fn held_places(members: &gossip::Members, store: &Store) -> BTreeSet<NodeI
     let strangers =
         view.nodes().iter().filter(|node| !leads(node) && !members.contains_key(&NodeKey(node.id.to_u128())));
     let places: Vec<_> = strangers.filter_map(|node| Some((node.id, node.gossip_addr?))).collect();
-    let looks = places.into_iter().map(async |(node, address)| {
+    // No async closure: rustc 1.95 crashes on one here in incremental builds.
+    let looks = places.into_iter().map(|(node, address)| async move {
         let taken = timeout(LOOK, TcpStream::connect(address)).await;
         matches!(taken, Ok(Ok(_))).then_some(node)
     });

@@ -65,7 +65,11 @@ enum Apart {
     /// Install, upgrade and purge the package on a Debian of its own, through a power cut and a reboot.
     Boot,
     /// Take each rule of the managers' membership out of a copy of the code: the simulation must find it.
-    Mutants,
+    Mutants {
+        /// Only these rules, by their numbers.
+        #[arg(value_parser = clap::value_parser!(u8).range(1..=5))]
+        rules: Vec<u8>,
+    },
 }
 
 /// What came of one layer.
@@ -105,7 +109,7 @@ impl Test {
                 self.passed.splice(..0, ["--ignored", layers::UPGRADE].map(str::to_owned));
             }
             Some(Apart::Boot) => return boot::run(),
-            Some(Apart::Mutants) => return mutants::run(),
+            Some(Apart::Mutants { rules }) => return mutants::run(rules),
             None => {}
         }
         self.run_after(Vec::new())

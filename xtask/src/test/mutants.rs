@@ -28,13 +28,14 @@ const MUTANTS: [&[Edit]; 5] = [
     &[("cluster/raft/members.rs", "total - missing.len() < needed", "false")],
 ];
 
-pub(super) fn run() -> Result<()> {
+pub(super) fn run(rules: &[u8]) -> Result<()> {
     setup::ensure(setup::Purpose::Build)?;
     let copy = workspace::target().join("mutants");
-    let files = command::read(command::program("git").arg("ls-files"))?;
+    let files =
+        command::read(command::program("git").args(["ls-files", "--cached", "--others", "--exclude-standard"]))?;
     fs::create_dir_all(&copy).with_context(|| format!("make {}", copy.display()))?;
     let mut survivors = Vec::new();
-    for (rule, edits) in (1..).zip(MUTANTS) {
+    for (rule, edits) in (1..).zip(MUTANTS).filter(|(rule, _)| rules.is_empty() || rules.contains(rule)) {
         command::read(command::program("cp").args(["--parents", "--preserve", "-t"]).arg(&copy).args(files.lines()))?;
         for edit in edits {
             let file = copy.join("mesh-daemon/src").join(edit.0);

@@ -99,7 +99,7 @@ impl World {
             (Some(_), None) => {
                 [Command::Promote(one), Command::Promote(one), Command::Promote(one), Command::Remove(one)]
             }
-            (Some(_), Some(_)) => [Command::Demote(one), Command::Demote(one), Command::Renew(one), Command::Deploy],
+            (Some(_), Some(_)) => [Command::Demote(one), Command::Renew(one), Command::Renew(one), Command::Deploy],
         };
         let command = *[&of_one[..], &of_one, &[Command::Deploy, Command::LargeConfigs]]
             .concat()
@@ -107,13 +107,14 @@ impl World {
             .unwrap();
         let telling = match command {
             Command::Join(..) | Command::Promote(_) => Fault::ClosedPort,
-            Command::Demote(_) | Command::Remove(_) | Command::Renew(_) => Fault::Dead(other),
+            Command::Demote(_) => Fault::Dead(other),
+            Command::Remove(_) | Command::Renew(_) => Fault::CutLeader,
             Command::Deploy => Fault::SlowFollowers,
             Command::LargeConfigs => Fault::None,
         };
         let dies = Fault::LeaderDies(1 << self.chance.random_range(0..12));
-        let faults = [Fault::None, Fault::Dead(other), Fault::CutLeader, dies, Fault::SlowFollowers, telling, telling];
-        (command, *faults.choose(&mut self.chance).unwrap())
+        let faults = [Fault::None, Fault::Dead(other), Fault::CutLeader, dies, Fault::SlowFollowers];
+        (command, if self.chance.random_bool(0.5) { telling } else { *faults.choose(&mut self.chance).unwrap() })
     }
 
     fn impair(&self, machine: usize, link: Link) {
@@ -211,8 +212,12 @@ impl World {
 async fn play(seed: u64) {
     let mut world = World::new(seed).await;
     world.settle().await;
+    // Odd seeds have a history and three managers, so that the lead can move; even ones begin young.
+    let opening =
+        [Command::Deploy, Command::LargeConfigs, Command::Join(1, Role::Manager), Command::Join(2, Role::Manager)];
+    let mut opening = opening.into_iter().take(if seed % 2 == 1 { 4 } else { 1 });
     for step in 0..STEPS {
-        let (command, fault) = if step == 0 { (Command::Deploy, Fault::None) } else { world.draw() };
+        let (command, fault) = opening.next().map_or_else(|| world.draw(), |command| (command, Fault::None));
         println!("MESH_SEED={seed}, step {step}: {command:?} under {fault:?}");
         world.play(command, fault).await;
         world.settle().await;
