@@ -30,7 +30,7 @@ enum Part {
     Api,
     /// How long a swarm takes to notice and to mend, and what a node costs.
     Cluster,
-    /// A leader of a thousand simulated nodes and a hundred thousand tasks.
+    /// Ten times what people bring, on real daemons; a leader of a thousand simulated nodes.
     Scale,
 }
 

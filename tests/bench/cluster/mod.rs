@@ -4,6 +4,7 @@
 mod backends;
 mod call;
 mod failures;
+mod large;
 mod row;
 mod scale;
 mod tasks;
@@ -33,9 +34,9 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
     Ok(table(&rows))
 }
 
-/// A table of its own.
+/// Two tables: of real daemons, and of the simulated leader.
 pub(crate) fn run_scale(effort: Effort) -> Result<String> {
-    Ok(table(&scale::run(effort)?))
+    Ok(format!("{}\n{}", large::run(effort)?, table(&scale::run(effort)?)))
 }
 
 fn plan(nodes: u8) -> Plan {
