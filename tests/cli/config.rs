@@ -29,3 +29,19 @@ fn a_configuration_file_is_checked_before_a_daemon_needs_it() {
     assert_eq!(said, format!("meshd: {}, line {line}: there is no absense; is it absence?\n", file.display()));
     assert_eq!(refused.status.code(), Some(1));
 }
+
+#[test]
+fn options_with_which_no_daemon_would_start_are_not_valid() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join("format"), "99\n").unwrap();
+    let root = folder.path().display();
+    for (options, named) in [
+        (format!("--root {root}"), "written by a newer meshd (format 99"),
+        (format!("--root {root}/format"), "not a directory"),
+        (format!("--root {root}/new --oci-runtime rnuc"), "rnuc"),
+    ] {
+        let refused =
+            meshd(&format!("node --config-file /dev/null --validate {options}").split(' ').collect::<Vec<_>>());
+        assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains(named), "{refused:?}");
+    }
+}

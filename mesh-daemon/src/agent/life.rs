@@ -26,7 +26,7 @@ use crate::model::clock::Clock;
 use crate::model::id::TaskId;
 use crate::model::service::Port;
 use crate::model::state::TaskState;
-use crate::model::task::{ContainerStatus, TaskStatus};
+use crate::model::task::{ContainerStatus, RestartCondition, TaskStatus};
 use crate::report::chain;
 use crate::runtime::{ContainerId, Exit, Health, NODE_NETNS, NetworkOrder, Runtime, State, netns};
 
@@ -157,6 +157,14 @@ impl Life {
             return Ok(ended(&exit));
         }
         if found.is_none() {
+            let runs_once = assigned.task.spec.restart.condition == RestartCondition::None;
+            if runs_once && assigned.task.status.state == TaskState::Running {
+                return Err(End::State(
+                    TaskState::Failed,
+                    "its container was removed while the daemon was away".to_owned(),
+                    0,
+                ));
+            }
             self.report(TaskState::Accepted, "accepted");
             self.report(TaskState::Preparing, "preparing");
             self.prepare(&assigned).await?;

@@ -105,6 +105,17 @@ pub(super) struct Stranger {
     acceptor: TlsAcceptor,
 }
 
+impl Remote {
+    /// Reads its files, and opens no port.
+    ///
+    /// # Errors
+    ///
+    /// If one of them cannot be used.
+    pub fn check(&self) -> Result<(), RemoteError> {
+        config(self).map(drop)
+    }
+}
+
 impl TlsListener {
     pub(super) async fn open(remote: &Remote) -> Result<Self, RemoteError> {
         let config = config(remote)?;

@@ -1,7 +1,7 @@
 //! meshd: the node daemon of mesh.
 
 use std::ffi::OsString;
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -35,9 +35,12 @@ struct NodeArgs {
     /// Sets the other options, unless they are typed or in the environment: `NAME = VALUE`, without dashes.
     #[arg(long, env = "MESH_CONFIG_FILE", value_name = "FILE", default_value = "/etc/mesh/meshd.toml")]
     config_file: PathBuf,
-    /// Check the options and the file that sets them, and exit.
+    /// Check the options, the file that sets them and the files that they name, and exit.
     #[arg(long)]
     validate: bool,
+    /// Print the path of the Docker API's socket, and exit.
+    #[arg(long, conflicts_with_all = ["validate", "clean"])]
+    print_socket: bool,
     /// Take off this machine what a daemon that was stopped has left running: its containers and the packet path. What is
     /// stored stays.
     #[arg(long, conflicts_with = "validate")]
@@ -246,7 +249,10 @@ async fn run(args: Args) -> Result<()> {
             Ok(standalone::run(file, pins, tc, seconds, status).await?)
         }
         Command::Datapath { desired: None, .. } => Ok(reconcile::remove(&pins).await?),
-        Command::Node(args) if args.validate => Ok(()),
+        Command::Node(args) if args.validate => Ok(node::validate(&args.config(pins))?),
+        Command::Node(args) if args.print_socket => {
+            Ok(writeln!(std::io::stdout(), "{}", args.config(pins).socket.display())?)
+        }
         Command::Node(args) if args.clean => Ok(node::clean(args.config(pins)).await?),
         Command::Node(args) => run_node(args.config(pins)).await,
         Command::Attend { .. }

@@ -19,7 +19,7 @@ pub use self::template::template;
 /// The flag that names the file.
 const FILE: &str = "config-file";
 /// Flags that ask for something else than what the command is for.
-const ACTS: [&str; 5] = [FILE, "validate", "clean", "help", "version"];
+const ACTS: [&str; 6] = [FILE, "validate", "print-socket", "clean", "help", "version"];
 
 /// Why a configuration file cannot be used.
 #[derive(Debug, thiserror::Error)]

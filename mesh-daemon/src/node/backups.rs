@@ -12,6 +12,7 @@ use jiff::Timestamp;
 use crate::atomic_file;
 use crate::cluster::backup::{self, BackupError};
 use crate::model::clock::Clock;
+use crate::model::format::FORMAT;
 use crate::model::id::ClusterId;
 use crate::store::{Store, View};
 
@@ -79,7 +80,8 @@ fn look(view: &View, folder: &Path, now: Timestamp, program: &str) -> Result<(),
         remove_open(folder).map_err(failed)?;
     }
     let mark = folder.join(".meshd");
-    let is_upgraded = fs::read_to_string(&mark).is_ok_and(|before| before != program);
+    // f8e7b47 left no mark.
+    let is_upgraded = fs::read_to_string(&mark).map_or(cluster.format < FORMAT, |before| before != program);
     let days = names(folder, KINDS[0]).map_err(failed)?;
     // One of the future was made by a clock that has been set back since.
     let newest = days.iter().filter_map(|name| made_at(name)).filter(|made| *made <= now).max();

@@ -26,6 +26,9 @@ pub enum NodeError {
         #[source]
         source: std::io::Error,
     },
+    /// Two daemons would write the same files.
+    #[error("{} is in use by another meshd: stop that one, or choose another --root", .0.display())]
+    RootInUse(PathBuf),
     /// What it has kept.
     #[error(transparent)]
     Format(#[from] NewerError),
@@ -161,6 +164,7 @@ impl NodeError {
             | Self::Moved(_)
             | Self::NoSettings(_) => true,
             Self::Folder { .. }
+            | Self::RootInUse(_)
             | Self::Format(_)
             | Self::Listen { .. }
             | Self::Serve(_)

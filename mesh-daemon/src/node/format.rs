@@ -19,6 +19,14 @@ pub struct NewerError {
     format: u32,
 }
 
+/// The format of what is below `root`. What a loss of power has torn says nothing: other files say themselves what they are.
+pub(super) fn read(root: &Path) -> Result<Option<u32>, NewerError> {
+    match fs::read_to_string(root.join("format")).unwrap_or_default().trim().parse() {
+        Ok(format) if format > FORMAT => Err(NewerError { root: root.to_owned(), format }),
+        format => Ok(format.ok()),
+    }
+}
+
 /// Begins to use what is below `root`: says which format it has from now on.
 ///
 /// # Errors
@@ -26,12 +34,8 @@ pub struct NewerError {
 /// If it has one that this version does not know. Then nothing has been touched.
 pub(super) fn claim(root: &Path) -> Result<(), NewerError> {
     let file = root.join("format");
-    let text = fs::read_to_string(&file).unwrap_or_default();
-    match text.trim().parse() {
-        Ok(FORMAT) => return Ok(()),
-        Ok(format) if format > FORMAT => return Err(NewerError { root: root.to_owned(), format }),
-        // What a loss of power has torn says nothing. Other files say themselves what they are.
-        Ok(_) | Err(_) => {}
+    if read(root)? == Some(FORMAT) {
+        return Ok(());
     }
     // On a full disk a daemon starts all the same, so that room can be made through it.
     if let Err(error) = atomic_file::write(&file, format!("{FORMAT}\n").as_bytes(), 0o644) {

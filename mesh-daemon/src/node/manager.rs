@@ -108,10 +108,18 @@ impl Manager {
             members: parts.members,
             clock: parts.clock,
             leads,
-            supervisor: parts.supervisor,
+            supervisor: parts.supervisor.clone(),
         };
         tasks.spawn(leader.run());
-        tasks.spawn(keep_locked(store.clone(), parts.keeper, file));
+        let locking = store.clone();
+        tasks.spawn(async move {
+            // Its user must hear of a failure: the former key is still needed then.
+            let begin = || keep_locked(locking.clone(), Arc::clone(&parts.keeper), file.clone());
+            parts
+                .supervisor
+                .keep("the change of the unlock key (keep the former one)", &CancellationToken::new(), begin)
+                .await;
+        });
         let ways = Ways::new(dispatcher, raft.clone(), parts.peers);
         Ok(Self { raft, store, ways, disk: ending, stop, tasks })
     }
@@ -235,11 +243,11 @@ impl Leader {
     }
 }
 
-/// What could not be locked is tried again after this.
+/// Without a quorum it is asked again after this which key is in force.
 const LOCK_AGAIN: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Locks this manager's keys as the cluster wants it, whenever that changes.
-async fn keep_locked(store: Store, keeper: Arc<Keeper>, disk: Disk) {
+async fn keep_locked(store: Store, keeper: Arc<Keeper>, disk: Disk) -> Result<(), NodeError> {
     let (mut view, mut watch) = store.watch();
     let mut locked = None;
     loop {
@@ -256,19 +264,13 @@ async fn keep_locked(store: Store, keeper: Arc<Keeper>, disk: Disk) {
         if let Some(cluster) = view.cluster().filter(|_| differs(&view)) {
             let wanted = cluster.unlock_key.clone();
             let key = <[u8; 32]>::try_from(wanted.0.as_slice()).ok().map(UnlockKey::from_bytes);
-            match lock(&keeper, &disk, key).await {
-                Ok(()) => locked = Some(wanted),
-                Err(error) => {
-                    tracing::error!(error = &error as &dyn std::error::Error, "not locked as wanted");
-                    tokio::time::sleep(LOCK_AGAIN).await;
-                    continue;
-                }
-            }
+            lock(&keeper, &disk, key).await?;
+            locked = Some(wanted);
         }
         match watch.next().await {
             Some(crate::store::Notice::Transaction(transaction)) => view = Arc::clone(&transaction.view),
             Some(crate::store::Notice::Resync) => (view, watch) = store.watch(),
-            None => return,
+            None => return Ok(()),
         }
     }
 }

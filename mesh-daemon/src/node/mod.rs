@@ -20,6 +20,7 @@ mod manager;
 mod member;
 mod own_role;
 mod place;
+mod preflight;
 mod presence;
 mod problems;
 mod registries;
@@ -68,6 +69,7 @@ use crate::supervisor::{Part, Supervisor};
 
 pub use self::clean::clean;
 pub use self::error::NodeError;
+pub use self::preflight::validate;
 pub use self::runtime::{RuntimeChoice, RuntimeKind};
 pub use self::settings::PublishedAt;
 pub use crate::agent::PacketPathConfig;
@@ -134,6 +136,14 @@ struct Paths {
 }
 
 impl Paths {
+    fn make(config: &Config) -> Result<Self, NodeError> {
+        let paths = Self { root: config.root.clone(), run: config.run.clone() };
+        for folder in [paths.swarm(), paths.namespaces()] {
+            std::fs::create_dir_all(&folder).map_err(|source| NodeError::Folder { path: folder, source })?;
+        }
+        Ok(paths)
+    }
+
     fn swarm(&self) -> PathBuf {
         self.root.join("swarm")
     }
@@ -206,10 +216,8 @@ enum State {
 ///
 /// If it cannot start, or a part that must run has ended.
 pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeError> {
-    let paths = Paths { root: config.root.clone(), run: config.run.clone() };
-    for folder in [paths.swarm(), paths.namespaces()] {
-        std::fs::create_dir_all(&folder).map_err(|source| NodeError::Folder { path: folder, source })?;
-    }
+    let paths = Paths::make(&config)?;
+    let _lock = preflight::lock(&config.root).await?;
     format::claim(&config.root)?;
     let runtime::Opened { runtime, engine } = runtime::open(&config.root, &config.socket, &config.runtime, now).await?;
     let base = Arc::new(Base {

@@ -214,6 +214,10 @@ async fn carry_out(raft: &Raft, store: &Store, term: u64, step: &Move) -> Result
                 .await
         }
         Move::Raise(format) => {
+            tracing::info!(
+                format,
+                "all nodes are upgraded: the swarm's format is raised, and older versions cannot read it"
+            );
             let done = store.update_fenced(Some(term), |tx| {
                 let Some(cluster) = tx.cluster().map(|cluster| cluster.id) else { return Ok(()) };
                 tx.modify::<Cluster>(cluster, |cluster| cluster.format = cluster.format.max(*format))

@@ -23,7 +23,7 @@ use super::relay::{Wanted, Ways};
 use super::settings::PublishedAt;
 use super::wire::Book;
 use crate::agent;
-use crate::cluster::gossip::{Liveness, Member, Members};
+use crate::cluster::gossip::{Liveness, Members, NodeKey};
 use crate::cluster::rpc::{Peers, Reach, Stream};
 use crate::cluster::trust::Keeper;
 use crate::datapath::Pins;
@@ -326,19 +326,11 @@ impl Examiner {
     /// Whether the other nodes are heard by membership, and take connections for it.
     async fn members(&self) -> Vec<Finding> {
         let members = Arc::clone(&*self.members.borrow());
-        // A node that left and joined again was another member before.
-        let own = self.book.settings().advertise.ip();
-        let is_former = |address: &SocketAddr| {
-            let is_there = |other: &Member| {
-                other.address == *address && matches!(other.liveness, Liveness::Alive | Liveness::Suspect)
-            };
-            address.ip() == own || members.values().any(is_there)
-        };
-        let members: Vec<_> = members
-            .values()
-            .filter(|member| {
-                matches!(member.liveness, Liveness::Alive | Liveness::Suspect) || !is_former(&member.address)
-            })
+        // Gossip remembers nodes that were removed, or have joined again as others.
+        let listed = self.shown.members();
+        let members: Vec<_> = listed
+            .iter()
+            .filter_map(|listed| members.get(&NodeKey(listed.id.to_u128())))
             .take(MAX_MEMBERS)
             .map(|member| (member.address, member.liveness))
             .collect();

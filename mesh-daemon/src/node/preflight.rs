@@ -1,0 +1,57 @@
+//! What keeps a daemon from its start, found out before anything is touched.
+
+use std::fs::{File, TryLockError};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::{Config, NodeError, RuntimeKind, format};
+use crate::runtime::RuntimeError;
+
+/// A daemon that was killed has let go of its files within this time.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Looks at what the options name, beside a daemon that runs: a package does not stop that for one that would not start.
+///
+/// # Errors
+///
+/// The root is no folder or of a newer version, or the OCI runtime or a file of TLS cannot be used.
+pub fn validate(config: &Config) -> Result<(), NodeError> {
+    if let Some(file) = [&config.root, &config.run].into_iter().find(|path| path.is_file()) {
+        return Err(NodeError::Folder { path: file.clone(), source: std::io::ErrorKind::NotADirectory.into() });
+    }
+    format::read(&config.root)?;
+    if let (RuntimeKind::Oci, Some(program)) = (&config.runtime.kind, &config.runtime.program) {
+        let asked = Command::new(program).arg("--version").stdin(Stdio::null()).output();
+        asked.map_err(|source| RuntimeError::Program { program: program.clone(), source })?;
+    }
+    Ok(config.remote.iter().try_for_each(super::Remote::check)?)
+}
+
+/// Keeps other daemons out of the root, for as long as what is returned lives.
+pub(super) async fn lock(root: &Path) -> Result<File, NodeError> {
+    let folder = File::open(root).map_err(|source| NodeError::Folder { path: root.to_owned(), source })?;
+    let begun = Instant::now();
+    // A file system without locks is no reason not to start.
+    while matches!(folder.try_lock(), Err(TryLockError::WouldBlock)) {
+        if begun.elapsed() > LOCK_TIMEOUT {
+            return Err(NodeError::RootInUse(root.to_owned()));
+        }
+        sleep(LOCK_TIMEOUT / 20).await;
+    }
+    Ok(folder)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_root_has_one_daemon() {
+        let root = tempfile::tempdir().unwrap();
+        let _first = lock(root.path()).await.unwrap();
+        assert!(matches!(lock(root.path()).await, Err(NodeError::RootInUse(_))));
+    }
+}
