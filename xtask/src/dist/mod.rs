@@ -124,6 +124,8 @@ fn package(machine: Machine, dist: &Path) -> Result<()> {
     rpm::make(machine.target(), &tree, &made)?;
     let tarball = made.join(format!("mesh-{}-{}.tar.gz", env!("CARGO_PKG_VERSION"), machine.name()));
     let mut tar = command::program("tar");
+    // tar would write over what the administrator has set.
+    tar.arg(r"--transform=s,/meshd\.toml$,&.example,");
     // Equal files make an equal tarball, whoever packs them.
     tar.args(["--create", "--gzip", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--file"]);
     command::run(tar.arg(tarball).arg("--directory").arg(&tree).arg("."))?;
