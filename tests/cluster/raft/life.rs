@@ -377,3 +377,19 @@ fn raft_a_log_of_large_entries_is_cut_long_before_it_has_many() {
         assert_eq!(world.up[&1].store.fresh_view().await.unwrap().configs().len(), 0);
     });
 }
+
+#[test]
+fn raft_a_manager_whose_disk_hangs_does_not_count_when_another_is_to_go() {
+    simulate(14, |chance| async {
+        let world = World::with_voters(chance, 3).await;
+        world.converge().await;
+        world.disks[&3].slow(1 << 32);
+        for asked in [1, 3] {
+            let refused = world.up[&asked].raft.keeps_quorum_without(2, Duration::from_secs(1)).await.unwrap_err();
+            assert!(refused.to_string().contains("whose disk takes no write"), "{refused}");
+        }
+        world.up[&1].raft.demote(2).await.unwrap_err();
+        world.up[&1].raft.demote(3).await.unwrap();
+        write(&world.up[&1].store, 1).await.unwrap();
+    });
+}

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use openraft::ChangeMembers;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use tokio::time::{sleep, timeout};
@@ -16,6 +17,8 @@ use crate::store::ProposeError;
 
 /// A manager that is to get a vote has caught up within this time.
 const CATCH_UP: Duration = Duration::from_secs(10);
+/// A disk that works takes a write within this time.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(4);
 /// The lead has moved within this time, or does not.
 const TRANSFER: Duration = Duration::from_secs(3);
 /// How often one looks whether it has.
@@ -218,8 +221,22 @@ impl Raft {
         if total == 0 {
             return Err(Refusal::LastManager);
         }
-        let missing = self.missing_of(staying, patience).await;
+        let asked = staying.into_iter().map(|(id, member)| self.unfit(id, member, patience));
+        let missing: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         if total - missing.len() < needed { Err(Refusal::LosesQuorum { missing }) } else { Ok(()) }
+    }
+
+    /// Names a manager that does not answer, or whose disk hangs: that one answers pings, and takes no entry.
+    async fn unfit(&self, id: RaftId, member: Member, patience: Duration) -> Option<String> {
+        // Any answer will do: older versions say that they do not know the question.
+        let hangs = if id == self.id() {
+            timeout(SYNC_TIMEOUT, self.sync()).await.is_err()
+        } else if let Some(missing) = self.missing(id, member, patience).await {
+            return Some(missing);
+        } else {
+            !matches!(timeout(SYNC_TIMEOUT, self.inner.asker.ask(id, &member, Request::Sync)).await, Ok(Ok(_)))
+        };
+        hangs.then(|| format!("{} (node {}, whose disk takes no write)", member.addr, member.node_id))
     }
 
     async fn commit(&self, change: ChangeMembers<RaftId, Member>, retain: bool) -> Reply {

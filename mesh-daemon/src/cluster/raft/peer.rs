@@ -90,6 +90,8 @@ pub(super) struct Inner {
     pub(super) arriving: tokio::sync::Mutex<Option<Arriving>>,
     /// Written while a snapshot is installed, read while entries are appended.
     pub(super) installing: tokio::sync::RwLock<()>,
+    /// Held while the disk is tried.
+    pub(super) syncing: Arc<tokio::sync::Mutex<()>>,
     pub(super) election_timeout: Arc<ElectionTimeout>,
     /// Says when this manager may stand for election, and keeps its log short; ends with it.
     _watching: JoinSet<()>,
@@ -133,6 +135,7 @@ impl Raft {
             room,
             arriving,
             installing: Default::default(),
+            syncing: Arc::default(),
             election_timeout,
             _watching: watching,
         };

@@ -1,5 +1,7 @@
 //! Answers what other managers ask.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use openraft::error::{ClientWriteError, LinearizableReadError, RaftError};
 use openraft::raft::AppendEntriesRequest;
@@ -51,10 +53,21 @@ impl Raft {
             Request::Transfer(request) => replied(engine.handle_transfer_leader(request).await, Reply::Transferred),
             // One that takes no part, as for want of room on its disk, is not there for those who count on it.
             Request::Ping => self.status().stopped.map_or(Reply::Pong, Reply::Failed),
+            Request::Sync => self.sync().await,
             Request::Propose(command) => self.lead_write(command).await,
             Request::ReadIndex => self.lead_read().await,
             Request::Change(change) => self.lead_change(change).await,
         }
+    }
+
+    /// Writes nothing, durably. One at a time: each holds a thread for as long as the disk hangs.
+    pub(super) async fn sync(&self) -> Reply {
+        let turn = Arc::clone(&self.inner.syncing).lock_owned().await;
+        let synced = self.inner.disk.run(move |file| {
+            let _held = &turn;
+            file.write(|_| Ok(()))
+        });
+        replied(synced.await, |()| Reply::Pong)
     }
 
     /// Puts a transaction into the log, if this manager leads.

@@ -31,6 +31,8 @@ pub(super) enum Request {
     Transfer(#[serde(with = "super::written")] TransferLeaderRequest<Types>),
     /// Are you there?
     Ping,
+    /// As `Ping`, answered once its disk has taken a write.
+    Sync,
     Propose(Command),
     /// How far must one be who reads?
     ReadIndex,

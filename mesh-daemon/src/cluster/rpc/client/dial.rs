@@ -23,6 +23,8 @@ use crate::model::node::Role;
 /// Managers have it among their names.
 const MANAGER: &str = "swarm-manager";
 
+type Tls = TlsStream<Box<dyn Socket>>;
+
 /// Who must be at the other end.
 #[derive(Debug, Clone)]
 pub(super) enum Whom {
@@ -95,9 +97,9 @@ impl Dialler {
         self,
     ) -> impl tower::Service<
         Uri,
-        Response = TokioIo<TlsStream<Box<dyn Socket>>>,
+        Response = TokioIo<Tls>,
         Error = DialError,
-        Future = impl Future<Output = Result<TokioIo<TlsStream<Box<dyn Socket>>>, DialError>> + Send,
+        Future = impl Future<Output = Result<TokioIo<Tls>, DialError>> + Send,
     > + Send
     + 'static {
         tower::service_fn(move |_| {
@@ -106,7 +108,7 @@ impl Dialler {
         })
     }
 
-    async fn dial(&self) -> Result<TlsStream<Box<dyn Socket>>, DialError> {
+    async fn dial(&self) -> Result<Tls, DialError> {
         self.may_try()?;
         let dialled = self.connect().await;
         let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
@@ -132,7 +134,7 @@ impl Dialler {
         Err(DialError::Waiting { address: self.address.clone(), reason: failed.reason.clone(), left })
     }
 
-    async fn connect(&self) -> Result<TlsStream<Box<dyn Socket>>, DialError> {
+    async fn connect(&self) -> Result<Tls, DialError> {
         let connect = |source| DialError::Connect { address: self.address.clone(), source };
         let connected = self.network.connect(self.sources.of(&self.address), &self.address).await;
         let (tcp, source) = connected.map_err(connect)?;
@@ -151,7 +153,7 @@ impl Dialler {
     }
 
     /// TLS has seen that a manager's certificate of a trusted root answers; whose, is seen here.
-    fn check(&self, tls: &TlsStream<Box<dyn Socket>>) -> Result<(), DialError> {
+    fn check(&self, tls: &Tls) -> Result<(), DialError> {
         let Whom::Manager { cluster, node } = &self.whom else {
             return Ok(());
         };
