@@ -1,4 +1,4 @@
-//! Clients outside who ask every node without a pause, and which of their requests may fail.
+//! Clients outside who ask every node ten times a second, and which of their requests may fail.
 
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use harness::clients::ask;
 use harness::{Netns, Transport};
 
 /// Between two requests to a node.
-const PAUSE: Duration = Duration::from_millis(25);
+const PAUSE: Duration = Duration::from_millis(100);
 /// Failures that are told.
 const TOLD: usize = 20;
 

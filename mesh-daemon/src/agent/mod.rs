@@ -26,6 +26,7 @@ pub(crate) mod simulated;
 mod template;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod unsent;
 mod wire;
 mod worker;
@@ -33,7 +34,7 @@ mod worker;
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::num::NonZeroU32;
+use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -333,6 +334,7 @@ async fn shared(
         runtime: Arc::clone(&parts.runtime),
         payloads,
         wires,
+        throttle: throttle::Throttle::new(std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN)),
         shown: parts.shown.clone(),
         outbox,
         clock: parts.clock.clone(),

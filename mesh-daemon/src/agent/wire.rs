@@ -172,6 +172,8 @@ impl Wires {
         let netlink = |what: String| move |source| WireError::Netlink { what, source };
         let pair = LinkVeth::new(name, &peer).mtu(cable.takes).build();
         self.handle.link().add(pair).execute().await.map_err(netlink(format!("make link {name}")))?;
+        // The node's end needs no address and no route. A host without IPv6 has no such file.
+        let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
         let target = std::fs::File::open(netns).map_err(|source| WireError::Open { path: netns.to_owned(), source })?;
         let moved = LinkUnspec::new_with_name(&peer).setns_by_fd(target.as_raw_fd()).build();
         set(&self.handle, moved, "move the task's end into its namespace").await?;

@@ -336,9 +336,9 @@ fn clsact(program: &mut SchedClassifier, name: &'static str, target: Target<'_>)
 ///
 /// # Errors
 /// A pin cannot be removed.
-pub fn clear(pins: &Pins, wanted: &BTreeSet<(&'static str, u32)>) -> Result<(), AttachError> {
+pub fn clear(pins: &Pins, wanted: &BTreeSet<(&str, u32)>) -> Result<(), AttachError> {
     for (program, ifindex) in pins.attached().map_err(AttachError::Clear)? {
-        if !wanted.iter().any(|(name, index)| *name == program && *index == ifindex) {
+        if !wanted.contains(&(program.as_str(), ifindex)) {
             std::fs::remove_file(pins.link(&program, ifindex)).map_err(AttachError::Clear)?;
         }
     }

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 
 use aya::Pod;
 use aya::maps::lpm_trie::{Key, LpmTrie};
-use aya::maps::{Array, HashMap, Map, MapData, MapError};
+use aya::maps::{Array, HashMap, IterableMap as _, Map, MapData, MapError};
 use mesh_common::abi::{Field, Record, Value};
 use mesh_common::addr::PackedAddr;
 use mesh_common::route::Prefix;
 use mesh_common::service::{Guest, GuestPrefix, Run, Slot};
+
+use super::sys;
 
 /// What all tables can do, whatever their kind.
 pub(super) trait Table<K, V> {
@@ -60,12 +62,7 @@ impl<V: Pod + Default + PartialEq + Field> Table<u32, V> for Array<MapData, V> {
 
     fn read(&self) -> Result<BTreeMap<u32, V>, MapError> {
         let mut table = BTreeMap::new();
-        for index in 0..self.len() {
-            let value = self.get(&index, 0)?;
-            if value != V::default() {
-                table.insert(index, value);
-            }
-        }
+        sys::each_of_array(self.map(), |index, value| table.extend(sys::read(value).map(|value| (index, value))))?;
         Ok(table)
     }
 

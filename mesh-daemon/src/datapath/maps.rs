@@ -353,8 +353,7 @@ impl Maps {
     /// The map cannot be read.
     pub fn flows(&self) -> Result<Vec<(u32, Flow)>, MapsError> {
         let mut flows = Vec::new();
-        for index in 0..self.flows.len() {
-            let set = self.flows.get(&index, 0).map_err(|source| MapsError::Read { name: FLOWS, source })?;
+        for (index, set) in Table::read(&self.flows).map_err(|source| MapsError::Read { name: FLOWS, source })? {
             let places = (index * set.flows.len() as u32..).zip(set.flows);
             flows.extend(places.filter(|(_, flow)| flow.proto != 0));
         }

@@ -34,6 +34,7 @@ pub mod seeing;
 pub mod standalone;
 pub mod status;
 pub mod subnet;
+mod sys;
 pub mod tables;
 
 pub use desired::Desired;

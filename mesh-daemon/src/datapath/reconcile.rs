@@ -126,12 +126,10 @@ impl Datapath {
         desired: &Desired,
         facts: &Facts,
     ) -> Result<Self, DatapathError> {
-        // New maps are empty; to read them would take a system call for each of 131,072 backends.
-        let are_new = !pins.maps().exists();
         let mut ebpf = loader::load(&pins)?;
         let maps = Maps::take(&mut ebpf)?;
         let legacy = Legacy::take_over(&pins);
-        let tables = if are_new && legacy.is_none() { Tables::default() } else { maps.tables()? };
+        let tables = maps.tables()?;
         let mut datapath = Self {
             pins,
             tc,
@@ -308,8 +306,11 @@ impl Datapath {
         let (pinned, on_clsact): (BTreeSet<_>, BTreeSet<_>) =
             wanted.iter().partition(|(program, _)| *program == attach::UNDERLAY || !self.tc.uses_clsact());
         attach::clear(&self.pins, &pinned)?;
-        let on_clsact = on_clsact.into_iter().map(|(_, ifindex)| ifindex).collect();
-        self.observer.clear_clsact(facts, &on_clsact).await?;
+        // This asks each interface. With TCX only an earlier daemon can have left something there.
+        if self.tc.uses_clsact() || self.in_force.is_empty() {
+            let on_clsact = on_clsact.into_iter().map(|(_, ifindex)| ifindex).collect();
+            self.observer.clear_clsact(facts, &on_clsact).await?;
+        }
         self.attached.retain(|attachment, _| wanted.contains(attachment));
         self.in_force = wanted.clone();
         Ok(())

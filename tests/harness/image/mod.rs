@@ -166,8 +166,9 @@ pub fn static_whoami() -> Result<PathBuf> {
 }
 
 fn make_static_whoami() -> Result<PathBuf> {
-    if std::env::var_os("MESH_BIN_DIR").is_some() {
-        let program = crate::program("whoami")?;
+    if std::env::var_os("MESH_BIN_DIR").is_some()
+        && let Ok(program) = crate::program("whoami")
+    {
         let content = std::fs::read(&program).with_context(|| format!("reading {}", program.display()))?;
         if !is_dynamic(&content) {
             return Ok(program);

@@ -5,11 +5,10 @@ use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 use std::path::Path;
 
-use aya::Pod;
 use aya::maps::{MapData, MapError, MapType};
-use nix::libc;
 
 use super::LegacyError;
+use crate::datapath::sys::{self, bpf, pair};
 
 /// Commands of bpf(2).
 mod command {
@@ -18,11 +17,7 @@ mod command {
     pub(super) const NEXT_KEY: u32 = 4;
     pub(super) const INFO: u32 = 15;
     pub(super) const BTF_BY_ID: u32 = 19;
-    pub(super) const LOOKUP_BATCH: u32 = 24;
 }
-
-/// Elements of an array that are read at once: 2 MiB of flows.
-const BATCH: usize = 4096;
 
 /// A pinned map.
 pub(super) struct Pinned {
@@ -91,7 +86,13 @@ impl Pinned {
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), LegacyError>,
     ) -> Result<(), LegacyError> {
         if self.kind == MapType::Array {
-            return self.each_of_array(visit);
+            let mut visited = Ok(());
+            let read = sys::each_of_array(&self.map, |index, value| {
+                if visited.is_ok() {
+                    visited = visit(&index.to_ne_bytes(), value);
+                }
+            });
+            return read.map_err(call("read the elements")).and(visited);
         }
         let (mut key, mut next, mut value) = (None, vec![0; self.key_size], vec![0; self.room()]);
         while self.next_key(key.as_deref(), &mut next).map_err(call("find the next element"))? {
@@ -102,38 +103,6 @@ impl Pinned {
                 Ok(()) => visit(&next, &value)?,
             }
             key = Some(next.clone());
-        }
-        Ok(())
-    }
-
-    fn each_of_array(&self, mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), LegacyError>) -> Result<(), LegacyError> {
-        let (mut keys, mut values) = (vec![0_u32; BATCH], vec![0; BATCH * self.value_size]);
-        let (mut last, mut begun, mut read) = (0_u32, false, 0);
-        while read < self.capacity {
-            let from = if begun { (&raw const last).expose_provenance() as u64 } else { 0 };
-            let mut next = 0_u32;
-            let mut words = [
-                from,
-                (&raw mut next).expose_provenance() as u64,
-                keys.as_mut_ptr().expose_provenance() as u64,
-                values.as_mut_ptr().expose_provenance() as u64,
-                pair(BATCH as u32, self.fd()),
-                0,
-                0,
-            ];
-            // SAFETY: keys of an array are numbers; there is room for as many keys and values as are asked for.
-            match unsafe { bpf(command::LOOKUP_BATCH, &mut words) } {
-                // There are no more than these.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => read = self.capacity,
-                other => drop(other.map_err(call("read the elements"))?),
-            }
-            let count = words[4] as u32;
-            for (key, value) in keys.iter().zip(values.chunks(self.value_size)).take(count as usize) {
-                if value.iter().any(|byte| *byte != 0) {
-                    visit(&key.to_ne_bytes(), value)?;
-                }
-            }
-            (last, begun, read) = (next, true, read.saturating_add(count.max(1)));
         }
         Ok(())
     }
@@ -170,12 +139,6 @@ impl Pinned {
     }
 }
 
-/// Bytes as a value of a type that takes any.
-pub(super) fn read<T: Pod>(bytes: &[u8]) -> Option<T> {
-    // SAFETY: there are enough bytes, wherever they lie, and `Pod` says that any will do.
-    (bytes.len() >= size_of::<T>()).then(|| unsafe { bytes.as_ptr().cast::<T>().read_unaligned() })
-}
-
 fn call(attempt: &'static str) -> impl Fn(io::Error) -> LegacyError {
     move |source| LegacyError::Call { attempt, source }
 }
@@ -189,18 +152,4 @@ unsafe fn describe(fd: RawFd, info: &mut [u32]) -> io::Result<()> {
     let mut words = [pair(fd.cast_unsigned(), size_of_val(info) as u32), address];
     // SAFETY: the kernel writes no more than the size that it is told; else the caller's promise.
     unsafe { bpf(command::INFO, &mut words) }.map(drop)
-}
-
-/// Two numbers side by side, as they lie in memory.
-fn pair(first: u32, second: u32) -> u64 {
-    let ([a, b, c, d], [e, f, g, h]) = (first.to_ne_bytes(), second.to_ne_bytes());
-    u64::from_ne_bytes([a, b, c, d, e, f, g, h])
-}
-
-/// # Safety
-/// The words are what `command` takes, and what they point to is there and has the size that it writes or reads.
-unsafe fn bpf(command: u32, words: &mut [u64]) -> io::Result<RawFd> {
-    // SAFETY: the caller's promise.
-    let answer = unsafe { libc::syscall(libc::SYS_bpf, command, words.as_mut_ptr(), size_of_val(words)) };
-    if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(answer as RawFd) }
 }

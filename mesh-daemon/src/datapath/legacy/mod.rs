@@ -15,8 +15,8 @@ use tracing::{info, warn};
 
 use self::btf::Shape;
 use self::elements::Pinned;
-use super::Pins;
 use super::maps::{self, CAPTURED, EVENTS, FLOWS, GENERATION, WATCH};
+use super::{Pins, sys};
 use crate::report::chain;
 
 /// Maps that begin anew: what is looked at while a daemon runs, and the flows, which are put where this version looks for
@@ -81,7 +81,7 @@ impl Legacy {
         old.each(|_, value| {
             let mut set = vec![0; size_of::<FlowSet>()];
             btf::convert(from, value, to, &mut set);
-            let set: FlowSet = elements::read(&set).ok_or(LegacyError::Description)?;
+            let set: FlowSet = sys::read(&set).ok_or(LegacyError::Description)?;
             flows.extend(set.flows.into_iter().filter(|flow| flow.proto != 0));
             Ok(())
         })?;
@@ -113,7 +113,7 @@ fn copy(conversion: &Conversion, new: &Pinned, keys: &[Shape; 2]) -> Result<(), 
         let mut new_key = vec![0; new.key_size];
         btf::convert(&keys[0], key, &keys[1], &mut new_key);
         // A shorter array: nobody can have that element.
-        if is_array && elements::read(&new_key).is_none_or(|index: u32| index >= new.capacity) {
+        if is_array && sys::read(&new_key).is_none_or(|index: u32| index >= new.capacity) {
             return Ok(());
         }
         let mut new_value = vec![0; new.room()];

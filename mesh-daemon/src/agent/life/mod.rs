@@ -3,6 +3,8 @@
 //! One task, one future: it makes one step after another, reports each, and looks at its orders in
 //! between. A container that an earlier daemon started is taken over where it is.
 
+mod network;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,20 +17,19 @@ use super::listening::until_listening;
 use super::outbox::Outbox;
 use super::own;
 use super::payloads::Payloads;
-use super::ports::{self, Taken};
 use super::shown::Shown;
 use super::template::Facts;
-use super::unsent::until_sent;
-use super::wire::{Cable, Wires, host_name};
+use super::throttle::{Throttle, Turn};
+use super::wire::{Cable, Wires};
 use crate::model::assignment::{Announcement, Assigned};
 use crate::model::cidr::Cidr;
 use crate::model::clock::Clock;
-use crate::model::id::TaskId;
+use crate::model::id::{ServiceId, TaskId};
 use crate::model::service::Port;
 use crate::model::state::TaskState;
 use crate::model::task::{ContainerStatus, RestartCondition, TaskStatus};
 use crate::report::chain;
-use crate::runtime::{ContainerId, Exit, Health, NODE_NETNS, NetworkOrder, Runtime, State, netns};
+use crate::runtime::{ContainerId, Exit, Health, NODE_NETNS, NetworkOrder, Runtime, State};
 
 /// A task that is to stop waits so long for the managers to say that it is drained, should they be away: longer than
 /// they themselves wait for slow nodes.
@@ -57,6 +58,7 @@ pub(super) struct Shared {
     /// What secrets and configs hold.
     pub(super) payloads: Arc<Payloads>,
     pub(super) wires: Wires,
+    pub(super) throttle: Throttle,
     pub(super) shown: Shown,
     pub(super) outbox: Outbox,
     pub(super) clock: Clock,
@@ -131,6 +133,7 @@ impl Life {
         if let Some((container, _)) = &found {
             self.container = Some(container.clone());
         }
+        let service = self.assigned().ok().and_then(|assigned| assigned.task.service_id);
         let end = match self.until_end(found.map(|(_, state)| state)).await {
             Ok(end) => end,
             Err(end) => end,
@@ -142,7 +145,7 @@ impl Life {
             self.report_end(state, &text, code);
             self.until_gone().await;
         }
-        self.clean().await;
+        self.clean(service).await;
     }
 
     async fn until_end(&mut self, found: Option<State>) -> Result<End, End> {
@@ -156,6 +159,7 @@ impl Life {
         if let Some(State::Exited(exit)) = found {
             return Ok(ended(&exit));
         }
+        let mut turn = None;
         if found.is_none() {
             let runs_once = assigned.task.spec.restart.condition == RestartCondition::None;
             if runs_once && assigned.task.status.state == TaskState::Running {
@@ -166,24 +170,31 @@ impl Life {
                 ));
             }
             self.report(TaskState::Accepted, "accepted");
+            let turn = turn.insert(self.turn(&assigned).await?);
             self.report(TaskState::Preparing, "preparing");
-            self.prepare(&assigned).await?;
+            turn.during(self.prepare(&assigned)).await?;
             self.report(TaskState::Ready, "prepared");
         }
         if !ran_before {
+            // One that waits for its restart delay, or for another to stop, keeps no turn.
+            let is_due = self.assigned()?.task.desired_state >= TaskState::Running;
+            let kept = turn.take().filter(|_| is_due);
             self.until_wanted(|order| order >= TaskState::Running).await?;
+            let mut turn = if let Some(turn) = kept { turn } else { self.turn(&assigned).await? };
             self.report(TaskState::Starting, "starting");
-            self.start(&assigned).await?;
+            turn.during(self.start(&assigned)).await?;
         } else if let Some(State::Running { pid, .. }) = found {
             self.pid = pid;
             self.plug_running(&assigned, None).await?;
         }
         self.until_healthy().await?;
-        if !ran_before {
+        // The daemon before this one may have ended between the start and its report.
+        let is_new = !ran_before || assigned.task.status.state < TaskState::Running;
+        if is_new {
             self.until_listening(&assigned).await?;
         }
         self.shared.links.send_if_modified(|links| links.get_mut(&self.id).is_some_and(Linked::be_ready));
-        if !ran_before {
+        if is_new {
             self.until_linked(&assigned).await?;
         }
         self.report(TaskState::Running, "started");
@@ -220,6 +231,14 @@ impl Life {
         }
     }
 
+    async fn turn(&mut self, assigned: &Assigned) -> Result<Turn, End> {
+        let shared = Arc::clone(&self.shared);
+        tokio::select! {
+            turn = shared.throttle.turn(assigned.task.service_id) => Ok(turn),
+            end = self.until_unwanted() => Err(end),
+        }
+    }
+
     async fn prepare(&mut self, assigned: &Assigned) -> Result<(), End> {
         let shared = Arc::clone(&self.shared);
         let rejected = |text: String| End::State(TaskState::Rejected, text, 0);
@@ -249,25 +268,6 @@ impl Life {
         };
         self.container = Some(prepared.map_err(|error| rejected(chain(&error)))?);
         Ok(())
-    }
-
-    fn path(&self) -> PathBuf {
-        self.shared.namespaces.join(self.id.to_string())
-    }
-
-    /// Whether the task has its node's own interfaces: it is in the network `host`, and needs no link.
-    fn is_on_node(&self, assigned: &Assigned) -> Result<bool, String> {
-        Ok(!assigned.task.networks.is_empty() && (self.shared.cables)(assigned, &[])?.is_empty())
-    }
-
-    /// The task's own namespace.
-    fn namespace(&self) -> Result<PathBuf, String> {
-        let path = self.path();
-        if !netns::exists(&path) {
-            // The file of one that a reboot took away.
-            netns::remove(&path).and_then(|()| netns::create(&path)).map_err(|error| chain(&error))?;
-        }
-        Ok(path)
     }
 
     async fn start(&mut self, assigned: &Assigned) -> Result<(), End> {
@@ -303,81 +303,6 @@ impl Life {
     /// Whom clients are led to stays until they are led elsewhere, as far as that can be waited for.
     async fn until_followed(&self) {
         let _followed = tokio::time::timeout(START_PATIENCE, self.shared.shown.until_followed()).await;
-    }
-
-    /// The task's addresses in the node's own network, if it is in no other.
-    fn own(&self, assigned: &Assigned) -> Result<Vec<Cidr>, String> {
-        if !assigned.task.networks.is_empty() {
-            return Ok(Vec::new());
-        }
-        let given = self.shared.own.give(&host_name(self.id, 0));
-        if given.is_empty() { Err("the node's own network has no address left".to_owned()) } else { Ok(given) }
-    }
-
-    /// Of a container that runs: one that gets no links must not run on, beside the task that replaces it.
-    async fn plug_running(&mut self, assigned: &Assigned, space: Option<PathBuf>) -> Result<(), End> {
-        match self.plug(assigned, space).await {
-            Err(end) => Err(self.stop(end).await),
-            Ok(()) => Ok(()),
-        }
-    }
-
-    /// Makes the task's links, and tells the packet path.
-    async fn plug(&mut self, assigned: &Assigned, space: Option<PathBuf>) -> Result<(), End> {
-        let failed = |text: String| End::State(TaskState::Failed, text, 0);
-        if self.is_on_node(assigned).map_err(failed)? {
-            return Ok(());
-        }
-        let own = self.own(assigned).map_err(failed)?;
-        let cables = (self.shared.cables)(assigned, &own).map_err(failed)?;
-        self.cables = cables.len();
-        let space = match space {
-            Some(space) => space,
-            None if netns::exists(&self.path()) => self.path(),
-            None => PathBuf::from(format!("/proc/{}/ns/net", self.pid)),
-        };
-        let names = self.shared.wires.connect(self.id, &space, &cables).await.map_err(|error| failed(chain(&error)))?;
-        let linked = Linked { names, netns: space, own, ports: Vec::new(), ready: false };
-        self.ports = self.link(assigned, linked).await.map_err(failed)?;
-        Ok(())
-    }
-
-    /// Tells of the task's links, and of the ports of the node that lead to it alone: who has one has it from here on.
-    /// Of other tasks, or of processes, they cannot be.
-    async fn link(&self, assigned: &Assigned, linked: Linked) -> Result<Vec<Port>, String> {
-        let lost = |_| "a thread of the daemon panicked".to_owned();
-        let taken = match ports::wanted(&assigned.task).next() {
-            Some(_) => {
-                let taken = tokio::task::spawn_blocking(Taken::by_processes).await.map_err(lost)?;
-                taken.and_by_services(self.shared.shown.published())
-            }
-            None => Taken::default(),
-        };
-        let mut given = Ok(Vec::new());
-        self.shared.links.send_if_modified(|links| {
-            let others = links.iter().filter(|(task, _)| **task != self.id).flat_map(|(_, linked)| &linked.ports);
-            given = ports::take(&assigned.task, &taken.and_by_tasks(others));
-            if let Ok(ports) = &given {
-                links.insert(self.id, Linked { ports: ports.clone(), ..linked });
-            }
-            given.is_ok()
-        });
-        match given {
-            Ok(ports) => Ok(ports),
-            Err(refused) => Err(tokio::task::spawn_blocking(move || refused.tell()).await.map_err(lost)?),
-        }
-    }
-
-    async fn unplug(&mut self) {
-        if self.cables > 0 {
-            until_sent(self.path()).await;
-        }
-        self.shared.links.send_if_modified(|links| links.remove(&self.id).is_some());
-        self.ports.clear();
-        if let Err(error) = self.shared.wires.disconnect(self.id, self.cables).await {
-            tracing::warn!(task = %self.id, link = host_name(self.id, 0), error = chain(&error), "links stay behind");
-        }
-        self.shared.own.take_back(&host_name(self.id, 0));
     }
 
     async fn until_healthy(&mut self) -> Result<(), End> {
@@ -554,7 +479,7 @@ impl Life {
     }
 
     /// Removes the container and the namespace, as often as it takes.
-    async fn clean(&mut self) {
+    async fn clean(&mut self, service: Option<ServiceId>) {
         self.until_followed().await;
         self.unplug().await;
         let runtime = Arc::clone(&self.shared.runtime);
@@ -562,17 +487,13 @@ impl Life {
             Some(container) => runtime.remove(container),
             None => runtime.call_off(self.id),
         };
-        while let Err(error) = remove().await {
+        loop {
+            let removed = self.shared.throttle.turn(service).await.during(remove()).await;
+            let Err(error) = removed else { break };
             tracing::warn!(task = %self.id, error = chain(&error), "the container is not removed yet");
             tokio::time::sleep(CLEAN_RETRY).await;
         }
         self.remove_namespace();
-    }
-
-    fn remove_namespace(&self) {
-        if let Err(error) = netns::remove(&self.path()) {
-            tracing::warn!(task = %self.id, error = chain(&error), "the network namespace stays behind");
-        }
     }
 
     /// Waits for other orders. Where nobody can give any, the daemon stops: the container is left to the next

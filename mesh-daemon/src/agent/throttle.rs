@@ -1,0 +1,85 @@
+//! Bounds how many containers a node makes or removes at a time.
+//!
+//! Each takes several processes: hundreds at once leave no processor for heartbeats. A service has at most half of the turns, so
+//! a task of another one does not queue behind its replicas.
+
+use std::collections::HashMap;
+use std::num::NonZero;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout_at};
+
+use crate::model::id::ServiceId;
+
+/// Turns of one service for each processor: a start mostly waits, for the disk and the packet path.
+const TURNS_PER_CPU: usize = 3;
+/// A turn ends after this time though its work goes on: a slow pull or mount holds up nobody else.
+const LEASE: Duration = Duration::from_secs(5);
+
+/// The turns of a node.
+pub(super) struct Throttle {
+    per_service: usize,
+    node: Arc<Semaphore>,
+    services: Mutex<HashMap<Option<ServiceId>, Arc<Semaphore>>>,
+}
+
+/// Dropping it lets the next one in.
+pub(super) struct Turn {
+    permits: Option<(OwnedSemaphorePermit, OwnedSemaphorePermit)>,
+    end: Instant,
+}
+
+impl Throttle {
+    pub(super) fn new(cpus: NonZero<usize>) -> Self {
+        let per_service = TURNS_PER_CPU * cpus.get();
+        Self { per_service, node: Arc::new(Semaphore::new(2 * per_service)), services: Mutex::default() }
+    }
+
+    /// Waits for a turn, in the order of arrival.
+    pub(super) async fn turn(&self, service: Option<ServiceId>) -> Turn {
+        let own = {
+            let mut services = self.services.lock().unwrap_or_else(PoisonError::into_inner);
+            services.retain(|_, turns| Arc::strong_count(turns) > 1);
+            Arc::clone(services.entry(service).or_insert_with(|| Arc::new(Semaphore::new(self.per_service))))
+        };
+        // Neither is ever closed.
+        let permits = own.acquire_owned().await.ok().zip(Arc::clone(&self.node).acquire_owned().await.ok());
+        Turn { permits, end: Instant::now() + LEASE }
+    }
+}
+
+impl Turn {
+    /// Does the work to its end.
+    pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = Box::pin(work);
+        if let Ok(done) = timeout_at(self.end, &mut work).await {
+            return done;
+        }
+        drop(self.permits.take());
+        work.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_waits_neither_for_the_replicas_of_another_service_nor_for_what_hangs() {
+        // Tasks before it: of how many services, how many, seconds each; when the last of them begins, and when it does.
+        for (services, tasks, takes, last, begins) in [(1, 300, 1, 99, 0), (2, 300, 1, 50, 1), (6, 6, 3600, 0, 5)] {
+            let (throttle, begun) = (&Throttle::new(NonZero::<usize>::MIN), Instant::now());
+            let start = |service| async move {
+                let mut turn = throttle.turn(Some(ServiceId::from_u128(service))).await;
+                let at = begun.elapsed().as_secs();
+                turn.during(tokio::time::sleep(Duration::from_secs(takes))).await;
+                at
+            };
+            let all = (0..tasks).map(|task| task % services).chain([99]).map(start);
+            let mut times = futures_util::future::join_all(all).await;
+            assert_eq!((times.pop(), times.into_iter().max()), (Some(begins), Some(last)), "{services} services");
+        }
+    }
+}
