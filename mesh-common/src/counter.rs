@@ -40,5 +40,7 @@ reasons! {
         /// Later pieces of fragmented packets from outside that went to the host's stack: the first one was not
         /// for a service, or has not come yet.
         PiecePassed = 36,
+        /// ICMP errors that were not sent: a processor sends 1,000 "unreachable" and 1,000 "too big" a second at most.
+        ErrorSuppressed = 37,
     }
 }

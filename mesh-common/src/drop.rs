@@ -28,7 +28,7 @@ reasons! {
         NoNeighbour = 10,
         /// The kernel refused to make or take room in the frame.
         NoRoom = 11,
-        /// VXLAN inside VXLAN: a task's own tunnel aimed at the overlay's port.
+        /// A task's own tunnel, aimed at the overlay's port outside its network: it would pass for its node.
         Nested = 12,
         /// The network gives no answer for the address asked for by ARP or neighbour discovery.
         UnknownNeighbour = 13,
@@ -60,6 +60,10 @@ reasons! {
         OverBudget = 24,
         /// The published port has a list of who may dial it, and the sender is not among them. It hears nothing.
         NotAdmitted = 25,
+        /// The sender is banned from all published ports (`meshctl firewall`). It hears nothing.
+        Banned = 26,
+        /// A router marked the tunnel as congested, and the packet in it does not use ECN (RFC 6040 section 4.2).
+        Congested = 27,
         /// The network is internal: its tasks have no way out. The sender was refused.
         Internal = 32,
         /// No port of this node was found free for a flow to that address and port. The sender was refused.

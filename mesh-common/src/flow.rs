@@ -197,6 +197,13 @@ impl FlowKey {
         Self::choice(ip.src, [id[0], id[1]], &ip.dst, [[0; 2], [id[2], id[3]]], ip.proto, PIECE | vni)
     }
 
+    /// Of the port that a UDP socket behind `ifindex` has outside, whoever it sends to.
+    #[inline(always)]
+    pub const fn mapping(own: Addr, port: [u8; 2], ifindex: u32) -> Self {
+        // No choice is for port 0.
+        Self { client: own, ifindex: CHOICE | ifindex, client_port: port, task_port: [0; 2], proto: proto::UDP }
+    }
+
     /// Of which the lowest bits are the number of the set that the flow lives in: a hash of all of it. But a TCP
     /// connection is looked for by what was dialled too, which says nothing of the interface.
     #[inline(always)]

@@ -46,7 +46,7 @@ shared! {
         pub next_hop: Mac,
         /// Link-layer address of that interface.
         pub source_mac: Mac,
-        /// Largest IP packet that interface sends, bytes.
+        /// Largest IP packet that reaches it, bytes.
         pub mtu: u32,
         /// Zero.
         pub pad: [u8; 4],
@@ -99,6 +99,25 @@ impl NodeConfig {
 
 /// Bits of [`NodeConfig::flags`].
 pub mod node_flag {
-    /// Another VXLAN device listens on the same port: networks that are not ours belong to it.
+    /// Another VXLAN device listens on the same port: what is for no task of ours belongs to it.
     pub const SHARED_PORT: u16 = 1;
+    /// There is one uplink: whatever XDP sees came by it, also where the kernel names a member of that bond.
+    pub const SOLE_UPLINK: u16 = 2;
+    /// List 0 of `GUESTS` says who may dial any published port.
+    pub const FIREWALL: u16 = 4;
+}
+
+/// What the running kernel's helpers take: the loader sets the bits of the constant `HELPERS`, and the verifier leaves out the rest.
+pub mod helper {
+    /// `bpf_skb_adjust_room` is told the family of what a tunnel held (6.3).
+    pub const DECAP_L3: u32 = 1;
+    /// It is told that a frame is in no tunnel any more.
+    pub const DECAP_L4: u32 = 2;
+    /// `bpf_l4_csum_replace` is told that a packet is IPv6 (6.16).
+    pub const CSUM_IPV6: u32 = 4;
+
+    /// `BPF_F_ADJ_ROOM_DECAP_L4_UDP`, which the bindings lack.
+    pub const DECAP_L4_UDP_FLAG: u32 = 1 << 10;
+    /// `BPF_F_IPV6`, likewise.
+    pub const IPV6_FLAG: u32 = 1 << 7;
 }

@@ -90,7 +90,7 @@ pub(crate) fn to_service<P: Packet>(packet: &P, config: &NodeConfig, dial: &mut 
 #[inline(always)]
 fn is_of_a_node(config: &NodeConfig, dial: &mut Dial) -> bool {
     let client = dial.ip.src;
-    client == config.own_like(&client) || dial.recent.vtep(client).is_some()
+    client == dial.ip.dst || client == config.own_like(&client) || dial.recent.vtep(client).is_some()
 }
 
 /// Sends a reply of another node's task, whose tunnel is off, to the client by the routing table.
@@ -120,7 +120,7 @@ pub(crate) fn to_client<P: Packet>(packet: &P, dial: &mut Dial) -> Result<Step, 
 ///
 /// A function of its own in the kernel too: see `verdict`.
 #[inline(never)]
-fn way_to(dialled: &Addr, client: &Addr) -> u32 {
+pub(crate) fn way_to(dialled: &Addr, client: &Addr) -> u32 {
     match maps::leaves_by(*dialled) {
         0 => maps::route(*client).map_or(0, |route| route.ifindex),
         way => way,

@@ -141,6 +141,14 @@ impl Dial {
         if list != 0 && !maps::is_admitted(list, self.ip.src) { Err(DropReason::NotAdmitted) } else { Ok(()) }
     }
 
+    /// Does the node's firewall keep who sends from all published ports?
+    ///
+    /// A function of its own in the kernel too: see `verdict`.
+    #[inline(never)]
+    pub(crate) fn is_banned(&self) -> bool {
+        !maps::is_admitted(0, self.ip.src)
+    }
+
     /// Sends the packet to the backend that its flow belongs to, or refuses it.
     #[inline(always)]
     pub(crate) fn balance<P: Packet>(&mut self, packet: &mut P) -> Result<Verdict, DropReason> {

@@ -129,7 +129,7 @@ fn enter(packet: &mut TcPacket<'_>, dial: &mut Dial) -> Result<(), DropReason> {
             return Ok(());
         }
         let target = dial.flow.dialled;
-        masquerade::lend(dial, &target, LOOPBACK)?;
+        masquerade::lend(packet.context(), dial, &target, LOOPBACK)?;
     }
     translate(packet, dial).outcome().map(|_| ())
 }

@@ -12,6 +12,7 @@ mod connection;
 mod conntrack;
 mod deliver;
 mod dial;
+mod ecn;
 mod host;
 mod local;
 mod maps;
@@ -21,6 +22,7 @@ mod nat;
 mod neighbour;
 mod packet;
 mod places;
+mod pmtu;
 mod policy;
 mod ports;
 mod recent;
@@ -39,7 +41,7 @@ use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::flow::state;
 use mesh_common::header::proto;
-use mesh_common::node::NodeConfig;
+use mesh_common::node::{NodeConfig, node_flag};
 use mesh_common::parse::{self, ETH_LEN};
 use mesh_common::watch::hook;
 
@@ -228,6 +230,9 @@ fn from_tunnel<P: Packet>(
     if P::LEAVES_BULK_TO_GRO && is_ip && (reply || parse::is_part(packet, &dial.ip)) {
         return Ok(Step::Identify(way::NONE)); // the kernel coalesces it first, `underlay_bulk` takes it
     }
+    if is_ip {
+        ecn::decapsulate(packet, tunnel.outer)?;
+    }
     if reply {
         packet.strip(tunnel.outer, &dial.eth)?;
         dial.ip.payload_at -= tunnel.outer;
@@ -247,6 +252,9 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, dial: &mut Dial)
         passes::<P>();
         return Ok(Step::Pass);
     }
+    if !P::LEAVES_BULK_TO_GRO && dial.ip.quote != 0 {
+        pmtu::learn(packet, config, dial);
+    }
     // Answers first: a service may publish the ports that are lent too. Who sends from the address it sends to is the node itself,
     // or a forger.
     if config.is_lent(dial.transport.ports.dst) {
@@ -260,9 +268,12 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, dial: &mut Dial)
     if dial.finds_published(dial.ip.dst) {
         let here = packet.ifindex();
         dial.vni = config.ingress_vni;
-        dial.origin = Origin { bits: state::PUBLISHED | state::HERE, number: here };
+        let is_sole = P::LEAVES_BULK_TO_GRO && config.flags & node_flag::SOLE_UPLINK != 0;
+        let number = if is_sole { config.uplink } else { here };
+        dial.origin = Origin { bits: state::PUBLISHED | state::HERE, number };
         dial.back = Back::Interface(here);
-        if let Err(reason) = dial.admit() {
+        let is_banned = config.flags & node_flag::FIREWALL != 0 && dial.is_banned();
+        if let Err(reason) = if is_banned { Err(DropReason::Banned) } else { dial.admit() } {
             return if dial.is_of_process(packet) { Ok(Step::Pass) } else { Err(reason) };
         }
         return Ok(Step::Balance);

@@ -67,6 +67,11 @@ static ROUTES: LpmTrie<PackedAddr, Route, { limits::ROUTES as usize }> = LpmTrie
 #[btf_map]
 static FLOWS: Array<FlowSet, { limits::FLOW_SETS as usize }> = Array::new();
 #[btf_map]
+static PATH_MTUS: HashMap<Addr, u32, { limits::NODES as usize }, NO_PREALLOC> = HashMap::new();
+/// The second, and how many ICMP errors were sent in it: "unreachable", and "too big".
+#[btf_map]
+static ERRORS: PerCpuArray<u64, 2> = PerCpuArray::new();
+#[btf_map]
 static TALLIES: PerCpuArray<Tally, { limits::TALLIES as usize }> = PerCpuArray::new();
 /// For people; the daemon writes it.
 #[btf_map]
@@ -241,6 +246,24 @@ pub(crate) fn is_over_budget(slots_at: u32, budget: u32, second: u32) -> bool {
         atomic_xadd::<u64, u64, { SeqCst }>(word, 1);
         false
     }
+}
+
+/// Counts one more ICMP error of a kind on this CPU; which one of this second it is.
+#[inline(always)]
+pub(crate) fn count_error(kind: u32, second: u32) -> u32 {
+    let Some(word) = ERRORS.get_ptr_mut(kind) else { return 0 };
+    // SAFETY: as in `count`.
+    unsafe {
+        *word = (*word).max(u64::from(second) << 32) + 1;
+        *word as u32
+    }
+}
+
+/// Tells the daemon how much a router says that the way to a node carries.
+#[inline(always)]
+pub(crate) fn note_path_mtu(vtep: &Addr, mtu: u32) {
+    // The next error says it again.
+    let _ = PATH_MTUS.insert(vtep, mtu, 0);
 }
 
 /// How many connections this node sends to a backend now.

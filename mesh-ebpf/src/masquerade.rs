@@ -3,35 +3,37 @@
 //!
 //! Such a flow stands in `FLOWS` twice: as its owner sends it, which finds the port lent, and as the
 //! other end answers it, which finds the owner. The second has interface 0. A port is lent once for
-//! each other end, so there are as many flows as ports to each.
+//! each other end, so there are as many flows as ports to each. A UDP socket has one port for all its peers
+//! (RFC 4787 REQ-1), which a third entry remembers.
+
+use core::ffi::c_void;
 
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::flow::{self, Flow, FlowKey, state};
 use mesh_common::header::{EthEnds, proto, tcp_flag};
-use mesh_common::maglev;
 use mesh_common::node::{LOOPBACK, NodeConfig};
-use mesh_common::route::route_flag;
+use mesh_common::route::{Route, route_flag};
 
 use crate::conntrack::{self, Side};
 use crate::dial::Dial;
 use crate::local;
-use crate::maps;
 use crate::nat::{self, End};
-use crate::packet::Packet;
+use crate::packet::{self, Packet};
 use crate::places::Found;
 use crate::verdict::{Packed, Step, Verdict};
+use crate::{maps, sockets};
 
 /// How many ports are looked at for one packet. One that finds none is refused; the next looks at others.
-const TRIES: u32 = 8;
+const TRIES: usize = 8;
 
 /// Opens a flow of a task to the outside, or to this node; `dial.flow` is what `send` makes of it.
 #[inline(always)]
-pub(crate) fn leave(dial: &mut Dial, ifindex: u32) -> Result<(), DropReason> {
+pub(crate) fn leave(packet: *mut c_void, dial: &mut Dial, ifindex: u32) -> Result<(), DropReason> {
     way_out(dial).step()?;
     let peer = dial.ip.dst;
-    lend(dial, &peer, ifindex)
+    lend(packet, dial, &peer, ifindex)
 }
 
 /// The address and the interface by which a task's flow leaves, into `dial.flow`.
@@ -69,15 +71,17 @@ fn find_way(dial: &mut Dial) -> Result<Step, DropReason> {
 /// Finds a port for a new flow behind `ifindex` to `peer`, remembers the flow in both directions, and
 /// leaves the port in `dial.flow`, where the node's address and the interface out are already.
 #[inline(always)]
-pub(crate) fn lend(dial: &mut Dial, peer: &Addr, ifindex: u32) -> Result<(), DropReason> {
+pub(crate) fn lend(packet: *mut c_void, dial: &mut Dial, peer: &Addr, ifindex: u32) -> Result<(), DropReason> {
     if dial.ip.quote != 0 || dial.ip.proto == proto::TCP && !local::opens(dial.transport.tcp_flags) {
         return Err(DropReason::UnknownFlow);
     }
-    let port = free_port(dial, peer, ifindex) as u16;
-    if port == 0 {
+    let is_mapped = prefer_port(dial, ifindex);
+    if !find_port(packet, dial, peer) {
         return Err(DropReason::PortsExhausted);
     }
-    dial.flow.dialled_port = port.to_be_bytes();
+    if !is_mapped && dial.ip.proto == proto::UDP {
+        note_mapping(dial, ifindex);
+    }
     dial.flow.state = state::PUBLISHED | state::OUTWARD;
     note_outside(dial, peer, ifindex);
     note_inside(dial, peer, ifindex);
@@ -103,22 +107,50 @@ fn outside(dial: &Dial, peer: &Addr, lent: [u8; 2]) -> FlowKey {
     FlowKey { client: *peer, ifindex: 0, client_port: client_port.to_ne_bytes(), task_port: lent, proto: protocol }
 }
 
-/// A port that no other flow to the same end has, or 0.
+/// Puts the port that is tried first into `dial.flow`; has the socket that one already?
 #[inline(never)]
-fn free_port(dial: &Dial, peer: &Addr, ifindex: u32) -> u64 {
-    let Ok(config) = maps::node_config() else { return 0 };
-    let hash = maglev::mix(u64::from(inside(dial, peer, ifindex).hash()), u64::from(conntrack::now()));
-    let mut attempt = 0;
-    let mut chosen = 0;
-    // The first that is free, by arithmetic, and no way out of the loop: the verifier would follow each.
-    while attempt < TRIES {
-        let port = config.lent_port(maglev::finish(maglev::mix(hash, u64::from(attempt))));
-        let free = is_free(&outside(dial, peer, port), config.flow_mask);
-        let taken = free & flow::is_zero(chosen);
-        chosen |= u64::from(u16::from_be_bytes(port)) & taken.wrapping_neg();
-        attempt += 1;
+fn prefer_port(dial: &mut Dial, ifindex: u32) -> bool {
+    let Ok(config) = maps::node_config() else { return false };
+    if dial.ip.proto != proto::UDP {
+        dial.flow.dialled_port = config.lent_port(packet::random());
+        return false;
     }
-    chosen
+    let key = FlowKey::mapping(dial.ip.src, dial.transport.ports.src, ifindex);
+    // By the socket alone, so that most keep their port when the entry has made room for others.
+    dial.flow.dialled_port = config.lent_port(key.hash());
+    let Some((_, _, mapping)) = conntrack::look(&key, config.flow_mask) else { return false };
+    if !config.is_lent(mapping.dialled_port) {
+        return false;
+    }
+    dial.flow.dialled_port = mapping.dialled_port;
+    true
+}
+
+/// Leaves a port in `dial.flow` that neither another flow to the same end has nor a socket of the node; false if none is found.
+#[inline(never)]
+fn find_port(packet: *mut c_void, dial: &mut Dial, peer: &Addr) -> bool {
+    let Ok(config) = maps::node_config() else { return false };
+    for _ in 0..packet::opaque(TRIES) {
+        let key = outside(dial, peer, dial.flow.dialled_port);
+        if is_free(&key, config.flow_mask) != 0 && !sockets::would_take(packet, dial, &key) {
+            return true;
+        }
+        dial.flow.dialled_port = config.lent_port(packet::random());
+    }
+    false
+}
+
+/// Remembers the port in `dial.flow` for later peers of the socket.
+#[inline(never)]
+fn note_mapping(dial: &Dial, ifindex: u32) {
+    let (Ok(room), Ok(config)) = (maps::flow_room(), maps::node_config()) else { return };
+    let key = FlowKey::mapping(dial.ip.src, dial.transport.ports.src, ifindex);
+    let FlowKey { client, ifindex, client_port, task_port, proto } = key;
+    let (dialled_port, seen) = (dial.flow.dialled_port, conntrack::now());
+    *room = Flow { client, ifindex, client_port, task_port, proto, dialled_port, seen, ..Flow::ZERO };
+    if let Some(places) = maps::flow_set(key.hash(), config.flow_mask) {
+        conntrack::put(&places, places.way_of(&key), room);
+    }
 }
 
 /// 1 if nobody has the place of this key, or has given it up.
@@ -197,7 +229,15 @@ pub(crate) fn goes_on(dial: &Dial) -> bool {
 pub(crate) fn is_lent_still(dial: &Dial, peer: &Addr) -> bool {
     let flags = dial.transport.tcp_flags;
     let begins_anew = dial.ip.proto == proto::TCP && local::opens(flags) && flow::is_over(dial.flow.state);
-    !begins_anew && (!is_news(&dial.flow, flags) || tell_outside(dial, peer))
+    !begins_anew && (!is_news(&dial.flow, flags) || has_its_way(dial, peer) && tell_outside(dial, peer))
+}
+
+/// Does the route of now lead the way of `dial.flow`? Datagrams follow it; a connection cannot change its address.
+#[inline(never)]
+fn has_its_way(dial: &Dial, peer: &Addr) -> bool {
+    let flow = &dial.flow;
+    let is_same = |route: Route| route.ifindex == flow.origin && route.source == flow.dialled;
+    dial.ip.proto == proto::TCP || flow.origin == LOOPBACK || maps::route(*peer).is_some_and(is_same)
 }
 
 #[inline(never)]

@@ -73,6 +73,9 @@ fn arp(packet: &mut TcPacket<'_>, link: &Link) -> Result<Verdict, DropReason> {
         return Err(DropReason::UnknownNeighbour); // announcements: the table is not learned
     }
     let mac = lookup(link, Addr::v4(target_ip))?;
+    if sender_ip == [0; 4] && mac == Mac::ROUTER {
+        return Err(DropReason::UnknownNeighbour); // no host has it
+    }
     packet.write(ETH_LEN + offset_of!(ArpPacket, operation), &ARP_REPLY)?;
     packet.write(ETH_LEN + offset_of!(ArpPacket, sender_mac), &mac)?;
     packet.write(ETH_LEN + offset_of!(ArpPacket, sender_ip), &target_ip)?;
@@ -119,9 +122,16 @@ fn lookup(link: &Link, addr: Addr) -> Result<Mac, DropReason> {
     }
     let mac = match Mac::of_link_local(&addr) {
         Some(mac) => maps::endpoint(link.vni, mac).map(|_| mac),
-        None => maps::neighbour(link.vni, addr),
+        // A client outside may have an address of the task's subnet, and is behind the router all the same (RFC 1027).
+        None => maps::neighbour(link.vni, addr).or_else(|| is_dialled(link).then_some(Mac::ROUTER)),
     };
     mac.ok_or(DropReason::UnknownNeighbour)
+}
+
+/// Is the task a backend?
+#[inline(always)]
+fn is_dialled(link: &Link) -> bool {
+    maps::endpoint(link.vni, link.mac).is_some_and(|endpoint| endpoint.backend != 0)
 }
 
 /// Turns the frame around.

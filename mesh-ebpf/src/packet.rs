@@ -9,11 +9,12 @@ use core::arch::asm;
 use core::ffi::c_void;
 use core::mem::offset_of;
 
+use aya_ebpf::Global;
 use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
 use aya_ebpf::bindings::{
     __sk_buff, BPF_F_ADJ_ROOM_DECAP_L3_IPV4, BPF_F_ADJ_ROOM_DECAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L2_ETH,
     BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L4_UDP, BPF_F_ADJ_ROOM_FIXED_GSO,
-    BPF_F_CURRENT_CPU, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, xdp_md,
+    BPF_F_CURRENT_CPU, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_F_RECOMPUTE_CSUM, xdp_md,
 };
 use aya_ebpf::helpers::generated::{
     bpf_get_prandom_u32, bpf_jiffies64, bpf_ktime_get_coarse_ns, bpf_ktime_get_ns, bpf_perf_event_output, bpf_redirect,
@@ -25,6 +26,7 @@ use mesh_common::checksum;
 use mesh_common::drop::DropReason;
 use mesh_common::esp;
 use mesh_common::header::{Checksum, EthHeader, Header, Ipv4Header, Ipv6Header, OuterV4, OuterV6, ether_type};
+use mesh_common::node::helper;
 use mesh_common::parse::Bytes;
 use mesh_common::watch::Event;
 
@@ -42,6 +44,16 @@ const ENCAP_L2_SHIFT: u32 = 56;
 /// bears it elsewhere.
 pub(crate) const MARK: u32 = 0x6d65_7368;
 
+/// Bits of [`helper`].
+#[unsafe(no_mangle)]
+static HELPERS: Global<u32> = Global::new(0);
+
+/// A flag, if this kernel's helper takes it; else none.
+#[inline(always)]
+fn if_known(feature: u32, flag: u32) -> u64 {
+    if HELPERS.load() & feature != 0 { u64::from(flag) } else { 0 }
+}
+
 /// A frame in kernel memory.
 pub(crate) trait Packet: Bytes {
     /// Does the kernel coalesce what this hook passes, with another program behind it?
@@ -49,6 +61,9 @@ pub(crate) trait Packet: Bytes {
 
     /// Overwrites the header at this offset.
     fn write<H: Header>(&mut self, at: usize, header: &H) -> Result<(), DropReason>;
+
+    /// Overwrites two bytes for which no other change makes up: the sum that a card took of the whole frame follows.
+    fn store(&mut self, at: usize, bytes: [u8; 2]) -> Result<(), DropReason>;
 
     /// Makes the first `len` bytes of the frame readable in place, as far as it has them.
     fn pull(&mut self, len: usize);
@@ -238,6 +253,11 @@ impl Packet for XdpPacket<'_> {
     }
 
     #[inline(always)]
+    fn store(&mut self, at: usize, bytes: [u8; 2]) -> Result<(), DropReason> {
+        self.write(at, &bytes)
+    }
+
+    #[inline(always)]
     fn pull(&mut self, _len: usize) {} // always in place
 
     #[inline(always)]
@@ -388,6 +408,12 @@ impl Packet for TcPacket<'_> {
     }
 
     #[inline(always)]
+    fn store(&mut self, at: usize, bytes: [u8; 2]) -> Result<(), DropReason> {
+        let word = u16::from_ne_bytes(bytes);
+        self.ctx.store(at, &word, u64::from(BPF_F_RECOMPUTE_CSUM)).map_err(|_| DropReason::Truncated)
+    }
+
+    #[inline(always)]
     fn pull(&mut self, len: usize) {
         let (data, end) = self.bounds();
         if data + len <= end {
@@ -401,19 +427,17 @@ impl Packet for TcPacket<'_> {
     #[inline(always)]
     fn strip(&mut self, outer: usize, inner: &EthHeader) -> Result<(), DropReason> {
         // The helper keeps the outer link-layer header; it is overwritten with the inner one.
-        let flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO);
-        let room = -(outer as i32);
+        let mut flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO) | if_known(helper::DECAP_L4, helper::DECAP_L4_UDP_FLAG);
+        let mut room = -(outer as i32);
         // Told of the inner family, the kernel can route what is left.
-        let family = match inner.ether_type {
-            ether_type::IPV6 => u64::from(BPF_F_ADJ_ROOM_DECAP_L3_IPV6),
-            ether_type::IPV4 => u64::from(BPF_F_ADJ_ROOM_DECAP_L3_IPV4),
-            _ => 0,
-        };
-        if self.ctx.adjust_room(room, BPF_ADJ_ROOM_MAC, flags | family).is_err() {
-            // It knows these flags from 6.3 on. Before, the outer header is made one of the inner family.
-            let room = room - self.translate(inner.ether_type);
-            self.ctx.adjust_room(room, BPF_ADJ_ROOM_MAC, flags).map_err(|_| DropReason::NoRoom)?;
+        if HELPERS.load() & helper::DECAP_L3 == 0 {
+            room -= self.translate(inner.ether_type);
+        } else if inner.ether_type == ether_type::IPV6 {
+            flags |= u64::from(BPF_F_ADJ_ROOM_DECAP_L3_IPV6);
+        } else if inner.ether_type == ether_type::IPV4 {
+            flags |= u64::from(BPF_F_ADJ_ROOM_DECAP_L3_IPV4);
         }
+        self.ctx.adjust_room(room, BPF_ADJ_ROOM_MAC, flags).map_err(|_| DropReason::NoRoom)?;
         self.write(0, inner)
     }
 
@@ -428,7 +452,7 @@ impl Packet for TcPacket<'_> {
             | ((size_of::<EthHeader>() as u64) << ENCAP_L2_SHIFT);
         let room = size_of::<H>() as i32;
         if self.ctx.adjust_room(room, BPF_ADJ_ROOM_MAC, flags).is_err() {
-            // The kernel takes a frame that came by a tunnel of a node on this machine for one that is in a tunnel still.
+            // It is in a tunnel of its task's own, or was in one of ours and the kernel could not be told that it is off.
             let flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO);
             let is_whole = !self.is_segmented() && self.ctx.adjust_room(room, BPF_ADJ_ROOM_MAC, flags).is_ok();
             if !is_whole {
@@ -453,7 +477,10 @@ impl Packet for TcPacket<'_> {
         let mangled = if change.zero_is_none { u64::from(BPF_F_MARK_MANGLED_0) } else { 0 };
         // With size 0 the helper adds a difference. The pseudo-header's share is told apart, since
         // a checksum that the hardware will complete covers only that.
-        for (difference, flags) in [(change.pseudo, u64::from(BPF_F_PSEUDO_HDR)), (change.segment, 0)] {
+        // SAFETY: a field of the valid context. Of the EtherTypes of IP only that of version 6 has this bit, in its first byte.
+        let ipv6 = u64::from(unsafe { (*self.skb()).protocol }) & if_known(helper::CSUM_IPV6, helper::IPV6_FLAG);
+        const { assert!(ether_type::IPV6[0] as u32 & !(ether_type::IPV4[0] as u32) & helper::IPV6_FLAG != 0) };
+        for (difference, flags) in [(change.pseudo, u64::from(BPF_F_PSEUDO_HDR) | ipv6), (change.segment, 0)] {
             let difference = u64::from(checksum::fold(difference));
             if difference != 0 {
                 self.ctx.l4_csum_replace(at, 0, difference, flags | mangled).map_err(|_| DropReason::Truncated)?;

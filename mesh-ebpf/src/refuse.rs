@@ -5,12 +5,14 @@ use core::mem::offset_of;
 
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::checksum::{self, address, dword, finish, word};
+use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::header::{EthHeader, IcmpHeader, Ipv4Header, Ipv6Header, TcpHeader, UdpHeader, proto, tcp_flag};
 use mesh_common::parse::ETH_LEN;
 
 use crate::dial::Dial;
-use crate::packet::{MARK, Packet};
+use crate::maps;
+use crate::packet::{self, Change, MARK, Packet};
 use crate::verdict::Verdict;
 use crate::vxlan::{self, TTL};
 
@@ -42,6 +44,7 @@ pub(crate) fn answer<P: Packet>(packet: &mut P, dial: &Dial, reason: DropReason)
         (proto::TCP, _) if !too_big => reset(packet, dial)?,
         // No backend is a reason for silence to an echo: a VIP answers while one lives.
         (protocol, _) if reason == DropReason::NoBackend && protocol != proto::UDP => return Err(reason),
+        _ if is_suppressed(u32::from(too_big)) => return Err(reason),
         (_, true) => error_v4(packet, dial, reason)?,
         (_, false) => {
             let quoted = quote_v6(packet, dial);
@@ -59,6 +62,19 @@ pub(crate) fn answer<P: Packet>(packet: &mut P, dial: &Dial, reason: DropReason)
             vxlan::wrap(packet, packet.len(), number, dial.vni, 0).outcome()
         }
     }
+}
+
+/// ICMP errors of one kind, a second and CPU: Linux's `icmp_msgs_per_sec`.
+const MAX_ERRORS: u32 = 1000;
+
+/// RFC 4443 section 2.4 (f), RFC 1812 section 4.3.2.8. A flood at a closed port leaves path MTU discovery its own share.
+#[inline(never)]
+fn is_suppressed(kind: u32) -> bool {
+    let is_beyond = maps::count_error(kind, packet::second()) > MAX_ERRORS;
+    if is_beyond {
+        maps::count(Counter::ErrorSuppressed);
+    }
+    is_beyond
 }
 
 /// Gives the frame, whose EtherType stays, another way.
@@ -84,15 +100,16 @@ fn reset<P: Packet>(packet: &mut P, dial: &Dial) -> Result<(), DropReason> {
         answer.flags |= tcp_flag::ACK;
     }
     let len = size_of::<TcpHeader>() as u16;
-    let sum = pseudo_sum(dial, proto::TCP, len)
-        + word(answer.src)
+    let segment = word(answer.src)
         + word(answer.dst)
         + dword(answer.seq)
         + dword(answer.ack)
         + word([answer.offset, answer.flags]);
-    answer.checksum = finish(sum);
     let at = network(packet, dial, proto::TCP, len)?;
-    packet.write(at, &answer)
+    packet.write(at, &answer)?;
+    // As a change from zero: merged segments have left their checksum to the card, and so has what takes their place.
+    let change = Change { pseudo: pseudo_sum(dial, proto::TCP, len), segment, zero_is_none: false };
+    packet.fix_checksum(at + offset_of!(TcpHeader, checksum), &change)
 }
 
 /// How much of the packet an ICMP error quotes behind its network header: 64 bits (RFC 792), which

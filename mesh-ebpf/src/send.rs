@@ -21,7 +21,7 @@ use crate::packet::{MARK, Packet, TcPacket};
 use crate::places::Found;
 use crate::refuse::Back;
 use crate::verdict::{Packed, Step, Verdict};
-use crate::{maps, masquerade, mss, ports, vxlan};
+use crate::{deliver, maps, masquerade, mss, ports, vxlan};
 
 /// Longest headers looked at: Ethernet, IPv6 and TCP.
 const PULL: usize = ETH_LEN + 40 + 20;
@@ -95,7 +95,7 @@ pub(crate) fn outward(packet: &mut TcPacket<'_>) -> Result<Verdict, DropReason> 
         return Ok(Verdict::Pass);
     };
     dial.back = Back::Interface(packet.ifindex());
-    match masquerade::leave(dial, packet.ifindex()) {
+    match masquerade::leave(packet.context(), dial, packet.ifindex()) {
         Ok(()) => reply(packet, dial).outcome(),
         // RFC 1122 section 3.2.2: what names many, or nobody that others know, is not answered.
         Err(reason) if !dial.ip.dst.is_of_one_host() => Err(reason),
@@ -130,15 +130,17 @@ fn examine(packet: &mut TcPacket<'_>, dial: &mut Dial) -> Result<Step, DropReaso
     if is_reply(packet, config, dial) {
         return Ok(Step::Reply);
     }
+    if !to_router {
+        return Ok(Step::Endpoint);
+    }
     if dial.ip.proto == proto::UDP && dial.transport.ports.dst == config.vxlan_port {
         // A task that speaks VXLAN to the overlay's own port wants to be taken for a node.
         return Err(DropReason::Nested);
     }
-    if !to_router {
-        return Ok(Step::Endpoint);
-    }
     if !dial.finds(&ServiceKey::vip(dial.link.vni, dial.ip.dst)) {
-        return Ok(Step::Outside);
+        // The router answered for the address while it was a VIP, or nobody's: see `to_successor`.
+        let is_task = maps::neighbour(dial.link.vni, dial.ip.dst).is_some_and(|mac| mac != Mac::ROUTER);
+        return Ok(if is_task { Step::Endpoint } else { Step::Outside });
     }
     maps::count(Counter::Vip);
     // A VIP is dialled in its network.
@@ -231,7 +233,8 @@ fn translate(packet: &mut TcPacket<'_>, dial: &mut Dial, flow: &Found) -> Result
     }
     let config = maps::node_config()?;
     if flow.state & state::DIRECT != 0 {
-        return Ok(Verdict::Route(config.uplink));
+        let way = deliver::way_to(&dial.flow.dialled, &ip.dst);
+        return Ok(Verdict::Route(if way == 0 { config.uplink } else { way }));
     }
     if let Err(reason) = vxlan::check_fit(packet, packet.len(), flow.origin, config.ingress_vni) {
         (dial.far, dial.vni) = (flow.origin, config.ingress_vni);

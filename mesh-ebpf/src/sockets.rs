@@ -5,6 +5,7 @@ use core::ffi::c_void;
 
 use aya_ebpf::helpers::generated::{bpf_sk_lookup_tcp, bpf_sk_lookup_udp, bpf_sk_release};
 use mesh_common::addr::Addr;
+use mesh_common::flow::FlowKey;
 use mesh_common::header::{Ports, proto};
 
 use crate::dial::Dial;
@@ -48,6 +49,29 @@ pub(crate) fn has_connection(packet: *mut c_void, dial: &Dial) -> bool {
         let state = (&raw const (*socket).state).read_volatile();
         bpf_sk_release(socket.cast());
         state != TCP_LISTEN
+    }
+}
+
+/// Would a socket of this node take what answers the flow in `dial`, if that had this key outside?
+///
+/// A function of its own in the kernel too: see `verdict`.
+#[inline(never)]
+pub(crate) fn would_take(packet: *mut c_void, dial: &Dial, key: &FlowKey) -> bool {
+    let ports = Ports { src: key.client_port, dst: key.task_port };
+    let (mut tuple, size) = Ends { src: key.client, dst: dial.flow.dialled, ports }.tuple();
+    let tuple = (&raw mut tuple).cast();
+    // SAFETY: as in `has_connection`.
+    unsafe {
+        let socket = match key.proto {
+            proto::TCP => bpf_sk_lookup_tcp(packet, tuple, size, CURRENT_NETNS, 0),
+            proto::UDP => bpf_sk_lookup_udp(packet, tuple, size, CURRENT_NETNS, 0),
+            _ => return false,
+        };
+        if socket.is_null() {
+            return false;
+        }
+        bpf_sk_release(socket.cast());
+        true
     }
 }
 

@@ -1,9 +1,8 @@
 //! VXLAN (RFC 7348): recognises what other nodes send us, and wraps what goes to them.
 //!
-//! Reads `NODE`, `VTEPS`, `NETWORKS` and `NODES`. Never looks at endpoints: that is `deliver`'s and
-//! `send`'s part.
+//! Reads `NODE`, `VTEPS`, `NETWORKS` and `NODES`. Where a frame goes is `deliver`'s and `send`'s part.
 
-use mesh_common::addr::Mac;
+use mesh_common::addr::{Addr, Mac};
 use mesh_common::checksum;
 use mesh_common::drop::DropReason;
 use mesh_common::esp;
@@ -14,9 +13,9 @@ use mesh_common::node::{Node, NodeConfig, node_flag};
 use mesh_common::parse::ETH_LEN;
 
 use crate::dial::Dial;
-use crate::maps;
-use crate::packet::Packet;
+use crate::packet::{Packet, opaque};
 use crate::verdict::{Packed, Verdict};
+use crate::{ecn, maps};
 
 /// Where a frame that another node sent us comes from.
 #[derive(Clone, Copy)]
@@ -49,17 +48,32 @@ pub(crate) fn recognise<P: Packet>(
     let header: &VxlanHeader = packet.at(at)?;
     // RFC 7348 section 5: a VXLAN packet with the I flag unset is not valid.
     let vni = header.network().ok_or(DropReason::Malformed)?;
+    let inner = at + size_of::<VxlanHeader>();
+    if config.flags & node_flag::SHARED_PORT != 0 && is_foreign(packet, config, &outer.src, vni, inner) {
+        return Ok(None);
+    }
     if !recent.is_network(vni) {
-        if config.flags & node_flag::SHARED_PORT != 0 {
-            return Ok(None); // another VXLAN device on this port may know it
-        }
         return Err(DropReason::UnknownVni);
     }
     if esp::is_encrypted(vni) && !packet.is_decrypted() {
         return Err(DropReason::NotEncrypted);
     }
     let node = recent.vtep(outer.src).ok_or(DropReason::UnknownVtep)?;
-    Ok(Some(Tunnel { vni, node, outer: at + size_of::<VxlanHeader>() }))
+    Ok(Some(Tunnel { vni, node, outer: inner }))
+}
+
+/// Is a frame for another VXLAN device on this port? Docker's Swarm on the same hosts gives its networks the same numbers, so the
+/// inner destination decides.
+///
+/// A function of its own in the kernel too: see `verdict`.
+#[inline(never)]
+fn is_foreign<P: Packet>(packet: &P, config: &NodeConfig, sender: &Addr, vni: u32, inner: usize) -> bool {
+    let Some(to) = packet.view::<Mac>(opaque(inner)) else { return true };
+    if vni == config.ingress_vni {
+        return maps::vtep(*sender).is_none();
+    }
+    // A probe of `meshctl doctor` is for nobody.
+    *to != Mac::ZERO && maps::endpoint(vni, *to).is_none()
 }
 
 /// RFC 9293, RFC 7348 section 5: an ephemeral source port that differs by inner flow, so that
@@ -123,13 +137,13 @@ pub(crate) fn put_outer<P: Packet>(
     if out == 0 {
         return Err(DropReason::NotEncrypted);
     }
-    let inner_len = len as usize;
+    let (inner_len, class) = (len as usize, ecn::class(packet)?);
     if node.vtep.is_v4() {
         let len = (inner_len + size_of::<OuterV4>() - ETH_LEN) as u16;
-        packet.wrap(&outer_v4(node, port, vni, hash, len))?;
+        packet.wrap(&outer_v4(node, port, vni, hash, len, class))?;
     } else {
         let len = (inner_len + size_of::<OuterV6>() - ETH_LEN - size_of::<Ipv6Header>()) as u16;
-        packet.wrap(&outer_v6(node, port, vni, hash, len))?;
+        packet.wrap(&outer_v6(node, port, vni, hash, len, class))?;
     }
     Ok(Verdict::Redirect(out))
 }
@@ -140,13 +154,13 @@ fn eth(dst: Mac, src: Mac, ether_type: [u8; 2]) -> EthHeader {
 }
 
 #[inline(always)]
-fn outer_v4(node: &Node, port: [u8; 2], vni: u32, hash: u32, total_len: u16) -> OuterV4 {
+fn outer_v4(node: &Node, port: [u8; 2], vni: u32, hash: u32, total_len: u16, tos: u8) -> OuterV4 {
     let mut ip = Ipv4Header {
         version_ihl: 0x45,
-        tos: 0,
+        tos,
         total_len: total_len.to_be_bytes(),
         id: [0; 2],
-        fragment: [0x40, 0], // don't fragment: path MTU errors come back to us
+        fragment: [0x40, 0], // don't fragment: see `pmtu`
         ttl: TTL,
         proto: proto::UDP,
         checksum: [0; 2],
@@ -169,11 +183,11 @@ fn outer_v4(node: &Node, port: [u8; 2], vni: u32, hash: u32, total_len: u16) -> 
 }
 
 #[inline(always)]
-fn outer_v6(node: &Node, port: [u8; 2], vni: u32, hash: u32, payload_len: u16) -> OuterV6 {
+fn outer_v6(node: &Node, port: [u8; 2], vni: u32, hash: u32, payload_len: u16, class: u8) -> OuterV6 {
     OuterV6 {
         eth: eth(node.next_hop, node.source_mac, ether_type::IPV6),
         ip: Ipv6Header {
-            version_flow: [0x60, 0, 0, 0],
+            version_flow: (6 << 28 | u32::from(class) << 20).to_be_bytes(),
             payload_len: payload_len.to_be_bytes(),
             proto: proto::UDP,
             hop_limit: TTL,

@@ -41,7 +41,7 @@ enum Program {
 
 /// The table, in Markdown.
 pub(crate) fn run(effort: Effort) -> Result<String> {
-    let bed = Bed::new(&Plan { nodes: 1, clients: 0, ..Plan::default() })?;
+    let bed = Bed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })?;
     let node = &bed.nodes[0];
     for [near, far] in [UPLINK, LINK] {
         let made = [

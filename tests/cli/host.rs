@@ -15,10 +15,6 @@ const UNFIT: &[(&[&str], &str)] = &[
         "meshd: missing CAP_NET_ADMIN: run meshd as root, or give it these capabilities",
     ),
     (
-        &["setarch", "--uname-2.6"],
-        "meshd: kernel RELEASE is older than 5.15: mesh needs at least that for its programs",
-    ),
-    (
         &["unshare", "-m", "sh", "-c", "mount -t tmpfs none /sys/kernel/btf && exec \"$@\"", "sh"],
         "meshd: no BTF at /sys/kernel/btf/vmlinux: run a kernel built with CONFIG_DEBUG_INFO_BTF=y, as the distributions' are",
     ),
@@ -38,9 +34,8 @@ fn a_host_that_lacks_something_is_told_what() {
     node.meshd(RIGHT);
     // Everyone may read it, so that who is not root gets as far as the check.
     node.host().ns.run(["chmod", "-R", "a+rX", &node.files.path().to_string_lossy()]).unwrap();
-    let old = node.host().ns.run(["setarch", "--uname-2.6", "uname", "-r"]).unwrap();
     for (prefix, says) in UNFIT {
-        let says = says.replace("PINS", &node.pins().to_string_lossy()).replace("RELEASE", old.stdout.trim());
+        let says = says.replace("PINS", &node.pins().to_string_lossy());
         assert_says(&node.run_behind(prefix), &says);
         node.assert_untouched();
     }
@@ -55,7 +50,7 @@ fn an_uplink_that_is_not_there_is_named_with_those_that_are() {
     node.assert_untouched();
 }
 
-/// The program of somebody else stays, and nothing of ours does.
+/// The program of somebody else stays, and TC takes what it passes.
 #[test]
 fn a_foreign_program_on_the_uplink_is_named_and_left_alone() {
     let node = Node::new();
@@ -67,19 +62,13 @@ fn a_foreign_program_on_the_uplink_is_named_and_left_alone() {
         links[0]["xdp"]["prog"]["id"].as_u64().unwrap()
     };
     let before = id();
-    node.meshd(RIGHT);
-    for _ in 0..2 {
-        let output = node.run_behind(&[]);
-        let says = format!(
-            "meshd: eth0 already runs another XDP program (id {before}): detach it with `ip link set dev eth0 xdp off`, \
-             or name another uplink"
-        );
-        assert_says(&output, &says);
-        assert_eq!(id(), before);
-        assert!(!node.pins().exists());
-    }
-    drop(foreign);
     let mut meshd = node.meshd(RIGHT);
+    meshd.start().unwrap();
+    let said = meshd.log().unwrap();
+    assert!(said.contains("no native XDP") && said.contains(&format!("another XDP program (id {before})")), "{said}");
+    assert_eq!(id(), before);
+    meshd.terminate().unwrap();
+    drop(foreign);
     meshd.start().unwrap();
     assert_ne!(id(), before);
 }

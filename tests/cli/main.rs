@@ -71,8 +71,8 @@ service = "web"
 impl Node {
     #[track_caller]
     fn new() -> Self {
-        let bed =
-            Bed::new(&Plan { nodes: 1, clients: 0, ..Plan::default() }).unwrap_or_else(|error| panic!("{error:#}"));
+        let bed = Bed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })
+            .unwrap_or_else(|error| panic!("{error:#}"));
         Self { bed, files: tempfile::tempdir().unwrap() }
     }
 

@@ -60,6 +60,8 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
             ingress_vni: Some(INGRESS),
             addresses: Vec::new(),
             masquerade_ports: PortRange::default(),
+            ban: Vec::new(),
+            admit: Vec::new(),
             salt: None,
             secrets: Vec::new(),
         },

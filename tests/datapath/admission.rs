@@ -3,7 +3,7 @@
 use harness::packet::udp;
 use harness::run::{Action, Hook};
 use mesh_common::counter::Counter::{FlowNew, Local};
-use mesh_common::drop::DropReason::NotAdmitted;
+use mesh_common::drop::DropReason::{Banned, NotAdmitted};
 use mesh_daemon::datapath::desired::{Bind, Port};
 
 use crate::check::{check, drops, left_to_the_host, redirects};
@@ -21,12 +21,13 @@ fn site(change: impl Fn(&mut Port)) -> Site {
 /// Each client dials the port, from a port of its own that no other row has: who gets in?
 #[track_caller]
 fn check_clients(site: &Site, rows: &[(Family, u8, bool)]) {
+    let reason = if site.world.ban.is_empty() { NotAdmitted } else { Banned };
     for (hook, port) in [(XDP, 40000), (BULK, 40001)] {
         for (family, client, gets_in) in rows {
             let client = at(&family.client(*client), port);
             let ask = udp(&*client, &*at(&family.node(0), 5353)).macs(CLIENT_MAC, uplink_mac(0));
             let arrives = udp(&*client, &*at(&family.host(TASK), 53)).macs(ROUTER, mac(TASK));
-            let expect = if *gets_in { redirects(arrives).counting(&[FlowNew, Local]) } else { drops(NotAdmitted) };
+            let expect = if *gets_in { redirects(arrives).counting(&[FlowNew, Local]) } else { drops(reason) };
             check(&site.nodes[0], hook, &client, ask, &expect);
         }
     }
@@ -52,6 +53,16 @@ fn the_smallest_subnet_that_has_a_client_says_whether_it_gets_in() {
     site.apply();
     assert!(site.nodes[0].tables().guests.is_empty());
     check_clients(&site, &[(V4, 9, true)]);
+}
+
+#[test]
+fn a_ban_holds_for_flows_that_are_there_and_for_its_own_family() {
+    let mut site = site(|_| {});
+    check_clients(&site, &[(V4, 16, true)]);
+    site.world.ban = ["198.51.100.16/28", "::/0"].map(|subnet| subnet.parse().unwrap()).to_vec();
+    site.world.admit = vec!["198.51.100.17/32".parse().unwrap()];
+    site.apply();
+    check_clients(&site, &[(V4, 16, false), (V4, 17, true), (V4, 32, true), (V6, 7, false)]);
 }
 
 #[test]

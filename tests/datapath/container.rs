@@ -204,7 +204,7 @@ fn what_an_overlay_does_not_carry_is_dropped_by_name() {
         ("a tagged frame", plain(V4).vlan(5), drops(UnknownProtocol)),
         ("a tagged frame of IPv6", plain(V6).vlan(5), drops(UnknownProtocol)),
         ("a frame with two tags", plain(V4).vlan(5).vlan(6), drops(UnknownProtocol)),
-        ("its own VXLAN to a neighbour", nested, drops(Nested)),
+        ("its own VXLAN to a neighbour", nested.clone(), redirects(nested).counting(&[Local])),
         ("its own VXLAN to a node", to_node, drops(Nested)),
         ("nobody's address", datagram(V4, 11, 99), drops(UnknownEndpoint)),
         ("an address of the other network", datagram(V4, 11, 14), drops(UnknownEndpoint)),
@@ -221,7 +221,6 @@ fn the_router_takes_only_what_a_service_is_dialled_by() {
         let own = family.host(11);
         check_rows([
             ("a client outside", to(&family.client(7)), passes()),
-            ("a neighbour's address", to(&family.host(12)), passes()),
             ("the gateway", to(&family.host(GATEWAY)), passes()),
             (
                 "a later fragment",

@@ -14,6 +14,7 @@ mod encap;
 mod encrypted;
 mod errors;
 mod flows;
+mod hosts;
 mod jumbo;
 mod mended;
 mod mss;

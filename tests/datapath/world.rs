@@ -11,7 +11,7 @@ use harness::run::{Hook, Lab, Node};
 use mesh_common::addr::Mac;
 use mesh_daemon::datapath::Desired;
 use mesh_daemon::datapath::desired::{
-    Endpoint, Member, Network, Port, PortRange, Protocol, ReturnPath, Service, ThisNode,
+    Endpoint, Member, Network, Port, PortRange, Protocol, ReturnPath, Service, Subnet, ThisNode,
 };
 use mesh_daemon::datapath::esp::Device;
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
@@ -149,6 +149,8 @@ pub(crate) struct World {
     pub(crate) without_source: Vec<Family>,
     /// Ports that flows of nodes get.
     pub(crate) masquerade_ports: PortRange,
+    pub(crate) ban: Vec<Subnet>,
+    pub(crate) admit: Vec<Subnet>,
     /// Bytes of the largest IP packet on the uplinks.
     pub(crate) mtu: u32,
     /// What nodes add to keys, if they can encrypt.
@@ -166,6 +168,8 @@ impl World {
             more_networks: Vec::new(),
             without_source: Vec::new(),
             masquerade_ports: PortRange::default(),
+            ban: Vec::new(),
+            admit: Vec::new(),
             mtu: 1500,
             salt: NonZeroU32::new(1),
         }
@@ -211,6 +215,8 @@ impl World {
                 ingress_vni: Some(INGRESS),
                 addresses: published_on(me).into_iter().chain(self.more_addresses.iter().copied()).collect(),
                 masquerade_ports: self.masquerade_ports,
+                ban: self.ban.clone(),
+                admit: self.admit.clone(),
                 salt: self.salt,
                 secrets: Vec::new(),
             },
@@ -281,7 +287,9 @@ impl World {
         // RFC 6335: the dynamic ports.
         assert!(port >= 49152, "source port {port}");
         let (src, dst) = (at(&self.underlay.node(from), port), at(&self.underlay.node(to), 4789));
-        let packet = vxlan(vni, &src, &dst, inner).macs(uplink_mac(from), uplink_mac(to));
+        let inner: Vec<u8> = inner.into();
+        let class = if inner[14] >> 4 == 4 { inner[15] } else { inner[14] << 4 | inner[15] >> 4 };
+        let packet = vxlan(vni, &src, &dst, inner).tos(class).macs(uplink_mac(from), uplink_mac(to));
         packet.checksum(Checksum::Zero).id(0).ttl(64).build()
     }
 

@@ -6,7 +6,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use harness::clients::ask_http;
+use harness::clients::{ask_http, url};
+use harness::topology::PUBLIC_CLIENT;
 use harness::{Capture, describe};
 
 use crate::heading;
@@ -41,8 +42,14 @@ pub(crate) fn play(speaker: Speaker, end: End) -> Result<()> {
     let begun = Instant::now();
     let mut stage = Stage::new(speaker)?;
     for node in &stage.nodes.nodes {
-        println!("{:8} {:12} meshd node, in no swarm; image {IMAGE}", node.host.name, node.host.ip4.to_string());
+        let (host, [public, _]) = (&node.host, node.host.public());
+        println!(
+            "{:8} {:12} and {public} on a public card; meshd node, in no swarm; image {IMAGE}",
+            host.name,
+            host.ip4.to_string()
+        );
     }
+    println!("{:8} {:12} on the public side, behind the nodes' default route", "outside", PUBLIC_CLIENT[0].to_string());
     println!("{:8} {:12} outside the cluster", stage.client()?.name, stage.client()?.ip4.to_string());
     println!("Each is a network namespace. Commands are typed at the node in front.");
     swarm(&stage)?;
@@ -125,6 +132,12 @@ fn dial(stage: &Stage) -> Result<()> {
     let node = &stage.node(without)?.host;
     let seen = ask_http(&node.ns, Ipv4Addr::LOCALHOST, PUBLISHED)?;
     println!("On {} itself, where no task is: curl http://localhost/ -> {} answers", node.name, seen.name);
+    println!("From the public side, at that node's other card:");
+    for (public, client) in node.public().into_iter().zip(PUBLIC_CLIENT) {
+        let seen = ask_http(&stage.nodes.bed.outside, public, PUBLISHED)?;
+        ensure!(seen.peer.ip() == client, "{} saw {}, not the client", seen.name, seen.peer);
+        println!("  curl {} -> {} answers and sees {}", url(public, PUBLISHED), seen.name, seen.peer);
+    }
     Ok(())
 }
 

@@ -165,16 +165,22 @@ fn held(tables: &Tables, published: &BTreeSet<Port>) -> Held {
             continue;
         }
         let v4 = Ipv4Addr::from(endpoint.addr4);
-        let way = format!("{v4} {} at {}", text(endpoint.addr6), vtep(endpoint.node));
+        let v6 = Some(endpoint.addr6).filter(|it| !is_derived(*it)).unwrap_or(Addr::ZERO);
+        let way = format!("{v4} {} at {}", text(v6), vtep(endpoint.node));
         held.path.insert((key.vni, format!("endpoint {} vni {}", mac::format(key.mac), key.vni)), way);
-        let both = [IpAddr::from(v4), ip(endpoint.addr6)].into_iter().filter(|address| !address.is_unspecified());
+        let both = [IpAddr::from(v4), ip(v6)].into_iter().filter(|address| !address.is_unspecified());
         held.endpoints.extend(both.map(|address| (key.vni, address)));
     }
-    for (key, neighbour) in tables.neighbours.iter().filter(|(key, _)| key.vni != OWN) {
+    for (key, neighbour) in tables.neighbours.iter().filter(|(key, _)| key.vni != OWN && !is_derived(key.addr)) {
         held.path
             .insert((key.vni, format!("neighbour {} vni {}", text(key.addr), key.vni)), mac::format(neighbour.mac));
     }
     held
+}
+
+/// Is it an IPv6 address for published ports alone? The store has none, and for a port in host mode only one node has.
+fn is_derived(address: Addr) -> bool {
+    text(address).starts_with("fd6d:6573:6801:")
 }
 
 /// What two nodes hold is the same. What one holds, all do that have a task in its network, and all of published ports.

@@ -27,7 +27,7 @@ impl Dockerd {
     /// # Errors
     /// Debian's docker.io is not installed, or does not start.
     pub fn start() -> Result<Self> {
-        let bed = Bed::new(&Plan { nodes: 1, clients: 0, ..Plan::default() })?;
+        let bed = Bed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })?;
         let folder = tempfile::Builder::new().prefix("mesh-dockerd-").tempdir()?;
         let path = |name: &str| folder.path().join(name).display().to_string();
         std::fs::write(folder.path().join("resolv.conf"), "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n")?;

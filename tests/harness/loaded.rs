@@ -65,7 +65,8 @@ impl Loaded {
             for id in program.info()?.map_ids()?.context("the kernel does not tell the maps of a program")? {
                 let map = MapData::from_id(id)?;
                 let path = pins.map(map.info()?.name_as_str().context("a map without a name")?);
-                if !path.exists() {
+                // A bpffs takes no name with a dot, as that of constants.
+                if !path.exists() && !path.to_string_lossy().contains("/.") {
                     map.pin(path)?;
                 }
             }
@@ -77,6 +78,8 @@ impl Loaded {
         // The others are cleared when somebody gets their numbers.
         let mut tallies: PerCpuArray<MapData, Tally> = opened(pins, maps::TALLIES)?.try_into()?;
         let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
+        let mut errors: PerCpuArray<MapData, u64> = opened(pins, "ERRORS")?.try_into()?;
+        errors.set(0, PerCpuValues::try_from(vec![0; cpus])?, 0)?;
         Ok(tallies.set(0, PerCpuValues::try_from(vec![Tally::ZERO; cpus])?, 0)?)
     }
 }

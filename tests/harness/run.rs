@@ -209,7 +209,23 @@ impl Node {
     /// # Errors
     /// The kernel refuses the run, or the program ends with an action it should not know.
     pub fn run(&self, hook: Hook, frame: &[u8]) -> Result<Outcome> {
+        self.flood(hook, frame, 1)
+    }
+
+    /// Runs it so many times: what became of the last, and what all have counted.
+    ///
+    /// # Errors
+    /// As [`Self::run`].
+    pub fn flood(&self, hook: Hook, frame: &[u8], times: usize) -> Result<Outcome> {
         let (counters, drops) = (self.loaded.maps.counters()?, self.loaded.maps.drops()?);
+        (1..times).try_for_each(|_| self.once(hook, frame).map(drop))?;
+        let (action, frame) = self.once(hook, frame)?;
+        let (counters, drops) =
+            (moved(&counters, &self.loaded.maps.counters()?), moved(&drops, &self.loaded.maps.drops()?));
+        Ok(Outcome { action, frame, counters, drops })
+    }
+
+    fn once(&self, hook: Hook, frame: &[u8]) -> Result<(Action, Vec<u8>)> {
         let mut out = vec![0; frame.len() + ROOM];
         let (action, len) = match hook {
             Hook::Underlay(ifindex) => {
@@ -226,9 +242,7 @@ impl Node {
             Hook::Host => self.run_tc(attach::HOST, (LOOPBACK, 0), frame, &mut out)?,
         };
         out.truncate(usize::try_from(len)?);
-        let (counters, drops) =
-            (moved(&counters, &self.loaded.maps.counters()?), moved(&drops, &self.loaded.maps.drops()?));
-        Ok(Outcome { action, frame: out, counters, drops })
+        Ok((action, out))
     }
 
     fn run_tc(&self, name: &str, (ifindex, mark): (u32, u32), frame: &[u8], out: &mut [u8]) -> Result<(Action, u32)> {

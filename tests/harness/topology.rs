@@ -5,6 +5,9 @@
 //!   node2: eth0 ---- p-node2  >-- bridge, in the namespace "wire"
 //!   client1: eth0 - p-client1/
 //! ```
+//! As rented machines have, each node has a public card too, eth1, with its default route. The namespace "outside" is the router
+//! there and all that is behind it.
+//!
 //! It makes links, addresses and offload settings; what runs on them is the test's business.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -43,11 +46,13 @@ pub struct Plan {
     pub wire: Wire,
     /// Has each machine's eth0 GRO, as a NIC has?
     pub gro: bool,
+    /// Has each node a public card?
+    pub public: bool,
 }
 
 impl Default for Plan {
     fn default() -> Self {
-        Self { nodes: 2, clients: 1, mtu: 1500, vlan: None, wire: Wire::Frames, gro: true }
+        Self { nodes: 2, clients: 1, mtu: 1500, vlan: None, wire: Wire::Frames, gro: true, public: true }
     }
 }
 
@@ -60,6 +65,8 @@ pub struct Bed {
     pub clients: Vec<Host>,
     /// Where the bridge `wire` and its ports are.
     pub wire: Netns,
+    /// What the public cards lead to, if there are any. It speaks from [`PUBLIC_CLIENT`].
+    pub outside: Netns,
     lease: Arc<Lease>,
 }
 
@@ -130,6 +137,15 @@ pub struct KernelVxlan<'a> {
     pub mac: [u8; 6],
 }
 
+/// A client behind the router of the public side.
+pub const PUBLIC_CLIENT: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(198, 19, 0, 7)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0x19, 0, 0, 0, 0, 7))];
+
+/// Addresses on the link of the public cards (RFC 2544, RFC 3849).
+fn public(last: u8) -> [IpAddr; 2] {
+    [[198, 18, 0, last].into(), [0x2001, 0xdb8, 0x18, 0, 0, 0, 0, u16::from(last)].into()]
+}
+
 /// The bridge.
 const BRIDGE: &str = "wire";
 /// Longest interface name of Linux (IFNAMSIZ without the final zero).
@@ -153,7 +169,7 @@ impl Bed {
         let host = |kind: &str, number: u8, last: u8| Host::planned(plan, &lease, format!("{kind}{number}"), last);
         let nodes: Vec<_> = (1..=plan.nodes).map(|number| host("node", number, number)).collect();
         let clients: Vec<_> = (1..=plan.clients).map(|number| host("client", number, 100 + number)).collect();
-        let bed = Self { nodes, clients, wire, lease };
+        let bed = Self { nodes, clients, wire, outside: Netns::named(lease.name("outside")), lease };
         bed.make(plan).with_context(|| format!("making test bed {}", bed.id()))?;
         Ok(bed)
     }
@@ -210,6 +226,39 @@ impl Bed {
             }
             host.ns.ip(&host.address_lines())?;
         }
+        if plan.public { self.make_public() } else { Ok(()) }
+    }
+
+    fn make_public(&self) -> Result<()> {
+        make_namespaces(&[&self.outside])?;
+        let ([router4, router6], [client4, client6]) = (public(254), PUBLIC_CLIENT);
+        let mut lines = vec![
+            "link add lan address 02:00:00:00:01:fe up type bridge mcast_snooping 0".to_owned(),
+            format!("addr add {router4}/32 dev lan"),
+            format!("addr add {router6}/128 dev lan nodad"),
+            format!("addr add {client4}/32 dev lo"),
+            format!("addr add {client6}/128 dev lo nodad"),
+            format!("route add 198.18.0.0/24 dev lan src {client4}"),
+            format!("route add 2001:db8:18::/64 dev lan src {client6}"),
+            // Whatever a node dials, a name server or a registry, refuses at once.
+            "route add local 0.0.0.0/0 dev lo table main".to_owned(),
+        ];
+        let cable = |Host { port, ns, .. }: &Host| {
+            format!("link add {port} master lan up type veth peer name eth1 netns {}", ns.name())
+        };
+        lines.extend(self.nodes.iter().map(cable));
+        self.outside.ip(&lines)?;
+        self.outside.sysctl("net/ipv4/icmp_ratemask", "0")?;
+        for node in &self.nodes {
+            let [ip4, ip6] = node.public();
+            node.ns.ip(&[
+                "link set eth1 up".to_owned(),
+                format!("addr add {ip4}/24 dev eth1"),
+                format!("addr add {ip6}/64 dev eth1 nodad"),
+                format!("route add default via {router4}"),
+                format!("route add default via {router6}"),
+            ])?;
+        }
         Ok(())
     }
 }
@@ -229,6 +278,11 @@ impl Host {
             lease: Arc::clone(lease),
             name,
         }
+    }
+
+    /// The addresses of a node's public card.
+    pub fn public(&self) -> [IpAddr; 2] {
+        public(self.mac[5])
     }
 
     fn address_lines(&self) -> Vec<String> {

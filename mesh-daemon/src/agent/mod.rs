@@ -8,8 +8,8 @@
 mod adoption;
 mod container;
 mod desired;
-mod gro;
 mod in_force;
+mod ipv6;
 mod life;
 mod listening;
 mod names;
@@ -61,14 +61,14 @@ use crate::dns::Kept;
 use crate::model::assignment::{Announcement, ItemKey, OwnNode, Picture};
 use crate::model::clock::Clock;
 use crate::model::cluster::{DATA_PATH_PORT, SharedKey};
+use crate::model::firewall::Rules;
 use crate::model::id::{NodeId, TaskId};
 use crate::model::service::Protocol;
 use crate::report::chain;
 use crate::runtime::{Runtime, RuntimeError};
 use crate::supervisor::Supervisor;
 
-pub use self::desired::{KEPT, NO_ROOM};
-pub use self::gro::is_on as gro_is_on;
+pub use self::desired::{Host, KEPT, NO_ROOM, Publishing};
 pub use self::packets::{PacketPath, PacketPathConfig};
 pub use self::picture::load as picture_at;
 pub use self::session::Managers;
@@ -83,18 +83,16 @@ const COLLECT: Duration = Duration::from_mins(10);
 const SETTLE: Duration = Duration::from_millis(10);
 
 /// Where a node is.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Place {
     /// Which node.
     pub node: NodeId,
-    /// Interfaces that lead to other nodes and to clients.
-    pub uplinks: Vec<String>,
     /// Where its tunnels end.
     pub vtep: IpAddr,
-    /// The size of packets on the uplinks.
-    pub mtu: u32,
-    /// Addresses at which published ports answer.
-    pub addresses: Vec<IpAddr>,
+    /// Its machine.
+    pub host: watch::Receiver<Host>,
+    /// Who is kept from its published ports.
+    pub firewall: watch::Receiver<Arc<Rules>>,
     /// The UDP port of tunnels; None: managers have not said yet, so there are none.
     pub port: Option<u16>,
     /// Ports by which nodes speak to each other, beside that of tunnels: no service gets them.
@@ -198,11 +196,11 @@ impl Agent {
         let Self { parts, heard } = self;
         let outbox = Outbox::default();
         let mut announcement = parts.announcement.clone();
-        let facts = facts(&parts.place, announcement.borrow().salt);
+        let Place { mut host, mut firewall, .. } = parts.place.clone();
         let (leader, leads) = watch::channel(None);
         let payloads = Arc::new(Payloads::new(leads));
         let links = watch::Sender::new(std::collections::BTreeMap::new());
-        let shared = Arc::new(shared(&parts, outbox.clone(), Arc::clone(&payloads), &facts, links.clone()).await?);
+        let shared = Arc::new(shared(&parts, outbox.clone(), Arc::clone(&payloads), links.clone()).await?);
         let mut worker = Worker::new(shared, parts.supervisor.clone()).await?;
         let (packets, applied, mut robbed) = PacketPath::new(parts.packets.clone(), parts.shown.clone());
         let (told, mut telling) = mpsc::channel(TOLD_QUEUE);
@@ -225,11 +223,8 @@ impl Agent {
             names.follow(&running.picture, &rumours, &linked, in_force.has(running.version));
             let is_adopted = adoption.is_over(&running.picture.tasks, running.fresh, &linked);
             if let (true, Some(port)) = (is_adopted, running.port) {
-                let (salt, addresses) = {
-                    let said = announcement.borrow_and_update();
-                    (said.salt, said.addresses.clone())
-                };
-                let facts = Facts { port, salt, addresses, secrets: running.secrets.clone(), ..facts.clone() };
+                let salt = announcement.borrow_and_update().salt;
+                let facts = Facts { port, secrets: running.secrets.clone(), ..facts(&parts.place, salt) };
                 // Others take nothing from a node that was removed: its ports would lead nowhere, in silence.
                 let alone = removed.borrow_and_update().then(|| running.picture.alone());
                 let picture = alone.as_ref().unwrap_or(&running.picture);
@@ -249,6 +244,8 @@ impl Agent {
                 Ok(()) = gone.changed() => {}
                 Ok(()) = removed.changed() => {}
                 Ok(()) = announcement.changed() => {}
+                Ok(()) = host.changed() => {}
+                Ok(()) = firewall.changed() => {}
                 () = in_force.changed() => {}
                 // The node is gone: the agent is dropped next.
                 Ok(()) = robbed.changed() => drop(heard.send(Heard::Robbed).await),
@@ -325,7 +322,6 @@ async fn shared(
     parts: &Parts,
     outbox: Outbox,
     payloads: Arc<Payloads>,
-    facts: &Facts,
     links: watch::Sender<std::collections::BTreeMap<TaskId, life::Linked>>,
 ) -> Result<Shared, AgentError> {
     let wires = Wires::open().map_err(wire)?;
@@ -341,7 +337,7 @@ async fn shared(
         announcement: parts.announcement.clone(),
         namespaces: parts.namespaces.clone(),
         links,
-        cables: cables(Arc::clone(&parts.shown.picture), facts.clone(), Arc::clone(&own)),
+        cables: cables(parts, Arc::clone(&own)),
         own,
         targets: targets(Arc::clone(&parts.shown.picture)),
     })
@@ -457,10 +453,11 @@ impl Running {
 }
 
 fn facts(place: &Place, salt: Option<NonZeroU32>) -> Facts {
-    let Place { node, uplinks, vtep, mtu, addresses, port, kept } = place.clone();
+    let Place { node, vtep, host, firewall, port, kept } = place.clone();
+    let (host, firewall) = (host.borrow().clone(), Arc::clone(&firewall.borrow()));
     // Cables do not depend on it, and the packet path waits for it.
     let port = port.unwrap_or(DATA_PATH_PORT);
-    Facts { node, uplinks, vtep, mtu, addresses, port, kept, salt, secrets: Vec::new() }
+    Facts { node, vtep, host, firewall, port, kept, salt, secrets: Vec::new() }
 }
 
 /// What keys of encrypted networks are made of, the oldest first.
@@ -474,12 +471,15 @@ fn wire(error: WireError) -> AgentError {
     AgentError::Wire(Box::new(error))
 }
 
-fn cables(picture: Arc<Mutex<Picture>>, facts: Facts, own: Arc<own::Addresses>) -> Cables {
+fn cables(parts: &Parts, own: Arc<own::Addresses>) -> Cables {
+    let (picture, place, salt) =
+        (Arc::clone(&parts.shown.picture), parts.place.clone(), parts.announcement.borrow().salt);
     Box::new(move |assigned, addresses| {
+        let facts = facts(&place, salt);
         if !addresses.is_empty() {
-            let (task, mtu) = (assigned.task.id, facts.mtu);
+            let task = assigned.task.id;
             let alias = own.alias(&wire::host_name(task, 0));
-            return Ok(vec![own::cable(desired::mac(task, 0), addresses.to_vec(), alias, mtu)]);
+            return Ok(vec![own::cable(desired::mac(task, 0), addresses.to_vec(), alias, &facts.host)]);
         }
         let picture = picture.lock().unwrap_or_else(PoisonError::into_inner);
         desired::cables(assigned, &picture, &facts)

@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Mutex, PoisonError};
 
 use super::wire::Cable;
+use super::{Host, ipv6};
 use crate::datapath::desired::{Network, Subnet};
 use crate::model::cidr::Cidr;
 
@@ -84,7 +85,7 @@ fn addresses(number: u16) -> Vec<Cidr> {
         };
         Cidr { address, prefix: subnet.prefix }
     };
-    [SUBNET4, SUBNET6].map(of).to_vec()
+    [SUBNET4].into_iter().chain(ipv6::is_supported().then_some(SUBNET6)).map(of).collect()
 }
 
 fn gateways() -> Vec<IpAddr> {
@@ -92,8 +93,9 @@ fn gateways() -> Vec<IpAddr> {
 }
 
 /// The link of a task in it.
-pub(super) fn cable(mac: [u8; 6], addresses: Vec<Cidr>, alias: Option<String>, mtu: u32) -> Cable {
-    Cable { mac, addresses, gateways: gateways(), mtu, takes: mtu, alias }
+pub(super) fn cable(mac: [u8; 6], addresses: Vec<Cidr>, alias: Option<String>, host: &Host) -> Cable {
+    let (mtu, takes) = (host.mtu, host.largest_mtu);
+    Cable { mac, addresses, gateways: gateways(), mtu, outside_mtu: mtu.min(host.outside_mtu), takes, alias }
 }
 
 /// As the packet path sees it.

@@ -90,6 +90,7 @@ impl PacketPath {
                             endpoint.link.clone().map(|link| (link, endpoint.service.is_some()))
                         });
                         self.shown.put_linked(links.collect());
+                        self.shown.firewall.send_replace(Some([desired.node.ban, desired.node.admit]));
                         // Also if it is the same: a new session has not heard it.
                         self.applied.send_replace(desired.version);
                     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::datapath::preflight::sockets::{self, Listening};
+use crate::datapath::sockets::{self, Listening};
 use crate::model::service::{Port, Protocol, PublishMode};
 use crate::model::task::Task;
 
@@ -124,7 +124,7 @@ fn choose(task: &Task, port: &Port, taken: &Taken, given: &[Port]) -> Option<u16
 #[cfg(test)]
 mod tests {
     use super::{Taken, take};
-    use crate::datapath::preflight::sockets::Listening;
+    use crate::datapath::sockets::Listening;
     use crate::model::id::TaskId;
     use crate::model::service::{Endpoint, Port, Protocol, PublishMode};
     use crate::model::task::{Task, TaskSpec};
@@ -147,7 +147,7 @@ mod tests {
 
     fn taken(tasks: &[(Protocol, u16)], table: &'static str, socket: u16) -> Taken {
         // No process has the socket of this number.
-        let sockets = vec![Listening { table, port: socket, inode: u64::MAX }];
+        let sockets = vec![Listening { table, address: [0; 4].into(), port: socket, inode: u64::MAX }];
         Taken { tasks: tasks.iter().copied().collect(), sockets, ..Taken::default() }
     }
 

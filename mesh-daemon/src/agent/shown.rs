@@ -5,8 +5,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
 
-use super::desired::LeftOut;
+use super::desired::{self, LeftOut};
+use crate::datapath::desired::Subnet;
 use crate::model::assignment::{Member, Picture};
+use crate::model::firewall::Rules;
 use crate::model::id::{NetworkId, ServiceId, TaskId};
 use crate::model::service::{Protocol, PublishMode};
 use crate::model::task::Task;
@@ -25,6 +27,10 @@ pub struct Shown {
     removed: Arc<watch::Sender<bool>>,
     /// Links of tasks that packets find, and whether those to a service do; None until the packet path follows this daemon.
     linked: Arc<watch::Sender<Option<BTreeMap<String, bool>>>>,
+    /// Services that have ports.
+    pub(super) publishing: Arc<watch::Sender<BTreeSet<ServiceId>>>,
+    /// Who is banned and who is admitted, as packets find it; None until the packet path follows this agent.
+    pub(super) firewall: Arc<watch::Sender<Option<[Vec<Subnet>; 2]>>>,
     /// Who works on the packet path: a thread in a long system call outlives its agent.
     pub(super) packets: Arc<tokio::sync::Mutex<()>>,
 }
@@ -66,7 +72,8 @@ impl Shown {
     }
 
     /// The ports that services publish on all nodes.
-    pub(super) fn published(&self) -> BTreeSet<(Protocol, u16)> {
+    #[must_use]
+    pub fn published(&self) -> BTreeSet<(Protocol, u16)> {
         let picture = lock(&self.picture);
         let ports = picture.services.values().flat_map(|service| &service.endpoint.ports);
         let ports = ports.filter(|port| port.publish_mode == PublishMode::Ingress);
@@ -104,6 +111,7 @@ impl Shown {
     /// The agent has ended: nothing is to be in the packet path.
     pub fn end(&self) {
         self.put_removed(false);
+        self.firewall.send_replace(None);
         self.put_datapath_failure(None);
         // The next agent may be of another swarm.
         lock(&self.picture).members.clear();
@@ -146,6 +154,13 @@ impl Shown {
         let _followed = linked.wait_for(Option::is_some).await;
     }
 
+    /// Waits until packets go by the newest of these rules, or by no packet path.
+    pub async fn until_enforced(&self, rules: &watch::Sender<Arc<Rules>>) {
+        let is_so = |now: &[Vec<Subnet>; 2]| *now == desired::firewall(&rules.borrow());
+        // The sender lives as long as this does.
+        let _enforced = self.firewall.subscribe().wait_for(|now| now.as_ref().is_none_or(is_so)).await.is_ok();
+    }
+
     pub(super) fn put_places(&self, places: Vec<Places>) {
         *lock(&self.places) = places;
     }
@@ -156,6 +171,8 @@ impl Shown {
 
     pub(super) fn put_picture(&self, picture: &Picture) {
         lock(&self.picture).clone_from(picture);
+        let now = picture.services.values().filter(|it| !it.endpoint.ports.is_empty()).map(|it| it.id).collect();
+        self.publishing.send_if_modified(|ids| std::mem::replace(ids, now) != *ids);
     }
 }
 

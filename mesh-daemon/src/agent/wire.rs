@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteScope};
@@ -15,7 +16,7 @@ use rtnetlink::packet_route::rule::RuleAction;
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio::task::JoinSet;
 
-use super::gro;
+use crate::datapath::ethtool;
 use crate::model::cidr::Cidr;
 use crate::model::id::TaskId;
 use crate::report::chain;
@@ -31,6 +32,8 @@ pub(super) struct Cable {
     pub(super) gateways: Vec<IpAddr>,
     /// The longest packets that the task sends: they fit into tunnels.
     pub(super) mtu: u32,
+    /// Those that leave its network: they fit the node's way out too.
+    pub(super) outside_mtu: u32,
     /// The longest packets that it takes. Those of clients at its own node go through no tunnel.
     pub(super) takes: u32,
     /// What the node's end says of itself.
@@ -78,6 +81,16 @@ pub enum WireError {
 /// Routing tables from this one on have the ways of answers, one for each link of a task.
 const ANSWERS: u32 = 1000;
 
+/// A task's own tunnels are cut into packets before they enter ours: the kernel segments one tunnel, not two.
+const TUNNEL_OFFLOADS: [&str; 6] = [
+    "tx-udp_tnl-segmentation",
+    "tx-udp_tnl-csum-segmentation",
+    "tx-gre-segmentation",
+    "tx-gre-csum-segmentation",
+    "tx-ipxip4-segmentation",
+    "tx-ipxip6-segmentation",
+];
+
 /// Makes links.
 pub(super) struct Wires {
     handle: Handle,
@@ -124,11 +137,7 @@ impl Wires {
 
     /// Makes the links of a task, or finds them made. Returns the names of the node's ends.
     pub(super) async fn connect(&self, task: TaskId, netns: &Path, cables: &[Cable]) -> Result<Vec<String>, WireError> {
-        let runtime = tokio::runtime::Handle::current();
-        let (inside, _driver) = netns::enter(netns, || {
-            let _reactor = runtime.enter();
-            connect()
-        })??;
+        let (inside, _driver) = connect_in(netns)?;
         if cables.iter().flat_map(|cable| &cable.addresses).any(|cidr| cidr.address.is_ipv6()) {
             netns::enter(netns, allow_ipv6)?;
         }
@@ -141,17 +150,7 @@ impl Wires {
             let name = host_name(task, number);
             if index(&inside, &task_name(number)).await?.is_none() {
                 self.make(&inside, netns, &name, number, cable).await?;
-                for gateway in &cable.gateways {
-                    if way_out(cables, gateway.is_ipv4()) == Some(number) {
-                        route(&inside, *gateway, number, cable.mtu).await?;
-                    }
-                }
-                if cables.len() > 1
-                    && let Err(error) = answer(&inside, number, cable).await
-                {
-                    let error = chain(&error);
-                    tracing::warn!(link = name, error, "who comes to the task by this network gets no answers");
-                }
+                lead_out(&inside, cables, number).await?;
             }
             names.push(name);
         }
@@ -187,15 +186,12 @@ impl Wires {
         end.attributes.extend(cable.alias.clone().map(LinkAttribute::IfAlias));
         set(&self.handle, end, "bring up the node's end").await?;
         for cidr in &cable.addresses {
-            let mut add = inside.address().add(at, cidr.address, cidr.prefix);
-            // Nobody else has it: the cluster gives each address once. RFC 4862 would have it wait a second.
-            let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
-            add.message_mut().attributes.push(AddressAttribute::Flags(flags));
-            add.execute().await.map_err(netlink(format!("add address {cidr}")))?;
+            add_address(inside, at, *cidr).await.map_err(netlink(format!("add address {cidr}")))?;
             let route = inside.route().add(to_subnet(*cidr, at, cable.mtu)).execute().await;
             route.map_err(netlink(format!("route {}", cidr.network())))?;
         }
-        netns::enter(netns, || gro::switch_on(&own))?.map_err(|source| WireError::Gro { link: own.clone(), source })
+        netns::enter(netns, || ethtool::switch(&own, &[ethtool::GRO], &TUNNEL_OFFLOADS))?
+            .map_err(|source| WireError::Gro { link: own.clone(), source })
     }
 
     /// Removes the links of a task. Those that are gone already are no error.
@@ -235,6 +231,54 @@ pub async fn remove_links(tasks: &[TaskId]) -> Result<(), WireError> {
         wires.disconnect_all(*task).await?;
     }
     Ok(())
+}
+
+/// Gives links that are there these addresses and routers too, or finds that they have them.
+pub(super) async fn add_ipv6(netns: &Path, additions: &[Cable]) -> Result<(), WireError> {
+    let (inside, _driver) = connect_in(netns)?;
+    netns::enter(netns, allow_ipv6)?;
+    for (number, cable) in additions.iter().enumerate() {
+        let (Some(cidr), Some(link)) = (cable.addresses.first(), index(&inside, &task_name(number)).await?) else {
+            continue;
+        };
+        match add_address(&inside, link, *cidr).await {
+            Ok(()) => lead_out(&inside, additions, number).await?,
+            Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -nix::libc::EEXIST => {}
+            Err(source) => return Err(WireError::Netlink { what: format!("add address {cidr}"), source }),
+        }
+    }
+    Ok(())
+}
+
+async fn add_address(inside: &Handle, link: u32, cidr: Cidr) -> Result<(), rtnetlink::Error> {
+    let mut add = inside.address().add(link, cidr.address, cidr.prefix);
+    // Nobody else has it: the cluster gives each address once. RFC 4862 would have it wait a second.
+    add.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute));
+    add.execute().await
+}
+
+/// Adds the routes that lead to the routers of one link.
+async fn lead_out(inside: &Handle, cables: &[Cable], number: usize) -> Result<(), WireError> {
+    let cable = &cables[number];
+    for gateway in &cable.gateways {
+        if way_out(cables, gateway.is_ipv4()) == Some(number) {
+            route(inside, *gateway, number, cable.outside_mtu).await?;
+        }
+    }
+    if cables.len() > 1
+        && let Err(error) = answer(inside, number, cable).await
+    {
+        tracing::warn!(error = chain(&error), "who comes to a task by one of its networks gets no answers");
+    }
+    Ok(())
+}
+
+fn connect_in(netns: &Path) -> Result<(Handle, JoinSet<()>), WireError> {
+    let runtime = tokio::runtime::Handle::current();
+    netns::enter(netns, || {
+        let _reactor = runtime.enter();
+        connect()
+    })?
 }
 
 /// An engine switches IPv6 off in containers that it gives no network. Where it cannot be had, the kernel says so of the
@@ -294,7 +338,10 @@ fn to_subnet(own: Cidr, link: u32, mtu: u32) -> RouteMessage {
 
 /// A route for packets of this length at most.
 fn sending(mut route: RouteMessage, mtu: u32) -> RouteMessage {
-    route.attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)]));
+    // IPv6 takes 1280 bytes for granted, which tunnels in a VPN may not have: then TCP is told what its headers leave.
+    let is_narrow = mtu < 1280 && route.header.address_family == AddressFamily::Inet6;
+    let segment = is_narrow.then(|| RouteMetric::Advmss(mtu.saturating_sub(60)));
+    route.attributes.push(RouteAttribute::Metrics(segment.into_iter().chain([RouteMetric::Mtu(mtu)]).collect()));
     route
 }
 
@@ -334,7 +381,7 @@ async fn answer(inside: &Handle, number: usize, cable: &Cable) -> Result<(), Wir
     let refused = |source| WireError::Netlink { what: format!("route answers by {}", task_name(number)), source };
     for cidr in &cable.addresses {
         let Some(gateway) = cable.gateways.iter().find(|it| it.is_ipv4() == cidr.address.is_ipv4()) else { continue };
-        for mut way in [to_subnet(*cidr, link, cable.mtu), to_all(*gateway, link, cable.mtu)] {
+        for mut way in [to_subnet(*cidr, link, cable.mtu), to_all(*gateway, link, cable.outside_mtu)] {
             way.attributes.push(RouteAttribute::Table(table));
             inside.route().add(way).execute().await.map_err(refused)?;
         }

@@ -26,6 +26,7 @@ mod engine;
 mod error;
 mod events;
 mod filters;
+mod firewall;
 mod images;
 mod logs;
 mod lookup;
@@ -75,6 +76,7 @@ pub use version::Version;
 use crate::doctor::Finding;
 use crate::model::cidr::Cidr;
 use crate::model::cluster::ClusterSpec;
+use crate::model::firewall::{Change, Rules};
 use crate::model::id::{NetworkId, NodeId, TaskId};
 use crate::model::node::Availability;
 use crate::model::standalone::Wish;
@@ -153,6 +155,12 @@ pub trait Cluster: Send + Sync + 'static {
     /// Has the tasks of this node move elsewhere, since its machine is about to go down, and waits so long for that. Which
     /// are still here. None: it does not go down after all, and takes tasks again.
     fn drain(&self, patience: Option<Duration>) -> Doing<'_, Vec<String>>;
+
+    /// The firewall rules of this node, and those of the swarm as it has heard them.
+    fn firewall(&self) -> [Rules; 2];
+
+    /// Changes the former. When this returns, packets go by them.
+    fn change_firewall(&self, change: Change) -> Doing<'_, ()>;
 
     /// What is as it should be and what is not: of all nodes on a manager, elsewhere of this one.
     fn doctor(&self) -> Doing<'_, Vec<Finding>>;

@@ -1,9 +1,13 @@
 //! What is wrong with the nodes of the swarm, as a manager tells it.
 
+use std::sync::Arc;
+
 use super::Shared;
 use super::router::is_stale;
+use crate::model::listener;
 use crate::model::node::Node;
 use crate::model::problem::Problem;
+use crate::model::service::Service;
 use crate::store::Tables;
 
 /// `docker info` has at most so many lines of them.
@@ -27,7 +31,14 @@ pub(super) fn warnings(api: &Shared, view: &Tables) -> Vec<String> {
     all.retain(|(node, problem)| Some(node.id) != own || !node.reported_problems().any(|it| it == problem));
     let lines = all.iter().map(|(node, problem)| format!("WARNING: node {}: {}", name(node), problem.message));
     let more = all.len().checked_sub(MAX_LINES).filter(|more| *more > 0);
-    lines.take(MAX_LINES).chain(more.map(|more| format!("WARNING: and {more} more: see `meshctl doctor`"))).collect()
+    let more = more.map(|more| format!("WARNING: and {more} more: see `meshctl doctor`"));
+    lines.take(MAX_LINES).chain(more).chain(shadowed(view.services().iter(), view)).collect()
+}
+
+/// Ports that these services take from programs of nodes, as warnings.
+pub(super) fn shadowed<'a>(services: impl Iterator<Item = &'a Arc<Service>>, view: &'a Tables) -> Vec<String> {
+    let lines = listener::shadowed(services.map(|service| &service.spec), view.nodes().iter().map(AsRef::as_ref));
+    lines.into_iter().map(|line| format!("WARNING: {line}")).collect()
 }
 
 /// A node that has never spoken has no name.

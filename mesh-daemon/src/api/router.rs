@@ -14,8 +14,8 @@ use super::elsewhere::{self, Place};
 use super::error::Error;
 use super::version::{self, Version};
 use super::{
-    Api, Shared, Standing, auth, backup, containers, doctor, engine, events, images, logs, metrics, networks, nodes,
-    payloads, services, swarm, system, tasks, usage, volumes,
+    Api, Shared, Standing, auth, backup, containers, doctor, engine, events, firewall, images, logs, metrics, networks,
+    nodes, payloads, services, swarm, system, tasks, usage, volumes,
 };
 
 tokio::task_local! {
@@ -82,6 +82,7 @@ fn of_the_swarm() -> Router<Arc<Shared>> {
         .route("/networks/{id}/connect", post(networks::no_act))
         .route("/networks/{id}/disconnect", post(networks::no_act))
         .route("/mesh/usage", get(usage::list))
+        .route("/mesh/firewall", get(firewall::list).post(firewall::change))
         .route("/mesh/drain", post(nodes::drain).delete(nodes::take_again))
 }
 

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result};
 use clap::{CommandFactory as _, Parser, Subcommand};
 use jiff::Timestamp;
 use mesh_daemon::datapath::attach::TcMode;
+use mesh_daemon::datapath::features::{self, Feature};
 use mesh_daemon::datapath::{Pins, pins, reconcile, standalone};
 use mesh_daemon::node::{self, Remote};
 use mesh_daemon::runtime::oci::{inside, shim};
@@ -79,12 +80,18 @@ struct NodeArgs {
     #[arg(long, value_name = "KIND=VALUE")]
     node_generic_resource: Vec<node::GenericResource>,
     /// Where published ports answer: data-path, at the interface that tunnels take; all, at every address of the
-    /// node. Left out: all, but for a node whose swarm is older than this flag.
+    /// node. Left out: as the swarm says (`meshctl swarm update --published-at`).
     #[arg(long, value_enum, value_name = "WHERE")]
     published_at: Option<node::PublishedAt>,
     /// How TC programs are attached.
     #[arg(long, value_enum, default_value_t)]
     tc: TcMode,
+    /// Do without a feature of the kernel: with xdp, TC takes all traffic. May be given more than once.
+    #[arg(long, value_enum, value_name = "FEATURE", value_delimiter = ',')]
+    disable_feature: Vec<Feature>,
+    /// The TCP and UDP port of membership at this node. Left out: 7946, or the next free one if that was taken when the node joined.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
+    gossip_port: Option<u16>,
     /// For so many seconds after the daemon has ended, its tasks are left alone and sent to: it will be
     /// back. 0: its end is the node's.
     #[arg(long, env = "MESH_ABSENCE", value_name = "SECONDS", default_value_t = 60,
@@ -104,6 +111,9 @@ enum Command {
         /// How TC programs are attached.
         #[arg(long, value_enum, default_value_t)]
         tc: TcMode,
+        /// Do without a feature of the kernel: with xdp, TC takes all traffic. May be given more than once.
+        #[arg(long, value_enum, value_name = "FEATURE", value_delimiter = ',')]
+        disable_feature: Vec<Feature>,
         /// Where to say what is in force, as JSON: the version, what is missing, and how drains are doing.
         #[arg(long, conflicts_with = "remove")]
         status: Option<PathBuf>,
@@ -245,7 +255,8 @@ fn pages(folder: &Path) -> Result<()> {
 async fn run(args: Args) -> Result<()> {
     let pins = Pins::new(args.pin_dir);
     match args.command {
-        Command::Datapath { desired: Some(file), tc, status, remove: _ } => {
+        Command::Datapath { desired: Some(file), tc, status, disable_feature, remove: _ } => {
+            features::disable(&disable_feature);
             Ok(standalone::run(file, pins, tc, seconds, status).await?)
         }
         Command::Datapath { desired: None, .. } => Ok(reconcile::remove(&pins).await?),
@@ -254,7 +265,10 @@ async fn run(args: Args) -> Result<()> {
             Ok(writeln!(std::io::stdout(), "{}", args.config(pins).socket.display())?)
         }
         Command::Node(args) if args.clean => Ok(node::clean(args.config(pins)).await?),
-        Command::Node(args) => run_node(args.config(pins)).await,
+        Command::Node(args) => {
+            features::disable(&args.disable_feature);
+            run_node(args.config(pins)).await
+        }
         Command::Attend { .. }
         | Command::Hold { .. }
         | Command::Inside { .. }
@@ -283,6 +297,7 @@ impl NodeArgs {
             run: self.run,
             absence: Duration::from_secs(self.absence),
             published_at: self.published_at,
+            gossip_port: self.gossip_port,
             clock: wall,
         }
     }

@@ -10,6 +10,7 @@ mod doctor;
 mod each;
 mod env_file;
 mod exec;
+mod firewall;
 mod frames;
 mod image;
 mod info;
@@ -77,6 +78,9 @@ enum Command {
     /// The images of this node.
     #[command(subcommand)]
     Image(image::Command),
+    /// Keep clients from all published ports.
+    #[command(subcommand)]
+    Firewall(firewall::Command),
     /// The containers of this node.
     Ps(container::Args),
     /// Stop containers of this node, as their services would.
@@ -150,6 +154,7 @@ pub fn main() -> Result<()> {
         Command::Secret(command) => objects::secret(&client()?, command),
         Command::Config(command) => objects::config(&client()?, command),
         Command::Image(command) => image::run(&client()?, command),
+        Command::Firewall(command) => firewall::run(&client()?, command),
         Command::Ps(args) => container::run(&client()?, &args),
         Command::Stop(stop) => container::stop(&client()?, &stop),
         Command::Kill(kill) => container::kill(&client()?, &kill),
@@ -175,7 +180,8 @@ fn every_command_that_tells_facts_tells_them_as_json() {
     const ACTS: &str = "swarm init, swarm join, swarm leave, swarm update, swarm unlock, swarm backup, swarm restore, \
         node update, node promote, node demote, node drain, node rm, service create, service update, service scale, \
         service rollback, service rm, stack deploy, stack rm, network create, network rm, secret create, secret rm, \
-        config create, config rm, image load, image pull, image tag, image rm, stop, kill, rm, exec, sysdump, datapath capture, completion";
+        config create, config rm, image load, image pull, image tag, image rm, firewall ban, firewall admit, firewall rm, \
+        stop, kill, rm, exec, sysdump, datapath capture, completion";
     fn leaves(command: &clap::Command, path: &str, found: &mut Vec<String>) {
         for below in command.get_subcommands() {
             let path = format!("{path}{}", below.get_name());

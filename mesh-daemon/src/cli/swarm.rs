@@ -215,6 +215,9 @@ pub(super) struct Settings {
     /// A snapshot of the log is made after so many entries.
     #[arg(long)]
     snapshot_interval: Option<u64>,
+    /// Where ports answer that no label binds: at all addresses of a node, or at the interface that tunnels take.
+    #[arg(long, value_name = "WHERE", value_parser = ["all", "data-path"])]
+    published_at: Option<String>,
 }
 
 impl Settings {
@@ -224,6 +227,7 @@ impl Settings {
         }
         set(&mut spec.encryption_config.auto_lock_managers, self.autolock);
         set(&mut spec.ca_config.node_cert_expiry, self.cert_expiry);
+        spec.labels.extend(self.published_at.clone().map(|at| ("mesh.published-at".to_owned(), at)));
         set(&mut spec.dispatcher.heartbeat_period, self.dispatcher_heartbeat);
         set(&mut spec.raft.snapshot_interval, self.snapshot_interval);
         set(&mut spec.raft.keep_old_snapshots, self.max_snapshots.map(Some));

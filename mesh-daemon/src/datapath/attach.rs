@@ -15,7 +15,8 @@ use aya::programs::xdp::{XdpError, XdpLink};
 use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType, Xdp, XdpMode, tc};
 use serde::Serialize;
 
-use super::{Pins, preflight, refusal};
+use super::features::Feature;
+use super::{Pins, refusal};
 
 /// The XDP program of the uplinks.
 pub const UNDERLAY: &str = "underlay";
@@ -38,16 +39,6 @@ pub const LOOPBACK: &str = "lo";
 /// The TC programs.
 const TC_PROGRAMS: [&str; 7] = [UNDERLAY_BULK, FRAME, CONTAINER, OUTWARD, HOST_LEND, HOST, NAMES];
 
-/// First kernel with TCX.
-const TCX_SINCE: (u32, u32) = (6, 6);
-/// First kernel that hands XDP programs frames in parts. Ours takes them so: on an older one there is TC alone.
-const XDP_SINCE: (u32, u32) = (5, 18);
-/// First kernel that lets them send such frames on. On an older one there is TC alone where frames may be longer than
-/// [`WHOLE`].
-const PARTS_SINCE: (u32, u32) = (6, 3);
-/// The MTU of Ethernet, of which every driver hands over frames in one part.
-const WHOLE: u32 = 1500;
-
 /// Our place on a clsact qdisc.
 pub(super) const PRIORITY: u16 = 0x6d65;
 /// The place behind it, of a program that takes what the first passes on.
@@ -69,17 +60,6 @@ pub enum AttachError {
         /// Why not.
         #[source]
         source: Box<ProgramError>,
-    },
-    /// The interface runs somebody else's XDP program.
-    #[error(
-        "{interface} already runs another XDP program (id {id}): detach it with `ip link set dev {interface} xdp off`, \
-         or name another uplink"
-    )]
-    Foreign {
-        /// The interface.
-        interface: String,
-        /// The program's id, as `bpftool prog` lists it.
-        id: u32,
     },
     /// The kernel refused.
     #[error("attach {program} to {interface}")]
@@ -140,7 +120,7 @@ pub enum TcMode {
 impl TcMode {
     /// Do TC programs hang on clsact qdiscs?
     pub fn uses_clsact(self) -> bool {
-        self == Self::Clsact || !preflight::kernel_at_least(TCX_SINCE)
+        self == Self::Clsact || !Feature::Tcx.is_present()
     }
 }
 
@@ -159,7 +139,7 @@ pub enum UplinkMode {
 /// # Errors
 /// One is missing or refused.
 pub fn load(ebpf: &mut Ebpf) -> Result<(), AttachError> {
-    let xdp = preflight::kernel_at_least(XDP_SINCE).then_some(UNDERLAY);
+    let xdp = Feature::Xdp.is_present().then_some(UNDERLAY);
     xdp.into_iter().chain(TC_PROGRAMS).try_for_each(|program| load_one(ebpf, program))
 }
 
@@ -221,18 +201,9 @@ pub struct Target<'a> {
 /// Puts the XDP program on an uplink, or replaces the one of an earlier daemon.
 ///
 /// # Errors
-/// The interface runs somebody else's program, or the kernel refuses before it asks the driver.
+/// The kernel refuses before it asks the driver.
 pub fn uplink_xdp(ebpf: &mut Ebpf, pins: &Pins, target: Target<'_>) -> Result<UplinkMode, AttachError> {
     let pin = pins.link(UNDERLAY, target.ifindex);
-    let since = if target.mtu > WHOLE { PARTS_SINCE } else { XDP_SINCE };
-    if !preflight::kernel_at_least(since) {
-        if pin.exists() {
-            // From when its MTU was less.
-            std::fs::remove_file(&pin).map_err(AttachError::Clear)?;
-        }
-        let (major, minor) = since;
-        return Ok(UplinkMode::Tc(format!("packets of {} bytes take kernel {major}.{minor}", target.mtu)));
-    }
     let attach = |source| attach_error(UNDERLAY, target.name, source);
     let adopt = |source| AttachError::Adopt { program: UNDERLAY, interface: target.name.to_owned(), source };
     if let Some(old) = pinned(&pin).map_err(adopt)? {
@@ -249,12 +220,12 @@ pub fn uplink_xdp(ebpf: &mut Ebpf, pins: &Pins, target: Target<'_>) -> Result<Up
         // The interface was replaced by another with its number: this link hangs in the air.
         std::fs::remove_file(&pin).map_err(AttachError::Clear)?;
     }
-    if let Some(id) = target.xdp_program {
-        return Err(AttachError::Foreign { interface: target.name.to_owned(), id });
-    }
     let program = xdp(ebpf)?;
     let id = match program.attach_to_if_index(target.ifindex, XdpMode::Driver) {
         Ok(id) => id,
+        Err(error) if matches!(errno(&error), Some(nix::libc::EBUSY | nix::libc::EEXIST)) => {
+            return Ok(UplinkMode::Tc("it runs another XDP program".to_owned()));
+        }
         Err(error) if is_of_driver(&error) => {
             let said = refusal::of_xdp(target.ifindex, program.fd().map_err(attach)?.as_fd());
             return Ok(UplinkMode::Tc(said.unwrap_or_else(|| root(&error))));
@@ -373,8 +344,8 @@ fn errno(error: &ProgramError) -> Option<i32> {
 /// Is it the driver that refuses? It has no native XDP, or none for an interface that is set like this, and each driver
 /// has numbers of its own for that. These are the kernel's.
 fn is_of_driver(error: &ProgramError) -> bool {
-    use nix::libc::{EBUSY, EEXIST, ENODEV, EPERM};
-    errno(error).is_some_and(|errno| ![EBUSY, EEXIST, ENODEV, EPERM].contains(&errno))
+    use nix::libc::{ENODEV, EPERM};
+    errno(error).is_some_and(|errno| ![ENODEV, EPERM].contains(&errno))
 }
 
 /// What lies behind an error.

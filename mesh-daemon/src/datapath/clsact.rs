@@ -41,6 +41,11 @@ pub(super) async fn remove(handle: &Handle, facts: &Facts, wanted: &BTreeSet<u32
     Ok(())
 }
 
+/// Does a program of ours hang on the interface's clsact qdisc?
+pub(super) async fn has_ours(handle: &Handle, ifindex: u32) -> bool {
+    filters(handle, ifindex).await.is_ok_and(|filters| filters.iter().any(is_ours))
+}
+
 async fn filters(handle: &Handle, ifindex: u32) -> Result<Vec<TcMessage>, FactsError> {
     let mut filters = Vec::new();
     let ask = || handle.traffic_filter(ifindex as i32).get();

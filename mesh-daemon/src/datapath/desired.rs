@@ -57,10 +57,15 @@ pub struct ThisNode {
     /// Addresses that published ports answer on; the VTEP address if left out.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
-    /// Ports that flows of tasks to the outside get, and those of own processes to services. Nothing
-    /// else on the node may use them.
+    /// Ports that flows of tasks to the outside get, and those of own processes to services.
     #[serde(default)]
     pub masquerade_ports: PortRange,
+    /// Addresses and subnets of clients that may dial no published port.
+    #[serde(default, deserialize_with = "super::port::subnets")]
+    pub ban: Vec<Subnet>,
+    /// Exceptions from those. Of two subnets that have a client, the smaller one counts.
+    #[serde(default, deserialize_with = "super::port::subnets")]
+    pub admit: Vec<Subnet>,
     /// What it adds to the keys of encrypted networks: any number but 0, and another after each start of the host.
     /// Left out, it has no part in such networks.
     #[serde(default)]
@@ -381,7 +386,8 @@ impl Desired {
         let all = self.services.iter().flat_map(|service| &service.ports);
         let all = all.chain(self.endpoints.iter().flat_map(|endpoint| &endpoint.ports));
         // Old and new lists stand side by side while one takes the place of the other.
-        limit("services", all.map(Port::guests).sum(), limits::GUESTS / 2)?;
+        let firewall = self.node.ban.len() + self.node.admit.len();
+        limit("services", firewall + all.map(Port::guests).sum::<usize>(), limits::GUESTS / 2)?;
         let keys = vips.len() + ports.len() * (self.node.published_on().len() + 2);
         limit("services", keys, limits::SERVICES)
     }

@@ -44,6 +44,8 @@ pub const EVENTS: &str = "EVENTS";
 pub const CAPTURED: &str = "CAPTURED";
 /// The map that says whether what was looked up before still holds.
 pub const GENERATION: &str = "GENERATION";
+/// The map of what routers say of the ways to nodes. Not pinned: only the daemon that loaded the programs reads it.
+pub const PATH_MTUS: &str = "PATH_MTUS";
 /// Maps with nothing in them to print.
 const SILENT: [&str; 4] = [GENERATION, WATCH, EVENTS, CAPTURED];
 
@@ -446,6 +448,16 @@ impl WatchMaps {
         let buffers = if number == watcher::TRACE { EVENTS } else { CAPTURED };
         Ok(Self { switches: typed(take(WATCH)?, WATCH)?, buffers: typed(take(buffers)?, buffers)? })
     }
+}
+
+/// Takes all that is in `PATH_MTUS` out of it.
+pub(super) fn take_path_mtus(ebpf: &mut Ebpf) -> Result<BTreeMap<Addr, u32>, MapsError> {
+    let map = ebpf.map_mut(PATH_MTUS).ok_or(MapsError::Missing(PATH_MTUS))?;
+    let taken = HashMap::<_, Addr, u32>::try_from(map).and_then(|mut map| {
+        let told: BTreeMap<_, _> = map.iter().collect::<Result<_, _>>()?;
+        told.keys().try_for_each(|vtep| map.remove(vtep)).map(|()| told)
+    });
+    taken.map_err(|source| MapsError::Read { name: PATH_MTUS, source })
 }
 
 /// Every map that is pinned.

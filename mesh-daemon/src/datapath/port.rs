@@ -28,6 +28,9 @@ pub struct Port {
     /// Where on a node it answers, of the addresses that it has for published ports; at all of them if left out.
     #[serde(default)]
     pub bind: Vec<Bind>,
+    /// It answers at no IPv6 address.
+    #[serde(skip)]
+    pub is_ipv4_only: bool,
 }
 
 /// A transport protocol.
@@ -57,7 +60,7 @@ impl From<String> for Bind {
     }
 }
 
-fn subnets<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Subnet>, D::Error> {
+pub(super) fn subnets<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Subnet>, D::Error> {
     let texts = Vec::<String>::deserialize(from)?;
     let read = |text: &String| Subnet::or_host(text).ok_or_else(|| de::Error::custom(not_hosts(text)));
     texts.iter().map(read).collect()
@@ -111,6 +114,6 @@ impl Port {
                 interface.is_some() && interface == facts.addresses.get(&address).copied()
             }
         };
-        self.bind.is_empty() || self.bind.iter().any(has)
+        (address.is_ipv4() || !self.is_ipv4_only) && (self.bind.is_empty() || self.bind.iter().any(has))
     }
 }

@@ -8,22 +8,25 @@ use mesh_common::flow::{CHOICE, Flow, state};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
+use super::anchor::Anchor;
 use super::attach::{self, AttachError, Target, TcMode, UplinkMode};
 use super::balancing::Balancing;
 use super::desired::Desired;
 use super::esp::{self, Esp, EspError};
-use super::facts::{Facts, FactsError, Interface, Observer, Path};
+use super::facts::{Facts, FactsError, Interface, Observer};
 use super::legacy::Legacy;
 use super::loader::{self, LoadError};
 use super::loopback;
 use super::maps::{self, Maps, MapsError};
 use super::names;
 use super::pins::Pins;
-use super::preflight::{Host, KernelPorts, Unfit, sockets};
+use super::pmtu::PathMtus;
+use super::preflight::{Host, Unfit};
 use super::render::{Waiting, render};
 use super::reserved::Reserved;
 use super::status::{self, Drains, Status};
 use super::tables::{Tables, plan};
+use super::xdp;
 use crate::memory;
 use crate::report::chain;
 
@@ -79,8 +82,13 @@ pub struct Datapath {
     waiting: Vec<Waiting>,
     /// Programs on interfaces, by this daemon, and the MTU that the interface had: XDP may take other frames with another.
     attached: BTreeMap<(&'static str, u32), u32>,
-    /// Has the anchor device been seen to?
-    anchored: bool,
+    /// The uplinks of the state in force.
+    uplinks: Vec<String>,
+    /// Uplinks whose driver refused XDP, and why it is not tried on others.
+    xdp_refused: BTreeSet<u32>,
+    xdp_ruled_out: BTreeMap<u32, &'static str>,
+    anchor: Anchor,
+    path_mtus: PathMtus,
     /// The programs on interfaces that were wanted when superfluous ones were last removed.
     in_force: BTreeSet<(&'static str, u32)>,
     /// Passes until the count of connections by backend is made good again.
@@ -101,15 +109,12 @@ impl Datapath {
     /// adopted. If this fails on a host where none was, nothing stays behind.
     ///
     /// # Errors
-    /// The host is unfit, an uplink is missing or taken, or the kernel refuses something.
+    /// The host is unfit, an uplink is missing, or the kernel refuses something.
     pub async fn start(pins: Pins, tc: TcMode, clock: Clock, desired: &Desired) -> Result<Self, DatapathError> {
         Host::look(pins.root()).check(pins.root())?;
-        KernelPorts::look().check(desired.node.masquerade_ports)?;
-        sockets::check(desired.node.masquerade_ports, &sockets::listening(), sockets::process_of)?;
-        let observer = Observer::open()?;
+        let mut observer = Observer::open()?;
         let facts = observer.look(desired).await?;
         check_uplinks(desired, &facts)?;
-        check_foreign(desired, &facts, &pins)?;
         let fresh = !pins.root().exists();
         let result = Self::load(pins.clone(), tc, clock, observer, desired, &facts).await;
         if result.is_err() && fresh {
@@ -143,7 +148,11 @@ impl Datapath {
             settled: None,
             waiting: Vec::new(),
             attached: BTreeMap::new(),
-            anchored: false,
+            uplinks: desired.node.uplinks.clone(),
+            xdp_refused: BTreeSet::new(),
+            xdp_ruled_out: BTreeMap::new(),
+            anchor: Anchor::default(),
+            path_mtus: PathMtus::default(),
             in_force: BTreeSet::new(),
             recount_in: 0,
             drains: Drains::default(),
@@ -154,6 +163,7 @@ impl Datapath {
         datapath.write(desired, facts, (datapath.clock)())?;
         attach::load(&mut datapath.ebpf)?;
         names::pin(&mut datapath.ebpf, &datapath.pins)?;
+        loopback::open(&datapath.pins.memory());
         datapath.apply(desired, facts).await?;
         datapath.legacy = None;
         datapath.pins.remove_other_versions().map_err(DatapathError::Pins)?;
@@ -166,9 +176,15 @@ impl Datapath {
     /// # Errors
     /// The kernel refuses something. What was done until then stays; the next call goes on from it.
     pub async fn reconcile(&mut self, desired: &Desired) -> Result<(), DatapathError> {
-        let facts = self.observer.look(desired).await?;
-        check_uplinks(desired, &facts)?;
-        self.apply(desired, &facts).await
+        let mut facts = self.observer.look(desired).await?;
+        if self.uplinks != desired.node.uplinks {
+            check_uplinks(desired, &facts)?;
+            self.uplinks.clone_from(&desired.node.uplinks);
+        }
+        self.path_mtus.narrow(maps::take_path_mtus(&mut self.ebpf)?, &mut facts, tokio::time::Instant::now());
+        self.apply(desired, &facts).await?;
+        // Last: where an uplink has vanished, what has another way keeps it.
+        check_uplinks(desired, &facts)
     }
 
     /// Maps before attachments: a program never runs on tables that know nothing of its interface.
@@ -183,12 +199,8 @@ impl Datapath {
         }
         waiting.extend(self.esp.follow(self.observer.handle(), desired, facts).await);
         self.report(waiting);
-        if !self.anchored {
-            // Once: a refusal is not repeated twice a second.
-            self.anchored = true;
-            self.observer.ensure_anchor(facts, desired.node.vxlan_port).await;
-            loopback::open(&self.pins.memory());
-        }
+        self.anchor.follow(self.observer.handle(), facts, &desired.node).await;
+        self.reserved.keep(&self.tables);
         // Programs of another version go on making flows until they are replaced.
         self.inherit()?;
         self.attach(desired, facts).await?;
@@ -259,20 +271,25 @@ impl Datapath {
 
     async fn attach(&mut self, desired: &Desired, facts: &Facts) -> Result<(), DatapathError> {
         let mut wanted = BTreeSet::new();
-        // Drivers without link-layer headers take no frames from XDP.
-        let is_l3 = |path: &Path| facts.interfaces.values().any(|it| it.ifindex == path.ifindex && it.is_l3);
-        let by_tc_alone = facts.paths.values().any(is_l3);
-        for (name, interface) in existing(&desired.node.uplinks, facts) {
+        // Tunnels that end at an address of the loopback interface come in by the devices.
+        let uplinks: Vec<_> =
+            existing(&desired.node.uplinks, facts).filter(|(name, _)| *name != attach::LOOPBACK).collect();
+        let ruled_out = xdp::ruled_out(&uplinks, facts, &self.xdp_refused);
+        for (name, interface) in uplinks {
+            let cause = ruled_out.get(&interface.ifindex);
+            if cause.is_some() && cause != self.xdp_ruled_out.get(&interface.ifindex) {
+                warn!(uplink = name, cause, "no native XDP; TC takes all its traffic");
+            }
             // TC first: XDP leaves bulk traffic to it.
-            let programs = uplink_programs(interface).iter().copied();
-            for program in programs.filter(|program| *program != attach::UNDERLAY || !by_tc_alone) {
+            for program in tc_programs(interface).iter().copied().chain(cause.is_none().then_some(attach::UNDERLAY)) {
                 wanted.insert((program, interface.ifindex));
                 self.attach_one(program, target(name, interface))?;
             }
         }
+        self.xdp_ruled_out = ruled_out;
         // By TC alone: what comes in here may have to leave by another interface, which XDP cannot do with all drivers.
         for (name, interface) in facts.devices(&desired.node) {
-            for program in uplink_programs(interface).iter().copied().filter(|program| *program != attach::UNDERLAY) {
+            for program in tc_programs(interface).iter().copied() {
                 wanted.insert((program, interface.ifindex));
                 if let Err(error) = self.attach_one(program, target(name, interface)) {
                     warn!(interface = name, error = chain(&error), "published ports do not answer at this interface");
@@ -322,8 +339,14 @@ impl Datapath {
         }
         let result = match program {
             attach::UNDERLAY => attach::uplink_xdp(&mut self.ebpf, &self.pins, target).map(|mode| match mode {
-                UplinkMode::Xdp => info!(uplink = target.name, "native XDP"),
-                UplinkMode::Tc(cause) => warn!(uplink = target.name, cause, "no native XDP; TC takes all its traffic"),
+                UplinkMode::Xdp => {
+                    self.xdp_refused.remove(&target.ifindex);
+                    info!(uplink = target.name, "native XDP");
+                }
+                UplinkMode::Tc(cause) => {
+                    self.xdp_refused.insert(target.ifindex);
+                    warn!(uplink = target.name, cause, "no native XDP; TC takes all its traffic");
+                }
             }),
             _ => attach::ingress(&mut self.ebpf, &self.pins, self.tc, program, target),
         };
@@ -393,8 +416,8 @@ fn target<'a>(name: &'a str, interface: &Interface) -> Target<'a> {
 }
 
 /// What takes the traffic of an uplink. Each is put before those that are there: the last in line first.
-fn uplink_programs(interface: &Interface) -> &'static [&'static str] {
-    if interface.is_l3 { &[attach::UNDERLAY_BULK, attach::FRAME] } else { &[attach::UNDERLAY_BULK, attach::UNDERLAY] }
+fn tc_programs(interface: &Interface) -> &'static [&'static str] {
+    if interface.is_l3 { &[attach::UNDERLAY_BULK, attach::FRAME] } else { &[attach::UNDERLAY_BULK] }
 }
 
 /// The interfaces of these names that there are.
@@ -403,16 +426,6 @@ fn existing<'a>(
     facts: &'a Facts,
 ) -> impl Iterator<Item = (&'a str, &'a Interface)> {
     names.into_iter().filter_map(|name| Some((name.as_str(), facts.interfaces.get(name)?)))
-}
-
-/// No uplink may run a program that is not ours. `attach` looks again; here nothing is done yet.
-fn check_foreign(desired: &Desired, facts: &Facts, pins: &Pins) -> Result<(), AttachError> {
-    for (name, interface) in existing(&desired.node.uplinks, facts) {
-        if let (Some(id), false) = (interface.xdp_program, pins.link(attach::UNDERLAY, interface.ifindex).exists()) {
-            return Err(AttachError::Foreign { interface: name.to_owned(), id });
-        }
-    }
-    Ok(())
 }
 
 /// Every uplink must exist before anything is touched.

@@ -1,4 +1,4 @@
-//! Keeps published ports from the node's own connections. What comes to such a port is taken before the kernel looks for a
+//! Keeps published ports, and those that are lent to tasks, from the node's own connections. What comes to such a port is taken before the kernel looks for a
 //! socket, so a connection that the node makes from one would never hear an answer.
 //!
 //! The kernel chooses no port for a socket that is in `net.ipv4.ip_local_reserved_ports` (kernel: networking/ip-sysctl).
@@ -7,33 +7,42 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 
 use tracing::warn;
 
 use super::desired::PortRange;
-use super::preflight::KernelPorts;
 use super::tables::Tables;
 
 const SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 
-/// The ports that are reserved for services.
+/// The ports that this packet path has reserved.
 #[derive(Debug, Default)]
 pub(super) struct Reserved {
     ports: BTreeSet<u16>,
-    /// The kernel has been asked once: an earlier daemon may have reserved none.
-    is_told: bool,
+    /// The settings as they were left: `sysctl -p` may change them at any time.
+    left: Option<(String, Option<PortRange>)>,
 }
 
 impl Reserved {
-    /// What an earlier daemon published.
+    /// What an earlier daemon reserved.
     pub(super) fn of(tables: &Tables) -> Self {
-        Self { ports: published(tables), is_told: false }
+        Self { ports: wanted(tables), left: None }
     }
 
-    /// Reserves what is published now, and gives the rest back.
+    /// Reserves what the tables need now, and gives the rest back.
     pub(super) fn follow(&mut self, tables: &Tables) {
-        self.become_these(published(tables));
+        let ports = wanted(tables);
+        if ports != self.ports {
+            self.become_these(ports);
+        }
+    }
+
+    /// Reserves anew if somebody has changed the settings.
+    pub(super) fn keep(&mut self, tables: &Tables) {
+        if self.left != Some((read(SYSCTL), ephemeral())) {
+            self.become_these(wanted(tables));
+        }
     }
 
     /// Gives all back.
@@ -42,22 +51,47 @@ impl Reserved {
     }
 
     fn become_these(&mut self, ports: BTreeSet<u16>) {
-        if self.is_told && self.ports == ports {
-            return;
-        }
-        let before = KernelPorts::look().reserved;
+        let before = read(SYSCTL);
         let now = changed(&before, &self.ports, &ports);
         if now != before.trim()
             && let Err(error) = write(&now)
         {
             warn!("cannot set {SYSCTL}: {error}; connections of this node from published ports get no answers");
         }
-        (self.ports, self.is_told) = (ports, true);
+        (self.ports, self.left) = (ports, Some((read(SYSCTL), ephemeral())));
     }
 }
 
-fn published(tables: &Tables) -> BTreeSet<u16> {
-    tables.services.keys().map(|key| u16::from_be_bytes(key.port)).filter(|port| *port != 0).collect()
+fn wanted(tables: &Tables) -> BTreeSet<u16> {
+    let published = tables.services.keys().map(|key| u16::from_be_bytes(key.port)).filter(|port| *port != 0);
+    let lent = tables.config.get(&0).map(|config| PortRange {
+        first: config.ports_from,
+        last: config.ports_from.saturating_add(config.ports.saturating_sub(1)),
+    });
+    let shared = lent.zip(ephemeral()).and_then(|(lent, ephemeral)| spared(lent, ephemeral));
+    published.chain(shared.into_iter().flat_map(|range| range.first..=range.last)).collect()
+}
+
+/// The ports that are lent and ephemeral, unless the host would lose most of its own with them.
+fn spared(lent: PortRange, ephemeral: PortRange) -> Option<PortRange> {
+    let both = PortRange { first: lent.first.max(ephemeral.first), last: lent.last.min(ephemeral.last) };
+    (both.first <= both.last && both.count() <= ephemeral.count() / 2).then_some(both)
+}
+
+/// The ports that the kernel chooses from.
+fn ephemeral() -> Option<PortRange> {
+    PortRange::read(&read("/proc/sys/net/ipv4/ip_local_port_range").trim().replace('\t', "-"))
+}
+
+/// A setting, or nothing: the kernel answers the first call alone, as much as fits.
+fn read(path: &str) -> String {
+    // The longest is every second port, each with a comma.
+    let whole = [1 << 10, 1 << 18].into_iter().find_map(|room| {
+        let mut text = vec![0; room];
+        let length = File::open(path).and_then(|mut file| file.read(&mut text)).ok()?;
+        (length < room).then(|| String::from_utf8_lossy(&text[..length]).into_owned())
+    });
+    whole.unwrap_or_default()
 }
 
 /// What is reserved, less some ports and with others.
@@ -88,6 +122,15 @@ fn write(ports: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_tuned_host_spares_the_ports_that_are_lent_and_keeps_most_of_its_own() {
+        for (ephemeral, expected) in
+            [("32768-60999", ""), ("1024-65535", "61000-65535"), ("15000-65000", "61000-65000"), ("60000-65535", "")]
+        {
+            assert_eq!(spared(PortRange::default(), PortRange::read(ephemeral).unwrap()), PortRange::read(expected));
+        }
+    }
 
     #[test]
     fn what_others_reserved_stays_and_what_was_published_goes() {

@@ -2,12 +2,15 @@
 #![expect(unsafe_code, reason = "bpf(2) takes pointers to buffers whose sizes the map knows")]
 
 use std::io;
-use std::os::fd::{AsFd as _, AsRawFd as _, RawFd};
+use std::os::fd::{AsFd as _, AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
 
 use aya::Pod;
 use aya::maps::MapData;
 use nix::libc;
 
+const PROG_LOAD: u32 = 5;
+const PROG_TEST_RUN: u32 = 10;
+const PROG_QUERY: u32 = 16;
 const LOOKUP_BATCH: u32 = 24;
 
 /// Elements of an array that are read at once: half a MiB of flows.
@@ -41,6 +44,40 @@ pub(super) fn each_of_array(map: &MapData, mut visit: impl FnMut(u32, &[u8])) ->
         elements.filter(|(_, value)| !zeros.starts_with(value)).for_each(|(key, value)| visit(*key, value));
     }
     Ok(())
+}
+
+/// Opcode, registers, offset and constant.
+pub(super) type Instruction = (u8, u8, i16, i32);
+
+/// Loads a program of a few instructions.
+pub(super) fn load(kind: u32, flags: u32, program: &[Instruction]) -> io::Result<OwnedFd> {
+    let encode = |(code, registers, offset, constant): &Instruction| {
+        let [low, high] = offset.to_ne_bytes();
+        pair(u32::from_ne_bytes([*code, *registers, low, high]), constant.cast_unsigned())
+    };
+    let code: Vec<u64> = program.iter().map(encode).collect();
+    let [at, licence] = [code.as_ptr().expose_provenance(), c"Dual MIT/GPL".as_ptr().expose_provenance()];
+    let mut words = [pair(kind, code.len() as u32), at as u64, licence as u64, 0, 0, pair(0, flags)];
+    // SAFETY: there are as many instructions as is said, and the answer is a file descriptor that is ours.
+    let mut load = || unsafe { bpf(PROG_LOAD, &mut words).map(|fd| OwnedFd::from_raw_fd(fd)) };
+    // The verifier stops for a signal.
+    (0..5).fold(load(), |loaded, _| loaded.or_else(|_| load()))
+}
+
+/// What a program returns for a frame.
+pub(super) fn run(program: &OwnedFd, frame: &[u8]) -> io::Result<u32> {
+    let at = frame.as_ptr().expose_provenance() as u64;
+    let mut words = [pair(program.as_raw_fd().cast_unsigned(), 0), pair(frame.len() as u32, 0), at, 0, 0, 0, 0, 0];
+    // SAFETY: the frame is as long as is said; the words reach as far as the kernel writes results.
+    unsafe { bpf(PROG_TEST_RUN, &mut words) }?;
+    Ok((words[0] >> 32) as u32)
+}
+
+/// Asks how many programs hang on TCX of the loopback interface.
+pub(super) fn query_tcx() -> io::Result<()> {
+    const TCX_INGRESS: u32 = 46;
+    // SAFETY: no buffer is named; the words reach as far as the kernel writes results.
+    unsafe { bpf(PROG_QUERY, &mut [pair(mesh_common::node::LOOPBACK, TCX_INGRESS), 0, 0, 0, 0, 0, 0, 0]) }.map(drop)
 }
 
 /// Bytes as a value of a type that takes any.

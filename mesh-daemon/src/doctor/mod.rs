@@ -1,7 +1,9 @@
 //! Is this machine fit to be a node? What it lacks, and what to do about it.
 //!
-//! Only looks: nothing is made, loaded or changed. What lies between nodes is `node`'s part, which adds its own
+//! Only looks: nothing is attached or changed. What lies between nodes is `node`'s part, which adds its own
 //! findings to these.
+
+pub mod netfilter;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,7 +11,8 @@ use std::process::Command;
 use serde::{Deserialize, Serialize};
 
 use crate::datapath::Pins;
-use crate::datapath::preflight::{Host, Unfit, kernel_at_least};
+use crate::datapath::features::{self, Feature};
+use crate::datapath::preflight::{Host, Unfit};
 
 /// With less room a manager may not be able to write its log.
 const FULL: u64 = 16 << 20;
@@ -71,6 +74,10 @@ pub fn machine(pins: &Pins) -> Vec<Finding> {
     let host = Host::look(pins.root());
     let mut findings = kernel(&host, pins);
     findings.push(tc());
+    findings.push(match features::missing().join(", ").as_str() {
+        "" => Finding::ok("kernel features", "all"),
+        missing => Finding::ok("kernel features", format!("does without {missing}")),
+    });
     findings.push(jit(std::fs::read_to_string("/proc/sys/net/core/bpf_jit_enable").ok().as_deref()));
     findings.push(overlay(&std::fs::read_to_string("/proc/filesystems").unwrap_or_default()));
     findings.push(runtime());
@@ -125,7 +132,7 @@ fn kernel(host: &Host, pins: &Pins) -> Vec<Finding> {
 }
 
 fn tc() -> Finding {
-    if kernel_at_least((6, 6)) {
+    if Feature::Tcx.is_present() {
         return Finding::ok("tc", "TCX");
     }
     Finding::ok("tc", "clsact: this kernel has no TCX, which 6.6 brought")

@@ -11,9 +11,10 @@ fn levels(findings: &[Finding]) -> Vec<(&str, Level)> {
 #[test]
 fn each_thing_that_a_host_lacks_is_named_with_its_fix_and_hides_no_other() {
     let pins = Pins::new("/sys/fs/bpf/mesh");
-    let fit = Host { capabilities: u64::MAX, release: "6.1.0-13-amd64".to_owned(), btf: true, bpffs: true };
+    let fit =
+        Host { capabilities: u64::MAX, release: "6.1.0-13-amd64".to_owned(), atomics: true, btf: true, bpffs: true };
     assert!(kernel(&fit, &pins).iter().all(|finding| finding.level == Level::Ok && finding.fix.is_empty()));
-    let unfit = Host { capabilities: 0, release: "5.4.0".to_owned(), btf: false, bpffs: false };
+    let unfit = Host { capabilities: 0, release: "5.4.0".to_owned(), atomics: false, btf: false, bpffs: false };
     let findings = kernel(&unfit, &pins);
     let all = ["kernel", "capabilities", "btf", "bpffs"].map(|check| (check, Level::Broken));
     assert_eq!(levels(&findings), all);

@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::cidr::Cidr;
+use super::cluster::PublishedAt;
+use super::firewall::Rules;
 use super::id::{NetworkId, NodeId, ServiceId, TaskId};
 use super::meta::Labels;
 use super::network::Network;
@@ -139,6 +141,12 @@ pub struct OwnNode {
     pub data_path_port: u16,
     /// Its number among managers, once it is to be one.
     pub raft_id: Option<u64>,
+    /// Where ports answer, if a user has said it for the swarm.
+    pub published_at: Option<PublishedAt>,
+    /// Else, on a node that joins.
+    pub first_published_at: PublishedAt,
+    /// Who is kept from the published ports of all nodes.
+    pub firewall: Rules,
 }
 
 /// Names an item of a picture.

@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::cidr::Cidr;
+use super::firewall::Rules;
 use super::format::FORMAT;
 use super::id::{ClusterId, NodeId};
 use super::meta::{Annotations, Meta};
@@ -22,6 +23,36 @@ pub const MEMBERSHIP_PORT: u16 = 7946;
 pub const DATA_PATH_PORT: u16 = 4789;
 /// The length of the prefix of a network's subnet from the pools.
 pub const SUBNET_SIZE: u8 = 24;
+
+/// The label of the cluster that says where ports answer that no label binds.
+pub const PUBLISHED_AT_LABEL: &str = "mesh.published-at";
+
+/// Where published ports answer.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum PublishedAt {
+    /// At the addresses of the interface that tunnels take.
+    // Nodes that joined a swarm when there was nothing else have private ports on their other cards.
+    #[default]
+    DataPath,
+    /// At all addresses of the node.
+    All,
+}
+
+impl PublishedAt {
+    /// What the labels of a cluster say, if anything.
+    ///
+    /// # Errors
+    ///
+    /// The label has another value.
+    pub fn of(labels: &super::meta::Labels) -> Result<Option<Self>, String> {
+        let read = |text: &String| {
+            let at = <Self as clap::ValueEnum>::from_str(text, true);
+            at.map_err(|_| format!("label {PUBLISHED_AT_LABEL} is all or data-path, not {text:?}"))
+        };
+        labels.get(PUBLISHED_AT_LABEL).map(read).transpose()
+    }
+}
 
 /// What users set for the whole cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -294,6 +325,12 @@ pub struct Cluster {
     /// What all nodes can read: see [`super::format`].
     #[serde(default = "super::format::first")]
     pub format: u32,
+    /// It had the first format, whose ports answered at one interface: so they do on nodes that join it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub had_first_format: bool,
+    /// Who is kept from the published ports of all nodes.
+    #[serde(default, skip_serializing_if = "Rules::is_empty")]
+    pub firewall: Rules,
 }
 
 impl Cluster {
@@ -314,6 +351,8 @@ impl Cluster {
             data_path_port: DATA_PATH_PORT,
             last_raft_id: 0,
             format: FORMAT,
+            had_first_format: false,
+            firewall: Rules::new(),
         }
     }
 

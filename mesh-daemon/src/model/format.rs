@@ -9,7 +9,7 @@
 //! A cluster has the highest format that all its nodes read. The leader raises it, never lowers it, and nothing of a format is
 //! written before. Members that are new in an object need no format: older managers [keep](super::unknown) them.
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, PublishedAt};
 use super::node::{Node, NodeState};
 
 /// The newest format that this version reads.
@@ -37,6 +37,18 @@ pub fn of_all<'a>(nodes: impl Iterator<Item = &'a Node>) -> u32 {
 }
 
 impl Cluster {
+    /// Has this format from now on, unless it has a later one.
+    pub fn raise(&mut self, format: u32) {
+        self.had_first_format |= self.format == first();
+        self.format = self.format.max(format);
+    }
+
+    /// Where ports answer on a new node while nobody has said it: an upgrade opens none.
+    #[must_use]
+    pub fn first_published_at(&self) -> PublishedAt {
+        if self.had_first_format || self.format == first() { PublishedAt::DataPath } else { PublishedAt::All }
+    }
+
     /// Looks whether a node can read what the cluster keeps.
     ///
     /// # Errors
@@ -103,7 +115,10 @@ mod tests {
     fn what_says_nothing_of_formats_has_the_first() {
         let mut cluster = serde_json::to_value(Cluster::new(ClusterId::from_u128(1))).unwrap();
         cluster.as_object_mut().unwrap().remove("format");
-        assert_eq!(serde_json::from_value::<Cluster>(cluster).unwrap().format, 1);
+        let mut cluster = serde_json::from_value::<Cluster>(cluster).unwrap();
+        assert_eq!(cluster.format, 1);
+        cluster.raise(FORMAT);
+        assert_eq!(cluster.first_published_at(), PublishedAt::DataPath);
         assert_eq!(serde_json::from_str::<NodeDescription>("{}").unwrap().format, 1);
     }
 }

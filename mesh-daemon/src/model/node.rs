@@ -74,6 +74,9 @@ pub struct NodeDescription {
     /// What it finds wrong with itself, one of each kind.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
+    /// Ports at which its own programs listen.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub listeners: Vec<super::listener::Listener>,
 }
 
 impl Default for NodeDescription {
@@ -87,6 +90,7 @@ impl Default for NodeDescription {
             format: format::first(),
             leaving: false,
             problems: Vec::new(),
+            listeners: Vec::new(),
         }
     }
 }

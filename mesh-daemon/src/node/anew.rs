@@ -4,14 +4,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::settings::{Known, PublishedAt, Settings};
+use super::settings::{Known, Settings};
 use super::{Node, NodeError, State, place};
 use crate::api::Restore;
 use crate::cluster::backup::{self, BackupError};
 use crate::cluster::ca::{NodeFiles, UnlockKey};
 use crate::cluster::raft::{Disk, DiskError, Member, Remains};
 use crate::cluster::trust::{self, Keeper};
-use crate::model::cluster::Cluster;
+use crate::model::cluster::{Cluster, MANAGEMENT_PORT};
 use crate::model::id::NodeId;
 use crate::model::node::{Certificate, ManagerStatus, Node as Object, Reachability, Role};
 use crate::store::{Local, Store, Tx};
@@ -36,12 +36,12 @@ impl Node {
         let own = keeper.credentials().own().node;
         let advertise = match advertise {
             "" => Ok(settings.advertise),
-            given => place::choose(given, self.base.ports.management),
+            given => place::choose(given, MANAGEMENT_PORT),
         };
         member.stop().await;
         let begun = match advertise {
             Ok(advertise) => {
-                settings.advertise = advertise;
+                (settings.advertise, settings.advertise_origin) = (advertise, None);
                 self.revive(&keeper, own, settings).await
             }
             Err(error) => Err(error.into()),
@@ -68,7 +68,7 @@ impl Node {
 
     pub(super) async fn restored(&mut self, restore: Restore) -> Result<NodeId, NodeError> {
         let clock = self.base.clock.clone();
-        let port = place::port(&restore.listen_addr, self.base.ports.management);
+        let port = place::port(&restore.listen_addr, MANAGEMENT_PORT);
         let advertise = place::choose(&restore.advertise_addr, port)?;
         let key = restore.unlock_key.as_deref().map(str::parse::<UnlockKey>).transpose();
         let key = key.map_err(BackupError::from)?;
@@ -80,14 +80,11 @@ impl Node {
         let joined = trust::found_again(&cluster.root_ca, cluster.id, own, cluster.spec.ca.node_cert_expiry, &clock)?;
         let raft_id = cluster.last_raft_id + 1;
         let settings = Settings {
-            listen: place::listen(&restore.listen_addr, advertise)?,
-            advertise,
-            data_path: place::data_path(&restore.data_path_addr, advertise)?,
             data_path_port: Some(cluster.data_path_port),
             raft_id: Some(raft_id),
-            life: 0,
             managers: vec![Known::new(Some(own), advertise.to_string(), true)],
-            published_at: PublishedAt::All,
+            published_at: cluster.first_published_at(),
+            ..Settings::chosen(&restore.listen_addr, advertise, &restore.data_path_addr).await?
         };
         // First: a node with keys and without a place would be a broken one.
         settings.save(&self.base.paths.settings())?;
@@ -184,6 +181,7 @@ fn stand_alone(tx: &mut Tx, own: &Object, now: jiff::Timestamp) -> Result<(), cr
     tx.modify::<Object>(own.id, |there| {
         (there.role, there.spec.role) = (Role::Manager, Role::Manager);
         there.manager.clone_from(&own.manager);
+        there.listens = own.manager.as_ref().map(|manager| manager.addr);
         there.certificate.clone_from(&own.certificate);
     })
 }

@@ -33,7 +33,7 @@ pub enum NodeError {
     #[error(transparent)]
     Format(#[from] NewerError),
     /// The management port.
-    #[error("listen on {address}")]
+    #[error("listen on {address} (beside Docker's Swarm, init or join with --listen-addr 0.0.0.0:2378)")]
     Listen {
         /// Where.
         address: std::net::SocketAddr,
@@ -58,8 +58,8 @@ pub enum NodeError {
     Place(Box<dyn std::error::Error + Send + Sync>),
     /// It has another address than the one that others know, or none yet.
     #[error(
-        "this node joined its swarm at {0}, which is none of its addresses now: give it back, or run `docker swarm leave --force` \
-         and join again"
+        "this node joined its swarm at {0}, which is none of its addresses now, and has no other of its kind at that \
+         interface: give it back, or run `docker swarm leave --force` and join again"
     )]
     Moved(std::net::IpAddr),
     /// The log's file.
@@ -162,11 +162,11 @@ impl NodeError {
             | Self::Raft(_)
             | Self::Revive(_)
             | Self::Moved(_)
+            | Self::Listen { .. }
             | Self::NoSettings(_) => true,
             Self::Folder { .. }
             | Self::RootInUse(_)
             | Self::Format(_)
-            | Self::Listen { .. }
             | Self::Serve(_)
             | Self::Remote(_)
             | Self::Place(_)

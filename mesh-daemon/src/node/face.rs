@@ -19,6 +19,7 @@ use crate::api::{
 use crate::cluster::rpc::Code;
 use crate::doctor::Finding;
 use crate::manager::standalone;
+use crate::model::firewall::{Change, Rules};
 use crate::model::id::{NetworkId, NodeId, TaskId};
 use crate::model::node::{Node, NodeState};
 use crate::model::standalone::Wish;
@@ -53,6 +54,8 @@ const DRAIN_KNOWN: Duration = Duration::from_secs(1);
 /// Who waits for it to be empty looks so often.
 const DRAIN_LOOK: Duration = Duration::from_millis(200);
 
+/// The packet path is given so long to take a rule.
+const FIREWALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node is given so long to do as it is told.
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -205,6 +208,21 @@ impl Cluster for Face {
                 }
                 tokio::time::sleep(DRAIN_LOOK).await;
             }
+        })
+    }
+
+    fn firewall(&self) -> [Rules; 2] {
+        self.base.firewall.rules()
+    }
+
+    fn change_firewall(&self, change: Change) -> Doing<'_, ()> {
+        Box::pin(async move {
+            self.base.firewall.change(&change).await.map_err(Error::bad)?;
+            let enforced =
+                tokio::time::timeout(FIREWALL_TIMEOUT, self.base.shown.until_enforced(&self.base.firewall.merged));
+            enforced
+                .await
+                .map_err(|_| Error::unavailable("the rules are stored, but not in force yet: see `meshctl doctor`"))
         })
     }
 

@@ -71,12 +71,12 @@ impl Manager {
             Ok(Disk::open(&path, keeper.cipher()?)?)
         });
         let disk = opened.await.map_err(|_| NodeError::Stopping)??;
+        let listener = parts.peers.network().listen(settings.listen).await;
+        let listener = listener.map_err(|source| NodeError::Listen { address: settings.listen, source })?;
         let (file, ending) = (disk.clone(), disk.clone());
         let wire = Arc::new(Line::new(Arc::clone(&parts.peers)));
         let raft = Raft::start(raft_id, disk, wire, Timing::default()).await?;
         let store = raft.store(parts.clock.clone());
-        let listener = parts.peers.network().listen(settings.listen).await;
-        let listener = listener.map_err(|source| NodeError::Listen { address: settings.listen, source })?;
         let relays = Relays::new(rand::random::<u64>);
         let (leads, leading) = watch::channel(None);
         let book = Arc::clone(&parts.book);

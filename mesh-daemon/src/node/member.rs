@@ -1,6 +1,5 @@
 //! A node in a swarm: its keys, its agent, its part in membership, and whatever its role brings.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -16,17 +15,16 @@ use super::manager::Parts;
 use super::own_role::OwnRole;
 use super::settings::Settings;
 use super::wire::Book;
-use super::{Base, NodeError, doctor, ended, place, relay};
-use crate::agent::{self, Agent, Heard};
+use super::{Base, NodeError, doctor, ended, host, place, relay};
+use crate::agent::{self, Agent, Heard, Managers as _};
 use crate::cluster::ca;
 use crate::cluster::gossip::{self, Detector, Endpoint, KeyRing, Me, NodeKey, RingKey, Timing};
-use crate::cluster::rpc::Peers;
+use crate::cluster::rpc::{Peers, Reach};
 use crate::cluster::trust::Keeper;
 use crate::datapath::esp;
 use crate::dns::Kept;
 use crate::model::assignment::Announcement;
-use crate::model::cluster::SharedKey;
-use crate::model::id::NodeId;
+use crate::model::cluster::{DATA_PATH_PORT, SharedKey};
 use crate::model::service::Protocol;
 
 /// Streams to managers at once.
@@ -39,9 +37,6 @@ const TICK: Duration = Duration::from_secs(1);
 /// the rotation of the root yet.
 const RENEW_AGAIN: Duration = Duration::from_secs(10);
 
-/// Published ports answer for so long at an address that the node has lost: a card that was down for a moment has it again, and the
-/// kernel would reset its connections.
-const ADDRESS_STAYS: Duration = Duration::from_secs(10);
 /// Its parts have so long to end by themselves: the kernel may be taking in the packet path.
 const LAST_WORDS: Duration = Duration::from_secs(5);
 
@@ -72,23 +67,54 @@ pub(super) struct Member {
     tasks: JoinSet<Result<(), NodeError>>,
     streams: JoinSet<()>,
     tick: tokio::time::Interval,
-    /// When the node last had each of its addresses.
-    seen: BTreeMap<IpAddr, tokio::time::Instant>,
 }
 
-/// Where this node is.
-async fn here(base: &Base, settings: &Settings, node: NodeId) -> Result<agent::Place, NodeError> {
+fn gossip_port(base: &Base, settings: &Settings) -> u16 {
+    base.gossip_port.or(settings.gossip_port).unwrap_or(gossip::PORT)
+}
+
+/// The ports by which nodes speak to each other.
+fn kept_ports(base: &Base, settings: &Settings) -> Vec<(Protocol, u16)> {
+    let gossip = gossip_port(base, settings);
+    vec![(Protocol::Tcp, settings.listen.port()), (Protocol::Tcp, gossip), (Protocol::Udp, gossip)]
+}
+
+/// Where this node is, and what it says of itself. Both are kept true by `tasks`.
+async fn here(
+    base: &Base,
+    keeper: &Arc<Keeper>,
+    book: &Arc<Book>,
+    tasks: &mut JoinSet<Result<(), NodeError>>,
+    stop: &CancellationToken,
+) -> Result<(agent::Place, watch::Sender<Announcement>), NodeError> {
+    let settings = book.settings();
     let uplink = place::interface_of(settings.data_path)?.ok_or(NodeError::Moved(settings.data_path))?;
-    let (managers, gossip) = ((Protocol::Tcp, settings.listen.port()), base.ports.gossip);
-    Ok(agent::Place {
-        node,
-        mtu: place::mtu(&uplink).await.unwrap_or(1500),
-        addresses: place::published(&uplink, base.published_at.unwrap_or(settings.published_at))?,
-        uplinks: vec![uplink],
+    let machine = host::look(&settings, base.published_at, &place::all_addresses()?, &uplink).await;
+    let (kept, told) = (kept_ports(base, &settings), Arc::clone(book));
+    let kept =
+        move || [&kept[..], &[(Protocol::Udp, told.settings().data_path_port.unwrap_or(DATA_PATH_PORT))]].concat();
+    // From before the announcement is made: what comes meanwhile is announced then.
+    let changes = keeper.credentials().changes();
+    let (mut scanner, mut said) = (host::Scanner::default(), announcement(base, keeper, &settings, &machine).await);
+    said.description.listeners = scanner.scan(kept()).await;
+    let (said, (machine, host)) = (watch::Sender::new(said), watch::channel(machine));
+    tasks.spawn(until(stop.clone(), host::follow(Arc::clone(book), base.published_at, machine, said.clone())));
+    tasks.spawn(until(stop.clone(), scanner.follow(kept, said.clone())));
+    tasks.spawn(announce_trust(Arc::clone(keeper), changes, said.clone(), stop.clone()));
+    tasks.spawn(announce_leaving(base.leaving.subscribe(), said.clone(), stop.clone()));
+    let place = agent::Place {
+        node: keeper.credentials().own().node,
         vtep: settings.data_path,
+        host,
+        firewall: base.firewall.merged.subscribe(),
         port: settings.data_path_port,
-        kept: vec![managers, (Protocol::Tcp, gossip), (Protocol::Udp, gossip)],
-    })
+        kept: kept_ports(base, &settings),
+    };
+    Ok((place, said))
+}
+
+async fn until(stop: CancellationToken, part: impl Future<Output = NodeError>) -> Result<(), NodeError> {
+    stop.run_until_cancelled(part).await.map_or(Ok(()), Err)
 }
 
 /// What this node adds to the keys of encrypted networks.
@@ -103,7 +129,7 @@ async fn salt(vtep: IpAddr) -> Option<NonZeroU32> {
 }
 
 /// What this node says of itself.
-async fn announcement(base: &Base, keeper: &Keeper, settings: &Settings, here: &agent::Place) -> Announcement {
+async fn announcement(base: &Base, keeper: &Keeper, settings: &Settings, here: &agent::Host) -> Announcement {
     let mut description = base.description.clone();
     description.tls = ca::issuer_of(&keeper.chain(), &keeper.credentials().roots()).unwrap_or_default();
     Announcement {
@@ -112,7 +138,7 @@ async fn announcement(base: &Base, keeper: &Keeper, settings: &Settings, here: &
         vteps: vec![settings.data_path],
         addresses: here.addresses.clone(),
         subnets: place::subnets(),
-        gossip: Some(std::net::SocketAddr::new(settings.advertise.ip(), base.ports.gossip)),
+        gossip: Some(std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(base, settings))),
         listens: Some(settings.advertise),
         salt: salt(settings.data_path).await,
     }
@@ -120,7 +146,12 @@ async fn announcement(base: &Base, keeper: &Keeper, settings: &Settings, here: &
 
 impl Member {
     /// Starts everything but the manager's part.
-    pub(super) async fn start(base: Arc<Base>, keeper: Arc<Keeper>, mut settings: Settings) -> Result<Self, NodeError> {
+    pub(super) async fn start(base: Arc<Base>, keeper: Arc<Keeper>, before: Settings) -> Result<Self, NodeError> {
+        let mut settings = before.clone().relocated(&place::all_addresses()?);
+        let Settings { advertise, data_path, .. } = settings;
+        if (advertise, data_path) != (before.advertise, before.data_path) {
+            tracing::warn!(%advertise, %data_path, "this node's address has changed: it goes on there");
+        }
         // Peers take a life that is not later than one before for a replay.
         let now = base.clock.now().as_millisecond();
         settings.life = u64::try_from(now).unwrap_or(0).max(settings.life + 1);
@@ -131,10 +162,8 @@ impl Member {
         let endpoint = bind_gossip(&base, &settings, own.node.to_u128()).await?;
         let gossip = endpoint.handle();
         let (holder, resolvers) = hold_place(&base, &endpoint).await;
-        let here = here(&base, &settings, own.node).await?;
-        // From before the announcement is made: what comes meanwhile is announced then.
-        let changes = keeper.credentials().changes();
-        let announcement = watch::Sender::new(announcement(&base, &keeper, &settings, &here).await);
+        let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
+        let (here, announcement) = here(&base, &keeper, &book, &mut tasks, &stop).await?;
         let (agent, heard) = Agent::new(agent::Parts {
             place: here,
             runtime: Arc::clone(&base.told) as _,
@@ -159,8 +188,6 @@ impl Member {
         };
         base.examiner.send_replace(Some(Arc::new(examiner(&base, parts.clone()))));
         let role = OwnRole::new(parts, base.paths.clone(), base.stores.clone());
-        let stop = CancellationToken::new();
-        let mut tasks: JoinSet<Result<(), NodeError>> = JoinSet::new();
         let (renewing, stopping) = (Arc::clone(&role.renewal), stop.clone());
         tasks.spawn(async move {
             renewing.run(stopping).await;
@@ -170,8 +197,6 @@ impl Member {
         tasks.spawn(async move { Ok(endpoint.run(stopping).await?) });
         let stopping = stop.clone();
         tasks.spawn(async move { Ok(agent.run(stopping).await?) });
-        tasks.spawn(announce_trust(Arc::clone(&keeper), changes, announcement.clone(), stop.clone()));
-        tasks.spawn(announce_leaving(base.leaving.subscribe(), announcement.clone(), stop.clone()));
         Ok(Self {
             keeper,
             book,
@@ -187,7 +212,6 @@ impl Member {
             tasks,
             streams: JoinSet::new(),
             tick: tokio::time::interval(TICK),
-            seen: BTreeMap::new(),
         })
     }
 
@@ -227,7 +251,7 @@ impl Member {
             Event::Heard(heard) => self.take(heard).await,
             Event::Tick => {
                 self.introduce();
-                self.look_at_addresses();
+                self.find_moved_managers();
                 self.announce_problems();
                 let now = tokio::time::Instant::now();
                 if self.renew_again.is_some_and(|at| at <= now) {
@@ -272,26 +296,17 @@ impl Member {
         });
     }
 
-    /// Addresses come late, and go with a card that fails: published ports answer at those that are there.
-    fn look_at_addresses(&mut self) {
-        let settings = self.book.settings();
-        let at = self.base.published_at.unwrap_or(settings.published_at);
-        let interface = place::interface_of(settings.data_path).ok().flatten();
-        let Some(Ok(mut addresses)) = interface.map(|uplink| place::published(&uplink, at)) else {
-            // The card is down: what was known of it counts.
-            return;
-        };
-        let now = tokio::time::Instant::now();
-        self.seen.extend(addresses.iter().map(|ip| (*ip, now)));
-        self.seen.retain(|_, at| now.duration_since(*at) < ADDRESS_STAYS);
-        let away: Vec<_> = self.seen.keys().filter(|ip| !addresses.contains(ip)).copied().collect();
-        addresses.extend(away);
-        let subnets = place::subnets();
-        self.announcement.send_if_modified(|said| {
-            let is_new = (&said.addresses, &said.subnets) != (&addresses, &subnets);
-            (said.addresses, said.subnets) = (addresses, subnets);
-            is_new
+    /// The only manager can tell of its new address in no session, but it does in membership.
+    fn find_moved_managers(&self) {
+        let members = Arc::clone(&self.gossip.members().borrow());
+        let moved = self.book.reaches().into_iter().filter_map(|reach| {
+            let member =
+                members.get(&NodeKey(reach.node.to_u128())).filter(|it| it.liveness == gossip::Liveness::Alive)?;
+            let known: std::net::SocketAddr = reach.address.parse().ok()?;
+            let now = std::net::SocketAddr::new(member.address.ip(), known.port());
+            (now != known).then(|| Reach { address: now.to_string(), ..reach })
         });
+        self.book.hear_of(moved.collect());
     }
 
     async fn ended(&mut self) -> Result<Event, NodeError> {
@@ -305,8 +320,14 @@ impl Member {
     async fn take(&mut self, heard: Heard) -> Result<(), NodeError> {
         match heard {
             Heard::Own(own) => {
-                let port = own.data_path_port;
-                self.book.keep(|settings| settings.data_path_port = Some(port));
+                self.base.firewall.follow(own.firewall.clone()).await;
+                self.book.keep(|settings| {
+                    // It hears of its swarm for the first time.
+                    if settings.data_path_port.replace(own.data_path_port).is_none() {
+                        settings.published_at = own.first_published_at;
+                    }
+                    settings.swarm_published_at = own.published_at;
+                });
                 self.role.hear(own).await?;
             }
             Heard::Keys(keys) => self.rotate(&keys),
@@ -463,12 +484,12 @@ async fn bind_gossip(base: &Base, settings: &Settings, node: u128) -> Result<End
     let mut chance = rand::rngs::StdRng::from_rng(&mut rand::rng());
     let me = Me { node: NodeKey(node), life: settings.life };
     let ring = KeyRing::new(vec![RingKey { number: NO_KEY, secret: rand::random() }])?;
-    let address = std::net::SocketAddr::new(settings.advertise.ip(), base.ports.gossip);
+    let address = std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(base, settings));
     let detector = Detector::new(me, address, Timing::default(), ring, rand::rngs::StdRng::from_rng(&mut chance))?;
     let unspecified: std::net::IpAddr = if settings.advertise.is_ipv4() {
         std::net::Ipv4Addr::UNSPECIFIED.into()
     } else {
         std::net::Ipv6Addr::UNSPECIFIED.into()
     };
-    Ok(Endpoint::bind(std::net::SocketAddr::new(unspecified, base.ports.gossip), detector).await?)
+    Ok(Endpoint::bind(std::net::SocketAddr::new(unspecified, gossip_port(base, settings)), detector).await?)
 }

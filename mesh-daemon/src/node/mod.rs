@@ -12,9 +12,11 @@ mod doctor;
 mod ended;
 mod error;
 mod face;
+mod firewall;
 mod format;
 mod handover;
 pub mod hold;
+mod host;
 mod logs;
 mod manager;
 mod member;
@@ -25,6 +27,7 @@ mod presence;
 mod problems;
 mod registries;
 mod relay;
+mod relocation;
 mod repair;
 mod roles;
 mod rotation;
@@ -59,7 +62,6 @@ use crate::cluster;
 use crate::cluster::ca::NodeFiles;
 use crate::cluster::trust::{Keeper, LockedNode, Opened};
 use crate::model::clock::Clock;
-use crate::model::cluster::MANAGEMENT_PORT;
 use crate::model::node::NodeDescription;
 pub use crate::model::resources::GenericResource;
 use crate::report::chain;
@@ -86,21 +88,6 @@ const REMOVED: &str = "this node was removed from the swarm: run `docker swarm l
 /// Commands that wait.
 const COMMANDS: usize = 16;
 
-/// Ports that a node uses, unless its user says otherwise. Swarm's.
-#[derive(Debug, Clone, Copy)]
-pub struct Ports {
-    /// For management, TCP.
-    pub management: u16,
-    /// For membership, TCP and UDP.
-    pub gossip: u16,
-}
-
-impl Default for Ports {
-    fn default() -> Self {
-        Self { management: MANAGEMENT_PORT, gossip: cluster::gossip::PORT }
-    }
-}
-
 /// How a node runs.
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -120,7 +107,9 @@ pub struct Config {
     pub runtime: RuntimeChoice,
     /// How long its tasks are left alone while its daemon is away; zero: not at all.
     pub absence: Duration,
-    /// Where published ports answer; None: as the node began.
+    /// The port of membership; None: as the node began.
+    pub gossip_port: Option<u16>,
+    /// Where published ports answer; None: as the swarm says.
     pub published_at: Option<PublishedAt>,
     /// What tasks may reserve of this node beside processors and memory.
     pub generic_resources: Vec<GenericResource>,
@@ -177,7 +166,8 @@ impl Paths {
 /// What every part of a node shares.
 struct Base {
     paths: Paths,
-    ports: Ports,
+    gossip_port: Option<u16>,
+    firewall: firewall::Firewall,
     clock: Clock,
     packets: PacketPathConfig,
     absence: Duration,
@@ -223,7 +213,8 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
     let base = Arc::new(Base {
         description: swarm::description(runtime.as_ref(), config.generic_resources),
         paths,
-        ports: Ports::default(),
+        gossip_port: config.gossip_port,
+        firewall: firewall::Firewall::open(config.root.join("firewall.json")),
         clock: Clock::new(config.clock),
         packets: config.packets,
         told: Arc::new(Told::new(Arc::clone(&runtime))),
@@ -270,7 +261,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
                 None => break,
             },
             event = node.next() => match event {
-                Err(NodeError::Broken(cause)) => {
+                Err(cause @ (NodeError::Broken(_) | NodeError::Moved(_))) => {
                     // Whoever holds it holds the log's file open.
                     sends.send_replace(None);
                     node.begin_again(cause, &mut part, &stop).await?;
@@ -377,9 +368,14 @@ impl Node {
         Ok(())
     }
 
-    /// Goes on after a part of it panicked, as after a restart of the daemon; a manager stays unlocked.
-    async fn begin_again(&mut self, cause: String, part: &mut Part, stop: &CancellationToken) -> Result<(), NodeError> {
-        let pause = part.broke_off(cause);
+    /// Goes on after a part of it panicked, or at another address, as after a restart of the daemon; a manager stays unlocked.
+    async fn begin_again(
+        &mut self,
+        cause: NodeError,
+        part: &mut Part,
+        stop: &CancellationToken,
+    ) -> Result<(), NodeError> {
+        let pause = if let NodeError::Broken(cause) = cause { part.broke_off(cause) } else { Duration::ZERO };
         if let State::Member(member) = std::mem::replace(&mut self.state, State::Outside) {
             let keeper = Arc::clone(&member.keeper);
             member.stop().await;

@@ -9,6 +9,7 @@ use super::manager::{Manager, Parts};
 use super::trouble::Trouble;
 use super::{NodeError, Paths, backups};
 use crate::cluster::raft;
+use crate::cluster::rpc::Reach;
 use crate::cluster::trust::Renewal;
 use crate::model::assignment::OwnNode;
 use crate::model::node::Role;
@@ -32,7 +33,9 @@ impl OwnRole {
     /// A worker, until it is told otherwise.
     pub(super) fn new(parts: Parts, paths: Paths, stores: watch::Sender<Option<Store>>) -> Self {
         let Parts { keeper, peers, book, clock, .. } = parts.clone();
-        let renewal = Arc::new(Renewal::new(keeper, peers, clock, move || book.reaches(), rand::random::<f64>));
+        let managers =
+            move || book.reaches().into_iter().map(|it| Reach { address: book.dialled(&it.address), ..it }).collect();
+        let renewal = Arc::new(Renewal::new(keeper, peers, clock, managers, rand::random::<f64>));
         Self { manager: None, trouble: None, held: None, parts, paths, renewal, stores }
     }
 

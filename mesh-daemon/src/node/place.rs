@@ -6,12 +6,19 @@ use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 
 use super::settings::PublishedAt;
+use crate::datapath::attach::LOOPBACK;
+use crate::datapath::facts;
 use crate::model::cidr::Cidr;
+use crate::model::cluster::MEMBERSHIP_PORT;
 
 /// How many bytes of the table of routes are read, at most.
 const ROUTES: u64 = 64 << 10;
 /// How many subnets a node tells of, at most.
 const MAX_SUBNETS: usize = 64;
+/// What a link is taken to carry that does not say it.
+pub(super) const ETHERNET_MTU: u32 = 1500;
+/// What every host takes (RFC 791), and a tunnel around it.
+const MIN_MTU: u32 = 576 + 70;
 /// How the names of links begin that this daemon makes.
 const OWN_LINKS: &str = "mesh";
 
@@ -35,6 +42,8 @@ pub(super) enum PlaceError {
     Foreign(IpAddr),
     #[error("{0} is neither an address nor an interface of this node, with or without a port")]
     Unreadable(String),
+    #[error("interface {0} cannot carry tunnels: {1}. Name another by --data-path-addr")]
+    Unfit(String, String),
 }
 
 fn listed(addresses: &[(String, IpAddr)]) -> String {
@@ -56,11 +65,11 @@ fn listed(addresses: &[(String, IpAddr)]) -> String {
 pub(super) struct Own {
     pub(super) interface: String,
     pub(super) address: IpAddr,
-    is_on_loopback: bool,
+    pub(super) is_on_loopback: bool,
 }
 
 /// The addresses that others can reach by the interface which has them.
-pub(super) fn addresses() -> Result<Vec<Own>, PlaceError> {
+fn addresses() -> Result<Vec<Own>, PlaceError> {
     let mut own = all_addresses()?;
     own.retain(|own| !own.is_on_loopback);
     Ok(own)
@@ -68,7 +77,7 @@ pub(super) fn addresses() -> Result<Vec<Own>, PlaceError> {
 
 /// The addresses of interfaces that are up, but for those of this host or of one link only. Others reach what is on the loopback
 /// interface by a route.
-fn all_addresses() -> Result<Vec<Own>, PlaceError> {
+pub(super) fn all_addresses() -> Result<Vec<Own>, PlaceError> {
     let all = getifaddrs().map_err(PlaceError::List)?;
     let reachable = all.filter_map(|interface| {
         if !interface.flags.contains(InterfaceFlags::IFF_UP) {
@@ -81,7 +90,9 @@ fn all_addresses() -> Result<Vec<Own>, PlaceError> {
         let one_link = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local())
             || matches!(address, IpAddr::V4(v4) if v4.is_link_local());
         let is_reachable = !one_link && !address.is_loopback();
-        is_reachable.then(|| Own { interface: interface.interface_name.clone(), address, is_on_loopback })
+        // An address may have a label, as eth0:1.
+        let name = interface.interface_name.split(':').next()?;
+        is_reachable.then(|| Own { interface: name.to_owned(), address, is_on_loopback })
     });
     Ok(reachable.collect())
 }
@@ -111,7 +122,7 @@ pub(super) fn choose(given: &str, port: u16) -> Result<SocketAddr, PlaceError> {
         Some((name, text)) => (name, text.parse().map_err(|_| PlaceError::Unreadable(given.to_owned()))?),
         None => (given, port),
     };
-    let of_interface: Vec<_> = own.iter().filter(|own| own.interface == name).collect();
+    let of_interface: Vec<_> = all_addresses()?.into_iter().filter(|own| own.interface == name).collect();
     let chosen = of_interface.iter().find(|own| own.address.is_ipv4()).or_else(|| of_interface.first());
     match chosen {
         Some(own) => Ok(SocketAddr::new(own.address, port)),
@@ -142,8 +153,23 @@ pub(super) fn listen(given: &str, advertise: SocketAddr) -> Result<SocketAddr, P
 }
 
 /// Where tunnels end: as given, or where others find this node.
-pub(super) fn data_path(given: &str, advertise: SocketAddr) -> Result<IpAddr, PlaceError> {
-    is_own(if given.is_empty() { advertise.ip() } else { choose(given, 0)?.ip() })
+pub(super) async fn data_path(given: &str, advertise: SocketAddr) -> Result<IpAddr, PlaceError> {
+    let address = if given.is_empty() { advertise.ip() } else { choose(given, 0)?.ip() };
+    let name = interface_of(address)?.ok_or(PlaceError::Foreign(address))?;
+    let why = match facts::interface_named(&name).await {
+        Some(link) if !link.carries_frames() && name != LOOPBACK => {
+            "it speaks neither Ethernet nor plain IP".to_owned()
+        }
+        Some(link) if link.mtu < MIN_MTU => format!("its MTU is {}, and they need {MIN_MTU}", link.mtu),
+        _ => return Ok(address),
+    };
+    Err(PlaceError::Unfit(name, why))
+}
+
+/// The next free port, if another program has the usual one of membership, as Docker's Swarm does.
+pub(super) fn other_gossip_port() -> Option<u16> {
+    let is_free = |port: &u16| std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, *port)).is_ok();
+    (MEMBERSHIP_PORT..MEMBERSHIP_PORT + 10).find(is_free).filter(|port| *port != MEMBERSHIP_PORT)
 }
 
 /// The same address, if the node has it.
@@ -153,13 +179,13 @@ fn is_own(address: IpAddr) -> Result<IpAddr, PlaceError> {
 
 /// The interface that has this address, if one does.
 pub(super) fn interface_of(address: IpAddr) -> Result<Option<String>, PlaceError> {
-    let own = addresses()?.into_iter().find(|own| own.address == address);
+    let own = all_addresses()?.into_iter().find(|own| own.address == address);
     Ok(own.map(|own| own.interface))
 }
 
 /// The address from which this node speaks to one of these managers: others of its network reach it there. Nothing is sent.
 pub(super) async fn towards(managers: &[String]) -> Option<IpAddr> {
-    let own = addresses().ok()?;
+    let own = all_addresses().ok()?;
     for manager in managers {
         for manager in tokio::net::lookup_host(manager).await.into_iter().flatten() {
             if let Some(address) = source(manager).filter(|address| own.iter().any(|own| own.address == *address)) {
@@ -172,18 +198,28 @@ pub(super) async fn towards(managers: &[String]) -> Option<IpAddr> {
 
 /// The address that the kernel would speak from.
 fn source(to: SocketAddr) -> Option<IpAddr> {
+    Some(routed(to)?.local_addr().ok()?.ip())
+}
+
+/// What the default route carries: no other leads to an address of documentation (RFC 5737).
+pub(super) fn outside_mtu() -> Option<u32> {
+    rustix::net::sockopt::ip_mtu(routed(([203, 0, 113, 254], 9).into())?).ok()
+}
+
+/// A socket for which the kernel has chosen a route. Nothing is sent.
+fn routed(to: SocketAddr) -> Option<std::net::UdpSocket> {
     let any = if to.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
     let socket = std::net::UdpSocket::bind((any, 0)).ok()?;
     socket.connect(to).ok()?;
-    Some(socket.local_addr().ok()?.ip())
+    Some(socket)
 }
 
 /// The addresses at which published ports answer: first those of the interface that tunnels take, from which others see what this
 /// node sends.
-pub(super) fn published(uplink: &str, at: PublishedAt) -> Result<Vec<IpAddr>, PlaceError> {
-    let (first, others): (Vec<_>, Vec<_>) = all_addresses()?.into_iter().partition(|own| own.interface == uplink);
+pub(super) fn published(own: &[Own], uplink: &str, at: PublishedAt) -> Vec<IpAddr> {
+    let (first, others): (Vec<_>, Vec<_>) = own.iter().partition(|own| own.interface == uplink);
     let others = others.into_iter().filter(|own| at == PublishedAt::All && !own.interface.starts_with(OWN_LINKS));
-    Ok(first.into_iter().chain(others).map(|own| own.address).collect())
+    first.into_iter().chain(others).map(|own| own.address).collect()
 }
 
 /// Subnets to which this node has a way of its own, its own ones among them; of many the widest. A network of tasks that has
@@ -216,16 +252,8 @@ fn widest(table: &str) -> Vec<Cidr> {
 
 /// The size of packets on an interface.
 pub(super) async fn mtu(interface: &str) -> Option<u32> {
-    use futures_util::TryStreamExt as _;
-    use rtnetlink::packet_route::link::LinkAttribute;
-    let (connection, handle, _) = rtnetlink::new_connection().ok()?;
-    let mut driver = tokio::task::JoinSet::new();
-    driver.spawn(connection);
-    let link = handle.link().get().match_name(interface.to_owned()).execute().try_next().await.ok()??;
-    link.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::Mtu(mtu) => Some(*mtu),
-        _ => None,
-    })
+    // Its packets leave by others.
+    if interface == LOOPBACK { Some(ETHERNET_MTU) } else { Some(facts::interface_named(interface).await?.mtu) }
 }
 
 /// The host's name.

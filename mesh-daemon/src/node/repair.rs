@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::anew::blocking;
 use super::aside::Aside;
 use super::manager::is_there;
-use super::settings::{Known, PublishedAt, Settings, SettingsError};
+use super::settings::{Known, Settings, SettingsError};
 use super::trouble::Trouble;
 use super::{Node, NodeError, State, place};
 use crate::agent;
@@ -18,6 +18,7 @@ use crate::atomic_file::ReadError;
 use crate::cluster::ca::Peer;
 use crate::cluster::raft::{Disk, Remains};
 use crate::cluster::trust::Keeper;
+use crate::model::cluster::MANAGEMENT_PORT;
 use crate::model::id::NodeId;
 use crate::model::node::Role;
 
@@ -75,7 +76,7 @@ impl Node {
     /// As managers told it last.
     fn of_picture(&self, own: &Peer) -> Option<Settings> {
         let members = agent::picture_at(&self.base.paths.picture()).ok()?.members;
-        let port = self.base.ports.management;
+        let port = MANAGEMENT_PORT;
         let address = |ip: IpAddr| SocketAddr::new(ip, port);
         let here = members.values().find(|member| member.id == own.node)?;
         let advertise = address(here.gossip?.ip());
@@ -85,17 +86,8 @@ impl Node {
         let data_path = here.vteps.first().copied().unwrap_or(advertise.ip());
         let managers = managers.take(MAX_ASKED).collect();
         let listen = place::listen("", advertise).ok()?;
-        let published_at = PublishedAt::default();
-        Some(Settings {
-            listen,
-            advertise,
-            data_path,
-            data_path_port: None,
-            raft_id: None,
-            life: 0,
-            managers,
-            published_at,
-        })
+        let gossip_port = here.gossip.map(|at| at.port());
+        Some(Settings { managers, gossip_port, ..Settings::new(listen, advertise, data_path) })
     }
 
     /// Begins the swarm of a backup in the place of what is broken. That comes back if it fails.
@@ -164,14 +156,12 @@ fn of_log(path: &Path, keeper: &Keeper, own: NodeId) -> Result<Option<Settings>,
         let manager = node.manager.as_ref()?;
         Some(Known::new(Some(node.id), manager.addr.to_string(), manager.leader))
     });
+    let data_path = node.vteps.first().copied().unwrap_or(manager.addr.ip());
     Ok(Some(Settings {
-        listen: place::listen("", manager.addr)?,
-        advertise: manager.addr,
-        data_path: node.vteps.first().copied().unwrap_or(manager.addr.ip()),
         data_path_port: Some(cluster.data_path_port),
         raft_id: Some(manager.raft_id),
-        life: 0,
         managers: known.collect(),
-        published_at: PublishedAt::default(),
+        gossip_port: node.gossip_addr.map(|at| at.port()),
+        ..Settings::new(place::listen("", manager.addr)?, manager.addr, data_path)
     }))
 }

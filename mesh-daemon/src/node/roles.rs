@@ -48,6 +48,8 @@ pub(super) enum Move {
     Number(NodeId, Member),
     /// It gets the log.
     Add(u64, Member),
+    /// It has another address.
+    Relocate(u64, Member),
     /// It gets a vote.
     Promote(u64),
     /// It is to be a manager no longer.
@@ -129,12 +131,17 @@ pub(super) fn plan(view: &Tables, status: &Status, following: &BTreeMap<RaftId, 
                 let raft_id = manager.raft_id;
                 let how = following.get(&raft_id).copied().unwrap_or(Following::Unclear);
                 let has_vote = status.voters.contains_key(&raft_id);
-                if !has_vote && !status.learners.contains_key(&raft_id) {
-                    moves.push(Move::Add(raft_id, Member { node_id: node.id, addr: manager.addr }));
+                let member = Member { node_id: node.id, addr: node.listens.unwrap_or(manager.addr) };
+                let known = status.voters.get(&raft_id).or_else(|| status.learners.get(&raft_id));
+                if known.is_none() {
+                    moves.push(Move::Add(raft_id, member));
+                } else if known != Some(&member) {
+                    moves.push(Move::Relocate(raft_id, member));
                 } else if !has_vote && how == Following::Current {
                     moves.push(Move::Promote(raft_id));
                 }
                 let shown = show(manager, status.leader == Some(raft_id), has_vote, how);
+                let shown = ManagerStatus { addr: member.addr, ..shown };
                 if shown != *manager {
                     moves.push(Move::Show(node.id, shown));
                 }
@@ -196,6 +203,9 @@ async fn carry_out(raft: &Raft, store: &Store, term: u64, step: &Move) -> Result
         Move::Add(raft_id, member) => {
             raft.add(*raft_id, *member).await.map_err(|error| Error::Refused(error.to_string()))
         }
+        Move::Relocate(raft_id, member) => {
+            raft.relocate(*raft_id, *member).await.map_err(|error| Error::Refused(error.to_string()))
+        }
         Move::Promote(raft_id) => raft.promote(*raft_id).await.map_err(|error| Error::Refused(error.to_string())),
         Move::Drop(id, raft_id) => {
             leave(raft, *raft_id).await?;
@@ -220,7 +230,7 @@ async fn carry_out(raft: &Raft, store: &Store, term: u64, step: &Move) -> Result
             );
             let done = store.update_fenced(Some(term), |tx| {
                 let Some(cluster) = tx.cluster().map(|cluster| cluster.id) else { return Ok(()) };
-                tx.modify::<Cluster>(cluster, |cluster| cluster.format = cluster.format.max(*format))
+                tx.modify::<Cluster>(cluster, |cluster| cluster.raise(*format))
             });
             done.await
         }

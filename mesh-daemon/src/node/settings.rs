@@ -5,8 +5,11 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::place::{self, PlaceError};
+use super::relocation::Origin;
 use crate::atomic_file::{self, ReadError};
 use crate::cluster::rpc::Reach;
+pub use crate::model::cluster::PublishedAt;
 use crate::model::id::NodeId;
 
 /// Why they cannot be read or kept.
@@ -26,18 +29,6 @@ pub enum SettingsError {
     },
 }
 
-/// Where published ports answer.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub enum PublishedAt {
-    /// At the addresses of the interface that tunnels take.
-    // Nodes that joined a swarm when there was nothing else have private ports on their other cards.
-    #[default]
-    DataPath,
-    /// At all addresses of the node.
-    All,
-}
-
 /// A node's place in a swarm, as it is kept on disk.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Settings {
@@ -55,9 +46,17 @@ pub(super) struct Settings {
     pub(super) life: u64,
     /// Managers that were seen last.
     pub(super) managers: Vec<Known>,
-    /// Where published ports answer, unless the daemon is told otherwise.
+    /// Where published ports answer, unless the swarm or the daemon is told otherwise.
     #[serde(default)]
     pub(super) published_at: PublishedAt,
+    /// What the swarm is told.
+    pub(super) swarm_published_at: Option<PublishedAt>,
+    /// The port of membership, where the usual one was taken when the node joined.
+    pub(super) gossip_port: Option<u16>,
+    /// Where `advertise` comes from; None behind a NAT.
+    pub(super) advertise_origin: Option<Origin>,
+    /// Where `data_path` comes from.
+    pub(super) data_path_origin: Option<Origin>,
 }
 
 /// A manager that was seen.
@@ -82,6 +81,30 @@ impl From<&Reach> for Known {
 }
 
 impl Settings {
+    /// Of a node that has heard nothing of its swarm yet.
+    pub(super) fn new(listen: SocketAddr, advertise: SocketAddr, data_path: IpAddr) -> Self {
+        Self {
+            listen,
+            advertise,
+            data_path,
+            data_path_port: None,
+            raft_id: None,
+            life: 0,
+            managers: Vec::new(),
+            published_at: PublishedAt::DataPath,
+            swarm_published_at: None,
+            gossip_port: None,
+            advertise_origin: None,
+            data_path_origin: None,
+        }
+    }
+
+    /// As a user names them, if this machine can be a node there.
+    pub(super) async fn chosen(listen: &str, advertise: SocketAddr, data_path: &str) -> Result<Self, PlaceError> {
+        let (listen, data_path) = (place::listen(listen, advertise)?, place::data_path(data_path, advertise).await?);
+        Ok(Self { gossip_port: place::other_gossip_port(), ..Self::new(listen, advertise, data_path) })
+    }
+
     pub(super) fn load(path: &Path) -> Result<Option<Self>, SettingsError> {
         Ok(atomic_file::read_json(path)?)
     }

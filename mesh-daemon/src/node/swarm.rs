@@ -12,7 +12,7 @@ use crate::cluster::ca::NodeFiles;
 use crate::cluster::raft::{Raft, Status, remove_log};
 use crate::cluster::rpc;
 use crate::cluster::trust::{self, Keeper, KeeperError};
-use crate::model::cluster::{Cluster, RootCa};
+use crate::model::cluster::{Cluster, MANAGEMENT_PORT, RootCa};
 use crate::model::format::FORMAT;
 use crate::model::id::{ClusterId, NetworkId, NodeId};
 use crate::model::meta::{Annotations, Labels};
@@ -36,18 +36,12 @@ impl Node {
         }
         self.is_outside()?;
         let base = std::sync::Arc::clone(&self.base);
-        let port = place::port(&init.listen_addr, base.ports.management);
+        let port = place::port(&init.listen_addr, MANAGEMENT_PORT);
         let advertise = place::choose(&init.advertise_addr, port)?;
         let settings = Settings {
-            listen: place::listen(&init.listen_addr, advertise)?,
-            advertise,
-            data_path: place::data_path(&init.data_path_addr, advertise)?,
             data_path_port: Some(init.data_path_port),
-            // Once it has a log.
-            raft_id: None,
-            life: 0,
-            managers: Vec::new(),
             published_at: PublishedAt::All,
+            ..Settings::chosen(&init.listen_addr, advertise, &init.data_path_addr).await?
         };
         let (cluster_id, node_id) = (ClusterId::random(&mut rand::rng()), NodeId::random(&mut rand::rng()));
         let life = init.spec.ca.node_cert_expiry;
@@ -106,8 +100,8 @@ impl Node {
     pub(super) async fn join(&mut self, join: Join) -> Result<(), NodeError> {
         self.is_outside()?;
         let base = std::sync::Arc::clone(&self.base);
-        let port = place::port(&join.listen_addr, base.ports.management);
-        let remotes: Vec<_> = join.remotes.iter().map(|remote| with_port(remote, base.ports.management)).collect();
+        let port = place::port(&join.listen_addr, MANAGEMENT_PORT);
+        let remotes: Vec<_> = join.remotes.iter().map(|remote| with_port(remote, MANAGEMENT_PORT)).collect();
         let found = if join.advertise_addr.is_empty() { place::towards(&remotes).await } else { None };
         let advertise = match found {
             Some(address) => std::net::SocketAddr::new(address, port),
@@ -119,21 +113,11 @@ impl Node {
             crate::model::node::Availability::Drain => "drain",
         };
         // First: a node that cannot be one would stay in the list.
-        let data_path = place::data_path(&join.data_path_addr, advertise)?;
-        let listen = place::listen(&join.listen_addr, advertise)?;
+        let mut settings = Settings::chosen(&join.listen_addr, advertise, &join.data_path_addr).await?;
+        let data_path = settings.data_path;
         let joined =
             trust::join(&rpc::tcp(), &remotes, &join.token, availability, Some(data_path), &base.clock, JOIN).await?;
-        let managers: Vec<_> = remotes.into_iter().map(|address| Known::new(None, address, false)).collect();
-        let settings = Settings {
-            listen,
-            advertise,
-            data_path,
-            data_path_port: None,
-            raft_id: None,
-            life: 0,
-            managers,
-            published_at: PublishedAt::All,
-        };
+        settings.managers = remotes.into_iter().map(|address| Known::new(None, address, false)).collect();
         settings.save(&base.paths.settings())?;
         let keeper = Keeper::adopt(NodeFiles::new(base.paths.swarm()), joined, base.clock.clone())?;
         let role = keeper.credentials().own().role;
@@ -186,6 +170,7 @@ impl Node {
             member.part().await;
         }
         clean::machine(&base.paths, &base.told, &base.packets.pins).await;
+        base.firewall.follow(Default::default()).await;
         if let Err(error) = self.aside().remove() {
             tracing::warn!(%error, "files that a backup was to replace stay behind");
         }
@@ -238,6 +223,9 @@ async fn become_manager(member: &mut Member, advertise: std::net::SocketAddr) ->
             () = tokio::time::sleep_until(deadline) => break,
         };
         member.act(event).await?;
+        if let Some(trouble) = &member.role.trouble {
+            return Err(NodeError::Place(trouble.why.clone().into()));
+        }
     }
     is_awaited(member).await?;
     match &member.role.manager {
@@ -286,5 +274,6 @@ pub(super) fn description(runtime: &dyn Runtime, generic: Vec<GenericResource>) 
         format: FORMAT,
         leaving: false,
         problems: Vec::new(),
+        listeners: Vec::new(),
     }
 }

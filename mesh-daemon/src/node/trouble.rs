@@ -43,10 +43,10 @@ impl Trouble {
     }
 }
 
-/// Whether it passes by itself: once there is room on the disk, the node has its address, or nobody reads the log any more that this manager had
+/// Whether it passes by itself: once there is room on the disk, the node has its address and port, or nobody reads the log any more that this manager had
 /// before a part of it broke off.
 fn passes(error: &NodeError) -> bool {
-    if matches!(error, NodeError::Moved(_)) {
+    if matches!(error, NodeError::Moved(_) | NodeError::Listen { .. }) {
         return true;
     }
     if let NodeError::Disk(error) | NodeError::Raft(StartError::Disk(error)) = error

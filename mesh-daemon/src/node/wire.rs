@@ -96,6 +96,19 @@ impl Book {
         Err(refusal)
     }
 
+    /// Where a manager is dialled. This node dials itself inside: not every NAT leads back.
+    pub(super) fn dialled(&self, address: &str) -> String {
+        let Settings { mut listen, advertise, data_path, advertise_origin, .. } = self.settings();
+        if listen.ip().is_unspecified() {
+            listen.set_ip(data_path);
+        }
+        if advertise_origin.is_none() && address == advertise.to_string() {
+            listen.to_string()
+        } else {
+            address.to_owned()
+        }
+    }
+
     /// For log and API: where managers are.
     pub(super) fn reaches(&self) -> Vec<Reach> {
         let known = self.settings().managers;
@@ -142,7 +155,7 @@ impl Managers for Book {
 
     /// Whichever node it is: the manager that was there may have been replaced while this node was away.
     fn link(&self, address: &str) -> Result<Link, Refusal> {
-        self.peers.to(address, None)
+        self.peers.to(&self.dialled(address), None)
     }
 }
 

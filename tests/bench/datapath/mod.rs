@@ -48,7 +48,7 @@ struct Row {
 
 /// The table, in Markdown.
 pub(crate) fn run(effort: Effort) -> Result<String> {
-    let bed = Bed::new(&Plan { nodes: 1, clients: 0, ..Plan::default() })?;
+    let bed = Bed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })?;
     // In a namespace of its own the loopback is interface 1, and nothing else of the machine is there.
     bed.nodes[0].ns.enter(|| measure(&bed, effort))?
 }

@@ -160,6 +160,8 @@ fn desired(size: Size) -> Result<Desired> {
             ingress_vni: Some(4096),
             addresses: vec![VTEP.parse()?, "2001:db8::1".parse()?],
             masquerade_ports: PortRange::default(),
+            ban: Vec::new(),
+            admit: Vec::new(),
             salt: None,
             secrets: Vec::new(),
         },

@@ -77,7 +77,7 @@ pub(super) struct Bare {
 
 impl Bare {
     pub(super) fn start() -> Result<Self> {
-        let bed = Bed::new(&Plan { nodes: 1, clients: 1, gro: true, ..Plan::default() })?;
+        let bed = Bed::new(&Plan { nodes: 1, clients: 1, public: false, gro: true, ..Plan::default() })?;
         Ok(Self { _servers: Servers::start(&bed.nodes[0].ns)?, bed })
     }
 
@@ -156,7 +156,7 @@ pub(super) struct Kernel {
 
 impl Kernel {
     pub(super) fn start() -> Result<Self> {
-        let bed = Bed::new(&Plan { nodes: 2, clients: 2, gro: true, ..Plan::default() })?;
+        let bed = Bed::new(&Plan { nodes: 2, clients: 2, public: false, gro: true, ..Plan::default() })?;
         let ports = Ports::open(&bed)?;
         let mut passes = pass_all()?;
         for node in &bed.nodes {

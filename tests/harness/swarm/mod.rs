@@ -18,6 +18,7 @@ use mesh_daemon::api::{
 };
 use mesh_daemon::model::clock::Clock;
 use mesh_daemon::model::cluster::Cluster as ClusterObject;
+use mesh_daemon::model::firewall;
 use mesh_daemon::model::format::FORMAT;
 use mesh_daemon::model::id::{ClusterId, NetworkId, NodeId, TaskId};
 use mesh_daemon::model::network::{Network, NetworkSpec};
@@ -146,6 +147,7 @@ fn description(hostname: &str) -> NodeDescription {
         format: FORMAT,
         leaving: false,
         problems: Vec::new(),
+        listeners: Vec::new(),
     }
 }
 
@@ -298,6 +300,14 @@ impl Cluster for FakeCluster {
             Ok(if options.follow { past.chain(future).boxed() } else { past.boxed() })
         }
         .boxed()
+    }
+
+    fn firewall(&self) -> [firewall::Rules; 2] {
+        Default::default()
+    }
+
+    fn change_firewall(&self, _: firewall::Change) -> Doing<'_, ()> {
+        async { Err(api::Error::unavailable("this node has no packet path")) }.boxed()
     }
 
     fn drain(&self, _: Option<std::time::Duration>) -> Doing<'_, Vec<String>> {

@@ -6,6 +6,7 @@ mod dial;
 mod drain;
 mod encrypted;
 mod first_light;
+mod hosts;
 mod interop;
 mod jumbo;
 mod long;

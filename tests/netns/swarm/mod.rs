@@ -7,6 +7,7 @@ mod drill;
 mod encrypted;
 mod engine;
 mod failure;
+mod hosts;
 mod images;
 mod membership;
 mod meshctl;

@@ -67,7 +67,8 @@ fn managers_write_on_when_all_disks_are_full_and_say_whose() {
 fn a_node_without_a_packet_path_is_named_and_gets_no_task_that_needs_one() {
     let _turn = turn();
     let nodes = super::nodes(2);
-    let taken = nodes.nodes[1].ns().enter(|| std::net::UdpSocket::bind("0.0.0.0:61001")).unwrap().unwrap();
+    // Nothing can be pinned there.
+    std::os::unix::fs::symlink(nodes.bed.folder("no-bpffs").unwrap(), &nodes.nodes[1].pins).unwrap();
     let nodes = super::formed(nodes, 1);
     nodes
         .until("it is named", |nodes| Ok(warnings(nodes)?.contains("node node2: the packet path does not work")))
@@ -77,7 +78,7 @@ fn a_node_without_a_packet_path_is_named_and_gets_no_task_that_needs_one() {
     nodes
         .until("its task waits", |nodes| Ok(nodes.docker(0, &errors)?.contains("packet path not working on 1 node")))
         .unwrap();
-    drop(taken);
+    std::fs::remove_file(&nodes.nodes[1].pins).unwrap();
     nodes.until_running(0, "web", 2).unwrap();
     // Its programs go with their pins.
     std::fs::remove_dir_all(&nodes.nodes[1].pins).unwrap();

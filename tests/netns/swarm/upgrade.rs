@@ -73,6 +73,13 @@ fn check_upgrade(order: [usize; NODES]) {
     assert!(processes.iter().all(|process| processes_after.contains(process)), "a container was touched");
     // What older nodes could not read is taken when there are none.
     nodes.until("it has all that is new", |nodes| nodes.docker(0, &many_ports("late")).map(|_| true)).unwrap();
+    // No port has opened by itself.
+    let host = &nodes.nodes[3].host;
+    let new_ways = [(&nodes.bed.outside, host.public()[0]), (&nodes.bed.clients[0].ns, host.ip6.into())];
+    let answered = || new_ways.map(|(from, to)| harness::clients::ask(from, harness::Transport::Tcp, to, PORT).is_ok());
+    assert_eq!(answered(), [false; 2]);
+    nodes.nodes[0].meshctl(&["swarm", "update", "--published-at", "all"]).unwrap();
+    nodes.until("they open when asked to", |_| Ok(answered() == [true; 2])).unwrap();
     agree(&nodes, 0);
 }
 

@@ -19,8 +19,13 @@ use std::path::{Path, PathBuf};
 use std::process::{self, Child, Command, Stdio};
 
 /// The kernels that tests run under, and the package that depends on the newest of each.
-pub(crate) const KERNELS: &[(&str, &str)] =
-    &[("6.1", "linux-image-cloud-amd64"), ("6.12", "linux-image-6.12-cloud-amd64")];
+pub(crate) const KERNELS: &[(&str, &str)] = &[
+    ("6.1", "linux-image-cloud-amd64"),
+    ("6.12", "linux-image-6.12-cloud-amd64"),
+    (NEWEST, "linux-image-cloud-amd64"),
+];
+/// Of the backports for the next release of Debian.
+const NEWEST: &str = "newest";
 
 /// How a kernel ended.
 #[derive(Debug, PartialEq, Eq)]
@@ -37,7 +42,7 @@ enum End {
 /// Arguments of `cargo xtask kernel`.
 #[derive(Args)]
 pub(crate) struct Kernel {
-    /// 6.1, 6.12, or the name of a folder in target/kernels where a package of another is unpacked.
+    /// 6.1, 6.12, newest, or the name of a folder in target/kernels where a package of another is unpacked.
     version: String,
     /// The command and its arguments. It has this folder and environment, is root, and sees no network.
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
@@ -87,7 +92,14 @@ fn unpacked(version: &str) -> Result<PathBuf> {
             // Of a time that was broken off: another package may lie in it.
             fs::remove_dir_all(&part).with_context(|| format!("remove {}", part.display()))?;
         }
-        setup::unpack(package, &part)?;
+        if version == NEWEST {
+            fs::create_dir_all(&part).with_context(|| format!("make {}", part.display()))?;
+            command::run(
+                command::program("sh").args(["-c", include_str!("newest.sh"), "sh", package]).current_dir(&part),
+            )?;
+        } else {
+            setup::unpack(package, &part)?;
+        }
         // As they come, busybox would load packed modules, but only after a complaint of the kernel about each.
         let script = "find lib -name '*.ko.xz' -exec xz --decompress {} + && busybox depmod -b . $(ls lib/modules)";
         command::run(command::program("sh").args(["-c", script]).current_dir(&part))?;

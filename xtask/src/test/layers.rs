@@ -40,6 +40,7 @@ const TELLING: Telling = (
         "a_vip_leads_to_a_task_of_another_node",
         "a_nodes_own_process_dials",
         "a_task_leaves_with_the_nodes",
+        "a_socket_has_one_outside_port",
     ],
 );
 
@@ -50,6 +51,8 @@ const LONG: Telling = (
     &[
         "a_reply_takes_the_way_that_the_service_says",
         ENCRYPTED,
+        MODULES,
+        "tunnels_follow_the_mtu",
         "the_embedded_runtime_behaves",
         "nodes_that_a_vpn_joins",
     ],
@@ -57,6 +60,9 @@ const LONG: Telling = (
 
 /// The tests of encrypted networks.
 const ENCRYPTED: &str = "path::encrypted";
+
+/// The tests of devices that this machine's kernel may lack.
+const MODULES: &str = "path::hosts::modules";
 
 /// The tests that need the daemon of an earlier version.
 pub(super) const UPGRADE: &str = "swarm::upgrade";
@@ -124,7 +130,7 @@ impl Layer {
         };
         if long && self != Self::Unit {
             for command in &mut commands {
-                command.args(["--include-ignored", "--skip", ENCRYPTED, "--skip", UPGRADE]);
+                command.args(["--include-ignored", "--skip", ENCRYPTED, "--skip", MODULES, "--skip", UPGRADE]);
             }
         }
         commands

@@ -8,7 +8,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("mesh-common/src/abi.rs", "promises that shared types are plain bytes"),
     ("mesh-common/src/header.rs", "promises that headers have alignment 1"),
     ("mesh-common/src/parse.rs", "reads headers out of a slice, bounds checked before"),
-    ("mesh-daemon/src/agent/gro.rs", "an ioctl for which no library has a message"),
+    ("mesh-daemon/src/datapath/ethtool.rs", "an ioctl for which no library has a message"),
     (
         "mesh-daemon/src/datapath/legacy/elements.rs",
         "maps whose types are known at run time only, by the raw system call",

@@ -2,20 +2,26 @@
 //!
 //! Pure: the same picture and facts give the same state, on every node the same of what all nodes share.
 
+mod host;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU32;
+use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use serde::de::value::StrDeserializer;
 
+pub(super) use self::host::firewall;
+pub use self::host::{Host, Publishing};
 use super::life::Linked;
-use super::own;
 use super::wire::Cable;
-use crate::datapath::desired::{Bind, Endpoint, Member, Network, Port, PortRange, Protocol, Service, Subnet, ThisNode};
+use super::{ipv6, own};
+use crate::datapath::desired::{Bind, Endpoint, Member, Network, Port, Protocol, Service, Subnet};
 use crate::datapath::esp::{self, Secret};
 use crate::datapath::{Desired, MAX_SERVICES, Mac, maglev};
 use crate::model::assignment::{Assigned, Backend, Member as Reached, Picture, Reachable};
+use crate::model::firewall::Rules;
 use crate::model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::model::meta::Labels;
 use crate::model::network::{self, HOST_ID, Vni};
@@ -41,14 +47,10 @@ pub const NO_ROOM: &str = "do not fit the map SERVICES";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Facts {
     pub(super) node: NodeId,
-    /// Interfaces that lead to other nodes and to clients.
-    pub(super) uplinks: Vec<String>,
     /// Where its tunnels end.
     pub(super) vtep: IpAddr,
-    /// The size of packets on the uplinks.
-    pub(super) mtu: u32,
-    /// Addresses at which published ports answer.
-    pub(super) addresses: Vec<IpAddr>,
+    pub(super) host: Host,
+    pub(super) firewall: Arc<Rules>,
     /// The UDP port of tunnels.
     pub(super) port: u16,
     /// Ports by which nodes speak to each other, beside that of tunnels.
@@ -81,17 +83,7 @@ pub(super) fn desired(
 ) -> (Desired, LeftOut) {
     let mut desired = Desired {
         version,
-        node: ThisNode {
-            name: facts.node.to_string(),
-            uplinks: facts.uplinks.clone(),
-            vtep: facts.vtep,
-            vxlan_port: facts.port,
-            ingress_vni: Some(INGRESS_VNI),
-            addresses: facts.addresses.clone(),
-            masquerade_ports: PortRange::default(),
-            salt: facts.salt,
-            secrets: facts.secrets.clone(),
-        },
+        node: host::this_node(facts),
         nodes: members(picture, facts),
         networks: picture.networks.values().filter_map(|network| overlay(network, facts)).collect(),
         services: Vec::new(),
@@ -120,11 +112,11 @@ pub(super) fn desired(
         let backend = of_none.as_ref().unwrap_or(backend);
         // A link that fails for a second must not cut connections: they wait until the managers give the node up.
         let draining = backend.draining || rumours.dead.contains(&backend.node);
-        endpoints(backend, draining, linked.filter(|_| local), &networks, &made, &mut desired.endpoints);
+        endpoints(backend, draining, linked.filter(|_| local), picture, &made, &mut desired.endpoints);
     }
     let is_own = |linked: &Linked| !linked.own.is_empty();
     if links.values().any(is_own) {
-        desired.networks.push(own::network(facts.mtu));
+        desired.networks.push(own::network(facts.host.mtu));
     }
     desired
         .endpoints
@@ -144,24 +136,25 @@ pub(super) fn desired(
                 draining: false,
                 only_speaks: false,
             };
-            endpoints(&backend, false, Some(linked), &networks, &made, &mut desired.endpoints);
+            endpoints(&backend, false, Some(linked), picture, &made, &mut desired.endpoints);
         }
     }
     give_ports(&mut desired, links, picture);
     fit_ports(&mut desired, &mut left_out);
+    host::publish(&mut desired, facts);
     for wrong in desired.sift() {
         *left_out.entry(wrong.to_string()).or_default() += 1;
     }
     (desired, left_out)
 }
 
-/// Adds all services, in each of these networks that they have; which those are.
+/// Adds all services, in each of these networks that they have; which those are, and whether they publish ports.
 fn services(
     picture: &Picture,
     networks: &BTreeSet<NetworkId>,
     into: &mut Vec<Service>,
-) -> BTreeSet<(ServiceId, NetworkId)> {
-    let mut made = BTreeSet::new();
+) -> BTreeMap<(ServiceId, NetworkId), bool> {
+    let mut made = BTreeMap::new();
     // As all nodes are told, whatever each knows beyond that: their tables must be of one size.
     let mut tasks: BTreeMap<ServiceId, (usize, Attached)> = BTreeMap::new();
     for backend in picture.backends.values().filter(|backend| !backend.only_speaks) {
@@ -178,13 +171,13 @@ fn services(
         let mut all = service_networks(service, picture);
         all.extend(attached.keys().filter(|network| !all.contains(network)).copied().collect::<Vec<_>>());
         all.retain(|network| networks.contains(network));
-        // Ports are reached by the families that their network has; and from an internal one no answer comes back.
+        // A task that has IPv6 in one network has it there alone; and from an internal one no answer comes back.
         all.sort_by_key(|network| (is_internal(picture, *network), !has_ipv6(picture, *network)));
         let out =
             all.iter().copied().filter(|network| !is_internal(picture, *network) && attached.contains_key(network));
         let ports_in = most_attached(&out.collect::<Vec<_>>(), &attached).or_else(|| most_attached(&all, &attached));
         for network in all {
-            made.insert((service.id, network));
+            made.insert((service.id, network), publishes(service));
             let mut balanced = balanced(service, network, Some(network) == ports_in, tasks);
             // Nodes hear at different moments that the ports lead to another network now: its tasks are reached there before.
             balanced.published = publishes(service);
@@ -312,16 +305,16 @@ fn members(picture: &Picture, facts: &Facts) -> Vec<Member> {
 }
 
 fn overlay(network: &network::Network, facts: &Facts) -> Option<Network> {
+    let own =
+        network.subnets.iter().map(|it| (it.gateway, Subnet { address: it.subnet.address, bits: it.subnet.prefix }));
+    let derives = !network.spec.internal && network.subnets.iter().all(|subnet| subnet.gateway.is_ipv4());
+    let (gateways, subnets) = own.chain(derives.then_some((ipv6::GATEWAY, ipv6::SUBNET))).unzip();
     Some(Network {
         name: network.id.to_string(),
         vni: network.vni?.0,
         mtu: mtu(network, facts),
-        gateways: network.subnets.iter().map(|subnet| subnet.gateway).collect(),
-        subnets: network
-            .subnets
-            .iter()
-            .map(|subnet| Subnet { address: subnet.subnet.address, bits: subnet.subnet.prefix })
-            .collect(),
+        gateways,
+        subnets,
         internal: network.spec.internal,
     })
 }
@@ -330,7 +323,7 @@ fn mtu(network: &network::Network, facts: &Facts) -> u32 {
     let set = network.spec.options.get(MTU_OPTION).and_then(|text| text.parse().ok());
     let is_v4 = facts.vtep.is_ipv4();
     let overhead = if is_v4 { OVERHEAD[0] } else { OVERHEAD[1] };
-    let path = if network.spec.is_encrypted() { esp::room(facts.mtu, is_v4) } else { facts.mtu };
+    let path = if network.spec.is_encrypted() { esp::room(facts.host.mtu, is_v4) } else { facts.host.mtu };
     set.unwrap_or_else(|| path.saturating_sub(overhead))
 }
 
@@ -410,22 +403,23 @@ fn endpoints(
     backend: &Backend,
     draining: bool,
     linked: Option<&Linked>,
-    networks: &BTreeSet<NetworkId>,
-    services: &BTreeSet<(ServiceId, NetworkId)>,
+    picture: &Picture,
+    services: &BTreeMap<(ServiceId, NetworkId), bool>,
     into: &mut Vec<Endpoint>,
 ) {
     for (place, attachment) in backend.networks.iter().enumerate() {
         let network = attachment.network_id;
-        if !networks.contains(&network) {
-            continue;
-        }
-        let service = backend.service.filter(|service| services.contains(&(*service, network)));
+        let Some(known) = picture.networks.get(&network).filter(|network| network.vni.is_some()) else { continue };
+        let service = backend.service.filter(|service| services.contains_key(&(*service, network)));
+        let publishes = service.is_some_and(|service| services.get(&(service, network)) == Some(&true));
+        let derives = linked.map_or(publishes && ipv6::is_missing(&backend.networks), |linked| linked.has_derived_ipv6);
+        let derived = (derives && !known.spec.internal).then(|| ipv6::of_link(mac(backend.id, place)));
         into.push(Endpoint {
             network: network.to_string(),
             node: backend.node.to_string(),
             link: linked.and_then(|linked| linked.names.get(place).cloned()),
             mac: Mac { bytes: mac(backend.id, place) },
-            addresses: attachment.addresses.iter().map(|cidr| cidr.address).collect(),
+            addresses: attachment.addresses.iter().map(|cidr| cidr.address).chain(derived).collect(),
             service: service.map(|service| service_name(service, network)),
             draining,
             drain_until: None,
@@ -465,7 +459,8 @@ pub(super) fn cables(assigned: &Assigned, picture: &Picture, facts: &Facts) -> R
         };
         let addresses = attachment.addresses.clone();
         let (mac, mtu) = (mac(assigned.task.id, place), mtu(network, facts));
-        Ok(Some(Cable { mac, addresses, gateways, mtu, takes: mtu.max(facts.mtu), alias: None }))
+        let (outside_mtu, takes) = (mtu.min(facts.host.outside_mtu), mtu.max(facts.host.largest_mtu));
+        Ok(Some(Cable { mac, addresses, gateways, mtu, outside_mtu, takes, alias: None }))
     });
     cable.filter_map(Result::transpose).collect()
 }

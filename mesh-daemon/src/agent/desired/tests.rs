@@ -6,10 +6,16 @@ use crate::model::task::{NetworkAttachment, NetworkAttachmentSpec, Task, TaskSpe
 fn facts(vtep: &str, salt: u32) -> Facts {
     Facts {
         node: NodeId::from_u128(1),
-        uplinks: vec!["eth0".to_owned()],
         vtep: vtep.parse().unwrap(),
-        mtu: 1500,
-        addresses: Vec::new(),
+        host: Host {
+            uplink: "eth0".to_owned(),
+            mtu: 1500,
+            largest_mtu: 1500,
+            outside_mtu: 1500,
+            addresses: Vec::new(),
+            publishing: Publishing::Everywhere,
+        },
+        firewall: Arc::default(),
         port: 4789,
         kept: vec![(service::Protocol::Tcp, 2377)],
         salt: NonZeroU32::new(salt),
@@ -213,8 +219,14 @@ fn a_task_serves_on_its_own_node_before_the_managers_say_so() {
     let mut task = Task::new(TaskId::from_u128(7 << 100), Some(SERVICE), TaskSpec::default());
     task.networks = vec![attachment(7)];
     let id = task.id;
-    let linked =
-        Linked { names: vec!["v1".to_owned()], netns: "/n".into(), own: Vec::new(), ports: Vec::new(), ready: false };
+    let linked = Linked {
+        names: vec!["v1".to_owned()],
+        netns: "/n".into(),
+        own: Vec::new(),
+        ports: Vec::new(),
+        has_derived_ipv6: false,
+        ready: false,
+    };
     let mut links = BTreeMap::from([(id, linked)]);
     for (wanted, ready, serves) in
         [(TaskState::Running, false, false), (TaskState::Running, true, true), (TaskState::Shutdown, true, false)]

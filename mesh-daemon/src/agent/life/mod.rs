@@ -92,6 +92,8 @@ pub(super) struct Linked {
     pub(super) own: Vec<Cidr>,
     /// Ports of the node that lead to it alone.
     pub(super) ports: Vec<Port>,
+    /// Its links that lead out have the addresses of [`super::ipv6`].
+    pub(super) has_derived_ipv6: bool,
     /// Its program takes connections.
     pub(super) ready: bool,
 }
@@ -198,7 +200,11 @@ impl Life {
             self.until_linked(&assigned).await?;
         }
         self.report(TaskState::Running, "started");
-        self.while_running().await
+        let shared = Arc::clone(&self.shared);
+        tokio::select! {
+            end = self.while_running() => end,
+            never = network::follow_ports(&shared, &assigned) => match never {},
+        }
     }
 
     /// What is wanted now; an end if nothing is any more.

@@ -1,11 +1,13 @@
 //! A task's network namespace, its links and the ports of the node that lead to it.
 
-use std::path::PathBuf;
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
 
-use super::{End, Life, Linked};
+use super::{End, Life, Linked, Shared};
+use crate::agent::ipv6;
 use crate::agent::ports::{self, Taken};
 use crate::agent::unsent::until_sent;
-use crate::agent::wire::host_name;
+use crate::agent::wire::{add_ipv6, host_name};
 use crate::model::assignment::Assigned;
 use crate::model::cidr::Cidr;
 use crate::model::service::Port;
@@ -65,7 +67,10 @@ impl Life {
             None => PathBuf::from(format!("/proc/{}/ns/net", self.pid)),
         };
         let names = self.shared.wires.connect(self.id, &space, &cables).await.map_err(|error| failed(chain(&error)))?;
-        let linked = Linked { names, netns: space, own, ports: Vec::new(), ready: false };
+        let publishes = assigned.task.service_id.is_some_and(|id| self.shared.shown.publishing.borrow().contains(&id));
+        let has_ports = publishes || ports::wanted(&assigned.task).next().is_some();
+        let has_derived_ipv6 = has_ports && derive_ipv6(&self.shared, assigned, &space).await;
+        let linked = Linked { names, netns: space, own, ports: Vec::new(), has_derived_ipv6, ready: false };
         self.ports = self.link(assigned, linked).await.map_err(failed)?;
         Ok(())
     }
@@ -113,4 +118,27 @@ impl Life {
             tracing::warn!(task = %self.id, error = chain(&error), "the network namespace stays behind");
         }
     }
+}
+
+/// Whether the task has the addresses of [`ipv6`] then.
+async fn derive_ipv6(shared: &Shared, assigned: &Assigned, space: &Path) -> bool {
+    let cables = (shared.cables)(assigned, &[]).ok();
+    let Some(additions) = cables.and_then(|cables| ipv6::additions(&assigned.task, &cables)) else { return false };
+    let added = add_ipv6(space, &additions).await;
+    added
+        .inspect_err(|error| tracing::warn!(task = %assigned.task.id, error = chain(error), "no IPv6 for its ports"))
+        .is_ok()
+}
+
+/// A service may get its first port while its tasks run.
+pub(super) async fn follow_ports(shared: &Shared, assigned: &Assigned) -> Infallible {
+    let task = &assigned.task;
+    let lacking = shared.links.borrow().get(&task.id).filter(|it| !it.has_derived_ipv6).map(|it| it.netns.clone());
+    if let Some((service, space)) = task.service_id.zip(lacking)
+        && shared.shown.publishing.subscribe().wait_for(|ids| ids.contains(&service)).await.is_ok()
+        && derive_ipv6(shared, assigned, &space).await
+    {
+        shared.links.send_if_modified(|links| links.get_mut(&task.id).map(|it| it.has_derived_ipv6 = true).is_some());
+    }
+    std::future::pending().await
 }

@@ -18,6 +18,7 @@ const MIN_CERT_EXPIRY_S: u64 = 3600;
 
 /// Reads the settings of a swarm; what is left zero gets the default.
 pub(in crate::api) fn cluster_spec(spec: &wire::SwarmSpec) -> Result<ClusterSpec, Error> {
+    crate::model::cluster::PublishedAt::of(&spec.labels).map_err(Error::invalid)?;
     let defaults = ClusterSpec::default();
     let or = |number: u64, default: u64| if number == 0 { default } else { number };
     let ticks = |ticks: i64, default: u32| match u32::try_from(ticks) {

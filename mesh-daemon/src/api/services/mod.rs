@@ -18,7 +18,7 @@ use axum::response::{IntoResponse as _, Response};
 use super::error::{Code, Error};
 use super::networks::is_host;
 use super::query::Params;
-use super::{Shared, body, convert, lookup, shown, wire};
+use super::{Shared, body, convert, lookup, problems, shown, wire};
 use crate::model::id::ServiceId;
 use crate::model::meta::Version;
 use crate::model::network::Network;
@@ -90,8 +90,15 @@ pub(super) async fn create(
         Ok(tx.create(service)?)
     })
     .await?;
-    let created = wire::Created { id: id.to_string(), ..wire::Created::default() };
+    let created =
+        wire::Created { id: id.to_string(), warnings: warnings(&api, &id.to_string()), ..wire::Created::default() };
     Ok((StatusCode::CREATED, Json(created)))
+}
+
+/// Of a service that was just written.
+fn warnings(api: &Shared, name: &str) -> Vec<String> {
+    let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
+    problems::shadowed(lookup::find::<Service>(&view, name).iter(), &view)
 }
 
 /// Reads a spec; its networks are named by id from then on.
@@ -156,7 +163,8 @@ pub(super) async fn update(
         Some("previous") => api.update(|tx| roll_back(tx, &name, version, now)).await?,
         Some(other) => return Err(Error::bad(format!("unrecognized rollback option {other}"))),
     }
-    Ok(Json(wire::Updated::default()))
+    let warnings = Some(warnings(&api, &name)).filter(|lines| !lines.is_empty());
+    Ok(Json(wire::Updated { warnings, ..wire::Updated::default() }))
 }
 
 /// The service, if nobody has changed its spec since its user read `version` of it.

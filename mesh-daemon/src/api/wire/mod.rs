@@ -7,6 +7,7 @@
 
 mod container;
 mod event;
+mod firewall;
 mod image;
 mod network;
 mod node;
@@ -23,6 +24,7 @@ mod usage;
 
 pub use container::*;
 pub use event::*;
+pub use firewall::*;
 pub use image::*;
 pub use network::*;
 pub use node::*;

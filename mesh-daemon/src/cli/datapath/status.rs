@@ -13,13 +13,14 @@ use serde_json::{Map, Value, json};
 
 use super::super::table::{self, Output, Row};
 use super::interface_name;
-use crate::datapath::Pins;
 use crate::datapath::desired::mac;
+use crate::datapath::facts::{Interface, Observer};
 use crate::datapath::maps::Maps;
 use crate::datapath::seeing::frame::ip;
 use crate::datapath::seeing::programs;
 use crate::datapath::seeing::tallies::Counted;
 use crate::datapath::tables::Tables;
+use crate::datapath::{Pins, attach};
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -41,6 +42,7 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
     let live = live_flows(&flows);
     let sections: Vec<(&str, Vec<Row>)> = vec![
         ("node", node(&tables)),
+        ("interfaces", interfaces(pins, &tables)?),
         ("programs", attachments(pins)?),
         ("maps", fill(&tables, flows.len())),
         ("drops", drops(&maps)?),
@@ -79,6 +81,22 @@ fn node(tables: &Tables) -> Vec<Row> {
         ])
     };
     config.map(of).into_iter().collect()
+}
+
+/// The ways into the node, and what takes each first.
+fn interfaces(pins: &Pins, tables: &Tables) -> Result<Vec<Row>> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let (observer, mut rows) = (Observer::open()?, Vec::new());
+        for (name, Interface { ifindex, mtu, .. }) in observer.look_at_interfaces().await?.interfaces {
+            let has = |program| pins.link(program, ifindex).exists();
+            let is_inner = name == attach::LOOPBACK || tables.links.contains_key(&ifindex);
+            if !is_inner && (has(attach::UNDERLAY_BULK) || observer.is_on_clsact(ifindex).await) {
+                let hook = if has(attach::UNDERLAY) { "xdp" } else { "tc" };
+                rows.push(row([("interface", json!(name)), ("hook", json!(hook)), ("mtu", json!(mtu))]));
+            }
+        }
+        Ok(rows)
+    })
 }
 
 fn attachments(pins: &Pins) -> Result<Vec<Row>> {

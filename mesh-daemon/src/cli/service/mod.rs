@@ -170,6 +170,7 @@ fn create(client: &Client, create: Create) -> Result<()> {
     let auth = create.how.auth(&spec)?;
     let unresolved = create.how.resolve(client, &mut spec, auth.as_ref());
     let created: wire::Created = client.post_with("/services/create", &spec, &headers(auth.as_ref()))?;
+    created.warnings.iter().for_each(|line| super::stack::warn(line));
     unresolved.iter().for_each(|image| registry::warn_of_tag(image));
     line(&created.id)?;
     create.how.waiting.wait(client, &created.id)
@@ -268,7 +269,9 @@ fn ps(client: &Client, names: &[String], style: &task::PsStyle) -> Result<()> {
 /// Writes a changed spec back.
 fn put(client: &Client, service: &wire::Service, query: &str, headers: &[(&str, String)]) -> Result<()> {
     let path = format!("/services/{}/update?version={}{query}", service.id, service.version.index);
-    client.post_with::<wire::Updated>(&path, &service.spec, headers).map(drop)
+    let updated: wire::Updated = client.post_with(&path, &service.spec, headers)?;
+    updated.warnings.iter().flatten().for_each(|line| super::stack::warn(line));
+    Ok(())
 }
 
 fn update(client: &Client, update: Update) -> Result<()> {

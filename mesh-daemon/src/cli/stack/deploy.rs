@@ -291,6 +291,7 @@ impl Change {
             let failed = |error| each::bare(format!("failed to {verb} service {}: {error:#}", self.spec.name));
             made = client.post_with(path, &self.spec, &headers(self.auth.as_ref())).map_err(failed)?;
         }
+        made.warnings.iter().for_each(|line| super::warn(line));
         Ok(self.id.unwrap_or(made.id))
     }
 }

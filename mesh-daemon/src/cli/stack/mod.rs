@@ -121,7 +121,7 @@ fn read(names: &[String]) -> Result<Stack> {
 }
 
 #[expect(clippy::print_stderr, reason = "a warning beside the output that scripts read")]
-fn warn(text: &str) {
+pub(super) fn warn(text: &str) {
     eprintln!("{text}");
 }
 

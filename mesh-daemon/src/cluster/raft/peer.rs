@@ -112,7 +112,7 @@ impl Raft {
         let replica = Replica::default();
         let machine = Machine::open(disk.clone(), replica.clone())?;
         let epoch = Arc::new(Epoch::open(disk.clone())?);
-        let asker = Asker { me: id, epoch, transport };
+        let asker = Asker { me: id, epoch, transport, metrics: Arc::default() };
         let config = Arc::new(configured(&timing)?);
         disk.begin(true);
         let engine = Engine::new(id, config, asker.clone(), Log::new(disk.clone()), machine).await;
@@ -121,6 +121,7 @@ impl Raft {
             Some(full) => StartError::Disk(full),
             None => StartError::Engine(error.to_string()),
         })?;
+        asker.metrics.get_or_init(|| engine.metrics());
         let (room, arriving) = (Semaphore::new(WAITING), tokio::sync::Mutex::new(None));
         let (election_timeout, mut watching) = (Arc::new(ElectionTimeout::default()), JoinSet::new());
         watching.spawn(Arc::clone(&election_timeout).keep(engine.clone(), timing.heartbeat, timing.election));

@@ -2,17 +2,19 @@
 
 use std::future::Future;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::error::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
-use openraft::{RaftNetworkFactory, RaftNetworkV2};
+use openraft::type_config::alias::WatchReceiverOf;
+use openraft::{RaftMetrics, RaftNetworkFactory, RaftNetworkV2};
 
 use super::epoch::Epoch;
 use super::types::{Member, RaftId, Snapshot, Types, Vote};
@@ -65,6 +67,8 @@ pub(super) struct Asker {
     pub(super) me: RaftId,
     pub(super) epoch: Arc<Epoch>,
     pub(super) transport: Arc<dyn Transport>,
+    /// Has the members of now: the engine keeps its line to one that has moved.
+    pub(super) metrics: Arc<OnceLock<WatchReceiverOf<Types, RaftMetrics<Types>>>>,
 }
 
 impl Asker {
@@ -104,10 +108,12 @@ impl Line {
     async fn ask(&self, request: Request, timeout: Duration) -> Result<Reply, RPCError<Types>> {
         let question = self.asker.written(&self.member, request).map_err(|error| unanswered(&error))?;
         let timeout = timeout + Duration::from_secs(question.len() as u64 / MIN_LINK_BYTES_PER_S);
-        let asked = self.asker.send(self.target, &self.member, question);
+        let members = self.asker.metrics.get().map(|metrics| Arc::clone(&metrics.borrow_watched().membership_config));
+        let member = members.and_then(|now| now.membership().get_node(&self.target).copied()).unwrap_or(self.member);
+        let asked = self.asker.send(self.target, &member, question);
         match tokio::time::timeout(timeout, asked).await {
             Ok(reply) => reply.map_err(|error| unanswered(&error)),
-            Err(_) => Err(failed(format!("{} does not answer in {} ms", self.member.addr, timeout.as_millis()))),
+            Err(_) => Err(failed(format!("{} does not answer in {} ms", member.addr, timeout.as_millis()))),
         }
     }
 

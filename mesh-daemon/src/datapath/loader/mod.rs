@@ -2,7 +2,7 @@
 
 use aya::{Ebpf, EbpfLoader};
 
-use super::{Pins, maps};
+use super::{Pins, features, maps};
 
 /// The programs, as mesh-daemon's build script left them.
 pub static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/mesh-ebpf"));
@@ -29,11 +29,7 @@ pub enum LoadError {
 /// The pin directory cannot be made, or the kernel refuses the maps.
 pub fn load(pins: &Pins) -> Result<Ebpf, LoadError> {
     pins.create().map_err(|source| LoadError::Pins { pins: pins.clone(), source })?;
-    let mut loader = EbpfLoader::new();
-    for name in maps::pinned() {
-        loader.map_pin_path(name, pins.map(name));
-    }
-    loader.load(OBJECT).map_err(|source| LoadError::Object(Box::new(source)))
+    load_with(pins, maps::pinned())
 }
 
 /// Loads the object beside what runs: it reads the same configuration, and counts and remembers for
@@ -42,8 +38,14 @@ pub fn load(pins: &Pins) -> Result<Ebpf, LoadError> {
 /// # Errors
 /// The kernel refuses the maps.
 pub fn load_apart(pins: &Pins) -> Result<Ebpf, LoadError> {
+    load_with(pins, maps::CAPACITIES.iter().map(|(name, _)| *name))
+}
+
+fn load_with(pins: &Pins, pinned: impl Iterator<Item = &'static str>) -> Result<Ebpf, LoadError> {
+    let helpers = features::helpers();
     let mut loader = EbpfLoader::new();
-    for (name, _) in maps::CAPACITIES {
+    loader.override_global("HELPERS", &helpers, true);
+    for name in pinned {
         loader.map_pin_path(name, pins.map(name));
     }
     loader.load(OBJECT).map_err(|source| LoadError::Object(Box::new(source)))

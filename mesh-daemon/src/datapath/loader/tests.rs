@@ -10,11 +10,13 @@ use mesh_common::tally::Tally;
 use mesh_common::watch::{Watch, watcher};
 
 use super::OBJECT;
-use crate::datapath::maps::{CAPTURED, COUNTERS, DROPS, EVENTS, FLOWS, GENERATION, LIVE, PACE, TALLIES, WATCH};
+use crate::datapath::maps::{
+    CAPTURED, COUNTERS, DROPS, EVENTS, FLOWS, GENERATION, LIVE, PACE, PATH_MTUS, TALLIES, WATCH,
+};
 use crate::datapath::tables::{CONTRACT, Shape};
 
 /// Maps that only the programs use: never pinned, never opened by the daemon.
-const PRIVATE: [&str; 3] = ["DESK", "DIAL", "FLOW"];
+const PRIVATE: [&str; 4] = ["DESK", "DIAL", "ERRORS", "FLOW"];
 
 fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     let counted = Shape { key: 4, value: 8, capacity: limits::COUNTED };
@@ -27,6 +29,7 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     let watch = Shape { key: 4, value: size_of::<Watch>() as u32, capacity: watcher::COUNT };
     // The kernel makes them as long as it has CPUs.
     let buffers = Shape { key: 4, value: 4, capacity: 0 };
+    shapes.insert(PATH_MTUS, Shape { key: 16, value: 4, capacity: limits::NODES });
     shapes.insert(GENERATION, Shape { key: 4, value: 8, capacity: 1 });
     shapes.extend([(TALLIES, tallies), (WATCH, watch), (EVENTS, buffers), (CAPTURED, buffers)]);
     shapes

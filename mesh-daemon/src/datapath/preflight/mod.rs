@@ -5,15 +5,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
 
-use super::desired::PortRange;
-
-mod ports;
-pub mod sockets;
-
-pub use ports::KernelPorts;
-
-/// Oldest kernel that every program loads on.
-pub const KERNEL_FLOOR: (u32, u32) = (5, 15);
+use super::features::Feature;
 
 /// Capabilities needed, by the number that `linux/capability.h` gives them.
 const CAPABILITIES: &[(&str, u32)] = &[("CAP_NET_ADMIN", 12), ("CAP_PERFMON", 38), ("CAP_BPF", 39)];
@@ -31,9 +23,8 @@ pub enum Unfit {
     },
     /// Too old.
     #[error(
-        "kernel {release} is older than {}.{}: mesh needs at least that for its programs",
-        KERNEL_FLOOR.0,
-        KERNEL_FLOOR.1
+        "kernel {release} loads no BPF program with compare-and-swap: run 5.15 or newer, on arm64 5.18 (Ubuntu 22.04 has it as \
+         linux-generic-hwe-22.04)"
     )]
     Kernel {
         /// What `uname -r` says.
@@ -48,37 +39,6 @@ pub enum Unfit {
         /// Where the pins should go.
         path: PathBuf,
     },
-    /// Ports given out twice.
-    #[error(
-        "ports {0}-{1} are for flows of tasks to the outside (node.masquerade_ports), but the kernel gives {2} to \
-         sockets (net.ipv4.ip_local_port_range is {3} {4}): keep them from it with \
-         `sysctl -w net.ipv4.ip_local_reserved_ports={0}-{1}` beside what is reserved already, or choose others",
-        wanted.first, wanted.last, port, local.first, local.last
-    )]
-    Ports {
-        /// What is to be lent.
-        wanted: PortRange,
-        /// What the kernel gives to sockets.
-        local: PortRange,
-        /// The first port that is in both.
-        port: u16,
-    },
-    /// Somebody has one of the ports.
-    #[error(
-        "{process} has port {port} ({table}), which is among those for flows of tasks to the outside \
-         (node.masquerade_ports, {}-{}): end it, or choose other ports",
-        wanted.first, wanted.last
-    )]
-    Socket {
-        /// What is to be lent.
-        wanted: PortRange,
-        /// The port.
-        port: u16,
-        /// Where the kernel lists the socket.
-        table: &'static str,
-        /// Who it is.
-        process: String,
-    },
 }
 
 const BTF: &str = "/sys/kernel/btf/vmlinux";
@@ -90,6 +50,8 @@ pub struct Host {
     pub capabilities: u64,
     /// `uname -r`.
     pub release: String,
+    /// Does it load programs with compare-and-swap, the newest of what all of ours need?
+    pub atomics: bool,
     /// Is there kernel type information?
     pub btf: bool,
     /// Is the pin directory, or its nearest existing parent, on a bpffs?
@@ -102,6 +64,7 @@ impl Host {
         Self {
             capabilities: effective_capabilities().unwrap_or(0),
             release: release(),
+            atomics: Feature::Atomics.is_present(),
             btf: Path::new(BTF).exists(),
             bpffs: on_bpffs(pins),
         }
@@ -126,8 +89,7 @@ impl Host {
             .collect();
         if !missing.is_empty() {
             unfit.push(Unfit::Capabilities { missing: missing.join(", ") });
-        }
-        if version(&self.release) < Some(KERNEL_FLOOR) {
+        } else if !self.atomics {
             unfit.push(Unfit::Kernel { release: self.release.clone() });
         }
         if !self.btf {
@@ -140,19 +102,8 @@ impl Host {
     }
 }
 
-/// Is the running kernel this version or newer?
-pub fn kernel_at_least(wanted: (u32, u32)) -> bool {
-    version(&release()) >= Some(wanted)
-}
-
 fn release() -> String {
     nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned()).unwrap_or_default()
-}
-
-/// Major and minor of a release like `6.1.0-13-amd64`.
-fn version(release: &str) -> Option<(u32, u32)> {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit());
-    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
 fn effective_capabilities() -> Option<u64> {

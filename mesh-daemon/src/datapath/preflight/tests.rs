@@ -2,11 +2,10 @@
 
 use std::path::Path;
 
-use super::{Host, KernelPorts, Unfit};
-use crate::datapath::desired::PortRange;
+use super::{Host, Unfit};
 
 fn fit() -> Host {
-    Host { capabilities: u64::MAX, release: "6.1.0-13-amd64".to_owned(), btf: true, bpffs: true }
+    Host { capabilities: u64::MAX, release: "6.1.0-13-amd64".to_owned(), atomics: true, btf: true, bpffs: true }
 }
 
 fn check(host: &Host) -> Result<(), Unfit> {
@@ -30,14 +29,9 @@ fn missing_capabilities_are_named() {
 }
 
 #[test]
-fn kernels_are_compared_by_number_not_by_text() {
-    for release in ["5.14.0-427.el9", "4.19.0", "5.4.0", "garbage", ""] {
-        let error = check(&Host { release: release.to_owned(), ..fit() });
-        assert_eq!(error, Err(Unfit::Kernel { release: release.to_owned() }), "{release}");
-    }
-    for release in ["5.15.0", "5.100.0", "6.0.0-rc1", "10.0.1"] {
-        assert_eq!(check(&Host { release: release.to_owned(), ..fit() }), Ok(()), "{release}");
-    }
+fn a_kernel_is_judged_by_what_it_loads() {
+    assert_eq!(check(&Host { release: "5.14.0-427.el9".to_owned(), ..fit() }), Ok(()));
+    assert_eq!(check(&Host { atomics: false, ..fit() }), Err(Unfit::Kernel { release: fit().release }));
 }
 
 #[test]
@@ -45,27 +39,4 @@ fn what_the_kernel_lacks_is_named_with_the_fix() {
     assert_eq!(check(&Host { btf: false, ..fit() }), Err(Unfit::Btf));
     let error = check(&Host { bpffs: false, ..fit() }).expect_err("no bpffs");
     assert!(error.to_string().contains("mount -t bpf"), "{error}");
-}
-
-#[test]
-fn ports_that_the_kernel_gives_to_sockets_are_not_lent() {
-    let wanted = PortRange { first: 61_000, last: 65_535 };
-    let check = |local: &str, reserved: &str| {
-        KernelPorts { local: local.to_owned(), reserved: reserved.to_owned() }.check(wanted)
-    };
-    let taken = |first, last, port| Err(Unfit::Ports { wanted, local: PortRange { first, last }, port });
-    let rows = [
-        ("32768\t60999\n", "\n", Ok(())),
-        ("", "", Ok(())),
-        ("1024\t65535\n", "61000-65535\n", Ok(())),
-        ("1024\t65535\n", "8080,61000-62000,62001-65535\n", Ok(())),
-        ("1024\t61000\n", "\n", taken(1024, 61_000, 61_000)),
-        ("1024\t65535\n", "61000-65534\n", taken(1024, 65_535, 65_535)),
-        ("1024\t65535\n", "8080\n", taken(1024, 65_535, 61_000)),
-    ];
-    for (local, reserved, expect) in rows {
-        assert_eq!(check(local, reserved), expect, "{local:?} {reserved:?}");
-    }
-    let message = check("1024\t65535\n", "").expect_err("taken").to_string();
-    assert!(message.contains("sysctl -w net.ipv4.ip_local_reserved_ports=61000-65535"), "{message}");
 }

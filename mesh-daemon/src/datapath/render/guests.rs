@@ -3,14 +3,31 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mesh_common::addr::Addr;
 use mesh_common::route::Prefix;
 use mesh_common::service::GuestPrefix;
 
+use super::super::desired::ThisNode;
 use super::super::port::Port;
 use super::super::tables::Tables;
 
 /// A list: who may, and who may not.
 type List = BTreeMap<Prefix, u32>;
+
+/// The list of all published ports.
+const FIREWALL: u16 = 0;
+
+/// Fills in who is banned from all published ports.
+pub(super) fn render_firewall(node: &ThisNode, tables: &mut Tables) {
+    if node.ban.is_empty() {
+        return;
+    }
+    // All of IPv4 is one prefix of IPv6, and no part of `::/0` to a user.
+    let everybody = [Prefix::ZERO, Prefix::new(Addr::v4([0; 4]), 0)];
+    let admitted = everybody.into_iter().chain(node.admit.iter().map(|subnet| subnet.prefix()));
+    let list = admitted.map(|prefix| (prefix, 1)).chain(node.ban.iter().map(|subnet| (subnet.prefix(), 0)));
+    tables.guests.extend(list.map(|(prefix, may)| (GuestPrefix::new(FIREWALL, prefix), may)));
+}
 
 /// The numbers of lists.
 pub(super) struct Lists {
@@ -27,6 +44,7 @@ impl Lists {
             let list = lists.entry(guest.list as u16).or_default();
             list.insert(Prefix { bits: bits.saturating_sub(GuestPrefix::OF_LIST), addr: guest.addr }, *may);
         }
+        lists.remove(&FIREWALL);
         let taken = lists.keys().copied().collect();
         Self { numbers: lists.into_iter().map(|(number, list)| (list, number)).collect(), taken }
     }

@@ -78,12 +78,18 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
     tables.locals = locals.map(|(ip, ifindex)| (addr(*ip), leaves_by(ifindex))).collect();
     let own = |v4| desired.node.own_address(v4).map_or(Addr::ZERO, addr);
     let ports = desired.node.masquerade_ports;
+    guests::render_firewall(&desired.node, &mut tables);
+    let flags = [
+        (node_flag::SHARED_PORT, facts.vxlan_ports.contains(&desired.node.vxlan_port)),
+        (node_flag::SOLE_UPLINK, desired.node.uplinks.len() == 1),
+        (node_flag::FIREWALL, !desired.node.ban.is_empty()),
+    ];
     tables.config.insert(
         0,
         NodeConfig {
             vtep: addr(desired.node.vtep),
             vxlan_port: desired.node.vxlan_port.to_be_bytes(),
-            flags: if facts.vxlan_ports.contains(&desired.node.vxlan_port) { node_flag::SHARED_PORT } else { 0 },
+            flags: flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)).sum(),
             version: ABI_VERSION,
             ingress_vni: desired.node.ingress_vni.unwrap_or(0),
             flow_mask: flow_sets - 1,

@@ -18,9 +18,6 @@ use super::Waiting;
 pub(super) fn render(desired: &Desired, facts: &Facts, tables: &mut Tables, waiting: &mut Vec<Waiting>) {
     let overlay = overlay(desired);
     let lengths: BTreeSet<u32> = overlay.iter().map(|prefix| prefix.bits).collect();
-    for prefix in &overlay {
-        tables.routes.insert(*prefix, Route { flags: route_flag::OVERLAY, ..Route::ZERO });
-    }
     let uplinks: BTreeSet<u32> = desired
         .node
         .uplinks
@@ -38,16 +35,22 @@ pub(super) fn render(desired: &Desired, facts: &Facts, tables: &mut Tables, wait
         // A longer route would lead packets for an overlay network out of it.
         let is_inside =
             |bits: &u32| *bits <= prefix.bits && overlay.contains(&Prefix::of_bits(prefix.addr.addr(), *bits));
-        if lengths.iter().any(is_inside) {
-            continue;
-        }
+        let flags = if lengths.iter().any(is_inside) { route_flag::OVERLAY } else { 0 };
         let is_uplink = uplinks.contains(&way.ifindex);
         let route = if is_uplink {
             Route { ifindex: way.ifindex, source: way.source.map_or(Addr::ZERO, addr), flags: 0 }
         } else {
             Route::ZERO
         };
-        routes.insert((prefix.bits, prefix), route);
+        routes.insert((prefix.bits, prefix), Route { flags, ..route });
+    }
+    let lengths: BTreeSet<u32> = routes.keys().map(|(bits, _)| *bits).collect();
+    for prefix in &overlay {
+        // A client outside may have such an address too: replies to it take the node's way.
+        let mut wider = lengths.range(..=prefix.bits).rev();
+        let outside = wider.find_map(|bits| routes.get(&(*bits, Prefix::of_bits(prefix.addr.addr(), *bits))));
+        let ifindex = outside.map_or(0, |route| route.ifindex);
+        tables.routes.insert(*prefix, Route { ifindex, flags: route_flag::OVERLAY, ..Route::ZERO });
     }
     let room = (limits::ROUTES as usize).saturating_sub(tables.routes.len());
     if routes.len() > room {

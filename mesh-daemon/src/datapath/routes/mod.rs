@@ -1,16 +1,18 @@
-//! The routes by which this node reaches others, as its main table has them (rtnetlink(7)): the way of
-//! tasks to the outside. Rules that choose other tables are not followed.
+//! The routes by which this node reaches others (rtnetlink(7)): the way of tasks to the outside.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod rules;
+
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures_util::TryStreamExt as _;
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteNextHop, RouteNextHopFlags, RouteType,
+    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteNextHop, RouteNextHopFlags, RouteType,
 };
-use rtnetlink::{Handle, RouteMessageBuilder};
+use rtnetlink::{Handle, IpVersion, RouteMessageBuilder};
 
-use super::facts::{FactsError, request};
+use self::rules::{Route, RouteTables, Rule};
+use super::desired::addr;
+use super::facts::{Facts, FactsError, request};
 use super::subnet::Subnet;
 
 /// The tables that all packets are looked up in, by rules that every host has (rtnetlink(7)): default, main and local.
@@ -25,6 +27,10 @@ pub struct Way {
     pub source: Option<IpAddr>,
 }
 
+impl Way {
+    const NONE: Self = Self { ifindex: 0, source: None };
+}
+
 /// An address of an interface, with its subnet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Own {
@@ -35,48 +41,47 @@ pub(super) struct Own {
     pub(super) is_usable: bool,
 }
 
-/// The routes of both families; and the interfaces that have a default route in a table of their own. Rules lead there what is sent
-/// from their addresses, as is usual where each card has a gateway.
-pub(super) async fn look(handle: &Handle, own: &[Own]) -> Result<(BTreeMap<Subnet, Way>, BTreeSet<u32>), FactsError> {
-    let all = [RouteMessageBuilder::<Ipv4Addr>::new().build(), RouteMessageBuilder::<Ipv6Addr>::new().build()];
-    let (mut best, mut gateways) = (BTreeMap::new(), BTreeSet::new());
-    for family in all {
-        let messages: Vec<RouteMessage> =
-            handle.route().get(family).execute().try_collect().await.map_err(request("routes"))?;
-        gateways.extend(messages.iter().filter_map(gateway_apart));
-        for route in messages.iter().filter_map(|message| read(message, own)) {
-            keep(&mut best, route);
+/// Fills in what `facts` say of routes.
+pub(super) async fn look(handle: &Handle, own: &[Own], facts: &mut Facts) -> Result<(), FactsError> {
+    let v4 = (IpVersion::V4, RouteMessageBuilder::<Ipv4Addr>::new().build());
+    for (version, all) in [v4, (IpVersion::V6, RouteMessageBuilder::<Ipv6Addr>::new().build())] {
+        let (family, mut tables) = (all.header.address_family, RouteTables::new());
+        let mut messages = std::pin::pin!(handle.route().get(all).execute());
+        while let Some(message) = messages.try_next().await.map_err(request("routes"))? {
+            // A kernel without IPv6 answers with the other families.
+            let read = read(&message, own).filter(|_| message.header.address_family == family);
+            let Some((table, route @ (to, _, way))) = read else { continue };
+            keep(&mut tables, table, route);
+            let Some(way) = way.filter(|way| way.ifindex != 0) else { continue };
+            // Rules lead there what is sent from the interface's addresses, as is usual where each card has a gateway.
+            facts.gateways.extend((to.bits == 0 && !COMMON.contains(&table)).then_some(way.ifindex));
+            if to.address.is_unspecified() || addr(to.address).is_of_one_host() {
+                facts.routed.extend(next_hops(&message).map(|hop| hop.interface_index).chain([way.ifindex]));
+            }
         }
+        // A kernel may have no rules.
+        let rules: Vec<_> = handle.rule().get(version).execute().try_collect().await.unwrap_or_default();
+        let rules: Vec<_> = rules.iter().filter(|rule| rule.header.family == family).filter_map(Rule::read).collect();
+        facts.routes.extend(rules::flatten(if rules.is_empty() { &[Rule::MAIN] } else { &rules }, &tables));
     }
-    Ok((best.into_iter().map(|(subnet, (_, way))| (subnet, way)).collect(), gateways))
+    Ok(())
 }
 
-/// The interface of a default route that is in none of the tables which everything is looked up in.
-fn gateway_apart(message: &RouteMessage) -> Option<u32> {
-    let (mut table, mut ifindex) = (u32::from(message.header.table), None);
-    for attribute in &message.attributes {
-        match attribute {
-            RouteAttribute::Table(number) => table = *number,
-            RouteAttribute::Oif(number) => ifindex = Some(*number),
-            _ => {}
-        }
-    }
-    let is_default = message.header.destination_prefix_length == 0 && message.header.kind == RouteType::Unicast;
-    ifindex.filter(|_| is_default && !COMMON.contains(&table))
+fn next_hops(message: &RouteMessage) -> impl Iterator<Item = &RouteNextHop> {
+    let attributes = message.attributes.iter();
+    attributes.filter_map(|it| if let RouteAttribute::MultiPath(hops) = it { Some(hops) } else { None }).flatten()
 }
-
-/// A route: where to, how dear, which way.
-type Route = (Subnet, u32, Way);
 
 /// Of several routes to one subnet the cheapest counts.
-fn keep(best: &mut BTreeMap<Subnet, (u32, Way)>, (subnet, metric, way): Route) {
-    match best.get(&subnet) {
-        Some((other, _)) if *other <= metric => {}
-        _ => drop(best.insert(subnet, (metric, way))),
+fn keep(tables: &mut RouteTables, table: u32, route: Route) {
+    let best = tables.entry(table).or_default().entry(route.0.prefix()).or_insert(route);
+    if route.1 < best.1 {
+        *best = route;
     }
 }
 
-fn read(message: &RouteMessage, own: &[Own]) -> Option<Route> {
+/// A route, and its table.
+fn read(message: &RouteMessage, own: &[Own]) -> Option<(u32, Route)> {
     let is_v4 = message.header.address_family == netlink_packet_route::AddressFamily::Inet;
     let unspecified: IpAddr = if is_v4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let mut subnet = Subnet { address: unspecified, bits: message.header.destination_prefix_length };
@@ -101,12 +106,14 @@ fn read(message: &RouteMessage, own: &[Own]) -> Option<Route> {
     let is_alive = !message.header.flags.intersects(RouteFlags::Dead | RouteFlags::Linkdown);
     let way = match message.header.kind {
         RouteType::Unicast if is_alive => {
-            Way { ifindex, source: source.or_else(|| own_address(own, ifindex, gateway.unwrap_or(subnet.address))) }
+            let source = source.or_else(|| own_address(own, ifindex, gateway.unwrap_or(subnet.address)));
+            Some(Way { ifindex, source })
         }
-        RouteType::BlackHole | RouteType::Unreachable | RouteType::Prohibit => Way { ifindex: 0, source: None },
+        RouteType::BlackHole | RouteType::Unreachable | RouteType::Prohibit => Some(Way::NONE),
+        RouteType::Throw => None,
         _ => return None,
     };
-    (table == u32::from(RouteHeader::RT_TABLE_MAIN)).then_some((subnet, metric, way))
+    Some((table, (subnet, metric, way)))
 }
 
 fn hop(hop: &RouteNextHop) -> (u32, Option<IpAddr>) {
@@ -125,15 +132,10 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-/// The interface's address that `towards` knows: one of its subnet, else the first.
+/// The interface's address that `towards` knows: one of its subnet, else the first. An unnumbered one borrows the host's first.
 fn own_address(own: &[Own], ifindex: u32, towards: IpAddr) -> Option<IpAddr> {
-    let of_interface = || {
-        own.iter()
-            .filter(move |own| own.ifindex == ifindex && own.is_usable)
-            .filter(move |own| own.subnet.address.is_ipv4() == towards.is_ipv4())
-    };
-    let near = of_interface().find(|own| own.subnet.contains(towards));
-    near.or_else(|| of_interface().next()).map(|own| own.subnet.address)
+    let usable = own.iter().filter(|own| own.is_usable && own.subnet.address.is_ipv4() == towards.is_ipv4());
+    usable.min_by_key(|own| (own.ifindex != ifindex, !own.subnet.contains(towards))).map(|own| own.subnet.address)
 }
 
 #[cfg(test)]

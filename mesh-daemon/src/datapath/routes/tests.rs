@@ -1,7 +1,6 @@
 //! Choices among routes and addresses.
 
-use std::collections::BTreeMap;
-
+use super::rules::{RouteTables, Rule, flatten};
 use super::{Own, Way, keep, own_address};
 
 fn own(ifindex: u32, subnet: &str, is_usable: bool) -> Own {
@@ -23,8 +22,8 @@ fn what_is_sent_has_the_address_that_the_next_hop_knows() {
         (2, "0.0.0.0", Some("192.0.2.1")),
         (2, "fe80::9", Some("2001:db8::1")),
         (3, "198.51.100.7", Some("198.51.100.1")),
-        (3, "fe80::9", None),
-        (4, "192.0.2.254", None),
+        (3, "fe80::9", Some("2001:db8::1")),
+        (4, "0.0.0.0", Some("192.0.2.1")),
     ];
     for (ifindex, towards, expected) in rows {
         let chosen = own_address(&own, ifindex, towards.parse().unwrap());
@@ -33,11 +32,30 @@ fn what_is_sent_has_the_address_that_the_next_hop_knows() {
 }
 
 #[test]
-fn of_several_routes_the_cheapest_counts() {
-    let mut best = BTreeMap::new();
-    let to = "0.0.0.0/0".parse().unwrap();
-    for (metric, ifindex) in [(100, 2), (50, 3), (200, 4), (50, 5)] {
-        keep(&mut best, (to, metric, Way { ifindex, source: None }));
+fn the_first_rule_with_a_route_decides_and_of_its_routes_the_longest_and_cheapest() {
+    let mut tables = RouteTables::new();
+    for (table, to, metric, ifindex) in [
+        (254, "0.0.0.0/0", 100, Some(9)),
+        (254, "0.0.0.0/0", 50, Some(2)),
+        (254, "0.0.0.0/0", 50, Some(9)),
+        (254, "10.1.2.0/24", 0, Some(3)),
+        (52, "10.1.0.0/16", 0, Some(4)),
+        (53, "0.0.0.0/0", 0, Some(5)),
+        (54, "0.0.0.0/0", 0, Some(6)),
+        (54, "10.1.2.0/24", 0, None),
+    ] {
+        keep(&mut tables, table, (to.parse().unwrap(), metric, ifindex.map(|ifindex| Way { ifindex, source: None })));
     }
-    assert_eq!(best[&to], (50, Way { ifindex: 3, source: None }));
+    let table = |table| Rule { table, ..Rule::MAIN };
+    for (what, before_main, expected) in [
+        ("no rule", vec![], "0:2 24:3"),
+        ("a subnet by Tailscale", vec![table(52)], "0:2 16:4 24:4"),
+        ("wg-quick", vec![Rule { shortest: 1, ..Rule::MAIN }, table(53)], "0:5 24:3"),
+        ("an exit node that spares the LAN", vec![table(54)], "0:6 24:3"),
+        ("one destination", vec![Rule { to: "172.16.0.0/12".parse().ok(), ..table(53) }], "0:2 24:3 12:5"),
+    ] {
+        let routes = flatten(&[before_main, vec![Rule::MAIN]].concat(), &tables);
+        let shown: Vec<_> = routes.iter().map(|(to, way)| format!("{}:{}", to.bits, way.ifindex)).collect();
+        assert_eq!(shown.join(" "), expected, "{what}");
+    }
 }

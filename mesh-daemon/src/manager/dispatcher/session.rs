@@ -14,7 +14,7 @@ use super::{Common, Inner, feed, intake, payloads};
 use crate::cluster::ca;
 use crate::cluster::rpc::{Code, Downward, Hello, Reach, Refusal, Stream, Upward};
 use crate::model::assignment::{Batch, Item, OwnNode, Report};
-use crate::model::cluster::Cluster;
+use crate::model::cluster::{Cluster, PublishedAt};
 use crate::model::format;
 use crate::model::id::NodeId;
 use crate::model::node::{Node, TlsDescription};
@@ -182,6 +182,9 @@ impl Session {
             let own = write(&OwnNode {
                 role: node.role,
                 data_path_port: cluster.data_path_port,
+                published_at: PublishedAt::of(&cluster.spec.annotations.labels).unwrap_or_default(),
+                first_published_at: cluster.first_published_at(),
+                firewall: cluster.firewall.clone(),
                 raft_id: node.manager.as_ref().map(|manager| manager.raft_id),
             });
             if self.own.as_ref() != Some(&own) {

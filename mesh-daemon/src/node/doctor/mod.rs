@@ -5,6 +5,7 @@
 //! at its ways to managers and members.
 
 mod probe;
+mod swarm;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -18,6 +19,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+use self::swarm::{esp, ports, subnets, tunnels};
 use super::place;
 use super::relay::{Wanted, Ways};
 use super::settings::PublishedAt;
@@ -26,10 +28,9 @@ use crate::agent;
 use crate::cluster::gossip::{Liveness, Members, NodeKey};
 use crate::cluster::rpc::{Peers, Reach, Stream};
 use crate::cluster::trust::Keeper;
-use crate::datapath::Pins;
-use crate::datapath::facts::Observer;
+use crate::datapath::maps::Maps;
+use crate::datapath::{Pins, ethtool, facts};
 use crate::doctor::{self, Finding, Level};
-use crate::model::cidr::Cidr;
 use crate::model::clock::Clock;
 use crate::model::cluster::DATA_PATH_PORT;
 use crate::model::id::NodeId;
@@ -71,7 +72,7 @@ struct Report {
     hostname: String,
     findings: Vec<Finding>,
     vtep: IpAddr,
-    /// The size of packets on the uplink.
+    /// The size of packets that its tunnels may have to every node.
     mtu: u32,
     /// To which ends of tunnels it sent: in a large swarm not to all.
     #[serde(default)]
@@ -194,6 +195,7 @@ impl Examiner {
         let is_lost = silent.is_empty() && between.iter().any(|finding| finding.level == Level::Broken);
         findings.extend(between);
         findings.extend(subnets(view));
+        findings.extend(named(ports(view).collect(), &self.hostname));
         (findings, is_lost)
     }
 
@@ -206,6 +208,7 @@ impl Examiner {
         let mtu = place::mtu(&uplink).await.unwrap_or(0);
         let sent_to = self.others();
         let own = settings.data_path;
+        let (card, mtu) = (mtu, narrowest_path(pins.clone()).await.unwrap_or(mtu));
         let heard = async {
             if !listens {
                 return (None, None);
@@ -214,11 +217,12 @@ impl Examiner {
             tokio::join!(tunnels, probe::exchange_esp(own, sent_to.clone()))
         };
         let (machine, (heard, esp), links, managers, members) =
-            tokio::join!(machine, heard, self.uplink(&uplink, mtu), self.managers(), self.members());
+            tokio::join!(machine, heard, self.uplink(&uplink, card), self.managers(), self.members());
         let findings =
             [machine, parts(&self.supervisor, &self.shown), links, managers, members, vec![self.certificate()]]
                 .concat();
-        let findings = findings.into_iter().chain(self.silent_addresses(&uplink)).collect();
+        let warnings = [self.silent_addresses(&uplink), self.moved(), self.netfilter().await];
+        let findings = findings.into_iter().chain(warnings.into_iter().flatten()).collect();
         let now = self.clock.now();
         Report { hostname: self.hostname.clone(), findings, vtep: own, mtu, sent_to, heard, esp, now }
     }
@@ -238,19 +242,21 @@ impl Examiner {
             return vec![Finding::broken("uplink", "no interface has the address of this node's tunnels", fix)];
         }
         let mut findings = Vec::new();
-        let facts = async { Observer::open().ok()?.look_at_interfaces().await.ok() }.await;
-        findings.push(match facts.and_then(|facts| facts.interfaces.get(uplink).copied()) {
+        findings.push(match facts::interface_named(uplink).await {
             Some(interface) if interface.xdp_program.is_some() => {
                 Finding::ok("xdp", format!("native on {uplink} (MTU {mtu})"))
+            }
+            Some(interface) if interface.is_l3 => {
+                Finding::ok("xdp", format!("{uplink} is no Ethernet: TC takes its traffic"))
             }
             Some(_) => Finding::warning(
                 "xdp",
                 format!("{uplink} runs no XDP program: TC takes its traffic, which costs more"),
-                "the daemon's log has the driver's own words; often a smaller MTU helps, or an offload switched off",
+                "the daemon's log says why; often a smaller MTU helps, or an offload switched off",
             ),
             None => Finding::broken("xdp", format!("{uplink} cannot be looked at"), "is it up?"),
         });
-        findings.push(match agent::gro_is_on(uplink) {
+        findings.push(match ethtool::is_on(uplink, ethtool::GRO) {
             Ok(true) => Finding::ok("gro", format!("on at {uplink}")),
             Ok(false) => Finding::warning(
                 "gro",
@@ -264,12 +270,36 @@ impl Examiner {
 
     /// Addresses at which published ports do not answer, though nobody has said that they should not.
     fn silent_addresses(&self, uplink: &str) -> Option<Finding> {
-        let at = self.published_at.is_none().then_some(self.book.settings().published_at)?;
-        let (now, all) = (place::published(uplink, at).ok()?, place::published(uplink, PublishedAt::All).ok()?);
+        let settings = self.book.settings();
+        let at = self.published_at.or(settings.swarm_published_at).is_none().then_some(settings.published_at)?;
+        let own = place::all_addresses().ok()?;
+        let [now, all] = [at, PublishedAt::All].map(|at| place::published(&own, uplink, at));
         let silent: Vec<_> = all.iter().filter(|ip| !now.contains(ip)).map(ToString::to_string).collect();
-        let found = format!("do not answer at {}", silent.join(", "));
-        let fix = "say where they should: `meshd node --published-at all`, or data-path";
-        (!silent.is_empty()).then(|| Finding::warning("published ports", found, fix))
+        let silent = if silent.is_empty() { String::new() } else { format!("at {}, nor ", silent.join(", ")) };
+        let found = format!("as before the upgrade, they do not answer {silent}over IPv6 for networks without it");
+        let fix = "say where they should: `meshctl swarm update --published-at all`, or data-path";
+        (at == PublishedAt::DataPath).then(|| Finding::warning("published ports", found, fix))
+    }
+
+    /// Of a manager that has another address than others may know.
+    fn moved(&self) -> Option<Finding> {
+        let settings = self.book.settings();
+        let (was, now) = (settings.raft_id.and(settings.advertise_origin)?.address, settings.advertise.ip());
+        let (own, heard) = (self.keeper.credentials().own().node, self.members.borrow());
+        let is_heard = |id: NodeId| heard.get(&NodeKey(id.to_u128())).is_some_and(|it| it.liveness == Liveness::Alive);
+        let is_missed = self.shown.members().iter().any(|member| member.id != own && !is_heard(member.id));
+        let found = format!("this manager has moved from {was} to {now}, and not all nodes have found it");
+        let fix = format!(
+            "give it {was} back; or `docker swarm init --force-new-cluster` here if no manager leads, then leave and join on nodes that stay down"
+        );
+        (was != now && is_missed).then(|| Finding::warning("address", found, fix))
+    }
+
+    async fn netfilter(&self) -> Option<Finding> {
+        if self.shown.published().is_empty() {
+            return None;
+        }
+        tokio::time::timeout(CALL, tokio::task::spawn_blocking(doctor::netfilter::bypassed)).await.ok()?.ok()?
     }
 
     /// Whether managers are reached and serve, and what they think of this node's certificate.
@@ -369,6 +399,12 @@ impl Examiner {
     }
 }
 
+/// As the packet path knows it, from routes and from errors of routers.
+async fn narrowest_path(pins: Pins) -> Option<u32> {
+    let tables = tokio::task::spawn_blocking(move || Maps::open(&pins)?.tables()).await.ok()?.ok()?;
+    tables.nodes.values().map(|node| node.mtu).filter(|mtu| *mtu != 0).min()
+}
+
 async fn tcp(address: SocketAddr) -> Finding {
     let connected = tokio::time::timeout(CALL, tokio::net::TcpStream::connect(address)).await;
     let why = match connected {
@@ -426,101 +462,6 @@ fn clock(leader: Timestamp, theirs: Timestamp) -> Finding {
     }
     let found = format!("{:.1} s off the leader's", skew.as_secs_f64());
     Finding::warning("clock", found, "keep time by NTP on all nodes (chrony, systemd-timesyncd)")
-}
-
-/// Networks that have addresses in common with a subnet to which a node has a way of its own. Routes that cover all that networks
-/// can have, as those of a VPN, say nothing of who is there.
-fn subnets(view: &Tables) -> Vec<Finding> {
-    let pools = view.cluster().map(|cluster| cluster.default_address_pools.clone()).unwrap_or_default();
-    let covers = |way: Cidr| pools.iter().any(|pool| way.prefix <= pool.prefix && way.overlaps(*pool));
-    let mut findings = Vec::new();
-    for network in view.networks().iter() {
-        for subnet in &network.subnets {
-            let meets = |way: &&Cidr| way.overlaps(subnet.subnet) && !covers(**way);
-            let met = view.nodes().iter().find_map(|node| Some((node, node.subnets.iter().find(meets)?)));
-            findings.extend(met.map(|(node, way)| Finding {
-                node: node.name().to_owned(),
-                ..Finding::warning(
-                    "networks",
-                    format!(
-                        "{} has {}: who is in {way} gets no answer from it",
-                        network.spec.annotations.name, subnet.subnet
-                    ),
-                    "make it anew with another `--subnet`; the ingress network too can be removed and made again",
-                )
-            }));
-        }
-    }
-    findings
-}
-
-/// What went from each node to each other by the port of tunnels; of those that are there and silent (name, where their
-/// tunnels end), what they sent.
-fn tunnels(reports: &[Report], silent: &[(String, IpAddr)]) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for to in reports {
-        let finding = |finding: Finding| Finding { node: to.hostname.clone(), ..finding };
-        let Some(heard) = &to.heard else {
-            let fix = "another `meshctl datapath trace` may run there; or no packet path is in force yet";
-            findings.push(finding(Finding::warning("tunnels", "nobody could listen for them", fix)));
-            continue;
-        };
-        let known = reports.iter().filter(|from| from.sent_to.contains(&to.vtep));
-        let known = known.map(|from| (&from.hostname, from.vtep, from.mtu));
-        // Nobody knows what they would send: as much as this one, most likely, and to all if those are few enough.
-        let silent = silent
-            .iter()
-            .filter(|(_, vtep)| reports.len() + silent.len() <= MAX_MEMBERS && vtep.is_ipv4() == to.vtep.is_ipv4());
-        let all = known.chain(silent.map(|(name, vtep)| (name, *vtep, to.mtu)));
-        let others: Vec<_> = all.filter(|(_, vtep, _)| *vtep != to.vtep).collect();
-        let mut good = 0;
-        for (name, vtep, mtu) in &others {
-            // An Ethernet header before the packet.
-            let full = mtu + 14;
-            findings.extend(match heard.get(vtep) {
-                None => Some(finding(Finding::broken(
-                    "tunnels",
-                    format!("nothing comes from {name} ({vtep})"),
-                    "open the UDP port of tunnels (4789, or as the swarm was made) between the nodes",
-                ))),
-                Some(longest) if *longest < full => Some(finding(Finding::broken(
-                    "path mtu",
-                    format!("packets of {mtu} bytes do not come from {name} ({vtep})"),
-                    format!("set the MTU of its uplink to what the path carries, or have the path carry {mtu}"),
-                ))),
-                Some(_) => {
-                    good += 1;
-                    None
-                }
-            });
-        }
-        if good == others.len() && good > 0 {
-            let found = format!("come from all {good} other nodes, in full size");
-            findings.push(finding(Finding::ok("tunnels", found)));
-        }
-    }
-    findings
-}
-
-/// Whether each node gets what the others would send it on encrypted networks. Those matter more where there are some.
-fn esp(reports: &[Report], is_used: bool) -> Vec<Finding> {
-    const CHECK: &str = "protocol 50";
-    let of_one = |to: &Report| {
-        let heard = to.esp.as_ref()?;
-        let sends = |from: &&Report| from.esp.is_some() && from.vtep != to.vtep && from.sent_to.contains(&to.vtep);
-        let (good, lost): (Vec<_>, Vec<_>) = reports.iter().filter(sends).partition(|from| heard.contains(&from.vtep));
-        let lost: Vec<_> = lost.iter().map(|from| format!("{} ({})", from.hostname, from.vtep)).collect();
-        let found = format!("does not come from {}", lost.join(", "));
-        let fix = "networks with `--opt encrypted` need it: let IP protocol 50 (ESP) in between the nodes";
-        let finding = match (good.len(), lost.is_empty()) {
-            (0, true) => return None,
-            (good, true) => Finding::ok(CHECK, format!("comes from all {good} other nodes")),
-            (_, false) if is_used => Finding::broken(CHECK, found, fix),
-            (_, false) => Finding::warning(CHECK, found, fix),
-        };
-        Some(Finding { node: to.hostname.clone(), ..finding })
-    };
-    reports.iter().filter_map(of_one).collect()
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use crate::model::id::{ClusterId, NodeId};
 use crate::node::manager::Parts;
 use crate::node::own_role::OwnRole;
 use crate::node::relay::Ways;
-use crate::node::settings::{Known, PublishedAt, Settings};
+use crate::node::settings::{Known, Settings};
 use crate::node::wire::Book;
 use crate::node::{Paths, anew};
 use crate::store::Store;
@@ -99,15 +99,9 @@ impl Machine {
         let keeper = Keeper::adopt(NodeFiles::new(self.paths().swarm()), joined, self.clock.clone()).unwrap();
         self.node = Some(keeper.credentials().own().node);
         let settings = Settings {
-            listen: self.address,
-            advertise: self.address,
-            // The session looks whether the host has it.
-            data_path: [127, 0, 0, 1].into(),
-            data_path_port: None,
-            raft_id: None,
-            life: 0,
             managers: vec![Known::new(None, manager.to_string(), false)],
-            published_at: PublishedAt::All,
+            // The session looks whether the host has the last.
+            ..Settings::new(self.address, self.address, [127, 0, 0, 1].into())
         };
         settings.save(&self.paths().settings()).unwrap();
         keeper

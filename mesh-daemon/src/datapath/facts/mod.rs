@@ -3,23 +3,32 @@
 //! Read-only but for one thing: it asks the kernel to resolve the next hop to a node, since an XDP
 //! program cannot.
 
+mod changes;
+mod vxlan;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use mesh_common::addr::Mac;
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope};
-use netlink_packet_route::link::{InfoData, InfoVxlan, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage, LinkXdp};
+use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkLayerType, LinkMessage, LinkXdp};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourState};
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
+use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteVia};
 use rtnetlink::{Handle, RouteMessageBuilder};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
+pub use self::changes::Changes;
 use super::desired::{Desired, ThisNode};
 use super::esp::{self, Device};
 use super::routes::{self, Own, Way};
 use super::subnet::Subnet;
 use super::{anchor, clsact};
+
+/// Everything is listed anew after this time: not all changes are announced, as those in other namespaces.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A question the kernel did not answer.
 #[derive(Debug, thiserror::Error)]
@@ -53,6 +62,20 @@ pub struct Interface {
     pub is_l3: bool,
 }
 
+impl Interface {
+    /// Whether the programs can read and write what it carries: InfiniBand has other headers.
+    pub fn carries_frames(&self) -> bool {
+        self.mac != Mac::ZERO || self.is_l3
+    }
+}
+
+/// One interface, if the kernel has it.
+pub async fn interface_named(name: &str) -> Option<Interface> {
+    let observer = Observer::open().ok()?;
+    let link = observer.handle.link().get().match_name(name.to_owned()).execute().try_next().await.ok()??;
+    Some(interface(&link)?.1)
+}
+
 /// The way to a node's VTEP address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Path {
@@ -60,7 +83,7 @@ pub struct Path {
     pub ifindex: u32,
     /// Link-layer address of that interface.
     pub source_mac: Mac,
-    /// Largest IP packet that interface sends, bytes.
+    /// Largest IP packet that gets there, bytes.
     pub mtu: u32,
     /// Link-layer address of the next hop.
     pub next_hop: Mac,
@@ -81,19 +104,38 @@ pub struct Facts {
     pub routes: BTreeMap<Subnet, Way>,
     /// Interfaces by which leaves what is sent from their addresses, whatever those routes say.
     pub gateways: BTreeSet<u32>,
+    /// Interfaces by which a route leads.
+    pub routed: BTreeSet<u32>,
+    /// Interfaces that have VLANs.
+    pub trunks: BTreeSet<u32>,
+    /// Interfaces that are bonds.
+    pub bonds: BTreeSet<u32>,
+    /// Is the anchor device one of an earlier version, which keeps its port for itself?
+    pub anchor_is_external: bool,
     /// The interface that encrypts.
     pub esp: Option<Device>,
 }
 
 impl Facts {
-    /// The interfaces beside the uplinks that have an address at which published ports answer.
+    /// With what only the listing before has. One that the kernel made during a change may lack any entry (`NLM_F_DUMP_INTR`).
+    fn or_as(mut self, before: Self) -> Self {
+        self.interfaces = before.interfaces.into_iter().chain(self.interfaces).collect();
+        self.addresses = before.addresses.into_iter().chain(self.addresses).collect();
+        self.routes = before.routes.into_iter().chain(self.routes).collect();
+        self.routed.extend(before.routed);
+        self.gateways.extend(before.gateways);
+        self.vxlan_ports.extend(before.vxlan_ports);
+        self
+    }
+
+    /// The interfaces beside the uplinks that have an address at which published ports answer, or a route.
     pub(super) fn devices<'a>(&'a self, node: &'a ThisNode) -> impl Iterator<Item = (&'a str, &'a Interface)> {
-        let numbers: BTreeSet<_> = node.published_on().iter().filter_map(|ip| self.addresses.get(ip)).collect();
+        let numbers = node.published_on().iter().filter_map(|ip| self.addresses.get(ip));
+        let numbers: BTreeSet<_> = numbers.chain(&self.routed).collect();
         let interfaces = self.interfaces.iter().map(|(name, interface)| (name.as_str(), interface));
         interfaces.filter(move |(name, interface)| {
             let is_uplink = node.uplinks.iter().any(|uplink| uplink == name);
-            let carries = interface.mac != Mac::ZERO || interface.is_l3;
-            numbers.contains(&interface.ifindex) && carries && !is_uplink
+            numbers.contains(&interface.ifindex) && interface.carries_frames() && !is_uplink
         })
     }
 }
@@ -103,6 +145,19 @@ pub struct Observer {
     handle: Handle,
     /// Drives the socket; ends with the observer.
     _driver: JoinSet<()>,
+    changes: Changes,
+    /// The last listing, without paths, and until when it holds if nothing is announced.
+    listed: (Facts, Instant),
+    /// Answers since then, by source and destination.
+    hops: BTreeMap<(Option<IpAddr>, IpAddr), Option<Hop>>,
+}
+
+/// Where a route leads first.
+#[derive(Clone, Copy)]
+struct Hop {
+    ifindex: u32,
+    address: IpAddr,
+    mtu: Option<u32>,
 }
 
 impl Observer {
@@ -115,47 +170,84 @@ impl Observer {
         let (connection, handle, _) = rtnetlink::new_connection().map_err(FactsError::Socket)?;
         let mut driver = JoinSet::new();
         driver.spawn(connection);
-        Ok(Self { handle, _driver: driver })
+        let changes = Changes::of_host().map_err(FactsError::Socket)?;
+        Ok(Self { handle, _driver: driver, changes, listed: (Facts::default(), Instant::now()), hops: BTreeMap::new() })
     }
 
     /// Looks at everything that `desired` depends on.
     ///
     /// # Errors
     /// A request failed.
-    pub async fn look(&self, desired: &Desired) -> Result<Facts, FactsError> {
-        let links = self.links().await?;
-        let interfaces: BTreeMap<_, _> = links.iter().filter_map(interface).collect();
-        let anchor = interfaces.get(anchor::NAME).map(|interface| interface.ifindex);
-        let others = links.iter().filter(|link| Some(link.header.index) != anchor);
-        let vxlan_ports = others.filter_map(vxlan_port).collect();
-        let neighbours = self.neighbours().await?;
-        let mut paths = BTreeMap::new();
-        for member in &desired.nodes {
-            let Some((ifindex, next_hop)) = self.route(member.vtep).await? else { continue };
-            let Some(source) = interfaces.values().find(|interface| interface.ifindex == ifindex) else { continue };
-            if source.is_l3 {
-                // The device itself knows who is at the other end.
-                let path = Path { ifindex, source_mac: Mac::ZERO, mtu: source.mtu, next_hop: Mac::ZERO };
-                paths.insert(member.vtep, path);
-                continue;
-            }
-            match neighbours.get(&(ifindex, next_hop)) {
-                Some(Neighbour { mac, fresh }) => {
-                    let path = Path { ifindex, source_mac: source.mac, mtu: source.mtu, next_hop: *mac };
-                    paths.insert(member.vtep, path);
-                    if !fresh {
-                        self.resolve(ifindex, next_hop).await?;
-                    }
-                }
-                None => self.resolve(ifindex, next_hop).await?,
+    pub async fn look(&mut self, desired: &Desired) -> Result<Facts, FactsError> {
+        let (mut facts, now) = (self.listed.0.clone(), Instant::now());
+        if self.changes.take() || self.listed.1 <= now {
+            self.hops.clear();
+            self.listed.1 = now;
+            let tasks = desired.endpoints.iter().filter_map(|endpoint| endpoint.link.as_deref()).collect();
+            self.listed.0 = self.list(&tasks).await?;
+            if self.changes.take() {
+                facts = self.listed.0.clone().or_as(facts);
+            } else {
+                (facts, self.listed.1) = (self.listed.0.clone(), now + REFRESH_INTERVAL);
             }
         }
-        let own = self.addresses().await?;
+        facts.paths = self.paths(desired, &facts).await?;
+        Ok(facts)
+    }
+
+    /// Looks at everything but the ways to nodes; `tasks` are the names of their links.
+    ///
+    /// # Errors
+    /// A request failed.
+    pub async fn list(&self, tasks: &BTreeSet<&str>) -> Result<Facts, FactsError> {
+        let (links, own) = (self.links().await?, self.addresses().await?);
         let addresses = own.iter().map(|own| (own.subnet.address, own.ifindex));
-        let addresses = addresses.filter(|(ip, _)| !ip.is_loopback()).collect();
-        let (routes, gateways) = routes::look(&self.handle, &own).await?;
-        let esp = links.iter().find_map(esp::device);
-        Ok(Facts { interfaces, paths, vxlan_ports, addresses, routes, gateways, esp })
+        let of_kind = |kind: LinkInfo| links.iter().filter(move |link| infos(link).any(|info| *info == kind));
+        let vlans = of_kind(LinkInfo::Kind(InfoKind::Vlan)).flat_map(|link| &link.attributes);
+        let mut facts = Facts {
+            interfaces: links.iter().filter_map(interface).collect(),
+            vxlan_ports: vxlan::ports(&self.handle, &links, tasks).await,
+            addresses: addresses.filter(|(ip, _)| !ip.is_loopback()).collect(),
+            trunks: vlans
+                .filter_map(|it| if let LinkAttribute::Link(lower) = it { Some(*lower) } else { None })
+                .collect(),
+            bonds: of_kind(LinkInfo::Kind(InfoKind::Bond)).map(|link| link.header.index).collect(),
+            anchor_is_external: links.iter().any(|link| name(link) == Some(anchor::NAME) && vxlan::is_external(link)),
+            esp: links.iter().find_map(esp::device),
+            ..Facts::default()
+        };
+        routes::look(&self.handle, &own, &mut facts).await?;
+        Ok(facts)
+    }
+
+    async fn paths(&mut self, desired: &Desired, facts: &Facts) -> Result<BTreeMap<IpAddr, Path>, FactsError> {
+        let (neighbours, mut paths, mut stale) = (self.neighbours().await?, BTreeMap::new(), BTreeSet::new());
+        let from = Some(desired.node.vtep).filter(|vtep| facts.addresses.contains_key(vtep));
+        let interfaces: BTreeMap<_, _> = facts.interfaces.values().map(|it| (it.ifindex, it)).collect();
+        for member in &desired.nodes {
+            let Some(Hop { ifindex, address, mtu }) = self.hop(from, member.vtep).await? else { continue };
+            let Some(source) = interfaces.get(&ifindex) else { continue };
+            let mtu = mtu.map_or(source.mtu, |mtu| mtu.min(source.mtu));
+            let path = |next_hop| (member.vtep, Path { ifindex, source_mac: source.mac, mtu, next_hop });
+            if source.is_l3 {
+                // The device itself knows who is at the other end.
+                paths.extend([path(Mac::ZERO)]);
+                continue;
+            }
+            let neighbour = neighbours.get(&(ifindex, address));
+            paths.extend(neighbour.map(|neighbour| path(neighbour.mac)));
+            stale.extend(neighbour.is_none_or(|neighbour| !neighbour.fresh).then_some((ifindex, address)));
+        }
+        for (ifindex, address) in stale {
+            // Its interface may be gone, or the table full: that node waits, and no other.
+            let _next_pass = self.resolve(ifindex, address).await;
+        }
+        Ok(paths)
+    }
+
+    /// Does a program of ours hang on the interface's clsact qdisc?
+    pub async fn is_on_clsact(&self, ifindex: u32) -> bool {
+        clsact::has_ours(&self.handle, ifindex).await
     }
 
     /// Looks at interfaces only.
@@ -166,11 +258,6 @@ impl Observer {
         let links = self.links().await?;
         let interfaces = links.iter().filter_map(interface).collect();
         Ok(Facts { interfaces, esp: links.iter().find_map(esp::device), ..Facts::default() })
-    }
-
-    /// Makes the anchor device if it is missing: see [`anchor`].
-    pub async fn ensure_anchor(&self, facts: &Facts, port: u16) {
-        anchor::ensure(&self.handle, facts, port).await;
     }
 
     /// Removes the anchor device.
@@ -228,15 +315,39 @@ impl Observer {
         Ok(neighbours)
     }
 
-    /// Interface and next hop of the route to an address; `None` if there is no route.
-    async fn route(&self, to: IpAddr) -> Result<Option<(u32, IpAddr)>, FactsError> {
-        let message = match to {
+    /// The first hop of the route to an address; `None` if there is no route.
+    async fn hop(&mut self, from: Option<IpAddr>, to: IpAddr) -> Result<Option<Hop>, FactsError> {
+        if let Some(known) = self.hops.get(&(from, to)) {
+            return Ok(*known);
+        }
+        let mut hop = self.route(from, to, RouteFlags::empty()).await?.and_then(|route| hop(&route, to));
+        if let Some(hop) = hop.as_mut().filter(|hop| hop.mtu.is_some()) {
+            // Only what the route was given counts. What the kernel has learnt may be of a process that dialled a published port
+            // there, and be less a tunnel already.
+            hop.mtu = self.route(from, to, RouteFlags::FibMatch).await?.as_ref().and_then(mtu);
+        }
+        self.hops.insert((from, to), hop);
+        Ok(hop)
+    }
+
+    async fn route(
+        &self,
+        from: Option<IpAddr>,
+        to: IpAddr,
+        flags: RouteFlags,
+    ) -> Result<Option<RouteMessage>, FactsError> {
+        let mut message = match to {
             IpAddr::V4(v4) => RouteMessageBuilder::<std::net::Ipv4Addr>::new().destination_prefix(v4, 32).build(),
             IpAddr::V6(v6) => RouteMessageBuilder::<std::net::Ipv6Addr>::new().destination_prefix(v6, 128).build(),
         };
+        message.header.flags = flags;
+        if let Some(from) = from {
+            message.header.source_prefix_length = message.header.destination_prefix_length;
+            message.attributes.push(RouteAttribute::Source(from.into()));
+        }
         let answer: Result<Vec<RouteMessage>, _> = self.handle.route().get(message).execute().try_collect().await;
         match answer {
-            Ok(routes) => Ok(routes.first().and_then(|route| hop(route, to))),
+            Ok(routes) => Ok(routes.into_iter().next()),
             // ENETUNREACH and its like: an answer, not a failure.
             Err(rtnetlink::Error::NetlinkError(_)) => Ok(None),
             Err(error) => Err(request("route")(error)),
@@ -264,13 +375,22 @@ pub(super) fn request(what: &'static str) -> impl Fn(rtnetlink::Error) -> FactsE
     move |source| FactsError::Request { what, source }
 }
 
+fn name(link: &LinkMessage) -> Option<&str> {
+    link.attributes.iter().find_map(|it| if let LinkAttribute::IfName(name) = it { Some(name.as_str()) } else { None })
+}
+
+fn infos(link: &LinkMessage) -> impl Iterator<Item = &LinkInfo> {
+    link.attributes
+        .iter()
+        .filter_map(|it| if let LinkAttribute::LinkInfo(all) = it { Some(all) } else { None })
+        .flatten()
+}
+
 fn interface(link: &LinkMessage) -> Option<(String, Interface)> {
-    let mut name = None;
     let is_l3 = has_no_header(link.header.link_layer_type);
     let mut interface = Interface { ifindex: link.header.index, mac: Mac::ZERO, mtu: 0, xdp_program: None, is_l3 };
     for attribute in &link.attributes {
         match attribute {
-            LinkAttribute::IfName(text) => name = Some(text.clone()),
             LinkAttribute::Address(bytes) => interface.mac = mac_of(bytes).unwrap_or(Mac::ZERO),
             LinkAttribute::Mtu(mtu) => interface.mtu = *mtu,
             LinkAttribute::Xdp(xdp) => {
@@ -282,7 +402,7 @@ fn interface(link: &LinkMessage) -> Option<(String, Interface)> {
             _ => {}
         }
     }
-    Some((name?, interface))
+    Some((name(link)?.to_owned(), interface))
 }
 
 /// The kinds of devices to which the kernel gives a packet without its link-layer header (`dev_is_mac_header_xmit`).
@@ -312,33 +432,42 @@ fn own(message: &AddressMessage) -> Option<Own> {
     })
 }
 
-/// The port of a VXLAN device; `None` for other interfaces.
-fn vxlan_port(link: &LinkMessage) -> Option<u16> {
-    link.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::LinkInfo(parts) => parts.iter().find_map(|part| match part {
-            LinkInfo::Data(InfoData::Vxlan(settings)) => settings.iter().find_map(|setting| match setting {
-                InfoVxlan::Port(port) => Some(*port),
-                _ => None,
-            }),
-            _ => None,
-        }),
-        _ => None,
-    })
-}
-
-fn hop(route: &RouteMessage, to: IpAddr) -> Option<(u32, IpAddr)> {
-    let (mut ifindex, mut next_hop) = (None, to);
+fn hop(route: &RouteMessage, to: IpAddr) -> Option<Hop> {
+    let (mut ifindex, mut address) = (None, to);
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Oif(index) => ifindex = Some(*index),
-            RouteAttribute::Gateway(RouteAddress::Inet(v4)) => next_hop = IpAddr::V4(*v4),
-            RouteAttribute::Gateway(RouteAddress::Inet6(v6)) => next_hop = IpAddr::V6(*v6),
+            RouteAttribute::Gateway(RouteAddress::Inet(v4)) => address = IpAddr::V4(*v4),
+            // The second is of an IPv4 route (RFC 8950).
+            RouteAttribute::Gateway(RouteAddress::Inet6(v6)) | RouteAttribute::Via(RouteVia::Inet6(v6)) => {
+                address = IpAddr::V6(*v6);
+            }
             _ => {}
         }
     }
-    Some((ifindex?, next_hop))
+    Some(Hop { ifindex: ifindex?, address, mtu: mtu(route) })
+}
+
+fn mtu(route: &RouteMessage) -> Option<u32> {
+    let metrics =
+        route.attributes.iter().filter_map(|it| if let RouteAttribute::Metrics(all) = it { Some(all) } else { None });
+    metrics.flatten().find_map(|metric| if let RouteMetric::Mtu(mtu) = metric { Some(*mtu) } else { None })
 }
 
 fn mac_of(bytes: &[u8]) -> Option<Mac> {
     Some(Mac { bytes: bytes.try_into().ok()? })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listing_that_a_change_has_cut_short_loses_nothing_and_brings_what_is_new() {
+        let listing = |of: &[(u8, u32)]| Facts {
+            addresses: of.iter().map(|(last, ifindex)| ([192, 0, 2, *last].into(), *ifindex)).collect(),
+            ..Facts::default()
+        };
+        assert_eq!(listing(&[(2, 9), (3, 9)]).or_as(listing(&[(1, 7), (2, 7)])), listing(&[(1, 7), (2, 9), (3, 9)]));
+    }
 }

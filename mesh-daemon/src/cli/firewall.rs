@@ -1,0 +1,58 @@
+//! `meshctl firewall`: keep clients from all published ports.
+
+use anyhow::Result;
+use clap::Subcommand;
+
+use super::client::Client;
+use super::listing::{Listing, json};
+use super::table::Output;
+use crate::api::wire;
+
+const PATH: &str = "/mesh/firewall";
+
+#[derive(Subcommand)]
+pub(super) enum Command {
+    /// Drop what these clients send to any published port, also in connections that they have.
+    Ban(Clients),
+    /// Make an exception from a wider ban: the longest prefix decides.
+    Admit(Clients),
+    /// Remove rules.
+    Rm(Clients),
+    /// List the rules that hold on this node.
+    Ls {
+        /// How to print.
+        #[arg(short, long, value_enum, default_value_t)]
+        output: Output,
+    },
+}
+
+#[derive(clap::Args)]
+pub(super) struct Clients {
+    /// Addresses or subnets.
+    #[arg(required = true)]
+    subnets: Vec<String>,
+    /// For the whole swarm, not this node alone; on a manager.
+    #[arg(long)]
+    all_nodes: bool,
+}
+
+pub(super) fn run(client: &Client, command: Command) -> Result<()> {
+    let (action, Clients { subnets, all_nodes }) = match command {
+        Command::Ban(clients) => ("ban", clients),
+        Command::Admit(clients) => ("admit", clients),
+        Command::Rm(clients) => ("remove", clients),
+        Command::Ls { output } => return list(client, output),
+    };
+    client
+        .post_empty(PATH, &wire::FirewallChange { subnets, action: action.to_owned(), all_nodes, ..Default::default() })
+}
+
+fn list(client: &Client, output: Output) -> Result<()> {
+    let rules: Vec<wire::FirewallRule> = client.get(PATH)?;
+    if output == Output::Json {
+        return json(&rules);
+    }
+    let mut listing = Listing::new(["SUBNET", "ACTION", "SCOPE"]);
+    rules.into_iter().for_each(|rule| listing.push([rule.subnet, rule.action, rule.scope]));
+    listing.print()
+}

@@ -1,0 +1,45 @@
+//! Says whether the kernel has announced a change, so that nothing is listed anew while none comes.
+
+use std::io;
+
+use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
+use nix::libc;
+
+/// Announcements that are read at once; the rest counts the next time.
+const MAX_BURST: usize = 4096;
+const ADDRESSES: [u32; 2] = [libc::RTNLGRP_IPV4_IFADDR, libc::RTNLGRP_IPV6_IFADDR];
+
+/// A subscription (rtnetlink(7)).
+pub struct Changes(Socket);
+
+impl Changes {
+    /// To addresses.
+    ///
+    /// # Errors
+    /// No netlink.
+    pub fn of_addresses() -> io::Result<Self> {
+        Self::of(&ADDRESSES)
+    }
+
+    /// To links, addresses, routes and rules.
+    pub(super) fn of_host() -> io::Result<Self> {
+        let routes =
+            [libc::RTNLGRP_IPV4_ROUTE, libc::RTNLGRP_IPV6_ROUTE, libc::RTNLGRP_IPV4_RULE, libc::RTNLGRP_IPV6_RULE];
+        Self::of(&[&ADDRESSES[..], &routes, &[libc::RTNLGRP_LINK]].concat())
+    }
+
+    fn of(groups: &[u32]) -> io::Result<Self> {
+        let mut socket = Socket::new(NETLINK_ROUTE)?;
+        socket.bind(&SocketAddr::new(0, groups.iter().map(|group| 1 << (group - 1)).sum()))?;
+        Ok(Self(socket))
+    }
+
+    /// Has any come since this was asked last? Announcements that were lost count too.
+    pub fn take(&self) -> bool {
+        let is_one = |_: &usize| {
+            let read = self.0.recv(&mut &mut [0_u8; 16][..], libc::MSG_DONTWAIT);
+            !read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+        };
+        (0..MAX_BURST).take_while(is_one).count() > 0
+    }
+}

@@ -1,0 +1,121 @@
+//! What the running kernel can do, found by trying: a distribution's 5.14 may have the BPF of 6.12.
+
+use std::io;
+use std::sync::OnceLock;
+
+use clap::ValueEnum;
+use mesh_common::node::helper;
+use netlink_sys::{Socket, protocols::NETLINK_GENERIC};
+
+use super::sys::{self, Instruction};
+
+/// Something that not every kernel has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Feature {
+    /// Compare-and-swap in programs (5.12; 5.18 on arm64). Nothing runs without.
+    #[value(hide = true)]
+    Atomics,
+    /// XDP on multi-buffer frames (5.18). Without it TC takes all traffic.
+    Xdp,
+    /// XDP redirects such frames (6.3). Without it TC takes uplinks with an MTU above 1500.
+    XdpJumbo,
+    /// TCX (6.6). Without it programs hang on clsact.
+    Tcx,
+    /// Decapsulation sets the protocol of a frame (6.3).
+    DecapL3,
+    /// Decapsulation clears the tunnel's offloads.
+    DecapL4,
+    /// Updates of checksums know IPv6 (6.16).
+    CsumIpv6,
+}
+
+/// What this process goes by.
+static PRESENT: OnceLock<Vec<Feature>> = OnceLock::new();
+
+/// Has this process do without some. Of no effect once anybody has asked for one.
+pub fn disable(unwanted: &[Feature]) {
+    if !unwanted.is_empty() {
+        PRESENT.get_or_init(|| probe_all(unwanted));
+    }
+}
+
+/// The value of the programs' constant `HELPERS`.
+pub(super) fn helpers() -> u32 {
+    let bits = [
+        (Feature::DecapL3, helper::DECAP_L3),
+        (Feature::DecapL4, helper::DECAP_L4),
+        (Feature::CsumIpv6, helper::CSUM_IPV6),
+    ];
+    bits.into_iter().filter(|(feature, _)| feature.is_present()).map(|(_, bit)| bit).sum()
+}
+
+/// The names of those that the kernel lacks, or that are disabled.
+pub fn missing() -> Vec<String> {
+    let missing = Feature::value_variants().iter().filter(|feature| !feature.is_present());
+    missing.filter_map(|feature| Some(feature.to_possible_value()?.get_name().to_owned())).collect()
+}
+
+fn probe_all(unwanted: &[Feature]) -> Vec<Feature> {
+    let wanted = Feature::value_variants().iter().copied().filter(|feature| !unwanted.contains(feature));
+    wanted.filter(|feature| feature.probe().unwrap_or(false)).collect()
+}
+
+/// Of linux/bpf.h.
+const PROG_TYPE_SCHED_CLS: u32 = 3;
+const PROG_TYPE_XDP: u32 = 6;
+const XDP_HAS_FRAGS: u32 = 1 << 5;
+const L4_CSUM_REPLACE: i32 = 11;
+const SKB_ADJUST_ROOM: i32 = 50;
+const ADJ_ROOM_MAC: i32 = 1;
+const DECAP_L3_IPV4: u32 = 1 << 7;
+
+/// Of RFC 9669: opcode, source and destination register, offset, constant.
+const EXIT: Instruction = (0x95, 0, 0, 0);
+const STORE_ON_STACK: Instruction = (0x7b, 0x0a, -8, 0);
+const CMPXCHG_ON_STACK: Instruction = (0xdb, 0x1a, -8, 0xf1);
+
+const fn set(register: u8, value: i32) -> Instruction {
+    (0xb7, register, 0, value)
+}
+
+impl Feature {
+    /// Whether the kernel has it. None is present to a process that may load no programs.
+    pub fn is_present(self) -> bool {
+        PRESENT.get_or_init(|| probe_all(&[])).contains(&self)
+    }
+
+    fn probe(self) -> io::Result<bool> {
+        let shrinks_with = |flag: u32| helper_takes(SKB_ADJUST_ROOM, [-50, ADJ_ROOM_MAC, flag.cast_signed(), 0]);
+        match self {
+            Self::Atomics => {
+                let program = [set(0, 0), set(1, 1), STORE_ON_STACK, CMPXCHG_ON_STACK, EXIT];
+                sys::load(PROG_TYPE_SCHED_CLS, 0, &program).map(|_| true)
+            }
+            Self::Xdp => sys::load(PROG_TYPE_XDP, XDP_HAS_FRAGS, &[set(0, 0), EXIT]).map(|_| true),
+            Self::XdpJumbo => has_netdev_family(),
+            Self::Tcx => sys::query_tcx().map(|()| true),
+            Self::DecapL3 => shrinks_with(DECAP_L3_IPV4),
+            Self::DecapL4 => shrinks_with(helper::DECAP_L4_UDP_FLAG),
+            Self::CsumIpv6 => helper_takes(L4_CSUM_REPLACE, [40, 0, 0, helper::IPV6_FLAG.cast_signed()]),
+        }
+    }
+}
+
+/// Calls a helper on an IPv4 frame. It refuses flags that it does not know.
+fn helper_takes(helper: i32, [a, b, c, d]: [i32; 4]) -> io::Result<bool> {
+    let program = [set(2, a), set(3, b), set(4, c), set(5, d), (0x85, 0, 0, helper), EXIT];
+    let mut frame = [0; 128];
+    frame[12..15].copy_from_slice(&[0x08, 0x00, 0x45]);
+    Ok(sys::run(&sys::load(PROG_TYPE_SCHED_CLS, 0, &program)?, &frame)? == 0)
+}
+
+/// A redirect would need two cards to be tried. It came with drivers' telling what XDP they do, by this family of generic netlink.
+fn has_netdev_family() -> io::Result<bool> {
+    const CONTROLLER: u16 = 0x10;
+    // The header of a request, the command `GETFAMILY`, and the attribute `FAMILY_NAME`.
+    let words: [u16; 12] = [32, 0, CONTROLLER, 1, 0, 0, 0, 0, 3, 0, 11, 2];
+    let request = [words.map(u16::to_le_bytes).as_flattened(), b"netdev\0\0"].concat();
+    let socket = Socket::new(NETLINK_GENERIC)?;
+    socket.send(&request, 0)?;
+    Ok(socket.recv_from_full()?.0.get(4..6) == Some(&CONTROLLER.to_le_bytes()))
+}

@@ -1,0 +1,97 @@
+//! On which ports processes of this node listen, by the tables of proc_net(5).
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+/// A socket that waits for others.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listening {
+    /// `tcp`, `tcp6`, `udp` or `udp6`.
+    pub table: &'static str,
+    /// What it is bound to.
+    pub address: IpAddr,
+    /// Its port.
+    pub port: u16,
+    /// The number by which its process's descriptor names it.
+    pub inode: u64,
+}
+
+/// States of include/net/tcp_states.h: of a TCP socket that listens, and of a UDP socket without a peer.
+const LISTEN: &str = "0A";
+const UNCONNECTED: &str = "07";
+
+/// All sockets of this network namespace that wait for others.
+pub fn listening() -> Vec<Listening> {
+    ["tcp", "tcp6", "udp", "udp6"].into_iter().flat_map(|table| listening_in("/proc/net", table)).collect()
+}
+
+/// Those of one table of a network namespace. A table that cannot be read has none.
+pub fn listening_in(folder: &str, table: &'static str) -> Vec<Listening> {
+    let file = fs::File::open(format!("{folder}/{table}"));
+    file.map(|file| parse(table, BufReader::new(file).lines().map_while(Result::ok))).unwrap_or_default()
+}
+
+fn parse(table: &'static str, lines: impl Iterator<Item = String>) -> Vec<Listening> {
+    let is_tcp = table.starts_with("tcp");
+    let row = |row: String| {
+        let words: Vec<&str> = row.split_whitespace().collect();
+        let (address, port) = words.get(1)?.rsplit_once(':')?;
+        let (address, port) = (address_of(address)?, u16::from_str_radix(port, 16).ok()?);
+        let waits = *words.get(3)? == if is_tcp { LISTEN } else { UNCONNECTED };
+        waits.then_some(Listening { table, address, port, inode: words.get(9)?.parse().ok()? })
+    };
+    // The first line says what is in which column. Listeners stand before connections, of which there may be a million.
+    lines.skip(1).map(row).take_while(|socket| socket.is_some() || !is_tcp).flatten().collect()
+}
+
+/// An address as the kernel prints it: 32 bits at a time, each in the order of the machine.
+fn address_of(text: &str) -> Option<IpAddr> {
+    let words = text.as_bytes().chunks(8).map(|word| {
+        let word = std::str::from_utf8(word).ok()?;
+        Some(u32::from_str_radix(word, 16).ok()?.to_ne_bytes())
+    });
+    let bytes = words.collect::<Option<Vec<_>>>()?.concat();
+    match <[u8; 4]>::try_from(bytes.as_slice()) {
+        Ok(v4) => Some(Ipv4Addr::from(v4).into()),
+        Err(_) => Some(Ipv6Addr::from(<[u8; 16]>::try_from(bytes.as_slice()).ok()?).to_canonical()),
+    }
+}
+
+/// Name and number of the process that has a socket.
+pub fn process_of(inode: u64) -> Option<String> {
+    let link = format!("socket:[{inode}]");
+    let has = |process: &fs::DirEntry| {
+        let descriptors = fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
+        let mut links = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
+        links.any(|target| target.as_os_str() == link.as_str())
+    };
+    let process = fs::read_dir("/proc").ok()?.flatten().find(has)?;
+    let name = fs::read_to_string(process.path().join("comm")).ok()?;
+    Some(format!("{} (process {})", name.trim(), process.file_name().to_string_lossy()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Listening, parse};
+
+    const TCP: &str = "\
+  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
+   0: 0100007F:F230 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1 0000000000000000 100 0
+   1: 0100007F:F231 0100007F:1F90 01 00000000:00000000 00:00000000 00000000     0        0 4712 1 0000000000000000 20 4
+";
+    const UDP6: &str = "\
+  sl  local_address                         remote_address                        st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode ref pointer drops
+  9: 00000000000000000000000000000000:FFFF 00000000000000000000000000000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 4713 2 0000000000000000 0
+";
+
+    #[test]
+    fn who_waits_for_others_is_told_from_who_has_a_peer() {
+        for (table, text, address, port, inode) in
+            [("tcp", TCP, "127.0.0.1", 62_000, 4711), ("udp6", UDP6, "::", 65_535, 4713)]
+        {
+            let found = parse(table, text.lines().map(str::to_owned));
+            assert_eq!(found, [Listening { table, address: address.parse().unwrap(), port, inode }]);
+        }
+    }
+}

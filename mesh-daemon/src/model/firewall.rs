@@ -1,0 +1,64 @@
+//! Who is kept from all published ports.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::cidr::Cidr;
+
+/// Rules of one node.
+pub const MAX_NODE_RULES: usize = 16_384;
+/// Rules of the swarm: each change sends all of them to every node.
+pub const MAX_SWARM_RULES: usize = 4096;
+
+/// What becomes of a client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Action {
+    /// Its packets are dropped.
+    Ban,
+    /// It is an exception from a wider ban.
+    Admit,
+}
+
+/// By subnet. The longest prefix decides; who is in none is admitted.
+pub type Rules = BTreeMap<Cidr, Action>;
+
+/// One command.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Change {
+    /// Without host bits.
+    pub subnets: Vec<Cidr>,
+    /// None removes their rules.
+    pub action: Option<Action>,
+}
+
+impl Change {
+    /// The rules after it.
+    ///
+    /// # Errors
+    ///
+    /// They would be more than `max`.
+    pub fn applied_to(&self, rules: &Rules, max: usize) -> Result<Rules, String> {
+        let mut rules = rules.clone();
+        for subnet in &self.subnets {
+            match self.action {
+                Some(action) => rules.insert(*subnet, action),
+                None => rules.remove(subnet),
+            };
+        }
+        if rules.len() > max {
+            return Err(format!("the firewall would have {} rules; the limit is {max}: ban subnets", rules.len()));
+        }
+        Ok(rules)
+    }
+}
+
+#[test]
+fn a_full_firewall_takes_changes_and_removals_but_no_new_rule() {
+    let change = |subnet: &str, action| Change { subnets: vec![subnet.parse().unwrap()], action };
+    let full = change("192.0.2.0/24", Some(Action::Ban)).applied_to(&Rules::new(), 1).unwrap();
+    assert!(change("192.0.2.0/25", Some(Action::Ban)).applied_to(&full, 1).unwrap_err().contains("the limit is 1"));
+    assert!(change("192.0.2.0/24", Some(Action::Admit)).applied_to(&full, 1).unwrap().values().eq([&Action::Admit]));
+    assert_eq!(change("192.0.2.0/24", None).applied_to(&full, 1), Ok(Rules::new()));
+}

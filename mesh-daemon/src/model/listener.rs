@@ -1,0 +1,46 @@
+//! Programs of nodes whose ports a service takes away: the packet path sees a packet before any socket does.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::node::{Node, NodeState};
+use super::service::{Protocol, PublishMode, ServiceSpec, port_label};
+
+/// Warnings of one answer.
+const MAX_WARNINGS: usize = 10;
+
+/// A socket of a node that others can reach.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Listener {
+    /// TCP or UDP.
+    pub protocol: Protocol,
+    /// Its port.
+    pub port: u16,
+    /// Who has it, for people.
+    pub program: String,
+}
+
+/// A line for each port that one of these services takes from a program. Who binds a port has seen to it.
+pub fn shadowed<'a>(
+    services: impl Iterator<Item = &'a ServiceSpec>,
+    nodes: impl Iterator<Item = &'a Node>,
+) -> Vec<String> {
+    let mut taken = BTreeMap::new();
+    for node in nodes.filter(|node| node.status.state != NodeState::Down) {
+        for Listener { protocol, port, program } in node.description.iter().flat_map(|it| &it.listeners) {
+            taken.entry((*protocol, *port)).and_modify(|(_, _, more)| *more += 1).or_insert((program, node.name(), 0));
+        }
+    }
+    let ports =
+        services.flat_map(|service| service.endpoint.ports.iter().map(move |port| (&service.annotations, port)));
+    let lines = ports.filter(|(_, port)| port.publish_mode == PublishMode::Ingress).filter_map(|(service, port)| {
+        let (name, number, protocol) = (&service.name, port.published_port, port.protocol.as_str());
+        let (program, node, more) = taken.get(&(port.protocol, number))?;
+        let more = if *more == 0 { String::new() } else { format!(" and from programs on {more} more") };
+        let line = format!("service {name} takes port {number}/{protocol} from {program} on node {node}{more}");
+        (!service.labels.contains_key(&port_label(number, "bind"))).then_some(line)
+    });
+    lines.take(MAX_WARNINGS).collect()
+}

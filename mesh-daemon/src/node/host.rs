@@ -1,0 +1,150 @@
+//! Follows the machine while the node is a member: its addresses, its MTUs and the ports of its programs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::settings::{PublishedAt, Settings};
+use super::wire::Book;
+use super::{NodeError, place};
+use crate::agent::{Host, Publishing};
+use crate::datapath::facts::Changes;
+use crate::datapath::sockets;
+use crate::model::assignment::Announcement;
+use crate::model::listener::Listener;
+use crate::model::service::Protocol;
+
+/// Between two looks for announcements of addresses.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Between two looks at everything, while none comes.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+/// Between two looks at sockets.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// Published ports answer for so long at an address that the node has lost: a card that was down for a moment has it again, and the
+/// kernel would reset its connections.
+const ADDRESS_STAYS: Duration = Duration::from_secs(10);
+/// A node moves to another address when it has had reason to for so long.
+const MOVE_DELAY: Duration = Duration::from_millis(1500);
+/// The lowest ports are told of.
+const MAX_LISTENERS: usize = 64;
+/// From this port on a socket may be a client's, or live for a moment: it counts when it is seen again.
+const EPHEMERAL: u16 = 32_768;
+
+/// The machine now. `flag` is `meshd node --published-at`.
+pub(super) async fn look(settings: &Settings, flag: Option<PublishedAt>, own: &[place::Own], uplink: &str) -> Host {
+    let (at, publishing) = match (flag, settings.swarm_published_at, settings.published_at) {
+        (Some(at), ..) => (at, Publishing::Everywhere),
+        (None, Some(PublishedAt::DataPath), _) => (PublishedAt::All, Publishing::AtUplink),
+        (None, None, PublishedAt::DataPath) => (PublishedAt::DataPath, Publishing::AsBeforeUpgrade),
+        (None, ..) => (PublishedAt::All, Publishing::Everywhere),
+    };
+    let interfaces: BTreeSet<_> = own.iter().filter(|own| !own.is_on_loopback).map(|own| &own.interface).collect();
+    let mut largest_mtu = place::ETHERNET_MTU;
+    for interface in interfaces {
+        largest_mtu = largest_mtu.max(place::mtu(interface).await.unwrap_or(0));
+    }
+    Host {
+        uplink: uplink.to_owned(),
+        mtu: place::mtu(uplink).await.unwrap_or(place::ETHERNET_MTU),
+        largest_mtu,
+        outside_mtu: place::outside_mtu().unwrap_or(u32::MAX),
+        addresses: place::published(own, uplink, at),
+        publishing,
+    }
+}
+
+/// Keeps what the agent and the managers know of addresses true, until the node has to move.
+pub(super) async fn follow(
+    book: Arc<Book>,
+    flag: Option<PublishedAt>,
+    host: watch::Sender<Host>,
+    announcement: watch::Sender<Announcement>,
+) -> NodeError {
+    let changes = Changes::of_addresses().ok();
+    let mut seen: BTreeMap<IpAddr, Instant> = BTreeMap::new();
+    let (mut due, mut moves_at, mut before) = (Instant::now(), None, None);
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let (now, settings) = (Instant::now(), book.settings());
+        let is_news = changes.as_ref().is_some_and(Changes::take) || before.as_ref() != Some(&settings);
+        if !is_news && now < due && moves_at.is_none() {
+            continue;
+        }
+        let Ok(own) = place::all_addresses() else { continue };
+        let moved = settings.clone().relocated(&own);
+        if (moved.advertise, moved.data_path) == (settings.advertise, settings.data_path) {
+            moves_at = None;
+        } else if *moves_at.get_or_insert(now + MOVE_DELAY) <= now {
+            return NodeError::Moved(settings.data_path);
+        }
+        // While the card is down, what was known of it counts.
+        let uplink = own.iter().find(|own| own.address == settings.data_path);
+        let uplink = uplink.map_or_else(|| host.borrow().uplink.clone(), |own| own.interface.clone());
+        let mut found = look(&settings, flag, &own, &uplink).await;
+        seen.extend(found.addresses.iter().chain([&settings.data_path]).map(|ip| (*ip, now)));
+        seen.retain(|_, at| now.duration_since(*at) < ADDRESS_STAYS);
+        found.addresses.extend(seen.keys().filter(|ip| own.iter().all(|own| own.address != **ip)));
+        let told = (found.addresses.clone(), place::subnets());
+        announcement.send_if_modified(|said| {
+            let is_new = (&said.addresses, &said.subnets) != (&told.0, &told.1);
+            (said.addresses, said.subnets) = told;
+            is_new
+        });
+        host.send_if_modified(|host| std::mem::replace(host, found) != *host);
+        (due, before) = (now + REFRESH_INTERVAL, Some(settings));
+    }
+}
+
+/// The sockets of the last scan by inode, with their programs as far as those were looked for.
+#[derive(Default)]
+pub(super) struct Scanner(BTreeMap<u64, Option<String>>);
+
+impl Scanner {
+    /// Who listens at other ports than those that the swarm has.
+    pub(super) async fn scan(&mut self, kept: Vec<(Protocol, u16)>) -> Vec<Listener> {
+        let before = std::mem::take(self);
+        let found;
+        (*self, found) = tokio::task::spawn_blocking(move || before.next(&kept)).await.unwrap_or_default();
+        found
+    }
+
+    fn next(mut self, kept: &[(Protocol, u16)]) -> (Self, Vec<Listener>) {
+        let (mut next, mut ports) = (Self::default(), BTreeMap::new());
+        for socket in sockets::listening().into_iter().filter(|socket| !socket.address.is_loopback()) {
+            let protocol = if socket.table.starts_with("tcp") { Protocol::Tcp } else { Protocol::Udp };
+            next.0.insert(socket.inode, None);
+            if !kept.contains(&(protocol, socket.port))
+                && (socket.port < EPHEMERAL || self.0.contains_key(&socket.inode))
+            {
+                ports.insert((socket.port, protocol), socket.inode);
+            }
+        }
+        let mut found = Vec::new();
+        for ((port, protocol), inode) in ports.into_iter().take(MAX_LISTENERS) {
+            let program = self.0.remove(&inode).flatten().or_else(|| sockets::process_of(inode));
+            let program = program.unwrap_or_else(|| "the kernel".to_owned());
+            next.0.insert(inode, Some(program.clone()));
+            found.push(Listener { protocol, port, program });
+        }
+        (next, found)
+    }
+
+    /// Keeps what managers know of them true.
+    pub(super) async fn follow(
+        mut self,
+        kept: impl Fn() -> Vec<(Protocol, u16)>,
+        announcement: watch::Sender<Announcement>,
+    ) -> NodeError {
+        loop {
+            sleep(SCAN_INTERVAL).await;
+            let found = self.scan(kept()).await;
+            announcement.send_if_modified(|said| {
+                std::mem::replace(&mut said.description.listeners, found) != said.description.listeners
+            });
+        }
+    }
+}

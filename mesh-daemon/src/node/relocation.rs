@@ -1,0 +1,76 @@
+//! A node whose address changes, by a new lease or a start in a cloud, goes on at the one that its interface has then.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::place::Own;
+use super::settings::Settings;
+
+/// An address that the user chose, and the interface that had it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Origin {
+    interface: String,
+    pub(super) address: IpAddr,
+}
+
+impl Settings {
+    /// As they are for a node that has these addresses.
+    pub(super) fn relocated(mut self, own: &[Own]) -> Self {
+        let (advertise, data_path) = (self.advertise, self.data_path);
+        self.advertise.set_ip(follow(advertise.ip(), &mut self.advertise_origin, own));
+        self.data_path = follow(data_path, &mut self.data_path_origin, own);
+        if self.listen.ip() == advertise.ip() {
+            self.listen.set_ip(self.advertise.ip());
+        } else if self.listen.ip() == data_path {
+            self.listen.set_ip(self.data_path);
+        }
+        for known in self.managers.iter_mut().filter(|known| known.address == advertise.to_string()) {
+            known.address = self.advertise.to_string();
+        }
+        self
+    }
+}
+
+/// The address that takes the place of `current`. Traffic of a private network never moves to a public address.
+fn follow(current: IpAddr, origin: &mut Option<Origin>, own: &[Own]) -> IpAddr {
+    let has = |address| own.iter().find(|own| own.address == address);
+    let chosen = origin.as_ref().map_or(current, |origin| origin.address);
+    let interface = origin.as_ref().map(|origin| &origin.interface);
+    let is_alike = |own: &&Own| Some(&own.interface) == interface && class(own.address) == class(chosen);
+    let Some(found) = has(chosen).or_else(|| has(current)).or_else(|| own.iter().find(is_alike)) else {
+        return current;
+    };
+    *origin = Some(Origin { interface: found.interface.clone(), address: chosen });
+    found.address
+}
+
+/// Whether it is of IPv4, and whether it is private.
+fn class(address: IpAddr) -> (bool, bool) {
+    match address {
+        IpAddr::V4(v4) => (true, v4.is_private()),
+        IpAddr::V6(v6) => (false, v6.is_unique_local()),
+    }
+}
+
+#[test]
+fn a_node_follows_its_interface_to_an_address_of_the_same_kind_and_returns_when_it_can() {
+    let (mut current, mut origin) = ("10.0.0.1".parse().unwrap(), None);
+    for (addresses, expected) in [
+        ("eth0=10.0.0.9 eth0=10.0.0.1", "10.0.0.1"),
+        ("eth1=10.1.0.1 eth0=198.51.100.1 eth0=fd00::1", "10.0.0.1"),
+        ("eth0=198.51.100.1 eth0=10.0.0.2", "10.0.0.2"),
+        ("br0=10.0.0.9 br0=10.0.0.2", "10.0.0.2"),
+        ("br0=10.0.0.3", "10.0.0.3"),
+        ("br0=10.0.0.3 br0=10.0.0.1", "10.0.0.1"),
+    ] {
+        let own = addresses.split(' ').filter_map(|own| own.split_once('='));
+        let own = own.map(|(name, ip)| Own {
+            interface: name.to_owned(),
+            address: ip.parse().unwrap(),
+            is_on_loopback: false,
+        });
+        current = follow(current, &mut origin, &own.collect::<Vec<_>>());
+        assert_eq!(current.to_string(), expected, "{addresses}");
+    }
+}
