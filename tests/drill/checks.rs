@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use harness::nodes::Nodes;
+use harness::Transport;
+use harness::clients::ask;
+use harness::nodes::{Node, Nodes};
 
 use crate::steps::Step;
-use crate::world::{NODES, World};
+use crate::world::{NODES, PORT, World};
 
 /// The packet paths of a busy machine agree within this time.
 pub(crate) const AGREE: Duration = Duration::from_secs(60);
@@ -45,6 +47,9 @@ fn slots_have_one_task(world: &mut World, _: &Step) -> Result<()> {
 
 fn tables_agree(world: &mut World, _: &Step) -> Result<()> {
     world.nodes.agree(world.at(NODES), AGREE)?;
+    // A node that has just joined or started has its maps some seconds before the kernel has taken its programs.
+    let answers = |node: &Node| ask(&world.nodes.bed.clients[0].ns, Transport::Tcp, node.host.ip4, PORT).is_ok();
+    world.nodes.until("all nodes answer", |nodes| Ok(nodes.nodes.iter().all(answers)))?;
     world.requests.end_excuses();
     Ok(())
 }

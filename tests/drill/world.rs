@@ -18,7 +18,7 @@ use crate::steps::{Kind, Step};
 /// Machines.
 pub(crate) const NODES: usize = 5;
 /// Where the service is asked.
-const PORT: u16 = 8080;
+pub(crate) const PORT: u16 = 8080;
 const IMAGE: &str = "whoami:drill";
 /// The disk of each node, in MiB.
 const DISK: u32 = 256;

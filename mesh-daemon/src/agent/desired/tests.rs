@@ -292,7 +292,7 @@ fn ports_that_do_not_fit_a_node_of_many_addresses_cost_the_largest_service_alone
             ports.map(|published_port| service::Port { published_port, ..Default::default() }).collect();
         picture.services.insert(id, service);
     }
-    facts.addresses = (1..=14).map(|last| [192, 0, 2, last].into()).collect();
+    facts.host.addresses = (1..=14).map(|last| [192, 0, 2, last].into()).collect();
     let (desired, left_out) = desired(&picture, &facts, &BTreeMap::new(), &Rumours::default(), 1);
     assert_eq!(desired.services.iter().map(|service| service.ports.len()).collect::<Vec<_>>(), [8191, 1]);
     assert_eq!(
