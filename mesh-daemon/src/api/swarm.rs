@@ -228,11 +228,11 @@ async fn manager_leaves(api: &Shared, own: Option<NodeId>) -> Error {
 /// How many managers there are, and how many of them answer.
 pub(super) fn managers(view: &Tables) -> (usize, usize) {
     let managers = || view.nodes().iter().filter(|node| node.role == Role::Manager);
-    let is_silent = |node: &&Arc<Node>| {
-        let manager = node.manager.as_ref();
-        manager.is_some_and(|manager| manager.reachability == Reachability::Unreachable)
-    };
-    (managers().count(), managers().count() - managers().filter(is_silent).count())
+    (managers().count(), managers().filter(|node| !is_unreachable(node)).count())
+}
+
+pub(super) fn is_unreachable(node: &Node) -> bool {
+    node.manager.as_ref().is_some_and(|manager| manager.reachability == Reachability::Unreachable)
 }
 
 pub(super) async fn update(State(api): Api, params: Params, body: Body) -> Result<StatusCode, Error> {

@@ -218,7 +218,9 @@ fn swarm_info(api: &Shared) -> wire::SwarmInfo {
     info.nodes = view.nodes().len() as u64;
     info.managers = managers as u64;
     info.cluster = view.cluster().map(|cluster| convert::cluster(cluster, Tokens::Hidden));
-    info.warnings = warnings(managers, answering);
+    // Who has no vote yet and does not answer costs the others nothing.
+    let silent = view.nodes().iter().filter(|node| super::swarm::is_unreachable(node) && api.cluster.has_vote(node.id));
+    info.warnings = warnings(answering + silent.count(), answering);
     info.warnings.extend(super::problems::warnings(api, &view));
     info
 }

@@ -210,11 +210,14 @@ fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Tas
 }
 
 /// A task leaves a node where it is not to be in the order in which its service changes: with `start-first` it
-/// stays until another runs.
+/// stays until another runs, or has found no node.
 fn leave(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task, plan: &mut Plan) {
     let others = || slot.live().filter(|other| other.id != task.id);
     let starts_first = service.spec.update().order == UpdateOrder::StartFirst && !service.spec.mode.is_job();
-    if others().any(|other| other.status.state == TaskState::Running) || (others().next().is_some() && !starts_first) {
+    let has_no_node = |other: &Task| other.status.state == TaskState::Pending && !other.status.err.is_empty();
+    if others().any(|other| other.status.state == TaskState::Running || has_no_node(other))
+        || (others().next().is_some() && !starts_first)
+    {
         plan.steps.push(Step::Want { task: task.id, state: TaskState::Shutdown });
     } else if others().next().is_none() {
         if starts_first {

@@ -96,7 +96,9 @@ fn place(
     let preferences = &first.spec.placement.preferences;
     let rank = |place: usize, candidate: &Candidate| -> Rank {
         let failed = failures.too_many(candidate.node.id, first.service_id, first.spec_version, now);
-        (failed, candidate.tasks_of(first.service_id), candidate.tasks, place)
+        let is_full =
+            candidate.node.reported_problems().any(|problem| problem.kind == crate::model::problem::DISK_FULL);
+        (failed || is_full, candidate.tasks_of(first.service_id), candidate.tasks, place)
     };
     let filters = Filters::new(first);
     let mut spread = Spread::new();

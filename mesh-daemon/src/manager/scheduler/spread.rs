@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use crate::model::node::Node;
 use crate::model::resources::Preference;
 
-/// The order of nodes: those where the service failed last, then few tasks of the service, then few
+/// The order of nodes: those where the service failed or the disk is full last, then few tasks of the service, then few
 /// tasks, then by place in the list, so that the same input gives the same spread.
 pub(super) type Rank = (bool, u64, u64, usize);
 

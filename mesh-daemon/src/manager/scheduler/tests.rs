@@ -10,6 +10,7 @@ use crate::model::constraint::{Constraint, InvalidConstraint};
 use crate::model::id::{NodeId, ServiceId, TaskId};
 use crate::model::meta::Version;
 use crate::model::node::{Availability, Node, NodeDescription, NodeState, Role};
+use crate::model::problem::{DISK_FULL, Problem};
 use crate::model::resources::{GenericResource, Platform, Preference, Resources};
 use crate::model::service::{Endpoint, Port, PublishMode};
 use crate::model::state::TaskState;
@@ -208,6 +209,13 @@ fn a_node_where_the_service_keeps_failing_comes_last_for_a_while() {
     };
     assert_eq!(placed(now), BTreeMap::from([(2, 3)]));
     assert_eq!(placed(now + Duration::from_secs(301)), BTreeMap::from([(1, 2), (2, 1)]));
+}
+
+#[test]
+fn a_node_whose_disk_is_full_comes_last() {
+    let mut full = node(1);
+    full.description.as_mut().unwrap().problems.push(Problem::new(DISK_FULL, ""));
+    assert_eq!(counts(&run(&mut candidates([full, node(2)]), &tasks(3, |_| ()))), BTreeMap::from([(2, 3)]));
 }
 
 #[test]

@@ -159,6 +159,9 @@ fn a_drained_node_is_emptied_and_keeps_others_running() {
         world.on_node(2, |node| node.spec.availability = Availability::Drain);
         world.pass_time(0.2);
         assert_eq!(world.on_nodes(), BTreeMap::from([(1, 4)]), "{order:?}");
+        world.on_node(1, |node| node.spec.availability = Availability::Drain);
+        world.pass_time(0.2);
+        assert_eq!(world.on_nodes(), BTreeMap::new(), "{order:?}, with no node left");
     }
 }
 
