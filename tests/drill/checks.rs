@@ -48,7 +48,11 @@ fn slots_have_one_task(world: &mut World, _: &Step) -> Result<()> {
 fn tables_agree(world: &mut World, _: &Step) -> Result<()> {
     world.nodes.agree(world.at(NODES), AGREE)?;
     // A node that has just joined or started has its maps some seconds before the kernel has taken its programs.
-    let answers = |node: &Node| ask(&world.nodes.bed.clients[0].ns, Transport::Tcp, node.host.ip4, PORT).is_ok();
+    // Its daemon is not ready before, as a service manager would hear.
+    let answers = |node: &Node| {
+        let is_ready = node.log().is_ok_and(|log| log.rfind("native XDP") > log.rfind("ready socket="));
+        is_ready && ask(&world.nodes.bed.clients[0].ns, Transport::Tcp, node.host.ip4, PORT).is_ok()
+    };
     world.nodes.until("all nodes answer", |nodes| Ok(nodes.nodes.iter().all(answers)))?;
     world.requests.end_excuses();
     Ok(())
@@ -69,7 +73,7 @@ fn writes_stay(world: &mut World, _: &Step) -> Result<()> {
 }
 
 fn tasks_stay(world: &mut World, step: &Step) -> Result<()> {
-    let now = world.identities()?;
+    let now = world.identities(NODES)?;
     let killed: Vec<_> = world.tasks.difference(&now).filter(|(_, node)| !step.may_end_tasks_of(node)).collect();
     let history = || world.nodes.docker(world.at(NODES), &["service", "ps", "--no-trunc", "web"]);
     ensure!(killed.is_empty(), "{killed:?}\n{}", history()?);

@@ -62,7 +62,7 @@ impl World {
         let (managers, folder) = ((0..3).collect(), tempfile::tempdir()?);
         let mut world =
             Self { nodes, managers, requests, replicas, tasks: BTreeSet::new(), written: Vec::new(), folder };
-        world.tasks = world.identities()?;
+        world.tasks = world.identities(NODES)?;
         Ok(world)
     }
 
@@ -79,9 +79,10 @@ impl World {
         format!("node{}", at + 1)
     }
 
-    pub(crate) fn identities(&self) -> Result<BTreeSet<(String, String)>> {
+    /// As a manager says that is not this node.
+    pub(crate) fn identities(&self, but: usize) -> Result<BTreeSet<(String, String)>> {
         let wanted = ["service", "ps", "web", "--format", "{{.ID}} {{.Node}}", "--filter", "desired-state=running"];
-        let tasks = self.nodes.docker(self.at(NODES), &wanted)?;
+        let tasks = self.nodes.docker(self.at(but), &wanted)?;
         Ok(tasks.lines().filter_map(|line| line.split_once(' ')).map(|(id, node)| (id.into(), node.into())).collect())
     }
 
@@ -144,7 +145,7 @@ impl World {
         }
         self.node(node)?.kill_tasks()?;
         self.write_during(other, Duration::from_secs(step.much))?;
-        let are_replaced = |_: &Nodes| Ok(self.identities()?.intersection(&self.tasks).all(|(_, at)| *at != name));
+        let are_replaced = |_: &Nodes| Ok(self.identities(node)?.intersection(&self.tasks).all(|(_, at)| *at != name));
         self.nodes.until("its tasks are replaced", are_replaced)?;
         if step.kind == Kind::OutOfMemory { self.node(node)?.start() } else { Ok(()) }
     }
