@@ -117,6 +117,8 @@ pub mod service_flag {
     pub const ROUND_ROBIN: u16 = 4;
     /// A new flow goes to the less busy of two backends.
     pub const LEAST_CONNECTIONS: u16 = 8;
+    /// Clients must come by the interface that has the address they dial (RFC 1122 section 3.3.4.2).
+    pub const STRONG_HOST: u16 = 16;
     /// The node that is dialled remembers what it chose.
     pub const REMEMBERED: u16 = CLIENT_AFFINITY | ROUND_ROBIN | LEAST_CONNECTIONS;
 }
@@ -142,9 +144,12 @@ impl GuestPrefix {
     /// How many bits there are.
     pub const WHOLE: u32 = Self::OF_LIST + Prefix::WHOLE;
 
-    /// All who send from an address of this prefix, in a list.
-    pub const fn new(list: u16, prefix: Prefix) -> Self {
-        Self { bits: Self::OF_LIST + prefix.bits, guest: Guest { list: list as u32, addr: prefix.addr } }
+    /// With the index of an interface, the list of its addresses: see [`service_flag::STRONG_HOST`].
+    pub const INTERFACE: u32 = 1 << 31;
+
+    /// All addresses of this prefix, in a list.
+    pub const fn new(list: u32, prefix: Prefix) -> Self {
+        Self { bits: Self::OF_LIST + prefix.bits, guest: Guest { list, addr: prefix.addr } }
     }
 }
 

@@ -10,8 +10,9 @@ use mesh_common::endpoint::{Endpoint, Link};
 use mesh_common::flow::{FlowKey, state};
 use mesh_common::header::{EthEnds, EthHeader, proto};
 use mesh_common::maglev;
+use mesh_common::node::{NodeConfig, node_flag};
 use mesh_common::parse::{self, Ip, Transport};
-use mesh_common::service::{Backend, Run, Service, ServiceKey, Slot, service_flag};
+use mesh_common::service::{Backend, GuestPrefix, Run, Service, ServiceKey, Slot, service_flag};
 
 use crate::local::{self, Origin, Task};
 use crate::packet::Packet;
@@ -138,15 +139,23 @@ impl Dial {
     #[inline(always)]
     pub(crate) fn admit(&self) -> Result<(), DropReason> {
         let list = self.service.guests;
-        if list != 0 && !maps::is_admitted(list, self.ip.src) { Err(DropReason::NotAdmitted) } else { Ok(()) }
+        if list != 0 && !maps::is_admitted(list.into(), self.ip.src) { Err(DropReason::NotAdmitted) } else { Ok(()) }
     }
 
-    /// Does the node's firewall keep who sends from all published ports?
-    ///
-    /// A function of its own in the kernel too: see `verdict`.
-    #[inline(never)]
-    pub(crate) fn is_banned(&self) -> bool {
-        !maps::is_admitted(0, self.ip.src)
+    /// May a client outside come in at all, and by this interface?
+    #[inline(always)]
+    pub(crate) fn enter(&self, config: &NodeConfig) -> Result<(), DropReason> {
+        if config.flags & node_flag::FIREWALL != 0 && !is_listed(0, &self.ip.src) {
+            return Err(DropReason::Banned);
+        }
+        let by = self.origin.number;
+        if self.service.flags & service_flag::STRONG_HOST != 0
+            && (by != config.uplink || self.ip.dst != config.vtep)
+            && !is_listed(GuestPrefix::INTERFACE | by, &self.ip.dst)
+        {
+            return Err(DropReason::NotAdmitted);
+        }
+        self.admit()
     }
 
     /// Sends the packet to the backend that its flow belongs to, or refuses it.
@@ -345,4 +354,10 @@ impl Dial {
         }
         local::hand_over(packet, self).outcome()
     }
+}
+
+/// A function of its own in the kernel too: see `verdict`.
+#[inline(never)]
+fn is_listed(list: u32, addr: &Addr) -> bool {
+    maps::is_admitted(list, *addr)
 }

@@ -272,8 +272,7 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, dial: &mut Dial)
         let number = if is_sole { config.uplink } else { here };
         dial.origin = Origin { bits: state::PUBLISHED | state::HERE, number };
         dial.back = Back::Interface(here);
-        let is_banned = config.flags & node_flag::FIREWALL != 0 && dial.is_banned();
-        if let Err(reason) = if is_banned { Err(DropReason::Banned) } else { dial.admit() } {
+        if let Err(reason) = dial.enter(config) {
             return if dial.is_of_process(packet) { Ok(Step::Pass) } else { Err(reason) };
         }
         return Ok(Step::Balance);

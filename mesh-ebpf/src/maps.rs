@@ -164,10 +164,8 @@ pub(crate) fn service(key: &ServiceKey) -> Option<&'static Service> {
 
 /// May this address dial what has this list?
 #[inline(always)]
-pub(crate) fn is_admitted(list: u16, addr: Addr) -> bool {
-    GUESTS
-        .get(&Key::new(GuestPrefix::WHOLE, Guest { list: u32::from(list), addr: PackedAddr::new(addr) }))
-        .is_some_and(|may| *may != 0)
+pub(crate) fn is_admitted(list: u32, addr: Addr) -> bool {
+    GUESTS.get(&Key::new(GuestPrefix::WHOLE, Guest { list, addr: PackedAddr::new(addr) })).is_some_and(|may| *may != 0)
 }
 
 /// A slot of a service.

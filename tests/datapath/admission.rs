@@ -94,6 +94,7 @@ fn a_port_answers_only_where_it_is_bound() {
         (Bind::from("192.0.2.1".to_owned()), [true, false]),
         (Bind::from("2001:db8::/64".to_owned()), [false, true]),
         (Bind::from("uplink".to_owned()), [true, true]),
+        (Bind::from("0.0.0.0".to_owned()), [true, false]),
         (Bind::from("eth9".to_owned()), [false, false]),
     ];
     for (bind, answers) in rows {
@@ -106,5 +107,14 @@ fn a_port_answers_only_where_it_is_bound() {
             let ask = udp(&*at(&family.client(7), 1), &*at(&family.node(0), 5353)).macs(CLIENT_MAC, uplink_mac(0));
             check(&site.nodes[0], BULK, &format!("{bind:?} {family:?}"), ask, &left_to_the_host(BULK));
         }
+    }
+}
+
+#[test]
+fn a_port_that_is_bound_to_an_interface_takes_nobody_who_comes_by_another() {
+    for (bind, action) in [("uplink", Action::Drop), ("192.0.2.1", Action::Redirect)] {
+        let site = site(|port| port.bind = vec![Bind::from(bind.to_owned())]);
+        let ask = udp("198.51.100.7:1", "192.0.2.1:5353").macs(CLIENT_MAC, uplink_mac(0)).build();
+        assert_eq!(site.nodes[0].run(Hook::Bulk(crate::world::UPLINK + 2), &ask).unwrap().action, action, "{bind}");
     }
 }

@@ -125,7 +125,8 @@ impl Nodes {
         for (number, node) in others.iter().enumerate() {
             let role = if number + 1 < managers { "manager" } else { "worker" };
             let token = first.docker(&["swarm", "join-token", "-q", role])?;
-            node.docker(&["swarm", "join", "--token", token.trim(), &format!("{}:2377", first.host.ip4)])?;
+            let (own, manager) = (node.host.ip4.to_string(), format!("{}:2377", first.host.ip4));
+            node.docker(&["swarm", "join", "--token", token.trim(), "--advertise-addr", &own, &manager])?;
         }
         Ok(())
     }
@@ -401,7 +402,7 @@ impl Node {
         let shown = self.host.ns.run(["ip", "-json", "link", "show"])?;
         let links: Vec<Value> = serde_json::from_str(&shown.stdout).context("parsing ip -json link")?;
         let names = links.iter().filter_map(|link| link["ifname"].as_str());
-        Ok(names.filter(|name| !["lo", self.host.uplink].contains(name)).map(str::to_owned).collect())
+        Ok(names.filter(|name| !["lo", "eth1", self.host.uplink].contains(name)).map(str::to_owned).collect())
     }
 
     /// Does its daemon run?

@@ -80,6 +80,7 @@ impl PacketPath {
                 let robbed = datapath.as_ref().and_then(Datapath::robbed);
                 self.robbed.send_if_modified(|was| std::mem::replace(was, robbed) != robbed);
                 self.shown.put_places(datapath.as_ref().map(Datapath::fill).unwrap_or_default());
+                self.shown.put_path_mtu(datapath.as_ref().and_then(Datapath::path_mtu));
                 failures = if done.is_ok() { 0 } else { failures.saturating_add(1) };
                 let lasting = done.as_ref().err().filter(|_| failures >= MAX_FAILURES);
                 self.shown.put_datapath_failure(lasting.map(|error| chain(error)));

@@ -48,6 +48,9 @@ pub trait Managers: Send + Sync {
     fn link(&self, address: &str) -> Result<Link, Refusal>;
 }
 
+/// Nodes that are asked in one round beside the managers that are known: each may keep those waiting.
+const GUESSES: usize = 2;
+
 /// What the session tells the rest of the agent.
 #[derive(Debug)]
 pub(super) enum Told {
@@ -92,10 +95,12 @@ impl Session {
         loop {
             // Managers would give it tasks that nobody reaches.
             let managers = if self.managers.is_in_place() { self.managers.known() } else { Vec::new() };
-            for manager in &managers {
+            let guesses = if self.shown.cut_off().is_some() { self.guesses(&managers) } else { Vec::new() };
+            for manager in managers.iter().chain(&guesses) {
                 let began = tokio::time::Instant::now();
                 let refusal = match self.once(manager).await {
                     Ok(()) => "the session ended".to_owned(),
+                    Err(_) if !self.managers.known().contains(manager) && guesses.contains(manager) => said.clone(),
                     Err(refusal) => {
                         self.strange += u32::from(refusal.is_of_a_stranger());
                         if refusal.is_of_removed() || self.strange >= STRANGE {
@@ -105,6 +110,7 @@ impl Session {
                     }
                 };
                 self.leader.send_replace(None);
+                self.shown.lose_session();
                 if self.told.is_closed() {
                     return;
                 }
@@ -120,6 +126,16 @@ impl Session {
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(BACKOFF.1);
         }
+    }
+
+    /// Some other nodes: all managers may have been replaced while this one was away.
+    fn guesses(&self, known: &[String]) -> Vec<String> {
+        let Some(port) = known.iter().find_map(|address| address.rsplit(':').next()?.parse().ok()) else {
+            return Vec::new();
+        };
+        let others = self.shown.members().into_iter().filter_map(|member| member.gossip);
+        let others = others.map(|at| std::net::SocketAddr::new(at.ip(), port).to_string());
+        rand::seq::IteratorRandom::sample(others.filter(|address| !known.contains(address)), &mut rand::rng(), GUESSES)
     }
 
     async fn once(&mut self, manager: &str) -> Result<(), Refusal> {
@@ -184,6 +200,7 @@ impl Session {
                 *heartbeat = tokio::time::interval(Duration::from_millis(heartbeat_ms.max(100).into()));
                 self.leader.send_replace(Some(Arc::new(link.clone())));
                 self.shown.put_removed(false);
+                self.shown.gain_session();
                 self.strange = 0;
                 return Ok(());
             }

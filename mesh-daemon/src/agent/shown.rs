@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
+use tokio::time::{Duration, Instant};
 
 use super::desired::{self, LeftOut};
 use crate::datapath::desired::Subnet;
@@ -12,6 +13,9 @@ use crate::model::firewall::Rules;
 use crate::model::id::{NetworkId, ServiceId, TaskId};
 use crate::model::service::{Protocol, PublishMode};
 use crate::model::task::Task;
+
+/// A change of leaders takes less.
+const CUT_OFF: Duration = Duration::from_secs(10);
 
 /// Places in a map of the packet path: its name, how many are taken, how many there are.
 pub type Places = (&'static str, usize, u32);
@@ -22,11 +26,14 @@ pub struct Shown {
     /// What managers told last.
     pub(super) picture: Arc<Mutex<Picture>>,
     places: Arc<Mutex<Vec<Places>>>,
+    path_mtu: Arc<Mutex<Option<u32>>>,
     left_out: Arc<Mutex<LeftOut>>,
     datapath_failure: Arc<Mutex<Option<String>>>,
     removed: Arc<watch::Sender<bool>>,
     /// Links of tasks that packets find, and whether those to a service do; None until the packet path follows this daemon.
     linked: Arc<watch::Sender<Option<BTreeMap<String, bool>>>>,
+    /// Since when the node has no session with the leader.
+    cut_off: Arc<Mutex<Option<Instant>>>,
     /// Services that have ports.
     pub(super) publishing: Arc<watch::Sender<BTreeSet<ServiceId>>>,
     /// Who is banned and who is admitted, as packets find it; None until the packet path follows this agent.
@@ -57,6 +64,21 @@ impl Shown {
 
     pub(super) fn put_datapath_failure(&self, why: Option<String>) {
         *lock(&self.datapath_failure) = why;
+    }
+
+    /// A warning, if the node has had no session with the leader for a while.
+    #[must_use]
+    pub fn cut_off(&self) -> Option<String> {
+        let since = lock(&self.cut_off).filter(|since| since.elapsed() > CUT_OFF)?.elapsed().as_secs();
+        Some(format!("this node has not reached the leader of its swarm for {since} s: see `meshctl doctor`"))
+    }
+
+    pub(super) fn lose_session(&self) {
+        lock(&self.cut_off).get_or_insert_with(Instant::now);
+    }
+
+    pub(super) fn gain_session(&self) {
+        *lock(&self.cut_off) = None;
     }
 
     /// A task of this node.
@@ -112,6 +134,7 @@ impl Shown {
     pub fn end(&self) {
         self.put_removed(false);
         self.firewall.send_replace(None);
+        self.gain_session();
         self.put_datapath_failure(None);
         // The next agent may be of another swarm.
         lock(&self.picture).members.clear();
@@ -159,6 +182,16 @@ impl Shown {
         let is_so = |now: &[Vec<Subnet>; 2]| *now == desired::firewall(&rules.borrow());
         // The sender lives as long as this does.
         let _enforced = self.firewall.subscribe().wait_for(|now| now.as_ref().is_none_or(is_so)).await.is_ok();
+    }
+
+    /// The size of packets that reach every node.
+    #[must_use]
+    pub fn path_mtu(&self) -> Option<u32> {
+        *lock(&self.path_mtu)
+    }
+
+    pub(super) fn put_path_mtu(&self, mtu: Option<u32>) {
+        *lock(&self.path_mtu) = mtu;
     }
 
     pub(super) fn put_places(&self, places: Vec<Places>) {

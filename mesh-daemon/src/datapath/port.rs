@@ -31,6 +31,9 @@ pub struct Port {
     /// It answers at no IPv6 address.
     #[serde(skip)]
     pub is_ipv4_only: bool,
+    /// Clients must come by the interface that has the address they dial, also where `bind` names none.
+    #[serde(skip)]
+    pub is_strong_host: bool,
 }
 
 /// A transport protocol.
@@ -50,13 +53,15 @@ pub enum Protocol {
 pub enum Bind {
     /// Those of a subnet, or one address.
     Subnet(Subnet),
-    /// Those of an interface.
+    /// Those of an interface, for clients that come by it.
     Interface(String),
 }
 
 impl From<String> for Bind {
     fn from(text: String) -> Self {
-        Subnet::or_host(&text).map_or(Self::Interface(text), Self::Subnet)
+        // As for a socket, 0.0.0.0 is all of IPv4.
+        let any = text.parse().ok().filter(IpAddr::is_unspecified).map(|address| Subnet { address, bits: 0 });
+        any.or_else(|| Subnet::or_host(&text)).map_or(Self::Interface(text), Self::Subnet)
     }
 }
 

@@ -87,6 +87,8 @@ pub struct Datapath {
     /// Uplinks whose driver refused XDP, and why it is not tried on others.
     xdp_refused: BTreeSet<u32>,
     xdp_ruled_out: BTreeMap<u32, &'static str>,
+    /// Cards on whose clsact qdisc our filters were seen.
+    on_clsact: BTreeSet<u32>,
     anchor: Anchor,
     path_mtus: PathMtus,
     /// The programs on interfaces that were wanted when superfluous ones were last removed.
@@ -151,6 +153,7 @@ impl Datapath {
             uplinks: desired.node.uplinks.clone(),
             xdp_refused: BTreeSet::new(),
             xdp_ruled_out: BTreeMap::new(),
+            on_clsact: BTreeSet::new(),
             anchor: Anchor::default(),
             path_mtus: PathMtus::default(),
             in_force: BTreeSet::new(),
@@ -312,7 +315,22 @@ impl Datapath {
                 self.attach_one(program, target(attach::LOOPBACK, interface))?;
             }
         }
+        self.miss_filters().await;
         self.detach(facts, &wanted).await
+    }
+
+    /// Scripts that shape traffic begin by removing a card's qdiscs, and our filters go with them.
+    async fn miss_filters(&mut self) {
+        let cards =
+            self.attached.keys().filter(|(program, _)| self.tc.uses_clsact() && *program == attach::UNDERLAY_BULK);
+        for ifindex in cards.map(|(_, ifindex)| *ifindex).collect::<Vec<_>>() {
+            if self.observer.is_on_clsact(ifindex).await {
+                self.on_clsact.insert(ifindex);
+            } else if self.on_clsact.remove(&ifindex) {
+                warn!(ifindex, "the TC programs of an interface are gone; they are attached anew");
+                self.attached.retain(|(program, at), _| *at != ifindex || *program == attach::UNDERLAY);
+            }
+        }
     }
 
     /// Takes programs off what is not wanted any more, and off the hook that another mode used.
@@ -379,6 +397,11 @@ impl Datapath {
     /// What should be and is not yet.
     pub fn waiting(&self) -> &[Waiting] {
         &self.waiting
+    }
+
+    /// The size of packets that reach every node, from routes and from errors of routers.
+    pub fn path_mtu(&self) -> Option<u32> {
+        self.tables.nodes.values().map(|node| node.mtu).filter(|mtu| *mtu != 0).min()
     }
 
     /// How full the maps of configuration are: name, places taken, places.

@@ -1,23 +1,62 @@
-//! Rules of the host's firewall that published ports pass by: XDP and TC take a packet before netfilter sees it.
+//! Where the host's firewall and the packet path do not see each other: XDP and TC take a packet before netfilter does.
 
 use std::process::Command;
 
 use super::Finding;
 
-/// A warning, if there are such rules. May block.
-pub fn bypassed() -> Option<Finding> {
-    let listed = |program: &str, arguments: &[&str]| {
-        let output = Command::new(program).args(arguments).output();
-        output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
-    };
-    let of_iptables = |program| of_iptables(&listed(program, &[]));
-    let chain = of_nft(&listed("nft", &["--terse", "list", "ruleset"]))
-        .or_else(|| ["iptables-save", "ip6tables-save", "iptables-legacy-save"].into_iter().find_map(of_iptables))?;
-    Some(Finding::warning(
-        "firewall",
-        format!("chain {chain} drops or rejects packets, but none to published ports: those never reach netfilter"),
-        "restrict them by `meshctl firewall`, or by the labels mesh.port.N.allow and mesh.port.N.bind",
-    ))
+/// The rules of the host, as its tools print them.
+pub struct Ruleset {
+    nft: String,
+    iptables: String,
+}
+
+impl Ruleset {
+    /// Empty where there are no such tools. May block.
+    pub fn read() -> Self {
+        let listed = |program: &str, arguments: &[&str]| {
+            let output = Command::new(program).args(arguments).output();
+            output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+        };
+        let iptables =
+            ["iptables-save", "ip6tables-save", "iptables-legacy-save"].map(|program| listed(program, &[])).concat();
+        Self { nft: listed("nft", &["--terse", "list", "ruleset"]), iptables }
+    }
+
+    /// A warning, if published ports pass by rules.
+    pub fn bypassed(&self) -> Option<Finding> {
+        let chain = of_nft(&self.nft).or_else(|| of_iptables(&self.iptables))?;
+        Some(Finding::warning(
+            "firewall",
+            format!("chain {chain} drops or rejects packets, but none to published ports: those never reach netfilter"),
+            "restrict them by `meshctl firewall`, or by the labels mesh.port.N.allow and mesh.port.N.bind",
+        ))
+    }
+
+    /// A warning, if the node translates for others and may keep the ports that their tasks were lent.
+    pub fn masquerades(&self) -> Option<Finding> {
+        let is_harmless =
+            |line: &str| ["to :", "--to-ports", "docker", "br-", "dport"].iter().any(|word| line.contains(word));
+        let mut lines = self.nft.lines().chain(self.iptables.lines());
+        lines.find(|line| line.to_lowercase().contains("masquerade") && !is_harmless(line))?;
+        let found = "this node masquerades: tasks of nodes behind it may get the ports of its own tasks, which cuts connections";
+        Some(Finding::warning(
+            "firewall",
+            found,
+            "if nodes are behind it: `masquerade to :1024-60999`, or `--to-ports 1024-60999`",
+        ))
+    }
+
+    /// A warning, if netfilter joins the fragments that come by this bridge.
+    pub fn reassembles(&self, bridge: &str) -> Option<Finding> {
+        let calls = std::fs::read_to_string("/proc/sys/net/bridge/bridge-nf-call-iptables")
+            .is_ok_and(|value| value.trim() == "1");
+        let tracks = ["ct state", "type nat", "ctstate", "*nat"]
+            .iter()
+            .any(|word| self.nft.contains(word) || self.iptables.contains(word));
+        let found = format!("netfilter reassembles fragments on bridge {bridge}: such datagrams reach no task");
+        let fix = "`sysctl net.bridge.bridge-nf-call-iptables=0`, and the same for ip6tables";
+        (calls && tracks).then(|| Finding::warning("firewall", found, fix))
+    }
 }
 
 /// Chains of Docker's engine, and those of packets that are not for this host, guard no port.
@@ -60,4 +99,13 @@ fn rules_that_guard_ports_are_told_from_those_of_dockers_engine() {
         format!("table inet t {{\n\tchain {chain} {{\n\t\ttype filter hook {chain} priority 0; policy drop;\n\t}}\n}}")
     };
     assert_eq!((of_nft(&table("input")).as_deref(), of_nft(&table("forward"))), (Some("input"), None));
+}
+
+#[test]
+fn a_gateway_is_warned_until_it_keeps_below_the_ports_that_are_lent() {
+    for (rule, warns) in
+        [("oifname eth1 masquerade", true), ("masquerade to :1024-60999", false), ("! -o docker0 -j MASQUERADE", false)]
+    {
+        assert_eq!(Ruleset { nft: rule.to_owned(), iptables: String::new() }.masquerades().is_some(), warns, "{rule}");
+    }
 }

@@ -260,7 +260,8 @@ impl Cluster for Face {
     }
 
     fn warnings(&self) -> Vec<String> {
-        self.base.problems().into_iter().map(|problem| problem.message).chain(self.base.shown.left_out()).collect()
+        let problems = self.base.problems().into_iter().map(|problem| problem.message);
+        problems.chain(self.base.shown.cut_off()).chain(self.base.shown.left_out()).collect()
     }
 
     fn containers(&self) -> Arc<dyn Runtime> {

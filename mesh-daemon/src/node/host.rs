@@ -37,10 +37,10 @@ const EPHEMERAL: u16 = 32_768;
 /// The machine now. `flag` is `meshd node --published-at`.
 pub(super) async fn look(settings: &Settings, flag: Option<PublishedAt>, own: &[place::Own], uplink: &str) -> Host {
     let (at, publishing) = match (flag, settings.swarm_published_at, settings.published_at) {
-        (Some(at), ..) => (at, Publishing::Everywhere),
+        (Some(PublishedAt::DataPath), ..) => (PublishedAt::DataPath, Publishing::OnlyAtUplink),
         (None, Some(PublishedAt::DataPath), _) => (PublishedAt::All, Publishing::AtUplink),
         (None, None, PublishedAt::DataPath) => (PublishedAt::DataPath, Publishing::AsBeforeUpgrade),
-        (None, ..) => (PublishedAt::All, Publishing::Everywhere),
+        _ => (PublishedAt::All, Publishing::Everywhere),
     };
     let interfaces: BTreeSet<_> = own.iter().filter(|own| !own.is_on_loopback).map(|own| &own.interface).collect();
     let mut largest_mtu = place::ETHERNET_MTU;
@@ -78,6 +78,8 @@ pub(super) async fn follow(
         let moved = settings.clone().relocated(&own);
         if (moved.advertise, moved.data_path) == (settings.advertise, settings.data_path) {
             moves_at = None;
+            // The interface may have another name now.
+            book.keep(|settings| *settings = settings.clone().relocated(&own));
         } else if *moves_at.get_or_insert(now + MOVE_DELAY) <= now {
             return NodeError::Moved(settings.data_path);
         }

@@ -66,6 +66,8 @@ pub(super) struct Own {
     pub(super) interface: String,
     pub(super) address: IpAddr,
     pub(super) is_on_loopback: bool,
+    /// Its prefix is the whole address.
+    pub(super) is_alone: bool,
 }
 
 /// The addresses that others can reach by the interface which has them.
@@ -90,9 +92,13 @@ pub(super) fn all_addresses() -> Result<Vec<Own>, PlaceError> {
         let one_link = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local())
             || matches!(address, IpAddr::V4(v4) if v4.is_link_local());
         let is_reachable = !one_link && !address.is_loopback();
+        let is_alone = interface.netmask.is_some_and(|mask| {
+            mask.as_sockaddr_in().is_some_and(|v4| v4.ip().is_broadcast())
+                || mask.as_sockaddr_in6().is_some_and(|v6| v6.ip().to_bits() == u128::MAX)
+        });
         // An address may have a label, as eth0:1.
         let name = interface.interface_name.split(':').next()?;
-        is_reachable.then(|| Own { interface: name.to_owned(), address, is_on_loopback })
+        is_reachable.then(|| Own { interface: name.to_owned(), address, is_on_loopback, is_alone })
     });
     Ok(reachable.collect())
 }

@@ -12,6 +12,9 @@ use super::settings::Settings;
 pub(super) struct Origin {
     interface: String,
     pub(super) address: IpAddr,
+    /// It has no subnet, as on some clouds and VPNs.
+    #[serde(default)]
+    is_alone: bool,
 }
 
 impl Settings {
@@ -32,16 +35,26 @@ impl Settings {
     }
 }
 
-/// The address that takes the place of `current`. Traffic of a private network never moves to a public address.
+/// The address that takes the place of `current`. Traffic of a private network never moves to a public address, and no node to
+/// one that floats or that others have too: those have no subnet, or are on the loopback interface.
 fn follow(current: IpAddr, origin: &mut Option<Origin>, own: &[Own]) -> IpAddr {
     let has = |address| own.iter().find(|own| own.address == address);
     let chosen = origin.as_ref().map_or(current, |origin| origin.address);
-    let interface = origin.as_ref().map(|origin| &origin.interface);
-    let is_alike = |own: &&Own| Some(&own.interface) == interface && class(own.address) == class(chosen);
-    let Some(found) = has(chosen).or_else(|| has(current)).or_else(|| own.iter().find(is_alike)) else {
+    let is_alike = |own: &&Own| {
+        let is_there = origin.as_ref().is_some_and(|it| (&it.interface, it.is_alone) == (&own.interface, own.is_alone));
+        is_there && !own.is_on_loopback && class(own.address) == class(chosen)
+    };
+    // The one of the same subnet, if there is one.
+    let distance = |own: &&Own| match (own.address, chosen) {
+        (IpAddr::V4(one), IpAddr::V4(other)) => u128::from((one.to_bits() ^ other.to_bits()) >> 8),
+        (IpAddr::V6(one), IpAddr::V6(other)) => (one.to_bits() ^ other.to_bits()) >> 64,
+        _ => u128::MAX,
+    };
+    let Some(found) = has(chosen).or_else(|| has(current)).or_else(|| own.iter().filter(is_alike).min_by_key(distance))
+    else {
         return current;
     };
-    *origin = Some(Origin { interface: found.interface.clone(), address: chosen });
+    *origin = Some(Origin { interface: found.interface.clone(), address: chosen, is_alone: found.is_alone });
     found.address
 }
 
@@ -58,10 +71,10 @@ fn a_node_follows_its_interface_to_an_address_of_the_same_kind_and_returns_when_
     let (mut current, mut origin) = ("10.0.0.1".parse().unwrap(), None);
     for (addresses, expected) in [
         ("eth0=10.0.0.9 eth0=10.0.0.1", "10.0.0.1"),
-        ("eth1=10.1.0.1 eth0=198.51.100.1 eth0=fd00::1", "10.0.0.1"),
+        ("eth1=10.1.0.1 eth0=198.51.100.1 eth0=fd00::1 eth0=10.0.0.200", "10.0.0.1"),
         ("eth0=198.51.100.1 eth0=10.0.0.2", "10.0.0.2"),
         ("br0=10.0.0.9 br0=10.0.0.2", "10.0.0.2"),
-        ("br0=10.0.0.3", "10.0.0.3"),
+        ("br0=10.9.0.1 br0=10.0.0.3", "10.0.0.3"),
         ("br0=10.0.0.3 br0=10.0.0.1", "10.0.0.1"),
     ] {
         let own = addresses.split(' ').filter_map(|own| own.split_once('='));
@@ -69,6 +82,7 @@ fn a_node_follows_its_interface_to_an_address_of_the_same_kind_and_returns_when_
             interface: name.to_owned(),
             address: ip.parse().unwrap(),
             is_on_loopback: false,
+            is_alone: ip.ends_with(".200"),
         });
         current = follow(current, &mut origin, &own.collect::<Vec<_>>());
         assert_eq!(current.to_string(), expected, "{addresses}");

@@ -55,7 +55,7 @@ fn nothing_is_left_of_a_dropped_bed() {
     let orphan = orphan_in(&bed);
     assert!(is_alive(orphan));
     // A bridge, two nodes, a client, a task; the lock; the pins.
-    assert_eq!(names_of(&id).len(), 7, "{:?}", names_of(&id));
+    assert_eq!(names_of(&id).len(), 8, "{:?}", names_of(&id));
     drop(bed);
     assert_eq!(names_of(&id), Vec::<PathBuf>::new());
     assert!(!is_alive(orphan));
@@ -122,12 +122,12 @@ fn a_bed_whose_owner_was_killed_is_swept() {
     let orphan: u32 = orphan.parse().unwrap();
     // While its owner lives, nobody sweeps it.
     sweep().unwrap();
-    assert_eq!(names_of(id).len(), 6, "{:?}", names_of(id));
+    assert_eq!(names_of(id).len(), 7, "{:?}", names_of(id));
     assert!(is_alive(orphan));
 
     kill(Pid::from_raw(owner.id().cast_signed()), Signal::SIGKILL).unwrap();
     owner.wait().unwrap();
-    assert_eq!(names_of(id).len(), 6, "a killed process cleans nothing up: the proof would prove nothing");
+    assert_eq!(names_of(id).len(), 7, "a killed process cleans nothing up: the proof would prove nothing");
     let next = bed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
     assert_eq!(names_of(id), Vec::<PathBuf>::new());
     assert!(!is_alive(orphan));

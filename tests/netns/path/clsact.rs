@@ -25,6 +25,8 @@ fn a_link_that_leaves_the_file_loses_its_filter() {
     state.tasks.remove(0);
     cluster.apply(state).unwrap();
     assert_eq!((filters(&host, "eth0"), filters(&host, "v-one")), (1, 0));
+    host.ns.run(["tc", "qdisc", "del", "dev", "eth0", "clsact"]).unwrap();
+    cluster.meshd[0].wait_until("put back what a script took away", |_| Ok(filters(&host, "eth0") == 1)).unwrap();
 }
 
 /// Either way of attaching is given up for the other by a restart.
@@ -35,7 +37,7 @@ fn a_restart_changes_the_way_of_attaching_and_leaves_one() {
     let pinned =
         |cluster: &harness::meshd::Cluster| harness::meshd::files_below(&cluster.meshd[0].pins.join("links")).len();
     assert_eq!((filters(&host, "eth0"), filters(&host, "v-one"), pinned(&cluster)), (1, 1, 1));
-    for (arguments, expected) in [(vec![], (0, 0, 6)), (vec!["--tc", "clsact"], (1, 1, 1))] {
+    for (arguments, expected) in [(vec![], (0, 0, 7)), (vec!["--tc", "clsact"], (1, 1, 1))] {
         cluster.meshd[0].terminate().unwrap();
         cluster.meshd[0].arguments = arguments.into_iter().map(str::to_owned).collect();
         cluster.meshd[0].start().unwrap();

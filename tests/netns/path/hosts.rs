@@ -100,6 +100,16 @@ fn tunnels_end_on_the_loopback_interface_and_take_next_hops_of_ipv6() {
     assert_carried(&cluster);
 }
 
+#[test]
+fn tasks_leave_by_a_route_that_names_only_the_number_of_its_next_hop() {
+    let mut cluster = prepare(&[]);
+    let node = &cluster.bed.nodes[0].ns;
+    node.sysctl("net/ipv4/nexthop_compat_mode", "0").unwrap();
+    ip(node, "nexthop add id 5 via 198.18.0.254 dev eth1; route replace default nhid 5");
+    start(&mut cluster, "eth0");
+    assert_pings(&cluster.tasks[0].ns, harness::topology::PUBLIC_CLIENT[0], &Ping::default());
+}
+
 /// As 5.14 and 5.15, where their distributions have added nothing.
 #[test]
 fn without_any_newer_feature_of_the_kernel_all_is_carried() {

@@ -96,7 +96,7 @@ fn check_remove(arguments: &[&str], links: usize) {
 
 #[test]
 fn a_removed_packet_path_leaves_nothing() {
-    check_remove(&[], 6);
+    check_remove(&[], 7);
 }
 
 #[test]

@@ -103,7 +103,7 @@ fn check_restart(arguments: &[&str], pinned_links: usize) {
 
 #[test]
 fn no_packet_is_lost_while_the_daemon_dies_returns_and_ends() {
-    check_restart(&[], 6);
+    check_restart(&[], 7);
 }
 
 /// The folders of maps of a node, by ABI version.
@@ -231,7 +231,7 @@ fn a_link_that_is_missing_is_waited_for() {
     cluster.meshd[0].wait_line("interface v-late of a task in network net does not exist").unwrap();
     let task = put_task(&cluster.bed.nodes[0], &late, 1450).unwrap();
     let knows = |meshd: &Meshd| {
-        Ok(meshd.dump("LINKS")?.len() == 2 && harness::meshd::files_below(&meshd.pins.join("links")).len() == 8)
+        Ok(meshd.dump("LINKS")?.len() == 2 && harness::meshd::files_below(&meshd.pins.join("links")).len() == 9)
     };
     cluster.meshd[0].wait_until("take up the late link", knows).unwrap();
     for address in cluster.state.tasks[1].addresses() {

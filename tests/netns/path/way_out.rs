@@ -178,7 +178,7 @@ fn a_task_learns_how_much_the_path_to_the_outside_carries() {
 /// Two ways to the outside: each flow has the address of the one it takes.
 #[test]
 fn what_leaves_has_the_address_of_the_way_it_takes() {
-    let mut cluster = cluster(&Plan::default(), state(), &[]);
+    let cluster = cluster(&Plan::default(), state(), &[]);
     let (node, client) = (cluster.bed.nodes[0].clone(), cluster.bed.clients[0].clone());
     let peer = client.ns.name();
     node.ns
@@ -203,14 +203,8 @@ fn what_leaves_has_the_address_of_the_way_it_takes() {
     let task = cluster.tasks[0].ns.clone();
     let _outside = servers::whoami(&client.ns, "outside", 9001).unwrap();
     let second: [IpAddr; 2] = [[10, 98, 0, 9].into(), "fd00:98::9".parse::<Ipv6Addr>().unwrap().into()];
-    // Not an uplink yet: no program would see what is answered there.
-    cluster.meshd[0].wait_until("know the routes", |meshd| Ok(meshd.dump("ROUTES")?.len() >= 7)).unwrap();
-    for outside in second {
-        assert_tcp_refused(&task, outside, 9001);
-    }
-    let text =
-        cluster.state.file(&cluster.bed.nodes, 0).replace(r#"uplinks = ["eth0"]"#, r#"uplinks = ["eth0", "second"]"#);
-    cluster.meshd[0].apply(&text).unwrap();
+    let are_reached = |_: &_| Ok(second.iter().all(|outside| ask(&task, Transport::Tcp, *outside, 9001).is_ok()));
+    cluster.meshd[0].wait_until("follow the routes", are_reached).unwrap();
     let own: [IpAddr; 2] = [[10, 98, 0, 1].into(), "fd00:98::1".parse::<Ipv6Addr>().unwrap().into()];
     for (own, outside) in own.into_iter().chain(addresses(&node)).zip(second.into_iter().chain(addresses(&client))) {
         for transport in BOTH {

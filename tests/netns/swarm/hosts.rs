@@ -95,8 +95,10 @@ fn programs_of_nodes_keep_their_ports_or_are_named_and_tasks_have_tunnels_of_the
     let nodes = formed(nodes, 1);
     publish(&nodes);
     until_served(&nodes, &second, Ipv6Addr::LOCALHOST);
-    let create = format!("service create -d --replicas 0 --name git -p 22:22 {IMAGE}");
+    let create =
+        format!("service create -d --replicas 0 --name git -p 22:2222 -l mesh.port.2222.allow=192.0.2.7 {IMAGE}");
     let said = nodes.nodes[0].command(&words(&create)).run().unwrap().stderr;
+    assert!(said.contains("label mesh.port.2222.allow has no effect"), "{said}");
     assert!(
         said.contains("service git takes port 22/tcp from whoami (process ") && said.contains("on node node2"),
         "{said}"

@@ -1,7 +1,5 @@
 //! How nodes come, change and go.
 
-use std::net::Ipv4Addr;
-
 use harness::nodes::{Node, Nodes};
 
 use super::{agree, nodes, swarm, turn};
@@ -317,18 +315,19 @@ fn a_node_is_where_managers_are_reached_from_and_waits_for_its_address() {
     let (own, uplink) = (nodes.nodes[1].host.ip4, nodes.nodes[1].host.uplink);
     assert_eq!(nodes.docker(1, &["info", "--format", "{{.Swarm.NodeAddr}}"]).unwrap(), own.to_string());
 
-    let change = |nodes: &Nodes, act: &str, address: Ipv4Addr| {
-        let line = format!("addr {act} {address}/24 dev {uplink}");
+    let address = |nodes: &Nodes, act: &str| {
+        let line = format!("addr {act} {own}/24 dev {uplink}");
         nodes.nodes[1].ns().run(["ip"].into_iter().chain(line.split(' '))).unwrap();
     };
-    let address = |nodes: &Nodes, act: &str| change(nodes, act, own);
 
-    // From another address it reaches managers as before, but nobody reaches its tasks.
-    let other = Ipv4Addr::from_bits(own.to_bits() + 100);
-    for (acts, is) in [([("del", own), ("add", other)], "Down"), ([("del", other), ("add", own)], "Ready")] {
-        acts.iter().for_each(|(act, address)| change(&nodes, act, *address));
+    for (act, is) in [("del", "Down"), ("add", "Ready")] {
+        address(&nodes, act);
         let states = ["node", "ls", "--filter", "role=worker", "--format", "{{.Status}}"];
         nodes.until("the node counts as what it is", |nodes| Ok(nodes.docker(0, &states)?.trim() == is)).unwrap();
+        let is_warned = |nodes: &Nodes| {
+            anyhow::Ok(nodes.docker(1, &["info", "-f", "{{.Warnings}}"])?.contains("not reached the leader"))
+        };
+        nodes.until("it says so", |nodes| Ok(is_warned(nodes)? == (is == "Down"))).unwrap();
     }
 
     let state = ["info", "--format", "{{.Swarm.LocalNodeState}} {{.Swarm.Error}}"];
@@ -345,4 +344,20 @@ fn a_node_is_where_managers_are_reached_from_and_waits_for_its_address() {
         let is = if leaves { "inactive" } else { "active" };
         nodes.until("it has its address", |nodes| Ok(nodes.docker(1, &state)?.trim() == is)).unwrap();
     }
+}
+
+#[test]
+fn a_worker_that_was_away_while_all_managers_were_replaced_finds_the_new_ones() {
+    let _turn = turn();
+    let mut nodes = super::swarm(3, 1);
+    super::agree(&nodes, 0);
+    nodes.nodes[2].terminate().unwrap();
+    nodes.docker(0, &["node", "promote", "node2"]).unwrap();
+    nodes.until("the first is demoted", |nodes| nodes.docker(1, &["node", "demote", "node1"]).map(|_| true)).unwrap();
+    nodes
+        .until("its port is closed", |nodes| Ok(!nodes.nodes[0].ns().is_listening(harness::Transport::Tcp, 2377)?))
+        .unwrap();
+    nodes.nodes[2].start().unwrap();
+    let managers = ["info", "--format", "{{range .Swarm.RemoteManagers}}{{.Addr}}{{end}}"];
+    nodes.until("it knows the new one", |nodes| Ok(nodes.docker(2, &managers)? == "192.0.2.2:2377")).unwrap();
 }

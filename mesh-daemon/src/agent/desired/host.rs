@@ -33,7 +33,9 @@ pub enum Publishing {
     Everywhere,
     /// At those of the uplink, unless a label binds it.
     AtUplink,
-    /// Over IPv6 only if its network has that: a card with a private IPv4 address may have a public IPv6 one.
+    /// At no others, whatever a label says.
+    OnlyAtUplink,
+    /// The same, and over IPv6 only if its network has that: a card with a private IPv4 address may have a public IPv6 one.
     AsBeforeUpgrade,
 }
 
@@ -73,6 +75,8 @@ pub(super) fn publish(desired: &mut Desired, facts: &Facts) {
     for (network, ports) in of_services.chain(endpoints.iter_mut().map(|it| (&it.network, &mut it.ports))) {
         count += ports.len();
         for port in ports {
+            port.is_strong_host =
+                matches!(facts.host.publishing, Publishing::OnlyAtUplink | Publishing::AsBeforeUpgrade);
             port.is_ipv4_only = facts.host.publishing == Publishing::AsBeforeUpgrade && derived.contains(network);
             if facts.host.publishing == Publishing::AtUplink && port.bind.is_empty() {
                 port.bind = vec![Bind::Interface(facts.host.uplink.clone()), Bind::Subnet(Subnet::host(stand_in))];

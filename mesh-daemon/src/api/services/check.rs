@@ -90,7 +90,10 @@ fn port_label(labels: &Labels, label: &str, value: &str) -> Result<(), String> {
         return Err("must be a list with commas, and nothing in it empty".to_owned());
     }
     if what == "bind" {
-        return Ok(());
+        let is_name =
+            |part: &str| part.len() < 16 && part.contains(char::is_alphabetic) && !part.contains(['/', ':', '*', ' ']);
+        let wrong = value.split(',').map(str::trim).find(|part| Cidr::or_host(part).is_none() && !is_name(part));
+        return wrong.map_or(Ok(()), |part| Err(format!("must name addresses, subnets and interfaces, not {part:?}")));
     }
     let networks = |text: &str| -> Vec<Option<Cidr>> {
         text.split(',').map(|part| Cidr::or_host(part.trim()).map(Cidr::network)).collect()
@@ -407,6 +410,11 @@ mod tests {
                 "mesh.port.80.deny",
                 "office",
                 "label mesh.port.80.deny must name addresses and subnets like 10.0.9.0/24, not \"office\"",
+            ),
+            (
+                "mesh.port.80.bind",
+                "eth*",
+                "label mesh.port.80.bind must name addresses, subnets and interfaces, not \"eth*\"",
             ),
             ("mesh.port.80.bind", "", "label mesh.port.80.bind must be a list with commas, and nothing in it empty"),
         ] {

@@ -22,7 +22,7 @@ use super::{Shared, body, convert, lookup, problems, shown, wire};
 use crate::model::id::ServiceId;
 use crate::model::meta::Version;
 use crate::model::network::Network;
-use crate::model::service::{JobStatus, Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus};
+use crate::model::service::{JobStatus, PORT_LABEL, Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus};
 use crate::store::{self, Tx};
 
 type Api = State<Arc<Shared>>;
@@ -98,7 +98,14 @@ pub(super) async fn create(
 /// Of a service that was just written.
 fn warnings(api: &Shared, name: &str) -> Vec<String> {
     let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
-    problems::shadowed(lookup::find::<Service>(&view, name).iter(), &view)
+    let Ok(service) = lookup::find::<Service>(&view, name) else { return Vec::new() };
+    let (ports, labels) = (&service.spec.endpoint.ports, service.spec.annotations.labels.keys());
+    let number = |label: &str| label.strip_prefix(PORT_LABEL)?.split('.').next()?.parse::<u16>().ok();
+    // A port without a number is given one later.
+    let is_idle = |number| ports.iter().all(|port| ![0, number].contains(&port.published_port));
+    let idle = labels.filter(|label| number(label).is_some_and(is_idle));
+    let idle = idle.map(|label| format!("WARNING: label {label} has no effect: it must name a published port"));
+    idle.chain(problems::shadowed([&service].into_iter(), &view)).collect()
 }
 
 /// Reads a spec; its networks are named by id from then on.

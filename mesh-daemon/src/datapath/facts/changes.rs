@@ -21,11 +21,11 @@ impl Changes {
         Self::of(&ADDRESSES)
     }
 
-    /// To links, addresses, routes and rules.
+    /// To links, addresses, routes, rules and next hops.
     pub(super) fn of_host() -> io::Result<Self> {
         let routes =
             [libc::RTNLGRP_IPV4_ROUTE, libc::RTNLGRP_IPV6_ROUTE, libc::RTNLGRP_IPV4_RULE, libc::RTNLGRP_IPV6_RULE];
-        Self::of(&[&ADDRESSES[..], &routes, &[libc::RTNLGRP_LINK]].concat())
+        Self::of(&[&ADDRESSES[..], &routes, &[libc::RTNLGRP_LINK, libc::RTNLGRP_NEXTHOP]].concat())
     }
 
     fn of(groups: &[u32]) -> io::Result<Self> {

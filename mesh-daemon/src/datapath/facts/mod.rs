@@ -110,6 +110,10 @@ pub struct Facts {
     pub trunks: BTreeSet<u32>,
     /// Interfaces that are bonds.
     pub bonds: BTreeSet<u32>,
+    /// Interfaces that are bridges.
+    pub bridges: BTreeSet<u32>,
+    /// Interfaces that only hold addresses: nothing comes in by them.
+    pub dummies: BTreeSet<u32>,
     /// Is the anchor device one of an earlier version, which keeps its port for itself?
     pub anchor_is_external: bool,
     /// The interface that encrypts.
@@ -212,6 +216,8 @@ impl Observer {
                 .filter_map(|it| if let LinkAttribute::Link(lower) = it { Some(*lower) } else { None })
                 .collect(),
             bonds: of_kind(LinkInfo::Kind(InfoKind::Bond)).map(|link| link.header.index).collect(),
+            dummies: of_kind(LinkInfo::Kind(InfoKind::Dummy)).map(|link| link.header.index).collect(),
+            bridges: of_kind(LinkInfo::Kind(InfoKind::Bridge)).map(|link| link.header.index).collect(),
             anchor_is_external: links.iter().any(|link| name(link) == Some(anchor::NAME) && vxlan::is_external(link)),
             esp: links.iter().find_map(esp::device),
             ..Facts::default()

@@ -4,10 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_common::addr::Addr;
+use mesh_common::node::LOOPBACK;
 use mesh_common::route::Prefix;
-use mesh_common::service::GuestPrefix;
+use mesh_common::service::{GuestPrefix, service_flag};
 
-use super::super::desired::ThisNode;
+use super::super::desired::{Bind, Subnet, ThisNode, addr};
+use super::super::facts::Facts;
 use super::super::port::Port;
 use super::super::tables::Tables;
 
@@ -26,7 +28,22 @@ pub(super) fn render_firewall(node: &ThisNode, tables: &mut Tables) {
     let everybody = [Prefix::ZERO, Prefix::new(Addr::v4([0; 4]), 0)];
     let admitted = everybody.into_iter().chain(node.admit.iter().map(|subnet| subnet.prefix()));
     let list = admitted.map(|prefix| (prefix, 1)).chain(node.ban.iter().map(|subnet| (subnet.prefix(), 0)));
-    tables.guests.extend(list.map(|(prefix, may)| (GuestPrefix::new(FIREWALL, prefix), may)));
+    tables.guests.extend(list.map(|(prefix, may)| (GuestPrefix::new(FIREWALL.into(), prefix), may)));
+}
+
+/// The flag of a port that is bound to the interface of this address, which is in the tables then. Else a neighbour on the public
+/// side could dial the private address.
+pub(super) fn strong_host(port: &Port, dialled: Addr, facts: &Facts, tables: &mut Tables) -> u16 {
+    if !port.is_strong_host && !port.bind.iter().any(|bind| matches!(bind, Bind::Interface(_))) {
+        return 0;
+    }
+    let Some((ip, ifindex)) = facts.addresses.iter().find(|(ip, _)| addr(**ip) == dialled) else { return 0 };
+    let is_named = port.bind.iter().any(|bind| matches!(bind, Bind::Subnet(subnet) if subnet.contains(*ip)));
+    if is_named && !port.is_strong_host || *ifindex == LOOPBACK || facts.dummies.contains(ifindex) {
+        return 0;
+    }
+    tables.guests.insert(GuestPrefix::new(GuestPrefix::INTERFACE | ifindex, Subnet::host(*ip).prefix()), 1);
+    service_flag::STRONG_HOST
 }
 
 /// The numbers of lists.
@@ -40,8 +57,8 @@ impl Lists {
     pub(super) fn of(before: &Tables) -> Self {
         let mut lists: BTreeMap<u16, List> = BTreeMap::new();
         for (GuestPrefix { bits, guest }, may) in &before.guests {
-            // The tables have numbers of lists that were given here.
-            let list = lists.entry(guest.list as u16).or_default();
+            let Ok(number) = u16::try_from(guest.list) else { continue };
+            let list = lists.entry(number).or_default();
             list.insert(Prefix { bits: bits.saturating_sub(GuestPrefix::OF_LIST), addr: guest.addr }, *may);
         }
         lists.remove(&FIREWALL);
@@ -63,7 +80,7 @@ impl Lists {
         // Without a number left nobody may: the list of that number is empty. The limit of `GUESTS` keeps from it.
         let number = *self.numbers.entry(list.clone()).or_insert(free.unwrap_or(u16::MAX));
         self.taken.insert(number);
-        tables.guests.extend(list.into_iter().map(|(prefix, may)| (GuestPrefix::new(number, prefix), may)));
+        tables.guests.extend(list.into_iter().map(|(prefix, may)| (GuestPrefix::new(number.into(), prefix), may)));
         number
     }
 }

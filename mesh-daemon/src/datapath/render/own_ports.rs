@@ -8,7 +8,7 @@ use mesh_common::service::{PACE_SLOTS, Service, ServiceKey, Slot};
 use super::super::desired::{self, Desired, Port, addr};
 use super::super::facts::Facts;
 use super::super::tables::Tables;
-use super::guests::Lists;
+use super::guests::{Lists, strong_host};
 use super::services::{Places, backend, has_family};
 
 /// Ports of this node that lead to one task alone.
@@ -48,8 +48,10 @@ impl OwnPorts<'_> {
             tables.slots.insert(at, slots);
             let service = Service { slots_at: at, slots: PACE_SLOTS, tally: self.tally, ..Service::ZERO };
             for (key, port) in keys {
-                let guests = lists.number(port, tables);
-                tables.services.insert(key, Service { target_port: port.target.to_be_bytes(), guests, ..service });
+                let (guests, flags) = (lists.number(port, tables), strong_host(port, key.addr, self.facts, tables));
+                tables
+                    .services
+                    .insert(key, Service { target_port: port.target.to_be_bytes(), guests, flags, ..service });
             }
         }
         Some(())

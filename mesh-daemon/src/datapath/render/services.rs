@@ -16,7 +16,7 @@ use super::super::facts::Facts;
 use super::super::maglev;
 use super::super::tables::Tables;
 use super::Waiting;
-use super::guests::Lists;
+use super::guests::{Lists, strong_host};
 use super::own_ports::OwnPorts;
 use super::tallies::Tallies;
 
@@ -114,8 +114,10 @@ pub(super) fn render(
             for (key, port) in keys {
                 let target_port = port.map_or([0; 2], |port| port.target.to_be_bytes());
                 // Only the node that is dialled asks.
-                let guests = port.filter(|_| key.vni == 0).map_or(0, |port| lists.number(port, tables));
-                tables.services.insert(key, Service { target_port, guests, ..value });
+                let port = port.filter(|_| key.vni == 0);
+                let guests = port.map_or(0, |port| lists.number(port, tables));
+                let flags = value.flags | port.map_or(0, |port| strong_host(port, key.addr, facts, tables));
+                tables.services.insert(key, Service { target_port, guests, flags, ..value });
             }
         }
         for vip in &service.vips {

@@ -2,6 +2,7 @@
 
 mod rules;
 
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures_util::TryStreamExt as _;
@@ -46,8 +47,10 @@ pub(super) async fn look(handle: &Handle, own: &[Own], facts: &mut Facts) -> Res
     let v4 = (IpVersion::V4, RouteMessageBuilder::<Ipv4Addr>::new().build());
     for (version, all) in [v4, (IpVersion::V6, RouteMessageBuilder::<Ipv6Addr>::new().build())] {
         let (family, mut tables) = (all.header.address_family, RouteTables::new());
+        let mut objects = BTreeMap::new();
         let mut messages = std::pin::pin!(handle.route().get(all).execute());
         while let Some(message) = messages.try_next().await.map_err(request("routes"))? {
+            let message = with_next_hop(handle, message, &mut objects).await;
             // A kernel without IPv6 answers with the other families.
             let read = read(&message, own).filter(|_| message.header.address_family == family);
             let Some((table, route @ (to, _, way))) = read else { continue };
@@ -65,6 +68,38 @@ pub(super) async fn look(handle: &Handle, own: &[Own], facts: &mut Facts) -> Res
         facts.routes.extend(rules::flatten(if rules.is_empty() { &[Rule::MAIN] } else { &rules }, &tables));
     }
     Ok(())
+}
+
+/// With `nexthop_compat_mode` 0 a route has only the number of its next hop. The kernel is asked where one address of it goes,
+/// once for each number.
+async fn with_next_hop(
+    handle: &Handle,
+    mut route: RouteMessage,
+    known: &mut BTreeMap<u32, Vec<RouteAttribute>>,
+) -> RouteMessage {
+    let is_hop = |it: &RouteAttribute| {
+        matches!(it, RouteAttribute::Oif(_) | RouteAttribute::Gateway(_) | RouteAttribute::MultiPath(_))
+    };
+    let number =
+        route.attributes.iter().find_map(|it| if let RouteAttribute::NhId(id) = it { Some(*id) } else { None });
+    let Some(number) = number.filter(|_| !route.attributes.iter().any(is_hop)) else { return route };
+    if let (Entry::Vacant(place), Some((_, (to, ..)))) = (known.entry(number), read(&route, &[])) {
+        // Addresses of documentation stand for a default route.
+        let question = match to.address {
+            IpAddr::V4(v4) => {
+                let v4 = if v4.is_unspecified() { Ipv4Addr::new(203, 0, 113, 254) } else { v4 };
+                RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(v4, 32).build()
+            }
+            IpAddr::V6(v6) => {
+                let v6 = if v6.is_unspecified() { Ipv6Addr::new(0x3fff, 0, 0, 0, 0, 0, 0, 1) } else { v6 };
+                RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(v6, 128).build()
+            }
+        };
+        let answers: Vec<RouteMessage> = handle.route().get(question).execute().try_collect().await.unwrap_or_default();
+        place.insert(answers.into_iter().flat_map(|answer| answer.attributes).filter(is_hop).collect());
+    }
+    route.attributes.extend(known.get(&number).into_iter().flatten().cloned());
+    route
 }
 
 fn next_hops(message: &RouteMessage) -> impl Iterator<Item = &RouteNextHop> {

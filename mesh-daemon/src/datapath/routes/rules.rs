@@ -38,6 +38,7 @@ impl Rule {
                 RuleAttribute::Destination(to) => rule.to = Some(Subnet { address: *to, bits: header.dst_len }),
                 // All ones if there is none.
                 RuleAttribute::SuppressPrefixLen(bits) => rule.shortest = bits.wrapping_add(1),
+                RuleAttribute::Iifname(name) if name == "lo" => {}
                 RuleAttribute::Priority(_)
                 | RuleAttribute::Protocol(_)
                 | RuleAttribute::FwMask(_)

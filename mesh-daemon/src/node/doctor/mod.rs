@@ -208,7 +208,7 @@ impl Examiner {
         let mtu = place::mtu(&uplink).await.unwrap_or(0);
         let sent_to = self.others();
         let own = settings.data_path;
-        let (card, mtu) = (mtu, narrowest_path(pins.clone()).await.unwrap_or(mtu));
+        let (card, mtu) = (mtu, self.shown.path_mtu().unwrap_or(mtu));
         let heard = async {
             if !listens {
                 return (None, None);
@@ -216,13 +216,14 @@ impl Examiner {
             let tunnels = probe::exchange(pins, own, port, mtu, sent_to.clone());
             tokio::join!(tunnels, probe::exchange_esp(own, sent_to.clone()))
         };
-        let (machine, (heard, esp), links, managers, members) =
-            tokio::join!(machine, heard, self.uplink(&uplink, card), self.managers(), self.members());
+        let ports = async { tokio::join!(unbound(self.pins.clone()), self.netfilter(&uplink)) };
+        let (machine, (heard, esp), links, managers, members, (unbound, netfilter)) =
+            tokio::join!(machine, heard, self.uplink(&uplink, card), self.managers(), self.members(), ports);
         let findings =
             [machine, parts(&self.supervisor, &self.shown), links, managers, members, vec![self.certificate()]]
                 .concat();
-        let warnings = [self.silent_addresses(&uplink), self.moved(), self.netfilter().await];
-        let findings = findings.into_iter().chain(warnings.into_iter().flatten()).collect();
+        let warnings = [self.silent_addresses(&uplink), unbound, self.moved()];
+        let findings = findings.into_iter().chain(warnings.into_iter().flatten()).chain(netfilter).collect();
         let now = self.clock.now();
         Report { hostname: self.hostname.clone(), findings, vtep: own, mtu, sent_to, heard, esp, now }
     }
@@ -252,7 +253,7 @@ impl Examiner {
             Some(_) => Finding::warning(
                 "xdp",
                 format!("{uplink} runs no XDP program: TC takes its traffic, which costs more"),
-                "the daemon's log says why; often a smaller MTU helps, or an offload switched off",
+                "the daemon's log says why; bridges, VLANs and lo have none, on a card a smaller MTU or fewer offloads may help",
             ),
             None => Finding::broken("xdp", format!("{uplink} cannot be looked at"), "is it up?"),
         });
@@ -295,11 +296,15 @@ impl Examiner {
         (was != now && is_missed).then(|| Finding::warning("address", found, fix))
     }
 
-    async fn netfilter(&self) -> Option<Finding> {
-        if self.shown.published().is_empty() {
-            return None;
-        }
-        tokio::time::timeout(CALL, tokio::task::spawn_blocking(doctor::netfilter::bypassed)).await.ok()?.ok()?
+    async fn netfilter(&self, uplink: &str) -> Vec<Finding> {
+        let read = tokio::time::timeout(CALL, tokio::task::spawn_blocking(doctor::netfilter::Ruleset::read));
+        let Ok(Ok(rules)) = read.await else { return Vec::new() };
+        let bridge = tokio::time::timeout(CALL, bridged_card(uplink)).await.ok().flatten();
+        let bypassed = rules.bypassed().filter(|_| !self.shown.published().is_empty());
+        [bypassed, rules.masquerades(), bridge.and_then(|bridge| rules.reassembles(&bridge))]
+            .into_iter()
+            .flatten()
+            .collect()
     }
 
     /// Whether managers are reached and serve, and what they think of this node's certificate.
@@ -333,7 +338,7 @@ impl Examiner {
                         format!("manager at {address} is reached and knows no leader"),
                         "`meshctl doctor` there says why, as a full disk; if no manager knows a leader, start those that are missing, and only if most of them are lost for good: `docker swarm init --force-new-cluster`",
                     ),
-                    Some(seen) if seen != advertised => Finding::warning(
+                    Some(seen) if seen != advertised && matches!(place::interface_of(seen), Ok(None)) => Finding::warning(
                         "2377/tcp",
                         format!("manager at {address} sees this node at {seen}, not at {advertised}"),
                         "addresses are translated between them: others cannot answer this node's tunnels",
@@ -399,10 +404,23 @@ impl Examiner {
     }
 }
 
-/// As the packet path knows it, from routes and from errors of routers.
-async fn narrowest_path(pins: Pins) -> Option<u32> {
-    let tables = tokio::task::spawn_blocking(move || Maps::open(&pins)?.tables()).await.ok()?.ok()?;
-    tables.nodes.values().map(|node| node.mtu).filter(|mtu| *mtu != 0).min()
+/// The uplink or the interface of a default route, if it is a bridge.
+async fn bridged_card(uplink: &str) -> Option<String> {
+    let facts = facts::Observer::open().ok()?.list(&BTreeSet::new()).await.ok()?;
+    let leads_out = |ifindex| facts.routes.iter().any(|(to, way)| to.bits == 0 && way.ifindex == ifindex);
+    let mut bridges = facts.interfaces.iter().filter(|(_, it)| facts.bridges.contains(&it.ifindex));
+    bridges.find(|(name, it)| *name == uplink || leads_out(it.ifindex)).map(|(name, _)| name.clone())
+}
+
+/// A port that other nodes may send here, but that no client can dial here.
+async fn unbound(pins: Pins) -> Option<Finding> {
+    let tables = tokio::task::spawn_blocking(move || Maps::open(&pins)?.tables());
+    let tables = tokio::time::timeout(CALL, tables).await.ok()?.ok()?.ok()?;
+    let ports = || tables.services.keys().filter(|key| key.proto != 0);
+    let dialled: BTreeSet<_> = ports().filter(|key| key.vni == 0).map(|key| key.port).collect();
+    let port = u16::from_be_bytes(ports().find(|key| !dialled.contains(&key.port))?.port);
+    let fix = format!("label mesh.port.{port}.bind names no interface or address that this node publishes at");
+    Some(Finding::warning("published ports", format!("port {port} answers at no address of this node"), fix))
 }
 
 async fn tcp(address: SocketAddr) -> Finding {
@@ -446,7 +464,7 @@ fn away(node: &Node, why: &str) -> Finding {
         NodeState::Down => Finding::broken(
             "node",
             format!("down: {}", node.status.message),
-            "start its daemon, or remove it: `docker node rm`",
+            "start its daemon, or see by `meshctl doctor` there whether it reaches the leader; if it is lost, `docker node rm`",
         ),
         NodeState::Disconnected => Finding::broken("node", &node.status.message, "see its daemon's log"),
         NodeState::Ready | NodeState::Unknown => Finding::broken("node", why, "see its daemon's log"),
