@@ -7,7 +7,7 @@ use crate::model::state::TaskState;
 use crate::store::{Key, Tables};
 
 pub(in crate::api) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus {
-    let mut status = ServiceStatus::default();
+    let (mut status, mut nodes) = (ServiceStatus::default(), std::collections::BTreeSet::new());
     let iteration = service.job_status.map(|job| job.iteration);
     for task in tables.tasks().by_key(Key::Service(service.id)) {
         let is_down = |id| tables.nodes().get(id).is_some_and(|node| node.status.state == NodeState::Down);
@@ -19,7 +19,8 @@ pub(in crate::api) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus
             _ => {}
         }
         let wanted = match service.spec.mode {
-            ServiceMode::Global => task.desired_state == TaskState::Running,
+            // Also where its task fails again and again, and the next one waits.
+            ServiceMode::Global => task.desired_state <= TaskState::Running && nodes.insert(task.node_id),
             ServiceMode::GlobalJob | ServiceMode::ReplicatedJob { .. } => {
                 of_now && task.desired_state == TaskState::Complete && !task.status.state.is_terminal()
             }

@@ -29,6 +29,8 @@ struct Progress {
     /// When a new task was first seen running.
     running: BTreeMap<TaskId, Timestamp>,
     failed: BTreeSet<TaskId>,
+    /// Tasks that had ended before it began: a paused change goes on when the same spec is given again.
+    earlier: BTreeSet<TaskId>,
     last_done: Option<Timestamp>,
 }
 
@@ -65,7 +67,10 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
     let config = if is_rollback { service.spec.rollback() } else { service.spec.update() };
     let progress = context.memory.updates.services.entry(service.id).or_default();
     if progress.version != service.spec_version {
-        *progress = Progress { version: service.spec_version, places: dirty.len(), ..Progress::default() };
+        let begun = service.update_status.as_ref().and_then(|status| status.started_at);
+        let ended = slots.iter().flat_map(|slot| &slot.tasks).filter(|task| task.status.state.is_terminal());
+        let earlier = ended.filter(|task| Some(task.meta.created_at) < begun).map(|task| task.id).collect();
+        *progress = Progress { version: service.spec_version, places: dirty.len(), earlier, ..Progress::default() };
     }
     progress.observe(service, slots, &config, context.now);
     if let Some(failed) = progress.too_many(&config) {
@@ -109,7 +114,7 @@ impl Progress {
                 TaskState::Failed | TaskState::Rejected | TaskState::Complete => {
                     // One that ended well was not to end, unless it is a job's.
                     let early = self.running.get(&task.id).is_none_or(|since| heard <= later(*since, config.monitor));
-                    if early && task.desired_state <= TaskState::Shutdown {
+                    if early && task.desired_state <= TaskState::Shutdown && !self.earlier.contains(&task.id) {
                         self.failed.insert(task.id);
                     }
                 }

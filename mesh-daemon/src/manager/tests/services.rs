@@ -532,3 +532,18 @@ fn the_ports_of_a_telephone_exchange_are_published() {
     assert_eq!(service.endpoint.as_ref().map(|endpoint| endpoint.ports.len()), Some(10_001));
     assert_eq!(world.running()[0].spec.container.image, "other");
 }
+
+#[test]
+fn a_paused_change_goes_on_when_it_is_given_again() {
+    let mut world = World::new(3);
+    world.fails.lock().unwrap().insert("late".into());
+    world.with_service(replicas(3));
+    world.change(image("late"));
+    world.pass_time(30.0);
+    world.fails.lock().unwrap().clear();
+    world.pass_time(30.0);
+    assert_eq!(world.update_state(), Some(UpdateState::Paused));
+    world.change(image("late"));
+    world.pass_time(40.0);
+    assert_eq!(world.update_state(), Some(UpdateState::Completed));
+}
