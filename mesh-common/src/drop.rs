@@ -58,8 +58,7 @@ reasons! {
         /// A new flow beyond what the service may have in a second on this node. The sender hears nothing: a
         /// TCP client tries again.
         OverBudget = 24,
-        /// The published port has a list of who may dial it, and the sender is not among them; or it is bound to another
-        /// interface than the sender came by. It hears nothing.
+        /// The published port has a list of who may dial it, and the sender is not among them. It hears nothing.
         NotAdmitted = 25,
         /// The sender is banned from all published ports (`meshctl firewall`). It hears nothing.
         Banned = 26,

@@ -142,18 +142,19 @@ impl Dial {
         if list != 0 && !maps::is_admitted(list.into(), self.ip.src) { Err(DropReason::NotAdmitted) } else { Ok(()) }
     }
 
-    /// May a client outside come in at all, and by this interface?
+    /// Does the port answer who comes by this interface? If not, the packet may come again by a bridge or macvlan on top of it.
+    #[inline(always)]
+    pub(crate) fn answers_by(&self, config: &NodeConfig, ifindex: u32) -> bool {
+        self.service.flags & service_flag::STRONG_HOST == 0
+            || ifindex == config.uplink && self.ip.dst == config.vtep
+            || is_listed(GuestPrefix::INTERFACE | ifindex, &self.ip.dst)
+    }
+
+    /// May a client outside come in?
     #[inline(always)]
     pub(crate) fn enter(&self, config: &NodeConfig) -> Result<(), DropReason> {
         if config.flags & node_flag::FIREWALL != 0 && !is_listed(0, &self.ip.src) {
             return Err(DropReason::Banned);
-        }
-        let by = self.origin.number;
-        if self.service.flags & service_flag::STRONG_HOST != 0
-            && (by != config.uplink || self.ip.dst != config.vtep)
-            && !is_listed(GuestPrefix::INTERFACE | by, &self.ip.dst)
-        {
-            return Err(DropReason::NotAdmitted);
         }
         self.admit()
     }

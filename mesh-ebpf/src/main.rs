@@ -270,6 +270,10 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, dial: &mut Dial)
         dial.vni = config.ingress_vni;
         let is_sole = P::LEAVES_BULK_TO_GRO && config.flags & node_flag::SOLE_UPLINK != 0;
         let number = if is_sole { config.uplink } else { here };
+        if !dial.answers_by(config, number) {
+            passes::<P>();
+            return Ok(Step::Pass);
+        }
         dial.origin = Origin { bits: state::PUBLISHED | state::HERE, number };
         dial.back = Back::Interface(here);
         if let Err(reason) = dial.enter(config) {

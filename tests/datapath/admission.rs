@@ -112,9 +112,19 @@ fn a_port_answers_only_where_it_is_bound() {
 
 #[test]
 fn a_port_that_is_bound_to_an_interface_takes_nobody_who_comes_by_another() {
-    for (bind, action) in [("uplink", Action::Drop), ("192.0.2.1", Action::Redirect)] {
+    for (bind, action) in [("uplink", Action::Pass), ("192.0.2.1", Action::Redirect)] {
         let site = site(|port| port.bind = vec![Bind::from(bind.to_owned())]);
         let ask = udp("198.51.100.7:1", "192.0.2.1:5353").macs(CLIENT_MAC, uplink_mac(0)).build();
         assert_eq!(site.nodes[0].run(Hook::Bulk(crate::world::UPLINK + 2), &ask).unwrap().action, action, "{bind}");
     }
+}
+
+#[test]
+fn a_bound_port_answers_when_another_interface_repeats_its_address() {
+    let mut site = site(|port| port.bind = vec![Bind::from("uplink".to_owned())]);
+    let mut facts = site.world.facts(0);
+    facts.holders.extend(facts.addresses.clone());
+    facts.addresses.values_mut().for_each(|ifindex| *ifindex += 2);
+    site.nodes[0].apply(&site.world.desired(0), &facts).unwrap();
+    check_clients(&site, &[(V4, 7, true), (V6, 7, true)]);
 }

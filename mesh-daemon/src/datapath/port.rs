@@ -116,7 +116,7 @@ impl Port {
             Bind::Subnet(subnet) => subnet.contains(address),
             Bind::Interface(name) => {
                 let interface = facts.interfaces.get(name).map(|interface| interface.ifindex);
-                interface.is_some() && interface == facts.addresses.get(&address).copied()
+                facts.holders_of(address).any(|holder| Some(holder) == interface)
             }
         };
         (address.is_ipv4() || !self.is_ipv4_only) && (self.bind.is_empty() || self.bind.iter().any(has))

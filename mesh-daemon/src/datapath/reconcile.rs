@@ -321,8 +321,10 @@ impl Datapath {
 
     /// Scripts that shape traffic begin by removing a card's qdiscs, and our filters go with them.
     async fn miss_filters(&mut self) {
-        let cards =
-            self.attached.keys().filter(|(program, _)| self.tc.uses_clsact() && *program == attach::UNDERLAY_BULK);
+        let cards = self
+            .attached
+            .keys()
+            .filter(|(program, _)| self.tc.uses_clsact() && [attach::UNDERLAY_BULK, attach::HOST].contains(program));
         for ifindex in cards.map(|(_, ifindex)| *ifindex).collect::<Vec<_>>() {
             if self.observer.is_on_clsact(ifindex).await {
                 self.on_clsact.insert(ifindex);

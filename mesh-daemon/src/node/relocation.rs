@@ -50,8 +50,9 @@ fn follow(current: IpAddr, origin: &mut Option<Origin>, own: &[Own]) -> IpAddr {
         (IpAddr::V6(one), IpAddr::V6(other)) => (one.to_bits() ^ other.to_bits()) >> 64,
         _ => u128::MAX,
     };
-    let Some(found) = has(chosen).or_else(|| has(current)).or_else(|| own.iter().filter(is_alike).min_by_key(distance))
-    else {
+    let nearest = own.iter().filter(is_alike).min_by_key(distance);
+    let kept = has(current).filter(|kept| distance(kept) == 0 || nearest.is_none_or(|other| distance(&other) > 0));
+    let Some(found) = has(chosen).or(kept).or(nearest) else {
         return current;
     };
     *origin = Some(Origin { interface: found.interface.clone(), address: chosen, is_alone: found.is_alone });
@@ -74,6 +75,7 @@ fn a_node_follows_its_interface_to_an_address_of_the_same_kind_and_returns_when_
         ("eth1=10.1.0.1 eth0=198.51.100.1 eth0=fd00::1 eth0=10.0.0.200", "10.0.0.1"),
         ("eth0=198.51.100.1 eth0=10.0.0.2", "10.0.0.2"),
         ("br0=10.0.0.9 br0=10.0.0.2", "10.0.0.2"),
+        ("br0=10.9.0.1", "10.9.0.1"),
         ("br0=10.9.0.1 br0=10.0.0.3", "10.0.0.3"),
         ("br0=10.0.0.3 br0=10.0.0.1", "10.0.0.1"),
     ] {

@@ -100,6 +100,8 @@ pub struct Facts {
     pub vxlan_ports: BTreeSet<u16>,
     /// Addresses of this node and their interfaces, but for those that it calls itself by.
     pub addresses: BTreeMap<IpAddr, u32>,
+    /// Each of them with each interface that has it: an unnumbered link repeats a card's.
+    pub holders: BTreeSet<(IpAddr, u32)>,
     /// The ways to all others.
     pub routes: BTreeMap<Subnet, Way>,
     /// Interfaces by which leaves what is sent from their addresses, whatever those routes say.
@@ -121,12 +123,21 @@ pub struct Facts {
 }
 
 impl Facts {
+    /// The interfaces that have an address.
+    pub(super) fn holders_of(&self, ip: IpAddr) -> impl Iterator<Item = u32> {
+        self.holders
+            .range((ip, 0)..=(ip, u32::MAX))
+            .map(|(_, ifindex)| *ifindex)
+            .chain(self.addresses.get(&ip).copied())
+    }
+
     /// With what only the listing before has. One that the kernel made during a change may lack any entry (`NLM_F_DUMP_INTR`).
     fn or_as(mut self, before: Self) -> Self {
         self.interfaces = before.interfaces.into_iter().chain(self.interfaces).collect();
         self.addresses = before.addresses.into_iter().chain(self.addresses).collect();
         self.routes = before.routes.into_iter().chain(self.routes).collect();
         self.routed.extend(before.routed);
+        self.holders.extend(before.holders);
         self.gateways.extend(before.gateways);
         self.vxlan_ports.extend(before.vxlan_ports);
         self
@@ -211,6 +222,7 @@ impl Observer {
         let mut facts = Facts {
             interfaces: links.iter().filter_map(interface).collect(),
             vxlan_ports: vxlan::ports(&self.handle, &links, tasks).await,
+            holders: addresses.clone().collect(),
             addresses: addresses.filter(|(ip, _)| !ip.is_loopback()).collect(),
             trunks: vlans
                 .filter_map(|it| if let LinkAttribute::Link(lower) = it { Some(*lower) } else { None })

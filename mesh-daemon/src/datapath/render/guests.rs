@@ -37,12 +37,14 @@ pub(super) fn strong_host(port: &Port, dialled: Addr, facts: &Facts, tables: &mu
     if !port.is_strong_host && !port.bind.iter().any(|bind| matches!(bind, Bind::Interface(_))) {
         return 0;
     }
-    let Some((ip, ifindex)) = facts.addresses.iter().find(|(ip, _)| addr(**ip) == dialled) else { return 0 };
+    let Some(ip) = facts.addresses.keys().find(|ip| addr(**ip) == dialled) else { return 0 };
     let is_named = port.bind.iter().any(|bind| matches!(bind, Bind::Subnet(subnet) if subnet.contains(*ip)));
-    if is_named && !port.is_strong_host || *ifindex == LOOPBACK || facts.dummies.contains(ifindex) {
+    let takes_nothing = |ifindex| ifindex == LOOPBACK || facts.dummies.contains(&ifindex);
+    if is_named && !port.is_strong_host || facts.holders_of(*ip).any(takes_nothing) {
         return 0;
     }
-    tables.guests.insert(GuestPrefix::new(GuestPrefix::INTERFACE | ifindex, Subnet::host(*ip).prefix()), 1);
+    let key = |ifindex| GuestPrefix::new(GuestPrefix::INTERFACE | ifindex, Subnet::host(*ip).prefix());
+    tables.guests.extend(facts.holders_of(*ip).map(|ifindex| (key(ifindex), 1)));
     service_flag::STRONG_HOST
 }
 

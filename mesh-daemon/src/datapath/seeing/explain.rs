@@ -10,7 +10,7 @@ use mesh_common::addr::Mac;
 use mesh_common::endpoint::NeighbourKey;
 use mesh_common::esp::is_encrypted;
 use mesh_common::header::{proto, tcp_flag};
-use mesh_common::node::{LOOPBACK, VtepKey};
+use mesh_common::node::{LOOPBACK, VtepKey, node_flag};
 use mesh_common::service::ServiceKey;
 
 use super::super::Pins;
@@ -182,6 +182,7 @@ pub fn explain(
         Entry::Link(_) => &[CONTAINER, OUTWARD],
         // XDP sees it encrypted, and passes it.
         Entry::Node(..) if vni.is_some_and(is_encrypted) => &[UNDERLAY_BULK],
+        Entry::Uplink(by) if by != config.uplink && config.flags & node_flag::SOLE_UPLINK != 0 => &[UNDERLAY_BULK],
         Entry::Uplink(_) | Entry::Node(..) => &[UNDERLAY, UNDERLAY_BULK],
         Entry::Own => &[HOST_LEND, HOST],
     };

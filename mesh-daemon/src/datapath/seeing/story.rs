@@ -50,7 +50,7 @@ fn line(about: &'static str, text: impl Into<String>) -> Line {
 pub(super) fn before(scene: &Scene<'_>) -> Vec<Line> {
     let mut lines = vec![line("packet", format!("{}, {}", scene.packet, arrival(scene)))];
     let Some(key) = dialled(scene) else {
-        lines.push(line("service", "none: neither a VIP nor a port that is published here"));
+        lines.push(line("service", "none: neither a VIP nor a port that is published at this address"));
         lines.extend(endpoint(scene));
         lines.extend(way(scene));
         return lines;
