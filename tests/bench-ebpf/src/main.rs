@@ -117,11 +117,12 @@ fn empty_tc(_: TcContext) -> i32 {
 /// The least that sends anything: addresses swapped, out where it came in.
 #[xdp(frags)]
 fn mac_swap(ctx: XdpContext) -> u32 {
-    let Some(macs) = at::<[[u8; 6]; 2]>(ctx.data(), ctx.data_end(), 0) else { return xdp_action::XDP_DROP };
+    let Some(macs) = at::<[u16; 6]>(ctx.data(), ctx.data_end(), 0) else { return xdp_action::XDP_DROP };
     // SAFETY: `at` checked the bounds.
     unsafe {
-        let [dst, src] = macs.read();
-        macs.write([src, dst]);
+        // In registers: the verifier refuses a copy of six bytes that lies askew on the stack.
+        let [a, b, c, d, e, f] = *macs;
+        *macs = [d, e, f, a, b, c];
     }
     xdp_action::XDP_TX
 }

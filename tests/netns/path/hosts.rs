@@ -181,6 +181,9 @@ fn check_stacked(make: &str) {
         ip(ns, &format!("addr flush dev eth0; link set eth0 down; {make}; link set eth0 up; link set top up"));
         ip(ns, &format!("addr add {ip4}/24 dev top; addr add {ip6}/64 dev top nodad"));
     }
+    // The card below has a route too, and so the programs.
+    ip(&cluster.bed.nodes[0].ns, "addr add 10.7.0.1/24 dev eth0");
+    cluster.state.services = SERVICES.replace(" }", r#", bind = ["top"] }"#);
     start(&mut cluster, "top");
     assert_carried(&cluster);
     assert_pings(&cluster.tasks[0].ns, cluster.bed.clients[0].ip4.into(), &Ping::default());

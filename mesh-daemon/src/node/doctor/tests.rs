@@ -83,7 +83,9 @@ async fn a_network_with_addresses_of_somebody_else_is_named() {
     use crate::model::network::{Network, NetworkSpec, Subnet};
     use crate::model::node::{Node, Role};
     let cidr = |text: &str| text.parse::<crate::model::cidr::Cidr>().unwrap();
-    for (way, level) in [("10.0.1.0/24", Some(Level::Warning)), ("10.0.0.0/8", None), ("192.0.2.0/24", None)] {
+    for (way, check) in
+        [("10.0.1.0/24", Some("networks")), ("10.0.0.0/8", Some("address pool")), ("192.0.2.0/24", None)]
+    {
         let store = crate::store::Store::local(crate::model::clock::Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
         let spec = NetworkSpec { annotations: Annotations::named("front"), ..NetworkSpec::default() };
         let subnet = cidr("10.0.1.0/24");
@@ -96,7 +98,7 @@ async fn a_network_with_addresses_of_somebody_else_is_named() {
             tx.create(node.clone())
         });
         made.await.unwrap();
-        let found: Vec<_> = subnets(&store.view()).into_iter().map(|finding| finding.level).collect();
-        assert_eq!(found, Vec::from_iter(level), "{way}");
+        let found: Vec<_> = subnets(&store.view()).into_iter().map(|finding| finding.check).collect();
+        assert_eq!(found, Vec::from_iter(check), "{way}");
     }
 }
