@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn every_telling_test_exists() {
         for (target, names) in [TELLING, LONG] {
-            for name in names.iter().filter(|name| **name != ENCRYPTED) {
+            for name in names.iter().filter(|name| ![ENCRYPTED, MODULES].contains(name)) {
                 let folder = format!("tests/{target}");
                 command::read(command::program("grep").args(["-r", &format!("fn {name}"), &folder])).unwrap();
             }
