@@ -35,6 +35,8 @@ type Port = (u8, u16);
 /// What a node's packet path holds.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Held {
+    /// Where the tunnels end to endpoints that are nobody's backend.
+    speakers: BTreeMap<(u32, IpAddr), String>,
     /// What all nodes share.
     path: Path,
     /// Addresses of tasks, each in its network.
@@ -101,10 +103,15 @@ impl Nodes {
         let told = told(self, at)?;
         let mut differences = told.wrong.clone();
         let running: Vec<&Node> = self.nodes.iter().filter(|node| node.is_running()).collect();
+        let listed = self.ask(at, "/nodes")?;
+        let statuses = || listed.as_array().into_iter().flatten().map(|node| &node["Status"]);
+        let is_down = |vtep: &String| statuses().any(|status| status["State"] == "down" && status["Addr"] == *vtep);
         let mut paths = Vec::new();
         for node in running {
             let name = node.host.name.as_str();
-            let held = held(&tables(node).with_context(|| format!("maps of {name}"))?, &told.published);
+            let mut held = held(&tables(node).with_context(|| format!("maps of {name}"))?, &told.published);
+            // Tasks of a node that is down may run on: they are answered, and sent no clients.
+            held.endpoints.retain(|it| told.endpoints.contains(it) || !held.speakers.get(it).is_some_and(is_down));
             differences.extend(task_differences(name, &held, &told));
             paths.push((name, held.path));
             differences.extend(name_differences(node, &told)?);
@@ -169,6 +176,8 @@ fn held(tables: &Tables, published: &BTreeSet<Port>) -> Held {
         let way = format!("{v4} {} at {}", text(v6), vtep(endpoint.node));
         held.path.insert((key.vni, format!("endpoint {} vni {}", mac::format(key.mac), key.vni)), way);
         let both = [IpAddr::from(v4), ip(v6)].into_iter().filter(|address| !address.is_unspecified());
+        let speakers = both.clone().filter(|_| endpoint.backend == 0);
+        held.speakers.extend(speakers.map(|address| ((key.vni, address), vtep(endpoint.node))));
         held.endpoints.extend(both.map(|address| (key.vni, address)));
     }
     for (key, neighbour) in tables.neighbours.iter().filter(|(key, _)| key.vni != OWN && !is_derived(key.addr)) {
