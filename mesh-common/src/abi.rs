@@ -1,4 +1,4 @@
-//! How a type becomes part of the contract: [`shared!`](crate::shared) for map keys and values, [`reasons!`](crate::reasons) for
+//! How a type becomes part of the contract: [`shared!`](crate::shared) for map keys and values, [`numbered_enum!`](crate::numbered_enum) for
 //! numbered lists with a text each.
 
 /// One field of a shared type, as the layout page prints it.
@@ -178,7 +178,7 @@ unsafe impl<T: Shared, const N: usize> Shared for [T; N] {}
 ///
 /// The numbers are wire: they index per-CPU arrays that outlive the daemon. Append, never reuse.
 #[macro_export]
-macro_rules! reasons {
+macro_rules! numbered_enum {
     (
         $(#[$doc:meta])*
         pub enum $name:ident {

@@ -1,6 +1,6 @@
 //! What is counted on every node, by which program saw it.
 
-reasons! {
+numbered_enum! {
     /// Index into the per-CPU array `COUNTERS`.
     pub enum Counter {
         /// Frames of the uplink that are not ours and went to the host's stack untouched.

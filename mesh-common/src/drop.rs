@@ -1,7 +1,7 @@
 //! Why a packet died. The enum, its text, its name in JSON and the page in docs/reference come
 //! from this one list.
 
-reasons! {
+numbered_enum! {
     /// Index into the per-CPU array `DROPS`.
     pub enum DropReason {
         /// The frame ends inside a header.

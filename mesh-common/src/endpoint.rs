@@ -15,7 +15,7 @@ shared! {
 
     /// Value of `ENDPOINTS`: the way to a task.
     pub struct Endpoint {
-        /// Number of its node; [`Endpoint::HERE`] for a local task.
+        /// Number of its node; [`Endpoint::LOCAL`] for a local task.
         pub node: u32,
         /// Host side of its link, if it is local; else 0.
         pub ifindex: u32,
@@ -56,7 +56,7 @@ shared! {
         /// Its link-layer address.
         pub mac: Mac,
         /// Number of its tally, if it is a task of a service; else 0.
-        pub tally: u16,
+        pub stats_id: u16,
         /// Zero.
         pub pad: [u8; 4],
     }
@@ -88,11 +88,11 @@ impl NeighbourKey {
 
 impl Endpoint {
     /// The node number that means "this node".
-    pub const HERE: u32 = 0;
+    pub const LOCAL: u32 = 0;
 
     /// Its address of the same family as `like`.
     #[inline(always)]
-    pub const fn addr_like(&self, like: &Addr) -> Addr {
+    pub const fn addr_of_family(&self, like: &Addr) -> Addr {
         if like.is_v4() { Addr::v4(self.addr4) } else { self.addr6 }
     }
 }

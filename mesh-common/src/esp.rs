@@ -14,7 +14,7 @@ pub const fn is_encrypted(vni: u32) -> bool {
 
 /// The largest IP packet that fits into ESP in tunnel mode, where packets of `mtu` bytes fit.
 #[inline(always)]
-pub const fn room(mtu: u32, v4: bool) -> u32 {
+pub const fn max_inner_len(mtu: u32, v4: bool) -> u32 {
     let outer = if v4 { 20 } else { 40 };
     // RFC 4303 section 2: SPI and sequence number; RFC 4106 sections 3 and 6: IV and ICV. What is between them is
     // padded to four bytes, two of which say how much and of which protocol.

@@ -21,24 +21,24 @@ shared! {
         /// The other end, as the task sees it.
         pub client: Addr,
         /// What the client dialled.
-        pub dialled: Addr,
+        pub orig_dst: Addr,
         /// Host side of the task's link: the task's identity on this node.
         pub ifindex: u32,
         /// The client's port; the identifier of an ICMP echo.
         pub client_port: [u8; 2],
         /// The task's port; the identifier of an ICMP echo.
-        pub task_port: [u8; 2],
+        pub backend_port: [u8; 2],
         /// Port dialled.
-        pub dialled_port: [u8; 2],
+        pub orig_port: [u8; 2],
         /// Protocol; 0 marks an empty place.
         pub proto: u8,
         /// Bits of [`state`].
         pub state: u8,
         /// Where replies go: the number of the node that was dialled, or the interface the client
-        /// is behind if [`state::HERE`].
-        pub origin: u32,
-        /// When it was last seen, in [`TICK`]s.
-        pub seen: u32,
+        /// is behind if [`state::LOCAL_INGRESS`].
+        pub reply_to: u32,
+        /// When it was last seen, in [`TICK_SHIFT`]s.
+        pub last_seen: u32,
         /// The backend, for the count of live flows.
         pub backend: u32,
         /// Odd while somebody writes; moves with every new owner of the place. 64 bits: BPF has no
@@ -47,13 +47,13 @@ shared! {
     }
 
     /// Element of `FLOWS`. What most looks need is one line: that of the flow, if it has the place that its hash
-    /// names ([`home`]), or else the first, which says where it is and which flow is missed least.
+    /// names ([`preferred_way`]), or else the first, which says where it is and which flow is missed least.
     pub struct FlowSet {
         /// A byte for each place: what [`FlowKey::tag`] says of the flow there, or 0 for none. The first is of no
         /// place, and 0.
         pub tags: u64,
-        /// How little each flow would be missed ([`standing`]); the first is of none.
-        pub standing: [u32; WAYS + 1],
+        /// How little each flow would be missed ([`eviction_rank`]); the first is of none.
+        pub eviction_rank: [u32; WAYS + 1],
         /// Zero.
         pub pad: [u8; 24],
         /// The places, from 1 on.
@@ -66,7 +66,7 @@ const _: () = assert!(size_of::<Flow>() == 64);
 const _: () = assert!(core::mem::offset_of!(Flow, client) == 0);
 const _: () = assert!(core::mem::offset_of!(Flow, ifindex) == 8 * IFINDEX_AND_PORTS);
 const _: () = assert!(core::mem::offset_of!(Flow, client_port) == 8 * IFINDEX_AND_PORTS + 4);
-const _: () = assert!(core::mem::offset_of!(Flow, task_port) == 8 * IFINDEX_AND_PORTS + 6);
+const _: () = assert!(core::mem::offset_of!(Flow, backend_port) == 8 * IFINDEX_AND_PORTS + 6);
 const _: () = assert!(size_of::<FlowSet>() == 512);
 const _: () = assert!(core::mem::offset_of!(FlowSet, flows) == size_of::<Flow>());
 // So that it bounds a number of a place as a mask.
@@ -84,7 +84,7 @@ impl crate::abi::Field for [Flow; WAYS] {
 
 impl crate::abi::Field for [u32; WAYS + 1] {
     fn value(&self) -> crate::abi::Value<'_> {
-        crate::abi::Value::Number(self.iter().filter(|standing| **standing != 0).count() as u64)
+        crate::abi::Value::Number(self.iter().filter(|eviction_rank| **eviction_rank != 0).count() as u64)
     }
 }
 
@@ -92,8 +92,8 @@ impl crate::abi::Field for [u32; WAYS + 1] {
 impl Flow {
     /// What finds it.
     pub const fn key(&self) -> FlowKey {
-        let Self { client, ifindex, client_port, task_port, proto, .. } = *self;
-        FlowKey { client, ifindex, client_port, task_port, proto }
+        let Self { client, ifindex, client_port, backend_port, proto, .. } = *self;
+        FlowKey { client, ifindex, client_port, backend_port, proto }
     }
 }
 
@@ -106,55 +106,55 @@ impl FlowSet {
         if self.flows.iter().any(|other| other.key() == key) {
             return true;
         }
-        let home = home(key.hash());
-        let way = if self.tags >> (8 * home) & 0xff == 0 { home } else { unused(self.tags) };
+        let preferred_way = preferred_way(key.hash());
+        let way = if self.tags >> (8 * preferred_way) & 0xff == 0 { preferred_way } else { free_way(self.tags) };
         if way == 0 {
             return false;
         }
         self.flows[way - 1] = Flow { sequence: 0, ..*flow };
         self.tags |= (FlowKey::tag(key.hash()) as u64) << (8 * way);
-        self.standing[way] = standing(flow.state, flow.seen);
+        self.eviction_rank[way] = eviction_rank(flow.state, flow.last_seen);
         true
     }
 }
 
-/// Jiffies per unit of [`Flow::seen`], as a shift: between 0.26 s and 2.6 s, by the kernel's HZ.
-pub const TICK: u32 = 8;
+/// Jiffies per unit of [`Flow::last_seen`], as a shift: between 0.26 s and 2.6 s, by the kernel's HZ.
+pub const TICK_SHIFT: u32 = 8;
 
 /// In [`Flow::ifindex`]: it is no flow of a task here, but what this node, which was dialled, chose for a
-/// client: the backend, in [`Flow::backend`]. The other bits tell dialled addresses apart; `origin` is the
+/// client: the backend, in [`Flow::backend`]. The other bits tell dialled addresses apart; `reply_to` is the
 /// second of the kernel's clock in which a packet passed.
-pub const CHOICE: u32 = 1 << 31;
+pub const SERVICE_ENTRY: u32 = 1 << 31;
 
 /// Tells what is known of a fragmented packet from a choice.
-const PIECE: u32 = 1 << 31;
+const FRAGMENT_ENTRY: u32 = 1 << 31;
 
 /// Bits of [`Flow::state`].
 pub mod state {
     /// The task has answered.
-    pub const ANSWERED: u8 = 1;
+    pub const SEEN_REPLY: u8 = 1;
     /// The client said it is done (TCP FIN).
-    pub const CLIENT_DONE: u8 = 2;
+    pub const CLIENT_FIN: u8 = 2;
     /// The task said it is done (TCP FIN).
-    pub const TASK_DONE: u8 = 4;
+    pub const BACKEND_FIN: u8 = 4;
     /// Either end reset it.
     pub const RESET: u8 = 8;
     /// It came through a published port.
     pub const PUBLISHED: u8 = 16;
     /// This node was dialled.
-    pub const HERE: u8 = 32;
+    pub const LOCAL_INGRESS: u8 = 32;
     /// Replies leave by this node's own uplink.
-    pub const DIRECT: u8 = 64;
+    pub const DSR: u8 = 64;
     /// The task dialled itself.
     pub const HAIRPIN: u8 = 128;
     /// The task knows the client by another port ([`super::translated_port`]). Who dials itself dials no published port, so
     /// the pair of bits is free for this.
     pub const PORT_TRANSLATED: u8 = PUBLISHED | HAIRPIN;
-    /// Of a choice ([`super::CHOICE`]): its connection is counted in `LIVE`.
+    /// Of a choice ([`super::SERVICE_ENTRY`]): its connection is counted in `LIVE`.
     pub const COUNTED: u8 = HAIRPIN;
     /// The task dialled, not the client: what leaves has the node's address. A reply that this node was
     /// dialled for is never direct, so the pair of bits is free for this.
-    pub const OUTWARD: u8 = HERE | DIRECT;
+    pub const EGRESS: u8 = LOCAL_INGRESS | DSR;
 }
 
 /// What finds a flow.
@@ -167,48 +167,54 @@ pub struct FlowKey {
     /// The client's port.
     pub client_port: [u8; 2],
     /// The task's port.
-    pub task_port: [u8; 2],
+    pub backend_port: [u8; 2],
     /// Protocol, never 0.
     pub proto: u8,
 }
 
 impl FlowKey {
-    /// Of what was chosen for a client of `dialled`, in the network `vni`; without `client_port`, for all
+    /// Of what was chosen for a client of `orig_dst`, in the network `vni`; without `client_port`, for all
     /// that the client sends there. `ports` are the one dialled and the one that the task listens on.
     #[inline(always)]
-    pub const fn choice(
+    pub const fn service_entry(
         client: Addr,
         client_port: [u8; 2],
-        dialled: &Addr,
+        orig_dst: &Addr,
         ports: [[u8; 2]; 2],
         proto: u8,
         vni: u32,
     ) -> Self {
         let port = u16::from_ne_bytes(ports[0]) as u64;
-        let hash = finish(mix(address(0x6368_6f69, dialled), vni as u64 | port << 32));
-        Self { client, ifindex: CHOICE | hash, client_port, task_port: ports[1], proto }
+        let hash = finish(mix(address(0x6368_6f69, orig_dst), vni as u64 | port << 32));
+        Self { client, ifindex: SERVICE_ENTRY | hash, client_port, backend_port: ports[1], proto }
     }
 
     /// Of the ports that the pieces of a fragmented packet share, in the network `vni`.
     #[inline(always)]
-    pub const fn piece(ip: &crate::parse::Ip, id: u32, vni: u32) -> Self {
+    pub const fn fragment(ip: &crate::parse::Ip, id: u32, vni: u32) -> Self {
         let id = id.to_ne_bytes();
         // A VNI has 24 bits: no choice has this one.
-        Self::choice(ip.src, [id[0], id[1]], &ip.dst, [[0; 2], [id[2], id[3]]], ip.proto, PIECE | vni)
+        Self::service_entry(ip.src, [id[0], id[1]], &ip.dst, [[0; 2], [id[2], id[3]]], ip.proto, FRAGMENT_ENTRY | vni)
     }
 
     /// Of the port that a UDP socket behind `ifindex` has outside, whoever it sends to.
     #[inline(always)]
     pub const fn mapping(own: Addr, port: [u8; 2], ifindex: u32) -> Self {
         // No choice is for port 0.
-        Self { client: own, ifindex: CHOICE | ifindex, client_port: port, task_port: [0; 2], proto: proto::UDP }
+        Self {
+            client: own,
+            ifindex: SERVICE_ENTRY | ifindex,
+            client_port: port,
+            backend_port: [0; 2],
+            proto: proto::UDP,
+        }
     }
 
     /// Of which the lowest bits are the number of the set that the flow lives in: a hash of all of it. But a TCP
     /// connection is looked for by what was dialled too, which says nothing of the interface.
     #[inline(always)]
     pub const fn hash(&self) -> u32 {
-        let is_connection = self.proto == proto::TCP && self.ifindex & CHOICE == 0;
+        let is_connection = self.proto == proto::TCP && self.ifindex & SERVICE_ENTRY == 0;
         let ifindex = if is_connection { 0 } else { self.ifindex };
         let [first, second, third] = Self { ifindex, ..*self }.words();
         finish(mix(mix(mix(0x666c_6f77 ^ self.proto as u64, first), second), third))
@@ -230,14 +236,14 @@ impl FlowKey {
     #[inline(always)]
     pub const fn words(&self) -> [u64; 3] {
         let [first, second] = self.client.halves;
-        let (client, task) = (u16::from_ne_bytes(self.client_port), u16::from_ne_bytes(self.task_port));
+        let (client, task) = (u16::from_ne_bytes(self.client_port), u16::from_ne_bytes(self.backend_port));
         [first, second, self.ifindex as u64 | (client as u64) << 32 | (task as u64) << 48]
     }
 }
 
 /// The place that a flow of this hash gets if it is free. So most are found at once, by one line of memory.
 #[inline(always)]
-pub const fn home(hash: u32) -> usize {
+pub const fn preferred_way(hash: u32) -> usize {
     1 + (((hash as usize >> 16 & 0xff) * WAYS) >> 8)
 }
 
@@ -255,36 +261,36 @@ pub const fn tagged(tags: u64, tag: u8) -> u64 {
 
 /// The place that a bit of [`tagged`] stands for; 0 for none.
 #[inline(always)]
-pub const fn place_of(bit: u64) -> usize {
+pub const fn way_of_match(bit: u64) -> usize {
     // The bit shifts a list of numbers until that of its byte is on top.
     ((bit >> 7).wrapping_mul(0x0001_0203_0405_0607) >> 56) as usize
 }
 
 /// The first place in `tags` that nobody has; 0 for none.
 #[inline(always)]
-pub const fn unused(tags: u64) -> usize {
+pub const fn free_way(tags: u64) -> usize {
     // The first byte is of no place.
-    place_of(tagged(tags | 0xff, 0))
+    way_of_match(tagged(tags | 0xff, 0))
 }
 
 /// What there is to say of a flow when another wants its place: is it over, was it never answered, and when was it
 /// seen?
 #[inline(always)]
-pub const fn standing(bits: u8, seen: u32) -> u32 {
-    const { assert!(state::ANSWERED == 1 && state::CLIENT_DONE == 2 && state::TASK_DONE == 4 && state::RESET == 8) };
+pub const fn eviction_rank(bits: u8, last_seen: u32) -> u32 {
+    const { assert!(state::SEEN_REPLY == 1 && state::CLIENT_FIN == 2 && state::BACKEND_FIN == 4 && state::RESET == 8) };
     let bits = bits as u32;
     let over = ((bits >> 1) & (bits >> 2) | bits >> 3) & 1;
     let unanswered = ((over | bits) & 1) ^ 1;
-    over << 31 | unanswered << 30 | seen & AGES
+    over << 31 | unanswered << 30 | last_seen & AGES
 }
 
 /// How little a flow would be missed at `now`. From [`CLOSED`] on it is over. Never 0.
 ///
 /// Arithmetic instead of branches: the verifier would follow every way through a set.
 #[inline(always)]
-pub const fn expendable(standing: u32, now: u32) -> u64 {
-    let age = now.wrapping_sub(standing) & AGES;
-    ((standing >> 30) as u64) << 31 | (age + 1) as u64
+pub const fn eviction_score(eviction_rank: u32, now: u32) -> u64 {
+    let age = now.wrapping_sub(eviction_rank) & AGES;
+    ((eviction_rank >> 30) as u64) << 31 | (age + 1) as u64
 }
 
 /// Ticks are counted up to here, which are four years at least.
@@ -297,14 +303,14 @@ const HOLDS: u32 = 256;
 /// Does a flow keep a new connection of its client from its port? It does while it is alive: answered,
 /// not over, and not idle for long.
 #[inline(always)]
-pub const fn holds_port(bits: u8, seen: u32, now: u32) -> bool {
-    bits & state::ANSWERED != 0 && is_live(bits, seen, now)
+pub const fn blocks_port_reuse(bits: u8, last_seen: u32, now: u32) -> bool {
+    bits & state::SEEN_REPLY != 0 && is_live(bits, last_seen, now)
 }
 
 /// May the flow's client still use its port for it?
 #[inline(always)]
-pub const fn is_live(bits: u8, seen: u32, now: u32) -> bool {
-    !is_over(bits) && now.wrapping_sub(seen) < HOLDS
+pub const fn is_live(bits: u8, last_seen: u32, now: u32) -> bool {
+    !is_over(bits) && now.wrapping_sub(last_seen) < HOLDS
 }
 
 /// The port by which a task knows a client whose own port it knows from another address that the client dialled; and from that
@@ -317,32 +323,32 @@ pub const fn translated_port(port: [u8; 2]) -> [u8; 2] {
 /// Is the flow of this state at its end?
 #[inline(always)]
 pub const fn is_over(bits: u8) -> bool {
-    let done = state::CLIENT_DONE | state::TASK_DONE;
+    let done = state::CLIENT_FIN | state::BACKEND_FIN;
     bits & state::RESET != 0 || bits & done == done
 }
 
-/// Scores of [`expendable`] from here on are of flows that are over.
+/// Scores of [`eviction_score`] from here on are of flows that are over.
 pub const CLOSED: u64 = 1 << 32;
 
 /// 1 if a port that a flow got is free for another: the flow is over, or silent for so long that its
 /// ends have given it up. TCP that was answered has 2 hours 4 minutes at least, and 4 minutes until then
 /// (RFC 5382 REQ-5); all else has 4 minutes at least, of which RFC 4787 REQ-5 asks for two. Without a branch,
-/// as [`expendable`].
+/// as [`eviction_score`].
 #[inline(always)]
-pub const fn gives_up_port(proto: u8, bits: u8, seen: u32, now: u32) -> u64 {
-    const { assert!(state::ANSWERED == 1) };
+pub const fn is_port_reusable(proto: u8, bits: u8, last_seen: u32, now: u32) -> u64 {
+    const { assert!(state::SEEN_REPLY == 1) };
     let established = is_zero((proto ^ self::proto::TCP) as u64) & bits as u64;
-    let patience = SHORT_PATIENCE + established * (LONG_PATIENCE - SHORT_PATIENCE);
-    let score = expendable(standing(bits, seen), now);
+    let timeout = TRANSITORY_TIMEOUT + established * (ESTABLISHED_TIMEOUT - TRANSITORY_TIMEOUT);
+    let score = eviction_score(eviction_rank(bits, last_seen), now);
     let age = (score & 0x3fff_ffff) - 1;
     // The sign of the difference: is the age above?
-    (score >> 32 & 1) | (patience.wrapping_sub(age) >> 63)
+    (score >> 32 & 1) | (timeout.wrapping_sub(age) >> 63)
 }
 
 /// Ticks in four minutes where a tick is shortest.
-const SHORT_PATIENCE: u64 = 940;
+const TRANSITORY_TIMEOUT: u64 = 940;
 /// Ticks in 2 hours 4 minutes, likewise. Linux has an idle connection asked after 2 hours.
-const LONG_PATIENCE: u64 = 29_063;
+const ESTABLISHED_TIMEOUT: u64 = 29_063;
 
 /// 1 for zero, else 0, without a branch.
 ///

@@ -70,7 +70,7 @@ headers! {
     }
 
     /// The ends of an Ethernet header alone: what a frame gets when it goes on with what it carries.
-    pub struct EthEnds (12) {
+    pub struct EthAddrs (12) {
         /// Destination.
         pub dst: Mac,
         /// Source.

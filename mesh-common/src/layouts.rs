@@ -4,7 +4,7 @@
 //! The headers of [`crate::header`] are not in it: their shape is that of their RFC.
 
 use crate::abi::Layout;
-use crate::{addr, endpoint, flow, limits, node, route, service, tally, watch};
+use crate::{addr, endpoint, event, flow, limits, node, route, service, stats};
 
 /// Every shared type, parts before wholes.
 pub const LAYOUTS: &[Layout] = &[
@@ -24,18 +24,18 @@ pub const LAYOUTS: &[Layout] = &[
     endpoint::Link::LAYOUT,
     service::ServiceKey::LAYOUT,
     service::Service::LAYOUT,
-    service::GuestPrefix::LAYOUT,
-    service::Guest::LAYOUT,
+    service::AclKey::LAYOUT,
+    service::AclAddr::LAYOUT,
     service::Slot::LAYOUT,
     service::Backend::LAYOUT,
-    service::Pace::LAYOUT,
+    service::SchedulerState::LAYOUT,
     flow::Flow::LAYOUT,
     flow::FlowSet::LAYOUT,
-    tally::Name::LAYOUT,
-    tally::Tally::LAYOUT,
-    tally::Label::LAYOUT,
-    watch::Watch::LAYOUT,
-    watch::Event::LAYOUT,
+    stats::Name::LAYOUT,
+    stats::TrafficStats::LAYOUT,
+    stats::StatsLabel::LAYOUT,
+    event::EventConfig::LAYOUT,
+    event::Event::LAYOUT,
 ];
 
 /// A constant of [`limits`].

@@ -14,6 +14,7 @@ pub mod counter;
 pub mod drop;
 pub mod endpoint;
 pub mod esp;
+pub mod event;
 pub mod flow;
 pub mod header;
 pub mod layouts;
@@ -24,8 +25,7 @@ pub mod parse;
 pub mod resolver;
 pub mod route;
 pub mod service;
-pub mod tally;
-pub mod watch;
+pub mod stats;
 
 /// Version of every layout in this crate. Pinned maps carry it in their path, so that an upgrade
 /// never reads bytes of another shape. It moves whenever a layout moves; `cargo xtask gen`

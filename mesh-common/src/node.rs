@@ -23,11 +23,11 @@ shared! {
         /// as can be, since flows name them.
         pub next_backend: u32,
         /// IPv4 address that others see flows of this node come from; zero if it has none.
-        pub own4: Addr,
+        pub snat4: Addr,
         /// The same, IPv6.
-        pub own6: Addr,
+        pub snat6: Addr,
         /// First of the ports that such flows get.
-        pub ports_from: u16,
+        pub snat_port_first: u16,
         /// How many there are.
         pub ports: u16,
         /// Interface that encrypts what it sends; 0 if there is none.
@@ -80,20 +80,20 @@ impl NodeConfig {
     /// The address of the family of `like` that others see flows of this node come from; zero if
     /// there is none.
     #[inline(always)]
-    pub const fn own_like(&self, like: &Addr) -> Addr {
-        if like.is_v4() { self.own4 } else { self.own6 }
+    pub const fn snat_addr_for(&self, like: &Addr) -> Addr {
+        if like.is_v4() { self.snat4 } else { self.snat6 }
     }
 
     /// Is this one of the ports that flows of this node get?
     #[inline(always)]
-    pub const fn is_lent(&self, port: [u8; 2]) -> bool {
-        u16::from_be_bytes(port).wrapping_sub(self.ports_from) < self.ports
+    pub const fn is_snat_port(&self, port: [u8; 2]) -> bool {
+        u16::from_be_bytes(port).wrapping_sub(self.snat_port_first) < self.ports
     }
 
     /// The port that a hash falls on.
     #[inline(always)]
-    pub const fn lent_port(&self, hash: u32) -> [u8; 2] {
-        self.ports_from.wrapping_add(crate::maglev::slot(hash, self.ports as u32) as u16).to_be_bytes()
+    pub const fn snat_port(&self, hash: u32) -> [u8; 2] {
+        self.snat_port_first.wrapping_add(crate::maglev::slot(hash, self.ports as u32) as u16).to_be_bytes()
     }
 }
 

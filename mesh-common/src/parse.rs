@@ -28,7 +28,7 @@ pub trait Bytes {
 
     /// A copy of it.
     #[inline(always)]
-    fn need<H: Header>(&self, at: usize) -> Result<H, DropReason> {
+    fn read_or_truncated<H: Header>(&self, at: usize) -> Result<H, DropReason> {
         self.read(at).ok_or(DropReason::Truncated)
     }
 }
@@ -60,8 +60,8 @@ pub struct Ip {
     pub payload_len: u16,
     /// Where the payload starts.
     pub payload_at: usize,
-    /// Of an ICMP error that is read as an answer ([`quoted`]): where the header lies that it quotes; else 0.
-    pub quote: usize,
+    /// Of an ICMP error that is read as an answer ([`embedded_packet`]): where the header lies that it quotes; else 0.
+    pub embedded_at: usize,
     /// Source.
     pub src: Addr,
     /// Destination.
@@ -121,7 +121,7 @@ pub fn transport<P: Bytes + ?Sized>(packet: &P, ip: &Ip) -> Result<Option<Transp
 
 /// A piece of a packet that was too long for its way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Piece {
+pub struct Fragment {
     /// The same for all pieces of a packet between two hosts; as it lies there.
     pub id: u32,
     /// Does the packet begin with it? Only then it has the transport's header.
@@ -131,34 +131,34 @@ pub struct Piece {
 /// The piece whose network header, `ip`, lies at `at`. `ip` becomes that of the whole packet, but that a later
 /// piece stays a `fragment`.
 #[inline(always)]
-pub fn piece<P: Bytes + ?Sized>(packet: &P, at: usize, ip: &mut Ip) -> Result<Piece, DropReason> {
+pub fn fragment<P: Bytes + ?Sized>(packet: &P, at: usize, ip: &mut Ip) -> Result<Fragment, DropReason> {
     let (id, offset);
     if !ip.src.is_v4() {
-        let header: FragmentHeader = packet.need(ip.payload_at)?;
+        let header: FragmentHeader = packet.read_or_truncated(ip.payload_at)?;
         (id, offset) = (u32::from_ne_bytes(header.id), u16::from_be_bytes(header.offset) >> 3);
         ip.proto = header.proto;
         ip.payload_at += size_of::<FragmentHeader>();
         ip.payload_len = ip.payload_len.wrapping_sub(size_of::<FragmentHeader>() as u16);
     } else {
-        let header: Ipv4Header = packet.need(at)?;
+        let header: Ipv4Header = packet.read_or_truncated(at)?;
         id = u32::from(u16::from_ne_bytes(header.id));
         offset = u16::from_be_bytes(header.fragment) & FRAGMENT_OFFSET;
     }
     ip.fragment = offset != 0;
-    Ok(Piece { id, first: offset == 0 })
+    Ok(Fragment { id, first: offset == 0 })
 }
 
 /// Of an ICMP error: the packet that would answer the one it quotes, for an error goes the way of an answer.
 /// `None` for all else, and for an error that is not about a packet from where it goes to.
 #[inline(always)]
-pub fn quoted<P: Bytes + ?Sized>(packet: &P, eth: &EthHeader, ip: &Ip) -> Option<(Ip, Transport)> {
+pub fn embedded_packet<P: Bytes + ?Sized>(packet: &P, eth: &EthHeader, ip: &Ip) -> Option<(Ip, Transport)> {
     let icmp: IcmpHeader = packet.read(ip.payload_at)?;
     if !is_error(ip.proto, icmp.kind) {
         return None;
     }
-    let quote = ip.payload_at + size_of::<IcmpHeader>();
-    let mut sent = self::ip(packet, eth, quote - ETH_LEN).ok()??;
-    if sent.src != ip.dst || sent.fragment && !piece(packet, quote, &mut sent).ok()?.first {
+    let embedded_at = ip.payload_at + size_of::<IcmpHeader>();
+    let mut sent = self::ip(packet, eth, embedded_at - ETH_LEN).ok()??;
+    if sent.src != ip.dst || sent.fragment && !fragment(packet, embedded_at, &mut sent).ok()?.first {
         return None;
     }
     let ports = match sent.proto {
@@ -171,7 +171,7 @@ pub fn quoted<P: Bytes + ?Sized>(packet: &P, eth: &EthHeader, ip: &Ip) -> Option
         }
         _ => return None,
     };
-    let answer = Ip { src: sent.dst, dst: sent.src, quote, ..sent };
+    let answer = Ip { src: sent.dst, dst: sent.src, embedded_at, ..sent };
     // It opens nothing.
     Some((answer, Transport { ports: Ports { src: ports.dst, dst: ports.src }, tcp_flags: tcp_flag::ACK }))
 }
@@ -227,7 +227,7 @@ fn ipv4<P: Bytes + ?Sized>(packet: &P, at: usize) -> Result<Ip, DropReason> {
         fragment: u16::from_be_bytes(ip.fragment) & FRAGMENT_BITS != 0,
         payload_at: at + header_len as usize,
         payload_len: u16::from_be_bytes(ip.total_len).wrapping_sub(header_len),
-        quote: 0,
+        embedded_at: 0,
     })
 }
 
@@ -244,6 +244,6 @@ fn ipv6<P: Bytes + ?Sized>(packet: &P, at: usize) -> Result<Ip, DropReason> {
         fragment: ip.proto == proto::IPV6_FRAGMENT,
         payload_at: at + size_of::<Ipv6Header>(),
         payload_len: u16::from_be_bytes(ip.payload_len),
-        quote: 0,
+        embedded_at: 0,
     })
 }

@@ -30,12 +30,12 @@ shared! {
         pub slots_at: u32,
         /// How many slots it has; 0 while no backend is fit.
         pub slots: u32,
-        /// First of the slots of who is dialled on this node, if they are others: see [`Service::entry`].
-        pub near_at: u32,
+        /// First of the slots of who is dialled on this node, if they are others: see [`Service::ingress_slots`].
+        pub local_slots_at: u32,
         /// How many of those it has; 0 for none.
-        pub near: u32,
+        pub local_slots: u32,
         /// How many flows a second may be new on this node; 0 is no limit.
-        pub budget: u32,
+        pub new_flow_limit: u32,
         /// For how many seconds a client without traffic stays with its backend.
         pub affinity: u32,
         /// What the packet's destination port becomes, in packet order; 0 keeps it.
@@ -43,22 +43,22 @@ shared! {
         /// Bits of [`service_flag`].
         pub flags: u16,
         /// Number of its tally.
-        pub tally: u16,
+        pub stats_id: u16,
         /// Number of the list in `GUESTS` that says who may dial it here; 0 if all may.
-        pub guests: u16,
+        pub acl: u16,
     }
 
     /// Key of `GUESTS`, whose value is 1 if those who send from such an address may dial what has this list, and 0
     /// if not (`struct bpf_lpm_trie_key`). The longest prefix counts, and each list has one that all begin with.
-    pub struct GuestPrefix {
+    pub struct AclKey {
         /// How many bits of the list's number and of the address.
         pub bits: u32,
         /// Whose prefix it is.
-        pub guest: Guest,
+        pub acl_addr: AclAddr,
     }
 
     /// Somebody who dials, or who may.
-    pub struct Guest {
+    pub struct AclAddr {
         /// Number of the list.
         pub list: u32,
         /// The address; of a prefix, the bits behind it are zero.
@@ -88,29 +88,29 @@ shared! {
         /// Bits of [`backend_flag`].
         pub flags: u16,
         /// Number of its tally, if it is local; else 0.
-        pub tally: u16,
+        pub stats_id: u16,
         /// Zero.
         pub pad: [u8; 2],
     }
 
-    /// Element of `PACE`, one for each [`PACE_SLOTS`] slots: how a service is doing, by its first slot.
+    /// Element of `PACE`, one for each [`MIN_SLOT_RANGE`] slots: how a service is doing, by its first slot.
     /// The programs write it.
-    pub struct Pace {
+    pub struct SchedulerState {
         /// How many flows have been dealt out in turn.
-        pub turn: u64,
+        pub rr_next: u64,
         /// The second of the kernel's clock, and how many flows were new in it.
-        pub budget: u64,
+        pub new_flow_limit: u64,
     }
 }
 
 /// Every run of slots starts at a multiple of this, since each has at least so many, and a power of two.
-pub const PACE_SLOTS: u32 = 64;
+pub const MIN_SLOT_RANGE: u32 = 64;
 
 /// Bits of [`Service::flags`].
 pub mod service_flag {
     /// Replies leave by the backend's own uplink, with the dialled address as source, instead of
     /// going back through the node that was dialled.
-    pub const DIRECT: u16 = 1;
+    pub const DSR: u16 = 1;
     /// All flows of a client go to one backend.
     pub const CLIENT_AFFINITY: u16 = 2;
     /// New flows go to one backend after the other.
@@ -120,7 +120,7 @@ pub mod service_flag {
     /// Clients must come by the interface that has the address they dial (RFC 1122 section 3.3.4.2).
     pub const STRONG_HOST: u16 = 16;
     /// The node that is dialled remembers what it chose.
-    pub const REMEMBERED: u16 = CLIENT_AFFINITY | ROUND_ROBIN | LEAST_CONNECTIONS;
+    pub const STATEFUL: u16 = CLIENT_AFFINITY | ROUND_ROBIN | LEAST_CONNECTIONS;
 }
 
 /// Bits of [`Backend::flags`].
@@ -131,14 +131,14 @@ pub mod backend_flag {
 
 /// A run of slots in `SLOTS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Run {
+pub struct SlotRange {
     /// The first.
     pub at: u32,
     /// How many.
     pub len: u32,
 }
 
-impl GuestPrefix {
+impl AclKey {
     /// Bits of the list's number.
     pub const OF_LIST: u32 = 32;
     /// How many bits there are.
@@ -149,27 +149,31 @@ impl GuestPrefix {
 
     /// All addresses of this prefix, in a list.
     pub const fn new(list: u32, prefix: Prefix) -> Self {
-        Self { bits: Self::OF_LIST + prefix.bits, guest: Guest { list, addr: prefix.addr } }
+        Self { bits: Self::OF_LIST + prefix.bits, acl_addr: AclAddr { list, addr: prefix.addr } }
     }
 }
 
 impl Service {
     /// The slots that all nodes have: of packets that another node chose a task for.
     #[inline(always)]
-    pub const fn all(&self) -> Run {
-        Run { at: self.slots_at, len: self.slots }
+    pub const fn cluster_slots(&self) -> SlotRange {
+        SlotRange { at: self.slots_at, len: self.slots }
     }
 
-    /// The port that packets to `dialled` get.
+    /// The port that packets to `orig_dst` get.
     #[inline(always)]
-    pub const fn port_for(&self, dialled: [u8; 2]) -> [u8; 2] {
-        if u16::from_ne_bytes(self.target_port) == 0 { dialled } else { self.target_port }
+    pub const fn port_for(&self, orig_dst: [u8; 2]) -> [u8; 2] {
+        if u16::from_ne_bytes(self.target_port) == 0 { orig_dst } else { self.target_port }
     }
 
     /// The slots of packets that dial the service at this node.
     #[inline(always)]
-    pub const fn entry(&self) -> Run {
-        if self.near != 0 { Run { at: self.near_at, len: self.near } } else { self.all() }
+    pub const fn ingress_slots(&self) -> SlotRange {
+        if self.local_slots != 0 {
+            SlotRange { at: self.local_slots_at, len: self.local_slots }
+        } else {
+            self.cluster_slots()
+        }
     }
 }
 
@@ -194,10 +198,10 @@ impl ServiceKey {
         Self { addr, vni: 0, port, proto, pad: 0 }
     }
 
-    /// A published port as it comes from the node that was dialled, at an address like `dialled`.
+    /// A published port as it comes from the node that was dialled, at an address like `orig_dst`.
     #[inline(always)]
-    pub const fn forwarded(ingress_vni: u32, dialled: &Addr, proto: u8, port: [u8; 2]) -> Self {
-        let addr = if dialled.is_v4() { Addr::v4([0; 4]) } else { Addr::ZERO };
+    pub const fn forwarded(ingress_vni: u32, orig_dst: &Addr, proto: u8, port: [u8; 2]) -> Self {
+        let addr = if orig_dst.is_v4() { Addr::v4([0; 4]) } else { Addr::ZERO };
         Self { addr, vni: ingress_vni, port, proto, pad: 0 }
     }
 }
@@ -205,7 +209,7 @@ impl ServiceKey {
 impl Backend {
     /// Its address of the same family as `like`.
     #[inline(always)]
-    pub const fn addr_like(&self, like: &Addr) -> Addr {
+    pub const fn addr_of_family(&self, like: &Addr) -> Addr {
         if like.is_v4() { Addr::v4(self.addr4) } else { self.addr6 }
     }
 }

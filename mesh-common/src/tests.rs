@@ -3,7 +3,9 @@
 use proptest::prelude::*;
 
 use crate::addr::{Addr, Mac};
-use crate::flow::{CLOSED, WAYS, expendable, home, is_zero, place_of, standing, state, tagged, unused};
+use crate::flow::{
+    CLOSED, WAYS, eviction_rank, eviction_score, free_way, is_zero, preferred_way, state, tagged, way_of_match,
+};
 use crate::header::{EthHeader, ether_type};
 use crate::{checksum, maglev, parse};
 
@@ -37,8 +39,8 @@ proptest! {
     fn a_tag_is_found_in_the_first_place_that_has_it(tags in any::<[u8; 8]>(), tag in 0x80u8..) {
         let found = tagged(u64::from_le_bytes(tags), tag);
         let first = tags.iter().position(|other| *other == tag);
-        prop_assert_eq!((found != 0).then(|| place_of(found)), first);
-        prop_assert_eq!(place_of(0), 0);
+        prop_assert_eq!((found != 0).then(|| way_of_match(found)), first);
+        prop_assert_eq!(way_of_match(0), 0);
     }
 
     #[test]
@@ -48,12 +50,12 @@ proptest! {
             *tag = if free >> place & 1 == 1 { 0 } else { *tag | 0x80 };
         }
         let first = tags.iter().skip(1).position(|tag| *tag == 0).map_or(0, |at| at + 1);
-        prop_assert_eq!(unused(u64::from_le_bytes(tags)), first);
+        prop_assert_eq!(free_way(u64::from_le_bytes(tags)), first);
     }
 
     #[test]
     fn every_hash_has_a_place(hash in any::<u32>()) {
-        prop_assert!((1..=WAYS).contains(&home(hash)));
+        prop_assert!((1..=WAYS).contains(&preferred_way(hash)));
     }
 
     #[test]
@@ -78,17 +80,17 @@ proptest! {
 #[test]
 fn the_least_missed_flow_is_closed_then_unanswered_then_oldest() {
     let now = 1000;
-    let both = state::ANSWERED | state::CLIENT_DONE | state::TASK_DONE;
+    let both = state::SEEN_REPLY | state::CLIENT_FIN | state::BACKEND_FIN;
     let in_order = [
         (state::RESET, 0),
         (both, 990),
         (0, 0),
         (0, 999),
-        (state::ANSWERED, 0),
-        (state::ANSWERED | state::CLIENT_DONE, 500),
-        (state::ANSWERED, now),
+        (state::SEEN_REPLY, 0),
+        (state::SEEN_REPLY | state::CLIENT_FIN, 500),
+        (state::SEEN_REPLY, now),
     ]
-    .map(|(bits, seen)| expendable(standing(bits, seen), now));
+    .map(|(bits, last_seen)| eviction_score(eviction_rank(bits, last_seen), now));
     assert!(in_order.windows(2).all(|pair| pair[0] > pair[1]), "{in_order:?}");
     assert_eq!(in_order.iter().filter(|score| **score >= CLOSED).count(), 2);
     assert!(in_order.iter().all(|score| *score > 0));

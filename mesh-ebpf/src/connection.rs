@@ -2,12 +2,12 @@
 //! which finds it by what was dialled. Reads `SLOTS`' answer and `BACKENDS`; writes `FLOWS`.
 //!
 //! If the task is here, the flow that its answers are translated by says all there is to know. If it is elsewhere, or
-//! sees something else than the client's address, a choice is written beside it ([`mesh_common::flow::CHOICE`]).
+//! sees something else than the client's address, a choice is written beside it ([`mesh_common::flow::SERVICE_ENTRY`]).
 //! Services that deal connections out, by turns or by load, have `policy` remember them.
 
 use mesh_common::addr::Addr;
 use mesh_common::endpoint::Endpoint;
-use mesh_common::flow::{CHOICE, Flow, FlowKey, state};
+use mesh_common::flow::{Flow, FlowKey, SERVICE_ENTRY, state};
 use mesh_common::header::proto;
 
 use crate::conntrack::{self, Side};
@@ -27,15 +27,15 @@ pub(crate) fn follow(dial: &mut Dial, slot: u32) -> u32 {
     let Ok(config) = maps::node_config() else { return slot };
     let (ip, ports) = (&dial.ip, &dial.transport.ports);
     let port = dial.service.port_for(ports.dst);
-    let key = FlowKey::choice(ip.src, ports.src, &ip.dst, [ports.dst, port], ip.proto, dial.vni);
+    let key = FlowKey::service_entry(ip.src, ports.src, &ip.dst, [ports.dst, port], ip.proto, dial.vni);
     let Some(places) = maps::flow_set(key.connection(), config.flow_mask) else { return slot };
     let way = places.way_of_dialled(dial, port);
-    let is_mid = ip.quote != 0 || !local::opens(dial.transport.tcp_flags);
+    let is_mid = ip.embedded_at != 0 || !local::opens(dial.transport.tcp_flags);
     if way != 0
         && let Some(flow) = places.read(way)
     {
         let ifindex = places.ifindex(way);
-        let is_choice = ifindex & CHOICE != 0;
+        let is_choice = ifindex & SERVICE_ENTRY != 0;
         if is_mid || policy::stays(dial, &flow, false) {
             let news = if is_choice {
                 policy::passed(dial, is_mid)
@@ -70,14 +70,14 @@ pub(crate) fn follow(dial: &mut Dial, slot: u32) -> u32 {
 /// A function of its own in the kernel too: see `verdict`.
 #[inline(never)]
 pub(crate) fn note(dial: &Dial) {
-    let is_dialled_here = dial.origin.bits & state::HERE != 0;
+    let is_dialled_here = dial.reply_to.bits & state::LOCAL_INGRESS != 0;
     if !is_dialled_here || dial.ip.proto != proto::TCP || !local::opens(dial.transport.tcp_flags) {
         return;
     }
     let Ok(config) = maps::node_config() else { return };
     let (ip, ports) = (&dial.ip, &dial.transport.ports);
     let port = dial.service.port_for(ports.dst);
-    let key = FlowKey::choice(ip.src, ports.src, &ip.dst, [ports.dst, port], ip.proto, dial.vni);
+    let key = FlowKey::service_entry(ip.src, ports.src, &ip.dst, [ports.dst, port], ip.proto, dial.vni);
     if let Some(places) = maps::flow_set(key.connection(), config.flow_mask)
         && places.way_of_dialled(dial, port) == 0
     {
@@ -90,15 +90,15 @@ fn remember(dial: &Dial, key: &FlowKey, places: &FlowPlaces, backend: u32) {
     let Ok(flow) = maps::flow_room() else { return };
     *flow = Flow {
         client: key.client,
-        dialled: dial.ip.dst,
+        orig_dst: dial.ip.dst,
         ifindex: key.ifindex,
         client_port: key.client_port,
-        task_port: key.task_port,
-        dialled_port: dial.transport.ports.dst,
+        backend_port: key.backend_port,
+        orig_port: dial.transport.ports.dst,
         proto: key.proto,
-        state: dial.origin.bits & (state::PUBLISHED | state::HERE),
-        origin: dial.origin.number,
-        seen: conntrack::now(),
+        state: dial.reply_to.bits & (state::PUBLISHED | state::LOCAL_INGRESS),
+        reply_to: dial.reply_to.number,
+        last_seen: conntrack::now(),
         backend,
         sequence: 0,
     };
@@ -109,6 +109,6 @@ fn remember(dial: &Dial, key: &FlowKey, places: &FlowPlaces, backend: u32) {
 #[inline(always)]
 fn is_seen_as_it_is(dial: &Dial, number: u32) -> bool {
     let Some(backend) = maps::backend(number) else { return true }; // nobody: there is nothing to remember
-    let addr: Addr = backend.addr_like(&dial.ip.dst);
-    backend.node == Endpoint::HERE && !dial.is_hairpin(&addr)
+    let addr: Addr = backend.addr_of_family(&dial.ip.dst);
+    backend.node == Endpoint::LOCAL && !dial.is_hairpin(&addr)
 }

@@ -6,7 +6,7 @@
 //! write does is that a flow looks a little older or less answered than it is.
 
 use mesh_common::counter::Counter;
-use mesh_common::flow::{self, CLOSED, Flow, FlowKey, TICK, state};
+use mesh_common::flow::{self, CLOSED, Flow, FlowKey, TICK_SHIFT, state};
 use mesh_common::header::tcp_flag;
 
 use crate::dial::Dial;
@@ -22,10 +22,10 @@ pub(crate) enum Side {
     Task,
 }
 
-/// Now, in units of [`Flow::seen`].
+/// Now, in units of [`Flow::last_seen`].
 #[inline(always)]
 pub(crate) fn now() -> u32 {
-    (packet::jiffies() >> TICK) as u32
+    (packet::jiffies() >> TICK_SHIFT) as u32
 }
 
 /// The flow of this key, told that a packet of that side with these TCP flags passed.
@@ -47,10 +47,10 @@ pub(crate) fn of_client(places: &FlowPlaces, way: usize, dial: &Dial, opens: boo
     }
     let Some(flow) = places.read(way) else { return Client::Unknown };
     if !flow.is_dialled_as(dial) || flow.state & state::PORT_TRANSLATED == state::PORT_TRANSLATED {
-        let is_taken = if dial.origin.bits & state::PUBLISHED != 0 {
-            flow::is_live(flow.state, flow.seen, now())
+        let is_taken = if dial.reply_to.bits & state::PUBLISHED != 0 {
+            flow::is_live(flow.state, flow.last_seen, now())
         } else {
-            opens && flow::holds_port(flow.state, flow.seen, now())
+            opens && flow::blocks_port_reuse(flow.state, flow.last_seen, now())
         };
         return if is_taken { Client::Another } else { Client::Unknown };
     }
@@ -65,10 +65,10 @@ pub(crate) fn of_client(places: &FlowPlaces, way: usize, dial: &Dial, opens: boo
 #[inline(always)]
 pub(crate) fn go_on(places: &FlowPlaces, way: usize, flow: &Found, dial: &Dial) {
     // Another node may have the address by now that was dialled. Replies go there within a tick.
-    let bits = flow.state & !state::OUTWARD | dial.origin.bits | passed(Side::Client, dial.transport.tcp_flags);
+    let bits = flow.state & !state::EGRESS | dial.reply_to.bits | passed(Side::Client, dial.transport.tcp_flags);
     let time = now();
-    if bits != flow.state || time != flow.seen {
-        places.follow(way, dial.origin.number);
+    if bits != flow.state || time != flow.last_seen {
+        places.follow(way, dial.reply_to.number);
         places.touch(way, bits, time);
     }
 }
@@ -100,7 +100,7 @@ pub(crate) fn look(key: &FlowKey, mask: u32) -> Option<(FlowPlaces, usize, Found
 #[inline(always)]
 pub(crate) fn pass(places: &FlowPlaces, way: usize, flow: &Found, bits: u8) {
     let time = now();
-    if bits != flow.state || time != flow.seen {
+    if bits != flow.state || time != flow.last_seen {
         places.touch(way, bits, time);
     }
 }
@@ -124,10 +124,10 @@ pub(crate) fn put(places: &FlowPlaces, mut way: usize, flow: &Flow) -> bool {
     // The place of the same key is that of an old connection from the client's port.
     let (tags, mut score) = (places.tags(), CLOSED);
     if way == 0 {
-        way = places.unused(tags);
+        way = places.free_way(tags);
     }
     if way == 0 {
-        (way, score) = places.least_missed(flow.seen);
+        (way, score) = places.least_missed(flow.last_seen);
     }
     let written = places.replace(way, tags, flow);
     if written && score < CLOSED {
@@ -140,10 +140,10 @@ pub(crate) fn put(places: &FlowPlaces, mut way: usize, flow: &Flow) -> bool {
 #[inline(always)]
 pub(crate) fn passed(side: Side, tcp_flags: u8) -> u8 {
     let done = match side {
-        Side::Client => state::CLIENT_DONE,
-        Side::Task => state::TASK_DONE,
+        Side::Client => state::CLIENT_FIN,
+        Side::Task => state::BACKEND_FIN,
     };
-    let mut bits = if side == Side::Task { state::ANSWERED } else { 0 };
+    let mut bits = if side == Side::Task { state::SEEN_REPLY } else { 0 };
     if tcp_flags & tcp_flag::FIN != 0 {
         bits |= done;
     }

@@ -33,17 +33,17 @@ pub(crate) fn to_task<P: Packet>(
         return Err(DropReason::GroupTraffic);
     }
     let found =
-        dial.recent.endpoint(tunnel.vni, dial.eth.dst).filter(|endpoint| endpoint.node == Endpoint::HERE).copied();
+        dial.recent.endpoint(tunnel.vni, dial.eth.dst).filter(|endpoint| endpoint.node == Endpoint::LOCAL).copied();
     if found.is_none() && !is_ip {
         return Err(DropReason::UnknownEndpoint);
     }
     packet.strip(tunnel.outer, &dial.eth)?;
     dial.ip.payload_at -= tunnel.outer;
-    dial.origin.number = tunnel.node;
+    dial.reply_to.number = tunnel.node;
     (dial.task.addr, dial.task.backend) = (Addr::ZERO, 0);
     let Some(endpoint) = found else { return Ok(Step::Identify(way::TO_TASK)) };
     maps::count(counter);
-    let addr = endpoint.addr_like(&dial.ip.dst);
+    let addr = endpoint.addr_of_family(&dial.ip.dst);
     if !is_ip || dial.ip.dst == addr || dial.ip.dst == dial.eth.dst.link_local() {
         return Ok(Step::Redirect(endpoint.ifindex));
     }
@@ -74,14 +74,14 @@ pub(crate) fn to_service<P: Packet>(packet: &P, config: &NodeConfig, dial: &mut 
         return Err(if is_gone { DropReason::UnknownEndpoint } else { DropReason::UnknownService });
     }
     // A packet that another node handed on comes from a third: the one dialled.
-    let sender = dial.origin.number;
+    let sender = dial.reply_to.number;
     let node = if published { dial.recent.vtep(dial.ip.dst).unwrap_or(sender) } else { sender };
-    let is_direct = dial.service.flags & service_flag::DIRECT != 0 && !is_of_a_node(config, dial);
-    let direct = if is_direct { state::DIRECT } else { 0 };
-    dial.origin = Origin { bits: if published { state::PUBLISHED | direct } else { 0 }, number: node };
+    let is_direct = dial.service.flags & service_flag::DSR != 0 && !is_of_a_node(config, dial);
+    let direct = if is_direct { state::DSR } else { 0 };
+    dial.reply_to = Origin { bits: if published { state::PUBLISHED | direct } else { 0 }, number: node };
     dial.back = Back::Node(node);
     dial.task.mac = dial.eth.dst;
-    dial.task.tally = maps::backend(dial.task.backend).map_or(0, |backend| backend.tally);
+    dial.task.stats_id = maps::backend(dial.task.backend).map_or(0, |backend| backend.stats_id);
     dial.task.port = dial.service.target_port;
     Ok(Step::Accept)
 }
@@ -90,7 +90,7 @@ pub(crate) fn to_service<P: Packet>(packet: &P, config: &NodeConfig, dial: &mut 
 #[inline(always)]
 fn is_of_a_node(config: &NodeConfig, dial: &mut Dial) -> bool {
     let client = dial.ip.src;
-    client == dial.ip.dst || client == config.own_like(&client) || dial.recent.vtep(client).is_some()
+    client == dial.ip.dst || client == config.snat_addr_for(&client) || dial.recent.vtep(client).is_some()
 }
 
 /// Sends a reply of another node's task, whose tunnel is off, to the client by the routing table.
@@ -99,7 +99,7 @@ pub(crate) fn to_client<P: Packet>(packet: &P, dial: &mut Dial) -> Result<Step, 
     // A later piece says of no port that it is from there; nor could it without the first.
     if !dial.ip.fragment {
         // An error comes from where the packet went that it is about.
-        let is_another = dial.ip.quote != 0 && dial.teller != dial.ip.src;
+        let is_another = dial.ip.embedded_at != 0 && dial.teller != dial.ip.src;
         if is_another || !ports::read(packet, dial)? {
             return Err(DropReason::SpoofedReply);
         }
@@ -120,8 +120,8 @@ pub(crate) fn to_client<P: Packet>(packet: &P, dial: &mut Dial) -> Result<Step, 
 ///
 /// A function of its own in the kernel too: see `verdict`.
 #[inline(never)]
-pub(crate) fn way_to(dialled: &Addr, client: &Addr) -> u32 {
-    match maps::leaves_by(*dialled) {
+pub(crate) fn way_to(orig_dst: &Addr, client: &Addr) -> u32 {
+    match maps::leaves_by(*orig_dst) {
         0 => maps::route(*client).map_or(0, |route| route.ifindex),
         way => way,
     }

@@ -8,11 +8,11 @@ use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::{Endpoint, Link};
 use mesh_common::flow::{FlowKey, state};
-use mesh_common::header::{EthEnds, EthHeader, proto};
+use mesh_common::header::{EthAddrs, EthHeader, proto};
 use mesh_common::maglev;
 use mesh_common::node::{NodeConfig, node_flag};
 use mesh_common::parse::{self, Ip, Transport};
-use mesh_common::service::{Backend, GuestPrefix, Run, Service, ServiceKey, Slot, service_flag};
+use mesh_common::service::{AclKey, Backend, Service, ServiceKey, Slot, SlotRange, service_flag};
 
 use crate::local::{self, Origin, Task};
 use crate::packet::Packet;
@@ -43,7 +43,7 @@ pub(crate) struct Dial {
     /// The network that the packet travels on between nodes.
     pub(crate) vni: u32,
     /// Where it comes from, for the flow.
-    pub(crate) origin: Origin,
+    pub(crate) reply_to: Origin,
     /// Where a refusal goes.
     pub(crate) back: Back,
     /// The flow it answers, if it is an answer.
@@ -54,7 +54,7 @@ pub(crate) struct Dial {
     pub(crate) task: Task,
     /// Is its flow found and told of it already? See [`connection`].
     pub(crate) is_tracked: u8,
-    /// Where the packet came in, one of [`mesh_common::watch::hook`].
+    /// Where the packet came in, one of [`mesh_common::event::hook`].
     pub(crate) hook: u8,
     /// What this processor looked up lately; that alone is of other packets.
     pub(crate) recent: Recent,
@@ -98,7 +98,7 @@ impl Dial {
 
     /// The slot that the flow falls into: the same on every node, for every packet of the flow.
     #[inline(always)]
-    fn slot(&self, run: Run) -> Result<Slot, DropReason> {
+    fn slot(&self, run: SlotRange) -> Result<Slot, DropReason> {
         if run.len == 0 {
             return Err(DropReason::NoBackend);
         }
@@ -109,8 +109,9 @@ impl Dial {
     /// publish a port takes it from no such one.
     #[inline(always)]
     pub(crate) fn is_of_process<P: Packet>(&self, packet: &P) -> bool {
-        let is_mid = self.ip.proto == proto::TCP && (self.ip.quote != 0 || !local::opens(self.transport.tcp_flags));
-        let is_published = self.origin.bits & state::PUBLISHED != 0;
+        let is_mid =
+            self.ip.proto == proto::TCP && (self.ip.embedded_at != 0 || !local::opens(self.transport.tcp_flags));
+        let is_published = self.reply_to.bits & state::PUBLISHED != 0;
         is_published && is_mid && sockets::has_connection(packet.context(), self)
     }
 
@@ -138,7 +139,7 @@ impl Dial {
     /// May who sends dial the published port?
     #[inline(always)]
     pub(crate) fn admit(&self) -> Result<(), DropReason> {
-        let list = self.service.guests;
+        let list = self.service.acl;
         if list != 0 && !maps::is_admitted(list.into(), self.ip.src) { Err(DropReason::NotAdmitted) } else { Ok(()) }
     }
 
@@ -147,7 +148,7 @@ impl Dial {
     pub(crate) fn answers_by(&self, config: &NodeConfig, ifindex: u32) -> bool {
         self.service.flags & service_flag::STRONG_HOST == 0
             || ifindex == config.uplink && self.ip.dst == config.vtep
-            || is_listed(GuestPrefix::INTERFACE | ifindex, &self.ip.dst)
+            || is_listed(AclKey::INTERFACE | ifindex, &self.ip.dst)
     }
 
     /// May a client outside come in?
@@ -162,14 +163,14 @@ impl Dial {
     /// Sends the packet to the backend that its flow belongs to, or refuses it.
     #[inline(always)]
     pub(crate) fn balance<P: Packet>(&mut self, packet: &mut P) -> Result<Verdict, DropReason> {
-        maps::tally_packet(self.service.tally, self.len(packet));
+        maps::tally_packet(self.service.stats_id, self.len(packet));
         let outcome = self.choose(packet);
         self.or_refuse(packet, outcome)
     }
 
     #[inline(always)]
     fn choose<P: Packet>(&mut self, packet: &mut P) -> Result<Verdict, DropReason> {
-        let slot = match self.slot(self.service.entry()) {
+        let slot = match self.slot(self.service.ingress_slots()) {
             Ok(slot) => slot,
             Err(_) if self.is_of_process(packet) => return Ok(Verdict::Pass),
             Err(reason) => return Err(reason),
@@ -198,9 +199,9 @@ impl Dial {
         self.is_tracked = 0;
         let flags = self.service.flags;
         let of_client = flags & service_flag::CLIENT_AFFINITY != 0;
-        let chosen = if flags & service_flag::REMEMBERED != 0 { policy::pick(self, slot, of_client) } else { slot };
+        let chosen = if flags & service_flag::STATEFUL != 0 { policy::pick(self, slot, of_client) } else { slot };
         // Who deals out connections remembers each of them.
-        let is_dealt = flags & service_flag::REMEMBERED != 0 && !of_client;
+        let is_dealt = flags & service_flag::STATEFUL != 0 && !of_client;
         if self.ip.proto != proto::TCP || is_dealt && self.is_tracked != connection::UNSEEN {
             return chosen;
         }
@@ -217,8 +218,8 @@ impl Dial {
     #[inline(always)]
     pub(crate) fn accept<P: Packet>(&mut self, packet: &mut P) -> Result<Verdict, DropReason> {
         self.is_tracked = 0;
-        if self.origin.bits & state::DIRECT == 0 {
-            mss::clamp(packet, self, self.origin.number)?;
+        if self.reply_to.bits & state::DSR == 0 {
+            mss::clamp(packet, self, self.reply_to.number)?;
         }
         let outcome = self.hand_over(packet);
         let outcome = match self.or_beside(packet, outcome) {
@@ -246,7 +247,7 @@ impl Dial {
     /// one before: never a loop.
     #[inline(always)]
     fn disown<P: Packet>(&mut self, packet: &mut P) -> Result<Verdict, DropReason> {
-        let slot = self.slot(self.service.all())?;
+        let slot = self.slot(self.service.cluster_slots())?;
         if slot.current != self.task.backend || slot.previous == 0 {
             return Err(DropReason::UnknownFlow);
         }
@@ -300,16 +301,16 @@ impl Dial {
     #[inline(never)]
     fn send_to<P: Packet>(&mut self, packet: &mut P, number: u32) -> Packed {
         let Some(backend) = maps::backend(number) else { return Packed::new(Err(DropReason::NoBackend)) };
-        if backend.node != Endpoint::HERE {
+        if backend.node != Endpoint::LOCAL {
             return self.forward(packet, backend);
         }
-        let addr = backend.addr_like(&self.ip.dst);
+        let addr = backend.addr_of_family(&self.ip.dst);
         self.task = Task {
             ifindex: backend.ifindex,
             mac: backend.mac,
             addr,
             backend: number,
-            tally: backend.tally,
+            stats_id: backend.stats_id,
             port: self.service.target_port,
             client_port: [0; 2],
         };
@@ -324,9 +325,9 @@ impl Dial {
             return Packed::new(Err(reason));
         }
         // A task that dials a VIP stays the sender, so that a refusal finds back to it.
-        let published = self.origin.bits & state::PUBLISHED != 0;
+        let published = self.reply_to.bits & state::PUBLISHED != 0;
         let src = if published { Mac::ROUTER } else { self.eth.src };
-        let inner = EthEnds { dst: backend.mac, src };
+        let inner = EthAddrs { dst: backend.mac, src };
         if let Err(reason) = packet.write(0, &inner) {
             return Packed::new(Err(reason));
         }
@@ -338,7 +339,7 @@ impl Dial {
     #[inline(always)]
     pub(crate) fn is_hairpin(&self, addr: &Addr) -> bool {
         // A client outside may have, by chance, an address that a task has in some network.
-        self.origin.bits & state::PUBLISHED == 0 && self.ip.src == *addr
+        self.reply_to.bits & state::PUBLISHED == 0 && self.ip.src == *addr
     }
 
     /// Gives the packet to the task of this node that was chosen.
@@ -350,7 +351,7 @@ impl Dial {
         if self.is_tracked == 0 {
             local::track(self)?;
         }
-        if !P::LEAVES_BULK_TO_GRO && self.ip.quote != 0 {
+        if !P::LEAVES_BULK_TO_GRO && self.ip.embedded_at != 0 {
             return local::tell(packet, self).outcome();
         }
         local::hand_over(packet, self).outcome()

@@ -29,7 +29,7 @@ fn class_of(head: [u8; 2]) -> u8 {
 /// DSCP and ECN of the frame's first IP header. A tunnel copies both (RFC 6040 section 4.1, RFC 2983 section 3.1).
 #[inline(always)]
 pub(crate) fn class<P: Packet>(packet: &P) -> Result<u8, DropReason> {
-    packet.need(ETH_LEN).map(class_of)
+    packet.read_or_truncated(ETH_LEN).map(class_of)
 }
 
 /// Passes a mark of the outer header on to the IP packet behind `outer` bytes of tunnel (RFC 6040 section 4.2).
@@ -51,7 +51,7 @@ fn combine<P: Packet>(packet: &mut P, at: usize, mark: u8) -> Packed {
 
 #[inline(always)]
 fn put_mark<P: Packet>(packet: &mut P, at: usize, mark: u8) -> Result<(), DropReason> {
-    let old: [u8; 2] = packet.need(at)?;
+    let old: [u8; 2] = packet.read_or_truncated(at)?;
     let inner = class_of(old) & FIELD;
     if inner == NOT_ECT && mark == CE {
         return Err(DropReason::Congested);
@@ -65,6 +65,6 @@ fn put_mark<P: Packet>(packet: &mut P, at: usize, mark: u8) -> Result<(), DropRe
         return Ok(());
     }
     let at = opaque(at + offset_of!(Ipv4Header, checksum));
-    let sum = checksum::update(u16::from_ne_bytes(packet.need(at)?), checksum::port_difference(old, new));
+    let sum = checksum::update(u16::from_ne_bytes(packet.read_or_truncated(at)?), checksum::port_difference(old, new));
     packet.store(at, sum.to_ne_bytes())
 }

@@ -4,10 +4,10 @@
 use mesh_common::addr::Addr;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
+use mesh_common::event::hook;
 use mesh_common::flow::{FlowKey, state};
 use mesh_common::node::{LOOPBACK, NodeConfig};
 use mesh_common::parse::ETH_LEN;
-use mesh_common::watch::hook;
 
 use crate::conntrack::{self, Side};
 use crate::dial::Dial;
@@ -55,7 +55,7 @@ pub(crate) fn lend(packet: &mut TcPacket<'_>) -> Result<Verdict, DropReason> {
     }
     let dial = maps::dial_room()?;
     (dial.vni, dial.hook) = (0, hook::HOST_LEND);
-    if !read(packet, dial) || dial.ip.quote != 0 {
+    if !read(packet, dial) || dial.ip.embedded_at != 0 {
         return Ok(Verdict::Pass);
     }
     let found = examine(packet, dial);
@@ -92,8 +92,8 @@ fn step_of(packet: &mut TcPacket<'_>, dial: &mut Dial) -> Step {
     if !matches!(ports::read(packet, dial), Ok(true)) {
         return Step::Pass;
     }
-    let is_lent = config.is_lent(dial.transport.ports.dst);
-    if dial.ip.src == dial.ip.dst && is_lent && masquerade::find(config, dial) {
+    let is_snat_port = config.is_snat_port(dial.transport.ports.dst);
+    if dial.ip.src == dial.ip.dst && is_snat_port && masquerade::find(config, dial) {
         return Step::Return;
     }
     dials(config, dial)
@@ -106,15 +106,15 @@ fn dials(config: &NodeConfig, dial: &mut Dial) -> Step {
     if by_loopback && dial.ip.src != dial.ip.dst {
         return Step::Pass;
     }
-    let target = if by_loopback { config.own_like(&dial.ip.dst) } else { dial.ip.dst };
+    let target = if by_loopback { config.snat_addr_for(&dial.ip.dst) } else { dial.ip.dst };
     if !dial.finds_published(target) {
         return Step::Pass;
     }
     dial.vni = config.ingress_vni;
-    dial.origin = Origin { bits: state::PUBLISHED | state::HERE, number: LOOPBACK };
+    dial.reply_to = Origin { bits: state::PUBLISHED | state::LOCAL_INGRESS, number: LOOPBACK };
     dial.back = Back::Home;
-    dial.flow.dialled = target;
-    dial.flow.origin = LOOPBACK;
+    dial.flow.orig_dst = target;
+    dial.flow.reply_to = LOOPBACK;
     // An address that only this node knows, or one that the dialled does not lead back to.
     if dial.ip.src == target { Step::Balance } else { Step::Outside }
 }
@@ -128,7 +128,7 @@ fn enter(packet: &mut TcPacket<'_>, dial: &mut Dial) -> Result<(), DropReason> {
         if dial.ip.dst.is_loopback() && is_awaited(packet.context(), is_v4, dial.transport.ports, dial.ip.proto) {
             return Ok(());
         }
-        let target = dial.flow.dialled;
+        let target = dial.flow.orig_dst;
         masquerade::lend(packet.context(), dial, &target, LOOPBACK)?;
     }
     translate(packet, dial).outcome().map(|_| ())
@@ -137,7 +137,7 @@ fn enter(packet: &mut TcPacket<'_>, dial: &mut Dial) -> Result<(), DropReason> {
 /// Puts the port that the flow has already into `dial.flow`, if it has one.
 #[inline(never)]
 fn known(dial: &mut Dial) -> Packed {
-    let target = dial.flow.dialled;
+    let target = dial.flow.orig_dst;
     Packed::of_step(match is_known(dial, &target) {
         Ok(true) => Ok(Step::Pass),
         Ok(false) => Err(DropReason::UnknownFlow),
@@ -152,8 +152,8 @@ fn translate(packet: &mut TcPacket<'_>, dial: &Dial) -> Packed {
 
 #[inline(always)]
 fn rewrite(packet: &mut TcPacket<'_>, dial: &Dial) -> Result<Verdict, DropReason> {
-    let target = dial.flow.dialled;
-    nat::rewrite(packet, &dial.ip, End::Source, &target, Some(dial.flow.dialled_port))?;
+    let target = dial.flow.orig_dst;
+    nat::rewrite(packet, &dial.ip, End::Source, &target, Some(dial.flow.orig_port))?;
     nat::rewrite(packet, &dial.ip, End::Destination, &target, None)?;
     Ok(Verdict::Pass)
 }
@@ -166,12 +166,12 @@ fn is_known(dial: &mut Dial, target: &Addr) -> Result<bool, DropReason> {
         client: *target,
         ifindex: LOOPBACK,
         client_port: ports.dst,
-        task_port: ports.src,
+        backend_port: ports.src,
         proto: dial.ip.proto,
     };
     let mask = maps::node_config()?.flow_mask;
     let Some(flow) = conntrack::find(&key, mask, Side::Task, dial.transport.tcp_flags) else { return Ok(false) };
-    let origin_kept = flow.dialled == *target;
+    let origin_kept = flow.orig_dst == *target;
     dial.flow = flow;
     Ok(origin_kept && masquerade::is_lent_still(dial, target))
 }

@@ -5,7 +5,7 @@ use mesh_common::addr::{Addr, Mac};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::flow::{self, Flow, FlowKey, state};
-use mesh_common::header::{EthEnds, proto, tcp_flag};
+use mesh_common::header::{EthAddrs, proto, tcp_flag};
 
 use crate::conntrack::{self, Client};
 use crate::dial::Dial;
@@ -26,7 +26,7 @@ pub(crate) struct Task {
     /// Its number among the backends.
     pub(crate) backend: u32,
     /// Number of its tally.
-    pub(crate) tally: u16,
+    pub(crate) stats_id: u16,
     /// The port it listens on; 0 keeps the one dialled.
     pub(crate) port: [u8; 2],
     /// The port by which it knows the client, where [`beside`] has found one.
@@ -34,17 +34,17 @@ pub(crate) struct Task {
 }
 
 impl Task {
-    /// The port that packets to `dialled` get.
+    /// The port that packets to `orig_dst` get.
     #[inline(always)]
-    fn port_for(&self, dialled: [u8; 2]) -> [u8; 2] {
-        if self.port == [0; 2] { dialled } else { self.port }
+    fn port_for(&self, orig_dst: [u8; 2]) -> [u8; 2] {
+        if self.port == [0; 2] { orig_dst } else { self.port }
     }
 }
 
 /// Where a packet for a service comes from.
 #[derive(Clone, Copy)]
 pub(crate) struct Origin {
-    /// Bits of [`state`] that say so: `PUBLISHED`, `HERE`, `DIRECT`.
+    /// Bits of [`state`] that say so: `PUBLISHED`, `HERE`, `DSR`.
     pub(crate) bits: u8,
     /// The node that was dialled, or the interface of the client with `HERE`.
     pub(crate) number: u32,
@@ -67,7 +67,7 @@ pub(crate) fn track(dial: &Dial) -> Result<(), DropReason> {
         Client::Another => return Err(DropReason::PortTaken),
         Client::Unknown => {}
     }
-    if !opens && (dial.ip.proto == proto::TCP || dial.ip.quote != 0) {
+    if !opens && (dial.ip.proto == proto::TCP || dial.ip.embedded_at != 0) {
         return Err(DropReason::UnknownFlow);
     }
     open(dial, &key, &places, way, if dial.is_hairpin(&dial.task.addr) { state::HAIRPIN } else { 0 })
@@ -82,7 +82,7 @@ fn key(dial: &Dial) -> FlowKey {
         client: if dial.is_hairpin(&task.addr) { ip.dst } else { ip.src },
         ifindex: task.ifindex,
         client_port: ports.src,
-        task_port: if has_ports(ip.proto) { task.port_for(ports.dst) } else { ports.dst },
+        backend_port: if has_ports(ip.proto) { task.port_for(ports.dst) } else { ports.dst },
         proto: ip.proto,
     }
 }
@@ -91,29 +91,29 @@ fn key(dial: &Dial) -> FlowKey {
 #[inline(always)]
 fn open(dial: &Dial, key: &FlowKey, places: &FlowPlaces, way: usize, state: u8) -> Result<(), DropReason> {
     let service = &dial.service;
-    if service.budget != 0 && maps::is_over_budget(service.slots_at, service.budget, packet::second()) {
+    if service.new_flow_limit != 0 && maps::is_over_budget(service.slots_at, service.new_flow_limit, packet::second()) {
         return Err(DropReason::OverBudget);
     }
     let flow = maps::flow_room()?;
     *flow = Flow {
         client: key.client,
-        dialled: dial.ip.dst,
+        orig_dst: dial.ip.dst,
         ifindex: key.ifindex,
         client_port: key.client_port,
-        task_port: key.task_port,
-        dialled_port: dial.transport.ports.dst,
+        backend_port: key.backend_port,
+        orig_port: dial.transport.ports.dst,
         proto: key.proto,
-        state: dial.origin.bits | state,
-        origin: dial.origin.number,
-        seen: conntrack::now(),
+        state: dial.reply_to.bits | state,
+        reply_to: dial.reply_to.number,
+        last_seen: conntrack::now(),
         backend: dial.task.backend,
         sequence: 0,
     };
     if conntrack::put(places, way, flow) {
         maps::count(Counter::FlowNew);
     }
-    maps::tally_flow(service.tally);
-    maps::tally_flow(dial.task.tally);
+    maps::tally_flow(service.stats_id);
+    maps::tally_flow(dial.task.stats_id);
     Ok(())
 }
 
@@ -132,11 +132,11 @@ pub(crate) fn beside(dial: &mut Dial) -> Packed {
 #[inline(always)]
 fn track_beside(dial: &mut Dial) -> Result<(), DropReason> {
     let is_tcp = dial.ip.proto == proto::TCP;
-    let is_mid = dial.ip.quote != 0 || is_tcp && !opens(dial.transport.tcp_flags);
+    let is_mid = dial.ip.embedded_at != 0 || is_tcp && !opens(dial.transport.tcp_flags);
     let reason = if is_mid { DropReason::UnknownFlow } else { DropReason::PortTaken };
     let port = flow::translated_port(dial.transport.ports.src);
     // Tasks may trust who has a privileged port.
-    if dial.origin.bits & state::PUBLISHED == 0 || port[0] < PRIVILEGED {
+    if dial.reply_to.bits & state::PUBLISHED == 0 || port[0] < PRIVILEGED {
         return Err(reason);
     }
     let key = FlowKey { client_port: port, ..key(dial) };
@@ -151,7 +151,7 @@ fn track_beside(dial: &mut Dial) -> Result<(), DropReason> {
             conntrack::go_on(&places, way, &flow, dial);
             return Ok(());
         }
-        if !is_its && is_tcp && flow::is_live(flow.state, flow.seen, conntrack::now()) {
+        if !is_its && is_tcp && flow::is_live(flow.state, flow.last_seen, conntrack::now()) {
             return Err(reason);
         }
     }
@@ -172,14 +172,14 @@ pub(crate) fn hand_over<P: Packet>(packet: &mut P, dial: &Dial) -> Packed {
 
 #[inline(always)]
 fn translate<P: Packet>(packet: &mut P, dial: &Dial, task: &Task) -> Result<Verdict, DropReason> {
-    packet.write(0, &EthEnds { dst: task.mac, src: Mac::ROUTER })?;
+    packet.write(0, &EthAddrs { dst: task.mac, src: Mac::ROUTER })?;
     let port = task.port_for(dial.transport.ports.dst);
     nat::rewrite(packet, &dial.ip, End::Destination, &task.addr, Some(port))?;
     if dial.is_hairpin(&task.addr) {
         turn_round(packet, dial).outcome()?;
     }
     maps::count(Counter::Local);
-    maps::tally_packet(task.tally, dial.len(packet));
+    maps::tally_packet(task.stats_id, dial.len(packet));
     Ok(Verdict::Redirect(task.ifindex))
 }
 
@@ -191,7 +191,7 @@ pub(crate) fn hand_over_beside<P: Packet>(packet: &mut P, dial: &Dial) -> Packed
     let port = u32::from(u16::from_be_bytes(dial.task.client_port));
     let translated = nat::translate_port(packet, &dial.ip, 0, port).outcome();
     Packed::new(translated.and_then(|_| {
-        let is_error = !P::LEAVES_BULK_TO_GRO && dial.ip.quote != 0;
+        let is_error = !P::LEAVES_BULK_TO_GRO && dial.ip.embedded_at != 0;
         if is_error { translate_error(packet, dial, &dial.task) } else { translate(packet, dial, &dial.task) }
     }))
 }
@@ -216,7 +216,7 @@ fn translate_error<P: Packet>(packet: &mut P, dial: &Dial, task: &Task) -> Resul
     if dial.is_hairpin(&task.addr) {
         return Err(DropReason::UnsupportedTransport); // it told itself
     }
-    packet.write(0, &EthEnds { dst: task.mac, src: Mac::ROUTER })?;
+    packet.write(0, &EthAddrs { dst: task.mac, src: Mac::ROUTER })?;
     nat::rewrite_error(packet, &dial.ip, End::Destination, &task.addr, task.port_for(dial.transport.ports.dst))?;
     maps::count(Counter::Local);
     Ok(Verdict::Redirect(task.ifindex))

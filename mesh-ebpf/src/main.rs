@@ -39,11 +39,11 @@ use aya_ebpf::programs::{TcContext, XdpContext};
 use mesh_common::addr::Mac;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
+use mesh_common::event::hook;
 use mesh_common::flow::state;
 use mesh_common::header::proto;
 use mesh_common::node::{NodeConfig, node_flag};
 use mesh_common::parse::{self, ETH_LEN};
-use mesh_common::watch::hook;
 
 use crate::dial::Dial;
 use crate::local::Origin;
@@ -252,12 +252,12 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, dial: &mut Dial)
         passes::<P>();
         return Ok(Step::Pass);
     }
-    if !P::LEAVES_BULK_TO_GRO && dial.ip.quote != 0 {
+    if !P::LEAVES_BULK_TO_GRO && dial.ip.embedded_at != 0 {
         pmtu::learn(packet, config, dial);
     }
     // Answers first: a service may publish the ports that are lent too. Who sends from the address it sends to is the node itself,
     // or a forger.
-    if config.is_lent(dial.transport.ports.dst) {
+    if config.is_snat_port(dial.transport.ports.dst) {
         if P::LEAVES_BULK_TO_GRO && dial.ip.proto == proto::TCP {
             return Ok(Step::Pass); // the kernel coalesces it first, `underlay_bulk` decides
         }
@@ -274,7 +274,7 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, dial: &mut Dial)
             passes::<P>();
             return Ok(Step::Pass);
         }
-        dial.origin = Origin { bits: state::PUBLISHED | state::HERE, number };
+        dial.reply_to = Origin { bits: state::PUBLISHED | state::LOCAL_INGRESS, number };
         dial.back = Back::Interface(here);
         if let Err(reason) = dial.enter(config) {
             return if dial.is_of_process(packet) { Ok(Step::Pass) } else { Err(reason) };

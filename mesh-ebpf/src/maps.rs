@@ -17,13 +17,13 @@ use mesh_common::addr::{Addr, Mac, PackedAddr};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
+use mesh_common::event::{EventConfig, consumer};
 use mesh_common::flow::{Flow, FlowSet};
 use mesh_common::limits;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey, network_flag};
 use mesh_common::route::{Prefix, Route};
-use mesh_common::service::{Backend, Guest, GuestPrefix, PACE_SLOTS, Pace, Service, ServiceKey, Slot};
-use mesh_common::tally::{Label, Tally};
-use mesh_common::watch::{Watch, watcher};
+use mesh_common::service::{AclAddr, AclKey, Backend, MIN_SLOT_RANGE, SchedulerState, Service, ServiceKey, Slot};
+use mesh_common::stats::{StatsLabel, TrafficStats};
 
 use crate::dial::Dial;
 use crate::places::FlowPlaces;
@@ -51,13 +51,13 @@ static LINKS: HashMap<u32, Link, { limits::LINKS as usize }, NO_PREALLOC> = Hash
 #[btf_map]
 static SERVICES: HashMap<ServiceKey, Service, { limits::SERVICES as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
-static GUESTS: LpmTrie<Guest, u32, { limits::GUESTS as usize }> = LpmTrie::new();
+static GUESTS: LpmTrie<AclAddr, u32, { limits::GUESTS as usize }> = LpmTrie::new();
 #[btf_map]
 static SLOTS: Array<Slot, { limits::SLOTS as usize }> = Array::new();
 #[btf_map]
 static BACKENDS: Array<Backend, { limits::BACKENDS as usize }> = Array::new();
 #[btf_map]
-static PACE: Array<Pace, { limits::PACES as usize }> = Array::new();
+static PACE: Array<SchedulerState, { limits::PACES as usize }> = Array::new();
 #[btf_map]
 static LIVE: Array<u64, { limits::BACKENDS as usize }> = Array::new();
 #[btf_map]
@@ -72,18 +72,18 @@ static PATH_MTUS: HashMap<Addr, u32, { limits::NODES as usize }, NO_PREALLOC> = 
 #[btf_map]
 static ERRORS: PerCpuArray<u64, 2> = PerCpuArray::new();
 #[btf_map]
-static TALLIES: PerCpuArray<Tally, { limits::TALLIES as usize }> = PerCpuArray::new();
+static TALLIES: PerCpuArray<TrafficStats, { limits::TALLIES as usize }> = PerCpuArray::new();
 /// For people; the daemon writes it.
 #[btf_map]
-static LABELS: Array<Label, { limits::TALLIES as usize }> = Array::new();
+static LABELS: Array<StatsLabel, { limits::TALLIES as usize }> = Array::new();
 #[btf_map]
-static WATCH: Array<Watch, { watcher::COUNT as usize }> = Array::new();
+static WATCH: Array<EventConfig, { consumer::COUNT as usize }> = Array::new();
 #[btf_map]
 static EVENTS: PerfEventByteArray = PerfEventByteArray::new();
 #[btf_map]
 static CAPTURED: PerfEventByteArray = PerfEventByteArray::new();
 #[btf_map]
-static DESK: PerCpuArray<Desk, { watcher::COUNT as usize }> = PerCpuArray::new();
+static DESK: PerCpuArray<Desk, { consumer::COUNT as usize }> = PerCpuArray::new();
 #[btf_map]
 static DIAL: PerCpuArray<Dial, 1> = PerCpuArray::new();
 #[btf_map]
@@ -165,7 +165,7 @@ pub(crate) fn service(key: &ServiceKey) -> Option<&'static Service> {
 /// May this address dial what has this list?
 #[inline(always)]
 pub(crate) fn is_admitted(list: u32, addr: Addr) -> bool {
-    GUESTS.get(&Key::new(GuestPrefix::WHOLE, Guest { list, addr: PackedAddr::new(addr) })).is_some_and(|may| *may != 0)
+    GUESTS.get(&Key::new(AclKey::WHOLE, AclAddr { list, addr: PackedAddr::new(addr) })).is_some_and(|may| *may != 0)
 }
 
 /// A slot of a service.
@@ -215,30 +215,30 @@ pub(crate) fn backend(number: u32) -> Option<&'static Backend> {
 /// Counts one more flow that is dealt out in turn, of the service whose slots begin at `slots_at`; how many
 /// there were before.
 #[inline(always)]
-pub(crate) fn take_turn(slots_at: u32) -> u64 {
-    let Some(pace) = PACE.get_ptr_mut(slots_at / PACE_SLOTS) else { return 0 };
+pub(crate) fn next_round_robin(slots_at: u32) -> u64 {
+    let Some(pace) = PACE.get_ptr_mut(slots_at / MIN_SLOT_RANGE) else { return 0 };
     // SAFETY: an aligned word of a map element.
-    let (word, turn) = unsafe { (&raw mut (*pace).turn, (&raw const (*pace).turn).read_volatile()) };
+    let (word, rr_next) = unsafe { (&raw mut (*pace).rr_next, (&raw const (*pace).rr_next).read_volatile()) };
     // If two CPUs are at it at once, both flows get the same turn: that is no harm.
-    swap_if(word, turn, turn.wrapping_add(1));
-    turn
+    swap_if(word, rr_next, rr_next.wrapping_add(1));
+    rr_next
 }
 
-/// Counts one more new flow in this second; is it beyond `budget`?
+/// Counts one more new flow in this second; is it beyond `new_flow_limit`?
 ///
 /// Two CPUs that begin a second at once may lose a few counts: a budget is no exact number.
 #[inline(always)]
-pub(crate) fn is_over_budget(slots_at: u32, budget: u32, second: u32) -> bool {
-    let Some(pace) = PACE.get_ptr_mut(slots_at / PACE_SLOTS) else { return false };
+pub(crate) fn is_over_budget(slots_at: u32, new_flow_limit: u32, second: u32) -> bool {
+    let Some(pace) = PACE.get_ptr_mut(slots_at / MIN_SLOT_RANGE) else { return false };
     // SAFETY: an aligned word of a map element, which other CPUs count in by the same instruction.
     unsafe {
-        let word = &raw mut (*pace).budget;
+        let word = &raw mut (*pace).new_flow_limit;
         if (word.read_volatile() >> 32) as u32 != second {
             word.write_volatile(u64::from(second) << 32 | 1);
             return false;
         }
         // The count stops at the budget, so it cannot run over into the second.
-        if word.read_volatile() as u32 >= budget {
+        if word.read_volatile() as u32 >= new_flow_limit {
             return true;
         }
         atomic_xadd::<u64, u64, { SeqCst }>(word, 1);
@@ -355,31 +355,31 @@ pub(crate) fn tally_flow(number: u16) {
 
 /// What a watcher wants to be told.
 #[inline(always)]
-pub(crate) fn watch(watcher: Watcher) -> Option<&'static Watch> {
-    WATCH.get(watcher as u32)
+pub(crate) fn watch(consumer: Watcher) -> Option<&'static EventConfig> {
+    WATCH.get(consumer as u32)
 }
 
 /// Nobody watches any more.
 #[inline(always)]
-pub(crate) fn unwatch(watcher: Watcher) {
-    if let Some(watch) = WATCH.get_ptr_mut(watcher as u32) {
+pub(crate) fn unwatch(consumer: Watcher) {
+    if let Some(watch) = WATCH.get_ptr_mut(consumer as u32) {
         // SAFETY: an aligned word of a map element.
-        unsafe { (&raw mut (*watch).on).write_volatile(0) }
+        unsafe { (&raw mut (*watch).mask).write_volatile(0) }
     }
 }
 
 /// Room for an event; this CPU's own.
 #[inline(always)]
-pub(crate) fn desk(watcher: Watcher) -> Option<&'static mut Desk> {
-    let desk = DESK.get_ptr_mut(watcher as u32)?;
+pub(crate) fn desk(consumer: Watcher) -> Option<&'static mut Desk> {
+    let desk = DESK.get_ptr_mut(consumer as u32)?;
     // SAFETY: as in `dial_room`.
     Some(unsafe { &mut *desk })
 }
 
 /// Where the events of a watcher go, as the helper takes it.
 #[inline(always)]
-pub(crate) fn events(watcher: Watcher) -> *mut c_void {
-    match watcher {
+pub(crate) fn events(consumer: Watcher) -> *mut c_void {
+    match consumer {
         Watcher::Trace => (&raw const EVENTS).cast_mut().cast(),
         Watcher::Capture => (&raw const CAPTURED).cast_mut().cast(),
     }

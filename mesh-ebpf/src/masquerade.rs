@@ -12,7 +12,7 @@ use mesh_common::addr::{Addr, Mac};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::flow::{self, Flow, FlowKey, state};
-use mesh_common::header::{EthEnds, proto, tcp_flag};
+use mesh_common::header::{EthAddrs, proto, tcp_flag};
 use mesh_common::node::{LOOPBACK, NodeConfig};
 use mesh_common::route::{Route, route_flag};
 
@@ -54,7 +54,7 @@ fn find_way(dial: &mut Dial) -> Result<Step, DropReason> {
     }
     if maps::is_local(dial.ip.dst) {
         // As a host does that talks to itself: from the address that it talks to.
-        (dial.flow.dialled, dial.flow.origin) = (dial.ip.dst, LOOPBACK);
+        (dial.flow.orig_dst, dial.flow.reply_to) = (dial.ip.dst, LOOPBACK);
         return Ok(Step::Pass);
     }
     let route = maps::route(dial.ip.dst).ok_or(DropReason::NoRoute)?;
@@ -64,7 +64,7 @@ fn find_way(dial: &mut Dial) -> Result<Step, DropReason> {
     if route.ifindex == 0 || route.source == Addr::ZERO {
         return Err(DropReason::NoRoute);
     }
-    (dial.flow.dialled, dial.flow.origin) = (route.source, route.ifindex);
+    (dial.flow.orig_dst, dial.flow.reply_to) = (route.source, route.ifindex);
     Ok(Step::Pass)
 }
 
@@ -72,7 +72,7 @@ fn find_way(dial: &mut Dial) -> Result<Step, DropReason> {
 /// leaves the port in `dial.flow`, where the node's address and the interface out are already.
 #[inline(always)]
 pub(crate) fn lend(packet: *mut c_void, dial: &mut Dial, peer: &Addr, ifindex: u32) -> Result<(), DropReason> {
-    if dial.ip.quote != 0 || dial.ip.proto == proto::TCP && !local::opens(dial.transport.tcp_flags) {
+    if dial.ip.embedded_at != 0 || dial.ip.proto == proto::TCP && !local::opens(dial.transport.tcp_flags) {
         return Err(DropReason::UnknownFlow);
     }
     let is_mapped = prefer_port(dial, ifindex);
@@ -82,7 +82,7 @@ pub(crate) fn lend(packet: *mut c_void, dial: &mut Dial, peer: &Addr, ifindex: u
     if !is_mapped && dial.ip.proto == proto::UDP {
         note_mapping(dial, ifindex);
     }
-    dial.flow.state = state::PUBLISHED | state::OUTWARD;
+    dial.flow.state = state::PUBLISHED | state::EGRESS;
     note_outside(dial, peer, ifindex);
     note_inside(dial, peer, ifindex);
     maps::count(Counter::Masqueraded);
@@ -93,7 +93,7 @@ pub(crate) fn lend(packet: *mut c_void, dial: &mut Dial, peer: &Addr, ifindex: u
 #[inline(always)]
 fn inside(dial: &Dial, peer: &Addr, ifindex: u32) -> FlowKey {
     let ports = dial.transport.ports;
-    FlowKey { client: *peer, ifindex, client_port: ports.dst, task_port: ports.src, proto: dial.ip.proto }
+    FlowKey { client: *peer, ifindex, client_port: ports.dst, backend_port: ports.src, proto: dial.ip.proto }
 }
 
 /// How the other end's packets find the flow. An echo has one identifier for both ends.
@@ -104,7 +104,7 @@ fn outside(dial: &Dial, peer: &Addr, lent: [u8; 2]) -> FlowKey {
     let is_not = |other: u8| flow::is_zero(u64::from(protocol ^ other)) ^ 1;
     let mask = ((is_not(proto::TCP) & is_not(proto::UDP)) as u16).wrapping_sub(1);
     let client_port = u16::from_ne_bytes(dial.transport.ports.dst) & mask | u16::from_ne_bytes(lent) & !mask;
-    FlowKey { client: *peer, ifindex: 0, client_port: client_port.to_ne_bytes(), task_port: lent, proto: protocol }
+    FlowKey { client: *peer, ifindex: 0, client_port: client_port.to_ne_bytes(), backend_port: lent, proto: protocol }
 }
 
 /// Puts the port that is tried first into `dial.flow`; has the socket that one already?
@@ -112,17 +112,17 @@ fn outside(dial: &Dial, peer: &Addr, lent: [u8; 2]) -> FlowKey {
 fn prefer_port(dial: &mut Dial, ifindex: u32) -> bool {
     let Ok(config) = maps::node_config() else { return false };
     if dial.ip.proto != proto::UDP {
-        dial.flow.dialled_port = config.lent_port(packet::random());
+        dial.flow.orig_port = config.snat_port(packet::random());
         return false;
     }
     let key = FlowKey::mapping(dial.ip.src, dial.transport.ports.src, ifindex);
     // By the socket alone, so that most keep their port when the entry has made room for others.
-    dial.flow.dialled_port = config.lent_port(key.hash());
+    dial.flow.orig_port = config.snat_port(key.hash());
     let Some((_, _, mapping)) = conntrack::look(&key, config.flow_mask) else { return false };
-    if !config.is_lent(mapping.dialled_port) {
+    if !config.is_snat_port(mapping.orig_port) {
         return false;
     }
-    dial.flow.dialled_port = mapping.dialled_port;
+    dial.flow.orig_port = mapping.orig_port;
     true
 }
 
@@ -131,11 +131,11 @@ fn prefer_port(dial: &mut Dial, ifindex: u32) -> bool {
 fn find_port(packet: *mut c_void, dial: &mut Dial, peer: &Addr) -> bool {
     let Ok(config) = maps::node_config() else { return false };
     for _ in 0..packet::opaque(TRIES) {
-        let key = outside(dial, peer, dial.flow.dialled_port);
+        let key = outside(dial, peer, dial.flow.orig_port);
         if is_free(&key, config.flow_mask) != 0 && !sockets::would_take(packet, dial, &key) {
             return true;
         }
-        dial.flow.dialled_port = config.lent_port(packet::random());
+        dial.flow.orig_port = config.snat_port(packet::random());
     }
     false
 }
@@ -145,9 +145,9 @@ fn find_port(packet: *mut c_void, dial: &mut Dial, peer: &Addr) -> bool {
 fn note_mapping(dial: &Dial, ifindex: u32) {
     let (Ok(room), Ok(config)) = (maps::flow_room(), maps::node_config()) else { return };
     let key = FlowKey::mapping(dial.ip.src, dial.transport.ports.src, ifindex);
-    let FlowKey { client, ifindex, client_port, task_port, proto } = key;
-    let (dialled_port, seen) = (dial.flow.dialled_port, conntrack::now());
-    *room = Flow { client, ifindex, client_port, task_port, proto, dialled_port, seen, ..Flow::ZERO };
+    let FlowKey { client, ifindex, client_port, backend_port, proto } = key;
+    let (orig_port, last_seen) = (dial.flow.orig_port, conntrack::now());
+    *room = Flow { client, ifindex, client_port, backend_port, proto, orig_port, last_seen, ..Flow::ZERO };
     if let Some(places) = maps::flow_set(key.hash(), config.flow_mask) {
         conntrack::put(&places, places.way_of(&key), room);
     }
@@ -165,19 +165,19 @@ fn is_free(key: &FlowKey, mask: u32) -> u64 {
 /// Remembers how answers find the owner, who is behind `ifindex`.
 #[inline(never)]
 fn note_outside(dial: &Dial, peer: &Addr, ifindex: u32) {
-    let key = outside(dial, peer, dial.flow.dialled_port);
+    let key = outside(dial, peer, dial.flow.orig_port);
     let (Ok(room), Ok(config)) = (maps::flow_room(), maps::node_config()) else { return };
     *room = Flow {
         client: key.client,
-        dialled: dial.ip.src,
+        orig_dst: dial.ip.src,
         ifindex: key.ifindex,
         client_port: key.client_port,
-        task_port: key.task_port,
-        dialled_port: dial.transport.ports.src,
+        backend_port: key.backend_port,
+        orig_port: dial.transport.ports.src,
         proto: key.proto,
-        state: state::OUTWARD,
-        origin: ifindex,
-        seen: conntrack::now(),
+        state: state::EGRESS,
+        reply_to: ifindex,
+        last_seen: conntrack::now(),
         backend: 0,
         sequence: 0,
     };
@@ -191,15 +191,15 @@ fn note_inside(dial: &Dial, peer: &Addr, ifindex: u32) {
     let (Ok(room), Ok(config)) = (maps::flow_room(), maps::node_config()) else { return };
     *room = Flow {
         client: key.client,
-        dialled: dial.flow.dialled,
+        orig_dst: dial.flow.orig_dst,
         ifindex: key.ifindex,
         client_port: key.client_port,
-        task_port: key.task_port,
-        dialled_port: dial.flow.dialled_port,
+        backend_port: key.backend_port,
+        orig_port: dial.flow.orig_port,
         proto: key.proto,
         state: dial.flow.state,
-        origin: dial.flow.origin,
-        seen: conntrack::now(),
+        reply_to: dial.flow.reply_to,
+        last_seen: conntrack::now(),
         backend: 0,
         sequence: 0,
     };
@@ -210,15 +210,15 @@ fn note_inside(dial: &Dial, peer: &Addr, ifindex: u32) {
 /// grow old together, so that neither is given up before the other.
 #[inline(always)]
 fn is_news(found: &Found, tcp_flags: u8) -> bool {
-    tcp_flags & (tcp_flag::FIN | tcp_flag::RST) != 0 || found.seen != conntrack::now()
+    tcp_flags & (tcp_flag::FIN | tcp_flag::RST) != 0 || found.last_seen != conntrack::now()
 }
 
 /// May a task's packet be translated as its flow, in `dial.flow`, says? One to the outside may have
 /// lost its port.
 #[inline(always)]
 pub(crate) fn goes_on(dial: &Dial) -> bool {
-    let is_lent = dial.flow.state & state::OUTWARD == state::OUTWARD;
-    !is_lent || is_lent_still(dial, &dial.ip.dst)
+    let is_snat_port = dial.flow.state & state::EGRESS == state::EGRESS;
+    !is_snat_port || is_lent_still(dial, &dial.ip.dst)
 }
 
 /// Tells the answering half of `dial.flow` that its owner sent a packet; is the port still lent to it?
@@ -236,27 +236,32 @@ pub(crate) fn is_lent_still(dial: &Dial, peer: &Addr) -> bool {
 #[inline(never)]
 fn has_its_way(dial: &Dial, peer: &Addr) -> bool {
     let flow = &dial.flow;
-    let is_same = |route: Route| route.ifindex == flow.origin && route.source == flow.dialled;
-    dial.ip.proto == proto::TCP || flow.origin == LOOPBACK || maps::route(*peer).is_some_and(is_same)
+    let is_same = |route: Route| route.ifindex == flow.reply_to && route.source == flow.orig_dst;
+    dial.ip.proto == proto::TCP || flow.reply_to == LOOPBACK || maps::route(*peer).is_some_and(is_same)
 }
 
 #[inline(never)]
 fn tell_outside(dial: &Dial, peer: &Addr) -> bool {
     let Ok(config) = maps::node_config() else { return false };
     let ports = dial.transport.ports;
-    let key = outside(dial, peer, dial.flow.dialled_port);
+    let key = outside(dial, peer, dial.flow.orig_port);
     let other = conntrack::find(&key, config.flow_mask, Side::Client, dial.transport.tcp_flags);
-    other.is_some_and(|other| other.dialled == dial.ip.src && other.dialled_port == ports.src)
+    other.is_some_and(|other| other.orig_dst == dial.ip.src && other.orig_port == ports.src)
 }
 
 /// The flow that a packet to a port lent answers, into `dial.flow`; is there one?
 #[inline(always)]
 pub(crate) fn find(config: &NodeConfig, dial: &mut Dial) -> bool {
     let ports = dial.transport.ports;
-    let key =
-        FlowKey { client: dial.ip.src, ifindex: 0, client_port: ports.src, task_port: ports.dst, proto: dial.ip.proto };
+    let key = FlowKey {
+        client: dial.ip.src,
+        ifindex: 0,
+        client_port: ports.src,
+        backend_port: ports.dst,
+        proto: dial.ip.proto,
+    };
     // To this half the answer is what comes in. An error is none.
-    let side = if dial.ip.quote == 0 { Side::Task } else { Side::Client };
+    let side = if dial.ip.embedded_at == 0 { Side::Task } else { Side::Client };
     let Some(flow) = conntrack::find(&key, config.flow_mask, side, dial.transport.tcp_flags) else {
         return false;
     };
@@ -268,7 +273,7 @@ pub(crate) fn find(config: &NodeConfig, dial: &mut Dial) -> bool {
 /// sends it there.
 #[inline(always)]
 pub(crate) fn give_back<P: Packet>(packet: &mut P, dial: &Dial) -> Result<Verdict, DropReason> {
-    if !P::LEAVES_BULK_TO_GRO && dial.ip.quote != 0 {
+    if !P::LEAVES_BULK_TO_GRO && dial.ip.embedded_at != 0 {
         return tell(packet, dial).outcome();
     }
     to_owner(packet, dial).outcome()
@@ -278,7 +283,7 @@ pub(crate) fn give_back<P: Packet>(packet: &mut P, dial: &Dial) -> Result<Verdic
 #[inline(never)]
 fn tell<P: Packet>(packet: &mut P, dial: &Dial) -> Packed {
     let flow = &dial.flow;
-    let told = nat::rewrite_error(packet, &dial.ip, End::Destination, &flow.dialled, flow.dialled_port);
+    let told = nat::rewrite_error(packet, &dial.ip, End::Destination, &flow.orig_dst, flow.orig_port);
     Packed::new(told.and_then(|()| onward(packet, flow)))
 }
 
@@ -300,9 +305,9 @@ fn tell_inside(dial: &Dial) {
     let (ports, flow) = (dial.transport.ports, &dial.flow);
     let key = FlowKey {
         client: dial.ip.src,
-        ifindex: flow.origin,
-        client_port: if local::has_ports(dial.ip.proto) { ports.src } else { flow.dialled_port },
-        task_port: flow.dialled_port,
+        ifindex: flow.reply_to,
+        client_port: if local::has_ports(dial.ip.proto) { ports.src } else { flow.orig_port },
+        backend_port: flow.orig_port,
         proto: dial.ip.proto,
     };
     conntrack::find(&key, config.flow_mask, Side::Client, dial.transport.tcp_flags);
@@ -310,21 +315,21 @@ fn tell_inside(dial: &Dial) {
 
 #[inline(always)]
 fn translate<P: Packet>(packet: &mut P, dial: &Dial, flow: &Found) -> Result<Verdict, DropReason> {
-    nat::rewrite(packet, &dial.ip, End::Destination, &flow.dialled, Some(flow.dialled_port))?;
+    nat::rewrite(packet, &dial.ip, End::Destination, &flow.orig_dst, Some(flow.orig_port))?;
     maps::count(Counter::Unmasqueraded);
-    if flow.origin == LOOPBACK && flow.dialled.is_loopback() {
+    if flow.reply_to == LOOPBACK && flow.orig_dst.is_loopback() {
         // Who dialled from there dialled the same.
-        nat::rewrite(packet, &dial.ip, End::Source, &flow.dialled, None)?;
+        nat::rewrite(packet, &dial.ip, End::Source, &flow.orig_dst, None)?;
     }
     onward(packet, flow)
 }
 
 #[inline(always)]
 fn onward<P: Packet>(packet: &mut P, flow: &Found) -> Result<Verdict, DropReason> {
-    if flow.origin == LOOPBACK {
+    if flow.reply_to == LOOPBACK {
         return Ok(Verdict::Pass);
     }
-    let link = maps::link(flow.origin).ok_or(DropReason::UnknownLink)?;
-    packet.write(0, &EthEnds { dst: link.mac, src: Mac::ROUTER })?;
-    Ok(Verdict::Redirect(flow.origin))
+    let link = maps::link(flow.reply_to).ok_or(DropReason::UnknownLink)?;
+    packet.write(0, &EthAddrs { dst: link.mac, src: Mac::ROUTER })?;
+    Ok(Verdict::Redirect(flow.reply_to))
 }

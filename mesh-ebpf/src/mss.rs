@@ -55,7 +55,7 @@ fn lower<P: Packet>(packet: &mut P, dial: &Dial, node: u32) -> bool {
 
 #[inline(always)]
 fn write<P: Packet>(packet: &mut P, dial: &Dial, at: usize, size: u16) -> Result<(), DropReason> {
-    let mut option: TcpOption = packet.need(at)?;
+    let mut option: TcpOption = packet.read_or_truncated(at)?;
     let (old, new) = (option.value, size.to_be_bytes());
     option.value = new;
     packet.write(at, &option)?;

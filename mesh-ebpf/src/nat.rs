@@ -73,12 +73,12 @@ fn rewrite_end<P: Packet>(packet: &mut P, ip: &Ip, to_it: bool, port: [u8; 2]) -
         return Ok(()); // a later piece has no ports
     }
     // In what an error quotes the ends are the other way round.
-    let is_error = !P::LEAVES_BULK_TO_GRO && ip.quote != 0;
+    let is_error = !P::LEAVES_BULK_TO_GRO && ip.embedded_at != 0;
     let end = if to_it == is_error { End::Source } else { End::Destination };
     let segment = rewrite_port(packet, ip, end, port)?;
     let zero_is_none = !is_error && ip.proto == proto::UDP;
     let at = match (is_error, zero_is_none) {
-        (true, _) => ip.quote - size_of::<IcmpHeader>() + offset_of!(IcmpHeader, checksum),
+        (true, _) => ip.embedded_at - size_of::<IcmpHeader>() + offset_of!(IcmpHeader, checksum),
         (false, true) => ip.payload_at + offset_of!(UdpHeader, checksum),
         (false, false) => ip.payload_at + offset_of!(TcpHeader, checksum),
     };
@@ -97,7 +97,7 @@ fn rewrite_port<P: Packet>(packet: &mut P, ip: &Ip, end: End, port: [u8; 2]) -> 
         End::Source => offset_of!(Ports, src),
         End::Destination => offset_of!(Ports, dst),
     };
-    let old: [u8; 2] = packet.need(ip.payload_at + field)?;
+    let old: [u8; 2] = packet.read_or_truncated(ip.payload_at + field)?;
     if old == port {
         return Ok(0); // as a difference it would be all ones, and be added by a call
     }
@@ -118,7 +118,7 @@ fn readdress<P: Packet>(packet: &mut P, at: usize, end: End, addr: &Addr, differ
         return packet.write(at(field), &addr.bytes());
     }
     let sum_at = at(offset_of!(Ipv4Header, checksum));
-    let sum: Checksum = packet.need(sum_at)?;
+    let sum: Checksum = packet.read_or_truncated(sum_at)?;
     let sum = checksum::update(u16::from_ne_bytes(sum.bytes), difference);
     packet.write(sum_at, &Checksum { bytes: sum.to_ne_bytes() })?;
     let field = if is_source { offset_of!(Ipv4Header, src) } else { offset_of!(Ipv4Header, dst) };
@@ -143,13 +143,13 @@ pub(crate) fn rewrite_error<P: Packet>(
     let addresses = checksum::address_difference(old, addr);
     let (mut pseudo, mut segment) = (0, rewrite_port(packet, ip, other, port)?);
     readdress(packet, ETH_LEN, end, addr, addresses)?;
-    readdress(packet, ip.quote, other, addr, addresses)?;
+    readdress(packet, ip.embedded_at, other, addr, addresses)?;
     // A quoted IPv4 header makes up for what changes in it by its own checksum, and ICMP has no pseudo-header.
     if !addr.is_v4() {
         pseudo = addresses;
         segment += addresses;
     }
     maps::count(Counter::ErrorReturned);
-    let at = ip.quote - size_of::<IcmpHeader>() + offset_of!(IcmpHeader, checksum);
+    let at = ip.embedded_at - size_of::<IcmpHeader>() + offset_of!(IcmpHeader, checksum);
     packet.fix_checksum(at, &Change { pseudo, segment, zero_is_none: false })
 }

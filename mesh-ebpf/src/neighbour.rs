@@ -8,7 +8,7 @@ use mesh_common::checksum::{self, address, dword, finish, word};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::Link;
-use mesh_common::header::{ArpPacket, EthEnds, EthHeader, IcmpHeader, Ipv6Header, NeighbourBody, ether_type, proto};
+use mesh_common::header::{ArpPacket, EthAddrs, EthHeader, IcmpHeader, Ipv6Header, NeighbourBody, ether_type, proto};
 use mesh_common::parse::{Bytes as _, ETH_LEN};
 
 use crate::maps;
@@ -59,9 +59,9 @@ fn answer_to(packet: &mut TcPacket<'_>, link: &Link) -> Result<Verdict, DropReas
 #[inline(always)]
 fn arp(packet: &mut TcPacket<'_>, link: &Link) -> Result<Verdict, DropReason> {
     // Part by part, in both directions: see `mesh_common::header::Part`.
-    let sender_mac: Mac = packet.need(ETH_LEN + offset_of!(ArpPacket, sender_mac))?;
-    let sender_ip: [u8; 4] = packet.need(ETH_LEN + offset_of!(ArpPacket, sender_ip))?;
-    let target_ip: [u8; 4] = packet.need(ETH_LEN + offset_of!(ArpPacket, target_ip))?;
+    let sender_mac: Mac = packet.read_or_truncated(ETH_LEN + offset_of!(ArpPacket, sender_mac))?;
+    let sender_ip: [u8; 4] = packet.read_or_truncated(ETH_LEN + offset_of!(ArpPacket, sender_ip))?;
+    let target_ip: [u8; 4] = packet.read_or_truncated(ETH_LEN + offset_of!(ArpPacket, target_ip))?;
     if sender_mac != link.mac {
         return Err(DropReason::SpoofedMac);
     }
@@ -69,7 +69,7 @@ fn arp(packet: &mut TcPacket<'_>, link: &Link) -> Result<Verdict, DropReason> {
     if sender_ip != [0; 4] && Addr::v4(sender_ip) != link.addr4 {
         return Err(DropReason::SpoofedAddress);
     }
-    if packet.need::<[u8; 2]>(ETH_LEN + offset_of!(ArpPacket, operation))? != ARP_REQUEST {
+    if packet.read_or_truncated::<[u8; 2]>(ETH_LEN + offset_of!(ArpPacket, operation))? != ARP_REQUEST {
         return Err(DropReason::UnknownNeighbour); // announcements: the table is not learned
     }
     let mac = lookup(link, Addr::v4(target_ip))?;
@@ -88,7 +88,7 @@ fn arp(packet: &mut TcPacket<'_>, link: &Link) -> Result<Verdict, DropReason> {
 fn solicitation(packet: &mut TcPacket<'_>, link: &Link) -> Result<Verdict, DropReason> {
     let ip: &Ipv6Header = packet.at(ETH_LEN)?;
     let icmp_at = ETH_LEN + size_of::<Ipv6Header>();
-    let icmp: IcmpHeader = packet.need(icmp_at)?;
+    let icmp: IcmpHeader = packet.read_or_truncated(icmp_at)?;
     if !NEIGHBOUR_DISCOVERY.contains(&icmp.kind) {
         return Ok(Verdict::Pass);
     }
@@ -102,9 +102,9 @@ fn solicitation(packet: &mut TcPacket<'_>, link: &Link) -> Result<Verdict, DropR
     if ip.payload_len != SOLICITATION_LEN.to_be_bytes() {
         return Err(DropReason::UnknownNeighbour);
     }
-    let target: [u8; 16] = packet.need(body_at + offset_of!(NeighbourBody, target))?;
+    let target: [u8; 16] = packet.read_or_truncated(body_at + offset_of!(NeighbourBody, target))?;
     let mac = lookup(link, Addr::v6(target))?;
-    let asker: [u8; 16] = packet.need(ETH_LEN + offset_of!(Ipv6Header, src))?;
+    let asker: [u8; 16] = packet.read_or_truncated(ETH_LEN + offset_of!(Ipv6Header, src))?;
     let checksum = advertisement_checksum(&asker, &target, &mac);
     packet.write(ETH_LEN + offset_of!(Ipv6Header, src), &target)?;
     packet.write(ETH_LEN + offset_of!(Ipv6Header, dst), &asker)?;
@@ -137,7 +137,7 @@ fn is_dialled(link: &Link) -> bool {
 /// Turns the frame around.
 #[inline(always)]
 fn back(packet: &mut TcPacket<'_>, link: &Link, mac: Mac) -> Result<Verdict, DropReason> {
-    packet.write(0, &EthEnds { dst: link.mac, src: mac })?;
+    packet.write(0, &EthAddrs { dst: link.mac, src: mac })?;
     maps::count(Counter::NeighbourAnswered);
     Ok(Verdict::Redirect(packet.ifindex()))
 }

@@ -25,10 +25,10 @@ use aya_ebpf::programs::{TcContext, XdpContext};
 use mesh_common::checksum;
 use mesh_common::drop::DropReason;
 use mesh_common::esp;
+use mesh_common::event::Event;
 use mesh_common::header::{Checksum, EthHeader, Header, Ipv4Header, Ipv6Header, OuterV4, OuterV6, ether_type};
 use mesh_common::node::helper;
 use mesh_common::parse::Bytes;
-use mesh_common::watch::Event;
 
 use crate::maps;
 use crate::watch::Watcher;
@@ -101,7 +101,7 @@ pub(crate) trait Packet: Bytes {
 
     /// Sends an event and the first `taken` bytes of the frame to a watcher. False if nobody listens
     /// on this CPU; a listener that is too slow is told how much it missed.
-    fn tell(&self, watcher: Watcher, event: &Event, taken: u32) -> bool;
+    fn tell(&self, consumer: Watcher, event: &Event, taken: u32) -> bool;
 }
 
 /// What changed under a transport checksum, as differences of RFC 1624.
@@ -282,7 +282,7 @@ impl Packet for XdpPacket<'_> {
 
     #[inline(always)]
     fn fix_checksum(&mut self, at: usize, change: &Change) -> Result<(), DropReason> {
-        let stored: Checksum = self.need(at)?;
+        let stored: Checksum = self.read_or_truncated(at)?;
         let stored = u16::from_ne_bytes(stored.bytes);
         if change.zero_is_none && stored == 0 {
             return Ok(());
@@ -328,8 +328,8 @@ impl Packet for XdpPacket<'_> {
     }
 
     #[inline(always)]
-    fn tell(&self, watcher: Watcher, event: &Event, taken: u32) -> bool {
-        tell(self.context(), watcher, event, taken)
+    fn tell(&self, consumer: Watcher, event: &Event, taken: u32) -> bool {
+        tell(self.context(), consumer, event, taken)
     }
 }
 
@@ -443,7 +443,7 @@ impl Packet for TcPacket<'_> {
 
     #[inline(always)]
     fn wrap<H: Outer>(&mut self, outer: &H) -> Result<(), DropReason> {
-        let inner: EthHeader = self.need(0)?;
+        let inner: EthHeader = self.read_or_truncated(0)?;
         // The room opens behind the link-layer header and the kernel takes the present one for the
         // outer one; the 14 bytes of `ENCAP_L2` become the inner one. A longer inner layer-2
         // length breaks segmentation of what we send.
@@ -524,18 +524,18 @@ impl Packet for TcPacket<'_> {
     }
 
     #[inline(always)]
-    fn tell(&self, watcher: Watcher, event: &Event, taken: u32) -> bool {
-        tell(self.context(), watcher, event, taken)
+    fn tell(&self, consumer: Watcher, event: &Event, taken: u32) -> bool {
+        tell(self.context(), consumer, event, taken)
     }
 }
 
 /// The helper itself takes the bytes out of the frame, wherever they lie.
 #[inline(always)]
-fn tell(ctx: *mut c_void, watcher: Watcher, event: &Event, taken: u32) -> bool {
+fn tell(ctx: *mut c_void, consumer: Watcher, event: &Event, taken: u32) -> bool {
     let flags = u64::from(taken) << 32 | BPF_F_CURRENT_CPU;
     let (from, size) = ((&raw const *event).cast_mut().cast(), size_of::<Event>() as u64);
     // SAFETY: the context is valid, the map is of the right kind, and the helper reads `size` bytes.
-    let done = unsafe { bpf_perf_event_output(ctx, maps::events(watcher), flags, from, size) };
+    let done = unsafe { bpf_perf_event_output(ctx, maps::events(consumer), flags, from, size) };
     done != -ENOENT
 }
 

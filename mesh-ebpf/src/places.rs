@@ -18,15 +18,15 @@ use crate::packet;
 #[derive(Clone, Copy)]
 pub(crate) struct Found {
     /// What the client dialled.
-    pub(crate) dialled: Addr,
+    pub(crate) orig_dst: Addr,
     /// Port dialled.
-    pub(crate) dialled_port: [u8; 2],
+    pub(crate) orig_port: [u8; 2],
     /// Where replies go.
-    pub(crate) origin: u32,
+    pub(crate) reply_to: u32,
     /// Bits of [`flow::state`].
     pub(crate) state: u8,
     /// When it was last seen.
-    pub(crate) seen: u32,
+    pub(crate) last_seen: u32,
     /// Its backend.
     pub(crate) backend: u32,
 }
@@ -35,7 +35,7 @@ impl Found {
     /// Did its client dial what the packet dials?
     #[inline(always)]
     pub(crate) fn is_dialled_as(&self, dial: &Dial) -> bool {
-        self.dialled == dial.ip.dst && self.dialled_port == dial.transport.ports.dst
+        self.orig_dst == dial.ip.dst && self.orig_port == dial.transport.ports.dst
     }
 }
 
@@ -54,8 +54,8 @@ impl FlowPlaces {
 
     /// The place that a flow of this hash has if it could get it.
     #[inline(always)]
-    fn home(&self) -> usize {
-        bounded(flow::home(self.hash))
+    fn preferred_way(&self) -> usize {
+        bounded(flow::preferred_way(self.hash))
     }
 
     /// The line of memory of a place; of none, that which says what is where.
@@ -69,15 +69,15 @@ impl FlowPlaces {
     /// The place of the flow of `key`.
     #[inline(always)]
     pub(crate) fn way_of(&self, key: &FlowKey) -> usize {
-        let home = self.home();
-        if self.differs(home, key) == 0 {
-            return home;
+        let preferred_way = self.preferred_way();
+        if self.differs(preferred_way, key) == 0 {
+            return preferred_way;
         }
         let tagged = flow::tagged(self.tags(), FlowKey::tag(self.hash));
         if tagged == 0 {
             return 0;
         }
-        let way = bounded(flow::place_of(tagged));
+        let way = bounded(flow::way_of_match(tagged));
         if self.differs(way, key) == 0 {
             return way;
         }
@@ -90,10 +90,10 @@ impl FlowPlaces {
     /// was dialled.
     #[inline(always)]
     pub(crate) fn way_of_dialled(&self, dial: &Dial, port: [u8; 2]) -> usize {
-        let dialled = Dialled::of(dial, port);
-        let home = self.home();
-        if dialled.differs(self.line(home)) == 0 {
-            return home;
+        let orig_dst = Dialled::of(dial, port);
+        let preferred_way = self.preferred_way();
+        if orig_dst.differs(self.line(preferred_way)) == 0 {
+            return preferred_way;
         }
         if flow::tagged(self.tags(), FlowKey::tag(self.hash)) == 0 {
             return 0;
@@ -117,9 +117,9 @@ impl FlowPlaces {
 
     /// A place that nobody has, by these tags: its own, if it can be.
     #[inline(always)]
-    pub(crate) fn unused(&self, tags: u64) -> usize {
-        let home = self.home();
-        if tag_of(tags, home) == 0 { home } else { bounded(flow::unused(tags)) }
+    pub(crate) fn free_way(&self, tags: u64) -> usize {
+        let preferred_way = self.preferred_way();
+        if tag_of(tags, preferred_way) == 0 { preferred_way } else { bounded(flow::free_way(tags)) }
     }
 
     /// The place of the flow that would be missed least, and how little.
@@ -129,8 +129,9 @@ impl FlowPlaces {
         let mut way = 1;
         while way <= WAYS {
             // SAFETY: an aligned word of a map element.
-            let standing = unsafe { (&raw const (*self.set).standing).cast::<u32>().add(way).read_volatile() };
-            best = larger(best, flow::expendable(standing, now) << 3 | way as u64);
+            let eviction_rank =
+                unsafe { (&raw const (*self.set).eviction_rank).cast::<u32>().add(way).read_volatile() };
+            best = larger(best, flow::eviction_score(eviction_rank, now) << 3 | way as u64);
             way += 1;
         }
         (bounded(best as usize), best >> 3)
@@ -141,13 +142,13 @@ impl FlowPlaces {
     #[inline(always)]
     pub(crate) fn gives_up(&self, key: &FlowKey, now: u32) -> u64 {
         let tagged = flow::tagged(self.tags(), FlowKey::tag(self.hash));
-        let way = bounded(flow::place_of(tagged));
+        let way = bounded(flow::way_of_match(tagged));
         let place = self.line(way);
         // SAFETY: fields of a map element.
-        let (state, seen) =
-            unsafe { ((&raw const (*place).state).read_volatile(), (&raw const (*place).seen).read_volatile()) };
+        let (state, last_seen) =
+            unsafe { ((&raw const (*place).state).read_volatile(), (&raw const (*place).last_seen).read_volatile()) };
         let is_same = flow::is_zero(self.differs(way, key));
-        flow::is_zero(tagged) | (is_same & flow::gives_up_port(key.proto, state, seen, now))
+        flow::is_zero(tagged) | (is_same & flow::is_port_reusable(key.proto, state, last_seen, now))
     }
 
     /// 0 if the flow in a place has this key.
@@ -166,11 +167,11 @@ impl FlowPlaces {
         unsafe {
             let before = (&raw const (*place).sequence).read_volatile();
             let found = Found {
-                dialled: (&raw const (*place).dialled).read_volatile(),
-                dialled_port: (&raw const (*place).dialled_port).cast::<u16>().read_volatile().to_ne_bytes(),
-                origin: (&raw const (*place).origin).read_volatile(),
+                orig_dst: (&raw const (*place).orig_dst).read_volatile(),
+                orig_port: (&raw const (*place).orig_port).cast::<u16>().read_volatile().to_ne_bytes(),
+                reply_to: (&raw const (*place).reply_to).read_volatile(),
                 state: (&raw const (*place).state).read_volatile(),
-                seen: (&raw const (*place).seen).read_volatile(),
+                last_seen: (&raw const (*place).last_seen).read_volatile(),
                 backend: (&raw const (*place).backend).read_volatile(),
             };
             if before & 1 == 1 || (&raw const (*place).sequence).read_volatile() != before {
@@ -182,30 +183,33 @@ impl FlowPlaces {
 
     /// Writes state and time of a flow that stays.
     #[inline(always)]
-    pub(crate) fn touch(&self, way: usize, state: u8, seen: u32) {
+    pub(crate) fn touch(&self, way: usize, state: u8, last_seen: u32) {
         let place = self.line(way);
         // SAFETY: single fields of a map element.
         unsafe {
             (&raw mut (*place).state).write_volatile(state);
-            (&raw mut (*place).seen).write_volatile(seen);
+            (&raw mut (*place).last_seen).write_volatile(last_seen);
         }
-        self.judge(way, state, seen);
+        self.judge(way, state, last_seen);
     }
 
     /// Writes how little the flow in a place would be missed.
     #[inline(always)]
-    fn judge(&self, way: usize, state: u8, seen: u32) {
+    fn judge(&self, way: usize, state: u8, last_seen: u32) {
         // SAFETY: an aligned word of a map element; as in `line`.
         unsafe {
-            (&raw mut (*self.set).standing).cast::<u32>().add(way).write_volatile(flow::standing(state, seen));
+            (&raw mut (*self.set).eviction_rank)
+                .cast::<u32>()
+                .add(way)
+                .write_volatile(flow::eviction_rank(state, last_seen));
         }
     }
 
     /// Writes where replies go; of a client's choice, the second in which it was last followed.
     #[inline(always)]
-    pub(crate) fn follow(&self, way: usize, origin: u32) {
+    pub(crate) fn follow(&self, way: usize, reply_to: u32) {
         // SAFETY: a single field of a map element.
-        unsafe { (&raw mut (*self.line(way)).origin).write_volatile(origin) }
+        unsafe { (&raw mut (*self.line(way)).reply_to).write_volatile(reply_to) }
     }
 
     /// Writes a new flow into a place, unless another CPU is doing so or has done so since these were the tags.
@@ -263,7 +267,7 @@ impl FlowPlaces {
             }
             (&raw mut (*self.set).tags).cast::<u8>().add(way).write_volatile(FlowKey::tag(self.hash));
         }
-        self.judge(way, flow.state, flow.seen);
+        self.judge(way, flow.state, flow.last_seen);
     }
 }
 
@@ -297,17 +301,17 @@ fn differs(place: *const Flow, first: u64, second: u64, third: u64, proto: u64) 
 #[derive(Clone, Copy)]
 struct Dialled {
     client: [u64; 2],
-    dialled: [u64; 2],
+    orig_dst: [u64; 2],
     ports: u32,
     /// Port dialled, protocol and state, as they lie in a [`Flow`].
     rest: u32,
     /// The network of a VIP. (A published port may be dialled by any interface.)
-    origin: u32,
+    reply_to: u32,
     origin_mask: u32,
 }
 
 /// What counts of [`Dialled::rest`]. A flow whose port is translated is not its client's.
-const REST: u32 = u32::from_ne_bytes([0xff, 0xff, 0xff, state::PORT_TRANSLATED | state::HERE]);
+const REST: u32 = u32::from_ne_bytes([0xff, 0xff, 0xff, state::PORT_TRANSLATED | state::LOCAL_INGRESS]);
 
 impl Dialled {
     #[inline(always)]
@@ -316,29 +320,29 @@ impl Dialled {
         const { assert!(state::PUBLISHED == 1 << 4) };
         Self {
             client: dial.ip.src.halves,
-            dialled: dial.ip.dst.halves,
+            orig_dst: dial.ip.dst.halves,
             ports: u32::from(u16::from_ne_bytes(src)) | u32::from(u16::from_ne_bytes(port)) << 16,
-            rest: u32::from_ne_bytes([dst[0], dst[1], dial.ip.proto, dial.origin.bits]),
-            origin: dial.origin.number,
-            origin_mask: u32::from(dial.origin.bits >> 4 & 1).wrapping_sub(1),
+            rest: u32::from_ne_bytes([dst[0], dst[1], dial.ip.proto, dial.reply_to.bits]),
+            reply_to: dial.reply_to.number,
+            origin_mask: u32::from(dial.reply_to.bits >> 4 & 1).wrapping_sub(1),
         }
     }
 
     /// 0 if the flow at `place` is this connection.
     #[inline(always)]
     fn differs(&self, place: *const Flow) -> u64 {
-        const { assert!(offset_of!(Flow, client_port) == 36 && offset_of!(Flow, task_port) == 38) };
-        const { assert!(offset_of!(Flow, dialled_port) == 40 && offset_of!(Flow, state) == 43) };
+        const { assert!(offset_of!(Flow, client_port) == 36 && offset_of!(Flow, backend_port) == 38) };
+        const { assert!(offset_of!(Flow, orig_port) == 40 && offset_of!(Flow, state) == 43) };
         let (word, half) = (place.cast::<u64>(), place.cast::<u32>());
         // SAFETY: as in `differs`.
         unsafe {
             let rest = (half.add(10).read_volatile() ^ self.rest) & REST;
-            let origin = ((&raw const (*place).origin).read_volatile() ^ self.origin) & self.origin_mask;
+            let reply_to = ((&raw const (*place).reply_to).read_volatile() ^ self.reply_to) & self.origin_mask;
             (word.read_volatile() ^ self.client[0])
                 | (word.add(1).read_volatile() ^ self.client[1])
-                | (word.add(2).read_volatile() ^ self.dialled[0])
-                | (word.add(3).read_volatile() ^ self.dialled[1])
-                | u64::from(half.add(9).read_volatile() ^ self.ports | rest | origin)
+                | (word.add(2).read_volatile() ^ self.orig_dst[0])
+                | (word.add(3).read_volatile() ^ self.orig_dst[1])
+                | u64::from(half.add(9).read_volatile() ^ self.ports | rest | reply_to)
         }
     }
 }
@@ -346,8 +350,8 @@ impl Dialled {
 /// The first place with the connection of a packet; 0 for none. See [`search`].
 #[inline(never)]
 fn search_dialled(set: *const FlowSet, dial: &Dial, port: u64) -> u64 {
-    let dialled = Dialled::of(dial, (port as u16).to_ne_bytes());
-    first(set, |place| dialled.differs(place))
+    let orig_dst = Dialled::of(dial, (port as u16).to_ne_bytes());
+    first(set, |place| orig_dst.differs(place))
 }
 
 /// The first place where `differs` says 0; 0 if there is none.

@@ -17,7 +17,7 @@ pub(crate) fn learn<P: Packet>(packet: &P, config: &NodeConfig, dial: &Dial) {
     if ip.proto != proto::UDP || ports.src != config.vxlan_port || ip.dst != config.vtep {
         return;
     }
-    let Some(icmp) = packet.view::<IcmpHeader>(opaque(ip.quote - size_of::<IcmpHeader>())) else { return };
+    let Some(icmp) = packet.view::<IcmpHeader>(opaque(ip.embedded_at - size_of::<IcmpHeader>())) else { return };
     let is_too_big = if ip.dst.is_v4() { icmp.kind == 3 && icmp.code == 4 } else { icmp.kind == 2 };
     let mtu = u32::from(u16::from_be_bytes([icmp.rest[2], icmp.rest[3]]));
     if is_too_big && maps::vtep(ip.src).is_some() {

@@ -15,7 +15,7 @@ use crate::dial::Dial;
 use crate::places::Found;
 use crate::{conntrack, local, maps, packet};
 
-/// Who has not answered a SYN for so long need not be asked again, in units of [`Flow::seen`]. Linux sends the third one after
+/// Who has not answered a SYN for so long need not be asked again, in units of [`Flow::last_seen`]. Linux sends the third one after
 /// two seconds more, and the fourth after four.
 const SILENCE: u32 = 3;
 
@@ -28,21 +28,21 @@ pub(crate) fn pick(dial: &mut Dial, slot: u32, sticky: bool) -> u32 {
     let Ok(config) = maps::node_config() else { return slot };
     let (ip, ports) = (&dial.ip, &dial.transport.ports);
     let client_port = if sticky { [0; 2] } else { ports.src };
-    let key = FlowKey::choice(ip.src, client_port, &ip.dst, [ports.dst; 2], ip.proto, dial.vni);
+    let key = FlowKey::service_entry(ip.src, client_port, &ip.dst, [ports.dst; 2], ip.proto, dial.vni);
     let is_tcp = ip.proto == proto::TCP;
-    let mid = ip.quote != 0 || is_tcp && !local::opens(dial.transport.tcp_flags);
+    let mid = ip.embedded_at != 0 || is_tcp && !local::opens(dial.transport.tcp_flags);
     let Some(places) = maps::flow_set(key.hash(), config.flow_mask) else { return slot };
     let way = places.way_of(&key);
     if way != 0
         && let Some(flow) = places.read(way)
-        && flow.dialled == ip.dst
+        && flow.orig_dst == ip.dst
     {
         if mid || stays(dial, &flow, sticky) {
-            let bits = flow.state | if sticky { state::ANSWERED } else { passed(dial, mid) };
+            let bits = flow.state | if sticky { state::SEEN_REPLY } else { passed(dial, mid) };
             if bits & !flow.state & state::RESET != 0 {
                 uncount(&flow);
             }
-            if sticky && flow.seen != conntrack::now() {
+            if sticky && flow.last_seen != conntrack::now() {
                 places.follow(way, packet::second());
             }
             conntrack::pass(&places, way, &flow, bits);
@@ -61,15 +61,15 @@ pub(crate) fn pick(dial: &mut Dial, slot: u32, sticky: bool) -> u32 {
     let Ok(flow) = maps::flow_room() else { return number };
     *flow = Flow {
         client: key.client,
-        dialled: ip.dst,
+        orig_dst: ip.dst,
         ifindex: key.ifindex,
         client_port,
-        task_port: key.task_port,
-        dialled_port: ports.dst,
+        backend_port: key.backend_port,
+        orig_port: ports.dst,
         proto: key.proto,
         state: if counted { state::COUNTED } else { 0 },
-        origin: packet::second(),
-        seen: conntrack::now(),
+        reply_to: packet::second(),
+        last_seen: conntrack::now(),
         backend: number,
         sequence: 0,
     };
@@ -101,12 +101,12 @@ pub(crate) fn stays(dial: &Dial, flow: &Found, sticky: bool) -> bool {
         return false;
     }
     if sticky {
-        return packet::second().wrapping_sub(flow.origin) < dial.service.affinity;
+        return packet::second().wrapping_sub(flow.reply_to) < dial.service.affinity;
     }
     // A SYN that is sent again goes where the first one went, unless nobody has answered for long: that task may be out of
     // reach. One from a port that was used is new.
     dial.ip.proto != proto::TCP
-        || flow.state & state::ANSWERED == 0 && conntrack::now().wrapping_sub(flow.seen) < SILENCE
+        || flow.state & state::SEEN_REPLY == 0 && conntrack::now().wrapping_sub(flow.last_seen) < SILENCE
 }
 
 /// What a packet tells of the choice of its connection. The node that was dialled need not see what the task sends: a
@@ -114,16 +114,16 @@ pub(crate) fn stays(dial: &Dial, flow: &Found, sticky: bool) -> bool {
 #[inline(always)]
 pub(crate) fn passed(dial: &Dial, mid: bool) -> u8 {
     let over = dial.transport.tcp_flags & (tcp_flag::FIN | tcp_flag::RST) != 0;
-    (if mid { state::ANSWERED } else { 0 }) | if over { state::RESET } else { 0 }
+    (if mid { state::SEEN_REPLY } else { 0 }) | if over { state::RESET } else { 0 }
 }
 
 #[inline(always)]
 fn choose(dial: &Dial, slot: u32) -> u32 {
-    let run = dial.service.entry();
+    let run = dial.service.ingress_slots();
     // A run has a power of two of slots.
     let at = |index: u32| maps::slot(run.at + (index & (run.len.wrapping_sub(1)))).map_or(slot, |slot| slot.current);
     if is(dial, service_flag::ROUND_ROBIN) {
-        return at(maps::take_turn(run.at) as u32);
+        return at(maps::next_round_robin(run.at) as u32);
     }
     if is(dial, service_flag::LEAST_CONNECTIONS) {
         let other = at(maglev::slot(finish(u64::from(dial.hash())), run.len));

@@ -49,7 +49,7 @@ pub(crate) fn read<P: Packet>(packet: &P, dial: &mut Dial) -> Result<bool, DropR
 #[inline(never)]
 fn of_error<P: Packet>(packet: &mut P, dial: &mut Dial) {
     packet.pull(PULL);
-    let Some((ip, transport)) = parse::quoted(packet, &dial.eth, &dial.ip) else { return };
+    let Some((ip, transport)) = parse::embedded_packet(packet, &dial.eth, &dial.ip) else { return };
     dial.teller = dial.ip.src;
     (dial.ip, dial.transport, dial.is_known) = (ip, transport, 1);
 }
@@ -57,18 +57,18 @@ fn of_error<P: Packet>(packet: &mut P, dial: &mut Dial) {
 /// Finds the ports of a later piece, and notes in `dial` by what those of a first one will be found.
 #[inline(never)]
 fn of_piece<P: Packet>(packet: &P, dial: &mut Dial) {
-    let (Ok(piece), Ok(config)) = (parse::piece(packet, ETH_LEN, &mut dial.ip), maps::node_config()) else { return };
-    let key = FlowKey::piece(&dial.ip, piece.id, dial.vni);
+    let (Ok(piece), Ok(config)) = (parse::fragment(packet, ETH_LEN, &mut dial.ip), maps::node_config()) else { return };
+    let key = FlowKey::fragment(&dial.ip, piece.id, dial.vni);
     if piece.first {
         dial.piece = key;
         return;
     }
     let Some((_, _, first)) = conntrack::look(&key, config.flow_mask) else { return };
-    let [a, b, ..] = first.origin.to_ne_bytes();
-    let ports = Ports { src: [a, b], dst: first.dialled_port };
+    let [a, b, ..] = first.reply_to.to_ne_bytes();
+    let ports = Ports { src: [a, b], dst: first.orig_port };
     // Where the packet opened something, its first piece did.
     dial.transport = Transport { ports, tcp_flags: tcp_flag::ACK };
-    dial.is_known = u8::from(first.dialled == dial.ip.dst);
+    dial.is_known = u8::from(first.orig_dst == dial.ip.dst);
 }
 
 /// Keeps the ports of the packet for its later pieces, if there are any and it turned out to be ours.
@@ -85,15 +85,15 @@ fn note(dial: &Dial) {
     let (key, ports) = (&dial.piece, dial.transport.ports);
     *room = Flow {
         client: key.client,
-        dialled: dial.ip.dst,
+        orig_dst: dial.ip.dst,
         ifindex: key.ifindex,
         client_port: key.client_port,
-        task_port: key.task_port,
-        dialled_port: ports.dst,
+        backend_port: key.backend_port,
+        orig_port: ports.dst,
         proto: key.proto,
         state: 0,
-        origin: u32::from_ne_bytes([ports.src[0], ports.src[1], 0, 0]),
-        seen: conntrack::now(),
+        reply_to: u32::from_ne_bytes([ports.src[0], ports.src[1], 0, 0]),
+        last_seen: conntrack::now(),
         backend: 0,
         sequence: 0,
     };

@@ -34,7 +34,7 @@ pub(crate) enum Back {
 #[inline(always)]
 pub(crate) fn answer<P: Packet>(packet: &mut P, dial: &Dial, reason: DropReason) -> Result<Verdict, DropReason> {
     // RFC 1122 section 3.2.2: neither an error is answered nor a later piece.
-    if dial.ip.quote != 0 || dial.ip.fragment {
+    if dial.ip.embedded_at != 0 || dial.ip.fragment {
         return Err(reason);
     }
     let too_big = reason == DropReason::TooBig;
@@ -86,7 +86,7 @@ fn turn<P: Packet>(packet: &mut P, dst: &Mac, src: &Mac) -> Result<(), DropReaso
 
 #[inline(never)]
 fn reset<P: Packet>(packet: &mut P, dial: &Dial) -> Result<(), DropReason> {
-    let tcp: TcpHeader = packet.need(dial.ip.payload_at)?;
+    let tcp: TcpHeader = packet.read_or_truncated(dial.ip.payload_at)?;
     let mut answer = TcpHeader { src: tcp.dst, dst: tcp.src, offset: 5 << 4, flags: tcp_flag::RST, ..TcpHeader::ZERO };
     if tcp.flags & tcp_flag::ACK != 0 {
         answer.seq = tcp.ack;
@@ -119,9 +119,9 @@ const QUOTED: usize = size_of::<UdpHeader>();
 /// "Unreachable", or "fragmentation needed" with the size that fits (RFC 1191 section 4).
 #[inline(never)]
 fn error_v4<P: Packet>(packet: &mut P, dial: &Dial, reason: DropReason) -> Result<(), DropReason> {
-    let udp: UdpHeader = packet.need(dial.ip.payload_at)?;
+    let udp: UdpHeader = packet.read_or_truncated(dial.ip.payload_at)?;
     // The header in words, each in a register: on the stack the verifier would want it aligned.
-    let word_of = |index: usize| packet.need::<[u8; 4]>(ETH_LEN + 4 * index);
+    let word_of = |index: usize| packet.read_or_truncated::<[u8; 4]>(ETH_LEN + 4 * index);
     let (mut first, second, mut third, src, dst) = (word_of(0)?, word_of(1)?, word_of(2)?, word_of(3)?, word_of(4)?);
     if first[0] != 0x45 {
         // The quoted header loses its options.

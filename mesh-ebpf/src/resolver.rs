@@ -24,7 +24,7 @@ pub(crate) fn lead(packet: &mut TcPacket<'_>) -> Result<(), DropReason> {
     if ip.fragment || ip.proto != proto::TCP && ip.proto != proto::UDP {
         return Ok(());
     }
-    let (resolver, ports): (_, Ports) = (Addr::v4(ADDRESS), packet.need(ip.payload_at)?);
+    let (resolver, ports): (_, Ports) = (Addr::v4(ADDRESS), packet.read_or_truncated(ip.payload_at)?);
     let (is_question, port) = if ip.dst == resolver && ports.dst == ASKED.to_be_bytes() {
         // A daemon of an earlier version listens where it is asked.
         let ports = Ports { dst: LISTENED.to_be_bytes(), ..ports };

@@ -5,13 +5,13 @@ use mesh_common::addr::Mac;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::{Endpoint, Link};
+use mesh_common::event::hook;
 use mesh_common::flow::{self, FlowKey, state};
-use mesh_common::header::{EthEnds, EthHeader, Ports, proto};
+use mesh_common::header::{EthAddrs, EthHeader, Ports, proto};
 use mesh_common::maglev;
 use mesh_common::node::{LOOPBACK, NodeConfig};
 use mesh_common::parse::{Bytes as _, ETH_LEN, Ip, Transport};
 use mesh_common::service::ServiceKey;
-use mesh_common::watch::hook;
 
 use crate::conntrack::{self, Side};
 use crate::dial::Dial;
@@ -30,7 +30,7 @@ const PULL: usize = ETH_LEN + 40 + 20;
 #[inline(always)]
 pub(crate) fn admit(packet: &mut TcPacket<'_>, link: &Link) -> Result<(), DropReason> {
     packet.pull(PULL);
-    let source: Mac = packet.need(core::mem::offset_of!(EthHeader, src))?;
+    let source: Mac = packet.read_or_truncated(core::mem::offset_of!(EthHeader, src))?;
     if source != link.mac {
         return Err(DropReason::SpoofedMac);
     }
@@ -64,11 +64,11 @@ pub(crate) fn onward(packet: &mut TcPacket<'_>, dial: &mut Dial) -> Result<Verdi
 /// Sends a packet of the flow in `dial.flow`, or tells the task that it is too long for its way.
 #[inline(always)]
 fn answer(packet: &mut TcPacket<'_>, dial: &mut Dial) -> Result<Verdict, DropReason> {
-    if dial.ip.quote != 0 {
+    if dial.ip.embedded_at != 0 {
         tell(packet, dial).outcome()?;
-    } else if dial.flow.state & (state::PUBLISHED | state::HERE) == state::PUBLISHED {
+    } else if dial.flow.state & (state::PUBLISHED | state::LOCAL_INGRESS) == state::PUBLISHED {
         // The client's packets come by a tunnel, whichever way the replies go.
-        mss::clamp(packet, dial, dial.flow.origin)?;
+        mss::clamp(packet, dial, dial.flow.reply_to)?;
     }
     match reply(packet, dial).outcome() {
         Err(DropReason::TooBig) => {
@@ -113,7 +113,7 @@ fn examine(packet: &mut TcPacket<'_>, dial: &mut Dial) -> Result<Step, DropReaso
         return Err(DropReason::SpoofedAddress);
     }
     // An error comes from where the packet went that it is about.
-    if dial.ip.quote != 0 && dial.teller != dial.ip.src {
+    if dial.ip.embedded_at != 0 && dial.teller != dial.ip.src {
         return Err(DropReason::SpoofedAddress);
     }
     let config = maps::node_config()?;
@@ -144,7 +144,7 @@ fn examine(packet: &mut TcPacket<'_>, dial: &mut Dial) -> Result<Step, DropReaso
     }
     maps::count(Counter::Vip);
     // A VIP is dialled in its network.
-    dial.origin = Origin { bits: state::HERE, number: dial.link.vni };
+    dial.reply_to = Origin { bits: state::LOCAL_INGRESS, number: dial.link.vni };
     dial.back = Back::Interface(packet.ifindex());
     Ok(Step::Balance)
 }
@@ -158,7 +158,7 @@ fn is_reply(packet: &TcPacket<'_>, config: &NodeConfig, dial: &mut Dial) -> bool
         client: dial.ip.dst,
         ifindex: packet.ifindex(),
         client_port: ports.dst,
-        task_port: ports.src,
+        backend_port: ports.src,
         proto: dial.ip.proto,
     };
     let Some(flow) = conntrack::find(&key, config.flow_mask, Side::Task, tcp_flags) else { return false };
@@ -175,7 +175,7 @@ fn tell(packet: &mut TcPacket<'_>, dial: &Dial) -> Packed {
         return Packed::new(Err(DropReason::UnsupportedTransport)); // it tells itself
     }
     let flow = &dial.flow;
-    let told = nat::rewrite_error(packet, &dial.ip, End::Source, &flow.dialled, flow.dialled_port);
+    let told = nat::rewrite_error(packet, &dial.ip, End::Source, &flow.orig_dst, flow.orig_port);
     Packed::new(told.map(|()| Verdict::Pass))
 }
 
@@ -184,7 +184,7 @@ fn tell(packet: &mut TcPacket<'_>, dial: &Dial) -> Packed {
 /// A function of its own in the kernel too: see `verdict`.
 #[inline(never)]
 fn as_sent(packet: &mut TcPacket<'_>, dial: &Dial) -> Packed {
-    let reply = Ip { src: dial.flow.dialled, ..dial.ip };
+    let reply = Ip { src: dial.flow.orig_dst, ..dial.ip };
     let undone = nat::rewrite(packet, &reply, End::Source, &dial.ip.src, Some(dial.transport.ports.src));
     if undone.is_ok() && dial.flow.state & state::PORT_TRANSLATED == state::PORT_TRANSLATED {
         let port = u16::from_be_bytes(dial.transport.ports.dst);
@@ -205,13 +205,13 @@ fn reply(packet: &mut TcPacket<'_>, dial: &mut Dial) -> Packed {
 #[inline(always)]
 fn translate(packet: &mut TcPacket<'_>, dial: &mut Dial, flow: &Found) -> Result<Verdict, DropReason> {
     let ip = &dial.ip;
-    if ip.quote == 0 {
-        nat::rewrite(packet, ip, End::Source, &flow.dialled, Some(flow.dialled_port))?;
+    if ip.embedded_at == 0 {
+        nat::rewrite(packet, ip, End::Source, &flow.orig_dst, Some(flow.orig_port))?;
     }
     maps::count(Counter::Reply);
     // What a task says to the outside is nothing of its service.
-    if flow.state & state::OUTWARD != state::OUTWARD {
-        maps::tally_reply(dial.link.tally, packet.len());
+    if flow.state & state::EGRESS != state::EGRESS {
+        maps::tally_reply(dial.link.stats_id, packet.len());
     }
     if flow.state & state::PORT_TRANSLATED == state::PORT_TRANSLATED {
         let port = u16::from_be_bytes(flow::translated_port(dial.transport.ports.dst));
@@ -219,29 +219,29 @@ fn translate(packet: &mut TcPacket<'_>, dial: &mut Dial, flow: &Found) -> Result
     } else if flow.state & state::HAIRPIN != 0 {
         let own = if ip.src.is_v4() { dial.link.addr4 } else { dial.link.addr6 };
         nat::rewrite(packet, ip, End::Destination, &own, None)?;
-        packet.write(0, &EthEnds { dst: dial.link.mac, src: Mac::ROUTER })?;
+        packet.write(0, &EthAddrs { dst: dial.link.mac, src: Mac::ROUTER })?;
         return Ok(Verdict::Redirect(packet.ifindex()));
     }
     if flow.state & state::PUBLISHED == 0 {
         return to_endpoint(packet, dial);
     }
-    if flow.state & state::HERE != 0 {
-        let dialled_here = flow.state & state::OUTWARD == state::HERE;
+    if flow.state & state::LOCAL_INGRESS != 0 {
+        let dialled_here = flow.state & state::EGRESS == state::LOCAL_INGRESS;
         // What a task sends to this node may be for a published port of it: no mark.
         let mark = if dialled_here { MARK } else { 0 };
-        return Ok(if flow.origin == LOOPBACK { Verdict::Home(mark) } else { Verdict::Route(flow.origin) });
+        return Ok(if flow.reply_to == LOOPBACK { Verdict::Home(mark) } else { Verdict::Route(flow.reply_to) });
     }
     let config = maps::node_config()?;
-    if flow.state & state::DIRECT != 0 {
-        let way = deliver::way_to(&dial.flow.dialled, &ip.dst);
+    if flow.state & state::DSR != 0 {
+        let way = deliver::way_to(&dial.flow.orig_dst, &ip.dst);
         return Ok(Verdict::Route(if way == 0 { config.uplink } else { way }));
     }
-    if let Err(reason) = vxlan::check_fit(packet, packet.len(), flow.origin, config.ingress_vni) {
-        (dial.far, dial.vni) = (flow.origin, config.ingress_vni);
+    if let Err(reason) = vxlan::check_fit(packet, packet.len(), flow.reply_to, config.ingress_vni) {
+        (dial.far, dial.vni) = (flow.reply_to, config.ingress_vni);
         return Err(reason);
     }
     packet.write(0, &Mac::ROUTER)?; // its source is its task: see `admit`
-    vxlan::wrap(packet, packet.len(), flow.origin, config.ingress_vni, peer_hash(dial)).outcome()
+    vxlan::wrap(packet, packet.len(), flow.reply_to, config.ingress_vni, peer_hash(dial)).outcome()
 }
 
 /// The hash that both directions of a flow would share if the peer were its client.
@@ -274,7 +274,7 @@ fn to_endpoint(packet: &mut TcPacket<'_>, dial: &mut Dial) -> Result<Verdict, Dr
             *maps::endpoint(dial.link.vni, dial.eth.dst).ok_or(DropReason::UnknownEndpoint)?
         }
     };
-    if endpoint.node == Endpoint::HERE {
+    if endpoint.node == Endpoint::LOCAL {
         maps::count(Counter::Local);
         return Ok(Verdict::Redirect(endpoint.ifindex));
     }

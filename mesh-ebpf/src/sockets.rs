@@ -57,8 +57,8 @@ pub(crate) fn has_connection(packet: *mut c_void, dial: &Dial) -> bool {
 /// A function of its own in the kernel too: see `verdict`.
 #[inline(never)]
 pub(crate) fn would_take(packet: *mut c_void, dial: &Dial, key: &FlowKey) -> bool {
-    let ports = Ports { src: key.client_port, dst: key.task_port };
-    let (mut tuple, size) = Ends { src: key.client, dst: dial.flow.dialled, ports }.tuple();
+    let ports = Ports { src: key.client_port, dst: key.backend_port };
+    let (mut tuple, size) = Ends { src: key.client, dst: dial.flow.orig_dst, ports }.tuple();
     let tuple = (&raw mut tuple).cast();
     // SAFETY: as in `has_connection`.
     unsafe {

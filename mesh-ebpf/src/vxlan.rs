@@ -102,7 +102,7 @@ pub(crate) fn room(node: u32, vni: u32) -> u32 {
     }
     let is_v4 = node.vtep.is_v4();
     let outer = if is_v4 { size_of::<OuterV4>() } else { size_of::<OuterV6>() };
-    let mtu = if esp::is_encrypted(vni) { esp::room(node.mtu, is_v4) } else { node.mtu };
+    let mtu = if esp::is_encrypted(vni) { esp::max_inner_len(node.mtu, is_v4) } else { node.mtu };
     mtu.saturating_sub(outer as u32)
 }
 

@@ -5,8 +5,8 @@
 //! turns the watch off, so a watcher that was killed costs nothing either.
 
 use mesh_common::drop::DropReason;
+use mesh_common::event::{Event, EventConfig, WINDOW, consumer, event_mask, verdict};
 use mesh_common::node::LOOPBACK;
-use mesh_common::watch::{Event, WINDOW, Watch, verdict, wants, watcher};
 
 use crate::dial::Dial;
 use crate::maps;
@@ -18,9 +18,9 @@ use crate::verdict::{Packed, Verdict};
 #[repr(u32)]
 pub(crate) enum Watcher {
     /// Follows drops and verdicts.
-    Trace = watcher::TRACE,
+    Trace = consumer::TRACE,
     /// Keeps whole frames.
-    Capture = watcher::CAPTURE,
+    Capture = consumer::CAPTURE,
 }
 
 /// Where an event is written, and how many went out lately.
@@ -29,7 +29,7 @@ pub(crate) struct Desk {
     /// The window that `sent` counts.
     window: u32,
     sent: u32,
-    kept_back: u32,
+    suppressed: u32,
     /// Is the packet of the moment one that is captured?
     captured: u32,
 }
@@ -44,8 +44,8 @@ pub(crate) fn arrival<P: Packet>(packet: &P, hook: u32) {
 
 /// Does anybody watch? Asked before a call is made, which costs more than all else here.
 #[inline(always)]
-fn is_on(watcher: Watcher) -> bool {
-    maps::watch(watcher).is_some_and(|watch| watch.on != 0)
+fn is_on(consumer: Watcher) -> bool {
+    maps::watch(consumer).is_some_and(|watch| watch.mask != 0)
 }
 
 /// A function of its own in the kernel too, that answers nothing: the verifier would follow the whole
@@ -73,18 +73,18 @@ pub(crate) fn departure<P: Packet>(packet: &P, hook: u32, outcome: Packed) {
 fn decided<P: Packet>(packet: &P, hook: u32, outcome: Packed) {
     let outcome = Outcome::of(outcome);
     if let Some(watch) = maps::watch(Watcher::Capture)
-        && watch.on != 0
+        && watch.mask != 0
         && let Some(desk) = maps::desk(Watcher::Capture)
         && desk.captured != 0
     {
         desk.captured = 0;
         report(packet, Watcher::Capture, hook, outcome);
     }
-    let Some(watch) = maps::watch(Watcher::Trace).filter(|watch| watch.on != 0) else { return };
+    let Some(watch) = maps::watch(Watcher::Trace).filter(|watch| watch.mask != 0) else { return };
     let wanted = if outcome.is_drop() {
-        watch.on & wants::DROPS != 0
+        watch.mask & event_mask::DROPS != 0
     } else {
-        watch.on & wants::VERDICTS != 0 && is_chosen(watch)
+        watch.mask & event_mask::VERDICTS != 0 && is_chosen(watch)
     };
     if wanted {
         report(packet, Watcher::Trace, hook, outcome);
@@ -95,17 +95,17 @@ fn decided<P: Packet>(packet: &P, hook: u32, outcome: Packed) {
 #[inline(always)]
 pub(crate) fn refusal<P: Packet>(packet: &P, dial: &Dial, reason: DropReason) {
     if let Some(watch) = maps::watch(Watcher::Trace)
-        && watch.on & wants::DROPS != 0
+        && watch.mask & event_mask::DROPS != 0
     {
         report_refusal(packet, dial, reason as u32);
     }
 }
 
-/// One in [`Watch::every`].
+/// One in [`EventConfig::every`].
 #[inline(always)]
-fn is_chosen(watch: &Watch) -> bool {
+fn is_chosen(watch: &EventConfig) -> bool {
     // The product's upper half is below `every`, each number as likely as the next.
-    (u64::from(packet::random()) * u64::from(watch.every)) >> 32 == 0
+    (u64::from(packet::random()) * u64::from(watch.sample_every)) >> 32 == 0
 }
 
 /// What became of a packet, in one register.
@@ -127,7 +127,7 @@ impl Outcome {
             Ok(Verdict::Pass) => (verdict::PASSED, 0),
             Ok(Verdict::Redirect(to)) => (verdict::REDIRECTED, to),
             Ok(Verdict::Route(to)) => (verdict::ROUTED, to),
-            Ok(Verdict::Home(_)) => (verdict::TAKEN_HOME, LOOPBACK),
+            Ok(Verdict::Home(_)) => (verdict::TO_HOST, LOOPBACK),
             Err(reason) => (verdict::DROPPED, reason as u32),
         };
         Self(u64::from(number) << 8 | u64::from(kind))
@@ -136,9 +136,9 @@ impl Outcome {
 
 /// A function of its own in the kernel too: see `verdict`.
 #[inline(never)]
-fn report<P: Packet>(packet: &P, watcher: Watcher, hook: u32, outcome: Outcome) {
-    let Some(watch) = maps::watch(watcher) else { return };
-    let Some(desk) = maps::desk(watcher) else { return };
+fn report<P: Packet>(packet: &P, consumer: Watcher, hook: u32, outcome: Outcome) {
+    let Some(watch) = maps::watch(consumer) else { return };
+    let Some(desk) = maps::desk(consumer) else { return };
     if !desk.may_send(watch) {
         return;
     }
@@ -151,7 +151,7 @@ fn report<P: Packet>(packet: &P, watcher: Watcher, hook: u32, outcome: Outcome) 
     {
         desk.event.vni = dial.vni;
     }
-    desk.send(packet, watcher, watch);
+    desk.send(packet, consumer, watch);
 }
 
 /// See [`report`].
@@ -180,13 +180,13 @@ fn report_refusal<P: Packet>(packet: &P, dial: &Dial, reason: u32) {
 impl Desk {
     /// Is there room for one more in this window?
     #[inline(always)]
-    fn may_send(&mut self, watch: &Watch) -> bool {
+    fn may_send(&mut self, watch: &EventConfig) -> bool {
         let window = (packet::jiffies() >> WINDOW) as u32;
         if window != self.window {
             (self.window, self.sent) = (window, 0);
         }
-        if self.sent >= watch.limit {
-            self.kept_back += 1;
+        if self.sent >= watch.rate_limit {
+            self.suppressed += 1;
             return false;
         }
         self.sent += 1;
@@ -194,15 +194,15 @@ impl Desk {
     }
 
     #[inline(always)]
-    fn send<P: Packet>(&mut self, packet: &P, watcher: Watcher, watch: &Watch) {
+    fn send<P: Packet>(&mut self, packet: &P, consumer: Watcher, watch: &EventConfig) {
         let len = packet.len();
-        let taken = if len < watch.bytes { len } else { watch.bytes };
+        let caplen = if len < watch.snaplen { len } else { watch.snaplen };
         self.event.time = packet::nanoseconds();
         self.event.ifindex = packet.ifindex();
-        (self.event.len, self.event.taken, self.event.kept_back) = (len, taken, self.kept_back);
-        self.kept_back = 0;
-        if !packet.tell(watcher, &self.event, taken) {
-            maps::unwatch(watcher);
+        (self.event.len, self.event.caplen, self.event.suppressed) = (len, caplen, self.suppressed);
+        self.suppressed = 0;
+        if !packet.tell(consumer, &self.event, caplen) {
+            maps::unwatch(consumer);
         }
     }
 }

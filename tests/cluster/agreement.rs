@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use mesh_common::addr::{Addr, Mac};
-use mesh_common::endpoint::{Endpoint as Place, EndpointKey};
+use mesh_common::endpoint::{Endpoint as MapEndpoint, EndpointKey};
 use mesh_common::maglev;
 use mesh_common::service::{ServiceKey, Slot};
 use mesh_daemon::datapath::Desired;
@@ -224,7 +224,7 @@ proptest! {
         for &(number, node, _) in last {
             for (me, tables) in tables.iter().enumerate() {
                 let place: Place = tables.endpoints[&EndpointKey::new(INGRESS, mac(number))];
-                prop_assert_eq!(place.node == Place::HERE, me == node);
+                prop_assert_eq!(place.node == MapEndpoint::LOCAL, me == node);
                 prop_assert_eq!(place.ifindex != 0, me == node);
             }
         }

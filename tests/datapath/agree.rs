@@ -186,20 +186,20 @@ fn said(tables: &Tables, frame: &[u8], hook: Hook) -> Said {
 
 /// The ports of a packet that need not show them: see the module `ports` of the programs.
 fn ports(frame: &[u8], eth: &EthHeader, ip: &mut parse::Ip) -> Option<parse::Transport> {
-    if ip.fragment && !parse::piece(frame, ETH_LEN, ip).ok()?.first {
+    if ip.fragment && !parse::fragment(frame, ETH_LEN, ip).ok()?.first {
         return None;
     }
     if let Some(transport) = parse::transport(frame, ip).ok()? {
         return Some(transport);
     }
-    let (answer, transport) = parse::quoted(frame, eth, ip)?;
+    let (answer, transport) = parse::embedded_packet(frame, eth, ip)?;
     *ip = answer;
     Some(transport)
 }
 
 fn tunnel_said(tables: &Tables, frame: &[u8], hook: Hook, outer: &parse::Ip) -> Result<Said, DropReason> {
     let at = outer.payload_at + size_of::<UdpHeader>();
-    let header: VxlanHeader = frame.need(at)?;
+    let header: VxlanHeader = frame.read_or_truncated(at)?;
     let vni = header.network().ok_or(DropReason::Malformed)?;
     if !tables.networks.contains_key(&vni) {
         return Err(DropReason::UnknownVni);
@@ -208,7 +208,7 @@ fn tunnel_said(tables: &Tables, frame: &[u8], hook: Hook, outer: &parse::Ip) -> 
         return Err(DropReason::UnknownVtep);
     }
     let at = at + size_of::<VxlanHeader>();
-    let eth: EthHeader = frame.need(at)?;
+    let eth: EthHeader = frame.read_or_truncated(at)?;
     let inner = parse::ip(frame, &eth, at)?;
     let left = inner.is_some_and(|ip| parse::is_part(frame, &ip) || (vni == INGRESS && eth.dst == Mac::ROUTER));
     Ok(if left && hook == XDP { Said::Pass } else { Said::Ours })

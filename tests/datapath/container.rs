@@ -254,9 +254,9 @@ fn a_task_frame_cut_at_any_byte_is_dropped_or_goes_on_as_it_is() {
                 check(&site.nodes[0], from_task(0), &format!("{row} cut to {cut}"), cut_packet, &expect);
             }
             let to_vip = if family == V4 { row } else { continue };
-            let dialled = udp("10.0.0.11:1", "10.0.0.80:2").macs(mac(11), ROUTER);
+            let orig_dst = udp("10.0.0.11:1", "10.0.0.80:2").macs(mac(11), ROUTER);
             for cut in network..network + 8 {
-                check(&site.nodes[0], from_task(0), to_vip, dialled.clone().truncate(cut), &drops(Truncated));
+                check(&site.nodes[0], from_task(0), to_vip, orig_dst.clone().truncate(cut), &drops(Truncated));
             }
         }
     }

@@ -54,8 +54,8 @@ fn a_router_tells_the_task_behind_a_published_port() {
         for family in BOTH {
             for (name, published, target, ask, answer) in TALKS {
                 let (client, router) = (at(&family.client(7), PORT), family.client(99));
-                let (dialled, task) = (at(&family.node(0), published), at(&family.host(TASK), target));
-                let said = answer(&dialled, &client);
+                let (orig_dst, task) = (at(&family.node(0), published), at(&family.host(TASK), target));
+                let said = answer(&orig_dst, &client);
                 for (kind, code, rest) in kinds(family) {
                     let row = &format!("{name} {family:?} over {underlay:?}, type {kind}");
                     let quoted = quote(family, said.clone(), &said);
@@ -70,7 +70,7 @@ fn a_router_tells_the_task_behind_a_published_port() {
                     if kind == kinds(family)[0].0 && code == kinds(family)[0].1 {
                         let unknown = drops(UnknownFlow).counting(&[DecapTc]);
                         check(home, BULK, row, &*outer, &unknown);
-                        let opens = ask(&client, &dialled).macs(CLIENT_MAC, uplink_mac(0));
+                        let opens = ask(&client, &orig_dst).macs(CLIENT_MAC, uplink_mac(0));
                         let opens = entry.run(XDP, &opens.build()).unwrap().frame;
                         home.run(if name == "tcp" { BULK } else { XDP }, &opens).unwrap();
                     }
@@ -92,8 +92,8 @@ fn a_task_tells_the_client_of_a_published_port() {
         for family in BOTH {
             let (_, published, target, ask, _) = TALKS[1];
             let client = at(&family.client(7), PORT);
-            let (dialled, task) = (at(&family.node(0), published), at(&family.host(TASK), target));
-            let asked = ask(&client, &dialled);
+            let (orig_dst, task) = (at(&family.node(0), published), at(&family.host(TASK), target));
+            let asked = ask(&client, &orig_dst);
             let mut arrives = entry.run(XDP, &asked.clone().macs(CLIENT_MAC, uplink_mac(0)).build()).unwrap().frame;
             if nodes == 2 {
                 arrives = home.run(XDP, &arrives).unwrap().frame;

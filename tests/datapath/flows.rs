@@ -45,7 +45,7 @@ impl Client {
             client: addr(V4.client(self.host).parse().unwrap()),
             ifindex: link(0),
             client_port: self.port.to_be_bytes(),
-            task_port: 80u16.to_be_bytes(),
+            backend_port: 80u16.to_be_bytes(),
             proto: proto::TCP,
         }
     }
@@ -122,10 +122,10 @@ fn a_full_set_lets_go_of_the_flow_that_is_missed_least() {
     assert_eq!(unanswered.flow(node), None, "then the one that never got an answer");
 
     let idle = first[2];
-    let seen = idle.flow(node).unwrap().seen;
+    let seen = idle.flow(node).unwrap().last_seen;
     let stay: Vec<_> = clients.iter().filter(|c| ![unanswered, closed, idle, late[2]].contains(c)).collect();
     let deadline = Instant::now() + Duration::from_secs(20);
-    while stay.iter().any(|client| client.flow(node).unwrap().seen == seen) {
+    while stay.iter().any(|client| client.flow(node).unwrap().last_seen == seen) {
         assert!(Instant::now() < deadline, "time does not pass in the flows");
         stay.iter().for_each(|client| client.sends(node, |packet| packet.ack(2)));
     }
@@ -165,13 +165,13 @@ fn a_port_that_is_used_again_is_a_new_flow_in_the_same_place() {
     client.hears(node, |packet| packet.syn().ack(2));
     client.sends(node, |packet| packet.fin().ack(2));
     client.hears(node, |packet| packet.fin().ack(3));
-    let fresh = state::PUBLISHED | state::HERE;
-    let over = fresh | state::ANSWERED | state::CLIENT_DONE | state::TASK_DONE;
+    let fresh = state::PUBLISHED | state::LOCAL_INGRESS;
+    let over = fresh | state::SEEN_REPLY | state::CLIENT_FIN | state::BACKEND_FIN;
     assert_eq!(client.flow(node).unwrap().state, over);
     client.opens(node, NEW);
     let flows = node.flows().unwrap();
     assert_eq!(flows.len(), 1);
-    assert_eq!((flows[0].state, flows[0].origin), (fresh, 10), "of the interface that the client is behind");
+    assert_eq!((flows[0].state, flows[0].reply_to), (fresh, 10), "of the interface that the client is behind");
     client.sends(node, |packet| packet.ack(2));
 }
 
@@ -213,9 +213,9 @@ fn connections_from_one_port_to_two_addresses_do_not_meet() {
     let node = &site.nodes[0];
     let client = Client { host: 7, port: 40000 };
     let translated = Client { port: TRANSLATED, ..client };
-    let to = |dialled: &str| tcp(&*client.end(), &*at(dialled, 8080)).macs(CLIENT_MAC, uplink_mac(0));
-    let reset = |dialled: &str, packet: fn(Packet) -> Packet| {
-        let reset = packet(tcp(&*at(dialled, 8080), &*client.end())).rst().window(0).id(0).ttl(64);
+    let to = |orig_dst: &str| tcp(&*client.end(), &*at(orig_dst, 8080)).macs(CLIENT_MAC, uplink_mac(0));
+    let reset = |orig_dst: &str, packet: fn(Packet) -> Packet| {
+        let reset = packet(tcp(&*at(orig_dst, 8080), &*client.end())).rst().window(0).id(0).ttl(64);
         turns_back(reset.macs(uplink_mac(0), CLIENT_MAC))
     };
     client.opens(node, NEW);
@@ -253,21 +253,21 @@ fn datagrams_from_one_port_to_two_addresses_are_answered_from_there() {
     let site = site_of_many_addresses();
     let node = &site.nodes[0];
     let (client, translated) = (at("198.51.100.7", 40000), at("198.51.100.7", TRANSLATED));
-    let asks = |dialled: &str, seen: &str, counters: &[Counter]| {
-        let asks = udp(&*client, dialled).payload("?").macs(CLIENT_MAC, uplink_mac(0));
+    let asks = |orig_dst: &str, seen: &str, counters: &[Counter]| {
+        let asks = udp(&*client, orig_dst).payload("?").macs(CLIENT_MAC, uplink_mac(0));
         let arrives = udp(seen, "10.0.0.21:53").payload("?").macs(ROUTER, mac(TASK));
-        check(node, XDP, dialled, asks, &redirects(arrives).counting(counters));
+        check(node, XDP, orig_dst, asks, &redirects(arrives).counting(counters));
     };
     let both = [("192.0.2.1:5353".to_owned(), &client), (at(SECOND, 5353), &translated)];
     // Both ask before one is answered.
     for counters in [NEW, &[Local]] {
-        for (dialled, seen) in &both {
-            asks(dialled, seen, counters);
+        for (orig_dst, seen) in &both {
+            asks(orig_dst, seen, counters);
         }
-        for (dialled, seen) in &both {
+        for (orig_dst, seen) in &both {
             let answer = |from: &str, to: &str| udp(from, to).payload("!").macs(mac(TASK), ROUTER);
-            let expect = redirects(answer(dialled, &client)).counting(&[Reply]);
-            check(node, from_task(0), dialled, answer("10.0.0.21:53", seen), &expect);
+            let expect = redirects(answer(orig_dst, &client)).counting(&[Reply]);
+            check(node, from_task(0), orig_dst, answer("10.0.0.21:53", seen), &expect);
         }
     }
     // A third takes the place of the second.

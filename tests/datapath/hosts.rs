@@ -93,7 +93,7 @@ fn a_client_that_comes_by_a_member_of_a_bond_is_answered_by_the_bond() {
     let site = site();
     let ask = udp("198.51.100.7:1", "192.0.2.1:5353").macs(CLIENT_MAC, uplink_mac(0));
     site.nodes[0].run(Hook::Underlay(UPLINK + 2), &ask.build()).unwrap();
-    assert_eq!(site.nodes[0].flows().unwrap().iter().map(|flow| flow.origin).collect::<Vec<_>>(), [UPLINK]);
+    assert_eq!(site.nodes[0].flows().unwrap().iter().map(|flow| flow.reply_to).collect::<Vec<_>>(), [UPLINK]);
 }
 
 #[test]

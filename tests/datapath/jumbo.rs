@@ -17,9 +17,10 @@ fn a_frame_of_nine_thousand_bytes_goes_its_way_whole() {
     let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
     for family in BOTH {
         let headers = if family == V4 { 28 } else { 48 };
-        let (client, dialled) = (at(&family.client(7), 40000), at(&family.node(0), 5353));
-        let ask =
-            |size: usize| udp(&*client, &*dialled).payload((0..=255).cycle().take(size - headers).collect::<Vec<u8>>());
+        let (client, orig_dst) = (at(&family.client(7), 40000), at(&family.node(0), 5353));
+        let ask = |size: usize| {
+            udp(&*client, &*orig_dst).payload((0..=255).cycle().take(size - headers).collect::<Vec<u8>>())
+        };
         let from_outside = |size| ask(size).macs(CLIENT_MAC, uplink_mac(0));
         // Just longer than what lies in place, and as long as can be.
         for size in [4000, ROOM] {
@@ -34,7 +35,7 @@ fn a_frame_of_nine_thousand_bytes_goes_its_way_whole() {
             check(home, XDP, &row, outer, &redirects(arrives).counting(counters));
         }
         // Longer by one byte: the error takes the place of all of it.
-        let ends = [&dialled, &client].map(|end| end.parse::<std::net::SocketAddr>().unwrap().ip());
+        let ends = [&orig_dst, &client].map(|end| end.parse::<std::net::SocketAddr>().unwrap().ip());
         let quoted = 14 + headers;
         let answer = icmp_too_big(ends[0], ends[1], ROOM as u16, from_outside(ROOM + 1).truncate(quoted));
         let expect = turns_back(answer.id(0).macs(uplink_mac(0), CLIENT_MAC)).refused(TooBig);

@@ -31,25 +31,26 @@ fn an_echo_to_a_vip_without_a_backend_gets_silence() {
 #[test]
 fn a_reset_is_never_answered() {
     let site = Site::new(World::new(V4, &[red(0, 11)]).with_web(), 1);
-    let (client, dialled) = outside(V4, 8080);
-    let reset = tcp(&*client, &*dialled).rst().macs(CLIENT_MAC, uplink_mac(0));
+    let (client, orig_dst) = outside(V4, 8080);
+    let reset = tcp(&*client, &*orig_dst).rst().macs(CLIENT_MAC, uplink_mac(0));
     check(&site.nodes[0], XDP, "reset", reset, &drops(NoBackend));
 }
 
 #[test]
 fn a_reset_of_a_connection_that_nobody_knows_is_not_answered_either() {
     let site = Site::new(World::new(V4, &[red(0, 11), web(0, 21)]).with_web(), 1);
-    let (client, dialled) = outside(V4, 8080);
-    let reset = tcp(&*client, &*dialled).rst().macs(CLIENT_MAC, uplink_mac(0));
+    let (client, orig_dst) = outside(V4, 8080);
+    let reset = tcp(&*client, &*orig_dst).rst().macs(CLIENT_MAC, uplink_mac(0));
     check(&site.nodes[0], XDP, "reset", reset, &drops(UnknownFlow));
 }
 
 #[test]
 fn padding_of_a_short_frame_is_not_taken_for_data() {
     let site = Site::new(World::new(V4, &[red(0, 11)]).with_web(), 1);
-    let (client, dialled) = outside(V4, 8080);
-    let syn = tcp(&*client, &*dialled).seq(1000).syn().macs(CLIENT_MAC, uplink_mac(0)).trailer(&[0; 6]);
-    let reset = tcp(&*dialled, &*client).rst().window(0).seq(0).ack(1001).id(0).ttl(64).macs(uplink_mac(0), CLIENT_MAC);
+    let (client, orig_dst) = outside(V4, 8080);
+    let syn = tcp(&*client, &*orig_dst).seq(1000).syn().macs(CLIENT_MAC, uplink_mac(0)).trailer(&[0; 6]);
+    let reset =
+        tcp(&*orig_dst, &*client).rst().window(0).seq(0).ack(1001).id(0).ttl(64).macs(uplink_mac(0), CLIENT_MAC);
     check(&site.nodes[0], XDP, "padded", syn, &turns_back(reset).refused(NoBackend));
 }
 
@@ -77,8 +78,8 @@ fn a_task_cannot_claim_the_address_of_another_by_neighbour_discovery() {
 #[test]
 fn an_error_about_a_packet_with_options_quotes_a_valid_header() {
     let site = Site::new(World::new(V4, &[red(0, 11)]).with_web(), 1);
-    let (client, dialled) = outside(V4, 5353);
-    let ask = udp(&*client, &*dialled).payload("hello").ip_options(&[1; 4]).macs(CLIENT_MAC, uplink_mac(0));
+    let (client, orig_dst) = outside(V4, 5353);
+    let ask = udp(&*client, &*orig_dst).payload("hello").ip_options(&[1; 4]).macs(CLIENT_MAC, uplink_mac(0));
     let outcome = site.nodes[0].run(XDP, &ask.build()).unwrap();
     let text = harness::describe(&outcome.frame);
     assert!(!text.contains("BAD"), "{text}");
@@ -87,9 +88,10 @@ fn an_error_about_a_packet_with_options_quotes_a_valid_header() {
 #[test]
 fn a_segment_with_options_is_reset() {
     let site = Site::new(World::new(V4, &[red(0, 11)]).with_web(), 1);
-    let (client, dialled) = outside(V4, 8080);
-    let syn = tcp(&*client, &*dialled).seq(1000).syn().ip_options(&[1; 4]).macs(CLIENT_MAC, uplink_mac(0));
-    let reset = tcp(&*dialled, &*client).rst().window(0).seq(0).ack(1001).id(0).ttl(64).macs(uplink_mac(0), CLIENT_MAC);
+    let (client, orig_dst) = outside(V4, 8080);
+    let syn = tcp(&*client, &*orig_dst).seq(1000).syn().ip_options(&[1; 4]).macs(CLIENT_MAC, uplink_mac(0));
+    let reset =
+        tcp(&*orig_dst, &*client).rst().window(0).seq(0).ack(1001).id(0).ttl(64).macs(uplink_mac(0), CLIENT_MAC);
     for hook in [XDP, BULK] {
         check(&site.nodes[0], hook, "options", &syn, &turns_back(&reset).refused(NoBackend));
     }
@@ -98,8 +100,8 @@ fn a_segment_with_options_is_reset() {
 #[test]
 fn a_segment_with_options_reaches_a_published_port() {
     let site = Site::new(World::new(V4, &[web(0, 21)]).with_web(), 1);
-    let (client, dialled) = outside(V4, 8080);
-    let syn = tcp(&*client, &*dialled).syn().ip_options(&[1; 8]).macs(CLIENT_MAC, uplink_mac(0));
+    let (client, orig_dst) = outside(V4, 8080);
+    let syn = tcp(&*client, &*orig_dst).syn().ip_options(&[1; 8]).macs(CLIENT_MAC, uplink_mac(0));
     let arrives = tcp(&*client, &*at("10.0.0.21", 80)).syn().ip_options(&[1; 8]).macs(ROUTER, mac(21));
     for hook in [XDP, BULK] {
         check(&site.nodes[0], hook, "options", &syn, &redirects(&arrives).counting(&[FlowNew, Local]));
@@ -110,8 +112,8 @@ fn a_segment_with_options_reaches_a_published_port() {
 fn what_came_by_broadcast_is_left_to_the_host() {
     // RFC 1122 3.2.2: no error for a datagram that came by link-layer broadcast.
     let site = Site::new(World::new(V4, &[red(0, 11)]).with_web(), 1);
-    let (client, dialled) = outside(V4, 5353);
-    let ask: Packet = udp(&*client, &*dialled).payload("hello").macs(CLIENT_MAC, [0xff; 6]);
+    let (client, orig_dst) = outside(V4, 5353);
+    let ask: Packet = udp(&*client, &*orig_dst).payload("hello").macs(CLIENT_MAC, [0xff; 6]);
     let outcome = site.nodes[0].run(XDP, &ask.build()).unwrap();
     assert_eq!(outcome.action, Action::Pass, "{}", harness::describe(&outcome.frame));
 }

@@ -114,8 +114,8 @@ fn without_a_tunnel_it_stays() {
     let site = Site::new(World::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
     let node = &site.nodes[0];
     for family in BOTH {
-        let (client, dialled) = (at(&family.client(7), PORT), at(&family.node(0), 8080));
-        let ask = tcp(&*client, &*dialled).syn().tcp_options_raw(SENT[0].1).macs(CLIENT_MAC, uplink_mac(0));
+        let (client, orig_dst) = (at(&family.client(7), PORT), at(&family.node(0), 8080));
+        let ask = tcp(&*client, &*orig_dst).syn().tcp_options_raw(SENT[0].1).macs(CLIENT_MAC, uplink_mac(0));
         assert_eq!(options(family, 0, &through(&[(node, XDP)], ask)), SENT[0].1);
         let answer = tcp(&*at(&family.host(TASK), 80), &*client).syn().ack(2).tcp_options_raw(SENT[0].1);
         let back = through(&[(node, from_task(1))], answer.macs(mac(TASK), ROUTER));

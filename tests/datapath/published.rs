@@ -49,14 +49,14 @@ const TALKS: [Talk; 2] = [
 
 struct Ends {
     client: String,
-    dialled: String,
+    orig_dst: String,
     task: String,
 }
 
 fn ends(family: Family, talk: &Talk) -> Ends {
     Ends {
         client: at(&family.client(7), PORT),
-        dialled: at(&family.node(0), talk.published),
+        orig_dst: at(&family.node(0), talk.published),
         task: at(&family.host(TASK), talk.target),
     }
 }
@@ -74,8 +74,8 @@ fn a_backend_elsewhere_gets_the_packet_as_it_came_and_answers_through_the_node_d
         for family in BOTH {
             for talk in &TALKS {
                 let row = format!("{} {family:?} over {underlay:?}", talk.name);
-                let Ends { client, dialled, task } = ends(family, talk);
-                let ask = (talk.ask)(&client, &dialled);
+                let Ends { client, orig_dst, task } = ends(family, talk);
+                let ask = (talk.ask)(&client, &orig_dst);
                 let seen = entry.run(XDP, &from_outside(ask.clone()).build()).unwrap().frame;
                 let outer = site.world.our_tunnel((0, 1), INGRESS, ask.clone().macs(ROUTER, mac(TASK)), &seen);
                 for hook in [XDP, BULK] {
@@ -88,10 +88,10 @@ fn a_backend_elsewhere_gets_the_packet_as_it_came_and_answers_through_the_node_d
 
                 let answer = |from: &str| (talk.answer)(from, &client).macs(mac(TASK), ROUTER);
                 let seen = home.run(from_task(0), &answer(&task).build()).unwrap().frame;
-                let outer = site.world.our_tunnel((1, 0), INGRESS, answer(&dialled), &seen);
+                let outer = site.world.our_tunnel((1, 0), INGRESS, answer(&orig_dst), &seen);
                 check(home, from_task(0), &row, answer(&task), &redirects(&*outer).counting(&[Reply]));
                 check(entry, XDP, &row, &*outer, &passes());
-                check(entry, BULK, &row, outer, &redirects(answer(&dialled)).counting(&[ReplyForwarded]));
+                check(entry, BULK, &row, outer, &redirects(answer(&orig_dst)).counting(&[ReplyForwarded]));
             }
         }
     }
@@ -104,20 +104,20 @@ fn a_flow_remembers_what_was_dialled_and_where() {
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
         for family in BOTH {
             let talk = &TALKS[1];
-            let Ends { client, dialled, .. } = ends(family, talk);
-            let outer = entry.run(XDP, &from_outside((talk.ask)(&client, &dialled)).build()).unwrap().frame;
+            let Ends { client, orig_dst, .. } = ends(family, talk);
+            let outer = entry.run(XDP, &from_outside((talk.ask)(&client, &orig_dst)).build()).unwrap().frame;
             home.run(XDP, &outer).unwrap();
             let ip = |text: String| -> Addr { addr(text.parse().unwrap()) };
             let client = ip(family.client(7));
             let flows = home.flows().unwrap();
             let flow = flows.iter().find(|flow| flow.client == client).unwrap();
-            assert_eq!(flow.dialled, ip(family.node(0)));
-            assert_eq!((flow.dialled_port, flow.task_port), (5353u16.to_be_bytes(), 53u16.to_be_bytes()));
+            assert_eq!(flow.orig_dst, ip(family.node(0)));
+            assert_eq!((flow.orig_port, flow.backend_port), (5353u16.to_be_bytes(), 53u16.to_be_bytes()));
             assert_eq!((flow.client_port, flow.proto), (PORT.to_be_bytes(), 17));
             assert_eq!(flow.state, state::PUBLISHED);
             let vtep = ip(underlay.node(0));
             let number = home.tables().vteps.iter().find(|(key, _)| key.addr == vtep).map(|(_, number)| *number);
-            assert_eq!(Some(flow.origin), number);
+            assert_eq!(Some(flow.reply_to), number);
             assert_eq!(entry.flows().unwrap(), [], "only the backend's node remembers");
         }
     }
@@ -131,14 +131,14 @@ fn a_backend_on_the_node_dialled_is_reached_without_a_tunnel() {
         for talk in &TALKS {
             for (hook, port) in [(XDP, PORT), (BULK, PORT + 1)] {
                 let row = format!("{} {family:?}", talk.name);
-                let Ends { dialled, task, .. } = ends(family, talk);
+                let Ends { orig_dst, task, .. } = ends(family, talk);
                 let client = at(&family.client(7), port);
                 let arrives = redirects((talk.ask)(&client, &task).macs(ROUTER, mac(TASK)));
-                let ask = from_outside((talk.ask)(&client, &dialled));
+                let ask = from_outside((talk.ask)(&client, &orig_dst));
                 check(node, hook, &row, ask, &arrives.counting(&[FlowNew, Local]));
                 let answer = |from: &str| (talk.answer)(from, &client).macs(mac(TASK), ROUTER);
                 // Routed: the kernel writes the link-layer header when it sends it.
-                let heard = redirects(answer(&dialled)).counting(&[Reply]);
+                let heard = redirects(answer(&orig_dst)).counting(&[Reply]);
                 check(node, from_task(0), &row, answer(&task), &heard);
             }
         }
@@ -148,11 +148,11 @@ fn a_backend_on_the_node_dialled_is_reached_without_a_tunnel() {
 #[test]
 fn header_options_travel_with_the_packet() {
     let site = Site::new(World::new(V4, &[web(0, TASK)]).with_web(), 1);
-    let Ends { client, dialled, task } = ends(V4, &TALKS[0]);
+    let Ends { client, orig_dst, task } = ends(V4, &TALKS[0]);
     let ask = |dst: &str| tcp(&*client, dst).syn().ip_options(&[1; 8]);
     for hook in [XDP, BULK] {
         let arrives = redirects(ask(&task).macs(ROUTER, mac(TASK))).counting(&[FlowNew, Local]);
-        check(&site.nodes[0], hook, "options", from_outside(ask(&dialled)), &arrives);
+        check(&site.nodes[0], hook, "options", from_outside(ask(&orig_dst)), &arrives);
     }
 }
 
@@ -164,13 +164,13 @@ fn a_direct_return_leaves_with_the_address_dialled_and_no_tunnel() {
     let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
     for family in BOTH {
         for talk in &TALKS {
-            let Ends { client, dialled, task } = ends(family, talk);
-            let outer = entry.run(XDP, &from_outside((talk.ask)(&client, &dialled)).build()).unwrap().frame;
+            let Ends { client, orig_dst, task } = ends(family, talk);
+            let outer = entry.run(XDP, &from_outside((talk.ask)(&client, &orig_dst)).build()).unwrap().frame;
             let (hook, decap) = if talk.is_tcp { (BULK, DecapTc) } else { (XDP, DecapXdp) };
             let arrives = redirects((talk.ask)(&client, &task).macs(ROUTER, mac(TASK)));
             check(home, hook, talk.name, outer, &arrives.counting(&[decap, FlowNew, Local]));
             let answer = |from: &str| (talk.answer)(from, &client).macs(mac(TASK), ROUTER);
-            check(home, from_task(0), talk.name, answer(&task), &redirects(answer(&dialled)).counting(&[Reply]));
+            check(home, from_task(0), talk.name, answer(&task), &redirects(answer(&orig_dst)).counting(&[Reply]));
         }
     }
 }
@@ -185,10 +185,10 @@ fn a_node_that_dials_is_answered_through_the_node_dialled_whatever_the_service_s
     for family in BOTH {
         // The node that is dialled, and that of the task.
         for client in [0, 1] {
-            let (client, dialled) = (at(&family.node(client), PORT), at(&family.node(0), 8080));
-            let asks = tcp(&*client, &*dialled).syn().macs(ROUTER, mac(TASK));
+            let (client, orig_dst) = (at(&family.node(client), PORT), at(&family.node(0), 8080));
+            let asks = tcp(&*client, &*orig_dst).syn().macs(ROUTER, mac(TASK));
             home.run(BULK, &site.world.tunnel((0, 1), INGRESS, asks).build()).unwrap();
-            check_answered_by(&site, 0, &client, &dialled, &at(&family.host(TASK), 80));
+            check_answered_by(&site, 0, &client, &orig_dst, &at(&family.host(TASK), 80));
         }
     }
 }
@@ -201,25 +201,25 @@ fn replies_follow_an_address_to_another_node() {
     world.more_addresses = vec![FLOATING.parse().unwrap()];
     let site = Site::new(world, 2);
     let home = &site.nodes[1];
-    let (client, dialled, task) = (at(&V4.client(7), PORT), at(FLOATING, 8080), at(&V4.host(TASK), 80));
-    let opens = tcp(&*client, &*dialled).syn().macs(ROUTER, mac(TASK));
+    let (client, orig_dst, task) = (at(&V4.client(7), PORT), at(FLOATING, 8080), at(&V4.host(TASK), 80));
+    let opens = tcp(&*client, &*orig_dst).syn().macs(ROUTER, mac(TASK));
     home.run(BULK, &site.world.tunnel((0, 1), INGRESS, opens).build()).unwrap();
-    let goes_on = |src, dst| tcp(&*client, &*dialled).ack(2).macs(src, dst);
+    let goes_on = |src, dst| tcp(&*client, &*orig_dst).ack(2).macs(src, dst);
     // Flows are looked at once a tick, which is that long where a second has 100 jiffies.
     std::thread::sleep(Duration::from_millis(2_600));
     home.run(BULK, &site.world.tunnel((2, 1), INGRESS, goes_on(ROUTER, mac(TASK))).build()).unwrap();
-    check_answered_by(&site, 2, &client, &dialled, &task);
+    check_answered_by(&site, 2, &client, &orig_dst, &task);
     home.run(XDP, &goes_on(CLIENT_MAC, uplink_mac(1)).build()).unwrap();
     let answer = |from: &str| tcp(from, &*client).ack(2).macs(mac(TASK), ROUTER);
-    check(home, from_task(0), "at the task's node", answer(&task), &redirects(answer(&dialled)).counting(&[Reply]));
+    check(home, from_task(0), "at the task's node", answer(&task), &redirects(answer(&orig_dst)).counting(&[Reply]));
 }
 
 /// The task at the second node answers a client by the tunnel to this one.
 #[track_caller]
-fn check_answered_by(site: &Site, entry: usize, client: &str, dialled: &str, task: &str) {
+fn check_answered_by(site: &Site, entry: usize, client: &str, orig_dst: &str, task: &str) {
     let answer = |from: &str| tcp(from, client).ack(2).macs(mac(TASK), ROUTER);
     let seen = site.nodes[1].run(from_task(0), &answer(task).build()).unwrap().frame;
-    let outer = site.world.our_tunnel((1, entry), INGRESS, answer(dialled), &seen);
+    let outer = site.world.our_tunnel((1, entry), INGRESS, answer(orig_dst), &seen);
     check(&site.nodes[1], from_task(0), client, answer(task), &redirects(outer).counting(&[Reply]));
 }
 

@@ -20,7 +20,7 @@ const PORT: u16 = 40000;
 struct Way {
     hook: Hook,
     client: String,
-    dialled: String,
+    orig_dst: String,
     macs: [[u8; 6]; 2],
     is_vip: bool,
 }
@@ -40,14 +40,14 @@ fn ways(family: Family, published: u16) -> [Way; 3] {
     let outside = |hook| Way {
         hook,
         client: at(&family.client(7), PORT),
-        dialled: at(&family.node(0), published),
+        orig_dst: at(&family.node(0), published),
         macs: [CLIENT_MAC, uplink_mac(0)],
         is_vip: false,
     };
     let vip = Way {
         hook: from_task(0),
         client: at(&family.host(CLIENT), PORT),
-        dialled: at(&family.host(VIP), published),
+        orig_dst: at(&family.host(VIP), published),
         macs: [mac(CLIENT), ROUTER],
         is_vip: true,
     };
@@ -55,9 +55,9 @@ fn ways(family: Family, published: u16) -> [Way; 3] {
 }
 
 /// RFC 9293 section 3.10.7.1: what a segment to nobody gets.
-fn resets(client: &str, dialled: &str) -> [(&'static str, Packet, Packet); 9] {
-    let ask = || tcp(client, dialled).seq(1000);
-    let reset = || tcp(dialled, client).rst().window(0);
+fn resets(client: &str, orig_dst: &str) -> [(&'static str, Packet, Packet); 9] {
+    let ask = || tcp(client, orig_dst).seq(1000);
+    let reset = || tcp(orig_dst, client).rst().window(0);
     // Without ACK: sequence 0, and an acknowledgement of all that the segment takes.
     let acknowledging = |number| reset().seq(0).ack(number);
     [
@@ -79,7 +79,7 @@ fn a_segment_to_a_service_without_a_backend_is_reset() {
     let site = Site::new(World::new(V4, &[red(0, CLIENT)]).with_web(), 1);
     for family in BOTH {
         for way in ways(family, 8080) {
-            for (row, ask, reset) in resets(&way.client, &way.dialled) {
+            for (row, ask, reset) in resets(&way.client, &way.orig_dst) {
                 let expect = turns_back(way.answer(reset)).refused(NoBackend);
                 let expect = if way.is_vip { expect.counting(&[Vip]) } else { expect };
                 check(&site.nodes[0], way.hook, &format!("{row} {family:?}"), way.ask(ask), &expect);
@@ -92,7 +92,7 @@ fn a_segment_to_a_service_without_a_backend_is_reset() {
 fn header_options_are_not_taken_for_data() {
     let site = Site::new(World::new(V4, &[red(0, CLIENT)]).with_web(), 1);
     for way in ways(V4, 8080) {
-        for (row, ask, reset) in resets(&way.client, &way.dialled) {
+        for (row, ask, reset) in resets(&way.client, &way.orig_dst) {
             let expect = turns_back(way.answer(reset)).refused(NoBackend);
             let expect = if way.is_vip { expect.counting(&[Vip]) } else { expect };
             check(&site.nodes[0], way.hook, row, way.ask(ask).ip_options(&[1; 12]), &expect);
@@ -106,7 +106,7 @@ fn a_segment_of_a_connection_that_nobody_knows_is_reset() {
     for family in BOTH {
         for way in ways(family, 8080) {
             let opens = |row: &str| row.contains("syn") && !row.contains("ack") || row.contains("sequence");
-            for (row, ask, reset) in resets(&way.client, &way.dialled).into_iter().filter(|row| !opens(row.0)) {
+            for (row, ask, reset) in resets(&way.client, &way.orig_dst).into_iter().filter(|row| !opens(row.0)) {
                 let expect = turns_back(way.answer(reset)).refused(UnknownFlow);
                 let expect = if way.is_vip { expect.counting(&[Vip]) } else { expect };
                 check(&site.nodes[0], way.hook, &format!("{row} {family:?}"), way.ask(ask), &expect);
@@ -121,7 +121,7 @@ fn a_datagram_to_a_service_without_a_backend_is_unreachable() {
     for family in BOTH {
         let quoted = 14 + if family == V4 { 28 } else { 48 };
         for way in ways(family, 5353) {
-            let ask = || udp(&*way.client, &*way.dialled);
+            let ask = || udp(&*way.client, &*way.orig_dst);
             let mut rows = vec![
                 ("empty", ask()),
                 ("one byte", ask().payload("x")),
@@ -136,7 +136,7 @@ fn a_datagram_to_a_service_without_a_backend_is_unreachable() {
             }
             for (row, ask) in rows {
                 // The quote: the network header and the ports (RFC 792).
-                let (src, dst) = (family_addr(&way.dialled), family_addr(&way.client));
+                let (src, dst) = (family_addr(&way.orig_dst), family_addr(&way.client));
                 let answer = icmp_port_unreachable(src, dst, way.ask(ask.clone()).truncate(quoted));
                 let expect = turns_back(way.answer(answer)).refused(NoBackend);
                 let expect = if way.is_vip { expect.counting(&[Vip]) } else { expect };
@@ -153,9 +153,9 @@ fn what_does_not_fit_into_a_tunnel_is_answered_with_the_size_that_does() {
         for family in BOTH {
             let quoted = 14 + if family == V4 { 28 } else { 48 };
             for way in ways(family, 5353) {
-                let (src, dst) = (family_addr(&way.dialled), family_addr(&way.client));
+                let (src, dst) = (family_addr(&way.orig_dst), family_addr(&way.client));
                 let overhead = if family == V4 { 28 } else { 48 };
-                let of_size = |size: usize| udp(&*way.client, &*way.dialled).payload(vec![7; size - overhead]);
+                let of_size = |size: usize| udp(&*way.client, &*way.orig_dst).payload(vec![7; size - overhead]);
                 let vip: &[_] = if way.is_vip { &[Vip] } else { &[] };
                 // One byte too many, and as many as a client's link carries.
                 for size in [room + 1, 1500] {
@@ -189,12 +189,12 @@ fn a_backend_elsewhere_refuses_through_the_node_dialled() {
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
         for family in BOTH {
             let [way, _, _] = ways(family, 8080);
-            let ask = tcp(&*way.client, &*way.dialled).seq(5).ack(77).payload("x");
+            let ask = tcp(&*way.client, &*way.orig_dst).seq(5).ack(77).payload("x");
             let seen = entry.run(XDP, &way.ask(ask.clone()).build()).unwrap().frame;
             let outer = site.world.our_tunnel((0, 1), INGRESS, ask.clone().macs(ROUTER, mac(TASK)), &seen);
             check(entry, XDP, "there", way.ask(ask), &turns_back(&*outer).counting(&[Forwarded]));
 
-            let reset = tcp(&*way.dialled, &*way.client).rst().seq(77).window(0).id(0).ttl(64).macs(ROUTER, ROUTER);
+            let reset = tcp(&*way.orig_dst, &*way.client).rst().seq(77).window(0).id(0).ttl(64).macs(ROUTER, ROUTER);
             let seen = home.run(BULK, &outer).unwrap().frame;
             let back = site.world.our_tunnel((1, 0), INGRESS, &reset, &seen);
             let expect = turns_back(&*back).refused(UnknownFlow).counting(&[DecapTc]);
@@ -215,9 +215,9 @@ fn who_is_sent_to_a_task_that_is_gone_is_refused_there() {
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
         for family in BOTH {
             let [way, _, _] = ways(family, 8080);
-            let ask = tcp(&*way.client, &*way.dialled).seq(1000).syn();
+            let ask = tcp(&*way.client, &*way.orig_dst).seq(1000).syn();
             let outer = entry.run(XDP, &way.ask(ask).build()).unwrap().frame;
-            let reset = tcp(&*way.dialled, &*way.client).rst().seq(0).ack(1001).window(0).id(0).ttl(64);
+            let reset = tcp(&*way.orig_dst, &*way.client).rst().seq(0).ack(1001).window(0).id(0).ttl(64);
             let reset = reset.macs(ROUTER, ROUTER);
             let seen = home.run(BULK, &outer).unwrap().frame;
             let back = site.world.our_tunnel((1, 0), INGRESS, &reset, &seen);

@@ -3,7 +3,7 @@
 use harness::packet::{tcp, udp};
 use harness::run::Node;
 use mesh_common::addr::Mac;
-use mesh_common::tally::Tally;
+use mesh_common::stats::TrafficStats;
 
 use crate::world::{BOTH, BULK, CLIENT_MAC, Site, V4, World, XDP, at, from_task, mac, red, uplink_mac, web};
 
@@ -11,7 +11,7 @@ const ROUTER: [u8; 6] = crate::world::ROUTER;
 
 /// The count of the service "web" as a whole, or of its task with this address.
 #[track_caller]
-fn tally(node: &Node, task: Option<u8>) -> Tally {
+fn tally(node: &Node, task: Option<u8>) -> TrafficStats {
     let task = task.map_or(Mac::ZERO, |host| Mac { bytes: mac(host) });
     let rows = node.tallies().unwrap();
     let row = rows.iter().find(|row| row.label.service.as_str() == "web" && row.label.task == task);
@@ -24,8 +24,8 @@ fn a_packet_is_counted_for_its_service_where_it_is_dialled_and_for_its_task_wher
     let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
     let mut seen = 0;
     for family in BOTH {
-        let (client, dialled) = (at(&family.client(7), 40000), at(&family.node(0), 5353));
-        let ask = udp(&*client, &*dialled).payload("hello").macs(CLIENT_MAC, uplink_mac(0));
+        let (client, orig_dst) = (at(&family.client(7), 40000), at(&family.node(0), 5353));
+        let ask = udp(&*client, &*orig_dst).payload("hello").macs(CLIENT_MAC, uplink_mac(0));
         let (before, length) = (tally(entry, None), ask.build().len() as u64);
         for _ in 0..3 {
             let outer = entry.run(XDP, &ask.build()).unwrap().frame;
@@ -69,7 +69,7 @@ fn what_is_refused_is_counted_for_the_service_alone() {
     let lost = tcp(&*at(&V4.client(7), 4000), &*at(&V4.node(0), 8080)).ack(1).macs(CLIENT_MAC, uplink_mac(0));
     node.run(BULK, &lost.build()).unwrap();
     let (service, task) = (tally(node, None), tally(node, Some(21)));
-    assert_eq!((service.packets, service.flows, task), (1, 0, Tally::ZERO));
+    assert_eq!((service.packets, service.flows, task), (1, 0, TrafficStats::ZERO));
 }
 
 #[test]
@@ -93,6 +93,6 @@ fn a_number_that_is_given_away_starts_from_nothing() {
     site.world.tasks.push(web(0, 23));
     site.apply();
     assert_eq!(number(&site, 23), freed, "the lowest free number");
-    assert_eq!(tally(&site.nodes[0], Some(23)), Tally::ZERO);
+    assert_eq!(tally(&site.nodes[0], Some(23)), TrafficStats::ZERO);
     assert_eq!(tally(&site.nodes[0], Some(21)), counted, "who stays keeps number and count");
 }

@@ -4,8 +4,8 @@ use harness::Packet;
 use harness::packet::{tcp, udp, vxlan};
 use harness::run::{Hook, Node};
 use mesh_common::drop::DropReason::{self, NoBackend, NoRoute, SpoofedMac, UnknownFlow, UnknownService, UnknownVtep};
+use mesh_common::event::{EventConfig, consumer, event_mask, hook, verdict};
 use mesh_common::node::LOOPBACK;
-use mesh_common::watch::{Watch, hook, verdict, wants, watcher};
 use mesh_daemon::datapath::seeing::watch::Told;
 
 use crate::world::{
@@ -13,7 +13,7 @@ use crate::world::{
 };
 
 const TASK: u8 = 21;
-const DROPS: Watch = Watch { on: wants::DROPS, every: 1, limit: u32::MAX, bytes: 192 };
+const DROPS: EventConfig = EventConfig { mask: event_mask::DROPS, sample_every: 1, rate_limit: u32::MAX, snaplen: 192 };
 
 fn site(underlay: Family) -> Site {
     let mut world = World::new(underlay, &[red(0, 11), web(0, TASK)]).with_web();
@@ -29,8 +29,8 @@ fn site(underlay: Family) -> Site {
 
 /// Runs a packet and hands on the one thing that is told of it.
 #[track_caller]
-fn told(node: &Node, hook: Hook, wish: Watch, packet: &Packet) -> Told {
-    let mut listener = node.listen(watcher::TRACE, wish).unwrap();
+fn told(node: &Node, hook: Hook, wish: EventConfig, packet: &Packet) -> Told {
+    let mut listener = node.listen(consumer::TRACE, wish).unwrap();
     node.run(hook, &packet.build()).unwrap();
     let batch = listener.take();
     let [told] = &batch.told[..] else { panic!("told of {batch:?}") };
@@ -89,16 +89,16 @@ fn what_goes_on_is_told_only_if_it_is_asked_for() {
     let site = site(V4);
     let node = &site.nodes[0];
     let packet = udp("198.51.100.7:4000", "192.0.2.1:5353").macs(CLIENT_MAC, uplink_mac(0));
-    let mut listener = node.listen(watcher::TRACE, DROPS).unwrap();
+    let mut listener = node.listen(consumer::TRACE, DROPS).unwrap();
     node.run(XDP, &packet.build()).unwrap();
     assert_eq!(listener.take(), Default::default());
     drop(listener);
-    let told = told(node, XDP, Watch { on: wants::DROPS | wants::VERDICTS, ..DROPS }, &packet);
+    let told = told(node, XDP, EventConfig { mask: event_mask::DROPS | event_mask::VERDICTS, ..DROPS }, &packet);
     assert_eq!((told.event.verdict, told.event.to), (verdict::REDIRECTED, link(1)));
     assert_eq!(told.frame(4789).packet.unwrap().to_string(), "198.51.100.7:4000 > 10.0.0.21:53 udp");
     // Nobody is told any more.
     node.run(XDP, &packet.build()).unwrap();
-    let mut listener = node.listen(watcher::TRACE, DROPS).unwrap();
+    let mut listener = node.listen(consumer::TRACE, DROPS).unwrap();
     assert_eq!(listener.take(), Default::default());
 }
 
@@ -107,7 +107,7 @@ fn above_the_limit_events_are_kept_back_and_counted() {
     let site = site(V4);
     let node = &site.nodes[0];
     let lost = tcp("198.51.100.7:4000", "192.0.2.1:8080").ack(1).macs(CLIENT_MAC, uplink_mac(0));
-    let mut listener = node.listen(watcher::TRACE, Watch { limit: 1, ..DROPS }).unwrap();
+    let mut listener = node.listen(consumer::TRACE, EventConfig { rate_limit: 1, ..DROPS }).unwrap();
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
     let (mut sent, mut told, mut missed) = (0, 0, 0);
     // A window later one more event comes, and says how many did not.
@@ -134,8 +134,9 @@ fn a_frame_is_captured_as_it_comes_and_as_it_leaves() {
         let inner = udp("10.0.0.13:1", "10.0.0.11:2").payload(vec![7; 500]).macs(mac(13), mac(11));
         let outer = site.world.tunnel((1, 0), RED, &inner).build();
         for (hook, bytes) in [(XDP, 2000), (BULK, 2000), (XDP, 100)] {
-            let wish = Watch { on: wants::ARRIVALS, every: 1, limit: u32::MAX, bytes };
-            let mut listener = node.listen(watcher::CAPTURE, wish).unwrap();
+            let wish =
+                EventConfig { mask: event_mask::ARRIVALS, sample_every: 1, rate_limit: u32::MAX, snaplen: bytes };
+            let mut listener = node.listen(consumer::CAPTURE, wish).unwrap();
             node.run(hook, &outer).unwrap();
             let batch = listener.take();
             let [came, left] = &batch.told[..] else { panic!("{batch:?}") };

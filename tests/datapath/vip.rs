@@ -72,11 +72,11 @@ fn a_vip_leads_to_a_task_of_the_same_node_and_back() {
         for port in [1, 80, 443, 8080, 65535] {
             for talk in &TALKS {
                 let row = format!("{} to port {port} {family:?}", talk.name);
-                let dialled = (talk.ask)(&client, &vip, port).macs(mac(CLIENT), ROUTER);
+                let orig_dst = (talk.ask)(&client, &vip, port).macs(mac(CLIENT), ROUTER);
                 let arrives = redirects((talk.ask)(&client, &task, port).macs(ROUTER, mac(TASK)));
                 let is_known = matches!(talk.name, "a long udp of odd length" | "marked udp");
                 let new: &[_] = if is_known { &[Vip, Local] } else { &[Vip, FlowNew, Local] };
-                check(node, from_task(0), &row, dialled, &arrives.counting(new));
+                check(node, from_task(0), &row, orig_dst, &arrives.counting(new));
                 let answer = (talk.answer)(&task, &client, port).macs(mac(TASK), mac(CLIENT));
                 let heard = (talk.answer)(&vip, &client, port).macs(mac(TASK), mac(CLIENT));
                 check(node, from_task(1), &row, answer, &redirects(heard).counting(&[Reply, Local]));
@@ -96,10 +96,10 @@ fn a_vip_leads_to_a_task_of_another_node_and_back() {
                 let row = format!("{} {family:?} over {underlay:?}", talk.name);
                 let (hook, decap) = if talk.is_tcp { (BULK, DecapTc) } else { (XDP, DecapXdp) };
                 let ask = |to: &str| (talk.ask)(&client, to, 80);
-                let dialled = ask(&vip).macs(mac(CLIENT), ROUTER).build();
-                let seen = entry.run(from_task(0), &dialled).unwrap().frame;
+                let orig_dst = ask(&vip).macs(mac(CLIENT), ROUTER).build();
+                let seen = entry.run(from_task(0), &orig_dst).unwrap().frame;
                 let outer = site.world.our_tunnel((0, 1), RED, ask(&vip).macs(mac(CLIENT), mac(TASK)), &seen);
-                check(entry, from_task(0), &row, dialled, &redirects(&*outer).counting(&[Vip, Forwarded]));
+                check(entry, from_task(0), &row, orig_dst, &redirects(&*outer).counting(&[Vip, Forwarded]));
 
                 let is_known = matches!(talk.name, "a long udp of odd length" | "marked udp");
                 let new: &[_] = if is_known { &[decap, Local] } else { &[decap, FlowNew, Local] };
@@ -121,9 +121,9 @@ fn a_udp_checksum_of_zero_stays_zero() {
     let site = Site::new(World::new(V4, &[red(0, CLIENT), web(0, TASK), red(1, 13)]).with_web(), 1);
     let [client, task, vip] = hosts(V4);
     let ask = |src: &str, dst: &str| udp(&*at(src, PORT), &*at(dst, 53)).payload("?").checksum(Checksum::Zero);
-    let dialled = ask(&client, &vip).macs(mac(CLIENT), ROUTER);
+    let orig_dst = ask(&client, &vip).macs(mac(CLIENT), ROUTER);
     let arrives = redirects(ask(&client, &task).macs(ROUTER, mac(TASK)));
-    check(&site.nodes[0], from_task(0), "there", dialled, &arrives.counting(&[Vip, FlowNew, Local]));
+    check(&site.nodes[0], from_task(0), "there", orig_dst, &arrives.counting(&[Vip, FlowNew, Local]));
     let answer = |src: &str| udp(&*at(src, 53), &*at(&client, PORT)).payload("!").checksum(Checksum::Zero);
     let heard = redirects(answer(&vip).macs(mac(TASK), mac(CLIENT))).counting(&[Reply, Local]);
     check(&site.nodes[0], from_task(1), "back", answer(&task).macs(mac(TASK), mac(CLIENT)), &heard);
@@ -182,9 +182,9 @@ fn a_task_that_dials_its_own_service_hears_itself_as_the_vip() {
         let [_, task, vip] = hosts(family);
         for talk in TALKS.iter().filter(|talk| !matches!(talk.name, "a long udp of odd length" | "marked udp")) {
             let row = format!("{} {family:?}", talk.name);
-            let dialled = (talk.ask)(&task, &vip, 80).macs(mac(TASK), ROUTER);
+            let orig_dst = (talk.ask)(&task, &vip, 80).macs(mac(TASK), ROUTER);
             let arrives = redirects((talk.ask)(&vip, &task, 80).macs(ROUTER, mac(TASK)));
-            check(&site.nodes[0], from_task(0), &row, dialled, &arrives.counting(&[Vip, FlowNew, Local]));
+            check(&site.nodes[0], from_task(0), &row, orig_dst, &arrives.counting(&[Vip, FlowNew, Local]));
             let answer = (talk.answer)(&task, &vip, 80).macs(mac(TASK), ROUTER);
             let heard = redirects((talk.answer)(&vip, &task, 80).macs(ROUTER, mac(TASK)));
             check(&site.nodes[0], from_task(0), &row, answer, &heard.counting(&[Reply]));

@@ -153,14 +153,14 @@ fn held(tables: &Tables, published: &BTreeSet<Port>) -> Held {
             continue;
         }
         // A port is published at each node's own addresses.
-        let dialled = if key.vni == 0 && key.proto != 0 {
+        let orig_dst = if key.vni == 0 && key.proto != 0 {
             format!("IPv{} of the node", if key.addr.is_v4() { 4 } else { 6 })
         } else {
             text(key.addr)
         };
         let slots = tables.slots.get(&service.slots_at).filter(|_| service.slots != 0);
         let slots: Vec<_> = slots.into_iter().flatten().map(|slot| backend(slot.current)).collect();
-        let what = format!("service {dialled} vni {} proto {} port {}", key.vni, port.0, port.1);
+        let what = format!("service {orig_dst} vni {} proto {} port {}", key.vni, port.0, port.1);
         held.path.insert(
             (key.vni, what),
             format!("to port {}: {}", u16::from_be_bytes(service.target_port), slots.join(", ")),

@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result};
 use aya::maps::{Array, Map, MapData, PerCpuArray, PerCpuValues};
 use aya::{Ebpf, Pod};
 use mesh_common::flow::FlowSet;
-use mesh_common::service::{PACE_SLOTS, Pace};
-use mesh_common::tally::Tally;
+use mesh_common::service::{MIN_SLOT_RANGE, SchedulerState};
+use mesh_common::stats::TrafficStats;
 use mesh_daemon::datapath::maps::{self, Maps};
 use mesh_daemon::datapath::tables::{Change, Tables, plan};
 use mesh_daemon::datapath::{Pins, attach, loader};
@@ -52,7 +52,7 @@ impl Loaded {
     pub(crate) fn write(&mut self, changes: Vec<Change>) -> Result<()> {
         let written = self.maps.write(changes, &mut self.tables);
         let backends = self.tables.backends.keys().next_back().map_or(0, |number| number + 1);
-        let paces = self.tables.slots.keys().next_back().map_or(0, |at| at / PACE_SLOTS + 1);
+        let paces = self.tables.slots.keys().next_back().map_or(0, |at| at / MIN_SLOT_RANGE + 1);
         self.used = (self.used.0.max(backends), self.used.1.max(paces));
         Ok(written?)
     }
@@ -74,13 +74,13 @@ impl Loaded {
         let (backends, paces) = self.used;
         forget(pins)?;
         clear::<u64>(pins, maps::LIVE, backends)?;
-        clear::<Pace>(pins, maps::PACE, paces)?;
+        clear::<SchedulerState>(pins, maps::PACE, paces)?;
         // The others are cleared when somebody gets their numbers.
-        let mut tallies: PerCpuArray<MapData, Tally> = opened(pins, maps::TALLIES)?.try_into()?;
+        let mut tallies: PerCpuArray<MapData, TrafficStats> = opened(pins, maps::TALLIES)?.try_into()?;
         let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
         let mut errors: PerCpuArray<MapData, u64> = opened(pins, "ERRORS")?.try_into()?;
         errors.set(0, PerCpuValues::try_from(vec![0; cpus])?, 0)?;
-        Ok(tallies.set(0, PerCpuValues::try_from(vec![Tally::ZERO; cpus])?, 0)?)
+        Ok(tallies.set(0, PerCpuValues::try_from(vec![TrafficStats::ZERO; cpus])?, 0)?)
     }
 }
 

@@ -141,7 +141,7 @@ impl State {
 
     fn mtu(&self) -> u32 {
         let path = if self.jumbo { 9000 } else { 1500 };
-        let path = if self.secrets.is_empty() { path } else { esp::room(path, !self.underlay_v6) };
+        let path = if self.secrets.is_empty() { path } else { esp::max_inner_len(path, !self.underlay_v6) };
         path - (if self.underlay_v6 { 70 } else { 50 })
     }
 }

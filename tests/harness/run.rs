@@ -17,9 +17,9 @@ use aya::programs::{SchedClassifier, TestRun as _, TestRunOptions, Xdp};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::esp;
-use mesh_common::flow::{CHOICE, Flow};
+use mesh_common::event::EventConfig;
+use mesh_common::flow::{Flow, SERVICE_ENTRY};
 use mesh_common::node::LOOPBACK;
-use mesh_common::watch::Watch;
 use mesh_daemon::datapath::facts::Facts;
 use mesh_daemon::datapath::render::{Waiting, render};
 use mesh_daemon::datapath::seeing::tallies::Counted;
@@ -149,8 +149,8 @@ impl Node {
     ///
     /// # Errors
     /// The kernel refuses a buffer, or somebody watches already.
-    pub fn listen(&self, watcher: u32, wish: Watch) -> Result<Listener> {
-        Ok(Listener::start(&self.pins, watcher, wish, 16)?)
+    pub fn listen(&self, consumer: u32, wish: EventConfig) -> Result<Listener> {
+        Ok(Listener::start(&self.pins, consumer, wish, 16)?)
     }
 
     /// What the maps hold.
@@ -164,7 +164,7 @@ impl Node {
     /// The map cannot be read.
     pub fn flows(&self) -> Result<Vec<Flow>> {
         let flows = self.loaded.maps.flows()?.into_iter().map(|(_, flow)| flow);
-        Ok(flows.filter(|flow| flow.ifindex & CHOICE == 0).collect())
+        Ok(flows.filter(|flow| flow.ifindex & SERVICE_ENTRY == 0).collect())
     }
 
     /// Forgets all flows, as a node does whose maps are new.

@@ -8,7 +8,7 @@ use aya::maps::{Array, HashMap, IterableMap as _, Map, MapData, MapError};
 use mesh_common::abi::{Field, Record, Value};
 use mesh_common::addr::PackedAddr;
 use mesh_common::route::Prefix;
-use mesh_common::service::{Guest, GuestPrefix, Run, Slot};
+use mesh_common::service::{AclAddr, AclKey, Slot, SlotRange};
 
 use super::sys;
 
@@ -94,15 +94,15 @@ impl Bits for Prefix {
     }
 }
 
-impl Bits for GuestPrefix {
-    type Data = Guest;
+impl Bits for AclKey {
+    type Data = AclAddr;
 
-    fn key(self) -> Key<Guest> {
-        Key::new(self.bits, self.guest)
+    fn key(self) -> Key<AclAddr> {
+        Key::new(self.bits, self.acl_addr)
     }
 
-    fn of(key: Key<Guest>) -> Self {
-        Self { bits: key.prefix_len(), guest: key.data() }
+    fn of(key: Key<AclAddr>) -> Self {
+        Self { bits: key.prefix_len(), acl_addr: key.data() }
     }
 }
 
@@ -144,7 +144,7 @@ impl TryFrom<Map> for Regions {
 
 impl Regions {
     /// The slots of a run.
-    pub(super) fn run(&self, run: Run) -> Result<Vec<Slot>, MapError> {
+    pub(super) fn run(&self, run: SlotRange) -> Result<Vec<Slot>, MapError> {
         (run.at..run.at + run.len).map(|index| self.array.get(&index, 0)).collect()
     }
 }

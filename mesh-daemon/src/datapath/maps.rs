@@ -11,13 +11,13 @@ use mesh_common::addr::Addr;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
-use mesh_common::flow::{CHOICE, Flow, FlowSet, is_over};
+use mesh_common::event::{EventConfig, consumer};
+use mesh_common::flow::{Flow, FlowSet, SERVICE_ENTRY, is_over};
 use mesh_common::header::proto;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey};
 use mesh_common::route::{Prefix, Route};
-use mesh_common::service::{Backend, GuestPrefix, PACE_SLOTS, Pace, Run, Service, ServiceKey, Slot};
-use mesh_common::tally::{Label, Tally};
-use mesh_common::watch::{Watch, watcher};
+use mesh_common::service::{AclKey, Backend, MIN_SLOT_RANGE, SchedulerState, Service, ServiceKey, Slot, SlotRange};
+use mesh_common::stats::{StatsLabel, TrafficStats};
 
 use super::Pins;
 use super::kinds::{Bits, Cell, Regions, Table, Visit};
@@ -127,10 +127,10 @@ macro_rules! define {
             generation: Array<MapData, u64>,
             flows: Array<MapData, FlowSet>,
             live: Array<MapData, u64>,
-            pace: Array<MapData, Pace>,
+            pace: Array<MapData, SchedulerState>,
             counters: PerCpuArray<MapData, u64>,
             drops: PerCpuArray<MapData, u64>,
-            tallies: PerCpuArray<MapData, Tally>,
+            tallies: PerCpuArray<MapData, TrafficStats>,
         }
 
         /// The names of all maps that can be printed.
@@ -165,11 +165,11 @@ macro_rules! define {
                 let runs: BTreeSet<_> = tables
                     .services
                     .values()
-                    .flat_map(|service| [service.all(), service.entry()])
+                    .flat_map(|service| [service.cluster_slots(), service.ingress_slots()])
                     .map(|run| (run.at, run.len))
                     .collect();
                 // A service without slots names no run.
-                for run in runs.into_iter().filter(|(_, len)| *len != 0).map(|(at, len)| Run { at, len }) {
+                for run in runs.into_iter().filter(|(_, len)| *len != 0).map(|(at, len)| SlotRange { at, len }) {
                     let slots = self.slots.run(run).map_err(|source| MapsError::Read { name: "SLOTS", source })?;
                     tables.slots.insert(run.at, slots);
                 }
@@ -280,7 +280,7 @@ impl Maps {
     /// # Errors
     /// A map cannot be read or written.
     pub fn copy_state(&mut self, from: &Self, tables: &Tables) -> Result<(), MapsError> {
-        let paces: BTreeSet<_> = tables.slots.keys().map(|at| at / PACE_SLOTS).collect();
+        let paces: BTreeSet<_> = tables.slots.keys().map(|at| at / MIN_SLOT_RANGE).collect();
         copy(&from.pace, &mut self.pace, PACE, paces)?;
         copy(&from.live, &mut self.live, LIVE, tables.backends.keys().copied())?;
         copy(&from.flows, &mut self.flows, FLOWS, 0..from.flows.len())
@@ -316,7 +316,7 @@ impl Maps {
         for (backend, sent) in Table::read(&self.live).map_err(|source| MapsError::Read { name: LIVE, source })? {
             busy.entry(backend).or_default().sent = sent;
         }
-        for (_, flow) in self.flows()?.iter().filter(|(_, flow)| flow.ifindex & CHOICE == 0) {
+        for (_, flow) in self.flows()?.iter().filter(|(_, flow)| flow.ifindex & SERVICE_ENTRY == 0) {
             let of_backend = busy.entry(flow.backend).or_default();
             of_backend.flows += 1;
             of_backend.connections += u64::from(is_live(flow));
@@ -365,7 +365,7 @@ impl Maps {
     fn clear_tally(&mut self, number: u32) -> Result<(), MapsError> {
         let write = |source| MapsError::Write { name: TALLIES, capacity: self.tallies.len(), source };
         let cpus = aya::util::nr_cpus().map_err(|(_, error)| write(error.into()))?;
-        let values = PerCpuValues::try_from(vec![Tally::ZERO; cpus]).map_err(|error| write(error.into()))?;
+        let values = PerCpuValues::try_from(vec![TrafficStats::ZERO; cpus]).map_err(|error| write(error.into()))?;
         let capacity = self.tallies.len();
         self.tallies.set(number, values, 0).map_err(|source| MapsError::Write { name: TALLIES, capacity, source })
     }
@@ -377,7 +377,7 @@ impl Maps {
     /// A map cannot be read.
     pub fn tallies(&self) -> Result<Vec<Counted>, MapsError> {
         let labels = Table::read(&self.labels).map_err(|source| MapsError::Read { name: "LABELS", source })?;
-        let rest = [(0, Label::ZERO)];
+        let rest = [(0, StatsLabel::ZERO)];
         let rows = rest.into_iter().chain(labels).map(|(number, label)| {
             let values = self.tallies.get(&number, 0).map_err(|source| MapsError::Read { name: TALLIES, source })?;
             Ok(Counted::sum(number, label, values.iter()))
@@ -422,13 +422,13 @@ fn copy<V: Pod + Default + PartialEq>(
 /// What a watcher needs: its switch, and its buffers.
 pub struct WatchMaps {
     /// The switches of all watchers.
-    pub switches: Array<MapData, Watch>,
+    pub switches: Array<MapData, EventConfig>,
     /// The buffers of this one.
     pub buffers: PerfEventArray<MapData>,
 }
 
 impl WatchMaps {
-    /// Opens what a daemon pinned, for one of [`watcher`].
+    /// Opens what a daemon pinned, for one of [`consumer`].
     ///
     /// # Errors
     /// One is not there or of another type.
@@ -445,7 +445,7 @@ impl WatchMaps {
     }
 
     fn build(number: u32, mut take: impl FnMut(&'static str) -> Result<Map, MapsError>) -> Result<Self, MapsError> {
-        let buffers = if number == watcher::TRACE { EVENTS } else { CAPTURED };
+        let buffers = if number == consumer::TRACE { EVENTS } else { CAPTURED };
         Ok(Self { switches: typed(take(WATCH)?, WATCH)?, buffers: typed(take(buffers)?, buffers)? })
     }
 }

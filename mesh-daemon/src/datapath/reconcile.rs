@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 
 use aya::Ebpf;
-use mesh_common::flow::{CHOICE, Flow, state};
+use mesh_common::flow::{Flow, SERVICE_ENTRY, state};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -262,7 +262,7 @@ impl Datapath {
     /// Sets the count of connections that this node sends to each backend to what it remembers.
     fn recount(&mut self, flows: &[Flow]) -> Result<(), DatapathError> {
         let mut sent: BTreeMap<u32, u64> = self.tables.backends.keys().map(|number| (*number, 0)).collect();
-        let is_counted = |flow: &&Flow| flow.ifindex & CHOICE != 0 && flow.state & state::COUNTED != 0;
+        let is_counted = |flow: &&Flow| flow.ifindex & SERVICE_ENTRY != 0 && flow.state & state::COUNTED != 0;
         for flow in flows.iter().filter(is_counted).filter(|flow| maps::is_live(flow)) {
             *sent.entry(flow.backend).or_default() += 1;
         }

@@ -65,8 +65,8 @@ impl Reserved {
 fn wanted(tables: &Tables) -> BTreeSet<u16> {
     let published = tables.services.keys().map(|key| u16::from_be_bytes(key.port)).filter(|port| *port != 0);
     let lent = tables.config.get(&0).map(|config| PortRange {
-        first: config.ports_from,
-        last: config.ports_from.saturating_add(config.ports.saturating_sub(1)),
+        first: config.snat_port_first,
+        last: config.snat_port_first.saturating_add(config.ports.saturating_sub(1)),
     });
     let shared = lent.zip(ephemeral()).and_then(|(lent, ephemeral)| spared(lent, ephemeral));
     published.chain(shared.into_iter().flat_map(|range| range.first..=range.last)).collect()

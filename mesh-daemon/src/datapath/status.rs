@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use mesh_common::flow::{CHOICE, Flow, state};
+use mesh_common::flow::{Flow, SERVICE_ENTRY, state};
 use serde::Serialize;
 use tracing::info;
 
@@ -75,7 +75,8 @@ impl Drains {
     pub(super) fn look(&mut self, desired: &Desired, facts: &Facts, now: u64, flows: &[Flow]) -> Vec<Draining> {
         let mut connections: BTreeMap<u32, u64> = BTreeMap::new();
         // Those of the task itself to the outside are nothing that the service waits for.
-        let is_of_service = |flow: &&Flow| flow.ifindex & CHOICE == 0 && flow.state & state::OUTWARD != state::OUTWARD;
+        let is_of_service =
+            |flow: &&Flow| flow.ifindex & SERVICE_ENTRY == 0 && flow.state & state::EGRESS != state::EGRESS;
         for flow in flows.iter().filter(is_of_service).filter(|flow| maps::is_live(flow)) {
             *connections.entry(flow.ifindex).or_default() += 1;
         }

@@ -10,8 +10,8 @@ use mesh_common::addr::Addr;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey};
 use mesh_common::route::{Prefix, Route};
-use mesh_common::service::{Backend, GuestPrefix, Service, ServiceKey, Slot};
-use mesh_common::tally::Label;
+use mesh_common::service::{AclKey, Backend, Service, ServiceKey, Slot};
+use mesh_common::stats::StatsLabel;
 
 /// What the kernel checks when it meets a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,10 +55,10 @@ macro_rules! for_each_table {
         $then! {
             (Nodes, nodes, Array<u32, Node>, "NODES", mesh_common::limits::NODES),
             (Vteps, vteps, Hash<VtepKey, u32>, "VTEPS", mesh_common::limits::NODES),
-            (Labels, labels, Array<u32, Label>, "LABELS", mesh_common::limits::TALLIES),
+            (Labels, labels, Array<u32, StatsLabel>, "LABELS", mesh_common::limits::TALLIES),
             (Backends, backends, Array<u32, Backend>, "BACKENDS", mesh_common::limits::BACKENDS),
             (Slots, slots, Regions<u32, Vec<Slot>>, "SLOTS", mesh_common::limits::SLOTS),
-            (Guests, guests, Trie<GuestPrefix, u32>, "GUESTS", mesh_common::limits::GUESTS),
+            (Guests, guests, Trie<AclKey, u32>, "GUESTS", mesh_common::limits::GUESTS),
             (Services, services, Hash<ServiceKey, Service>, "SERVICES", mesh_common::limits::SERVICES),
             (Networks, networks, Hash<u32, Network>, "NETWORKS", mesh_common::limits::NETWORKS),
             (Endpoints, endpoints, Hash<EndpointKey, Endpoint>, "ENDPOINTS", mesh_common::limits::ENDPOINTS),

@@ -31,7 +31,7 @@ struct Service {
 #[derive(Clone, Copy)]
 struct Connection {
     client: u32,
-    dialled: u32,
+    orig_dst: u32,
     ports: [u16; 2],
     proto: u32,
 }
@@ -98,7 +98,7 @@ fn balance(data: usize, end: usize) -> Option<u32> {
     let service = *unsafe { REF_SERVICES.get(key) }?;
     let connection = Connection {
         client: header.src,
-        dialled: header.dst,
+        orig_dst: header.dst,
         ports: [src_port, dst_port],
         proto: u32::from(header.proto),
     };

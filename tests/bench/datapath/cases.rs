@@ -187,10 +187,10 @@ fn from_tasks() -> Vec<Case> {
         script(sent(udp(from_a.as_str(), vip.as_str()), ROUTER), flows, 14, 60, 20)
     };
     let opening = script(sent(tcp(from_a.as_str(), vip.as_str()).syn(), ROUTER), MANY, 14, 60, 20);
-    let dialled = to(udp(CLIENT, here(PORT_A).as_str()), MANY);
+    let orig_dst = to(udp(CLIENT, here(PORT_A).as_str()), MANY);
     let answer = |flows| back(sent(udp(format!("{}:{TARGET}", A.ip4).as_str(), CLIENT), ROUTER), flows);
     let reply = |name, flows| {
-        let first = Script { flows, ..dialled.clone() };
+        let first = Script { flows, ..orig_dst.clone() };
         after(Before::Made("underlay", first), tc(name, 100.0, answer(flows), Counter::Reply))
     };
     let away = script(sent(udp(from_a.as_str(), format!("{}:{TARGET}", FAR.ip4).as_str()), FAR.mac), ONE, 14, 60, 20);

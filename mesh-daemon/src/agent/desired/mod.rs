@@ -323,7 +323,7 @@ fn mtu(network: &network::Network, facts: &Facts) -> u32 {
     let set = network.spec.options.get(MTU_OPTION).and_then(|text| text.parse().ok());
     let is_v4 = facts.vtep.is_ipv4();
     let overhead = if is_v4 { OVERHEAD[0] } else { OVERHEAD[1] };
-    let path = if network.spec.is_encrypted() { esp::room(facts.host.mtu, is_v4) } else { facts.host.mtu };
+    let path = if network.spec.is_encrypted() { esp::max_inner_len(facts.host.mtu, is_v4) } else { facts.host.mtu };
     set.unwrap_or_else(|| path.saturating_sub(overhead))
 }
 

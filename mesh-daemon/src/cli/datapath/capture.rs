@@ -5,7 +5,7 @@ use std::io::{self, BufWriter, IsTerminal as _, Write};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, bail};
-use mesh_common::watch::{Watch, verdict, wants, watcher};
+use mesh_common::event::{EventConfig, consumer, event_mask, verdict};
 
 use super::pcapng::{Pcapng, Record};
 use super::trace::{Clock, program};
@@ -45,8 +45,13 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
         Box::new(BufWriter::new(file))
     };
     let vxlan_port = vxlan_port(pins)?;
-    let wish = Watch { on: wants::ARRIVALS, every: args.sample, limit: args.limit, bytes: args.snaplen };
-    let mut listener = Listener::start(pins, watcher::CAPTURE, wish, PAGES)?;
+    let wish = EventConfig {
+        mask: event_mask::ARRIVALS,
+        sample_every: args.sample,
+        rate_limit: args.limit,
+        snaplen: args.snaplen,
+    };
+    let mut listener = Listener::start(pins, consumer::CAPTURE, wish, PAGES)?;
     let failed = || format!("write {}", args.write.display());
     let mut file = Pcapng::begin(out, args.snaplen).with_context(failed)?;
     let (mut seen, mut lost, mut clock) = (0u64, 0, Clock::default());

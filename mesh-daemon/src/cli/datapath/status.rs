@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use mesh_common::addr::Mac;
-use mesh_common::flow::{CHOICE, Flow, WAYS, is_over};
-use mesh_common::tally::Tally;
+use mesh_common::flow::{Flow, SERVICE_ENTRY, WAYS, is_over};
+use mesh_common::stats::TrafficStats;
 use mesh_common::{ABI_VERSION, limits};
 use serde_json::{Map, Value, json};
 
@@ -135,7 +135,7 @@ fn drops(maps: &Maps) -> Result<Vec<Row>> {
 /// Flows that have not ended, by the number of their backend.
 fn live_flows(flows: &[(u32, Flow)]) -> BTreeMap<u32, u64> {
     let mut live = BTreeMap::new();
-    let of_tasks = flows.iter().map(|(_, flow)| flow).filter(|flow| flow.ifindex & CHOICE == 0);
+    let of_tasks = flows.iter().map(|(_, flow)| flow).filter(|flow| flow.ifindex & SERVICE_ENTRY == 0);
     for flow in of_tasks.filter(|flow| !is_over(flow.state)) {
         *live.entry(flow.backend).or_default() += 1;
     }
@@ -150,18 +150,18 @@ fn services(
     live: &BTreeMap<u32, u64>,
     interval_ms: u64,
 ) -> Vec<Row> {
-    let old: BTreeMap<u32, Tally> = before.iter().map(|row| (row.number, row.tally)).collect();
+    let old: BTreeMap<u32, TrafficStats> = before.iter().map(|row| (row.number, row.tally)).collect();
     let mut rows = Vec::new();
-    let mut labelled: Vec<_> = after.iter().filter(|row| row.number != 0 || row.tally != Tally::ZERO).collect();
+    let mut labelled: Vec<_> = after.iter().filter(|row| row.number != 0 || row.tally != TrafficStats::ZERO).collect();
     labelled.sort_by_key(|row| (row.label.service, row.label.vni, row.label.task));
     for Counted { number, label, tally } in labelled {
-        let then = old.get(number).copied().unwrap_or(Tally::ZERO);
+        let then = old.get(number).copied().unwrap_or(TrafficStats::ZERO);
         let rate = |now: u64, then: u64| now.saturating_sub(then) * 1000 / interval_ms;
         let whole = label.task == Mac::ZERO;
         let flows: u64 = tables
             .backends
             .iter()
-            .filter(|(_, backend)| belongs(tables, backend.tally, *number, whole))
+            .filter(|(_, backend)| belongs(tables, backend.stats_id, *number, whole))
             .filter_map(|(number, _)| live.get(number))
             .sum();
         let name = if *number == 0 { "(the rest)" } else { label.service.as_str() };
@@ -200,7 +200,7 @@ fn belongs(tables: &Tables, tally: u16, number: u32, whole: bool) -> bool {
 
 /// The address of a task, by its tally; else its link-layer address.
 fn task(tables: &Tables, number: u32, address: Mac) -> String {
-    let backend = tables.backends.values().find(|backend| u32::from(backend.tally) == number);
+    let backend = tables.backends.values().find(|backend| u32::from(backend.stats_id) == number);
     let addr = backend
         .map(|backend| if backend.addr4 == [0; 4] { ip(backend.addr6) } else { std::net::IpAddr::from(backend.addr4) });
     addr.map_or_else(|| mac::format(address), |addr| addr.to_string())

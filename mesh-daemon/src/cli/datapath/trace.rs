@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 use anyhow::Result;
 use jiff::Timestamp;
-use mesh_common::watch::{Watch, hook, wants, watcher};
+use mesh_common::event::{EventConfig, consumer, event_mask, hook};
 use serde_json::json;
 
 use super::super::table::{self, Output};
@@ -34,11 +34,15 @@ const HEADERS: u32 = 192;
 const PAGES: usize = 64;
 
 pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
-    let verdicts = if args.verdicts.is_some() { wants::VERDICTS } else { 0 };
-    let wish =
-        Watch { on: wants::DROPS | verdicts, every: args.verdicts.unwrap_or(1), limit: args.limit, bytes: HEADERS };
+    let verdicts = if args.verdicts.is_some() { event_mask::VERDICTS } else { 0 };
+    let wish = EventConfig {
+        mask: event_mask::DROPS | verdicts,
+        sample_every: args.verdicts.unwrap_or(1),
+        rate_limit: args.limit,
+        snaplen: HEADERS,
+    };
     let vxlan_port = vxlan_port(pins)?;
-    let mut listener = Listener::start(pins, watcher::TRACE, wish, PAGES)?;
+    let mut listener = Listener::start(pins, consumer::TRACE, wish, PAGES)?;
     let (mut seen, mut lost) = (0, 0);
     let mut clock = Clock::default();
     table::to_stdout(|out| {

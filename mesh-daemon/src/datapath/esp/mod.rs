@@ -15,7 +15,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU32;
 
 use mesh_common::esp::is_encrypted;
-pub use mesh_common::esp::{FIRST_VNI, room};
+pub use mesh_common::esp::{FIRST_VNI, max_inner_len};
 use netlink_packet_route::link::{InfoData, InfoXfrm, LinkAttribute, LinkInfo, LinkMessage};
 use rtnetlink::{Handle, LinkMessageBuilder, LinkXfrm};
 use tracing::info;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use aya_obj::Object;
+use mesh_common::event::{EventConfig, consumer};
 use mesh_common::flow::FlowSet;
 use mesh_common::limits;
-use mesh_common::service::Pace;
-use mesh_common::tally::Tally;
-use mesh_common::watch::{Watch, watcher};
+use mesh_common::service::SchedulerState;
+use mesh_common::stats::TrafficStats;
 
 use super::OBJECT;
 use crate::datapath::maps::{
@@ -23,10 +23,10 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     let flows = Shape { key: 4, value: size_of::<FlowSet>() as u32, capacity: limits::FLOW_SETS };
     let mut shapes: BTreeMap<_, _> = CONTRACT.iter().copied().collect();
     let live = Shape { key: 4, value: 8, capacity: limits::BACKENDS };
-    let pace = Shape { key: 4, value: size_of::<Pace>() as u32, capacity: limits::PACES };
+    let pace = Shape { key: 4, value: size_of::<SchedulerState>() as u32, capacity: limits::PACES };
     shapes.extend([(FLOWS, flows), (LIVE, live), (PACE, pace), (COUNTERS, counted), (DROPS, counted)]);
-    let tallies = Shape { key: 4, value: size_of::<Tally>() as u32, capacity: limits::TALLIES };
-    let watch = Shape { key: 4, value: size_of::<Watch>() as u32, capacity: watcher::COUNT };
+    let tallies = Shape { key: 4, value: size_of::<TrafficStats>() as u32, capacity: limits::TALLIES };
+    let watch = Shape { key: 4, value: size_of::<EventConfig>() as u32, capacity: consumer::COUNT };
     // The kernel makes them as long as it has CPUs.
     let buffers = Shape { key: 4, value: 4, capacity: 0 };
     shapes.insert(PATH_MTUS, Shape { key: 16, value: 4, capacity: limits::NODES });

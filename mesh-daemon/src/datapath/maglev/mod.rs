@@ -6,7 +6,7 @@
 
 use mesh_common::addr::Mac;
 use mesh_common::maglev::{finish, mix};
-use mesh_common::service::PACE_SLOTS;
+use mesh_common::service::MIN_SLOT_RANGE;
 
 /// Somebody who may get slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct Candidate {
 }
 
 /// The smallest table.
-pub const SMALLEST: u32 = PACE_SLOTS;
+pub const SMALLEST: u32 = MIN_SLOT_RANGE;
 
 /// The largest table: no more candidates than that get a slot.
 pub const LARGEST: u32 = 65_536;

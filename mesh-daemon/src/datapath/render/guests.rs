@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_common::addr::Addr;
 use mesh_common::node::LOOPBACK;
 use mesh_common::route::Prefix;
-use mesh_common::service::{GuestPrefix, service_flag};
+use mesh_common::service::{AclKey, service_flag};
 
 use super::super::desired::{Bind, Subnet, ThisNode, addr};
 use super::super::facts::Facts;
@@ -28,22 +28,22 @@ pub(super) fn render_firewall(node: &ThisNode, tables: &mut Tables) {
     let everybody = [Prefix::ZERO, Prefix::new(Addr::v4([0; 4]), 0)];
     let admitted = everybody.into_iter().chain(node.admit.iter().map(|subnet| subnet.prefix()));
     let list = admitted.map(|prefix| (prefix, 1)).chain(node.ban.iter().map(|subnet| (subnet.prefix(), 0)));
-    tables.guests.extend(list.map(|(prefix, may)| (GuestPrefix::new(FIREWALL.into(), prefix), may)));
+    tables.guests.extend(list.map(|(prefix, may)| (AclKey::new(FIREWALL.into(), prefix), may)));
 }
 
 /// The flag of a port that is bound to the interface of this address, which is in the tables then. Else a neighbour on the public
 /// side could dial the private address.
-pub(super) fn strong_host(port: &Port, dialled: Addr, facts: &Facts, tables: &mut Tables) -> u16 {
+pub(super) fn strong_host(port: &Port, orig_dst: Addr, facts: &Facts, tables: &mut Tables) -> u16 {
     if !port.is_strong_host && !port.bind.iter().any(|bind| matches!(bind, Bind::Interface(_))) {
         return 0;
     }
-    let Some(ip) = facts.addresses.keys().find(|ip| addr(**ip) == dialled) else { return 0 };
+    let Some(ip) = facts.addresses.keys().find(|ip| addr(**ip) == orig_dst) else { return 0 };
     let is_named = port.bind.iter().any(|bind| matches!(bind, Bind::Subnet(subnet) if subnet.contains(*ip)));
     let takes_nothing = |ifindex| ifindex == LOOPBACK || facts.dummies.contains(&ifindex);
     if is_named && !port.is_strong_host || facts.holders_of(*ip).any(takes_nothing) {
         return 0;
     }
-    let key = |ifindex| GuestPrefix::new(GuestPrefix::INTERFACE | ifindex, Subnet::host(*ip).prefix());
+    let key = |ifindex| AclKey::new(AclKey::INTERFACE | ifindex, Subnet::host(*ip).prefix());
     tables.guests.extend(facts.holders_of(*ip).map(|ifindex| (key(ifindex), 1)));
     service_flag::STRONG_HOST
 }
@@ -58,10 +58,10 @@ impl Lists {
     /// Those in force.
     pub(super) fn of(before: &Tables) -> Self {
         let mut lists: BTreeMap<u16, List> = BTreeMap::new();
-        for (GuestPrefix { bits, guest }, may) in &before.guests {
-            let Ok(number) = u16::try_from(guest.list) else { continue };
+        for (AclKey { bits, acl_addr }, may) in &before.guests {
+            let Ok(number) = u16::try_from(acl_addr.list) else { continue };
             let list = lists.entry(number).or_default();
-            list.insert(Prefix { bits: bits.saturating_sub(GuestPrefix::OF_LIST), addr: guest.addr }, *may);
+            list.insert(Prefix { bits: bits.saturating_sub(AclKey::OF_LIST), addr: acl_addr.addr }, *may);
         }
         lists.remove(&FIREWALL);
         let taken = lists.keys().copied().collect();
@@ -82,7 +82,7 @@ impl Lists {
         // Without a number left nobody may: the list of that number is empty. The limit of `GUESTS` keeps from it.
         let number = *self.numbers.entry(list.clone()).or_insert(free.unwrap_or(u16::MAX));
         self.taken.insert(number);
-        tables.guests.extend(list.into_iter().map(|(prefix, may)| (GuestPrefix::new(number.into(), prefix), may)));
+        tables.guests.extend(list.into_iter().map(|(prefix, may)| (AclKey::new(number.into(), prefix), may)));
         number
     }
 }

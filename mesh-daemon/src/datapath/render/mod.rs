@@ -95,9 +95,9 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
             flow_mask: flow_sets - 1,
             next_backend: services::next_backend(before, &tables),
             uplink: desired.node.uplinks.first().and_then(|name| facts.interfaces.get(name)).map_or(0, |i| i.ifindex),
-            own4: own(true),
-            own6: own(false),
-            ports_from: ports.first,
+            snat4: own(true),
+            snat6: own(false),
+            snat_port_first: ports.first,
             ports: ports.count(),
             esp: facts.esp.filter(|device| Some(device.salt) == desired.node.salt).map_or(0, |device| device.ifindex),
         },
@@ -114,9 +114,9 @@ fn number_nodes<'a>(desired: &'a Desired, before: &Tables) -> BTreeMap<&'a str, 
         before.vteps.get(&VtepKey { addr: vtep }).copied().filter(|number| is_its(number, vtep))
     };
     let mut taken: BTreeSet<u32> = before.vteps.values().copied().collect();
-    taken.insert(Endpoint::HERE);
+    taken.insert(Endpoint::LOCAL);
     let mut free = (1..).filter(|number| !taken.contains(number));
-    let mut numbers = BTreeMap::from([(desired.node.name.as_str(), Endpoint::HERE)]);
+    let mut numbers = BTreeMap::from([(desired.node.name.as_str(), Endpoint::LOCAL)]);
     for member in &desired.nodes {
         if let Some(number) = known(member.vtep).or_else(|| free.next()) {
             numbers.insert(member.name.as_str(), number);

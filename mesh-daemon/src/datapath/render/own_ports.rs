@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use mesh_common::endpoint::EndpointKey;
-use mesh_common::service::{PACE_SLOTS, Service, ServiceKey, Slot};
+use mesh_common::service::{MIN_SLOT_RANGE, Service, ServiceKey, Slot};
 
 use super::super::desired::{self, Desired, Port, addr};
 use super::super::facts::Facts;
@@ -19,7 +19,7 @@ pub(super) struct OwnPorts<'a> {
     /// Its place in its network.
     pub(super) key: EndpointKey,
     /// Of its service, if it has one.
-    pub(super) tally: u16,
+    pub(super) stats_id: u16,
 }
 
 impl OwnPorts<'_> {
@@ -39,19 +39,17 @@ impl OwnPorts<'_> {
             if keys.is_empty() || !has_family(self.endpoint, v4) {
                 continue;
             }
-            let slots = vec![Slot { current: value.backend, previous: 0 }; PACE_SLOTS as usize];
+            let slots = vec![Slot { current: value.backend, previous: 0 }; MIN_SLOT_RANGE as usize];
             let is_own = |old: &&Service| {
                 before.slots.get(&old.slots_at) == Some(&slots) && !tables.slots.contains_key(&old.slots_at)
             };
             let kept = keys.iter().filter_map(|(key, _)| before.services.get(key)).find(is_own).map(|old| old.slots_at);
-            let at = kept.or_else(|| places.take(PACE_SLOTS))?;
+            let at = kept.or_else(|| places.take(MIN_SLOT_RANGE))?;
             tables.slots.insert(at, slots);
-            let service = Service { slots_at: at, slots: PACE_SLOTS, tally: self.tally, ..Service::ZERO };
+            let service = Service { slots_at: at, slots: MIN_SLOT_RANGE, stats_id: self.stats_id, ..Service::ZERO };
             for (key, port) in keys {
-                let (guests, flags) = (lists.number(port, tables), strong_host(port, key.addr, self.facts, tables));
-                tables
-                    .services
-                    .insert(key, Service { target_port: port.target.to_be_bytes(), guests, flags, ..service });
+                let (acl, flags) = (lists.number(port, tables), strong_host(port, key.addr, self.facts, tables));
+                tables.services.insert(key, Service { target_port: port.target.to_be_bytes(), acl, flags, ..service });
             }
         }
         Some(())

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::endpoint::{Endpoint, EndpointKey, Neighbour, NeighbourKey};
 use mesh_common::limits;
-use mesh_common::service::{Backend, Run, Service, ServiceKey, Slot, backend_flag, service_flag};
+use mesh_common::service::{Backend, Service, ServiceKey, Slot, SlotRange, backend_flag, service_flag};
 
 use super::super::balancing::Balancing;
 use super::super::desired::{self, Desired, Port, ReturnPath, addr};
@@ -77,12 +77,12 @@ pub(super) fn render(
     for service in &desired.services {
         let Some(vni) = vnis.get(service.network.as_str()).copied() else { continue };
         let mut members = members(tasks.get(service.name.as_str()).map_or(&[], Vec::as_slice), vni, tables);
-        let tally = tallies.number(&service.name, vni, Mac::ZERO, tables);
-        counted.insert(service.name.as_str(), tally);
+        let stats_id = tallies.number(&service.name, vni, Mac::ZERO, tables);
+        counted.insert(service.name.as_str(), stats_id);
         for member in members.iter_mut().filter(|member| member.backend.ifindex != 0) {
-            member.backend.tally = tallies.number(&service.name, vni, member.backend.mac, tables);
+            member.backend.stats_id = tallies.number(&service.name, vni, member.backend.mac, tables);
             if let Some(link) = tables.links.get_mut(&member.backend.ifindex) {
-                link.tally = member.backend.tally;
+                link.stats_id = member.backend.stats_id;
             }
         }
         for member in &members {
@@ -108,16 +108,16 @@ pub(super) fn render(
             }
             let mut value = found.unwrap_or(Service::ZERO);
             value.flags = flags(service);
-            value.tally = tally;
-            value.budget = service.new_flows_per_second.unwrap_or(0);
+            value.stats_id = stats_id;
+            value.new_flow_limit = service.new_flows_per_second.unwrap_or(0);
             value.affinity = service.affinity();
             for (key, port) in keys {
                 let target_port = port.map_or([0; 2], |port| port.target.to_be_bytes());
                 // Only the node that is dialled asks.
                 let port = port.filter(|_| key.vni == 0);
-                let guests = port.map_or(0, |port| lists.number(port, tables));
+                let acl = port.map_or(0, |port| lists.number(port, tables));
                 let flags = value.flags | port.map_or(0, |port| strong_host(port, key.addr, facts, tables));
-                tables.services.insert(key, Service { target_port, guests, flags, ..value });
+                tables.services.insert(key, Service { target_port, acl, flags, ..value });
             }
         }
         for vip in &service.vips {
@@ -129,8 +129,10 @@ pub(super) fn render(
     for endpoint in desired.endpoints.iter().filter(|endpoint| !endpoint.ports.is_empty()) {
         let Some(vni) = vnis.get(endpoint.network.as_str()) else { continue };
         let key = EndpointKey::new(*vni, endpoint.mac);
-        let tally = endpoint.service.as_deref().and_then(|service| counted.get(service)).copied().unwrap_or(0);
-        if (OwnPorts { desired, facts, endpoint, key, tally }).render(before, &mut places, &mut lists, tables).is_none()
+        let stats_id = endpoint.service.as_deref().and_then(|service| counted.get(service)).copied().unwrap_or(0);
+        if (OwnPorts { desired, facts, endpoint, key, stats_id })
+            .render(before, &mut places, &mut lists, tables)
+            .is_none()
         {
             waiting.push(Waiting::Slots { service: format!("of the task at {}", desired::mac::format(endpoint.mac)) });
         }
@@ -140,7 +142,7 @@ pub(super) fn render(
 fn flags(service: &desired::Service) -> u16 {
     let direct = match service.return_path {
         ReturnPath::Tunnel => 0,
-        ReturnPath::Direct => service_flag::DIRECT,
+        ReturnPath::Direct => service_flag::DSR,
     };
     direct | service.balancing.flags()
 }
@@ -175,7 +177,7 @@ pub(super) fn backend(value: &Endpoint, endpoint: &desired::Endpoint) -> Backend
         ifindex: value.ifindex,
         mac: endpoint.mac,
         flags: if endpoint.draining { backend_flag::DRAINING } else { 0 },
-        tally: 0,
+        stats_id: 0,
         pad: [0; 2],
     }
 }
@@ -218,17 +220,18 @@ impl Table<'_> {
     /// it is in force.
     fn render(&self, old: Service, before: &Tables, places: &mut Places, tables: &mut Tables) -> Option<Service> {
         let members: Vec<_> = self.members.iter().filter(|member| member.has_family(self.v4)).collect();
-        let slots = |run: Run| before.slots.get(&run.at).filter(|_| run.len != 0).map_or(&[][..], Vec::as_slice);
-        let all_before = Before { at: Some(old.slots_at), slots: slots(old.all()) };
+        let slots = |run: SlotRange| before.slots.get(&run.at).filter(|_| run.len != 0).map_or(&[][..], Vec::as_slice);
+        let all_before = Before { at: Some(old.slots_at), slots: slots(old.cluster_slots()) };
         let all = self.run(&members, &members, all_before, places, tables)?;
         let mut value = Service { slots_at: all.at, slots: all.len, ..Service::ZERO };
-        let near: Vec<_> = members.iter().copied().filter(|member| member.backend.node == Endpoint::HERE).collect();
+        let near: Vec<_> = members.iter().copied().filter(|member| member.backend.node == Endpoint::LOCAL).collect();
         // One that drains counts: its flows are found here only.
         if self.service.balancing == Balancing::PreferLocal && !near.is_empty() {
             let fit = if near.iter().all(|member| member.draining) { &members } else { &near };
-            let near_before = Before { at: (old.near != 0).then_some(old.near_at), slots: slots(old.entry()) };
+            let near_before =
+                Before { at: (old.local_slots != 0).then_some(old.local_slots_at), slots: slots(old.ingress_slots()) };
             let near = self.run(fit, &members, near_before, places, tables)?;
-            (value.near_at, value.near) = (near.at, near.len);
+            (value.local_slots_at, value.local_slots) = (near.at, near.len);
         }
         Some(value)
     }
@@ -241,7 +244,7 @@ impl Table<'_> {
         old: Before<'_>,
         places: &mut Places,
         tables: &mut Tables,
-    ) -> Option<Run> {
+    ) -> Option<SlotRange> {
         let candidates = |draining: bool| -> Vec<_> {
             fit.iter().filter(|member| draining || !member.draining).map(|member| member.candidate()).collect()
         };
@@ -255,7 +258,7 @@ impl Table<'_> {
             }
         };
         if table.is_empty() {
-            return Some(Run { at: 0, len: 0 });
+            return Some(SlotRange { at: 0, len: 0 });
         }
         let alive: BTreeSet<u32> = all.iter().map(|member| member.number).collect();
         let slots: Vec<_> = table
@@ -267,7 +270,7 @@ impl Table<'_> {
         let kept = old.at.filter(|_| old.slots.len() == table.len());
         let at = kept.or_else(|| places.take(len))?;
         tables.slots.insert(at, slots);
-        Some(Run { at, len })
+        Some(SlotRange { at, len })
     }
 }
 

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_common::addr::Mac;
 use mesh_common::limits;
-use mesh_common::tally::{Label, Name};
+use mesh_common::stats::{Name, StatsLabel};
 
 use super::super::tables::Tables;
 
 /// Who has which number.
 pub(super) struct Tallies {
-    known: BTreeMap<Label, u32>,
+    known: BTreeMap<StatsLabel, u32>,
     taken: BTreeSet<u32>,
     /// No number below it is free.
     next: u32,
@@ -28,7 +28,7 @@ impl Tallies {
 
     /// The number of a service, or of one of its tasks; 0, which the rest share, when there are no more.
     pub(super) fn number(&mut self, service: &str, vni: u32, task: Mac, tables: &mut Tables) -> u16 {
-        let label = Label { service: Name::new(service), vni, task, pad: [0; 2] };
+        let label = StatsLabel { service: Name::new(service), vni, task, pad: [0; 2] };
         let number = self.known.get(&label).copied().or_else(|| self.free());
         let Some(number) = number.and_then(|number| u16::try_from(number).ok()) else { return 0 };
         tables.labels.insert(u32::from(number), label);

@@ -22,7 +22,7 @@ use super::frame::{self, Packet};
 use super::programs::{self, Attached, ProgramsError};
 use super::sandbox::{Ran, Sandbox, SandboxError};
 use super::story;
-use mesh_common::watch::verdict;
+use mesh_common::event::verdict;
 
 /// A packet cannot be explained.
 #[derive(Debug, thiserror::Error)]

@@ -8,7 +8,7 @@ use aya::programs::{ProgramError, SchedClassifier, TestRun as _, TestRunOptions,
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::esp;
-use mesh_common::watch::{Watch, wants, watcher};
+use mesh_common::event::{EventConfig, consumer, event_mask};
 
 use super::super::Pins;
 use super::super::attach::{self, AttachError};
@@ -31,13 +31,13 @@ pub enum SandboxError {
     Programs(#[from] AttachError),
     /// The events.
     #[error(transparent)]
-    Watch(#[from] WatchError),
+    EventConfig(#[from] WatchError),
     /// The object has no such program.
     #[error("the eBPF object has no program {0}")]
     Missing(&'static str),
     /// The kernel refused a run.
     #[error("run {program} on a frame of {length} bytes from interface {ifindex}")]
-    Run {
+    SlotRange {
         /// Which.
         program: &'static str,
         /// Length of the frame.
@@ -102,11 +102,16 @@ impl Sandbox {
     /// The kernel refuses them.
     pub fn load(pins: &Pins, live: &Maps, tables: &Tables) -> Result<Self, SandboxError> {
         let mut ebpf = loader::load_apart(pins)?;
-        let watch = WatchMaps::take(&mut ebpf, watcher::TRACE)?;
+        let watch = WatchMaps::take(&mut ebpf, consumer::TRACE)?;
         let mut maps = Maps::take(&mut ebpf)?;
         maps.copy_state(live, tables)?;
-        let all = Watch { on: wants::DROPS | wants::VERDICTS, every: 1, limit: u32::MAX, bytes: u32::MAX };
-        let listener = Listener::on_own(watch, watcher::TRACE, all)?;
+        let all = EventConfig {
+            mask: event_mask::DROPS | event_mask::VERDICTS,
+            sample_every: 1,
+            rate_limit: u32::MAX,
+            snaplen: u32::MAX,
+        };
+        let listener = Listener::on_own(watch, consumer::TRACE, all)?;
         Ok(Self { ebpf, maps, listener })
     }
 
@@ -130,7 +135,8 @@ impl Sandbox {
         }
         let (counters, drops) = (self.maps.counters()?, self.maps.drops()?);
         let mut out = vec![0; frame.len() + ROOM];
-        let refused = |source| SandboxError::Run { program, length: frame.len(), ifindex, source: Box::new(source) };
+        let refused =
+            |source| SandboxError::SlotRange { program, length: frame.len(), ifindex, source: Box::new(source) };
         let end = u32::try_from(frame.len()).map_err(|_| SandboxError::TooLong(frame.len()))?;
         let missing = || SandboxError::Missing(program);
         let loaded = self.ebpf.program(program).ok_or_else(missing)?;

@@ -2,11 +2,11 @@
 
 use mesh_common::addr::Addr;
 use mesh_common::endpoint::{Endpoint, EndpointKey};
+use mesh_common::event::verdict;
 use mesh_common::maglev;
 use mesh_common::node::network_flag;
 use mesh_common::route::{Prefix, route_flag};
 use mesh_common::service::{Backend, Service, ServiceKey, Slot, service_flag};
-use mesh_common::watch::verdict;
 
 use super::super::attach;
 use super::super::desired::{addr, mac};
@@ -35,7 +35,7 @@ pub(super) fn choice(scene: &Scene<'_>, key: &ServiceKey) -> Option<Choice> {
         proto: scene.packet.proto,
     };
     let affinity = service.flags & service_flag::CLIENT_AFFINITY != 0;
-    let run = if matches!(scene.entry, Entry::Node(..)) { service.all() } else { service.entry() };
+    let run = if matches!(scene.entry, Entry::Node(..)) { service.cluster_slots() } else { service.ingress_slots() };
     let index = maglev::slot(if affinity { flow.client_hash() } else { flow.hash() }, run.len);
     let slot = *scene.tables.slots.get(&run.at)?.get(index as usize)?;
     let backend = *scene.tables.backends.get(&slot.current)?;
@@ -49,7 +49,7 @@ fn line(about: &'static str, text: impl Into<String>) -> Line {
 /// Packet, service, slot, backend and way, as the maps have them.
 pub(super) fn before(scene: &Scene<'_>) -> Vec<Line> {
     let mut lines = vec![line("packet", format!("{}, {}", scene.packet, arrival(scene)))];
-    let Some(key) = dialled(scene) else {
+    let Some(key) = orig_dst(scene) else {
         lines.push(line("service", "none: neither a VIP nor a port that is published at this address"));
         lines.extend(endpoint(scene));
         lines.extend(way(scene));
@@ -105,7 +105,7 @@ fn arrival(scene: &Scene<'_>) -> String {
 }
 
 /// The key with which the program looks the service up, if there is one.
-fn dialled(scene: &Scene<'_>) -> Option<ServiceKey> {
+fn orig_dst(scene: &Scene<'_>) -> Option<ServiceKey> {
     let to = addr(scene.packet.dst);
     let published = |to| {
         let port = scene.packet.ports.unwrap_or_default().1;
@@ -113,7 +113,7 @@ fn dialled(scene: &Scene<'_>) -> Option<ServiceKey> {
     };
     let key = match scene.entry {
         Entry::Uplink(_) => published(to),
-        Entry::Own if to.is_loopback() => published(scene.tables.config.get(&0)?.own_like(&to)),
+        Entry::Own if to.is_loopback() => published(scene.tables.config.get(&0)?.snat_addr_for(&to)),
         Entry::Own => published(to),
         Entry::Link(ifindex) => ServiceKey::vip(scene.tables.links.get(&ifindex)?.vni, to),
         Entry::Node(..) => scene.dialled_elsewhere()?.1,
@@ -123,7 +123,7 @@ fn dialled(scene: &Scene<'_>) -> Option<ServiceKey> {
 
 fn service(scene: &Scene<'_>, key: &ServiceKey) -> String {
     let Some(service) = scene.tables.services.get(key) else { return String::new() };
-    let label = scene.tables.labels.get(&u32::from(service.tally));
+    let label = scene.tables.labels.get(&u32::from(service.stats_id));
     let name = label.map_or("?", |label| label.service.as_str());
     let port = scene.packet.ports.unwrap_or_default().1;
     let what = if key.proto == 0 {
@@ -135,7 +135,7 @@ fn service(scene: &Scene<'_>, key: &ServiceKey) -> String {
         0 => String::new(),
         target => format!(", port {target} of its tasks"),
     };
-    let back = if key.proto != 0 && service.flags & service_flag::DIRECT != 0 { ", replies go direct" } else { "" };
+    let back = if key.proto != 0 && service.flags & service_flag::DSR != 0 { ", replies go direct" } else { "" };
     format!("{name}: {what}{target}{back}")
 }
 
@@ -177,11 +177,11 @@ fn way(scene: &Scene<'_>) -> Option<Line> {
 
 fn task(backend: &Backend, v4: bool) -> String {
     let like = if v4 { Addr::v4([0; 4]) } else { Addr::ZERO };
-    format!("{} ({})", ip(backend.addr_like(&like)), mac::format(backend.mac))
+    format!("{} ({})", ip(backend.addr_of_family(&like)), mac::format(backend.mac))
 }
 
 fn node(scene: &Scene<'_>, number: u32) -> String {
-    if number == Endpoint::HERE {
+    if number == Endpoint::LOCAL {
         return "this node".to_owned();
     }
     match scene.tables.nodes.get(&number) {
@@ -211,7 +211,7 @@ pub(super) fn program(scene: &Scene<'_>, program: &'static str, twin: Twin, ran:
     let reason = ran.told.reason().or(refused.map(|(reason, _)| *reason));
     let verdict = match (event.verdict, reason) {
         (verdict::DROPPED, Some(reason)) => format!("dropped, {}: {}", reason.name(), reason.describe().trim()),
-        (verdict::REDIRECTED | verdict::ROUTED | verdict::TAKEN_HOME, Some(reason)) => format!(
+        (verdict::REDIRECTED | verdict::ROUTED | verdict::TO_HOST, Some(reason)) => format!(
             "refused, {}: {} The answer leaves by {}",
             reason.name(),
             reason.describe().trim(),
@@ -223,7 +223,7 @@ pub(super) fn program(scene: &Scene<'_>, program: &'static str, twin: Twin, ran:
         (other, _) => verdict_name(other).to_owned(),
     };
     lines.push(line("verdict", verdict));
-    if matches!(event.verdict, verdict::REDIRECTED | verdict::ROUTED | verdict::TAKEN_HOME) {
+    if matches!(event.verdict, verdict::REDIRECTED | verdict::ROUTED | verdict::TO_HOST) {
         lines.push(line("leaves as", leaves(scene, ran)));
         lines.extend(agreement(scene, ran, reason.is_some()));
     }
@@ -260,7 +260,7 @@ fn leaves(scene: &Scene<'_>, ran: &Ran) -> String {
 /// Says so if the frame is not for the task that the maps' arithmetic names: a flow that is known stays
 /// with its own, or the versions differ.
 fn agreement(scene: &Scene<'_>, ran: &Ran, refused: bool) -> Option<Line> {
-    let choice = choice(scene, &dialled(scene)?).filter(|_| !refused)?;
+    let choice = choice(scene, &orig_dst(scene)?).filter(|_| !refused)?;
     let (_, to) = Frame::read(&ran.frame, vxlan_port(scene)).macs?;
     if to == choice.backend.mac {
         return None;

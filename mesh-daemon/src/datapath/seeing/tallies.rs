@@ -1,7 +1,7 @@
 //! What was counted for a service or a task, over all CPUs.
 
 use mesh_common::abi::{Record, Value};
-use mesh_common::tally::{Label, Tally};
+use mesh_common::stats::{StatsLabel, TrafficStats};
 
 /// Whose count, and what was counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,9 +9,9 @@ pub struct Counted {
     /// Its number.
     pub number: u32,
     /// Whose it is.
-    pub label: Label,
+    pub label: StatsLabel,
     /// Over all CPUs.
-    pub tally: Tally,
+    pub tally: TrafficStats,
 }
 
 impl Record for Counted {
@@ -23,13 +23,13 @@ impl Record for Counted {
 
 impl Counted {
     /// Of all CPUs.
-    pub fn sum<'a>(number: u32, label: Label, cpus: impl IntoIterator<Item = &'a Tally>) -> Self {
-        Self { number, label, tally: cpus.into_iter().fold(Tally::ZERO, add) }
+    pub fn sum<'a>(number: u32, label: StatsLabel, cpus: impl IntoIterator<Item = &'a TrafficStats>) -> Self {
+        Self { number, label, tally: cpus.into_iter().fold(TrafficStats::ZERO, add) }
     }
 }
 
-fn add(a: Tally, b: &Tally) -> Tally {
-    Tally {
+fn add(a: TrafficStats, b: &TrafficStats) -> TrafficStats {
+    TrafficStats {
         packets: a.packets + b.packets,
         bytes: a.bytes + b.bytes,
         replies: a.replies + b.replies,

@@ -2,8 +2,8 @@
 
 use mesh_common::addr::Mac;
 use mesh_common::drop::DropReason;
+use mesh_common::event::{Event, verdict};
 use mesh_common::header::{proto, tcp_flag};
-use mesh_common::watch::{Event, verdict};
 
 use super::filter::{Filter, FilterError};
 use super::frame::{self, Frame, Packet};

@@ -10,7 +10,7 @@ use aya::maps::MapData;
 use aya::maps::perf::{PerfBufferError, PerfEvent, PerfEventArrayBuffer};
 use mesh_common::addr::Addr;
 use mesh_common::drop::DropReason;
-use mesh_common::watch::{Event, Watch, verdict, wants, watcher};
+use mesh_common::event::{Event, EventConfig, consumer, event_mask, verdict};
 use nix::fcntl::{Flock, FlockArg};
 
 use super::super::Pins;
@@ -102,7 +102,7 @@ impl Told {
         let (head, rest) = sample.split_at_checked(size_of::<Event>())?;
         let event = event(head);
         // The kernel pads samples.
-        let bytes = rest.get(..event.taken as usize)?.to_vec();
+        let bytes = rest.get(..event.caplen as usize)?.to_vec();
         Some(Self { event, bytes })
     }
 }
@@ -131,8 +131,8 @@ fn event(bytes: &[u8]) -> Event {
         to: word("to"),
         vni: word("vni"),
         len: word("len"),
-        taken: word("taken"),
-        kept_back: word("kept_back"),
+        caplen: word("caplen"),
+        suppressed: word("suppressed"),
         ..Event::ZERO
     }
 }
@@ -155,11 +155,11 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Turns a watch of [`watcher`] on; `pages` is the size of each CPU's buffer, a power of two.
+    /// Turns a watch of [`consumer`] on; `pages` is the size of each CPU's buffer, a power of two.
     ///
     /// # Errors
     /// There is no packet path, or somebody else watches.
-    pub fn start(pins: &Pins, number: u32, wish: Watch, pages: usize) -> Result<Self, WatchError> {
+    pub fn start(pins: &Pins, number: u32, wish: EventConfig, pages: usize) -> Result<Self, WatchError> {
         let maps = WatchMaps::open(pins, number)?;
         let lock = lock(pins, number)?;
         Self::on(maps, number, wish, pages, Some(lock))
@@ -170,22 +170,23 @@ impl Listener {
     /// # Errors
     /// There is no packet path, or somebody else watches.
     pub fn drops(pins: &Pins) -> Result<Self, WatchError> {
-        let wish = Watch { on: wants::DROPS, every: 1, limit: DROPS_LIMIT, bytes: DROPS_BYTES };
-        Self::start(pins, watcher::TRACE, wish, DROPS_PAGES)
+        let wish =
+            EventConfig { mask: event_mask::DROPS, sample_every: 1, rate_limit: DROPS_LIMIT, snaplen: DROPS_BYTES };
+        Self::start(pins, consumer::TRACE, wish, DROPS_PAGES)
     }
 
     /// The same for programs that nobody else knows.
     ///
     /// # Errors
     /// The kernel refuses a buffer.
-    pub fn on_own(maps: WatchMaps, number: u32, wish: Watch) -> Result<Self, WatchError> {
+    pub fn on_own(maps: WatchMaps, number: u32, wish: EventConfig) -> Result<Self, WatchError> {
         Self::on(maps, number, wish, 2, None)
     }
 
     fn on(
         mut maps: WatchMaps,
         number: u32,
-        wish: Watch,
+        wish: EventConfig,
         pages: usize,
         lock: Option<Flock<File>>,
     ) -> Result<Self, WatchError> {
@@ -206,7 +207,7 @@ impl Listener {
             buffer.for_each(|event| match event {
                 PerfEvent::Sample { head, tail } => {
                     if let Some(told) = Told::read(&[head, tail].concat()) {
-                        batch.lost += u64::from(told.event.kept_back);
+                        batch.lost += u64::from(told.event.suppressed);
                         batch.told.push(told);
                     }
                 }
@@ -221,14 +222,14 @@ impl Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         // Where it fails the next event turns the watch off.
-        let _ = self.maps.switches.set(self.number, Watch::ZERO, 0);
+        let _ = self.maps.switches.set(self.number, EventConfig::ZERO, 0);
     }
 }
 
 /// One directory of the pins stands for each watcher: a lock on it goes with the process.
 fn lock(pins: &Pins, number: u32) -> Result<Flock<File>, WatchError> {
     let (path, name) =
-        if number == watcher::TRACE { (pins.maps(), "trace") } else { (pins.root().to_owned(), "capture") };
+        if number == consumer::TRACE { (pins.maps(), "trace") } else { (pins.root().to_owned(), "capture") };
     let file = File::open(&path).map_err(|source| WatchError::Lock { path: path.clone(), source })?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
         nix::errno::Errno::EWOULDBLOCK => WatchError::Taken { name },
@@ -245,7 +246,7 @@ pub fn verdict_name(number: u8) -> &'static str {
         verdict::ROUTED => "routed",
         verdict::DROPPED => "dropped",
         verdict::REFUSED => "refused",
-        verdict::TAKEN_HOME => "taken home",
+        verdict::TO_HOST => "taken home",
         _ => "?",
     }
 }

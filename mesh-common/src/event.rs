@@ -1,20 +1,20 @@
 //! What the programs tell of single packets while somebody watches: events, each with the frame
-//! behind it. Nobody watching costs a look at [`Watch::on`].
+//! behind it. Nobody watching costs a look at [`EventConfig::mask`].
 
 use crate::addr::Addr;
 
 shared! {
     /// Element of `WATCH`: what a watcher wants to be told. Its number is the watcher's kind, see
-    /// [`watcher`].
-    pub struct Watch {
-        /// Bits of [`wants`]; 0 while nobody watches.
-        pub on: u32,
+    /// [`consumer`].
+    pub struct EventConfig {
+        /// Bits of [`event_mask`]; 0 while nobody watches.
+        pub mask: u32,
         /// Of what is not dropped, one packet in so many is told of.
-        pub every: u32,
+        pub sample_every: u32,
         /// Events that each CPU sends in a window of [`WINDOW`] at most.
-        pub limit: u32,
+        pub rate_limit: u32,
         /// Bytes of each frame that are sent at most.
-        pub bytes: u32,
+        pub snaplen: u32,
     }
 
     /// What is told of a packet at one moment; the first bytes of the frame follow.
@@ -48,19 +48,19 @@ shared! {
         /// Length of the frame.
         pub len: u32,
         /// How much of it follows.
-        pub taken: u32,
+        pub caplen: u32,
         /// Events that this CPU kept back since the last one, for they were too many.
-        pub kept_back: u32,
+        pub suppressed: u32,
         /// Zero.
         pub pad2: [u8; 4],
     }
 }
 
-/// Jiffies of a window for [`Watch::limit`], as a shift: as long as a unit of time of a flow.
-pub const WINDOW: u32 = crate::flow::TICK;
+/// Jiffies of a window for [`EventConfig::rate_limit`], as a shift: as long as a unit of time of a flow.
+pub const WINDOW: u32 = crate::flow::TICK_SHIFT;
 
 /// Numbers of the elements of `WATCH`.
-pub mod watcher {
+pub mod consumer {
     /// `meshctl datapath trace`, by `EVENTS`.
     pub const TRACE: u32 = 0;
     /// `meshctl datapath capture`, by `CAPTURED`.
@@ -69,8 +69,8 @@ pub mod watcher {
     pub const COUNT: u32 = 2;
 }
 
-/// Bits of [`Watch::on`].
-pub mod wants {
+/// Bits of [`EventConfig::mask`].
+pub mod event_mask {
     /// Packets that are dropped or refused.
     pub const DROPS: u32 = 1;
     /// What becomes of the others.
@@ -110,5 +110,5 @@ pub mod verdict {
     /// Turned into a refusal.
     pub const REFUSED: u8 = 5;
     /// To a process of this node.
-    pub const TAKEN_HOME: u8 = 6;
+    pub const TO_HOST: u8 = 6;
 }

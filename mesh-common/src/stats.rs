@@ -8,7 +8,7 @@ use crate::addr::Mac;
 
 shared! {
     /// Element of the per-CPU array `TALLIES`. Number 0 is of all that found no number of their own.
-    pub struct Tally {
+    pub struct TrafficStats {
         /// Frames that came: of a service, to what is dialled here; of a task, into its link.
         pub packets: u64,
         /// Their bytes, link layer included. Segments that travel as one frame count as one.
@@ -22,7 +22,7 @@ shared! {
     }
 
     /// Element of `LABELS`: whose the tally of the same number is. No program reads it.
-    pub struct Label {
+    pub struct StatsLabel {
         /// Name of the service.
         pub service: Name,
         /// Its network.
