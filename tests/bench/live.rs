@@ -9,11 +9,11 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use aya::programs::{TestRun as _, TestRunAttrs, TestRunOptions, Xdp, XdpMode};
 use harness::packet::{tcp, udp, vxlan};
-use harness::{Bed, Host, Plan};
+use harness::{Host, Plan, Testbed};
 
 use crate::Effort;
 use crate::datapath::driver::{self, Driver};
-use crate::datapath::world::{self, Links, Size, World};
+use crate::datapath::fixtures::{self, Links, Size, World};
 use crate::stats::{median, spread};
 
 const ROUNDS: usize = 7;
@@ -41,7 +41,7 @@ enum Program {
 
 /// The table, in Markdown.
 pub(crate) fn run(effort: Effort) -> Result<String> {
-    let bed = Bed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })?;
+    let bed = Testbed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })?;
     let node = &bed.nodes[0];
     for [near, far] in [UPLINK, LINK] {
         let made = [
@@ -54,7 +54,7 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
     node.ns.enter(|| measure(&bed, node, effort))?
 }
 
-fn measure(bed: &Bed, node: &Host, effort: Effort) -> Result<String> {
+fn measure(bed: &Testbed, node: &Host, effort: Effort) -> Result<String> {
     let links = Links { uplink: node.ns.link(UPLINK[0])?.ifindex, b: node.ns.link(LINK[0])?.ifindex };
     let mut driver = Driver::load()?;
     let sink: &mut Xdp = driver.object().program_mut("sink").context("sink")?.try_into()?;
@@ -84,9 +84,9 @@ fn rows() -> Vec<Row> {
         mpps: Vec::new(),
         arrived: 0.0,
     };
-    let dialled = format!("{}:{}", world::VTEP, world::PORT_FAR);
-    let inner = udp("10.1.0.0:40000", format!("{}:{}", world::B.ip4, world::TARGET).as_str())
-        .macs(world::FAR.mac, world::B.mac);
+    let dialled = format!("{}:{}", fixtures::VTEP, fixtures::PORT_FAR);
+    let inner = udp("10.1.0.0:40000", format!("{}:{}", fixtures::B.ip4, fixtures::TARGET).as_str())
+        .macs(fixtures::FAR.mac, fixtures::B.mac);
     let out = tcp("203.0.113.9:40000", dialled.as_str());
     vec![
         row("addresses swapped, sent back (XDP_TX)", Program::Reference("mac_swap"), out.clone()),
@@ -94,7 +94,7 @@ fn rows() -> Vec<Row> {
         row(
             "tunnel off and delivery (UDP)",
             Program::Mesh("underlay"),
-            vxlan(world::VNI, world::OTHER_VTEP, world::VTEP, inner),
+            vxlan(fixtures::VNI, fixtures::OTHER_VTEP, fixtures::VTEP, inner),
         ),
     ]
 }

@@ -22,12 +22,12 @@ mod seeing;
 use std::path::PathBuf;
 
 use harness::meshd::Meshd;
-use harness::{Bed, Host, Output, Plan};
+use harness::{Host, Output, Plan, Testbed};
 use tempfile::TempDir;
 
 /// One node with an uplink, and nothing on it yet.
 struct Node {
-    bed: Bed,
+    bed: Testbed,
     files: TempDir,
 }
 
@@ -71,7 +71,7 @@ service = "web"
 impl Node {
     #[track_caller]
     fn new() -> Self {
-        let bed = Bed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })
+        let bed = Testbed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })
             .unwrap_or_else(|error| panic!("{error:#}"));
         Self { bed, files: tempfile::tempdir().unwrap() }
     }

@@ -10,7 +10,7 @@ use mesh_common::maglev;
 use mesh_common::service::{ServiceKey, Slot};
 use mesh_daemon::datapath::Desired;
 use mesh_daemon::datapath::desired::{
-    Endpoint, Member, Network, Port, PortRange, Protocol, ReturnPath, Service, ThisNode,
+    Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Service,
 };
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
 use mesh_daemon::datapath::render::render;
@@ -52,7 +52,7 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
     endpoints.rotate_left(turn);
     let desired = Desired {
         version: 0,
-        node: ThisNode {
+        node: LocalNode {
             name: name(me),
             uplinks: vec!["eth0".to_owned()],
             vtep: vtep(me),
@@ -223,7 +223,7 @@ proptest! {
         let last = states.last().map(Vec::as_slice).unwrap_or_default();
         for &(number, node, _) in last {
             for (me, tables) in tables.iter().enumerate() {
-                let place: Place = tables.endpoints[&EndpointKey::new(INGRESS, mac(number))];
+                let place: MapEndpoint = tables.endpoints[&EndpointKey::new(INGRESS, mac(number))];
                 prop_assert_eq!(place.node == MapEndpoint::LOCAL, me == node);
                 prop_assert_eq!(place.ifindex != 0, me == node);
             }

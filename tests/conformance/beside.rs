@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use harness::cli_output::{Outcome, comparable};
 use harness::dockerd::Dockerd;
 use harness::image;
 use harness::nodes::Nodes;
-use harness::outcome::{Outcome, comparable};
 use harness::process::Cmd;
 use harness::{Netns, Plan};
 

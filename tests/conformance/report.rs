@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use harness::outcome::{Outcome, difference};
+use harness::cli_output::{Outcome, difference};
 
 /// Outcomes of commands, theirs and ours.
 #[derive(Default)]

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use harness::Packet;
 use harness::packet::{tcp, udp};
-use harness::run::{Action, Node};
+use harness::prog_test_run::{Action, Node};
 use mesh_common::counter::Counter::{FlowNew, Forwarded, Local};
 use mesh_common::drop::DropReason::{OverBudget, UnknownFlow};
 use mesh_daemon::datapath::balancing::Balancing;
 
 use crate::check::{check, redirects};
-use crate::world::{
+use crate::fixtures::{
     BOTH, CLIENT_MAC, Family, RED, ROUTER, Site, Task, V4, VIP, World, XDP, at, from_task, mac, red, uplink_mac, web,
 };
 
@@ -26,7 +26,7 @@ fn site(balancing: Balancing, tasks: &[Task]) -> Site {
     Site::new(world, 1)
 }
 
-fn dials(client: u8, port: u16) -> Packet {
+fn request(client: u8, port: u16) -> Packet {
     tcp(&*at(&V4.client(client), port), "192.0.2.1:8080").macs(CLIENT_MAC, uplink_mac(0))
 }
 
@@ -50,7 +50,7 @@ fn task(node: &Node, packet: &Packet) -> Option<u8> {
 fn shares(node: &Node, ports: impl IntoIterator<Item = u16>) -> BTreeMap<u8, u32> {
     let mut shares = BTreeMap::new();
     for port in ports {
-        *shares.entry(task(node, &dials(7, port).syn()).unwrap()).or_default() += 1;
+        *shares.entry(task(node, &request(7, port).syn()).unwrap()).or_default() += 1;
     }
     shares
 }
@@ -71,20 +71,20 @@ fn weights_are_shares_of_new_flows() {
 fn round_robin_takes_one_after_the_other_and_stays() {
     let site = site(Balancing::RoundRobin, &[web(0, A), web(1, B), web(0, C)]);
     let node = &site.nodes[0];
-    let of = |port: u16| task(node, &dials(7, port).syn()).unwrap();
+    let of = |port: u16| task(node, &request(7, port).syn()).unwrap();
     let first: Vec<_> = (40000..40006).map(of).collect();
     assert_eq!(first[..3], first[3..], "in turn");
     assert_eq!(first[..3].iter().collect::<std::collections::BTreeSet<_>>().len(), 3, "each in turn: {first:?}");
     for (port, task_of_it) in (40000..).zip(&first) {
         // A SYN that is sent again takes no turn, and what follows goes where it went.
         assert_eq!(of(port), *task_of_it, "again from {port}");
-        assert_eq!(task(node, &dials(7, port).ack(2)), Some(*task_of_it), "more from {port}");
+        assert_eq!(task(node, &request(7, port).ack(2)), Some(*task_of_it), "more from {port}");
     }
     // The end of one connection, and another from its port: a turn of its own.
-    assert_eq!(task(node, &dials(7, 40000).fin().ack(2)), Some(first[0]));
+    assert_eq!(task(node, &request(7, 40000).fin().ack(2)), Some(first[0]));
     assert_eq!((of(40000), of(40001)), (first[0], first[1]), "the seventh and the eighth turn");
     // What nobody remembers is not dealt out: by its slot, where nobody knows it.
-    let outcome = node.run(XDP, &dials(7, 50000).ack(2).build()).unwrap();
+    let outcome = node.run(XDP, &request(7, 50000).ack(2).build()).unwrap();
     assert!(outcome.drops.contains_key(&UnknownFlow) || outcome.counters.contains_key(&Forwarded));
     let datagrams: Vec<_> = (0..4).map(|_| task(node, &asks(7, 40000))).collect();
     assert!(datagrams.iter().all(|task| *task == datagrams[0]), "datagrams of one port: {datagrams:?}");
@@ -109,16 +109,16 @@ fn a_vip_is_dealt_out_in_turn_too() {
 fn the_less_busy_of_two_gets_the_next_connection() {
     let site = site(Balancing::LeastConnections, &[web(0, A), web(0, B)]);
     let node = &site.nodes[0];
-    let end = |port: u16| task(node, &dials(7, port).fin().ack(2));
+    let end = |port: u16| task(node, &request(7, port).fin().ack(2));
     let mut open = BTreeMap::new();
     for port in 40000..40100 {
-        open.insert(port, task(node, &dials(7, port).syn()).unwrap());
+        open.insert(port, task(node, &request(7, port).syn()).unwrap());
         end(port).unwrap();
         open.remove(&port);
     }
     // Nobody is busy now. A hundred that stay are spread evenly: closer than chance would.
     for port in 41000..41100 {
-        open.insert(port, task(node, &dials(7, port).syn()).unwrap());
+        open.insert(port, task(node, &request(7, port).syn()).unwrap());
     }
     let of_a = open.values().filter(|task| **task == A).count();
     assert!((45..=55).contains(&of_a), "{of_a} of 100");
@@ -126,7 +126,7 @@ fn the_less_busy_of_two_gets_the_next_connection() {
     for port in open.iter().filter(|(_, task)| **task == A).map(|(port, _)| *port) {
         end(port);
     }
-    let next: Vec<_> = (42000..42040).map(|port| task(node, &dials(7, port).syn()).unwrap()).collect();
+    let next: Vec<_> = (42000..42040).map(|port| task(node, &request(7, port).syn()).unwrap()).collect();
     let of_a = next.iter().filter(|task| **task == A).count();
     // Both of the two that are looked at are the busy one in a quarter of all cases.
     assert!(of_a >= 24, "{of_a} of 40 went to the idle one");
@@ -140,38 +140,38 @@ fn a_client_stays_with_its_task_when_others_come_until_it_was_silent_for_long() 
     site.apply();
     let clients = 1..=60;
     for client in clients.clone() {
-        assert_eq!(task(&site.nodes[0], &dials(client, 40000).syn()), Some(A));
+        assert_eq!(task(&site.nodes[0], &request(client, 40000).syn()), Some(A));
     }
     site.world.tasks.extend([web(0, B), web(0, C)]);
     site.apply();
     let node = &site.nodes[0];
     let start = Instant::now();
     for client in clients.clone() {
-        for packet in [dials(client, 40001).syn(), dials(client, 40000).ack(2)] {
+        for packet in [request(client, 40001).syn(), request(client, 40000).ack(2)] {
             assert_eq!(task(node, &packet), Some(A), "client {client} stays");
         }
     }
     assert!(start.elapsed() < Duration::from_secs(2), "this machine is too slow for the test");
-    let fresh: Vec<_> = (61..=120).map(|client| task(node, &dials(client, 40000).syn()).unwrap()).collect();
+    let fresh: Vec<_> = (61..=120).map(|client| task(node, &request(client, 40000).syn()).unwrap()).collect();
     assert!([A, B, C].iter().all(|task| fresh.contains(task)), "new clients go to all: {fresh:?}");
     // Time has to pass: nothing else ends an affinity.
     std::thread::sleep(Duration::from_millis(3100));
-    let moved: Vec<_> = clients.map(|client| task(node, &dials(client, 40002).syn()).unwrap()).collect();
+    let moved: Vec<_> = clients.map(|client| task(node, &request(client, 40002).syn()).unwrap()).collect();
     assert!(moved.contains(&B) && moved.contains(&C), "{moved:?}");
 }
 
 #[test]
 fn a_client_of_a_task_that_drains_opens_elsewhere_and_keeps_what_it_has() {
     let mut site = site(Balancing::Client, &[web(0, A)]);
-    assert_eq!(task(&site.nodes[0], &dials(7, 40000).syn()), Some(A));
+    assert_eq!(task(&site.nodes[0], &request(7, 40000).syn()), Some(A));
     site.world.tasks[0].draining = true;
     site.world.tasks.push(web(0, B));
     site.apply();
     let node = &site.nodes[0];
-    assert_eq!(task(node, &dials(7, 40000).ack(2)), Some(A));
-    assert_eq!(task(node, &dials(7, 40001).syn()), Some(B));
-    assert_eq!(task(node, &dials(7, 40000).ack(3)), Some(A), "handed on");
-    assert_eq!(task(node, &dials(7, 40001).ack(2)), Some(B));
+    assert_eq!(task(node, &request(7, 40000).ack(2)), Some(A));
+    assert_eq!(task(node, &request(7, 40001).syn()), Some(B));
+    assert_eq!(task(node, &request(7, 40000).ack(3)), Some(A), "handed on");
+    assert_eq!(task(node, &request(7, 40001).ack(2)), Some(B));
 }
 
 #[test]
@@ -179,18 +179,18 @@ fn what_was_dealt_to_a_task_that_drains_stays_and_is_reset_when_it_goes() {
     for balancing in [Balancing::RoundRobin, Balancing::LeastConnections] {
         let mut site = site(balancing, &[web(0, A), web(0, B)]);
         let ports = 40000..40016;
-        let first: Vec<_> = ports.clone().map(|port| task(&site.nodes[0], &dials(7, port).syn()).unwrap()).collect();
+        let first: Vec<_> = ports.clone().map(|port| task(&site.nodes[0], &request(7, port).syn()).unwrap()).collect();
         assert!(first.contains(&A) && first.contains(&B));
         site.world.tasks[0].draining = true;
         site.apply();
         for (port, seen) in ports.clone().zip(&first) {
-            assert_eq!(task(&site.nodes[0], &dials(7, port).ack(2)), Some(*seen), "{balancing:?} {port}");
-            assert_eq!(task(&site.nodes[0], &dials(7, port + 100).syn()), Some(B));
+            assert_eq!(task(&site.nodes[0], &request(7, port).ack(2)), Some(*seen), "{balancing:?} {port}");
+            assert_eq!(task(&site.nodes[0], &request(7, port + 100).syn()), Some(B));
         }
         site.world.tasks[0].service = None;
         site.apply();
         for (port, seen) in ports.zip(&first) {
-            let still = task(&site.nodes[0], &dials(7, port).ack(2));
+            let still = task(&site.nodes[0], &request(7, port).ack(2));
             assert_eq!(still, Some(B).filter(|task| task == seen), "{balancing:?} {port}");
         }
     }
@@ -209,13 +209,13 @@ fn connections_outlive_every_change_of_the_policy() {
     for from in POLICIES {
         let mut site = site(from, &[web(0, A), web(1, B), web(0, C)]);
         let ports = 40000..40024;
-        let first: Vec<_> = ports.clone().map(|port| task(&site.nodes[0], &dials(7, port).syn())).collect();
+        let first: Vec<_> = ports.clone().map(|port| task(&site.nodes[0], &request(7, port).syn())).collect();
         for to in POLICIES.into_iter().cycle().skip_while(|policy| *policy != from).skip(1).take(POLICIES.len()) {
             site.world.services[0].balancing = to;
             site.apply();
             // Its client opens another one, which may go elsewhere.
-            task(&site.nodes[0], &dials(7, 50000).syn()).unwrap();
-            let now: Vec<_> = ports.clone().map(|port| task(&site.nodes[0], &dials(7, port).ack(2))).collect();
+            task(&site.nodes[0], &request(7, 50000).syn()).unwrap();
+            let now: Vec<_> = ports.clone().map(|port| task(&site.nodes[0], &request(7, port).ack(2))).collect();
             assert_eq!(now, first, "opened by {from:?}, and now it is {to:?}");
         }
     }
@@ -225,12 +225,12 @@ fn connections_outlive_every_change_of_the_policy() {
 #[test]
 fn the_number_of_a_task_that_went_is_not_given_to_the_next() {
     let mut site = site(Balancing::RoundRobin, &[web(0, A)]);
-    assert_eq!(task(&site.nodes[0], &dials(7, 40000).syn()), Some(A));
+    assert_eq!(task(&site.nodes[0], &request(7, 40000).syn()), Some(A));
     site.world.tasks[0].service = None;
     site.apply();
     site.world.tasks.push(web(0, B));
     site.apply();
-    assert_eq!(task(&site.nodes[0], &dials(7, 40000).ack(2)), None);
+    assert_eq!(task(&site.nodes[0], &request(7, 40000).ack(2)), None);
     assert_eq!(task(&site.nodes[0], &asks(7, 40000)), Some(B));
 }
 
@@ -256,7 +256,7 @@ fn the_node_that_is_dialled_prefers_its_own_tasks() {
     site.world.tasks[0].draining = true;
     site.apply();
     for port in 40000..40100 {
-        assert_eq!(task(&site.nodes[0], &dials(7, port).ack(2)), Some(A), "from {port}");
+        assert_eq!(task(&site.nodes[0], &request(7, port).ack(2)), Some(A), "from {port}");
     }
     let moved = shares(&site.nodes[0], 45000..45100);
     assert_eq!(moved.keys().copied().collect::<Vec<_>>(), [B, C]);
@@ -268,14 +268,14 @@ fn new_flows_beyond_the_budget_of_a_second_are_dropped_and_known_ones_are_not() 
     site.world.services[0].new_flows_per_second = Some(50);
     site.apply();
     let node = &site.nodes[0];
-    let opens = |port| node.run(XDP, &dials(7, port).syn().build()).unwrap();
+    let opens = |port| node.run(XDP, &request(7, port).syn().build()).unwrap();
     // However the seconds fall, 300 runs in a row fill one: a run takes microseconds.
     let over = (40000..50000).find(|port| opens(*port).drops.contains_key(&OverBudget));
     assert!(over.is_some_and(|port| port >= 40050), "{over:?}");
     let full = (50000..50300).map(opens).filter(|outcome| outcome.action == Action::Drop).count();
     assert!(full >= 300 - 2 * 50, "{full} of 300 were dropped");
     let known = tcp(&*at(&V4.client(7), 40000), "10.0.0.21:80").ack(2).macs(ROUTER, mac(A));
-    check(node, XDP, "one that is known", dials(7, 40000).ack(2), &redirects(known).counting(&[Local]));
+    check(node, XDP, "one that is known", request(7, 40000).ack(2), &redirects(known).counting(&[Local]));
     // In another second there is room again.
     let deadline = Instant::now() + Duration::from_secs(5);
     while opens(60000).action == Action::Drop {

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use harness::run::{Action, Hook, Node};
+use harness::prog_test_run::{Action, Hook, Node};
 use harness::{assert_packet_eq, describe};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 
-use crate::world::BULK;
+use crate::fixtures::BULK;
 
 /// What a row says must come out.
 #[derive(Clone, Debug)]

@@ -5,7 +5,7 @@ use harness::packet::{
     arp_reply, arp_request, ethernet, icmp, icmp_echo, ip, neighbour_advertisement, neighbour_solicitation, tcp, udp,
     vxlan,
 };
-use harness::run::Node;
+use harness::prog_test_run::Node;
 use mesh_common::counter::Counter::{Local, NeighbourAnswered};
 use mesh_common::drop::DropReason::{
     Fragment, GroupTraffic, Malformed, Nested, SpoofedAddress, SpoofedMac, Truncated, UnknownEndpoint, UnknownLink,
@@ -13,7 +13,7 @@ use mesh_common::drop::DropReason::{
 };
 
 use crate::check::{Expect, check, drops, passes, redirects, turns_back};
-use crate::world::{
+use crate::fixtures::{
     BOTH, Family, GATEWAY, RED, ROUTER, Site, V4, V6, VIP, World, at, blue, from_task, lab, link_local, mac, red, web,
 };
 

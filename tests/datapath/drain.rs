@@ -2,12 +2,12 @@
 
 use harness::Packet;
 use harness::packet::tcp;
-use harness::run::Node;
+use harness::prog_test_run::Node;
 use mesh_common::counter::Counter::{DecapTc, FlowNew, Forwarded, HandedOn, Local, ReplyForwarded, Vip};
 use mesh_common::drop::DropReason::UnknownFlow;
 
 use crate::check::{check, redirects, turns_back};
-use crate::world::{
+use crate::fixtures::{
     BOTH, BULK, CLIENT_MAC, Family, INGRESS, RED, ROUTER, Site, V4, V6, VIP, World, XDP, at, from_task, mac, red,
     uplink_mac, web,
 };

@@ -8,7 +8,7 @@ use mesh_common::counter::Counter::{DecapTc, Encap};
 use mesh_common::drop::DropReason::NoNeighbour;
 
 use crate::check::{check, drops, redirects};
-use crate::world::{BLUE, BOTH, BULK, Family, RED, Site, V4, World, at, blue, from_task, mac, red};
+use crate::fixtures::{BLUE, BOTH, BULK, Family, RED, Site, V4, World, at, blue, from_task, mac, red};
 
 /// Task 0 on node 0, task 1 on node 1, and the same two in the other network.
 fn world(underlay: Family) -> World {

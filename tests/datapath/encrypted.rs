@@ -2,15 +2,15 @@
 
 use harness::Packet;
 use harness::packet::{icmp_echo, tcp, udp};
-use harness::run::Hook;
+use harness::prog_test_run::Hook;
 use mesh_common::counter::Counter::{DecapTc, Encap};
 use mesh_common::drop::DropReason::{NotEncrypted, TooBig};
 use mesh_common::esp;
 
 use crate::check::{check, drops, redirects};
-use crate::world::{BOTH, BULK, Family, Site, Task, UPLINK, V4, World, XDP, at, from_task, mac, red};
+use crate::fixtures::{BOTH, BULK, Family, Site, Task, UPLINK, V4, World, XDP, at, from_task, mac, red};
 
-const DARK: u32 = esp::FIRST_VNI + 3;
+const ENCRYPTED_VNI: u32 = esp::FIRST_VNI + 3;
 /// What the kernel has decrypted comes by TC's hook again.
 const DECRYPTED: Hook = Hook::Decrypted(UPLINK);
 
@@ -18,7 +18,7 @@ const DECRYPTED: Hook = Hook::Decrypted(UPLINK);
 fn world(underlay: Family) -> World {
     let dark = |node, host| Task { network: "dark", ..red(node, host) };
     let mut world = World::new(underlay, &[dark(0, 11), dark(1, 13)]);
-    world.more_networks.push(("dark", DARK, &["10.0.0.0/24", "fd00::/64"]));
+    world.more_networks.push(("dark", ENCRYPTED_VNI, &["10.0.0.0/24", "fd00::/64"]));
     world
 }
 
@@ -38,7 +38,7 @@ fn a_frame_of_an_encrypted_network_is_taken_only_if_it_was_encrypted() {
             let packet = packet.build();
             let row = format!("over {underlay:?}");
             let seen = site.nodes[0].run(from_task(0), &packet).unwrap().frame;
-            let outer = site.world.our_tunnel((0, 1), DARK, &*packet, &seen);
+            let outer = site.world.our_tunnel((0, 1), ENCRYPTED_VNI, &*packet, &seen);
             check(&site.nodes[0], from_task(0), &row, &*packet, &redirects(outer.clone()).counting(&[Encap]));
             for hook in [XDP, BULK] {
                 check(&site.nodes[1], hook, &row, outer.clone(), &drops(NotEncrypted));
@@ -59,7 +59,7 @@ fn a_node_that_cannot_encrypt_sends_nothing() {
 #[test]
 fn what_fits_leaves_room_for_encryption() {
     // 1500 bytes less the outer header, 32 of ESP, its two last bytes in a word, and the tunnel.
-    for (underlay, fits) in [(V4, 1396), (crate::world::V6, 1356)] {
+    for (underlay, fits) in [(V4, 1396), (crate::fixtures::V6, 1356)] {
         let site = Site::new(world(underlay), 1);
         let datagram = |size: usize| {
             let [datagram, ..] = packets(V4);
@@ -70,7 +70,7 @@ fn what_fits_leaves_room_for_encryption() {
         let refused = run(fits + 1);
         assert_eq!(refused.drops, [(TooBig, 1)].into(), "{} over {underlay:?}", fits + 1);
         // RFC 1191 section 4: the last two bytes of the ICMP header.
-        let told = u16::from_be_bytes([refused.frame[14 + 20 + 6], refused.frame[14 + 20 + 7]]);
-        assert_eq!(usize::from(told), fits, "over {underlay:?}");
+        let report = u16::from_be_bytes([refused.frame[14 + 20 + 6], refused.frame[14 + 20 + 7]]);
+        assert_eq!(usize::from(report), fits, "over {underlay:?}");
     }
 }

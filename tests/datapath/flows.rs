@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use harness::Packet;
 use harness::packet::{tcp, udp};
-use harness::run::Node;
+use harness::prog_test_run::Node;
 use mesh_common::counter::Counter;
 use mesh_common::counter::Counter::{FlowEvicted, FlowNew, Local, Reply};
 use mesh_common::drop::DropReason::{PortTaken, UnknownFlow};
@@ -16,7 +16,7 @@ use mesh_daemon::datapath::balancing::Balancing;
 use mesh_daemon::datapath::desired::addr;
 
 use crate::check::{check, redirects, turns_back};
-use crate::world::{CLIENT_MAC, ROUTER, Site, V4, World, XDP, at, from_task, link, mac, uplink_mac, web};
+use crate::fixtures::{CLIENT_MAC, ROUTER, Site, V4, World, XDP, at, from_task, link, mac, uplink_mac, web};
 
 const TASK: u8 = 21;
 
@@ -32,7 +32,7 @@ impl Client {
         at(&V4.client(self.host), self.port)
     }
 
-    fn dials(self) -> Packet {
+    fn request(self) -> Packet {
         tcp(&*self.end(), "192.0.2.1:8080").macs(CLIENT_MAC, uplink_mac(0))
     }
 
@@ -56,7 +56,7 @@ impl Client {
             node,
             XDP,
             &format!("{self:?} opens"),
-            self.dials().syn(),
+            self.request().syn(),
             &redirects(self.reaches().syn()).counting(counters),
         );
     }
@@ -64,11 +64,11 @@ impl Client {
     #[track_caller]
     fn sends(self, node: &Node, with: impl Fn(Packet) -> Packet) {
         let expect = redirects(with(self.reaches())).counting(&[Local]);
-        check(node, XDP, &format!("{self:?} sends"), with(self.dials()), &expect);
+        check(node, XDP, &format!("{self:?} sends"), with(self.request()), &expect);
     }
 
     #[track_caller]
-    fn hears(self, node: &Node, with: impl Fn(Packet) -> Packet) {
+    fn receives(self, node: &Node, with: impl Fn(Packet) -> Packet) {
         let answer = |from: &str| with(tcp(from, &*self.end())).macs(mac(TASK), ROUTER);
         let expect = redirects(answer("192.0.2.1:8080")).counting(&[Reply]);
         check(node, from_task(0), &format!("{self:?} hears"), answer("10.0.0.21:80"), &expect);
@@ -108,17 +108,17 @@ fn a_full_set_lets_go_of_the_flow_that_is_missed_least() {
     // One never gets an answer, one is half closed, one is closed.
     let (unanswered, half, closed) = (first[5], first[4], first[3]);
     for client in first.iter().filter(|client| **client != unanswered) {
-        client.hears(node, |packet| packet.syn().ack(2));
+        client.receives(node, |packet| packet.syn().ack(2));
     }
     half.sends(node, |packet| packet.fin().ack(2));
     closed.sends(node, |packet| packet.fin().ack(2));
-    closed.hears(node, |packet| packet.fin().ack(3));
+    closed.receives(node, |packet| packet.fin().ack(3));
 
     late[0].opens(node, NEW);
-    late[0].hears(node, |packet| packet.syn().ack(2));
+    late[0].receives(node, |packet| packet.syn().ack(2));
     assert_eq!(closed.flow(node), None, "the closed one goes first, and is not missed");
     late[1].opens(node, EVICTS);
-    late[1].hears(node, |packet| packet.syn().ack(2));
+    late[1].receives(node, |packet| packet.syn().ack(2));
     assert_eq!(unanswered.flow(node), None, "then the one that never got an answer");
 
     let idle = first[2];
@@ -136,7 +136,7 @@ fn a_full_set_lets_go_of_the_flow_that_is_missed_least() {
     }
     let reset = tcp("192.0.2.1:8080", &*idle.end()).rst().seq(9).window(0).id(0).ttl(64);
     let reset = turns_back(reset.macs(uplink_mac(0), CLIENT_MAC)).refused(UnknownFlow);
-    check(node, XDP, "what became of the idle one", idle.dials().ack(9), &reset);
+    check(node, XDP, "what became of the idle one", idle.request().ack(9), &reset);
 }
 
 #[test]
@@ -146,12 +146,12 @@ fn a_reset_from_either_side_closes_a_flow() {
     let clients = rivals(node, WAYS + 2);
     for client in &clients[..WAYS] {
         client.opens(node, NEW);
-        client.hears(node, |packet| packet.syn().ack(2));
+        client.receives(node, |packet| packet.syn().ack(2));
     }
     clients[0].sends(node, Packet::rst);
     clients[WAYS].opens(node, NEW);
     assert_eq!(clients[0].flow(node), None);
-    clients[6].hears(node, |packet| packet.rst().ack(1));
+    clients[6].receives(node, |packet| packet.rst().ack(1));
     clients[WAYS + 1].opens(node, NEW);
     assert_eq!(clients[6].flow(node), None);
 }
@@ -162,9 +162,9 @@ fn a_port_that_is_used_again_is_a_new_flow_in_the_same_place() {
     let node = &site.nodes[0];
     let client = Client { host: 7, port: 40000 };
     client.opens(node, NEW);
-    client.hears(node, |packet| packet.syn().ack(2));
+    client.receives(node, |packet| packet.syn().ack(2));
     client.sends(node, |packet| packet.fin().ack(2));
-    client.hears(node, |packet| packet.fin().ack(3));
+    client.receives(node, |packet| packet.fin().ack(3));
     let fresh = state::PUBLISHED | state::LOCAL_INGRESS;
     let over = fresh | state::SEEN_REPLY | state::CLIENT_FIN | state::BACKEND_FIN;
     assert_eq!(client.flow(node).unwrap().state, over);
@@ -180,7 +180,7 @@ fn a_syn_that_is_sent_again_reaches_the_same_task_and_is_one_flow() {
     let site = Site::new(World::new(V4, &[web(0, 21), web(0, 22), web(0, 23)]).with_web(), 1);
     let node = &site.nodes[0];
     for port in 40000..40032 {
-        let syn = Client { host: 7, port }.dials().syn().build();
+        let syn = Client { host: 7, port }.request().syn().build();
         let first = node.run(XDP, &syn).unwrap();
         for _ in 0..3 {
             assert_eq!(node.run(XDP, &syn).unwrap().frame, first.frame, "from port {port}");
@@ -219,7 +219,7 @@ fn connections_from_one_port_to_two_addresses_do_not_meet() {
         turns_back(reset.macs(uplink_mac(0), CLIENT_MAC))
     };
     client.opens(node, NEW);
-    client.hears(node, |packet| packet.syn().ack(2));
+    client.receives(node, |packet| packet.syn().ack(2));
     let refused = reset(SECOND, |packet| packet.seq(9)).refused(UnknownFlow);
     check(node, XDP, "the middle of one that never began", to(SECOND).ack(9).payload("x"), &refused);
     let opens = redirects(translated.reaches().syn()).counting(NEW);
@@ -236,7 +236,7 @@ fn connections_from_one_port_to_two_addresses_do_not_meet() {
         check(node, XDP, what, to(SECOND).ack(3).payload("x"), &expect);
     };
     client.sends(node, |packet| packet.ack(2));
-    client.hears(node, |packet| packet.ack(2));
+    client.receives(node, |packet| packet.ack(2));
     goes_on("both go on");
     client.sends(node, Packet::rst);
     goes_on("the first is over");
@@ -245,7 +245,7 @@ fn connections_from_one_port_to_two_addresses_do_not_meet() {
     // To the task its own port is the second's, and the other one the first's.
     let reset = tcp("192.0.2.1:8080", &*translated.end()).seq(0).ack(1).rst().window(0).id(0).ttl(64);
     let refused = turns_back(reset.macs(uplink_mac(0), CLIENT_MAC)).refused(PortTaken);
-    check(node, XDP, "one from the port that was lent", translated.dials().seq(0).syn(), &refused);
+    check(node, XDP, "one from the port that was lent", translated.request().seq(0).syn(), &refused);
 }
 
 #[test]
@@ -276,7 +276,7 @@ fn datagrams_from_one_port_to_two_addresses_are_answered_from_there() {
 
 /// The tasks that one client's connections lead to.
 fn tasks_of(node: &Node, host: u8) -> BTreeSet<Vec<u8>> {
-    let lead = |port| node.run(XDP, &Client { host, port }.dials().syn().build()).unwrap().frame[..6].to_vec();
+    let lead = |port| node.run(XDP, &Client { host, port }.request().syn().build()).unwrap().frame[..6].to_vec();
     (40000..40064).map(lead).collect()
 }
 

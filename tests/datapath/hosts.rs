@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use harness::packet::{arp_reply, arp_request, udp};
-use harness::run::{Action, Hook};
+use harness::prog_test_run::{Action, Hook};
 use mesh_common::counter::Counter::{DecapTc, DecapXdp, ErrorSuppressed, Local, NeighbourAnswered};
 use mesh_common::drop::DropReason::{Congested, UnknownNeighbour};
 
 use crate::check::{check, drops, left_to_the_host, redirects, turns_back};
-use crate::world::{
+use crate::fixtures::{
     BOTH, BULK, CLIENT_MAC, RED, ROUTER, Site, UPLINK, V4, World, XDP, at, from_task, link, mac, red, uplink_mac, web,
 };
 

@@ -2,28 +2,28 @@
 //! drop reason and counters of every row.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
-mod admission;
-mod agree;
-mod awkward;
+mod acl;
 mod balancing;
 mod check;
 mod container;
 mod drain;
-mod effort;
+mod edge_cases;
 mod encap;
 mod encrypted;
-mod errors;
+mod events;
+mod fixtures;
 mod flows;
+mod fragments;
 mod hosts;
+mod icmp_errors;
 mod jumbo;
-mod mended;
+mod masquerade;
 mod mss;
-mod pieces;
+mod parity;
 mod published;
-mod refuse;
-mod tallies;
-mod told;
+mod regressions;
+mod reject;
+mod stats;
 mod tunnel;
+mod verifier_complexity;
 mod vip;
-mod way_out;
-mod world;

@@ -2,11 +2,11 @@
 
 use harness::Packet;
 use harness::packet::tcp;
-use harness::run::{Hook, Node};
+use harness::prog_test_run::{Hook, Node};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
-use crate::world::{
+use crate::fixtures::{
     BOTH, BULK, CLIENT_MAC, Family, ROUTER, Site, V4, VIP, World, XDP, at, from_task, mac, red, uplink_mac, web,
 };
 
@@ -39,14 +39,14 @@ const SENT: [(&str, &[u8], Option<usize>); 6] = [
 ];
 
 /// Of a packet with 1460 in it, over a tunnel of this family.
-fn told(family: Family, underlay: Family, sent: &[u8], place: Option<usize>) -> Vec<u8> {
+fn clamped(family: Family, underlay: Family, sent: &[u8], place: Option<usize>) -> Vec<u8> {
     let room: u16 = if underlay == V4 { 1450 } else { 1430 };
     let fits = room - if family == V4 { 40 } else { 60 };
-    let mut told = sent.to_vec();
+    let mut clamped = sent.to_vec();
     if let Some(at) = place {
-        told[at..at + 2].copy_from_slice(&fits.to_be_bytes());
+        clamped[at..at + 2].copy_from_slice(&fits.to_be_bytes());
     }
-    told
+    clamped
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn both_ends_of_a_connection_through_a_tunnel_are_told_what_fits() {
         for family in BOTH {
             for (row, sent, place) in SENT {
                 let row = &format!("{row} {family:?} over {underlay:?}");
-                let want = told(family, underlay, sent, place);
+                let want = clamped(family, underlay, sent, place);
                 let outside = (at(&family.client(7), PORT), at(&family.node(0), 8080));
                 let inside = (at(&family.host(CLIENT), PORT), at(&family.host(VIP), 80));
                 let ask = tcp(&*outside.0, &*outside.1).syn().tcp_options_raw(sent).macs(CLIENT_MAC, uplink_mac(0));

@@ -11,7 +11,7 @@ use mesh_common::flow::state;
 use mesh_daemon::datapath::desired::{ReturnPath, addr};
 
 use crate::check::{check, drops, left_to_the_host, passes, redirects, turns_back};
-use crate::world::{
+use crate::fixtures::{
     BOTH, BULK, CLIENT_MAC, Family, INGRESS, ROUTER, Site, V4, World, XDP, at, from_task, mac, uplink_mac, web,
 };
 
@@ -19,7 +19,7 @@ const TASK: u8 = 21;
 const PORT: u16 = 40000;
 
 /// What clients send to a published port and what they get: published port, target port.
-struct Talk {
+struct Exchange {
     name: &'static str,
     published: u16,
     target: u16,
@@ -28,8 +28,8 @@ struct Talk {
     is_tcp: bool,
 }
 
-const TALKS: [Talk; 2] = [
-    Talk {
+const EXCHANGES: [Exchange; 2] = [
+    Exchange {
         name: "syn",
         published: 8080,
         target: 80,
@@ -37,7 +37,7 @@ const TALKS: [Talk; 2] = [
         answer: |src, dst| tcp(src, dst).syn().ack(2).mss(1300),
         is_tcp: true,
     },
-    Talk {
+    Exchange {
         name: "udp",
         published: 5353,
         target: 53,
@@ -53,11 +53,11 @@ struct Ends {
     task: String,
 }
 
-fn ends(family: Family, talk: &Talk) -> Ends {
+fn ends(family: Family, exchange: &Exchange) -> Ends {
     Ends {
         client: at(&family.client(7), PORT),
-        orig_dst: at(&family.node(0), talk.published),
-        task: at(&family.host(TASK), talk.target),
+        orig_dst: at(&family.node(0), exchange.published),
+        task: at(&family.host(TASK), exchange.target),
     }
 }
 
@@ -72,21 +72,21 @@ fn a_backend_elsewhere_gets_the_packet_as_it_came_and_answers_through_the_node_d
         let site = Site::new(World::new(underlay, &[web(1, TASK)]).with_web(), 2);
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
         for family in BOTH {
-            for talk in &TALKS {
-                let row = format!("{} {family:?} over {underlay:?}", talk.name);
-                let Ends { client, orig_dst, task } = ends(family, talk);
-                let ask = (talk.ask)(&client, &orig_dst);
+            for exchange in &EXCHANGES {
+                let row = format!("{} {family:?} over {underlay:?}", exchange.name);
+                let Ends { client, orig_dst, task } = ends(family, exchange);
+                let ask = (exchange.ask)(&client, &orig_dst);
                 let seen = entry.run(XDP, &from_outside(ask.clone()).build()).unwrap().frame;
                 let outer = site.world.our_tunnel((0, 1), INGRESS, ask.clone().macs(ROUTER, mac(TASK)), &seen);
                 for hook in [XDP, BULK] {
                     let expect = turns_back(&*outer).counting(&[Forwarded]);
                     check(entry, hook, &row, from_outside(ask.clone()), &expect);
                 }
-                let arrives = (talk.ask)(&client, &task).macs(ROUTER, mac(TASK));
-                let (hook, decap) = if talk.is_tcp { (BULK, DecapTc) } else { (XDP, DecapXdp) };
+                let arrives = (exchange.ask)(&client, &task).macs(ROUTER, mac(TASK));
+                let (hook, decap) = if exchange.is_tcp { (BULK, DecapTc) } else { (XDP, DecapXdp) };
                 check(home, hook, &row, outer, &redirects(arrives).counting(&[decap, FlowNew, Local]));
 
-                let answer = |from: &str| (talk.answer)(from, &client).macs(mac(TASK), ROUTER);
+                let answer = |from: &str| (exchange.answer)(from, &client).macs(mac(TASK), ROUTER);
                 let seen = home.run(from_task(0), &answer(&task).build()).unwrap().frame;
                 let outer = site.world.our_tunnel((1, 0), INGRESS, answer(&orig_dst), &seen);
                 check(home, from_task(0), &row, answer(&task), &redirects(&*outer).counting(&[Reply]));
@@ -103,9 +103,9 @@ fn a_flow_remembers_what_was_dialled_and_where() {
         let site = Site::new(World::new(underlay, &[web(1, TASK)]).with_web(), 2);
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
         for family in BOTH {
-            let talk = &TALKS[1];
-            let Ends { client, orig_dst, .. } = ends(family, talk);
-            let outer = entry.run(XDP, &from_outside((talk.ask)(&client, &orig_dst)).build()).unwrap().frame;
+            let exchange = &EXCHANGES[1];
+            let Ends { client, orig_dst, .. } = ends(family, exchange);
+            let outer = entry.run(XDP, &from_outside((exchange.ask)(&client, &orig_dst)).build()).unwrap().frame;
             home.run(XDP, &outer).unwrap();
             let ip = |text: String| -> Addr { addr(text.parse().unwrap()) };
             let client = ip(family.client(7));
@@ -128,15 +128,15 @@ fn a_backend_on_the_node_dialled_is_reached_without_a_tunnel() {
     let site = Site::new(World::new(V4, &[web(0, TASK)]).with_web(), 1);
     let node = &site.nodes[0];
     for family in BOTH {
-        for talk in &TALKS {
+        for exchange in &EXCHANGES {
             for (hook, port) in [(XDP, PORT), (BULK, PORT + 1)] {
-                let row = format!("{} {family:?}", talk.name);
-                let Ends { orig_dst, task, .. } = ends(family, talk);
+                let row = format!("{} {family:?}", exchange.name);
+                let Ends { orig_dst, task, .. } = ends(family, exchange);
                 let client = at(&family.client(7), port);
-                let arrives = redirects((talk.ask)(&client, &task).macs(ROUTER, mac(TASK)));
-                let ask = from_outside((talk.ask)(&client, &orig_dst));
+                let arrives = redirects((exchange.ask)(&client, &task).macs(ROUTER, mac(TASK)));
+                let ask = from_outside((exchange.ask)(&client, &orig_dst));
                 check(node, hook, &row, ask, &arrives.counting(&[FlowNew, Local]));
-                let answer = |from: &str| (talk.answer)(from, &client).macs(mac(TASK), ROUTER);
+                let answer = |from: &str| (exchange.answer)(from, &client).macs(mac(TASK), ROUTER);
                 // Routed: the kernel writes the link-layer header when it sends it.
                 let heard = redirects(answer(&orig_dst)).counting(&[Reply]);
                 check(node, from_task(0), &row, answer(&task), &heard);
@@ -148,7 +148,7 @@ fn a_backend_on_the_node_dialled_is_reached_without_a_tunnel() {
 #[test]
 fn header_options_travel_with_the_packet() {
     let site = Site::new(World::new(V4, &[web(0, TASK)]).with_web(), 1);
-    let Ends { client, orig_dst, task } = ends(V4, &TALKS[0]);
+    let Ends { client, orig_dst, task } = ends(V4, &EXCHANGES[0]);
     let ask = |dst: &str| tcp(&*client, dst).syn().ip_options(&[1; 8]);
     for hook in [XDP, BULK] {
         let arrives = redirects(ask(&task).macs(ROUTER, mac(TASK))).counting(&[FlowNew, Local]);
@@ -163,14 +163,14 @@ fn a_direct_return_leaves_with_the_address_dialled_and_no_tunnel() {
     let site = Site::new(world, 2);
     let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
     for family in BOTH {
-        for talk in &TALKS {
-            let Ends { client, orig_dst, task } = ends(family, talk);
-            let outer = entry.run(XDP, &from_outside((talk.ask)(&client, &orig_dst)).build()).unwrap().frame;
-            let (hook, decap) = if talk.is_tcp { (BULK, DecapTc) } else { (XDP, DecapXdp) };
-            let arrives = redirects((talk.ask)(&client, &task).macs(ROUTER, mac(TASK)));
-            check(home, hook, talk.name, outer, &arrives.counting(&[decap, FlowNew, Local]));
-            let answer = |from: &str| (talk.answer)(from, &client).macs(mac(TASK), ROUTER);
-            check(home, from_task(0), talk.name, answer(&task), &redirects(answer(&orig_dst)).counting(&[Reply]));
+        for exchange in &EXCHANGES {
+            let Ends { client, orig_dst, task } = ends(family, exchange);
+            let outer = entry.run(XDP, &from_outside((exchange.ask)(&client, &orig_dst)).build()).unwrap().frame;
+            let (hook, decap) = if exchange.is_tcp { (BULK, DecapTc) } else { (XDP, DecapXdp) };
+            let arrives = redirects((exchange.ask)(&client, &task).macs(ROUTER, mac(TASK)));
+            check(home, hook, exchange.name, outer, &arrives.counting(&[decap, FlowNew, Local]));
+            let answer = |from: &str| (exchange.answer)(from, &client).macs(mac(TASK), ROUTER);
+            check(home, from_task(0), exchange.name, answer(&task), &redirects(answer(&orig_dst)).counting(&[Reply]));
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use harness::Packet;
 use harness::packet::{ethernet, icmp_echo, ip, tcp, udp, vxlan};
-use harness::run::{Hook, Node};
+use harness::prog_test_run::{Hook, Node};
 use mesh_common::counter::Counter;
 use mesh_common::counter::Counter::{DecapTc, DecapXdp};
 use mesh_common::drop::DropReason::{
@@ -10,7 +10,7 @@ use mesh_common::drop::DropReason::{
 };
 
 use crate::check::{Expect, check, drops, left_to_the_host, passes, redirects};
-use crate::world::{
+use crate::fixtures::{
     BLUE, BOTH, BULK, CLIENT_MAC, Family, RED, Site, V4, World, XDP, at, blue, lab, link_local, mac, red, uplink_mac,
 };
 

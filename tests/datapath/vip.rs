@@ -7,7 +7,7 @@ use mesh_common::counter::Counter::{DecapTc, DecapXdp, Encap, FlowNew, Forwarded
 use mesh_daemon::datapath::desired::Service;
 
 use crate::check::{check, redirects};
-use crate::world::{
+use crate::fixtures::{
     BOTH, BULK, Family, RED, ROUTER, Site, Task, V4, VIP, World, XDP, at, blue, from_task, mac, red, web,
 };
 
@@ -15,7 +15,7 @@ const CLIENT: u8 = 11;
 const TASK: u8 = 21;
 
 /// One packet and its answer, as functions of who speaks to whom. An echo has no ports.
-struct Talk {
+struct Exchange {
     name: &'static str,
     ask: fn(&str, &str, u16) -> Packet,
     answer: fn(&str, &str, u16) -> Packet,
@@ -25,32 +25,32 @@ struct Talk {
 const PORT: u16 = 40000;
 
 /// What is carried to a VIP, at any port.
-const TALKS: [Talk; 5] = [
-    Talk {
+const EXCHANGES: [Exchange; 5] = [
+    Exchange {
         name: "syn",
         ask: |src, dst, port| tcp(&*at(src, PORT), &*at(dst, port)).syn().mss(1300),
         answer: |src, dst, port| tcp(&*at(src, port), &*at(dst, PORT)).syn().ack(2).mss(1300),
         is_tcp: true,
     },
-    Talk {
+    Exchange {
         name: "udp",
         ask: |src, dst, port| udp(&*at(src, PORT), &*at(dst, port)).payload("hello"),
         answer: |src, dst, port| udp(&*at(src, port), &*at(dst, PORT)).payload("hi"),
         is_tcp: false,
     },
-    Talk {
+    Exchange {
         name: "a long udp of odd length",
         ask: |src, dst, port| udp(&*at(src, PORT), &*at(dst, port)).payload(vec![0xab; 1301]),
         answer: |src, dst, port| udp(&*at(src, port), &*at(dst, PORT)).payload(vec![0xcd; 1301]),
         is_tcp: false,
     },
-    Talk {
+    Exchange {
         name: "echo",
         ask: |src, dst, port| icmp_echo(src, dst).echo(port, 1).payload("ping"),
         answer: |src, dst, port| icmp_echo_reply(src, dst).echo(port, 1).payload("ping"),
         is_tcp: false,
     },
-    Talk {
+    Exchange {
         name: "marked udp",
         ask: |src, dst, port| udp(&*at(src, PORT), &*at(dst, port)).tos(0xb9).ttl(3),
         answer: |src, dst, port| udp(&*at(src, port), &*at(dst, PORT)).tos(0xb9).ttl(3),
@@ -70,15 +70,15 @@ fn a_vip_leads_to_a_task_of_the_same_node_and_back() {
         let [client, task, vip] = hosts(family);
         // The published port of the service is not special at its VIP.
         for port in [1, 80, 443, 8080, 65535] {
-            for talk in &TALKS {
-                let row = format!("{} to port {port} {family:?}", talk.name);
-                let orig_dst = (talk.ask)(&client, &vip, port).macs(mac(CLIENT), ROUTER);
-                let arrives = redirects((talk.ask)(&client, &task, port).macs(ROUTER, mac(TASK)));
-                let is_known = matches!(talk.name, "a long udp of odd length" | "marked udp");
+            for exchange in &EXCHANGES {
+                let row = format!("{} to port {port} {family:?}", exchange.name);
+                let orig_dst = (exchange.ask)(&client, &vip, port).macs(mac(CLIENT), ROUTER);
+                let arrives = redirects((exchange.ask)(&client, &task, port).macs(ROUTER, mac(TASK)));
+                let is_known = matches!(exchange.name, "a long udp of odd length" | "marked udp");
                 let new: &[_] = if is_known { &[Vip, Local] } else { &[Vip, FlowNew, Local] };
                 check(node, from_task(0), &row, orig_dst, &arrives.counting(new));
-                let answer = (talk.answer)(&task, &client, port).macs(mac(TASK), mac(CLIENT));
-                let heard = (talk.answer)(&vip, &client, port).macs(mac(TASK), mac(CLIENT));
+                let answer = (exchange.answer)(&task, &client, port).macs(mac(TASK), mac(CLIENT));
+                let heard = (exchange.answer)(&vip, &client, port).macs(mac(TASK), mac(CLIENT));
                 check(node, from_task(1), &row, answer, &redirects(heard).counting(&[Reply, Local]));
             }
         }
@@ -92,21 +92,21 @@ fn a_vip_leads_to_a_task_of_another_node_and_back() {
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
         for family in BOTH {
             let [client, task, vip] = hosts(family);
-            for talk in &TALKS {
-                let row = format!("{} {family:?} over {underlay:?}", talk.name);
-                let (hook, decap) = if talk.is_tcp { (BULK, DecapTc) } else { (XDP, DecapXdp) };
-                let ask = |to: &str| (talk.ask)(&client, to, 80);
+            for exchange in &EXCHANGES {
+                let row = format!("{} {family:?} over {underlay:?}", exchange.name);
+                let (hook, decap) = if exchange.is_tcp { (BULK, DecapTc) } else { (XDP, DecapXdp) };
+                let ask = |to: &str| (exchange.ask)(&client, to, 80);
                 let orig_dst = ask(&vip).macs(mac(CLIENT), ROUTER).build();
                 let seen = entry.run(from_task(0), &orig_dst).unwrap().frame;
                 let outer = site.world.our_tunnel((0, 1), RED, ask(&vip).macs(mac(CLIENT), mac(TASK)), &seen);
                 check(entry, from_task(0), &row, orig_dst, &redirects(&*outer).counting(&[Vip, Forwarded]));
 
-                let is_known = matches!(talk.name, "a long udp of odd length" | "marked udp");
+                let is_known = matches!(exchange.name, "a long udp of odd length" | "marked udp");
                 let new: &[_] = if is_known { &[decap, Local] } else { &[decap, FlowNew, Local] };
                 let arrives = redirects(ask(&task).macs(ROUTER, mac(TASK))).counting(new);
                 check(home, hook, &row, outer, &arrives);
 
-                let answer = |from: &str| (talk.answer)(from, &client, 80).macs(mac(TASK), mac(CLIENT));
+                let answer = |from: &str| (exchange.answer)(from, &client, 80).macs(mac(TASK), mac(CLIENT));
                 let seen = home.run(from_task(1), &answer(&task).build()).unwrap().frame;
                 let outer = site.world.our_tunnel((1, 0), RED, answer(&vip), &seen);
                 check(home, from_task(1), &row, answer(&task), &redirects(&*outer).counting(&[Reply, Encap]));
@@ -180,13 +180,15 @@ fn a_task_that_dials_its_own_service_hears_itself_as_the_vip() {
     let site = Site::new(World::new(V4, &[web(0, TASK)]).with_web(), 1);
     for family in BOTH {
         let [_, task, vip] = hosts(family);
-        for talk in TALKS.iter().filter(|talk| !matches!(talk.name, "a long udp of odd length" | "marked udp")) {
-            let row = format!("{} {family:?}", talk.name);
-            let orig_dst = (talk.ask)(&task, &vip, 80).macs(mac(TASK), ROUTER);
-            let arrives = redirects((talk.ask)(&vip, &task, 80).macs(ROUTER, mac(TASK)));
+        for exchange in
+            EXCHANGES.iter().filter(|exchange| !matches!(exchange.name, "a long udp of odd length" | "marked udp"))
+        {
+            let row = format!("{} {family:?}", exchange.name);
+            let orig_dst = (exchange.ask)(&task, &vip, 80).macs(mac(TASK), ROUTER);
+            let arrives = redirects((exchange.ask)(&vip, &task, 80).macs(ROUTER, mac(TASK)));
             check(&site.nodes[0], from_task(0), &row, orig_dst, &arrives.counting(&[Vip, FlowNew, Local]));
-            let answer = (talk.answer)(&task, &vip, 80).macs(mac(TASK), ROUTER);
-            let heard = redirects((talk.answer)(&vip, &task, 80).macs(ROUTER, mac(TASK)));
+            let answer = (exchange.answer)(&task, &vip, 80).macs(mac(TASK), ROUTER);
+            let heard = redirects((exchange.answer)(&vip, &task, 80).macs(ROUTER, mac(TASK)));
             check(&site.nodes[0], from_task(0), &row, answer, &heard.counting(&[Reply]));
         }
     }
@@ -214,15 +216,15 @@ fn the_same_vip_in_two_networks_is_two_services() {
     let site = Site::new(world, 1);
     for family in BOTH {
         let [client, _, vip] = hosts(family);
-        for talk in TALKS.iter().take(2) {
+        for exchange in EXCHANGES.iter().take(2) {
             for (from, to, host) in [(0, 1, TASK), (2, 3, 31)] {
                 let task = family.host(host);
-                let ask = |dst: &str| (talk.ask)(&client, dst, 80);
+                let ask = |dst: &str| (exchange.ask)(&client, dst, 80);
                 let arrives = redirects(ask(&task).macs(ROUTER, mac(host))).counting(&[Vip, FlowNew, Local]);
-                check(&site.nodes[0], from_task(from), talk.name, ask(&vip).macs(mac(CLIENT), ROUTER), &arrives);
-                let answer = |src: &str| (talk.answer)(src, &client, 80).macs(mac(host), mac(CLIENT));
+                check(&site.nodes[0], from_task(from), exchange.name, ask(&vip).macs(mac(CLIENT), ROUTER), &arrives);
+                let answer = |src: &str| (exchange.answer)(src, &client, 80).macs(mac(host), mac(CLIENT));
                 let heard = redirects(answer(&vip)).counting(&[Reply, Local]);
-                check(&site.nodes[0], from_task(to), talk.name, answer(&task), &heard);
+                check(&site.nodes[0], from_task(to), exchange.name, answer(&task), &heard);
             }
         }
     }

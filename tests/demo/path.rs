@@ -8,7 +8,7 @@ use harness::clients::{Ping, ask_http, ping};
 use harness::meshd::{Cluster, State, TaskSpec, VNI};
 use harness::netns::Transport;
 use harness::{Capture, Host, Plan, describe, servers};
-use mesh_daemon::datapath::seeing::frame::Frame;
+use mesh_daemon::datapath::observability::dissect::Frame;
 
 use crate::heading;
 

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use harness::nodes::{Node, Nodes, Runs, Way};
+use harness::nodes::{Direction, Node, Nodes, Runs};
 use harness::process::Cmd;
-use harness::{Bed, Plan, image};
+use harness::{Plan, Testbed, image};
 use nix::sys::signal::Signal;
 
 use crate::checks::AGREE;
@@ -47,7 +47,7 @@ impl World {
     pub(crate) fn new(meshd: Option<&PathBuf>) -> Result<Self> {
         let plan = Plan { nodes: u8::try_from(NODES)?, clients: 1, ..Plan::default() };
         let runs = |_| Runs { own_clock: true, disk: Some(DISK), meshd: meshd.cloned(), ..Runs::default() };
-        let nodes = Nodes::start_on(Bed::new(&plan)?, &image::whoami(IMAGE)?, runs)?;
+        let nodes = Nodes::start_on(Testbed::new(&plan)?, &image::whoami(IMAGE)?, runs)?;
         nodes.form(3)?;
         let publish = format!("{PORT}:7000");
         let replicas = NODES;
@@ -181,7 +181,9 @@ impl World {
         let failing = self.nodes.nodes.get_mut(node).context("no such node")?;
         match step.kind {
             Kind::Machine => failing.kill_all()?,
-            Kind::OneWay => failing.cut(bed, if step.much.is_multiple_of(2) { Way::In } else { Way::Out })?,
+            Kind::OneWay => {
+                failing.cut(bed, if step.much.is_multiple_of(2) { Direction::In } else { Direction::Out })?
+            }
             _ => failing.unplug(bed)?,
         }
         let pause = if step.kind == Kind::Flap { step.much / 4 } else { 8 + step.much };
@@ -190,7 +192,7 @@ impl World {
         let failing = self.nodes.nodes.get_mut(node).context("no such node")?;
         match step.kind {
             Kind::Machine => failing.start(),
-            Kind::OneWay => Node::mend(bed),
+            Kind::OneWay => Node::heal(bed),
             _ => failing.plug(bed),
         }
     }

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
 
 /// A node that hangs is told, not waited for.
-const PATIENCE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads an object or a list at a node's socket.
 ///
@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 pub fn get(socket: &Path, path: &str) -> Result<Value> {
     let failed = || format!("GET {path} at {}", socket.display());
     let mut stream = UnixStream::connect(socket).with_context(failed)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     // HTTP/1.0 (RFC 1945): the answer is not in chunks, and ends with the connection.
     write!(stream, "GET {path} HTTP/1.0\r\nHost: meshd\r\n\r\n").with_context(failed)?;
     let mut answer = String::new();

@@ -11,10 +11,10 @@ use nix::sys::signal::Signal;
 use tempfile::NamedTempFile;
 
 use crate::netns::Netns;
-use crate::process::{POLL, Proc};
+use crate::process::{POLL_INTERVAL, Proc};
 
 /// Time for tcpdump to start, to answer and to end.
-const TCPDUMP_LIMIT: Duration = Duration::from_secs(30);
+const TCPDUMP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running or stopped capture.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl Capture {
         argv.extend(["-i", interface, "-w", &path]);
         argv.extend(filter.split_ascii_whitespace());
         let mut tcpdump = ns.spawn(argv)?;
-        tcpdump.wait_line("listening on", TCPDUMP_LIMIT)?;
+        tcpdump.wait_line("listening on", TCPDUMP_TIMEOUT)?;
         let what = format!("{interface} of {}", ns.name());
         Ok(Self { tcpdump: Some(tcpdump), file: Some(file), what, asked: 0 })
     }
@@ -72,7 +72,7 @@ impl Capture {
                     frames.len()
                 );
             }
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -81,7 +81,7 @@ impl Capture {
         let frames = self.frames()?;
         if let Some(tcpdump) = self.tcpdump.take() {
             tcpdump.signal(Signal::SIGINT)?;
-            tcpdump.wait(TCPDUMP_LIMIT)?;
+            tcpdump.wait(TCPDUMP_TIMEOUT)?;
         }
         Ok(frames)
     }
@@ -89,7 +89,7 @@ impl Capture {
     /// Waits until tcpdump has written what the kernel has given it.
     fn settle(&mut self) -> Result<()> {
         let Some(tcpdump) = &mut self.tcpdump else { return Ok(()) };
-        let deadline = Instant::now() + TCPDUMP_LIMIT;
+        let deadline = Instant::now() + TCPDUMP_TIMEOUT;
         let mut last = None;
         loop {
             tcpdump.signal(Signal::SIGUSR1)?;
@@ -101,7 +101,7 @@ impl Capture {
                 }
                 ensure!(tcpdump.is_running()?, "tcpdump on {} has ended: {said}", self.what);
                 ensure!(Instant::now() < deadline, "tcpdump on {} does not answer: {said}", self.what);
-                std::thread::sleep(POLL);
+                std::thread::sleep(POLL_INTERVAL);
             };
             ensure!(statistics.dropped == 0, "tcpdump on {} lost {} frames", self.what, statistics.dropped);
             // On `lo` the kernel counts each frame twice and tcpdump writes it once: there, to stand
@@ -110,7 +110,7 @@ impl Capture {
                 return Ok(());
             }
             last = Some(statistics);
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
             ensure!(Instant::now() < deadline, "tcpdump on {} does not catch up", self.what);
         }
     }

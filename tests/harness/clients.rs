@@ -259,13 +259,13 @@ pub fn datagrams(target: SocketAddr) -> io::Result<UdpSocket> {
 
 /// Asks `whoami` once, on a connection or socket of its own.
 pub fn ask(ns: &Netns, transport: Transport, target: impl Into<IpAddr>, port: u16) -> Result<Seen> {
-    const LIMIT: Duration = Duration::from_secs(3);
+    const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
     let target = SocketAddr::new(target.into(), port);
     let asked = || -> Result<Seen> {
         let (line, own) = match transport {
             Transport::Tcp => {
-                let mut stream = connect(target, LIMIT)?;
-                stream.set_read_timeout(Some(LIMIT))?;
+                let mut stream = connect(target, RESPONSE_TIMEOUT)?;
+                stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
                 stream.write_all(b"hello\n")?;
                 let mut line = String::new();
                 BufReader::new(&stream).read_line(&mut line)?;
@@ -273,7 +273,7 @@ pub fn ask(ns: &Netns, transport: Transport, target: impl Into<IpAddr>, port: u1
             }
             Transport::Udp => {
                 let socket = datagrams(target)?;
-                socket.set_read_timeout(Some(LIMIT))?;
+                socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
                 socket.send(b"hello")?;
                 let mut datagram = [0; 2048];
                 let length = socket.recv(&mut datagram)?;

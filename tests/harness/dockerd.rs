@@ -8,17 +8,17 @@ use anyhow::{Context as _, Result, bail};
 use nix::sys::signal::Signal;
 
 use crate::process::Proc;
-use crate::topology::{Bed, Plan};
+use crate::topology::{Plan, Testbed};
 
 /// Time for it to start, and to end.
-const LIMIT: Duration = Duration::from_secs(60);
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running engine; it ends, and its containers with it, when this is dropped.
 pub struct Dockerd {
     process: Option<Proc>,
     folder: tempfile::TempDir,
     /// Its machine.
-    pub bed: Bed,
+    pub bed: Testbed,
 }
 
 impl Dockerd {
@@ -27,7 +27,7 @@ impl Dockerd {
     /// # Errors
     /// Debian's docker.io is not installed, or does not start.
     pub fn start() -> Result<Self> {
-        let bed = Bed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })?;
+        let bed = Testbed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })?;
         let folder = tempfile::Builder::new().prefix("mesh-dockerd-").tempdir()?;
         let path = |name: &str| folder.path().join(name).display().to_string();
         std::fs::write(folder.path().join("resolv.conf"), "nameserver 127.0.0.1\noptions timeout:1 attempts:1\n")?;
@@ -41,7 +41,7 @@ impl Dockerd {
         );
         let command = bed.nodes[0].ns.command(["unshare", "--uts", "--mount", "sh", "-c", &script]);
         let mut process = command.spawn().context("docker.io is installed")?;
-        process.wait_line("API listen on", LIMIT)?;
+        process.wait_line("API listen on", DAEMON_TIMEOUT)?;
         Ok(Self { process: Some(process), folder, bed })
     }
 
@@ -69,22 +69,22 @@ impl Dockerd {
 impl Drop for Dockerd {
     fn drop(&mut self) {
         let ended = self.process.take().map(|process| match process.signal(Signal::SIGTERM) {
-            Ok(()) => process.wait(LIMIT).map(drop),
+            Ok(()) => process.wait(DAEMON_TIMEOUT).map(drop),
             Err(error) => bail!(error),
         });
         if let Some(Err(error)) = ended {
-            tell(&format!("dockerd did not end by itself: {error:#}"));
+            report(&format!("dockerd did not end by itself: {error:#}"));
         }
         let path = self.folder.path().display().to_string();
         // Networks of containers are mounted below it.
         let script = format!("for at in $(grep -o ' {path}[^ ]*' /proc/mounts | sort -r); do umount -l $at; done");
         if let Err(error) = std::process::Command::new("sh").args(["-c", &script]).status() {
-            tell(&format!("mounts of dockerd stay below {path}: {error}"));
+            report(&format!("mounts of dockerd stay below {path}: {error}"));
         }
     }
 }
 
 #[expect(clippy::print_stderr, reason = "a destructor cannot fail")]
-fn tell(what: &str) {
+fn report(what: &str) {
     eprintln!("{what}");
 }

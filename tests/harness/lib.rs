@@ -1,27 +1,27 @@
 //! The test bed: network namespaces that stand for machines, real programs in them, and packets
 //! built, captured and described byte by byte.
 //!
-//! It owns everything it makes: names begin with `mesh-t-`, all of it goes when the [`Bed`] is
+//! It owns everything it makes: names begin with `mesh-t-`, all of it goes when the [`Testbed`] is
 //! dropped, and what a killed run leaves behind goes with the next one. It never touches the root
 //! namespace's links, addresses or routes, and knows nothing of the programs under test.
 
-pub mod agreement;
 pub mod api;
 pub mod capture;
+pub mod cli_output;
 pub mod clients;
+pub mod consistency;
 pub mod dockerd;
 pub mod image;
-pub mod load;
+pub mod load_generator;
 mod loaded;
 pub mod meshd;
 pub mod netns;
 pub mod nodes;
-pub mod outcome;
 pub mod packet;
 pub mod pcap;
 pub mod process;
+pub mod prog_test_run;
 mod registry;
-pub mod run;
 pub mod servers;
 pub mod swarm;
 pub mod topology;
@@ -33,7 +33,7 @@ pub use netns::{Netns, Transport};
 pub use packet::{Packet, assert_packet_eq, describe};
 pub use process::{Output, Proc};
 pub use registry::sweep;
-pub use topology::{Bed, Host, KernelVxlan, Plan, Task, TaskPlan, Wire};
+pub use topology::{Host, KernelVxlan, Plan, Task, TaskPlan, Testbed, Wire};
 
 use std::path::PathBuf;
 

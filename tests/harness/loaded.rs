@@ -76,11 +76,11 @@ impl Loaded {
         clear::<u64>(pins, maps::LIVE, backends)?;
         clear::<SchedulerState>(pins, maps::PACE, paces)?;
         // The others are cleared when somebody gets their numbers.
-        let mut tallies: PerCpuArray<MapData, TrafficStats> = opened(pins, maps::TALLIES)?.try_into()?;
+        let mut traffic_stats: PerCpuArray<MapData, TrafficStats> = opened(pins, maps::TALLIES)?.try_into()?;
         let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
         let mut errors: PerCpuArray<MapData, u64> = opened(pins, "ERRORS")?.try_into()?;
         errors.set(0, PerCpuValues::try_from(vec![0; cpus])?, 0)?;
-        Ok(tallies.set(0, PerCpuValues::try_from(vec![TrafficStats::ZERO; cpus])?, 0)?)
+        Ok(traffic_stats.set(0, PerCpuValues::try_from(vec![TrafficStats::ZERO; cpus])?, 0)?)
     }
 }
 

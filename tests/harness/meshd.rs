@@ -19,12 +19,12 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::clients::{Ping, ping};
-use crate::process::{Output, POLL, Proc};
-use crate::topology::{Bed, Host, Plan, Task, TaskPlan};
+use crate::process::{Output, POLL_INTERVAL, Proc};
+use crate::topology::{Host, Plan, Task, TaskPlan, Testbed};
 use crate::{Netns, program};
 
 /// Time for a daemon to start, to take over a file, and to end: much for a kernel that is a program on a busy machine.
-const LIMIT: Duration = Duration::from_secs(180);
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(180);
 /// Network identifier of the tasks' network.
 pub const VNI: u32 = 77;
 /// Its identifier if it is encrypted.
@@ -179,7 +179,7 @@ impl Meshd {
     pub fn start(&mut self) -> Result<()> {
         ensure!(self.process.is_none(), "this meshd is running");
         let mut process = self.spawn()?;
-        process.wait_line("ready", LIMIT)?;
+        process.wait_line("ready", DAEMON_TIMEOUT)?;
         self.process = Some(process);
         Ok(())
     }
@@ -218,7 +218,7 @@ impl Meshd {
     fn end(&mut self, by: Signal) -> Result<Output> {
         let process = self.process.take().context("this meshd is not running")?;
         process.signal(by)?;
-        let output = process.wait(LIMIT)?;
+        let output = process.wait(DAEMON_TIMEOUT)?;
         self.past += &output.stderr;
         Ok(output)
     }
@@ -243,7 +243,7 @@ impl Meshd {
 
     /// Waits for a line of the running daemon's log, and returns it.
     pub fn wait_line(&mut self, needle: &str) -> Result<String> {
-        self.process.as_mut().context("this meshd is not running")?.wait_line(needle, LIMIT)
+        self.process.as_mut().context("this meshd is not running")?.wait_line(needle, DAEMON_TIMEOUT)
     }
 
     /// Gives it another file and waits until that is in force.
@@ -261,10 +261,10 @@ impl Meshd {
 
     /// Waits until something holds of it.
     pub fn wait_until(&self, what: &str, condition: impl Fn(&Self) -> Result<bool>) -> Result<()> {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + DAEMON_TIMEOUT;
         while !condition(self)? {
-            ensure!(Instant::now() < deadline, "meshd did not {what} in {LIMIT:?}; it said:\n{}", self.log()?);
-            std::thread::sleep(POLL);
+            ensure!(Instant::now() < deadline, "meshd did not {what} in {DAEMON_TIMEOUT:?}; it said:\n{}", self.log()?);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -327,7 +327,7 @@ pub struct Cluster {
     /// What was desired at the start.
     pub state: State,
     /// The machines.
-    pub bed: Bed,
+    pub bed: Testbed,
     _ports: Ports,
     _files: TempDir,
 }
@@ -336,7 +336,7 @@ impl Cluster {
     /// Makes the bed, the tasks and the daemons, and waits until they know each other.
     pub fn start(plan: &Plan, state: State, arguments: &[&str]) -> Result<Self> {
         let mut cluster = Self::prepare(plan, state, arguments)?;
-        cluster.meet()?;
+        cluster.resolve_neighbours()?;
         let others = cluster.bed.nodes.len() - 1;
         cluster.on_each(|_, meshd| {
             meshd.start()?;
@@ -347,7 +347,7 @@ impl Cluster {
 
     /// All of it, but no daemon is started.
     pub fn prepare(plan: &Plan, state: State, arguments: &[&str]) -> Result<Self> {
-        let bed = Bed::new(plan)?;
+        let bed = Testbed::new(plan)?;
         let ports = Ports::open(&bed)?;
         let pins = bed.pin_dir("meshd")?;
         let files = tempfile::tempdir()?;
@@ -367,7 +367,7 @@ impl Cluster {
     }
 
     /// Lets the nodes learn each other's link-layer addresses, so that no daemon has to wait.
-    fn meet(&self) -> Result<()> {
+    fn resolve_neighbours(&self) -> Result<()> {
         let once = Ping { count: 1, ..Ping::default() };
         for (index, from) in self.bed.nodes.iter().enumerate() {
             for to in self.bed.nodes.iter().skip(index + 1) {
@@ -452,7 +452,7 @@ pub struct Ports {
 
 impl Ports {
     /// Puts it on all ports of a bed.
-    pub fn open(bed: &Bed) -> Result<Self> {
+    pub fn open(bed: &Testbed) -> Result<Self> {
         // One for all beds: the verifier takes its time.
         static LOADED: Mutex<Option<Ebpf>> = Mutex::new(None);
         let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);

@@ -18,15 +18,15 @@ use crate::image::Image;
 use crate::meshd::{Ports, files_below};
 use crate::process::{Cmd, Output, Proc};
 use crate::registry;
-use crate::topology::{Bed, Host, Plan};
+use crate::topology::{Host, Plan, Testbed};
 use crate::{Netns, api, program};
 
 /// Time for a daemon to start and to end.
-const LIMIT: Duration = Duration::from_secs(30);
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(30);
 /// What a cluster agrees on is seen by a docker command within this time on a busy machine.
-const SETTLED: Duration = Duration::from_secs(60);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between two docker commands that look for something.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// What the recorded docker CLI spoke.
 const API: &str = "1.41";
 
@@ -35,7 +35,7 @@ pub struct Nodes {
     /// Node by node.
     pub nodes: Vec<Node>,
     /// The machines.
-    pub bed: Bed,
+    pub bed: Testbed,
     _ports: Ports,
 }
 
@@ -71,7 +71,7 @@ pub struct Runs {
 
 /// Which way of a link fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     /// Nobody hears the machine.
     Out,
     /// It hears nobody.
@@ -84,11 +84,11 @@ const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 impl Nodes {
     /// Makes the machines, puts an image in each store, and starts the daemons. They are in no swarm.
     pub fn start(plan: &Plan, image: &Image) -> Result<Self> {
-        Self::start_on(Bed::new(plan)?, image, |_| Runs::default())
+        Self::start_on(Testbed::new(plan)?, image, |_| Runs::default())
     }
 
     /// The same on machines that are there; `runs` says what is special about each node, by its number.
-    pub fn start_on(bed: Bed, image: &Image, runs: impl Fn(usize) -> Runs) -> Result<Self> {
+    pub fn start_on(bed: Testbed, image: &Image, runs: impl Fn(usize) -> Runs) -> Result<Self> {
         let ports = Ports::open(&bed)?;
         let (pins, folder) = (bed.pin_dir("nodes")?, bed.folder("nodes")?);
         let archive = folder.join("image.tar");
@@ -154,7 +154,7 @@ impl Nodes {
     pub fn until(&self, what: &str, mut so: impl FnMut(&Self) -> Result<bool>) -> Result<Duration> {
         let begun = Instant::now();
         let mut last = None;
-        while begun.elapsed() < SETTLED {
+        while begun.elapsed() < CONVERGE_TIMEOUT {
             let look = Instant::now();
             match so(self) {
                 Ok(true) => return Ok(begun.elapsed()),
@@ -162,9 +162,9 @@ impl Nodes {
                 Err(error) => last = Some(error),
             }
             // To start a docker command takes a processor about as long as that.
-            std::thread::sleep(LOOK.max(2 * look.elapsed()));
+            std::thread::sleep(POLL_INTERVAL.max(2 * look.elapsed()));
         }
-        let mut told = format!("not within {SETTLED:?}: {what}");
+        let mut told = format!("not within {CONVERGE_TIMEOUT:?}: {what}");
         if let Some(error) = last {
             told += &format!("\nlast error: {error:#}");
         }
@@ -291,7 +291,7 @@ impl Node {
             command = command.env("NO_FAKE_STAT", "1");
         }
         let mut process = command.spawn()?;
-        process.wait_line("ready", LIMIT)?;
+        process.wait_line("ready", DAEMON_TIMEOUT)?;
         self.process = Some(process);
         Ok(())
     }
@@ -328,7 +328,7 @@ impl Node {
     fn end(&mut self, by: Signal) -> Result<Output> {
         let process = self.process.take().with_context(|| format!("{} is not running", self.host.name))?;
         process.signal(by)?;
-        let output = process.wait(LIMIT)?;
+        let output = process.wait(DAEMON_TIMEOUT)?;
         self.past += &output.stderr;
         Ok(output)
     }
@@ -343,7 +343,7 @@ impl Node {
         let spaces = [&self.spaces()?[..], &[self.host.ns.path()]].concat();
         registry::kill_inside(&spaces)?;
         let process = self.process.take().with_context(|| format!("{} is not running", self.host.name))?;
-        self.past += &process.wait(LIMIT)?.stderr;
+        self.past += &process.wait(DAEMON_TIMEOUT)?.stderr;
         Ok(())
     }
 
@@ -353,18 +353,18 @@ impl Node {
     }
 
     /// Pulls the machine's cable.
-    pub fn unplug(&self, bed: &Bed) -> Result<()> {
+    pub fn unplug(&self, bed: &Testbed) -> Result<()> {
         bed.wire.ip(&[format!("link set {} down", self.host.port)])
     }
 
     /// Puts the cable in again.
-    pub fn plug(&self, bed: &Bed) -> Result<()> {
+    pub fn plug(&self, bed: &Testbed) -> Result<()> {
         bed.wire.ip(&[format!("link set {} up", self.host.port)])
     }
 
     /// Has its cable carry frames one way only.
-    pub fn cut(&self, bed: &Bed, way: Way) -> Result<()> {
-        let side = if way == Way::Out { "iifname" } else { "oifname" };
+    pub fn cut(&self, bed: &Testbed, way: Direction) -> Result<()> {
+        let side = if way == Direction::Out { "iifname" } else { "oifname" };
         let chain = "chain bridge cut frames { type filter hook forward priority 0; }";
         let rule =
             format!("add table bridge cut; add {chain}; add rule bridge cut frames {side} {} drop", self.host.port);
@@ -372,12 +372,12 @@ impl Node {
     }
 
     /// All cables carry frames both ways again.
-    pub fn mend(bed: &Bed) -> Result<()> {
+    pub fn heal(bed: &Testbed) -> Result<()> {
         bed.wire.run(["nft", "delete table bridge cut"]).map(drop)
     }
 
     /// Switches the machine off: first its cable, so that nobody hears of it, then everything that runs.
-    pub fn power_off(&mut self, bed: &Bed) -> Result<()> {
+    pub fn power_off(&mut self, bed: &Testbed) -> Result<()> {
         self.unplug(bed)?;
         self.kill_all()
     }

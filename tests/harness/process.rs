@@ -16,10 +16,10 @@ use nix::unistd::Pid;
 use crate::netns::{Netns, Transport};
 
 /// How often a condition of the outside world is looked at again.
-pub(crate) const POLL: Duration = Duration::from_millis(2);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Time limit of a command that sets none.
-const RUN_LIMIT: Duration = Duration::from_secs(60);
+const RUN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A command that has not been started.
 #[derive(Debug)]
@@ -47,7 +47,7 @@ impl Cmd {
     /// A command to run in a namespace, or where the test runs if there is none.
     pub(crate) fn new(netns: Option<Netns>, argv: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Self {
         let argv = argv.into_iter().map(|argument| argument.as_ref().to_owned()).collect();
-        Self { netns, argv, env: Vec::new(), dir: None, input: None, limit: RUN_LIMIT }
+        Self { netns, argv, env: Vec::new(), dir: None, input: None, limit: RUN_TIMEOUT }
     }
 
     /// Adds an environment variable.
@@ -197,7 +197,7 @@ impl Proc {
                 self.text,
                 self.so_far(ExitStatus::default())?
             );
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -217,7 +217,7 @@ impl Proc {
                 "`{}` does not listen on {transport:?} port {port} after {limit:?}",
                 self.text
             );
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -243,7 +243,7 @@ impl Proc {
                 let output = self.so_far(ExitStatus::default())?;
                 bail!("`{}` did not end in {limit:?}; it said:\n{}\n{}", self.text, output.stdout, output.stderr);
             }
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 

@@ -20,7 +20,7 @@ use nix::sys::statfs::{BPF_FS_MAGIC, statfs};
 use nix::unistd::Pid;
 
 use crate::netns::NETNS_DIR;
-use crate::process::POLL;
+use crate::process::POLL_INTERVAL;
 
 const LOCK_DIR: &str = "/run/mesh-test";
 /// Held while the list of beds changes; no bed has this name.
@@ -30,7 +30,7 @@ const BPFFS: &str = "/sys/fs/bpf";
 const FILES: &str = "/var/tmp";
 const PREFIX: &str = "mesh-t-";
 /// Time for killed processes to be gone.
-const KILL_LIMIT: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
@@ -219,7 +219,7 @@ fn remove_groups(folder: &Path) -> Result<()> {
 /// Kills every process whose network namespace is one of these, and waits until none is left.
 pub(crate) fn kill_inside(namespaces: &[PathBuf]) -> Result<()> {
     let inodes = inodes(namespaces);
-    let deadline = Instant::now() + KILL_LIMIT;
+    let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
         let inside = processes_in(&inodes)?;
         if inside.is_empty() {
@@ -230,7 +230,7 @@ pub(crate) fn kill_inside(namespaces: &[PathBuf]) -> Result<()> {
             // It may have ended since; what counts is the next look.
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

@@ -10,7 +10,7 @@ use crate::netns::{Netns, Transport};
 use crate::process::Proc;
 
 /// Time for a server to be ready.
-const READY_LIMIT: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A client that is silent for so long is gone: on a busy machine tests have other things to do for a while.
 const IDLE_MS: &str = "120000";
@@ -27,14 +27,14 @@ pub fn whoami(ns: &Netns, name: &str, port: u16) -> Result<Proc> {
         "--idle-ms".as_ref(),
         IDLE_MS.as_ref(),
     ])?;
-    server.wait_line("listens on port", READY_LIMIT)?;
+    server.wait_line("listens on port", READY_TIMEOUT)?;
     Ok(server)
 }
 
 /// `iperf3 -s`, for one client at a time.
 pub fn iperf3(ns: &Netns, port: u16) -> Result<Proc> {
     let mut server = ns.spawn(["iperf3", "-s", "-p", &port.to_string()])?;
-    server.wait_listening(ns, Transport::Tcp, port, READY_LIMIT)?;
+    server.wait_listening(ns, Transport::Tcp, port, READY_TIMEOUT)?;
     Ok(server)
 }
 
@@ -47,7 +47,7 @@ pub fn nc(ns: &Netns, transport: Transport, port: u16) -> Result<Proc> {
         Transport::Udp => "-lun",
     };
     let mut server = ns.spawn(["nc", flags, "-p", &port_text])?;
-    server.wait_listening(ns, transport, port, READY_LIMIT)?;
+    server.wait_listening(ns, transport, port, READY_TIMEOUT)?;
     Ok(server)
 }
 
@@ -69,7 +69,7 @@ impl Nginx {
         std::fs::write(&config, configuration(dir.path(), port))?;
         let mut process =
             ns.spawn(["nginx".as_ref(), "-c".as_ref(), config.as_os_str(), "-e".as_ref(), "stderr".as_ref()])?;
-        process.wait_listening(ns, Transport::Tcp, port, READY_LIMIT)?;
+        process.wait_listening(ns, Transport::Tcp, port, READY_TIMEOUT)?;
         Ok(Self { process, dir })
     }
 

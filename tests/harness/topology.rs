@@ -58,7 +58,7 @@ impl Default for Plan {
 
 /// Machines on a wire. Everything goes when the last of the bed and its hosts is dropped.
 #[derive(Debug)]
-pub struct Bed {
+pub struct Testbed {
     /// The cluster.
     pub nodes: Vec<Host>,
     /// Machines outside of it.
@@ -158,7 +158,7 @@ const QUIET_IPV6: [(&str, &str); 4] = [
     ("net/ipv6/conf/default/router_solicitations", "0"),
 ];
 
-impl Bed {
+impl Testbed {
     /// Makes what is planned, after removing what killed runs left behind.
     pub fn new(plan: &Plan) -> Result<Self> {
         crate::require_root()?;

@@ -19,7 +19,7 @@ pub const DEVICE: &str = "vpn0";
 /// WireGuard's over Ethernet.
 const MTU: u16 = 1420;
 /// How often a relay looks whether it is to end.
-const LOOK: u16 = 100;
+const POLL_INTERVAL: u16 = 100;
 
 /// `struct ifreq`, as far as `TUNSETIFF` reads it.
 #[repr(C)]
@@ -90,7 +90,7 @@ fn relay(from: &File, to: &File, stop: &AtomicBool) {
     let mut packet = [0; 2048];
     while !stop.load(Ordering::Relaxed) {
         let mut fds = [PollFd::new(from.as_fd(), PollFlags::POLLIN)];
-        if !matches!(poll(&mut fds, PollTimeout::from(LOOK)), Ok(1..)) {
+        if !matches!(poll(&mut fds, PollTimeout::from(POLL_INTERVAL)), Ok(1..)) {
             continue;
         }
         let (mut from, mut to) = (from, to);

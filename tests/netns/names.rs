@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use harness::{Bed, Netns, Plan};
+use harness::{Netns, Plan, Testbed};
 use mesh_daemon::dns::{self, DnsError, Forwarder, Host, NetworkKey, Owner, Resolver, Service, Sockets, View, Zone};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -76,7 +76,7 @@ fn getent(ns: &Netns, what: &str) -> Vec<String> {
 
 #[test]
 fn a_task_resolves_by_its_own_node() {
-    let bed = Bed::new(&Plan { nodes: 2, clients: 0, ..Plan::default() }).unwrap();
+    let bed = Testbed::new(&Plan { nodes: 2, clients: 0, ..Plan::default() }).unwrap();
     let zone = Arc::new(Zone::default());
     zone.put_network(FRONT, "front", vec![]);
     zone.put_network(BACK, "back", vec![]);
@@ -118,7 +118,7 @@ fn resident_kib() -> u64 {
 /// what it takes alone.
 #[test]
 fn a_hundred_tasks_and_ten_thousand_services_take_little_memory() {
-    let bed = Bed::new(&Plan { nodes: 1, clients: 0, ..Plan::default() }).unwrap();
+    let bed = Testbed::new(&Plan { nodes: 1, clients: 0, ..Plan::default() }).unwrap();
     let ns = &bed.nodes[0].ns;
     let before = resident_kib();
     let zone = Arc::new(Zone::default());

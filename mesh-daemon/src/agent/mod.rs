@@ -139,7 +139,7 @@ pub enum Heard {
     /// A manager would like a stream: its number, what for, and where to.
     Invitation(u64, Bytes, Link),
     /// Another program took keys of encrypted networks away: the node should announce another salt.
-    Robbed,
+    KeysFlushed,
 }
 
 /// Why an agent cannot run.
@@ -202,7 +202,7 @@ impl Agent {
         let links = watch::Sender::new(std::collections::BTreeMap::new());
         let shared = Arc::new(shared(&parts, outbox.clone(), Arc::clone(&payloads), links.clone()).await?);
         let mut worker = Worker::new(shared, parts.supervisor.clone()).await?;
-        let (packets, applied, mut robbed) = PacketPath::new(parts.packets.clone(), parts.shown.clone());
+        let (packets, applied, mut keys_flushed) = PacketPath::new(parts.packets.clone(), parts.shown.clone());
         let (told, mut telling) = mpsc::channel(TOLD_QUEUE);
         let mut in_force = InForce::new(applied.clone());
         let session = session(&parts, outbox, applied, told, leader);
@@ -248,7 +248,7 @@ impl Agent {
                 Ok(()) = firewall.changed() => {}
                 () = in_force.changed() => {}
                 // The node is gone: the agent is dropped next.
-                Ok(()) = robbed.changed() => drop(heard.send(Heard::Robbed).await),
+                Ok(()) = keys_flushed.changed() => drop(heard.send(Heard::KeysFlushed).await),
                 () = worker.reap() => {}
                 () = adoption.patience() => {}
                 () = stop.cancelled() => break,

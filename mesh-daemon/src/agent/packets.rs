@@ -35,7 +35,7 @@ pub struct PacketPath {
     config: PacketPathConfig,
     shown: Shown,
     applied: watch::Sender<u64>,
-    robbed: watch::Sender<Option<NonZeroU32>>,
+    keys_flushed: watch::Sender<Option<NonZeroU32>>,
 }
 
 impl PacketPath {
@@ -44,8 +44,8 @@ impl PacketPath {
         config: PacketPathConfig,
         shown: Shown,
     ) -> (Self, watch::Receiver<u64>, watch::Receiver<Option<NonZeroU32>>) {
-        let ((applied, version), (robbed, salt)) = (watch::channel(0), watch::channel(None));
-        (Self { config, shown, applied, robbed }, version, salt)
+        let ((applied, version), (keys_flushed, salt)) = (watch::channel(0), watch::channel(None));
+        (Self { config, shown, applied, keys_flushed }, version, salt)
     }
 
     /// Follows what is wanted until nobody wants anything any more.
@@ -77,8 +77,8 @@ impl PacketPath {
                         }
                     }
                 };
-                let robbed = datapath.as_ref().and_then(Datapath::robbed);
-                self.robbed.send_if_modified(|was| std::mem::replace(was, robbed) != robbed);
+                let keys_flushed = datapath.as_ref().and_then(Datapath::keys_flushed);
+                self.keys_flushed.send_if_modified(|was| std::mem::replace(was, keys_flushed) != keys_flushed);
                 self.shown.put_places(datapath.as_ref().map(Datapath::fill).unwrap_or_default());
                 self.shown.put_path_mtu(datapath.as_ref().and_then(Datapath::path_mtu));
                 failures = if done.is_ok() { 0 } else { failures.saturating_add(1) };

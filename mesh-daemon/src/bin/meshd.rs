@@ -12,7 +12,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 use jiff::Timestamp;
 use mesh_daemon::datapath::attach::TcMode;
 use mesh_daemon::datapath::features::{self, Feature};
-use mesh_daemon::datapath::{Pins, pins, reconcile, standalone};
+use mesh_daemon::datapath::{Pins, file_driver, pins, reconcile};
 use mesh_daemon::node::{self, Remote};
 use mesh_daemon::runtime::oci::{inside, shim};
 use mesh_daemon::{cli, config, memory};
@@ -257,7 +257,7 @@ async fn run(args: Args) -> Result<()> {
     match args.command {
         Command::Datapath { desired: Some(file), tc, status, disable_feature, remove: _ } => {
             features::disable(&disable_feature);
-            Ok(standalone::run(file, pins, tc, seconds, status).await?)
+            Ok(file_driver::run(file, pins, tc, seconds, status).await?)
         }
         Command::Datapath { desired: None, .. } => Ok(reconcile::remove(&pins).await?),
         Command::Node(args) if args.validate => Ok(node::validate(&args.config(pins))?),

@@ -16,7 +16,7 @@ use aya::programs::{LinkOrder, ProgramError, SchedClassifier, TcAttachType, Xdp,
 use serde::Serialize;
 
 use super::features::Feature;
-use super::{Pins, refusal};
+use super::{Pins, xdp_extack};
 
 /// The XDP program of the uplinks.
 pub const UNDERLAY: &str = "underlay";
@@ -101,7 +101,7 @@ pub enum AttachError {
 
 impl AttachError {
     /// Whether the interface is no more.
-    pub(super) fn is_of_none(&self) -> bool {
+    pub(super) fn is_no_device(&self) -> bool {
         matches!(self, Self::Attach { source, .. } if errno(source) == Some(nix::libc::ENODEV))
     }
 }
@@ -150,23 +150,23 @@ pub fn load(ebpf: &mut Ebpf) -> Result<(), AttachError> {
 pub(super) fn load_one(ebpf: &mut Ebpf, name: &'static str) -> Result<(), AttachError> {
     let loaded = if name == UNDERLAY {
         let program = xdp(ebpf)?;
-        again(|| program.load())
+        retry(|| program.load())
     } else {
         let program = classifier(ebpf, name)?;
-        again(|| program.load())
+        retry(|| program.load())
     };
     loaded.map_err(|source| AttachError::Load { program: name, source: Box::new(source) })
 }
 
 /// The verifier stops with EAGAIN when a signal comes in, and each child that ends sends one. libbpf tries five times:
 /// too few beside tasks that come and go.
-fn again(mut load: impl FnMut() -> Result<(), ProgramError>) -> Result<(), ProgramError> {
-    const TRIES: u32 = 20;
+fn retry(mut load: impl FnMut() -> Result<(), ProgramError>) -> Result<(), ProgramError> {
+    const MAX_ATTEMPTS: u32 = 20;
     let interrupted = |error: &ProgramError| match error {
         ProgramError::LoadError { io_error, .. } => io_error.raw_os_error() == Some(nix::libc::EAGAIN),
         _ => false,
     };
-    for _ in 1..TRIES {
+    for _ in 1..MAX_ATTEMPTS {
         match load() {
             Err(error) if interrupted(&error) => {}
             other => return other,
@@ -226,8 +226,8 @@ pub fn uplink_xdp(ebpf: &mut Ebpf, pins: &Pins, target: Target<'_>) -> Result<Up
         Err(error) if matches!(errno(&error), Some(nix::libc::EBUSY | nix::libc::EEXIST)) => {
             return Ok(UplinkMode::Tc("it runs another XDP program".to_owned()));
         }
-        Err(error) if is_of_driver(&error) => {
-            let said = refusal::of_xdp(target.ifindex, program.fd().map_err(attach)?.as_fd());
+        Err(error) if is_driver_error(&error) => {
+            let said = xdp_extack::of_xdp(target.ifindex, program.fd().map_err(attach)?.as_fd());
             return Ok(UplinkMode::Tc(said.unwrap_or_else(|| root(&error))));
         }
         Err(error) => return Err(attach(error)),
@@ -343,7 +343,7 @@ fn errno(error: &ProgramError) -> Option<i32> {
 
 /// Is it the driver that refuses? It has no native XDP, or none for an interface that is set like this, and each driver
 /// has numbers of its own for that. These are the kernel's.
-fn is_of_driver(error: &ProgramError) -> bool {
+fn is_driver_error(error: &ProgramError) -> bool {
     use nix::libc::{ENODEV, EPERM};
     errno(error).is_some_and(|errno| ![ENODEV, EPERM].contains(&errno))
 }

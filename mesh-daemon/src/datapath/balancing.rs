@@ -27,7 +27,7 @@ pub enum Balancing {
 /// What Swarm's own balancer and others keep a client for: three hours.
 const AFFINITY_SECONDS: u32 = 10_800;
 /// A week.
-const LONGEST_AFFINITY: u32 = 604_800;
+const MAX_AFFINITY_SECONDS: u32 = 604_800;
 /// So that a share is no rounding error of the largest table.
 const HEAVIEST: u32 = 256;
 
@@ -74,9 +74,9 @@ pub(super) fn check_service(service: &Service) -> Result<(), Problem> {
     }
     match (service.affinity_seconds, service.balancing) {
         (None, _) => {}
-        (Some(seconds), Balancing::Client) if (1..=LONGEST_AFFINITY).contains(&seconds) => {}
+        (Some(seconds), Balancing::Client) if (1..=MAX_AFFINITY_SECONDS).contains(&seconds) => {}
         (Some(seconds), Balancing::Client) => {
-            return Err(("affinity_seconds", format!("{seconds} is not in 1..{LONGEST_AFFINITY}")));
+            return Err(("affinity_seconds", format!("{seconds} is not in 1..{MAX_AFFINITY_SECONDS}")));
         }
         (Some(_), _) => return Err(("affinity_seconds", "needs balancing = \"client\"".to_owned())),
     }

@@ -24,7 +24,7 @@ pub struct Desired {
     #[serde(default)]
     pub version: u64,
     /// The node this is for.
-    pub node: ThisNode,
+    pub node: LocalNode,
     /// The other member nodes.
     #[serde(default)]
     pub nodes: Vec<Member>,
@@ -42,7 +42,7 @@ pub struct Desired {
 /// The node the state is for.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ThisNode {
+pub struct LocalNode {
     /// Its name; endpoints refer to it.
     pub name: String,
     /// Interfaces that lead to other nodes and to clients.
@@ -110,7 +110,7 @@ impl PortRange {
     }
 }
 
-impl ThisNode {
+impl LocalNode {
     /// The address of a family that others see flows of this node come from.
     pub fn own_address(&self, v4: bool) -> Option<IpAddr> {
         self.published_on().iter().copied().find(|ip| ip.is_ipv4() == v4)
@@ -256,7 +256,7 @@ fn default_mtu() -> u32 {
 /// Something wrong in a desired state, and where.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{section}{}.{field}: {problem}", index.map(|i| format!("[{i}]")).unwrap_or_default())]
-pub struct Wrong {
+pub struct InvalidDesired {
     /// The list, or `node`.
     pub section: &'static str,
     /// Position in the list.
@@ -272,7 +272,7 @@ impl Desired {
     ///
     /// # Errors
     /// The first thing wrong, with its place.
-    pub fn check(&self) -> Result<(), Wrong> {
+    pub fn check(&self) -> Result<(), InvalidDesired> {
         self.check_nodes()?;
         self.check_networks()?;
         self.check_services()?;
@@ -280,13 +280,13 @@ impl Desired {
     }
 
     /// Takes out what names something that is not there: a wrong entry costs nothing but itself. Says what went, and why.
-    pub fn sift(&mut self) -> Vec<Wrong> {
+    pub fn sift(&mut self) -> Vec<InvalidDesired> {
         let Self { node, nodes, networks, services, endpoints, .. } = self;
         let mut gone = Vec::new();
         let mut stays = |section, checked: Result<(), (&'static str, String)>| match checked {
             Ok(()) => true,
             Err((field, problem)) => {
-                gone.push(Wrong { section, index: None, field, problem });
+                gone.push(InvalidDesired { section, index: None, field, problem });
                 false
             }
         };
@@ -297,8 +297,9 @@ impl Desired {
         gone
     }
 
-    fn check_nodes(&self) -> Result<(), Wrong> {
-        let node = |field, problem: &str| Wrong { section: "node", index: None, field, problem: problem.to_owned() };
+    fn check_nodes(&self) -> Result<(), InvalidDesired> {
+        let node =
+            |field, problem: &str| InvalidDesired { section: "node", index: None, field, problem: problem.to_owned() };
         if self.node.uplinks.is_empty() {
             return Err(node("uplinks", "names no interface"));
         }
@@ -317,7 +318,7 @@ impl Desired {
         let mut names = BTreeSet::from([self.node.name.as_str()]);
         let mut vteps = BTreeSet::from([self.node.vtep]);
         for (index, member) in self.nodes.iter().enumerate() {
-            let wrong = |field, problem| Wrong { section: "nodes", index: Some(index), field, problem };
+            let wrong = |field, problem| InvalidDesired { section: "nodes", index: Some(index), field, problem };
             if !names.insert(&member.name) {
                 return Err(wrong("name", format!("{:?} is the name of another node too", member.name)));
             }
@@ -334,11 +335,11 @@ impl Desired {
         Ok(())
     }
 
-    fn check_networks(&self) -> Result<(), Wrong> {
+    fn check_networks(&self) -> Result<(), InvalidDesired> {
         limit("networks", self.networks.len(), limits::NETWORKS)?;
         let (mut names, mut vnis) = (BTreeSet::new(), BTreeSet::new());
         for (index, network) in self.networks.iter().enumerate() {
-            let wrong = |field, problem| Wrong { section: "networks", index: Some(index), field, problem };
+            let wrong = |field, problem| InvalidDesired { section: "networks", index: Some(index), field, problem };
             if !names.insert(&network.name) {
                 return Err(wrong("name", format!("{:?} is the name of another network too", network.name)));
             }
@@ -356,11 +357,11 @@ impl Desired {
         Ok(())
     }
 
-    fn check_services(&self) -> Result<(), Wrong> {
+    fn check_services(&self) -> Result<(), InvalidDesired> {
         let known = Known::of(&self.node, &self.nodes, &self.networks, &[]);
         let (mut names, mut vips, mut ports) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for (index, service) in self.services.iter().enumerate() {
-            let wrong = |field, problem| Wrong { section: "services", index: Some(index), field, problem };
+            let wrong = |field, problem| InvalidDesired { section: "services", index: Some(index), field, problem };
             if !names.insert(&service.name) {
                 return Err(wrong("name", format!("{:?} is the name of another service too", service.name)));
             }
@@ -377,7 +378,7 @@ impl Desired {
             }
         }
         for (index, endpoint) in self.endpoints.iter().enumerate() {
-            let wrong = |problem| Wrong { section: "endpoints", index: Some(index), field: "ports", problem };
+            let wrong = |problem| InvalidDesired { section: "endpoints", index: Some(index), field: "ports", problem };
             if !endpoint.ports.is_empty() && endpoint.node != self.node.name {
                 return Err(wrong("only tasks of this node have ports of their own".to_owned()));
             }
@@ -387,7 +388,7 @@ impl Desired {
         let all = all.chain(self.endpoints.iter().flat_map(|endpoint| &endpoint.ports));
         // Old and new lists stand side by side while one takes the place of the other.
         let firewall = self.node.ban.len() + self.node.admit.len();
-        limit("services", firewall + all.map(Port::guests).sum::<usize>(), limits::GUESTS / 2)?;
+        limit("services", firewall + all.map(Port::acl_entries).sum::<usize>(), limits::GUESTS / 2)?;
         let keys = vips.len() + ports.len() * (self.node.published_on().len() + 2);
         limit("services", keys, limits::SERVICES)
     }
@@ -403,13 +404,13 @@ impl Desired {
         Ok(())
     }
 
-    fn check_endpoints(&self) -> Result<(), Wrong> {
+    fn check_endpoints(&self) -> Result<(), InvalidDesired> {
         limit("endpoints", self.endpoints.len(), limits::ENDPOINTS)?;
         let known = Known::of(&self.node, &self.nodes, &self.networks, &self.services);
         let (mut published, mut of_service) = (BTreeSet::new(), BTreeMap::new());
         let (mut macs, mut addresses, mut links) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for (index, endpoint) in self.endpoints.iter().enumerate() {
-            let wrong = |field, problem| Wrong { section: "endpoints", index: Some(index), field, problem };
+            let wrong = |field, problem| InvalidDesired { section: "endpoints", index: Some(index), field, problem };
             known.check(endpoint).map_err(|(field, problem)| wrong(field, problem))?;
             let (network, is_here) = (endpoint.network.as_str(), endpoint.node == self.node.name);
             match (&endpoint.link, is_here) {
@@ -453,7 +454,7 @@ struct Known<'a> {
 }
 
 impl<'a> Known<'a> {
-    fn of(node: &'a ThisNode, nodes: &'a [Member], networks: &'a [Network], services: &'a [Service]) -> Self {
+    fn of(node: &'a LocalNode, nodes: &'a [Member], networks: &'a [Network], services: &'a [Service]) -> Self {
         Self {
             nodes: nodes.iter().map(|member| member.name.as_str()).chain([node.name.as_str()]).collect(),
             networks: networks.iter().map(|network| network.name.as_str()).collect(),
@@ -502,11 +503,16 @@ fn check_addresses<'a>(endpoint: &'a Endpoint, seen: &mut BTreeSet<(&'a str, IpA
     Ok(())
 }
 
-fn limit(section: &'static str, count: usize, limit: u32) -> Result<(), Wrong> {
+fn limit(section: &'static str, count: usize, limit: u32) -> Result<(), InvalidDesired> {
     if count <= limit as usize {
         return Ok(());
     }
-    Err(Wrong { section, index: None, field: "length", problem: format!("{count} are more than the limit of {limit}") })
+    Err(InvalidDesired {
+        section,
+        index: None,
+        field: "length",
+        problem: format!("{count} are more than the limit of {limit}"),
+    })
 }
 
 /// An address as keys hold it.

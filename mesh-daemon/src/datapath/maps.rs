@@ -20,8 +20,8 @@ use mesh_common::service::{AclKey, Backend, MIN_SLOT_RANGE, SchedulerState, Serv
 use mesh_common::stats::{StatsLabel, TrafficStats};
 
 use super::Pins;
-use super::kinds::{Bits, Cell, Regions, Table, Visit};
-use super::seeing::tallies::Counted;
+use super::map_types::{LpmKey, MapValue, SlotRanges, Table, Visit};
+use super::observability::stats::LabelledStats;
 use super::tables::{Change, Edit, Tables, for_each_table};
 
 /// The maps of what is counted.
@@ -114,9 +114,9 @@ fn full(source: &MapError, capacity: u32) -> String {
 /// The element type of a table of this kind.
 macro_rules! handle {
     (Array<$key:ty, $value:ty>) => { Array<MapData, $value> };
-    (Regions<$key:ty, $value:ty>) => { Regions };
+    (SlotRanges<$key:ty, $value:ty>) => { SlotRanges };
     (Hash<$key:ty, $value:ty>) => { HashMap<MapData, $key, $value> };
-    (Trie<$key:ty, $value:ty>) => { LpmTrie<MapData, <$key as Bits>::Data, $value> };
+    (Trie<$key:ty, $value:ty>) => { LpmTrie<MapData, <$key as LpmKey>::Data, $value> };
 }
 
 macro_rules! define {
@@ -130,7 +130,7 @@ macro_rules! define {
             pace: Array<MapData, SchedulerState>,
             counters: PerCpuArray<MapData, u64>,
             drops: PerCpuArray<MapData, u64>,
-            tallies: PerCpuArray<MapData, TrafficStats>,
+            traffic_stats: PerCpuArray<MapData, TrafficStats>,
         }
 
         /// The names of all maps that can be printed.
@@ -149,7 +149,7 @@ macro_rules! define {
                     pace: typed(take(PACE)?, PACE)?,
                     counters: typed(take(COUNTERS)?, COUNTERS)?,
                     drops: typed(take(DROPS)?, DROPS)?,
-                    tallies: typed(take(TALLIES)?, TALLIES)?,
+                    traffic_stats: typed(take(TALLIES)?, TALLIES)?,
                 })
             }
 
@@ -182,7 +182,7 @@ macro_rules! define {
             /// The kernel refused it; the map is as it was.
             fn apply(&mut self, change: Change) -> Result<(), MapsError> {
                 if let Change::Labels(Edit::Put(number, _)) = &change {
-                    self.clear_tally(*number)?; // what is there was counted for somebody else
+                    self.clear_stats(*number)?; // what is there was counted for somebody else
                 }
                 match change {
                     $(
@@ -201,8 +201,8 @@ macro_rules! define {
             pub fn dump(&self, name: &str, visit: Visit<'_>) -> Result<(), MapsError> {
                 match name {
                     FLOWS => self.dump_flows(visit)?,
-                    TALLIES => for row in self.tallies()? {
-                        visit(&Cell("number", &row.number), &row);
+                    TALLIES => for row in self.traffic_stats()? {
+                        visit(&MapValue("number", &row.number), &row);
                     },
                     LIVE => self.dump_live(visit)?,
                     PACE => Table::dump(&self.pace, visit).map_err(|source| MapsError::Read { name: PACE, source })?,
@@ -270,7 +270,7 @@ impl Maps {
 
     fn dump_flows(&self, visit: Visit<'_>) -> Result<(), MapsError> {
         for (place, flow) in self.flows()? {
-            visit(&Cell("index", &place), &flow);
+            visit(&MapValue("index", &place), &flow);
         }
         Ok(())
     }
@@ -290,7 +290,7 @@ impl Maps {
     ///
     /// # Errors
     /// The map cannot be read or written.
-    pub fn remember(&mut self, flows: Vec<Flow>) -> Result<usize, MapsError> {
+    pub fn insert_flows(&mut self, flows: Vec<Flow>) -> Result<usize, MapsError> {
         let capacity = self.flows.len();
         let mut by_set = BTreeMap::<u32, Vec<Flow>>::new();
         for flow in flows {
@@ -322,7 +322,7 @@ impl Maps {
             of_backend.connections += u64::from(is_live(flow));
         }
         for (backend, busy) in &busy {
-            visit(&Cell("backend", backend), busy);
+            visit(&MapValue("backend", backend), busy);
         }
         Ok(())
     }
@@ -362,12 +362,12 @@ impl Maps {
         Ok(flows)
     }
 
-    fn clear_tally(&mut self, number: u32) -> Result<(), MapsError> {
-        let write = |source| MapsError::Write { name: TALLIES, capacity: self.tallies.len(), source };
+    fn clear_stats(&mut self, number: u32) -> Result<(), MapsError> {
+        let write = |source| MapsError::Write { name: TALLIES, capacity: self.traffic_stats.len(), source };
         let cpus = aya::util::nr_cpus().map_err(|(_, error)| write(error.into()))?;
         let values = PerCpuValues::try_from(vec![TrafficStats::ZERO; cpus]).map_err(|error| write(error.into()))?;
-        let capacity = self.tallies.len();
-        self.tallies.set(number, values, 0).map_err(|source| MapsError::Write { name: TALLIES, capacity, source })
+        let capacity = self.traffic_stats.len();
+        self.traffic_stats.set(number, values, 0).map_err(|source| MapsError::Write { name: TALLIES, capacity, source })
     }
 
     /// What was counted for each service and each task of this node, over all CPUs; number 0 is of
@@ -375,12 +375,13 @@ impl Maps {
     ///
     /// # Errors
     /// A map cannot be read.
-    pub fn tallies(&self) -> Result<Vec<Counted>, MapsError> {
+    pub fn traffic_stats(&self) -> Result<Vec<LabelledStats>, MapsError> {
         let labels = Table::read(&self.labels).map_err(|source| MapsError::Read { name: "LABELS", source })?;
         let rest = [(0, StatsLabel::ZERO)];
         let rows = rest.into_iter().chain(labels).map(|(number, label)| {
-            let values = self.tallies.get(&number, 0).map_err(|source| MapsError::Read { name: TALLIES, source })?;
-            Ok(Counted::sum(number, label, values.iter()))
+            let values =
+                self.traffic_stats.get(&number, 0).map_err(|source| MapsError::Read { name: TALLIES, source })?;
+            Ok(LabelledStats::sum(number, label, values.iter()))
         });
         rows.collect()
     }
@@ -420,14 +421,14 @@ fn copy<V: Pod + Default + PartialEq>(
 }
 
 /// What a watcher needs: its switch, and its buffers.
-pub struct WatchMaps {
+pub struct EventMaps {
     /// The switches of all watchers.
     pub switches: Array<MapData, EventConfig>,
     /// The buffers of this one.
     pub buffers: PerfEventArray<MapData>,
 }
 
-impl WatchMaps {
+impl EventMaps {
     /// Opens what a daemon pinned, for one of [`consumer`].
     ///
     /// # Errors
@@ -454,8 +455,8 @@ impl WatchMaps {
 pub(super) fn take_path_mtus(ebpf: &mut Ebpf) -> Result<BTreeMap<Addr, u32>, MapsError> {
     let map = ebpf.map_mut(PATH_MTUS).ok_or(MapsError::Missing(PATH_MTUS))?;
     let taken = HashMap::<_, Addr, u32>::try_from(map).and_then(|mut map| {
-        let told: BTreeMap<_, _> = map.iter().collect::<Result<_, _>>()?;
-        told.keys().try_for_each(|vtep| map.remove(vtep)).map(|()| told)
+        let report: BTreeMap<_, _> = map.iter().collect::<Result<_, _>>()?;
+        report.keys().try_for_each(|vtep| map.remove(vtep)).map(|()| report)
     });
     taken.map_err(|source| MapsError::Read { name: PATH_MTUS, source })
 }

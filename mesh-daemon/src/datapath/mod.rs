@@ -7,7 +7,6 @@
 //!
 //! It has never heard of Raft, tasks or Docker.
 
-pub mod anchor;
 pub mod attach;
 pub mod balancing;
 mod clsact;
@@ -16,31 +15,32 @@ pub mod esp;
 pub mod ethtool;
 pub mod facts;
 pub mod features;
-pub mod file;
-mod kinds;
+pub mod file_driver;
+pub mod gro_device;
 mod legacy;
 pub mod loader;
 mod loopback;
 pub mod maglev;
+mod map_types;
 pub mod maps;
 pub mod names;
+pub mod observability;
 pub mod pins;
 mod pmtu;
 pub mod port;
 pub mod preflight;
 pub mod reconcile;
-mod refusal;
 pub mod render;
 mod reserved;
 pub mod routes;
-pub mod seeing;
 pub mod sockets;
-pub mod standalone;
 pub mod status;
 pub mod subnet;
 mod sys;
 pub mod tables;
+pub mod toml_file;
 mod xdp;
+mod xdp_extack;
 
 pub use desired::Desired;
 pub use mesh_common::addr::Mac;

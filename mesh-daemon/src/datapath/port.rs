@@ -105,7 +105,7 @@ impl Port {
     }
 
     /// How many prefixes its list takes.
-    pub(super) fn guests(&self) -> usize {
+    pub(super) fn acl_entries(&self) -> usize {
         let named = self.allow.len() + self.deny.len();
         if named == 0 { 0 } else { named + 1 }
     }

@@ -8,12 +8,12 @@ use mesh_common::flow::{Flow, SERVICE_ENTRY, state};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use super::anchor::Anchor;
 use super::attach::{self, AttachError, Target, TcMode, UplinkMode};
 use super::balancing::Balancing;
 use super::desired::Desired;
 use super::esp::{self, Esp, EspError};
 use super::facts::{Facts, FactsError, Interface, Observer};
+use super::gro_device::GroDevice;
 use super::legacy::Legacy;
 use super::loader::{self, LoadError};
 use super::loopback;
@@ -21,8 +21,8 @@ use super::maps::{self, Maps, MapsError};
 use super::names;
 use super::pins::Pins;
 use super::pmtu::PathMtus;
-use super::preflight::{Host, Unfit};
-use super::render::{Waiting, render};
+use super::preflight::{Host, PreflightError};
+use super::render::{Unresolved, render};
 use super::reserved::Reserved;
 use super::status::{self, Drains, Status};
 use super::tables::{Tables, plan};
@@ -35,7 +35,7 @@ use crate::report::chain;
 pub enum DatapathError {
     /// The host lacks something.
     #[error(transparent)]
-    Unfit(#[from] Unfit),
+    Preflight(#[from] PreflightError),
     /// An uplink does not exist.
     #[error("uplink {name} does not exist; the interfaces here are {}", present.join(", "))]
     NoUplink {
@@ -79,7 +79,7 @@ pub struct Datapath {
     reserved: Reserved,
     /// Of what the maps were made, if the same would make them as they are.
     settled: Option<(Desired, Facts)>,
-    waiting: Vec<Waiting>,
+    waiting: Vec<Unresolved>,
     /// Programs on interfaces, by this daemon, and the MTU that the interface had: XDP may take other frames with another.
     attached: BTreeMap<(&'static str, u32), u32>,
     /// The uplinks of the state in force.
@@ -89,7 +89,7 @@ pub struct Datapath {
     xdp_ruled_out: BTreeMap<u32, &'static str>,
     /// Cards on whose clsact qdisc our filters were seen.
     on_clsact: BTreeSet<u32>,
-    anchor: Anchor,
+    gro_device: GroDevice,
     path_mtus: PathMtus,
     /// The programs on interfaces that were wanted when superfluous ones were last removed.
     in_force: BTreeSet<(&'static str, u32)>,
@@ -101,7 +101,7 @@ pub struct Datapath {
 }
 
 /// In how many passes the programs' own counts of connections, which miss some ends, are made good.
-const RECOUNT: u32 = 10;
+const RECOUNT_PASSES: u32 = 10;
 
 /// Tells the time, in seconds since 1970.
 pub type Clock = fn() -> u64;
@@ -113,9 +113,9 @@ impl Datapath {
     /// # Errors
     /// The host is unfit, an uplink is missing, or the kernel refuses something.
     pub async fn start(pins: Pins, tc: TcMode, clock: Clock, desired: &Desired) -> Result<Self, DatapathError> {
-        Host::look(pins.root()).check(pins.root())?;
+        Host::inspect(pins.root()).check(pins.root())?;
         let mut observer = Observer::open()?;
-        let facts = observer.look(desired).await?;
+        let facts = observer.read(desired).await?;
         check_uplinks(desired, &facts)?;
         let fresh = !pins.root().exists();
         let result = Self::load(pins.clone(), tc, clock, observer, desired, &facts).await;
@@ -154,7 +154,7 @@ impl Datapath {
             xdp_refused: BTreeSet::new(),
             xdp_ruled_out: BTreeMap::new(),
             on_clsact: BTreeSet::new(),
-            anchor: Anchor::default(),
+            gro_device: GroDevice::default(),
             path_mtus: PathMtus::default(),
             in_force: BTreeSet::new(),
             recount_in: 0,
@@ -179,7 +179,7 @@ impl Datapath {
     /// # Errors
     /// The kernel refuses something. What was done until then stays; the next call goes on from it.
     pub async fn reconcile(&mut self, desired: &Desired) -> Result<(), DatapathError> {
-        let mut facts = self.observer.look(desired).await?;
+        let mut facts = self.observer.read(desired).await?;
         if self.uplinks != desired.node.uplinks {
             check_uplinks(desired, &facts)?;
             self.uplinks.clone_from(&desired.node.uplinks);
@@ -202,20 +202,20 @@ impl Datapath {
         }
         waiting.extend(self.esp.follow(self.observer.handle(), desired, facts).await);
         self.report(waiting);
-        self.anchor.follow(self.observer.handle(), facts, &desired.node).await;
+        self.gro_device.follow(self.observer.handle(), facts, &desired.node).await;
         self.reserved.keep(&self.tables);
         // Programs of another version go on making flows until they are replaced.
         self.inherit()?;
         self.attach(desired, facts).await?;
         self.inherit()?;
-        self.tell(desired, facts, now)
+        self.publish_status(desired, facts, now)
     }
 
     /// Remembers what the programs of another version know and these do not.
     fn inherit(&mut self) -> Result<(), DatapathError> {
         match self.legacy.as_ref().map(Legacy::flows) {
             Some(Ok(flows)) => {
-                let (known, lost) = (flows.len(), self.maps.remember(flows)?);
+                let (known, lost) = (flows.len(), self.maps.insert_flows(flows)?);
                 info!(known, lost, "flows of another version");
             }
             Some(Err(error)) => warn!(error = chain(&error), "flows of another version are not taken over"),
@@ -225,7 +225,7 @@ impl Datapath {
     }
 
     /// Makes the maps as desired; says what they wait for.
-    fn write(&mut self, desired: &Desired, facts: &Facts, now: u64) -> Result<Vec<Waiting>, DatapathError> {
+    fn write(&mut self, desired: &Desired, facts: &Facts, now: u64) -> Result<Vec<Unresolved>, DatapathError> {
         let (tables, waiting) = render(&status::at(desired, now), facts, self.maps.flow_sets(), &self.tables);
         let changes = plan(&self.tables, &tables);
         if !changes.is_empty() {
@@ -237,10 +237,10 @@ impl Datapath {
     }
 
     /// Says what is in force now, and how drains are doing.
-    fn tell(&mut self, desired: &Desired, facts: &Facts, now: u64) -> Result<(), DatapathError> {
+    fn publish_status(&mut self, desired: &Desired, facts: &Facts, now: u64) -> Result<(), DatapathError> {
         let counts = desired.services.iter().any(|service| service.balancing == Balancing::LeastConnections);
         let recount = counts && self.recount_in == 0;
-        self.recount_in = if recount { RECOUNT } else { self.recount_in.saturating_sub(1) };
+        self.recount_in = if recount { RECOUNT_PASSES } else { self.recount_in.saturating_sub(1) };
         let mut flows = Vec::new();
         if recount || Drains::any(desired) {
             flows = self.maps.flows()?.into_iter().map(|(_, flow)| flow).collect();
@@ -248,8 +248,8 @@ impl Datapath {
         if recount {
             self.recount(&flows)?;
         }
-        let draining = self.drains.look(desired, facts, now, &flows);
-        let waiting = self.waiting.iter().map(Waiting::to_string).collect();
+        let draining = self.drains.poll(desired, facts, now, &flows);
+        let waiting = self.waiting.iter().map(Unresolved::to_string).collect();
         let new = Status { version: desired.version, waiting, draining };
         self.status.send_if_modified(|status| {
             let is_new = *status != new;
@@ -315,12 +315,12 @@ impl Datapath {
                 self.attach_one(program, target(attach::LOOPBACK, interface))?;
             }
         }
-        self.miss_filters().await;
+        self.detect_lost_filters().await;
         self.detach(facts, &wanted).await
     }
 
     /// Scripts that shape traffic begin by removing a card's qdiscs, and our filters go with them.
-    async fn miss_filters(&mut self) {
+    async fn detect_lost_filters(&mut self) {
         let cards = self
             .attached
             .keys()
@@ -373,13 +373,13 @@ impl Datapath {
         let Err(error) = result else { return Ok(()) };
         self.attached.remove(&(program, target.ifindex));
         // Its task has ended since the interfaces were looked at: the next pass knows.
-        if error.is_of_none() { Ok(()) } else { Err(error.into()) }
+        if error.is_no_device() { Ok(()) } else { Err(error.into()) }
     }
 
-    fn report(&mut self, waiting: Vec<Waiting>) {
+    fn report(&mut self, waiting: Vec<Unresolved>) {
         for news in waiting.iter().filter(|item| !self.waiting.contains(item)) {
             match news {
-                Waiting::Routes { .. } => warn!("{news}; tasks take shorter ones instead"),
+                Unresolved::Routes { .. } => warn!("{news}; tasks take shorter ones instead"),
                 _ => warn!("{news}; its traffic is dropped until then"),
             }
         }
@@ -392,12 +392,12 @@ impl Datapath {
     }
 
     /// The salt whose keys another program took away: the node needs another.
-    pub fn robbed(&self) -> Option<NonZeroU32> {
-        self.esp.robbed
+    pub fn keys_flushed(&self) -> Option<NonZeroU32> {
+        self.esp.keys_flushed
     }
 
     /// What should be and is not yet.
-    pub fn waiting(&self) -> &[Waiting] {
+    pub fn waiting(&self) -> &[Unresolved] {
         &self.waiting
     }
 
@@ -423,9 +423,9 @@ impl Datapath {
 /// Something could not be removed.
 pub async fn remove(pins: &Pins) -> Result<(), DatapathError> {
     let observer = Observer::open()?;
-    let facts = observer.look_at_interfaces().await?;
+    let facts = observer.read_interfaces().await?;
     observer.clear_clsact(&facts, &BTreeSet::new()).await?;
-    observer.remove_anchor(&facts).await?;
+    observer.remove_gro_device(&facts).await?;
     esp::remove(observer.handle(), &facts).await?;
     loopback::close(&pins.memory());
     // Of another version's maps nothing is known.

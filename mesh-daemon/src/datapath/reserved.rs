@@ -34,23 +34,23 @@ impl Reserved {
     pub(super) fn follow(&mut self, tables: &Tables) {
         let ports = wanted(tables);
         if ports != self.ports {
-            self.become_these(ports);
+            self.replace_with(ports);
         }
     }
 
     /// Reserves anew if somebody has changed the settings.
     pub(super) fn keep(&mut self, tables: &Tables) {
         if self.left != Some((read(SYSCTL), ephemeral())) {
-            self.become_these(wanted(tables));
+            self.replace_with(wanted(tables));
         }
     }
 
     /// Gives all back.
     pub(super) fn end(mut self) {
-        self.become_these(BTreeSet::new());
+        self.replace_with(BTreeSet::new());
     }
 
-    fn become_these(&mut self, ports: BTreeSet<u16>) {
+    fn replace_with(&mut self, ports: BTreeSet<u16>) {
         let before = read(SYSCTL);
         let now = changed(&before, &self.ports, &ports);
         if now != before.trim()
@@ -64,17 +64,17 @@ impl Reserved {
 
 fn wanted(tables: &Tables) -> BTreeSet<u16> {
     let published = tables.services.keys().map(|key| u16::from_be_bytes(key.port)).filter(|port| *port != 0);
-    let lent = tables.config.get(&0).map(|config| PortRange {
+    let snat = tables.config.get(&0).map(|config| PortRange {
         first: config.snat_port_first,
         last: config.snat_port_first.saturating_add(config.ports.saturating_sub(1)),
     });
-    let shared = lent.zip(ephemeral()).and_then(|(lent, ephemeral)| spared(lent, ephemeral));
+    let shared = snat.zip(ephemeral()).and_then(|(snat, ephemeral)| snat_overlap(snat, ephemeral));
     published.chain(shared.into_iter().flat_map(|range| range.first..=range.last)).collect()
 }
 
 /// The ports that are lent and ephemeral, unless the host would lose most of its own with them.
-fn spared(lent: PortRange, ephemeral: PortRange) -> Option<PortRange> {
-    let both = PortRange { first: lent.first.max(ephemeral.first), last: lent.last.min(ephemeral.last) };
+fn snat_overlap(snat: PortRange, ephemeral: PortRange) -> Option<PortRange> {
+    let both = PortRange { first: snat.first.max(ephemeral.first), last: snat.last.min(ephemeral.last) };
     (both.first <= both.last && both.count() <= ephemeral.count() / 2).then_some(both)
 }
 
@@ -128,7 +128,10 @@ mod tests {
         for (ephemeral, expected) in
             [("32768-60999", ""), ("1024-65535", "61000-65535"), ("15000-65000", "61000-65000"), ("60000-65535", "")]
         {
-            assert_eq!(spared(PortRange::default(), PortRange::read(ephemeral).unwrap()), PortRange::read(expected));
+            assert_eq!(
+                snat_overlap(PortRange::default(), PortRange::read(ephemeral).unwrap()),
+                PortRange::read(expected)
+            );
         }
     }
 

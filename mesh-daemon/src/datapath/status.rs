@@ -72,7 +72,7 @@ impl Drains {
     }
 
     /// How each of them is doing; `flows` is what the node remembers.
-    pub(super) fn look(&mut self, desired: &Desired, facts: &Facts, now: u64, flows: &[Flow]) -> Vec<Draining> {
+    pub(super) fn poll(&mut self, desired: &Desired, facts: &Facts, now: u64, flows: &[Flow]) -> Vec<Draining> {
         let mut connections: BTreeMap<u32, u64> = BTreeMap::new();
         // Those of the task itself to the outside are nothing that the service waits for.
         let is_of_service =

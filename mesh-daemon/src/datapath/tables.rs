@@ -26,7 +26,7 @@ pub struct Shape {
 
 /// What of a table's value lies in one element of the map.
 macro_rules! element {
-    (Regions<$key:ty, $value:ty>) => {
+    (SlotRanges<$key:ty, $value:ty>) => {
         Slot
     };
     ($kind:ident<$key:ty, $value:ty>) => {
@@ -46,7 +46,7 @@ pub enum Edit<K, V> {
 /// Calls `$then!` with the list of configuration maps: variant, field, kind, key, value, kernel
 /// name, capacity.
 ///
-/// `Regions` is an array of which runs of elements, one a service, are written as one; `Trie` finds the longest
+/// `SlotRanges` is an array of which runs of elements, one a service, are written as one; `Trie` finds the longest
 /// prefix.
 ///
 /// The order is the order of writing: what others refer to comes first. Removal goes backwards.
@@ -57,8 +57,8 @@ macro_rules! for_each_table {
             (Vteps, vteps, Hash<VtepKey, u32>, "VTEPS", mesh_common::limits::NODES),
             (Labels, labels, Array<u32, StatsLabel>, "LABELS", mesh_common::limits::TALLIES),
             (Backends, backends, Array<u32, Backend>, "BACKENDS", mesh_common::limits::BACKENDS),
-            (Slots, slots, Regions<u32, Vec<Slot>>, "SLOTS", mesh_common::limits::SLOTS),
-            (Guests, guests, Trie<AclKey, u32>, "GUESTS", mesh_common::limits::GUESTS),
+            (Slots, slots, SlotRanges<u32, Vec<Slot>>, "SLOTS", mesh_common::limits::SLOTS),
+            (Acl, acl, Trie<AclKey, u32>, "GUESTS", mesh_common::limits::GUESTS),
             (Services, services, Hash<ServiceKey, Service>, "SERVICES", mesh_common::limits::SERVICES),
             (Networks, networks, Hash<u32, Network>, "NETWORKS", mesh_common::limits::NETWORKS),
             (Endpoints, endpoints, Hash<EndpointKey, Endpoint>, "ENDPOINTS", mesh_common::limits::ENDPOINTS),

@@ -7,7 +7,7 @@ use super::facts::{Facts, Interface};
 use super::features::Feature;
 
 /// The MTU of Ethernet, of which every driver hands over frames in one part.
-const WHOLE: u32 = 1500;
+const SINGLE_BUFFER_MTU: u32 = 1500;
 
 /// Why XDP is not tried, by the number of the uplink. The drivers of those in `refused` have said no.
 pub(super) fn ruled_out(
@@ -20,7 +20,7 @@ pub(super) fn ruled_out(
             Some("it has no link-layer headers")
         } else if !Feature::Xdp.is_present() {
             Some("the kernel feature xdp is missing or disabled")
-        } else if mtu > WHOLE && !Feature::XdpJumbo.is_present() {
+        } else if mtu > SINGLE_BUFFER_MTU && !Feature::XdpJumbo.is_present() {
             Some("its MTU is above 1500, and the kernel feature xdp-jumbo is missing or disabled")
         } else if uplinks.len() > 1 && facts.bonds.contains(&ifindex) {
             Some("it is a bond, and one of several uplinks")

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::datapath::Pins;
 use crate::datapath::features::{self, Feature};
-use crate::datapath::preflight::{Host, Unfit};
+use crate::datapath::preflight::{Host, PreflightError};
 
 /// With less room a manager may not be able to write its log.
 const FULL: u64 = 16 << 20;
@@ -71,7 +71,7 @@ impl Finding {
 
 /// The machine alone. May block.
 pub fn machine(pins: &Pins) -> Vec<Finding> {
-    let host = Host::look(pins.root());
+    let host = Host::inspect(pins.root());
     let mut findings = kernel(&host, pins);
     findings.push(tc());
     findings.push(match features::missing().join(", ").as_str() {
@@ -115,7 +115,7 @@ fn room(folder: &Path, free: u64, no_files: bool) -> Finding {
 /// What the programs need, check by check, in the words of the daemon's own start.
 fn kernel(host: &Host, pins: &Pins) -> Vec<Finding> {
     let unfit = host.unfit(pins.root());
-    let about = |check: &str, good: String, is: fn(&Unfit) -> bool| match unfit.iter().find(|it| is(it)) {
+    let about = |check: &str, good: String, is: fn(&PreflightError) -> bool| match unfit.iter().find(|it| is(it)) {
         None => Finding::ok(check, good),
         Some(wrong) => {
             let text = wrong.to_string();
@@ -124,10 +124,10 @@ fn kernel(host: &Host, pins: &Pins) -> Vec<Finding> {
         }
     };
     vec![
-        about("kernel", host.release.clone(), |it| matches!(it, Unfit::Kernel { .. })),
-        about("capabilities", "enough".to_owned(), |it| matches!(it, Unfit::Capabilities { .. })),
-        about("btf", "there".to_owned(), |it| matches!(it, Unfit::Btf)),
-        about("bpffs", pins.root().display().to_string(), |it| matches!(it, Unfit::Bpffs { .. })),
+        about("kernel", host.release.clone(), |it| matches!(it, PreflightError::Kernel { .. })),
+        about("capabilities", "enough".to_owned(), |it| matches!(it, PreflightError::Capabilities { .. })),
+        about("btf", "there".to_owned(), |it| matches!(it, PreflightError::Btf)),
+        about("bpffs", pins.root().display().to_string(), |it| matches!(it, PreflightError::Bpffs { .. })),
     ]
 }
 

@@ -336,7 +336,7 @@ impl Member {
                 self.streams.spawn(relay::answer(Arc::clone(&self.base), number, request, link));
             }
             Heard::Invitation(..) => tracing::warn!("{MAX_STREAMS} streams to managers are open: no more"),
-            Heard::Robbed => self.announcement.send_modify(|said| said.salt = Some(rand::random())),
+            Heard::KeysFlushed => self.announcement.send_modify(|said| said.salt = Some(rand::random())),
         }
         Ok(())
     }

@@ -51,17 +51,17 @@ fn failed(error: &dyn std::error::Error) -> Refusal {
 /// By service id.
 fn by_service(maps: &Maps) -> Result<BTreeMap<String, ServiceCounts>, MapsError> {
     let mut services = BTreeMap::<_, ServiceCounts>::new();
-    for row in maps.tallies()?.into_iter().filter(|row| row.number != 0) {
+    for row in maps.traffic_stats()?.into_iter().filter(|row| row.number != 0) {
         // The packet path knows a service once in each of its networks.
         let service = row.label.service.as_str().split('@').next().unwrap_or_default();
         let sum = services.entry(service.to_owned()).or_default();
         if row.label.task == Mac::ZERO {
-            sum.packets += row.tally.packets;
-            sum.bytes += row.tally.bytes;
+            sum.packets += row.stats.packets;
+            sum.bytes += row.stats.bytes;
         } else {
-            sum.replies += row.tally.replies;
-            sum.reply_bytes += row.tally.reply_bytes;
-            sum.flows += row.tally.flows;
+            sum.replies += row.stats.replies;
+            sum.reply_bytes += row.stats.reply_bytes;
+            sum.flows += row.stats.flows;
         }
     }
     Ok(services)

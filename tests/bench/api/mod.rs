@@ -1,7 +1,7 @@
 //! How long the Docker API takes to answer with a hundred tasks, beside Debian's dockerd with the same tasks. Both
 //! are one manager that runs everything, on a machine of its own, and take turns request by request.
 
-mod asking;
+mod latency;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ const REPLICAS: usize = 10;
 /// Clients that ask at once.
 const CROWD: usize = 500;
 /// Time for a hundred tasks to run.
-const SOON: Duration = Duration::from_secs(180);
+const START_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// What clients ask most.
 const PATHS: [&str; 8] = [
@@ -47,13 +47,13 @@ impl Side {
         let argv = [&["docker"], arguments].concat();
         let host = format!("unix://{}", self.socket.display());
         let command = self.ns.command(argv).env("DOCKER_HOST", host).env("DOCKER_API_VERSION", "1.41");
-        Ok(command.limit(SOON).run()?.stdout)
+        Ok(command.limit(START_TIMEOUT).run()?.stdout)
     }
 
     /// A hundred tasks, all of them in a network, each with a line of output.
     fn fill(&self) -> Result<()> {
         self.docker(&["network", "create", "--driver", "overlay", "back"])?;
-        let said = String::from_utf8_lossy(asking::OUTPUT);
+        let said = String::from_utf8_lossy(latency::OUTPUT);
         let script = format!("echo {said}; exec sleep 100000");
         let replicas = REPLICAS.to_string();
         for number in 0..SERVICES {
@@ -73,13 +73,13 @@ impl Side {
             if replicas.lines().filter(|line| *line == full).count() == SERVICES {
                 return Ok(());
             }
-            ensure!(begun.elapsed() < SOON, "not all tasks run at {}:\n{replicas}", self.socket.display());
+            ensure!(begun.elapsed() < START_TIMEOUT, "not all tasks run at {}:\n{replicas}", self.socket.display());
             std::thread::sleep(Duration::from_millis(500));
         }
     }
 
     fn tasks(&self) -> Result<Vec<String>> {
-        let tasks: serde_json::Value = serde_json::from_str(&asking::body(&self.socket, "/v1.41/tasks")?)?;
+        let tasks: serde_json::Value = serde_json::from_str(&latency::body(&self.socket, "/v1.41/tasks")?)?;
         let ids = tasks.as_array().context("no list of tasks")?.iter().filter_map(|task| task["ID"].as_str());
         Ok(ids.map(str::to_owned).collect())
     }
@@ -153,7 +153,7 @@ fn measure(effort: Effort, both: [&Side; 2]) -> Result<Vec<Row>> {
     let rounds = effort.of(300, 50);
     let mut rows = Vec::new();
     for path in PATHS {
-        rows.push(Row::of(format!("`GET {path}`"), rounds, both, |side| asking::get(&side.socket, path))?);
+        rows.push(Row::of(format!("`GET {path}`"), rounds, both, |side| latency::get(&side.socket, path))?);
     }
     for command in COMMANDS {
         let what = format!("`docker {}`, the program and all", command.join(" "));
@@ -164,16 +164,16 @@ fn measure(effort: Effort, both: [&Side; 2]) -> Result<Vec<Row>> {
     }
     let mut crowds = Row { what: format!("{CROWD} `service ls` at once, each"), theirs: Vec::new(), ours: Vec::new() };
     for _ in 0..effort.of(5, 1) {
-        crowds.theirs.extend(asking::crowd(&both[0].socket, CROWD).context("dockerd: a crowd")?);
-        crowds.ours.extend(asking::crowd(&both[1].socket, CROWD).context("mesh: a crowd")?);
+        crowds.theirs.extend(latency::crowd(&both[0].socket, CROWD).context("dockerd: a crowd")?);
+        crowds.ours.extend(latency::crowd(&both[1].socket, CROWD).context("mesh: a crowd")?);
     }
     rows.push(crowds);
-    let follow = |side: &Side| asking::follow(&side.socket, &side.tasks()?);
+    let follow = |side: &Side| latency::follow(&side.socket, &side.tasks()?);
     let (theirs, their_streams) = follow(both[0]).context("dockerd: followed output")?;
     let (ours, our_streams) = follow(both[1]).context("mesh: followed output")?;
     rows.push(Row { what: "output of 100 tasks followed at once, first line of each".to_owned(), theirs, ours });
     let what = "`GET /v1.41/tasks`, while they are followed";
-    rows.push(Row::of(what, rounds, both, |side| asking::get(&side.socket, "/v1.41/tasks"))?);
+    rows.push(Row::of(what, rounds, both, |side| latency::get(&side.socket, "/v1.41/tasks"))?);
     drop((their_streams, our_streams));
     Ok(rows)
 }

@@ -7,7 +7,7 @@ use harness::nodes::{Node, Nodes};
 use serde_json::Value;
 
 use super::backends::Choices;
-use super::call::{ask, call, list, until, write};
+use super::client::{ask, call, list, until, write};
 use super::row::{Goal, Peer, Row, seconds};
 use super::tasks::{self, Service};
 

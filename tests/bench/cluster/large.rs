@@ -9,7 +9,7 @@ use harness::image;
 use harness::nodes::{Node, Nodes};
 use serde_json::{Value, json};
 
-use super::call::{ask, list};
+use super::client::{ask, list};
 use super::plan;
 use super::tasks::IMAGE;
 use crate::Effort;
@@ -153,7 +153,7 @@ fn deploy(nodes: &Nodes, spec: &Value, tasks: usize) -> Result<()> {
 fn until_in_maps(nodes: &Nodes, count: usize) -> Result<()> {
     nodes.nodes.iter().try_for_each(|node| {
         until("the maps have all services", || {
-            let (_, metrics) = super::call::call(&node.socket(), "GET", "/metrics", None)?;
+            let (_, metrics) = super::client::call(&node.socket(), "GET", "/metrics", None)?;
             let entries = metrics.lines().find_map(|line| line.strip_prefix("mesh_map_entries{map=\"SERVICES\"} "));
             Ok(entries.context("no such metric")?.parse::<usize>()? >= count)
         })

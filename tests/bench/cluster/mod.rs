@@ -2,7 +2,7 @@
 //! a leader of a thousand nodes does, in one process.
 
 mod backends;
-mod call;
+mod client;
 mod failures;
 mod large;
 mod row;
@@ -18,14 +18,14 @@ use harness::nodes::Nodes;
 use harness::{Plan, image};
 use serde_json::json;
 
-use self::call::ask;
+use self::client::ask;
 use self::failures::{MANAGERS, WORKER};
 use self::row::{Goal, Peer, Row, table};
 use self::tasks::{IMAGE, NETWORK, Times};
 use crate::Effort;
 
 /// A node that was told everything rests after this time.
-const REST: Duration = Duration::from_secs(5);
+const IDLE_DELAY: Duration = Duration::from_secs(5);
 
 /// The table, in Markdown.
 pub(crate) fn run(effort: Effort) -> Result<String> {
@@ -52,7 +52,7 @@ fn of_five(effort: Effort) -> Result<Vec<Row>> {
     let mut nodes = Nodes::start(&plan(5), &image::shell(IMAGE)?)?;
     nodes.form(MANAGERS)?;
     failures::until_whole(&nodes, "formed")?;
-    std::thread::sleep(REST);
+    std::thread::sleep(IDLE_DELAY);
     let memory = |what: &str, node: usize, goal| -> Result<Row> {
         #[expect(clippy::cast_precision_loss, reason = "kibibytes of one process")]
         let mebibytes = nodes.nodes[node].resident()? as f64 / 1024.0;

@@ -34,9 +34,9 @@ const SERVICES: u128 = 100;
 /// The term in which the one manager leads.
 const TERM: u64 = 1;
 /// Between two looks at all tasks.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// It takes no longer, or has failed.
-const LIMIT: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Places the tasks, takes a node away, and says how long both took.
 pub(super) fn run(effort: Effort) -> Result<Vec<Row>> {
@@ -102,8 +102,8 @@ fn running(view: &View, node: Option<NodeId>) -> usize {
 async fn until(store: &Store, is: impl Fn(&View) -> bool) -> Result<()> {
     let begun = Instant::now();
     while !is(&store.view()) {
-        ensure!(begun.elapsed() < LIMIT, "not within {LIMIT:?}: {} run", running(&store.view(), None));
-        tokio::time::sleep(LOOK).await;
+        ensure!(begun.elapsed() < WAIT_TIMEOUT, "not within {WAIT_TIMEOUT:?}: {} run", running(&store.view(), None));
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -200,7 +200,7 @@ async fn session(dispatcher: Dispatcher, node: NodeId) -> Result<()> {
                     let mut report = Report::default();
                     for item in news.set {
                         if let Item::Task(assigned) = item
-                            && let Some(state) = obey(&runtime, &assigned).await?
+                            && let Some(state) = apply_desired_state(&runtime, &assigned).await?
                         {
                             let mut status = assigned.task.status.clone();
                             (status.state, status.timestamp) = (state, Timestamp::now());
@@ -221,7 +221,7 @@ async fn session(dispatcher: Dispatcher, node: NodeId) -> Result<()> {
 }
 
 /// Does what is wanted of a task; its new state, if it has one.
-async fn obey(runtime: &FakeRuntime, assigned: &Assigned) -> Result<Option<TaskState>> {
+async fn apply_desired_state(runtime: &FakeRuntime, assigned: &Assigned) -> Result<Option<TaskState>> {
     let task = &assigned.task;
     if !task.status.state.is_on_node() {
         return Ok(None);

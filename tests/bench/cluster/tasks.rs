@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use super::call::{ask, list, until};
+use super::client::{ask, list, until};
 use super::row::{Goal, Peer, Row, seconds};
 
 /// In each node's store.

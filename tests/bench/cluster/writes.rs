@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
-use super::call::write;
+use super::client::write;
 
 /// Clients that write at once: a log writes together what comes together.
 const CLIENTS: usize = 64;
 /// How long they write.
-const TIME: Duration = Duration::from_secs(3);
+const WRITE_DURATION: Duration = Duration::from_secs(3);
 
 /// Pins a process, with all its threads, to these processors.
 fn pin(pid: u32, processors: &str) -> Result<()> {
@@ -43,7 +43,7 @@ pub(super) fn a_second(manager: u32, socket: &Path, round: usize) -> Result<f64>
             })
         };
         let clients: Vec<_> = (0..CLIENTS).map(client).collect();
-        std::thread::sleep(TIME);
+        std::thread::sleep(WRITE_DURATION);
         stop.store(true, Ordering::Relaxed);
         clients
             .into_iter()

@@ -5,7 +5,7 @@ use harness::packet::{tcp, udp, vxlan};
 use mesh_common::counter::Counter;
 
 use super::driver::{FRAME, Hook, Script};
-use super::world::{A, B, FAR, OTHER_VTEP, PORT_A, PORT_B, PORT_FAR, TARGET, VIP_B, VNI, VTEP};
+use super::fixtures::{A, B, FAR, OTHER_VTEP, PORT_A, PORT_B, PORT_FAR, TARGET, VIP_B, VNI, VTEP};
 
 /// Actions of the kernel.
 const XDP_PASS: u32 = 2;
@@ -157,7 +157,7 @@ fn from_outside() -> Vec<Case> {
 }
 
 fn from_nodes() -> Vec<Case> {
-    let inner = |packet: Packet, task: &super::world::Task| packet.macs(FAR.mac, task.mac);
+    let inner = |packet: Packet, task: &super::fixtures::Task| packet.macs(FAR.mac, task.mac);
     let tunnelled = |packet| script(vxlan(VNI, OTHER_VTEP, VTEP, packet), ONE, 50 + 14, 12, 20);
     let to_b = format!("{}:{TARGET}", B.ip4);
     let datagram = tunnelled(inner(udp("10.1.0.0:40000", to_b.as_str()), &B));

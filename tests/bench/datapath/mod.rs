@@ -2,18 +2,18 @@
 
 mod cases;
 pub(crate) mod driver;
+pub(crate) mod fixtures;
 mod reference;
 mod table;
-pub(crate) mod world;
 
 use anyhow::{Context as _, Result, ensure};
-use harness::{Bed, Plan};
+use harness::{Plan, Testbed};
 use mesh_common::counter::Counter;
 
 use crate::Effort;
 use cases::{Before, Case, Way};
 use driver::{Driver, Drivers, Hook, Run, Script};
-use world::{Links, Size, World};
+use fixtures::{Links, Size, World};
 
 /// Rounds: in each, every row is measured once in every world, one after the other.
 const ROUNDS: usize = 7;
@@ -48,12 +48,12 @@ struct Row {
 
 /// The table, in Markdown.
 pub(crate) fn run(effort: Effort) -> Result<String> {
-    let bed = Bed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })?;
+    let bed = Testbed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })?;
     // In a namespace of its own the loopback is interface 1, and nothing else of the machine is there.
     bed.nodes[0].ns.enter(|| measure(&bed, effort))?
 }
 
-fn measure(bed: &Bed, effort: Effort) -> Result<String> {
+fn measure(bed: &Testbed, effort: Effort) -> Result<String> {
     let mut drivers = [Driver::load()?, Driver::load()?];
     reference::configure(drivers[0].object())?;
     let mut worlds = Vec::new();

@@ -11,11 +11,11 @@ use anyhow::{Context as _, Result, ensure};
 use harness::Netns;
 use harness::clients::iperf3;
 
-use super::beds::{Candidate, ECHO, HTTP, IPERF};
+use super::topologies::{Candidate, ECHO, HTTP, IPERF};
 use crate::Effort;
 
 /// Time for an answer on a busy machine.
-const LIMIT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes of a request and of its answer.
 const MESSAGE: usize = 64;
 
@@ -64,9 +64,9 @@ pub(super) fn measure(candidate: &Candidate, effort: Effort) -> Result<Figures> 
 fn round_trips(candidate: &Candidate, count: usize) -> Result<Vec<Duration>> {
     let target = candidate.at(ECHO);
     candidate.from.enter(|| -> Result<_> {
-        let mut stream = TcpStream::connect_timeout(&target, LIMIT)?;
+        let mut stream = TcpStream::connect_timeout(&target, RESPONSE_TIMEOUT)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(LIMIT))?;
+        stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let mut answer = [0; MESSAGE];
         let mut times = Vec::with_capacity(count);
         for _ in 0..count {
@@ -144,7 +144,7 @@ impl Drop for Echo {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         // A connection wakes it. Where none can be made it is left asleep, till the process ends.
-        let woken = self.ns.enter(|| TcpStream::connect_timeout(&self.address, LIMIT));
+        let woken = self.ns.enter(|| TcpStream::connect_timeout(&self.address, RESPONSE_TIMEOUT));
         if let (Ok(Ok(_)), Some(thread)) = (woken, self.thread.take()) {
             let _joined = thread.join();
         }

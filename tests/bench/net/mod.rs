@@ -4,13 +4,13 @@
 //!
 //! All candidates stand side by side and take turns within a round.
 
-mod beds;
 mod load;
+mod topologies;
 
 use anyhow::{Context as _, Result};
 
-use self::beds::{Bare, Candidate, Kernel, Mesh};
 use self::load::Figures;
+use self::topologies::{Bare, Candidate, Kernel, Mesh};
 use crate::Effort;
 use crate::stats::{median, spread};
 

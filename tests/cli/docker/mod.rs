@@ -21,7 +21,7 @@ use std::process::{Command, Stdio};
 
 use std::io::Write as _;
 
-use harness::outcome::{Case, Outcome, difference, recorded};
+use harness::cli_output::{Case, Outcome, difference, recorded};
 use harness::swarm::Served;
 
 /// Runs docker in a folder against a served swarm.
@@ -59,7 +59,7 @@ fn run(program: &Path, served: &Served, folder: &Path, argv: &[String], stdin: O
 /// An outcome as it is compared; the swarm in memory has no real key and root.
 fn comparable(name: &str, outcome: &Outcome) -> Outcome {
     let out = outcome.out.replace(harness::swarm::KEY, "<KEY>").replace(harness::swarm::ROOT, "<PEM>");
-    harness::outcome::comparable(name, &Outcome { out, ..outcome.clone() })
+    harness::cli_output::comparable(name, &Outcome { out, ..outcome.clone() })
 }
 
 /// A machine without a docker CLI cannot run these tests, and they fail there.

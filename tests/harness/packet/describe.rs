@@ -104,7 +104,7 @@ impl Text {
         if header_len > 20 {
             let _ = write!(line, " options {}", hex(&header[20..]));
         }
-        self.line(format!("{line} len {total_len} checksum {}", judged(of(header) == 0)));
+        self.line(format!("{line} len {total_len} checksum {}", verdict_text(of(header) == 0)));
         let below = Below { src: src.into(), dst: dst.into(), proto, whole: complete && !fragment };
         let payload = self.bounded(bytes, header_len, usize::from(total_len), complete)?;
         if offset == 0 { self.upper(payload, &below) } else { self.data(payload) }
@@ -187,7 +187,7 @@ impl Text {
         if !options.is_empty() {
             let _ = write!(line, " <{}>", tcp_options(options));
         }
-        self.line(format!("{line} checksum {}", below.judge(bytes)));
+        self.line(format!("{line} checksum {}", below.evaluate(bytes)));
         self.data(bytes.get(header_len..)?)
     }
 
@@ -198,7 +198,7 @@ impl Text {
         let covered = bytes.get(..usize::from(length));
         let verdict = match (checksum, covered) {
             (0, _) => "none".to_owned(),
-            (_, Some(covered)) => below.judge(covered),
+            (_, Some(covered)) => below.evaluate(covered),
             (_, None) => "not judged".to_owned(),
         };
         self.line(format!("udp {src} > {dst} len {length} checksum {verdict}"));
@@ -229,7 +229,7 @@ impl Text {
         self.line(name.to_owned());
         let (kind, code, rest) = (*bytes.first()?, *bytes.get(1)?, array::<4>(bytes, 4)?);
         self.lines.pop();
-        let verdict = below.judge(bytes);
+        let verdict = below.evaluate(bytes);
         let what = icmp_meaning(below.src.is_ipv4(), kind, code, rest);
         self.line(format!("{name} type {kind} code {code}{what} checksum {verdict}"));
         let payload = bytes.get(8..)?;
@@ -286,12 +286,12 @@ impl Text {
 
 impl Below {
     /// The verdict on a checksum over the upper layer, pseudo-header included (RFC 8200 section 8.1).
-    fn judge(&self, bytes: &[u8]) -> String {
+    fn evaluate(&self, bytes: &[u8]) -> String {
         if !self.whole {
             return "not judged".to_owned();
         }
         let pseudo = self.pseudo_header(bytes.len());
-        judged(of(&[&pseudo, bytes].concat()) == 0).to_owned()
+        verdict_text(of(&[&pseudo, bytes].concat()) == 0).to_owned()
     }
 
     fn pseudo_header(&self, length: usize) -> Vec<u8> {
@@ -351,7 +351,7 @@ fn tcp_option(kind: u8, rest: &[u8]) -> Option<(String, usize)> {
     Some((text, length))
 }
 
-fn judged(right: bool) -> &'static str {
+fn verdict_text(right: bool) -> &'static str {
     if right { "ok" } else { "BAD" }
 }
 

@@ -36,14 +36,14 @@ pub(super) async fn run(cluster: Arc<FakeCluster>) {
                 next = watch.next() => if next.is_none() { break },
                 _ = stores.changed() => break,
                 // Updates end after a while.
-                () = tokio::time::sleep(TICK) => {}
+                () = tokio::time::sleep(TICK_INTERVAL) => {}
             }
         }
     }
 }
 
 /// How often what only time changes is looked at.
-const TICK: Duration = Duration::from_millis(250);
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long an update takes: as long as the real one's monitor, and then some.
 const UPDATE: SignedDuration = SignedDuration::from_secs(7);
@@ -103,13 +103,13 @@ fn host(subnet: Cidr, number: u32) -> IpAddr {
 fn service(tx: &mut Tx, mut service: Service) -> Result<(), Error> {
     let mut changed = allocate(tx, &mut service);
     changed |= tasks(tx, &service)?;
-    changed |= go_on(&mut service, changed);
+    changed |= advance_update(&mut service, changed);
     let there = tx.services().get(service.id).is_some_and(|there| **there == service);
     if changed && !there { tx.update(service) } else { Ok(()) }
 }
 
 /// An update begins with the first task that is replaced, and ends after [`UPDATE`].
-fn go_on(service: &mut Service, replaced: bool) -> bool {
+fn advance_update(service: &mut Service, replaced: bool) -> bool {
     let now = Timestamp::now();
     let Some(status) = &mut service.update_status else {
         let begins = replaced && service.previous_spec.is_some();

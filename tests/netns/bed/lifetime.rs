@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use harness::clients::Ping;
-use harness::{Bed, Capture, Plan, TaskPlan, sweep};
+use harness::{Capture, Plan, TaskPlan, Testbed, sweep};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -39,7 +39,7 @@ fn wait_until(what: &str, condition: impl Fn() -> bool) {
 }
 
 /// A process that nothing but its namespace ties to the bed: its parent is gone.
-fn orphan_in(bed: &Bed) -> u32 {
+fn orphan_in(bed: &Testbed) -> u32 {
     let script = "sleep 1000 >/dev/null 2>&1 </dev/null & echo $!";
     let started = bed.nodes[0].ns.run(["setsid", "--wait", "sh", "-c", script]).unwrap();
     started.stdout.trim().parse().unwrap()

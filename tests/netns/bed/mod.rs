@@ -7,12 +7,12 @@ mod wire;
 use std::net::IpAddr;
 
 use harness::clients::{Ping, ping};
-use harness::{Bed, Host, Plan};
+use harness::{Host, Plan, Testbed};
 
 /// A bed, or a failed test: never a skipped one.
 #[track_caller]
-fn bed(plan: &Plan) -> Bed {
-    Bed::new(plan).unwrap_or_else(|error| panic!("{error:#}"))
+fn bed(plan: &Plan) -> Testbed {
+    Testbed::new(plan).unwrap_or_else(|error| panic!("{error:#}"))
 }
 
 /// Both addresses of a machine.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use harness::clients::{Ping, iperf3, ping};
 use harness::netns::Netns;
 use harness::servers;
-use harness::{Bed, Capture, Host, KernelVxlan, Plan, TaskPlan, Wire, describe};
+use harness::{Capture, Host, KernelVxlan, Plan, TaskPlan, Testbed, Wire, describe};
 
 use super::{addresses, assert_reaches, bed};
 
@@ -51,7 +51,7 @@ fn five_machines_reach_each_other_at_every_mtu() {
 #[test]
 fn an_mtu_that_is_not_one_is_refused() {
     for mtu in [0, 1279, 9001] {
-        let error = Bed::new(&Plan { mtu, ..Plan::default() }).unwrap_err();
+        let error = Testbed::new(&Plan { mtu, ..Plan::default() }).unwrap_err();
         assert!(format!("{error:#}").contains("1280..=9000"), "{error:#}");
     }
 }
@@ -89,7 +89,7 @@ fn feature(ns: &Netns, device: &str, name: &str) -> String {
 
 /// Sends TCP from `from` to `to`, captures it at the wire's end of the cable, and returns the
 /// frames with payload.
-fn bulk(bed: &Bed, from: &Netns, to: (&Netns, IpAddr), at: &Host) -> Vec<Vec<u8>> {
+fn bulk(bed: &Testbed, from: &Netns, to: (&Netns, IpAddr), at: &Host) -> Vec<Vec<u8>> {
     let _server = servers::iperf3(to.0, 5201).unwrap();
     let mut capture = Capture::start(&bed.wire, &at.port, "").unwrap();
     let measured = iperf3(from, to.1, 5201, &["-n", "2M"]).unwrap();
@@ -143,7 +143,7 @@ fn frames_of_a_task_are_true_on_the_wire() {
     assert_eq!(untrue(&frames, 1500), Vec::<String>::new());
 }
 
-fn join(bed: &Bed, ipv6: bool) {
+fn join(bed: &Testbed, ipv6: bool) {
     for (host, peer, last) in [(&bed.nodes[0], &bed.nodes[1], 1), (&bed.nodes[1], &bed.nodes[0], 2)] {
         let family = usize::from(ipv6);
         let addresses = [format!("10.100.0.{last}/24"), format!("fd00:100::{last}/64")];

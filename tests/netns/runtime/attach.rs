@@ -6,7 +6,7 @@ use mesh_daemon::runtime::{Attached, Container, ContainerId, Size, Stream};
 use tokio::io::AsyncWriteExt as _;
 
 use super::bed::{container, is_running, text, words};
-use super::{Bed, Behaviour, run_all};
+use super::{Behaviour, Testbed, run_all};
 
 const ALL: &[Behaviour] = &[
     ("who attaches before the start has the first byte and the last", |bed| Box::pin(all_is_told(bed))),
@@ -24,12 +24,12 @@ const ALL: &[Behaviour] = &[
 
 #[test]
 fn who_is_attached_has_the_streams_of_a_container() {
-    run_all(&Bed::oci(), ALL);
+    run_all(&Testbed::oci(), ALL);
 }
 
 #[test]
 fn a_daemon_that_starts_again_attaches_to_what_runs_and_to_what_is_made() {
-    let mut bed = Bed::oci();
+    let mut bed = Testbed::oci();
     let line = "read line; echo got $line";
     let (runs, made) = bed.block_on(async {
         let (runs, runs_before) = attached(&bed, &interactive(line)).await;
@@ -57,7 +57,7 @@ fn interactive(line: &str) -> Container {
 }
 
 /// A container that is made and not started, and who is attached to it.
-async fn attached(bed: &Bed, wanted: &Container) -> (ContainerId, Attached) {
+async fn attached(bed: &Testbed, wanted: &Container) -> (ContainerId, Attached) {
     let id = bed.runtime.prepare(wanted).await.unwrap();
     let client = bed.runtime.attach(&id).await.unwrap();
     (id, client)
@@ -84,7 +84,7 @@ async fn rest(client: Attached) -> String {
     String::from_utf8(pieces.concat()).unwrap()
 }
 
-async fn all_is_told(bed: &Bed) {
+async fn all_is_told(bed: &Testbed) {
     let (id, client) = attached(bed, &container("printf first; printf error >&2; printf last")).await;
     bed.runtime.start(&id).await.unwrap();
     let (mut out, mut err) = (Vec::new(), Vec::new());
@@ -102,7 +102,7 @@ async fn all_is_told(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn typed(bed: &Bed) {
+async fn typed(bed: &Testbed) {
     let mut wanted = interactive("cat; echo over");
     wanted.spec.stdin_once = true;
     let (id, mut client) = attached(bed, &wanted).await;
@@ -117,7 +117,7 @@ async fn typed(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn typed_by_two(bed: &Bed) {
+async fn typed_by_two(bed: &Testbed) {
     let (id, mut first) = attached(bed, &interactive("read a; read b; echo $a $b")).await;
     type_to(&mut first, "one\n").await;
     first.input.shutdown().await.unwrap();
@@ -137,7 +137,7 @@ async fn typed_by_two(bed: &Bed) {
     }
 }
 
-async fn on_a_terminal(bed: &Bed) {
+async fn on_a_terminal(bed: &Testbed) {
     let mut wanted = interactive("printf '$ '; read line; stty size; read line");
     wanted.spec.tty = true;
     let (id, mut client) = attached(bed, &wanted).await;
@@ -156,7 +156,7 @@ async fn on_a_terminal(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn two_clients(bed: &Bed) {
+async fn two_clients(bed: &Testbed) {
     let (id, mut first) = attached(bed, &interactive("read a; echo $a; read b; echo $b")).await;
     bed.runtime.start(&id).await.unwrap();
     let mut second = bed.runtime.attach(&id).await.unwrap();
@@ -168,7 +168,7 @@ async fn two_clients(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn too_many(bed: &Bed) {
+async fn too_many(bed: &Testbed) {
     let (id, mut first) = attached(bed, &interactive("read line; echo $line")).await;
     let mut others = Vec::new();
     for _ in 1..64 {
@@ -185,7 +185,7 @@ async fn too_many(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn much_output(bed: &Bed) {
+async fn much_output(bed: &Testbed) {
     let (id, client) = attached(bed, &container("seq 1 300000")).await;
     bed.runtime.start(&id).await.unwrap();
     let expected: String = (1..=300_000).map(|number| format!("{number}\n")).collect();
@@ -194,7 +194,7 @@ async fn much_output(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn much_input(bed: &Bed) {
+async fn much_input(bed: &Testbed) {
     let mut wanted = interactive("cat");
     wanted.spec.stdin_once = true;
     let (id, Attached { mut input, output }) = attached(bed, &wanted).await;
@@ -209,7 +209,7 @@ async fn much_input(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn slow_client(bed: &Bed) {
+async fn slow_client(bed: &Testbed) {
     let (id, client) = attached(bed, &container("seq 1 10000000")).await;
     bed.runtime.start(&id).await.unwrap();
     // It stands when the client's buffers are full: then its log grows no more.
@@ -228,7 +228,7 @@ async fn slow_client(bed: &Bed) {
     assert!(told == written, "{} bytes came, not {}", told.len(), written.len());
 }
 
-async fn removed_at_once(bed: &Bed) {
+async fn removed_at_once(bed: &Testbed) {
     for code in 1..=10 {
         let (id, client) = attached(bed, &container(&format!("echo last; exit {code}"))).await;
         let removal = async {
@@ -242,7 +242,7 @@ async fn removed_at_once(bed: &Bed) {
     }
 }
 
-async fn never_started(bed: &Bed) {
+async fn never_started(bed: &Testbed) {
     let mut missing = container("");
     missing.spec.command = words(&["/no/such/program"]);
     let (fails, client) = attached(bed, &missing).await;

@@ -25,13 +25,13 @@ pub(super) const LIMIT: Duration = Duration::from_secs(30);
 static TASKS: AtomicU64 = AtomicU64::new(1);
 
 /// A runtime and what it stands on.
-pub(super) struct Bed {
+pub(super) struct Testbed {
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) files: TempDir,
     tokio: tokio::runtime::Runtime,
 }
 
-impl Bed {
+impl Testbed {
     /// The embedded runtime, in a directory of its own.
     pub(super) fn oci() -> Self {
         harness::require_root().unwrap();
@@ -124,7 +124,7 @@ impl Bed {
     }
 }
 
-impl Drop for Bed {
+impl Drop for Testbed {
     fn drop(&mut self) {
         let runtime = self.runtime.clone();
         self.tokio.block_on(async move {
@@ -211,6 +211,6 @@ pub(super) fn text(error: &RuntimeError) -> String {
     text
 }
 
-pub(super) fn directory(bed: &Bed) -> PathBuf {
+pub(super) fn directory(bed: &Testbed) -> PathBuf {
     bed.files.path().join("oci")
 }

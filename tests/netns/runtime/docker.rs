@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-use super::bed::{Bed, LIMIT, container, is_running, options, shell, threads};
+use super::bed::{LIMIT, Testbed, container, is_running, options, shell, threads};
 use super::{lifecycle, process, run_all};
 
 /// An engine of our own, which ends with this value.
@@ -71,13 +71,13 @@ impl Drop for Engine {
 }
 
 /// The bed is dropped first: its containers go while the engine is there.
-fn bed() -> (Bed, Engine) {
+fn bed() -> (Testbed, Engine) {
     harness::require_root().unwrap();
     let files = tempfile::Builder::new().prefix("mesh-rt-").tempdir().unwrap();
     let engine = Engine::start(&files);
     let tokio = threads();
     let runtime = tokio.block_on(DockerRuntime::open(&engine.socket, files.path())).unwrap();
-    let bed = Bed::over(files, tokio, Arc::new(runtime));
+    let bed = Testbed::over(files, tokio, Arc::new(runtime));
     bed.load(&shell());
     (bed, engine)
 }
@@ -91,7 +91,7 @@ fn a_docker_engine_behaves() {
     drop((engine, bed));
 }
 
-fn what_its_client_sees_and_does(bed: &Bed, engine: &Engine) {
+fn what_its_client_sees_and_does(bed: &Testbed, engine: &Engine) {
     let wanted = container("echo hello; exec sleep 1000");
     let id = bed.block_on(bed.start(&wanted));
     assert!(engine.docker(&["ps", "--format", "{{.Names}}"]).unwrap().contains(&wanted.name));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use mesh_daemon::runtime::fake::{FakeRuntime, Script};
 
-use super::bed::{Bed, threads};
+use super::bed::{Testbed, threads};
 use super::{lifecycle, run_all};
 
 #[test]
@@ -27,6 +27,6 @@ fn the_fake_behaves_as_far_as_nothing_runs() {
         let _inside = tokio.enter();
         FakeRuntime::new(Timestamp::now(), Box::new(scripts))
     };
-    let bed = Bed::over(tempfile::tempdir().unwrap(), tokio, Arc::new(runtime));
+    let bed = Testbed::over(tempfile::tempdir().unwrap(), tokio, Arc::new(runtime));
     run_all(&bed, lifecycle::ALL);
 }

@@ -13,7 +13,7 @@ use serde_json::json;
 use tar::EntryType;
 use tempfile::TempDir;
 
-use super::bed::{Bed, SHELL, container, shell, text, threads};
+use super::bed::{SHELL, Testbed, container, shell, text, threads};
 use crate::registry::{Fault, Faulty, Registry};
 
 /// An entry of a layer: kind, name, content or target.
@@ -226,7 +226,7 @@ fn a_full_disk_says_so_and_keeps_nothing_half() {
 
 #[test]
 fn an_image_is_pulled_from_a_registry_by_whoever_may() {
-    let bed = Bed::oci();
+    let bed = Testbed::oci();
     let registry = Registry::start(bed.files.path());
     let layout = bed.files.path().join("layout");
     shell().write_dir(&layout).unwrap();
@@ -293,7 +293,7 @@ fn a_pull_that_breaks_off_goes_on_where_it_was_and_one_that_cannot_keeps_nothing
 
 #[test]
 fn a_registry_that_is_not_there_is_named() {
-    let bed = Bed::oci();
+    let bed = Testbed::oci();
     // Nobody listens: the port was free a moment ago.
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let mut wanted = container("exit 0");

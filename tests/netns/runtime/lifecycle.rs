@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use mesh_daemon::runtime::{Exit, Health, LogQuery, State};
 
 use super::bed::{container, is_running, words};
-use super::{Bed, Behaviour};
+use super::{Behaviour, Testbed};
 
 pub(super) const ALL: &[Behaviour] = &[
     ("a container is made, runs, ends with its code, and is removed", |bed| Box::pin(ends_with_its_code(bed))),
@@ -18,7 +18,7 @@ pub(super) const ALL: &[Behaviour] = &[
     ("an end that nobody asked for is seen", |bed| Box::pin(an_end_of_its_own(bed))),
 ];
 
-async fn ends_with_its_code(bed: &Bed) {
+async fn ends_with_its_code(bed: &Testbed) {
     let wanted = container("exit 3");
     let id = bed.runtime.prepare(&wanted).await.unwrap();
     let made = bed.status(&id).await;
@@ -35,7 +35,7 @@ async fn ends_with_its_code(bed: &Bed) {
     assert!(bed.runtime.inspect(&id).await.is_err());
 }
 
-async fn acts_may_be_repeated(bed: &Bed) {
+async fn acts_may_be_repeated(bed: &Testbed) {
     let wanted = container("sleep 1000");
     let id = bed.runtime.prepare(&wanted).await.unwrap();
     assert_eq!(bed.runtime.prepare(&wanted).await.unwrap(), id);
@@ -51,7 +51,7 @@ async fn acts_may_be_repeated(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn stops_when_asked(bed: &Bed) {
+async fn stops_when_asked(bed: &Testbed) {
     let mut wanted = container("trap 'exit 5' TERM; while :; do sleep 0.05; done");
     wanted.spec.stop_grace = Some(Duration::from_secs(60));
     let id = bed.start(&wanted).await;
@@ -63,7 +63,7 @@ async fn stops_when_asked(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn is_ended_after_its_grace(bed: &Bed) {
+async fn is_ended_after_its_grace(bed: &Testbed) {
     let mut wanted = container("trap '' TERM; while :; do sleep 1; done");
     wanted.spec.stop_grace = Some(Duration::from_secs(1));
     let id = bed.start(&wanted).await;
@@ -85,7 +85,7 @@ async fn is_ended_after_its_grace(bed: &Bed) {
     }
 }
 
-async fn never_started(bed: &Bed) {
+async fn never_started(bed: &Testbed) {
     let id = bed.runtime.prepare(&container("exit 0")).await.unwrap();
     let exit = bed.runtime.shutdown(&id, None).await.unwrap();
     assert_eq!(exit.code, 0);
@@ -94,7 +94,7 @@ async fn never_started(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn an_end_of_its_own(bed: &Bed) {
+async fn an_end_of_its_own(bed: &Testbed) {
     let id = bed.start(&container("sleep 1000")).await;
     assert!(is_running(&bed.status(&id).await));
     let waiting = bed.runtime.wait(&id);
@@ -114,7 +114,7 @@ pub(super) const CHECKED: &[Behaviour] = &[
     ("who follows output while a container is started hears all", |bed| Box::pin(starts_are_heard(bed))),
 ];
 
-async fn starts_are_heard(bed: &Bed) {
+async fn starts_are_heard(bed: &Testbed) {
     let id = bed.runtime.prepare(&container("echo spoken")).await.unwrap();
     let follow = |number: u64| {
         let id = &id;
@@ -130,7 +130,7 @@ async fn starts_are_heard(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn health_follows(bed: &Bed) {
+async fn health_follows(bed: &Testbed) {
     let mut wanted = container("sleep 1000");
     wanted.spec.healthcheck = Some(mesh_daemon::model::container::Healthcheck {
         test: words(&["CMD-SHELL", "test -f /well || { echo not well; exit 1; }"]),

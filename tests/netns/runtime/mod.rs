@@ -9,15 +9,15 @@ mod lifecycle;
 mod oci;
 mod process;
 
-use bed::Bed;
+use bed::Testbed;
 
 /// What a behaviour is: a sentence, and the code that holds it true.
-type Behaviour = (&'static str, for<'a> fn(&'a Bed) -> std::pin::Pin<Box<dyn Future<Output = ()> + 'a>>);
+type Behaviour = (&'static str, for<'a> fn(&'a Testbed) -> std::pin::Pin<Box<dyn Future<Output = ()> + 'a>>);
 
 /// Looks at every behaviour of a runtime, and names those that fail.
 #[track_caller]
 #[expect(clippy::print_stdout, reason = "one test looks at many: its output says how far it came, and how fast")]
-fn run_all(bed: &Bed, behaviours: &[Behaviour]) {
+fn run_all(bed: &Testbed, behaviours: &[Behaviour]) {
     let mut failed = Vec::new();
     for (sentence, holds) in behaviours {
         let begun = std::time::Instant::now();

@@ -12,18 +12,18 @@ use mesh_daemon::runtime::{Runtime as _, State, Status};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::bed::{Bed, container, directory, is_running, options};
+use super::bed::{Testbed, container, directory, is_running, options};
 use super::{lifecycle, process, run_all};
 
 #[test]
 fn the_embedded_runtime_behaves() {
-    let bed = Bed::oci();
+    let bed = Testbed::oci();
     run_all(&bed, &[lifecycle::ALL, lifecycle::CHECKED, process::ALL].concat());
 }
 
 #[test]
 fn a_daemon_that_starts_adopts_what_runs_and_learns_what_ended() {
-    let mut bed = Bed::oci();
+    let mut bed = Testbed::oci();
     let (runs, ends) = (container("sleep 1000"), container("sleep 1; echo late; exit 9"));
     let (runs, ends) = bed.block_on(async { (bed.start(&runs).await, bed.start(&ends).await) });
     bed.restart();
@@ -37,7 +37,7 @@ fn a_daemon_that_starts_adopts_what_runs_and_learns_what_ended() {
 }
 
 /// The processes of a container's shim: those that were started with its directory. What started it may still be there.
-fn shim_of(bed: &Bed, status: &Status) -> Vec<Pid> {
+fn shim_of(bed: &Testbed, status: &Status) -> Vec<Pid> {
     let wanted = directory(bed).join("containers").join(&status.id.0);
     let is_it = |pid: &i32| {
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -52,7 +52,7 @@ fn shim_of(bed: &Bed, status: &Status) -> Vec<Pid> {
 
 #[test]
 fn a_container_whose_shim_is_killed_is_ended_and_said_to_be_lost() {
-    let bed = Bed::oci();
+    let bed = Testbed::oci();
     bed.block_on(async {
         let id = bed.start(&container("sleep 1000")).await;
         let status = bed.status(&id).await;
@@ -70,7 +70,7 @@ fn a_container_whose_shim_is_killed_is_ended_and_said_to_be_lost() {
 
 #[test]
 fn a_volume_is_shown_and_goes_when_no_container_has_it() {
-    let bed = Bed::oci();
+    let bed = Testbed::oci();
     let mut wanted = container("echo 12345 >/data/file; sleep 1000");
     wanted.spec.mounts = vec![Mount { source: "kept".to_owned(), target: "/data".to_owned(), ..Mount::default() }];
     bed.block_on(async {
@@ -92,7 +92,7 @@ fn a_volume_is_shown_and_goes_when_no_container_has_it() {
 /// As a loss of power leaves files that were not on the disk yet.
 #[test]
 fn a_torn_file_costs_its_container_what_it_says_and_no_other_anything() {
-    let mut bed = Bed::oci();
+    let mut bed = Testbed::oci();
     let (runs, torn, ended) = (container("sleep 1000"), container("sleep 1000"), container("exit 3"));
     let [runs, torn, ended] = bed.block_on(async {
         let ids = [bed.start(&runs).await, bed.start(&torn).await, bed.start(&ended).await];
@@ -127,7 +127,7 @@ fn a_torn_file_costs_its_container_what_it_says_and_no_other_anything() {
 /// Whoever writes to a volume may leave links there, and exchange them at any time.
 #[test]
 fn a_part_of_a_volume_is_found_inside_it_and_stays_what_it_was() {
-    let bed = Bed::oci();
+    let bed = Testbed::oci();
     let part = |line: &str, subpath: &str| {
         let mut wanted = container(line);
         let volume = Some(VolumeOptions { subpath: subpath.to_owned(), ..VolumeOptions::default() });
@@ -164,7 +164,7 @@ fn a_part_of_a_volume_is_found_inside_it_and_stays_what_it_was() {
 
 #[test]
 fn the_driver_local_mounts_what_its_options_say_and_nothing_is_removed_through_it() {
-    let bed = Bed::oci();
+    let bed = Testbed::oci();
     let path = bed.files.path().display().to_string();
     let run = |line: &str, options: &[(&str, &str)]| {
         let driver_options = options.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
@@ -193,7 +193,7 @@ fn the_driver_local_mounts_what_its_options_say_and_nothing_is_removed_through_i
 /// Traefik, Portainer and others ask the node that they run on, by Docker's socket.
 #[test]
 fn who_mounts_dockers_socket_gets_the_nodes_own() {
-    let bed = Bed::oci();
+    let bed = Testbed::oci();
     let _listener = std::os::unix::net::UnixListener::bind(options(&bed.files).api.unwrap()).unwrap();
     let mut wanted = container("test -S /var/run/docker.sock && echo there");
     let source = "/var/run/docker.sock".to_owned();
@@ -203,7 +203,7 @@ fn who_mounts_dockers_socket_gets_the_nodes_own() {
 
 #[test]
 fn health_is_known_at_once_after_a_restart_of_the_daemon() {
-    let mut bed = Bed::oci();
+    let mut bed = Testbed::oci();
     let mut wanted = container("sleep 1000");
     wanted.spec.healthcheck = Some(mesh_daemon::model::container::Healthcheck {
         test: vec!["CMD".to_owned(), "/bin/sh".to_owned(), "-c".to_owned(), "echo well".to_owned()],
@@ -229,7 +229,7 @@ fn health_is_known_at_once_after_a_restart_of_the_daemon() {
 
 #[test]
 fn a_container_joins_the_network_namespace_that_is_there() {
-    let bed = Bed::oci();
+    let bed = Testbed::oci();
     let path = bed.files.path().join("ns").join("task");
     netns::create(&path).unwrap();
     assert!(netns::exists(&path) && netns::create(&path).is_err());
@@ -248,7 +248,7 @@ fn a_container_joins_the_network_namespace_that_is_there() {
 
 #[test]
 fn removed_means_gone_and_a_node_that_leaves_leaves_nothing() {
-    let mut bed = Bed::oci();
+    let mut bed = Testbed::oci();
     let (ended, runs, made) = (container("exit 0"), container("sleep 1000"), container("exit 0"));
     bed.block_on(async {
         let id = bed.start(&ended).await;
@@ -283,6 +283,6 @@ fn removed_means_gone_and_a_node_that_leaves_leaves_nothing() {
     assert!(!options(&bed.files).state.exists());
 }
 
-fn made_id(bed: &Bed, wanted: &mesh_daemon::runtime::Container) -> String {
+fn made_id(bed: &Testbed, wanted: &mesh_daemon::runtime::Container) -> String {
     bed.block_on(async { bed.runtime.prepare(wanted).await.unwrap().0 })
 }

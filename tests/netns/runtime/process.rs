@@ -7,7 +7,7 @@ use mesh_daemon::runtime::{Exec, ExecSession, FileContent, LogQuery, Size, Strea
 use tokio::io::AsyncWriteExt as _;
 
 use super::bed::{container, text, words};
-use super::{Bed, Behaviour};
+use super::{Behaviour, Testbed};
 
 pub(super) const ALL: &[Behaviour] = &[
     ("output comes back by stream, with times", |bed| Box::pin(output_comes_back(bed))),
@@ -27,7 +27,7 @@ pub(super) const ALL: &[Behaviour] = &[
     ("what cannot run says why, and leaves nothing", |bed| Box::pin(what_cannot_run_says_why(bed))),
 ];
 
-async fn output_comes_back(bed: &Bed) {
+async fn output_comes_back(bed: &Testbed) {
     let before = jiff::Timestamp::now();
     let id = bed.start(&container("echo out; echo err >&2; printf half")).await;
     bed.runtime.wait(&id).await.unwrap();
@@ -45,7 +45,7 @@ async fn output_comes_back(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn logs_are_followed(bed: &Bed) {
+async fn logs_are_followed(bed: &Testbed) {
     let id = bed.start(&container("for i in 1 2 3; do echo $i; sleep 0.2; done")).await;
     let followed = bed.runtime.logs(&id, LogQuery { follow: true, ..LogQuery::default() }).await.unwrap();
     let lines: Vec<_> = followed.map(|line| line.unwrap().text).collect().await;
@@ -57,7 +57,7 @@ async fn logs_are_followed(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn process_is_as_asked(bed: &Bed) {
+async fn process_is_as_asked(bed: &Testbed) {
     let mut wanted =
         container("echo $A $FROM_IMAGE $HOME; pwd; id -u; id -g; id -G; hostname; grep SigBlk /proc/self/status");
     wanted.spec.env = words(&["A=1", "FROM_IMAGE=2"]);
@@ -69,7 +69,7 @@ async fn process_is_as_asked(bed: &Bed) {
     assert_eq!((exit.code, out.as_str(), err.as_str()), (0, expected, ""));
 }
 
-async fn names_are_the_clusters(bed: &Bed) {
+async fn names_are_the_clusters(bed: &Testbed) {
     let mut wanted = container("cat /etc/resolv.conf; grep peer /etc/hosts");
     wanted.spec.dns.search = words(&["a.example"]);
     wanted.spec.hosts = words(&["192.0.2.7 peer"]);
@@ -80,7 +80,7 @@ async fn names_are_the_clusters(bed: &Bed) {
     }
 }
 
-async fn files_are_there(bed: &Bed) {
+async fn files_are_there(bed: &Testbed) {
     let file = |name: &str, uid: &str, mode, data: &str| FileContent {
         target: FileTarget { name: name.to_owned(), uid: uid.to_owned(), gid: "1001".to_owned(), mode },
         data: Payload(data.as_bytes().to_vec()),
@@ -100,7 +100,7 @@ async fn files_are_there(bed: &Bed) {
     assert!(lines[6].ends_with('1'), "the secret lies in memory: {out}");
 }
 
-async fn mounts_are_there(bed: &Bed) {
+async fn mounts_are_there(bed: &Testbed) {
     let host = bed.files.path().join("host");
     std::fs::create_dir_all(&host).unwrap();
     std::fs::write(host.join("from-host"), "host\n").unwrap();
@@ -129,7 +129,7 @@ async fn mounts_are_there(bed: &Bed) {
     assert_eq!(std::fs::read_to_string(host.join("from-container")).unwrap(), "back\n");
 }
 
-async fn volumes_last(bed: &Bed) {
+async fn volumes_last(bed: &Testbed) {
     let name = format!("mesh-test-{}", std::process::id());
     let mut first = container("cat /data/seed; stat -c %a /data/seed; echo kept >/data/mine");
     first.spec.mounts = vec![Mount { source: name.clone(), target: "/data".to_owned(), ..Mount::default() }];
@@ -140,7 +140,7 @@ async fn volumes_last(bed: &Bed) {
     assert_eq!(bed.run(&second).await.1, "kept\n");
 }
 
-async fn capabilities_are_as_asked(bed: &Bed) {
+async fn capabilities_are_as_asked(bed: &Testbed) {
     // linux/capability.h: the bits of Docker's fourteen.
     const DEFAULT: u64 = 0x0000_0000_a804_25fb;
     const NET_ADMIN: u64 = 1 << 12;
@@ -165,7 +165,7 @@ async fn capabilities_are_as_asked(bed: &Bed) {
     }
 }
 
-async fn limits_hold(bed: &Bed) {
+async fn limits_hold(bed: &Testbed) {
     let mut files = container("ulimit -n; ulimit -Hn");
     files.spec.ulimits = vec![Ulimit { name: "nofile".to_owned(), soft: 100, hard: 200 }];
     assert_eq!(bed.run(&files).await.1, "100\n200\n");
@@ -181,7 +181,7 @@ async fn limits_hold(bed: &Bed) {
     assert!(exit.oom_killed && exit.code != 0, "{exit:?} {err}");
 }
 
-async fn exec_runs(bed: &Bed) {
+async fn exec_runs(bed: &Testbed) {
     let id = bed.start(&container("sleep 1000")).await;
     assert_eq!(bed.exec(&id, "echo out; echo $FROM_IMAGE; exit 7").await, (7, "out\n1\n".to_owned()));
     let exec = Exec {
@@ -213,7 +213,7 @@ async fn exec_runs(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn exec_on_a_terminal(bed: &Bed) {
+async fn exec_on_a_terminal(bed: &Testbed) {
     // An engine may set the size a moment after the start, and a moment after it was told.
     let until = |size: &str| format!("while test \"$(stty size)\" != '{size}'; do sleep 0.05; done; stty size; ");
     let line = format!("test -t 0; {}read line; {}echo got $line", until("33 77"), until("44 88"));
@@ -243,21 +243,21 @@ async fn exec_on_a_terminal(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn container_on_a_terminal(bed: &Bed) {
+async fn container_on_a_terminal(bed: &Testbed) {
     let mut wanted = container("test -t 1 && echo $TERM; exit 4");
     wanted.spec.tty = true;
     let (exit, out, err) = bed.run(&wanted).await;
     assert_eq!((exit.code, out.trim_end(), err.as_str()), (4, "xterm", ""));
 }
 
-async fn init_reaps(bed: &Bed) {
+async fn init_reaps(bed: &Testbed) {
     let mut wanted = container("cat /proc/1/cmdline | tr '\\0' ' '");
     wanted.spec.init = Some(true);
     let (exit, out, err) = bed.run(&wanted).await;
     assert!(exit.code == 0 && out.contains("init -- /bin/sh"), "{out}{err}");
 }
 
-async fn stats_are_of_the_container(bed: &Bed) {
+async fn stats_are_of_the_container(bed: &Testbed) {
     let mut wanted = container("while :; do :; done");
     wanted.resources.limits.memory_bytes = 64 << 20;
     let id = bed.start(&wanted).await;
@@ -272,7 +272,7 @@ async fn stats_are_of_the_container(bed: &Bed) {
     bed.runtime.remove(&id).await.unwrap();
 }
 
-async fn what_cannot_run_says_why(bed: &Bed) {
+async fn what_cannot_run_says_why(bed: &Testbed) {
     let mut missing = container("");
     missing.spec.command = words(&["/no/such/program"]);
     let id = bed.runtime.prepare(&missing).await.unwrap();

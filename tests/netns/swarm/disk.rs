@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use harness::load::Load;
+use harness::load_generator::Load;
 use harness::nodes::Nodes;
 
 use super::{IMAGE, TARGET, agree, identities, is_served, names, swarm_on_small_disks, turn};

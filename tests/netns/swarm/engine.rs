@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use harness::nodes::{Nodes, Runs};
 use harness::process::{Output, Proc};
-use harness::{Bed, Host, Plan};
+use harness::{Host, Plan, Testbed};
 use nix::sys::signal::Signal;
 
 use super::service::check_life;
@@ -84,7 +84,8 @@ fn until_served(nodes: &Nodes, tasks: &BTreeSet<String>) {
 #[ignore = "takes minutes: `cargo xtask test netns --long`"]
 fn a_stack_lives_on_docker_engines_which_take_part_as_any_node() {
     let _turn = turn();
-    let bed = Bed::new(&Plan { nodes: 3, clients: 1, ..Plan::default() }).unwrap_or_else(|error| panic!("{error:#}"));
+    let bed =
+        Testbed::new(&Plan { nodes: 3, clients: 1, ..Plan::default() }).unwrap_or_else(|error| panic!("{error:#}"));
     let engines: Vec<_> = bed.nodes[1..]
         .iter()
         .map(|host| Engine::start(host, &bed.folder(&format!("engine-{}", host.name)).unwrap()))

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use harness::clients::ask;
-use harness::load::Load;
+use harness::load_generator::Load;
 use harness::nodes::Nodes;
 use harness::{Transport, api};
 use mesh_daemon::dns;

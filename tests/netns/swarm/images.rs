@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use harness::nodes::{Nodes, Runs};
-use harness::{Bed, Plan};
+use harness::{Plan, Testbed};
 
 use super::{TARGET, agree, assert_served, image, image_with, is_served, plan, swarm_on, turn};
 use crate::registry::{Fault, Faulty, Registry, USER};
@@ -42,7 +42,8 @@ fn until_said(nodes: &Nodes, service: &str, reason: &str) {
 #[test]
 fn an_image_is_pinned_and_every_node_fetches_it_as_its_user() {
     let _turn = turn();
-    let bed = Bed::new(&Plan { nodes: 2, clients: 1, ..Plan::default() }).unwrap_or_else(|error| panic!("{error:#}"));
+    let bed =
+        Testbed::new(&Plan { nodes: 2, clients: 1, ..Plan::default() }).unwrap_or_else(|error| panic!("{error:#}"));
     let folder = bed.folder("registry").unwrap();
     let registry = Registry::start_on(&bed.clients[0], &folder);
     push(&registry, &folder, "team/whoami:1");
@@ -103,7 +104,7 @@ fn an_image_is_pinned_and_every_node_fetches_it_as_its_user() {
 #[test]
 fn a_pull_that_breaks_off_is_told_and_tried_again_and_outlives_its_daemon() {
     let _turn = turn();
-    let bed = Bed::new(&plan(1)).unwrap_or_else(|error| panic!("{error:#}"));
+    let bed = Testbed::new(&plan(1)).unwrap_or_else(|error| panic!("{error:#}"));
     let (layout, image) = (bed.folder("layout").unwrap().join("image"), image_with("whoami:2", &["more"]).unwrap());
     image.write_dir(&layout).unwrap();
     let registry = Faulty::start_on(&bed.clients[0], layout, image.digest(), Fault::Breaks(usize::MAX));

@@ -2,7 +2,7 @@
 
 use harness::clients::ask;
 use harness::nodes::{Nodes, Runs};
-use harness::{Bed, Transport};
+use harness::{Testbed, Transport};
 use serde_json::Value;
 
 use super::{IMAGE, TARGET, agree, is_served, names, plan, swarm_on, turn};
@@ -17,7 +17,7 @@ fn json(nodes: &Nodes, node: usize, arguments: &[&str]) -> Vec<Value> {
 #[test]
 fn meshctl_shows_containers_output_programs_and_rates() {
     let _turn = turn();
-    let bed = Bed::new(&plan(2)).unwrap_or_else(|error| panic!("{error:#}"));
+    let bed = Testbed::new(&plan(2)).unwrap_or_else(|error| panic!("{error:#}"));
     let arguments = vec!["--metrics-addr".to_owned(), METRICS.to_owned()];
     let nodes = swarm_on(bed, 1, |_| Runs { arguments: arguments.clone(), ..Runs::default() });
     let file = nodes.bed.folder("stack").unwrap().join("stack.yml");

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use harness::Bed;
-use harness::nodes::{Node, Nodes, Runs, Way};
+use harness::Testbed;
+use harness::nodes::{Direction, Node, Nodes, Runs};
 
 use super::failure::{spread, with_service};
 use super::{agree, identities, plan, swarm_on, turn};
@@ -15,7 +15,7 @@ const DAY: i64 = 24 * 3600;
 
 /// Three managers and a worker, each with a wall clock of its own, and a service of four tasks.
 fn cluster() -> Nodes {
-    let bed = Bed::new(&plan(4)).unwrap_or_else(|error| panic!("{error:#}"));
+    let bed = Testbed::new(&plan(4)).unwrap_or_else(|error| panic!("{error:#}"));
     let nodes = with_service(swarm_on(bed, 3, |_| Runs { own_clock: true, ..Runs::default() }));
     spread(&nodes);
     nodes
@@ -76,7 +76,7 @@ fn clocks_jump_and_a_node_is_not_heard() {
     let before = identities(&nodes, 0, "web");
     check_unmoved(&nodes, &before, "a worker's clock is behind");
     nodes.nodes[WORKER].set_clock(0).unwrap();
-    check_one_way(&nodes, Way::Out);
+    check_one_way(&nodes, Direction::Out);
 }
 
 #[test]
@@ -84,13 +84,13 @@ fn clocks_jump_and_a_node_is_not_heard() {
 fn a_node_hears_nobody_and_a_leader_dies_in_a_drain() {
     let _turn = turn();
     let mut nodes = cluster();
-    check_one_way(&nodes, Way::In);
+    check_one_way(&nodes, Direction::In);
     check_drain_without_its_leader(&mut nodes);
 }
 
 /// A link that fails one way is a link that fails: the worker's tasks run elsewhere, and end there when it is back.
 #[track_caller]
-fn check_one_way(nodes: &Nodes, way: Way) {
+fn check_one_way(nodes: &Nodes, way: Direction) {
     let state = |nodes: &Nodes| nodes.docker(0, &["node", "inspect", "node4", "--format", "{{.Status.State}}"]);
     nodes.nodes[WORKER].cut(&nodes.bed, way).unwrap();
     let took = nodes.until("the worker is given up", |nodes| Ok(state(nodes)? == "down")).unwrap();
@@ -101,7 +101,7 @@ fn check_one_way(nodes: &Nodes, way: Way) {
             Ok(running.len() == 4 && running.iter().all(|(_, node)| node != "node4"))
         })
         .unwrap();
-    Node::mend(&nodes.bed).unwrap();
+    Node::heal(&nodes.bed).unwrap();
     nodes.until("the worker is ready", |nodes| Ok(state(nodes)? == "ready")).unwrap();
     agree(nodes, 0);
 }

@@ -34,7 +34,7 @@ use anyhow::Context as _;
 use harness::clients::{Seen, ask};
 use harness::image::{Image, ImagePlan};
 use harness::nodes::{Nodes, Runs};
-use harness::{Bed, Plan, Transport, image};
+use harness::{Plan, Testbed, Transport, image};
 
 /// The image that all tasks are made of; it is in each node's store.
 const IMAGE: &str = "whoami:1";
@@ -113,7 +113,7 @@ fn swarm(count: u8, managers: usize) -> Nodes {
 /// As [`swarm`]; what each node keeps of the swarm lies on a disk of so many MiB.
 #[track_caller]
 fn swarm_on_small_disks(count: u8, managers: usize, mib: u32) -> Nodes {
-    let bed = Bed::new(&plan(count)).unwrap_or_else(|error| panic!("{error:#}"));
+    let bed = Testbed::new(&plan(count)).unwrap_or_else(|error| panic!("{error:#}"));
     swarm_on(bed, managers, |_| Runs { disk: Some(mib), ..Runs::default() })
 }
 
@@ -127,7 +127,7 @@ fn formed(nodes: Nodes, managers: usize) -> Nodes {
 
 /// A swarm on machines that are there, of which so many are managers.
 #[track_caller]
-fn swarm_on(bed: Bed, managers: usize, runs: impl Fn(usize) -> Runs) -> Nodes {
+fn swarm_on(bed: Testbed, managers: usize, runs: impl Fn(usize) -> Runs) -> Nodes {
     let started = image().and_then(|image| Nodes::start_on(bed, &image, runs));
     formed(started.unwrap_or_else(|error| panic!("{error:#}")), managers)
 }

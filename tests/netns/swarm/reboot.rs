@@ -1,6 +1,6 @@
 //! A machine that is to go down is emptied first, by itself; when it is back it takes tasks again.
 
-use harness::load::Load;
+use harness::load_generator::Load;
 use harness::nodes::Nodes;
 
 use super::{IMAGE, NAMED, TARGET, agree, is_served, names, swarm, turn};

@@ -2,7 +2,7 @@
 
 use harness::Transport;
 use harness::clients::ask;
-use harness::load::Load;
+use harness::load_generator::Load;
 use harness::nodes::Nodes;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

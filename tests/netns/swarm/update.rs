@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use harness::Transport;
 use harness::clients::ask;
-use harness::load::Load;
+use harness::load_generator::Load;
 use harness::nodes::Nodes;
 
 use super::{IMAGE, NAMED, TARGET, agree, is_served, names, swarm, turn};

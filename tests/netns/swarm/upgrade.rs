@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use harness::Bed;
-use harness::load::Load;
+use harness::Testbed;
+use harness::load_generator::Load;
 use harness::nodes::{Node, Runs};
 
 use super::{IMAGE, NAMED, TARGET, agree, identities, is_served, names, plan, swarm_on, turn, until_ready};
@@ -32,7 +32,7 @@ fn check_upgrade(order: [usize; NODES]) {
     let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
     assert!(released.is_some(), "cargo xtask test upgrade says which version");
     let _turn = turn();
-    let bed = Bed::new(&plan(4)).unwrap();
+    let bed = Testbed::new(&plan(4)).unwrap();
     let mut nodes = swarm_on(bed, MANAGERS, |_| Runs { meshd: released.clone(), ..Runs::default() });
     nodes.docker(0, &["network", "create", "-d", "overlay", "net"]).unwrap();
     let (publish, replicas) = (format!("{PORT}:{TARGET}"), REPLICAS.to_string());

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use harness::clients::ask;
 use harness::nodes::{Nodes, Runs};
 use harness::vpn::Vpn;
-use harness::{Bed, Transport};
+use harness::{Testbed, Transport};
 
 use super::{IMAGE, NAMED, TARGET, assert_served, image, is_served, names, plan, turn, until_ready};
 
@@ -17,7 +17,7 @@ fn nodes_that_a_vpn_joins_serve_and_talk() {
     // Programs hang on TCX at one node, and on clsact at the other.
     let tc = |at| if at == 0 { Vec::new() } else { ["--tc", "clsact"].map(str::to_owned).to_vec() };
     let runs = |at| Runs { arguments: tc(at), ..Runs::default() };
-    let nodes = Nodes::start_on(Bed::new(&plan(2)).unwrap(), &image().unwrap(), runs).unwrap();
+    let nodes = Nodes::start_on(Testbed::new(&plan(2)).unwrap(), &image().unwrap(), runs).unwrap();
     let [one, two] = [1, 2].map(|last| Ipv4Addr::new(10, 62, 0, last));
     let vpn = Vpn::between([(&nodes.nodes[0].host.ns, one), (&nodes.nodes[1].host.ns, two)]).unwrap();
     nodes.docker(0, &["swarm", "init", "--advertise-addr", &one.to_string()]).unwrap();

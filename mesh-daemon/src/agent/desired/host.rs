@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::{Facts, INGRESS_VNI};
 use crate::agent::ipv6;
-use crate::datapath::desired::{Bind, PortRange, Subnet, ThisNode};
+use crate::datapath::desired::{Bind, LocalNode, PortRange, Subnet};
 use crate::datapath::{Desired, MAX_SERVICES};
 use crate::model::firewall::{Action, Rules};
 
@@ -47,9 +47,9 @@ pub(in crate::agent) fn firewall(rules: &Rules) -> [Vec<Subnet>; 2] {
     })
 }
 
-pub(super) fn this_node(facts: &Facts) -> ThisNode {
+pub(super) fn this_node(facts: &Facts) -> LocalNode {
     let [ban, admit] = firewall(&facts.firewall);
-    ThisNode {
+    LocalNode {
         name: facts.node.to_string(),
         uplinks: vec![facts.host.uplink.clone()],
         vtep: facts.vtep,

@@ -11,7 +11,7 @@ use super::pcapng::{Pcapng, Record};
 use super::trace::{Clock, program};
 use super::{Bounds, follow, interface_name, vxlan_port};
 use crate::datapath::Pins;
-use crate::datapath::seeing::watch::{Listener, Told, verdict_name};
+use crate::datapath::observability::event_reader::{EventReader, PacketEvent, verdict_name};
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -45,52 +45,57 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
         Box::new(BufWriter::new(file))
     };
     let vxlan_port = vxlan_port(pins)?;
-    let wish = EventConfig {
+    let config = EventConfig {
         mask: event_mask::ARRIVALS,
         sample_every: args.sample,
         rate_limit: args.limit,
         snaplen: args.snaplen,
     };
-    let mut listener = Listener::start(pins, consumer::CAPTURE, wish, PAGES)?;
+    let mut reader = EventReader::start(pins, consumer::CAPTURE, config, PAGES)?;
     let failed = || format!("write {}", args.write.display());
     let mut file = Pcapng::begin(out, args.snaplen).with_context(failed)?;
     let (mut seen, mut lost, mut clock) = (0u64, 0, Clock::default());
     file.flush().with_context(failed)?;
-    follow(&mut listener, args.bounds.seconds, |batch| {
+    follow(&mut reader, args.bounds.seconds, |batch| {
         lost += batch.lost;
-        for told in &batch.told {
-            let (frame, interface) = (told.frame(vxlan_port), interface_name(told.event.ifindex));
-            if !args.bounds.filters.iter().all(|filter| filter.holds(told, &frame, &interface)) {
+        for report in &batch.report {
+            let (frame, interface) = (report.frame(vxlan_port), interface_name(report.event.ifindex));
+            if !args.bounds.filters.iter().all(|filter| filter.holds(report, &frame, &interface)) {
                 continue;
             }
             if args.bounds.count.is_some_and(|count| seen >= count) {
                 break;
             }
             seen += 1;
-            write(&mut file, told, &interface, &mut clock).with_context(failed)?;
+            write(&mut file, report, &interface, &mut clock).with_context(failed)?;
         }
         file.flush().with_context(failed)?;
         Ok(args.bounds.count.is_none_or(|count| seen < count))
     })?;
-    report(seen, lost);
+    print_summary(seen, lost);
     Ok(())
 }
 
-fn write(file: &mut Pcapng<Box<dyn Write>>, told: &Told, interface: &str, clock: &mut Clock) -> io::Result<()> {
-    let event = &told.event;
+fn write(
+    file: &mut Pcapng<Box<dyn Write>>,
+    report: &PacketEvent,
+    interface: &str,
+    clock: &mut Clock,
+) -> io::Result<()> {
+    let event = &report.event;
     let arrives = event.verdict == verdict::ARRIVED;
     let way = if arrives { "in" } else { "out" };
     let place = format!("{interface} {} {way}", program(event.hook));
-    let comment = match (told.reason(), event.to) {
+    let comment = match (report.reason(), event.to) {
         (Some(reason), _) => format!("dropped: {}", reason.name()),
         (None, 0) => verdict_name(event.verdict).to_owned(),
         (None, to) => format!("{} to {}", verdict_name(event.verdict), interface_name(to)),
     };
     let time = u64::try_from(clock.time_of(event.time).as_nanosecond()).unwrap_or(0);
-    file.write(&Record { place: &place, time, bytes: &told.bytes, len: event.len, comment: &comment })
+    file.write(&Record { place: &place, time, bytes: &report.bytes, len: event.len, comment: &comment })
 }
 
 #[expect(clippy::print_stderr, reason = "standard output may be the file")]
-fn report(seen: u64, lost: u64) {
+fn print_summary(seen: u64, lost: u64) {
     eprintln!("{seen} frames captured, {lost} lost or above the limit");
 }

@@ -11,8 +11,8 @@ use tabwriter::TabWriter;
 use super::super::table::{self, Output};
 use super::{interface_name, interface_number};
 use crate::datapath::Pins;
-use crate::datapath::seeing::explain::{Question, explain};
-use crate::datapath::seeing::watch::verdict_name;
+use crate::datapath::observability::event_reader::verdict_name;
+use crate::datapath::observability::explain::{ExplainRequest, explain};
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -44,7 +44,7 @@ enum Proto {
 }
 
 pub(super) fn run(args: Args, pins: &Pins) -> Result<()> {
-    let question = Question {
+    let request = ExplainRequest {
         src: args.src,
         dst: args.dst,
         proto: match args.proto {
@@ -54,7 +54,7 @@ pub(super) fn run(args: Args, pins: &Pins) -> Result<()> {
         midflow: args.midflow,
         from: args.from,
     };
-    let answer = explain(pins, &question, &interface_name, &interface_number)?;
+    let answer = explain(pins, &request, &interface_name, &interface_number)?;
     table::to_stdout(|out| match args.output {
         Output::Json => {
             let lines: Vec<_> =

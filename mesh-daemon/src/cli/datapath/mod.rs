@@ -13,8 +13,8 @@ use anyhow::{Context as _, Result};
 use clap::Subcommand;
 
 use crate::datapath::maps::Maps;
-use crate::datapath::seeing::filter::Filter;
-use crate::datapath::seeing::watch::{Batch, Listener};
+use crate::datapath::observability::event_reader::{Batch, EventReader};
+use crate::datapath::observability::filter::Filter;
 use crate::datapath::{Pins, pins};
 
 #[derive(clap::Args)]
@@ -81,10 +81,10 @@ struct Bounds {
 }
 
 /// How often the buffers are looked at: 4 MiB a CPU hold what comes in between at 80 MB/s.
-const PERIOD: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Takes what is told until `see` says that it is enough, time is over, or somebody interrupts.
-fn follow(listener: &mut Listener, seconds: Option<u64>, mut see: impl FnMut(Batch) -> Result<bool>) -> Result<()> {
+fn follow(reader: &mut EventReader, seconds: Option<u64>, mut see: impl FnMut(Batch) -> Result<bool>) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
     runtime.block_on(async {
         let end = async {
@@ -95,7 +95,7 @@ fn follow(listener: &mut Listener, seconds: Option<u64>, mut see: impl FnMut(Bat
         };
         let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
         tokio::pin!(end);
-        let mut ticks = tokio::time::interval(PERIOD);
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
         loop {
             let over = tokio::select! {
                 _ = tokio::signal::ctrl_c() => true,
@@ -103,7 +103,7 @@ fn follow(listener: &mut Listener, seconds: Option<u64>, mut see: impl FnMut(Bat
                 () = &mut end => true,
                 _ = ticks.tick() => false,
             };
-            if !see(listener.take())? || over {
+            if !see(reader.take())? || over {
                 return Ok(());
             }
         }

@@ -16,9 +16,9 @@ use super::interface_name;
 use crate::datapath::desired::mac;
 use crate::datapath::facts::{Interface, Observer};
 use crate::datapath::maps::Maps;
-use crate::datapath::seeing::frame::ip;
-use crate::datapath::seeing::programs;
-use crate::datapath::seeing::tallies::Counted;
+use crate::datapath::observability::dissect::ip;
+use crate::datapath::observability::programs;
+use crate::datapath::observability::stats::LabelledStats;
 use crate::datapath::tables::Tables;
 use crate::datapath::{Pins, attach};
 
@@ -35,9 +35,9 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
     let maps = Maps::open(pins)?;
     let tables = maps.tables()?;
-    let before = maps.tallies()?;
+    let before = maps.traffic_stats()?;
     std::thread::sleep(Duration::from_millis(args.interval_ms));
-    let after = maps.tallies()?;
+    let after = maps.traffic_stats()?;
     let flows = maps.flows()?;
     let live = live_flows(&flows);
     let sections: Vec<(&str, Vec<Row>)> = vec![
@@ -87,7 +87,7 @@ fn node(tables: &Tables) -> Vec<Row> {
 fn interfaces(pins: &Pins, tables: &Tables) -> Result<Vec<Row>> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let (observer, mut rows) = (Observer::open()?, Vec::new());
-        for (name, Interface { ifindex, mtu, .. }) in observer.look_at_interfaces().await?.interfaces {
+        for (name, Interface { ifindex, mtu, .. }) in observer.read_interfaces().await?.interfaces {
             let has = |program| pins.link(program, ifindex).exists();
             let is_inner = name == attach::LOOPBACK || tables.links.contains_key(&ifindex);
             if !is_inner && (has(attach::UNDERLAY_BULK) || observer.is_on_clsact(ifindex).await) {
@@ -145,16 +145,16 @@ fn live_flows(flows: &[(u32, Flow)]) -> BTreeMap<u32, u64> {
 /// A row for each service and one for each of its tasks here.
 fn services(
     tables: &Tables,
-    before: &[Counted],
-    after: &[Counted],
+    before: &[LabelledStats],
+    after: &[LabelledStats],
     live: &BTreeMap<u32, u64>,
     interval_ms: u64,
 ) -> Vec<Row> {
-    let old: BTreeMap<u32, TrafficStats> = before.iter().map(|row| (row.number, row.tally)).collect();
+    let old: BTreeMap<u32, TrafficStats> = before.iter().map(|row| (row.number, row.stats)).collect();
     let mut rows = Vec::new();
-    let mut labelled: Vec<_> = after.iter().filter(|row| row.number != 0 || row.tally != TrafficStats::ZERO).collect();
+    let mut labelled: Vec<_> = after.iter().filter(|row| row.number != 0 || row.stats != TrafficStats::ZERO).collect();
     labelled.sort_by_key(|row| (row.label.service, row.label.vni, row.label.task));
-    for Counted { number, label, tally } in labelled {
+    for LabelledStats { number, label, stats } in labelled {
         let then = old.get(number).copied().unwrap_or(TrafficStats::ZERO);
         let rate = |now: u64, then: u64| now.saturating_sub(then) * 1000 / interval_ms;
         let whole = label.task == Mac::ZERO;
@@ -169,23 +169,23 @@ fn services(
             ("service", json!(name)),
             ("network", json!(label.vni)),
             ("task", json!(if whole { "-".to_owned() } else { task(tables, *number, label.task) })),
-            ("packets", json!(tally.packets)),
-            ("bytes", json!(tally.bytes)),
-            ("replies", json!(tally.replies)),
-            ("reply_bytes", json!(tally.reply_bytes)),
-            ("new_flows", json!(tally.flows)),
+            ("packets", json!(stats.packets)),
+            ("bytes", json!(stats.bytes)),
+            ("replies", json!(stats.replies)),
+            ("reply_bytes", json!(stats.reply_bytes)),
+            ("new_flows", json!(stats.flows)),
             ("live_flows", json!(flows)),
-            ("packets_per_s", json!(rate(tally.packets, then.packets))),
-            ("bytes_per_s", json!(rate(tally.bytes, then.bytes))),
-            ("flows_per_s", json!(rate(tally.flows, then.flows))),
+            ("packets_per_s", json!(rate(stats.packets, then.packets))),
+            ("bytes_per_s", json!(rate(stats.bytes, then.bytes))),
+            ("flows_per_s", json!(rate(stats.flows, then.flows))),
         ]));
     }
     rows
 }
 
 /// Is the backend with this tally the task, or one of the service, that `number` counts?
-fn belongs(tables: &Tables, tally: u16, number: u32, whole: bool) -> bool {
-    let own = u32::from(tally);
+fn belongs(tables: &Tables, stats_id: u16, number: u32, whole: bool) -> bool {
+    let own = u32::from(stats_id);
     if own == 0 {
         return false;
     }

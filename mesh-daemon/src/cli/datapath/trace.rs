@@ -9,8 +9,8 @@ use serde_json::json;
 
 use super::super::table::{self, Output};
 use super::{Bounds, follow, interface_name, vxlan_port};
-use crate::datapath::seeing::frame::Frame;
-use crate::datapath::seeing::watch::{Listener, Told, verdict_name};
+use crate::datapath::observability::dissect::Frame;
+use crate::datapath::observability::event_reader::{EventReader, PacketEvent, verdict_name};
 use crate::datapath::{Pins, attach};
 
 #[derive(clap::Args)]
@@ -35,32 +35,32 @@ const PAGES: usize = 64;
 
 pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
     let verdicts = if args.verdicts.is_some() { event_mask::VERDICTS } else { 0 };
-    let wish = EventConfig {
+    let config = EventConfig {
         mask: event_mask::DROPS | verdicts,
         sample_every: args.verdicts.unwrap_or(1),
         rate_limit: args.limit,
         snaplen: HEADERS,
     };
     let vxlan_port = vxlan_port(pins)?;
-    let mut listener = Listener::start(pins, consumer::TRACE, wish, PAGES)?;
+    let mut reader = EventReader::start(pins, consumer::TRACE, config, PAGES)?;
     let (mut seen, mut lost) = (0, 0);
     let mut clock = Clock::default();
     table::to_stdout(|out| {
-        follow(&mut listener, args.bounds.seconds, |batch| {
-            for told in &batch.told {
-                let frame = told.frame(vxlan_port);
-                let interface = interface_name(told.event.ifindex);
-                if !args.bounds.filters.iter().all(|filter| filter.holds(told, &frame, &interface)) {
+        follow(&mut reader, args.bounds.seconds, |batch| {
+            for report in &batch.report {
+                let frame = report.frame(vxlan_port);
+                let interface = interface_name(report.event.ifindex);
+                if !args.bounds.filters.iter().all(|filter| filter.holds(report, &frame, &interface)) {
                     continue;
                 }
                 if args.bounds.count.is_some_and(|count| seen >= count) {
                     break;
                 }
                 seen += 1;
-                let time = clock.time_of(told.event.time);
+                let time = clock.time_of(report.event.time);
                 match args.output {
-                    Output::Table => writeln!(out, "{}", text(told, &frame, &interface, time))?,
-                    Output::Json => writeln!(out, "{}", document(told, &frame, &interface, time))?,
+                    Output::Table => writeln!(out, "{}", text(report, &frame, &interface, time))?,
+                    Output::Json => writeln!(out, "{}", document(report, &frame, &interface, time))?,
                 }
             }
             lost += batch.lost;
@@ -78,9 +78,9 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
     })
 }
 
-fn text(told: &Told, frame: &Frame, interface: &str, time: Timestamp) -> String {
-    let event = &told.event;
-    let what = match (told.reason(), event.to) {
+fn text(report: &PacketEvent, frame: &Frame, interface: &str, time: Timestamp) -> String {
+    let event = &report.event;
+    let what = match (report.reason(), event.to) {
         (Some(reason), _) => format!("{} {}", verdict_name(event.verdict), reason.name()),
         (None, 0) => verdict_name(event.verdict).to_owned(),
         (None, to) => format!("{} to {}", verdict_name(event.verdict), interface_name(to)),
@@ -90,8 +90,8 @@ fn text(told: &Told, frame: &Frame, interface: &str, time: Timestamp) -> String 
     format!("{time:.6} {interface} {} {what} {vni}{frame} ({} bytes)", program(event.hook), event.len)
 }
 
-fn document(told: &Told, frame: &Frame, interface: &str, time: Timestamp) -> serde_json::Value {
-    let event = &told.event;
+fn document(report: &PacketEvent, frame: &Frame, interface: &str, time: Timestamp) -> serde_json::Value {
+    let event = &report.event;
     let vni = frame.vni.or(Some(event.vni).filter(|vni| *vni != 0));
     let packet = frame.packet.as_ref();
     json!({
@@ -99,7 +99,7 @@ fn document(told: &Told, frame: &Frame, interface: &str, time: Timestamp) -> ser
         "interface": interface,
         "program": program(event.hook),
         "verdict": verdict_name(event.verdict),
-        "reason": told.reason().map(|reason| reason.name()),
+        "reason": report.reason().map(|reason| reason.name()),
         "to": Some(event.to).filter(|to| *to != 0).map(interface_name),
         "vni": vni,
         "tunnel_from": frame.tunnel.map(|(from, _)| from),

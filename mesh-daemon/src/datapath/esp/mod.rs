@@ -20,9 +20,9 @@ use netlink_packet_route::link::{InfoData, InfoXfrm, LinkAttribute, LinkInfo, Li
 use rtnetlink::{Handle, LinkMessageBuilder, LinkXfrm};
 use tracing::info;
 
-use super::desired::{Desired, Member, ThisNode};
+use super::desired::{Desired, LocalNode, Member};
 use super::facts::{Facts, FactsError, Observer, request};
-use super::render::Waiting;
+use super::render::Unresolved;
 pub use keys::Secret;
 use keys::{Association, Change, Key};
 use xfrm::Xfrm;
@@ -57,7 +57,7 @@ pub enum EspError {
 /// The kernel cannot encrypt (`CONFIG_INET_ESP`, `CONFIG_INET6_ESP`, `CONFIG_XFRM_INTERFACE`, `CONFIG_CRYPTO_GCM`).
 pub async fn salt(vtep: IpAddr, fresh: NonZeroU32) -> Result<NonZeroU32, EspError> {
     let observer = Observer::open()?;
-    let facts = observer.look_at_interfaces().await?;
+    let facts = observer.read_interfaces().await?;
     let mut xfrm = Xfrm::open()?;
     let held = xfrm.associations()?;
     if let Some(Device { salt, .. }) = facts.esp
@@ -70,7 +70,7 @@ pub async fn salt(vtep: IpAddr, fresh: NonZeroU32) -> Result<NonZeroU32, EspErro
     xfrm.add(&trial, &Key::default())?;
     xfrm.remove(&trial)?;
     make(observer.handle(), &facts, fresh).await?;
-    remove_device(observer.handle(), &observer.look_at_interfaces().await?).await?;
+    remove_device(observer.handle(), &observer.read_interfaces().await?).await?;
     Ok(fresh)
 }
 
@@ -79,14 +79,14 @@ pub async fn salt(vtep: IpAddr, fresh: NonZeroU32) -> Result<NonZeroU32, EspErro
 pub(super) struct Esp {
     kernel: Option<(Xfrm, BTreeSet<Association>)>,
     /// What is in force.
-    seen: Option<(ThisNode, Vec<Member>)>,
+    seen: Option<(LocalNode, Vec<Member>)>,
     /// The salt whose keys another program took away: the node needs another.
-    pub(super) robbed: Option<NonZeroU32>,
+    pub(super) keys_flushed: Option<NonZeroU32>,
 }
 
 impl Esp {
     /// Gives the kernel the keys of encrypted networks, if there are any. Says for whom it takes none.
-    pub(super) async fn follow(&mut self, handle: &Handle, desired: &Desired, facts: &Facts) -> Vec<Waiting> {
+    pub(super) async fn follow(&mut self, handle: &Handle, desired: &Desired, facts: &Facts) -> Vec<Unresolved> {
         let is_used = desired.networks.iter().any(|network| is_encrypted(network.vni));
         let (Some(salt), true) = (desired.node.salt, is_used) else { return Vec::new() };
         if facts.esp.is_none_or(|device| device.salt != salt)
@@ -96,16 +96,16 @@ impl Esp {
         }
         if self.lacks_keys() {
             // The same ones again would not be understood: they would count anew.
-            self.robbed = Some(salt);
+            self.keys_flushed = Some(salt);
             if let Some((xfrm, held)) = &mut self.kernel
                 && let Err(error) = take_all(xfrm, held)
             {
                 return vec![refused(desired.node.vtep, &error)];
             }
         }
-        if self.robbed == Some(salt) {
+        if self.keys_flushed == Some(salt) {
             let problem = "another program took keys away; this node needs another salt".to_owned();
-            return vec![Waiting::Keys { vtep: desired.node.vtep, problem }];
+            return vec![Unresolved::Keys { vtep: desired.node.vtep, problem }];
         }
         if self.seen.as_ref().is_some_and(|(node, nodes)| *node == desired.node && *nodes == desired.nodes) {
             return Vec::new();
@@ -126,7 +126,7 @@ impl Esp {
         xfrm.count().is_ok_and(|count| count < held.len()) || xfrm.policies().is_ok_and(|count| count < peers.len())
     }
 
-    fn apply(&mut self, desired: &Desired) -> io::Result<Vec<Waiting>> {
+    fn apply(&mut self, desired: &Desired) -> io::Result<Vec<Unresolved>> {
         let (xfrm, held) = match &mut self.kernel {
             Some(kernel) => kernel,
             kernel => {
@@ -153,9 +153,9 @@ impl Esp {
     }
 }
 
-fn refused(vtep: IpAddr, error: &dyn std::error::Error) -> Waiting {
+fn refused(vtep: IpAddr, error: &dyn std::error::Error) -> Unresolved {
     let source = error.source().map(|source| format!(": {source}")).unwrap_or_default();
-    Waiting::Keys { vtep, problem: format!("{error}{source}") }
+    Unresolved::Keys { vtep, problem: format!("{error}{source}") }
 }
 
 fn put(xfrm: &mut Xfrm, held: &mut BTreeSet<Association>, association: Association, key: &Key) -> io::Result<()> {

@@ -21,11 +21,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use self::changes::Changes;
-use super::desired::{Desired, ThisNode};
+use super::desired::{Desired, LocalNode};
 use super::esp::{self, Device};
-use super::routes::{self, Own, Way};
+use super::routes::{self, EgressRoute, InterfaceAddr};
 use super::subnet::Subnet;
-use super::{anchor, clsact};
+use super::{clsact, gro_device};
 
 /// Everything is listed anew after this time: not all changes are announced, as those in other namespaces.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
@@ -103,7 +103,7 @@ pub struct Facts {
     /// Each of them with each interface that has it: an unnumbered link repeats a card's.
     pub holders: BTreeSet<(IpAddr, u32)>,
     /// The ways to all others.
-    pub routes: BTreeMap<Subnet, Way>,
+    pub routes: BTreeMap<Subnet, EgressRoute>,
     /// Interfaces by which leaves what is sent from their addresses, whatever those routes say.
     pub gateways: BTreeSet<u32>,
     /// Interfaces by which a route leads.
@@ -117,7 +117,7 @@ pub struct Facts {
     /// Interfaces that only hold addresses: nothing comes in by them.
     pub dummies: BTreeSet<u32>,
     /// Is the anchor device one of an earlier version, which keeps its port for itself?
-    pub anchor_is_external: bool,
+    pub gro_device_is_external: bool,
     /// The interface that encrypts.
     pub esp: Option<Device>,
 }
@@ -132,7 +132,7 @@ impl Facts {
     }
 
     /// With what only the listing before has. One that the kernel made during a change may lack any entry (`NLM_F_DUMP_INTR`).
-    fn or_as(mut self, before: Self) -> Self {
+    fn merge_previous(mut self, before: Self) -> Self {
         self.interfaces = before.interfaces.into_iter().chain(self.interfaces).collect();
         self.addresses = before.addresses.into_iter().chain(self.addresses).collect();
         self.routes = before.routes.into_iter().chain(self.routes).collect();
@@ -144,7 +144,7 @@ impl Facts {
     }
 
     /// The interfaces beside the uplinks that have an address at which published ports answer, or a route.
-    pub(super) fn devices<'a>(&'a self, node: &'a ThisNode) -> impl Iterator<Item = (&'a str, &'a Interface)> {
+    pub(super) fn devices<'a>(&'a self, node: &'a LocalNode) -> impl Iterator<Item = (&'a str, &'a Interface)> {
         let numbers = node.published_on().iter().filter_map(|ip| self.addresses.get(ip));
         let numbers: BTreeSet<_> = numbers.chain(&self.routed).collect();
         let interfaces = self.interfaces.iter().map(|(name, interface)| (name.as_str(), interface));
@@ -193,7 +193,7 @@ impl Observer {
     ///
     /// # Errors
     /// A request failed.
-    pub async fn look(&mut self, desired: &Desired) -> Result<Facts, FactsError> {
+    pub async fn read(&mut self, desired: &Desired) -> Result<Facts, FactsError> {
         let (mut facts, now) = (self.listed.0.clone(), Instant::now());
         if self.changes.take() || self.listed.1 <= now {
             self.hops.clear();
@@ -201,7 +201,7 @@ impl Observer {
             let tasks = desired.endpoints.iter().filter_map(|endpoint| endpoint.link.as_deref()).collect();
             self.listed.0 = self.list(&tasks).await?;
             if self.changes.take() {
-                facts = self.listed.0.clone().or_as(facts);
+                facts = self.listed.0.clone().merge_previous(facts);
             } else {
                 (facts, self.listed.1) = (self.listed.0.clone(), now + REFRESH_INTERVAL);
             }
@@ -230,11 +230,13 @@ impl Observer {
             bonds: of_kind(LinkInfo::Kind(InfoKind::Bond)).map(|link| link.header.index).collect(),
             dummies: of_kind(LinkInfo::Kind(InfoKind::Dummy)).map(|link| link.header.index).collect(),
             bridges: of_kind(LinkInfo::Kind(InfoKind::Bridge)).map(|link| link.header.index).collect(),
-            anchor_is_external: links.iter().any(|link| name(link) == Some(anchor::NAME) && vxlan::is_external(link)),
+            gro_device_is_external: links
+                .iter()
+                .any(|link| name(link) == Some(gro_device::NAME) && vxlan::is_external(link)),
             esp: links.iter().find_map(esp::device),
             ..Facts::default()
         };
-        routes::look(&self.handle, &own, &mut facts).await?;
+        routes::read_all(&self.handle, &own, &mut facts).await?;
         Ok(facts)
     }
 
@@ -272,7 +274,7 @@ impl Observer {
     ///
     /// # Errors
     /// The request failed.
-    pub async fn look_at_interfaces(&self) -> Result<Facts, FactsError> {
+    pub async fn read_interfaces(&self) -> Result<Facts, FactsError> {
         let links = self.links().await?;
         let interfaces = links.iter().filter_map(interface).collect();
         Ok(Facts { interfaces, esp: links.iter().find_map(esp::device), ..Facts::default() })
@@ -282,8 +284,8 @@ impl Observer {
     ///
     /// # Errors
     /// The kernel refuses.
-    pub async fn remove_anchor(&self, facts: &Facts) -> Result<(), FactsError> {
-        anchor::remove(&self.handle, facts).await
+    pub async fn remove_gro_device(&self, facts: &Facts) -> Result<(), FactsError> {
+        gro_device::remove(&self.handle, facts).await
     }
 
     /// Takes our filters off the clsact qdiscs of interfaces that are not in `wanted`.
@@ -302,7 +304,7 @@ impl Observer {
         self.handle.link().get().execute().try_collect().await.map_err(request("interfaces"))
     }
 
-    async fn addresses(&self) -> Result<Vec<Own>, FactsError> {
+    async fn addresses(&self) -> Result<Vec<InterfaceAddr>, FactsError> {
         let all: Vec<_> = self.handle.address().get().execute().try_collect().await.map_err(request("addresses"))?;
         Ok(all.iter().filter_map(own).collect())
     }
@@ -431,7 +433,7 @@ fn has_no_header(kind: LinkLayerType) -> bool {
 }
 
 /// An address of this node.
-fn own(message: &AddressMessage) -> Option<Own> {
+fn own(message: &AddressMessage) -> Option<InterfaceAddr> {
     let (mut address, mut local, mut flags) = (None, None, AddressFlags::empty());
     for attribute in &message.attributes {
         match attribute {
@@ -443,7 +445,7 @@ fn own(message: &AddressMessage) -> Option<Own> {
         }
     }
     let unfit = AddressFlags::Tentative | AddressFlags::Dadfailed | AddressFlags::Deprecated;
-    Some(Own {
+    Some(InterfaceAddr {
         ifindex: message.header.index,
         subnet: Subnet { address: local.or(address)?, bits: message.header.prefix_len },
         is_usable: message.header.scope == AddressScope::Universe && !flags.intersects(unfit),
@@ -486,6 +488,9 @@ mod tests {
             addresses: of.iter().map(|(last, ifindex)| ([192, 0, 2, *last].into(), *ifindex)).collect(),
             ..Facts::default()
         };
-        assert_eq!(listing(&[(2, 9), (3, 9)]).or_as(listing(&[(1, 7), (2, 7)])), listing(&[(1, 7), (2, 9), (3, 9)]));
+        assert_eq!(
+            listing(&[(2, 9), (3, 9)]).merge_previous(listing(&[(1, 7), (2, 7)])),
+            listing(&[(1, 7), (2, 9), (3, 9)])
+        );
     }
 }

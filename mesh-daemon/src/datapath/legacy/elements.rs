@@ -54,7 +54,7 @@ impl Pinned {
     }
 
     /// Bytes of an element: values of CPUs begin at multiples of eight.
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn value_buffer_len(&self) -> usize {
         if self.kind == MapType::PerCpuArray {
             self.copies * self.value_size.next_multiple_of(8)
         } else {
@@ -94,7 +94,7 @@ impl Pinned {
             });
             return read.map_err(call("read the elements")).and(visited);
         }
-        let (mut key, mut next, mut value) = (None, vec![0; self.key_size], vec![0; self.room()]);
+        let (mut key, mut next, mut value) = (None, vec![0; self.key_size], vec![0; self.value_buffer_len()]);
         while self.next_key(key.as_deref(), &mut next).map_err(call("find the next element"))? {
             match self.element(command::LOOKUP, &next, value.as_mut_ptr()) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {} // removed meanwhile
@@ -109,7 +109,7 @@ impl Pinned {
 
     /// Writes an element.
     pub(super) fn put(&self, key: &[u8], value: &[u8]) -> Result<(), LegacyError> {
-        if key.len() != self.key_size || value.len() != self.room() {
+        if key.len() != self.key_size || value.len() != self.value_buffer_len() {
             return Err(LegacyError::Description);
         }
         self.element(command::UPDATE, key, value.as_ptr().cast_mut()).map_err(call("write an element"))

@@ -21,7 +21,7 @@ use crate::report::chain;
 
 /// Maps that begin anew: what is looked at while a daemon runs, and the flows, which are put where this version looks for
 /// them.
-const ANEW: [&str; 5] = [GENERATION, WATCH, EVENTS, CAPTURED, FLOWS];
+const NOT_COPIED: [&str; 5] = [GENERATION, WATCH, EVENTS, CAPTURED, FLOWS];
 
 /// A map could not be taken over.
 #[derive(Debug, thiserror::Error)]
@@ -59,7 +59,7 @@ impl Legacy {
     pub(super) fn take_over(pins: &Pins) -> Option<Self> {
         let version = pins.other_versions().pop()?;
         info!(from = version, "takes over the maps of another version");
-        for name in maps::pinned().filter(|name| !ANEW.contains(name)) {
+        for name in maps::pinned().filter(|name| !NOT_COPIED.contains(name)) {
             let copied = open(pins, version, name).and_then(|(conversion, new, key)| match conversion {
                 Some(conversion) => copy(&conversion, &new, &key),
                 None => Ok(()),
@@ -116,7 +116,7 @@ fn copy(conversion: &Conversion, new: &Pinned, keys: &[Shape; 2]) -> Result<(), 
         if is_array && sys::read(&new_key).is_none_or(|index: u32| index >= new.capacity) {
             return Ok(());
         }
-        let mut new_value = vec![0; new.room()];
+        let mut new_value = vec![0; new.value_buffer_len()];
         let (old_each, new_each) = (value.len() / old.copies, new_value.len() / new.copies);
         for (old, new) in value.chunks(old_each).zip(new_value.chunks_mut(new_each)) {
             btf::convert(from, old, to, new);

@@ -25,13 +25,13 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     let live = Shape { key: 4, value: 8, capacity: limits::BACKENDS };
     let pace = Shape { key: 4, value: size_of::<SchedulerState>() as u32, capacity: limits::PACES };
     shapes.extend([(FLOWS, flows), (LIVE, live), (PACE, pace), (COUNTERS, counted), (DROPS, counted)]);
-    let tallies = Shape { key: 4, value: size_of::<TrafficStats>() as u32, capacity: limits::TALLIES };
+    let traffic_stats = Shape { key: 4, value: size_of::<TrafficStats>() as u32, capacity: limits::TALLIES };
     let watch = Shape { key: 4, value: size_of::<EventConfig>() as u32, capacity: consumer::COUNT };
     // The kernel makes them as long as it has CPUs.
     let buffers = Shape { key: 4, value: 4, capacity: 0 };
     shapes.insert(PATH_MTUS, Shape { key: 16, value: 4, capacity: limits::NODES });
     shapes.insert(GENERATION, Shape { key: 4, value: 8, capacity: 1 });
-    shapes.extend([(TALLIES, tallies), (WATCH, watch), (EVENTS, buffers), (CAPTURED, buffers)]);
+    shapes.extend([(TALLIES, traffic_stats), (WATCH, watch), (EVENTS, buffers), (CAPTURED, buffers)]);
     shapes
 }
 

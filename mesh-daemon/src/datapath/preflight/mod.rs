@@ -14,7 +14,7 @@ const CAP_SYS_ADMIN: u32 = 21;
 
 /// A host that cannot run the programs.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum PreflightError {
     /// Too little privilege.
     #[error("missing {missing}: run meshd as root, or give it these capabilities")]
     Capabilities {
@@ -60,7 +60,7 @@ pub struct Host {
 
 impl Host {
     /// Looks at this host; pins will go below `pins`.
-    pub fn look(pins: &Path) -> Self {
+    pub fn inspect(pins: &Path) -> Self {
         Self {
             capabilities: effective_capabilities().unwrap_or(0),
             release: release(),
@@ -74,12 +74,12 @@ impl Host {
     ///
     /// # Errors
     /// The first thing that is missing.
-    pub fn check(&self, pins: &Path) -> Result<(), Unfit> {
+    pub fn check(&self, pins: &Path) -> Result<(), PreflightError> {
         self.unfit(pins).into_iter().next().map_or(Ok(()), Err)
     }
 
     /// Everything that is missing.
-    pub fn unfit(&self, pins: &Path) -> Vec<Unfit> {
+    pub fn unfit(&self, pins: &Path) -> Vec<PreflightError> {
         let mut unfit = Vec::new();
         let has = |bit: u32| self.capabilities & (1 << bit) != 0;
         let missing: Vec<_> = CAPABILITIES
@@ -88,15 +88,15 @@ impl Host {
             .map(|(name, _)| *name)
             .collect();
         if !missing.is_empty() {
-            unfit.push(Unfit::Capabilities { missing: missing.join(", ") });
+            unfit.push(PreflightError::Capabilities { missing: missing.join(", ") });
         } else if !self.atomics {
-            unfit.push(Unfit::Kernel { release: self.release.clone() });
+            unfit.push(PreflightError::Kernel { release: self.release.clone() });
         }
         if !self.btf {
-            unfit.push(Unfit::Btf);
+            unfit.push(PreflightError::Btf);
         }
         if !self.bpffs {
-            unfit.push(Unfit::Bpffs { path: pins.to_owned() });
+            unfit.push(PreflightError::Bpffs { path: pins.to_owned() });
         }
         unfit
     }

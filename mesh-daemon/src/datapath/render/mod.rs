@@ -13,15 +13,15 @@ use super::desired::{self, Desired, addr};
 use super::facts::Facts;
 use super::tables::Tables;
 
-mod guests;
-mod own_ports;
+mod acl;
+mod host_ports;
 mod routes;
 mod services;
-mod tallies;
+mod stats;
 
 /// Something that should be and cannot be yet. It is tried again when the facts change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Waiting {
+pub enum Unresolved {
     /// The interface of a task does not exist.
     #[error("interface {link} of a task in network {network} does not exist")]
     Link {
@@ -65,7 +65,7 @@ pub enum Waiting {
 ///
 /// `before` are the tables in force: nodes keep the numbers they have there, so that an entry that
 /// names one never means another for a moment.
-pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables) -> (Tables, Vec<Waiting>) {
+pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables) -> (Tables, Vec<Unresolved>) {
     let mut tables = Tables::default();
     let mut waiting = Vec::new();
     let numbers = number_nodes(desired, before);
@@ -78,7 +78,7 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
     tables.locals = locals.map(|(ip, ifindex)| (addr(*ip), leaves_by(ifindex))).collect();
     let own = |v4| desired.node.own_address(v4).map_or(Addr::ZERO, addr);
     let ports = desired.node.masquerade_ports;
-    guests::render_firewall(&desired.node, &mut tables);
+    acl::render_firewall(&desired.node, &mut tables);
     let flags = [
         (node_flag::SHARED_PORT, facts.vxlan_ports.contains(&desired.node.vxlan_port)),
         (node_flag::SOLE_UPLINK, desired.node.uplinks.len() == 1),
@@ -133,7 +133,7 @@ fn render_nodes(
     facts: &Facts,
     numbers: &BTreeMap<&str, u32>,
     tables: &mut Tables,
-    waiting: &mut Vec<Waiting>,
+    waiting: &mut Vec<Unresolved>,
 ) {
     for member in &desired.nodes {
         let Some(number) = numbers.get(member.name.as_str()).copied() else { continue };
@@ -146,7 +146,7 @@ fn render_nodes(
                 node.source_mac = path.source_mac;
                 node.mtu = path.mtu;
             }
-            None => waiting.push(Waiting::Path { node: member.name.clone(), vtep: member.vtep }),
+            None => waiting.push(Unresolved::Path { node: member.name.clone(), vtep: member.vtep }),
         }
         tables.nodes.insert(number, node);
     }
@@ -190,7 +190,7 @@ fn render_endpoints(
     numbers: &BTreeMap<&str, u32>,
     before: &Tables,
     tables: &mut Tables,
-    waiting: &mut Vec<Waiting>,
+    waiting: &mut Vec<Unresolved>,
 ) {
     let backends = services::number_backends(desired, before);
     let vnis: BTreeMap<_, _> = desired.networks.iter().map(|network| (network.name.as_str(), network.vni)).collect();
@@ -207,7 +207,7 @@ fn render_endpoints(
         };
         if let Some(link) = &endpoint.link {
             let Some(interface) = facts.interfaces.get(link) else {
-                waiting.push(Waiting::Link { link: link.clone(), network: endpoint.network.clone() });
+                waiting.push(Unresolved::Link { link: link.clone(), network: endpoint.network.clone() });
                 continue;
             };
             value.ifindex = interface.ifindex;

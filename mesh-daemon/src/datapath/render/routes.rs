@@ -12,10 +12,10 @@ use super::super::desired::{Desired, Network, addr};
 use super::super::facts::Facts;
 use super::super::subnet::Subnet;
 use super::super::tables::Tables;
-use super::Waiting;
+use super::Unresolved;
 
 /// Fills in `ROUTES`.
-pub(super) fn render(desired: &Desired, facts: &Facts, tables: &mut Tables, waiting: &mut Vec<Waiting>) {
+pub(super) fn render(desired: &Desired, facts: &Facts, tables: &mut Tables, waiting: &mut Vec<Unresolved>) {
     let overlay = overlay(desired);
     let lengths: BTreeSet<u32> = overlay.iter().map(|prefix| prefix.bits).collect();
     let uplinks: BTreeSet<u32> = desired
@@ -54,7 +54,7 @@ pub(super) fn render(desired: &Desired, facts: &Facts, tables: &mut Tables, wait
     }
     let room = (limits::ROUTES as usize).saturating_sub(tables.routes.len());
     if routes.len() > room {
-        waiting.push(Waiting::Routes { left_out: routes.len() - room });
+        waiting.push(Unresolved::Routes { left_out: routes.len() - room });
     }
     tables.routes.extend(routes.into_iter().take(room).map(|((_, prefix), route)| (prefix, route)));
 }

@@ -15,10 +15,10 @@ use super::super::desired::{self, Desired, Port, ReturnPath, addr};
 use super::super::facts::Facts;
 use super::super::maglev;
 use super::super::tables::Tables;
-use super::Waiting;
-use super::guests::{Lists, strong_host};
-use super::own_ports::OwnPorts;
-use super::tallies::Tallies;
+use super::Unresolved;
+use super::acl::{AclIds, strong_host};
+use super::host_ports::HostPorts;
+use super::stats::StatsIds;
 
 /// A number for each endpoint that is a task of a service: the one it has, or one that none has.
 pub(super) fn number_backends(desired: &Desired, before: &Tables) -> BTreeMap<EndpointKey, u32> {
@@ -61,12 +61,12 @@ pub(super) fn render(
     facts: &Facts,
     before: &Tables,
     tables: &mut Tables,
-    waiting: &mut Vec<Waiting>,
+    waiting: &mut Vec<Unresolved>,
 ) {
     let vnis: BTreeMap<_, _> = desired.networks.iter().map(|network| (network.name.as_str(), network.vni)).collect();
-    let mut places = Places::of(before);
-    let mut tallies = Tallies::of(before);
-    let mut lists = Lists::of(before);
+    let mut allocator = SlotAllocator::of(before);
+    let mut stats_ids = StatsIds::of(before);
+    let mut acls = AclIds::of(before);
     let mut counted = BTreeMap::new();
     let mut tasks: BTreeMap<&str, Vec<&desired::Endpoint>> = BTreeMap::new();
     for endpoint in &desired.endpoints {
@@ -77,10 +77,10 @@ pub(super) fn render(
     for service in &desired.services {
         let Some(vni) = vnis.get(service.network.as_str()).copied() else { continue };
         let mut members = members(tasks.get(service.name.as_str()).map_or(&[], Vec::as_slice), vni, tables);
-        let stats_id = tallies.number(&service.name, vni, Mac::ZERO, tables);
+        let stats_id = stats_ids.number(&service.name, vni, Mac::ZERO, tables);
         counted.insert(service.name.as_str(), stats_id);
         for member in members.iter_mut().filter(|member| member.backend.ifindex != 0) {
-            member.backend.stats_id = tallies.number(&service.name, vni, member.backend.mac, tables);
+            member.backend.stats_id = stats_ids.number(&service.name, vni, member.backend.mac, tables);
             if let Some(link) = tables.links.get_mut(&member.backend.ifindex) {
                 link.stats_id = member.backend.stats_id;
             }
@@ -102,9 +102,9 @@ pub(super) fn render(
             let size = service.table_size(tasks.iter().filter(|task| has_family(task, v4)).count());
             let table = Table { service, members: &members, v4, size };
             let old = keys.iter().find_map(|(key, _)| before.services.get(key)).copied().unwrap_or(Service::ZERO);
-            let found = table.render(old, before, &mut places, tables);
+            let found = table.render(old, before, &mut allocator, tables);
             if found.is_none() {
-                waiting.push(Waiting::Slots { service: service.name.clone() });
+                waiting.push(Unresolved::Slots { service: service.name.clone() });
             }
             let mut value = found.unwrap_or(Service::ZERO);
             value.flags = flags(service);
@@ -115,7 +115,7 @@ pub(super) fn render(
                 let target_port = port.map_or([0; 2], |port| port.target.to_be_bytes());
                 // Only the node that is dialled asks.
                 let port = port.filter(|_| key.vni == 0);
-                let acl = port.map_or(0, |port| lists.number(port, tables));
+                let acl = port.map_or(0, |port| acls.number(port, tables));
                 let flags = value.flags | port.map_or(0, |port| strong_host(port, key.addr, facts, tables));
                 tables.services.insert(key, Service { target_port, acl, flags, ..value });
             }
@@ -130,11 +130,12 @@ pub(super) fn render(
         let Some(vni) = vnis.get(endpoint.network.as_str()) else { continue };
         let key = EndpointKey::new(*vni, endpoint.mac);
         let stats_id = endpoint.service.as_deref().and_then(|service| counted.get(service)).copied().unwrap_or(0);
-        if (OwnPorts { desired, facts, endpoint, key, stats_id })
-            .render(before, &mut places, &mut lists, tables)
+        if (HostPorts { desired, facts, endpoint, key, stats_id })
+            .render(before, &mut allocator, &mut acls, tables)
             .is_none()
         {
-            waiting.push(Waiting::Slots { service: format!("of the task at {}", desired::mac::format(endpoint.mac)) });
+            waiting
+                .push(Unresolved::Slots { service: format!("of the task at {}", desired::mac::format(endpoint.mac)) });
         }
     }
 }
@@ -218,20 +219,26 @@ struct Table<'a> {
 impl Table<'_> {
     /// Writes the runs, and says where they are; `None` if no run of slots is free. `old` is the service as
     /// it is in force.
-    fn render(&self, old: Service, before: &Tables, places: &mut Places, tables: &mut Tables) -> Option<Service> {
+    fn render(
+        &self,
+        old: Service,
+        before: &Tables,
+        allocator: &mut SlotAllocator,
+        tables: &mut Tables,
+    ) -> Option<Service> {
         let members: Vec<_> = self.members.iter().filter(|member| member.has_family(self.v4)).collect();
         let slots = |run: SlotRange| before.slots.get(&run.at).filter(|_| run.len != 0).map_or(&[][..], Vec::as_slice);
         let all_before = Before { at: Some(old.slots_at), slots: slots(old.cluster_slots()) };
-        let all = self.run(&members, &members, all_before, places, tables)?;
+        let all = self.run(&members, &members, all_before, allocator, tables)?;
         let mut value = Service { slots_at: all.at, slots: all.len, ..Service::ZERO };
-        let near: Vec<_> = members.iter().copied().filter(|member| member.backend.node == Endpoint::LOCAL).collect();
+        let local: Vec<_> = members.iter().copied().filter(|member| member.backend.node == Endpoint::LOCAL).collect();
         // One that drains counts: its flows are found here only.
-        if self.service.balancing == Balancing::PreferLocal && !near.is_empty() {
-            let fit = if near.iter().all(|member| member.draining) { &members } else { &near };
-            let near_before =
+        if self.service.balancing == Balancing::PreferLocal && !local.is_empty() {
+            let fit = if local.iter().all(|member| member.draining) { &members } else { &local };
+            let local_before =
                 Before { at: (old.local_slots != 0).then_some(old.local_slots_at), slots: slots(old.ingress_slots()) };
-            let near = self.run(fit, &members, near_before, places, tables)?;
-            (value.local_slots_at, value.local_slots) = (near.at, near.len);
+            let local = self.run(fit, &members, local_before, allocator, tables)?;
+            (value.local_slots_at, value.local_slots) = (local.at, local.len);
         }
         Some(value)
     }
@@ -242,7 +249,7 @@ impl Table<'_> {
         fit: &[&Member],
         all: &[&Member],
         old: Before<'_>,
-        places: &mut Places,
+        allocator: &mut SlotAllocator,
         tables: &mut Tables,
     ) -> Option<SlotRange> {
         let candidates = |draining: bool| -> Vec<_> {
@@ -268,7 +275,7 @@ impl Table<'_> {
             .collect();
         let len = self.size;
         let kept = old.at.filter(|_| old.slots.len() == table.len());
-        let at = kept.or_else(|| places.take(len))?;
+        let at = kept.or_else(|| allocator.take(len))?;
         tables.slots.insert(at, slots);
         Some(SlotRange { at, len })
     }
@@ -308,12 +315,12 @@ fn next_slot(old: &[Slot], current: u32, alive: &BTreeSet<u32>) -> Slot {
 }
 
 /// Free runs of slots.
-pub(super) struct Places {
+pub(super) struct SlotAllocator {
     /// Taken runs: first element, and the one behind the last.
     taken: BTreeMap<u32, u32>,
 }
 
-impl Places {
+impl SlotAllocator {
     /// Everything that is in use before counts as taken: it may be read until the change is done.
     fn of(before: &Tables) -> Self {
         let run = |(first, run): (&u32, &Vec<Slot>)| (*first, first + run.len() as u32);

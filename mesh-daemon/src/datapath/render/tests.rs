@@ -10,12 +10,12 @@ use mesh_common::node::VtepKey;
 use mesh_common::service::{ServiceKey, Slot};
 use proptest::prelude::*;
 
-use super::{Waiting, render};
+use super::{Unresolved, render};
 use crate::datapath::desired::{Member, addr};
-use crate::datapath::facts::{Facts, Interface, Path as Way};
+use crate::datapath::facts::{Facts, Interface, Path as EgressRoute};
 use crate::datapath::status;
 use crate::datapath::tables::{Tables, plan};
-use crate::datapath::{Desired, file};
+use crate::datapath::{Desired, toml_file};
 
 const FLOW_SETS: u32 = 1024;
 
@@ -47,7 +47,7 @@ fn desired(remote: &[u8], draining: &[u8]) -> Desired {
              addresses = [\"10.1.1.{number}\"]\nservice = \"web\"\ndraining = {drains}\n"
         );
     }
-    file::parse(Path::new("test"), &text).expect("a good file")
+    toml_file::parse(Path::new("test"), &text).expect("a good file")
 }
 
 fn facts() -> Facts {
@@ -58,7 +58,7 @@ fn facts() -> Facts {
         xdp_program: None,
         is_l3: false,
     };
-    let way = Way { ifindex: 2, source_mac: Mac { bytes: [2; 6] }, mtu: 1500, next_hop: Mac { bytes: [4; 6] } };
+    let way = EgressRoute { ifindex: 2, source_mac: Mac { bytes: [2; 6] }, mtu: 1500, next_hop: Mac { bytes: [4; 6] } };
     Facts {
         interfaces: [("eth0".to_owned(), interface(2)), ("v-web".to_owned(), interface(7))].into(),
         paths: [(IpAddr::from([192, 0, 2, 2]), way)].into(),
@@ -220,8 +220,8 @@ fn what_is_missing_is_waited_for() {
     assert_eq!(
         waiting,
         [
-            Waiting::Path { node: "b".to_owned(), vtep: IpAddr::from([192, 0, 2, 2]) },
-            Waiting::Link { link: "v-web".to_owned(), network: "net".to_owned() },
+            Unresolved::Path { node: "b".to_owned(), vtep: IpAddr::from([192, 0, 2, 2]) },
+            Unresolved::Link { link: "v-web".to_owned(), network: "net".to_owned() },
         ]
     );
     assert!(tables.links.is_empty());

@@ -17,24 +17,24 @@ use super::facts::{Facts, FactsError, request};
 use super::subnet::Subnet;
 
 /// The tables that all packets are looked up in, by rules that every host has (rtnetlink(7)): default, main and local.
-const COMMON: std::ops::RangeInclusive<u32> = 253..=255;
+const STANDARD_TABLES: std::ops::RangeInclusive<u32> = 253..=255;
 
 /// Where a route leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Way {
+pub struct EgressRoute {
     /// The interface; 0 if the route says that nothing does.
     pub ifindex: u32,
     /// The node's own address there, if it has one of the family.
     pub source: Option<IpAddr>,
 }
 
-impl Way {
+impl EgressRoute {
     const NONE: Self = Self { ifindex: 0, source: None };
 }
 
 /// An address of an interface, with its subnet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Own {
+pub(super) struct InterfaceAddr {
     pub(super) ifindex: u32,
     pub(super) subnet: Subnet,
     /// May others be told of it, and may what is sent have it? Not an address of one link, nor one that is
@@ -43,7 +43,7 @@ pub(super) struct Own {
 }
 
 /// Fills in what `facts` say of routes.
-pub(super) async fn look(handle: &Handle, own: &[Own], facts: &mut Facts) -> Result<(), FactsError> {
+pub(super) async fn read_all(handle: &Handle, own: &[InterfaceAddr], facts: &mut Facts) -> Result<(), FactsError> {
     let v4 = (IpVersion::V4, RouteMessageBuilder::<Ipv4Addr>::new().build());
     for (version, all) in [v4, (IpVersion::V6, RouteMessageBuilder::<Ipv6Addr>::new().build())] {
         let (family, mut tables) = (all.header.address_family, RouteTables::new());
@@ -54,10 +54,10 @@ pub(super) async fn look(handle: &Handle, own: &[Own], facts: &mut Facts) -> Res
             // A kernel without IPv6 answers with the other families.
             let read = read(&message, own).filter(|_| message.header.address_family == family);
             let Some((table, route @ (to, _, way))) = read else { continue };
-            keep(&mut tables, table, route);
+            insert_cheapest(&mut tables, table, route);
             let Some(way) = way.filter(|way| way.ifindex != 0) else { continue };
             // Rules lead there what is sent from the interface's addresses, as is usual where each card has a gateway.
-            facts.gateways.extend((to.bits == 0 && !COMMON.contains(&table)).then_some(way.ifindex));
+            facts.gateways.extend((to.bits == 0 && !STANDARD_TABLES.contains(&table)).then_some(way.ifindex));
             if to.address.is_unspecified() || addr(to.address).is_of_one_host() {
                 facts.routed.extend(next_hops(&message).map(|hop| hop.interface_index).chain([way.ifindex]));
             }
@@ -85,7 +85,7 @@ async fn with_next_hop(
     let Some(number) = number.filter(|_| !route.attributes.iter().any(is_hop)) else { return route };
     if let (Entry::Vacant(place), Some((_, (to, ..)))) = (known.entry(number), read(&route, &[])) {
         // Addresses of documentation stand for a default route.
-        let question = match to.address {
+        let query = match to.address {
             IpAddr::V4(v4) => {
                 let v4 = if v4.is_unspecified() { Ipv4Addr::new(203, 0, 113, 254) } else { v4 };
                 RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(v4, 32).build()
@@ -95,7 +95,7 @@ async fn with_next_hop(
                 RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(v6, 128).build()
             }
         };
-        let answers: Vec<RouteMessage> = handle.route().get(question).execute().try_collect().await.unwrap_or_default();
+        let answers: Vec<RouteMessage> = handle.route().get(query).execute().try_collect().await.unwrap_or_default();
         place.insert(answers.into_iter().flat_map(|answer| answer.attributes).filter(is_hop).collect());
     }
     route.attributes.extend(known.get(&number).into_iter().flatten().cloned());
@@ -108,7 +108,7 @@ fn next_hops(message: &RouteMessage) -> impl Iterator<Item = &RouteNextHop> {
 }
 
 /// Of several routes to one subnet the cheapest counts.
-fn keep(tables: &mut RouteTables, table: u32, route: Route) {
+fn insert_cheapest(tables: &mut RouteTables, table: u32, route: Route) {
     let best = tables.entry(table).or_default().entry(route.0.prefix()).or_insert(route);
     if route.1 < best.1 {
         *best = route;
@@ -116,7 +116,7 @@ fn keep(tables: &mut RouteTables, table: u32, route: Route) {
 }
 
 /// A route, and its table.
-fn read(message: &RouteMessage, own: &[Own]) -> Option<(u32, Route)> {
+fn read(message: &RouteMessage, own: &[InterfaceAddr]) -> Option<(u32, Route)> {
     let is_v4 = message.header.address_family == netlink_packet_route::AddressFamily::Inet;
     let unspecified: IpAddr = if is_v4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let mut subnet = Subnet { address: unspecified, bits: message.header.destination_prefix_length };
@@ -142,9 +142,9 @@ fn read(message: &RouteMessage, own: &[Own]) -> Option<(u32, Route)> {
     let way = match message.header.kind {
         RouteType::Unicast if is_alive => {
             let source = source.or_else(|| own_address(own, ifindex, gateway.unwrap_or(subnet.address)));
-            Some(Way { ifindex, source })
+            Some(EgressRoute { ifindex, source })
         }
-        RouteType::BlackHole | RouteType::Unreachable | RouteType::Prohibit => Some(Way::NONE),
+        RouteType::BlackHole | RouteType::Unreachable | RouteType::Prohibit => Some(EgressRoute::NONE),
         RouteType::Throw => None,
         _ => return None,
     };
@@ -168,7 +168,7 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
 }
 
 /// The interface's address that `towards` knows: one of its subnet, else the first. An unnumbered one borrows the host's first.
-fn own_address(own: &[Own], ifindex: u32, towards: IpAddr) -> Option<IpAddr> {
+fn own_address(own: &[InterfaceAddr], ifindex: u32, towards: IpAddr) -> Option<IpAddr> {
     let usable = own.iter().filter(|own| own.is_usable && own.subnet.address.is_ipv4() == towards.is_ipv4());
     usable.min_by_key(|own| (own.ifindex != ifindex, !own.subnet.contains(towards))).map(|own| own.subnet.address)
 }

@@ -7,11 +7,11 @@ use mesh_common::route::Prefix;
 use netlink_packet_route::route::RouteHeader;
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 
-use super::Way;
+use super::EgressRoute;
 use crate::datapath::subnet::Subnet;
 
 /// A route: where to, how dear, which way. Without a way it is `throw`: the next rule decides.
-pub(super) type Route = (Subnet, u32, Option<Way>);
+pub(super) type Route = (Subnet, u32, Option<EgressRoute>);
 
 /// The routes of one family, by table.
 pub(super) type RouteTables = BTreeMap<u32, BTreeMap<Prefix, Route>>;
@@ -51,7 +51,7 @@ impl Rule {
         (header.action == RuleAction::ToTable && matches != is_inverted).then_some(rule)
     }
 
-    fn way(&self, tables: &RouteTables, to: Prefix) -> Option<Way> {
+    fn way(&self, tables: &RouteTables, to: Prefix) -> Option<EgressRoute> {
         let table = tables.get(&self.table).filter(|_| self.to.is_none_or(|only| only.prefix().covers(&to)))?;
         let (subnet, _, way) =
             (0..=to.bits).rev().find_map(|bits| table.get(&Prefix::of_bits(to.addr.addr(), bits)))?;
@@ -60,9 +60,9 @@ impl Rule {
 }
 
 /// One table in which the longest prefix gives what the rules give in their order.
-pub(super) fn flatten(rules: &[Rule], tables: &RouteTables) -> BTreeMap<Subnet, Way> {
+pub(super) fn flatten(rules: &[Rule], tables: &RouteTables) -> BTreeMap<Subnet, EgressRoute> {
     let routes = rules.iter().filter_map(|rule| tables.get(&rule.table)).flat_map(BTreeMap::values);
     let subnets = routes.map(|(subnet, ..)| *subnet).chain(rules.iter().filter_map(|rule| rule.to));
     let way = |subnet: Subnet| rules.iter().find_map(|rule| rule.way(tables, subnet.prefix()));
-    subnets.map(|subnet| (subnet, way(subnet).unwrap_or(Way::NONE))).collect()
+    subnets.map(|subnet| (subnet, way(subnet).unwrap_or(EgressRoute::NONE))).collect()
 }

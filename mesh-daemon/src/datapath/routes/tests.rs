@@ -1,10 +1,10 @@
 //! Choices among routes and addresses.
 
 use super::rules::{RouteTables, Rule, flatten};
-use super::{Own, Way, keep, own_address};
+use super::{EgressRoute, InterfaceAddr, insert_cheapest, own_address};
 
-fn own(ifindex: u32, subnet: &str, is_usable: bool) -> Own {
-    Own { ifindex, subnet: subnet.parse().unwrap(), is_usable }
+fn own(ifindex: u32, subnet: &str, is_usable: bool) -> InterfaceAddr {
+    InterfaceAddr { ifindex, subnet: subnet.parse().unwrap(), is_usable }
 }
 
 #[test]
@@ -44,7 +44,11 @@ fn the_first_rule_with_a_route_decides_and_of_its_routes_the_longest_and_cheapes
         (54, "0.0.0.0/0", 0, Some(6)),
         (54, "10.1.2.0/24", 0, None),
     ] {
-        keep(&mut tables, table, (to.parse().unwrap(), metric, ifindex.map(|ifindex| Way { ifindex, source: None })));
+        insert_cheapest(
+            &mut tables,
+            table,
+            (to.parse().unwrap(), metric, ifindex.map(|ifindex| EgressRoute { ifindex, source: None })),
+        );
     }
     let table = |table| Rule { table, ..Rule::MAIN };
     for (what, before_main, expected) in [

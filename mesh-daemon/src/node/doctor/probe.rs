@@ -10,7 +10,7 @@ use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, ipproto, socket_with};
 
 use crate::datapath::Pins;
-use crate::datapath::seeing::watch::Listener;
+use crate::datapath::observability::event_reader::EventReader;
 
 /// Below the numbers that networks get.
 const VNI: u32 = 7;
@@ -31,7 +31,7 @@ pub(super) async fn exchange(
     mtu: u32,
     others: Vec<IpAddr>,
 ) -> Option<BTreeMap<IpAddr, u32>> {
-    let opened = tokio::task::spawn_blocking(move || Listener::drops(&pins)).await.ok()?;
+    let opened = tokio::task::spawn_blocking(move || EventReader::drops(&pins)).await.ok()?;
     let mut listener = opened.inspect_err(|error| tracing::debug!(%error, "no look at tunnels")).ok()?;
     tokio::time::sleep(GATHER).await;
     if let Err(error) = send(own, port, mtu, &others) {
@@ -39,11 +39,11 @@ pub(super) async fn exchange(
     }
     tokio::time::sleep(ARRIVE).await;
     let mut heard = BTreeMap::new();
-    for told in listener.take().told {
-        let frame = told.frame(port);
+    for report in listener.take().report {
+        let frame = report.frame(port);
         if let (Some(VNI), Some((from, _))) = (frame.vni, frame.tunnel) {
             let longest = heard.entry(from).or_insert(0);
-            *longest = told.event.len.max(*longest);
+            *longest = report.event.len.max(*longest);
         }
     }
     Some(heard)

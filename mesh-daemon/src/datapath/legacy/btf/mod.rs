@@ -1,7 +1,7 @@
 //! Plain data as BTF describes it (the kernel's Documentation/bpf/btf.rst), and values of one type as values of another.
 
 /// Structs in structs: ours have three levels.
-const DEEPEST: usize = 16;
+const MAX_DEPTH: usize = 16;
 
 /// What lies where in a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,7 +86,7 @@ impl<'a> Types<'a> {
 
     /// The shape of a type; none, if it is no plain data.
     pub(super) fn shape(&self, number: u32) -> Option<Shape> {
-        self.shape_within(number, DEEPEST)
+        self.shape_within(number, MAX_DEPTH)
     }
 
     fn shape_within(&self, number: u32, levels: usize) -> Option<Shape> {

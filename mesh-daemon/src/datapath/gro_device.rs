@@ -1,0 +1,61 @@
+//! An idle VXLAN device of the kernel on our port. It carries no packet: its being there makes the
+//! kernel coalesce the segments inside VXLAN (GRO) before `underlay_bulk` sees them, some thirty
+//! frames in one.
+//!
+//! Devices share a port only if their sockets have the same flags. So it is an ordinary one, and goes while another does its job.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use rtnetlink::{Handle, LinkVxlan};
+use tracing::{info, warn};
+
+use super::desired::LocalNode;
+use super::facts::{Facts, FactsError, request};
+
+/// Its name.
+pub const NAME: &str = "mesh-gro";
+/// The last one, which others are least likely to want.
+const VNI: u32 = 0xff_ffff;
+
+/// Keeps the device as it should be.
+#[derive(Default)]
+pub(super) struct GroDevice {
+    /// A refusal is not repeated twice a second.
+    is_refused: bool,
+}
+
+impl GroDevice {
+    /// Without it everything works, bulk TCP slower; so a refusal is said and no error.
+    pub(super) async fn follow(&mut self, handle: &Handle, facts: &Facts, node: &LocalNode) {
+        let port = node.vxlan_port;
+        if facts.vxlan_ports.contains(&port) || facts.gro_device_is_external {
+            self.is_refused = false;
+            let _next_pass = remove(handle, facts).await;
+            return;
+        }
+        if facts.interfaces.contains_key(NAME) || self.is_refused {
+            return;
+        }
+        let device = LinkVxlan::new(NAME, VNI).learning(false).port(port).up();
+        let device = match node.vtep {
+            IpAddr::V4(_) => device,
+            IpAddr::V6(_) => device.local6(Ipv6Addr::UNSPECIFIED),
+        };
+        match handle.link().add(device.build()).execute().await {
+            Ok(()) => info!(device = NAME, port, "made, so that the kernel coalesces what comes in VXLAN"),
+            Err(error) => {
+                self.is_refused = true;
+                warn!("cannot make {NAME}: {error}; bulk TCP between nodes is slower without");
+            }
+        }
+    }
+}
+
+/// Removes the device.
+///
+/// # Errors
+/// The kernel refuses.
+pub(super) async fn remove(handle: &Handle, facts: &Facts) -> Result<(), FactsError> {
+    let Some(device) = facts.interfaces.get(NAME) else { return Ok(()) };
+    handle.link().del(device.ifindex).execute().await.map_err(request("anchor device to go"))
+}

@@ -1,0 +1,340 @@
+//! What would become of a packet here, and why.
+//!
+//! The verdict is the program's: [`super::sandbox`] runs it on the packet. The steps that lead there
+//! are told by the code that both sides share, over the maps as they are; where the two disagree the
+//! answer says so.
+
+use std::net::{IpAddr, SocketAddr};
+
+use mesh_common::addr::Mac;
+use mesh_common::endpoint::NeighbourKey;
+use mesh_common::esp::is_encrypted;
+use mesh_common::header::{proto, tcp_flag};
+use mesh_common::node::{LOOPBACK, VtepKey, node_flag};
+use mesh_common::service::ServiceKey;
+
+use super::super::Pins;
+use super::super::attach::{CONTAINER, HOST, HOST_LEND, OUTWARD, UNDERLAY, UNDERLAY_BULK};
+use super::super::desired::addr;
+use super::super::maps::{Maps, MapsError};
+use super::super::tables::Tables;
+use super::decision;
+use super::dissect::{self, Packet};
+use super::programs::{self, Attached, ProgramsError};
+use super::sandbox::{Sandbox, SandboxError, TestRunResult};
+use mesh_common::event::verdict;
+
+/// A packet cannot be explained.
+#[derive(Debug, thiserror::Error)]
+pub enum ExplainError {
+    /// The maps.
+    #[error(transparent)]
+    Maps(#[from] MapsError),
+    /// The run.
+    #[error(transparent)]
+    Sandbox(#[from] SandboxError),
+    /// The attached programs.
+    #[error(transparent)]
+    Programs(#[from] ProgramsError),
+    /// The ends do not fit each other.
+    #[error("{src} and {dst} are of different families")]
+    Families {
+        /// One end.
+        src: IpAddr,
+        /// The other.
+        dst: IpAddr,
+    },
+    /// No daemon has written who this node is.
+    #[error("the map NODE is empty: meshd has not described this node yet")]
+    NotConfigured,
+    /// No program sees it.
+    #[error(
+        "what a process of this node sends to {dst} leaves as the host's routes say, and no program sees it here: ask at \
+         the node that has this address"
+    )]
+    Leaves {
+        /// What is dialled.
+        dst: IpAddr,
+    },
+    /// Nobody of this name sends.
+    #[error(
+        "--from {text:?} is neither `underlay`, an interface of this node, the address of a task of this node, nor the \
+         VTEP address of a member"
+    )]
+    UnknownSender {
+        /// What was given.
+        text: String,
+    },
+    /// Tasks of several networks have the address.
+    #[error("tasks of several networks have the address {ip}; name the interface of one: {}", links.join(", "))]
+    Ambiguous {
+        /// The address.
+        ip: IpAddr,
+        /// Their interfaces.
+        links: Vec<String>,
+    },
+    /// Another node would not send such a packet here.
+    #[error("node {node} would not send this here: {why}")]
+    Elsewhere {
+        /// Its VTEP address.
+        node: IpAddr,
+        /// What is in the way.
+        why: String,
+    },
+}
+
+/// The packet asked about.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExplainRequest {
+    /// Who sends.
+    pub src: SocketAddr,
+    /// What is dialled.
+    pub dst: SocketAddr,
+    /// TCP or UDP.
+    pub proto: u8,
+    /// Is it the middle of a TCP connection, and not its beginning?
+    pub midflow: bool,
+    /// Where it comes in: `underlay`, an interface, a task's address, a member's VTEP address. Left
+    /// out: from who has the source address, a task or this node, else from the underlay.
+    pub from: Option<String>,
+}
+
+/// A line of the answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExplainLine {
+    /// What it is about.
+    pub about: &'static str,
+    /// What there is to say.
+    pub text: String,
+}
+
+/// What became of the packet.
+#[derive(Clone, Debug)]
+pub struct Explanation {
+    /// The way there.
+    pub lines: Vec<ExplainLine>,
+    /// The last verdict: see [`super::event_reader::verdict_name`].
+    pub verdict: u8,
+    /// Why it was dropped or refused, if it was.
+    pub reason: Option<mesh_common::drop::DropReason>,
+}
+
+/// Where a packet comes in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Ingress {
+    /// An uplink.
+    Uplink(u32),
+    /// A task's link.
+    Link(u32),
+    /// An uplink, in a tunnel from this node.
+    Node(u32, IpAddr),
+    /// The loopback interface, from a process of this node.
+    Loopback,
+}
+
+/// All there is to know for an answer.
+pub(super) struct ExplainContext<'a> {
+    pub(super) tables: &'a Tables,
+    pub(super) packet: Packet,
+    pub(super) entry: Ingress,
+    pub(super) name_of: &'a dyn Fn(u32) -> String,
+}
+
+/// Answers by the maps and programs of the daemon with these pins. `name_of` and `number_of` know the
+/// interfaces of this network namespace.
+///
+/// # Errors
+/// There is no packet path here, or the question makes no sense on this node.
+pub fn explain(
+    pins: &Pins,
+    request: &ExplainRequest,
+    name_of: &dyn Fn(u32) -> String,
+    number_of: &dyn Fn(&str) -> Option<u32>,
+) -> Result<Explanation, ExplainError> {
+    let (src, dst) = (request.src.ip(), request.dst.ip());
+    if src.is_ipv4() != dst.is_ipv4() {
+        return Err(ExplainError::Families { src, dst });
+    }
+    let live = Maps::open(pins)?;
+    let tables = live.tables()?;
+    let config = *tables.config.get(&0).ok_or(ExplainError::NotConfigured)?;
+    let opening = if request.midflow { tcp_flag::ACK } else { tcp_flag::SYN };
+    let packet = Packet {
+        src,
+        dst,
+        proto: request.proto,
+        ports: Some((request.src.port(), request.dst.port())),
+        tcp_flags: if request.proto == proto::TCP { opening } else { 0 },
+        fragment: false,
+    };
+    let entry = entry(request, &tables, config.uplink, name_of, number_of)?;
+    let mut context = ExplainContext { tables: &tables, packet, entry, name_of };
+    let mut bytes = context.frame()?;
+    let mut lines = decision::before(&context);
+    let mut sandbox = Sandbox::load(pins, &live, &tables)?;
+    let attached = programs::attached(pins)?;
+    let ifindex = match entry {
+        Ingress::Uplink(ifindex) | Ingress::Link(ifindex) | Ingress::Node(ifindex, _) => ifindex,
+        Ingress::Loopback => LOOPBACK,
+    };
+    let vni = dissect::Frame::read(&bytes, u16::from_be_bytes(config.vxlan_port)).vni;
+    let programs: &[&'static str] = match entry {
+        Ingress::Link(_) => &[CONTAINER, OUTWARD],
+        // XDP sees it encrypted, and passes it.
+        Ingress::Node(..) if vni.is_some_and(is_encrypted) => &[UNDERLAY_BULK],
+        Ingress::Uplink(by) if by != config.uplink && config.flags & node_flag::SOLE_UPLINK != 0 => &[UNDERLAY_BULK],
+        Ingress::Uplink(_) | Ingress::Node(..) => &[UNDERLAY, UNDERLAY_BULK],
+        Ingress::Loopback => &[HOST_LEND, HOST],
+    };
+    let mut last: Option<TestRunResult> = None;
+    for program in programs {
+        // TC sees what XDP passes, and the second program of a link what the first does.
+        if last.as_ref().is_some_and(|ran| ran.report.event.verdict != verdict::PASSED) {
+            break;
+        }
+        let ran = sandbox.run(program, ifindex, &bytes)?;
+        let attached_match = attached_match(&attached, program, ifindex, sandbox.tag(program)?);
+        lines.extend(decision::program(&context, program, attached_match, &ran));
+        if *program == HOST_LEND && ran.frame != bytes {
+            // It goes on as another packet.
+            bytes.clone_from(&ran.frame);
+            context.packet = dissect::Frame::read(&bytes, 0).packet.unwrap_or(packet);
+            lines.extend(decision::before(&context));
+        }
+        last = Some(ran);
+    }
+    let (verdict, reason) = last.map_or((verdict::PASSED, None), |ran| {
+        // A refusal tells its reason before the program ends, and leaves as an answer.
+        let refused = ran.drops.first().map(|(reason, _)| *reason);
+        (ran.report.event.verdict, ran.report.reason().or(refused))
+    });
+    Ok(Explanation { lines, verdict, reason })
+}
+
+/// What is known of the program that really hangs where a packet comes in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AttachedMatch {
+    /// It has the same instructions.
+    Same(u32),
+    /// It has other ones.
+    Other(u32),
+    /// None is pinned there.
+    None,
+}
+
+fn attached_match(attached: &[Attached], program: &str, ifindex: u32, tag: u64) -> AttachedMatch {
+    match attached.iter().find(|one| one.program == program && one.ifindex == ifindex) {
+        Some(one) if one.tag == Some(tag) => AttachedMatch::Same(one.id),
+        Some(one) => AttachedMatch::Other(one.id),
+        None => AttachedMatch::None,
+    }
+}
+
+fn entry(
+    request: &ExplainRequest,
+    tables: &Tables,
+    uplink: u32,
+    name_of: &dyn Fn(u32) -> String,
+    number_of: &dyn Fn(&str) -> Option<u32>,
+) -> Result<Ingress, ExplainError> {
+    let at = |ip: IpAddr| {
+        let own = addr(ip);
+        let links =
+            tables.links.iter().filter(move |(_, link)| [link.addr4, link.addr6, link.mac.link_local()].contains(&own));
+        links.map(|(ifindex, _)| *ifindex).collect::<Vec<_>>()
+    };
+    let one = |ip: IpAddr, links: Vec<u32>| match links[..] {
+        [] => Ok(None),
+        [link] => Ok(Some(Ingress::Link(link))),
+        _ => Err(ExplainError::Ambiguous { ip, links: links.iter().map(|link| name_of(*link)).collect() }),
+    };
+    let (src, dst) = (request.src.ip(), request.dst.ip());
+    let is_own = |ip: IpAddr| ip.is_loopback() || tables.locals.contains_key(&addr(ip));
+    let own = || if is_own(dst) { Ok(Ingress::Loopback) } else { Err(ExplainError::Leaves { dst }) };
+    let Some(text) = &request.from else {
+        return match one(src, at(src))? {
+            Some(link) => Ok(link),
+            None if is_own(src) => own(),
+            None => Ok(Ingress::Uplink(uplink)),
+        };
+    };
+    if text == "underlay" {
+        return Ok(Ingress::Uplink(uplink));
+    }
+    if let Some(ifindex) = number_of(text) {
+        if ifindex == LOOPBACK {
+            return own();
+        }
+        let is_link = tables.links.contains_key(&ifindex);
+        return Ok(if is_link { Ingress::Link(ifindex) } else { Ingress::Uplink(ifindex) });
+    }
+    let unknown = || ExplainError::UnknownSender { text: text.clone() };
+    let ip: IpAddr = text.parse().map_err(|_| unknown())?;
+    if tables.vteps.contains_key(&VtepKey { addr: addr(ip) }) {
+        return Ok(Ingress::Node(uplink, ip));
+    }
+    one(ip, at(ip))?.ok_or_else(unknown)
+}
+
+impl ExplainContext<'_> {
+    /// The frame as it would come in.
+    fn frame(&self) -> Result<Vec<u8>, ExplainError> {
+        match self.entry {
+            Ingress::Uplink(_) => Ok(dissect::build(&self.packet, (dissect::SENDER, dissect::RECEIVER))),
+            Ingress::Link(ifindex) => {
+                let link = self.tables.links.get(&ifindex);
+                let own = link.map_or(dissect::SENDER, |link| link.mac);
+                let vni = link.map_or(0, |link| link.vni);
+                Ok(dissect::build(&self.packet, (own, self.mac_of(vni, self.packet.dst))))
+            }
+            Ingress::Node(_, vtep) => self.sent_by(vtep),
+            Ingress::Loopback => Ok(dissect::build(&self.packet, (Mac::ZERO, Mac::ZERO))),
+        }
+    }
+
+    /// The link-layer address that a task is told for an address; of what lies outside, the router's.
+    pub(super) fn mac_of(&self, vni: u32, ip: IpAddr) -> Mac {
+        let ip = addr(ip);
+        let known = || self.tables.neighbours.get(&NeighbourKey::new(vni, ip)).map(|neighbour| neighbour.mac);
+        Mac::of_link_local(&ip).or_else(known).unwrap_or(Mac::ROUTER)
+    }
+
+    /// What is dialled: the key with which another node would reach it, and its network.
+    pub(super) fn forwarded_service(&self) -> Option<(u32, ServiceKey)> {
+        let config = self.tables.config.get(&0)?;
+        let to = addr(self.packet.dst);
+        let port = self.packet.ports.unwrap_or_default().1.to_be_bytes();
+        let vip = |key: &&ServiceKey| key.proto == 0 && key.addr == to && key.vni != 0;
+        if let Some(key) = self.tables.services.keys().find(vip) {
+            return Some((key.vni, *key));
+        }
+        // Which addresses other nodes have is not known here: it is one if no task has it.
+        let published = ServiceKey::forwarded(config.ingress_vni, &to, self.packet.proto, port);
+        let is_task = self.tables.neighbours.keys().any(|key| key.addr == to);
+        (!is_task && self.tables.services.contains_key(&published)).then_some((config.ingress_vni, published))
+    }
+
+    fn sent_by(&self, vtep: IpAddr) -> Result<Vec<u8>, ExplainError> {
+        let elsewhere = |why: &str| ExplainError::Elsewhere { node: vtep, why: why.to_owned() };
+        let config = self.tables.config.get(&0).ok_or(ExplainError::NotConfigured)?;
+        let (vni, mac) = match self.forwarded_service() {
+            Some((vni, key)) => {
+                let selection =
+                    decision::selection(self, &key).ok_or_else(|| elsewhere("the service has no backend"))?;
+                if selection.backend.node != 0 {
+                    return Err(elsewhere("the task that its flow belongs to does not run here"));
+                }
+                (vni, selection.backend.mac)
+            }
+            None => {
+                let to = addr(self.packet.dst);
+                let known = self.tables.neighbours.iter().find(|(key, _)| key.addr == to);
+                let (key, neighbour) = known.ok_or_else(|| elsewhere("no task and no service has this address"))?;
+                (key.vni, neighbour.mac)
+            }
+        };
+        let inner = dissect::build(&self.packet, (Mac::ROUTER, mac));
+        let here = dissect::ip(config.vtep);
+        Ok(dissect::wrap(vni, (vtep, here), u16::from_be_bytes(config.vxlan_port), &inner))
+    }
+}

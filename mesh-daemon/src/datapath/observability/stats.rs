@@ -1,0 +1,39 @@
+//! What was counted for a service or a task, over all CPUs.
+
+use mesh_common::abi::{Record, Value};
+use mesh_common::stats::{StatsLabel, TrafficStats};
+
+/// Whose count, and what was counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LabelledStats {
+    /// Its number.
+    pub number: u32,
+    /// Whose it is.
+    pub label: StatsLabel,
+    /// Over all CPUs.
+    pub stats: TrafficStats,
+}
+
+impl Record for LabelledStats {
+    fn visit<'a>(&'a self, visit: &mut dyn FnMut(&'static str, Value<'a>)) {
+        Record::visit(&self.label, visit);
+        Record::visit(&self.stats, visit);
+    }
+}
+
+impl LabelledStats {
+    /// Of all CPUs.
+    pub fn sum<'a>(number: u32, label: StatsLabel, cpus: impl IntoIterator<Item = &'a TrafficStats>) -> Self {
+        Self { number, label, stats: cpus.into_iter().fold(TrafficStats::ZERO, add) }
+    }
+}
+
+fn add(a: TrafficStats, b: &TrafficStats) -> TrafficStats {
+    TrafficStats {
+        packets: a.packets + b.packets,
+        bytes: a.bytes + b.bytes,
+        replies: a.replies + b.replies,
+        reply_bytes: a.reply_bytes + b.reply_bytes,
+        flows: a.flows + b.flows,
+    }
+}

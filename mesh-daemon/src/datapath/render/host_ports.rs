@@ -1,0 +1,68 @@
+//! Ports of this node that lead to one task alone: host mode, as Swarm calls it.
+
+use std::net::IpAddr;
+
+use mesh_common::endpoint::EndpointKey;
+use mesh_common::service::{MIN_SLOT_RANGE, Service, ServiceKey, Slot};
+
+use super::super::desired::{self, Desired, Port, addr};
+use super::super::facts::Facts;
+use super::super::tables::Tables;
+use super::acl::{AclIds, strong_host};
+use super::services::{SlotAllocator, backend, has_family};
+
+/// Ports of this node that lead to one task alone.
+pub(super) struct HostPorts<'a> {
+    pub(super) desired: &'a Desired,
+    pub(super) facts: &'a Facts,
+    pub(super) endpoint: &'a desired::Endpoint,
+    /// Its place in its network.
+    pub(super) key: EndpointKey,
+    /// Of its service, if it has one.
+    pub(super) stats_id: u16,
+}
+
+impl HostPorts<'_> {
+    /// Fills in the backend, its slots and what is dialled; `None` if no run of slots is free.
+    pub(super) fn render(
+        &self,
+        before: &Tables,
+        allocator: &mut SlotAllocator,
+        acls: &mut AclIds,
+        tables: &mut Tables,
+    ) -> Option<()> {
+        // A task whose interface is not there yet is no endpoint: nobody is at its ports.
+        let Some(value) = tables.endpoints.get(&self.key).copied() else { return Some(()) };
+        tables.backends.entry(value.backend).or_insert_with(|| backend(&value, self.endpoint));
+        for v4 in [true, false] {
+            let keys = self.keys(v4);
+            if keys.is_empty() || !has_family(self.endpoint, v4) {
+                continue;
+            }
+            let slots = vec![Slot { current: value.backend, previous: 0 }; MIN_SLOT_RANGE as usize];
+            let is_own = |old: &&Service| {
+                before.slots.get(&old.slots_at) == Some(&slots) && !tables.slots.contains_key(&old.slots_at)
+            };
+            let kept = keys.iter().filter_map(|(key, _)| before.services.get(key)).find(is_own).map(|old| old.slots_at);
+            let at = kept.or_else(|| allocator.take(MIN_SLOT_RANGE))?;
+            tables.slots.insert(at, slots);
+            let service = Service { slots_at: at, slots: MIN_SLOT_RANGE, stats_id: self.stats_id, ..Service::ZERO };
+            for (key, port) in keys {
+                let (acl, flags) = (acls.number(port, tables), strong_host(port, key.addr, self.facts, tables));
+                tables.services.insert(key, Service { target_port: port.target.to_be_bytes(), acl, flags, ..service });
+            }
+        }
+        Some(())
+    }
+
+    fn keys(&self, v4: bool) -> Vec<(ServiceKey, &Port)> {
+        let addresses = self.desired.node.published_on().iter().filter(|ip| ip.is_ipv4() == v4);
+        let of_address = |ip: &IpAddr| {
+            let ip = *ip;
+            self.endpoint.ports.iter().filter(move |port| port.answers_at(ip, self.facts)).map(move |port| {
+                (ServiceKey::published(addr(ip), port.protocol.number(), port.published.to_be_bytes()), port)
+            })
+        };
+        addresses.flat_map(of_address).collect()
+    }
+}

@@ -1,0 +1,61 @@
+//! Why a driver takes no XDP program, in its own words. The system call that attaches by a link answers with a number;
+//! netlink, asked for the same, with a sentence too.
+
+use std::ffi::CStr;
+use std::io;
+use std::os::fd::{AsRawFd as _, BorrowedFd};
+
+use netlink_packet_core::{
+    ErrorMessage, NLM_F_ACK, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload, NlasIterator,
+};
+use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::link::{LinkAttribute, LinkMessage, LinkXdp};
+use netlink_sys::constants::NLMSGERR_ATTR_MSG;
+use netlink_sys::protocols::NETLINK_ROUTE;
+use netlink_sys::{Socket, SocketAddr};
+
+/// `XDP_FLAGS_UPDATE_IF_NOEXIST` and `XDP_FLAGS_DRV_MODE`.
+const NATIVE: u32 = 1 | 4;
+/// In place of a program: none.
+const NONE: i32 = -1;
+
+/// What the driver of an interface says to this program; `None` if it says nothing.
+pub(super) fn of_xdp(ifindex: u32, program: BorrowedFd<'_>) -> Option<String> {
+    let answer = ask(ifindex, program.as_raw_fd()).ok()?;
+    if answer.code.is_none() {
+        // It takes it after all. The next change of its MTU will show that, or the next start.
+        let _ = ask(ifindex, NONE);
+        return None;
+    }
+    extack_message(&answer.header)
+}
+
+/// The sentence behind the request that an error quotes.
+fn extack_message(quoted: &[u8]) -> Option<String> {
+    let length = u32::from_ne_bytes(*quoted.first_chunk()?);
+    let behind = quoted.get(usize::try_from(length).ok()?.next_multiple_of(4)..)?;
+    let extack_message = NlasIterator::new(behind).flatten().find(|part| part.kind() == NLMSGERR_ATTR_MSG as u16)?;
+    Some(CStr::from_bytes_until_nul(extack_message.value()).ok()?.to_string_lossy().into_owned())
+}
+
+fn ask(ifindex: u32, program: i32) -> io::Result<ErrorMessage> {
+    let mut socket = Socket::new(NETLINK_ROUTE)?;
+    socket.bind_auto()?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    socket.set_ext_ack(true)?;
+    let mut link = LinkMessage::default();
+    link.header.index = ifindex;
+    link.attributes.push(LinkAttribute::Xdp(vec![LinkXdp::Fd(program), LinkXdp::Flags(NATIVE)]));
+    let mut header = NetlinkHeader::default();
+    header.flags = NLM_F_REQUEST | NLM_F_ACK;
+    let mut request = NetlinkMessage::new(header, NetlinkPayload::from(RouteNetlinkMessage::SetLink(link)));
+    request.finalize();
+    let mut bytes = vec![0; request.buffer_len()];
+    request.serialize(&mut bytes);
+    socket.send(&bytes, 0)?;
+    let (datagram, _) = socket.recv_from_full()?;
+    match NetlinkMessage::<RouteNetlinkMessage>::deserialize(&datagram).map_err(io::Error::other)?.payload {
+        NetlinkPayload::Error(answer) => Ok(answer),
+        _ => Err(io::ErrorKind::InvalidData.into()),
+    }
+}
