@@ -9,7 +9,8 @@ use netlink_packet_route::tc::{TcHandle, TcMessage};
 use rtnetlink::Handle;
 
 use super::attach::{HANDLE, PRIORITY, SECOND};
-use super::facts::{Facts, FactsError, request};
+use super::facts::Facts;
+use super::netlink::{NetlinkError, request};
 
 /// The qdisc, and where it hangs (`TC_H_CLSACT`, linux/pkt_sched.h).
 const CLSACT: TcHandle = TcHandle { major: 0xffff, minor: 0 };
@@ -20,7 +21,7 @@ const CLSACT_PARENT: TcHandle = TcHandle { major: 0xffff, minor: 0xfff1 };
 ///
 /// # Errors
 /// The kernel did not answer.
-pub(super) async fn remove(handle: &Handle, facts: &Facts, wanted: &BTreeSet<u32>) -> Result<(), FactsError> {
+pub(super) async fn remove(handle: &Handle, facts: &Facts, wanted: &BTreeSet<u32>) -> Result<(), NetlinkError> {
     for (name, interface) in facts.interfaces.iter().filter(|(_, interface)| !wanted.contains(&interface.ifindex)) {
         let filters = filters(handle, interface.ifindex).await?;
         if !filters.iter().any(is_ours) {
@@ -42,11 +43,11 @@ pub(super) async fn remove(handle: &Handle, facts: &Facts, wanted: &BTreeSet<u32
 }
 
 /// Does a program of ours hang on the interface's clsact qdisc?
-pub(super) async fn has_ours(handle: &Handle, ifindex: u32) -> bool {
+pub(crate) async fn has_ours(handle: &Handle, ifindex: u32) -> bool {
     filters(handle, ifindex).await.is_ok_and(|filters| filters.iter().any(is_ours))
 }
 
-async fn filters(handle: &Handle, ifindex: u32) -> Result<Vec<TcMessage>, FactsError> {
+async fn filters(handle: &Handle, ifindex: u32) -> Result<Vec<TcMessage>, NetlinkError> {
     let mut filters = Vec::new();
     let ask = || handle.traffic_filter(ifindex as i32).get();
     for side in [ask().ingress(), ask().egress()] {

@@ -10,10 +10,9 @@ use rtnetlink::{Handle, LinkVxlan};
 use tracing::{info, warn};
 
 use super::desired::LocalNode;
-use super::facts::{Facts, FactsError, request};
+use super::facts::{Facts, GRO_DEVICE};
+use super::netlink::{NetlinkError, request};
 
-/// Its name.
-pub const NAME: &str = "mesh-gro";
 /// The last one, which others are least likely to want.
 const VNI: u32 = 0xff_ffff;
 
@@ -33,19 +32,19 @@ impl GroDevice {
             let _next_pass = remove(handle, facts).await;
             return;
         }
-        if facts.interfaces.contains_key(NAME) || self.is_refused {
+        if facts.interfaces.contains_key(GRO_DEVICE) || self.is_refused {
             return;
         }
-        let device = LinkVxlan::new(NAME, VNI).learning(false).port(port).up();
+        let device = LinkVxlan::new(GRO_DEVICE, VNI).learning(false).port(port).up();
         let device = match node.vtep {
             IpAddr::V4(_) => device,
             IpAddr::V6(_) => device.local6(Ipv6Addr::UNSPECIFIED),
         };
         match handle.link().add(device.build()).execute().await {
-            Ok(()) => info!(device = NAME, port, "made, so that the kernel coalesces what comes in VXLAN"),
+            Ok(()) => info!(device = GRO_DEVICE, port, "made, so that the kernel coalesces what comes in VXLAN"),
             Err(error) => {
                 self.is_refused = true;
-                warn!("cannot make {NAME}: {error}; bulk TCP between nodes is slower without");
+                warn!("cannot make {GRO_DEVICE}: {error}; bulk TCP between nodes is slower without");
             }
         }
     }
@@ -55,7 +54,7 @@ impl GroDevice {
 ///
 /// # Errors
 /// The kernel refuses.
-pub(super) async fn remove(handle: &Handle, facts: &Facts) -> Result<(), FactsError> {
-    let Some(device) = facts.interfaces.get(NAME) else { return Ok(()) };
+pub(super) async fn remove(handle: &Handle, facts: &Facts) -> Result<(), NetlinkError> {
+    let Some(device) = facts.interfaces.get(GRO_DEVICE) else { return Ok(()) };
     handle.link().del(device.ifindex).execute().await.map_err(request("anchor device to go"))
 }

@@ -9,14 +9,14 @@
 
 pub mod attach;
 pub mod balancing;
-mod clsact;
+pub(crate) mod clsact;
 pub mod desired;
 pub mod esp;
 pub mod ethtool;
 pub mod facts;
 pub mod features;
 pub mod file_driver;
-pub mod gro_device;
+mod gro_device;
 mod legacy;
 pub mod loader;
 mod loopback;
@@ -24,6 +24,7 @@ pub mod maglev;
 mod map_types;
 pub mod maps;
 pub mod names;
+pub mod netlink;
 pub mod observability;
 pub mod pins;
 mod pmtu;

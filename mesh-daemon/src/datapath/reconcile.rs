@@ -10,15 +10,17 @@ use tracing::{info, warn};
 
 use super::attach::{self, AttachError, Target, TcMode, UplinkMode};
 use super::balancing::Balancing;
+use super::clsact;
 use super::desired::Desired;
 use super::esp::{self, Esp, EspError};
-use super::facts::{Facts, FactsError, Interface, Observer};
-use super::gro_device::GroDevice;
+use super::facts::{Facts, Interface, Observer};
+use super::gro_device::{self, GroDevice};
 use super::legacy::Legacy;
 use super::loader::{self, LoadError};
 use super::loopback;
 use super::maps::{self, Maps, MapsError};
 use super::names;
+use super::netlink::NetlinkError;
 use super::pins::Pins;
 use super::pmtu::PathMtus;
 use super::preflight::{Host, PreflightError};
@@ -46,7 +48,7 @@ pub enum DatapathError {
     },
     /// The kernel did not say how things are.
     #[error(transparent)]
-    Facts(#[from] FactsError),
+    Netlink(#[from] NetlinkError),
     /// The programs.
     #[error(transparent)]
     Load(#[from] LoadError),
@@ -326,7 +328,7 @@ impl Datapath {
             .keys()
             .filter(|(program, _)| self.tc.uses_clsact() && [attach::UNDERLAY_BULK, attach::HOST].contains(program));
         for ifindex in cards.map(|(_, ifindex)| *ifindex).collect::<Vec<_>>() {
-            if self.observer.is_on_clsact(ifindex).await {
+            if clsact::has_ours(self.observer.handle(), ifindex).await {
                 self.on_clsact.insert(ifindex);
             } else if self.on_clsact.remove(&ifindex) {
                 warn!(ifindex, "the TC programs of an interface are gone; they are attached anew");
@@ -346,7 +348,7 @@ impl Datapath {
         // This asks each interface. With TCX only an earlier daemon can have left something there.
         if self.tc.uses_clsact() || self.in_force.is_empty() {
             let on_clsact = on_clsact.into_iter().map(|(_, ifindex)| ifindex).collect();
-            self.observer.clear_clsact(facts, &on_clsact).await?;
+            clsact::remove(self.observer.handle(), facts, &on_clsact).await?;
         }
         self.attached.retain(|attachment, _| wanted.contains(attachment));
         self.in_force = wanted.clone();
@@ -424,8 +426,8 @@ impl Datapath {
 pub async fn remove(pins: &Pins) -> Result<(), DatapathError> {
     let observer = Observer::open()?;
     let facts = observer.read_interfaces().await?;
-    observer.clear_clsact(&facts, &BTreeSet::new()).await?;
-    observer.remove_gro_device(&facts).await?;
+    clsact::remove(observer.handle(), &facts, &BTreeSet::new()).await?;
+    gro_device::remove(observer.handle(), &facts).await?;
     esp::remove(observer.handle(), &facts).await?;
     loopback::close(&pins.memory());
     // Of another version's maps nothing is known.

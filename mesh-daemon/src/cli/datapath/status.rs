@@ -20,7 +20,7 @@ use crate::datapath::observability::dissect::ip;
 use crate::datapath::observability::programs;
 use crate::datapath::observability::stats::LabelledStats;
 use crate::datapath::tables::Tables;
-use crate::datapath::{Pins, attach};
+use crate::datapath::{Pins, attach, clsact};
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -90,7 +90,7 @@ fn interfaces(pins: &Pins, tables: &Tables) -> Result<Vec<Row>> {
         for (name, Interface { ifindex, mtu, .. }) in observer.read_interfaces().await?.interfaces {
             let has = |program| pins.link(program, ifindex).exists();
             let is_inner = name == attach::LOOPBACK || tables.links.contains_key(&ifindex);
-            if !is_inner && (has(attach::UNDERLAY_BULK) || observer.is_on_clsact(ifindex).await) {
+            if !is_inner && (has(attach::UNDERLAY_BULK) || clsact::has_ours(observer.handle(), ifindex).await) {
                 let hook = if has(attach::UNDERLAY) { "xdp" } else { "tc" };
                 rows.push(row([("interface", json!(name)), ("hook", json!(hook)), ("mtu", json!(mtu))]));
             }

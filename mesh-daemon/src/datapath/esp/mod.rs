@@ -16,36 +16,24 @@ use std::num::NonZeroU32;
 
 use mesh_common::esp::is_encrypted;
 pub use mesh_common::esp::{FIRST_VNI, max_inner_len};
-use netlink_packet_route::link::{InfoData, InfoXfrm, LinkAttribute, LinkInfo, LinkMessage};
 use rtnetlink::{Handle, LinkMessageBuilder, LinkXfrm};
 use tracing::info;
 
 use super::desired::{Desired, LocalNode, Member};
-use super::facts::{Facts, FactsError, Observer, request};
+pub use super::facts::esp_device::{Device, NAME};
+use super::facts::{Facts, Observer};
+use super::netlink::{NetlinkError, request};
 use super::render::Unresolved;
 pub use keys::Secret;
 use keys::{Association, Change, Key};
 use xfrm::Xfrm;
-
-/// Name of the interface that encrypts.
-pub const NAME: &str = "mesh-esp";
-
-/// That interface.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Device {
-    /// Its index.
-    pub ifindex: u32,
-    /// Its number for IPsec, which is the node's salt. The kernel forgets it when it forgets keys, so none is ever used
-    /// from its beginning again.
-    pub salt: NonZeroU32,
-}
 
 /// Why this node can have no part in encrypted networks.
 #[derive(Debug, thiserror::Error)]
 pub enum EspError {
     /// Interfaces.
     #[error(transparent)]
-    Facts(#[from] FactsError),
+    Netlink(#[from] NetlinkError),
     /// Keys.
     #[error("give the kernel a key for ESP")]
     Key(#[from] io::Error),
@@ -180,13 +168,13 @@ fn take_all(xfrm: &mut Xfrm, held: &mut BTreeSet<Association>) -> io::Result<()>
 }
 
 /// Makes the interface anew. Its own limit is none: the program before it knows what fits.
-async fn make(handle: &Handle, facts: &Facts, salt: NonZeroU32) -> Result<(), FactsError> {
+async fn make(handle: &Handle, facts: &Facts, salt: NonZeroU32) -> Result<(), NetlinkError> {
     remove_device(handle, facts).await?;
     let device = LinkMessageBuilder::<LinkXfrm>::new(NAME).if_id(salt.get()).mtu(u16::MAX.into()).up().build();
     handle.link().add(device).execute().await.map_err(request("interface that encrypts"))
 }
 
-async fn remove_device(handle: &Handle, facts: &Facts) -> Result<(), FactsError> {
+async fn remove_device(handle: &Handle, facts: &Facts) -> Result<(), NetlinkError> {
     let Some(device) = facts.esp else { return Ok(()) };
     handle.link().del(device.ifindex).execute().await.map_err(request("interface that encrypts to go"))
 }
@@ -203,22 +191,4 @@ pub(super) async fn remove(handle: &Handle, facts: &Facts) -> Result<(), EspErro
     let mut held = xfrm.associations()?;
     take_all(&mut xfrm, &mut held)?;
     Ok(remove_device(handle, facts).await?)
-}
-
-/// The interface that encrypts, if the link is it.
-pub(super) fn device(link: &LinkMessage) -> Option<Device> {
-    let is_named = |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::IfName(name) if name == NAME);
-    let parts = link.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::LinkInfo(parts) => Some(parts),
-        _ => None,
-    });
-    let salt = parts?.iter().find_map(|part| match part {
-        LinkInfo::Data(InfoData::Xfrm(settings)) => settings.iter().find_map(|setting| match setting {
-            InfoXfrm::IfId(number) => NonZeroU32::new(*number),
-            _ => None,
-        }),
-        _ => None,
-    });
-    let is_ours = link.attributes.iter().any(is_named);
-    Some(Device { ifindex: link.header.index, salt: salt.filter(|_| is_ours)? })
 }

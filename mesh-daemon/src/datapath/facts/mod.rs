@@ -4,6 +4,7 @@
 //! program cannot.
 
 mod changes;
+pub(super) mod esp_device;
 mod vxlan;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,35 +18,20 @@ use netlink_packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkLayerTyp
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourState};
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteVia};
 use rtnetlink::{Handle, RouteMessageBuilder};
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use self::changes::Changes;
+use self::esp_device::Device;
 use super::desired::{Desired, LocalNode};
-use super::esp::{self, Device};
+use super::netlink::{Netlink, NetlinkError, request};
 use super::routes::{self, EgressRoute, InterfaceAddr};
 use super::subnet::Subnet;
-use super::{clsact, gro_device};
+
+/// Name of the idle VXLAN device that enables GRO for tunnels.
+pub(super) const GRO_DEVICE: &str = "mesh-gro";
 
 /// Everything is listed anew after this time: not all changes are announced, as those in other namespaces.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-
-/// A question the kernel did not answer.
-#[derive(Debug, thiserror::Error)]
-pub enum FactsError {
-    /// No netlink at all.
-    #[error("open a netlink socket")]
-    Socket(#[source] std::io::Error),
-    /// One request failed.
-    #[error("ask the kernel for its {what}")]
-    Request {
-        /// Of what.
-        what: &'static str,
-        /// Why not.
-        #[source]
-        source: rtnetlink::Error,
-    },
-}
 
 /// An interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +58,7 @@ impl Interface {
 /// One interface, if the kernel has it.
 pub async fn interface_named(name: &str) -> Option<Interface> {
     let observer = Observer::open().ok()?;
-    let link = observer.handle.link().get().match_name(name.to_owned()).execute().try_next().await.ok()??;
+    let link = observer.handle().link().get().match_name(name.to_owned()).execute().try_next().await.ok()??;
     Some(interface(&link)?.1)
 }
 
@@ -157,9 +143,7 @@ impl Facts {
 
 /// Asks the kernel.
 pub struct Observer {
-    handle: Handle,
-    /// Drives the socket; ends with the observer.
-    _driver: JoinSet<()>,
+    netlink: Netlink,
     changes: Changes,
     /// The last listing, without paths, and until when it holds if nothing is announced.
     listed: (Facts, Instant),
@@ -181,19 +165,17 @@ impl Observer {
     ///
     /// # Errors
     /// No netlink.
-    pub fn open() -> Result<Self, FactsError> {
-        let (connection, handle, _) = rtnetlink::new_connection().map_err(FactsError::Socket)?;
-        let mut driver = JoinSet::new();
-        driver.spawn(connection);
-        let changes = Changes::of_host().map_err(FactsError::Socket)?;
-        Ok(Self { handle, _driver: driver, changes, listed: (Facts::default(), Instant::now()), hops: BTreeMap::new() })
+    pub fn open() -> Result<Self, NetlinkError> {
+        let netlink = Netlink::open()?;
+        let changes = Changes::of_host().map_err(NetlinkError::Socket)?;
+        Ok(Self { netlink, changes, listed: (Facts::default(), Instant::now()), hops: BTreeMap::new() })
     }
 
     /// Looks at everything that `desired` depends on.
     ///
     /// # Errors
     /// A request failed.
-    pub async fn read(&mut self, desired: &Desired) -> Result<Facts, FactsError> {
+    pub async fn read(&mut self, desired: &Desired) -> Result<Facts, NetlinkError> {
         let (mut facts, now) = (self.listed.0.clone(), Instant::now());
         if self.changes.take() || self.listed.1 <= now {
             self.hops.clear();
@@ -214,14 +196,14 @@ impl Observer {
     ///
     /// # Errors
     /// A request failed.
-    pub async fn list(&self, tasks: &BTreeSet<&str>) -> Result<Facts, FactsError> {
+    pub async fn list(&self, tasks: &BTreeSet<&str>) -> Result<Facts, NetlinkError> {
         let (links, own) = (self.links().await?, self.addresses().await?);
         let addresses = own.iter().map(|own| (own.subnet.address, own.ifindex));
         let of_kind = |kind: LinkInfo| links.iter().filter(move |link| infos(link).any(|info| *info == kind));
         let vlans = of_kind(LinkInfo::Kind(InfoKind::Vlan)).flat_map(|link| &link.attributes);
         let mut facts = Facts {
             interfaces: links.iter().filter_map(interface).collect(),
-            vxlan_ports: vxlan::ports(&self.handle, &links, tasks).await,
+            vxlan_ports: vxlan::ports(self.handle(), &links, tasks).await,
             holders: addresses.clone().collect(),
             addresses: addresses.filter(|(ip, _)| !ip.is_loopback()).collect(),
             trunks: vlans
@@ -230,17 +212,16 @@ impl Observer {
             bonds: of_kind(LinkInfo::Kind(InfoKind::Bond)).map(|link| link.header.index).collect(),
             dummies: of_kind(LinkInfo::Kind(InfoKind::Dummy)).map(|link| link.header.index).collect(),
             bridges: of_kind(LinkInfo::Kind(InfoKind::Bridge)).map(|link| link.header.index).collect(),
-            gro_device_is_external: links
-                .iter()
-                .any(|link| name(link) == Some(gro_device::NAME) && vxlan::is_external(link)),
-            esp: links.iter().find_map(esp::device),
+            gro_device_is_external: links.iter().any(|link| name(link) == Some(GRO_DEVICE) && vxlan::is_external(link)),
+            esp: links.iter().find_map(esp_device::device),
             ..Facts::default()
         };
-        routes::read_all(&self.handle, &own, &mut facts).await?;
+        let host = routes::read_all(self.handle(), &own).await?;
+        (facts.routes, facts.gateways, facts.routed) = (host.routes, host.gateways, host.routed);
         Ok(facts)
     }
 
-    async fn paths(&mut self, desired: &Desired, facts: &Facts) -> Result<BTreeMap<IpAddr, Path>, FactsError> {
+    async fn paths(&mut self, desired: &Desired, facts: &Facts) -> Result<BTreeMap<IpAddr, Path>, NetlinkError> {
         let (neighbours, mut paths, mut stale) = (self.neighbours().await?, BTreeMap::new(), BTreeSet::new());
         let from = Some(desired.node.vtep).filter(|vtep| facts.addresses.contains_key(vtep));
         let interfaces: BTreeMap<_, _> = facts.interfaces.values().map(|it| (it.ifindex, it)).collect();
@@ -265,53 +246,32 @@ impl Observer {
         Ok(paths)
     }
 
-    /// Does a program of ours hang on the interface's clsact qdisc?
-    pub async fn is_on_clsact(&self, ifindex: u32) -> bool {
-        clsact::has_ours(&self.handle, ifindex).await
-    }
-
     /// Looks at interfaces only.
     ///
     /// # Errors
     /// The request failed.
-    pub async fn read_interfaces(&self) -> Result<Facts, FactsError> {
+    pub async fn read_interfaces(&self) -> Result<Facts, NetlinkError> {
         let links = self.links().await?;
         let interfaces = links.iter().filter_map(interface).collect();
-        Ok(Facts { interfaces, esp: links.iter().find_map(esp::device), ..Facts::default() })
+        Ok(Facts { interfaces, esp: links.iter().find_map(esp_device::device), ..Facts::default() })
     }
 
-    /// Removes the anchor device.
-    ///
-    /// # Errors
-    /// The kernel refuses.
-    pub async fn remove_gro_device(&self, facts: &Facts) -> Result<(), FactsError> {
-        gro_device::remove(&self.handle, facts).await
+    pub(crate) fn handle(&self) -> &Handle {
+        &self.netlink.handle
     }
 
-    /// Takes our filters off the clsact qdiscs of interfaces that are not in `wanted`.
-    ///
-    /// # Errors
-    /// A request failed.
-    pub async fn clear_clsact(&self, facts: &Facts, wanted: &BTreeSet<u32>) -> Result<(), FactsError> {
-        clsact::remove(&self.handle, facts, wanted).await
+    async fn links(&self) -> Result<Vec<LinkMessage>, NetlinkError> {
+        self.handle().link().get().execute().try_collect().await.map_err(request("interfaces"))
     }
 
-    pub(super) fn handle(&self) -> &Handle {
-        &self.handle
-    }
-
-    async fn links(&self) -> Result<Vec<LinkMessage>, FactsError> {
-        self.handle.link().get().execute().try_collect().await.map_err(request("interfaces"))
-    }
-
-    async fn addresses(&self) -> Result<Vec<InterfaceAddr>, FactsError> {
-        let all: Vec<_> = self.handle.address().get().execute().try_collect().await.map_err(request("addresses"))?;
+    async fn addresses(&self) -> Result<Vec<InterfaceAddr>, NetlinkError> {
+        let all: Vec<_> = self.handle().address().get().execute().try_collect().await.map_err(request("addresses"))?;
         Ok(all.iter().filter_map(own).collect())
     }
 
-    async fn neighbours(&self) -> Result<BTreeMap<(u32, IpAddr), Neighbour>, FactsError> {
+    async fn neighbours(&self) -> Result<BTreeMap<(u32, IpAddr), Neighbour>, NetlinkError> {
         let entries: Vec<_> =
-            self.handle.neighbours().get().execute().try_collect().await.map_err(request("neighbours"))?;
+            self.handle().neighbours().get().execute().try_collect().await.map_err(request("neighbours"))?;
         let mut neighbours = BTreeMap::new();
         for entry in entries {
             let (mut addr, mut mac) = (None, None);
@@ -336,7 +296,7 @@ impl Observer {
     }
 
     /// The first hop of the route to an address; `None` if there is no route.
-    async fn hop(&mut self, from: Option<IpAddr>, to: IpAddr) -> Result<Option<Hop>, FactsError> {
+    async fn hop(&mut self, from: Option<IpAddr>, to: IpAddr) -> Result<Option<Hop>, NetlinkError> {
         if let Some(known) = self.hops.get(&(from, to)) {
             return Ok(*known);
         }
@@ -355,7 +315,7 @@ impl Observer {
         from: Option<IpAddr>,
         to: IpAddr,
         flags: RouteFlags,
-    ) -> Result<Option<RouteMessage>, FactsError> {
+    ) -> Result<Option<RouteMessage>, NetlinkError> {
         let mut message = match to {
             IpAddr::V4(v4) => RouteMessageBuilder::<std::net::Ipv4Addr>::new().destination_prefix(v4, 32).build(),
             IpAddr::V6(v6) => RouteMessageBuilder::<std::net::Ipv6Addr>::new().destination_prefix(v6, 128).build(),
@@ -365,7 +325,7 @@ impl Observer {
             message.header.source_prefix_length = message.header.destination_prefix_length;
             message.attributes.push(RouteAttribute::Source(from.into()));
         }
-        let answer: Result<Vec<RouteMessage>, _> = self.handle.route().get(message).execute().try_collect().await;
+        let answer: Result<Vec<RouteMessage>, _> = self.handle().route().get(message).execute().try_collect().await;
         match answer {
             Ok(routes) => Ok(routes.into_iter().next()),
             // ENETUNREACH and its like: an answer, not a failure.
@@ -375,8 +335,8 @@ impl Observer {
     }
 
     /// Makes the kernel ask for a link-layer address, as a packet to it would (`ip neigh ... use`).
-    async fn resolve(&self, ifindex: u32, addr: IpAddr) -> Result<(), FactsError> {
-        let ask = self.handle.neighbours().add(ifindex, addr);
+    async fn resolve(&self, ifindex: u32, addr: IpAddr) -> Result<(), NetlinkError> {
+        let ask = self.handle().neighbours().add(ifindex, addr);
         ask.state(NeighbourState::None)
             .flags(NeighbourFlags::Use)
             .replace()
@@ -389,10 +349,6 @@ impl Observer {
 struct Neighbour {
     mac: Mac,
     fresh: bool,
-}
-
-pub(super) fn request(what: &'static str) -> impl Fn(rtnetlink::Error) -> FactsError {
-    move |source| FactsError::Request { what, source }
 }
 
 fn name(link: &LinkMessage) -> Option<&str> {

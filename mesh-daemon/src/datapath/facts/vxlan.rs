@@ -9,12 +9,11 @@ use netlink_packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute, L
 use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use rtnetlink::Handle;
 
-use super::{infos, name};
-use crate::datapath::gro_device;
+use super::{GRO_DEVICE, infos, name};
 
 /// The UDP ports that they listen on. The namespaces behind the links of `tasks` are not looked into.
 pub(super) async fn ports(handle: &Handle, links: &[LinkMessage], tasks: &BTreeSet<&str>) -> BTreeSet<u16> {
-    let is_other = |link: &&LinkMessage| name(link) != Some(gro_device::NAME);
+    let is_other = |link: &&LinkMessage| name(link) != Some(GRO_DEVICE);
     let mut ports: BTreeSet<_> = links.iter().filter(is_other).filter_map(port).collect();
     let of_tasks = links.iter().filter(|link| name(link).is_some_and(|name| tasks.contains(name)));
     let of_tasks: BTreeSet<_> = of_tasks.filter_map(other_namespace).collect();

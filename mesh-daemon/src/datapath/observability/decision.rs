@@ -10,9 +10,9 @@ use mesh_common::service::{Backend, Service, ServiceKey, Slot, service_flag};
 
 use super::super::attach;
 use super::super::desired::{addr, mac};
+use super::context::{AttachedMatch, ExplainContext, ExplainLine, Ingress};
 use super::dissect::{Frame, ip};
 use super::event_reader::verdict_name;
-use super::explain::{AttachedMatch, ExplainContext, ExplainLine, Ingress};
 use super::sandbox::TestRunResult;
 
 /// The backend that a flow's slot names.

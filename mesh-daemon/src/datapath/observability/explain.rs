@@ -7,22 +7,22 @@
 use std::net::{IpAddr, SocketAddr};
 
 use mesh_common::addr::Mac;
-use mesh_common::endpoint::NeighbourKey;
 use mesh_common::esp::is_encrypted;
+use mesh_common::event::verdict;
 use mesh_common::header::{proto, tcp_flag};
 use mesh_common::node::{LOOPBACK, VtepKey, node_flag};
-use mesh_common::service::ServiceKey;
 
 use super::super::Pins;
 use super::super::attach::{CONTAINER, HOST, HOST_LEND, OUTWARD, UNDERLAY, UNDERLAY_BULK};
 use super::super::desired::addr;
 use super::super::maps::{Maps, MapsError};
 use super::super::tables::Tables;
+pub use super::context::ExplainLine;
+use super::context::{AttachedMatch, ExplainContext, Ingress};
 use super::decision;
 use super::dissect::{self, Packet};
 use super::programs::{self, Attached, ProgramsError};
 use super::sandbox::{Sandbox, SandboxError, TestRunResult};
-use mesh_common::event::verdict;
 
 /// A packet cannot be explained.
 #[derive(Debug, thiserror::Error)]
@@ -99,15 +99,6 @@ pub struct ExplainRequest {
     pub from: Option<String>,
 }
 
-/// A line of the answer.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ExplainLine {
-    /// What it is about.
-    pub about: &'static str,
-    /// What there is to say.
-    pub text: String,
-}
-
 /// What became of the packet.
 #[derive(Clone, Debug)]
 pub struct Explanation {
@@ -117,27 +108,6 @@ pub struct Explanation {
     pub verdict: u8,
     /// Why it was dropped or refused, if it was.
     pub reason: Option<mesh_common::drop::DropReason>,
-}
-
-/// Where a packet comes in.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ingress {
-    /// An uplink.
-    Uplink(u32),
-    /// A task's link.
-    Link(u32),
-    /// An uplink, in a tunnel from this node.
-    Node(u32, IpAddr),
-    /// The loopback interface, from a process of this node.
-    Loopback,
-}
-
-/// All there is to know for an answer.
-pub(super) struct ExplainContext<'a> {
-    pub(super) tables: &'a Tables,
-    pub(super) packet: Packet,
-    pub(super) entry: Ingress,
-    pub(super) name_of: &'a dyn Fn(u32) -> String,
 }
 
 /// Answers by the maps and programs of the daemon with these pins. `name_of` and `number_of` know the
@@ -211,17 +181,6 @@ pub fn explain(
     Ok(Explanation { lines, verdict, reason })
 }
 
-/// What is known of the program that really hangs where a packet comes in.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AttachedMatch {
-    /// It has the same instructions.
-    Same(u32),
-    /// It has other ones.
-    Other(u32),
-    /// None is pinned there.
-    None,
-}
-
 fn attached_match(attached: &[Attached], program: &str, ifindex: u32, tag: u64) -> AttachedMatch {
     match attached.iter().find(|one| one.program == program && one.ifindex == ifindex) {
         Some(one) if one.tag == Some(tag) => AttachedMatch::Same(one.id),
@@ -290,28 +249,6 @@ impl ExplainContext<'_> {
             Ingress::Node(_, vtep) => self.sent_by(vtep),
             Ingress::Loopback => Ok(dissect::build(&self.packet, (Mac::ZERO, Mac::ZERO))),
         }
-    }
-
-    /// The link-layer address that a task is told for an address; of what lies outside, the router's.
-    pub(super) fn mac_of(&self, vni: u32, ip: IpAddr) -> Mac {
-        let ip = addr(ip);
-        let known = || self.tables.neighbours.get(&NeighbourKey::new(vni, ip)).map(|neighbour| neighbour.mac);
-        Mac::of_link_local(&ip).or_else(known).unwrap_or(Mac::ROUTER)
-    }
-
-    /// What is dialled: the key with which another node would reach it, and its network.
-    pub(super) fn forwarded_service(&self) -> Option<(u32, ServiceKey)> {
-        let config = self.tables.config.get(&0)?;
-        let to = addr(self.packet.dst);
-        let port = self.packet.ports.unwrap_or_default().1.to_be_bytes();
-        let vip = |key: &&ServiceKey| key.proto == 0 && key.addr == to && key.vni != 0;
-        if let Some(key) = self.tables.services.keys().find(vip) {
-            return Some((key.vni, *key));
-        }
-        // Which addresses other nodes have is not known here: it is one if no task has it.
-        let published = ServiceKey::forwarded(config.ingress_vni, &to, self.packet.proto, port);
-        let is_task = self.tables.neighbours.keys().any(|key| key.addr == to);
-        (!is_task && self.tables.services.contains_key(&published)).then_some((config.ingress_vni, published))
     }
 
     fn sent_by(&self, vtep: IpAddr) -> Result<Vec<u8>, ExplainError> {

@@ -1,6 +1,7 @@
 //! How packets are seen: what the programs tell of single packets, what they would do with one, and
 //! how full and how busy they are. Changes nothing that decides about packets.
 
+mod context;
 mod decision;
 pub mod dissect;
 pub mod event_reader;

@@ -2,6 +2,7 @@
 
 mod rules;
 
+use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -13,7 +14,7 @@ use rtnetlink::{Handle, IpVersion, RouteMessageBuilder};
 
 use self::rules::{Route, RouteTables, Rule};
 use super::desired::addr;
-use super::facts::{Facts, FactsError, request};
+use super::netlink::{NetlinkError, request};
 use super::subnet::Subnet;
 
 /// The tables that all packets are looked up in, by rules that every host has (rtnetlink(7)): default, main and local.
@@ -42,8 +43,17 @@ pub(super) struct InterfaceAddr {
     pub(super) is_usable: bool,
 }
 
-/// Fills in what `facts` say of routes.
-pub(super) async fn read_all(handle: &Handle, own: &[InterfaceAddr], facts: &mut Facts) -> Result<(), FactsError> {
+/// The host's routing; `Facts` describes the fields.
+#[derive(Default)]
+pub(super) struct HostRoutes {
+    pub(super) routes: BTreeMap<Subnet, EgressRoute>,
+    pub(super) gateways: BTreeSet<u32>,
+    pub(super) routed: BTreeSet<u32>,
+}
+
+/// Reads the routes and policy rules of both families.
+pub(super) async fn read_all(handle: &Handle, own: &[InterfaceAddr]) -> Result<HostRoutes, NetlinkError> {
+    let mut host = HostRoutes::default();
     let v4 = (IpVersion::V4, RouteMessageBuilder::<Ipv4Addr>::new().build());
     for (version, all) in [v4, (IpVersion::V6, RouteMessageBuilder::<Ipv6Addr>::new().build())] {
         let (family, mut tables) = (all.header.address_family, RouteTables::new());
@@ -57,17 +67,17 @@ pub(super) async fn read_all(handle: &Handle, own: &[InterfaceAddr], facts: &mut
             insert_cheapest(&mut tables, table, route);
             let Some(way) = way.filter(|way| way.ifindex != 0) else { continue };
             // Rules lead there what is sent from the interface's addresses, as is usual where each card has a gateway.
-            facts.gateways.extend((to.bits == 0 && !STANDARD_TABLES.contains(&table)).then_some(way.ifindex));
+            host.gateways.extend((to.bits == 0 && !STANDARD_TABLES.contains(&table)).then_some(way.ifindex));
             if to.address.is_unspecified() || addr(to.address).is_of_one_host() {
-                facts.routed.extend(next_hops(&message).map(|hop| hop.interface_index).chain([way.ifindex]));
+                host.routed.extend(next_hops(&message).map(|hop| hop.interface_index).chain([way.ifindex]));
             }
         }
         // A kernel may have no rules.
         let rules: Vec<_> = handle.rule().get(version).execute().try_collect().await.unwrap_or_default();
         let rules: Vec<_> = rules.iter().filter(|rule| rule.header.family == family).filter_map(Rule::read).collect();
-        facts.routes.extend(rules::flatten(if rules.is_empty() { &[Rule::MAIN] } else { &rules }, &tables));
+        host.routes.extend(rules::flatten(if rules.is_empty() { &[Rule::MAIN] } else { &rules }, &tables));
     }
-    Ok(())
+    Ok(host)
 }
 
 /// With `nexthop_compat_mode` 0 a route has only the number of its next hop. The kernel is asked where one address of it goes,

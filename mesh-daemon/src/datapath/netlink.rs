@@ -1,0 +1,43 @@
+//! The rtnetlink(7) connection and its error type, shared by the modules that read or change the host's network.
+
+use rtnetlink::Handle;
+use tokio::task::JoinSet;
+
+/// A netlink operation failed.
+#[derive(Debug, thiserror::Error)]
+pub enum NetlinkError {
+    /// No netlink at all.
+    #[error("open a netlink socket")]
+    Socket(#[source] std::io::Error),
+    /// One request failed.
+    #[error("ask the kernel for its {what}")]
+    Request {
+        /// Of what.
+        what: &'static str,
+        /// Why not.
+        #[source]
+        source: rtnetlink::Error,
+    },
+}
+
+/// An open rtnetlink socket.
+pub(super) struct Netlink {
+    pub(super) handle: Handle,
+    /// Drives the socket; aborted on drop.
+    _driver: JoinSet<()>,
+}
+
+impl Netlink {
+    /// Opens a socket in the current network namespace, driven by a task of the current runtime.
+    pub(super) fn open() -> Result<Self, NetlinkError> {
+        let (connection, handle, _) = rtnetlink::new_connection().map_err(NetlinkError::Socket)?;
+        let mut driver = JoinSet::new();
+        driver.spawn(connection);
+        Ok(Self { handle, _driver: driver })
+    }
+}
+
+/// Adds to an error what was requested.
+pub(super) fn request(what: &'static str) -> impl Fn(rtnetlink::Error) -> NetlinkError {
+    move |source| NetlinkError::Request { what, source }
+}
