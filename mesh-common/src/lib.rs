@@ -9,6 +9,7 @@
 #[macro_use]
 pub mod abi;
 pub mod addr;
+pub mod aliases;
 pub mod checksum;
 pub mod counter;
 pub mod drop;

@@ -8,6 +8,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use mesh_common::abi::{Record, Value};
 use mesh_common::addr::Addr;
+use mesh_common::aliases;
 use serde_json::{Map, json};
 
 use super::table::{self, Output, Row};
@@ -46,7 +47,7 @@ pub(super) fn run(args: Args) -> Result<()> {
     let mut dumps = Vec::new();
     for name in names {
         let mut rows = Vec::new();
-        maps.dump(name, &mut |key, value| rows.push(row(key, value)))?;
+        maps.dump(name, &mut |key, value| rows.push(row(key, value, output)))?;
         dumps.push((name, rows));
     }
     table::to_stdout(|out| match output {
@@ -73,15 +74,15 @@ fn count(rows: usize) -> String {
     }
 }
 
-fn row(key: &dyn Record, value: &dyn Record) -> Row {
+fn row(key: &dyn Record, value: &dyn Record, output: Output) -> Row {
     let mut row = Row::new();
     for record in [key, value] {
-        collect(record, &mut row);
+        collect(record, output, &mut row);
     }
     row
 }
 
-fn collect(record: &dyn Record, row: &mut Row) {
+fn collect(record: &dyn Record, output: Output, row: &mut Row) {
     record.visit(&mut |name, value| {
         let cell = match value {
             _ if name.starts_with("pad") => return,
@@ -94,9 +95,13 @@ fn collect(record: &dyn Record, row: &mut Row) {
             Value::Bytes(bytes) => json!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()),
             Value::Text(text) => json!(text),
             Value::Name(text) => json!(text),
-            Value::Record(inner) => return collect(inner, row),
+            Value::Record(inner) => return collect(inner, output, row),
         };
-        row.insert(name.to_owned(), cell);
+        // Scripts know a renamed field by its former name: tables keep that heading, JSON has both keys.
+        if matches!(output, Output::Json) {
+            row.insert(name.to_owned(), cell.clone());
+        }
+        row.insert(aliases::former_name(name).to_owned(), cell);
     });
 }
 
@@ -108,4 +113,26 @@ fn format_addr(addr: Addr) -> String {
     let ip =
         if addr.is_v4() { IpAddr::V4(Ipv4Addr::from(addr.low4())) } else { IpAddr::V6(Ipv6Addr::from(addr.bytes())) };
     ip.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use mesh_common::service::{Service, ServiceKey};
+
+    use super::*;
+
+    #[test]
+    fn a_renamed_field_has_both_keys_in_json_and_one_column_in_a_table() {
+        let dump = |output| row(&ServiceKey::ZERO, &Service { stats_id: 7, ..Service::ZERO }, output);
+        let (json, table) = (dump(Output::Json), dump(Output::Table));
+        assert_eq!([&json["stats_id"], &json["tally"], &table["tally"]], [&json!(7); 3]);
+        assert!(!table.contains_key("stats_id"));
+    }
+
+    #[test]
+    fn a_map_is_found_by_its_alias() {
+        for (name, alias) in aliases::MAPS {
+            assert_eq!(maps::find(&alias.to_lowercase()).unwrap(), *name);
+        }
+    }
 }

@@ -19,6 +19,7 @@ pub enum Balancing {
     LeastConnections,
     /// Whom the client had before, until it was silent for `affinity_seconds`; else whom the hash of its
     /// address names.
+    #[serde(alias = "client-ip")]
     Client,
     /// The tasks of the node that is dialled, as long as it has one; else as Maglev.
     PreferLocal,

@@ -210,6 +210,7 @@ pub enum ReturnPath {
     #[default]
     Tunnel,
     /// By the task's node itself, with the address dialled as source.
+    #[serde(alias = "dsr")]
     Direct,
 }
 

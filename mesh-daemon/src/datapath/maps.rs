@@ -8,6 +8,7 @@ use aya::maps::{Array, HashMap, Map, MapData, MapError, PerCpuArray, PerCpuValue
 use aya::{Ebpf, Pod};
 use mesh_common::abi::{Record, Value};
 use mesh_common::addr::Addr;
+use mesh_common::aliases;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
@@ -472,12 +473,13 @@ fn open(pins: &Pins, name: &'static str) -> Result<Map, MapsError> {
     Map::from_map_data(MapData::from_pin(&path).map_err(refused)?).map_err(refused)
 }
 
-/// The map of this name, whatever its case.
+/// The map of this name or alias, ignoring case.
 ///
 /// # Errors
 /// There is none; the error lists the names.
 pub fn find(name: &str) -> Result<&'static str, MapsError> {
-    let found = NAMES.iter().find(|known| known.eq_ignore_ascii_case(name));
+    let resolved = aliases::resolve(aliases::MAPS, name);
+    let found = NAMES.iter().find(|known| known.eq_ignore_ascii_case(resolved));
     found.copied().ok_or_else(|| MapsError::Unknown { name: name.to_owned() })
 }
 

@@ -19,7 +19,7 @@ pub const REBALANCE_LABEL: &str = "mesh.rebalance-seconds";
 pub const BALANCING_LABEL: &str = "mesh.balancing";
 
 /// What that label may say.
-pub const BALANCINGS: &[&str] = &["maglev", "round-robin", "least-connections", "client", "prefer-local"];
+pub const BALANCINGS: &[&str] = &["maglev", "round-robin", "least-connections", "client", "client-ip", "prefer-local"];
 
 /// The label by which a service says for how many seconds a client keeps its task.
 pub const AFFINITY_LABEL: &str = "mesh.affinity-seconds";
@@ -28,7 +28,7 @@ pub const AFFINITY_LABEL: &str = "mesh.affinity-seconds";
 pub const RETURN_LABEL: &str = "mesh.return-path";
 
 /// What that label may say.
-pub const RETURN_PATHS: &[&str] = &["tunnel", "direct"];
+pub const RETURN_PATHS: &[&str] = &["tunnel", "direct", "dsr"];
 
 /// How labels about one published port begin: `mesh.port.8080.allow`.
 pub const PORT_LABEL: &str = "mesh.port.";

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use mesh_common::aliases::former_name;
+
 /// The promise of a page.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Contract {
@@ -11,7 +13,8 @@ pub(super) struct Contract {
     numbers: BTreeMap<String, String>,
     /// Rows of a limit and its value: a pinned map keeps the capacity it was made with.
     limits: BTreeMap<String, String>,
-    /// Types by name, each with its rows of offset, size and field.
+    /// Types by name, each with its rows of offset, size and field. Types and fields stand under their former names, so
+    /// that a listed rename changes nothing.
     layouts: BTreeMap<String, Vec<String>>,
 }
 
@@ -29,8 +32,9 @@ impl Contract {
             if let Some(version) = line.strip_prefix(VERSION_LINE) {
                 contract.version = version.trim_end_matches('.').parse().ok();
             } else if let Some(heading) = line.strip_prefix(TYPE_HEADING) {
-                let name = heading.split(' ').next().unwrap_or(heading).trim_matches('`').to_owned();
-                contract.layouts.insert(name.clone(), vec![heading.to_owned()]);
+                let (name, size) = heading.split_once(' ').unwrap_or((heading, ""));
+                let name = former_name(name.trim_matches('`')).to_owned();
+                contract.layouts.insert(name.clone(), vec![size.to_owned()]);
                 layout = Some(name);
             } else if line.starts_with("## ") {
                 layout = None;
@@ -38,7 +42,8 @@ impl Contract {
                 let is_number = |cell: &str| cell.parse::<u32>().is_ok();
                 match &layout {
                     Some(name) if is_number(first) => {
-                        contract.layouts.entry(name.clone()).or_default().push(format!("{first} {second} {third}"));
+                        let field = former_name(third);
+                        contract.layouts.entry(name.clone()).or_default().push(format!("{first} {second} {field}"));
                     }
                     None if is_number(first) => drop(contract.numbers.insert(first.to_owned(), second.to_owned())),
                     None if is_number(second) => drop(contract.limits.insert(first.to_owned(), second.to_owned())),
@@ -121,6 +126,16 @@ mod tests {
         assert_eq!(layout(1, 8, &[(0, 4, "b"), (4, 4, "a")]).breaks(&old), changed);
         assert_eq!(layout(1, 12, &[(0, 4, "a"), (4, 4, "b"), (8, 4, "c")]).breaks(&old), changed);
         assert_eq!(numbers(1, &[]).breaks(&old), ["type Node is gone"]);
+    }
+
+    #[test]
+    fn a_listed_rename_breaks_nothing_unless_the_field_moves() {
+        let old = layout(1, 8, &[(0, 4, "seen"), (4, 4, "b")]);
+        assert!(layout(1, 8, &[(0, 4, "last_seen"), (4, 4, "b")]).breaks(&old).is_empty());
+        assert!(!layout(1, 8, &[(0, 4, "b"), (4, 4, "last_seen")]).breaks(&old).is_empty());
+        assert!(!layout(1, 8, &[(0, 4, "unlisted"), (4, 4, "b")]).breaks(&old).is_empty());
+        let named = |name: &str| Contract::read(&format!("### `{name}` (8 bytes)\n"));
+        assert!(named("TrafficStats").breaks(&named("Tally")).is_empty());
     }
 
     #[test]

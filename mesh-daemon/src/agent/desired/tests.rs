@@ -270,16 +270,14 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
 }
 
 #[test]
-fn each_word_that_a_label_may_say_means_another_thing() {
+fn every_accepted_label_value_selects_its_mode() {
+    use Balancing::{Client, LeastConnections, Maglev, PreferLocal, RoundRobin};
     let words = |list: &[&str]| list.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
     let balancings: Vec<Balancing> = words(BALANCINGS).iter().map(|word| named(Some(word))).collect();
-    let [maglev, others @ ..] = &balancings[..] else { panic!("no word") };
-    assert_eq!((*maglev, named::<Balancing>(None)), (Balancing::Maglev, Balancing::Maglev));
-    for (at, other) in others.iter().enumerate() {
-        assert!(other != maglev && !others[..at].contains(other), "{} is not understood", BALANCINGS[at + 1]);
-    }
+    assert_eq!(balancings, [Maglev, RoundRobin, LeastConnections, Client, Client, PreferLocal]);
+    assert_eq!(named::<Balancing>(None), Maglev);
     let paths: Vec<ReturnPath> = words(RETURN_PATHS).iter().map(|word| named(Some(word))).collect();
-    assert_eq!(paths, [ReturnPath::Tunnel, ReturnPath::Direct]);
+    assert_eq!(paths, [ReturnPath::Tunnel, ReturnPath::Direct, ReturnPath::Direct]);
 }
 
 #[test]

@@ -386,7 +386,9 @@ mod tests {
         for (label, value) in [
             ("mesh.balancing", "round-robin"),
             ("mesh.balancing", "maglev"),
+            ("mesh.balancing", "client-ip"),
             ("mesh.return-path", "direct"),
+            ("mesh.return-path", "dsr"),
             ("mesh.affinity-seconds", "604800"),
             ("mesh.port.8080.allow", "10.0.0.0/8, 192.0.2.7,fd00::/8"),
             ("mesh.port.8080.bind", "eth1"),
@@ -397,9 +399,9 @@ mod tests {
             (
                 "mesh.balancing",
                 "roundrobin",
-                "label mesh.balancing must be one of maglev, round-robin, least-connections, client, prefer-local, not \"roundrobin\"",
+                "label mesh.balancing must be one of maglev, round-robin, least-connections, client, client-ip, prefer-local, not \"roundrobin\"",
             ),
-            ("mesh.return-path", "", "label mesh.return-path must be one of tunnel, direct, not \"\""),
+            ("mesh.return-path", "", "label mesh.return-path must be one of tunnel, direct, dsr, not \"\""),
             ("mesh.affinity-seconds", "0", "label mesh.affinity-seconds must be from 1 to 604800"),
             (
                 "mesh.port.http.allow",

@@ -11,7 +11,7 @@ use super::pcapng::{Pcapng, Record};
 use super::trace::{Clock, program};
 use super::{Bounds, follow, interface_name, vxlan_port};
 use crate::datapath::Pins;
-use crate::datapath::observability::event_reader::{EventReader, PacketEvent, verdict_name};
+use crate::datapath::observability::event_reader::{EventReader, PacketEvent, verdict_text};
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -88,8 +88,8 @@ fn write(
     let place = format!("{interface} {} {way}", program(event.hook));
     let comment = match (report.reason(), event.to) {
         (Some(reason), _) => format!("dropped: {}", reason.name()),
-        (None, 0) => verdict_name(event.verdict).to_owned(),
-        (None, to) => format!("{} to {}", verdict_name(event.verdict), interface_name(to)),
+        (None, 0) => verdict_text(event.verdict).to_owned(),
+        (None, to) => format!("{} to {}", verdict_text(event.verdict), interface_name(to)),
     };
     let time = u64::try_from(clock.time_of(event.time).as_nanosecond()).unwrap_or(0);
     file.write(&Record { place: &place, time, bytes: &report.bytes, len: event.len, comment: &comment })

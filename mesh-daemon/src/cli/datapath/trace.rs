@@ -10,7 +10,7 @@ use serde_json::json;
 use super::super::table::{self, Output};
 use super::{Bounds, follow, interface_name, vxlan_port};
 use crate::datapath::observability::dissect::Frame;
-use crate::datapath::observability::event_reader::{EventReader, PacketEvent, verdict_name};
+use crate::datapath::observability::event_reader::{EventReader, PacketEvent, verdict_name, verdict_text};
 use crate::datapath::{Pins, attach};
 
 #[derive(clap::Args)]
@@ -81,9 +81,9 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
 fn text(report: &PacketEvent, frame: &Frame, interface: &str, time: Timestamp) -> String {
     let event = &report.event;
     let what = match (report.reason(), event.to) {
-        (Some(reason), _) => format!("{} {}", verdict_name(event.verdict), reason.name()),
-        (None, 0) => verdict_name(event.verdict).to_owned(),
-        (None, to) => format!("{} to {}", verdict_name(event.verdict), interface_name(to)),
+        (Some(reason), _) => format!("{} {}", verdict_text(event.verdict), reason.name()),
+        (None, 0) => verdict_text(event.verdict).to_owned(),
+        (None, to) => format!("{} to {}", verdict_text(event.verdict), interface_name(to)),
     };
     // A tunnel that is off is known by its network alone.
     let vni = if frame.vni.is_none() && event.vni != 0 { format!("vni {}: ", event.vni) } else { String::new() };

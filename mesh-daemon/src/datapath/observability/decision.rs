@@ -12,7 +12,7 @@ use super::super::attach;
 use super::super::desired::{addr, mac};
 use super::context::{AttachedMatch, ExplainContext, ExplainLine, Ingress};
 use super::dissect::{Frame, ip};
-use super::event_reader::verdict_name;
+use super::event_reader::verdict_text;
 use super::sandbox::TestRunResult;
 
 /// The backend that a flow's slot names.
@@ -228,7 +228,7 @@ pub(super) fn program(
         (verdict::REDIRECTED, None) => format!("out of {}", (context.name_of)(event.to)),
         (verdict::ROUTED, None) => format!("routed out of {}", (context.name_of)(event.to)),
         (verdict::PASSED, _) => passed(program).to_owned(),
-        (other, _) => verdict_name(other).to_owned(),
+        (other, _) => verdict_text(other).to_owned(),
     };
     lines.push(line("verdict", verdict));
     if matches!(event.verdict, verdict::REDIRECTED | verdict::ROUTED | verdict::TO_HOST) {

@@ -237,7 +237,16 @@ fn lock(pins: &Pins, number: u32) -> Result<Flock<File>, EventReaderError> {
     })
 }
 
-/// What a verdict is called.
+/// A verdict in text output.
+pub fn verdict_text(number: u8) -> &'static str {
+    match number {
+        verdict::ARRIVED => "received",
+        verdict::TO_HOST => "to host",
+        other => verdict_name(other),
+    }
+}
+
+/// A verdict in JSON output; scripts depend on these values.
 pub fn verdict_name(number: u8) -> &'static str {
     match number {
         verdict::ARRIVED => "arrives",

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use mesh_common::aliases;
 use mesh_common::drop::DropReason;
 use mesh_common::header::proto;
 
@@ -74,7 +75,8 @@ impl Filter {
                     .ok_or_else(|| wrong(format!("{value:?} is not tcp, udp, icmp, icmp6 or a number")))
             }
             "reason" => {
-                let reason = DropReason::ALL.iter().find(|reason| reason.name().eq_ignore_ascii_case(value));
+                let name = aliases::resolve(aliases::DROP_REASONS, value);
+                let reason = DropReason::ALL.iter().find(|reason| reason.name().eq_ignore_ascii_case(name));
                 let names = || DropReason::ALL.iter().map(|reason| reason.name()).collect::<Vec<_>>().join(", ");
                 reason
                     .map(|reason| Self::Reason(*reason))

@@ -102,3 +102,12 @@ fn a_filter_that_is_none_says_what_is_expected() {
     assert_eq!(said("host=web"), "filter \"host=web\": \"web\" is no IP address");
     assert!(said("reason=Bad").contains("there is no drop reason \"Bad\"; the reasons are Truncated, "));
 }
+
+#[test]
+fn a_filter_accepts_the_alias_of_a_drop_reason() {
+    let parse = |name: &str| Filter::parse(&format!("reason={name}")).unwrap();
+    assert_eq!(parse("ratelimited"), Filter::Reason(DropReason::OverBudget));
+    for (name, alias) in mesh_common::aliases::DROP_REASONS {
+        assert_eq!(parse(alias), parse(name));
+    }
+}

@@ -98,3 +98,12 @@ fn fields_on_balancing_are_checked() {
     task("weight = 257", &["line 28", "endpoints[0].weight"]);
     task("drain_until = 1764000000", &["line 28", "endpoints[0].drain_until", "draining = true"]);
 }
+
+#[test]
+fn client_ip_and_dsr_are_aliases() {
+    let read = |balancing: &str, path: &str| {
+        let keys = format!("balancing = {balancing:?}\nreturn_path = {path:?}\nvips =");
+        parse(Path::new("node.toml"), &GOOD.replace("vips =", &keys)).unwrap()
+    };
+    assert_eq!(read("client-ip", "dsr"), read("client", "direct"));
+}

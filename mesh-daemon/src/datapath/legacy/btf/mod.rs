@@ -1,5 +1,7 @@
 //! Plain data as BTF describes it (the kernel's Documentation/bpf/btf.rst), and values of one type as values of another.
 
+use mesh_common::aliases::former_name;
+
 /// Structs in structs: ours have three levels.
 const MAX_DEPTH: usize = 16;
 
@@ -41,7 +43,8 @@ pub(super) fn convert(from: &Shape, old: &[u8], to: &Shape, new: &mut [u8]) {
         }
         (Shape::Struct(before, _), Shape::Struct(members, _)) => {
             for member in members {
-                let same = before.iter().find(|before| before.name == member.name);
+                let named = |name: &str| before.iter().find(|before| before.name == name);
+                let same = named(&member.name).or_else(|| named(former_name(&member.name)));
                 let place = same.and_then(|same| Some((same, old.get(same.at..)?, new.get_mut(member.at..)?)));
                 if let Some((same, old, new)) = place {
                     convert(&same.shape, old, &member.shape, new);
