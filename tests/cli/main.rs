@@ -2,8 +2,6 @@
 //! is 1, and nothing is left attached or pinned.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
-#[cfg(test)]
-mod anywhere;
 mod api;
 #[cfg(test)]
 mod clients;
@@ -13,11 +11,13 @@ mod config;
 mod containers;
 mod desired;
 mod docker;
-mod host;
 mod meshctl;
+mod observability;
+mod preflight;
+#[cfg(test)]
+mod remote_containers;
 #[cfg(test)]
 mod schema;
-mod seeing;
 
 use std::path::PathBuf;
 

@@ -157,7 +157,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn all_nodes_choose_the_same_task_for_a_flow_whichever_is_dialled((nodes, states) in histories()) {
+    fn all_nodes_choose_the_same_task_for_a_flow_whichever_is_the_ingress((nodes, states) in histories()) {
         let tables = history(nodes, &states);
         let published = |me| ServiceKey::published(Addr::v4([192, 0, 2, me as u8 + 1]), 6, [0, 80]);
         let others = [

@@ -6,7 +6,7 @@
 //! a wall clock that the test moves. `released`: what released versions have stored.
 
 mod agreement;
-mod members;
+mod membership;
 #[cfg(test)]
 mod raft;
 #[cfg(test)]

@@ -6,7 +6,7 @@
 
 #![expect(clippy::print_stdout, reason = "it talks to the person who started it")]
 
-mod beside;
+mod compare;
 mod report;
 
 use std::process::ExitCode;
@@ -15,5 +15,5 @@ use anyhow::Result;
 
 fn main() -> Result<ExitCode> {
     harness::require_root()?;
-    Ok(beside::play()?.print())
+    Ok(compare::play()?.print())
 }

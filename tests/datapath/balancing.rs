@@ -235,7 +235,7 @@ fn the_number_of_a_task_that_went_is_not_given_to_the_next() {
 }
 
 #[test]
-fn the_node_that_is_dialled_prefers_its_own_tasks() {
+fn the_ingress_node_prefers_its_own_tasks() {
     let mut world = World::new(V4, &[web(0, A), web(1, B), web(1, C)]).with_web();
     world.services[0].balancing = Balancing::PreferLocal;
     let mut site = Site::new(world, 3);
@@ -263,7 +263,7 @@ fn the_node_that_is_dialled_prefers_its_own_tasks() {
 }
 
 #[test]
-fn new_flows_beyond_the_budget_of_a_second_are_dropped_and_known_ones_are_not() {
+fn new_flows_beyond_the_rate_limit_are_dropped_and_known_ones_are_not() {
     let mut site = site(Balancing::Maglev, &[web(0, A)]);
     site.world.services[0].new_flows_per_second = Some(50);
     site.apply();
@@ -284,7 +284,7 @@ fn new_flows_beyond_the_budget_of_a_second_are_dropped_and_known_ones_are_not() 
 }
 
 #[test]
-fn a_datagram_beyond_the_budget_is_dropped_without_an_answer() {
+fn a_datagram_beyond_the_rate_limit_is_dropped_without_an_answer() {
     let mut site = site(Balancing::Maglev, &[web(0, A)]);
     site.world.services[0].new_flows_per_second = Some(1);
     site.apply();

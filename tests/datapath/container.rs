@@ -214,7 +214,7 @@ fn what_an_overlay_does_not_carry_is_dropped_by_name() {
 }
 
 #[test]
-fn the_router_takes_only_what_a_service_is_dialled_by() {
+fn the_router_takes_only_what_a_service_is_reached_by() {
     for family in BOTH {
         let to = |dst: &str| udp(&*at(&family.host(11), 1), &*at(dst, 2)).macs(mac(11), ROUTER);
         let vip = family.host(VIP);

@@ -64,7 +64,7 @@ fn vxlan_in_vxlan_is_taken_off_once_and_from_a_task_never_sent() {
 }
 
 #[test]
-fn a_piece_that_another_node_sent_before_the_first_one_is_dropped_as_one() {
+fn a_fragment_that_another_node_sent_before_the_first_one_is_dropped_as_one() {
     let site = site();
     for family in BOTH {
         let fragment = |src: &str, dst: &str| ip(src, dst, 17, vec![1; 64]).fragment(64, false).macs(ROUTER, mac(TASK));

@@ -39,7 +39,7 @@ fn report(node: &Node, hook: Hook, config: EventConfig, packet: &Packet) -> Pack
 }
 
 #[test]
-fn a_packet_that_is_lost_is_told_with_reason_network_interface_and_ends() {
+fn a_packet_that_is_lost_is_reported_with_reason_network_interface_and_ends() {
     for underlay in BOTH {
         let site = site(underlay);
         for family in BOTH {
@@ -85,7 +85,7 @@ fn a_packet_that_is_lost_is_told_with_reason_network_interface_and_ends() {
 }
 
 #[test]
-fn what_goes_on_is_told_only_if_it_is_asked_for() {
+fn what_goes_on_is_reported_only_if_it_is_asked_for() {
     let site = site(V4);
     let node = &site.nodes[0];
     let packet = udp("198.51.100.7:4000", "192.0.2.1:5353").macs(CLIENT_MAC, uplink_mac(0));

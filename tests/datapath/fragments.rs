@@ -105,7 +105,7 @@ fn a_task_sends_long_datagrams_to_the_outside() {
 
 /// Nobody waits for the first one: a service's neighbour drops what comes before it, a node leaves it to its host.
 #[test]
-fn a_piece_that_comes_before_the_first_is_counted() {
+fn a_fragment_that_comes_before_the_first_is_counted() {
     let site = Site::new(World::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
     let node = &site.nodes[0];
     let later = |family: Family, sent: Packet| fragments(&sent, 1000).remove(if family == V4 { 1 } else { 2 });

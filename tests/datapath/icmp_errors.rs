@@ -118,7 +118,7 @@ fn a_task_tells_the_client_of_a_published_port() {
 }
 
 #[test]
-fn who_dialled_a_vip_and_its_task_tell_each_other() {
+fn icmp_errors_pass_between_a_vips_client_and_its_task() {
     for nodes in [1, 2] {
         let site = Site::new(World::new(V4, &[red(0, CLIENT), web(nodes - 1, TASK)]).with_web(), nodes);
         let (near, far) = (&site.nodes[0], &site.nodes[nodes - 1]);

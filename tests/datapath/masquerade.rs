@@ -250,7 +250,7 @@ fn errors_about_a_flow_reach_the_task_it_is_of() {
 
 /// As many flows to one end as the range has ports, no more.
 #[test]
-fn when_every_port_is_lent_the_next_flow_is_refused() {
+fn when_every_snat_port_is_in_use_the_next_flow_is_refused() {
     let mut world = World::new(V4, &[red(0, 11)]);
     world.masquerade_ports = PortRange { first: 61_000, last: 61_000 };
     let site = Site::new(world, 1);
@@ -280,7 +280,7 @@ fn when_every_port_is_lent_the_next_flow_is_refused() {
 }
 
 #[test]
-fn a_nodes_own_process_dials_by_each_of_its_names() {
+fn a_nodes_own_process_connects_by_each_of_its_names() {
     let site = site();
     let node = &site.nodes[0];
     let zero = [0; 6];
@@ -322,7 +322,7 @@ fn segment(src: &str, dst: &str) -> Packet {
 }
 
 #[test]
-fn a_service_that_publishes_the_ports_that_are_lent_gets_its_clients_and_nobodys_answers() {
+fn a_service_that_publishes_the_snat_ports_gets_its_clients_and_nobodys_answers() {
     let mut world = World::new(V4, &[red(0, 11), web(0, TASK)]).with_web();
     let ports = |protocol| (61_000..=65_535).map(move |port| Port::new(protocol, port, 80));
     world.services[0].ports = ports(Protocol::Tcp).chain(ports(Protocol::Udp)).collect();

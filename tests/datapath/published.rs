@@ -67,7 +67,7 @@ fn from_outside(packet: Packet) -> Packet {
 }
 
 #[test]
-fn a_backend_elsewhere_gets_the_packet_as_it_came_and_answers_through_the_node_dialled() {
+fn a_backend_elsewhere_gets_the_packet_as_it_came_and_answers_through_the_ingress_node() {
     for underlay in BOTH {
         let site = Site::new(World::new(underlay, &[web(1, TASK)]).with_web(), 2);
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
@@ -98,7 +98,7 @@ fn a_backend_elsewhere_gets_the_packet_as_it_came_and_answers_through_the_node_d
 }
 
 #[test]
-fn a_flow_remembers_what_was_dialled_and_where() {
+fn a_flow_remembers_its_original_destination_and_ingress() {
     for underlay in BOTH {
         let site = Site::new(World::new(underlay, &[web(1, TASK)]).with_web(), 2);
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
@@ -124,7 +124,7 @@ fn a_flow_remembers_what_was_dialled_and_where() {
 }
 
 #[test]
-fn a_backend_on_the_node_dialled_is_reached_without_a_tunnel() {
+fn a_backend_on_the_ingress_node_is_reached_without_a_tunnel() {
     let site = Site::new(World::new(V4, &[web(0, TASK)]).with_web(), 1);
     let node = &site.nodes[0];
     for family in BOTH {
@@ -157,7 +157,7 @@ fn header_options_travel_with_the_packet() {
 }
 
 #[test]
-fn a_direct_return_leaves_with_the_address_dialled_and_no_tunnel() {
+fn a_direct_return_leaves_with_the_original_destination_and_no_tunnel() {
     let mut world = World::new(V4, &[web(1, TASK)]).with_web();
     world.services[0].return_path = ReturnPath::Direct;
     let site = Site::new(world, 2);
@@ -177,7 +177,7 @@ fn a_direct_return_leaves_with_the_address_dialled_and_no_tunnel() {
 
 /// A process of a node has an address of the node, and its kernel takes no packet from there that comes from outside.
 #[test]
-fn a_node_that_dials_is_answered_through_the_node_dialled_whatever_the_service_says() {
+fn a_node_that_is_the_client_is_answered_through_the_ingress_node_whatever_the_service_says() {
     let mut world = World::new(V4, &[web(1, TASK)]).with_web();
     world.services[0].return_path = ReturnPath::Direct;
     let site = Site::new(world, 2);
@@ -250,7 +250,7 @@ fn what_is_not_published_is_left_to_the_host() {
 }
 
 #[test]
-fn a_node_forwards_only_replies_that_it_was_dialled_for() {
+fn a_node_forwards_only_replies_from_its_own_published_ports() {
     let site = Site::new(World::new(V4, &[web(1, TASK)]).with_web(), 1);
     for family in BOTH {
         let (client, here) = (at(&family.client(7), PORT), family.node(0));

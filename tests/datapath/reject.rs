@@ -183,7 +183,7 @@ fn family_addr(end: &str) -> std::net::IpAddr {
 }
 
 #[test]
-fn a_backend_elsewhere_refuses_through_the_node_dialled() {
+fn a_backend_elsewhere_refuses_through_the_ingress_node() {
     for underlay in BOTH {
         let site = Site::new(World::new(underlay, &[web(1, TASK)]).with_web(), 2);
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };

@@ -19,7 +19,7 @@ fn stats(node: &Node, task: Option<u8>) -> TrafficStats {
 }
 
 #[test]
-fn a_packet_is_counted_for_its_service_where_it_is_dialled_and_for_its_task_where_that_runs() {
+fn a_packet_is_counted_for_its_service_at_the_ingress_node_and_for_its_task_where_that_runs() {
     let site = Site::new(World::new(V4, &[web(1, 21)]).with_web(), 2);
     let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
     let mut seen = 0;
@@ -49,7 +49,7 @@ fn a_packet_is_counted_for_its_service_where_it_is_dialled_and_for_its_task_wher
 }
 
 #[test]
-fn tasks_that_dial_a_vip_count_as_clients_outside_do() {
+fn tasks_that_connect_to_a_vip_count_as_clients_outside_do() {
     let site = Site::new(World::new(V4, &[red(0, 11), web(0, 21)]).with_web(), 1);
     let node = &site.nodes[0];
     for (step, family) in (1..).zip(BOTH) {

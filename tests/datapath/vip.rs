@@ -72,11 +72,11 @@ fn a_vip_leads_to_a_task_of_the_same_node_and_back() {
         for port in [1, 80, 443, 8080, 65535] {
             for exchange in &EXCHANGES {
                 let row = format!("{} to port {port} {family:?}", exchange.name);
-                let orig_dst = (exchange.ask)(&client, &vip, port).macs(mac(CLIENT), ROUTER);
+                let request = (exchange.ask)(&client, &vip, port).macs(mac(CLIENT), ROUTER);
                 let arrives = redirects((exchange.ask)(&client, &task, port).macs(ROUTER, mac(TASK)));
                 let is_known = matches!(exchange.name, "a long udp of odd length" | "marked udp");
                 let new: &[_] = if is_known { &[Vip, Local] } else { &[Vip, FlowNew, Local] };
-                check(node, from_task(0), &row, orig_dst, &arrives.counting(new));
+                check(node, from_task(0), &row, request, &arrives.counting(new));
                 let answer = (exchange.answer)(&task, &client, port).macs(mac(TASK), mac(CLIENT));
                 let heard = (exchange.answer)(&vip, &client, port).macs(mac(TASK), mac(CLIENT));
                 check(node, from_task(1), &row, answer, &redirects(heard).counting(&[Reply, Local]));
@@ -96,10 +96,10 @@ fn a_vip_leads_to_a_task_of_another_node_and_back() {
                 let row = format!("{} {family:?} over {underlay:?}", exchange.name);
                 let (hook, decap) = if exchange.is_tcp { (BULK, DecapTc) } else { (XDP, DecapXdp) };
                 let ask = |to: &str| (exchange.ask)(&client, to, 80);
-                let orig_dst = ask(&vip).macs(mac(CLIENT), ROUTER).build();
-                let seen = entry.run(from_task(0), &orig_dst).unwrap().frame;
+                let request = ask(&vip).macs(mac(CLIENT), ROUTER).build();
+                let seen = entry.run(from_task(0), &request).unwrap().frame;
                 let outer = site.world.our_tunnel((0, 1), RED, ask(&vip).macs(mac(CLIENT), mac(TASK)), &seen);
-                check(entry, from_task(0), &row, orig_dst, &redirects(&*outer).counting(&[Vip, Forwarded]));
+                check(entry, from_task(0), &row, request, &redirects(&*outer).counting(&[Vip, Forwarded]));
 
                 let is_known = matches!(exchange.name, "a long udp of odd length" | "marked udp");
                 let new: &[_] = if is_known { &[decap, Local] } else { &[decap, FlowNew, Local] };
@@ -121,9 +121,9 @@ fn a_udp_checksum_of_zero_stays_zero() {
     let site = Site::new(World::new(V4, &[red(0, CLIENT), web(0, TASK), red(1, 13)]).with_web(), 1);
     let [client, task, vip] = hosts(V4);
     let ask = |src: &str, dst: &str| udp(&*at(src, PORT), &*at(dst, 53)).payload("?").checksum(Checksum::Zero);
-    let orig_dst = ask(&client, &vip).macs(mac(CLIENT), ROUTER);
+    let request = ask(&client, &vip).macs(mac(CLIENT), ROUTER);
     let arrives = redirects(ask(&client, &task).macs(ROUTER, mac(TASK)));
-    check(&site.nodes[0], from_task(0), "there", orig_dst, &arrives.counting(&[Vip, FlowNew, Local]));
+    check(&site.nodes[0], from_task(0), "there", request, &arrives.counting(&[Vip, FlowNew, Local]));
     let answer = |src: &str| udp(&*at(src, 53), &*at(&client, PORT)).payload("!").checksum(Checksum::Zero);
     let heard = redirects(answer(&vip).macs(mac(TASK), mac(CLIENT))).counting(&[Reply, Local]);
     check(&site.nodes[0], from_task(1), "back", answer(&task).macs(mac(TASK), mac(CLIENT)), &heard);
@@ -176,7 +176,7 @@ fn a_wrong_checksum_stays_wrong() {
 }
 
 #[test]
-fn a_task_that_dials_its_own_service_hears_itself_as_the_vip() {
+fn a_task_that_connects_to_its_own_service_hears_itself_as_the_vip() {
     let site = Site::new(World::new(V4, &[web(0, TASK)]).with_web(), 1);
     for family in BOTH {
         let [_, task, vip] = hosts(family);
@@ -184,9 +184,9 @@ fn a_task_that_dials_its_own_service_hears_itself_as_the_vip() {
             EXCHANGES.iter().filter(|exchange| !matches!(exchange.name, "a long udp of odd length" | "marked udp"))
         {
             let row = format!("{} {family:?}", exchange.name);
-            let orig_dst = (exchange.ask)(&task, &vip, 80).macs(mac(TASK), ROUTER);
+            let request = (exchange.ask)(&task, &vip, 80).macs(mac(TASK), ROUTER);
             let arrives = redirects((exchange.ask)(&vip, &task, 80).macs(ROUTER, mac(TASK)));
-            check(&site.nodes[0], from_task(0), &row, orig_dst, &arrives.counting(&[Vip, FlowNew, Local]));
+            check(&site.nodes[0], from_task(0), &row, request, &arrives.counting(&[Vip, FlowNew, Local]));
             let answer = (exchange.answer)(&task, &vip, 80).macs(mac(TASK), ROUTER);
             let heard = redirects((exchange.answer)(&vip, &task, 80).macs(ROUTER, mac(TASK)));
             check(&site.nodes[0], from_task(0), &row, answer, &heard.counting(&[Reply]));
@@ -195,7 +195,7 @@ fn a_task_that_dials_its_own_service_hears_itself_as_the_vip() {
 }
 
 #[test]
-fn a_task_that_dials_a_neighbour_directly_is_not_taken_for_a_reply() {
+fn a_task_that_connects_to_a_neighbour_directly_is_not_taken_for_a_reply() {
     let site = Site::new(World::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
     for family in BOTH {
         let [client, task, _] = hosts(family);

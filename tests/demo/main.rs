@@ -7,12 +7,12 @@
 
 #![expect(clippy::print_stdout, reason = "a demo talks to the person who started it")]
 
-mod path;
-mod stage;
+mod datapath;
+mod environment;
 mod tutorial;
 
 use anyhow::{Result, bail};
-use stage::Speaker;
+use environment::Speaker;
 use tutorial::End;
 
 fn main() -> Result<()> {
@@ -20,7 +20,7 @@ fn main() -> Result<()> {
     let (mut speaker, mut end) = (Speaker::Meshctl, End::Clean);
     for word in std::env::args().skip(1) {
         match word.as_str() {
-            "path" => return path::play(),
+            "path" => return datapath::play(),
             "docker" => speaker = Speaker::Docker,
             "keep" => end = End::Keep,
             other => bail!("there is no demo {other:?}: docker, keep, path, or nothing"),

@@ -10,8 +10,8 @@ use harness::clients::{ask_http, url};
 use harness::topology::PUBLIC_CLIENT;
 use harness::{Capture, describe};
 
+use crate::environment::{Environment, IMAGE, PUBLISHED, SERVICE, Speaker};
 use crate::heading;
-use crate::stage::{IMAGE, PUBLISHED, SERVICE, Speaker, Stage};
 
 const STACK: &str = "version: \"3.7\"
 services:
@@ -40,8 +40,8 @@ pub(crate) enum End {
 pub(crate) fn play(speaker: Speaker, end: End) -> Result<()> {
     heading("What stands here");
     let begun = Instant::now();
-    let mut stage = Stage::new(speaker)?;
-    for node in &stage.nodes.nodes {
+    let mut demo = Environment::new(speaker)?;
+    for node in &demo.nodes.nodes {
         let (host, [public, _]) = (&node.host, node.host.public());
         println!(
             "{:8} {:12} and {public} on a public card; meshd node, in no swarm; image {IMAGE}",
@@ -50,44 +50,44 @@ pub(crate) fn play(speaker: Speaker, end: End) -> Result<()> {
         );
     }
     println!("{:8} {:12} on the public side, behind the nodes' default route", "outside", PUBLIC_CLIENT[0].to_string());
-    println!("{:8} {:12} outside the cluster", stage.client()?.name, stage.client()?.ip4.to_string());
+    println!("{:8} {:12} outside the cluster", demo.client()?.name, demo.client()?.ip4.to_string());
     println!("Each is a network namespace. Commands are typed at the node in front.");
-    swarm(&stage)?;
-    stack(&stage)?;
-    dial(&stage)?;
-    on_the_wire(&stage)?;
-    scale(&stage)?;
+    swarm(&demo)?;
+    stack(&demo)?;
+    connect(&demo)?;
+    on_the_wire(&demo)?;
+    scale(&demo)?;
     if end == End::Keep {
-        return keep(&stage);
+        return keep(&demo);
     }
-    stop_container(&stage)?;
-    power_off(&mut stage)?;
-    power_on(&mut stage)?;
-    update(&stage)?;
-    take_down(&stage)?;
-    drop(stage);
+    stop_container(&demo)?;
+    power_off(&mut demo)?;
+    power_on(&mut demo)?;
+    update(&demo)?;
+    take_down(&demo)?;
+    drop(demo);
     println!("Daemons, containers, namespaces, pins and mounts are gone. {:.0} s.", begun.elapsed().as_secs_f64());
     Ok(())
 }
 
-fn swarm(stage: &Stage) -> Result<()> {
+fn swarm(demo: &Environment) -> Result<()> {
     heading("A swarm is made, and joined");
-    let first = stage.node(0)?.host.ip4.to_string();
-    let said = stage.run(0, &["swarm", "init", "--advertise-addr", &first])?;
+    let first = demo.node(0)?.host.ip4.to_string();
+    let said = demo.run(0, &["swarm", "init", "--advertise-addr", &first])?;
     let token = said.split_whitespace().find(|word| word.starts_with("SWMTKN-1-")).context("no join token")?;
     let address = format!("{first}:2377");
     for node in [1, 2] {
-        stage.run(node, &["swarm", "join", "--token", token, &address])?;
+        demo.run(node, &["swarm", "join", "--token", token, &address])?;
     }
-    stage.nodes.until("all nodes are ready", |_| {
-        Ok(["node1", "node2", "node3"].iter().all(|name| stage.state(name).is_ok_and(|state| state == "ready")))
+    demo.nodes.until("all nodes are ready", |_| {
+        Ok(["node1", "node2", "node3"].iter().all(|name| demo.state(name).is_ok_and(|state| state == "ready")))
     })?;
-    stage.run(0, &["node", "ls"])?;
-    stage.run(0, &["network", "ls"])?;
+    demo.run(0, &["node", "ls"])?;
+    demo.run(0, &["network", "ls"])?;
     Ok(())
 }
 
-fn stack(stage: &Stage) -> Result<()> {
+fn stack(demo: &Environment) -> Result<()> {
     heading("A stack is deployed");
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("stack.yml");
@@ -95,33 +95,33 @@ fn stack(stage: &Stage) -> Result<()> {
     for line in STACK.lines() {
         println!("    {line}");
     }
-    stage.run(0, &["stack", "deploy", "-c", &file.display().to_string(), "test"])?;
-    stage.nodes.until_running(0, SERVICE, 2)?;
-    stage.run(0, &["service", "ls"])?;
-    stage.run(0, &["service", "ps", SERVICE])?;
+    demo.run(0, &["stack", "deploy", "-c", &file.display().to_string(), "test"])?;
+    demo.nodes.until_running(0, SERVICE, 2)?;
+    demo.run(0, &["service", "ls"])?;
+    demo.run(0, &["service", "ps", SERVICE])?;
     Ok(())
 }
 
 /// A node that runs no task of the service.
-fn without_task(stage: &Stage) -> Result<usize> {
-    let tasks = stage.nodes.running(0, SERVICE)?;
+fn without_task(demo: &Environment) -> Result<usize> {
+    let tasks = demo.nodes.running(0, SERVICE)?;
     let has_none = |name: &str| tasks.iter().all(|(_, host)| host != name);
-    stage.nodes.nodes.iter().position(|node| has_none(&node.host.name)).context("every node has a task")
+    demo.nodes.nodes.iter().position(|node| has_none(&node.host.name)).context("every node has a task")
 }
 
-fn dial(stage: &Stage) -> Result<()> {
+fn connect(demo: &Environment) -> Result<()> {
     heading("The client dials port 80 of every node; one of them has no task");
-    let client = IpAddr::from(stage.client()?.ip4);
-    let without = without_task(stage)?;
+    let client = IpAddr::from(demo.client()?.ip4);
+    let without = without_task(demo)?;
     let mut answers: BTreeMap<String, usize> = BTreeMap::new();
-    for (at, node) in stage.nodes.nodes.iter().enumerate() {
-        let mut seen = stage.until_answered(at)?;
+    for (at, node) in demo.nodes.nodes.iter().enumerate() {
+        let mut seen = demo.until_answered(at)?;
         let note = if at == without { " (this node has no task)" } else { "" };
         println!("  curl http://{}/ -> {} answers and sees {}{note}", node.host.ip4, seen.name, seen.peer);
         for _ in 0..20 {
             ensure!(seen.peer.ip() == client, "{} saw {}, not the client", seen.name, seen.peer);
             *answers.entry(seen.name).or_default() += 1;
-            seen = stage.ask(at)?;
+            seen = demo.ask(at)?;
         }
     }
     ensure!(answers.len() == 2, "not both tasks answered: {answers:?}");
@@ -129,24 +129,24 @@ fn dial(stage: &Stage) -> Result<()> {
     for (name, count) in answers {
         println!("  {name:14} {count:3}");
     }
-    let node = &stage.node(without)?.host;
+    let node = &demo.node(without)?.host;
     let seen = ask_http(&node.ns, Ipv4Addr::LOCALHOST, PUBLISHED)?;
     println!("On {} itself, where no task is: curl http://localhost/ -> {} answers", node.name, seen.name);
     println!("From the public side, at that node's other card:");
     for (public, client) in node.public().into_iter().zip(PUBLIC_CLIENT) {
-        let seen = ask_http(&stage.nodes.bed.outside, public, PUBLISHED)?;
+        let seen = ask_http(&demo.nodes.bed.outside, public, PUBLISHED)?;
         ensure!(seen.peer.ip() == client, "{} saw {}, not the client", seen.name, seen.peer);
         println!("  curl {} -> {} answers and sees {}", url(public, PUBLISHED), seen.name, seen.peer);
     }
     Ok(())
 }
 
-fn on_the_wire(stage: &Stage) -> Result<()> {
+fn on_the_wire(demo: &Environment) -> Result<()> {
     heading("On the wire, between the node that is dialled and the node of the task (tcpdump udp port 4789)");
-    let without = without_task(stage)?;
-    let entry = &stage.node(without)?.host;
-    let mut capture = Capture::start(&stage.nodes.bed.wire, &entry.port, "udp port 4789")?;
-    stage.ask(without)?;
+    let without = without_task(demo)?;
+    let entry = &demo.node(without)?.host;
+    let mut capture = Capture::start(&demo.nodes.bed.wire, &entry.port, "udp port 4789")?;
+    demo.ask(without)?;
     let frames = capture.wait_for(Duration::from_secs(5), |frames| frames.len() >= 2)?;
     for frame in frames.iter().take(2) {
         println!("{}", describe(frame));
@@ -155,36 +155,36 @@ fn on_the_wire(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-fn scale(stage: &Stage) -> Result<()> {
+fn scale(demo: &Environment) -> Result<()> {
     heading("Two tasks become four");
-    let said = stage.run(0, &["service", "scale", &format!("{SERVICE}=4")])?;
+    let said = demo.run(0, &["service", "scale", &format!("{SERVICE}=4")])?;
     ensure!(said.contains("converged"), "it was not waited for: {said}");
-    ensure!(stage.nodes.running(0, SERVICE)?.len() == 4, "not four tasks run");
-    stage.run(0, &["service", "ps", SERVICE])?;
-    stage.agree()
+    ensure!(demo.nodes.running(0, SERVICE)?.len() == 4, "not four tasks run");
+    demo.run(0, &["service", "ps", SERVICE])?;
+    demo.agree()
 }
 
-fn stop_container(stage: &Stage) -> Result<()> {
+fn stop_container(demo: &Environment) -> Result<()> {
     heading("A container is stopped by hand, while the client asks");
     let node = 1;
-    let before = stage.tasks()?;
-    stage.run(node, &["ps"])?;
-    let ids = stage.run(node, &["ps", "-q"])?;
+    let before = demo.tasks()?;
+    demo.run(node, &["ps"])?;
+    let ids = demo.run(node, &["ps", "-q"])?;
     let one = ids.lines().next().context("node2 has no container")?;
-    stage.run(node, &["stop", one])?;
-    let asked = stage.ask_until("another task takes its place", |stage| {
-        Ok(stage.tasks()? != before && stage.nodes.running(0, SERVICE)?.len() == 4)
+    demo.run(node, &["stop", one])?;
+    let asked = demo.ask_until("another task takes its place", |demo| {
+        Ok(demo.tasks()? != before && demo.nodes.running(0, SERVICE)?.len() == 4)
     })?;
     println!("Four run again after {:.1} s; {} requests, {}.", asked.seconds(), asked.requests, asked.lost());
     Ok(())
 }
 
-fn power_off(stage: &mut Stage) -> Result<()> {
+fn power_off(demo: &mut Environment) -> Result<()> {
     heading("node3 loses its power");
-    let harness::nodes::Nodes { nodes: machines, bed, .. } = &mut stage.nodes;
+    let harness::nodes::Nodes { nodes: machines, bed, .. } = &mut demo.nodes;
     machines[2].power_off(bed)?;
-    let asked = stage.ask_until("its tasks run elsewhere", |stage| {
-        let tasks = stage.nodes.running(0, SERVICE)?;
+    let asked = demo.ask_until("its tasks run elsewhere", |demo| {
+        let tasks = demo.nodes.running(0, SERVICE)?;
         Ok(tasks.len() == 4 && tasks.iter().all(|(_, node)| node != "node3"))
     })?;
     println!(
@@ -193,52 +193,52 @@ fn power_off(stage: &mut Stage) -> Result<()> {
         asked.requests,
         asked.lost()
     );
-    stage.run(0, &["node", "ls"])?;
+    demo.run(0, &["node", "ls"])?;
     Ok(())
 }
 
-fn power_on(stage: &mut Stage) -> Result<()> {
+fn power_on(demo: &mut Environment) -> Result<()> {
     heading("node3 is back");
     let begun = Instant::now();
-    let harness::nodes::Nodes { nodes: machines, bed, .. } = &mut stage.nodes;
+    let harness::nodes::Nodes { nodes: machines, bed, .. } = &mut demo.nodes;
     machines[2].plug(bed)?;
     machines[2].start()?;
-    stage.nodes.until("node3 is ready", |_| Ok(stage.state("node3")? == "ready"))?;
+    demo.nodes.until("node3 is ready", |_| Ok(demo.state("node3")? == "ready"))?;
     println!("Ready {:.1} s after its daemon was started, in the swarm as before.", begun.elapsed().as_secs_f64());
-    stage.agree()
+    demo.agree()
 }
 
-fn update(stage: &Stage) -> Result<()> {
+fn update(demo: &Environment) -> Result<()> {
     heading("All tasks are replaced, two by two, while the client asks; node3 gets its share again");
-    let before = stage.tasks()?;
-    stage.run(0, &["service", "update", "-d", "--force", SERVICE])?;
-    let asked = stage.ask_until("the tasks are replaced", |stage| {
-        let tasks = stage.nodes.running(0, SERVICE)?;
+    let before = demo.tasks()?;
+    demo.run(0, &["service", "update", "-d", "--force", SERVICE])?;
+    let asked = demo.ask_until("the tasks are replaced", |demo| {
+        let tasks = demo.nodes.running(0, SERVICE)?;
         let is_there = tasks.iter().any(|(_, node)| node == "node3");
-        Ok(is_there && tasks.len() == 4 && stage.tasks()?.is_disjoint(&before))
+        Ok(is_there && tasks.len() == 4 && demo.tasks()?.is_disjoint(&before))
     })?;
     ensure!(asked.failed == 0, "{} of {} requests failed during the update", asked.failed, asked.requests);
     println!("{} requests in {:.1} s, 0 failed.", asked.requests, asked.seconds());
     Ok(())
 }
 
-fn take_down(stage: &Stage) -> Result<()> {
+fn take_down(demo: &Environment) -> Result<()> {
     heading("Taken down");
-    stage.run(0, &["service", "rm", SERVICE])?;
-    stage.nodes.until("no container is left", |nodes| {
+    demo.run(0, &["service", "rm", SERVICE])?;
+    demo.nodes.until("no container is left", |nodes| {
         Ok(nodes.nodes.iter().all(|node| node.spaces().is_ok_and(|spaces| spaces.is_empty())))
     })?;
-    stage.run(0, &["stack", "rm", "test"])?;
+    demo.run(0, &["stack", "rm", "test"])?;
     for (node, name) in [(1, "node2"), (2, "node3")] {
-        stage.run(node, &["swarm", "leave"])?;
-        stage.nodes.until("it is down", |_| Ok(stage.state(name)? == "down"))?;
+        demo.run(node, &["swarm", "leave"])?;
+        demo.nodes.until("it is down", |_| Ok(demo.state(name)? == "down"))?;
     }
-    stage.run(0, &["node", "ls"])?;
-    stage.run(0, &["node", "rm", "node2", "node3"])?;
-    stage.run(0, &["swarm", "leave", "--force"])?;
-    stage.refused(0, &["node", "ls"], "This node is not a swarm manager.")?;
-    stage.run(0, &["network", "ls"])?;
-    for node in &stage.nodes.nodes {
+    demo.run(0, &["node", "ls"])?;
+    demo.run(0, &["node", "rm", "node2", "node3"])?;
+    demo.run(0, &["swarm", "leave", "--force"])?;
+    demo.refused(0, &["node", "ls"], "This node is not a swarm manager.")?;
+    demo.run(0, &["network", "ls"])?;
+    for node in &demo.nodes.nodes {
         ensure!(node.pinned().is_empty(), "{} keeps pins: {:?}", node.host.name, node.pinned());
         ensure!(node.links()?.is_empty(), "{} keeps links: {:?}", node.host.name, node.links()?);
         ensure!(node.processes()?.is_empty(), "{} keeps processes: {:?}", node.host.name, node.processes()?);
@@ -247,14 +247,14 @@ fn take_down(stage: &Stage) -> Result<()> {
     Ok(())
 }
 
-fn keep(stage: &Stage) -> Result<()> {
+fn keep(demo: &Environment) -> Result<()> {
     heading("The swarm is yours");
-    for node in &stage.nodes.nodes {
+    for node in &demo.nodes.nodes {
         println!("{:8} export DOCKER_HOST=unix://{}", node.host.name, node.socket().display());
     }
     println!("Then {} or the docker CLI.", harness::program("meshctl")?.display());
-    let entry = stage.node(0)?.host.ip4;
-    println!("A client: nsenter --net={} curl http://{entry}/", stage.client()?.ns.path().display());
+    let entry = demo.node(0)?.host.ip4;
+    println!("A client: nsenter --net={} curl http://{entry}/", demo.client()?.ns.path().display());
     println!("Press Enter, and all of it goes.");
     let mut line = String::new();
     std::io::stdin().read_line(&mut line)?;

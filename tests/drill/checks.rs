@@ -8,14 +8,14 @@ use harness::Transport;
 use harness::clients::ask;
 use harness::nodes::{Node, Nodes};
 
+use crate::cluster::{Cluster, NODES, PORT};
 use crate::steps::Step;
-use crate::world::{NODES, PORT, World};
 
 /// The packet paths of a busy machine agree within this time.
-pub(crate) const AGREE: Duration = Duration::from_secs(60);
+pub(crate) const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What is looked for, and how.
-type Check = (&'static str, fn(&mut World, &Step) -> Result<()>);
+type Check = (&'static str, fn(&mut Cluster, &Step) -> Result<()>);
 
 /// In the order in which a swarm comes to rest.
 pub(crate) const CHECKS: [Check; 6] = [
@@ -27,66 +27,66 @@ pub(crate) const CHECKS: [Check; 6] = [
     ("things left over", nothing_is_left),
 ];
 
-fn nodes_are_ready(world: &mut World, _: &Step) -> Result<()> {
+fn nodes_are_ready(cluster: &mut Cluster, _: &Step) -> Result<()> {
     let are_ready = |nodes: &Nodes| {
-        let states = nodes.docker(world.at(NODES), &["node", "ls", "--format", "{{.Status}} {{.ManagerStatus}}"])?;
+        let states = nodes.docker(cluster.at(NODES), &["node", "ls", "--format", "{{.Status}} {{.ManagerStatus}}"])?;
         let count = |state: &str| states.lines().filter(|line| line.trim_end() == state).count();
-        let managers = world.managers.len();
+        let managers = cluster.managers.len();
         ensure!(["Ready Leader", "Ready Reachable", "Ready"].map(count) == [1, managers - 1, NODES - managers], states);
         Ok(true)
     };
-    world.nodes.until("all nodes are ready", are_ready).map(drop)
+    cluster.nodes.until("all nodes are ready", are_ready).map(drop)
 }
 
-fn slots_have_one_task(world: &mut World, _: &Step) -> Result<()> {
-    let running = world.nodes.until_running(world.at(NODES), "web", world.replicas)?;
+fn slots_have_one_task(cluster: &mut Cluster, _: &Step) -> Result<()> {
+    let running = cluster.nodes.until_running(cluster.at(NODES), "web", cluster.replicas)?;
     let slots: BTreeSet<_> = running.iter().map(|(slot, _)| slot).collect();
     ensure!(slots.len() == running.len(), "{running:?}");
     Ok(())
 }
 
-fn tables_agree(world: &mut World, _: &Step) -> Result<()> {
-    world.nodes.agree(world.at(NODES), AGREE)?;
+fn tables_agree(cluster: &mut Cluster, _: &Step) -> Result<()> {
+    cluster.nodes.agree(cluster.at(NODES), CONVERGE_TIMEOUT)?;
     // A node that has just joined or started has its maps some seconds before the kernel has taken its programs.
     // Its daemon is not ready before, as a service manager would hear.
     let answers = |node: &Node| {
         let is_ready = node.log().is_ok_and(|log| log.rfind("native XDP") > log.rfind("ready socket="));
-        is_ready && ask(&world.nodes.bed.clients[0].ns, Transport::Tcp, node.host.ip4, PORT).is_ok()
+        is_ready && ask(&cluster.nodes.bed.clients[0].ns, Transport::Tcp, node.host.ip4, PORT).is_ok()
     };
-    world.nodes.until("all nodes answer", |nodes| Ok(nodes.nodes.iter().all(answers)))?;
-    world.requests.end_excuses();
+    cluster.nodes.until("all nodes answer", |nodes| Ok(nodes.nodes.iter().all(answers)))?;
+    cluster.requests.end_excuses();
     Ok(())
 }
 
-fn writes_stay(world: &mut World, _: &Step) -> Result<()> {
-    for manager in &world.managers {
+fn writes_stay(cluster: &mut Cluster, _: &Step) -> Result<()> {
+    for manager in &cluster.managers {
         let has_all = |nodes: &Nodes| {
             let there = nodes.docker(*manager, &["config", "ls", "--format", "{{.Name}}"])?;
             let there: BTreeSet<_> = there.lines().collect();
-            let lost: Vec<_> = world.written.iter().filter(|name| !there.contains(name.as_str())).collect();
+            let lost: Vec<_> = cluster.written.iter().filter(|name| !there.contains(name.as_str())).collect();
             ensure!(lost.is_empty(), "node{} has lost {lost:?}", manager + 1);
             Ok(true)
         };
-        world.nodes.until("a manager has all writes", has_all)?;
+        cluster.nodes.until("a manager has all writes", has_all)?;
     }
     Ok(())
 }
 
-fn tasks_stay(world: &mut World, step: &Step) -> Result<()> {
-    let now = world.identities(NODES)?;
-    let killed: Vec<_> = world.tasks.difference(&now).filter(|(_, node)| !step.may_end_tasks_of(node)).collect();
-    let history = || world.nodes.docker(world.at(NODES), &["service", "ps", "--no-trunc", "web"]);
+fn tasks_stay(cluster: &mut Cluster, step: &Step) -> Result<()> {
+    let now = cluster.identities(NODES)?;
+    let killed: Vec<_> = cluster.tasks.difference(&now).filter(|(_, node)| !step.may_end_tasks_of(node)).collect();
+    let history = || cluster.nodes.docker(cluster.at(NODES), &["service", "ps", "--no-trunc", "web"]);
     ensure!(killed.is_empty(), "{killed:?}\n{}", history()?);
-    world.tasks = now;
+    cluster.tasks = now;
     Ok(())
 }
 
 /// Each node has the namespaces of its tasks and one holder, and no more.
-fn nothing_is_left(world: &mut World, _: &Step) -> Result<()> {
+fn nothing_is_left(cluster: &mut Cluster, _: &Step) -> Result<()> {
     let is_clean = |nodes: &Nodes| {
         for node in &nodes.nodes {
             let (name, spaces, holders) = (&node.host.name, node.spaces()?, node.holders()?);
-            let tasks = world.tasks.iter().filter(|(_, at)| at == name).count();
+            let tasks = cluster.tasks.iter().filter(|(_, at)| at == name).count();
             ensure!(spaces.len() == tasks, "{name} has {tasks} tasks, and {spaces:?}");
             ensure!(holders.len() == 1, "{name} has the holders {holders:?}");
             // A shim and a program for each.
@@ -95,5 +95,5 @@ fn nothing_is_left(world: &mut World, _: &Step) -> Result<()> {
         }
         Ok(true)
     };
-    world.nodes.until("nothing is left over", is_clean).map(drop)
+    cluster.nodes.until("nothing is left over", is_clean).map(drop)
 }

@@ -7,20 +7,20 @@
 #![expect(clippy::print_stdout, reason = "a drill talks to the person who started it")]
 
 mod checks;
+mod cluster;
 mod inputs;
 mod requests;
 mod steps;
-mod world;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use checks::CHECKS;
+use cluster::Cluster;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use steps::{Kind, STEPS, Step};
-use world::World;
 
 fn main() -> Result<()> {
     harness::require_root()?;
@@ -33,11 +33,11 @@ fn main() -> Result<()> {
     let mut chance = StdRng::seed_from_u64(seed);
     println!("seed {seed}: five nodes, three of them managers, for {} s", limit.as_secs());
     let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
-    let mut world = World::new(released.as_ref())?;
+    let mut cluster = Cluster::new(released.as_ref())?;
     let mut first = released.map(|_| Step { kind: Kind::Upgrade, node: 0, much: 0 });
     let (begun, mut played, mut kinds, mut outcome) = (Instant::now(), 0, Vec::new(), Ok(()));
     while outcome.is_ok() && begun.elapsed() < limit {
-        let step = first.take().map_or_else(|| steps::draw(&mut chance, &world), Ok)?;
+        let step = first.take().map_or_else(|| steps::draw(&mut chance, &cluster), Ok)?;
         played += 1;
         if !kinds.contains(&step.kind) {
             kinds.push(step.kind);
@@ -45,13 +45,13 @@ fn main() -> Result<()> {
         // Logs of daemons have the time of day.
         let now = jiff::Timestamp::now().strftime("%T");
         println!("{played:>4}  {now}  {:>6.1} s  {step}", begun.elapsed().as_secs_f64());
-        outcome = world
+        outcome = cluster
             .play(&step)
-            .and_then(|()| CHECKS.iter().try_for_each(|(what, check)| check(&mut world, &step).context(*what)));
+            .and_then(|()| CHECKS.iter().try_for_each(|(what, check)| check(&mut cluster, &step).context(*what)));
     }
-    let (logs, asked) = (world.keep_logs(seed)?, world.requests.end());
+    let (logs, asked) = (cluster.keep_logs(seed)?, cluster.requests.end());
     println!("seed {seed}: {played} steps in {} s, {} of {STEPS} kinds", begun.elapsed().as_secs(), kinds.len());
-    println!("  writes acknowledged: {}\n  requests: {}", world.written.len(), asked.asked);
+    println!("  writes acknowledged: {}\n  requests: {}", cluster.written.len(), asked.asked);
     println!("  requests failed at a node or in a task that was killed or cut off: {}", asked.excused);
     println!("  requests failed otherwise: {}", asked.failed.len());
     asked.failed.iter().for_each(|failed| println!("    {failed}"));

@@ -10,9 +10,9 @@ use harness::clients::ask;
 use harness::{Netns, Transport};
 
 /// Between two requests to a node.
-const PAUSE: Duration = Duration::from_millis(100);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 /// Failures that are told.
-const TOLD: usize = 20;
+const MAX_REPORTED: usize = 20;
 
 /// A reason why requests fail, from one moment to another.
 #[derive(Clone, Copy, Debug)]
@@ -101,7 +101,7 @@ impl Requests {
             format!("at {since:.1} s, node{}: {}", failed.at + 1, failed.why)
         };
         let excused = failed.len() - failed.iter().filter(has_no_excuse).count();
-        let mut told: Vec<_> = failed.iter().filter(has_no_excuse).map(say).take(TOLD).collect();
+        let mut told: Vec<_> = failed.iter().filter(has_no_excuse).map(say).take(MAX_REPORTED).collect();
         told.extend((panicked > 0).then(|| "a client panicked".to_owned()));
         Asked { asked: self.asked.load(Ordering::Relaxed), excused, failed: told }
     }
@@ -127,6 +127,6 @@ fn follow(
             let failure = Failed { at, from, until: Instant::now(), why: format!("{error:#}") };
             failed.lock().unwrap_or_else(PoisonError::into_inner).push(failure);
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(REQUEST_INTERVAL);
     }
 }

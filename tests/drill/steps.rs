@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
-use crate::world::{NODES, World};
+use crate::cluster::{Cluster, NODES};
 
 /// How many kinds there are.
 pub(crate) const STEPS: usize = KINDS.len();
@@ -138,13 +138,13 @@ impl fmt::Display for Step {
 ///
 /// # Errors
 /// There is none.
-pub(crate) fn draw(chance: &mut StdRng, world: &World) -> Result<Step> {
+pub(crate) fn draw(chance: &mut StdRng, cluster: &Cluster) -> Result<Step> {
     let can_be = |step: &Step| {
-        let is_manager = world.managers.contains(&step.node);
+        let is_manager = cluster.managers.contains(&step.node);
         match step.kind {
             Kind::Promote => !is_manager,
             // As many as a swarm has that survives one.
-            Kind::Demote => is_manager && world.managers.len() > 3,
+            Kind::Demote => is_manager && cluster.managers.len() > 3,
             Kind::Rejoin => !is_manager,
             _ => true,
         }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use harness::Host;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Its user and the password.
 pub(crate) const USER: (&str, &str) = ("app", "secret");
 
@@ -64,7 +64,7 @@ impl Registry {
     }
 
     fn wait(&self, is_there: impl Fn() -> bool) {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !is_there() {
             assert!(Instant::now() < deadline, "the registry does not start");
             std::thread::sleep(Duration::from_millis(20));

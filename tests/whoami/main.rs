@@ -22,7 +22,7 @@ const USAGE: &str = "whoami [--name NAME] [--port PORT] [--max-connections N] [-
 /// Longest line and longest header line.
 const LINE_MAX: u64 = 4096;
 /// How long an end waits for clients.
-const DRAIN_LIMIT: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest datagram over IP.
 const DATAGRAM_MAX: usize = 65_536;
 
@@ -113,7 +113,7 @@ impl Server {
     /// Tells clients that it ends, and waits until they have gone; those that stay silent do not hold it up for long.
     fn finish(&self) {
         self.closing.store(true, Ordering::SeqCst);
-        let deadline = Instant::now() + DRAIN_LIMIT;
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
         while self.connections.load(Ordering::SeqCst) > 0 && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(2));
         }

@@ -1,4 +1,4 @@
-//! The BPF file system that daemons pin to. Distributions mount it; where it is missing, chores that
+//! The BPF file system that daemons pin to. Distributions mount it; where it is missing, commands that
 //! need it mount it for as long as they run.
 
 use anyhow::{Context as _, Result};

@@ -1,4 +1,4 @@
-//! Runs the programs that chores are made of. Each is shown before it runs, and its failure names
+//! Runs the programs that commands are made of. Each is shown before it runs, and its failure names
 //! the command line, so that a person can repeat it by hand.
 
 use crate::workspace;

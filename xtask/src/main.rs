@@ -1,10 +1,10 @@
-//! The chores of mesh, one file each: `cargo xtask <chore>`. What continuous integration runs is
+//! The commands of mesh, one file each: `cargo xtask <command>`. What continuous integration runs is
 //! `cargo xtask ci`, so that what passes here passes there.
 //!
-//! A chore is a `clap` argument struct with `run`; its file is the only place that knows how it is
+//! A command is a `clap` argument struct with `run`; its file is the only place that knows how it is
 //! done, and the list below the only place that knows which there are.
 
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "chores talk to the person who started them")]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "commands talk to the person who started them")]
 
 mod bench;
 mod bpffs;
@@ -27,10 +27,10 @@ mod workspace;
 use clap::Parser;
 use std::process::ExitCode;
 
-/// The chores of mesh.
+/// The commands of mesh.
 #[derive(Parser)]
 #[command(name = "cargo xtask", max_term_width = 100)]
-enum Chore {
+enum Command {
     /// Install what building and testing need, and nothing that is already there.
     Setup(setup::Setup),
     /// Build the kernel programs alone and check that no panic is reachable in them.
@@ -57,27 +57,27 @@ enum Chore {
     Gen(reference::Gen),
 }
 
-impl Chore {
+impl Command {
     fn run(self) -> anyhow::Result<()> {
         match self {
-            Self::Setup(chore) => chore.run(),
-            Self::BuildEbpf(chore) => chore.run(),
-            Self::Demo(chore) => chore.run(),
-            Self::Drill(chore) => chore.run(),
-            Self::Dist(chore) => chore.run(),
-            Self::Test(chore) => chore.run(),
-            Self::Kernel(chore) => chore.run(),
-            Self::Conformance(chore) => chore.run(),
-            Self::Bench(chore) => chore.run(),
-            Self::Ci(chore) => chore.run(),
-            Self::Tidy(chore) => chore.run(),
-            Self::Gen(chore) => chore.run(),
+            Self::Setup(command) => command.run(),
+            Self::BuildEbpf(command) => command.run(),
+            Self::Demo(command) => command.run(),
+            Self::Drill(command) => command.run(),
+            Self::Dist(command) => command.run(),
+            Self::Test(command) => command.run(),
+            Self::Kernel(command) => command.run(),
+            Self::Conformance(command) => command.run(),
+            Self::Bench(command) => command.run(),
+            Self::Ci(command) => command.run(),
+            Self::Tidy(command) => command.run(),
+            Self::Gen(command) => command.run(),
         }
     }
 }
 
 fn main() -> ExitCode {
-    match Chore::parse().run() {
+    match Command::parse().run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error:#}");

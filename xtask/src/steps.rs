@@ -1,4 +1,4 @@
-//! How long the parts of a long chore took, so that what to cut next is seen.
+//! How long the parts of a long command took, so that what to cut next is seen.
 
 use std::time::{Duration, Instant};
 

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tuned_host_spares_the_ports_that_are_lent_and_keeps_most_of_its_own() {
+    fn a_tuned_host_spares_the_snat_ports_and_keeps_most_of_its_own() {
         for (ephemeral, expected) in
             [("32768-60999", ""), ("1024-65535", "61000-65535"), ("15000-65000", "61000-65000"), ("60000-65535", "")]
         {

@@ -52,7 +52,7 @@ fn events(manager: &Manager, query: &str, count: usize) -> Vec<Value> {
 }
 
 #[test]
-fn the_life_of_a_container_is_told_and_filtered() {
+fn the_life_of_a_container_is_reported_and_filtered() {
     let manager = Manager::new();
     let id = live(&manager);
     let filter = "&filters=%7B%22type%22%3A%5B%22container%22%5D%7D";

@@ -49,7 +49,7 @@ fn follow(manager: &Manager) -> UnixStream {
 
 /// Reads until so many tasks have spoken.
 #[track_caller]
-fn hear(stream: &mut UnixStream, tasks: usize) {
+fn receive(stream: &mut UnixStream, tasks: usize) {
     let mut heard = Vec::new();
     while String::from_utf8_lossy(&heard).matches("hello").count() < tasks {
         let mut piece = [0; 4096];
@@ -81,7 +81,7 @@ fn who_follows_a_service_hears_tasks_that_come_later() {
         spec["Mode"]["Replicated"]["Replicas"] = json!(5);
         manager.post(&format!("/services/web/update?version={}", read["Version"]["Index"]), &spec).status == 200
     });
-    hear(&mut stream, 3);
+    receive(&mut stream, 3);
 }
 
 #[test]

@@ -130,7 +130,7 @@ fn filters_are_maps_and_lists_and_begin_what_they_name() {
 }
 
 #[test]
-fn events_of_the_past_are_told_and_filtered() {
+fn events_of_the_past_are_reported_and_filtered() {
     let manager = Manager::new();
     let since = jiff::Timestamp::now().as_second() - 5;
     manager.service("web");

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::api::ask;
 
 /// Time for targets to appear: Prometheus starts in a second, and looks at once.
-const SOON: Duration = Duration::from_secs(30);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A Prometheus, until it is dropped.
 struct Prometheus {
@@ -67,7 +67,7 @@ impl Prometheus {
                 return values;
             }
             let log = std::fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
-            assert!(begun.elapsed() < SOON, "not in time: {what}: {values:#?}\n{log}");
+            assert!(begun.elapsed() < DISCOVERY_TIMEOUT, "not in time: {what}: {values:#?}\n{log}");
             std::thread::sleep(Duration::from_millis(100));
         }
     }

@@ -6,12 +6,12 @@
 //! reason; another one fails, and so does a reason without a difference. The page
 //! docs/reference/docker-api.md is made of the outcome.
 
-mod bad;
-mod beside;
-mod explained;
-#[cfg(test)]
-mod facts;
 mod fields;
+mod invalid_requests;
+#[cfg(test)]
+mod json_output;
+mod known_differences;
+mod meshctl_parity;
 mod page;
 mod session;
 mod stacks;
@@ -75,7 +75,7 @@ fn the_docker_cli_sees_what_it_saw_before_the_real_swarm() {
     let mut compared = session::run(&cases);
     let mut wrong = Vec::new();
     for (name, (recorded, ours)) in &mut compared {
-        let reason = explained::reason(name);
+        let reason = known_differences::reason(name);
         match (comparable(name, recorded) == comparable(name, ours), reason) {
             (true, None) | (false, Some(_)) => {}
             (true, Some(reason)) => wrong.push(format!("{name}: is the same, yet explained: {reason}")),

@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use super::explained::EXPLAINED;
+use super::known_differences::EXPLAINED;
 
 /// Endpoints and who answers them. `engine`: passed on where an engine runs the tasks, else as said.
 const ENDPOINTS: &[(&str, &str)] = &[

@@ -24,22 +24,22 @@ pub(super) const IMAGES: [(&str, &str); 2] = [
 
 /// A world: what it is before, and what is done in it. `= NAME` compares the recording of that name;
 /// anything else is a command that only sets the scene.
-struct World {
+struct Scenario {
     before: fn(&Served),
     steps: &'static str,
 }
 
-const WORLDS: &[World] = &[
-    World { before: nothing, steps: include_str!("worlds/outside.txt") },
-    World { before: nothing, steps: include_str!("worlds/init.txt") },
-    World { before: nothing, steps: include_str!("worlds/join.txt") },
-    World { before: worker, steps: include_str!("worlds/worker.txt") },
-    World { before: four_nodes, steps: include_str!("worlds/nodes.txt") },
-    World { before: three_nodes, steps: include_str!("worlds/objects.txt") },
-    World { before: three_nodes, steps: include_str!("worlds/services.txt") },
-    World { before: three_nodes, steps: include_str!("worlds/updates.txt") },
-    World { before: three_nodes, steps: include_str!("worlds/refusals.txt") },
-    World { before: three_nodes, steps: include_str!("worlds/stacks.txt") },
+const SCENARIOS: &[Scenario] = &[
+    Scenario { before: nothing, steps: include_str!("scenarios/outside.txt") },
+    Scenario { before: nothing, steps: include_str!("scenarios/init.txt") },
+    Scenario { before: nothing, steps: include_str!("scenarios/join.txt") },
+    Scenario { before: worker, steps: include_str!("scenarios/worker.txt") },
+    Scenario { before: four_nodes, steps: include_str!("scenarios/nodes.txt") },
+    Scenario { before: three_nodes, steps: include_str!("scenarios/objects.txt") },
+    Scenario { before: three_nodes, steps: include_str!("scenarios/services.txt") },
+    Scenario { before: three_nodes, steps: include_str!("scenarios/updates.txt") },
+    Scenario { before: three_nodes, steps: include_str!("scenarios/refusals.txt") },
+    Scenario { before: three_nodes, steps: include_str!("scenarios/stacks.txt") },
 ];
 
 fn nothing(_: &Served) {}
@@ -88,16 +88,16 @@ fn write_output(cluster: &Arc<FakeCluster>) {
 /// Plays all worlds, each in a thread.
 pub(super) fn run(cases: &BTreeMap<String, Case>) -> Compared {
     std::thread::scope(|scope| {
-        let worlds: Vec<_> = WORLDS.iter().map(|world| scope.spawn(|| play(world, cases))).collect();
-        worlds.into_iter().flat_map(|world| world.join().unwrap()).collect()
+        let scenarios: Vec<_> = SCENARIOS.iter().map(|scenario| scope.spawn(|| play(scenario, cases))).collect();
+        scenarios.into_iter().flat_map(|scenario| scenario.join().unwrap()).collect()
     })
 }
 
-fn play(world: &World, cases: &BTreeMap<String, Case>) -> Compared {
+fn play(scenario: &Scenario, cases: &BTreeMap<String, Case>) -> Compared {
     let folder = tempfile::tempdir().unwrap();
     for (name, text) in [
-        ("seed.yml", include_str!("worlds/seed.yml")),
-        ("stack2.yml", include_str!("worlds/stack2.yml")),
+        ("seed.yml", include_str!("scenarios/seed.yml")),
+        ("stack2.yml", include_str!("scenarios/stack2.yml")),
         ("app.sec", "pw"),
         ("app.cfg", "hello=1\n"),
     ] {
@@ -106,9 +106,9 @@ fn play(world: &World, cases: &BTreeMap<String, Case>) -> Compared {
     let served = Served::new(folder.path()).unwrap();
     *served.cluster.images.lock().unwrap() =
         IMAGES.iter().map(|(name, digest)| ((*name).to_owned(), (*digest).to_owned())).collect();
-    (world.before)(&served);
+    (scenario.before)(&served);
     let mut compared = Compared::new();
-    for step in world.steps.lines().map(str::trim).filter(|step| !step.is_empty() && !step.starts_with('#')) {
+    for step in scenario.steps.lines().map(str::trim).filter(|step| !step.is_empty() && !step.starts_with('#')) {
         match step.split_once(' ') {
             Some(("=", name)) => {
                 let case = cases.get(name).unwrap_or_else(|| panic!("{name} was not recorded"));
@@ -119,7 +119,7 @@ fn play(world: &World, cases: &BTreeMap<String, Case>) -> Compared {
             Some(("!down", node)) => set_state(&served, node, NodeState::Down),
             // As long as an update goes on.
             Some(("!sleep", seconds)) => std::thread::sleep(Duration::from_secs(seconds.parse().unwrap())),
-            _ => set_the_scene(&served, folder.path(), step),
+            _ => prepare(&served, folder.path(), step),
         }
     }
     compared
@@ -141,7 +141,7 @@ fn set_state(served: &Served, name: &str, state: NodeState) {
 }
 
 /// A command that must succeed; `< text` at its end is its input.
-fn set_the_scene(served: &Served, folder: &Path, step: &str) {
+fn prepare(served: &Served, folder: &Path, step: &str) {
     let (command, stdin) = step.split_once(" < ").map_or((step, None), |(command, input)| (command, Some(input)));
     let argv: Vec<_> = command.split(' ').map(str::to_owned).collect();
     let stdin = stdin.map(|text| format!("{text}\n"));

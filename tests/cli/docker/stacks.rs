@@ -8,9 +8,9 @@ use harness::cli_output::normalise;
 use harness::swarm::Served;
 
 const FILES: [(&str, &str); 3] = [
-    ("seed.yml", include_str!("worlds/seed.yml")),
-    ("stack2.yml", include_str!("worlds/stack2.yml")),
-    ("rich.yml", include_str!("worlds/rich.yml")),
+    ("seed.yml", include_str!("scenarios/seed.yml")),
+    ("stack2.yml", include_str!("scenarios/stack2.yml")),
+    ("rich.yml", include_str!("scenarios/rich.yml")),
 ];
 
 fn words(line: &str) -> Vec<String> {

@@ -9,7 +9,7 @@ use mesh_daemon::cluster::raft::Work;
 use mesh_daemon::store::Pending;
 use redb::StorageBackend;
 
-use super::Chance;
+use super::SeededRng;
 
 /// What a crash keeps or loses whole.
 const SECTOR: usize = 512;
@@ -28,7 +28,7 @@ struct Platter {
 #[derive(Clone)]
 pub(super) struct SimDisk {
     platter: Arc<Mutex<Platter>>,
-    chance: Chance,
+    chance: SeededRng,
     slow_ms: Arc<AtomicU64>,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Handle {
 }
 
 impl SimDisk {
-    pub(super) fn new(chance: Chance) -> Self {
+    pub(super) fn new(chance: SeededRng) -> Self {
         Self { platter: Arc::default(), chance, slow_ms: Arc::default() }
     }
 

@@ -5,10 +5,10 @@
 //! many times as fast.
 
 mod disk;
+mod faults;
 mod history;
-mod life;
 mod net;
-mod world;
+mod simulation;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
@@ -20,9 +20,9 @@ use rand::{RngExt, SeedableRng};
 
 /// Chance of a simulation.
 #[derive(Clone)]
-struct Chance(Arc<Mutex<StdRng>>);
+struct SeededRng(Arc<Mutex<StdRng>>);
 
-impl Chance {
+impl SeededRng {
     fn new(seed: u64) -> Self {
         Self(Arc::new(Mutex::new(StdRng::seed_from_u64(seed))))
     }
@@ -48,11 +48,11 @@ impl Chance {
 }
 
 /// Runs a simulation on one thread, on a clock that jumps to the next thing that happens.
-fn simulate<F: Future<Output = ()>>(seed: u64, run: impl FnOnce(Chance) -> F) {
+fn simulate<F: Future<Output = ()>>(seed: u64, run: impl FnOnce(SeededRng) -> F) {
     println!("MESH_SEED={seed}");
     mesh_daemon::cluster::raft::seed_this_thread(seed);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(run(Chance::new(seed)));
+    runtime.block_on(run(SeededRng::new(seed)));
 }
 
 /// Which seeds to play: the one that is asked for, or as many as are, or as fit the time that is given.

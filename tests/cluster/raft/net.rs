@@ -9,7 +9,7 @@ use mesh_daemon::cluster::raft::{Member, Raft, RaftId, Transport, TransportError
 use mesh_daemon::store::Pending;
 use tokio::time::sleep;
 
-use super::Chance;
+use super::SeededRng;
 
 #[derive(Default)]
 struct State {
@@ -29,7 +29,7 @@ struct State {
 #[derive(Clone)]
 pub(super) struct Net {
     state: Arc<Mutex<State>>,
-    chance: Chance,
+    chance: SeededRng,
 }
 
 /// A manager's end of the network, in one life.
@@ -40,7 +40,7 @@ pub(super) struct Wire {
 }
 
 impl Net {
-    pub(super) fn new(chance: Chance) -> Self {
+    pub(super) fn new(chance: SeededRng) -> Self {
         let state = State { late_ms: 2, ..State::default() };
         Self { state: Arc::new(Mutex::new(state)), chance }
     }
@@ -57,7 +57,7 @@ impl Net {
         self.state.lock().unwrap().managers.remove(&id);
     }
 
-    pub(super) fn weather(&self, loss: u64, twice: u64, late_ms: u64) {
+    pub(super) fn set_conditions(&self, loss: u64, twice: u64, late_ms: u64) {
         let mut state = self.state.lock().unwrap();
         (state.loss, state.twice, state.late_ms) = (loss, twice, late_ms);
     }

@@ -6,7 +6,7 @@ use mesh_daemon::cluster::rpc::{Code, Downward, Hello, Refusal, Stream, Upward};
 use mesh_daemon::model::id::NodeId;
 use mesh_daemon::model::node::Role;
 
-use super::world::{SOON, World};
+use super::fixtures::{WAIT_TIMEOUT, World};
 
 fn pieces(pieces: impl IntoIterator<Item = Result<&'static str, Refusal>>) -> Stream<Bytes> {
     let all: Vec<_> = pieces.into_iter().map(|piece| piece.map(Bytes::from)).collect();
@@ -23,10 +23,10 @@ async fn a_session_begins_with_a_hello_and_goes_both_ways() {
     let member = world.join(Role::Worker).await;
     let statuses = Upward::Statuses { batch: 9, body: Bytes::from_static(b"s") };
     let up = [Upward::Hello(Hello::default()), Upward::Heartbeat, statuses.clone()];
-    let mut down = world.link(&member).session(stream::iter(up).chain(stream::pending()), SOON).await.unwrap();
+    let mut down = world.link(&member).session(stream::iter(up).chain(stream::pending()), WAIT_TIMEOUT).await.unwrap();
     assert!(matches!(down.next().await, Some(Ok(Downward::Welcome { .. }))));
     assert_eq!(down.next().await, Some(Ok(Downward::StatusesTaken(9))));
-    let without = world.link(&member).session(stream::iter([statuses]), SOON).await.err().unwrap();
+    let without = world.link(&member).session(stream::iter([statuses]), WAIT_TIMEOUT).await.err().unwrap();
     assert_eq!(without, Refusal::new(Code::InvalidArgument, "a session begins with a hello"));
 }
 
@@ -38,19 +38,19 @@ async fn a_node_comes_to_its_invitation_and_to_no_others() {
     let number = invited.number();
     let gone = Refusal::new(Code::NotFound, "no such invitation, or no longer");
     for (who, number) in [(&other, number), (&member, number + 1)] {
-        let refused = world.link(who).relay(number, pieces([]), SOON).await.err().unwrap();
+        let refused = world.link(who).relay(number, pieces([]), WAIT_TIMEOUT).await.err().unwrap();
         assert_eq!(refused, gone);
     }
-    let manager = invited.meet(pieces([Ok("down")]), SOON);
+    let manager = invited.meet(pieces([Ok("down")]), WAIT_TIMEOUT);
     let node = async {
-        let mut down = world.link(&member).relay(number, pieces([Ok("up"), Err(broke())]), SOON).await.unwrap();
+        let mut down = world.link(&member).relay(number, pieces([Ok("up"), Err(broke())]), WAIT_TIMEOUT).await.unwrap();
         assert_eq!(down.next().await.unwrap().unwrap(), "down");
         assert!(down.next().await.is_none());
     };
     let (up, ()) = tokio::join!(manager, node);
     let all: Vec<_> = up.unwrap().collect().await;
     assert_eq!(all, [Ok(Bytes::from_static(b"up")), Err(Refusal::new(Code::Aborted, "the disk broke"))]);
-    let again = world.link(&member).relay(number, pieces([]), SOON).await.err().unwrap();
+    let again = world.link(&member).relay(number, pieces([]), WAIT_TIMEOUT).await.err().unwrap();
     assert_eq!(again, gone);
 }
 
@@ -70,9 +70,9 @@ async fn a_manager_is_joined_to_a_node_by_another_and_a_worker_is_not() {
     let world = World::new().await;
     let (worker, manager) = (world.join(Role::Worker).await, world.join(Role::Manager).await);
     let (node, request) = (worker.node, Bytes::from_static(b"what for"));
-    let refused = world.link(&worker).reach(node, request.clone(), pieces([]), SOON).await.err().unwrap();
+    let refused = world.link(&worker).reach(node, request.clone(), pieces([]), WAIT_TIMEOUT).await.err().unwrap();
     assert_eq!(refused.code, Code::PermissionDenied, "{refused}");
-    let up = world.link(&manager).reach(node, request, pieces([Ok("down"), Err(broke())]), SOON).await.unwrap();
+    let up = world.link(&manager).reach(node, request, pieces([Ok("down"), Err(broke())]), WAIT_TIMEOUT).await.unwrap();
     let all: Vec<_> = up.collect().await;
     let said = |text: String| Ok(Bytes::from(text));
     let broken = Err(Refusal::new(Code::Aborted, "the disk broke"));

@@ -6,7 +6,7 @@ use mesh_daemon::cluster::trust::join;
 use mesh_daemon::cluster::trust::{JoinError, Recorded};
 use mesh_daemon::model::node::{Availability, Role};
 
-use super::world::{SOON, World};
+use super::fixtures::{WAIT_TIMEOUT, World};
 
 const WRONG: &str = "rpc error: code = InvalidArgument desc = A valid join token is necessary to join this cluster";
 
@@ -28,7 +28,7 @@ async fn a_token_makes_a_node_of_its_role() {
         assert_eq!(newcomer.availability, Availability::Active);
         assert!(newcomer.from.ip().is_loopback());
         assert_eq!(newcomer.certificate.serial, own.serial);
-        let checked = world.link(&member).check(SOON).await.unwrap();
+        let checked = world.link(&member).check(WAIT_TIMEOUT).await.unwrap();
         assert_eq!((checked.node, checked.serving), (world.manager, true));
         assert!(checked.seen_from.unwrap().is_loopback());
     }
@@ -82,14 +82,14 @@ async fn an_answer_that_was_lost_is_given_again_for_the_same_key() {
     let (token, roots) = (world.token(Role::Worker), world.own.credentials().roots());
     let link = Link::guest(&tcp(), &world.address, &roots, &world.hands.clock()).unwrap();
     let (_, csr) = Keys::request().unwrap();
-    let first = link.join(&csr, &token, "drain", None, SOON).await.unwrap();
-    assert_eq!(link.join(&csr, &token, "drain", None, SOON).await.unwrap(), first);
+    let first = link.join(&csr, &token, "drain", None, WAIT_TIMEOUT).await.unwrap();
+    assert_eq!(link.join(&csr, &token, "drain", None, WAIT_TIMEOUT).await.unwrap(), first);
     assert_eq!(world.records.newcomers.lock().unwrap().len(), 1);
     assert_eq!(world.records.newcomers.lock().unwrap()[0].availability, Availability::Drain);
     world.record(first.node, Recorded::Removed);
-    let another = link.join(&csr, &token, "drain", None, SOON).await.unwrap();
+    let another = link.join(&csr, &token, "drain", None, WAIT_TIMEOUT).await.unwrap();
     assert_ne!(another.node, first.node, "a node that was removed does not come back by asking again");
-    let bad = link.join(&csr, &token, "sometimes", None, SOON).await.unwrap_err();
+    let bad = link.join(&csr, &token, "sometimes", None, WAIT_TIMEOUT).await.unwrap_err();
     assert_eq!(bad, Refusal::new(Code::InvalidArgument, "invalid Availability: \"sometimes\""));
 }
 
@@ -118,5 +118,5 @@ async fn one_joins_during_a_rotation_of_the_root_by_the_old_token_and_trusts_bot
     begin_rotation(&mut world.records.trusted.lock().unwrap().ca, None, world.hands.clock().system_time()).unwrap();
     let member = world.try_join(&token).await.unwrap();
     assert_eq!(member.keeper.credentials().roots().matches("BEGIN CERTIFICATE").count(), 2);
-    world.link(&member).check(SOON).await.unwrap();
+    world.link(&member).check(WAIT_TIMEOUT).await.unwrap();
 }

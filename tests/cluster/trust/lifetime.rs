@@ -9,7 +9,7 @@ use mesh_daemon::model::id::{ClusterId, NodeId};
 use mesh_daemon::model::node::Role;
 use tokio_util::sync::CancellationToken;
 
-use super::world::{DAY, Hands, SOON, World, known};
+use super::fixtures::{DAY, TestClock, WAIT_TIMEOUT, World, known};
 
 #[tokio::test]
 async fn a_node_that_is_removed_loses_its_connections_and_gets_no_others() {
@@ -20,23 +20,23 @@ async fn a_node_that_is_removed_loses_its_connections_and_gets_no_others() {
     let says = format!("Permission denied: node {} was removed from the swarm", gone.node);
     // On the old connection or a new one.
     for _ in 0..2 {
-        let refusal = world.link(&gone).check(SOON).await.unwrap_err();
+        let refusal = world.link(&gone).check(WAIT_TIMEOUT).await.unwrap_err();
         assert!(matches!(refusal.code, Code::PermissionDenied | Code::Unavailable | Code::Cancelled), "{refusal}");
     }
     World::ends(session).await;
     gone.peers.forget();
-    let refusal = world.link(&gone).check(SOON).await.unwrap_err();
+    let refusal = world.link(&gone).check(WAIT_TIMEOUT).await.unwrap_err();
     assert_eq!((refusal.code, refusal.text), (Code::PermissionDenied, says));
     let error = world.renewal(&gone.keeper, &gone.peers).renew().await.unwrap_err();
     assert!(error.to_string().starts_with("renew the certificate at"), "{error}");
-    world.link(&stays).check(SOON).await.unwrap();
+    world.link(&stays).check(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_manager_that_is_demoted_stops_being_one_at_once_and_renews_as_a_worker() {
     let world = World::new().await;
     let member = world.join(Role::Manager).await;
-    let raft = async || world.link(&member).raft(1, Bytes::new(), SOON).await;
+    let raft = async || world.link(&member).raft(1, Bytes::new(), WAIT_TIMEOUT).await;
     raft().await.unwrap();
     let session = world.session(&member).await;
     world.record(member.node, known(Role::Worker));
@@ -44,12 +44,12 @@ async fn a_manager_that_is_demoted_stops_being_one_at_once_and_renews_as_a_worke
     assert_eq!(refusal.code, Code::PermissionDenied, "{refusal}");
     World::ends(session).await;
     member.peers.forget();
-    let standing = world.link(&member).status(SOON).await.unwrap();
+    let standing = world.link(&member).status(WAIT_TIMEOUT).await.unwrap();
     assert_eq!((standing.role, standing.renew), (Role::Worker, true));
     world.renew(&member).await;
     assert_eq!(member.keeper.credentials().own().role, Role::Worker);
     assert_eq!(raft().await.unwrap_err().code, Code::PermissionDenied);
-    assert!(!world.link(&member).status(SOON).await.unwrap().renew);
+    assert!(!world.link(&member).status(WAIT_TIMEOUT).await.unwrap().renew);
     // And back: it acts as a worker until it has the other certificate.
     world.record(member.node, known(Role::Manager));
     assert_eq!(raft().await.unwrap_err().code, Code::PermissionDenied);
@@ -63,7 +63,7 @@ async fn after_a_renewal_connections_show_the_new_certificate_and_never_the_old_
     let member = world.join(Role::Manager).await;
     for _ in 0..3 {
         world.renew(&member).await;
-        world.link(&member).raft(1, Bytes::new(), SOON).await.unwrap();
+        world.link(&member).raft(1, Bytes::new(), WAIT_TIMEOUT).await.unwrap();
         let seen = world.echo.callers.lock().unwrap().last().unwrap().serial.clone();
         assert_eq!(seen, member.keeper.credentials().own().serial);
         let (node, recorded) = world.records.certificates.lock().unwrap().last().unwrap().clone();
@@ -75,11 +75,11 @@ async fn after_a_renewal_connections_show_the_new_certificate_and_never_the_old_
 async fn a_certificate_that_has_ended_opens_nothing() {
     let world = World::new().await;
     let member = world.join(Role::Worker).await;
-    world.link(&member).check(SOON).await.unwrap();
+    world.link(&member).check(WAIT_TIMEOUT).await.unwrap();
     world.hands.forward(91 * DAY);
     member.peers.forget();
     // The manager's own has ended as well: it is seen first.
-    let refusal = world.link(&member).check(SOON).await.unwrap_err();
+    let refusal = world.link(&member).check(WAIT_TIMEOUT).await.unwrap_err();
     assert!(refusal.text.contains("x509: certificate has expired or is not yet valid"), "{refusal}");
     // A manager that had renewed in time does not take the node's.
     let ca = world.records.trusted.lock().unwrap().ca.clone();
@@ -89,7 +89,7 @@ async fn a_certificate_that_has_ended_opens_nothing() {
     let chain = issue(&ca, &csr, &to, world.hands.clock().system_time(), DAY).unwrap();
     world.own.renewed(&key, &chain, &world.own.credentials().roots()).unwrap();
     member.peers.forget();
-    let refusal = world.link(&member).check(SOON).await.unwrap_err();
+    let refusal = world.link(&member).check(WAIT_TIMEOUT).await.unwrap_err();
     assert_eq!(refusal.code, Code::Unauthenticated, "{refusal}");
     assert!(refusal.text.contains("certificate has expired"), "{refusal}");
     // With a token one can always join.
@@ -107,7 +107,7 @@ async fn a_certificate_that_has_ended_opens_nothing() {
         let renewed = world.renewal(&member.keeper, &member.peers).renew().await;
         assert_eq!(renewed.is_ok(), renews, "{record:?}: {renewed:?}");
     }
-    world.link(&member).check(SOON).await.unwrap();
+    world.link(&member).check(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
@@ -121,7 +121,7 @@ async fn a_node_renews_by_itself_when_it_is_time_or_when_it_is_told() {
     let told = async {
         let first = serial();
         renewal.at_once();
-        tokio::time::timeout(SOON, changes.changed()).await.unwrap().unwrap();
+        tokio::time::timeout(WAIT_TIMEOUT, changes.changed()).await.unwrap().unwrap();
         assert_ne!(serial(), first);
         stop.cancel();
     };
@@ -132,7 +132,7 @@ async fn a_node_renews_by_itself_when_it_is_time_or_when_it_is_told() {
     world.hands.forward(70 * DAY);
     let stop = CancellationToken::new();
     let due = async {
-        tokio::time::timeout(SOON, changes.changed()).await.unwrap().unwrap();
+        tokio::time::timeout(WAIT_TIMEOUT, changes.changed()).await.unwrap().unwrap();
         assert_ne!(serial(), second);
         stop.cancel();
     };
@@ -143,7 +143,7 @@ async fn a_node_renews_by_itself_when_it_is_time_or_when_it_is_told() {
 async fn a_locked_manager_starts_with_its_unlock_key_only_and_reads_what_it_sealed() {
     let disk = tempfile::tempdir().unwrap();
     let files = || NodeFiles::new(disk.path().join("certificates"));
-    let clock = Hands::new().clock();
+    let clock = TestClock::new().clock();
     assert!(matches!(Keeper::open(files(), clock.clone()), Ok(Opened::Nothing)));
     let (_, joined) = found(ClusterId::from_u128(1), NodeId::from_u128(2), DAY, &clock).unwrap();
     let keeper = Keeper::adopt(files(), joined, clock.clone()).unwrap();

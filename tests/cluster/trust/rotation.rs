@@ -3,7 +3,7 @@ use mesh_daemon::cluster::rpc::{Peers, Stream};
 use mesh_daemon::model::node::Role;
 use std::sync::Arc;
 
-use super::world::{Member, SOON, World};
+use super::fixtures::{Member, WAIT_TIMEOUT, World};
 
 /// Whether what the cluster holds of a member says that it is done.
 fn done(world: &World, keeper: &mesh_daemon::cluster::trust::Keeper) -> bool {
@@ -14,7 +14,7 @@ fn done(world: &World, keeper: &mesh_daemon::cluster::trust::Keeper) -> bool {
 async fn all_reach_the_manager(world: &World, members: &[&Member]) {
     for member in members {
         member.peers.forget();
-        world.link(member).check(SOON).await.unwrap();
+        world.link(member).check(WAIT_TIMEOUT).await.unwrap();
     }
 }
 
@@ -37,7 +37,7 @@ async fn the_root_is_rotated_under_open_connections_and_everybody_reaches_everyb
     let now = world.hands.clock().system_time();
     change(&|ca| begin_rotation(ca, None, now).unwrap());
     all_reach_the_manager(&world, &[&early, &late]).await;
-    assert!(world.link(&late).status(SOON).await.unwrap().renew);
+    assert!(world.link(&late).status(WAIT_TIMEOUT).await.unwrap().renew);
 
     // One node first, then the manager itself: a node of the old root and one of the new speak with a manager of
     // either.
@@ -76,8 +76,8 @@ async fn the_root_is_rotated_under_open_connections_and_everybody_reaches_everyb
     let mut strange = 0;
     for _ in 0..20 {
         // The connection may be gone before its alert is read.
-        strange += u32::from(world.link(&removed).status(SOON).await.unwrap_err().is_of_a_stranger());
-        tokio::time::sleep(SOON / 20).await;
+        strange += u32::from(world.link(&removed).status(WAIT_TIMEOUT).await.unwrap_err().is_of_a_stranger());
+        tokio::time::sleep(WAIT_TIMEOUT / 20).await;
     }
     assert!(strange > 0);
 }

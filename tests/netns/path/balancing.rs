@@ -8,7 +8,7 @@ use harness::meshd::{Cluster, State, TaskSpec};
 use harness::process::Proc;
 use harness::{Netns, Plan, Transport, servers};
 
-use super::dial::Long;
+use super::clients::LongConnection;
 use super::{addresses, assert_no_drops, cluster};
 
 const PORT: u16 = 8080;
@@ -51,7 +51,8 @@ fn connections_are_dealt_out_in_turn_by_every_node() {
         // A SYN that is lost and sent again takes no second turn.
         assert_eq!(answers(&client, *entry, 12), each(4), "at {entry}");
     }
-    let mut long: Vec<_> = entries.iter().cycle().take(18).map(|entry| Long::open(&client, *entry, PORT)).collect();
+    let mut long: Vec<_> =
+        entries.iter().cycle().take(18).map(|entry| LongConnection::open(&client, *entry, PORT)).collect();
     let mut state = cluster.state.clone();
     state.tasks[0].draining = true;
     cluster.apply(state).unwrap();

@@ -9,7 +9,7 @@ use harness::meshd::{Cluster, Meshd, State, TaskSpec};
 use harness::process::Proc;
 use harness::{Plan, Transport, servers};
 
-use super::dial::{Datagrams, Long};
+use super::clients::{Datagrams, LongConnection};
 use super::{addresses, assert_no_drops, cluster};
 
 const PORT: u16 = 8080;
@@ -44,7 +44,8 @@ fn check_drain(return_path: &str) {
     let (mut cluster, _servers) = start(return_path);
     let client = cluster.bed.clients[0].ns.clone();
     let entries = entries(&cluster);
-    let mut long: Vec<_> = (0..LONG).map(|index| Long::open(&client, entries[index % entries.len()], PORT)).collect();
+    let mut long: Vec<_> =
+        (0..LONG).map(|index| LongConnection::open(&client, entries[index % entries.len()], PORT)).collect();
     for name in ["stays", "leaves"] {
         assert!(long.iter().any(|long| long.name == name), "no connection to {name}");
     }
@@ -97,7 +98,8 @@ fn a_connection_outlives_the_arrival_of_another_task() {
     let mut one = both.clone();
     one.tasks.pop();
     cluster.apply(one).unwrap();
-    let mut long: Vec<_> = (0..LONG).map(|index| Long::open(&client, entries[index % entries.len()], PORT)).collect();
+    let mut long: Vec<_> =
+        (0..LONG).map(|index| LongConnection::open(&client, entries[index % entries.len()], PORT)).collect();
     cluster.apply(both).unwrap();
     for long in &mut long {
         let answer = long.ask().unwrap();
@@ -124,7 +126,8 @@ fn a_drain_is_acknowledged_by_every_node_and_counts_down_to_its_last_connection(
     let (mut cluster, _servers) = start("tunnel");
     let client = cluster.bed.clients[0].ns.clone();
     let entries = entries(&cluster);
-    let mut long: Vec<_> = (0..LONG).map(|index| Long::open(&client, entries[index % entries.len()], PORT)).collect();
+    let mut long: Vec<_> =
+        (0..LONG).map(|index| LongConnection::open(&client, entries[index % entries.len()], PORT)).collect();
     let mut leaving: Vec<_> = long.extract_if(.., |long| long.name == "leaves").collect();
     let mut state = cluster.state.clone();
     state.tasks[1].draining = true;
@@ -155,7 +158,8 @@ fn a_drain_ends_at_its_time_with_a_reset_for_those_who_are_left() {
     let (mut cluster, _servers) = start("tunnel");
     let client = cluster.bed.clients[0].ns.clone();
     let entries = entries(&cluster);
-    let mut long: Vec<_> = (0..LONG).map(|index| Long::open(&client, entries[index % entries.len()], PORT)).collect();
+    let mut long: Vec<_> =
+        (0..LONG).map(|index| LongConnection::open(&client, entries[index % entries.len()], PORT)).collect();
     let left = long.iter().filter(|long| long.name == "leaves").count() as u64;
     let mut state = cluster.state.clone();
     state.version = 2;
@@ -222,15 +226,16 @@ fn datagrams_leave_a_task_that_goes_within_a_second() {
 /// To a task a client is an address and a port. Of connections from one port, to several nodes, each must get its own answers
 /// and its own end, or none.
 #[test]
-fn a_port_of_a_client_that_dials_several_nodes_is_never_mixed_up() {
+fn a_port_of_a_client_that_connects_to_several_nodes_is_never_mixed_up() {
     let (mut cluster, _servers) = start("tunnel");
     let client = cluster.bed.clients[0].ns.clone();
     let [first, second, third] = [0, 2, 1].map(|at: usize| addresses(&cluster.bed.nodes[at])[0]);
-    let mut long = (0..64).map(|_| Long::open(&client, first, PORT)).find(|long| long.name == "leaves").unwrap();
-    let mut beside = Long::open_beside(&long, &client, second, PORT).unwrap();
-    let refused = Long::open_beside(&long, &client, third, PORT).err().map(|error| error.kind());
+    let mut long =
+        (0..64).map(|_| LongConnection::open(&client, first, PORT)).find(|long| long.name == "leaves").unwrap();
+    let mut beside = LongConnection::open_beside(&long, &client, second, PORT).unwrap();
+    let refused = LongConnection::open_beside(&long, &client, third, PORT).err().map(|error| error.kind());
     assert_eq!(refused, Some(ErrorKind::ConnectionRefused), "a third connection that the task cannot tell apart");
-    let both_go_on = |long: &mut Long, beside: &mut Long| {
+    let both_go_on = |long: &mut LongConnection, beside: &mut LongConnection| {
         for long in [long, beside] {
             assert_eq!((long.name.clone(), long.ask().unwrap().name), ("leaves".to_owned(), "leaves".to_owned()));
         }
@@ -241,7 +246,7 @@ fn a_port_of_a_client_that_dials_several_nodes_is_never_mixed_up() {
     state.tasks[1].draining = true;
     cluster.apply(state.clone()).unwrap();
     // At the other task the port is free. What is remembered there is not of the others.
-    assert_eq!(Long::open_beside(&long, &client, third, PORT).unwrap().name, "stays");
+    assert_eq!(LongConnection::open_beside(&long, &client, third, PORT).unwrap().name, "stays");
     both_go_on(&mut long, &mut beside);
     state.tasks.pop();
     cluster.apply(state).unwrap();

@@ -7,7 +7,7 @@ use harness::clients::{Ping, ask, datagrams, iperf3};
 use harness::meshd::{Cluster, Meshd, State, TaskSpec, VNI};
 use harness::{Host, Netns, Plan, Transport, servers};
 
-use super::long::{PORT, SERVICES};
+use super::mtu::{PORT, SERVICES};
 use super::{addresses, assert_pings};
 
 /// Lines of `ip`, with semicolons between them.

@@ -6,7 +6,7 @@ use harness::clients::{Ping, iperf3};
 use harness::meshd::{State, TaskSpec};
 use harness::{Plan, servers};
 
-use super::long::{PORT, SERVICES};
+use super::mtu::{PORT, SERVICES};
 use super::{addresses, assert_no_drops, assert_pings, cluster};
 
 /// Native XDP takes frames that are longer than a page, at both ends of a tunnel and without one.

@@ -1,24 +1,24 @@
 //! The packet path as tasks, clients and hosts see it: a meshd on every node.
 
+mod applications;
 mod balancing;
+mod clients;
 mod clsact;
-mod dial;
+mod connectivity;
 mod drain;
 mod encrypted;
-mod first_light;
 mod hosts;
 mod interop;
 mod jumbo;
-mod long;
-mod mended;
-mod programs;
+mod masquerade;
+mod mtu;
+mod observability;
 mod published;
+mod regressions;
 mod remove;
 mod restart;
-mod seeing;
 mod uplink;
 mod vip;
-mod way_out;
 
 use std::net::IpAddr;
 

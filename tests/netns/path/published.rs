@@ -7,7 +7,7 @@ use harness::meshd::{Cluster, State, TaskSpec};
 use harness::process::Proc;
 use harness::{Capture, Plan, Transport, describe, servers};
 
-use super::dial::{Long, assert_reaches_all, assert_tcp_refused, assert_udp_refused, failed_requests};
+use super::clients::{LongConnection, assert_reaches_all, assert_tcp_refused, assert_udp_refused, failed_requests};
 use super::{addresses, assert_no_drops, cluster, drops};
 
 /// What two services of two tasks each, and one of none, are published as.
@@ -100,7 +100,7 @@ fn every_node_answers_for_every_task_and_the_task_sees_the_client() {
 
 /// One packet tells the return path: which cable the reply of the second node's task leaves by.
 #[track_caller]
-fn check_way_back(cluster: &Cluster, port: u16, names: [&str; 2], direct: bool) {
+fn check_return_path(cluster: &Cluster, port: u16, names: [&str; 2], direct: bool) {
     let client = &cluster.bed.clients[0];
     let [_, second, third] = &cluster.bed.nodes[..] else { panic!("three nodes") };
     for (own, address) in addresses(client).into_iter().zip(addresses(third)) {
@@ -121,8 +121,8 @@ fn check_way_back(cluster: &Cluster, port: u16, names: [&str; 2], direct: bool) 
 fn a_reply_takes_the_way_that_the_service_says() {
     let cluster = cluster(&plan(), state(), &[]);
     let _servers = serve(&cluster);
-    check_way_back(&cluster, TUNNEL, ["tunnel1", "tunnel2"], false);
-    check_way_back(&cluster, DIRECT, ["direct1", "direct2"], true);
+    check_return_path(&cluster, TUNNEL, ["tunnel1", "tunnel2"], false);
+    check_return_path(&cluster, DIRECT, ["direct1", "direct2"], true);
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn a_node_keeps_the_connections_that_it_has_from_ports_that_are_published_later(
     let mut long = Vec::new();
     for node in &cluster.bed.nodes {
         for to in addresses(&outside) {
-            long.extend(own.map(|own| Long::open_from(own, &node.ns, to, 7000)));
+            long.extend(own.map(|own| LongConnection::open_from(own, &node.ns, to, 7000)));
         }
     }
     cluster.apply(published).unwrap();

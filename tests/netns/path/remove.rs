@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{addresses, assert_no_drops, assert_pings, cluster};
 
 /// Time for the kernel to free what nobody holds any more.
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn two_tasks() -> State {
     State { tasks: vec![TaskSpec::new("one", 0, 2), TaskSpec::new("two", 1, 3)], ..State::default() }
@@ -72,7 +72,7 @@ fn check_remove(arguments: &[&str], links: usize) {
     assert_eq!((output.stdout.as_str(), output.stderr.as_str()), ("", ""));
     assert!(!cluster.meshd[0].pins.exists(), "{:?}", files_below(&cluster.meshd[0].pins));
     assert_eq!(loopback(&host), "0\n0\n");
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     // The kernel lets go of a link some moments after its last pin.
     while !hooks(&host, &["eth0", "v-one"]).is_empty() {
         assert!(Instant::now() < deadline, "{}", hooks(&host, &["eth0", "v-one"]));

@@ -7,7 +7,7 @@ use harness::clients::{Ping, Pinged, ping};
 use harness::meshd::{Cluster, Meshd, State, TaskSpec, put_task};
 use harness::{Netns, Plan, servers};
 
-use super::dial::Long;
+use super::clients::LongConnection;
 use super::{addresses, assert_no_drops, assert_pings, cluster, drops};
 
 /// Echo requests of one ping of the flood.
@@ -143,7 +143,8 @@ fn connections_and_counts_outlive_another_version() {
     let serve = |name: &str| servers::whoami(&cluster.task(name).unwrap().ns, name, 7000).unwrap();
     let _servers = [serve("one"), serve("two")];
     let (client, entries) = (cluster.bed.clients[0].ns.clone(), cluster.bed.nodes.iter().flat_map(addresses));
-    let mut long: Vec<_> = entries.flat_map(|entry| [entry; 4]).map(|entry| Long::open(&client, entry, PORT)).collect();
+    let mut long: Vec<_> =
+        entries.flat_map(|entry| [entry; 4]).map(|entry| LongConnection::open(&client, entry, PORT)).collect();
     let packets = |meshd: &Meshd| -> u64 {
         meshd.dump("TALLIES").unwrap().iter().filter_map(|row| row["packets"].as_u64()).sum()
     };

@@ -7,7 +7,7 @@ use harness::meshd::{Cluster, State, TaskSpec};
 use harness::process::Proc;
 use harness::{Netns, Plan, Transport, servers};
 
-use super::dial::{assert_reaches_all, assert_tcp_refused, assert_udp_refused};
+use super::clients::{assert_reaches_all, assert_tcp_refused, assert_udp_refused};
 use super::{assert_no_drops, assert_pings, cluster, drops};
 
 const WEB: &str = "[[services]]\nname = \"web\"\nnetwork = \"net\"\nvips = [\"10.0.9.100\", \"fd00:9::100\"]\n";

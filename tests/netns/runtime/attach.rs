@@ -5,11 +5,11 @@ use futures_util::future::join;
 use mesh_daemon::runtime::{Attached, Container, ContainerId, Size, Stream};
 use tokio::io::AsyncWriteExt as _;
 
-use super::bed::{container, is_running, text, words};
+use super::testbed::{container, is_running, text, words};
 use super::{Behaviour, Testbed, run_all};
 
 const ALL: &[Behaviour] = &[
-    ("who attaches before the start has the first byte and the last", |bed| Box::pin(all_is_told(bed))),
+    ("who attaches before the start has the first byte and the last", |bed| Box::pin(all_output_arrives(bed))),
     ("what is typed reaches the container, and its end if it is the container's", |bed| Box::pin(typed(bed))),
     ("the next client types on where the container's input does not end", |bed| Box::pin(typed_by_two(bed))),
     ("a prompt is seen at once, and a terminal has the size it is given", |bed| Box::pin(on_a_terminal(bed))),
@@ -72,27 +72,27 @@ async fn type_to(client: &mut Attached, line: &str) {
 async fn until(client: &mut Attached, end: &str) -> String {
     let mut seen = String::new();
     while !seen.ends_with(end) {
-        let piece = client.output.next().await.unwrap_or_else(|| panic!("it ends with {seen:?}, not with {end:?}"));
-        seen.push_str(std::str::from_utf8(&piece.unwrap().bytes).unwrap());
+        let chunk = client.output.next().await.unwrap_or_else(|| panic!("it ends with {seen:?}, not with {end:?}"));
+        seen.push_str(std::str::from_utf8(&chunk.unwrap().bytes).unwrap());
     }
     seen
 }
 
 /// Reads to the end.
 async fn rest(client: Attached) -> String {
-    let pieces: Vec<_> = client.output.map(|piece| piece.unwrap().bytes).collect().await;
+    let pieces: Vec<_> = client.output.map(|chunk| chunk.unwrap().bytes).collect().await;
     String::from_utf8(pieces.concat()).unwrap()
 }
 
-async fn all_is_told(bed: &Testbed) {
+async fn all_output_arrives(bed: &Testbed) {
     let (id, client) = attached(bed, &container("printf first; printf error >&2; printf last")).await;
     bed.runtime.start(&id).await.unwrap();
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let mut output = client.output;
-    while let Some(piece) = output.next().await {
-        let piece = piece.unwrap();
-        let to = if piece.stream == Stream::Stdout { &mut out } else { &mut err };
-        to.extend_from_slice(&piece.bytes);
+    while let Some(chunk) = output.next().await {
+        let chunk = chunk.unwrap();
+        let to = if chunk.stream == Stream::Stdout { &mut out } else { &mut err };
+        to.extend_from_slice(&chunk.bytes);
     }
     assert_eq!((out.as_slice(), err.as_slice()), (&b"firstlast"[..], &b"error"[..]));
     assert_eq!(bed.written(&id).await, ("firstlast".to_owned(), "error".to_owned()));

@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-use super::bed::{LIMIT, Testbed, container, is_running, options, shell, threads};
+use super::testbed::{Testbed, WAIT_TIMEOUT, container, is_running, options, shell, threads};
 use super::{lifecycle, process, run_all};
 
 /// An engine of our own, which ends with this value.
@@ -32,7 +32,7 @@ impl Engine {
         command.args(["--bridge=none", "--iptables=false", "--ip6tables=false", "--ip-masq=false"]);
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         let mut engine = Self { dockerd: command.spawn().expect("docker.io is installed"), socket };
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !engine.answers() {
             let ended = engine.dockerd.try_wait().unwrap();
             let said = || std::fs::read_to_string(path("dockerd.log")).unwrap_or_default();
@@ -58,7 +58,7 @@ impl Engine {
 impl Drop for Engine {
     fn drop(&mut self) {
         let _ = kill(Pid::from_raw(self.dockerd.id().cast_signed()), Signal::SIGTERM);
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while Instant::now() < deadline {
             if !matches!(self.dockerd.try_wait(), Ok(None)) {
                 return;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use mesh_daemon::runtime::fake::{FakeRuntime, Script};
 
-use super::bed::{Testbed, threads};
+use super::testbed::{Testbed, threads};
 use super::{lifecycle, run_all};
 
 #[test]

@@ -13,7 +13,7 @@ use serde_json::json;
 use tar::EntryType;
 use tempfile::TempDir;
 
-use super::bed::{SHELL, Testbed, container, shell, text, threads};
+use super::testbed::{SHELL, Testbed, container, shell, text, threads};
 use crate::registry::{Fault, Faulty, Registry};
 
 /// An entry of a layer: kind, name, content or target.

@@ -6,7 +6,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use mesh_daemon::runtime::{Exit, Health, LogQuery, State};
 
-use super::bed::{container, is_running, words};
+use super::testbed::{container, is_running, words};
 use super::{Behaviour, Testbed};
 
 pub(super) const ALL: &[Behaviour] = &[
@@ -111,10 +111,10 @@ async fn an_end_of_its_own(bed: &Testbed) {
 /// A behaviour of runtimes that run real programs.
 pub(super) const CHECKED: &[Behaviour] = &[
     ("health follows the check: starting, healthy, unhealthy", |bed| Box::pin(health_follows(bed))),
-    ("who follows output while a container is started hears all", |bed| Box::pin(starts_are_heard(bed))),
+    ("who follows output while a container is started hears all", |bed| Box::pin(starts_are_reported(bed))),
 ];
 
-async fn starts_are_heard(bed: &Testbed) {
+async fn starts_are_reported(bed: &Testbed) {
     let id = bed.runtime.prepare(&container("echo spoken")).await.unwrap();
     let follow = |number: u64| {
         let id = &id;

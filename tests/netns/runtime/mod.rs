@@ -1,15 +1,15 @@
 //! Runtimes: one suite of behaviours, and who must behave so. What only one of them can show is beside it.
 
 mod attach;
-mod bed;
 mod docker;
 mod fake;
 mod images;
 mod lifecycle;
 mod oci;
 mod process;
+mod testbed;
 
-use bed::Testbed;
+use testbed::Testbed;
 
 /// What a behaviour is: a sentence, and the code that holds it true.
 type Behaviour = (&'static str, for<'a> fn(&'a Testbed) -> std::pin::Pin<Box<dyn Future<Output = ()> + 'a>>);

@@ -12,7 +12,7 @@ use mesh_daemon::runtime::{Runtime as _, State, Status};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::bed::{Testbed, container, directory, is_running, options};
+use super::testbed::{Testbed, container, directory, is_running, options};
 use super::{lifecycle, process, run_all};
 
 #[test]

@@ -6,7 +6,7 @@ use mesh_daemon::model::payload::Payload;
 use mesh_daemon::runtime::{Exec, ExecSession, FileContent, LogQuery, Size, Stream};
 use tokio::io::AsyncWriteExt as _;
 
-use super::bed::{container, text, words};
+use super::testbed::{container, text, words};
 use super::{Behaviour, Testbed};
 
 pub(super) const ALL: &[Behaviour] = &[
@@ -198,10 +198,10 @@ async fn exec_runs(bed: &Testbed) {
     input.shutdown().await.unwrap();
     drop(input);
     let (mut out, mut err) = (Vec::new(), Vec::new());
-    while let Some(piece) = session.output.next().await {
-        let piece = piece.unwrap();
-        let to = if piece.stream == Stream::Stdout { &mut out } else { &mut err };
-        to.extend_from_slice(&piece.bytes);
+    while let Some(chunk) = session.output.next().await {
+        let chunk = chunk.unwrap();
+        let to = if chunk.stream == Stream::Stdout { &mut out } else { &mut err };
+        to.extend_from_slice(&chunk.bytes);
     }
     assert_eq!(String::from_utf8(out).unwrap(), "1000\n/etc\n2\ntyped\n");
     assert_eq!((String::from_utf8(err).unwrap().as_str(), session.exit.await.unwrap()), ("end\n", 0));
@@ -228,8 +228,8 @@ async fn exec_on_a_terminal(bed: &Testbed) {
     let mut input = input.unwrap();
     let read = async {
         let mut seen = String::new();
-        while let Some(piece) = output.next().await {
-            seen.push_str(&String::from_utf8_lossy(&piece.unwrap().bytes));
+        while let Some(chunk) = output.next().await {
+            seen.push_str(&String::from_utf8_lossy(&chunk.unwrap().bytes));
             if seen.ends_with("33 77\r\n") && !seen.contains("typed") {
                 resize.send(Size { rows: 44, columns: 88 }).await.unwrap();
                 input.write_all(b"typed\n").await.unwrap();

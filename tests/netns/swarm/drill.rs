@@ -2,12 +2,12 @@
 
 use std::process::Command;
 
-use super::{CLUSTERS, Turn, turn};
+use super::{CLUSTERS, ClusterPermit, turn};
 
 #[test]
 fn a_minute_of_the_drill_leaves_the_swarm_whole() {
     // Its requests may fail for no reason but its own steps, so there is no other cluster beside.
-    let _turns: [Turn; CLUSTERS] = std::array::from_fn(|_| turn());
+    let _turns: [ClusterPermit; CLUSTERS] = std::array::from_fn(|_| turn());
     let drill = Command::new(env!("CARGO_BIN_EXE_drill")).args(["1", "60"]).output().unwrap();
     let [said, error] = [drill.stdout, drill.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
     assert!(drill.status.success(), "{said}{error}");

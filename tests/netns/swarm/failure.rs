@@ -18,7 +18,7 @@ const PORT: u16 = 8080;
 /// The worker of four nodes.
 const WORKER: usize = 3;
 /// Longer than a session that broke is waited for, and than any time of membership.
-const AWHILE: Duration = Duration::from_secs(4);
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(4);
 /// Times are of an idle machine, which the one of tests is not.
 const BUSY: u32 = 3;
 
@@ -82,11 +82,11 @@ fn stop_and_start(nodes: &mut Nodes) {
     assert!(said.status.success(), "{said}");
     let asks = netns::enter(&task, || UdpSocket::bind("127.0.0.1:0")).unwrap().unwrap();
     asks.send_to(QUESTION, dns::ADDRESS).unwrap();
-    std::thread::sleep(AWHILE);
+    std::thread::sleep(OBSERVATION_PERIOD);
     assert_ne!(state(nodes, 0, WORKER), "down", "it was stopped and will be back");
     nodes.nodes[WORKER].start().unwrap();
     let mut answer = [0; 512];
-    asks.set_read_timeout(Some(AWHILE)).unwrap();
+    asks.set_read_timeout(Some(OBSERVATION_PERIOD)).unwrap();
     asks.recv(&mut answer).unwrap();
     assert_eq!((&answer[..2], answer[3] & 0xf, &answer[6..8]), (&QUESTION[..2], 0, &[0, 1][..]), "the VIP");
 }
@@ -127,7 +127,7 @@ fn daemons_end_crash_and_hang_and_nobody_notices() {
     let load = Load::start(&nodes.bed.clients[0].ns, &addresses(&nodes), PORT, 2).unwrap();
 
     nodes.nodes[WORKER].kill().unwrap();
-    std::thread::sleep(AWHILE);
+    std::thread::sleep(OBSERVATION_PERIOD);
     assert_ne!(state(&nodes, 0, WORKER), "down", "it crashed and will be back");
     nodes.nodes[WORKER].start().unwrap();
     agree(&nodes, 0);
@@ -141,7 +141,7 @@ fn daemons_end_crash_and_hang_and_nobody_notices() {
     let other = other_than(leader);
     println!("a change is taken {:?} after the leader was killed", until_writes(&nodes, other));
     nodes.until("another is said to lead", |nodes| Ok(nodes.leader(other)? != leader)).unwrap();
-    std::thread::sleep(AWHILE);
+    std::thread::sleep(OBSERVATION_PERIOD);
     assert_ne!(state(&nodes, other, leader), "down");
     let socket = nodes.nodes[leader].socket();
     let first = std::thread::spawn(move || {
@@ -170,7 +170,7 @@ fn daemons_end_crash_and_hang_and_nobody_notices() {
         let other = other_than(stopped);
         until_writes(&nodes, other);
         // Three heartbeat periods after another leads, who has not come is given up.
-        std::thread::sleep(AWHILE);
+        std::thread::sleep(OBSERVATION_PERIOD);
         assert_ne!(state(&nodes, other, stopped), "down", "it hangs");
         nodes.nodes[stopped].signal(Signal::SIGCONT).unwrap();
         until_writes(&nodes, other);

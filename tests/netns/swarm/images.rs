@@ -30,7 +30,7 @@ fn pinned(nodes: &Nodes, service: &str) -> String {
 
 /// Waits until `service ps` gives this reason.
 #[track_caller]
-fn until_said(nodes: &Nodes, service: &str, reason: &str) {
+fn until_reported(nodes: &Nodes, service: &str, reason: &str) {
     nodes
         .until("the reason is told", |nodes| {
             let errors = nodes.docker(0, &["service", "ps", service, "--no-trunc", "--format", "{{.Error}}"])?;
@@ -57,7 +57,7 @@ fn an_image_is_pinned_and_every_node_fetches_it_as_its_user() {
     let refused = nodes.docker(0, &[&fixed[..], &["--name", "denied", &name]].concat()).unwrap();
     assert!(!refused.is_empty());
     assert_eq!(pinned(&nodes, "denied"), name);
-    until_said(&nodes, "denied", "refuses access");
+    until_reported(&nodes, "denied", "refuses access");
     nodes.docker(0, &["service", "rm", "denied"]).unwrap();
 
     let refused = nodes.nodes[0].refused(&["login", "-u", USER.0, "-p", "wrong", &registry.address]).unwrap();
@@ -78,7 +78,7 @@ fn an_image_is_pinned_and_every_node_fetches_it_as_its_user() {
     }
     let none = format!("{}/team/none:1", registry.address);
     nodes.docker(0, &["service", "create", "-d", "-q", "--with-registry-auth", "--name", "none", &none]).unwrap();
-    until_said(&nodes, "none", &format!("registry {} has no image \"{none}\"", registry.address));
+    until_reported(&nodes, "none", &format!("registry {} has no image \"{none}\"", registry.address));
     nodes.docker(0, &["service", "rm", "none"]).unwrap();
     // It stays with the service: a change that says nothing of it keeps it.
     push(&registry, &folder, "team/whoami:2");
@@ -102,7 +102,7 @@ fn an_image_is_pinned_and_every_node_fetches_it_as_its_user() {
 }
 
 #[test]
-fn a_pull_that_breaks_off_is_told_and_tried_again_and_outlives_its_daemon() {
+fn a_pull_that_breaks_off_is_reported_and_tried_again_and_outlives_its_daemon() {
     let _turn = turn();
     let bed = Testbed::new(&plan(1)).unwrap_or_else(|error| panic!("{error:#}"));
     let (layout, image) = (bed.folder("layout").unwrap().join("image"), image_with("whoami:2", &["more"]).unwrap());
@@ -113,7 +113,7 @@ fn a_pull_that_breaks_off_is_told_and_tried_again_and_outlives_its_daemon() {
     let (name, publish) = (format!("{}/whoami:2", registry.address), format!("{PORT}:{TARGET}"));
     let fixed = ["service", "create", "-d", "-q", "--no-resolve-image", "--name", "web", "--restart-delay", "100ms"];
     nodes.docker(0, &[&fixed[..], &["--hostname", "web", "-p", &publish, &name]].concat()).unwrap();
-    until_said(&nodes, "web", &format!("pull \"{name}\" from registry {}: ", registry.address));
+    until_reported(&nodes, "web", &format!("pull \"{name}\" from registry {}: ", registry.address));
 
     // The next task is in the middle of a layer when its daemon dies.
     registry.fail(Fault::Hangs);

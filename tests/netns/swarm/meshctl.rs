@@ -132,8 +132,8 @@ fn check_metrics(nodes: &Nodes) {
         assert_eq!(value(text, r#"mesh_containers{state="running"}"#), 1);
         assert!(value(text, r#"mesh_map_entries{map="FLOWS"}"#) > 0, "{text}");
     }
-    let dialled = |text: &str| value(text, r#"mesh_service_packets_total{service="my_web"}"#);
-    assert!(dialled(&first) > dialled(&second), "{first}{second}");
+    let target_addr = |text: &str| value(text, r#"mesh_service_packets_total{service="my_web"}"#);
+    assert!(target_addr(&first) > target_addr(&second), "{first}{second}");
     assert_eq!(value(&first, r#"mesh_service_tasks_running{service="my_web"}"#), 2);
     assert!(!second.contains("mesh_manager_leads"), "{second}");
 }

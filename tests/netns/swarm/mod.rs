@@ -1,29 +1,29 @@
 //! The cluster as its user sees it: real nodes, the real docker CLI, real containers, a client outside.
 
-mod cards;
 mod disk;
+mod docker_runtime;
 mod doctor;
 mod drill;
+mod egress;
 mod encrypted;
-mod engine;
 mod failure;
+mod fault_injection;
 mod hosts;
 mod images;
+mod listen_addr;
 mod membership;
 mod meshctl;
-mod mishaps;
-mod payloads;
-mod place;
+mod multihoming;
 mod problems;
 mod reboot;
 mod recovery;
+mod secrets_configs;
 mod service;
 mod standalone;
 mod trust;
 mod update;
 mod upgrade;
 mod vpn;
-mod way_out;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -41,7 +41,7 @@ const IMAGE: &str = "whoami:1";
 /// Where its program listens.
 const TARGET: u16 = 7000;
 /// Tables that follow a change of the store are equal within this time on a busy machine.
-const AGREE: Duration = Duration::from_secs(60);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Requests among which every one of a few tasks is met.
 const ENOUGH: usize = 200;
 
@@ -51,16 +51,16 @@ static TAKEN: Mutex<usize> = Mutex::new(0);
 static FREED: Condvar = Condvar::new();
 
 /// One of [`CLUSTERS`], until it is dropped.
-struct Turn;
+struct ClusterPermit;
 
-fn turn() -> Turn {
+fn turn() -> ClusterPermit {
     let taken = TAKEN.lock().unwrap_or_else(PoisonError::into_inner);
     let mut taken = FREED.wait_while(taken, |taken| *taken == CLUSTERS).unwrap_or_else(PoisonError::into_inner);
     *taken += 1;
-    Turn
+    ClusterPermit
 }
 
-impl Drop for Turn {
+impl Drop for ClusterPermit {
     fn drop(&mut self) {
         *TAKEN.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
         FREED.notify_one();
@@ -218,7 +218,7 @@ fn identities(nodes: &Nodes, at: usize, service: &str) -> (Vec<String>, Vec<i32>
 /// All nodes that run agree soon with each other and with the managers; how long that took.
 #[track_caller]
 fn agree(nodes: &Nodes, at: usize) -> Duration {
-    nodes.agree(at, AGREE).unwrap_or_else(|error| panic!("{error:#}"))
+    nodes.agree(at, CONVERGE_TIMEOUT).unwrap_or_else(|error| panic!("{error:#}"))
 }
 
 /// What [`names`] are made of: `docker service create` with this has the image name itself after its slot.

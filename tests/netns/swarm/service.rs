@@ -14,7 +14,7 @@ const PORT: u16 = 8080;
 #[test]
 fn a_stack_lives_on_the_embedded_runtime() {
     let _turn = turn();
-    check_life(&swarm(3, 1));
+    check_lifecycle(&swarm(3, 1));
 }
 
 /// Its published port answers by another network, or by the one that is there for ports.
@@ -47,7 +47,7 @@ fn a_service_in_an_internal_network_is_reached_from_outside() {
 
 /// A server that leaves it to its kernel from which address it answers, in a network of each kind.
 #[test]
-fn datagrams_are_answered_from_the_address_that_was_dialled_whatever_networks_there_are() {
+fn datagrams_are_answered_from_the_original_destination_whatever_networks_there_are() {
     let _turn = turn();
     let nodes = swarm(2, 1);
     nodes.docker(0, &["network", "create", "-d", "overlay", "four"]).unwrap();
@@ -66,7 +66,7 @@ fn datagrams_are_answered_from_the_address_that_was_dialled_whatever_networks_th
 
 /// Deployed, talked with, scaled, mended, moved and replaced under requests, removed; the first node leads.
 #[track_caller]
-pub(super) fn check_life(nodes: &Nodes) {
+pub(super) fn check_lifecycle(nodes: &Nodes) {
     deploy(nodes);
     until_served(nodes, 2);
     check_talk(nodes);
@@ -77,7 +77,7 @@ pub(super) fn check_life(nodes: &Nodes) {
     // Not detached: the command waits for tasks that are as the service wants them.
     nodes.docker(0, &["service", "update", "-q", "--constraint-add", "node.platform.os==linux", "my_web"]).unwrap();
     assert_eq!(tasks(nodes), before, "they may stay where they are");
-    check_mending(nodes);
+    check_self_healing(nodes);
 
     let entries: Vec<_> = nodes.nodes.iter().map(|node| node.host.ip4).collect();
     let load = Load::start(&nodes.bed.clients[0].ns, &entries, PORT, 1).unwrap();
@@ -154,7 +154,7 @@ fn check_talk(nodes: &Nodes) {
 
 /// A container whose process is killed is replaced, and why is told.
 #[track_caller]
-fn check_mending(nodes: &Nodes) {
+fn check_self_healing(nodes: &Nodes) {
     let container = |at: usize| {
         let ids = nodes.docker(at, &["ps", "-q", "--filter", "name=my_web"]).unwrap();
         ids.lines().next().map(|id| (at, id.to_owned()))

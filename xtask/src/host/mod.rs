@@ -1,4 +1,4 @@
-//! cargo for the crates that run on the host. All chores that test them ask for the same crates by the same compiler, so
+//! cargo for the crates that run on the host. All commands that test them ask for the same crates by the same compiler, so
 //! that nothing is compiled twice: clippy lints and rustdoc reads what is compiled, in passing (rustc.sh).
 
 use crate::{command, workspace};
@@ -30,8 +30,8 @@ pub(crate) fn build_without_warnings(targets: &[&str]) -> Result<()> {
     let output = child.stdout.take().context("cargo has no output")?;
     let mut warnings = 0;
     for line in BufReader::new(output).lines() {
-        if let Some(said) = diagnostic(&line.context("read what cargo says")?) {
-            eprint!("{said}");
+        if let Some(printed) = diagnostic(&line.context("read what cargo says")?) {
+            eprint!("{printed}");
             warnings += 1;
         }
     }

@@ -74,8 +74,8 @@ impl CargoTool {
     /// Is exactly this version there?
     pub(super) fn is_installed(&self) -> bool {
         // cargo-deny prints its version only as a subcommand or by itself; both take --version.
-        let said = command::read(command::program(self.name).arg("--version"));
-        said.is_ok_and(|said| names_version(&said, self.version))
+        let printed = command::read(command::program(self.name).arg("--version"));
+        printed.is_ok_and(|printed| names_version(&printed, self.version))
     }
 
     pub(super) fn install(&self) -> Result<()> {
@@ -111,8 +111,8 @@ impl CargoTool {
 }
 
 /// Is this version one of the words a program prints of itself?
-fn names_version(said: &str, version: &str) -> bool {
-    said.split_whitespace().any(|word| word == version)
+fn names_version(printed: &str, version: &str) -> bool {
+    printed.split_whitespace().any(|word| word == version)
 }
 
 #[cfg(test)]

@@ -52,7 +52,7 @@ const COMPONENTS: &[(&str, &str, Purpose)] = &[
 impl Setup {
     pub(crate) fn run(self) -> Result<()> {
         let toolchain = workspace::toolchain()?;
-        let missing = Missing::look(&toolchain, self.purpose)?;
+        let missing = Missing::detect(&toolchain, self.purpose)?;
         if missing.nothing() {
             println!("setup: all there");
             return Ok(());
@@ -62,7 +62,7 @@ impl Setup {
             bail!("something is missing; `cargo xtask setup` installs it");
         }
         missing.install(&toolchain)?;
-        let mut still = Missing::look(&toolchain, self.purpose)?;
+        let mut still = Missing::detect(&toolchain, self.purpose)?;
         still.environments.retain(|environment| environment.must);
         if !still.nothing() {
             still.announce(&toolchain);
@@ -73,13 +73,13 @@ impl Setup {
     }
 }
 
-/// Installs what is missing for a purpose; other chores call it first.
+/// Installs what is missing for a purpose; other commands call it first.
 pub(crate) fn ensure(purpose: Purpose) -> Result<()> {
     Setup { purpose, check: false }.run()
 }
 
 impl Missing {
-    fn look(toolchain: &str, purpose: Purpose) -> Result<Self> {
+    fn detect(toolchain: &str, purpose: Purpose) -> Result<Self> {
         let sysroot = command::read(command::program("rustc").args(["--print", "sysroot"])).with_context(|| {
             format!("the pinned toolchain {toolchain} does not run: `rustup toolchain install` adds it")
         })?;

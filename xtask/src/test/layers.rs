@@ -24,11 +24,11 @@ pub(super) enum Layer {
 }
 
 /// Tests of other layers that tell kernels apart, by target.
-type Telling = (&'static str, &'static [&'static str]);
+type SmokeTests = (&'static str, &'static [&'static str]);
 
 /// All programs accepted, each helper that moves bytes or tells of them used. All packets would take ten minutes under each
 /// kernel.
-const TELLING: Telling = (
+const SMOKE_TESTS: SmokeTests = (
     "datapath",
     &[
         "every_program_is_far_from",
@@ -38,7 +38,7 @@ const TELLING: Telling = (
         "a_frame_is_captured_as",
         "inner_tcp_is_left_to_be_coalesced",
         "a_vip_leads_to_a_task_of_another_node",
-        "a_nodes_own_process_dials",
+        "a_nodes_own_process_connects",
         "a_task_leaves_with_the_nodes",
         "a_socket_has_one_outside_port",
     ],
@@ -46,7 +46,7 @@ const TELLING: Telling = (
 
 /// What takes minutes there: daemons that attach the programs, and what needs ESP or control groups of version 2 alone, which
 /// this machine's kernel may lack.
-const LONG: Telling = (
+const LONG: SmokeTests = (
     "netns",
     &[
         "a_reply_takes_the_way_that_the_service_says",
@@ -122,7 +122,7 @@ impl Layer {
             Self::Kernels => {
                 // What the user names is looked for in each target once.
                 let all = long || !passed.is_empty();
-                let telling = [&[TELLING][..], if all { &[LONG] } else { &[] }].concat();
+                let telling = [&[SMOKE_TESTS][..], if all { &[LONG] } else { &[] }].concat();
                 // The oldest asks most of the programs, and this machine's own is a newer one.
                 let kernels = if all { KERNELS } else { &KERNELS[..1] };
                 return kernels.iter().flat_map(|(kernel, _)| under(kernel, &telling, passed)).collect();
@@ -166,10 +166,10 @@ fn documented(passed: &[String]) -> Command {
 }
 
 /// The telling tests under another kernel, or those that the user names.
-fn under(kernel: &str, telling: &[Telling], passed: &[String]) -> Vec<Command> {
+fn under(kernel: &str, telling: &[SmokeTests], passed: &[String]) -> Vec<Command> {
     let xtask = workspace::target().join("debug/xtask");
     let xtask = xtask.to_string_lossy().into_owned();
-    let command = |(target, telling): &Telling| {
+    let command = |(target, telling): &SmokeTests| {
         let (runner, what) = ([NICE, &xtask, "kernel", kernel], ["--test", target]);
         let mut cargo = if passed.is_empty() { test(&runner, &what, telling) } else { test(&runner, &what, passed) };
         // Those are ignored that this machine's kernel need not be able to run.
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn every_telling_test_exists() {
-        for (target, names) in [TELLING, LONG] {
+        for (target, names) in [SMOKE_TESTS, LONG] {
             for name in names.iter().filter(|name| ![ENCRYPTED, MODULES].contains(name)) {
                 let folder = format!("tests/{target}");
                 command::read(command::program("grep").args(["-r", &format!("fn {name}"), &folder])).unwrap();

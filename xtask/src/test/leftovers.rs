@@ -17,36 +17,36 @@ use std::time::{Duration, Instant};
 
 /// How long the kernel gets to free what tests let go of: namespaces, links and programs die
 /// after the system call that drops them has returned.
-const GRACE: Duration = Duration::from_secs(15);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// One thing on the machine, as a line for people: `namespace a`, `bpf program 12 xdp underlay`.
-type Things = BTreeSet<String>;
+type Resources = BTreeSet<String>;
 
 /// What was there at one moment.
 #[derive(Debug)]
-pub(super) struct Snapshot(Things);
+pub(super) struct Snapshot(Resources);
 
 impl Snapshot {
     pub(super) fn take() -> Result<Self> {
-        let mut things = Things::new();
-        things.extend(entries("namespace", Path::new("/run/netns")));
-        things.extend(entries("link", Path::new("/sys/class/net")));
-        things.extend(mounts(&fs::read_to_string("/proc/self/mountinfo").context("read the mounts")?));
-        pins(Path::new("/sys/fs/bpf"), &mut things);
+        let mut resources = Resources::new();
+        resources.extend(entries("namespace", Path::new("/run/netns")));
+        resources.extend(entries("link", Path::new("/sys/class/net")));
+        resources.extend(mounts(&fs::read_to_string("/proc/self/mountinfo").context("read the mounts")?));
+        pins(Path::new("/sys/fs/bpf"), &mut resources);
         for kind in ["prog", "map", "link"] {
             let listed = listed(kind)?;
-            things.extend(bpf_objects(kind, &listed).with_context(|| format!("what bpftool says of each {kind}"))?);
+            resources.extend(bpf_objects(kind, &listed).with_context(|| format!("what bpftool says of each {kind}"))?);
         }
         let tables = command::read(command::program("nft").args(["list", "tables"]))?;
-        things.extend(tables.lines().map(|line| format!("nftables {}", line.trim())));
-        things.extend(children().into_iter().map(|(pid, name)| format!("process {pid} {name}")));
-        Ok(Self(things))
+        resources.extend(tables.lines().map(|line| format!("nftables {}", line.trim())));
+        resources.extend(children().into_iter().map(|(pid, name)| format!("process {pid} {name}")));
+        Ok(Self(resources))
     }
 
     /// What is there now and was not then, and what is gone that tests had no right to; empty if
     /// all is as it was. Waits a little for the kernel, then ends the processes left behind.
     pub(super) fn differences(&self) -> Result<Vec<String>> {
-        let deadline = Instant::now() + GRACE;
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
         loop {
             let found = differences(&self.0, &Self::take()?.0);
             if found.is_empty() || Instant::now() > deadline {
@@ -70,7 +70,7 @@ fn listed(kind: &str) -> Result<String> {
     list()
 }
 
-fn differences(before: &Things, after: &Things) -> Vec<String> {
+fn differences(before: &Resources, after: &Resources) -> Vec<String> {
     let left: Vec<&String> = after.difference(before).collect();
     // A pinned folder stands for what is in it.
     let inside = |thing: &str| left.iter().any(|outer| thing.starts_with(&format!("{outer}/")));
@@ -91,24 +91,24 @@ fn end_processes_left_behind(found: &[String]) {
     }
 }
 
-fn entries(kind: &str, folder: &Path) -> Things {
+fn entries(kind: &str, folder: &Path) -> Resources {
     // A folder that does not exist holds nothing.
     let names = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
     names.map(|name| format!("{kind} {}", name.to_string_lossy())).collect()
 }
 
-fn pins(folder: &Path, things: &mut Things) {
+fn pins(folder: &Path, resources: &mut Resources) {
     for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-        things.insert(format!("pin {}", entry.path().display()));
+        resources.insert(format!("pin {}", entry.path().display()));
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            pins(&entry.path(), things);
+            pins(&entry.path(), resources);
         }
     }
 }
 
 /// The mounts that tests may make: BPF file systems and those inside `/tmp` or `/run`. Namespaces
 /// are mounts too, but are counted by name.
-fn mounts(mountinfo: &str) -> Things {
+fn mounts(mountinfo: &str) -> Resources {
     let parse = |line: &str| {
         let (left, right) = line.split_once(" - ")?;
         let point = left.split(' ').nth(4)?;
@@ -121,9 +121,9 @@ fn mounts(mountinfo: &str) -> Things {
 
 /// The objects in what `bpftool --json prog|map|link show` prints, less those that an init system
 /// makes for control groups at any time.
-fn bpf_objects(kind: &str, json: &str) -> Result<Things> {
+fn bpf_objects(kind: &str, json: &str) -> Result<Resources> {
     if json.trim().is_empty() {
-        return Ok(Things::new());
+        return Ok(Resources::new());
     }
     let list: Vec<Value> = serde_json::from_str(json)?;
     let text = |object: &Value, key: &str| object[key].as_str().unwrap_or("-").to_owned();
@@ -194,33 +194,33 @@ pub(super) fn become_reaper() -> Result<()> {
 mod tests {
     use super::*;
 
-    fn things(lines: &[&str]) -> Things {
+    fn resources(lines: &[&str]) -> Resources {
         lines.iter().map(|line| (*line).to_owned()).collect()
     }
 
     #[test]
     fn what_is_new_and_what_is_gone_is_named() {
-        let before = things(&["link eth0", "link lo", "bpf prog 3 xdp other"]);
-        let after = things(&["link lo", "namespace a", "bpf prog 9 xdp underlay"]);
+        let before = resources(&["link eth0", "link lo", "bpf prog 3 xdp other"]);
+        let after = resources(&["link lo", "namespace a", "bpf prog 9 xdp underlay"]);
         assert_eq!(differences(&before, &after), ["+ bpf prog 9 xdp underlay", "+ namespace a", "- link eth0"]);
         assert!(differences(&before, &before).is_empty());
     }
 
     #[test]
     fn a_pinned_folder_is_named_once() {
-        let after = things(&[
+        let after = resources(&[
             "pin /sys/fs/bpf/a",
             "pin /sys/fs/bpf/a/maps",
             "pin /sys/fs/bpf/a/maps/NODE",
             "pin /sys/fs/bpf/ab",
         ]);
-        assert_eq!(differences(&Things::new(), &after), ["+ pin /sys/fs/bpf/a", "+ pin /sys/fs/bpf/ab"]);
+        assert_eq!(differences(&Resources::new(), &after), ["+ pin /sys/fs/bpf/a", "+ pin /sys/fs/bpf/ab"]);
     }
 
     #[test]
     fn objects_of_control_groups_are_not_ours() {
         let json = r#"[{"id":2,"type":"cgroup_device","name":"sd_devices"},{"id":7,"type":"xdp","name":"underlay"}]"#;
-        assert_eq!(bpf_objects("prog", json).unwrap(), things(&["bpf prog 7 xdp underlay"]));
+        assert_eq!(bpf_objects("prog", json).unwrap(), resources(&["bpf prog 7 xdp underlay"]));
         assert!(bpf_objects("prog", "[]").unwrap().is_empty());
         assert!(bpf_objects("prog", "{").is_err());
     }
@@ -231,7 +231,7 @@ mod tests {
             31 1 0:27 / /sys/fs/bpf rw shared:3 - bpf bpf rw\n\
             40 1 0:4 net:[402] /run/netns/a rw - nsfs nsfs rw\n\
             41 1 0:44 / /tmp/mesh-1/bpf rw - bpf none rw\n";
-        assert_eq!(mounts(info), things(&["mount bpf on /sys/fs/bpf", "mount bpf on /tmp/mesh-1/bpf"]));
+        assert_eq!(mounts(info), resources(&["mount bpf on /sys/fs/bpf", "mount bpf on /tmp/mesh-1/bpf"]));
     }
 
     #[test]

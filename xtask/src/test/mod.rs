@@ -29,7 +29,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// A command of a layer that takes longer than this hangs. On a slow machine one has taken twenty minutes.
-const COMMAND_LIMIT: Duration = Duration::from_secs(40 * 60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(40 * 60);
 
 /// Arguments of `cargo xtask test`.
 #[derive(Args, Default)]
@@ -183,7 +183,7 @@ impl Test {
             }
             command.envs(self.released.iter().map(|released| ("MESH_RELEASED", released)));
             let mut summary = Summary::default();
-            let ran = runner::run(command, COMMAND_LIMIT, out, &mut summary);
+            let ran = runner::run(command, COMMAND_TIMEOUT, out, &mut summary);
             if let (Err(error), 0) = (ran, summary.failed) {
                 outcome.failures.push(format!("{error:#}"));
             }

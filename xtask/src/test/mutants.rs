@@ -47,13 +47,14 @@ pub(super) fn run(rules: &[u8]) -> Result<()> {
         cargo.args(["test", "--config", "profile.dev.package.mesh-daemon.codegen-units=255"]);
         let output =
             cargo.args(["--package", "mesh-daemon", "--lib", "node::simulation"]).output().context("start cargo")?;
-        let said = String::from_utf8_lossy(&output.stdout);
-        let step = said.lines().rfind(|line| line.starts_with("MESH_SEED="));
-        if let (Some(step), Some(broken)) = (step, said.lines().find(|line| line.starts_with(&format!("rule {rule}:"))))
+        let printed = String::from_utf8_lossy(&output.stdout);
+        let step = printed.lines().rfind(|line| line.starts_with("MESH_SEED="));
+        if let (Some(step), Some(broken)) =
+            (step, printed.lines().find(|line| line.starts_with(&format!("rule {rule}:"))))
         {
             println!("{broken}\n  {step}");
         } else {
-            println!("rule {rule} is not found:\n{said}{}", String::from_utf8_lossy(&output.stderr));
+            println!("rule {rule} is not found:\n{printed}{}", String::from_utf8_lossy(&output.stderr));
             survivors.push(rule);
         }
     }

@@ -2,11 +2,11 @@
 //! of the repository. docs/STYLE.md says why they are there.
 
 mod decisions;
-mod edges;
 mod files;
+mod markers;
+mod module_deps;
 mod source;
 mod unsafe_code;
-mod words;
 
 use crate::{command, workspace};
 use anyhow::{Context as _, Result, bail};
@@ -43,9 +43,9 @@ type Rule = fn(&[SourceFile]) -> Vec<Finding>;
 
 /// Every rule, by the words that name it.
 const RULES: &[(&str, Rule)] = &[
-    ("modules depend downward only", edges::check),
+    ("modules depend downward only", module_deps::check),
     ("files are short, text, and named by what they hold", files::check),
-    ("nothing is left undone or waved through", words::check),
+    ("nothing is left undone or waved through", markers::check),
     ("unsafe code stays where it is expected", unsafe_code::check),
     ("decisions are numbered and linked", decisions::check),
 ];

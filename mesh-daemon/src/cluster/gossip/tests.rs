@@ -1,4 +1,4 @@
-//! Membership, one piece at a time. Whole clusters are in tests/cluster/members.
+//! Membership, one piece at a time. Whole clusters are in tests/cluster/membership.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -93,7 +93,7 @@ fn what_names_something_that_is_not_there_costs_only_itself() {
 }
 
 #[test]
-fn everything_that_can_be_dialled_has_a_key() {
+fn every_frontend_has_a_key() {
     let tables = rendered(&desired(&[1], &[]), &Tables::default());
     let any4 = Addr::v4([0; 4]);
     for key in [

@@ -10,7 +10,7 @@ use harness::process::Cmd;
 use harness::{Plan, Testbed, image};
 use nix::sys::signal::Signal;
 
-use crate::checks::AGREE;
+use crate::checks::CONVERGE_TIMEOUT;
 use crate::inputs::WRONG;
 use crate::requests::Requests;
 use crate::steps::{Kind, Step};
@@ -23,13 +23,13 @@ const IMAGE: &str = "whoami:drill";
 /// The disk of each node, in MiB.
 const DISK: u32 = 256;
 /// Requests may fail for so long after something died that answered them.
-const DEAD: Duration = Duration::from_secs(8);
+const NODE_FAILURE_GRACE: Duration = Duration::from_secs(8);
 /// And for so long after tasks were killed on a machine that lives.
-const KILLED: Duration = Duration::from_secs(3);
+const TASK_FAILURE_GRACE: Duration = Duration::from_secs(3);
 const DAY: i64 = 24 * 3600;
 
 /// The swarm.
-pub(crate) struct World {
+pub(crate) struct Cluster {
     pub(crate) nodes: Nodes,
     /// Who they are.
     pub(crate) managers: BTreeSet<usize>,
@@ -42,7 +42,7 @@ pub(crate) struct World {
     folder: tempfile::TempDir,
 }
 
-impl World {
+impl Cluster {
     /// `meshd` is the daemon that it begins with, if that is of an earlier version.
     pub(crate) fn new(meshd: Option<&PathBuf>) -> Result<Self> {
         let plan = Plan { nodes: u8::try_from(NODES)?, clients: 1, ..Plan::default() };
@@ -55,15 +55,15 @@ impl World {
         nodes.docker(0, &["network", "create", "-d", "overlay", "net"])?;
         nodes.docker(0, &[&fixed[..], &["--replicas", &replicas.to_string(), IMAGE]].concat())?;
         nodes.until_running(0, "web", replicas)?;
-        nodes.agree(0, AGREE)?;
+        nodes.agree(0, CONVERGE_TIMEOUT)?;
         let entries: Vec<_> = nodes.nodes.iter().map(|node| node.host.ip4).collect();
         let client = nodes.bed.clients.first().context("no client")?;
         let requests = Requests::begin(&client.ns, &entries, PORT);
         let (managers, folder) = ((0..3).collect(), tempfile::tempdir()?);
-        let mut world =
+        let mut cluster =
             Self { nodes, managers, requests, replicas, tasks: BTreeSet::new(), written: Vec::new(), folder };
-        world.tasks = world.identities(NODES)?;
-        Ok(world)
+        cluster.tasks = cluster.identities(NODES)?;
+        Ok(cluster)
     }
 
     /// A manager that nothing happens to.
@@ -110,7 +110,7 @@ impl World {
             Kind::Tasks | Kind::OutOfMemory => self.kill_tasks(step),
             Kind::Upgrade => self.upgrade(node),
             Kind::Rotate => self.nodes.docker(other, &["swarm", "ca", "--rotate", "--quiet"]).map(drop),
-            Kind::Wrong => self.ask_wrongly(other),
+            Kind::Wrong => self.send_invalid_input(other),
             Kind::Clock => {
                 let by = if step.much.is_multiple_of(2) { DAY } else { -DAY };
                 self.node(node)?.set_clock(by)?;
@@ -138,7 +138,7 @@ impl World {
     /// The programs of a node's tasks are killed, with its daemon or without.
     fn kill_tasks(&mut self, step: &Step) -> Result<()> {
         let (node, other, name) = (step.node, self.at(step.node), self.name(step.node));
-        self.requests.excuse_all(KILLED);
+        self.requests.excuse_all(TASK_FAILURE_GRACE);
         if step.kind == Kind::OutOfMemory {
             self.requests.excuse(node);
             self.node(node)?.kill()?;
@@ -162,7 +162,7 @@ impl World {
         Ok(())
     }
 
-    fn ask_wrongly(&mut self, at: usize) -> Result<()> {
+    fn send_invalid_input(&mut self, at: usize) -> Result<()> {
         let huge = self.folder.path().join("huge");
         std::fs::write(&huge, vec![b'x'; 2 << 20])?;
         for line in WRONG {
@@ -175,7 +175,7 @@ impl World {
     /// Machines and links that fail.
     fn fail(&mut self, step: &Step) -> Result<()> {
         let (node, other) = (step.node, self.at(step.node));
-        self.requests.excuse_all(DEAD);
+        self.requests.excuse_all(NODE_FAILURE_GRACE);
         self.requests.excuse(node);
         let bed = &self.nodes.bed;
         let failing = self.nodes.nodes.get_mut(node).context("no such node")?;

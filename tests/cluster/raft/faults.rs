@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::disk::SimDisk;
 use super::simulate;
-use super::world::{EPOCH, World, cipher, config, member, name, write};
+use super::simulation::{EPOCH, World, cipher, config, member, name, write};
 
 #[test]
 fn raft_one_manager_is_a_cluster_and_finds_its_state_again() {

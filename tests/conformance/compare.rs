@@ -21,7 +21,7 @@ const SCRIPT: &str = include_str!("script.txt");
 const IMAGE: &str = "shell:1";
 
 /// Time for tasks to run.
-const SOON: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One of the two.
 struct Side<'a> {
@@ -55,7 +55,7 @@ impl Side<'_> {
             if states.out.lines().filter(|state| state.starts_with("Running")).count() == tasks {
                 return Ok(());
             }
-            ensure!(begun.elapsed() < SOON, "{}: not {tasks} tasks of {service}: {}", self.host, states.out);
+            ensure!(begun.elapsed() < START_TIMEOUT, "{}: not {tasks} tasks of {service}: {}", self.host, states.out);
             std::thread::sleep(Duration::from_millis(200));
         }
     }

@@ -14,7 +14,7 @@ const COUNTS: &str =
     "trap 'exit 0' TERM; echo err $SLOT >&2; n=0; while true; do echo $SLOT says $n; n=$((n+1)); sleep 0.5; done";
 
 /// Time for what is followed to be heard.
-const SOON: Duration = Duration::from_secs(15);
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The manager that does not lead.
 const FOLLOWER: usize = 1;
@@ -108,10 +108,10 @@ fn check_service_logs(nodes: &Nodes, follower: &Node) {
 
     let mut following = follower.command(&["service", "logs", "-f", "--raw", "--tail", "0", "chat"]).spawn().unwrap();
     for slot in 1..=3 {
-        following.wait_line(&format!("{slot} says"), SOON).unwrap();
+        following.wait_line(&format!("{slot} says"), FOLLOW_TIMEOUT).unwrap();
     }
     following.signal(nix::sys::signal::Signal::SIGINT).unwrap();
-    following.wait(SOON).unwrap();
+    following.wait(FOLLOW_TIMEOUT).unwrap();
 }
 
 /// What docker does to a container, on one of another node.
@@ -132,9 +132,9 @@ fn check_container(follower: &Node, name: &str) {
     let stats = docker(follower, &format!("stats --no-stream --format {{{{.PIDs}}}} {name}"));
     assert!(stats.parse::<u32>().unwrap() > 0, "{stats}");
     let mut attached = follower.command(&["attach", "--no-stdin", "--sig-proxy=false", name]).spawn().unwrap();
-    attached.wait_line(" says ", SOON).unwrap();
+    attached.wait_line(" says ", FOLLOW_TIMEOUT).unwrap();
     attached.signal(nix::sys::signal::Signal::SIGKILL).unwrap();
-    attached.wait(SOON).unwrap();
+    attached.wait(FOLLOW_TIMEOUT).unwrap();
 }
 
 /// A slot of a service is a name for whatever runs there; what nobody has is nobody's.
@@ -156,12 +156,16 @@ fn check_names(nodes: &Nodes, follower: &Node, name: &str, slot: &str) {
 #[track_caller]
 fn check_stop(nodes: &Nodes, follower: &Node, name: &str) {
     let mut attached = follower.command(&["attach", "--no-stdin", name]).spawn().unwrap();
-    attached.wait_line(" says ", SOON).unwrap();
+    attached.wait_line(" says ", FOLLOW_TIMEOUT).unwrap();
     let mut waiting = follower.command(&["wait", name]).spawn().unwrap();
     assert!(waiting.is_running().unwrap());
     assert_eq!(docker(follower, &format!("stop {name}")), name);
-    assert_eq!(waiting.wait(SOON).unwrap().stdout, "0\n");
-    assert_eq!(attached.wait(SOON).unwrap().status.code(), Some(0), "who attaches exits as the container does");
+    assert_eq!(waiting.wait(FOLLOW_TIMEOUT).unwrap().stdout, "0\n");
+    assert_eq!(
+        attached.wait(FOLLOW_TIMEOUT).unwrap().status.code(),
+        Some(0),
+        "who attaches exits as the container does"
+    );
     nodes
         .until("another runs in its slot", |nodes| {
             let wanted = ["service", "ps", "chat", "-q", "--no-trunc", "--filter", "desired-state=running"];

@@ -23,7 +23,7 @@ pub(crate) fn play() -> Result<()> {
     let whoami = [("web1", 1), ("web2", 2)]
         .map(|(name, _)| cluster.task(name).and_then(|task| servers::whoami(&task.ns, name, TARGET)));
     let _whoami = whoami.into_iter().collect::<Result<Vec<_>>>()?;
-    first_light(&cluster)?;
+    connectivity(&cluster)?;
     published(&cluster)?;
     on_the_wire(&cluster)?;
     in_the_maps(&cluster)?;
@@ -67,7 +67,7 @@ fn client(cluster: &Cluster) -> Result<&Host> {
     cluster.bed.clients.first().context("the bed has no client")
 }
 
-fn first_light(cluster: &Cluster) -> Result<()> {
+fn connectivity(cluster: &Cluster) -> Result<()> {
     heading("A packet's way through both programs: web1 pings web2");
     let pinged = ping(&cluster.task("web1")?.ns, IpAddr::from([10, 0, 9, 3]), &Ping { count: 3, ..Ping::default() })?;
     ensure!(pinged.is_whole(), "the tasks do not reach each other: {}", pinged.said);

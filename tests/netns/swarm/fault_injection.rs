@@ -10,7 +10,7 @@ use super::{agree, identities, plan, swarm_on, turn};
 
 const WORKER: usize = 3;
 /// Longer than a session that broke is waited for, and than any time of membership.
-const AWHILE: Duration = Duration::from_secs(4);
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(4);
 const DAY: i64 = 24 * 3600;
 
 /// Three managers and a worker, each with a wall clock of its own, and a service of four tasks.
@@ -31,7 +31,7 @@ fn leader(nodes: &Nodes, at: usize) -> usize {
 /// Nothing has happened to any node or task, and changes are taken.
 #[track_caller]
 fn check_unmoved(nodes: &Nodes, before: &(Vec<String>, Vec<i32>), what: &str) {
-    std::thread::sleep(AWHILE);
+    std::thread::sleep(OBSERVATION_PERIOD);
     let states = nodes.docker(0, &["node", "ls", "--format", "{{.Status}}"]).unwrap();
     assert!(states.lines().all(|state| state == "Ready"), "{what}: {states}");
     nodes.docker(0, &["node", "update", "--label-add", &format!("after={}", what.len()), "node4"]).unwrap();

@@ -8,7 +8,7 @@ use harness::meshd::{Cluster, Meshd, State, TaskSpec};
 use harness::process::Proc;
 use harness::{Plan, TaskPlan, Transport, servers};
 
-use super::dial::{assert_tcp_refused, failed_requests};
+use super::clients::{assert_tcp_refused, failed_requests};
 use super::{addresses, assert_no_drops, assert_pings, cluster, drops};
 
 const PORT: u16 = 8080;
@@ -89,7 +89,7 @@ fn what_a_node_does_not_publish_stays_its_own_and_what_nobody_serves_is_refused(
 }
 
 #[track_caller]
-fn check_way_out(cluster: &Cluster) {
+fn check_egress(cluster: &Cluster) {
     let (task, node, client) = (&cluster.tasks[0].ns, &cluster.bed.nodes[0], &cluster.bed.clients[0]);
     let _outside = servers::whoami(&client.ns, "outside", 9001).unwrap();
     let _host = servers::whoami(&node.ns, "host", 9002).unwrap();
@@ -111,18 +111,18 @@ fn check_way_out(cluster: &Cluster) {
 #[test]
 fn a_task_reaches_the_outside_and_its_node_with_the_nodes_address() {
     let cluster = cluster(&Plan::default(), state(), &[]);
-    check_way_out(&cluster);
+    check_egress(&cluster);
 }
 
 #[test]
-fn clsact_carries_the_way_out_too() {
+fn clsact_carries_egress_too() {
     let cluster = cluster(&Plan::default(), state(), &["--tc", "clsact"]);
-    check_way_out(&cluster);
+    check_egress(&cluster);
 }
 
 /// By its own node and by the other, as any client outside.
 #[test]
-fn a_task_dials_published_ports_of_nodes() {
+fn a_task_reaches_published_ports_of_nodes() {
     let cluster = cluster(&Plan::default(), state(), &[]);
     let _server = serve(&cluster);
     for node in &cluster.bed.nodes {

@@ -10,9 +10,9 @@ use harness::{Capture, Plan, TaskPlan, Testbed, sweep};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::{assert_reaches, bed};
+use super::{assert_reaches, testbed};
 
-const LIMIT: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Every name of a bed: namespaces, lock, pins.
 fn names_of(id: &str) -> Vec<PathBuf> {
@@ -31,9 +31,9 @@ fn is_alive(pid: u32) -> bool {
 
 #[track_caller]
 fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "not in {LIMIT:?}: {what}");
+        assert!(Instant::now() < deadline, "not in {WAIT_TIMEOUT:?}: {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -47,7 +47,7 @@ fn orphan_in(bed: &Testbed) -> u32 {
 
 #[test]
 fn nothing_is_left_of_a_dropped_bed() {
-    let bed = bed(&Plan::default());
+    let bed = testbed(&Plan::default());
     let id = bed.id().to_owned();
     bed.nodes[0].task(&TaskPlan::new("web").ip4("10.0.9.2/24")).unwrap();
     let pins = bed.pin_dir("maps").unwrap();
@@ -63,7 +63,7 @@ fn nothing_is_left_of_a_dropped_bed() {
 
 #[test]
 fn a_host_kept_keeps_its_bed() {
-    let bed = bed(&Plan::default());
+    let bed = testbed(&Plan::default());
     let (id, node) = (bed.id().to_owned(), bed.nodes[0].clone());
     let other = bed.nodes[1].ip4;
     drop(bed);
@@ -74,7 +74,7 @@ fn a_host_kept_keeps_its_bed() {
 
 #[test]
 fn two_beds_do_not_disturb_each_other() {
-    let (first, second) = (bed(&Plan::default()), bed(&Plan::default()));
+    let (first, second) = (testbed(&Plan::default()), testbed(&Plan::default()));
     assert_reaches(&first.nodes[0], first.nodes[1].ip4, &Ping::default());
     drop(first);
     assert_eq!(sweep().unwrap().iter().filter(|id| *id == second.id()).count(), 0);
@@ -90,7 +90,7 @@ fn the_root_namespace_stays_as_it_was() {
         names
     };
     let before = links();
-    let bed = bed(&Plan::default());
+    let bed = testbed(&Plan::default());
     bed.nodes[0].task(&TaskPlan::new("web").ip4("10.0.9.2/24")).unwrap();
     assert_eq!(links(), before);
     drop(bed);
@@ -98,11 +98,11 @@ fn the_root_namespace_stays_as_it_was() {
 }
 
 /// Set in the process that is to be killed: where it tells what it owns.
-const TELL: &str = "MESH_TEST_BED_TELL";
+const REPORT_VAR: &str = "MESH_TEST_BED_TELL";
 
 #[test]
 fn a_bed_whose_owner_was_killed_is_swept() {
-    if let Some(tell) = std::env::var_os(TELL) {
+    if let Some(tell) = std::env::var_os(REPORT_VAR) {
         own_a_bed_until_killed(Path::new(&tell));
     }
     let dir = tempfile::tempdir().unwrap();
@@ -111,7 +111,7 @@ fn a_bed_whose_owner_was_killed_is_swept() {
     let name = format!("{module}::a_bed_whose_owner_was_killed_is_swept");
     let mut owner = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", &name])
-        .env(TELL, &tell)
+        .env(REPORT_VAR, &tell)
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
@@ -128,14 +128,14 @@ fn a_bed_whose_owner_was_killed_is_swept() {
     kill(Pid::from_raw(owner.id().cast_signed()), Signal::SIGKILL).unwrap();
     owner.wait().unwrap();
     assert_eq!(names_of(id).len(), 7, "a killed process cleans nothing up: the proof would prove nothing");
-    let next = bed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
+    let next = testbed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
     assert_eq!(names_of(id), Vec::<PathBuf>::new());
     assert!(!is_alive(orphan));
     drop(next);
 }
 
 fn own_a_bed_until_killed(tell: &Path) -> ! {
-    let bed = bed(&Plan::default());
+    let bed = testbed(&Plan::default());
     bed.pin_dir("maps").unwrap();
     let orphan = orphan_in(&bed);
     let draft = tell.with_extension("draft");
@@ -148,7 +148,7 @@ fn own_a_bed_until_killed(tell: &Path) -> ! {
 
 #[test]
 fn a_capture_is_kept_only_when_its_test_fails() {
-    let bed = bed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
+    let bed = testbed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
     let captured = |fails: bool| {
         let (tell, told) = std::sync::mpsc::channel();
         let ns = bed.nodes[0].ns.clone();
@@ -168,9 +168,9 @@ fn a_capture_is_kept_only_when_its_test_fails() {
 
 #[test]
 fn a_program_dropped_takes_its_children_along() {
-    let bed = bed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
+    let bed = testbed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
     let mut shell = bed.nodes[0].ns.spawn(["sh", "-c", "sleep 1000 & echo child $!; wait"]).unwrap();
-    let line = shell.wait_line("child ", LIMIT).unwrap();
+    let line = shell.wait_line("child ", WAIT_TIMEOUT).unwrap();
     let child: u32 = line.trim_start_matches("child ").parse().unwrap();
     assert!(is_alive(child));
     drop(shell);
@@ -179,7 +179,7 @@ fn a_program_dropped_takes_its_children_along() {
 
 #[test]
 fn a_failed_command_says_all_it_knows() {
-    let bed = bed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
+    let bed = testbed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
     let ns = &bed.nodes[0].ns;
     let failed = ns.run(["sh", "-c", "echo out; echo err >&2; exit 3"]).unwrap_err().to_string();
     for part in ["sh -c", ns.name(), "exit status: 3", "out", "err"] {
@@ -189,6 +189,7 @@ fn a_failed_command_says_all_it_knows() {
     assert!(slow.contains("did not end in 50ms"), "{slow}");
     let batch = format!("{:#}", ns.ip(&["link set lo up".into(), "link set nowhere up".into()]).unwrap_err());
     assert!(batch.contains("nowhere") && batch.contains(":2"), "{batch}");
-    let early = ns.spawn(["sh", "-c", "echo sorry >&2"]).unwrap().wait_line("ready", LIMIT).unwrap_err().to_string();
+    let early =
+        ns.spawn(["sh", "-c", "echo sorry >&2"]).unwrap().wait_line("ready", WAIT_TIMEOUT).unwrap_err().to_string();
     assert!(early.contains("sorry"), "{early}");
 }

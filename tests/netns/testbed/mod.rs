@@ -11,7 +11,7 @@ use harness::{Host, Plan, Testbed};
 
 /// A bed, or a failed test: never a skipped one.
 #[track_caller]
-fn bed(plan: &Plan) -> Testbed {
+fn testbed(plan: &Plan) -> Testbed {
     Testbed::new(plan).unwrap_or_else(|error| panic!("{error:#}"))
 }
 

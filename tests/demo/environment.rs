@@ -16,7 +16,7 @@ pub(crate) const SERVICE: &str = "test_web";
 /// What its tasks are made of.
 pub(crate) const IMAGE: &str = "whoami:demo";
 /// For what a busy machine may take its time.
-pub(crate) const LIMIT: Duration = Duration::from_secs(60);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Who types the commands: both understand the same words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(crate) enum Speaker {
 }
 
 /// Machines with daemons, and a client outside.
-pub(crate) struct Stage {
+pub(crate) struct Environment {
     pub(crate) nodes: Nodes,
     speaker: Speaker,
 }
@@ -49,7 +49,7 @@ impl Speaker {
     }
 }
 
-impl Stage {
+impl Environment {
     pub(crate) fn new(speaker: Speaker) -> Result<Self> {
         let nodes = Nodes::start(&Plan { nodes: 3, clients: 1, ..Plan::default() }, &image::whoami(IMAGE)?)?;
         Ok(Self { nodes, speaker })
@@ -96,7 +96,7 @@ impl Stage {
         let begun = Instant::now();
         loop {
             match self.ask(at) {
-                Err(_) if begun.elapsed() < LIMIT => std::thread::sleep(Duration::from_millis(50)),
+                Err(_) if begun.elapsed() < WAIT_TIMEOUT => std::thread::sleep(Duration::from_millis(50)),
                 done => return done,
             }
         }
@@ -115,14 +115,14 @@ impl Stage {
                 if so(self)? {
                     return Ok(asked);
                 }
-                ensure!(asked.begun.elapsed() < LIMIT, "not within {LIMIT:?}: {what}");
+                ensure!(asked.begun.elapsed() < WAIT_TIMEOUT, "not within {WAIT_TIMEOUT:?}: {what}");
             }
         }
     }
 
     /// Checks that maps, names and store of all nodes that run say the same.
     pub(crate) fn agree(&self) -> Result<()> {
-        self.nodes.agree(0, LIMIT)?;
+        self.nodes.agree(0, WAIT_TIMEOUT)?;
         println!("Maps of all kernels, names of all tasks and the managers' store say the same.");
         Ok(())
     }

@@ -9,11 +9,11 @@ use harness::process::{Output, Proc};
 use harness::{Host, Plan, Testbed};
 use nix::sys::signal::Signal;
 
-use super::service::check_life;
+use super::service::check_lifecycle;
 use super::{IMAGE, TARGET, agree, assert_served, image, is_served, swarm_on, turn};
 
 const PORT: u16 = 8080;
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Debian's engine on a machine of a bed; it ends with this value, and its containers before.
 struct Engine {
@@ -34,7 +34,7 @@ impl Engine {
         // It has no network of its own: what containers have is the node's.
         argv.extend(["--bridge=none", "--iptables=false", "--ip6tables=false", "--ip-masq=false"]);
         let mut process = host.ns.command(argv).spawn().expect("docker.io is installed");
-        process.wait_line("API listen on", LIMIT).unwrap();
+        process.wait_line("API listen on", WAIT_TIMEOUT).unwrap();
         let engine = Self { host: host.clone(), socket, process: Some(process) };
         let archive = folder.join("image.tar");
         image().unwrap().write_tar(std::fs::File::create(&archive).unwrap()).unwrap();
@@ -65,7 +65,7 @@ impl Drop for Engine {
             let _ = self.attempt(&[&["rm", "-f"], &ids[..]].concat());
         }
         if let Some(process) = self.process.take() {
-            let _ = process.signal(Signal::SIGTERM).and_then(|()| process.wait(LIMIT).map(drop));
+            let _ = process.signal(Signal::SIGTERM).and_then(|()| process.wait(WAIT_TIMEOUT).map(drop));
         }
         for hierarchy in std::fs::read_dir("/sys/fs/cgroup").into_iter().flatten().flatten() {
             let _ = std::fs::remove_dir(hierarchy.path().join("mesh-t-engine"));
@@ -94,7 +94,7 @@ fn a_stack_lives_on_docker_engines_which_take_part_as_any_node() {
     let runs = |number: usize| Runs { engine: number.checked_sub(1).map(|at| sockets[at].clone()), ..Runs::default() };
     let mut nodes = swarm_on(bed, 1, runs);
     // The node that runs its own containers is drained in it: then all are the engines'.
-    check_life(&nodes);
+    check_lifecycle(&nodes);
 
     let engine = &engines[0];
     nodes.docker(0, &["network", "create", "-d", "overlay", "net"]).unwrap();

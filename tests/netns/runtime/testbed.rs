@@ -20,7 +20,7 @@ use tempfile::TempDir;
 /// The image that all containers of the suite are made of.
 pub(super) const SHELL: &str = "shell:1";
 /// More than anything here takes on a machine that others use too.
-pub(super) const LIMIT: Duration = Duration::from_secs(30);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 static TASKS: AtomicU64 = AtomicU64::new(1);
 
@@ -57,7 +57,7 @@ impl Testbed {
     }
 
     pub(super) fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
-        self.tokio.block_on(async { tokio::time::timeout(LIMIT * 4, work).await.expect("it never ends") })
+        self.tokio.block_on(async { tokio::time::timeout(WAIT_TIMEOUT * 4, work).await.expect("it never ends") })
     }
 
     pub(super) fn load(&self, image: &Image) -> Vec<String> {
@@ -104,8 +104,8 @@ impl Testbed {
         let exec = Exec { command: words(&["/bin/sh", "-c", line]), ..Exec::default() };
         let mut session = self.runtime.exec(id, exec).await.unwrap();
         let mut text = Vec::new();
-        while let Some(piece) = session.output.next().await {
-            text.extend_from_slice(&piece.unwrap().bytes);
+        while let Some(chunk) = session.output.next().await {
+            text.extend_from_slice(&chunk.unwrap().bytes);
         }
         (session.exit.await.unwrap(), String::from_utf8_lossy(&text).into_owned())
     }
@@ -116,9 +116,9 @@ impl Testbed {
 
     /// Asks again until it is so.
     pub(super) async fn until(&self, what: &str, mut so: impl AsyncFnMut() -> bool) {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !so().await {
-            assert!(Instant::now() < deadline, "not within {LIMIT:?}: {what}");
+            assert!(Instant::now() < deadline, "not within {WAIT_TIMEOUT:?}: {what}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }

@@ -73,7 +73,7 @@ fn meshctl_says_what_docker_says() {
     let folder = tempfile::tempdir().unwrap();
     let served = Served::new(folder.path()).unwrap();
     three_nodes(&served);
-    std::fs::write(folder.path().join("seed.yml"), include_str!("worlds/seed.yml")).unwrap();
+    std::fs::write(folder.path().join("seed.yml"), include_str!("scenarios/seed.yml")).unwrap();
     for (line, stdin) in [
         ("network create -d overlay ov1", None),
         ("secret create sec1 -", Some("pw")),

@@ -59,7 +59,7 @@ fn check_file(file: &SourceFile) -> Vec<Finding> {
     };
     let finding = |line, what| Finding { path: file.path.clone(), line, what };
     let Some(edges) = TABLE.iter().find(|edges| edges.from == module[0]) else {
-        let what = format!("module `{}` is not in the table of edges (xtask/src/tidy/edges.rs)", module[0]);
+        let what = format!("module `{}` is not in the table of edges (xtask/src/tidy/module_deps.rs)", module[0]);
         return vec![finding(0, what)];
     };
     let broken = |name: &Name| name.module != module[0] && !edges.allow(name);

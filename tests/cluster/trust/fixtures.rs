@@ -24,14 +24,14 @@ use mesh_daemon::model::payload::PayloadId;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-pub(super) const SOON: Duration = Duration::from_secs(5);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A wall clock that a test moves.
 #[derive(Clone)]
-pub(super) struct Hands(Arc<AtomicU64>);
+pub(super) struct TestClock(Arc<AtomicU64>);
 
-impl Hands {
+impl TestClock {
     pub(super) fn new() -> Self {
         Self(Arc::new(AtomicU64::new(1_800_000_000)))
     }
@@ -146,7 +146,7 @@ impl rpc::Relay for Far {
 
 /// A manager that serves.
 pub(super) struct World {
-    pub(super) hands: Hands,
+    pub(super) hands: TestClock,
     pub(super) records: Arc<Records>,
     pub(super) echo: Arc<Echo>,
     pub(super) relays: Relays,
@@ -168,7 +168,7 @@ pub(super) struct Member {
 
 impl World {
     pub(super) async fn new() -> Self {
-        let hands = Hands::new();
+        let hands = TestClock::new();
         let (cluster, manager) = (ClusterId::from_u128(42), NodeId::from_u128(1));
         let (ca, joined) = found(cluster, manager, 90 * DAY, &hands.clock()).unwrap();
         let disk = tempfile::tempdir().unwrap();
@@ -234,7 +234,8 @@ impl World {
 
     pub(super) async fn try_join(&self, token: &str) -> Result<Member, JoinError> {
         let joined =
-            join(&rpc::tcp(), std::slice::from_ref(&self.address), token, "", None, &self.hands.clock(), SOON).await?;
+            join(&rpc::tcp(), std::slice::from_ref(&self.address), token, "", None, &self.hands.clock(), WAIT_TIMEOUT)
+                .await?;
         let node = joined.keys.own().unwrap().node;
         let files = NodeFiles::new(self.disk.path().join(node.to_string()));
         let keeper = Arc::new(Keeper::adopt(files, joined, self.hands.clock()).unwrap());
@@ -267,7 +268,7 @@ impl World {
     /// A session of which only the beginning is said.
     pub(super) async fn session(&self, member: &Member) -> Stream<Downward> {
         let hello = stream::iter([Upward::Hello(rpc::Hello::default())]).chain(stream::pending());
-        let mut down = self.link(member).session(hello, SOON).await.unwrap();
+        let mut down = self.link(member).session(hello, WAIT_TIMEOUT).await.unwrap();
         let welcome = down.next().await.unwrap().unwrap();
         assert!(matches!(welcome, Downward::Welcome { heartbeat_ms: 5000, .. }));
         down
@@ -275,7 +276,7 @@ impl World {
 
     /// Asserts that a session ends, since its connection does.
     pub(super) async fn ends(mut session: Stream<Downward>) {
-        let last = tokio::time::timeout(SOON, session.next()).await.expect("it is closed");
+        let last = tokio::time::timeout(WAIT_TIMEOUT, session.next()).await.expect("it is closed");
         assert!(matches!(last, None | Some(Err(_))), "{last:?}");
     }
 }

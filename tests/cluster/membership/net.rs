@@ -139,7 +139,7 @@ impl Net {
         self.runs[node] = Run::Stopped;
     }
 
-    pub(crate) fn go_on(&mut self, node: usize) {
+    pub(crate) fn resume(&mut self, node: usize) {
         self.runs[node] = Run::Runs;
         // As the transport does: the socket first, then the timers.
         for packet in std::mem::take(&mut self.held[node]) {

@@ -7,7 +7,7 @@ use super::run;
 use super::session::three_nodes;
 
 #[test]
-fn facts_are_told_as_json_in_the_shapes_of_the_api() {
+fn facts_are_printed_as_json_in_the_shapes_of_the_api() {
     let folder = tempfile::tempdir().unwrap();
     let served = Served::new(folder.path()).unwrap();
     three_nodes(&served);

@@ -8,9 +8,9 @@ use harness::netns::Netns;
 use harness::servers;
 use harness::{Capture, Host, KernelVxlan, Plan, TaskPlan, Testbed, Wire, describe};
 
-use super::{addresses, assert_reaches, bed};
+use super::{addresses, assert_reaches, testbed};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const ETH: usize = 14;
 const VLAN_TAG: usize = 4;
 /// IP and ICMP headers of an echo.
@@ -20,7 +20,7 @@ const ECHO_V6: u32 = 48;
 /// Everyone reaches everyone, with the largest packet that fits and with none that does not.
 #[track_caller]
 fn check_mtu(plan: &Plan) {
-    let bed = bed(plan);
+    let bed = testbed(plan);
     let once = Ping { count: 1, ..Ping::default() };
     for from in bed.hosts() {
         for to in bed.hosts().filter(|to| to.name != from.name) {
@@ -60,7 +60,7 @@ fn an_mtu_that_is_not_one_is_refused() {
 fn a_vlan_tags_every_frame_and_costs_no_mtu() {
     let plan = Plan { vlan: Some(100), ..Plan::default() };
     check_mtu(&plan);
-    let bed = bed(&plan);
+    let bed = testbed(&plan);
     let [one, two] = [&bed.nodes[0], &bed.nodes[1]];
     let mut capture = Capture::start(&bed.wire, &two.port, "").unwrap();
     assert_reaches(one, two.ip4, &Ping { size: 1472, dont_fragment: true, count: 1, ..Ping::default() });
@@ -110,7 +110,7 @@ fn untrue(frames: &[Vec<u8>], mtu: u32) -> Vec<String> {
 #[test]
 fn frames_are_what_a_nic_would_deliver() {
     for mtu in [1500, 9000] {
-        let bed = bed(&Plan { mtu, ..Plan::default() });
+        let bed = testbed(&Plan { mtu, ..Plan::default() });
         let [one, two] = [&bed.nodes[0], &bed.nodes[1]];
         for address in addresses(two) {
             let frames = bulk(&bed, &one.ns, (&two.ns, address), two);
@@ -122,7 +122,7 @@ fn frames_are_what_a_nic_would_deliver() {
 /// The counter-proof: with offloads on, the same look finds what it looks for.
 #[test]
 fn bulk_is_what_veths_pass_among_themselves() {
-    let bed = bed(&Plan { wire: Wire::Bulk, ..Plan::default() });
+    let bed = testbed(&Plan { wire: Wire::Bulk, ..Plan::default() });
     let [one, two] = [&bed.nodes[0], &bed.nodes[1]];
     let frames = bulk(&bed, &one.ns, (&two.ns, two.ip4.into()), two);
     assert!(frames.iter().any(|frame| frame.len() > ETH + 1500), "no GSO frame");
@@ -132,7 +132,7 @@ fn bulk_is_what_veths_pass_among_themselves() {
 /// A task keeps its offloads, as a container does; the uplink makes true frames of what it sends.
 #[test]
 fn frames_of_a_task_are_true_on_the_wire() {
-    let bed = bed(&Plan::default());
+    let bed = testbed(&Plan::default());
     let [one, two] = [&bed.nodes[0], &bed.nodes[1]];
     let task = one.task(&TaskPlan::new("web").ip4("10.0.9.2/24").mtu(1500).gateway([10, 0, 9, 1])).unwrap();
     one.ns.ip(&[format!("addr add 10.0.9.1/24 dev {}", task.host_link)]).unwrap();
@@ -163,7 +163,7 @@ fn join(bed: &Testbed, ipv6: bool) {
 #[test]
 fn a_kernel_vxlan_device_joins_two_nodes() {
     for ipv6 in [false, true] {
-        let bed = bed(&Plan::default());
+        let bed = testbed(&Plan::default());
         let [one, two] = [&bed.nodes[0], &bed.nodes[1]];
         join(&bed, ipv6);
         let mut capture = Capture::start(&bed.wire, &two.port, "udp port 4789").unwrap();
@@ -176,7 +176,7 @@ fn a_kernel_vxlan_device_joins_two_nodes() {
             let text = describe(frame);
             text.contains("vxlan vni 100 ") && text.contains("10.100.0.1 > 10.100.0.2") && text.contains("echo request")
         };
-        let frames = capture.wait_for(LIMIT, |frames| frames.iter().any(request)).unwrap();
+        let frames = capture.wait_for(WAIT_TIMEOUT, |frames| frames.iter().any(request)).unwrap();
         assert!(frames.iter().all(|frame| frame.len() <= ETH + 1500));
         let full = bulk(&bed, &one.ns, (&two.ns, "10.100.0.2".parse().unwrap()), two);
         assert_eq!(untrue(&full, 1500), Vec::<String>::new());

@@ -8,9 +8,9 @@ use harness::clients::{Seen, ask, connect, connect_from, datagrams, seen};
 use harness::{Netns, Transport};
 
 /// For an answer that should be there in a millisecond, on a machine that may be busy.
-const LIMIT: Duration = Duration::from_secs(10);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client may wait for the news that nobody is there.
-const AT_ONCE: Duration = Duration::from_secs(1);
+const REJECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A datagram that nobody answers.
 const DATAGRAM: [u8; 64] = [b'?'; 64];
@@ -46,8 +46,8 @@ pub(crate) fn assert_reaches_all(
 /// Fetches by HTTP, each time on a connection of its own; says which requests failed, and how.
 pub(crate) fn failed_requests(from: &Netns, to: IpAddr, port: u16, count: usize) -> Vec<String> {
     let once = || -> io::Result<String> {
-        let mut stream = connect(SocketAddr::new(to, port), LIMIT)?;
-        stream.set_read_timeout(Some(LIMIT))?;
+        let mut stream = connect(SocketAddr::new(to, port), WAIT_TIMEOUT)?;
+        stream.set_read_timeout(Some(WAIT_TIMEOUT))?;
         stream.write_all(b"GET / HTTP/1.1\r\nHost: mesh\r\nConnection: close\r\n\r\n")?;
         let mut text = String::new();
         stream.read_to_string(&mut text)?;
@@ -65,9 +65,10 @@ pub(crate) fn failed_requests(from: &Netns, to: IpAddr, port: u16, count: usize)
 #[track_caller]
 pub(crate) fn assert_tcp_refused(from: &Netns, to: IpAddr, port: u16) {
     let start = Instant::now();
-    let error = from.enter(|| TcpStream::connect_timeout(&SocketAddr::new(to, port), LIMIT)).unwrap().unwrap_err();
+    let error =
+        from.enter(|| TcpStream::connect_timeout(&SocketAddr::new(to, port), WAIT_TIMEOUT)).unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "TCP to {to}, port {port}: {error}");
-    assert!(start.elapsed() < AT_ONCE, "TCP to {to}, port {port} was refused after {:?}", start.elapsed());
+    assert!(start.elapsed() < REJECT_TIMEOUT, "TCP to {to}, port {port} was refused after {:?}", start.elapsed());
 }
 
 /// A datagram gets "port unreachable", at once. One may be lost, as datagrams may; not three.
@@ -77,7 +78,7 @@ pub(crate) fn assert_udp_refused(from: &Netns, to: IpAddr, port: u16) {
         let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = UdpSocket::bind((any, 0))?;
         socket.connect((to, port))?;
-        socket.set_read_timeout(Some(AT_ONCE))?;
+        socket.set_read_timeout(Some(REJECT_TIMEOUT))?;
         socket.send(&DATAGRAM)?;
         socket.recv(&mut [0; 64])
     };
@@ -86,34 +87,34 @@ pub(crate) fn assert_udp_refused(from: &Netns, to: IpAddr, port: u16) {
 }
 
 /// A connection to `whoami` that stays open.
-pub(crate) struct Long {
+pub(crate) struct LongConnection {
     stream: BufReader<TcpStream>,
     /// Who answers.
     pub(crate) name: String,
 }
 
-impl Long {
+impl LongConnection {
     #[track_caller]
     pub(crate) fn open(from: &Netns, to: IpAddr, port: u16) -> Self {
-        Self::on(from.enter(|| connect(SocketAddr::new(to, port), LIMIT)).unwrap().unwrap())
+        Self::on(from.enter(|| connect(SocketAddr::new(to, port), WAIT_TIMEOUT)).unwrap().unwrap())
     }
 
     /// From the port of another, which dialled another address.
     #[track_caller]
     pub(crate) fn open_beside(other: &Self, from: &Netns, to: IpAddr, port: u16) -> io::Result<Self> {
         let own = other.stream.get_ref().local_addr()?.port();
-        from.enter(|| connect_from(own, SocketAddr::new(to, port), LIMIT)).unwrap().map(Self::on)
+        from.enter(|| connect_from(own, SocketAddr::new(to, port), WAIT_TIMEOUT)).unwrap().map(Self::on)
     }
 
     /// From this port.
     #[track_caller]
     pub(crate) fn open_from(own: u16, from: &Netns, to: IpAddr, port: u16) -> Self {
-        Self::on(from.enter(|| connect_from(own, SocketAddr::new(to, port), LIMIT)).unwrap().unwrap())
+        Self::on(from.enter(|| connect_from(own, SocketAddr::new(to, port), WAIT_TIMEOUT)).unwrap().unwrap())
     }
 
     #[track_caller]
     fn on(stream: TcpStream) -> Self {
-        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         stream.set_nodelay(true).unwrap();
         let mut long = Self { stream: BufReader::new(stream), name: String::new() };
         long.name = long.ask().unwrap().name;

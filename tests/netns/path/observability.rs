@@ -26,7 +26,7 @@ ports = [{ protocol = "udp", published = 8090, target = 7000 }]
 "#;
 
 /// On a busy machine meshctl alone takes seconds to start.
-const LIMIT: Duration = Duration::from_secs(40);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Two nodes: the first has a task of no service, the second the one of "web".
 fn two_nodes() -> (Cluster, Proc) {
@@ -54,13 +54,16 @@ fn a_packet_is_explained_as_it_then_happens_and_leaves_no_trace() {
     let (cluster, _server) = two_nodes();
     let [entry, home] = &cluster.meshd[..] else { panic!("two nodes") };
     let vteps = [cluster.bed.nodes[0].ip4, cluster.bed.nodes[1].ip4].map(|ip| ip.to_string());
-    for (client, dialled) in addresses(&cluster.bed.clients[0]).into_iter().zip(addresses(&cluster.bed.nodes[0])) {
-        let (src, dst) = (SocketAddr::new(client, 40000).to_string(), SocketAddr::new(dialled, 8080).to_string());
-        let task: IpAddr = if dialled.is_ipv4() { [10, 0, 9, 3].into() } else { "fd00:9::3".parse().unwrap() };
+    for (client, target_addr) in addresses(&cluster.bed.clients[0]).into_iter().zip(addresses(&cluster.bed.nodes[0])) {
+        let (src, dst) = (SocketAddr::new(client, 40000).to_string(), SocketAddr::new(target_addr, 8080).to_string());
+        let task: IpAddr = if target_addr.is_ipv4() { [10, 0, 9, 3].into() } else { "fd00:9::3".parse().unwrap() };
         // At the node that is dialled.
         let answer = explain(entry, &[&src, &dst]);
         assert_eq!((&answer["verdict"], &answer["reason"]), (&"redirected".into(), &Value::Null), "{answer:#}");
-        assert!(about(&answer, "service").starts_with(&format!("web: published port 8080 at {dialled}")), "{answer:#}");
+        assert!(
+            about(&answer, "service").starts_with(&format!("web: published port 8080 at {target_addr}")),
+            "{answer:#}"
+        );
         assert!(about(&answer, "backend").contains(&format!("task {task} ")), "{answer:#}");
         assert!(about(&answer, "backend").contains(&format!("on node {}", vteps[1])), "{answer:#}");
         assert!(about(&answer, "program").contains("the program that is attached"), "{answer:#}");
@@ -74,7 +77,7 @@ fn a_packet_is_explained_as_it_then_happens_and_leaves_no_trace() {
         assert!(about(&answer, "leaves as").starts_with(&format!("{src} > {target} tcp syn")), "{answer:#}");
         assert!(about(&answer, "verdict").contains("passed on: not for XDP"), "{answer:#}");
         assert!(about(&answer, "verdict").ends_with("out of v-web"), "{answer:#}");
-        if dialled.is_ipv6() {
+        if target_addr.is_ipv6() {
             continue; // each question loads the programs anew
         }
         // In the middle of a connection that nobody knows.
@@ -87,10 +90,10 @@ fn a_packet_is_explained_as_it_then_happens_and_leaves_no_trace() {
         assert!(about(&answer, "service").starts_with("web: VIP "), "{answer:#}");
         assert!(about(&answer, "leaves as").contains("vni 77: "), "{answer:#}");
         // What has no backend, and what is not ours.
-        let empty = SocketAddr::new(dialled, 8090).to_string();
+        let empty = SocketAddr::new(target_addr, 8090).to_string();
         let answer = explain(entry, &[&src, &empty, "udp"]);
         assert_eq!((&answer["verdict"], &answer["reason"]), (&"redirected".into(), &"NoBackend".into()), "{answer:#}");
-        let other = SocketAddr::new(dialled, 22).to_string();
+        let other = SocketAddr::new(target_addr, 22).to_string();
         let answer = explain(entry, &[&src, &other]);
         assert_eq!(answer["verdict"], "passed", "{answer:#}");
     }
@@ -139,9 +142,9 @@ fn what_the_nodes_own_processes_send_is_explained_too() {
 /// Sends a datagram from a client until `enough`.
 #[track_caller]
 fn send_until(cluster: &Cluster, to: SocketAddr, mut enough: impl FnMut() -> bool) {
-    let deadline = std::time::Instant::now() + LIMIT;
+    let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     while !enough() {
-        assert!(std::time::Instant::now() < deadline, "not within {LIMIT:?}");
+        assert!(std::time::Instant::now() < deadline, "not within {WAIT_TIMEOUT:?}");
         let send = || {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             socket.send_to(b"hello", to)
@@ -161,7 +164,7 @@ fn drops_and_refusals_are_followed_with_reason_ends_and_network() {
     };
     let first = |mut process: Proc, to: SocketAddr| -> Value {
         send_until(&cluster, to, || process.stdout().unwrap().contains('\n') || !process.is_running().unwrap());
-        let output = process.wait(LIMIT).unwrap();
+        let output = process.wait(WAIT_TIMEOUT).unwrap();
         serde_json::from_str(output.stdout.lines().next().unwrap_or_else(|| panic!("{output}"))).unwrap()
     };
     // Refused.
@@ -181,14 +184,14 @@ fn drops_and_refusals_are_followed_with_reason_ends_and_network() {
         bytes
     };
     let mut process = process;
-    let deadline = std::time::Instant::now() + LIMIT;
+    let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     while !process.stdout().unwrap().contains('\n') && process.is_running().unwrap() {
         assert!(std::time::Instant::now() < deadline);
         let send = || UdpSocket::bind("0.0.0.0:0").and_then(|socket| socket.send_to(&vxlan, to));
         cluster.bed.clients[0].ns.enter(send).unwrap().unwrap();
         std::thread::sleep(Duration::from_millis(50));
     }
-    let told: Value = serde_json::from_str(process.wait(LIMIT).unwrap().stdout.lines().next().unwrap()).unwrap();
+    let told: Value = serde_json::from_str(process.wait(WAIT_TIMEOUT).unwrap().stdout.lines().next().unwrap()).unwrap();
     assert_eq!((&told["verdict"], &told["reason"]), (&"dropped".into(), &"UnknownVtep".into()), "{told:#}");
     assert_eq!(
         (&told["vni"], &told["src"], &told["dst_port"]),
@@ -198,7 +201,7 @@ fn drops_and_refusals_are_followed_with_reason_ends_and_network() {
     // What is not dropped, if it is asked for.
     let mut process = trace(&["--count", "6", "--verdicts", "1", "--filter", "port=8080"]).spawn().unwrap();
     send_until(&cluster, SocketAddr::new(node.ip4.into(), 8080), || !process.is_running().unwrap());
-    let said = process.wait(LIMIT).unwrap();
+    let said = process.wait(WAIT_TIMEOUT).unwrap();
     // An answer to a packet of before may be the first.
     let is_it = |told: Value| {
         (&told["verdict"], &told["to"], &told["dst_port"]) == (&"redirected".into(), &node.uplink.into(), &8080.into())
@@ -218,7 +221,7 @@ fn one_follows_at_a_time_and_one_that_is_killed_leaves_nothing_on() {
     assert_eq!(second.stderr, "meshctl: another `meshctl datapath trace` runs on this node; only one can\n");
     assert!(first.is_running().unwrap());
     first.signal(nix::sys::signal::Signal::SIGKILL).unwrap();
-    first.wait(LIMIT).unwrap();
+    first.wait(WAIT_TIMEOUT).unwrap();
     let is_on = || {
         let pin = harness::meshd::files_below(&cluster.meshd[0].pins).into_iter().find(|pin| pin.ends_with("WATCH"));
         let pin = pin.unwrap().to_string_lossy().into_owned();
@@ -233,7 +236,7 @@ fn one_follows_at_a_time_and_one_that_is_killed_leaves_nothing_on() {
     send_until(&cluster, to, || third.stdout().unwrap().contains("NoBackend"));
     // Interrupted, it ends well, and at once.
     third.signal(nix::sys::signal::Signal::SIGINT).unwrap();
-    assert!(third.wait(LIMIT).unwrap().status.success());
+    assert!(third.wait(WAIT_TIMEOUT).unwrap().status.success());
     assert!(!is_on());
 }
 
@@ -245,12 +248,12 @@ fn frames_are_captured_as_they_come_and_as_they_leave_and_tcpdump_reads_them() {
     let file = file.to_str().unwrap();
     let [entry, home] = &cluster.meshd[..] else { panic!("two nodes") };
     let client = &cluster.bed.clients[0];
-    let dialled = SocketAddr::new(cluster.bed.nodes[0].ip4.into(), 8080);
+    let target_addr = SocketAddr::new(cluster.bed.nodes[0].ip4.into(), 8080);
     let read = |meshd: &Meshd, more: &[&str]| {
         let argv = [&["capture", "-w", file, "--count", "6", "--filter", "port=8080"], more].concat();
         let mut process = meshd.meshctl_datapath(&argv).unwrap().spawn().unwrap();
-        send_until(&cluster, dialled, || !process.is_running().unwrap());
-        let said = process.wait(LIMIT).unwrap();
+        send_until(&cluster, target_addr, || !process.is_running().unwrap());
+        let said = process.wait(WAIT_TIMEOUT).unwrap();
         assert!(said.status.success(), "{said}");
         assert!(said.stderr.starts_with("6 frames captured, 0 lost"), "{said}");
         client.ns.run(["tcpdump", "-nn", "-r", file]).unwrap().stdout
@@ -258,8 +261,8 @@ fn frames_are_captured_as_they_come_and_as_they_leave_and_tcpdump_reads_them() {
     let read_entry = read(entry, &[]);
     // An answer to a packet of before may be among them.
     let lines: Vec<_> = read_entry.lines().collect();
-    let dialled = format!("> {}.8080: UDP, length 5", dialled.ip());
-    let came = lines.iter().position(|line| line.contains(&dialled) && line.contains(" IP ")).unwrap();
+    let target_addr = format!("> {}.8080: UDP, length 5", target_addr.ip());
+    let came = lines.iter().position(|line| line.contains(&target_addr) && line.contains(" IP ")).unwrap();
     assert!(lines[came + 1].contains("VXLAN, flags [I] (0x08), vni 4096"), "{read_entry}");
     let read_home = read(home, &["--filter", "vni=4096"]);
     assert!(read_home.contains("vni 4096"), "{read_home}");

@@ -26,7 +26,7 @@ fn only_task(nodes: &Nodes, service: &str) -> (usize, Netns) {
 
 /// Asks the server outside from a task: it sees the node.
 #[track_caller]
-fn assert_way_out(nodes: &Nodes, node: &Node, task: &Netns) {
+fn assert_egress(nodes: &Nodes, node: &Node, task: &Netns) {
     let client = &nodes.bed.clients[0];
     for (own, outside) in
         [(IpAddr::from(node.host.ip4), IpAddr::from(client.ip4)), (node.host.ip6.into(), client.ip6.into())]
@@ -55,7 +55,7 @@ fn a_container_reaches_the_outside_in_a_network_of_the_cluster_or_in_none() {
                 Ok(ask(&task, Transport::Tcp, nodes.bed.clients[0].ip4, OUTSIDE).is_ok())
             })
             .unwrap();
-        assert_way_out(&nodes, &nodes.nodes[node], &task);
+        assert_egress(&nodes, &nodes.nodes[node], &task);
         agree(&nodes, 0);
         nodes.docker(0, &["service", "rm", "web"]).unwrap();
         nodes.until("the task is gone", |nodes| Ok(nodes.nodes[node].spaces()?.is_empty())).unwrap();
@@ -184,7 +184,7 @@ fn check_long_datagrams(nodes: &Nodes) {
 }
 
 #[test]
-fn a_port_of_the_nodes_choice_is_told_and_outlives_the_daemon() {
+fn a_port_of_the_nodes_choice_is_reported_and_outlives_the_daemon() {
     let _turn = turn();
     let mut nodes = swarm(1, 1);
     let publish = format!("mode=host,target={TARGET}");

@@ -64,7 +64,7 @@ fn a_task_learns_how_much_the_path_to_its_client_carries() {
 }
 
 #[test]
-fn long_datagrams_and_echoes_reach_a_service_in_pieces() {
+fn long_datagrams_and_echoes_reach_a_service_in_fragments() {
     let (cluster, _server) = start();
     let (client, neighbour) = (&cluster.bed.clients[0].ns, &cluster.tasks[1].ns);
     for node in &cluster.bed.nodes {

@@ -14,7 +14,7 @@ const BYTES: usize = 999_000;
 /// Together more than the 4 MiB of a message.
 const CONFIGS: usize = 6;
 /// What a node that was told wrong things would do, it does within this time.
-const AWHILE: Duration = Duration::from_secs(2);
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(2);
 
 /// How many bytes each container has of these configs.
 fn seen(nodes: &Nodes) -> Vec<u64> {
@@ -54,7 +54,7 @@ fn megabytes_of_configs_reach_their_tasks_and_a_torn_file_of_the_node_costs_no_t
     assert!(kept.len() < BYTES, "{} bytes are kept of what the node was told", kept.len());
     fs::write(&told, &kept[..kept.len() / 2]).unwrap();
     nodes.nodes[1].start().unwrap();
-    std::thread::sleep(AWHILE);
+    std::thread::sleep(OBSERVATION_PERIOD);
     assert!(is_served(&nodes, &[1], PORT, &names(4)), "packets flow as before");
     nodes.nodes[0].start().unwrap();
     nodes.until_running(0, "web", 4).unwrap();

@@ -20,12 +20,12 @@ use tokio::time::{Instant, sleep, timeout};
 use super::disk::SimDisk;
 use super::history::History;
 use super::net::Net;
-use super::{Chance, play_seeds, simulate};
+use super::{SeededRng, play_seeds, simulate};
 
 /// The cluster's life.
 pub(super) const EPOCH: u64 = 42;
 /// So long it is disturbed: many short lives meet more than a few long ones.
-const LIFE: Duration = Duration::from_secs(6);
+const FAULT_DURATION: Duration = Duration::from_secs(6);
 /// The one object that all clients write.
 pub(super) const REGISTER: ServiceId = ServiceId::from_u128(1);
 
@@ -37,7 +37,7 @@ pub(super) struct Up {
 
 /// The whole of it.
 pub(super) struct World {
-    pub(super) chance: Chance,
+    pub(super) chance: SeededRng,
     pub(super) net: Net,
     pub(super) disks: BTreeMap<RaftId, SimDisk>,
     pub(super) up: BTreeMap<RaftId, Up>,
@@ -61,7 +61,7 @@ pub(super) fn cipher() -> Arc<Cipher> {
 }
 
 impl World {
-    pub(super) fn new(chance: Chance) -> Self {
+    pub(super) fn new(chance: SeededRng) -> Self {
         let deadline = Duration::from_secs(5);
         let timing = Timing { snapshot_entries: 60, kept_entries: 20, deadline, ..Timing::default() };
         let net = Net::new(chance.clone());
@@ -70,7 +70,7 @@ impl World {
     }
 
     /// A cluster of so many managers that all have a vote, and the register.
-    pub(super) async fn with_voters(chance: Chance, count: u64) -> Self {
+    pub(super) async fn with_voters(chance: SeededRng, count: u64) -> Self {
         let mut world = Self::new(chance);
         for id in 1..=count {
             world.start(id).await;
@@ -259,8 +259,8 @@ async fn disturb(world: &mut World) {
             let leader = world.leader().unwrap_or(one);
             world.crash(leader);
         }
-        8 => world.net.weather(10, 10, 60),
-        9 => world.net.weather(0, 0, 2),
+        8 => world.net.set_conditions(10, 10, 60),
+        9 => world.net.set_conditions(0, 0, 2),
         10 => world.disks[&one].slow(80),
         11 | 12 => {
             // Who asks, or who leads, may fail before it is done.
@@ -283,12 +283,12 @@ async fn disturb(world: &mut World) {
 }
 
 /// Plays one seed to its end.
-async fn play(chance: Chance) -> (usize, usize) {
+async fn play(chance: SeededRng) -> (usize, usize) {
     let voters = chance.of(1..3) * 2 + 1;
     let world = World::with_voters(chance.clone(), voters).await;
     let world = Arc::new(tokio::sync::Mutex::new(world));
     let history = Arc::new(Mutex::new(History::default()));
-    let until = Instant::now() + LIFE;
+    let until = Instant::now() + FAULT_DURATION;
     let mut clients = JoinSet::new();
     for number in 1..=4 {
         clients.spawn(client(Arc::clone(&world), Arc::clone(&history), number, until));
@@ -304,7 +304,7 @@ async fn play(chance: Chance) -> (usize, usize) {
     {
         let mut world = world.lock().await;
         world.net.heal();
-        world.net.weather(0, 0, 2);
+        world.net.set_conditions(0, 0, 2);
         world.disks.values().for_each(|disk| disk.slow(0));
         let all: Vec<RaftId> = world.disks.keys().copied().collect();
         for id in all.into_iter().filter(|id| !world.up.contains_key(id)).collect::<Vec<_>>() {

@@ -7,13 +7,13 @@ use harness::clients::{Ping, ask, ask_http, curl, iperf3, nc, ping, url};
 use harness::servers::{self, Nginx};
 use harness::{Plan, TaskPlan, Transport};
 
-use super::{addresses, bed};
+use super::{addresses, testbed};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn whoami_tells_each_client_its_address() {
-    let bed = bed(&Plan { nodes: 1, clients: 2, ..Plan::default() });
+    let bed = testbed(&Plan { nodes: 1, clients: 2, ..Plan::default() });
     let node = &bed.nodes[0];
     let _server = servers::whoami(&node.ns, "one", 7000).unwrap();
     let mut answers = 0;
@@ -37,7 +37,7 @@ fn whoami_tells_each_client_its_address() {
 
 #[test]
 fn whoami_keeps_a_connection_until_asked_to_close() {
-    let bed = bed(&Plan { nodes: 1, clients: 1, ..Plan::default() });
+    let bed = testbed(&Plan { nodes: 1, clients: 1, ..Plan::default() });
     let (node, client) = (&bed.nodes[0], &bed.clients[0].ns);
     let _server = servers::whoami(&node.ns, "one", 7000).unwrap();
     let target = url(node.ip4, 7000);
@@ -52,12 +52,12 @@ fn whoami_keeps_a_connection_until_asked_to_close() {
 
 #[test]
 fn whoami_refuses_what_is_too_much() {
-    let bed = bed(&Plan { nodes: 1, clients: 1, ..Plan::default() });
+    let bed = testbed(&Plan { nodes: 1, clients: 1, ..Plan::default() });
     let (node, client) = (&bed.nodes[0], &bed.clients[0].ns);
     let program = harness::program("whoami").unwrap();
     let argv = [program.to_str().unwrap(), "--port", "7000", "--max-connections", "1", "--idle-ms", "300"];
     let mut server = node.ns.spawn(argv).unwrap();
-    server.wait_line("listens on port", LIMIT).unwrap();
+    server.wait_line("listens on port", WAIT_TIMEOUT).unwrap();
     let target = SocketAddr::new(node.ip4.into(), 7000);
     let text = |stream: &mut std::net::TcpStream| {
         let mut text = String::new();
@@ -80,15 +80,15 @@ fn whoami_refuses_what_is_too_much() {
 
 #[test]
 fn whoami_ends_cleanly_when_told() {
-    let bed = bed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
+    let bed = testbed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
     let server = servers::whoami(&bed.nodes[0].ns, "one", 7000).unwrap();
-    let output = server.terminate(LIMIT).unwrap();
+    let output = server.terminate(WAIT_TIMEOUT).unwrap();
     assert!(output.status.success(), "{output}");
 }
 
 #[test]
 fn nginx_serves_and_logs_its_clients() {
-    let bed = bed(&Plan { nodes: 1, clients: 1, ..Plan::default() });
+    let bed = testbed(&Plan { nodes: 1, clients: 1, ..Plan::default() });
     let (node, client) = (&bed.nodes[0], &bed.clients[0]);
     let nginx = Nginx::start(&node.ns, 80, "it works\n").unwrap();
     nginx.file("big", &[b'x'; 300_000]).unwrap();
@@ -106,12 +106,12 @@ fn nginx_serves_and_logs_its_clients() {
 
 #[test]
 fn nc_carries_bytes_and_iperf3_counts_them() {
-    let bed = bed(&Plan { nodes: 1, clients: 1, ..Plan::default() });
+    let bed = testbed(&Plan { nodes: 1, clients: 1, ..Plan::default() });
     let (node, client) = (&bed.nodes[0], &bed.clients[0]);
     for (transport, port) in [(Transport::Tcp, 9000), (Transport::Udp, 9001)] {
         let mut server = servers::nc(&node.ns, transport, port).unwrap();
         nc(&client.ns, transport, node.ip4, port, b"over the wire\n").unwrap();
-        server.wait_line("over the wire", LIMIT).unwrap();
+        server.wait_line("over the wire", WAIT_TIMEOUT).unwrap();
     }
     let _server = servers::iperf3(&node.ns, 5201).unwrap();
     let tcp = iperf3(&client.ns, node.ip6, 5201, &["-n", "1M"]).unwrap();
@@ -124,7 +124,7 @@ fn nc_carries_bytes_and_iperf3_counts_them() {
 
 #[test]
 fn a_task_has_the_link_that_was_planned() {
-    let bed = bed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
+    let bed = testbed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
     let node = &bed.nodes[0];
     let plan = TaskPlan::new("web").ip4("10.0.9.2/24").ip6("fd00:9::2/64").mtu(1430).gateway([10, 0, 9, 1]);
     let task = node.task(&plan).unwrap();
@@ -144,7 +144,7 @@ fn a_task_has_the_link_that_was_planned() {
     task.remove().unwrap();
     assert!(!path.exists());
     // The kernel takes the link away when it gets to it.
-    let deadline = std::time::Instant::now() + LIMIT;
+    let deadline = std::time::Instant::now() + WAIT_TIMEOUT;
     while node.ns.link(&host_link).is_ok() {
         assert!(std::time::Instant::now() < deadline, "{host_link} outlives its task");
     }
@@ -152,7 +152,7 @@ fn a_task_has_the_link_that_was_planned() {
 
 #[test]
 fn an_unreachable_address_is_counted_as_lost() {
-    let bed = bed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
+    let bed = testbed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
     let pinged = ping(&bed.nodes[0].ns, [192, 0, 2, 77], &Ping { count: 2, wait_ms: 50, ..Ping::default() }).unwrap();
     assert_eq!((pinged.sent, pinged.received), (2, 0), "{}", pinged.said);
 }

@@ -82,7 +82,7 @@ fn a_daemon_that_hangs_for_too_long_is_dead() {
     net.stop(0);
     net.never_called_dead(0, MAX_ABSENCE);
     assert!(net.run_until(5 * SECOND, |net| net.all_believe(0, Liveness::Down)).is_some());
-    net.go_on(0);
+    net.resume(0);
     assert!(net.run_until(5 * SECOND, Net::all_alive).is_some(), "and back");
 }
 
@@ -141,7 +141,7 @@ fn a_node_that_was_stopped_blames_nobody_else() {
         let mut net = Net::joined(5, 13);
         net.stop(0);
         net.run_for(pause);
-        net.go_on(0);
+        net.resume(0);
         for _ in 0..400 {
             net.run_for(5 * MS);
             for other in 1..5 {
