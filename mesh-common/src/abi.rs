@@ -1,5 +1,5 @@
-//! How a type becomes part of the contract: [`shared!`](crate::shared) for map keys and values, [`numbered_enum!`](crate::numbered_enum) for
-//! numbered lists with a text each.
+//! Macros that declare the ABI: [`shared!`](crate::shared) for map keys and values,
+//! [`numbered_enum!`](crate::numbered_enum) for numbered lists with a description each.
 
 /// One field of a shared type, as the layout page prints it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,19 +36,19 @@ pub enum Value<'a> {
     Bytes(&'a [u8]),
     /// A name or a sentence.
     Text(&'static str),
-    /// A name that somebody gave.
+    /// A user-supplied name.
     Name(&'a str),
     /// A struct inside the struct.
     Record(&'a dyn Record),
 }
 
-/// Something that may be a field.
+/// A type that can be a field of a shared type.
 pub trait Field {
-    /// It, for printing.
+    /// The value for printing.
     fn value(&self) -> Value<'_>;
 }
 
-/// Something that has named fields.
+/// A type with named fields.
 pub trait Record {
     /// Calls `visit` with each field in order.
     fn visit<'a>(&'a self, visit: &mut dyn FnMut(&'static str, Value<'a>));
@@ -56,8 +56,8 @@ pub trait Record {
 
 /// Declares plain C structs that both sides copy byte by byte, and how to print them.
 ///
-/// A hole between or after the fields is a compile error: the kernel compares map keys as raw
-/// bytes, so padding that nobody writes would make equal keys differ.
+/// A hole between or after the fields is a compile error: the kernel compares map keys as raw bytes, so uninitialised
+/// padding would make equal keys differ.
 #[macro_export]
 macro_rules! shared {
     ($(
@@ -129,7 +129,7 @@ macro_rules! plain_struct {
                 } ),* ],
             };
 
-            /// All bytes zero: the value of a map element that nobody wrote.
+            /// All bytes zero: the initial value of a map element.
             pub const ZERO: Self = {
                 // SAFETY: all-zero bytes are a value of every `Shared` type.
                 #[expect(unsafe_code, reason = "the one way to zero any struct in const context")]
@@ -176,7 +176,7 @@ unsafe impl<T: Shared, const N: usize> Shared for [T; N] {}
 
 /// Declares a numbered list: the enum, its texts, its names, and `ALL` in order.
 ///
-/// The numbers are wire: they index per-CPU arrays that outlive the daemon. Append, never reuse.
+/// The numbers are ABI: they index per-CPU arrays that outlive the daemon. Append, never reuse.
 #[macro_export]
 macro_rules! numbered_enum {
     (

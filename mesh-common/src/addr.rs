@@ -1,4 +1,4 @@
-//! Addresses as they lie in keys: 16 bytes for both families, IPv4 mapped into IPv6.
+//! Addresses in map keys: 16 bytes for both families, IPv4 mapped into IPv6.
 
 use crate::abi::{Field, Value};
 
@@ -6,16 +6,16 @@ plain_struct! {
     /// An IPv6 address, or an IPv4 address in its mapped form `::ffff:a.b.c.d` (RFC 4291 section
     /// 2.5.5.2). One shape for both families: one lookup, one map, one code path.
     pub struct Addr {
-        /// As the address lies in memory, in network byte order. Written and read by the same two words everywhere: a
-        /// processor that loads one word of two that were just stored waits for both.
+        /// Network byte order. Always written and read as these two words: a load that spans two recent stores defeats
+        /// store forwarding and stalls the CPU.
         pub halves: [u64; 2],
     }
 }
 
 plain_struct! {
-    /// An address behind a number of 32 bits, as keys of the kernel's prefix maps have it.
+    /// An address with 4-byte alignment, to follow the prefix length in an LPM trie key.
     pub struct PackedAddr {
-        /// As it lies in memory.
+        /// Network byte order.
         pub words: [u32; 4],
     }
 }
@@ -115,7 +115,7 @@ impl PackedAddr {
 }
 
 impl Addr {
-    /// Is it the one address by which a host calls itself?
+    /// Whether it is `127.0.0.1` or `::1`.
     #[inline(always)]
     pub const fn is_loopback(&self) -> bool {
         let words = self.words();
@@ -125,7 +125,7 @@ impl Addr {
                 || words[2] == 0 && words[3] == u32::from_ne_bytes([0, 0, 0, 1]))
     }
 
-    /// May a packet leave a host for this address? Not if it stays there by its kind, or names many.
+    /// Whether it is a unicast address that can be routed off the host.
     #[inline(always)]
     pub const fn is_of_one_host(&self) -> bool {
         if self.is_v4() {
@@ -145,10 +145,10 @@ impl Addr {
 const UNIVERSAL: u8 = 2;
 
 impl Mac {
-    /// What tasks know as the way to every VIP and out of their networks. No task may have it.
+    /// The virtual router: the next hop of tasks for every VIP and for egress. No task may have it.
     pub const ROUTER: Self = Self { bytes: [0x02, 0x42, 0x6d, 0x65, 0x73, 0x68] };
 
-    /// The address that a host gives itself on its link (RFC 4291 appendix A).
+    /// The IPv6 link-local address derived by modified EUI-64 (RFC 4291 appendix A).
     #[inline(always)]
     pub const fn link_local(&self) -> Addr {
         let [a, b, c, d, e, f] = self.bytes;
@@ -156,7 +156,7 @@ impl Mac {
         Addr { halves: [u64::from_ne_bytes([0xfe, 0x80, 0, 0, 0, 0, 0, 0]), host] }
     }
 
-    /// Whose such an address is, if it is one.
+    /// The inverse of [`Mac::link_local`]; `None` for other addresses.
     #[inline(always)]
     pub fn of_link_local(addr: &Addr) -> Option<Self> {
         let [a, b, c, _, _, d, e, f] = addr.halves[1].to_ne_bytes();

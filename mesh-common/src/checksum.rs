@@ -1,4 +1,4 @@
-//! The Internet checksum: a sum from scratch, and the change of one (RFC 1624).
+//! The Internet checksum: full computation and incremental update (RFC 1624).
 
 /// Folds a running sum of 16-bit words to 16 bits.
 #[inline(always)]

@@ -1,5 +1,4 @@
-//! Why a packet died. The enum, its text, its name in JSON and the page in docs/reference come
-//! from this one list.
+//! Drop reasons. The enum, its text, its name in JSON and the page in docs/reference come from this one list.
 
 numbered_enum! {
     /// Index into the per-CPU array `DROPS`.
@@ -10,7 +9,7 @@ numbered_enum! {
         Malformed = 1,
         /// VXLAN of one of our networks from an address that is not a member node.
         UnknownVtep = 2,
-        /// VXLAN for a network this node has no part in.
+        /// VXLAN for a network that is not present on this node.
         UnknownVni = 3,
         /// No endpoint of the network has this link-layer address.
         UnknownEndpoint = 4,
@@ -26,52 +25,53 @@ numbered_enum! {
         UnknownProtocol = 9,
         /// The target node has no usable route: its neighbour entry is not resolved yet.
         NoNeighbour = 10,
-        /// The kernel refused to make or take room in the frame.
+        /// The kernel failed to grow or shrink the frame.
         NoRoom = 11,
-        /// A task's own tunnel, aimed at the overlay's port outside its network: it would pass for its node.
+        /// A task sent its own tunnel packet to the overlay's VXLAN port outside its network. After source NAT it would
+        /// appear to come from the node.
         Nested = 12,
-        /// The network gives no answer for the address asked for by ARP or neighbour discovery.
+        /// The target of an ARP request or neighbour solicitation is not in the network.
         UnknownNeighbour = 13,
         /// The map that describes this node is empty: the daemon has not written it yet.
         NotConfigured = 14,
-        /// The service has no backend that is fit; the client got a reset or "unreachable".
+        /// The service has no available backend. The client got a reset or an ICMP unreachable.
         NoBackend = 15,
-        /// Another node sent a packet for a service that this node knows nothing of.
+        /// Another node forwarded a packet for a service that is unknown on this node.
         UnknownService = 16,
-        /// The middle of a TCP connection that nobody here knows; the sender got a reset.
+        /// A mid-stream TCP segment without a tracked connection. The sender got a reset.
         UnknownFlow = 17,
-        /// A fragment that would need its ports to find the way.
+        /// A fragment whose ports are unknown and needed to forward it.
         Fragment = 18,
         /// A reply to a client outside claims a source that is not a published port of this node.
         SpoofedReply = 19,
         /// A protocol that services do not carry: neither TCP, UDP nor an ICMP echo.
         UnsupportedTransport = 20,
-        /// No uplink of this node leads to this address, or the node has no address of its family there. The
-        /// sender was refused.
+        /// No uplink has a route to the destination, or the node has no source address of that family there. The packet
+        /// was rejected.
         NoRoute = 21,
-        /// Does not fit into a tunnel to the backend's node; the sender got an ICMP error with the size
-        /// that does, unless it allowed fragments.
+        /// The packet exceeds the tunnel MTU to the backend's node. Unless it allowed fragmentation, the sender got an
+        /// ICMP error with the MTU.
         TooBig = 22,
-        /// A new connection from a port from which its client has two living ones to the same task, through
-        /// other addresses: the task could not tell them apart. The client got a reset.
+        /// The client already has two connections from this port to the same task, opened through other service
+        /// addresses. After NAT the new one would repeat a 4-tuple. The client got a reset.
         PortTaken = 23,
-        /// A new flow beyond what the service may have in a second on this node. The sender hears nothing: a
-        /// TCP client tries again.
+        /// The service's rate limit for new flows on this node is exceeded. The drop is silent, so a TCP client
+        /// retries.
         OverBudget = 24,
-        /// The published port has a list of who may dial it, and the sender is not among them. It hears nothing.
+        /// The ACL of the published port denies the source address. The drop is silent.
         NotAdmitted = 25,
-        /// The sender is banned from all published ports (`meshctl firewall`). It hears nothing.
+        /// The sender is banned from all published ports (`meshctl firewall`). The drop is silent.
         Banned = 26,
         /// A router marked the tunnel as congested, and the packet in it does not use ECN (RFC 6040 section 4.2).
         Congested = 27,
-        /// The network is internal: its tasks have no way out. The sender was refused.
+        /// The network is internal: its tasks have no egress. The packet was rejected.
         Internal = 32,
-        /// No port of this node was found free for a flow to that address and port. The sender was refused.
+        /// No source NAT port is free for this destination address and port. The packet was rejected.
         PortsExhausted = 33,
-        /// A task's packet for an address of an overlay network that is not reached from its own; the sender
-        /// was refused.
+        /// A task sent to an address in another overlay network. The packet was rejected.
         OtherNetwork = 34,
-        /// VXLAN of an encrypted network that came in the clear, or would have left so: this node has no keys.
+        /// VXLAN of an encrypted network arrived unencrypted, or would have left unencrypted because this node has no
+        /// keys.
         NotEncrypted = 35,
     }
 }

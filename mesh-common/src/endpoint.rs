@@ -1,4 +1,4 @@
-//! Where the tasks of a network live.
+//! Endpoints: the forwarding, neighbour and anti-spoofing entries of tasks.
 
 use crate::addr::{Addr, Mac};
 
@@ -13,7 +13,7 @@ shared! {
         pub pad: [u8; 2],
     }
 
-    /// Value of `ENDPOINTS`: the way to a task.
+    /// Value of `ENDPOINTS`: the location of a task.
     pub struct Endpoint {
         /// Number of its node; [`Endpoint::LOCAL`] for a local task.
         pub node: u32,
@@ -45,7 +45,7 @@ shared! {
         pub pad: [u8; 2],
     }
 
-    /// Value of `LINKS`, keyed by interface index: what a local task may send.
+    /// Value of `LINKS`, keyed by interface index: the source addresses that a local task may use.
     pub struct Link {
         /// Its IPv4 address, or zero if it has none.
         pub addr4: Addr,
@@ -55,7 +55,7 @@ shared! {
         pub vni: u32,
         /// Its link-layer address.
         pub mac: Mac,
-        /// Number of its tally, if it is a task of a service; else 0.
+        /// Index into `TALLIES` for a task of a service; else 0.
         pub stats_id: u16,
         /// Zero.
         pub pad: [u8; 4],
@@ -69,7 +69,7 @@ impl EndpointKey {
         Self { vni, mac, pad: [0; 2] }
     }
 
-    /// The key as it lies in memory, and four bytes of nothing: see [`crate::service::ServiceKey::words`].
+    /// The key as words, padded with four zero bytes: see [`crate::service::ServiceKey::words`].
     #[inline(always)]
     pub const fn words(&self) -> [u64; 2] {
         let mac = self.mac.bytes;

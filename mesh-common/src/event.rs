@@ -1,35 +1,34 @@
-//! What the programs tell of single packets while somebody watches: events, each with the frame
-//! behind it. Nobody watching costs a look at [`EventConfig::mask`].
+//! Packet events for trace and capture, each followed by the start of its frame. Without a consumer they cost one read
+//! of [`EventConfig::mask`].
 
 use crate::addr::Addr;
 
 shared! {
-    /// Element of `WATCH`: what a watcher wants to be told. Its number is the watcher's kind, see
-    /// [`consumer`].
+    /// Element of `WATCH`, indexed by [`consumer`]: the events that a consumer subscribes to.
     pub struct EventConfig {
-        /// Bits of [`event_mask`]; 0 while nobody watches.
+        /// Bits of [`event_mask`]; 0 while no consumer runs.
         pub mask: u32,
-        /// Of what is not dropped, one packet in so many is told of.
+        /// Sampling of packets that are not dropped: one in this many is reported.
         pub sample_every: u32,
-        /// Events that each CPU sends in a window of [`WINDOW`] at most.
+        /// Maximum number of events per CPU and [`WINDOW`].
         pub rate_limit: u32,
-        /// Bytes of each frame that are sent at most.
+        /// Maximum number of bytes captured of each frame.
         pub snaplen: u32,
     }
 
-    /// What is told of a packet at one moment; the first bytes of the frame follow.
+    /// A packet event; the first bytes of the frame follow.
     pub struct Event {
         /// Nanoseconds since the system started.
         pub time: u64,
-        /// Source of the packet that was refused; else zero, and the frame says it.
+        /// Source of a rejected packet; else zero, and the frame has it.
         pub src: Addr,
-        /// Destination of the packet that was refused; else zero.
+        /// Destination of a rejected packet; else zero.
         pub dst: Addr,
-        /// Source port of the packet that was refused.
+        /// Source port of a rejected packet.
         pub src_port: [u8; 2],
-        /// Destination port of the packet that was refused.
+        /// Destination port of a rejected packet.
         pub dst_port: [u8; 2],
-        /// Protocol of the packet that was refused; else 0.
+        /// Protocol of a rejected packet; else 0.
         pub proto: u8,
         /// One of [`hook`].
         pub hook: u8,
@@ -47,16 +46,16 @@ shared! {
         pub vni: u32,
         /// Length of the frame.
         pub len: u32,
-        /// How much of it follows.
+        /// Number of captured bytes that follow.
         pub caplen: u32,
-        /// Events that this CPU kept back since the last one, for they were too many.
+        /// Events that the rate limit suppressed on this CPU since the last one.
         pub suppressed: u32,
         /// Zero.
         pub pad2: [u8; 4],
     }
 }
 
-/// Jiffies of a window for [`EventConfig::rate_limit`], as a shift: as long as a unit of time of a flow.
+/// Jiffies of a window for [`EventConfig::rate_limit`], as a shift: one tick of the flow table.
 pub const WINDOW: u32 = crate::flow::TICK_SHIFT;
 
 /// Numbers of the elements of `WATCH`.
@@ -65,7 +64,7 @@ pub mod consumer {
     pub const TRACE: u32 = 0;
     /// `meshctl datapath capture`, by `CAPTURED`.
     pub const CAPTURE: u32 = 1;
-    /// How many there are.
+    /// The number of consumers.
     pub const COUNT: u32 = 2;
 }
 
@@ -73,9 +72,9 @@ pub mod consumer {
 pub mod event_mask {
     /// Packets that are dropped or refused.
     pub const DROPS: u32 = 1;
-    /// What becomes of the others.
+    /// Verdicts of all other packets.
     pub const VERDICTS: u32 = 2;
-    /// Frames as they come.
+    /// Frames as received.
     pub const ARRIVALS: u32 = 4;
 }
 
@@ -87,17 +86,17 @@ pub mod hook {
     pub const UNDERLAY_BULK: u8 = 1;
     /// TC, a task's link.
     pub const CONTAINER: u8 = 2;
-    /// TC, a task's link, behind it.
+    /// TC, a task's link, second program.
     pub const OUTWARD: u8 = 3;
     /// TC, the loopback interface.
     pub const HOST_LEND: u8 = 4;
-    /// TC, the loopback interface, behind it.
+    /// TC, the loopback interface, second program.
     pub const HOST: u8 = 5;
 }
 
 /// Values of [`Event::verdict`].
 pub mod verdict {
-    /// It has just come.
+    /// Received, not yet processed.
     pub const ARRIVED: u8 = 0;
     /// Passed on.
     pub const PASSED: u8 = 1;
@@ -107,7 +106,7 @@ pub mod verdict {
     pub const ROUTED: u8 = 3;
     /// Dropped.
     pub const DROPPED: u8 = 4;
-    /// Turned into a refusal.
+    /// Rejected with a TCP reset or an ICMP error.
     pub const REFUSED: u8 = 5;
     /// To a process of this node.
     pub const TO_HOST: u8 = 6;

@@ -10,10 +10,10 @@ use crate::addr::Mac;
 #[expect(unsafe_code, reason = "a promise about layout")]
 pub unsafe trait Header: crate::abi::Shared + Part {}
 
-/// What a header is made of, and how it is written into a packet: part by part.
+/// A header field. Headers are written into a packet field by field.
 ///
-/// A header copied as a whole would first be put together on the stack, where the verifier wants every access
-/// aligned; headers are not.
+/// A header copied as a whole would first be put together on the stack, where the verifier wants every access aligned;
+/// headers are not.
 pub trait Part: Sized {
     /// Writes it.
     ///
@@ -69,7 +69,7 @@ headers! {
         pub ether_type: [u8; 2],
     }
 
-    /// The ends of an Ethernet header alone: what a frame gets when it goes on with what it carries.
+    /// The addresses of an Ethernet header, to rewrite them without the EtherType.
     pub struct EthAddrs (12) {
         /// Destination.
         pub dst: Mac,
@@ -137,17 +137,17 @@ headers! {
         pub dst: [u8; 16],
     }
 
-    /// An option of TCP with two bytes of its own (RFC 9293 section 3.2).
+    /// A TCP option with two bytes of data (RFC 9293 section 3.2).
     pub struct TcpOption (4) {
-        /// What it is.
+        /// Option kind.
         pub kind: u8,
-        /// Bytes of all of it.
+        /// Total length in bytes.
         pub len: u8,
-        /// Its own.
+        /// Option data.
         pub value: [u8; 2],
     }
 
-    /// What stands in front of a piece of an IPv6 packet (RFC 8200 section 4.5).
+    /// The IPv6 fragment header (RFC 8200 section 4.5).
     pub struct FragmentHeader (8) {
         /// Protocol of the packet, one of [`proto`].
         pub proto: u8,
@@ -155,7 +155,7 @@ headers! {
         pub reserved: u8,
         /// Offset in units of 8 bytes, two zero bits, and whether more follows.
         pub offset: [u8; 2],
-        /// The same for all pieces of a packet.
+        /// Identification, shared by all fragments of a packet.
         pub id: [u8; 4],
     }
 
@@ -244,7 +244,7 @@ headers! {
         pub reserved2: u8,
     }
 
-    /// What stands in front of the inner frame over IPv4: 50 bytes.
+    /// The outer headers of VXLAN over IPv4: 50 bytes.
     pub struct OuterV4 (50) {
         /// Underlay Ethernet.
         pub eth: EthHeader,
@@ -256,7 +256,7 @@ headers! {
         pub vxlan: VxlanHeader,
     }
 
-    /// What stands in front of the inner frame over IPv6: 70 bytes.
+    /// The outer headers of VXLAN over IPv6: 70 bytes.
     pub struct OuterV6 (70) {
         /// Underlay Ethernet.
         pub eth: EthHeader,
@@ -324,7 +324,7 @@ impl VxlanHeader {
         Self { flags: Self::FLAG_VNI, reserved: [0; 3], vni: [v[1], v[2], v[3]], reserved2: 0 }
     }
 
-    /// The network, if the header says that it names one.
+    /// The VNI, if the I flag is set.
     #[inline(always)]
     pub const fn network(&self) -> Option<u32> {
         if self.flags & Self::FLAG_VNI == 0 {

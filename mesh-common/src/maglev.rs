@@ -1,26 +1,25 @@
-//! Which slot a flow falls into. Building the table is the daemon's part.
+//! Maglev lookup: hashes a flow to a slot. The daemon builds the table.
 //!
-//! Every node computes the same slot for the same flow, whichever of its addresses was dialled: a
-//! flow that another node suddenly receives finds the same backend.
+//! Every node computes the same slot for a flow, whatever its destination address, so a flow that moves to another
+//! ingress node keeps its backend.
 
 use crate::addr::Addr;
 
-/// What identifies a flow for the choice of a backend. The address dialled is not in it: a client
-/// may dial any node.
+/// The hash input for backend selection. It omits the destination address, since a client may connect to any node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tuple {
     /// The client.
     pub client: Addr,
     /// Its port; the identifier of an ICMP echo.
     pub client_port: [u8; 2],
-    /// The port dialled.
+    /// The original destination port.
     pub port: [u8; 2],
     /// The protocol.
     pub proto: u8,
 }
 
 impl Tuple {
-    /// A hash of all of it.
+    /// The hash of all fields.
     #[inline(always)]
     pub const fn hash(&self) -> u32 {
         let [a, b] = [self.client_port, self.port];
@@ -55,7 +54,7 @@ pub const fn mix(hash: u64, word: u64) -> u64 {
     product ^ (product >> 32)
 }
 
-/// The end of a hash: bits on which all that was mixed has an influence.
+/// Finalises a hash, so that all input affects the result.
 #[inline(always)]
 pub const fn finish(hash: u64) -> u32 {
     (hash.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as u32

@@ -17,24 +17,24 @@ shared! {
         pub ingress_vni: u32,
         /// Number of sets in `FLOWS` less one.
         pub flow_mask: u32,
-        /// Interface that replies leave by which do not go back through the node dialled.
+        /// The interface for direct server return.
         pub uplink: u32,
-        /// Where the search for the number of the next new backend begins: numbers are used again as late
-        /// as can be, since flows name them.
+        /// Where the search for a free backend number starts. Flows refer to these numbers, so they are reused as late
+        /// as possible.
         pub next_backend: u32,
-        /// IPv4 address that others see flows of this node come from; zero if it has none.
+        /// IPv4 address for source NAT; zero if the node has none.
         pub snat4: Addr,
-        /// The same, IPv6.
+        /// IPv6 address for source NAT; zero if the node has none.
         pub snat6: Addr,
-        /// First of the ports that such flows get.
+        /// First source NAT port.
         pub snat_port_first: u16,
-        /// How many there are.
+        /// Number of source NAT ports.
         pub ports: u16,
-        /// Interface that encrypts what it sends; 0 if there is none.
+        /// Index of the XFRM interface; 0 if there is none.
         pub esp: u32,
     }
 
-    /// A node's place in the underlay: an element of `NODES`, indexed by node number.
+    /// The underlay path to a node: an element of `NODES`, indexed by node number.
     pub struct Node {
         /// Its VTEP address.
         pub vtep: Addr,
@@ -52,13 +52,13 @@ shared! {
         pub pad: [u8; 4],
     }
 
-    /// Key of `VTEPS`, whose value is a node number: which node VXLAN comes from, and which one was dialled.
+    /// Key of `VTEPS`, whose value is a node number: identifies the sender of VXLAN, and the ingress node of a packet.
     pub struct VtepKey {
-        /// The outer source address, or what was dialled.
+        /// The outer source address, or the original destination.
         pub addr: Addr,
     }
 
-    /// A network this node has a part in; value of `NETWORKS`, keyed by VNI.
+    /// A network present on this node; value of `NETWORKS`, keyed by VNI.
     pub struct Network {
         /// Largest IP packet its tasks may send, bytes.
         pub mtu: u32,
@@ -69,7 +69,7 @@ shared! {
 
 /// Bits of [`Network::flags`].
 pub mod network_flag {
-    /// Its tasks have no way out.
+    /// Its tasks have no egress.
     pub const INTERNAL: u32 = 1;
 }
 
@@ -77,20 +77,19 @@ pub mod network_flag {
 pub const LOOPBACK: u32 = 1;
 
 impl NodeConfig {
-    /// The address of the family of `like` that others see flows of this node come from; zero if
-    /// there is none.
+    /// The source NAT address of the family of `like`; zero if there is none.
     #[inline(always)]
     pub const fn snat_addr_for(&self, like: &Addr) -> Addr {
         if like.is_v4() { self.snat4 } else { self.snat6 }
     }
 
-    /// Is this one of the ports that flows of this node get?
+    /// Whether the port is in the source NAT range.
     #[inline(always)]
     pub const fn is_snat_port(&self, port: [u8; 2]) -> bool {
         u16::from_be_bytes(port).wrapping_sub(self.snat_port_first) < self.ports
     }
 
-    /// The port that a hash falls on.
+    /// The source NAT port that a hash selects.
     #[inline(always)]
     pub const fn snat_port(&self, hash: u32) -> [u8; 2] {
         self.snat_port_first.wrapping_add(crate::maglev::slot(hash, self.ports as u32) as u16).to_be_bytes()
@@ -99,21 +98,22 @@ impl NodeConfig {
 
 /// Bits of [`NodeConfig::flags`].
 pub mod node_flag {
-    /// Another VXLAN device listens on the same port: what is for no task of ours belongs to it.
+    /// Another VXLAN device shares the port: packets for no local task are passed to it.
     pub const SHARED_PORT: u16 = 1;
     /// There is one uplink: whatever XDP sees came by it, also where the kernel names a member of that bond.
     pub const SOLE_UPLINK: u16 = 2;
-    /// List 0 of `GUESTS` says who may dial any published port.
+    /// ACL 0 in `GUESTS` applies to all published ports.
     pub const FIREWALL: u16 = 4;
 }
 
-/// What the running kernel's helpers take: the loader sets the bits of the constant `HELPERS`, and the verifier leaves out the rest.
+/// Optional flags of BPF helpers. The loader sets these bits in the constant `HELPERS`, and the verifier prunes the
+/// unused branches.
 pub mod helper {
-    /// `bpf_skb_adjust_room` is told the family of what a tunnel held (6.3).
+    /// `bpf_skb_adjust_room` accepts the family of the inner packet (6.3).
     pub const DECAP_L3: u32 = 1;
-    /// It is told that a frame is in no tunnel any more.
+    /// `bpf_skb_adjust_room` can clear the tunnel state of a frame.
     pub const DECAP_L4: u32 = 2;
-    /// `bpf_l4_csum_replace` is told that a packet is IPv6 (6.16).
+    /// `bpf_l4_csum_replace` accepts `BPF_F_IPV6` (6.16).
     pub const CSUM_IPV6: u32 = 4;
 
     /// `BPF_F_ADJ_ROOM_DECAP_L4_UDP`, which the bindings lack.

@@ -1,5 +1,5 @@
-//! Bytes to headers. The same code runs in the kernel on packet memory and in tests on slices, so
-//! the two can be compared on any input.
+//! Packet parsing. The same code runs in the kernel on packet memory and in tests on slices, so the two can be compared
+//! on any input.
 
 use crate::addr::Addr;
 use crate::drop::DropReason;
@@ -10,23 +10,23 @@ use crate::header::{
 
 /// Something headers can be read from.
 pub trait Bytes {
-    /// The header at this offset, where it lies, if the packet is that long. Of one that is handed about as a whole a
-    /// program would copy what it does not need, cut at odd places.
+    /// Borrows the header at this offset, if the packet is long enough. Passing it by value would copy unused fields,
+    /// split at odd offsets.
     fn view<H: Header>(&self, at: usize) -> Option<&H>;
 
-    /// A copy of it.
+    /// Copies the header at this offset.
     #[inline(always)]
     fn read<H: Header>(&self, at: usize) -> Option<H> {
         self.view(at).copied()
     }
 
-    /// The header at this offset, where it lies, or [`DropReason::Truncated`].
+    /// Borrows the header at this offset, or fails with [`DropReason::Truncated`].
     #[inline(always)]
     fn at<H: Header>(&self, at: usize) -> Result<&H, DropReason> {
         self.view(at).ok_or(DropReason::Truncated)
     }
 
-    /// A copy of it.
+    /// Copies the header at this offset, or fails with [`DropReason::Truncated`].
     #[inline(always)]
     fn read_or_truncated<H: Header>(&self, at: usize) -> Result<H, DropReason> {
         self.read(at).ok_or(DropReason::Truncated)
@@ -45,10 +45,10 @@ impl Bytes for [u8] {
 /// Length of an Ethernet header without tags.
 pub const ETH_LEN: usize = size_of::<EthHeader>();
 
-/// The network layer of a packet, one shape for both families.
+/// The network layer of a packet, for both families.
 ///
-/// In this order, a reason for there being none lies beside the fields and not on them: else an address would be copied in
-/// the pieces of both ([`Addr::halves`]).
+/// The field order keeps the error of a `Result` from overlapping an address, which would split its copy into smaller
+/// stores ([`Addr::halves`]).
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ip {
@@ -60,7 +60,7 @@ pub struct Ip {
     pub payload_len: u16,
     /// Where the payload starts.
     pub payload_at: usize,
-    /// Of an ICMP error that is read as an answer ([`embedded_packet`]): where the header lies that it quotes; else 0.
+    /// Offset of the IP header embedded in an ICMP error ([`embedded_packet`]); else 0.
     pub embedded_at: usize,
     /// Source.
     pub src: Addr,
@@ -73,7 +73,7 @@ pub struct Ip {
 /// A VLAN tag is such a "neither": tagged frames belong to another interface.
 #[inline(always)]
 pub fn ip<P: Bytes + ?Sized>(packet: &P, eth: &EthHeader, at: usize) -> Result<Option<Ip>, DropReason> {
-    // Compared whole: a pattern would be compared byte by byte, and the header be read in such pieces.
+    // Compared whole: a pattern would load and compare byte by byte.
     if eth.ether_type == ether_type::IPV4 {
         Ok(Some(ipv4(packet, at + ETH_LEN)?))
     } else if eth.ether_type == ether_type::IPV6 {
@@ -83,7 +83,7 @@ pub fn ip<P: Bytes + ?Sized>(packet: &P, eth: &EthHeader, at: usize) -> Result<O
     }
 }
 
-/// What tells the flows of two hosts apart.
+/// The transport fields that connection tracking needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Transport {
     /// Source and destination port; an ICMP echo has its identifier as both.
@@ -119,17 +119,17 @@ pub fn transport<P: Bytes + ?Sized>(packet: &P, ip: &Ip) -> Result<Option<Transp
     }
 }
 
-/// A piece of a packet that was too long for its way.
+/// An IP fragment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fragment {
-    /// The same for all pieces of a packet between two hosts; as it lies there.
+    /// Identification in packet order, shared by all fragments of a packet.
     pub id: u32,
-    /// Does the packet begin with it? Only then it has the transport's header.
+    /// Whether it is the first fragment, the only one with the transport header.
     pub first: bool,
 }
 
-/// The piece whose network header, `ip`, lies at `at`. `ip` becomes that of the whole packet, but that a later
-/// piece stays a `fragment`.
+/// Parses the fragment whose IP header, `ip`, is at `at`. Afterwards `ip` describes the whole packet; `fragment` stays
+/// set on all fragments but the first.
 #[inline(always)]
 pub fn fragment<P: Bytes + ?Sized>(packet: &P, at: usize, ip: &mut Ip) -> Result<Fragment, DropReason> {
     let (id, offset);
@@ -148,8 +148,8 @@ pub fn fragment<P: Bytes + ?Sized>(packet: &P, at: usize, ip: &mut Ip) -> Result
     Ok(Fragment { id, first: offset == 0 })
 }
 
-/// Of an ICMP error: the packet that would answer the one it quotes, for an error goes the way of an answer.
-/// `None` for all else, and for an error that is not about a packet from where it goes to.
+/// The packet embedded in an ICMP error, with its ends swapped: an error travels like a reply (RFC 5508 section 4).
+/// `None` for other packets, and if the embedded source is not the error's destination.
 #[inline(always)]
 pub fn embedded_packet<P: Bytes + ?Sized>(packet: &P, eth: &EthHeader, ip: &Ip) -> Option<(Ip, Transport)> {
     let icmp: IcmpHeader = packet.read(ip.payload_at)?;
@@ -162,7 +162,7 @@ pub fn embedded_packet<P: Bytes + ?Sized>(packet: &P, eth: &EthHeader, ip: &Ip) 
         return None;
     }
     let ports = match sent.proto {
-        // RFC 792: eight bytes of it are quoted at least, which are not a whole header of TCP.
+        // RFC 792 guarantees only eight embedded bytes, less than a TCP header.
         proto::TCP | proto::UDP => packet.read::<Ports>(sent.payload_at)?,
         proto::ICMP | proto::ICMPV6 => {
             let echo: IcmpHeader = packet.read(sent.payload_at)?;
@@ -172,11 +172,11 @@ pub fn embedded_packet<P: Bytes + ?Sized>(packet: &P, eth: &EthHeader, ip: &Ip) 
         _ => return None,
     };
     let answer = Ip { src: sent.dst, dst: sent.src, embedded_at, ..sent };
-    // It opens nothing.
+    // ACK, so that it never creates a flow.
     Some((answer, Transport { ports: Ports { src: ports.dst, dst: ports.src }, tcp_flags: tcp_flag::ACK }))
 }
 
-/// Does a packet belong to others: as a segment of a stream, a piece, or an error about one?
+/// Whether a packet is related to others: a TCP segment, a fragment, or an ICMP error.
 #[inline(always)]
 pub fn is_part<P: Bytes + ?Sized>(packet: &P, ip: &Ip) -> bool {
     let is_icmp = ip.proto == proto::ICMP || ip.proto == proto::ICMPV6;

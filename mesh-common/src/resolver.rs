@@ -1,8 +1,8 @@
-//! Where a task finds the resolver of its node, on its own loopback interface.
+//! The address and ports of the embedded DNS server, on a task's loopback interface.
 
 /// The address, as in Docker.
 pub const ADDRESS: [u8; 4] = [127, 0, 0, 11];
-/// The port that it asks.
+/// The port that tasks query.
 pub const ASKED: u16 = 53;
-/// The port that is listened on, so that the task may have the other one: above those that Linux gives to sockets.
+/// The port that the server binds, which leaves port 53 to the task. It is above the ephemeral range.
 pub const LISTENED: u16 = 65_053;

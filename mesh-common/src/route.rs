@@ -1,19 +1,19 @@
-//! Where packets of tasks go that are for nobody in their network.
+//! Egress routes, for packets that leave a task's network.
 
 use crate::addr::{Addr, PackedAddr};
 
 shared! {
-    /// Key of `ROUTES`: the addresses that begin with the same bits (`struct bpf_lpm_trie_key`).
+    /// Key of `ROUTES`: an address prefix (`struct bpf_lpm_trie_key`).
     pub struct Prefix {
-        /// How many. Of IPv4 96 more, which the mapped form begins with.
+        /// Prefix length; for IPv4, plus the 96 bits of the mapped form.
         pub bits: u32,
-        /// The bits; those behind them are zero.
+        /// The address, with host bits zero.
         pub addr: PackedAddr,
     }
 
-    /// Value of `ROUTES`: how this node reaches such an address. The longest prefix counts.
+    /// Value of `ROUTES`, found by longest prefix match.
     pub struct Route {
-        /// The node's own address on that way; zero if it has none of the family there.
+        /// The source address on this route; zero if the node has none of the family there.
         pub source: Addr,
         /// The uplink that leads there; 0 if none does.
         pub ifindex: u32,
@@ -24,22 +24,22 @@ shared! {
 
 /// Bits of [`Route::flags`].
 pub mod route_flag {
-    /// The addresses are those of an overlay network: nothing for them may leave the node unwrapped.
+    /// The prefix belongs to an overlay network: packets for it must not leave the node unencapsulated.
     pub const OVERLAY: u32 = 1;
 }
 
 impl Prefix {
     /// How many bits an address has.
     pub const WHOLE: u32 = 128;
-    /// How many of them all mapped IPv4 addresses share.
+    /// Length of the IPv4-mapped prefix.
     const MAPPED: u32 = 96;
 
-    /// The first bits of an address; of an IPv4 address, counted within that.
+    /// A prefix whose length counts within the address's own family.
     pub const fn new(addr: Addr, bits: u32) -> Self {
         Self::of_bits(addr, if addr.is_v4() { bits + Self::MAPPED } else { bits })
     }
 
-    /// The first bits of an address, of all 128.
+    /// A prefix whose length counts within all 128 bits.
     pub const fn of_bits(addr: Addr, bits: u32) -> Self {
         let mut kept = addr.bytes();
         let mut at = 0;
@@ -53,7 +53,7 @@ impl Prefix {
         Self { bits, addr: PackedAddr::new(Addr::v6(kept)) }
     }
 
-    /// Are all addresses of `other` among those of this?
+    /// Whether this prefix contains `other`.
     pub fn covers(&self, other: &Self) -> bool {
         self.bits <= other.bits && Self::of_bits(other.addr.addr(), self.bits) == *self
     }

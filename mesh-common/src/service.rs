@@ -1,18 +1,17 @@
-//! What is balanced, and to whom.
+//! Load balancing tables: frontends, slots, backends and ACLs.
 
 use crate::addr::{Addr, Mac, PackedAddr};
 use crate::route::Prefix;
 
 shared! {
-    /// Key of `SERVICES`: what a client dials.
+    /// Key of `SERVICES`: a frontend.
     ///
-    /// Three kinds of entry share the map. A VIP: its network's VNI, the address, port and
-    /// protocol zero (a VIP answers on all ports). A port published on this node: VNI 0, an address
-    /// of the node, port and protocol. The same port as other nodes send it on: the ingress VNI,
-    /// the unspecified address of the family, port and protocol; so that it does not depend on which
-    /// node was dialled.
+    /// Three kinds of entry share the map. A VIP: its network's VNI, the address, port and protocol zero (a VIP answers
+    /// on all ports). A port published on this node: VNI 0, an address of the node, port and protocol. The same port as
+    /// other nodes forward it: the ingress VNI, the unspecified address of the family, port and protocol; so that it
+    /// does not depend on the ingress node.
     pub struct ServiceKey {
-        /// What is dialled.
+        /// The frontend address.
         pub addr: Addr,
         /// See above.
         pub vni: u32,
@@ -28,13 +27,13 @@ shared! {
     pub struct Service {
         /// First of its slots in `SLOTS`.
         pub slots_at: u32,
-        /// How many slots it has; 0 while no backend is fit.
+        /// Number of slots; 0 while no backend is available.
         pub slots: u32,
-        /// First of the slots of who is dialled on this node, if they are others: see [`Service::ingress_slots`].
+        /// First slot of the table of local backends: see [`Service::ingress_slots`].
         pub local_slots_at: u32,
-        /// How many of those it has; 0 for none.
+        /// Length of that table; 0 for none.
         pub local_slots: u32,
-        /// How many flows a second may be new on this node; 0 is no limit.
+        /// Maximum number of new flows per second on this node; 0 is no limit.
         pub new_flow_limit: u32,
         /// For how many seconds a client without traffic stays with its backend.
         pub affinity: u32,
@@ -42,26 +41,26 @@ shared! {
         pub target_port: [u8; 2],
         /// Bits of [`service_flag`].
         pub flags: u16,
-        /// Number of its tally.
+        /// Index into `TALLIES`.
         pub stats_id: u16,
-        /// Number of the list in `GUESTS` that says who may dial it here; 0 if all may.
+        /// Number of its ACL in `GUESTS`; 0 allows all clients.
         pub acl: u16,
     }
 
-    /// Key of `GUESTS`, whose value is 1 if those who send from such an address may dial what has this list, and 0
-    /// if not (`struct bpf_lpm_trie_key`). The longest prefix counts, and each list has one that all begin with.
+    /// Key of `GUESTS` (`struct bpf_lpm_trie_key`), whose value is 1 to allow a source and 0 to deny it. The longest
+    /// prefix wins, and each ACL has a default entry.
     pub struct AclKey {
-        /// How many bits of the list's number and of the address.
+        /// Prefix length, over the ACL number and the address.
         pub bits: u32,
-        /// Whose prefix it is.
+        /// The ACL and the source prefix.
         pub acl_addr: AclAddr,
     }
 
-    /// Somebody who dials, or who may.
+    /// A source address in an ACL.
     pub struct AclAddr {
-        /// Number of the list.
+        /// Number of the ACL.
         pub list: u32,
-        /// The address; of a prefix, the bits behind it are zero.
+        /// The address; in a prefix, host bits are zero.
         pub addr: PackedAddr,
     }
 
@@ -69,11 +68,11 @@ shared! {
     pub struct Slot {
         /// Backend of new flows; 0 is none.
         pub current: u32,
-        /// Backend that flows may still belong to that `current` does not know; 0 is none.
+        /// The slot's previous backend, tried for flows that `current` does not know; 0 is none.
         pub previous: u32,
     }
 
-    /// Element of `BACKENDS`: a task that flows are sent to. Number 0 is nobody.
+    /// Element of `BACKENDS`: a task that flows are sent to. Number 0 is unused.
     pub struct Backend {
         /// Its IPv6 address, or zero.
         pub addr6: Addr,
@@ -87,29 +86,29 @@ shared! {
         pub mac: Mac,
         /// Bits of [`backend_flag`].
         pub flags: u16,
-        /// Number of its tally, if it is local; else 0.
+        /// Index into `TALLIES` for a local task; else 0.
         pub stats_id: u16,
         /// Zero.
         pub pad: [u8; 2],
     }
 
-    /// Element of `PACE`, one for each [`MIN_SLOT_RANGE`] slots: how a service is doing, by its first slot.
-    /// The programs write it.
+    /// Element of `PACE`, one for each [`MIN_SLOT_RANGE`] slots: the scheduler state of a service, indexed by its first
+    /// slot. The programs write it.
     pub struct SchedulerState {
-        /// How many flows have been dealt out in turn.
+        /// The round-robin counter.
         pub rr_next: u64,
-        /// The second of the kernel's clock, and how many flows were new in it.
+        /// Rate limiter state: the current second of the kernel's clock, and the new flows in it.
         pub new_flow_limit: u64,
     }
 }
 
-/// Every run of slots starts at a multiple of this, since each has at least so many, and a power of two.
+/// Minimum length and alignment of a slot range; lengths are powers of two.
 pub const MIN_SLOT_RANGE: u32 = 64;
 
 /// Bits of [`Service::flags`].
 pub mod service_flag {
-    /// Replies leave by the backend's own uplink, with the dialled address as source, instead of
-    /// going back through the node that was dialled.
+    /// Direct server return: replies leave by the backend's own uplink, with the original destination as source, and
+    /// bypass the ingress node.
     pub const DSR: u16 = 1;
     /// All flows of a client go to one backend.
     pub const CLIENT_AFFINITY: u16 = 2;
@@ -117,9 +116,10 @@ pub mod service_flag {
     pub const ROUND_ROBIN: u16 = 4;
     /// A new flow goes to the less busy of two backends.
     pub const LEAST_CONNECTIONS: u16 = 8;
-    /// Clients must come by the interface that has the address they dial (RFC 1122 section 3.3.4.2).
+    /// Strong host model: packets must arrive on the interface that has their destination address (RFC 1122 section
+    /// 3.3.4.2).
     pub const STRONG_HOST: u16 = 16;
-    /// The node that is dialled remembers what it chose.
+    /// The algorithms for which the ingress node stores its selection.
     pub const STATEFUL: u16 = CLIENT_AFFINITY | ROUND_ROBIN | LEAST_CONNECTIONS;
 }
 
@@ -129,32 +129,32 @@ pub mod backend_flag {
     pub const DRAINING: u16 = 1;
 }
 
-/// A run of slots in `SLOTS`.
+/// A range of slots in `SLOTS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotRange {
-    /// The first.
+    /// Index of the first slot.
     pub at: u32,
-    /// How many.
+    /// Number of slots.
     pub len: u32,
 }
 
 impl AclKey {
-    /// Bits of the list's number.
+    /// Bits of the ACL number.
     pub const OF_LIST: u32 = 32;
-    /// How many bits there are.
+    /// Bits of a full key.
     pub const WHOLE: u32 = Self::OF_LIST + Prefix::WHOLE;
 
-    /// With the index of an interface, the list of its addresses: see [`service_flag::STRONG_HOST`].
+    /// Or'ed with an interface index: the ACL of that interface's addresses. See [`service_flag::STRONG_HOST`].
     pub const INTERFACE: u32 = 1 << 31;
 
-    /// All addresses of this prefix, in a list.
+    /// The key of a prefix in an ACL.
     pub const fn new(list: u32, prefix: Prefix) -> Self {
         Self { bits: Self::OF_LIST + prefix.bits, acl_addr: AclAddr { list, addr: prefix.addr } }
     }
 }
 
 impl Service {
-    /// The slots that all nodes have: of packets that another node chose a task for.
+    /// The slots that are equal on all nodes, for packets that another node has balanced.
     #[inline(always)]
     pub const fn cluster_slots(&self) -> SlotRange {
         SlotRange { at: self.slots_at, len: self.slots }
@@ -166,7 +166,7 @@ impl Service {
         if u16::from_ne_bytes(self.target_port) == 0 { orig_dst } else { self.target_port }
     }
 
-    /// The slots of packets that dial the service at this node.
+    /// The slots for packets whose ingress node is this one.
     #[inline(always)]
     pub const fn ingress_slots(&self) -> SlotRange {
         if self.local_slots != 0 {
@@ -184,7 +184,7 @@ impl ServiceKey {
         Self { addr, vni, port: [0; 2], proto: 0, pad: 0 }
     }
 
-    /// The key as it lies in memory. Put together from these a program finds it at once: see [`Addr::halves`].
+    /// The key as words. Storing it this way avoids a store forwarding stall: see [`Addr::halves`].
     #[inline(always)]
     pub const fn words(&self) -> [u64; 3] {
         let [first, second] = self.addr.halves;
@@ -198,7 +198,7 @@ impl ServiceKey {
         Self { addr, vni: 0, port, proto, pad: 0 }
     }
 
-    /// A published port as it comes from the node that was dialled, at an address like `orig_dst`.
+    /// A published port as the ingress node forwards it, in the family of `orig_dst`.
     #[inline(always)]
     pub const fn forwarded(ingress_vni: u32, orig_dst: &Addr, proto: u8, port: [u8; 2]) -> Self {
         let addr = if orig_dst.is_v4() { Addr::v4([0; 4]) } else { Addr::ZERO };

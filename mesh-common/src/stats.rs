@@ -1,27 +1,27 @@
-//! What is counted for each service and each local task of one, and whose count it is.
+//! Traffic statistics per service and per local task, and their labels.
 //!
-//! A count for a whole service is taken where it is dialled, one for a task where it runs: in the sum
-//! over all nodes each packet is counted once for its service and once for its task.
+//! A service is counted on the ingress node, a task on its own node. Summed over all nodes, each packet counts once for
+//! its service and once for its task.
 
 use crate::abi::{Field, Value};
 use crate::addr::Mac;
 
 shared! {
-    /// Element of the per-CPU array `TALLIES`. Number 0 is of all that found no number of their own.
+    /// Element of the per-CPU array `TALLIES`. Number 0 is shared by all that have no element of their own.
     pub struct TrafficStats {
-        /// Frames that came: of a service, to what is dialled here; of a task, into its link.
+        /// Frames received: by a service's frontends on this node, or by a task's link.
         pub packets: u64,
         /// Their bytes, link layer included. Segments that travel as one frame count as one.
         pub bytes: u64,
-        /// Frames of a task that answered clients of its service.
+        /// Reply frames from a task to clients of its service.
         pub replies: u64,
         /// Their bytes.
         pub reply_bytes: u64,
-        /// Flows that were new, on the node of their task.
+        /// New flows, counted on the task's node.
         pub flows: u64,
     }
 
-    /// Element of `LABELS`: whose the tally of the same number is. No program reads it.
+    /// Element of `LABELS`: the owner of the `TALLIES` element with the same index. No program reads it.
     pub struct StatsLabel {
         /// Name of the service.
         pub service: Name,

@@ -1,8 +1,8 @@
-//! Puts loaded programs on interfaces, by links that are pinned: they outlive the daemon, and the
-//! next daemon replaces the program of each in one step.
+//! Attaches programs to interfaces. The BPF links are pinned, so they outlive the daemon, and the next daemon replaces
+//! each program atomically.
 //!
-//! Below kernel 6.6 (no TCX) a TC program hangs on the clsact qdisc instead, at a fixed priority and
-//! handle, by which the next daemon finds it again.
+//! Before kernel 6.6 (no TCX) a TC program is a filter on the clsact qdisc. Its fixed priority and handle let the next
+//! daemon find it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,15 +22,15 @@ use super::{Pins, xdp_extack};
 pub const UNDERLAY: &str = "underlay";
 /// The TC program of the uplinks.
 pub const UNDERLAY_BULK: &str = "underlay_bulk";
-/// The TC program before it, on devices without link-layer headers.
+/// The TC program that runs before [`UNDERLAY_BULK`] on L3 devices.
 pub const FRAME: &str = "frame";
 /// The TC program of tasks' links.
 pub const CONTAINER: &str = "container";
-/// The TC program of tasks' links behind it.
+/// The egress program of tasks' links; runs after [`CONTAINER`].
 pub const OUTWARD: &str = "outward";
-/// The TC program of the loopback interface.
+/// The TC program for source NAT on the loopback interface.
 pub const HOST_LEND: &str = "host_lend";
-/// The one behind it.
+/// The TC program that runs after [`HOST_LEND`].
 pub const HOST: &str = "host";
 /// The TC program of tasks' own loopback interfaces.
 pub const NAMES: &str = "names";
@@ -39,14 +39,14 @@ pub const LOOPBACK: &str = "lo";
 /// The TC programs.
 const TC_PROGRAMS: [&str; 7] = [UNDERLAY_BULK, FRAME, CONTAINER, OUTWARD, HOST_LEND, HOST, NAMES];
 
-/// Our place on a clsact qdisc.
+/// The priority of our filter on a clsact qdisc.
 pub(super) const PRIORITY: u16 = 0x6d65;
-/// The place behind it, of a program that takes what the first passes on.
+/// The priority of a second filter, which gets what the first passes.
 pub(super) const SECOND: u16 = PRIORITY + 1;
 /// See [`PRIORITY`].
 pub(super) const HANDLE: TcHandle = TcHandle::new(0, 0x7368);
 
-/// A program could not be put on an interface.
+/// A program could not be attached.
 #[derive(Debug, thiserror::Error)]
 pub enum AttachError {
     /// It is not in the object.
@@ -55,42 +55,42 @@ pub enum AttachError {
     /// The kernel's verifier refused it.
     #[error("load program {program}")]
     Load {
-        /// Which.
+        /// The program.
         program: &'static str,
-        /// Why not.
+        /// The cause.
         #[source]
         source: Box<ProgramError>,
     },
     /// The kernel refused.
     #[error("attach {program} to {interface}")]
     Attach {
-        /// Which.
+        /// The program.
         program: &'static str,
-        /// To what.
+        /// The interface.
         interface: String,
-        /// Why not.
+        /// The cause.
         #[source]
         source: Box<ProgramError>,
     },
     /// The pin.
     #[error("pin the link of {program} on {interface}")]
     Pin {
-        /// Which.
+        /// The program.
         program: &'static str,
-        /// On what.
+        /// The interface.
         interface: String,
-        /// Why not.
+        /// The cause.
         #[source]
         source: Box<aya::pin::PinError>,
     },
-    /// A link that is there could not be used.
+    /// An existing link could not be adopted.
     #[error("adopt the link of {program} on {interface}")]
     Adopt {
-        /// Which.
+        /// The program.
         program: &'static str,
-        /// On what.
+        /// The interface.
         interface: String,
-        /// Why not.
+        /// The cause.
         #[source]
         source: LinkError,
     },
@@ -100,7 +100,7 @@ pub enum AttachError {
 }
 
 impl AttachError {
-    /// Whether the interface is no more.
+    /// Whether the interface no longer exists.
     pub(super) fn is_no_device(&self) -> bool {
         matches!(self, Self::Attach { source, .. } if errno(source) == Some(nix::libc::ENODEV))
     }
@@ -118,7 +118,7 @@ pub enum TcMode {
 }
 
 impl TcMode {
-    /// Do TC programs hang on clsact qdiscs?
+    /// Whether TC programs are attached to clsact qdiscs.
     pub fn uses_clsact(self) -> bool {
         self == Self::Clsact || !Feature::Tcx.is_present()
     }
@@ -129,8 +129,8 @@ impl TcMode {
 pub enum UplinkMode {
     /// By native XDP, and by TC what XDP leaves to be coalesced.
     Xdp,
-    /// By TC alone, since the driver or the kernel has no native XDP for such frames: here is why. Slower, and all there
-    /// is: generic XDP would cost more than it saves.
+    /// By TC alone, with the reason why native XDP is unavailable. Slower, but generic XDP would cost more than it
+    /// saves.
     Tc(String),
 }
 
@@ -183,12 +183,12 @@ pub(super) fn classifier<'a>(ebpf: &'a mut Ebpf, name: &'static str) -> Result<&
     ebpf.program_mut(name).and_then(|program| program.try_into().ok()).ok_or(AttachError::Missing(name))
 }
 
-/// An interface as attaching needs it.
+/// The interface to attach to.
 #[derive(Clone, Copy, Debug)]
 pub struct Target<'a> {
     /// Its name.
     pub name: &'a str,
-    /// Its number.
+    /// The interface index.
     pub ifindex: u32,
     /// Its MTU.
     pub mtu: u32,
@@ -198,7 +198,7 @@ pub struct Target<'a> {
     pub is_l3: bool,
 }
 
-/// Puts the XDP program on an uplink, or replaces the one of an earlier daemon.
+/// Attaches the XDP program to an uplink, or replaces the one of an earlier daemon.
 ///
 /// # Errors
 /// The kernel refuses before it asks the driver.
@@ -217,7 +217,7 @@ pub fn uplink_xdp(ebpf: &mut Ebpf, pins: &Pins, target: Target<'_>) -> Result<Up
             program.take_link(id).map_err(attach)?;
             return Ok(UplinkMode::Xdp);
         }
-        // The interface was replaced by another with its number: this link hangs in the air.
+        // Another interface has reused the index: this link is defunct.
         std::fs::remove_file(&pin).map_err(AttachError::Clear)?;
     }
     let program = xdp(ebpf)?;
@@ -238,7 +238,7 @@ pub fn uplink_xdp(ebpf: &mut Ebpf, pins: &Pins, target: Target<'_>) -> Result<Up
     Ok(UplinkMode::Xdp)
 }
 
-/// Puts a TC program on an interface's ingress, before those that are there, or replaces the one of an earlier daemon.
+/// Attaches a TC program first on an interface's ingress, or replaces that of an earlier daemon.
 ///
 /// # Errors
 /// The kernel refuses.
@@ -268,7 +268,7 @@ pub fn ingress(
             Err(error) => return Err(attach(error)),
         }
     }
-    // First: what is ours must not be looked at by filters that were there before.
+    // First, so that existing filters never see our packets.
     let order = TcAttachOptions::TcxOrder(LinkOrder::first());
     let id = program.attach_with_options(target.name, TcAttachType::Ingress, order).map_err(attach)?;
     let link = program.take_link(id).map_err(attach)?;
@@ -341,14 +341,14 @@ fn errno(error: &ProgramError) -> Option<i32> {
     }
 }
 
-/// Is it the driver that refuses? It has no native XDP, or none for an interface that is set like this, and each driver
-/// has numbers of its own for that. These are the kernel's.
+/// Whether the driver rejects native XDP, at all or with these settings. Each driver has its own errno for that, so
+/// this lists those of the core kernel.
 fn is_driver_error(error: &ProgramError) -> bool {
     use nix::libc::{ENODEV, EPERM};
     errno(error).is_some_and(|errno| ![ENODEV, EPERM].contains(&errno))
 }
 
-/// What lies behind an error.
+/// The root cause of an error.
 fn root(error: &ProgramError) -> String {
     errno(error).map_or_else(|| error.to_string(), |errno| io::Error::from_raw_os_error(errno).to_string())
 }

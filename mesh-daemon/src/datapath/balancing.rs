@@ -1,4 +1,4 @@
-//! How a service's flows are spread: the fields of a desired state that say so, and their checks.
+//! Load balancing options of a desired state, and their validation.
 
 use mesh_common::service::service_flag;
 use serde::Deserialize;
@@ -6,39 +6,39 @@ use serde::Deserialize;
 use super::desired::{Endpoint, Service};
 use super::maglev;
 
-/// Who gets a new flow.
+/// The algorithm that selects the backend of a new flow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Balancing {
-    /// Whom the hash of the flow names: every node, without remembering anything, chooses the same task.
+    /// Consistent hashing: every node selects the same task without keeping state.
     #[default]
     Maglev,
     /// One task after the other, in the order of a node's new flows.
     RoundRobin,
-    /// Of two that the hash names, the one that this node sends fewer connections to.
+    /// Power of two choices: of two hashed backends, the one with fewer connections from this node.
     LeastConnections,
-    /// Whom the client had before, until it was silent for `affinity_seconds`; else whom the hash of its
-    /// address names.
+    /// Client IP affinity: a client keeps its backend until it is idle for `affinity_seconds`. The hash of its address
+    /// selects the first one.
     #[serde(alias = "client-ip")]
     Client,
-    /// The tasks of the node that is dialled, as long as it has one; else as Maglev.
+    /// Tasks on the ingress node, if it has any; else as Maglev.
     PreferLocal,
 }
 
-/// What Swarm's own balancer and others keep a client for: three hours.
+/// The default affinity timeout, as in Swarm's balancer and others: three hours.
 const AFFINITY_SECONDS: u32 = 10_800;
 /// A week.
 const MAX_AFFINITY_SECONDS: u32 = 604_800;
-/// So that a share is no rounding error of the largest table.
+/// The maximum weight, which keeps a share above the rounding error of the largest table.
 const HEAVIEST: u32 = 256;
 
-/// The weight of a task that says nothing.
+/// The default weight of a task.
 pub(super) fn default_weight() -> u32 {
     1
 }
 
 impl Balancing {
-    /// What the programs must know of it: bits of [`service_flag`].
+    /// The algorithm as bits of [`service_flag`].
     pub(super) fn flags(self) -> u16 {
         match self {
             Self::Maglev | Self::PreferLocal => 0,
@@ -50,13 +50,12 @@ impl Balancing {
 }
 
 impl Service {
-    /// For how long a client stays, in the programs' terms.
+    /// The affinity timeout as the programs read it.
     pub(super) fn affinity(&self) -> u32 {
         self.affinity_seconds.unwrap_or(AFFINITY_SECONDS)
     }
 
-    /// How many slots its table has, with so many tasks. It is the same on every node, whatever each has
-    /// seen before.
+    /// The table size for this many tasks. It is the same on every node, whatever the node's history.
     pub fn table_size(&self, tasks: usize) -> u32 {
         self.slots.unwrap_or_else(|| maglev::size(tasks, 0))
     }
@@ -65,7 +64,7 @@ impl Service {
 /// The field that is wrong, and what is wrong with it.
 type Problem = (&'static str, String);
 
-/// Are the fields on balancing of a service in order?
+/// Validates the balancing fields of a service.
 pub(super) fn check_service(service: &Service) -> Result<(), Problem> {
     if let Some(slots) = service.slots
         && !(slots.is_power_of_two() && (maglev::SMALLEST..=maglev::LARGEST).contains(&slots))
@@ -87,7 +86,7 @@ pub(super) fn check_service(service: &Service) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Are the fields on balancing of a task in order?
+/// Validates the balancing fields of a task.
 pub(super) fn check_endpoint(endpoint: &Endpoint) -> Result<(), Problem> {
     if !(1..=HEAVIEST).contains(&endpoint.weight) {
         return Err(("weight", format!("{} is not in 1..{HEAVIEST}; to send nothing new, drain it", endpoint.weight)));

@@ -1,4 +1,4 @@
-//! Takes our filters off clsact qdiscs, and the qdisc away where nothing else hangs on it.
+//! Removes our filters from clsact qdiscs, and the qdisc itself if it has no other filter.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use super::attach::{HANDLE, PRIORITY, SECOND};
 use super::facts::Facts;
 use super::netlink::{NetlinkError, request};
 
-/// The qdisc, and where it hangs (`TC_H_CLSACT`, linux/pkt_sched.h).
+/// The qdisc's handle and parent (`TC_H_CLSACT`, linux/pkt_sched.h).
 const CLSACT: TcHandle = TcHandle { major: 0xffff, minor: 0 };
 /// See [`CLSACT`].
 const CLSACT_PARENT: TcHandle = TcHandle { major: 0xffff, minor: 0xfff1 };
@@ -42,7 +42,7 @@ pub(super) async fn remove(handle: &Handle, facts: &Facts, wanted: &BTreeSet<u32
     Ok(())
 }
 
-/// Does a program of ours hang on the interface's clsact qdisc?
+/// Whether the interface's clsact qdisc has one of our filters.
 pub(crate) async fn has_ours(handle: &Handle, ifindex: u32) -> bool {
     filters(handle, ifindex).await.is_ok_and(|filters| filters.iter().any(is_ours))
 }

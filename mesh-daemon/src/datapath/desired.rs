@@ -1,5 +1,5 @@
-//! What should be: plain data, complete for one node. Before anything is done with it, who reads it from a file calls
-//! [`Desired::check`], so that a person mends it; a cluster's agent calls [`Desired::sift`], so that the rest goes on.
+//! The desired state of one node, as plain data. It is validated before use: the file driver calls [`Desired::check`],
+//! which fails on an error; the agent calls [`Desired::sift`], which drops invalid entries and keeps the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,7 +20,7 @@ pub use super::subnet::Subnet;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Desired {
-    /// A number that whoever makes it gives it, to learn when it is in force: see [`super::status`].
+    /// Chosen by the caller, and reported back once the state is applied: see [`super::status`].
     #[serde(default)]
     pub version: u64,
     /// The node this is for.
@@ -28,7 +28,7 @@ pub struct Desired {
     /// The other member nodes.
     #[serde(default)]
     pub nodes: Vec<Member>,
-    /// The networks this node has a part in.
+    /// The networks present on this node.
     #[serde(default)]
     pub networks: Vec<Network>,
     /// The services of those networks.
@@ -57,25 +57,25 @@ pub struct LocalNode {
     /// Addresses that published ports answer on; the VTEP address if left out.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
-    /// Ports that flows of tasks to the outside get, and those of own processes to services.
+    /// Source NAT ports, for the egress of tasks and for host processes that connect to services.
     #[serde(default)]
     pub masquerade_ports: PortRange,
-    /// Addresses and subnets of clients that may dial no published port.
+    /// Client addresses and subnets that are denied on all published ports.
     #[serde(default, deserialize_with = "super::port::subnets")]
     pub ban: Vec<Subnet>,
-    /// Exceptions from those. Of two subnets that have a client, the smaller one counts.
+    /// Exceptions to `ban`. The longest matching prefix wins.
     #[serde(default, deserialize_with = "super::port::subnets")]
     pub admit: Vec<Subnet>,
-    /// What it adds to the keys of encrypted networks: any number but 0, and another after each start of the host.
-    /// Left out, it has no part in such networks.
+    /// The node's input to key derivation: non-zero, and new after each boot. Without it the node cannot use encrypted
+    /// networks.
     #[serde(default)]
     pub salt: Option<NonZeroU32>,
-    /// Secrets that those keys are made of, the oldest first; the same on all nodes. The newest but one encrypts.
+    /// Secrets that the keys are derived from, oldest first; the same on all nodes. The second newest encrypts.
     #[serde(default)]
     pub secrets: Vec<Secret>,
 }
 
-/// Some ports in a row.
+/// An inclusive range of ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PortRange {
@@ -86,7 +86,7 @@ pub struct PortRange {
 }
 
 impl Default for PortRange {
-    /// All behind those that Linux gives to sockets unless it is told otherwise.
+    /// All ports above Linux's default ephemeral range.
     fn default() -> Self {
         Self { first: 61_000, last: 65_535 }
     }
@@ -99,7 +99,7 @@ impl PortRange {
         Some(Self { first: first.parse().ok()?, last: last.parse().ok()? })
     }
 
-    /// How many they are.
+    /// The number of ports.
     pub fn count(self) -> u16 {
         self.last.saturating_sub(self.first).saturating_add(1)
     }
@@ -111,7 +111,7 @@ impl PortRange {
 }
 
 impl LocalNode {
-    /// The address of a family that others see flows of this node come from.
+    /// The source NAT address of a family.
     pub fn own_address(&self, v4: bool) -> Option<IpAddr> {
         self.published_on().iter().copied().find(|ip| ip.is_ipv4() == v4)
     }
@@ -130,7 +130,7 @@ pub struct Member {
     pub name: String,
     /// The address it takes VXLAN at.
     pub vtep: IpAddr,
-    /// Those that published ports answer on there: who dialled one of them is refused by way of that node.
+    /// The addresses of its published ports. A rejection of a packet to one of them returns through that node.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
     /// Its own salt, if it takes part in encrypted networks.
@@ -149,14 +149,14 @@ pub struct Network {
     /// Largest IP packet of its tasks, bytes.
     #[serde(default = "default_mtu")]
     pub mtu: u32,
-    /// Addresses its tasks know as the way out: at most one of each family.
+    /// The default gateways of its tasks: at most one of each family.
     #[serde(default)]
     pub gateways: Vec<IpAddr>,
-    /// The addresses of its tasks and services: what is for one of them and comes from another network is
-    /// refused. Left out, only those that this state names are known.
+    /// Its subnets; packets to them from other networks are rejected. If omitted, only the addresses in this state are
+    /// covered.
     #[serde(default)]
     pub subnets: Vec<Subnet>,
-    /// Have its tasks no way out?
+    /// Whether egress is disabled.
     #[serde(default)]
     pub internal: bool,
 }
@@ -175,23 +175,22 @@ pub struct Service {
     /// Its published ports.
     #[serde(default)]
     pub ports: Vec<Port>,
-    /// Are its tasks reached by published ports although it has none? They are to have them, and other nodes may know it
-    /// first.
+    /// Accepts traffic of published ports even while `ports` is empty: other nodes may learn of a new port first.
     #[serde(default)]
     pub published: bool,
     /// How replies to clients outside leave.
     #[serde(default)]
     pub return_path: ReturnPath,
-    /// Who gets a new flow.
+    /// The load balancing algorithm.
     #[serde(default)]
     pub balancing: Balancing,
     /// For how many seconds a silent client stays with its task, with `balancing = "client"`.
     pub affinity_seconds: Option<u32>,
-    /// How many slots its table has: a power of two, the same on all nodes. Whoever makes the state does
-    /// best to let it only grow ([`maglev::size`]): then no flow is lost. Left out, it follows the number
-    /// of tasks, and a service that loses half of them may lose flows.
+    /// How many slots its table has: a power of two, the same on all nodes. The caller should only let it grow
+    /// ([`maglev::size`]): then no flow is lost. Left out, it follows the number of tasks, and a service that loses
+    /// half of them may lose flows.
     pub slots: Option<u32>,
-    /// How many flows may be new in a second, on each node with a task; without it, any number.
+    /// Rate limit for new flows, on each node with a task; unlimited if omitted.
     pub new_flows_per_second: Option<u32>,
 }
 
@@ -206,15 +205,15 @@ impl Service {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ReturnPath {
-    /// Back through the node that was dialled.
+    /// Back through the ingress node.
     #[default]
     Tunnel,
-    /// By the task's node itself, with the address dialled as source.
+    /// Direct server return: from the task's node, with the original destination as source.
     #[serde(alias = "dsr")]
     Direct,
 }
 
-/// A task's place in a network.
+/// A task's attachment to a network.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Endpoint {
@@ -234,7 +233,7 @@ pub struct Endpoint {
     /// Ports of this node that lead to this task and no other (host mode); only of a task of this node.
     #[serde(default)]
     pub ports: Vec<Port>,
-    /// Does it only finish what it has begun? New flows go to others then.
+    /// Whether it is draining: it keeps its flows and gets no new ones.
     #[serde(default)]
     pub draining: bool,
     /// When its drain ends even if connections are left, in seconds since 1970: they are reset then.
@@ -254,7 +253,7 @@ fn default_mtu() -> u32 {
     1450
 }
 
-/// Something wrong in a desired state, and where.
+/// A validation error and its location in the desired state.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{section}{}.{field}: {problem}", index.map(|i| format!("[{i}]")).unwrap_or_default())]
 pub struct InvalidDesired {
@@ -280,7 +279,7 @@ impl Desired {
         self.check_endpoints()
     }
 
-    /// Takes out what names something that is not there: a wrong entry costs nothing but itself. Says what went, and why.
+    /// Removes entries with dangling references, so that they do not block the rest. Returns an error for each.
     pub fn sift(&mut self) -> Vec<InvalidDesired> {
         let Self { node, nodes, networks, services, endpoints, .. } = self;
         let mut gone = Vec::new();
@@ -387,14 +386,14 @@ impl Desired {
         }
         let all = self.services.iter().flat_map(|service| &service.ports);
         let all = all.chain(self.endpoints.iter().flat_map(|endpoint| &endpoint.ports));
-        // Old and new lists stand side by side while one takes the place of the other.
+        // The old and the new ACL coexist during an update.
         let firewall = self.node.ban.len() + self.node.admit.len();
         limit("services", firewall + all.map(Port::acl_entries).sum::<usize>(), limits::GUESTS / 2)?;
         let keys = vips.len() + ports.len() * (self.node.published_on().len() + 2);
         limit("services", keys, limits::SERVICES)
     }
 
-    /// Are these ports of nodes free? They are taken then.
+    /// Adds the ports to `taken`; fails on a duplicate.
     fn check_ports(ports: &[Port], taken: &mut BTreeSet<(Protocol, u16)>) -> Result<(), String> {
         for port in ports {
             port.check()?;
@@ -441,13 +440,13 @@ impl Desired {
             balancing::check_endpoint(endpoint).map_err(|(field, problem)| wrong(field, problem))?;
             check_addresses(endpoint, &mut addresses).map_err(|problem| wrong("addresses", problem))?;
         }
-        // A task with a published port has a second place, in the ingress network.
+        // A task with a published port has a second endpoint, in the ingress network.
         limit("endpoints", self.endpoints.len() + published.len(), limits::ENDPOINTS)?;
         limit("endpoints with a link", links.len(), limits::LINKS)
     }
 }
 
-/// What services and endpoints may name.
+/// The names that services and endpoints may refer to.
 struct Known<'a> {
     nodes: BTreeSet<&'a str>,
     networks: BTreeSet<&'a str>,
@@ -467,7 +466,7 @@ impl<'a> Known<'a> {
         if self.networks.contains(name) { Ok(()) } else { Err(("network", format!("there is no network {name:?}"))) }
     }
 
-    /// Is all there that it names? Else which field is wrong, and what with it.
+    /// Checks the references; the error is the field and its problem.
     fn check(&self, endpoint: &Endpoint) -> Result<(), (&'static str, String)> {
         self.check_network(&endpoint.network)?;
         if !self.nodes.contains(endpoint.node.as_str()) {
@@ -529,7 +528,7 @@ pub mod mac {
     use mesh_common::addr::Mac;
     use serde::{Deserialize as _, Deserializer};
 
-    /// Reads one.
+    /// Parses the text form.
     pub fn parse(text: &str) -> Option<Mac> {
         let mut bytes = [0; 6];
         let mut parts = text.split(':');
@@ -540,7 +539,7 @@ pub mod mac {
         parts.next().is_none().then_some(Mac { bytes })
     }
 
-    /// Writes one.
+    /// Formats the address.
     pub fn format(mac: Mac) -> String {
         let b = mac.bytes;
         format!("{:02x}:{:02x}:{:02x}:{:02x}:{:02x}:{:02x}", b[0], b[1], b[2], b[3], b[4], b[5])

@@ -1,4 +1,4 @@
-//! What the running kernel can do, found by trying: a distribution's 5.14 may have the BPF of 6.12.
+//! Kernel feature probes. Version numbers do not suffice: a distribution's 5.14 may have the BPF of 6.12.
 
 use std::io;
 use std::sync::OnceLock;
@@ -9,7 +9,7 @@ use netlink_sys::{Socket, protocols::NETLINK_GENERIC};
 
 use super::sys::{self, Instruction};
 
-/// Something that not every kernel has.
+/// An optional kernel feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Feature {
     /// Compare-and-swap in programs (5.12; 5.18 on arm64). Nothing runs without.
@@ -19,7 +19,7 @@ pub enum Feature {
     Xdp,
     /// XDP redirects such frames (6.3). Without it TC takes uplinks with an MTU above 1500.
     XdpJumbo,
-    /// TCX (6.6). Without it programs hang on clsact.
+    /// TCX (6.6). Without it programs attach to clsact.
     Tcx,
     /// Decapsulation sets the protocol of a frame (6.3).
     DecapL3,
@@ -29,10 +29,10 @@ pub enum Feature {
     CsumIpv6,
 }
 
-/// What this process goes by.
+/// The features that this process uses.
 static PRESENT: OnceLock<Vec<Feature>> = OnceLock::new();
 
-/// Has this process do without some. Of no effect once anybody has asked for one.
+/// Disables features for this process. Has no effect after the first query.
 pub fn disable(unwanted: &[Feature]) {
     if !unwanted.is_empty() {
         PRESENT.get_or_init(|| probe_all(unwanted));
@@ -109,7 +109,8 @@ fn helper_takes(helper: i32, [a, b, c, d]: [i32; 4]) -> io::Result<bool> {
     Ok(sys::run(&sys::load(PROG_TYPE_SCHED_CLS, 0, &program)?, &frame)? == 0)
 }
 
-/// A redirect would need two cards to be tried. It came with drivers' telling what XDP they do, by this family of generic netlink.
+/// Probing a redirect would need two NICs. The generic netlink family `netdev`, which reports XDP features, came with
+/// it and stands in.
 fn has_netdev_family() -> io::Result<bool> {
     const CONTROLLER: u16 = 0x10;
     // The header of a request, the command `GETFAMILY`, and the attribute `FAMILY_NAME`.

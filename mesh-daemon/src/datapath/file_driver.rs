@@ -1,6 +1,6 @@
-//! The packet path without a cluster: follows a file.
+//! Drives the packet path from a TOML file, without a cluster.
 //!
-//! A file with an error changes nothing: the state in force stays until the file is right again.
+//! An invalid file changes nothing: the applied state stays until the file is valid again.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -18,10 +18,10 @@ use super::toml_file::{self, FileError};
 use super::{Desired, Pins};
 use crate::report::chain;
 
-/// How often the file and the kernel are looked at.
+/// How often the file and the kernel are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Following a file ended.
+/// The file driver failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FileDriverError {
     /// The first read of the file.
@@ -64,7 +64,7 @@ pub async fn run(
             _ = ticks.tick() => {}
         }
         follow(&path, &mut version, &mut desired);
-        // Said once per distinct error, not twice a second.
+        // Logged once per distinct error, not twice a second.
         let outcome = datapath.reconcile(&desired).await.err().map(|error| chain(&error));
         if let Some(text) = &outcome
             && outcome != failed
@@ -106,7 +106,7 @@ fn follow(path: &Path, version: &mut Option<Version>, desired: &mut Desired) {
     }
 }
 
-/// Tells one content of a file from another without reading it.
+/// Detects a change of a file without reading it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Version {
     inode: u64,

@@ -1,8 +1,8 @@
-//! An idle VXLAN device of the kernel on our port. It carries no packet: its being there makes the
-//! kernel coalesce the segments inside VXLAN (GRO) before `underlay_bulk` sees them, some thirty
-//! frames in one.
+//! An idle kernel VXLAN device on our port. It carries no packets, but enables GRO for segments inside VXLAN before
+//! `underlay_bulk` sees them, some thirty frames in one.
 //!
-//! Devices share a port only if their sockets have the same flags. So it is an ordinary one, and goes while another does its job.
+//! Devices share a port only if their sockets have the same flags. So this is an ordinary device, and it is removed
+//! while another VXLAN device uses the port.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -13,18 +13,18 @@ use super::desired::LocalNode;
 use super::facts::{Facts, GRO_DEVICE};
 use super::netlink::{NetlinkError, request};
 
-/// The last one, which others are least likely to want.
+/// The highest VNI, the least likely to conflict.
 const VNI: u32 = 0xff_ffff;
 
-/// Keeps the device as it should be.
+/// Reconciles the device.
 #[derive(Default)]
 pub(super) struct GroDevice {
-    /// A refusal is not repeated twice a second.
+    /// Creation failed, and is not retried on every pass.
     is_refused: bool,
 }
 
 impl GroDevice {
-    /// Without it everything works, bulk TCP slower; so a refusal is said and no error.
+    /// A failure is only logged: without the device, bulk TCP is slower but works.
     pub(super) async fn follow(&mut self, handle: &Handle, facts: &Facts, node: &LocalNode) {
         let port = node.vxlan_port;
         if facts.vxlan_ports.contains(&port) || facts.gro_device_is_external {

@@ -1,4 +1,4 @@
-//! What can be done with a map, by its kind.
+//! Uniform access to the BPF map types.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use mesh_common::service::{AclAddr, AclKey, Slot, SlotRange};
 
 use super::sys;
 
-/// What all tables can do, whatever their kind.
+/// The operations common to all map types.
 pub(super) trait Table<K, V> {
     fn put(&mut self, key: K, value: V) -> Result<(), MapError>;
     fn remove(&mut self, key: K) -> Result<(), MapError>;
@@ -72,13 +72,13 @@ impl<V: Pod + Default + PartialEq + Field> Table<u32, V> for Array<MapData, V> {
     }
 }
 
-/// A key of a trie: so many first bits of something.
+/// A key of an LPM trie: a prefix length and data.
 pub(super) trait LpmKey: Copy + Ord + Field {
-    /// Of what.
+    /// The data that the prefix applies to.
     type Data: Pod;
-    /// As the map has it.
+    /// Converts to aya's key.
     fn key(self) -> Key<Self::Data>;
-    /// From what the map has.
+    /// Converts from aya's key.
     fn of(key: Key<Self::Data>) -> Self;
 }
 
@@ -129,7 +129,7 @@ impl<K: LpmKey, V: Pod + Field> Table<K, V> for LpmTrie<MapData, K::Data, V> {
     }
 }
 
-/// An array used in runs of elements.
+/// An array that is allocated in ranges.
 pub(super) struct SlotRanges {
     array: Array<MapData, Slot>,
 }
@@ -143,30 +143,30 @@ impl TryFrom<Map> for SlotRanges {
 }
 
 impl SlotRanges {
-    /// The slots of a run.
+    /// The slots of a range.
     pub(super) fn run(&self, run: SlotRange) -> Result<Vec<Slot>, MapError> {
         (run.at..run.at + run.len).map(|index| self.array.get(&index, 0)).collect()
     }
 }
 
 impl Table<u32, Vec<Slot>> for SlotRanges {
-    /// Slot by slot: each is one word for a reader, and a table that is half new is as good as one
-    /// that is new, since every slot stands for flows of its own.
+    /// Writes slot by slot. A reader sees each as one word, and slots are independent, so a half-written table is
+    /// valid.
     fn put(&mut self, key: u32, value: Vec<Slot>) -> Result<(), MapError> {
         (key..).zip(value).try_for_each(|(index, slot)| self.array.set(index, slot, 0))
     }
 
-    /// No service names the run any more: what is in it does not matter.
+    /// Does nothing: no service refers to the range any more.
     fn remove(&mut self, _: u32) -> Result<(), MapError> {
         Ok(())
     }
 
-    /// What a run is only `SERVICES` knows: see `Maps::tables`.
+    /// Only `SERVICES` records the ranges: see `Maps::tables`.
     fn read(&self) -> Result<BTreeMap<u32, Vec<Slot>>, MapError> {
         Ok(BTreeMap::new())
     }
 
-    /// Every slot that was ever written: of free runs too.
+    /// Every slot that was ever written: of free ranges too.
     fn dump(&self, visit: Visit<'_>) -> Result<(), MapError> {
         show(&self.array.read()?, visit);
         Ok(())

@@ -1,11 +1,10 @@
-//! How packets move: makes the kernel's programs, maps and attachments equal a desired state.
+//! The packet path: reconciles the kernel's programs, maps and attachments with a desired state.
 //!
-//! [`Desired`] (plain data) and [`facts::Facts`] (what the kernel says of its interfaces) are
-//! rendered into [`tables::Tables`], compared with the tables in force, and only the differences
-//! are applied. Everything is pinned below one bpffs directory, so packets flow while no daemon
-//! runs, and the next one adopts what it finds.
+//! [`Desired`] (plain data) and [`facts::Facts`] (the host's network) are rendered into [`tables::Tables`], compared
+//! with the applied tables, and only the differences are applied. Everything is pinned below one bpffs directory, so
+//! packets flow while no daemon runs, and the next one adopts what it finds.
 //!
-//! It has never heard of Raft, tasks or Docker.
+//! It knows nothing of Raft, tasks or Docker.
 
 pub mod attach;
 pub mod balancing;

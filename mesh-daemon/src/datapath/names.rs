@@ -1,7 +1,8 @@
-//! Leaves port 53 to tasks: what they ask the resolver of their node goes to another port of it, by a program on their own
-//! loopback interface.
+//! DNS redirection: a program on a task's loopback interface moves queries for the embedded server to another port,
+//! which leaves port 53 free for the task.
 //!
-//! The packet path pins the program; who opens a resolver attaches it, in the task's network namespace. It goes with that.
+//! The packet path pins the program. The caller that starts a resolver attaches it in the task's network namespace,
+//! with which it is removed.
 
 use std::fs;
 use std::io;
@@ -37,7 +38,7 @@ pub fn is_there(pins: &Pins) -> bool {
     pins.program(NAMES).exists()
 }
 
-/// Puts the program on the loopback interface of this thread's network namespace, if it is not there.
+/// Attaches the program to the loopback interface of this thread's network namespace, if it is not there.
 ///
 /// # Errors
 /// There is none yet, or the kernel refuses.

@@ -6,15 +6,15 @@ use tokio::task::JoinSet;
 /// A netlink operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
-    /// No netlink at all.
+    /// The socket could not be opened.
     #[error("open a netlink socket")]
     Socket(#[source] std::io::Error),
     /// One request failed.
     #[error("ask the kernel for its {what}")]
     Request {
-        /// Of what.
+        /// The attempted action.
         what: &'static str,
-        /// Why not.
+        /// The cause.
         #[source]
         source: rtnetlink::Error,
     },

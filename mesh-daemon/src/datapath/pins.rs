@@ -44,7 +44,7 @@ impl Pins {
         self.root.join("links")
     }
 
-    /// Where it is remembered what settings of the host were. Not versioned.
+    /// Where the previous values of sysctls are saved. Not versioned.
     pub fn memory(&self) -> PathBuf {
         self.root.join("memory")
     }

@@ -1,4 +1,4 @@
-//! What routers say that the ways to other nodes carry (RFC 1191, RFC 8201). The programs note their errors in `PATH_MTUS`.
+//! Path MTU discovery between nodes (RFC 1191, RFC 8201). The programs record ICMP errors of routers in `PATH_MTUS`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use super::desired::addr;
 use super::facts::Facts;
 
-/// The whole size is tried again after this (RFC 1191 section 6.3).
+/// The full MTU is tried again after this (RFC 1191 section 6.3).
 const EXPIRY: Duration = Duration::from_mins(10);
-/// Anybody can send such an error, so none lowers a path below what IPv6 asks of every link.
+/// ICMP errors can be forged, so none lowers a path below the minimum MTU of IPv6.
 const MIN_MTU: u32 = 1280;
 
 /// The size for each VTEP, and since when.
@@ -19,7 +19,7 @@ const MIN_MTU: u32 = 1280;
 pub(super) struct PathMtus(BTreeMap<Addr, (u32, Instant)>);
 
 impl PathMtus {
-    /// Takes in what was `report` lately, and narrows the paths.
+    /// Records newly reported MTUs and lowers those of the paths.
     pub(super) fn narrow(&mut self, report: BTreeMap<Addr, u32>, facts: &mut Facts, now: Instant) {
         self.0.retain(|_, (_, since)| now - *since < EXPIRY);
         for (vtep, path) in &mut facts.paths {

@@ -1,4 +1,4 @@
-//! A published port: where it answers, and who may dial it.
+//! A published port: its bind addresses and its ACL.
 
 use std::net::IpAddr;
 
@@ -19,19 +19,20 @@ pub struct Port {
     pub published: u16,
     /// The port the tasks listen on.
     pub target: u16,
-    /// Addresses and subnets of clients that may dial it. Left out, all may that are not denied.
+    /// Allowed client addresses and subnets. If omitted, all that are not denied.
     #[serde(default, deserialize_with = "subnets")]
     pub allow: Vec<Subnet>,
-    /// Addresses and subnets of clients that may not. Of two that have the client, the smaller one counts.
+    /// Denied client addresses and subnets. The longest matching prefix wins.
     #[serde(default, deserialize_with = "subnets")]
     pub deny: Vec<Subnet>,
-    /// Where on a node it answers, of the addresses that it has for published ports; at all of them if left out.
+    /// Restricts the port to some of the node's addresses for published ports; all if omitted.
     #[serde(default)]
     pub bind: Vec<Bind>,
     /// It answers at no IPv6 address.
     #[serde(skip)]
     pub is_ipv4_only: bool,
-    /// Clients must come by the interface that has the address they dial, also where `bind` names none.
+    /// Strong host model: packets must arrive on the interface that has their destination address, even if `bind` names
+    /// none.
     #[serde(skip)]
     pub is_strong_host: bool,
 }
@@ -91,7 +92,7 @@ impl Port {
         Self { protocol, published, target, ..Self::default() }
     }
 
-    /// What is wrong with it, whatever else is published.
+    /// Validates the port on its own.
     pub(super) fn check(&self) -> Result<(), String> {
         if self.published == 0 || self.target == 0 {
             return Err("a port must not be 0".to_owned());
@@ -104,7 +105,7 @@ impl Port {
         }
     }
 
-    /// How many prefixes its list takes.
+    /// The number of entries in its ACL.
     pub(super) fn acl_entries(&self) -> usize {
         let named = self.allow.len() + self.deny.len();
         if named == 0 { 0 } else { named + 1 }

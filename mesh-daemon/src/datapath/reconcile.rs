@@ -1,4 +1,4 @@
-//! Makes the kernel equal a desired state: the one place where plans become system calls.
+//! Reconciles the kernel with a desired state: the one place where plans become system calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -32,7 +32,7 @@ use super::xdp;
 use crate::memory;
 use crate::report::chain;
 
-/// The packet path could not be made as desired.
+/// Reconciliation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DatapathError {
     /// The host lacks something.
@@ -46,7 +46,7 @@ pub enum DatapathError {
         /// The names there are.
         present: Vec<String>,
     },
-    /// The kernel did not say how things are.
+    /// A netlink operation failed.
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
     /// The programs.
@@ -73,39 +73,39 @@ pub struct Datapath {
     clock: Clock,
     ebpf: Ebpf,
     maps: Maps,
-    /// While the maps of another version are there too.
+    /// Set while the maps of another version still exist.
     legacy: Option<Legacy>,
     observer: Observer,
     /// What the maps hold.
     tables: Tables,
     reserved: Reserved,
-    /// Of what the maps were made, if the same would make them as they are.
+    /// The inputs of the last render, if rendering them again would change nothing.
     settled: Option<(Desired, Facts)>,
     waiting: Vec<Unresolved>,
-    /// Programs on interfaces, by this daemon, and the MTU that the interface had: XDP may take other frames with another.
+    /// This daemon's attachments, with the interface's MTU at the time: XDP support can change with the MTU.
     attached: BTreeMap<(&'static str, u32), u32>,
     /// The uplinks of the state in force.
     uplinks: Vec<String>,
     /// Uplinks whose driver refused XDP, and why it is not tried on others.
     xdp_refused: BTreeSet<u32>,
     xdp_ruled_out: BTreeMap<u32, &'static str>,
-    /// Cards on whose clsact qdisc our filters were seen.
+    /// Interfaces on whose clsact qdisc our filters were seen.
     on_clsact: BTreeSet<u32>,
     gro_device: GroDevice,
     path_mtus: PathMtus,
-    /// The programs on interfaces that were wanted when superfluous ones were last removed.
+    /// The desired attachments when stale ones were last removed.
     in_force: BTreeSet<(&'static str, u32)>,
-    /// Passes until the count of connections by backend is made good again.
+    /// Passes until the next recount of connections per backend.
     recount_in: u32,
     drains: Drains,
     esp: Esp,
     status: watch::Sender<Status>,
 }
 
-/// In how many passes the programs' own counts of connections, which miss some ends, are made good.
+/// Passes between recounts. The programs' own connection counts miss some closes.
 const RECOUNT_PASSES: u32 = 10;
 
-/// Tells the time, in seconds since 1970.
+/// Returns the Unix time in seconds.
 pub type Clock = fn() -> u64;
 
 impl Datapath {
@@ -164,7 +164,7 @@ impl Datapath {
             esp: Esp::default(),
             status: watch::Sender::default(),
         };
-        // The programs of the daemon before this one go by these maps meanwhile: to look at new ones takes the kernel seconds.
+        // The previous daemon's programs use these maps during the seconds that the verifier needs for the new ones.
         datapath.write(desired, facts, (datapath.clock)())?;
         attach::load(&mut datapath.ebpf)?;
         names::pin(&mut datapath.ebpf, &datapath.pins)?;
@@ -176,7 +176,7 @@ impl Datapath {
         Ok(datapath)
     }
 
-    /// Looks at the kernel again and makes it equal `desired`.
+    /// Reads the host's state again and applies `desired`.
     ///
     /// # Errors
     /// The kernel refuses something. What was done until then stays; the next call goes on from it.
@@ -188,7 +188,7 @@ impl Datapath {
         }
         self.path_mtus.narrow(maps::take_path_mtus(&mut self.ebpf)?, &mut facts, tokio::time::Instant::now());
         self.apply(desired, &facts).await?;
-        // Last: where an uplink has vanished, what has another way keeps it.
+        // Checked last, so that traffic with another path survives a vanished uplink.
         check_uplinks(desired, &facts)
     }
 
@@ -213,7 +213,7 @@ impl Datapath {
         self.publish_status(desired, facts, now)
     }
 
-    /// Remembers what the programs of another version know and these do not.
+    /// Imports the flows that only the programs of another version have.
     fn inherit(&mut self) -> Result<(), DatapathError> {
         match self.legacy.as_ref().map(Legacy::flows) {
             Some(Ok(flows)) => {
@@ -226,7 +226,7 @@ impl Datapath {
         Ok(())
     }
 
-    /// Makes the maps as desired; says what they wait for.
+    /// Writes the maps; returns what is still unresolved.
     fn write(&mut self, desired: &Desired, facts: &Facts, now: u64) -> Result<Vec<Unresolved>, DatapathError> {
         let (tables, waiting) = render(&status::at(desired, now), facts, self.maps.flow_sets(), &self.tables);
         let changes = plan(&self.tables, &tables);
@@ -238,7 +238,7 @@ impl Datapath {
         Ok(waiting)
     }
 
-    /// Says what is in force now, and how drains are doing.
+    /// Publishes the applied version and the progress of drains.
     fn publish_status(&mut self, desired: &Desired, facts: &Facts, now: u64) -> Result<(), DatapathError> {
         let counts = desired.services.iter().any(|service| service.balancing == Balancing::LeastConnections);
         let recount = counts && self.recount_in == 0;
@@ -261,7 +261,7 @@ impl Datapath {
         Ok(())
     }
 
-    /// Sets the count of connections that this node sends to each backend to what it remembers.
+    /// Recounts the connections from this node to each backend from the flow table.
     fn recount(&mut self, flows: &[Flow]) -> Result<(), DatapathError> {
         let mut sent: BTreeMap<u32, u64> = self.tables.backends.keys().map(|number| (*number, 0)).collect();
         let is_counted = |flow: &&Flow| flow.ifindex & SERVICE_ENTRY != 0 && flow.state & state::COUNTED != 0;
@@ -298,14 +298,14 @@ impl Datapath {
                 wanted.insert((program, interface.ifindex));
                 if let Err(error) = self.attach_one(program, target(name, interface)) {
                     warn!(interface = name, error = chain(&error), "published ports do not answer at this interface");
-                    // Once: a refusal is not repeated twice a second.
+                    // Recorded, so that the failure is not retried on every pass.
                     self.attached.insert((program, interface.ifindex), interface.mtu);
                 }
             }
         }
         for (name, interface) in existing(desired.endpoints.iter().filter_map(|endpoint| endpoint.link.as_ref()), facts)
         {
-            // Each is put before those that are there: the last in line first.
+            // Each is attached in front, so they go in reverse order.
             for program in [attach::OUTWARD, attach::CONTAINER] {
                 wanted.insert((program, interface.ifindex));
                 self.attach_one(program, target(name, interface))?;
@@ -374,7 +374,7 @@ impl Datapath {
         };
         let Err(error) = result else { return Ok(()) };
         self.attached.remove(&(program, target.ifindex));
-        // Its task has ended since the interfaces were looked at: the next pass knows.
+        // The task exited after the interfaces were read; the next pass catches up.
         if error.is_no_device() { Ok(()) } else { Err(error.into()) }
     }
 
@@ -388,17 +388,17 @@ impl Datapath {
         self.waiting = waiting;
     }
 
-    /// What is in force, whenever it changes.
+    /// Subscribes to the status.
     pub fn watch(&self) -> watch::Receiver<Status> {
         self.status.subscribe()
     }
 
-    /// The salt whose keys another program took away: the node needs another.
+    /// The salt whose SAs another program flushed: the node needs a new one.
     pub fn keys_flushed(&self) -> Option<NonZeroU32> {
         self.esp.keys_flushed
     }
 
-    /// What should be and is not yet.
+    /// The parts of the desired state that are not applied yet.
     pub fn waiting(&self) -> &[Unresolved] {
         &self.waiting
     }
@@ -408,7 +408,7 @@ impl Datapath {
         self.tables.nodes.values().map(|node| node.mtu).filter(|mtu| *mtu != 0).min()
     }
 
-    /// How full the maps of configuration are: name, places taken, places.
+    /// Usage of the configuration maps: name, entries, capacity.
     pub fn fill(&self) -> Vec<(&'static str, usize, u32)> {
         self.tables.fill()
     }
@@ -442,7 +442,7 @@ fn target<'a>(name: &'a str, interface: &Interface) -> Target<'a> {
     Target { name, ifindex, mtu, xdp_program, is_l3 }
 }
 
-/// What takes the traffic of an uplink. Each is put before those that are there: the last in line first.
+/// The TC programs of an uplink, in reverse order: each is attached in front.
 fn tc_programs(interface: &Interface) -> &'static [&'static str] {
     if interface.is_l3 { &[attach::UNDERLAY_BULK, attach::FRAME] } else { &[attach::UNDERLAY_BULK] }
 }

@@ -1,9 +1,8 @@
-//! Keeps published ports, and those that are lent to tasks, from the node's own connections. What comes to such a port is taken before the kernel looks for a
-//! socket, so a connection that the node makes from one would never hear an answer.
+//! Keeps published and source NAT ports out of the host's ephemeral ports. The programs take packets to them before
+//! socket lookup, so a host connection from such a port would get no reply.
 //!
-//! The kernel chooses no port for a socket that is in `net.ipv4.ip_local_reserved_ports` (kernel: networking/ip-sysctl).
-//! What others have reserved there stays. What this packet path has reserved is what it published: the maps say that too
-//! when the daemon has started anew.
+//! The ports are added to `net.ipv4.ip_local_reserved_ports` (kernel: networking/ip-sysctl); reservations of other
+//! programs stay. After a restart, the daemon derives its own reservations from the maps.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -30,7 +29,7 @@ impl Reserved {
         Self { ports: wanted(tables), left: None }
     }
 
-    /// Reserves what the tables need now, and gives the rest back.
+    /// Reserves what the tables need now, and releases the rest.
     pub(super) fn follow(&mut self, tables: &Tables) {
         let ports = wanted(tables);
         if ports != self.ports {
@@ -38,14 +37,14 @@ impl Reserved {
         }
     }
 
-    /// Reserves anew if somebody has changed the settings.
+    /// Reserves again if the sysctls were changed externally.
     pub(super) fn keep(&mut self, tables: &Tables) {
         if self.left != Some((read(SYSCTL), ephemeral())) {
             self.replace_with(wanted(tables));
         }
     }
 
-    /// Gives all back.
+    /// Releases all ports.
     pub(super) fn end(mut self) {
         self.replace_with(BTreeSet::new());
     }
@@ -72,7 +71,7 @@ fn wanted(tables: &Tables) -> BTreeSet<u16> {
     published.chain(shared.into_iter().flat_map(|range| range.first..=range.last)).collect()
 }
 
-/// The ports that are lent and ephemeral, unless the host would lose most of its own with them.
+/// The source NAT ports within the ephemeral range, unless they make up most of it.
 fn snat_overlap(snat: PortRange, ephemeral: PortRange) -> Option<PortRange> {
     let both = PortRange { first: snat.first.max(ephemeral.first), last: snat.last.min(ephemeral.last) };
     (both.first <= both.last && both.count() <= ephemeral.count() / 2).then_some(both)

@@ -1,10 +1,10 @@
-//! On which ports processes of this node listen, by the tables of proc_net(5).
+//! Lists the host's listening sockets from proc_net(5).
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// A socket that waits for others.
+/// A listening socket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listening {
     /// `tcp`, `tcp6`, `udp` or `udp6`.
@@ -21,7 +21,7 @@ pub struct Listening {
 const LISTEN: &str = "0A";
 const UNCONNECTED: &str = "07";
 
-/// All sockets of this network namespace that wait for others.
+/// All listening sockets of this network namespace.
 pub fn listening() -> Vec<Listening> {
     ["tcp", "tcp6", "udp", "udp6"].into_iter().flat_map(|table| listening_in("/proc/net", table)).collect()
 }

@@ -1,5 +1,5 @@
-//! What is in force, for whoever waits for it: an orchestrator ends a task that drains when every node has
-//! acknowledged the version in which it does, and the task's node has no connection left.
+//! The applied state. An orchestrator stops a draining task once every node has acknowledged the version that drains
+//! it, and the task's node has no connection left.
 //!
 //! [`super::reconcile::Datapath::watch`] hands it out; `meshd datapath --status FILE` writes it as JSON.
 
@@ -15,12 +15,12 @@ use super::desired::{Desired, Endpoint, mac};
 use super::facts::Facts;
 use super::maps;
 
-/// What is in force on this node.
+/// The applied state of this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Status {
-    /// The `version` of the desired state that the maps were last made equal to.
+    /// The `version` of the desired state last applied.
     pub version: u64,
-    /// What should be and cannot be yet.
+    /// The parts that cannot be applied yet.
     pub waiting: Vec<String>,
     /// The tasks of this node that drain.
     pub draining: Vec<Draining>,
@@ -37,16 +37,16 @@ pub struct Draining {
     pub service: String,
     /// TCP connections it still has through the service; once the drain has ended, those it had then.
     pub connections: u64,
-    /// Has it ended, at its time, whatever was left? Connections left are reset.
+    /// Whether the drain deadline has passed. Remaining connections are reset.
     pub ended: bool,
 }
 
-/// Its time is over.
+/// Whether the drain deadline has passed.
 fn is_overdue(endpoint: &Endpoint, now: u64) -> bool {
     endpoint.drain_until.is_some_and(|until| until <= now)
 }
 
-/// The desired state at a time, in seconds since 1970: a task whose drain has ended is nobody's task.
+/// The desired state at a time, in seconds since 1970: a task whose drain has ended belongs to no service.
 pub(super) fn at(desired: &Desired, now: u64) -> Cow<'_, Desired> {
     if !desired.endpoints.iter().any(|endpoint| is_overdue(endpoint, now)) {
         return Cow::Borrowed(desired);
@@ -66,15 +66,15 @@ pub(super) struct Drains {
 }
 
 impl Drains {
-    /// Is there one to be followed?
+    /// Whether a local task is draining.
     pub(super) fn any(desired: &Desired) -> bool {
         desired.endpoints.iter().any(|endpoint| endpoint.link.is_some() && endpoint.draining)
     }
 
-    /// How each of them is doing; `flows` is what the node remembers.
+    /// The progress of each drain, from the flow table.
     pub(super) fn poll(&mut self, desired: &Desired, facts: &Facts, now: u64, flows: &[Flow]) -> Vec<Draining> {
         let mut connections: BTreeMap<u32, u64> = BTreeMap::new();
-        // Those of the task itself to the outside are nothing that the service waits for.
+        // The task's own egress connections do not delay the drain.
         let is_of_service =
             |flow: &&Flow| flow.ifindex & SERVICE_ENTRY == 0 && flow.state & state::EGRESS != state::EGRESS;
         for flow in flows.iter().filter(is_of_service).filter(|flow| maps::is_live(flow)) {
@@ -106,7 +106,7 @@ impl Drains {
 /// The status could not be written.
 #[derive(Debug, thiserror::Error)]
 pub enum StatusError {
-    /// It is no JSON.
+    /// Serialisation failed.
     #[error("write the status as JSON")]
     Json(#[source] serde_json::Error),
     /// The file.
@@ -114,13 +114,13 @@ pub enum StatusError {
     Write {
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         #[source]
         source: std::io::Error,
     },
 }
 
-/// Writes it into a file, whole or not at all.
+/// Replaces the status file atomically.
 ///
 /// # Errors
 /// The file or its neighbour `.new` cannot be written.

@@ -73,7 +73,7 @@ pub(super) fn run(program: &OwnedFd, frame: &[u8]) -> io::Result<u32> {
     Ok((words[0] >> 32) as u32)
 }
 
-/// Asks how many programs hang on TCX of the loopback interface.
+/// Asks how many programs are attached to TCX of the loopback interface.
 pub(super) fn query_tcx() -> io::Result<()> {
     const TCX_INGRESS: u32 = 46;
     // SAFETY: no buffer is named; the words reach as far as the kernel writes results.

@@ -1,4 +1,4 @@
-//! Which uplinks XDP can take. TC is on all of them, and takes whatever XDP does not.
+//! Decides which uplinks can use XDP. TC is attached to all of them and handles the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,10 +6,10 @@ use super::ethtool;
 use super::facts::{Facts, Interface};
 use super::features::Feature;
 
-/// The MTU of Ethernet, of which every driver hands over frames in one part.
+/// Ethernet's MTU, up to which every driver uses single-buffer frames.
 const SINGLE_BUFFER_MTU: u32 = 1500;
 
-/// Why XDP is not tried, by the number of the uplink. The drivers of those in `refused` have said no.
+/// The reason to skip XDP, by uplink index. `refused` holds the uplinks whose driver rejected it.
 pub(super) fn ruled_out(
     uplinks: &[(&str, &Interface)],
     facts: &Facts,

@@ -1,5 +1,5 @@
-//! Why a driver takes no XDP program, in its own words. The system call that attaches by a link answers with a number;
-//! netlink, asked for the same, with a sentence too.
+//! Fetches a driver's reason for rejecting an XDP program. Attaching by BPF link returns only an errno; the same
+//! request by netlink adds an extended ACK message.
 
 use std::ffi::CStr;
 use std::io;
@@ -19,18 +19,18 @@ const NATIVE: u32 = 1 | 4;
 /// In place of a program: none.
 const NONE: i32 = -1;
 
-/// What the driver of an interface says to this program; `None` if it says nothing.
+/// The driver's extended ACK message for this program, if any.
 pub(super) fn of_xdp(ifindex: u32, program: BorrowedFd<'_>) -> Option<String> {
     let answer = ask(ifindex, program.as_raw_fd()).ok()?;
     if answer.code.is_none() {
-        // It takes it after all. The next change of its MTU will show that, or the next start.
+        // The driver accepted it this time. The next MTU change or start picks that up.
         let _ = ask(ifindex, NONE);
         return None;
     }
     extack_message(&answer.header)
 }
 
-/// The sentence behind the request that an error quotes.
+/// The message that follows the echoed request in a netlink error.
 fn extack_message(quoted: &[u8]) -> Option<String> {
     let length = u32::from_ne_bytes(*quoted.first_chunk()?);
     let behind = quoted.get(usize::try_from(length).ok()?.next_multiple_of(4)..)?;

@@ -1,8 +1,8 @@
-//! Which keys the kernel should have, and what has to change for that. Pure.
+//! Key derivation and planning of IPsec security associations (SAs). Pure.
 //!
-//! A key is for what one node sends to another. Both make it of a secret of the cluster, their addresses and their
-//! salts. Of all secrets the newest but one encrypts: every node has it for as long as there is a newer one, and still
-//! has it when the next comes. So a change of secrets loses no packet, and nobody waits for anybody.
+//! A key covers one direction between two nodes. Both derive it from a cluster secret, their addresses and their salts.
+//! The second newest secret encrypts: every node has it by the time a newer one exists, and keeps it when the next
+//! arrives. So rotation loses no packet and needs no coordination.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,34 +19,34 @@ use crate::datapath::desired::{Desired, addr};
 #[serde(from = "String")]
 pub struct Secret(Vec<u8>);
 
-/// A secret has at least so many bytes.
+/// Minimum length of a secret in bytes.
 const SHORTEST: usize = 32;
 
-/// AES-GCM's key of 128 bits, and the 32 of the nonce that no packet shows (RFC 4106 section 8.1).
+/// A 128-bit AES-GCM key and the implicit 32 bits of the nonce (RFC 4106 section 8.1).
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Key(pub(super) [u8; 20]);
 
-/// What the kernel encrypts or decrypts with one key (RFC 4301 section 4.1).
+/// A security association (RFC 4301 section 4.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Association {
-    /// Number of the interface that encrypts with it; None: it decrypts. Those come first.
+    /// The XFRM interface ID of an outbound SA; `None` for an inbound one, which sorts first.
     pub(super) interface: Option<NonZeroU32>,
     pub(super) from: IpAddr,
     pub(super) to: IpAddr,
-    /// Names it in packets.
+    /// The security parameter index.
     pub(super) spi: u32,
     /// Names the secret that its key is made of.
     pub(super) secret: u32,
 }
 
-/// A step towards the keys that should be.
+/// One change to the kernel's SAs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Add(Association, Key),
     Remove(Association),
 }
 
-/// A node as keys know it.
+/// A node's input to key derivation.
 #[derive(Clone, Copy)]
 struct End {
     vtep: IpAddr,
@@ -60,7 +60,7 @@ impl Association {
     }
 }
 
-/// What should be there for the nodes that can encrypt.
+/// The desired SAs with all nodes that can encrypt.
 fn wanted(desired: &Desired) -> BTreeMap<Association, Key> {
     let node = &desired.node;
     let Some(salt) = node.salt else { return BTreeMap::new() };
@@ -76,11 +76,10 @@ fn wanted(desired: &Desired) -> BTreeMap<Association, Key> {
     others.flat_map(of_one).collect()
 }
 
-/// The steps from what is there to what should be: who receives is ready before anybody sends, and what is old goes
-/// last.
+/// The changes from the installed SAs to the desired ones: inbound first, then outbound, removals last.
 ///
-/// A node that is away comes back with the keys it had, so those stay as long as their secret. Without secrets, as after
-/// a start without managers, all stays.
+/// An absent node returns with its old keys, so its SAs last as long as their secret. Without secrets, as after a start
+/// without managers, nothing is removed.
 pub(super) fn plan(desired: &Desired, held: &BTreeSet<Association>) -> Vec<Change> {
     let secrets: BTreeSet<_> = desired.node.secrets.iter().map(|secret| secret.extract().1).collect();
     if secrets.is_empty() {
@@ -97,7 +96,7 @@ pub(super) fn plan(desired: &Desired, held: &BTreeSet<Association>) -> Vec<Chang
     added.chain(held.iter().filter(is_old).map(|association| Change::Remove(*association))).collect()
 }
 
-/// So many bytes.
+/// An output length in bytes.
 struct Length(usize);
 
 impl KeyType for Length {
@@ -130,7 +129,7 @@ fn derive(
 }
 
 impl Secret {
-    /// What keys are made of, and a name that says nothing of it.
+    /// The key material, and an identifier that does not reveal it.
     fn extract(&self) -> (Prk, u32) {
         let secret = Salt::new(HKDF_SHA256, b"mesh encrypted networks").extract(&self.0);
         let name = expand(&secret, &[b"name"]).map_or(0, u32::from_be_bytes);

@@ -1,8 +1,8 @@
-//! Encrypted networks: keys for the kernel's IPsec, and the interface that encrypts.
+//! Encrypted networks: the kernel's IPsec SAs and the XFRM interface.
 //!
-//! A program that has put a frame of such a network into its tunnel sends it out of [`NAME`]: there the kernel encrypts
-//! it, or drops it for want of a key. What it decrypts comes to `underlay_bulk` with a mark, its tunnel still on. Which
-//! keys there should be is `keys`' part, and pure; `xfrm` speaks with the kernel.
+//! The programs send encapsulated frames of such networks out of [`NAME`], where the kernel encrypts them, or drops
+//! them if it has no key. Decrypted packets reach `underlay_bulk` marked and still encapsulated. `keys` plans the SAs
+//! without I/O; `xfrm` installs them.
 
 mod keys;
 #[cfg(test)]
@@ -28,7 +28,7 @@ pub use keys::Secret;
 use keys::{Association, Change, Key};
 use xfrm::Xfrm;
 
-/// Why this node can have no part in encrypted networks.
+/// IPsec could not be set up on this node.
 #[derive(Debug, thiserror::Error)]
 pub enum EspError {
     /// Interfaces.
@@ -39,7 +39,7 @@ pub enum EspError {
     Key(#[from] io::Error),
 }
 
-/// What this node adds to the keys of encrypted networks: what it did already, or else `fresh`.
+/// The node's salt for key derivation: the one in use, or else `fresh`.
 ///
 /// # Errors
 /// The kernel cannot encrypt (`CONFIG_INET_ESP`, `CONFIG_INET6_ESP`, `CONFIG_XFRM_INTERFACE`, `CONFIG_CRYPTO_GCM`).
@@ -53,7 +53,7 @@ pub async fn salt(vtep: IpAddr, fresh: NonZeroU32) -> Result<NonZeroU32, EspErro
     {
         return Ok(salt);
     }
-    // Nothing says beforehand whether the kernel can: it is tried.
+    // Kernel support can only be probed.
     let trial = Association { interface: None, from: vtep, to: vtep, spi: fresh.get().max(256), secret: 0 };
     xfrm.add(&trial, &Key::default())?;
     xfrm.remove(&trial)?;
@@ -62,18 +62,18 @@ pub async fn salt(vtep: IpAddr, fresh: NonZeroU32) -> Result<NonZeroU32, EspErro
     Ok(fresh)
 }
 
-/// The keys that the kernel has of us.
+/// The SAs that this node has installed.
 #[derive(Default)]
 pub(super) struct Esp {
     kernel: Option<(Xfrm, BTreeSet<Association>)>,
-    /// What is in force.
+    /// The state last applied.
     seen: Option<(LocalNode, Vec<Member>)>,
-    /// The salt whose keys another program took away: the node needs another.
+    /// The salt whose SAs another program flushed: the node needs a new one.
     pub(super) keys_flushed: Option<NonZeroU32>,
 }
 
 impl Esp {
-    /// Gives the kernel the keys of encrypted networks, if there are any. Says for whom it takes none.
+    /// Installs the SAs if any network is encrypted. Returns the peers for which that failed.
     pub(super) async fn follow(&mut self, handle: &Handle, desired: &Desired, facts: &Facts) -> Vec<Unresolved> {
         let is_used = desired.networks.iter().any(|network| is_encrypted(network.vni));
         let (Some(salt), true) = (desired.node.salt, is_used) else { return Vec::new() };
@@ -83,7 +83,7 @@ impl Esp {
             return vec![refused(desired.node.vtep, &error)];
         }
         if self.lacks_keys() {
-            // The same ones again would not be understood: they would count anew.
+            // Reinstalling the same SAs would restart their sequence numbers, which peers reject as replays.
             self.keys_flushed = Some(salt);
             if let Some((xfrm, held)) = &mut self.kernel
                 && let Err(error) = take_all(xfrm, held)
@@ -152,7 +152,7 @@ fn put(xfrm: &mut Xfrm, held: &mut BTreeSet<Association>, association: Associati
     Ok(())
 }
 
-/// Takes a key away; with the last one to a node goes the policy that asks for one.
+/// Removes an SA, and the policy with the last SA to a node.
 fn take(xfrm: &mut Xfrm, held: &mut BTreeSet<Association>, association: Association) -> io::Result<()> {
     xfrm.remove(&association)?;
     held.remove(&association);
@@ -167,7 +167,7 @@ fn take_all(xfrm: &mut Xfrm, held: &mut BTreeSet<Association>) -> io::Result<()>
     held.clone().into_iter().try_for_each(|association| take(xfrm, held, association))
 }
 
-/// Makes the interface anew. Its own limit is none: the program before it knows what fits.
+/// Recreates the XFRM interface. Its MTU is the maximum, since the programs check the size.
 async fn make(handle: &Handle, facts: &Facts, salt: NonZeroU32) -> Result<(), NetlinkError> {
     remove_device(handle, facts).await?;
     let device = LinkMessageBuilder::<LinkXfrm>::new(NAME).if_id(salt.get()).mtu(u16::MAX.into()).up().build();
@@ -179,7 +179,7 @@ async fn remove_device(handle: &Handle, facts: &Facts) -> Result<(), NetlinkErro
     handle.link().del(device.ifindex).execute().await.map_err(request("interface that encrypts to go"))
 }
 
-/// Takes all keys and the interface away.
+/// Removes all SAs and the interface.
 ///
 /// # Errors
 /// The kernel refuses.

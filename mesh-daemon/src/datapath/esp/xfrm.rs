@@ -1,7 +1,6 @@
-//! The kernel's table of keys, by netlink (XFRM). Ours are known by a number that others do not use.
+//! The kernel's SA and policy databases, by XFRM netlink. A fixed request ID identifies our entries.
 //!
-//! A socket of its own: the one for interfaces and routes writes what it sends and hears to the log, at its most
-//! talkative, and here that is keys.
+//! It has its own socket: the rtnetlink library logs messages at its most verbose level, which here would leak keys.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -23,9 +22,9 @@ use nix::errno::Errno;
 
 use super::keys::{Association, Key};
 
-/// "mesh", as the request that associations and policies belong to.
+/// "mesh": the request ID of our SAs and policies.
 const REQUEST: u32 = 0x6d65_7368;
-/// Packets that may overtake each other: those of many CPUs have one key.
+/// The replay window. Many CPUs share one SA, so packets are reordered.
 const REPLAY_WINDOW: u32 = 1024;
 
 pub(super) struct Xfrm {
@@ -41,13 +40,13 @@ impl Xfrm {
         Ok(Self { socket, sequence: 0 })
     }
 
-    /// Ours.
+    /// Our SAs.
     pub(super) fn associations(&mut self) -> io::Result<BTreeSet<Association>> {
         let all = XfrmMessage::GetDumpSa(state::GetDumpMessage { nlas: vec![XfrmAttrs::Proto(IPPROTO_ESP)] });
         Ok(self.ask(all, NLM_F_DUMP)?.iter().filter_map(ours).collect())
     }
 
-    /// How many there are, of others too.
+    /// The number of SAs, including those of other programs.
     pub(super) fn count(&mut self) -> io::Result<usize> {
         let asked = XfrmMessage::GetSadInfo(state::GetSadInfoMessage { flags: u32::MAX });
         let answers = self.ask(asked, NLM_F_ACK)?;
@@ -61,7 +60,7 @@ impl Xfrm {
         count.ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
-    /// How many policies there are for what is sent, of others too.
+    /// The number of outbound policies, including those of other programs.
     pub(super) fn policies(&mut self) -> io::Result<usize> {
         let asked = XfrmMessage::GetSpdInfo(policy::GetSpdInfoMessage { flags: u32::MAX });
         let answers = self.ask(asked, NLM_F_ACK)?;
@@ -75,7 +74,7 @@ impl Xfrm {
         count.ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
-    /// Gives the kernel a key. What is sent with it is sent as the policy for that node says, which is put beside it.
+    /// Installs an SA, and for an outbound one the policy for its peer.
     pub(super) fn add(&mut self, association: &Association, key: &Key) -> io::Result<()> {
         let Association { interface, from, to, spi, secret } = *association;
         if let Some(interface) = interface {
@@ -86,7 +85,7 @@ impl Xfrm {
         let bits = |bytes: usize| u32::try_from(8 * bytes).unwrap_or(0);
         let algorithm =
             AlgAead { alg_name: name, alg_key_len: bits(key.0.len()), alg_icv_len: bits(16), alg_key: key.0.to_vec() };
-        // With numbers of 64 bits (RFC 4303 section 2.2.1) no key ends before its secret.
+        // With extended sequence numbers (RFC 4303 section 2.2.1) no SA runs out before its secret is rotated.
         let window = ReplayEsn {
             bmp_len: REPLAY_WINDOW / u32::BITS,
             replay_window: REPLAY_WINDOW,
@@ -146,7 +145,7 @@ impl Xfrm {
                 let length = usize::try_from(answer.header.length).unwrap_or(usize::MAX).next_multiple_of(4);
                 rest = rest.get(length..).unwrap_or_default();
                 match answer.payload {
-                    // Of a request before, whose answer was not understood.
+                    // Left over from an earlier request whose reply could not be parsed.
                     _ if answer.header.sequence_number != self.sequence => {}
                     NetlinkPayload::InnerMessage(message) => answers.push(message),
                     NetlinkPayload::Error(error) if error.code.is_some() => return Err(error.to_io()),
@@ -158,7 +157,7 @@ impl Xfrm {
     }
 }
 
-/// What somebody else took away need not be removed.
+/// Treats an entry that is already removed as success.
 fn gone_already(answer: io::Result<Vec<XfrmMessage>>, missing: Errno) -> io::Result<()> {
     match answer {
         Err(error) if error.raw_os_error() != Some(missing as i32) => Err(error),

@@ -1,11 +1,11 @@
-//! Says whether the kernel has announced a change, so that nothing is listed anew while none comes.
+//! Netlink change notifications, which save dumps while nothing changes.
 
 use std::io;
 
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use nix::libc;
 
-/// Announcements that are read at once; the rest counts the next time.
+/// Maximum number of notifications per read; the rest wait for the next.
 const MAX_BURST: usize = 4096;
 const ADDRESSES: [u32; 2] = [libc::RTNLGRP_IPV4_IFADDR, libc::RTNLGRP_IPV6_IFADDR];
 
@@ -34,7 +34,7 @@ impl Changes {
         Ok(Self(socket))
     }
 
-    /// Has any come since this was asked last? Announcements that were lost count too.
+    /// Whether a notification arrived or was lost since the last call.
     pub fn take(&self) -> bool {
         let is_one = |_: &usize| {
             let read = self.0.recv(&mut &mut [0_u8; 16][..], libc::MSG_DONTWAIT);

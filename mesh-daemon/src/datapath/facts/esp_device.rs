@@ -4,20 +4,20 @@ use std::num::NonZeroU32;
 
 use netlink_packet_route::link::{InfoData, InfoXfrm, LinkAttribute, LinkInfo, LinkMessage};
 
-/// Name of the interface that encrypts.
+/// Name of the XFRM interface.
 pub const NAME: &str = "mesh-esp";
 
-/// That interface.
+/// The XFRM interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Device {
     /// Its index.
     pub ifindex: u32,
-    /// Its number for IPsec, which is the node's salt. The kernel forgets it when it forgets keys, so none is ever used
-    /// from its beginning again.
+    /// Its XFRM interface ID, which is the node's salt. The kernel loses it together with the SAs, so no key restarts
+    /// its sequence numbers.
     pub salt: NonZeroU32,
 }
 
-/// The interface that encrypts, if the link is it.
+/// Parses the link if it is our XFRM interface.
 pub(super) fn device(link: &LinkMessage) -> Option<Device> {
     let is_named = |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::IfName(name) if name == NAME);
     let parts = link.attributes.iter().find_map(|attribute| match attribute {

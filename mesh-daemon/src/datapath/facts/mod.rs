@@ -1,7 +1,6 @@
-//! What the kernel says of its interfaces, routes and neighbours, by netlink (rtnetlink(7)).
+//! Reads the host's interfaces, routes and neighbours by rtnetlink(7).
 //!
-//! Read-only but for one thing: it asks the kernel to resolve the next hop to a node, since an XDP
-//! program cannot.
+//! Read-only but for one thing: it asks the kernel to resolve the next hop to a node, since an XDP program cannot.
 
 mod changes;
 pub(super) mod esp_device;
@@ -30,13 +29,13 @@ use super::subnet::Subnet;
 /// Name of the idle VXLAN device that enables GRO for tunnels.
 pub(super) const GRO_DEVICE: &str = "mesh-gro";
 
-/// Everything is listed anew after this time: not all changes are announced, as those in other namespaces.
+/// Time between full dumps: some changes, such as those in other namespaces, send no notification.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interface {
-    /// Its number.
+    /// The interface index.
     pub ifindex: u32,
     /// Its link-layer address.
     pub mac: Mac,
@@ -62,7 +61,7 @@ pub async fn interface_named(name: &str) -> Option<Interface> {
     Some(interface(&link)?.1)
 }
 
-/// The way to a node's VTEP address.
+/// The path to a node's VTEP address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Path {
     /// Interface it leaves by.
@@ -75,22 +74,22 @@ pub struct Path {
     pub next_hop: Mac,
 }
 
-/// A snapshot.
+/// A snapshot of the host's network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Facts {
     /// Interfaces by name.
     pub interfaces: BTreeMap<String, Interface>,
-    /// Ways to other nodes, by VTEP address. Those without a resolved next hop are absent.
+    /// Paths to other nodes, by VTEP address. Those without a resolved next hop are absent.
     pub paths: BTreeMap<IpAddr, Path>,
     /// UDP ports that VXLAN devices of others listen on.
     pub vxlan_ports: BTreeSet<u16>,
-    /// Addresses of this node and their interfaces, but for those that it calls itself by.
+    /// The node's addresses and their interfaces, without loopback addresses.
     pub addresses: BTreeMap<IpAddr, u32>,
-    /// Each of them with each interface that has it: an unnumbered link repeats a card's.
+    /// Every pair of address and interface: an unnumbered link repeats a NIC's address.
     pub holders: BTreeSet<(IpAddr, u32)>,
-    /// The ways to all others.
+    /// The routing table, with policy rules applied.
     pub routes: BTreeMap<Subnet, EgressRoute>,
-    /// Interfaces by which leaves what is sent from their addresses, whatever those routes say.
+    /// Interfaces with source-based routing: packets from their addresses leave by them, regardless of `routes`.
     pub gateways: BTreeSet<u32>,
     /// Interfaces by which a route leads.
     pub routed: BTreeSet<u32>,
@@ -102,9 +101,9 @@ pub struct Facts {
     pub bridges: BTreeSet<u32>,
     /// Interfaces that only hold addresses: nothing comes in by them.
     pub dummies: BTreeSet<u32>,
-    /// Is the anchor device one of an earlier version, which keeps its port for itself?
+    /// Whether the GRO device is in external mode, as an earlier version made it; it then does not share its port.
     pub gro_device_is_external: bool,
-    /// The interface that encrypts.
+    /// The XFRM interface.
     pub esp: Option<Device>,
 }
 
@@ -117,7 +116,7 @@ impl Facts {
             .chain(self.addresses.get(&ip).copied())
     }
 
-    /// With what only the listing before has. One that the kernel made during a change may lack any entry (`NLM_F_DUMP_INTR`).
+    /// Adds the entries that only the previous dump has: an interrupted dump may lack any entry (`NLM_F_DUMP_INTR`).
     fn merge_previous(mut self, before: Self) -> Self {
         self.interfaces = before.interfaces.into_iter().chain(self.interfaces).collect();
         self.addresses = before.addresses.into_iter().chain(self.addresses).collect();
@@ -141,17 +140,17 @@ impl Facts {
     }
 }
 
-/// Asks the kernel.
+/// Reads and caches [`Facts`].
 pub struct Observer {
     netlink: Netlink,
     changes: Changes,
-    /// The last listing, without paths, and until when it holds if nothing is announced.
+    /// The last dump, without paths, and its expiry if no notification arrives.
     listed: (Facts, Instant),
-    /// Answers since then, by source and destination.
+    /// Route lookups since that dump, by source and destination.
     hops: BTreeMap<(Option<IpAddr>, IpAddr), Option<Hop>>,
 }
 
-/// Where a route leads first.
+/// The next hop of a route.
 #[derive(Clone, Copy)]
 struct Hop {
     ifindex: u32,
@@ -171,7 +170,7 @@ impl Observer {
         Ok(Self { netlink, changes, listed: (Facts::default(), Instant::now()), hops: BTreeMap::new() })
     }
 
-    /// Looks at everything that `desired` depends on.
+    /// Reads everything that `desired` depends on.
     ///
     /// # Errors
     /// A request failed.
@@ -192,7 +191,7 @@ impl Observer {
         Ok(facts)
     }
 
-    /// Looks at everything but the ways to nodes; `tasks` are the names of their links.
+    /// Reads everything but the paths to nodes. `tasks` holds the names of the tasks' links.
     ///
     /// # Errors
     /// A request failed.
@@ -231,7 +230,7 @@ impl Observer {
             let mtu = mtu.map_or(source.mtu, |mtu| mtu.min(source.mtu));
             let path = |next_hop| (member.vtep, Path { ifindex, source_mac: source.mac, mtu, next_hop });
             if source.is_l3 {
-                // The device itself knows who is at the other end.
+                // An L3 device needs no neighbour entry.
                 paths.extend([path(Mac::ZERO)]);
                 continue;
             }
@@ -246,7 +245,7 @@ impl Observer {
         Ok(paths)
     }
 
-    /// Looks at interfaces only.
+    /// Reads interfaces only.
     ///
     /// # Errors
     /// The request failed.
@@ -302,8 +301,8 @@ impl Observer {
         }
         let mut hop = self.route(from, to, RouteFlags::empty()).await?.and_then(|route| hop(&route, to));
         if let Some(hop) = hop.as_mut().filter(|hop| hop.mtu.is_some()) {
-            // Only what the route was given counts. What the kernel has learnt may be of a process that dialled a published port
-            // there, and be less a tunnel already.
+            // Only the configured MTU counts. A learnt one may stem from a connection to a published port there, and
+            // already exclude the tunnel overhead.
             hop.mtu = self.route(from, to, RouteFlags::FibMatch).await?.as_ref().and_then(mtu);
         }
         self.hops.insert((from, to), hop);

@@ -1,4 +1,5 @@
-//! VXLAN devices of others. Docker moves its own into namespaces, and their socket stays in the host's.
+//! Finds the VXLAN devices of other programs. Docker moves its own into namespaces, and their socket stays in the
+//! host's.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +34,7 @@ pub(super) fn is_external(link: &LinkMessage) -> bool {
     settings(link).any(|setting| *setting == InfoVxlan::CollectMetadata(true))
 }
 
-/// Those that this one has a number for: each into which a link was moved from here.
+/// The namespaces with an ID here, which include each that a link was moved to.
 async fn namespaces(handle: &Handle) -> BTreeSet<i32> {
     let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetNsId(NsidMessage::default()));
     request.header.flags = NLM_F_REQUEST | NLM_F_DUMP;

@@ -1,4 +1,4 @@
-//! Elements of maps whose types are known at run time only: bytes, by the system call itself.
+//! Untyped map access by bpf(2), for maps whose types are known only at run time.
 #![expect(unsafe_code, reason = "bpf(2) takes pointers to buffers whose sizes the map knows")]
 
 use std::io;

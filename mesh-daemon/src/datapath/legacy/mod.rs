@@ -1,8 +1,7 @@
-//! What the maps of another version hold, in the shape of this one.
+//! Migrates the pinned maps of another ABI version.
 //!
-//! Maps of another ABI version lie where this one does not look, and may have other layouts. The kernel knows both, by
-//! their BTF, so members are taken over by name; those that the other version did not have are zero. What a member means
-//! must not change: then it gets another name.
+//! Those maps have another pin path and may have other layouts. Members are copied by their names in BTF; new members
+//! are zero. A member whose meaning changes must get a new name. A pure rename belongs in [`mesh_common::aliases`].
 
 mod btf;
 mod elements;
@@ -19,11 +18,10 @@ use super::maps::{self, CAPTURED, EVENTS, FLOWS, GENERATION, WATCH};
 use super::{Pins, sys};
 use crate::report::chain;
 
-/// Maps that begin anew: what is looked at while a daemon runs, and the flows, which are put where this version looks for
-/// them.
+/// Maps that are not copied: transient state, and the flows, which are rehashed instead.
 const NOT_COPIED: [&str; 5] = [GENERATION, WATCH, EVENTS, CAPTURED, FLOWS];
 
-/// A map could not be taken over.
+/// A map could not be migrated.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LegacyError {
     /// A system call failed.
@@ -31,13 +29,13 @@ pub(super) enum LegacyError {
     Call {
         /// What was tried.
         attempt: &'static str,
-        /// Why not.
+        /// The cause.
         source: io::Error,
     },
-    /// What the kernel says of a type cannot be read.
+    /// The map's BTF cannot be parsed.
     #[error("the kernel's description of the map makes no sense")]
     Description,
-    /// Both versions call something else by this name.
+    /// The map type differs between the versions.
     #[error("it was a map of another kind")]
     Kind,
 }
@@ -54,8 +52,8 @@ struct Conversion {
 }
 
 impl Legacy {
-    /// Takes over all but the flows from the newest other version, if there is one. What cannot be taken over begins anew,
-    /// which the log says.
+    /// Migrates all maps but the flows from the newest other version, if any. A map that fails is logged and starts
+    /// empty.
     pub(super) fn take_over(pins: &Pins) -> Option<Self> {
         let version = pins.other_versions().pop()?;
         info!(from = version, "takes over the maps of another version");
@@ -112,7 +110,7 @@ fn copy(conversion: &Conversion, new: &Pinned, keys: &[Shape; 2]) -> Result<(), 
     old.each(|key, value| {
         let mut new_key = vec![0; new.key_size];
         btf::convert(&keys[0], key, &keys[1], &mut new_key);
-        // A shorter array: nobody can have that element.
+        // The index is beyond the new, shorter array.
         if is_array && sys::read(&new_key).is_none_or(|index: u32| index >= new.capacity) {
             return Ok(());
         }

@@ -1,8 +1,8 @@
-//! The loopback interface: lets answers of services to the node's own processes come in by it. It has
-//! to take packets from the node's own addresses and from 127.0.0.1; nothing from outside arrives there.
+//! Sysctls of `lo` that let replies of services reach host processes. It must accept packets from the node's own
+//! addresses and from 127.0.0.1; no external traffic arrives there.
 //!
-//! What a setting was before is remembered beside the pins, as the name of a directory: a bpffs holds
-//! nothing else that outlives the daemon. It is gone after a restart of the host, as the setting is.
+//! The previous values are saved beside the pins as directory names, since a bpffs holds no regular files. A reboot
+//! clears them, as it does the sysctls.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -13,12 +13,12 @@ use tracing::warn;
 const SETTINGS: [&str; 2] = ["accept_local", "route_localnet"];
 const SYSCTL: &str = "/proc/sys/net/ipv4/conf/lo";
 
-/// Makes the settings. A refusal is said: all but the node's own processes is served without them.
+/// Sets the sysctls. A failure is only logged: it affects host processes alone.
 pub(super) fn open(memory: &Path) {
     open_in(Path::new(SYSCTL), memory);
 }
 
-/// Makes them what they were.
+/// Restores the sysctls.
 pub(super) fn close(memory: &Path) {
     close_in(Path::new(SYSCTL), memory);
 }
@@ -40,7 +40,7 @@ fn close_in(sysctl: &Path, memory: &Path) {
     }
 }
 
-/// Notes what a setting is, unless it is noted: then it is ours already.
+/// Saves a sysctl's value, unless one is saved: then the current value is ours.
 fn remember(sysctl: &Path, memory: &Path, setting: &str) -> io::Result<()> {
     if remembered(memory, setting).is_some() {
         return Ok(());

@@ -8,7 +8,7 @@ use mesh_common::addr::Mac;
 use mesh_common::maglev::{finish, mix};
 use mesh_common::service::MIN_SLOT_RANGE;
 
-/// Somebody who may get slots.
+/// A backend that may get slots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// What a slot will hold; never 0.
@@ -28,9 +28,9 @@ pub const LARGEST: u32 = 65_536;
 /// Slots a candidate should have at least: the shares of two then differ by three percent at most.
 const SHARE: usize = 32;
 
-/// How many slots a table of so many candidates should have, which had `before`. A power of two: when it
-/// doubles, each old slot becomes two, and every flow still finds what was in its slot. It never
-/// shrinks, for the other way round two would become one. Whoever decides for all nodes keeps `before`.
+/// The table size for this many candidates, given the previous size `before`. A power of two: on doubling, each slot
+/// splits in two, so every flow finds its old entry. It never shrinks, which would merge slots. The component that
+/// decides for all nodes keeps `before`.
 pub fn size(candidates: usize, before: usize) -> u32 {
     let wanted = candidates.saturating_mul(SHARE).max(before).clamp(SMALLEST as usize, LARGEST as usize);
     (wanted as u32).next_power_of_two()
@@ -60,16 +60,16 @@ pub fn table(candidates: &[Candidate], size: u32) -> Vec<u32> {
     slots
 }
 
-/// A table for those who are served one after the other: read from any slot on, it gives each candidate its
-/// share, and as evenly as can be.
+/// A table for weighted round robin: from any starting slot, each candidate gets its share, spread as evenly as
+/// possible.
 pub fn rounds(candidates: &[Candidate], size: u32) -> Vec<u32> {
     let mut ordered = candidates.to_vec();
     ordered.sort_by_key(|candidate| candidate.identity);
     turns(&ordered).map(|turn| ordered[turn].number).take(size as usize).collect()
 }
 
-/// Whose turn it is, without end: the heaviest in every round, another in as many rounds as its weight is
-/// of the heaviest's. Empty without candidates.
+/// The endless weighted order: the heaviest in every round, another in as many rounds as its weight is of the
+/// heaviest's. Empty without candidates.
 fn turns(ordered: &[Candidate]) -> impl Iterator<Item = usize> {
     let heaviest = ordered.iter().map(|candidate| candidate.weight.max(1)).max().unwrap_or(1);
     let weights: Vec<_> = ordered.iter().map(|candidate| candidate.weight.max(1)).collect();

@@ -10,16 +10,16 @@ use super::dissect::Packet;
 use crate::datapath::desired::addr;
 use crate::datapath::tables::Tables;
 
-/// A line of the answer.
+/// A line of the explanation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExplainLine {
-    /// What it is about.
+    /// The heading.
     pub about: &'static str,
-    /// What there is to say.
+    /// The text.
     pub text: String,
 }
 
-/// What is known of the program that really hangs where a packet comes in.
+/// How the program attached at the ingress compares with the sandbox's copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AttachedMatch {
     /// It has the same instructions.
@@ -43,7 +43,7 @@ pub(super) enum Ingress {
     Loopback,
 }
 
-/// All there is to know for an answer.
+/// The inputs of an explanation.
 pub(super) struct ExplainContext<'a> {
     pub(super) tables: &'a Tables,
     pub(super) packet: Packet,
@@ -52,14 +52,14 @@ pub(super) struct ExplainContext<'a> {
 }
 
 impl ExplainContext<'_> {
-    /// The link-layer address that a task is told for an address; of what lies outside, the router's.
+    /// The MAC address that a task resolves an address to; the router's for external addresses.
     pub(super) fn mac_of(&self, vni: u32, ip: IpAddr) -> Mac {
         let ip = addr(ip);
         let known = || self.tables.neighbours.get(&NeighbourKey::new(vni, ip)).map(|neighbour| neighbour.mac);
         Mac::of_link_local(&ip).or_else(known).unwrap_or(Mac::ROUTER)
     }
 
-    /// What is dialled: the key with which another node would reach it, and its network.
+    /// The VNI and service key under which another node would forward the packet.
     pub(super) fn forwarded_service(&self) -> Option<(u32, ServiceKey)> {
         let config = self.tables.config.get(&0)?;
         let to = addr(self.packet.dst);
@@ -68,7 +68,7 @@ impl ExplainContext<'_> {
         if let Some(key) = self.tables.services.keys().find(vip) {
             return Some((key.vni, *key));
         }
-        // Which addresses other nodes have is not known here: it is one if no task has it.
+        // The addresses of other nodes are unknown here: any that no task has counts as one.
         let published = ServiceKey::forwarded(config.ingress_vni, &to, self.packet.proto, port);
         let is_task = self.tables.neighbours.keys().any(|key| key.addr == to);
         (!is_task && self.tables.services.contains_key(&published)).then_some((config.ingress_vni, published))

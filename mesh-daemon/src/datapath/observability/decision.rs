@@ -1,4 +1,4 @@
-//! The steps of a decision in words.
+//! Describes each step of a forwarding decision for `explain`.
 
 use mesh_common::addr::Addr;
 use mesh_common::endpoint::{Endpoint, EndpointKey};
@@ -24,7 +24,7 @@ pub(super) struct Selection {
     pub(super) backend: Backend,
 }
 
-/// Which backend the flow of the packet falls to, by the arithmetic that the programs use.
+/// Selects the packet's backend with the same hash as the programs.
 pub(super) fn selection(context: &ExplainContext<'_>, key: &ServiceKey) -> Option<Selection> {
     let service = *context.tables.services.get(key)?;
     let (src, dst) = context.packet.ports.unwrap_or_default();
@@ -47,7 +47,7 @@ fn line(about: &'static str, text: impl Into<String>) -> ExplainLine {
     ExplainLine { about, text: text.into() }
 }
 
-/// Packet, service, slot, backend and way, as the maps have them.
+/// Packet, service, slot, backend and path, as the maps have them.
 pub(super) fn before(context: &ExplainContext<'_>) -> Vec<ExplainLine> {
     let mut lines = vec![line("packet", format!("{}, {}", context.packet, arrival(context)))];
     let Some(key) = orig_dst(context) else {
@@ -78,7 +78,7 @@ pub(super) fn before(context: &ExplainContext<'_>) -> Vec<ExplainLine> {
     lines
 }
 
-/// How the slot is come by, and who may decide otherwise.
+/// Describes how the slot is selected, and what may override it.
 fn policy(service: &Service) -> &'static str {
     let has = |flag| service.flags & flag != 0;
     if has(service_flag::ROUND_ROBIN) {
@@ -152,7 +152,7 @@ fn endpoint(context: &ExplainContext<'_>) -> Option<ExplainLine> {
     Some(line("endpoint", text))
 }
 
-/// The way out of a packet that a task sends to nobody in its network.
+/// The egress route of a packet that leaves its task's network.
 fn way(context: &ExplainContext<'_>) -> Option<ExplainLine> {
     let Ingress::Link(ifindex) = context.entry else { return None };
     let tables = context.tables;
@@ -265,8 +265,8 @@ fn leaves(context: &ExplainContext<'_>, ran: &TestRunResult) -> String {
     format!("{frame}{}", to.unwrap_or_default())
 }
 
-/// Says so if the frame is not for the task that the maps' arithmetic names: a flow that is known stays
-/// with its own, or the versions differ.
+/// Reports a frame that went to another task than the hash selects: a tracked flow keeps its backend, or the versions
+/// differ.
 fn agreement(context: &ExplainContext<'_>, ran: &TestRunResult, refused: bool) -> Option<ExplainLine> {
     let selection = selection(context, &orig_dst(context)?).filter(|_| !refused)?;
     let (_, to) = Frame::read(&ran.frame, vxlan_port(context)).macs?;

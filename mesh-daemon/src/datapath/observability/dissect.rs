@@ -1,4 +1,4 @@
-//! Frames for people: bytes to what they say, and a packet that somebody describes to bytes.
+//! Dissects frames for display, and builds frames for `explain`.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -10,7 +10,7 @@ use mesh_common::parse::{self, Bytes as _, Ip};
 
 use super::super::desired::mac;
 
-/// What a frame says, down to the inner packet.
+/// A dissected frame, down to the inner packet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Frame {
     /// The nodes, if it is VXLAN: from, to.
@@ -25,7 +25,7 @@ pub struct Frame {
     pub packet: Option<Packet>,
 }
 
-/// A packet's ends.
+/// The addresses, ports and flags of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Packet {
     /// Source.
@@ -42,7 +42,7 @@ pub struct Packet {
     pub fragment: bool,
 }
 
-/// An address as people write it.
+/// Converts a map address to an [`IpAddr`].
 pub fn ip(addr: Addr) -> IpAddr {
     if addr.is_v4() { IpAddr::from(addr.low4()) } else { IpAddr::from(addr.bytes()) }
 }
@@ -171,7 +171,7 @@ pub fn build(packet: &Packet, (from, to): (Mac, Mac)) -> Vec<u8> {
     network(packet, &segment, (from, to))
 }
 
-/// Puts a frame into a tunnel between two nodes.
+/// Encapsulates a frame in VXLAN between two nodes.
 pub fn wrap(vni: u32, (from, to): (IpAddr, IpAddr), vxlan_port: u16, inner: &[u8]) -> Vec<u8> {
     let len = (size_of::<UdpHeader>() + size_of::<VxlanHeader>() + inner.len()) as u16;
     let vni = vni.to_be_bytes();

@@ -1,7 +1,7 @@
-//! Listens to what the programs tell of single packets.
+//! Reads packet events from the per-CPU perf buffers.
 //!
-//! The buffers belong to the process that opened them: when it ends, however it ends, the kernel takes
-//! them out of the map, and the next event turns the watch off.
+//! The buffers belong to the process that opened them. However that process exits, the kernel removes them from the
+//! map, and the next event disables the subscription.
 
 use std::fs::File;
 use std::io;
@@ -17,19 +17,19 @@ use super::super::Pins;
 use super::super::maps::{EventMaps, MapsError};
 use super::dissect::{self, Frame, Packet};
 
-/// Of drops alone: events of a CPU in a window, bytes of each frame (a tunnel over IPv6 and the inner headers),
-/// pages of each CPU's buffer.
+/// Settings for drop events: events of a CPU in a window, bytes of each frame (a tunnel over IPv6 and the inner
+/// headers), pages of each CPU's buffer.
 const DROPS_LIMIT: u32 = 1000;
 const DROPS_BYTES: u32 = 192;
 const DROPS_PAGES: usize = 64;
 
-/// Watching failed.
+/// Events could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum EventReaderError {
     /// The maps.
     #[error(transparent)]
     Maps(#[from] MapsError),
-    /// Somebody else watches.
+    /// Another consumer of this kind is running.
     #[error("another `meshctl datapath {name}` runs on this node; only one can")]
     Taken {
         /// The command.
@@ -40,7 +40,7 @@ pub enum EventReaderError {
     Lock {
         /// The directory that is locked.
         path: std::path::PathBuf,
-        /// Why not.
+        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -50,13 +50,13 @@ pub enum EventReaderError {
     /// A buffer.
     #[error("open the event buffer of CPU {cpu}")]
     Buffer {
-        /// Which.
+        /// The CPU.
         cpu: u32,
-        /// Why not.
+        /// The cause.
         #[source]
         source: PerfBufferError,
     },
-    /// The switch.
+    /// The event configuration could not be written.
     #[error("switch the watch")]
     Switch(#[source] aya::maps::MapError),
 }
@@ -64,7 +64,7 @@ pub enum EventReaderError {
 /// An event with the bytes behind it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PacketEvent {
-    /// What was told.
+    /// The event's metadata.
     pub event: Event,
     /// The first bytes of the frame.
     pub bytes: Vec<u8>,
@@ -77,7 +77,7 @@ impl PacketEvent {
         DropReason::from_number(self.event.reason).filter(|_| lost)
     }
 
-    /// What the frame says; of a refused packet, what that said.
+    /// Dissects the frame; for a rejection, describes the original packet.
     pub fn frame(&self, vxlan_port: u16) -> Frame {
         if self.event.verdict != verdict::REFUSED {
             return Frame::read(&self.bytes, vxlan_port);
@@ -137,16 +137,16 @@ fn event(bytes: &[u8]) -> Event {
     }
 }
 
-/// What came since the last look.
+/// The events since the last poll.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// By time.
+    /// Sorted by time.
     pub report: Vec<PacketEvent>,
-    /// Events that found no room in a buffer, or were kept back for they were too many.
+    /// Events lost to a full buffer or suppressed by the rate limit.
     pub lost: u64,
 }
 
-/// A watch that is on until this is dropped.
+/// An event subscription; it ends on drop.
 pub struct EventReader {
     maps: EventMaps,
     number: u32,
@@ -155,7 +155,7 @@ pub struct EventReader {
 }
 
 impl EventReader {
-    /// Turns a watch of [`consumer`] on; `pages` is the size of each CPU's buffer, a power of two.
+    /// Subscribes as a [`consumer`]; `pages` is the size of each CPU's buffer, a power of two.
     ///
     /// # Errors
     /// There is no packet path, or somebody else watches.
@@ -165,7 +165,7 @@ impl EventReader {
         Self::on(maps, number, config, pages, Some(lock))
     }
 
-    /// Turns a watch of what is dropped on, with the headers of each frame.
+    /// Subscribes to drop events, with the headers of each frame.
     ///
     /// # Errors
     /// There is no packet path, or somebody else watches.
@@ -175,7 +175,7 @@ impl EventReader {
         Self::start(pins, consumer::TRACE, config, DROPS_PAGES)
     }
 
-    /// The same for programs that nobody else knows.
+    /// Subscribes to a private copy of the programs.
     ///
     /// # Errors
     /// The kernel refuses a buffer.
@@ -200,7 +200,7 @@ impl EventReader {
         Ok(Self { maps, number, buffers, _lock: lock })
     }
 
-    /// Everything that has come; does not wait.
+    /// Drains the buffers without blocking.
     pub fn take(&mut self) -> Batch {
         let mut batch = Batch::default();
         for buffer in &mut self.buffers {
@@ -221,12 +221,12 @@ impl EventReader {
 
 impl Drop for EventReader {
     fn drop(&mut self) {
-        // Where it fails the next event turns the watch off.
+        // If this fails, the next event disables the subscription.
         let _ = self.maps.switches.set(self.number, EventConfig::ZERO, 0);
     }
 }
 
-/// One directory of the pins stands for each watcher: a lock on it goes with the process.
+/// Locks the pin directory that stands for this consumer; the lock ends with the process.
 fn lock(pins: &Pins, number: u32) -> Result<Flock<File>, EventReaderError> {
     let (path, name) =
         if number == consumer::TRACE { (pins.maps(), "trace") } else { (pins.root().to_owned(), "capture") };

@@ -1,8 +1,7 @@
-//! What would become of a packet here, and why.
+//! `meshctl datapath explain`: the verdict that a packet would get on this node, and why.
 //!
-//! The verdict is the program's: [`super::sandbox`] runs it on the packet. The steps that lead there
-//! are told by the code that both sides share, over the maps as they are; where the two disagree the
-//! answer says so.
+//! The verdict comes from the real program, run in [`super::sandbox`]. The steps are computed from the current maps by
+//! the code shared with the kernel side. The explanation reports any disagreement.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -36,7 +35,7 @@ pub enum ExplainError {
     /// The attached programs.
     #[error(transparent)]
     Programs(#[from] ProgramsError),
-    /// The ends do not fit each other.
+    /// Source and destination differ in family.
     #[error("{src} and {dst} are of different families")]
     Families {
         /// One end.
@@ -44,7 +43,7 @@ pub enum ExplainError {
         /// The other.
         dst: IpAddr,
     },
-    /// No daemon has written who this node is.
+    /// `NODE` has not been written.
     #[error("the map NODE is empty: meshd has not described this node yet")]
     NotConfigured,
     /// No program sees it.
@@ -53,16 +52,16 @@ pub enum ExplainError {
          the node that has this address"
     )]
     Leaves {
-        /// What is dialled.
+        /// The destination.
         dst: IpAddr,
     },
-    /// Nobody of this name sends.
+    /// `--from` matches no sender.
     #[error(
         "--from {text:?} is neither `underlay`, an interface of this node, the address of a task of this node, nor the \
          VTEP address of a member"
     )]
     UnknownSender {
-        /// What was given.
+        /// The input.
         text: String,
     },
     /// Tasks of several networks have the address.
@@ -78,7 +77,7 @@ pub enum ExplainError {
     Elsewhere {
         /// Its VTEP address.
         node: IpAddr,
-        /// What is in the way.
+        /// The reason.
         why: String,
     },
 }
@@ -86,23 +85,23 @@ pub enum ExplainError {
 /// The packet asked about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExplainRequest {
-    /// Who sends.
+    /// The source.
     pub src: SocketAddr,
-    /// What is dialled.
+    /// The destination.
     pub dst: SocketAddr,
     /// TCP or UDP.
     pub proto: u8,
     /// Is it the middle of a TCP connection, and not its beginning?
     pub midflow: bool,
-    /// Where it comes in: `underlay`, an interface, a task's address, a member's VTEP address. Left
-    /// out: from who has the source address, a task or this node, else from the underlay.
+    /// Where it comes in: `underlay`, an interface, a task's address, a member's VTEP address. Left out: from the task
+    /// or host that has the source address, else from the underlay.
     pub from: Option<String>,
 }
 
 /// What became of the packet.
 #[derive(Clone, Debug)]
 pub struct Explanation {
-    /// The way there.
+    /// The steps of the decision.
     pub lines: Vec<ExplainLine>,
     /// The last verdict: see [`super::event_reader::verdict_name`].
     pub verdict: u8,
@@ -174,7 +173,7 @@ pub fn explain(
         last = Some(ran);
     }
     let (verdict, reason) = last.map_or((verdict::PASSED, None), |ran| {
-        // A refusal tells its reason before the program ends, and leaves as an answer.
+        // A rejection counts its reason before the program ends, and leaves as a reply.
         let refused = ran.drops.first().map(|(reason, _)| *reason);
         (ran.report.event.verdict, ran.report.reason().or(refused))
     });

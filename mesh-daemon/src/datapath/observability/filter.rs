@@ -1,4 +1,4 @@
-//! Which packets somebody wants to see: `key=value`, all of which must hold.
+//! Event filters: `key=value` conditions, all of which must match.
 
 use std::net::IpAddr;
 
@@ -9,19 +9,19 @@ use mesh_common::header::proto;
 use super::dissect::{Frame, protocol};
 use super::event_reader::PacketEvent;
 
-/// A filter that says nothing sensible.
+/// An invalid filter.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FilterError {
     /// No `=` in it.
     #[error("filter {text:?} is not KEY=VALUE")]
     Shape {
-        /// What was given.
+        /// The input.
         text: String,
     },
     /// An unknown key.
     #[error("filter {text:?}: there is no key {key:?}; the keys are host, port, proto, vni, reason, interface")]
     Key {
-        /// What was given.
+        /// The input.
         text: String,
         /// The key.
         key: String,
@@ -29,7 +29,7 @@ pub enum FilterError {
     /// A value that the key does not take.
     #[error("filter {text:?}: {problem}")]
     Value {
-        /// What was given.
+        /// The input.
         text: String,
         /// What is wrong with it.
         problem: String,
@@ -54,7 +54,7 @@ pub enum Filter {
 }
 
 impl Filter {
-    /// Reads one.
+    /// Parses the text form.
     ///
     /// # Errors
     /// It is none; the error says what is expected.
@@ -86,8 +86,7 @@ impl Filter {
         }
     }
 
-    /// Does it hold for what was told, of a frame that says this, which came in by an interface of this
-    /// name?
+    /// Whether an event matches, given its dissected frame and ingress interface.
     pub fn holds(&self, report: &PacketEvent, frame: &Frame, interface: &str) -> bool {
         let packet = frame.packet.as_ref();
         match self {

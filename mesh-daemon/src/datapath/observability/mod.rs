@@ -1,5 +1,4 @@
-//! How packets are seen: what the programs tell of single packets, what they would do with one, and
-//! how full and how busy they are. Changes nothing that decides about packets.
+//! Observability: packet events, dry runs, attached programs and statistics. Never affects forwarding.
 
 mod context;
 mod decision;

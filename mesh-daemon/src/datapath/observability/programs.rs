@@ -7,7 +7,7 @@ use aya::programs::{ProgramError, ProgramInfo, loaded_programs};
 
 use super::super::Pins;
 
-/// Programs could not be looked at.
+/// The attached programs could not be listed.
 #[derive(Debug, thiserror::Error)]
 pub enum ProgramsError {
     /// The folder of attachments.
@@ -15,7 +15,7 @@ pub enum ProgramsError {
     List {
         /// Where.
         pins: Pins,
-        /// Why not.
+        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -24,9 +24,9 @@ pub enum ProgramsError {
     Link {
         /// The program.
         program: String,
-        /// Where it hangs.
+        /// The interface index.
         ifindex: u32,
-        /// Why not.
+        /// The cause.
         #[source]
         source: LinkError,
     },

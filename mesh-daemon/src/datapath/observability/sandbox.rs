@@ -1,5 +1,5 @@
-//! The programs once more, beside those that run: the same instructions on the same configuration and
-//! a copy of the flows, with counters of their own. What is tried here leaves no trace.
+//! A private copy of the programs for `BPF_PROG_TEST_RUN`: the same instructions and configuration, a copy of the
+//! flows, and separate counters. A run has no effect on live state.
 
 use std::io;
 
@@ -17,7 +17,7 @@ use super::super::maps::{EventMaps, Maps, MapsError};
 use super::super::tables::Tables;
 use super::event_reader::{EventReader, EventReaderError, PacketEvent};
 
-/// A packet could not be tried.
+/// A test run failed.
 #[derive(Debug, thiserror::Error)]
 pub enum SandboxError {
     /// The maps.
@@ -38,37 +38,37 @@ pub enum SandboxError {
     /// The kernel refused a run.
     #[error("run {program} on a frame of {length} bytes from interface {ifindex}")]
     SlotRange {
-        /// Which.
+        /// The program.
         program: &'static str,
         /// Length of the frame.
         length: usize,
         /// The interface.
         ifindex: u32,
-        /// Why not.
+        /// The cause.
         #[source]
         source: Box<ProgramError>,
     },
     /// The frame is too long.
     #[error("a frame of {0} bytes is too long")]
     TooLong(usize),
-    /// A program ran and told nothing.
+    /// A program emitted no event.
     #[error("the program {0} ran and told nothing of what it did")]
     Silent(&'static str),
     /// Its fingerprint.
     #[error("read the fingerprint of {program}")]
     Tag {
-        /// Which.
+        /// The program.
         program: &'static str,
-        /// Why not.
+        /// The cause.
         #[source]
         source: io::Error,
     },
 }
 
-/// What a program made of a frame.
+/// The result of one test run.
 #[derive(Clone, Debug)]
 pub struct TestRunResult {
-    /// What it told last: verdict, reason, interface.
+    /// The last event: verdict, reason, interface.
     pub report: PacketEvent,
     /// The frame afterwards.
     pub frame: Vec<u8>,

@@ -1,14 +1,14 @@
-//! What was counted for a service or a task, over all CPUs.
+//! Traffic statistics of a service or task, summed over all CPUs.
 
 use mesh_common::abi::{Record, Value};
 use mesh_common::stats::{StatsLabel, TrafficStats};
 
-/// Whose count, and what was counted.
+/// Statistics with their label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LabelledStats {
-    /// Its number.
+    /// Index into `TALLIES`.
     pub number: u32,
-    /// Whose it is.
+    /// The service or task.
     pub label: StatsLabel,
     /// Over all CPUs.
     pub stats: TrafficStats,

@@ -1,4 +1,4 @@
-//! What a host must have before anything is loaded. Each check names the cause and the fix.
+//! Preflight checks of the host, run before anything is loaded. Each check names the cause and the fix.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -59,7 +59,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// Looks at this host; pins will go below `pins`.
+    /// Inspects this host; pins will go below `pins`.
     pub fn inspect(pins: &Path) -> Self {
         Self {
             capabilities: effective_capabilities().unwrap_or(0),

@@ -1,5 +1,5 @@
-//! Lists of who may dial published ports. Equal lists are one; one that stays keeps its number, and none gets the
-//! number of another that is still in force.
+//! Renders the ACLs of published ports. Equal ACLs are shared, an unchanged one keeps its number, and a number in use
+//! is never reassigned.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,13 +13,13 @@ use super::super::facts::Facts;
 use super::super::port::Port;
 use super::super::tables::Tables;
 
-/// A list: who may, and who may not.
+/// An ACL: the verdict for each prefix.
 type List = BTreeMap<Prefix, u32>;
 
-/// The list of all published ports.
+/// The ACL that applies to all published ports.
 const FIREWALL: u16 = 0;
 
-/// Fills in who is banned from all published ports.
+/// Renders the bans for all published ports.
 pub(super) fn render_firewall(node: &LocalNode, tables: &mut Tables) {
     if node.ban.is_empty() {
         return;
@@ -31,8 +31,8 @@ pub(super) fn render_firewall(node: &LocalNode, tables: &mut Tables) {
     tables.acl.extend(list.map(|(prefix, may)| (AclKey::new(FIREWALL.into(), prefix), may)));
 }
 
-/// The flag of a port that is bound to the interface of this address, which is in the tables then. Else a neighbour on the public
-/// side could dial the private address.
+/// Returns the strong host flag for a port bound to this address's interface, and adds the entry it needs. Without it,
+/// a neighbour on the public side could reach the private address.
 pub(super) fn strong_host(port: &Port, orig_dst: Addr, facts: &Facts, tables: &mut Tables) -> u16 {
     if !port.is_strong_host && !port.bind.iter().any(|bind| matches!(bind, Bind::Interface(_))) {
         return 0;
@@ -48,14 +48,14 @@ pub(super) fn strong_host(port: &Port, orig_dst: Addr, facts: &Facts, tables: &m
     service_flag::STRONG_HOST
 }
 
-/// The numbers of lists.
+/// Allocates ACL numbers.
 pub(super) struct AclIds {
     numbers: BTreeMap<List, u16>,
     taken: BTreeSet<u16>,
 }
 
 impl AclIds {
-    /// Those in force.
+    /// Starts from the applied tables.
     pub(super) fn of(before: &Tables) -> Self {
         let mut acls: BTreeMap<u16, List> = BTreeMap::new();
         for (AclKey { bits, acl_addr }, may) in &before.acl {
@@ -68,18 +68,18 @@ impl AclIds {
         Self { numbers: acls.into_iter().map(|(number, list)| (list, number)).collect(), taken }
     }
 
-    /// The number of a port's list, which is in the tables then; 0 if all may dial it.
+    /// Renders a port's ACL and returns its number; 0 if all clients are allowed.
     pub(super) fn number(&mut self, port: &Port, tables: &mut Tables) -> u16 {
         if port.allow.is_empty() && port.deny.is_empty() {
             return 0;
         }
-        // Who is in neither may dial what names nobody who may.
+        // The default is to allow, unless there is an allow list.
         let everybody = Prefix::ZERO;
         let mut list = List::from([(everybody, u32::from(port.allow.is_empty()))]);
         list.extend(port.deny.iter().map(|subnet| (subnet.prefix(), 0)));
         list.extend(port.allow.iter().map(|subnet| (subnet.prefix(), 1)));
         let free = (1..u16::MAX).find(|number| !self.taken.contains(number));
-        // Without a number left nobody may: the list of that number is empty. The limit of `GUESTS` keeps from it.
+        // Fails closed when numbers run out: that ACL is empty. The limit of `GUESTS` prevents this case.
         let number = *self.numbers.entry(list.clone()).or_insert(free.unwrap_or(u16::MAX));
         self.taken.insert(number);
         tables.acl.extend(list.into_iter().map(|(prefix, may)| (AclKey::new(number.into(), prefix), may)));

@@ -1,4 +1,4 @@
-//! Ports of this node that lead to one task alone: host mode, as Swarm calls it.
+//! Renders host-mode ports, which lead from this node to a single task.
 
 use std::net::IpAddr;
 
@@ -16,14 +16,14 @@ pub(super) struct HostPorts<'a> {
     pub(super) desired: &'a Desired,
     pub(super) facts: &'a Facts,
     pub(super) endpoint: &'a desired::Endpoint,
-    /// Its place in its network.
+    /// The task's endpoint.
     pub(super) key: EndpointKey,
     /// Of its service, if it has one.
     pub(super) stats_id: u16,
 }
 
 impl HostPorts<'_> {
-    /// Fills in the backend, its slots and what is dialled; `None` if no run of slots is free.
+    /// Renders the backend, its slots and its frontends; `None` if no slot range is free.
     pub(super) fn render(
         &self,
         before: &Tables,
@@ -31,7 +31,7 @@ impl HostPorts<'_> {
         acls: &mut AclIds,
         tables: &mut Tables,
     ) -> Option<()> {
-        // A task whose interface is not there yet is no endpoint: nobody is at its ports.
+        // A task whose interface is not there yet is no endpoint: its ports have no backend.
         let Some(value) = tables.endpoints.get(&self.key).copied() else { return Some(()) };
         tables.backends.entry(value.backend).or_insert_with(|| backend(&value, self.endpoint));
         for v4 in [true, false] {

@@ -1,4 +1,4 @@
-//! From what should be, and what the kernel says, to the content of the maps. Pure.
+//! Renders a desired state and the host's facts into the contents of the maps. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ mod routes;
 mod services;
 mod stats;
 
-/// Something that should be and cannot be yet. It is tried again when the facts change.
+/// A part of the desired state that cannot be applied yet. It is retried when the facts change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unresolved {
     /// The interface of a task does not exist.
@@ -30,16 +30,16 @@ pub enum Unresolved {
         /// The network.
         network: String,
     },
-    /// There is no run of free slots for a service.
+    /// No slot range is free for a service.
     #[error("the {} slots of all services do not suffice for service {service}", limits::SLOTS)]
     Slots {
         /// Its name.
         service: String,
     },
-    /// The node has more routes than there is room for.
+    /// The host has more routes than `ROUTES` holds.
     #[error("{left_out} routes of this node are beyond the {} that tasks can use", limits::ROUTES)]
     Routes {
-        /// How many tasks cannot use.
+        /// The number of omitted routes.
         left_out: usize,
     },
     /// The next hop to a node is not resolved.
@@ -50,21 +50,21 @@ pub enum Unresolved {
         /// Its address.
         vtep: IpAddr,
     },
-    /// The kernel takes no key for what is sent to a node or comes from it.
+    /// The kernel rejected an SA for a node.
     #[error("no keys for encrypted networks with the node at {vtep}: {problem}")]
     Keys {
         /// Its address.
         vtep: IpAddr,
-        /// Why not.
+        /// The cause.
         problem: String,
     },
 }
 
-/// The tables for a desired state that passed [`Desired::check`] or [`Desired::sift`], and what is missing in them. What
-/// names something that is not there would be left out.
+/// The tables for a desired state that passed [`Desired::check`] or [`Desired::sift`], and what is missing in them.
+/// Entries with dangling references are omitted.
 ///
-/// `before` are the tables in force: nodes keep the numbers they have there, so that an entry that
-/// names one never means another for a moment.
+/// `before` are the applied tables: nodes keep the numbers they have there, so that an entry that names one never means
+/// another for a moment.
 pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables) -> (Tables, Vec<Unresolved>) {
     let mut tables = Tables::default();
     let mut waiting = Vec::new();
@@ -164,8 +164,8 @@ fn render_nodes(
     }
 }
 
-/// By these a packet that was handed on says which node was dialled. One that several nodes have says nothing; those for
-/// which there is no room neither: then a refusal may be lost.
+/// Maps node addresses to nodes, which identifies the ingress node of a packet forwarded to a previous backend.
+/// Addresses that several nodes share or that do not fit are omitted; a rejection may then be lost.
 fn render_addresses(desired: &Desired, numbers: &BTreeMap<&str, u32>, tables: &mut Tables) {
     let mut owners: BTreeMap<IpAddr, Vec<u32>> = BTreeMap::new();
     for member in &desired.nodes {

@@ -1,5 +1,4 @@
-//! Ways of tasks to elsewhere: overlay networks, which nothing enters from another network, and the routes
-//! of the node.
+//! Renders egress routes: the host's routes, and the prefixes that isolate overlay networks from each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -46,7 +45,7 @@ pub(super) fn render(desired: &Desired, facts: &Facts, tables: &mut Tables, wait
     }
     let lengths: BTreeSet<u32> = routes.keys().map(|(bits, _)| *bits).collect();
     for prefix in &overlay {
-        // A client outside may have such an address too: replies to it take the node's way.
+        // A client outside may have such an address too: replies to it take the host's route.
         let mut wider = lengths.range(..=prefix.bits).rev();
         let outside = wider.find_map(|bits| routes.get(&(*bits, Prefix::of_bits(prefix.addr.addr(), *bits))));
         let ifindex = outside.map_or(0, |route| route.ifindex);

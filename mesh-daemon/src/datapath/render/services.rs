@@ -1,7 +1,7 @@
-//! Services: who is behind each, and the slots of their flows.
+//! Renders services: frontends, backends and slot tables.
 //!
-//! Numbers of backends and places of slot tables are kept from the tables in force, and none that is
-//! in use there is given to another: a reader never follows an old number to a new meaning.
+//! Backend numbers and slot ranges carry over from the applied tables, and none in use is reassigned, so a program
+//! never follows a stale number to another object.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +24,8 @@ use super::stats::StatsIds;
 pub(super) fn number_backends(desired: &Desired, before: &Tables) -> BTreeMap<EndpointKey, u32> {
     let vnis: BTreeMap<_, _> = desired.networks.iter().map(|network| (network.name.as_str(), network.vni)).collect();
     let taken: BTreeSet<u32> = before.backends.keys().copied().collect();
-    // From where the last search ended: a number that went is used again as late as can be, for what was
-    // chosen for a client names it.
+    // Continues the last search. Service entries in the flow table refer to these numbers, so they are reused as late
+    // as possible.
     let from = first_candidate(before);
     let mut free = (from..limits::BACKENDS).chain(1..from).filter(|number| !taken.contains(number));
     let mut numbers = BTreeMap::new();
@@ -113,7 +113,7 @@ pub(super) fn render(
             value.affinity = service.affinity();
             for (key, port) in keys {
                 let target_port = port.map_or([0; 2], |port| port.target.to_be_bytes());
-                // Only the node that is dialled asks.
+                // Only the ingress node checks the ACL.
                 let port = port.filter(|_| key.vni == 0);
                 let acl = port.map_or(0, |port| acls.number(port, tables));
                 let flags = value.flags | port.map_or(0, |port| strong_host(port, key.addr, facts, tables));
@@ -125,7 +125,7 @@ pub(super) fn render(
             tables.neighbours.insert(key, Neighbour { mac: Mac::ROUTER, pad: [0; 2] });
         }
     }
-    // Behind the services: runs that those keep are theirs.
+    // After the services, which keep their slot ranges.
     for endpoint in desired.endpoints.iter().filter(|endpoint| !endpoint.ports.is_empty()) {
         let Some(vni) = vnis.get(endpoint.network.as_str()) else { continue };
         let key = EndpointKey::new(*vni, endpoint.mac);
@@ -183,7 +183,7 @@ pub(super) fn backend(value: &Endpoint, endpoint: &desired::Endpoint) -> Backend
     }
 }
 
-/// What is dialled to reach the service in one family; a VIP has no port.
+/// The service's frontends in one family; a VIP has no port.
 fn keys<'a>(
     desired: &Desired,
     facts: &Facts,
@@ -217,8 +217,7 @@ struct Table<'a> {
 }
 
 impl Table<'_> {
-    /// Writes the runs, and says where they are; `None` if no run of slots is free. `old` is the service as
-    /// it is in force.
+    /// Writes the slot ranges and returns their location; `None` if no range is free. `old` is the applied service.
     fn render(
         &self,
         old: Service,
@@ -243,7 +242,7 @@ impl Table<'_> {
         Some(value)
     }
 
-    /// Deals out slots to those of `fit` that do not drain.
+    /// Assigns slots to the backends in `fit` that are not draining.
     fn run(
         &self,
         fit: &[&Member],
@@ -255,7 +254,7 @@ impl Table<'_> {
         let candidates = |draining: bool| -> Vec<_> {
             fit.iter().filter(|member| draining || !member.draining).map(|member| member.candidate()).collect()
         };
-        // Where all drain, they go on serving: better than nobody.
+        // If all are draining, they keep serving.
         let candidates =
             Some(candidates(false)).filter(|active| !active.is_empty()).unwrap_or_else(|| candidates(true));
         let table = match self.service.balancing {
@@ -281,9 +280,9 @@ impl Table<'_> {
     }
 }
 
-/// What was dealt out before.
+/// The previous slot table.
 struct Before<'a> {
-    /// Where it lies, if that place may be written again.
+    /// Its offset, if the range may be overwritten.
     at: Option<u32>,
     slots: &'a [Slot],
 }
@@ -314,9 +313,9 @@ fn next_slot(old: &[Slot], current: u32, alive: &BTreeSet<u32>) -> Slot {
     Slot { current, previous: old.iter().map(before).find(useful).unwrap_or(0) }
 }
 
-/// Free runs of slots.
+/// Allocates slot ranges.
 pub(super) struct SlotAllocator {
-    /// Taken runs: first element, and the one behind the last.
+    /// Allocated ranges: start and exclusive end.
     taken: BTreeMap<u32, u32>,
 }
 

@@ -1,5 +1,4 @@
-//! Numbers for what is counted one by one: a service or a task keeps the one it has, and none that is
-//! in use is given to another in the same pass.
+//! Allocates indices into `TALLIES`. A service or task keeps its index, and none in use is reassigned in the same pass.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +8,7 @@ use mesh_common::stats::{Name, StatsLabel};
 
 use super::super::tables::Tables;
 
-/// Who has which number.
+/// The allocated indices.
 pub(super) struct StatsIds {
     known: BTreeMap<StatsLabel, u32>,
     taken: BTreeSet<u32>,

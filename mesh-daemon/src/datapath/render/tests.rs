@@ -133,7 +133,7 @@ fn a_draining_task_gets_no_new_flows_and_keeps_its_old_ones() {
             assert_eq!(new.previous, number);
         }
     }
-    // Gone, it is nobody's previous any more.
+    // Once removed, it is no slot's previous backend.
     let gone = rendered(&desired(&[2], &[]), &after);
     assert!(slots(&gone).iter().all(|slot| slot.current != number && slot.previous != number));
 }

@@ -1,4 +1,4 @@
-//! The routes by which this node reaches others (rtnetlink(7)): the way of tasks to the outside.
+//! Reads the host's routes (rtnetlink(7)), which the egress of tasks follows.
 
 mod rules;
 
@@ -38,8 +38,7 @@ impl EgressRoute {
 pub(super) struct InterfaceAddr {
     pub(super) ifindex: u32,
     pub(super) subnet: Subnet,
-    /// May others be told of it, and may what is sent have it? Not an address of one link, nor one that is
-    /// being tried or given up.
+    /// Whether it can be advertised and used as a source: of global scope, neither tentative nor deprecated.
     pub(super) is_usable: bool,
 }
 
@@ -66,7 +65,7 @@ pub(super) async fn read_all(handle: &Handle, own: &[InterfaceAddr]) -> Result<H
             let Some((table, route @ (to, _, way))) = read else { continue };
             insert_cheapest(&mut tables, table, route);
             let Some(way) = way.filter(|way| way.ifindex != 0) else { continue };
-            // Rules lead there what is sent from the interface's addresses, as is usual where each card has a gateway.
+            // Source-based rules lead to such a table, as is usual when each NIC has a gateway.
             host.gateways.extend((to.bits == 0 && !STANDARD_TABLES.contains(&table)).then_some(way.ifindex));
             if to.address.is_unspecified() || addr(to.address).is_of_one_host() {
                 host.routed.extend(next_hops(&message).map(|hop| hop.interface_index).chain([way.ifindex]));
@@ -117,7 +116,7 @@ fn next_hops(message: &RouteMessage) -> impl Iterator<Item = &RouteNextHop> {
     attributes.filter_map(|it| if let RouteAttribute::MultiPath(hops) = it { Some(hops) } else { None }).flatten()
 }
 
-/// Of several routes to one subnet the cheapest counts.
+/// Of several routes to one subnet, keeps the one with the lowest metric.
 fn insert_cheapest(tables: &mut RouteTables, table: u32, route: Route) {
     let best = tables.entry(table).or_default().entry(route.0.prefix()).or_insert(route);
     if route.1 < best.1 {

@@ -10,7 +10,7 @@ use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessa
 use super::EgressRoute;
 use crate::datapath::subnet::Subnet;
 
-/// A route: where to, how dear, which way. Without a way it is `throw`: the next rule decides.
+/// Destination, metric and egress. Without an egress it is `throw`: the next rule decides.
 pub(super) type Route = (Subnet, u32, Option<EgressRoute>);
 
 /// The routes of one family, by table.

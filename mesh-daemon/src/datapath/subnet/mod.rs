@@ -1,4 +1,4 @@
-//! Addresses that begin with the same bits, as people write them: `10.0.9.0/24`.
+//! Subnets in CIDR notation: `10.0.9.0/24`.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -14,7 +14,7 @@ use super::desired::addr;
 pub struct Subnet {
     /// An address in it.
     pub address: IpAddr,
-    /// How many bits all of them share.
+    /// The prefix length.
     pub bits: u8,
 }
 

@@ -8,7 +8,7 @@ use toml::de::{DeTable, DeValue};
 use super::Desired;
 use super::desired::InvalidDesired;
 
-/// Why a file is no desired state.
+/// A desired state could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     /// It cannot be read.
@@ -16,7 +16,7 @@ pub enum FileError {
     Read {
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         source: std::io::Error,
     },
     /// It is not TOML of the right shape.
@@ -26,7 +26,7 @@ pub enum FileError {
         path: PathBuf,
         /// From 1.
         line: usize,
-        /// What.
+        /// The problem.
         problem: String,
     },
     /// It contradicts itself.
@@ -36,7 +36,7 @@ pub enum FileError {
         path: PathBuf,
         /// From 1.
         line: usize,
-        /// What.
+        /// The problem.
         wrong: InvalidDesired,
     },
 }

@@ -1,18 +1,18 @@
-//! Plain data as BTF describes it (the kernel's Documentation/bpf/btf.rst), and values of one type as values of another.
+//! Parses BTF (the kernel's Documentation/bpf/btf.rst) and converts values between two layouts.
 
 use mesh_common::aliases::former_name;
 
-/// Structs in structs: ours have three levels.
+/// Maximum nesting of structs; ours have three levels.
 const MAX_DEPTH: usize = 16;
 
-/// What lies where in a value.
+/// The layout of a type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Shape {
     /// A number of so many bytes.
     Plain(usize),
     /// Members, by name.
     Struct(Vec<Member>, usize),
-    /// So many of a kind.
+    /// Element type and length.
     Array(Box<Self>, usize),
 }
 
@@ -33,8 +33,8 @@ impl Shape {
     }
 }
 
-/// Writes a value of one type as one of another that is zero so far: members of the same name, numbers cut or made longer.
-/// What has become something else stays zero.
+/// Converts a value into a zeroed buffer of another layout. Members are matched by current or former name, integers are
+/// truncated or extended. A member whose kind changed stays zero.
 pub(super) fn convert(from: &Shape, old: &[u8], to: &Shape, new: &mut [u8]) {
     match (from, to) {
         (Shape::Plain(was), Shape::Plain(is)) => {
