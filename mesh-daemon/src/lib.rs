@@ -11,7 +11,7 @@
 //! - [`doctor`]: what a machine lacks to be a node.
 //! - [`atomic_file`]: files that are replaced as a whole.
 //! - `report`: errors as text.
-//! - [`memory`]: what the C library does with freed memory.
+//! - [`malloc`]: what the C library does with freed memory.
 //! - [`supervisor`]: parts that run as long as the daemon does.
 //! - [`api`]: how users speak.
 //! - [`node`]: all of it together.
@@ -29,8 +29,8 @@ pub mod config;
 pub mod datapath;
 pub mod dns;
 pub mod doctor;
+pub mod malloc;
 pub mod manager;
-pub mod memory;
 pub mod model;
 pub mod node;
 mod report;

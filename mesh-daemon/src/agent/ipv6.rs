@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use super::wire::Cable;
+use super::veth::Cable;
 use crate::datapath::desired::Subnet;
 use crate::model::cidr::Cidr;
 use crate::model::id::NodeId;

@@ -2,33 +2,33 @@
 //!
 //! [`Agent::run`] keeps a session with the managers (`session`), holds what they say (the
 //! [`Picture`], on disk too), has a life for each task (`worker`,
-//! `life`) and keeps the packet path as the picture says (`desired`). Without managers all of it goes on;
+//! `task`) and keeps the packet path as the picture says (`desired`). Without managers all of it goes on;
 //! after a restart containers and packet path are taken over as they are.
 
 mod adoption;
+mod applied_version;
+mod bridge_network;
 mod container;
+mod datapath;
 mod desired;
-mod in_force;
+mod dns;
 mod ipv6;
-mod life;
-mod listening;
-mod names;
-mod outbox;
-mod own;
-mod packets;
+mod linger;
 mod payloads;
-mod picture;
 mod ports;
+mod readiness;
+mod reporter;
 mod session;
-mod shown;
 #[cfg(test)]
 pub(crate) mod simulated;
+mod snapshot;
+mod storage;
+mod task;
 mod template;
 #[cfg(test)]
 mod tests;
 mod throttle;
-mod unsent;
-mod wire;
+mod veth;
 mod worker;
 
 use std::collections::BTreeSet;
@@ -45,14 +45,14 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::adoption::Adoption;
+use self::applied_version::InForce;
 use self::desired::{Facts, Rumours, desired};
-use self::in_force::InForce;
-use self::life::{Cables, Shared, Targets};
-use self::names::Names;
-use self::outbox::Outbox;
+use self::dns::Names;
 use self::payloads::{Leader, Payloads};
+use self::reporter::Outbox;
 use self::session::{Session, Told};
-use self::wire::Wires;
+use self::task::{Cables, Shared, Targets};
+use self::veth::Wires;
 use self::worker::Worker;
 use crate::cluster::gossip;
 use crate::cluster::rpc::Link;
@@ -68,12 +68,12 @@ use crate::report::chain;
 use crate::runtime::{Runtime, RuntimeError};
 use crate::supervisor::Supervisor;
 
+pub use self::datapath::{PacketPath, PacketPathConfig};
 pub use self::desired::{Host, KEPT, NO_ROOM, Publishing};
-pub use self::packets::{PacketPath, PacketPathConfig};
-pub use self::picture::load as picture_at;
 pub use self::session::Managers;
-pub use self::shown::{Places, Shown};
-pub use self::wire::{WireError, remove_links};
+pub use self::snapshot::{Places, Shown};
+pub use self::storage::load as picture_at;
+pub use self::veth::{WireError, remove_links};
 
 /// So many things that the session says wait to be taken in.
 const TOLD_QUEUE: usize = 256;
@@ -232,7 +232,7 @@ impl Agent {
                 parts.shown.put_left_out(left_out);
                 want(&wanted, now);
             }
-            stop.run_until_cancelled(tokio::time::sleep(picture::rest(&running.picture))).await;
+            stop.run_until_cancelled(tokio::time::sleep(storage::rest(&running.picture))).await;
             tokio::select! {
                 count = telling.recv_many(&mut news, TOLD_QUEUE) => match count {
                     0 => break,
@@ -278,7 +278,7 @@ fn keep(
         supervisor.keep("the link to the managers", &stop, || done(session.clone().run())).await;
     });
     let (supervisor, stop) = (parts.supervisor.clone(), ending.clone());
-    packets::aside(&mut running, async move {
+    datapath::aside(&mut running, async move {
         supervisor.keep("the packet path", &stop, || done(packets.run(wants.clone()))).await;
     });
     let (supervisor, stop, runtime) = (parts.supervisor.clone(), ending.clone(), Arc::clone(&parts.runtime));
@@ -322,10 +322,10 @@ async fn shared(
     parts: &Parts,
     outbox: Outbox,
     payloads: Arc<Payloads>,
-    links: watch::Sender<std::collections::BTreeMap<TaskId, life::Linked>>,
+    links: watch::Sender<std::collections::BTreeMap<TaskId, task::Linked>>,
 ) -> Result<Shared, AgentError> {
     let wires = Wires::open().map_err(wire)?;
-    let own = Arc::new(own::Addresses::of(wires.aliases().await.map_err(wire)?));
+    let own = Arc::new(bridge_network::Addresses::of(wires.aliases().await.map_err(wire)?));
     Ok(Shared {
         runtime: Arc::clone(&parts.runtime),
         payloads,
@@ -369,14 +369,14 @@ impl Running {
     /// With what the node was told before the daemon's restart; if that is lost, its managers say it again. Changes are
     /// kept until it is dropped.
     fn begin(parts: &Parts, payloads: Arc<Payloads>) -> (Self, JoinSet<()>) {
-        let picture = picture::load(&parts.state).unwrap_or_else(|error| {
+        let picture = storage::load(&parts.state).unwrap_or_else(|error| {
             tracing::warn!(error = chain(&error), "what this node was told is lost: its managers are asked anew");
             Picture::default()
         });
         parts.shown.put_picture(&picture);
         let (changed, changes) = watch::channel(());
         let mut keeping = JoinSet::new();
-        keeping.spawn(picture::keep(parts.state.clone(), parts.shown.clone(), changes));
+        keeping.spawn(storage::keep(parts.state.clone(), parts.shown.clone(), changes));
         let running = Self {
             picture,
             coming: None,
@@ -471,15 +471,15 @@ fn wire(error: WireError) -> AgentError {
     AgentError::Wire(Box::new(error))
 }
 
-fn cables(parts: &Parts, own: Arc<own::Addresses>) -> Cables {
+fn cables(parts: &Parts, own: Arc<bridge_network::Addresses>) -> Cables {
     let (picture, place, salt) =
         (Arc::clone(&parts.shown.picture), parts.place.clone(), parts.announcement.borrow().salt);
     Box::new(move |assigned, addresses| {
         let facts = facts(&place, salt);
         if !addresses.is_empty() {
             let task = assigned.task.id;
-            let alias = own.alias(&wire::host_name(task, 0));
-            return Ok(vec![own::cable(desired::mac(task, 0), addresses.to_vec(), alias, &facts.host)]);
+            let alias = own.alias(&veth::host_name(task, 0));
+            return Ok(vec![bridge_network::cable(desired::mac(task, 0), addresses.to_vec(), alias, &facts.host)]);
         }
         let picture = picture.lock().unwrap_or_else(PoisonError::into_inner);
         desired::cables(assigned, &picture, &facts)
@@ -489,7 +489,7 @@ fn cables(parts: &Parts, own: Arc<own::Addresses>) -> Cables {
 fn targets(picture: Arc<Mutex<Picture>>) -> Targets {
     Box::new(move |assigned| {
         let picture = picture.lock().unwrap_or_else(PoisonError::into_inner);
-        listening::targets(assigned, &picture)
+        readiness::targets(assigned, &picture)
     })
 }
 

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use tokio::sync::{mpsc, watch};
 
-use super::outbox::Outbox;
 use super::payloads::Leader;
-use super::shown::Shown;
+use super::reporter::Outbox;
+use super::snapshot::Shown;
 use crate::cluster::rpc::{Code, Downward, Hello, Link, Reach, Refusal, Upward};
 use crate::model::assignment::{Announcement, Batch, ItemKey, Unread};
 use crate::report::chain;

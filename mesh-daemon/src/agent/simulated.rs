@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
 
-use super::outbox::Outbox;
+use super::reporter::Outbox;
 use super::session::{Managers, Session, Told};
 use super::{Shown, TOLD_QUEUE};
 use crate::model::assignment::{Announcement, OwnNode, Picture};

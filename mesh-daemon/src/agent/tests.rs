@@ -9,10 +9,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::adoption::Adoption;
-use super::outbox::Outbox;
 use super::payloads::{Leader, Payloads, Source};
-use super::picture;
-use super::shown::Shown;
+use super::reporter::Outbox;
+use super::snapshot::Shown;
+use super::storage;
 use crate::cluster::rpc::{Code, MAX_MESSAGE, PayloadPiece, Refusal, async_trait};
 use crate::model::assignment::{Assigned, Picture};
 use crate::model::container::{ConfigReference, FileTarget};
@@ -112,12 +112,12 @@ async fn what_cannot_be_had_is_said_by_name_and_managers_that_are_away_are_waite
 async fn what_a_node_was_told_is_kept_without_secrets_and_a_torn_file_is_only_lost() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("assignments.json");
-    assert_eq!(picture::load(&path).unwrap(), Picture::default());
+    assert_eq!(storage::load(&path).unwrap(), Picture::default());
     // As versions wrote it that were told secrets and configs with their tasks.
     let stored = include_str!("stored/assignments.json");
     assert!(stored.contains("dG9wIHNlY3JldA=="));
     fs::write(&path, stored).unwrap();
-    let picture = picture::load(&path).unwrap();
+    let picture = storage::load(&path).unwrap();
     assert_eq!((picture.networks.len(), picture.members.len(), picture.tasks.len()), (3, 2, 2));
     let shown = Shown::default();
     let mut told = picture.clone();
@@ -126,13 +126,13 @@ async fn what_a_node_was_told_is_kept_without_secrets_and_a_torn_file_is_only_lo
     shown.put_picture(&told);
     let (changed, changes) = watch::channel(());
     drop(changed);
-    picture::keep(path.clone(), shown, changes).await;
+    storage::keep(path.clone(), shown, changes).await;
     let kept = fs::read_to_string(&path).unwrap();
     assert!(!kept.contains("dG9wIHNlY3JldA=="));
-    assert_eq!(picture::load(&path).unwrap(), picture);
+    assert_eq!(storage::load(&path).unwrap(), picture);
     for torn in ["", "{", &kept[..kept.len() / 2], "\0\0\0\0"] {
         fs::write(&path, torn).unwrap();
-        assert!(picture::load(&path).is_err(), "{torn}");
+        assert!(storage::load(&path).is_err(), "{torn}");
     }
 }
 

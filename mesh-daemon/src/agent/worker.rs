@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::life::{Life, Order, Shared};
+use super::task::{Life, Order, Shared};
 use crate::model::assignment::Assigned;
 use crate::model::id::TaskId;
 use crate::runtime::{ContainerId, RuntimeError, State};

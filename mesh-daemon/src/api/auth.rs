@@ -7,18 +7,18 @@ use axum::body::Body;
 use axum::extract::State;
 
 use super::error::Error;
-use super::{Shared, body, refusal, wire};
+use super::{Shared, body, refusal, types};
 use crate::runtime::images::Credentials;
 
-pub(super) async fn login(State(api): State<Arc<Shared>>, sent: Body) -> Result<Json<wire::AuthAnswer>, Error> {
-    let wanted: wire::AuthConfig = body::parse(&body::read(sent).await?)?;
+pub(super) async fn login(State(api): State<Arc<Shared>>, sent: Body) -> Result<Json<types::AuthAnswer>, Error> {
+    let wanted: types::AuthConfig = body::parse(&body::read(sent).await?)?;
     let who = serde_json::to_vec(&wanted).unwrap_or_default();
     let who = Credentials::of_docker(&who).map_err(|error| Error::bad(error.to_string()))?;
-    let registry = wire::registry_host(&wanted.server_address);
+    let registry = types::registry_host(&wanted.server_address);
     let given = api.runtime().login(&registry, &who).await.map_err(|error| refusal(&error))?;
-    Ok(Json(wire::AuthAnswer {
+    Ok(Json(types::AuthAnswer {
         status: "Login Succeeded".to_owned(),
         identity_token: given.unwrap_or_default(),
-        ..wire::AuthAnswer::default()
+        ..types::AuthAnswer::default()
     }))
 }

@@ -11,7 +11,7 @@ use tokio::net::UnixStream;
 use tracing::debug;
 
 use super::error::Error;
-use super::{Shared, pass, wire};
+use super::{Shared, proxy, types};
 
 /// The first words of paths that are an engine's.
 const ITS: &[&str] =
@@ -52,7 +52,7 @@ pub(super) async fn is_ours(api: &Shared, request: Request<Body>) -> Result<(boo
 }
 
 /// Whether a container is to be in a network that the engine does not have.
-async fn is_in_swarm(api: &Shared, wanted: &wire::ContainerCreateRequest) -> bool {
+async fn is_in_swarm(api: &Shared, wanted: &types::ContainerCreateRequest) -> bool {
     let mode = wanted.host_config.network_mode.as_str();
     let listed = wanted.networking_config.endpoints_config.keys().map(String::as_str);
     let named: Vec<&str> = [mode].into_iter().chain(listed).filter(|name| !matches!(*name, "" | "default")).collect();
@@ -68,12 +68,12 @@ async fn is_in_swarm(api: &Shared, wanted: &wire::ContainerCreateRequest) -> boo
 pub(super) async fn pass(api: &Shared, socket: &Path, mut request: Request<Body>) -> Result<Response<Body>, Error> {
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("docker"));
     let stream = UnixStream::connect(socket).await.map_err(|error| unreachable(socket, &error))?;
-    pass::on(api, stream, request, |error| unreachable(socket, &error)).await
+    proxy::on(api, stream, request, |error| unreachable(socket, &error)).await
 }
 
 async fn ask(api: &Shared, socket: &Path, request: Request<Body>) -> Result<Response<Body>, Error> {
     let stream = UnixStream::connect(socket).await.map_err(|error| unreachable(socket, &error))?;
-    pass::ask(&api.tasks, stream, request).await.map_err(|error| unreachable(socket, &error))
+    proxy::ask(&api.tasks, stream, request).await.map_err(|error| unreachable(socket, &error))
 }
 
 fn unreachable(socket: &Path, error: &dyn std::fmt::Display) -> Error {
@@ -87,12 +87,12 @@ fn get(path: &str) -> Result<Request<Body>, Error> {
 
 /// The engine's own networks: `bridge`, `host`, `none` and what users made of them. None, if it does not
 /// answer: the swarm's are shown all the same.
-pub(super) async fn networks(api: &Shared) -> Vec<wire::Network> {
+pub(super) async fn networks(api: &Shared) -> Vec<types::Network> {
     let Some(socket) = api.cluster.engine() else { return Vec::new() };
     let listed = async {
         let answer = ask(api, &socket, get("/networks")?).await?;
         let body = super::body::read(answer.into_body()).await?;
-        super::body::parse::<Vec<wire::Network>>(&body)
+        super::body::parse::<Vec<types::Network>>(&body)
     };
     match listed.await {
         Ok(networks) => networks.into_iter().filter(|network| network.scope == "local").collect(),

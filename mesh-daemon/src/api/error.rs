@@ -4,8 +4,8 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
+use super::types::ErrorBody;
 use super::version::Version;
-use super::wire::ErrorBody;
 use crate::runtime::RuntimeError;
 use crate::runtime::images::ImageError;
 use crate::store::{self, Kind, ProposeError, Rejection};

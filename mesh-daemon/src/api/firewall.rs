@@ -8,27 +8,27 @@ use axum::extract::State;
 use axum::http::StatusCode;
 
 use super::error::Error;
-use super::{Shared, body, wire};
+use super::{Shared, body, types};
 use crate::model::cidr::Cidr;
 use crate::model::cluster::Cluster;
 use crate::model::firewall::{Action, Change, MAX_SWARM_RULES};
 
-pub(super) async fn list(State(api): State<Arc<Shared>>) -> Json<Vec<wire::FirewallRule>> {
+pub(super) async fn list(State(api): State<Arc<Shared>>) -> Json<Vec<types::FirewallRule>> {
     let [node, told] = api.cluster.firewall();
     let stored = api.view().await.ok().and_then(|view| Some(view.cluster()?.firewall.clone()));
     let rules = [("swarm", stored.unwrap_or(told)), ("node", node)].into_iter().flat_map(|(scope, rules)| {
-        rules.into_iter().map(move |(subnet, action)| wire::FirewallRule {
+        rules.into_iter().map(move |(subnet, action)| types::FirewallRule {
             subnet: subnet.to_string(),
             action: if action == Action::Ban { "ban" } else { "admit" }.to_owned(),
             scope: scope.to_owned(),
-            ..wire::FirewallRule::default()
+            ..types::FirewallRule::default()
         })
     });
     Json(rules.collect())
 }
 
 pub(super) async fn change(State(api): State<Arc<Shared>>, body: Body) -> Result<StatusCode, Error> {
-    let asked: wire::FirewallChange = body::parse(&body::read(body).await?)?;
+    let asked: types::FirewallChange = body::parse(&body::read(body).await?)?;
     let action = match asked.action.as_str() {
         "ban" => Some(Action::Ban),
         "admit" => Some(Action::Admit),

@@ -14,9 +14,9 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::error::Error;
 use super::query::Params;
-use super::stream::{self as framing, Output};
+use super::stdcopy::{self as framing, Output};
 use super::version::Version;
-use super::{LogLine, LogOptions, Shared, lookup};
+use super::{LogLine, LogOptions, Shared, find_object};
 use crate::model::id::{ServiceId, TaskId};
 use crate::model::service::Service;
 use crate::model::state::TaskState;
@@ -38,7 +38,7 @@ pub(super) async fn of_service(
 ) -> Result<Response, Error> {
     let wanted = Wanted::of(&params, api.cluster.now())?;
     let view = api.view().await?;
-    let service = lookup::find::<Service>(&view, &name)?;
+    let service = find_object::find::<Service>(&view, &name)?;
     let (view, watch) = api.store()?.watch();
     let mut tasks: Vec<_> = view.tasks().by_key(Key::Service(service.id)).cloned().collect();
     tasks.retain(|task| has_spoken(task));
@@ -67,7 +67,7 @@ pub(super) async fn of_task(
 ) -> Result<Response, Error> {
     let wanted = Wanted::of(&params, api.cluster.now())?;
     let view = api.view().await?;
-    let task = lookup::find::<Task>(&view, &name)?;
+    let task = find_object::find::<Task>(&view, &name)?;
     Ok(wanted.answer(wanted.lines(&api, &task), version, task.spec.container.tty))
 }
 

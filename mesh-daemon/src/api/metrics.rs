@@ -15,11 +15,11 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 
-use super::containers::describe;
+use super::containers::summary;
 use super::error::{Error, refusal};
 use super::problems;
 use super::router::is_stale;
-use super::services::count;
+use super::services::task_count;
 use super::{Shared, convert};
 use crate::store::View;
 
@@ -230,7 +230,7 @@ pub(super) async fn text(State(api): State<Arc<Shared>>) -> Result<Response, Err
 async fn see(api: &Shared) -> Result<Seen, Error> {
     let mut containers = BTreeMap::new();
     for one in api.runtime().list().await.map_err(|error| refusal(&error))? {
-        *containers.entry(describe::state(&one.state)).or_default() += 1;
+        *containers.entry(summary::state(&one.state)).or_default() += 1;
     }
     // A manager that waits for others tells what it knows.
     let swarm = api.view().await.ok().map(|view| swarm(api, &view));
@@ -259,7 +259,7 @@ fn swarm(api: &Shared, view: &View) -> Swarm {
         *swarm.nodes.entry(convert::node_state(node.status.state)).or_default() += 1;
     }
     for service in view.services().iter() {
-        let tasks = count::tasks(view, service);
+        let tasks = task_count::tasks(view, service);
         swarm.services.insert(service.spec.annotations.name.clone(), (tasks.running_tasks, tasks.desired_tasks));
     }
     swarm

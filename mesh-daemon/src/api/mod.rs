@@ -12,7 +12,7 @@
 //! through a manager reads it there. Without a quorum reads are answered from what the manager knows,
 //! marked by the header `Mesh-Stale`, and writes fail with the managers' names.
 //!
-//! `wire` has Docker's JSON, `convert` is between it and the model; a file a noun has the endpoints. What
+//! `types` has Docker's JSON, `convert` is between it and the model; a file a noun has the endpoints. What
 //! is not a swarm's business (containers, images, volumes) is passed on to the engine, if one runs.
 
 mod auth;
@@ -21,36 +21,36 @@ mod body;
 mod containers;
 mod convert;
 mod doctor;
-mod elsewhere;
 mod engine;
 mod error;
 mod events;
 mod filters;
+mod find_object;
 mod firewall;
 mod images;
+mod json_cache;
 mod logs;
-mod lookup;
 pub mod metrics;
 mod networks;
 mod nodes;
-mod pass;
-mod payloads;
 mod problems;
+mod proxy;
 mod query;
+mod remote_containers;
 mod router;
+mod secrets_configs;
 mod server;
 mod services;
-mod shown;
-mod stream;
+mod stdcopy;
 mod swarm;
 mod system;
 mod tasks;
 mod tls;
+#[expect(missing_docs, reason = "the members are Docker's, and the Engine API's reference describes them")]
+pub mod types;
 mod usage;
 mod version;
 mod volumes;
-#[expect(missing_docs, reason = "the members are Docker's, and the Engine API's reference describes them")]
-pub mod wire;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -69,7 +69,7 @@ use tokio_util::task::TaskTracker;
 use error::refusal;
 pub use error::{Code, Error};
 pub use server::{Listener, ServeError, listen, listen_metrics, listen_remote, serve, vacant};
-pub use stream::Output;
+pub use stdcopy::Output;
 pub use tls::{Remote, RemoteError};
 pub use version::Version;
 
@@ -150,7 +150,7 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// What a registry says of an image to who asks; None if that is not known in a moment. The CLI waits for it
     /// before each create, so this must answer fast.
-    fn image(&self, reference: String, who: Credentials) -> Doing<'_, Option<wire::Distribution>>;
+    fn image(&self, reference: String, who: Credentials) -> Doing<'_, Option<types::Distribution>>;
 
     /// Has the tasks of this node move elsewhere, since its machine is about to go down, and waits so long for that. Which
     /// are still here. None: it does not go down after all, and takes tasks again.
@@ -183,7 +183,7 @@ pub trait Cluster: Send + Sync + 'static {
     fn steps(&self) -> broadcast::Receiver<Step>;
 
     /// How much services are used, of every node that answers in time.
-    fn usage(&self) -> Doing<'_, Vec<wire::NodeUsage>>;
+    fn usage(&self) -> Doing<'_, Vec<types::NodeUsage>>;
 
     /// What the packet path of this node counted; nothing where there is none.
     fn counts(&self) -> Doing<'_, metrics::Counts>;
@@ -354,8 +354,8 @@ struct Shared {
     cluster: Arc<dyn Cluster>,
     events: events::Journal,
     execs: containers::Execs,
-    far_execs: elsewhere::Execs,
-    shown: shown::Shown,
+    far_execs: remote_containers::Execs,
+    shown: json_cache::Shown,
     /// Places for connections that became streams: they outlive their request, and count here.
     attached: Arc<Semaphore>,
     /// When a read found no leader.
@@ -372,8 +372,8 @@ impl Api {
             cluster,
             events: events::Journal::default(),
             execs: containers::Execs::default(),
-            far_execs: elsewhere::Execs::default(),
-            shown: shown::Shown::default(),
+            far_execs: remote_containers::Execs::default(),
+            shown: json_cache::Shown::default(),
             attached: Arc::new(Semaphore::new(MAX_ATTACHED)),
             missed: Mutex::default(),
             tasks: TaskTracker::new(),

@@ -15,7 +15,7 @@ use super::error::{Code, Error};
 use super::logs::instant;
 use super::query::Params;
 use super::version::{NETWORKS_SAY_IPV4, Version};
-use super::{Shared, Standing, body, convert, engine, lookup, wire};
+use super::{Shared, Standing, body, convert, engine, find_object, types};
 use crate::model::id::NetworkId;
 use crate::model::network::{HOST, HOST_ID, Network, NetworkSpec};
 use crate::model::node::{Node, NodeState};
@@ -38,7 +38,7 @@ pub(super) async fn list(
     State(api): Api,
     Extension(version): Extension<Version>,
     params: Params,
-) -> Result<Json<Vec<wire::Network>>, Error> {
+) -> Result<Json<Vec<types::Network>>, Error> {
     let filters = params.filters(FILTERS)?;
     let dangling = filters.truth("dangling")?;
     let swarms = match api.store() {
@@ -50,7 +50,7 @@ pub(super) async fn list(
         // Outside a swarm a node has networks of its own only.
         Err(_) => Vec::new(),
     };
-    let mut networks: Vec<wire::Network> = swarms;
+    let mut networks: Vec<types::Network> = swarms;
     networks.extend(of_this_node(&api).await);
     networks.retain(|network| {
         let kind = if BUILT_IN.contains(&network.name.as_str()) { "builtin" } else { "custom" };
@@ -59,7 +59,7 @@ pub(super) async fn list(
             && filters.any("driver", |driver| network.driver == driver)
             && filters.any("scope", |scope| network.scope == scope)
             && filters.any("type", |wanted| wanted == kind)
-            && filters.labels("label", network.labels.as_ref().unwrap_or(&wire::Labels::new()))
+            && filters.labels("label", network.labels.as_ref().unwrap_or(&types::Labels::new()))
             && dangling.is_none_or(|wanted| wanted == network.containers.as_ref().is_none_or(serde_json::Map::is_empty))
     });
     networks.iter_mut().for_each(|network| for_version(network, version));
@@ -67,7 +67,7 @@ pub(super) async fn list(
 }
 
 /// As clients of this version know networks.
-fn for_version(network: &mut wire::Network, version: Version) {
+fn for_version(network: &mut types::Network, version: Version) {
     network.enable_ipv4 &= version >= NETWORKS_SAY_IPV4;
 }
 
@@ -76,37 +76,37 @@ pub(super) async fn inspect(
     Path(name): Path<String>,
     Extension(version): Extension<Version>,
     params: Params,
-) -> Result<Json<wire::Network>, Error> {
+) -> Result<Json<types::Network>, Error> {
     let mut network = find(&api, name, &params).await?;
     for_version(&mut network, version);
     Ok(Json(network))
 }
 
 /// Those of the engine; without one, those that come with any.
-async fn of_this_node(api: &Shared) -> Vec<wire::Network> {
+async fn of_this_node(api: &Shared) -> Vec<types::Network> {
     if api.cluster.engine().is_some() {
         return engine::networks(api).await;
     }
-    let network = |(name, driver): (&str, &str)| wire::Network {
+    let network = |(name, driver): (&str, &str)| types::Network {
         name: name.to_owned(),
         id: Digest::of(name.as_bytes()).to_string().trim_start_matches("sha256:").to_owned(),
         created: convert::time(Timestamp::UNIX_EPOCH),
         scope: "local".to_owned(),
         driver: driver.to_owned(),
         enable_ipv4: true,
-        ipam: wire::Ipam { driver: "default".to_owned(), config: Some(Vec::new()), ..wire::Ipam::default() },
+        ipam: types::Ipam { driver: "default".to_owned(), config: Some(Vec::new()), ..types::Ipam::default() },
         containers: Some(serde_json::Map::new()),
-        options: Some(wire::Labels::new()),
-        labels: Some(wire::Labels::new()),
-        ..wire::Network::default()
+        options: Some(types::Labels::new()),
+        labels: Some(types::Labels::new()),
+        ..types::Network::default()
     };
     [("bridge", "bridge"), (HOST, HOST), ("none", "null")].map(network).to_vec()
 }
 
-async fn find(api: &Shared, name: String, params: &Params) -> Result<wire::Network, Error> {
+async fn find(api: &Shared, name: String, params: &Params) -> Result<types::Network, Error> {
     if params.get("scope") != Some("local") && api.store().is_ok() {
         let view = api.view().await?;
-        match lookup::find::<Network>(&view, &name) {
+        match find_object::find::<Network>(&view, &name) {
             Ok(network) if params.flag("verbose") => return Ok(verbose(&view, &network)),
             Ok(network) => return Ok(convert::network(&network)),
             Err(error @ Error::Ambiguous { .. }) => return Err(error),
@@ -129,7 +129,7 @@ pub(super) fn is_host(name: &str) -> bool {
 }
 
 /// With the services in it.
-fn verbose(tables: &Tables, network: &Network) -> wire::Network {
+fn verbose(tables: &Tables, network: &Network) -> types::Network {
     let mut shown = convert::network(network);
     for service in tables.services().by_key(Key::Network(network.id)) {
         let vips = service.endpoint.iter().flat_map(|endpoint| &endpoint.vips);
@@ -155,8 +155,8 @@ fn verbose(tables: &Tables, network: &Network) -> wire::Network {
     shown
 }
 
-pub(super) async fn create(State(api): Api, body: Body) -> Result<(StatusCode, Json<wire::NetworkCreated>), Error> {
-    let mut request: wire::NetworkCreateRequest = body::parse(&body::read(body).await?)?;
+pub(super) async fn create(State(api): Api, body: Body) -> Result<(StatusCode, Json<types::NetworkCreated>), Error> {
+    let mut request: types::NetworkCreateRequest = body::parse(&body::read(body).await?)?;
     if request.name.is_empty() {
         return Err(Error::bad("network name cannot be empty"));
     }
@@ -199,7 +199,7 @@ pub(super) async fn create(State(api): Api, body: Body) -> Result<(StatusCode, J
         api.update(|tx| Ok(tx.remove::<Network>(id)?)).await?;
         return Err(Error::Refused { status: StatusCode::FORBIDDEN, message });
     }
-    let created = wire::NetworkCreated { id: id.to_string(), ..wire::NetworkCreated::default() };
+    let created = types::NetworkCreated { id: id.to_string(), ..types::NetworkCreated::default() };
     Ok((StatusCode::CREATED, Json(created)))
 }
 
@@ -259,7 +259,7 @@ pub(super) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<
         return Err(Error::not_found("network", name));
     }
     api.update(|tx| {
-        let network = lookup::find::<Network>(tx, &name)?;
+        let network = find_object::find::<Network>(tx, &name)?;
         remove_unused(tx, &network)
     })
     .await?;

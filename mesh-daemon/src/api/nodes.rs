@@ -8,9 +8,9 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 
 use super::error::Error;
+use super::json_cache::Json;
 use super::query::Params;
-use super::shown::Json;
-use super::{Shared, Standing, body, convert, lookup, router, wire};
+use super::{Shared, Standing, body, convert, find_object, router, types};
 use crate::model::cluster::Cluster;
 use crate::model::id::NodeId;
 use crate::model::node::{Node, NodeState, Reachability, Role};
@@ -56,11 +56,11 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json, Error>
 
 pub(super) async fn inspect(State(api): Api, Path(name): Path<String>) -> Result<Json, Error> {
     let view = api.view().await?;
-    Ok(Json::of(shown(&api, &lookup::find::<Node>(&view, &name)?)?))
+    Ok(Json::of(shown(&api, &find_object::find::<Node>(&view, &name)?)?))
 }
 
 /// Moves the tasks of this node elsewhere until its daemon begins anew; says which are left after `timeout` seconds.
-pub(super) async fn drain(State(api): Api, params: Params) -> Result<axum::Json<wire::Drained>, Error> {
+pub(super) async fn drain(State(api): Api, params: Params) -> Result<axum::Json<types::Drained>, Error> {
     let given = params.get("timeout").map_or(Ok(DRAIN_SECONDS), str::parse);
     let seconds = given.ok().filter(|seconds| *seconds <= MAX_DRAIN_SECONDS);
     let seconds =
@@ -73,7 +73,7 @@ pub(super) async fn drain(State(api): Api, params: Params) -> Result<axum::Json<
         Standing::Locked | Standing::Worker | Standing::Manager => {}
     }
     let left = api.cluster.drain(Some(Duration::from_secs(seconds))).await?;
-    Ok(axum::Json(wire::Drained { left, ..wire::Drained::default() }))
+    Ok(axum::Json(types::Drained { left, ..types::Drained::default() }))
 }
 
 /// Its machine does not go down after all.
@@ -106,17 +106,17 @@ pub(super) async fn update(
     params: Params,
     body: Body,
 ) -> Result<StatusCode, Error> {
-    let spec: wire::NodeSpec = body::parse(&body::read(body).await?)?;
+    let spec: types::NodeSpec = body::parse(&body::read(body).await?)?;
     let version = params.version("node")?;
     let spec = convert::node_spec(&spec)?;
     let is_manager = spec.role == Role::Manager;
     let view = api.view().await?;
-    let known = lookup::find::<Node>(&view, &name)?;
+    let known = find_object::find::<Node>(&view, &name)?;
     if known.spec.role == Role::Manager && spec.role == Role::Worker {
         api.cluster.check_demotion(known.id).await?;
     }
     api.update(|tx| {
-        let mut node = Node::clone(&*lookup::find::<Node>(tx, &name)?);
+        let mut node = Node::clone(&*find_object::find::<Node>(tx, &name)?);
         // What it is changes by itself while its user reads: to have seen the spec that is replaced is enough.
         if version <= node.former_spec || version > node.meta.version {
             return Err(store::Error::OutOfSequence.into());
@@ -187,7 +187,7 @@ pub(super) async fn remove(State(api): Api, Path(name): Path<String>, params: Pa
     let force = params.flag("force");
     let now = api.cluster.now();
     api.update(|tx| {
-        let node = lookup::find::<Node>(tx, &name)?;
+        let node = find_object::find::<Node>(tx, &name)?;
         let id = node.id;
         // One that never got a vote can go at once.
         if (node.spec.role == Role::Manager || node.role == Role::Manager) && api.cluster.has_vote(id) {

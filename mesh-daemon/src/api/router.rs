@@ -10,12 +10,12 @@ use axum::response::IntoResponse as _;
 use axum::routing::{delete, get, post};
 use tower::ServiceExt as _;
 
-use super::elsewhere::{self, Place};
 use super::error::Error;
+use super::remote_containers::{self, Place};
 use super::version::{self, Version};
 use super::{
     Api, Shared, Standing, auth, backup, containers, doctor, engine, events, firewall, images, logs, metrics, networks,
-    nodes, payloads, services, swarm, system, tasks, usage, volumes,
+    nodes, secrets_configs, services, swarm, system, tasks, usage, volumes,
 };
 
 tokio::task_local! {
@@ -67,14 +67,14 @@ fn of_the_swarm() -> Router<Arc<Shared>> {
         .route("/tasks", get(tasks::list))
         .route("/tasks/{id}", get(tasks::inspect))
         .route("/tasks/{id}/logs", get(logs::of_task))
-        .route("/secrets", get(payloads::secrets))
-        .route("/secrets/create", post(payloads::create_secret))
-        .route("/secrets/{id}", get(payloads::secret).delete(payloads::remove_secret))
-        .route("/secrets/{id}/update", post(payloads::update_secret))
-        .route("/configs", get(payloads::configs))
-        .route("/configs/create", post(payloads::create_config))
-        .route("/configs/{id}", get(payloads::config).delete(payloads::remove_config))
-        .route("/configs/{id}/update", post(payloads::update_config))
+        .route("/secrets", get(secrets_configs::secrets))
+        .route("/secrets/create", post(secrets_configs::create_secret))
+        .route("/secrets/{id}", get(secrets_configs::secret).delete(secrets_configs::remove_secret))
+        .route("/secrets/{id}/update", post(secrets_configs::update_secret))
+        .route("/configs", get(secrets_configs::configs))
+        .route("/configs/create", post(secrets_configs::create_config))
+        .route("/configs/{id}", get(secrets_configs::config).delete(secrets_configs::remove_config))
+        .route("/configs/{id}/update", post(secrets_configs::update_config))
         .route("/networks", get(networks::list))
         .route("/networks/create", post(networks::create))
         .route("/networks/prune", post(networks::prune))
@@ -139,9 +139,9 @@ pub(super) async fn answer(api: &Api, mut request: Request<Body>) -> Response<Bo
     let shared = &api.shared;
     let mut response = match cut_version(&mut request) {
         Err(error) => error.into_response(),
-        Ok(()) => match elsewhere::place(shared, request.uri().path()) {
+        Ok(()) => match remote_containers::place(shared, request.uri().path()) {
             Some(Place::There(node, path)) => {
-                elsewhere::ask(shared, node, &path, request).await.unwrap_or_else(Error::into_response)
+                remote_containers::ask(shared, node, &path, request).await.unwrap_or_else(Error::into_response)
             }
             Some(Place::Here(path)) => match set_path(&mut request, &path) {
                 Ok(()) => here(api, request).await,
@@ -158,7 +158,7 @@ pub(super) async fn answer(api: &Api, mut request: Request<Body>) -> Response<Bo
 pub(super) async fn answer_manager(api: &Api, mut request: Request<Body>) -> Response<Body> {
     let mut response = match cut_version(&mut request) {
         Err(error) => error.into_response(),
-        Ok(()) if elsewhere::is_of_containers(request.uri().path()) => here(api, request).await,
+        Ok(()) if remote_containers::is_of_containers(request.uri().path()) => here(api, request).await,
         Ok(()) => Error::NoPage.into_response(),
     };
     dress(&api.shared, &mut response);

@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use super::convert::{self, Tokens};
 use super::error::Error;
 use super::query::Params;
-use super::{Init, Join, Shared, Standing, body, containers, nodes, router, wire};
+use super::{Init, Join, Shared, Standing, body, containers, nodes, router, types};
 use crate::cluster::ca::{self, TrustError};
 use crate::model::cidr::Cidr;
 use crate::model::cluster::{DATA_PATH_PORT, SUBNET_SIZE};
@@ -25,14 +25,14 @@ const DATA_PATH_PORTS: std::ops::RangeInclusive<u32> = 1024..=49151;
 
 type Api = State<Arc<Shared>>;
 
-pub(super) async fn inspect(State(api): Api) -> Result<Json<wire::Swarm>, Error> {
+pub(super) async fn inspect(State(api): Api) -> Result<Json<types::Swarm>, Error> {
     let view = api.view().await?;
     let cluster = view.cluster().ok_or(Error::NotInSwarm)?;
     Ok(Json(convert::cluster(cluster, Tokens::Shown)))
 }
 
 pub(super) async fn init(State(api): Api, body: Body) -> Result<Json<String>, Error> {
-    let request: wire::InitRequest = body::parse(&body::read(body).await?)?;
+    let request: types::InitRequest = body::parse(&body::read(body).await?)?;
     let local = api.cluster.local();
     match local.standing {
         Standing::Outside => {}
@@ -124,7 +124,7 @@ pub(super) fn check_address(what: &str, given: &str) -> Result<(), Error> {
 }
 
 pub(super) async fn join(State(api): Api, body: Body) -> Result<StatusCode, Error> {
-    let request: wire::JoinRequest = body::parse(&body::read(body).await?)?;
+    let request: types::JoinRequest = body::parse(&body::read(body).await?)?;
     let local = api.cluster.local();
     match local.standing {
         Standing::Outside => {}
@@ -236,7 +236,7 @@ pub(super) fn is_unreachable(node: &Node) -> bool {
 }
 
 pub(super) async fn update(State(api): Api, params: Params, body: Body) -> Result<StatusCode, Error> {
-    let spec: wire::SwarmSpec = body::parse(&body::read(body).await?)?;
+    let spec: types::SwarmSpec = body::parse(&body::read(body).await?)?;
     let version = params.version("swarm")?;
     let spec = convert::cluster_spec(&spec)?;
     let (worker, manager) = (params.flag("rotateWorkerToken"), params.flag("rotateManagerToken"));
@@ -304,18 +304,18 @@ async fn set_unlock_key(api: &Shared) -> Result<(), Error> {
     .await
 }
 
-pub(super) async fn unlock_key(State(api): Api) -> Result<Json<wire::UnlockRequest>, Error> {
+pub(super) async fn unlock_key(State(api): Api) -> Result<Json<types::UnlockRequest>, Error> {
     let view = api.view().await?;
     let key = &view.cluster().ok_or(Error::NotInSwarm)?.unlock_key.0;
     let unlock_key = match key.as_slice() {
         [] => String::new(),
-        key => format!("SWMKEY-1-{}", wire::base64::encode(key).trim_end_matches('=')),
+        key => format!("SWMKEY-1-{}", types::base64::encode(key).trim_end_matches('=')),
     };
-    Ok(Json(wire::UnlockRequest { unlock_key, ..wire::UnlockRequest::default() }))
+    Ok(Json(types::UnlockRequest { unlock_key, ..types::UnlockRequest::default() }))
 }
 
 pub(super) async fn unlock(State(api): Api, body: Body) -> Result<StatusCode, Error> {
-    let request: wire::UnlockRequest = body::parse(&body::read(body).await?)?;
+    let request: types::UnlockRequest = body::parse(&body::read(body).await?)?;
     match api.cluster.local().standing {
         Standing::Locked => {}
         Standing::Outside => return Err(Error::NotInSwarm),
@@ -323,7 +323,7 @@ pub(super) async fn unlock(State(api): Api, body: Body) -> Result<StatusCode, Er
             return Err(Error::Refused { status: StatusCode::CONFLICT, message: "swarm is not locked".to_owned() });
         }
     }
-    let key = request.unlock_key.strip_prefix("SWMKEY-1-").and_then(wire::base64::decode);
+    let key = request.unlock_key.strip_prefix("SWMKEY-1-").and_then(types::base64::decode);
     if key.is_none_or(|key| key.is_empty()) {
         return Err(Error::internal("invalid unlock key"));
     }

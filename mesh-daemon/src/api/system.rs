@@ -13,7 +13,7 @@ use oci_client::{ParseError, Reference};
 use super::convert::{self, Tokens};
 use super::error::Error;
 use super::router::is_stale;
-use super::{Shared, Standing, containers, images, version, wire};
+use super::{Shared, Standing, containers, images, types, version};
 
 type Api = State<Arc<Shared>>;
 
@@ -70,14 +70,14 @@ pub(super) fn go_arch() -> &'static str {
     }
 }
 
-pub(super) async fn version(State(api): Api) -> Json<wire::VersionAnswer> {
+pub(super) async fn version(State(api): Api) -> Json<types::VersionAnswer> {
     let host = Host::read();
     let runtime = api.cluster.runtime();
-    let component = |name: &str, version: &str, details: &[(&str, &str)]| wire::Component {
+    let component = |name: &str, version: &str, details: &[(&str, &str)]| types::Component {
         name: name.to_owned(),
         version: version.to_owned(),
         details: details.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect(),
-        ..wire::Component::default()
+        ..types::Component::default()
     };
     let (api_version, min) = (version::MAX.to_string(), version::MIN.to_string());
     // The CLI prints the one that is called so.
@@ -100,8 +100,8 @@ pub(super) async fn version(State(api): Api) -> Json<wire::VersionAnswer> {
     if !runtime.name.is_empty() {
         components.push(component(&runtime.name, &runtime.version, &[]));
     }
-    Json(wire::VersionAnswer {
-        platform: wire::PlatformName { name: "mesh".to_owned(), ..wire::PlatformName::default() },
+    Json(types::VersionAnswer {
+        platform: types::PlatformName { name: "mesh".to_owned(), ..types::PlatformName::default() },
         components,
         version: MESH.to_owned(),
         api_version,
@@ -109,7 +109,7 @@ pub(super) async fn version(State(api): Api) -> Json<wire::VersionAnswer> {
         os: "linux".to_owned(),
         arch: go_arch().to_owned(),
         kernel_version: host.kernel,
-        ..wire::VersionAnswer::default()
+        ..types::VersionAnswer::default()
     })
 }
 
@@ -123,7 +123,7 @@ async fn counted(api: &Shared) -> (u64, u64, u64) {
     (count(running), count(all.len() - running), count(images.len()))
 }
 
-pub(super) async fn info(State(api): Api) -> Json<wire::SystemInfo> {
+pub(super) async fn info(State(api): Api) -> Json<types::SystemInfo> {
     let host = Host::read();
     let runtime = api.cluster.runtime();
     let (running, stopped, images) = counted(&api).await;
@@ -134,20 +134,20 @@ pub(super) async fn info(State(api): Api) -> Json<wire::SystemInfo> {
     let warnings: Vec<_> = swarm.warnings.iter().cloned().chain(of_node).collect();
     let warnings = (!warnings.is_empty()).then_some(warnings);
     let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
-    let path = wire::RuntimePath { path: runtime.name.clone(), ..wire::RuntimePath::default() };
-    Json(wire::SystemInfo {
+    let path = types::RuntimePath { path: runtime.name.clone(), ..types::RuntimePath::default() };
+    Json(types::SystemInfo {
         id: host.id,
         containers: running + stopped,
         containers_running: running,
         containers_stopped: stopped,
         images,
         driver: runtime.storage_driver,
-        plugins: wire::PluginNames {
+        plugins: types::PluginNames {
             volume: words(&["local"]),
             network: words(&["overlay"]),
             authorization: None,
             log: vec![runtime.log_driver.clone()],
-            ..wire::PluginNames::default()
+            ..types::PluginNames::default()
         },
         memory_limit: true,
         swap_limit: true,
@@ -180,7 +180,7 @@ pub(super) async fn info(State(api): Api) -> Json<wire::SystemInfo> {
         default_runtime: runtime.name,
         swarm,
         warnings,
-        ..wire::SystemInfo::default()
+        ..types::SystemInfo::default()
     })
 }
 
@@ -188,7 +188,7 @@ pub(super) async fn info(State(api): Api) -> Json<wire::SystemInfo> {
 const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers are online. Make sure more than half of the managers are online.";
 
 /// From what this manager knows: `info` must answer whatever the others do.
-fn swarm_info(api: &Shared) -> wire::SwarmInfo {
+fn swarm_info(api: &Shared) -> types::SwarmInfo {
     let local = api.cluster.local();
     let (state, error) = match local.standing {
         Standing::Outside => ("inactive", ""),
@@ -197,20 +197,20 @@ fn swarm_info(api: &Shared) -> wire::SwarmInfo {
         Standing::Manager if is_stale() => ("active", NO_LEADER),
         Standing::Worker | Standing::Manager => ("active", ""),
     };
-    let remote = local.managers.iter().map(|(id, addr)| wire::RemoteManager {
+    let remote = local.managers.iter().map(|(id, addr)| types::RemoteManager {
         node_id: id.to_string(),
         addr: addr.clone(),
-        ..wire::RemoteManager::default()
+        ..types::RemoteManager::default()
     });
     let remote: Vec<_> = remote.collect();
-    let mut info = wire::SwarmInfo {
+    let mut info = types::SwarmInfo {
         node_id: local.node_id.map(|id| id.to_string()).unwrap_or_default(),
         node_addr: local.addr,
         local_node_state: state.to_owned(),
         control_available: local.standing == Standing::Manager,
         error: error.to_owned(),
         remote_managers: (!remote.is_empty()).then_some(remote),
-        ..wire::SwarmInfo::default()
+        ..types::SwarmInfo::default()
     };
     let Ok(store) = api.store() else { return info };
     let view = store.view();
@@ -248,10 +248,10 @@ fn warnings(managers: usize, answering: usize) -> Vec<String> {
 }
 
 /// Images and containers of this node; what containers wrote of their own is not counted, and volumes are not.
-pub(super) async fn disk_usage(State(api): State<Arc<Shared>>) -> Result<Json<wire::DiskUsage>, Error> {
+pub(super) async fn disk_usage(State(api): State<Arc<Shared>>) -> Result<Json<types::DiskUsage>, Error> {
     let ((images, bytes), containers) = (images::used(&api).await?, containers::all(&api).await?);
     let layers_size = i64::try_from(bytes).unwrap_or(i64::MAX);
-    Ok(Json(wire::DiskUsage { layers_size, images, containers, ..wire::DiskUsage::default() }))
+    Ok(Json(types::DiskUsage { layers_size, images, containers, ..types::DiskUsage::default() }))
 }
 
 /// `/distribution/NAME/json`: names have slashes.
@@ -259,7 +259,7 @@ pub(super) async fn distribution(
     State(api): Api,
     Path(rest): Path<String>,
     headers: HeaderMap,
-) -> Result<Json<wire::Distribution>, Error> {
+) -> Result<Json<types::Distribution>, Error> {
     let name = rest.strip_suffix("/json").ok_or(Error::NoPage)?;
     match name.parse::<Reference>() {
         Ok(_) => {}

@@ -6,9 +6,9 @@ use axum::extract::{Path, State};
 
 use super::error::Error;
 use super::filters::Filters;
+use super::json_cache::Json;
 use super::query::Params;
-use super::shown::Json;
-use super::{Shared, lookup};
+use super::{Shared, find_object};
 use crate::model::node::Node;
 use crate::model::service::Service;
 use crate::model::state::TaskState;
@@ -31,8 +31,8 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json, Error>
     let view = api.view().await?;
     // Names of services and nodes are taken as their ids; what is neither fits nothing.
     let services: Vec<_> =
-        filters.values("service").iter().map(|name| lookup::find::<Service>(&view, name).ok()).collect();
-    let nodes: Vec<_> = filters.values("node").iter().map(|name| lookup::find::<Node>(&view, name).ok()).collect();
+        filters.values("service").iter().map(|name| find_object::find::<Service>(&view, name).ok()).collect();
+    let nodes: Vec<_> = filters.values("node").iter().map(|name| find_object::find::<Node>(&view, name).ok()).collect();
     let fits = |task: &Task| {
         // Docker's word for standalone containers. Who does not ask for them has them from their nodes.
         let runtime = if task.service_id.is_some() { "container" } else { "attachment" };
@@ -57,7 +57,7 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json, Error>
 
 pub(super) async fn inspect(State(api): Api, Path(name): Path<String>) -> Result<Json, Error> {
     let view = api.view().await?;
-    Ok(Json::of(api.shown.task(&view, &lookup::find::<Task>(&view, &name)?)?))
+    Ok(Json::of(api.shown.task(&view, &find_object::find::<Task>(&view, &name)?)?))
 }
 
 /// A task is found by the labels of its service too: those of now, or if that is gone, those of then.

@@ -18,7 +18,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tracing::debug;
 
-use crate::cluster::guests::{Guests, Place};
+use crate::cluster::unauthenticated::{Guests, Place};
 
 /// Handshakes at once, so that half of the port's connections stay for who has a certificate; and those from one address.
 const MAX_GUESTS: usize = 256;

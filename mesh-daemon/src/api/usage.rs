@@ -6,9 +6,9 @@ use axum::Json;
 use axum::extract::State;
 
 use super::error::Error;
-use super::{Shared, wire};
+use super::{Shared, types};
 
-pub(super) async fn list(State(api): State<Arc<Shared>>) -> Result<Json<Vec<wire::NodeUsage>>, Error> {
+pub(super) async fn list(State(api): State<Arc<Shared>>) -> Result<Json<Vec<types::NodeUsage>>, Error> {
     // A node that is no manager says so in the words of all other requests.
     api.store()?;
     Ok(Json(api.cluster.usage().await?))

@@ -10,19 +10,19 @@ use serde_json::{Value, json};
 use super::error::Error;
 use super::query::Params;
 use super::version::{PRUNE_SPARES_NAMED, Version};
-use super::{Shared, body, refusal, wire};
+use super::{Shared, body, refusal, types};
 use crate::runtime::Volume;
 
 type Api = State<Arc<Shared>>;
 
-fn shown(volume: &Volume) -> wire::Volume {
-    wire::Volume {
+fn shown(volume: &Volume) -> types::Volume {
+    types::Volume {
         name: volume.name.clone(),
         driver: "local".to_owned(),
         mountpoint: volume.path.display().to_string(),
         created_at: volume.made.to_string(),
         scope: "local".to_owned(),
-        ..wire::Volume::default()
+        ..types::Volume::default()
     }
 }
 
@@ -43,15 +43,18 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Value>,
     Ok(Json(json!({"Volumes": volumes, "Warnings": null})))
 }
 
-pub(super) async fn inspect(State(api): Api, Path(name): Path<String>) -> Result<Json<wire::Volume>, Error> {
+pub(super) async fn inspect(State(api): Api, Path(name): Path<String>) -> Result<Json<types::Volume>, Error> {
     let found = all(&api).await?.iter().find(|volume| volume.name == name).map(shown);
     let absent = || Error::Refused { status: StatusCode::NOT_FOUND, message: format!("get {name}: no such volume") };
     found.map(Json).ok_or_else(absent)
 }
 
 /// `docker volume create`: for stacks that say `external`.
-pub(super) async fn create(State(api): Api, sent: axum::body::Body) -> Result<(StatusCode, Json<wire::Volume>), Error> {
-    let wanted: wire::VolumeCreateRequest = body::parse(&body::read(sent).await?)?;
+pub(super) async fn create(
+    State(api): Api,
+    sent: axum::body::Body,
+) -> Result<(StatusCode, Json<types::Volume>), Error> {
+    let wanted: types::VolumeCreateRequest = body::parse(&body::read(sent).await?)?;
     if !matches!(wanted.driver.as_str(), "" | "local") || !wanted.driver_opts.is_empty() {
         let message = "volumes of a driver, or with options to one, are not made here".to_owned();
         return Err(Error::Refused { status: StatusCode::NOT_IMPLEMENTED, message });

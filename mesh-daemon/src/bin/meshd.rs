@@ -14,8 +14,8 @@ use mesh_daemon::datapath::attach::TcMode;
 use mesh_daemon::datapath::features::{self, Feature};
 use mesh_daemon::datapath::{Pins, file_driver, pins, reconcile};
 use mesh_daemon::node::{self, Remote};
-use mesh_daemon::runtime::oci::{inside, shim};
-use mesh_daemon::{cli, config, memory};
+use mesh_daemon::runtime::oci::{container_fs, shim};
+use mesh_daemon::{cli, config, malloc};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
@@ -203,7 +203,7 @@ const LOGGED: &str = "openraft=off";
 const LEVEL: &str = "info";
 
 fn main() -> ExitCode {
-    memory::share();
+    malloc::share();
     let args = match config::complete(Args::command(), "node", std::env::args_os().collect()) {
         Ok(arguments) => Args::parse_from(arguments),
         Err(error) => return cli::exit("meshd", Err(error.into())),
@@ -231,10 +231,10 @@ fn start(args: Args) -> Result<()> {
         return Err(cli::Ended(shim::attend(pid_file, command)?).into());
     }
     if let Command::Inside { order } = &args.command {
-        return Ok(inside::run(order)?);
+        return Ok(container_fs::run(order)?);
     }
     if let Command::Hold { socket, assignments, seconds } = &args.command {
-        return Ok(node::hold::run(socket, assignments, Duration::from_secs(*seconds))?);
+        return Ok(node::port_holder::run(socket, assignments, Duration::from_secs(*seconds))?);
     }
     if let Command::Pages { folder } = &args.command {
         return pages(folder);
@@ -245,8 +245,8 @@ fn start(args: Args) -> Result<()> {
 
 /// What a package brings beside the two programs.
 fn pages(folder: &Path) -> Result<()> {
-    cli::pages::write(folder, Args::command(), "8")?;
-    cli::pages::write(folder, cli::command(), "1")?;
+    cli::man_pages::write(folder, Args::command(), "8")?;
+    cli::man_pages::write(folder, cli::command(), "1")?;
     let file = folder.join("meshd.toml");
     std::fs::write(&file, config::template(Args::command(), "node"))
         .with_context(|| format!("write {}", file.display()))

@@ -20,12 +20,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::api::wire::ErrorBody;
+use crate::api::types::ErrorBody;
 
 /// Where meshd listens.
 pub(super) const DEFAULT_HOST: &str = "unix:///run/mesh/docker.sock";
 
-/// The version that is spoken: what the types of `api::wire` were recorded with, and a little more.
+/// The version that is spoken: what the types of `api::types` were recorded with, and a little more.
 const VERSION: &str = "v1.47";
 
 /// What the node answered when it refused: printed as the docker CLI prints it.

@@ -3,11 +3,11 @@
 use anyhow::Result;
 use jiff::Timestamp;
 
+use super::batch::Each;
 use super::client::{Client, escape, filter_pairs, filters, is_not_found};
-use super::each::Each;
-use super::listing::{Listing, Style};
-use super::words::{ago, short};
-use crate::api::wire;
+use super::columns::{Listing, Style};
+use super::formatter::{ago, short};
+use crate::api::types;
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -77,7 +77,7 @@ const MAX_COMMAND: usize = 20;
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let query = filters(&filter_pairs(&args.style.filter)?).replace('?', "&");
     let all = u8::from(args.all);
-    let containers: Vec<wire::ContainerSummary> = client.get(&format!("/containers/json?all={all}{query}"))?;
+    let containers: Vec<types::ContainerSummary> = client.get(&format!("/containers/json?all={all}{query}"))?;
     let id = |id: &str| if args.no_trunc { id.to_owned() } else { short(id) };
     let now = Timestamp::now();
     args.style.print(
@@ -109,17 +109,17 @@ fn command(command: &str, whole: bool) -> String {
     format!("\"{}…\"", command.chars().take(MAX_COMMAND - 1).collect::<String>())
 }
 
-fn port(port: &wire::ContainerPort) -> String {
+fn port(port: &types::ContainerPort) -> String {
     let own = format!("{}/{}", port.private_port, port.kind);
     if port.public_port == 0 { own } else { format!("{}:{}->{own}", port.ip, port.public_port) }
 }
 
-fn name(container: &wire::ContainerSummary) -> &str {
+fn name(container: &types::ContainerSummary) -> &str {
     container.names.first().map_or("", |name| name.trim_start_matches('/'))
 }
 
 /// The container that a name means: its own, its id's beginning, or its task's (`web.1`).
-pub(super) fn find(client: &Client, given: &str) -> Result<wire::ContainerDetails> {
+pub(super) fn find(client: &Client, given: &str) -> Result<types::ContainerDetails> {
     let unknown = match client.get(&format!("/containers/{}/json", escape(given))) {
         Err(error) if is_not_found(&error) => error,
         found => return found,
@@ -128,8 +128,8 @@ pub(super) fn find(client: &Client, given: &str) -> Result<wire::ContainerDetail
     if !given.contains('.') {
         return Err(unknown);
     }
-    let all: Vec<wire::ContainerSummary> = client.get("/containers/json?all=1")?;
-    let of_task = |container: &&wire::ContainerSummary| {
+    let all: Vec<types::ContainerSummary> = client.get("/containers/json?all=1")?;
+    let of_task = |container: &&types::ContainerSummary| {
         name(container).strip_prefix(given).is_some_and(|rest| rest.starts_with('.') && rest.len() > 1)
     };
     let mut of_task: Vec<_> = all.iter().filter(of_task).collect();
@@ -142,12 +142,12 @@ pub(super) fn find(client: &Client, given: &str) -> Result<wire::ContainerDetail
 }
 
 /// The task that a name (`web.1`) means: the newest of its slot; None where nobody can be asked.
-pub(super) fn task(client: &Client, given: &str) -> Result<Option<wire::Task>> {
+pub(super) fn task(client: &Client, given: &str) -> Result<Option<types::Task>> {
     let Some((service, slot)) = given.rsplit_once('.') else { return Ok(None) };
     let Ok(slot) = slot.parse::<u64>() else { return Ok(None) };
-    let found: Result<wire::Service> = client.get(&format!("/services/{}", escape(service)));
+    let found: Result<types::Service> = client.get(&format!("/services/{}", escape(service)));
     let Ok(service) = found else { return Ok(None) };
-    let mut tasks: Vec<wire::Task> = client.get(&format!("/tasks{}", filters(&[("service", &service.id)])))?;
+    let mut tasks: Vec<types::Task> = client.get(&format!("/tasks{}", filters(&[("service", &service.id)])))?;
     tasks.retain(|task| task.slot == slot);
     tasks.sort_by_key(|task| (task.desired_state == "running", task.created_at.clone()));
     Ok(tasks.pop())

@@ -5,8 +5,8 @@ use std::io::Write as _;
 use anyhow::Result;
 use serde_json::json;
 
+use super::batch;
 use super::client::{Client, Refusal};
-use super::each;
 use super::table::{self, Output, Row};
 use crate::datapath::{Pins, pins};
 use crate::doctor::{self, Finding, Level};
@@ -43,8 +43,8 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     })?;
     match findings.iter().filter(|finding| finding.level == Level::Broken).count() {
         0 => Ok(()),
-        1 => Err(each::bare("1 thing is broken")),
-        broken => Err(each::bare(format!("{broken} things are broken"))),
+        1 => Err(batch::bare("1 thing is broken")),
+        broken => Err(batch::bare(format!("{broken} things are broken"))),
     }
 }
 

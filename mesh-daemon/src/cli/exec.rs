@@ -9,11 +9,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
+use super::batch::{Ended, bare};
 use super::client::Client;
 use super::container;
-use super::each::{Ended, bare};
-use super::frames::Frames;
-use crate::api::wire;
+use super::stdcopy::Frames;
+use crate::api::types;
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -53,7 +53,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     }
     let found = container::find(client, &args.container)?;
     let size = if args.tty { window() } else { None };
-    let wanted = wire::ExecCreateRequest {
+    let wanted = types::ExecCreateRequest {
         user: args.user.clone(),
         tty: args.tty,
         attach_stdin: args.interactive,
@@ -63,14 +63,14 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         working_dir: args.workdir.clone(),
         cmd: args.command.clone(),
         console_size: size,
-        ..wire::ExecCreateRequest::default()
+        ..types::ExecCreateRequest::default()
     };
-    let made: wire::ExecCreated = client.post(&format!("/containers/{}/exec", found.id), &wanted)?;
-    let start = wire::ExecStartRequest {
+    let made: types::ExecCreated = client.post(&format!("/containers/{}/exec", found.id), &wanted)?;
+    let start = types::ExecStartRequest {
         detach: args.detach,
         tty: args.tty,
         console_size: size,
-        ..wire::ExecStartRequest::default()
+        ..types::ExecStartRequest::default()
     };
     let path = format!("/exec/{}", made.id);
     if args.detach {
@@ -81,7 +81,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         client.converse(&format!("{path}/start"), &start, async |stream| talk(client, &path, stream, args).await);
     drop(raw);
     talked?;
-    let ended: wire::ExecDetails = client.get(&format!("{path}/json"))?;
+    let ended: types::ExecDetails = client.get(&format!("{path}/json"))?;
     match ended.exit_code {
         Some(0) => Ok(()),
         Some(code) => Err(Ended(u8::try_from(code).unwrap_or(1)).into()),

@@ -4,9 +4,9 @@ use anyhow::Result;
 use clap::Subcommand;
 
 use super::client::Client;
-use super::listing::{Listing, json};
+use super::columns::{Listing, json};
 use super::table::Output;
-use crate::api::wire;
+use crate::api::types;
 
 const PATH: &str = "/mesh/firewall";
 
@@ -43,12 +43,14 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
         Command::Rm(clients) => ("remove", clients),
         Command::Ls { output } => return list(client, output),
     };
-    client
-        .post_empty(PATH, &wire::FirewallChange { subnets, action: action.to_owned(), all_nodes, ..Default::default() })
+    client.post_empty(
+        PATH,
+        &types::FirewallChange { subnets, action: action.to_owned(), all_nodes, ..Default::default() },
+    )
 }
 
 fn list(client: &Client, output: Output) -> Result<()> {
-    let rules: Vec<wire::FirewallRule> = client.get(PATH)?;
+    let rules: Vec<types::FirewallRule> = client.get(PATH)?;
     if output == Output::Json {
         return json(&rules);
     }

@@ -7,11 +7,11 @@ use anyhow::{Context as _, Result};
 use clap::Subcommand;
 use jiff::Timestamp;
 
+use super::batch::{self, Each, bare};
 use super::client::{Client, escape, filter_pairs, filters};
-use super::each::{self, Each, bare};
-use super::listing::{Listing, Style, line};
-use super::words::{ago, decimal, short};
-use crate::api::wire;
+use super::columns::{Listing, Style, line};
+use super::formatter::{ago, decimal, short};
+use crate::api::types;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -27,7 +27,7 @@ pub(super) enum Command {
         style: Style,
     },
     /// Print images as JSON.
-    Inspect(each::Inspected),
+    Inspect(batch::Inspected),
     /// Fetch an image from its registry.
     Pull {
         /// Its name.
@@ -56,10 +56,10 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
         Command::Load { input } => load(client, input.as_deref()),
         Command::Ls { style } => {
             let query = filters(&filter_pairs(&style.filter)?);
-            let images: Vec<wire::ImageSummary> = client.get(&format!("/images/json{query}"))?;
+            let images: Vec<types::ImageSummary> = client.get(&format!("/images/json{query}"))?;
             style.print(&images, |image| short(hex(&image.id)), list)
         }
-        Command::Inspect(images) => each::inspect(client, &images.names, |image| format!("/images/{image}/json")),
+        Command::Inspect(images) => batch::inspect(client, &images.names, |image| format!("/images/{image}/json")),
         Command::Pull { image } => {
             let answer = client.post_raw(&format!("/images/create?fromImage={}", escape(&image)))?;
             told(&answer)
@@ -89,7 +89,7 @@ fn load(client: &Client, input: Option<&str>) -> Result<()> {
 
 /// Prints the lines of a long answer; a failure is among them.
 fn told(answer: &[u8]) -> Result<()> {
-    for progress in serde_json::Deserializer::from_slice(answer).into_iter::<wire::Progress>() {
+    for progress in serde_json::Deserializer::from_slice(answer).into_iter::<types::Progress>() {
         let progress = progress.context("read the answer")?;
         if !progress.error.is_empty() {
             return Err(bare(progress.error));
@@ -104,7 +104,7 @@ fn hex(id: &str) -> &str {
     id.split_once(':').map_or(id, |(_, hex)| hex)
 }
 
-fn list(images: &[wire::ImageSummary]) -> Listing {
+fn list(images: &[types::ImageSummary]) -> Listing {
     let mut listing = Listing::new(["REPOSITORY", "TAG", "IMAGE ID", "CREATED", "SIZE"]);
     let now = Timestamp::now();
     for image in images {

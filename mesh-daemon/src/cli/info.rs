@@ -3,10 +3,10 @@
 use anyhow::Result;
 
 use super::client::Client;
-use super::listing::{json, lines};
+use super::columns::{json, lines};
+use super::formatter::bytes;
 use super::table::Output;
-use super::words::bytes;
-use crate::api::wire;
+use crate::api::types;
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -16,7 +16,7 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
-    let info: wire::SystemInfo = client.get("/info")?;
+    let info: types::SystemInfo = client.get("/info")?;
     if args.output == Output::Json {
         return json(&info);
     }

@@ -3,43 +3,43 @@
 //! Words, columns and exit codes are the docker CLI's. The cluster is asked by HTTP, over the socket that
 //! `DOCKER_HOST` names; the kernel of this node through the maps' one owner.
 
+mod batch;
 mod client;
+mod columns;
 mod container;
 mod datapath;
 mod doctor;
-mod each;
 mod env_file;
 mod exec;
 mod firewall;
-mod frames;
+mod formatter;
 mod image;
 mod info;
-mod listing;
+mod key_value;
+pub mod man_pages;
 mod maps;
 mod node;
 mod objects;
-pub mod pages;
-mod pairs;
 mod ports;
 mod registry;
 mod service;
-mod shell;
+mod shlex;
 mod stack;
+mod stdcopy;
 mod swarm;
 mod sysdump;
 mod table;
 mod task;
 mod top;
 mod units;
-mod words;
 
 use std::process::ExitCode;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
+pub use batch::Ended;
 use client::Client;
-pub use each::Ended;
 
 /// The command line of mesh.
 #[derive(Parser)]
@@ -127,7 +127,7 @@ pub fn exit(program: &str, result: Result<()>) -> ExitCode {
             error.downcast_ref::<Ended>().map_or(ExitCode::FAILURE, |ended| ended.0.into())
         }
         // In the docker CLI's words, which scripts match on.
-        Err(error) if each::is_bare(&error) => {
+        Err(error) if batch::is_bare(&error) => {
             eprintln!("{error:#}");
             ExitCode::FAILURE
         }
@@ -168,7 +168,7 @@ pub fn main() -> Result<()> {
         Command::Maps(args) => maps::run(args),
         Command::Datapath(args) => datapath::run(args),
         Command::Completion { shell } => {
-            pages::complete(command(), shell);
+            man_pages::complete(command(), shell);
             Ok(())
         }
     }

@@ -4,12 +4,12 @@ use anyhow::Result;
 use clap::Subcommand;
 use jiff::Timestamp;
 
+use super::batch::{self, Each};
 use super::client::{self, Client, escape, filters};
-use super::each::{self, Each};
-use super::listing::{Listing, Style, line};
-use super::words::{ago, bytes, capital};
-use super::{pairs, task};
-use crate::api::wire;
+use super::columns::{Listing, Style, line};
+use super::formatter::{ago, bytes, capital};
+use super::{key_value, task};
+use crate::api::types;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -28,7 +28,7 @@ pub(super) enum Command {
     /// Print nodes as JSON.
     Inspect {
         #[command(flatten)]
-        nodes: each::Inspected,
+        nodes: batch::Inspected,
         /// For people.
         #[arg(long, conflicts_with = "output")]
         pretty: bool,
@@ -91,15 +91,15 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
         Command::Inspect { nodes, pretty } => {
             let ids = nodes.names.iter().map(|node| resolve(client, node)).collect::<Result<Vec<_>>>()?;
             if pretty {
-                return each::object(&ids, |id| show(&client.get(&format!("/nodes/{}", escape(id)))?));
+                return batch::object(&ids, |id| show(&client.get(&format!("/nodes/{}", escape(id)))?));
             }
-            each::inspect(client, &ids, |id| format!("/nodes/{}", escape(id)))
+            batch::inspect(client, &ids, |id| format!("/nodes/{}", escape(id)))
         }
         Command::Update { node, availability, role, label_add, label_rm } => {
             change(client, &node, |spec| {
                 spec.availability = availability.unwrap_or_else(|| spec.availability.clone());
                 spec.role = role.unwrap_or_else(|| spec.role.clone());
-                pairs::change(&mut spec.labels, &label_add, &label_rm)
+                key_value::change(&mut spec.labels, &label_add, &label_rm)
             })?;
             line(node)
         }
@@ -107,7 +107,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
         Command::Demote { nodes } => set_role(client, &nodes, "worker"),
         Command::Drain { undo: true, .. } => client.delete("/mesh/drain"),
         Command::Drain { timeout, .. } => {
-            let drained: wire::Drained = client.post(&format!("/mesh/drain?timeout={timeout}"), &())?;
+            let drained: types::Drained = client.post(&format!("/mesh/drain?timeout={timeout}"), &())?;
             anyhow::ensure!(drained.left.is_empty(), "still here after {timeout} s: {}", drained.left.join(", "));
             line("No task of the swarm is left here. This node gets none until its daemon starts anew.")
         }
@@ -123,19 +123,19 @@ fn resolve(client: &Client, node: &str) -> Result<String> {
     if node != "self" {
         return Ok(node.to_owned());
     }
-    let info: wire::SystemInfo = client.get("/info")?;
+    let info: types::SystemInfo = client.get("/info")?;
     if info.swarm.node_id.is_empty() {
         // The node's own words for why: it is no manager, or in no swarm.
-        let _: Vec<wire::Node> = client.get("/nodes")?;
+        let _: Vec<types::Node> = client.get("/nodes")?;
     }
     Ok(info.swarm.node_id)
 }
 
 fn ls(client: &Client, style: &Style) -> Result<()> {
-    let mut nodes: Vec<wire::Node> =
+    let mut nodes: Vec<types::Node> =
         client.get(&format!("/nodes{}", filters(&client::filter_pairs(&style.filter)?)))?;
     nodes.sort_by(|a, b| a.description.hostname.cmp(&b.description.hostname));
-    let info: wire::SystemInfo = client.get("/info")?;
+    let info: types::SystemInfo = client.get("/info")?;
     style.print(
         &nodes,
         |node| node.id.clone(),
@@ -158,7 +158,7 @@ fn ls(client: &Client, style: &Style) -> Result<()> {
     )
 }
 
-fn manager_status(node: &wire::Node) -> String {
+fn manager_status(node: &types::Node) -> String {
     match &node.manager_status {
         None => String::new(),
         Some(manager) if manager.leader => "Leader".to_owned(),
@@ -172,11 +172,11 @@ fn ps(client: &Client, mut nodes: Vec<String>, style: &task::PsStyle) -> Result<
     }
     let mut tasks = Vec::new();
     let given = client::filter_pairs(&style.filter)?;
-    let wanted = each::object(&nodes, |name| {
-        let node: wire::Node = client.get(&format!("/nodes/{}", escape(&resolve(client, name)?)))?;
+    let wanted = batch::object(&nodes, |name| {
+        let node: types::Node = client.get(&format!("/nodes/{}", escape(&resolve(client, name)?)))?;
         let mut wanted = given.clone();
         wanted.push(("node", &node.id));
-        tasks.extend(client.get::<Vec<wire::Task>>(&format!("/tasks{}", filters(&wanted)))?);
+        tasks.extend(client.get::<Vec<types::Task>>(&format!("/tasks{}", filters(&wanted)))?);
         Ok(())
     });
     if !tasks.is_empty() || wanted.is_ok() {
@@ -186,15 +186,15 @@ fn ps(client: &Client, mut nodes: Vec<String>, style: &task::PsStyle) -> Result<
 }
 
 /// Reads a node, changes its spec, writes it back.
-fn change(client: &Client, node: &str, edit: impl FnOnce(&mut wire::NodeSpec) -> Result<()>) -> Result<()> {
-    let mut node: wire::Node = client.get(&format!("/nodes/{}", escape(&resolve(client, node)?)))?;
+fn change(client: &Client, node: &str, edit: impl FnOnce(&mut types::NodeSpec) -> Result<()>) -> Result<()> {
+    let mut node: types::Node = client.get(&format!("/nodes/{}", escape(&resolve(client, node)?)))?;
     edit(&mut node.spec)?;
     client.post_empty(&format!("/nodes/{}/update?version={}", node.id, node.version.index), &node.spec)
 }
 
 fn set_role(client: &Client, nodes: &[String], role: &str) -> Result<()> {
-    each::object(nodes, |name| {
-        let node: wire::Node = client.get(&format!("/nodes/{}", escape(&resolve(client, name)?)))?;
+    batch::object(nodes, |name| {
+        let node: types::Node = client.get(&format!("/nodes/{}", escape(&resolve(client, name)?)))?;
         if node.spec.role == role {
             return line(format!("Node {name} is already a {role}."));
         }
@@ -210,7 +210,7 @@ fn set_role(client: &Client, nodes: &[String], role: &str) -> Result<()> {
 }
 
 /// One node for people, as `docker node inspect --pretty` lays it out.
-fn show(node: &wire::Node) -> Result<()> {
+fn show(node: &types::Node) -> Result<()> {
     let description = &node.description;
     let mut text = vec![format!("ID:\t\t\t{}", node.id)];
     if !node.spec.labels.is_empty() {
@@ -239,5 +239,5 @@ fn show(node: &wire::Node) -> Result<()> {
     text.push(format!(" CPUs:\t\t\t{}", description.resources.nano_cpus / 1_000_000_000));
     text.push(format!(" Memory:\t\t{}", bytes(description.resources.memory_bytes)));
     text.push(format!("Engine Version:\t\t{}", description.engine.engine_version));
-    super::listing::lines(text)
+    super::columns::lines(text)
 }

@@ -6,12 +6,12 @@ use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 use jiff::Timestamp;
 
+use super::batch::{self, Each};
 use super::client::{self, Client, escape, filters};
-use super::each::{self, Each};
-use super::listing::{Listing, Style, line};
-use super::pairs;
-use super::words::{ago, short};
-use crate::api::wire;
+use super::columns::{Listing, Style, line};
+use super::formatter::{ago, short};
+use super::key_value;
+use crate::api::types;
 
 /// The largest file that is worth sending: a config has fewer bytes.
 const MAX_BYTES: u64 = 1024 * 1024;
@@ -61,7 +61,7 @@ pub(super) enum NetworkCommand {
     /// Print networks as JSON.
     Inspect {
         #[command(flatten)]
-        networks: each::Inspected,
+        networks: batch::Inspected,
         /// With the services in them.
         #[arg(short, long)]
         verbose: bool,
@@ -92,7 +92,7 @@ pub(super) enum PayloadCommand {
         style: Style,
     },
     /// Print them as JSON.
-    Inspect(each::Inspected),
+    Inspect(batch::Inspected),
     /// Remove them.
     Rm {
         /// By id or name.
@@ -116,7 +116,7 @@ pub(super) fn network(client: &Client, command: NetworkCommand) -> Result<()> {
             label,
             opt,
         } => {
-            let request = wire::NetworkCreateRequest {
+            let request = types::NetworkCreateRequest {
                 name,
                 driver,
                 attachable,
@@ -124,16 +124,16 @@ pub(super) fn network(client: &Client, command: NetworkCommand) -> Result<()> {
                 ingress,
                 enable_ipv6: Some(ipv6),
                 ipam: Some(ipam(&subnet, &gateway, &ip_range)?),
-                labels: Some(pairs::labels(&label)),
-                options: Some(pairs::labels(&opt)),
-                ..wire::NetworkCreateRequest::default()
+                labels: Some(key_value::labels(&label)),
+                options: Some(key_value::labels(&opt)),
+                ..types::NetworkCreateRequest::default()
             };
-            let created: wire::NetworkCreated = client.post("/networks/create", &request)?;
+            let created: types::NetworkCreated = client.post("/networks/create", &request)?;
             line(created.id)
         }
         NetworkCommand::Ls { style } => {
             let query = filters(&client::filter_pairs(&style.filter)?);
-            let mut networks: Vec<wire::Network> = client.get(&format!("/networks{query}"))?;
+            let mut networks: Vec<types::Network> = client.get(&format!("/networks{query}"))?;
             networks.sort_by(|a, b| a.name.cmp(&b.name));
             style.print(
                 &networks,
@@ -154,7 +154,7 @@ pub(super) fn network(client: &Client, command: NetworkCommand) -> Result<()> {
         }
         NetworkCommand::Inspect { networks, verbose } => {
             let query = if verbose { "?verbose=true" } else { "" };
-            each::inspect(client, &networks.names, |name| format!("/networks/{}{query}", escape(name)))
+            batch::inspect(client, &networks.names, |name| format!("/networks/{}{query}", escape(name)))
         }
         NetworkCommand::Rm { networks } => {
             Each::new(&networks).tell(|name| client.delete(&format!("/networks/{}", escape(name))))
@@ -162,19 +162,19 @@ pub(super) fn network(client: &Client, command: NetworkCommand) -> Result<()> {
     }
 }
 
-fn ipam(subnets: &[String], gateways: &[String], ranges: &[String]) -> Result<wire::Ipam> {
+fn ipam(subnets: &[String], gateways: &[String], ranges: &[String]) -> Result<types::Ipam> {
     if gateways.len() > subnets.len() || ranges.len() > subnets.len() {
         bail!("every ip-range or gateway must have a corresponding subnet");
     }
     let at = |list: &[String], at: usize| list.get(at).cloned().unwrap_or_default();
-    let config = |(index, subnet): (usize, &String)| wire::IpamConfig {
+    let config = |(index, subnet): (usize, &String)| types::IpamConfig {
         subnet: subnet.clone(),
         gateway: at(gateways, index),
         ip_range: at(ranges, index),
-        ..wire::IpamConfig::default()
+        ..types::IpamConfig::default()
     };
     let config: Vec<_> = subnets.iter().enumerate().map(config).collect();
-    Ok(wire::Ipam { driver: "default".to_owned(), config: Some(config), ..wire::Ipam::default() })
+    Ok(types::Ipam { driver: "default".to_owned(), config: Some(config), ..types::Ipam::default() })
 }
 
 /// Reads a file, or standard input for `-`.
@@ -183,7 +183,7 @@ pub(super) fn read(file: &str) -> Result<Vec<u8>> {
     if file == "-" {
         std::io::stdin().lock().take(MAX_BYTES + 1).read_to_end(&mut bytes).context("error reading from STDIN")?;
         if bytes.is_empty() {
-            return Err(each::bare("error reading from STDIN: data is empty"));
+            return Err(batch::bare("error reading from STDIN: data is empty"));
         }
     } else {
         let opened = std::fs::File::open(file).with_context(|| format!("open {file}"))?;
@@ -198,13 +198,14 @@ pub(super) fn read(file: &str) -> Result<Vec<u8>> {
 pub(super) fn secret(client: &Client, command: PayloadCommand) -> Result<()> {
     match command {
         PayloadCommand::Create { name, file, label } => {
-            let data = wire::base64::encode(&read(&file)?);
-            let spec = wire::SecretSpec { name, labels: pairs::labels(&label), data, ..wire::SecretSpec::default() };
-            line(client.post::<wire::Created>("/secrets/create", &spec)?.id)
+            let data = types::base64::encode(&read(&file)?);
+            let spec =
+                types::SecretSpec { name, labels: key_value::labels(&label), data, ..types::SecretSpec::default() };
+            line(client.post::<types::Created>("/secrets/create", &spec)?.id)
         }
         PayloadCommand::Ls { style } => {
             let query = filters(&client::filter_pairs(&style.filter)?);
-            let secrets: Vec<wire::Secret> = client.get(&format!("/secrets{query}"))?;
+            let secrets: Vec<types::Secret> = client.get(&format!("/secrets{query}"))?;
             let now = Timestamp::now();
             style.print(
                 &secrets,
@@ -221,7 +222,7 @@ pub(super) fn secret(client: &Client, command: PayloadCommand) -> Result<()> {
             )
         }
         PayloadCommand::Inspect(secrets) => {
-            each::inspect(client, &secrets.names, |name| format!("/secrets/{}", escape(name)))
+            batch::inspect(client, &secrets.names, |name| format!("/secrets/{}", escape(name)))
         }
         PayloadCommand::Rm { names } => {
             Each::new(&names).tell(|name| client.delete(&format!("/secrets/{}", escape(name))))
@@ -232,13 +233,14 @@ pub(super) fn secret(client: &Client, command: PayloadCommand) -> Result<()> {
 pub(super) fn config(client: &Client, command: PayloadCommand) -> Result<()> {
     match command {
         PayloadCommand::Create { name, file, label } => {
-            let data = wire::base64::encode(&read(&file)?);
-            let spec = wire::ConfigSpec { name, labels: pairs::labels(&label), data, ..wire::ConfigSpec::default() };
-            line(client.post::<wire::Created>("/configs/create", &spec)?.id)
+            let data = types::base64::encode(&read(&file)?);
+            let spec =
+                types::ConfigSpec { name, labels: key_value::labels(&label), data, ..types::ConfigSpec::default() };
+            line(client.post::<types::Created>("/configs/create", &spec)?.id)
         }
         PayloadCommand::Ls { style } => {
             let query = filters(&client::filter_pairs(&style.filter)?);
-            let configs: Vec<wire::Config> = client.get(&format!("/configs{query}"))?;
+            let configs: Vec<types::Config> = client.get(&format!("/configs{query}"))?;
             let now = Timestamp::now();
             style.print(
                 &configs,
@@ -254,7 +256,7 @@ pub(super) fn config(client: &Client, command: PayloadCommand) -> Result<()> {
             )
         }
         PayloadCommand::Inspect(configs) => {
-            each::inspect(client, &configs.names, |name| format!("/configs/{}", escape(name)))
+            batch::inspect(client, &configs.names, |name| format!("/configs/{}", escape(name)))
         }
         PayloadCommand::Rm { names } => {
             Each::new(&names).tell(|name| client.delete(&format!("/configs/{}", escape(name))))

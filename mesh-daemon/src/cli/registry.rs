@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::client::Client;
-use crate::api::wire;
+use crate::api::types;
 
 /// The header that says who asks a registry.
 pub(super) const AUTH: &str = "X-Registry-Auth";
@@ -47,7 +47,7 @@ pub(super) fn auth(image: &str) -> Result<Option<String>> {
     };
     Ok(found.map(|mut found| {
         found["serveraddress"] = registry.into();
-        wire::base64::encode(found.to_string().as_bytes())
+        types::base64::encode(found.to_string().as_bytes())
     }))
 }
 
@@ -59,8 +59,8 @@ fn settings_file() -> Option<PathBuf> {
 
 /// What is kept of a registry, under its name or, as older clients wrote it, under an address: `https://HOST/v1/`.
 fn entry<'a>(kept: &'a Value, registry: &str) -> &'a Value {
-    let host = wire::registry_host(registry);
-    let alike = || kept.as_object()?.iter().find(|(address, _)| wire::registry_host(address) == host);
+    let host = types::registry_host(registry);
+    let alike = || kept.as_object()?.iter().find(|(address, _)| types::registry_host(address) == host);
     match &kept[registry] {
         Value::Null => alike().map_or(&Value::Null, |(_, entry)| entry),
         entry => entry,
@@ -72,7 +72,7 @@ fn kept(entry: &Value) -> Option<Value> {
     if let Some(token) = entry["identitytoken"].as_str().filter(|token| !token.is_empty()) {
         return Some(json!({ "identitytoken": token }));
     }
-    let pair = wire::base64::decode(entry["auth"].as_str()?)?;
+    let pair = types::base64::decode(entry["auth"].as_str()?)?;
     let pair = String::from_utf8(pair).ok()?;
     let (username, password) = pair.split_once(':')?;
     Some(json!({ "username": username, "password": password.trim_end_matches('\0') }))
@@ -119,13 +119,13 @@ pub(super) fn tagged(image: &str) -> String {
 
 /// What registries said. Each is asked once of an image, however many services are made of it.
 #[derive(Default)]
-pub(super) struct Digests(BTreeMap<(String, Option<String>), Option<wire::Distribution>>);
+pub(super) struct Digests(BTreeMap<(String, Option<String>), Option<types::Distribution>>);
 
 impl Digests {
     /// Pins the image to what its tag means now, so that all nodes run the same, and says for which platforms
     /// it is; a registry that does not answer leaves the tag, and the user is to be warned of it, once: then its
     /// name is returned.
-    pub(super) fn pin(&mut self, client: &Client, task: &mut wire::TaskSpec, auth: Option<&str>) -> Option<String> {
+    pub(super) fn pin(&mut self, client: &Client, task: &mut types::TaskSpec, auth: Option<&str>) -> Option<String> {
         let container = task.container_spec.as_mut()?;
         container.image = tagged(&container.image);
         if container.image.contains('@') || container.image.is_empty() {
@@ -137,22 +137,22 @@ impl Digests {
         let Some(found) = found else { return (!is_known).then(|| container.image.clone()) };
         container.image = format!("{}@{}", container.image, found.descriptor.digest);
         if !found.platforms.is_empty() {
-            let placement = task.placement.get_or_insert_with(wire::Placement::default);
+            let placement = task.placement.get_or_insert_with(types::Placement::default);
             placement.platforms = found.platforms.iter().map(platform).collect();
         }
         None
     }
 }
 
-fn distribution(client: &Client, image: &str, auth: Option<&str>) -> Result<wire::Distribution> {
+fn distribution(client: &Client, image: &str, auth: Option<&str>) -> Result<types::Distribution> {
     let headers: Vec<_> = auth.map(|auth| (AUTH, auth.to_owned())).into_iter().collect();
     client.get_with(&format!("/distribution/{image}/json"), &headers)
 }
 
 /// As the docker CLI: what is built for one ARM may run on others.
-fn platform(platform: &wire::ImagePlatform) -> wire::Platform {
+fn platform(platform: &types::ImagePlatform) -> types::Platform {
     let architecture = if platform.architecture == "arm" { String::new() } else { platform.architecture.clone() };
-    wire::Platform { architecture, os: platform.os.clone(), ..wire::Platform::default() }
+    types::Platform { architecture, os: platform.os.clone(), ..types::Platform::default() }
 }
 
 #[expect(clippy::print_stderr, reason = "a warning beside the output that scripts read")]

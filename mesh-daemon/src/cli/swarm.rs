@@ -7,10 +7,10 @@ use anyhow::{Context as _, Result, bail};
 use clap::{Subcommand, ValueEnum};
 
 use super::client::{Client, escape};
-use super::listing::{json, line, lines};
+use super::columns::{json, line, lines};
 use super::table::Output;
-use super::{each, units};
-use crate::api::wire;
+use super::{batch, units};
+use crate::api::types;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -103,7 +103,7 @@ impl WantedRoot {
         self.cert_expiry.is_none() && self.ca_cert.is_none() && self.ca_key.is_none()
     }
 
-    fn put(&self, config: &mut wire::CaConfig) -> Result<()> {
+    fn put(&self, config: &mut types::CaConfig) -> Result<()> {
         let read = |path: &PathBuf| std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
         config.node_cert_expiry = self.cert_expiry.unwrap_or(config.node_cert_expiry);
         config.signing_ca_cert = self.ca_cert.as_ref().map(read).transpose()?.unwrap_or_default();
@@ -221,7 +221,7 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    fn put(&self, spec: &mut wire::SwarmSpec) {
+    fn put(&self, spec: &mut types::SwarmSpec) {
         fn set<T: Copy>(place: &mut T, value: Option<T>) {
             *place = value.unwrap_or(*place);
         }
@@ -254,9 +254,9 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
 }
 
 fn init(client: &Client, init: Init) -> Result<()> {
-    let mut spec = wire::SwarmSpec::default();
+    let mut spec = types::SwarmSpec::default();
     init.settings.put(&mut spec);
-    let request = wire::InitRequest {
+    let request = types::InitRequest {
         listen_addr: init.at.listen_addr,
         advertise_addr: init.at.advertise_addr,
         data_path_addr: init.at.data_path_addr,
@@ -267,7 +267,7 @@ fn init(client: &Client, init: Init) -> Result<()> {
         availability: init.availability,
         default_addr_pool: init.default_addr_pool,
         subnet_size: init.default_addr_pool_mask_length,
-        ..wire::InitRequest::default()
+        ..types::InitRequest::default()
     };
     let node: String = client.post("/swarm/init", &request).map_err(with_hint)?;
     lines([format!("Swarm initialized: current node ({node}) is now a manager."), String::new()])?;
@@ -280,17 +280,17 @@ fn init(client: &Client, init: Init) -> Result<()> {
 }
 
 fn join(client: &Client, join: Join) -> Result<()> {
-    let request = wire::JoinRequest {
+    let request = types::JoinRequest {
         listen_addr: join.at.listen_addr,
         advertise_addr: join.at.advertise_addr,
         data_path_addr: join.at.data_path_addr,
         remote_addrs: vec![join.remote],
         join_token: join.token,
         availability: join.availability,
-        ..wire::JoinRequest::default()
+        ..types::JoinRequest::default()
     };
     client.post_empty("/swarm/join", &request).map_err(with_hint)?;
-    let info: wire::SystemInfo = client.get("/info")?;
+    let info: types::SystemInfo = client.get("/info")?;
     let role = if info.swarm.control_available { "manager" } else { "worker" };
     line(format!("This node joined a swarm as a {role}."))
 }
@@ -320,7 +320,7 @@ fn join_token(client: &Client, role: Role, rotate: bool, quiet: bool, output: Ou
 }
 
 fn token(client: &Client, role: Role) -> Result<String> {
-    let swarm: wire::Swarm = client.get("/swarm")?;
+    let swarm: types::Swarm = client.get("/swarm")?;
     let tokens = swarm.join_tokens.unwrap_or_default();
     Ok(match role {
         Role::Worker => tokens.worker,
@@ -331,8 +331,8 @@ fn token(client: &Client, role: Role) -> Result<String> {
 /// What lets machines join, and whom they ask: the manager that answers.
 fn invitation(client: &Client, role: Role) -> Result<(String, String)> {
     let token = token(client, role)?;
-    let info: wire::SystemInfo = client.get("/info")?;
-    let node: wire::Node = client.get(&format!("/nodes/{}", info.swarm.node_id))?;
+    let info: types::SystemInfo = client.get("/info")?;
+    let node: types::Node = client.get(&format!("/nodes/{}", info.swarm.node_id))?;
     Ok((token, node.manager_status.unwrap_or_default().addr))
 }
 
@@ -356,14 +356,14 @@ fn with_hint(error: anyhow::Error) -> anyhow::Error {
 }
 
 /// Reads the swarm's settings, changes them, and writes them back.
-fn change(client: &Client, edit: impl FnOnce(&mut wire::SwarmSpec), rotate: &str) -> Result<()> {
-    let mut swarm: wire::Swarm = client.get("/swarm")?;
+fn change(client: &Client, edit: impl FnOnce(&mut types::SwarmSpec), rotate: &str) -> Result<()> {
+    let mut swarm: types::Swarm = client.get("/swarm")?;
     edit(&mut swarm.spec);
     client.post_empty(&format!("/swarm/update?version={}{rotate}", swarm.version.index), &swarm.spec)
 }
 
 fn update(client: &Client, settings: &Settings) -> Result<()> {
-    let before: wire::Swarm = client.get("/swarm")?;
+    let before: types::Swarm = client.get("/swarm")?;
     change(client, |spec| settings.put(spec), "")?;
     line("Swarm updated.")?;
     if settings.autolock == Some(true) && !before.spec.encryption_config.auto_lock_managers {
@@ -374,7 +374,7 @@ fn update(client: &Client, settings: &Settings) -> Result<()> {
 
 fn ca(client: &Client, asked: &Ca) -> Result<()> {
     let root = || {
-        let swarm: wire::Swarm = client.get("/swarm")?;
+        let swarm: types::Swarm = client.get("/swarm")?;
         match asked.output {
             Output::Table => line(swarm.tls_info.trust_root.trim_end()),
             Output::Json => json(&swarm.tls_info),
@@ -386,7 +386,7 @@ fn ca(client: &Client, asked: &Ca) -> Result<()> {
         }
         return root();
     }
-    let mut swarm: wire::Swarm = client.get("/swarm")?;
+    let mut swarm: types::Swarm = client.get("/swarm")?;
     asked.wanted.put(&mut swarm.spec.ca_config)?;
     client.post_empty(&format!("/swarm/update?version={}", swarm.version.index), &swarm.spec)?;
     if asked.detach {
@@ -395,8 +395,8 @@ fn ca(client: &Client, asked: &Ca) -> Result<()> {
     let tells = !asked.quiet && asked.output == Output::Table;
     let mut said = String::new();
     loop {
-        let swarm: wire::Swarm = client.get("/swarm")?;
-        let nodes: Vec<wire::Node> = client.get("/nodes")?;
+        let swarm: types::Swarm = client.get("/swarm")?;
+        let nodes: Vec<types::Node> = client.get("/nodes")?;
         let (progress, is_done) = progress(&swarm, &nodes);
         if tells && progress != said {
             line(&progress)?;
@@ -411,10 +411,10 @@ fn ca(client: &Client, asked: &Ca) -> Result<()> {
 }
 
 /// How far a rotation is, in the docker CLI's words, and whether it is done.
-fn progress(swarm: &wire::Swarm, nodes: &[wire::Node]) -> (String, bool) {
+fn progress(swarm: &types::Swarm, nodes: &[types::Node]) -> (String, bool) {
     let wanted = &swarm.tls_info;
     let count =
-        |fits: &dyn Fn(&wire::TlsInfo) -> bool| nodes.iter().filter(|node| fits(&node.description.tls_info)).count();
+        |fits: &dyn Fn(&types::TlsInfo) -> bool| nodes.iter().filter(|node| fits(&node.description.tls_info)).count();
     let certificates = count(&|tls| {
         tls.cert_issuer_public_key == wanted.cert_issuer_public_key
             && tls.cert_issuer_subject == wanted.cert_issuer_subject
@@ -428,13 +428,13 @@ fn progress(swarm: &wire::Swarm, nodes: &[wire::Node]) -> (String, bool) {
 }
 
 fn unlock(client: &Client) -> Result<()> {
-    let info: wire::SystemInfo = client.get("/info")?;
+    let info: types::SystemInfo = client.get("/info")?;
     match info.swarm.local_node_state.as_str() {
-        "inactive" => return Err(each::bare("Error: This node is not part of a swarm")),
+        "inactive" => return Err(batch::bare("Error: This node is not part of a swarm")),
         "locked" => {}
-        _ => return Err(each::bare("Error: swarm is not locked")),
+        _ => return Err(batch::bare("Error: swarm is not locked")),
     }
-    let request = wire::UnlockRequest { unlock_key: typed_key()?, ..wire::UnlockRequest::default() };
+    let request = types::UnlockRequest { unlock_key: typed_key()?, ..types::UnlockRequest::default() };
     client.post_empty("/swarm/unlock", &request)
 }
 
@@ -475,19 +475,19 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
     line(format!("Swarm restored: current node ({node}) is now its only manager."))
 }
 
-fn unlock_key_of(client: &Client) -> Result<wire::UnlockRequest> {
-    let answer: wire::UnlockRequest = client.get("/swarm/unlockkey")?;
+fn unlock_key_of(client: &Client) -> Result<types::UnlockRequest> {
+    let answer: types::UnlockRequest = client.get("/swarm/unlockkey")?;
     if answer.unlock_key.is_empty() {
-        return Err(each::bare("no unlock key is set"));
+        return Err(batch::bare("no unlock key is set"));
     }
     Ok(answer)
 }
 
 fn unlock_key(client: &Client, rotate: bool, quiet: bool, output: Output) -> Result<()> {
     if rotate {
-        let swarm: wire::Swarm = client.get("/swarm")?;
+        let swarm: types::Swarm = client.get("/swarm")?;
         if !swarm.spec.encryption_config.auto_lock_managers {
-            return Err(each::bare("cannot rotate because autolock is not turned on"));
+            return Err(batch::bare("cannot rotate because autolock is not turned on"));
         }
         change(client, |_| (), "&rotateManagerUnlockKey=true")?;
         if !quiet && output == Output::Table {
@@ -501,7 +501,7 @@ fn unlock_key(client: &Client, rotate: bool, quiet: bool, output: Output) -> Res
     line(if quiet { key.unlock_key } else { how_to_unlock(&key) })
 }
 
-fn how_to_unlock(key: &wire::UnlockRequest) -> String {
+fn how_to_unlock(key: &types::UnlockRequest) -> String {
     let key = &key.unlock_key;
     format!(
         "To unlock a swarm manager after it restarts, run the `meshctl swarm unlock`\n\

@@ -16,7 +16,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::client::Client;
-use super::listing::line;
+use super::columns::line;
 
 /// What the daemon is asked for.
 const ASKED: [(&str, &str); 14] = [

@@ -6,10 +6,10 @@ use anyhow::Result;
 use jiff::Timestamp;
 
 use super::client::{Client, escape};
-use super::listing::{Listing, json, lines};
+use super::columns::{Listing, json, lines};
+use super::formatter::{ago, capital, image, short};
 use super::table::Output;
-use super::words::{ago, capital, image, short};
-use crate::api::wire;
+use crate::api::types;
 
 /// How long an error is shown.
 const MAX_ERROR: usize = 30;
@@ -35,19 +35,19 @@ pub(super) struct PsStyle {
 }
 
 /// Prints tasks: by service and slot, the newest of a slot first, those before it below.
-pub(super) fn print(client: &Client, mut tasks: Vec<wire::Task>, style: &PsStyle) -> Result<()> {
+pub(super) fn print(client: &Client, mut tasks: Vec<types::Task>, style: &PsStyle) -> Result<()> {
     if style.output == Output::Json {
         return json(&tasks);
     }
     let mut names = Names { client, services: BTreeMap::new(), nodes: BTreeMap::new(), raw: style.no_resolve };
     let mut keyed: Vec<_> = tasks.drain(..).map(|task| (names.task(&task), task)).collect();
     keyed.sort_by(|(a, one), (b, other)| {
-        let place = |task: &wire::Task| (task.slot, if task.slot == 0 { task.node_id.clone() } else { String::new() });
+        let place = |task: &types::Task| (task.slot, if task.slot == 0 { task.node_id.clone() } else { String::new() });
         let service = |name: &str| name.rsplit_once('.').map_or(name, |(service, _)| service).to_owned();
         (service(a), place(one)).cmp(&(service(b), place(other))).then_with(|| other.created_at.cmp(&one.created_at))
     });
     if style.quiet {
-        let id = |task: &wire::Task| if style.no_trunc { task.id.clone() } else { short(&task.id) };
+        let id = |task: &types::Task| if style.no_trunc { task.id.clone() } else { short(&task.id) };
         return lines(keyed.iter().map(|(_, task)| id(task)));
     }
     let mut list = Listing::new(["ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR", "PORTS"]);
@@ -61,7 +61,7 @@ pub(super) fn print(client: &Client, mut tasks: Vec<wire::Task>, style: &PsStyle
     list.print()
 }
 
-fn row(task: &wire::Task, name: String, node: String, whole: bool, now: Timestamp) -> [String; 8] {
+fn row(task: &types::Task, name: String, node: String, whole: bool, now: Timestamp) -> [String; 8] {
     let container = task.spec.container_spec.clone().unwrap_or_default();
     let mut error = task.status.err.clone();
     if !whole && error.chars().count() > MAX_ERROR {
@@ -97,12 +97,12 @@ struct Names<'a> {
 }
 
 impl Names<'_> {
-    fn task(&mut self, task: &wire::Task) -> String {
+    fn task(&mut self, task: &types::Task) -> String {
         if !task.name.is_empty() {
             return task.name.clone();
         }
         let service = self.services.entry(task.service_id.clone()).or_insert_with(|| {
-            let found: Result<wire::Service> = self.client.get(&format!("/services/{}", escape(&task.service_id)));
+            let found: Result<types::Service> = self.client.get(&format!("/services/{}", escape(&task.service_id)));
             found.map_or_else(|_| task.service_id.clone(), |service| service.spec.name)
         });
         if task.slot > 0 { format!("{service}.{}", task.slot) } else { format!("{service}.{}", task.node_id) }
@@ -113,7 +113,7 @@ impl Names<'_> {
             return id.to_owned();
         }
         let name = self.nodes.entry(id.to_owned()).or_insert_with(|| {
-            let found: Result<wire::Node> = self.client.get(&format!("/nodes/{}", escape(id)));
+            let found: Result<types::Node> = self.client.get(&format!("/nodes/{}", escape(id)));
             found.map_or_else(|_| id.to_owned(), |node| node.description.hostname)
         });
         name.clone()

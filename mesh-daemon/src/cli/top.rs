@@ -8,10 +8,10 @@ use anyhow::Result;
 use serde_json::json;
 
 use super::client::{Client, filters};
-use super::listing::{Listing, json as print};
+use super::columns::{Listing, json as print};
 use super::service;
 use super::table::{Output, to_stdout};
-use crate::api::wire;
+use crate::api::types;
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -66,7 +66,7 @@ type Rates = BTreeMap<(String, String), Rate>;
 /// What all nodes counted so far.
 struct Counted {
     at: Instant,
-    nodes: Vec<wire::NodeUsage>,
+    nodes: Vec<types::NodeUsage>,
 }
 
 impl Counted {
@@ -88,7 +88,7 @@ impl Counted {
             let rate = (now.saturating_sub(then) as f64 / seconds).round() as u64;
             rate
         };
-        let rate = |(key, now): ((String, String), &wire::ServiceUsage)| {
+        let rate = |(key, now): ((String, String), &types::ServiceUsage)| {
             let then = then.get(&key)?;
             let rate = Rate {
                 flows: per_second(now.flows, then.flows),
@@ -101,7 +101,7 @@ impl Counted {
     }
 }
 
-fn counts(node: &wire::NodeUsage) -> impl Iterator<Item = ((String, String), &wire::ServiceUsage)> {
+fn counts(node: &types::NodeUsage) -> impl Iterator<Item = ((String, String), &types::ServiceUsage)> {
     node.services.iter().map(|counts| ((node.node_id.clone(), counts.service_id.clone()), counts))
 }
 
@@ -151,17 +151,17 @@ impl Row {
 }
 
 fn rows(client: &Client, rates: &Rates) -> Result<Vec<Row>> {
-    let services: Vec<wire::Service> = client.get("/services?status=true")?;
-    let nodes: Vec<wire::Node> = client.get("/nodes")?;
-    let tasks: Vec<wire::Task> = client.get(&format!("/tasks{}", filters(&[("desired-state", "running")])))?;
+    let services: Vec<types::Service> = client.get("/services?status=true")?;
+    let nodes: Vec<types::Node> = client.get("/nodes")?;
+    let tasks: Vec<types::Task> = client.get(&format!("/tasks{}", filters(&[("desired-state", "running")])))?;
     let mut running: BTreeMap<(&str, &str), u64> = BTreeMap::new();
     for task in tasks.iter().filter(|task| task.status.state == "running") {
         *running.entry((task.service_id.as_str(), task.node_id.as_str())).or_default() += 1;
     }
-    let row = |service: &wire::Service| {
+    let row = |service: &types::Service| {
         let (mode, replicas) = service::count(service);
         let name = service.spec.name.clone();
-        let at = |node: &wire::Node| {
+        let at = |node: &types::Node| {
             let tasks = running.get(&(service.id.as_str(), node.id.as_str())).copied().unwrap_or_default();
             let rate = rates.get(&(node.id.clone(), service.id.clone())).copied();
             let at = At { tasks, rate };
@@ -215,14 +215,14 @@ mod tests {
 
     #[test]
     fn rates_are_of_nodes_that_were_heard_twice() {
-        let usage = |node: &str, packets| wire::NodeUsage {
+        let usage = |node: &str, packets| types::NodeUsage {
             node_id: node.to_owned(),
-            services: vec![wire::ServiceUsage {
+            services: vec![types::ServiceUsage {
                 service_id: "web".to_owned(),
                 packets,
-                ..wire::ServiceUsage::default()
+                ..types::ServiceUsage::default()
             }],
-            ..wire::NodeUsage::default()
+            ..types::NodeUsage::default()
         };
         let at = Instant::now();
         let before = Counted { at, nodes: vec![usage("a", 100), usage("b", 500)] };

@@ -11,7 +11,7 @@
 //! A node is put together so:
 //!
 //! 1. [`trust::Keeper::open`] says who it is: nobody yet, a locked manager, or a node.
-//! 2. Nobody yet: [`trust::found`] makes a cluster (its [`crate::model::cluster::RootCa`] goes into the store),
+//! 2. Nobody yet: [`trust::bootstrap`] makes a cluster (its [`crate::model::cluster::RootCa`] goes into the store),
 //!    [`trust::join`] joins one; [`trust::Keeper::adopt`] keeps what came of it. A locked manager:
 //!    [`trust::LockedNode::unlock`].
 //! 3. All nodes: [`rpc::Peers`] over [`trust::Keeper::credentials`]; a [`trust::Renewal`] that runs.
@@ -28,10 +28,10 @@
 pub mod backup;
 pub mod ca;
 pub mod gossip;
-pub mod guests;
-mod line;
 pub mod raft;
+mod raft_over_rpc;
 pub mod rpc;
 pub mod trust;
+pub mod unauthenticated;
 
-pub use line::Line;
+pub use raft_over_rpc::Line;

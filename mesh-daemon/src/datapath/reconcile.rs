@@ -29,7 +29,7 @@ use super::reserved::Reserved;
 use super::status::{self, Drains, Status};
 use super::tables::{Tables, plan};
 use super::xdp;
-use crate::memory;
+use crate::malloc;
 use crate::report::chain;
 
 /// Reconciliation failed.
@@ -172,7 +172,7 @@ impl Datapath {
         datapath.apply(desired, facts).await?;
         datapath.legacy = None;
         datapath.pins.remove_other_versions().map_err(DatapathError::Pins)?;
-        memory::give_back();
+        malloc::give_back();
         Ok(datapath)
     }
 

@@ -20,19 +20,19 @@
 //! - [`serve`] drives the sockets of one task. They are opened in its namespace, by who makes it.
 //! - [`Kept`] has them outlive the daemon.
 
-mod answer;
-mod forward;
-mod kept;
+mod forwarder;
+mod resolver;
 mod server;
+mod socket_store;
 mod zone;
 
 #[cfg(test)]
 mod tests;
 
-pub use answer::{Counters, Resolver, View};
-pub use forward::{Forwarder, UpstreamError, upstreams};
-pub use kept::{Held, Kept, follow, give, take};
+pub use forwarder::{Forwarder, UpstreamError, upstreams};
+pub use resolver::{Counters, Resolver, View};
 pub use server::{DnsError, Sockets, serve};
+pub use socket_store::{Held, Kept, follow, give, take};
 pub use zone::{Host, NetworkKey, Owner, Service, Subnet, Zone, ZoneError};
 
 /// Where a task finds its resolver, in its own namespace; as in Docker.

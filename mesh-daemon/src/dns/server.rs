@@ -11,8 +11,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::answer::{Reply, Resolver, View};
-use super::forward::Transport;
+use super::forwarder::Transport;
+use super::resolver::{Reply, Resolver, View};
 
 /// How many questions of one task may be with other servers, and how many connections it may have.
 /// What is more is answered with an error, or not accepted yet.

@@ -11,8 +11,8 @@ use proptest::prelude::*;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use super::answer::Reply;
-use super::forward::Transport;
+use super::forwarder::Transport;
+use super::resolver::Reply;
 use super::*;
 
 const FRONT: NetworkKey = NetworkKey(1);

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
+use super::action::Step;
 use super::allocator::Allocator;
 use super::enforcer;
 use super::orchestrator::{Ids, Orchestrator, later};
 use super::scheduler::{Candidate, Decision, Failures, schedule};
 use super::standalone;
-use super::step::Step;
 use crate::model::cluster::Cluster;
 use crate::model::id::{NodeId, ServiceId, TaskId};
 use crate::model::node::NodeState;

@@ -6,7 +6,7 @@ use crate::model::node::Availability;
 use crate::model::state::TaskState;
 use crate::store::{Key, Tables};
 
-use super::step::Step;
+use super::action::Step;
 
 /// The tasks that must leave a node.
 pub(super) fn plan(view: &Tables, node: NodeId) -> Vec<Step> {

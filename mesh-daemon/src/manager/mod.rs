@@ -14,6 +14,7 @@
 //!
 //! They begin with a pass over everything, so that whatever the leader before left half done is mended.
 
+pub mod action;
 pub mod allocator;
 mod controller;
 pub mod dispatcher;
@@ -21,7 +22,6 @@ mod enforcer;
 pub mod orchestrator;
 pub mod scheduler;
 pub mod standalone;
-pub mod step;
 #[cfg(test)]
 mod tests;
 
@@ -32,9 +32,9 @@ use jiff::Timestamp;
 use crate::model::clock::Clock;
 use crate::store::{Error, Notice, Rejection, Store, View, Watch};
 
+use self::action::Step;
 pub use self::controller::{Controllers, Pass};
 pub use self::orchestrator::Ids;
-use self::step::Step;
 
 /// Changes that follow each other so closely are looked at together.
 const SETTLE: Duration = Duration::from_millis(5);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::step::Step;
+use super::action::Step;
 use crate::cluster::rpc::{Code, Refusal};
 use crate::model::id::{NodeId, TaskId};
 use crate::model::meta::Annotations;

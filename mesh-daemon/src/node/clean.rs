@@ -1,6 +1,6 @@
 //! Takes off the machine what outlives a daemon: containers, their networks, the packet path, the place held.
 
-use super::hold;
+use super::port_holder;
 use super::runtime::{self, Opened};
 use super::{Config, NodeError, Paths, now};
 use crate::api;
@@ -15,7 +15,7 @@ pub async fn clean(config: Config) -> Result<(), NodeError> {
     api::vacant(&config.socket)?;
     let paths = Paths { root: config.root, run: config.run };
     // Its sockets of names are of no use any more.
-    drop(hold::take_over(&paths.hold()));
+    drop(port_holder::take_over(&paths.hold()));
     let Opened { runtime, .. } = runtime::open(&paths.root, &config.socket, &config.runtime, now).await?;
     machine(&paths, &Told::new(runtime), &config.packets.pins).await;
     Ok(())

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use super::format::NewerError;
-use super::place::PlaceError;
+use super::listen_addr::PlaceError;
 use super::settings::SettingsError;
 use crate::agent::AgentError;
 use crate::api::{RemoteError, ServeError};

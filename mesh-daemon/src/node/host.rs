@@ -8,9 +8,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::remotes::Book;
 use super::settings::{PublishedAt, Settings};
-use super::wire::Book;
-use super::{NodeError, place};
+use super::{NodeError, listen_addr};
 use crate::agent::{Host, Publishing};
 use crate::datapath::facts::Changes;
 use crate::datapath::sockets;
@@ -35,7 +35,12 @@ const MAX_LISTENERS: usize = 64;
 const EPHEMERAL: u16 = 32_768;
 
 /// The machine now. `flag` is `meshd node --published-at`.
-pub(super) async fn look(settings: &Settings, flag: Option<PublishedAt>, own: &[place::Own], uplink: &str) -> Host {
+pub(super) async fn look(
+    settings: &Settings,
+    flag: Option<PublishedAt>,
+    own: &[listen_addr::Own],
+    uplink: &str,
+) -> Host {
     let (at, publishing) = match (flag, settings.swarm_published_at, settings.published_at) {
         (Some(PublishedAt::DataPath), ..) => (PublishedAt::DataPath, Publishing::OnlyAtUplink),
         (None, Some(PublishedAt::DataPath), _) => (PublishedAt::All, Publishing::AtUplink),
@@ -43,16 +48,16 @@ pub(super) async fn look(settings: &Settings, flag: Option<PublishedAt>, own: &[
         _ => (PublishedAt::All, Publishing::Everywhere),
     };
     let interfaces: BTreeSet<_> = own.iter().filter(|own| !own.is_on_loopback).map(|own| &own.interface).collect();
-    let mut largest_mtu = place::ETHERNET_MTU;
+    let mut largest_mtu = listen_addr::ETHERNET_MTU;
     for interface in interfaces {
-        largest_mtu = largest_mtu.max(place::mtu(interface).await.unwrap_or(0));
+        largest_mtu = largest_mtu.max(listen_addr::mtu(interface).await.unwrap_or(0));
     }
     Host {
         uplink: uplink.to_owned(),
-        mtu: place::mtu(uplink).await.unwrap_or(place::ETHERNET_MTU),
+        mtu: listen_addr::mtu(uplink).await.unwrap_or(listen_addr::ETHERNET_MTU),
         largest_mtu,
-        outside_mtu: place::outside_mtu().unwrap_or(u32::MAX),
-        addresses: place::published(own, uplink, at),
+        outside_mtu: listen_addr::outside_mtu().unwrap_or(u32::MAX),
+        addresses: listen_addr::published(own, uplink, at),
         publishing,
     }
 }
@@ -74,7 +79,7 @@ pub(super) async fn follow(
         if !is_news && now < due && moves_at.is_none() {
             continue;
         }
-        let Ok(own) = place::all_addresses() else { continue };
+        let Ok(own) = listen_addr::all_addresses() else { continue };
         let moved = settings.clone().relocated(&own);
         if (moved.advertise, moved.data_path) == (settings.advertise, settings.data_path) {
             moves_at = None;
@@ -90,7 +95,7 @@ pub(super) async fn follow(
         seen.extend(found.addresses.iter().chain([&settings.data_path]).map(|ip| (*ip, now)));
         seen.retain(|_, at| now.duration_since(*at) < ADDRESS_STAYS);
         found.addresses.extend(seen.keys().filter(|ip| own.iter().all(|own| own.address != **ip)));
-        let told = (found.addresses.clone(), place::subnets());
+        let told = (found.addresses.clone(), listen_addr::subnets());
         announcement.send_if_modified(|said| {
             let is_new = (&said.addresses, &said.subnets) != (&told.0, &told.1);
             (said.addresses, said.subnets) = told;

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::relay::Ways;
-use super::wire::{Book, Serving};
+use super::remotes::{Book, Serving};
 use super::{NodeError, Paths, backups, handover, presence, roles, rotation};
 use crate::cluster::Line;
 use crate::cluster::ca::UnlockKey;

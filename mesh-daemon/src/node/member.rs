@@ -10,12 +10,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::hold::{self, Holder};
+use super::local_role::OwnRole;
 use super::manager::Parts;
-use super::own_role::OwnRole;
+use super::port_holder::{self, Holder};
+use super::remotes::Book;
 use super::settings::Settings;
-use super::wire::Book;
-use super::{Base, NodeError, doctor, ended, host, place, relay};
+use super::{Base, NodeError, doctor, expired_cert, host, listen_addr, relay};
 use crate::agent::{self, Agent, Heard, Managers as _};
 use crate::cluster::ca;
 use crate::cluster::gossip::{self, Detector, Endpoint, KeyRing, Me, NodeKey, RingKey, Timing};
@@ -88,8 +88,8 @@ async fn here(
     stop: &CancellationToken,
 ) -> Result<(agent::Place, watch::Sender<Announcement>), NodeError> {
     let settings = book.settings();
-    let uplink = place::interface_of(settings.data_path)?.ok_or(NodeError::Moved(settings.data_path))?;
-    let machine = host::look(&settings, base.published_at, &place::all_addresses()?, &uplink).await;
+    let uplink = listen_addr::interface_of(settings.data_path)?.ok_or(NodeError::Moved(settings.data_path))?;
+    let machine = host::look(&settings, base.published_at, &listen_addr::all_addresses()?, &uplink).await;
     let (kept, told) = (kept_ports(base, &settings), Arc::clone(book));
     let kept =
         move || [&kept[..], &[(Protocol::Udp, told.settings().data_path_port.unwrap_or(DATA_PATH_PORT))]].concat();
@@ -137,7 +137,7 @@ async fn announcement(base: &Base, keeper: &Keeper, settings: &Settings, here: &
         addr: settings.advertise.ip().to_string(),
         vteps: vec![settings.data_path],
         addresses: here.addresses.clone(),
-        subnets: place::subnets(),
+        subnets: listen_addr::subnets(),
         gossip: Some(std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(base, settings))),
         listens: Some(settings.advertise),
         salt: salt(settings.data_path).await,
@@ -147,7 +147,7 @@ async fn announcement(base: &Base, keeper: &Keeper, settings: &Settings, here: &
 impl Member {
     /// Starts everything but the manager's part.
     pub(super) async fn start(base: Arc<Base>, keeper: Arc<Keeper>, before: Settings) -> Result<Self, NodeError> {
-        let mut settings = before.clone().relocated(&place::all_addresses()?);
+        let mut settings = before.clone().relocated(&listen_addr::all_addresses()?);
         let Settings { advertise, data_path, .. } = settings;
         if (advertise, data_path) != (before.advertise, before.data_path) {
             tracing::warn!(%advertise, %data_path, "this node's address has changed: it goes on there");
@@ -271,7 +271,7 @@ impl Member {
 
     async fn renew_ended(&mut self, now: tokio::time::Instant) {
         let Some(manager) = self.role.manager.as_ref().filter(|_| self.signs_at <= now) else { return };
-        match ended::renew(&self.keeper, &manager.store, &self.base.clock).await {
+        match expired_cert::renew(&self.keeper, &manager.store, &self.base.clock).await {
             // It is to be recorded too.
             Ok(true) => self.role.renewal.at_once(),
             Ok(false) => {}
@@ -455,7 +455,7 @@ fn examiner(base: &Base, parts: Parts) -> doctor::Examiner {
 async fn hold_place(base: &Base, endpoint: &Endpoint) -> (Option<Holder>, Kept) {
     let socket = base.paths.hold();
     let earlier = socket.clone();
-    let taken = tokio::task::spawn_blocking(move || hold::take_over(&earlier)).await;
+    let taken = tokio::task::spawn_blocking(move || port_holder::take_over(&earlier)).await;
     let resolvers = Kept::new(taken.unwrap_or_default());
     if base.absence.is_zero() {
         return (None, resolvers);

@@ -4,30 +4,31 @@
 //! goes on where it was: `member` holds its keys, its agent and its part in membership, and as a
 //! manager its log, its port and the controllers.
 
-mod anew;
-mod aside;
+mod api_backend;
 mod backups;
 mod clean;
 mod doctor;
-mod ended;
 mod error;
-mod face;
+mod expired_cert;
 mod firewall;
 mod format;
 mod handover;
-pub mod hold;
 mod host;
+mod listen_addr;
+mod local_role;
 mod logs;
 mod manager;
 mod member;
-mod own_role;
-mod place;
+pub mod port_holder;
 mod preflight;
 mod presence;
 mod problems;
+mod quarantine;
+mod recovery;
 mod registries;
 mod relay;
 mod relocation;
+mod remotes;
 mod repair;
 mod roles;
 mod rotation;
@@ -35,10 +36,9 @@ mod runtime;
 mod settings;
 #[cfg(test)]
 mod simulation;
+mod storage_fault;
 mod swarm;
-mod trouble;
 mod usage;
-mod wire;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -51,11 +51,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::face::{Command, Face};
+use self::api_backend::{Command, Face};
 use self::member::{Event, Member};
 use self::registries::Registries;
 use self::relay::Ways;
-use self::trouble::Trouble;
+use self::storage_fault::Trouble;
 use crate::agent;
 use crate::api::{self, Api, Error, Local, Standing};
 use crate::cluster;
@@ -186,7 +186,7 @@ struct Base {
     /// Keeps parts running.
     supervisor: Supervisor,
     /// The managers that this node knows, while it is in a swarm.
-    book: watch::Sender<Option<Arc<wire::Book>>>,
+    book: watch::Sender<Option<Arc<remotes::Book>>>,
     /// The API of this node, which managers ask of its containers. It holds this in turn.
     api: OnceLock<Weak<Api>>,
 }

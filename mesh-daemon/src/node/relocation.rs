@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::place::Own;
+use super::listen_addr::Own;
 use super::settings::Settings;
 
 /// An address that the user chose, and the interface that had it.

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::anew::blocking;
-use super::aside::Aside;
 use super::manager::is_there;
+use super::quarantine::Aside;
+use super::recovery::blocking;
 use super::settings::{Known, Settings, SettingsError};
-use super::trouble::Trouble;
-use super::{Node, NodeError, State, place};
+use super::storage_fault::Trouble;
+use super::{Node, NodeError, State, listen_addr};
 use crate::agent;
 use crate::api::Restore;
 use crate::atomic_file::ReadError;
@@ -85,7 +85,7 @@ impl Node {
             .filter_map(|member| Some(Known::new(Some(member.id), address(member.gossip?.ip()).to_string(), false)));
         let data_path = here.vteps.first().copied().unwrap_or(advertise.ip());
         let managers = managers.take(MAX_ASKED).collect();
-        let listen = place::listen("", advertise).ok()?;
+        let listen = listen_addr::listen("", advertise).ok()?;
         let gossip_port = here.gossip.map(|at| at.port());
         Some(Settings { managers, gossip_port, ..Settings::new(listen, advertise, data_path) })
     }
@@ -162,6 +162,6 @@ fn of_log(path: &Path, keeper: &Keeper, own: NodeId) -> Result<Option<Settings>,
         raft_id: Some(manager.raft_id),
         managers: known.collect(),
         gossip_port: node.gossip_addr.map(|at| at.port()),
-        ..Settings::new(place::listen("", manager.addr)?, manager.addr, data_path)
+        ..Settings::new(listen_addr::listen("", manager.addr)?, manager.addr, data_path)
     }))
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::place::{self, PlaceError};
+use super::listen_addr::{self, PlaceError};
 use super::relocation::Origin;
 use crate::atomic_file::{self, ReadError};
 use crate::cluster::rpc::Reach;
@@ -101,8 +101,9 @@ impl Settings {
 
     /// As a user names them, if this machine can be a node there.
     pub(super) async fn chosen(listen: &str, advertise: SocketAddr, data_path: &str) -> Result<Self, PlaceError> {
-        let (listen, data_path) = (place::listen(listen, advertise)?, place::data_path(data_path, advertise).await?);
-        Ok(Self { gossip_port: place::other_gossip_port(), ..Self::new(listen, advertise, data_path) })
+        let (listen, data_path) =
+            (listen_addr::listen(listen, advertise)?, listen_addr::data_path(data_path, advertise).await?);
+        Ok(Self { gossip_port: listen_addr::other_gossip_port(), ..Self::new(listen, advertise, data_path) })
     }
 
     pub(super) fn load(path: &Path) -> Result<Option<Self>, SettingsError> {

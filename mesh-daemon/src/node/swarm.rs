@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::manager::renewed;
 use super::member::Member;
+use super::remotes::with_port;
 use super::settings::{Known, PublishedAt, Settings};
-use super::wire::with_port;
-use super::{Node, NodeError, State, anew, clean, place, repair};
+use super::{Node, NodeError, State, clean, listen_addr, recovery, repair};
 use crate::api::{Init, Join};
 use crate::cluster::ca::NodeFiles;
 use crate::cluster::raft::{Raft, Status, remove_log};
@@ -36,8 +36,8 @@ impl Node {
         }
         self.is_outside()?;
         let base = std::sync::Arc::clone(&self.base);
-        let port = place::port(&init.listen_addr, MANAGEMENT_PORT);
-        let advertise = place::choose(&init.advertise_addr, port)?;
+        let port = listen_addr::port(&init.listen_addr, MANAGEMENT_PORT);
+        let advertise = listen_addr::choose(&init.advertise_addr, port)?;
         let settings = Settings {
             data_path_port: Some(init.data_path_port),
             published_at: PublishedAt::All,
@@ -59,10 +59,10 @@ impl Node {
             cluster.default_address_pools.clone_from(&init.default_address_pools);
         }
         cluster.spec = init.spec;
-        let mut own = anew::only_manager(node_id, FIRST, advertise, keeper.to_record());
+        let mut own = recovery::only_manager(node_id, FIRST, advertise, keeper.to_record());
         own.spec.availability = init.availability;
         // The first network is made before the node has said anything.
-        own.subnets = place::subnets();
+        own.subnets = listen_addr::subnets();
         let made = self.found(keeper, settings, cluster, own).await;
         if made.is_err() {
             // Nothing of it stays: the next attempt is a first one.
@@ -100,12 +100,12 @@ impl Node {
     pub(super) async fn join(&mut self, join: Join) -> Result<(), NodeError> {
         self.is_outside()?;
         let base = std::sync::Arc::clone(&self.base);
-        let port = place::port(&join.listen_addr, MANAGEMENT_PORT);
+        let port = listen_addr::port(&join.listen_addr, MANAGEMENT_PORT);
         let remotes: Vec<_> = join.remotes.iter().map(|remote| with_port(remote, MANAGEMENT_PORT)).collect();
-        let found = if join.advertise_addr.is_empty() { place::towards(&remotes).await } else { None };
+        let found = if join.advertise_addr.is_empty() { listen_addr::towards(&remotes).await } else { None };
         let advertise = match found {
             Some(address) => std::net::SocketAddr::new(address, port),
-            None => place::choose(&join.advertise_addr, port)?,
+            None => listen_addr::choose(&join.advertise_addr, port)?,
         };
         let availability = match join.availability {
             crate::model::node::Availability::Active => "active",
@@ -258,7 +258,7 @@ pub(super) fn description(runtime: &dyn Runtime, generic: Vec<GenericResource>) 
     let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let plugin = |kind: &str, name: &str| Plugin { kind: kind.to_owned(), name: name.to_owned() };
     NodeDescription {
-        hostname: place::hostname(),
+        hostname: listen_addr::hostname(),
         platform: Platform { architecture: std::env::consts::ARCH.to_owned(), os: "linux".to_owned() },
         resources: Resources {
             nano_cpus: i64::try_from(cpus).unwrap_or(1) * 1_000_000_000,

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::relay::{Wanted, Ways};
 use crate::agent::Shown;
 use crate::api::metrics::{Counts, ServiceCounts};
-use crate::api::wire;
+use crate::api::types;
 use crate::cluster::rpc::{Code, Refusal, Stream};
 use crate::datapath::Pins;
 use crate::datapath::maps::{Maps, MapsError};
@@ -85,7 +85,7 @@ pub(super) fn all(pins: &Pins, shown: &Shown) -> Result<Counts, MapsError> {
 }
 
 /// Asks nodes; those that do not answer in time are left out.
-pub(super) async fn ask(ways: &Ways, nodes: Vec<NodeId>) -> Vec<wire::NodeUsage> {
+pub(super) async fn ask(ways: &Ways, nodes: Vec<NodeId>) -> Vec<types::NodeUsage> {
     let asked = stream::iter(nodes).map(|node| async move {
         let answered = tokio::time::timeout(PATIENCE, one(ways, node)).await;
         match answered {
@@ -109,17 +109,17 @@ async fn one(ways: &Ways, node: NodeId) -> Option<Usage> {
     serde_json::from_slice(&json).ok()
 }
 
-fn of(node: NodeId, usage: Usage) -> wire::NodeUsage {
-    let counts = |(service_id, counts): (String, ServiceCounts)| wire::ServiceUsage {
+fn of(node: NodeId, usage: Usage) -> types::NodeUsage {
+    let counts = |(service_id, counts): (String, ServiceCounts)| types::ServiceUsage {
         service_id,
         flows: counts.flows,
         packets: counts.packets,
         bytes: counts.bytes,
-        ..wire::ServiceUsage::default()
+        ..types::ServiceUsage::default()
     };
-    wire::NodeUsage {
+    types::NodeUsage {
         node_id: node.to_string(),
         services: usage.0.into_iter().map(counts).collect(),
-        ..wire::NodeUsage::default()
+        ..types::NodeUsage::default()
     }
 }

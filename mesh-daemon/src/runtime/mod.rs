@@ -8,14 +8,14 @@
 mod container;
 pub mod docker;
 mod error;
+mod events;
 pub mod fake;
-mod files;
 mod health;
 pub mod images;
+mod locker;
 pub mod netns;
 pub mod oci;
-mod told;
-mod turns;
+mod secret_files;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -30,8 +30,8 @@ pub use container::{
     LogLine, LogQuery, LogStream, NODE_NETNS, Output, Probe, Probes, Size, State, Stats, Status, Stream, Volume,
 };
 pub use error::RuntimeError;
+pub use events::{Act, ImageAct, Step, Told};
 use images::{Credentials, Described, ImageSummary};
-pub use told::{Act, ImageAct, Step, Told};
 
 /// What an act of a runtime becomes.
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, RuntimeError>>;

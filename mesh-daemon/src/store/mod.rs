@@ -15,19 +15,19 @@
 //! everything anew.
 
 mod change;
-mod current;
 mod error;
 mod local;
 mod object;
 mod proposer;
-mod repeat;
 mod replica;
+mod retry;
 mod snapshot;
+mod state;
 mod table;
-mod tables;
 #[cfg(test)]
 mod tests;
 mod tx;
+mod up_to_date;
 mod watch;
 
 use std::sync::Arc;
@@ -36,16 +36,16 @@ use crate::model::clock::Clock;
 use crate::model::meta::Version;
 
 pub use change::{Change, Proposal};
-pub use current::{fits, is_current, template};
 pub use error::{Error, Rejection};
 pub use local::Local;
 pub use object::{AnyObject, Key, Kind, Object};
 pub use proposer::{Pending, ProposeError, Proposer};
 pub use replica::Replica;
 pub use snapshot::SnapshotError;
+pub use state::Tables;
 pub use table::Table;
-pub use tables::Tables;
 pub use tx::Tx;
+pub use up_to_date::{fits, is_current, template};
 pub use watch::{Event, Notice, Transaction, Watch};
 
 /// A transaction has at most so many changes.

@@ -8,7 +8,7 @@ use tokio::sync::{broadcast, watch};
 use super::change::Proposal;
 use super::error::Rejection;
 use super::snapshot::{self, SnapshotError};
-use super::tables::Tables;
+use super::state::Tables;
 use super::watch::{Notice, Transaction, Watch};
 use super::{View, WATCH_BATCHES};
 use crate::model::meta::Version;

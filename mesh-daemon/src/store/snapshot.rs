@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::error::Rejection;
 use super::object::AnyObject;
-use super::tables::Tables;
+use super::state::Tables;
 use crate::model::format;
 use crate::model::meta::Version;
 

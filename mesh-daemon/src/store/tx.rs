@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::change::{Bits, Change};
 use super::error::{Error, Rejection};
 use super::object::{AnyObject, Kind, Object};
-use super::tables::Tables;
+use super::state::Tables;
 use super::{MAX_BYTES, MAX_CHANGES, View};
 use crate::model::format;
 use crate::model::meta::Version;

@@ -84,9 +84,9 @@ fn what_is_refused_is_named_and_leaves_nothing() {
         assert_eq!(swarm.objects(), before, "{line}");
     }
     // Bytes come back as they were, whatever they are.
-    let shown: Vec<mesh_daemon::api::wire::Config> =
+    let shown: Vec<mesh_daemon::api::types::Config> =
         serde_json::from_str(&swarm.run("meshctl", "config inspect binary").out).unwrap();
-    let bytes = mesh_daemon::api::wire::base64::decode(&shown[0].spec.data).unwrap();
+    let bytes = mesh_daemon::api::types::base64::decode(&shown[0].spec.data).unwrap();
     assert_eq!(bytes, std::fs::read(swarm.folder.path().join("binary")).unwrap());
 }
 

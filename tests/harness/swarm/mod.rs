@@ -14,7 +14,8 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
 use jiff::Timestamp;
 use mesh_daemon::api::{
-    self, Api, Cluster, Connection, Doing, Init, Join, Local, LogLine, LogOptions, Output, RuntimeFacts, Standing, wire,
+    self, Api, Cluster, Connection, Doing, Init, Join, Local, LogLine, LogOptions, Output, RuntimeFacts, Standing,
+    types,
 };
 use mesh_daemon::model::clock::Clock;
 use mesh_daemon::model::cluster::Cluster as ClusterObject;
@@ -329,29 +330,29 @@ impl Cluster for FakeCluster {
         async { Err(api::Error::internal("this swarm is only said to be")) }.boxed()
     }
 
-    fn image(&self, reference: String, _who: Credentials) -> Doing<'_, Option<wire::Distribution>> {
+    fn image(&self, reference: String, _who: Credentials) -> Doing<'_, Option<types::Distribution>> {
         async move {
             let images = self.images.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             let digest = images.iter().find(|(name, _)| *name == reference).map(|(_, digest)| digest.clone());
-            Ok(digest.map(|digest| wire::Distribution {
-                descriptor: wire::ImageDescriptor {
+            Ok(digest.map(|digest| types::Distribution {
+                descriptor: types::ImageDescriptor {
                     media_type: "application/vnd.docker.distribution.manifest.v2+json".to_owned(),
                     digest,
                     size: 527,
-                    ..wire::ImageDescriptor::default()
+                    ..types::ImageDescriptor::default()
                 },
-                platforms: vec![wire::ImagePlatform {
+                platforms: vec![types::ImagePlatform {
                     architecture: "amd64".to_owned(),
                     os: "linux".to_owned(),
-                    ..wire::ImagePlatform::default()
+                    ..types::ImagePlatform::default()
                 }],
-                ..wire::Distribution::default()
+                ..types::Distribution::default()
             }))
         }
         .boxed()
     }
 
-    fn usage(&self) -> Doing<'_, Vec<wire::NodeUsage>> {
+    fn usage(&self) -> Doing<'_, Vec<types::NodeUsage>> {
         async { Ok(Vec::new()) }.boxed()
     }
 

@@ -12,7 +12,7 @@ const PORT: u16 = 8080;
 
 /// The user and the password as they are kept and sent.
 fn credentials() -> String {
-    mesh_daemon::api::wire::base64::encode(format!("{}:{}", USER.0, USER.1).as_bytes())
+    mesh_daemon::api::types::base64::encode(format!("{}:{}", USER.0, USER.1).as_bytes())
 }
 
 fn push(registry: &Registry, folder: &Path, name: &str) {

@@ -22,11 +22,11 @@ const ALL: &str = "*";
 const TABLE: &[Edges] = &[
     // `meshd datapath` runs the packet path alone, without a node around it; `meshd shim` stands beside a
     // container; errors are shown as meshctl shows them.
-    edges("bin/meshd", &["node", "config", "datapath", "cli", "runtime", "memory"]),
+    edges("bin/meshd", &["node", "config", "datapath", "cli", "runtime", "malloc"]),
     edges("bin/meshctl", &["cli"]),
     edges("node", &[ALL]),
     // meshctl asks the cluster by HTTP, and the kernel of its own node by the maps' one owner.
-    edges("cli", &["api::wire", "doctor", "datapath", "mesh_common"]),
+    edges("cli", &["api::types", "doctor", "datapath", "mesh_common"]),
     edges("api", &["doctor", "cluster", "runtime", "store", "model"]),
     edges("doctor", &["datapath"]),
     edges("manager", &["cluster", "store", "model"]),
@@ -34,11 +34,11 @@ const TABLE: &[Edges] = &[
     edges("cluster", &["atomic_file", "store", "model"]),
     edges("runtime", &["atomic_file", "model", "report"]),
     edges("dns", &[]),
-    edges("datapath", &["mesh_common", "aya", "aya_log", "memory", "report"]),
+    edges("datapath", &["mesh_common", "aya", "aya_log", "malloc", "report"]),
     edges("store", &["model"]),
     edges("config", &[]),
     edges("model", &[]),
-    edges("memory", &[]),
+    edges("malloc", &[]),
     edges("report", &[]),
     edges("supervisor", &[]),
     edges("atomic_file", &[]),
@@ -250,13 +250,13 @@ mod tests {
 
     #[test]
     fn groups_are_read_to_their_leaves() {
-        let code = "use crate::{\n  model::{self, Task},\n  api::{wire, router::{Router, Route}},\n  store,\n};";
+        let code = "use crate::{\n  model::{self, Task},\n  api::{types, router::{Router, Route}},\n  store,\n};";
         assert_eq!(broken("cli/mod.rs", code), ["2: model::self", "2: model::Task", "3: api::router", "4: store"]);
     }
 
     #[test]
     fn only_the_named_part_of_a_module_is_allowed() {
-        assert!(broken("cli/nodes.rs", "use crate::api::wire::Node;").is_empty());
+        assert!(broken("cli/nodes.rs", "use crate::api::types::Node;").is_empty());
         assert_eq!(broken("cli/nodes.rs", "use crate::api;"), ["1: api"]);
         assert_eq!(broken("cli/nodes.rs", "use crate::api::router;"), ["1: api::router"]);
     }

@@ -14,7 +14,7 @@ const ALLOWED: &[(&str, &str)] = &[
         "maps whose types are known at run time only, by the raw system call",
     ),
     ("mesh-daemon/src/datapath/sys.rs", "commands of the raw system call that aya does not have"),
-    ("mesh-daemon/src/memory.rs", "the C library's allocator is told when to take and give"),
+    ("mesh-daemon/src/malloc.rs", "the C library's allocator is told when to take and give"),
     ("mesh-ebpf/recipe.rs", "sets a variable of its own environment, which edition 2024 calls unsafe"),
     ("mesh-ebpf/src/maps.rs", "lookups give raw pointers into maps"),
     ("mesh-ebpf/src/packet.rs", "packet memory is raw pointers; helpers of the kernel are foreign functions"),

@@ -14,9 +14,9 @@ use serde::de::value::StrDeserializer;
 
 pub(super) use self::host::firewall;
 pub use self::host::{Host, Publishing};
-use super::life::Linked;
-use super::wire::Cable;
-use super::{ipv6, own};
+use super::task::Linked;
+use super::veth::Cable;
+use super::{bridge_network, ipv6};
 use crate::datapath::desired::{Bind, Endpoint, Member, Network, Port, Protocol, Service, Subnet};
 use crate::datapath::esp::{self, Secret};
 use crate::datapath::{Desired, MAX_SERVICES, Mac, maglev};
@@ -116,7 +116,7 @@ pub(super) fn desired(
     }
     let is_own = |linked: &Linked| !linked.own.is_empty();
     if links.values().any(is_own) {
-        desired.networks.push(own::network(facts.host.mtu));
+        desired.networks.push(bridge_network::network(facts.host.mtu));
     }
     desired
         .endpoints
@@ -246,7 +246,7 @@ fn most_attached(networks: &[NetworkId], attached: &Attached) -> Option<NetworkI
 /// A task in the node's own network.
 fn in_own(task: TaskId, linked: &Linked, facts: &Facts) -> Endpoint {
     Endpoint {
-        network: own::NAME.to_owned(),
+        network: bridge_network::NAME.to_owned(),
         node: facts.node.to_string(),
         link: linked.names.first().cloned(),
         mac: Mac { bytes: mac(task, 0) },

@@ -15,7 +15,7 @@ use serde_json::json;
 use super::{Api, find};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::{Shared, refusal, wire};
+use crate::api::{Shared, refusal, types};
 use crate::runtime::{FileStream, FoundFile};
 
 /// The largest archive that is taken.
@@ -114,7 +114,7 @@ fn headers(found: &FoundFile) -> HeaderMap {
     });
     let mut headers = HeaderMap::new();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/x-tar"));
-    if let Ok(stat) = HeaderValue::from_str(&wire::base64::encode(stat.to_string().as_bytes())) {
+    if let Ok(stat) = HeaderValue::from_str(&types::base64::encode(stat.to_string().as_bytes())) {
         headers.insert(HeaderName::from_static("x-docker-container-path-stat"), stat);
     }
     headers

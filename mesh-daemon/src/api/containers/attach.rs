@@ -10,15 +10,15 @@ use futures_util::{StreamExt as _, future, stream};
 use hyper_util::rt::TokioIo;
 use tracing::debug;
 
-use super::client::carry;
 use super::detach::Keys;
 use super::exec::size;
-use super::output::output_of;
+use super::hijacked::carry;
+use super::logs::output_of;
 use super::{Api, find, find_running, hijack};
 use crate::api::error::Error;
 use crate::api::query::Params;
 use crate::api::refusal;
-use crate::api::stream as framing;
+use crate::api::stdcopy as framing;
 use crate::api::version::Version;
 use crate::runtime::{LogQuery, Stream};
 

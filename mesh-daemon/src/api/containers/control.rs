@@ -16,7 +16,7 @@ use tokio::sync::broadcast::error::RecvError;
 use super::{Api, find, find_running, is_service, standalone};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::{Shared, refusal, wire};
+use crate::api::{Shared, refusal, types};
 use crate::runtime::{Act, ContainerId, RuntimeError, State, Status, Step};
 
 /// Nobody waits longer.
@@ -117,7 +117,7 @@ pub(in crate::api) async fn wait(
         if let Some(steps) = gone {
             removed(&api, &one.id, steps).await;
         }
-        let answer = wire::WaitAnswer { status_code: code, ..wire::WaitAnswer::default() };
+        let answer = types::WaitAnswer { status_code: code, ..types::WaitAnswer::default() };
         Ok::<_, Infallible>(serde_json::to_string(&answer).unwrap_or_default() + "\n")
     });
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(line)).into_response())

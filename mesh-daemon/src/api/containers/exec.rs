@@ -19,15 +19,15 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::{mpsc, oneshot};
 use tracing::debug;
 
-use super::client::carry;
 use super::detach::Keys;
-use super::output::output_of;
+use super::hijacked::carry;
+use super::logs::output_of;
 use super::{Api, find_running, hijack};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::stream as framing;
+use crate::api::stdcopy as framing;
 use crate::api::version::Version;
-use crate::api::{Shared, body, events, refusal, wire};
+use crate::api::{Shared, body, events, refusal, types};
 use crate::runtime::{ContainerId, Exec, ExecSession, Output, RuntimeError, Size, Status};
 
 /// How many are remembered.
@@ -117,8 +117,8 @@ pub(in crate::api) async fn create(
     AxumState(api): Api,
     Path(name): Path<String>,
     request: Body,
-) -> Result<(StatusCode, Json<wire::ExecCreated>), Error> {
-    let wanted: wire::ExecCreateRequest = body::parse(&body::read(request).await?)?;
+) -> Result<(StatusCode, Json<types::ExecCreated>), Error> {
+    let wanted: types::ExecCreateRequest = body::parse(&body::read(request).await?)?;
     if wanted.cmd.is_empty() {
         return Err(Error::bad("No exec command specified"));
     }
@@ -143,7 +143,7 @@ pub(in crate::api) async fn create(
     let event = format!("exec_create: {} ", exec.command.join(" "));
     api.execs.add(id.clone(), one.clone(), exec, keys)?;
     tell(&api, &one, &event, &[("execID", id.clone())]);
-    Ok((StatusCode::CREATED, Json(wire::ExecCreated { id, ..wire::ExecCreated::default() })))
+    Ok((StatusCode::CREATED, Json(types::ExecCreated { id, ..types::ExecCreated::default() })))
 }
 
 /// Starts what was made. With an upgrade the connection becomes its input and output; without one, its output
@@ -160,7 +160,7 @@ pub(in crate::api) async fn start(
     } else {
         None
     };
-    let how: wire::ExecStartRequest = body::parse(&body::read(request.into_body()).await?)?;
+    let how: types::ExecStartRequest = body::parse(&body::read(request.into_body()).await?)?;
     let (container, wanted, keys) = api.execs.begin(&id)?;
     let tty = wanted.tty.is_some();
     tell(&api, &container, &format!("exec_start: {} ", wanted.command.join(" ")), &[("execID", id.clone())]);
@@ -253,28 +253,28 @@ pub(in crate::api) async fn resize(
 pub(in crate::api) async fn inspect(
     AxumState(api): Api,
     Path(id): Path<String>,
-) -> Result<Json<wire::ExecDetails>, Error> {
+) -> Result<Json<types::ExecDetails>, Error> {
     let all = api.execs.all();
     let made = all.get(&id).ok_or_else(|| absent(&id))?;
     let mut words = made.wanted.command.iter().cloned();
-    Ok(Json(wire::ExecDetails {
+    Ok(Json(types::ExecDetails {
         id,
         running: matches!(made.phase, Phase::Runs(_)),
         exit_code: match made.phase {
             Phase::Ended(code) => Some(code),
             Phase::Made | Phase::Runs(_) => None,
         },
-        process_config: wire::ExecProcess {
+        process_config: types::ExecProcess {
             tty: made.wanted.tty.is_some(),
             entrypoint: words.next().unwrap_or_default(),
             arguments: words.collect(),
-            ..wire::ExecProcess::default()
+            ..types::ExecProcess::default()
         },
         open_stdin: made.wanted.stdin,
         open_stderr: true,
         open_stdout: true,
         container_id: made.container.id.to_string(),
-        ..wire::ExecDetails::default()
+        ..types::ExecDetails::default()
     }))
 }
 

@@ -7,9 +7,9 @@ use axum::Json;
 use axum::extract::{Path, State as AxumState};
 use serde_json::{Map, Value, json};
 
-use super::{Api, describe, find};
+use super::{Api, find, summary};
 use crate::api::error::Error;
-use crate::api::{Shared, convert, refusal, wire};
+use crate::api::{Shared, convert, refusal, types};
 use crate::model::task::Task;
 use crate::runtime::{Health, Probe, Probes, State, Status};
 
@@ -22,14 +22,14 @@ const HOSTNAME: usize = 12;
 pub(in crate::api) async fn inspect(
     AxumState(api): Api,
     Path(name): Path<String>,
-) -> Result<Json<wire::ContainerDetails>, Error> {
+) -> Result<Json<types::ContainerDetails>, Error> {
     let one = find(&api, &name).await?;
     let task = one.task.and_then(|task| api.cluster.own_task(task));
     let facts = api.cluster.runtime();
     let probes = api.runtime().probes(&one.id).await.map_err(|error| refusal(&error))?;
     let mut words = one.command.iter().cloned();
     let exec_ids = api.execs.of(&one.id);
-    Ok(Json(wire::ContainerDetails {
+    Ok(Json(types::ContainerDetails {
         id: one.id.to_string(),
         created: convert::time(one.created),
         path: words.next().unwrap_or_default(),
@@ -40,44 +40,44 @@ pub(in crate::api) async fn inspect(
         driver: facts.storage_driver,
         platform: "linux".to_owned(),
         exec_ids: (!exec_ids.is_empty()).then_some(exec_ids),
-        host_config: wire::DetailsHostConfig {
+        host_config: types::DetailsHostConfig {
             network_mode: "default".to_owned(),
-            log_config: wire::LogConfig { kind: facts.log_driver, ..wire::LogConfig::default() },
-            ..wire::DetailsHostConfig::default()
+            log_config: types::LogConfig { kind: facts.log_driver, ..types::LogConfig::default() },
+            ..types::DetailsHostConfig::default()
         },
         config: config(&one, task.as_ref()),
         network_settings: networks(&api, &one, task.as_ref()),
-        ..wire::ContainerDetails::default()
+        ..types::ContainerDetails::default()
     }))
 }
 
-fn state(one: &Status, probes: Probes) -> wire::ContainerState {
-    let probe = |probe: Probe| wire::HealthProbe {
+fn state(one: &Status, probes: Probes) -> types::ContainerState {
+    let probe = |probe: Probe| types::HealthProbe {
         start: convert::time(probe.begun),
         end: convert::time(probe.ended),
         exit_code: probe.code,
         output: probe.output,
-        ..wire::HealthProbe::default()
+        ..types::HealthProbe::default()
     };
-    let health = (one.health != Health::None).then(|| wire::ContainerHealth {
-        status: describe::health(&one.health).to_owned(),
+    let health = (one.health != Health::None).then(|| types::ContainerHealth {
+        status: summary::health(&one.health).to_owned(),
         failing_streak: probes.failing.into(),
         log: probes.last.into_iter().map(probe).collect(),
-        ..wire::ContainerHealth::default()
+        ..types::ContainerHealth::default()
     });
-    let told = wire::ContainerState {
-        status: describe::state(&one.state).to_owned(),
+    let told = types::ContainerState {
+        status: summary::state(&one.state).to_owned(),
         started_at: NEVER.to_owned(),
         finished_at: NEVER.to_owned(),
         health,
-        ..wire::ContainerState::default()
+        ..types::ContainerState::default()
     };
     match &one.state {
         State::Created => told,
         State::Running { pid, since } => {
-            wire::ContainerState { running: true, pid: *pid, started_at: convert::time(*since), ..told }
+            types::ContainerState { running: true, pid: *pid, started_at: convert::time(*since), ..told }
         }
-        State::Exited(exit) => wire::ContainerState {
+        State::Exited(exit) => types::ContainerState {
             exit_code: exit.code,
             oom_killed: exit.oom_killed,
             error: exit.error.clone().unwrap_or_default(),
@@ -87,10 +87,10 @@ fn state(one: &Status, probes: Probes) -> wire::ContainerState {
     }
 }
 
-fn config(one: &Status, task: Option<&Task>) -> wire::ContainerConfig {
+fn config(one: &Status, task: Option<&Task>) -> types::ContainerConfig {
     let spec = task.map(|task| task.spec.container.clone()).unwrap_or_default();
     let id: String = one.id.0.chars().take(HOSTNAME).collect();
-    wire::ContainerConfig {
+    types::ContainerConfig {
         hostname: if spec.hostname.is_empty() { id } else { spec.hostname },
         user: spec.user,
         exposed_ports: one.ports.iter().map(|port| (port.clone(), json!({}))).collect(),
@@ -101,15 +101,17 @@ fn config(one: &Status, task: Option<&Task>) -> wire::ContainerConfig {
         image: one.image.clone(),
         working_dir: spec.dir,
         labels: one.labels.clone(),
-        ..wire::ContainerConfig::default()
+        ..types::ContainerConfig::default()
     }
 }
 
-fn networks(api: &Shared, one: &Status, task: Option<&Task>) -> wire::DetailsNetworks {
+fn networks(api: &Shared, one: &Status, task: Option<&Task>) -> types::DetailsNetworks {
     let mut networks = Map::new();
     for attached in task.iter().flat_map(|task| &task.networks) {
-        let mut network =
-            wire::ContainerNetwork { network_id: attached.network_id.to_string(), ..wire::ContainerNetwork::default() };
+        let mut network = types::ContainerNetwork {
+            network_id: attached.network_id.to_string(),
+            ..types::ContainerNetwork::default()
+        };
         for cidr in &attached.addresses {
             match cidr.address {
                 IpAddr::V4(v4) => (network.ip_address, network.ip_prefix_len) = (v4.to_string(), cidr.prefix),
@@ -130,5 +132,5 @@ fn networks(api: &Shared, one: &Status, task: Option<&Task>) -> wire::DetailsNet
             none => *none = json!([binding]),
         }
     }
-    wire::DetailsNetworks { ports, networks, ..wire::DetailsNetworks::default() }
+    types::DetailsNetworks { ports, networks, ..types::DetailsNetworks::default() }
 }

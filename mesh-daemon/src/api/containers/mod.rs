@@ -3,15 +3,15 @@
 
 mod archive;
 mod attach;
-mod client;
 mod control;
-pub(super) mod describe;
 mod detach;
 mod exec;
+mod hijacked;
 mod inspect;
-mod output;
+mod logs;
 mod standalone;
 mod stats;
+pub(super) mod summary;
 mod top;
 
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use super::error::Error;
 use super::filters::Filters;
 use super::query::Params;
-use super::{Shared, refusal, wire};
+use super::{Shared, refusal, types};
 use crate::runtime::{ContainerId, State, Status};
 
 pub(super) use archive::{read as read_files, stat as stat_files, write as write_files};
@@ -35,7 +35,7 @@ pub(super) use exec::{
     Execs, create as create_exec, inspect as inspect_exec, resize as resize_exec, start as start_exec,
 };
 pub(super) use inspect::inspect;
-pub(super) use output::logs;
+pub(super) use logs::logs;
 pub(super) use standalone::{create, start};
 pub(super) use stats::stats;
 pub(super) use top::top;
@@ -140,23 +140,23 @@ async fn find_running(api: &Shared, name: &str) -> Result<Status, Error> {
 }
 
 /// All of them, the newest first.
-pub(super) async fn all(api: &Shared) -> Result<Vec<wire::ContainerSummary>, Error> {
+pub(super) async fn all(api: &Shared) -> Result<Vec<types::ContainerSummary>, Error> {
     let mut found = api.runtime().list().await.map_err(|error| refusal(&error))?;
     found.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
     Ok(summaries(api, &found))
 }
 
-fn summaries(api: &Shared, all: &[Status]) -> Vec<wire::ContainerSummary> {
+fn summaries(api: &Shared, all: &[Status]) -> Vec<types::ContainerSummary> {
     let now = api.cluster.now();
     let summary = |one: &Status| {
         let runs = matches!(one.state, State::Running { .. });
         let task = one.task.filter(|_| runs).and_then(|task| api.cluster.own_task(task));
-        describe::summary(one, task.as_ref().map_or(&[], |task| &task.status.ports), now)
+        summary::summary(one, task.as_ref().map_or(&[], |task| &task.status.ports), now)
     };
     all.iter().map(summary).collect()
 }
 
-pub(super) async fn list(AxumState(api): Api, params: Params) -> Result<Json<Vec<wire::ContainerSummary>>, Error> {
+pub(super) async fn list(AxumState(api): Api, params: Params) -> Result<Json<Vec<types::ContainerSummary>>, Error> {
     let known = ["ancestor", "exited", "health", "id", "is-task", "label", "name", "status"];
     let filters = params.filters(&known)?;
     let is_task = filters.truth("is-task")?;
@@ -178,9 +178,9 @@ pub(super) async fn list(AxumState(api): Api, params: Params) -> Result<Json<Vec
 fn fits(one: &Status, filters: &Filters) -> bool {
     let exited = |wanted: &str| matches!(&one.state, State::Exited(exit) if exit.code.to_string() == wanted);
     filters.prefix("id", &one.id.0)
-        && filters.any("name", |wanted| describe::is_named(&one.name, wanted))
-        && filters.any("status", |wanted| wanted == describe::state(&one.state))
-        && filters.any("health", |wanted| wanted == describe::health(&one.health))
+        && filters.any("name", |wanted| summary::is_named(&one.name, wanted))
+        && filters.any("status", |wanted| wanted == summary::state(&one.state))
+        && filters.any("health", |wanted| wanted == summary::health(&one.health))
         && filters.any("ancestor", |wanted| {
             one.image == wanted || one.image.split(':').next() == Some(wanted) || one.image_id == wanted
         })

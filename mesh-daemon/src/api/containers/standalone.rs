@@ -10,7 +10,7 @@ use super::control::removed;
 use super::{Api, find, is_service, unserved};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::{Shared, Standing, body, convert, images, refusal, services, wire};
+use crate::api::{Shared, Standing, body, convert, images, refusal, services, types};
 use crate::model::id::TaskId;
 use crate::model::standalone::Wish;
 use crate::model::state::TaskState;
@@ -22,8 +22,8 @@ pub(in crate::api) async fn create(
     AxumState(api): Api,
     params: Params,
     request: Body,
-) -> Result<(StatusCode, Json<wire::ContainerCreated>), Error> {
-    let mut request: wire::ContainerCreateRequest = body::parse(&body::read(request).await?)?;
+) -> Result<(StatusCode, Json<types::ContainerCreated>), Error> {
+    let mut request: types::ContainerCreateRequest = body::parse(&body::read(request).await?)?;
     // Where this node takes no part as a manager, others may do it.
     if !matches!(api.cluster.local().standing, Standing::Worker | Standing::Manager | Standing::Error) {
         return Err(Error::unavailable(
@@ -43,7 +43,7 @@ pub(in crate::api) async fn create(
     match until(&api, id, TaskState::Ready).await {
         Ok(status) if status.state == TaskState::Ready => {
             let id = status.container.map(|container| container.container_id).unwrap_or_default();
-            Ok((StatusCode::CREATED, Json(wire::ContainerCreated { id, ..wire::ContainerCreated::default() })))
+            Ok((StatusCode::CREATED, Json(types::ContainerCreated { id, ..types::ContainerCreated::default() })))
         }
         other => {
             let _gone = api.cluster.standalone(Wish::Remove(id)).await;
@@ -55,7 +55,7 @@ pub(in crate::api) async fn create(
 /// The name that the client gives, or one of our own.
 async fn name(api: &Shared, params: &Params) -> Result<String, Error> {
     let Some(name) = params.get("name").filter(|name| !name.is_empty()) else {
-        return Ok(services::names::from(api.cluster.random()));
+        return Ok(services::name_generator::from(api.cluster.random()));
     };
     let name = name.strip_prefix('/').unwrap_or(name);
     let mut bytes = name.bytes();

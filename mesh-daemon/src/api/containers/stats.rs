@@ -15,7 +15,7 @@ use futures_util::{StreamExt as _, stream};
 use super::{Api, find_running};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::{Shared, convert, refusal, wire};
+use crate::api::{Shared, convert, refusal, types};
 use crate::runtime::{Stats, Status};
 
 /// Between two samples, as Docker has it.
@@ -49,14 +49,14 @@ pub(in crate::api) async fn stats(
     Ok((json, Body::from_stream(samples.map(Ok::<_, std::convert::Infallible>))).into_response())
 }
 
-fn text(answer: &wire::StatsAnswer) -> String {
+fn text(answer: &types::StatsAnswer) -> String {
     serde_json::to_string(answer).unwrap_or_default() + "\n"
 }
 
-async fn sample(api: &Shared, one: &Status, before: Option<wire::StatsAnswer>) -> Result<wire::StatsAnswer, Error> {
+async fn sample(api: &Shared, one: &Status, before: Option<types::StatsAnswer>) -> Result<types::StatsAnswer, Error> {
     let stats = api.runtime().stats(&one.id).await.map_err(|error| refusal(&error))?;
     let before = before.unwrap_or_default();
-    Ok(wire::StatsAnswer {
+    Ok(types::StatsAnswer {
         read: convert::time(api.cluster.now()),
         preread: if before.read.is_empty() { super::inspect::NEVER.to_owned() } else { before.read },
         name: format!("/{}", one.name),
@@ -89,30 +89,30 @@ impl Machine {
     }
 }
 
-fn answer(stats: &Stats, machine: &Machine) -> wire::StatsAnswer {
-    let disk = |op: &str, value| wire::DiskBytes { op: op.to_owned(), value, ..wire::DiskBytes::default() };
+fn answer(stats: &Stats, machine: &Machine) -> types::StatsAnswer {
+    let disk = |op: &str, value| types::DiskBytes { op: op.to_owned(), value, ..types::DiskBytes::default() };
     let (rx_bytes, tx_bytes) = stats.network_bytes;
     // Counted for all links at once.
-    let links = wire::LinkStats { rx_bytes, tx_bytes, ..wire::LinkStats::default() };
-    wire::StatsAnswer {
-        pids_stats: wire::PidsStats { current: stats.pids, ..wire::PidsStats::default() },
-        cpu_stats: wire::CpuStats {
-            cpu_usage: wire::CpuUsage { total_usage: stats.cpu_ns, ..wire::CpuUsage::default() },
+    let links = types::LinkStats { rx_bytes, tx_bytes, ..types::LinkStats::default() };
+    types::StatsAnswer {
+        pids_stats: types::PidsStats { current: stats.pids, ..types::PidsStats::default() },
+        cpu_stats: types::CpuStats {
+            cpu_usage: types::CpuUsage { total_usage: stats.cpu_ns, ..types::CpuUsage::default() },
             system_cpu_usage: machine.cpu_ns,
             online_cpus: machine.cpus,
-            ..wire::CpuStats::default()
+            ..types::CpuStats::default()
         },
-        memory_stats: wire::MemoryStats {
+        memory_stats: types::MemoryStats {
             usage: stats.memory_bytes,
             limit: stats.memory_limit.unwrap_or(machine.memory_bytes).min(machine.memory_bytes),
-            ..wire::MemoryStats::default()
+            ..types::MemoryStats::default()
         },
-        blkio_stats: wire::DiskStats {
+        blkio_stats: types::DiskStats {
             io_service_bytes_recursive: vec![disk("read", stats.disk_bytes.0), disk("write", stats.disk_bytes.1)],
-            ..wire::DiskStats::default()
+            ..types::DiskStats::default()
         },
         networks: BTreeMap::from([("all".to_owned(), links)]),
-        ..wire::StatsAnswer::default()
+        ..types::StatsAnswer::default()
     }
 }
 

@@ -9,7 +9,7 @@ use nix::unistd::{Uid, User};
 
 use super::{Api, find_running};
 use crate::api::error::Error;
-use crate::api::wire::TopAnswer;
+use crate::api::types::TopAnswer;
 use crate::runtime::State;
 
 /// More processes are not listed: a container may have many thousands.

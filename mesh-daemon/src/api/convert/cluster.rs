@@ -4,7 +4,7 @@ use x509_parser::pem::parse_x509_pem;
 
 use super::{duration, nanos, recall, remember, time, version};
 use crate::api::error::Error;
-use crate::api::wire;
+use crate::api::types;
 use crate::model::cluster::{
     CaSpec, Cluster, ClusterSpec, DispatcherSpec, EncryptionSpec, ExternalCa, OrchestrationSpec, RaftSpec, RootCa,
     TaskDefaults,
@@ -17,7 +17,7 @@ use crate::model::task::LogDriver;
 const MIN_CERT_EXPIRY_S: u64 = 3600;
 
 /// Reads the settings of a swarm; what is left zero gets the default.
-pub(in crate::api) fn cluster_spec(spec: &wire::SwarmSpec) -> Result<ClusterSpec, Error> {
+pub(in crate::api) fn cluster_spec(spec: &types::SwarmSpec) -> Result<ClusterSpec, Error> {
     crate::model::cluster::PublishedAt::of(&spec.labels).map_err(Error::invalid)?;
     let defaults = ClusterSpec::default();
     let or = |number: u64, default: u64| if number == 0 { default } else { number };
@@ -65,14 +65,14 @@ pub(in crate::api) fn cluster_spec(spec: &wire::SwarmSpec) -> Result<ClusterSpec
 }
 
 /// A given root is taken by the model, which keeps its key secret; it is not remembered as words.
-fn without_root(spec: &wire::SwarmSpec) -> wire::SwarmSpec {
+fn without_root(spec: &types::SwarmSpec) -> types::SwarmSpec {
     let mut spec = spec.clone();
     spec.ca_config.signing_ca_cert.clear();
     spec.ca_config.signing_ca_key.clear();
     spec
 }
 
-fn ca_spec(spec: &wire::CaConfig, defaults: &CaSpec) -> Result<CaSpec, Error> {
+fn ca_spec(spec: &types::CaConfig, defaults: &CaSpec) -> Result<CaSpec, Error> {
     let node_cert_expiry = match spec.node_cert_expiry {
         0 => defaults.node_cert_expiry,
         nanos => duration("certificate expiry", nanos)?,
@@ -106,16 +106,16 @@ fn ca_spec(spec: &wire::CaConfig, defaults: &CaSpec) -> Result<CaSpec, Error> {
 }
 
 /// The settings of a swarm.
-fn swarm_spec(spec: &ClusterSpec) -> wire::SwarmSpec {
-    let sent: wire::SwarmSpec = recall(spec.docker.as_ref()).unwrap_or_default();
-    wire::SwarmSpec {
+fn swarm_spec(spec: &ClusterSpec) -> types::SwarmSpec {
+    let sent: types::SwarmSpec = recall(spec.docker.as_ref()).unwrap_or_default();
+    types::SwarmSpec {
         name: spec.annotations.name.clone(),
         labels: spec.annotations.labels.clone(),
-        orchestration: wire::Orchestration {
+        orchestration: types::Orchestration {
             task_history_retention_limit: Some(spec.orchestration.task_history_retention_limit),
             rest: sent.orchestration.rest,
         },
-        raft: wire::Raft {
+        raft: types::Raft {
             snapshot_interval: spec.raft.snapshot_interval,
             keep_old_snapshots: Some(spec.raft.keep_old_snapshots),
             log_entries_for_slow_followers: spec.raft.log_entries_for_slow_followers,
@@ -123,11 +123,11 @@ fn swarm_spec(spec: &ClusterSpec) -> wire::SwarmSpec {
             heartbeat_tick: spec.raft.heartbeat_tick.into(),
             rest: sent.raft.rest,
         },
-        dispatcher: wire::Dispatcher {
+        dispatcher: types::Dispatcher {
             heartbeat_period: nanos(spec.dispatcher.heartbeat_period),
             rest: sent.dispatcher.rest,
         },
-        ca_config: wire::CaConfig {
+        ca_config: types::CaConfig {
             node_cert_expiry: nanos(spec.ca.node_cert_expiry),
             external_cas: sent.ca_config.external_cas,
             // Swarm's way too: who reads the settings and writes them back would ask for a root without its key.
@@ -137,7 +137,7 @@ fn swarm_spec(spec: &ClusterSpec) -> wire::SwarmSpec {
             rest: sent.ca_config.rest,
         },
         task_defaults: sent.task_defaults,
-        encryption_config: wire::EncryptionConfig {
+        encryption_config: types::EncryptionConfig {
             auto_lock_managers: spec.encryption.auto_lock_managers,
             rest: sent.encryption_config.rest,
         },
@@ -146,10 +146,10 @@ fn swarm_spec(spec: &ClusterSpec) -> wire::SwarmSpec {
 }
 
 /// The swarm; with what lets machines join only if asked for.
-pub(in crate::api) fn cluster(cluster: &Cluster, tokens: Tokens) -> wire::Swarm {
+pub(in crate::api) fn cluster(cluster: &Cluster, tokens: Tokens) -> types::Swarm {
     let root = &cluster.root_ca;
     let pools: Vec<_> = cluster.default_address_pools.iter().map(ToString::to_string).collect();
-    wire::Swarm {
+    types::Swarm {
         id: cluster.id.to_string(),
         version: version(cluster.meta.version),
         created_at: time(cluster.meta.created_at),
@@ -162,13 +162,13 @@ pub(in crate::api) fn cluster(cluster: &Cluster, tokens: Tokens) -> wire::Swarm 
         data_path_port: cluster.data_path_port.into(),
         join_tokens: match tokens {
             Tokens::Hidden => None,
-            Tokens::Shown => Some(wire::JoinTokens {
+            Tokens::Shown => Some(types::JoinTokens {
                 worker: root.join_tokens.worker.clone(),
                 manager: root.join_tokens.manager.clone(),
-                ..wire::JoinTokens::default()
+                ..types::JoinTokens::default()
             }),
         },
-        ..wire::Swarm::default()
+        ..types::Swarm::default()
     }
 }
 
@@ -181,13 +181,13 @@ pub(in crate::api) enum Tokens {
 
 /// The root in force, and who should have issued the nodes' certificates: while the root is rotated, the one that
 /// takes its place. The CLI's progress is told by these.
-fn tls_info(root: &RootCa) -> wire::TlsInfo {
-    let mut info = wire::TlsInfo { trust_root: root.certificate.clone(), ..wire::TlsInfo::default() };
+fn tls_info(root: &RootCa) -> types::TlsInfo {
+    let mut info = types::TlsInfo { trust_root: root.certificate.clone(), ..types::TlsInfo::default() };
     let issuer = root.rotation.as_ref().map_or(&root.certificate, |rotation| &rotation.certificate);
     let Ok((_, pem)) = parse_x509_pem(issuer.as_bytes()) else { return info };
     if let Ok(parsed) = pem.parse_x509() {
-        info.cert_issuer_subject = wire::base64::encode(parsed.subject().as_raw());
-        info.cert_issuer_public_key = wire::base64::encode(parsed.public_key().raw);
+        info.cert_issuer_subject = types::base64::encode(parsed.subject().as_raw());
+        info.cert_issuer_public_key = types::base64::encode(parsed.public_key().raw);
     }
     info
 }

@@ -5,13 +5,13 @@ use serde_json::Value;
 
 use super::duration;
 use crate::api::error::Error;
-use crate::api::wire;
+use crate::api::types;
 use crate::model::container::{
     BindOptions, ConfigReference, ContainerSpec, DnsConfig, FileTarget, Healthcheck, Mount, MountKind, Privileges,
     Seccomp, SecretReference, SelinuxContext, TmpfsOptions, Ulimit, VolumeOptions,
 };
 
-pub(super) fn container_spec(spec: &wire::ContainerSpec) -> Result<ContainerSpec, Error> {
+pub(super) fn container_spec(spec: &types::ContainerSpec) -> Result<ContainerSpec, Error> {
     Ok(ContainerSpec {
         image: spec.image.clone(),
         command: spec.command.clone(),
@@ -48,15 +48,15 @@ pub(super) fn container_spec(spec: &wire::ContainerSpec) -> Result<ContainerSpec
     })
 }
 
-pub(super) fn ulimit(limit: &wire::Ulimit) -> Ulimit {
+pub(super) fn ulimit(limit: &types::Ulimit) -> Ulimit {
     Ulimit { name: limit.name.clone(), soft: limit.soft, hard: limit.hard }
 }
 
-fn dns(dns: &wire::DnsConfig) -> DnsConfig {
+fn dns(dns: &types::DnsConfig) -> DnsConfig {
     DnsConfig { nameservers: dns.nameservers.clone(), search: dns.search.clone(), options: dns.options.clone() }
 }
 
-pub(super) fn mount(mount: &wire::Mount) -> Result<Mount, Error> {
+pub(super) fn mount(mount: &types::Mount) -> Result<Mount, Error> {
     let kind = match mount.kind.as_str() {
         "volume" | "" => MountKind::Volume,
         "bind" => MountKind::Bind,
@@ -81,7 +81,7 @@ pub(super) fn mount(mount: &wire::Mount) -> Result<Mount, Error> {
     })
 }
 
-fn volume(volume: &wire::VolumeOptions) -> VolumeOptions {
+fn volume(volume: &types::VolumeOptions) -> VolumeOptions {
     let driver = volume.driver_config.clone().unwrap_or_default();
     VolumeOptions {
         no_copy: volume.no_copy,
@@ -92,7 +92,7 @@ fn volume(volume: &wire::VolumeOptions) -> VolumeOptions {
     }
 }
 
-fn tmpfs(tmpfs: &wire::TmpfsOptions) -> Result<TmpfsOptions, Error> {
+fn tmpfs(tmpfs: &types::TmpfsOptions) -> Result<TmpfsOptions, Error> {
     let size_bytes = u64::try_from(tmpfs.size_bytes)
         .map_err(|_| Error::invalid(format!("invalid tmpfs size {}: it cannot be negative", tmpfs.size_bytes)))?;
     let options = match tmpfs.rest.get("Options") {
@@ -102,11 +102,11 @@ fn tmpfs(tmpfs: &wire::TmpfsOptions) -> Result<TmpfsOptions, Error> {
     Ok(TmpfsOptions { size_bytes, mode: tmpfs.mode, options })
 }
 
-fn file(file: &wire::FileTarget) -> FileTarget {
+fn file(file: &types::FileTarget) -> FileTarget {
     FileTarget { name: file.name.clone(), uid: file.uid.clone(), gid: file.gid.clone(), mode: file.mode }
 }
 
-fn secret(reference: &wire::SecretReference) -> Result<SecretReference, Error> {
+fn secret(reference: &types::SecretReference) -> Result<SecretReference, Error> {
     let Some(target) = &reference.file else {
         return Err(Error::invalid("malformed secret reference, no target provided"));
     };
@@ -121,7 +121,7 @@ fn secret(reference: &wire::SecretReference) -> Result<SecretReference, Error> {
     })
 }
 
-fn config(reference: &wire::ConfigReference) -> Result<ConfigReference, Error> {
+fn config(reference: &types::ConfigReference) -> Result<ConfigReference, Error> {
     let malformed = || Error::invalid("malformed config reference");
     if reference.config_name.is_empty() {
         return Err(malformed());
@@ -136,7 +136,7 @@ fn config(reference: &wire::ConfigReference) -> Result<ConfigReference, Error> {
     })
 }
 
-pub(super) fn healthcheck(check: &wire::Healthcheck) -> Result<Healthcheck, Error> {
+pub(super) fn healthcheck(check: &types::Healthcheck) -> Result<Healthcheck, Error> {
     let part = |what: &str, nanos: i64| match nanos {
         0 => Ok(None),
         nanos => duration(&format!("ContainerSpec: {what} in HealthConfig"), nanos).map(Some),
@@ -153,7 +153,7 @@ pub(super) fn healthcheck(check: &wire::Healthcheck) -> Result<Healthcheck, Erro
     })
 }
 
-fn privileges(privileges: &wire::Privileges) -> Result<Privileges, Error> {
+fn privileges(privileges: &types::Privileges) -> Result<Privileges, Error> {
     let text = |value: &Value, name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
     if privileges.credential_spec.is_some() {
         return Err(Error::invalid("ContainerSpec: credential specs are for Windows, and no node of ours has it"));
@@ -183,7 +183,7 @@ fn seccomp(seccomp: &Value) -> Result<Seccomp, Error> {
         "" | "default" => Ok(Seccomp::Default),
         "unconfined" => Ok(Seccomp::Unconfined),
         "custom" => {
-            let profile = seccomp.get("Profile").and_then(Value::as_str).and_then(wire::base64::decode);
+            let profile = seccomp.get("Profile").and_then(Value::as_str).and_then(types::base64::decode);
             let profile = profile.and_then(|bytes| String::from_utf8(bytes).ok());
             profile.map(Seccomp::Custom).ok_or_else(|| Error::bad("the seccomp profile is not base64 of JSON"))
         }

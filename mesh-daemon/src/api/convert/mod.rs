@@ -31,7 +31,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::error::Error;
-use super::wire;
+use super::types;
 use crate::model::meta::Version;
 
 /// Nanoseconds of a request; `what` is named if there are less than none.
@@ -49,8 +49,8 @@ pub(super) fn time(at: Timestamp) -> String {
     at.to_string()
 }
 
-fn version(version: Version) -> wire::Version {
-    wire::Version { index: version.0, ..wire::Version::default() }
+fn version(version: Version) -> types::Version {
+    types::Version { index: version.0, ..types::Version::default() }
 }
 
 /// What a spec remembers of its client's words.

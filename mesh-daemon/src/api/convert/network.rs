@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use super::{recall, remember, time};
 use crate::api::error::Error;
-use crate::api::wire;
+use crate::api::types;
 use crate::model::cidr::Cidr;
 use crate::model::meta::Annotations;
 use crate::model::network::{IpamConfig, Network, NetworkSpec};
@@ -14,7 +14,7 @@ use crate::model::network::{IpamConfig, Network, NetworkSpec};
 const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
 /// Reads what a network is to be.
-pub(in crate::api) fn network_spec(request: &wire::NetworkCreateRequest) -> Result<NetworkSpec, Error> {
+pub(in crate::api) fn network_spec(request: &types::NetworkCreateRequest) -> Result<NetworkSpec, Error> {
     let ipam = request.ipam.clone().unwrap_or_default();
     Ok(NetworkSpec {
         annotations: Annotations { name: request.name.clone(), labels: request.labels.clone().unwrap_or_default() },
@@ -32,7 +32,7 @@ pub(in crate::api) fn network_spec(request: &wire::NetworkCreateRequest) -> Resu
     })
 }
 
-fn ipam_config(config: &wire::IpamConfig) -> Result<IpamConfig, Error> {
+fn ipam_config(config: &types::IpamConfig) -> Result<IpamConfig, Error> {
     let subnet = cidr("subnet", &config.subnet)?;
     if let Some(subnet) = subnet
         && subnet.network() != subnet
@@ -73,16 +73,16 @@ fn cidr(what: &str, text: &str) -> Result<Option<Cidr>, Error> {
 }
 
 /// A network, without what is in it.
-pub(in crate::api) fn network(network: &Network) -> wire::Network {
+pub(in crate::api) fn network(network: &Network) -> types::Network {
     let spec = &network.spec;
-    let sent: wire::NetworkCreateRequest = recall(spec.docker.as_ref()).unwrap_or_default();
+    let sent: types::NetworkCreateRequest = recall(spec.docker.as_ref()).unwrap_or_default();
     let mut options =
         if network.driver_options.is_empty() { spec.options.clone() } else { network.driver_options.clone() };
     if let Some(vni) = network.vni {
         options.insert(VNI_OPTION.to_owned(), vni.0.to_string());
     }
-    let some = |labels: &wire::Labels| (!labels.is_empty()).then(|| labels.clone());
-    wire::Network {
+    let some = |labels: &types::Labels| (!labels.is_empty()).then(|| labels.clone());
+    types::Network {
         name: spec.annotations.name.clone(),
         id: network.id.to_string(),
         created: time(network.meta.created_at),
@@ -90,11 +90,11 @@ pub(in crate::api) fn network(network: &Network) -> wire::Network {
         driver: spec.driver.clone(),
         enable_ipv4: spec.ipv4,
         enable_ipv6: spec.ipv6,
-        ipam: wire::Ipam {
+        ipam: types::Ipam {
             driver: if spec.ipam_driver.is_empty() { "default".to_owned() } else { spec.ipam_driver.clone() },
             options: some(&spec.ipam_options),
             config: Some(subnets(network)),
-            ..wire::Ipam::default()
+            ..types::Ipam::default()
         },
         internal: spec.internal,
         attachable: spec.attachable,
@@ -102,32 +102,32 @@ pub(in crate::api) fn network(network: &Network) -> wire::Network {
         options: some(&options),
         labels: some(&spec.annotations.labels),
         rest: sent.rest,
-        ..wire::Network::default()
+        ..types::Network::default()
     }
 }
 
 /// What was given; what was asked for, until something is.
-fn subnets(network: &Network) -> Vec<wire::IpamConfig> {
+fn subnets(network: &Network) -> Vec<types::IpamConfig> {
     let words = |addresses: &BTreeMap<String, IpAddr>| {
         addresses.iter().map(|(name, address)| (name.clone(), address.to_string())).collect()
     };
     let text = |cidr: Option<Cidr>| cidr.map(|cidr| cidr.to_string()).unwrap_or_default();
     if network.subnets.is_empty() {
-        let asked = network.spec.ipam.iter().map(|config| wire::IpamConfig {
+        let asked = network.spec.ipam.iter().map(|config| types::IpamConfig {
             subnet: text(config.subnet),
             ip_range: text(config.range),
             gateway: config.gateway.map(|address| address.to_string()).unwrap_or_default(),
             auxiliary_addresses: words(&config.reserved),
-            ..wire::IpamConfig::default()
+            ..types::IpamConfig::default()
         });
         return asked.collect();
     }
-    let given = network.subnets.iter().map(|subnet| wire::IpamConfig {
+    let given = network.subnets.iter().map(|subnet| types::IpamConfig {
         subnet: subnet.subnet.to_string(),
         ip_range: text(subnet.range),
         gateway: subnet.gateway.to_string(),
         auxiliary_addresses: words(&subnet.reserved),
-        ..wire::IpamConfig::default()
+        ..types::IpamConfig::default()
     });
     given.collect()
 }

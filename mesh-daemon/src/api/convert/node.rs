@@ -2,14 +2,14 @@
 
 use super::{recall, remember, time, version};
 use crate::api::error::Error;
-use crate::api::wire;
+use crate::api::types;
 use crate::model::meta::Annotations;
 use crate::model::node::{
     Availability, ManagerStatus, Node, NodeDescription, NodeSpec, NodeState, Reachability, Role, TlsDescription,
 };
 
 /// Reads a spec.
-pub(in crate::api) fn node_spec(spec: &wire::NodeSpec) -> Result<NodeSpec, Error> {
+pub(in crate::api) fn node_spec(spec: &types::NodeSpec) -> Result<NodeSpec, Error> {
     let role = match spec.role.as_str() {
         "worker" => Role::Worker,
         "manager" => Role::Manager,
@@ -44,22 +44,22 @@ pub(in crate::api) fn node_state(state: NodeState) -> &'static str {
 }
 
 /// A node.
-pub(in crate::api) fn node(node: &Node) -> wire::Node {
-    wire::Node {
+pub(in crate::api) fn node(node: &Node) -> types::Node {
+    types::Node {
         id: node.id.to_string(),
         version: version(node.meta.version),
         created_at: time(node.meta.created_at),
         updated_at: time(node.meta.updated_at),
         spec: spec(&node.spec),
         description: node.description.as_ref().map(description).unwrap_or_default(),
-        status: wire::NodeStatus {
+        status: types::NodeStatus {
             state: node_state(node.status.state).to_owned(),
             message: message(node),
             addr: node.status.addr.clone(),
-            ..wire::NodeStatus::default()
+            ..types::NodeStatus::default()
         },
         manager_status: node.manager.as_ref().map(manager_status),
-        ..wire::Node::default()
+        ..types::Node::default()
     }
 }
 
@@ -71,7 +71,7 @@ fn message(node: &Node) -> String {
 
 /// The spec of a node: unlike that of a service it is written by others too (a promotion, a label), so
 /// that of the client only what the model does not know is taken.
-fn spec(spec: &NodeSpec) -> wire::NodeSpec {
+fn spec(spec: &NodeSpec) -> types::NodeSpec {
     let role = match spec.role {
         Role::Worker => "worker",
         Role::Manager => "manager",
@@ -81,51 +81,51 @@ fn spec(spec: &NodeSpec) -> wire::NodeSpec {
         Availability::Pause => "pause",
         Availability::Drain => "drain",
     };
-    wire::NodeSpec {
+    types::NodeSpec {
         name: spec.annotations.name.clone(),
         labels: spec.annotations.labels.clone(),
         role: role.to_owned(),
         availability: availability.to_owned(),
-        rest: recall::<wire::NodeSpec>(spec.docker.as_ref()).unwrap_or_default().rest,
+        rest: recall::<types::NodeSpec>(spec.docker.as_ref()).unwrap_or_default().rest,
     }
 }
 
-fn description(description: &NodeDescription) -> wire::NodeDescription {
-    let plugin = |plugin: &crate::model::node::Plugin| wire::EnginePlugin {
+fn description(description: &NodeDescription) -> types::NodeDescription {
+    let plugin = |plugin: &crate::model::node::Plugin| types::EnginePlugin {
         kind: plugin.kind.clone(),
         name: plugin.name.clone(),
-        ..wire::EnginePlugin::default()
+        ..types::EnginePlugin::default()
     };
-    wire::NodeDescription {
+    types::NodeDescription {
         hostname: description.hostname.clone(),
-        platform: wire::Platform {
+        platform: types::Platform {
             architecture: description.platform.architecture.clone(),
             os: description.platform.os.clone(),
-            ..wire::Platform::default()
+            ..types::Platform::default()
         },
-        resources: wire::Resources {
+        resources: types::Resources {
             nano_cpus: description.resources.nano_cpus,
             memory_bytes: description.resources.memory_bytes,
             generic_resources: description.resources.generic.iter().map(super::task::generic).collect(),
-            ..wire::Resources::default()
+            ..types::Resources::default()
         },
-        engine: wire::EngineDescription {
+        engine: types::EngineDescription {
             engine_version: description.engine.version.clone(),
             labels: description.engine.labels.clone(),
             plugins: description.engine.plugins.iter().map(plugin).collect(),
-            ..wire::EngineDescription::default()
+            ..types::EngineDescription::default()
         },
         tls_info: tls_info(&description.tls),
-        ..wire::NodeDescription::default()
+        ..types::NodeDescription::default()
     }
 }
 
-pub(super) fn tls_info(tls: &TlsDescription) -> wire::TlsInfo {
-    wire::TlsInfo {
+pub(super) fn tls_info(tls: &TlsDescription) -> types::TlsInfo {
+    types::TlsInfo {
         trust_root: tls.trust_root.clone(),
         cert_issuer_subject: tls.cert_issuer_subject.clone(),
         cert_issuer_public_key: tls.cert_issuer_public_key.clone(),
-        ..wire::TlsInfo::default()
+        ..types::TlsInfo::default()
     }
 }
 
@@ -138,11 +138,11 @@ pub(in crate::api) fn reachability(reachability: Reachability) -> &'static str {
     }
 }
 
-fn manager_status(status: &ManagerStatus) -> wire::ManagerStatus {
-    wire::ManagerStatus {
+fn manager_status(status: &ManagerStatus) -> types::ManagerStatus {
+    types::ManagerStatus {
         leader: status.leader,
         reachability: reachability(status.reachability).to_owned(),
         addr: status.addr.to_string(),
-        ..wire::ManagerStatus::default()
+        ..types::ManagerStatus::default()
     }
 }

@@ -1,15 +1,15 @@
 //! Services, to the client.
 
 use super::{recall, time, version};
-use crate::api::wire;
+use crate::api::types;
 use crate::model::service::{
     Endpoint, EndpointMode, EndpointSpec, JobStatus, Port, PublishMode, Service, ServiceMode, ServiceSpec, UpdateState,
     UpdateStatus,
 };
 
 /// A service, without the count of its tasks.
-pub(in crate::api) fn service(service: &Service) -> wire::Service {
-    wire::Service {
+pub(in crate::api) fn service(service: &Service) -> types::Service {
+    types::Service {
         id: service.id.to_string(),
         version: version(service.meta.version),
         created_at: time(service.meta.created_at),
@@ -19,20 +19,20 @@ pub(in crate::api) fn service(service: &Service) -> wire::Service {
         endpoint: service.endpoint.as_ref().map(endpoint).unwrap_or_default(),
         update_status: service.update_status.as_ref().map(update_status),
         job_status: service.job_status.as_ref().map(|status| job_status(service, status)),
-        ..wire::Service::default()
+        ..types::Service::default()
     }
 }
 
 /// A spec as its client sent it. One that no client sent shows what says the most: name, image, mode,
 /// ports.
-pub(in crate::api) fn service_spec(spec: &ServiceSpec) -> wire::ServiceSpec {
-    let sent: Option<wire::ServiceSpec> = recall(spec.docker.as_ref());
-    let mut shown = sent.unwrap_or_else(|| wire::ServiceSpec {
+pub(in crate::api) fn service_spec(spec: &ServiceSpec) -> types::ServiceSpec {
+    let sent: Option<types::ServiceSpec> = recall(spec.docker.as_ref());
+    let mut shown = sent.unwrap_or_else(|| types::ServiceSpec {
         name: spec.annotations.name.clone(),
         labels: spec.annotations.labels.clone(),
         mode: mode(spec.mode),
         endpoint_spec: Some(endpoint_spec(&spec.endpoint)),
-        ..wire::ServiceSpec::default()
+        ..types::ServiceSpec::default()
     });
     // A long list is not remembered with the rest.
     if let Some(endpoint) = shown.endpoint_spec.as_mut().filter(|endpoint| endpoint.ports.is_empty()) {
@@ -46,72 +46,72 @@ pub(in crate::api) fn service_spec(spec: &ServiceSpec) -> wire::ServiceSpec {
     shown
 }
 
-fn mode(mode: ServiceMode) -> wire::ServiceMode {
-    let global = || Some(wire::GlobalMode::default());
+fn mode(mode: ServiceMode) -> types::ServiceMode {
+    let global = || Some(types::GlobalMode::default());
     match mode {
-        ServiceMode::Replicated { replicas } => wire::ServiceMode {
-            replicated: Some(wire::Replicated { replicas: Some(replicas), ..wire::Replicated::default() }),
-            ..wire::ServiceMode::default()
+        ServiceMode::Replicated { replicas } => types::ServiceMode {
+            replicated: Some(types::Replicated { replicas: Some(replicas), ..types::Replicated::default() }),
+            ..types::ServiceMode::default()
         },
-        ServiceMode::Global => wire::ServiceMode { global: global(), ..wire::ServiceMode::default() },
-        ServiceMode::ReplicatedJob { max_concurrent, total_completions } => wire::ServiceMode {
-            replicated_job: Some(wire::ReplicatedJob {
+        ServiceMode::Global => types::ServiceMode { global: global(), ..types::ServiceMode::default() },
+        ServiceMode::ReplicatedJob { max_concurrent, total_completions } => types::ServiceMode {
+            replicated_job: Some(types::ReplicatedJob {
                 max_concurrent: Some(max_concurrent),
                 total_completions: Some(total_completions),
-                ..wire::ReplicatedJob::default()
+                ..types::ReplicatedJob::default()
             }),
-            ..wire::ServiceMode::default()
+            ..types::ServiceMode::default()
         },
-        ServiceMode::GlobalJob => wire::ServiceMode { global_job: global(), ..wire::ServiceMode::default() },
+        ServiceMode::GlobalJob => types::ServiceMode { global_job: global(), ..types::ServiceMode::default() },
     }
 }
 
-fn endpoint(endpoint: &Endpoint) -> wire::Endpoint {
+fn endpoint(endpoint: &Endpoint) -> types::Endpoint {
     let empty = endpoint.ports.is_empty() && endpoint.vips.is_empty();
-    wire::Endpoint {
-        spec: if empty { wire::EndpointSpec::default() } else { endpoint_spec(&endpoint.spec) },
+    types::Endpoint {
+        spec: if empty { types::EndpointSpec::default() } else { endpoint_spec(&endpoint.spec) },
         ports: ports(&endpoint.ports),
         virtual_ips: endpoint
             .vips
             .iter()
-            .map(|vip| wire::VirtualIp {
+            .map(|vip| types::VirtualIp {
                 network_id: vip.network_id.to_string(),
                 addr: vip.address.to_string(),
-                ..wire::VirtualIp::default()
+                ..types::VirtualIp::default()
             })
             .collect(),
-        ..wire::Endpoint::default()
+        ..types::Endpoint::default()
     }
 }
 
-fn endpoint_spec(spec: &EndpointSpec) -> wire::EndpointSpec {
+fn endpoint_spec(spec: &EndpointSpec) -> types::EndpointSpec {
     let mode = match spec.mode {
         EndpointMode::Vip => "vip",
         EndpointMode::Dnsrr => "dnsrr",
     };
-    wire::EndpointSpec { mode: mode.to_owned(), ports: ports(&spec.ports), ..wire::EndpointSpec::default() }
+    types::EndpointSpec { mode: mode.to_owned(), ports: ports(&spec.ports), ..types::EndpointSpec::default() }
 }
 
 /// Ports, of a spec or as they were given.
-pub(in crate::api) fn ports(ports: &[Port]) -> Vec<wire::PortConfig> {
+pub(in crate::api) fn ports(ports: &[Port]) -> Vec<types::PortConfig> {
     let port = |port: &Port| {
         let publish_mode = match port.publish_mode {
             PublishMode::Ingress => "ingress",
             PublishMode::Host => "host",
         };
-        wire::PortConfig {
+        types::PortConfig {
             name: port.name.clone(),
             protocol: port.protocol.as_str().to_owned(),
             target_port: port.target_port.into(),
             published_port: port.published_port.into(),
             publish_mode: publish_mode.to_owned(),
-            ..wire::PortConfig::default()
+            ..types::PortConfig::default()
         }
     };
     ports.iter().map(port).collect()
 }
 
-fn update_status(status: &UpdateStatus) -> wire::UpdateStatus {
+fn update_status(status: &UpdateStatus) -> types::UpdateStatus {
     let state = match status.state {
         UpdateState::Updating => "updating",
         UpdateState::Paused => "paused",
@@ -120,21 +120,21 @@ fn update_status(status: &UpdateStatus) -> wire::UpdateStatus {
         UpdateState::RollbackPaused => "rollback_paused",
         UpdateState::RollbackCompleted => "rollback_completed",
     };
-    wire::UpdateStatus {
+    types::UpdateStatus {
         state: state.to_owned(),
         started_at: status.started_at.map(time),
         completed_at: status.completed_at.map(time),
         message: status.message.clone(),
-        ..wire::UpdateStatus::default()
+        ..types::UpdateStatus::default()
     }
 }
 
 /// The docker command notes the execution when it has made the service: that is named by the version of the spec before the leader has
 /// begun it.
-fn job_status(service: &Service, status: &JobStatus) -> wire::JobStatus {
-    wire::JobStatus {
-        job_iteration: wire::JobIteration { index: service.spec_version.0, ..wire::JobIteration::default() },
+fn job_status(service: &Service, status: &JobStatus) -> types::JobStatus {
+    types::JobStatus {
+        job_iteration: types::JobIteration { index: service.spec_version.0, ..types::JobIteration::default() },
         last_execution: status.last_execution.map(time),
-        ..wire::JobStatus::default()
+        ..types::JobStatus::default()
     }
 }

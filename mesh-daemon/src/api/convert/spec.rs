@@ -3,7 +3,7 @@
 use super::service::ports;
 use super::{container, duration, remember};
 use crate::api::error::{Code, Error};
-use crate::api::wire;
+use crate::api::types;
 use crate::model::meta::Annotations;
 use crate::model::ports::are_many;
 use crate::model::resources::{
@@ -16,10 +16,10 @@ use crate::model::service::{
 use crate::model::task::{LogDriver, NetworkAttachmentSpec, RestartCondition, RestartPolicy, TaskSpec};
 
 /// Reads a spec whose networks are named by id already.
-pub(in crate::api) fn service_spec(spec: &wire::ServiceSpec) -> Result<ServiceSpec, Error> {
+pub(in crate::api) fn service_spec(spec: &types::ServiceSpec) -> Result<ServiceSpec, Error> {
     // The template is kept with the task's spec, from where tasks get it; once is enough.
     let mut outside = spec.clone();
-    outside.task_template = wire::TaskSpec::default();
+    outside.task_template = types::TaskSpec::default();
     // The docker command sends a range in another order each time. Only ports in a row take little room.
     if let Some(sent) = outside.endpoint_spec.as_mut().filter(|sent| are_many(&sent.ports)) {
         sent.ports.sort_by_cached_key(|port| {
@@ -47,7 +47,7 @@ pub(in crate::api) fn service_spec(spec: &wire::ServiceSpec) -> Result<ServiceSp
     })
 }
 
-fn task_spec(spec: &wire::TaskSpec) -> Result<TaskSpec, Error> {
+fn task_spec(spec: &types::TaskSpec) -> Result<TaskSpec, Error> {
     let Some(container) = &spec.container_spec else {
         return Err(Error::Rpc {
             code: Code::Unimplemented,
@@ -71,7 +71,7 @@ fn task_spec(spec: &wire::TaskSpec) -> Result<TaskSpec, Error> {
     })
 }
 
-fn mode(mode: &wire::ServiceMode) -> Result<ServiceMode, Error> {
+fn mode(mode: &types::ServiceMode) -> Result<ServiceMode, Error> {
     match (&mode.replicated, &mode.global, &mode.replicated_job, &mode.global_job) {
         (None, None, None, None) => Ok(ServiceMode::default()),
         (Some(replicated), None, None, None) => {
@@ -88,7 +88,7 @@ fn mode(mode: &wire::ServiceMode) -> Result<ServiceMode, Error> {
     }
 }
 
-fn update_config(what: &str, update: &wire::UpdateConfig) -> Result<UpdateConfig, Error> {
+fn update_config(what: &str, update: &types::UpdateConfig) -> Result<UpdateConfig, Error> {
     let defaults = UpdateConfig::default();
     let failure_action = match update.failure_action.as_str() {
         "" | "pause" => FailureAction::Pause,
@@ -118,8 +118,8 @@ fn update_config(what: &str, update: &wire::UpdateConfig) -> Result<UpdateConfig
     })
 }
 
-fn networks(networks: &[wire::NetworkAttachmentConfig]) -> Result<Vec<NetworkAttachmentSpec>, Error> {
-    let attachment = |network: &wire::NetworkAttachmentConfig| {
+fn networks(networks: &[types::NetworkAttachmentConfig]) -> Result<Vec<NetworkAttachmentSpec>, Error> {
+    let attachment = |network: &types::NetworkAttachmentConfig| {
         Ok(NetworkAttachmentSpec {
             network_id: network.target.parse().map_err(|_| Error::not_found("network", &network.target))?,
             aliases: network.aliases.clone(),
@@ -130,7 +130,7 @@ fn networks(networks: &[wire::NetworkAttachmentConfig]) -> Result<Vec<NetworkAtt
     networks.iter().map(attachment).collect()
 }
 
-fn endpoint(endpoint: &wire::EndpointSpec) -> Result<EndpointSpec, Error> {
+fn endpoint(endpoint: &types::EndpointSpec) -> Result<EndpointSpec, Error> {
     let mode = match endpoint.mode.as_str() {
         "" | "vip" => EndpointMode::Vip,
         "dnsrr" => EndpointMode::Dnsrr,
@@ -139,7 +139,7 @@ fn endpoint(endpoint: &wire::EndpointSpec) -> Result<EndpointSpec, Error> {
     Ok(EndpointSpec { mode, ports: endpoint.ports.iter().map(port).collect::<Result<_, _>>()? })
 }
 
-fn port(port: &wire::PortConfig) -> Result<Port, Error> {
+fn port(port: &types::PortConfig) -> Result<Port, Error> {
     let number = |what: &str, number: u32| {
         u16::try_from(number).map_err(|_| Error::invalid(format!("EndpointSpec: {what} {number} is no port")))
     };
@@ -163,7 +163,7 @@ fn port(port: &wire::PortConfig) -> Result<Port, Error> {
     })
 }
 
-fn resources(resources: &wire::ResourceRequirements) -> Result<ResourceRequirements, Error> {
+fn resources(resources: &types::ResourceRequirements) -> Result<ResourceRequirements, Error> {
     let limits = resources.limits.clone().unwrap_or_default();
     let reservations = resources.reservations.clone().unwrap_or_default();
     let number = |name: &str| resources.rest.get(name).and_then(serde_json::Value::as_i64);
@@ -179,7 +179,7 @@ fn resources(resources: &wire::ResourceRequirements) -> Result<ResourceRequireme
     })
 }
 
-fn generic(resource: &wire::GenericResource) -> Result<GenericResource, Error> {
+fn generic(resource: &types::GenericResource) -> Result<GenericResource, Error> {
     match (&resource.discrete, &resource.named) {
         (Some(discrete), None) => Ok(GenericResource::Discrete { kind: discrete.kind.clone(), value: discrete.value }),
         (None, Some(named)) => Ok(GenericResource::Named { kind: named.kind.clone(), value: named.value.clone() }),
@@ -189,7 +189,7 @@ fn generic(resource: &wire::GenericResource) -> Result<GenericResource, Error> {
     }
 }
 
-fn restart(policy: &wire::RestartPolicy) -> Result<RestartPolicy, Error> {
+fn restart(policy: &types::RestartPolicy) -> Result<RestartPolicy, Error> {
     let condition = match policy.condition.as_str() {
         "" | "any" => RestartCondition::Any,
         "none" => RestartCondition::None,
@@ -206,12 +206,12 @@ fn restart(policy: &wire::RestartPolicy) -> Result<RestartPolicy, Error> {
     })
 }
 
-fn placement(placement: &wire::Placement) -> Placement {
-    let spread = |preference: &wire::PlacementPreference| {
+fn placement(placement: &types::Placement) -> Placement {
+    let spread = |preference: &types::PlacementPreference| {
         preference.spread.as_ref().map(|spread| Preference::Spread(spread.descriptor.clone()))
     };
     let platform =
-        |platform: &wire::Platform| Platform { architecture: platform.architecture.clone(), os: platform.os.clone() };
+        |platform: &types::Platform| Platform { architecture: platform.architecture.clone(), os: platform.os.clone() };
     Placement {
         constraints: placement.constraints.clone(),
         preferences: placement.preferences.iter().filter_map(spread).collect(),
@@ -228,16 +228,18 @@ mod tests {
 
     #[test]
     fn thousands_of_ports_in_any_order_take_little_room_and_are_all_shown() {
-        let port = |number: u32| wire::PortConfig {
+        let port = |number: u32| types::PortConfig {
             protocol: "udp".to_owned(),
             target_port: number,
             published_port: number,
-            ..wire::PortConfig::default()
+            ..types::PortConfig::default()
         };
-        let mut sent = wire::ServiceSpec::default();
-        sent.task_template.container_spec = Some(wire::ContainerSpec::default());
-        sent.endpoint_spec =
-            Some(wire::EndpointSpec { ports: (10_000..=20_000).map(port).collect(), ..wire::EndpointSpec::default() });
+        let mut sent = types::ServiceSpec::default();
+        sent.task_template.container_spec = Some(types::ContainerSpec::default());
+        sent.endpoint_spec = Some(types::EndpointSpec {
+            ports: (10_000..=20_000).map(port).collect(),
+            ..types::EndpointSpec::default()
+        });
         let sent = sent.into_kept();
         let mut shuffled = sent.clone();
         let ports = &mut shuffled.endpoint_spec.as_mut().unwrap().ports;

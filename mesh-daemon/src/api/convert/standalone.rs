@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::container::{healthcheck, mount, ulimit};
 use crate::api::error::Error;
-use crate::api::wire;
+use crate::api::types;
 use crate::model::container::{
     BindOptions, ContainerSpec, DnsConfig, Mount, MountKind, Privileges, Seccomp, SelinuxContext, TmpfsOptions,
     VolumeOptions,
@@ -37,7 +37,7 @@ const OWN: &[&str] = &["", "bridge", "default"];
 pub(in crate::api) fn standalone(
     id: TaskId,
     name: String,
-    request: wire::ContainerCreateRequest,
+    request: types::ContainerCreateRequest,
 ) -> Result<Standalone, Error> {
     let host = request.host_config;
     let mut unserved = set(&request.rest);
@@ -117,7 +117,7 @@ fn swap(memory: i64, both: i64) -> Result<Option<i64>, Error> {
 }
 
 /// Members without a field of their own that a client has set.
-fn set(rest: &wire::Rest) -> Vec<&str> {
+fn set(rest: &types::Rest) -> Vec<&str> {
     let is_set = |(name, value): &(&String, &Value)| !IDLE.contains(&name.as_str()) && !is_zero(value);
     rest.iter().filter(is_set).map(|(name, _)| name.as_str()).collect()
 }
@@ -135,7 +135,7 @@ fn is_zero(value: &Value) -> bool {
 
 /// All that is mounted. Clients name the places of binds among the nameless volumes too (docker-py, Compose 1): a volume
 /// there would hide what the user mounts.
-fn mounts<'a>(host: &wire::HostConfig, volumes: impl Iterator<Item = &'a String>) -> Result<Vec<Mount>, Error> {
+fn mounts<'a>(host: &types::HostConfig, volumes: impl Iterator<Item = &'a String>) -> Result<Vec<Mount>, Error> {
     let given = host.mounts.iter().map(mount).chain(host.binds.iter().map(|text| bind(text)));
     let given = given.chain(host.tmpfs.iter().map(|(target, options)| Ok(tmpfs(target, options))));
     let mut mounts: Vec<Mount> = Vec::new();
@@ -228,7 +228,7 @@ fn privileges(options: &[String]) -> Result<Privileges, Error> {
 }
 
 /// `80/tcp`, and where the node has it.
-fn port(target: &str, binding: &wire::PortBinding) -> Result<Port, Error> {
+fn port(target: &str, binding: &types::PortBinding) -> Result<Port, Error> {
     let wrong = || Error::bad(format!("invalid port \"{}:{target}\"", binding.host_port));
     let (number, protocol) = target.split_once('/').unwrap_or((target, "tcp"));
     let protocol = match protocol {
@@ -253,7 +253,7 @@ fn port(target: &str, binding: &wire::PortBinding) -> Result<Port, Error> {
 }
 
 /// The cluster's networks that are asked for: one by the mode, more by the list, which has their details.
-fn networks(mode: &str, config: &wire::NetworkingConfig) -> Result<Vec<Attachment>, Error> {
+fn networks(mode: &str, config: &types::NetworkingConfig) -> Result<Vec<Attachment>, Error> {
     if mode == "none" || mode.starts_with("container:") {
         return Err(Error::bad(format!("the network mode \"{mode}\" is not served for standalone containers")));
     }

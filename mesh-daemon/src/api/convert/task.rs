@@ -1,23 +1,23 @@
 //! Tasks, to the client.
 
 use super::{recall, service::ports, time, version};
-use crate::api::wire;
+use crate::api::types;
 use crate::model::resources::GenericResource;
 use crate::model::task::{Task, TaskSpec, TaskStatus};
 
 /// A task; `network` shows one of its networks, if that is still there.
 pub(in crate::api) fn task(
     task: &Task,
-    network: impl Fn(crate::model::id::NetworkId) -> Option<wire::Network>,
-) -> wire::Task {
+    network: impl Fn(crate::model::id::NetworkId) -> Option<types::Network>,
+) -> types::Task {
     let attachment = |attachment: &crate::model::task::NetworkAttachment| {
-        Some(wire::NetworkAttachment {
-            network: wire::AttachedNetwork::from(&network(attachment.network_id)?),
+        Some(types::NetworkAttachment {
+            network: types::AttachedNetwork::from(&network(attachment.network_id)?),
             addresses: attachment.addresses.iter().map(ToString::to_string).collect(),
-            ..wire::NetworkAttachment::default()
+            ..types::NetworkAttachment::default()
         })
     };
-    wire::Task {
+    types::Task {
         id: task.id.to_string(),
         version: version(task.meta.version),
         created_at: time(task.meta.created_at),
@@ -35,59 +35,59 @@ pub(in crate::api) fn task(
         generic_resources: task.generic_resources.iter().map(generic).collect(),
         job_iteration: task
             .job_iteration
-            .map(|version| wire::JobIteration { index: version.0, ..wire::JobIteration::default() }),
-        ..wire::Task::default()
+            .map(|version| types::JobIteration { index: version.0, ..types::JobIteration::default() }),
+        ..types::Task::default()
     }
 }
 
 /// A template as its client sent it.
-pub(super) fn task_spec(spec: &TaskSpec) -> wire::TaskSpec {
-    recall(spec.docker.as_ref()).unwrap_or_else(|| wire::TaskSpec {
-        container_spec: Some(wire::ContainerSpec {
+pub(super) fn task_spec(spec: &TaskSpec) -> types::TaskSpec {
+    recall(spec.docker.as_ref()).unwrap_or_else(|| types::TaskSpec {
+        container_spec: Some(types::ContainerSpec {
             image: spec.container.image.clone(),
             args: spec.container.args.clone(),
             tty: spec.container.tty,
-            ..wire::ContainerSpec::default()
+            ..types::ContainerSpec::default()
         }),
         force_update: spec.force_update,
-        ..wire::TaskSpec::default()
+        ..types::TaskSpec::default()
     })
 }
 
-fn status(status: &TaskStatus) -> wire::TaskStatus {
-    wire::TaskStatus {
+fn status(status: &TaskStatus) -> types::TaskStatus {
+    types::TaskStatus {
         timestamp: time(status.timestamp),
         state: status.state.to_string(),
         message: status.message.clone(),
         err: status.err.clone(),
-        container_status: status.container.as_ref().map(|container| wire::ContainerStatus {
+        container_status: status.container.as_ref().map(|container| types::ContainerStatus {
             container_id: container.container_id.clone(),
             pid: container.pid.into(),
             exit_code: container.exit_code.into(),
-            ..wire::ContainerStatus::default()
+            ..types::ContainerStatus::default()
         }),
-        port_status: wire::PortStatus { ports: ports(&status.ports), ..wire::PortStatus::default() },
-        ..wire::TaskStatus::default()
+        port_status: types::PortStatus { ports: ports(&status.ports), ..types::PortStatus::default() },
+        ..types::TaskStatus::default()
     }
 }
 
-pub(super) fn generic(resource: &GenericResource) -> wire::GenericResource {
+pub(super) fn generic(resource: &GenericResource) -> types::GenericResource {
     match resource {
-        GenericResource::Discrete { kind, value } => wire::GenericResource {
-            discrete: Some(wire::DiscreteResource {
+        GenericResource::Discrete { kind, value } => types::GenericResource {
+            discrete: Some(types::DiscreteResource {
                 kind: kind.clone(),
                 value: *value,
-                ..wire::DiscreteResource::default()
+                ..types::DiscreteResource::default()
             }),
-            ..wire::GenericResource::default()
+            ..types::GenericResource::default()
         },
-        GenericResource::Named { kind, value } => wire::GenericResource {
-            named: Some(wire::NamedResource {
+        GenericResource::Named { kind, value } => types::GenericResource {
+            named: Some(types::NamedResource {
                 kind: kind.clone(),
                 value: value.clone(),
-                ..wire::NamedResource::default()
+                ..types::NamedResource::default()
             }),
-            ..wire::GenericResource::default()
+            ..types::GenericResource::default()
         },
     }
 }

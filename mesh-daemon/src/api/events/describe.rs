@@ -3,14 +3,14 @@
 use jiff::Timestamp;
 
 use crate::api::images;
-use crate::api::wire::{self, Labels};
+use crate::api::types::{self, Labels};
 use crate::model::node::{Availability, Node, NodeState, Reachability, Role};
 use crate::model::service::{Service, ServiceMode, UpdateState};
 use crate::runtime::{Act, Health, ImageAct, Status, Step};
 use crate::store::{AnyObject, Event};
 
 /// None for what Docker has no events of: tasks, and the cluster itself.
-pub(super) fn event(event: &Event, now: Timestamp) -> Option<wire::Event> {
+pub(super) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
     let object = event.object();
     let (action, at) = match event {
         Event::Created(_) => ("create", object.meta().created_at),
@@ -28,19 +28,19 @@ pub(super) fn event(event: &Event, now: Timestamp) -> Option<wire::Event> {
         }
         Event::Created(_) | Event::Changed { .. } | Event::Removed(_) => {}
     }
-    Some(wire::Event {
+    Some(types::Event {
         kind: kind.to_owned(),
         action: action.to_owned(),
-        actor: wire::Actor { id, attributes, ..wire::Actor::default() },
+        actor: types::Actor { id, attributes, ..types::Actor::default() },
         scope: "swarm".to_owned(),
         time: at.as_second(),
         time_nano: i64::try_from(at.as_nanosecond()).unwrap_or(i64::MAX),
-        ..wire::Event::default()
+        ..types::Event::default()
     })
 }
 
 /// What has become of a container or an image of this node.
-pub(super) fn step(step: Step, now: Timestamp) -> wire::Event {
+pub(super) fn step(step: Step, now: Timestamp) -> types::Event {
     match step {
         Step::Container(one, act) => container(&one, &action(&act), &more(&act), now),
         Step::Image(name, act) => {
@@ -60,7 +60,7 @@ pub(super) fn step(step: Step, now: Timestamp) -> wire::Event {
 }
 
 /// An event of a container: its labels, image and name, and what `more` there is to say.
-pub(in crate::api) fn container(one: &Status, action: &str, more: &[(&str, String)], now: Timestamp) -> wire::Event {
+pub(in crate::api) fn container(one: &Status, action: &str, more: &[(&str, String)], now: Timestamp) -> types::Event {
     let mut attributes = one.labels.clone();
     attributes.insert("image".to_owned(), one.image.clone());
     attributes.insert("name".to_owned(), one.name.clone());
@@ -69,18 +69,18 @@ pub(in crate::api) fn container(one: &Status, action: &str, more: &[(&str, Strin
 }
 
 /// Events of one node repeat what and who for clients of before 1.22.
-fn local(kind: &str, action: &str, id: String, from: String, attributes: Labels, now: Timestamp) -> wire::Event {
-    wire::Event {
+fn local(kind: &str, action: &str, id: String, from: String, attributes: Labels, now: Timestamp) -> types::Event {
+    types::Event {
         status: action.to_owned(),
         id: id.clone(),
         from,
         kind: kind.to_owned(),
         action: action.to_owned(),
-        actor: wire::Actor { id, attributes, ..wire::Actor::default() },
+        actor: types::Actor { id, attributes, ..types::Actor::default() },
         scope: "local".to_owned(),
         time: now.as_second(),
         time_nano: i64::try_from(now.as_nanosecond()).unwrap_or(i64::MAX),
-        ..wire::Event::default()
+        ..types::Event::default()
     }
 }
 

@@ -24,7 +24,7 @@ use tokio_stream::wrappers::BroadcastStream;
 use super::error::Error;
 use super::filters::Filters;
 use super::query::Params;
-use super::{Shared, engine, logs, wire};
+use super::{Shared, engine, logs, types};
 use crate::store::Notice;
 
 /// Events of the past that are kept.
@@ -54,8 +54,8 @@ const FILTERS: &[&str] = &[
 /// The last events, and who listens.
 #[derive(Clone)]
 pub(super) struct Journal {
-    kept: Arc<Mutex<VecDeque<Arc<wire::Event>>>>,
-    live: broadcast::Sender<Arc<wire::Event>>,
+    kept: Arc<Mutex<VecDeque<Arc<types::Event>>>>,
+    live: broadcast::Sender<Arc<types::Event>>,
 }
 
 impl Default for Journal {
@@ -65,7 +65,7 @@ impl Default for Journal {
 }
 
 impl Journal {
-    pub(super) fn add(&self, event: wire::Event) {
+    pub(super) fn add(&self, event: types::Event) {
         let event = Arc::new(event);
         // Sent under the lock, so that a listener gets each event once: kept or live.
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
@@ -77,7 +77,7 @@ impl Journal {
         let _ = self.live.send(event);
     }
 
-    fn listen(&self) -> (Vec<Arc<wire::Event>>, broadcast::Receiver<Arc<wire::Event>>) {
+    fn listen(&self) -> (Vec<Arc<types::Event>>, broadcast::Receiver<Arc<types::Event>>) {
         let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         (kept.iter().cloned().collect(), self.live.subscribe())
     }
@@ -163,7 +163,7 @@ fn ours(
     now: Timestamp,
 ) -> BoxStream<'static, Result<Bytes, std::io::Error>> {
     let (past, live) = journal.listen();
-    let at = |event: &wire::Event| Timestamp::from_nanosecond(event.time_nano.into()).unwrap_or(Timestamp::MAX);
+    let at = |event: &types::Event| Timestamp::from_nanosecond(event.time_nano.into()).unwrap_or(Timestamp::MAX);
     let past: Vec<_> = match since {
         Some(since) => past.into_iter().filter(|event| at(event) >= since).collect(),
         None => Vec::new(),
@@ -190,7 +190,7 @@ fn ours(
 /// How long a stream of the past alone may take.
 const PAST: std::time::Duration = std::time::Duration::from_millis(50);
 
-fn fits(filters: &Filters, event: &wire::Event) -> bool {
+fn fits(filters: &Filters, event: &types::Event) -> bool {
     let attribute = |name: &str| event.actor.attributes.get(name).map_or("", String::as_str);
     let (id, name, image) = (event.actor.id.as_str(), attribute("name"), attribute("image"));
     // The beginning of an id or a name is enough, as for the engine.
@@ -226,14 +226,14 @@ fn is_image(image: &str, wanted: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn event(kind: &str, action: &str, id: &str, attributes: &[(&str, &str)]) -> wire::Event {
+    fn event(kind: &str, action: &str, id: &str, attributes: &[(&str, &str)]) -> types::Event {
         let attributes = attributes.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        wire::Event {
+        types::Event {
             kind: kind.to_owned(),
             action: action.to_owned(),
-            actor: wire::Actor { id: id.to_owned(), attributes, ..wire::Actor::default() },
+            actor: types::Actor { id: id.to_owned(), attributes, ..types::Actor::default() },
             scope: "local".to_owned(),
-            ..wire::Event::default()
+            ..types::Event::default()
         }
     }
 

@@ -17,7 +17,7 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::{Api, familiar};
 use crate::api::error::Error;
-use crate::api::{refusal, wire};
+use crate::api::{refusal, types};
 
 /// The largest archive. Images of many GB are built, and a disk has an end.
 const MAX_BYTES: u64 = 32 << 30;
@@ -38,14 +38,14 @@ pub(in crate::api) async fn load(State(api): Api, body: Body) -> Result<Response
     let names = loaded.map_err(|error| renamed(refusal(&error), &path))?;
     let lines = names.iter().map(|name| {
         let stream = format!("Loaded image: {}\n", familiar(name));
-        line(&wire::Progress { stream, ..wire::Progress::default() })
+        line(&types::Progress { stream, ..types::Progress::default() })
     });
     let lines: String = lines.collect();
     Ok(([(header::CONTENT_TYPE, "application/json")], lines).into_response())
 }
 
 /// A line of a long answer.
-pub(super) fn line(progress: &wire::Progress) -> String {
+pub(super) fn line(progress: &types::Progress) -> String {
     let mut text = serde_json::to_string(progress).unwrap_or_default();
     text.push_str("\r\n");
     text

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::error::Error;
 use super::query::Params;
-use super::{Shared, refusal, wire};
+use super::{Shared, refusal, types};
 use crate::runtime::images::{Digest, ImageSummary};
 
 pub(super) use load::load;
@@ -57,7 +57,7 @@ fn tags(image: &ImageSummary) -> Vec<String> {
     image.names.iter().filter(|name| !name.contains('@')).map(|name| familiar(name)).collect()
 }
 
-pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<wire::ImageSummary>>, Error> {
+pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<types::ImageSummary>>, Error> {
     let filters = params.filters(&["reference", "dangling"])?;
     let dangling = filters.truth("dangling")?;
     let images = api.runtime().images().await.map_err(|error| refusal(&error))?;
@@ -74,7 +74,7 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<wir
 }
 
 /// All of them, with how many containers are made of each, and how many bytes they are together.
-pub(super) async fn used(api: &Shared) -> Result<(Vec<wire::ImageSummary>, u64), Error> {
+pub(super) async fn used(api: &Shared) -> Result<(Vec<types::ImageSummary>, u64), Error> {
     let images = api.runtime().images().await.map_err(|error| refusal(&error))?;
     let containers = api.runtime().list().await.map_err(|error| refusal(&error))?;
     let parts = parts(&images);
@@ -82,7 +82,7 @@ pub(super) async fn used(api: &Shared) -> Result<(Vec<wire::ImageSummary>, u64),
         let of = containers.iter().filter(|one| one.image_id == image.id.to_string()).count();
         let counted = i64::try_from(of).unwrap_or(i64::MAX);
         let shared_size = i64::try_from(shared(image, &parts)).unwrap_or(i64::MAX);
-        wire::ImageSummary { containers: counted, shared_size, ..summary(image) }
+        types::ImageSummary { containers: counted, shared_size, ..summary(image) }
     };
     Ok((images.iter().map(used).collect(), parts.values().map(|(bytes, _)| bytes).sum()))
 }
@@ -102,9 +102,9 @@ fn shared(image: &ImageSummary, parts: &BTreeMap<&Digest, (u64, usize)>) -> u64 
     image.parts.iter().filter(|(part, _)| have(part)).map(|(_, bytes)| bytes).sum()
 }
 
-fn summary(image: &ImageSummary) -> wire::ImageSummary {
+fn summary(image: &ImageSummary) -> types::ImageSummary {
     let created = image.created.as_ref().and_then(|created| created.parse::<Timestamp>().ok());
-    wire::ImageSummary {
+    types::ImageSummary {
         id: image.id.to_string(),
         repo_tags: tags(image),
         repo_digests: digests(image),
@@ -113,7 +113,7 @@ fn summary(image: &ImageSummary) -> wire::ImageSummary {
         // Not counted, in Docker's words.
         shared_size: -1,
         containers: -1,
-        ..wire::ImageSummary::default()
+        ..types::ImageSummary::default()
     }
 }
 
@@ -153,10 +153,10 @@ fn absent(name: &str) -> Error {
 }
 
 /// `GET /images/NAME/json`: names have slashes.
-pub(super) async fn inspect(State(api): Api, Path(rest): Path<String>) -> Result<Json<wire::ImageDetails>, Error> {
+pub(super) async fn inspect(State(api): Api, Path(rest): Path<String>) -> Result<Json<types::ImageDetails>, Error> {
     let name = rest.strip_suffix("/json").ok_or(Error::NoPage)?;
     let image = find(&api, name).await?;
-    Ok(Json(wire::ImageDetails {
+    Ok(Json(types::ImageDetails {
         id: image.id.to_string(),
         repo_tags: tags(&image),
         repo_digests: digests(&image),
@@ -165,7 +165,7 @@ pub(super) async fn inspect(State(api): Api, Path(rest): Path<String>) -> Result
         architecture: super::system::go_arch().to_owned(),
         os: "linux".to_owned(),
         size: image.bytes(),
-        ..wire::ImageDetails::default()
+        ..types::ImageDetails::default()
     }))
 }
 
@@ -174,7 +174,7 @@ pub(super) async fn remove(
     State(api): Api,
     Path(name): Path<String>,
     params: Params,
-) -> Result<Json<Vec<wire::ImageRemoved>>, Error> {
+) -> Result<Json<Vec<types::ImageRemoved>>, Error> {
     let image = find(&api, &name).await?;
     let whole = whole(&name).filter(|whole| image.names.contains(whole));
     let names = match whole {
@@ -190,10 +190,10 @@ pub(super) async fn remove(
     let mut done = Vec::new();
     for name in &names {
         api.runtime().remove_image(name).await.map_err(|error| refusal(&error))?;
-        done.push(wire::ImageRemoved { untagged: familiar(name), ..wire::ImageRemoved::default() });
+        done.push(types::ImageRemoved { untagged: familiar(name), ..types::ImageRemoved::default() });
     }
     if names.len() == image.names.len() {
-        done.push(wire::ImageRemoved { deleted: image.id.to_string(), ..wire::ImageRemoved::default() });
+        done.push(types::ImageRemoved { deleted: image.id.to_string(), ..types::ImageRemoved::default() });
     }
     Ok(Json(done))
 }
@@ -209,7 +209,7 @@ pub(super) async fn prune(State(api): Api, params: Params) -> Result<Json<Value>
             if let Some(whole) = whole(name)
                 && api.runtime().remove_image(&whole).await.is_ok()
             {
-                removed.push(wire::ImageRemoved { untagged: name.clone(), ..wire::ImageRemoved::default() });
+                removed.push(types::ImageRemoved { untagged: name.clone(), ..types::ImageRemoved::default() });
             }
         }
     }

@@ -13,7 +13,7 @@ use super::load::line;
 use super::{Api, digests, familiar, find, whole};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::wire::{self, ErrorBody, Progress};
+use crate::api::types::{self, ErrorBody, Progress};
 use crate::api::{Shared, refusal};
 use crate::runtime::images::Credentials;
 
@@ -68,7 +68,7 @@ pub(in crate::api) fn credentials(headers: &HeaderMap) -> Result<Credentials, Er
 pub(in crate::api) fn registry_auth(headers: &HeaderMap) -> Result<Option<Vec<u8>>, Error> {
     let Some(auth) = headers.get("x-registry-auth").filter(|auth| !auth.is_empty()) else { return Ok(None) };
     let wrong = || Error::bad("X-Registry-Auth is not base64 of JSON");
-    wire::base64::decode(auth.to_str().map_err(|_| wrong())?).ok_or_else(wrong).map(Some)
+    types::base64::decode(auth.to_str().map_err(|_| wrong())?).ok_or_else(wrong).map(Some)
 }
 
 #[cfg(test)]
@@ -80,7 +80,7 @@ mod tests {
         let mut headers = HeaderMap::new();
         assert!(credentials(&headers).unwrap() == Credentials::Anonymous);
         let json = br#"{"username":"u","password":"p"}"#;
-        headers.insert("x-registry-auth", wire::base64::encode(json).parse().unwrap());
+        headers.insert("x-registry-auth", types::base64::encode(json).parse().unwrap());
         assert!(
             credentials(&headers).unwrap() == Credentials::Basic { user: "u".to_owned(), password: "p".to_owned() }
         );

@@ -1,6 +1,6 @@
 //! What a service does where its spec says nothing: `docker service inspect --pretty` asks for it.
 
-use crate::api::wire::{DnsConfig, EndpointSpec, Ratio, RestartPolicy, ServiceSpec, UpdateConfig};
+use crate::api::types::{DnsConfig, EndpointSpec, Ratio, RestartPolicy, ServiceSpec, UpdateConfig};
 
 const SECOND: i64 = 1_000_000_000;
 
@@ -16,7 +16,7 @@ pub(super) fn insert(spec: &mut ServiceSpec) {
     restart.delay.get_or_insert(5 * SECOND);
     restart.max_attempts.get_or_insert(0);
     if spec.task_template.placement.is_none() {
-        spec.task_template.placement = Some(crate::api::wire::Placement::default());
+        spec.task_template.placement = Some(crate::api::types::Placement::default());
     }
     let is_job = spec.mode.replicated_job.is_some() || spec.mode.global_job.is_some();
     if !is_job {

@@ -1,11 +1,11 @@
 //! `/services`: what users want to run.
 
 mod auth;
-mod check;
 mod conflicts;
-pub(super) mod count;
 mod defaults;
-pub(super) mod names;
+pub(super) mod name_generator;
+pub(super) mod task_count;
+mod validate;
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use axum::response::{IntoResponse as _, Response};
 use super::error::{Code, Error};
 use super::networks::is_host;
 use super::query::Params;
-use super::{Shared, body, convert, lookup, problems, shown, wire};
+use super::{Shared, body, convert, find_object, json_cache, problems, types};
 use crate::model::id::ServiceId;
 use crate::model::meta::Version;
 use crate::model::network::Network;
@@ -29,7 +29,7 @@ type Api = State<Arc<Shared>>;
 
 const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
 
-pub(super) async fn list(State(api): Api, params: Params) -> Result<shown::Json, Error> {
+pub(super) async fn list(State(api): Api, params: Params) -> Result<json_cache::Json, Error> {
     let filters = params.filters(FILTERS)?;
     let status = params.flag("status");
     let view = api.view().await?;
@@ -46,15 +46,15 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<shown::Json,
             && filters.any("mode", |wanted| wanted == mode)
             && filters.any("runtime", |wanted| wanted == "container")
     };
-    let show = |service: &Arc<Service>| api.shown.service(service, status.then(|| count::tasks(&view, service)));
-    shown::Json::list(view.services().iter().filter(|service| fits(service)).map(show))
+    let show = |service: &Arc<Service>| api.shown.service(service, status.then(|| task_count::tasks(&view, service)));
+    json_cache::Json::list(view.services().iter().filter(|service| fits(service)).map(show))
 }
 
 pub(super) async fn inspect(State(api): Api, Path(name): Path<String>, params: Params) -> Result<Response, Error> {
     let view = api.view().await?;
-    let service = lookup::find::<Service>(&view, &name)?;
+    let service = find_object::find::<Service>(&view, &name)?;
     if !params.flag("insertDefaults") {
-        return Ok(shown::Json::of(api.shown.service(&service, None)?).into_response());
+        return Ok(json_cache::Json::of(api.shown.service(&service, None)?).into_response());
     }
     let mut service = convert::service(&service);
     defaults::insert(&mut service.spec);
@@ -65,17 +65,17 @@ pub(super) async fn create(
     State(api): Api,
     headers: HeaderMap,
     body: Body,
-) -> Result<(StatusCode, Json<wire::Created>), Error> {
+) -> Result<(StatusCode, Json<types::Created>), Error> {
     let auth = auth::given(&headers)?;
-    let spec: wire::ServiceSpec = body::parse(&body::read(body).await?)?;
+    let spec: types::ServiceSpec = body::parse(&body::read(body).await?)?;
     // Why the node cannot be asked comes before what is wrong with the question.
     api.store()?;
     let mut spec = spec.into_kept();
     let is_named = !spec.name.is_empty();
     if !is_named {
-        spec.name = names::from(api.cluster.random());
+        spec.name = name_generator::from(api.cluster.random());
     }
-    check::spec(&spec)?;
+    validate::spec(&spec)?;
     let id = ServiceId::from_u128(api.cluster.random());
     let now = api.cluster.now();
     api.update(|tx| {
@@ -91,14 +91,14 @@ pub(super) async fn create(
     })
     .await?;
     let created =
-        wire::Created { id: id.to_string(), warnings: warnings(&api, &id.to_string()), ..wire::Created::default() };
+        types::Created { id: id.to_string(), warnings: warnings(&api, &id.to_string()), ..types::Created::default() };
     Ok((StatusCode::CREATED, Json(created)))
 }
 
 /// Of a service that was just written.
 fn warnings(api: &Shared, name: &str) -> Vec<String> {
     let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
-    let Ok(service) = lookup::find::<Service>(&view, name) else { return Vec::new() };
+    let Ok(service) = find_object::find::<Service>(&view, name) else { return Vec::new() };
     let (ports, labels) = (&service.spec.endpoint.ports, service.spec.annotations.labels.keys());
     let number = |label: &str| label.strip_prefix(PORT_LABEL)?.split('.').next()?.parse::<u16>().ok();
     // A port without a number is given one later.
@@ -109,7 +109,7 @@ fn warnings(api: &Shared, name: &str) -> Vec<String> {
 }
 
 /// Reads a spec; its networks are named by id from then on.
-fn resolve(tx: &mut Tx, spec: &wire::ServiceSpec) -> Result<ServiceSpec, Error> {
+fn resolve(tx: &mut Tx, spec: &types::ServiceSpec) -> Result<ServiceSpec, Error> {
     let mut spec = spec.clone();
     let count = spec.task_template.networks.len().max(spec.networks.len());
     let publishes = spec.endpoint_spec.iter().flat_map(|of| &of.ports).any(|port| port.publish_mode != "host");
@@ -124,7 +124,7 @@ fn resolve(tx: &mut Tx, spec: &wire::ServiceSpec) -> Result<ServiceSpec, Error> 
             }
             continue;
         }
-        let network = lookup::find::<Network>(tx, &attachment.target)?;
+        let network = find_object::find::<Network>(tx, &attachment.target)?;
         if network.spec.ingress {
             return Err(Error::invalid(format!(
                 "Service cannot be explicitly attached to the ingress network \"{}\"",
@@ -155,30 +155,30 @@ pub(super) async fn update(
     params: Params,
     headers: HeaderMap,
     body: Body,
-) -> Result<Json<wire::Updated>, Error> {
+) -> Result<Json<types::Updated>, Error> {
     let auth = auth::Change::new(&headers, &params)?;
-    let spec: wire::ServiceSpec = body::parse(&body::read(body).await?)?;
+    let spec: types::ServiceSpec = body::parse(&body::read(body).await?)?;
     api.store()?;
     let version = params.version("service")?;
     let now = api.cluster.now();
     match params.get("rollback") {
         None => {
             let spec = spec.into_kept();
-            check::spec(&spec)?;
+            validate::spec(&spec)?;
             api.update(|tx| replace(tx, &name, version, &spec, &auth, now)).await?;
         }
         Some("previous") => api.update(|tx| roll_back(tx, &name, version, now)).await?,
         Some(other) => return Err(Error::bad(format!("unrecognized rollback option {other}"))),
     }
     let warnings = Some(warnings(&api, &name)).filter(|lines| !lines.is_empty());
-    Ok(Json(wire::Updated { warnings, ..wire::Updated::default() }))
+    Ok(Json(types::Updated { warnings, ..types::Updated::default() }))
 }
 
 /// The service, if nobody has changed its spec since its user read `version` of it.
 ///
 /// How its update goes on is written into it too, and is no reason to refuse what its user says.
 fn to_change(tx: &Tx, name: &str, version: Version) -> Result<Service, Error> {
-    let service = lookup::find::<Service>(tx, name)?;
+    let service = find_object::find::<Service>(tx, name)?;
     if version < service.spec_version || version > service.meta.version {
         return Err(store::Error::OutOfSequence.into());
     }
@@ -189,7 +189,7 @@ fn replace(
     tx: &mut Tx,
     name: &str,
     version: Version,
-    spec: &wire::ServiceSpec,
+    spec: &types::ServiceSpec,
     auth: &auth::Change,
     now: jiff::Timestamp,
 ) -> Result<(), Error> {
@@ -241,7 +241,7 @@ fn roll_back(tx: &mut Tx, name: &str, version: Version, now: jiff::Timestamp) ->
 
 pub(super) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
     api.update(|tx| {
-        let service = lookup::find::<Service>(tx, &name)?;
+        let service = find_object::find::<Service>(tx, &name)?;
         Ok(tx.remove::<Service>(service.id)?)
     })
     .await?;

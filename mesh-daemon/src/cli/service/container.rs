@@ -2,8 +2,8 @@
 
 use anyhow::{Context as _, Result};
 
-use super::super::{pairs, shell, stack};
-use crate::api::wire::{ContainerSpec, DiscreteResource, GenericResource, TaskSpec, Ulimit};
+use super::super::{key_value, shlex, stack};
+use crate::api::types::{ContainerSpec, DiscreteResource, GenericResource, TaskSpec, Ulimit};
 
 /// What is added or set. `update` knows the first name of each too, and `-add` after it.
 #[derive(clap::Args)]
@@ -57,7 +57,7 @@ impl Given {
         if self.log_driver.is_some() || !self.log_opt.is_empty() {
             let log = task.log_driver.get_or_insert_default();
             log.name = self.log_driver.clone().unwrap_or_else(|| std::mem::take(&mut log.name));
-            log.options.extend(pairs::labels(&self.log_opt));
+            log.options.extend(key_value::labels(&self.log_opt));
         }
         for text in &self.generic_resource {
             let resources = task.resources.get_or_insert_default().reservations.get_or_insert_default();
@@ -68,7 +68,7 @@ impl Given {
 
     fn put_container(&self, container: &mut ContainerSpec) -> Result<()> {
         if let Some(line) = &self.entrypoint {
-            container.command = shell::split(line).map_err(|why| anyhow::anyhow!("entrypoint \"{line}\": {why}"))?;
+            container.command = shlex::split(line).map_err(|why| anyhow::anyhow!("entrypoint \"{line}\": {why}"))?;
         }
         for host in &self.host_add {
             let host = stack::address_first(host).with_context(|| format!("\"{host}\" is not NAME:ADDRESS"))?;
@@ -81,7 +81,7 @@ impl Given {
             dns.search.extend_from_slice(&self.dns_search);
         }
         container.groups.extend_from_slice(&self.group);
-        container.sysctls.extend(pairs::labels(&self.sysctl));
+        container.sysctls.extend(key_value::labels(&self.sysctl));
         for text in &self.ulimit {
             let limit = ulimit(text)?;
             container.ulimits.retain(|old| old.name != limit.name);

@@ -7,11 +7,11 @@ use anyhow::Result;
 use serde_json::json;
 
 use super::super::client::{Client, escape, is_not_found};
-use super::super::frames::Frames;
+use super::super::formatter::short;
+use super::super::stdcopy::Frames;
 use super::super::table::Output;
-use super::super::words::short;
-use super::super::{container, each};
-use crate::api::wire;
+use super::super::{batch, container};
+use crate::api::types;
 
 #[derive(Clone, clap::Args)]
 pub(in crate::cli) struct Args {
@@ -48,7 +48,7 @@ pub(in crate::cli) struct Args {
 
 /// Of a service, a task, or a container of the node that is asked, whichever there is.
 pub(in crate::cli) fn any(client: &Client, args: &Args) -> Result<()> {
-    if client.get::<wire::Service>(&format!("/services/{}", escape(&args.service))).is_ok() {
+    if client.get::<types::Service>(&format!("/services/{}", escape(&args.service))).is_ok() {
         return run(client, args);
     }
     if let Some(task) = container::task(client, &args.service)? {
@@ -61,7 +61,7 @@ pub(in crate::cli) fn any(client: &Client, args: &Args) -> Result<()> {
     }
 }
 
-fn of_container(client: &Client, args: &Args, found: &wire::ContainerDetails) -> Result<()> {
+fn of_container(client: &Client, args: &Args, found: &types::ContainerDetails) -> Result<()> {
     let path = format!("/containers/{}/logs?{}", found.id, args.query(false));
     args.read(client, &path, found.config.tty, |output, bytes| match args.output {
         Output::Table => write(output, bytes),
@@ -127,12 +127,12 @@ impl Args {
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let name = escape(&args.service);
-    let (kind, tty) = match client.get::<wire::Service>(&format!("/services/{name}")) {
+    let (kind, tty) = match client.get::<types::Service>(&format!("/services/{name}")) {
         Ok(service) => ("services", service.spec.task_template.container_spec.is_some_and(|spec| spec.tty)),
-        Err(error) if is_not_found(&error) => match client.get::<wire::Task>(&format!("/tasks/{name}")) {
+        Err(error) if is_not_found(&error) => match client.get::<types::Task>(&format!("/tasks/{name}")) {
             Ok(task) => ("tasks", task.spec.container_spec.is_some_and(|spec| spec.tty)),
             Err(error) if is_not_found(&error) => {
-                return Err(each::bare(format!("no such task or service: {}", args.service)));
+                return Err(batch::bare(format!("no such task or service: {}", args.service)));
             }
             Err(error) => return Err(error),
         },
@@ -185,8 +185,8 @@ impl Printer<'_> {
             context.split(',').find_map(of).unwrap_or_default()
         };
         let (task, node) = (field("com.docker.swarm.task.id"), field("com.docker.swarm.node.id"));
-        let found: Option<wire::Task> = self.client.get(&format!("/tasks/{task}")).ok();
-        let service: Option<wire::Service> =
+        let found: Option<types::Task> = self.client.get(&format!("/tasks/{task}")).ok();
+        let service: Option<types::Service> =
             self.client.get(&format!("/services/{}", field("com.docker.swarm.service.id"))).ok();
         let mode = service.as_ref().map(|service| service.spec.mode.clone()).unwrap_or_default();
         let name = service.map_or_else(|| "task".to_owned(), |service| service.spec.name);
@@ -196,7 +196,7 @@ impl Printer<'_> {
         };
         let id = if self.args.no_trunc { task } else { short(&task) };
         let task = if self.args.no_task_ids { place } else { format!("{place}.{id}") };
-        let node = match self.client.get::<wire::Node>(&format!("/nodes/{node}")) {
+        let node = match self.client.get::<types::Node>(&format!("/nodes/{node}")) {
             Ok(found) if !self.args.no_resolve => found.description.hostname,
             _ => node,
         };
@@ -210,7 +210,7 @@ impl Printer<'_> {
 fn write(output: u8, bytes: &[u8]) -> Result<()> {
     let put = |mut out: Box<dyn Write>| out.write_all(bytes).and_then(|()| out.flush());
     match put(if output == 2 { Box::new(stderr()) } else { Box::new(stdout()) }) {
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(each::Ended(0).into()),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(batch::Ended(0).into()),
         written => Ok(written?),
     }
 }

@@ -1,20 +1,20 @@
 //! `meshctl service`: what should run.
 
 mod container;
-pub(super) mod converge;
-mod edit;
 pub(super) mod logs;
-mod removals;
+mod opts;
+pub(super) mod progress;
+mod update_rm;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 
+use super::batch::{self, Each};
 use super::client::{self, Client, escape, filters, is_not_found};
-use super::each::{self, Each};
-use super::listing::{Listing, Style, line};
-use super::words::{image, short};
-use super::{registry, shell, task};
-use crate::api::wire;
+use super::columns::{Listing, Style, line};
+use super::formatter::{image, short};
+use super::{registry, shlex, task};
+use crate::api::types;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -34,7 +34,7 @@ pub(super) enum Command {
         style: task::PsStyle,
     },
     /// Print services as JSON.
-    Inspect(each::Inspected),
+    Inspect(batch::Inspected),
     /// Change a service.
     Update(Box<Update>),
     /// Change how many tasks services have.
@@ -79,7 +79,7 @@ pub(super) struct Create {
     #[arg(long)]
     max_concurrent: Option<u64>,
     #[command(flatten)]
-    edits: edit::Edits,
+    edits: opts::Edits,
     #[command(flatten)]
     how: How,
 }
@@ -101,9 +101,9 @@ pub(super) struct Update {
     #[arg(long)]
     rollback: bool,
     #[command(flatten)]
-    edits: edit::Edits,
+    edits: opts::Edits,
     #[command(flatten)]
-    removals: removals::Removals,
+    removals: update_rm::Removals,
     #[command(flatten)]
     how: How,
 }
@@ -121,7 +121,7 @@ pub(super) struct Waiting {
 
 impl Waiting {
     fn wait(&self, client: &Client, id: &str) -> Result<()> {
-        if self.detach { Ok(()) } else { converge::wait(client, id, self.quiet) }
+        if self.detach { Ok(()) } else { progress::wait(client, id, self.quiet) }
     }
 }
 
@@ -144,7 +144,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
         Command::Ls { style } => ls(client, &style, Vec::new()),
         Command::Ps { services, style } => ps(client, &services, &style),
         Command::Inspect(services) => {
-            each::inspect(client, &services.names, |name| format!("/services/{}", escape(name)))
+            batch::inspect(client, &services.names, |name| format!("/services/{}", escape(name)))
         }
         Command::Update(update) => self::update(client, *update),
         Command::Scale { scales, waiting } => scale(client, &scales, &waiting),
@@ -156,20 +156,20 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
     }
 }
 
-fn get(client: &Client, name: &str) -> Result<wire::Service> {
+fn get(client: &Client, name: &str) -> Result<types::Service> {
     client.get(&format!("/services/{}", escape(name)))
 }
 
 fn create(client: &Client, create: Create) -> Result<()> {
-    let mut spec = wire::ServiceSpec { name: create.name, ..wire::ServiceSpec::default() };
-    spec.mode = edit::mode(&create.mode, create.edits.replicas, create.max_concurrent)?;
-    let container = spec.task_template.container_spec.get_or_insert_with(wire::ContainerSpec::default);
+    let mut spec = types::ServiceSpec { name: create.name, ..types::ServiceSpec::default() };
+    spec.mode = opts::mode(&create.mode, create.edits.replicas, create.max_concurrent)?;
+    let container = spec.task_template.container_spec.get_or_insert_with(types::ContainerSpec::default);
     container.args = create.args;
     container.image = create.image;
     create.edits.put(client, &mut spec)?;
     let auth = create.how.auth(&spec)?;
     let unresolved = create.how.resolve(client, &mut spec, auth.as_ref());
-    let created: wire::Created = client.post_with("/services/create", &spec, &headers(auth.as_ref()))?;
+    let created: types::Created = client.post_with("/services/create", &spec, &headers(auth.as_ref()))?;
     created.warnings.iter().for_each(|line| super::stack::warn(line));
     unresolved.iter().for_each(|image| registry::warn_of_tag(image));
     line(&created.id)?;
@@ -178,13 +178,13 @@ fn create(client: &Client, create: Create) -> Result<()> {
 
 impl How {
     /// Who the user is to the image's registry, if that may be sent.
-    fn auth(&self, spec: &wire::ServiceSpec) -> Result<Option<String>> {
+    fn auth(&self, spec: &types::ServiceSpec) -> Result<Option<String>> {
         let container = spec.task_template.container_spec.as_ref();
         container.filter(|_| self.with_registry_auth).map_or(Ok(None), |container| registry::auth(&container.image))
     }
 
     /// Gives the image its digest, or at least its tag; the image that no registry knew is returned.
-    fn resolve(&self, client: &Client, spec: &mut wire::ServiceSpec, auth: Option<&String>) -> Option<String> {
+    fn resolve(&self, client: &Client, spec: &mut types::ServiceSpec, auth: Option<&String>) -> Option<String> {
         if !self.no_resolve_image {
             return registry::Digests::default().pin(client, &mut spec.task_template, auth.map(String::as_str));
         }
@@ -203,7 +203,7 @@ pub(super) fn ls(client: &Client, style: &Style, more: Vec<(&str, &str)>) -> Res
     let mut wanted = client::filter_pairs(&style.filter)?;
     wanted.extend(more);
     let query = filters(&wanted).replace('?', "&");
-    let mut services: Vec<wire::Service> = client.get(&format!("/services?status=true{query}"))?;
+    let mut services: Vec<types::Service> = client.get(&format!("/services?status=true{query}"))?;
     services.sort_by(|a, b| a.spec.name.cmp(&b.spec.name));
     style.print(
         &services,
@@ -227,7 +227,7 @@ pub(super) fn ls(client: &Client, style: &Style, more: Vec<(&str, &str)>) -> Res
     )
 }
 
-pub(super) fn count(service: &wire::Service) -> (&'static str, String) {
+pub(super) fn count(service: &types::Service) -> (&'static str, String) {
     let status = service.service_status.clone().unwrap_or_default();
     let running = format!("{}/{}", status.running_tasks, status.desired_tasks);
     let mode = &service.spec.mode;
@@ -242,7 +242,7 @@ pub(super) fn count(service: &wire::Service) -> (&'static str, String) {
     }
 }
 
-fn ports(service: &wire::Service) -> String {
+fn ports(service: &types::Service) -> String {
     let published = service.endpoint.ports.iter().filter(|port| port.publish_mode == "ingress");
     let text = published.map(|port| format!("*:{}->{}/{}", port.published_port, port.target_port, port.protocol));
     text.collect::<Vec<_>>().join(", ")
@@ -250,14 +250,14 @@ fn ports(service: &wire::Service) -> String {
 
 fn ps(client: &Client, names: &[String], style: &task::PsStyle) -> Result<()> {
     let mut tasks = Vec::new();
-    let looked = each::object(names, |name| {
+    let looked = batch::object(names, |name| {
         let service = get(client, name).map_err(|error| match is_not_found(&error) {
-            true => each::bare(format!("no such service: {name}")),
+            true => batch::bare(format!("no such service: {name}")),
             false => error,
         })?;
         let mut wanted = client::filter_pairs(&style.filter)?;
         wanted.push(("service", &service.id));
-        tasks.extend(client.get::<Vec<wire::Task>>(&format!("/tasks{}", filters(&wanted)))?);
+        tasks.extend(client.get::<Vec<types::Task>>(&format!("/tasks{}", filters(&wanted)))?);
         Ok(())
     });
     if looked.is_ok() || !tasks.is_empty() {
@@ -267,9 +267,9 @@ fn ps(client: &Client, names: &[String], style: &task::PsStyle) -> Result<()> {
 }
 
 /// Writes a changed spec back.
-fn put(client: &Client, service: &wire::Service, query: &str, headers: &[(&str, String)]) -> Result<()> {
+fn put(client: &Client, service: &types::Service, query: &str, headers: &[(&str, String)]) -> Result<()> {
     let path = format!("/services/{}/update?version={}{query}", service.id, service.version.index);
-    let updated: wire::Updated = client.post_with(&path, &service.spec, headers)?;
+    let updated: types::Updated = client.post_with(&path, &service.spec, headers)?;
     updated.warnings.iter().flatten().for_each(|line| super::stack::warn(line));
     Ok(())
 }
@@ -283,12 +283,12 @@ fn update(client: &Client, update: Update) -> Result<()> {
     update.removals.put(client, spec)?;
     update.edits.put(client, spec)?;
     if let Some(replicas) = update.edits.replicas {
-        edit::scale(spec, replicas).map_err(each::bare)?;
+        opts::scale(spec, replicas).map_err(batch::bare)?;
     }
     spec.task_template.force_update += u64::from(update.force);
-    let container = spec.task_template.container_spec.get_or_insert_with(wire::ContainerSpec::default);
+    let container = spec.task_template.container_spec.get_or_insert_with(types::ContainerSpec::default);
     if let Some(args) = update.args {
-        container.args = shell::split(&args).map_err(|why| anyhow::anyhow!("args \"{args}\": {why}"))?;
+        container.args = shlex::split(&args).map_err(|why| anyhow::anyhow!("args \"{args}\": {why}"))?;
     }
     let mut unresolved = None;
     if let Some(image) = update.image {
@@ -305,13 +305,13 @@ fn update(client: &Client, update: Update) -> Result<()> {
 
 fn scale(client: &Client, scales: &[String], waiting: &Waiting) -> Result<()> {
     let mut changed = Vec::new();
-    let scaled = each::object(scales, |scale| {
+    let scaled = batch::object(scales, |scale| {
         let (name, replicas) = scale
             .split_once('=')
             .with_context(|| format!("invalid scale \"{scale}\": it should be SERVICE=REPLICAS"))?;
         let replicas = replicas.parse().with_context(|| format!("{name}: invalid replicas value {replicas}"))?;
         let mut service = get(client, name)?;
-        edit::scale(&mut service.spec, replicas).map_err(|why| each::bare(format!("{name}: {why}")))?;
+        opts::scale(&mut service.spec, replicas).map_err(|why| batch::bare(format!("{name}: {why}")))?;
         put(client, &service, "", &[])?;
         line(format!("{name} scaled to {replicas}"))?;
         changed.push(service.id);

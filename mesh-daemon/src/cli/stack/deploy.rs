@@ -5,18 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result};
 
+use super::super::batch;
 use super::super::client::{Client, filters, is_not_found};
-use super::super::each;
-use super::super::listing::line;
+use super::super::columns::line;
 use super::super::registry::{self, AUTH, Digests};
-use super::super::service::converge;
+use super::super::service::progress;
 use super::compose::{Node, Wrong};
-use super::fields::Fields;
-use super::name::{IMAGE, Name};
+use super::field_reader::Fields;
+use super::namespace::{IMAGE, Name};
 use super::objects::{self, Networks};
+use super::port_conflicts;
 use super::service::Reader;
-use super::taken;
-use crate::api::wire::{self, ConfigSpec, SecretSpec, ServiceSpec};
+use crate::api::types::{self, ConfigSpec, SecretSpec, ServiceSpec};
 
 #[derive(clap::Args)]
 pub(in crate::cli) struct Args {
@@ -63,7 +63,7 @@ pub(super) struct Wanted<'a> {
 }
 
 fn said(wrong: &Wrong) -> anyhow::Error {
-    each::bare(wrong.to_string())
+    batch::bare(wrong.to_string())
 }
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
@@ -72,9 +72,9 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let wanted = wanted(&stack.tree, &name).map_err(|wrong| said(&wrong))?;
     let label = name.filter();
     let query = filters(&[("label", &label)]);
-    let there: Vec<wire::Service> = client.get(&format!("/services{query}"))?;
+    let there: Vec<types::Service> = client.get(&format!("/services{query}"))?;
     let mut ids = Ids::find(client, &wanted)?;
-    taken::check(client, &wanted.services, if args.prune { &there } else { &[] })?;
+    port_conflicts::check(client, &wanted.services, if args.prune { &there } else { &[] })?;
 
     if args.prune {
         prune(client, &wanted, &there)?;
@@ -91,10 +91,10 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
             None => create(client, args, &mut digests, spec),
         }
     };
-    let changed = each::beside(wanted.services, begin, |change| change.make(client))?;
+    let changed = batch::beside(wanted.services, begin, |change| change.make(client))?;
     if !args.detach {
         for id in changed {
-            converge::wait(client, &id, args.quiet)?;
+            progress::wait(client, &id, args.quiet)?;
         }
     }
     Ok(())
@@ -113,7 +113,7 @@ pub(super) fn wanted<'a>(tree: &'a Node, name: &'a Name<'a>) -> Result<Wanted<'a
     })
 }
 
-fn prune(client: &Client, wanted: &Wanted<'_>, there: &[wire::Service]) -> Result<()> {
+fn prune(client: &Client, wanted: &Wanted<'_>, there: &[types::Service]) -> Result<()> {
     let keep: BTreeSet<_> = wanted.services.iter().map(|service| service.name.as_str()).collect();
     for service in there.iter().filter(|service| !keep.contains(service.spec.name.as_str())) {
         line(format!("Removing service {}", service.spec.name))?;
@@ -125,8 +125,8 @@ fn prune(client: &Client, wanted: &Wanted<'_>, there: &[wire::Service]) -> Resul
 /// Ids of what services refer to by name.
 struct Ids {
     networks: BTreeMap<String, String>,
-    secrets: BTreeMap<String, wire::Secret>,
-    configs: BTreeMap<String, wire::Config>,
+    secrets: BTreeMap<String, types::Secret>,
+    configs: BTreeMap<String, types::Config>,
 }
 
 impl Ids {
@@ -139,24 +139,24 @@ impl Ids {
         let mut ids = Self { networks, secrets: BTreeMap::new(), configs: BTreeMap::new() };
         let containers = || wanted.services.iter().filter_map(|service| service.task_template.container_spec.as_ref());
         if containers().any(|container| !container.secrets.is_empty()) || !wanted.secrets.is_empty() {
-            let all: Vec<wire::Secret> = client.get("/secrets")?;
+            let all: Vec<types::Secret> = client.get("/secrets")?;
             ids.secrets = all.into_iter().map(|secret| (secret.spec.name.clone(), secret)).collect();
         }
         if containers().any(|container| !container.configs.is_empty()) || !wanted.configs.is_empty() {
-            let all: Vec<wire::Config> = client.get("/configs")?;
+            let all: Vec<types::Config> = client.get("/configs")?;
             ids.configs = all.into_iter().map(|config| (config.spec.name.clone(), config)).collect();
         }
         for container in containers() {
             for secret in &container.secrets {
                 let is_own = wanted.secrets.iter().any(|own| own.name == secret.secret_name);
                 if !is_own && !ids.secrets.contains_key(&secret.secret_name) {
-                    return Err(each::bare(format!("secret not found: {}", secret.secret_name)));
+                    return Err(batch::bare(format!("secret not found: {}", secret.secret_name)));
                 }
             }
             for config in &container.configs {
                 let is_own = wanted.configs.iter().any(|own| own.name == config.config_name);
                 if !is_own && !ids.configs.contains_key(&config.config_name) {
-                    return Err(each::bare(format!("config not found: {}", config.config_name)));
+                    return Err(batch::bare(format!("config not found: {}", config.config_name)));
                 }
             }
         }
@@ -164,7 +164,7 @@ impl Ids {
     }
 
     fn make_networks(&mut self, client: &Client, wanted: &Wanted<'_>, query: &str) -> Result<()> {
-        let there: Vec<wire::Network> = client.get(&format!("/networks{query}"))?;
+        let there: Vec<types::Network> = client.get(&format!("/networks{query}"))?;
         for network in there {
             self.networks.insert(network.name, network.id);
         }
@@ -173,8 +173,8 @@ impl Ids {
                 continue;
             }
             line(format!("Creating network {name}"))?;
-            let made: Result<wire::NetworkCreated> = client.post("/networks/create", request);
-            let made = made.map_err(|error| each::bare(format!("failed to create network {name}: {error:#}")))?;
+            let made: Result<types::NetworkCreated> = client.post("/networks/create", request);
+            let made = made.map_err(|error| batch::bare(format!("failed to create network {name}: {error:#}")))?;
             self.networks.insert(name.clone(), made.id);
         }
         Ok(())
@@ -187,13 +187,13 @@ impl Ids {
                 let path = format!("/secrets/{}/update?version={}", secret.id, secret.version.index);
                 client
                     .post_empty(&path, spec)
-                    .map_err(|error| each::bare(format!("failed to update secret {}: {error:#}", spec.name)))?;
+                    .map_err(|error| batch::bare(format!("failed to update secret {}: {error:#}", spec.name)))?;
                 continue;
             }
             line(format!("Creating secret {}", spec.name))?;
-            let made: Result<wire::Created> = client.post("/secrets/create", spec);
-            let id = made.map_err(|error| each::bare(format!("failed to create secret {}: {error:#}", spec.name)))?.id;
-            self.secrets.insert(spec.name.clone(), wire::Secret { id, ..wire::Secret::default() });
+            let made: Result<types::Created> = client.post("/secrets/create", spec);
+            let id = made.map_err(|error| batch::bare(format!("failed to create secret {}: {error:#}", spec.name)))?.id;
+            self.secrets.insert(spec.name.clone(), types::Secret { id, ..types::Secret::default() });
         }
         Ok(())
     }
@@ -207,13 +207,13 @@ impl Ids {
                 let path = format!("/configs/{}/update?version={}", config.id, config.version.index);
                 client
                     .post_empty(&path, spec)
-                    .map_err(|error| each::bare(format!("failed to update config {}: {error:#}", spec.name)))?;
+                    .map_err(|error| batch::bare(format!("failed to update config {}: {error:#}", spec.name)))?;
                 continue;
             }
             line(format!("Creating config {}", spec.name))?;
-            let made: Result<wire::Created> = client.post("/configs/create", spec);
-            let id = made.map_err(|error| each::bare(format!("failed to create config {}: {error:#}", spec.name)))?.id;
-            self.configs.insert(spec.name.clone(), wire::Config { id, ..wire::Config::default() });
+            let made: Result<types::Created> = client.post("/configs/create", spec);
+            let id = made.map_err(|error| batch::bare(format!("failed to create config {}: {error:#}", spec.name)))?.id;
+            self.configs.insert(spec.name.clone(), types::Config { id, ..types::Config::default() });
         }
         Ok(())
     }
@@ -239,7 +239,7 @@ impl Ids {
 
 /// The id of a network that others made.
 fn external(client: &Client, name: &str, node: &Node) -> Result<String> {
-    let found: Result<wire::Network> = client.get(&format!("/networks/{}", super::client::escape(name)));
+    let found: Result<types::Network> = client.get(&format!("/networks/{}", super::client::escape(name)));
     let wrong =
         |why: &str| said(&Wrong::at(&node.at, format!("network \"{name}\" is declared as external, but {why}")));
     match found {
@@ -285,10 +285,10 @@ struct Change {
 impl Change {
     /// Has the managers make it so; the service's id.
     fn make(self, client: &Client) -> Result<String> {
-        let mut made = wire::Created::default();
+        let mut made = types::Created::default();
         if let Some(path) = &self.path {
             let verb = if self.id.is_none() { "create" } else { "update" };
-            let failed = |error| each::bare(format!("failed to {verb} service {}: {error:#}", self.spec.name));
+            let failed = |error| batch::bare(format!("failed to {verb} service {}: {error:#}", self.spec.name));
             made = client.post_with(path, &self.spec, &headers(self.auth.as_ref())).map_err(failed)?;
         }
         made.warnings.iter().for_each(|line| super::warn(line));
@@ -307,7 +307,7 @@ fn update(
     client: &Client,
     args: &Args,
     digests: &mut Digests,
-    before: &wire::Service,
+    before: &types::Service,
     mut spec: ServiceSpec,
 ) -> Result<Change> {
     let auth = auth(args, &spec)?;

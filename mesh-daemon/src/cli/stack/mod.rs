@@ -2,14 +2,14 @@
 
 mod compose;
 mod deploy;
-mod fields;
+mod deploy_section;
+mod field_reader;
 mod mounts;
-mod name;
+mod namespace;
 mod objects;
-mod policies;
+mod port_conflicts;
 mod remove;
 mod service;
-mod taken;
 #[cfg(test)]
 mod tests;
 
@@ -21,13 +21,13 @@ use anyhow::{Context as _, Result};
 use clap::Subcommand;
 
 use super::client::{self, Client, filters};
-use super::listing::{Listing, Style};
+use super::columns::{Listing, Style};
 use super::table::{Output, to_stdout};
-use super::{each, listing, objects as files, service as services, task};
-use crate::api::wire;
+use super::{batch, columns, objects as files, service as services, task};
+use crate::api::types;
 
 use compose::{Source, Stack};
-use name::{NAMESPACE, Name};
+use namespace::{NAMESPACE, Name};
 pub(super) use service::{address_first, capabilities};
 
 #[derive(Subcommand)]
@@ -84,12 +84,12 @@ pub(super) fn run(client: impl Fn() -> Result<Client>, command: Command) -> Resu
         Command::Services { stack, style } => list_services(&client()?, &stack, &style),
         Command::Rm { stacks, detach } => {
             let client = client()?;
-            each::object(&stacks, |stack| remove::run(&client, &Name::new(stack)?, detach))
+            batch::object(&stacks, |stack| remove::run(&client, &Name::new(stack)?, detach))
         }
         Command::Config { compose_file, output } => {
             let stack = read(&compose_file)?;
             if output == "json" {
-                return listing::json(&stack.tree);
+                return columns::json(&stack.tree);
             }
             let text = serde_saphyr::to_string(&stack.tree).context("write YAML")?;
             to_stdout(|out| Ok(write!(out, "{text}")?))
@@ -103,11 +103,11 @@ fn read(names: &[String]) -> Result<Stack> {
     for name in names {
         let bytes = files::read(name).map_err(|error| match error.downcast_ref::<std::io::Error>() {
             Some(why) if why.kind() == std::io::ErrorKind::NotFound => {
-                each::bare(format!("open {name}: no such file or directory"))
+                batch::bare(format!("open {name}: no such file or directory"))
             }
             _ => error,
         })?;
-        let text = String::from_utf8(bytes).map_err(|_| each::bare(format!("{name}: it is not text (UTF-8)")))?;
+        let text = String::from_utf8(bytes).map_err(|_| batch::bare(format!("{name}: it is not text (UTF-8)")))?;
         sources.push(Source { name: if name == "-" { "stdin".to_owned() } else { name.clone() }, text });
     }
     let folder = names.first().filter(|name| *name != "-").and_then(|name| Path::new(name).parent());
@@ -115,7 +115,7 @@ fn read(names: &[String]) -> Result<Stack> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    let stack = compose::load(&sources, folder, &environment).map_err(|wrong| each::bare(wrong.to_string()))?;
+    let stack = compose::load(&sources, folder, &environment).map_err(|wrong| batch::bare(wrong.to_string()))?;
     stack.warnings.iter().for_each(|warning| warn(warning));
     Ok(stack)
 }
@@ -126,14 +126,14 @@ pub(super) fn warn(text: &str) {
 }
 
 fn ls(client: &Client, output: Output) -> Result<()> {
-    let services: Vec<wire::Service> = client.get(&format!("/services{}", filters(&[("label", NAMESPACE)])))?;
+    let services: Vec<types::Service> = client.get(&format!("/services{}", filters(&[("label", NAMESPACE)])))?;
     let mut stacks: BTreeMap<String, u64> = BTreeMap::new();
     for service in services {
         *stacks.entry(service.spec.labels.get(NAMESPACE).cloned().unwrap_or_default()).or_default() += 1;
     }
     if output == Output::Json {
         let rows = stacks.iter().map(|(name, count)| serde_json::json!({ "Name": name, "Services": count }));
-        return listing::json(&rows.collect::<Vec<_>>());
+        return columns::json(&rows.collect::<Vec<_>>());
     }
     let mut list = Listing::new(["NAME", "SERVICES"]);
     for (name, count) in stacks {
@@ -146,16 +146,16 @@ fn ps(client: &Client, stack: &str, style: &task::PsStyle) -> Result<()> {
     let label = Name::new(stack)?.filter();
     let mut wanted = client::filter_pairs(&style.filter)?;
     wanted.push(("label", &label));
-    let tasks: Vec<wire::Task> = client.get(&format!("/tasks{}", filters(&wanted)))?;
+    let tasks: Vec<types::Task> = client.get(&format!("/tasks{}", filters(&wanted)))?;
     if tasks.is_empty() {
-        return Err(each::bare(format!("nothing found in stack: {stack}")));
+        return Err(batch::bare(format!("nothing found in stack: {stack}")));
     }
     task::print(client, tasks, style)
 }
 
 fn list_services(client: &Client, stack: &str, style: &Style) -> Result<()> {
     let label = Name::new(stack)?.filter();
-    let found: Vec<wire::Service> = client.get(&format!("/services{}", filters(&[("label", &label)])))?;
+    let found: Vec<types::Service> = client.get(&format!("/services{}", filters(&[("label", &label)])))?;
     if found.is_empty() {
         warn(&format!("Nothing found in stack: {stack}"));
         return Ok(());

@@ -1,9 +1,9 @@
 //! The volumes of a service.
 
 use super::compose::{Node, Wrong};
-use super::fields::Fields;
+use super::field_reader::Fields;
 use super::service::Reader;
-use crate::api::wire::{BindOptions, Driver, Mount, TmpfsOptions, VolumeOptions};
+use crate::api::types::{BindOptions, Driver, Mount, TmpfsOptions, VolumeOptions};
 
 pub(super) fn all(reader: &Reader<'_>) -> Result<Vec<Mount>, Wrong> {
     let volumes = reader.service.items("volumes").iter().enumerate();

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::compose::{Map, Node, Wrong};
-use super::fields::Fields;
-use super::name::Name;
-use crate::api::wire::{self, ConfigSpec, Driver, Ipam, IpamConfig, NetworkCreateRequest, SecretSpec};
+use super::field_reader::Fields;
+use super::namespace::Name;
+use crate::api::types::{self, ConfigSpec, Driver, Ipam, IpamConfig, NetworkCreateRequest, SecretSpec};
 
 /// The network of services that name none.
 pub(super) const DEFAULT_NETWORK: &str = "default";
@@ -127,5 +127,5 @@ fn data(section: &str, key: &str, node: &Node, fields: Fields<'_>) -> Result<Str
         return Err(fail(format!("it has more than {MAX_BYTES} bytes")));
     }
     let bytes = std::fs::read(&path).map_err(|error| fail(error.to_string()))?;
-    Ok(wire::base64::encode(&bytes))
+    Ok(types::base64::encode(&bytes))
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 
+use super::super::batch;
 use super::super::client::{Client, filters, is_not_found};
-use super::super::each;
-use super::super::listing::line;
-use super::name::Name;
+use super::super::columns::line;
+use super::namespace::Name;
 use super::warn;
-use crate::api::wire;
+use crate::api::types;
 
 /// Between two looks at the tasks that are going.
 const PERIOD: Duration = Duration::from_millis(200);
@@ -17,10 +17,10 @@ const PERIOD: Duration = Duration::from_millis(200);
 pub(super) fn run(client: &Client, name: &Name<'_>, detach: bool) -> Result<()> {
     let label = name.filter();
     let query = filters(&[("label", &label)]);
-    let services: Vec<wire::Service> = client.get(&format!("/services{query}"))?;
-    let secrets: Vec<wire::Secret> = client.get(&format!("/secrets{query}"))?;
-    let configs: Vec<wire::Config> = client.get(&format!("/configs{query}"))?;
-    let networks: Vec<wire::Network> = client.get(&format!("/networks{query}"))?;
+    let services: Vec<types::Service> = client.get(&format!("/services{query}"))?;
+    let secrets: Vec<types::Secret> = client.get(&format!("/secrets{query}"))?;
+    let configs: Vec<types::Config> = client.get(&format!("/configs{query}"))?;
+    let networks: Vec<types::Network> = client.get(&format!("/networks{query}"))?;
     if services.is_empty() && secrets.is_empty() && configs.is_empty() && networks.is_empty() {
         warn(&format!("Nothing found in stack: {}", name.text()));
         return Ok(());
@@ -43,11 +43,11 @@ pub(super) fn run(client: &Client, name: &Name<'_>, detach: bool) -> Result<()> 
     };
     let mut failed = Vec::new();
     for one_kind in all.chunk_by(|(one, ..), (other, ..)| one == other) {
-        failed.extend(each::beside(one_kind, begin, end)?.into_iter().flatten());
+        failed.extend(batch::beside(one_kind, begin, end)?.into_iter().flatten());
     }
     if !failed.is_empty() {
         let text = format!("{}\nFailed to remove some resources from stack: {}", failed.join("\n"), name.text());
-        return Err(each::bare(text));
+        return Err(batch::bare(text));
     }
     if !detach {
         wait(client, &label)?;
@@ -58,7 +58,7 @@ pub(super) fn run(client: &Client, name: &Name<'_>, detach: bool) -> Result<()> 
 /// Until no task of the stack runs.
 fn wait(client: &Client, label: &str) -> Result<()> {
     loop {
-        let tasks: Vec<wire::Task> = client.get(&format!("/tasks{}", filters(&[("label", label)])))?;
+        let tasks: Vec<types::Task> = client.get(&format!("/tasks{}", filters(&[("label", label)])))?;
         let over = ["complete", "shutdown", "failed", "rejected", "remove", "orphaned"];
         if tasks.iter().all(|task| over.contains(&task.status.state.as_str())) {
             return Ok(());

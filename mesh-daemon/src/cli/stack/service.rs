@@ -1,12 +1,12 @@
 //! What the file says of a service, as the spec that the docker CLI would send.
 
 use super::compose::{Node, Value, Wrong};
-use super::fields::Fields;
+use super::deploy_section;
+use super::field_reader::Fields;
 use super::mounts;
-use super::name::{IMAGE, Name};
+use super::namespace::{IMAGE, Name};
 use super::objects::DEFAULT_NETWORK;
-use super::policies;
-use crate::api::wire::{
+use crate::api::types::{
     ConfigReference, ContainerSpec, DnsConfig, EndpointSpec, FileTarget, Healthcheck, LogDriver,
     NetworkAttachmentConfig, PortConfig, Privileges, SecretReference, ServiceSpec, TaskSpec, Ulimit,
 };
@@ -57,16 +57,19 @@ impl<'a> Reader<'a> {
             labels,
             task_template: TaskSpec {
                 container_spec: Some(self.container()?),
-                resources: Some(policies::resources(deploy.below("resources"), &format!("{path}.resources"))?),
-                restart_policy: policies::restart(self.service, deploy.below("restart_policy"), &path)?,
-                placement: Some(policies::placement(deploy.below("placement"), &format!("{path}.placement"))?),
+                resources: Some(deploy_section::resources(deploy.below("resources"), &format!("{path}.resources"))?),
+                restart_policy: deploy_section::restart(self.service, deploy.below("restart_policy"), &path)?,
+                placement: Some(deploy_section::placement(deploy.below("placement"), &format!("{path}.placement"))?),
                 networks: self.networks()?,
                 log_driver: self.log_driver(),
                 ..TaskSpec::default()
             },
-            mode: policies::mode(deploy, &path)?,
-            update_config: policies::update(deploy.below("update_config"), &format!("{path}.update_config"))?,
-            rollback_config: policies::update(deploy.below("rollback_config"), &format!("{path}.rollback_config"))?,
+            mode: deploy_section::mode(deploy, &path)?,
+            update_config: deploy_section::update(deploy.below("update_config"), &format!("{path}.update_config"))?,
+            rollback_config: deploy_section::update(
+                deploy.below("rollback_config"),
+                &format!("{path}.rollback_config"),
+            )?,
             endpoint_spec: Some(self.endpoint(deploy)?),
             ..ServiceSpec::default()
         })

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use super::compose::{self, Environment, Source};
 use super::deploy::wanted;
-use super::name::Name;
-use crate::api::wire::ServiceSpec;
+use super::namespace::Name;
+use crate::api::types::ServiceSpec;
 
 fn sources(texts: &[&str]) -> Vec<Source> {
     let named = |(index, text): (usize, &&str)| Source { name: format!("{index}.yml"), text: (*text).to_owned() };

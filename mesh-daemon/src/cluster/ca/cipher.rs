@@ -2,7 +2,7 @@
 //!
 //! AES-256-GCM. Each [`Cipher`] draws a salt of its own and seals with a key derived from the data key and
 //! that salt, so that its nonce can be a plain counter: there is no number of messages after which random
-//! nonces of one key would meet. Never touches a file: where data keys lie is `keep`'s part.
+//! nonces of one key would meet. Never touches a file: where data keys lie is `key_files`'s part.
 //!
 //! A sealed value is `1 | key id (4) | salt (16) | counter (8) | ciphertext | tag (16)`.
 

@@ -6,27 +6,27 @@
 
 mod base36;
 mod cipher;
-mod keep;
+mod key_files;
 mod peer;
 mod renew;
 mod root;
+mod root_rotation;
+mod rotation_request;
 mod token;
-mod trusted;
 mod unlock;
-mod wanted;
 
 pub use cipher::{Cipher, CipherError, DataKey, MAX_DATA_KEYS};
-pub use keep::{KeepError, Keys, LockedKeys, NodeFiles, Stored};
+pub use key_files::{KeepError, Keys, LockedKeys, NodeFiles, Stored};
 pub use peer::{KeyId, Peer, PeerError};
 pub use renew::{renew_at, retry_after};
 pub use root::{Root, RootError, Subject, root_digest};
-pub use token::{InvalidToken, JoinToken, RootDigest};
-pub use trusted::{
+pub use root_rotation::{
     TrustError, begin_rotation, finish_rotation, found, has_renewed, is_current, issue, issuer_of, role_of_token,
     roots, rotate_token,
 };
+pub use rotation_request::{Unwanted, follow};
+pub use token::{InvalidToken, JoinToken, RootDigest};
 pub use unlock::{UnlockError, UnlockKey};
-pub use wanted::{Unwanted, follow};
 
 #[cfg(test)]
 mod tests;

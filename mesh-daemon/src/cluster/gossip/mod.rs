@@ -8,11 +8,11 @@
 //! | part | holds |
 //! |---|---|
 //! | [`Detector`] | the state machine: no socket, no clock, no chance but what it is given |
-//! | `agenda`, `health` | its timers; how far it trusts itself |
-//! | `knock` | asks whether the place of a member that is missed is held |
-//! | [`KeyRing`], `seal` | keys from managers; encryption, senders, replay |
-//! | [`Fact`], `notices` | what nodes tell each other, by origin and number |
-//! | `sync` | one exchange by TCP after which two nodes know the same |
+//! | `timers`, `awareness` | its timers; how far it trusts itself |
+//! | `tcp_probe` | asks whether the place of a member that is missed is held |
+//! | [`KeyRing`], `encryption` | keys from managers; encryption, senders, replay |
+//! | [`Fact`], `broadcasts` | what nodes tell each other, by origin and number |
+//! | `state_sync` | one exchange by TCP after which two nodes know the same |
 //! | [`Endpoint`] | the sockets, and the one task that drives a detector |
 //!
 //! Whoever assembles a node makes an [`Endpoint`] with [`Endpoint::bind`], takes its [`Handle`],
@@ -23,26 +23,26 @@
 //! A simulation drives a [`Detector`] itself: [`Detector::receive`], [`Detector::tick`] at
 //! [`Detector::deadline`], then [`Detector::transmits`].
 
-mod agenda;
+mod awareness;
+mod broadcasts;
+mod config;
 mod detector;
-mod frame;
-mod health;
-mod knock;
+mod encryption;
 mod member;
-mod notices;
-mod seal;
-mod sync;
-mod timing;
+mod message;
+mod state_sync;
+mod tcp_probe;
+mod timers;
 mod transport;
 
 #[cfg(test)]
 mod tests;
 
+pub use broadcasts::{Fact, FactError, Gone, MAX_METADATA};
+pub use config::{Timing, TimingError};
 pub use detector::{Counters, Detector, Exchange, MAX_ABSENCE, Place, Transmit};
+pub use encryption::{KeyRing, KeyRingError, MAX_KEYS, Me, Rejected, RingKey};
 pub use member::{Liveness, Member, Members, NodeKey, Peer, TaskKey};
-pub use notices::{Fact, FactError, Gone, MAX_METADATA};
-pub use seal::{KeyRing, KeyRingError, MAX_KEYS, Me, Rejected, RingKey};
-pub use timing::{Timing, TimingError};
 pub use transport::{Endpoint, GossipError, Handle};
 
 /// The port of membership, for UDP and for TCP, as in Swarm.

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use super::notices::{Heard, Notice, Notices};
-use super::seal::Seal;
+use super::broadcasts::{Heard, Notice, Notices};
+use super::encryption::Seal;
 use super::*;
 
 const NOW: Duration = Duration::from_secs(1);

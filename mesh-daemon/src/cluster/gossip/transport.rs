@@ -16,12 +16,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::broadcasts::{Fact, FactError, Gone};
 use super::detector::{Counters, Detector, Exchange, Transmit};
-use super::knock::Knocker;
+use super::encryption::KeyRing;
 use super::member::{Members, NodeKey, Peer};
-use super::notices::{Fact, FactError, Gone};
-use super::seal::KeyRing;
-use crate::cluster::guests::Guests;
+use super::tcp_probe::Knocker;
+use crate::cluster::unauthenticated::Guests;
 
 /// How many packets are read in a row before timers have their turn.
 const READ_AT_ONCE: usize = 256;

@@ -11,7 +11,7 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::peer::Engine;
+use super::instance::Engine;
 
 /// Nobody waits longer for a leader that may be dead.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3);

@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::disk::{Disk, DiskError};
+use super::storage::{Disk, DiskError};
 
 pub(super) const EPOCH: &str = "epoch";
 

@@ -7,7 +7,7 @@ use std::ops::{Bound, RangeBounds};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
-use super::disk::Disk;
+use super::storage::Disk;
 use super::types::{Entry, LogId, Types, Vote};
 
 pub(super) const VOTE: &str = "vote";
@@ -65,7 +65,7 @@ impl RaftLogStorage<Types> for Log {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
-        let read = |file: &super::disk::File| {
+        let read = |file: &super::storage::File| {
             let purged: Option<LogId> = file.fact(PURGED)?;
             let Some((_, last)) = file.bounds()? else {
                 return Ok(LogState { last_purged_log_id: purged, last_log_id: purged });
@@ -100,7 +100,7 @@ impl RaftLogStorage<Types> for Log {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let write = move |file: &super::disk::File| {
+        let write = move |file: &super::storage::File| {
             file.write(|pages| entries.iter().try_for_each(|entry| pages.put_entry(entry.log_id.index, entry)))
         };
         self.disk.run(write).await?;
@@ -114,7 +114,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        let purge = move |file: &super::disk::File| {
+        let purge = move |file: &super::storage::File| {
             file.write(|pages| {
                 pages.put_fact(PURGED, &log_id)?;
                 pages.cut_to(log_id.index)

@@ -8,11 +8,11 @@ use openraft::ChangeMembers;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use tokio::time::{sleep, timeout};
 
-use super::peer::{Raft, StartError};
+use super::instance::{Raft, StartError};
+use super::messages::{MemberChange, Refusal, Reply, Request};
 use super::propose::{Answer, PING_TIMEOUT};
-use super::serve::WriteError;
+use super::server::WriteError;
 use super::types::{Member, RaftId};
-use super::wire::{MemberChange, Refusal, Reply, Request};
 use crate::store::ProposeError;
 
 /// A manager that is to get a vote has caught up within this time.

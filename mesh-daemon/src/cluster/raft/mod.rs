@@ -27,30 +27,30 @@
 //! [`backup`] writes what one manager has; [`Remains`] is what a cluster begins anew from: a backup, or a manager's
 //! own log after the others are lost.
 
-mod disk;
 mod election;
+mod encoding;
 mod epoch;
+mod instance;
 mod log;
-mod machine;
 mod members;
-mod peer;
+mod messages;
 mod propose;
 mod purge;
-mod revive;
+mod recovery;
 mod runtime;
-mod serve;
+mod server;
+mod state_machine;
+mod storage;
 #[cfg(test)]
 mod tests;
 mod transport;
 mod types;
-mod wire;
-mod written;
 
-pub use disk::{Disk, DiskError, Threads, Work, remove_log};
+pub use instance::{Follower, Raft, StartError, Status, StatusWatch, Timing};
 pub use members::MemberError;
-pub use peer::{Follower, Raft, StartError, Status, StatusWatch, Timing};
-pub use revive::{Remains, ReviveError, backup};
+pub use messages::Refusal;
+pub use recovery::{Remains, ReviveError, backup};
 pub use runtime::seed_this_thread;
+pub use storage::{Disk, DiskError, Threads, Work, remove_log};
 pub use transport::{Transport, TransportError};
 pub use types::{Member, RaftId};
-pub use wire::Refusal;

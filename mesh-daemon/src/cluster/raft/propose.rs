@@ -8,10 +8,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use super::peer::{Raft, WAITING};
+use super::instance::{Raft, WAITING};
+use super::messages::{Refusal, Reply, Request};
 use super::transport::TransportError;
 use super::types::{Command, Member, Outcome, RaftId};
-use super::wire::{Refusal, Reply, Request};
 use crate::model::meta::Version;
 use crate::store::{Pending, Proposal, ProposeError, Proposer};
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::{sleep, timeout};
 
-use super::disk::Disk;
-use super::peer::{Engine, Follower};
+use super::instance::{Engine, Follower};
+use super::storage::Disk;
 use crate::store::{Replica, Tables};
 
 /// A log of so many bytes is large, if neither its snapshot nor the payloads that there are have more than half of it.

@@ -13,11 +13,11 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, StorageError};
 
+use super::encoding::Written;
 use super::log::Log;
-use super::machine::Machine;
+use super::messages::{Question, Reply, Request, SnapshotPiece};
+use super::state_machine::Machine;
 use super::types::{Command, Entry, LogId, SnapshotMeta, Types, Vote};
-use super::wire::{Question, Reply, Request, SnapshotPiece};
-use super::written::Written;
 use super::*;
 use crate::cluster::ca::{Cipher, DataKey};
 use crate::model::id::ServiceId;
@@ -210,7 +210,7 @@ async fn there_is_room_again_when_something_was_written_and_nobody_waits_for_it_
     let open = |disk: &FullDisk| redb::Database::builder().create_with_backend(disk.clone());
     let (first, later) = (small.clone(), small.clone());
     let name = PathBuf::from("raft.redb");
-    let again: disk::Again = Box::new(move || open(&later));
+    let again: storage::Again = Box::new(move || open(&later));
     let disk = Disk::with(|| open(&first), Some(again), &name, cipher(1), Arc::new(Threads)).unwrap();
     let (mut log, mut failure) = (Log::new(disk.clone()), disk.watch_failure());
     let mut writing = tokio::task::JoinSet::new();
@@ -222,7 +222,7 @@ async fn there_is_room_again_when_something_was_written_and_nobody_waits_for_it_
         }
         0
     });
-    let full = |failure: &Option<disk::Failure>| matches!(failure, Some(disk::Failure::Full(_)));
+    let full = |failure: &Option<storage::Failure>| matches!(failure, Some(storage::Failure::Full(_)));
     failure.wait_for(full).await.unwrap();
     // It is looked at twice a second.
     let changed = tokio::time::timeout(std::time::Duration::from_millis(1200), failure.changed()).await;
@@ -242,7 +242,7 @@ async fn whoever_writes_beside_others_waits_for_room_too() {
     let small = FullDisk::of(2 * 1024 * 1024);
     let open = |disk: &FullDisk| redb::Database::builder().create_with_backend(disk.clone());
     let (first, later) = (small.clone(), small.clone());
-    let again: disk::Again = Box::new(move || open(&later));
+    let again: storage::Again = Box::new(move || open(&later));
     let name = PathBuf::from("raft.redb");
     let disk = Disk::with(|| open(&first), Some(again), &name, cipher(1), Arc::new(Threads)).unwrap();
     let mut writing = tokio::task::JoinSet::new();

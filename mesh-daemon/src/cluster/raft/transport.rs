@@ -17,8 +17,8 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, RaftNetworkFactory, RaftNetworkV2};
 
 use super::epoch::Epoch;
+use super::messages::{Question, Reply, Request, SnapshotPiece};
 use super::types::{Member, RaftId, Snapshot, Types, Vote};
-use super::wire::{Question, Reply, Request, SnapshotPiece};
 use crate::model::payload::Payload;
 use crate::store::Pending;
 

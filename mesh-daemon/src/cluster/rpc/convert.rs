@@ -2,9 +2,9 @@
 
 use futures_util::{StreamExt as _, stream};
 
-use super::face::{Downward, Hello, PayloadPiece, Reach, Stream, Upward};
 use super::proto::{self, downward, payload_request, relay_piece, upward};
-use super::refusal::{Code, Refusal};
+use super::service_traits::{Downward, Hello, PayloadPiece, Reach, Stream, Upward};
+use super::status::{Code, Refusal};
 use bytes::Bytes;
 
 use crate::model::node::Role;

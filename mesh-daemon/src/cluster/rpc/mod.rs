@@ -16,26 +16,26 @@
 
 mod client;
 mod convert;
-mod face;
 mod limits;
 mod network;
-mod refusal;
 mod relays;
 mod server;
+mod service_traits;
+mod status;
 #[cfg(test)]
 mod tests;
 mod tls;
 
 pub use client::{Checked, Link, Peers};
-pub use face::{
+pub use limits::{MAX_MESSAGE, MAX_RAFT_MESSAGE, MAX_TRUST_MESSAGE};
+pub use network::{Listener, Network, Socket, tcp};
+pub use relays::{Invited, Relays};
+pub use server::{Gate, Server, Services};
+pub use service_traits::{
     Asked, Dispatcher, Downward, Granted, Health, Hello, PayloadPiece, Proof, Raft, Reach, Relay, Standing, Stream,
     Trust, Upward,
 };
-pub use limits::{MAX_MESSAGE, MAX_RAFT_MESSAGE, MAX_TRUST_MESSAGE};
-pub use network::{Listener, Network, Socket, tcp};
-pub use refusal::{Code, REMOVED, Refusal};
-pub use relays::{Invited, Relays};
-pub use server::{Gate, Server, Services};
+pub use status::{Code, REMOVED, Refusal};
 pub use tls::{Credentials, TlsError};
 /// For implementations of the traits here, whose methods wait.
 pub use tonic::async_trait;

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::face::Stream;
-use super::refusal::{Code, Refusal};
+use super::service_traits::Stream;
+use super::status::{Code, Refusal};
 use crate::cluster::ca::Peer;
 use crate::model::id::NodeId;
 

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use super::attempts::Attempts;
+use super::rate_limit::Attempts;
 use crate::cluster::ca::{
     self, JoinToken, Keys, Peer, PeerError, RootDigest, RootError, Subject, TrustError, root_digest,
 };

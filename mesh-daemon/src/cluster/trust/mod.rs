@@ -3,18 +3,18 @@
 //! [`found()`] and [`join()`] are how a node gets its first one, [`Keeper`] owns it from then on, [`Renewal`] keeps it
 //! good. [`Authority`] gives them, on each manager, by what a [`Registry`] has recorded: the store.
 
-mod attempts;
 mod authority;
-mod found;
+mod bootstrap;
 mod join;
-mod keeper;
-mod records;
+mod key_store;
+mod rate_limit;
 mod renew;
+mod store_registry;
 #[cfg(test)]
 mod tests;
 
 pub use authority::{Authority, Newcomer, Recorded, Registry, Trusted};
-pub use found::{FoundError, found, found_again};
+pub use bootstrap::{FoundError, found, found_again};
 pub use join::{JoinError, Joined, join};
-pub use keeper::{Keeper, KeeperError, LockedNode, Opened};
+pub use key_store::{Keeper, KeeperError, LockedNode, Opened};
 pub use renew::{RenewError, Renewal};

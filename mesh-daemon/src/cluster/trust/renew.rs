@@ -8,7 +8,7 @@ use thiserror::Error;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::keeper::{Keeper, KeeperError};
+use super::key_store::{Keeper, KeeperError};
 use crate::cluster::ca::{KeepError, Keys, renew_at, retry_after};
 use crate::cluster::rpc::{Granted, Peers, Reach, Refusal};
 use crate::model::clock::Clock;

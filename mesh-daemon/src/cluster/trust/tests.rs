@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use super::attempts::Attempts;
+use super::rate_limit::Attempts;
 use super::{Authority, Registry as _, found};
 use crate::cluster::ca::{self, Keys, Peer, Subject};
 use crate::cluster::rpc::{Asked, Code, Gate as _, Proof, Trust as _};

@@ -1,7 +1,7 @@
 //! Items by topic and version, and the topics that each node subscribes to.
 //!
 //! What is new to a node is found without a look at what is old, or of other topics. Knows nothing of the store: that is
-//! `board`'s part.
+//! `assignments`'s part.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};

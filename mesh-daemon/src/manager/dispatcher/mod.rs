@@ -8,13 +8,13 @@
 //! A task that is to stop is first drained: its node is told to stop it when every node with a session has
 //! said that it sends it nothing new, or after `MAX_DRAIN` at most.
 
-mod board;
+mod assignments;
+mod chunks;
 mod feed;
-mod intake;
 mod liveness;
 mod payloads;
-mod pieces;
 mod session;
+mod status_updates;
 #[cfg(test)]
 mod tests;
 
@@ -26,7 +26,7 @@ use futures_util::StreamExt as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use self::board::Board;
+use self::assignments::Board;
 use self::feed::News;
 use self::liveness::{HEARD, Signs, judge, spared};
 use self::session::Session;
@@ -299,7 +299,7 @@ impl rpc::Dispatcher for Dispatcher {
         let Some(Upward::Hello(hello)) = first else {
             return Err(Refusal::new(Code::InvalidArgument, "a session begins with Hello"));
         };
-        let announcement = intake::description(&hello.description)?;
+        let announcement = status_updates::description(&hello.description)?;
         let format = announcement.description.format;
         if inner.leader_node() == Some(from.node) {
             // One that was demoted while it was cut off is told nothing: its own node looks for who leads now.

@@ -9,8 +9,8 @@ use futures_util::StreamExt as _;
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 
-use super::pieces::{self, MAX_ITEM};
-use super::{Common, Inner, feed, intake, payloads};
+use super::chunks::{self, MAX_ITEM};
+use super::{Common, Inner, feed, payloads, status_updates};
 use crate::cluster::ca;
 use crate::cluster::rpc::{Code, Downward, Hello, Reach, Refusal, Stream, Upward};
 use crate::model::assignment::{Batch, Item, OwnNode, Report};
@@ -154,7 +154,7 @@ impl Session {
                 self.inner.report(self.node, report).await?;
                 self.outbox.push_back(Downward::StatusesTaken(batch));
             }
-            Upward::Description(body) => self.inner.announce(self.node, intake::description(&body)?).await?,
+            Upward::Description(body) => self.inner.announce(self.node, status_updates::description(&body)?).await?,
             Upward::Unknown => tracing::debug!(node = %self.node, "it says what this version does not know"),
             Upward::Hello(_) => return Err(Refusal::new(Code::InvalidArgument, "a session begins once")),
         }
@@ -225,7 +225,7 @@ impl Session {
             return;
         }
         let view = self.inner.store.view();
-        let cut = pieces::cut(&news, |told| match &**told {
+        let cut = chunks::cut(&news, |told| match &**told {
             Item::Task(assigned) if !self.fetches_payloads => {
                 Cow::Owned(feed::json(&Item::Task(Box::new(payloads::with_payloads(&view, assigned)))))
             }

@@ -7,7 +7,7 @@ use crate::model::service::Service;
 use crate::model::state::TaskState;
 use crate::store::fits;
 
-use super::super::step::Step;
+use super::super::action::Step;
 use super::slot::{Place, Slot};
 use super::{Context, Plan};
 

@@ -10,7 +10,7 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::fits;
 
-use super::super::step::Step;
+use super::super::action::Step;
 use super::slot::{Place, Slot, is_live};
 use super::{Context, Plan};
 

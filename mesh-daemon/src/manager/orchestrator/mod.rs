@@ -25,7 +25,7 @@ pub(super) use self::restart::later;
 use self::restart::{Restarts, Start};
 use self::slot::{Place, Seat, Slot, seat};
 use self::update::Updates;
-use super::step::Step;
+use super::action::Step;
 use crate::model::id::{ServiceId, TaskId};
 use crate::model::service::{Service, ServiceMode, UpdateOrder};
 use crate::model::state::TaskState;

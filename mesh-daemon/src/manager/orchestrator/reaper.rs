@@ -8,7 +8,7 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::Tables;
 
-use super::super::step::Step;
+use super::super::action::Step;
 use super::slot::{is_live, is_over, tasks};
 use super::{Plan, is_lost};
 

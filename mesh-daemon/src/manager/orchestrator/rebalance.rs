@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
+use super::super::action::Step;
 use super::super::scheduler::{Candidate, Decision, Failures, schedule};
-use super::super::step::Step;
 use super::restart::later;
 use super::slot::{Seat, Slot, seat};
 use super::{Context, Plan};

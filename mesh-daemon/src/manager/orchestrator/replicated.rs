@@ -6,7 +6,7 @@ use crate::model::id::NodeId;
 use crate::model::service::Service;
 use crate::model::state::TaskState;
 
-use super::super::step::Step;
+use super::super::action::Step;
 use super::slot::{Place, Slot};
 use super::{Context, Plan};
 

@@ -16,7 +16,7 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Tables, is_current};
 
-use super::super::step::Step;
+use super::super::action::Step;
 use super::restart::later;
 use super::slot::{Slot, is_live, is_over};
 use super::{Context, Plan};

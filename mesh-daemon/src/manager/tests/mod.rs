@@ -1,7 +1,7 @@
 //! The controllers together, on a store of their own, with nodes that do as they are told.
 
-mod anything;
-mod lead;
+mod leadership;
+mod properties;
 mod rebalance;
 mod services;
 mod standalone;

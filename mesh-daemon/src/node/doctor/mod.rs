@@ -20,10 +20,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use self::swarm::{esp, ports, subnets, tunnels};
-use super::place;
+use super::listen_addr;
 use super::relay::{Wanted, Ways};
+use super::remotes::Book;
 use super::settings::PublishedAt;
-use super::wire::Book;
 use crate::agent;
 use crate::cluster::gossip::{Liveness, Members, NodeKey};
 use crate::cluster::rpc::{Peers, Reach, Stream};
@@ -204,8 +204,8 @@ impl Examiner {
         let port = settings.data_path_port.unwrap_or(DATA_PATH_PORT);
         let pins = self.pins.clone();
         let machine = alone(pins.clone(), self.picture.parent().unwrap_or(&self.picture).to_owned());
-        let uplink = place::interface_of(settings.data_path).ok().flatten().unwrap_or_default();
-        let mtu = place::mtu(&uplink).await.unwrap_or(0);
+        let uplink = listen_addr::interface_of(settings.data_path).ok().flatten().unwrap_or_default();
+        let mtu = listen_addr::mtu(&uplink).await.unwrap_or(0);
         let sent_to = self.others();
         let own = settings.data_path;
         let (card, mtu) = (mtu, self.shown.path_mtu().unwrap_or(mtu));
@@ -273,8 +273,8 @@ impl Examiner {
     fn silent_addresses(&self, uplink: &str) -> Option<Finding> {
         let settings = self.book.settings();
         let at = self.published_at.or(settings.swarm_published_at).is_none().then_some(settings.published_at)?;
-        let own = place::all_addresses().ok()?;
-        let [now, all] = [at, PublishedAt::All].map(|at| place::published(&own, uplink, at));
+        let own = listen_addr::all_addresses().ok()?;
+        let [now, all] = [at, PublishedAt::All].map(|at| listen_addr::published(&own, uplink, at));
         let silent: Vec<_> = all.iter().filter(|ip| !now.contains(ip)).map(ToString::to_string).collect();
         let silent = if silent.is_empty() { String::new() } else { format!("at {}, nor ", silent.join(", ")) };
         let found = format!("as before the upgrade, they do not answer {silent}over IPv6 for networks without it");
@@ -338,7 +338,7 @@ impl Examiner {
                         format!("manager at {address} is reached and knows no leader"),
                         "`meshctl doctor` there says why, as a full disk; if no manager knows a leader, start those that are missing, and only if most of them are lost for good: `docker swarm init --force-new-cluster`",
                     ),
-                    Some(seen) if seen != advertised && matches!(place::interface_of(seen), Ok(None)) => Finding::warning(
+                    Some(seen) if seen != advertised && matches!(listen_addr::interface_of(seen), Ok(None)) => Finding::warning(
                         "2377/tcp",
                         format!("manager at {address} sees this node at {seen}, not at {advertised}"),
                         "addresses are translated between them: others cannot answer this node's tunnels",

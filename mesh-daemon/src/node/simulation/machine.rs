@@ -19,12 +19,12 @@ use crate::model::clock::Clock;
 use crate::model::cluster::Cluster;
 use crate::model::format::FORMAT;
 use crate::model::id::{ClusterId, NodeId};
+use crate::node::local_role::OwnRole;
 use crate::node::manager::Parts;
-use crate::node::own_role::OwnRole;
 use crate::node::relay::Ways;
+use crate::node::remotes::Book;
 use crate::node::settings::{Known, Settings};
-use crate::node::wire::Book;
-use crate::node::{Paths, anew};
+use crate::node::{Paths, recovery};
 use crate::store::Store;
 use crate::supervisor::Supervisor;
 
@@ -77,7 +77,7 @@ impl Machine {
         let (mut cluster, node) = (Cluster::new(ClusterId::from_u128(1)), NodeId::from_u128(1));
         let (root_ca, joined) = trust::found(cluster.id, node, cluster.spec.ca.node_cert_expiry, &self.clock).unwrap();
         (cluster.root_ca, cluster.last_raft_id) = (root_ca, 1);
-        let own = anew::only_manager(node, 1, self.address, self.adopt(joined, self.address).to_record());
+        let own = recovery::only_manager(node, 1, self.address, self.adopt(joined, self.address).to_record());
         self.start_with(async |role| {
             let manager = role.manage(1).await.unwrap();
             manager.found(node, own.manager.as_ref().unwrap().addr, 1).await.unwrap();

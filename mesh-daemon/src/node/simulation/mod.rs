@@ -1,12 +1,12 @@
 //! A swarm's control plane in one process, on a virtual clock: the proof of docs/design/managers.md.
 //!
 //! Certificates, TLS, RPC, Raft, roles, sessions and controllers are the daemon's own. A seed draws steps, each a command of an
-//! operator under a fault; `rules` says what must hold. `MESH_SEED=N` plays one seed, `MESH_SEEDS=N` so many.
+//! operator under a fault; `invariants` says what must hold. `MESH_SEED=N` plays one seed, `MESH_SEEDS=N` so many.
 //! `cargo xtask test mutants` takes each rule out of the code, and expects this to fail.
 
+mod invariants;
 mod machine;
 mod net;
-mod rules;
 
 use std::sync::Arc;
 use std::time::Duration;

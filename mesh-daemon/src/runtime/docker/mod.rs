@@ -4,8 +4,8 @@
 //! engine's containers only those with our label are seen. Its images are its owner's: none is removed here
 //! unless asked for by name.
 
-mod body;
-mod seen;
+mod from_engine;
+mod to_engine;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -27,9 +27,9 @@ use jiff::Timestamp;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-use self::body::TASK;
-use super::files;
+use self::to_engine::TASK;
 use super::images::{Credentials, Described, Digest, ImageSummary};
+use super::secret_files;
 use super::{
     Answer, Container, ContainerId, Description, Exec, ExecSession, Exit, Health, LogQuery, LogStream, NetworkOrder,
     Output, Runtime, RuntimeError, Size, Started, State, Stats, Status, Stream,
@@ -73,7 +73,7 @@ impl DockerRuntime {
     }
 
     async fn status(&self, id: &ContainerId) -> Result<Status, RuntimeError> {
-        Ok(seen::status(id.clone(), self.seen(id).await?))
+        Ok(from_engine::status(id.clone(), self.seen(id).await?))
     }
 
     /// Our containers, or that of a task.
@@ -127,11 +127,11 @@ impl DockerRuntime {
         let placed = if container.secrets.is_empty() && container.configs.is_empty() {
             Vec::new()
         } else {
-            files::unmount(memory)?;
-            files::mount(memory, container)?;
-            files::place(memory, container, numbers)?
+            secret_files::unmount(memory)?;
+            secret_files::mount(memory, container)?;
+            secret_files::place(memory, container, numbers)?
         };
-        let mut body = body::create(container, &placed)?;
+        let mut body = to_engine::create(container, &placed)?;
         body.image = Some(by_digest(&container.spec.image));
         let options =
             CreateContainerOptions { name: Some(container.name.clone()), ..CreateContainerOptions::default() };
@@ -141,7 +141,7 @@ impl DockerRuntime {
 
     fn forget_files(&self, task: &str) -> Result<(), RuntimeError> {
         let memory = self.files.join(task);
-        files::unmount(&memory)?;
+        secret_files::unmount(&memory)?;
         match std::fs::remove_dir(&memory) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 Err(RuntimeError::file("remove", &memory)(error))
@@ -192,7 +192,7 @@ impl DockerRuntime {
     async fn stop(&self, id: &ContainerId, grace: Option<Duration>) -> Result<Exit, RuntimeError> {
         let seen = self.seen(id).await?;
         let config = seen.config.clone().unwrap_or_default();
-        match seen::status(id.clone(), seen).state {
+        match from_engine::status(id.clone(), seen).state {
             State::Exited(exit) => return Ok(exit),
             State::Created => {
                 let error = Some("it was stopped before it was started".to_owned());
@@ -278,7 +278,7 @@ impl DockerRuntime {
                 }
             }
         });
-        let output = output.map(|piece| piece.map(seen::output).map_err(std::io::Error::other)).boxed();
+        let output = output.map(|piece| piece.map(from_engine::output).map_err(std::io::Error::other)).boxed();
         Ok(ExecSession { input: exec.stdin.then_some(input), output, resize, exit })
     }
 
@@ -298,7 +298,7 @@ impl DockerRuntime {
                     () = tell.closed() => return,
                 }
                 let Ok(seen) = docker.inspect_container(&id.0, None).await else { return };
-                let status = seen::status(id.clone(), seen);
+                let status = from_engine::status(id.clone(), seen);
                 tell.send_if_modified(|health| {
                     let changed = *health != status.health;
                     *health = status.health;
@@ -327,7 +327,7 @@ impl DockerRuntime {
         let of_container = id.clone();
         let lines = self.docker.logs(&id.0, Some(options)).filter_map(move |frame| {
             let line = match frame {
-                Ok(frame) => seen::line(frame).map(Ok),
+                Ok(frame) => from_engine::line(frame).map(Ok),
                 Err(error) => Some(Err(of(&of_container, "read the logs", error))),
             };
             let wanted = match &line {
@@ -439,7 +439,7 @@ impl Runtime for DockerRuntime {
             let options = StatsOptions { stream: false, one_shot: true };
             let first = Box::pin(self.docker.stats(&id.0, Some(options))).next().await;
             let gone = || RuntimeError::State { id: id.clone(), why: "is not running" };
-            first.ok_or_else(gone)?.map(|stats| seen::stats(&stats)).map_err(|error| of(id, "measure", error))
+            first.ok_or_else(gone)?.map(|stats| from_engine::stats(&stats)).map_err(|error| of(id, "measure", error))
         })
     }
 
@@ -450,7 +450,7 @@ impl Runtime for DockerRuntime {
     fn images(&self) -> Answer<'_, Vec<ImageSummary>> {
         Box::pin(async move {
             let listed = self.docker.list_images(None::<ListImagesOptions>).await.map_err(failed("list images"))?;
-            Ok(listed.into_iter().filter_map(seen::image).collect())
+            Ok(listed.into_iter().filter_map(from_engine::image).collect())
         })
     }
 
@@ -481,7 +481,7 @@ impl Runtime for DockerRuntime {
     fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> Answer<'a, Described> {
         Box::pin(async move {
             let asked = self.docker.inspect_registry_image(reference, for_engine(credentials)).await;
-            seen::described(asked.map_err(failed(format!("ask the registry of {reference}")))?)
+            from_engine::described(asked.map_err(failed(format!("ask the registry of {reference}")))?)
         })
     }
 

@@ -7,9 +7,9 @@
 mod content;
 mod credentials;
 mod digest;
-mod entry;
 mod error;
 mod import;
+mod layer_entry;
 mod layers;
 mod login;
 mod manifest;

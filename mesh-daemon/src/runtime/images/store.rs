@@ -21,7 +21,7 @@ use super::manifest::{self, Image};
 use super::pull::{Described, Patience, Registry, blocking};
 use super::recover;
 use super::references::{self, Named, References};
-use crate::runtime::turns::Turns;
+use crate::runtime::locker::Turns;
 
 /// How often, and how far apart, the right to remove is tried for.
 const TRIES: u32 = 100;

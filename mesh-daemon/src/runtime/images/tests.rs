@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tar::EntryType;
 use tempfile::TempDir;
 
-use super::entry::{Action, DeviceKind, Entry, decide};
+use super::layer_entry::{Action, DeviceKind, Entry, decide};
 use super::*;
 
 fn entry<'a>(kind: EntryType, path: &'a str, link: Option<&'a str>) -> Entry<'a> {

@@ -15,7 +15,7 @@ use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, XattrFlags, lse
 
 use super::ImageError;
 use super::digest::Digest;
-use super::entry::{Action, DeviceKind, Entry, decide};
+use super::layer_entry::{Action, DeviceKind, Entry, decide};
 use super::manifest::Packing;
 
 /// How many entries a layer may have.

@@ -21,8 +21,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadHalf, Wri
 use tokio::net::UnixStream;
 
 use super::Inner;
-use super::frame::{FRAME_BYTES, Frame};
-use super::record::{Directory, Phase};
+use super::attach_protocol::{FRAME_BYTES, Frame};
+use super::state_dir::{Directory, Phase};
 use crate::runtime::{Attached, ContainerId, Output, RuntimeError, Size, State};
 
 /// Doors of containers that somebody is attached to before their start.

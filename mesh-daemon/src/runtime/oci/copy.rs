@@ -1,4 +1,4 @@
-//! Files out of containers and into them, by a process that goes [inside](super::inside).
+//! Files out of containers and into them, by a process that goes [inside](super::container_fs).
 
 use std::io;
 use std::path::Path;
@@ -10,8 +10,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::process::{Child, ChildStdout, Command};
 
 use super::Inner;
-use super::inside::{Act, Order, Reply};
-use super::record::{self, Directory, Phase};
+use super::container_fs::{Act, Order, Reply};
+use super::state_dir::{self, Directory, Phase};
 use crate::runtime::{ContainerId, FileStream, FoundFile, RuntimeError, State};
 
 /// The line that comes back has a path or two.
@@ -111,7 +111,7 @@ fn failed(id: &ContainerId, said: String) -> RuntimeError {
 
 /// The user and group of a container's first process.
 fn user(directory: &Directory) -> Result<(u32, u32), RuntimeError> {
-    let configuration: serde_json::Value = record::read(&directory.configuration())?.unwrap_or_default();
+    let configuration: serde_json::Value = state_dir::read(&directory.configuration())?.unwrap_or_default();
     let number = |name: &str| configuration["process"]["user"][name].as_u64().and_then(|id| u32::try_from(id).ok());
     Ok((number("uid").unwrap_or(0), number("gid").unwrap_or(0)))
 }

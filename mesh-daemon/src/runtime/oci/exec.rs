@@ -22,7 +22,7 @@ use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 
-use super::control::{Control, code_of, said};
+use super::runtime_cli::{Control, code_of, said};
 use super::shim::terminal_of;
 use crate::runtime::health::{NOT_ENDED, OUTPUT_BYTES};
 use crate::runtime::{ContainerId, ExecSession, Input, Output, RuntimeError, Size, Stream};

@@ -17,10 +17,10 @@ use tokio::sync::watch;
 
 use super::bundle::{self, Host, Parts};
 use super::cgroup::Hierarchies;
-use super::control::{find, is_over};
 use super::logs::Limits;
-use super::record::{self, Directory, Phase, Record};
+use super::runtime_cli::{find, is_over};
 use super::shim::{Order, STARTED};
+use super::state_dir::{self, Directory, Phase, Record};
 use super::volumes::Mounted;
 use super::{Inner, blocking, rootfs};
 use crate::atomic_file;
@@ -69,7 +69,7 @@ pub(super) fn id_of(task: TaskId) -> ContainerId {
 impl Inner {
     pub(super) async fn prepare(self: &Arc<Self>, container: &Container) -> Result<ContainerId, RuntimeError> {
         let id = id_of(container.task);
-        if record::read::<Record>(&self.directory(&id).record()).is_err() {
+        if state_dir::read::<Record>(&self.directory(&id).record()).is_err() {
             // It may run, and nobody could say so of it: it is made anew.
             self.remove(&id).await?;
         }
@@ -127,13 +127,13 @@ impl Inner {
             init: init.as_deref(),
             host: &self.host,
         };
-        record::write(&directory.configuration(), &bundle::configuration(&parts)?)?;
+        state_dir::write(&directory.configuration(), &bundle::configuration(&parts)?)?;
         nix::unistd::mkfifo(&directory.alive(), Mode::from_bits_truncate(0o600))
             .map_err(|errno| RuntimeError::file("make", &directory.alive())(errno.into()))?;
         let check = Check::of(spec.healthcheck.as_ref(), image.config.healthcheck.as_ref());
         let signals = [spec.stop_signal.as_str(), image.config.stop_signal.as_deref().unwrap_or_default(), "SIGTERM"];
         let order = self.order(id, container)?;
-        record::write(&directory.path.join("order.json"), &order)?;
+        state_dir::write(&directory.path.join("order.json"), &order)?;
         let record = Record {
             id: id.clone(),
             task: container.task,
@@ -153,7 +153,7 @@ impl Inner {
             volumes: mounted.nameless.clone(),
             mounted: mounted.volumes.clone(),
         };
-        record::write(&directory.record(), &record)
+        state_dir::write(&directory.record(), &record)
     }
 
     fn order(&self, id: &ContainerId, container: &Container) -> Result<Order, RuntimeError> {
@@ -195,7 +195,8 @@ impl Inner {
         }
         let Phase::Is(State::Running { pid, .. }) = directory.phase()? else {
             // It was short.
-            let pid = record::read_if_whole::<record::Running>(&directory.running()).map_or(0, |running| running.pid);
+            let pid =
+                state_dir::read_if_whole::<state_dir::Running>(&directory.running()).map_or(0, |running| running.pid);
             return Ok(started(pid, &record));
         };
         self.watch_health(&directory, &record, Duration::ZERO);
@@ -249,7 +250,7 @@ impl Inner {
     /// Ends what a lost shim left, and says so.
     async fn bury(&self, directory: &Directory, id: &ContainerId) -> Result<Exit, RuntimeError> {
         self.control.delete(id).await?;
-        let exit = record::lost((self.clock)());
+        let exit = state_dir::lost((self.clock)());
         if let Err(error) = directory.put_exit(&exit) {
             // On a full disk, say: then the next who asks buries it again.
             tracing::warn!(container = %id, error = chain(&error), "the end of a container is not written down");
@@ -295,7 +296,7 @@ impl Inner {
     pub(super) async fn remove(self: &Arc<Self>, id: &ContainerId) -> Result<(), RuntimeError> {
         let _turn = self.turns.take(&id.0).await;
         let directory = self.directory(id);
-        let own_volumes = match record::read::<Record>(&directory.record()) {
+        let own_volumes = match state_dir::read::<Record>(&directory.record()) {
             Ok(Some(record)) => record.volumes,
             Ok(None) => return Ok(()),
             // To be removed it need not be known.
@@ -340,7 +341,7 @@ impl Inner {
 
     /// Sweeps what is half made or half removed, says of what is lost that it is, and goes on with health checks.
     async fn adopt_one(self: &Arc<Self>, directory: Directory) -> Result<(), RuntimeError> {
-        let Some(record) = record::read::<Record>(&directory.record())? else {
+        let Some(record) = state_dir::read::<Record>(&directory.record())? else {
             self.control.delete(&directory.id()).await?;
             return blocking(move || rootfs::remove(&directory)).await;
         };
@@ -358,8 +359,8 @@ impl Inner {
     fn watch_health(self: &Arc<Self>, directory: &Directory, record: &Record, age: Duration) {
         let Some(check) = record.check.clone() else { return };
         let (health_file, probes_file) = (health_file(directory), probes_file(directory));
-        let (tell, told) = watch::channel(record::read_if_whole(&health_file).unwrap_or(Health::Starting));
-        let (log, mut probes) = watch::channel(record::read_if_whole(&probes_file).unwrap_or_default());
+        let (tell, told) = watch::channel(state_dir::read_if_whole(&health_file).unwrap_or(Health::Starting));
+        let (log, mut probes) = watch::channel(state_dir::read_if_whole(&probes_file).unwrap_or_default());
         self.told().insert(record.id.clone(), told.clone());
         // Not the runtime itself: its tasks end with it.
         let (weak, directory, id) = (Arc::downgrade(self), directory.clone(), record.id.clone());
@@ -381,8 +382,8 @@ impl Inner {
         let keep = async move {
             // What a probe means is told before it is.
             while probes.changed().await.is_ok() {
-                let kept = record::write_volatile(&probes_file, &*probes.borrow_and_update());
-                if let Err(error) = kept.and_then(|()| record::write_volatile(&health_file, &*told.borrow())) {
+                let kept = state_dir::write_volatile(&probes_file, &*probes.borrow_and_update());
+                if let Err(error) = kept.and_then(|()| state_dir::write_volatile(&health_file, &*told.borrow())) {
                     tracing::warn!(%error, "the health of a container is not kept");
                 }
             }

@@ -1,25 +1,25 @@
 //! The embedded runtime: containers by the command line of an OCI runtime, without an engine.
 //!
-//! A container is a directory. `record` says what lies in it and what that means; `rootfs` and `volumes`
+//! A container is a directory. `state_dir` says what lies in it and what that means; `rootfs` and `volumes`
 //! make its file systems; `bundle` writes what the OCI runtime is told; [`shim`] is the process beside it,
 //! which outlives the daemon. The daemon itself only starts shims, reads files and waits. Networks are the
 //! caller's: a container joins a namespace that is there.
 
 mod attach;
+mod attach_protocol;
 mod bundle;
 mod cgroup;
-mod control;
+pub mod container_fs;
 mod copy;
 mod exec;
-mod frame;
-pub mod inside;
+mod exit_cache;
 mod lifecycle;
 mod logs;
-mod record;
-mod removed;
 mod rootfs;
+mod runtime_cli;
 pub mod shim;
-mod streams;
+mod state_dir;
+mod stdio;
 mod volumes;
 
 use std::collections::HashMap;
@@ -37,13 +37,13 @@ use tokio::task::JoinSet;
 
 use self::attach::Doors;
 use self::cgroup::Hierarchies;
-use self::control::Control;
+use self::exit_cache::Removed;
 use self::logs::Place;
-use self::record::{Directory, Phase, Record};
-use self::removed::Removed;
+use self::runtime_cli::Control;
+use self::state_dir::{Directory, Phase, Record};
 use self::volumes::Volumes;
 use super::images::{Credentials, Described, ImageOptions, ImageStore, ImageSummary, InUse};
-use super::turns::Turns;
+use super::locker::Turns;
 use super::{
     Answer, Attached, Container, ContainerId, Description, Exec, ExecSession, Exit, FileStream, FoundFile, Health,
     LogQuery, LogStream, NetworkOrder, Probes, Runtime, RuntimeError, Size, Started, State, Stats, Status, Volume,
@@ -122,7 +122,7 @@ impl OciRuntime {
     pub async fn open(options: OciOptions, clock: fn() -> Timestamp) -> Result<Self, RuntimeError> {
         let program = match &options.program {
             Some(program) => program.clone(),
-            None => ["runc", "crun", "youki"].into_iter().find_map(control::find).unwrap_or_else(|| "runc".into()),
+            None => ["runc", "crun", "youki"].into_iter().find_map(runtime_cli::find).unwrap_or_else(|| "runc".into()),
         };
         let containers = options.root.join("containers");
         // Images may hold programs that run as their owner whoever starts them.
@@ -168,7 +168,7 @@ impl OciRuntime {
 fn used(containers: &Path) -> InUse {
     let mut used = InUse::default();
     for entry in fs::read_dir(containers).into_iter().flatten().flatten() {
-        match record::read::<Record>(&Directory { path: entry.path() }.record()) {
+        match state_dir::read::<Record>(&Directory { path: entry.path() }.record()) {
             Ok(Some(record)) => drop(used.manifests.insert(record.manifest, record.name)),
             Ok(None) => {}
             Err(_) => used.has_unknown = true,
@@ -192,21 +192,21 @@ impl Inner {
 
     fn record(&self, id: &ContainerId) -> Result<(Directory, Record), RuntimeError> {
         let directory = self.directory(id);
-        let record = record::read(&directory.record())?.ok_or_else(|| RuntimeError::Unknown { id: id.clone() })?;
+        let record = state_dir::read(&directory.record())?.ok_or_else(|| RuntimeError::Unknown { id: id.clone() })?;
         Ok((directory, record))
     }
 
     /// What is shown of a directory; nothing of what is half made. Of a container whose files cannot be read that is its
     /// id and why: so it can be removed.
     fn look(&self, directory: &Directory) -> Option<Status> {
-        let record = record::read::<Record>(&directory.record());
+        let record = state_dir::read::<Record>(&directory.record());
         let error = match record.and_then(|record| record.map(|it| self.status(directory, it)).transpose()) {
             Ok(status) => return status,
             Err(error) => error,
         };
         let state = match directory.phase() {
             Ok(Phase::Is(state @ State::Running { .. })) => state,
-            _ => State::Exited(Exit { error: Some(chain(&error)), ..record::lost(Timestamp::default()) }),
+            _ => State::Exited(Exit { error: Some(chain(&error)), ..state_dir::lost(Timestamp::default()) }),
         };
         let id = directory.id();
         Some(Status {
@@ -232,7 +232,7 @@ impl Inner {
     fn status(&self, directory: &Directory, record: Record) -> Result<Status, RuntimeError> {
         let state = match directory.phase()? {
             Phase::Is(state) => state,
-            Phase::Lost => State::Exited(record::lost((self.clock)())),
+            Phase::Lost => State::Exited(state_dir::lost((self.clock)())),
         };
         let told = self.told().get(&record.id).map(|told| told.borrow().clone());
         let health = match (&state, &record.check) {
@@ -240,7 +240,7 @@ impl Inner {
             (_, Some(_)) if told.is_some() => told.unwrap_or_default(),
             (State::Created, Some(_)) => Health::Starting,
             (State::Running { .. } | State::Exited(_), Some(_)) => {
-                record::read_if_whole(&lifecycle::health_file(directory)).unwrap_or(Health::Starting)
+                state_dir::read_if_whole(&lifecycle::health_file(directory)).unwrap_or(Health::Starting)
             }
         };
         Ok(Status {
@@ -272,12 +272,12 @@ impl Inner {
 
     fn exec(&self, id: &ContainerId, exec: &Exec) -> Result<exec::Ready, RuntimeError> {
         let (directory, _) = self.record(id)?;
-        let configuration: serde_json::Value = record::read(&directory.configuration())?.unwrap_or_default();
+        let configuration: serde_json::Value = state_dir::read(&directory.configuration())?.unwrap_or_default();
         let accounts = rootfs::accounts(&directory)?;
         let process = bundle::exec_process(exec::process_of(&configuration), exec, &accounts)?;
         let number = self.execs.fetch_add(1, Ordering::Relaxed);
         let file = |kind: &str| directory.path.join(format!("exec-{number}.{kind}"));
-        record::write_volatile(&file("json"), &process)?;
+        state_dir::write_volatile(&file("json"), &process)?;
         let short: String = id.0.chars().take(12).collect();
         Ok(exec::Ready {
             control: self.control.clone(),
@@ -417,7 +417,7 @@ impl Runtime for OciRuntime {
     }
 
     fn probes<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Probes> {
-        let kept = record::read_if_whole(&lifecycle::probes_file(&self.0.directory(id)));
+        let kept = state_dir::read_if_whole(&lifecycle::probes_file(&self.0.directory(id)));
         Box::pin(std::future::ready(Ok(kept.unwrap_or_default())))
     }
 

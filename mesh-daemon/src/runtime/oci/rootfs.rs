@@ -12,9 +12,9 @@ use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 
 use super::bundle::{Accounts, Bind};
-use super::record::Directory;
+use super::state_dir::Directory;
 use crate::runtime::images::ImageStore;
-use crate::runtime::{Container, RuntimeError, files};
+use crate::runtime::{Container, RuntimeError, secret_files};
 
 /// Of /etc/passwd and /etc/group.
 const ACCOUNT_BYTES: u64 = 1 << 20;
@@ -102,7 +102,7 @@ pub(super) fn mount_files(
 ) -> Result<Vec<Bind>, RuntimeError> {
     let memory = directory.files();
     fs::create_dir_all(&memory).map_err(RuntimeError::file("make", &memory))?;
-    files::mount(&memory, container)?;
+    secret_files::mount(&memory, container)?;
     let mut binds = Vec::new();
     for (name, text) in [
         ("hosts", hosts(container, hostname)),
@@ -110,10 +110,10 @@ pub(super) fn mount_files(
         ("resolv.conf", resolv_conf(container)),
     ] {
         let source = memory.join(name);
-        files::put(&source, text.as_bytes(), (0, 0), 0o644)?;
+        secret_files::put(&source, text.as_bytes(), (0, 0), 0o644)?;
         binds.push(Bind { source, target: format!("/etc/{name}"), options: options_of(&["rbind", "rprivate"]) });
     }
-    for placed in files::place(&memory, container, |uid, gid| accounts.owner(uid, gid))? {
+    for placed in secret_files::place(&memory, container, |uid, gid| accounts.owner(uid, gid))? {
         let options = options_of(&["rbind", "rprivate", "ro", "nosuid", "nodev"]);
         binds.push(Bind { source: placed.source, target: placed.target, options });
     }
@@ -158,7 +158,7 @@ pub(super) fn remove(directory: &Directory) -> Result<(), RuntimeError> {
     // Nothing is removed through a mount: of a share that would be everybody's files.
     let of_volumes = fs::read_dir(directory.mounts()).into_iter().flatten().flatten().map(|entry| entry.path());
     for mounted in [directory.rootfs(), directory.files()].into_iter().chain(of_volumes) {
-        files::unmount(&mounted)?;
+        secret_files::unmount(&mounted)?;
     }
     match fs::remove_dir_all(&directory.path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {

@@ -3,7 +3,7 @@
 //! It starts the container by the OCI runtime, is the parent of its first process, writes its output to
 //! files, and in the end its exit code. So a daemon may stop and come back: containers, output and exit
 //! codes are not lost. It speaks to the daemon by files, and by being alive: see `Directory::alive`; to who is
-//! attached, by a socket: see `streams`. One thread, and small, since there is one for each container.
+//! attached, by a socket: see `stdio`. One thread, and small, since there is one for each container.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -21,10 +21,10 @@ use nix::unistd::{Pid, dup2_stdin};
 use serde::{Deserialize, Serialize};
 
 use super::cgroup::Hierarchies;
-use super::control::{code_of, said};
 use super::logs::{Limits, Lines, Writer};
-use super::record::{self, Directory, Running};
-use super::streams::{Ends, Streams};
+use super::runtime_cli::{code_of, said};
+use super::state_dir::{self, Directory, Running};
+use super::stdio::{Ends, Streams};
 use crate::runtime::{Exit, RuntimeError, Stream};
 
 /// What a shim says when its container runs; otherwise, why it does not.
@@ -95,7 +95,7 @@ impl Shim {
         // The container's first process becomes our child when the OCI runtime ends.
         nix::sys::prctl::set_child_subreaper(true).map_err(system("become the parent of the processes of"))?;
         let order_file = self.directory.shim();
-        let order: Order = record::read(&order_file)?
+        let order: Order = state_dir::read(&order_file)?
             .ok_or_else(|| RuntimeError::file("read", &order_file)(io::ErrorKind::NotFound.into()))?;
         match self.start(&order, door) {
             Ok((pid, streams)) => self.attend(&order, pid, streams, life),
@@ -200,7 +200,7 @@ impl Shim {
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
         let children = SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), flags)
             .map_err(|errno| RuntimeError::file("follow the processes of", &self.directory.path)(errno.into()))?;
-        record::write_volatile(&self.directory.running(), &Running { pid, since: (self.clock)() })?;
+        state_dir::write_volatile(&self.directory.running(), &Running { pid, since: (self.clock)() })?;
         tell(STARTED);
         let code = loop {
             // First: a child that ends behind our look wakes us.

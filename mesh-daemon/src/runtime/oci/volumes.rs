@@ -15,8 +15,8 @@ use rustix::fs::OFlags;
 use serde_json::Value;
 
 use super::bundle::Bind;
-use super::record::{self, Directory, Record};
 use super::rootfs::{open_below, open_inside};
+use super::state_dir::{self, Directory, Record};
 use crate::atomic_file;
 use crate::model::container::{Mount, MountKind};
 use crate::runtime::images::{Digest, ImageConfig};
@@ -143,12 +143,12 @@ impl Volumes {
     pub(super) fn list(&self, containers: &[Directory]) -> Result<Vec<Volume>, RuntimeError> {
         let (mut mounts, mut unknown) = (Vec::new(), Vec::new());
         for container in containers {
-            let configuration: Value = record::read_if_whole(&container.configuration()).unwrap_or_default();
+            let configuration: Value = state_dir::read_if_whole(&container.configuration()).unwrap_or_default();
             let id = container.id();
             let sources = configuration["mounts"].as_array().into_iter().flatten();
             let sources = sources.filter_map(|mount| Some(PathBuf::from(mount["source"].as_str()?)));
             // Of a part of a volume the source is a mount of its own.
-            let record = record::read::<Record>(&container.record());
+            let record = state_dir::read::<Record>(&container.record());
             unknown.extend(record.is_err().then(|| id.clone()));
             let named =
                 record.ok().flatten().into_iter().flat_map(|record| record.mounted).map(|name| self.root.join(name));

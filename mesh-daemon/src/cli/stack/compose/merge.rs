@@ -1,6 +1,6 @@
 //! Several files as one: what a later one says, it says instead, or in addition.
 
-use super::tree::{Map, Node, Value};
+use super::spanned::{Map, Node, Value};
 
 /// Puts what a later file says into an earlier one.
 pub(super) fn over(base: &mut Node, later: Node) {

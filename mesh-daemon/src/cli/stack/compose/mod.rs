@@ -3,18 +3,18 @@
 //!
 //! YAML is serde-saphyr's; what it means is here. Reads files that the compose files name, and nothing else.
 
-mod long;
+mod interpolation;
 mod merge;
+mod normalize;
 mod ports;
 mod schema;
-mod tree;
-mod variables;
+mod spanned;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-pub(super) use tree::{Map, Node, Value, Wrong};
-pub(super) use variables::Environment;
+pub(super) use interpolation::Environment;
+pub(super) use spanned::{Map, Node, Value, Wrong};
 
 /// A file as it was given.
 pub(super) struct Source {
@@ -76,20 +76,20 @@ const FORBIDDEN: [(&str, &str); 8] = [
 /// Reads files as one; paths in them are of `folder`.
 pub(super) fn load(sources: &[Source], folder: &Path, environment: &Environment) -> Result<Stack, Wrong> {
     let folder = absolute(folder)?;
-    let around = long::Around { folder: &folder, environment };
+    let around = normalize::Around { folder: &folder, environment };
     let mut missing = BTreeSet::new();
     let mut warnings = Vec::new();
     let mut merged: Option<Node> = None;
     let mut ignored = BTreeSet::new();
     let mut deprecated = BTreeSet::new();
     for source in sources {
-        let mut file = tree::parse(&source.name, &source.text)?;
+        let mut file = spanned::parse(&source.name, &source.text)?;
         if file.map().is_none() {
             return Err(Wrong::at(&file.at, "top-level object must be a mapping"));
         }
         check_version(&file)?;
         check_forbidden(&file)?;
-        variables::put(&mut file, "", environment, &mut missing)?;
+        interpolation::put(&mut file, "", environment, &mut missing)?;
         let mut wrong = Vec::new();
         schema::check(&mut file, &schema::FILE, "", &mut wrong);
         if let Some(first) = wrong.into_iter().min_by_key(Wrong::place) {
@@ -98,7 +98,7 @@ pub(super) fn load(sources: &[Source], folder: &Path, environment: &Environment)
         let used = |name: &str| services(&file).any(|(_, service)| service.get(name).is_some());
         ignored.extend(IGNORED.into_iter().filter(|name| used(name)));
         deprecated.extend(DEPRECATED.into_iter().filter(|(name, _)| used(name)));
-        long::all(&mut file, &around)?;
+        normalize::all(&mut file, &around)?;
         match &mut merged {
             Some(merged) => merge::over(merged, file),
             None => merged = Some(file),

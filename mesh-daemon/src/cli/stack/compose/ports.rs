@@ -1,7 +1,7 @@
 //! Long forms of published ports in the place of short ones.
 
 use super::super::super::ports::short;
-use super::tree::{Map, Node, Value, Wrong};
+use super::spanned::{Map, Node, Value, Wrong};
 
 /// Makes ports long: a range becomes several.
 pub(super) fn lengthen(ports: &mut Node, path: &str) -> Result<(), Wrong> {

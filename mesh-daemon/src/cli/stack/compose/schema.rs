@@ -3,7 +3,7 @@
 //! A word stands for a number or a boolean where one is asked for, since what a variable gives is a word.
 
 use super::super::super::units;
-use super::tree::{Node, Value, Wrong};
+use super::spanned::{Node, Value, Wrong};
 
 /// What may stand at a place.
 pub(super) enum Shape {

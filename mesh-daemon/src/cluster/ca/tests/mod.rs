@@ -1,11 +1,11 @@
 //! Trust, asked in sentences.
 
 mod cipher;
-mod keep;
+mod key_files;
 mod root;
+mod root_rotation;
+mod rotation_request;
 mod token;
-mod trusted;
-mod wanted;
 
 use std::time::{Duration, SystemTime};
 

@@ -2,9 +2,9 @@
 //!
 //! Packets, time and chance come in, packets go out; nothing here waits or reads a clock.
 
-mod absence;
-mod exchange;
-mod outcome;
+mod effects;
+mod graceful_restart;
+mod push_pull;
 
 use std::collections::{HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -16,19 +16,19 @@ use foca::{AccumulatingRuntime, BroadcastHandler, Codec as _, Foca, PostcardCode
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 
-use super::agenda::{Agenda, Event};
-use super::frame::{About, Belief, Entry, Frame, Sync};
-use super::health::Health;
+use super::awareness::Health;
+use super::broadcasts::{Fact, FactError, Gone, Heard, Notice, Notices};
+use super::config::Timing;
+use super::encryption::{KeyRing, Me, Rejected, Seal};
 use super::member::{Identity, Members, Peer};
-use super::notices::{Fact, FactError, Gone, Heard, Notice, Notices};
-use super::seal::{KeyRing, Me, Rejected, Seal};
-use super::timing::Timing;
-use super::{KeyRingError, Liveness, MAX_MEMBERS, Member, NodeKey, TOLD_DIRECTLY, sync};
-use absence::Absences;
-use outcome::Spread;
+use super::message::{About, Belief, Entry, Frame, Sync};
+use super::timers::{Agenda, Event};
+use super::{KeyRingError, Liveness, MAX_MEMBERS, Member, NodeKey, TOLD_DIRECTLY, state_sync};
+use effects::Spread;
+use graceful_restart::Absences;
 
-pub use absence::{MAX_ABSENCE, Place};
-pub use exchange::Exchange;
+pub use graceful_restart::{MAX_ABSENCE, Place};
+pub use push_pull::Exchange;
 
 /// How many exchanges in a row are put off while news still comes in.
 const MOST_PUT_OFF: u32 = 4;
@@ -522,7 +522,7 @@ impl Detector {
     fn fingerprint(&self) -> u64 {
         let marks = lock(&self.board).notices.marks();
         let alive = self.protocol.iter_members().map(foca::Member::id);
-        sync::fingerprint(alive.chain([self.protocol.identity()]), &marks)
+        state_sync::fingerprint(alive.chain([self.protocol.identity()]), &marks)
     }
 
     fn entries(&self) -> Vec<Entry> {

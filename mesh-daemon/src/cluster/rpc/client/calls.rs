@@ -10,10 +10,10 @@ use tonic::Status;
 
 use super::Link;
 use crate::cluster::rpc::convert;
-use crate::cluster::rpc::face::{Downward, Granted, PayloadPiece, Standing, Stream, Upward};
 use crate::cluster::rpc::limits::{MAX_MESSAGE, MAX_RAFT_MESSAGE};
 use crate::cluster::rpc::proto::{self, relay_piece};
-use crate::cluster::rpc::refusal::{Code, Refusal};
+use crate::cluster::rpc::service_traits::{Downward, Granted, PayloadPiece, Standing, Stream, Upward};
+use crate::cluster::rpc::status::{Code, Refusal};
 use crate::model::format::FORMAT;
 use crate::model::id::NodeId;
 use crate::model::payload::PayloadId;

@@ -19,7 +19,7 @@ use self::source::Sources;
 pub(super) use self::source::connect_from;
 use super::limits::{DIAL, KEEPALIVE, KEEPALIVE_ANSWER, MAX_HEADERS, MAX_PEERS};
 use super::network::{Network, tcp};
-use super::refusal::{Code, Refusal};
+use super::status::{Code, Refusal};
 use super::tls::{self, Credentials};
 use crate::model::clock::Clock;
 use crate::model::id::NodeId;

@@ -21,16 +21,16 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use super::face::{Dispatcher, Health, Raft, Relay, Trust};
 use super::limits::{
     GUEST_STAY, HANDSHAKE, KEEPALIVE, KEEPALIVE_ANSWER, MAX_CONNECTIONS, MAX_GUEST_STREAMS, MAX_GUESTS,
     MAX_GUESTS_OF_ADDRESS, MAX_HEADERS, MAX_STREAMS, RECHECK,
 };
 use super::network::{Listener, Socket};
-use super::refusal::Refusal;
+use super::service_traits::{Dispatcher, Health, Raft, Relay, Trust};
+use super::status::Refusal;
 use super::tls::Credentials;
 use crate::cluster::ca::Peer;
-use crate::cluster::guests::{Guests, Place};
+use crate::cluster::unauthenticated::{Guests, Place};
 use crate::model::node::Role;
 
 /// What the cluster says of a certificate that is good by itself: whether the node has been removed, or has

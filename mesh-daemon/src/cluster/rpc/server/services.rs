@@ -11,10 +11,10 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 use super::{Caller, Services};
 use crate::cluster::ca::Peer;
 use crate::cluster::rpc::convert;
-use crate::cluster::rpc::face::{self, Asked, Proof, Upward};
 use crate::cluster::rpc::limits::{CALL, MAX_MESSAGE, MAX_RAFT_MESSAGE, MAX_TRUST_MESSAGE};
 use crate::cluster::rpc::proto::{self, relay_piece};
-use crate::cluster::rpc::refusal::{Code, Refusal};
+use crate::cluster::rpc::service_traits::{self, Asked, Proof, Upward};
+use crate::cluster::rpc::status::{Code, Refusal};
 use crate::model::id::NodeId;
 use crate::model::node::Role;
 
@@ -77,7 +77,7 @@ async fn answer<T>(call: impl Future<Output = Result<T, Refusal>> + Send) -> Res
     }
 }
 
-struct TrustService(Arc<dyn face::Trust>);
+struct TrustService(Arc<dyn service_traits::Trust>);
 
 #[async_trait]
 impl proto::trust_server::Trust for TrustService {
@@ -113,7 +113,7 @@ impl proto::trust_server::Trust for TrustService {
     }
 }
 
-struct RaftService(Arc<dyn face::Raft>);
+struct RaftService(Arc<dyn service_traits::Raft>);
 
 #[async_trait]
 impl proto::raft_server::Raft for RaftService {
@@ -124,7 +124,7 @@ impl proto::raft_server::Raft for RaftService {
     }
 }
 
-struct DispatcherService(Arc<dyn face::Dispatcher>);
+struct DispatcherService(Arc<dyn service_traits::Dispatcher>);
 
 #[async_trait]
 impl proto::dispatcher_server::Dispatcher for DispatcherService {
@@ -158,7 +158,7 @@ impl proto::dispatcher_server::Dispatcher for DispatcherService {
     }
 }
 
-struct RelayService(Arc<dyn face::Relay>);
+struct RelayService(Arc<dyn service_traits::Relay>);
 
 #[async_trait]
 impl proto::relay_server::Relay for RelayService {
@@ -191,7 +191,7 @@ impl proto::relay_server::Relay for RelayService {
 }
 
 struct HealthService {
-    health: Arc<dyn face::Health>,
+    health: Arc<dyn service_traits::Health>,
     own: NodeId,
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::manager::dispatcher::intake::{DESCRIPTION_INTERVAL, MAX_DESCRIPTION};
+use crate::manager::dispatcher::status_updates::{DESCRIPTION_INTERVAL, MAX_DESCRIPTION};
 use crate::model::assignment::{Assigned, Report};
 use crate::model::format;
 use crate::model::id::ServiceId;

@@ -7,7 +7,7 @@ use futures_util::StreamExt as _;
 use proptest::prelude::*;
 use tokio::sync::watch;
 
-use super::board::Board;
+use super::assignments::Board;
 use super::liveness::{Signs, judge};
 use super::{DRAIN_PATIENCE, Dispatcher, MAX_DRAIN, Presence, patience, payloads};
 use crate::cluster::ca::{KeyId, Peer};

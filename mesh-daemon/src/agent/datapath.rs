@@ -1,0 +1,144 @@
+//! Keeps the packet path as it should be, and says which version is in force.
+
+use std::num::NonZeroU32;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::snapshot::Shown;
+use crate::datapath::attach::TcMode;
+use crate::datapath::reconcile::Datapath;
+use crate::datapath::{Desired, Pins};
+use crate::report::chain;
+
+/// How often the kernel is looked at although nothing is to change: interfaces and neighbours may have.
+const LOOK: Duration = Duration::from_millis(500);
+
+/// So many passes in a row fail before the packet path counts as broken: one may meet a link that has just gone.
+const MAX_FAILURES: u32 = 4;
+
+/// Where and how.
+#[derive(Debug, Clone)]
+pub struct PacketPathConfig {
+    /// Where maps and programs are pinned.
+    pub pins: Pins,
+    /// How programs are put on tasks' links.
+    pub tc: TcMode,
+    /// Seconds since 1970: when drains end.
+    pub clock: fn() -> u64,
+}
+
+/// The packet path of this node.
+pub struct PacketPath {
+    config: PacketPathConfig,
+    shown: Shown,
+    applied: watch::Sender<u64>,
+    keys_flushed: watch::Sender<Option<NonZeroU32>>,
+}
+
+impl PacketPath {
+    /// With it, the version in force, and the salt whose keys another program took away.
+    pub(super) fn new(
+        config: PacketPathConfig,
+        shown: Shown,
+    ) -> (Self, watch::Receiver<u64>, watch::Receiver<Option<NonZeroU32>>) {
+        let ((applied, version), (keys_flushed, salt)) = (watch::channel(0), watch::channel(None));
+        (Self { config, shown, applied, keys_flushed }, version, salt)
+    }
+
+    /// Follows what is wanted until nobody wants anything any more.
+    pub(super) async fn run(&self, mut wanted: watch::Receiver<Option<Desired>>) {
+        let _turn = self.shown.packets.lock().await;
+        let mut datapath: Option<Datapath> = None;
+        let (mut said, mut failures) = (String::new(), 0_u32);
+        loop {
+            let now = wanted.borrow_and_update().clone();
+            // A node that leaves removes them itself, once nothing is wanted any more.
+            if datapath.is_some() && !self.config.pins.maps().exists() && wanted.has_changed().is_ok() {
+                tracing::error!(
+                    "packet path: its pins were removed, which has detached its programs; it is loaded anew"
+                );
+                datapath = None;
+            }
+            if let Some(desired) = now {
+                let done = match &mut datapath {
+                    Some(datapath) => datapath.reconcile(&desired).await,
+                    None => {
+                        match Datapath::start(self.config.pins.clone(), self.config.tc, self.config.clock, &desired)
+                            .await
+                        {
+                            Ok(started) => {
+                                datapath = Some(started);
+                                Ok(())
+                            }
+                            Err(error) => Err(error),
+                        }
+                    }
+                };
+                let keys_flushed = datapath.as_ref().and_then(Datapath::keys_flushed);
+                self.keys_flushed.send_if_modified(|was| std::mem::replace(was, keys_flushed) != keys_flushed);
+                self.shown.put_places(datapath.as_ref().map(Datapath::fill).unwrap_or_default());
+                self.shown.put_path_mtu(datapath.as_ref().and_then(Datapath::path_mtu));
+                failures = if done.is_ok() { 0 } else { failures.saturating_add(1) };
+                let lasting = done.as_ref().err().filter(|_| failures >= MAX_FAILURES);
+                self.shown.put_datapath_failure(lasting.map(|error| chain(error)));
+                match done {
+                    Ok(()) => {
+                        said.clear();
+                        let links = desired.endpoints.iter().filter_map(|endpoint| {
+                            endpoint.link.clone().map(|link| (link, endpoint.service.is_some()))
+                        });
+                        self.shown.put_linked(links.collect());
+                        self.shown.firewall.send_replace(Some([desired.node.ban, desired.node.admit]));
+                        // Also if it is the same: a new session has not heard it.
+                        self.applied.send_replace(desired.version);
+                    }
+                    Err(error) => {
+                        // Said once per distinct error, not twice a second.
+                        let text = chain(&error);
+                        if text != said {
+                            tracing::error!("packet path: {text}");
+                            said = text;
+                        }
+                    }
+                }
+            }
+            if matches!(tokio::time::timeout(LOOK, wanted.changed()).await, Ok(Err(_))) {
+                return;
+            }
+        }
+    }
+}
+
+/// Runs what makes long system calls on a thread of its own: the kernel takes seconds to take in programs and maps, and
+/// a node that says nothing meanwhile is held for dead. It ends by itself; nobody can abort it.
+pub(super) fn aside(tasks: &mut JoinSet<()>, work: impl Future<Output = ()> + Send + 'static) {
+    let here = Handle::current();
+    tasks.spawn_blocking(move || here.block_on(work));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn what_blocks_its_thread_holds_up_nobody_else() {
+        let (go_on, blocked) = mpsc::channel::<()>();
+        let (ended, mut end) = watch::channel(false);
+        let mut tasks = JoinSet::new();
+        aside(&mut tasks, async move {
+            blocked.recv().unwrap();
+            ended.send_replace(true);
+        });
+        // The only thread of this runtime is free: else this would never return.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        assert!(!*end.borrow_and_update());
+        go_on.send(()).unwrap();
+        end.changed().await.unwrap();
+        tasks.join_next().await.unwrap().unwrap();
+    }
+}

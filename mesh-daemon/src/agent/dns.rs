@@ -1,0 +1,382 @@
+//! Names, for the tasks of this node: the zone follows what the node is told, and each task with links has
+//! a resolver in its own namespace.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::SeedableRng as _;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::container::own_nameservers;
+use super::desired::Rumours;
+use super::task::Linked;
+use crate::datapath::{self, Pins};
+use crate::dns::{self, Forwarder, Host, Kept, NetworkKey, Owner, Resolver, Service, Sockets, Subnet, View, Zone};
+use crate::model::assignment::Picture;
+use crate::model::id::{NetworkId, TaskId};
+use crate::model::network::HOST_ID;
+use crate::model::service::EndpointMode;
+use crate::report::chain;
+use crate::runtime::netns;
+use crate::supervisor::Supervisor;
+
+/// The node's own resolvers are asked for everything else.
+const RESOLV_CONF: &str = "/etc/resolv.conf";
+
+/// A packet path that begins is waited for so long.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// And looked for so often.
+const LOOK: Duration = Duration::from_millis(50);
+
+/// A name's owner in one network, and its record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Record {
+    Service(Service),
+    Host(Host),
+}
+
+type Records = BTreeMap<(NetworkKey, u128), Record>;
+type Networks = BTreeMap<NetworkKey, (String, Vec<(IpAddr, u8)>)>;
+
+/// The names of this node's tasks.
+pub(super) struct Names {
+    zone: Arc<Zone>,
+    resolver: Arc<Resolver>,
+    records: Records,
+    networks: Networks,
+    served: BTreeMap<TaskId, CancellationToken>,
+    servers: JoinSet<()>,
+    kept: Kept,
+    pins: Pins,
+    supervisor: Supervisor,
+}
+
+impl Names {
+    pub(super) fn new(supervisor: Supervisor, kept: Kept, pins: Pins) -> Self {
+        let zone = Arc::new(Zone::default());
+        let servers = dns::upstreams(RESOLV_CONF).unwrap_or_else(|error| {
+            tracing::warn!(error = chain(&error), "names outside of the cluster are not resolved");
+            Vec::new()
+        });
+        let chance = rand::rngs::StdRng::from_rng(&mut rand::rng());
+        let resolver = Arc::new(Resolver::new(Arc::clone(&zone), Forwarder::new(servers), chance));
+        Self {
+            zone,
+            resolver,
+            records: Records::new(),
+            networks: Networks::new(),
+            served: BTreeMap::new(),
+            servers: JoinSet::new(),
+            kept,
+            pins,
+            supervisor,
+        }
+    }
+
+    /// Makes names and resolvers as they should be now. Until packets find what is new (`in_force`), no name leads there.
+    pub(super) fn follow(
+        &mut self,
+        picture: &Picture,
+        rumours: &Rumours,
+        links: &BTreeMap<TaskId, Linked>,
+        in_force: bool,
+    ) {
+        self.follow_networks(picture);
+        let now = records(picture, rumours);
+        let is_first = self.records.is_empty();
+        self.follow_records(if in_force || is_first { now } else { without_news(now, &self.records) });
+        self.kept.retain(|task| picture.tasks.contains_key(&TaskId::from_u128(task)));
+        for (task, linked) in links {
+            if !self.served.contains_key(task)
+                && let Some(assigned) = picture.tasks.get(task)
+            {
+                let networks = assigned.task.networks.iter().map(|attachment| key(attachment.network_id));
+                let resolver = self.resolver_of(&own_nameservers(&assigned.task.spec.container));
+                self.serve(*task, linked, networks.collect(), resolver);
+            }
+        }
+        let gone: Vec<_> = self.served.keys().filter(|task| !links.contains_key(task)).copied().collect();
+        for task in gone {
+            if let Some(stop) = self.served.remove(&task) {
+                stop.cancel();
+            }
+            self.kept.forget(task.to_u128());
+        }
+        while self.servers.try_join_next().is_some() {}
+    }
+
+    fn follow_networks(&mut self, picture: &Picture) {
+        let mut now = Networks::new();
+        for network in picture.networks.values() {
+            let subnets = network.subnets.iter().map(|subnet| (subnet.subnet.address, subnet.subnet.prefix));
+            now.insert(key(network.id), (network.spec.annotations.name.clone(), subnets.collect()));
+        }
+        for gone in self.networks.keys().filter(|network| !now.contains_key(network)) {
+            self.zone.remove_network(*gone);
+        }
+        for (network, (name, subnets)) in &now {
+            if self.networks.get(network) != now.get(network) {
+                let subnets = subnets.iter().map(|(address, prefix)| Subnet { address: *address, prefix: *prefix });
+                self.zone.put_network(*network, name, subnets.collect());
+            }
+        }
+        self.networks = now;
+    }
+
+    fn follow_records(&mut self, now: Records) {
+        for (network, owner) in self.records.keys().filter(|key| !now.contains_key(key)) {
+            self.zone.remove(*network, Owner(*owner));
+        }
+        for ((network, owner), record) in &now {
+            if self.records.get(&(*network, *owner)) == Some(record) {
+                continue;
+            }
+            let put = match record {
+                Record::Service(service) => self.zone.put_service(*network, Owner(*owner), service),
+                Record::Host(host) => self.zone.put_host(*network, Owner(*owner), host),
+            };
+            if let Err(error) = put {
+                tracing::warn!(error = chain(&error), "a name is left out");
+            }
+        }
+        self.records = now;
+    }
+
+    /// The node's resolver, or one that asks a task's own servers for everything else.
+    fn resolver_of(&self, servers: &[IpAddr]) -> Arc<Resolver> {
+        if servers.is_empty() {
+            return Arc::clone(&self.resolver);
+        }
+        let servers = servers.iter().map(|server| SocketAddr::new(*server, dns::ADDRESS.port()));
+        let chance = rand::rngs::StdRng::from_rng(&mut rand::rng());
+        Arc::new(Resolver::new(Arc::clone(&self.zone), Forwarder::new(servers.collect()), chance))
+    }
+
+    fn serve(&mut self, task: TaskId, linked: &Linked, networks: Vec<NetworkKey>, resolver: Arc<Resolver>) {
+        let (kept, netns, pins) = (self.kept.clone(), linked.netns.clone(), self.pins.clone());
+        let is_early = !self.kept.has(task.to_u128()) && !datapath::names::is_there(&pins);
+        let open = {
+            let pins = pins.clone();
+            move || kept.open(task.to_u128(), || bind(&netns, &pins))
+        };
+        let mut first = None;
+        if !is_early {
+            match open() {
+                Ok(sockets) => first = Some(sockets),
+                Err(error) => return tracing::warn!(%task, error, "this task has no resolver"),
+            }
+        }
+        let (stop, supervisor) = (CancellationToken::new(), self.supervisor.clone());
+        let (until, view) = (stop.clone(), Arc::new(View::new(networks)));
+        self.servers.spawn(async move {
+            if is_early {
+                until_led(&pins).await;
+            }
+            let begin = || {
+                let sockets = first.take().map_or_else(&open, Ok);
+                let (resolver, view, until) = (Arc::clone(&resolver), Arc::clone(&view), until.clone());
+                async move { dns::serve(sockets?, resolver, view, until).await.map_err(|error| chain(&error)) }
+            };
+            supervisor.keep(&format!("the resolver of task {task}"), &until, begin).await;
+        });
+        self.served.insert(task, stop);
+    }
+}
+
+/// Waits for the packet path of a node that has just begun: without it nobody is reached, and the task could not have port 53.
+async fn until_led(pins: &Pins) {
+    let there = async {
+        while !datapath::names::is_there(pins) {
+            tokio::time::sleep(LOOK).await;
+        }
+    };
+    let _late = tokio::time::timeout(PATIENCE, there).await;
+}
+
+/// The sockets of a task's resolver, in its network namespace.
+fn bind(netns: &Path, pins: &Pins) -> Result<Sockets, String> {
+    let bound = netns::enter(netns, || -> std::io::Result<Sockets> {
+        let port = match datapath::names::lead(pins) {
+            Ok(()) => datapath::names::LISTENED,
+            Err(error) => {
+                tracing::info!(error = chain(&error), "a task cannot listen on port 53, where its resolver is");
+                dns::ADDRESS.port()
+            }
+        };
+        let address = SocketAddr::new(dns::ADDRESS.ip(), port);
+        let udp = std::net::UdpSocket::bind(address)?;
+        let tcp = std::net::TcpListener::bind(address)?;
+        Ok(Sockets { udp, tcp })
+    });
+    bound.map_err(|error| chain(&error))?.map_err(|error| error.to_string())
+}
+
+fn key(network: NetworkId) -> NetworkKey {
+    NetworkKey(network.to_u128())
+}
+
+/// What was known before, as it is now: names go at once, and come later.
+fn without_news(now: Records, known: &Records) -> Records {
+    let still = |(key, record)| {
+        let record = match (record, known.get(&key)?) {
+            (Record::Service(mut service), Record::Service(before)) => {
+                let tasks: Vec<_> = service.tasks.iter().copied().filter(|task| before.tasks.contains(task)).collect();
+                if !tasks.is_empty() {
+                    service.tasks = tasks;
+                }
+                service.vips.clone_from(&before.vips);
+                Record::Service(service)
+            }
+            (record, _) => record,
+        };
+        Some((key, record))
+    };
+    now.into_iter().filter_map(still).collect()
+}
+
+/// All names of all networks. A task that drains, only speaks, or is known to be gone has none.
+fn records(picture: &Picture, rumours: &Rumours) -> Records {
+    let mut records = Records::new();
+    let mut of_service: BTreeMap<_, Vec<IpAddr>> = BTreeMap::new();
+    let mut called: BTreeMap<_, BTreeSet<&String>> = BTreeMap::new();
+    for backend in picture.backends.values() {
+        if backend.draining
+            || backend.only_speaks
+            || rumours.gone.contains(&backend.id)
+            || rumours.dead.contains(&backend.node)
+        {
+            continue;
+        }
+        // Names of a task in the network `host` are its node's affair.
+        for attachment in backend.networks.iter().filter(|attachment| attachment.network_id != HOST_ID) {
+            let addresses: Vec<_> = attachment.addresses.iter().map(|cidr| cidr.address).collect();
+            if let Some(service) = backend.service {
+                of_service.entry((service, attachment.network_id)).or_default().extend(&addresses);
+                called.entry((service, attachment.network_id)).or_default().extend(&attachment.aliases);
+            }
+            let mut names = vec![backend.name.clone()];
+            // What a service's tasks are called beside leads to the service, and so to its VIP.
+            if backend.service.is_none() {
+                names.extend(attachment.aliases.iter().cloned());
+            }
+            let owner = (key(attachment.network_id), backend.id.to_u128());
+            records.insert(owner, Record::Host(Host { names, addresses }));
+        }
+    }
+    let placed: BTreeSet<_> = of_service.keys().map(|(service, _)| *service).collect();
+    for service in picture.services.values() {
+        let own = service.networks.iter().map(|network| network.network_id).filter(|network| *network != HOST_ID);
+        let own: BTreeSet<_> = own.collect();
+        for network in own {
+            let aliases = service.networks.iter().filter(|it| it.network_id == network).flat_map(|it| &it.aliases);
+            let mut names = vec![service.name.clone()];
+            names.extend(aliases.filter(|alias| **alias != service.name).cloned());
+            let vips = match service.mode {
+                EndpointMode::Vip => {
+                    let vips = service.endpoint.vips.iter().filter(|vip| vip.network_id == network);
+                    vips.map(|vip| vip.address.address).collect()
+                }
+                EndpointMode::Dnsrr => Vec::new(),
+            };
+            let tasks = of_service.remove(&(service.id, network)).unwrap_or_default();
+            // It was given this network just now: who shares another with its tasks is led there.
+            if tasks.is_empty() && placed.contains(&service.id) {
+                continue;
+            }
+            records.insert((key(network), service.id.to_u128()), Record::Service(Service { names, vips, tasks }));
+        }
+    }
+    // An update takes tasks from one network to another: as long as there are some in the former, they are found there.
+    for ((id, network), tasks) in of_service {
+        let is_ingress = picture.networks.get(&network).is_some_and(|network| network.spec.ingress);
+        let Some(service) = picture.services.get(&id).filter(|_| !is_ingress) else { continue };
+        let aliases = called.remove(&(id, network)).unwrap_or_default();
+        let mut names = vec![service.name.clone()];
+        names.extend(aliases.into_iter().filter(|alias| **alias != service.name).cloned());
+        let vips = service.endpoint.vips.iter().filter(|vip| vip.network_id == network);
+        let former = Record::Service(Service { names, vips: vips.map(|vip| vip.address.address).collect(), tasks });
+        records.entry((key(network), id.to_u128())).or_insert(former);
+    }
+    records
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::assignment::{Backend, Reachable};
+    use crate::model::id::{NodeId, ServiceId};
+    use crate::model::service::{Endpoint, Vip};
+    use crate::model::task::{NetworkAttachment, NetworkAttachmentSpec};
+
+    /// In a stack, services know each other by aliases.
+    #[test]
+    fn an_alias_of_a_service_leads_to_its_vip_alone() {
+        let (service, network_id, aliases) = (ServiceId::from_u128(1), NetworkId::from_u128(2), vec!["web".to_owned()]);
+        let attachment = |service| {
+            let address = "10.0.1.3/24".parse().unwrap();
+            let attachment = NetworkAttachment {
+                network_id,
+                addresses: vec![address],
+                aliases: aliases.clone(),
+                driver_options: BTreeMap::new(),
+            };
+            let (id, node) = (TaskId::from_u128(3), NodeId::from_u128(4));
+            let name = "shop_web.1".to_owned();
+            (id, Backend { id, name, service, node, networks: vec![attachment], draining: false, only_speaks: false })
+        };
+        let vip = Vip { network_id, address: "10.0.1.2/24".parse().unwrap() };
+        let reachable = Reachable {
+            id: service,
+            name: "shop_web".to_owned(),
+            labels: BTreeMap::new(),
+            mode: EndpointMode::Vip,
+            endpoint: Endpoint { vips: vec![vip], ..Endpoint::default() },
+            networks: vec![NetworkAttachmentSpec {
+                network_id,
+                aliases: aliases.clone(),
+                driver_options: BTreeMap::new(),
+                addresses: Vec::new(),
+            }],
+        };
+        let called = |picture: &Picture| {
+            let records = records(picture, &Rumours::default()).into_values();
+            let names = records.map(|record| match record {
+                Record::Service(service) if service.vips.is_empty() => (service.names, service.tasks),
+                Record::Service(service) => (service.names, service.vips),
+                Record::Host(host) => (host.names, host.addresses),
+            });
+            let named = names.filter(|(names, _)| names.contains(&"web".to_owned()));
+            named.flat_map(|(_, addresses)| addresses).map(|address| address.to_string()).collect::<Vec<_>>()
+        };
+        let services = [(service, reachable)].into();
+        let picture = Picture { services, backends: [attachment(Some(service))].into(), ..Picture::default() };
+        assert_eq!(called(&picture), ["10.0.1.2"]);
+        let mut wider = picture.clone();
+        let reachable = wider.services.get_mut(&service).unwrap();
+        let other = NetworkId::from_u128(9);
+        reachable.networks.push(NetworkAttachmentSpec { network_id: other, ..reachable.networks[0].clone() });
+        reachable.endpoint.vips.push(Vip { network_id: other, address: "10.0.9.2/24".parse().unwrap() });
+        assert_eq!(called(&wider), ["10.0.1.2"], "nobody is in the other network yet");
+        wider.backends.clear();
+        assert_eq!(called(&wider), ["10.0.1.2", "10.0.9.2"]);
+        let mut moving = picture.clone();
+        let reachable = moving.services.get_mut(&service).unwrap();
+        reachable.networks[0].network_id = other;
+        reachable.endpoint.vips = vec![Vip { network_id: other, address: "10.0.9.2/24".parse().unwrap() }];
+        assert_eq!(called(&moving), ["10.0.1.3"], "its tasks are still in the former network");
+        moving.services.get_mut(&service).unwrap().endpoint.vips.push(vip);
+        assert_eq!(called(&moving), ["10.0.1.2"], "and have their address there");
+        // What is new has no name yet, what has gone has none any more: of both, only the service in its first network stays.
+        let [with_task, with_network] = [&picture, &wider].map(|picture| records(picture, &Rumours::default()));
+        for (now, known) in [(&with_task, &with_network), (&with_network, &with_task)] {
+            let still = without_news(now.clone(), known);
+            assert_eq!(still.into_keys().collect::<Vec<_>>(), [(key(network_id), service.to_u128())]);
+        }
+        let alone = Picture { backends: [attachment(None)].into(), ..Picture::default() };
+        assert_eq!(called(&alone), ["10.0.1.3"], "a container of no service has no other");
+    }
+}

@@ -1,0 +1,149 @@
+//! A client whose connection has become the input and output of a program.
+
+use std::io;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::BoxStream;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tracing::debug;
+
+use super::detach::Keys;
+use crate::runtime::Input;
+
+/// Input is read in pieces of this size.
+const PIECE: usize = 16 << 10;
+
+/// So long a client has for its last input when it was told that all is over. Were it cut off in the middle, it would
+/// see an error in place of the end.
+const LAST: Duration = Duration::from_secs(2);
+
+/// What a client is sent.
+pub(super) type Output = BoxStream<'static, io::Result<Bytes>>;
+
+/// Carries what a client types to a program, and what that says to the client, until either has ended. `keys` are those
+/// of whoever types at a terminal.
+pub(super) async fn carry(
+    client: impl AsyncRead + AsyncWrite,
+    mut input: Option<Input>,
+    output: &mut Output,
+    keys: Option<Keys>,
+) {
+    let (mut from, mut to) = tokio::io::split(client);
+    tokio::select! {
+        () = tell(output, &mut to) => {}
+        () = hear(&mut from, &mut input, keys) => {}
+    }
+    let part = async {
+        // It may have gone.
+        let _ = to.shutdown().await;
+        if let Some(mut input) = input {
+            let _ = input.shutdown().await;
+        }
+        let _ = tokio::time::timeout(LAST, tokio::io::copy(&mut from, &mut tokio::io::sink())).await;
+    };
+    // A program that is held up by its output takes no input.
+    let rest = async {
+        while output.next().await.is_some() {}
+        std::future::pending().await
+    };
+    tokio::select! {
+        () = part => {}
+        () = rest => {}
+    }
+}
+
+/// Until the program has said all, or the client has gone.
+async fn tell(output: &mut Output, to: &mut (impl AsyncWrite + Unpin)) {
+    while let Some(piece) = output.next().await {
+        let Ok(bytes) = piece.inspect_err(|error| debug!(%error, "the output of a container cannot be read")) else {
+            return;
+        };
+        if to.write_all(&bytes).await.is_err() || to.flush().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Until the client has gone. One that has no more input may listen on; not so at a terminal, where input has no other
+/// end.
+async fn hear(from: &mut (impl AsyncRead + Unpin), input: &mut Option<Input>, mut keys: Option<Keys>) {
+    let mut piece = vec![0; PIECE];
+    loop {
+        let typed = match from.read(&mut piece).await {
+            Ok(0) => break,
+            Ok(length) => &piece[..length],
+            Err(_) => return,
+        };
+        let (typed, leaves) = keys.as_mut().map_or((typed.into(), false), |keys| keys.pass(typed));
+        if let Some(to) = input
+            && (to.write_all(&typed).await.is_err() || to.flush().await.is_err())
+        {
+            // The program reads no more.
+            *input = None;
+        }
+        if leaves {
+            return;
+        }
+    }
+    if keys.is_some() {
+        return;
+    }
+    if let Some(to) = input {
+        let _ = to.shutdown().await;
+    }
+    *input = None;
+    std::future::pending().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::stdcopy as framing;
+
+    fn silent(tty: bool) -> Output {
+        framing::framed(futures_util::stream::pending(), tty)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_has_gone_is_seen_without_output_and_one_that_listens_stays() {
+        let (here, there) = tokio::io::duplex(1 << 10);
+        drop(there);
+        carry(here, None, &mut silent(false), None).await;
+
+        let (here, mut there) = tokio::io::duplex(1 << 10);
+        // It says nothing more, and hears on.
+        there.shutdown().await.unwrap();
+        let mut output = silent(false);
+        let stays = tokio::time::timeout(Duration::from_mins(1), carry(here, None, &mut output, None)).await;
+        assert!(stays.is_err());
+    }
+
+    /// The connection is closed with the output over already.
+    #[tokio::test(start_paused = true)]
+    async fn a_client_hears_the_end_of_a_program_once() {
+        let (here, mut there) = tokio::io::duplex(1 << 10);
+        let last = futures_util::stream::iter([Ok((framing::Output::Stdout, Bytes::from_static(b"bye")))]);
+        carry(here, None, &mut framing::framed(last, false), None).await;
+        let mut all = Vec::new();
+        there.read_to_end(&mut all).await.unwrap();
+        assert!(all.ends_with(b"bye"), "{all:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_types_at_a_terminal_leaves_by_keys_or_by_the_end_of_input() {
+        for keys in [&b"ls\x10\x11"[..], b"ls"] {
+            let (here, mut there) = tokio::io::duplex(1 << 10);
+            let (program, mut typed) = tokio::io::duplex(1 << 10);
+            there.write_all(keys).await.unwrap();
+            if keys.len() == 2 {
+                there.shutdown().await.unwrap();
+            }
+            carry(here, Some(Box::pin(program)), &mut silent(true), Keys::parse(None).ok()).await;
+            let mut all = String::new();
+            typed.read_to_string(&mut all).await.unwrap();
+            assert_eq!((all.as_str(), there.read_u8().await.is_err()), ("ls", true));
+        }
+    }
+}

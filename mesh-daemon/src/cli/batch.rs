@@ -1,0 +1,170 @@
+//! Commands that take several objects: each is tried, what fails is said, and the command fails if any
+//! did.
+
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use anyhow::Result;
+use serde_json::Value;
+
+use super::client::{Client, Refusal};
+use super::columns::{json, line};
+
+/// A program that was run for the user ended with this code, and so does meshctl, without a word.
+#[derive(Debug)]
+pub struct Ended(pub u8);
+
+impl fmt::Display for Ended {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "exit code {}", self.0)
+    }
+}
+
+impl std::error::Error for Ended {}
+
+/// Several failures, each a line.
+#[derive(Debug)]
+struct Failures(Vec<anyhow::Error>);
+
+impl fmt::Display for Failures {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lines: Vec<_> = self.0.iter().map(|error| format!("{error:#}")).collect();
+        f.write_str(&lines.join("\n"))
+    }
+}
+
+impl std::error::Error for Failures {}
+
+/// Whether an error is already in the words of the docker CLI, and is printed bare.
+pub(super) fn is_bare(error: &anyhow::Error) -> bool {
+    error.is::<Refusal>() || error.is::<Failures>()
+}
+
+/// Objects by name.
+pub(super) struct Each<'a> {
+    names: &'a [String],
+}
+
+impl<'a> Each<'a> {
+    pub(super) fn new(names: &'a [String]) -> Self {
+        Self { names }
+    }
+
+    /// Does something with each, and prints its name.
+    pub(super) fn tell(&self, act: impl Fn(&str) -> Result<()>) -> Result<()> {
+        object(self.names, |name| {
+            act(name)?;
+            line(name)
+        })
+    }
+}
+
+/// Does something with each.
+pub(super) fn object(names: &[String], mut act: impl FnMut(&str) -> Result<()>) -> Result<()> {
+    let failures: Vec<_> = names.iter().filter_map(|name| act(name).err()).collect();
+    if failures.is_empty() { Ok(()) } else { Err(Failures(failures).into()) }
+}
+
+/// So many requests are under way at a time: each waits for the disks of managers, which take several at once.
+const AT_ONCE: usize = 16;
+
+/// Makes changes, several at a time. `begin` has the items one by one and in their order, and says what is to be done;
+/// `end` does it. What became of them comes back in their order. After a failure nothing more is begun.
+pub(super) fn beside<T, W, D: Send>(
+    items: impl IntoIterator<Item = T, IntoIter: Send>,
+    begin: impl FnMut(T) -> Result<W> + Send,
+    end: impl Fn(W) -> Result<D> + Sync,
+) -> Result<Vec<D>> {
+    fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
+        shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+    let (todo, done) = (Mutex::new((items.into_iter().enumerate(), begin)), Mutex::new(Vec::new()));
+    let has_failed = AtomicBool::new(false);
+    let next = || {
+        let (items, begin) = &mut *lock(&todo);
+        let (at, item) = items.next().filter(|_| !has_failed.load(Ordering::Relaxed))?;
+        Some((at, begin(item)))
+    };
+    let work = || {
+        while let Some((at, begun)) = next() {
+            let ended = begun.and_then(&end);
+            has_failed.fetch_or(ended.is_err(), Ordering::Relaxed);
+            lock(&done).push((at, ended));
+        }
+    };
+    std::thread::scope(|scope| (0..AT_ONCE).for_each(|_| drop(scope.spawn(work))));
+    let mut done = done.into_inner().unwrap_or_else(PoisonError::into_inner);
+    done.sort_by_key(|(at, _)| *at);
+    let (done, mut failures): (Vec<_>, Vec<_>) = done.into_iter().map(|(_, done)| done).partition(Result::is_ok);
+    match failures.len() {
+        0 => done.into_iter().collect(),
+        1 => failures.remove(0).map(|_| Vec::new()),
+        _ => Err(Failures(failures.into_iter().filter_map(Result::err).collect()).into()),
+    }
+}
+
+/// What every `inspect` is given.
+#[derive(clap::Args)]
+pub(super) struct Inspected {
+    /// By id or name; a node also as `self`.
+    #[arg(required = true)]
+    pub(super) names: Vec<String>,
+    /// How to print: as JSON, said or not.
+    #[arg(short, long, value_parser = ["json"], default_value = "json")]
+    output: String,
+}
+
+/// Prints each as the node wrote it, in one list.
+pub(super) fn inspect(client: &Client, names: &[String], path: impl Fn(&str) -> String) -> Result<()> {
+    let mut found: Vec<Value> = Vec::new();
+    let looked = object(names, |name| {
+        found.push(client.get(&path(name))?);
+        Ok(())
+    });
+    json(&found)?;
+    looked
+}
+
+/// A failure in words that are printed as they are.
+pub(super) fn bare(text: impl Into<String>) -> anyhow::Error {
+    Failures(vec![anyhow::Error::msg(text.into())]).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_are_begun_in_order_and_made_beside_each_other() {
+        let mut begun = Vec::new();
+        // Each waits for the others: one after the other they would never end.
+        let all = std::sync::Barrier::new(AT_ONCE);
+        let begin = |number| {
+            begun.push(number);
+            Ok(number)
+        };
+        let end = |number| {
+            all.wait();
+            Ok(number * 2)
+        };
+        let numbers = 0..AT_ONCE * 3;
+        assert_eq!(beside(numbers.clone(), begin, end).unwrap(), numbers.clone().map(|at| at * 2).collect::<Vec<_>>());
+        assert_eq!(begun, numbers.collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn after_a_failure_nothing_more_is_begun_and_all_that_failed_is_told() {
+        let all = std::sync::Barrier::new(AT_ONCE);
+        let fail = |number: usize| {
+            if number < AT_ONCE {
+                all.wait();
+            }
+            if [3, 11].contains(&number) { Err(bare(format!("no {number}"))) } else { Ok(()) }
+        };
+        let error = beside(0.., Ok, fail).unwrap_err();
+        assert_eq!(format!("{error:#}"), "no 3\nno 11");
+        let one = beside([1], |_| Err::<(), _>(bare("why")), Ok).unwrap_err();
+        assert!(is_bare(&one) && one.to_string() == "why");
+    }
+}

@@ -1,0 +1,545 @@
+//! What the flags of `service create` and `service update` make of a spec.
+
+use anyhow::{Context as _, Result, bail};
+
+use super::super::client::{Client, filters};
+use super::super::{env_file, key_value, ports, units};
+use super::container::Given;
+use crate::api::types::{
+    self, ConfigReference, ContainerSpec, Driver, EndpointSpec, FileTarget, Healthcheck, Mount,
+    NetworkAttachmentConfig, Placement, PlacementPreference, PortConfig, Ratio, Resources, RestartPolicy,
+    SecretReference, ServiceMode, ServiceSpec, SpreadOver, UpdateConfig,
+};
+
+/// What is added or set. `update` knows the first name of each too, and `-add` after it.
+#[derive(clap::Args)]
+pub(super) struct Edits {
+    /// How many tasks.
+    #[arg(long)]
+    pub(super) replicas: Option<u64>,
+    /// NAME=VALUE in the tasks' environment.
+    #[arg(short, long, visible_alias = "env-add")]
+    env: Vec<String>,
+    /// A file with such lines.
+    #[arg(long)]
+    env_file: Vec<String>,
+    /// KEY=VALUE of the service.
+    #[arg(short, long, visible_alias = "label-add")]
+    label: Vec<String>,
+    /// KEY=VALUE of the containers.
+    #[arg(long, visible_alias = "container-label-add")]
+    container_label: Vec<String>,
+    /// Where tasks may run: node.role==worker, node.labels.zone!=a.
+    #[arg(long, visible_alias = "constraint-add")]
+    constraint: Vec<String>,
+    /// spread=node.labels.zone: spread tasks over the values.
+    #[arg(long, visible_alias = "placement-pref-add")]
+    placement_pref: Vec<String>,
+    /// PUBLISHED:TARGET[/PROTOCOL], ranges too, or published=..,target=..,protocol=..,mode=host.
+    #[arg(short, long, visible_alias = "publish-add")]
+    publish: Vec<String>,
+    /// A network, by name or id, or name=..,alias=..
+    #[arg(long, visible_alias = "network-add")]
+    network: Vec<String>,
+    /// `type=volume|bind|tmpfs,source=..,target=..[,readonly]`.
+    #[arg(long, visible_alias = "mount-add")]
+    mount: Vec<String>,
+    /// A secret, by name, or source=..,target=..,mode=0400.
+    #[arg(long, visible_alias = "secret-add")]
+    secret: Vec<String>,
+    /// A config, by name, or source=..,target=..,mode=0400.
+    #[arg(long, visible_alias = "config-add")]
+    config: Vec<String>,
+    /// Host name in the containers.
+    #[arg(long)]
+    hostname: Option<String>,
+    /// `user[:group]`.
+    #[arg(short, long)]
+    user: Option<String>,
+    /// Working directory.
+    #[arg(short, long)]
+    workdir: Option<String>,
+    /// An init process reaps orphans.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    init: Option<bool>,
+    /// The root file system is read-only.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    read_only: Option<bool>,
+    /// A terminal.
+    #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    tty: Option<bool>,
+    /// How long tasks have to stop.
+    #[arg(long, value_parser = units::duration)]
+    stop_grace_period: Option<i64>,
+    /// The signal that asks them to.
+    #[arg(long)]
+    stop_signal: Option<String>,
+    /// vip or dnsrr.
+    #[arg(long)]
+    endpoint_mode: Option<String>,
+    /// At most so many processors.
+    #[arg(long, value_parser = units::cpus)]
+    limit_cpu: Option<i64>,
+    /// At most so much memory.
+    #[arg(long, value_parser = units::size)]
+    limit_memory: Option<i64>,
+    /// At most so many processes.
+    #[arg(long)]
+    limit_pids: Option<i64>,
+    /// Set so many processors aside.
+    #[arg(long, value_parser = units::cpus)]
+    reserve_cpu: Option<i64>,
+    /// Set so much memory aside.
+    #[arg(long, value_parser = units::size)]
+    reserve_memory: Option<i64>,
+    /// At most so many tasks on a node.
+    #[arg(long)]
+    replicas_max_per_node: Option<u64>,
+    /// none, on-failure or any.
+    #[arg(long)]
+    restart_condition: Option<String>,
+    /// Between the end of a task and the start of the next.
+    #[arg(long, value_parser = units::duration)]
+    restart_delay: Option<i64>,
+    /// At most so many restarts in the window.
+    #[arg(long)]
+    restart_max_attempts: Option<u64>,
+    /// The window.
+    #[arg(long, value_parser = units::duration)]
+    restart_window: Option<i64>,
+    /// So many tasks at once; 0: all.
+    #[arg(long)]
+    update_parallelism: Option<u64>,
+    /// Between one batch and the next.
+    #[arg(long, value_parser = units::duration)]
+    update_delay: Option<i64>,
+    /// pause, continue or rollback.
+    #[arg(long)]
+    update_failure_action: Option<String>,
+    /// So long a new task's failure counts.
+    #[arg(long, value_parser = units::duration)]
+    update_monitor: Option<i64>,
+    /// Which share may fail.
+    #[arg(long)]
+    update_max_failure_ratio: Option<f64>,
+    /// stop-first or start-first.
+    #[arg(long)]
+    update_order: Option<String>,
+    /// The same of the way back: so many tasks at once.
+    #[arg(long)]
+    rollback_parallelism: Option<u64>,
+    /// Between one batch and the next.
+    #[arg(long, value_parser = units::duration)]
+    rollback_delay: Option<i64>,
+    /// pause or continue.
+    #[arg(long)]
+    rollback_failure_action: Option<String>,
+    /// So long a new task's failure counts.
+    #[arg(long, value_parser = units::duration)]
+    rollback_monitor: Option<i64>,
+    /// Which share may fail.
+    #[arg(long)]
+    rollback_max_failure_ratio: Option<f64>,
+    /// stop-first or start-first.
+    #[arg(long)]
+    rollback_order: Option<String>,
+    /// A command that says whether a task is well.
+    #[arg(long)]
+    health_cmd: Option<String>,
+    /// Between two probes.
+    #[arg(long, value_parser = units::duration)]
+    health_interval: Option<i64>,
+    /// For one probe.
+    #[arg(long, value_parser = units::duration)]
+    health_timeout: Option<i64>,
+    /// Failures in a row.
+    #[arg(long)]
+    health_retries: Option<i64>,
+    /// Failures in this time do not count.
+    #[arg(long, value_parser = units::duration)]
+    health_start_period: Option<i64>,
+    /// Between two probes in that time.
+    #[arg(long, value_parser = units::duration)]
+    health_start_interval: Option<i64>,
+    /// No health check, whatever the image says.
+    #[arg(long)]
+    no_healthcheck: bool,
+    #[command(flatten)]
+    given: Given,
+}
+
+/// The mode of a new service.
+pub(super) fn mode(name: &str, replicas: Option<u64>, concurrent: Option<u64>) -> Result<ServiceMode> {
+    let mut mode = ServiceMode::default();
+    match name {
+        "replicated" => mode.replicated = Some(types::Replicated { replicas, ..types::Replicated::default() }),
+        "global" => mode.global = Some(types::GlobalMode::default()),
+        "replicated-job" => {
+            let concurrent = concurrent.or(replicas).unwrap_or(1);
+            let job = mode.replicated_job.insert(types::ReplicatedJob::default());
+            job.max_concurrent = Some(concurrent);
+            job.total_completions = Some(replicas.unwrap_or(concurrent));
+        }
+        "global-job" => mode.global_job = Some(types::GlobalMode::default()),
+        other => bail!("unknown mode: {other}, only replicated and global supported"),
+    }
+    if replicas.is_some() && (mode.global.is_some() || mode.global_job.is_some()) {
+        bail!("replicas can only be used with replicated or replicated-job mode");
+    }
+    Ok(mode)
+}
+
+/// Sets how many tasks a service has.
+pub(super) fn scale(spec: &mut ServiceSpec, replicas: u64) -> Result<(), &'static str> {
+    if let Some(replicated) = &mut spec.mode.replicated {
+        replicated.replicas = Some(replicas);
+        return Ok(());
+    }
+    let Some(job) = &mut spec.mode.replicated_job else {
+        return Err("scale can only be used with replicated or replicated-job mode");
+    };
+    job.total_completions = Some(replicas);
+    Ok(())
+}
+
+fn set<T: Clone>(place: &mut T, value: Option<&T>) {
+    if let Some(value) = value {
+        place.clone_from(value);
+    }
+}
+
+impl Edits {
+    /// Puts all that was given into a spec.
+    pub(super) fn put(&self, client: &Client, spec: &mut ServiceSpec) -> Result<()> {
+        spec.labels.extend(key_value::labels(&self.label));
+        self.put_networks(client, spec)?;
+        self.put_endpoint(spec)?;
+        self.put_placement(spec)?;
+        self.put_policies(spec);
+        self.put_resources(spec);
+        self.given.put(&mut spec.task_template)?;
+        let container = spec.task_template.container_spec.get_or_insert_with(ContainerSpec::default);
+        self.put_container(container)?;
+        self.put_health(container);
+        for text in &self.secret {
+            container.secrets.push(secret(client, text)?);
+        }
+        for text in &self.config {
+            container.configs.push(config(client, text)?);
+        }
+        Ok(())
+    }
+
+    fn put_container(&self, container: &mut ContainerSpec) -> Result<()> {
+        let mut variables = Vec::new();
+        for path in &self.env_file {
+            let read = env_file::read(path, |name| std::env::var_os(name).is_some()).map_err(anyhow::Error::msg)?;
+            let line = |(name, value): (String, Option<String>)| match value {
+                Some(value) => format!("{name}={value}"),
+                None => name,
+            };
+            variables.extend(read.into_iter().map(line));
+        }
+        for variable in variables.iter().chain(&self.env) {
+            let name = variable.split('=').next().unwrap_or_default();
+            container.env.retain(|old| old.split('=').next() != Some(name));
+            // As the docker CLI: a name alone takes the value of one's own environment.
+            container.env.push(match (variable.contains('='), std::env::var(name)) {
+                (false, Ok(value)) => format!("{name}={value}"),
+                _ => variable.clone(),
+            });
+        }
+        container.labels.extend(key_value::labels(&self.container_label));
+        let mounts = self.mount.iter().map(|text| mount(text)).collect::<Result<Vec<_>>>()?;
+        // What is mounted at a path takes the place of what was there.
+        container.mounts.retain(|old| mounts.iter().all(|new| new.target != old.target));
+        container.mounts.extend(mounts);
+        set(&mut container.hostname, self.hostname.as_ref());
+        set(&mut container.user, self.user.as_ref());
+        set(&mut container.dir, self.workdir.as_ref());
+        set(&mut container.stop_signal, self.stop_signal.as_ref());
+        set(&mut container.init, self.init.map(Some).as_ref());
+        set(&mut container.stop_grace_period, self.stop_grace_period.map(Some).as_ref());
+        set(&mut container.read_only, self.read_only.as_ref());
+        set(&mut container.tty, self.tty.as_ref());
+        Ok(())
+    }
+
+    fn put_health(&self, container: &mut ContainerSpec) {
+        let asked = self.health_cmd.is_some()
+            || [self.health_interval, self.health_timeout, self.health_retries].iter().any(Option::is_some)
+            || [self.health_start_period, self.health_start_interval].iter().any(Option::is_some);
+        if self.no_healthcheck {
+            container.healthcheck = Some(Healthcheck { test: vec!["NONE".to_owned()], ..Healthcheck::default() });
+        } else if asked {
+            let check = container.healthcheck.get_or_insert_with(Healthcheck::default);
+            let command = self.health_cmd.as_ref().map(|line| vec!["CMD-SHELL".to_owned(), line.clone()]);
+            set(&mut check.test, command.as_ref());
+            set(&mut check.interval, self.health_interval.as_ref());
+            set(&mut check.timeout, self.health_timeout.as_ref());
+            set(&mut check.retries, self.health_retries.as_ref());
+            set(&mut check.start_period, self.health_start_period.as_ref());
+            set(&mut check.start_interval, self.health_start_interval.as_ref());
+        }
+    }
+
+    fn put_networks(&self, client: &Client, spec: &mut ServiceSpec) -> Result<()> {
+        for text in &self.network {
+            let mut attachment = NetworkAttachmentConfig::default();
+            let mut name = text.clone();
+            if text.contains('=') {
+                for (key, value) in key_value::fields(text) {
+                    match key.as_str() {
+                        "name" => name = value,
+                        "alias" => attachment.aliases.push(value),
+                        "driver-opt" => attachment.driver_opts.extend(key_value::labels(&[value])),
+                        other => bail!("invalid field key {other} in network \"{text}\""),
+                    }
+                }
+            }
+            let network: types::Network = client.get(&format!("/networks/{}", super::super::client::escape(&name)))?;
+            attachment.target = network.id;
+            if spec.task_template.networks.iter().any(|old| old.target == attachment.target) {
+                bail!("service is already attached to network {name}");
+            }
+            spec.task_template.networks.push(attachment);
+        }
+        Ok(())
+    }
+
+    fn put_endpoint(&self, spec: &mut ServiceSpec) -> Result<()> {
+        let endpoint = spec
+            .endpoint_spec
+            .get_or_insert_with(|| EndpointSpec { mode: "vip".to_owned(), ..EndpointSpec::default() });
+        set(&mut endpoint.mode, self.endpoint_mode.as_ref());
+        for text in &self.publish {
+            for port in ports(text)? {
+                let is_same =
+                    |old: &PortConfig| old.published_port == port.published_port && old.protocol == port.protocol;
+                endpoint.ports.retain(|old| *old != port && (port.published_port == 0 || !is_same(old)));
+                endpoint.ports.push(port);
+            }
+        }
+        Ok(())
+    }
+
+    fn put_placement(&self, spec: &mut ServiceSpec) -> Result<()> {
+        let placement = spec.task_template.placement.get_or_insert_with(Placement::default);
+        placement.constraints.extend(self.constraint.iter().cloned());
+        set(&mut placement.max_replicas, self.replicas_max_per_node.as_ref());
+        for preference in &self.placement_pref {
+            let Some(descriptor) = preference.strip_prefix("spread=") else {
+                bail!("unsupported placement preference (only spread is supported): {preference}");
+            };
+            let spread = SpreadOver { descriptor: descriptor.to_owned(), ..SpreadOver::default() };
+            placement.preferences.push(PlacementPreference { spread: Some(spread), ..PlacementPreference::default() });
+        }
+        Ok(())
+    }
+
+    fn put_resources(&self, spec: &mut ServiceSpec) {
+        let resources = spec.task_template.resources.get_or_insert_with(Default::default);
+        let limits = resources.limits.get_or_insert_with(Resources::default);
+        set(&mut limits.nano_cpus, self.limit_cpu.as_ref());
+        set(&mut limits.memory_bytes, self.limit_memory.as_ref());
+        set(&mut limits.pids, self.limit_pids.as_ref());
+        let reservations = resources.reservations.get_or_insert_with(Resources::default);
+        set(&mut reservations.nano_cpus, self.reserve_cpu.as_ref());
+        set(&mut reservations.memory_bytes, self.reserve_memory.as_ref());
+    }
+
+    fn put_policies(&self, spec: &mut ServiceSpec) {
+        let mut restart = spec.task_template.restart_policy.clone().unwrap_or_default();
+        set(&mut restart.condition, self.restart_condition.as_ref());
+        set(&mut restart.delay, self.restart_delay.map(Some).as_ref());
+        set(&mut restart.max_attempts, self.restart_max_attempts.map(Some).as_ref());
+        set(&mut restart.window, self.restart_window.map(Some).as_ref());
+        spec.task_template.restart_policy = (restart != RestartPolicy::default()).then_some(restart);
+        let update = UpdateFlags {
+            parallelism: self.update_parallelism,
+            delay: self.update_delay,
+            failure_action: self.update_failure_action.as_ref(),
+            monitor: self.update_monitor,
+            ratio: self.update_max_failure_ratio,
+            order: self.update_order.as_ref(),
+        };
+        update.put(&mut spec.update_config);
+        let rollback = UpdateFlags {
+            parallelism: self.rollback_parallelism,
+            delay: self.rollback_delay,
+            failure_action: self.rollback_failure_action.as_ref(),
+            monitor: self.rollback_monitor,
+            ratio: self.rollback_max_failure_ratio,
+            order: self.rollback_order.as_ref(),
+        };
+        rollback.put(&mut spec.rollback_config);
+    }
+}
+
+struct UpdateFlags<'a> {
+    parallelism: Option<u64>,
+    delay: Option<i64>,
+    failure_action: Option<&'a String>,
+    monitor: Option<i64>,
+    ratio: Option<f64>,
+    order: Option<&'a String>,
+}
+
+impl UpdateFlags<'_> {
+    /// Nothing asked for leaves no config: the defaults are the manager's.
+    fn put(&self, place: &mut Option<UpdateConfig>) {
+        let before = place.clone();
+        let mut config = before.clone().unwrap_or_else(|| UpdateConfig {
+            parallelism: 1,
+            order: "stop-first".to_owned(),
+            ..UpdateConfig::default()
+        });
+        let untouched = config.clone();
+        set(&mut config.parallelism, self.parallelism.as_ref());
+        set(&mut config.delay, self.delay.as_ref());
+        set(&mut config.failure_action, self.failure_action);
+        set(&mut config.monitor, self.monitor.as_ref());
+        set(&mut config.max_failure_ratio, self.ratio.map(Ratio).as_ref());
+        set(&mut config.order, self.order);
+        *place = if config == untouched { before } else { Some(config) };
+    }
+}
+
+/// Reads published ports: `8080:80/udp`, `80`, `8000-8010:8000-8010`, or fields.
+pub(super) fn ports(text: &str) -> Result<Vec<PortConfig>> {
+    let mode = "ingress".to_owned();
+    if !text.contains('=') {
+        let short = ports::short(text).map_err(|why| anyhow::anyhow!("invalid port \"{text}\": {why}"))?;
+        let port = |(published, target, protocol): (u16, u16, String)| PortConfig {
+            protocol,
+            target_port: target.into(),
+            published_port: published.into(),
+            publish_mode: mode.clone(),
+            ..PortConfig::default()
+        };
+        return Ok(short.into_iter().map(port).collect());
+    }
+    let number = |value: &str| -> Result<u32> {
+        let port: u16 = value.parse().with_context(|| format!("invalid port \"{value}\" in \"{text}\""))?;
+        Ok(port.into())
+    };
+    let mut port = PortConfig { protocol: "tcp".to_owned(), publish_mode: mode, ..PortConfig::default() };
+    for (key, value) in key_value::fields(text) {
+        match key.as_str() {
+            "target" => port.target_port = number(&value)?,
+            "published" => port.published_port = number(&value)?,
+            "protocol" => port.protocol = value,
+            "mode" => port.publish_mode = value,
+            other => bail!("invalid field key {other} in port \"{text}\""),
+        }
+    }
+    if port.target_port == 0 {
+        bail!("invalid port \"{text}\": a target port is needed");
+    }
+    Ok(vec![port])
+}
+
+fn driver(mount: &mut Mount) -> &mut Driver {
+    mount.volume_options.get_or_insert_default().driver_config.get_or_insert_default()
+}
+
+/// Reads a mount's fields.
+fn mount(text: &str) -> Result<Mount> {
+    let mut mount = Mount { kind: "volume".to_owned(), ..Mount::default() };
+    for (key, value) in key_value::fields(text) {
+        match key.as_str() {
+            "type" => mount.kind = value,
+            "source" | "src" => mount.source = value,
+            "target" | "dst" | "destination" => mount.target = value,
+            "readonly" | "ro" => mount.read_only = value == "true" || value == "1",
+            "consistency" => mount.consistency = value,
+            "tmpfs-mode" => {
+                let mode = u32::from_str_radix(&value, 8);
+                mount.tmpfs_options.get_or_insert_default().mode =
+                    mode.with_context(|| format!("invalid tmpfs-mode \"{value}\" in mount \"{text}\""))?;
+            }
+            "tmpfs-size" => mount.tmpfs_options.get_or_insert_default().size_bytes = units::size(&value)?,
+            "volume-nocopy" => mount.volume_options.get_or_insert_default().no_copy = value == "true",
+            "volume-subpath" => mount.volume_options.get_or_insert_default().subpath = value,
+            "volume-label" => {
+                mount.volume_options.get_or_insert_default().labels.extend(key_value::labels(&[value]));
+            }
+            "volume-driver" => driver(&mut mount).name = value,
+            "volume-opt" => {
+                let (name, value) = value.split_once('=').unwrap_or((&value, ""));
+                driver(&mut mount).options.insert(name.to_owned(), value.to_owned());
+            }
+            "bind-nonrecursive" => mount.bind_options.get_or_insert_default().non_recursive = value == "true",
+            "bind-propagation" => mount.bind_options.get_or_insert_default().propagation = value,
+            other => bail!("invalid field \"{other}\" in mount \"{text}\""),
+        }
+    }
+    if mount.target.is_empty() {
+        bail!("invalid mount \"{text}\": a target is needed");
+    }
+    Ok(mount)
+}
+
+/// Reads `source=..,target=..,uid=..,gid=..,mode=..`, or a name alone.
+fn file(what: &str, text: &str) -> Result<(String, FileTarget)> {
+    let mut target = FileTarget { uid: "0".to_owned(), gid: "0".to_owned(), mode: 0o444, ..FileTarget::default() };
+    let mut name = text.to_owned();
+    if text.contains('=') {
+        name.clear();
+        for (key, value) in key_value::fields(text) {
+            match key.as_str() {
+                "source" | "src" => name = value,
+                "target" => target.name = value,
+                "uid" => target.uid = value,
+                "gid" => target.gid = value,
+                "mode" => {
+                    target.mode = u32::from_str_radix(&value, 8)
+                        .with_context(|| format!("invalid mode \"{value}\" in {what} \"{text}\""))?;
+                }
+                other => bail!("invalid field in {what} request: {other}"),
+            }
+        }
+    }
+    if target.name.is_empty() {
+        target.name = if what == "config" { format!("/{name}") } else { name.clone() };
+    }
+    Ok((name, target))
+}
+
+fn secret(client: &Client, text: &str) -> Result<SecretReference> {
+    let (name, file) = file("secret", text)?;
+    let found: Vec<types::Secret> = client.get(&format!("/secrets{}", filters(&[("name", &name)])))?;
+    let found = found.into_iter().find(|secret| secret.spec.name == name);
+    let found = found.ok_or_else(|| super::batch::bare(format!("secret not found: {name}")))?;
+    Ok(SecretReference { file: Some(file), secret_id: found.id, secret_name: name, ..SecretReference::default() })
+}
+
+fn config(client: &Client, text: &str) -> Result<ConfigReference> {
+    let (name, file) = file("config", text)?;
+    let found: Vec<types::Config> = client.get(&format!("/configs{}", filters(&[("name", &name)])))?;
+    let found = found.into_iter().find(|config| config.spec.name == name);
+    let found = found.ok_or_else(|| super::batch::bare(format!("config not found: {name}")))?;
+    Ok(ConfigReference { file: Some(file), config_id: found.id, config_name: name, ..ConfigReference::default() })
+}
+
+#[test]
+fn ports_are_read_in_both_forms() {
+    let shown = |text: &str| {
+        let line = |port: &PortConfig| {
+            format!("{}:{}/{} {}", port.published_port, port.target_port, port.protocol, port.publish_mode)
+        };
+        Ok::<_, anyhow::Error>(ports(text)?.iter().map(line).collect::<Vec<_>>().join(", "))
+    };
+    for (text, expected) in [
+        ("8080:80", "8080:80/tcp ingress"),
+        ("53:53/udp", "53:53/udp ingress"),
+        ("80", "0:80/tcp ingress"),
+        ("8000-8001:80-81", "8000:80/tcp ingress, 8001:81/tcp ingress"),
+        ("published=8083,target=80,mode=host", "8083:80/tcp host"),
+    ] {
+        assert_eq!(shown(text).unwrap(), expected);
+    }
+    for text in ["", "x", "0:0", "99999:80", "127.0.0.1:80:80", "target=80,foo=1"] {
+        assert!(shown(text).is_err(), "{text}");
+    }
+}

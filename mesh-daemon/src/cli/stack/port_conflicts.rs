@@ -1,0 +1,66 @@
+//! Published ports that another service has: told before anything of a stack is made.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+
+use super::super::batch;
+use super::super::client::Client;
+use crate::api::types::{PortConfig, Service, ServiceSpec};
+
+/// Refuses ports that are taken; `leaving` are services that go before any is made.
+pub(super) fn check(client: &Client, wanted: &[ServiceSpec], leaving: &[Service]) -> Result<()> {
+    if wanted.iter().all(|service| published(service).next().is_none()) {
+        return Ok(());
+    }
+    let mut others: Vec<Service> = client.get("/services")?;
+    others.retain(|other| !leaving.iter().any(|service| service.id == other.id));
+    conflict(wanted, &others).map_or(Ok(()), |conflict| Err(batch::bare(conflict)))
+}
+
+fn published(service: &ServiceSpec) -> impl Iterator<Item = &PortConfig> {
+    let ports = service.endpoint_spec.iter().flat_map(|endpoint| &endpoint.ports);
+    ports.filter(|port| port.published_port != 0)
+}
+
+/// The first port that two services would publish. On single nodes both may: the scheduler keeps them apart.
+fn conflict(wanted: &[ServiceSpec], others: &[Service]) -> Option<String> {
+    let mut taken: BTreeMap<(&str, u32), (&str, &str)> = BTreeMap::new();
+    // A service of the same name becomes what is wanted.
+    for other in others.iter().filter(|other| wanted.iter().all(|service| service.name != other.spec.name)) {
+        for port in published(&other.spec).chain(&other.endpoint.ports) {
+            let by = (other.spec.name.as_str(), port.publish_mode.as_str());
+            taken.insert((port.protocol.as_str(), port.published_port), by);
+        }
+    }
+    for service in wanted {
+        for port in published(service) {
+            let new = (service.name.as_str(), port.publish_mode.as_str());
+            match taken.insert((port.protocol.as_str(), port.published_port), new) {
+                Some((name, mode)) if name != service.name && (mode, new.1) != ("host", "host") => {
+                    let (port, protocol) = (port.published_port, &port.protocol);
+                    return Some(format!("port {port}/{protocol} of service {} is taken by service {name}", new.0));
+                }
+                _ => {}
+            }
+        }
+    }
+    None
+}
+
+#[test]
+fn a_port_has_one_service_but_on_single_nodes() {
+    let spec = |name: &str, mode: &str, port: u32| -> ServiceSpec {
+        let port = serde_json::json!({"TargetPort": 80, "PublishedPort": port, "Protocol": "tcp", "PublishMode": mode});
+        serde_json::from_value(serde_json::json!({"Name": name, "EndpointSpec": {"Ports": [port]}})).unwrap()
+    };
+    let there = |spec: ServiceSpec| [Service { spec, ..Service::default() }];
+    let (web, api) = (spec("web", "ingress", 80), spec("api", "ingress", 80));
+    let taken = Some("port 80/tcp of service web is taken by service api".to_owned());
+    assert_eq!(conflict(std::slice::from_ref(&web), &there(api.clone())), taken);
+    assert_eq!(conflict(&[api, web.clone()], &[]), taken);
+    assert_eq!(conflict(std::slice::from_ref(&web), &there(spec("api", "ingress", 81))), None);
+    assert_eq!(conflict(std::slice::from_ref(&web), &there(web.clone())), None, "it is its own");
+    assert_eq!(conflict(&[spec("web", "host", 80)], &there(spec("api", "host", 80))), None);
+    assert!(conflict(&[spec("web", "host", 80)], &there(spec("api", "ingress", 80))).is_some());
+}

@@ -1,0 +1,584 @@
+//! The file of a manager: log, vote, snapshot, all encrypted record by record.
+//!
+//! Everything is read and decrypted when the file is opened. A record that is not what was written, or
+//! is missing between two others, is an error that names the file; nothing is ever thrown away or begun
+//! anew because of it.
+
+mod reserve;
+mod transaction;
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::Duration;
+
+use redb::{
+    Database, DatabaseError, Durability, ReadTransaction, ReadableDatabase, ReadableTable, StorageBackend,
+    TableDefinition, WriteTransaction,
+};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use self::reserve::Reserved;
+pub use self::reserve::remove_log;
+pub(super) use self::transaction::Pages;
+use super::encoding::Written;
+use super::types::Entry;
+use crate::cluster::ca::Cipher;
+use crate::store::Pending;
+
+const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
+const SNAPSHOT: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("snapshot");
+
+/// The fact that says how long the snapshot is.
+const SNAPSHOT_BYTES: &str = "snapshot-bytes";
+
+/// redb's own cache: entries are read once, so a large one would only hold memory.
+const CACHE_BYTES: usize = 4 * 1024 * 1024;
+/// A snapshot lies in pieces of this size: redb rounds each up to a power of two, with its seal.
+const PIECE_BYTES: usize = 1023 * 1024;
+
+/// A full disk is looked at so often.
+const LOOK_FOR_ROOM: Duration = Duration::from_millis(500);
+/// And so often for what needs much: each time others, who need little, wait for a moment.
+const LOOK_FOR_MUCH_ROOM: Duration = Duration::from_secs(10);
+
+/// Why the file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum DiskError {
+    /// It cannot be opened.
+    #[error("open {}", path.display())]
+    Open {
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        source: Box<redb::Error>,
+    },
+    /// Another process has it.
+    #[error("{} is in use by another meshd", path.display())]
+    Locked {
+        /// The file.
+        path: PathBuf,
+    },
+    /// What it holds is not what was written.
+    #[error("{} is damaged: {what}; if no other manager is left, restore a backup, else let this one leave and join anew", path.display())]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong.
+        what: String,
+    },
+    /// What it holds was written so, and not by this version.
+    #[error("{} was written by another version of meshd: start that one ({what})", path.display())]
+    Version {
+        /// The file.
+        path: PathBuf,
+        /// What is not known.
+        what: String,
+    },
+    /// There is no room left.
+    #[error("no space is left to write {}: free some", path.display())]
+    Full {
+        /// The file.
+        path: PathBuf,
+    },
+    /// It cannot be read or written.
+    #[error("read or write {}", path.display())]
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// Why.
+        source: Box<redb::Error>,
+    },
+}
+
+/// Where work on the disk is done, so that nobody else waits for it.
+pub trait Work: Send + Sync {
+    /// Does a piece of work; returns when it is done.
+    fn run(&self, job: Box<dyn FnOnce() + Send>) -> Pending<'_, ()>;
+}
+
+/// On a thread that may block.
+pub struct Threads;
+
+impl Work for Threads {
+    fn run(&self, job: Box<dyn FnOnce() + Send>) -> Pending<'_, ()> {
+        Box::pin(async move {
+            // A job that panics leaves no answer, which its caller sees.
+            let _ = tokio::task::spawn_blocking(job).await;
+        })
+    }
+}
+
+/// An open file.
+#[derive(Clone)]
+pub struct Disk {
+    file: Arc<File>,
+    work: Arc<dyn Work>,
+}
+
+/// The file itself: every call may block.
+pub(super) struct File {
+    /// None while it is opened anew.
+    database: RwLock<Option<Database>>,
+    /// Opens it anew; a simulated disk that is full stays so.
+    again: Option<Again>,
+    cipher: Arc<Cipher>,
+    path: PathBuf,
+    /// Why it does not work, if it does not.
+    failure: watch::Sender<Option<Failure>>,
+    /// Whether a write has failed: nothing is read or written then until it is opened anew.
+    is_spent: AtomicBool,
+    /// Nobody waits for room yet: the manager is about to begin, and whoever begins it is to be told.
+    begins: AtomicBool,
+    /// Nobody waits for room any more.
+    ends: CancellationToken,
+    /// How many bytes the entries of the log have.
+    log_bytes: AtomicU64,
+}
+
+pub(super) type Again = Box<dyn Fn() -> Result<Database, DatabaseError> + Send + Sync>;
+
+/// What is wrong with the disk, in words.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Failure {
+    /// There is no room: it goes on when there is some.
+    Full(String),
+    /// It is of no use any more.
+    Broken(String),
+}
+
+impl Disk {
+    /// Opens the file, or makes it, and reads all of it once.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be opened, or is damaged, or was encrypted under another key.
+    pub fn open(path: &Path, cipher: Arc<Cipher>) -> Result<Self, DiskError> {
+        let own = path.to_owned();
+        let open = move || builder().create_with_backend(Reserved::open(&own)?);
+        Self::with(open.clone(), Some(Box::new(open)), path, cipher, Arc::new(Threads))
+    }
+
+    /// As [`Disk::open`], on a disk that is none: for simulations. `name` stands in errors.
+    ///
+    /// # Errors
+    ///
+    /// As [`Disk::open`].
+    pub fn simulated(
+        backend: impl StorageBackend,
+        name: &Path,
+        cipher: Arc<Cipher>,
+        work: Arc<dyn Work>,
+    ) -> Result<Self, DiskError> {
+        Self::with(|| builder().create_with_backend(backend), None, name, cipher, work)
+    }
+
+    pub(super) fn with(
+        open: impl FnOnce() -> Result<Database, DatabaseError>,
+        again: Option<Again>,
+        path: &Path,
+        cipher: Arc<Cipher>,
+        work: Arc<dyn Work>,
+    ) -> Result<Self, DiskError> {
+        let path = path.to_owned();
+        // redb panics on some damage; for its user that is damage, not a reason to die.
+        let opened = catch_unwind(AssertUnwindSafe(|| {
+            let database = open().map_err(|error| not_opened(&path, error))?;
+            let database = RwLock::new(Some(database));
+            let (failure, ends) = (watch::Sender::new(None), CancellationToken::new());
+            let (is_spent, begins) = (AtomicBool::new(false), AtomicBool::new(false));
+            let (path, log_bytes) = (path.clone(), AtomicU64::new(0));
+            let file = File { database, again, cipher, path, failure, is_spent, begins, ends, log_bytes };
+            file.prepare()?;
+            file.check()?;
+            file.weigh()?;
+            Ok(file)
+        }));
+        let what = "its structure contradicts itself".to_owned();
+        let file = opened.unwrap_or_else(|_| Err(DiskError::Damaged { path: path.clone(), what }))?;
+        Ok(Self { file: Arc::new(file), work })
+    }
+
+    /// Seals everything that is in the file with the newest key, and has whoever writes wait.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read or written; then all is as it was.
+    pub async fn seal_anew(&self) -> std::io::Result<()> {
+        self.run(|file| file.write(|pages| pages.seal_anew())).await
+    }
+
+    /// The manager ends: whoever waits for room on the disk gives up.
+    pub fn end(&self) {
+        self.file.ends.cancel();
+    }
+
+    /// Whether a full disk is an error, and not waited for.
+    pub(super) fn begin(&self, begins: bool) {
+        self.file.begins.store(begins, Ordering::Release);
+    }
+
+    /// The error of a disk that is full, if it is.
+    pub(super) fn full(&self) -> Option<DiskError> {
+        self.file.is_full().then(|| DiskError::Full { path: self.file.path.clone() })
+    }
+
+    /// Does something with the file where it may block. On a disk that is full it waits for room, and
+    /// [`Disk::failure`] says so: an error here would end the manager for good.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        job: impl Fn(&File) -> Result<T, DiskError> + Send + Sync + 'static,
+    ) -> std::io::Result<T> {
+        self.run_each(LOOK_FOR_ROOM, job).await
+    }
+
+    /// As [`Disk::run`], for a snapshot: entries may have room where it has none.
+    pub(super) async fn run_large<T: Send + 'static>(
+        &self,
+        job: impl Fn(&File) -> Result<T, DiskError> + Send + Sync + 'static,
+    ) -> std::io::Result<T> {
+        self.run_each(LOOK_FOR_MUCH_ROOM, job).await
+    }
+
+    async fn run_each<T: Send + 'static>(
+        &self,
+        pause: Duration,
+        job: impl Fn(&File) -> Result<T, DiskError> + Send + Sync + 'static,
+    ) -> std::io::Result<T> {
+        let job = Arc::new(job);
+        loop {
+            let job = Arc::clone(&job);
+            match self.once(move |file| job(file)).await {
+                Err(error @ DiskError::Full { .. }) if self.file.waits() => {
+                    let pause = tokio::time::sleep(pause);
+                    if self.file.ends.run_until_cancelled(pause).await.is_none() {
+                        return Err(std::io::Error::other(error));
+                    }
+                    // One that does not open is seen by the job.
+                    let _ = self.once(File::open_again).await;
+                }
+                Err(error) => return Err(std::io::Error::other(error)),
+                Ok(done) => return Ok(done),
+            }
+        }
+    }
+
+    async fn once<T: Send + 'static>(
+        &self,
+        job: impl FnOnce(&File) -> Result<T, DiskError> + Send + 'static,
+    ) -> Result<T, DiskError> {
+        let answer = Arc::new(Mutex::new(None));
+        let (slot, file) = (Arc::clone(&answer), Arc::clone(&self.file));
+        let run = move || {
+            let done = job(&file);
+            *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(done);
+        };
+        self.work.run(Box::new(run)).await;
+        let done = answer.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let path = self.file.path.clone();
+        let panicked = || Err(DiskError::Damaged { path, what: "reading it went wrong".to_owned() });
+        done.unwrap_or_else(panicked).inspect_err(|error| self.file.remember(error))
+    }
+
+    /// Bytes of the log.
+    pub(super) fn log_bytes(&self) -> u64 {
+        self.file.log_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Bytes of the snapshot.
+    pub(super) async fn snapshot_bytes(&self) -> std::io::Result<u64> {
+        self.run(|file| Ok(file.fact::<usize>(SNAPSHOT_BYTES)?.unwrap_or(0) as u64)).await
+    }
+
+    /// Why the disk stopped working, if it has.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.file.failure.borrow().clone().map(|failure| match failure {
+            Failure::Full(text) | Failure::Broken(text) => text,
+        })
+    }
+
+    /// Changes when [`Disk::failure`] does.
+    pub(super) fn watch_failure(&self) -> watch::Receiver<Option<Failure>> {
+        self.file.failure.subscribe()
+    }
+
+    /// The file, for who may block.
+    pub(super) fn file(&self) -> &File {
+        &self.file
+    }
+}
+
+fn builder() -> redb::Builder {
+    let mut builder = Database::builder();
+    builder.set_cache_size(CACHE_BYTES);
+    builder
+}
+
+fn not_opened(path: &Path, error: redb::DatabaseError) -> DiskError {
+    let path = path.to_owned();
+    match redb::Error::from(error) {
+        redb::Error::DatabaseAlreadyOpen => DiskError::Locked { path },
+        redb::Error::Corrupted(what) => DiskError::Damaged { path, what },
+        redb::Error::Io(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+            DiskError::Damaged { path, what: error.to_string() }
+        }
+        redb::Error::Io(error) if is_full(&error) => DiskError::Full { path },
+        redb::Error::Io(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
+            DiskError::Damaged { path, what: "it ends too early".to_owned() }
+        }
+        source => DiskError::Open { path, source: Box::new(source) },
+    }
+}
+
+fn is_full(error: &std::io::Error) -> bool {
+    matches!(error.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
+}
+
+impl File {
+    fn remember(&self, error: &DiskError) {
+        let mut text = error.to_string();
+        if let Some(source) = std::error::Error::source(error) {
+            text = format!("{text}: {source}");
+        }
+        let is_full = matches!(error, DiskError::Full { .. }) && self.again.is_some();
+        self.failure.send_if_modified(|failure| {
+            let news = match failure {
+                Some(Failure::Broken(_)) => return false,
+                Some(Failure::Full(_)) if is_full => return false,
+                Some(Failure::Full(_)) | None if is_full => {
+                    tracing::error!("{text}; this manager takes no part until there is room");
+                    Failure::Full(format!("{text}; this manager takes no part until there is room"))
+                }
+                Some(Failure::Full(_)) | None => Failure::Broken(text.clone()),
+            };
+            *failure = Some(news);
+            true
+        });
+    }
+
+    fn is_broken(&self) -> bool {
+        matches!(*self.failure.borrow(), Some(Failure::Broken(_)))
+    }
+
+    fn is_full(&self) -> bool {
+        matches!(*self.failure.borrow(), Some(Failure::Full(_)))
+    }
+
+    /// Whether who finds no room waits for it.
+    fn waits(&self) -> bool {
+        self.again.is_some() && !self.begins.load(Ordering::Acquire)
+    }
+
+    /// A disk that was full is tried again. Whether there is room the next write shows.
+    fn open_again(&self) -> Result<(), DiskError> {
+        let Some(again) = self.again.as_ref().filter(|_| self.is_full()) else { return Ok(()) };
+        let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
+        // Others wait too, and one of them may have opened it and be at work.
+        if self.is_spent.load(Ordering::Acquire) {
+            // The old one has the lock of the file.
+            *database = None;
+            *database = Some(again().map_err(|error| self.failed(error))?);
+            self.is_spent.store(false, Ordering::Release);
+        }
+        Ok(())
+    }
+
+    /// Something was written.
+    fn has_room(&self) {
+        self.failure.send_if_modified(|failure| {
+            let was_full = matches!(failure, Some(Failure::Full(_)));
+            if was_full {
+                *failure = None;
+                tracing::info!(path = %self.path.display(), "there is room again: this manager takes part");
+            }
+            was_full
+        });
+    }
+
+    fn begin_read(&self) -> Result<ReadTransaction, DiskError> {
+        let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        let database = database.as_ref().ok_or_else(|| DiskError::Full { path: self.path.clone() })?;
+        database.begin_read().map_err(|error| self.failed(error))
+    }
+
+    fn begin_write(&self) -> Result<WriteTransaction, DiskError> {
+        let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
+        let database = database.as_ref().ok_or_else(|| DiskError::Full { path: self.path.clone() })?;
+        database.begin_write().map_err(|error| self.failed(error))
+    }
+
+    fn failed(&self, error: impl Into<redb::Error>) -> DiskError {
+        let path = self.path.clone();
+        match error.into() {
+            redb::Error::Io(error) if is_full(&error) => {
+                self.is_spent.store(true, Ordering::Release);
+                DiskError::Full { path }
+            }
+            // Whoever met the cause may not have told it yet.
+            redb::Error::PreviousIo | redb::Error::DatabaseClosed if !self.is_broken() => {
+                self.is_spent.store(true, Ordering::Release);
+                DiskError::Full { path }
+            }
+            redb::Error::Corrupted(what) => DiskError::Damaged { path, what },
+            source => DiskError::Io { path, source: Box::new(source) },
+        }
+    }
+
+    pub(super) fn of_another_version(&self, what: String) -> DiskError {
+        DiskError::Version { path: self.path.clone(), what }
+    }
+
+    pub(super) fn damaged(&self, what: impl Into<String>) -> DiskError {
+        DiskError::Damaged { path: self.path.clone(), what: what.into() }
+    }
+
+    /// Makes the tables, so that they can be read.
+    fn prepare(&self) -> Result<(), DiskError> {
+        self.transact(Durability::Immediate, |_| Ok(()))
+    }
+
+    /// One transaction: all of it is on the disk when this returns, or nothing of it ever is.
+    pub(super) fn write(&self, change: impl FnOnce(&mut Pages<'_>) -> Result<(), DiskError>) -> Result<(), DiskError> {
+        self.transact(Durability::Immediate, change)
+    }
+
+    /// As `write`, but it comes to the disk with the next `write` only.
+    pub(super) fn write_later(
+        &self,
+        change: impl FnOnce(&mut Pages<'_>) -> Result<(), DiskError>,
+    ) -> Result<(), DiskError> {
+        self.transact(Durability::None, change)
+    }
+
+    fn transact(
+        &self,
+        durability: Durability,
+        change: impl FnOnce(&mut Pages<'_>) -> Result<(), DiskError>,
+    ) -> Result<(), DiskError> {
+        // What is not on the disk yet does not show that there is room.
+        let durability = if self.is_full() { Durability::Immediate } else { durability };
+        let mut transaction = self.begin_write()?;
+        transaction.set_durability(durability).map_err(|error| self.failed(error))?;
+        let (added, removed) = {
+            let log = transaction.open_table(LOG).map_err(|error| self.failed(error))?;
+            let facts = transaction.open_table(FACTS).map_err(|error| self.failed(error))?;
+            let snapshot = transaction.open_table(SNAPSHOT).map_err(|error| self.failed(error))?;
+            let mut pages = Pages { file: self, log, facts, snapshot, added: 0, removed: 0 };
+            change(&mut pages)?;
+            (pages.added, pages.removed)
+        };
+        transaction.commit().map_err(|error| self.failed(error))?;
+        // One writes at a time.
+        self.log_bytes.fetch_add(added, Ordering::Relaxed);
+        self.log_bytes.fetch_sub(removed, Ordering::Relaxed);
+        self.has_room();
+        Ok(())
+    }
+
+    /// Counts what there is already.
+    fn weigh(&self) -> Result<(), DiskError> {
+        let read = self.begin_read()?;
+        let table = read.open_table(LOG).map_err(|error| self.failed(error))?;
+        let mut bytes = 0;
+        for record in table.iter().map_err(|error| self.failed(error))? {
+            bytes += record.map_err(|error| self.failed(error))?.1.value().len() as u64;
+        }
+        self.log_bytes.store(bytes, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// A fact by name.
+    pub(super) fn fact<T: Written>(&self, name: &str) -> Result<Option<T>, DiskError> {
+        let read = self.begin_read()?;
+        let table = read.open_table(FACTS).map_err(|error| self.failed(error))?;
+        let sealed = table.get(name).map_err(|error| self.failed(error))?;
+        sealed.map(|sealed| self.unseal(&place("facts", name.as_bytes()), sealed.value())).transpose()
+    }
+
+    /// Entries from `first` on and before `end`, as many as fit `bytes`, but one at least.
+    pub(super) fn entries(&self, first: u64, end: u64, bytes: usize) -> Result<Vec<Entry>, DiskError> {
+        let read = self.begin_read()?;
+        let table = read.open_table(LOG).map_err(|error| self.failed(error))?;
+        let (mut entries, mut size) = (Vec::new(), 0);
+        for record in table.range(first..end.max(first)).map_err(|error| self.failed(error))? {
+            let (index, sealed) = record.map_err(|error| self.failed(error))?;
+            size += sealed.value().len();
+            if size > bytes && !entries.is_empty() {
+                break;
+            }
+            entries.push(self.unseal(&place("log", &index.value().to_be_bytes()), sealed.value())?);
+        }
+        Ok(entries)
+    }
+
+    /// The numbers of the first and the last entry.
+    pub(super) fn bounds(&self) -> Result<Option<(u64, u64)>, DiskError> {
+        let read = self.begin_read()?;
+        let table = read.open_table(LOG).map_err(|error| self.failed(error))?;
+        let first = table.first().map_err(|error| self.failed(error))?;
+        let last = table.last().map_err(|error| self.failed(error))?;
+        Ok(first.zip(last).map(|((first, _), (last, _))| (first.value(), last.value())))
+    }
+
+    /// The bytes of the snapshot.
+    pub(super) fn snapshot(&self) -> Result<Vec<u8>, DiskError> {
+        let read = self.begin_read()?;
+        let table = read.open_table(SNAPSHOT).map_err(|error| self.failed(error))?;
+        let mut bytes = Vec::new();
+        for (expected, record) in (0..).zip(table.range::<u64>(..).map_err(|error| self.failed(error))?) {
+            let (piece, sealed) = record.map_err(|error| self.failed(error))?;
+            if piece.value() != expected {
+                return Err(self.damaged(format!("piece {expected} of the snapshot is missing")));
+            }
+            let place = place("snapshot", &expected.to_be_bytes());
+            bytes.extend(self.open_record(&place, sealed.value())?);
+        }
+        let length: Option<usize> = self.fact(SNAPSHOT_BYTES)?;
+        if length.unwrap_or(0) != bytes.len() {
+            return Err(self.damaged("the snapshot is not as long as it was written"));
+        }
+        Ok(bytes)
+    }
+
+    /// Reads everything once.
+    fn check(&self) -> Result<(), DiskError> {
+        let read = self.begin_read()?;
+        let facts = read.open_table(FACTS).map_err(|error| self.failed(error))?;
+        for record in facts.range::<&str>(..).map_err(|error| self.failed(error))? {
+            let (name, sealed) = record.map_err(|error| self.failed(error))?;
+            self.open_record(&place("facts", name.value().as_bytes()), sealed.value())?;
+        }
+        let log = read.open_table(LOG).map_err(|error| self.failed(error))?;
+        let mut expected = None;
+        for record in log.range::<u64>(..).map_err(|error| self.failed(error))? {
+            let (index, sealed) = record.map_err(|error| self.failed(error))?;
+            let index = index.value();
+            if expected.is_some_and(|expected| expected != index) {
+                return Err(self.damaged(format!("entries of the log before {index} are missing")));
+            }
+            self.open_record(&place("log", &index.to_be_bytes()), sealed.value())?;
+            expected = Some(index + 1);
+        }
+        self.snapshot().map(drop)
+    }
+
+    fn open_record(&self, place: &[u8], sealed: &[u8]) -> Result<Vec<u8>, DiskError> {
+        let what = |_| self.damaged("a record cannot be decrypted, or the key is another");
+        self.cipher.open(place, sealed).map_err(what)
+    }
+
+    fn unseal<T: Written>(&self, place: &[u8], sealed: &[u8]) -> Result<T, DiskError> {
+        let plain = self.open_record(place, sealed)?;
+        // It was sealed by a manager, so nobody has changed it since.
+        let read = serde_json::from_slice(&plain).map_err(|error| error.to_string()).and_then(T::of_written);
+        read.map_err(|what| self.of_another_version(what))
+    }
+}
+
+/// Names a record's place, so that its encryption is bound to it.
+fn place(table: &str, key: &[u8]) -> Vec<u8> {
+    [table.as_bytes(), b"/", key].concat()
+}

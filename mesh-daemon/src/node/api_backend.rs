@@ -1,0 +1,321 @@
+//! The node, as the Docker API sees it.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use futures_util::stream::BoxStream;
+use jiff::Timestamp;
+use tokio::sync::{broadcast, mpsc, oneshot, watch};
+
+use super::registries::Registries;
+use super::relay::{self, Wanted, Ways};
+use super::{Base, doctor, logs, runtime, usage};
+use crate::api::metrics::Counts;
+use crate::api::{
+    Cluster, Connection, Doing, Error, Init, Join, Local, LogLine, LogOptions, Restore, RuntimeFacts, Standing, types,
+};
+use crate::cluster::rpc::Code;
+use crate::doctor::Finding;
+use crate::manager::standalone;
+use crate::model::firewall::{Change, Rules};
+use crate::model::id::{NetworkId, NodeId, TaskId};
+use crate::model::node::{Node, NodeState};
+use crate::model::standalone::Wish;
+use crate::model::task::{Task, TaskStatus};
+use crate::report::chain;
+use crate::runtime::images::{Credentials, Described};
+use crate::runtime::{Runtime, State, Step, Told};
+use crate::store::Store;
+
+/// What the API asks the node to do.
+pub(super) enum Command {
+    Init(Box<Init>, oneshot::Sender<Result<NodeId, Error>>),
+    Join(Join, oneshot::Sender<Result<(), Error>>),
+    Leave(oneshot::Sender<Result<(), Error>>),
+    Restore(Box<Restore>, oneshot::Sender<Result<NodeId, Error>>),
+    Unlock(String, oneshot::Sender<Result<(), Error>>),
+}
+
+/// What the API holds.
+pub(super) struct Face {
+    pub(super) base: Arc<Base>,
+    pub(super) commands: mpsc::Sender<Command>,
+    pub(super) local: watch::Receiver<Local>,
+    pub(super) ways: watch::Receiver<Option<Ways>>,
+    pub(super) registries: Registries,
+}
+
+/// What every container of a service has.
+const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
+/// After so long managers know that a node is to be emptied.
+const DRAIN_KNOWN: Duration = Duration::from_secs(1);
+/// Who waits for it to be empty looks so often.
+const DRAIN_LOOK: Duration = Duration::from_millis(200);
+
+/// The packet path is given so long to take a rule.
+const FIREWALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node is given so long to do as it is told.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+impl Face {
+    fn ways(&self) -> Result<Ways, Error> {
+        self.ways.borrow().clone().ok_or_else(|| Error::internal("this node is not a manager"))
+    }
+
+    fn ask<T: Send + 'static>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Command,
+    ) -> Doing<'_, T> {
+        let (answer, answered) = oneshot::channel();
+        let command = command(answer);
+        Box::pin(async move {
+            let stopping = || Error::internal("this node stops");
+            self.commands.send(command).await.map_err(|_| stopping())?;
+            let answer = tokio::time::timeout(PATIENCE, answered).await;
+            answer.map_err(|_| Error::internal(format!("not done within {PATIENCE:?}")))?.map_err(|_| stopping())?
+        })
+    }
+}
+
+impl Cluster for Face {
+    fn now(&self) -> Timestamp {
+        self.base.clock.now()
+    }
+
+    fn random(&self) -> u128 {
+        rand::random()
+    }
+
+    fn local(&self) -> Local {
+        self.local.borrow().clone()
+    }
+
+    fn stores(&self) -> watch::Receiver<Option<Store>> {
+        self.base.stores.subscribe()
+    }
+
+    fn runtime(&self) -> RuntimeFacts {
+        runtime::facts(self.base.runtime.as_ref(), &self.base.paths.root)
+    }
+
+    fn init(&self, init: Init) -> Doing<'_, NodeId> {
+        self.ask(|answer| Command::Init(Box::new(init), answer))
+    }
+
+    fn join(&self, join: Join) -> Doing<'_, ()> {
+        self.ask(|answer| Command::Join(join, answer))
+    }
+
+    fn leave(&self) -> Doing<'_, ()> {
+        self.ask(Command::Leave)
+    }
+
+    fn restore(&self, restore: Restore) -> Doing<'_, NodeId> {
+        self.ask(|answer| Command::Restore(Box::new(restore), answer))
+    }
+
+    fn own_task(&self, task: TaskId) -> Option<Task> {
+        self.base.shown.own_task(task)
+    }
+
+    fn network_name(&self, network: NetworkId) -> Option<String> {
+        self.base.shown.network_name(network)
+    }
+
+    fn has_vote(&self, node: NodeId) -> bool {
+        self.ways.borrow().as_ref().is_some_and(|ways| ways.vote(node).is_some())
+    }
+
+    fn check_demotion(&self, node: NodeId) -> Doing<'_, ()> {
+        Box::pin(async move {
+            let checked = self.ways()?.check_demotion(node).await;
+            checked.map_err(|refusal| Error::precondition(refusal.to_string()))
+        })
+    }
+
+    fn unlock(&self, key: String) -> Doing<'_, ()> {
+        self.ask(|answer| Command::Unlock(key, answer))
+    }
+
+    fn logs(&self, task: TaskId, options: LogOptions) -> Doing<'_, BoxStream<'static, LogLine>> {
+        Box::pin(async move {
+            let view = self.base.stores.borrow().as_ref().map(Store::view);
+            let node = view.and_then(|view| view.tasks().get(task).and_then(|task| task.node_id));
+            let node = node.ok_or_else(|| Error::internal(format!("task {task} has no node yet")))?;
+            let wanted = Wanted::Logs(logs::Wanted::new(task, &options));
+            let (reader, silence) = logs::reader();
+            let pieces = self.ways()?.stream(node, &wanted, silence).await;
+            Ok(logs::decode(pieces.map_err(|refusal| Error::unavailable(refusal.text))?, reader))
+        })
+    }
+
+    fn reach(&self, node: NodeId) -> Doing<'_, Box<dyn Connection>> {
+        Box::pin(async move {
+            let joined = relay::to_containers(&self.ways()?, node).await;
+            joined.map_err(|refusal| Error::unavailable(refusal.text))
+        })
+    }
+
+    fn standalone(&self, wish: Wish) -> Doing<'_, TaskStatus> {
+        Box::pin(async move {
+            let (store, book) = (self.base.stores.borrow().clone(), self.base.book.borrow().clone());
+            let done = match (store, self.local().node_id, book) {
+                (Some(store), Some(node), _) => standalone::fulfil(&store, node, wish, self.now()).await,
+                (None, _, Some(book)) => book.standalone(&wish).await,
+                _ => {
+                    let local = self.local();
+                    let is_broken = local.standing == Standing::Error;
+                    return Err(if is_broken { local.refusal() } else { Error::NotInSwarm });
+                }
+            };
+            done.map_err(|refusal| {
+                let (status, message) = match refusal.code {
+                    Code::NotFound => (StatusCode::NOT_FOUND, refusal.text),
+                    Code::PermissionDenied => (StatusCode::FORBIDDEN, refusal.to_string()),
+                    Code::AlreadyExists => (StatusCode::INTERNAL_SERVER_ERROR, refusal.text),
+                    _ => return Error::internal(refusal.to_string()),
+                };
+                Error::Refused { status, message }
+            })
+        })
+    }
+
+    fn image(&self, reference: String, who: Credentials) -> Doing<'_, Option<types::Distribution>> {
+        Box::pin(async move {
+            let asked = self.base.runtime.describe(&reference, &who);
+            Ok(self.registries.describe(&reference, asked).await.map(distribution))
+        })
+    }
+
+    fn drain(&self, patience: Option<Duration>) -> Doing<'_, Vec<String>> {
+        Box::pin(async move {
+            self.base.leaving.send_replace(patience.is_some());
+            let Some(patience) = patience else { return Ok(Vec::new()) };
+            tracing::info!("the tasks of this node move elsewhere, until its daemon begins anew");
+            let end = tokio::time::Instant::now() + patience;
+            // Until managers know, they may send it another one.
+            tokio::time::sleep(DRAIN_KNOWN.min(patience)).await;
+            loop {
+                let here = self.base.runtime.list().await.map_err(|error| Error::internal(chain(&error)))?;
+                // What was run by hand belongs to this node.
+                let of_services = here.into_iter().filter(|container| container.labels.contains_key(SERVICE_LABEL));
+                let running = of_services.filter(|container| matches!(container.state, State::Running { .. }));
+                let running: Vec<_> = running.map(|container| container.name).collect();
+                if running.is_empty() || tokio::time::Instant::now() >= end {
+                    return Ok(running);
+                }
+                tokio::time::sleep(DRAIN_LOOK).await;
+            }
+        })
+    }
+
+    fn firewall(&self) -> [Rules; 2] {
+        self.base.firewall.rules()
+    }
+
+    fn change_firewall(&self, change: Change) -> Doing<'_, ()> {
+        Box::pin(async move {
+            self.base.firewall.change(&change).await.map_err(Error::bad)?;
+            let enforced =
+                tokio::time::timeout(FIREWALL_TIMEOUT, self.base.shown.until_enforced(&self.base.firewall.merged));
+            enforced
+                .await
+                .map_err(|_| Error::unavailable("the rules are stored, but not in force yet: see `meshctl doctor`"))
+        })
+    }
+
+    fn doctor(&self) -> Doing<'_, Vec<Finding>> {
+        Box::pin(async move {
+            let examiner = self.base.examiner.borrow().clone();
+            let (store, ways) = (self.base.stores.borrow().clone(), self.ways.borrow().clone());
+            let mut findings = match (examiner, store, ways) {
+                (None, _, _) => {
+                    let mut findings = doctor::alone(self.base.packets.pins.clone(), self.base.paths.swarm()).await;
+                    findings.extend(doctor::parts(&self.base.supervisor, &self.base.shown));
+                    findings
+                }
+                (Some(examiner), Some(store), Some(ways)) => match store.fresh_view().await {
+                    Ok(view) => examiner.all(&view, &ways).await,
+                    Err(error) => examiner.without_quorum(&error).await,
+                },
+                (Some(examiner), _, _) => examiner.alone().await,
+            };
+            let local = self.local();
+            if local.standing == Standing::Error {
+                let fix = if local.passes {
+                    "it goes on by itself once that has passed"
+                } else {
+                    "`docker swarm leave --force` and join again; if no other manager is left, `meshctl swarm restore`"
+                };
+                findings.push(Finding { node: host_name(&findings), ..Finding::broken("swarm", local.error, fix) });
+            }
+            if local.standing == Standing::Locked {
+                let found = "this manager is locked, and takes no part in its swarm";
+                findings.push(Finding::broken("swarm", found, "`docker swarm unlock`, with the key of the swarm"));
+            }
+            Ok(findings)
+        })
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let problems = self.base.problems().into_iter().map(|problem| problem.message);
+        problems.chain(self.base.shown.cut_off()).chain(self.base.shown.left_out()).collect()
+    }
+
+    fn containers(&self) -> Arc<dyn Runtime> {
+        Arc::<Told>::clone(&self.base.told)
+    }
+
+    fn steps(&self) -> broadcast::Receiver<Step> {
+        self.base.told.listen()
+    }
+
+    fn usage(&self) -> Doing<'_, Vec<types::NodeUsage>> {
+        Box::pin(async move {
+            let ways = self.ways()?;
+            let view = self.base.stores.borrow().as_ref().map(Store::view);
+            let ready = |node: &&Arc<Node>| node.status.state == NodeState::Ready;
+            let nodes = view.iter().flat_map(|view| view.nodes().iter().filter(ready)).map(|node| node.id);
+            Ok(usage::ask(&ways, nodes.collect()).await)
+        })
+    }
+
+    fn counts(&self) -> Doing<'_, Counts> {
+        let (pins, shown) = (self.base.packets.pins.clone(), self.base.shown.clone());
+        Box::pin(async move {
+            let counted = tokio::task::spawn_blocking(move || usage::all(&pins, &shown)).await;
+            let failed =
+                |error: &dyn std::error::Error| Error::internal(format!("read the packet path's counts: {error}"));
+            counted.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
+        })
+    }
+
+    fn engine(&self) -> Option<PathBuf> {
+        self.base.engine.clone()
+    }
+}
+
+/// What findings of this node alone say that it is called.
+fn host_name(findings: &[Finding]) -> String {
+    findings.first().map(|finding| finding.node.clone()).unwrap_or_default()
+}
+
+fn distribution(described: Described) -> types::Distribution {
+    let platform = |(os, architecture): (String, String)| types::ImagePlatform {
+        architecture,
+        os,
+        ..types::ImagePlatform::default()
+    };
+    types::Distribution {
+        descriptor: types::ImageDescriptor {
+            media_type: described.media_type,
+            digest: described.digest.to_string(),
+            size: i64::try_from(described.size).unwrap_or(i64::MAX),
+            ..types::ImageDescriptor::default()
+        },
+        platforms: described.platforms.into_iter().map(platform).collect(),
+        ..types::Distribution::default()
+    }
+}

@@ -1,0 +1,164 @@
+//! Makes this node the manager or worker that the leader says it is. `roles` is the leader's side;
+//! docs/design/managers.md has the rules of both.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::manager::{Manager, Parts};
+use super::storage_fault::Trouble;
+use super::{NodeError, Paths, backups};
+use crate::cluster::raft;
+use crate::cluster::rpc::Reach;
+use crate::cluster::trust::Renewal;
+use crate::model::assignment::OwnNode;
+use crate::model::node::Role;
+use crate::store::Store;
+
+/// A node's role, and its manager while it is one.
+pub(super) struct OwnRole {
+    pub(super) manager: Option<Manager>,
+    pub(super) trouble: Option<Trouble>,
+    /// What the managers hold of the node, as last heard.
+    held: Option<OwnNode>,
+    parts: Parts,
+    paths: Paths,
+    /// Gets the certificate of another role too; its owner runs it.
+    pub(super) renewal: Arc<Renewal>,
+    /// Where the API finds the store.
+    stores: watch::Sender<Option<Store>>,
+}
+
+impl OwnRole {
+    /// A worker, until it is told otherwise.
+    pub(super) fn new(parts: Parts, paths: Paths, stores: watch::Sender<Option<Store>>) -> Self {
+        let Parts { keeper, peers, book, clock, .. } = parts.clone();
+        let managers =
+            move || book.reaches().into_iter().map(|it| Reach { address: book.dialled(&it.address), ..it }).collect();
+        let renewal = Arc::new(Renewal::new(keeper, peers, clock, managers, rand::random::<f64>));
+        Self { manager: None, trouble: None, held: None, parts, paths, renewal, stores }
+    }
+
+    /// The leader has said what the node is.
+    pub(super) async fn hear(&mut self, own: OwnNode) -> Result<(), NodeError> {
+        let steps_down = (own.role, own.raft_id) == (Role::Worker, None);
+        self.held = Some(own);
+        if steps_down {
+            self.step_down().await;
+        }
+        self.follow().await
+    }
+
+    /// Looks again: the certificate may have come, or room on the disk.
+    pub(super) async fn tick(&mut self) -> Result<(), NodeError> {
+        if self.trouble.is_some()
+            && let Some(raft_id) = self.parts.book.settings().raft_id
+        {
+            self.try_to_manage(raft_id).await?;
+        }
+        self.follow().await
+    }
+
+    /// Waits until a part of the manager fails, and says how.
+    pub(super) async fn breaks_off(&mut self) -> String {
+        match &mut self.manager {
+            Some(manager) => manager.breaks_off().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Ends the manager; its log stays.
+    pub(super) async fn stop(&mut self) {
+        self.stores.send_replace(None);
+        if let Some(manager) = self.manager.take() {
+            manager.stop().await;
+        }
+    }
+
+    /// Whether the leader has said what it holds of this node.
+    pub(super) fn is_known(&self) -> bool {
+        self.held.is_some()
+    }
+
+    /// Becomes a manager of this number, if it is not one.
+    pub(super) async fn manage(&mut self, raft_id: u64) -> Result<&Manager, NodeError> {
+        if self.was_another(raft_id) {
+            self.step_down().await;
+        }
+        if self.manager.is_none() {
+            let manager = Manager::start(self.parts.clone(), &self.paths, raft_id).await?;
+            self.parts.book.keep(|settings| settings.raft_id = Some(raft_id));
+            self.stores.send_replace(Some(manager.store.clone()));
+            self.manager = Some(manager);
+        }
+        self.manager.as_ref().ok_or(NodeError::Stopping)
+    }
+
+    /// Whether it was demoted and promoted while it was away: its log is that of a manager that is no more. Numbers grow,
+    /// and none is given twice; a lower one is old news.
+    fn was_another(&self, raft_id: u64) -> bool {
+        self.parts.book.settings().raft_id.is_some_and(|former| former < raft_id)
+    }
+
+    /// As [`OwnRole::manage`]. Where files do not let it, the rest of the node goes on, and says why.
+    ///
+    /// # Errors
+    ///
+    /// For any other reason.
+    pub(super) async fn try_to_manage(&mut self, raft_id: u64) -> Result<(), NodeError> {
+        let is_one = self.manager.is_some() || !self.trouble.as_ref().is_none_or(Trouble::is_due);
+        if is_one && !self.was_another(raft_id) {
+            return Ok(());
+        }
+        match self.manage(raft_id).await.map(drop) {
+            Ok(()) => self.trouble = None,
+            Err(error) if error.is_lasting() => {
+                let now = Trouble::of(&error);
+                if self.trouble.as_ref().is_none_or(|trouble| trouble.why != now.why) {
+                    tracing::error!(why = now.why, "this manager takes no part; the tasks of the node go on");
+                }
+                self.trouble = Some(now);
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Is a manager no longer: its log goes.
+    async fn step_down(&mut self) {
+        let trouble = self.trouble.take();
+        if self.manager.is_none() && trouble.is_none() && self.parts.book.settings().raft_id.is_none() {
+            return;
+        }
+        self.stop().await;
+        self.parts.book.keep(|settings| settings.raft_id = None);
+        let keeper = Arc::clone(&self.parts.keeper);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || keeper.lock(None)).await {
+            // It would wait for a key at its next start, and workers are not asked for one.
+            tracing::error!(error = &error as &dyn std::error::Error, "the keys of the former manager stay locked");
+        }
+        if let Err(error) = raft::remove_log(&self.paths.log()) {
+            tracing::warn!(%error, "the log of the former manager stays behind");
+        }
+        // No worker's disk has the secrets of its swarm. The managers have backups of their own.
+        let cluster = self.parts.keeper.credentials().own().cluster;
+        if let Err(error) = backups::remove(&self.paths.backups(), cluster) {
+            tracing::warn!(%error, "backups of the former manager stay behind");
+        }
+    }
+
+    /// Becomes the manager that it is to be, once its certificate says so too; asks for one that does. The
+    /// manager that was asked before may not have known of the change yet.
+    async fn follow(&mut self) -> Result<(), NodeError> {
+        let Some(held) = &self.held else { return Ok(()) };
+        if held.role != self.parts.keeper.credentials().own().role {
+            self.renewal.at_once();
+            return Ok(());
+        }
+        match (held.role, held.raft_id) {
+            (Role::Manager, Some(raft_id)) => self.try_to_manage(raft_id).await,
+            // A worker, or on its way from one to the other: the next word says more.
+            (Role::Manager, None) | (Role::Worker, _) => Ok(()),
+        }
+    }
+}

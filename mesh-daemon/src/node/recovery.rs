@@ -1,0 +1,222 @@
+//! Begins a swarm anew: from what one manager has, after the others are lost, or from a backup.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::settings::{Known, Settings};
+use super::{Node, NodeError, State, listen_addr};
+use crate::api::Restore;
+use crate::cluster::backup::{self, BackupError};
+use crate::cluster::ca::{NodeFiles, UnlockKey};
+use crate::cluster::raft::{Disk, DiskError, Member, Remains};
+use crate::cluster::trust::{self, Keeper};
+use crate::model::cluster::{Cluster, MANAGEMENT_PORT};
+use crate::model::id::NodeId;
+use crate::model::node::{Certificate, ManagerStatus, Node as Object, Reachability, Role};
+use crate::store::{Local, Store, Tx};
+
+/// Whoever still reads the old log lets go of it within this time.
+const LET_GO: Duration = Duration::from_secs(10);
+/// Between two attempts to open it.
+const AGAIN: Duration = Duration::from_millis(100);
+
+impl Node {
+    /// Goes on alone with what this manager has: the others are no nodes of the swarm any more. Whatever comes of it,
+    /// the node goes on: as it was, if it cannot be.
+    pub(super) async fn begin_anew(&mut self, advertise: &str) -> Result<NodeId, NodeError> {
+        let member = match std::mem::replace(&mut self.state, State::Outside) {
+            State::Member(member) if member.role.manager.is_some() => member,
+            other => {
+                self.state = other;
+                return Err(NodeError::NotManager);
+            }
+        };
+        let (keeper, mut settings) = (Arc::clone(&member.keeper), member.book.settings());
+        let own = keeper.credentials().own().node;
+        let advertise = match advertise {
+            "" => Ok(settings.advertise),
+            given => listen_addr::choose(given, MANAGEMENT_PORT),
+        };
+        member.stop().await;
+        let begun = match advertise {
+            Ok(advertise) => {
+                (settings.advertise, settings.advertise_origin) = (advertise, None);
+                self.revive(&keeper, own, settings).await
+            }
+            Err(error) => Err(error.into()),
+        };
+        self.enter(keeper).await.or_else(|error| self.give_up(error))?;
+        begun?;
+        self.until_it_leads().await;
+        Ok(own)
+    }
+
+    /// Begins the swarm of a backup again, with this node as its only manager. A machine at the address of a manager of
+    /// the backup is that manager again, so that workers find and believe it. Nothing stays if it fails.
+    pub(super) async fn restore(&mut self, restore: Restore) -> Result<NodeId, NodeError> {
+        if self.broken().is_some() {
+            return self.restore_over(restore).await;
+        }
+        self.is_outside()?;
+        let restored = self.restored(restore).await;
+        if restored.is_err() {
+            self.forget().await;
+        }
+        restored
+    }
+
+    pub(super) async fn restored(&mut self, restore: Restore) -> Result<NodeId, NodeError> {
+        let clock = self.base.clock.clone();
+        let port = listen_addr::port(&restore.listen_addr, MANAGEMENT_PORT);
+        let advertise = listen_addr::choose(&restore.advertise_addr, port)?;
+        let key = restore.unlock_key.as_deref().map(str::parse::<UnlockKey>).transpose();
+        let key = key.map_err(BackupError::from)?;
+        let remains = blocking(move || Ok(backup::read(&restore.backup, key.as_ref())?)).await?;
+        let view = remains.replica.view();
+        let cluster = view.cluster().ok_or(BackupError::Foreign)?;
+        let is_at = |node: &&Arc<Object>| node.manager.as_ref().is_some_and(|manager| manager.addr == advertise);
+        let own = view.nodes().iter().find(is_at).map_or_else(|| NodeId::random(&mut rand::rng()), |node| node.id);
+        let joined = trust::found_again(&cluster.root_ca, cluster.id, own, cluster.spec.ca.node_cert_expiry, &clock)?;
+        let raft_id = cluster.last_raft_id + 1;
+        let settings = Settings {
+            data_path_port: Some(cluster.data_path_port),
+            raft_id: Some(raft_id),
+            managers: vec![Known::new(Some(own), advertise.to_string(), true)],
+            published_at: cluster.first_published_at(),
+            ..Settings::chosen(&restore.listen_addr, advertise, &restore.data_path_addr).await?
+        };
+        // First: a node with keys and without a place would be a broken one.
+        settings.save(&self.base.paths.settings())?;
+        let keeper = Keeper::adopt(NodeFiles::new(self.base.paths.swarm()), joined, clock)?;
+        let (epoch, keeper) = (rand::random(), Arc::new(keeper));
+        let node = only_manager(own, raft_id, advertise, keeper.to_record());
+        self.amend(&remains, &node).await?;
+        let disk = self.open_log(&keeper).await?;
+        blocking(move || Ok(remains.begin(&disk, raft_id, Member { node_id: own, addr: advertise }, epoch)?)).await?;
+        self.enter(keeper).await?;
+        self.until_it_leads().await;
+        Ok(own)
+    }
+
+    /// Changes the objects before the swarm begins: a leader would look for the managers that are lost.
+    async fn amend(&self, remains: &Remains, own: &Object) -> Result<(), NodeError> {
+        let replica = remains.replica.clone();
+        let store = Store::new(replica.clone(), Arc::new(Local::new(replica)), self.base.clock.clone());
+        let now = self.base.clock.now();
+        Ok(store.update(|tx| stand_alone(tx, own, now)).await?)
+    }
+
+    async fn revive(&self, keeper: &Arc<Keeper>, own: NodeId, mut settings: Settings) -> Result<(), NodeError> {
+        let raft_id = settings.raft_id.ok_or(NodeError::NotManager)?;
+        settings.managers = vec![Known::new(Some(own), settings.advertise.to_string(), true)];
+        let (addr, epoch) = (settings.advertise, rand::random());
+        let disk = self.open_log(keeper).await?;
+        let log = disk.clone();
+        let remains = blocking(move || Ok(Remains::of_log(&log)?)).await?;
+        self.amend(&remains, &only_manager(own, raft_id, addr, keeper.to_record())).await?;
+        blocking(move || Ok(remains.begin(&disk, raft_id, Member { node_id: own, addr }, epoch)?)).await?;
+        Ok(settings.save(&self.base.paths.settings())?)
+    }
+
+    /// Opens the log once nobody has it any more.
+    async fn open_log(&self, keeper: &Arc<Keeper>) -> Result<Disk, NodeError> {
+        let deadline = tokio::time::Instant::now() + LET_GO;
+        loop {
+            let (path, keeper) = (self.base.paths.log(), Arc::clone(keeper));
+            let open = move || -> Result<Disk, NodeError> { Ok(Disk::open(&path, keeper.cipher()?)?) };
+            match blocking(open).await {
+                Err(NodeError::Disk(DiskError::Locked { .. })) if tokio::time::Instant::now() < deadline => {
+                    tokio::time::sleep(AGAIN).await;
+                }
+                opened => return opened,
+            }
+        }
+    }
+
+    /// So that whoever asked can go on with it.
+    async fn until_it_leads(&self) {
+        let State::Member(member) = &self.state else { return };
+        if let Some(manager) = &member.role.manager {
+            let leads = async { manager.raft.watch().until(|status| status.leads().is_some()).await };
+            // If it takes longer, that is for who goes on to see.
+            let _late = tokio::time::timeout(LET_GO, leads).await;
+        }
+    }
+}
+
+/// Waits for the disk.
+pub(super) async fn blocking<T: Send + 'static>(
+    what: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
+) -> Result<T, NodeError> {
+    tokio::task::spawn_blocking(what).await.map_err(|_| NodeError::Stopping)?
+}
+
+/// A node that leads a swarm alone.
+pub(super) fn only_manager(id: NodeId, raft_id: u64, addr: SocketAddr, certificate: Certificate) -> Object {
+    let reachability = Reachability::Reachable;
+    let manager = ManagerStatus { raft_id, addr, leader: true, reachability, message: String::new() };
+    Object { manager: Some(manager), certificate, ..Object::new(id, Role::Manager) }
+}
+
+/// One manager is left: the node of this id, if the swarm knows it, else a new one. The other managers are removed, as by
+/// `docker node rm --force`.
+fn stand_alone(tx: &mut Tx, own: &Object, now: jiff::Timestamp) -> Result<(), crate::store::Error> {
+    let others: Vec<_> =
+        tx.nodes().iter().filter(|node| node.id != own.id && node.manager.is_some()).map(Arc::clone).collect();
+    let Some(cluster) = tx.cluster().map(|cluster| cluster.id) else {
+        let why = "this manager has not heard yet of what its swarm holds: there is nothing to begin anew from";
+        return Err(crate::store::Error::Refused(why.to_owned()));
+    };
+    let raft_id = own.manager.as_ref().map_or(0, |manager| manager.raft_id);
+    tx.modify::<Cluster>(cluster, |cluster| {
+        cluster.last_raft_id = cluster.last_raft_id.max(raft_id);
+        others.iter().for_each(|node| cluster.remember_removed(node, now));
+    })?;
+    others.iter().try_for_each(|node| tx.remove::<Object>(node.id))?;
+    // One that joined a moment ago may not have heard of itself yet.
+    if tx.nodes().get(own.id).is_none() {
+        return tx.create(own.clone());
+    }
+    tx.modify::<Object>(own.id, |there| {
+        (there.role, there.spec.role) = (Role::Manager, Role::Manager);
+        there.manager.clone_from(&own.manager);
+        there.listens = own.manager.as_ref().map(|manager| manager.addr);
+        there.certificate.clone_from(&own.certificate);
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+
+    use super::*;
+    use crate::model::clock::Clock;
+    use crate::model::id::ClusterId;
+
+    #[tokio::test]
+    async fn a_manager_stands_alone_whether_it_has_heard_of_itself_or_not() {
+        let (id, addr) = (NodeId::from_u128, SocketAddr::from(([192, 0, 2, 3], 2377)));
+        let own = only_manager(id(3), 7, addr, Certificate::default());
+        for as_what in [None, Some(Role::Worker), Some(Role::Manager)] {
+            let store = Store::local(Clock::new(|| Timestamp::UNIX_EPOCH));
+            let stand = async || store.update(|tx| stand_alone(tx, &own, Timestamp::UNIX_EPOCH)).await;
+            let refused = stand().await.unwrap_err().to_string();
+            assert!(refused.contains("nothing to begin anew from"), "{refused}");
+            let former = only_manager(id(1), 6, addr, Certificate::default());
+            let made = store.update(|tx| {
+                tx.create(Cluster::new(ClusterId::from_u128(1)))?;
+                tx.create(former.clone())?;
+                tx.create(Object::new(id(2), Role::Worker))?;
+                as_what.map_or(Ok(()), |role| tx.create(Object::new(id(3), role)))
+            });
+            made.await.unwrap();
+            stand().await.unwrap();
+            let view = store.view();
+            let nodes: Vec<_> = view.nodes().iter().map(|node| (node.id, node.role, node.manager.clone())).collect();
+            assert_eq!(nodes, [(id(2), Role::Worker, None), (id(3), Role::Manager, own.manager.clone())]);
+            let cluster = view.cluster().unwrap();
+            assert_eq!((cluster.last_raft_id, cluster.removed_nodes.len()), (7, 1), "known as {as_what:?}");
+        }
+    }
+}

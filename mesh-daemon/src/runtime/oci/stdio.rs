@@ -1,0 +1,261 @@
+//! The streams of a container, as its shim carries them: what it writes goes to its log and to all who are attached,
+//! what they type goes to it.
+//!
+//! One thread does it all, and waits only in [`Streams::wait`]. The container is read when all who are attached have
+//! taken what it wrote before: who reads slowly holds it up, as with Docker, and nothing is lost or piles up.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, Read, Write as _};
+use std::os::fd::{AsFd as _, BorrowedFd};
+use std::os::unix::net::{UnixListener, UnixStream};
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use rustix::io::ioctl_fionbio;
+use rustix::termios::tcsetwinsize;
+
+use super::attach_protocol::Frame;
+use super::exec::window;
+use super::logs::{LINE_BYTES, Lines};
+use crate::runtime::Stream;
+
+/// Who may be attached at once. One more is told so.
+const MAX_CLIENTS: usize = 64;
+
+/// The ends of a container's input and output that stay with its shim.
+pub(super) struct Ends {
+    pub(super) outputs: Vec<(Stream, File)>,
+    /// None: it has no input. Held open, so that the container does not read the end of it before there is one.
+    pub(super) input: Option<File>,
+    /// Whether the end of a client's input is the container's.
+    pub(super) input_once: bool,
+}
+
+pub(super) struct Streams {
+    ends: Ends,
+    log: Lines,
+    /// Where clients come in, until the container has ended.
+    door: Option<UnixListener>,
+    clients: Vec<Client>,
+    /// What they typed, and the container has not taken.
+    typed: Vec<u8>,
+    /// Nothing more will be typed.
+    all_typed: bool,
+    /// The container has ended: what is left of its output is read whoever is slow.
+    over: bool,
+}
+
+impl Streams {
+    pub(super) fn new(ends: Ends, log: Lines, door: UnixListener) -> io::Result<Self> {
+        for file in ends.outputs.iter().map(|(_, file)| file).chain(&ends.input) {
+            ioctl_fionbio(file, true)?;
+        }
+        door.set_nonblocking(true)?;
+        let (clients, typed) = (Vec::new(), Vec::new());
+        Ok(Self { ends, log, door: Some(door), clients, typed, all_typed: false, over: false })
+    }
+
+    /// Waits until something can go on, or `other` can be read.
+    pub(super) fn wait(&self, other: Option<BorrowedFd<'_>>) {
+        let reads = |file| PollFd::new(file, PollFlags::POLLIN);
+        let writes = |file| PollFd::new(file, PollFlags::POLLOUT);
+        let mut all: Vec<PollFd<'_>> = other.into_iter().map(reads).collect();
+        all.extend(self.door.iter().map(|door| reads(door.as_fd())));
+        if self.may_read() {
+            all.extend(self.ends.outputs.iter().map(|(_, file)| reads(file.as_fd())));
+        }
+        if self.typed.is_empty() {
+            all.extend(self.clients.iter().map(|client| reads(client.connection.as_fd())));
+        } else {
+            all.extend(self.ends.input.iter().map(|input| writes(input.as_fd())));
+        }
+        let behind = self.clients.iter().filter(|client| !client.untold.is_empty());
+        all.extend(behind.map(|client| writes(client.connection.as_fd())));
+        // Whatever woke us, an interruption too: `turn` looks at everything.
+        let _ = poll(&mut all, PollTimeout::NONE);
+    }
+
+    /// Does what can be done without waiting.
+    pub(super) fn turn(&mut self) {
+        self.clients.iter_mut().for_each(Client::tell);
+        self.read();
+        self.accept();
+        self.hear();
+        self.feed();
+    }
+
+    /// Reads what is left of the output of a container that has ended. Nobody comes in any more.
+    pub(super) fn end(&mut self) {
+        self.over = true;
+        self.ends.input = None;
+        self.typed.clear();
+        while !self.ends.outputs.is_empty() {
+            self.wait(None);
+            self.turn();
+        }
+        self.door = None;
+    }
+
+    /// Lets each client go when it has taken the last words.
+    pub(super) fn part(mut self) {
+        loop {
+            self.clients.retain(|client| !client.untold.is_empty());
+            if self.clients.is_empty() {
+                return;
+            }
+            self.wait(None);
+            self.turn();
+        }
+    }
+
+    fn may_read(&self) -> bool {
+        self.over || self.clients.iter().all(|client| client.untold.is_empty())
+    }
+
+    /// Takes a piece of each output.
+    fn read(&mut self) {
+        let mut piece = [0; LINE_BYTES];
+        let mut outputs = std::mem::take(&mut self.ends.outputs);
+        outputs.retain_mut(|(stream, file)| {
+            if !self.may_read() {
+                return true;
+            }
+            match file.read(&mut piece) {
+                Ok(length @ 1..) => self.spread(*stream, &piece[..length]),
+                Err(error) if is_early(&error) => {}
+                // The end of a terminal is an error, as the end of a pipe is none.
+                Ok(0) | Err(_) => {
+                    self.log.end(*stream);
+                    return false;
+                }
+            }
+            true
+        });
+        self.ends.outputs = outputs;
+    }
+
+    fn spread(&mut self, stream: Stream, piece: &[u8]) {
+        self.log.add(stream, piece);
+        // Now, not before we read: whoever was connected when this was written is told of it.
+        self.accept();
+        for client in &mut self.clients {
+            Frame::Output(stream, piece).put(&mut client.untold);
+            client.tell();
+        }
+    }
+
+    fn accept(&mut self) {
+        while let Some(door) = &self.door {
+            match door.accept() {
+                Ok((connection, _)) => self.welcome(connection),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return,
+                Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::ConnectionAborted) => {}
+                Err(_) => self.door = None,
+            }
+        }
+    }
+
+    fn welcome(&mut self, connection: UnixStream) {
+        if connection.set_nonblocking(true).is_err() {
+            return;
+        }
+        let mut client = Client { connection, heard: Vec::new(), untold: Vec::new(), listens: true };
+        if self.clients.len() < MAX_CLIENTS {
+            self.clients.push(client);
+            return;
+        }
+        let refusal = format!("{MAX_CLIENTS} clients are attached to this container already\n");
+        Frame::Output(Stream::Stderr, refusal.as_bytes()).put(&mut client.untold);
+        client.tell();
+    }
+
+    /// Takes what clients say, once the container has taken what they typed before.
+    fn hear(&mut self) {
+        if !self.typed.is_empty() {
+            return;
+        }
+        let Self { ends, clients, typed, all_typed, .. } = self;
+        clients.retain_mut(|client| {
+            let mut leaves = false;
+            let is_there = client.hear(|frame| match frame {
+                Frame::Input(bytes) if ends.input.is_some() && !*all_typed => typed.extend_from_slice(bytes),
+                Frame::EndOfInput if ends.input_once => *all_typed = true,
+                // As with Docker: `echo line | docker attach NAME` does not wait for the container's end.
+                Frame::EndOfInput => leaves = ends.input.is_some(),
+                Frame::Resize(size) => {
+                    for (_, file) in &ends.outputs {
+                        // A pipe has no size.
+                        let _ = tcsetwinsize(file, window(size));
+                    }
+                }
+                Frame::Input(_) | Frame::Output(..) => {}
+            });
+            is_there && !leaves
+        });
+    }
+
+    fn feed(&mut self) {
+        if let Some(input) = &mut self.ends.input
+            && !self.typed.is_empty()
+        {
+            match input.write(&self.typed) {
+                Ok(length) => drop(self.typed.drain(..length)),
+                Err(error) if is_early(&error) => {}
+                // It reads no more.
+                Err(_) => {
+                    self.typed.clear();
+                    self.ends.input = None;
+                }
+            }
+        }
+        if self.all_typed && self.typed.is_empty() {
+            self.ends.input = None;
+        }
+    }
+}
+
+/// Somebody who is attached.
+struct Client {
+    connection: UnixStream,
+    /// The beginning of a frame.
+    heard: Vec<u8>,
+    /// Frames that it has not taken.
+    untold: Vec<u8>,
+    listens: bool,
+}
+
+impl Client {
+    /// Sends as much as it takes.
+    fn tell(&mut self) {
+        while self.listens && !self.untold.is_empty() {
+            match self.connection.write(&self.untold) {
+                Ok(length) => drop(self.untold.drain(..length)),
+                Err(error) if is_early(&error) => return,
+                Err(_) => self.listens = false,
+            }
+        }
+        // What it said before it went is still to be heard.
+        if !self.listens {
+            self.untold.clear();
+        }
+    }
+
+    /// Reads once; whether it is still there.
+    fn hear(&mut self, mut act: impl FnMut(Frame<'_>)) -> bool {
+        let mut piece = [0; LINE_BYTES];
+        match self.connection.read(&mut piece) {
+            Ok(0) => return false,
+            Ok(length) => self.heard.extend_from_slice(&piece[..length]),
+            Err(error) => return is_early(&error),
+        }
+        while let Some((frame, length)) = Frame::first(&self.heard) {
+            frame.into_iter().for_each(&mut act);
+            self.heard.drain(..length);
+        }
+        true
+    }
+}
+
+/// Whether it only has to be tried again later.
+fn is_early(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
+}
