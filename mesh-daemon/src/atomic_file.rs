@@ -43,7 +43,7 @@ pub enum ReadError {
 
 /// A step of replacing a file.
 #[derive(Debug, Clone, Copy)]
-enum Step {
+enum WriteStep {
     Write,
     Sync,
     Rename,
@@ -51,7 +51,7 @@ enum Step {
 }
 
 /// Whichever of them is the last before the power fails, the file is whole.
-const DURABLE: [Step; 4] = [Step::Write, Step::Sync, Step::Rename, Step::SyncFolder];
+const DURABLE: [WriteStep; 4] = [WriteStep::Write, WriteStep::Sync, WriteStep::Rename, WriteStep::SyncFolder];
 
 /// Replaces a file, for its owner only where `mode` is 0600. It is on the disk when this returns. May block.
 ///
@@ -66,7 +66,7 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 /// # Errors
 /// As [`write()`].
 pub fn write_volatile(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    replace(path, bytes, mode, &[Step::Write, Step::Rename])
+    replace(path, bytes, mode, &[WriteStep::Write, WriteStep::Rename])
 }
 
 /// Moves what is whole, and on the disk, to its place. It is there for good when this returns. May block.
@@ -103,17 +103,17 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ReadErro
     })
 }
 
-fn replace(path: &Path, bytes: &[u8], mode: u32, steps: &[Step]) -> io::Result<()> {
-    let beside = beside(path);
+fn replace(path: &Path, bytes: &[u8], mode: u32, steps: &[WriteStep]) -> io::Result<()> {
+    let beside = temp_path(path);
     // What a crash left may have another mode.
     remove(&beside)?;
     let write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside)?;
         steps.iter().try_for_each(|step| match step {
-            Step::Write => file.write_all(bytes),
-            Step::Sync => file.sync_all(),
-            Step::Rename => fs::rename(&beside, path),
-            Step::SyncFolder => sync_folder(path),
+            WriteStep::Write => file.write_all(bytes),
+            WriteStep::Sync => file.sync_all(),
+            WriteStep::Rename => fs::rename(&beside, path),
+            WriteStep::SyncFolder => sync_folder(path),
         })
     };
     write().inspect_err(|_| {
@@ -123,7 +123,7 @@ fn replace(path: &Path, bytes: &[u8], mode: u32, steps: &[Step]) -> io::Result<(
 }
 
 /// `node.json.new`: two files that differ in their extension alone are not written in one place.
-fn beside(path: &Path) -> PathBuf {
+fn temp_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".new");
     name.into()
@@ -167,7 +167,7 @@ mod tests {
 
     /// What the file may hold if the power fails after these steps: bytes that were not synced are lost, and a name that was
     /// not synced may be.
-    fn after_a_power_cut(steps: &[Step]) -> Vec<String> {
+    fn after_a_power_cut(steps: &[WriteStep]) -> Vec<String> {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("node.json");
         write(&path, b"old", 0o600).unwrap();
@@ -175,12 +175,12 @@ mod tests {
         let (mut has_dirty_bytes, mut has_dirty_name) = (false, false);
         for step in steps {
             match step {
-                Step::Write | Step::Sync => has_dirty_bytes = matches!(step, Step::Write),
-                Step::Rename | Step::SyncFolder => has_dirty_name = matches!(step, Step::Rename),
+                WriteStep::Write | WriteStep::Sync => has_dirty_bytes = matches!(step, WriteStep::Write),
+                WriteStep::Rename | WriteStep::SyncFolder => has_dirty_name = matches!(step, WriteStep::Rename),
             }
         }
         if has_dirty_bytes {
-            fs::write(if beside(&path).exists() { beside(&path) } else { path.clone() }, "").unwrap();
+            fs::write(if temp_path(&path).exists() { temp_path(&path) } else { path.clone() }, "").unwrap();
         }
         let held = fs::read_to_string(&path).unwrap();
         write(&path, b"next", 0o600).expect("what the cut has left is in nobody's way");
@@ -191,7 +191,11 @@ mod tests {
     fn a_power_cut_at_any_step_leaves_the_old_file_or_the_new_one() {
         let held: Vec<_> = (0..=DURABLE.len()).map(|done| after_a_power_cut(&DURABLE[..done]).join(" or ")).collect();
         assert_eq!(held, ["old", "old", "old", "old or new", "new"]);
-        assert_eq!(after_a_power_cut(&[Step::Write, Step::Rename]), ["old", ""], "why a volatile file must not count");
+        assert_eq!(
+            after_a_power_cut(&[WriteStep::Write, WriteStep::Rename]),
+            ["old", ""],
+            "why a volatile file must not count"
+        );
     }
 
     #[test]

@@ -10,7 +10,7 @@ use nix::libc;
 /// has given back no other takes: a node kept 35 MiB after its first tasks where it needs 16.
 ///
 /// To be called before there are threads. Other C libraries have one pool anyway.
-pub fn share() {
+pub fn use_single_arena() {
     #[cfg(target_env = "gnu")]
     // SAFETY: it takes two numbers, and no other thread is in the allocator yet. A failure changes nothing.
     unsafe {
@@ -21,14 +21,14 @@ pub fn share() {
 /// Gives the system what was only needed to begin: of a node that has taken the kernel programs apart to load them, and
 /// never does so again. glibc keeps what lies below anything still in use, 11 MiB. And most of the program has been read
 /// once, two thirds of what a node seems to have; the kernel keeps it, and maps what is used again.
-pub fn give_back() {
+pub fn trim() {
     #[cfg(target_env = "gnu")]
     // SAFETY: it takes a number, and looks at free memory only, under the allocator's own lock.
     unsafe {
         libc::malloc_trim(0);
     }
     let (Ok(maps), Ok(program)) = (std::fs::read_to_string("/proc/self/maps"), std::env::current_exe()) else { return };
-    for pages in unwritten(&maps, &program) {
+    for pages in read_only_mappings(&maps, &program) {
         // SAFETY: these pages are the file's, and nobody can have written to them: whoever reads them next gets the same. A failure
         // changes nothing.
         unsafe {
@@ -40,7 +40,7 @@ pub fn give_back() {
 
 /// Where the code and the constants of a program are mapped (proc_pid_maps(5)): the latter at the beginning of its file. What may
 /// only be read now, but was written to when the program was linked as it began, lies elsewhere.
-fn unwritten(maps: &str, program: &Path) -> Vec<Range<usize>> {
+fn read_only_mappings(maps: &str, program: &Path) -> Vec<Range<usize>> {
     let pages = |line: &str| {
         let (range, rest) = line.split_once(' ')?;
         let (start, end) = range.split_once('-')?;
@@ -63,7 +63,7 @@ mod tests {
             7f40-7f50 r--p 00040000 00:01 7      /usr/bin/meshd\n\
             8000-8010 r-xp 00000000 00:01 8      /lib/libc.so.6\n\
             9000-9010 r-xp 00000000 00:00 0      [vdso]\n";
-        assert_eq!(unwritten(maps, Path::new("/usr/bin/meshd")), [0x7f00..0x7f10, 0x7f10..0x7f40]);
-        give_back();
+        assert_eq!(read_only_mappings(maps, Path::new("/usr/bin/meshd")), [0x7f00..0x7f10, 0x7f10..0x7f40]);
+        trim();
     }
 }

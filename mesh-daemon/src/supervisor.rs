@@ -15,21 +15,21 @@ use tokio_util::sync::CancellationToken;
 /// Between attempts, at first and at most.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
 /// What has run for so long is whole again.
-const STEADY: Duration = Duration::from_secs(10);
+const BACKOFF_RESET_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Knows which parts are broken. Copies know the same.
 #[derive(Clone, Default)]
-pub struct Supervisor(Arc<Mutex<BTreeMap<String, Broken>>>);
+pub struct Supervisor(Arc<Mutex<BTreeMap<String, Failure>>>);
 
 /// How a part broke off last.
-struct Broken {
+struct Failure {
     cause: String,
     /// When it was begun anew, if it was.
     again: Option<Instant>,
 }
 
 /// A part, as long as somebody keeps it.
-pub struct Part {
+pub struct Component {
     supervisor: Supervisor,
     name: String,
     begun: Instant,
@@ -38,12 +38,12 @@ pub struct Part {
 
 impl Supervisor {
     /// Runs a part until it ends without an error, or until `stop`. One that fails or panics is begun anew.
-    pub async fn keep<F, E>(&self, name: &str, stop: &CancellationToken, mut begin: impl FnMut() -> F)
+    pub async fn supervise<F, E>(&self, name: &str, stop: &CancellationToken, mut begin: impl FnMut() -> F)
     where
         F: Future<Output = Result<(), E>>,
         E: Display,
     {
-        let mut part = self.part(name);
+        let mut part = self.component(name);
         loop {
             part.begins();
             let cause = match AssertUnwindSafe(async { begin().await }).catch_unwind().await {
@@ -51,7 +51,7 @@ impl Supervisor {
                 Ok(Err(error)) => error.to_string(),
                 Err(panic) => panicked(panic.as_ref()),
             };
-            let pause = part.broke_off(cause);
+            let pause = part.record_failure(cause);
             if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
                 return;
             }
@@ -60,25 +60,25 @@ impl Supervisor {
 
     /// A part that somebody else begins anew.
     #[must_use]
-    pub fn part(&self, name: &str) -> Part {
-        Part { supervisor: self.clone(), name: name.to_owned(), begun: Instant::now(), pause: BACKOFF.0 }
+    pub fn component(&self, name: &str) -> Component {
+        Component { supervisor: self.clone(), name: name.to_owned(), begun: Instant::now(), pause: BACKOFF.0 }
     }
 
     /// The parts that are broken now, and why they broke off.
     #[must_use]
     pub fn broken(&self) -> Vec<(String, String)> {
-        let is_broken = |broken: &Broken| broken.again.is_none_or(|again| again.elapsed() < STEADY);
+        let is_broken = |broken: &Failure| broken.again.is_none_or(|again| again.elapsed() < BACKOFF_RESET_INTERVAL);
         let parts = self.lock();
         let broken = parts.iter().filter(|(_, broken)| is_broken(broken));
         broken.map(|(name, broken)| (name.clone(), broken.cause.clone())).collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Broken>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Failure>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Part {
+impl Component {
     /// It runs from now on.
     pub fn begins(&mut self) {
         self.begun = Instant::now();
@@ -88,16 +88,16 @@ impl Part {
     }
 
     /// It runs no more: how long to wait before it is begun anew.
-    pub fn broke_off(&mut self, cause: String) -> Duration {
-        let pause = if self.begun.elapsed() >= STEADY { BACKOFF.0 } else { self.pause };
+    pub fn record_failure(&mut self, cause: String) -> Duration {
+        let pause = if self.begun.elapsed() >= BACKOFF_RESET_INTERVAL { BACKOFF.0 } else { self.pause };
         self.pause = (pause * 2).min(BACKOFF.1);
         tracing::error!(part = self.name, cause, "a part of this daemon broke off: it is begun anew in {pause:?}");
-        self.supervisor.lock().insert(self.name.clone(), Broken { cause, again: None });
+        self.supervisor.lock().insert(self.name.clone(), Failure { cause, again: None });
         pause
     }
 }
 
-impl Drop for Part {
+impl Drop for Component {
     fn drop(&mut self) {
         self.supervisor.lock().remove(&self.name);
     }
@@ -119,7 +119,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_breaks_off_is_begun_anew_and_said_to_be_broken_until_it_runs() {
         let (supervisor, stop, begun) = (Supervisor::default(), CancellationToken::new(), AtomicU32::new(0));
-        let kept = supervisor.keep("packets", &stop, || async {
+        let kept = supervisor.supervise("packets", &stop, || async {
             match begun.fetch_add(1, Ordering::Relaxed) {
                 0 => panic!("no {}", "map"),
                 1 => Err("no room"),
@@ -131,7 +131,7 @@ mod tests {
                 (500, 1, Some("it panicked: no map")),
                 (1000, 2, Some("no room")),
                 (2000, 3, Some("no room")),
-                (STEADY.as_millis() as u64, 3, None),
+                (BACKOFF_RESET_INTERVAL.as_millis() as u64, 3, None),
             ] {
                 tokio::time::sleep(Duration::from_millis(after_ms)).await;
                 let broken = supervisor.broken();
@@ -150,7 +150,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_is_no_longer_kept_is_not_broken() {
         let (supervisor, stop) = (Supervisor::default(), CancellationToken::new());
-        let kept = supervisor.keep("packets", &stop, || async { Err::<(), _>("no room") });
+        let kept = supervisor.supervise("packets", &stop, || async { Err::<(), _>("no room") });
         let stopped = async {
             tokio::time::sleep(Duration::from_millis(10)).await;
             assert_eq!(supervisor.broken(), [("packets".to_owned(), "no room".to_owned())]);
@@ -158,6 +158,6 @@ mod tests {
         };
         tokio::join!(kept, stopped);
         assert!(supervisor.broken().is_empty());
-        supervisor.keep("once", &stop, || async { Ok::<_, Infallible>(()) }).await;
+        supervisor.supervise("once", &stop, || async { Ok::<_, Infallible>(()) }).await;
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::model::id::TaskId;
 
 /// Links are waited for so long.
-const PATIENCE: Duration = Duration::from_secs(5);
+const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Containers of an earlier daemon whose links are not found again yet.
 pub(super) struct Adoption {
@@ -28,7 +28,7 @@ impl Adoption {
     }
 
     /// Whether the packet path may follow these tasks, of which those that are linked are. `fresh`: a manager has said it.
-    pub(super) fn is_over<T, U>(
+    pub(super) fn is_complete<T, U>(
         &mut self,
         tasks: &BTreeMap<TaskId, T>,
         fresh: bool,
@@ -37,7 +37,7 @@ impl Adoption {
         if !fresh && self.unlinked.iter().any(|task| !tasks.contains_key(task)) {
             return false;
         }
-        let until = *self.until.get_or_insert_with(|| Instant::now() + PATIENCE);
+        let until = *self.until.get_or_insert_with(|| Instant::now() + LINK_TIMEOUT);
         if Instant::now() >= until {
             self.unlinked.clear();
         }
@@ -46,7 +46,7 @@ impl Adoption {
     }
 
     /// Waits until links are no longer waited for; never returns if they are not.
-    pub(super) async fn patience(&self) {
+    pub(super) async fn wait_for_timeout(&self) {
         match self.until {
             Some(until) if !self.unlinked.is_empty() => tokio::time::sleep_until(until).await,
             _ => std::future::pending().await,

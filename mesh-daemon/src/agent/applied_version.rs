@@ -6,10 +6,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// A packet path that is slow is waited for so long.
-const PATIENCE: Duration = Duration::from_secs(2);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Follows the version that the packet path has in force.
-pub(super) struct InForce {
+pub(super) struct AppliedVersion {
     applied: watch::Receiver<u64>,
     version: u64,
     until: Instant,
@@ -17,7 +17,7 @@ pub(super) struct InForce {
     answered: bool,
 }
 
-impl InForce {
+impl AppliedVersion {
     pub(super) fn new(applied: watch::Receiver<u64>) -> Self {
         Self { applied, version: 0, until: Instant::now(), answered: true }
     }
@@ -25,7 +25,7 @@ impl InForce {
     /// Whether this version is, or has been waited for.
     pub(super) fn has(&mut self, version: u64) -> bool {
         if self.version != version {
-            (self.version, self.until) = (version, Instant::now() + PATIENCE);
+            (self.version, self.until) = (version, Instant::now() + APPLY_TIMEOUT);
         }
         self.answered = *self.applied.borrow() >= version || Instant::now() >= self.until;
         self.answered
@@ -48,14 +48,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn who_was_told_no_hears_of_the_change_however_soon_it_came() {
         let (applies, applied) = watch::channel(1);
-        let mut in_force = InForce::new(applied);
+        let mut in_force = AppliedVersion::new(applied);
         assert!(!in_force.has(2));
         applies.send_replace(2);
         let asked = Instant::now();
         in_force.changed().await;
         assert_eq!(asked.elapsed(), Duration::ZERO);
         assert!(in_force.has(2));
-        let more = tokio::time::timeout(2 * PATIENCE, in_force.changed()).await;
+        let more = tokio::time::timeout(2 * APPLY_TIMEOUT, in_force.changed()).await;
         assert!(more.is_err(), "there is nothing more to hear");
     }
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::{Mutex, PoisonError};
 
-use super::veth::Cable;
+use super::veth::VethSpec;
 use super::{Host, ipv6};
 use crate::datapath::desired::{Network, Subnet};
 use crate::model::cidr::Cidr;
@@ -30,29 +30,29 @@ const ALIAS: &str = "mesh own ";
 
 /// Who has which address, by the name of the node's end of the link.
 #[derive(Debug, Default)]
-pub(super) struct Addresses {
-    given: Mutex<Given>,
+pub(super) struct BridgeAddresses {
+    given: Mutex<Allocated>,
 }
 
 #[derive(Debug, Default)]
-struct Given {
+struct Allocated {
     numbers: BTreeMap<String, u16>,
     /// The last number that was given: one that is free again is given as late as can be.
     last: u16,
 }
 
-impl Addresses {
+impl BridgeAddresses {
     /// As the aliases of links say.
     pub(super) fn of(links: impl IntoIterator<Item = (String, String)>) -> Self {
         let number = |alias: &str| alias.strip_prefix(ALIAS)?.parse().ok();
         let numbers: BTreeMap<_, u16> =
             links.into_iter().filter_map(|(link, alias)| Some((link, number(&alias)?))).collect();
         let last = numbers.values().max().copied().unwrap_or(0);
-        Self { given: Mutex::new(Given { numbers, last }) }
+        Self { given: Mutex::new(Allocated { numbers, last }) }
     }
 
     /// The addresses that belong to a link: those it has, or some that none has. Nothing if none are left.
-    pub(super) fn give(&self, link: &str) -> Vec<Cidr> {
+    pub(super) fn allocate(&self, link: &str) -> Vec<Cidr> {
         let mut given = self.given.lock().unwrap_or_else(PoisonError::into_inner);
         let number = given.numbers.get(link).copied().or_else(|| {
             let from = (given.last.saturating_add(1)).clamp(*TASKS.start(), *TASKS.end());
@@ -66,7 +66,7 @@ impl Addresses {
     }
 
     /// The link is gone.
-    pub(super) fn take_back(&self, link: &str) {
+    pub(super) fn release(&self, link: &str) {
         self.given.lock().unwrap_or_else(PoisonError::into_inner).numbers.remove(link);
     }
 
@@ -93,9 +93,9 @@ fn gateways() -> Vec<IpAddr> {
 }
 
 /// The link of a task in it.
-pub(super) fn cable(mac: [u8; 6], addresses: Vec<Cidr>, alias: Option<String>, host: &Host) -> Cable {
+pub(super) fn veth_spec(mac: [u8; 6], addresses: Vec<Cidr>, alias: Option<String>, host: &Host) -> VethSpec {
     let (mtu, takes) = (host.mtu, host.largest_mtu);
-    Cable { mac, addresses, gateways: gateways(), mtu, outside_mtu: mtu.min(host.outside_mtu), takes, alias }
+    VethSpec { mac, addresses, gateways: gateways(), mtu, outside_mtu: mtu.min(host.outside_mtu), takes, alias }
 }
 
 /// As the packet path sees it.
@@ -112,40 +112,41 @@ pub(super) fn network(mtu: u32) -> Network {
 
 #[cfg(test)]
 mod tests {
-    use super::Addresses;
+    use super::BridgeAddresses;
 
-    fn first(addresses: &Addresses, link: &str) -> String {
-        addresses.give(link).first().map(ToString::to_string).unwrap_or_default()
+    fn first(addresses: &BridgeAddresses, link: &str) -> String {
+        addresses.allocate(link).first().map(ToString::to_string).unwrap_or_default()
     }
 
     #[test]
     fn a_link_keeps_its_address_and_a_free_one_is_given_late() {
-        let addresses = Addresses::default();
+        let addresses = BridgeAddresses::default();
         assert_eq!(first(&addresses, "a"), "172.18.0.2/16");
         assert_eq!(first(&addresses, "b"), "172.18.0.3/16");
         assert_eq!(first(&addresses, "a"), "172.18.0.2/16");
-        addresses.take_back("a");
+        addresses.release("a");
         assert_eq!(first(&addresses, "c"), "172.18.0.4/16");
-        assert_eq!(addresses.give("c")[1].to_string(), "fd6d:6573:6800::4/64");
+        assert_eq!(addresses.allocate("c")[1].to_string(), "fd6d:6573:6800::4/64");
     }
 
     #[test]
     fn the_next_daemon_knows_what_was_given() {
-        let before = Addresses::default();
+        let before = BridgeAddresses::default();
         let links = ["a", "b"].map(|link| {
-            before.give(link);
+            before.allocate(link);
             (link.to_owned(), before.alias(link).unwrap())
         });
-        let after = Addresses::of(links.into_iter().chain([("x".to_owned(), "somebody's".to_owned())]));
+        let after = BridgeAddresses::of(links.into_iter().chain([("x".to_owned(), "somebody's".to_owned())]));
         assert_eq!(first(&after, "b"), "172.18.0.3/16");
         assert_eq!(first(&after, "x"), "172.18.0.4/16");
     }
 
     #[test]
     fn when_all_are_given_none_is() {
-        let addresses = Addresses::of((2..=65_534).map(|number| (number.to_string(), format!("mesh own {number}"))));
-        assert!(addresses.give("one more").is_empty());
-        addresses.take_back("300");
+        let addresses =
+            BridgeAddresses::of((2..=65_534).map(|number| (number.to_string(), format!("mesh own {number}"))));
+        assert!(addresses.allocate("one more").is_empty());
+        addresses.release("300");
         assert_eq!(first(&addresses, "one more"), "172.18.1.44/16");
     }
 }

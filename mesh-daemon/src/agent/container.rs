@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use super::payloads::{Content, Contents};
-use super::template::{Facts, Lookup, NO_LOOKUP, fill};
-use crate::model::assignment::Assigned;
+use super::template::{Lookup, NO_LOOKUP, TemplateContext, fill};
+use crate::model::assignment::AssignedTask;
 use crate::model::cidr::Cidr;
 use crate::model::container::{ContainerSpec, FileTarget};
 use crate::model::meta::Labels;
@@ -20,7 +20,7 @@ pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 /// Why a task cannot be a container.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Unfit {
+pub(super) enum SpecError {
     #[error("secret {0} is not here")]
     Secret(String),
     #[error("config {0} is not here")]
@@ -31,25 +31,25 @@ pub(super) enum Unfit {
 
 /// `own` are its addresses in the node's own network, if it is in that.
 pub(super) fn container(
-    assigned: &Assigned,
+    assigned: &AssignedTask,
     contents: &Contents,
-    facts: &Facts,
+    facts: &TemplateContext,
     own: &[Cidr],
     netns: Option<PathBuf>,
-) -> Result<Container, Unfit> {
+) -> Result<Container, SpecError> {
     let task = &assigned.task;
     let mut spec = task.spec.container.clone();
     // A standalone container is as its user typed it.
     let is_template = task.service_id.is_some();
     let filled = |text: &str| match is_template {
-        true => fill(text, facts, NO_LOOKUP).map_err(Unfit::Template),
+        true => fill(text, facts, NO_LOOKUP).map_err(SpecError::Template),
         false => Ok(text.to_owned()),
     };
     spec.hostname = filled(&spec.hostname)?;
     for env in &mut spec.env {
         *env = filled(env)?;
     }
-    spec.env.extend(given(&task.generic_resources));
+    spec.env.extend(generic_resource_env(&task.generic_resources));
     for mount in &mut spec.mounts {
         mount.source = filled(&mount.source)?;
         mount.target = filled(&mount.target)?;
@@ -65,7 +65,7 @@ pub(super) fn container(
         .iter()
         .map(|reference| {
             let content = contents.get(&PayloadId::Secret(reference.secret_id));
-            let content = content.ok_or_else(|| Unfit::Secret(reference.secret_name.clone()))?;
+            let content = content.ok_or_else(|| SpecError::Secret(reference.secret_name.clone()))?;
             let data = payload(content, facts, &lookup)?;
             Ok(FileContent { target: reference.file.clone(), data })
         })
@@ -76,7 +76,7 @@ pub(super) fn container(
         .filter_map(|reference| Some((reference, reference.file.clone()?)))
         .map(|(reference, target)| {
             let content = contents.get(&PayloadId::Config(reference.config_id));
-            let content = content.ok_or_else(|| Unfit::Config(reference.config_name.clone()))?;
+            let content = content.ok_or_else(|| SpecError::Config(reference.config_name.clone()))?;
             let data = payload(content, facts, &lookup)?;
             Ok(FileContent { target, data })
         })
@@ -84,7 +84,7 @@ pub(super) fn container(
     let addresses: Vec<IpAddr> =
         task.networks.iter().flat_map(|network| &network.addresses).chain(own).map(|cidr| cidr.address).collect();
     // In a network our resolver is asked, which asks those of the spec in turn.
-    let nameservers = if addresses.is_empty() { own_nameservers(&spec) } else { vec![RESOLVER.into()] };
+    let nameservers = if addresses.is_empty() { custom_nameservers(&spec) } else { vec![RESOLVER.into()] };
     Ok(Container {
         task: task.id,
         name: task.name(),
@@ -101,12 +101,12 @@ pub(super) fn container(
     })
 }
 
-fn payload(content: &Content, facts: &Facts, lookup: Lookup<'_>) -> Result<Payload, Unfit> {
+fn payload(content: &Content, facts: &TemplateContext, lookup: Lookup<'_>) -> Result<Payload, SpecError> {
     if !content.is_template {
         return Ok(content.data.clone());
     }
-    let text = text_of(&content.data).map_err(Unfit::Template)?;
-    Ok(Payload(fill(text, facts, lookup).map_err(Unfit::Template)?.into_bytes()))
+    let text = text_of(&content.data).map_err(SpecError::Template)?;
+    Ok(Payload(fill(text, facts, lookup).map_err(SpecError::Template)?.into_bytes()))
 }
 
 fn text_of(data: &Payload) -> Result<&str, String> {
@@ -136,7 +136,7 @@ fn named(contents: &Contents, spec: &ContainerSpec, function: &str, name: &str) 
 }
 
 /// The generic resources that a task got, as Docker tells it: of each kind the number or the names.
-fn given(resources: &[GenericResource]) -> Vec<String> {
+fn generic_resource_env(resources: &[GenericResource]) -> Vec<String> {
     let mut kinds: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for resource in resources {
         let (kind, value) = match resource {
@@ -151,18 +151,18 @@ fn given(resources: &[GenericResource]) -> Vec<String> {
 }
 
 /// The servers that a task's user wants to be asked for names that are not the cluster's.
-pub(super) fn own_nameservers(spec: &ContainerSpec) -> Vec<IpAddr> {
+pub(super) fn custom_nameservers(spec: &ContainerSpec) -> Vec<IpAddr> {
     spec.dns.nameservers.iter().filter_map(|server| server.parse().ok()).collect()
 }
 
 /// Who the task's image is fetched as. What is kept was read when it came.
-fn credentials(assigned: &Assigned) -> Credentials {
+fn credentials(assigned: &AssignedTask) -> Credentials {
     let auth = assigned.task.spec.registry_auth.as_ref();
     auth.and_then(|auth| Credentials::of_docker(&auth.0).ok()).unwrap_or_default()
 }
 
 /// The labels by which people and tools know a task's container: Docker's. A standalone one has its user's.
-fn labels(assigned: &Assigned) -> Labels {
+fn labels(assigned: &AssignedTask) -> Labels {
     let task = &assigned.task;
     let mut labels = task.spec.container.labels.clone();
     let Some(service) = task.service_id else { return labels };

@@ -7,21 +7,21 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::snapshot::Shown;
+use super::snapshot::AgentSnapshot;
 use crate::datapath::attach::TcMode;
 use crate::datapath::reconcile::Datapath;
 use crate::datapath::{Desired, Pins};
 use crate::report::chain;
 
 /// How often the kernel is looked at although nothing is to change: interfaces and neighbours may have.
-const LOOK: Duration = Duration::from_millis(500);
+const RESYNC_INTERVAL: Duration = Duration::from_millis(500);
 
 /// So many passes in a row fail before the packet path counts as broken: one may meet a link that has just gone.
 const MAX_FAILURES: u32 = 4;
 
 /// Where and how.
 #[derive(Debug, Clone)]
-pub struct PacketPathConfig {
+pub struct DatapathConfig {
     /// Where maps and programs are pinned.
     pub pins: Pins,
     /// How programs are put on tasks' links.
@@ -31,18 +31,18 @@ pub struct PacketPathConfig {
 }
 
 /// The packet path of this node.
-pub struct PacketPath {
-    config: PacketPathConfig,
-    shown: Shown,
+pub struct DatapathDriver {
+    config: DatapathConfig,
+    shown: AgentSnapshot,
     applied: watch::Sender<u64>,
     keys_flushed: watch::Sender<Option<NonZeroU32>>,
 }
 
-impl PacketPath {
+impl DatapathDriver {
     /// With it, the version in force, and the salt whose keys another program took away.
     pub(super) fn new(
-        config: PacketPathConfig,
-        shown: Shown,
+        config: DatapathConfig,
+        shown: AgentSnapshot,
     ) -> (Self, watch::Receiver<u64>, watch::Receiver<Option<NonZeroU32>>) {
         let ((applied, version), (keys_flushed, salt)) = (watch::channel(0), watch::channel(None));
         (Self { config, shown, applied, keys_flushed }, version, salt)
@@ -79,7 +79,7 @@ impl PacketPath {
                 };
                 let keys_flushed = datapath.as_ref().and_then(Datapath::keys_flushed);
                 self.keys_flushed.send_if_modified(|was| std::mem::replace(was, keys_flushed) != keys_flushed);
-                self.shown.put_places(datapath.as_ref().map(Datapath::fill).unwrap_or_default());
+                self.shown.put_map_usage(datapath.as_ref().map(Datapath::fill).unwrap_or_default());
                 self.shown.put_path_mtu(datapath.as_ref().and_then(Datapath::path_mtu));
                 failures = if done.is_ok() { 0 } else { failures.saturating_add(1) };
                 let lasting = done.as_ref().err().filter(|_| failures >= MAX_FAILURES);
@@ -105,7 +105,7 @@ impl PacketPath {
                     }
                 }
             }
-            if matches!(tokio::time::timeout(LOOK, wanted.changed()).await, Ok(Err(_))) {
+            if matches!(tokio::time::timeout(RESYNC_INTERVAL, wanted.changed()).await, Ok(Err(_))) {
                 return;
             }
         }
@@ -114,7 +114,7 @@ impl PacketPath {
 
 /// Runs what makes long system calls on a thread of its own: the kernel takes seconds to take in programs and maps, and
 /// a node that says nothing meanwhile is held for dead. It ends by itself; nobody can abort it.
-pub(super) fn aside(tasks: &mut JoinSet<()>, work: impl Future<Output = ()> + Send + 'static) {
+pub(super) fn run_blocking(tasks: &mut JoinSet<()>, work: impl Future<Output = ()> + Send + 'static) {
     let here = Handle::current();
     tasks.spawn_blocking(move || here.block_on(work));
 }
@@ -130,7 +130,7 @@ mod tests {
         let (go_on, blocked) = mpsc::channel::<()>();
         let (ended, mut end) = watch::channel(false);
         let mut tasks = JoinSet::new();
-        aside(&mut tasks, async move {
+        run_blocking(&mut tasks, async move {
             blocked.recv().unwrap();
             ended.send_replace(true);
         });

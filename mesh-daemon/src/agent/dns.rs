@@ -11,12 +11,14 @@ use rand::SeedableRng as _;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::container::own_nameservers;
-use super::desired::Rumours;
-use super::task::Linked;
+use super::container::custom_nameservers;
+use super::desired::GossipState;
+use super::task::TaskNetwork;
 use crate::datapath::{self, Pins};
-use crate::dns::{self, Forwarder, Host, Kept, NetworkKey, Owner, Resolver, Service, Sockets, Subnet, View, Zone};
-use crate::model::assignment::Picture;
+use crate::dns::{
+    self, Forwarder, Host, NetworkKey, Owner, Resolver, Service, SocketStore, Sockets, Subnet, View, Zone,
+};
+use crate::model::assignment::Assignments;
 use crate::model::id::{NetworkId, TaskId};
 use crate::model::network::HOST_ID;
 use crate::model::service::EndpointMode;
@@ -28,9 +30,9 @@ use crate::supervisor::Supervisor;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// A packet path that begins is waited for so long.
-const PATIENCE: Duration = Duration::from_secs(30);
+const DATAPATH_TIMEOUT: Duration = Duration::from_secs(30);
 /// And looked for so often.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A name's owner in one network, and its record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,20 +45,20 @@ type Records = BTreeMap<(NetworkKey, u128), Record>;
 type Networks = BTreeMap<NetworkKey, (String, Vec<(IpAddr, u8)>)>;
 
 /// The names of this node's tasks.
-pub(super) struct Names {
+pub(super) struct TaskDns {
     zone: Arc<Zone>,
     resolver: Arc<Resolver>,
     records: Records,
     networks: Networks,
     served: BTreeMap<TaskId, CancellationToken>,
     servers: JoinSet<()>,
-    kept: Kept,
+    kept: SocketStore,
     pins: Pins,
     supervisor: Supervisor,
 }
 
-impl Names {
-    pub(super) fn new(supervisor: Supervisor, kept: Kept, pins: Pins) -> Self {
+impl TaskDns {
+    pub(super) fn new(supervisor: Supervisor, kept: SocketStore, pins: Pins) -> Self {
         let zone = Arc::new(Zone::default());
         let servers = dns::upstreams(RESOLV_CONF).unwrap_or_else(|error| {
             tracing::warn!(error = chain(&error), "names outside of the cluster are not resolved");
@@ -80,22 +82,22 @@ impl Names {
     /// Makes names and resolvers as they should be now. Until packets find what is new (`in_force`), no name leads there.
     pub(super) fn follow(
         &mut self,
-        picture: &Picture,
-        rumours: &Rumours,
-        links: &BTreeMap<TaskId, Linked>,
+        picture: &Assignments,
+        rumours: &GossipState,
+        links: &BTreeMap<TaskId, TaskNetwork>,
         in_force: bool,
     ) {
         self.follow_networks(picture);
         let now = records(picture, rumours);
         let is_first = self.records.is_empty();
-        self.follow_records(if in_force || is_first { now } else { without_news(now, &self.records) });
+        self.follow_records(if in_force || is_first { now } else { without_additions(now, &self.records) });
         self.kept.retain(|task| picture.tasks.contains_key(&TaskId::from_u128(task)));
         for (task, linked) in links {
             if !self.served.contains_key(task)
                 && let Some(assigned) = picture.tasks.get(task)
             {
                 let networks = assigned.task.networks.iter().map(|attachment| key(attachment.network_id));
-                let resolver = self.resolver_of(&own_nameservers(&assigned.task.spec.container));
+                let resolver = self.resolver_of(&custom_nameservers(&assigned.task.spec.container));
                 self.serve(*task, linked, networks.collect(), resolver);
             }
         }
@@ -109,7 +111,7 @@ impl Names {
         while self.servers.try_join_next().is_some() {}
     }
 
-    fn follow_networks(&mut self, picture: &Picture) {
+    fn follow_networks(&mut self, picture: &Assignments) {
         let mut now = Networks::new();
         for network in picture.networks.values() {
             let subnets = network.subnets.iter().map(|subnet| (subnet.subnet.address, subnet.subnet.prefix));
@@ -156,7 +158,7 @@ impl Names {
         Arc::new(Resolver::new(Arc::clone(&self.zone), Forwarder::new(servers.collect()), chance))
     }
 
-    fn serve(&mut self, task: TaskId, linked: &Linked, networks: Vec<NetworkKey>, resolver: Arc<Resolver>) {
+    fn serve(&mut self, task: TaskId, linked: &TaskNetwork, networks: Vec<NetworkKey>, resolver: Arc<Resolver>) {
         let (kept, netns, pins) = (self.kept.clone(), linked.netns.clone(), self.pins.clone());
         let is_early = !self.kept.has(task.to_u128()) && !datapath::names::is_there(&pins);
         let open = {
@@ -174,27 +176,27 @@ impl Names {
         let (until, view) = (stop.clone(), Arc::new(View::new(networks)));
         self.servers.spawn(async move {
             if is_early {
-                until_led(&pins).await;
+                until_datapath_ready(&pins).await;
             }
             let begin = || {
                 let sockets = first.take().map_or_else(&open, Ok);
                 let (resolver, view, until) = (Arc::clone(&resolver), Arc::clone(&view), until.clone());
                 async move { dns::serve(sockets?, resolver, view, until).await.map_err(|error| chain(&error)) }
             };
-            supervisor.keep(&format!("the resolver of task {task}"), &until, begin).await;
+            supervisor.supervise(&format!("the resolver of task {task}"), &until, begin).await;
         });
         self.served.insert(task, stop);
     }
 }
 
 /// Waits for the packet path of a node that has just begun: without it nobody is reached, and the task could not have port 53.
-async fn until_led(pins: &Pins) {
+async fn until_datapath_ready(pins: &Pins) {
     let there = async {
         while !datapath::names::is_there(pins) {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let _late = tokio::time::timeout(PATIENCE, there).await;
+    let _late = tokio::time::timeout(DATAPATH_TIMEOUT, there).await;
 }
 
 /// The sockets of a task's resolver, in its network namespace.
@@ -220,7 +222,7 @@ fn key(network: NetworkId) -> NetworkKey {
 }
 
 /// What was known before, as it is now: names go at once, and come later.
-fn without_news(now: Records, known: &Records) -> Records {
+fn without_additions(now: Records, known: &Records) -> Records {
     let still = |(key, record)| {
         let record = match (record, known.get(&key)?) {
             (Record::Service(mut service), Record::Service(before)) => {
@@ -239,7 +241,7 @@ fn without_news(now: Records, known: &Records) -> Records {
 }
 
 /// All names of all networks. A task that drains, only speaks, or is known to be gone has none.
-fn records(picture: &Picture, rumours: &Rumours) -> Records {
+fn records(picture: &Assignments, rumours: &GossipState) -> Records {
     let mut records = Records::new();
     let mut of_service: BTreeMap<_, Vec<IpAddr>> = BTreeMap::new();
     let mut called: BTreeMap<_, BTreeSet<&String>> = BTreeMap::new();
@@ -307,7 +309,7 @@ fn records(picture: &Picture, rumours: &Rumours) -> Records {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::assignment::{Backend, Reachable};
+    use crate::model::assignment::{Backend, ServiceEndpoint};
     use crate::model::id::{NodeId, ServiceId};
     use crate::model::service::{Endpoint, Vip};
     use crate::model::task::{NetworkAttachment, NetworkAttachmentSpec};
@@ -329,7 +331,7 @@ mod tests {
             (id, Backend { id, name, service, node, networks: vec![attachment], draining: false, only_speaks: false })
         };
         let vip = Vip { network_id, address: "10.0.1.2/24".parse().unwrap() };
-        let reachable = Reachable {
+        let reachable = ServiceEndpoint {
             id: service,
             name: "shop_web".to_owned(),
             labels: BTreeMap::new(),
@@ -342,8 +344,8 @@ mod tests {
                 addresses: Vec::new(),
             }],
         };
-        let called = |picture: &Picture| {
-            let records = records(picture, &Rumours::default()).into_values();
+        let called = |picture: &Assignments| {
+            let records = records(picture, &GossipState::default()).into_values();
             let names = records.map(|record| match record {
                 Record::Service(service) if service.vips.is_empty() => (service.names, service.tasks),
                 Record::Service(service) => (service.names, service.vips),
@@ -353,7 +355,7 @@ mod tests {
             named.flat_map(|(_, addresses)| addresses).map(|address| address.to_string()).collect::<Vec<_>>()
         };
         let services = [(service, reachable)].into();
-        let picture = Picture { services, backends: [attachment(Some(service))].into(), ..Picture::default() };
+        let picture = Assignments { services, backends: [attachment(Some(service))].into(), ..Assignments::default() };
         assert_eq!(called(&picture), ["10.0.1.2"]);
         let mut wider = picture.clone();
         let reachable = wider.services.get_mut(&service).unwrap();
@@ -371,12 +373,12 @@ mod tests {
         moving.services.get_mut(&service).unwrap().endpoint.vips.push(vip);
         assert_eq!(called(&moving), ["10.0.1.2"], "and have their address there");
         // What is new has no name yet, what has gone has none any more: of both, only the service in its first network stays.
-        let [with_task, with_network] = [&picture, &wider].map(|picture| records(picture, &Rumours::default()));
+        let [with_task, with_network] = [&picture, &wider].map(|picture| records(picture, &GossipState::default()));
         for (now, known) in [(&with_task, &with_network), (&with_network, &with_task)] {
-            let still = without_news(now.clone(), known);
+            let still = without_additions(now.clone(), known);
             assert_eq!(still.into_keys().collect::<Vec<_>>(), [(key(network_id), service.to_u128())]);
         }
-        let alone = Picture { backends: [attachment(None)].into(), ..Picture::default() };
+        let alone = Assignments { backends: [attachment(None)].into(), ..Assignments::default() };
         assert_eq!(called(&alone), ["10.0.1.3"], "a container of no service has no other");
     }
 }

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv6Addr};
 
-use super::veth::Cable;
+use super::veth::VethSpec;
 use crate::datapath::desired::Subnet;
 use crate::model::cidr::Cidr;
 use crate::model::id::NodeId;
@@ -43,13 +43,13 @@ pub(super) fn is_supported() -> bool {
 }
 
 /// What is added to each link of a task; None if it gets nothing.
-pub(super) fn additions(task: &Task, cables: &[Cable]) -> Option<Vec<Cable>> {
+pub(super) fn additions(task: &Task, cables: &[VethSpec]) -> Option<Vec<VethSpec>> {
     let declines =
         task.spec.container.sysctls.iter().any(|(name, value)| name.ends_with(".disable_ipv6") && value != "0");
-    let addition = |cable: &Cable| {
+    let addition = |cable: &VethSpec| {
         let leads_out = !cable.gateways.is_empty();
         let addresses = Vec::from_iter(leads_out.then(|| Cidr { address: of_link(cable.mac), prefix: 128 }));
-        Cable { addresses, gateways: Vec::from_iter(leads_out.then_some(GATEWAY)), ..cable.clone() }
+        VethSpec { addresses, gateways: Vec::from_iter(leads_out.then_some(GATEWAY)), ..cable.clone() }
     };
     (!declines && is_missing(&task.networks) && is_supported()).then(|| cables.iter().map(addition).collect())
 }

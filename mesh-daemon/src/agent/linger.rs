@@ -9,11 +9,11 @@ use tokio::time::{Instant, sleep};
 use crate::runtime::netns;
 
 /// Clients have so long, if they take some of it all the time.
-const PATIENCE: Duration = Duration::from_secs(10);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 /// One that takes nothing for so long is taken for gone.
-const STALLED: Duration = Duration::from_secs(3);
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Between two looks.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// States of sockets that have no program any more and are not done: `FIN_WAIT1`, `LAST_ACK` and `CLOSING`
 /// (include/net/tcp_states.h).
 const SENDING: [&str; 3] = ["04", "09", "0B"];
@@ -22,7 +22,7 @@ const SENDING: [&str; 3] = ["04", "09", "0B"];
 pub(super) async fn until_sent(space: PathBuf) {
     let began = Instant::now();
     let (mut least, mut since) = (u64::MAX, began);
-    while began.elapsed() < PATIENCE {
+    while began.elapsed() < LINGER_TIMEOUT {
         let space = space.clone();
         let read = || ["tcp", "tcp6"].map(|file| std::fs::read_to_string(format!("/proc/thread-self/net/{file}")));
         // A namespace that is gone holds nothing back.
@@ -31,10 +31,10 @@ pub(super) async fn until_sent(space: PathBuf) {
         if left < least {
             (least, since) = (left, Instant::now());
         }
-        if left == 0 || since.elapsed() > STALLED {
+        if left == 0 || since.elapsed() > STALL_TIMEOUT {
             return;
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -1,7 +1,7 @@
 //! What a worker does: runs the tasks it is told, gives them links and names, and says what became of them.
 //!
 //! [`Agent::run`] keeps a session with the managers (`session`), holds what they say (the
-//! [`Picture`], on disk too), has a life for each task (`worker`,
+//! [`Assignments`], on disk too), has a life for each task (`worker`,
 //! `task`) and keeps the packet path as the picture says (`desired`). Without managers all of it goes on;
 //! after a restart containers and packet path are taken over as they are.
 
@@ -45,20 +45,20 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::adoption::Adoption;
-use self::applied_version::InForce;
-use self::desired::{Facts, Rumours, desired};
-use self::dns::Names;
+use self::applied_version::AppliedVersion;
+use self::desired::{GossipState, NodeFacts, desired};
+use self::dns::TaskDns;
 use self::payloads::{Leader, Payloads};
-use self::reporter::Outbox;
-use self::session::{Session, Told};
-use self::task::{Cables, Shared, Targets};
-use self::veth::Wires;
+use self::reporter::StatusReporter;
+use self::session::{Session, SessionMessage};
+use self::task::{Shared, Targets, VethSpecs};
+use self::veth::VethManager;
 use self::worker::Worker;
 use crate::cluster::gossip;
-use crate::cluster::rpc::Link;
+use crate::cluster::rpc::ManagerClient;
 use crate::datapath::esp::Secret;
-use crate::dns::Kept;
-use crate::model::assignment::{Announcement, ItemKey, OwnNode, Picture};
+use crate::dns::SocketStore;
+use crate::model::assignment::{Announcement, Assignments, ItemKey, NodeRecord};
 use crate::model::clock::Clock;
 use crate::model::cluster::{DATA_PATH_PORT, SharedKey};
 use crate::model::firewall::Rules;
@@ -68,23 +68,23 @@ use crate::report::chain;
 use crate::runtime::{Runtime, RuntimeError};
 use crate::supervisor::Supervisor;
 
-pub use self::datapath::{PacketPath, PacketPathConfig};
-pub use self::desired::{Host, KEPT, NO_ROOM, Publishing};
+pub use self::datapath::{DatapathConfig, DatapathDriver};
+pub use self::desired::{Host, Publishing, REASON_MAP_FULL, REASON_RESERVED};
 pub use self::session::Managers;
-pub use self::snapshot::{Places, Shown};
+pub use self::snapshot::{AgentSnapshot, MapUsage};
 pub use self::storage::load as picture_at;
-pub use self::veth::{WireError, remove_links};
+pub use self::veth::{VethError, remove_links};
 
 /// So many things that the session says wait to be taken in.
-const TOLD_QUEUE: usize = 256;
+const SESSION_QUEUE: usize = 256;
 /// How often images are looked through for those that can go.
-const COLLECT: Duration = Duration::from_mins(10);
+const IMAGE_GC_INTERVAL: Duration = Duration::from_mins(10);
 /// Changes that follow each other so closely are put in force together.
-const SETTLE: Duration = Duration::from_millis(10);
+const DEBOUNCE: Duration = Duration::from_millis(10);
 
 /// Where a node is.
 #[derive(Debug, Clone)]
-pub struct Place {
+pub struct NodeAddresses {
     /// Which node.
     pub node: NodeId,
     /// Where its tunnels end.
@@ -100,9 +100,9 @@ pub struct Place {
 }
 
 /// What an agent is made of.
-pub struct Parts {
+pub struct AgentConfig {
     /// Where it is.
-    pub place: Place,
+    pub place: NodeAddresses,
     /// What runs its tasks.
     pub runtime: Arc<dyn Runtime>,
     /// What time it is.
@@ -114,30 +114,30 @@ pub struct Parts {
     /// Membership.
     pub gossip: gossip::Handle,
     /// The packet path.
-    pub packets: PacketPathConfig,
+    pub packets: DatapathConfig,
     /// Where it keeps what it was told.
     pub state: PathBuf,
     /// Where network namespaces are pinned.
     pub namespaces: PathBuf,
     /// Sockets of its tasks' resolvers.
-    pub resolvers: Kept,
+    pub resolvers: SocketStore,
     /// Where it shows how it does.
-    pub shown: Shown,
+    pub shown: AgentSnapshot,
     /// Keeps its parts running.
     pub supervisor: Supervisor,
 }
 
 /// What the rest of the node hears from the agent.
 #[derive(Debug)]
-pub enum Heard {
+pub enum AgentEvent {
     /// What the managers hold of the node.
-    Own(OwnNode),
+    Own(NodeRecord),
     /// Keys that nodes share.
     Keys(Vec<SharedKey>),
     /// Roots to trust (PEM), and whether to renew the certificate at once.
     Renew(Bytes, bool),
     /// A manager would like a stream: its number, what for, and where to.
-    Invitation(u64, Bytes, Link),
+    Invitation(u64, Bytes, ManagerClient),
     /// Another program took keys of encrypted networks away: the node should announce another salt.
     KeysFlushed,
 }
@@ -155,15 +155,15 @@ pub enum AgentError {
 
 /// A node's agent.
 pub struct Agent {
-    parts: Parts,
-    heard: mpsc::Sender<Heard>,
+    parts: AgentConfig,
+    heard: mpsc::Sender<AgentEvent>,
 }
 
 /// What changes while the agent runs.
 struct Running {
-    picture: Picture,
+    picture: Assignments,
     /// Pieces of a picture that is not complete yet.
-    coming: Option<Picture>,
+    coming: Option<Assignments>,
     /// Whether the picture comes from managers of now, not from disk.
     fresh: bool,
     /// Items that a newer manager has said, and that this version cannot read.
@@ -176,14 +176,14 @@ struct Running {
     port: Option<u16>,
     /// What keys of encrypted networks are made of, the oldest first; none until managers have said it.
     secrets: Vec<Secret>,
-    shown: Shown,
+    shown: AgentSnapshot,
 }
 
 impl Agent {
     /// An agent, and what it has to say to the rest of the node.
     #[must_use]
-    pub fn new(parts: Parts) -> (Self, mpsc::Receiver<Heard>) {
-        let (heard, receiver) = mpsc::channel(TOLD_QUEUE);
+    pub fn new(parts: AgentConfig) -> (Self, mpsc::Receiver<AgentEvent>) {
+        let (heard, receiver) = mpsc::channel(SESSION_QUEUE);
         (Self { parts, heard }, receiver)
     }
 
@@ -194,52 +194,52 @@ impl Agent {
     /// If it cannot begin.
     pub async fn run(self, stop: CancellationToken) -> Result<(), AgentError> {
         let Self { parts, heard } = self;
-        let outbox = Outbox::default();
+        let outbox = StatusReporter::default();
         let mut announcement = parts.announcement.clone();
-        let Place { mut host, mut firewall, .. } = parts.place.clone();
+        let NodeAddresses { mut host, mut firewall, .. } = parts.place.clone();
         let (leader, leads) = watch::channel(None);
         let payloads = Arc::new(Payloads::new(leads));
         let links = watch::Sender::new(std::collections::BTreeMap::new());
         let shared = Arc::new(shared(&parts, outbox.clone(), Arc::clone(&payloads), links.clone()).await?);
         let mut worker = Worker::new(shared, parts.supervisor.clone()).await?;
-        let (packets, applied, mut keys_flushed) = PacketPath::new(parts.packets.clone(), parts.shown.clone());
-        let (told, mut telling) = mpsc::channel(TOLD_QUEUE);
-        let mut in_force = InForce::new(applied.clone());
+        let (packets, applied, mut keys_flushed) = DatapathDriver::new(parts.packets.clone(), parts.shown.clone());
+        let (told, mut telling) = mpsc::channel(SESSION_QUEUE);
+        let mut in_force = AppliedVersion::new(applied.clone());
         let session = session(&parts, outbox, applied, told, leader);
         let (wanted, wants) = watch::channel(None);
         let ending = CancellationToken::new();
-        let mut parts_running = keep(&parts, session, packets, wants, &ending);
+        let mut parts_running = supervise(&parts, session, packets, wants, &ending);
         let ending = ending.drop_guard();
         let (mut running, mut keeping) = Running::begin(&parts, payloads);
         let mut adoption = Adoption::new(worker.running_before());
         worker.follow(&running.picture.tasks, false);
         let mut links = links.subscribe();
-        let mut names = Names::new(parts.supervisor.clone(), parts.resolvers.clone(), parts.packets.pins.clone());
-        let (mut members, mut gone) = (parts.gossip.members(), parts.gossip.gone());
+        let mut names = TaskDns::new(parts.supervisor.clone(), parts.resolvers.clone(), parts.packets.pins.clone());
+        let (mut members, mut gone) = (parts.gossip.members(), parts.gossip.removed_tasks());
         let (mut removed, mut news) = (parts.shown.watch_removed(), Vec::new());
         loop {
-            let rumours = rumours(&members.borrow_and_update(), &gone.borrow_and_update());
+            let rumours = gossip_state(&members.borrow_and_update(), &gone.borrow_and_update());
             let linked = links.borrow_and_update().clone();
             names.follow(&running.picture, &rumours, &linked, in_force.has(running.version));
-            let is_adopted = adoption.is_over(&running.picture.tasks, running.fresh, &linked);
+            let is_adopted = adoption.is_complete(&running.picture.tasks, running.fresh, &linked);
             if let (true, Some(port)) = (is_adopted, running.port) {
                 let salt = announcement.borrow_and_update().salt;
-                let facts = Facts { port, secrets: running.secrets.clone(), ..facts(&parts.place, salt) };
+                let facts = NodeFacts { port, secrets: running.secrets.clone(), ..facts(&parts.place, salt) };
                 // Others take nothing from a node that was removed: its ports would lead nowhere, in silence.
-                let alone = removed.borrow_and_update().then(|| running.picture.alone());
+                let alone = removed.borrow_and_update().then(|| running.picture.local_only());
                 let picture = alone.as_ref().unwrap_or(&running.picture);
                 let (now, left_out) = desired(picture, &facts, &linked, &rumours, running.version);
-                parts.shown.put_left_out(left_out);
-                want(&wanted, now);
+                parts.shown.put_omitted(left_out);
+                set_desired(&wanted, now);
             }
-            stop.run_until_cancelled(tokio::time::sleep(storage::rest(&running.picture))).await;
+            stop.run_until_cancelled(tokio::time::sleep(storage::throttle_delay(&running.picture))).await;
             tokio::select! {
-                count = telling.recv_many(&mut news, TOLD_QUEUE) => match count {
+                count = telling.recv_many(&mut news, SESSION_QUEUE) => match count {
                     0 => break,
-                    _ => running.take_all(&mut news, &heard, &mut worker).await,
+                    _ => running.handle_messages(&mut news, &heard, &mut worker).await,
                 },
                 // One after the other follows: a look at all of them together is enough.
-                Ok(()) = links.changed() => tokio::time::sleep(SETTLE).await,
+                Ok(()) = links.changed() => tokio::time::sleep(DEBOUNCE).await,
                 Ok(()) = members.changed() => {}
                 Ok(()) = gone.changed() => {}
                 Ok(()) = removed.changed() => {}
@@ -248,9 +248,9 @@ impl Agent {
                 Ok(()) = firewall.changed() => {}
                 () = in_force.changed() => {}
                 // The node is gone: the agent is dropped next.
-                Ok(()) = keys_flushed.changed() => drop(heard.send(Heard::KeysFlushed).await),
+                Ok(()) = keys_flushed.changed() => drop(heard.send(AgentEvent::KeysFlushed).await),
                 () = worker.reap() => {}
-                () = adoption.patience() => {}
+                () = adoption.wait_for_timeout() => {}
                 () = stop.cancelled() => break,
             }
         }
@@ -265,25 +265,25 @@ impl Agent {
 }
 
 /// Keeps the link to the managers, the packet path and the images going.
-fn keep(
-    parts: &Parts,
+fn supervise(
+    parts: &AgentConfig,
     session: Session,
-    packets: PacketPath,
+    packets: DatapathDriver,
     wants: watch::Receiver<Option<crate::datapath::Desired>>,
     ending: &CancellationToken,
 ) -> JoinSet<()> {
     let mut running = JoinSet::new();
     let (supervisor, stop) = (parts.supervisor.clone(), ending.clone());
     running.spawn(async move {
-        supervisor.keep("the link to the managers", &stop, || done(session.clone().run())).await;
+        supervisor.supervise("the link to the managers", &stop, || done(session.clone().run())).await;
     });
     let (supervisor, stop) = (parts.supervisor.clone(), ending.clone());
-    datapath::aside(&mut running, async move {
-        supervisor.keep("the packet path", &stop, || done(packets.run(wants.clone()))).await;
+    datapath::run_blocking(&mut running, async move {
+        supervisor.supervise("the packet path", &stop, || done(packets.run(wants.clone()))).await;
     });
     let (supervisor, stop, runtime) = (parts.supervisor.clone(), ending.clone(), Arc::clone(&parts.runtime));
     running.spawn(async move {
-        supervisor.keep("the removal of images", &stop, || done(collect_images(Arc::clone(&runtime)))).await;
+        supervisor.supervise("the removal of images", &stop, || done(collect_images(Arc::clone(&runtime)))).await;
     });
     running
 }
@@ -295,10 +295,10 @@ async fn done(part: impl Future<Output = ()>) -> Result<(), Infallible> {
 }
 
 fn session(
-    parts: &Parts,
-    outbox: Outbox,
+    parts: &AgentConfig,
+    outbox: StatusReporter,
     applied: watch::Receiver<u64>,
-    told: mpsc::Sender<Told>,
+    told: mpsc::Sender<SessionMessage>,
     leader: watch::Sender<Leader>,
 ) -> Session {
     let (managers, announcement) = (Arc::clone(&parts.managers), parts.announcement.clone());
@@ -319,13 +319,13 @@ fn session(
 
 /// What all lives of tasks use.
 async fn shared(
-    parts: &Parts,
-    outbox: Outbox,
+    parts: &AgentConfig,
+    outbox: StatusReporter,
     payloads: Arc<Payloads>,
-    links: watch::Sender<std::collections::BTreeMap<TaskId, task::Linked>>,
+    links: watch::Sender<std::collections::BTreeMap<TaskId, task::TaskNetwork>>,
 ) -> Result<Shared, AgentError> {
-    let wires = Wires::open().map_err(wire)?;
-    let own = Arc::new(bridge_network::Addresses::of(wires.aliases().await.map_err(wire)?));
+    let wires = VethManager::open().map_err(veth_error)?;
+    let own = Arc::new(bridge_network::BridgeAddresses::of(wires.aliases().await.map_err(veth_error)?));
     Ok(Shared {
         runtime: Arc::clone(&parts.runtime),
         payloads,
@@ -337,7 +337,7 @@ async fn shared(
         announcement: parts.announcement.clone(),
         namespaces: parts.namespaces.clone(),
         links,
-        cables: cables(parts, Arc::clone(&own)),
+        cables: veth_specs(parts, Arc::clone(&own)),
         own,
         targets: targets(Arc::clone(&parts.shown.picture)),
     })
@@ -346,7 +346,7 @@ async fn shared(
 /// Removes images that no container uses, as far as the runtime's limit wants it, for ever.
 async fn collect_images(runtime: Arc<dyn Runtime>) {
     loop {
-        tokio::time::sleep(COLLECT).await;
+        tokio::time::sleep(IMAGE_GC_INTERVAL).await;
         match runtime.collect_images().await {
             Ok(removed) if removed.is_empty() => {}
             Ok(removed) => tracing::info!(images = removed.join(", "), "removed, to keep within the limit"),
@@ -356,7 +356,7 @@ async fn collect_images(runtime: Arc<dyn Runtime>) {
 }
 
 /// Asks for a state of the packet path, if it is another.
-fn want(wanted: &watch::Sender<Option<crate::datapath::Desired>>, now: crate::datapath::Desired) {
+fn set_desired(wanted: &watch::Sender<Option<crate::datapath::Desired>>, now: crate::datapath::Desired) {
     let now = Some(now);
     wanted.send_if_modified(|wanted| {
         let is_other = *wanted != now;
@@ -368,15 +368,15 @@ fn want(wanted: &watch::Sender<Option<crate::datapath::Desired>>, now: crate::da
 impl Running {
     /// With what the node was told before the daemon's restart; if that is lost, its managers say it again. Changes are
     /// kept until it is dropped.
-    fn begin(parts: &Parts, payloads: Arc<Payloads>) -> (Self, JoinSet<()>) {
+    fn begin(parts: &AgentConfig, payloads: Arc<Payloads>) -> (Self, JoinSet<()>) {
         let picture = storage::load(&parts.state).unwrap_or_else(|error| {
             tracing::warn!(error = chain(&error), "what this node was told is lost: its managers are asked anew");
-            Picture::default()
+            Assignments::default()
         });
-        parts.shown.put_picture(&picture);
+        parts.shown.put_assignments(&picture);
         let (changed, changes) = watch::channel(());
         let mut keeping = JoinSet::new();
-        keeping.spawn(storage::keep(parts.state.clone(), parts.shown.clone(), changes));
+        keeping.spawn(storage::save_on_change(parts.state.clone(), parts.shown.clone(), changes));
         let running = Self {
             picture,
             coming: None,
@@ -393,28 +393,33 @@ impl Running {
     }
 
     /// Tasks follow once, after the last change that is whole.
-    async fn take_all(&mut self, news: &mut Vec<Told>, heard: &mpsc::Sender<Heard>, worker: &mut Worker) {
-        let last = news.iter().rposition(|told| matches!(told, Told::Change(_, batch, _) if !batch.more));
+    async fn handle_messages(
+        &mut self,
+        news: &mut Vec<SessionMessage>,
+        heard: &mpsc::Sender<AgentEvent>,
+        worker: &mut Worker,
+    ) {
+        let last = news.iter().rposition(|told| matches!(told, SessionMessage::Change(_, batch, _) if !batch.more));
         for (at, told) in news.drain(..).enumerate() {
-            self.take(told, heard).await;
+            self.handle_message(told, heard).await;
             if last == Some(at) {
                 self.payloads.follow(&mut self.picture.tasks);
-                self.shown.put_picture(&self.picture);
+                self.shown.put_assignments(&self.picture);
                 worker.follow(&self.picture.tasks, self.fresh);
                 self.changed.send_replace(());
             }
         }
     }
 
-    async fn take(&mut self, told: Told, heard: &mpsc::Sender<Heard>) {
+    async fn handle_message(&mut self, told: SessionMessage, heard: &mpsc::Sender<AgentEvent>) {
         // The node is gone: the agent is dropped next.
-        let tell = async |what: Heard| drop(heard.send(what).await);
+        let tell = async |what: AgentEvent| drop(heard.send(what).await);
         match told {
-            Told::Anew => {
-                self.coming = Some(Picture::default());
+            SessionMessage::Anew => {
+                self.coming = Some(Assignments::default());
                 self.unread.clear();
             }
-            Told::Change(version, batch, unread) => {
+            SessionMessage::Change(version, batch, unread) => {
                 self.unread.extend(unread);
                 let more = batch.more;
                 match &mut self.coming {
@@ -426,38 +431,40 @@ impl Running {
                 }
                 let unread = std::mem::take(&mut self.unread);
                 if let Some(mut coming) = self.coming.take() {
-                    unread.into_iter().for_each(|key| coming.keep(&self.picture, key));
+                    unread.into_iter().for_each(|key| coming.keep_previous(&self.picture, key));
                     (self.picture, self.fresh) = (coming, true);
                 }
                 self.version = version;
             }
-            Told::Own(body) => match serde_json::from_slice::<OwnNode>(&body) {
+            SessionMessage::Own(body) => match serde_json::from_slice::<NodeRecord>(&body) {
                 Ok(own) => {
                     // The same for the whole life of a swarm.
                     self.port = Some(own.data_path_port);
-                    tell(Heard::Own(own)).await;
+                    tell(AgentEvent::Own(own)).await;
                 }
                 Err(error) => tracing::warn!(%error, "what the managers hold of this node cannot be read"),
             },
-            Told::Keys(body) => match serde_json::from_slice::<Vec<SharedKey>>(&body) {
+            SessionMessage::Keys(body) => match serde_json::from_slice::<Vec<SharedKey>>(&body) {
                 Ok(keys) => {
                     self.secrets = secrets(&keys);
-                    tell(Heard::Keys(keys)).await;
+                    tell(AgentEvent::Keys(keys)).await;
                 }
                 Err(error) => tracing::warn!(%error, "keys that nodes share cannot be read"),
             },
-            Told::Renew(roots, now) => tell(Heard::Renew(roots, now)).await,
-            Told::Invitation(number, request, link) => tell(Heard::Invitation(number, request, link)).await,
+            SessionMessage::Renew(roots, now) => tell(AgentEvent::Renew(roots, now)).await,
+            SessionMessage::Invitation(number, request, link) => {
+                tell(AgentEvent::Invitation(number, request, link)).await
+            }
         }
     }
 }
 
-fn facts(place: &Place, salt: Option<NonZeroU32>) -> Facts {
-    let Place { node, vtep, host, firewall, port, kept } = place.clone();
+fn facts(place: &NodeAddresses, salt: Option<NonZeroU32>) -> NodeFacts {
+    let NodeAddresses { node, vtep, host, firewall, port, kept } = place.clone();
     let (host, firewall) = (host.borrow().clone(), Arc::clone(&firewall.borrow()));
     // Cables do not depend on it, and the packet path waits for it.
     let port = port.unwrap_or(DATA_PATH_PORT);
-    Facts { node, vtep, host, firewall, port, kept, salt, secrets: Vec::new() }
+    NodeFacts { node, vtep, host, firewall, port, kept, salt, secrets: Vec::new() }
 }
 
 /// What keys of encrypted networks are made of, the oldest first.
@@ -467,11 +474,11 @@ fn secrets(keys: &[SharedKey]) -> Vec<Secret> {
     keys.into_iter().map(|key| Secret::from(key.key.0.clone())).collect()
 }
 
-fn wire(error: WireError) -> AgentError {
+fn veth_error(error: VethError) -> AgentError {
     AgentError::Wire(Box::new(error))
 }
 
-fn cables(parts: &Parts, own: Arc<bridge_network::Addresses>) -> Cables {
+fn veth_specs(parts: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -> VethSpecs {
     let (picture, place, salt) =
         (Arc::clone(&parts.shown.picture), parts.place.clone(), parts.announcement.borrow().salt);
     Box::new(move |assigned, addresses| {
@@ -479,25 +486,25 @@ fn cables(parts: &Parts, own: Arc<bridge_network::Addresses>) -> Cables {
         if !addresses.is_empty() {
             let task = assigned.task.id;
             let alias = own.alias(&veth::host_name(task, 0));
-            return Ok(vec![bridge_network::cable(desired::mac(task, 0), addresses.to_vec(), alias, &facts.host)]);
+            return Ok(vec![bridge_network::veth_spec(desired::mac(task, 0), addresses.to_vec(), alias, &facts.host)]);
         }
         let picture = picture.lock().unwrap_or_else(PoisonError::into_inner);
-        desired::cables(assigned, &picture, &facts)
+        desired::veth_specs(assigned, &picture, &facts)
     })
 }
 
-fn targets(picture: Arc<Mutex<Picture>>) -> Targets {
+fn targets(picture: Arc<Mutex<Assignments>>) -> Targets {
     Box::new(move |assigned| {
         let picture = picture.lock().unwrap_or_else(PoisonError::into_inner);
         readiness::targets(assigned, &picture)
     })
 }
 
-fn rumours(members: &gossip::Members, gone: &gossip::Gone) -> Rumours {
+fn gossip_state(members: &gossip::Members, gone: &gossip::RemovedTasks) -> GossipState {
     let dead: BTreeSet<_> = members
         .iter()
         .filter(|(_, member)| member.liveness == gossip::Liveness::Down)
         .map(|(node, _)| NodeId::from_u128(node.0))
         .collect();
-    Rumours { dead, gone: gone.keys().map(|task| TaskId::from_u128(task.0)).collect() }
+    GossipState { dead, gone: gone.keys().map(|task| TaskId::from_u128(task.0)).collect() }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use tokio::sync::{OnceCell, watch};
 
-use crate::cluster::rpc::{Code, Link, PayloadPiece, Refusal, async_trait};
-use crate::model::assignment::Assigned;
+use crate::cluster::rpc::{Code, ManagerClient, PayloadChunk, RpcError, async_trait};
+use crate::model::assignment::AssignedTask;
 use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
 use crate::model::payload::{Payload, PayloadId, PayloadSpec};
@@ -16,11 +16,11 @@ use crate::model::payload::{Payload, PayloadId, PayloadSpec};
 /// What is longer is not taken: managers let none come near it.
 const MAX_BYTES: u64 = 16 << 20;
 /// For a piece.
-const DEADLINE: Duration = Duration::from_secs(10);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two attempts.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A refusal is believed when it has come so often: a leader may only be about to learn of the task.
-const REFUSALS: usize = 5;
+const MAX_REJECTIONS: usize = 5;
 
 /// What a secret or a config holds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -32,14 +32,14 @@ pub(super) struct Content {
 
 /// A payload of this node's tasks.
 #[derive(Default)]
-struct Entry {
+struct PayloadEntry {
     /// What it holds, or why nobody gives it: all that wait for it have the same answer.
-    content: OnceCell<Result<Arc<Content>, Refusal>>,
+    content: OnceCell<Result<Arc<Content>, RpcError>>,
     /// Why it is not here yet.
     trouble: watch::Sender<String>,
 }
 
-impl Entry {
+impl PayloadEntry {
     fn content(&self) -> Option<&Arc<Content>> {
         self.content.get()?.as_ref().ok()
     }
@@ -52,13 +52,13 @@ pub(super) type Contents = BTreeMap<PayloadId, Arc<Content>>;
 #[async_trait]
 pub(super) trait Source: Send + Sync {
     /// What a payload holds, from this byte on.
-    async fn piece(&self, id: PayloadId, offset: u64) -> Result<PayloadPiece, Refusal>;
+    async fn chunk(&self, id: PayloadId, offset: u64) -> Result<PayloadChunk, RpcError>;
 }
 
 #[async_trait]
-impl Source for Link {
-    async fn piece(&self, id: PayloadId, offset: u64) -> Result<PayloadPiece, Refusal> {
-        self.payload(id, offset, DEADLINE).await
+impl Source for ManagerClient {
+    async fn chunk(&self, id: PayloadId, offset: u64) -> Result<PayloadChunk, RpcError> {
+        self.payload(id, offset, CHUNK_TIMEOUT).await
     }
 }
 
@@ -67,7 +67,7 @@ pub(super) type Leader = Option<Arc<dyn Source>>;
 
 /// The payloads of this node's tasks.
 pub(super) struct Payloads {
-    kept: Mutex<BTreeMap<PayloadId, Arc<Entry>>>,
+    kept: Mutex<BTreeMap<PayloadId, Arc<PayloadEntry>>>,
     leader: watch::Receiver<Leader>,
     /// One is fetched at a time, so that the way to the managers is free for other things.
     turn: tokio::sync::Mutex<()>,
@@ -78,14 +78,14 @@ impl Payloads {
         Self { kept: Mutex::default(), leader, turn: tokio::sync::Mutex::default() }
     }
 
-    fn kept(&self) -> MutexGuard<'_, BTreeMap<PayloadId, Arc<Entry>>> {
+    fn entries(&self) -> MutexGuard<'_, BTreeMap<PayloadId, Arc<PayloadEntry>>> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// These are the node's tasks now: what none of them uses is forgotten. Managers of older versions tell payloads
     /// with each task: they are taken from there.
-    pub(super) fn follow(&self, tasks: &mut BTreeMap<TaskId, Assigned>) {
-        let mut kept = self.kept();
+    pub(super) fn follow(&self, tasks: &mut BTreeMap<TaskId, AssignedTask>) {
+        let mut kept = self.entries();
         let mut used = BTreeSet::new();
         for assigned in tasks.values_mut() {
             let secrets = assigned.secrets.drain(..).map(|secret| (PayloadId::Secret(secret.id), secret.spec));
@@ -94,7 +94,7 @@ impl Payloads {
                 let content = Content { data, is_template: templating.is_some() };
                 if kept.get(&id).is_none_or(|entry| entry.content().is_none()) {
                     let content = OnceCell::new_with(Some(Ok(Arc::new(content))));
-                    kept.insert(id, Arc::new(Entry { content, ..Entry::default() }));
+                    kept.insert(id, Arc::new(PayloadEntry { content, ..PayloadEntry::default() }));
                 }
             }
             if !assigned.task.status.state.is_terminal() {
@@ -113,7 +113,7 @@ impl Payloads {
                 PayloadId::Secret(_) => format!("secret \"{name}\": {text}"),
                 PayloadId::Config(_) => format!("config \"{name}\": {text}"),
             };
-            let entry = Arc::clone(self.kept().entry(id).or_default());
+            let entry = Arc::clone(self.entries().entry(id).or_default());
             let mut trouble = entry.trouble.subscribe();
             if !trouble.borrow().is_empty() {
                 trouble.mark_changed();
@@ -138,20 +138,20 @@ impl Payloads {
     }
 
     /// A task that comes later asks anew.
-    fn forget(&self, id: PayloadId, refused: &Arc<Entry>) {
-        let mut kept = self.kept();
+    fn forget(&self, id: PayloadId, refused: &Arc<PayloadEntry>) {
+        let mut kept = self.entries();
         if kept.get(&id).is_some_and(|entry| Arc::ptr_eq(entry, refused)) {
             kept.remove(&id);
         }
     }
 
     /// Asks until there is an answer: without managers it waits for them.
-    async fn fetch(&self, id: PayloadId, trouble: &watch::Sender<String>) -> Result<Arc<Content>, Refusal> {
+    async fn fetch(&self, id: PayloadId, trouble: &watch::Sender<String>) -> Result<Arc<Content>, RpcError> {
         let mut leader = self.leader.clone();
         let (mut content, mut refusals) = (Content::default(), 0);
         loop {
             // A manager of an older version may lead by now, and have told it.
-            if let Some(told) = self.kept().get(&id).and_then(|entry| entry.content().cloned()) {
+            if let Some(told) = self.entries().get(&id).and_then(|entry| entry.content().cloned()) {
                 return Ok(told);
             }
             let source = leader.borrow_and_update().clone();
@@ -167,7 +167,7 @@ impl Payloads {
             drop(turn);
             let Err(refusal) = fetched else { return Ok(Arc::new(content)) };
             refusals += usize::from(is_final(refusal.code));
-            if refusals == REFUSALS {
+            if refusals == MAX_REJECTIONS {
                 return Err(refusal);
             }
             // Said once per distinct reason.
@@ -180,7 +180,7 @@ impl Payloads {
                 }
                 is_new
             });
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -200,18 +200,18 @@ fn is_final(code: Code) -> bool {
 }
 
 /// The pieces of a payload that are not here yet.
-async fn fetch_rest(source: &dyn Source, id: PayloadId, content: &mut Content) -> Result<(), Refusal> {
+async fn fetch_rest(source: &dyn Source, id: PayloadId, content: &mut Content) -> Result<(), RpcError> {
     loop {
         let had = content.data.0.len() as u64;
-        let PayloadPiece { data, size, is_template } = source.piece(id, had).await?;
+        let PayloadChunk { data, size, is_template } = source.chunk(id, had).await?;
         if size > MAX_BYTES {
             let text = format!("{size} bytes: a node takes {MAX_BYTES} at most");
-            return Err(Refusal::new(Code::ResourceExhausted, text));
+            return Err(RpcError::new(Code::ResourceExhausted, text));
         }
         let has = had + data.0.len() as u64;
         if has > size || (has == had && has < size) {
             *content = Content::default();
-            return Err(Refusal::new(Code::DataLoss, format!("{has} of {size} bytes came")));
+            return Err(RpcError::new(Code::DataLoss, format!("{has} of {size} bytes came")));
         }
         content.data.0.extend(data.0);
         content.is_template = is_template;

@@ -8,18 +8,18 @@ use crate::model::task::Task;
 
 /// Ports for tasks that leave the number to the node: neither of those that managers give, nor of those that
 /// Linux gives to sockets unless it is told otherwise.
-const CHOSEN: std::ops::RangeInclusive<u16> = 20_000..=29_999;
+const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 20_000..=29_999;
 
 /// Ports that others have.
 #[derive(Default)]
-pub(super) struct Taken {
+pub(super) struct UsedPorts {
     tasks: BTreeSet<(Protocol, u16)>,
     /// They lead to services on all nodes: managers see to it that no task asks for one.
     services: BTreeSet<(Protocol, u16)>,
     sockets: Vec<Listening>,
 }
 
-impl Taken {
+impl UsedPorts {
     /// Those of processes of the node, as its kernel says: it takes a moment, and a thread that may wait.
     pub(super) fn by_processes() -> Self {
         Self { sockets: sockets::listening(), ..Self::default() }
@@ -59,19 +59,21 @@ pub(super) enum Owner {
 
 /// Why a task does not get its ports.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum HostPortError {
     /// Somebody has the one it names.
     Taken(Protocol, u16, Owner),
     /// None is left to choose from.
     NoneLeft,
 }
 
-impl Refused {
+impl HostPortError {
     /// In words. A process is looked for by its socket: that takes a moment, and a thread that may wait.
-    pub(super) fn tell(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         let (protocol, number, owner) = match self {
             Self::Taken(protocol, number, owner) => (protocol.as_str(), number, owner),
-            Self::NoneLeft => return format!("no port of {} to {} is free", CHOSEN.start(), CHOSEN.end()),
+            Self::NoneLeft => {
+                return format!("no port of {} to {} is free", DYNAMIC_PORTS.start(), DYNAMIC_PORTS.end());
+            }
         };
         let owner = match owner {
             Owner::Task => "another task".to_owned(),
@@ -82,7 +84,7 @@ impl Refused {
 }
 
 /// The ports that a task asks for. SCTP is not carried.
-pub(super) fn wanted(task: &Task) -> impl Iterator<Item = &Port> {
+pub(super) fn requested(task: &Task) -> impl Iterator<Item = &Port> {
     let all = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     all.filter(|port| port.publish_mode == PublishMode::Host && port.protocol != Protocol::Sctp)
 }
@@ -92,14 +94,14 @@ pub(super) fn wanted(task: &Task) -> impl Iterator<Item = &Port> {
 /// # Errors
 ///
 /// Somebody has one of them.
-pub(super) fn take(task: &Task, taken: &Taken) -> Result<Vec<Port>, Refused> {
+pub(super) fn allocate(task: &Task, taken: &UsedPorts) -> Result<Vec<Port>, HostPortError> {
     let mut given: Vec<Port> = Vec::new();
-    for port in wanted(task) {
+    for port in requested(task) {
         let mut port = port.clone();
         if port.published_port == 0 {
-            port.published_port = choose(task, &port, taken, &given).ok_or(Refused::NoneLeft)?;
+            port.published_port = choose(task, &port, taken, &given).ok_or(HostPortError::NoneLeft)?;
         } else if let Some(owner) = taken.by(port.protocol, port.published_port) {
-            return Err(Refused::Taken(port.protocol, port.published_port, owner));
+            return Err(HostPortError::Taken(port.protocol, port.published_port, owner));
         }
         given.push(port);
     }
@@ -107,7 +109,7 @@ pub(super) fn take(task: &Task, taken: &Taken) -> Result<Vec<Port>, Refused> {
 }
 
 /// The number it had before this daemon, or the first free one from a place that its id says.
-fn choose(task: &Task, port: &Port, taken: &Taken, given: &[Port]) -> Option<u16> {
+fn choose(task: &Task, port: &Port, taken: &UsedPorts, given: &[Port]) -> Option<u16> {
     let is_free = |number: &u16| {
         let is_given = given.iter().any(|other| (other.protocol, other.published_port) == (port.protocol, *number));
         let is_services = taken.services.contains(&(port.protocol, *number));
@@ -117,13 +119,13 @@ fn choose(task: &Task, port: &Port, taken: &Taken, given: &[Port]) -> Option<u16
         |old: &&Port| (old.protocol, old.target_port, &old.name) == (port.protocol, port.target_port, &port.name);
     let before = task.status.ports.iter().find(same).map(|old| old.published_port).filter(is_free);
     let place = u16::try_from(task.id.to_u128() % 10_000).unwrap_or(0);
-    let from = CHOSEN.start().saturating_add(place);
-    before.or_else(|| (from..=*CHOSEN.end()).chain(*CHOSEN.start()..from).find(is_free))
+    let from = DYNAMIC_PORTS.start().saturating_add(place);
+    before.or_else(|| (from..=*DYNAMIC_PORTS.end()).chain(*DYNAMIC_PORTS.start()..from).find(is_free))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Taken, take};
+    use super::{UsedPorts, allocate};
     use crate::datapath::sockets::Listening;
     use crate::model::id::TaskId;
     use crate::model::service::{Endpoint, Port, Protocol, PublishMode};
@@ -145,24 +147,24 @@ mod tests {
         task
     }
 
-    fn taken(tasks: &[(Protocol, u16)], table: &'static str, socket: u16) -> Taken {
+    fn taken(tasks: &[(Protocol, u16)], table: &'static str, socket: u16) -> UsedPorts {
         // No process has the socket of this number.
         let sockets = vec![Listening { table, address: [0; 4].into(), port: socket, inode: u64::MAX }];
-        Taken { tasks: tasks.iter().copied().collect(), sockets, ..Taken::default() }
+        UsedPorts { tasks: tasks.iter().copied().collect(), sockets, ..UsedPorts::default() }
     }
 
-    fn numbers(task: &Task, taken: &Taken) -> Vec<u16> {
-        take(task, taken).unwrap().iter().map(|port| port.published_port).collect()
+    fn numbers(task: &Task, taken: &UsedPorts) -> Vec<u16> {
+        allocate(task, taken).unwrap().iter().map(|port| port.published_port).collect()
     }
 
     #[test]
     fn a_port_by_number_is_had_or_its_owner_is_named() {
         let wanted = task(&[port(Protocol::Tcp, 8080)]);
         assert_eq!(numbers(&wanted, &taken(&[(Protocol::Udp, 8080)], "udp6", 8080)), [8080]);
-        let refused = take(&wanted, &taken(&[(Protocol::Tcp, 8080)], "udp", 1)).unwrap_err();
-        assert_eq!(refused.tell(), "port 8080/tcp of this node is in use by another task");
-        let refused = take(&wanted, &taken(&[], "tcp6", 8080)).unwrap_err();
-        assert_eq!(refused.tell(), "port 8080/tcp of this node is in use by a process");
+        let refused = allocate(&wanted, &taken(&[(Protocol::Tcp, 8080)], "udp", 1)).unwrap_err();
+        assert_eq!(refused.describe(), "port 8080/tcp of this node is in use by another task");
+        let refused = allocate(&wanted, &taken(&[], "tcp6", 8080)).unwrap_err();
+        assert_eq!(refused.describe(), "port 8080/tcp of this node is in use by a process");
     }
 
     #[test]
@@ -171,7 +173,7 @@ mod tests {
         assert_eq!(numbers(&open, &taken(&[], "tcp", 1)), [20_007, 20_007]);
         let busy = taken(&[(Protocol::Tcp, 20_007)], "udp", 20_007);
         assert_eq!(numbers(&open, &busy), [20_008, 20_008]);
-        open.status.ports = take(&open, &busy).unwrap();
+        open.status.ports = allocate(&open, &busy).unwrap();
         assert_eq!(numbers(&open, &taken(&[], "tcp", 1)), [20_008, 20_008]);
         let published = taken(&[], "tcp", 1).and_by_services([(Protocol::Tcp, 20_008)].into());
         assert_eq!(numbers(&open, &published), [20_007, 20_008]);

@@ -9,16 +9,16 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::datapath::sockets;
-use crate::model::assignment::{Assigned, Picture};
+use crate::model::assignment::{AssignedTask, Assignments};
 use crate::model::service::{Protocol, PublishMode};
 
 /// A program has so long.
-const PATIENCE: Duration = Duration::from_secs(5);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two looks, at first and at most.
-const LOOK: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
 
 /// The TCP ports of a task that others are led to.
-pub(super) fn targets(assigned: &Assigned, picture: &Picture) -> Vec<u16> {
+pub(super) fn targets(assigned: &AssignedTask, picture: &Assignments) -> Vec<u16> {
     let service = assigned.task.service_id.and_then(|service| picture.services.get(&service));
     let ports = service.into_iter().flat_map(|service| &service.endpoint.ports);
     let led = ports.filter(|port| port.protocol == Protocol::Tcp && port.publish_mode == PublishMode::Ingress);
@@ -27,13 +27,13 @@ pub(super) fn targets(assigned: &Assigned, picture: &Picture) -> Vec<u16> {
 
 /// Waits until the network namespace of this process has a listener on each of these ports.
 pub(super) async fn until_listening(pid: u32, ports: &[u16]) {
-    let (deadline, mut wait) = (Instant::now() + PATIENCE, LOOK.0);
+    let (deadline, mut wait) = (Instant::now() + LISTEN_TIMEOUT, POLL_INTERVAL.0);
     while !ports.is_empty() && Instant::now() < deadline {
         let sockets = ["tcp", "tcp6"].map(|table| sockets::listening_in(&format!("/proc/{pid}/net"), table)).concat();
         if ports.iter().all(|port| sockets.iter().any(|socket| socket.port == *port && !socket.address.is_loopback())) {
             return;
         }
         sleep(wait).await;
-        wait = (wait * 2).min(LOOK.1);
+        wait = (wait * 2).min(POLL_INTERVAL.1);
     }
 }

@@ -18,18 +18,18 @@ const PORT_BYTES: usize = 256;
 
 /// Statuses on their way. Of one task only the newest is kept, so that it is bounded by the node's tasks.
 #[derive(Clone, Default)]
-pub(super) struct Outbox {
+pub(super) struct StatusReporter {
     inner: Arc<Inner>,
 }
 
 #[derive(Default)]
 struct Inner {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<PendingStatus>,
     news: Notify,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct PendingStatus {
     statuses: BTreeMap<TaskId, (u64, TaskStatus)>,
     /// What was said last of each task that has a life here.
     said: BTreeMap<TaskId, TaskStatus>,
@@ -37,21 +37,21 @@ struct Waiting {
     last: u64,
 }
 
-impl Waiting {
+impl PendingStatus {
     fn put(&mut self, task: TaskId, status: TaskStatus) {
         self.last += 1;
         self.statuses.insert(task, (self.last, status));
     }
 }
 
-impl Outbox {
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+impl StatusReporter {
+    fn pending(&self) -> MutexGuard<'_, PendingStatus> {
         self.inner.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn put(&self, task: TaskId, mut status: TaskStatus) {
         status.cut_texts();
-        let mut waiting = self.waiting();
+        let mut waiting = self.pending();
         waiting.said.insert(task, status.clone());
         waiting.put(task, status);
         drop(waiting);
@@ -61,7 +61,7 @@ impl Outbox {
     /// The managers hold a task for being so far. If they were told more, they have begun anew from an older state: they are
     /// told again.
     pub(super) fn compare(&self, task: TaskId, held: TaskState) {
-        let mut waiting = self.waiting();
+        let mut waiting = self.pending();
         if waiting.statuses.contains_key(&task) {
             return;
         }
@@ -73,18 +73,18 @@ impl Outbox {
 
     /// The task has no life here any more.
     pub(super) fn forget(&self, task: TaskId) {
-        self.waiting().said.remove(&task);
+        self.pending().said.remove(&task);
     }
 
     /// Waits until something is to be reported.
-    pub(super) async fn news(&self) {
+    pub(super) async fn wait_for_pending(&self) {
         self.inner.news.notified().await;
     }
 
     /// At most so many statuses of what waits, and what fits a message, oldest first; and the number of the newest of
     /// them.
     pub(super) fn report(&self, most: usize) -> Option<(u64, Report)> {
-        let waiting = self.waiting();
+        let waiting = self.pending();
         let mut all: Vec<_> =
             waiting.statuses.iter().map(|(task, (number, status))| (*number, *task, status)).collect();
         all.sort_unstable_by_key(|(number, ..)| *number);
@@ -101,7 +101,7 @@ impl Outbox {
     }
 
     /// The managers have everything up to this number.
-    pub(super) fn taken(&self, number: u64) {
-        self.waiting().statuses.retain(|_, (of, _)| *of > number);
+    pub(super) fn acknowledge(&self, number: u64) {
+        self.pending().statuses.retain(|_, (of, _)| *of > number);
     }
 }

@@ -8,23 +8,23 @@ use futures_util::StreamExt as _;
 use tokio::sync::{mpsc, watch};
 
 use super::payloads::Leader;
-use super::reporter::Outbox;
-use super::snapshot::Shown;
-use crate::cluster::rpc::{Code, Downward, Hello, Link, Reach, Refusal, Upward};
-use crate::model::assignment::{Announcement, Batch, ItemKey, Unread};
+use super::reporter::StatusReporter;
+use super::snapshot::AgentSnapshot;
+use crate::cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerClient, ManagerMessage, RpcError};
+use crate::model::assignment::{Announcement, Batch, ItemKey, UnknownItem};
 use crate::report::chain;
 
 /// So many statuses go in one report.
-const REPORT: usize = 1000;
+const MAX_STATUSES: usize = 1000;
 /// Between attempts, at first and at most.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// A node that managers took so often for a stranger, with no session in between, is none of the swarm's. While a root changes,
 /// a manager may for a moment not know what another has signed.
-const STRANGE: u32 = 10;
+const MAX_UNKNOWN_CA_FAILURES: u32 = 10;
 /// A manager is given so long to take a session.
-const TAKE: Duration = Duration::from_secs(3);
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// So much waits to go up.
-const UPWARD_QUEUE: usize = 64;
+const SEND_QUEUE: usize = 64;
 
 /// Finds ways to managers.
 pub trait Managers: Send + Sync {
@@ -32,28 +32,28 @@ pub trait Managers: Send + Sync {
     fn known(&self) -> Vec<String>;
 
     /// These are the managers now: the leader says so.
-    fn learn(&self, managers: Vec<Reach>);
+    fn learn(&self, managers: Vec<ManagerAddr>);
 
     /// There are these too, says a manager that does not lead, and may be behind.
-    fn hear_of(&self, managers: Vec<Reach>);
+    fn add_candidates(&self, managers: Vec<ManagerAddr>);
 
     /// Whether this machine still has the address at which others look for the node.
-    fn is_in_place(&self) -> bool;
+    fn has_advertise_addr(&self) -> bool;
 
     /// The connection to the manager at an address.
     ///
     /// # Errors
     ///
     /// If it cannot be made.
-    fn link(&self, address: &str) -> Result<Link, Refusal>;
+    fn link(&self, address: &str) -> Result<ManagerClient, RpcError>;
 }
 
 /// Nodes that are asked in one round beside the managers that are known: each may keep those waiting.
-const GUESSES: usize = 2;
+const MAX_CANDIDATES: usize = 2;
 
 /// What the session tells the rest of the agent.
 #[derive(Debug)]
-pub(super) enum Told {
+pub(super) enum SessionMessage {
     /// Forget the picture: a complete one follows.
     Anew,
     /// A change of the picture that leads to this version, and items that stay as they are: they cannot be read.
@@ -65,7 +65,7 @@ pub(super) enum Told {
     /// Roots to trust (PEM), and whether to renew at once.
     Renew(Bytes, bool),
     /// A manager would like a stream.
-    Invitation(u64, Bytes, Link),
+    Invitation(u64, Bytes, ManagerClient),
 }
 
 /// Keeps a session until the agent is dropped.
@@ -73,13 +73,13 @@ pub(super) enum Told {
 pub(super) struct Session {
     pub(super) managers: Arc<dyn Managers>,
     pub(super) announcement: watch::Receiver<Announcement>,
-    pub(super) outbox: Outbox,
+    pub(super) outbox: StatusReporter,
     /// The version in force on this node.
     pub(super) applied: watch::Receiver<u64>,
-    pub(super) told: mpsc::Sender<Told>,
+    pub(super) told: mpsc::Sender<SessionMessage>,
     /// The manager of the session, while there is one.
     pub(super) leader: watch::Sender<Leader>,
-    pub(super) shown: Shown,
+    pub(super) shown: AgentSnapshot,
     /// How often managers took this node for a stranger since its last session.
     pub(super) strange: u32,
     /// The session to go on from.
@@ -94,16 +94,17 @@ impl Session {
         let mut said = String::new();
         loop {
             // Managers would give it tasks that nobody reaches.
-            let managers = if self.managers.is_in_place() { self.managers.known() } else { Vec::new() };
-            let guesses = if self.shown.cut_off().is_some() { self.guesses(&managers) } else { Vec::new() };
+            let managers = if self.managers.has_advertise_addr() { self.managers.known() } else { Vec::new() };
+            let guesses =
+                if self.shown.disconnected_warning().is_some() { self.candidates(&managers) } else { Vec::new() };
             for manager in managers.iter().chain(&guesses) {
                 let began = tokio::time::Instant::now();
-                let refusal = match self.once(manager).await {
+                let refusal = match self.run_once(manager).await {
                     Ok(()) => "the session ended".to_owned(),
                     Err(_) if !self.managers.known().contains(manager) && guesses.contains(manager) => said.clone(),
                     Err(refusal) => {
-                        self.strange += u32::from(refusal.is_of_a_stranger());
-                        if refusal.is_of_removed() || self.strange >= STRANGE {
+                        self.strange += u32::from(refusal.is_unknown_ca());
+                        if refusal.is_node_removed() || self.strange >= MAX_UNKNOWN_CA_FAILURES {
                             self.shown.put_removed(true);
                         }
                         chain(&refusal)
@@ -129,25 +130,29 @@ impl Session {
     }
 
     /// Some other nodes: all managers may have been replaced while this one was away.
-    fn guesses(&self, known: &[String]) -> Vec<String> {
+    fn candidates(&self, known: &[String]) -> Vec<String> {
         let Some(port) = known.iter().find_map(|address| address.rsplit(':').next()?.parse().ok()) else {
             return Vec::new();
         };
         let others = self.shown.members().into_iter().filter_map(|member| member.gossip);
         let others = others.map(|at| std::net::SocketAddr::new(at.ip(), port).to_string());
-        rand::seq::IteratorRandom::sample(others.filter(|address| !known.contains(address)), &mut rand::rng(), GUESSES)
+        rand::seq::IteratorRandom::sample(
+            others.filter(|address| !known.contains(address)),
+            &mut rand::rng(),
+            MAX_CANDIDATES,
+        )
     }
 
-    async fn once(&mut self, manager: &str) -> Result<(), Refusal> {
+    async fn run_once(&mut self, manager: &str) -> Result<(), RpcError> {
         let link = self.managers.link(manager)?;
-        let (up, sent) = mpsc::channel(UPWARD_QUEUE);
+        let (up, sent) = mpsc::channel(SEND_QUEUE);
         let description = json(&*self.announcement.borrow_and_update());
         let (session, version) = (self.name.clone(), self.version);
         let hello = Hello { description, session, version, fetches_payloads: true };
         // There is room: nothing has been sent yet.
-        let _queued = up.try_send(Upward::Hello(hello));
+        let _queued = up.try_send(AgentMessage::Hello(hello));
         let sent = futures_util::stream::unfold(sent, |mut sent| async move { Some((sent.recv().await?, sent)) });
-        let mut down = link.session(sent, TAKE).await?;
+        let mut down = link.session(sent, REGISTER_TIMEOUT).await?;
         let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
         heartbeat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // What was sent before may be lost.
@@ -158,42 +163,42 @@ impl Session {
                 next = down.next() => match next {
                     None => return Ok(()),
                     Some(next) => {
-                        self.hear(next?, &link, &mut heartbeat).await?;
+                        self.receive(next?, &link, &mut heartbeat).await?;
                         // What did not fit into the report before.
                         self.report(&up, &mut reported).await;
                     }
                 },
                 _ = heartbeat.tick() => {
-                    if !self.managers.is_in_place() {
-                        return Err(Refusal::new(Code::Unavailable, "others look for this node at an address that it has lost"));
+                    if !self.managers.has_advertise_addr() {
+                        return Err(RpcError::new(Code::Unavailable, "others look for this node at an address that it has lost"));
                     }
-                    send(&up, Upward::Heartbeat).await;
+                    send(&up, AgentMessage::Heartbeat).await;
                 }
-                () = self.outbox.news() => self.report(&up, &mut reported).await,
+                () = self.outbox.wait_for_pending() => self.report(&up, &mut reported).await,
                 changed = self.applied.changed() => if changed.is_ok() {
                     let version = *self.applied.borrow_and_update();
                     // Versions are counted anew by another leader: one that is ahead is of the one before.
                     if version > said && version <= self.version {
                         said = version;
-                        send(&up, Upward::Applied(version)).await;
+                        send(&up, AgentMessage::Applied(version)).await;
                     }
                 },
                 changed = self.announcement.changed() => if changed.is_ok() {
                     let description = json(&*self.announcement.borrow_and_update());
-                    send(&up, Upward::Description(description)).await;
+                    send(&up, AgentMessage::Description(description)).await;
                 },
             }
         }
     }
 
-    async fn hear(
+    async fn receive(
         &mut self,
-        said: Downward,
-        link: &Link,
+        said: ManagerMessage,
+        link: &ManagerClient,
         heartbeat: &mut tokio::time::Interval,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), RpcError> {
         let told = match said {
-            Downward::Welcome { session, heartbeat_ms } => {
+            ManagerMessage::Welcome { session, heartbeat_ms } => {
                 if session != self.name {
                     (self.name, self.version) = (session, 0);
                 }
@@ -204,13 +209,13 @@ impl Session {
                 self.strange = 0;
                 return Ok(());
             }
-            Downward::Assignments { version, since, body } => {
+            ManagerMessage::Assignments { version, since, body } => {
                 let (batch, unread) = Batch::read(&body)
-                    .map_err(|error| Refusal::new(Code::Internal, format!("assignments: {error}")))?;
-                for Unread { key, error } in &unread {
+                    .map_err(|error| RpcError::new(Code::Internal, format!("assignments: {error}")))?;
+                for UnknownItem { key, error } in &unread {
                     tracing::warn!(item = ?key, %error, "passed over: a newer manager says what this version cannot read");
                 }
-                if since == 0 && self.told.send(Told::Anew).await.is_err() {
+                if since == 0 && self.told.send(SessionMessage::Anew).await.is_err() {
                     return Ok(());
                 }
                 // A complete picture that breaks off halfway is no base for changes.
@@ -220,47 +225,47 @@ impl Session {
                 if !batch.more {
                     self.version = version;
                 }
-                Told::Change(version, batch, unread.into_iter().filter_map(|unread| unread.key).collect())
+                SessionMessage::Change(version, batch, unread.into_iter().filter_map(|unread| unread.key).collect())
             }
-            Downward::Managers(managers) => {
+            ManagerMessage::Managers(managers) => {
                 if self.leader.borrow().is_some() {
                     self.managers.learn(managers);
                 } else {
-                    self.managers.hear_of(managers);
+                    self.managers.add_candidates(managers);
                 }
                 return Ok(());
             }
-            Downward::StatusesTaken(number) => {
-                self.outbox.taken(number);
+            ManagerMessage::StatusesTaken(number) => {
+                self.outbox.acknowledge(number);
                 return Ok(());
             }
-            Downward::NetworkKeys(body) => Told::Keys(body),
-            Downward::Node(body) => Told::Own(body),
-            Downward::Renew { roots, now } => Told::Renew(roots, now),
-            Downward::Unknown => {
+            ManagerMessage::NetworkKeys(body) => SessionMessage::Keys(body),
+            ManagerMessage::Node(body) => SessionMessage::Own(body),
+            ManagerMessage::Renew { roots, now } => SessionMessage::Renew(roots, now),
+            ManagerMessage::Unknown => {
                 tracing::info!("passed over: a newer manager says what this version does not know");
                 return Ok(());
             }
-            Downward::Invitation { relay, request } => Told::Invitation(relay, request, link.clone()),
+            ManagerMessage::Invitation { relay, request } => SessionMessage::Invitation(relay, request, link.clone()),
         };
         // The agent is gone: this future is dropped next.
         let _gone = self.told.send(told).await;
         Ok(())
     }
 
-    async fn report(&self, up: &mpsc::Sender<Upward>, reported: &mut u64) {
-        while let Some((batch, report)) = self.outbox.report(REPORT) {
+    async fn report(&self, up: &mpsc::Sender<AgentMessage>, reported: &mut u64) {
+        while let Some((batch, report)) = self.outbox.report(MAX_STATUSES) {
             if batch <= *reported {
                 return;
             }
             *reported = batch;
-            send(up, Upward::Statuses { batch, body: json(&report) }).await;
+            send(up, AgentMessage::Statuses { batch, body: json(&report) }).await;
         }
     }
 }
 
 /// A session that ends is noticed by what comes down.
-async fn send(up: &mpsc::Sender<Upward>, what: Upward) {
+async fn send(up: &mpsc::Sender<AgentMessage>, what: AgentMessage) {
     let _ended = up.send(what).await;
 }
 

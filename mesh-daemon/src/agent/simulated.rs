@@ -4,17 +4,18 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
 
-use super::reporter::Outbox;
-use super::session::{Managers, Session, Told};
-use super::{Shown, TOLD_QUEUE};
-use crate::model::assignment::{Announcement, OwnNode, Picture};
+use super::reporter::StatusReporter;
+use super::session::{Managers, Session, SessionMessage};
+use super::{AgentSnapshot, SESSION_QUEUE};
+use crate::model::assignment::{Announcement, Assignments, NodeRecord};
 use crate::model::state::TaskState;
 use crate::model::task::TaskStatus;
 
 /// Runs until it is dropped, and passes on what the leader says of the node's role.
-pub(crate) async fn run(managers: Arc<dyn Managers>, announcement: Announcement, own: mpsc::Sender<OwnNode>) {
-    let (outbox, announcement, applied) = (Outbox::default(), watch::Sender::new(announcement), watch::Sender::new(0));
-    let (told, mut telling) = mpsc::channel(TOLD_QUEUE);
+pub(crate) async fn run(managers: Arc<dyn Managers>, announcement: Announcement, own: mpsc::Sender<NodeRecord>) {
+    let (outbox, announcement, applied) =
+        (StatusReporter::default(), watch::Sender::new(announcement), watch::Sender::new(0));
+    let (told, mut telling) = mpsc::channel(SESSION_QUEUE);
     let session = Session {
         managers,
         announcement: announcement.subscribe(),
@@ -22,17 +23,17 @@ pub(crate) async fn run(managers: Arc<dyn Managers>, announcement: Announcement,
         applied: applied.subscribe(),
         told,
         leader: watch::Sender::new(None),
-        shown: Shown::default(),
+        shown: AgentSnapshot::default(),
         strange: 0,
         name: String::new(),
         version: 0,
     };
     let obey = async {
-        let mut picture = Picture::default();
+        let mut picture = Assignments::default();
         while let Some(told) = telling.recv().await {
             match told {
-                Told::Anew => picture = Picture::default(),
-                Told::Change(version, batch, _) => {
+                SessionMessage::Anew => picture = Assignments::default(),
+                SessionMessage::Change(version, batch, _) => {
                     picture.apply(batch);
                     for task in picture.tasks.values().map(|assigned| &assigned.task) {
                         let state = task.desired_state.min(TaskState::Shutdown);
@@ -42,8 +43,8 @@ pub(crate) async fn run(managers: Arc<dyn Managers>, announcement: Announcement,
                     }
                     applied.send_replace(version);
                 }
-                Told::Own(body) => drop(own.send(serde_json::from_slice(&body).unwrap()).await),
-                Told::Keys(_) | Told::Renew(..) | Told::Invitation(..) => {}
+                SessionMessage::Own(body) => drop(own.send(serde_json::from_slice(&body).unwrap()).await),
+                SessionMessage::Keys(_) | SessionMessage::Renew(..) | SessionMessage::Invitation(..) => {}
             }
         }
     };

@@ -6,28 +6,28 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 
-use super::desired::{self, LeftOut};
+use super::desired::{self, Omitted};
 use crate::datapath::desired::Subnet;
-use crate::model::assignment::{Member, Picture};
+use crate::model::assignment::{Assignments, PeerNode};
 use crate::model::firewall::Rules;
 use crate::model::id::{NetworkId, ServiceId, TaskId};
 use crate::model::service::{Protocol, PublishMode};
 use crate::model::task::Task;
 
 /// A change of leaders takes less.
-const CUT_OFF: Duration = Duration::from_secs(10);
+const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Places in a map of the packet path: its name, how many are taken, how many there are.
-pub type Places = (&'static str, usize, u32);
+pub type MapUsage = (&'static str, usize, u32);
 
 /// What an agent shows of itself; copies show the same.
 #[derive(Clone, Default)]
-pub struct Shown {
+pub struct AgentSnapshot {
     /// What managers told last.
-    pub(super) picture: Arc<Mutex<Picture>>,
-    places: Arc<Mutex<Vec<Places>>>,
+    pub(super) picture: Arc<Mutex<Assignments>>,
+    places: Arc<Mutex<Vec<MapUsage>>>,
     path_mtu: Arc<Mutex<Option<u32>>>,
-    left_out: Arc<Mutex<LeftOut>>,
+    left_out: Arc<Mutex<Omitted>>,
     datapath_failure: Arc<Mutex<Option<String>>>,
     removed: Arc<watch::Sender<bool>>,
     /// Links of tasks that packets find, and whether those to a service do; None until the packet path follows this daemon.
@@ -42,7 +42,7 @@ pub struct Shown {
     pub(super) packets: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Shown {
+impl AgentSnapshot {
     /// What people call the services of the swarm.
     #[must_use]
     pub fn service_names(&self) -> BTreeMap<ServiceId, String> {
@@ -52,7 +52,7 @@ impl Shown {
 
     /// The nodes of the swarm.
     #[must_use]
-    pub fn members(&self) -> Vec<Member> {
+    pub fn members(&self) -> Vec<PeerNode> {
         lock(&self.picture).members.values().cloned().collect()
     }
 
@@ -68,8 +68,8 @@ impl Shown {
 
     /// A warning, if the node has had no session with the leader for a while.
     #[must_use]
-    pub fn cut_off(&self) -> Option<String> {
-        let since = lock(&self.cut_off).filter(|since| since.elapsed() > CUT_OFF)?.elapsed().as_secs();
+    pub fn disconnected_warning(&self) -> Option<String> {
+        let since = lock(&self.cut_off).filter(|since| since.elapsed() > DISCONNECTED_TIMEOUT)?.elapsed().as_secs();
         Some(format!("this node has not reached the leader of its swarm for {since} s: see `meshctl doctor`"))
     }
 
@@ -83,7 +83,7 @@ impl Shown {
 
     /// A task of this node.
     #[must_use]
-    pub fn own_task(&self, task: TaskId) -> Option<Task> {
+    pub fn local_task(&self, task: TaskId) -> Option<Task> {
         lock(&self.picture).tasks.get(&task).map(|assigned| assigned.task.clone())
     }
 
@@ -104,13 +104,13 @@ impl Shown {
 
     /// How full the maps of the packet path are, but for that of flows.
     #[must_use]
-    pub fn places(&self) -> Vec<Places> {
+    pub fn map_usage(&self) -> Vec<MapUsage> {
         lock(&self.places).clone()
     }
 
     /// What should be in the packet path of this node and cannot, a line for each reason.
     #[must_use]
-    pub fn left_out(&self) -> Vec<String> {
+    pub fn omitted(&self) -> Vec<String> {
         let line = |(why, count): (&String, &usize)| format!("{count} left out of the packet path: {why}");
         lock(&self.left_out).iter().map(line).collect()
     }
@@ -142,7 +142,7 @@ impl Shown {
     }
 
     /// Says what is new of it.
-    pub(super) fn put_left_out(&self, now: LeftOut) {
+    pub(super) fn put_omitted(&self, now: Omitted) {
         let mut before = lock(&self.left_out);
         for (why, count) in now.iter().filter(|(why, _)| !before.contains_key(*why)) {
             tracing::error!(count, why, "left out of the packet path");
@@ -194,15 +194,15 @@ impl Shown {
         *lock(&self.path_mtu) = mtu;
     }
 
-    pub(super) fn put_places(&self, places: Vec<Places>) {
+    pub(super) fn put_map_usage(&self, places: Vec<MapUsage>) {
         *lock(&self.places) = places;
     }
 
-    pub(super) fn picture(&self) -> Picture {
+    pub(super) fn assignments(&self) -> Assignments {
         lock(&self.picture).clone()
     }
 
-    pub(super) fn put_picture(&self, picture: &Picture) {
+    pub(super) fn put_assignments(&self, picture: &Assignments) {
         lock(&self.picture).clone_from(picture);
         let now = picture.services.values().filter(|it| !it.endpoint.ports.is_empty()).map(|it| it.id).collect();
         self.publishing.send_if_modified(|ids| std::mem::replace(ids, now) != *ids);

@@ -9,23 +9,23 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::snapshot::Shown;
+use super::snapshot::AgentSnapshot;
 use crate::atomic_file::{self, ReadError};
-use crate::model::assignment::Picture;
+use crate::model::assignment::Assignments;
 
 /// Between two changes of the file: what follows more closely is kept together.
-const PAUSE: Duration = Duration::from_millis(200);
+const SAVE_INTERVAL: Duration = Duration::from_millis(200);
 /// What the disk did not take is tried again after this.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// How long to wait after a pass over the whole picture: some times what the pass costs, so that in a burst many changes share
 /// one. A change that comes alone does not wait.
-pub(super) fn rest(picture: &Picture) -> Duration {
-    const PER_ITEM: Duration = Duration::from_micros(150);
-    const MAX_REST: Duration = Duration::from_millis(300);
+pub(super) fn throttle_delay(picture: &Assignments) -> Duration {
+    const DELAY_PER_ITEM: Duration = Duration::from_micros(150);
+    const MAX_DELAY: Duration = Duration::from_millis(300);
     let services: usize = picture.services.values().map(|service| 1 + service.endpoint.ports.len() / 4).sum();
     let items = services + picture.backends.len() + picture.tasks.len();
-    PER_ITEM.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX)).min(MAX_REST)
+    DELAY_PER_ITEM.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX)).min(MAX_DELAY)
 }
 
 /// What was kept; nothing if nothing was.
@@ -33,12 +33,12 @@ pub(super) fn rest(picture: &Picture) -> Duration {
 /// # Errors
 ///
 /// If the file cannot be read, or is damaged.
-pub fn load(path: &Path) -> Result<Picture, ReadError> {
+pub fn load(path: &Path) -> Result<Assignments, ReadError> {
     Ok(atomic_file::read_json(path)?.map(plain).unwrap_or_default())
 }
 
 /// The same without anything secret.
-fn plain(mut picture: Picture) -> Picture {
+fn plain(mut picture: Assignments) -> Assignments {
     for assigned in picture.tasks.values_mut() {
         assigned.secrets.clear();
         assigned.configs.clear();
@@ -47,18 +47,18 @@ fn plain(mut picture: Picture) -> Picture {
     picture
 }
 
-fn save(path: &Path, picture: Picture) -> io::Result<()> {
+fn save(path: &Path, picture: Assignments) -> io::Result<()> {
     atomic_file::write(path, &serde_json::to_vec(&plain(picture))?, 0o600)
 }
 
 /// Keeps what is shown, now and each time that it has changed, until nobody can change it any more.
-pub(super) async fn keep(path: PathBuf, shown: Shown, mut changed: watch::Receiver<()>) {
+pub(super) async fn save_on_change(path: PathBuf, shown: AgentSnapshot, mut changed: watch::Receiver<()>) {
     // The file may be one of an older version, with secrets in it.
     changed.mark_changed();
     let mut said = None;
     while changed.changed().await.is_ok() {
-        let (path, picture) = (path.clone(), shown.picture());
-        let pause = PAUSE.max(4 * rest(&picture));
+        let (path, picture) = (path.clone(), shown.assignments());
+        let pause = SAVE_INTERVAL.max(4 * throttle_delay(&picture));
         // A disk may take its time, and tasks do not wait for it.
         let kept = tokio::task::spawn_blocking(move || save(&path, picture)).await;
         let Err(error) = kept.map_err(io::Error::other).flatten() else {
@@ -73,6 +73,6 @@ pub(super) async fn keep(path: PathBuf, shown: Shown, mut changed: watch::Receiv
             return;
         }
         changed.mark_changed();
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

@@ -10,12 +10,12 @@ use crate::model::task::Task;
 
 /// What templates may name.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Facts {
+pub(super) struct TemplateContext {
     fields: BTreeMap<&'static str, String>,
     labels: BTreeMap<String, String>,
 }
 
-impl Facts {
+impl TemplateContext {
     pub(super) fn new(task: &Task, description: &NodeDescription) -> Self {
         let id = |id: Option<String>| id.unwrap_or_default();
         let slot = if task.slot == 0 { id(task.node_id.map(|node| node.to_string())) } else { task.slot.to_string() };
@@ -41,8 +41,8 @@ pub(super) type Lookup<'a> = &'a dyn Fn(&str, &str) -> Result<String, String>;
 pub(super) const NO_LOOKUP: Lookup<'static> = &|function, _| Err(format!("\"{function}\" is for configs and secrets"));
 
 /// Fills a text in.
-pub(super) fn fill(text: &str, facts: &Facts, lookup: Lookup<'_>) -> Result<String, String> {
-    let value = |expression: &str| Expression { tokens: tokens(expression)?, facts, lookup }.whole();
+pub(super) fn fill(text: &str, facts: &TemplateContext, lookup: Lookup<'_>) -> Result<String, String> {
+    let value = |expression: &str| Expression { tokens: tokens(expression)?, facts, lookup }.evaluate();
     let mut filled = String::with_capacity(text.len());
     // Of each `if` around: whether the part that we are in holds, and whether one has held.
     let mut around: Vec<(bool, bool)> = Vec::new();
@@ -205,34 +205,34 @@ const FUNCTIONS: &[&str] = &["and", "config", "env", "eq", "index", "join", "ne"
 
 struct Expression<'a> {
     tokens: Vec<Token>,
-    facts: &'a Facts,
+    facts: &'a TemplateContext,
     lookup: Lookup<'a>,
 }
 
 impl Expression<'_> {
-    fn whole(mut self) -> Result<Value, String> {
+    fn evaluate(mut self) -> Result<Value, String> {
         let value = self.pipeline()?;
         if self.tokens.is_empty() { Ok(value) } else { Err("there is a ) without a (".to_owned()) }
     }
 
     /// The next token, if it is such a one.
-    fn take(&mut self, fits: impl Fn(&Token) -> bool) -> Option<Token> {
+    fn next_if(&mut self, fits: impl Fn(&Token) -> bool) -> Option<Token> {
         self.tokens.pop_if(|token| fits(token))
     }
 
     /// Commands with `|` between: each has the value before it as its last operand.
     fn pipeline(&mut self) -> Result<Value, String> {
         let mut value = self.command(None)?;
-        while self.take(|token| *token == Token::Pipe).is_some() {
+        while self.next_if(|token| *token == Token::Pipe).is_some() {
             value = self.command(Some(value))?;
         }
         Ok(value)
     }
 
     fn command(&mut self, before: Option<Value>) -> Result<Value, String> {
-        let function = self.take(|token| matches!(token, Token::Word(word) if FUNCTIONS.contains(&word.as_str())));
+        let function = self.next_if(|token| matches!(token, Token::Word(word) if FUNCTIONS.contains(&word.as_str())));
         let mut operands = Vec::new();
-        while let Some(token) = self.take(|token| !matches!(token, Token::Pipe | Token::Close)) {
+        while let Some(token) = self.next_if(|token| !matches!(token, Token::Pipe | Token::Close)) {
             operands.push(self.operand(token)?);
         }
         operands.extend(before);
@@ -249,7 +249,7 @@ impl Expression<'_> {
             Token::Word(word) => self.field(&word),
             Token::Open => {
                 let value = self.pipeline()?;
-                self.take(|token| *token == Token::Close).map(|_| value).ok_or_else(|| "a ( has no end".to_owned())
+                self.next_if(|token| *token == Token::Close).map(|_| value).ok_or_else(|| "a ( has no end".to_owned())
             }
             Token::Close | Token::Pipe => Err("a value is missing".to_owned()),
         }
@@ -297,7 +297,7 @@ mod tests {
 
     fn filled(text: &str) -> Result<String, String> {
         let fields = BTreeMap::from([(".Task.Slot", "3".to_owned()), (".Service.Name", "web".to_owned())]);
-        let facts = Facts { fields, labels: BTreeMap::from([("tier".to_owned(), "front".to_owned())]) };
+        let facts = TemplateContext { fields, labels: BTreeMap::from([("tier".to_owned(), "front".to_owned())]) };
         let lookup = |function: &str, name: &str| match (function, name) {
             ("secret", "db") => Ok("pa}}ss".to_owned()),
             ("env", "SET") => Ok("x".to_owned()),

@@ -10,11 +10,11 @@ use tokio::sync::watch;
 
 use super::adoption::Adoption;
 use super::payloads::{Leader, Payloads, Source};
-use super::reporter::Outbox;
-use super::snapshot::Shown;
+use super::reporter::StatusReporter;
+use super::snapshot::AgentSnapshot;
 use super::storage;
-use crate::cluster::rpc::{Code, MAX_MESSAGE, PayloadPiece, Refusal, async_trait};
-use crate::model::assignment::{Assigned, Picture};
+use crate::cluster::rpc::{Code, MAX_MESSAGE, PayloadChunk, RpcError, async_trait};
+use crate::model::assignment::{AssignedTask, Assignments};
 use crate::model::container::{ConfigReference, FileTarget};
 use crate::model::id::{ConfigId, TaskId};
 use crate::model::payload::{Config, Payload, PayloadId, PayloadSpec};
@@ -24,12 +24,12 @@ use crate::model::task::{Task, TaskSpec, TaskStatus};
 const CONFIG: ConfigId = ConfigId::from_u128(7);
 
 /// A task that uses a config.
-fn task(number: u128) -> Assigned {
+fn task(number: u128) -> AssignedTask {
     let mut spec = TaskSpec::default();
     let file = Some(FileTarget::default());
     spec.container.configs.push(ConfigReference { config_id: CONFIG, config_name: "settings".to_owned(), file });
     let task = Task::new(TaskId::from_u128(number), None, spec);
-    Assigned { task, secrets: Vec::new(), configs: Vec::new(), drained: false }
+    AssignedTask { task, secrets: Vec::new(), configs: Vec::new(), drained: false }
 }
 
 /// Has ten bytes of each config, gives four at a time, and counts.
@@ -41,14 +41,14 @@ struct Manager {
 
 #[async_trait]
 impl Source for Manager {
-    async fn piece(&self, _: PayloadId, offset: u64) -> Result<PayloadPiece, Refusal> {
+    async fn chunk(&self, _: PayloadId, offset: u64) -> Result<PayloadChunk, RpcError> {
         self.asked.fetch_add(1, Ordering::SeqCst);
         tokio::time::sleep(Duration::from_millis(1)).await;
         if let Some(code) = self.refuses {
-            return Err(Refusal::new(code, "no"));
+            return Err(RpcError::new(code, "no"));
         }
         let data = Payload(b"0123456789"[offset as usize..].iter().copied().take(4).collect());
-        Ok(PayloadPiece { data, size: 10, is_template: false })
+        Ok(PayloadChunk { data, size: 10, is_template: false })
     }
 }
 
@@ -112,21 +112,21 @@ async fn what_cannot_be_had_is_said_by_name_and_managers_that_are_away_are_waite
 async fn what_a_node_was_told_is_kept_without_secrets_and_a_torn_file_is_only_lost() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("assignments.json");
-    assert_eq!(storage::load(&path).unwrap(), Picture::default());
+    assert_eq!(storage::load(&path).unwrap(), Assignments::default());
     // As versions wrote it that were told secrets and configs with their tasks.
     let stored = include_str!("stored/assignments.json");
     assert!(stored.contains("dG9wIHNlY3JldA=="));
     fs::write(&path, stored).unwrap();
     let picture = storage::load(&path).unwrap();
     assert_eq!((picture.networks.len(), picture.members.len(), picture.tasks.len()), (3, 2, 2));
-    let shown = Shown::default();
+    let shown = AgentSnapshot::default();
     let mut told = picture.clone();
     let login = Some(Payload(b"{\"password\":\"hunter2\"}".to_vec()));
     told.tasks.values_mut().for_each(|assigned| assigned.task.spec.registry_auth.clone_from(&login));
-    shown.put_picture(&told);
+    shown.put_assignments(&told);
     let (changed, changes) = watch::channel(());
     drop(changed);
-    storage::keep(path.clone(), shown, changes).await;
+    storage::save_on_change(path.clone(), shown, changes).await;
     let kept = fs::read_to_string(&path).unwrap();
     assert!(!kept.contains("dG9wIHNlY3JldA=="));
     assert_eq!(storage::load(&path).unwrap(), picture);
@@ -141,22 +141,22 @@ async fn packets_flow_as_before_until_it_is_known_whose_the_running_containers_a
     let ids = |numbers: &[u128]| numbers.iter().map(|number| TaskId::from_u128(*number)).collect::<BTreeSet<_>>();
     let map = |numbers: &[u128]| ids(numbers).into_iter().map(|id| (id, ())).collect::<BTreeMap<_, _>>();
     let mut adoption = Adoption::new(ids(&[1, 2]));
-    assert!(!adoption.is_over(&map(&[]), false, &map(&[])), "nothing is known");
+    assert!(!adoption.is_complete(&map(&[]), false, &map(&[])), "nothing is known");
     tokio::time::sleep(Duration::from_hours(1)).await;
-    assert!(!adoption.is_over(&map(&[]), false, &map(&[])), "no manager has spoken");
-    assert!(!adoption.is_over(&map(&[1]), false, &map(&[1])), "another that runs is not known");
-    assert!(!adoption.is_over(&map(&[1]), true, &map(&[])), "its link is looked for");
-    assert!(adoption.is_over(&map(&[1]), true, &map(&[1])));
+    assert!(!adoption.is_complete(&map(&[]), false, &map(&[])), "no manager has spoken");
+    assert!(!adoption.is_complete(&map(&[1]), false, &map(&[1])), "another that runs is not known");
+    assert!(!adoption.is_complete(&map(&[1]), true, &map(&[])), "its link is looked for");
+    assert!(adoption.is_complete(&map(&[1]), true, &map(&[1])));
     let mut adoption = Adoption::new(ids(&[1]));
-    assert!(!adoption.is_over(&map(&[1]), false, &map(&[])), "known from before");
-    adoption.patience().await;
-    assert!(adoption.is_over(&map(&[1]), false, &map(&[])), "its link does not come");
-    assert!(Adoption::new(ids(&[])).is_over(&map(&[]), false, &map(&[])), "a new node");
+    assert!(!adoption.is_complete(&map(&[1]), false, &map(&[])), "known from before");
+    adoption.wait_for_timeout().await;
+    assert!(adoption.is_complete(&map(&[1]), false, &map(&[])), "its link does not come");
+    assert!(Adoption::new(ids(&[])).is_complete(&map(&[]), false, &map(&[])), "a new node");
 }
 
 #[test]
 fn reports_fit_into_messages() {
-    let outbox = Outbox::default();
+    let outbox = StatusReporter::default();
     let err = "\u{1}".repeat(1 << 20);
     for number in 0..1000 {
         outbox.put(TaskId::from_u128(number), TaskStatus { err: err.clone(), ..TaskStatus::default() });
@@ -165,7 +165,7 @@ fn reports_fit_into_messages() {
     while let Some((number, report)) = outbox.report(1000) {
         assert!(serde_json::to_vec(&report).unwrap().len() < MAX_MESSAGE);
         reported += report.statuses.len();
-        outbox.taken(number);
+        outbox.acknowledge(number);
     }
     assert_eq!(reported, 1000);
 }

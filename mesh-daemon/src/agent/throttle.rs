@@ -14,9 +14,9 @@ use tokio::time::{Instant, timeout_at};
 use crate::model::id::ServiceId;
 
 /// Turns of one service for each processor: a start mostly waits, for the disk and the packet path.
-const TURNS_PER_CPU: usize = 3;
+const PERMITS_PER_CPU: usize = 3;
 /// A turn ends after this time though its work goes on: a slow pull or mount holds up nobody else.
-const LEASE: Duration = Duration::from_secs(5);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The turns of a node.
 pub(super) struct Throttle {
@@ -26,19 +26,19 @@ pub(super) struct Throttle {
 }
 
 /// Dropping it lets the next one in.
-pub(super) struct Turn {
+pub(super) struct Permit {
     permits: Option<(OwnedSemaphorePermit, OwnedSemaphorePermit)>,
     end: Instant,
 }
 
 impl Throttle {
     pub(super) fn new(cpus: NonZero<usize>) -> Self {
-        let per_service = TURNS_PER_CPU * cpus.get();
+        let per_service = PERMITS_PER_CPU * cpus.get();
         Self { per_service, node: Arc::new(Semaphore::new(2 * per_service)), services: Mutex::default() }
     }
 
     /// Waits for a turn, in the order of arrival.
-    pub(super) async fn turn(&self, service: Option<ServiceId>) -> Turn {
+    pub(super) async fn acquire(&self, service: Option<ServiceId>) -> Permit {
         let own = {
             let mut services = self.services.lock().unwrap_or_else(PoisonError::into_inner);
             services.retain(|_, turns| Arc::strong_count(turns) > 1);
@@ -46,11 +46,11 @@ impl Throttle {
         };
         // Neither is ever closed.
         let permits = own.acquire_owned().await.ok().zip(Arc::clone(&self.node).acquire_owned().await.ok());
-        Turn { permits, end: Instant::now() + LEASE }
+        Permit { permits, end: Instant::now() + PERMIT_TIMEOUT }
     }
 }
 
-impl Turn {
+impl Permit {
     /// Does the work to its end.
     pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = Box::pin(work);
@@ -72,7 +72,7 @@ mod tests {
         for (services, tasks, takes, last, begins) in [(1, 300, 1, 99, 0), (2, 300, 1, 50, 1), (6, 6, 3600, 0, 5)] {
             let (throttle, begun) = (&Throttle::new(NonZero::<usize>::MIN), Instant::now());
             let start = |service| async move {
-                let mut turn = throttle.turn(Some(ServiceId::from_u128(service))).await;
+                let mut turn = throttle.acquire(Some(ServiceId::from_u128(service))).await;
                 let at = begun.elapsed().as_secs();
                 turn.during(tokio::time::sleep(Duration::from_secs(takes))).await;
                 at

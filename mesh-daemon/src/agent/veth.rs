@@ -24,11 +24,11 @@ use crate::runtime::{RuntimeError, netns};
 
 /// A link to make.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Cable {
+pub(super) struct VethSpec {
     /// Link-layer address of the task's end.
     pub(super) mac: [u8; 6],
     pub(super) addresses: Vec<Cidr>,
-    /// Routers to everywhere else, one a family: see [`way_out`].
+    /// Routers to everywhere else, one a family: see [`egress_link`].
     pub(super) gateways: Vec<IpAddr>,
     /// The longest packets that the task sends: they fit into tunnels.
     pub(super) mtu: u32,
@@ -42,7 +42,7 @@ pub(super) struct Cable {
 
 /// Why a link was not made.
 #[derive(Debug, thiserror::Error)]
-pub enum WireError {
+pub enum VethError {
     /// The kernel cannot be asked.
     #[error("open a netlink socket")]
     Socket(#[source] std::io::Error),
@@ -79,7 +79,7 @@ pub enum WireError {
 }
 
 /// Routing tables from this one on have the ways of answers, one for each link of a task.
-const ANSWERS: u32 = 1000;
+const FIRST_REPLY_TABLE: u32 = 1000;
 
 /// A task's own tunnels are cut into packets before they enter ours: the kernel segments one tunnel, not two.
 const TUNNEL_OFFLOADS: [&str; 6] = [
@@ -92,7 +92,7 @@ const TUNNEL_OFFLOADS: [&str; 6] = [
 ];
 
 /// Makes links.
-pub(super) struct Wires {
+pub(super) struct VethManager {
     handle: Handle,
     _driver: JoinSet<()>,
 }
@@ -110,17 +110,17 @@ fn peer_name(host: &str) -> String {
     host.replacen('m', "p", 1)
 }
 
-impl Wires {
-    pub(super) fn open() -> Result<Self, WireError> {
+impl VethManager {
+    pub(super) fn open() -> Result<Self, VethError> {
         let (handle, driver) = connect()?;
         Ok(Self { handle, _driver: driver })
     }
 
     /// The links of this node that say something of themselves, with what they say.
-    pub(super) async fn aliases(&self) -> Result<Vec<(String, String)>, WireError> {
+    pub(super) async fn aliases(&self) -> Result<Vec<(String, String)>, VethError> {
         use futures_util::TryStreamExt as _;
         let links: Result<Vec<_>, _> = self.handle.link().get().execute().try_collect().await;
-        let links = links.map_err(|source| WireError::Netlink { what: "list the links".to_owned(), source })?;
+        let links = links.map_err(|source| VethError::Netlink { what: "list the links".to_owned(), source })?;
         let said = links.iter().filter_map(|link| {
             let (mut name, mut alias) = (None, None);
             for attribute in &link.attributes {
@@ -136,7 +136,12 @@ impl Wires {
     }
 
     /// Makes the links of a task, or finds them made. Returns the names of the node's ends.
-    pub(super) async fn connect(&self, task: TaskId, netns: &Path, cables: &[Cable]) -> Result<Vec<String>, WireError> {
+    pub(super) async fn connect(
+        &self,
+        task: TaskId,
+        netns: &Path,
+        cables: &[VethSpec],
+    ) -> Result<Vec<String>, VethError> {
         let (inside, _driver) = connect_in(netns)?;
         if cables.iter().flat_map(|cable| &cable.addresses).any(|cidr| cidr.address.is_ipv6()) {
             netns::enter(netns, allow_ipv6)?;
@@ -150,7 +155,7 @@ impl Wires {
             let name = host_name(task, number);
             if index(&inside, &task_name(number)).await?.is_none() {
                 self.make(&inside, netns, &name, number, cable).await?;
-                lead_out(&inside, cables, number).await?;
+                add_gateway_routes(&inside, cables, number).await?;
             }
             names.push(name);
         }
@@ -163,17 +168,17 @@ impl Wires {
         netns: &Path,
         name: &str,
         number: usize,
-        cable: &Cable,
-    ) -> Result<(), WireError> {
+        cable: &VethSpec,
+    ) -> Result<(), VethError> {
         // One that an earlier attempt left half made.
         self.remove(name).await?;
         let peer = peer_name(name);
-        let netlink = |what: String| move |source| WireError::Netlink { what, source };
+        let netlink = |what: String| move |source| VethError::Netlink { what, source };
         let pair = LinkVeth::new(name, &peer).mtu(cable.takes).build();
         self.handle.link().add(pair).execute().await.map_err(netlink(format!("make link {name}")))?;
         // The node's end needs no address and no route. A host without IPv6 has no such file.
         let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
-        let target = std::fs::File::open(netns).map_err(|source| WireError::Open { path: netns.to_owned(), source })?;
+        let target = std::fs::File::open(netns).map_err(|source| VethError::Open { path: netns.to_owned(), source })?;
         let moved = LinkUnspec::new_with_name(&peer).setns_by_fd(target.as_raw_fd()).build();
         set(&self.handle, moved, "move the task's end into its namespace").await?;
         let Some(at) = index(inside, &peer).await? else {
@@ -191,11 +196,11 @@ impl Wires {
             route.map_err(netlink(format!("route {}", cidr.network())))?;
         }
         netns::enter(netns, || ethtool::switch(&own, &[ethtool::GRO], &TUNNEL_OFFLOADS))?
-            .map_err(|source| WireError::Gro { link: own.clone(), source })
+            .map_err(|source| VethError::Gro { link: own.clone(), source })
     }
 
     /// Removes the links of a task. Those that are gone already are no error.
-    pub(super) async fn disconnect(&self, task: TaskId, links: usize) -> Result<(), WireError> {
+    pub(super) async fn disconnect(&self, task: TaskId, links: usize) -> Result<(), VethError> {
         for number in 0..links {
             self.remove(&host_name(task, number)).await?;
         }
@@ -203,7 +208,7 @@ impl Wires {
     }
 
     /// Removes whatever links a task has.
-    async fn disconnect_all(&self, task: TaskId) -> Result<(), WireError> {
+    async fn disconnect_all(&self, task: TaskId) -> Result<(), VethError> {
         let mut number = 0;
         while index(&self.handle, &host_name(task, number)).await?.is_some() {
             self.remove(&host_name(task, number)).await?;
@@ -212,10 +217,10 @@ impl Wires {
         Ok(())
     }
 
-    async fn remove(&self, name: &str) -> Result<(), WireError> {
+    async fn remove(&self, name: &str) -> Result<(), VethError> {
         let Some(at) = index(&self.handle, name).await? else { return Ok(()) };
         let gone = self.handle.link().del(at).execute().await;
-        gone.map_err(|source| WireError::Netlink { what: format!("remove link {name}"), source })
+        gone.map_err(|source| VethError::Netlink { what: format!("remove link {name}"), source })
     }
 }
 
@@ -225,8 +230,8 @@ impl Wires {
 /// # Errors
 ///
 /// If a link stays.
-pub async fn remove_links(tasks: &[TaskId]) -> Result<(), WireError> {
-    let wires = Wires::open()?;
+pub async fn remove_links(tasks: &[TaskId]) -> Result<(), VethError> {
+    let wires = VethManager::open()?;
     for task in tasks {
         wires.disconnect_all(*task).await?;
     }
@@ -234,7 +239,7 @@ pub async fn remove_links(tasks: &[TaskId]) -> Result<(), WireError> {
 }
 
 /// Gives links that are there these addresses and routers too, or finds that they have them.
-pub(super) async fn add_ipv6(netns: &Path, additions: &[Cable]) -> Result<(), WireError> {
+pub(super) async fn add_ipv6(netns: &Path, additions: &[VethSpec]) -> Result<(), VethError> {
     let (inside, _driver) = connect_in(netns)?;
     netns::enter(netns, allow_ipv6)?;
     for (number, cable) in additions.iter().enumerate() {
@@ -242,9 +247,9 @@ pub(super) async fn add_ipv6(netns: &Path, additions: &[Cable]) -> Result<(), Wi
             continue;
         };
         match add_address(&inside, link, *cidr).await {
-            Ok(()) => lead_out(&inside, additions, number).await?,
+            Ok(()) => add_gateway_routes(&inside, additions, number).await?,
             Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -nix::libc::EEXIST => {}
-            Err(source) => return Err(WireError::Netlink { what: format!("add address {cidr}"), source }),
+            Err(source) => return Err(VethError::Netlink { what: format!("add address {cidr}"), source }),
         }
     }
     Ok(())
@@ -258,10 +263,10 @@ async fn add_address(inside: &Handle, link: u32, cidr: Cidr) -> Result<(), rtnet
 }
 
 /// Adds the routes that lead to the routers of one link.
-async fn lead_out(inside: &Handle, cables: &[Cable], number: usize) -> Result<(), WireError> {
+async fn add_gateway_routes(inside: &Handle, cables: &[VethSpec], number: usize) -> Result<(), VethError> {
     let cable = &cables[number];
     for gateway in &cable.gateways {
-        if way_out(cables, gateway.is_ipv4()) == Some(number) {
+        if egress_link(cables, gateway.is_ipv4()) == Some(number) {
             route(inside, *gateway, number, cable.outside_mtu).await?;
         }
     }
@@ -273,7 +278,7 @@ async fn lead_out(inside: &Handle, cables: &[Cable], number: usize) -> Result<()
     Ok(())
 }
 
-fn connect_in(netns: &Path) -> Result<(Handle, JoinSet<()>), WireError> {
+fn connect_in(netns: &Path) -> Result<(Handle, JoinSet<()>), VethError> {
     let runtime = tokio::runtime::Handle::current();
     netns::enter(netns, || {
         let _reactor = runtime.enter();
@@ -292,26 +297,26 @@ fn task_name(number: usize) -> String {
     format!("eth{number}")
 }
 
-fn connect() -> Result<(Handle, JoinSet<()>), WireError> {
+fn connect() -> Result<(Handle, JoinSet<()>), VethError> {
     // On the thread of the namespace, which is none of the daemon's: the reactor must be named.
-    let (connection, handle, _) = rtnetlink::new_connection().map_err(WireError::Socket)?;
+    let (connection, handle, _) = rtnetlink::new_connection().map_err(VethError::Socket)?;
     let mut driver = JoinSet::new();
     driver.spawn(connection);
     Ok((handle, driver))
 }
 
-async fn set(handle: &Handle, message: LinkMessage, what: &str) -> Result<(), WireError> {
+async fn set(handle: &Handle, message: LinkMessage, what: &str) -> Result<(), VethError> {
     let done = handle.link().set(message).execute().await;
-    done.map_err(|source| WireError::Netlink { what: what.to_owned(), source })
+    done.map_err(|source| VethError::Netlink { what: what.to_owned(), source })
 }
 
-async fn index(handle: &Handle, name: &str) -> Result<Option<u32>, WireError> {
+async fn index(handle: &Handle, name: &str) -> Result<Option<u32>, VethError> {
     use futures_util::TryStreamExt as _;
     let mut links = handle.link().get().match_name(name.to_owned()).execute();
     match links.try_next().await {
         Ok(link) => Ok(link.map(|link| link.header.index)),
         Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -nix::libc::ENODEV => Ok(None),
-        Err(source) => Err(WireError::Netlink { what: format!("look for link {name}"), source }),
+        Err(source) => Err(VethError::Netlink { what: format!("look for link {name}"), source }),
     }
 }
 
@@ -345,23 +350,23 @@ fn sending(mut route: RouteMessage, mtu: u32) -> RouteMessage {
     route
 }
 
-async fn route(inside: &Handle, gateway: IpAddr, number: usize, mtu: u32) -> Result<(), WireError> {
+async fn route(inside: &Handle, gateway: IpAddr, number: usize, mtu: u32) -> Result<(), VethError> {
     let Some(link) = index(inside, &task_name(number)).await? else { return Ok(()) };
-    let done = inside.route().add(to_all(gateway, link, mtu)).execute().await;
-    done.map_err(|source| WireError::Netlink { what: format!("route everything else to {gateway}"), source })
+    let done = inside.route().add(default_route(gateway, link, mtu)).execute().await;
+    done.map_err(|source| VethError::Netlink { what: format!("route everything else to {gateway}"), source })
 }
 
 /// The link by which a task leaves for everywhere else, of those with a router of this family: the first one with both families,
 /// if there is one. Published ports lead there too, so a server that answers datagrams from whatever address its kernel takes is
 /// understood.
-fn way_out(cables: &[Cable], v4: bool) -> Option<usize> {
-    let has = |cable: &Cable, v4: bool| cable.gateways.iter().any(|gateway| gateway.is_ipv4() == v4);
+fn egress_link(cables: &[VethSpec], v4: bool) -> Option<usize> {
+    let has = |cable: &VethSpec, v4: bool| cable.gateways.iter().any(|gateway| gateway.is_ipv4() == v4);
     let leading = cables.iter().enumerate().filter(|(_, cable)| has(cable, v4));
     leading.min_by_key(|(number, cable)| (!has(cable, false), *number)).map(|(number, _)| number)
 }
 
 /// The way to everywhere.
-fn to_all(gateway: IpAddr, link: u32, mtu: u32) -> RouteMessage {
+fn default_route(gateway: IpAddr, link: u32, mtu: u32) -> RouteMessage {
     let route = match gateway {
         IpAddr::V4(v4) => {
             RouteMessageBuilder::<std::net::Ipv4Addr>::new().gateway(v4).output_interface(link).onlink().build()
@@ -375,13 +380,13 @@ fn to_all(gateway: IpAddr, link: u32, mtu: u32) -> RouteMessage {
 
 /// Has the task answer by this link whoever came by it: all else leaves by one of them. So published ports may lead to any
 /// network of a task, as they do for a while when a service changes its networks.
-async fn answer(inside: &Handle, number: usize, cable: &Cable) -> Result<(), WireError> {
+async fn answer(inside: &Handle, number: usize, cable: &VethSpec) -> Result<(), VethError> {
     let Some(link) = index(inside, &task_name(number)).await? else { return Ok(()) };
-    let table = ANSWERS.saturating_add(u32::try_from(number).unwrap_or(0));
-    let refused = |source| WireError::Netlink { what: format!("route answers by {}", task_name(number)), source };
+    let table = FIRST_REPLY_TABLE.saturating_add(u32::try_from(number).unwrap_or(0));
+    let refused = |source| VethError::Netlink { what: format!("route answers by {}", task_name(number)), source };
     for cidr in &cable.addresses {
         let Some(gateway) = cable.gateways.iter().find(|it| it.is_ipv4() == cidr.address.is_ipv4()) else { continue };
-        for mut way in [to_subnet(*cidr, link, cable.mtu), to_all(*gateway, link, cable.outside_mtu)] {
+        for mut way in [to_subnet(*cidr, link, cable.mtu), default_route(*gateway, link, cable.outside_mtu)] {
             way.attributes.push(RouteAttribute::Table(table));
             inside.route().add(way).execute().await.map_err(refused)?;
         }

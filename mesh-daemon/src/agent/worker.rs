@@ -7,8 +7,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::task::{Life, Order, Shared};
-use crate::model::assignment::Assigned;
+use super::task::{Shared, TaskCommand, TaskRunner};
+use crate::model::assignment::AssignedTask;
 use crate::model::id::TaskId;
 use crate::runtime::{ContainerId, RuntimeError, State};
 use crate::supervisor::Supervisor;
@@ -17,7 +17,7 @@ use crate::supervisor::Supervisor;
 pub(super) struct Worker {
     shared: Arc<Shared>,
     supervisor: Supervisor,
-    lives: BTreeMap<TaskId, watch::Sender<Order>>,
+    lives: BTreeMap<TaskId, watch::Sender<TaskCommand>>,
     running: JoinSet<TaskId>,
     /// Containers of an earlier daemon that no task has claimed yet.
     found: HashMap<TaskId, (ContainerId, State)>,
@@ -39,38 +39,38 @@ impl Worker {
 
     /// Follows what the node is told. `complete` says that this is all: containers without a task go. Before, only
     /// tasks with a container are taken up: for a new one there is not all that it needs.
-    pub(super) fn follow(&mut self, tasks: &BTreeMap<TaskId, Assigned>, complete: bool) {
+    pub(super) fn follow(&mut self, tasks: &BTreeMap<TaskId, AssignedTask>, complete: bool) {
         for (id, assigned) in tasks {
             match self.lives.get(id) {
                 Some(orders) => {
                     self.shared.outbox.compare(*id, assigned.task.status.state);
                     orders.send_if_modified(|order| {
-                        let same = matches!(order, Order::Be(before) if **before == *assigned);
+                        let same = matches!(order, TaskCommand::Be(before) if **before == *assigned);
                         if !same {
-                            *order = Order::Be(Arc::new(assigned.clone()));
+                            *order = TaskCommand::Be(Arc::new(assigned.clone()));
                         }
                         !same
                     });
                 }
                 None if !complete && !self.found.contains_key(id) => {}
-                None => self.begin(*id, Order::Be(Arc::new(assigned.clone()))),
+                None => self.begin(*id, TaskCommand::Be(Arc::new(assigned.clone()))),
             }
         }
         for (id, orders) in &self.lives {
             if !tasks.contains_key(id) {
-                orders.send_replace(Order::Gone);
+                orders.send_replace(TaskCommand::Gone);
             }
         }
         if complete {
             let strays: Vec<_> = self.found.keys().filter(|id| !tasks.contains_key(id)).copied().collect();
             for id in strays {
                 tracing::info!(task = %id, "a container whose task is gone");
-                self.begin(id, Order::Gone);
+                self.begin(id, TaskCommand::Gone);
             }
         }
     }
 
-    fn begin(&mut self, id: TaskId, order: Order) {
+    fn begin(&mut self, id: TaskId, order: TaskCommand) {
         let (orders, receiver) = watch::channel(order);
         let (shared, supervisor) = (Arc::clone(&self.shared), self.supervisor.clone());
         let mut first = Some(self.found.remove(&id));
@@ -83,11 +83,11 @@ impl Worker {
                         Some(found) => found,
                         None => container_of(id, &shared).await?,
                     };
-                    Life::new(shared, id, receiver).run(found).await;
+                    TaskRunner::new(shared, id, receiver).run(found).await;
                     Ok::<_, RuntimeError>(())
                 }
             };
-            supervisor.keep(&format!("the life of task {id}"), &CancellationToken::new(), begin).await;
+            supervisor.supervise(&format!("the life of task {id}"), &CancellationToken::new(), begin).await;
             id
         });
         self.lives.insert(id, orders);

@@ -11,7 +11,7 @@ use axum::response::{IntoResponse as _, Response};
 use super::error::Error;
 use super::query::Params;
 use super::swarm::{already_member, check_address, listen_addr};
-use super::{Restore, Shared, Standing, body};
+use super::{LocalNodeState, Restore, Shared, body};
 use crate::cluster::backup;
 
 /// The largest backup that is taken: five thousand nodes with fifty thousand tasks are about 110 MB.
@@ -38,7 +38,7 @@ pub(super) async fn restore(
 ) -> Result<Json<String>, Error> {
     // First: who is refused while it still sends sees a broken connection, not why.
     let backup = body::read_up_to(body, MAX_BYTES).await?;
-    if !matches!(api.cluster.local().standing, Standing::Outside | Standing::Error) {
+    if !matches!(api.cluster.local().standing, LocalNodeState::Outside | LocalNodeState::Error) {
         return Err(already_member());
     }
     let given = |name: &str| params.get(name).unwrap_or_default().to_owned();

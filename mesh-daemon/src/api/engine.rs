@@ -14,22 +14,22 @@ use super::error::Error;
 use super::{Shared, proxy, types};
 
 /// The first words of paths that are an engine's.
-const ITS: &[&str] =
+const ENGINE_PATHS: &[&str] =
     &["auth", "build", "commit", "containers", "exec", "grpc", "images", "plugins", "session", "volumes"];
 
 /// Whether an engine answers this.
-pub(super) fn is_its(method: &Method, path: &str) -> bool {
+pub(super) fn is_engine_path(method: &Method, path: &str) -> bool {
     let mut words = path.trim_start_matches('/').split('/');
     match (words.next().unwrap_or_default(), words.next()) {
         ("system", Some("df")) => *method == Method::GET,
         ("networks", Some(_)) => words.next().is_some_and(|verb| matches!(verb, "connect" | "disconnect")),
-        (first, _) => ITS.contains(&first),
+        (first, _) => ENGINE_PATHS.contains(&first),
     }
 }
 
 /// Whether a request is ours although an engine answers its like: it is about a container that a user runs by hand in
 /// networks of the swarm. The request comes back, to be answered.
-pub(super) async fn is_ours(api: &Shared, request: Request<Body>) -> Result<(bool, Request<Body>), Error> {
+pub(super) async fn is_swarm_request(api: &Shared, request: Request<Body>) -> Result<(bool, Request<Body>), Error> {
     let path = request.uri().path().to_owned();
     let Some(path) = path.strip_prefix("/containers/") else { return Ok((false, request)) };
     let (name, act) = path.split_once('/').unwrap_or((path, ""));
@@ -65,15 +65,15 @@ async fn is_in_swarm(api: &Shared, wanted: &types::ContainerCreateRequest) -> bo
 }
 
 /// Passes a request on and its answer back. The path has no version: the engine speaks its newest.
-pub(super) async fn pass(api: &Shared, socket: &Path, mut request: Request<Body>) -> Result<Response<Body>, Error> {
+pub(super) async fn forward(api: &Shared, socket: &Path, mut request: Request<Body>) -> Result<Response<Body>, Error> {
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("docker"));
     let stream = UnixStream::connect(socket).await.map_err(|error| unreachable(socket, &error))?;
-    proxy::on(api, stream, request, |error| unreachable(socket, &error)).await
+    proxy::forward(api, stream, request, |error| unreachable(socket, &error)).await
 }
 
-async fn ask(api: &Shared, socket: &Path, request: Request<Body>) -> Result<Response<Body>, Error> {
+async fn send_request(api: &Shared, socket: &Path, request: Request<Body>) -> Result<Response<Body>, Error> {
     let stream = UnixStream::connect(socket).await.map_err(|error| unreachable(socket, &error))?;
-    proxy::ask(&api.tasks, stream, request).await.map_err(|error| unreachable(socket, &error))
+    proxy::send_request(&api.tasks, stream, request).await.map_err(|error| unreachable(socket, &error))
 }
 
 fn unreachable(socket: &Path, error: &dyn std::fmt::Display) -> Error {
@@ -90,7 +90,7 @@ fn get(path: &str) -> Result<Request<Body>, Error> {
 pub(super) async fn networks(api: &Shared) -> Vec<types::Network> {
     let Some(socket) = api.cluster.engine() else { return Vec::new() };
     let listed = async {
-        let answer = ask(api, &socket, get("/networks")?).await?;
+        let answer = send_request(api, &socket, get("/networks")?).await?;
         let body = super::body::read(answer.into_body()).await?;
         super::body::parse::<Vec<types::Network>>(&body)
     };
@@ -110,7 +110,7 @@ pub(super) async fn events(
 ) -> Option<BoxStream<'static, Result<Bytes, std::io::Error>>> {
     let socket: PathBuf = api.cluster.engine()?;
     let path = query.map_or_else(|| "/events".to_owned(), |query| format!("/events?{query}"));
-    let answer = ask(api, &socket, get(&path).ok()?).await.ok()?;
+    let answer = send_request(api, &socket, get(&path).ok()?).await.ok()?;
     if !answer.status().is_success() {
         return None;
     }

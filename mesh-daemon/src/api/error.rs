@@ -81,7 +81,7 @@ pub enum Error {
     /// No manager leads.
     #[error(
         "rpc error: code = Unknown desc = The swarm does not have a leader. It's possible that too few managers are online. Make sure more than half of the managers are online.{}",
-        unanswering(.missing)
+        unreachable_managers(.missing)
     )]
     NoLeader {
         /// The managers that do not answer, by name.
@@ -105,7 +105,7 @@ pub enum Error {
     },
 }
 
-fn unanswering(names: &[String]) -> String {
+fn unreachable_managers(names: &[String]) -> String {
     if names.is_empty() {
         return String::new();
     }
@@ -206,7 +206,7 @@ impl IntoResponse for Error {
 }
 
 /// What a runtime refuses, with its reasons, in a status that clients know.
-pub(super) fn refusal(error: &RuntimeError) -> Error {
+pub(super) fn rpc_error(error: &RuntimeError) -> Error {
     let status = match error {
         RuntimeError::Unknown { id } => return Error::NoContainer(id.to_string()),
         RuntimeError::NoFile { .. } | RuntimeError::NoVolume { .. } => StatusCode::NOT_FOUND,

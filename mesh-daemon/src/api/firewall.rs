@@ -11,7 +11,7 @@ use super::error::Error;
 use super::{Shared, body, types};
 use crate::model::cidr::Cidr;
 use crate::model::cluster::Cluster;
-use crate::model::firewall::{Action, Change, MAX_SWARM_RULES};
+use crate::model::firewall::{Action, MAX_SWARM_RULES, RuleChange};
 
 pub(super) async fn list(State(api): State<Arc<Shared>>) -> Json<Vec<types::FirewallRule>> {
     let [node, told] = api.cluster.firewall();
@@ -35,7 +35,8 @@ pub(super) async fn change(State(api): State<Arc<Shared>>, body: Body) -> Result
         "remove" => None,
         other => return Err(Error::bad(format!("Action is ban, admit or remove, not {other:?}"))),
     };
-    let change = Change { subnets: asked.subnets.iter().map(|text| subnet(text)).collect::<Result<_, _>>()?, action };
+    let change =
+        RuleChange { subnets: asked.subnets.iter().map(|text| subnet(text)).collect::<Result<_, _>>()?, action };
     if asked.all_nodes {
         api.update(|tx| {
             let cluster = tx.cluster().ok_or(Error::NotInSwarm)?;

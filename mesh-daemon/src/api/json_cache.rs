@@ -27,19 +27,19 @@ use crate::store::Tables;
 const MAX_BYTES: usize = 32 << 20;
 
 /// The texts of a kind of object: by its id, beside what they were made of.
-struct Texts<Id, Of> {
-    kept: Mutex<Kept<Id, Of>>,
+struct ObjectCache<Id, Of> {
+    kept: Mutex<CacheState<Id, Of>>,
     max_bytes: usize,
 }
 
-struct Kept<Id, Of> {
+struct CacheState<Id, Of> {
     texts: HashMap<Id, (Of, Bytes)>,
     bytes: usize,
 }
 
-impl<Id: Hash + Eq, Of> Texts<Id, Of> {
+impl<Id: Hash + Eq, Of> ObjectCache<Id, Of> {
     fn up_to(max_bytes: usize) -> Self {
-        Self { kept: Mutex::new(Kept { texts: HashMap::new(), bytes: 0 }), max_bytes }
+        Self { kept: Mutex::new(CacheState { texts: HashMap::new(), bytes: 0 }), max_bytes }
     }
 
     /// The text of an object: the one that is here, if it `is` of what there is now, else what `show` makes.
@@ -75,12 +75,12 @@ fn json(shown: &impl Serialize) -> Result<Vec<u8>, Error> {
 }
 
 /// What a task's text is of: itself and its networks.
-struct OfTask {
+struct TaskSource {
     task: Arc<Task>,
     networks: Vec<Arc<Network>>,
 }
 
-impl OfTask {
+impl TaskSource {
     fn is(&self, tables: &Tables, task: &Arc<Task>) -> bool {
         Arc::ptr_eq(&self.task, task)
             && self.networks.iter().map(Arc::as_ptr).eq(networks(tables, task).map(Arc::as_ptr))
@@ -93,33 +93,37 @@ fn networks<'a>(tables: &'a Tables, task: &'a Task) -> impl Iterator<Item = &'a 
 }
 
 /// What a service's text is of: itself and how many tasks it has, where that was asked for.
-type OfService = (Arc<Service>, Option<types::ServiceStatus>);
+type ServiceSource = (Arc<Service>, Option<types::ServiceStatus>);
 
 /// The objects that lists are long of, as JSON.
-pub(super) struct Shown {
-    tasks: Texts<TaskId, OfTask>,
+pub(super) struct JsonCache {
+    tasks: ObjectCache<TaskId, TaskSource>,
     /// Those with and those without a count of their tasks.
-    services: Texts<(ServiceId, bool), OfService>,
-    nodes: Texts<NodeId, Arc<Node>>,
+    services: ObjectCache<(ServiceId, bool), ServiceSource>,
+    nodes: ObjectCache<NodeId, Arc<Node>>,
 }
 
-impl Default for Shown {
+impl Default for JsonCache {
     fn default() -> Self {
-        Self { tasks: Texts::up_to(MAX_BYTES), services: Texts::up_to(MAX_BYTES), nodes: Texts::up_to(MAX_BYTES) }
+        Self {
+            tasks: ObjectCache::up_to(MAX_BYTES),
+            services: ObjectCache::up_to(MAX_BYTES),
+            nodes: ObjectCache::up_to(MAX_BYTES),
+        }
     }
 }
 
-impl Shown {
+impl JsonCache {
     pub(super) fn task(&self, tables: &Tables, task: &Arc<Task>) -> Result<Bytes, Error> {
         let show = || {
-            let of = OfTask { task: Arc::clone(task), networks: networks(tables, task).map(Arc::clone).collect() };
+            let of = TaskSource { task: Arc::clone(task), networks: networks(tables, task).map(Arc::clone).collect() };
             (of, convert::task(task, |id| tables.networks().get(id).map(|network| convert::network(network))))
         };
         self.tasks.text(task.id, |of| of.is(tables, task), show)
     }
 
     pub(super) fn service(&self, service: &Arc<Service>, status: Option<types::ServiceStatus>) -> Result<Bytes, Error> {
-        let is = |(before, counted): &OfService| Arc::ptr_eq(before, service) && *counted == status;
+        let is = |(before, counted): &ServiceSource| Arc::ptr_eq(before, service) && *counted == status;
         let show = || {
             let shown = types::Service { service_status: status.clone(), ..convert::service(service) };
             ((Arc::clone(service), status.clone()), shown)
@@ -174,7 +178,7 @@ mod tests {
     /// made.
     #[track_caller]
     fn check(max_bytes: usize, asked: &[(u8, u64)], made: &[(u8, u64)]) {
-        let texts = Texts::<u8, u64>::up_to(max_bytes);
+        let texts = ObjectCache::<u8, u64>::up_to(max_bytes);
         let seen = Cell::new(Vec::new());
         for (id, version) in asked {
             let show = || {

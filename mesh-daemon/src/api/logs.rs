@@ -21,14 +21,14 @@ use crate::model::id::{ServiceId, TaskId};
 use crate::model::service::Service;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
-use crate::store::{AnyObject, Event, Key, Notice, View, Watch};
+use crate::store::{AnyObject, Event, Key, View, Watch, WatchEvent};
 
 type Api = State<Arc<Shared>>;
 
 /// How many tasks one request reads at a time: a stream each.
 const MAX_TASKS: usize = 1000;
 /// A node whose output has broken off is asked again after this.
-const AGAIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) async fn of_service(
     State(api): Api,
@@ -36,12 +36,12 @@ pub(super) async fn of_service(
     Extension(version): Extension<Version>,
     params: Params,
 ) -> Result<Response, Error> {
-    let wanted = Wanted::of(&params, api.cluster.now())?;
+    let wanted = LogRequest::of(&params, api.cluster.now())?;
     let view = api.view().await?;
     let service = find_object::find::<Service>(&view, &name)?;
     let (view, watch) = api.store()?.watch();
     let mut tasks: Vec<_> = view.tasks().by_key(Key::Service(service.id)).cloned().collect();
-    tasks.retain(|task| has_spoken(task));
+    tasks.retain(|task| may_have_logs(task));
     if tasks.len() > MAX_TASKS {
         tasks.sort_by_key(|task| std::cmp::Reverse(task.meta.created_at));
         tasks.truncate(MAX_TASKS);
@@ -50,9 +50,10 @@ pub(super) async fn of_service(
     let lines = if wanted.options.follow {
         let known = tasks.iter().map(|task| task.id).collect();
         // What comes later is told from its beginning.
-        let wanted = Wanted { options: LogOptions { tail: None, ..wanted.options.clone() }, ..wanted };
-        let following = Following { api, wanted, service: service.id, known, streams, watch, is_removed: false };
-        stream::unfold(following, Following::next).boxed()
+        let wanted = LogRequest { options: LogOptions { tail: None, ..wanted.options.clone() }, ..wanted };
+        let following =
+            ServiceLogFollower { api, wanted, service: service.id, known, streams, watch, is_removed: false };
+        stream::unfold(following, ServiceLogFollower::next).boxed()
     } else {
         streams.boxed()
     };
@@ -65,26 +66,26 @@ pub(super) async fn of_task(
     Extension(version): Extension<Version>,
     params: Params,
 ) -> Result<Response, Error> {
-    let wanted = Wanted::of(&params, api.cluster.now())?;
+    let wanted = LogRequest::of(&params, api.cluster.now())?;
     let view = api.view().await?;
     let task = find_object::find::<Task>(&view, &name)?;
     Ok(wanted.answer(wanted.lines(&api, &task), version, task.spec.container.tty))
 }
 
 /// Whether a task may have written something: before, it has no container.
-fn has_spoken(task: &Task) -> bool {
+fn may_have_logs(task: &Task) -> bool {
     task.node_id.is_some() && task.status.state >= TaskState::Starting
 }
 
 /// Which output is wanted, and what stands before each line.
 #[derive(Clone)]
-struct Wanted {
+struct LogRequest {
     options: LogOptions,
     details: bool,
     timestamps: bool,
 }
 
-impl Wanted {
+impl LogRequest {
     fn of(params: &Params, now: Timestamp) -> Result<Self, Error> {
         let (details, timestamps) = (params.flag("details"), params.flag("timestamps"));
         Ok(Self { options: options(params, now)?, details, timestamps })
@@ -94,8 +95,8 @@ impl Wanted {
     fn lines(&self, api: &Arc<Shared>, task: &Task) -> Lines {
         let context = if self.details { context(task) } else { String::new() };
         let (options, timestamps) = (self.options.clone(), self.timestamps);
-        let reading = Reading { api: Arc::clone(api), task: task.id, options, output: None, is_away: false };
-        stream::unfold(reading, Reading::next).map(move |line| dress(&line, &context, timestamps)).boxed()
+        let reading = TaskLogReader { api: Arc::clone(api), task: task.id, options, output: None, is_away: false };
+        stream::unfold(reading, TaskLogReader::next).map(move |line| format_line(&line, &context, timestamps)).boxed()
     }
 
     fn answer(&self, lines: Lines, version: Version, raw: bool) -> Response {
@@ -104,7 +105,7 @@ impl Wanted {
 }
 
 /// The output of one task. Where it is followed, a node that was away is asked for what came after the last line.
-struct Reading {
+struct TaskLogReader {
     api: Arc<Shared>,
     task: TaskId,
     options: LogOptions,
@@ -113,7 +114,7 @@ struct Reading {
     is_away: bool,
 }
 
-impl Reading {
+impl TaskLogReader {
     async fn next(mut self) -> Option<(LogLine, Self)> {
         loop {
             if let Some(output) = &mut self.output
@@ -126,10 +127,10 @@ impl Reading {
             if self.output.is_some() || self.is_away {
                 // It has ended, or broken off.
                 self.output = None;
-                if !self.goes_on() {
+                if !self.may_log_more() {
                     return None;
                 }
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             match self.api.cluster.logs(self.task, self.options.clone()).await {
                 Ok(output) => (self.output, self.is_away) = (Some(output), false),
@@ -145,7 +146,7 @@ impl Reading {
     }
 
     /// May the task still write something?
-    fn goes_on(&self) -> bool {
+    fn may_log_more(&self) -> bool {
         let task = self.api.store().ok().and_then(|store| store.view().tasks().get(self.task).cloned());
         let may_write =
             |task: &Arc<Task>| !task.status.state.is_terminal() && task.desired_state <= TaskState::Complete;
@@ -154,9 +155,9 @@ impl Reading {
 }
 
 /// The output of a service's tasks, and of those that come later.
-struct Following {
+struct ServiceLogFollower {
     api: Arc<Shared>,
-    wanted: Wanted,
+    wanted: LogRequest,
     service: ServiceId,
     known: BTreeSet<TaskId>,
     streams: SelectAll<Lines>,
@@ -164,7 +165,7 @@ struct Following {
     is_removed: bool,
 }
 
-impl Following {
+impl ServiceLogFollower {
     async fn next(mut self) -> Option<(io::Result<(Output, Bytes)>, Self)> {
         while !(self.is_removed && self.streams.is_empty()) {
             let notice = tokio::select! {
@@ -175,11 +176,11 @@ impl Following {
                 notice = self.watch.next() => notice?,
             };
             match notice {
-                Notice::Transaction(done) if done.events.iter().any(|event| self.concerns(event)) => {
-                    self.look(&done.view)
+                WatchEvent::Transaction(done) if done.events.iter().any(|event| self.concerns(event)) => {
+                    self.refresh(&done.view)
                 }
-                Notice::Transaction(_) => {}
-                Notice::Resync => self.look(&self.api.store().ok()?.view()),
+                WatchEvent::Transaction(_) => {}
+                WatchEvent::Resync => self.refresh(&self.api.store().ok()?.view()),
             }
         }
         None
@@ -193,9 +194,9 @@ impl Following {
         }
     }
 
-    fn look(&mut self, view: &View) {
+    fn refresh(&mut self, view: &View) {
         self.is_removed = view.services().get(self.service).is_none();
-        for task in view.tasks().by_key(Key::Service(self.service)).filter(|task| has_spoken(task)) {
+        for task in view.tasks().by_key(Key::Service(self.service)).filter(|task| may_have_logs(task)) {
             if self.streams.len() < MAX_TASKS && self.known.insert(task.id) {
                 self.streams.push(self.wanted.lines(&self.api, task));
             }
@@ -256,7 +257,7 @@ fn context(task: &Task) -> String {
 }
 
 /// What stands before a line: its time, then its context.
-fn dress(line: &LogLine, context: &str, timestamps: bool) -> Result<(Output, Bytes), io::Error> {
+fn format_line(line: &LogLine, context: &str, timestamps: bool) -> Result<(Output, Bytes), io::Error> {
     if context.is_empty() && !timestamps {
         return Ok((line.output, line.bytes.clone()));
     }
@@ -300,7 +301,7 @@ mod tests {
     async fn nothing_is_sent_in_silence_where_lines_say_who_wrote_them() {
         for (details, is_silent) in [("1", true), ("0", false)] {
             let words = [("stdout", "1"), ("details", details)].map(|(name, is)| (name.to_owned(), is.to_owned()));
-            let wanted = Wanted::of(&Params(words.into()), Timestamp::UNIX_EPOCH).unwrap();
+            let wanted = LogRequest::of(&Params(words.into()), Timestamp::UNIX_EPOCH).unwrap();
             let answer = wanted.answer(stream::pending().boxed(), super::super::version::MAX, false);
             let mut sent = answer.into_body().into_data_stream();
             let next = tokio::time::timeout(std::time::Duration::from_secs(60), sent.next()).await;

@@ -16,7 +16,7 @@ use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 
 use super::containers::summary;
-use super::error::{Error, refusal};
+use super::error::{Error, rpc_error};
 use super::problems;
 use super::router::is_stale;
 use super::services::task_count;
@@ -57,7 +57,7 @@ pub struct ServiceCounts {
 
 /// Everything that is told, at one moment.
 #[derive(Debug, Default)]
-struct Seen {
+struct MetricsSnapshot {
     packets: Counts,
     /// How many containers of this node are how.
     containers: BTreeMap<&'static str, u64>,
@@ -94,14 +94,14 @@ struct Metric {
     help: &'static str,
     kind: MetricType,
     labels: &'static [&'static str],
-    read: fn(&Seen) -> Vec<Series<'_>>,
+    read: fn(&MetricsSnapshot) -> Vec<Series<'_>>,
 }
 
 const fn counter(
     name: &'static str,
     labels: &'static [&'static str],
     help: &'static str,
-    read: fn(&Seen) -> Vec<Series<'_>>,
+    read: fn(&MetricsSnapshot) -> Vec<Series<'_>>,
 ) -> Metric {
     Metric { name, help, kind: MetricType::Counter, labels, read }
 }
@@ -110,7 +110,7 @@ const fn gauge(
     name: &'static str,
     labels: &'static [&'static str],
     help: &'static str,
-    read: fn(&Seen) -> Vec<Series<'_>>,
+    read: fn(&MetricsSnapshot) -> Vec<Series<'_>>,
 ) -> Metric {
     Metric { name, help, kind: MetricType::Gauge, labels, read }
 }
@@ -189,16 +189,16 @@ const METRICS: &[Metric] = &[
     }),
 ];
 
-fn of_services(seen: &Seen, count: fn(&ServiceCounts) -> u64) -> Vec<Series<'_>> {
+fn of_services(seen: &MetricsSnapshot, count: fn(&ServiceCounts) -> u64) -> Vec<Series<'_>> {
     seen.packets.services.iter().map(|(name, counts)| (vec![name.as_str()], count(counts))).collect()
 }
 
-fn of_swarm(seen: &Seen, count: fn((u64, u64)) -> u64) -> Vec<Series<'_>> {
+fn of_swarm(seen: &MetricsSnapshot, count: fn((u64, u64)) -> u64) -> Vec<Series<'_>> {
     let services = seen.swarm.iter().flat_map(|swarm| &swarm.services);
     services.map(|(name, tasks)| (vec![name.as_str()], count(*tasks))).collect()
 }
 
-impl Collector for Seen {
+impl Collector for MetricsSnapshot {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         for metric in METRICS {
             let series = (metric.read)(self);
@@ -221,15 +221,15 @@ impl Collector for Seen {
 
 pub(super) async fn text(State(api): State<Arc<Shared>>) -> Result<Response, Error> {
     let mut registry = Registry::default();
-    registry.register_collector(Box::new(see(&api).await?));
+    registry.register_collector(Box::new(collect(&api).await?));
     let mut page = String::new();
     text::encode(&mut page, &registry).map_err(|error| Error::internal(error.to_string()))?;
     Ok(([(header::CONTENT_TYPE, OPEN_METRICS)], page).into_response())
 }
 
-async fn see(api: &Shared) -> Result<Seen, Error> {
+async fn collect(api: &Shared) -> Result<MetricsSnapshot, Error> {
     let mut containers = BTreeMap::new();
-    for one in api.runtime().list().await.map_err(|error| refusal(&error))? {
+    for one in api.runtime().list().await.map_err(|error| rpc_error(&error))? {
         *containers.entry(summary::state(&one.state)).or_default() += 1;
     }
     // A manager that waits for others tells what it knows.
@@ -237,7 +237,7 @@ async fn see(api: &Shared) -> Result<Seen, Error> {
     let warnings = u64::try_from(api.cluster.warnings().len()).unwrap_or(u64::MAX);
     let end = api.cluster.local().certificate_end;
     let certificate_end = end.and_then(|end| u64::try_from(end.as_second()).ok());
-    Ok(Seen { packets: api.cluster.counts().await?, containers, warnings, certificate_end, swarm })
+    Ok(MetricsSnapshot { packets: api.cluster.counts().await?, containers, warnings, certificate_end, swarm })
 }
 
 fn swarm(api: &Shared, view: &View) -> Swarm {

@@ -66,9 +66,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, watch};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
-use error::refusal;
+use error::rpc_error;
 pub use error::{Code, Error};
-pub use server::{Listener, ServeError, listen, listen_metrics, listen_remote, serve, vacant};
+pub use server::{Listener, ServeError, check_unused, listen, listen_metrics, listen_remote, serve};
 pub use stdcopy::Output;
 pub use tls::{Remote, RemoteError};
 pub use version::Version;
@@ -76,22 +76,22 @@ pub use version::Version;
 use crate::doctor::Finding;
 use crate::model::cidr::Cidr;
 use crate::model::cluster::ClusterSpec;
-use crate::model::firewall::{Change, Rules};
+use crate::model::firewall::{RuleChange, Rules};
 use crate::model::id::{NetworkId, NodeId, TaskId};
 use crate::model::node::Availability;
-use crate::model::standalone::Wish;
+use crate::model::standalone::ContainerRequest;
 use crate::model::task::{Task, TaskStatus};
 use crate::runtime::images::Credentials;
-use crate::runtime::{Runtime, Step};
+use crate::runtime::{Runtime, RuntimeEvent};
 use crate::store::{Store, Tx, View};
 
 /// Streams that are attached at once: by exec, by attach, and those that are passed on.
 const MAX_ATTACHED: usize = 1024;
 /// After a read that found no leader others do not look for one.
-const MISSED: Duration = Duration::from_secs(1);
+const NO_LEADER_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Something that takes time and may be refused.
-pub type Doing<'a, T> = BoxFuture<'a, Result<T, Error>>;
+pub type ApiFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
 /// What HTTP can be spoken over.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
@@ -107,7 +107,7 @@ pub trait Cluster: Send + Sync + 'static {
     fn random(&self) -> u128;
 
     /// This node's place in a swarm.
-    fn local(&self) -> Local;
+    fn local(&self) -> LocalNode;
 
     /// The store, while this node is a manager and unlocked.
     fn stores(&self) -> watch::Receiver<Option<Store>>;
@@ -117,53 +117,53 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Makes this node the first of a new swarm, or with `force_new_cluster` the only one of the old. When
     /// this returns, the node is in [`Cluster::stores`] and [`Cluster::local`].
-    fn init(&self, init: Init) -> Doing<'_, NodeId>;
+    fn init(&self, init: Init) -> ApiFuture<'_, NodeId>;
 
     /// Joins a swarm. When this returns, the node is a member.
-    fn join(&self, join: Join) -> Doing<'_, ()>;
+    fn join(&self, join: Join) -> ApiFuture<'_, ()>;
 
     /// Leaves the swarm. The checks (the last manager, in a swarm at all) are made before.
-    fn leave(&self) -> Doing<'_, ()>;
+    fn leave(&self) -> ApiFuture<'_, ()>;
 
     /// Begins the swarm of a backup again, with this node as its only manager. When this returns, the node is in
     /// [`Cluster::stores`] and [`Cluster::local`].
-    fn restore(&self, restore: Restore) -> Doing<'_, NodeId>;
+    fn restore(&self, restore: Restore) -> ApiFuture<'_, NodeId>;
 
     /// Whether a manager has a vote.
     fn has_vote(&self, node: NodeId) -> bool;
 
     /// Looks whether the swarm stays able to write when a manager loses its vote; refused if it does not.
-    fn check_demotion(&self, node: NodeId) -> Doing<'_, ()>;
+    fn check_demotion(&self, node: NodeId) -> ApiFuture<'_, ()>;
 
     /// Unlocks the state of a manager that has restarted: `key` as `SWMKEY-1-..`.
-    fn unlock(&self, key: String) -> Doing<'_, ()>;
+    fn unlock(&self, key: String) -> ApiFuture<'_, ()>;
 
     /// The output of a task, from whichever node has it, as long as it follows or until it ends.
-    fn logs(&self, task: TaskId, options: LogOptions) -> Doing<'_, BoxStream<'static, LogLine>>;
+    fn logs(&self, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>>;
 
     /// A connection to the Docker API of another node, which answers there as [`Api::serve_manager`] does. Only
     /// managers have one.
-    fn reach(&self, node: NodeId) -> Doing<'_, Box<dyn Connection>>;
+    fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>>;
 
     /// Asks managers for a standalone container of this node; how it is then.
-    fn standalone(&self, wish: Wish) -> Doing<'_, TaskStatus>;
+    fn standalone(&self, wish: ContainerRequest) -> ApiFuture<'_, TaskStatus>;
 
     /// What a registry says of an image to who asks; None if that is not known in a moment. The CLI waits for it
     /// before each create, so this must answer fast.
-    fn image(&self, reference: String, who: Credentials) -> Doing<'_, Option<types::Distribution>>;
+    fn image(&self, reference: String, who: Credentials) -> ApiFuture<'_, Option<types::Distribution>>;
 
     /// Has the tasks of this node move elsewhere, since its machine is about to go down, and waits so long for that. Which
     /// are still here. None: it does not go down after all, and takes tasks again.
-    fn drain(&self, patience: Option<Duration>) -> Doing<'_, Vec<String>>;
+    fn drain(&self, patience: Option<Duration>) -> ApiFuture<'_, Vec<String>>;
 
     /// The firewall rules of this node, and those of the swarm as it has heard them.
     fn firewall(&self) -> [Rules; 2];
 
     /// Changes the former. When this returns, packets go by them.
-    fn change_firewall(&self, change: Change) -> Doing<'_, ()>;
+    fn change_firewall(&self, change: RuleChange) -> ApiFuture<'_, ()>;
 
     /// What is as it should be and what is not: of all nodes on a manager, elsewhere of this one.
-    fn doctor(&self) -> Doing<'_, Vec<Finding>>;
+    fn doctor(&self) -> ApiFuture<'_, Vec<Finding>>;
 
     /// What is wrong with this node now, a line each.
     fn warnings(&self) -> Vec<String> {
@@ -171,7 +171,7 @@ pub trait Cluster: Send + Sync + 'static {
     }
 
     /// A task of this node, as managers have told of it.
-    fn own_task(&self, task: TaskId) -> Option<Task>;
+    fn local_task(&self, task: TaskId) -> Option<Task>;
 
     /// What people call a network of such a task.
     fn network_name(&self, network: NetworkId) -> Option<String>;
@@ -180,13 +180,13 @@ pub trait Cluster: Send + Sync + 'static {
     fn containers(&self) -> Arc<dyn Runtime>;
 
     /// What becomes of them from now on.
-    fn steps(&self) -> broadcast::Receiver<Step>;
+    fn runtime_events(&self) -> broadcast::Receiver<RuntimeEvent>;
 
     /// How much services are used, of every node that answers in time.
-    fn usage(&self) -> Doing<'_, Vec<types::NodeUsage>>;
+    fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>>;
 
     /// What the packet path of this node counted; nothing where there is none.
-    fn counts(&self) -> Doing<'_, metrics::Counts>;
+    fn counts(&self) -> ApiFuture<'_, metrics::Counts>;
 
     /// The socket of the Docker Engine that runs this node's tasks, if one does: containers, images and
     /// volumes are asked for there.
@@ -195,9 +195,9 @@ pub trait Cluster: Send + Sync + 'static {
 
 /// A node's place in a swarm.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Local {
+pub struct LocalNode {
     /// What it is.
-    pub standing: Standing,
+    pub standing: LocalNodeState,
     /// Why it takes no part, if it does not.
     pub error: String,
     /// Whether that may pass by itself.
@@ -214,8 +214,8 @@ pub struct Local {
     pub managers: Vec<(NodeId, String)>,
 }
 
-impl Local {
-    /// What who asks for the swarm is told where [`Local::error`] says something.
+impl LocalNode {
+    /// What who asks for the swarm is told where [`LocalNode::error`] says something.
     pub(crate) fn refusal(self) -> Error {
         match self.passes {
             _ if self.is_removed => Error::unavailable(self.error),
@@ -227,13 +227,13 @@ impl Local {
 
 /// What a node is in a swarm.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Standing {
+pub enum LocalNodeState {
     /// In none.
     #[default]
     Outside,
     /// A manager whose state is locked.
     Locked,
-    /// In one by files that do not let it take its part: [`Local::error`] says why. Others may run its containers.
+    /// In one by files that do not let it take its part: [`LocalNode::error`] says why. Others may run its containers.
     Error,
     /// A worker.
     Worker,
@@ -355,7 +355,7 @@ struct Shared {
     events: events::Journal,
     execs: containers::Execs,
     far_execs: remote_containers::Execs,
-    shown: json_cache::Shown,
+    shown: json_cache::JsonCache,
     /// Places for connections that became streams: they outlive their request, and count here.
     attached: Arc<Semaphore>,
     /// When a read found no leader.
@@ -373,7 +373,7 @@ impl Api {
             events: events::Journal::default(),
             execs: containers::Execs::default(),
             far_execs: remote_containers::Execs::default(),
-            shown: json_cache::Shown::default(),
+            shown: json_cache::JsonCache::default(),
             attached: Arc::new(Semaphore::new(MAX_ATTACHED)),
             missed: Mutex::default(),
             tasks: TaskTracker::new(),
@@ -388,7 +388,7 @@ impl Api {
 
     /// Serves a manager that was asked of a container of this node, until it hangs up: containers and nothing else.
     pub async fn serve_manager(self: Arc<Self>, connection: impl Connection) {
-        server::speak(connection, move |request| {
+        server::serve_http(connection, move |request| {
             let api = Arc::clone(&self);
             async move { router::answer_manager(&api, request).await }
         })
@@ -424,21 +424,21 @@ impl Shared {
         let (store, local) = (self.cluster.stores().borrow().clone(), self.cluster.local());
         if let Some(store) = store {
             // It was removed while it was away: what it knows is of then.
-            if local.standing == Standing::Error {
+            if local.standing == LocalNodeState::Error {
                 return Err(local.refusal());
             }
             // Until it has its vote it need not know of everything that there is.
-            let is_new =
-                local.standing == Standing::Manager && local.node_id.is_some_and(|own| !self.cluster.has_vote(own));
+            let is_new = local.standing == LocalNodeState::Manager
+                && local.node_id.is_some_and(|own| !self.cluster.has_vote(own));
             return if is_new { Err(Error::Worker) } else { Ok(store) };
         }
         Err(match local.standing {
-            Standing::Outside => Error::NotInSwarm,
-            Standing::Locked => Error::Locked,
-            Standing::Error => local.refusal(),
-            Standing::Worker => Error::Worker,
+            LocalNodeState::Outside => Error::NotInSwarm,
+            LocalNodeState::Locked => Error::Locked,
+            LocalNodeState::Error => local.refusal(),
+            LocalNodeState::Worker => Error::Worker,
             // It becomes one: the store is there in a moment.
-            Standing::Manager => Error::NoLeader { missing: Vec::new() },
+            LocalNodeState::Manager => Error::NoLeader { missing: Vec::new() },
         })
     }
 
@@ -448,7 +448,7 @@ impl Shared {
         let store = self.store()?;
         let missed = || self.missed.lock().unwrap_or_else(PoisonError::into_inner);
         // A command may read dozens of times, and each would wait for the leader.
-        let is_missed = missed().is_some_and(|at| at.elapsed() < MISSED);
+        let is_missed = missed().is_some_and(|at| at.elapsed() < NO_LEADER_BACKOFF);
         if !is_missed {
             let read = store.fresh_view().await;
             *missed() = read.is_err().then(Instant::now);

@@ -10,19 +10,19 @@ use axum::http::StatusCode;
 use jiff::Timestamp;
 use serde_json::json;
 
-use super::containers::unserved;
+use super::containers::unsupported;
 use super::error::{Code, Error};
 use super::logs::instant;
 use super::query::Params;
 use super::version::{NETWORKS_SAY_IPV4, Version};
-use super::{Shared, Standing, body, convert, engine, find_object, types};
+use super::{LocalNodeState, Shared, body, convert, engine, find_object, types};
 use crate::model::id::NetworkId;
 use crate::model::network::{HOST, HOST_ID, Network, NetworkSpec};
 use crate::model::node::{Node, NodeState};
 use crate::model::service::Service;
 use crate::model::task::Task;
 use crate::runtime::images::Digest;
-use crate::store::{Key, Notice, Store, Tables, Tx};
+use crate::store::{Key, Store, Tables, Tx, WatchEvent};
 
 type Api = State<Arc<Shared>>;
 
@@ -32,7 +32,7 @@ const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope",
 const BUILT_IN: &[&str] = &["bridge", "host", "none"];
 
 /// Managers are given so long to say what a new network gets. Where nobody leads it waits for them.
-const DECIDED: Duration = Duration::from_secs(2);
+const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn list(
     State(api): Api,
@@ -177,7 +177,7 @@ pub(super) async fn create(State(api): Api, body: Body) -> Result<(StatusCode, J
         ));
     }
     // The real one answers this with 500, and clients print the text alone.
-    if api.store().is_err() && api.cluster.local().standing == Standing::Outside {
+    if api.store().is_err() && api.cluster.local().standing == LocalNodeState::Outside {
         return Err(Error::internal(Error::NotInSwarm.to_string()));
     }
     let spec = convert::network_spec(&request)?;
@@ -242,12 +242,12 @@ async fn refused(store: Store, id: NetworkId) -> Option<String> {
                 return None;
             }
             match watch.next().await? {
-                Notice::Transaction(transaction) => view = Arc::clone(&transaction.view),
-                Notice::Resync => (view, watch) = store.watch(),
+                WatchEvent::Transaction(transaction) => view = Arc::clone(&transaction.view),
+                WatchEvent::Resync => (view, watch) = store.watch(),
             }
         }
     };
-    tokio::time::timeout(DECIDED, decided).await.ok().flatten()
+    tokio::time::timeout(ALLOCATION_TIMEOUT, decided).await.ok().flatten()
 }
 
 pub(super) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
@@ -315,6 +315,6 @@ pub(super) async fn prune(State(api): Api, params: Params) -> Result<Json<serde_
 }
 
 /// `/networks/ID/connect` and `/disconnect`.
-pub(super) async fn no_act() -> Error {
-    unserved("connect containers to networks, or take them off: name them when a container is made (`--network`)")
+pub(super) async fn unsupported_action() -> Error {
+    unsupported("connect containers to networks, or take them off: name them when a container is made (`--network`)")
 }

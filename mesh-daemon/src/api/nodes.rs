@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use super::error::Error;
 use super::json_cache::Json;
 use super::query::Params;
-use super::{Shared, Standing, body, convert, find_object, router, types};
+use super::{LocalNodeState, Shared, body, convert, find_object, router, types};
 use crate::model::cluster::Cluster;
 use crate::model::id::NodeId;
 use crate::model::node::{Node, NodeState, Reachability, Role};
@@ -21,8 +21,8 @@ type Api = State<Arc<Shared>>;
 const FILTERS: &[&str] = &["id", "name", "role", "membership", "label", "node.label"];
 
 /// Who promotes or demotes a node waits so long until it has a vote, or has none, and looks so often.
-const VOTE: Duration = Duration::from_secs(10);
-const VOTE_LOOK: Duration = Duration::from_millis(50);
+const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A node that is drained is waited for so long, if nobody says how long, and at most.
 const DRAIN_SECONDS: u64 = 60;
@@ -51,12 +51,12 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json, Error>
             && (!filters.has("label") || engine.is_some_and(|labels| filters.labels("label", labels)))
             && filters.labels("node.label", &node.spec.annotations.labels)
     };
-    Json::list(view.nodes().iter().filter(|node| fits(node)).map(|node| shown(&api, node)))
+    Json::list(view.nodes().iter().filter(|node| fits(node)).map(|node| to_json(&api, node)))
 }
 
 pub(super) async fn inspect(State(api): Api, Path(name): Path<String>) -> Result<Json, Error> {
     let view = api.view().await?;
-    Ok(Json::of(shown(&api, &find_object::find::<Node>(&view, &name)?)?))
+    Ok(Json::of(to_json(&api, &find_object::find::<Node>(&view, &name)?)?))
 }
 
 /// Moves the tasks of this node elsewhere until its daemon begins anew; says which are left after `timeout` seconds.
@@ -67,23 +67,23 @@ pub(super) async fn drain(State(api): Api, params: Params) -> Result<axum::Json<
         seconds.ok_or_else(|| Error::bad(format!("timeout is a number of seconds up to {MAX_DRAIN_SECONDS}")))?;
     let local = api.cluster.local();
     match local.standing {
-        Standing::Outside => return Err(Error::NotInSwarm),
-        Standing::Error => return Err(local.refusal()),
+        LocalNodeState::Outside => return Err(Error::NotInSwarm),
+        LocalNodeState::Error => return Err(local.refusal()),
         // A locked manager has no tasks that could move, and is not heard.
-        Standing::Locked | Standing::Worker | Standing::Manager => {}
+        LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Manager => {}
     }
     let left = api.cluster.drain(Some(Duration::from_secs(seconds))).await?;
     Ok(axum::Json(types::Drained { left, ..types::Drained::default() }))
 }
 
 /// Its machine does not go down after all.
-pub(super) async fn take_again(State(api): Api) -> Result<StatusCode, Error> {
+pub(super) async fn undrain(State(api): Api) -> Result<StatusCode, Error> {
     api.cluster.drain(None).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 /// A node as JSON. Without a leader nobody knows how it is.
-fn shown(api: &Shared, node: &Arc<Node>) -> Result<Bytes, Error> {
+fn to_json(api: &Shared, node: &Arc<Node>) -> Result<Bytes, Error> {
     if router::is_stale() { api.shown.node(&Arc::new(last_known(node))) } else { api.shown.node(node) }
 }
 
@@ -138,20 +138,20 @@ pub(super) async fn update(
         // `docker node ls`.
         let follows = async {
             while api.cluster.has_vote(known.id) != is_manager {
-                tokio::time::sleep(VOTE_LOOK).await;
+                tokio::time::sleep(ROLE_POLL_INTERVAL).await;
             }
         };
-        let _late = tokio::time::timeout(VOTE, follows).await;
+        let _late = tokio::time::timeout(ROLE_CHANGE_TIMEOUT, follows).await;
     }
     Ok(StatusCode::OK)
 }
 
 /// The vote of a manager that is gone would count all the same: one that leaves gives it up, if the others can go on without.
-pub(super) async fn give_up_vote(api: &Shared, id: NodeId) {
+pub(super) async fn remove_voter(api: &Shared, id: NodeId) {
     let given_up = async {
         // One that was promoted a moment ago takes no writes yet.
         while api.store().is_err() && api.cluster.has_vote(id) {
-            tokio::time::sleep(VOTE_LOOK).await;
+            tokio::time::sleep(ROLE_POLL_INTERVAL).await;
         }
         api.cluster.check_demotion(id).await?;
         let demoted = api.update(|tx| {
@@ -160,11 +160,11 @@ pub(super) async fn give_up_vote(api: &Shared, id: NodeId) {
         });
         demoted.await?;
         while api.cluster.has_vote(id) {
-            tokio::time::sleep(VOTE_LOOK).await;
+            tokio::time::sleep(ROLE_POLL_INTERVAL).await;
         }
         Ok::<_, Error>(())
     };
-    match tokio::time::timeout(VOTE, given_up).await {
+    match tokio::time::timeout(ROLE_CHANGE_TIMEOUT, given_up).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::warn!(%error, "this manager leaves, and its vote stays"),
         Err(_) => tracing::warn!("this manager leaves, and its vote may stay"),

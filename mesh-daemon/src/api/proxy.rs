@@ -14,7 +14,7 @@ use super::{Connection, Shared};
 ///
 /// # Errors
 /// The other side does not answer, or there are too many streams for one more.
-pub(super) async fn on(
+pub(super) async fn forward(
     api: &Shared,
     connection: impl Connection,
     mut request: Request<Body>,
@@ -23,7 +23,7 @@ pub(super) async fn on(
     let upgrades = request.headers().contains_key(header::UPGRADE);
     let place = upgrades.then(|| api.attach()).transpose()?;
     let client = hyper::upgrade::on(&mut request);
-    let mut answer = ask(&api.tasks, connection, request).await.map_err(failed)?;
+    let mut answer = send_request(&api.tasks, connection, request).await.map_err(failed)?;
     if let Some(place) = place.filter(|_| answer.status() == StatusCode::SWITCHING_PROTOCOLS) {
         let other = hyper::upgrade::on(&mut answer);
         api.tasks.spawn(async move {
@@ -34,8 +34,8 @@ pub(super) async fn on(
     Ok(answer)
 }
 
-/// As [`on`], of a request that does not upgrade.
-pub(super) async fn ask(
+/// As [`forward`], of a request that does not upgrade.
+pub(super) async fn send_request(
     tasks: &TaskTracker,
     connection: impl Connection,
     request: Request<Body>,

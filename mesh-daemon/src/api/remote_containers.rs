@@ -25,7 +25,7 @@ use crate::store::{Key, Object as _, Store, View};
 const MAX_EXECS: usize = 1024;
 
 /// The least of an id that is looked for in the whole cluster: what docker prints.
-const SHORT: usize = 12;
+const MIN_ID_PREFIX: usize = 12;
 
 /// Where programs run that were asked for here.
 #[derive(Default)]
@@ -48,7 +48,7 @@ impl Execs {
 }
 
 /// Which path of which node a request is for.
-pub(super) enum Place {
+pub(super) enum ProxyTarget {
     /// This node, by this path.
     Here(String),
     /// Another node, by this path.
@@ -72,16 +72,20 @@ fn of_exec(path: &str) -> Option<&str> {
 }
 
 /// Where a request is answered, if the store says so.
-pub(super) fn place(api: &Shared, path: &str) -> Option<Place> {
+pub(super) fn proxy_target(api: &Shared, path: &str) -> Option<ProxyTarget> {
     if let Some(exec) = of_exec(path) {
-        return api.far_execs.node(exec).map(|node| Place::There(node, path.to_owned()));
+        return api.far_execs.node(exec).map(|node| ProxyTarget::There(node, path.to_owned()));
     }
     let (name, rest) = of_container(path)?;
     let view = api.cluster.stores().borrow().as_ref().map(Store::view)?;
     let task = find(&view, name)?;
     let (node, container) = (task.node_id?, &task.status.container.as_ref()?.container_id);
     let path = format!("/containers/{container}{rest}");
-    Some(if api.cluster.local().node_id == Some(node) { Place::Here(path) } else { Place::There(node, path) })
+    Some(if api.cluster.local().node_id == Some(node) {
+        ProxyTarget::Here(path)
+    } else {
+        ProxyTarget::There(node, path)
+    })
 }
 
 /// The task that a name of a container means.
@@ -91,7 +95,7 @@ fn find(view: &View, name: &str) -> Option<Arc<Task>> {
         let task = last.parse::<TaskId>().ok().and_then(|id| tasks.get(id)).map(Arc::clone);
         return task.or_else(|| in_slot(view, service, last));
     }
-    if name.len() < SHORT || !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+    if name.len() < MIN_ID_PREFIX || !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
     }
     let mut begin_so =
@@ -110,7 +114,7 @@ fn in_slot(view: &View, service: &str, slot: &str) -> Option<Arc<Task>> {
 }
 
 /// Has another node answer.
-pub(super) async fn ask(
+pub(super) async fn forward(
     api: &Shared,
     node: NodeId,
     path: &str,
@@ -124,7 +128,7 @@ pub(super) async fn ask(
     let makes_exec = request.method() == Method::POST && path.starts_with("/containers/") && path.ends_with("/exec");
     let connection = api.cluster.reach(node).await?;
     let failed = |error| Error::unavailable(format!("node {node} does not answer: {error}"));
-    let answer = proxy::on(api, connection, request, failed).await?;
+    let answer = proxy::forward(api, connection, request, failed).await?;
     if !makes_exec || answer.status() != StatusCode::CREATED {
         return Ok(answer);
     }

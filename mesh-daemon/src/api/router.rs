@@ -11,11 +11,11 @@ use axum::routing::{delete, get, post};
 use tower::ServiceExt as _;
 
 use super::error::Error;
-use super::remote_containers::{self, Place};
+use super::remote_containers::{self, ProxyTarget};
 use super::version::{self, Version};
 use super::{
-    Api, Shared, Standing, auth, backup, containers, doctor, engine, events, firewall, images, logs, metrics, networks,
-    nodes, secrets_configs, services, swarm, system, tasks, usage, volumes,
+    Api, LocalNodeState, Shared, auth, backup, containers, doctor, engine, events, firewall, images, logs, metrics,
+    networks, nodes, secrets_configs, services, swarm, system, tasks, usage, volumes,
 };
 
 tokio::task_local! {
@@ -37,14 +37,14 @@ pub(super) fn is_stale() -> bool {
 /// Every endpoint. Versions are cut off before: layers of a router run after it has routed.
 pub(super) fn routes(shared: Arc<Shared>) -> Router {
     Router::new()
-        .merge(of_the_swarm())
-        .merge(of_the_node())
+        .merge(swarm_routes())
+        .merge(node_routes())
         .fallback(async || Error::NoPage)
         .method_not_allowed_fallback(async || Error::NoPage)
         .with_state(shared)
 }
 
-fn of_the_swarm() -> Router<Arc<Shared>> {
+fn swarm_routes() -> Router<Arc<Shared>> {
     Router::new()
         .route("/swarm", get(swarm::inspect))
         .route("/swarm/init", post(swarm::init))
@@ -79,14 +79,14 @@ fn of_the_swarm() -> Router<Arc<Shared>> {
         .route("/networks/create", post(networks::create))
         .route("/networks/prune", post(networks::prune))
         .route("/networks/{id}", get(networks::inspect).delete(networks::remove))
-        .route("/networks/{id}/connect", post(networks::no_act))
-        .route("/networks/{id}/disconnect", post(networks::no_act))
+        .route("/networks/{id}/connect", post(networks::unsupported_action))
+        .route("/networks/{id}/disconnect", post(networks::unsupported_action))
         .route("/mesh/usage", get(usage::list))
         .route("/mesh/firewall", get(firewall::list).post(firewall::change))
-        .route("/mesh/drain", post(nodes::drain).delete(nodes::take_again))
+        .route("/mesh/drain", post(nodes::drain).delete(nodes::undrain))
 }
 
-fn of_the_node() -> Router<Arc<Shared>> {
+fn node_routes() -> Router<Arc<Shared>> {
     Router::new()
         .route("/_ping", get(system::ping))
         .route("/version", get(system::version))
@@ -115,7 +115,7 @@ fn of_the_node() -> Router<Arc<Shared>> {
             "/containers/{id}/archive",
             get(containers::read_files).head(containers::stat_files).put(containers::write_files),
         )
-        .route("/containers/{id}/{act}", post(containers::no_act).get(containers::no_files))
+        .route("/containers/{id}/{act}", post(containers::unsupported_action).get(containers::no_files))
         .route("/exec/{id}/start", post(containers::start_exec))
         .route("/exec/{id}/resize", post(containers::resize_exec))
         .route("/exec/{id}/json", get(containers::inspect_exec))
@@ -124,7 +124,7 @@ fn of_the_node() -> Router<Arc<Shared>> {
         .route("/images/prune", post(images::prune))
         .route("/build/prune", post(containers::no_cache))
         .route("/images/create", post(images::pull))
-        .route("/images/{*rest}", get(images::inspect).delete(images::remove).post(images::act))
+        .route("/images/{*rest}", get(images::inspect).delete(images::remove).post(images::post_action))
         .route("/volumes", get(volumes::list))
         .route("/volumes/create", post(volumes::create))
         .route("/volumes/prune", post(volumes::prune))
@@ -139,18 +139,18 @@ pub(super) async fn answer(api: &Api, mut request: Request<Body>) -> Response<Bo
     let shared = &api.shared;
     let mut response = match cut_version(&mut request) {
         Err(error) => error.into_response(),
-        Ok(()) => match remote_containers::place(shared, request.uri().path()) {
-            Some(Place::There(node, path)) => {
-                remote_containers::ask(shared, node, &path, request).await.unwrap_or_else(Error::into_response)
+        Ok(()) => match remote_containers::proxy_target(shared, request.uri().path()) {
+            Some(ProxyTarget::There(node, path)) => {
+                remote_containers::forward(shared, node, &path, request).await.unwrap_or_else(Error::into_response)
             }
-            Some(Place::Here(path)) => match set_path(&mut request, &path) {
-                Ok(()) => here(api, request).await,
+            Some(ProxyTarget::Here(path)) => match set_path(&mut request, &path) {
+                Ok(()) => handle_locally(api, request).await,
                 Err(error) => error.into_response(),
             },
-            None => here(api, request).await,
+            None => handle_locally(api, request).await,
         },
     };
-    dress(shared, &mut response);
+    set_common_headers(shared, &mut response);
     response
 }
 
@@ -158,21 +158,23 @@ pub(super) async fn answer(api: &Api, mut request: Request<Body>) -> Response<Bo
 pub(super) async fn answer_manager(api: &Api, mut request: Request<Body>) -> Response<Body> {
     let mut response = match cut_version(&mut request) {
         Err(error) => error.into_response(),
-        Ok(()) if remote_containers::is_of_containers(request.uri().path()) => here(api, request).await,
+        Ok(()) if remote_containers::is_of_containers(request.uri().path()) => handle_locally(api, request).await,
         Ok(()) => Error::NoPage.into_response(),
     };
-    dress(&api.shared, &mut response);
+    set_common_headers(&api.shared, &mut response);
     response
 }
 
 /// Answers by what this node knows and runs.
-async fn here(api: &Api, mut request: Request<Body>) -> Response<Body> {
+async fn handle_locally(api: &Api, mut request: Request<Body>) -> Response<Body> {
     let shared = &api.shared;
-    if let Some(socket) = shared.cluster.engine().filter(|_| engine::is_its(request.method(), request.uri().path())) {
-        request = match engine::is_ours(shared, request).await {
+    if let Some(socket) =
+        shared.cluster.engine().filter(|_| engine::is_engine_path(request.method(), request.uri().path()))
+    {
+        request = match engine::is_swarm_request(shared, request).await {
             Ok((true, request)) => request,
             Ok((false, request)) => {
-                return engine::pass(shared, &socket, request).await.unwrap_or_else(Error::into_response);
+                return engine::forward(shared, &socket, request).await.unwrap_or_else(Error::into_response);
             }
             Err(error) => return error.into_response(),
         };
@@ -209,7 +211,7 @@ fn set_path(request: &mut Request<Body>, path: &str) -> Result<(), Error> {
 }
 
 /// What every answer carries: clients negotiate by it.
-fn dress(shared: &Shared, response: &mut Response<Body>) {
+fn set_common_headers(shared: &Shared, response: &mut Response<Body>) {
     let mut put = |name: &'static str, value: &str| {
         if let Ok(value) = HeaderValue::from_str(value) {
             response.headers_mut().insert(HeaderName::from_static(name), value);
@@ -222,11 +224,11 @@ fn dress(shared: &Shared, response: &mut Response<Body>) {
     put(
         "swarm",
         match shared.cluster.local().standing {
-            Standing::Outside => "inactive",
-            Standing::Locked => "locked",
-            Standing::Error => "error",
-            Standing::Worker => "active/worker",
-            Standing::Manager => "active/manager",
+            LocalNodeState::Outside => "inactive",
+            LocalNodeState::Locked => "locked",
+            LocalNodeState::Error => "error",
+            LocalNodeState::Worker => "active/worker",
+            LocalNodeState::Manager => "active/manager",
         },
     );
 }

@@ -73,7 +73,7 @@ pub(super) async fn create_secret(State(api): Api, body: Body) -> Result<(Status
         return Err(Error::invalid("secret drivers are not supported: give the secret its data"));
     }
     check_size("secret", &spec, SECRET_BYTES)?;
-    check_room("secret", &spec, &api.store()?.view())?;
+    check_disk_space("secret", &spec, &api.store()?.view())?;
     let id = SecretId::from_u128(api.cluster.random());
     api.update(|tx| Ok(tx.create(Secret::new(id, spec.clone()))?)).await?;
     Ok(created(id.to_string()))
@@ -85,7 +85,7 @@ pub(super) async fn create_config(State(api): Api, body: Body) -> Result<(Status
     let spec = convert::payload_of_config(&spec)?;
     check_name("config", &spec.annotations.name)?;
     check_size("config", &spec, CONFIG_BYTES)?;
-    check_room("config", &spec, &api.store()?.view())?;
+    check_disk_space("config", &spec, &api.store()?.view())?;
     let id = ConfigId::from_u128(api.cluster.random());
     api.update(|tx| Ok(tx.create(Config::new(id, spec.clone()))?)).await?;
     Ok(created(id.to_string()))
@@ -108,7 +108,7 @@ fn check_name(what: &str, name: &str) -> Result<(), Error> {
 }
 
 /// The reserve of managers whose disks are full is for the commands that make room.
-fn check_room(what: &str, spec: &PayloadSpec, view: &Tables) -> Result<(), Error> {
+fn check_disk_space(what: &str, spec: &PayloadSpec, view: &Tables) -> Result<(), Error> {
     const SMALL_BYTES: usize = 16 << 10;
     let managers = || view.nodes().iter().filter(|node| node.manager.is_some());
     let full = managers().filter(|node| node.reported_problems().any(|problem| problem.kind == DISK_FULL));

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use super::error::Error;
-use super::tls::{Remote, RemoteError, Stranger, TlsListener};
+use super::tls::{PendingHandshake, Remote, RemoteError, TlsListener};
 use super::{Api, Connection};
 
 /// Connections at a time; the next wait in the socket's backlog.
@@ -47,10 +47,10 @@ const MAX_SCRAPERS: usize = 16;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long connections may finish what they answer when the node stops.
-const GRACE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait when the process has no descriptor left for a connection.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// What can go wrong before anybody is served.
 #[derive(Debug, thiserror::Error)]
@@ -99,9 +99,9 @@ pub enum ServeError {
 }
 
 /// Where the API is served.
-pub struct Listener(At);
+pub struct Listener(ListenerKind);
 
-enum At {
+enum ListenerKind {
     Unix(UnixListener),
     Tcp(TlsListener),
     /// For whoever comes: the metrics, and nothing else.
@@ -111,7 +111,7 @@ enum At {
 /// Who has come.
 enum Accepted {
     Unix(UnixStream),
-    Tcp(Stranger),
+    Tcp(PendingHandshake),
     Scraper(TcpStream),
 }
 
@@ -120,25 +120,25 @@ impl Listener {
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         match &self.0 {
-            At::Unix(_) => None,
-            At::Tcp(listener) => listener.address(),
-            At::Metrics(listener) => listener.local_addr().ok(),
+            ListenerKind::Unix(_) => None,
+            ListenerKind::Tcp(listener) => listener.address(),
+            ListenerKind::Metrics(listener) => listener.local_addr().ok(),
         }
     }
 
-    fn places(&self) -> usize {
+    fn max_connections(&self) -> usize {
         match self.0 {
-            At::Unix(_) => MAX_CONNECTIONS,
-            At::Tcp(_) => MAX_REMOTE,
-            At::Metrics(_) => MAX_SCRAPERS,
+            ListenerKind::Unix(_) => MAX_CONNECTIONS,
+            ListenerKind::Tcp(_) => MAX_REMOTE,
+            ListenerKind::Metrics(_) => MAX_SCRAPERS,
         }
     }
 
     async fn accept(&self) -> io::Result<Accepted> {
         match &self.0 {
-            At::Unix(listener) => Ok(Accepted::Unix(listener.accept().await?.0)),
-            At::Tcp(listener) => Ok(Accepted::Tcp(listener.accept().await?)),
-            At::Metrics(listener) => Ok(Accepted::Scraper(listener.accept().await?.0)),
+            ListenerKind::Unix(listener) => Ok(Accepted::Unix(listener.accept().await?.0)),
+            ListenerKind::Tcp(listener) => Ok(Accepted::Tcp(listener.accept().await?)),
+            ListenerKind::Metrics(listener) => Ok(Accepted::Scraper(listener.accept().await?.0)),
         }
     }
 }
@@ -148,7 +148,7 @@ impl Listener {
 /// # Errors
 /// The files are not what they should be, or the port is taken.
 pub async fn listen_remote(remote: &Remote) -> Result<Listener, RemoteError> {
-    Ok(Listener(At::Tcp(TlsListener::open(remote).await?)))
+    Ok(Listener(ListenerKind::Tcp(TlsListener::open(remote).await?)))
 }
 
 /// Listens on TCP for whoever wants the metrics.
@@ -157,7 +157,7 @@ pub async fn listen_remote(remote: &Remote) -> Result<Listener, RemoteError> {
 /// The port is taken, or the address is not this machine's.
 pub async fn listen_metrics(address: SocketAddr) -> Result<Listener, ServeError> {
     let listener = TcpListener::bind(address).await;
-    Ok(Listener(At::Metrics(listener.map_err(|source| ServeError::Metrics { address, source })?)))
+    Ok(Listener(ListenerKind::Metrics(listener.map_err(|source| ServeError::Metrics { address, source })?)))
 }
 
 /// Listens at `path`, for root and, if it exists, `group`. What a daemon that died left there is replaced;
@@ -170,7 +170,7 @@ pub fn listen(path: &Path, group: &str) -> Result<Listener, ServeError> {
         fs::create_dir_all(folder).map_err(|source| ServeError::Folder { path: path.to_owned(), source })?;
     }
     let listen = |source| ServeError::Listen { path: path.to_owned(), source };
-    vacant(path)?;
+    check_unused(path)?;
     // Named only when its owner and mode are right: nobody else ever connects.
     let mut unnamed = path.as_os_str().to_owned();
     unnamed.push(".new");
@@ -182,14 +182,14 @@ pub fn listen(path: &Path, group: &str) -> Result<Listener, ServeError> {
     let listener = UnixListener::bind(&unnamed).map_err(listen)?;
     admit(&unnamed, group)?;
     fs::rename(&unnamed, path).map_err(listen)?;
-    Ok(Listener(At::Unix(listener)))
+    Ok(Listener(ListenerKind::Unix(listener)))
 }
 
 /// Whether no daemon serves at `path`.
 ///
 /// # Errors
 /// One does.
-pub fn vacant(path: &Path) -> Result<(), ServeError> {
+pub fn check_unused(path: &Path) -> Result<(), ServeError> {
     if StdUnixStream::connect(path).is_ok() { Err(ServeError::Taken(path.to_owned())) } else { Ok(()) }
 }
 
@@ -205,7 +205,7 @@ fn admit(path: &Path, group: &str) -> Result<(), ServeError> {
 }
 
 /// Speaks HTTP on a connection until the other side hangs up.
-pub(super) async fn speak<F>(connection: impl Connection, answer: impl Fn(Request<Body>) -> F)
+pub(super) async fn serve_http<F>(connection: impl Connection, answer: impl Fn(Request<Body>) -> F)
 where
     F: Future<Output = Response<Body>> + Send,
 {
@@ -227,7 +227,7 @@ fn http() -> http1::Builder {
 /// Serves until `stop`, then lets open answers end.
 pub async fn serve(api: Arc<Api>, listener: impl Borrow<Listener>, stop: CancellationToken) {
     let listener = listener.borrow();
-    let permits = Arc::new(Semaphore::new(listener.places()));
+    let permits = Arc::new(Semaphore::new(listener.max_connections()));
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
@@ -237,11 +237,11 @@ pub async fn serve(api: Arc<Api>, listener: impl Borrow<Listener>, stop: Cancell
             match accepted {
                 Accepted::Unix(stream) => {
                     let gone = hang_up(&stream);
-                    connection(api, stream, everything, gone, stop).await;
+                    connection(api, stream, serve_full_api, gone, stop).await;
                 }
                 Accepted::Tcp(stranger) => {
                     if let Some(stream) = stranger.admit().await {
-                        connection(api, stream, everything, std::future::pending(), stop).await;
+                        connection(api, stream, serve_full_api, std::future::pending(), stop).await;
                     }
                 }
                 Accepted::Scraper(stream) => {
@@ -255,7 +255,7 @@ pub async fn serve(api: Arc<Api>, listener: impl Borrow<Listener>, stop: Cancell
         while connections.join_next().await.is_some() {}
         api.finish().await;
     };
-    if tokio::time::timeout(GRACE, ended).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_err() {
         debug!(open = connections.len(), "connections are cut");
         connections.shutdown().await;
     }
@@ -273,7 +273,7 @@ async fn accept(
                 Ok(accepted) => return Some((accepted, permit)),
                 Err(error) => {
                     warn!(%error, "accept a connection of the Docker API");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }
@@ -299,7 +299,7 @@ fn hang_up(stream: &UnixStream) -> impl Future<Output = ()> + use<> {
 }
 
 /// A client that may ask for all there is.
-fn everything(_path: &str) -> bool {
+fn serve_full_api(_path: &str) -> bool {
     true
 }
 

@@ -14,7 +14,7 @@ use super::version::{MEDIA_TYPE_OF_STREAMS, Version};
 
 /// Where there is no output for so long, a frame without bytes is sent: a client that has gone cannot take it, and
 /// looks otherwise as one that has nothing more to say. A terminal has no frames: there the next output shows it.
-const PROBE: Duration = Duration::from_secs(10);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Which of a container's outputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ where
         return pieces.map(|piece| piece.map(|(_, bytes)| bytes)).fuse().boxed();
     }
     let probed = stream::unfold(frames(pieces), |mut frames| async move {
-        let next = tokio::time::timeout(PROBE, frames.next()).await;
+        let next = tokio::time::timeout(KEEPALIVE_INTERVAL, frames.next()).await;
         Some((next.unwrap_or_else(|_| Some(Ok(frame(Output::Stdout, b""))))?, frames))
     });
     probed.fuse().boxed()

@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use super::convert::{self, Tokens};
 use super::error::Error;
 use super::query::Params;
-use super::{Init, Join, Shared, Standing, body, containers, nodes, router, types};
+use super::{Init, Join, LocalNodeState, Shared, body, containers, nodes, router, types};
 use crate::cluster::ca::{self, TrustError};
 use crate::model::cidr::Cidr;
 use crate::model::cluster::{DATA_PATH_PORT, SUBNET_SIZE};
@@ -35,12 +35,12 @@ pub(super) async fn init(State(api): Api, body: Body) -> Result<Json<String>, Er
     let request: types::InitRequest = body::parse(&body::read(body).await?)?;
     let local = api.cluster.local();
     match local.standing {
-        Standing::Outside => {}
-        Standing::Manager if request.force_new_cluster => {}
-        Standing::Worker if request.force_new_cluster => return Err(Error::Worker),
-        Standing::Locked if request.force_new_cluster => return Err(Error::Locked),
-        Standing::Error => return Err(local.refusal()),
-        Standing::Locked | Standing::Worker | Standing::Manager => {
+        LocalNodeState::Outside => {}
+        LocalNodeState::Manager if request.force_new_cluster => {}
+        LocalNodeState::Worker if request.force_new_cluster => return Err(Error::Worker),
+        LocalNodeState::Locked if request.force_new_cluster => return Err(Error::Locked),
+        LocalNodeState::Error => return Err(local.refusal()),
+        LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Manager => {
             return Err(already_member());
         }
     }
@@ -48,7 +48,7 @@ pub(super) async fn init(State(api): Api, body: Body) -> Result<Json<String>, Er
     check_address("data path", &request.data_path_addr)?;
     let mut spec = convert::cluster_spec(&request.spec)?;
     if !spec.ca.external_cas.is_empty() {
-        return Err(root_refused(&ca::Unwanted::External.into()));
+        return Err(root_refused(&ca::RotationError::External.into()));
     }
     if !spec.ca.signing_ca_cert.is_empty() || !spec.ca.signing_ca_key.0.is_empty() {
         return Err(Error::bad("a swarm begins with a root of its own: give another by `swarm ca --rotate`"));
@@ -127,9 +127,9 @@ pub(super) async fn join(State(api): Api, body: Body) -> Result<StatusCode, Erro
     let request: types::JoinRequest = body::parse(&body::read(body).await?)?;
     let local = api.cluster.local();
     match local.standing {
-        Standing::Outside => {}
-        Standing::Error => return Err(local.refusal()),
-        Standing::Locked | Standing::Worker | Standing::Manager => return Err(already_member()),
+        LocalNodeState::Outside => {}
+        LocalNodeState::Error => return Err(local.refusal()),
+        LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Manager => return Err(already_member()),
     }
     if request.remote_addrs.is_empty() {
         return Err(Error::bad("at least 1 RemoteAddr is required to join"));
@@ -167,15 +167,15 @@ pub(super) async fn leave(State(api): Api, params: Params) -> Result<StatusCode,
     let force = params.flag("force");
     let local = api.cluster.local();
     match local.standing {
-        Standing::Outside => return Err(Error::unavailable("This node is not part of a swarm")),
-        Standing::Error if !force && !local.is_removed => return Err(local.refusal()),
-        Standing::Manager if !force => return Err(manager_leaves(&api, local.node_id).await),
-        Standing::Locked if !force => return Err(Error::Locked),
-        Standing::Worker | Standing::Error if !force => keep_containers(&api).await?,
-        Standing::Manager | Standing::Locked | Standing::Worker | Standing::Error => {}
+        LocalNodeState::Outside => return Err(Error::unavailable("This node is not part of a swarm")),
+        LocalNodeState::Error if !force && !local.is_removed => return Err(local.refusal()),
+        LocalNodeState::Manager if !force => return Err(manager_leaves(&api, local.node_id).await),
+        LocalNodeState::Locked if !force => return Err(Error::Locked),
+        LocalNodeState::Worker | LocalNodeState::Error if !force => keep_containers(&api).await?,
+        LocalNodeState::Manager | LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Error => {}
     }
-    if let (Standing::Manager, Some(node)) = (local.standing, local.node_id) {
-        nodes::give_up_vote(&api, node).await;
+    if let (LocalNodeState::Manager, Some(node)) = (local.standing, local.node_id) {
+        nodes::remove_voter(&api, node).await;
     }
     api.cluster.leave().await?;
     Ok(StatusCode::OK)
@@ -183,7 +183,7 @@ pub(super) async fn leave(State(api): Api, params: Params) -> Result<StatusCode,
 
 /// Containers that were run by hand are the swarm's too, and go with it: not without a word.
 async fn keep_containers(api: &Shared) -> Result<(), Error> {
-    let names = containers::by_hand(api).await?;
+    let names = containers::standalone_names(api).await?;
     if names.is_empty() {
         return Ok(());
     }
@@ -255,7 +255,7 @@ pub(super) async fn update(State(api): Api, params: Params, body: Body) -> Resul
             tokens.manager = with_new_secret(&tokens.manager, chance[1]);
         }
         let mut spec = spec.clone();
-        ca::follow(&mut cluster.root_ca, &mut spec.ca, now).map_err(|error| root_refused(&error))?;
+        ca::apply(&mut cluster.root_ca, &mut spec.ca, now).map_err(|error| root_refused(&error))?;
         let (before, after) = (&cluster.spec.encryption, &spec.encryption);
         if !after.auto_lock_managers {
             cluster.unlock_key = Payload::default();
@@ -317,9 +317,9 @@ pub(super) async fn unlock_key(State(api): Api) -> Result<Json<types::UnlockRequ
 pub(super) async fn unlock(State(api): Api, body: Body) -> Result<StatusCode, Error> {
     let request: types::UnlockRequest = body::parse(&body::read(body).await?)?;
     match api.cluster.local().standing {
-        Standing::Locked => {}
-        Standing::Outside => return Err(Error::NotInSwarm),
-        Standing::Worker | Standing::Manager | Standing::Error => {
+        LocalNodeState::Locked => {}
+        LocalNodeState::Outside => return Err(Error::NotInSwarm),
+        LocalNodeState::Worker | LocalNodeState::Manager | LocalNodeState::Error => {
             return Err(Error::Refused { status: StatusCode::CONFLICT, message: "swarm is not locked".to_owned() });
         }
     }

@@ -13,7 +13,7 @@ use oci_client::{ParseError, Reference};
 use super::convert::{self, Tokens};
 use super::error::Error;
 use super::router::is_stale;
-use super::{Shared, Standing, containers, images, types, version};
+use super::{LocalNodeState, Shared, containers, images, types, version};
 
 type Api = State<Arc<Shared>>;
 
@@ -191,11 +191,11 @@ const NO_LEADER: &str = "The swarm does not have a leader. It's possible that to
 fn swarm_info(api: &Shared) -> types::SwarmInfo {
     let local = api.cluster.local();
     let (state, error) = match local.standing {
-        Standing::Outside => ("inactive", ""),
-        Standing::Error => ("error", local.error.as_str()),
-        Standing::Locked => ("locked", "swarm is encrypted and needs to be unlocked before it can be used"),
-        Standing::Manager if is_stale() => ("active", NO_LEADER),
-        Standing::Worker | Standing::Manager => ("active", ""),
+        LocalNodeState::Outside => ("inactive", ""),
+        LocalNodeState::Error => ("error", local.error.as_str()),
+        LocalNodeState::Locked => ("locked", "swarm is encrypted and needs to be unlocked before it can be used"),
+        LocalNodeState::Manager if is_stale() => ("active", NO_LEADER),
+        LocalNodeState::Worker | LocalNodeState::Manager => ("active", ""),
     };
     let remote = local.managers.iter().map(|(id, addr)| types::RemoteManager {
         node_id: id.to_string(),
@@ -207,7 +207,7 @@ fn swarm_info(api: &Shared) -> types::SwarmInfo {
         node_id: local.node_id.map(|id| id.to_string()).unwrap_or_default(),
         node_addr: local.addr,
         local_node_state: state.to_owned(),
-        control_available: local.standing == Standing::Manager,
+        control_available: local.standing == LocalNodeState::Manager,
         error: error.to_owned(),
         remote_managers: (!remote.is_empty()).then_some(remote),
         ..types::SwarmInfo::default()

@@ -18,14 +18,14 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tracing::debug;
 
-use crate::cluster::unauthenticated::{Guests, Place};
+use crate::cluster::unauthenticated::{HandshakeLimit, HandshakePermit};
 
 /// Handshakes at once, so that half of the port's connections stay for who has a certificate; and those from one address.
-const MAX_GUESTS: usize = 256;
-const MAX_GUESTS_OF_ADDRESS: usize = 128;
+const MAX_UNAUTHENTICATED: usize = 256;
+const MAX_UNAUTHENTICATED_PER_ADDRESS: usize = 128;
 
 /// A handshake that takes longer is given up.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client that is silent for so many seconds is asked whether it is there; one that has gone without a word
 /// would keep an attached stream open for ever.
@@ -93,15 +93,15 @@ pub enum RemoteError {
 /// A port that lets in whom it trusts.
 pub(super) struct TlsListener {
     listener: TcpListener,
-    guests: Guests,
+    guests: HandshakeLimit,
     acceptor: TlsAcceptor,
 }
 
 /// A connection that nobody has shown a certificate on yet.
-pub(super) struct Stranger {
+pub(super) struct PendingHandshake {
     stream: TcpStream,
     from: SocketAddr,
-    place: Place,
+    place: HandshakePermit,
     acceptor: TlsAcceptor,
 }
 
@@ -123,7 +123,7 @@ impl TlsListener {
         let listener = TcpListener::bind(remote.address).await.map_err(listen)?;
         Ok(Self {
             listener,
-            guests: Guests::new(MAX_GUESTS, MAX_GUESTS_OF_ADDRESS),
+            guests: HandshakeLimit::new(MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_ADDRESS),
             acceptor: TlsAcceptor::from(Arc::new(config)),
         })
     }
@@ -132,18 +132,18 @@ impl TlsListener {
         self.listener.local_addr().ok()
     }
 
-    pub(super) async fn accept(&self) -> io::Result<Stranger> {
+    pub(super) async fn accept(&self) -> io::Result<PendingHandshake> {
         loop {
             let (stream, from) = self.listener.accept().await?;
             match self.guests.admit(from.ip()) {
-                Some(place) => return Ok(Stranger { stream, from, place, acceptor: self.acceptor.clone() }),
+                Some(place) => return Ok(PendingHandshake { stream, from, place, acceptor: self.acceptor.clone() }),
                 None => debug!(%from, "a client of the Docker API is refused: too many handshakes are open"),
             }
         }
     }
 }
 
-impl Stranger {
+impl PendingHandshake {
     /// The connection, if who is there may use it.
     pub(super) async fn admit(self) -> Option<TlsStream<TcpStream>> {
         let Self { stream, from, place, acceptor } = self;
@@ -151,7 +151,7 @@ impl Stranger {
         let _ = stream.set_nodelay(true);
         let _ = setsockopt(&stream, sockopt::KeepAlive, &true);
         let _ = setsockopt(&stream, sockopt::TcpKeepIdle, &KEEPALIVE);
-        match place.run(HANDSHAKE, acceptor.accept(stream)).await {
+        match place.run(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
             Some(Ok(stream)) => Some(stream),
             Some(Err(error)) => {
                 debug!(%from, %error, "a client of the Docker API is not let in");

@@ -10,12 +10,12 @@ use serde_json::{Value, json};
 use super::error::Error;
 use super::query::Params;
 use super::version::{PRUNE_SPARES_NAMED, Version};
-use super::{Shared, body, refusal, types};
+use super::{Shared, body, rpc_error, types};
 use crate::runtime::Volume;
 
 type Api = State<Arc<Shared>>;
 
-fn shown(volume: &Volume) -> types::Volume {
+fn to_api(volume: &Volume) -> types::Volume {
     types::Volume {
         name: volume.name.clone(),
         driver: "local".to_owned(),
@@ -27,7 +27,7 @@ fn shown(volume: &Volume) -> types::Volume {
 }
 
 async fn all(api: &Shared) -> Result<Vec<Volume>, Error> {
-    api.runtime().volumes().await.map_err(|error| refusal(&error))
+    api.runtime().volumes().await.map_err(|error| rpc_error(&error))
 }
 
 pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Value>, Error> {
@@ -39,12 +39,12 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Value>,
             && !filters.has("label")
             && dangling.is_none_or(|dangling| dangling == volume.containers.is_empty())
     };
-    let volumes: Vec<_> = all(&api).await?.iter().filter(fits).map(shown).collect();
+    let volumes: Vec<_> = all(&api).await?.iter().filter(fits).map(to_api).collect();
     Ok(Json(json!({"Volumes": volumes, "Warnings": null})))
 }
 
 pub(super) async fn inspect(State(api): Api, Path(name): Path<String>) -> Result<Json<types::Volume>, Error> {
-    let found = all(&api).await?.iter().find(|volume| volume.name == name).map(shown);
+    let found = all(&api).await?.iter().find(|volume| volume.name == name).map(to_api);
     let absent = || Error::Refused { status: StatusCode::NOT_FOUND, message: format!("get {name}: no such volume") };
     found.map(Json).ok_or_else(absent)
 }
@@ -59,12 +59,12 @@ pub(super) async fn create(
         let message = "volumes of a driver, or with options to one, are not made here".to_owned();
         return Err(Error::Refused { status: StatusCode::NOT_IMPLEMENTED, message });
     }
-    api.runtime().make_volume(&wanted.name).await.map_err(|error| refusal(&error))?;
+    api.runtime().make_volume(&wanted.name).await.map_err(|error| rpc_error(&error))?;
     Ok((StatusCode::CREATED, inspect(State(api), Path(wanted.name)).await?))
 }
 
 pub(super) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
-    api.runtime().remove_volume(&name).await.map_err(|error| refusal(&error))?;
+    api.runtime().remove_volume(&name).await.map_err(|error| rpc_error(&error))?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -77,7 +77,7 @@ pub(super) async fn prune(
     let (mut removed, mut bytes) = (Vec::new(), 0);
     if params.filters(&["all"])?.truth("all")?.unwrap_or(version < PRUNE_SPARES_NAMED) {
         for volume in all(&api).await?.into_iter().filter(|volume| volume.containers.is_empty()) {
-            bytes += api.runtime().remove_volume(&volume.name).await.map_err(|error| refusal(&error))?;
+            bytes += api.runtime().remove_volume(&volume.name).await.map_err(|error| rpc_error(&error))?;
             removed.push(volume.name);
         }
     }

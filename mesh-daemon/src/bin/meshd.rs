@@ -95,7 +95,7 @@ struct NodeArgs {
     /// For so many seconds after the daemon has ended, its tasks are left alone and sent to: it will be
     /// back. 0: its end is the node's.
     #[arg(long, env = "MESH_ABSENCE", value_name = "SECONDS", default_value_t = 60,
-        value_parser = clap::value_parser!(u64).range(..=node::MAX_ABSENCE_SECONDS))]
+        value_parser = clap::value_parser!(u64).range(..=node::MAX_RESTART_GRACE_SECONDS))]
     absence: u64,
 }
 
@@ -203,7 +203,7 @@ const LOGGED: &str = "openraft=off";
 const LEVEL: &str = "info";
 
 fn main() -> ExitCode {
-    malloc::share();
+    malloc::use_single_arena();
     let args = match config::complete(Args::command(), "node", std::env::args_os().collect()) {
         Ok(arguments) => Args::parse_from(arguments),
         Err(error) => return cli::exit("meshd", Err(error.into())),
@@ -228,7 +228,7 @@ fn start(args: Args) -> Result<()> {
         return Ok(shim::run(directory, Timestamp::now)?);
     }
     if let Command::Attend { pid_file, command } = &args.command {
-        return Err(cli::Ended(shim::attend(pid_file, command)?).into());
+        return Err(cli::ProgramExit(shim::supervise(pid_file, command)?).into());
     }
     if let Command::Inside { order } = &args.command {
         return Ok(container_fs::run(order)?);
@@ -291,7 +291,7 @@ impl NodeArgs {
             },
             remote: self.remote.remote(),
             metrics: self.metrics_addr,
-            packets: node::PacketPathConfig { pins, tc: self.tc, clock: seconds },
+            packets: node::DatapathConfig { pins, tc: self.tc, clock: seconds },
             generic_resources: self.node_generic_resource,
             root: self.root,
             run: self.run,

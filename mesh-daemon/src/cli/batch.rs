@@ -8,20 +8,20 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use anyhow::Result;
 use serde_json::Value;
 
-use super::client::{Client, Refusal};
+use super::client::{ApiError, Client};
 use super::columns::{json, line};
 
 /// A program that was run for the user ended with this code, and so does meshctl, without a word.
 #[derive(Debug)]
-pub struct Ended(pub u8);
+pub struct ProgramExit(pub u8);
 
-impl fmt::Display for Ended {
+impl fmt::Display for ProgramExit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "exit code {}", self.0)
     }
 }
 
-impl std::error::Error for Ended {}
+impl std::error::Error for ProgramExit {}
 
 /// Several failures, each a line.
 #[derive(Debug)]
@@ -38,22 +38,22 @@ impl std::error::Error for Failures {}
 
 /// Whether an error is already in the words of the docker CLI, and is printed bare.
 pub(super) fn is_bare(error: &anyhow::Error) -> bool {
-    error.is::<Refusal>() || error.is::<Failures>()
+    error.is::<ApiError>() || error.is::<Failures>()
 }
 
 /// Objects by name.
-pub(super) struct Each<'a> {
+pub(super) struct Batch<'a> {
     names: &'a [String],
 }
 
-impl<'a> Each<'a> {
+impl<'a> Batch<'a> {
     pub(super) fn new(names: &'a [String]) -> Self {
         Self { names }
     }
 
     /// Does something with each, and prints its name.
-    pub(super) fn tell(&self, act: impl Fn(&str) -> Result<()>) -> Result<()> {
-        object(self.names, |name| {
+    pub(super) fn for_each_printing(&self, act: impl Fn(&str) -> Result<()>) -> Result<()> {
+        for_each(self.names, |name| {
             act(name)?;
             line(name)
         })
@@ -61,17 +61,17 @@ impl<'a> Each<'a> {
 }
 
 /// Does something with each.
-pub(super) fn object(names: &[String], mut act: impl FnMut(&str) -> Result<()>) -> Result<()> {
+pub(super) fn for_each(names: &[String], mut act: impl FnMut(&str) -> Result<()>) -> Result<()> {
     let failures: Vec<_> = names.iter().filter_map(|name| act(name).err()).collect();
     if failures.is_empty() { Ok(()) } else { Err(Failures(failures).into()) }
 }
 
 /// So many requests are under way at a time: each waits for the disks of managers, which take several at once.
-const AT_ONCE: usize = 16;
+const MAX_IN_FLIGHT: usize = 16;
 
 /// Makes changes, several at a time. `begin` has the items one by one and in their order, and says what is to be done;
 /// `end` does it. What became of them comes back in their order. After a failure nothing more is begun.
-pub(super) fn beside<T, W, D: Send>(
+pub(super) fn in_parallel<T, W, D: Send>(
     items: impl IntoIterator<Item = T, IntoIter: Send>,
     begin: impl FnMut(T) -> Result<W> + Send,
     end: impl Fn(W) -> Result<D> + Sync,
@@ -93,7 +93,7 @@ pub(super) fn beside<T, W, D: Send>(
             lock(&done).push((at, ended));
         }
     };
-    std::thread::scope(|scope| (0..AT_ONCE).for_each(|_| drop(scope.spawn(work))));
+    std::thread::scope(|scope| (0..MAX_IN_FLIGHT).for_each(|_| drop(scope.spawn(work))));
     let mut done = done.into_inner().unwrap_or_else(PoisonError::into_inner);
     done.sort_by_key(|(at, _)| *at);
     let (done, mut failures): (Vec<_>, Vec<_>) = done.into_iter().map(|(_, done)| done).partition(Result::is_ok);
@@ -106,7 +106,7 @@ pub(super) fn beside<T, W, D: Send>(
 
 /// What every `inspect` is given.
 #[derive(clap::Args)]
-pub(super) struct Inspected {
+pub(super) struct InspectOpts {
     /// By id or name; a node also as `self`.
     #[arg(required = true)]
     pub(super) names: Vec<String>,
@@ -118,7 +118,7 @@ pub(super) struct Inspected {
 /// Prints each as the node wrote it, in one list.
 pub(super) fn inspect(client: &Client, names: &[String], path: impl Fn(&str) -> String) -> Result<()> {
     let mut found: Vec<Value> = Vec::new();
-    let looked = object(names, |name| {
+    let looked = for_each(names, |name| {
         found.push(client.get(&path(name))?);
         Ok(())
     });
@@ -139,7 +139,7 @@ mod tests {
     fn changes_are_begun_in_order_and_made_beside_each_other() {
         let mut begun = Vec::new();
         // Each waits for the others: one after the other they would never end.
-        let all = std::sync::Barrier::new(AT_ONCE);
+        let all = std::sync::Barrier::new(MAX_IN_FLIGHT);
         let begin = |number| {
             begun.push(number);
             Ok(number)
@@ -148,23 +148,26 @@ mod tests {
             all.wait();
             Ok(number * 2)
         };
-        let numbers = 0..AT_ONCE * 3;
-        assert_eq!(beside(numbers.clone(), begin, end).unwrap(), numbers.clone().map(|at| at * 2).collect::<Vec<_>>());
+        let numbers = 0..MAX_IN_FLIGHT * 3;
+        assert_eq!(
+            in_parallel(numbers.clone(), begin, end).unwrap(),
+            numbers.clone().map(|at| at * 2).collect::<Vec<_>>()
+        );
         assert_eq!(begun, numbers.collect::<Vec<_>>());
     }
 
     #[test]
     fn after_a_failure_nothing_more_is_begun_and_all_that_failed_is_told() {
-        let all = std::sync::Barrier::new(AT_ONCE);
+        let all = std::sync::Barrier::new(MAX_IN_FLIGHT);
         let fail = |number: usize| {
-            if number < AT_ONCE {
+            if number < MAX_IN_FLIGHT {
                 all.wait();
             }
             if [3, 11].contains(&number) { Err(bare(format!("no {number}"))) } else { Ok(()) }
         };
-        let error = beside(0.., Ok, fail).unwrap_err();
+        let error = in_parallel(0.., Ok, fail).unwrap_err();
         assert_eq!(format!("{error:#}"), "no 3\nno 11");
-        let one = beside([1], |_| Err::<(), _>(bare("why")), Ok).unwrap_err();
+        let one = in_parallel([1], |_| Err::<(), _>(bare("why")), Ok).unwrap_err();
         assert!(is_bare(&one) && one.to_string() == "why");
     }
 }

@@ -30,33 +30,33 @@ const VERSION: &str = "v1.47";
 
 /// What the node answered when it refused: printed as the docker CLI prints it.
 #[derive(Debug)]
-pub(super) struct Refusal {
+pub(super) struct ApiError {
     pub(super) status: StatusCode,
     pub(super) message: String,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for ApiError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Error response from daemon: {}", self.message)
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for ApiError {}
 
 /// What goes with a request.
 type Content = UnsyncBoxBody<Bytes, std::io::Error>;
 
-fn whole(bytes: Bytes) -> Content {
+fn full_body(bytes: Bytes) -> Content {
     Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
 }
 
 /// A file is sent in pieces of this size.
-const PIECE: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// A reader's bytes, as it gives them.
-fn pieces(from: impl Read + Send + 'static) -> Content {
+fn streamed_body(from: impl Read + Send + 'static) -> Content {
     let next = |mut from: Box<dyn Read + Send>| async move {
-        let mut piece = vec![0; PIECE];
+        let mut piece = vec![0; CHUNK_BYTES];
         let read = from.read(&mut piece).map(|length| {
             piece.truncate(length);
             Bytes::from(piece)
@@ -157,7 +157,7 @@ impl Client {
 
     /// Reads a stream piece by piece, until it ends or `take` has had enough.
     pub(super) fn stream(&self, path: &str, mut take: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
-        let answer = self.runtime.block_on(self.send(Method::GET, path, whole(Bytes::new()), &[]))?;
+        let answer = self.runtime.block_on(self.send(Method::GET, path, full_body(Bytes::new()), &[]))?;
         let mut body = answer.into_body();
         // Whoever takes a piece may ask for something else in between.
         while let Some(frame) = self.runtime.block_on(body.frame()) {
@@ -171,13 +171,13 @@ impl Client {
     /// Sends all that a reader has; the answer.
     pub(super) fn upload(&self, path: &str, from: impl Read + Send + 'static) -> Result<Bytes> {
         self.runtime.block_on(async {
-            let answer = self.send(Method::POST, path, pieces(from), &[]).await?;
+            let answer = self.send(Method::POST, path, streamed_body(from), &[]).await?;
             Ok(answer.into_body().collect().await.context("read the answer")?.to_bytes())
         })
     }
 
     /// Begins a conversation, and lets `talk` have it.
-    pub(super) fn converse<T>(
+    pub(super) fn hijack<T>(
         &self,
         path: &str,
         body: &impl Serialize,
@@ -186,31 +186,31 @@ impl Client {
         let body = serde_json::to_vec(body).context("write the request")?;
         let headers = [("Connection", "Upgrade".to_owned()), ("Upgrade", "tcp".to_owned())];
         self.runtime.block_on(async {
-            let answer = self.send(Method::POST, path, whole(body.into()), &headers).await?;
+            let answer = self.send(Method::POST, path, full_body(body.into()), &headers).await?;
             let stream = hyper::upgrade::on(answer).await.context("begin the conversation")?;
             talk(TokioIo::new(stream)).await
         })
     }
 
-    /// From now on ctrl-C does not end the program, but [`Client::rest`].
+    /// From now on ctrl-C does not end the program, but [`Client::sleep_or_interrupt`].
     pub(super) fn interrupts(&self) -> Result<Signal> {
         let _within = self.runtime.enter();
         signal(SignalKind::interrupt()).context("listen for ctrl-C")
     }
 
     /// Rests between two looks; whether the user has interrupted.
-    pub(super) fn rest(&self, interrupts: &mut Signal, time: Duration) -> bool {
+    pub(super) fn sleep_or_interrupt(&self, interrupts: &mut Signal, time: Duration) -> bool {
         self.runtime.block_on(async { tokio::time::timeout(time, interrupts.recv()).await.is_ok() })
     }
 
     /// As [`Client::post_raw`], from within a conversation.
     pub(super) async fn post_async(&self, path: &str) -> Result<()> {
-        self.send(Method::POST, path, whole(Bytes::new()), &[]).await.map(drop)
+        self.send(Method::POST, path, full_body(Bytes::new()), &[]).await.map(drop)
     }
 
     fn exchange(&self, method: Method, path: &str, body: Bytes, headers: &[(&str, String)]) -> Result<Bytes> {
         self.runtime.block_on(async {
-            let answer = self.send(method, path, whole(body), headers).await?;
+            let answer = self.send(method, path, full_body(body), headers).await?;
             Ok(answer.into_body().collect().await.context("read the answer")?.to_bytes())
         })
     }
@@ -254,7 +254,7 @@ impl Client {
             Ok(error) => error.message,
             Err(_) => String::from_utf8_lossy(&body).trim().to_owned(),
         };
-        Err(Refusal { status, message }.into())
+        Err(ApiError { status, message }.into())
     }
 }
 
@@ -272,7 +272,7 @@ async fn exchange_over(
 
 /// Whether an error says that an object does not exist.
 pub(super) fn is_not_found(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<Refusal>().is_some_and(|refusal| refusal.status == StatusCode::NOT_FOUND)
+    error.downcast_ref::<ApiError>().is_some_and(|refusal| refusal.status == StatusCode::NOT_FOUND)
 }
 
 /// A value in a path or a query.

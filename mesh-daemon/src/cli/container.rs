@@ -3,7 +3,7 @@
 use anyhow::Result;
 use jiff::Timestamp;
 
-use super::batch::Each;
+use super::batch::Batch;
 use super::client::{Client, escape, filter_pairs, filters, is_not_found};
 use super::columns::{Listing, Style};
 use super::formatter::{ago, short};
@@ -56,19 +56,22 @@ pub(super) struct Remove {
 
 pub(super) fn stop(client: &Client, stop: &Stop) -> Result<()> {
     let query = stop.time.map(|seconds| format!("?t={seconds}")).unwrap_or_default();
-    Each::new(&stop.containers)
-        .tell(|name| client.post_raw(&format!("/containers/{}/stop{query}", find(client, name)?.id)).map(drop))
+    Batch::new(&stop.containers).for_each_printing(|name| {
+        client.post_raw(&format!("/containers/{}/stop{query}", find(client, name)?.id)).map(drop)
+    })
 }
 
 pub(super) fn kill(client: &Client, kill: &Kill) -> Result<()> {
     let signal = escape(&kill.signal);
-    Each::new(&kill.containers)
-        .tell(|name| client.post_raw(&format!("/containers/{}/kill?signal={signal}", find(client, name)?.id)).map(drop))
+    Batch::new(&kill.containers).for_each_printing(|name| {
+        client.post_raw(&format!("/containers/{}/kill?signal={signal}", find(client, name)?.id)).map(drop)
+    })
 }
 
 pub(super) fn remove(client: &Client, remove: &Remove) -> Result<()> {
     let query = if remove.force { "?force=1" } else { "" };
-    Each::new(&remove.containers).tell(|name| client.delete(&format!("/containers/{}{query}", find(client, name)?.id)))
+    Batch::new(&remove.containers)
+        .for_each_printing(|name| client.delete(&format!("/containers/{}{query}", find(client, name)?.id)))
 }
 
 /// How long a command is shown.

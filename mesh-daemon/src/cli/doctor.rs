@@ -6,7 +6,7 @@ use anyhow::Result;
 use serde_json::json;
 
 use super::batch;
-use super::client::{Client, Refusal};
+use super::client::{ApiError, Client};
 use super::table::{self, Output, Row};
 use crate::datapath::{Pins, pins};
 use crate::doctor::{self, Finding, Level};
@@ -27,7 +27,7 @@ pub(super) struct Args {
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let findings = match client.get("/doctor") {
         Ok(findings) => findings,
-        Err(error) if error.is::<Refusal>() => return Err(error),
+        Err(error) if error.is::<ApiError>() => return Err(error),
         // Without a daemon the machine can still be looked at.
         Err(error) => {
             let mut findings = doctor::machine(&Pins::new(&args.pin_dir));

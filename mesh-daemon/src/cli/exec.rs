@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use super::batch::{Ended, bare};
+use super::batch::{ProgramExit, bare};
 use super::client::Client;
 use super::container;
 use super::stdcopy::Frames;
@@ -43,9 +43,9 @@ pub(super) struct Args {
 }
 
 /// A piece of input.
-const PIECE: usize = 16 << 10;
+const CHUNK_BYTES: usize = 16 << 10;
 /// Pieces of input that wait.
-const PIECES: usize = 16;
+const CHUNK_QUEUE: usize = 16;
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     if args.tty && args.interactive && !std::io::stdin().is_terminal() {
@@ -76,21 +76,26 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     if args.detach {
         return client.post_empty(&format!("{path}/start"), &start);
     }
-    let raw = if args.tty && args.interactive { Some(Raw::begin()?) } else { None };
+    let raw = if args.tty && args.interactive { Some(RawMode::begin()?) } else { None };
     let talked =
-        client.converse(&format!("{path}/start"), &start, async |stream| talk(client, &path, stream, args).await);
+        client.hijack(&format!("{path}/start"), &start, async |stream| copy_streams(client, &path, stream, args).await);
     drop(raw);
     talked?;
     let ended: types::ExecDetails = client.get(&format!("{path}/json"))?;
     match ended.exit_code {
         Some(0) => Ok(()),
-        Some(code) => Err(Ended(u8::try_from(code).unwrap_or(1)).into()),
+        Some(code) => Err(ProgramExit(u8::try_from(code).unwrap_or(1)).into()),
         None => Err(bare("the connection ended before the program did, which may still run")),
     }
 }
 
 /// Passes on what is typed and what is written, until the program has ended.
-async fn talk(client: &Client, path: &str, stream: TokioIo<hyper::upgrade::Upgraded>, args: &Args) -> Result<()> {
+async fn copy_streams(
+    client: &Client,
+    path: &str,
+    stream: TokioIo<hyper::upgrade::Upgraded>,
+    args: &Args,
+) -> Result<()> {
     let (mut from, mut to) = tokio::io::split(stream);
     let typed = args.interactive.then(input);
     // Beside what is written: a program that waits for its output to be read may read no input until then.
@@ -109,7 +114,7 @@ async fn talk(client: &Client, path: &str, stream: TokioIo<hyper::upgrade::Upgra
     tokio::pin!(feed);
     let mut resized = signal(SignalKind::window_change()).context("follow the terminal's size")?;
     let mut frames = Frames::default();
-    let mut piece = vec![0; PIECE];
+    let mut piece = vec![0; CHUNK_BYTES];
     loop {
         tokio::select! {
             read = from.read(&mut piece) => {
@@ -120,7 +125,7 @@ async fn talk(client: &Client, path: &str, stream: TokioIo<hyper::upgrade::Upgra
                 if args.tty {
                     write(1, &piece[..length])?;
                 } else {
-                    frames.take(&piece[..length], write)?;
+                    frames.feed(&piece[..length], write)?;
                 }
             }
             () = &mut feed => {}
@@ -136,10 +141,10 @@ async fn talk(client: &Client, path: &str, stream: TokioIo<hyper::upgrade::Upgra
 
 /// Reads standard input on a thread of its own: such a read cannot be called off, and ends with the process.
 fn input() -> mpsc::Receiver<Vec<u8>> {
-    let (give, take) = mpsc::channel(PIECES);
+    let (give, take) = mpsc::channel(CHUNK_QUEUE);
     std::thread::spawn(move || {
         let mut stdin = std::io::stdin().lock();
-        let mut piece = vec![0; PIECE];
+        let mut piece = vec![0; CHUNK_BYTES];
         while let Ok(length) = stdin.read(&mut piece)
             && length > 0
             && give.blocking_send(piece[..length].to_vec()).is_ok()
@@ -165,9 +170,9 @@ fn window() -> Option<[u16; 2]> {
 }
 
 /// While it lives, the terminal passes every key on as it is.
-struct Raw(Termios);
+struct RawMode(Termios);
 
-impl Raw {
+impl RawMode {
     fn begin() -> Result<Self> {
         let before = termios::tcgetattr(std::io::stdin()).context("read the settings of the terminal")?;
         let mut raw = before.clone();
@@ -177,7 +182,7 @@ impl Raw {
     }
 }
 
-impl Drop for Raw {
+impl Drop for RawMode {
     fn drop(&mut self) {
         let _ = termios::tcsetattr(std::io::stdin(), OptionalActions::Now, &self.0);
     }

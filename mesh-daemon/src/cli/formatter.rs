@@ -3,11 +3,11 @@
 use jiff::Timestamp;
 
 /// Ids are shown to this length.
-const SHORT: usize = 12;
+const SHORT_ID_LEN: usize = 12;
 
 /// The first of an id.
 pub(super) fn short(id: &str) -> String {
-    id.chars().take(SHORT).collect()
+    id.chars().take(SHORT_ID_LEN).collect()
 }
 
 /// With a capital letter.

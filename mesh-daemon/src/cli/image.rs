@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use clap::Subcommand;
 use jiff::Timestamp;
 
-use super::batch::{self, Each, bare};
+use super::batch::{self, Batch, bare};
 use super::client::{Client, escape, filter_pairs, filters};
 use super::columns::{Listing, Style, line};
 use super::formatter::{ago, decimal, short};
@@ -27,7 +27,7 @@ pub(super) enum Command {
         style: Style,
     },
     /// Print images as JSON.
-    Inspect(batch::Inspected),
+    Inspect(batch::InspectOpts),
     /// Fetch an image from its registry.
     Pull {
         /// Its name.
@@ -62,7 +62,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
         Command::Inspect(images) => batch::inspect(client, &images.names, |image| format!("/images/{image}/json")),
         Command::Pull { image } => {
             let answer = client.post_raw(&format!("/images/create?fromImage={}", escape(&image)))?;
-            told(&answer)
+            print_progress(&answer)
         }
         Command::Tag { image, name } => {
             let (repository, tag) = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((&name, ""));
@@ -71,7 +71,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
         }
         Command::Rm { images, force } => {
             let force = if force { "?force=1" } else { "" };
-            Each::new(&images).tell(|image| client.delete(&format!("/images/{image}{force}")))
+            Batch::new(&images).for_each_printing(|image| client.delete(&format!("/images/{image}{force}")))
         }
     }
 }
@@ -84,11 +84,11 @@ fn load(client: &Client, input: Option<&str>) -> Result<()> {
         }
         None => Box::new(stdin()),
     };
-    told(&client.upload("/images/load", from)?)
+    print_progress(&client.upload("/images/load", from)?)
 }
 
 /// Prints the lines of a long answer; a failure is among them.
-fn told(answer: &[u8]) -> Result<()> {
+fn print_progress(answer: &[u8]) -> Result<()> {
     for progress in serde_json::Deserializer::from_slice(answer).into_iter::<types::Progress>() {
         let progress = progress.context("read the answer")?;
         if !progress.error.is_empty() {

@@ -38,7 +38,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 
-pub use batch::Ended;
+pub use batch::ProgramExit;
 use client::Client;
 
 /// The command line of mesh.
@@ -123,8 +123,8 @@ pub fn command() -> clap::Command {
 pub fn exit(program: &str, result: Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) if error.is::<Ended>() => {
-            error.downcast_ref::<Ended>().map_or(ExitCode::FAILURE, |ended| ended.0.into())
+        Err(error) if error.is::<ProgramExit>() => {
+            error.downcast_ref::<ProgramExit>().map_or(ExitCode::FAILURE, |ended| ended.0.into())
         }
         // In the docker CLI's words, which scripts match on.
         Err(error) if batch::is_bare(&error) => {
@@ -177,7 +177,7 @@ pub fn main() -> Result<()> {
 /// What acts says what it did; whatever else there is tells facts, and programs read those.
 #[test]
 fn every_command_that_tells_facts_tells_them_as_json() {
-    const ACTS: &str = "swarm init, swarm join, swarm leave, swarm update, swarm unlock, swarm backup, swarm restore, \
+    const ACTIONS: &str = "swarm init, swarm join, swarm leave, swarm update, swarm unlock, swarm backup, swarm restore, \
         node update, node promote, node demote, node drain, node rm, service create, service update, service scale, \
         service rollback, service rm, stack deploy, stack rm, network create, network rm, secret create, secret rm, \
         config create, config rm, image load, image pull, image tag, image rm, firewall ban, firewall admit, firewall rm, \
@@ -194,5 +194,5 @@ fn every_command_that_tells_facts_tells_them_as_json() {
     }
     let mut found = Vec::new();
     leaves(&command(), "", &mut found);
-    assert_eq!(found.join(", "), ACTS);
+    assert_eq!(found.join(", "), ACTIONS);
 }

@@ -4,7 +4,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use jiff::Timestamp;
 
-use super::batch::{self, Each};
+use super::batch::{self, Batch};
 use super::client::{self, Client, escape, filters};
 use super::columns::{Listing, Style, line};
 use super::formatter::{ago, bytes, capital};
@@ -28,7 +28,7 @@ pub(super) enum Command {
     /// Print nodes as JSON.
     Inspect {
         #[command(flatten)]
-        nodes: batch::Inspected,
+        nodes: batch::InspectOpts,
         /// For people.
         #[arg(long, conflicts_with = "output")]
         pretty: bool,
@@ -91,7 +91,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
         Command::Inspect { nodes, pretty } => {
             let ids = nodes.names.iter().map(|node| resolve(client, node)).collect::<Result<Vec<_>>>()?;
             if pretty {
-                return batch::object(&ids, |id| show(&client.get(&format!("/nodes/{}", escape(id)))?));
+                return batch::for_each(&ids, |id| show(&client.get(&format!("/nodes/{}", escape(id)))?));
             }
             batch::inspect(client, &ids, |id| format!("/nodes/{}", escape(id)))
         }
@@ -113,7 +113,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
         }
         Command::Rm { nodes, force } => {
             let query = if force { "?force=1" } else { "" };
-            Each::new(&nodes).tell(|node| client.delete(&format!("/nodes/{}{query}", escape(node))))
+            Batch::new(&nodes).for_each_printing(|node| client.delete(&format!("/nodes/{}{query}", escape(node))))
         }
     }
 }
@@ -172,7 +172,7 @@ fn ps(client: &Client, mut nodes: Vec<String>, style: &task::PsStyle) -> Result<
     }
     let mut tasks = Vec::new();
     let given = client::filter_pairs(&style.filter)?;
-    let wanted = batch::object(&nodes, |name| {
+    let wanted = batch::for_each(&nodes, |name| {
         let node: types::Node = client.get(&format!("/nodes/{}", escape(&resolve(client, name)?)))?;
         let mut wanted = given.clone();
         wanted.push(("node", &node.id));
@@ -193,7 +193,7 @@ fn change(client: &Client, node: &str, edit: impl FnOnce(&mut types::NodeSpec) -
 }
 
 fn set_role(client: &Client, nodes: &[String], role: &str) -> Result<()> {
-    batch::object(nodes, |name| {
+    batch::for_each(nodes, |name| {
         let node: types::Node = client.get(&format!("/nodes/{}", escape(&resolve(client, name)?)))?;
         if node.spec.role == role {
             return line(format!("Node {name} is already a {role}."));

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 use jiff::Timestamp;
 
-use super::batch::{self, Each};
+use super::batch::{self, Batch};
 use super::client::{self, Client, escape, filters};
 use super::columns::{Listing, Style, line};
 use super::formatter::{ago, short};
@@ -61,7 +61,7 @@ pub(super) enum NetworkCommand {
     /// Print networks as JSON.
     Inspect {
         #[command(flatten)]
-        networks: batch::Inspected,
+        networks: batch::InspectOpts,
         /// With the services in them.
         #[arg(short, long)]
         verbose: bool,
@@ -92,7 +92,7 @@ pub(super) enum PayloadCommand {
         style: Style,
     },
     /// Print them as JSON.
-    Inspect(batch::Inspected),
+    Inspect(batch::InspectOpts),
     /// Remove them.
     Rm {
         /// By id or name.
@@ -157,7 +157,7 @@ pub(super) fn network(client: &Client, command: NetworkCommand) -> Result<()> {
             batch::inspect(client, &networks.names, |name| format!("/networks/{}{query}", escape(name)))
         }
         NetworkCommand::Rm { networks } => {
-            Each::new(&networks).tell(|name| client.delete(&format!("/networks/{}", escape(name))))
+            Batch::new(&networks).for_each_printing(|name| client.delete(&format!("/networks/{}", escape(name))))
         }
     }
 }
@@ -225,7 +225,7 @@ pub(super) fn secret(client: &Client, command: PayloadCommand) -> Result<()> {
             batch::inspect(client, &secrets.names, |name| format!("/secrets/{}", escape(name)))
         }
         PayloadCommand::Rm { names } => {
-            Each::new(&names).tell(|name| client.delete(&format!("/secrets/{}", escape(name))))
+            Batch::new(&names).for_each_printing(|name| client.delete(&format!("/secrets/{}", escape(name))))
         }
     }
 }
@@ -259,7 +259,7 @@ pub(super) fn config(client: &Client, command: PayloadCommand) -> Result<()> {
             batch::inspect(client, &configs.names, |name| format!("/configs/{}", escape(name)))
         }
         PayloadCommand::Rm { names } => {
-            Each::new(&names).tell(|name| client.delete(&format!("/configs/{}", escape(name))))
+            Batch::new(&names).for_each_printing(|name| client.delete(&format!("/configs/{}", escape(name))))
         }
     }
 }

@@ -42,8 +42,8 @@ pub(super) fn auth(image: &str) -> Result<Option<String>> {
     };
     let helper = settings["credHelpers"][registry].as_str().or_else(|| settings["credsStore"].as_str());
     let found = match helper {
-        Some(helper) => ask(helper, registry)?,
-        None => kept(entry(&settings["auths"], registry)),
+        Some(helper) => run_credential_helper(helper, registry)?,
+        None => stored_auth(entry(&settings["auths"], registry)),
     };
     Ok(found.map(|mut found| {
         found["serveraddress"] = registry.into();
@@ -68,7 +68,7 @@ fn entry<'a>(kept: &'a Value, registry: &str) -> &'a Value {
 }
 
 /// Of the settings themselves.
-fn kept(entry: &Value) -> Option<Value> {
+fn stored_auth(entry: &Value) -> Option<Value> {
     if let Some(token) = entry["identitytoken"].as_str().filter(|token| !token.is_empty()) {
         return Some(json!({ "identitytoken": token }));
     }
@@ -79,7 +79,7 @@ fn kept(entry: &Value) -> Option<Value> {
 }
 
 /// Of a credential helper.
-fn ask(helper: &str, registry: &str) -> Result<Option<Value>> {
+fn run_credential_helper(helper: &str, registry: &str) -> Result<Option<Value>> {
     let program = format!("docker-credential-{helper}");
     let mut child = Command::new(&program)
         .arg("get")
@@ -210,8 +210,8 @@ mod tests {
 
     #[test]
     fn a_login_is_read_as_docker_keeps_it() {
-        let found = kept(&json!({ "auth": "dXNlcjpwYTpzcw==" })).unwrap();
+        let found = stored_auth(&json!({ "auth": "dXNlcjpwYTpzcw==" })).unwrap();
         assert_eq!(found, json!({ "username": "user", "password": "pa:ss" }));
-        assert_eq!(kept(&json!({})), None);
+        assert_eq!(stored_auth(&json!({})), None);
     }
 }

@@ -9,7 +9,7 @@ pub(super) struct Frames {
 }
 
 impl Frames {
-    pub(super) fn take(&mut self, piece: &[u8], mut each: impl FnMut(u8, &[u8]) -> Result<()>) -> Result<()> {
+    pub(super) fn feed(&mut self, piece: &[u8], mut each: impl FnMut(u8, &[u8]) -> Result<()>) -> Result<()> {
         self.kept.extend_from_slice(piece);
         let mut at = 0;
         while let Some(head) = self.kept.get(at..at + 8) {
@@ -34,7 +34,7 @@ fn frames_are_cut_wherever_pieces_end() {
                 seen.push((output, bytes.to_vec()));
                 Ok(())
             };
-            frames.take(piece, see).unwrap();
+            frames.feed(piece, see).unwrap();
         }
         assert_eq!(seen, [(1, b"hi\n".to_vec()), (2, b"e\n".to_vec())]);
     }

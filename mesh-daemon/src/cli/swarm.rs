@@ -81,12 +81,12 @@ pub(super) struct Ca {
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
-    wanted: WantedRoot,
+    wanted: RootCaOpts,
 }
 
 /// What a root is rotated to.
 #[derive(clap::Args)]
-pub(super) struct WantedRoot {
+pub(super) struct RootCaOpts {
     /// How long certificates last from now on.
     #[arg(long, value_parser = units::duration)]
     cert_expiry: Option<i64>,
@@ -98,7 +98,7 @@ pub(super) struct WantedRoot {
     ca_key: Option<PathBuf>,
 }
 
-impl WantedRoot {
+impl RootCaOpts {
     fn is_nothing(&self) -> bool {
         self.cert_expiry.is_none() && self.ca_cert.is_none() && self.ca_key.is_none()
     }
@@ -434,11 +434,11 @@ fn unlock(client: &Client) -> Result<()> {
         "locked" => {}
         _ => return Err(batch::bare("Error: swarm is not locked")),
     }
-    let request = types::UnlockRequest { unlock_key: typed_key()?, ..types::UnlockRequest::default() };
+    let request = types::UnlockRequest { unlock_key: prompt_key()?, ..types::UnlockRequest::default() };
     client.post_empty("/swarm/unlock", &request)
 }
 
-fn typed_key() -> Result<String> {
+fn prompt_key() -> Result<String> {
     let mut stdin = std::io::stdin().lock();
     if stdin.is_terminal() {
         super::table::to_stdout(|out| {
@@ -464,7 +464,7 @@ fn backup(client: &Client, path: &Path) -> Result<()> {
 
 fn restore(client: &Client, restore: &Restore) -> Result<()> {
     let backup = std::fs::read(&restore.file).with_context(|| format!("read {}", restore.file.display()))?;
-    let key = if restore.unlock { vec![("Mesh-Unlock-Key", typed_key()?)] } else { Vec::new() };
+    let key = if restore.unlock { vec![("Mesh-Unlock-Key", prompt_key()?)] } else { Vec::new() };
     let place = format!(
         "/swarm/restore?advertiseAddr={}&listenAddr={}&dataPathAddr={}",
         escape(&restore.at.advertise_addr),

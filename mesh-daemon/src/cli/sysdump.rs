@@ -19,7 +19,7 @@ use super::client::Client;
 use super::columns::line;
 
 /// What the daemon is asked for.
-const ASKED: [(&str, &str); 14] = [
+const API_REQUESTS: [(&str, &str); 14] = [
     ("version", "/version"),
     ("info", "/info"),
     ("doctor", "/doctor"),
@@ -36,10 +36,10 @@ const ASKED: [(&str, &str); 14] = [
     ("metrics", "/metrics"),
 ];
 /// What this program is asked for, of the packet path.
-const OF_PACKETS: [(&str, &[&str]); 2] =
+const DATAPATH_COMMANDS: [(&str, &[&str]); 2] =
     [("datapath", &["datapath", "status", "-o", "json"]), ("maps", &["maps", "dump", "-o", "json"])];
 /// What programs of the machine are asked for.
-const OF_MACHINE: [(&str, &[&str]); 12] = [
+const HOST_COMMANDS: [(&str, &[&str]); 12] = [
     ("kernel", &["uname", "-a"]),
     ("distribution", &["cat", "/etc/os-release"]),
     ("load", &["cat", "/proc/loadavg", "/proc/meminfo"]),
@@ -55,12 +55,12 @@ const OF_MACHINE: [(&str, &[&str]); 12] = [
     ("log", &["journalctl", "--unit", "meshd", "--lines", "20000", "--no-pager", "--output", "short-iso-precise"]),
 ];
 /// A program has so many seconds. All flows of a busy node take some.
-const PATIENCE: &str = "60";
+const COMMAND_TIMEOUT_SECONDS: &str = "60";
 /// One answer has at most so many bytes; what is longer is cut.
-const MAX_ANSWER: u64 = 64 << 20;
+const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 
 /// Members that users fill with whatever they like, secrets too.
-const OF_USERS: [&str; 12] = [
+const USER_FIELDS: [&str; 12] = [
     "Args",
     "Cmd",
     "Command",
@@ -77,9 +77,9 @@ const OF_USERS: [&str; 12] = [
 /// Parts of the names of members that are secrets.
 const SECRET: [&str; 4] = ["auth", "key", "password", "token"];
 /// Labels and options that are ours and Docker's.
-const OPEN: [&str; 2] = ["com.docker.", "mesh."];
+const PUBLIC_PREFIXES: [&str; 2] = ["com.docker.", "mesh."];
 /// What stands for what is left out.
-const HIDDEN: &str = "…";
+const REDACTED: &str = "…";
 
 #[derive(clap::Args)]
 pub(super) struct Args {
@@ -102,15 +102,15 @@ pub(super) fn run(client: impl Fn() -> Result<Client>, args: &Args) -> Result<()
         time: u64::try_from(now.as_second()).unwrap_or(0),
         missing: Vec::new(),
     };
-    for (name, path) in ASKED {
+    for (name, path) in API_REQUESTS {
         dump.add(name, client().and_then(|client| client.get_raw(path)).map(|answer| plain(&answer)))?;
     }
     let this = std::env::current_exe().context("find this program")?;
-    for (name, words) in OF_PACKETS {
-        dump.add(name, answer(Command::new("timeout").arg(PATIENCE).arg(&this).args(words)))?;
+    for (name, words) in DATAPATH_COMMANDS {
+        dump.add(name, answer(Command::new("timeout").arg(COMMAND_TIMEOUT_SECONDS).arg(&this).args(words)))?;
     }
-    for (name, words) in OF_MACHINE {
-        dump.add(name, answer(Command::new("timeout").arg(PATIENCE).args(words)))?;
+    for (name, words) in HOST_COMMANDS {
+        dump.add(name, answer(Command::new("timeout").arg(COMMAND_TIMEOUT_SECONDS).args(words)))?;
     }
     let missing = dump.end().with_context(|| format!("write {}", file.display()))?;
     if !missing.is_empty() {
@@ -159,10 +159,10 @@ fn answer(command: &mut Command) -> Result<Vec<u8>> {
     // The pipe ends when nobody writes into it any more, so not before this program lets go of it.
     command.stdout(Stdio::null()).stderr(Stdio::null());
     let mut answer = Vec::new();
-    said.take(MAX_ANSWER).read_to_end(&mut answer).with_context(|| format!("read what {what} says"))?;
+    said.take(MAX_RESPONSE_BYTES).read_to_end(&mut answer).with_context(|| format!("read what {what} says"))?;
     let end = child.wait().with_context(|| format!("wait for {what}"))?;
     // One that had more to say could not end well.
-    let is_cut = answer.len() as u64 == MAX_ANSWER;
+    let is_cut = answer.len() as u64 == MAX_RESPONSE_BYTES;
     anyhow::ensure!(end.success() || is_cut, "{what}: {end}: {}", String::from_utf8_lossy(&answer).trim_end());
     Ok(answer)
 }
@@ -180,8 +180,8 @@ fn clear(value: &mut Value) {
         Value::Object(members) => {
             for (name, member) in members {
                 let small = name.to_lowercase();
-                if OF_USERS.contains(&name.as_str()) || SECRET.iter().any(|secret| small.contains(secret)) {
-                    hide(member, name == "Env");
+                if USER_FIELDS.contains(&name.as_str()) || SECRET.iter().any(|secret| small.contains(secret)) {
+                    redact(member, name == "Env");
                 } else {
                     clear(member);
                 }
@@ -192,16 +192,16 @@ fn clear(value: &mut Value) {
 }
 
 /// Leaves out all text: of variables, what follows their names.
-fn hide(value: &mut Value, is_variables: bool) {
+fn redact(value: &mut Value, is_variables: bool) {
     match value {
         Value::String(text) => {
             let name = text.split_once('=').filter(|_| is_variables).map(|(name, _)| format!("{name}="));
-            *text = name.unwrap_or_default() + HIDDEN;
+            *text = name.unwrap_or_default() + REDACTED;
         }
-        Value::Array(items) => items.iter_mut().for_each(|item| hide(item, is_variables)),
+        Value::Array(items) => items.iter_mut().for_each(|item| redact(item, is_variables)),
         Value::Object(members) => {
-            let ours = |name: &String| OPEN.iter().any(|open| name.starts_with(open));
-            members.iter_mut().filter(|(name, _)| !ours(name)).for_each(|(_, member)| hide(member, is_variables));
+            let ours = |name: &String| PUBLIC_PREFIXES.iter().any(|open| name.starts_with(open));
+            members.iter_mut().filter(|(name, _)| !ours(name)).for_each(|(_, member)| redact(member, is_variables));
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
     }

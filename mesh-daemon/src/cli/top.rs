@@ -31,10 +31,10 @@ const CLEAR: &str = "\x1b[H\x1b[J";
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let live = !args.once && args.output == Output::Table && std::io::stdout().is_terminal();
-    let mut before = Counted::look(client)?;
+    let mut before = Sample::sample(client)?;
     loop {
         std::thread::sleep(Duration::from_millis(args.interval_ms));
-        let now = Counted::look(client)?;
+        let now = Sample::sample(client)?;
         let rows = rows(client, &now.since(&before))?;
         before = now;
         match args.output {
@@ -64,13 +64,13 @@ struct Rate {
 type Rates = BTreeMap<(String, String), Rate>;
 
 /// What all nodes counted so far.
-struct Counted {
+struct Sample {
     at: Instant,
     nodes: Vec<types::NodeUsage>,
 }
 
-impl Counted {
-    fn look(client: &Client) -> Result<Self> {
+impl Sample {
+    fn sample(client: &Client) -> Result<Self> {
         Ok(Self { nodes: client.get("/mesh/usage")?, at: Instant::now() })
     }
 
@@ -111,12 +111,12 @@ struct Row {
     mode: &'static str,
     replicas: String,
     /// By name, which two may have.
-    nodes: Vec<(String, At)>,
+    nodes: Vec<(String, NodeRow)>,
 }
 
 /// A service at a node.
 #[derive(Clone, Copy, Default)]
-struct At {
+struct NodeRow {
     tasks: u64,
     /// Packets are counted where they are dialled, flows where their task is; None: the node did not say.
     rate: Option<Rate>,
@@ -164,7 +164,7 @@ fn rows(client: &Client, rates: &Rates) -> Result<Vec<Row>> {
         let at = |node: &types::Node| {
             let tasks = running.get(&(service.id.as_str(), node.id.as_str())).copied().unwrap_or_default();
             let rate = rates.get(&(node.id.clone(), service.id.clone())).copied();
-            let at = At { tasks, rate };
+            let at = NodeRow { tasks, rate };
             let is_used = at.tasks > 0 || rate.is_some_and(|rate| rate != Rate::default());
             is_used.then(|| (node.description.hostname.clone(), at))
         };
@@ -225,9 +225,9 @@ mod tests {
             ..types::NodeUsage::default()
         };
         let at = Instant::now();
-        let before = Counted { at, nodes: vec![usage("a", 100), usage("b", 500)] };
+        let before = Sample { at, nodes: vec![usage("a", 100), usage("b", 500)] };
         let now =
-            Counted { at: at + Duration::from_secs(2), nodes: vec![usage("a", 300), usage("b", 10), usage("c", 900)] };
+            Sample { at: at + Duration::from_secs(2), nodes: vec![usage("a", 300), usage("b", 10), usage("c", 900)] };
         let rates: Vec<_> = now.since(&before).into_iter().map(|((node, _), rate)| (node, rate.packets)).collect();
         // Of b the maps began anew.
         assert_eq!(rates, [("a".to_owned(), 100), ("b".to_owned(), 0)]);

@@ -7,7 +7,7 @@ use aws_lc_rs::digest;
 use thiserror::Error;
 
 use super::ca::{UnlockError, UnlockKey};
-use super::raft::{self, Remains, ReviveError};
+use super::raft::{self, RecoveredState, RecoveryError};
 use crate::store::View;
 
 const PLAIN: &[u8] = b"mesh backup 1 plain\n";
@@ -36,7 +36,7 @@ pub enum BackupError {
     Seal(#[source] super::ca::CipherError),
     /// Its objects.
     #[error(transparent)]
-    Objects(#[from] ReviveError),
+    Objects(#[from] RecoveryError),
 }
 
 /// All objects of a view.
@@ -68,7 +68,7 @@ pub fn is_sealed(start: &[u8]) -> bool {
 ///
 /// # Errors
 /// If it is not whole, or sealed by another key than the given one.
-pub fn read(file: &[u8], key: Option<&UnlockKey>) -> Result<Remains, BackupError> {
+pub fn read(file: &[u8], key: Option<&UnlockKey>) -> Result<RecoveredState, BackupError> {
     let is_sealed = is_sealed(file);
     if !is_sealed && !file.starts_with(PLAIN) {
         return Err(BackupError::Foreign);
@@ -80,10 +80,10 @@ pub fn read(file: &[u8], key: Option<&UnlockKey>) -> Result<Remains, BackupError
         return Err(BackupError::Damaged("its checksum is wrong"));
     }
     if !is_sealed {
-        return Ok(Remains::of_backup(&before[PLAIN.len()..])?);
+        return Ok(RecoveredState::of_backup(&before[PLAIN.len()..])?);
     }
     let objects = key.ok_or(BackupError::Sealed)?.open_backup(&before[SEALED.len()..])?;
-    Ok(Remains::of_backup(&objects[..])?)
+    Ok(RecoveredState::of_backup(&objects[..])?)
 }
 
 fn checksum(bytes: &[u8]) -> String {
@@ -109,7 +109,7 @@ mod tests {
         write(&store.view()).unwrap()
     }
 
-    fn id(remains: &Remains) -> u128 {
+    fn id(remains: &RecoveredState) -> u128 {
         remains.replica.view().cluster().unwrap().id.to_u128()
     }
 

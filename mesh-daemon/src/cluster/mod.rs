@@ -4,7 +4,7 @@
 //! - [`ca`]: whom a cluster trusts, and how its managers keep secrets. No sockets.
 //! - [`rpc`]: the wire between nodes.
 //! - [`trust`]: getting, giving and renewing certificates, over that wire.
-//! - [`Line`]: the questions of `raft` over `rpc`.
+//! - [`RpcTransport`]: the questions of `raft` over `rpc`.
 //! - [`gossip`]: which nodes are alive.
 //! - [`backup`]: all that a cluster agreed on, as a file.
 //!
@@ -16,7 +16,7 @@
 //!    [`trust::LockedNode::unlock`].
 //! 3. All nodes: [`rpc::Peers`] over [`trust::Keeper::credentials`]; a [`trust::Renewal`] that runs.
 //!    [`rpc::Downward::Renew`] goes to [`trust::Keeper::trust`] and, if it says so, [`trust::Renewal::at_once`].
-//! 4. Managers: [`raft::Disk`] with the cipher of [`trust::Keeper::cipher`], [`raft::Raft`] over [`Line`]; a
+//! 4. Managers: [`raft::Disk`] with the cipher of [`trust::Keeper::cipher`], [`raft::Raft`] over [`RpcTransport`]; a
 //!    [`trust::Authority`] over the store; an [`rpc::Server`] with the authority as `trust` and as gate, the raft as
 //!    `raft`, an [`rpc::Relays`] as `relay`, and what `api` and `manager` make for the rest. It stops when the node
 //!    is demoted.
@@ -34,4 +34,4 @@ pub mod rpc;
 pub mod trust;
 pub mod unauthenticated;
 
-pub use raft_over_rpc::Line;
+pub use raft_over_rpc::RpcTransport;

@@ -12,19 +12,19 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// A younger connection is not evicted: when a thousand nodes come at once, handshakes must still end.
-const GRACE: Duration = Duration::from_millis(500);
+const EVICTION_GRACE: Duration = Duration::from_millis(500);
 
 /// The unauthenticated connections of one port.
 #[derive(Debug, Clone)]
-pub struct Guests {
+pub struct HandshakeLimit {
     max: usize,
     max_of_address: usize,
     /// The oldest first.
-    taken: Arc<Mutex<VecDeque<Guest>>>,
+    taken: Arc<Mutex<VecDeque<PendingConnection>>>,
 }
 
 #[derive(Debug)]
-struct Guest {
+struct PendingConnection {
     address: IpAddr,
     since: Instant,
     gone: CancellationToken,
@@ -32,9 +32,9 @@ struct Guest {
 
 /// One connection's place; given back when dropped.
 #[derive(Debug)]
-pub struct Place(CancellationToken);
+pub struct HandshakePermit(CancellationToken);
 
-impl Guests {
+impl HandshakeLimit {
     /// Places for so many connections, and so many of them from one address (of IPv6: one /64).
     #[must_use]
     pub fn new(max: usize, max_of_address: usize) -> Self {
@@ -43,36 +43,36 @@ impl Guests {
 
     /// A place for a connection from there; None if all that could make room have just come.
     #[must_use]
-    pub fn admit(&self, from: IpAddr) -> Option<Place> {
-        let address = neighbourhood(from);
+    pub fn admit(&self, from: IpAddr) -> Option<HandshakePermit> {
+        let address = source_prefix(from);
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         taken.retain(|guest| !guest.gone.is_cancelled());
         let has_its_share = taken.iter().filter(|guest| guest.address == address).count() >= self.max_of_address;
         if has_its_share || taken.len() >= self.max {
             let oldest = taken.iter().find(|guest| !has_its_share || guest.address == address);
-            oldest.filter(|guest| guest.since.elapsed() >= GRACE)?.gone.cancel();
+            oldest.filter(|guest| guest.since.elapsed() >= EVICTION_GRACE)?.gone.cancel();
         }
         let gone = CancellationToken::new();
-        taken.push_back(Guest { address, since: Instant::now(), gone: gone.clone() });
-        Some(Place(gone))
+        taken.push_back(PendingConnection { address, since: Instant::now(), gone: gone.clone() });
+        Some(HandshakePermit(gone))
     }
 }
 
-impl Place {
+impl HandshakePermit {
     /// Does the connection's work; None if it takes longer than `limit`, or a newer one takes the place.
     pub async fn run<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
         self.0.run_until_cancelled(tokio::time::timeout(limit, work)).await?.ok()
     }
 }
 
-impl Drop for Place {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
         self.0.cancel();
     }
 }
 
 /// Whoever has an address of IPv6 has its whole /64.
-pub(super) fn neighbourhood(address: IpAddr) -> IpAddr {
+pub(super) fn source_prefix(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => IpAddr::V4(address),
         IpAddr::V6(address) => IpAddr::V6((u128::from(address) & !u128::from(u64::MAX)).into()),
@@ -85,12 +85,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_oldest_idle_connection_makes_room_for_a_new_one() {
-        let guests = Guests::new(3, 2);
+        let guests = HandshakeLimit::new(3, 2);
         let admit = |from: &str| guests.admit(from.parse().unwrap());
         let first = ["192.0.2.1", "2001:db8::1", "2001:db8::2"].map(|from| admit(from).unwrap());
         let evicted = || first.each_ref().map(|place| place.0.is_cancelled());
         assert!(admit("2001:db8::3").is_none() && admit("192.0.2.2").is_none(), "all have just come");
-        tokio::time::advance(GRACE).await;
+        tokio::time::advance(EVICTION_GRACE).await;
         let neighbour = admit("2001:db8::3").unwrap();
         assert_eq!(evicted(), [false, true, false], "one of its own /64");
         let _other = admit("192.0.2.2").unwrap();

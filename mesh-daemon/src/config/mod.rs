@@ -19,7 +19,7 @@ pub use self::template::template;
 /// The flag that names the file.
 const FILE: &str = "config-file";
 /// Flags that ask for something else than what the command is for.
-const ACTS: [&str; 6] = [FILE, "validate", "print-socket", "clean", "help", "version"];
+const ACTION_FLAGS: [&str; 6] = [FILE, "validate", "print-socket", "clean", "help", "version"];
 
 /// Why a configuration file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -105,7 +105,7 @@ fn parse<'a>(path: &Path, text: &str, command: &'a Command) -> Result<Vec<(&'a A
         let argument = flags(command).find(|argument| argument.get_long() == Some(&name));
         let argument = argument.ok_or_else(|| wrong(at, unknown(command, key.get_ref(), &name)))?;
         let words =
-            words(argument, &name, value.get_ref()).map_err(|problem| wrong(at, format!("{name}: {problem}")))?;
+            to_args(argument, &name, value.get_ref()).map_err(|problem| wrong(at, format!("{name}: {problem}")))?;
         check(command, &words).map_err(|problem| wrong(at, format!("{name}: {problem}")))?;
         found.push((argument, words));
     }
@@ -114,11 +114,11 @@ fn parse<'a>(path: &Path, text: &str, command: &'a Command) -> Result<Vec<(&'a A
 
 /// What a file may set.
 fn flags(command: &Command) -> impl Iterator<Item = &Arg> {
-    command.get_arguments().filter(|argument| argument.get_long().is_some_and(|name| !ACTS.contains(&name)))
+    command.get_arguments().filter(|argument| argument.get_long().is_some_and(|name| !ACTION_FLAGS.contains(&name)))
 }
 
 fn unknown(command: &Command, key: &str, name: &str) -> String {
-    let alike = try_words(command, &[format!("--{name}=").into()]).and_then(|error| {
+    let alike = try_args(command, &[format!("--{name}=").into()]).and_then(|error| {
         match error.get(ContextKind::SuggestedArg) {
             Some(ContextValue::String(alike)) => Some(alike.trim_start_matches('-').to_owned()),
             _ => None,
@@ -134,7 +134,7 @@ fn unknown(command: &Command, key: &str, name: &str) -> String {
 }
 
 /// What would be typed for a flag that has this value.
-fn words(argument: &Arg, name: &str, value: &DeValue<'_>) -> Result<Vec<OsString>, String> {
+fn to_args(argument: &Arg, name: &str, value: &DeValue<'_>) -> Result<Vec<OsString>, String> {
     let is_switch = matches!(argument.get_action(), ArgAction::SetTrue);
     match value {
         DeValue::Array(values) if matches!(argument.get_action(), ArgAction::Append) => {
@@ -167,7 +167,7 @@ fn plain(value: &DeValue<'_>) -> Result<String, String> {
 
 /// Does the flag take these words? What it wants beside itself others may say.
 fn check(command: &Command, words: &[OsString]) -> Result<(), String> {
-    match try_words(command, words) {
+    match try_args(command, words) {
         Some(error) if error.kind() != ErrorKind::MissingRequiredArgument => {
             let text = error.to_string();
             let lines = text.lines().take_while(|line| !line.is_empty()).map(str::trim);
@@ -177,7 +177,7 @@ fn check(command: &Command, words: &[OsString]) -> Result<(), String> {
     }
 }
 
-fn try_words(command: &Command, words: &[OsString]) -> Option<clap::Error> {
+fn try_args(command: &Command, words: &[OsString]) -> Option<clap::Error> {
     let words = std::iter::once(command.get_name().into()).chain(words.iter().cloned());
     command.clone().try_get_matches_from(words).err()
 }

@@ -172,7 +172,7 @@ impl Datapath {
         datapath.apply(desired, facts).await?;
         datapath.legacy = None;
         datapath.pins.remove_other_versions().map_err(DatapathError::Pins)?;
-        malloc::give_back();
+        malloc::trim();
         Ok(datapath)
     }
 

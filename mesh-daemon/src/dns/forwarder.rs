@@ -11,11 +11,11 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 /// How many questions of this node may be under way; as in Docker.
-const CONCURRENT: usize = 1024;
+const MAX_IN_FLIGHT: usize = 1024;
 /// How many servers are asked, one after the other; as resolvers do.
 const MAX_SERVERS: usize = 3;
 /// How long a server has. A C library asks again after five seconds.
-const PATIENCE: Duration = Duration::from_millis(1500);
+const UPSTREAM_TIMEOUT: Duration = Duration::from_millis(1500);
 const PORT: u16 = 53;
 /// The largest answer that is taken by datagram.
 const DATAGRAM: usize = 4096;
@@ -53,7 +53,7 @@ pub enum UpstreamError {
 pub(super) enum ForwardError {
     #[error("no other server is known")]
     NoServer,
-    #[error("{CONCURRENT} questions are under way")]
+    #[error("{MAX_IN_FLIGHT} questions are under way")]
     Busy,
     #[error("no server answered; the last, {server}, {why}")]
     Unanswered { server: SocketAddr, why: String },
@@ -85,15 +85,15 @@ pub struct Forwarder {
 impl Forwarder {
     /// Asks these, in their order; at most three.
     pub fn new(servers: Vec<SocketAddr>) -> Self {
-        Self::with_patience(servers, PATIENCE)
+        Self::with_timeout(servers, UPSTREAM_TIMEOUT)
     }
 
-    pub(super) fn with_patience(mut servers: Vec<SocketAddr>, patience: Duration) -> Self {
+    pub(super) fn with_timeout(mut servers: Vec<SocketAddr>, patience: Duration) -> Self {
         servers.truncate(MAX_SERVERS);
-        Self { servers, patience, under_way: Semaphore::new(CONCURRENT) }
+        Self { servers, patience, under_way: Semaphore::new(MAX_IN_FLIGHT) }
     }
 
-    pub(super) async fn ask(&self, question: &[u8], transport: Transport) -> Result<Vec<u8>, ForwardError> {
+    pub(super) async fn query(&self, question: &[u8], transport: Transport) -> Result<Vec<u8>, ForwardError> {
         let _room = self.under_way.try_acquire().map_err(|_| ForwardError::Busy)?;
         let mut last = ForwardError::NoServer;
         for server in &self.servers {
@@ -150,6 +150,6 @@ async fn by_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
 
 fn is_answer(question: &[u8], answer: &[u8]) -> bool {
     const HEADER: usize = 12;
-    const IS_ANSWER: u8 = 0x80;
-    answer.len() >= HEADER && answer[..ID] == question[..ID] && answer[2] & IS_ANSWER != 0
+    const QR_BIT: u8 = 0x80;
+    answer.len() >= HEADER && answer[..ID] == question[..ID] && answer[2] & QR_BIT != 0
 }

@@ -18,7 +18,7 @@
 //!   it name by name.
 //! - [`Resolver`] answers one message; it has no socket but those of [`Forwarder`].
 //! - [`serve`] drives the sockets of one task. They are opened in its namespace, by who makes it.
-//! - [`Kept`] has them outlive the daemon.
+//! - [`SocketStore`] has them outlive the daemon.
 
 mod forwarder;
 mod resolver;
@@ -32,7 +32,7 @@ mod tests;
 pub use forwarder::{Forwarder, UpstreamError, upstreams};
 pub use resolver::{Counters, Resolver, View};
 pub use server::{DnsError, Sockets, serve};
-pub use socket_store::{Held, Kept, follow, give, take};
+pub use socket_store::{SocketStore, TaskSockets, follow, inherit, send_all};
 pub use zone::{Host, NetworkKey, Owner, Service, Subnet, Zone, ZoneError};
 
 /// Where a task finds its resolver, in its own namespace; as in Docker.

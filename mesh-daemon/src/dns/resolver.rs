@@ -13,16 +13,16 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
 use super::forwarder::{Forwarder, Transport};
-use super::zone::{Found, Kind, NetworkKey, Zone};
+use super::zone::{Kind, LookupResult, NetworkKey, Zone};
 
 /// How many seconds the address of a task may be kept: it is gone from balancing much sooner.
 const TASK_TTL: u32 = 2;
 /// How many seconds a VIP may be kept.
 const VIP_TTL: u32 = 5;
 /// What a datagram holds for who does not say (RFC 1035 section 4.2.1).
-const PLAIN: u16 = 512;
+const DEFAULT_UDP_BYTES: u16 = 512;
 /// The most that is sent in a datagram: it crosses nothing but a loopback.
-const LARGEST: u16 = 4096;
+const MAX_UDP_BYTES: u16 = 4096;
 const HEADER: usize = 12;
 
 /// The networks that one task sees, in the order names are looked for.
@@ -59,7 +59,7 @@ pub struct Counters {
 }
 
 #[derive(Debug, Default)]
-struct Tally {
+struct AtomicCounters {
     answered: AtomicU64,
     forwarded: AtomicU64,
     failed: AtomicU64,
@@ -72,7 +72,7 @@ pub struct Resolver {
     zone: Arc<Zone>,
     forwarder: Forwarder,
     chance: Mutex<StdRng>,
-    tally: Tally,
+    tally: AtomicCounters,
 }
 
 /// What is to be done about a message.
@@ -96,7 +96,7 @@ enum Verdict {
 impl Resolver {
     /// Answers from this zone, and else by this forwarder; in an order by this chance.
     pub fn new(zone: Arc<Zone>, forwarder: Forwarder, chance: StdRng) -> Self {
-        Self { zone, forwarder, chance: Mutex::new(chance), tally: Tally::default() }
+        Self { zone, forwarder, chance: Mutex::new(chance), tally: AtomicCounters::default() }
     }
 
     /// How often what was answered.
@@ -123,7 +123,7 @@ impl Resolver {
         }
         let code = match (asked.metadata.op_code, asked.queries.as_slice()) {
             (OpCode::Query, [_]) if asked.edns.as_ref().is_some_and(|edns| edns.version() > 0) => ResponseCode::BADVERS,
-            (OpCode::Query, [query]) => match self.look_up(query, view) {
+            (OpCode::Query, [query]) => match self.lookup(query, view) {
                 Verdict::Records(records) => {
                     add(&self.tally.answered);
                     return encode(&asked, ResponseCode::NoError, records, transport);
@@ -145,7 +145,7 @@ impl Resolver {
 
     /// Asks others what the message asks. If nobody answers, an error is answered.
     pub(super) async fn forward(&self, message: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        match self.forwarder.ask(message, transport).await {
+        match self.forwarder.query(message, transport).await {
             Ok(answer) => {
                 add(&self.tally.forwarded);
                 Some(answer)
@@ -164,19 +164,20 @@ impl Resolver {
         failure(message)
     }
 
-    fn look_up(&self, query: &Query, view: &View) -> Verdict {
+    fn lookup(&self, query: &Query, view: &View) -> Verdict {
         if query.query_class != DNSClass::IN {
             return Verdict::NotOurs;
         }
         let networks = view.networks.load();
         let reversed = query.name.parse_arpa_name().ok();
         if let Some(reversed) = reversed.filter(|net| net.prefix_len() == net.max_prefix_len()) {
-            return self.look_up_reverse(query, &networks, reversed.addr());
+            return self.lookup_reverse(query, &networks, reversed.addr());
         }
         let name = query.name.to_ascii().to_ascii_lowercase();
         let name = name.strip_suffix('.').unwrap_or(&name);
         // RFC 6761 section 6.3: a resolver answers for localhost itself.
-        let localhost = || (name == "localhost").then(|| Found { kind: Kind::Vip, addresses: LOCALHOST.to_vec() });
+        let localhost =
+            || (name == "localhost").then(|| LookupResult { kind: Kind::Vip, addresses: LOCALHOST.to_vec() });
         let is_asked = |address: &IpAddr| match query.query_type {
             RecordType::A => address.is_ipv4(),
             RecordType::AAAA => address.is_ipv6(),
@@ -184,12 +185,12 @@ impl Resolver {
         };
         match self.zone.find(&networks, name, is_asked).or_else(localhost) {
             Some(found) => Verdict::Records(self.records(query, found)),
-            None if is_single(name) || self.zone.is_ours(&networks, name) => Verdict::NoSuchName,
+            None if is_single(name) || self.zone.is_authoritative(&networks, name) => Verdict::NoSuchName,
             None => Verdict::NotOurs,
         }
     }
 
-    fn look_up_reverse(&self, query: &Query, networks: &[NetworkKey], address: IpAddr) -> Verdict {
+    fn lookup_reverse(&self, query: &Query, networks: &[NetworkKey], address: IpAddr) -> Verdict {
         let named = self.zone.find_reverse(networks, address).and_then(|name| Name::from_str(&name).ok());
         match named {
             Some(name) if matches!(query.query_type, RecordType::PTR | RecordType::ANY) => {
@@ -203,7 +204,7 @@ impl Resolver {
 
     /// The addresses that were asked for. A name that is known and has none of that kind exists: it
     /// has no records, which is not the same as no such name (RFC 2308 section 2).
-    fn records(&self, query: &Query, found: Found) -> Vec<Record> {
+    fn records(&self, query: &Query, found: LookupResult) -> Vec<Record> {
         let (ttl, mut addresses) = match found.kind {
             Kind::Vip => (VIP_TTL, found.addresses),
             Kind::Task => (TASK_TTL, found.addresses),
@@ -246,11 +247,11 @@ fn encode(asked: &Message, code: ResponseCode, records: Vec<Record>, transport: 
     answer.add_answers(records);
     if asked.edns.is_some() {
         let mut edns = Edns::new();
-        edns.set_max_payload(LARGEST).set_version(0).set_rcode_high(code.high());
+        edns.set_max_payload(MAX_UDP_BYTES).set_version(0).set_rcode_high(code.high());
         answer.set_edns(edns);
     }
     let limit = match transport {
-        Transport::Udp => asked.max_payload().clamp(PLAIN, LARGEST),
+        Transport::Udp => asked.max_payload().clamp(DEFAULT_UDP_BYTES, MAX_UDP_BYTES),
         Transport::Tcp => u16::MAX,
     };
     fit(answer, usize::from(limit)).map_or(Reply::Nothing, Reply::Now)
@@ -286,8 +287,8 @@ fn failure(message: &[u8]) -> Option<Vec<u8>> {
 }
 
 fn header_only(message: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
-    const IS_ANSWER: u8 = 0x80;
-    if message.len() < HEADER || message[2] & IS_ANSWER != 0 {
+    const QR_BIT: u8 = 0x80;
+    if message.len() < HEADER || message[2] & QR_BIT != 0 {
         return None;
     }
     let id = u16::from_be_bytes([message[0], message[1]]);

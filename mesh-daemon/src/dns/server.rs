@@ -16,13 +16,13 @@ use super::resolver::{Reply, Resolver, View};
 
 /// How many questions of one task may be with other servers, and how many connections it may have.
 /// What is more is answered with an error, or not accepted yet.
-const AT_ONCE: usize = 64;
+const MAX_IN_FLIGHT: usize = 64;
 /// How long a connection may be silent.
-const SILENCE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest question.
-const QUESTION: usize = 4096;
+const MAX_QUERY_BYTES: usize = 4096;
 /// How long a connection that the system had no room for counts as one, so that failing takes time.
-const BREATH: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Why a task has no resolver.
 #[derive(Debug, thiserror::Error)]
@@ -67,7 +67,7 @@ pub async fn serve(
     let task = Task { resolver, view };
     let mut work = JoinSet::new();
     loop {
-        let room = work.len() < AT_ONCE;
+        let room = work.len() < MAX_IN_FLIGHT;
         tokio::select! {
             () = stop.cancelled() => break,
             readable = socket.readable() => {
@@ -91,18 +91,18 @@ struct Task {
 impl Task {
     /// Answers one datagram. The buffer lives as long: an idle task has none.
     fn read(&self, socket: &Arc<UdpSocket>, work: &mut JoinSet<()>) -> io::Result<()> {
-        let mut buffer = [0; QUESTION];
+        let mut buffer = [0; MAX_QUERY_BYTES];
         let (length, from) = match socket.try_recv_from(&mut buffer) {
             Ok(received) => received,
             // The asker of an earlier answer is gone, or the datagram was taken back by the kernel.
-            Err(error) if is_passing(&error) => return Ok(()),
+            Err(error) if is_transient(&error) => return Ok(()),
             Err(error) => return Err(error),
         };
         let question = &buffer[..length];
         match self.resolver.reply(question, &self.view, Transport::Udp) {
             Reply::Now(answer) => send(socket, &answer, from),
             Reply::Nothing => {}
-            Reply::Forward if work.len() < AT_ONCE => {
+            Reply::Forward if work.len() < MAX_IN_FLIGHT => {
                 let (task, socket, question) = (self.clone(), Arc::clone(socket), question.to_vec());
                 work.spawn(async move {
                     if let Some(answer) = task.resolver.forward(&question, Transport::Udp).await {
@@ -124,21 +124,21 @@ impl Task {
             Ok((stream, _)) => {
                 let task = self.clone();
                 work.spawn(async move {
-                    if let Err(error) = task.converse(stream).await {
+                    if let Err(error) = task.serve_tcp(stream).await {
                         tracing::trace!(%error, "a connection to the resolver");
                     }
                 });
             }
             Err(error) => {
                 tracing::debug!(%error, "a connection to the resolver was not accepted");
-                work.spawn(tokio::time::sleep(BREATH));
+                work.spawn(tokio::time::sleep(ACCEPT_BACKOFF));
             }
         }
     }
 
-    async fn converse(&self, mut stream: TcpStream) -> io::Result<()> {
+    async fn serve_tcp(&self, mut stream: TcpStream) -> io::Result<()> {
         loop {
-            let question = timeout(SILENCE, read_message(&mut stream)).await??;
+            let question = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
             let answer = match self.resolver.reply(&question, &self.view, Transport::Tcp) {
                 Reply::Now(answer) => Some(answer),
                 Reply::Nothing => None,
@@ -149,7 +149,7 @@ impl Task {
             };
             let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
             let message = [&length.to_be_bytes(), answer.as_slice()].concat();
-            timeout(SILENCE, stream.write_all(&message)).await??;
+            timeout(IDLE_TIMEOUT, stream.write_all(&message)).await??;
         }
     }
 }
@@ -167,7 +167,7 @@ fn send(socket: &UdpSocket, answer: &[u8], to: SocketAddr) {
     }
 }
 
-fn is_passing(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, Interrupted, WouldBlock};
     matches!(error.kind(), WouldBlock | Interrupted | ConnectionRefused | ConnectionReset)
 }

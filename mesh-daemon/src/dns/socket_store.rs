@@ -20,15 +20,15 @@ use rustix::net::{
 use super::server::Sockets;
 
 /// The next daemon says so soon that it would like them.
-const GREETING: Duration = Duration::from_millis(200);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Each side waits so long for the other.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sockets, by the tasks that they are of.
-pub type Held = BTreeMap<u128, Sockets>;
+pub type TaskSockets = BTreeMap<u128, Sockets>;
 
 /// Keeps what a daemon says of its resolvers. Returns when that has ended.
-pub fn follow(daemon: &UnixStream, held: &Mutex<Held>) {
+pub fn follow(daemon: &UnixStream, held: &Mutex<TaskSockets>) {
     while let Ok(Some((task, sockets))) = receive(daemon) {
         let mut held = held.lock().unwrap_or_else(PoisonError::into_inner);
         let _former = match sockets {
@@ -42,18 +42,18 @@ pub fn follow(daemon: &UnixStream, held: &Mutex<Held>) {
 ///
 /// # Errors
 /// It does not want them, or has ended.
-pub fn give(next: &UnixStream, held: &Mutex<Held>) -> io::Result<()> {
-    next.set_read_timeout(Some(GREETING))?;
+pub fn send_all(next: &UnixStream, held: &Mutex<TaskSockets>) -> io::Result<()> {
+    next.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     (&mut &*next).read_exact(&mut [0])?;
-    next.set_write_timeout(Some(PATIENCE))?;
+    next.set_write_timeout(Some(TRANSFER_TIMEOUT))?;
     let held = held.lock().unwrap_or_else(PoisonError::into_inner);
     held.iter().try_for_each(|(task, sockets)| send(next, *task, Some(sockets), SendFlags::empty()))
 }
 
 /// Takes them from who kept them for the daemon before this one. Returns when that has ended.
-pub fn take(holder: &UnixStream) -> Held {
-    let mut held = Held::new();
-    if holder.set_read_timeout(Some(PATIENCE)).is_err() || (&mut &*holder).write_all(&[0]).is_err() {
+pub fn inherit(holder: &UnixStream) -> TaskSockets {
+    let mut held = TaskSockets::new();
+    if holder.set_read_timeout(Some(TRANSFER_TIMEOUT)).is_err() || (&mut &*holder).write_all(&[0]).is_err() {
         return held;
     }
     while let Ok(Some((task, sockets))) = receive(holder) {
@@ -64,18 +64,18 @@ pub fn take(holder: &UnixStream) -> Held {
 
 /// The sockets of a daemon's resolvers: those that it got, and who keeps them from now on.
 #[derive(Clone, Default)]
-pub struct Kept(Arc<Mutex<Inner>>);
+pub struct SocketStore(Arc<Mutex<Inner>>);
 
 #[derive(Default)]
 struct Inner {
-    before: Held,
+    before: TaskSockets,
     holder: Option<UnixStream>,
 }
 
-impl Kept {
+impl SocketStore {
     /// Those of the daemon before; nobody keeps them yet.
     #[must_use]
-    pub fn new(before: Held) -> Self {
+    pub fn new(before: TaskSockets) -> Self {
         Self(Arc::new(Mutex::new(Inner { before, holder: None })))
     }
 
@@ -98,7 +98,7 @@ impl Kept {
                 bind()?
             }
         };
-        self.inner().tell(task, Some(&sockets));
+        self.inner().notify(task, Some(&sockets));
         Ok(sockets)
     }
 
@@ -112,7 +112,7 @@ impl Kept {
     pub fn forget(&self, task: u128) {
         let mut inner = self.inner();
         inner.before.remove(&task);
-        inner.tell(task, None);
+        inner.notify(task, None);
     }
 
     /// Lets go of what was of tasks that are no more.
@@ -126,7 +126,7 @@ impl Kept {
 }
 
 impl Inner {
-    fn tell(&self, task: u128, sockets: Option<&Sockets>) {
+    fn notify(&self, task: u128, sockets: Option<&Sockets>) {
         if let Some(holder) = &self.holder
             && let Err(error) = send(holder, task, sockets, SendFlags::DONTWAIT)
         {
@@ -178,7 +178,7 @@ mod tests {
     #[test]
     fn what_is_asked_between_two_daemons_waits_for_the_second() {
         let (daemon, holder) = UnixStream::pair().unwrap();
-        let (first, held) = (Kept::default(), Mutex::new(Held::new()));
+        let (first, held) = (SocketStore::default(), Mutex::new(TaskSockets::new()));
         first.by(daemon);
         let address = first.open(1, bind).unwrap().udp.local_addr().unwrap();
         for task in [2, 3] {
@@ -193,14 +193,14 @@ mod tests {
 
         let (next, before) = UnixStream::pair().unwrap();
         let taken = std::thread::scope(|scope| {
-            let taken = scope.spawn(|| take(&next));
-            give(&before, &held).unwrap();
+            let taken = scope.spawn(|| inherit(&next));
+            send_all(&before, &held).unwrap();
             drop(before);
             taken.join().unwrap()
         });
         drop(held);
         assert_eq!(taken.keys().copied().collect::<Vec<_>>(), [1, 3]);
-        let second = Kept::new(taken);
+        let second = SocketStore::new(taken);
         second.retain(|task| task == 1);
         let sockets = second.open(1, || Err("there are some")).unwrap();
         let mut question = [0; 16];
@@ -212,7 +212,7 @@ mod tests {
     fn a_daemon_that_does_not_ask_for_them_is_sent_nothing() {
         let (next, before) = UnixStream::pair().unwrap();
         let held = Mutex::new([(1, bind().unwrap())].into());
-        assert!(give(&before, &held).is_err());
+        assert!(send_all(&before, &held).is_err());
         drop(before);
         assert_eq!((&mut &next).read(&mut [0; 32]).unwrap(), 0);
     }

@@ -52,7 +52,7 @@ fn zone() -> Arc<Zone> {
 }
 
 fn resolver(zone: Arc<Zone>, servers: Vec<SocketAddr>) -> Resolver {
-    Resolver::new(zone, Forwarder::with_patience(servers, Duration::from_millis(100)), StdRng::seed_from_u64(1))
+    Resolver::new(zone, Forwarder::with_timeout(servers, Duration::from_millis(100)), StdRng::seed_from_u64(1))
 }
 
 fn question(name: &str, kind: RecordType) -> Message {
@@ -332,7 +332,7 @@ mod on_sockets {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(10);
+    const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 
     fn sockets() -> (Sockets, SocketAddr) {
         // A free port for datagrams may be taken for streams.
@@ -349,7 +349,7 @@ mod on_sockets {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         socket.send_to(&question(name, RecordType::A).to_vec().unwrap(), server).await.unwrap();
         let mut buffer = [0; 4096];
-        let received = tokio::time::timeout(SOON, socket.recv(&mut buffer)).await.expect("an answer").unwrap();
+        let received = tokio::time::timeout(SHORT_TIMEOUT, socket.recv(&mut buffer)).await.expect("an answer").unwrap();
         Message::from_vec(&buffer[..received]).unwrap()
     }
 
@@ -357,7 +357,7 @@ mod on_sockets {
         let bytes = question(name, RecordType::A).to_vec().unwrap();
         stream.write_u16(bytes.len() as u16).await.unwrap();
         stream.write_all(&bytes).await.unwrap();
-        let length = tokio::time::timeout(SOON, stream.read_u16()).await.expect("an answer").unwrap();
+        let length = tokio::time::timeout(SHORT_TIMEOUT, stream.read_u16()).await.expect("an answer").unwrap();
         let mut answer = vec![0; length.into()];
         stream.read_exact(&mut answer).await.unwrap();
         Message::from_vec(&answer).unwrap()
@@ -424,7 +424,8 @@ mod on_sockets {
         }
         for _ in 0..100 {
             let mut buffer = [0; 512];
-            let length = tokio::time::timeout(SOON, socket.recv(&mut buffer)).await.expect("an answer").unwrap();
+            let length =
+                tokio::time::timeout(SHORT_TIMEOUT, socket.recv(&mut buffer)).await.expect("an answer").unwrap();
             let answer = Message::from_vec(&buffer[..length]).unwrap();
             assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
         }

@@ -97,7 +97,7 @@ pub(super) enum Kind {
 
 /// What one owner says of a name.
 #[derive(Debug, Clone)]
-struct Entry {
+struct DnsEntry {
     owner: Owner,
     kind: Kind,
     addresses: Box<[IpAddr]>,
@@ -105,13 +105,13 @@ struct Entry {
 
 /// What a name stands for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct LookupResult {
     pub(super) kind: Kind,
     pub(super) addresses: Vec<IpAddr>,
 }
 
-impl Found {
-    fn of(entries: &[Entry]) -> Self {
+impl LookupResult {
+    fn of(entries: &[DnsEntry]) -> Self {
         let kind = if entries.iter().all(|entry| entry.kind == Kind::Vip) { Kind::Vip } else { Kind::Task };
         Self { kind, addresses: entries.iter().flat_map(|entry| entry.addresses.iter().copied()).collect() }
     }
@@ -122,7 +122,7 @@ struct Network {
     name: String,
     subnets: Vec<Subnet>,
     /// By name in lower case. Hardly ever has a name two owners.
-    names: HashMap<Box<str>, Vec<Entry>>,
+    names: HashMap<Box<str>, Vec<DnsEntry>>,
     owned: HashMap<Owner, Owned>,
     reverse: HashMap<IpAddr, (Owner, Box<str>)>,
 }
@@ -206,7 +206,7 @@ impl Zone {
             let name: Box<str> = name.to_ascii_lowercase().into();
             let entries = network.names.entry(name.clone()).or_default();
             if entries.iter().all(|entry| entry.owner != owner) {
-                entries.push(Entry { owner, kind, addresses: addresses.as_slice().into() });
+                entries.push(DnsEntry { owner, kind, addresses: addresses.as_slice().into() });
                 entries.shrink_to_fit();
                 owned.names.push(name);
             }
@@ -223,22 +223,27 @@ impl Zone {
 
     /// What a name in lower case and without a last dot stands for in these networks: in the first that knows it. If its owner
     /// has none of the addresses that are asked for there, in the first where it has some.
-    pub(super) fn find(&self, view: &[NetworkKey], name: &str, is_asked: impl Fn(&IpAddr) -> bool) -> Option<Found> {
+    pub(super) fn find(
+        &self,
+        view: &[NetworkKey],
+        name: &str,
+        is_asked: impl Fn(&IpAddr) -> bool,
+    ) -> Option<LookupResult> {
         let networks = self.read();
         let seen = || view.iter().filter_map(|key| networks.get(key));
         let plain = seen().filter_map(|network| network.entries(name));
         let qualified = seen().filter_map(|network| network.entries(network.unqualified(name)?));
         let known: Vec<_> = plain.chain(qualified).collect();
         let first = *known.first()?;
-        let is_its = |entries: &&&[Entry]| {
+        let is_its = |entries: &&&[DnsEntry]| {
             let is_same = entries.iter().all(|entry| first.iter().any(|other| other.owner == entry.owner));
             is_same && entries.iter().flat_map(|entry| &entry.addresses).any(&is_asked)
         };
-        Some(Found::of(known.iter().find(is_its).copied().unwrap_or(first)))
+        Some(LookupResult::of(known.iter().find(is_its).copied().unwrap_or(first)))
     }
 
     /// Whether a name is in the domain of one of these networks, and so nobody else's affair.
-    pub(super) fn is_ours(&self, view: &[NetworkKey], name: &str) -> bool {
+    pub(super) fn is_authoritative(&self, view: &[NetworkKey], name: &str) -> bool {
         let networks = self.read();
         view.iter().filter_map(|key| networks.get(key)).any(|network| network.unqualified(name).is_some())
     }
@@ -270,7 +275,7 @@ impl Zone {
 }
 
 impl Network {
-    fn entries(&self, name: &str) -> Option<&[Entry]> {
+    fn entries(&self, name: &str) -> Option<&[DnsEntry]> {
         self.names.get(name).map(Vec::as_slice)
     }
 

@@ -15,9 +15,9 @@ use crate::datapath::features::{self, Feature};
 use crate::datapath::preflight::{Host, PreflightError};
 
 /// With less room a manager may not be able to write its log.
-const FULL: u64 = 16 << 20;
+const MIN_FREE_BYTES: u64 = 16 << 20;
 /// With less room an image may not fit.
-const LITTLE: u64 = 512 << 20;
+const LOW_FREE_BYTES: u64 = 512 << 20;
 
 /// How bad it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -95,10 +95,10 @@ pub fn disk(folder: &Path) -> Finding {
     // ext4 keeps up to 4,096 blocks from root too, and calls them free.
     let free = stat.f_bfree.saturating_sub(4096).max(stat.f_bavail);
     // Some file systems do not count files: they say that there are none at all.
-    room(folder, free.saturating_mul(stat.f_frsize), stat.f_files > 0 && stat.f_ffree == 0)
+    free_space(folder, free.saturating_mul(stat.f_frsize), stat.f_files > 0 && stat.f_ffree == 0)
 }
 
-fn room(folder: &Path, free: u64, no_files: bool) -> Finding {
+fn free_space(folder: &Path, free: u64, no_files: bool) -> Finding {
     let (found, fix) =
         (format!("{} has {} MiB left", folder.display(), free >> 20), "`docker system df` says what takes it");
     match free {
@@ -106,8 +106,10 @@ fn room(folder: &Path, free: u64, no_files: bool) -> Finding {
             let found = format!("{} can take no more files (`df -i`)", folder.display());
             Finding::broken("disk", found, "remove images and containers")
         }
-        ..FULL => Finding::broken("disk", found, format!("remove images (`docker image prune`) or containers; {fix}")),
-        FULL..LITTLE => Finding::warning("disk", found, fix),
+        ..MIN_FREE_BYTES => {
+            Finding::broken("disk", found, format!("remove images (`docker image prune`) or containers; {fix}"))
+        }
+        MIN_FREE_BYTES..LOW_FREE_BYTES => Finding::warning("disk", found, fix),
         _ => Finding::ok("disk", found),
     }
 }

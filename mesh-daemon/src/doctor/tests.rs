@@ -1,6 +1,6 @@
 use std::path::Path;
 
-use super::{Finding, Level, jit, kernel, overlay, room};
+use super::{Finding, Level, free_space, jit, kernel, overlay};
 use crate::datapath::Pins;
 use crate::datapath::preflight::Host;
 
@@ -46,7 +46,7 @@ fn a_disk_without_room_is_named() {
         (9 << 30, true, Level::Broken, "/var/lib/mesh can take no more files (`df -i`)"),
     ];
     for (free, no_files, level, found) in rows {
-        let finding = room(Path::new("/var/lib/mesh"), free, no_files);
+        let finding = free_space(Path::new("/var/lib/mesh"), free, no_files);
         assert_eq!((finding.level, finding.found.as_str()), (level, found));
     }
 }

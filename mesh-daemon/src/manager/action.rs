@@ -15,7 +15,7 @@ use jiff::Timestamp;
 
 /// One thing to change.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Step {
+pub enum Action {
     /// A new task.
     Create(Box<Task>),
     /// A task is to come to this state.
@@ -114,7 +114,7 @@ pub enum Step {
     Orphan(TaskId),
 }
 
-impl Step {
+impl Action {
     /// Writes it, if it still fits.
     ///
     /// # Errors
@@ -123,15 +123,15 @@ impl Step {
     pub fn apply(&self, tx: &mut Tx, now: Timestamp) -> Result<(), Error> {
         match self {
             Self::Create(task) => create(tx, task),
-            Self::Want { task, state } => want(tx, *task, *state),
+            Self::Want { task, state } => set_desired_state(tx, *task, *state),
             Self::Replace { old, new } => {
                 if tx.tasks().get(*old).is_none() {
                     return Ok(());
                 }
-                want(tx, *old, TaskState::Shutdown)?;
+                set_desired_state(tx, *old, TaskState::Shutdown)?;
                 create(tx, new)
             }
-            Self::Remove(task) => if_there(tx.remove::<Task>(*task)),
+            Self::Remove(task) => ignore_not_found(tx.remove::<Task>(*task)),
             Self::Update { service, status } => {
                 on_service(tx, *service, |service| service.update_status = Some(status.clone()))
             }
@@ -140,7 +140,7 @@ impl Step {
             Self::Network(network) => {
                 let fits = tx.networks().get(network.id).is_some_and(|there| !there.is_numbered());
                 if fits {
-                    if_there(tx.modify::<Network>(network.id, |there| network_got(there, network)))
+                    ignore_not_found(tx.modify::<Network>(network.id, |there| copy_allocation(there, network)))
                 } else {
                     Ok(())
                 }
@@ -195,7 +195,7 @@ impl Step {
     }
 }
 
-impl Step {
+impl Action {
     /// What says to its user why it cannot be written; the same words each time.
     #[must_use]
     pub fn refused(&self, why: &Error) -> Option<Self> {
@@ -239,8 +239,8 @@ fn create(tx: &mut Tx, task: &Task) -> Result<(), Error> {
     if current { tx.create(task.clone()) } else { Ok(()) }
 }
 
-fn want(tx: &mut Tx, task: TaskId, state: TaskState) -> Result<(), Error> {
-    let fits = |task: &Task| Actor::Orchestrator.may_want(task.desired_state, state);
+fn set_desired_state(tx: &mut Tx, task: TaskId, state: TaskState) -> Result<(), Error> {
+    let fits = |task: &Task| Actor::Orchestrator.may_set_desired(task.desired_state, state);
     if tx.tasks().get(task).is_some_and(|task| fits(task)) {
         return tx.modify::<Task>(task, |task| task.desired_state = state);
     }
@@ -266,7 +266,7 @@ fn move_task(
 }
 
 fn on_service(tx: &mut Tx, service: ServiceId, change: impl FnOnce(&mut Service)) -> Result<(), Error> {
-    if_there(tx.modify(service, change))
+    ignore_not_found(tx.modify(service, change))
 }
 
 /// As a user's own rollback, but for the words.
@@ -282,7 +282,7 @@ fn roll_back(service: &mut Service, message: &str, now: Timestamp) {
     });
 }
 
-fn network_got(there: &mut Network, network: &Network) {
+fn copy_allocation(there: &mut Network, network: &Network) {
     there.vni = network.vni;
     there.subnets.clone_from(&network.subnets);
     there.driver_options.clone_from(&network.driver_options);
@@ -290,7 +290,7 @@ fn network_got(there: &mut Network, network: &Network) {
 }
 
 /// What is gone needs no change any more.
-fn if_there(result: Result<(), Error>) -> Result<(), Error> {
+fn ignore_not_found(result: Result<(), Error>) -> Result<(), Error> {
     match result {
         Err(Error::NotFound { .. }) => Ok(()),
         other => other,

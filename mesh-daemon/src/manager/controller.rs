@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::action::Step;
+use super::action::Action;
 use super::allocator::Allocator;
 use super::enforcer;
 use super::orchestrator::{Ids, Orchestrator, later};
@@ -21,9 +21,9 @@ use crate::model::task::Task;
 use crate::store::{AnyObject, Event, Key, Tables};
 
 /// Tasks of a node that is down are given up after so long.
-const ORPHANED_AFTER: Duration = Duration::from_hours(24);
+const ORPHAN_TIMEOUT: Duration = Duration::from_hours(24);
 /// What could not be written is tried again after so long, if nothing has changed until then.
-const AGAIN: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// What has changed since the controllers looked.
 #[derive(Debug, Default)]
@@ -54,7 +54,7 @@ pub struct Controllers {
 #[derive(Debug, Default)]
 pub struct Pass {
     /// What to write, in order.
-    pub steps: Vec<Step>,
+    pub steps: Vec<Action>,
     /// When to make a pass although nothing has changed.
     pub wake: Option<Timestamp>,
 }
@@ -88,7 +88,7 @@ impl Controllers {
     }
 
     /// This happened.
-    pub fn note(&mut self, view: &Tables, event: &Event, now: Timestamp) {
+    pub fn handle_event(&mut self, view: &Tables, event: &Event, now: Timestamp) {
         match event.object() {
             AnyObject::Cluster(_) if self.allocator.is_none() => self.resync(view),
             AnyObject::Cluster(_) | AnyObject::Secret(_) | AnyObject::Config(_) => {}
@@ -115,11 +115,11 @@ impl Controllers {
                 let global = view.services().iter().filter(|service| service.spec.mode.is_global());
                 self.dirty.services.extend(global.map(|service| service.id));
             }
-            AnyObject::Task(task) => self.note_task(event, task, now),
+            AnyObject::Task(task) => self.handle_task_event(event, task, now),
         }
     }
 
-    fn note_task(&mut self, event: &Event, task: &Arc<Task>, now: Timestamp) {
+    fn handle_task_event(&mut self, event: &Event, task: &Arc<Task>, now: Timestamp) {
         self.dirty.tasks = true;
         self.dirty.services.extend(task.service_id);
         self.dirty.standalone.extend(standalone::among([task]));
@@ -169,10 +169,10 @@ impl Controllers {
             if view.nodes().get(*node).is_none() {
                 // Nobody will say any more how its tasks are.
                 let tasks = view.tasks().by_key(Key::Node(*node)).filter(|task| task.status.state.is_on_node());
-                pass.steps.extend(tasks.map(|task| Step::Orphan(task.id)));
+                pass.steps.extend(tasks.map(|task| Action::Orphan(task.id)));
             }
         }
-        let given_up = give_up(view, now, &mut pass);
+        let given_up = orphan_tasks(view, now, &mut pass);
         for service in &services {
             self.allocate_service(view, *service, &mut pass);
             self.wakes.remove(service);
@@ -195,15 +195,15 @@ impl Controllers {
 
     fn allocate_networks(&mut self, view: &Tables, pass: &mut Pass) {
         let Some(allocator) = &mut self.allocator else { return };
-        allocator.keep_away(view.nodes().iter().flat_map(|node| &node.subnets).copied());
+        allocator.avoid(view.nodes().iter().flat_map(|node| &node.subnets).copied());
         for network in view.networks().iter() {
             match allocator.allocate_network(network) {
                 Ok(None) => {}
-                Ok(Some(changed)) => pass.steps.push(Step::Network(Box::new(changed))),
+                Ok(Some(changed)) => pass.steps.push(Action::Network(Box::new(changed))),
                 Err(error) => {
                     let reason = error.to_string();
                     if network.allocation_error != reason {
-                        pass.steps.push(Step::NetworkRefused { network: network.id, reason });
+                        pass.steps.push(Action::NetworkRefused { network: network.id, reason });
                     }
                 }
             }
@@ -218,11 +218,11 @@ impl Controllers {
         };
         match allocator.allocate_service(service, has_tasks) {
             Ok(None) => {}
-            Ok(Some(endpoint)) => pass.steps.push(Step::Endpoint { service: id, endpoint }),
+            Ok(Some(endpoint)) => pass.steps.push(Action::Endpoint { service: id, endpoint }),
             Err(error) => {
                 let reason = error.to_string();
                 if service.allocation_error != reason {
-                    pass.steps.push(Step::ServiceRefused { service: id, reason });
+                    pass.steps.push(Action::ServiceRefused { service: id, reason });
                 }
             }
         }
@@ -230,7 +230,7 @@ impl Controllers {
 
     fn allocate_tasks<'a>(&mut self, view: &Tables, tasks: impl Iterator<Item = &'a Arc<Task>>, pass: &mut Pass) {
         let Some(allocator) = &mut self.allocator else { return };
-        for task in tasks.filter(|task| task.status.state == TaskState::New && is_wanted(task)) {
+        for task in tasks.filter(|task| task.status.state == TaskState::New && is_desired(task)) {
             let service = task.service_id.and_then(|service| view.services().get(service));
             // A standalone container brings its own.
             let endpoint = service.map_or(&task.endpoint, |service| &service.endpoint);
@@ -241,7 +241,7 @@ impl Controllers {
             };
             match allocator.allocate_task(task, service.map(Arc::as_ref)) {
                 Ok(networks) => {
-                    pass.steps.push(Step::Addresses { task: task.id, networks, endpoint: Some(endpoint) });
+                    pass.steps.push(Action::Addresses { task: task.id, networks, endpoint: Some(endpoint) });
                 }
                 Err(error) => wait(task, error.to_string(), pass),
             }
@@ -252,7 +252,7 @@ impl Controllers {
         let waiting: Vec<_> = view
             .tasks()
             .iter()
-            .filter(|task| task.status.state == TaskState::Pending && is_wanted(task))
+            .filter(|task| task.status.state == TaskState::Pending && is_desired(task))
             .cloned()
             .collect();
         if waiting.is_empty() {
@@ -269,7 +269,7 @@ impl Controllers {
         }
         for decision in schedule(&mut nodes, &waiting, &self.failures, now) {
             match decision {
-                Decision::Place { task, node, resources } => pass.steps.push(Step::Place { task, node, resources }),
+                Decision::Place { task, node, resources } => pass.steps.push(Action::Place { task, node, resources }),
                 Decision::Wait { task, reason } => {
                     if let Some(task) = view.tasks().get(task) {
                         wait(task, reason, pass);
@@ -283,7 +283,7 @@ impl Controllers {
     /// all is once more after a while.
     pub fn refused(&mut self, view: &Tables, now: Timestamp) {
         self.allocator = view.cluster().map(|cluster| load(cluster, view));
-        self.again = Some(later(now, AGAIN));
+        self.again = Some(later(now, RETRY_DELAY));
     }
 }
 
@@ -296,14 +296,14 @@ fn load(cluster: &Cluster, view: &Tables) -> Allocator {
     )
 }
 
-fn is_wanted(task: &Task) -> bool {
+fn is_desired(task: &Task) -> bool {
     task.desired_state <= TaskState::Complete
 }
 
 /// Says why a task waits, once.
 fn wait(task: &Task, reason: String, pass: &mut Pass) {
     if task.status.err != reason {
-        pass.steps.push(Step::Says { task: task.id, reason });
+        pass.steps.push(Action::Says { task: task.id, reason });
     }
 }
 
@@ -315,15 +315,15 @@ fn waiting_services(view: &Tables) -> impl Iterator<Item = ServiceId> + '_ {
 }
 
 /// Gives up the tasks of nodes that have been down for too long; says when the next one will have been.
-fn give_up(view: &Tables, now: Timestamp, pass: &mut Pass) -> Option<Timestamp> {
+fn orphan_tasks(view: &Tables, now: Timestamp, pass: &mut Pass) -> Option<Timestamp> {
     let mut next: Option<Timestamp> = None;
     for node in view.nodes().iter().filter(|node| node.status.state == NodeState::Down) {
         let mut tasks =
             view.tasks().by_key(Key::Node(node.id)).filter(|task| task.status.state.is_on_node()).peekable();
         let (Some(since), Some(_)) = (node.status.since, tasks.peek()) else { continue };
-        let due = later(since, ORPHANED_AFTER);
+        let due = later(since, ORPHAN_TIMEOUT);
         if due <= now {
-            pass.steps.extend(tasks.map(|task| Step::Orphan(task.id)));
+            pass.steps.extend(tasks.map(|task| Action::Orphan(task.id)));
         } else {
             next = Some(next.map_or(due, |next| next.min(due)));
         }

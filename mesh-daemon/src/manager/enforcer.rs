@@ -6,10 +6,10 @@ use crate::model::node::Availability;
 use crate::model::state::TaskState;
 use crate::store::{Key, Tables};
 
-use super::action::Step;
+use super::action::Action;
 
 /// The tasks that must leave a node.
-pub(super) fn plan(view: &Tables, node: NodeId) -> Vec<Step> {
+pub(super) fn plan(view: &Tables, node: NodeId) -> Vec<Action> {
     let Some(node) = view.nodes().get(node) else { return Vec::new() };
     // A drained node is emptied by the orchestrator, in order.
     if node.availability() == Availability::Drain {
@@ -31,7 +31,7 @@ pub(super) fn plan(view: &Tables, node: NodeId) -> Vec<Step> {
             cpus -= reserved.nano_cpus;
             memory -= reserved.memory_bytes;
         } else {
-            steps.push(Step::Evict { task: task.id, reason: "assigned node no longer has the resources".to_owned() });
+            steps.push(Action::Evict { task: task.id, reason: "assigned node no longer has the resources".to_owned() });
         }
     }
     steps

@@ -30,18 +30,18 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use crate::model::clock::Clock;
-use crate::store::{Error, Notice, Rejection, Store, View, Watch};
+use crate::store::{Error, Rejection, Store, View, Watch, WatchEvent};
 
-use self::action::Step;
+use self::action::Action;
 pub use self::controller::{Controllers, Pass};
 pub use self::orchestrator::Ids;
 
 /// Changes that follow each other so closely are looked at together.
-const SETTLE: Duration = Duration::from_millis(5);
+const DEBOUNCE: Duration = Duration::from_millis(5);
 /// A pass that is to come is waited for so long at a time: the clock may be set.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// After managers did not agree, until they are asked again.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Runs the controllers until the store is gone or another manager leads; drop it to stop at once.
 ///
@@ -58,18 +58,18 @@ pub async fn lead(store: &Store, term: u64, clock: &Clock, ids: Ids) -> Result<(
         let pass = controllers.pass(&view, now);
         let idle = pass.steps.is_empty();
         match write(store, term, &pass.steps, now).await {
-            Ok(Written::All) => {}
-            Ok(Written::Some) => controllers.refused(&store.view(), now),
+            Ok(WriteOutcome::All) => {}
+            Ok(WriteOutcome::Some) => controllers.refused(&store.view(), now),
             Err(error) if has_ended(&error) => return Err(error),
             Err(error) => {
                 tracing::warn!(%error, "whether decisions were written is not known yet");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 (view, watch) = settled(store, term).await?;
                 controllers.resync(&view);
                 continue;
             }
         }
-        let patience = if idle { wait_time(pass.wake, clock.now()) } else { Some(SETTLE) };
+        let patience = if idle { wait_time(pass.wake, clock.now()) } else { Some(DEBOUNCE) };
         match next(&mut watch, patience).await {
             None => return Ok(()),
             Some(notice) => follow(store, &mut controllers, &mut view, &mut watch, notice, now),
@@ -82,14 +82,14 @@ pub async fn lead(store: &Store, term: u64, clock: &Clock, ids: Ids) -> Result<(
 async fn settled(store: &Store, term: u64) -> Result<(View, Watch), Error> {
     let mut was_told = false;
     loop {
-        match store.settle(term).await {
+        match store.commit_noop(term).await {
             Ok(()) => return Ok(store.watch()),
             Err(error) if has_ended(&error) => return Err(error),
             Err(error) if !was_told => tracing::warn!(%error, "nothing is decided until the managers agree again"),
             Err(_) => {}
         }
         was_told = true;
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
@@ -104,7 +104,7 @@ fn is_of_managers(error: &Error) -> bool {
 
 /// How much of a pass could be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Written {
+enum WriteOutcome {
     All,
     /// All but what can never be, or not now.
     Some,
@@ -115,8 +115,8 @@ enum Written {
 /// # Errors
 ///
 /// If another leads now, or the managers do not agree: what was written is not known then.
-async fn write(store: &Store, term: u64, steps: &[Step], now: Timestamp) -> Result<Written, Error> {
-    let (mut written, mut at) = (Written::All, 0);
+async fn write(store: &Store, term: u64, steps: &[Action], now: Timestamp) -> Result<WriteOutcome, Error> {
+    let (mut written, mut at) = (WriteOutcome::All, 0);
     while let Err((done, error)) = store.batch(Some(term), &steps[at..], |tx, step| step.apply(tx, now)).await {
         at += done;
         if is_of_managers(&error) {
@@ -125,12 +125,12 @@ async fn write(store: &Store, term: u64, steps: &[Step], now: Timestamp) -> Resu
         let Some(step) = steps.get(at) else { break };
         // Managers refuse a whole transaction, perhaps for what another step of it does.
         let is_known = !matches!(error, Error::Rejected(_));
-        let outcome = if is_known { Err(error) } else { alone(store, term, step, now).await? };
+        let outcome = if is_known { Err(error) } else { write_one(store, term, step, now).await? };
         if let Err(error) = outcome {
-            written = Written::Some;
+            written = WriteOutcome::Some;
             tracing::warn!(%error, "a decision cannot be written");
             if let Some(says) = step.refused(&error)
-                && let Err(error) = alone(store, term, &says, now).await?
+                && let Err(error) = write_one(store, term, &says, now).await?
             {
                 tracing::warn!(%error, "nor can its reason");
             }
@@ -141,7 +141,7 @@ async fn write(store: &Store, term: u64, steps: &[Step], now: Timestamp) -> Resu
 }
 
 /// Writes one step; the inner error is why that cannot be.
-async fn alone(store: &Store, term: u64, step: &Step, now: Timestamp) -> Result<Result<(), Error>, Error> {
+async fn write_one(store: &Store, term: u64, step: &Action, now: Timestamp) -> Result<Result<(), Error>, Error> {
     match store.update_fenced(Some(term), |tx| step.apply(tx, now)).await {
         Err(error) if is_of_managers(&error) => Err(error),
         outcome => Ok(outcome),
@@ -154,17 +154,17 @@ fn follow(
     controllers: &mut Controllers,
     view: &mut View,
     watch: &mut Watch,
-    first: Option<Notice>,
+    first: Option<WatchEvent>,
     now: Timestamp,
 ) {
     let mut notice = first;
     while let Some(one) = notice {
         match one {
-            Notice::Transaction(transaction) => {
+            WatchEvent::Transaction(transaction) => {
                 *view = std::sync::Arc::clone(&transaction.view);
-                transaction.events.iter().for_each(|event| controllers.note(view, event, now));
+                transaction.events.iter().for_each(|event| controllers.handle_event(view, event, now));
             }
-            Notice::Resync => {
+            WatchEvent::Resync => {
                 (*view, *watch) = store.watch();
                 controllers.resync(view);
             }
@@ -174,11 +174,11 @@ fn follow(
 }
 
 fn wait_time(wake: Option<Timestamp>, now: Timestamp) -> Option<Duration> {
-    wake.map(|wake| Duration::try_from(wake.duration_since(now)).unwrap_or(Duration::ZERO).min(LOOK))
+    wake.map(|wake| Duration::try_from(wake.duration_since(now)).unwrap_or(Duration::ZERO).min(POLL_INTERVAL))
 }
 
 /// The next notice; `Some(None)` if there was none for so long, None when the store is gone.
-async fn next(watch: &mut Watch, patience: Option<Duration>) -> Option<Option<Notice>> {
+async fn next(watch: &mut Watch, patience: Option<Duration>) -> Option<Option<WatchEvent>> {
     match patience {
         None => watch.next().await.map(Some),
         Some(patience) => match tokio::time::timeout(patience, watch.next()).await {

@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::action::Step;
-use crate::cluster::rpc::{Code, Refusal};
+use super::action::Action;
+use crate::cluster::rpc::{Code, RpcError};
 use crate::model::id::{NodeId, TaskId};
 use crate::model::meta::Annotations;
 use crate::model::network::{HOST, Network};
 use crate::model::service::{Endpoint, EndpointSpec, Port, PublishMode};
-use crate::model::standalone::{Attachment, Standalone, Wish};
+use crate::model::standalone::{Attachment, ContainerRequest, Standalone};
 use crate::model::state::TaskState;
 use crate::model::task::{NetworkAttachmentSpec, RestartCondition, RestartPolicy, Task, TaskSpec, TaskStatus};
-use crate::store::{Error, Key, Notice, Object as _, Store, Tables, Tx};
+use crate::store::{Error, Key, Object as _, Store, Tables, Tx, WatchEvent};
 
 /// Who watches a container is answered after this at the latest, with what is known by then.
-const WATCHED: Duration = Duration::from_secs(20);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node has at most so many: whoever has its certificate could fill the store otherwise.
 const MAX_OF_NODE: usize = 1000;
@@ -31,14 +31,14 @@ pub(super) fn among<'a>(tasks: impl IntoIterator<Item = &'a Arc<Task>>) -> impl 
 }
 
 /// Whether its record goes: its user or its end wants so, or nobody has it any more.
-pub(super) fn plan(view: &Tables, task: TaskId) -> Option<Step> {
+pub(super) fn plan(view: &Tables, task: TaskId) -> Option<Action> {
     let task = view.tasks().get(task)?;
     let is_unwanted = task.auto_remove || task.desired_state == TaskState::Remove;
     // One that no node was told of will not be reported by any.
     let is_over = task.status.state.is_terminal()
         || (task.desired_state == TaskState::Remove && task.status.state < TaskState::Assigned);
     let node_is_gone = task.node_id.is_none_or(|node| view.nodes().get(node).is_none());
-    (node_is_gone || (is_unwanted && is_over)).then_some(Step::Remove(task.id))
+    (node_is_gone || (is_unwanted && is_over)).then_some(Action::Remove(task.id))
 }
 
 /// Does what a node asks for its user; returns how the container is then.
@@ -46,31 +46,36 @@ pub(super) fn plan(view: &Tables, task: TaskId) -> Option<Step> {
 /// # Errors
 ///
 /// It cannot be made, or is not that node's.
-pub async fn fulfil(store: &Store, node: NodeId, wish: Wish, now: Timestamp) -> Result<TaskStatus, Refusal> {
+pub async fn execute(
+    store: &Store,
+    node: NodeId,
+    wish: ContainerRequest,
+    now: Timestamp,
+) -> Result<TaskStatus, RpcError> {
     match wish {
-        Wish::Make(wanted) => {
+        ContainerRequest::Make(wanted) => {
             let view = store.fresh_view().await.map_err(refused)?;
             let task = task(&view, node, *wanted, now)?;
             let made = store.update(|tx| make(tx, node, &task)).await;
             made.map_err(refused).map(|()| task.status)
         }
-        Wish::Start(task) => want(store, node, task, TaskState::Running, now).await,
-        Wish::Remove(task) => want(store, node, task, TaskState::Remove, now).await,
-        Wish::Watch(task, least) => watch(store, node, task, least).await,
+        ContainerRequest::Start(task) => set_desired_state(store, node, task, TaskState::Running, now).await,
+        ContainerRequest::Remove(task) => set_desired_state(store, node, task, TaskState::Remove, now).await,
+        ContainerRequest::Watch(task, least) => watch(store, node, task, least).await,
     }
 }
 
-fn refused(error: Error) -> Refusal {
+fn refused(error: Error) -> RpcError {
     let code = if matches!(error, Error::Refused(_)) { Code::ResourceExhausted } else { Code::Unavailable };
-    Refusal::new(code, error.to_string())
+    RpcError::new(code, error.to_string())
 }
 
 /// The task that a standalone container is.
-fn task(view: &Tables, node: NodeId, wanted: Standalone, now: Timestamp) -> Result<Task, Refusal> {
+fn task(view: &Tables, node: NodeId, wanted: Standalone, now: Timestamp) -> Result<Task, RpcError> {
     // A node is given only the payloads that services have there.
     if !wanted.container.secrets.is_empty() || !wanted.container.configs.is_empty() {
         let text = "standalone containers get no secrets and configs: services do";
-        return Err(Refusal::new(Code::PermissionDenied, text));
+        return Err(RpcError::new(Code::PermissionDenied, text));
     }
     ports_are_free(view, &wanted.ports)?;
     let networks = wanted.networks.iter().map(|wanted| attachment(view, wanted)).collect::<Result<_, _>>()?;
@@ -95,7 +100,7 @@ fn task(view: &Tables, node: NodeId, wanted: Standalone, now: Timestamp) -> Resu
 }
 
 /// A port that a service publishes on all nodes leads to that service, on each of them.
-fn ports_are_free(view: &Tables, wanted: &[Port]) -> Result<(), Refusal> {
+fn ports_are_free(view: &Tables, wanted: &[Port]) -> Result<(), RpcError> {
     let named = wanted.iter().filter(|port| port.published_port != 0);
     let wanted: BTreeSet<_> = named.map(|port| (port.protocol, port.published_port)).collect();
     for service in view.services().iter().filter(|_| !wanted.is_empty()) {
@@ -105,22 +110,22 @@ fn ports_are_free(view: &Tables, wanted: &[Port]) -> Result<(), Refusal> {
         let Some(port) = all.find(|port| wanted.contains(&(port.protocol, port.published_port))) else { continue };
         let (number, name) = (port.published_port, &service.spec.annotations.name);
         let text = format!("Bind for :::{number} failed: port is already allocated to service {name} on all nodes");
-        return Err(Refusal::new(Code::AlreadyExists, text));
+        return Err(RpcError::new(Code::AlreadyExists, text));
     }
     Ok(())
 }
 
-fn attachment(view: &Tables, wanted: &Attachment) -> Result<NetworkAttachmentSpec, Refusal> {
+fn attachment(view: &Tables, wanted: &Attachment) -> Result<NetworkAttachmentSpec, RpcError> {
     let name = &wanted.network;
     let by_id = || name.parse().ok().and_then(|id| view.networks().get(id));
     let network = if name == HOST {
         Network::host()
     } else {
         let found = Network::table(view).by_name(name).next().or_else(by_id);
-        let found = found.ok_or_else(|| Refusal::new(Code::NotFound, format!("network {name} not found")))?;
+        let found = found.ok_or_else(|| RpcError::new(Code::NotFound, format!("network {name} not found")))?;
         if !found.spec.attachable {
             let text = format!("network {name} not manually attachable");
-            return Err(Refusal::new(Code::PermissionDenied, text));
+            return Err(RpcError::new(Code::PermissionDenied, text));
         }
         Network::clone(found)
     };
@@ -133,7 +138,7 @@ fn attachment(view: &Tables, wanted: &Attachment) -> Result<NetworkAttachmentSpe
 }
 
 /// Whether a node's share of the store has room for one more.
-fn has_room(view: &Tables, node: NodeId, new: &Task) -> Result<(), Error> {
+fn check_quota(view: &Tables, node: NodeId, new: &Task) -> Result<(), Error> {
     let there = || view.tasks().by_key(Key::Node(node)).map(AsRef::as_ref).filter(|task| task.service_id.is_none());
     if there().count() >= MAX_OF_NODE {
         return Err(Error::Refused(format!("this node has {MAX_OF_NODE} standalone containers already: remove some")));
@@ -152,7 +157,7 @@ fn make(tx: &mut Tx, node: NodeId, task: &Task) -> Result<(), Error> {
     if tx.tasks().get(task.id).is_some() {
         return Ok(());
     }
-    has_room(tx, node, task)?;
+    check_quota(tx, node, task)?;
     let host = Network::host();
     let is_on_host = task.spec.networks.iter().any(|network| network.network_id == host.id);
     if is_on_host && tx.networks().get(host.id).is_none() {
@@ -161,30 +166,30 @@ fn make(tx: &mut Tx, node: NodeId, task: &Task) -> Result<(), Error> {
     tx.create(task.clone())
 }
 
-fn own(view: &Tables, node: NodeId, id: TaskId) -> Result<&Arc<Task>, Refusal> {
+fn owned_task(view: &Tables, node: NodeId, id: TaskId) -> Result<&Arc<Task>, RpcError> {
     let task = view.tasks().get(id).filter(|task| task.service_id.is_none() && task.node_id == Some(node));
-    task.ok_or_else(|| Refusal::new(Code::NotFound, format!("task {id} is no standalone container of this node")))
+    task.ok_or_else(|| RpcError::new(Code::NotFound, format!("task {id} is no standalone container of this node")))
 }
 
-async fn want(
+async fn set_desired_state(
     store: &Store,
     node: NodeId,
     task: TaskId,
     state: TaskState,
     now: Timestamp,
-) -> Result<TaskStatus, Refusal> {
+) -> Result<TaskStatus, RpcError> {
     let view = store.fresh_view().await.map_err(refused)?;
-    let status = own(&view, node, task)?.status.clone();
-    store.update(|tx| Step::Want { task, state }.apply(tx, now)).await.map_err(refused)?;
+    let status = owned_task(&view, node, task)?.status.clone();
+    store.update(|tx| Action::Want { task, state }.apply(tx, now)).await.map_err(refused)?;
     Ok(status)
 }
 
-async fn watch(store: &Store, node: NodeId, task: TaskId, least: TaskState) -> Result<TaskStatus, Refusal> {
+async fn watch(store: &Store, node: NodeId, task: TaskId, least: TaskState) -> Result<TaskStatus, RpcError> {
     let (mut view, mut watch) = store.watch();
-    let until = tokio::time::sleep(WATCHED);
+    let until = tokio::time::sleep(WATCH_TIMEOUT);
     tokio::pin!(until);
     loop {
-        let status = &own(&view, node, task)?.status;
+        let status = &owned_task(&view, node, task)?.status;
         // What waits for addresses says why it has none.
         if status.state >= least || !status.err.is_empty() {
             return Ok(status.clone());
@@ -194,9 +199,9 @@ async fn watch(store: &Store, node: NodeId, task: TaskId, least: TaskState) -> R
             () = &mut until => return Ok(status.clone()),
         };
         match notice {
-            Some(Notice::Transaction(transaction)) => view = Arc::clone(&transaction.view),
-            Some(Notice::Resync) => (view, watch) = store.watch(),
-            None => return Err(Refusal::new(Code::Unavailable, "this manager stops")),
+            Some(WatchEvent::Transaction(transaction)) => view = Arc::clone(&transaction.view),
+            Some(WatchEvent::Resync) => (view, watch) = store.watch(),
+            None => return Err(RpcError::new(Code::Unavailable, "this manager stops")),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! What a node is told: the tasks it is to run, and of the others what its packet path and its names
 //! need.
 //!
-//! A node holds a [`Picture`]; managers send [`Batch`]es that change it. What is in it of the tasks of
+//! A node holds a [`Assignments`]; managers send [`Batch`]es that change it. What is in it of the tasks of
 //! other nodes is only how to reach them.
 
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use super::task::{NetworkAttachment, NetworkAttachmentSpec, Progress, Task, Task
 
 /// A task that the node is to run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Assigned {
+pub struct AssignedTask {
     /// The task.
     pub task: Task,
     /// The secrets that its spec names; only for nodes that do not fetch payloads.
@@ -37,7 +37,7 @@ pub struct Assigned {
     pub drained: bool,
 }
 
-impl Assigned {
+impl AssignedTask {
     /// What a node is told that has the task already.
     #[must_use]
     pub fn progress(&self) -> Item {
@@ -47,7 +47,7 @@ impl Assigned {
 
 /// A node as others reach it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct PeerNode {
     /// The node.
     pub id: NodeId,
     /// Its host name.
@@ -66,7 +66,7 @@ pub struct Member {
 
 /// A service as it is reached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reachable {
+pub struct ServiceEndpoint {
     /// The service.
     pub id: ServiceId,
     /// Its name.
@@ -134,7 +134,7 @@ pub struct Report {
 /// What the managers hold of a node itself.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct OwnNode {
+pub struct NodeRecord {
     /// What it should be.
     pub role: Role,
     /// The UDP port of tunnels.
@@ -172,20 +172,20 @@ pub enum Item {
     /// A network.
     Network(Box<Network>),
     /// A node.
-    Member(Member),
+    Member(PeerNode),
     /// A service.
-    Service(Box<Reachable>),
+    Service(Box<ServiceEndpoint>),
     /// A task of any node, as it is reached.
     Backend(Backend),
     /// A task of this node.
-    Task(Box<Assigned>),
+    Task(Box<AssignedTask>),
     /// A task that this node has already has moved on.
     Progress {
         /// Which.
         id: TaskId,
         /// How far.
         progress: Box<Progress>,
-        /// As [`Assigned::drained`].
+        /// As [`AssignedTask::drained`].
         drained: bool,
     },
 }
@@ -219,7 +219,7 @@ pub struct Batch {
 
 /// An item that a node cannot read: managers of a newer version have said it.
 #[derive(Debug)]
-pub struct Unread {
+pub struct UnknownItem {
     /// Its name, if at least that can be read.
     pub key: Option<ItemKey>,
     /// What is not known.
@@ -229,7 +229,7 @@ pub struct Unread {
 /// A [`Batch`] whose items are still text.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Unopened<'a> {
+struct RawBatch<'a> {
     #[serde(borrow)]
     set: Vec<&'a RawValue>,
     #[serde(borrow)]
@@ -243,20 +243,20 @@ impl Batch {
     /// # Errors
     ///
     /// If it is no change at all.
-    pub fn read(json: &[u8]) -> Result<(Self, Vec<Unread>), serde_json::Error> {
-        let Unopened { set, gone, more } = serde_json::from_slice(json)?;
+    pub fn read(json: &[u8]) -> Result<(Self, Vec<UnknownItem>), serde_json::Error> {
+        let RawBatch { set, gone, more } = serde_json::from_slice(json)?;
         let (mut batch, mut unread) = (Self { more, ..Self::default() }, Vec::new());
         for item in set {
             match serde_json::from_str(item.get()) {
                 Ok(item) => batch.set.push(item),
-                Err(error) => unread.push(Unread { key: key_of(item), error }),
+                Err(error) => unread.push(UnknownItem { key: key_of(item), error }),
             }
         }
         for key in gone {
             match serde_json::from_str(key.get()) {
                 Ok(key) => batch.gone.push(key),
                 // What is not known need not be forgotten.
-                Err(error) => unread.push(Unread { key: None, error }),
+                Err(error) => unread.push(UnknownItem { key: None, error }),
             }
         }
         Ok((batch, unread))
@@ -294,23 +294,23 @@ fn key_of(item: &RawValue) -> Option<ItemKey> {
 /// What a node knows.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Picture {
+pub struct Assignments {
     /// Networks.
     pub networks: BTreeMap<NetworkId, Network>,
     /// Nodes.
-    pub members: BTreeMap<NodeId, Member>,
+    pub members: BTreeMap<NodeId, PeerNode>,
     /// Services that are published, or in a network of this node's tasks.
-    pub services: BTreeMap<ServiceId, Reachable>,
+    pub services: BTreeMap<ServiceId, ServiceEndpoint>,
     /// Their tasks, and what else runs in these networks.
     pub backends: BTreeMap<TaskId, Backend>,
     /// The tasks of this node.
-    pub tasks: BTreeMap<TaskId, Assigned>,
+    pub tasks: BTreeMap<TaskId, AssignedTask>,
 }
 
-impl Picture {
+impl Assignments {
     /// The same with nobody else in it: what is left is reached at this node alone.
     #[must_use]
-    pub fn alone(&self) -> Self {
+    pub fn local_only(&self) -> Self {
         Self { networks: self.networks.clone(), tasks: self.tasks.clone(), ..Self::default() }
     }
 
@@ -342,7 +342,7 @@ impl Picture {
     }
 
     /// Has of this item what was known before.
-    pub fn keep(&mut self, before: &Self, key: ItemKey) {
+    pub fn keep_previous(&mut self, before: &Self, key: ItemKey) {
         fn copy<Id: Ord + Copy, T: Clone>(from: &BTreeMap<Id, T>, to: &mut BTreeMap<Id, T>, id: Id) {
             if let Some(item) = from.get(&id) {
                 to.insert(id, item.clone());

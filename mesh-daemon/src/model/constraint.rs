@@ -52,7 +52,7 @@ impl Constraint {
 
     /// Whether the node meets it. A key that is none is met by no node.
     #[must_use]
-    pub fn fits(&self, node: &Node) -> bool {
+    pub fn matches(&self, node: &Node) -> bool {
         let key = self.key.to_lowercase();
         let description = node.description.as_ref();
         let platform = description.map(|description| &description.platform);

@@ -26,14 +26,14 @@ pub type Rules = BTreeMap<Cidr, Action>;
 
 /// One command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Change {
+pub struct RuleChange {
     /// Without host bits.
     pub subnets: Vec<Cidr>,
     /// None removes their rules.
     pub action: Option<Action>,
 }
 
-impl Change {
+impl RuleChange {
     /// The rules after it.
     ///
     /// # Errors
@@ -56,7 +56,7 @@ impl Change {
 
 #[test]
 fn a_full_firewall_takes_changes_and_removals_but_no_new_rule() {
-    let change = |subnet: &str, action| Change { subnets: vec![subnet.parse().unwrap()], action };
+    let change = |subnet: &str, action| RuleChange { subnets: vec![subnet.parse().unwrap()], action };
     let full = change("192.0.2.0/24", Some(Action::Ban)).applied_to(&Rules::new(), 1).unwrap();
     assert!(change("192.0.2.0/25", Some(Action::Ban)).applied_to(&full, 1).unwrap_err().contains("the limit is 1"));
     assert!(change("192.0.2.0/24", Some(Action::Admit)).applied_to(&full, 1).unwrap().values().eq([&Action::Admit]));

@@ -3,7 +3,7 @@
 //! | format | what came with it |
 //! |---|---|
 //! | 1 | f8e7b47 |
-//! | 2 | a long list of ports is written as [ranges](super::ports); nodes are told of tasks that only speak ([`SPEAKING`]) |
+//! | 2 | a long list of ports is written as [ranges](super::ports); nodes are told of tasks that only speak ([`NON_SERVING_TASKS`]) |
 //! | 3 | a task that only moves on is written and told without its spec ([`PROGRESS`]) |
 //!
 //! A cluster has the highest format that all its nodes read. The leader raises it, never lowers it, and nothing of a format is
@@ -21,7 +21,7 @@ pub const PROGRESS: u32 = 3;
 
 /// From this one on nodes are told of tasks that serve nobody ([`Backend::only_speaks`](super::assignment::Backend::only_speaks)): older ones
 /// would send them connections.
-pub const SPEAKING: u32 = 2;
+pub const NON_SERVING_TASKS: u32 = 2;
 
 /// What clusters and nodes have that say nothing of formats.
 pub(super) const fn first() -> u32 {

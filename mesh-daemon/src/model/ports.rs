@@ -13,14 +13,14 @@ use super::service::{Port, Protocol, PublishMode};
 /// The [format](super::format) of the cluster that knows ranges.
 pub const RANGES: u32 = 2;
 /// Lists of up to so many ports are written port by port.
-const SHORT: usize = 2048;
+const MAX_UNCOMPRESSED: usize = 2048;
 /// A list has at most so many ports: every number of every protocol.
-const LONGEST: usize = 3 << 16;
+const MAX_PORTS: usize = 3 << 16;
 
 /// Whether a list is so long that it is written as ranges.
 #[must_use]
 pub const fn are_many<T>(ports: &[T]) -> bool {
-    ports.len() > SHORT
+    ports.len() > MAX_UNCOMPRESSED
 }
 
 /// Ports with the same words, and with numbers in a row.
@@ -121,8 +121,8 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<
         let Some(more) = range.more() else {
             return Err(D::Error::custom("the ends of a range of ports do not fit each other"));
         };
-        if ports.len() + usize::from(more) >= LONGEST {
-            return Err(D::Error::custom(format_args!("a list has more than {LONGEST} ports")));
+        if ports.len() + usize::from(more) >= MAX_PORTS {
+            return Err(D::Error::custom(format_args!("a list has more than {MAX_PORTS} ports")));
         }
         ports.extend((0..=more).map(|nth| range.port(nth)));
     }

@@ -41,7 +41,7 @@ pub fn port_label(published: u16, what: &str) -> String {
 
 /// Is a label about any published port?
 #[must_use]
-pub fn speaks_of_ports(labels: &Labels) -> bool {
+pub fn has_port_labels(labels: &Labels) -> bool {
     let mut from = labels.range::<str, _>((Bound::Included(PORT_LABEL), Bound::Unbounded));
     from.next().is_some_and(|(label, _)| label.starts_with(PORT_LABEL))
 }

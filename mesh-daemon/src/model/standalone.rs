@@ -15,7 +15,7 @@ use super::task::LogDriver;
 /// What a node asks of managers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Wish {
+pub enum ContainerRequest {
     /// A container is to be made on the node that asks. It does not run yet.
     Make(Box<Standalone>),
     /// One that was made is to run.

@@ -142,7 +142,7 @@ impl Actor {
 
     /// Whether this actor may change what is wanted of a task so.
     #[must_use]
-    pub fn may_want(self, from: TaskState, to: TaskState) -> bool {
+    pub fn may_set_desired(self, from: TaskState, to: TaskState) -> bool {
         use TaskState::{Complete, Ready, Remove, Running, Shutdown};
         match self {
             Self::Orchestrator => from < to && matches!(to, Ready | Running | Complete | Shutdown | Remove),

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::assignment::{Batch, Item, ItemKey, Member};
+use super::assignment::{Batch, Item, ItemKey, PeerNode};
 use super::cidr::Cidr;
 use super::cluster::Cluster;
 use super::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
@@ -54,7 +54,7 @@ proptest! {
 fn states_only_grow() {
     for ((from, to), actor) in steps().flat_map(|step| Actor::ALL.map(|actor| (step, actor))) {
         assert!(!actor.may_move(from, to) || from < to, "{actor:?} moves {from} to {to}");
-        assert!(!actor.may_want(from, to) || from < to, "{actor:?} wants {to} after {from}");
+        assert!(!actor.may_set_desired(from, to) || from < to, "{actor:?} wants {to} after {from}");
     }
 }
 
@@ -245,7 +245,7 @@ fn ranges_of_ports_that_contradict_themselves_are_refused() {
 #[test]
 fn what_a_node_cannot_read_costs_only_itself() {
     let batch = Batch {
-        set: vec![Item::Member(Member {
+        set: vec![Item::Member(PeerNode {
             id: NodeId::from_u128(1),
             hostname: "a".to_owned(),
             vteps: Vec::new(),

@@ -10,23 +10,24 @@ use jiff::Timestamp;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 use super::registries::Registries;
-use super::relay::{self, Wanted, Ways};
-use super::{Base, doctor, logs, runtime, usage};
+use super::relay::{self, NodeStreams, StreamRequest};
+use super::{NodeContext, doctor, logs, runtime, usage};
 use crate::api::metrics::Counts;
 use crate::api::{
-    Cluster, Connection, Doing, Error, Init, Join, Local, LogLine, LogOptions, Restore, RuntimeFacts, Standing, types,
+    ApiFuture, Cluster, Connection, Error, Init, Join, LocalNode, LocalNodeState, LogLine, LogOptions, Restore,
+    RuntimeFacts, types,
 };
 use crate::cluster::rpc::Code;
 use crate::doctor::Finding;
 use crate::manager::standalone;
-use crate::model::firewall::{Change, Rules};
+use crate::model::firewall::{RuleChange, Rules};
 use crate::model::id::{NetworkId, NodeId, TaskId};
 use crate::model::node::{Node, NodeState};
-use crate::model::standalone::Wish;
+use crate::model::standalone::ContainerRequest;
 use crate::model::task::{Task, TaskStatus};
 use crate::report::chain;
 use crate::runtime::images::{Credentials, Described};
-use crate::runtime::{Runtime, State, Step, Told};
+use crate::runtime::{Runtime, RuntimeEvent, RuntimeWithEvents, State};
 use crate::store::Store;
 
 /// What the API asks the node to do.
@@ -39,47 +40,49 @@ pub(super) enum Command {
 }
 
 /// What the API holds.
-pub(super) struct Face {
-    pub(super) base: Arc<Base>,
+pub(super) struct ApiBackend {
+    pub(super) base: Arc<NodeContext>,
     pub(super) commands: mpsc::Sender<Command>,
-    pub(super) local: watch::Receiver<Local>,
-    pub(super) ways: watch::Receiver<Option<Ways>>,
+    pub(super) local: watch::Receiver<LocalNode>,
+    pub(super) ways: watch::Receiver<Option<NodeStreams>>,
     pub(super) registries: Registries,
 }
 
 /// What every container of a service has.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
 /// After so long managers know that a node is to be emptied.
-const DRAIN_KNOWN: Duration = Duration::from_secs(1);
+const DRAIN_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
 /// Who waits for it to be empty looks so often.
-const DRAIN_LOOK: Duration = Duration::from_millis(200);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The packet path is given so long to take a rule.
 const FIREWALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node is given so long to do as it is told.
-const PATIENCE: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Face {
-    fn ways(&self) -> Result<Ways, Error> {
+impl ApiBackend {
+    fn node_streams(&self) -> Result<NodeStreams, Error> {
         self.ways.borrow().clone().ok_or_else(|| Error::internal("this node is not a manager"))
     }
 
-    fn ask<T: Send + 'static>(
+    fn send_command<T: Send + 'static>(
         &self,
         command: impl FnOnce(oneshot::Sender<Result<T, Error>>) -> Command,
-    ) -> Doing<'_, T> {
+    ) -> ApiFuture<'_, T> {
         let (answer, answered) = oneshot::channel();
         let command = command(answer);
         Box::pin(async move {
             let stopping = || Error::internal("this node stops");
             self.commands.send(command).await.map_err(|_| stopping())?;
-            let answer = tokio::time::timeout(PATIENCE, answered).await;
-            answer.map_err(|_| Error::internal(format!("not done within {PATIENCE:?}")))?.map_err(|_| stopping())?
+            let answer = tokio::time::timeout(COMMAND_TIMEOUT, answered).await;
+            answer
+                .map_err(|_| Error::internal(format!("not done within {COMMAND_TIMEOUT:?}")))?
+                .map_err(|_| stopping())?
         })
     }
 }
 
-impl Cluster for Face {
+impl Cluster for ApiBackend {
     fn now(&self) -> Timestamp {
         self.base.clock.now()
     }
@@ -88,7 +91,7 @@ impl Cluster for Face {
         rand::random()
     }
 
-    fn local(&self) -> Local {
+    fn local(&self) -> LocalNode {
         self.local.borrow().clone()
     }
 
@@ -100,24 +103,24 @@ impl Cluster for Face {
         runtime::facts(self.base.runtime.as_ref(), &self.base.paths.root)
     }
 
-    fn init(&self, init: Init) -> Doing<'_, NodeId> {
-        self.ask(|answer| Command::Init(Box::new(init), answer))
+    fn init(&self, init: Init) -> ApiFuture<'_, NodeId> {
+        self.send_command(|answer| Command::Init(Box::new(init), answer))
     }
 
-    fn join(&self, join: Join) -> Doing<'_, ()> {
-        self.ask(|answer| Command::Join(join, answer))
+    fn join(&self, join: Join) -> ApiFuture<'_, ()> {
+        self.send_command(|answer| Command::Join(join, answer))
     }
 
-    fn leave(&self) -> Doing<'_, ()> {
-        self.ask(Command::Leave)
+    fn leave(&self) -> ApiFuture<'_, ()> {
+        self.send_command(Command::Leave)
     }
 
-    fn restore(&self, restore: Restore) -> Doing<'_, NodeId> {
-        self.ask(|answer| Command::Restore(Box::new(restore), answer))
+    fn restore(&self, restore: Restore) -> ApiFuture<'_, NodeId> {
+        self.send_command(|answer| Command::Restore(Box::new(restore), answer))
     }
 
-    fn own_task(&self, task: TaskId) -> Option<Task> {
-        self.base.shown.own_task(task)
+    fn local_task(&self, task: TaskId) -> Option<Task> {
+        self.base.shown.local_task(task)
     }
 
     fn network_name(&self, network: NetworkId) -> Option<String> {
@@ -128,45 +131,45 @@ impl Cluster for Face {
         self.ways.borrow().as_ref().is_some_and(|ways| ways.vote(node).is_some())
     }
 
-    fn check_demotion(&self, node: NodeId) -> Doing<'_, ()> {
+    fn check_demotion(&self, node: NodeId) -> ApiFuture<'_, ()> {
         Box::pin(async move {
-            let checked = self.ways()?.check_demotion(node).await;
+            let checked = self.node_streams()?.check_demotion(node).await;
             checked.map_err(|refusal| Error::precondition(refusal.to_string()))
         })
     }
 
-    fn unlock(&self, key: String) -> Doing<'_, ()> {
-        self.ask(|answer| Command::Unlock(key, answer))
+    fn unlock(&self, key: String) -> ApiFuture<'_, ()> {
+        self.send_command(|answer| Command::Unlock(key, answer))
     }
 
-    fn logs(&self, task: TaskId, options: LogOptions) -> Doing<'_, BoxStream<'static, LogLine>> {
+    fn logs(&self, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>> {
         Box::pin(async move {
             let view = self.base.stores.borrow().as_ref().map(Store::view);
             let node = view.and_then(|view| view.tasks().get(task).and_then(|task| task.node_id));
             let node = node.ok_or_else(|| Error::internal(format!("task {task} has no node yet")))?;
-            let wanted = Wanted::Logs(logs::Wanted::new(task, &options));
+            let wanted = StreamRequest::Logs(logs::LogRequest::new(task, &options));
             let (reader, silence) = logs::reader();
-            let pieces = self.ways()?.stream(node, &wanted, silence).await;
+            let pieces = self.node_streams()?.stream(node, &wanted, silence).await;
             Ok(logs::decode(pieces.map_err(|refusal| Error::unavailable(refusal.text))?, reader))
         })
     }
 
-    fn reach(&self, node: NodeId) -> Doing<'_, Box<dyn Connection>> {
+    fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>> {
         Box::pin(async move {
-            let joined = relay::to_containers(&self.ways()?, node).await;
+            let joined = relay::to_containers(&self.node_streams()?, node).await;
             joined.map_err(|refusal| Error::unavailable(refusal.text))
         })
     }
 
-    fn standalone(&self, wish: Wish) -> Doing<'_, TaskStatus> {
+    fn standalone(&self, wish: ContainerRequest) -> ApiFuture<'_, TaskStatus> {
         Box::pin(async move {
             let (store, book) = (self.base.stores.borrow().clone(), self.base.book.borrow().clone());
             let done = match (store, self.local().node_id, book) {
-                (Some(store), Some(node), _) => standalone::fulfil(&store, node, wish, self.now()).await,
+                (Some(store), Some(node), _) => standalone::execute(&store, node, wish, self.now()).await,
                 (None, _, Some(book)) => book.standalone(&wish).await,
                 _ => {
                     let local = self.local();
-                    let is_broken = local.standing == Standing::Error;
+                    let is_broken = local.standing == LocalNodeState::Error;
                     return Err(if is_broken { local.refusal() } else { Error::NotInSwarm });
                 }
             };
@@ -182,21 +185,21 @@ impl Cluster for Face {
         })
     }
 
-    fn image(&self, reference: String, who: Credentials) -> Doing<'_, Option<types::Distribution>> {
+    fn image(&self, reference: String, who: Credentials) -> ApiFuture<'_, Option<types::Distribution>> {
         Box::pin(async move {
             let asked = self.base.runtime.describe(&reference, &who);
             Ok(self.registries.describe(&reference, asked).await.map(distribution))
         })
     }
 
-    fn drain(&self, patience: Option<Duration>) -> Doing<'_, Vec<String>> {
+    fn drain(&self, patience: Option<Duration>) -> ApiFuture<'_, Vec<String>> {
         Box::pin(async move {
             self.base.leaving.send_replace(patience.is_some());
             let Some(patience) = patience else { return Ok(Vec::new()) };
             tracing::info!("the tasks of this node move elsewhere, until its daemon begins anew");
             let end = tokio::time::Instant::now() + patience;
             // Until managers know, they may send it another one.
-            tokio::time::sleep(DRAIN_KNOWN.min(patience)).await;
+            tokio::time::sleep(DRAIN_PROPAGATION_DELAY.min(patience)).await;
             loop {
                 let here = self.base.runtime.list().await.map_err(|error| Error::internal(chain(&error)))?;
                 // What was run by hand belongs to this node.
@@ -206,7 +209,7 @@ impl Cluster for Face {
                 if running.is_empty() || tokio::time::Instant::now() >= end {
                     return Ok(running);
                 }
-                tokio::time::sleep(DRAIN_LOOK).await;
+                tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
             }
         })
     }
@@ -215,7 +218,7 @@ impl Cluster for Face {
         self.base.firewall.rules()
     }
 
-    fn change_firewall(&self, change: Change) -> Doing<'_, ()> {
+    fn change_firewall(&self, change: RuleChange) -> ApiFuture<'_, ()> {
         Box::pin(async move {
             self.base.firewall.change(&change).await.map_err(Error::bad)?;
             let enforced =
@@ -226,13 +229,14 @@ impl Cluster for Face {
         })
     }
 
-    fn doctor(&self) -> Doing<'_, Vec<Finding>> {
+    fn doctor(&self) -> ApiFuture<'_, Vec<Finding>> {
         Box::pin(async move {
             let examiner = self.base.examiner.borrow().clone();
             let (store, ways) = (self.base.stores.borrow().clone(), self.ways.borrow().clone());
             let mut findings = match (examiner, store, ways) {
                 (None, _, _) => {
-                    let mut findings = doctor::alone(self.base.packets.pins.clone(), self.base.paths.swarm()).await;
+                    let mut findings =
+                        doctor::check_local(self.base.packets.pins.clone(), self.base.paths.swarm()).await;
                     findings.extend(doctor::parts(&self.base.supervisor, &self.base.shown));
                     findings
                 }
@@ -240,10 +244,10 @@ impl Cluster for Face {
                     Ok(view) => examiner.all(&view, &ways).await,
                     Err(error) => examiner.without_quorum(&error).await,
                 },
-                (Some(examiner), _, _) => examiner.alone().await,
+                (Some(examiner), _, _) => examiner.check_local().await,
             };
             let local = self.local();
-            if local.standing == Standing::Error {
+            if local.standing == LocalNodeState::Error {
                 let fix = if local.passes {
                     "it goes on by itself once that has passed"
                 } else {
@@ -251,7 +255,7 @@ impl Cluster for Face {
                 };
                 findings.push(Finding { node: host_name(&findings), ..Finding::broken("swarm", local.error, fix) });
             }
-            if local.standing == Standing::Locked {
+            if local.standing == LocalNodeState::Locked {
                 let found = "this manager is locked, and takes no part in its swarm";
                 findings.push(Finding::broken("swarm", found, "`docker swarm unlock`, with the key of the swarm"));
             }
@@ -261,28 +265,28 @@ impl Cluster for Face {
 
     fn warnings(&self) -> Vec<String> {
         let problems = self.base.problems().into_iter().map(|problem| problem.message);
-        problems.chain(self.base.shown.cut_off()).chain(self.base.shown.left_out()).collect()
+        problems.chain(self.base.shown.disconnected_warning()).chain(self.base.shown.omitted()).collect()
     }
 
     fn containers(&self) -> Arc<dyn Runtime> {
-        Arc::<Told>::clone(&self.base.told)
+        Arc::<RuntimeWithEvents>::clone(&self.base.told)
     }
 
-    fn steps(&self) -> broadcast::Receiver<Step> {
-        self.base.told.listen()
+    fn runtime_events(&self) -> broadcast::Receiver<RuntimeEvent> {
+        self.base.told.subscribe()
     }
 
-    fn usage(&self) -> Doing<'_, Vec<types::NodeUsage>> {
+    fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>> {
         Box::pin(async move {
-            let ways = self.ways()?;
+            let ways = self.node_streams()?;
             let view = self.base.stores.borrow().as_ref().map(Store::view);
             let ready = |node: &&Arc<Node>| node.status.state == NodeState::Ready;
             let nodes = view.iter().flat_map(|view| view.nodes().iter().filter(ready)).map(|node| node.id);
-            Ok(usage::ask(&ways, nodes.collect()).await)
+            Ok(usage::request_usage(&ways, nodes.collect()).await)
         })
     }
 
-    fn counts(&self) -> Doing<'_, Counts> {
+    fn counts(&self) -> ApiFuture<'_, Counts> {
         let (pins, shown) = (self.base.packets.pins.clone(), self.base.shown.clone());
         Box::pin(async move {
             let counted = tokio::task::spawn_blocking(move || usage::all(&pins, &shown)).await;

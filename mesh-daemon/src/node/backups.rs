@@ -17,13 +17,13 @@ use crate::model::id::ClusterId;
 use crate::store::{Store, View};
 
 /// Between two looks at whether one is due.
-const LOOK: Duration = Duration::from_mins(10);
+const POLL_INTERVAL: Duration = Duration::from_mins(10);
 /// After a look without a quorum, or before the swarm has begun.
-const AGAIN: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How old the newest becomes before the next is made.
-const AGE: Duration = Duration::from_hours(1);
+const BACKUP_INTERVAL: Duration = Duration::from_hours(1);
 /// How many of each kind are kept.
-const KEPT: usize = 7;
+const MAX_BACKUPS: usize = 7;
 /// How their names end: of a day, and from before an upgrade.
 const KINDS: [&str; 2] = [".day.backup", ".upgrade.backup"];
 
@@ -40,19 +40,19 @@ enum Error {
 }
 
 /// Makes them, for as long as this node is a manager.
-pub(super) async fn keep(store: Store, folder: PathBuf, clock: Clock) {
+pub(super) async fn run(store: Store, folder: PathBuf, clock: Clock) {
     loop {
         // One that has yet to take in the log would keep a swarm of the past, or none.
         let Some(view) = store.fresh_view().await.ok().filter(|view| view.cluster().is_some()) else {
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
         let (folder, now) = (folder.clone(), clock.now());
-        let kept = tokio::task::spawn_blocking(move || look(&view, &folder, now, &program())).await;
+        let kept = tokio::task::spawn_blocking(move || back_up_if_due(&view, &folder, now, &program())).await;
         if let Ok(Err(error)) = kept {
             tracing::warn!(error = &error as &dyn std::error::Error, "no backup of the swarm");
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -71,7 +71,7 @@ fn program() -> String {
 }
 
 /// Makes one if it is due, in the folder of its swarm, and removes those that it replaces.
-fn look(view: &View, folder: &Path, now: Timestamp, program: &str) -> Result<(), Error> {
+fn back_up_if_due(view: &View, folder: &Path, now: Timestamp, program: &str) -> Result<(), Error> {
     let Some(cluster) = view.cluster() else { return Ok(()) };
     let folder = &folder.join(cluster.id.to_string());
     let failed = |source| Error::Folder { folder: folder.clone(), source };
@@ -85,7 +85,7 @@ fn look(view: &View, folder: &Path, now: Timestamp, program: &str) -> Result<(),
     let days = names(folder, KINDS[0]).map_err(failed)?;
     // One of the future was made by a clock that has been set back since.
     let newest = days.iter().filter_map(|name| made_at(name)).filter(|made| *made <= now).max();
-    let is_recent = |made: Timestamp| now.duration_since(made).unsigned_abs() < AGE;
+    let is_recent = |made: Timestamp| now.duration_since(made).unsigned_abs() < BACKUP_INTERVAL;
     let [day, upgrade] = KINDS;
     let kind = match (is_upgraded, newest.is_some_and(is_recent)) {
         (true, _) => upgrade,
@@ -104,7 +104,7 @@ fn replaced(names: &[String], by_day: bool) -> Vec<&String> {
     let of_day = |name: &str| name.split('T').next().map(str::to_owned);
     let is_last = |at: usize| !by_day || names.get(at + 1).is_none_or(|next| of_day(next) != of_day(&names[at]));
     let (last, mut old): (Vec<_>, Vec<_>) = (0..names.len()).partition(|at| is_last(*at));
-    old.extend(last.iter().take(last.len().saturating_sub(KEPT)));
+    old.extend(last.iter().take(last.len().saturating_sub(MAX_BACKUPS)));
     old.into_iter().filter_map(|at| names.get(at)).collect()
 }
 
@@ -156,7 +156,7 @@ mod tests {
         let store = Store::local(Clock::new(|| Timestamp::UNIX_EPOCH));
         let (root, id) = (tempfile::tempdir().unwrap(), ClusterId::from_u128(7));
         let folder = root.path().join(id.to_string());
-        let look = |hours, program: &str| look(&store.view(), root.path(), at(hours), program).unwrap();
+        let look = |hours, program: &str| back_up_if_due(&store.view(), root.path(), at(hours), program).unwrap();
         look(0, "1");
         assert!(!folder.exists(), "it knows of no swarm yet");
         store.update(|tx| tx.create(Cluster::new(id))).await.unwrap();
@@ -179,7 +179,7 @@ mod tests {
         for day in 2..20 {
             look(24 * day, "2");
         }
-        assert_eq!(kept(&folder), [KEPT, 1]);
+        assert_eq!(kept(&folder), [MAX_BACKUPS, 1]);
         let newest = names(&folder, KINDS[0]).unwrap().pop().unwrap();
         assert_eq!(made_at(&newest), Some(at(24 * 19)));
         let remains = backup::read(&fs::read(folder.join(newest)).unwrap(), None).unwrap();

@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 use super::format::NewerError;
-use super::listen_addr::PlaceError;
+use super::listen_addr::AddressError;
 use super::settings::SettingsError;
 use crate::agent::AgentError;
 use crate::api::{RemoteError, ServeError};
 use crate::cluster;
 use crate::cluster::gossip::{GossipError, KeyRingError};
-use crate::cluster::raft::{DiskError, ReviveError, StartError};
-use crate::cluster::trust::{JoinError, KeeperError};
+use crate::cluster::raft::{RecoveryError, StartError, StorageError};
+use crate::cluster::trust::{JoinError, KeyStoreError};
 use crate::runtime::RuntimeError;
 use crate::store;
 
@@ -49,7 +49,7 @@ pub enum NodeError {
     Remote(#[from] RemoteError),
     /// Keys.
     #[error(transparent)]
-    Keeper(#[from] KeeperError),
+    Keeper(#[from] KeyStoreError),
     /// The place in the swarm.
     #[error(transparent)]
     Settings(#[from] SettingsError),
@@ -64,13 +64,13 @@ pub enum NodeError {
     Moved(std::net::IpAddr),
     /// The log's file.
     #[error(transparent)]
-    Disk(#[from] DiskError),
+    Disk(#[from] StorageError),
     /// The log.
     #[error(transparent)]
     Raft(#[from] StartError),
     /// A log that was to begin anew.
     #[error(transparent)]
-    Revive(#[from] ReviveError),
+    Revive(#[from] RecoveryError),
     /// Membership.
     #[error(transparent)]
     Gossip(#[from] GossipError),
@@ -91,7 +91,7 @@ pub enum NodeError {
     Join(#[from] JoinError),
     /// The founding of a swarm.
     #[error(transparent)]
-    Found(#[from] cluster::trust::FoundError),
+    Found(#[from] cluster::trust::BootstrapError),
     /// The store.
     #[error(transparent)]
     Store(#[from] store::Error),
@@ -154,7 +154,7 @@ pub enum NodeError {
 impl NodeError {
     /// Whether the node is to run without its part in the swarm: a start would fail as long as nobody does something about it,
     /// for which the API is needed.
-    pub(super) fn is_lasting(&self) -> bool {
+    pub(super) fn is_permanent(&self) -> bool {
         match self {
             Self::Keeper(_)
             | Self::Settings(_)
@@ -191,8 +191,8 @@ impl NodeError {
     }
 }
 
-impl From<PlaceError> for NodeError {
-    fn from(error: PlaceError) -> Self {
+impl From<AddressError> for NodeError {
+    fn from(error: AddressError) -> Self {
         Self::Place(Box::new(error))
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::NodeError;
-use crate::cluster::trust::{Keeper, Recorded, Registry as _, found_again};
+use crate::cluster::trust::{KeyStore, RegisteredNode, Registry as _, bootstrap_existing};
 use crate::model::clock::Clock;
 use crate::model::node::Role;
 use crate::store::Store;
@@ -15,18 +15,18 @@ use crate::store::Store;
 /// # Errors
 ///
 /// If it cannot be signed or kept.
-pub(super) async fn renew(keeper: &Arc<Keeper>, store: &Store, clock: &Clock) -> Result<bool, NodeError> {
-    let own = keeper.credentials().own();
+pub(super) async fn renew(keeper: &Arc<KeyStore>, store: &Store, clock: &Clock) -> Result<bool, NodeError> {
+    let own = keeper.credentials().identity();
     if own.not_after > clock.system_time() {
         return Ok(false);
     }
     let is_manager = match store.node(own.node) {
-        Recorded::Known { role, .. } => role == Role::Manager,
-        Recorded::Unknown => true,
-        Recorded::Removed => false,
+        RegisteredNode::Known { role, .. } => role == Role::Manager,
+        RegisteredNode::Unknown => true,
+        RegisteredNode::Removed => false,
     };
     let Some(cluster) = store.view().cluster().filter(|_| is_manager).cloned() else { return Ok(false) };
-    let joined = found_again(&cluster.root_ca, cluster.id, own.node, cluster.spec.ca.node_cert_expiry, clock)?;
+    let joined = bootstrap_existing(&cluster.root_ca, cluster.id, own.node, cluster.spec.ca.node_cert_expiry, clock)?;
     let keeper = Arc::clone(keeper);
     let kept = move || keeper.renewed(&joined.keys.key, &joined.keys.chain, &joined.roots);
     tokio::task::spawn_blocking(kept).await.map_err(|_| NodeError::Stopping)??;

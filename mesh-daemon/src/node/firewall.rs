@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 
 use crate::atomic_file;
-use crate::model::firewall::{Change, MAX_NODE_RULES, Rules};
+use crate::model::firewall::{MAX_NODE_RULES, RuleChange, Rules};
 use crate::report::chain;
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -48,7 +48,7 @@ impl Firewall {
     }
 
     /// Changes the node's own.
-    pub(super) async fn change(&self, change: &Change) -> Result<(), String> {
+    pub(super) async fn change(&self, change: &RuleChange) -> Result<(), String> {
         self.update(|now| Ok(Stored { node: change.applied_to(&now.node, MAX_NODE_RULES)?, ..now })).await
     }
 

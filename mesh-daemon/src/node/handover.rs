@@ -41,7 +41,7 @@ pub(super) async fn lead(raft: &Raft, dispatcher: &Dispatcher, leads: &watch::Se
         // They cannot ask this one for its vote.
         if let Some(next) = others.last().filter(|_| others.len() >= quorum && reached.elapsed() >= UNREACHED_TIMEOUT) {
             tracing::warn!("no node reaches this leader, so another is to lead: is its management port open?");
-            if let Err(error) = raft.lead_by(*next).await {
+            if let Err(error) = raft.transfer_leadership(*next).await {
                 tracing::debug!(%error, "the lead is not seen to move");
             }
             reached = Instant::now();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::remotes::Book;
+use super::remotes::Remotes;
 use super::settings::{PublishedAt, Settings};
 use super::{NodeError, listen_addr};
 use crate::agent::{Host, Publishing};
@@ -26,7 +26,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// Published ports answer for so long at an address that the node has lost: a card that was down for a moment has it again, and the
 /// kernel would reset its connections.
-const ADDRESS_STAYS: Duration = Duration::from_secs(10);
+const LOST_ADDRESS_GRACE: Duration = Duration::from_secs(10);
 /// A node moves to another address when it has had reason to for so long.
 const MOVE_DELAY: Duration = Duration::from_millis(1500);
 /// The lowest ports are told of.
@@ -35,10 +35,10 @@ const MAX_LISTENERS: usize = 64;
 const EPHEMERAL: u16 = 32_768;
 
 /// The machine now. `flag` is `meshd node --published-at`.
-pub(super) async fn look(
+pub(super) async fn read(
     settings: &Settings,
     flag: Option<PublishedAt>,
-    own: &[listen_addr::Own],
+    own: &[listen_addr::InterfaceAddr],
     uplink: &str,
 ) -> Host {
     let (at, publishing) = match (flag, settings.swarm_published_at, settings.published_at) {
@@ -64,7 +64,7 @@ pub(super) async fn look(
 
 /// Keeps what the agent and the managers know of addresses true, until the node has to move.
 pub(super) async fn follow(
-    book: Arc<Book>,
+    book: Arc<Remotes>,
     flag: Option<PublishedAt>,
     host: watch::Sender<Host>,
     announcement: watch::Sender<Announcement>,
@@ -84,16 +84,16 @@ pub(super) async fn follow(
         if (moved.advertise, moved.data_path) == (settings.advertise, settings.data_path) {
             moves_at = None;
             // The interface may have another name now.
-            book.keep(|settings| *settings = settings.clone().relocated(&own));
+            book.update(|settings| *settings = settings.clone().relocated(&own));
         } else if *moves_at.get_or_insert(now + MOVE_DELAY) <= now {
             return NodeError::Moved(settings.data_path);
         }
         // While the card is down, what was known of it counts.
         let uplink = own.iter().find(|own| own.address == settings.data_path);
         let uplink = uplink.map_or_else(|| host.borrow().uplink.clone(), |own| own.interface.clone());
-        let mut found = look(&settings, flag, &own, &uplink).await;
+        let mut found = read(&settings, flag, &own, &uplink).await;
         seen.extend(found.addresses.iter().chain([&settings.data_path]).map(|ip| (*ip, now)));
-        seen.retain(|_, at| now.duration_since(*at) < ADDRESS_STAYS);
+        seen.retain(|_, at| now.duration_since(*at) < LOST_ADDRESS_GRACE);
         found.addresses.extend(seen.keys().filter(|ip| own.iter().all(|own| own.address != **ip)));
         let told = (found.addresses.clone(), listen_addr::subnets());
         announcement.send_if_modified(|said| {

@@ -12,7 +12,7 @@ use crate::model::cidr::Cidr;
 use crate::model::cluster::MEMBERSHIP_PORT;
 
 /// How many bytes of the table of routes are read, at most.
-const ROUTES: u64 = 64 << 10;
+const MAX_ROUTES_BYTES: u64 = 64 << 10;
 /// How many subnets a node tells of, at most.
 const MAX_SUBNETS: usize = 64;
 /// What a link is taken to carry that does not say it.
@@ -24,7 +24,7 @@ const OWN_LINKS: &str = "mesh";
 
 /// Why no address was chosen. Docker's words, where it has some: its CLI knows them, and adds what to do.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum PlaceError {
+pub(super) enum AddressError {
     #[error("list the interfaces of this node")]
     List(#[source] nix::Error),
     #[error("could not find the system's IP address")]
@@ -62,7 +62,7 @@ fn listed(addresses: &[(String, IpAddr)]) -> String {
 
 /// An interface's address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Own {
+pub(super) struct InterfaceAddr {
     pub(super) interface: String,
     pub(super) address: IpAddr,
     pub(super) is_on_loopback: bool,
@@ -71,7 +71,7 @@ pub(super) struct Own {
 }
 
 /// The addresses that others can reach by the interface which has them.
-fn addresses() -> Result<Vec<Own>, PlaceError> {
+fn addresses() -> Result<Vec<InterfaceAddr>, AddressError> {
     let mut own = all_addresses()?;
     own.retain(|own| !own.is_on_loopback);
     Ok(own)
@@ -79,8 +79,8 @@ fn addresses() -> Result<Vec<Own>, PlaceError> {
 
 /// The addresses of interfaces that are up, but for those of this host or of one link only. Others reach what is on the loopback
 /// interface by a route.
-pub(super) fn all_addresses() -> Result<Vec<Own>, PlaceError> {
-    let all = getifaddrs().map_err(PlaceError::List)?;
+pub(super) fn all_addresses() -> Result<Vec<InterfaceAddr>, AddressError> {
+    let all = getifaddrs().map_err(AddressError::List)?;
     let reachable = all.filter_map(|interface| {
         if !interface.flags.contains(InterfaceFlags::IFF_UP) {
             return None;
@@ -98,23 +98,23 @@ pub(super) fn all_addresses() -> Result<Vec<Own>, PlaceError> {
         });
         // An address may have a label, as eth0:1.
         let name = interface.interface_name.split(':').next()?;
-        is_reachable.then(|| Own { interface: name.to_owned(), address, is_on_loopback, is_alone })
+        is_reachable.then(|| InterfaceAddr { interface: name.to_owned(), address, is_on_loopback, is_alone })
     });
     Ok(reachable.collect())
 }
 
 /// What a user gave (address or interface, with or without a port; or nothing), as one address.
-pub(super) fn choose(given: &str, port: u16) -> Result<SocketAddr, PlaceError> {
+pub(super) fn choose(given: &str, port: u16) -> Result<SocketAddr, AddressError> {
     let own = addresses()?;
     if given.is_empty() {
         let v4: Vec<_> = own.iter().filter(|own| own.address.is_ipv4()).collect();
         let candidates = if v4.is_empty() { own.iter().collect() } else { v4 };
         return match candidates.as_slice() {
-            [] => Err(PlaceError::None),
+            [] => Err(AddressError::None),
             [one] => Ok(SocketAddr::new(one.address, port)),
             several => {
                 let listed = several.iter().map(|own| (own.interface.clone(), own.address)).collect();
-                Err(PlaceError::Several(listed))
+                Err(AddressError::Several(listed))
             }
         };
     }
@@ -125,15 +125,15 @@ pub(super) fn choose(given: &str, port: u16) -> Result<SocketAddr, PlaceError> {
         return Ok(SocketAddr::new(address, port));
     }
     let (name, port) = match given.split_once(':') {
-        Some((name, text)) => (name, text.parse().map_err(|_| PlaceError::Unreadable(given.to_owned()))?),
+        Some((name, text)) => (name, text.parse().map_err(|_| AddressError::Unreadable(given.to_owned()))?),
         None => (given, port),
     };
     let of_interface: Vec<_> = all_addresses()?.into_iter().filter(|own| own.interface == name).collect();
     let chosen = of_interface.iter().find(|own| own.address.is_ipv4()).or_else(|| of_interface.first());
     match chosen {
         Some(own) => Ok(SocketAddr::new(own.address, port)),
-        None if nix::net::if_::if_nametoindex(name).is_ok() => Err(PlaceError::Interface(name.to_owned())),
-        None => Err(PlaceError::Unreadable(given.to_owned())),
+        None if nix::net::if_::if_nametoindex(name).is_ok() => Err(AddressError::Interface(name.to_owned())),
+        None => Err(AddressError::Unreadable(given.to_owned())),
     }
 }
 
@@ -146,11 +146,11 @@ pub(super) fn port(listen: &str, otherwise: u16) -> u16 {
 
 /// Where to listen: as given, or all addresses. All of IPv4, which clients say where their user says nothing, are all
 /// of both families where others use IPv6.
-pub(super) fn listen(given: &str, advertise: SocketAddr) -> Result<SocketAddr, PlaceError> {
+pub(super) fn listen(given: &str, advertise: SocketAddr) -> Result<SocketAddr, AddressError> {
     let all = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), advertise.port());
     let chosen = if given.is_empty() { all } else { choose(given, advertise.port())? };
     if !chosen.ip().is_unspecified() && !chosen.ip().is_loopback() {
-        is_own(chosen.ip())?;
+        check_local(chosen.ip())?;
     }
     if chosen.ip() == Ipv4Addr::UNSPECIFIED && advertise.is_ipv6() {
         return Ok(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), chosen.port()));
@@ -159,9 +159,9 @@ pub(super) fn listen(given: &str, advertise: SocketAddr) -> Result<SocketAddr, P
 }
 
 /// Where tunnels end: as given, or where others find this node.
-pub(super) async fn data_path(given: &str, advertise: SocketAddr) -> Result<IpAddr, PlaceError> {
+pub(super) async fn data_path(given: &str, advertise: SocketAddr) -> Result<IpAddr, AddressError> {
     let address = if given.is_empty() { advertise.ip() } else { choose(given, 0)?.ip() };
-    let name = interface_of(address)?.ok_or(PlaceError::Foreign(address))?;
+    let name = interface_of(address)?.ok_or(AddressError::Foreign(address))?;
     let why = match facts::interface_named(&name).await {
         Some(link) if !link.carries_frames() && name != LOOPBACK => {
             "it speaks neither Ethernet nor plain IP".to_owned()
@@ -169,7 +169,7 @@ pub(super) async fn data_path(given: &str, advertise: SocketAddr) -> Result<IpAd
         Some(link) if link.mtu < MIN_MTU => format!("its MTU is {}, and they need {MIN_MTU}", link.mtu),
         _ => return Ok(address),
     };
-    Err(PlaceError::Unfit(name, why))
+    Err(AddressError::Unfit(name, why))
 }
 
 /// The next free port, if another program has the usual one of membership, as Docker's Swarm does.
@@ -179,12 +179,12 @@ pub(super) fn other_gossip_port() -> Option<u16> {
 }
 
 /// The same address, if the node has it.
-fn is_own(address: IpAddr) -> Result<IpAddr, PlaceError> {
-    if interface_of(address)?.is_some() { Ok(address) } else { Err(PlaceError::Foreign(address)) }
+fn check_local(address: IpAddr) -> Result<IpAddr, AddressError> {
+    if interface_of(address)?.is_some() { Ok(address) } else { Err(AddressError::Foreign(address)) }
 }
 
 /// The interface that has this address, if one does.
-pub(super) fn interface_of(address: IpAddr) -> Result<Option<String>, PlaceError> {
+pub(super) fn interface_of(address: IpAddr) -> Result<Option<String>, AddressError> {
     let own = all_addresses()?.into_iter().find(|own| own.address == address);
     Ok(own.map(|own| own.interface))
 }
@@ -222,7 +222,7 @@ fn routed(to: SocketAddr) -> Option<std::net::UdpSocket> {
 
 /// The addresses at which published ports answer: first those of the interface that tunnels take, from which others see what this
 /// node sends.
-pub(super) fn published(own: &[Own], uplink: &str, at: PublishedAt) -> Vec<IpAddr> {
+pub(super) fn published(own: &[InterfaceAddr], uplink: &str, at: PublishedAt) -> Vec<IpAddr> {
     let (first, others): (Vec<_>, Vec<_>) = own.iter().partition(|own| own.interface == uplink);
     let others = others.into_iter().filter(|own| at == PublishedAt::All && !own.interface.starts_with(OWN_LINKS));
     first.into_iter().chain(others).map(|own| own.address).collect()
@@ -234,7 +234,8 @@ pub(super) fn subnets() -> Vec<Cidr> {
     use std::io::Read as _;
     let mut table = String::new();
     // A router's whole table is of no use here, and this is read often.
-    let read = std::fs::File::open("/proc/net/route").and_then(|file| file.take(ROUTES).read_to_string(&mut table));
+    let read =
+        std::fs::File::open("/proc/net/route").and_then(|file| file.take(MAX_ROUTES_BYTES).read_to_string(&mut table));
     if read.is_err() { Vec::new() } else { widest(&table) }
 }
 

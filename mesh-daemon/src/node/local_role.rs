@@ -5,23 +5,23 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-use super::manager::{Manager, Parts};
-use super::storage_fault::Trouble;
+use super::manager::{Manager, ManagerConfig};
+use super::storage_fault::StorageFault;
 use super::{NodeError, Paths, backups};
 use crate::cluster::raft;
-use crate::cluster::rpc::Reach;
+use crate::cluster::rpc::ManagerAddr;
 use crate::cluster::trust::Renewal;
-use crate::model::assignment::OwnNode;
+use crate::model::assignment::NodeRecord;
 use crate::model::node::Role;
 use crate::store::Store;
 
 /// A node's role, and its manager while it is one.
-pub(super) struct OwnRole {
+pub(super) struct LocalRole {
     pub(super) manager: Option<Manager>,
-    pub(super) trouble: Option<Trouble>,
+    pub(super) trouble: Option<StorageFault>,
     /// What the managers hold of the node, as last heard.
-    held: Option<OwnNode>,
-    parts: Parts,
+    held: Option<NodeRecord>,
+    parts: ManagerConfig,
     paths: Paths,
     /// Gets the certificate of another role too; its owner runs it.
     pub(super) renewal: Arc<Renewal>,
@@ -29,18 +29,22 @@ pub(super) struct OwnRole {
     stores: watch::Sender<Option<Store>>,
 }
 
-impl OwnRole {
+impl LocalRole {
     /// A worker, until it is told otherwise.
-    pub(super) fn new(parts: Parts, paths: Paths, stores: watch::Sender<Option<Store>>) -> Self {
-        let Parts { keeper, peers, book, clock, .. } = parts.clone();
-        let managers =
-            move || book.reaches().into_iter().map(|it| Reach { address: book.dialled(&it.address), ..it }).collect();
+    pub(super) fn new(parts: ManagerConfig, paths: Paths, stores: watch::Sender<Option<Store>>) -> Self {
+        let ManagerConfig { keeper, peers, book, clock, .. } = parts.clone();
+        let managers = move || {
+            book.manager_addrs()
+                .into_iter()
+                .map(|it| ManagerAddr { address: book.dial_addr(&it.address), ..it })
+                .collect()
+        };
         let renewal = Arc::new(Renewal::new(keeper, peers, clock, managers, rand::random::<f64>));
         Self { manager: None, trouble: None, held: None, parts, paths, renewal, stores }
     }
 
     /// The leader has said what the node is.
-    pub(super) async fn hear(&mut self, own: OwnNode) -> Result<(), NodeError> {
+    pub(super) async fn set_desired(&mut self, own: NodeRecord) -> Result<(), NodeError> {
         let steps_down = (own.role, own.raft_id) == (Role::Worker, None);
         self.held = Some(own);
         if steps_down {
@@ -60,9 +64,9 @@ impl OwnRole {
     }
 
     /// Waits until a part of the manager fails, and says how.
-    pub(super) async fn breaks_off(&mut self) -> String {
+    pub(super) async fn wait_for_failure(&mut self) -> String {
         match &mut self.manager {
-            Some(manager) => manager.breaks_off().await,
+            Some(manager) => manager.wait_for_failure().await,
             None => std::future::pending().await,
         }
     }
@@ -87,7 +91,7 @@ impl OwnRole {
         }
         if self.manager.is_none() {
             let manager = Manager::start(self.parts.clone(), &self.paths, raft_id).await?;
-            self.parts.book.keep(|settings| settings.raft_id = Some(raft_id));
+            self.parts.book.update(|settings| settings.raft_id = Some(raft_id));
             self.stores.send_replace(Some(manager.store.clone()));
             self.manager = Some(manager);
         }
@@ -100,20 +104,20 @@ impl OwnRole {
         self.parts.book.settings().raft_id.is_some_and(|former| former < raft_id)
     }
 
-    /// As [`OwnRole::manage`]. Where files do not let it, the rest of the node goes on, and says why.
+    /// As [`LocalRole::manage`]. Where files do not let it, the rest of the node goes on, and says why.
     ///
     /// # Errors
     ///
     /// For any other reason.
     pub(super) async fn try_to_manage(&mut self, raft_id: u64) -> Result<(), NodeError> {
-        let is_one = self.manager.is_some() || !self.trouble.as_ref().is_none_or(Trouble::is_due);
+        let is_one = self.manager.is_some() || !self.trouble.as_ref().is_none_or(StorageFault::is_due);
         if is_one && !self.was_another(raft_id) {
             return Ok(());
         }
         match self.manage(raft_id).await.map(drop) {
             Ok(()) => self.trouble = None,
-            Err(error) if error.is_lasting() => {
-                let now = Trouble::of(&error);
+            Err(error) if error.is_permanent() => {
+                let now = StorageFault::of(&error);
                 if self.trouble.as_ref().is_none_or(|trouble| trouble.why != now.why) {
                     tracing::error!(why = now.why, "this manager takes no part; the tasks of the node go on");
                 }
@@ -131,7 +135,7 @@ impl OwnRole {
             return;
         }
         self.stop().await;
-        self.parts.book.keep(|settings| settings.raft_id = None);
+        self.parts.book.update(|settings| settings.raft_id = None);
         let keeper = Arc::clone(&self.parts.keeper);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || keeper.lock(None)).await {
             // It would wait for a key at its next start, and workers are not asked for one.
@@ -141,7 +145,7 @@ impl OwnRole {
             tracing::warn!(%error, "the log of the former manager stays behind");
         }
         // No worker's disk has the secrets of its swarm. The managers have backups of their own.
-        let cluster = self.parts.keeper.credentials().own().cluster;
+        let cluster = self.parts.keeper.credentials().identity().cluster;
         if let Err(error) = backups::remove(&self.paths.backups(), cluster) {
             tracing::warn!(%error, "backups of the former manager stay behind");
         }
@@ -151,8 +155,8 @@ impl OwnRole {
     /// manager that was asked before may not have known of the change yet.
     async fn follow(&mut self) -> Result<(), NodeError> {
         let Some(held) = &self.held else { return Ok(()) };
-        if held.role != self.parts.keeper.credentials().own().role {
-            self.renewal.at_once();
+        if held.role != self.parts.keeper.credentials().identity().role {
+            self.renewal.renew_now();
             return Ok(());
         }
         match (held.role, held.raft_id) {

@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use crate::api::{self, LogLine, LogOptions};
-use crate::cluster::rpc::{Code, Refusal, Stream};
+use crate::cluster::rpc::{Code, RpcError, Stream};
 use crate::model::id::TaskId;
 use crate::runtime::{self, LogQuery, Runtime};
 
 /// What a manager would like of a node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Wanted {
+pub(super) struct LogRequest {
     task: TaskId,
     stdout: bool,
     stderr: bool,
@@ -26,14 +26,14 @@ pub(super) struct Wanted {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Line {
+struct LogRecord {
     at: Timestamp,
     stderr: bool,
     /// Output is bytes, not text.
     bytes: Vec<u8>,
 }
 
-impl Wanted {
+impl LogRequest {
     pub(super) fn new(task: TaskId, options: &LogOptions) -> Self {
         let LogOptions { stdout, stderr, follow, since, until, tail } = *options;
         Self { task, stdout, stderr, follow, since, until, tail }
@@ -41,16 +41,16 @@ impl Wanted {
 }
 
 /// Finds the task's container, and what it wrote.
-pub(super) async fn written(runtime: &dyn Runtime, wanted: Wanted) -> Stream<Bytes> {
+pub(super) async fn written(runtime: &dyn Runtime, wanted: LogRequest) -> Stream<Bytes> {
     match lines(runtime, wanted).await {
-        Ok(lines) => lines.map(|line| Ok(encode(&line.map_err(|error| refusal(&error))?))).boxed(),
+        Ok(lines) => lines.map(|line| Ok(encode(&line.map_err(|error| rpc_error(&error))?))).boxed(),
         Err(refusal) => futures_util::stream::iter([Err(refusal)]).boxed(),
     }
 }
 
-async fn lines(runtime: &dyn Runtime, wanted: Wanted) -> Result<runtime::LogStream, Refusal> {
+async fn lines(runtime: &dyn Runtime, wanted: LogRequest) -> Result<runtime::LogStream, RpcError> {
     // A task that never had a container has written nothing.
-    let Some(container) = runtime.of_task(wanted.task).await.map_err(|error| refusal(&error))? else {
+    let Some(container) = runtime.of_task(wanted.task).await.map_err(|error| rpc_error(&error))? else {
         return Ok(futures_util::stream::empty().boxed());
     };
     let query = LogQuery {
@@ -61,16 +61,16 @@ async fn lines(runtime: &dyn Runtime, wanted: Wanted) -> Result<runtime::LogStre
         stdout: wanted.stdout,
         stderr: wanted.stderr,
     };
-    runtime.logs(&container, query).await.map_err(|error| refusal(&error))
+    runtime.logs(&container, query).await.map_err(|error| rpc_error(&error))
 }
 
-fn refusal(error: &runtime::RuntimeError) -> Refusal {
-    Refusal::new(Code::Internal, error.to_string())
+fn rpc_error(error: &runtime::RuntimeError) -> RpcError {
+    RpcError::new(Code::Internal, error.to_string())
 }
 
 fn encode(line: &runtime::LogLine) -> Bytes {
     let stderr = line.stream == runtime::Stream::Stderr;
-    let line = Line { at: line.at, stderr, bytes: line.text.to_vec() };
+    let line = LogRecord { at: line.at, stderr, bytes: line.text.to_vec() };
     let mut json = serde_json::to_vec(&line).unwrap_or_default();
     json.push(b'\n');
     json.into()
@@ -92,7 +92,7 @@ pub(super) fn decode(pieces: Stream<Bytes>, reader: Reader) -> BoxStream<'static
         loop {
             if let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = rest.drain(..=end).collect();
-                let Ok(Line { at, stderr, bytes }) = serde_json::from_slice(&line) else { continue };
+                let Ok(LogRecord { at, stderr, bytes }) = serde_json::from_slice(&line) else { continue };
                 let output = if stderr { api::Output::Stderr } else { api::Output::Stdout };
                 return Some((LogLine { at, output, bytes: bytes.into() }, (pieces, rest, reader)));
             }

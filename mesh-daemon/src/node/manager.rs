@@ -10,15 +10,15 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::relay::Ways;
-use super::remotes::{Book, Serving};
+use super::relay::NodeStreams;
+use super::remotes::{Remotes, Serving};
 use super::{NodeError, Paths, backups, handover, presence, roles, rotation};
-use crate::cluster::Line;
+use crate::cluster::RpcTransport;
 use crate::cluster::ca::UnlockKey;
 use crate::cluster::gossip;
-use crate::cluster::raft::{Disk, DiskError, Member, Raft, StartError, Status, Timing};
+use crate::cluster::raft::{Raft, RaftMember, StartError, Status, Storage, StorageError, Timing};
 use crate::cluster::rpc::{Peers, Relays, Server, Services};
-use crate::cluster::trust::{Authority, Keeper};
+use crate::cluster::trust::{Authority, KeyStore};
 use crate::manager::dispatcher::{Dispatcher, Presence};
 use crate::model::clock::Clock;
 use crate::model::cluster::{Cluster, SharedKey};
@@ -28,31 +28,31 @@ use crate::store::{Store, View};
 use crate::supervisor::Supervisor;
 
 /// Keys that nodes share are changed so often.
-const KEY_LIFE: Duration = Duration::from_hours(12);
+const KEY_ROTATION_INTERVAL: Duration = Duration::from_hours(12);
 /// How many of each use are kept.
-const KEYS: usize = 3;
+const KEYRING_SIZE: usize = 3;
 /// Between attempts to do a leader's upkeep.
-const UPKEEP: Duration = Duration::from_secs(60);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
 /// Between two attempts to do a leader's duties.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A running manager.
 pub(super) struct Manager {
     pub(super) raft: Raft,
     pub(super) store: Store,
     /// To nodes, by whoever leads.
-    pub(super) ways: Ways,
-    disk: Disk,
+    pub(super) ways: NodeStreams,
+    disk: Storage,
     stop: CancellationToken,
     tasks: JoinSet<()>,
 }
 
 /// What a manager is made of.
 #[derive(Clone)]
-pub(super) struct Parts {
-    pub(super) keeper: Arc<Keeper>,
+pub(super) struct ManagerConfig {
+    pub(super) keeper: Arc<KeyStore>,
     pub(super) peers: Arc<Peers>,
-    pub(super) book: Arc<Book>,
+    pub(super) book: Arc<Remotes>,
     pub(super) members: watch::Receiver<Arc<gossip::Members>>,
     pub(super) clock: Clock,
     pub(super) supervisor: Supervisor,
@@ -60,31 +60,31 @@ pub(super) struct Parts {
 
 impl Manager {
     /// Opens the log and the port.
-    pub(super) async fn start(parts: Parts, paths: &Paths, raft_id: u64) -> Result<Self, NodeError> {
+    pub(super) async fn start(parts: ManagerConfig, paths: &Paths, raft_id: u64) -> Result<Self, NodeError> {
         let settings = parts.book.settings();
         let (path, keeper) = (paths.log(), Arc::clone(&parts.keeper));
         let is_known = settings.raft_id == Some(raft_id);
-        let opened = tokio::task::spawn_blocking(move || -> Result<Disk, NodeError> {
+        let opened = tokio::task::spawn_blocking(move || -> Result<Storage, NodeError> {
             if is_known {
-                is_there(&path)?;
+                check_log_exists(&path)?;
             }
-            Ok(Disk::open(&path, keeper.cipher()?)?)
+            Ok(Storage::open(&path, keeper.cipher()?)?)
         });
         let disk = opened.await.map_err(|_| NodeError::Stopping)??;
         let listener = parts.peers.network().listen(settings.listen).await;
         let listener = listener.map_err(|source| NodeError::Listen { address: settings.listen, source })?;
         let (file, ending) = (disk.clone(), disk.clone());
-        let wire = Arc::new(Line::new(Arc::clone(&parts.peers)));
+        let wire = Arc::new(RpcTransport::new(Arc::clone(&parts.peers)));
         let raft = Raft::start(raft_id, disk, wire, Timing::default()).await?;
         let store = raft.store(parts.clock.clone());
         let relays = Relays::new(rand::random::<u64>);
         let (leads, leading) = watch::channel(None);
         let book = Arc::clone(&parts.book);
-        let leader = move || book.reaches().into_iter().find(|reach| reach.leader).map(|reach| reach.address);
+        let leader = move || book.manager_addrs().into_iter().find(|reach| reach.leader).map(|reach| reach.address);
         let (clock, run) = (parts.clock.clone(), rand::random());
         let dispatcher = Dispatcher::new(store.clone(), leading, leader, clock, relays.clone(), run);
         let book = Arc::clone(&parts.book);
-        let named = move || book.reaches().into_iter().map(|reach| reach.node).collect();
+        let named = move || book.manager_addrs().into_iter().map(|reach| reach.node).collect();
         let draw = || NodeId::random(&mut rand::rng());
         let authority = Arc::new(Authority::new(Arc::new(store.clone()), parts.clock.clone(), draw, named));
         let services = Services {
@@ -100,7 +100,7 @@ impl Manager {
         tasks.spawn(server.serve(listener, stop.clone()));
         let following = dispatcher.clone();
         tasks.spawn(async move { following.run().await });
-        tasks.spawn(backups::keep(store.clone(), paths.backups(), parts.clock.clone()));
+        tasks.spawn(backups::run(store.clone(), paths.backups(), parts.clock.clone()));
         let leader = Leader {
             raft: raft.clone(),
             store: store.clone(),
@@ -114,21 +114,21 @@ impl Manager {
         let locking = store.clone();
         tasks.spawn(async move {
             // Its user must hear of a failure: the former key is still needed then.
-            let begin = || keep_locked(locking.clone(), Arc::clone(&parts.keeper), file.clone());
+            let begin = || follow_autolock(locking.clone(), Arc::clone(&parts.keeper), file.clone());
             parts
                 .supervisor
-                .keep("the change of the unlock key (keep the former one)", &CancellationToken::new(), begin)
+                .supervise("the change of the unlock key (keep the former one)", &CancellationToken::new(), begin)
                 .await;
         });
-        let ways = Ways::new(dispatcher, raft.clone(), parts.peers);
+        let ways = NodeStreams::new(dispatcher, raft.clone(), parts.peers);
         Ok(Self { raft, store, ways, disk: ending, stop, tasks })
     }
 
     /// Begins the log of a new cluster, with this manager alone.
-    pub(super) async fn found(&self, own: NodeId, addr: std::net::SocketAddr, epoch: u64) -> Result<(), NodeError> {
+    pub(super) async fn bootstrap(&self, own: NodeId, addr: std::net::SocketAddr, epoch: u64) -> Result<(), NodeError> {
         let mut status = self.raft.watch();
         let leads = async {
-            self.raft.found(Member { node_id: own, addr }, epoch).await?;
+            self.raft.bootstrap(RaftMember { node_id: own, addr }, epoch).await?;
             match self.raft.watch().until(|status| status.leads().is_some()).await {
                 Some(_) => Ok(()),
                 None => Err(NodeError::Stopping),
@@ -144,7 +144,7 @@ impl Manager {
     }
 
     /// Waits until a part of it ends, which none does while the manager runs, and says how.
-    pub(super) async fn breaks_off(&mut self) -> String {
+    pub(super) async fn wait_for_failure(&mut self) -> String {
         match self.tasks.join_next().await {
             Some(Err(error)) => error.to_string(),
             // They follow the log.
@@ -162,14 +162,14 @@ impl Manager {
 }
 
 /// A log that is lost is not begun anew in silence: others count on what this manager has promised in it.
-pub(super) fn is_there(path: &Path) -> Result<(), DiskError> {
+pub(super) fn check_log_exists(path: &Path) -> Result<(), StorageError> {
     let what = match std::fs::metadata(path) {
         Ok(file) if file.len() == 0 => "it is empty",
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => "it is missing",
         // What else is wrong is seen when it is opened.
         Ok(_) | Err(_) => return Ok(()),
     };
-    Err(DiskError::Damaged { path: path.to_owned(), what: what.to_owned() })
+    Err(StorageError::Damaged { path: path.to_owned(), what: what.to_owned() })
 }
 
 /// What runs while this manager leads.
@@ -211,8 +211,8 @@ impl Leader {
                         Ok::<_, Infallible>(())
                     };
                     loop {
-                        duty.supervisor.keep("the leader of the swarm", &CancellationToken::new(), lead).await;
-                        tokio::time::sleep(AGAIN).await;
+                        duty.supervisor.supervise("the leader of the swarm", &CancellationToken::new(), lead).await;
+                        tokio::time::sleep(RETRY_DELAY).await;
                     }
                 });
             }
@@ -233,7 +233,7 @@ impl Leader {
             ended = self.dispatcher.supervise(term, presence.subscribe()) => ended,
             ended = roles::lead(&self.raft, &self.store, term) => ended,
             ended = rotation::lead(&self.store, term, &self.clock) => ended,
-            ended = upkeep(&self.store, term, &self.clock) => ended,
+            ended = maintain(&self.store, term, &self.clock) => ended,
             () = handover::lead(&self.raft, &self.dispatcher, &self.leads, term) => Ok(()),
             () = presence::watch(members, &self.store, &presence) => Ok(()),
         };
@@ -244,10 +244,10 @@ impl Leader {
 }
 
 /// Without a quorum it is asked again after this which key is in force.
-const LOCK_AGAIN: std::time::Duration = std::time::Duration::from_secs(5);
+const AUTOLOCK_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Locks this manager's keys as the cluster wants it, whenever that changes.
-async fn keep_locked(store: Store, keeper: Arc<Keeper>, disk: Disk) -> Result<(), NodeError> {
+async fn follow_autolock(store: Store, keeper: Arc<KeyStore>, disk: Storage) -> Result<(), NodeError> {
     let (mut view, mut watch) = store.watch();
     let mut locked = None;
     loop {
@@ -256,7 +256,7 @@ async fn keep_locked(store: Store, keeper: Arc<Keeper>, disk: Disk) -> Result<()
             // A new manager carries out the log from its start. Keys of the past are none of its business: it would be locked
             // by one that nobody has any more, should it die then.
             let Ok(now) = store.fresh_view().await else {
-                tokio::time::sleep(LOCK_AGAIN).await;
+                tokio::time::sleep(AUTOLOCK_RETRY_DELAY).await;
                 continue;
             };
             view = now;
@@ -268,8 +268,8 @@ async fn keep_locked(store: Store, keeper: Arc<Keeper>, disk: Disk) -> Result<()
             locked = Some(wanted);
         }
         match watch.next().await {
-            Some(crate::store::Notice::Transaction(transaction)) => view = Arc::clone(&transaction.view),
-            Some(crate::store::Notice::Resync) => (view, watch) = store.watch(),
+            Some(crate::store::WatchEvent::Transaction(transaction)) => view = Arc::clone(&transaction.view),
+            Some(crate::store::WatchEvent::Resync) => (view, watch) = store.watch(),
             None => return Ok(()),
         }
     }
@@ -277,11 +277,11 @@ async fn keep_locked(store: Store, keeper: Arc<Keeper>, disk: Disk) -> Result<()
 
 /// Each new lock changes the key of the data too; what the one before sealed is sealed anew, so that it can be
 /// forgotten.
-async fn lock(keeper: &Arc<Keeper>, disk: &Disk, key: Option<UnlockKey>) -> Result<(), NodeError> {
+async fn lock(keeper: &Arc<KeyStore>, disk: &Storage, key: Option<UnlockKey>) -> Result<(), NodeError> {
     let locks = Arc::clone(keeper);
     tokio::task::spawn_blocking(move || locks.lock(key)).await.map_err(|_| NodeError::Stopping)??;
     if keeper.has_old_keys() {
-        disk.seal_anew().await.map_err(NodeError::Seal)?;
+        disk.rotate_key().await.map_err(NodeError::Seal)?;
         let forgets = Arc::clone(keeper);
         tokio::task::spawn_blocking(move || forgets.forget_old()).await.map_err(|_| NodeError::Stopping)??;
     }
@@ -289,7 +289,7 @@ async fn lock(keeper: &Arc<Keeper>, disk: &Disk, key: Option<UnlockKey>) -> Resu
 }
 
 /// Keys that nodes share, changed in time.
-async fn upkeep(store: &Store, term: u64, clock: &Clock) -> Result<(), crate::store::Error> {
+async fn maintain(store: &Store, term: u64, clock: &Clock) -> Result<(), crate::store::Error> {
     loop {
         let now = clock.now();
         let done = store.update_fenced(Some(term), |tx| {
@@ -302,7 +302,7 @@ async fn upkeep(store: &Store, term: u64, clock: &Clock) -> Result<(), crate::st
             Err(error) => tracing::warn!(%error, "keys that nodes share were not changed"),
             Ok(()) => {}
         }
-        tokio::time::sleep(UPKEEP).await;
+        tokio::time::sleep(MAINTENANCE_INTERVAL).await;
     }
 }
 
@@ -313,14 +313,14 @@ pub(super) fn renewed(keys: &[SharedKey], now: Timestamp) -> Option<Vec<SharedKe
     for subsystem in [SharedKey::GOSSIP, SharedKey::ESP] {
         let mut keys: Vec<_> = keys.iter().filter(|key| key.subsystem == subsystem).cloned().collect();
         let newest = keys.iter().max_by_key(|key| key.generation);
-        let is_fresh = |key: &SharedKey| now.duration_since(key.created_at).unsigned_abs() < KEY_LIFE;
+        let is_fresh = |key: &SharedKey| now.duration_since(key.created_at).unsigned_abs() < KEY_ROTATION_INTERVAL;
         if !newest.is_some_and(is_fresh) {
             let (generation, secret) = (newest.map_or(1, |key| key.generation + 1), rand::random::<[u8; 32]>());
             let key = Payload(secret.to_vec());
             keys.push(SharedKey { subsystem: subsystem.to_owned(), generation, key, created_at: now });
             is_new = true;
         }
-        all.extend(keys.split_off(keys.len().saturating_sub(KEYS)));
+        all.extend(keys.split_off(keys.len().saturating_sub(KEYRING_SIZE)));
     }
     is_new.then_some(all)
 }

@@ -10,19 +10,19 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::local_role::OwnRole;
-use super::manager::Parts;
-use super::port_holder::{self, Holder};
-use super::remotes::Book;
+use super::local_role::LocalRole;
+use super::manager::ManagerConfig;
+use super::port_holder::{self, PortHolder};
+use super::remotes::Remotes;
 use super::settings::Settings;
-use super::{Base, NodeError, doctor, expired_cert, host, listen_addr, relay};
-use crate::agent::{self, Agent, Heard, Managers as _};
+use super::{NodeContext, NodeError, doctor, expired_cert, host, listen_addr, relay};
+use crate::agent::{self, Agent, AgentEvent, Managers as _};
 use crate::cluster::ca;
-use crate::cluster::gossip::{self, Detector, Endpoint, KeyRing, Me, NodeKey, RingKey, Timing};
-use crate::cluster::rpc::{Peers, Reach};
-use crate::cluster::trust::Keeper;
+use crate::cluster::gossip::{self, Detector, Endpoint, KeyRing, LocalIdentity, NodeKey, RingKey, Timing};
+use crate::cluster::rpc::{ManagerAddr, Peers};
+use crate::cluster::trust::KeyStore;
 use crate::datapath::esp;
-use crate::dns::Kept;
+use crate::dns::SocketStore;
 use crate::model::assignment::Announcement;
 use crate::model::cluster::{DATA_PATH_PORT, SharedKey};
 use crate::model::service::Protocol;
@@ -32,35 +32,35 @@ const MAX_STREAMS: usize = 256;
 /// Until membership has a key of the cluster's, it listens with one that nobody else has.
 const NO_KEY: u32 = 0;
 /// How often the members that managers name are passed on, and the certificate is looked at.
-const TICK: Duration = Duration::from_secs(1);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// A certificate that is to be renewed is asked for again after this: the manager that gave one may not have known of
 /// the rotation of the root yet.
-const RENEW_AGAIN: Duration = Duration::from_secs(10);
+const RENEW_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Its parts have so long to end by themselves: the kernel may be taking in the packet path.
-const LAST_WORDS: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What happens to a member.
 pub(super) enum Event {
     /// The agent has something to say.
-    Heard(Heard),
+    Heard(AgentEvent),
     /// It is time to look again: which members managers know, and what its certificate says.
     Tick,
 }
 
 /// A node in a swarm.
 pub(super) struct Member {
-    pub(super) keeper: Arc<Keeper>,
-    pub(super) book: Arc<Book>,
-    pub(super) role: OwnRole,
+    pub(super) keeper: Arc<KeyStore>,
+    pub(super) book: Arc<Remotes>,
+    pub(super) role: LocalRole,
     /// When to ask for another certificate again, as long as the managers say that it should be renewed.
     renew_again: Option<tokio::time::Instant>,
     /// When to look again whether a manager must sign its own.
     signs_at: tokio::time::Instant,
-    base: Arc<Base>,
+    base: Arc<NodeContext>,
     gossip: gossip::Handle,
-    holder: Option<Holder>,
-    heard: mpsc::Receiver<Heard>,
+    holder: Option<PortHolder>,
+    heard: mpsc::Receiver<AgentEvent>,
     /// What this node says of itself.
     announcement: watch::Sender<Announcement>,
     stop: CancellationToken,
@@ -69,28 +69,28 @@ pub(super) struct Member {
     tick: tokio::time::Interval,
 }
 
-fn gossip_port(base: &Base, settings: &Settings) -> u16 {
+fn gossip_port(base: &NodeContext, settings: &Settings) -> u16 {
     base.gossip_port.or(settings.gossip_port).unwrap_or(gossip::PORT)
 }
 
 /// The ports by which nodes speak to each other.
-fn kept_ports(base: &Base, settings: &Settings) -> Vec<(Protocol, u16)> {
+fn reserved_ports(base: &NodeContext, settings: &Settings) -> Vec<(Protocol, u16)> {
     let gossip = gossip_port(base, settings);
     vec![(Protocol::Tcp, settings.listen.port()), (Protocol::Tcp, gossip), (Protocol::Udp, gossip)]
 }
 
 /// Where this node is, and what it says of itself. Both are kept true by `tasks`.
-async fn here(
-    base: &Base,
-    keeper: &Arc<Keeper>,
-    book: &Arc<Book>,
+async fn local_node(
+    base: &NodeContext,
+    keeper: &Arc<KeyStore>,
+    book: &Arc<Remotes>,
     tasks: &mut JoinSet<Result<(), NodeError>>,
     stop: &CancellationToken,
-) -> Result<(agent::Place, watch::Sender<Announcement>), NodeError> {
+) -> Result<(agent::NodeAddresses, watch::Sender<Announcement>), NodeError> {
     let settings = book.settings();
     let uplink = listen_addr::interface_of(settings.data_path)?.ok_or(NodeError::Moved(settings.data_path))?;
-    let machine = host::look(&settings, base.published_at, &listen_addr::all_addresses()?, &uplink).await;
-    let (kept, told) = (kept_ports(base, &settings), Arc::clone(book));
+    let machine = host::read(&settings, base.published_at, &listen_addr::all_addresses()?, &uplink).await;
+    let (kept, told) = (reserved_ports(base, &settings), Arc::clone(book));
     let kept =
         move || [&kept[..], &[(Protocol::Udp, told.settings().data_path_port.unwrap_or(DATA_PATH_PORT))]].concat();
     // From before the announcement is made: what comes meanwhile is announced then.
@@ -102,13 +102,13 @@ async fn here(
     tasks.spawn(until(stop.clone(), scanner.follow(kept, said.clone())));
     tasks.spawn(announce_trust(Arc::clone(keeper), changes, said.clone(), stop.clone()));
     tasks.spawn(announce_leaving(base.leaving.subscribe(), said.clone(), stop.clone()));
-    let place = agent::Place {
-        node: keeper.credentials().own().node,
+    let place = agent::NodeAddresses {
+        node: keeper.credentials().identity().node,
         vtep: settings.data_path,
         host,
         firewall: base.firewall.merged.subscribe(),
         port: settings.data_path_port,
-        kept: kept_ports(base, &settings),
+        kept: reserved_ports(base, &settings),
     };
     Ok((place, said))
 }
@@ -129,7 +129,7 @@ async fn salt(vtep: IpAddr) -> Option<NonZeroU32> {
 }
 
 /// What this node says of itself.
-async fn announcement(base: &Base, keeper: &Keeper, settings: &Settings, here: &agent::Host) -> Announcement {
+async fn announcement(base: &NodeContext, keeper: &KeyStore, settings: &Settings, here: &agent::Host) -> Announcement {
     let mut description = base.description.clone();
     description.tls = ca::issuer_of(&keeper.chain(), &keeper.credentials().roots()).unwrap_or_default();
     Announcement {
@@ -146,7 +146,11 @@ async fn announcement(base: &Base, keeper: &Keeper, settings: &Settings, here: &
 
 impl Member {
     /// Starts everything but the manager's part.
-    pub(super) async fn start(base: Arc<Base>, keeper: Arc<Keeper>, before: Settings) -> Result<Self, NodeError> {
+    pub(super) async fn start(
+        base: Arc<NodeContext>,
+        keeper: Arc<KeyStore>,
+        before: Settings,
+    ) -> Result<Self, NodeError> {
         let mut settings = before.clone().relocated(&listen_addr::all_addresses()?);
         let Settings { advertise, data_path, .. } = settings;
         if (advertise, data_path) != (before.advertise, before.data_path) {
@@ -155,16 +159,16 @@ impl Member {
         // Peers take a life that is not later than one before for a replay.
         let now = base.clock.now().as_millisecond();
         settings.life = u64::try_from(now).unwrap_or(0).max(settings.life + 1);
-        let own = keeper.credentials().own();
+        let own = keeper.credentials().identity();
         let peers = Arc::new(Peers::new(keeper.credentials()));
-        let book = Arc::new(Book::new(Arc::clone(&peers), base.paths.settings(), settings.clone()));
+        let book = Arc::new(Remotes::new(Arc::clone(&peers), base.paths.settings(), settings.clone()));
         base.book.send_replace(Some(Arc::clone(&book)));
         let endpoint = bind_gossip(&base, &settings, own.node.to_u128()).await?;
         let gossip = endpoint.handle();
-        let (holder, resolvers) = hold_place(&base, &endpoint).await;
+        let (holder, resolvers) = start_port_holder(&base, &endpoint).await;
         let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
-        let (here, announcement) = here(&base, &keeper, &book, &mut tasks, &stop).await?;
-        let (agent, heard) = Agent::new(agent::Parts {
+        let (here, announcement) = local_node(&base, &keeper, &book, &mut tasks, &stop).await?;
+        let (agent, heard) = Agent::new(agent::AgentConfig {
             place: here,
             runtime: Arc::clone(&base.told) as _,
             clock: base.clock.clone(),
@@ -172,13 +176,13 @@ impl Member {
             announcement: announcement.subscribe(),
             gossip: gossip.clone(),
             packets: base.packets.clone(),
-            state: base.paths.picture(),
+            state: base.paths.assignments(),
             namespaces: base.paths.namespaces(),
             resolvers,
             shown: base.shown.clone(),
             supervisor: base.supervisor.clone(),
         });
-        let parts = Parts {
+        let parts = ManagerConfig {
             keeper: Arc::clone(&keeper),
             peers,
             book: Arc::clone(&book),
@@ -186,8 +190,8 @@ impl Member {
             clock: base.clock.clone(),
             supervisor: base.supervisor.clone(),
         };
-        base.examiner.send_replace(Some(Arc::new(examiner(&base, parts.clone()))));
-        let role = OwnRole::new(parts, base.paths.clone(), base.stores.clone());
+        base.examiner.send_replace(Some(Arc::new(doctor(&base, parts.clone()))));
+        let role = LocalRole::new(parts, base.paths.clone(), base.stores.clone());
         let (renewing, stopping) = (Arc::clone(&role.renewal), stop.clone());
         tasks.spawn(async move {
             renewing.run(stopping).await;
@@ -211,7 +215,7 @@ impl Member {
             stop,
             tasks,
             streams: JoinSet::new(),
-            tick: tokio::time::interval(TICK),
+            tick: tokio::time::interval(TICK_INTERVAL),
         })
     }
 
@@ -234,7 +238,7 @@ impl Member {
                         Err(error) => Err(NodeError::Broken(error.to_string())),
                     };
                 }
-                cause = self.role.breaks_off() => return Err(NodeError::Broken(cause)),
+                cause = self.role.wait_for_failure() => return Err(NodeError::Broken(cause)),
                 Some(_) = self.streams.join_next() => {}
                 _ = self.tick.tick() => return Ok(Event::Tick),
             }
@@ -246,37 +250,37 @@ impl Member {
     /// # Errors
     ///
     /// The node cannot become what it is to be.
-    pub(super) async fn act(&mut self, event: Event) -> Result<(), NodeError> {
+    pub(super) async fn handle_event(&mut self, event: Event) -> Result<(), NodeError> {
         match event {
-            Event::Heard(heard) => self.take(heard).await,
+            Event::Heard(heard) => self.handle_agent_event(heard).await,
             Event::Tick => {
-                self.introduce();
+                self.add_peers();
                 self.find_moved_managers();
                 self.announce_problems();
                 let now = tokio::time::Instant::now();
                 if self.renew_again.is_some_and(|at| at <= now) {
-                    self.renew_again = Some(now + RENEW_AGAIN);
-                    self.role.renewal.at_once();
+                    self.renew_again = Some(now + RENEW_RETRY_DELAY);
+                    self.role.renewal.renew_now();
                 }
-                self.renew_ended(now).await;
+                self.renew_expired(now).await;
                 if let Some(holder) = &mut self.holder {
-                    holder.keep();
+                    holder.ensure_running();
                 }
                 // What there was no room for.
-                self.book.keep(|_| {});
+                self.book.update(|_| {});
                 self.role.tick().await
             }
         }
     }
 
-    async fn renew_ended(&mut self, now: tokio::time::Instant) {
+    async fn renew_expired(&mut self, now: tokio::time::Instant) {
         let Some(manager) = self.role.manager.as_ref().filter(|_| self.signs_at <= now) else { return };
         match expired_cert::renew(&self.keeper, &manager.store, &self.base.clock).await {
             // It is to be recorded too.
-            Ok(true) => self.role.renewal.at_once(),
+            Ok(true) => self.role.renewal.renew_now(),
             Ok(false) => {}
             Err(error) => {
-                self.signs_at = now + RENEW_AGAIN;
+                self.signs_at = now + RENEW_RETRY_DELAY;
                 tracing::warn!(error = &error as &dyn std::error::Error, "this manager's certificate has ended");
             }
         }
@@ -299,14 +303,14 @@ impl Member {
     /// The only manager can tell of its new address in no session, but it does in membership.
     fn find_moved_managers(&self) {
         let members = Arc::clone(&self.gossip.members().borrow());
-        let moved = self.book.reaches().into_iter().filter_map(|reach| {
+        let moved = self.book.manager_addrs().into_iter().filter_map(|reach| {
             let member =
                 members.get(&NodeKey(reach.node.to_u128())).filter(|it| it.liveness == gossip::Liveness::Alive)?;
             let known: std::net::SocketAddr = reach.address.parse().ok()?;
             let now = std::net::SocketAddr::new(member.address.ip(), known.port());
-            (now != known).then(|| Reach { address: now.to_string(), ..reach })
+            (now != known).then(|| ManagerAddr { address: now.to_string(), ..reach })
         });
-        self.book.hear_of(moved.collect());
+        self.book.add_candidates(moved.collect());
     }
 
     async fn ended(&mut self) -> Result<Event, NodeError> {
@@ -317,26 +321,26 @@ impl Member {
         }
     }
 
-    async fn take(&mut self, heard: Heard) -> Result<(), NodeError> {
+    async fn handle_agent_event(&mut self, heard: AgentEvent) -> Result<(), NodeError> {
         match heard {
-            Heard::Own(own) => {
+            AgentEvent::Own(own) => {
                 self.base.firewall.follow(own.firewall.clone()).await;
-                self.book.keep(|settings| {
+                self.book.update(|settings| {
                     // It hears of its swarm for the first time.
                     if settings.data_path_port.replace(own.data_path_port).is_none() {
                         settings.published_at = own.first_published_at;
                     }
                     settings.swarm_published_at = own.published_at;
                 });
-                self.role.hear(own).await?;
+                self.role.set_desired(own).await?;
             }
-            Heard::Keys(keys) => self.rotate(&keys),
-            Heard::Renew(roots, now) => self.trust(roots, now).await,
-            Heard::Invitation(number, request, link) if self.streams.len() < MAX_STREAMS => {
+            AgentEvent::Keys(keys) => self.rotate(&keys),
+            AgentEvent::Renew(roots, now) => self.trust(roots, now).await,
+            AgentEvent::Invitation(number, request, link) if self.streams.len() < MAX_STREAMS => {
                 self.streams.spawn(relay::answer(Arc::clone(&self.base), number, request, link));
             }
-            Heard::Invitation(..) => tracing::warn!("{MAX_STREAMS} streams to managers are open: no more"),
-            Heard::KeysFlushed => self.announcement.send_modify(|said| said.salt = Some(rand::random())),
+            AgentEvent::Invitation(..) => tracing::warn!("{MAX_STREAMS} streams to managers are open: no more"),
+            AgentEvent::KeysFlushed => self.announcement.send_modify(|said| said.salt = Some(rand::random())),
         }
         Ok(())
     }
@@ -356,22 +360,22 @@ impl Member {
                 tracing::warn!(error = &error as &dyn std::error::Error, "the roots are not taken into use");
             }
         }
-        self.renew_again = now.then(|| tokio::time::Instant::now() + RENEW_AGAIN);
+        self.renew_again = now.then(|| tokio::time::Instant::now() + RENEW_RETRY_DELAY);
         if now {
-            self.role.renewal.at_once();
+            self.role.renewal.renew_now();
         }
     }
 
     /// Passes on the members that managers know, so that nobody has to be found.
-    fn introduce(&self) {
-        let own = self.keeper.credentials().own().node;
+    fn add_peers(&self) {
+        let own = self.keeper.credentials().identity().node;
         let others = self.base.shown.members().into_iter().filter(|member| member.id != own);
         let peers: Vec<_> = others
             .filter_map(|member| {
                 Some(gossip::Peer { node: NodeKey(member.id.to_u128()), address: member.gossip?, generation: None })
             })
             .collect();
-        self.gossip.introduce(&peers);
+        self.gossip.add_peers(&peers);
     }
 
     /// Ends its part, for a time; containers and packets go on, and its place is held.
@@ -380,7 +384,7 @@ impl Member {
     }
 
     /// Ends its part for good: the others need not wait for it.
-    pub(super) async fn part(mut self) {
+    pub(super) async fn leave(mut self) {
         if let Some(holder) = self.holder.take() {
             holder.end();
         }
@@ -395,7 +399,7 @@ impl Member {
         self.stop.cancel();
         // What it has to say yet is said.
         let ended = async { while self.tasks.join_next().await.is_some() {} };
-        let _in_time = tokio::time::timeout(LAST_WORDS, ended).await;
+        let _in_time = tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await;
         self.tasks.shutdown().await;
         self.base.shown.end();
     }
@@ -403,7 +407,7 @@ impl Member {
 
 /// What the node says of its certificate and its roots follows what it has of them.
 async fn announce_trust(
-    keeper: Arc<Keeper>,
+    keeper: Arc<KeyStore>,
     mut changes: watch::Receiver<u64>,
     announcement: watch::Sender<Announcement>,
     stop: CancellationToken,
@@ -435,15 +439,15 @@ async fn announce_leaving(
 }
 
 /// What looks at this node when a user asks for it.
-fn examiner(base: &Base, parts: Parts) -> doctor::Examiner {
-    doctor::Examiner {
+fn doctor(base: &NodeContext, parts: ManagerConfig) -> doctor::Doctor {
+    doctor::Doctor {
         pins: base.packets.pins.clone(),
         keeper: parts.keeper,
         book: parts.book,
         peers: parts.peers,
         members: parts.members,
         clock: parts.clock,
-        picture: base.paths.picture(),
+        picture: base.paths.assignments(),
         hostname: base.description.hostname.clone(),
         supervisor: base.supervisor.clone(),
         shown: base.shown.clone(),
@@ -452,16 +456,16 @@ fn examiner(base: &Base, parts: Parts) -> doctor::Examiner {
 }
 
 /// Takes the node's place over from the daemon before this one, and has it held, with the sockets of resolvers.
-async fn hold_place(base: &Base, endpoint: &Endpoint) -> (Option<Holder>, Kept) {
-    let socket = base.paths.hold();
+async fn start_port_holder(base: &NodeContext, endpoint: &Endpoint) -> (Option<PortHolder>, SocketStore) {
+    let socket = base.paths.port_holder();
     let earlier = socket.clone();
     let taken = tokio::task::spawn_blocking(move || port_holder::take_over(&earlier)).await;
-    let resolvers = Kept::new(taken.unwrap_or_default());
+    let resolvers = SocketStore::new(taken.unwrap_or_default());
     if base.absence.is_zero() {
         return (None, resolvers);
     }
-    let holder = match endpoint.place() {
-        Ok(place) => Some(Holder::start(place, resolvers.clone(), socket, &base.paths.picture(), base.absence)),
+    let holder = match endpoint.clone_listener() {
+        Ok(place) => Some(PortHolder::start(place, resolvers.clone(), socket, &base.paths.assignments(), base.absence)),
         Err(error) => {
             tracing::warn!(%error, "a restart of this daemon will be taken for the node's end");
             None
@@ -479,10 +483,10 @@ fn ring(keys: &[SharedKey]) -> Option<KeyRing> {
     KeyRing::new(keys.collect()).ok()
 }
 
-async fn bind_gossip(base: &Base, settings: &Settings, node: u128) -> Result<Endpoint, NodeError> {
+async fn bind_gossip(base: &NodeContext, settings: &Settings, node: u128) -> Result<Endpoint, NodeError> {
     use rand::SeedableRng as _;
     let mut chance = rand::rngs::StdRng::from_rng(&mut rand::rng());
-    let me = Me { node: NodeKey(node), life: settings.life };
+    let me = LocalIdentity { node: NodeKey(node), life: settings.life };
     let ring = KeyRing::new(vec![RingKey { number: NO_KEY, secret: rand::random() }])?;
     let address = std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(base, settings));
     let detector = Detector::new(me, address, Timing::default(), ring, rand::rngs::StdRng::from_rng(&mut chance))?;

@@ -51,42 +51,42 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::api_backend::{Command, Face};
+use self::api_backend::{ApiBackend, Command};
 use self::member::{Event, Member};
 use self::registries::Registries;
-use self::relay::Ways;
-use self::storage_fault::Trouble;
+use self::relay::NodeStreams;
+use self::storage_fault::StorageFault;
 use crate::agent;
-use crate::api::{self, Api, Error, Local, Standing};
+use crate::api::{self, Api, Error, LocalNode, LocalNodeState};
 use crate::cluster;
 use crate::cluster::ca::NodeFiles;
-use crate::cluster::trust::{Keeper, LockedNode, Opened};
+use crate::cluster::trust::{KeyStore, LockedNode, Opened};
 use crate::model::clock::Clock;
 use crate::model::node::NodeDescription;
 pub use crate::model::resources::GenericResource;
 use crate::report::chain;
-use crate::runtime::{Runtime, Told};
+use crate::runtime::{Runtime, RuntimeWithEvents};
 use crate::store::Store;
-use crate::supervisor::{Part, Supervisor};
+use crate::supervisor::{Component, Supervisor};
 
 pub use self::clean::clean;
 pub use self::error::NodeError;
 pub use self::preflight::validate;
 pub use self::runtime::{RuntimeChoice, RuntimeKind};
 pub use self::settings::PublishedAt;
-pub use crate::agent::PacketPathConfig;
+pub use crate::agent::DatapathConfig;
 pub use crate::api::Remote;
 
 /// The group whose members may use the socket.
 const GROUP: &str = "mesh";
 /// A service manager hears after this time that the node is ready, whatever its packet path does.
-const READY_PATIENCE: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest absence that others wait for: [`Config::absence`] is not longer.
-pub const MAX_ABSENCE_SECONDS: u64 = cluster::gossip::MAX_ABSENCE.as_secs();
+pub const MAX_RESTART_GRACE_SECONDS: u64 = cluster::gossip::MAX_RESTART_GRACE.as_secs();
 /// What a node says whose swarm goes on without it.
 const REMOVED: &str = "this node was removed from the swarm: run `docker swarm leave`, then join anew";
 /// Commands that wait.
-const COMMANDS: usize = 16;
+const COMMAND_QUEUE: usize = 16;
 
 /// How a node runs.
 #[derive(Debug, Clone)]
@@ -102,7 +102,7 @@ pub struct Config {
     /// Where metrics are served.
     pub metrics: Option<SocketAddr>,
     /// The packet path.
-    pub packets: PacketPathConfig,
+    pub packets: DatapathConfig,
     /// What runs containers.
     pub runtime: RuntimeChoice,
     /// How long its tasks are left alone while its daemon is away; zero: not at all.
@@ -149,12 +149,12 @@ impl Paths {
         self.root.join("backups")
     }
 
-    fn picture(&self) -> PathBuf {
+    fn assignments(&self) -> PathBuf {
         self.swarm().join("assignments.json")
     }
 
     /// Where the holder of the node's place is found.
-    fn hold(&self) -> PathBuf {
+    fn port_holder(&self) -> PathBuf {
         self.run.join("hold.sock")
     }
 
@@ -164,29 +164,29 @@ impl Paths {
 }
 
 /// What every part of a node shares.
-struct Base {
+struct NodeContext {
     paths: Paths,
     gossip_port: Option<u16>,
     firewall: firewall::Firewall,
     clock: Clock,
-    packets: PacketPathConfig,
+    packets: DatapathConfig,
     absence: Duration,
     published_at: Option<PublishedAt>,
     runtime: Arc<dyn Runtime>,
     engine: Option<PathBuf>,
     /// The same runtime, telling what it does.
-    told: Arc<Told>,
+    told: Arc<RuntimeWithEvents>,
     description: NodeDescription,
     stores: watch::Sender<Option<Store>>,
     /// Whether the machine is about to go down.
     leaving: watch::Sender<bool>,
-    examiner: watch::Sender<Option<Arc<doctor::Examiner>>>,
+    examiner: watch::Sender<Option<Arc<doctor::Doctor>>>,
     /// How the agent does.
-    shown: agent::Shown,
+    shown: agent::AgentSnapshot,
     /// Keeps parts running.
     supervisor: Supervisor,
     /// The managers that this node knows, while it is in a swarm.
-    book: watch::Sender<Option<Arc<remotes::Book>>>,
+    book: watch::Sender<Option<Arc<remotes::Remotes>>>,
     /// The API of this node, which managers ask of its containers. It holds this in turn.
     api: OnceLock<Weak<Api>>,
 }
@@ -197,7 +197,7 @@ enum State {
     Locked(Box<LockedNode>),
     Member(Box<Member>),
     /// In a swarm, by files that say no more how. This is why.
-    Broken(Trouble),
+    Broken(StorageFault),
 }
 
 /// Runs a node until `stop`.
@@ -210,14 +210,14 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
     let _lock = preflight::lock(&config.root).await?;
     format::claim(&config.root)?;
     let runtime::Opened { runtime, engine } = runtime::open(&config.root, &config.socket, &config.runtime, now).await?;
-    let base = Arc::new(Base {
+    let base = Arc::new(NodeContext {
         description: swarm::description(runtime.as_ref(), config.generic_resources),
         paths,
         gossip_port: config.gossip_port,
         firewall: firewall::Firewall::open(config.root.join("firewall.json")),
         clock: Clock::new(config.clock),
         packets: config.packets,
-        told: Arc::new(Told::new(Arc::clone(&runtime))),
+        told: Arc::new(RuntimeWithEvents::new(Arc::clone(&runtime))),
         absence: config.absence,
         published_at: config.published_at,
         runtime,
@@ -225,23 +225,23 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
         stores: watch::Sender::new(None),
         leaving: watch::Sender::new(false),
         examiner: watch::Sender::new(None),
-        shown: agent::Shown::default(),
+        shown: agent::AgentSnapshot::default(),
         supervisor: Supervisor::default(),
         book: watch::Sender::new(None),
         api: OnceLock::new(),
     });
-    let (commands, mut commanded) = mpsc::channel(COMMANDS);
-    let (local, standing) = watch::channel(Local::default());
+    let (commands, mut commanded) = mpsc::channel(COMMAND_QUEUE);
+    let (local, standing) = watch::channel(LocalNode::default());
     let (sends, ways) = watch::channel(None);
     let registries = Registries::default();
-    let face = Face { base: Arc::clone(&base), commands, local: standing, ways, registries };
+    let face = ApiBackend { base: Arc::clone(&base), commands, local: standing, ways, registries };
     let api = Api::new(Arc::new(face));
     base.api.get_or_init(|| Arc::downgrade(&api));
     // Who dials before the node is back in its swarm waits: it would be told of none.
     let listeners = listen(&config.socket, config.remote.as_ref(), config.metrics).await?;
     let mut serving = JoinSet::new();
     serving.spawn(follow(base.supervisor.clone(), Arc::clone(&api)));
-    let mut part = base.supervisor.part("this node's part in the swarm");
+    let mut part = base.supervisor.component("this node's part in the swarm");
     let mut node = Node { base, state: State::Outside };
     node.resume().await?;
     local.send_replace(node.local());
@@ -250,23 +250,23 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
     }
     tracing::info!(socket = %config.socket.display(), "ready");
     let is_member = matches!(node.state, State::Member(_));
-    serving.spawn(tell_ready(is_member.then(|| node.base.shown.clone())));
+    serving.spawn(notify_ready(is_member.then(|| node.base.shown.clone())));
     loop {
         local.send_replace(node.local());
-        sends.send_replace(node.ways());
+        sends.send_replace(node.node_streams());
         tokio::select! {
             () = stop.cancelled() => break,
             command = commanded.recv() => match command {
-                Some(command) => node.obey(command, &local, &sends).await,
+                Some(command) => node.handle_command(command, &local, &sends).await,
                 None => break,
             },
             event = node.next() => match event {
                 Err(cause @ (NodeError::Broken(_) | NodeError::Moved(_))) => {
                     // Whoever holds it holds the log's file open.
                     sends.send_replace(None);
-                    node.begin_again(cause, &mut part, &stop).await?;
+                    node.restart(cause, &mut part, &stop).await?;
                 }
-                event => node.act(event?).await?,
+                event => node.handle_event(event?).await?,
             },
         }
     }
@@ -297,9 +297,9 @@ async fn listen(
 
 /// Tells a service manager that waits for it: what needs the socket starts, and an administrator goes on to the next node. So the
 /// packet path of a member leads clients to the tasks that there are by then, if it ever does.
-async fn tell_ready(member: Option<agent::Shown>) {
+async fn notify_ready(member: Option<agent::AgentSnapshot>) {
     if let Some(shown) = member {
-        let _followed = tokio::time::timeout(READY_PATIENCE, shown.until_followed()).await;
+        let _followed = tokio::time::timeout(READY_TIMEOUT, shown.until_followed()).await;
     }
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!(%error, "the service manager is not told");
@@ -312,7 +312,7 @@ async fn follow(supervisor: Supervisor, api: Arc<Api>) {
         api.follow().await;
         Ok::<_, Infallible>(())
     };
-    supervisor.keep("the list of events", &CancellationToken::new(), begin).await;
+    supervisor.supervise("the list of events", &CancellationToken::new(), begin).await;
 }
 
 async fn serve(supervisor: Supervisor, api: Arc<Api>, listener: api::Listener, stop: CancellationToken) {
@@ -322,7 +322,7 @@ async fn serve(supervisor: Supervisor, api: Arc<Api>, listener: api::Listener, s
     };
     let name =
         listener.address().map_or_else(|| "the Docker API".to_owned(), |address| format!("the API at {address}"));
-    supervisor.keep(&name, &stop, begin).await;
+    supervisor.supervise(&name, &stop, begin).await;
 }
 
 /// The runtime stamps what it writes with the machine's own time.
@@ -333,7 +333,7 @@ fn now() -> Timestamp {
 
 /// A node, and what it is at the moment.
 struct Node {
-    base: Arc<Base>,
+    base: Arc<NodeContext>,
     state: State,
 }
 
@@ -341,8 +341,8 @@ impl Node {
     /// Goes on where it was before the daemon stopped.
     async fn resume(&mut self) -> Result<(), NodeError> {
         let folder = self.base.paths.swarm();
-        self.aside().put_back().map_err(|source| NodeError::Folder { path: folder.clone(), source })?;
-        let entered = match Keeper::open(NodeFiles::new(folder), self.base.clock.clone()) {
+        self.quarantine().restore().map_err(|source| NodeError::Folder { path: folder.clone(), source })?;
+        let entered = match KeyStore::open(NodeFiles::new(folder), self.base.clock.clone()) {
             Ok(Opened::Nothing) => {
                 self.state = State::Outside;
                 Ok(())
@@ -354,10 +354,10 @@ impl Node {
             Ok(Opened::Ready(keeper)) => self.enter(Arc::new(keeper)).await,
             Err(error) => Err(error.into()),
         };
-        entered.or_else(|error| self.give_up(error))
+        entered.or_else(|error| self.enter_error_state(error))
     }
 
-    async fn enter(&mut self, keeper: Arc<Keeper>) -> Result<(), NodeError> {
+    async fn enter(&mut self, keeper: Arc<KeyStore>) -> Result<(), NodeError> {
         let settings = self.settings(&keeper).await?;
         let raft_id = settings.raft_id;
         let mut member = Member::start(Arc::clone(&self.base), keeper, settings).await?;
@@ -369,18 +369,18 @@ impl Node {
     }
 
     /// Goes on after a part of it panicked, or at another address, as after a restart of the daemon; a manager stays unlocked.
-    async fn begin_again(
+    async fn restart(
         &mut self,
         cause: NodeError,
-        part: &mut Part,
+        part: &mut Component,
         stop: &CancellationToken,
     ) -> Result<(), NodeError> {
-        let pause = if let NodeError::Broken(cause) = cause { part.broke_off(cause) } else { Duration::ZERO };
+        let pause = if let NodeError::Broken(cause) = cause { part.record_failure(cause) } else { Duration::ZERO };
         if let State::Member(member) = std::mem::replace(&mut self.state, State::Outside) {
             let keeper = Arc::clone(&member.keeper);
             member.stop().await;
             if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
-                self.enter(keeper).await.or_else(|error| self.give_up(error))?;
+                self.enter(keeper).await.or_else(|error| self.enter_error_state(error))?;
             }
         }
         part.begins();
@@ -398,19 +398,24 @@ impl Node {
         }
     }
 
-    async fn act(&mut self, event: Event) -> Result<(), NodeError> {
+    async fn handle_event(&mut self, event: Event) -> Result<(), NodeError> {
         match &mut self.state {
-            State::Member(member) => member.act(event).await,
+            State::Member(member) => member.handle_event(event).await,
             State::Broken(_) => self.resume().await,
             State::Outside | State::Locked(_) => Ok(()),
         }
     }
 
-    async fn obey(&mut self, command: Command, local: &watch::Sender<Local>, ways: &watch::Sender<Option<Ways>>) {
+    async fn handle_command(
+        &mut self,
+        command: Command,
+        local: &watch::Sender<LocalNode>,
+        ways: &watch::Sender<Option<NodeStreams>>,
+    ) {
         // Whoever asked sees the node as it is by then.
         let tell = |node: &Self| {
             local.send_replace(node.local());
-            ways.send_replace(node.ways());
+            ways.send_replace(node.node_streams());
         };
         match command {
             Command::Init(init, to) => {
@@ -443,39 +448,44 @@ impl Node {
         }
     }
 
-    fn local(&self) -> Local {
+    fn local(&self) -> LocalNode {
         let error = self.broken().unwrap_or_default().to_owned();
         let member = match &self.state {
-            State::Outside => return Local::default(),
+            State::Outside => return LocalNode::default(),
             State::Locked(locked) => {
-                let node_id = locked.own().map(|own| own.node);
-                return Local { standing: Standing::Locked, node_id, ..Local::default() };
+                let node_id = locked.identity().map(|own| own.node);
+                return LocalNode { standing: LocalNodeState::Locked, node_id, ..LocalNode::default() };
             }
             State::Broken(trouble) => {
-                return Local { standing: Standing::Error, error, passes: trouble.passes(), ..Local::default() };
+                return LocalNode {
+                    standing: LocalNodeState::Error,
+                    error,
+                    passes: trouble.is_transient(),
+                    ..LocalNode::default()
+                };
             }
             State::Member(member) => member,
         };
-        let (settings, own) = (member.book.settings(), member.keeper.credentials().own());
+        let (settings, own) = (member.book.settings(), member.keeper.credentials().identity());
         let is_removed = self.base.shown.is_removed();
-        Local {
+        LocalNode {
             standing: match (&member.role.manager, &member.role.trouble) {
-                _ if is_removed => Standing::Error,
-                (Some(_), _) => Standing::Manager,
-                (None, Some(_)) => Standing::Error,
-                (None, None) => Standing::Worker,
+                _ if is_removed => LocalNodeState::Error,
+                (Some(_), _) => LocalNodeState::Manager,
+                (None, Some(_)) => LocalNodeState::Error,
+                (None, None) => LocalNodeState::Worker,
             },
             error: if is_removed { REMOVED.to_owned() } else { error },
-            passes: member.role.trouble.as_ref().is_some_and(Trouble::passes),
+            passes: member.role.trouble.as_ref().is_some_and(StorageFault::is_transient),
             is_removed,
             node_id: Some(own.node),
             certificate_end: Timestamp::try_from(own.not_after).ok(),
             addr: settings.advertise.ip().to_string(),
-            managers: member.book.reaches().into_iter().map(|reach| (reach.node, reach.address)).collect(),
+            managers: member.book.manager_addrs().into_iter().map(|reach| (reach.node, reach.address)).collect(),
         }
     }
 
-    fn ways(&self) -> Option<Ways> {
+    fn node_streams(&self) -> Option<NodeStreams> {
         match &self.state {
             State::Member(member) => member.role.manager.as_ref().map(|manager| manager.ways.clone()),
             State::Outside | State::Locked(_) | State::Broken(_) => None,

@@ -3,7 +3,7 @@
 //! The holder is a small process beside the daemon that has its listening socket of membership too, and takes
 //! nothing from it. As long as it lives, the kernel takes connections there, by which other nodes know that
 //! this machine and its processes are there ([`crate::cluster::gossip`]). When the daemon has ended, the holder
-//! waits for the next one, gives it the sockets of the tasks' resolvers ([`dns::Kept`]), and ends. It ends too when the
+//! waits for the next one, gives it the sockets of the tasks' resolvers ([`dns::SocketStore`]), and ends. It ends too when the
 //! time is over: then nobody has the socket, and all others know at once that the node is given up. What ends all processes
 //! of the node ends it as well, and so does the end of the node's last task: there is nothing left to wait for.
 
@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use crate::agent;
-use crate::dns::{self, Held, Kept};
+use crate::dns::{self, SocketStore, TaskSockets};
 use crate::model::state::TaskState;
 
 /// How often it looks whether a task still runs, while the daemon is away.
@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a place is not held.
 #[derive(Debug, thiserror::Error)]
-pub enum HoldError {
+pub enum PortHolderError {
     /// The socket by which the next daemon finds the holder.
     #[error("listen on {}", path.display())]
     Listen {
@@ -44,15 +44,15 @@ pub enum HoldError {
 ///
 /// # Errors
 /// The next daemon would not find it.
-pub fn run(socket: &Path, assignments: &Path, absence: Duration) -> Result<(), HoldError> {
+pub fn run(socket: &Path, assignments: &Path, absence: Duration) -> Result<(), PortHolderError> {
     // Whoever stops the daemon's process group does not mean us. Ours alone already: fine.
     let _ = nix::unistd::setsid();
-    let failed = |source| HoldError::Listen { path: socket.to_owned(), source };
+    let failed = |source| PortHolderError::Listen { path: socket.to_owned(), source };
     let _earlier = std::fs::remove_file(socket);
     let listener = UnixListener::bind(socket).map_err(failed)?;
     let (tell, told) = mpsc::channel();
     let by_time = tell.clone();
-    let held = Arc::new(Mutex::new(Held::new()));
+    let held = Arc::new(Mutex::new(TaskSockets::new()));
     let (holds, assignments) = (Arc::clone(&held), assignments.to_owned());
     std::thread::spawn(move || {
         if let Ok(daemon) = io::stdin().as_fd().try_clone_to_owned() {
@@ -72,7 +72,7 @@ pub fn run(socket: &Path, assignments: &Path, absence: Duration) -> Result<(), H
     let next: Option<UnixStream> = told.recv().ok().flatten();
     if let Some(next) = &next {
         // An older daemon does not ask for them.
-        let _given = dns::give(next, &held);
+        let _given = dns::send_all(next, &held);
     }
     let _gone = std::fs::remove_file(socket);
     Ok(())
@@ -95,14 +95,14 @@ fn is_alive(pid: u32) -> bool {
 }
 
 /// Has the holder of the daemon before this one go, if there is one, and takes what it kept. May block, for a moment.
-pub(super) fn take_over(socket: &Path) -> Held {
-    UnixStream::connect(socket).map(|holder| dns::take(&holder)).unwrap_or_default()
+pub(super) fn take_over(socket: &Path) -> TaskSockets {
+    UnixStream::connect(socket).map(|holder| dns::inherit(&holder)).unwrap_or_default()
 }
 
 /// The holder of this daemon's place.
-pub(super) struct Holder {
+pub(super) struct PortHolder {
     place: OwnedFd,
-    resolvers: Kept,
+    resolvers: SocketStore,
     assignments: PathBuf,
     socket: PathBuf,
     absence: Duration,
@@ -110,11 +110,11 @@ pub(super) struct Holder {
     running: Option<Child>,
 }
 
-impl Holder {
+impl PortHolder {
     /// Starts it. A node without one works; but its daemon's end is taken for the node's.
     pub(super) fn start(
         place: OwnedFd,
-        resolvers: Kept,
+        resolvers: SocketStore,
         socket: PathBuf,
         assignments: &Path,
         absence: Duration,
@@ -122,12 +122,12 @@ impl Holder {
         // It works in another folder.
         let assignments = std::path::absolute(assignments).unwrap_or_default();
         let mut holder = Self { place, resolvers, assignments, socket, absence, running: None };
-        holder.keep();
+        holder.ensure_running();
         holder
     }
 
     /// Starts it again, if it has ended.
-    pub(super) fn keep(&mut self) {
+    pub(super) fn ensure_running(&mut self) {
         if let Some(child) = &mut self.running
             && matches!(child.try_wait(), Ok(None))
         {
@@ -144,16 +144,16 @@ impl Holder {
         }
     }
 
-    fn begin(&self) -> Result<Child, HoldError> {
-        let (theirs, ours) = UnixStream::pair().map_err(HoldError::Start)?;
-        let place = self.place.try_clone().map_err(HoldError::Start)?;
+    fn begin(&self) -> Result<Child, PortHolderError> {
+        let (theirs, ours) = UnixStream::pair().map_err(PortHolderError::Start)?;
+        let place = self.place.try_clone().map_err(PortHolderError::Start)?;
         // The file of this program may have been replaced.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("meshd").arg("hold").arg("--socket").arg(&self.socket);
         command.arg("--assignments").arg(&self.assignments);
         command.arg("--seconds").arg(self.absence.as_secs().to_string());
         command.stdin(OwnedFd::from(theirs)).stdout(place).stderr(Stdio::null()).current_dir("/");
-        let child = command.spawn().map_err(HoldError::Start)?;
+        let child = command.spawn().map_err(PortHolderError::Start)?;
         self.resolvers.by(ours);
         Ok(child)
     }

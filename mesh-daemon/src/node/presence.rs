@@ -16,11 +16,11 @@ use crate::model::node::Node;
 use crate::store::Store;
 
 /// A place is held for so long (`--absence`, unless it is set).
-const HELD: Duration = Duration::from_secs(60);
+const RESTART_GRACE: Duration = Duration::from_secs(60);
 /// Between two looks at places, and for how long an answer is waited for.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// So many places are looked at at a time.
-const LOOKS: usize = 64;
+const MAX_IN_FLIGHT: usize = 64;
 
 /// Tells how nodes are, as membership has it. It knows nothing of one whose daemon is away since before this manager's began:
 /// while such a node would keep its place, it is looked for there.
@@ -40,20 +40,20 @@ pub(super) async fn watch(
         let mut away = of(&[Away]);
         away.extend(held.iter().filter(|node: &&NodeId| !now.contains_key(&NodeKey(node.to_u128()))));
         presence.send_replace(Presence { alive: of(&[Alive, Suspect]), dead: of(&[Down]), away });
-        let looks = began.elapsed() < HELD;
+        let looks = began.elapsed() < RESTART_GRACE;
         tokio::select! {
             changed = members.changed() => if changed.is_err() {
                 return;
             },
-            found = held_places(&now, store), if looks => held = found,
-            () = sleep(LOOK), if !looks && !held.is_empty() => held.clear(),
+            found = restarting_nodes(&now, store), if looks => held = found,
+            () = sleep(POLL_INTERVAL), if !looks && !held.is_empty() => held.clear(),
         }
     }
 }
 
 /// Of the nodes that membership does not know, those at whose place the kernel takes connections.
-async fn held_places(members: &gossip::Members, store: &Store) -> BTreeSet<NodeId> {
-    sleep(LOOK).await;
+async fn restarting_nodes(members: &gossip::Members, store: &Store) -> BTreeSet<NodeId> {
+    sleep(POLL_INTERVAL).await;
     let view = store.view();
     let leads = |node: &Node| node.manager.as_ref().is_some_and(|manager| manager.leader);
     let strangers =
@@ -61,8 +61,8 @@ async fn held_places(members: &gossip::Members, store: &Store) -> BTreeSet<NodeI
     let places: Vec<_> = strangers.filter_map(|node| Some((node.id, node.gossip_addr?))).collect();
     // No async closure: rustc 1.95 crashes on one here in incremental builds.
     let looks = places.into_iter().map(|(node, address)| async move {
-        let taken = timeout(LOOK, TcpStream::connect(address)).await;
+        let taken = timeout(POLL_INTERVAL, TcpStream::connect(address)).await;
         matches!(taken, Ok(Ok(_))).then_some(node)
     });
-    stream::iter(looks).buffer_unordered(LOOKS).filter_map(std::future::ready).collect().await
+    stream::iter(looks).buffer_unordered(MAX_IN_FLIGHT).filter_map(std::future::ready).collect().await
 }

@@ -2,14 +2,14 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
-use super::Base;
+use super::NodeContext;
 use crate::doctor::{self, Level};
 use crate::model::problem::{DAEMON, DATAPATH, DISK_FULL, Problem};
 
 /// A message is cut to so many bytes: the verifier's log has megabytes.
 const MAX_MESSAGE: usize = 512;
 
-impl Base {
+impl NodeContext {
     /// What is wrong now.
     pub(super) fn problems(&self) -> Vec<Problem> {
         let broken = self.supervisor.broken().into_iter();

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::atomic_file;
 
 /// The folders beside the files, and which one there is says what has happened.
-pub(super) struct Aside {
+pub(super) struct Quarantine {
     folder: PathBuf,
     /// They are on their way there or back: nothing new has come into their place.
     moving: PathBuf,
@@ -19,21 +19,21 @@ pub(super) struct Aside {
     replaced: PathBuf,
 }
 
-impl Aside {
+impl Quarantine {
     pub(super) fn of(folder: PathBuf) -> Self {
         let beside = |name| folder.join(name);
         Self { moving: beside("moving"), kept: beside("broken"), replaced: beside("replaced"), folder }
     }
 
     /// Moves all files away.
-    pub(super) fn put_away(&self) -> io::Result<()> {
+    pub(super) fn stash(&self) -> io::Result<()> {
         atomic_file::private_folder(&self.moving)?;
         move_files(&self.folder, &self.moving)?;
         atomic_file::put(&self.moving, &self.kept)
     }
 
     /// Brings them back in place of what has come since. Does nothing where none are away.
-    pub(super) fn put_back(&self) -> io::Result<()> {
+    pub(super) fn restore(&self) -> io::Result<()> {
         if self.kept.exists() {
             files(&self.folder)?.into_iter().try_for_each(|(path, _)| fs::remove_file(path))?;
             atomic_file::put(&self.kept, &self.moving)?;
@@ -83,7 +83,7 @@ mod tests {
     fn a_crash_at_any_moment_leaves_all_that_was_there_or_the_whole_backup() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
-        let aside = Aside::of(folder.path().to_owned());
+        let aside = Quarantine::of(folder.path().to_owned());
         let is_old = || {
             let names: Vec<_> = files(folder.path()).unwrap().into_iter().map(|(_, name)| name).collect();
             assert_eq!(names.len(), 2, "{names:?}");
@@ -93,27 +93,27 @@ mod tests {
         };
         fs::write(at("node.pem"), "old key").unwrap();
         fs::write(at("raft.redb"), "old log").unwrap();
-        aside.put_back().unwrap();
+        aside.restore().unwrap();
         is_old();
         // Half of them moved.
         fs::create_dir(at("moving")).unwrap();
         fs::rename(at("node.pem"), at("moving/node.pem")).unwrap();
-        aside.put_back().unwrap();
+        aside.restore().unwrap();
         is_old();
         // Half of the backup has come; then half of what was there is back.
-        aside.put_away().unwrap();
+        aside.stash().unwrap();
         assert!(files(folder.path()).unwrap().is_empty());
         fs::write(at("node.pem"), "new key").unwrap();
         fs::write(at("node.json"), "new").unwrap();
         fs::remove_file(at("node.pem")).unwrap();
-        aside.put_back().unwrap();
+        aside.restore().unwrap();
         is_old();
         // All of it has, and what was there is half removed.
-        aside.put_away().unwrap();
+        aside.stash().unwrap();
         fs::write(at("node.pem"), "new key").unwrap();
         fs::rename(at("broken"), at("replaced")).unwrap();
         fs::remove_file(at("replaced/raft.redb")).unwrap();
-        aside.put_back().unwrap();
+        aside.restore().unwrap();
         assert_eq!(fs::read_to_string(at("node.pem")).unwrap(), "new key");
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
     }

@@ -4,27 +4,27 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::settings::{Known, Settings};
+use super::settings::{KnownManager, Settings};
 use super::{Node, NodeError, State, listen_addr};
 use crate::api::Restore;
 use crate::cluster::backup::{self, BackupError};
 use crate::cluster::ca::{NodeFiles, UnlockKey};
-use crate::cluster::raft::{Disk, DiskError, Member, Remains};
-use crate::cluster::trust::{self, Keeper};
+use crate::cluster::raft::{RaftMember, RecoveredState, Storage, StorageError};
+use crate::cluster::trust::{self, KeyStore};
 use crate::model::cluster::{Cluster, MANAGEMENT_PORT};
 use crate::model::id::NodeId;
 use crate::model::node::{Certificate, ManagerStatus, Node as Object, Reachability, Role};
 use crate::store::{Local, Store, Tx};
 
 /// Whoever still reads the old log lets go of it within this time.
-const LET_GO: Duration = Duration::from_secs(10);
+const LOG_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two attempts to open it.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl Node {
     /// Goes on alone with what this manager has: the others are no nodes of the swarm any more. Whatever comes of it,
     /// the node goes on: as it was, if it cannot be.
-    pub(super) async fn begin_anew(&mut self, advertise: &str) -> Result<NodeId, NodeError> {
+    pub(super) async fn force_new_cluster(&mut self, advertise: &str) -> Result<NodeId, NodeError> {
         let member = match std::mem::replace(&mut self.state, State::Outside) {
             State::Member(member) if member.role.manager.is_some() => member,
             other => {
@@ -33,7 +33,7 @@ impl Node {
             }
         };
         let (keeper, mut settings) = (Arc::clone(&member.keeper), member.book.settings());
-        let own = keeper.credentials().own().node;
+        let own = keeper.credentials().identity().node;
         let advertise = match advertise {
             "" => Ok(settings.advertise),
             given => listen_addr::choose(given, MANAGEMENT_PORT),
@@ -42,11 +42,11 @@ impl Node {
         let begun = match advertise {
             Ok(advertise) => {
                 (settings.advertise, settings.advertise_origin) = (advertise, None);
-                self.revive(&keeper, own, settings).await
+                self.recover(&keeper, own, settings).await
             }
             Err(error) => Err(error.into()),
         };
-        self.enter(keeper).await.or_else(|error| self.give_up(error))?;
+        self.enter(keeper).await.or_else(|error| self.enter_error_state(error))?;
         begun?;
         self.until_it_leads().await;
         Ok(own)
@@ -61,7 +61,7 @@ impl Node {
         self.is_outside()?;
         let restored = self.restored(restore).await;
         if restored.is_err() {
-            self.forget().await;
+            self.reset().await;
         }
         restored
     }
@@ -77,57 +77,59 @@ impl Node {
         let cluster = view.cluster().ok_or(BackupError::Foreign)?;
         let is_at = |node: &&Arc<Object>| node.manager.as_ref().is_some_and(|manager| manager.addr == advertise);
         let own = view.nodes().iter().find(is_at).map_or_else(|| NodeId::random(&mut rand::rng()), |node| node.id);
-        let joined = trust::found_again(&cluster.root_ca, cluster.id, own, cluster.spec.ca.node_cert_expiry, &clock)?;
+        let joined =
+            trust::bootstrap_existing(&cluster.root_ca, cluster.id, own, cluster.spec.ca.node_cert_expiry, &clock)?;
         let raft_id = cluster.last_raft_id + 1;
         let settings = Settings {
             data_path_port: Some(cluster.data_path_port),
             raft_id: Some(raft_id),
-            managers: vec![Known::new(Some(own), advertise.to_string(), true)],
+            managers: vec![KnownManager::new(Some(own), advertise.to_string(), true)],
             published_at: cluster.first_published_at(),
             ..Settings::chosen(&restore.listen_addr, advertise, &restore.data_path_addr).await?
         };
         // First: a node with keys and without a place would be a broken one.
         settings.save(&self.base.paths.settings())?;
-        let keeper = Keeper::adopt(NodeFiles::new(self.base.paths.swarm()), joined, clock)?;
+        let keeper = KeyStore::adopt(NodeFiles::new(self.base.paths.swarm()), joined, clock)?;
         let (epoch, keeper) = (rand::random(), Arc::new(keeper));
         let node = only_manager(own, raft_id, advertise, keeper.to_record());
         self.amend(&remains, &node).await?;
         let disk = self.open_log(&keeper).await?;
-        blocking(move || Ok(remains.begin(&disk, raft_id, Member { node_id: own, addr: advertise }, epoch)?)).await?;
+        blocking(move || Ok(remains.begin(&disk, raft_id, RaftMember { node_id: own, addr: advertise }, epoch)?))
+            .await?;
         self.enter(keeper).await?;
         self.until_it_leads().await;
         Ok(own)
     }
 
     /// Changes the objects before the swarm begins: a leader would look for the managers that are lost.
-    async fn amend(&self, remains: &Remains, own: &Object) -> Result<(), NodeError> {
+    async fn amend(&self, remains: &RecoveredState, own: &Object) -> Result<(), NodeError> {
         let replica = remains.replica.clone();
         let store = Store::new(replica.clone(), Arc::new(Local::new(replica)), self.base.clock.clone());
         let now = self.base.clock.now();
-        Ok(store.update(|tx| stand_alone(tx, own, now)).await?)
+        Ok(store.update(|tx| keep_only_self(tx, own, now)).await?)
     }
 
-    async fn revive(&self, keeper: &Arc<Keeper>, own: NodeId, mut settings: Settings) -> Result<(), NodeError> {
+    async fn recover(&self, keeper: &Arc<KeyStore>, own: NodeId, mut settings: Settings) -> Result<(), NodeError> {
         let raft_id = settings.raft_id.ok_or(NodeError::NotManager)?;
-        settings.managers = vec![Known::new(Some(own), settings.advertise.to_string(), true)];
+        settings.managers = vec![KnownManager::new(Some(own), settings.advertise.to_string(), true)];
         let (addr, epoch) = (settings.advertise, rand::random());
         let disk = self.open_log(keeper).await?;
         let log = disk.clone();
-        let remains = blocking(move || Ok(Remains::of_log(&log)?)).await?;
+        let remains = blocking(move || Ok(RecoveredState::of_log(&log)?)).await?;
         self.amend(&remains, &only_manager(own, raft_id, addr, keeper.to_record())).await?;
-        blocking(move || Ok(remains.begin(&disk, raft_id, Member { node_id: own, addr }, epoch)?)).await?;
+        blocking(move || Ok(remains.begin(&disk, raft_id, RaftMember { node_id: own, addr }, epoch)?)).await?;
         Ok(settings.save(&self.base.paths.settings())?)
     }
 
     /// Opens the log once nobody has it any more.
-    async fn open_log(&self, keeper: &Arc<Keeper>) -> Result<Disk, NodeError> {
-        let deadline = tokio::time::Instant::now() + LET_GO;
+    async fn open_log(&self, keeper: &Arc<KeyStore>) -> Result<Storage, NodeError> {
+        let deadline = tokio::time::Instant::now() + LOG_RELEASE_TIMEOUT;
         loop {
             let (path, keeper) = (self.base.paths.log(), Arc::clone(keeper));
-            let open = move || -> Result<Disk, NodeError> { Ok(Disk::open(&path, keeper.cipher()?)?) };
+            let open = move || -> Result<Storage, NodeError> { Ok(Storage::open(&path, keeper.cipher()?)?) };
             match blocking(open).await {
-                Err(NodeError::Disk(DiskError::Locked { .. })) if tokio::time::Instant::now() < deadline => {
-                    tokio::time::sleep(AGAIN).await;
+                Err(NodeError::Disk(StorageError::Locked { .. })) if tokio::time::Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 opened => return opened,
             }
@@ -140,7 +142,7 @@ impl Node {
         if let Some(manager) = &member.role.manager {
             let leads = async { manager.raft.watch().until(|status| status.leads().is_some()).await };
             // If it takes longer, that is for who goes on to see.
-            let _late = tokio::time::timeout(LET_GO, leads).await;
+            let _late = tokio::time::timeout(LOG_RELEASE_TIMEOUT, leads).await;
         }
     }
 }
@@ -161,7 +163,7 @@ pub(super) fn only_manager(id: NodeId, raft_id: u64, addr: SocketAddr, certifica
 
 /// One manager is left: the node of this id, if the swarm knows it, else a new one. The other managers are removed, as by
 /// `docker node rm --force`.
-fn stand_alone(tx: &mut Tx, own: &Object, now: jiff::Timestamp) -> Result<(), crate::store::Error> {
+fn keep_only_self(tx: &mut Tx, own: &Object, now: jiff::Timestamp) -> Result<(), crate::store::Error> {
     let others: Vec<_> =
         tx.nodes().iter().filter(|node| node.id != own.id && node.manager.is_some()).map(Arc::clone).collect();
     let Some(cluster) = tx.cluster().map(|cluster| cluster.id) else {
@@ -200,7 +202,7 @@ mod tests {
         let own = only_manager(id(3), 7, addr, Certificate::default());
         for as_what in [None, Some(Role::Worker), Some(Role::Manager)] {
             let store = Store::local(Clock::new(|| Timestamp::UNIX_EPOCH));
-            let stand = async || store.update(|tx| stand_alone(tx, &own, Timestamp::UNIX_EPOCH)).await;
+            let stand = async || store.update(|tx| keep_only_self(tx, &own, Timestamp::UNIX_EPOCH)).await;
             let refused = stand().await.unwrap_err().to_string();
             assert!(refused.contains("nothing to begin anew from"), "{refused}");
             let former = only_manager(id(1), 6, addr, Certificate::default());

@@ -12,13 +12,13 @@ use crate::runtime::RuntimeError;
 use crate::runtime::images::Described;
 
 /// An answer is waited for so long in all.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A failure that comes sooner holds up nobody: the registry is asked again.
-const SOON: Duration = Duration::from_millis(200);
+const FAST_FAILURE_THRESHOLD: Duration = Duration::from_millis(200);
 /// A silent registry is left alone for so long.
-const REST: Duration = Duration::from_secs(30);
+const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(30);
 /// So many silent registries are remembered.
-const REMEMBERED: usize = 64;
+const MAX_UNREACHABLE: usize = 64;
 
 /// Registries, and which of them were silent of late.
 #[derive(Default)]
@@ -34,16 +34,16 @@ impl Registries {
         asked: impl Future<Output = Result<Described, RuntimeError>>,
     ) -> Option<Described> {
         let registry = image.parse::<Reference>().ok()?.resolve_registry().to_owned();
-        if self.rests(&registry) {
+        if self.is_backing_off(&registry) {
             tracing::debug!(image, registry, "not asked what this image is: the registry was silent a moment ago");
             return None;
         }
         let begun = Instant::now();
-        let is_silent = match timeout(PATIENCE, asked).await {
+        let is_silent = match timeout(RESOLVE_TIMEOUT, asked).await {
             Ok(Ok(described)) => return Some(described),
             Ok(Err(error)) => {
                 tracing::info!(image, error = &error as &dyn std::error::Error, "no registry says what this image is");
-                error.is_silence() && begun.elapsed() > SOON
+                error.is_registry_unreachable() && begun.elapsed() > FAST_FAILURE_THRESHOLD
             }
             Err(_) => {
                 tracing::info!(image, "its registry does not say in time what this image is");
@@ -51,20 +51,20 @@ impl Registries {
             }
         };
         if is_silent {
-            self.remember(registry);
+            self.back_off(registry);
         }
         None
     }
 
-    fn rests(&self, registry: &str) -> bool {
+    fn is_backing_off(&self, registry: &str) -> bool {
         let silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
-        silent.get(registry).is_some_and(|since| since.elapsed() < REST)
+        silent.get(registry).is_some_and(|since| since.elapsed() < UNREACHABLE_BACKOFF)
     }
 
-    fn remember(&self, registry: String) {
+    fn back_off(&self, registry: String) {
         let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
-        silent.retain(|_, since| since.elapsed() < REST);
-        if silent.len() < REMEMBERED {
+        silent.retain(|_, since| since.elapsed() < UNREACHABLE_BACKOFF);
+        if silent.len() < MAX_UNREACHABLE {
             silent.insert(registry, Instant::now());
         }
     }
@@ -98,8 +98,8 @@ mod tests {
         let registries = Registries::default();
         assert_eq!(ask(&registries, "a.test/web:1", 1500, silence()).await, 1500);
         assert_eq!(ask(&registries, "a.test/other:1", 1500, silence()).await, 0);
-        assert_eq!(ask(&registries, "b.test/web:1", 60_000, silence()).await, PATIENCE.as_millis());
-        tokio::time::sleep(REST).await;
+        assert_eq!(ask(&registries, "b.test/web:1", 60_000, silence()).await, RESOLVE_TIMEOUT.as_millis());
+        tokio::time::sleep(UNREACHABLE_BACKOFF).await;
         assert_eq!(ask(&registries, "a.test/web:1", 1500, silence()).await, 1500);
     }
 

@@ -16,26 +16,26 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{CopyToBytes, SinkWriter, StreamReader};
 use tokio_util::sync::PollSender;
 
-use super::{Base, doctor, logs, usage};
+use super::{NodeContext, doctor, logs, usage};
 use crate::api::Connection;
 use crate::cluster::raft::{self, Raft, RaftId};
-use crate::cluster::rpc::{Code, Link, Peers, Refusal, Stream};
+use crate::cluster::rpc::{Code, ManagerClient, Peers, RpcError, Stream};
 use crate::manager::dispatcher::Dispatcher;
 use crate::model::id::NodeId;
 
 /// A node opens a stream, and a leader joins one to it, within this time.
-const WAIT: Duration = Duration::from_secs(6);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(6);
 /// A manager that is there answers within this time, on a busy machine too.
-const PING: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pieces of a connection that wait to be sent.
-const PIECES: usize = 16;
+const CHUNK_QUEUE: usize = 16;
 
 /// What a manager would like of a node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Wanted {
+pub(super) enum StreamRequest {
     /// What a task wrote.
-    Logs(logs::Wanted),
+    Logs(logs::LogRequest),
     /// Its report on itself and on its ways to others.
     Doctor,
     /// What its packet path counted.
@@ -46,13 +46,13 @@ pub(super) enum Wanted {
 
 /// From a manager to every node.
 #[derive(Clone)]
-pub(super) struct Ways {
+pub(super) struct NodeStreams {
     dispatcher: Dispatcher,
     raft: Raft,
     peers: Arc<Peers>,
 }
 
-impl Ways {
+impl NodeStreams {
     pub(super) fn new(dispatcher: Dispatcher, raft: Raft, peers: Arc<Peers>) -> Self {
         Self { dispatcher, raft, peers }
     }
@@ -67,9 +67,9 @@ impl Ways {
     /// # Errors
     ///
     /// If they do not.
-    pub(super) async fn check_demotion(&self, node: NodeId) -> Result<(), raft::Refusal> {
+    pub(super) async fn check_demotion(&self, node: NodeId) -> Result<(), raft::MemberChangeError> {
         match self.vote(node) {
-            Some(id) => self.raft.keeps_quorum_without(id, PING).await,
+            Some(id) => self.raft.keeps_quorum_without(id, PING_TIMEOUT).await,
             None => Ok(()),
         }
     }
@@ -82,19 +82,22 @@ impl Ways {
     pub(super) async fn stream(
         &self,
         node: NodeId,
-        wanted: &Wanted,
+        wanted: &StreamRequest,
         down: Stream<Bytes>,
-    ) -> Result<Stream<Bytes>, Refusal> {
-        let encoded = serde_json::to_vec(wanted).map_err(|error| Refusal::new(Code::Internal, error.to_string()))?;
+    ) -> Result<Stream<Bytes>, RpcError> {
+        let encoded = serde_json::to_vec(wanted).map_err(|error| RpcError::new(Code::Internal, error.to_string()))?;
         let status = self.raft.status();
         if status.is_leader {
             return self.dispatcher.stream(node, encoded.into(), down).await;
         }
         let leader = status.leader.and_then(|leader| status.voters.get(&leader));
         let leader = leader.ok_or_else(|| {
-            Refusal::new(Code::Unavailable, format!("node {node} is reached by the leader, and no manager leads now"))
+            RpcError::new(Code::Unavailable, format!("node {node} is reached by the leader, and no manager leads now"))
         })?;
-        self.peers.to(&leader.addr.to_string(), Some(leader.node_id))?.reach(node, encoded.into(), down, WAIT).await
+        self.peers
+            .to(&leader.addr.to_string(), Some(leader.node_id))?
+            .reach(node, encoded.into(), down, OPEN_TIMEOUT)
+            .await
     }
 }
 
@@ -102,36 +105,36 @@ impl Ways {
 ///
 /// # Errors
 ///
-/// As [`Ways::stream`].
-pub(super) async fn to_containers(ways: &Ways, node: NodeId) -> Result<Box<dyn Connection>, Refusal> {
+/// As [`NodeStreams::stream`].
+pub(super) async fn to_containers(ways: &NodeStreams, node: NodeId) -> Result<Box<dyn Connection>, RpcError> {
     let (outgoing, down) = channel();
-    let up = ways.stream(node, &Wanted::Containers, down).await?;
+    let up = ways.stream(node, &StreamRequest::Containers, down).await?;
     Ok(Box::new(connection(up, outgoing)))
 }
 
 /// Comes to an invitation, and gives what it asks for.
-pub(super) async fn answer(base: Arc<Base>, number: u64, request: Bytes, link: Link) {
+pub(super) async fn answer(base: Arc<NodeContext>, number: u64, request: Bytes, link: ManagerClient) {
     let answered = match serde_json::from_slice(&request) {
-        Ok(Wanted::Logs(wanted)) => {
+        Ok(StreamRequest::Logs(wanted)) => {
             let up = logs::written(base.runtime.as_ref(), wanted).await;
-            link.relay(number, up, WAIT).await.map(|down| (down, None))
+            link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
         }
-        Ok(Wanted::Doctor) => {
+        Ok(StreamRequest::Doctor) => {
             let examiner = base.examiner.borrow().clone();
             let up = examiner.map_or_else(|| futures_util::stream::empty().boxed(), doctor::reported);
-            link.relay(number, up, WAIT).await.map(|down| (down, None))
+            link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
         }
-        Ok(Wanted::Usage) => {
-            link.relay(number, usage::counted(base.packets.pins.clone()), WAIT).await.map(|down| (down, None))
+        Ok(StreamRequest::Usage) => {
+            link.relay(number, usage::counted(base.packets.pins.clone()), OPEN_TIMEOUT).await.map(|down| (down, None))
         }
-        Ok(Wanted::Containers) => {
+        Ok(StreamRequest::Containers) => {
             let (outgoing, up) = channel();
-            link.relay(number, up, WAIT).await.map(|down| (down, Some(outgoing)))
+            link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, Some(outgoing)))
         }
         Err(error) => {
             let text = format!("the request is not understood: {error}");
-            let up = futures_util::stream::iter([Err(Refusal::new(Code::InvalidArgument, text))]).boxed();
-            link.relay(number, up, WAIT).await.map(|down| (down, None))
+            let up = futures_util::stream::iter([Err(RpcError::new(Code::InvalidArgument, text))]).boxed();
+            link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
         }
     };
     match answered {
@@ -148,7 +151,7 @@ pub(super) async fn answer(base: Arc<Base>, number: u64, request: Bytes, link: L
 
 /// What is written to the one comes out of the other.
 fn channel() -> (mpsc::Sender<Bytes>, Stream<Bytes>) {
-    let (outgoing, pieces) = mpsc::channel(PIECES);
+    let (outgoing, pieces) = mpsc::channel(CHUNK_QUEUE);
     (outgoing, ReceiverStream::new(pieces).map(Ok).boxed())
 }
 

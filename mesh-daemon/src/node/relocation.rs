@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::listen_addr::Own;
+use super::listen_addr::InterfaceAddr;
 use super::settings::Settings;
 
 /// An address that the user chose, and the interface that had it.
@@ -19,7 +19,7 @@ pub(super) struct Origin {
 
 impl Settings {
     /// As they are for a node that has these addresses.
-    pub(super) fn relocated(mut self, own: &[Own]) -> Self {
+    pub(super) fn relocated(mut self, own: &[InterfaceAddr]) -> Self {
         let (advertise, data_path) = (self.advertise, self.data_path);
         self.advertise.set_ip(follow(advertise.ip(), &mut self.advertise_origin, own));
         self.data_path = follow(data_path, &mut self.data_path_origin, own);
@@ -37,15 +37,15 @@ impl Settings {
 
 /// The address that takes the place of `current`. Traffic of a private network never moves to a public address, and no node to
 /// one that floats or that others have too: those have no subnet, or are on the loopback interface.
-fn follow(current: IpAddr, origin: &mut Option<Origin>, own: &[Own]) -> IpAddr {
+fn follow(current: IpAddr, origin: &mut Option<Origin>, own: &[InterfaceAddr]) -> IpAddr {
     let has = |address| own.iter().find(|own| own.address == address);
     let chosen = origin.as_ref().map_or(current, |origin| origin.address);
-    let is_alike = |own: &&Own| {
+    let is_alike = |own: &&InterfaceAddr| {
         let is_there = origin.as_ref().is_some_and(|it| (&it.interface, it.is_alone) == (&own.interface, own.is_alone));
         is_there && !own.is_on_loopback && class(own.address) == class(chosen)
     };
     // The one of the same subnet, if there is one.
-    let distance = |own: &&Own| match (own.address, chosen) {
+    let distance = |own: &&InterfaceAddr| match (own.address, chosen) {
         (IpAddr::V4(one), IpAddr::V4(other)) => u128::from((one.to_bits() ^ other.to_bits()) >> 8),
         (IpAddr::V6(one), IpAddr::V6(other)) => (one.to_bits() ^ other.to_bits()) >> 64,
         _ => u128::MAX,
@@ -80,7 +80,7 @@ fn a_node_follows_its_interface_to_an_address_of_the_same_kind_and_returns_when_
         ("br0=10.0.0.3 br0=10.0.0.1", "10.0.0.1"),
     ] {
         let own = addresses.split(' ').filter_map(|own| own.split_once('='));
-        let own = own.map(|(name, ip)| Own {
+        let own = own.map(|(name, ip)| InterfaceAddr {
             interface: name.to_owned(),
             address: ip.parse().unwrap(),
             is_on_loopback: false,

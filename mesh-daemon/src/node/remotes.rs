@@ -8,17 +8,17 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::listen_addr;
-use super::settings::{Known, Settings};
+use super::settings::{KnownManager, Settings};
 use crate::agent::Managers;
 use crate::cluster::raft::Raft;
-use crate::cluster::rpc::{self, Code, Link, Peers, Reach, Refusal, async_trait};
-use crate::model::standalone::Wish;
+use crate::cluster::rpc::{self, Code, ManagerAddr, ManagerClient, Peers, RpcError, async_trait};
+use crate::model::standalone::ContainerRequest;
 use crate::model::task::TaskStatus;
 
 /// What is heard of more managers than these is forgotten until the leader names them.
 const MAX_MANAGERS: usize = 64;
 /// A manager may watch a container for a while before it answers.
-const ANSWER: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Says whether this manager can be worked with.
 pub(super) struct Serving {
@@ -34,24 +34,25 @@ impl rpc::Health for Serving {
 }
 
 /// The managers that are known, on disk too.
-pub(super) struct Book {
+pub(super) struct Remotes {
     peers: Arc<Peers>,
     path: PathBuf,
-    settings: Mutex<Kept>,
+    settings: Mutex<RemotesState>,
 }
 
 /// What is known, whether the disk has it, and whether it was said that it has not.
-struct Kept {
+struct RemotesState {
     settings: Settings,
     is_written: bool,
     is_told: bool,
 }
 
-impl Book {
+impl Remotes {
     /// Writes them at once. Where that fails, for want of room say, the node goes on, and it is tried again.
     pub(super) fn new(peers: Arc<Peers>, path: PathBuf, settings: Settings) -> Self {
-        let book = Self { peers, path, settings: Mutex::new(Kept { settings, is_written: false, is_told: false }) };
-        book.keep(|_| {});
+        let book =
+            Self { peers, path, settings: Mutex::new(RemotesState { settings, is_written: false, is_told: false }) };
+        book.update(|_| {});
         book
     }
 
@@ -60,7 +61,7 @@ impl Book {
     }
 
     /// Changes what is kept, and writes what could not be written before.
-    pub(super) fn keep(&self, change: impl FnOnce(&mut Settings)) {
+    pub(super) fn update(&self, change: impl FnOnce(&mut Settings)) {
         let mut kept = self.settings.lock().unwrap_or_else(PoisonError::into_inner);
         let before = kept.settings.clone();
         change(&mut kept.settings);
@@ -82,12 +83,12 @@ impl Book {
     /// # Errors
     ///
     /// As the first one says that can be reached.
-    pub(super) async fn standalone(&self, wish: &Wish) -> Result<TaskStatus, Refusal> {
-        let text = |error: serde_json::Error| Refusal::new(Code::Internal, error.to_string());
+    pub(super) async fn standalone(&self, wish: &ContainerRequest) -> Result<TaskStatus, RpcError> {
+        let text = |error: serde_json::Error| RpcError::new(Code::Internal, error.to_string());
         let body = Bytes::from(serde_json::to_vec(wish).map_err(text)?);
-        let mut refusal = Refusal::new(Code::Unavailable, "this node knows no manager");
+        let mut refusal = RpcError::new(Code::Unavailable, "this node knows no manager");
         for manager in self.known() {
-            match self.link(&manager)?.standalone(body.clone(), ANSWER).await {
+            match self.link(&manager)?.standalone(body.clone(), RESPONSE_TIMEOUT).await {
                 Ok(status) => return serde_json::from_slice(&status).map_err(text),
                 Err(other) if other.code == Code::Unavailable => refusal = other,
                 Err(other) => return Err(other),
@@ -97,7 +98,7 @@ impl Book {
     }
 
     /// Where a manager is dialled. This node dials itself inside: not every NAT leads back.
-    pub(super) fn dialled(&self, address: &str) -> String {
+    pub(super) fn dial_addr(&self, address: &str) -> String {
         let Settings { mut listen, advertise, data_path, advertise_origin, .. } = self.settings();
         if listen.ip().is_unspecified() {
             listen.set_ip(data_path);
@@ -110,32 +111,32 @@ impl Book {
     }
 
     /// For log and API: where managers are.
-    pub(super) fn reaches(&self) -> Vec<Reach> {
+    pub(super) fn manager_addrs(&self) -> Vec<ManagerAddr> {
         let known = self.settings().managers;
         known
             .into_iter()
-            .filter_map(|known| Some(Reach { node: known.node?, address: known.address, leader: known.leader }))
+            .filter_map(|known| Some(ManagerAddr { node: known.node?, address: known.address, leader: known.leader }))
             .collect()
     }
 }
 
-impl Managers for Book {
+impl Managers for Remotes {
     fn known(&self) -> Vec<String> {
         let mut known = self.settings().managers;
         known.sort_by_key(|known| !known.leader);
         known.into_iter().map(|known| known.address).collect()
     }
 
-    fn learn(&self, managers: Vec<Reach>) {
+    fn learn(&self, managers: Vec<ManagerAddr>) {
         if !managers.is_empty() {
-            self.keep(|settings| settings.managers = managers.iter().map(Known::from).collect());
+            self.update(|settings| settings.managers = managers.iter().map(KnownManager::from).collect());
         }
     }
 
-    fn hear_of(&self, managers: Vec<Reach>) {
-        self.keep(|settings| {
-            for manager in managers.iter().map(Known::from) {
-                let is_it = |known: &Known| {
+    fn add_candidates(&self, managers: Vec<ManagerAddr>) {
+        self.update(|settings| {
+            for manager in managers.iter().map(KnownManager::from) {
+                let is_it = |known: &KnownManager| {
                     known.address == manager.address && known.node.is_none_or(|it| Some(it) == manager.node)
                 };
                 match settings.managers.iter().position(is_it) {
@@ -147,15 +148,15 @@ impl Managers for Book {
         });
     }
 
-    fn is_in_place(&self) -> bool {
+    fn has_advertise_addr(&self) -> bool {
         let address = self.settings().data_path;
         // A machine that cannot say so has it.
         address.is_loopback() || !matches!(listen_addr::interface_of(address), Ok(None))
     }
 
     /// Whichever node it is: the manager that was there may have been replaced while this node was away.
-    fn link(&self, address: &str) -> Result<Link, Refusal> {
-        self.peers.to(&self.dialled(address), None)
+    fn link(&self, address: &str) -> Result<ManagerClient, RpcError> {
+        self.peers.to(&self.dial_addr(address), None)
     }
 }
 

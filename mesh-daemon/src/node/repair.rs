@@ -6,26 +6,26 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::manager::is_there;
-use super::quarantine::Aside;
+use super::manager::check_log_exists;
+use super::quarantine::Quarantine;
 use super::recovery::blocking;
-use super::settings::{Known, Settings, SettingsError};
-use super::storage_fault::Trouble;
+use super::settings::{KnownManager, Settings, SettingsError};
+use super::storage_fault::StorageFault;
 use super::{Node, NodeError, State, listen_addr};
 use crate::agent;
 use crate::api::Restore;
 use crate::atomic_file::ReadError;
 use crate::cluster::ca::Peer;
-use crate::cluster::raft::{Disk, Remains};
-use crate::cluster::trust::Keeper;
+use crate::cluster::raft::{RecoveredState, Storage};
+use crate::cluster::trust::KeyStore;
 use crate::model::cluster::MANAGEMENT_PORT;
 use crate::model::id::NodeId;
 use crate::model::node::Role;
 
 /// A manager that is there takes a connection within this time.
-const ANSWER: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Members that may be managers, to be asked where those are.
-const MAX_ASKED: usize = 64;
+const MAX_PROBED: usize = 64;
 
 impl Node {
     /// Why the node takes no part in its swarm, if its files are the reason.
@@ -38,11 +38,11 @@ impl Node {
     }
 
     /// Goes on without a part in the swarm if what this node has is the reason; other reasons may pass, and a start tries again.
-    pub(super) fn give_up(&mut self, error: NodeError) -> Result<(), NodeError> {
-        if !error.is_lasting() {
+    pub(super) fn enter_error_state(&mut self, error: NodeError) -> Result<(), NodeError> {
+        if !error.is_permanent() {
             return Err(error);
         }
-        let trouble = Trouble::of(&error);
+        let trouble = StorageFault::of(&error);
         if self.broken() != Some(&trouble.why) {
             tracing::error!(why = trouble.why, "this node takes no part in its swarm");
         }
@@ -51,7 +51,7 @@ impl Node {
     }
 
     /// The node's place in the swarm. Where it is lost, a manager's log has it, or what a worker was told last.
-    pub(super) async fn settings(&self, keeper: &Arc<Keeper>) -> Result<Settings, NodeError> {
+    pub(super) async fn settings(&self, keeper: &Arc<KeyStore>) -> Result<Settings, NodeError> {
         let path = self.base.paths.settings();
         let lost = match Settings::load(&path) {
             Ok(Some(settings)) => return Ok(settings),
@@ -59,13 +59,13 @@ impl Node {
             Err(error @ SettingsError::Read(ReadError::Damaged { .. })) => error.into(),
             Err(error) => return Err(error.into()),
         };
-        let own = keeper.credentials().own();
+        let own = keeper.credentials().identity();
         let found = match own.role {
             Role::Manager => {
                 let (log, keeper) = (self.base.paths.log(), Arc::clone(keeper));
                 blocking(move || of_log(&log, &keeper, own.node)).await?
             }
-            Role::Worker => self.of_picture(&own),
+            Role::Worker => self.of_assignments(&own),
         };
         let settings = found.ok_or(lost)?;
         let advertise = settings.advertise;
@@ -74,17 +74,18 @@ impl Node {
     }
 
     /// As managers told it last.
-    fn of_picture(&self, own: &Peer) -> Option<Settings> {
-        let members = agent::picture_at(&self.base.paths.picture()).ok()?.members;
+    fn of_assignments(&self, own: &Peer) -> Option<Settings> {
+        let members = agent::picture_at(&self.base.paths.assignments()).ok()?.members;
         let port = MANAGEMENT_PORT;
         let address = |ip: IpAddr| SocketAddr::new(ip, port);
         let here = members.values().find(|member| member.id == own.node)?;
         let advertise = address(here.gossip?.ip());
         let others = members.values().filter(|member| member.id != own.node);
-        let managers = others
-            .filter_map(|member| Some(Known::new(Some(member.id), address(member.gossip?.ip()).to_string(), false)));
+        let managers = others.filter_map(|member| {
+            Some(KnownManager::new(Some(member.id), address(member.gossip?.ip()).to_string(), false))
+        });
         let data_path = here.vteps.first().copied().unwrap_or(advertise.ip());
-        let managers = managers.take(MAX_ASKED).collect();
+        let managers = managers.take(MAX_PROBED).collect();
         let listen = listen_addr::listen("", advertise).ok()?;
         let gossip_port = here.gossip.map(|at| at.port());
         Some(Settings { managers, gossip_port, ..Settings::new(listen, advertise, data_path) })
@@ -102,9 +103,9 @@ impl Node {
             return Err(NodeError::OthersAnswer(manager));
         }
         self.pause().await;
-        let aside = self.aside();
+        let aside = self.quarantine();
         let folder_error = |source| NodeError::Folder { path: self.base.paths.swarm(), source };
-        let restored = match aside.put_away().map_err(folder_error) {
+        let restored = match aside.stash().map_err(folder_error) {
             Ok(()) => self.restored(restore).await,
             Err(error) => Err(error),
         };
@@ -129,8 +130,8 @@ impl Node {
         }
     }
 
-    pub(super) fn aside(&self) -> Aside {
-        Aside::of(self.base.paths.swarm())
+    pub(super) fn quarantine(&self) -> Quarantine {
+        Quarantine::of(self.base.paths.swarm())
     }
 }
 
@@ -139,22 +140,22 @@ pub(super) async fn other_manager(settings: Settings) -> Option<String> {
     let own = settings.advertise.to_string();
     let others = settings.managers.into_iter().map(|manager| manager.address).filter(|address| *address != own);
     let answers = others.map(|address| async move {
-        let connected = tokio::time::timeout(ANSWER, tokio::net::TcpStream::connect(&address)).await;
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect(&address)).await;
         matches!(connected, Ok(Ok(_))).then_some(address)
     });
     futures_util::future::join_all(answers).await.into_iter().flatten().next()
 }
 
 /// As the swarm has agreed on it.
-fn of_log(path: &Path, keeper: &Keeper, own: NodeId) -> Result<Option<Settings>, NodeError> {
-    is_there(path)?;
-    let remains = Remains::of_log(&Disk::open(path, keeper.cipher()?)?)?;
+fn of_log(path: &Path, keeper: &KeyStore, own: NodeId) -> Result<Option<Settings>, NodeError> {
+    check_log_exists(path)?;
+    let remains = RecoveredState::of_log(&Storage::open(path, keeper.cipher()?)?)?;
     let view = remains.replica.view();
     let Some((node, cluster)) = view.nodes().get(own).zip(view.cluster()) else { return Ok(None) };
     let Some(manager) = &node.manager else { return Ok(None) };
     let known = view.nodes().iter().filter_map(|node| {
         let manager = node.manager.as_ref()?;
-        Some(Known::new(Some(node.id), manager.addr.to_string(), manager.leader))
+        Some(KnownManager::new(Some(node.id), manager.addr.to_string(), manager.leader))
     });
     let data_path = node.vteps.first().copied().unwrap_or(manager.addr.ip());
     Ok(Some(Settings {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cluster::raft::{Follower, Member, Raft, RaftId, Status};
+use crate::cluster::raft::{Follower, Raft, RaftId, RaftMember, Status};
 use crate::model::cluster::Cluster;
 use crate::model::format;
 use crate::model::id::NodeId;
@@ -18,17 +18,17 @@ use crate::model::node::{ManagerStatus, Node, Reachability, Role};
 use crate::store::{Error, Rejection, Store, Tables};
 
 /// How often it looks although nothing happened: a manager that was added may need time.
-const LOOK: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// A manager that has not answered for this long is shown as unreachable.
-const UNREACHABLE: Duration = Duration::from_secs(5);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// One that answers has done so within this time.
-const ANSWERS: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// One that lacks more entries of the log is shown as behind; one that has no vote yet and fewer gets one.
-const BEHIND: u64 = 500;
+const MAX_LAG: u64 = 500;
 
 /// How a manager follows, as it is shown and as votes are given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Following {
+pub(super) enum ReplicationState {
     /// It was silent for a moment: nothing new is shown.
     Unclear,
     /// It does not answer.
@@ -41,15 +41,15 @@ pub(super) enum Following {
 
 /// What is to be done with a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Move {
+pub(super) enum RoleAction {
     /// A change of votes that broke off halfway is ended.
     Settle,
     /// It gets this number.
-    Number(NodeId, Member),
+    Number(NodeId, RaftMember),
     /// It gets the log.
-    Add(u64, Member),
+    Add(u64, RaftMember),
     /// It has another address.
-    Relocate(u64, Member),
+    Relocate(u64, RaftMember),
     /// It gets a vote.
     Promote(u64),
     /// It is to be a manager no longer.
@@ -76,7 +76,7 @@ pub(super) async fn lead(raft: &Raft, store: &Store, term: u64) -> Result<(), Er
         let (view, status) = (store.view(), raft.status());
         let following = follow(&view, &status, &raft.followers(), &mut silent, Instant::now());
         for step in plan(&view, &status, &following) {
-            if let Err(error) = carry_out(raft, store, term, &step).await {
+            if let Err(error) = execute(raft, store, term, &step).await {
                 if matches!(error, Error::Rejected(Rejection::TermEnded { .. })) {
                     return Err(error);
                 }
@@ -84,7 +84,7 @@ pub(super) async fn lead(raft: &Raft, store: &Store, term: u64) -> Result<(), Er
             }
         }
         // Either way it looks again.
-        let _noticed = tokio::time::timeout(LOOK, watch.next()).await;
+        let _noticed = tokio::time::timeout(POLL_INTERVAL, watch.next()).await;
         while watch.try_next().is_some() {}
     }
 }
@@ -96,20 +96,20 @@ fn follow(
     followers: &BTreeMap<RaftId, Follower>,
     silent: &mut BTreeMap<RaftId, Instant>,
     now: Instant,
-) -> BTreeMap<RaftId, Following> {
+) -> BTreeMap<RaftId, ReplicationState> {
     let managers = view.nodes().iter().filter_map(|node| node.manager.as_ref().map(|manager| manager.raft_id));
     let mut how = |id| {
         if status.leader == Some(id) {
-            return Following::Current;
+            return ReplicationState::Current;
         }
         match followers.get(&id) {
-            Some(Follower { matched, silent: Some(since) }) if *since < ANSWERS => {
+            Some(Follower { matched, silent: Some(since) }) if *since < RESPONSE_TIMEOUT => {
                 silent.remove(&id);
                 let lacks = status.last.saturating_sub(matched.unwrap_or(0));
-                if lacks > BEHIND { Following::Behind } else { Following::Current }
+                if lacks > MAX_LAG { ReplicationState::Behind } else { ReplicationState::Current }
             }
-            _ if now - *silent.entry(id).or_insert(now) < UNREACHABLE => Following::Unclear,
-            _ => Following::Silent,
+            _ if now - *silent.entry(id).or_insert(now) < UNREACHABLE_TIMEOUT => ReplicationState::Unclear,
+            _ => ReplicationState::Silent,
         }
     };
     let following: BTreeMap<_, _> = managers.map(|id| (id, how(id))).collect();
@@ -118,37 +118,37 @@ fn follow(
 }
 
 /// What is to be done, from what is wanted and what the log knows.
-pub(super) fn plan(view: &Tables, status: &Status, following: &BTreeMap<RaftId, Following>) -> Vec<Move> {
-    let mut moves = Vec::from_iter(status.is_changing.then_some(Move::Settle));
+pub(super) fn plan(view: &Tables, status: &Status, following: &BTreeMap<RaftId, ReplicationState>) -> Vec<RoleAction> {
+    let mut moves = Vec::from_iter(status.is_changing.then_some(RoleAction::Settle));
     for node in view.nodes().iter() {
         match (node.spec.role, &node.manager) {
             (Role::Manager, None) => {
                 if let Some(addr) = node.listens {
-                    moves.push(Move::Number(node.id, Member { node_id: node.id, addr }));
+                    moves.push(RoleAction::Number(node.id, RaftMember { node_id: node.id, addr }));
                 }
             }
             (Role::Manager, Some(manager)) => {
                 let raft_id = manager.raft_id;
-                let how = following.get(&raft_id).copied().unwrap_or(Following::Unclear);
+                let how = following.get(&raft_id).copied().unwrap_or(ReplicationState::Unclear);
                 let has_vote = status.voters.contains_key(&raft_id);
-                let member = Member { node_id: node.id, addr: node.listens.unwrap_or(manager.addr) };
+                let member = RaftMember { node_id: node.id, addr: node.listens.unwrap_or(manager.addr) };
                 let known = status.voters.get(&raft_id).or_else(|| status.learners.get(&raft_id));
                 if known.is_none() {
-                    moves.push(Move::Add(raft_id, member));
+                    moves.push(RoleAction::Add(raft_id, member));
                 } else if known != Some(&member) {
-                    moves.push(Move::Relocate(raft_id, member));
-                } else if !has_vote && how == Following::Current {
-                    moves.push(Move::Promote(raft_id));
+                    moves.push(RoleAction::Relocate(raft_id, member));
+                } else if !has_vote && how == ReplicationState::Current {
+                    moves.push(RoleAction::Promote(raft_id));
                 }
-                let shown = show(manager, status.leader == Some(raft_id), has_vote, how);
+                let shown = manager_status(manager, status.leader == Some(raft_id), has_vote, how);
                 let shown = ManagerStatus { addr: member.addr, ..shown };
                 if shown != *manager {
-                    moves.push(Move::Show(node.id, shown));
+                    moves.push(RoleAction::Show(node.id, shown));
                 }
             }
-            (Role::Worker, Some(manager)) => moves.push(Move::Drop(node.id, manager.raft_id)),
+            (Role::Worker, Some(manager)) => moves.push(RoleAction::Drop(node.id, manager.raft_id)),
             // It was to be one and has never begun.
-            (Role::Worker, None) if node.role == Role::Manager => moves.push(Move::Demote(node.id)),
+            (Role::Worker, None) if node.role == Role::Manager => moves.push(RoleAction::Demote(node.id)),
             (Role::Worker, None) => {}
         }
     }
@@ -156,30 +156,30 @@ pub(super) fn plan(view: &Tables, status: &Status, following: &BTreeMap<RaftId, 
         view.nodes().iter().any(|node| node.manager.as_ref().is_some_and(|manager| manager.raft_id == raft_id))
     };
     let members = status.voters.keys().chain(status.learners.keys());
-    moves.extend(members.filter(|raft_id| !known(**raft_id)).map(|raft_id| Move::Forget(*raft_id)));
+    moves.extend(members.filter(|raft_id| !known(**raft_id)).map(|raft_id| RoleAction::Forget(*raft_id)));
     let format = format::of_all(view.nodes().iter().map(AsRef::as_ref));
-    moves.extend(view.cluster().filter(|cluster| cluster.format < format).map(|_| Move::Raise(format)));
+    moves.extend(view.cluster().filter(|cluster| cluster.format < format).map(|_| RoleAction::Raise(format)));
     moves
 }
 
 /// A manager as users see it: reachable is one that could take over.
-fn show(manager: &ManagerStatus, leader: bool, has_vote: bool, how: Following) -> ManagerStatus {
+fn manager_status(manager: &ManagerStatus, leader: bool, has_vote: bool, how: ReplicationState) -> ManagerStatus {
     let silent = |hint: &str| format!("manager does not answer the leader at {}{hint}", manager.addr);
     let (reachability, message) = match how {
-        Following::Unclear => (manager.reachability, manager.message.clone()),
-        Following::Silent if has_vote => (Reachability::Unreachable, silent("")),
-        Following::Silent => (Reachability::Unreachable, silent(": is this port open there?")),
-        Following::Behind => (Reachability::Unknown, "manager is catching up with the log".to_owned()),
-        Following::Current if has_vote => (Reachability::Reachable, String::new()),
-        Following::Current => (Reachability::Unknown, String::new()),
+        ReplicationState::Unclear => (manager.reachability, manager.message.clone()),
+        ReplicationState::Silent if has_vote => (Reachability::Unreachable, silent("")),
+        ReplicationState::Silent => (Reachability::Unreachable, silent(": is this port open there?")),
+        ReplicationState::Behind => (Reachability::Unknown, "manager is catching up with the log".to_owned()),
+        ReplicationState::Current if has_vote => (Reachability::Reachable, String::new()),
+        ReplicationState::Current => (Reachability::Unknown, String::new()),
     };
     ManagerStatus { leader, reachability, message, ..manager.clone() }
 }
 
-async fn carry_out(raft: &Raft, store: &Store, term: u64, step: &Move) -> Result<(), Error> {
+async fn execute(raft: &Raft, store: &Store, term: u64, step: &RoleAction) -> Result<(), Error> {
     match step {
-        Move::Settle => raft.settle().await.map_err(|error| Error::Refused(error.to_string())),
-        Move::Number(id, member) => {
+        RoleAction::Settle => raft.finish_joint_consensus().await.map_err(|error| Error::Refused(error.to_string())),
+        RoleAction::Number(id, member) => {
             let done = store.update_fenced(Some(term), |tx| {
                 let Some(cluster) = tx.cluster().map(|cluster| cluster.id) else { return Ok(()) };
                 let mut raft_id = 0;
@@ -200,30 +200,30 @@ async fn carry_out(raft: &Raft, store: &Store, term: u64, step: &Move) -> Result
             });
             done.await
         }
-        Move::Add(raft_id, member) => {
+        RoleAction::Add(raft_id, member) => {
             raft.add(*raft_id, *member).await.map_err(|error| Error::Refused(error.to_string()))
         }
-        Move::Relocate(raft_id, member) => {
+        RoleAction::Relocate(raft_id, member) => {
             raft.relocate(*raft_id, *member).await.map_err(|error| Error::Refused(error.to_string()))
         }
-        Move::Promote(raft_id) => raft.promote(*raft_id).await.map_err(|error| Error::Refused(error.to_string())),
-        Move::Drop(id, raft_id) => {
+        RoleAction::Promote(raft_id) => raft.promote(*raft_id).await.map_err(|error| Error::Refused(error.to_string())),
+        RoleAction::Drop(id, raft_id) => {
             leave(raft, *raft_id).await?;
             let done = store.update_fenced(Some(term), |tx| {
                 tx.modify::<Node>(*id, |node| (node.role, node.manager) = (Role::Worker, None))
             });
             done.await
         }
-        Move::Demote(id) => {
+        RoleAction::Demote(id) => {
             store.update_fenced(Some(term), |tx| tx.modify::<Node>(*id, |node| node.role = Role::Worker)).await
         }
-        Move::Forget(raft_id) => leave(raft, *raft_id).await,
-        Move::Show(id, status) => {
+        RoleAction::Forget(raft_id) => leave(raft, *raft_id).await,
+        RoleAction::Show(id, status) => {
             store
                 .update_fenced(Some(term), |tx| tx.modify::<Node>(*id, |node| node.manager = Some(status.clone())))
                 .await
         }
-        Move::Raise(format) => {
+        RoleAction::Raise(format) => {
             tracing::info!(
                 format,
                 "all nodes are upgraded: the swarm's format is raised, and older versions cannot read it"
@@ -259,16 +259,16 @@ mod tests {
     use crate::model::id::NodeId;
     use crate::store::{Store, View};
 
-    fn member(id: u64) -> Member {
+    fn member(id: u64) -> RaftMember {
         let last = u8::try_from(id).unwrap();
-        Member { node_id: NodeId::from_u128(id.into()), addr: ([192, 0, 2, last], 2377).into() }
+        RaftMember { node_id: NodeId::from_u128(id.into()), addr: ([192, 0, 2, last], 2377).into() }
     }
 
     /// Manager 1 leads with a log of a thousand entries; manager 2 was given its number.
     async fn two_managers() -> View {
         let store = Store::local(Clock::new(|| Timestamp::UNIX_EPOCH));
         let manager = |id: u64| {
-            let Member { node_id, addr } = member(id);
+            let RaftMember { node_id, addr } = member(id);
             let mut node = Node::new(node_id, Role::Manager);
             let reachability = if id == 1 { Reachability::Reachable } else { Reachability::Unknown };
             node.manager =
@@ -297,15 +297,15 @@ mod tests {
     }
 
     /// What the leader does about manager 2, which it has looked at for ten seconds; and what is shown of it.
-    fn decided(view: &Tables, status: &Status, follower: Option<Follower>) -> (Vec<Move>, Option<ManagerStatus>) {
+    fn decided(view: &Tables, status: &Status, follower: Option<Follower>) -> (Vec<RoleAction>, Option<ManagerStatus>) {
         let followers: BTreeMap<_, _> = follower.map(|follower| (2, follower)).into_iter().collect();
         let (begin, mut silent) = (Instant::now(), BTreeMap::new());
         follow(view, status, &followers, &mut silent, begin);
         let following = follow(view, status, &followers, &mut silent, begin + Duration::from_secs(10));
         let (shown, moves): (Vec<_>, Vec<_>) =
-            plan(view, status, &following).into_iter().partition(|it| matches!(it, Move::Show(..)));
+            plan(view, status, &following).into_iter().partition(|it| matches!(it, RoleAction::Show(..)));
         let shown = shown.into_iter().find_map(|it| match it {
-            Move::Show(id, status) if id == member(2).node_id => Some(status),
+            RoleAction::Show(id, status) if id == member(2).node_id => Some(status),
             _ => None,
         });
         (moves, shown)
@@ -318,11 +318,11 @@ mod tests {
         let answers = |matched| Some(Follower { matched, silent: Some(Duration::from_millis(50)) });
         let silent = Some(Follower { matched: Some(1000), silent: Some(Duration::from_secs(9)) });
         let rows = [
-            (&status(&[1], &[]), None, vec![Move::Add(2, member(2))], Reachability::Unreachable),
+            (&status(&[1], &[]), None, vec![RoleAction::Add(2, member(2))], Reachability::Unreachable),
             (&learner, Some(Follower { matched: None, silent: None }), vec![], Reachability::Unreachable),
             (&learner, silent, vec![], Reachability::Unreachable),
             (&learner, answers(Some(20)), vec![], Reachability::Unknown),
-            (&learner, answers(Some(999)), vec![Move::Promote(2)], Reachability::Unknown),
+            (&learner, answers(Some(999)), vec![RoleAction::Promote(2)], Reachability::Unknown),
             (&status(&[1, 2], &[]), answers(Some(999)), vec![], Reachability::Reachable),
             (&status(&[1, 2], &[]), answers(Some(20)), vec![], Reachability::Unknown),
             (&status(&[1, 2], &[]), silent, vec![], Reachability::Unreachable),

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use super::listen_addr::{self, PlaceError};
+use super::listen_addr::{self, AddressError};
 use super::relocation::Origin;
 use crate::atomic_file::{self, ReadError};
-use crate::cluster::rpc::Reach;
+use crate::cluster::rpc::ManagerAddr;
 pub use crate::model::cluster::PublishedAt;
 use crate::model::id::NodeId;
 
@@ -45,7 +45,7 @@ pub(super) struct Settings {
     /// Counts the starts of this node, for membership.
     pub(super) life: u64,
     /// Managers that were seen last.
-    pub(super) managers: Vec<Known>,
+    pub(super) managers: Vec<KnownManager>,
     /// Where published ports answer, unless the swarm or the daemon is told otherwise.
     #[serde(default)]
     pub(super) published_at: PublishedAt,
@@ -61,21 +61,21 @@ pub(super) struct Settings {
 
 /// A manager that was seen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Known {
+pub(super) struct KnownManager {
     pub(super) node: Option<NodeId>,
     pub(super) address: String,
     pub(super) leader: bool,
 }
 
-impl Known {
+impl KnownManager {
     /// A manager as its node and its address are known.
     pub(super) fn new(node: Option<NodeId>, address: String, leader: bool) -> Self {
         Self { node, address, leader }
     }
 }
 
-impl From<&Reach> for Known {
-    fn from(reach: &Reach) -> Self {
+impl From<&ManagerAddr> for KnownManager {
+    fn from(reach: &ManagerAddr) -> Self {
         Self::new(Some(reach.node), reach.address.clone(), reach.leader)
     }
 }
@@ -100,7 +100,7 @@ impl Settings {
     }
 
     /// As a user names them, if this machine can be a node there.
-    pub(super) async fn chosen(listen: &str, advertise: SocketAddr, data_path: &str) -> Result<Self, PlaceError> {
+    pub(super) async fn chosen(listen: &str, advertise: SocketAddr, data_path: &str) -> Result<Self, AddressError> {
         let (listen, data_path) =
             (listen_addr::listen(listen, advertise)?, listen_addr::data_path(data_path, advertise).await?);
         Ok(Self { gossip_port: listen_addr::other_gossip_port(), ..Self::new(listen, advertise, data_path) })

@@ -6,26 +6,26 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::NodeError;
-use crate::cluster::raft::{DiskError, StartError};
+use crate::cluster::raft::{StartError, StorageError};
 use crate::report::chain;
 
 /// What may pass is tried again after this.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Why a node takes no part in its swarm, or is no manager though it is to be one.
-pub(super) struct Trouble {
+pub(super) struct StorageFault {
     pub(super) why: String,
     /// When to try again, if it may pass.
     again: Option<Instant>,
 }
 
-impl Trouble {
+impl StorageFault {
     pub(super) fn of(error: &NodeError) -> Self {
-        Self { why: chain(error), again: passes(error).then(|| Instant::now() + LOOK_AGAIN) }
+        Self { why: chain(error), again: is_transient(error).then(|| Instant::now() + RETRY_DELAY) }
     }
 
     /// Whether it may pass by itself.
-    pub(super) fn passes(&self) -> bool {
+    pub(super) fn is_transient(&self) -> bool {
         self.again.is_some()
     }
 
@@ -45,12 +45,12 @@ impl Trouble {
 
 /// Whether it passes by itself: once there is room on the disk, the node has its address and port, or nobody reads the log any more that this manager had
 /// before a part of it broke off.
-fn passes(error: &NodeError) -> bool {
+fn is_transient(error: &NodeError) -> bool {
     if matches!(error, NodeError::Moved(_) | NodeError::Listen { .. }) {
         return true;
     }
     if let NodeError::Disk(error) | NodeError::Raft(StartError::Disk(error)) = error
-        && matches!(error, DiskError::Full { .. } | DiskError::Locked { .. })
+        && matches!(error, StorageError::Full { .. } | StorageError::Locked { .. })
     {
         return true;
     }

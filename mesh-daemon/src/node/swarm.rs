@@ -5,13 +5,13 @@ use std::time::Duration;
 use super::manager::renewed;
 use super::member::Member;
 use super::remotes::with_port;
-use super::settings::{Known, PublishedAt, Settings};
+use super::settings::{KnownManager, PublishedAt, Settings};
 use super::{Node, NodeError, State, clean, listen_addr, recovery, repair};
 use crate::api::{Init, Join};
 use crate::cluster::ca::NodeFiles;
 use crate::cluster::raft::{Raft, Status, remove_log};
 use crate::cluster::rpc;
-use crate::cluster::trust::{self, Keeper, KeeperError};
+use crate::cluster::trust::{self, KeyStore, KeyStoreError};
 use crate::model::cluster::{Cluster, MANAGEMENT_PORT, RootCa};
 use crate::model::format::FORMAT;
 use crate::model::id::{ClusterId, NetworkId, NodeId};
@@ -23,16 +23,16 @@ use crate::runtime::Runtime;
 use crate::store::Tx;
 
 /// Each of the two calls of joining has so long.
-const JOIN: Duration = Duration::from_secs(5);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Who joins as a manager is one within this time. One that no other has reached by then does not join.
-const BECOME: Duration = Duration::from_secs(20);
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// The first number of a manager.
-const FIRST: u64 = 1;
+const FIRST_RAFT_ID: u64 = 1;
 
 impl Node {
     pub(super) async fn init(&mut self, init: Init) -> Result<NodeId, NodeError> {
         if init.force_new_cluster && !matches!(self.state, State::Outside) {
-            return self.begin_anew(&init.advertise_addr).await;
+            return self.force_new_cluster(&init.advertise_addr).await;
         }
         self.is_outside()?;
         let base = std::sync::Arc::clone(&self.base);
@@ -45,35 +45,35 @@ impl Node {
         };
         let (cluster_id, node_id) = (ClusterId::random(&mut rand::rng()), NodeId::random(&mut rand::rng()));
         let life = init.spec.ca.node_cert_expiry;
-        let (root_ca, joined) = trust::found(cluster_id, node_id, life, &base.clock)?;
+        let (root_ca, joined) = trust::bootstrap(cluster_id, node_id, life, &base.clock)?;
         // First: a node with keys and without a place would be a broken one.
         settings.save(&base.paths.settings())?;
-        let keeper = Keeper::adopt(NodeFiles::new(base.paths.swarm()), joined, base.clock.clone())?;
+        let keeper = KeyStore::adopt(NodeFiles::new(base.paths.swarm()), joined, base.clock.clone())?;
         let mut cluster = Cluster::new(cluster_id);
         cluster.root_ca = RootCa { last_forced_rotation: init.spec.ca.force_rotate, ..root_ca };
         cluster.data_path_port = init.data_path_port;
         cluster.subnet_size = init.subnet_size;
-        cluster.last_raft_id = FIRST;
+        cluster.last_raft_id = FIRST_RAFT_ID;
         cluster.shared_keys = renewed(&[], base.clock.now()).unwrap_or_default();
         if !init.default_address_pools.is_empty() {
             cluster.default_address_pools.clone_from(&init.default_address_pools);
         }
         cluster.spec = init.spec;
-        let mut own = recovery::only_manager(node_id, FIRST, advertise, keeper.to_record());
+        let mut own = recovery::only_manager(node_id, FIRST_RAFT_ID, advertise, keeper.to_record());
         own.spec.availability = init.availability;
         // The first network is made before the node has said anything.
         own.subnets = listen_addr::subnets();
-        let made = self.found(keeper, settings, cluster, own).await;
+        let made = self.bootstrap(keeper, settings, cluster, own).await;
         if made.is_err() {
             // Nothing of it stays: the next attempt is a first one.
-            self.forget().await;
+            self.reset().await;
         }
         made.map(|()| node_id)
     }
 
-    async fn found(
+    async fn bootstrap(
         &mut self,
-        keeper: Keeper,
+        keeper: KeyStore,
         settings: Settings,
         cluster: Cluster,
         own: Object,
@@ -82,11 +82,11 @@ impl Node {
         let node_id = own.id;
         let mut member =
             Member::start(std::sync::Arc::clone(&self.base), std::sync::Arc::new(keeper), settings).await?;
-        let manager = member.role.manage(FIRST).await?;
-        manager.found(node_id, advertise, rand::random()).await?;
+        let manager = member.role.manage(FIRST_RAFT_ID).await?;
+        manager.bootstrap(node_id, advertise, rand::random()).await?;
         manager.store.update(|tx| begin(tx, &cluster, &own)).await?;
-        member.book.keep(|settings| {
-            settings.managers = vec![Known::new(Some(node_id), advertise.to_string(), true)];
+        member.book.update(|settings| {
+            settings.managers = vec![KnownManager::new(Some(node_id), advertise.to_string(), true)];
         });
         self.state = State::Member(Box::new(member));
         Ok(())
@@ -116,22 +116,23 @@ impl Node {
         let mut settings = Settings::chosen(&join.listen_addr, advertise, &join.data_path_addr).await?;
         let data_path = settings.data_path;
         let joined =
-            trust::join(&rpc::tcp(), &remotes, &join.token, availability, Some(data_path), &base.clock, JOIN).await?;
-        settings.managers = remotes.into_iter().map(|address| Known::new(None, address, false)).collect();
+            trust::join(&rpc::tcp(), &remotes, &join.token, availability, Some(data_path), &base.clock, JOIN_TIMEOUT)
+                .await?;
+        settings.managers = remotes.into_iter().map(|address| KnownManager::new(None, address, false)).collect();
         settings.save(&base.paths.settings())?;
-        let keeper = Keeper::adopt(NodeFiles::new(base.paths.swarm()), joined, base.clock.clone())?;
-        let role = keeper.credentials().own().role;
+        let keeper = KeyStore::adopt(NodeFiles::new(base.paths.swarm()), joined, base.clock.clone())?;
+        let role = keeper.credentials().identity().role;
         let started = async {
             let mut member = Member::start(std::sync::Arc::clone(&base), std::sync::Arc::new(keeper), settings).await?;
             let is_in = match role {
                 Role::Manager => become_manager(&mut member, advertise).await,
-                Role::Worker => be_known(&mut member).await,
+                Role::Worker => until_registered(&mut member).await,
             };
             match is_in {
                 Ok(()) => Ok(member),
                 // It was given tasks already: others must not wait for it, nor send clients there.
                 Err(error) => {
-                    member.part().await;
+                    member.leave().await;
                     Err(error)
                 }
             }
@@ -142,42 +143,42 @@ impl Node {
                 Ok(())
             }
             Err(error) => {
-                self.forget().await;
+                self.reset().await;
                 Err(error)
             }
         }
     }
 
     pub(super) async fn unlock(&mut self, key: &str) -> Result<(), NodeError> {
-        let State::Locked(locked) = &self.state else { return Err(KeeperError::NotLocked.into()) };
-        let key = key.parse().map_err(|error| NodeError::Keeper(KeeperError::Unlock(error)))?;
+        let State::Locked(locked) = &self.state else { return Err(KeyStoreError::NotLocked.into()) };
+        let key = key.parse().map_err(|error| NodeError::Keeper(KeyStoreError::Unlock(error)))?;
         let keeper = locked.unlock(&key)?;
-        self.enter(std::sync::Arc::new(keeper)).await.or_else(|error| self.give_up(error))
+        self.enter(std::sync::Arc::new(keeper)).await.or_else(|error| self.enter_error_state(error))
     }
 
     /// Leaves: the node's tasks, its packet path and everything it kept of the swarm go.
     pub(super) async fn leave(&mut self) -> Result<(), NodeError> {
         if let State::Member(member) = std::mem::replace(&mut self.state, State::Outside) {
-            member.part().await;
+            member.leave().await;
         }
-        self.forget().await;
+        self.reset().await;
         Ok(())
     }
 
-    pub(super) async fn forget(&mut self) {
+    pub(super) async fn reset(&mut self) {
         let base = &self.base;
         if let State::Member(member) = std::mem::replace(&mut self.state, State::Outside) {
-            member.part().await;
+            member.leave().await;
         }
         clean::machine(&base.paths, &base.told, &base.packets.pins).await;
         base.firewall.follow(Default::default()).await;
-        if let Err(error) = self.aside().remove() {
+        if let Err(error) = self.quarantine().remove() {
             tracing::warn!(%error, "files that a backup was to replace stay behind");
         }
         if let Err(error) = remove_log(&base.paths.log()) {
             tracing::warn!(%error, "the manager's log stays behind");
         }
-        for path in [base.paths.settings(), base.paths.picture()] {
+        for path in [base.paths.settings(), base.paths.assignments()] {
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     tracing::warn!(path = %path.display(), %error, "stays behind");
@@ -194,11 +195,11 @@ impl Node {
 
 /// Waits until the leader has heard from the node: from then on it has its name, and is given tasks. One that is slow goes
 /// on becoming known.
-async fn be_known(member: &mut Member) -> Result<(), NodeError> {
-    let deadline = tokio::time::Instant::now() + BECOME;
+async fn until_registered(member: &mut Member) -> Result<(), NodeError> {
+    let deadline = tokio::time::Instant::now() + PROMOTION_TIMEOUT;
     while !member.role.is_known() {
         match tokio::time::timeout_at(deadline, member.next()).await {
-            Ok(event) => member.act(event?).await?,
+            Ok(event) => member.handle_event(event?).await?,
             Err(_) => return is_awaited(member).await,
         }
     }
@@ -209,12 +210,12 @@ async fn be_known(member: &mut Member) -> Result<(), NodeError> {
 /// anything.
 async fn is_awaited(member: &Member) -> Result<(), NodeError> {
     let answers = repair::other_manager(member.book.settings()).await.is_some();
-    if answers { Ok(()) } else { Err(NodeError::Forsaken { within: BECOME }) }
+    if answers { Ok(()) } else { Err(NodeError::Forsaken { within: PROMOTION_TIMEOUT }) }
 }
 
 /// Waits until the leader has given a vote to who joins as a manager. One that is slow goes on becoming one.
 async fn become_manager(member: &mut Member, advertise: std::net::SocketAddr) -> Result<(), NodeError> {
-    let deadline = tokio::time::Instant::now() + BECOME;
+    let deadline = tokio::time::Instant::now() + PROMOTION_TIMEOUT;
     loop {
         let raft = member.role.manager.as_ref().map(|manager| manager.raft.clone());
         let event = tokio::select! {
@@ -222,14 +223,16 @@ async fn become_manager(member: &mut Member, advertise: std::net::SocketAddr) ->
             Some(_) = gets_vote(raft) => return Ok(()),
             () = tokio::time::sleep_until(deadline) => break,
         };
-        member.act(event).await?;
+        member.handle_event(event).await?;
         if let Some(trouble) = &member.role.trouble {
             return Err(NodeError::Place(trouble.why.clone().into()));
         }
     }
     is_awaited(member).await?;
     match &member.role.manager {
-        Some(manager) if !manager.raft.was_asked() => Err(NodeError::NotReached { advertise, within: BECOME }),
+        Some(manager) if !manager.raft.was_asked() => {
+            Err(NodeError::NotReached { advertise, within: PROMOTION_TIMEOUT })
+        }
         _ => Ok(()),
     }
 }

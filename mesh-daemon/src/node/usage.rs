@@ -12,21 +12,21 @@ use mesh_common::flow::WAYS;
 use mesh_common::limits;
 use serde::{Deserialize, Serialize};
 
-use super::relay::{Wanted, Ways};
-use crate::agent::Shown;
+use super::relay::{NodeStreams, StreamRequest};
+use crate::agent::AgentSnapshot;
 use crate::api::metrics::{Counts, ServiceCounts};
 use crate::api::types;
-use crate::cluster::rpc::{Code, Refusal, Stream};
+use crate::cluster::rpc::{Code, RpcError, Stream};
 use crate::datapath::Pins;
 use crate::datapath::maps::{Maps, MapsError};
 use crate::model::id::NodeId;
 
 /// A node has so long to answer: the others' counts are shown without it.
-const PATIENCE: Duration = Duration::from_secs(2);
+const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Nodes that are asked at a time.
-const AT_ONCE: usize = 64;
+const MAX_IN_FLIGHT: usize = 64;
 /// An answer that is longer is none.
-const MAX_ANSWER: usize = 4 << 20;
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// What a node counted, by service id.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -44,8 +44,8 @@ pub(super) fn counted(pins: Pins) -> Stream<Bytes> {
     stream::once(piece).boxed()
 }
 
-fn failed(error: &dyn std::error::Error) -> Refusal {
-    Refusal::new(Code::Internal, format!("the counts of the packet path: {error}"))
+fn failed(error: &dyn std::error::Error) -> RpcError {
+    RpcError::new(Code::Internal, format!("the counts of the packet path: {error}"))
 }
 
 /// By service id.
@@ -68,7 +68,7 @@ fn by_service(maps: &Maps) -> Result<BTreeMap<String, ServiceCounts>, MapsError>
 }
 
 /// Everything that the packet path of this node counted; nothing before it has one.
-pub(super) fn all(pins: &Pins, shown: &Shown) -> Result<Counts, MapsError> {
+pub(super) fn all(pins: &Pins, shown: &AgentSnapshot) -> Result<Counts, MapsError> {
     if !pins.root().exists() {
         return Ok(Counts::default());
     }
@@ -80,29 +80,29 @@ pub(super) fn all(pins: &Pins, shown: &Shown) -> Result<Counts, MapsError> {
         drops: maps.drops()?.into_iter().map(|(reason, count)| (reason.name(), count)).collect(),
         counters: maps.counters()?.into_iter().map(|(counter, count)| (counter.name(), count)).collect(),
         services: by_service(&maps)?.into_iter().filter_map(named).collect(),
-        places: shown.places().into_iter().chain([flows]).collect(),
+        places: shown.map_usage().into_iter().chain([flows]).collect(),
     })
 }
 
 /// Asks nodes; those that do not answer in time are left out.
-pub(super) async fn ask(ways: &Ways, nodes: Vec<NodeId>) -> Vec<types::NodeUsage> {
+pub(super) async fn request_usage(ways: &NodeStreams, nodes: Vec<NodeId>) -> Vec<types::NodeUsage> {
     let asked = stream::iter(nodes).map(|node| async move {
-        let answered = tokio::time::timeout(PATIENCE, one(ways, node)).await;
+        let answered = tokio::time::timeout(NODE_TIMEOUT, one(ways, node)).await;
         match answered {
             Ok(Some(usage)) => Some(of(node, usage)),
             Ok(None) | Err(_) => None,
         }
     });
-    asked.buffer_unordered(AT_ONCE).filter_map(std::future::ready).collect().await
+    asked.buffer_unordered(MAX_IN_FLIGHT).filter_map(std::future::ready).collect().await
 }
 
-async fn one(ways: &Ways, node: NodeId) -> Option<Usage> {
+async fn one(ways: &NodeStreams, node: NodeId) -> Option<Usage> {
     let nothing = Box::pin(stream::pending());
-    let mut pieces = ways.stream(node, &Wanted::Usage, nothing).await.ok()?;
+    let mut pieces = ways.stream(node, &StreamRequest::Usage, nothing).await.ok()?;
     let mut json = Vec::new();
     while let Some(Ok(piece)) = pieces.next().await {
         json.extend_from_slice(&piece);
-        if json.len() > MAX_ANSWER {
+        if json.len() > MAX_RESPONSE_BYTES {
             return None;
         }
     }

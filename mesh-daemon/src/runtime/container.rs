@@ -120,7 +120,7 @@ pub struct FileContent {
 
 /// What is at a path of a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FoundFile {
+pub struct PathStat {
     /// The last part of the path.
     pub name: String,
     /// Its bytes.

@@ -144,7 +144,7 @@ impl RuntimeError {
 
     /// Whether a registry was asked, and neither knows the image nor refuses it, but says nothing that can be understood.
     #[must_use]
-    pub fn is_silence(&self) -> bool {
+    pub fn is_registry_unreachable(&self) -> bool {
         use bollard::errors::Error::DockerResponseServerError;
         matches!(self, Self::Image(ImageError::Registry { .. }))
             || matches!(self, Self::Engine { source, .. }

@@ -7,21 +7,21 @@ use tokio::sync::OwnedMutexGuard;
 
 /// Who has the turn, by name.
 #[derive(Debug, Default)]
-pub(super) struct Turns(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>);
+pub(super) struct Locker(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>);
 
 /// The turn; dropping it gives it to the next.
 #[derive(Debug)]
-pub(super) struct Turn(#[expect(dead_code, reason = "its life is its meaning")] OwnedMutexGuard<()>);
+pub(super) struct LockGuard(#[expect(dead_code, reason = "its life is its meaning")] OwnedMutexGuard<()>);
 
-impl Turns {
+impl Locker {
     /// Waits for the turn.
-    pub(super) async fn take(&self, name: impl Into<String>) -> Turn {
+    pub(super) async fn lock(&self, name: impl Into<String>) -> LockGuard {
         let lock = {
             let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             // Those that nobody has or waits for are forgotten.
             all.retain(|_, lock| Arc::strong_count(lock) > 1);
             all.entry(name.into()).or_default().clone()
         };
-        Turn(lock.lock_owned().await)
+        LockGuard(lock.lock_owned().await)
     }
 }

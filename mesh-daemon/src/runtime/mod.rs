@@ -26,15 +26,15 @@ use tokio::sync::watch;
 use crate::model::id::TaskId;
 
 pub use container::{
-    Attached, Container, ContainerId, Exec, ExecSession, Exit, FileContent, FileStream, FoundFile, Health, Input,
-    LogLine, LogQuery, LogStream, NODE_NETNS, Output, Probe, Probes, Size, State, Stats, Status, Stream, Volume,
+    Attached, Container, ContainerId, Exec, ExecSession, Exit, FileContent, FileStream, Health, Input, LogLine,
+    LogQuery, LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, Size, State, Stats, Status, Stream, Volume,
 };
 pub use error::RuntimeError;
-pub use events::{Act, ImageAct, Step, Told};
+pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
 use images::{Credentials, Described, ImageSummary};
 
 /// What an act of a runtime becomes.
-pub type Answer<'a, T> = BoxFuture<'a, Result<T, RuntimeError>>;
+pub type RuntimeFuture<'a, T> = BoxFuture<'a, Result<T, RuntimeError>>;
 
 /// What a node says of its runtime.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ pub struct Started {
 }
 
 /// The answer of a runtime that cannot do it.
-fn unsupported<'a, T: Send + 'a>(runtime: &(impl Runtime + ?Sized), what: &'static str) -> Answer<'a, T> {
+fn unsupported<'a, T: Send + 'a>(runtime: &(impl Runtime + ?Sized), what: &'static str) -> RuntimeFuture<'a, T> {
     let runtime = runtime.description().name;
     Box::pin(std::future::ready(Err(RuntimeError::Unsupported { what, runtime })))
 }
@@ -80,32 +80,32 @@ pub trait Runtime: Send + Sync {
     fn network_order(&self) -> NetworkOrder;
 
     /// Makes a container, after fetching its image if it is not there. It does not run yet.
-    fn prepare<'a>(&'a self, container: &'a Container) -> Answer<'a, ContainerId>;
+    fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId>;
 
     /// Starts a container that was prepared. A container runs once.
-    fn start<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Started>;
+    fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started>;
 
     /// Waits until a container has ended, however it did, also one that is still to start. Of the latter an engine is
     /// asked itself.
-    fn wait<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Exit>;
+    fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit>;
 
     /// Asks a container to stop, and ends it by force when its grace is over: its own, or another.
-    fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> Answer<'a, Exit>;
+    fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> RuntimeFuture<'a, Exit>;
 
     /// Sends a signal, by name or number, to a container's first process.
-    fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> Answer<'a, ()>;
+    fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> RuntimeFuture<'a, ()>;
 
     /// Removes a container and all that was made for it. One that runs is ended by force.
-    fn remove<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, ()>;
+    fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()>;
 
     /// What is known of a container.
-    fn inspect<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Status>;
+    fn inspect<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Status>;
 
     /// The containers of this runtime, those of an earlier daemon too.
-    fn list(&self) -> Answer<'_, Vec<Status>>;
+    fn list(&self) -> RuntimeFuture<'_, Vec<Status>>;
 
     /// The container that a task is, if it is here.
-    fn of_task(&self, task: TaskId) -> Answer<'_, Option<ContainerId>> {
+    fn of_task(&self, task: TaskId) -> RuntimeFuture<'_, Option<ContainerId>> {
         Box::pin(async move {
             let all = self.list().await?;
             Ok(all.into_iter().find(|status| status.task == Some(task)).map(|status| status.id))
@@ -113,7 +113,7 @@ pub trait Runtime: Send + Sync {
     }
 
     /// Removes the container of a task whose [`Runtime::prepare`] was dropped, if it has come to be all the same.
-    fn call_off(&self, task: TaskId) -> Answer<'_, ()> {
+    fn cancel_prepare(&self, task: TaskId) -> RuntimeFuture<'_, ()> {
         Box::pin(async move {
             match self.of_task(task).await? {
                 Some(id) => self.remove(&id).await,
@@ -123,86 +123,92 @@ pub trait Runtime: Send + Sync {
     }
 
     /// A container's health, now and when it changes. Closed when it is no longer watched.
-    fn health<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, watch::Receiver<Health>>;
+    fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>>;
 
     /// The last probes of a container's health. Where an engine runs containers, it is asked itself.
-    fn probes<'a>(&'a self, _: &'a ContainerId) -> Answer<'a, Probes> {
+    fn probes<'a>(&'a self, _: &'a ContainerId) -> RuntimeFuture<'a, Probes> {
         Box::pin(std::future::ready(Ok(Probes::default())))
     }
 
     /// What a container wrote.
-    fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> Answer<'a, LogStream>;
+    fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream>;
 
     /// What a container uses at the moment.
-    fn stats<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Stats>;
+    fn stats<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Stats>;
 
     /// Runs one more program in a container.
-    fn exec<'a>(&'a self, id: &'a ContainerId, exec: Exec) -> Answer<'a, ExecSession>;
+    fn exec<'a>(&'a self, id: &'a ContainerId, exec: Exec) -> RuntimeFuture<'a, ExecSession>;
 
     /// Joins the caller to the input and output of a container from now on, also of one that is still to start. Where an
     /// engine runs containers, it is asked itself.
-    fn attach<'a>(&'a self, _: &'a ContainerId) -> Answer<'a, Attached> {
+    fn attach<'a>(&'a self, _: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
         unsupported(self, "attaching to containers")
     }
 
     /// Gives a container's terminal another size.
-    fn resize<'a>(&'a self, _: &'a ContainerId, _: Size) -> Answer<'a, ()> {
+    fn resize<'a>(&'a self, _: &'a ContainerId, _: Size) -> RuntimeFuture<'a, ()> {
         unsupported(self, "sizes of terminals")
     }
 
     /// What is at a path of a container, and an archive (tar) of it. Where an engine runs containers, it is asked
     /// itself.
-    fn read_files<'a>(&'a self, _: &'a ContainerId, _: &'a Path) -> Answer<'a, (FoundFile, FileStream)> {
+    fn read_files<'a>(&'a self, _: &'a ContainerId, _: &'a Path) -> RuntimeFuture<'a, (PathStat, FileStream)> {
         unsupported(self, "copying files")
     }
 
     /// Unpacks an archive in a directory of a container, as files of the container's user or as it says.
-    fn write_files<'a>(&'a self, _: &'a ContainerId, _: &'a Path, _: FileStream, _as_user: bool) -> Answer<'a, ()> {
+    fn write_files<'a>(
+        &'a self,
+        _: &'a ContainerId,
+        _: &'a Path,
+        _: FileStream,
+        _as_user: bool,
+    ) -> RuntimeFuture<'a, ()> {
         unsupported(self, "copying files")
     }
 
     /// The images that are here.
-    fn images(&self) -> Answer<'_, Vec<ImageSummary>>;
+    fn images(&self) -> RuntimeFuture<'_, Vec<ImageSummary>>;
 
     /// What a name stands for in its registry now.
-    fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> Answer<'a, Described>;
+    fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Described>;
 
     /// Asks a registry, `HOST` or `HOST:PORT`, whether it takes a login; the identity token that is to be kept in place of
     /// the password, if it gives one. Where an engine runs containers, it is asked itself.
-    fn login<'a>(&'a self, _: &'a str, _: &'a Credentials) -> Answer<'a, Option<String>> {
+    fn login<'a>(&'a self, _: &'a str, _: &'a Credentials) -> RuntimeFuture<'a, Option<String>> {
         unsupported(self, "logins at registries")
     }
 
     /// Fetches an image from its registry.
-    fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> Answer<'a, ()>;
+    fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, ()>;
 
     /// Takes the images of an archive; returns their names.
-    fn load<'a>(&'a self, archive: &'a Path) -> Answer<'a, Vec<String>>;
+    fn load<'a>(&'a self, archive: &'a Path) -> RuntimeFuture<'a, Vec<String>>;
 
     /// Gives an image that is here one more name, whole and with its tag.
-    fn tag<'a>(&'a self, reference: &'a str, name: &'a str) -> Answer<'a, ()>;
+    fn tag<'a>(&'a self, reference: &'a str, name: &'a str) -> RuntimeFuture<'a, ()>;
 
     /// Forgets an image.
-    fn remove_image<'a>(&'a self, reference: &'a str) -> Answer<'a, ()>;
+    fn remove_image<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ()>;
 
     /// The volumes that are here. Where an engine runs containers, it is asked itself.
-    fn volumes(&self) -> Answer<'_, Vec<Volume>> {
+    fn volumes(&self) -> RuntimeFuture<'_, Vec<Volume>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
     /// Makes an empty volume; one that is there stays as it is.
-    fn make_volume<'a>(&'a self, _: &'a str) -> Answer<'a, ()> {
+    fn make_volume<'a>(&'a self, _: &'a str) -> RuntimeFuture<'a, ()> {
         unsupported(self, "making volumes")
     }
 
     /// Removes a volume that no container has; how many bytes it had.
-    fn remove_volume<'a>(&'a self, name: &'a str) -> Answer<'a, u64> {
+    fn remove_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, u64> {
         Box::pin(std::future::ready(Err(RuntimeError::NoVolume { name: name.to_owned() })))
     }
 
     /// Removes every container of ours, and what they share but images and volumes: for a node that leaves.
-    fn leave(&self) -> Answer<'_, ()>;
+    fn leave(&self) -> RuntimeFuture<'_, ()>;
 
     /// Removes images that no container uses, beyond the limit of the node; returns their names.
-    fn collect_images(&self) -> Answer<'_, Vec<String>>;
+    fn collect_images(&self) -> RuntimeFuture<'_, Vec<String>>;
 }

@@ -11,12 +11,12 @@ use nix::mount::{MntFlags, MsFlags, mount as mount_at, umount2};
 use super::{Container, FileContent, RuntimeError};
 
 /// Beside the bytes of its files, the memory has room for so much.
-const ROOM: usize = 1 << 20;
+const SLACK_BYTES: usize = 1 << 20;
 const PAGE: usize = 4096;
 
 /// A file, and where the container sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Placed {
+pub(super) struct MountedFile {
     pub(super) source: PathBuf,
     pub(super) target: String,
 }
@@ -26,7 +26,7 @@ pub(super) fn mount(memory: &Path, container: &Container) -> Result<(), RuntimeE
     fs::create_dir_all(memory).map_err(RuntimeError::file("make", memory))?;
     let files = container.secrets.iter().chain(&container.configs);
     let bytes: usize = files.map(|file| file.data.0.len().next_multiple_of(PAGE)).sum();
-    let options = format!("size={},mode=700", bytes + ROOM);
+    let options = format!("size={},mode=700", bytes + SLACK_BYTES);
     // As with Docker a config may be a program: many are what a container starts with.
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     mount_at(Some("tmpfs"), memory, Some("tmpfs"), flags, Some(options.as_str()))
@@ -34,18 +34,18 @@ pub(super) fn mount(memory: &Path, container: &Container) -> Result<(), RuntimeE
 }
 
 /// Writes secrets and configs; `owner` knows the users and groups of the image.
-pub(super) fn place(
+pub(super) fn write_all(
     memory: &Path,
     container: &Container,
     owner: impl Fn(&str, &str) -> Result<(u32, u32), RuntimeError>,
-) -> Result<Vec<Placed>, RuntimeError> {
+) -> Result<Vec<MountedFile>, RuntimeError> {
     let secrets = container.secrets.iter().map(|file| (file, "/run/secrets/"));
     let all = secrets.chain(container.configs.iter().map(|file| (file, "/")));
     let write = |(number, (file, home)): (usize, (&FileContent, &str))| {
         let target = target(&file.target.name, home)?;
         let source = memory.join(format!("file-{number}"));
         put(&source, &file.data.0, owner(&file.target.uid, &file.target.gid)?, file.target.mode)?;
-        Ok(Placed { source, target })
+        Ok(MountedFile { source, target })
     };
     all.enumerate().map(write).collect()
 }

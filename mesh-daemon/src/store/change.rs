@@ -75,7 +75,7 @@ impl Change {
     }
 
     /// The version that its writer saw.
-    pub(super) fn seen(&self) -> Option<Version> {
+    pub(super) fn expected_version(&self) -> Option<Version> {
         match self {
             Self::Put { seen, .. } => *seen,
             Self::Progress { seen, .. } | Self::Remove { seen, .. } | Self::Require { seen, .. } => Some(*seen),

@@ -45,8 +45,8 @@ pub use snapshot::SnapshotError;
 pub use state::Tables;
 pub use table::Table;
 pub use tx::Tx;
-pub use up_to_date::{fits, is_current, template};
-pub use watch::{Event, Notice, Transaction, Watch};
+pub use up_to_date::{is_current, node_matches, template};
+pub use watch::{Event, Transaction, Watch, WatchEvent};
 
 /// A transaction has at most so many changes.
 pub const MAX_CHANGES: usize = 200;
@@ -58,7 +58,7 @@ pub const MAX_TRIES: u32 = 16;
 pub const WATCH_BATCHES: usize = 1024;
 
 /// A transaction that has happened is waited for so long to be seen in the views of this manager.
-pub const SHOWN_WITHIN: std::time::Duration = std::time::Duration::from_secs(5);
+pub const APPLY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// All tables at one moment. To keep one is cheap, and it never changes.
 pub type View = Arc<Tables>;
@@ -109,7 +109,7 @@ impl Store {
     }
 
     /// Runs one transaction: when this returns, all of its changes are on the disks of most managers and
-    /// in the views of this one (unless it lags by more than [`SHOWN_WITHIN`]), or none ever will be. The closure may run several times; what it
+    /// in the views of this one (unless it lags by more than [`APPLY_TIMEOUT`]), or none ever will be. The closure may run several times; what it
     /// decides must come from `tx` alone.
     ///
     /// # Errors
@@ -183,11 +183,11 @@ impl Store {
     /// # Errors
     ///
     /// As [`Store::update_fenced`].
-    pub async fn settle(&self, term: u64) -> Result<(), Error> {
+    pub async fn commit_noop(&self, term: u64) -> Result<(), Error> {
         let nothing = Proposal { changes: Vec::new(), at: self.clock.now(), fence: Some(term) };
         let version = self.proposer.propose(nothing).await?;
-        let shown = tokio::time::timeout(SHOWN_WITHIN, self.replica.reached(version)).await;
-        let waited_ms = u64::try_from(SHOWN_WITHIN.as_millis()).unwrap_or(u64::MAX);
+        let shown = tokio::time::timeout(APPLY_TIMEOUT, self.replica.reached(version)).await;
+        let waited_ms = u64::try_from(APPLY_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
         shown.map_err(|_| ProposeError::Late { waited_ms }.into())
     }
 
@@ -199,12 +199,12 @@ impl Store {
         let proposal = Proposal { changes, at: self.clock.now(), fence };
         let version = match self.proposer.propose(proposal.clone()).await {
             // A leader's own duties begin anew with the next one.
-            Err(ProposeError::Interrupted) if fence.is_none() => self.repeat(proposal).await?,
+            Err(ProposeError::Interrupted) if fence.is_none() => self.retry(proposal).await?,
             other => other?,
         };
         if self.version() < version {
             // It has happened; that this manager shows it is a courtesy, and a manager may be cut off.
-            let _ = tokio::time::timeout(SHOWN_WITHIN, self.replica.reached(version)).await;
+            let _ = tokio::time::timeout(APPLY_TIMEOUT, self.replica.reached(version)).await;
         }
         Ok(())
     }

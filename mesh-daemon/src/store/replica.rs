@@ -9,7 +9,7 @@ use super::change::Proposal;
 use super::error::Rejection;
 use super::snapshot::{self, SnapshotError};
 use super::state::Tables;
-use super::watch::{Notice, Transaction, Watch};
+use super::watch::{Transaction, Watch, WatchEvent};
 use super::{View, WATCH_BATCHES};
 use crate::model::meta::Version;
 
@@ -21,7 +21,7 @@ pub struct Replica {
 
 struct Shared {
     view: Mutex<View>,
-    notices: broadcast::Sender<Notice>,
+    notices: broadcast::Sender<WatchEvent>,
     version: watch::Sender<Version>,
 }
 
@@ -60,7 +60,7 @@ impl Replica {
         let version = next.version();
         *view = Arc::new(next);
         let transaction = Transaction { view: Arc::clone(&view), events };
-        self.tell(version, Notice::Transaction(Arc::new(transaction)));
+        self.notify(version, WatchEvent::Transaction(Arc::new(transaction)));
         Ok(version)
     }
 
@@ -83,7 +83,7 @@ impl Replica {
         let version = tables.version();
         let mut view = self.shared.view.lock().unwrap_or_else(PoisonError::into_inner);
         *view = Arc::new(tables);
-        self.tell(version, Notice::Resync);
+        self.notify(version, WatchEvent::Resync);
         Ok(())
     }
 
@@ -95,7 +95,7 @@ impl Replica {
     }
 
     /// Called with the view locked, so that notices come in the order of their transactions.
-    fn tell(&self, version: Version, notice: Notice) {
+    fn notify(&self, version: Version, notice: WatchEvent) {
         let _ = self.shared.notices.send(notice); // it fails if nobody watches
         self.shared.version.send_replace(version);
     }

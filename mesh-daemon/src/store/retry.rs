@@ -6,19 +6,19 @@ use super::{Error, ProposeError, Rejection, Store, Tables};
 use crate::model::meta::Version;
 
 /// As often, before it is said that nobody knows.
-const TRIES: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 
 impl Store {
     /// Has the cluster agree on what it may have agreed on already. It happens once at most, for each change names the version
     /// that it takes the place of.
-    pub(super) async fn repeat(&self, proposal: Proposal) -> Result<Version, Error> {
-        for _ in 0..TRIES {
+    pub(super) async fn retry(&self, proposal: Proposal) -> Result<Version, Error> {
+        for _ in 0..MAX_ATTEMPTS {
             match self.proposer.propose(proposal.clone()).await {
                 Err(ProposeError::Interrupted) => {}
                 // By itself, or by another writer.
                 Err(ProposeError::Rejected(Rejection::OutOfSequence { .. } | Rejection::Exists { .. })) => {
                     let view = self.fresh_view().await?;
-                    if has_happened(&view, &proposal) {
+                    if is_committed(&view, &proposal) {
                         return Ok(view.version());
                     }
                     break;
@@ -31,7 +31,7 @@ impl Store {
 }
 
 /// Whether all that a transaction writes is there as it left it. What others have changed since says nothing.
-fn has_happened(view: &Tables, proposal: &Proposal) -> bool {
+fn is_committed(view: &Tables, proposal: &Proposal) -> bool {
     proposal.changes.iter().all(|change| {
         let (kind, id) = change.target();
         match (change, view.get(kind, id)) {

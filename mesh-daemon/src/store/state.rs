@@ -99,7 +99,7 @@ impl Tables {
         let before: Vec<_> = proposal.changes.iter().map(|change| next.take_out(change)).collect();
         let mut events = Vec::with_capacity(proposal.changes.len());
         for (change, before) in proposal.changes.iter().zip(before) {
-            events.extend(next.carry_out(change, before, proposal)?);
+            events.extend(next.apply_change(change, before, proposal)?);
         }
         *self = next;
         Ok(events)
@@ -109,7 +109,7 @@ impl Tables {
         let (kind, id) = change.target();
         let there = self.get(kind, id);
         let version = there.as_ref().map(|object| object.meta().version);
-        if version != change.seen() {
+        if version != change.expected_version() {
             let id = Self::id_text(kind, id);
             let is_new = matches!(change, Change::Put { seen: None, .. });
             return Err(if is_new { Rejection::Exists { kind, id } } else { Rejection::OutOfSequence { kind, id } });
@@ -125,7 +125,7 @@ impl Tables {
         }
     }
 
-    fn carry_out(
+    fn apply_change(
         &mut self,
         change: &Change,
         before: Option<AnyObject>,

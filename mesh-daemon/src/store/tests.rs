@@ -244,7 +244,7 @@ async fn a_watch_tells_everything_after_its_view_in_order() {
     store.update(|tx| tx.create(service(2, "db"))).await.unwrap();
     store.update(|tx| tx.remove::<Service>(ServiceId::from_u128(1))).await.unwrap();
     let mut seen = Vec::new();
-    while let Some(Notice::Transaction(transaction)) = watch.try_next() {
+    while let Some(WatchEvent::Transaction(transaction)) = watch.try_next() {
         seen.extend(transaction.events.iter().map(|event| (transaction.view.version().0, event.clone())));
     }
     assert!(
@@ -263,10 +263,10 @@ async fn a_watch_that_lags_is_told_to_look_anew_and_misses_nothing_after() {
     for number in 0..=WATCH_BATCHES as u128 {
         store.update(|tx| tx.create(task(number, 1, None))).await.unwrap();
     }
-    assert!(matches!(watch.next().await, Some(Notice::Resync)));
+    assert!(matches!(watch.next().await, Some(WatchEvent::Resync)));
     assert!(watch.try_next().is_none());
     store.update(|tx| tx.create(service(1, "web"))).await.unwrap();
-    assert!(matches!(watch.next().await, Some(Notice::Transaction(_))));
+    assert!(matches!(watch.next().await, Some(WatchEvent::Transaction(_))));
 }
 
 /// A newer manager leads, and this one follows; then this one leads and changes the object.
@@ -318,7 +318,7 @@ async fn a_snapshot_brings_everything_back_and_says_what_is_wrong_with_it() {
     replica.restore(&bytes[..]).unwrap();
     assert_eq!(contents(&replica.view()), contents(&store.view()));
     assert_eq!(replica.view().version(), store.version());
-    assert!(matches!(watch.next().await, Some(Notice::Resync)));
+    assert!(matches!(watch.next().await, Some(WatchEvent::Resync)));
 
     let text = String::from_utf8(bytes).unwrap();
     let rows = [

@@ -80,7 +80,7 @@ impl Tx {
         self.find::<T>(id)?;
         T::table_mut(&mut self.tables).take(id);
         let id = T::id_bits(id);
-        match self.seen(T::KIND, id) {
+        match self.base_version(T::KIND, id) {
             Some(seen) => self.record(Change::Remove { kind: T::KIND, id: Bits(id), seen }),
             None => {
                 self.changes.retain(|change| change.target() != (T::KIND, id));
@@ -101,7 +101,7 @@ impl Tx {
         if self.changes.iter().any(|change| change.target() == (T::KIND, id)) {
             return Ok(()); // written here, so its version is checked anyway
         }
-        match self.seen(T::KIND, id) {
+        match self.base_version(T::KIND, id) {
             Some(seen) => self.record(Change::Require { kind: T::KIND, id: Bits(id), seen }),
             None => Ok(()),
         }
@@ -134,7 +134,7 @@ impl Tx {
         let id = T::id_bits(object.id());
         let object = Arc::new(object);
         T::table_mut(&mut self.tables).put(Arc::clone(&object))?;
-        let (object, seen) = (T::wrap(object), self.seen(T::KIND, id));
+        let (object, seen) = (T::wrap(object), self.base_version(T::KIND, id));
         self.record(self.progress(&object).unwrap_or(Change::Put { object, seen }))
     }
 
@@ -148,7 +148,7 @@ impl Tx {
     }
 
     /// The version of an object before this transaction.
-    fn seen(&self, kind: Kind, id: u128) -> Option<Version> {
+    fn base_version(&self, kind: Kind, id: u128) -> Option<Version> {
         self.base.get(kind, id).as_ref().map(AnyObject::meta).map(|meta| meta.version)
     }
 

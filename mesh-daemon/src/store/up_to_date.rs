@@ -31,7 +31,7 @@ pub fn is_current(view: &Tables, service: &Service, task: &Task) -> bool {
         || task
             .node_id
             .and_then(|node| view.nodes().get(node))
-            .is_some_and(|node| fits(node, &wanted.placement.constraints));
+            .is_some_and(|node| node_matches(node, &wanted.placement.constraints));
     let host_ports = |ports: &[Port]| -> Vec<_> {
         ports.iter().filter(|port| port.publish_mode == PublishMode::Host).cloned().collect()
     };
@@ -44,6 +44,6 @@ pub fn is_current(view: &Tables, service: &Service, task: &Task) -> bool {
 
 /// Whether a node meets the constraints of a service.
 #[must_use]
-pub fn fits(node: &Node, constraints: &[String]) -> bool {
-    constraints.iter().all(|text| Constraint::parse(text).is_ok_and(|constraint| constraint.fits(node)))
+pub fn node_matches(node: &Node, constraints: &[String]) -> bool {
+    constraints.iter().all(|text| Constraint::parse(text).is_ok_and(|constraint| constraint.matches(node)))
 }

@@ -43,7 +43,7 @@ pub struct Transaction {
 
 /// What a watch says.
 #[derive(Clone)]
-pub enum Notice {
+pub enum WatchEvent {
     /// A transaction happened, right after the one before.
     Transaction(Arc<Transaction>),
     /// Transactions were missed, or the tables were put back from a snapshot: take a new view, and look
@@ -53,16 +53,16 @@ pub enum Notice {
 
 /// Follows the store.
 pub struct Watch {
-    receiver: broadcast::Receiver<Notice>,
+    receiver: broadcast::Receiver<WatchEvent>,
 }
 
 impl Watch {
-    pub(super) fn new(receiver: broadcast::Receiver<Notice>) -> Self {
+    pub(super) fn new(receiver: broadcast::Receiver<WatchEvent>) -> Self {
         Self { receiver }
     }
 
     /// What happened next; None when the store is gone.
-    pub async fn next(&mut self) -> Option<Notice> {
+    pub async fn next(&mut self) -> Option<WatchEvent> {
         match self.receiver.recv().await {
             Ok(notice) => Some(notice),
             Err(broadcast::error::RecvError::Lagged(_)) => Some(self.resync()),
@@ -71,7 +71,7 @@ impl Watch {
     }
 
     /// What has happened already, without waiting; None if there is nothing new.
-    pub fn try_next(&mut self) -> Option<Notice> {
+    pub fn try_next(&mut self) -> Option<WatchEvent> {
         match self.receiver.try_recv() {
             Ok(notice) => Some(notice),
             Err(broadcast::error::TryRecvError::Lagged(_)) => Some(self.resync()),
@@ -80,8 +80,8 @@ impl Watch {
     }
 
     /// Who missed some gets the rest too, but a view taken now has them in: they are skipped.
-    fn resync(&mut self) -> Notice {
+    fn resync(&mut self) -> WatchEvent {
         self.receiver = self.receiver.resubscribe();
-        Notice::Resync
+        WatchEvent::Resync
     }
 }

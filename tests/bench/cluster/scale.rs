@@ -10,9 +10,9 @@ use anyhow::{Context as _, Result, ensure};
 use futures_util::StreamExt as _;
 use jiff::Timestamp;
 use mesh_daemon::cluster::ca::{KeyId, Peer as Caller};
-use mesh_daemon::cluster::rpc::{Dispatcher as _, Downward, Hello, Relays, Stream, Upward};
+use mesh_daemon::cluster::rpc::{AgentMessage, Dispatcher as _, Hello, ManagerMessage, Relays, Stream};
 use mesh_daemon::manager::dispatcher::{Dispatcher, Presence};
-use mesh_daemon::model::assignment::{Announcement, Assigned, Batch, Item, Report};
+use mesh_daemon::model::assignment::{Announcement, AssignedTask, Batch, Item, Report};
 use mesh_daemon::model::clock::Clock;
 use mesh_daemon::model::cluster::Cluster;
 use mesh_daemon::model::id::{ClusterId, NodeId, ServiceId, TaskId};
@@ -185,8 +185,8 @@ async fn session(dispatcher: Dispatcher, node: NodeId) -> Result<()> {
     };
     let (up, mut sent) = mpsc::channel(64);
     let hello = Hello { description: serde_json::to_vec(&Announcement::default())?.into(), ..Hello::default() };
-    up.send(Upward::Hello(hello)).await?;
-    let upward: Stream<Upward> = futures_util::stream::poll_fn(move |cx| sent.poll_recv(cx)).map(Ok).boxed();
+    up.send(AgentMessage::Hello(hello)).await?;
+    let upward: Stream<AgentMessage> = futures_util::stream::poll_fn(move |cx| sent.poll_recv(cx)).map(Ok).boxed();
     let mut down = dispatcher.session(caller, upward).await?;
     let runtime = FakeRuntime::new(Timestamp::now(), Box::new(|_| Script::default()));
     let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
@@ -195,7 +195,7 @@ async fn session(dispatcher: Dispatcher, node: NodeId) -> Result<()> {
         tokio::select! {
             said = down.next() => match said.transpose()? {
                 None => return Ok(()),
-                Some(Downward::Assignments { version, body, .. }) => {
+                Some(ManagerMessage::Assignments { version, body, .. }) => {
                     let news: Batch = serde_json::from_slice(&body)?;
                     let mut report = Report::default();
                     for item in news.set {
@@ -209,19 +209,19 @@ async fn session(dispatcher: Dispatcher, node: NodeId) -> Result<()> {
                     }
                     if !report.statuses.is_empty() {
                         batch += 1;
-                        up.send(Upward::Statuses { batch, body: serde_json::to_vec(&report)?.into() }).await?;
+                        up.send(AgentMessage::Statuses { batch, body: serde_json::to_vec(&report)?.into() }).await?;
                     }
-                    up.send(Upward::Applied(version)).await?;
+                    up.send(AgentMessage::Applied(version)).await?;
                 }
                 Some(_) => {}
             },
-            _ = heartbeat.tick() => up.send(Upward::Heartbeat).await?,
+            _ = heartbeat.tick() => up.send(AgentMessage::Heartbeat).await?,
         }
     }
 }
 
 /// Does what is wanted of a task; its new state, if it has one.
-async fn apply_desired_state(runtime: &FakeRuntime, assigned: &Assigned) -> Result<Option<TaskState>> {
+async fn apply_desired_state(runtime: &FakeRuntime, assigned: &AssignedTask) -> Result<Option<TaskState>> {
     let task = &assigned.task;
     if !task.status.state.is_on_node() {
         return Ok(None);

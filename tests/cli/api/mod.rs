@@ -16,7 +16,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use harness::swarm::Served;
-use mesh_daemon::api::Standing;
+use mesh_daemon::api::LocalNodeState;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -94,9 +94,11 @@ impl Manager {
 fn a_node_says_what_it_is_in_every_answer() {
     let folder = tempfile::tempdir().unwrap();
     let served = Served::new(folder.path()).unwrap();
-    for (standing, word) in
-        [(Standing::Outside, "inactive"), (Standing::Locked, "locked"), (Standing::Worker, "active/worker")]
-    {
+    for (standing, word) in [
+        (LocalNodeState::Outside, "inactive"),
+        (LocalNodeState::Locked, "locked"),
+        (LocalNodeState::Worker, "active/worker"),
+    ] {
         served.cluster.stand(standing);
         let answer = ask(&served.socket, "HEAD", "/_ping", "");
         assert!(answer.head.contains(&format!("swarm: {word}\r\n")), "{}", answer.head);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use harness::swarm::{FakeCluster, Served};
 use jiff::Timestamp;
-use mesh_daemon::api::{LogLine, Output, Standing};
+use mesh_daemon::api::{LocalNodeState, LogLine, Output};
 use mesh_daemon::model::node::{Node, NodeState, Role};
 
 use super::{Case, Outcome, docker};
@@ -45,7 +45,7 @@ const SCENARIOS: &[Scenario] = &[
 fn nothing(_: &Served) {}
 
 fn worker(served: &Served) {
-    served.cluster.stand(Standing::Worker);
+    served.cluster.stand(LocalNodeState::Worker);
 }
 
 /// The recordings' swarm: two managers, two workers.

@@ -10,7 +10,7 @@ mod net;
 
 use std::time::Duration;
 
-use mesh_daemon::cluster::gossip::{Fact, Liveness, MAX_ABSENCE, Rejected, TaskKey};
+use mesh_daemon::cluster::gossip::{BroadcastPayload, Liveness, MAX_RESTART_GRACE, Rejected, TaskKey};
 use net::{MS, Net, key_of, peer, ring};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -55,7 +55,7 @@ fn a_daemon_that_is_away_is_waited_for_as_long_as_its_place_is_held() {
         let life = 2;
         net.restart(0, life);
         let all: Vec<_> = (0..nodes).map(|node| peer(node, None)).collect();
-        net.act(0, |detector, now| detector.introduce(&all, now));
+        net.act(0, |detector, now| detector.add_peers(&all, now));
         assert!(net.run_until(3 * SECOND, Net::all_alive).is_some(), "{nodes} nodes");
         // It goes again, and then its machine does.
         net.go_away(0);
@@ -80,7 +80,7 @@ fn a_node_whose_processes_all_end_is_dead_although_its_kernel_answers() {
 fn a_daemon_that_hangs_for_too_long_is_dead() {
     let mut net = Net::joined(5, 67);
     net.stop(0);
-    net.never_called_dead(0, MAX_ABSENCE);
+    net.never_called_dead(0, MAX_RESTART_GRACE);
     assert!(net.run_until(5 * SECOND, |net| net.all_believe(0, Liveness::Down)).is_some());
     net.resume(0);
     assert!(net.run_until(5 * SECOND, Net::all_alive).is_some(), "and back");
@@ -175,7 +175,7 @@ fn nodes_that_know_one_address_each_become_a_cluster_despite_loss() {
     let mut net = Net::new(20, 19);
     net.loss = 0.2;
     for node in 1..20 {
-        net.act(node, |detector, now| detector.introduce(&[peer(0, None)], now));
+        net.act(node, |detector, now| detector.add_peers(&[peer(0, None)], now));
     }
     let took = net.run_until(20 * SECOND, Net::all_alive);
     println!("20 nodes from one seed at 20 % loss: {took:?}");
@@ -187,14 +187,16 @@ fn what_a_node_tells_reaches_all_even_when_rumours_are_lost() {
     let mut net = Net::joined(30, 23);
     net.loss = 0.4;
     for task in 0..200 {
-        net.act(task % 30, |detector, now| detector.tell(Fact::Gone(TaskKey(task as u128)), now).unwrap());
+        net.act(task % 30, |detector, now| {
+            detector.broadcast(BroadcastPayload::Gone(TaskKey(task as u128)), now).unwrap()
+        });
         net.run_for(MS);
     }
-    net.act(3, |detector, now| detector.tell(Fact::Draining(true), now).unwrap());
-    net.act(3, |detector, now| detector.tell(Fact::Metadata(b"eth0".to_vec()), now).unwrap());
+    net.act(3, |detector, now| detector.broadcast(BroadcastPayload::Draining(true), now).unwrap());
+    net.act(3, |detector, now| detector.broadcast(BroadcastPayload::Metadata(b"eth0".to_vec()), now).unwrap());
     net.loss = 0.0;
     let known = |net: &mut Net| {
-        (0..30).all(|node| net.nodes[node].gone().len() == 200)
+        (0..30).all(|node| net.nodes[node].removed_tasks().len() == 200)
             && (0..30).filter(|node| *node != 3).all(|node| {
                 let members = net.nodes[node].members();
                 members[&key_of(3)].draining && *members[&key_of(3)].metadata == *b"eth0"
@@ -206,8 +208,8 @@ fn what_a_node_tells_reaches_all_even_when_rumours_are_lost() {
 #[test]
 fn that_a_task_is_gone_is_known_by_all_at_once_where_they_are_few() {
     let mut net = Net::joined(50, 29);
-    net.act(7, |detector, now| detector.tell(Fact::Gone(TaskKey(1)), now).unwrap());
-    let took = net.run_until(SECOND, |net| net.nodes.iter_mut().all(|node| node.gone().len() == 1));
+    net.act(7, |detector, now| detector.broadcast(BroadcastPayload::Gone(TaskKey(1)), now).unwrap());
+    let took = net.run_until(SECOND, |net| net.nodes.iter_mut().all(|node| node.removed_tasks().len() == 1));
     assert!(took.is_some_and(|took| took <= 5 * MS), "{took:?}");
 }
 
@@ -255,7 +257,7 @@ fn a_node_that_starts_anew_is_a_member_at_once_and_old_packets_are_not_heard() {
     let mut net = Net::joined(5, 43);
     net.restart(0, 2);
     let all: Vec<_> = (0..5).map(|node| peer(node, Some(1))).collect();
-    net.act(0, |detector, now| detector.introduce(&all, now));
+    net.act(0, |detector, now| detector.add_peers(&all, now));
     let known = |net: &mut Net| (1..5).all(|node| net.nodes[node].members()[&key_of(0)].generation == 2);
     assert!(net.run_until(SECOND, known).is_some());
     assert!(net.all_alive());
@@ -267,7 +269,7 @@ fn a_hundred_nodes_that_know_three_become_a_cluster() {
     let mut net = Net::new(100, 47);
     let managers: Vec<_> = (0..3).map(|node| peer(node, None)).collect();
     for node in 0..100 {
-        net.act(node, |detector, now| detector.introduce(&managers, now));
+        net.act(node, |detector, now| detector.add_peers(&managers, now));
     }
     let took = net.run_until(30 * SECOND, Net::all_alive);
     println!("100 nodes from three seeds: {took:?}");
@@ -291,7 +293,7 @@ fn a_thousand_nodes_are_a_cluster_take_others_in_and_find_a_death() {
     for node in 0..NODES {
         let known =
             if node < NODES - LATE { list.as_slice() } else { &list[node + LATE - NODES..=node + LATE - NODES] };
-        net.act(node, |detector, now| detector.introduce(known, now));
+        net.act(node, |detector, now| detector.add_peers(known, now));
     }
     let took = net.run_until(10 * SECOND, Net::all_alive);
     println!("{NODES} nodes, {LATE} of them late: {took:?}");

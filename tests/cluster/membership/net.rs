@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mesh_daemon::cluster::gossip::{
-    Detector, Exchange, KeyRing, Liveness, Me, NodeKey, Peer, Place, RingKey, Timing, Transmit,
+    Detector, Exchange, KeyRing, Liveness, LocalIdentity, NodeKey, Peer, PortState, RingKey, Timing, Transmit,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -80,7 +80,7 @@ impl Net {
     pub(crate) fn new(nodes: usize, seed: u64) -> Self {
         let mut chance = StdRng::seed_from_u64(seed);
         let detector = |node| {
-            let me = Me { node: key_of(node), life: 1 };
+            let me = LocalIdentity { node: key_of(node), life: 1 };
             let fork = StdRng::from_rng(&mut chance);
             Detector::new(me, address_of(node), Timing::default(), ring(&[1]), fork).unwrap()
         };
@@ -106,7 +106,7 @@ impl Net {
         let mut net = Self::new(nodes, seed);
         let all: Vec<_> = (0..nodes).map(|node| peer(node, Some(1))).collect();
         for node in 0..nodes {
-            net.act(node, |detector, now| detector.introduce(&all, now));
+            net.act(node, |detector, now| detector.add_peers(&all, now));
         }
         net.run_for(1000 * MS);
         assert!(net.all_alive(), "a cluster that was introduced is a cluster");
@@ -221,7 +221,7 @@ impl Net {
 
     /// The process of a node is killed, and started again.
     pub(crate) fn restart(&mut self, node: usize, life: u64) {
-        let me = Me { node: key_of(node), life };
+        let me = LocalIdentity { node: key_of(node), life };
         let fork = StdRng::from_rng(&mut self.chance);
         let timing = Timing::default();
         self.nodes[node] = Detector::new(me, address_of(node), timing, ring(&[1]), fork).unwrap();
@@ -317,12 +317,12 @@ impl Net {
         let open = (self.passes)(from, at) && (self.passes)(at, from);
         match self.runs[at] {
             Run::Runs | Run::Stopped | Run::Away if open => {
-                self.nodes[from].knocked(key_of(at), generation, Place::Held);
+                self.nodes[from].probed(key_of(at), generation, PortState::Held);
             }
-            Run::Ended if open => self.nodes[from].knocked(key_of(at), generation, Place::Empty),
+            Run::Ended if open => self.nodes[from].probed(key_of(at), generation, PortState::Empty),
             // Silence: the first knock is given up by the detector, a later one after its connection broke.
             _ if self.nodes[from].members()[&key_of(at)].liveness == Liveness::Away => {
-                self.nodes[from].knocked(key_of(at), generation, Place::Empty);
+                self.nodes[from].probed(key_of(at), generation, PortState::Empty);
             }
             _ => {}
         }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use std::{fmt, io};
 
-use mesh_daemon::cluster::raft::Work;
+use mesh_daemon::cluster::raft::Executor;
 use mesh_daemon::store::Pending;
 use redb::StorageBackend;
 
@@ -135,7 +135,7 @@ impl StorageBackend for Handle {
     }
 }
 
-impl Work for Handle {
+impl Executor for Handle {
     fn run(&self, job: Box<dyn FnOnce() + Send>) -> Pending<'_, ()> {
         Box::pin(async move {
             let slow = self.disk.slow_ms.load(Ordering::Relaxed);

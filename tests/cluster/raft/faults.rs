@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mesh_daemon::cluster::raft::{Disk, MemberError, Refusal, Remains, backup};
+use mesh_daemon::cluster::raft::{MemberChangeError, MemberError, RecoveredState, Storage, backup};
 use mesh_daemon::model::payload::Config;
 use mesh_daemon::store::{Error, ProposeError, Rejection};
 use tokio::time::{Instant, sleep, timeout};
@@ -113,7 +113,7 @@ fn raft_a_manager_joins_gets_a_vote_and_leaves_asked_of_any_manager() {
         assert!(asked.status().learners.contains_key(&4));
         asked.remove(4).await.unwrap();
         let taken = asked.add(2, member(9)).await.unwrap_err();
-        assert!(matches!(taken, MemberError::Refused(Refusal::NumberTaken(2))), "{taken}");
+        assert!(matches!(taken, MemberError::Refused(MemberChangeError::NumberTaken(2))), "{taken}");
         world.crash(4);
         let view = world.converge().await;
         assert_eq!(view.configs().len(), 0);
@@ -138,7 +138,7 @@ fn raft_a_change_of_votes_that_broke_off_halfway_is_ended_and_any_one_of_three_m
             world.wait_for_leader().await;
             world.converge().await;
             halfway.set(halfway.get() + usize::from(world.statuses().all(|it| it.is_changing)));
-            world.up[&leader].raft.settle().await.unwrap();
+            world.up[&leader].raft.finish_joint_consensus().await.unwrap();
             world.up[&leader].raft.promote(3).await.unwrap();
             world.converge().await;
             assert!(world.statuses().all(|it| !it.is_changing && it.voters.len() == 3));
@@ -184,7 +184,7 @@ fn raft_the_lead_is_handed_over_without_an_election() {
         let leader = world.wait_for_leader().await;
         let next = *world.up.keys().find(|id| **id != leader).unwrap();
         let began = Instant::now();
-        world.up[&leader].raft.lead_by(next).await.unwrap();
+        world.up[&leader].raft.transfer_leadership(next).await.unwrap();
         assert!(began.elapsed() < Duration::from_millis(300), "{:?}", began.elapsed());
         assert_eq!(world.wait_for_leader().await, next);
     });
@@ -215,7 +215,7 @@ fn raft_who_has_lost_the_lead_writes_nothing_more_in_its_term() {
         let store = &world.up[&leader].store;
         store.update_fenced(term, |tx| tx.create(config(1))).await.unwrap();
         let next = *world.up.keys().find(|id| **id != leader).unwrap();
-        world.up[&leader].raft.lead_by(next).await.unwrap();
+        world.up[&leader].raft.transfer_leadership(next).await.unwrap();
         let error = store.update_fenced(term, |tx| tx.create(config(2))).await.unwrap_err();
         assert!(matches!(error, Error::Rejected(Rejection::TermEnded { .. })), "{error}");
         store.update(|tx| tx.create(config(3))).await.unwrap();
@@ -233,8 +233,8 @@ fn raft_a_cluster_forced_anew_has_all_its_writes_and_the_others_cannot_disturb_i
         world.converge().await;
         (1..=3).for_each(|id| world.crash(id));
         let handle = world.disks[&1].open();
-        let disk = Disk::simulated(handle.clone(), &name(1), cipher(), Arc::new(handle)).unwrap();
-        Remains::of_log(&disk).unwrap().begin(&disk, 1, member(1), EPOCH + 1).unwrap();
+        let disk = Storage::simulated(handle.clone(), &name(1), cipher(), Arc::new(handle)).unwrap();
+        RecoveredState::of_log(&disk).unwrap().begin(&disk, 1, member(1), EPOCH + 1).unwrap();
         drop(disk);
         for id in 1..=3 {
             world.start(id).await;
@@ -267,8 +267,8 @@ fn raft_a_backup_becomes_a_cluster_elsewhere() {
         let mut elsewhere = World::new(chance.clone());
         let platter = SimDisk::new(chance);
         let handle = platter.open();
-        let disk = Disk::simulated(handle.clone(), Path::new("new"), cipher(), Arc::new(handle)).unwrap();
-        Remains::of_backup(&bytes[..]).unwrap().begin(&disk, 1, member(1), EPOCH + 5).unwrap();
+        let disk = Storage::simulated(handle.clone(), Path::new("new"), cipher(), Arc::new(handle)).unwrap();
+        RecoveredState::of_backup(&bytes[..]).unwrap().begin(&disk, 1, member(1), EPOCH + 5).unwrap();
         drop(disk);
         elsewhere.disks.insert(1, platter);
         elsewhere.start(1).await;
@@ -358,7 +358,7 @@ fn raft_a_log_of_large_entries_is_cut_long_before_it_has_many() {
         let mut world = World::new(chance);
         world.timing.snapshot_entries = 10_000;
         world.start(1).await;
-        world.up[&1].raft.found(member(1), EPOCH).await.unwrap();
+        world.up[&1].raft.bootstrap(member(1), EPOCH).await.unwrap();
         let store = world.up[&1].store.clone();
         for number in 0..60 {
             let mut large = config(number);

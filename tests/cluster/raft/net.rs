@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mesh_daemon::cluster::raft::{Member, Raft, RaftId, Transport, TransportError};
+use mesh_daemon::cluster::raft::{Raft, RaftId, RaftMember, Transport, TransportError};
 use mesh_daemon::store::Pending;
 use tokio::time::sleep;
 
@@ -94,7 +94,7 @@ impl Net {
 }
 
 impl Transport for Wire {
-    fn call(&self, target: RaftId, member: &Member, question: Bytes) -> Pending<'_, Result<Bytes, TransportError>> {
+    fn call(&self, target: RaftId, member: &RaftMember, question: Bytes) -> Pending<'_, Result<Bytes, TransportError>> {
         let addr = member.addr.to_string();
         Box::pin(async move {
             let net = &self.net;

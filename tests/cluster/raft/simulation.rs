@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use mesh_daemon::cluster::ca::{Cipher, DataKey};
-use mesh_daemon::cluster::raft::{Disk, Member, Raft, RaftId, Status, Timing, backup};
+use mesh_daemon::cluster::raft::{Raft, RaftId, RaftMember, Status, Storage, Timing, backup};
 use mesh_daemon::model::clock::Clock;
 use mesh_daemon::model::id::{ConfigId, NodeId, ServiceId};
 use mesh_daemon::model::meta::Annotations;
@@ -47,9 +47,9 @@ pub(super) struct World {
     ending: JoinSet<()>,
 }
 
-pub(super) fn member(id: RaftId) -> Member {
+pub(super) fn member(id: RaftId) -> RaftMember {
     let last = u8::try_from(id).unwrap();
-    Member { node_id: NodeId::from_u128(id.into()), addr: ([10, 0, 0, last], 2377).into() }
+    RaftMember { node_id: NodeId::from_u128(id.into()), addr: ([10, 0, 0, last], 2377).into() }
 }
 
 pub(super) fn name(id: RaftId) -> PathBuf {
@@ -75,7 +75,7 @@ impl World {
         for id in 1..=count {
             world.start(id).await;
         }
-        world.up[&1].raft.found(member(1), EPOCH).await.unwrap();
+        world.up[&1].raft.bootstrap(member(1), EPOCH).await.unwrap();
         for id in 2..=count {
             world.up[&1].raft.add(id, member(id)).await.unwrap();
             world.up[&1].raft.promote(id).await.unwrap();
@@ -89,7 +89,7 @@ impl World {
     pub(super) async fn start(&mut self, id: RaftId) {
         let disk = self.disks.entry(id).or_insert_with(|| SimDisk::new(self.chance.clone()));
         let handle = disk.open();
-        let disk = Disk::simulated(handle.clone(), &name(id), cipher(), Arc::new(handle)).unwrap();
+        let disk = Storage::simulated(handle.clone(), &name(id), cipher(), Arc::new(handle)).unwrap();
         self.lives += 1;
         let wire = Arc::new(self.net.wire(id, self.lives));
         let raft = Raft::start(id, disk, wire, self.timing.clone()).await.unwrap();
@@ -136,9 +136,9 @@ impl World {
     async fn have_all_vote(&self) {
         let raft = &self.up.values().next().unwrap().raft;
         let once = async |id: RaftId| {
-            raft.settle().await?;
+            raft.finish_joint_consensus().await?;
             raft.promote(id).await?;
-            raft.settle().await
+            raft.finish_joint_consensus().await
         };
         for id in self.disks.keys() {
             let given = async {

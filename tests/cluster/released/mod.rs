@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use mesh_daemon::agent;
 use mesh_daemon::cluster::backup;
 use mesh_daemon::cluster::ca::NodeFiles;
-use mesh_daemon::cluster::raft::{Disk, Remains};
-use mesh_daemon::cluster::trust::{Keeper, Opened};
+use mesh_daemon::cluster::raft::{RecoveredState, Storage};
+use mesh_daemon::cluster::trust::{KeyStore, Opened};
 use mesh_daemon::model::clock::Clock;
 use mesh_daemon::model::state::TaskState;
 
@@ -28,7 +28,7 @@ fn clock() -> Clock {
 }
 
 #[track_caller]
-fn assert_whole(remains: &Remains) {
+fn assert_whole(remains: &RecoveredState) {
     let view = remains.replica.view();
     let mut services: Vec<_> = view.services().iter().map(|it| it.spec.annotations.name.as_str()).collect();
     services.sort_unstable();
@@ -52,10 +52,12 @@ fn assert_whole(remains: &Remains) {
     assert!(!keys.is_empty());
 }
 
-fn open_log(folder: &Path) -> Remains {
-    let Opened::Ready(keeper) = Keeper::open(NodeFiles::new(folder), clock()).unwrap() else { panic!("it is a node") };
-    let disk = Disk::open(&folder.join("raft.redb"), keeper.cipher().unwrap()).unwrap();
-    Remains::of_log(&disk).unwrap()
+fn open_log(folder: &Path) -> RecoveredState {
+    let Opened::Ready(keeper) = KeyStore::open(NodeFiles::new(folder), clock()).unwrap() else {
+        panic!("it is a node")
+    };
+    let disk = Storage::open(&folder.join("raft.redb"), keeper.cipher().unwrap()).unwrap();
+    RecoveredState::of_log(&disk).unwrap()
 }
 
 #[test]

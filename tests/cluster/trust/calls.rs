@@ -2,32 +2,32 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use mesh_daemon::cluster::rpc::{Code, Downward, Hello, Refusal, Stream, Upward};
+use mesh_daemon::cluster::rpc::{AgentMessage, Code, Hello, ManagerMessage, RpcError, Stream};
 use mesh_daemon::model::id::NodeId;
 use mesh_daemon::model::node::Role;
 
 use super::fixtures::{WAIT_TIMEOUT, World};
 
-fn pieces(pieces: impl IntoIterator<Item = Result<&'static str, Refusal>>) -> Stream<Bytes> {
+fn pieces(pieces: impl IntoIterator<Item = Result<&'static str, RpcError>>) -> Stream<Bytes> {
     let all: Vec<_> = pieces.into_iter().map(|piece| piece.map(Bytes::from)).collect();
     stream::iter(all).boxed()
 }
 
-fn broke() -> Refusal {
-    Refusal::new(Code::Internal, "the disk broke")
+fn broke() -> RpcError {
+    RpcError::new(Code::Internal, "the disk broke")
 }
 
 #[tokio::test]
 async fn a_session_begins_with_a_hello_and_goes_both_ways() {
     let world = World::new().await;
     let member = world.join(Role::Worker).await;
-    let statuses = Upward::Statuses { batch: 9, body: Bytes::from_static(b"s") };
-    let up = [Upward::Hello(Hello::default()), Upward::Heartbeat, statuses.clone()];
+    let statuses = AgentMessage::Statuses { batch: 9, body: Bytes::from_static(b"s") };
+    let up = [AgentMessage::Hello(Hello::default()), AgentMessage::Heartbeat, statuses.clone()];
     let mut down = world.link(&member).session(stream::iter(up).chain(stream::pending()), WAIT_TIMEOUT).await.unwrap();
-    assert!(matches!(down.next().await, Some(Ok(Downward::Welcome { .. }))));
-    assert_eq!(down.next().await, Some(Ok(Downward::StatusesTaken(9))));
+    assert!(matches!(down.next().await, Some(Ok(ManagerMessage::Welcome { .. }))));
+    assert_eq!(down.next().await, Some(Ok(ManagerMessage::StatusesTaken(9))));
     let without = world.link(&member).session(stream::iter([statuses]), WAIT_TIMEOUT).await.err().unwrap();
-    assert_eq!(without, Refusal::new(Code::InvalidArgument, "a session begins with a hello"));
+    assert_eq!(without, RpcError::new(Code::InvalidArgument, "a session begins with a hello"));
 }
 
 #[tokio::test]
@@ -36,12 +36,12 @@ async fn a_node_comes_to_its_invitation_and_to_no_others() {
     let (member, other) = (world.join(Role::Worker).await, world.join(Role::Worker).await);
     let invited = world.relays.invite(member.node).unwrap();
     let number = invited.number();
-    let gone = Refusal::new(Code::NotFound, "no such invitation, or no longer");
+    let gone = RpcError::new(Code::NotFound, "no such invitation, or no longer");
     for (who, number) in [(&other, number), (&member, number + 1)] {
         let refused = world.link(who).relay(number, pieces([]), WAIT_TIMEOUT).await.err().unwrap();
         assert_eq!(refused, gone);
     }
-    let manager = invited.meet(pieces([Ok("down")]), WAIT_TIMEOUT);
+    let manager = invited.accept(pieces([Ok("down")]), WAIT_TIMEOUT);
     let node = async {
         let mut down = world.link(&member).relay(number, pieces([Ok("up"), Err(broke())]), WAIT_TIMEOUT).await.unwrap();
         assert_eq!(down.next().await.unwrap().unwrap(), "down");
@@ -49,7 +49,7 @@ async fn a_node_comes_to_its_invitation_and_to_no_others() {
     };
     let (up, ()) = tokio::join!(manager, node);
     let all: Vec<_> = up.unwrap().collect().await;
-    assert_eq!(all, [Ok(Bytes::from_static(b"up")), Err(Refusal::new(Code::Aborted, "the disk broke"))]);
+    assert_eq!(all, [Ok(Bytes::from_static(b"up")), Err(RpcError::new(Code::Aborted, "the disk broke"))]);
     let again = world.link(&member).relay(number, pieces([]), WAIT_TIMEOUT).await.err().unwrap();
     assert_eq!(again, gone);
 }
@@ -61,7 +61,7 @@ async fn an_invitation_that_nobody_comes_to_ends_and_there_are_only_so_many() {
     let waiting: Vec<_> = (0..1024).map(|_| world.relays.invite(node).unwrap()).collect();
     assert_eq!(world.relays.invite(node).err().unwrap().code, Code::ResourceExhausted);
     drop(waiting);
-    let late = world.relays.invite(node).unwrap().meet(pieces([]), Duration::from_millis(50)).await;
+    let late = world.relays.invite(node).unwrap().accept(pieces([]), Duration::from_millis(50)).await;
     assert_eq!(late.err().unwrap().code, Code::Unavailable);
 }
 
@@ -75,6 +75,6 @@ async fn a_manager_is_joined_to_a_node_by_another_and_a_worker_is_not() {
     let up = world.link(&manager).reach(node, request, pieces([Ok("down"), Err(broke())]), WAIT_TIMEOUT).await.unwrap();
     let all: Vec<_> = up.collect().await;
     let said = |text: String| Ok(Bytes::from(text));
-    let broken = Err(Refusal::new(Code::Aborted, "the disk broke"));
+    let broken = Err(RpcError::new(Code::Aborted, "the disk broke"));
     assert_eq!(all, [said(format!("{node} what for")), said("down".to_owned()), broken]);
 }

@@ -11,11 +11,11 @@ use futures_util::{StreamExt as _, stream};
 use mesh_daemon::cluster::ca::{NodeFiles, Peer};
 use mesh_daemon::cluster::rpc;
 use mesh_daemon::cluster::rpc::{
-    Dispatcher, Downward, Health, Link, PayloadPiece, Peers, Raft, Reach, Refusal, Relays, Server, Services, Stream,
-    Upward, async_trait,
+    AgentMessage, Dispatcher, Health, ManagerAddr, ManagerClient, ManagerMessage, PayloadChunk, Peers, Raft, Relays,
+    RpcError, Server, Services, Stream, async_trait,
 };
 use mesh_daemon::cluster::trust::{
-    Authority, JoinError, Keeper, Newcomer, Recorded, Registry, Renewal, Trusted, found, join,
+    Authority, ClusterTrust, JoinError, JoiningNode, KeyStore, RegisteredNode, Registry, Renewal, bootstrap, join,
 };
 use mesh_daemon::model::clock::Clock;
 use mesh_daemon::model::id::{ClusterId, NodeId};
@@ -47,35 +47,35 @@ impl TestClock {
 }
 
 /// One of the cluster's, whose certificate is not looked at.
-pub(super) fn known(role: Role) -> Recorded {
-    Recorded::Known { role, not_after: None }
+pub(super) fn known(role: Role) -> RegisteredNode {
+    RegisteredNode::Known { role, not_after: None }
 }
 
 /// What a cluster has recorded.
 pub(super) struct Records {
-    pub(super) trusted: Mutex<Trusted>,
-    pub(super) nodes: Mutex<HashMap<NodeId, Recorded>>,
-    pub(super) newcomers: Mutex<Vec<Newcomer>>,
+    pub(super) trusted: Mutex<ClusterTrust>,
+    pub(super) nodes: Mutex<HashMap<NodeId, RegisteredNode>>,
+    pub(super) newcomers: Mutex<Vec<JoiningNode>>,
     pub(super) certificates: Mutex<Vec<(NodeId, Certificate)>>,
 }
 
 #[async_trait]
 impl Registry for Records {
-    fn trusted(&self) -> Result<Trusted, Refusal> {
+    fn trusted(&self) -> Result<ClusterTrust, RpcError> {
         Ok(self.trusted.lock().unwrap().clone())
     }
 
-    fn node(&self, node: NodeId) -> Recorded {
-        self.nodes.lock().unwrap().get(&node).copied().unwrap_or(Recorded::Unknown)
+    fn node(&self, node: NodeId) -> RegisteredNode {
+        self.nodes.lock().unwrap().get(&node).copied().unwrap_or(RegisteredNode::Unknown)
     }
 
-    async fn admit(&self, newcomer: Newcomer) -> Result<(), Refusal> {
+    async fn admit(&self, newcomer: JoiningNode) -> Result<(), RpcError> {
         self.nodes.lock().unwrap().insert(newcomer.node, known(newcomer.role));
         self.newcomers.lock().unwrap().push(newcomer);
         Ok(())
     }
 
-    async fn renewed(&self, node: NodeId, certificate: Certificate) -> Result<(), Refusal> {
+    async fn renewed(&self, node: NodeId, certificate: Certificate) -> Result<(), RpcError> {
         self.certificates.lock().unwrap().push((node, certificate));
         Ok(())
     }
@@ -89,7 +89,7 @@ pub(super) struct Echo {
 
 #[async_trait]
 impl Raft for Echo {
-    async fn call(&self, from: Peer, kind: u32, body: Bytes) -> Result<Bytes, Refusal> {
+    async fn call(&self, from: Peer, kind: u32, body: Bytes) -> Result<Bytes, RpcError> {
         self.callers.lock().unwrap().push(from);
         Ok(Bytes::from([&kind.to_be_bytes()[..], &body[..]].concat()))
     }
@@ -98,25 +98,25 @@ impl Raft for Echo {
 #[async_trait]
 impl Dispatcher for Echo {
     /// Welcomes, then confirms each batch of statuses, for ever.
-    async fn session(&self, from: Peer, up: Stream<Upward>) -> Result<Stream<Downward>, Refusal> {
+    async fn session(&self, from: Peer, up: Stream<AgentMessage>) -> Result<Stream<ManagerMessage>, RpcError> {
         self.callers.lock().unwrap().push(from);
-        let welcome = Downward::Welcome { session: "s".to_owned(), heartbeat_ms: 5000 };
+        let welcome = ManagerMessage::Welcome { session: "s".to_owned(), heartbeat_ms: 5000 };
         let answers = up.filter_map(async |said| match said {
-            Ok(Upward::Statuses { batch, .. }) => Some(Ok(Downward::StatusesTaken(batch))),
+            Ok(AgentMessage::Statuses { batch, .. }) => Some(Ok(ManagerMessage::StatusesTaken(batch))),
             Ok(_) => None,
             Err(refusal) => Some(Err(refusal)),
         });
         Ok(stream::iter([Ok(welcome)]).chain(answers).chain(stream::pending()).boxed())
     }
 
-    async fn standalone(&self, from: Peer, wish: Bytes) -> Result<Bytes, Refusal> {
+    async fn standalone(&self, from: Peer, wish: Bytes) -> Result<Bytes, RpcError> {
         self.callers.lock().unwrap().push(from);
         Ok(wish)
     }
 
-    async fn payload(&self, from: Peer, _: PayloadId, _: u64) -> Result<PayloadPiece, Refusal> {
+    async fn payload(&self, from: Peer, _: PayloadId, _: u64) -> Result<PayloadChunk, RpcError> {
         self.callers.lock().unwrap().push(from);
-        Ok(PayloadPiece::default())
+        Ok(PayloadChunk::default())
     }
 }
 
@@ -134,11 +134,11 @@ struct Far {
 
 #[async_trait]
 impl rpc::Relay for Far {
-    async fn open(&self, from: Peer, relay: u64, up: Stream<Bytes>) -> Result<Stream<Bytes>, Refusal> {
+    async fn open(&self, from: Peer, relay: u64, up: Stream<Bytes>) -> Result<Stream<Bytes>, RpcError> {
         self.relays.open(from, relay, up).await
     }
 
-    async fn reach(&self, node: NodeId, request: Bytes, down: Stream<Bytes>) -> Result<Stream<Bytes>, Refusal> {
+    async fn reach(&self, node: NodeId, request: Bytes, down: Stream<Bytes>) -> Result<Stream<Bytes>, RpcError> {
         let asked = Bytes::from(format!("{node} {}", String::from_utf8_lossy(&request)));
         Ok(stream::iter([Ok(asked)]).chain(down).boxed())
     }
@@ -152,7 +152,7 @@ pub(super) struct World {
     pub(super) relays: Relays,
     pub(super) address: String,
     pub(super) manager: NodeId,
-    pub(super) own: Arc<Keeper>,
+    pub(super) own: Arc<KeyStore>,
     server: Arc<Server>,
     stop: Mutex<CancellationToken>,
     serving: Mutex<Option<tokio::task::JoinHandle<()>>>,
@@ -162,7 +162,7 @@ pub(super) struct World {
 /// A node that has joined.
 pub(super) struct Member {
     pub(super) node: NodeId,
-    pub(super) keeper: Arc<Keeper>,
+    pub(super) keeper: Arc<KeyStore>,
     pub(super) peers: Arc<Peers>,
 }
 
@@ -170,12 +170,12 @@ impl World {
     pub(super) async fn new() -> Self {
         let hands = TestClock::new();
         let (cluster, manager) = (ClusterId::from_u128(42), NodeId::from_u128(1));
-        let (ca, joined) = found(cluster, manager, 90 * DAY, &hands.clock()).unwrap();
+        let (ca, joined) = bootstrap(cluster, manager, 90 * DAY, &hands.clock()).unwrap();
         let disk = tempfile::tempdir().unwrap();
         let files = NodeFiles::new(disk.path().join("manager"));
-        let own = Arc::new(Keeper::adopt(files, joined, hands.clock()).unwrap());
+        let own = Arc::new(KeyStore::adopt(files, joined, hands.clock()).unwrap());
         let records = Arc::new(Records {
-            trusted: Mutex::new(Trusted { cluster, ca, life: 90 * DAY }),
+            trusted: Mutex::new(ClusterTrust { cluster, ca, life: 90 * DAY }),
             nodes: Mutex::new(HashMap::from([(manager, known(Role::Manager))])),
             newcomers: Mutex::default(),
             certificates: Mutex::default(),
@@ -236,9 +236,9 @@ impl World {
         let joined =
             join(&rpc::tcp(), std::slice::from_ref(&self.address), token, "", None, &self.hands.clock(), WAIT_TIMEOUT)
                 .await?;
-        let node = joined.keys.own().unwrap().node;
+        let node = joined.keys.identity().unwrap().node;
         let files = NodeFiles::new(self.disk.path().join(node.to_string()));
-        let keeper = Arc::new(Keeper::adopt(files, joined, self.hands.clock()).unwrap());
+        let keeper = Arc::new(KeyStore::adopt(files, joined, self.hands.clock()).unwrap());
         let peers = Arc::new(Peers::new(keeper.credentials()));
         Ok(Member { node, keeper, peers })
     }
@@ -247,17 +247,17 @@ impl World {
         self.try_join(&self.token(role)).await.unwrap()
     }
 
-    pub(super) fn record(&self, node: NodeId, recorded: Recorded) {
+    pub(super) fn record(&self, node: NodeId, recorded: RegisteredNode) {
         self.records.nodes.lock().unwrap().insert(node, recorded);
     }
 
-    pub(super) fn link(&self, member: &Member) -> Link {
+    pub(super) fn link(&self, member: &Member) -> ManagerClient {
         member.peers.to(&self.address, Some(self.manager)).unwrap()
     }
 
-    pub(super) fn renewal(&self, keeper: &Arc<Keeper>, peers: &Arc<Peers>) -> Renewal {
+    pub(super) fn renewal(&self, keeper: &Arc<KeyStore>, peers: &Arc<Peers>) -> Renewal {
         let (node, address) = (self.manager, self.address.clone());
-        let managers = move || vec![Reach { node, address: address.clone(), leader: true }];
+        let managers = move || vec![ManagerAddr { node, address: address.clone(), leader: true }];
         Renewal::new(keeper.clone(), peers.clone(), self.hands.clock(), managers, || 0.5)
     }
 
@@ -266,16 +266,16 @@ impl World {
     }
 
     /// A session of which only the beginning is said.
-    pub(super) async fn session(&self, member: &Member) -> Stream<Downward> {
-        let hello = stream::iter([Upward::Hello(rpc::Hello::default())]).chain(stream::pending());
+    pub(super) async fn session(&self, member: &Member) -> Stream<ManagerMessage> {
+        let hello = stream::iter([AgentMessage::Hello(rpc::Hello::default())]).chain(stream::pending());
         let mut down = self.link(member).session(hello, WAIT_TIMEOUT).await.unwrap();
         let welcome = down.next().await.unwrap().unwrap();
-        assert!(matches!(welcome, Downward::Welcome { heartbeat_ms: 5000, .. }));
+        assert!(matches!(welcome, ManagerMessage::Welcome { heartbeat_ms: 5000, .. }));
         down
     }
 
     /// Asserts that a session ends, since its connection does.
-    pub(super) async fn ends(mut session: Stream<Downward>) {
+    pub(super) async fn ends(mut session: Stream<ManagerMessage>) {
         let last = tokio::time::timeout(WAIT_TIMEOUT, session.next()).await.expect("it is closed");
         assert!(matches!(last, None | Some(Err(_))), "{last:?}");
     }

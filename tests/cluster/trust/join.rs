@@ -1,9 +1,9 @@
 use std::time::Duration;
 
 use mesh_daemon::cluster::ca::{Keys, begin_rotation, rotate_token};
-use mesh_daemon::cluster::rpc::{Code, Link, Refusal, tcp};
+use mesh_daemon::cluster::rpc::{Code, ManagerClient, RpcError, tcp};
 use mesh_daemon::cluster::trust::join;
-use mesh_daemon::cluster::trust::{JoinError, Recorded};
+use mesh_daemon::cluster::trust::{JoinError, RegisteredNode};
 use mesh_daemon::model::node::{Availability, Role};
 
 use super::fixtures::{WAIT_TIMEOUT, World};
@@ -21,8 +21,8 @@ async fn a_token_makes_a_node_of_its_role() {
     let world = World::new().await;
     for role in [Role::Worker, Role::Manager] {
         let member = world.join(role).await;
-        let own = member.keeper.credentials().own();
-        assert_eq!((own.node, own.role, own.cluster), (member.node, role, world.own.credentials().own().cluster));
+        let own = member.keeper.credentials().identity();
+        assert_eq!((own.node, own.role, own.cluster), (member.node, role, world.own.credentials().identity().cluster));
         let newcomer = world.records.newcomers.lock().unwrap().pop().unwrap();
         assert_eq!((newcomer.node, newcomer.role), (member.node, role));
         assert_eq!(newcomer.availability, Availability::Active);
@@ -52,7 +52,7 @@ async fn a_token_that_is_not_the_clusters_is_refused_in_swarms_words() {
     for (token, says) in rows {
         let error = world.try_join(&token).await.err().unwrap();
         assert_eq!(error.to_string(), says);
-        assert!(!error.is_passing());
+        assert!(!error.is_transient());
     }
     assert!(world.records.newcomers.lock().unwrap().is_empty());
     world.try_join(&good).await.unwrap();
@@ -69,7 +69,7 @@ async fn guessing_is_slowed_down_and_says_so_while_members_go_on() {
     }
     for token in [guess, good] {
         let error = world.try_join(&token).await.err().unwrap();
-        let JoinError::Refused(Refusal { code, text, .. }) = error else { panic!("{error}") };
+        let JoinError::Refused(RpcError { code, text, .. }) = error else { panic!("{error}") };
         assert_eq!(code, Code::ResourceExhausted);
         assert!(text.starts_with("too many attempts to join from 127.0.0.1: try again in "), "{text}");
     }
@@ -80,17 +80,17 @@ async fn guessing_is_slowed_down_and_says_so_while_members_go_on() {
 async fn an_answer_that_was_lost_is_given_again_for_the_same_key() {
     let world = World::new().await;
     let (token, roots) = (world.token(Role::Worker), world.own.credentials().roots());
-    let link = Link::guest(&tcp(), &world.address, &roots, &world.hands.clock()).unwrap();
+    let link = ManagerClient::anonymous(&tcp(), &world.address, &roots, &world.hands.clock()).unwrap();
     let (_, csr) = Keys::request().unwrap();
     let first = link.join(&csr, &token, "drain", None, WAIT_TIMEOUT).await.unwrap();
     assert_eq!(link.join(&csr, &token, "drain", None, WAIT_TIMEOUT).await.unwrap(), first);
     assert_eq!(world.records.newcomers.lock().unwrap().len(), 1);
     assert_eq!(world.records.newcomers.lock().unwrap()[0].availability, Availability::Drain);
-    world.record(first.node, Recorded::Removed);
+    world.record(first.node, RegisteredNode::Removed);
     let another = link.join(&csr, &token, "drain", None, WAIT_TIMEOUT).await.unwrap();
     assert_ne!(another.node, first.node, "a node that was removed does not come back by asking again");
     let bad = link.join(&csr, &token, "sometimes", None, WAIT_TIMEOUT).await.unwrap_err();
-    assert_eq!(bad, Refusal::new(Code::InvalidArgument, "invalid Availability: \"sometimes\""));
+    assert_eq!(bad, RpcError::new(Code::InvalidArgument, "invalid Availability: \"sometimes\""));
 }
 
 #[tokio::test]
@@ -104,7 +104,7 @@ async fn the_next_address_is_asked_when_one_does_not_answer() {
     let all = [silent.clone(), world.address.clone()];
     join(&tcp(), &all, &token, "", None, &clock, wait).await.unwrap();
     let error = join(&tcp(), &[silent], &token, "", None, &clock, wait).await.unwrap_err();
-    assert!(error.is_passing(), "{error}");
+    assert!(error.is_transient(), "{error}");
     assert_eq!(
         join(&tcp(), &[], &token, "", None, &clock, wait).await.unwrap_err().to_string(),
         "no address of a manager to join at"

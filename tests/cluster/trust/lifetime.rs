@@ -4,7 +4,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mesh_daemon::cluster::ca::{Keys, NodeFiles, Subject, UnlockKey, issue};
 use mesh_daemon::cluster::rpc::Code;
-use mesh_daemon::cluster::trust::{Keeper, KeeperError, Opened, Recorded, found};
+use mesh_daemon::cluster::trust::{KeyStore, KeyStoreError, Opened, RegisteredNode, bootstrap};
 use mesh_daemon::model::id::{ClusterId, NodeId};
 use mesh_daemon::model::node::Role;
 use tokio_util::sync::CancellationToken;
@@ -16,7 +16,7 @@ async fn a_node_that_is_removed_loses_its_connections_and_gets_no_others() {
     let world = World::new().await;
     let (gone, stays) = (world.join(Role::Worker).await, world.join(Role::Worker).await);
     let (session, _other) = (world.session(&gone).await, world.session(&stays).await);
-    world.record(gone.node, Recorded::Removed);
+    world.record(gone.node, RegisteredNode::Removed);
     let says = format!("Permission denied: node {} was removed from the swarm", gone.node);
     // On the old connection or a new one.
     for _ in 0..2 {
@@ -47,7 +47,7 @@ async fn a_manager_that_is_demoted_stops_being_one_at_once_and_renews_as_a_worke
     let standing = world.link(&member).status(WAIT_TIMEOUT).await.unwrap();
     assert_eq!((standing.role, standing.renew), (Role::Worker, true));
     world.renew(&member).await;
-    assert_eq!(member.keeper.credentials().own().role, Role::Worker);
+    assert_eq!(member.keeper.credentials().identity().role, Role::Worker);
     assert_eq!(raft().await.unwrap_err().code, Code::PermissionDenied);
     assert!(!world.link(&member).status(WAIT_TIMEOUT).await.unwrap().renew);
     // And back: it acts as a worker until it has the other certificate.
@@ -65,7 +65,7 @@ async fn after_a_renewal_connections_show_the_new_certificate_and_never_the_old_
         world.renew(&member).await;
         world.link(&member).raft(1, Bytes::new(), WAIT_TIMEOUT).await.unwrap();
         let seen = world.echo.callers.lock().unwrap().last().unwrap().serial.clone();
-        assert_eq!(seen, member.keeper.credentials().own().serial);
+        assert_eq!(seen, member.keeper.credentials().identity().serial);
         let (node, recorded) = world.records.certificates.lock().unwrap().last().unwrap().clone();
         assert_eq!((node, recorded.serial), (member.node, seen));
     }
@@ -84,7 +84,7 @@ async fn a_certificate_that_has_ended_opens_nothing() {
     // A manager that had renewed in time does not take the node's.
     let ca = world.records.trusted.lock().unwrap().ca.clone();
     let (key, csr) = Keys::request().unwrap();
-    let own = world.own.credentials().own();
+    let own = world.own.credentials().identity();
     let to = Subject { node: own.node, role: Role::Manager, cluster: own.cluster };
     let chain = issue(&ca, &csr, &to, world.hands.clock().system_time(), DAY).unwrap();
     world.own.renewed(&key, &chain, &world.own.credentials().roots()).unwrap();
@@ -96,12 +96,13 @@ async fn a_certificate_that_has_ended_opens_nothing() {
     world.join(Role::Worker).await;
 
     // It opens another certificate, if it was the node's last.
-    let own = member.keeper.credentials().own();
+    let own = member.keeper.credentials().identity();
     let recorded = |after: Duration| {
         let not_after = jiff::Timestamp::try_from(own.not_after + after).ok();
-        Recorded::Known { role: Role::Worker, not_after }
+        RegisteredNode::Known { role: Role::Worker, not_after }
     };
-    for (record, renews) in [(recorded(DAY), false), (Recorded::Removed, false), (recorded(Duration::ZERO), true)] {
+    for (record, renews) in [(recorded(DAY), false), (RegisteredNode::Removed, false), (recorded(Duration::ZERO), true)]
+    {
         world.record(member.node, record);
         member.peers.forget();
         let renewed = world.renewal(&member.keeper, &member.peers).renew().await;
@@ -115,12 +116,12 @@ async fn a_node_renews_by_itself_when_it_is_time_or_when_it_is_told() {
     let world = World::new().await;
     let member = world.join(Role::Worker).await;
     let renewal = Arc::new(world.renewal(&member.keeper, &member.peers));
-    let serial = || member.keeper.credentials().own().serial;
+    let serial = || member.keeper.credentials().identity().serial;
     let mut changes = member.keeper.credentials().changes();
     let stop = CancellationToken::new();
     let told = async {
         let first = serial();
-        renewal.at_once();
+        renewal.renew_now();
         tokio::time::timeout(WAIT_TIMEOUT, changes.changed()).await.unwrap().unwrap();
         assert_ne!(serial(), first);
         stop.cancel();
@@ -144,9 +145,9 @@ async fn a_locked_manager_starts_with_its_unlock_key_only_and_reads_what_it_seal
     let disk = tempfile::tempdir().unwrap();
     let files = || NodeFiles::new(disk.path().join("certificates"));
     let clock = TestClock::new().clock();
-    assert!(matches!(Keeper::open(files(), clock.clone()), Ok(Opened::Nothing)));
-    let (_, joined) = found(ClusterId::from_u128(1), NodeId::from_u128(2), DAY, &clock).unwrap();
-    let keeper = Keeper::adopt(files(), joined, clock.clone()).unwrap();
+    assert!(matches!(KeyStore::open(files(), clock.clone()), Ok(Opened::Nothing)));
+    let (_, joined) = bootstrap(ClusterId::from_u128(1), NodeId::from_u128(2), DAY, &clock).unwrap();
+    let keeper = KeyStore::adopt(files(), joined, clock.clone()).unwrap();
     let cipher = keeper.cipher().unwrap();
     let before = cipher.seal(b"log/1", b"before").unwrap();
     let (first, second) = (UnlockKey::generate().unwrap(), UnlockKey::generate().unwrap());
@@ -154,10 +155,10 @@ async fn a_locked_manager_starts_with_its_unlock_key_only_and_reads_what_it_seal
     let after = cipher.seal(b"log/2", b"after").unwrap();
     drop(keeper);
 
-    let Ok(Opened::Locked(locked)) = Keeper::open(files(), clock.clone()) else { panic!("it is locked") };
-    assert_eq!(locked.own().unwrap().node, NodeId::from_u128(2));
+    let Ok(Opened::Locked(locked)) = KeyStore::open(files(), clock.clone()) else { panic!("it is locked") };
+    assert_eq!(locked.identity().unwrap().node, NodeId::from_u128(2));
     let wrong = locked.unlock(&second).unwrap_err();
-    assert!(matches!(wrong, KeeperError::Unlock(_)));
+    assert!(matches!(wrong, KeyStoreError::Unlock(_)));
     assert_eq!(wrong.to_string(), "swarm could not be unlocked: invalid key provided");
     let keeper = locked.unlock(&first).unwrap();
     let cipher = keeper.cipher().unwrap();
@@ -169,12 +170,12 @@ async fn a_locked_manager_starts_with_its_unlock_key_only_and_reads_what_it_seal
     let anew = cipher.seal(b"log/1", b"before").unwrap();
     keeper.forget_old().unwrap();
     assert!(cipher.open(b"log/1", &before).is_err());
-    let Ok(Opened::Locked(locked)) = Keeper::open(files(), clock.clone()) else { panic!("it is locked") };
+    let Ok(Opened::Locked(locked)) = KeyStore::open(files(), clock.clone()) else { panic!("it is locked") };
     assert!(locked.unlock(&first).is_err());
     let keeper = locked.unlock(&second).unwrap();
     assert_eq!(keeper.cipher().unwrap().open(b"log/1", &anew).unwrap(), b"before");
     keeper.lock(None).unwrap();
-    assert!(matches!(Keeper::open(files(), clock.clone()), Ok(Opened::Ready(_))));
+    assert!(matches!(KeyStore::open(files(), clock.clone()), Ok(Opened::Ready(_))));
     files().remove().unwrap();
-    assert!(matches!(Keeper::open(files(), clock), Ok(Opened::Nothing)));
+    assert!(matches!(KeyStore::open(files(), clock), Ok(Opened::Nothing)));
 }

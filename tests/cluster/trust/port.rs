@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use mesh_daemon::cluster::ca::Keys;
-use mesh_daemon::cluster::rpc::{Code, Downward, Hello, Link, MAX_MESSAGE, Peers, Upward, tcp};
+use mesh_daemon::cluster::rpc::{AgentMessage, Code, Hello, MAX_MESSAGE, ManagerClient, ManagerMessage, Peers, tcp};
 use mesh_daemon::model::id::NodeId;
 use mesh_daemon::model::node::Role;
 use tokio::net::TcpSocket;
@@ -16,7 +16,7 @@ use super::fixtures::{WAIT_TIMEOUT, World};
 async fn who_has_no_certificate_may_ask_to_join_and_nothing_else() {
     let world = World::new().await;
     let roots = world.own.credentials().roots();
-    let guest = Link::guest(&tcp(), &world.address, &roots, &world.hands.clock()).unwrap();
+    let guest = ManagerClient::anonymous(&tcp(), &world.address, &roots, &world.hands.clock()).unwrap();
     assert!(!guest.root(WAIT_TIMEOUT).await.unwrap().is_empty());
     let refused = [
         guest.raft(1, Bytes::new(), WAIT_TIMEOUT).await.unwrap_err(),
@@ -104,16 +104,16 @@ async fn a_message_that_is_too_long_is_refused_and_the_connection_goes_on() {
     let world = World::new().await;
     let manager = world.join(Role::Manager).await;
     let link = world.link(&manager);
-    let long = Upward::Statuses { batch: 1, body: Bytes::from(vec![0; MAX_MESSAGE + 1]) };
-    let up = stream::iter([Upward::Hello(Hello::default()), long]).chain(stream::pending());
+    let long = AgentMessage::Statuses { batch: 1, body: Bytes::from(vec![0; MAX_MESSAGE + 1]) };
+    let up = stream::iter([AgentMessage::Hello(Hello::default()), long]).chain(stream::pending());
     let mut down = link.session(up, WAIT_TIMEOUT).await.unwrap();
-    assert!(matches!(down.next().await, Some(Ok(Downward::Welcome { .. }))));
+    assert!(matches!(down.next().await, Some(Ok(ManagerMessage::Welcome { .. }))));
     let refused = down.next().await.unwrap().unwrap_err();
     assert_eq!(refused.code, Code::OutOfRange, "{refused}");
     let fits = Bytes::from(vec![0; MAX_MESSAGE]);
     assert_eq!(link.raft(1, fits.clone(), WAIT_TIMEOUT).await.unwrap().len(), fits.len() + 4);
     let roots = world.own.credentials().roots();
-    let guest = Link::guest(&tcp(), &world.address, &roots, &world.hands.clock()).unwrap();
+    let guest = ManagerClient::anonymous(&tcp(), &world.address, &roots, &world.hands.clock()).unwrap();
     let long = guest.join(&"x".repeat(100_000), &world.token(Role::Worker), "", None, WAIT_TIMEOUT).await.unwrap_err();
     assert_eq!(long.code, Code::OutOfRange, "{long}");
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::fixtures::{Member, WAIT_TIMEOUT, World};
 
 /// Whether what the cluster holds of a member says that it is done.
-fn done(world: &World, keeper: &mesh_daemon::cluster::trust::Keeper) -> bool {
+fn done(world: &World, keeper: &mesh_daemon::cluster::trust::KeyStore) -> bool {
     let ca = world.records.trusted.lock().unwrap().ca.clone();
     has_renewed(&ca, &issuer_of(&keeper.chain(), &keeper.credentials().roots()).unwrap())
 }
@@ -76,7 +76,7 @@ async fn the_root_is_rotated_under_open_connections_and_everybody_reaches_everyb
     let mut strange = 0;
     for _ in 0..20 {
         // The connection may be gone before its alert is read.
-        strange += u32::from(world.link(&removed).status(WAIT_TIMEOUT).await.unwrap_err().is_of_a_stranger());
+        strange += u32::from(world.link(&removed).status(WAIT_TIMEOUT).await.unwrap_err().is_unknown_ca());
         tokio::time::sleep(WAIT_TIMEOUT / 20).await;
     }
     assert!(strange > 0);

@@ -14,8 +14,8 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
 use jiff::Timestamp;
 use mesh_daemon::api::{
-    self, Api, Cluster, Connection, Doing, Init, Join, Local, LogLine, LogOptions, Output, RuntimeFacts, Standing,
-    types,
+    self, Api, ApiFuture, Cluster, Connection, Init, Join, LocalNode, LocalNodeState, LogLine, LogOptions, Output,
+    RuntimeFacts, types,
 };
 use mesh_daemon::model::clock::Clock;
 use mesh_daemon::model::cluster::Cluster as ClusterObject;
@@ -27,11 +27,11 @@ use mesh_daemon::model::node::{
     Engine, ManagerStatus, Node, NodeDescription, NodeState, Plugin, Reachability, Role, TlsDescription,
 };
 use mesh_daemon::model::resources::{Platform, Resources};
-use mesh_daemon::model::standalone::Wish;
+use mesh_daemon::model::standalone::ContainerRequest;
 use mesh_daemon::model::task::{Task, TaskStatus};
 use mesh_daemon::runtime::fake::{FakeRuntime, Script};
 use mesh_daemon::runtime::images::Credentials;
-use mesh_daemon::runtime::{Runtime, Step, Told};
+use mesh_daemon::runtime::{Runtime, RuntimeEvent, RuntimeWithEvents};
 use mesh_daemon::store::{Local as Alone, Replica, Store};
 use rand::Rng as _;
 use tokio::sync::{broadcast, watch};
@@ -42,7 +42,7 @@ pub use orchestrate::settle;
 /// A swarm whose nodes are only said to be.
 pub struct FakeCluster {
     stores: watch::Sender<Option<Store>>,
-    local: Mutex<Local>,
+    local: Mutex<LocalNode>,
     /// What registries know: reference, digest.
     pub images: Mutex<Vec<(String, String)>>,
     /// What each task has written.
@@ -52,7 +52,7 @@ pub struct FakeCluster {
     /// A task whose node does not answer.
     pub lost: Mutex<Option<TaskId>>,
     /// Its containers: none but those that a test makes, for its tasks are only said to run.
-    pub told: Arc<Told>,
+    pub told: Arc<RuntimeWithEvents>,
     /// An engine's socket, if one is played.
     pub engine: Mutex<Option<PathBuf>>,
     /// The sockets of other nodes, where those are played.
@@ -71,7 +71,7 @@ impl Default for FakeCluster {
             output: Mutex::default(),
             followed: Arc::default(),
             lost: Mutex::default(),
-            told: Arc::new(Told::new(Arc::new(fake))),
+            told: Arc::new(RuntimeWithEvents::new(Arc::new(fake))),
             engine: Mutex::default(),
             peers: Mutex::default(),
             counts: Mutex::default(),
@@ -99,7 +99,7 @@ impl FakeCluster {
     }
 
     /// Makes this node a member without a store.
-    pub fn stand(&self, standing: Standing) {
+    pub fn stand(&self, standing: LocalNodeState) {
         let mut local = self.local.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         local.standing = standing;
         local.node_id.get_or_insert_with(|| NodeId::from_u128(random()));
@@ -179,7 +179,7 @@ impl Cluster for FakeCluster {
         random()
     }
 
-    fn local(&self) -> Local {
+    fn local(&self) -> LocalNode {
         self.local.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone()
     }
 
@@ -191,7 +191,7 @@ impl Cluster for FakeCluster {
         RuntimeFacts { name: "fake".to_owned(), version: "1".to_owned(), ..RuntimeFacts::default() }
     }
 
-    fn own_task(&self, task: TaskId) -> Option<Task> {
+    fn local_task(&self, task: TaskId) -> Option<Task> {
         let view = self.stores().borrow().as_ref().map(Store::view)?;
         view.tasks().get(task).map(|task| Task::clone(task))
     }
@@ -206,11 +206,11 @@ impl Cluster for FakeCluster {
         view.is_some_and(|view| view.nodes().get(node).is_some_and(|node| node.spec.role == Role::Manager))
     }
 
-    fn check_demotion(&self, _: NodeId) -> Doing<'_, ()> {
+    fn check_demotion(&self, _: NodeId) -> ApiFuture<'_, ()> {
         async { Ok(()) }.boxed()
     }
 
-    fn init(&self, init: Init) -> Doing<'_, NodeId> {
+    fn init(&self, init: Init) -> ApiFuture<'_, NodeId> {
         async move {
             let replica = Replica::default();
             let store = Store::new(replica.clone(), Arc::new(Alone::new(replica)), Clock::new(Timestamp::now));
@@ -237,52 +237,52 @@ impl Cluster for FakeCluster {
             let addr = init.advertise_addr.split(':').next().unwrap_or_default().to_owned();
             let node = self.add_node("node1", &addr, Role::Manager).await;
             let node = node.map_err(|error| api::Error::internal(format!("{error:#}")))?;
-            *self.local.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Local {
-                standing: Standing::Manager,
+            *self.local.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = LocalNode {
+                standing: LocalNodeState::Manager,
                 node_id: Some(node),
                 addr: addr.clone(),
                 managers: vec![(node, format!("{addr}:2377"))],
-                ..Local::default()
+                ..LocalNode::default()
             };
             Ok(node)
         }
         .boxed()
     }
 
-    fn join(&self, join: Join) -> Doing<'_, ()> {
+    fn join(&self, join: Join) -> ApiFuture<'_, ()> {
         async move {
             // The one secret that the recordings say is wrong.
             if join.token.ends_with("-0000000000000000000000000") {
                 return Err(api::Error::invalid("A valid join token is necessary to join this cluster"));
             }
-            self.stand(Standing::Worker);
+            self.stand(LocalNodeState::Worker);
             Ok(())
         }
         .boxed()
     }
 
-    fn leave(&self) -> Doing<'_, ()> {
+    fn leave(&self) -> ApiFuture<'_, ()> {
         async move {
             self.stores.send_replace(None);
-            *self.local.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = Local::default();
+            *self.local.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = LocalNode::default();
             Ok(())
         }
         .boxed()
     }
 
-    fn restore(&self, _restore: api::Restore) -> Doing<'_, NodeId> {
+    fn restore(&self, _restore: api::Restore) -> ApiFuture<'_, NodeId> {
         async { Err(api::Error::internal("this swarm is only said to be")) }.boxed()
     }
 
-    fn unlock(&self, _key: String) -> Doing<'_, ()> {
+    fn unlock(&self, _key: String) -> ApiFuture<'_, ()> {
         async move {
-            self.stand(Standing::Worker);
+            self.stand(LocalNodeState::Worker);
             Ok(())
         }
         .boxed()
     }
 
-    fn logs(&self, task: TaskId, options: LogOptions) -> Doing<'_, BoxStream<'static, LogLine>> {
+    fn logs(&self, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>> {
         async move {
             if *self.lost.lock().unwrap_or_else(std::sync::PoisonError::into_inner) == Some(task) {
                 return Err(api::Error::unavailable("its node does not answer"));
@@ -307,15 +307,15 @@ impl Cluster for FakeCluster {
         Default::default()
     }
 
-    fn change_firewall(&self, _: firewall::Change) -> Doing<'_, ()> {
+    fn change_firewall(&self, _: firewall::RuleChange) -> ApiFuture<'_, ()> {
         async { Err(api::Error::unavailable("this node has no packet path")) }.boxed()
     }
 
-    fn drain(&self, _: Option<std::time::Duration>) -> Doing<'_, Vec<String>> {
+    fn drain(&self, _: Option<std::time::Duration>) -> ApiFuture<'_, Vec<String>> {
         async { Ok(Vec::new()) }.boxed()
     }
 
-    fn reach(&self, node: NodeId) -> Doing<'_, Box<dyn Connection>> {
+    fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>> {
         async move {
             let peers = self.peers.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
             let socket = peers.get(&node).ok_or_else(|| api::Error::unavailable(format!("{node} is far away")))?;
@@ -326,11 +326,11 @@ impl Cluster for FakeCluster {
         .boxed()
     }
 
-    fn standalone(&self, _wish: Wish) -> Doing<'_, TaskStatus> {
+    fn standalone(&self, _wish: ContainerRequest) -> ApiFuture<'_, TaskStatus> {
         async { Err(api::Error::internal("this swarm is only said to be")) }.boxed()
     }
 
-    fn image(&self, reference: String, _who: Credentials) -> Doing<'_, Option<types::Distribution>> {
+    fn image(&self, reference: String, _who: Credentials) -> ApiFuture<'_, Option<types::Distribution>> {
         async move {
             let images = self.images.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             let digest = images.iter().find(|(name, _)| *name == reference).map(|(_, digest)| digest.clone());
@@ -352,25 +352,25 @@ impl Cluster for FakeCluster {
         .boxed()
     }
 
-    fn usage(&self) -> Doing<'_, Vec<types::NodeUsage>> {
+    fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>> {
         async { Ok(Vec::new()) }.boxed()
     }
 
-    fn counts(&self) -> Doing<'_, api::metrics::Counts> {
+    fn counts(&self) -> ApiFuture<'_, api::metrics::Counts> {
         let counts = self.counts.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
         async { Ok(counts) }.boxed()
     }
 
-    fn doctor(&self) -> Doing<'_, Vec<mesh_daemon::doctor::Finding>> {
+    fn doctor(&self) -> ApiFuture<'_, Vec<mesh_daemon::doctor::Finding>> {
         async { Ok(Vec::new()) }.boxed()
     }
 
     fn containers(&self) -> Arc<dyn Runtime> {
-        Arc::<Told>::clone(&self.told)
+        Arc::<RuntimeWithEvents>::clone(&self.told)
     }
 
-    fn steps(&self) -> broadcast::Receiver<Step> {
-        self.told.listen()
+    fn runtime_events(&self) -> broadcast::Receiver<RuntimeEvent> {
+        self.told.subscribe()
     }
 
     fn engine(&self) -> Option<PathBuf> {

@@ -71,7 +71,7 @@ impl Store {
         fs::write(&archive, layout(layers)).unwrap();
         self.tokio.block_on(async {
             self.store.import(&archive, Some("a:1")).await?;
-            let hold = self.store.hold().await;
+            let hold = self.store.lease().await;
             let image = self.store.find(&hold, "a:1")?.unwrap();
             self.store.unpack(&hold, &image).await?;
             let (root, names) = self.store.lower(&image);
@@ -200,7 +200,7 @@ fn a_full_disk_says_so_and_keeps_nothing_half() {
             if came.is_err() {
                 return (false, came.map(drop));
             }
-            let hold = opened.hold().await;
+            let hold = opened.lease().await;
             let image = opened.find(&hold, "big:1").unwrap().unwrap();
             (true, opened.unpack(&hold, &image).await)
         });
@@ -274,7 +274,7 @@ fn a_pull_that_breaks_off_goes_on_where_it_was_and_one_that_cannot_keeps_nothing
         let root = store.files.path().join(format!("store-{breaks}"));
         let opened = Store::open(&root);
         let pulled = store.tokio.block_on(async {
-            let hold = opened.hold().await;
+            let hold = opened.lease().await;
             opened.pull(&hold, &format!("{}/shell:1", registry.address), &Credentials::Anonymous).await
         });
         assert_eq!(

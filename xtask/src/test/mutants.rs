@@ -17,14 +17,14 @@ type Edit = (&'static str, &'static str, &'static str);
 /// By the number of the rule, from 1.
 const MUTANTS: [&[Edit]; 5] = [
     &[
-        ("node/roles.rs", "!has_vote && how == Following::Current", "!has_vote"),
+        ("node/roles.rs", "!has_vote && how == ReplicationState::Current", "!has_vote"),
         ("cluster/raft/members.rs", "None if self.missing(", "None if false && self.missing("),
         ("cluster/raft/members.rs", "matched.is_some_and(|matched| matched >= target)", "true"),
         ("cluster/raft/members.rs", "Ok(true) if self.missing(", "Ok(true) if false && self.missing("),
     ],
     &[("manager/dispatcher/mod.rs", ".filter(|heard| *heard >= since)", "")],
     &[("cluster/trust/authority.rs", "if self.is_ahead_of_records(peer)", "if self.registry.trusted().is_err()")],
-    &[("manager/mod.rs", "match store.settle(term).await", "match Ok::<_, Error>(())")],
+    &[("manager/mod.rs", "match store.commit_noop(term).await", "match Ok::<_, Error>(())")],
     &[("cluster/raft/members.rs", "total - missing.len() < needed", "false")],
 ];
 

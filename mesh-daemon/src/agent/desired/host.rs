@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::{Facts, INGRESS_VNI};
+use super::{INGRESS_VNI, NodeFacts};
 use crate::agent::ipv6;
 use crate::datapath::desired::{Bind, LocalNode, PortRange, Subnet};
 use crate::datapath::{Desired, MAX_SERVICES};
@@ -47,7 +47,7 @@ pub(in crate::agent) fn firewall(rules: &Rules) -> [Vec<Subnet>; 2] {
     })
 }
 
-pub(super) fn this_node(facts: &Facts) -> LocalNode {
+pub(super) fn local_node(facts: &NodeFacts) -> LocalNode {
     let [ban, admit] = firewall(&facts.firewall);
     LocalNode {
         name: facts.node.to_string(),
@@ -65,7 +65,7 @@ pub(super) fn this_node(facts: &Facts) -> LocalNode {
 }
 
 /// Narrows all ports as the settings say, and has them answer at `[::1]` on a node without IPv6.
-pub(super) fn publish(desired: &mut Desired, facts: &Facts) {
+pub(super) fn publish(desired: &mut Desired, facts: &NodeFacts) {
     let Desired { node, networks, services, endpoints, .. } = desired;
     let (vips, mut count) = (services.iter().map(|service| service.vips.len()).sum::<usize>(), 0);
     let derived: BTreeSet<_> =

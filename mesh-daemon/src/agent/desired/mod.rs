@@ -14,13 +14,13 @@ use serde::de::value::StrDeserializer;
 
 pub(super) use self::host::firewall;
 pub use self::host::{Host, Publishing};
-use super::task::Linked;
-use super::veth::Cable;
+use super::task::TaskNetwork;
+use super::veth::VethSpec;
 use super::{bridge_network, ipv6};
 use crate::datapath::desired::{Bind, Endpoint, Member, Network, Port, Protocol, Service, Subnet};
 use crate::datapath::esp::{self, Secret};
 use crate::datapath::{Desired, MAX_SERVICES, Mac, maglev};
-use crate::model::assignment::{Assigned, Backend, Member as Reached, Picture, Reachable};
+use crate::model::assignment::{AssignedTask, Assignments, Backend, PeerNode as Reached, ServiceEndpoint};
 use crate::model::firewall::Rules;
 use crate::model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::model::meta::Labels;
@@ -38,14 +38,14 @@ const _: () = assert!(Vni::FIRST_ENCRYPTED.0 == esp::FIRST_VNI);
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
 /// How a reason ends why a published port leads nowhere.
-pub const KEPT: &str = "is the swarm's own";
+pub const REASON_RESERVED: &str = "is the swarm's own";
 
 /// How a reason ends why some of many ports do.
-pub const NO_ROOM: &str = "do not fit the map SERVICES";
+pub const REASON_MAP_FULL: &str = "do not fit the map SERVICES";
 
 /// What the node itself knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Facts {
+pub(super) struct NodeFacts {
     pub(super) node: NodeId,
     /// Where its tunnels end.
     pub(super) vtep: IpAddr,
@@ -63,7 +63,7 @@ pub(super) struct Facts {
 
 /// What is known at once, before the managers say it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Rumours {
+pub(super) struct GossipState {
     /// Nodes that are dead.
     pub(super) dead: BTreeSet<NodeId>,
     /// Tasks that are gone.
@@ -71,19 +71,19 @@ pub(super) struct Rumours {
 }
 
 /// Why something is not in the packet path, and how many tasks or services that is so of.
-pub(super) type LeftOut = BTreeMap<String, usize>;
+pub(super) type Omitted = BTreeMap<String, usize>;
 
 /// The packet path of this node, and what cannot be in it.
 pub(super) fn desired(
-    picture: &Picture,
-    facts: &Facts,
-    links: &BTreeMap<TaskId, Linked>,
-    rumours: &Rumours,
+    picture: &Assignments,
+    facts: &NodeFacts,
+    links: &BTreeMap<TaskId, TaskNetwork>,
+    rumours: &GossipState,
     version: u64,
-) -> (Desired, LeftOut) {
+) -> (Desired, Omitted) {
     let mut desired = Desired {
         version,
-        node: host::this_node(facts),
+        node: host::local_node(facts),
         nodes: members(picture, facts),
         networks: picture.networks.values().filter_map(|network| overlay(network, facts)).collect(),
         services: Vec::new(),
@@ -92,7 +92,8 @@ pub(super) fn desired(
     let networks: BTreeSet<NetworkId> =
         picture.networks.values().filter(|network| network.vni.is_some()).map(|network| network.id).collect();
     let made = services(picture, &networks, &mut desired.services);
-    let (apart, mut left_out) = (apart(picture, facts), keep_ports(&mut desired.services, facts));
+    let (apart, mut left_out) =
+        (unreachable_members(picture, facts), exclude_reserved_ports(&mut desired.services, facts));
     for backend in picture.backends.values() {
         let local = backend.node == facts.node;
         let reached = local || picture.members.contains_key(&backend.node);
@@ -114,13 +115,13 @@ pub(super) fn desired(
         let draining = backend.draining || rumours.dead.contains(&backend.node);
         endpoints(backend, draining, linked.filter(|_| local), picture, &made, &mut desired.endpoints);
     }
-    let is_own = |linked: &Linked| !linked.own.is_empty();
+    let is_own = |linked: &TaskNetwork| !linked.own.is_empty();
     if links.values().any(is_own) {
         desired.networks.push(bridge_network::network(facts.host.mtu));
     }
-    desired
-        .endpoints
-        .extend(links.iter().filter(|(_, linked)| is_own(linked)).map(|(task, linked)| in_own(*task, linked, facts)));
+    desired.endpoints.extend(
+        links.iter().filter(|(_, linked)| is_own(linked)).map(|(task, linked)| bridge_endpoint(*task, linked, facts)),
+    );
     // Tasks that are not reached by others yet (starting, or waiting to be healthy) may speak already. Their node sends
     // them connections first: others do as soon as they hear that they run.
     let is_known = |task: TaskId| picture.backends.get(&task).is_some_and(|backend| !backend.only_speaks);
@@ -139,7 +140,7 @@ pub(super) fn desired(
             endpoints(&backend, false, Some(linked), picture, &made, &mut desired.endpoints);
         }
     }
-    give_ports(&mut desired, links, picture);
+    add_host_ports(&mut desired, links, picture);
     fit_ports(&mut desired, &mut left_out);
     host::publish(&mut desired, facts);
     for wrong in desired.sift() {
@@ -150,7 +151,7 @@ pub(super) fn desired(
 
 /// Adds all services, in each of these networks that they have; which those are, and whether they publish ports.
 fn services(
-    picture: &Picture,
+    picture: &Assignments,
     networks: &BTreeSet<NetworkId>,
     into: &mut Vec<Service>,
 ) -> BTreeMap<(ServiceId, NetworkId), bool> {
@@ -187,25 +188,25 @@ fn services(
     made
 }
 
-fn is_internal(picture: &Picture, network: NetworkId) -> bool {
+fn is_internal(picture: &Assignments, network: NetworkId) -> bool {
     picture.networks.get(&network).is_some_and(|network| network.spec.internal)
 }
 
-fn has_ipv6(picture: &Picture, network: NetworkId) -> bool {
+fn has_ipv6(picture: &Assignments, network: NetworkId) -> bool {
     let network = picture.networks.get(&network);
     network.is_some_and(|network| network.subnets.iter().any(|subnet| subnet.subnet.address.is_ipv6()))
 }
 
 /// Takes from services the ports by which nodes speak to each other: without those nobody would hear that a service is gone.
-fn keep_ports(services: &mut [Service], facts: &Facts) -> LeftOut {
-    let mut left_out = LeftOut::new();
+fn exclude_reserved_ports(services: &mut [Service], facts: &NodeFacts) -> Omitted {
+    let mut left_out = Omitted::new();
     let kept = facts.kept.iter().filter_map(|(protocol, number)| Some((carried(*protocol)?, *number)));
     let kept: Vec<_> = kept.chain([(Protocol::Udp, facts.port)]).collect();
     for service in services {
         service.ports.retain(|port| {
             let is_kept = kept.contains(&(port.protocol, port.published));
             if is_kept {
-                *left_out.entry(format!("port {} {KEPT}", port.published)).or_default() += 1;
+                *left_out.entry(format!("port {} {REASON_RESERVED}", port.published)).or_default() += 1;
             }
             !is_kept
         });
@@ -214,7 +215,7 @@ fn keep_ports(services: &mut [Service], facts: &Facts) -> LeftOut {
 }
 
 /// Where a node has too many addresses for all ports, whoever has the most loses the last ones, and nobody else anything.
-fn fit_ports(desired: &mut Desired, left_out: &mut LeftOut) {
+fn fit_ports(desired: &mut Desired, left_out: &mut Omitted) {
     let addresses = desired.node.addresses.len();
     let vips: usize = desired.services.iter().map(|service| service.vips.len()).sum();
     // One entry an address, and one a family for what other nodes send on.
@@ -226,7 +227,7 @@ fn fit_ports(desired: &mut Desired, left_out: &mut LeftOut) {
         let fitting = ports.len().min(room);
         room -= fitting;
         if let Some(first) = ports.get(fitting) {
-            let why = format!("ports from {} on, at {addresses} addresses, {NO_ROOM}", first.published);
+            let why = format!("ports from {} on, at {addresses} addresses, {REASON_MAP_FULL}", first.published);
             left_out.insert(why, ports.len() - fitting);
             ports.truncate(fitting);
         }
@@ -244,7 +245,7 @@ fn most_attached(networks: &[NetworkId], attached: &Attached) -> Option<NetworkI
 }
 
 /// A task in the node's own network.
-fn in_own(task: TaskId, linked: &Linked, facts: &Facts) -> Endpoint {
+fn bridge_endpoint(task: TaskId, linked: &TaskNetwork, facts: &NodeFacts) -> Endpoint {
     Endpoint {
         network: bridge_network::NAME.to_owned(),
         node: facts.node.to_string(),
@@ -261,7 +262,7 @@ fn in_own(task: TaskId, linked: &Linked, facts: &Facts) -> Endpoint {
 
 /// Leads ports of this node to the tasks that have them, by the networks by which those leave (`wire`). A port of all nodes goes
 /// before, should the managers not have seen the conflict.
-fn give_ports(desired: &mut Desired, links: &BTreeMap<TaskId, Linked>, picture: &Picture) {
+fn add_host_ports(desired: &mut Desired, links: &BTreeMap<TaskId, TaskNetwork>, picture: &Assignments) {
     let of_services = desired.services.iter().flat_map(|service| &service.ports);
     let mut taken: BTreeSet<_> = of_services.map(|port| (port.protocol, port.published)).collect();
     for (id, linked) in links.iter().filter(|(_, linked)| !linked.ports.is_empty()) {
@@ -284,18 +285,18 @@ fn give_ports(desired: &mut Desired, links: &BTreeMap<TaskId, Linked>, picture: 
 }
 
 /// Where tunnels to a member end: of the family that this node's own use.
-fn vtep(member: &Reached, facts: &Facts) -> Option<IpAddr> {
+fn vtep(member: &Reached, facts: &NodeFacts) -> Option<IpAddr> {
     member.vteps.iter().copied().find(|vtep| vtep.is_ipv4() == facts.vtep.is_ipv4())
 }
 
 /// Members to which no tunnel leads from here, and why.
-fn apart(picture: &Picture, facts: &Facts) -> BTreeMap<NodeId, String> {
+fn unreachable_members(picture: &Assignments, facts: &NodeFacts) -> BTreeMap<NodeId, String> {
     let family = if facts.vtep.is_ipv4() { "IPv4" } else { "IPv6" };
     let others = picture.members.values().filter(|member| member.id != facts.node && vtep(member, facts).is_none());
     others.map(|member| (member.id, format!("node {} has no {family} address for tunnels", member.hostname))).collect()
 }
 
-fn members(picture: &Picture, facts: &Facts) -> Vec<Member> {
+fn members(picture: &Assignments, facts: &NodeFacts) -> Vec<Member> {
     let others = picture.members.values().filter(|member| member.id != facts.node);
     let reached = others.filter_map(|member| {
         let vtep = vtep(member, facts)?;
@@ -304,7 +305,7 @@ fn members(picture: &Picture, facts: &Facts) -> Vec<Member> {
     reached.collect()
 }
 
-fn overlay(network: &network::Network, facts: &Facts) -> Option<Network> {
+fn overlay(network: &network::Network, facts: &NodeFacts) -> Option<Network> {
     let own =
         network.subnets.iter().map(|it| (it.gateway, Subnet { address: it.subnet.address, bits: it.subnet.prefix }));
     let derives = !network.spec.internal && network.subnets.iter().all(|subnet| subnet.gateway.is_ipv4());
@@ -319,7 +320,7 @@ fn overlay(network: &network::Network, facts: &Facts) -> Option<Network> {
     })
 }
 
-fn mtu(network: &network::Network, facts: &Facts) -> u32 {
+fn mtu(network: &network::Network, facts: &NodeFacts) -> u32 {
     let set = network.spec.options.get(MTU_OPTION).and_then(|text| text.parse().ok());
     let is_v4 = facts.vtep.is_ipv4();
     let overhead = if is_v4 { OVERHEAD[0] } else { OVERHEAD[1] };
@@ -328,12 +329,12 @@ fn mtu(network: &network::Network, facts: &Facts) -> u32 {
 }
 
 /// Has the service ports at which every node answers?
-fn publishes(service: &Reachable) -> bool {
+fn publishes(service: &ServiceEndpoint) -> bool {
     service.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Ingress)
 }
 
 /// The networks in which a service is balanced: its own, and the one of published ports if none of them leads out.
-fn service_networks(service: &Reachable, picture: &Picture) -> Vec<NetworkId> {
+fn service_networks(service: &ServiceEndpoint, picture: &Assignments) -> Vec<NetworkId> {
     let mut networks: Vec<_> = service.networks.iter().map(|network| network.network_id).collect();
     if networks.is_empty() || publishes(service) && networks.iter().all(|network| is_internal(picture, *network)) {
         networks.extend(picture.networks.values().filter(|network| network.spec.ingress).map(|network| network.id));
@@ -346,7 +347,7 @@ fn service_name(service: ServiceId, network: NetworkId) -> String {
 }
 
 /// A service in one of its networks; its published ports lead to one of them.
-fn balanced(service: &Reachable, network: NetworkId, has_ports: bool, tasks: usize) -> Service {
+fn balanced(service: &ServiceEndpoint, network: NetworkId, has_ports: bool, tasks: usize) -> Service {
     let vips = service.endpoint.vips.iter().filter(|vip| vip.network_id == network).map(|vip| vip.address.address);
     let ports = service.endpoint.ports.iter().filter(|port| has_ports && port.publish_mode == PublishMode::Ingress);
     Service {
@@ -371,7 +372,7 @@ fn named<T: Default + DeserializeOwned>(word: Option<&String>) -> T {
 /// How many slots the tables of a service have: room for all its tasks twice over, as an update that starts the
 /// new ones first has them, and never less than before. So no update and no scaling down halves a table, which
 /// would cut connections of tasks that stay.
-fn slots(service: &Reachable, tasks: usize) -> u32 {
+fn slots(service: &ServiceEndpoint, tasks: usize) -> u32 {
     let most = usize::try_from(service.endpoint.most_tasks).unwrap_or(usize::MAX).saturating_mul(2);
     maglev::size(most.max(tasks), 0)
 }
@@ -388,7 +389,7 @@ const fn carried(protocol: service::Protocol) -> Option<Protocol> {
 fn port(port: &service::Port, labels: Option<&Labels>) -> Option<Port> {
     let protocol = carried(port.protocol)?;
     // Most services say nothing of their ports, and some have ten thousand.
-    let labels = labels.filter(|labels| service::speaks_of_ports(labels));
+    let labels = labels.filter(|labels| service::has_port_labels(labels));
     let label = |what| labels?.get(&service::port_label(port.published_port, what));
     let parts = |what| label(what).into_iter().flat_map(|text| text.split(',')).map(str::trim);
     let subnets = |what| parts(what).filter_map(Subnet::or_host).collect::<Vec<_>>();
@@ -402,8 +403,8 @@ fn port(port: &service::Port, labels: Option<&Labels>) -> Option<Port> {
 fn endpoints(
     backend: &Backend,
     draining: bool,
-    linked: Option<&Linked>,
-    picture: &Picture,
+    linked: Option<&TaskNetwork>,
+    picture: &Assignments,
     services: &BTreeMap<(ServiceId, NetworkId), bool>,
     into: &mut Vec<Endpoint>,
 ) {
@@ -440,7 +441,11 @@ pub(super) fn mac(task: TaskId, place: usize) -> [u8; 6] {
 }
 
 /// The links that a task of this node needs: none in the network `host`.
-pub(super) fn cables(assigned: &Assigned, picture: &Picture, facts: &Facts) -> Result<Vec<Cable>, String> {
+pub(super) fn veth_specs(
+    assigned: &AssignedTask,
+    picture: &Assignments,
+    facts: &NodeFacts,
+) -> Result<Vec<VethSpec>, String> {
     let attachments = assigned.task.networks.iter().enumerate();
     let cable = attachments.map(|(place, attachment)| {
         let id = attachment.network_id;
@@ -460,7 +465,7 @@ pub(super) fn cables(assigned: &Assigned, picture: &Picture, facts: &Facts) -> R
         let addresses = attachment.addresses.clone();
         let (mac, mtu) = (mac(assigned.task.id, place), mtu(network, facts));
         let (outside_mtu, takes) = (mtu.min(facts.host.outside_mtu), mtu.max(facts.host.largest_mtu));
-        Ok(Some(Cable { mac, addresses, gateways, mtu, outside_mtu, takes, alias: None }))
+        Ok(Some(VethSpec { mac, addresses, gateways, mtu, outside_mtu, takes, alias: None }))
     });
     cable.filter_map(Result::transpose).collect()
 }

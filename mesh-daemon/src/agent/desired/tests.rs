@@ -3,8 +3,8 @@ use crate::datapath::desired::{Balancing, ReturnPath};
 use crate::model::service::{BALANCINGS, RETURN_PATHS};
 use crate::model::task::{NetworkAttachment, NetworkAttachmentSpec, Task, TaskSpec};
 
-fn facts(vtep: &str, salt: u32) -> Facts {
-    Facts {
+fn facts(vtep: &str, salt: u32) -> NodeFacts {
+    NodeFacts {
         node: NodeId::from_u128(1),
         vtep: vtep.parse().unwrap(),
         host: Host {
@@ -73,14 +73,14 @@ fn backend(number: u8) -> Backend {
     }
 }
 
-fn reachable() -> Reachable {
+fn service_endpoint() -> ServiceEndpoint {
     let network = NetworkAttachmentSpec {
         network_id: NETWORK,
         aliases: Vec::new(),
         driver_options: BTreeMap::new(),
         addresses: Vec::new(),
     };
-    Reachable {
+    ServiceEndpoint {
         id: SERVICE,
         name: "web".to_owned(),
         labels: Labels::default(),
@@ -91,22 +91,22 @@ fn reachable() -> Reachable {
 }
 
 /// These members, each with a task in one network.
-fn picture(members: &[Reached]) -> Picture {
+fn assignments(members: &[Reached]) -> Assignments {
     let mut network = network::Network::new(NETWORK, network::NetworkSpec::default());
     network.vni = Some(Vni(5000));
     let tasks = members.iter().map(|member| backend(u8::try_from(member.id.to_u128()).unwrap()));
-    Picture {
+    Assignments {
         networks: [(NETWORK, network)].into(),
         members: members.iter().map(|member| (member.id, member.clone())).collect(),
         backends: tasks.map(|backend| (backend.id, backend)).collect(),
-        ..Picture::default()
+        ..Assignments::default()
     }
 }
 
 #[test]
 fn a_node_without_a_tunnel_from_here_costs_its_own_tasks_and_no_other() {
-    let picture = picture(&[member(2, &["192.0.2.2"]), member(3, &["2001:db8::3"]), member(4, &[])]);
-    let (desired, left_out) = desired(&picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &Rumours::default(), 1);
+    let picture = assignments(&[member(2, &["192.0.2.2"]), member(3, &["2001:db8::3"]), member(4, &[])]);
+    let (desired, left_out) = desired(&picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
     assert_eq!(desired.check(), Ok(()));
     let nodes: Vec<_> = desired.endpoints.iter().map(|endpoint| endpoint.node.clone()).collect();
     assert_eq!(nodes, [NodeId::from_u128(2).to_string()]);
@@ -116,8 +116,8 @@ fn a_node_without_a_tunnel_from_here_costs_its_own_tasks_and_no_other() {
 
 #[test]
 fn tasks_of_a_node_that_seems_dead_keep_what_connections_they_have() {
-    let picture = picture(&[member(2, &["192.0.2.2"]), member(3, &["192.0.2.3"])]);
-    let rumours = Rumours { dead: [NodeId::from_u128(3)].into(), ..Rumours::default() };
+    let picture = assignments(&[member(2, &["192.0.2.2"]), member(3, &["192.0.2.3"])]);
+    let rumours = GossipState { dead: [NodeId::from_u128(3)].into(), ..GossipState::default() };
     let (desired, _) = desired(&picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &rumours, 1);
     let draining: Vec<_> = desired.endpoints.iter().map(|endpoint| endpoint.draining).collect();
     assert_eq!(draining, [false, true]);
@@ -125,12 +125,12 @@ fn tasks_of_a_node_that_seems_dead_keep_what_connections_they_have() {
 
 #[test]
 fn a_port_by_which_nodes_speak_is_no_services() {
-    let mut picture = picture(&[]);
+    let mut picture = assignments(&[]);
     let port = |published_port| service::Port { published_port, target_port: 80, ..service::Port::default() };
-    let mut web = reachable();
+    let mut web = service_endpoint();
     web.endpoint.ports = vec![port(2377), port(8080)];
     picture.services.insert(SERVICE, web);
-    let (desired, left_out) = desired(&picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &Rumours::default(), 1);
+    let (desired, left_out) = desired(&picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
     let published: Vec<_> = desired.services[0].ports.iter().map(|port| port.published).collect();
     assert_eq!(published, [8080]);
     assert_eq!(left_out, [("port 2377 is the swarm's own".to_owned(), 1)].into());
@@ -138,7 +138,7 @@ fn a_port_by_which_nodes_speak_is_no_services() {
 
 #[test]
 fn published_ports_are_reached_by_both_families_if_a_network_has_both() {
-    let mut picture = picture(&[]);
+    let mut picture = assignments(&[]);
     let other = NetworkId::from_u128(9);
     let mut dual = network::Network::new(other, network::NetworkSpec::default());
     dual.vni = Some(Vni(5001));
@@ -150,11 +150,11 @@ fn published_ports_are_reached_by_both_families_if_a_network_has_both() {
     };
     dual.subnets = vec![subnet("10.0.2.0/24", "10.0.2.1"), subnet("fd00:2::/64", "fd00:2::1")];
     picture.networks.insert(other, dual);
-    let mut web = reachable();
+    let mut web = service_endpoint();
     web.networks.push(NetworkAttachmentSpec { network_id: other, ..web.networks[0].clone() });
     web.endpoint.ports = vec![service::Port { published_port: 80, target_port: 80, ..service::Port::default() }];
     picture.services.insert(SERVICE, web);
-    let (desired, _) = desired(&picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &Rumours::default(), 1);
+    let (desired, _) = desired(&picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
     let with_ports = desired.services.iter().filter(|service| !service.ports.is_empty());
     assert_eq!(with_ports.map(|service| &*service.network).collect::<Vec<_>>(), [other.to_string()]);
 }
@@ -162,19 +162,19 @@ fn published_ports_are_reached_by_both_families_if_a_network_has_both() {
 #[test]
 fn published_ports_lead_to_a_network_from_which_answers_come_back() {
     let [inside, front, ingress] = [(NETWORK, 5000), (NetworkId::from_u128(9), 5001), (NetworkId::from_u128(10), 5002)];
-    let mut picture = picture(&[]);
+    let mut picture = assignments(&[]);
     for (id, vni) in [inside, front, ingress] {
         let mut network = network::Network::new(id, network::NetworkSpec::default());
         (network.vni, network.spec.internal, network.spec.ingress) = (Some(Vni(vni)), id == inside.0, id == ingress.0);
         picture.networks.insert(id, network);
     }
-    let attached = |(network_id, _)| NetworkAttachmentSpec { network_id, ..reachable().networks[0].clone() };
+    let attached = |(network_id, _)| NetworkAttachmentSpec { network_id, ..service_endpoint().networks[0].clone() };
     for (networks, expected) in [(vec![inside, front], front), (vec![inside], ingress)] {
-        let mut web = reachable();
+        let mut web = service_endpoint();
         web.networks = networks.into_iter().map(attached).collect();
         web.endpoint.ports = vec![service::Port { published_port: 80, target_port: 80, ..service::Port::default() }];
         picture.services.insert(SERVICE, web);
-        let (desired, _) = desired(&picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &Rumours::default(), 1);
+        let (desired, _) = desired(&picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
         let with_ports = desired.services.iter().filter(|service| !service.ports.is_empty());
         assert_eq!(with_ports.map(|service| &*service.network).collect::<Vec<_>>(), [expected.0.to_string()]);
     }
@@ -183,15 +183,15 @@ fn published_ports_lead_to_a_network_from_which_answers_come_back() {
 /// Nodes hear at different moments to which of its networks the ports of a service lead.
 #[test]
 fn published_ports_reach_tasks_in_every_network_of_theirs() {
-    let mut picture = picture(&[member(1, &["192.0.2.1"])]);
+    let mut picture = assignments(&[member(1, &["192.0.2.1"])]);
     let to = NetworkId::from_u128(9);
     let mut other = network::Network::new(to, network::NetworkSpec::default());
     other.vni = Some(Vni(5001));
     picture.networks.insert(to, other);
-    let mut web = reachable();
+    let mut web = service_endpoint();
     web.endpoint.ports = vec![service::Port { published_port: 80, target_port: 80, ..service::Port::default() }];
-    let published = |picture: &Picture| {
-        let (desired, _) = desired(picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &Rumours::default(), 1);
+    let published = |picture: &Assignments| {
+        let (desired, _) = desired(picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
         desired.services.iter().map(|service| service.published).collect::<Vec<_>>()
     };
     let mut task = Backend { service: Some(SERVICE), ..backend(7) };
@@ -202,7 +202,8 @@ fn published_ports_reach_tasks_in_every_network_of_theirs() {
         (&both[1..], &both[..1], 2),
         (&both[1..], &both[1..], 1),
     ] {
-        let attached = |id: &NetworkId| NetworkAttachmentSpec { network_id: *id, ..reachable().networks[0].clone() };
+        let attached =
+            |id: &NetworkId| NetworkAttachmentSpec { network_id: *id, ..service_endpoint().networks[0].clone() };
         web.networks = of_service.iter().map(attached).collect();
         let attached = |id: &NetworkId| NetworkAttachment { network_id: *id, ..attachment(7) };
         task.networks = of_task.iter().map(attached).collect();
@@ -214,12 +215,12 @@ fn published_ports_reach_tasks_in_every_network_of_theirs() {
 
 #[test]
 fn a_task_serves_on_its_own_node_before_the_managers_say_so() {
-    let mut picture = picture(&[]);
-    picture.services.insert(SERVICE, reachable());
+    let mut picture = assignments(&[]);
+    picture.services.insert(SERVICE, service_endpoint());
     let mut task = Task::new(TaskId::from_u128(7 << 100), Some(SERVICE), TaskSpec::default());
     task.networks = vec![attachment(7)];
     let id = task.id;
-    let linked = Linked {
+    let linked = TaskNetwork {
         names: vec!["v1".to_owned()],
         netns: "/n".into(),
         own: Vec::new(),
@@ -232,10 +233,10 @@ fn a_task_serves_on_its_own_node_before_the_managers_say_so() {
         [(TaskState::Running, false, false), (TaskState::Running, true, true), (TaskState::Shutdown, true, false)]
     {
         task.desired_state = wanted;
-        let assigned = Assigned { task: task.clone(), secrets: Vec::new(), configs: Vec::new(), drained: false };
+        let assigned = AssignedTask { task: task.clone(), secrets: Vec::new(), configs: Vec::new(), drained: false };
         picture.tasks.insert(id, assigned);
         links.get_mut(&id).unwrap().ready = ready;
-        let (desired, _) = desired(&picture, &facts("192.0.2.1", 1), &links, &Rumours::default(), 1);
+        let (desired, _) = desired(&picture, &facts("192.0.2.1", 1), &links, &GossipState::default(), 1);
         assert_eq!(desired.endpoints[0].service.is_some(), serves, "{wanted:?}, ready: {ready}");
     }
 }
@@ -250,7 +251,7 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
         }
         (id, network)
     };
-    let picture = Picture { networks: [network(2, false), network(3, true)].into(), ..Picture::default() };
+    let picture = Assignments { networks: [network(2, false), network(3, true)].into(), ..Assignments::default() };
     let mut task = Task::new(TaskId::from_u128(1), None, TaskSpec::default());
     let attached = |id: &NetworkId| NetworkAttachment {
         network_id: *id,
@@ -259,13 +260,13 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
         driver_options: BTreeMap::new(),
     };
     task.networks = picture.networks.keys().map(attached).collect();
-    let assigned = Assigned { task, secrets: Vec::new(), configs: Vec::new(), drained: false };
+    let assigned = AssignedTask { task, secrets: Vec::new(), configs: Vec::new(), drained: false };
     for (vtep, sizes) in [("192.0.2.1", [1450, 1396]), ("2001:db8::1", [1430, 1356])] {
-        let cables = cables(&assigned, &picture, &facts(vtep, 1)).unwrap();
+        let cables = veth_specs(&assigned, &picture, &facts(vtep, 1)).unwrap();
         assert_eq!(cables.iter().map(|cable| cable.mtu).collect::<Vec<_>>(), sizes);
         assert!(cables.iter().all(|cable| cable.takes == 1500), "as clients at this node send");
     }
-    let refused = cables(&assigned, &picture, &facts("192.0.2.1", 0)).unwrap_err();
+    let refused = veth_specs(&assigned, &picture, &facts("192.0.2.1", 0)).unwrap_err();
     assert!(refused.contains("the kernel of this node cannot encrypt"), "{refused}");
 }
 
@@ -282,16 +283,16 @@ fn every_accepted_label_value_selects_its_mode() {
 
 #[test]
 fn ports_that_do_not_fit_a_node_of_many_addresses_cost_the_largest_service_alone() {
-    let (mut picture, mut facts) = (picture(&[]), facts("192.0.2.1", 1));
+    let (mut picture, mut facts) = (assignments(&[]), facts("192.0.2.1", 1));
     for (id, ports) in [(ServiceId::from_u128(1), 10_000..20_000), (ServiceId::from_u128(2), 80..81)] {
-        let mut service = Reachable { id, ..reachable() };
+        let mut service = ServiceEndpoint { id, ..service_endpoint() };
         service.endpoint.vips.clear();
         service.endpoint.ports =
             ports.map(|published_port| service::Port { published_port, ..Default::default() }).collect();
         picture.services.insert(id, service);
     }
     facts.host.addresses = (1..=14).map(|last| [192, 0, 2, last].into()).collect();
-    let (desired, left_out) = desired(&picture, &facts, &BTreeMap::new(), &Rumours::default(), 1);
+    let (desired, left_out) = desired(&picture, &facts, &BTreeMap::new(), &GossipState::default(), 1);
     assert_eq!(desired.services.iter().map(|service| service.ports.len()).collect::<Vec<_>>(), [8191, 1]);
     assert_eq!(
         left_out,

@@ -3,25 +3,25 @@
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 
-use super::{End, Life, Linked, Shared};
+use super::{Shared, TaskNetwork, TaskOutcome, TaskRunner};
 use crate::agent::ipv6;
 use crate::agent::linger::until_sent;
-use crate::agent::ports::{self, Taken};
+use crate::agent::ports::{self, UsedPorts};
 use crate::agent::veth::{add_ipv6, host_name};
-use crate::model::assignment::Assigned;
+use crate::model::assignment::AssignedTask;
 use crate::model::cidr::Cidr;
 use crate::model::service::Port;
 use crate::model::state::TaskState;
 use crate::report::chain;
 use crate::runtime::netns;
 
-impl Life {
+impl TaskRunner {
     pub(super) fn path(&self) -> PathBuf {
         self.shared.namespaces.join(self.id.to_string())
     }
 
     /// Whether the task has its node's own interfaces: it is in the network `host`, and needs no link.
-    pub(super) fn is_on_node(&self, assigned: &Assigned) -> Result<bool, String> {
+    pub(super) fn is_on_node(&self, assigned: &AssignedTask) -> Result<bool, String> {
         Ok(!assigned.task.networks.is_empty() && (self.shared.cables)(assigned, &[])?.is_empty())
     }
 
@@ -36,29 +36,37 @@ impl Life {
     }
 
     /// The task's addresses in the node's own network, if it is in no other.
-    pub(super) fn own(&self, assigned: &Assigned) -> Result<Vec<Cidr>, String> {
+    pub(super) fn bridge_addresses(&self, assigned: &AssignedTask) -> Result<Vec<Cidr>, String> {
         if !assigned.task.networks.is_empty() {
             return Ok(Vec::new());
         }
-        let given = self.shared.own.give(&host_name(self.id, 0));
+        let given = self.shared.own.allocate(&host_name(self.id, 0));
         if given.is_empty() { Err("the node's own network has no address left".to_owned()) } else { Ok(given) }
     }
 
     /// Of a container that runs: one that gets no links must not run on, beside the task that replaces it.
-    pub(super) async fn plug_running(&mut self, assigned: &Assigned, space: Option<PathBuf>) -> Result<(), End> {
-        match self.plug(assigned, space).await {
+    pub(super) async fn reattach_networks(
+        &mut self,
+        assigned: &AssignedTask,
+        space: Option<PathBuf>,
+    ) -> Result<(), TaskOutcome> {
+        match self.attach_networks(assigned, space).await {
             Err(end) => Err(self.stop(end).await),
             Ok(()) => Ok(()),
         }
     }
 
     /// Makes the task's links, and tells the packet path.
-    pub(super) async fn plug(&mut self, assigned: &Assigned, space: Option<PathBuf>) -> Result<(), End> {
-        let failed = |text: String| End::State(TaskState::Failed, text, 0);
+    pub(super) async fn attach_networks(
+        &mut self,
+        assigned: &AssignedTask,
+        space: Option<PathBuf>,
+    ) -> Result<(), TaskOutcome> {
+        let failed = |text: String| TaskOutcome::State(TaskState::Failed, text, 0);
         if self.is_on_node(assigned).map_err(failed)? {
             return Ok(());
         }
-        let own = self.own(assigned).map_err(failed)?;
+        let own = self.bridge_addresses(assigned).map_err(failed)?;
         let cables = (self.shared.cables)(assigned, &own).map_err(failed)?;
         self.cables = cables.len();
         let space = match space {
@@ -68,40 +76,40 @@ impl Life {
         };
         let names = self.shared.wires.connect(self.id, &space, &cables).await.map_err(|error| failed(chain(&error)))?;
         let publishes = assigned.task.service_id.is_some_and(|id| self.shared.shown.publishing.borrow().contains(&id));
-        let has_ports = publishes || ports::wanted(&assigned.task).next().is_some();
+        let has_ports = publishes || ports::requested(&assigned.task).next().is_some();
         let has_derived_ipv6 = has_ports && derive_ipv6(&self.shared, assigned, &space).await;
-        let linked = Linked { names, netns: space, own, ports: Vec::new(), has_derived_ipv6, ready: false };
+        let linked = TaskNetwork { names, netns: space, own, ports: Vec::new(), has_derived_ipv6, ready: false };
         self.ports = self.link(assigned, linked).await.map_err(failed)?;
         Ok(())
     }
 
     /// Tells of the task's links, and of the ports of the node that lead to it alone: who has one has it from here on.
     /// Of other tasks, or of processes, they cannot be.
-    async fn link(&self, assigned: &Assigned, linked: Linked) -> Result<Vec<Port>, String> {
+    async fn link(&self, assigned: &AssignedTask, linked: TaskNetwork) -> Result<Vec<Port>, String> {
         let lost = |_| "a thread of the daemon panicked".to_owned();
-        let taken = match ports::wanted(&assigned.task).next() {
+        let taken = match ports::requested(&assigned.task).next() {
             Some(_) => {
-                let taken = tokio::task::spawn_blocking(Taken::by_processes).await.map_err(lost)?;
+                let taken = tokio::task::spawn_blocking(UsedPorts::by_processes).await.map_err(lost)?;
                 taken.and_by_services(self.shared.shown.published())
             }
-            None => Taken::default(),
+            None => UsedPorts::default(),
         };
         let mut given = Ok(Vec::new());
         self.shared.links.send_if_modified(|links| {
             let others = links.iter().filter(|(task, _)| **task != self.id).flat_map(|(_, linked)| &linked.ports);
-            given = ports::take(&assigned.task, &taken.and_by_tasks(others));
+            given = ports::allocate(&assigned.task, &taken.and_by_tasks(others));
             if let Ok(ports) = &given {
-                links.insert(self.id, Linked { ports: ports.clone(), ..linked });
+                links.insert(self.id, TaskNetwork { ports: ports.clone(), ..linked });
             }
             given.is_ok()
         });
         match given {
             Ok(ports) => Ok(ports),
-            Err(refused) => Err(tokio::task::spawn_blocking(move || refused.tell()).await.map_err(lost)?),
+            Err(refused) => Err(tokio::task::spawn_blocking(move || refused.describe()).await.map_err(lost)?),
         }
     }
 
-    pub(super) async fn unplug(&mut self) {
+    pub(super) async fn detach_networks(&mut self) {
         if self.cables > 0 {
             until_sent(self.path()).await;
         }
@@ -110,7 +118,7 @@ impl Life {
         if let Err(error) = self.shared.wires.disconnect(self.id, self.cables).await {
             tracing::warn!(task = %self.id, link = host_name(self.id, 0), error = chain(&error), "links stay behind");
         }
-        self.shared.own.take_back(&host_name(self.id, 0));
+        self.shared.own.release(&host_name(self.id, 0));
     }
 
     pub(super) fn remove_namespace(&self) {
@@ -121,7 +129,7 @@ impl Life {
 }
 
 /// Whether the task has the addresses of [`ipv6`] then.
-async fn derive_ipv6(shared: &Shared, assigned: &Assigned, space: &Path) -> bool {
+async fn derive_ipv6(shared: &Shared, assigned: &AssignedTask, space: &Path) -> bool {
     let cables = (shared.cables)(assigned, &[]).ok();
     let Some(additions) = cables.and_then(|cables| ipv6::additions(&assigned.task, &cables)) else { return false };
     let added = add_ipv6(space, &additions).await;
@@ -131,7 +139,7 @@ async fn derive_ipv6(shared: &Shared, assigned: &Assigned, space: &Path) -> bool
 }
 
 /// A service may get its first port while its tasks run.
-pub(super) async fn follow_ports(shared: &Shared, assigned: &Assigned) -> Infallible {
+pub(super) async fn follow_ports(shared: &Shared, assigned: &AssignedTask) -> Infallible {
     let task = &assigned.task;
     let lacking = shared.links.borrow().get(&task.id).filter(|it| !it.has_derived_ipv6).map(|it| it.netns.clone());
     if let Some((service, space)) = task.service_id.zip(lacking)

@@ -15,14 +15,14 @@ use serde_json::json;
 use super::{Api, find};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::{Shared, refusal, types};
-use crate::runtime::{FileStream, FoundFile};
+use crate::api::{Shared, rpc_error, types};
+use crate::runtime::{FileStream, PathStat};
 
 /// The largest archive that is taken.
 const MAX_BYTES: u64 = 32 << 30;
 
 /// A client that sends nothing for so long has gone.
-const SILENCE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What a file is and what that is in the modes of Go, by which clients know it.
 const KINDS: [(u32, u32); 7] = [
@@ -57,10 +57,10 @@ pub(in crate::api) async fn read(
     Ok((headers(&found), Body::from_stream(archive)).into_response())
 }
 
-async fn open(api: &Shared, name: &str, params: &Params) -> Result<(FoundFile, FileStream), Error> {
+async fn open(api: &Shared, name: &str, params: &Params) -> Result<(PathStat, FileStream), Error> {
     let path = path(params)?;
     let one = find(api, name).await?;
-    api.runtime().read_files(&one.id, &path).await.map_err(|error| refusal(&error))
+    api.runtime().read_files(&one.id, &path).await.map_err(|error| rpc_error(&error))
 }
 
 /// `PUT`: an archive is unpacked in a directory.
@@ -73,7 +73,7 @@ pub(in crate::api) async fn write(
     let path = path(&params)?;
     let one = find(&api, &name).await?;
     let as_user = params.flag("copyUIDGID");
-    api.runtime().write_files(&one.id, &path, bounded(body), as_user).await.map_err(|error| refusal(&error))?;
+    api.runtime().write_files(&one.id, &path, bounded(body), as_user).await.map_err(|error| rpc_error(&error))?;
     Ok(StatusCode::OK)
 }
 
@@ -87,8 +87,8 @@ fn path(params: &Params) -> Result<PathBuf, Error> {
 /// What a client sends, as long as it sends and is not too much.
 fn bounded(body: Body) -> FileStream {
     let next = |(mut pieces, bytes): (axum::body::BodyDataStream, u64)| async move {
-        let piece = match tokio::time::timeout(SILENCE, pieces.next()).await {
-            Err(_) => Err(io::Error::other(format!("nothing of the archive came for {SILENCE:?}"))),
+        let piece = match tokio::time::timeout(IDLE_TIMEOUT, pieces.next()).await {
+            Err(_) => Err(io::Error::other(format!("nothing of the archive came for {IDLE_TIMEOUT:?}"))),
             Ok(None) => return None,
             Ok(Some(piece)) => piece.map_err(io::Error::other),
         };
@@ -103,7 +103,7 @@ fn bounded(body: Body) -> FileStream {
 }
 
 /// What is there, in a header, since the body has the archive.
-fn headers(found: &FoundFile) -> HeaderMap {
+fn headers(found: &PathStat) -> HeaderMap {
     let modified = Timestamp::new(found.modified.0, found.modified.1.cast_signed()).unwrap_or_default();
     let stat = json!({
         "name": found.name,

@@ -12,12 +12,12 @@ use tracing::debug;
 
 use super::detach::Keys;
 use super::exec::size;
-use super::hijacked::carry;
+use super::hijacked::copy_streams;
 use super::logs::output_of;
 use super::{Api, find, find_running, hijack};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::refusal;
+use crate::api::rpc_error;
 use crate::api::stdcopy as framing;
 use crate::api::version::Version;
 use crate::runtime::{LogQuery, Stream};
@@ -40,14 +40,14 @@ pub(in crate::api) async fn attach(
     let keys = Keys::parse(params.get("detachKeys"))?;
     let place = request.headers().contains_key(header::UPGRADE).then(|| api.attach()).transpose()?;
     let (input, written) = if live && (stdin || !past) {
-        let attached = api.runtime().attach(&one.id).await.map_err(|error| refusal(&error))?;
+        let attached = api.runtime().attach(&one.id).await.map_err(|error| rpc_error(&error))?;
         (stdin.then_some(attached.input), attached.output)
     } else {
         (None, stream::empty().boxed())
     };
     let logged = if past {
         let query = LogQuery { follow: live, stdout, stderr, ..LogQuery::default() };
-        api.runtime().logs(&one.id, query).await.map_err(|error| refusal(&error))?
+        api.runtime().logs(&one.id, query).await.map_err(|error| rpc_error(&error))?
     } else {
         stream::empty().boxed()
     };
@@ -68,7 +68,9 @@ pub(in crate::api) async fn attach(
     let upgrade = hyper::upgrade::on(&mut request);
     api.tasks.spawn(async move {
         match upgrade.await {
-            Ok(client) => carry(TokioIo::new(client), input, &mut output, (one.tty && stdin).then_some(keys)).await,
+            Ok(client) => {
+                copy_streams(TokioIo::new(client), input, &mut output, (one.tty && stdin).then_some(keys)).await
+            }
             Err(error) => debug!(%error, "a client that attaches went away"),
         }
         drop(place);
@@ -83,6 +85,6 @@ pub(in crate::api) async fn resize(
 ) -> Result<StatusCode, Error> {
     let size = size(&params)?;
     let one = find_running(&api, &name).await?;
-    api.runtime().resize(&one.id, size).await.map_err(|error| refusal(&error))?;
+    api.runtime().resize(&one.id, size).await.map_err(|error| rpc_error(&error))?;
     Ok(StatusCode::OK)
 }

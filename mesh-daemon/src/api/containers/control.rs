@@ -16,11 +16,11 @@ use tokio::sync::broadcast::error::RecvError;
 use super::{Api, find, find_running, is_service, standalone};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::{Shared, refusal, types};
-use crate::runtime::{Act, ContainerId, RuntimeError, State, Status, Step};
+use crate::api::{Shared, rpc_error, types};
+use crate::runtime::{ContainerAction, ContainerId, RuntimeError, RuntimeEvent, State, Status};
 
 /// Nobody waits longer.
-const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
+const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Ends a container as its service would: its signal, its grace, and then by force. `t` is another grace, in
 /// seconds; less than nothing is for ever.
@@ -34,13 +34,13 @@ pub(in crate::api) async fn stop(
         return Ok(StatusCode::NOT_MODIFIED);
     }
     let grace = params.get("t").map(grace).transpose()?;
-    api.runtime().shutdown(&one.id, grace).await.map_err(|error| refusal(&error))?;
+    api.runtime().shutdown(&one.id, grace).await.map_err(|error| rpc_error(&error))?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 fn grace(text: &str) -> Result<Duration, Error> {
     let seconds: i64 = text.parse().map_err(|_| Error::bad(format!("invalid grace \"{text}\": it is in seconds")))?;
-    Ok(u64::try_from(seconds).map_or(FOREVER, |seconds| Duration::from_secs(seconds).min(FOREVER)))
+    Ok(u64::try_from(seconds).map_or(MAX_TIMEOUT, |seconds| Duration::from_secs(seconds).min(MAX_TIMEOUT)))
 }
 
 pub(in crate::api) async fn kill(
@@ -53,7 +53,7 @@ pub(in crate::api) async fn kill(
     if !signal.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'+' || byte == b'-') {
         return Err(Error::bad(format!("Invalid signal: {signal}")));
     }
-    api.runtime().kill(&one.id, signal).await.map_err(|error| refusal(&error))?;
+    api.runtime().kill(&one.id, signal).await.map_err(|error| rpc_error(&error))?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -61,9 +61,9 @@ pub(in crate::api) async fn kill(
 pub(in crate::api) async fn prune(AxumState(api): Api, params: Params) -> Result<Json<Value>, Error> {
     params.filters(&[])?;
     let mut removed = Vec::new();
-    for one in api.runtime().list().await.map_err(|error| refusal(&error))? {
+    for one in api.runtime().list().await.map_err(|error| rpc_error(&error))? {
         if matches!(one.state, State::Exited(_)) {
-            take_away(&api, &one).await?;
+            remove_container(&api, &one).await?;
             removed.push(one.id.to_string());
         }
     }
@@ -87,14 +87,14 @@ pub(in crate::api) async fn remove(
         // It may have ended meanwhile.
         let _ended = api.runtime().kill(&one.id, "KILL").await;
     }
-    take_away(&api, &one).await?;
+    remove_container(&api, &one).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn take_away(api: &Shared, one: &Status) -> Result<(), Error> {
+async fn remove_container(api: &Shared, one: &Status) -> Result<(), Error> {
     match one.task.filter(|_| !is_service(one)) {
         Some(task) => standalone::remove(api, task, &one.id).await,
-        None => api.runtime().remove(&one.id).await.map_err(|error| refusal(&error)),
+        None => api.runtime().remove(&one.id).await.map_err(|error| rpc_error(&error)),
     }
 }
 
@@ -109,7 +109,7 @@ pub(in crate::api) async fn wait(
         return Err(Error::bad(format!("invalid condition: \"{condition}\"")));
     }
     // Before we look, so that a removal is not missed.
-    let gone = (condition == "removed").then(|| api.cluster.steps());
+    let gone = (condition == "removed").then(|| api.cluster.runtime_events());
     let one = find(&api, &name).await?;
     let ended = condition == "not-running" && one.state == State::Created;
     let line = stream::once(async move {
@@ -129,11 +129,11 @@ async fn code(api: &Shared, id: &ContainerId) -> i32 {
 }
 
 /// Waits until a container is gone. `steps` are those from before its removal was asked for.
-pub(super) async fn removed(api: &Shared, id: &ContainerId, mut steps: broadcast::Receiver<Step>) {
-    while is_there(api, id).await {
+pub(super) async fn removed(api: &Shared, id: &ContainerId, mut steps: broadcast::Receiver<RuntimeEvent>) {
+    while exists(api, id).await {
         loop {
             match steps.recv().await {
-                Ok(Step::Container(one, Act::Removed)) if one.id == *id => break,
+                Ok(RuntimeEvent::Container(one, ContainerAction::Removed)) if one.id == *id => break,
                 Ok(_) => {}
                 // It may have been among those.
                 Err(RecvError::Lagged(_)) => break,
@@ -143,14 +143,14 @@ pub(super) async fn removed(api: &Shared, id: &ContainerId, mut steps: broadcast
     }
 }
 
-async fn is_there(api: &Shared, id: &ContainerId) -> bool {
+async fn exists(api: &Shared, id: &ContainerId) -> bool {
     !matches!(api.runtime().inspect(id).await, Err(RuntimeError::Unknown { .. }))
 }
 
 #[test]
 fn a_grace_is_in_seconds_and_less_than_none_is_for_ever() {
     assert_eq!(grace("3").ok(), Some(Duration::from_secs(3)));
-    assert_eq!(grace("-1").ok(), Some(FOREVER));
-    assert_eq!(grace("99999999999").ok(), Some(FOREVER));
+    assert_eq!(grace("-1").ok(), Some(MAX_TIMEOUT));
+    assert_eq!(grace("99999999999").ok(), Some(MAX_TIMEOUT));
     assert!(grace("soon").is_err());
 }

@@ -20,14 +20,14 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::debug;
 
 use super::detach::Keys;
-use super::hijacked::carry;
+use super::hijacked::copy_streams;
 use super::logs::output_of;
 use super::{Api, find_running, hijack};
 use crate::api::error::Error;
 use crate::api::query::Params;
 use crate::api::stdcopy as framing;
 use crate::api::version::Version;
-use crate::api::{Shared, body, events, refusal, types};
+use crate::api::{Shared, body, events, rpc_error, types};
 use crate::runtime::{ContainerId, Exec, ExecSession, Output, RuntimeError, Size, Status};
 
 /// How many are remembered.
@@ -38,10 +38,10 @@ const SIZE: Size = Size { rows: 24, columns: 80 };
 
 /// What was made, by id.
 #[derive(Default)]
-pub(in crate::api) struct Execs(Mutex<BTreeMap<String, Made>>);
+pub(in crate::api) struct Execs(Mutex<BTreeMap<String, ExecInstance>>);
 
 /// One exec.
-struct Made {
+struct ExecInstance {
     /// Which was made when.
     number: u64,
     container: Status,
@@ -58,7 +58,7 @@ enum Phase {
 }
 
 impl Execs {
-    fn all(&self) -> MutexGuard<'_, BTreeMap<String, Made>> {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<String, ExecInstance>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -78,7 +78,7 @@ impl Execs {
             all.remove(&oldest);
         }
         let number = all.values().map(|made| made.number + 1).max().unwrap_or(0);
-        all.insert(id, Made { number, container, wanted, keys, phase: Phase::Made });
+        all.insert(id, ExecInstance { number, container, wanted, keys, phase: Phase::Made });
         Ok(())
     }
 
@@ -142,7 +142,7 @@ pub(in crate::api) async fn create(
     let id = format!("{:032x}{:032x}", api.cluster.random(), api.cluster.random());
     let event = format!("exec_create: {} ", exec.command.join(" "));
     api.execs.add(id.clone(), one.clone(), exec, keys)?;
-    tell(&api, &one, &event, &[("execID", id.clone())]);
+    publish_event(&api, &one, &event, &[("execID", id.clone())]);
     Ok((StatusCode::CREATED, Json(types::ExecCreated { id, ..types::ExecCreated::default() })))
 }
 
@@ -163,14 +163,14 @@ pub(in crate::api) async fn start(
     let how: types::ExecStartRequest = body::parse(&body::read(request.into_body()).await?)?;
     let (container, wanted, keys) = api.execs.begin(&id)?;
     let tty = wanted.tty.is_some();
-    tell(&api, &container, &format!("exec_start: {} ", wanted.command.join(" ")), &[("execID", id.clone())]);
+    publish_event(&api, &container, &format!("exec_start: {} ", wanted.command.join(" ")), &[("execID", id.clone())]);
     let session = api.runtime().exec(&container.id, wanted).await.map_err(|error| {
         api.execs.set(&id, Phase::Ended(NOT_STARTED));
-        refusal(&error)
+        rpc_error(&error)
     })?;
     let ExecSession { input, output, resize, exit } = session;
     api.execs.set(&id, Phase::Runs(Some(resize)));
-    let pieces = said(Arc::clone(&api), id, output, exit);
+    let pieces = output_stream(Arc::clone(&api), id, output, exit);
     if upgrade.is_none() && !how.detach {
         return Ok(framing::answer(pieces, version, tty));
     }
@@ -178,7 +178,7 @@ pub(in crate::api) async fn start(
     api.tasks.spawn(async move {
         if let Some((upgrade, _place)) = upgrade.filter(|_| !how.detach) {
             match upgrade.await {
-                Ok(client) => carry(TokioIo::new(client), input, &mut output, keys).await,
+                Ok(client) => copy_streams(TokioIo::new(client), input, &mut output, keys).await,
                 Err(error) => debug!(%error, "an exec whose client went away"),
             }
         }
@@ -192,7 +192,7 @@ pub(in crate::api) async fn start(
 const NOT_STARTED: i32 = 126;
 
 /// What a program says. Its exit code is known before the client sees the end of this, for then it asks.
-fn said(
+fn output_stream(
     api: Arc<Shared>,
     id: String,
     output: BoxStream<'static, io::Result<Output>>,
@@ -215,12 +215,12 @@ fn end(api: &Shared, id: &str, exit: Result<i32, RuntimeError>) {
         NOT_STARTED
     });
     if let Some(one) = api.execs.end(id, code) {
-        tell(api, &one, "exec_die", &[("execID", id.to_owned()), ("exitCode", code.to_string())]);
+        publish_event(api, &one, "exec_die", &[("execID", id.to_owned()), ("exitCode", code.to_string())]);
     }
 }
 
 /// For `docker events`.
-fn tell(api: &Shared, one: &Status, action: &str, more: &[(&str, String)]) {
+fn publish_event(api: &Shared, one: &Status, action: &str, more: &[(&str, String)]) {
     api.events.add(events::container(one, action, more, api.cluster.now()));
 }
 

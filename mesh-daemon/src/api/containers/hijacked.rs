@@ -13,18 +13,18 @@ use super::detach::Keys;
 use crate::runtime::Input;
 
 /// Input is read in pieces of this size.
-const PIECE: usize = 16 << 10;
+const CHUNK_BYTES: usize = 16 << 10;
 
 /// So long a client has for its last input when it was told that all is over. Were it cut off in the middle, it would
 /// see an error in place of the end.
-const LAST: Duration = Duration::from_secs(2);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a client is sent.
 pub(super) type Output = BoxStream<'static, io::Result<Bytes>>;
 
 /// Carries what a client types to a program, and what that says to the client, until either has ended. `keys` are those
 /// of whoever types at a terminal.
-pub(super) async fn carry(
+pub(super) async fn copy_streams(
     client: impl AsyncRead + AsyncWrite,
     mut input: Option<Input>,
     output: &mut Output,
@@ -32,8 +32,8 @@ pub(super) async fn carry(
 ) {
     let (mut from, mut to) = tokio::io::split(client);
     tokio::select! {
-        () = tell(output, &mut to) => {}
-        () = hear(&mut from, &mut input, keys) => {}
+        () = copy_output(output, &mut to) => {}
+        () = copy_input(&mut from, &mut input, keys) => {}
     }
     let part = async {
         // It may have gone.
@@ -41,7 +41,7 @@ pub(super) async fn carry(
         if let Some(mut input) = input {
             let _ = input.shutdown().await;
         }
-        let _ = tokio::time::timeout(LAST, tokio::io::copy(&mut from, &mut tokio::io::sink())).await;
+        let _ = tokio::time::timeout(LINGER_TIMEOUT, tokio::io::copy(&mut from, &mut tokio::io::sink())).await;
     };
     // A program that is held up by its output takes no input.
     let rest = async {
@@ -55,7 +55,7 @@ pub(super) async fn carry(
 }
 
 /// Until the program has said all, or the client has gone.
-async fn tell(output: &mut Output, to: &mut (impl AsyncWrite + Unpin)) {
+async fn copy_output(output: &mut Output, to: &mut (impl AsyncWrite + Unpin)) {
     while let Some(piece) = output.next().await {
         let Ok(bytes) = piece.inspect_err(|error| debug!(%error, "the output of a container cannot be read")) else {
             return;
@@ -68,8 +68,8 @@ async fn tell(output: &mut Output, to: &mut (impl AsyncWrite + Unpin)) {
 
 /// Until the client has gone. One that has no more input may listen on; not so at a terminal, where input has no other
 /// end.
-async fn hear(from: &mut (impl AsyncRead + Unpin), input: &mut Option<Input>, mut keys: Option<Keys>) {
-    let mut piece = vec![0; PIECE];
+async fn copy_input(from: &mut (impl AsyncRead + Unpin), input: &mut Option<Input>, mut keys: Option<Keys>) {
+    let mut piece = vec![0; CHUNK_BYTES];
     loop {
         let typed = match from.read(&mut piece).await {
             Ok(0) => break,
@@ -110,13 +110,13 @@ mod tests {
     async fn a_client_that_has_gone_is_seen_without_output_and_one_that_listens_stays() {
         let (here, there) = tokio::io::duplex(1 << 10);
         drop(there);
-        carry(here, None, &mut silent(false), None).await;
+        copy_streams(here, None, &mut silent(false), None).await;
 
         let (here, mut there) = tokio::io::duplex(1 << 10);
         // It says nothing more, and hears on.
         there.shutdown().await.unwrap();
         let mut output = silent(false);
-        let stays = tokio::time::timeout(Duration::from_mins(1), carry(here, None, &mut output, None)).await;
+        let stays = tokio::time::timeout(Duration::from_mins(1), copy_streams(here, None, &mut output, None)).await;
         assert!(stays.is_err());
     }
 
@@ -125,7 +125,7 @@ mod tests {
     async fn a_client_hears_the_end_of_a_program_once() {
         let (here, mut there) = tokio::io::duplex(1 << 10);
         let last = futures_util::stream::iter([Ok((framing::Output::Stdout, Bytes::from_static(b"bye")))]);
-        carry(here, None, &mut framing::framed(last, false), None).await;
+        copy_streams(here, None, &mut framing::framed(last, false), None).await;
         let mut all = Vec::new();
         there.read_to_end(&mut all).await.unwrap();
         assert!(all.ends_with(b"bye"), "{all:?}");
@@ -140,7 +140,7 @@ mod tests {
             if keys.len() == 2 {
                 there.shutdown().await.unwrap();
             }
-            carry(here, Some(Box::pin(program)), &mut silent(true), Keys::parse(None).ok()).await;
+            copy_streams(here, Some(Box::pin(program)), &mut silent(true), Keys::parse(None).ok()).await;
             let mut all = String::new();
             typed.read_to_string(&mut all).await.unwrap();
             assert_eq!((all.as_str(), there.read_u8().await.is_err()), ("ls", true));

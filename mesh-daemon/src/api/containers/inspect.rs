@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::{Api, find, summary};
 use crate::api::error::Error;
-use crate::api::{Shared, convert, refusal, types};
+use crate::api::{Shared, convert, rpc_error, types};
 use crate::model::task::Task;
 use crate::runtime::{Health, Probe, Probes, State, Status};
 
@@ -24,9 +24,9 @@ pub(in crate::api) async fn inspect(
     Path(name): Path<String>,
 ) -> Result<Json<types::ContainerDetails>, Error> {
     let one = find(&api, &name).await?;
-    let task = one.task.and_then(|task| api.cluster.own_task(task));
+    let task = one.task.and_then(|task| api.cluster.local_task(task));
     let facts = api.cluster.runtime();
-    let probes = api.runtime().probes(&one.id).await.map_err(|error| refusal(&error))?;
+    let probes = api.runtime().probes(&one.id).await.map_err(|error| rpc_error(&error))?;
     let mut words = one.command.iter().cloned();
     let exec_ids = api.execs.of(&one.id);
     Ok(Json(types::ContainerDetails {

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use super::error::Error;
 use super::filters::Filters;
 use super::query::Params;
-use super::{Shared, refusal, types};
+use super::{Shared, rpc_error, types};
 use crate::runtime::{ContainerId, State, Status};
 
 pub(super) use archive::{read as read_files, stat as stat_files, write as write_files};
@@ -73,14 +73,17 @@ fn hijack() -> Response {
 }
 
 /// What services do here, and nobody by hand.
-pub(super) fn unserved(what: &str) -> Error {
+pub(super) fn unsupported(what: &str) -> Error {
     Error::Refused { status: StatusCode::NOT_IMPLEMENTED, message: format!("this node does not {what}") }
 }
 
 /// `/containers/ID/ACT`, of an act that is not served.
-pub(super) async fn no_act(AxumState(api): Api, Path((name, act)): Path<(String, String)>) -> Result<(), Error> {
+pub(super) async fn unsupported_action(
+    AxumState(api): Api,
+    Path((name, act)): Path<(String, String)>,
+) -> Result<(), Error> {
     let container = find(&api, &name).await?;
-    Err(unserved(&match is_service(&container) {
+    Err(unsupported(&match is_service(&container) {
         true => format!("{act} containers by hand: {} is a service's", container.name),
         false => format!("{act} containers"),
     }))
@@ -89,7 +92,7 @@ pub(super) async fn no_act(AxumState(api): Api, Path((name, act)): Path<(String,
 /// `GET /containers/ID/changes` and `export`.
 pub(super) async fn no_files(AxumState(api): Api, Path((name, _)): Path<(String, String)>) -> Result<(), Error> {
     let container = find(&api, &name).await?;
-    Err(unserved(&format!("compare or export containers: copy what you need of {} by docker cp", container.name)))
+    Err(unsupported(&format!("compare or export containers: copy what you need of {} by docker cp", container.name)))
 }
 
 /// Whether a name means a container that managers made for its user.
@@ -98,8 +101,8 @@ pub(super) async fn is_standalone(api: &Shared, name: &str) -> bool {
 }
 
 /// The names of those that a user runs by hand here, or has run.
-pub(super) async fn by_hand(api: &Shared) -> Result<Vec<String>, Error> {
-    let all = api.runtime().list().await.map_err(|error| refusal(&error))?;
+pub(super) async fn standalone_names(api: &Shared) -> Result<Vec<String>, Error> {
+    let all = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
     Ok(all.into_iter().filter(|one| one.task.is_some() && !is_service(one)).map(|one| one.name).collect())
 }
 
@@ -115,7 +118,7 @@ async fn find(api: &Shared, name: &str) -> Result<Status, Error> {
     if let Ok(one) = api.runtime().inspect(&ContainerId(plain.to_owned())).await {
         return Ok(one);
     }
-    let all = api.runtime().list().await.map_err(|error| refusal(&error))?;
+    let all = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
     if let Some(one) = all.iter().find(|one| one.id.0 == plain || one.name == plain) {
         return Ok(one.clone());
     }
@@ -141,7 +144,7 @@ async fn find_running(api: &Shared, name: &str) -> Result<Status, Error> {
 
 /// All of them, the newest first.
 pub(super) async fn all(api: &Shared) -> Result<Vec<types::ContainerSummary>, Error> {
-    let mut found = api.runtime().list().await.map_err(|error| refusal(&error))?;
+    let mut found = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
     found.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
     Ok(summaries(api, &found))
 }
@@ -150,7 +153,7 @@ fn summaries(api: &Shared, all: &[Status]) -> Vec<types::ContainerSummary> {
     let now = api.cluster.now();
     let summary = |one: &Status| {
         let runs = matches!(one.state, State::Running { .. });
-        let task = one.task.filter(|_| runs).and_then(|task| api.cluster.own_task(task));
+        let task = one.task.filter(|_| runs).and_then(|task| api.cluster.local_task(task));
         summary::summary(one, task.as_ref().map_or(&[], |task| &task.status.ports), now)
     };
     all.iter().map(summary).collect()
@@ -163,11 +166,11 @@ pub(super) async fn list(AxumState(api): Api, params: Params) -> Result<Json<Vec
     let limit = params.get("limit").and_then(|limit| limit.parse::<usize>().ok()).filter(|limit| *limit > 0);
     // Filters on how a container ended ask for those that did.
     let all = params.flag("all") || limit.is_some() || filters.has("status") || filters.has("exited");
-    let mut found = api.runtime().list().await.map_err(|error| refusal(&error))?;
+    let mut found = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
     found.retain(|one| {
         (all || matches!(one.state, State::Running { .. }))
             && is_task.is_none_or(|is_task| is_task == is_service(one))
-            && fits(one, &filters)
+            && matches_filters(one, &filters)
     });
     // The newest stand first.
     found.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
@@ -175,7 +178,7 @@ pub(super) async fn list(AxumState(api): Api, params: Params) -> Result<Json<Vec
     Ok(Json(summaries(&api, &found)))
 }
 
-fn fits(one: &Status, filters: &Filters) -> bool {
+fn matches_filters(one: &Status, filters: &Filters) -> bool {
     let exited = |wanted: &str| matches!(&one.state, State::Exited(exit) if exit.code.to_string() == wanted);
     filters.prefix("id", &one.id.0)
         && filters.any("name", |wanted| summary::is_named(&one.name, wanted))

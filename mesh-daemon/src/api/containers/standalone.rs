@@ -7,15 +7,15 @@ use axum::extract::{Path, State as AxumState};
 use axum::http::StatusCode;
 
 use super::control::removed;
-use super::{Api, find, is_service, unserved};
+use super::{Api, find, is_service, unsupported};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::{Shared, Standing, body, convert, images, refusal, services, types};
+use crate::api::{LocalNodeState, Shared, body, convert, images, rpc_error, services, types};
 use crate::model::id::TaskId;
-use crate::model::standalone::Wish;
+use crate::model::standalone::ContainerRequest;
 use crate::model::state::TaskState;
 use crate::model::task::TaskStatus;
-use crate::runtime::{Act, ContainerId, State, Status, Step};
+use crate::runtime::{ContainerAction, ContainerId, RuntimeEvent, State, Status};
 
 /// `POST /containers/create`.
 pub(in crate::api) async fn create(
@@ -25,7 +25,8 @@ pub(in crate::api) async fn create(
 ) -> Result<(StatusCode, Json<types::ContainerCreated>), Error> {
     let mut request: types::ContainerCreateRequest = body::parse(&body::read(request).await?)?;
     // Where this node takes no part as a manager, others may do it.
-    if !matches!(api.cluster.local().standing, Standing::Worker | Standing::Manager | Standing::Error) {
+    if !matches!(api.cluster.local().standing, LocalNodeState::Worker | LocalNodeState::Manager | LocalNodeState::Error)
+    {
         return Err(Error::unavailable(
             "this node runs containers as a part of a swarm: make one by \"docker swarm init\", or join one",
         ));
@@ -34,7 +35,7 @@ pub(in crate::api) async fn create(
     request.image = images::known(&api, &request.image).await?;
     let name = name(&api, &params).await?;
     let id = TaskId::from_u128(api.cluster.random());
-    let wish = Wish::Make(Box::new(convert::standalone(id, name, request)?));
+    let wish = ContainerRequest::Make(Box::new(convert::standalone(id, name, request)?));
     api.cluster.standalone(wish).await.map_err(|error| match error {
         // A client would take it for a missing image.
         Error::Refused { status: StatusCode::NOT_FOUND, message } => Error::bad(message),
@@ -46,7 +47,7 @@ pub(in crate::api) async fn create(
             Ok((StatusCode::CREATED, Json(types::ContainerCreated { id, ..types::ContainerCreated::default() })))
         }
         other => {
-            let _gone = api.cluster.standalone(Wish::Remove(id)).await;
+            let _gone = api.cluster.standalone(ContainerRequest::Remove(id)).await;
             Err(Error::internal(other?.err))
         }
     }
@@ -64,7 +65,7 @@ async fn name(api: &Shared, params: &Params) -> Result<String, Error> {
         let message = format!("Invalid container name ({name}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed");
         return Err(Error::bad(message));
     }
-    let all = api.runtime().list().await.map_err(|error| refusal(&error))?;
+    let all = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
     if let Some(other) = all.iter().find(|one| one.name == name) {
         let message = format!(
             "Conflict. The container name \"/{name}\" is already in use by container \"{}\". You have to remove (or rename) \
@@ -79,7 +80,7 @@ async fn name(api: &Shared, params: &Params) -> Result<String, Error> {
 /// How a container is once it has come so far, or cannot come further.
 async fn until(api: &Shared, task: TaskId, least: TaskState) -> Result<TaskStatus, Error> {
     loop {
-        let status = api.cluster.standalone(Wish::Watch(task, least)).await?;
+        let status = api.cluster.standalone(ContainerRequest::Watch(task, least)).await?;
         if status.state >= least || !status.err.is_empty() {
             return Ok(status);
         }
@@ -90,7 +91,7 @@ async fn until(api: &Shared, task: TaskId, least: TaskState) -> Result<TaskStatu
 pub(in crate::api) async fn start(AxumState(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
     let one = find(&api, &name).await?;
     let Some(task) = one.task.filter(|_| !is_service(&one)) else {
-        return Err(unserved(&format!("start containers of services by hand: {} is one", one.name)));
+        return Err(unsupported(&format!("start containers of services by hand: {} is one", one.name)));
     };
     match one.state {
         State::Created => {}
@@ -100,8 +101,8 @@ pub(in crate::api) async fn start(AxumState(api): Api, Path(name): Path<String>)
             return Err(Error::Refused { status: StatusCode::CONFLICT, message });
         }
     }
-    let mut steps = api.cluster.steps();
-    api.cluster.standalone(Wish::Start(task)).await?;
+    let mut steps = api.cluster.runtime_events();
+    api.cluster.standalone(ContainerRequest::Start(task)).await?;
     // It may fail before there is a program: managers hear of that.
     let over = until(&api, task, TaskState::Complete);
     tokio::pin!(over);
@@ -110,7 +111,7 @@ pub(in crate::api) async fn start(AxumState(api): Api, Path(name): Path<String>)
             // A short one may be over already.
             biased;
             step = steps.recv() => match step {
-                Ok(Step::Container(of, Act::Started)) if of.id == one.id => return Ok(StatusCode::NO_CONTENT),
+                Ok(RuntimeEvent::Container(of, ContainerAction::Started)) if of.id == one.id => return Ok(StatusCode::NO_CONTENT),
                 Ok(_) => {}
                 // There were too many for us: it may have been among them.
                 Err(_) => match api.runtime().inspect(&one.id).await {
@@ -125,13 +126,13 @@ pub(in crate::api) async fn start(AxumState(api): Api, Path(name): Path<String>)
 
 /// Removes a container with its task; returns when nothing of it is left.
 pub(super) async fn remove(api: &Shared, task: TaskId, id: &ContainerId) -> Result<(), Error> {
-    let steps = api.cluster.steps();
-    match api.cluster.standalone(Wish::Remove(task)).await {
+    let steps = api.cluster.runtime_events();
+    match api.cluster.standalone(ContainerRequest::Remove(task)).await {
         // Managers have removed it already: its node hears of it.
         Ok(_) | Err(Error::Refused { status: StatusCode::NOT_FOUND, .. }) => {}
         // Nobody else will do it, and its room may be what is missing.
-        Err(_) if api.cluster.local().standing == Standing::Error => {
-            return api.runtime().remove(id).await.map_err(|error| refusal(&error));
+        Err(_) if api.cluster.local().standing == LocalNodeState::Error => {
+            return api.runtime().remove(id).await.map_err(|error| rpc_error(&error));
         }
         Err(error) => return Err(error),
     }

@@ -15,11 +15,11 @@ use futures_util::{StreamExt as _, stream};
 use super::{Api, find_running};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::{Shared, convert, refusal, types};
+use crate::api::{Shared, convert, rpc_error, types};
 use crate::runtime::{Stats, Status};
 
 /// Between two samples, as Docker has it.
-const EVERY: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The kernel counts processor time in hundredths of seconds (proc(5), USER_HZ).
 const TICK_NS: u64 = 10_000_000;
@@ -37,12 +37,12 @@ pub(in crate::api) async fn stats(
         return Ok((json, text(&first)).into_response());
     }
     if once {
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
         return Ok((json, text(&sample(&api, &one, Some(first)).await?)).into_response());
     }
     // Ends with the container.
     let samples = stream::unfold((Arc::clone(&api), one, first), |(api, one, before)| async move {
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
         let next = sample(&api, &one, Some(before)).await.ok()?;
         Some((text(&next), (api, one, next)))
     });
@@ -54,7 +54,7 @@ fn text(answer: &types::StatsAnswer) -> String {
 }
 
 async fn sample(api: &Shared, one: &Status, before: Option<types::StatsAnswer>) -> Result<types::StatsAnswer, Error> {
-    let stats = api.runtime().stats(&one.id).await.map_err(|error| refusal(&error))?;
+    let stats = api.runtime().stats(&one.id).await.map_err(|error| rpc_error(&error))?;
     let before = before.unwrap_or_default();
     Ok(types::StatsAnswer {
         read: convert::time(api.cluster.now()),
@@ -62,18 +62,18 @@ async fn sample(api: &Shared, one: &Status, before: Option<types::StatsAnswer>) 
         name: format!("/{}", one.name),
         id: one.id.to_string(),
         precpu_stats: before.cpu_stats,
-        ..answer(&stats, &Machine::read())
+        ..answer(&stats, &HostStats::read())
     })
 }
 
 /// The whole machine's part of the numbers.
-struct Machine {
+struct HostStats {
     cpu_ns: u64,
     cpus: u64,
     memory_bytes: u64,
 }
 
-impl Machine {
+impl HostStats {
     fn read() -> Self {
         let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
         let all = stat.lines().next().unwrap_or_default().split_whitespace().skip(1);
@@ -89,7 +89,7 @@ impl Machine {
     }
 }
 
-fn answer(stats: &Stats, machine: &Machine) -> types::StatsAnswer {
+fn answer(stats: &Stats, machine: &HostStats) -> types::StatsAnswer {
     let disk = |op: &str, value| types::DiskBytes { op: op.to_owned(), value, ..types::DiskBytes::default() };
     let (rx_bytes, tx_bytes) = stats.network_bytes;
     // Counted for all links at once.
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn a_container_without_a_limit_has_the_machines_memory() {
-        let machine = Machine { cpu_ns: 9, cpus: 2, memory_bytes: 4096 };
+        let machine = HostStats { cpu_ns: 9, cpus: 2, memory_bytes: 4096 };
         let limit = |memory_limit| answer(&Stats { memory_limit, ..Stats::default() }, &machine).memory_stats.limit;
         assert_eq!((limit(None), limit(Some(1024)), limit(Some(u64::MAX))), (4096, 1024, 4096));
     }

@@ -2,7 +2,7 @@
 
 use x509_parser::pem::parse_x509_pem;
 
-use super::{duration, nanos, recall, remember, time, version};
+use super::{decode_original, duration, encode_original, nanos, time, version};
 use crate::api::error::Error;
 use crate::api::types;
 use crate::model::cluster::{
@@ -60,7 +60,7 @@ pub(in crate::api) fn cluster_spec(spec: &types::SwarmSpec) -> Result<ClusterSpe
             log_driver: log_driver
                 .map(|driver| LogDriver { name: driver.name.clone(), options: driver.options.clone() }),
         },
-        docker: remember(&without_root(spec))?,
+        docker: encode_original(&without_root(spec))?,
     })
 }
 
@@ -107,7 +107,7 @@ fn ca_spec(spec: &types::CaConfig, defaults: &CaSpec) -> Result<CaSpec, Error> {
 
 /// The settings of a swarm.
 fn swarm_spec(spec: &ClusterSpec) -> types::SwarmSpec {
-    let sent: types::SwarmSpec = recall(spec.docker.as_ref()).unwrap_or_default();
+    let sent: types::SwarmSpec = decode_original(spec.docker.as_ref()).unwrap_or_default();
     types::SwarmSpec {
         name: spec.annotations.name.clone(),
         labels: spec.annotations.labels.clone(),

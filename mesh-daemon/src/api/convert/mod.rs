@@ -54,11 +54,11 @@ fn version(version: Version) -> types::Version {
 }
 
 /// What a spec remembers of its client's words.
-fn remember(spec: &impl Serialize) -> Result<Option<Value>, Error> {
+fn encode_original(spec: &impl Serialize) -> Result<Option<Value>, Error> {
     serde_json::to_value(spec).map(Some).map_err(|error| Error::internal(format!("keep the spec: {error}")))
 }
 
 /// A client's words, read back. What this version cannot read is as good as forgotten.
-fn recall<T: DeserializeOwned>(docker: Option<&Value>) -> Option<T> {
+fn decode_original<T: DeserializeOwned>(docker: Option<&Value>) -> Option<T> {
     T::deserialize(docker?).ok()
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::{recall, remember, time};
+use super::{decode_original, encode_original, time};
 use crate::api::error::Error;
 use crate::api::types;
 use crate::model::cidr::Cidr;
@@ -28,7 +28,7 @@ pub(in crate::api) fn network_spec(request: &types::NetworkCreateRequest) -> Res
         ipam_driver: if ipam.driver == "default" { String::new() } else { ipam.driver },
         ipam_options: ipam.options.unwrap_or_default(),
         ipam: ipam.config.unwrap_or_default().iter().map(ipam_config).collect::<Result<_, _>>()?,
-        docker: remember(request)?,
+        docker: encode_original(request)?,
     })
 }
 
@@ -75,7 +75,7 @@ fn cidr(what: &str, text: &str) -> Result<Option<Cidr>, Error> {
 /// A network, without what is in it.
 pub(in crate::api) fn network(network: &Network) -> types::Network {
     let spec = &network.spec;
-    let sent: types::NetworkCreateRequest = recall(spec.docker.as_ref()).unwrap_or_default();
+    let sent: types::NetworkCreateRequest = decode_original(spec.docker.as_ref()).unwrap_or_default();
     let mut options =
         if network.driver_options.is_empty() { spec.options.clone() } else { network.driver_options.clone() };
     if let Some(vni) = network.vni {

@@ -1,6 +1,6 @@
 //! Nodes, from and to the client.
 
-use super::{recall, remember, time, version};
+use super::{decode_original, encode_original, time, version};
 use crate::api::error::Error;
 use crate::api::types;
 use crate::model::meta::Annotations;
@@ -19,7 +19,7 @@ pub(in crate::api) fn node_spec(spec: &types::NodeSpec) -> Result<NodeSpec, Erro
         annotations: Annotations { name: spec.name.clone(), labels: spec.labels.clone() },
         role,
         availability: availability(&spec.availability)?,
-        docker: remember(spec)?,
+        docker: encode_original(spec)?,
     })
 }
 
@@ -86,7 +86,7 @@ fn spec(spec: &NodeSpec) -> types::NodeSpec {
         labels: spec.annotations.labels.clone(),
         role: role.to_owned(),
         availability: availability.to_owned(),
-        rest: recall::<types::NodeSpec>(spec.docker.as_ref()).unwrap_or_default().rest,
+        rest: decode_original::<types::NodeSpec>(spec.docker.as_ref()).unwrap_or_default().rest,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Secrets and configs, from and to the client.
 
-use super::{recall, remember, time, version};
+use super::{decode_original, encode_original, time, version};
 use crate::api::error::Error;
 use crate::api::types;
 use crate::model::meta::Annotations;
@@ -16,7 +16,7 @@ pub(in crate::api) fn payload_of_secret(spec: &types::SecretSpec) -> Result<Payl
         data: data(&spec.data)?,
         templating: spec.templating.as_ref().map(driver),
         driver: spec.driver.as_ref().map(driver),
-        docker: remember(&words)?,
+        docker: encode_original(&words)?,
     })
 }
 
@@ -29,7 +29,7 @@ pub(in crate::api) fn payload_of_config(spec: &types::ConfigSpec) -> Result<Payl
         data: data(&spec.data)?,
         templating: spec.templating.as_ref().map(driver),
         driver: None,
-        docker: remember(&words)?,
+        docker: encode_original(&words)?,
     })
 }
 
@@ -54,7 +54,7 @@ pub(in crate::api) fn secret(secret: &Secret) -> types::Secret {
 }
 
 fn secret_spec(spec: &PayloadSpec) -> types::SecretSpec {
-    let sent: types::SecretSpec = recall(spec.docker.as_ref()).unwrap_or_default();
+    let sent: types::SecretSpec = decode_original(spec.docker.as_ref()).unwrap_or_default();
     types::SecretSpec {
         name: spec.annotations.name.clone(),
         labels: spec.annotations.labels.clone(),
@@ -76,7 +76,7 @@ pub(in crate::api) fn config(config: &Config) -> types::Config {
 }
 
 fn config_spec(spec: &PayloadSpec) -> types::ConfigSpec {
-    let sent: types::ConfigSpec = recall(spec.docker.as_ref()).unwrap_or_default();
+    let sent: types::ConfigSpec = decode_original(spec.docker.as_ref()).unwrap_or_default();
     types::ConfigSpec {
         name: spec.annotations.name.clone(),
         labels: spec.annotations.labels.clone(),

@@ -1,6 +1,6 @@
 //! Services, to the client.
 
-use super::{recall, time, version};
+use super::{decode_original, time, version};
 use crate::api::types;
 use crate::model::service::{
     Endpoint, EndpointMode, EndpointSpec, JobStatus, Port, PublishMode, Service, ServiceMode, ServiceSpec, UpdateState,
@@ -26,7 +26,7 @@ pub(in crate::api) fn service(service: &Service) -> types::Service {
 /// A spec as its client sent it. One that no client sent shows what says the most: name, image, mode,
 /// ports.
 pub(in crate::api) fn service_spec(spec: &ServiceSpec) -> types::ServiceSpec {
-    let sent: Option<types::ServiceSpec> = recall(spec.docker.as_ref());
+    let sent: Option<types::ServiceSpec> = decode_original(spec.docker.as_ref());
     let mut shown = sent.unwrap_or_else(|| types::ServiceSpec {
         name: spec.annotations.name.clone(),
         labels: spec.annotations.labels.clone(),

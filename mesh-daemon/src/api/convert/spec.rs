@@ -1,7 +1,7 @@
 //! A service's spec, from the client.
 
 use super::service::ports;
-use super::{container, duration, remember};
+use super::{container, duration, encode_original};
 use crate::api::error::{Code, Error};
 use crate::api::types;
 use crate::model::meta::Annotations;
@@ -43,7 +43,7 @@ pub(in crate::api) fn service_spec(spec: &types::ServiceSpec) -> Result<ServiceS
         rollback: spec.rollback_config.as_ref().map(|update| update_config("rollback", update)).transpose()?,
         networks: networks(&spec.networks)?,
         endpoint,
-        docker: remember(&outside)?,
+        docker: encode_original(&outside)?,
     })
 }
 
@@ -67,7 +67,7 @@ fn task_spec(spec: &types::TaskSpec) -> Result<TaskSpec, Error> {
         force_update: spec.force_update,
         runtime: if spec.runtime == "container" { String::new() } else { spec.runtime.clone() },
         registry_auth: None,
-        docker: remember(spec)?,
+        docker: encode_original(spec)?,
     })
 }
 
@@ -240,7 +240,7 @@ mod tests {
             ports: (10_000..=20_000).map(port).collect(),
             ..types::EndpointSpec::default()
         });
-        let sent = sent.into_kept();
+        let sent = sent.with_defaults();
         let mut shuffled = sent.clone();
         let ports = &mut shuffled.endpoint_spec.as_mut().unwrap().ports;
         ports.sort_by_key(|port| port.published_port * 7919 % 10_007);

@@ -20,7 +20,7 @@ use crate::model::standalone::{Attachment, Standalone};
 use crate::model::task::LogDriver;
 
 /// Members that say nothing of a container, or nothing that is not so anyway.
-const IDLE: &[&str] = &[
+const IGNORED_FIELDS: &[&str] = &[
     "AttachStderr",
     "AttachStdin",
     "AttachStdout",
@@ -31,7 +31,7 @@ const IDLE: &[&str] = &[
     "ReadonlyPaths",
 ];
 /// Names of a node's own network, in which a container is that is in none of the cluster's.
-const OWN: &[&str] = &["", "bridge", "default"];
+const BRIDGE_NAMES: &[&str] = &["", "bridge", "default"];
 
 /// Reads a container; what would be left out without a word is refused by name.
 pub(in crate::api) fn standalone(
@@ -118,7 +118,7 @@ fn swap(memory: i64, both: i64) -> Result<Option<i64>, Error> {
 
 /// Members without a field of their own that a client has set.
 fn set(rest: &types::Rest) -> Vec<&str> {
-    let is_set = |(name, value): &(&String, &Value)| !IDLE.contains(&name.as_str()) && !is_zero(value);
+    let is_set = |(name, value): &(&String, &Value)| !IGNORED_FIELDS.contains(&name.as_str()) && !is_zero(value);
     rest.iter().filter(is_set).map(|(name, _)| name.as_str()).collect()
 }
 
@@ -259,7 +259,7 @@ fn networks(mode: &str, config: &types::NetworkingConfig) -> Result<Vec<Attachme
     }
     let endpoints = &config.endpoints_config;
     let listed = endpoints.keys().map(String::as_str).filter(|name| *name != mode);
-    let names: Vec<_> = [mode].into_iter().chain(listed).filter(|name| !OWN.contains(name)).collect();
+    let names: Vec<_> = [mode].into_iter().chain(listed).filter(|name| !BRIDGE_NAMES.contains(name)).collect();
     if names.len() > 1 && names.contains(&HOST) {
         return Err(Error::bad("a container in the network host can be in no other"));
     }

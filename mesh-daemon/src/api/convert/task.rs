@@ -1,6 +1,6 @@
 //! Tasks, to the client.
 
-use super::{recall, service::ports, time, version};
+use super::{decode_original, service::ports, time, version};
 use crate::api::types;
 use crate::model::resources::GenericResource;
 use crate::model::task::{Task, TaskSpec, TaskStatus};
@@ -42,7 +42,7 @@ pub(in crate::api) fn task(
 
 /// A template as its client sent it.
 pub(super) fn task_spec(spec: &TaskSpec) -> types::TaskSpec {
-    recall(spec.docker.as_ref()).unwrap_or_else(|| types::TaskSpec {
+    decode_original(spec.docker.as_ref()).unwrap_or_else(|| types::TaskSpec {
         container_spec: Some(types::ContainerSpec {
             image: spec.container.image.clone(),
             args: spec.container.args.clone(),

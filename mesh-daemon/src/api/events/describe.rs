@@ -6,7 +6,7 @@ use crate::api::images;
 use crate::api::types::{self, Labels};
 use crate::model::node::{Availability, Node, NodeState, Reachability, Role};
 use crate::model::service::{Service, ServiceMode, UpdateState};
-use crate::runtime::{Act, Health, ImageAct, Status, Step};
+use crate::runtime::{ContainerAction, Health, ImageAction, RuntimeEvent, Status};
 use crate::store::{AnyObject, Event};
 
 /// None for what Docker has no events of: tasks, and the cluster itself.
@@ -21,10 +21,10 @@ pub(super) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
     let mut attributes = Labels::from([("name".to_owned(), name)]);
     match event {
         Event::Changed { before: AnyObject::Node(before), after: AnyObject::Node(after) } => {
-            news(&mut attributes, &of_node(before), &of_node(after));
+            changed_attributes(&mut attributes, &of_node(before), &of_node(after));
         }
         Event::Changed { before: AnyObject::Service(before), after: AnyObject::Service(after) } => {
-            news(&mut attributes, &of_service(before), &of_service(after));
+            changed_attributes(&mut attributes, &of_service(before), &of_service(after));
         }
         Event::Created(_) | Event::Changed { .. } | Event::Removed(_) => {}
     }
@@ -40,15 +40,15 @@ pub(super) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
 }
 
 /// What has become of a container or an image of this node.
-pub(super) fn step(step: Step, now: Timestamp) -> types::Event {
+pub(super) fn runtime_event(step: RuntimeEvent, now: Timestamp) -> types::Event {
     match step {
-        Step::Container(one, act) => container(&one, &action(&act), &more(&act), now),
-        Step::Image(name, act) => {
+        RuntimeEvent::Container(one, act) => container(&one, &action(&act), &more(&act), now),
+        RuntimeEvent::Image(name, act) => {
             let action = match act {
-                ImageAct::Pulled => "pull",
-                ImageAct::Loaded => "load",
-                ImageAct::Tagged => "tag",
-                ImageAct::Untagged => "untag",
+                ImageAction::Pulled => "pull",
+                ImageAction::Loaded => "load",
+                ImageAction::Tagged => "tag",
+                ImageAction::Untagged => "untag",
             };
             let name = images::familiar(&name);
             let untied = name.split('@').next().unwrap_or_default();
@@ -84,27 +84,31 @@ fn local(kind: &str, action: &str, id: String, from: String, attributes: Labels,
     }
 }
 
-fn action(act: &Act) -> String {
+fn action(act: &ContainerAction) -> String {
     let word = match act {
-        Act::Created => "create",
-        Act::Started => "start",
-        Act::Killed(_) => "kill",
-        Act::Died(_) => "die",
-        Act::Stopped => "stop",
-        Act::Removed => "destroy",
-        Act::Health(Health::Healthy) => "health_status: healthy",
-        Act::Health(Health::Unhealthy { .. }) => "health_status: unhealthy",
-        Act::Health(Health::Starting) => "health_status: starting",
-        Act::Health(Health::None) => "health_status: none",
+        ContainerAction::Created => "create",
+        ContainerAction::Started => "start",
+        ContainerAction::Killed(_) => "kill",
+        ContainerAction::Died(_) => "die",
+        ContainerAction::Stopped => "stop",
+        ContainerAction::Removed => "destroy",
+        ContainerAction::Health(Health::Healthy) => "health_status: healthy",
+        ContainerAction::Health(Health::Unhealthy { .. }) => "health_status: unhealthy",
+        ContainerAction::Health(Health::Starting) => "health_status: starting",
+        ContainerAction::Health(Health::None) => "health_status: none",
     };
     word.to_owned()
 }
 
-fn more(act: &Act) -> Vec<(&'static str, String)> {
+fn more(act: &ContainerAction) -> Vec<(&'static str, String)> {
     match act {
-        Act::Killed(signal) => vec![("signal", signal.clone())],
-        Act::Died(code) => vec![("exitCode", code.to_string())],
-        Act::Created | Act::Started | Act::Stopped | Act::Removed | Act::Health(_) => Vec::new(),
+        ContainerAction::Killed(signal) => vec![("signal", signal.clone())],
+        ContainerAction::Died(code) => vec![("exitCode", code.to_string())],
+        ContainerAction::Created
+        | ContainerAction::Started
+        | ContainerAction::Stopped
+        | ContainerAction::Removed
+        | ContainerAction::Health(_) => Vec::new(),
     }
 }
 
@@ -120,7 +124,7 @@ fn named(object: &AnyObject) -> Option<(&'static str, String, String)> {
 }
 
 /// `KEY.new` and `KEY.old` of what differs.
-fn news(attributes: &mut Labels, before: &[(&str, String)], after: &[(&str, String)]) {
+fn changed_attributes(attributes: &mut Labels, before: &[(&str, String)], after: &[(&str, String)]) {
     for ((key, old), (_, new)) in before.iter().zip(after).filter(|(before, after)| before != after) {
         attributes.insert(format!("{key}.new"), new.clone());
         if !old.is_empty() {

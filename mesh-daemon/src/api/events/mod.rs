@@ -25,13 +25,13 @@ use super::error::Error;
 use super::filters::Filters;
 use super::query::Params;
 use super::{Shared, engine, logs, types};
-use crate::store::Notice;
+use crate::store::WatchEvent;
 
 /// Events of the past that are kept.
-const KEPT: usize = 1024;
+const MAX_HISTORY: usize = 1024;
 
 /// How far a stream may lag behind before it loses events.
-const LAG: usize = 1024;
+const EVENT_QUEUE: usize = 1024;
 
 const FILTERS: &[&str] = &[
     "config",
@@ -60,7 +60,7 @@ pub(super) struct Journal {
 
 impl Default for Journal {
     fn default() -> Self {
-        Self { kept: Arc::default(), live: broadcast::Sender::new(LAG) }
+        Self { kept: Arc::default(), live: broadcast::Sender::new(EVENT_QUEUE) }
     }
 }
 
@@ -69,7 +69,7 @@ impl Journal {
         let event = Arc::new(event);
         // Sent under the lock, so that a listener gets each event once: kept or live.
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        if kept.len() == KEPT {
+        if kept.len() == MAX_HISTORY {
             kept.pop_front();
         }
         kept.push_back(Arc::clone(&event));
@@ -89,12 +89,12 @@ pub(super) async fn follow(api: &Shared) {
 }
 
 async fn follow_containers(api: &Shared) {
-    let mut steps = api.cluster.steps();
+    let mut steps = api.cluster.runtime_events();
     loop {
         match steps.recv().await {
             // An engine tells of its own containers itself.
             Ok(_) if api.cluster.engine().is_some() => {}
-            Ok(step) => api.events.add(describe::step(step, api.cluster.now())),
+            Ok(step) => api.events.add(describe::runtime_event(step, api.cluster.now())),
             Err(broadcast::error::RecvError::Lagged(lost)) => tracing::debug!(lost, "events of containers are lost"),
             Err(broadcast::error::RecvError::Closed) => return,
         }
@@ -116,13 +116,13 @@ async fn follow_store(api: &Shared) {
         loop {
             tokio::select! {
                 notice = watch.next() => match notice {
-                    Some(Notice::Transaction(transaction)) => {
+                    Some(WatchEvent::Transaction(transaction)) => {
                         let now = api.cluster.now();
                         let described = transaction.events.iter().filter_map(|event| describe::event(event, now));
                         described.for_each(|event| api.events.add(event));
                     }
                     // What was missed is not known as events any more.
-                    Some(Notice::Resync) => {}
+                    Some(WatchEvent::Resync) => {}
                     None => break,
                 },
                 changed = stores.changed() => match changed {
@@ -145,7 +145,7 @@ pub(super) async fn stream(State(api): State<Arc<Shared>>, uri: Uri, params: Par
         return Err(Error::bad("`since` time cannot be after `until` time"));
     }
     let engines = engine::events(&api, uri.query()).await;
-    let ours = ours(&api.events, filters, since, until, now);
+    let ours = local_events(&api.events, filters, since, until, now);
     let lines: BoxStream<'static, Result<Bytes, std::io::Error>> = match engines {
         Some(engines) => stream::select(ours, engines).boxed(),
         None => ours,
@@ -155,7 +155,7 @@ pub(super) async fn stream(State(api): State<Arc<Shared>>, uri: Uri, params: Par
     Ok(response)
 }
 
-fn ours(
+fn local_events(
     journal: &Journal,
     filters: Filters,
     since: Option<Timestamp>,
@@ -171,7 +171,7 @@ fn ours(
     // A stream that has lagged goes on with what there is: the past is gone.
     let live = BroadcastStream::new(live).filter_map(|event| async { event.ok() });
     let all = stream::iter(past).chain(live);
-    let wanted = all.filter(move |event| std::future::ready(fits(&filters, event)));
+    let wanted = all.filter(move |event| std::future::ready(matches_filters(&filters, event)));
     let lines = wanted.map(|event| {
         let mut line = serde_json::to_vec(&*event)?;
         line.push(b'\n');
@@ -182,15 +182,15 @@ fn ours(
         Some(until) => {
             let left = std::time::Duration::try_from(until.duration_since(now)).unwrap_or_default();
             // The past is read at once; only what comes is waited for.
-            lines.take_until(async move { tokio::time::sleep(left.max(PAST)).await }).boxed()
+            lines.take_until(async move { tokio::time::sleep(left.max(REPLAY_TIMEOUT)).await }).boxed()
         }
     }
 }
 
 /// How long a stream of the past alone may take.
-const PAST: std::time::Duration = std::time::Duration::from_millis(50);
+const REPLAY_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(50);
 
-fn fits(filters: &Filters, event: &types::Event) -> bool {
+fn matches_filters(filters: &Filters, event: &types::Event) -> bool {
     let attribute = |name: &str| event.actor.attributes.get(name).map_or("", String::as_str);
     let (id, name, image) = (event.actor.id.as_str(), attribute("name"), attribute("image"));
     // The beginning of an id or a name is enough, as for the engine.
@@ -262,7 +262,11 @@ mod tests {
             (r#"{"type":["container","image"],"event":["pull"]}"#, false, true),
         ] {
             let read = Filters::parse(Some(filters), FILTERS).unwrap();
-            assert_eq!((fits(&read, &health), fits(&read, &pull)), (of_health, of_pull), "{filters}");
+            assert_eq!(
+                (matches_filters(&read, &health), matches_filters(&read, &pull)),
+                (of_health, of_pull),
+                "{filters}"
+            );
         }
     }
 }

@@ -17,13 +17,13 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::{Api, familiar};
 use crate::api::error::Error;
-use crate::api::{refusal, types};
+use crate::api::{rpc_error, types};
 
 /// The largest archive. Images of many GB are built, and a disk has an end.
 const MAX_BYTES: u64 = 32 << 30;
 
 /// A client that sends nothing for so long has gone.
-const SILENCE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(in crate::api) async fn load(State(api): Api, body: Body) -> Result<Response, Error> {
     let root = api.cluster.runtime().root;
@@ -35,7 +35,7 @@ pub(in crate::api) async fn load(State(api): Api, body: Body) -> Result<Response
     // It has no name; this one leads to it as long as it is open.
     let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
     let loaded = api.runtime().load(&path).await;
-    let names = loaded.map_err(|error| renamed(refusal(&error), &path))?;
+    let names = loaded.map_err(|error| renamed(rpc_error(&error), &path))?;
     let lines = names.iter().map(|name| {
         let stream = format!("Loaded image: {}\n", familiar(name));
         line(&types::Progress { stream, ..types::Progress::default() })
@@ -62,9 +62,9 @@ async fn receive(body: Body, file: &mut tokio::fs::File) -> Result<(), Error> {
     let mut pieces = body.into_data_stream();
     let mut bytes = 0;
     loop {
-        let piece = match tokio::time::timeout(SILENCE, pieces.next()).await {
+        let piece = match tokio::time::timeout(IDLE_TIMEOUT, pieces.next()).await {
             Err(_) => {
-                let message = format!("nothing of the archive came for {SILENCE:?}");
+                let message = format!("nothing of the archive came for {IDLE_TIMEOUT:?}");
                 return Err(Error::Refused { status: StatusCode::REQUEST_TIMEOUT, message });
             }
             Ok(None) => break,
@@ -75,13 +75,13 @@ async fn receive(body: Body, file: &mut tokio::fs::File) -> Result<(), Error> {
             let message = format!("the archive is larger than {} GiB", MAX_BYTES >> 30);
             return Err(Error::Refused { status: StatusCode::PAYLOAD_TOO_LARGE, message });
         }
-        file.write_all(&piece).await.map_err(|error| unwritten(&error))?;
+        file.write_all(&piece).await.map_err(|error| write_error(&error))?;
     }
-    file.flush().await.map_err(|error| unwritten(&error))?;
+    file.flush().await.map_err(|error| write_error(&error))?;
     if bytes == 0 { Err(Error::bad("the archive is empty")) } else { Ok(()) }
 }
 
-fn unwritten(error: &io::Error) -> Error {
+fn write_error(error: &io::Error) -> Error {
     Error::internal(format!("keep the archive on this node: {error}"))
 }
 

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::error::Error;
 use super::query::Params;
-use super::{Shared, refusal, types};
+use super::{Shared, rpc_error, types};
 use crate::runtime::images::{Digest, ImageSummary};
 
 pub(super) use load::load;
@@ -36,7 +36,7 @@ pub(super) fn familiar(whole: &str) -> String {
 }
 
 /// A name as the runtime has it; None if it is none.
-fn whole(name: &str) -> Option<String> {
+fn normalize(name: &str) -> Option<String> {
     name.parse::<Reference>().ok().map(|reference| reference.whole())
 }
 
@@ -60,7 +60,7 @@ fn tags(image: &ImageSummary) -> Vec<String> {
 pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<types::ImageSummary>>, Error> {
     let filters = params.filters(&["reference", "dangling"])?;
     let dangling = filters.truth("dangling")?;
-    let images = api.runtime().images().await.map_err(|error| refusal(&error))?;
+    let images = api.runtime().images().await.map_err(|error| rpc_error(&error))?;
     let fits = |image: &ImageSummary| {
         let named = filters.any("reference", |wanted| {
             let of = |name: &str| name == wanted || name.rsplit_once(':').is_some_and(|(name, _)| name == wanted);
@@ -75,8 +75,8 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<typ
 
 /// All of them, with how many containers are made of each, and how many bytes they are together.
 pub(super) async fn used(api: &Shared) -> Result<(Vec<types::ImageSummary>, u64), Error> {
-    let images = api.runtime().images().await.map_err(|error| refusal(&error))?;
-    let containers = api.runtime().list().await.map_err(|error| refusal(&error))?;
+    let images = api.runtime().images().await.map_err(|error| rpc_error(&error))?;
+    let containers = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
     let parts = parts(&images);
     let used = |image: &ImageSummary| {
         let of = containers.iter().filter(|one| one.image_id == image.id.to_string()).count();
@@ -119,8 +119,8 @@ fn summary(image: &ImageSummary) -> types::ImageSummary {
 
 /// The image that a name, an id or the beginning of an id means.
 async fn find(api: &Shared, name: &str) -> Result<ImageSummary, Error> {
-    let images = api.runtime().images().await.map_err(|error| refusal(&error))?;
-    let whole = whole(name);
+    let images = api.runtime().images().await.map_err(|error| rpc_error(&error))?;
+    let whole = normalize(name);
     let by_name = |image: &&ImageSummary| {
         image.names.iter().any(|other| Some(other) == whole.as_ref())
             || digests(image).iter().any(|other| other == name)
@@ -142,7 +142,7 @@ async fn find(api: &Shared, name: &str) -> Result<ImageSummary, Error> {
 /// A name of an image that is here, as the runtime knows it: the one that is asked for, unless that is an id.
 pub(super) async fn known(api: &Shared, name: &str) -> Result<String, Error> {
     let image = find(api, name).await?;
-    let is_name = whole(name).is_some_and(|whole| image.names.contains(&whole));
+    let is_name = normalize(name).is_some_and(|whole| image.names.contains(&whole));
     let known = if is_name { Some(name.to_owned()) } else { image.names.first().cloned() };
     known.ok_or_else(|| absent(name))
 }
@@ -176,7 +176,7 @@ pub(super) async fn remove(
     params: Params,
 ) -> Result<Json<Vec<types::ImageRemoved>>, Error> {
     let image = find(&api, &name).await?;
-    let whole = whole(&name).filter(|whole| image.names.contains(whole));
+    let whole = normalize(&name).filter(|whole| image.names.contains(whole));
     let names = match whole {
         Some(one) => vec![one],
         None if image.names.len() > 1 && !params.flag("force") => {
@@ -189,7 +189,7 @@ pub(super) async fn remove(
     };
     let mut done = Vec::new();
     for name in &names {
-        api.runtime().remove_image(name).await.map_err(|error| refusal(&error))?;
+        api.runtime().remove_image(name).await.map_err(|error| rpc_error(&error))?;
         done.push(types::ImageRemoved { untagged: familiar(name), ..types::ImageRemoved::default() });
     }
     if names.len() == image.names.len() {
@@ -206,7 +206,7 @@ pub(super) async fn prune(State(api): Api, params: Params) -> Result<Json<Value>
     for image in before.0.iter().filter(|image| all && image.containers == 0) {
         for name in &image.repo_tags {
             // One that was taken into use meanwhile stays.
-            if let Some(whole) = whole(name)
+            if let Some(whole) = normalize(name)
                 && api.runtime().remove_image(&whole).await.is_ok()
             {
                 removed.push(types::ImageRemoved { untagged: name.clone(), ..types::ImageRemoved::default() });
@@ -218,10 +218,14 @@ pub(super) async fn prune(State(api): Api, params: Params) -> Result<Json<Value>
 }
 
 /// `POST /images/NAME/ACT`.
-pub(super) async fn act(State(api): Api, Path(rest): Path<String>, params: Params) -> Result<StatusCode, Error> {
+pub(super) async fn post_action(
+    State(api): Api,
+    Path(rest): Path<String>,
+    params: Params,
+) -> Result<StatusCode, Error> {
     match rest.rsplit_once('/') {
         Some((name, "tag")) => tag(&api, name, &params).await,
-        Some((_, "push")) => Err(super::containers::unserved("push images: push them from where they are made")),
+        Some((_, "push")) => Err(super::containers::unsupported("push images: push them from where they are made")),
         _ => Err(Error::NoPage),
     }
 }
@@ -233,8 +237,8 @@ async fn tag(api: &Shared, name: &str, params: &Params) -> Result<StatusCode, Er
         Some(tag) => format!("{repository}:{tag}"),
         None => repository.to_owned(),
     };
-    let wanted = whole(&wanted).ok_or_else(|| Error::bad("invalid reference format"))?;
-    api.runtime().tag(&known(api, name).await?, &wanted).await.map_err(|error| refusal(&error))?;
+    let wanted = normalize(&wanted).ok_or_else(|| Error::bad("invalid reference format"))?;
+    api.runtime().tag(&known(api, name).await?, &wanted).await.map_err(|error| rpc_error(&error))?;
     Ok(StatusCode::CREATED)
 }
 
@@ -250,10 +254,10 @@ mod tests {
             ("10.0.0.1:5000/web:1", "10.0.0.1:5000/web:1"),
         ] {
             assert_eq!(familiar(whole_name), shown);
-            assert_eq!(whole(shown).as_deref(), Some(whole_name));
+            assert_eq!(normalize(shown).as_deref(), Some(whole_name));
         }
-        assert_eq!(whole("web").as_deref(), Some("docker.io/library/web:latest"));
-        assert_eq!(whole("UPPER"), None);
+        assert_eq!(normalize("web").as_deref(), Some("docker.io/library/web:latest"));
+        assert_eq!(normalize("UPPER"), None);
     }
 
     #[test]

@@ -10,11 +10,11 @@ use axum::response::{IntoResponse as _, Response};
 use futures_util::{StreamExt as _, stream};
 
 use super::load::line;
-use super::{Api, digests, familiar, find, whole};
+use super::{Api, digests, familiar, find, normalize};
 use crate::api::error::Error;
 use crate::api::query::Params;
 use crate::api::types::{self, ErrorBody, Progress};
-use crate::api::{Shared, refusal};
+use crate::api::{Shared, rpc_error};
 use crate::runtime::images::Credentials;
 
 pub(in crate::api) async fn pull(State(api): Api, params: Params, headers: HeaderMap) -> Result<Response, Error> {
@@ -26,7 +26,7 @@ pub(in crate::api) async fn pull(State(api): Api, params: Params, headers: Heade
         Some(digest) if digest.contains(':') => format!("{from}@{digest}"),
         Some(tag) => format!("{from}:{tag}"),
     };
-    let whole = whole(&name).ok_or_else(|| Error::bad("invalid reference format"))?;
+    let whole = normalize(&name).ok_or_else(|| Error::bad("invalid reference format"))?;
     let who = credentials(&headers)?;
     let first = status(format!("Pulling {}", familiar(&whole)));
     let rest = stream::once(fetch(api, whole, who));
@@ -42,7 +42,7 @@ async fn fetch(api: Arc<Shared>, whole: String, who: Credentials) -> String {
     let before = find(&api, &whole).await.ok();
     let pulled = match api.runtime().pull(&whole, &who).await {
         Ok(()) => find(&api, &whole).await,
-        Err(error) => Err(refusal(&error)),
+        Err(error) => Err(rpc_error(&error)),
     };
     match pulled {
         Ok(image) => {

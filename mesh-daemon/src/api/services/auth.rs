@@ -10,14 +10,14 @@ use crate::model::service::Service;
 use crate::runtime::images::Credentials;
 
 /// What a request says; None if it says nothing.
-pub(super) fn given(headers: &HeaderMap) -> Result<Option<Payload>, Error> {
+pub(super) fn from_headers(headers: &HeaderMap) -> Result<Option<Payload>, Error> {
     let Some(json) = registry_auth(headers)? else { return Ok(None) };
     let who = Credentials::of_docker(&json).map_err(|error| Error::bad(error.to_string()))?;
     Ok((who != Credentials::Anonymous).then_some(Payload(json)))
 }
 
 /// What becomes of it when a service changes.
-pub(super) enum Change {
+pub(super) enum AuthChange {
     /// It is given anew.
     New(Payload),
     /// It stays.
@@ -26,9 +26,9 @@ pub(super) enum Change {
     Previous,
 }
 
-impl Change {
+impl AuthChange {
     pub(super) fn new(headers: &HeaderMap, params: &Params) -> Result<Self, Error> {
-        if let Some(new) = given(headers)? {
+        if let Some(new) = from_headers(headers)? {
             return Ok(Self::New(new));
         }
         match params.get("registryAuthFrom").unwrap_or_default() {

@@ -40,8 +40,8 @@ pub(super) fn check(tables: &Tables, id: Option<ServiceId>, spec: &ServiceSpec) 
         let had = has.iter().flat_map(|service| &service.spec.endpoint.ports);
         let had: BTreeSet<_> = had.map(|port| (port.protocol, port.published_port)).collect();
         let new: BTreeMap<_, _> = published.into_iter().filter(|(port, _)| !had.contains(port)).collect();
-        no_part_of_the_swarm_has(&new, tables)?;
-        no_container_has(new, id, tables)?;
+        check_reserved_ports(&new, tables)?;
+        check_container_ports(new, id, tables)?;
     }
     files_exist(tables, spec)
 }
@@ -65,7 +65,7 @@ fn ports_are_free(published: &BTreeMap<(Protocol, u16), &Port>, service: &Servic
 }
 
 /// Nodes would no longer hear each other, nor that the service is gone.
-fn no_part_of_the_swarm_has(published: &BTreeMap<(Protocol, u16), &Port>, tables: &Tables) -> Result<(), Error> {
+fn check_reserved_ports(published: &BTreeMap<(Protocol, u16), &Port>, tables: &Tables) -> Result<(), Error> {
     let managers = tables.nodes().iter().filter_map(|node| Some(node.manager.as_ref()?.addr.port()));
     let members = tables.nodes().iter().filter_map(|node| Some(node.gossip_addr?.port()));
     let tunnels = tables.cluster().map_or(DATA_PATH_PORT, |cluster| cluster.data_path_port);
@@ -84,7 +84,7 @@ fn no_part_of_the_swarm_has(published: &BTreeMap<(Protocol, u16), &Port>, tables
 
 /// A container that a user runs by hand keeps its ports, and a task those that its node has chosen: a service that is
 /// published on all nodes would take them. `id` is that service.
-fn no_container_has(
+fn check_container_ports(
     published: BTreeMap<(Protocol, u16), &Port>,
     id: Option<ServiceId>,
     tables: &Tables,
@@ -113,7 +113,7 @@ fn no_container_has(
 }
 
 /// Whether a service can be stored with what the allocator will give it: its ports once more.
-pub(super) fn fits(service: &Service) -> Result<(), Error> {
+pub(super) fn check_size(service: &Service) -> Result<(), Error> {
     let (spec, ports) = (service.spec.endpoint.clone(), service.spec.endpoint.ports.clone());
     let endpoint = Endpoint { spec, ports, ..service.endpoint.clone().unwrap_or_default() };
     let complete = Service { endpoint: Some(endpoint), ..service.clone() };
@@ -135,12 +135,12 @@ pub(super) fn fits(service: &Service) -> Result<(), Error> {
 fn files_exist(tables: &Tables, spec: &ServiceSpec) -> Result<(), Error> {
     let container = &spec.task.container;
     let secrets = container.secrets.iter().filter(|secret| tables.secrets().get(secret.secret_id).is_none());
-    say_missing("secret", secrets.map(|secret| secret.secret_name.as_str()).collect())?;
+    report_missing("secret", secrets.map(|secret| secret.secret_name.as_str()).collect())?;
     let configs = container.configs.iter().filter(|config| tables.configs().get(config.config_id).is_none());
-    say_missing("config", configs.map(|config| config.config_name.as_str()).collect())
+    report_missing("config", configs.map(|config| config.config_name.as_str()).collect())
 }
 
-fn say_missing(what: &str, names: Vec<&str>) -> Result<(), Error> {
+fn report_missing(what: &str, names: Vec<&str>) -> Result<(), Error> {
     match names.as_slice() {
         [] => Ok(()),
         [name] => Err(Error::invalid(format!("{what} not found: {name}"))),
@@ -229,8 +229,8 @@ mod tests {
 
     #[test]
     fn a_service_that_could_not_be_stored_with_its_ports_is_refused_by_number() {
-        assert_eq!(fits(&service(1, 10_000..=20_000, "rtp")), Ok(()));
-        let scattered = fits(&service(1, (10_000..30_000).step_by(2), "rtp")).unwrap_err().to_string();
+        assert_eq!(check_size(&service(1, 10_000..=20_000, "rtp")), Ok(()));
+        let scattered = check_size(&service(1, (10_000..30_000).step_by(2), "rtp")).unwrap_err().to_string();
         assert!(
             scattered.contains("a service has at most 1507328 bytes with its 10000 published ports"),
             "{scattered}"

@@ -66,11 +66,11 @@ pub(super) async fn create(
     headers: HeaderMap,
     body: Body,
 ) -> Result<(StatusCode, Json<types::Created>), Error> {
-    let auth = auth::given(&headers)?;
+    let auth = auth::from_headers(&headers)?;
     let spec: types::ServiceSpec = body::parse(&body::read(body).await?)?;
     // Why the node cannot be asked comes before what is wrong with the question.
     api.store()?;
-    let mut spec = spec.into_kept();
+    let mut spec = spec.with_defaults();
     let is_named = !spec.name.is_empty();
     if !is_named {
         spec.name = name_generator::from(api.cluster.random());
@@ -86,7 +86,7 @@ pub(super) async fn create(
         if service.spec.mode.is_job() {
             service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });
         }
-        conflicts::fits(&service)?;
+        conflicts::check_size(&service)?;
         Ok(tx.create(service)?)
     })
     .await?;
@@ -156,14 +156,14 @@ pub(super) async fn update(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<types::Updated>, Error> {
-    let auth = auth::Change::new(&headers, &params)?;
+    let auth = auth::AuthChange::new(&headers, &params)?;
     let spec: types::ServiceSpec = body::parse(&body::read(body).await?)?;
     api.store()?;
     let version = params.version("service")?;
     let now = api.cluster.now();
     match params.get("rollback") {
         None => {
-            let spec = spec.into_kept();
+            let spec = spec.with_defaults();
             validate::spec(&spec)?;
             api.update(|tx| replace(tx, &name, version, &spec, &auth, now)).await?;
         }
@@ -190,7 +190,7 @@ fn replace(
     name: &str,
     version: Version,
     spec: &types::ServiceSpec,
-    auth: &auth::Change,
+    auth: &auth::AuthChange,
     now: jiff::Timestamp,
 ) -> Result<(), Error> {
     let mut service = to_change(tx, name, version)?;
@@ -205,16 +205,16 @@ fn replace(
     }
     conflicts::check(tx, Some(service.id), &spec)?;
     let before = std::mem::replace(&mut service.spec, spec);
-    start_job_anew(&mut service, now);
+    restart_job(&mut service, now);
     service.previous_spec_version = Some(service.spec_version);
     service.previous_spec = Some(Box::new(before));
     service.update_status = None;
-    conflicts::fits(&service)?;
+    conflicts::check_size(&service)?;
     Ok(tx.update(service)?)
 }
 
 /// Every change of a job runs it again.
-fn start_job_anew(service: &mut Service, now: jiff::Timestamp) {
+fn restart_job(service: &mut Service, now: jiff::Timestamp) {
     if let Some(job) = &mut service.job_status {
         *job = JobStatus { iteration: service.meta.version, last_execution: Some(now) };
     }
@@ -227,7 +227,7 @@ fn roll_back(tx: &mut Tx, name: &str, version: Version, now: jiff::Timestamp) ->
     };
     conflicts::check(tx, Some(service.id), &previous)?;
     let before = std::mem::replace(&mut service.spec, *previous);
-    start_job_anew(&mut service, now);
+    restart_job(&mut service, now);
     service.previous_spec_version = Some(service.spec_version);
     service.previous_spec = Some(Box::new(before));
     service.update_status = Some(UpdateStatus {

@@ -29,7 +29,7 @@ const MAX_REBALANCE: u32 = 86_400;
 const MAX_AFFINITY: u32 = 604_800;
 
 /// Labels whose value is a word; docs/design/labels.md says what each does.
-const WORDS: [(&str, &[&str]); 2] = [(BALANCING_LABEL, BALANCINGS), (RETURN_LABEL, RETURN_PATHS)];
+const ENUM_LABELS: [(&str, &[&str]); 2] = [(BALANCING_LABEL, BALANCINGS), (RETURN_LABEL, RETURN_PATHS)];
 
 /// The least memory that can be reserved or allowed.
 const MIN_MEMORY: i64 = 4 << 20;
@@ -61,7 +61,7 @@ fn count(mode: &ServiceMode) -> Result<(), Error> {
 
 /// What labels ask for is understood, or it is an error: nobody would miss a task that does not move.
 fn labels(labels: &Labels) -> Result<(), Error> {
-    for (label, words) in WORDS {
+    for (label, words) in ENUM_LABELS {
         if let Some(word) = labels.get(label).filter(|word| !words.contains(&word.as_str())) {
             return Err(Error::invalid(format!("label {label} must be one of {}, not {word:?}", words.join(", "))));
         }

@@ -13,14 +13,14 @@ use serde::de::{DeserializeSeed, Deserializer, IntoDeserializer as _, MapAccess,
 use serde::forward_to_deserialize_any;
 
 /// An object whose members are spelled by whoever wrote it.
-pub(super) struct Spelled<D> {
+pub(super) struct CaseInsensitive<D> {
     /// The object.
     pub(super) from: D,
     /// How we spell the members that we know.
     pub(super) members: &'static [&'static str],
 }
 
-impl<'de, D: Deserializer<'de>> Deserializer<'de> for Spelled<D> {
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for CaseInsensitive<D> {
     type Error = D::Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
@@ -57,7 +57,7 @@ struct Members<A> {
 
 impl<A> Members<A> {
     /// Our spelling of a name.
-    fn ours(&self, name: &str) -> Option<&'static str> {
+    fn canonical(&self, name: &str) -> Option<&'static str> {
         self.members.iter().find(|member| member.eq_ignore_ascii_case(name)).copied()
     }
 }
@@ -67,7 +67,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Members<A> {
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, A::Error> {
         let Some(Name(name)) = self.map.next_key_seed(PhantomData::<Name<'de>>)? else { return Ok(None) };
-        match (self.ours(&name), name) {
+        match (self.canonical(&name), name) {
             (Some(member), _) => seed.deserialize(StrDeserializer::new(member)).map(Some),
             (None, Cow::Borrowed(name)) => {
                 seed.deserialize(serde::de::value::BorrowedStrDeserializer::new(name)).map(Some)

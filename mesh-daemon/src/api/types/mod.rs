@@ -87,7 +87,7 @@ macro_rules! wire {
 
         impl<'de> serde::Deserialize<'de> for $name {
             fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-                Self::deserialize(super::case_insensitive::Spelled { from, members: &[$($json),*] })
+                Self::deserialize(super::case_insensitive::CaseInsensitive { from, members: &[$($json),*] })
             }
         }
     };

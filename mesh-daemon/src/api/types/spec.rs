@@ -215,7 +215,7 @@ wire! {
 
 impl ServiceSpec {
     /// As a manager keeps it: with what it fills in.
-    pub fn into_kept(mut self) -> Self {
+    pub fn with_defaults(mut self) -> Self {
         let default = |text: &mut String, word: &str| {
             if text.is_empty() {
                 word.clone_into(text);

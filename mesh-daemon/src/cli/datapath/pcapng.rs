@@ -49,7 +49,7 @@ impl<W: Write> Pcapng<W> {
 
     /// Adds a frame.
     pub(super) fn write(&mut self, record: &Record<'_>) -> io::Result<()> {
-        let place = self.place(record.place)?;
+        let place = self.interface_id(record.place)?;
         let mut body = place.to_le_bytes().to_vec();
         body.extend(((record.time >> 32) as u32).to_le_bytes());
         body.extend((record.time as u32).to_le_bytes());
@@ -67,7 +67,7 @@ impl<W: Write> Pcapng<W> {
         self.out.flush()
     }
 
-    fn place(&mut self, name: &str) -> io::Result<u32> {
+    fn interface_id(&mut self, name: &str) -> io::Result<u32> {
         if let Some(known) = self.places.iter().position(|place| place == name) {
             return Ok(known as u32);
         }

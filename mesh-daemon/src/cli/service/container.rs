@@ -7,7 +7,7 @@ use crate::api::types::{ContainerSpec, DiscreteResource, GenericResource, TaskSp
 
 /// What is added or set. `update` knows the first name of each too, and `-add` after it.
 #[derive(clap::Args)]
-pub(super) struct Given {
+pub(super) struct ContainerOpts {
     /// What runs in the place of the image's entrypoint.
     #[arg(long)]
     entrypoint: Option<String>,
@@ -52,7 +52,7 @@ pub(super) struct Given {
     generic_resource: Vec<String>,
 }
 
-impl Given {
+impl ContainerOpts {
     pub(super) fn put(&self, task: &mut TaskSpec) -> Result<()> {
         if self.log_driver.is_some() || !self.log_opt.is_empty() {
             let log = task.log_driver.get_or_insert_default();
@@ -119,13 +119,13 @@ fn generic(text: &str) -> Result<GenericResource> {
 #[test]
 fn what_is_given_is_put_where_it_belongs() {
     #[derive(clap::Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
-        given: Given,
+        given: ContainerOpts,
     }
     let put = |line: &str, task: &mut TaskSpec| {
         let words = std::iter::once("create").chain(line.split_whitespace());
-        let line: Line = clap::Parser::try_parse_from(words).map_err(|error| error.to_string())?;
+        let line: CommandLine = clap::Parser::try_parse_from(words).map_err(|error| error.to_string())?;
         line.given.put(task).map_err(|error| format!("{error:#}"))
     };
     let mut task = TaskSpec::default();

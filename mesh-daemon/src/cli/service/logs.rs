@@ -99,7 +99,7 @@ impl Args {
         client.stream(path, |piece| match self.output {
             // A frame without bytes only asks whether we are there.
             _ if !tty => {
-                frames.take(piece, |output, bytes| if bytes.is_empty() { Ok(()) } else { each(output, bytes) })
+                frames.feed(piece, |output, bytes| if bytes.is_empty() { Ok(()) } else { each(output, bytes) })
             }
             Output::Table => each(1, piece),
             Output::Json => {
@@ -210,7 +210,7 @@ impl Printer<'_> {
 fn write(output: u8, bytes: &[u8]) -> Result<()> {
     let put = |mut out: Box<dyn Write>| out.write_all(bytes).and_then(|()| out.flush());
     match put(if output == 2 { Box::new(stderr()) } else { Box::new(stdout()) }) {
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(batch::Ended(0).into()),
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(batch::ProgramExit(0).into()),
         written => Ok(written?),
     }
 }

@@ -9,7 +9,7 @@ mod update_rm;
 use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 
-use super::batch::{self, Each};
+use super::batch::{self, Batch};
 use super::client::{self, Client, escape, filters, is_not_found};
 use super::columns::{Listing, Style, line};
 use super::formatter::{image, short};
@@ -34,7 +34,7 @@ pub(super) enum Command {
         style: task::PsStyle,
     },
     /// Print services as JSON.
-    Inspect(batch::Inspected),
+    Inspect(batch::InspectOpts),
     /// Change a service.
     Update(Box<Update>),
     /// Change how many tasks services have.
@@ -43,14 +43,14 @@ pub(super) enum Command {
         #[arg(required = true)]
         scales: Vec<String>,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOpts,
     },
     /// Take services back to what they were before.
     Rollback {
         /// By id or name.
         service: String,
         #[command(flatten)]
-        waiting: Waiting,
+        waiting: WaitOpts,
     },
     /// Print what a service's tasks wrote.
     Logs(logs::Args),
@@ -79,9 +79,9 @@ pub(super) struct Create {
     #[arg(long)]
     max_concurrent: Option<u64>,
     #[command(flatten)]
-    edits: opts::Edits,
+    edits: opts::ServiceOpts,
     #[command(flatten)]
-    how: How,
+    how: ApplyOpts,
 }
 
 #[derive(clap::Args)]
@@ -101,16 +101,16 @@ pub(super) struct Update {
     #[arg(long)]
     rollback: bool,
     #[command(flatten)]
-    edits: opts::Edits,
+    edits: opts::ServiceOpts,
     #[command(flatten)]
-    removals: update_rm::Removals,
+    removals: update_rm::UpdateRmOpts,
     #[command(flatten)]
-    how: How,
+    how: ApplyOpts,
 }
 
 /// Whether a change is waited for.
 #[derive(clap::Args)]
-pub(super) struct Waiting {
+pub(super) struct WaitOpts {
     /// Do not wait until it is so.
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
     detach: bool,
@@ -119,7 +119,7 @@ pub(super) struct Waiting {
     quiet: bool,
 }
 
-impl Waiting {
+impl WaitOpts {
     fn wait(&self, client: &Client, id: &str) -> Result<()> {
         if self.detach { Ok(()) } else { progress::wait(client, id, self.quiet) }
     }
@@ -127,9 +127,9 @@ impl Waiting {
 
 /// How a change is made.
 #[derive(clap::Args)]
-pub(super) struct How {
+pub(super) struct ApplyOpts {
     #[command(flatten)]
-    waiting: Waiting,
+    waiting: WaitOpts,
     /// Keep the image's tag: do not ask its registry for the digest.
     #[arg(long)]
     no_resolve_image: bool,
@@ -151,7 +151,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
         Command::Rollback { service, waiting } => roll_back(client, &service, &waiting),
         Command::Logs(args) => logs::run(client, &args),
         Command::Rm { services } => {
-            Each::new(&services).tell(|name| client.delete(&format!("/services/{}", escape(name))))
+            Batch::new(&services).for_each_printing(|name| client.delete(&format!("/services/{}", escape(name))))
         }
     }
 }
@@ -176,7 +176,7 @@ fn create(client: &Client, create: Create) -> Result<()> {
     create.how.waiting.wait(client, &created.id)
 }
 
-impl How {
+impl ApplyOpts {
     /// Who the user is to the image's registry, if that may be sent.
     fn auth(&self, spec: &types::ServiceSpec) -> Result<Option<String>> {
         let container = spec.task_template.container_spec.as_ref();
@@ -250,7 +250,7 @@ fn ports(service: &types::Service) -> String {
 
 fn ps(client: &Client, names: &[String], style: &task::PsStyle) -> Result<()> {
     let mut tasks = Vec::new();
-    let looked = batch::object(names, |name| {
+    let looked = batch::for_each(names, |name| {
         let service = get(client, name).map_err(|error| match is_not_found(&error) {
             true => batch::bare(format!("no such service: {name}")),
             false => error,
@@ -303,9 +303,9 @@ fn update(client: &Client, update: Update) -> Result<()> {
     update.how.waiting.wait(client, &service.id)
 }
 
-fn scale(client: &Client, scales: &[String], waiting: &Waiting) -> Result<()> {
+fn scale(client: &Client, scales: &[String], waiting: &WaitOpts) -> Result<()> {
     let mut changed = Vec::new();
-    let scaled = batch::object(scales, |scale| {
+    let scaled = batch::for_each(scales, |scale| {
         let (name, replicas) = scale
             .split_once('=')
             .with_context(|| format!("invalid scale \"{scale}\": it should be SERVICE=REPLICAS"))?;
@@ -321,7 +321,7 @@ fn scale(client: &Client, scales: &[String], waiting: &Waiting) -> Result<()> {
     scaled
 }
 
-fn roll_back(client: &Client, name: &str, waiting: &Waiting) -> Result<()> {
+fn roll_back(client: &Client, name: &str, waiting: &WaitOpts) -> Result<()> {
     let service = get(client, name)?;
     if service.spec.mode.replicated_job.is_some() || service.spec.mode.global_job.is_some() {
         bail!("a job cannot be rolled back");

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, bail};
 
 use super::super::client::{Client, filters};
 use super::super::{env_file, key_value, ports, units};
-use super::container::Given;
+use super::container::ContainerOpts;
 use crate::api::types::{
     self, ConfigReference, ContainerSpec, Driver, EndpointSpec, FileTarget, Healthcheck, Mount,
     NetworkAttachmentConfig, Placement, PlacementPreference, PortConfig, Ratio, Resources, RestartPolicy,
@@ -13,7 +13,7 @@ use crate::api::types::{
 
 /// What is added or set. `update` knows the first name of each too, and `-add` after it.
 #[derive(clap::Args)]
-pub(super) struct Edits {
+pub(super) struct ServiceOpts {
     /// How many tasks.
     #[arg(long)]
     pub(super) replicas: Option<u64>,
@@ -165,7 +165,7 @@ pub(super) struct Edits {
     #[arg(long)]
     no_healthcheck: bool,
     #[command(flatten)]
-    given: Given,
+    given: ContainerOpts,
 }
 
 /// The mode of a new service.
@@ -208,7 +208,7 @@ fn set<T: Clone>(place: &mut T, value: Option<&T>) {
     }
 }
 
-impl Edits {
+impl ServiceOpts {
     /// Puts all that was given into a spec.
     pub(super) fn put(&self, client: &Client, spec: &mut ServiceSpec) -> Result<()> {
         spec.labels.extend(key_value::labels(&self.label));

@@ -14,10 +14,10 @@ use super::super::table::to_stdout;
 use crate::api::types;
 
 /// Between two looks.
-const PERIOD: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long tasks must go on running, unless the service says otherwise.
-const MONITOR: Duration = Duration::from_secs(5);
+const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 
 /// Slots that get a bar of their own, and errors that are told where there are no bars.
 const MAX_BARS: usize = 20;
@@ -43,7 +43,7 @@ pub(in crate::cli) fn wait(client: &Client, id: &str, quiet: bool) -> Result<()>
             if total > 0 && done >= total {
                 return screen.end("job complete");
             }
-            rest(client, &mut interrupts, &mut screen, &service)?;
+            sleep_or_interrupt(client, &mut interrupts, &mut screen, &service)?;
             continue;
         }
         let update = service.update_status.clone().unwrap_or_default();
@@ -66,25 +66,30 @@ pub(in crate::cli) fn wait(client: &Client, id: &str, quiet: bool) -> Result<()>
                 return screen.end(&format!("verify: Service {} converged", service.spec.name));
             }
             let left = (monitor - since.elapsed()).as_secs() + 1;
-            screen.say(&format!("verify: Waiting {left} seconds to verify that tasks are stable..."))?;
+            screen.print_line(&format!("verify: Waiting {left} seconds to verify that tasks are stable..."))?;
         }
-        rest(client, &mut interrupts, &mut screen, &service)?;
+        sleep_or_interrupt(client, &mut interrupts, &mut screen, &service)?;
     }
 }
 
 /// Rests between two looks. Who interrupts is told that the swarm goes on, and meshctl ends.
-fn rest(client: &Client, interrupts: &mut Signal, screen: &mut Screen, service: &types::Service) -> Result<()> {
-    if !client.rest(interrupts, PERIOD) {
+fn sleep_or_interrupt(
+    client: &Client,
+    interrupts: &mut Signal,
+    screen: &mut Screen,
+    service: &types::Service,
+) -> Result<()> {
+    if !client.sleep_or_interrupt(interrupts, POLL_INTERVAL) {
         return Ok(());
     }
     let name = &service.spec.name;
     screen.end(&format!("The swarm goes on with it: meshctl service ps {name} shows how far it is."))?;
-    Err(batch::Ended(0).into())
+    Err(batch::ProgramExit(0).into())
 }
 
 fn monitor(service: &types::Service) -> Duration {
     let nanos = service.spec.update_config.as_ref().map_or(0, |update| update.monitor);
-    u64::try_from(nanos).ok().filter(|nanos| *nanos > 0).map_or(MONITOR, Duration::from_nanos)
+    u64::try_from(nanos).ok().filter(|nanos| *nanos > 0).map_or(DEFAULT_MONITOR, Duration::from_nanos)
 }
 
 /// Of a job: how many of its tasks have run to their end, and how many are to.
@@ -169,11 +174,11 @@ impl Screen {
                 });
             }
         }
-        self.say(overall)
+        self.print_line(overall)
     }
 
     /// One line; the same twice is said once.
-    fn say(&mut self, text: &str) -> Result<()> {
+    fn print_line(&mut self, text: &str) -> Result<()> {
         match self {
             Self::Quiet => Ok(()),
             Self::Bars { head, .. } => {
@@ -189,7 +194,7 @@ impl Screen {
     }
 
     fn end(&mut self, text: &str) -> Result<()> {
-        self.say(text)?;
+        self.print_line(text)?;
         if let Self::Bars { head, slots, .. } = self {
             slots.iter().for_each(ProgressBar::abandon);
             head.abandon();

@@ -7,7 +7,7 @@ use super::opts::ports;
 use crate::api::types::{self, ContainerSpec, PortConfig, ServiceSpec, TaskSpec};
 
 #[derive(clap::Args)]
-pub(super) struct Removals {
+pub(super) struct UpdateRmOpts {
     /// A variable, by name.
     #[arg(long)]
     env_rm: Vec<String>,
@@ -64,7 +64,7 @@ pub(super) struct Removals {
     generic_resource_rm: Vec<String>,
 }
 
-impl Removals {
+impl UpdateRmOpts {
     /// Takes all that was named out of a spec.
     pub(super) fn put(&self, client: &Client, spec: &mut ServiceSpec) -> Result<()> {
         for name in &self.network_rm {
@@ -72,25 +72,25 @@ impl Removals {
             spec.task_template.networks.retain(|attachment| attachment.target != network.id);
             spec.networks.retain(|attachment| attachment.target != network.id);
         }
-        self.take(spec)
+        self.remove_from(spec)
     }
 
-    fn take(&self, spec: &mut ServiceSpec) -> Result<()> {
+    fn remove_from(&self, spec: &mut ServiceSpec) -> Result<()> {
         spec.labels.retain(|key, _| !self.label_rm.contains(key));
         if let Some(endpoint) = &mut spec.endpoint_spec {
             for text in &self.publish_rm {
-                let meant = meant(text)?;
+                let meant = port_matcher(text)?;
                 endpoint.ports.retain(|port| !meant(port));
             }
         }
-        self.take_from_task(&mut spec.task_template);
+        self.remove_from_task(&mut spec.task_template);
         if let Some(container) = &mut spec.task_template.container_spec {
-            self.take_from_container(container);
+            self.remove_from_container(container);
         }
         Ok(())
     }
 
-    fn take_from_task(&self, task: &mut TaskSpec) {
+    fn remove_from_task(&self, task: &mut TaskSpec) {
         if let Some(placement) = &mut task.placement {
             placement.constraints.retain(|constraint| !self.constraint_rm.contains(constraint));
             placement.preferences.retain(|preference| {
@@ -105,7 +105,7 @@ impl Removals {
         }
     }
 
-    fn take_from_container(&self, container: &mut ContainerSpec) {
+    fn remove_from_container(&self, container: &mut ContainerSpec) {
         let name = |variable: &str| variable.split('=').next().unwrap_or_default().to_owned();
         container.env.retain(|variable| !self.env_rm.contains(&name(variable)));
         container.labels.retain(|key, _| !self.container_label_rm.contains(key));
@@ -133,7 +133,7 @@ impl Removals {
 }
 
 /// Which ports are meant: by a number alone those of this target, else those that have all that is said.
-fn meant(text: &str) -> Result<impl Fn(&PortConfig) -> bool + use<>> {
+fn port_matcher(text: &str) -> Result<impl Fn(&PortConfig) -> bool + use<>> {
     let (is_target, says_mode) = (text.parse::<u16>().is_ok(), text.contains("mode="));
     let named = ports(text)?;
     Ok(move |port: &PortConfig| {
@@ -149,9 +149,9 @@ fn meant(text: &str) -> Result<impl Fn(&PortConfig) -> bool + use<>> {
 #[test]
 fn what_was_given_is_taken_by_its_name() {
     #[derive(clap::Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
-        removals: Removals,
+        removals: UpdateRmOpts,
     }
     let port = |text: &str| ports(text).unwrap().remove(0);
     let ports = ["8080:80", "8081:80", "53:53", "53:53/udp", "published=9,target=9,mode=host"].map(port).to_vec();
@@ -172,8 +172,8 @@ fn what_was_given_is_taken_by_its_name() {
     let line = "update --env-rm A --env-rm C --host-rm db:10.0.0.1 --host-rm web --dns-rm 10.0.0.9 --dns-search-rm a.b \
                 --sysctl-rm net.x --group-rm 7 --ulimit-rm nofile --mount-rm /a --placement-pref-rm spread=node.labels.a \
                 --generic-resource-rm gpu --publish-rm 8081:80 --publish-rm 53/udp --publish-rm 9";
-    let line: Line = clap::Parser::try_parse_from(line.split_whitespace()).unwrap();
-    line.removals.take(&mut spec).unwrap();
+    let line: CommandLine = clap::Parser::try_parse_from(line.split_whitespace()).unwrap();
+    line.removals.remove_from(&mut spec).unwrap();
     let left: Vec<_> = spec.endpoint_spec.unwrap().ports.iter().map(|port| port.published_port).collect();
     let task = spec.task_template;
     let container = task.container_spec.unwrap();

@@ -10,9 +10,9 @@ use super::super::client::{Client, filters, is_not_found};
 use super::super::columns::line;
 use super::super::registry::{self, AUTH, Digests};
 use super::super::service::progress;
-use super::compose::{Node, Wrong};
+use super::compose::{ComposeError, Node};
 use super::field_reader::Fields;
-use super::namespace::{IMAGE, Name};
+use super::namespace::{IMAGE, Namespace};
 use super::objects::{self, Networks};
 use super::port_conflicts;
 use super::service::Reader;
@@ -55,21 +55,21 @@ pub(in crate::cli) enum Resolve {
 }
 
 /// What should be, read and checked.
-pub(super) struct Wanted<'a> {
+pub(super) struct DesiredStack<'a> {
     networks: Networks<'a>,
     secrets: Vec<SecretSpec>,
     configs: Vec<ConfigSpec>,
     pub(super) services: Vec<ServiceSpec>,
 }
 
-fn said(wrong: &Wrong) -> anyhow::Error {
+fn to_anyhow(wrong: &ComposeError) -> anyhow::Error {
     batch::bare(wrong.to_string())
 }
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
-    let name = Name::new(&args.stack)?;
+    let name = Namespace::new(&args.stack)?;
     let stack = super::read(&args.compose_file)?;
-    let wanted = wanted(&stack.tree, &name).map_err(|wrong| said(&wrong))?;
+    let wanted = desired_stack(&stack.tree, &name).map_err(|wrong| to_anyhow(&wrong))?;
     let label = name.filter();
     let query = filters(&[("label", &label)]);
     let there: Vec<types::Service> = client.get(&format!("/services{query}"))?;
@@ -91,7 +91,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
             None => create(client, args, &mut digests, spec),
         }
     };
-    let changed = batch::beside(wanted.services, begin, |change| change.make(client))?;
+    let changed = batch::in_parallel(wanted.services, begin, |change| change.make(client))?;
     if !args.detach {
         for id in changed {
             progress::wait(client, &id, args.quiet)?;
@@ -101,11 +101,11 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
 }
 
 /// Reads all of a tree, and the files that it names.
-pub(super) fn wanted<'a>(tree: &'a Node, name: &'a Name<'a>) -> Result<Wanted<'a>, Wrong> {
+pub(super) fn desired_stack<'a>(tree: &'a Node, name: &'a Namespace<'a>) -> Result<DesiredStack<'a>, ComposeError> {
     let services = Fields::of(Some(tree))
         .entries("services")
         .map(|(key, node)| Reader { tree, name, key, service: Fields::of(Some(node)), node }.spec());
-    Ok(Wanted {
+    Ok(DesiredStack {
         services: services.collect::<Result<_, _>>()?,
         networks: objects::networks(tree, name),
         secrets: objects::secrets(tree, name)?,
@@ -113,7 +113,7 @@ pub(super) fn wanted<'a>(tree: &'a Node, name: &'a Name<'a>) -> Result<Wanted<'a
     })
 }
 
-fn prune(client: &Client, wanted: &Wanted<'_>, there: &[types::Service]) -> Result<()> {
+fn prune(client: &Client, wanted: &DesiredStack<'_>, there: &[types::Service]) -> Result<()> {
     let keep: BTreeSet<_> = wanted.services.iter().map(|service| service.name.as_str()).collect();
     for service in there.iter().filter(|service| !keep.contains(service.spec.name.as_str())) {
         line(format!("Removing service {}", service.spec.name))?;
@@ -131,7 +131,7 @@ struct Ids {
 
 impl Ids {
     /// Looks what there is; whatever others should have made is there, or nothing is begun.
-    fn find(client: &Client, wanted: &Wanted<'_>) -> Result<Self> {
+    fn find(client: &Client, wanted: &DesiredStack<'_>) -> Result<Self> {
         let mut networks = BTreeMap::new();
         for (name, node) in &wanted.networks.external {
             networks.insert(name.clone(), external(client, name, node)?);
@@ -163,7 +163,7 @@ impl Ids {
         Ok(ids)
     }
 
-    fn make_networks(&mut self, client: &Client, wanted: &Wanted<'_>, query: &str) -> Result<()> {
+    fn make_networks(&mut self, client: &Client, wanted: &DesiredStack<'_>, query: &str) -> Result<()> {
         let there: Vec<types::Network> = client.get(&format!("/networks{query}"))?;
         for network in there {
             self.networks.insert(network.name, network.id);
@@ -240,8 +240,9 @@ impl Ids {
 /// The id of a network that others made.
 fn external(client: &Client, name: &str, node: &Node) -> Result<String> {
     let found: Result<types::Network> = client.get(&format!("/networks/{}", super::client::escape(name)));
-    let wrong =
-        |why: &str| said(&Wrong::at(&node.at, format!("network \"{name}\" is declared as external, but {why}")));
+    let wrong = |why: &str| {
+        to_anyhow(&ComposeError::at(&node.at, format!("network \"{name}\" is declared as external, but {why}")))
+    };
     match found {
         Ok(network) if network.scope == "swarm" => Ok(network.id),
         Ok(network) => Err(wrong(&format!("it is not in the right scope: \"{}\" instead of \"swarm\"", network.scope))),
@@ -273,7 +274,7 @@ fn resolve(client: &Client, digests: &mut Digests, spec: &mut ServiceSpec, ask: 
 }
 
 /// A service as it should be.
-struct Change {
+struct ServiceChange {
     /// None: it is new.
     id: Option<String>,
     /// Where that is said; None: it is so already.
@@ -282,7 +283,7 @@ struct Change {
     auth: Option<String>,
 }
 
-impl Change {
+impl ServiceChange {
     /// Has the managers make it so; the service's id.
     fn make(self, client: &Client) -> Result<String> {
         let mut made = types::Created::default();
@@ -296,11 +297,11 @@ impl Change {
     }
 }
 
-fn create(client: &Client, args: &Args, digests: &mut Digests, mut spec: ServiceSpec) -> Result<Change> {
+fn create(client: &Client, args: &Args, digests: &mut Digests, mut spec: ServiceSpec) -> Result<ServiceChange> {
     line(format!("Creating service {}", spec.name))?;
     let auth = auth(args, &spec)?;
     resolve(client, digests, &mut spec, args.resolve_image != Resolve::Never, auth.as_ref());
-    Ok(Change { id: None, path: Some("/services/create".to_owned()), spec, auth })
+    Ok(ServiceChange { id: None, path: Some("/services/create".to_owned()), spec, auth })
 }
 
 fn update(
@@ -309,7 +310,7 @@ fn update(
     digests: &mut Digests,
     before: &types::Service,
     mut spec: ServiceSpec,
-) -> Result<Change> {
+) -> Result<ServiceChange> {
     let auth = auth(args, &spec)?;
     let is_named_so = before.spec.labels.get(IMAGE) == spec.labels.get(IMAGE);
     let ask = match args.resolve_image {
@@ -333,11 +334,11 @@ fn update(
         }
     }
     spec.task_template.force_update = before.spec.task_template.force_update;
-    if spec.clone().into_kept() == before.spec.clone().into_kept() && auth.is_none() {
+    if spec.clone().with_defaults() == before.spec.clone().with_defaults() && auth.is_none() {
         line(format!("Unchanged service {} (id: {})", spec.name, before.id))?;
-        return Ok(Change { id: Some(before.id.clone()), path: None, spec, auth });
+        return Ok(ServiceChange { id: Some(before.id.clone()), path: None, spec, auth });
     }
     line(format!("Updating service {} (id: {})", spec.name, before.id))?;
     let path = format!("/services/{}/update?version={}", before.id, before.version.index);
-    Ok(Change { id: Some(before.id.clone()), path: Some(path), spec, auth })
+    Ok(ServiceChange { id: Some(before.id.clone()), path: Some(path), spec, auth })
 }

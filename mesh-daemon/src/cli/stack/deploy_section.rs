@@ -1,7 +1,7 @@
 //! What `deploy:` says of a service: how many, where, with what, and how it changes.
 
 use super::super::units;
-use super::compose::{Node, Wrong};
+use super::compose::{ComposeError, Node};
 use super::field_reader::Fields;
 use crate::api::types::{
     DiscreteResource, GenericResource, GlobalMode, Placement, PlacementPreference, Ratio, Replicated, ReplicatedJob,
@@ -11,13 +11,13 @@ use crate::api::types::{
 /// More than any cluster: a number beyond it is a mistake.
 const MAX_COUNT: u64 = u32::MAX as u64;
 
-pub(super) fn mode(deploy: Fields<'_>, path: &str) -> Result<ServiceMode, Wrong> {
+pub(super) fn mode(deploy: Fields<'_>, path: &str) -> Result<ServiceMode, ComposeError> {
     let replicas = deploy.count("replicas", path, MAX_COUNT)?;
     let mut mode = ServiceMode::default();
     let name = deploy.text("mode");
     match name.as_str() {
         "global" | "global-job" if replicas.is_some() => {
-            return Err(deploy.wrong(
+            return Err(deploy.error_at(
                 "replicas",
                 format!("{path}.replicas: replicas can only be used with replicated or replicated-job mode"),
             ));
@@ -36,10 +36,10 @@ pub(super) fn mode(deploy: Fields<'_>, path: &str) -> Result<ServiceMode, Wrong>
     Ok(mode)
 }
 
-pub(super) fn resources(resources: Fields<'_>, path: &str) -> Result<ResourceRequirements, Wrong> {
-    let read = |what: &str| -> Result<Option<Resources>, Wrong> {
+pub(super) fn resources(resources: Fields<'_>, path: &str) -> Result<ResourceRequirements, ComposeError> {
+    let read = |what: &str| -> Result<Option<Resources>, ComposeError> {
         let (of, path) = (resources.below(what), format!("{path}.{what}"));
-        if !of.is_there() {
+        if !of.exists() {
             return Ok(None);
         }
         Ok(Some(Resources {
@@ -59,7 +59,7 @@ pub(super) fn resources(resources: Fields<'_>, path: &str) -> Result<ResourceReq
 
 fn generic(node: &Node) -> GenericResource {
     let spec = Fields::of(Some(node)).below("discrete_resource_spec");
-    let discrete = spec.is_there().then(|| DiscreteResource {
+    let discrete = spec.exists().then(|| DiscreteResource {
         kind: spec.text("kind"),
         value: spec.integer("value"),
         ..DiscreteResource::default()
@@ -68,8 +68,12 @@ fn generic(node: &Node) -> GenericResource {
 }
 
 /// What `deploy.restart_policy` says, or what the older `restart` does.
-pub(super) fn restart(service: Fields<'_>, policy: Fields<'_>, path: &str) -> Result<Option<RestartPolicy>, Wrong> {
-    if policy.is_there() {
+pub(super) fn restart(
+    service: Fields<'_>,
+    policy: Fields<'_>,
+    path: &str,
+) -> Result<Option<RestartPolicy>, ComposeError> {
+    if policy.exists() {
         return Ok(Some(RestartPolicy {
             condition: policy.text("condition"),
             delay: policy.some_duration("delay"),
@@ -80,7 +84,7 @@ pub(super) fn restart(service: Fields<'_>, policy: Fields<'_>, path: &str) -> Re
     }
     let text = service.text("restart");
     let (name, attempts) = text.split_once(':').map_or((text.as_str(), None), |(name, most)| (name, Some(most)));
-    let wrong = |why: &str| Err(service.wrong("restart", format!("invalid restart policy: {why}")));
+    let wrong = |why: &str| Err(service.error_at("restart", format!("invalid restart policy: {why}")));
     let max_attempts = match attempts.map(str::parse::<u64>) {
         Some(Err(_)) => return wrong("maximum retry count must be an integer"),
         Some(Ok(_)) if name != "on-failure" => {
@@ -102,7 +106,7 @@ pub(super) fn restart(service: Fields<'_>, policy: Fields<'_>, path: &str) -> Re
     Ok(Some(RestartPolicy { condition: condition.to_owned(), max_attempts, ..RestartPolicy::default() }))
 }
 
-pub(super) fn placement(placement: Fields<'_>, path: &str) -> Result<Placement, Wrong> {
+pub(super) fn placement(placement: Fields<'_>, path: &str) -> Result<Placement, ComposeError> {
     let preference = |node: &Node| {
         let descriptor = Fields::of(Some(node)).text("spread");
         PlacementPreference {
@@ -118,8 +122,8 @@ pub(super) fn placement(placement: Fields<'_>, path: &str) -> Result<Placement, 
     })
 }
 
-pub(super) fn update(update: Fields<'_>, path: &str) -> Result<Option<UpdateConfig>, Wrong> {
-    if !update.is_there() {
+pub(super) fn update(update: Fields<'_>, path: &str) -> Result<Option<UpdateConfig>, ComposeError> {
+    if !update.exists() {
         return Ok(None);
     }
     Ok(Some(UpdateConfig {

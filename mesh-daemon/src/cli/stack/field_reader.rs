@@ -1,7 +1,7 @@
 //! Reads the fields of what was checked: what is not there is its type's zero.
 
 use super::super::units;
-use super::compose::{Map, Node, Value, Wrong};
+use super::compose::{ComposeError, Map, Node, Value};
 use crate::api::types::Labels;
 
 /// A mapping's fields.
@@ -17,7 +17,7 @@ impl<'a> Fields<'a> {
         self.0?.get(name)
     }
 
-    pub(super) fn is_there(&self) -> bool {
+    pub(super) fn exists(&self) -> bool {
         self.0.is_some()
     }
 
@@ -58,11 +58,11 @@ impl<'a> Fields<'a> {
     }
 
     /// A number that cannot be negative, up to a bound.
-    pub(super) fn count(&self, name: &str, path: &str, most: u64) -> Result<Option<u64>, Wrong> {
+    pub(super) fn count(&self, name: &str, path: &str, most: u64) -> Result<Option<u64>, ComposeError> {
         let Some(number) = self.some_integer(name) else { return Ok(None) };
         match u64::try_from(number) {
             Ok(number) if number <= most => Ok(Some(number)),
-            _ => Err(self.wrong(name, format!("{path}.{name} must be from 0 to {most}, and is {number}"))),
+            _ => Err(self.error_at(name, format!("{path}.{name} must be from 0 to {most}, and is {number}"))),
         }
     }
 
@@ -106,16 +106,16 @@ impl<'a> Fields<'a> {
         name: &str,
         path: &str,
         read: impl Fn(&str) -> anyhow::Result<i64>,
-    ) -> Result<i64, Wrong> {
+    ) -> Result<i64, ComposeError> {
         let Some(text) = self.some_text(name) else { return Ok(0) };
-        read(&text).map_err(|error| self.wrong(name, format!("{path}.{name}: {error}")))
+        read(&text).map_err(|error| self.error_at(name, format!("{path}.{name}: {error}")))
     }
 
     /// Something is wrong at a field.
-    pub(super) fn wrong(&self, name: &str, text: String) -> Wrong {
+    pub(super) fn error_at(&self, name: &str, text: String) -> ComposeError {
         match self.node(name) {
-            Some(node) => Wrong::at(&node.at, text),
-            None => Wrong::anywhere(text),
+            Some(node) => ComposeError::at(&node.at, text),
+            None => ComposeError::anywhere(text),
         }
     }
 }

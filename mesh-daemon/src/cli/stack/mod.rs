@@ -27,7 +27,7 @@ use super::{batch, columns, objects as files, service as services, task};
 use crate::api::types;
 
 use compose::{Source, Stack};
-use namespace::{NAMESPACE, Name};
+use namespace::{NAMESPACE, Namespace};
 pub(super) use service::{address_first, capabilities};
 
 #[derive(Subcommand)]
@@ -84,7 +84,7 @@ pub(super) fn run(client: impl Fn() -> Result<Client>, command: Command) -> Resu
         Command::Services { stack, style } => list_services(&client()?, &stack, &style),
         Command::Rm { stacks, detach } => {
             let client = client()?;
-            batch::object(&stacks, |stack| remove::run(&client, &Name::new(stack)?, detach))
+            batch::for_each(&stacks, |stack| remove::run(&client, &Namespace::new(stack)?, detach))
         }
         Command::Config { compose_file, output } => {
             let stack = read(&compose_file)?;
@@ -143,7 +143,7 @@ fn ls(client: &Client, output: Output) -> Result<()> {
 }
 
 fn ps(client: &Client, stack: &str, style: &task::PsStyle) -> Result<()> {
-    let label = Name::new(stack)?.filter();
+    let label = Namespace::new(stack)?.filter();
     let mut wanted = client::filter_pairs(&style.filter)?;
     wanted.push(("label", &label));
     let tasks: Vec<types::Task> = client.get(&format!("/tasks{}", filters(&wanted)))?;
@@ -154,7 +154,7 @@ fn ps(client: &Client, stack: &str, style: &task::PsStyle) -> Result<()> {
 }
 
 fn list_services(client: &Client, stack: &str, style: &Style) -> Result<()> {
-    let label = Name::new(stack)?.filter();
+    let label = Namespace::new(stack)?.filter();
     let found: Vec<types::Service> = client.get(&format!("/services{}", filters(&[("label", &label)])))?;
     if found.is_empty() {
         warn(&format!("Nothing found in stack: {stack}"));

@@ -13,9 +13,9 @@ pub(super) const NAMESPACE: &str = "com.docker.stack.namespace";
 pub(super) const IMAGE: &str = "com.docker.stack.image";
 
 /// A stack's name.
-pub(super) struct Name<'a>(&'a str);
+pub(super) struct Namespace<'a>(&'a str);
 
-impl<'a> Name<'a> {
+impl<'a> Namespace<'a> {
     pub(super) fn new(name: &'a str) -> Result<Self> {
         let quoted = name.contains(['"', '\'']) || name.contains(char::is_whitespace);
         if name.is_empty() || quoted {

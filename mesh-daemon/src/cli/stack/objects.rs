@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::compose::{Map, Node, Wrong};
+use super::compose::{ComposeError, Map, Node};
 use super::field_reader::Fields;
-use super::namespace::Name;
+use super::namespace::Namespace;
 use crate::api::types::{self, ConfigSpec, Driver, Ipam, IpamConfig, NetworkCreateRequest, SecretSpec};
 
 /// The network of services that name none.
@@ -20,7 +20,7 @@ pub(super) struct Networks<'a> {
 }
 
 /// The networks that services are in.
-pub(super) fn networks<'a>(tree: &'a Node, name: &Name<'_>) -> Networks<'a> {
+pub(super) fn networks<'a>(tree: &'a Node, name: &Namespace<'_>) -> Networks<'a> {
     let mut used = BTreeSet::new();
     for (_, service) in Fields::of(Some(tree)).entries("services") {
         let names: Vec<_> = Fields::of(Some(service)).entries("networks").map(|(name, _)| name.as_str()).collect();
@@ -44,7 +44,7 @@ pub(super) fn networks<'a>(tree: &'a Node, name: &Name<'_>) -> Networks<'a> {
     networks
 }
 
-fn request(called: String, network: Fields<'_>, name: &Name<'_>) -> NetworkCreateRequest {
+fn request(called: String, network: Fields<'_>, name: &Namespace<'_>) -> NetworkCreateRequest {
     let options = network.labels("driver_opts");
     let driver = network.text("driver");
     NetworkCreateRequest {
@@ -70,8 +70,8 @@ fn ipam(ipam: Fields<'_>) -> Option<Ipam> {
 }
 
 /// The secrets that the file makes.
-pub(super) fn secrets(tree: &Node, name: &Name<'_>) -> Result<Vec<SecretSpec>, Wrong> {
-    own(tree, "secrets")
+pub(super) fn secrets(tree: &Node, name: &Namespace<'_>) -> Result<Vec<SecretSpec>, ComposeError> {
+    non_external(tree, "secrets")
         .map(|(key, node, map)| {
             let fields = Fields(Some(map));
             let driver = fields.text("driver");
@@ -91,8 +91,8 @@ pub(super) fn secrets(tree: &Node, name: &Name<'_>) -> Result<Vec<SecretSpec>, W
 }
 
 /// The configs that the file makes.
-pub(super) fn configs(tree: &Node, name: &Name<'_>) -> Result<Vec<ConfigSpec>, Wrong> {
-    own(tree, "configs")
+pub(super) fn configs(tree: &Node, name: &Namespace<'_>) -> Result<Vec<ConfigSpec>, ComposeError> {
+    non_external(tree, "configs")
         .map(|(key, node, map)| {
             let fields = Fields(Some(map));
             Ok(ConfigSpec {
@@ -106,7 +106,7 @@ pub(super) fn configs(tree: &Node, name: &Name<'_>) -> Result<Vec<ConfigSpec>, W
         .collect()
 }
 
-fn own<'a>(tree: &'a Node, section: &str) -> impl Iterator<Item = (&'a String, &'a Node, &'a Map)> {
+fn non_external<'a>(tree: &'a Node, section: &str) -> impl Iterator<Item = (&'a String, &'a Node, &'a Map)> {
     let objects = Fields::of(Some(tree)).entries(section);
     let mapped = objects.filter_map(|(key, node)| Some((key, node, node.map()?)));
     mapped.filter(|(_, _, map)| !Fields(Some(map)).bool("external"))
@@ -117,11 +117,11 @@ fn templating(fields: Fields<'_>) -> Option<Driver> {
 }
 
 /// The bytes of an object's file.
-fn data(section: &str, key: &str, node: &Node, fields: Fields<'_>) -> Result<String, Wrong> {
+fn data(section: &str, key: &str, node: &Node, fields: Fields<'_>) -> Result<String, ComposeError> {
     let Some(path) = fields.some_text("file") else {
-        return Err(Wrong::at(&node.at, format!("{section}.{key} needs a file, or external: true")));
+        return Err(ComposeError::at(&node.at, format!("{section}.{key} needs a file, or external: true")));
     };
-    let fail = |why: String| fields.wrong("file", format!("{section}.{key}.file: {path}: {why}"));
+    let fail = |why: String| fields.error_at("file", format!("{section}.{key}.file: {path}: {why}"));
     let length = std::fs::metadata(&path).map_err(|error| fail(error.to_string()))?.len();
     if length > MAX_BYTES {
         return Err(fail(format!("it has more than {MAX_BYTES} bytes")));

@@ -7,14 +7,14 @@ use anyhow::Result;
 use super::super::batch;
 use super::super::client::{Client, filters, is_not_found};
 use super::super::columns::line;
-use super::namespace::Name;
+use super::namespace::Namespace;
 use super::warn;
 use crate::api::types;
 
 /// Between two looks at the tasks that are going.
-const PERIOD: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(super) fn run(client: &Client, name: &Name<'_>, detach: bool) -> Result<()> {
+pub(super) fn run(client: &Client, name: &Namespace<'_>, detach: bool) -> Result<()> {
     let label = name.filter();
     let query = filters(&[("label", &label)]);
     let services: Vec<types::Service> = client.get(&format!("/services{query}"))?;
@@ -43,7 +43,7 @@ pub(super) fn run(client: &Client, name: &Name<'_>, detach: bool) -> Result<()> 
     };
     let mut failed = Vec::new();
     for one_kind in all.chunk_by(|(one, ..), (other, ..)| one == other) {
-        failed.extend(batch::beside(one_kind, begin, end)?.into_iter().flatten());
+        failed.extend(batch::in_parallel(one_kind, begin, end)?.into_iter().flatten());
     }
     if !failed.is_empty() {
         let text = format!("{}\nFailed to remove some resources from stack: {}", failed.join("\n"), name.text());
@@ -63,6 +63,6 @@ fn wait(client: &Client, label: &str) -> Result<()> {
         if tasks.iter().all(|task| over.contains(&task.status.state.as_str())) {
             return Ok(());
         }
-        std::thread::sleep(PERIOD);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -1,10 +1,10 @@
 //! What the file says of a service, as the spec that the docker CLI would send.
 
-use super::compose::{Node, Value, Wrong};
+use super::compose::{ComposeError, Node, Value};
 use super::deploy_section;
 use super::field_reader::Fields;
 use super::mounts;
-use super::namespace::{IMAGE, Name};
+use super::namespace::{IMAGE, Namespace};
 use super::objects::DEFAULT_NETWORK;
 use crate::api::types::{
     ConfigReference, ContainerSpec, DnsConfig, EndpointSpec, FileTarget, Healthcheck, LogDriver,
@@ -14,7 +14,7 @@ use crate::api::types::{
 /// One service of a stack.
 pub(super) struct Reader<'a> {
     pub(super) tree: &'a Node,
-    pub(super) name: &'a Name<'a>,
+    pub(super) name: &'a Namespace<'a>,
     pub(super) key: &'a str,
     pub(super) service: Fields<'a>,
     /// Where the service stands.
@@ -23,8 +23,8 @@ pub(super) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Something is wrong at a node.
-    fn wrong(&self, node: &Node, text: impl std::fmt::Display) -> Wrong {
-        Wrong::at(&node.at, format!("service {}: {text}", self.key))
+    fn error_at(&self, node: &Node, text: impl std::fmt::Display) -> ComposeError {
+        ComposeError::at(&node.at, format!("service {}: {text}", self.key))
     }
 
     pub(super) fn path(&self) -> String {
@@ -32,19 +32,19 @@ impl<'a> Reader<'a> {
     }
 
     /// An object of a section, which must be there.
-    pub(super) fn object(&self, section: &str, key: &str, from: &Node) -> Result<Fields<'a>, Wrong> {
+    pub(super) fn object(&self, section: &str, key: &str, from: &Node) -> Result<Fields<'a>, ComposeError> {
         match Fields::of(Some(self.tree)).below(section).node(key) {
             Some(node) => Ok(Fields::of(Some(node))),
-            None => Err(self.wrong(from, format!("undefined {} \"{key}\"", section.trim_end_matches('s')))),
+            None => Err(self.error_at(from, format!("undefined {} \"{key}\"", section.trim_end_matches('s')))),
         }
     }
 
     /// The spec; what it refers to is named, and has no ids yet.
-    pub(super) fn spec(&self) -> Result<ServiceSpec, Wrong> {
+    pub(super) fn spec(&self) -> Result<ServiceSpec, ComposeError> {
         let deploy = self.service.below("deploy");
         let image = self.service.text("image");
         if image.is_empty() {
-            return Err(Wrong::at(
+            return Err(ComposeError::at(
                 &self.node.at,
                 format!("invalid image reference for service {}: no image specified", self.key),
             ));
@@ -75,11 +75,11 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn container(&self) -> Result<ContainerSpec, Wrong> {
+    fn container(&self) -> Result<ContainerSpec, ComposeError> {
         let service = self.service;
         let (capability_add, capability_drop) = capabilities(&service.texts("cap_add"), &service.texts("cap_drop"));
         if let Some(node) = service.node("credential_spec") {
-            return Err(self.wrong(node, "credential_spec is of Windows, and no node runs it"));
+            return Err(self.error_at(node, "credential_spec is of Windows, and no node runs it"));
         }
         Ok(ContainerSpec {
             image: service.text("image"),
@@ -113,13 +113,13 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn healthcheck(&self) -> Result<Option<Healthcheck>, Wrong> {
+    fn healthcheck(&self) -> Result<Option<Healthcheck>, ComposeError> {
         let Some(node) = self.service.node("healthcheck") else { return Ok(None) };
         let check = Fields::of(Some(node));
         let test = check.texts("test");
         if check.bool("disable") {
             if !test.is_empty() {
-                return Err(self.wrong(node, "test and disable can't be set at the same time"));
+                return Err(self.error_at(node, "test and disable can't be set at the same time"));
             }
             return Ok(Some(Healthcheck { test: vec!["NONE".to_owned()], ..Healthcheck::default() }));
         }
@@ -134,7 +134,7 @@ impl<'a> Reader<'a> {
         }))
     }
 
-    fn networks(&self) -> Result<Vec<NetworkAttachmentConfig>, Wrong> {
+    fn networks(&self) -> Result<Vec<NetworkAttachmentConfig>, ComposeError> {
         let mut networks: Vec<(&str, Option<&Node>)> =
             self.service.entries("networks").map(|(key, node)| (key.as_str(), Some(node))).collect();
         if networks.is_empty() {
@@ -147,7 +147,7 @@ impl<'a> Reader<'a> {
             };
             let used = Fields::of(node);
             if let Some(address) = used.node("ipv4_address").or_else(|| used.node("ipv6_address")) {
-                return Err(self.wrong(address, "a service has no fixed address: use its name"));
+                return Err(self.error_at(address, "a service has no fixed address: use its name"));
             }
             let mut aliases = used.texts("aliases");
             aliases.push(self.key.to_owned());
@@ -165,14 +165,14 @@ impl<'a> Reader<'a> {
 
     fn log_driver(&self) -> Option<LogDriver> {
         let logging = self.service.below("logging");
-        logging.is_there().then(|| LogDriver {
+        logging.exists().then(|| LogDriver {
             name: logging.text("driver"),
             options: logging.labels("options"),
             ..LogDriver::default()
         })
     }
 
-    fn endpoint(&self, deploy: Fields<'_>) -> Result<EndpointSpec, Wrong> {
+    fn endpoint(&self, deploy: Fields<'_>) -> Result<EndpointSpec, ComposeError> {
         let mut ports = Vec::new();
         for (index, node) in self.service.items("ports").iter().enumerate() {
             let (port, path) = (Fields::of(Some(node)), format!("{}.ports.{index}", self.path()));
@@ -193,7 +193,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Of each use of a secret or config, by the object's name: the file that it becomes.
-    fn files(&self, section: &str) -> Result<Vec<(String, FileTarget)>, Wrong> {
+    fn files(&self, section: &str) -> Result<Vec<(String, FileTarget)>, ComposeError> {
         let mut files: Vec<(String, FileTarget)> = Vec::new();
         for (index, node) in self.service.items(section).iter().enumerate() {
             let used = Fields::of(Some(node));
@@ -210,7 +210,7 @@ impl<'a> Reader<'a> {
             };
             if let Some((other, _)) = files.iter().find(|(_, other)| other.name == file.name) {
                 let what = section.trim_end_matches('s');
-                return Err(self.wrong(node, format!("duplicate {what} target for {other} not allowed")));
+                return Err(self.error_at(node, format!("duplicate {what} target for {other} not allowed")));
             }
             files.push((object.some_text("name").unwrap_or_else(|| self.name.of(&source)), file));
         }
@@ -219,13 +219,13 @@ impl<'a> Reader<'a> {
         Ok(files)
     }
 
-    fn secrets(&self) -> Result<Vec<SecretReference>, Wrong> {
+    fn secrets(&self) -> Result<Vec<SecretReference>, ComposeError> {
         let reference =
             |(secret_name, file)| SecretReference { file: Some(file), secret_name, ..SecretReference::default() };
         Ok(self.files("secrets")?.into_iter().map(reference).collect())
     }
 
-    fn configs(&self) -> Result<Vec<ConfigReference>, Wrong> {
+    fn configs(&self) -> Result<Vec<ConfigReference>, ComposeError> {
         let reference =
             |(config_name, file)| ConfigReference { file: Some(file), config_name, ..ConfigReference::default() };
         Ok(self.files("configs")?.into_iter().map(reference).collect())

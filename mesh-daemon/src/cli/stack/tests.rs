@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use super::compose::{self, Environment, Source};
-use super::deploy::wanted;
-use super::namespace::Name;
+use super::deploy::desired_stack;
+use super::namespace::Namespace;
 use crate::api::types::ServiceSpec;
 
 fn sources(texts: &[&str]) -> Vec<Source> {
@@ -15,8 +15,8 @@ fn sources(texts: &[&str]) -> Vec<Source> {
 fn services(texts: &[&str]) -> Result<Vec<ServiceSpec>, String> {
     let environment = Environment::from([("TAG".to_owned(), "2".to_owned()), ("N".to_owned(), "3".to_owned())]);
     let stack = compose::load(&sources(texts), Path::new("/here"), &environment).map_err(|wrong| wrong.to_string())?;
-    let name = Name::new("s").map_err(|error| error.to_string())?;
-    let wanted = wanted(&stack.tree, &name).map_err(|wrong| wrong.to_string())?;
+    let name = Namespace::new("s").map_err(|error| error.to_string())?;
+    let wanted = desired_stack(&stack.tree, &name).map_err(|wrong| wrong.to_string())?;
     Ok(wanted.services)
 }
 

@@ -30,7 +30,7 @@ const CHECKSUM: &str = "# sha256:";
 
 /// Why a file of a node's trust was not read or written.
 #[derive(Debug, Error)]
-pub enum KeepError {
+pub enum KeyFileError {
     /// The file is there and cannot be read.
     #[error("read {path}")]
     Read {
@@ -95,12 +95,12 @@ impl Keys {
     ///
     /// # Errors
     /// If the system has no randomness to give.
-    pub fn request() -> Result<(String, String), KeepError> {
-        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(KeepError::Request)?;
+    pub fn request() -> Result<(String, String), KeyFileError> {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(KeyFileError::Request)?;
         let csr = CertificateParams::default()
             .serialize_request(&key)
             .and_then(|request| request.pem())
-            .map_err(KeepError::Request)?;
+            .map_err(KeyFileError::Request)?;
         Ok((key.serialize_pem(), csr))
     }
 
@@ -108,7 +108,7 @@ impl Keys {
     ///
     /// # Errors
     /// If the first of the chain is not a certificate of a node.
-    pub fn own(&self) -> Result<Peer, PeerError> {
+    pub fn identity(&self) -> Result<Peer, PeerError> {
         let leaf = pem::parse(&self.chain).map_err(|_| PeerError::Certificate)?;
         Peer::from_certificate(leaf.contents())
     }
@@ -193,7 +193,7 @@ impl LockedKeys {
     ///
     /// # Errors
     /// If the first of the chain is not a certificate of a node.
-    pub fn own(&self) -> Result<Peer, PeerError> {
+    pub fn identity(&self) -> Result<Peer, PeerError> {
         Peer::from_certificate(self.chain.first().map_or(&[], Pem::contents))
     }
 
@@ -224,14 +224,14 @@ impl NodeFiles {
     ///
     /// # Errors
     /// If the file is there and cannot be read, or is damaged.
-    pub fn load(&self) -> Result<Stored, KeepError> {
+    pub fn load(&self) -> Result<Stored, KeyFileError> {
         let path = self.folder.join(NODE_FILE);
         let Some(text) = read(&path)? else {
             return Ok(Stored::Nothing);
         };
-        match whole(&text) {
-            Ok(text) => parse(text).map_err(|what| KeepError::Version { path, what }),
-            Err(what) => Err(KeepError::Damaged { path, what }),
+        match verify_checksum(&text) {
+            Ok(text) => parse(text).map_err(|what| KeyFileError::Version { path, what }),
+            Err(what) => Err(KeyFileError::Damaged { path, what }),
         }
     }
 
@@ -239,9 +239,9 @@ impl NodeFiles {
     ///
     /// # Errors
     /// If it cannot be written; then what was there before still is.
-    pub fn save(&self, keys: &Keys, lock: Option<&UnlockKey>) -> Result<(), KeepError> {
+    pub fn save(&self, keys: &Keys, lock: Option<&UnlockKey>) -> Result<(), KeyFileError> {
         let path = self.folder.join(NODE_FILE);
-        let damaged = |what| KeepError::Damaged { path: path.clone(), what };
+        let damaged = |what| KeyFileError::Damaged { path: path.clone(), what };
         if !keys.belong_together() {
             return Err(damaged("it was to get a private key that does not belong to its certificate"));
         }
@@ -249,7 +249,7 @@ impl NodeFiles {
         let secrets = match lock {
             None => secrets,
             Some(lock) => {
-                let sealed = lock.seal(secrets.as_bytes()).map_err(KeepError::Seal)?;
+                let sealed = lock.seal(secrets.as_bytes()).map_err(KeyFileError::Seal)?;
                 normal(&[Pem::new(SEALED_KEYS, sealed)])
             }
         };
@@ -260,17 +260,17 @@ impl NodeFiles {
     ///
     /// # Errors
     /// If the file is there and cannot be read, or is damaged.
-    pub fn load_roots(&self) -> Result<Option<String>, KeepError> {
+    pub fn load_roots(&self) -> Result<Option<String>, KeyFileError> {
         let path = self.folder.join(ROOTS_FILE);
         let Some(text) = read(&path)? else {
             return Ok(None);
         };
-        let text = match whole(&text) {
+        let text = match verify_checksum(&text) {
             Ok(text) => text,
-            Err(what) => return Err(KeepError::Damaged { path, what }),
+            Err(what) => return Err(KeyFileError::Damaged { path, what }),
         };
         let what = "it holds something else than certificates";
-        let roots = certificates(text).ok_or(KeepError::Version { path, what })?;
+        let roots = certificates(text).ok_or(KeyFileError::Version { path, what })?;
         Ok(Some(normal(&roots)))
     }
 
@@ -278,10 +278,10 @@ impl NodeFiles {
     ///
     /// # Errors
     /// If they are no certificates, or cannot be written; then what was there before still is.
-    pub fn save_roots(&self, roots: &str) -> Result<(), KeepError> {
+    pub fn save_roots(&self, roots: &str) -> Result<(), KeyFileError> {
         let path = self.folder.join(ROOTS_FILE);
         let Some(roots) = certificates(roots) else {
-            return Err(KeepError::Damaged { path, what: "it was to get something else than certificates" });
+            return Err(KeyFileError::Damaged { path, what: "it was to get something else than certificates" });
         };
         self.replace(&path, &normal(&roots))
     }
@@ -290,12 +290,12 @@ impl NodeFiles {
     ///
     /// # Errors
     /// If a file is there and cannot be removed.
-    pub fn remove(&self) -> Result<(), KeepError> {
+    pub fn remove(&self) -> Result<(), KeyFileError> {
         for name in [NODE_FILE, ROOTS_FILE] {
             let path = self.folder.join(name);
             match fs::remove_file(&path) {
                 Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                    return Err(KeepError::Write { path, source });
+                    return Err(KeyFileError::Write { path, source });
                 }
                 _ => {}
             }
@@ -304,21 +304,21 @@ impl NodeFiles {
     }
 
     /// All of it or nothing, ended by a checksum.
-    fn replace(&self, path: &Path, text: &str) -> Result<(), KeepError> {
+    fn replace(&self, path: &Path, text: &str) -> Result<(), KeyFileError> {
         let whole = format!("{text}{CHECKSUM}{}\n", checksum(text));
         let written =
             atomic_file::private_folder(&self.folder).and_then(|()| atomic_file::write(path, whole.as_bytes(), 0o600));
-        written.map_err(|source| KeepError::Write { path: path.to_owned(), source })
+        written.map_err(|source| KeyFileError::Write { path: path.to_owned(), source })
     }
 }
 
-fn read(path: &Path) -> Result<Option<String>, KeepError> {
+fn read(path: &Path) -> Result<Option<String>, KeyFileError> {
     match fs::read(path) {
         Ok(bytes) => String::from_utf8(bytes)
             .map(Some)
-            .map_err(|_| KeepError::Damaged { path: path.to_owned(), what: "it is not text" }),
+            .map_err(|_| KeyFileError::Damaged { path: path.to_owned(), what: "it is not text" }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(KeepError::Read { path: path.to_owned(), source }),
+        Err(source) => Err(KeyFileError::Read { path: path.to_owned(), source }),
     }
 }
 
@@ -335,7 +335,7 @@ fn parse(text: &str) -> Result<Stored, &'static str> {
 }
 
 /// The text before the checksum, if the checksum is right.
-fn whole(text: &str) -> Result<&str, &'static str> {
+fn verify_checksum(text: &str) -> Result<&str, &'static str> {
     let (before, sum) = text.rsplit_once(CHECKSUM).ok_or("its end is missing")?;
     let sum = sum.strip_suffix('\n').ok_or("its end is missing")?;
     if sum == checksum(before) { Ok(before) } else { Err("its checksum is wrong") }

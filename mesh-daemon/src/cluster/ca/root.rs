@@ -22,7 +22,7 @@ use crate::model::node::Role;
 
 /// As Swarm's.
 const ROOT_NAME: &str = "swarm-ca";
-const ROOT_LIFE: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
+const ROOT_VALIDITY: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 /// Certificates begin to be good an hour ago, for nodes whose clocks are behind.
 const BACKDATED: Duration = Duration::from_secs(3600);
 /// A signing request of a key of P-256 is under 1 KiB.
@@ -245,7 +245,7 @@ fn authority(now: SystemTime) -> CertificateParams {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.not_before = (now - BACKDATED).into();
-    params.not_after = (now + ROOT_LIFE).into();
+    params.not_after = (now + ROOT_VALIDITY).into();
     params.use_authority_key_identifier_extension = true;
     params
 }

@@ -37,7 +37,7 @@ pub enum TrustError {
     Token(#[source] CipherError),
     /// What a user wants of the root cannot be.
     #[error(transparent)]
-    Wanted(#[from] super::rotation_request::Unwanted),
+    Wanted(#[from] super::rotation_request::RotationError),
     /// Not without its key.
     #[error("the key of the cluster's root is not held by the cluster")]
     NoKey,
@@ -53,7 +53,7 @@ pub enum TrustError {
 ///
 /// # Errors
 /// If keys cannot be made.
-pub fn found(now: SystemTime) -> Result<RootCa, TrustError> {
+pub fn bootstrap(now: SystemTime) -> Result<RootCa, TrustError> {
     with_root(&Root::create(now).map_err(TrustError::Root)?)
 }
 

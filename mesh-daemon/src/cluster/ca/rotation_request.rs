@@ -11,11 +11,11 @@ use super::root_rotation::{TrustError, begin_rotation};
 use crate::model::cluster::{CaSpec, RootCa};
 
 /// A given root must be good for so long at least.
-const MIN_LIFE: Duration = Duration::from_secs(365 * 24 * 3600);
+const MIN_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Why the root does not become what a user wants.
 #[derive(Debug, Error)]
-pub enum Unwanted {
+pub enum RotationError {
     /// Half of a root.
     #[error("if a signing CA key is provided, the signing CA cert must also be provided")]
     NoCertificate,
@@ -40,14 +40,14 @@ pub enum Unwanted {
 ///
 /// # Errors
 /// If it cannot be what they say; then nothing has changed.
-pub fn follow(ca: &mut RootCa, spec: &mut CaSpec, now: SystemTime) -> Result<(), TrustError> {
+pub fn apply(ca: &mut RootCa, spec: &mut CaSpec, now: SystemTime) -> Result<(), TrustError> {
     if !spec.external_cas.is_empty() {
-        return Err(Unwanted::External.into());
+        return Err(RotationError::External.into());
     }
     match (spec.signing_ca_cert.is_empty(), spec.signing_ca_key.0.is_empty()) {
-        (true, false) => return Err(Unwanted::NoCertificate.into()),
-        (false, true) => return Err(Unwanted::NoKey.into()),
-        (false, false) => take(ca, given(spec, now)?, now)?,
+        (true, false) => return Err(RotationError::NoCertificate.into()),
+        (false, true) => return Err(RotationError::NoKey.into()),
+        (false, false) => rotate_to(ca, supplied_root(spec, now)?, now)?,
         (true, true) if spec.force_rotate != ca.last_forced_rotation => begin_rotation(ca, None, now)?,
         (true, true) => {}
     }
@@ -57,17 +57,17 @@ pub fn follow(ca: &mut RootCa, spec: &mut CaSpec, now: SystemTime) -> Result<(),
     Ok(())
 }
 
-fn given(spec: &CaSpec, now: SystemTime) -> Result<Root, Unwanted> {
-    let key = std::str::from_utf8(&spec.signing_ca_key.0).map_err(|_| Unwanted::Root(RootError::Key))?;
-    let root = Root::load(&spec.signing_ca_cert, key).map_err(Unwanted::Root)?;
-    if root.not_after() < now + MIN_LIFE {
-        return Err(Unwanted::Ends);
+fn supplied_root(spec: &CaSpec, now: SystemTime) -> Result<Root, RotationError> {
+    let key = std::str::from_utf8(&spec.signing_ca_key.0).map_err(|_| RotationError::Root(RootError::Key))?;
+    let root = Root::load(&spec.signing_ca_cert, key).map_err(RotationError::Root)?;
+    if root.not_after() < now + MIN_VALIDITY {
+        return Err(RotationError::Ends);
     }
     Ok(root)
 }
 
 /// The one in force takes back a rotation from it, the one that comes already goes on coming.
-fn take(ca: &mut RootCa, root: Root, now: SystemTime) -> Result<(), TrustError> {
+fn rotate_to(ca: &mut RootCa, root: Root, now: SystemTime) -> Result<(), TrustError> {
     if root.certificate() == ca.certificate {
         ca.rotation = None;
         return Ok(());

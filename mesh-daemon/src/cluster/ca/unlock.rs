@@ -11,10 +11,10 @@ use super::cipher::{Cipher, CipherError, DataKey};
 
 const PREFIX: &str = "SWMKEY-1-";
 /// Sealed keys open as sealed keys only.
-const PLACE: &[u8] = b"keys of a locked manager";
+const KEYS_CONTEXT: &[u8] = b"keys of a locked manager";
 
 /// Backups open as backups only.
-const BACKUP: &[u8] = b"backup of a locked swarm";
+const BACKUP_CONTEXT: &[u8] = b"backup of a locked swarm";
 
 /// Why a swarm does not open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -51,7 +51,7 @@ impl UnlockKey {
     /// # Errors
     /// If it is longer than 64 GiB, or the system has no randomness to give.
     pub fn seal_backup(&self, objects: &[u8]) -> Result<Vec<u8>, CipherError> {
-        Cipher::new(vec![self.0.clone()])?.seal(BACKUP, objects)
+        Cipher::new(vec![self.0.clone()])?.seal(BACKUP_CONTEXT, objects)
     }
 
     /// Opens what [`UnlockKey::seal_backup`] sealed.
@@ -60,15 +60,15 @@ impl UnlockKey {
     /// If another key sealed it.
     pub fn open_backup(&self, sealed: &[u8]) -> Result<Vec<u8>, UnlockError> {
         let cipher = Cipher::new(vec![self.0.clone()]).map_err(|_| UnlockError::Key)?;
-        cipher.open(BACKUP, sealed).map_err(|_| UnlockError::Key)
+        cipher.open(BACKUP_CONTEXT, sealed).map_err(|_| UnlockError::Key)
     }
 
     pub(super) fn seal(&self, keys: &[u8]) -> Result<Vec<u8>, CipherError> {
-        Cipher::new(vec![self.0.clone()])?.seal(PLACE, keys)
+        Cipher::new(vec![self.0.clone()])?.seal(KEYS_CONTEXT, keys)
     }
 
     pub(super) fn open(&self, sealed: &[u8]) -> Result<Vec<u8>, CipherError> {
-        Cipher::new(vec![self.0.clone()])?.open(PLACE, sealed)
+        Cipher::new(vec![self.0.clone()])?.open(KEYS_CONTEXT, sealed)
     }
 }
 

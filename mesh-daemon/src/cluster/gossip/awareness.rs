@@ -5,37 +5,37 @@
 
 use std::time::Duration;
 
-const WORST: u32 = 4;
+const MAX_SCORE: u32 = 4;
 
 /// The score of a node's own health: 0 is well.
 #[derive(Debug, Default)]
-pub(super) struct Health {
+pub(super) struct Awareness {
     score: u32,
 }
 
-impl Health {
+impl Awareness {
     /// A timer came much too late: the process did not run.
     pub(super) fn stalled(&mut self) {
         self.worsen(2);
     }
 
     /// A probe failed while nobody else was heard either.
-    pub(super) fn deaf(&mut self) {
+    pub(super) fn probe_failed(&mut self) {
         self.worsen(1);
     }
 
     /// Another member does not hear this one.
-    pub(super) fn accused(&mut self) {
+    pub(super) fn suspected(&mut self) {
         self.worsen(1);
     }
 
     /// A probe was answered.
-    pub(super) fn heard(&mut self) {
+    pub(super) fn probe_succeeded(&mut self) {
         self.score = self.score.saturating_sub(1);
     }
 
     /// A timeout, as long as this node needs it.
-    pub(super) fn stretch(&self, timeout: Duration) -> Duration {
+    pub(super) fn scale_timeout(&self, timeout: Duration) -> Duration {
         timeout.saturating_mul(1 + self.score)
     }
 
@@ -44,6 +44,6 @@ impl Health {
     }
 
     fn worsen(&mut self, by: u32) {
-        self.score = (self.score + by).min(WORST);
+        self.score = (self.score + by).min(MAX_SCORE);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A node numbers what it says within a life. Notices travel as rumours, which may be lost; so each
 //! node also keeps, of every origin, the number up to which nothing is missing, and compares it with
-//! others now and then ([`Mark`]). Of facts that replace each other only the latest is kept.
+//! others now and then ([`Watermark`]). Of facts that replace each other only the latest is kept.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use super::member::{NodeKey, TaskKey};
 /// How many bytes a node may tell about itself.
 pub const MAX_METADATA: usize = 256;
 /// How long a task is known to be gone: by then managers have said so too.
-const GONE_FOR: Duration = Duration::from_mins(10);
+const REMOVED_TASK_TTL: Duration = Duration::from_mins(10);
 /// How many tasks of one node are known to be gone; the oldest makes room.
-const MAX_GONE: usize = 4096;
+const MAX_REMOVED_TASKS: usize = 4096;
 /// How many notices there are in all; what is beyond is refused and counted.
-const MAX_NOTICES: usize = 65_536;
+const MAX_BROADCASTS: usize = 65_536;
 
 /// What a node has to tell.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Fact {
+pub enum BroadcastPayload {
     /// A task of this node is gone: nothing should be sent to it.
     Gone(TaskKey),
     /// Whether the tasks of this node are moving away.
@@ -35,7 +35,7 @@ pub enum Fact {
 
 /// A fact that is not told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum FactError {
+pub enum BroadcastError {
     /// Packets must not be filled by it.
     #[error("membership: {length} bytes of metadata; at most {MAX_METADATA} are told")]
     MetadataTooLong {
@@ -48,20 +48,20 @@ pub enum FactError {
 }
 
 /// Tasks that are gone, and the node each was on.
-pub type Gone = BTreeMap<TaskKey, NodeKey>;
+pub type RemovedTasks = BTreeMap<TaskKey, NodeKey>;
 
 /// A fact, and which of its origin's it is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Notice {
+pub(super) struct Broadcast {
     pub(super) origin: NodeKey,
     pub(super) life: u64,
     pub(super) number: u32,
-    pub(super) fact: Fact,
+    pub(super) fact: BroadcastPayload,
 }
 
 /// Of one origin's life, everything up to a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Mark {
+pub(super) struct Watermark {
     pub(super) origin: NodeKey,
     pub(super) life: u64,
     pub(super) complete: u32,
@@ -75,7 +75,7 @@ pub(super) enum Topic {
     Metadata,
 }
 
-impl Fact {
+impl BroadcastPayload {
     pub(super) fn topic(&self) -> Topic {
         match self {
             Self::Gone(task) => Topic::Gone(*task),
@@ -87,10 +87,10 @@ impl Fact {
     /// # Errors
     ///
     /// It is too long to be told.
-    pub(super) fn check(&self) -> Result<(), FactError> {
+    pub(super) fn check(&self) -> Result<(), BroadcastError> {
         match self {
             Self::Metadata(bytes) if bytes.len() > MAX_METADATA => {
-                Err(FactError::MetadataTooLong { length: bytes.len() })
+                Err(BroadcastError::MetadataTooLong { length: bytes.len() })
             }
             Self::Gone(_) | Self::Draining(_) | Self::Metadata(_) => Ok(()),
         }
@@ -99,7 +99,7 @@ impl Fact {
 
 /// What one node said in its latest life.
 #[derive(Debug, Default)]
-struct Said {
+struct OriginLog {
     life: u64,
     complete: u32,
     gone: BTreeMap<u32, (TaskKey, Duration)>,
@@ -109,7 +109,7 @@ struct Said {
 
 /// What became of a notice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Heard {
+pub(super) enum ReceiveOutcome {
     New,
     Known,
     Refused,
@@ -117,44 +117,44 @@ pub(super) enum Heard {
 
 /// All that was told by all nodes, this one included.
 #[derive(Debug, Default)]
-pub(super) struct Notices {
-    said: HashMap<NodeKey, Said>,
+pub(super) struct Broadcasts {
+    said: HashMap<NodeKey, OriginLog>,
     count: usize,
     /// Grows with every change.
     changes: u64,
 }
 
-impl Notices {
+impl Broadcasts {
     pub(super) fn changes(&self) -> u64 {
         self.changes
     }
 
     /// Takes in a notice heard at this time.
-    pub(super) fn hear(&mut self, notice: &Notice, now: Duration) -> Heard {
+    pub(super) fn receive(&mut self, notice: &Broadcast, now: Duration) -> ReceiveOutcome {
         if notice.fact.check().is_err() || notice.number == 0 {
-            return Heard::Refused;
+            return ReceiveOutcome::Refused;
         }
-        let full = self.count >= MAX_NOTICES;
+        let full = self.count >= MAX_BROADCASTS;
         let room = self.said.len() < MAX_MEMBERS || self.said.contains_key(&notice.origin);
         if full || !room {
-            return Heard::Refused;
+            return ReceiveOutcome::Refused;
         }
         let said = self.said.entry(notice.origin).or_default();
         if notice.life < said.life {
-            return Heard::Known;
+            return ReceiveOutcome::Known;
         }
         self.count -= said.count();
         if notice.life > said.life {
-            *said = Said { life: notice.life, ..Said::default() };
+            *said = OriginLog { life: notice.life, ..OriginLog::default() };
         }
-        let heard = said.hear(notice, now);
+        let heard = said.receive(notice, now);
         self.count += said.count();
-        self.changes += u64::from(heard == Heard::New);
+        self.changes += u64::from(heard == ReceiveOutcome::New);
         heard
     }
 
     /// Another node has all of these, and has just told what was missing here.
-    pub(super) fn complete(&mut self, marks: &[Mark]) {
+    pub(super) fn complete(&mut self, marks: &[Watermark]) {
         for mark in marks {
             if !self.said.contains_key(&mark.origin) && self.said.len() >= MAX_MEMBERS {
                 continue;
@@ -162,7 +162,7 @@ impl Notices {
             let said = self.said.entry(mark.origin).or_default();
             if mark.life > said.life {
                 self.count -= said.count();
-                *said = Said { life: mark.life, ..Said::default() };
+                *said = OriginLog { life: mark.life, ..OriginLog::default() };
             }
             if mark.life == said.life {
                 said.complete = said.complete.max(mark.complete);
@@ -171,15 +171,18 @@ impl Notices {
         }
     }
 
-    pub(super) fn marks(&self) -> Vec<Mark> {
-        let mark =
-            |(origin, said): (&NodeKey, &Said)| Mark { origin: *origin, life: said.life, complete: said.complete };
+    pub(super) fn watermarks(&self) -> Vec<Watermark> {
+        let mark = |(origin, said): (&NodeKey, &OriginLog)| Watermark {
+            origin: *origin,
+            life: said.life,
+            complete: said.complete,
+        };
         self.said.iter().map(mark).collect()
     }
 
     /// What is known here and not to who has these marks, and the marks it will have then. At most
     /// so many notices; origins that do not fit whole are left for the next time.
-    pub(super) fn beyond(&self, marks: &[Mark], limit: usize) -> (Vec<Notice>, Vec<Mark>) {
+    pub(super) fn newer_than(&self, marks: &[Watermark], limit: usize) -> (Vec<Broadcast>, Vec<Watermark>) {
         let has: HashMap<NodeKey, (u64, u32)> =
             marks.iter().map(|mark| (mark.origin, (mark.life, mark.complete))).collect();
         let (mut notices, mut reached) = (Vec::new(), Vec::new());
@@ -195,7 +198,7 @@ impl Notices {
                 notices.truncate(before);
                 break;
             }
-            reached.push(Mark { origin: *origin, life: said.life, complete: said.complete });
+            reached.push(Watermark { origin: *origin, life: said.life, complete: said.complete });
         }
         (notices, reached)
     }
@@ -204,7 +207,7 @@ impl Notices {
     pub(super) fn expire(&mut self, now: Duration) {
         for said in self.said.values_mut() {
             let before = said.gone.len();
-            said.gone.retain(|_, (_, at)| now.saturating_sub(*at) < GONE_FOR);
+            said.gone.retain(|_, (_, at)| now.saturating_sub(*at) < REMOVED_TASK_TTL);
             self.count -= before - said.gone.len();
             self.changes += u64::from(before != said.gone.len());
         }
@@ -217,8 +220,8 @@ impl Notices {
         }
     }
 
-    pub(super) fn gone(&self) -> Gone {
-        let of = |(origin, said): (&NodeKey, &Said)| {
+    pub(super) fn removed_tasks(&self) -> RemovedTasks {
+        let of = |(origin, said): (&NodeKey, &OriginLog)| {
             let origin = *origin;
             said.gone.values().map(move |(task, _)| (*task, origin)).collect::<Vec<_>>()
         };
@@ -235,33 +238,33 @@ impl Notices {
     }
 }
 
-impl Said {
+impl OriginLog {
     fn count(&self) -> usize {
         self.gone.len() + usize::from(self.draining.is_some()) + usize::from(self.metadata.is_some())
     }
 
-    fn hear(&mut self, notice: &Notice, now: Duration) -> Heard {
+    fn receive(&mut self, notice: &Broadcast, now: Duration) -> ReceiveOutcome {
         let number = notice.number;
         let known = match &notice.fact {
-            Fact::Gone(_) => number <= self.complete || self.gone.contains_key(&number),
-            Fact::Draining(_) => self.draining.is_some_and(|(latest, _)| number <= latest),
-            Fact::Metadata(_) => self.metadata.as_ref().is_some_and(|(latest, _)| number <= *latest),
+            BroadcastPayload::Gone(_) => number <= self.complete || self.gone.contains_key(&number),
+            BroadcastPayload::Draining(_) => self.draining.is_some_and(|(latest, _)| number <= latest),
+            BroadcastPayload::Metadata(_) => self.metadata.as_ref().is_some_and(|(latest, _)| number <= *latest),
         };
         if known {
-            return Heard::Known;
+            return ReceiveOutcome::Known;
         }
         match &notice.fact {
-            Fact::Gone(task) => {
+            BroadcastPayload::Gone(task) => {
                 self.gone.insert(number, (*task, now));
-                if self.gone.len() > MAX_GONE {
+                if self.gone.len() > MAX_REMOVED_TASKS {
                     self.gone.pop_first();
                 }
             }
-            Fact::Draining(draining) => self.draining = Some((number, *draining)),
-            Fact::Metadata(bytes) => self.metadata = Some((number, bytes.as_slice().into())),
+            BroadcastPayload::Draining(draining) => self.draining = Some((number, *draining)),
+            BroadcastPayload::Metadata(bytes) => self.metadata = Some((number, bytes.as_slice().into())),
         }
         self.advance();
-        Heard::New
+        ReceiveOutcome::New
     }
 
     /// Nothing is missing up to the first number that was not heard.
@@ -276,12 +279,15 @@ impl Said {
         }
     }
 
-    fn after(&self, origin: NodeKey, after: u32) -> Vec<Notice> {
-        let notice = |number, fact| Notice { origin, life: self.life, number, fact };
-        let gone =
-            self.gone.range(after.saturating_add(1)..).map(|(number, (task, _))| notice(*number, Fact::Gone(*task)));
-        let draining = self.draining.map(|(number, draining)| notice(number, Fact::Draining(draining)));
-        let metadata = self.metadata.as_ref().map(|(number, bytes)| notice(*number, Fact::Metadata(bytes.to_vec())));
+    fn after(&self, origin: NodeKey, after: u32) -> Vec<Broadcast> {
+        let notice = |number, fact| Broadcast { origin, life: self.life, number, fact };
+        let gone = self
+            .gone
+            .range(after.saturating_add(1)..)
+            .map(|(number, (task, _))| notice(*number, BroadcastPayload::Gone(*task)));
+        let draining = self.draining.map(|(number, draining)| notice(number, BroadcastPayload::Draining(draining)));
+        let metadata =
+            self.metadata.as_ref().map(|(number, bytes)| notice(*number, BroadcastPayload::Metadata(bytes.to_vec())));
         gone.chain(draining).chain(metadata).filter(|notice| notice.number > after).collect()
     }
 }

@@ -8,7 +8,7 @@
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
-use super::TOLD_DIRECTLY;
+use super::MAX_DIRECT_FANOUT;
 
 /// Room for a packet in an MTU of 1,500 after IPv6, UDP, and what sealing adds.
 pub(super) const MAX_PAYLOAD: usize = 1340;
@@ -102,7 +102,7 @@ impl Timing {
     /// The suspicion among this many members. Beyond those told directly, the suspect hears of it by
     /// rumour, which takes a round more for each doubling.
     pub(super) fn suspicion_among(&self, members: usize) -> Duration {
-        let doublings = (members / TOLD_DIRECTLY).checked_ilog2().map_or(0, |whole| whole + 1);
+        let doublings = (members / MAX_DIRECT_FANOUT).checked_ilog2().map_or(0, |whole| whole + 1);
         self.suspicion + self.suspicion * doublings / 4
     }
 

@@ -118,7 +118,7 @@ pub enum Rejected {
 
 /// Who speaks here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Me {
+pub struct LocalIdentity {
     /// This node.
     pub node: NodeKey,
     /// Larger than in any earlier life of this node: the time in milliseconds, or one more than the
@@ -128,34 +128,34 @@ pub struct Me {
 
 /// The names a sealing key is derived for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Speaker {
+struct SenderId {
     node: NodeKey,
     life: u64,
     salt: u32,
 }
 
-struct Heard {
-    speaker: Speaker,
+struct SenderState {
+    speaker: SenderId,
     keys: Vec<(u32, LessSafeKey)>,
-    window: Window,
+    window: ReplayWindow,
     at: Duration,
 }
 
 /// Seals and opens packets for one life of one node.
-pub(super) struct Seal {
-    me: Speaker,
+pub(super) struct PacketCipher {
+    me: SenderId,
     ring: KeyRing,
     sealing: LessSafeKey,
     counter: u64,
-    heard: HashMap<NodeKey, Heard>,
+    heard: HashMap<NodeKey, SenderState>,
 }
 
-impl Seal {
+impl PacketCipher {
     /// # Errors
     ///
     /// The first key of the ring cannot be used.
-    pub(super) fn new(me: Me, ring: KeyRing, chance: &mut impl Rng) -> Result<Self, KeyRingError> {
-        let me = Speaker { node: me.node, life: me.life, salt: chance.next_u32() };
+    pub(super) fn new(me: LocalIdentity, ring: KeyRing, chance: &mut impl Rng) -> Result<Self, KeyRingError> {
+        let me = SenderId { node: me.node, life: me.life, salt: chance.next_u32() };
         let first = ring.keys.first().ok_or(KeyRingError::Empty)?;
         let sealing = derive(first, me).ok_or(KeyRingError::Empty)?;
         Ok(Self { me, ring, sealing, counter: 0, heard: HashMap::new() })
@@ -227,15 +227,15 @@ impl Seal {
         if self.heard.get(&speaker.node).is_some_and(|heard| heard.speaker.life >= speaker.life) {
             return Err(Rejected::Replayed);
         }
-        self.make_room(speaker.node);
-        let mut window = Window::default();
+        self.evict_oldest(speaker.node);
+        let mut window = ReplayWindow::default();
         window.mark(counter);
-        self.heard.insert(speaker.node, Heard { speaker, keys: vec![(number, with)], window, at: now });
+        self.heard.insert(speaker.node, SenderState { speaker, keys: vec![(number, with)], window, at: now });
         Ok((speaker.node, text))
     }
 
     /// Forgets who was silent longest, if there is no room for one more.
-    fn make_room(&mut self, node: NodeKey) {
+    fn evict_oldest(&mut self, node: NodeKey) {
         if self.heard.len() < MAX_MEMBERS || self.heard.contains_key(&node) {
             return;
         }
@@ -246,14 +246,14 @@ impl Seal {
     }
 }
 
-fn read_header(clear: &[u8]) -> Option<(u32, Speaker, u64)> {
+fn read_header(clear: &[u8]) -> Option<(u32, SenderId, u64)> {
     let (version, rest) = clear.split_first()?;
     let (number, rest) = rest.split_first_chunk()?;
     let (node, rest) = rest.split_first_chunk()?;
     let (life, rest) = rest.split_first_chunk()?;
     let (salt, rest) = rest.split_first_chunk()?;
     let (counter, _) = rest.split_first_chunk()?;
-    let speaker = Speaker {
+    let speaker = SenderId {
         node: NodeKey(u128::from_be_bytes(*node)),
         life: u64::from_be_bytes(*life),
         salt: u32::from_be_bytes(*salt),
@@ -261,7 +261,7 @@ fn read_header(clear: &[u8]) -> Option<(u32, Speaker, u64)> {
     (*version == VERSION).then_some((u32::from_be_bytes(*number), speaker, u64::from_be_bytes(*counter)))
 }
 
-fn derive(key: &RingKey, speaker: Speaker) -> Option<LessSafeKey> {
+fn derive(key: &RingKey, speaker: SenderId) -> Option<LessSafeKey> {
     let names = [
         b"mesh membership 1".as_slice(),
         &speaker.node.0.to_be_bytes(),
@@ -283,12 +283,12 @@ fn nonce(counter: u64) -> Nonce {
 /// Which counters were heard (RFC 6479): those above the highest less [`WINDOW`] are remembered one
 /// by one, those below count as heard.
 #[derive(Debug, Default)]
-struct Window {
+struct ReplayWindow {
     highest: u64,
     seen: [u64; WORDS],
 }
 
-impl Window {
+impl ReplayWindow {
     fn is_new(&self, counter: u64) -> bool {
         if counter > self.highest {
             return true;

@@ -4,20 +4,20 @@ use foca::{Invalidates, State};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::broadcasts::{Mark, Notice, Topic};
+use super::broadcasts::{Broadcast, Topic, Watermark};
 use super::member::{Identity, NodeKey};
 
 /// A member as a bulk list has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Entry {
+pub(super) struct MemberEntry {
     pub(super) id: Identity,
     pub(super) incarnation: u16,
-    pub(super) state: Belief,
+    pub(super) state: MemberState,
 }
 
 /// The states of a member on the wire. Numbers are appended, never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Belief {
+pub(super) enum MemberState {
     Alive,
     Suspect,
     Down,
@@ -29,11 +29,11 @@ pub(super) enum Frame {
     /// A message of the protocol.
     Protocol(Vec<u8>),
     /// To a suspect: object, if you can.
-    Accuse(Entry),
+    Accuse(MemberEntry),
     /// A member is dead, or says that it is not: told at once to all, where they are few.
-    News(Entry),
+    News(MemberEntry),
     /// A notice, told at once to all, where they are few.
-    Notice(Notice),
+    Notice(Broadcast),
     /// What the sender knows, as one number.
     Hint(u64),
     /// One of the three steps of an exchange.
@@ -43,12 +43,12 @@ pub(super) enum Frame {
 /// What one node tells another in bulk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Sync {
-    pub(super) members: Vec<Entry>,
+    pub(super) members: Vec<MemberEntry>,
     /// What the sender has.
-    pub(super) has: Vec<Mark>,
-    pub(super) notices: Vec<Notice>,
+    pub(super) has: Vec<Watermark>,
+    pub(super) notices: Vec<Broadcast>,
     /// What the receiver has once it took the notices.
-    pub(super) then: Vec<Mark>,
+    pub(super) then: Vec<Watermark>,
 }
 
 impl Frame {
@@ -61,7 +61,7 @@ impl Frame {
     }
 }
 
-impl Notice {
+impl Broadcast {
     pub(super) fn to_bytes(&self) -> Option<Vec<u8>> {
         to_bytes(self)
     }
@@ -81,23 +81,23 @@ fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     rest.is_empty().then_some(value)
 }
 
-impl From<&foca::Member<Identity>> for Entry {
+impl From<&foca::Member<Identity>> for MemberEntry {
     fn from(member: &foca::Member<Identity>) -> Self {
         let state = match member.state() {
-            State::Alive => Belief::Alive,
-            State::Suspect => Belief::Suspect,
-            State::Down => Belief::Down,
+            State::Alive => MemberState::Alive,
+            State::Suspect => MemberState::Suspect,
+            State::Down => MemberState::Down,
         };
         Self { id: *member.id(), incarnation: member.incarnation(), state }
     }
 }
 
-impl From<Entry> for foca::Member<Identity> {
-    fn from(entry: Entry) -> Self {
+impl From<MemberEntry> for foca::Member<Identity> {
+    fn from(entry: MemberEntry) -> Self {
         let state = match entry.state {
-            Belief::Alive => State::Alive,
-            Belief::Suspect => State::Suspect,
-            Belief::Down => State::Down,
+            MemberState::Alive => State::Alive,
+            MemberState::Suspect => State::Suspect,
+            MemberState::Down => State::Down,
         };
         Self::new(entry.id, entry.incarnation, state)
     }
@@ -105,13 +105,13 @@ impl From<Entry> for foca::Member<Identity> {
 
 /// What a rumour is about: a later one on the same makes an earlier one idle talk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct About {
+pub(super) struct BroadcastKey {
     pub(super) origin: NodeKey,
     pub(super) topic: Topic,
     pub(super) age: (u64, u32),
 }
 
-impl Invalidates for About {
+impl Invalidates for BroadcastKey {
     fn invalidates(&self, other: &Self) -> bool {
         self.origin == other.origin && self.topic == other.topic && self.age >= other.age
     }

@@ -11,7 +11,7 @@
 //! | `timers`, `awareness` | its timers; how far it trusts itself |
 //! | `tcp_probe` | asks whether the place of a member that is missed is held |
 //! | [`KeyRing`], `encryption` | keys from managers; encryption, senders, replay |
-//! | [`Fact`], `broadcasts` | what nodes tell each other, by origin and number |
+//! | [`BroadcastPayload`], `broadcasts` | what nodes tell each other, by origin and number |
 //! | `state_sync` | one exchange by TCP after which two nodes know the same |
 //! | [`Endpoint`] | the sockets, and the one task that drives a detector |
 //!
@@ -38,10 +38,10 @@ mod transport;
 #[cfg(test)]
 mod tests;
 
-pub use broadcasts::{Fact, FactError, Gone, MAX_METADATA};
+pub use broadcasts::{BroadcastError, BroadcastPayload, MAX_METADATA, RemovedTasks};
 pub use config::{Timing, TimingError};
-pub use detector::{Counters, Detector, Exchange, MAX_ABSENCE, Place, Transmit};
-pub use encryption::{KeyRing, KeyRingError, MAX_KEYS, Me, Rejected, RingKey};
+pub use detector::{Counters, Detector, Exchange, MAX_RESTART_GRACE, PortState, Transmit};
+pub use encryption::{KeyRing, KeyRingError, LocalIdentity, MAX_KEYS, Rejected, RingKey};
 pub use member::{Liveness, Member, Members, NodeKey, Peer, TaskKey};
 pub use transport::{Endpoint, GossipError, Handle};
 
@@ -52,4 +52,4 @@ pub const PORT: u16 = crate::model::cluster::MEMBERSHIP_PORT;
 pub const MAX_MEMBERS: usize = 4096;
 
 /// Up to this many members are told of what is urgent one by one, in place of by rumour.
-pub const TOLD_DIRECTLY: usize = 64;
+pub const MAX_DIRECT_FANOUT: usize = 64;

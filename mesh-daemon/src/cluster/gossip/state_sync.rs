@@ -5,30 +5,30 @@
 //! far it has every node's notices; the other answers with its own and what the first lacks; the
 //! first closes with what the other lacks.
 
-use super::broadcasts::{Mark, Notices};
+use super::broadcasts::{Broadcasts, Watermark};
 use super::member::Identity;
-use super::message::{Entry, Sync};
+use super::message::{MemberEntry, Sync};
 
 /// How many notices one message has at most.
-pub(super) const MAX_NOTICES: usize = 16_384;
+pub(super) const MAX_BROADCASTS: usize = 16_384;
 
-pub(super) fn open(members: Vec<Entry>, notices: &Notices) -> Sync {
-    Sync { members, has: notices.marks(), ..Sync::default() }
+pub(super) fn open(members: Vec<MemberEntry>, notices: &Broadcasts) -> Sync {
+    Sync { members, has: notices.watermarks(), ..Sync::default() }
 }
 
-pub(super) fn answer(members: Vec<Entry>, notices: &Notices, asked: &Sync) -> Sync {
-    let (lacking, then) = notices.beyond(&asked.has, MAX_NOTICES);
-    Sync { members, has: notices.marks(), notices: lacking, then }
+pub(super) fn answer(members: Vec<MemberEntry>, notices: &Broadcasts, asked: &Sync) -> Sync {
+    let (lacking, then) = notices.newer_than(&asked.has, MAX_BROADCASTS);
+    Sync { members, has: notices.watermarks(), notices: lacking, then }
 }
 
-pub(super) fn close(notices: &Notices, answered: &Sync) -> Sync {
-    let (lacking, then) = notices.beyond(&answered.has, MAX_NOTICES);
+pub(super) fn close(notices: &Broadcasts, answered: &Sync) -> Sync {
+    let (lacking, then) = notices.newer_than(&answered.has, MAX_BROADCASTS);
     Sync { notices: lacking, then, ..Sync::default() }
 }
 
 /// What is known, as one number that does not depend on an order. Only what all nodes should agree
 /// on goes in: who is alive in which generation, and how far notices are complete.
-pub(super) fn fingerprint<'a>(alive: impl Iterator<Item = &'a Identity>, marks: &[Mark]) -> u64 {
+pub(super) fn fingerprint<'a>(alive: impl Iterator<Item = &'a Identity>, marks: &[Watermark]) -> u64 {
     let members = alive.map(|id| hash(&[1, id.node.0, u128::from(id.generation)]));
     let told = marks.iter().filter(|mark| mark.complete > 0).map(|mark| {
         let reach = u128::from(mark.life) << 32 | u128::from(mark.complete);

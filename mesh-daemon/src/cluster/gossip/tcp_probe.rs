@@ -12,52 +12,52 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use super::detector::Place;
+use super::detector::PortState;
 use super::member::NodeKey;
 use super::transport::Shared;
 
 /// The kernel there has so long to take a connection.
-const ANSWER: Duration = Duration::from_millis(110);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(110);
 /// An attempt that failed is made once more after this time: a packet may be lost, and the socket changes hands
 /// when a daemon is back.
-const PAUSE: Duration = Duration::from_millis(30);
+const RETRY_DELAY: Duration = Duration::from_millis(30);
 /// Attempts until nobody is at home.
-const ATTEMPTS: u32 = 2;
+const MAX_ATTEMPTS: u32 = 2;
 /// Then it is tried again after this time: a link may have been down.
-const AGAIN: Duration = Duration::from_secs(1);
+const REPROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Between two bytes.
-const BYTE: Duration = Duration::from_millis(100);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(100);
 /// A byte that the kernel there has not acknowledged for so long breaks the connection.
-const UNACKNOWLEDGED_MS: u32 = 500;
+const USER_TIMEOUT_MS: u32 = 500;
 
 /// Knocks at one place.
-pub(super) struct Knocker {
+pub(super) struct TcpProbe {
     pub(super) shared: Arc<Shared>,
     pub(super) node: NodeKey,
     pub(super) generation: u64,
     pub(super) at: SocketAddr,
 }
 
-impl Knocker {
+impl TcpProbe {
     /// Knocks until the node is missed no longer.
     pub(super) async fn run(self) {
         let mut failed = 0;
         while self.is_missed() {
-            match timeout(ANSWER, TcpStream::connect(self.at)).await {
+            match timeout(CONNECT_TIMEOUT, TcpStream::connect(self.at)).await {
                 Ok(Ok(stream)) => {
                     failed = 0;
-                    self.found(Place::Held);
-                    self.stay(stream).await;
-                    sleep(PAUSE).await;
+                    self.report(PortState::Held);
+                    self.monitor(stream).await;
+                    sleep(RETRY_DELAY).await;
                 }
-                Ok(Err(_)) | Err(_) if failed + 1 < ATTEMPTS => {
+                Ok(Err(_)) | Err(_) if failed + 1 < MAX_ATTEMPTS => {
                     failed += 1;
-                    sleep(PAUSE).await;
+                    sleep(RETRY_DELAY).await;
                 }
                 Ok(Err(_)) | Err(_) => {
                     failed = 0;
-                    self.found(Place::Empty);
-                    sleep(AGAIN).await;
+                    self.report(PortState::Empty);
+                    sleep(REPROBE_INTERVAL).await;
                 }
             }
         }
@@ -67,14 +67,14 @@ impl Knocker {
         self.shared.detector().is_missed(self.node, self.generation)
     }
 
-    fn found(&self, place: Place) {
-        self.shared.detector().knocked(self.node, self.generation, place);
+    fn report(&self, place: PortState) {
+        self.shared.detector().probed(self.node, self.generation, place);
         self.shared.wake();
     }
 
     /// Stays until the connection breaks, or the node is back.
-    async fn stay(&self, mut stream: TcpStream) {
-        if setsockopt(&stream, sockopt::TcpUserTimeout, &UNACKNOWLEDGED_MS).is_err() {
+    async fn monitor(&self, mut stream: TcpStream) {
+        if setsockopt(&stream, sockopt::TcpUserTimeout, &USER_TIMEOUT_MS).is_err() {
             return;
         }
         let (mut reader, mut writer) = stream.split();
@@ -86,7 +86,7 @@ impl Knocker {
             let moved = tokio::select! {
                 // Nobody says anything here: it is the end, or an error.
                 _ = reader.read_u8() => return,
-                () = sleep(BYTE) => writer.write_all(&[0]).await,
+                () = sleep(KEEPALIVE_INTERVAL) => writer.write_all(&[0]).await,
             };
             if moved.is_err() || !self.is_missed() {
                 return;

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use super::broadcasts::{Heard, Notice, Notices};
-use super::encryption::Seal;
+use super::broadcasts::{Broadcast, Broadcasts, ReceiveOutcome};
+use super::encryption::PacketCipher;
 use super::*;
 
 const NOW: Duration = Duration::from_secs(1);
@@ -18,12 +18,13 @@ fn ring(numbers: &[u32]) -> KeyRing {
         .unwrap()
 }
 
-fn seal(node: u128, life: u64, numbers: &[u32]) -> Seal {
-    Seal::new(Me { node: NodeKey(node), life }, ring(numbers), &mut StdRng::seed_from_u64(life)).unwrap()
+fn seal(node: u128, life: u64, numbers: &[u32]) -> PacketCipher {
+    PacketCipher::new(LocalIdentity { node: NodeKey(node), life }, ring(numbers), &mut StdRng::seed_from_u64(life))
+        .unwrap()
 }
 
 fn detector(node: u8) -> Detector {
-    let me = Me { node: NodeKey(node.into()), life: 1 };
+    let me = LocalIdentity { node: NodeKey(node.into()), life: 1 };
     let address = SocketAddr::from(([10, 0, 0, node], PORT));
     Detector::new(me, address, Timing::default(), ring(&[1]), StdRng::seed_from_u64(node.into())).unwrap()
 }
@@ -99,59 +100,69 @@ fn suspicion_grows_with_the_rounds_a_rumour_takes() {
 
 #[test]
 fn what_was_missed_is_asked_for_by_number() {
-    let notice = |number| Notice { origin: NodeKey(9), life: 1, number, fact: Fact::Gone(TaskKey(number.into())) };
-    let (mut whole, mut holes) = (Notices::default(), Notices::default());
+    let notice = |number| Broadcast {
+        origin: NodeKey(9),
+        life: 1,
+        number,
+        fact: BroadcastPayload::Gone(TaskKey(number.into())),
+    };
+    let (mut whole, mut holes) = (Broadcasts::default(), Broadcasts::default());
     for number in 1..=10 {
-        assert_eq!(whole.hear(&notice(number), NOW), Heard::New);
+        assert_eq!(whole.receive(&notice(number), NOW), ReceiveOutcome::New);
     }
     for number in [1, 2, 5, 10] {
-        assert_eq!(holes.hear(&notice(number), NOW), Heard::New);
-        assert_eq!(holes.hear(&notice(number), NOW), Heard::Known);
+        assert_eq!(holes.receive(&notice(number), NOW), ReceiveOutcome::New);
+        assert_eq!(holes.receive(&notice(number), NOW), ReceiveOutcome::Known);
     }
-    let (lacking, then) = whole.beyond(&holes.marks(), 100);
+    let (lacking, then) = whole.newer_than(&holes.watermarks(), 100);
     assert_eq!(lacking.len(), 8, "3 to 10");
-    assert!(lacking.iter().all(|notice| holes.hear(notice, NOW) != Heard::Refused));
+    assert!(lacking.iter().all(|notice| holes.receive(notice, NOW) != ReceiveOutcome::Refused));
     holes.complete(&then);
-    assert_eq!((holes.gone(), holes.marks()), (whole.gone(), whole.marks()));
-    assert_eq!(whole.beyond(&holes.marks(), 100), (vec![], holes.marks()));
+    assert_eq!((holes.removed_tasks(), holes.watermarks()), (whole.removed_tasks(), whole.watermarks()));
+    assert_eq!(whole.newer_than(&holes.watermarks(), 100), (vec![], holes.watermarks()));
 }
 
 #[test]
 fn a_later_life_makes_an_earlier_one_void() {
-    let fact = |life, number, draining| Notice { origin: NodeKey(9), life, number, fact: Fact::Draining(draining) };
-    let mut notices = Notices::default();
-    assert_eq!(notices.hear(&fact(1, 7, true), NOW), Heard::New);
-    assert_eq!(notices.hear(&fact(2, 1, false), NOW), Heard::New);
-    assert_eq!(notices.hear(&fact(1, 8, true), NOW), Heard::Known);
+    let fact = |life, number, draining| Broadcast {
+        origin: NodeKey(9),
+        life,
+        number,
+        fact: BroadcastPayload::Draining(draining),
+    };
+    let mut notices = Broadcasts::default();
+    assert_eq!(notices.receive(&fact(1, 7, true), NOW), ReceiveOutcome::New);
+    assert_eq!(notices.receive(&fact(2, 1, false), NOW), ReceiveOutcome::New);
+    assert_eq!(notices.receive(&fact(1, 8, true), NOW), ReceiveOutcome::Known);
     assert!(!notices.is_draining(NodeKey(9)));
 }
 
 #[test]
 fn notices_have_a_bound_and_an_end() {
-    let notice = |origin, number| Notice {
+    let notice = |origin, number| Broadcast {
         origin: NodeKey(origin),
         life: 1,
         number,
-        fact: Fact::Gone(TaskKey(u128::from(number) << 64 | origin)),
+        fact: BroadcastPayload::Gone(TaskKey(u128::from(number) << 64 | origin)),
     };
-    let mut notices = Notices::default();
+    let mut notices = Broadcasts::default();
     for number in 1..=5000 {
-        notices.hear(&notice(1, number), NOW);
+        notices.receive(&notice(1, number), NOW);
     }
-    assert_eq!(notices.gone().len(), 4096, "the oldest make room");
+    assert_eq!(notices.removed_tasks().len(), 4096, "the oldest make room");
     let refused = (2..40)
         .flat_map(|origin| (1..=4096).map(move |number| (origin, number)))
-        .filter(|(origin, number)| notices.hear(&notice(*origin, *number), NOW) == Heard::Refused)
+        .filter(|(origin, number)| notices.receive(&notice(*origin, *number), NOW) == ReceiveOutcome::Refused)
         .count();
     assert_eq!(refused, 39 * 4096 - 65_536);
     notices.expire(NOW + Duration::from_hours(1));
-    assert!(notices.gone().is_empty());
-    assert_eq!(notices.hear(&notice(1, 5001), NOW), Heard::New);
+    assert!(notices.removed_tasks().is_empty());
+    assert_eq!(notices.receive(&notice(1, 5001), NOW), ReceiveOutcome::New);
 }
 
 #[test]
 fn too_much_metadata_is_refused_by_name() {
-    let error = detector(1).tell(Fact::Metadata(vec![0; 257]), NOW).unwrap_err();
+    let error = detector(1).broadcast(BroadcastPayload::Metadata(vec![0; 257]), NOW).unwrap_err();
     assert_eq!(error.to_string(), "membership: 257 bytes of metadata; at most 256 are told");
 }
 
@@ -215,7 +226,7 @@ mod on_sockets {
         let mut all = Vec::new();
         for number in 1..=nodes {
             let address = SocketAddr::from(([127, 46, net, number], PORT));
-            let me = Me { node: NodeKey(number.into()), life: 1 };
+            let me = LocalIdentity { node: NodeKey(number.into()), life: 1 };
             // A machine that runs tests is not a quiet one.
             let timing = Timing { suspicion: Duration::from_secs(2), ..Timing::default() };
             let chance = StdRng::seed_from_u64(number.into());
@@ -243,14 +254,14 @@ mod on_sockets {
         let mut running = JoinSet::new();
         let nodes = start(78, 5, &mut running).await;
         let first = Peer { node: nodes[0].key, address: nodes[0].address, generation: None };
-        nodes[1..].iter().for_each(|node| node.handle.introduce(&[first]));
+        nodes[1..].iter().for_each(|node| node.handle.add_peers(&[first]));
         for node in &nodes {
             wait_for(node, |members| members.len() == 4 && members.values().all(|m| m.liveness == Liveness::Alive))
                 .await;
         }
-        nodes[2].handle.tell(Fact::Gone(TaskKey(7))).unwrap();
+        nodes[2].handle.broadcast(BroadcastPayload::Gone(TaskKey(7))).unwrap();
         for node in &nodes {
-            let mut gone = node.handle.gone();
+            let mut gone = node.handle.removed_tasks();
             let told = gone.wait_for(|gone| gone.get(&TaskKey(7)) == Some(&nodes[2].key));
             tokio::time::timeout(Duration::from_secs(10), told).await.expect("in time").unwrap();
         }
@@ -271,12 +282,12 @@ mod on_sockets {
         let nodes = start(79, 4, &mut running).await;
         let peers: Vec<_> =
             nodes.iter().map(|node| Peer { node: node.key, address: node.address, generation: Some(1) }).collect();
-        nodes[..3].iter().for_each(|node| node.handle.introduce(&peers[..3]));
+        nodes[..3].iter().for_each(|node| node.handle.add_peers(&peers[..3]));
         for task in 0..300 {
-            nodes[0].handle.tell(Fact::Gone(TaskKey(task))).unwrap();
+            nodes[0].handle.broadcast(BroadcastPayload::Gone(TaskKey(task))).unwrap();
         }
-        nodes[3].handle.introduce(&peers[..1]);
-        let mut gone = nodes[3].handle.gone();
+        nodes[3].handle.add_peers(&peers[..1]);
+        let mut gone = nodes[3].handle.removed_tasks();
         let told = gone.wait_for(|gone| gone.len() == 300);
         tokio::time::timeout(Duration::from_secs(20), told).await.expect("in time").unwrap();
         assert!(nodes[3].handle.counters().exchanges > 0);
@@ -284,10 +295,10 @@ mod on_sockets {
         // All four run in one process; the one that dies is a fifth, whose task is dropped.
         let mut dying = JoinSet::new();
         let address = SocketAddr::from(([127, 46, 79, 99], PORT));
-        let me = Me { node: NodeKey(99), life: 1 };
+        let me = LocalIdentity { node: NodeKey(99), life: 1 };
         let detector = Detector::new(me, address, Timing::default(), ring(&[1]), StdRng::seed_from_u64(99)).unwrap();
         let endpoint = Endpoint::bind(address, detector).await.unwrap();
-        endpoint.handle().introduce(&peers);
+        endpoint.handle().add_peers(&peers);
         dying.spawn(endpoint.run(CancellationToken::new()));
         wait_for(&nodes[0], |members| is(members, NodeKey(99), Liveness::Alive)).await;
         dying.shutdown().await;
@@ -304,7 +315,7 @@ mod on_sockets {
         let nodes = start(77, 4, &mut running).await;
         let peers: Vec<_> =
             nodes.iter().map(|node| Peer { node: node.key, address: node.address, generation: Some(1) }).collect();
-        nodes.iter().for_each(|node| node.handle.introduce(&peers));
+        nodes.iter().for_each(|node| node.handle.add_peers(&peers));
         let address = SocketAddr::from(([127, 46, 77, 99], PORT));
         let (sleep, asleep) = std::sync::mpsc::channel::<Duration>();
         let (tell, told) = tokio::sync::oneshot::channel();
@@ -313,13 +324,13 @@ mod on_sockets {
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                let me = Me { node: NodeKey(99), life: 1 };
+                let me = LocalIdentity { node: NodeKey(99), life: 1 };
                 let timing = Timing { suspicion: Duration::from_secs(2), ..Timing::default() };
                 let chance = StdRng::seed_from_u64(99);
                 let detector = Detector::new(me, address, timing, ring(&[1]), chance).unwrap();
                 let endpoint = Endpoint::bind(address, detector).await.unwrap();
                 let handle = endpoint.handle();
-                handle.introduce(&peers);
+                handle.add_peers(&peers);
                 tell.send(handle).ok().unwrap();
                 let mut work = JoinSet::new();
                 work.spawn(async move {

@@ -24,20 +24,20 @@ pub(super) enum Event {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Entry {
+struct TimerEntry {
     at: Duration,
     rank: u8,
     number: u64,
     event: Event,
 }
 
-impl Ord for Entry {
+impl Ord for TimerEntry {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (self.at, self.rank, self.number).cmp(&(other.at, other.rank, other.number))
     }
 }
 
-impl PartialOrd for Entry {
+impl PartialOrd for TimerEntry {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
@@ -45,18 +45,18 @@ impl PartialOrd for Entry {
 
 /// Events in the order of their times; at one time, in the order the protocol needs.
 #[derive(Debug, Default)]
-pub(super) struct Agenda {
-    heap: BinaryHeap<Reverse<Entry>>,
+pub(super) struct TimerQueue {
+    heap: BinaryHeap<Reverse<TimerEntry>>,
     number: u64,
 }
 
-impl Agenda {
+impl TimerQueue {
     pub(super) fn add(&mut self, at: Duration, event: Event) {
         self.number += 1;
-        self.heap.push(Reverse(Entry { at, rank: rank(&event), number: self.number, event }));
+        self.heap.push(Reverse(TimerEntry { at, rank: rank(&event), number: self.number, event }));
     }
 
-    /// As [`Agenda::add`], in the place of any other time for the same.
+    /// As [`TimerQueue::add`], in the place of any other time for the same.
     pub(super) fn set(&mut self, at: Duration, event: Event) {
         self.heap.retain(|Reverse(entry)| entry.event != event);
         self.add(at, event);
@@ -74,7 +74,8 @@ impl Agenda {
     /// Puts everything off: the time that passed did not count.
     pub(super) fn shift(&mut self, by: Duration) {
         let entries = std::mem::take(&mut self.heap).into_vec();
-        let later = |Reverse(entry): Reverse<Entry>| Reverse(Entry { at: entry.at.saturating_add(by), ..entry });
+        let later =
+            |Reverse(entry): Reverse<TimerEntry>| Reverse(TimerEntry { at: entry.at.saturating_add(by), ..entry });
         self.heap = entries.into_iter().map(later).collect();
     }
 }

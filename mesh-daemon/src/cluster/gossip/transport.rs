@@ -16,27 +16,27 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::broadcasts::{Fact, FactError, Gone};
+use super::broadcasts::{BroadcastError, BroadcastPayload, RemovedTasks};
 use super::detector::{Counters, Detector, Exchange, Transmit};
 use super::encryption::KeyRing;
 use super::member::{Members, NodeKey, Peer};
-use super::tcp_probe::Knocker;
-use crate::cluster::unauthenticated::Guests;
+use super::tcp_probe::TcpProbe;
+use crate::cluster::unauthenticated::HandshakeLimit;
 
 /// How many packets are read in a row before timers have their turn.
-const READ_AT_ONCE: usize = 256;
+const READ_BATCH: usize = 256;
 /// Larger than any packet; what is longer is cut, and then does not authenticate.
 const PACKET: usize = 2048;
 /// How many exchanges this node begins at a time, and takes from one address.
-const EXCHANGES: usize = 4;
+const MAX_EXCHANGES: usize = 4;
 /// How many it takes in all; the oldest makes room for a new one.
 const MAX_SERVED: usize = 16;
 /// So many connections wait to be taken: one of each node that misses this one, and then some.
 const BACKLOG: u32 = 1024;
 /// How long an exchange may take.
-const PATIENCE: Duration = Duration::from_secs(3);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a connection that the system had no room for counts as one, so that failing takes time.
-const BREATH: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// How long a message of an exchange may be.
 const MAX_MESSAGE: usize = 4 << 20;
 /// What is read before a message has authenticated is never more than what arrived; this is how
@@ -73,7 +73,7 @@ pub(super) struct Shared {
     start: Instant,
     wake: Notify,
     members: watch::Sender<Arc<Members>>,
-    gone: watch::Sender<Arc<Gone>>,
+    gone: watch::Sender<Arc<RemovedTasks>>,
 }
 
 impl Shared {
@@ -104,13 +104,13 @@ impl Handle {
     }
 
     /// The tasks known to be gone, as they change. Only the latest value is kept.
-    pub fn gone(&self) -> watch::Receiver<Arc<Gone>> {
+    pub fn removed_tasks(&self) -> watch::Receiver<Arc<RemovedTasks>> {
         self.shared.gone.subscribe()
     }
 
-    /// See [`Detector::introduce`].
-    pub fn introduce(&self, peers: &[Peer]) {
-        self.with(|detector, now| detector.introduce(peers, now));
+    /// See [`Detector::add_peers`].
+    pub fn add_peers(&self, peers: &[Peer]) {
+        self.with(|detector, now| detector.add_peers(peers, now));
     }
 
     /// See [`Detector::forget`].
@@ -123,13 +123,13 @@ impl Handle {
         self.with(|detector, _| detector.rotate(ring));
     }
 
-    /// See [`Detector::tell`].
+    /// See [`Detector::broadcast`].
     ///
     /// # Errors
     ///
     /// It is too long.
-    pub fn tell(&self, fact: Fact) -> Result<(), FactError> {
-        self.with(|detector, now| detector.tell(fact, now))
+    pub fn broadcast(&self, fact: BroadcastPayload) -> Result<(), BroadcastError> {
+        self.with(|detector, now| detector.broadcast(fact, now))
     }
 
     /// See [`Detector::leave`].
@@ -160,7 +160,7 @@ pub struct Endpoint {
     shared: Arc<Shared>,
     udp: Arc<UdpSocket>,
     tcp: TcpListener,
-    guests: Guests,
+    guests: HandshakeLimit,
     address: SocketAddr,
 }
 
@@ -188,7 +188,7 @@ impl Endpoint {
             shared: Arc::new(shared),
             udp: Arc::new(udp),
             tcp,
-            guests: Guests::new(MAX_SERVED, EXCHANGES),
+            guests: HandshakeLimit::new(MAX_SERVED, MAX_EXCHANGES),
             address,
         })
     }
@@ -203,7 +203,7 @@ impl Endpoint {
     /// # Errors
     ///
     /// There are too many open files.
-    pub fn place(&self) -> io::Result<OwnedFd> {
+    pub fn clone_listener(&self) -> io::Result<OwnedFd> {
         self.tcp.as_fd().try_clone_to_owned()
     }
 
@@ -228,7 +228,7 @@ impl Endpoint {
                 detector.deadline()
             };
             self.flush(&mut asked, &mut knocks);
-            let due = deadline.map_or_else(|| Instant::now() + PATIENCE, |at| self.shared.start + at);
+            let due = deadline.map_or_else(|| Instant::now() + EXCHANGE_TIMEOUT, |at| self.shared.start + at);
             tokio::select! {
                 () = stop.cancelled() => break,
                 ready = self.udp.readable() => ready.map_err(|source| self.broken(source))?,
@@ -253,7 +253,7 @@ impl Endpoint {
 
     fn read(&self) -> Result<(), GossipError> {
         let mut packet = [0; PACKET];
-        for _ in 0..READ_AT_ONCE {
+        for _ in 0..READ_BATCH {
             match self.udp.try_recv_from(&mut packet) {
                 Ok((length, _)) => self.shared.detector().receive(&packet[..length], self.shared.now()),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -269,7 +269,7 @@ impl Endpoint {
     fn flush(&self, asked: &mut JoinSet<()>, knocks: &mut JoinSet<()>) {
         let (transmits, members, gone) = {
             let mut detector = self.shared.detector();
-            (detector.transmits(), detector.members(), detector.gone())
+            (detector.transmits(), detector.members(), detector.removed_tasks())
         };
         for transmit in transmits {
             match transmit {
@@ -279,14 +279,16 @@ impl Endpoint {
                         tracing::trace!(%error, %to, "a packet of membership was not sent");
                     }
                 }
-                Transmit::Exchange { with } if asked.len() < EXCHANGES => {
+                Transmit::Exchange { with } if asked.len() < MAX_EXCHANGES => {
                     let shared = Arc::clone(&self.shared);
-                    asked.spawn(async move { finish(timeout(PATIENCE, ask(&shared, with)).await.ok(), with, &shared) });
+                    asked.spawn(async move {
+                        finish(timeout(EXCHANGE_TIMEOUT, push_pull(&shared, with)).await.ok(), with, &shared)
+                    });
                 }
                 Transmit::Exchange { .. } => {}
                 // The detector bounds their number.
                 Transmit::Knock { node, generation, at } => {
-                    let knocker = Knocker { shared: Arc::clone(&self.shared), node, generation, at };
+                    let knocker = TcpProbe { shared: Arc::clone(&self.shared), node, generation, at };
                     knocks.spawn(knocker.run());
                 }
             }
@@ -302,11 +304,13 @@ impl Endpoint {
                     return tracing::debug!(%from, "an exchange of membership is refused: too many are open");
                 };
                 let shared = Arc::clone(&self.shared);
-                served.spawn(async move { finish(place.run(PATIENCE, serve(&shared, stream)).await, from, &shared) });
+                served.spawn(async move {
+                    finish(place.run(EXCHANGE_TIMEOUT, serve(&shared, stream)).await, from, &shared)
+                });
             }
             Err(error) => {
                 tracing::debug!(%error, "an exchange of membership was not accepted");
-                served.spawn(tokio::time::sleep(BREATH));
+                served.spawn(tokio::time::sleep(ACCEPT_BACKOFF));
             }
         }
     }
@@ -343,7 +347,7 @@ fn finish(done: Option<io::Result<()>>, with: SocketAddr, shared: &Shared) {
     shared.wake.notify_one();
 }
 
-async fn ask(shared: &Shared, with: SocketAddr) -> io::Result<()> {
+async fn push_pull(shared: &Shared, with: SocketAddr) -> io::Result<()> {
     let opening = shared.detector().open_exchange();
     let Some(opening) = opening else {
         return Ok(());
@@ -351,7 +355,7 @@ async fn ask(shared: &Shared, with: SocketAddr) -> io::Result<()> {
     let mut stream = TcpStream::connect(with).await?;
     write(&mut stream, &opening).await?;
     let answer = read(&mut stream).await?;
-    let closing = take(shared, &answer, Exchange::Close)?;
+    let closing = handle_exchange(shared, &answer, Exchange::Close)?;
     write(&mut stream, &closing.unwrap_or_default()).await
 }
 
@@ -361,13 +365,13 @@ async fn serve(shared: &Shared, mut stream: TcpStream) -> io::Result<()> {
         // Somebody knocked: that it is taken is the answer.
         return Ok(());
     }
-    let answer = take(shared, &asked, Exchange::Answer)?;
+    let answer = handle_exchange(shared, &asked, Exchange::Answer)?;
     write(&mut stream, &answer.unwrap_or_default()).await?;
     let closing = read(&mut stream).await?;
-    take(shared, &closing, Exchange::Finish).map(drop)
+    handle_exchange(shared, &closing, Exchange::Finish).map(drop)
 }
 
-fn take(shared: &Shared, message: &[u8], step: Exchange) -> io::Result<Option<Vec<u8>>> {
+fn handle_exchange(shared: &Shared, message: &[u8], step: Exchange) -> io::Result<Option<Vec<u8>>> {
     let now = shared.now();
     let taken = shared.detector().continue_exchange(message, step, now);
     taken.map_err(|rejected| io::Error::new(io::ErrorKind::InvalidData, format!("rejected: {rejected:?}")))

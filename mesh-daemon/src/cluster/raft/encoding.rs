@@ -12,363 +12,364 @@ use openraft::{EntryPayload, Membership};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::types::{Command, Entry, LogId, Member, RaftId, SnapshotMeta, StoredMembership, Types, Vote};
+use super::types::{Command, Entry, LogId, RaftId, RaftMember, SnapshotMeta, StoredMembership, Types, Vote};
 
 /// Something that is written as something else.
-pub(super) trait Written: Sized {
+pub(super) trait Encode: Sized {
     /// As what.
     type As: Serialize + DeserializeOwned;
 
-    fn to_written(&self) -> Self::As;
+    fn to_encoded(&self) -> Self::As;
 
     /// Fails, with the reason, if there can be no such thing.
-    fn of_written(written: Self::As) -> Result<Self, String>;
+    fn from_encoded(written: Self::As) -> Result<Self, String>;
 }
 
-pub(super) fn serialize<T: Written, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
-    value.to_written().serialize(serializer)
+pub(super) fn serialize<T: Encode, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+    value.to_encoded().serialize(serializer)
 }
 
-pub(super) fn deserialize<'de, T: Written, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
-    T::of_written(T::As::deserialize(deserializer)?).map_err(D::Error::custom)
+pub(super) fn deserialize<'de, T: Encode, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+    T::from_encoded(T::As::deserialize(deserializer)?).map_err(D::Error::custom)
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct WrittenVote {
-    leader_id: WrittenLeader,
+pub(super) struct EncodedVote {
+    leader_id: EncodedLeader,
     committed: bool,
 }
 
 #[derive(Serialize, Deserialize)]
-struct WrittenLeader {
+struct EncodedLeader {
     term: u64,
     voted_for: RaftId,
 }
 
-impl Written for Vote {
-    type As = WrittenVote;
+impl Encode for Vote {
+    type As = EncodedVote;
 
-    fn to_written(&self) -> WrittenVote {
+    fn to_encoded(&self) -> EncodedVote {
         let LeaderId { term, voted_for } = self.leader_id;
-        WrittenVote { leader_id: WrittenLeader { term, voted_for }, committed: self.committed }
+        EncodedVote { leader_id: EncodedLeader { term, voted_for }, committed: self.committed }
     }
 
-    fn of_written(WrittenVote { leader_id, committed }: WrittenVote) -> Result<Self, String> {
+    fn from_encoded(EncodedVote { leader_id, committed }: EncodedVote) -> Result<Self, String> {
         let leader_id = LeaderId { term: leader_id.term, voted_for: leader_id.voted_for };
         Ok(Self { leader_id, committed })
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct WrittenLogId {
+pub(super) struct EncodedLogId {
     /// The term: it had one leader.
     leader_id: u64,
     index: u64,
 }
 
-impl Written for LogId {
-    type As = WrittenLogId;
+impl Encode for LogId {
+    type As = EncodedLogId;
 
-    fn to_written(&self) -> WrittenLogId {
-        WrittenLogId { leader_id: self.leader_id.term, index: self.index }
+    fn to_encoded(&self) -> EncodedLogId {
+        EncodedLogId { leader_id: self.leader_id.term, index: self.index }
     }
 
-    fn of_written(WrittenLogId { leader_id, index }: WrittenLogId) -> Result<Self, String> {
+    fn from_encoded(EncodedLogId { leader_id, index }: EncodedLogId) -> Result<Self, String> {
         Ok(Self { leader_id: CommittedLeaderId::new(leader_id), index })
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct WrittenEntry {
-    log_id: WrittenLogId,
-    payload: WrittenPayload,
+pub(super) struct EncodedEntry {
+    log_id: EncodedLogId,
+    payload: EncodedPayload,
 }
 
 #[derive(Serialize, Deserialize)]
-enum WrittenPayload {
+enum EncodedPayload {
     Blank,
     Normal(Command),
-    Membership(WrittenMembership),
+    Membership(EncodedMembership),
 }
 
-impl Written for Entry {
-    type As = WrittenEntry;
+impl Encode for Entry {
+    type As = EncodedEntry;
 
-    fn to_written(&self) -> WrittenEntry {
+    fn to_encoded(&self) -> EncodedEntry {
         let payload = match &self.payload {
-            EntryPayload::Blank => WrittenPayload::Blank,
-            EntryPayload::Normal(command) => WrittenPayload::Normal(command.clone()),
-            EntryPayload::Membership(membership) => WrittenPayload::Membership(membership.to_written()),
+            EntryPayload::Blank => EncodedPayload::Blank,
+            EntryPayload::Normal(command) => EncodedPayload::Normal(command.clone()),
+            EntryPayload::Membership(membership) => EncodedPayload::Membership(membership.to_encoded()),
         };
-        WrittenEntry { log_id: self.log_id.to_written(), payload }
+        EncodedEntry { log_id: self.log_id.to_encoded(), payload }
     }
 
-    fn of_written(WrittenEntry { log_id, payload }: WrittenEntry) -> Result<Self, String> {
+    fn from_encoded(EncodedEntry { log_id, payload }: EncodedEntry) -> Result<Self, String> {
         let payload = match payload {
-            WrittenPayload::Blank => EntryPayload::Blank,
-            WrittenPayload::Normal(command) => EntryPayload::Normal(command),
-            WrittenPayload::Membership(membership) => EntryPayload::Membership(Membership::of_written(membership)?),
+            EncodedPayload::Blank => EntryPayload::Blank,
+            EncodedPayload::Normal(command) => EntryPayload::Normal(command),
+            EncodedPayload::Membership(membership) => EntryPayload::Membership(Membership::from_encoded(membership)?),
         };
-        Ok(Self { log_id: LogId::of_written(log_id)?, payload })
+        Ok(Self { log_id: LogId::from_encoded(log_id)?, payload })
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct WrittenMembership {
+pub(super) struct EncodedMembership {
     /// Who votes; two sets while it changes.
     configs: Vec<BTreeSet<RaftId>>,
     /// Those, and who only gets the log.
-    nodes: BTreeMap<RaftId, Member>,
+    nodes: BTreeMap<RaftId, RaftMember>,
 }
 
-impl Written for Membership<RaftId, Member> {
-    type As = WrittenMembership;
+impl Encode for Membership<RaftId, RaftMember> {
+    type As = EncodedMembership;
 
-    fn to_written(&self) -> WrittenMembership {
+    fn to_encoded(&self) -> EncodedMembership {
         let nodes = self.nodes().map(|(id, member)| (*id, *member)).collect();
-        WrittenMembership { configs: self.get_joint_config().clone(), nodes }
+        EncodedMembership { configs: self.get_joint_config().clone(), nodes }
     }
 
-    fn of_written(WrittenMembership { configs, nodes }: WrittenMembership) -> Result<Self, String> {
+    fn from_encoded(EncodedMembership { configs, nodes }: EncodedMembership) -> Result<Self, String> {
         Self::new(configs, nodes).map_err(|error| error.to_string())
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct WrittenSnapshotMeta {
-    last_log_id: Option<WrittenLogId>,
-    last_membership: WrittenStoredMembership,
+pub(super) struct EncodedSnapshotMeta {
+    last_log_id: Option<EncodedLogId>,
+    last_membership: EncodedStoredMembership,
     /// Has no use: older versions look for it.
     #[serde(default)]
     snapshot_id: String,
 }
 
 #[derive(Serialize, Deserialize)]
-struct WrittenStoredMembership {
-    log_id: Option<WrittenLogId>,
-    membership: WrittenMembership,
+struct EncodedStoredMembership {
+    log_id: Option<EncodedLogId>,
+    membership: EncodedMembership,
 }
 
-impl Written for SnapshotMeta {
-    type As = WrittenSnapshotMeta;
+impl Encode for SnapshotMeta {
+    type As = EncodedSnapshotMeta;
 
-    fn to_written(&self) -> WrittenSnapshotMeta {
+    fn to_encoded(&self) -> EncodedSnapshotMeta {
         let last = &self.last_membership;
         let last_membership =
-            WrittenStoredMembership { log_id: last.log_id().to_written(), membership: last.membership().to_written() };
-        WrittenSnapshotMeta { last_log_id: self.last_log_id.to_written(), last_membership, snapshot_id: String::new() }
+            EncodedStoredMembership { log_id: last.log_id().to_encoded(), membership: last.membership().to_encoded() };
+        EncodedSnapshotMeta { last_log_id: self.last_log_id.to_encoded(), last_membership, snapshot_id: String::new() }
     }
 
-    fn of_written(written: WrittenSnapshotMeta) -> Result<Self, String> {
-        let WrittenStoredMembership { log_id, membership } = written.last_membership;
-        let last_membership = StoredMembership::new(Option::of_written(log_id)?, Membership::of_written(membership)?);
-        Ok(Self { last_log_id: Option::of_written(written.last_log_id)?, last_membership })
+    fn from_encoded(written: EncodedSnapshotMeta) -> Result<Self, String> {
+        let EncodedStoredMembership { log_id, membership } = written.last_membership;
+        let last_membership =
+            StoredMembership::new(Option::from_encoded(log_id)?, Membership::from_encoded(membership)?);
+        Ok(Self { last_log_id: Option::from_encoded(written.last_log_id)?, last_membership })
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct WrittenAppend {
-    vote: WrittenVote,
-    prev_log_id: Option<WrittenLogId>,
-    entries: Vec<WrittenEntry>,
-    leader_commit: Option<WrittenLogId>,
+pub(super) struct EncodedAppend {
+    vote: EncodedVote,
+    prev_log_id: Option<EncodedLogId>,
+    entries: Vec<EncodedEntry>,
+    leader_commit: Option<EncodedLogId>,
 }
 
-impl Written for AppendEntriesRequest<Types> {
-    type As = WrittenAppend;
+impl Encode for AppendEntriesRequest<Types> {
+    type As = EncodedAppend;
 
-    fn to_written(&self) -> WrittenAppend {
-        WrittenAppend {
-            vote: self.vote.to_written(),
-            prev_log_id: self.prev_log_id.to_written(),
-            entries: self.entries.iter().map(Written::to_written).collect(),
-            leader_commit: self.leader_commit.to_written(),
+    fn to_encoded(&self) -> EncodedAppend {
+        EncodedAppend {
+            vote: self.vote.to_encoded(),
+            prev_log_id: self.prev_log_id.to_encoded(),
+            entries: self.entries.iter().map(Encode::to_encoded).collect(),
+            leader_commit: self.leader_commit.to_encoded(),
         }
     }
 
-    fn of_written(written: WrittenAppend) -> Result<Self, String> {
+    fn from_encoded(written: EncodedAppend) -> Result<Self, String> {
         Ok(Self {
-            vote: Vote::of_written(written.vote)?,
-            prev_log_id: Option::of_written(written.prev_log_id)?,
-            entries: written.entries.into_iter().map(Entry::of_written).collect::<Result<_, _>>()?,
-            leader_commit: Option::of_written(written.leader_commit)?,
+            vote: Vote::from_encoded(written.vote)?,
+            prev_log_id: Option::from_encoded(written.prev_log_id)?,
+            entries: written.entries.into_iter().map(Entry::from_encoded).collect::<Result<_, _>>()?,
+            leader_commit: Option::from_encoded(written.leader_commit)?,
         })
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum WrittenAppended {
+pub(super) enum EncodedAppendResponse {
     Success,
-    PartialSuccess(Option<WrittenLogId>),
+    PartialSuccess(Option<EncodedLogId>),
     Conflict,
-    HigherVote(WrittenVote),
+    HigherVote(EncodedVote),
 }
 
-impl Written for AppendEntriesResponse<Types> {
-    type As = WrittenAppended;
+impl Encode for AppendEntriesResponse<Types> {
+    type As = EncodedAppendResponse;
 
-    fn to_written(&self) -> WrittenAppended {
+    fn to_encoded(&self) -> EncodedAppendResponse {
         match self {
-            Self::Success => WrittenAppended::Success,
-            Self::PartialSuccess(last) => WrittenAppended::PartialSuccess(last.to_written()),
-            Self::Conflict => WrittenAppended::Conflict,
-            Self::HigherVote(vote) => WrittenAppended::HigherVote(vote.to_written()),
+            Self::Success => EncodedAppendResponse::Success,
+            Self::PartialSuccess(last) => EncodedAppendResponse::PartialSuccess(last.to_encoded()),
+            Self::Conflict => EncodedAppendResponse::Conflict,
+            Self::HigherVote(vote) => EncodedAppendResponse::HigherVote(vote.to_encoded()),
         }
     }
 
-    fn of_written(written: WrittenAppended) -> Result<Self, String> {
+    fn from_encoded(written: EncodedAppendResponse) -> Result<Self, String> {
         Ok(match written {
-            WrittenAppended::Success => Self::Success,
-            WrittenAppended::PartialSuccess(last) => Self::PartialSuccess(Option::of_written(last)?),
-            WrittenAppended::Conflict => Self::Conflict,
-            WrittenAppended::HigherVote(vote) => Self::HigherVote(Vote::of_written(vote)?),
+            EncodedAppendResponse::Success => Self::Success,
+            EncodedAppendResponse::PartialSuccess(last) => Self::PartialSuccess(Option::from_encoded(last)?),
+            EncodedAppendResponse::Conflict => Self::Conflict,
+            EncodedAppendResponse::HigherVote(vote) => Self::HigherVote(Vote::from_encoded(vote)?),
         })
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct WrittenVoteRequest {
-    vote: WrittenVote,
-    last_log_id: Option<WrittenLogId>,
+pub(super) struct EncodedVoteRequest {
+    vote: EncodedVote,
+    last_log_id: Option<EncodedLogId>,
     #[serde(default)]
     leadership_transfer: bool,
 }
 
-impl Written for VoteRequest<Types> {
-    type As = WrittenVoteRequest;
+impl Encode for VoteRequest<Types> {
+    type As = EncodedVoteRequest;
 
-    fn to_written(&self) -> WrittenVoteRequest {
-        let (vote, last_log_id) = (self.vote.to_written(), self.last_log_id.to_written());
-        WrittenVoteRequest { vote, last_log_id, leadership_transfer: self.leadership_transfer }
+    fn to_encoded(&self) -> EncodedVoteRequest {
+        let (vote, last_log_id) = (self.vote.to_encoded(), self.last_log_id.to_encoded());
+        EncodedVoteRequest { vote, last_log_id, leadership_transfer: self.leadership_transfer }
     }
 
-    fn of_written(
-        WrittenVoteRequest { vote, last_log_id, leadership_transfer }: WrittenVoteRequest,
+    fn from_encoded(
+        EncodedVoteRequest { vote, last_log_id, leadership_transfer }: EncodedVoteRequest,
     ) -> Result<Self, String> {
-        let (vote, last_log_id) = (Vote::of_written(vote)?, Option::of_written(last_log_id)?);
+        let (vote, last_log_id) = (Vote::from_encoded(vote)?, Option::from_encoded(last_log_id)?);
         Ok(Self { vote, last_log_id, leadership_transfer })
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct WrittenVoteResponse {
-    vote: WrittenVote,
+pub(super) struct EncodedVoteResponse {
+    vote: EncodedVote,
     vote_granted: bool,
-    last_log_id: Option<WrittenLogId>,
+    last_log_id: Option<EncodedLogId>,
 }
 
-impl Written for VoteResponse<Types> {
-    type As = WrittenVoteResponse;
+impl Encode for VoteResponse<Types> {
+    type As = EncodedVoteResponse;
 
-    fn to_written(&self) -> WrittenVoteResponse {
-        let (vote, last_log_id) = (self.vote.to_written(), self.last_log_id.to_written());
-        WrittenVoteResponse { vote, vote_granted: self.vote_granted, last_log_id }
+    fn to_encoded(&self) -> EncodedVoteResponse {
+        let (vote, last_log_id) = (self.vote.to_encoded(), self.last_log_id.to_encoded());
+        EncodedVoteResponse { vote, vote_granted: self.vote_granted, last_log_id }
     }
 
-    fn of_written(
-        WrittenVoteResponse { vote, vote_granted, last_log_id }: WrittenVoteResponse,
+    fn from_encoded(
+        EncodedVoteResponse { vote, vote_granted, last_log_id }: EncodedVoteResponse,
     ) -> Result<Self, String> {
-        Ok(Self { vote: Vote::of_written(vote)?, vote_granted, last_log_id: Option::of_written(last_log_id)? })
+        Ok(Self { vote: Vote::from_encoded(vote)?, vote_granted, last_log_id: Option::from_encoded(last_log_id)? })
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct WrittenSnapshotResponse {
-    vote: WrittenVote,
+pub(super) struct EncodedSnapshotResponse {
+    vote: EncodedVote,
 }
 
-impl Written for SnapshotResponse<Types> {
-    type As = WrittenSnapshotResponse;
+impl Encode for SnapshotResponse<Types> {
+    type As = EncodedSnapshotResponse;
 
-    fn to_written(&self) -> WrittenSnapshotResponse {
-        WrittenSnapshotResponse { vote: self.vote.to_written() }
+    fn to_encoded(&self) -> EncodedSnapshotResponse {
+        EncodedSnapshotResponse { vote: self.vote.to_encoded() }
     }
 
-    fn of_written(WrittenSnapshotResponse { vote }: WrittenSnapshotResponse) -> Result<Self, String> {
-        Ok(Self { vote: Vote::of_written(vote)? })
+    fn from_encoded(EncodedSnapshotResponse { vote }: EncodedSnapshotResponse) -> Result<Self, String> {
+        Ok(Self { vote: Vote::from_encoded(vote)? })
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct WrittenTransfer {
-    from_leader: WrittenVote,
+pub(super) struct EncodedTransfer {
+    from_leader: EncodedVote,
     to_node_id: RaftId,
-    last_log_id: Option<WrittenLogId>,
+    last_log_id: Option<EncodedLogId>,
 }
 
-impl Written for TransferLeaderRequest<Types> {
-    type As = WrittenTransfer;
+impl Encode for TransferLeaderRequest<Types> {
+    type As = EncodedTransfer;
 
-    fn to_written(&self) -> WrittenTransfer {
-        let last_log_id = self.last_log_id().map(Written::to_written);
-        WrittenTransfer { from_leader: self.from_leader().to_written(), to_node_id: *self.to_node_id(), last_log_id }
+    fn to_encoded(&self) -> EncodedTransfer {
+        let last_log_id = self.last_log_id().map(Encode::to_encoded);
+        EncodedTransfer { from_leader: self.from_leader().to_encoded(), to_node_id: *self.to_node_id(), last_log_id }
     }
 
-    fn of_written(WrittenTransfer { from_leader, to_node_id, last_log_id }: WrittenTransfer) -> Result<Self, String> {
-        Ok(Self::new(Vote::of_written(from_leader)?, to_node_id, Option::of_written(last_log_id)?))
+    fn from_encoded(EncodedTransfer { from_leader, to_node_id, last_log_id }: EncodedTransfer) -> Result<Self, String> {
+        Ok(Self::new(Vote::from_encoded(from_leader)?, to_node_id, Option::from_encoded(last_log_id)?))
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum WrittenTransferError {
-    VoteChanged { expected: WrittenVote, actual: WrittenVote },
-    LogNotFlushed { expected: Option<WrittenLogId>, actual: Option<WrittenLogId> },
+pub(super) enum EncodedTransferError {
+    VoteChanged { expected: EncodedVote, actual: EncodedVote },
+    LogNotFlushed { expected: Option<EncodedLogId>, actual: Option<EncodedLogId> },
 }
 
-impl Written for TransferLeaderResponse<Types> {
-    type As = Result<(), WrittenTransferError>;
+impl Encode for TransferLeaderResponse<Types> {
+    type As = Result<(), EncodedTransferError>;
 
-    fn to_written(&self) -> Self::As {
+    fn to_encoded(&self) -> Self::As {
         self.as_ref().copied().map_err(|error| match error {
             TransferLeaderError::VoteChanged { expected, actual } => {
-                WrittenTransferError::VoteChanged { expected: expected.to_written(), actual: actual.to_written() }
+                EncodedTransferError::VoteChanged { expected: expected.to_encoded(), actual: actual.to_encoded() }
             }
             TransferLeaderError::LogNotFlushed { expected, actual } => {
-                WrittenTransferError::LogNotFlushed { expected: expected.to_written(), actual: actual.to_written() }
+                EncodedTransferError::LogNotFlushed { expected: expected.to_encoded(), actual: actual.to_encoded() }
             }
         })
     }
 
-    fn of_written(written: Self::As) -> Result<Self, String> {
+    fn from_encoded(written: Self::As) -> Result<Self, String> {
         Ok(match written {
             Ok(()) => Ok(()),
-            Err(WrittenTransferError::VoteChanged { expected, actual }) => {
-                let (expected, actual) = (Vote::of_written(expected)?, Vote::of_written(actual)?);
+            Err(EncodedTransferError::VoteChanged { expected, actual }) => {
+                let (expected, actual) = (Vote::from_encoded(expected)?, Vote::from_encoded(actual)?);
                 Err(TransferLeaderError::VoteChanged { expected, actual })
             }
-            Err(WrittenTransferError::LogNotFlushed { expected, actual }) => {
-                let (expected, actual) = (Option::of_written(expected)?, Option::of_written(actual)?);
+            Err(EncodedTransferError::LogNotFlushed { expected, actual }) => {
+                let (expected, actual) = (Option::from_encoded(expected)?, Option::from_encoded(actual)?);
                 Err(TransferLeaderError::LogNotFlushed { expected, actual })
             }
         })
     }
 }
 
-impl<T: Written> Written for Option<T> {
+impl<T: Encode> Encode for Option<T> {
     type As = Option<T::As>;
 
-    fn to_written(&self) -> Self::As {
-        self.as_ref().map(T::to_written)
+    fn to_encoded(&self) -> Self::As {
+        self.as_ref().map(T::to_encoded)
     }
 
-    fn of_written(written: Self::As) -> Result<Self, String> {
-        written.map(T::of_written).transpose()
+    fn from_encoded(written: Self::As) -> Result<Self, String> {
+        written.map(T::from_encoded).transpose()
     }
 }
 
-macro_rules! as_they_are {
+macro_rules! encode_as_is {
     ($($type:ty)*) => { $(
-        impl Written for $type {
+        impl Encode for $type {
             type As = Self;
 
-            fn to_written(&self) -> Self {
+            fn to_encoded(&self) -> Self {
                 *self
             }
 
-            fn of_written(written: Self) -> Result<Self, String> {
+            fn from_encoded(written: Self) -> Result<Self, String> {
                 Ok(written)
             }
         }
     )* };
 }
-as_they_are!(u64 usize);
+encode_as_is!(u64 usize);

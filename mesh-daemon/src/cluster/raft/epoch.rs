@@ -6,7 +6,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::storage::{Disk, DiskError};
+use super::storage::{Storage, StorageError};
 
 pub(super) const EPOCH: &str = "epoch";
 
@@ -16,13 +16,13 @@ const NONE: u64 = 0;
 /// The number of this manager's life.
 pub(super) struct Epoch {
     number: AtomicU64,
-    disk: Disk,
+    disk: Storage,
 }
 
 impl Epoch {
     /// Reads it. May block: done before anything runs.
-    pub(super) fn open(disk: Disk) -> Result<Self, DiskError> {
-        let number: Option<u64> = disk.file().fact(EPOCH)?;
+    pub(super) fn open(disk: Storage) -> Result<Self, StorageError> {
+        let number: Option<u64> = disk.file().metadata(EPOCH)?;
         Ok(Self { number: AtomicU64::new(number.unwrap_or(NONE)), disk })
     }
 

@@ -13,18 +13,18 @@ use super::election::ElectionTimeout;
 use super::epoch::Epoch;
 use super::log::Log;
 use super::purge;
-use super::server::Arriving;
-use super::state_machine::Machine;
-use super::storage::{Disk, DiskError, Failure};
-use super::transport::{Asker, Transport};
-use super::types::{Member, RaftId, Types};
+use super::server::IncomingSnapshot;
+use super::state_machine::StateMachine;
+use super::storage::{Failure, Storage, StorageError};
+use super::transport::{RpcClient, Transport};
+use super::types::{RaftId, RaftMember, Types};
 use crate::model::clock::Clock;
 use crate::store::{Replica, Store};
 
-pub(super) type Engine = openraft::Raft<Types, Machine>;
+pub(super) type Engine = openraft::Raft<Types, StateMachine>;
 
 /// So many transactions may wait at a manager at once.
-pub(super) const WAITING: usize = 8192;
+pub(super) const MAX_PENDING: usize = 8192;
 
 /// How long things take, and how much is kept.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,7 +64,7 @@ impl Default for Timing {
 pub enum StartError {
     /// Its file cannot be used.
     #[error(transparent)]
-    Disk(#[from] DiskError),
+    Disk(#[from] StorageError),
     /// The times contradict each other.
     #[error("the times of the log contradict each other")]
     Timing(#[source] openraft::ConfigError),
@@ -82,12 +82,12 @@ pub struct Raft {
 pub(super) struct Inner {
     pub(super) id: RaftId,
     pub(super) engine: Engine,
-    pub(super) asker: Asker,
+    pub(super) asker: RpcClient,
     pub(super) replica: Replica,
-    pub(super) disk: Disk,
+    pub(super) disk: Storage,
     pub(super) timing: Timing,
     pub(super) room: Semaphore,
-    pub(super) arriving: tokio::sync::Mutex<Option<Arriving>>,
+    pub(super) arriving: tokio::sync::Mutex<Option<IncomingSnapshot>>,
     /// Written while a snapshot is installed, read while entries are appended.
     pub(super) installing: tokio::sync::RwLock<()>,
     /// Held while the disk is tried.
@@ -105,14 +105,14 @@ impl Raft {
     /// If the file is damaged, or the times contradict each other.
     pub async fn start(
         id: RaftId,
-        disk: Disk,
+        disk: Storage,
         transport: Arc<dyn Transport>,
         timing: Timing,
     ) -> Result<Self, StartError> {
         let replica = Replica::default();
-        let machine = Machine::open(disk.clone(), replica.clone())?;
+        let machine = StateMachine::open(disk.clone(), replica.clone())?;
         let epoch = Arc::new(Epoch::open(disk.clone())?);
-        let asker = Asker { me: id, epoch, transport, metrics: Arc::default() };
+        let asker = RpcClient { me: id, epoch, transport, metrics: Arc::default() };
         let config = Arc::new(configured(&timing)?);
         disk.begin(true);
         let engine = Engine::new(id, config, asker.clone(), Log::new(disk.clone()), machine).await;
@@ -122,10 +122,10 @@ impl Raft {
             None => StartError::Engine(error.to_string()),
         })?;
         asker.metrics.get_or_init(|| engine.metrics());
-        let (room, arriving) = (Semaphore::new(WAITING), tokio::sync::Mutex::new(None));
+        let (room, arriving) = (Semaphore::new(MAX_PENDING), tokio::sync::Mutex::new(None));
         let (election_timeout, mut watching) = (Arc::new(ElectionTimeout::default()), JoinSet::new());
-        watching.spawn(Arc::clone(&election_timeout).keep(engine.clone(), timing.heartbeat, timing.election));
-        watching.spawn(purge::keep_short(engine.clone(), disk.clone(), replica.clone()));
+        watching.spawn(Arc::clone(&election_timeout).gate_elections(engine.clone(), timing.heartbeat, timing.election));
+        watching.spawn(purge::compact_when_large(engine.clone(), disk.clone(), replica.clone()));
         let inner = Inner {
             id,
             engine,
@@ -252,9 +252,9 @@ pub struct Status {
     /// Whether it leads; then, in which term is `term`.
     pub is_leader: bool,
     /// Those that have a vote.
-    pub voters: BTreeMap<RaftId, Member>,
+    pub voters: BTreeMap<RaftId, RaftMember>,
     /// Those that get the log and have no vote.
-    pub learners: BTreeMap<RaftId, Member>,
+    pub learners: BTreeMap<RaftId, RaftMember>,
     /// Whether a change of who has a vote is halfway: until it ends, a majority of those before must agree too.
     pub is_changing: bool,
     /// The last entry that is carried out here.

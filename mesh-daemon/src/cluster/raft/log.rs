@@ -7,7 +7,7 @@ use std::ops::{Bound, RangeBounds};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
-use super::storage::Disk;
+use super::storage::Storage;
 use super::types::{Entry, LogId, Types, Vote};
 
 pub(super) const VOTE: &str = "vote";
@@ -20,11 +20,11 @@ const MESSAGE_BYTES: usize = 1024 * 1024;
 /// The log of this manager.
 #[derive(Clone)]
 pub(super) struct Log {
-    disk: Disk,
+    disk: Storage,
 }
 
 impl Log {
-    pub(super) fn new(disk: Disk) -> Self {
+    pub(super) fn new(disk: Storage) -> Self {
         Self { disk }
     }
 }
@@ -39,7 +39,7 @@ impl RaftLogReader<Types> for Log {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        self.disk.run(|file| file.fact(VOTE)).await
+        self.disk.run(|file| file.metadata(VOTE)).await
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
@@ -66,7 +66,7 @@ impl RaftLogStorage<Types> for Log {
 
     async fn get_log_state(&mut self) -> Result<LogState<Types>, io::Error> {
         let read = |file: &super::storage::File| {
-            let purged: Option<LogId> = file.fact(PURGED)?;
+            let purged: Option<LogId> = file.metadata(PURGED)?;
             let Some((_, last)) = file.bounds()? else {
                 return Ok(LogState { last_purged_log_id: purged, last_log_id: purged });
             };
@@ -91,7 +91,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        self.disk.run(|file| file.fact::<Option<LogId>>(COMMITTED)).await.map(Option::flatten)
+        self.disk.run(|file| file.metadata::<Option<LogId>>(COMMITTED)).await.map(Option::flatten)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>

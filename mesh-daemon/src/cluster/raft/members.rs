@@ -9,27 +9,27 @@ use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use tokio::time::{sleep, timeout};
 
 use super::instance::{Raft, StartError};
-use super::messages::{MemberChange, Refusal, Reply, Request};
-use super::propose::{Answer, PING_TIMEOUT};
+use super::messages::{MemberChange, MemberChangeError, Reply, Request};
+use super::propose::{LeaderReply, PING_TIMEOUT};
 use super::server::WriteError;
-use super::types::{Member, RaftId};
+use super::types::{RaftId, RaftMember};
 use crate::store::ProposeError;
 
 /// A manager that is to get a vote has caught up within this time.
-const CATCH_UP: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A disk that works takes a write within this time.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(4);
 /// The lead has moved within this time, or does not.
-const TRANSFER: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often one looks whether it has.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why managers were not changed.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
     /// The change cannot be.
     #[error(transparent)]
-    Refused(Refusal),
+    Refused(MemberChangeError),
     /// The cluster cannot agree now.
     #[error(transparent)]
     Propose(#[from] ProposeError),
@@ -42,7 +42,7 @@ impl Raft {
     /// # Errors
     ///
     /// If the disk fails.
-    pub async fn found(&self, member: Member, epoch: u64) -> Result<(), StartError> {
+    pub async fn bootstrap(&self, member: RaftMember, epoch: u64) -> Result<(), StartError> {
         let failed = |error: &dyn std::fmt::Display| StartError::Engine(error.to_string());
         let engine = &self.inner.engine;
         if engine.is_initialized().await.map_err(|error| failed(&error))? {
@@ -58,7 +58,7 @@ impl Raft {
     /// # Errors
     ///
     /// If it does not answer the leader, if the number is another's, or the cluster cannot agree.
-    pub async fn add(&self, id: RaftId, member: Member) -> Result<(), MemberError> {
+    pub async fn add(&self, id: RaftId, member: RaftMember) -> Result<(), MemberError> {
         self.change(MemberChange::Add(id, member)).await
     }
 
@@ -94,7 +94,7 @@ impl Raft {
     /// # Errors
     ///
     /// If it has no vote or lags, or the cluster cannot agree.
-    pub async fn lead_by(&self, id: RaftId) -> Result<(), MemberError> {
+    pub async fn transfer_leadership(&self, id: RaftId) -> Result<(), MemberError> {
         self.change(MemberChange::Lead(id)).await
     }
 
@@ -103,7 +103,7 @@ impl Raft {
     /// # Errors
     ///
     /// If it is not known, or the cluster cannot agree.
-    pub async fn relocate(&self, id: RaftId, member: Member) -> Result<(), MemberError> {
+    pub async fn relocate(&self, id: RaftId, member: RaftMember) -> Result<(), MemberError> {
         self.change(MemberChange::Move(id, member)).await
     }
 
@@ -113,7 +113,7 @@ impl Raft {
     /// # Errors
     ///
     /// If the cluster cannot agree.
-    pub async fn settle(&self) -> Result<(), MemberError> {
+    pub async fn finish_joint_consensus(&self) -> Result<(), MemberError> {
         self.change(MemberChange::Settle).await
     }
 
@@ -121,12 +121,12 @@ impl Raft {
         let work = async {
             loop {
                 // Each of these changes comes to the same if it is done twice.
-                if let Answer::Reply(reply) = self.ask_leader(|| Request::Change(change.clone())).await? {
+                if let LeaderReply::Reply(reply) = self.call_leader(|| Request::Change(change.clone())).await? {
                     return Ok(reply);
                 }
             }
         };
-        match self.patiently(work).await? {
+        match self.with_deadline(work).await? {
             Reply::Changed => Ok(()),
             Reply::Refused(refusal) => Err(MemberError::Refused(refusal)),
             other => Err(ProposeError::Garbled { what: format!("{other:?}") }.into()),
@@ -134,7 +134,7 @@ impl Raft {
     }
 
     /// Changes who agrees, if this manager leads.
-    pub(super) async fn lead_change(&self, change: MemberChange) -> Reply {
+    pub(super) async fn change_as_leader(&self, change: MemberChange) -> Reply {
         let status = self.status();
         if status.leads().is_none() {
             return Reply::NotLeader(status.leader.filter(|leader| *leader != self.id()));
@@ -151,30 +151,30 @@ impl Raft {
         match change {
             MemberChange::Add(id, member) => match known(id) {
                 Some(there) if *there == member => Reply::Changed,
-                Some(_) => Reply::Refused(Refusal::NumberTaken(id)),
+                Some(_) => Reply::Refused(MemberChangeError::NumberTaken(id)),
                 None if self.missing(id, member, PING_TIMEOUT).await.is_some() => {
-                    Reply::Refused(Refusal::Silent(member.addr))
+                    Reply::Refused(MemberChangeError::Silent(member.addr))
                 }
                 None => self.commit(ChangeMembers::AddNodes(BTreeMap::from([(id, member)])), true).await,
             },
             MemberChange::Promote(id) if is_voter(id) => Reply::Changed,
             MemberChange::Promote(id) => match known(id) {
-                None => Reply::Refused(Refusal::Unknown(id)),
+                None => Reply::Refused(MemberChangeError::Unknown(id)),
                 Some(member) => self.promote_known(id, *member).await,
             },
-            MemberChange::Demote(id) | MemberChange::Remove(id) if id == self.id() => self.step_aside().await,
+            MemberChange::Demote(id) | MemberChange::Remove(id) if id == self.id() => self.step_down().await,
             MemberChange::Demote(id) if is_voter(id) => self.commit(ChangeMembers::RemoveVoters(one(id)), true).await,
             MemberChange::Demote(id) if known(id).is_some() => Reply::Changed,
-            MemberChange::Demote(id) => Reply::Refused(Refusal::Unknown(id)),
+            MemberChange::Demote(id) => Reply::Refused(MemberChangeError::Unknown(id)),
             MemberChange::Remove(id) if is_voter(id) => self.commit(ChangeMembers::RemoveVoters(one(id)), false).await,
             MemberChange::Remove(id) if known(id).is_some() => {
                 self.commit(ChangeMembers::RemoveNodes(one(id)), false).await
             }
             MemberChange::Remove(_) => Reply::Changed,
             MemberChange::Lead(id) if id == self.id() => Reply::Changed,
-            MemberChange::Lead(id) if is_voter(id) => self.give_lead(id).await,
-            MemberChange::Lead(id) => Reply::Refused(Refusal::Unknown(id)),
-            MemberChange::Move(id, _) if known(id).is_none() => Reply::Refused(Refusal::Unknown(id)),
+            MemberChange::Lead(id) if is_voter(id) => self.transfer_to(id).await,
+            MemberChange::Lead(id) => Reply::Refused(MemberChangeError::Unknown(id)),
+            MemberChange::Move(id, _) if known(id).is_none() => Reply::Refused(MemberChangeError::Unknown(id)),
             MemberChange::Move(id, member) => {
                 self.commit(ChangeMembers::SetNodes(BTreeMap::from([(id, member)])), true).await
             }
@@ -186,7 +186,7 @@ impl Raft {
 
     /// From the moment that a manager has a vote, writes may need its answer: so it must have shown that it answers,
     /// and that it has the log.
-    async fn promote_known(&self, id: RaftId, member: Member) -> Reply {
+    async fn promote_known(&self, id: RaftId, member: RaftMember) -> Reply {
         let target = self.status().last;
         let catches_up = async {
             while self.status().leads().is_some() {
@@ -194,16 +194,16 @@ impl Raft {
                 if matched.is_some_and(|matched| matched >= target) {
                     return true;
                 }
-                sleep(LOOK_AGAIN).await;
+                sleep(POLL_INTERVAL).await;
             }
             false
         };
-        match timeout(CATCH_UP, catches_up).await {
-            Err(_) => Reply::Refused(Refusal::Lags(id)),
+        match timeout(CATCH_UP_TIMEOUT, catches_up).await {
+            Err(_) => Reply::Refused(MemberChangeError::Lags(id)),
             Ok(false) => Reply::NotLeader(self.status().leader.filter(|leader| *leader != self.id())),
             // What it had it may have had an hour ago.
             Ok(true) if self.missing(id, member, PING_TIMEOUT).await.is_some() => {
-                Reply::Refused(Refusal::Silent(member.addr))
+                Reply::Refused(MemberChangeError::Silent(member.addr))
             }
             Ok(true) => self.commit(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await,
         }
@@ -214,32 +214,32 @@ impl Raft {
     /// # Errors
     ///
     /// If it is the last, or too few of the others answer within `patience`.
-    pub async fn keeps_quorum_without(&self, id: RaftId, patience: Duration) -> Result<(), Refusal> {
+    pub async fn keeps_quorum_without(&self, id: RaftId, patience: Duration) -> Result<(), MemberChangeError> {
         let mut staying = self.status().voters;
         staying.remove(&id);
         let (total, needed) = (staying.len(), staying.len() / 2 + 1);
         if total == 0 {
-            return Err(Refusal::LastManager);
+            return Err(MemberChangeError::LastManager);
         }
-        let asked = staying.into_iter().map(|(id, member)| self.unfit(id, member, patience));
+        let asked = staying.into_iter().map(|(id, member)| self.unhealthy_member(id, member, patience));
         let missing: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
-        if total - missing.len() < needed { Err(Refusal::LosesQuorum { missing }) } else { Ok(()) }
+        if total - missing.len() < needed { Err(MemberChangeError::LosesQuorum { missing }) } else { Ok(()) }
     }
 
     /// Names a manager that does not answer, or whose disk hangs: that one answers pings, and takes no entry.
-    async fn unfit(&self, id: RaftId, member: Member, patience: Duration) -> Option<String> {
+    async fn unhealthy_member(&self, id: RaftId, member: RaftMember, patience: Duration) -> Option<String> {
         // Any answer will do: older versions say that they do not know the question.
         let hangs = if id == self.id() {
             timeout(SYNC_TIMEOUT, self.sync()).await.is_err()
         } else if let Some(missing) = self.missing(id, member, patience).await {
             return Some(missing);
         } else {
-            !matches!(timeout(SYNC_TIMEOUT, self.inner.asker.ask(id, &member, Request::Sync)).await, Ok(Ok(_)))
+            !matches!(timeout(SYNC_TIMEOUT, self.inner.asker.request(id, &member, Request::Sync)).await, Ok(Ok(_)))
         };
         hangs.then(|| format!("{} (node {}, whose disk takes no write)", member.addr, member.node_id))
     }
 
-    async fn commit(&self, change: ChangeMembers<RaftId, Member>, retain: bool) -> Reply {
+    async fn commit(&self, change: ChangeMembers<RaftId, RaftMember>, retain: bool) -> Reply {
         match self.inner.engine.change_membership(change, retain).await {
             Ok(_) => Reply::Changed,
             Err(error) => refused(error),
@@ -247,28 +247,28 @@ impl Raft {
     }
 
     /// Has another lead, so that this one can go; who asks turns to the new leader.
-    async fn step_aside(&self) -> Reply {
+    async fn step_down(&self) -> Reply {
         let status = self.status();
         for id in status.voters.into_keys().filter(|id| *id != self.id()) {
-            if matches!(self.give_lead(id).await, Reply::Changed) {
+            if matches!(self.transfer_to(id).await, Reply::Changed) {
                 return Reply::NotLeader(Some(id));
             }
         }
-        Reply::Refused(Refusal::Lags(self.id()))
+        Reply::Refused(MemberChangeError::Lags(self.id()))
     }
 
-    async fn give_lead(&self, to: RaftId) -> Reply {
+    async fn transfer_to(&self, to: RaftId) -> Reply {
         let moved = async {
             self.inner.engine.trigger().transfer_leader(to).await?;
             while self.status().leader != Some(to) {
-                sleep(LOOK_AGAIN).await;
+                sleep(POLL_INTERVAL).await;
             }
             Ok::<_, openraft::error::Fatal<super::types::Types>>(())
         };
-        match timeout(TRANSFER, moved).await {
+        match timeout(TRANSFER_TIMEOUT, moved).await {
             Ok(Ok(())) => Reply::Changed,
             Ok(Err(error)) => Reply::Failed(error.to_string()),
-            Err(_) => Reply::Refused(Refusal::Lags(to)),
+            Err(_) => Reply::Refused(MemberChangeError::Lags(to)),
         }
     }
 }
@@ -279,8 +279,8 @@ fn refused(error: WriteError) -> Reply {
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => Reply::Interrupted,
         RaftError::APIError(ClientWriteError::ChangeMembershipError(
             ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
-        )) => Reply::Refused(Refusal::Busy),
-        RaftError::APIError(error) => Reply::Refused(Refusal::Impossible(error.to_string())),
+        )) => Reply::Refused(MemberChangeError::Busy),
+        RaftError::APIError(error) => Reply::Refused(MemberChangeError::Impossible(error.to_string())),
         RaftError::Fatal(error) => Reply::Failed(error.to_string()),
     }
 }

@@ -8,12 +8,12 @@ use openraft::raft::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::types::{Command, Member, Outcome, RaftId, SnapshotMeta, Types, Vote};
+use super::types::{Command, Outcome, RaftId, RaftMember, SnapshotMeta, Types, Vote};
 use crate::model::payload::Payload;
 
 /// A question, and what tells whether it is meant for us.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Question {
+pub(super) struct Envelope {
     /// Which life of the cluster: another begins when it is forced anew.
     pub(super) epoch: u64,
     /// Who asks.
@@ -27,7 +27,7 @@ pub(super) enum Request {
     Append(#[serde(with = "super::encoding")] AppendEntriesRequest<Types>),
     Vote(#[serde(with = "super::encoding")] VoteRequest<Types>),
     PreVote(#[serde(with = "super::encoding")] VoteRequest<Types>),
-    Snapshot(SnapshotPiece),
+    Snapshot(SnapshotChunk),
     Transfer(#[serde(with = "super::encoding")] TransferLeaderRequest<Types>),
     /// Are you there?
     Ping,
@@ -57,14 +57,14 @@ pub(super) enum Reply {
     /// The leader was lost while it worked: perhaps it happened.
     Interrupted,
     /// It cannot be done.
-    Refused(Refusal),
+    Refused(MemberChangeError),
     /// The one asked has stopped, or did not understand.
     Failed(String),
 }
 
 /// A part of a snapshot, in order.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct SnapshotPiece {
+pub(super) struct SnapshotChunk {
     #[serde(with = "super::encoding")]
     pub(super) vote: Vote,
     #[serde(with = "super::encoding")]
@@ -79,7 +79,7 @@ pub(super) struct SnapshotPiece {
 #[serde(rename_all = "snake_case")]
 pub(super) enum MemberChange {
     /// Gets the log, has no vote.
-    Add(RaftId, Member),
+    Add(RaftId, RaftMember),
     /// Gets a vote.
     Promote(RaftId),
     /// Loses its vote.
@@ -89,14 +89,14 @@ pub(super) enum MemberChange {
     /// Leads.
     Lead(RaftId),
     /// Is found elsewhere.
-    Move(RaftId, Member),
+    Move(RaftId, RaftMember),
     /// What was begun and broke off is ended.
     Settle,
 }
 
 /// Why managers are not changed so.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum MemberChangeError {
     /// Nobody would be left.
     #[error("attempting to demote the last manager of the swarm")]
     LastManager,

@@ -1,12 +1,12 @@
 //! Managers agree: one log of transactions, the same on all, carried out in the same order.
 //!
-//! openraft decides who leads and what is in the log; this module gives it a file ([`Disk`], encrypted
+//! openraft decides who leads and what is in the log; this module gives it a file ([`Storage`], encrypted
 //! under a [`Cipher`](super::ca::Cipher)), a wire ([`Transport`]) and a state machine (the store's replica), and hides it: no
 //! other module knows that it is there.
 //!
 //! The life of a manager:
 //!
-//! - [`Disk::open`] reads and checks its file, with the key that `ca` keeps (with autolock: once it is
+//! - [`Storage::open`] reads and checks its file, with the key that `ca` keeps (with autolock: once it is
 //!   unlocked). [`Raft::start`] begins from it.
 //! - The first manager of a cluster calls [`Raft::found`]. Any other waits until the leader has called
 //!   [`Raft::add`] for it, and later [`Raft::promote`]. To leave: [`Raft::demote`], [`Raft::remove`].
@@ -24,7 +24,7 @@
 //! fail within 2 s, and the error names the managers that do not answer. Reads of the store never wait:
 //! they may be stale, [`crate::store::Store::fresh_view`] is not.
 //!
-//! [`backup`] writes what one manager has; [`Remains`] is what a cluster begins anew from: a backup, or a manager's
+//! [`backup`] writes what one manager has; [`RecoveredState`] is what a cluster begins anew from: a backup, or a manager's
 //! own log after the others are lost.
 
 mod election;
@@ -48,9 +48,9 @@ mod types;
 
 pub use instance::{Follower, Raft, StartError, Status, StatusWatch, Timing};
 pub use members::MemberError;
-pub use messages::Refusal;
-pub use recovery::{Remains, ReviveError, backup};
+pub use messages::MemberChangeError;
+pub use recovery::{RecoveredState, RecoveryError, backup};
 pub use runtime::seed_this_thread;
-pub use storage::{Disk, DiskError, Threads, Work, remove_log};
+pub use storage::{Executor, Storage, StorageError, Threads, remove_log};
 pub use transport::{Transport, TransportError};
-pub use types::{Member, RaftId};
+pub use types::{RaftId, RaftMember};

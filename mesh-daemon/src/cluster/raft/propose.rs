@@ -8,22 +8,22 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-use super::instance::{Raft, WAITING};
-use super::messages::{Refusal, Reply, Request};
+use super::instance::{MAX_PENDING, Raft};
+use super::messages::{MemberChangeError, Reply, Request};
 use super::transport::TransportError;
-use super::types::{Command, Member, Outcome, RaftId};
+use super::types::{Command, Outcome, RaftId, RaftMember};
 use crate::model::meta::Version;
 use crate::store::{Pending, Proposal, ProposeError, Proposer};
 
 /// Who has no leader looks again after this time.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// A manager that answers, answers within this time.
 pub(super) const PING_TIMEOUT: Duration = Duration::from_millis(400);
 /// A follower that was told how far to read is there within this time, or too slow.
-const CATCH_UP: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the leader said.
-pub(super) enum Answer {
+pub(super) enum LeaderReply {
     Reply(Reply),
     Interrupted,
 }
@@ -31,14 +31,14 @@ pub(super) enum Answer {
 impl Proposer for Raft {
     fn propose(&self, proposal: Proposal) -> Pending<'_, Result<Version, ProposeError>> {
         Box::pin(async move {
-            let _room = self.inner.room.try_acquire().map_err(|_| ProposeError::Overloaded { limit: WAITING })?;
+            let _room = self.inner.room.try_acquire().map_err(|_| ProposeError::Overloaded { limit: MAX_PENDING })?;
             let command = Command(proposal);
             let ask = || Request::Propose(command.clone());
-            match self.patiently(self.ask_leader(ask)).await? {
-                Answer::Reply(Reply::Proposed(Outcome::Applied(version))) => Ok(version),
-                Answer::Reply(Reply::Proposed(Outcome::Rejected(rejection))) => Err(rejection.into()),
-                Answer::Reply(other) => Err(garbled(&other)),
-                Answer::Interrupted => Err(ProposeError::Interrupted),
+            match self.with_deadline(self.call_leader(ask)).await? {
+                LeaderReply::Reply(Reply::Proposed(Outcome::Applied(version))) => Ok(version),
+                LeaderReply::Reply(Reply::Proposed(Outcome::Rejected(rejection))) => Err(rejection.into()),
+                LeaderReply::Reply(other) => Err(unexpected_reply(&other)),
+                LeaderReply::Interrupted => Err(ProposeError::Interrupted),
             }
         })
     }
@@ -47,28 +47,29 @@ impl Proposer for Raft {
         Box::pin(async move {
             let read = async {
                 loop {
-                    match self.ask_leader(|| Request::ReadIndex).await? {
-                        Answer::Reply(Reply::ReadIndex(index)) => return Ok(index),
-                        Answer::Reply(other) => return Err(garbled(&other)),
-                        Answer::Interrupted => {} // to read twice does no harm
+                    match self.call_leader(|| Request::ReadIndex).await? {
+                        LeaderReply::Reply(Reply::ReadIndex(index)) => return Ok(index),
+                        LeaderReply::Reply(other) => return Err(unexpected_reply(&other)),
+                        LeaderReply::Interrupted => {} // to read twice does no harm
                     }
                 }
             };
-            let index = self.patiently(read).await?;
-            let reached = self.inner.engine.wait(Some(CATCH_UP)).applied_index_at_least(Some(index), "read").await;
-            let waited_ms = u64::try_from(CATCH_UP.as_millis()).unwrap_or(u64::MAX);
+            let index = self.with_deadline(read).await?;
+            let reached =
+                self.inner.engine.wait(Some(CATCH_UP_TIMEOUT)).applied_index_at_least(Some(index), "read").await;
+            let waited_ms = u64::try_from(CATCH_UP_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
             reached.map(drop).map_err(|_| self.stopped().unwrap_or(ProposeError::Late { waited_ms }))
         })
     }
 }
 
-fn garbled(reply: &Reply) -> ProposeError {
+fn unexpected_reply(reply: &Reply) -> ProposeError {
     ProposeError::Garbled { what: format!("{reply:?}") }
 }
 
 impl Raft {
     /// Works until it is done, or too few managers answer, or the deadline has passed.
-    pub(super) async fn patiently<T>(
+    pub(super) async fn with_deadline<T>(
         &self,
         work: impl Future<Output = Result<T, ProposeError>>,
     ) -> Result<T, ProposeError> {
@@ -80,7 +81,7 @@ impl Raft {
                 return done;
             }
             waited += patience;
-            if let Some(stopped) = self.broke_off() {
+            if let Some(stopped) = self.interrupted() {
                 return Err(stopped);
             }
             if let Some(error) = self.missing_quorum().await {
@@ -91,44 +92,44 @@ impl Raft {
     }
 
     /// Has the leader answer, whoever it is; waits while there is none.
-    pub(super) async fn ask_leader(&self, ask: impl Fn() -> Request) -> Result<Answer, ProposeError> {
+    pub(super) async fn call_leader(&self, ask: impl Fn() -> Request) -> Result<LeaderReply, ProposeError> {
         let mut leader = self.status().leader;
         loop {
             if let Some(stopped) = self.stopped() {
                 return Err(stopped);
             }
             let reply = match leader {
-                Some(leader) if leader == self.id() => self.lead(ask()).await,
-                Some(leader) => match self.ask_other(leader, ask()).await {
+                Some(leader) if leader == self.id() => self.handle_as_leader(ask()).await,
+                Some(leader) => match self.call_peer(leader, ask()).await {
                     Ok(reply) => reply,
                     Err(TransportError::Unreached { .. }) => Reply::NotLeader(None),
-                    Err(TransportError::Lost { .. }) => return Ok(Answer::Interrupted),
+                    Err(TransportError::Lost { .. }) => return Ok(LeaderReply::Interrupted),
                 },
                 None => Reply::NotLeader(None),
             };
             match reply {
                 Reply::NotLeader(Some(other)) if Some(other) != leader && other != self.id() => leader = Some(other),
-                Reply::NotLeader(_) | Reply::Refused(Refusal::Busy) => {
-                    sleep(LOOK_AGAIN).await;
+                Reply::NotLeader(_) | Reply::Refused(MemberChangeError::Busy) => {
+                    sleep(RETRY_DELAY).await;
                     leader = self.status().leader;
                 }
-                Reply::Interrupted => return Ok(Answer::Interrupted),
-                Reply::Failed(reason) => return Err(self.broke_off().unwrap_or(ProposeError::Stopped { reason })),
-                other => return Ok(Answer::Reply(other)),
+                Reply::Interrupted => return Ok(LeaderReply::Interrupted),
+                Reply::Failed(reason) => return Err(self.interrupted().unwrap_or(ProposeError::Stopped { reason })),
+                other => return Ok(LeaderReply::Reply(other)),
             }
         }
     }
 
-    async fn lead(&self, request: Request) -> Reply {
+    async fn handle_as_leader(&self, request: Request) -> Reply {
         match request {
-            Request::Propose(command) => self.lead_write(command).await,
-            Request::ReadIndex => self.lead_read().await,
-            Request::Change(change) => self.lead_change(change).await,
+            Request::Propose(command) => self.write_as_leader(command).await,
+            Request::ReadIndex => self.read_index().await,
+            Request::Change(change) => self.change_as_leader(change).await,
             other => Reply::Failed(format!("a leader is not asked for {other:?}")),
         }
     }
 
-    async fn ask_other(&self, target: RaftId, request: Request) -> Result<Reply, TransportError> {
+    async fn call_peer(&self, target: RaftId, request: Request) -> Result<Reply, TransportError> {
         let status = self.status();
         let Some(member) = status.voters.get(&target).or_else(|| status.learners.get(&target)) else {
             let addr = format!("manager {target}");
@@ -137,7 +138,7 @@ impl Raft {
         let lost = || TransportError::Lost { addr: member.addr.to_string(), why: "another leads now".to_owned() };
         tokio::select! {
             biased;
-            reply = self.inner.asker.ask(target, member, request) => reply,
+            reply = self.inner.asker.request(target, member, request) => reply,
             () = self.leader_changes() => Err(lost()),
         }
     }
@@ -157,7 +158,7 @@ impl Raft {
     }
 
     /// Its disk is full, and it was asked before: whether that happens yet, nobody knows.
-    fn broke_off(&self) -> Option<ProposeError> {
+    fn interrupted(&self) -> Option<ProposeError> {
         let reason = self.status().stopped?;
         Some(ProposeError::Stopped { reason: format!("{reason}. What was asked for may still happen") })
     }
@@ -177,13 +178,13 @@ impl Raft {
     }
 
     /// Which of these managers do not answer within a time, by address and node.
-    pub(super) async fn missing_of(&self, members: BTreeMap<RaftId, Member>, within: Duration) -> Vec<String> {
+    pub(super) async fn missing_of(&self, members: BTreeMap<RaftId, RaftMember>, within: Duration) -> Vec<String> {
         let others = members.into_iter().filter(|(id, _)| *id != self.id());
         join_all(others.map(|(id, member)| self.missing(id, member, within))).await.into_iter().flatten().collect()
     }
 
-    pub(super) async fn missing(&self, id: RaftId, member: Member, within: Duration) -> Option<String> {
-        let pinged = timeout(within, self.inner.asker.ask(id, &member, Request::Ping)).await;
+    pub(super) async fn missing(&self, id: RaftId, member: RaftMember, within: Duration) -> Option<String> {
+        let pinged = timeout(within, self.inner.asker.request(id, &member, Request::Ping)).await;
         match pinged {
             Ok(Ok(Reply::Pong)) => None,
             _ => Some(format!("{} (node {})", member.addr, member.node_id)),

@@ -9,24 +9,24 @@ use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::{sleep, timeout};
 
 use super::instance::{Engine, Follower};
-use super::storage::Disk;
+use super::storage::Storage;
 use crate::store::{Replica, Tables};
 
 /// A log of so many bytes is large, if neither its snapshot nor the payloads that there are have more than half of it.
 const LARGE: u64 = 32 << 20;
 /// How often it is looked at.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// A snapshot takes so long at most; then it is looked at anew.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Who has not answered for so long gets a snapshot when it is back.
-const SILENCE: Duration = Duration::from_secs(10);
+const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes a snapshot and forgets what it has, each time that the log is large, or most payloads were removed.
-pub(super) async fn keep_short(engine: Engine, disk: Disk, replica: Replica) {
+pub(super) async fn compact_when_large(engine: Engine, disk: Storage, replica: Replica) {
     // The most that the last snapshot may have of them.
     let mut most = 0;
     loop {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         let payloads = payload_bytes(&replica.view());
         most = payloads.max(most);
         if most < LARGE + 2 * payloads {
@@ -68,6 +68,7 @@ fn payload_bytes(view: &Tables) -> u64 {
 /// The last entry up to this one that all managers have which answer this one, if it leads.
 fn known_to_all(engine: &Engine, applied: u64) -> u64 {
     let followers = Follower::all(&engine.metrics().borrow_watched());
-    let answering = followers.values().filter(|follower| follower.silent.is_some_and(|silent| silent < SILENCE));
+    let answering =
+        followers.values().filter(|follower| follower.silent.is_some_and(|silent| silent < FOLLOWER_TIMEOUT));
     answering.map(|follower| follower.matched.unwrap_or(0)).min().unwrap_or(applied).min(applied)
 }

@@ -8,19 +8,19 @@ use openraft::{LogIdOptionExt, Membership};
 
 use super::epoch::EPOCH;
 use super::log::{COMMITTED, PURGED, VOTE};
-use super::state_machine::{Machine, SNAPSHOT_META};
-use super::storage::{Disk, DiskError};
-use super::types::{Entry, LogId, Member, RaftId, SnapshotMeta, StoredMembership, Types, Vote};
+use super::state_machine::{SNAPSHOT_META, StateMachine};
+use super::storage::{Storage, StorageError};
+use super::types::{Entry, LogId, RaftId, RaftMember, SnapshotMeta, StoredMembership, Types, Vote};
 use crate::store::{Replica, SnapshotError, View};
 
 type LeaderId = openraft::alias::LeaderIdOf<Types>;
 
 /// Why a cluster cannot be saved or revived.
 #[derive(Debug, thiserror::Error)]
-pub enum ReviveError {
+pub enum RecoveryError {
     /// The file cannot be used.
     #[error(transparent)]
-    Disk(#[from] DiskError),
+    Disk(#[from] StorageError),
     /// What was saved cannot be used.
     #[error("the backup cannot be used")]
     Snapshot(#[from] SnapshotError),
@@ -37,25 +37,25 @@ pub enum ReviveError {
 /// # Errors
 ///
 /// If writing fails.
-pub fn backup(view: &View, writer: impl Write) -> Result<(), ReviveError> {
+pub fn backup(view: &View, writer: impl Write) -> Result<(), RecoveryError> {
     Ok(Replica::save(view, writer)?)
 }
 
 /// What is left of a cluster. Its objects may be changed before it begins anew: nobody agrees with anybody about
 /// them by then.
-pub struct Remains {
+pub struct RecoveredState {
     /// Its objects.
     pub replica: Replica,
-    past: Option<Past>,
+    past: Option<LogPosition>,
 }
 
-impl Remains {
+impl RecoveredState {
     /// Of what [`backup`] wrote.
     ///
     /// # Errors
     ///
     /// If it is not whole.
-    pub fn of_backup(reader: impl BufRead) -> Result<Self, ReviveError> {
+    pub fn of_backup(reader: impl BufRead) -> Result<Self, RecoveryError> {
         let replica = Replica::default();
         replica.restore(reader)?;
         Ok(Self { replica, past: None })
@@ -67,24 +67,24 @@ impl Remains {
     /// # Errors
     ///
     /// If the file is damaged, or holds no cluster.
-    pub fn of_log(disk: &Disk) -> Result<Self, ReviveError> {
+    pub fn of_log(disk: &Storage) -> Result<Self, RecoveryError> {
         let file = disk.file();
-        let vote: Option<Vote> = file.fact(VOTE)?;
+        let vote: Option<Vote> = file.metadata(VOTE)?;
         let replica = Replica::default();
-        let mut machine = Machine::open(disk.clone(), replica.clone())?;
-        let meta: Option<SnapshotMeta> = file.fact(SNAPSHOT_META)?;
+        let mut machine = StateMachine::open(disk.clone(), replica.clone())?;
+        let meta: Option<SnapshotMeta> = file.metadata(SNAPSHOT_META)?;
         let mut last = meta.and_then(|meta| meta.last_log_id);
         if vote.is_none() && last.is_none() && file.bounds()?.is_none() {
-            return Err(ReviveError::Empty);
+            return Err(RecoveryError::Empty);
         }
         let entries: Vec<Entry> = file.entries(last.next_index(), u64::MAX, usize::MAX)?;
         for entry in entries {
             last = Some(entry.log_id);
-            machine.carry_out(entry);
+            machine.apply_entry(entry);
         }
         let term = vote.map_or(0, |vote| vote.leader_id().term);
         let index = last.map_or(0, |log_id: LogId| log_id.index);
-        Ok(Self { replica, past: Some(Past { term, index }) })
+        Ok(Self { replica, past: Some(LogPosition { term, index }) })
     }
 
     /// Begins the cluster anew with these objects and this manager alone. The others are no managers any more, and
@@ -94,13 +94,13 @@ impl Remains {
     /// # Errors
     ///
     /// If the file is damaged, or holds something although a backup is put into it.
-    pub fn begin(self, disk: &Disk, id: RaftId, member: Member, epoch: u64) -> Result<(), ReviveError> {
+    pub fn begin(self, disk: &Storage, id: RaftId, member: RaftMember, epoch: u64) -> Result<(), RecoveryError> {
         let file = disk.file();
-        let has: (Option<Vote>, Option<SnapshotMeta>) = (file.fact(VOTE)?, file.fact(SNAPSHOT_META)?);
+        let has: (Option<Vote>, Option<SnapshotMeta>) = (file.metadata(VOTE)?, file.metadata(SNAPSHOT_META)?);
         let is_empty = has == (None, None) && file.bounds()?.is_none();
         let past = match self.past {
-            None if !is_empty => return Err(ReviveError::NotEmpty),
-            None => Past { term: 0, index: 0 },
+            None if !is_empty => return Err(RecoveryError::NotEmpty),
+            None => LogPosition { term: 0, index: 0 },
             Some(past) => past,
         };
         begin(disk, &self.replica, id, member, epoch, past)
@@ -108,7 +108,7 @@ impl Remains {
 }
 
 /// Where the log was.
-struct Past {
+struct LogPosition {
     term: u64,
     index: u64,
 }
@@ -116,13 +116,13 @@ struct Past {
 /// Puts a snapshot in the place of everything, in one transaction. The log goes on after it, in a term
 /// that is higher than any before.
 fn begin(
-    disk: &Disk,
+    disk: &Storage,
     replica: &Replica,
     id: RaftId,
-    member: Member,
+    member: RaftMember,
     epoch: u64,
-    past: Past,
-) -> Result<(), ReviveError> {
+    past: LogPosition,
+) -> Result<(), RecoveryError> {
     let mut bytes = Vec::new();
     Replica::save(&replica.view(), &mut bytes)?;
     let vote = Vote::new(past.term + 1, id);

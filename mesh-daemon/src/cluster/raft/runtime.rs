@@ -9,13 +9,13 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 thread_local! {
-    static CHANCE: RefCell<StdRng> = RefCell::new(StdRng::from_rng(&mut rand::rng()));
+    static RNG: RefCell<StdRng> = RefCell::new(StdRng::from_rng(&mut rand::rng()));
 }
 
 /// Has everything random of this thread's managers (when they stand for election) come from a seed. For
 /// simulations, which run on one thread.
 pub fn seed_this_thread(seed: u64) {
-    CHANCE.with_borrow_mut(|chance| *chance = StdRng::seed_from_u64(seed));
+    RNG.with_borrow_mut(|chance| *chance = StdRng::seed_from_u64(seed));
 }
 
 /// Tokio, but for its chance.
@@ -64,7 +64,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn thread_rng() -> StdRng {
-        StdRng::seed_from_u64(CHANCE.with_borrow_mut(Rng::next_u64))
+        StdRng::seed_from_u64(RNG.with_borrow_mut(Rng::next_u64))
     }
 
     fn new(threads: usize) -> Self {

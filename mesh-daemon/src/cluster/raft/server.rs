@@ -8,14 +8,14 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::{ReadPolicy, Snapshot as Complete};
 
 use super::instance::Raft;
-use super::messages::{Question, Reply, Request, SnapshotPiece};
+use super::messages::{Envelope, Reply, Request, SnapshotChunk};
 use super::types::{Command, Outcome, RaftId, SnapshotMeta, Types, Vote};
 
 /// A snapshot that arrives has at most so many bytes.
-const SNAPSHOT_BYTES: usize = 4 * 1024 * 1024 * 1024;
+const MAX_SNAPSHOT_BYTES: usize = 4 * 1024 * 1024 * 1024;
 
 /// A snapshot of which some pieces have arrived.
-pub(super) struct Arriving {
+pub(super) struct IncomingSnapshot {
     from: RaftId,
     vote: Vote,
     meta: SnapshotMeta,
@@ -25,7 +25,7 @@ pub(super) struct Arriving {
 impl Raft {
     /// Answers another manager of this cluster; that it is one, the caller has proven.
     pub async fn handle(&self, question: &[u8]) -> Bytes {
-        let reply = match serde_json::from_slice::<Question>(question) {
+        let reply = match serde_json::from_slice::<Envelope>(question) {
             Ok(question) => self.answer(question).await,
             Err(error) => Reply::Failed(format!("the question is not understood: {error}")),
         };
@@ -33,8 +33,8 @@ impl Raft {
         serde_json::to_vec(&reply).unwrap_or_default().into()
     }
 
-    async fn answer(&self, question: Question) -> Reply {
-        let Question { epoch, from, request } = question;
+    async fn answer(&self, question: Envelope) -> Reply {
+        let Envelope { epoch, from, request } = question;
         match self.inner.asker.epoch.is_shared(epoch).await {
             Ok(true) => {}
             Ok(false) => return Reply::Failed("it is of another cluster, or of one that was forced anew".to_owned()),
@@ -43,20 +43,20 @@ impl Raft {
         let engine = &self.inner.engine;
         match request {
             Request::Append(request) => {
-                self.inner.election_timeout.hear(request.vote.leader_id().term);
+                self.inner.election_timeout.record_contact(request.vote.leader_id().term);
                 let _no_snapshot = self.inner.installing.read().await;
                 replied(engine.append_entries(request).await, Reply::Append)
             }
             Request::Vote(request) => replied(engine.vote(request).await, Reply::Vote),
             Request::PreVote(request) => replied(engine.pre_vote(request).await, Reply::Vote),
-            Request::Snapshot(piece) => self.take_piece(from, piece).await,
+            Request::Snapshot(piece) => self.receive_chunk(from, piece).await,
             Request::Transfer(request) => replied(engine.handle_transfer_leader(request).await, Reply::Transferred),
             // One that takes no part, as for want of room on its disk, is not there for those who count on it.
             Request::Ping => self.status().stopped.map_or(Reply::Pong, Reply::Failed),
             Request::Sync => self.sync().await,
-            Request::Propose(command) => self.lead_write(command).await,
-            Request::ReadIndex => self.lead_read().await,
-            Request::Change(change) => self.lead_change(change).await,
+            Request::Propose(command) => self.write_as_leader(command).await,
+            Request::ReadIndex => self.read_index().await,
+            Request::Change(change) => self.change_as_leader(change).await,
         }
     }
 
@@ -71,7 +71,7 @@ impl Raft {
     }
 
     /// Puts a transaction into the log, if this manager leads.
-    pub(super) async fn lead_write(&self, command: Command) -> Reply {
+    pub(super) async fn write_as_leader(&self, command: Command) -> Reply {
         match self.inner.engine.client_write(command).await {
             Ok(done) => Reply::Proposed(done.data),
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to))) => Reply::NotLeader(to.leader_id),
@@ -81,7 +81,7 @@ impl Raft {
     }
 
     /// How far the log is, once most managers have said that this one leads still.
-    pub(super) async fn lead_read(&self) -> Reply {
+    pub(super) async fn read_index(&self) -> Reply {
         match self.inner.engine.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => Reply::ReadIndex(read.index()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => Reply::NotLeader(to.leader_id),
@@ -96,25 +96,25 @@ impl Raft {
     }
 
     /// Pieces come in order, from one leader at a time; anything else begins anew.
-    async fn take_piece(&self, from: RaftId, piece: SnapshotPiece) -> Reply {
+    async fn receive_chunk(&self, from: RaftId, piece: SnapshotChunk) -> Reply {
         let mut arriving = self.inner.arriving.lock().await;
-        let SnapshotPiece { vote, meta, offset, bytes, last } = piece;
+        let SnapshotChunk { vote, meta, offset, bytes, last } = piece;
         if offset == 0 {
-            *arriving = Some(Arriving { from, vote, meta, bytes: Vec::new() });
+            *arriving = Some(IncomingSnapshot { from, vote, meta, bytes: Vec::new() });
         }
-        let fits = |it: &&mut Arriving| it.from == from && it.vote == vote && it.bytes.len() as u64 == offset;
+        let fits = |it: &&mut IncomingSnapshot| it.from == from && it.vote == vote && it.bytes.len() as u64 == offset;
         let Some(snapshot) = arriving.as_mut().filter(fits) else {
             return Reply::Failed("a piece of a snapshot is missing".to_owned());
         };
-        if snapshot.bytes.len() + bytes.0.len() > SNAPSHOT_BYTES {
+        if snapshot.bytes.len() + bytes.0.len() > MAX_SNAPSHOT_BYTES {
             *arriving = None;
-            return Reply::Failed(format!("a snapshot has at most {SNAPSHOT_BYTES} bytes"));
+            return Reply::Failed(format!("a snapshot has at most {MAX_SNAPSHOT_BYTES} bytes"));
         }
         snapshot.bytes.extend_from_slice(&bytes.0);
         if !last {
             return Reply::Piece;
         }
-        let Some(Arriving { vote, meta, bytes, .. }) = arriving.take() else {
+        let Some(IncomingSnapshot { vote, meta, bytes, .. }) = arriving.take() else {
             return Reply::Failed("a piece of a snapshot is missing".to_owned());
         };
         drop(arriving);

@@ -7,25 +7,25 @@ use futures_util::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 
-use super::storage::{Disk, DiskError};
+use super::storage::{Storage, StorageError};
 use super::types::{Entry, LogId, Outcome, Snapshot, SnapshotMeta, StoredMembership, Types};
 use crate::store::{Proposal, Rejection, Replica, SnapshotError, View};
 
 pub(super) const SNAPSHOT_META: &str = "snapshot-meta";
 
 /// The state of this manager as its log has made it.
-pub(super) struct Machine {
+pub(super) struct StateMachine {
     replica: Replica,
-    disk: Disk,
+    disk: Storage,
     applied: Option<LogId>,
     membership: StoredMembership,
 }
 
-impl Machine {
+impl StateMachine {
     /// Begins with the snapshot on disk, if there is one. May block: done before anything runs.
-    pub(super) fn open(disk: Disk, replica: Replica) -> Result<Self, DiskError> {
+    pub(super) fn open(disk: Storage, replica: Replica) -> Result<Self, StorageError> {
         let file = disk.file();
-        let meta: Option<SnapshotMeta> = file.fact(SNAPSHOT_META)?;
+        let meta: Option<SnapshotMeta> = file.metadata(SNAPSHOT_META)?;
         let meta = meta.unwrap_or_default();
         let bytes = file.snapshot()?;
         if !bytes.is_empty() {
@@ -37,7 +37,7 @@ impl Machine {
     }
 
     /// Carries one entry out.
-    pub(super) fn carry_out(&mut self, entry: Entry) -> Outcome {
+    pub(super) fn apply_entry(&mut self, entry: Entry) -> Outcome {
         self.applied = Some(entry.log_id);
         match entry.payload {
             EntryPayload::Blank => Outcome::Nothing,
@@ -49,9 +49,9 @@ impl Machine {
         }
     }
 
-    pub(super) fn snapshot(&self) -> Maker {
+    pub(super) fn snapshot(&self) -> SnapshotBuilder {
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
-        Maker { view: self.replica.view(), meta, disk: self.disk.clone() }
+        SnapshotBuilder { view: self.replica.view(), meta, disk: self.disk.clone() }
     }
 }
 
@@ -64,9 +64,9 @@ fn transact(replica: &Replica, proposal: &Proposal, log_id: LogId) -> Outcome {
     }
 }
 
-impl RaftStateMachine<Types> for Machine {
+impl RaftStateMachine<Types> for StateMachine {
     type SnapshotData = Bytes;
-    type SnapshotBuilder = Maker;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         Ok((self.applied, self.membership.clone()))
@@ -77,7 +77,7 @@ impl RaftStateMachine<Types> for Machine {
         Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
-            let outcome = self.carry_out(entry);
+            let outcome = self.apply_entry(entry);
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
@@ -85,7 +85,7 @@ impl RaftStateMachine<Types> for Machine {
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Maker {
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         self.snapshot()
     }
 
@@ -93,12 +93,12 @@ impl RaftStateMachine<Types> for Machine {
         self.replica.restore(&snapshot[..]).map_err(io::Error::other)?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        keep(&self.disk, meta.clone(), snapshot).await
+        save_snapshot(&self.disk, meta.clone(), snapshot).await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
         let read = |file: &super::storage::File| {
-            let meta: Option<SnapshotMeta> = file.fact(SNAPSHOT_META)?;
+            let meta: Option<SnapshotMeta> = file.metadata(SNAPSHOT_META)?;
             meta.map(|meta| Ok(Snapshot { meta, snapshot: Bytes::from(file.snapshot()?) })).transpose()
         };
         self.disk.run(read).await
@@ -106,13 +106,13 @@ impl RaftStateMachine<Types> for Machine {
 }
 
 /// Makes a snapshot of one moment while the machine goes on.
-pub(super) struct Maker {
+pub(super) struct SnapshotBuilder {
     view: View,
     meta: SnapshotMeta,
-    disk: Disk,
+    disk: Storage,
 }
 
-impl RaftSnapshotBuilder<Types> for Maker {
+impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = Bytes;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
@@ -123,15 +123,15 @@ impl RaftSnapshotBuilder<Types> for Maker {
             Ok(Bytes::from(bytes))
         };
         let snapshot = self.disk.run(write).await?;
-        keep(&self.disk, self.meta.clone(), snapshot.clone()).await?;
+        save_snapshot(&self.disk, self.meta.clone(), snapshot.clone()).await?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot })
     }
 }
 
-async fn keep(disk: &Disk, meta: SnapshotMeta, bytes: Bytes) -> io::Result<()> {
+async fn save_snapshot(disk: &Storage, meta: SnapshotMeta, bytes: Bytes) -> io::Result<()> {
     let write = move |file: &super::storage::File| {
         // One that has waited for room may be older than one that came from the leader since.
-        let there: Option<SnapshotMeta> = file.fact(SNAPSHOT_META)?;
+        let there: Option<SnapshotMeta> = file.metadata(SNAPSHOT_META)?;
         if there.is_some_and(|there| there.last_log_id > meta.last_log_id) {
             return Ok(());
         }

@@ -13,10 +13,10 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, StorageError};
 
-use super::encoding::Written;
+use super::encoding::Encode;
 use super::log::Log;
-use super::messages::{Question, Reply, Request, SnapshotPiece};
-use super::state_machine::Machine;
+use super::messages::{Envelope, Reply, Request, SnapshotChunk};
+use super::state_machine::StateMachine;
 use super::types::{Command, Entry, LogId, SnapshotMeta, Types, Vote};
 use super::*;
 use crate::cluster::ca::{Cipher, DataKey};
@@ -32,11 +32,11 @@ fn cipher(key: u8) -> Arc<Cipher> {
 
 struct Builder;
 
-impl StoreBuilder<Types, Log, Machine, tempfile::TempDir> for Builder {
-    async fn build(&self) -> Result<(tempfile::TempDir, Log, Machine), StorageError<Types>> {
+impl StoreBuilder<Types, Log, StateMachine, tempfile::TempDir> for Builder {
+    async fn build(&self) -> Result<(tempfile::TempDir, Log, StateMachine), StorageError<Types>> {
         let dir = tempfile::tempdir().unwrap();
-        let disk = Disk::open(&dir.path().join("raft.redb"), cipher(1)).unwrap();
-        let machine = Machine::open(disk.clone(), Replica::default()).unwrap();
+        let disk = Storage::open(&dir.path().join("raft.redb"), cipher(1)).unwrap();
+        let machine = StateMachine::open(disk.clone(), Replica::default()).unwrap();
         Ok((dir, Log::new(disk), machine))
     }
 }
@@ -57,15 +57,15 @@ fn entry(index: u64) -> Entry {
 
 /// Writes entries, each with a sync of its own, as a manager does.
 async fn written(path: &Path, entries: u64) {
-    let disk = Disk::open(path, cipher(1)).unwrap();
+    let disk = Storage::open(path, cipher(1)).unwrap();
     let mut log = Log::new(disk);
     for index in 1..=entries {
         log.append([entry(index)], IOFlushed::noop()).await.unwrap();
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u64>, DiskError> {
-    let disk = Disk::open(path, cipher(1))?;
+fn read(path: &Path) -> Result<Vec<u64>, super::storage::StorageError> {
+    let disk = Storage::open(path, cipher(1))?;
     let entries: Vec<Entry> = disk.file().entries(0, u64::MAX, usize::MAX)?;
     Ok(entries.iter().map(|entry| entry.log_id.index).collect())
 }
@@ -76,7 +76,7 @@ async fn what_was_written_is_read_again_and_only_with_its_key() {
     let path = dir.path().join("raft.redb");
     written(&path, 20).await;
     assert_eq!(read(&path).unwrap(), (1..=20).collect::<Vec<u64>>());
-    let other = Disk::open(&path, cipher(2)).map(drop).unwrap_err();
+    let other = Storage::open(&path, cipher(2)).map(drop).unwrap_err();
     assert!(other.to_string().contains("or the key is another"), "{other}");
     let bytes = std::fs::read(&path).unwrap();
     assert!(!bytes.windows(11).any(|window| window == b"annotations"), "objects lie on disk in clear");
@@ -86,8 +86,8 @@ async fn what_was_written_is_read_again_and_only_with_its_key() {
 async fn a_file_that_another_process_has_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("raft.redb");
-    let _first = Disk::open(&path, cipher(1)).unwrap();
-    let second = Disk::open(&path, cipher(1)).map(drop).unwrap_err();
+    let _first = Storage::open(&path, cipher(1)).unwrap();
+    let second = Storage::open(&path, cipher(1)).map(drop).unwrap_err();
     assert_eq!(second.to_string(), format!("{} is in use by another meshd", path.display()));
 }
 
@@ -150,7 +150,7 @@ async fn a_full_disk_is_said_in_plain_words() {
     let dir = tempfile::tempdir().unwrap();
     let small = FullDisk::of(2 * 1024 * 1024);
     let name = dir.path().join("raft.redb");
-    let disk = Disk::simulated(small, &name, cipher(1), Arc::new(Threads)).unwrap();
+    let disk = Storage::simulated(small, &name, cipher(1), Arc::new(Threads)).unwrap();
     let mut log = Log::new(disk.clone());
     let mut index = 0;
     let error = loop {
@@ -210,8 +210,8 @@ async fn there_is_room_again_when_something_was_written_and_nobody_waits_for_it_
     let open = |disk: &FullDisk| redb::Database::builder().create_with_backend(disk.clone());
     let (first, later) = (small.clone(), small.clone());
     let name = PathBuf::from("raft.redb");
-    let again: storage::Again = Box::new(move || open(&later));
-    let disk = Disk::with(|| open(&first), Some(again), &name, cipher(1), Arc::new(Threads)).unwrap();
+    let again: storage::Reopen = Box::new(move || open(&later));
+    let disk = Storage::with(|| open(&first), Some(again), &name, cipher(1), Arc::new(Threads)).unwrap();
     let (mut log, mut failure) = (Log::new(disk.clone()), disk.watch_failure());
     let mut writing = tokio::task::JoinSet::new();
     writing.spawn(async move {
@@ -242,9 +242,9 @@ async fn whoever_writes_beside_others_waits_for_room_too() {
     let small = FullDisk::of(2 * 1024 * 1024);
     let open = |disk: &FullDisk| redb::Database::builder().create_with_backend(disk.clone());
     let (first, later) = (small.clone(), small.clone());
-    let again: storage::Again = Box::new(move || open(&later));
+    let again: storage::Reopen = Box::new(move || open(&later));
     let name = PathBuf::from("raft.redb");
-    let disk = Disk::with(|| open(&first), Some(again), &name, cipher(1), Arc::new(Threads)).unwrap();
+    let disk = Storage::with(|| open(&first), Some(again), &name, cipher(1), Arc::new(Threads)).unwrap();
     let mut writing = tokio::task::JoinSet::new();
     for _ in 0..8 {
         let disk = disk.clone();
@@ -264,10 +264,10 @@ async fn a_cluster_is_begun_anew_with_all_that_one_manager_had() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("raft.redb");
     written(&path, 12).await;
-    let disk = Disk::open(&path, cipher(1)).unwrap();
-    Remains::of_log(&disk).unwrap().begin(&disk, 5, Member::default(), 99).unwrap();
+    let disk = Storage::open(&path, cipher(1)).unwrap();
+    RecoveredState::of_log(&disk).unwrap().begin(&disk, 5, RaftMember::default(), 99).unwrap();
     let replica = Replica::default();
-    let mut machine = Machine::open(disk.clone(), replica.clone()).unwrap();
+    let mut machine = StateMachine::open(disk.clone(), replica.clone()).unwrap();
     assert_eq!(replica.view().services().len(), 12);
     let (last, members) = openraft::storage::RaftStateMachine::applied_state(&mut machine).await.unwrap();
     assert_eq!((last.unwrap().index, members.voter_ids().collect::<BTreeSet<_>>()), (13, BTreeSet::from([5])));
@@ -282,24 +282,25 @@ async fn a_backup_is_put_into_an_empty_place_only() {
     let mut bytes = Vec::new();
     let replica = Replica::default();
     backup(&replica.view(), &mut bytes).unwrap();
-    let old = Disk::open(&place("old"), cipher(1)).unwrap();
-    let begin = |disk: &Disk| Remains::of_backup(&bytes[..]).unwrap().begin(disk, 1, Member::default(), 7);
-    assert!(matches!(begin(&old), Err(ReviveError::NotEmpty)));
-    let new = Disk::open(&place("new"), cipher(2)).unwrap();
+    let old = Storage::open(&place("old"), cipher(1)).unwrap();
+    let begin =
+        |disk: &Storage| RecoveredState::of_backup(&bytes[..]).unwrap().begin(disk, 1, RaftMember::default(), 7);
+    assert!(matches!(begin(&old), Err(RecoveryError::NotEmpty)));
+    let new = Storage::open(&place("new"), cipher(2)).unwrap();
     begin(&new).unwrap();
-    let none = Disk::open(&place("none"), cipher(2)).unwrap();
-    assert!(matches!(Remains::of_log(&none), Err(ReviveError::Empty)));
+    let none = Storage::open(&place("none"), cipher(2)).unwrap();
+    assert!(matches!(RecoveredState::of_log(&none), Err(RecoveryError::Empty)));
 }
 
 /// Log, vote and snapshots lie on the disks of managers, and managers of two versions speak to each other: whoever writes other
 /// words finds no cluster.
 #[test]
 fn what_is_stored_and_said_of_the_log_is_spelled_as_in_format_1() {
-    fn spelled<T: Written>(text: &str) {
-        let read = T::of_written(serde_json::from_str(text).unwrap()).unwrap();
-        assert_eq!(serde_json::to_string(&read.to_written()).unwrap(), text);
+    fn spelled<T: Encode>(text: &str) {
+        let read = T::from_encoded(serde_json::from_str(text).unwrap()).unwrap();
+        assert_eq!(serde_json::to_string(&read.to_encoded()).unwrap(), text);
     }
-    fn said<T: serde::Serialize + serde::de::DeserializeOwned>(text: &str) {
+    fn assert_encoding<T: serde::Serialize + serde::de::DeserializeOwned>(text: &str) {
         let read: T = serde_json::from_str(text).unwrap();
         assert_eq!(serde_json::to_string(&read).unwrap(), text);
     }
@@ -322,7 +323,7 @@ fn what_is_stored_and_said_of_the_log_is_spelled_as_in_format_1() {
         format!(r#"{{"vote":{{"vote":{VOTE},"last_log_id":{LOG_ID},"leadership_transfer":false}}}}"#),
         format!(r#"{{"transfer":{{"from_leader":{VOTE},"to_node_id":2,"last_log_id":{LOG_ID}}}}}"#),
     ] {
-        said::<Question>(&question(&request));
+        assert_encoding::<Envelope>(&question(&request));
     }
     for reply in [
         r#"{"append":"Success"}"#.to_owned(),
@@ -336,14 +337,14 @@ fn what_is_stored_and_said_of_the_log_is_spelled_as_in_format_1() {
         format!(r#"{{"transferred":{{"Err":{{"LogNotFlushed":{{"expected":{LOG_ID},"actual":null}}}}}}}}"#),
         r#"{"proposed":{"Applied":7}}"#.to_owned(),
     ] {
-        said::<Reply>(&reply);
+        assert_encoding::<Reply>(&reply);
     }
 }
 
 /// A disk that takes 50 ms for everything, on a manager that reaches nobody.
 struct Slow;
 
-impl Work for Slow {
+impl Executor for Slow {
     fn run(&self, job: Box<dyn FnOnce() + Send>) -> Pending<'_, ()> {
         Box::pin(async {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -353,7 +354,7 @@ impl Work for Slow {
 }
 
 impl Transport for Slow {
-    fn call(&self, _: RaftId, _: &Member, _: Bytes) -> Pending<'_, Result<Bytes, TransportError>> {
+    fn call(&self, _: RaftId, _: &RaftMember, _: Bytes) -> Pending<'_, Result<Bytes, TransportError>> {
         Box::pin(std::future::pending())
     }
 }
@@ -370,18 +371,18 @@ async fn a_slow_follower_takes_a_snapshot_before_it_has_applied_its_log() {
         let meta = SnapshotMeta { last_log_id: Some(entry(index).log_id), ..SnapshotMeta::default() };
         let mut bytes = Payload::default();
         Replica::save(&Replica::default().view(), &mut bytes.0).unwrap();
-        Request::Snapshot(SnapshotPiece { vote: Vote::new_committed(term, 1), meta, offset: 0, bytes, last: true })
+        Request::Snapshot(SnapshotChunk { vote: Vote::new_committed(term, 1), meta, offset: 0, bytes, last: true })
     };
     // While one snapshot is written come entries, the probes of the next leader, and a snapshot that purges those entries.
     let probe = |index| append(2, Some(index), 0..0);
     let purged = vec![snapshot(1, 20), append(1, Some(20), 21..26), probe(22), probe(25), snapshot(2, 40)];
     for (requests, applied) in [(purged, 40), (vec![snapshot(1, 4)], 4)] {
         let backend = redb::backends::InMemoryBackend::new();
-        let disk = Disk::simulated(backend, Path::new("raft.redb"), cipher(1), Arc::new(Slow)).unwrap();
+        let disk = Storage::simulated(backend, Path::new("raft.redb"), cipher(1), Arc::new(Slow)).unwrap();
         let follower = Raft::start(2, disk, Arc::new(Slow), Timing::default()).await.unwrap();
         let ask = async |(after_ms, request)| {
             tokio::time::sleep(Duration::from_millis(after_ms)).await;
-            follower.handle(&serde_json::to_vec(&Question { epoch: 1, from: 1, request }).unwrap()).await
+            follower.handle(&serde_json::to_vec(&Envelope { epoch: 1, from: 1, request }).unwrap()).await
         };
         ask((0, append(1, None, 0..10))).await;
         futures_util::future::join_all((0..).step_by(5).zip(requests).map(&ask)).await;

@@ -17,8 +17,8 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, RaftNetworkFactory, RaftNetworkV2};
 
 use super::epoch::Epoch;
-use super::messages::{Question, Reply, Request, SnapshotPiece};
-use super::types::{Member, RaftId, Snapshot, Types, Vote};
+use super::messages::{Envelope, Reply, Request, SnapshotChunk};
+use super::types::{RaftId, RaftMember, Snapshot, Types, Vote};
 use crate::model::payload::Payload;
 use crate::store::Pending;
 
@@ -28,11 +28,11 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Entries get time for their size on top, for links that carry at least so many bytes a second.
 const MIN_LINK_BYTES_PER_S: u64 = 128 * 1024;
 /// A piece of a snapshot has so long.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(5);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Who has all pieces puts them in force, at least so many bytes a second.
 const INSTALL_BYTES_PER_S: u64 = 4 * 1024 * 1024;
 /// A snapshot travels in pieces of this size.
-const PIECE_BYTES: usize = 1024 * 1024;
+const CHUNK_BYTES: usize = 1024 * 1024;
 
 /// Why a question got no answer.
 #[derive(Debug, thiserror::Error)]
@@ -58,12 +58,12 @@ pub enum TransportError {
 /// Asks other managers. Both sides have proven to each other that they are managers of this cluster.
 pub trait Transport: Send + Sync + 'static {
     /// Has [`super::Raft::handle`] of another manager answer. Bounds itself in no way: callers give up.
-    fn call(&self, target: RaftId, member: &Member, question: Bytes) -> Pending<'_, Result<Bytes, TransportError>>;
+    fn call(&self, target: RaftId, member: &RaftMember, question: Bytes) -> Pending<'_, Result<Bytes, TransportError>>;
 }
 
 /// Asks in the words of the log.
 #[derive(Clone)]
-pub(super) struct Asker {
+pub(super) struct RpcClient {
     pub(super) me: RaftId,
     pub(super) epoch: Arc<Epoch>,
     pub(super) transport: Arc<dyn Transport>,
@@ -71,41 +71,46 @@ pub(super) struct Asker {
     pub(super) metrics: Arc<OnceLock<WatchReceiverOf<Types, RaftMetrics<Types>>>>,
 }
 
-impl Asker {
-    pub(super) async fn ask(&self, target: RaftId, member: &Member, request: Request) -> Result<Reply, TransportError> {
+impl RpcClient {
+    pub(super) async fn request(
+        &self,
+        target: RaftId,
+        member: &RaftMember,
+        request: Request,
+    ) -> Result<Reply, TransportError> {
         self.send(target, member, self.written(member, request)?).await
     }
 
-    fn written(&self, member: &Member, request: Request) -> Result<Bytes, TransportError> {
-        let question = Question { epoch: self.epoch.get(), from: self.me, request };
+    fn written(&self, member: &RaftMember, request: Request) -> Result<Bytes, TransportError> {
+        let question = Envelope { epoch: self.epoch.get(), from: self.me, request };
         let unreached = |why: String| TransportError::Unreached { addr: member.addr.to_string(), why };
         serde_json::to_vec(&question).map(Bytes::from).map_err(|error| unreached(error.to_string()))
     }
 
-    async fn send(&self, target: RaftId, member: &Member, question: Bytes) -> Result<Reply, TransportError> {
+    async fn send(&self, target: RaftId, member: &RaftMember, question: Bytes) -> Result<Reply, TransportError> {
         let answer = self.transport.call(target, member, question).await?;
         let lost = |why: String| TransportError::Lost { addr: member.addr.to_string(), why };
         serde_json::from_slice(&answer).map_err(|error| lost(error.to_string()))
     }
 }
 
-impl RaftNetworkFactory<Types> for Asker {
-    type Network = Line;
+impl RaftNetworkFactory<Types> for RpcClient {
+    type Network = PeerConnection;
 
-    async fn new_client(&mut self, target: RaftId, member: &Member) -> Line {
-        Line { asker: self.clone(), target, member: *member }
+    async fn new_client(&mut self, target: RaftId, member: &RaftMember) -> PeerConnection {
+        PeerConnection { asker: self.clone(), target, member: *member }
     }
 }
 
 /// To one other manager.
-pub(super) struct Line {
-    asker: Asker,
+pub(super) struct PeerConnection {
+    asker: RpcClient,
     target: RaftId,
-    member: Member,
+    member: RaftMember,
 }
 
-impl Line {
-    async fn ask(&self, request: Request, timeout: Duration) -> Result<Reply, RPCError<Types>> {
+impl PeerConnection {
+    async fn request(&self, request: Request, timeout: Duration) -> Result<Reply, RPCError<Types>> {
         let question = self.asker.written(&self.member, request).map_err(|error| unanswered(&error))?;
         let timeout = timeout + Duration::from_secs(question.len() as u64 / MIN_LINK_BYTES_PER_S);
         let members = self.asker.metrics.get().map(|metrics| Arc::clone(&metrics.borrow_watched().membership_config));
@@ -136,7 +141,7 @@ fn failed(why: String) -> RPCError<Types> {
     RPCError::Network(NetworkError::new(&io::Error::other(why)))
 }
 
-impl RaftNetworkV2<Types> for Line {
+impl RaftNetworkV2<Types> for PeerConnection {
     type SnapshotData = Bytes;
 
     async fn append_entries(
@@ -144,7 +149,7 @@ impl RaftNetworkV2<Types> for Line {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        match self.ask(Request::Append(request), option.hard_ttl().max(CALL_TIMEOUT)).await? {
+        match self.request(Request::Append(request), option.hard_ttl().max(CALL_TIMEOUT)).await? {
             Reply::Append(answer) => Ok(answer),
             other => Err(self.unexpected(other)),
         }
@@ -155,7 +160,7 @@ impl RaftNetworkV2<Types> for Line {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        match self.ask(Request::Vote(request), option.hard_ttl().max(CALL_TIMEOUT)).await? {
+        match self.request(Request::Vote(request), option.hard_ttl().max(CALL_TIMEOUT)).await? {
             Reply::Vote(answer) => Ok(answer),
             other => Err(self.unexpected(other)),
         }
@@ -166,7 +171,7 @@ impl RaftNetworkV2<Types> for Line {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        match self.ask(Request::PreVote(request), option.hard_ttl().max(CALL_TIMEOUT)).await? {
+        match self.request(Request::PreVote(request), option.hard_ttl().max(CALL_TIMEOUT)).await? {
             Reply::Vote(answer) => Ok(answer),
             other => Err(self.unexpected(other)),
         }
@@ -190,26 +195,26 @@ impl RaftNetworkV2<Types> for Line {
         request: TransferLeaderRequest<Types>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        match self.ask(Request::Transfer(request), CALL_TIMEOUT).await? {
+        match self.request(Request::Transfer(request), CALL_TIMEOUT).await? {
             Reply::Transferred(answer) => Ok(answer),
             other => Err(self.unexpected(other)),
         }
     }
 }
 
-impl Line {
+impl PeerConnection {
     async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<SnapshotResponse<Types>, RPCError<Types>> {
         let mut rest = snapshot.snapshot;
         let mut offset = 0;
         loop {
-            let bytes = rest.split_to(rest.len().min(PIECE_BYTES));
+            let bytes = rest.split_to(rest.len().min(CHUNK_BYTES));
             let length = bytes.len() as u64;
             let last = rest.is_empty();
             let meta = snapshot.meta.clone();
-            let piece = SnapshotPiece { vote, meta, offset, bytes: Payload(bytes.to_vec()), last };
+            let piece = SnapshotChunk { vote, meta, offset, bytes: Payload(bytes.to_vec()), last };
             let install = Duration::from_secs((offset + length) / INSTALL_BYTES_PER_S);
-            let timeout = if last { PIECE_TIMEOUT + install } else { PIECE_TIMEOUT };
-            match self.ask(Request::Snapshot(piece), timeout).await? {
+            let timeout = if last { CHUNK_TIMEOUT + install } else { CHUNK_TIMEOUT };
+            match self.request(Request::Snapshot(piece), timeout).await? {
                 Reply::Snapshot(answer) => return Ok(answer),
                 Reply::Piece if !last => offset += length,
                 other => return Err(self.unexpected(other)),

@@ -16,14 +16,14 @@ pub type RaftId = u64;
 
 /// A manager: which node it is, and where other managers find it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Member {
+pub struct RaftMember {
     /// Which node.
     pub node_id: NodeId,
     /// Where.
     pub addr: SocketAddr,
 }
 
-impl Default for Member {
+impl Default for RaftMember {
     fn default() -> Self {
         Self { node_id: NodeId::from_u128(0), addr: (Ipv6Addr::UNSPECIFIED, 0).into() }
     }
@@ -67,7 +67,7 @@ openraft::declare_raft_types!(
         D = Command,
         R = Outcome,
         NodeId = RaftId,
-        Node = Member,
+        Node = RaftMember,
         LeaderId = leader_id_std::LeaderId<u64, RaftId>,
         AsyncRuntime = super::runtime::Runtime,
 );

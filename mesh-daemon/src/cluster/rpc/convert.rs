@@ -3,38 +3,38 @@
 use futures_util::{StreamExt as _, stream};
 
 use super::proto::{self, downward, payload_request, relay_piece, upward};
-use super::service_traits::{Downward, Hello, PayloadPiece, Reach, Stream, Upward};
-use super::status::{Code, Refusal};
+use super::service_traits::{AgentMessage, Hello, ManagerAddr, ManagerMessage, PayloadChunk, Stream};
+use super::status::{Code, RpcError};
 use bytes::Bytes;
 
 use crate::model::node::Role;
 use crate::model::payload::{Payload, PayloadId};
 
-fn incomplete(what: &str) -> Refusal {
-    Refusal::new(Code::InvalidArgument, format!("{what} without a content that this version knows"))
+fn incomplete(what: &str) -> RpcError {
+    RpcError::new(Code::InvalidArgument, format!("{what} without a content that this version knows"))
 }
 
-impl From<Upward> for proto::Upward {
-    fn from(said: Upward) -> Self {
+impl From<AgentMessage> for proto::Upward {
+    fn from(said: AgentMessage) -> Self {
         use upward::Of;
         let of = match said {
-            Upward::Hello(Hello { description, session, version, fetches_payloads }) => {
+            AgentMessage::Hello(Hello { description, session, version, fetches_payloads }) => {
                 Of::Hello(proto::Hello { description, session, version, fetches_payloads })
             }
-            Upward::Statuses { batch, body } => Of::Statuses(proto::Statuses { batch, body }),
-            Upward::Applied(version) => Of::Applied(proto::Applied { version }),
-            Upward::Heartbeat => Of::Heartbeat(proto::Heartbeat {}),
-            Upward::Description(body) => Of::Description(proto::Description { body }),
-            Upward::Unknown => return Self { of: None },
+            AgentMessage::Statuses { batch, body } => Of::Statuses(proto::Statuses { batch, body }),
+            AgentMessage::Applied(version) => Of::Applied(proto::Applied { version }),
+            AgentMessage::Heartbeat => Of::Heartbeat(proto::Heartbeat {}),
+            AgentMessage::Description(body) => Of::Description(proto::Description { body }),
+            AgentMessage::Unknown => return Self { of: None },
         };
         Self { of: Some(of) }
     }
 }
 
-impl TryFrom<proto::Upward> for Upward {
-    type Error = Refusal;
+impl TryFrom<proto::Upward> for AgentMessage {
+    type Error = RpcError;
 
-    fn try_from(said: proto::Upward) -> Result<Self, Refusal> {
+    fn try_from(said: proto::Upward) -> Result<Self, RpcError> {
         use upward::Of;
         let Some(of) = said.of else { return Ok(Self::Unknown) };
         Ok(match of {
@@ -49,32 +49,32 @@ impl TryFrom<proto::Upward> for Upward {
     }
 }
 
-impl From<Downward> for proto::Downward {
-    fn from(said: Downward) -> Self {
+impl From<ManagerMessage> for proto::Downward {
+    fn from(said: ManagerMessage) -> Self {
         use downward::Of;
         let of = match said {
-            Downward::Welcome { session, heartbeat_ms } => Of::Welcome(proto::Welcome { session, heartbeat_ms }),
-            Downward::Assignments { version, since, body } => {
+            ManagerMessage::Welcome { session, heartbeat_ms } => Of::Welcome(proto::Welcome { session, heartbeat_ms }),
+            ManagerMessage::Assignments { version, since, body } => {
                 Of::Assignments(proto::Assignments { version, since, body })
             }
-            Downward::Managers(managers) => {
+            ManagerMessage::Managers(managers) => {
                 Of::Managers(proto::Managers { managers: managers.into_iter().map(Into::into).collect() })
             }
-            Downward::NetworkKeys(body) => Of::NetworkKeys(proto::NetworkKeys { body }),
-            Downward::Renew { roots, now } => Of::Renew(proto::Renew { roots, now }),
-            Downward::StatusesTaken(batch) => Of::StatusesTaken(proto::StatusesTaken { batch }),
-            Downward::Invitation { relay, request } => Of::Invitation(proto::Invitation { relay, request }),
-            Downward::Node(body) => Of::Node(proto::NodeState { body }),
-            Downward::Unknown => return Self { of: None },
+            ManagerMessage::NetworkKeys(body) => Of::NetworkKeys(proto::NetworkKeys { body }),
+            ManagerMessage::Renew { roots, now } => Of::Renew(proto::Renew { roots, now }),
+            ManagerMessage::StatusesTaken(batch) => Of::StatusesTaken(proto::StatusesTaken { batch }),
+            ManagerMessage::Invitation { relay, request } => Of::Invitation(proto::Invitation { relay, request }),
+            ManagerMessage::Node(body) => Of::Node(proto::NodeState { body }),
+            ManagerMessage::Unknown => return Self { of: None },
         };
         Self { of: Some(of) }
     }
 }
 
-impl TryFrom<proto::Downward> for Downward {
-    type Error = Refusal;
+impl TryFrom<proto::Downward> for ManagerMessage {
+    type Error = RpcError;
 
-    fn try_from(said: proto::Downward) -> Result<Self, Refusal> {
+    fn try_from(said: proto::Downward) -> Result<Self, RpcError> {
         use downward::Of;
         let Some(of) = said.of else { return Ok(Self::Unknown) };
         Ok(match of {
@@ -92,16 +92,16 @@ impl TryFrom<proto::Downward> for Downward {
     }
 }
 
-impl From<Reach> for proto::Manager {
-    fn from(Reach { node, address, leader }: Reach) -> Self {
+impl From<ManagerAddr> for proto::Manager {
+    fn from(ManagerAddr { node, address, leader }: ManagerAddr) -> Self {
         Self { node: node.to_string(), address, leader }
     }
 }
 
-impl TryFrom<proto::Manager> for Reach {
-    type Error = Refusal;
+impl TryFrom<proto::Manager> for ManagerAddr {
+    type Error = RpcError;
 
-    fn try_from(proto::Manager { node, address, leader }: proto::Manager) -> Result<Self, Refusal> {
+    fn try_from(proto::Manager { node, address, leader }: proto::Manager) -> Result<Self, RpcError> {
         Ok(Self { node: id(&node)?, address, leader })
     }
 }
@@ -115,7 +115,7 @@ impl proto::PayloadRequest {
         Self { of: Some(of), offset }
     }
 
-    pub(super) fn payload(&self) -> Result<PayloadId, Refusal> {
+    pub(super) fn payload(&self) -> Result<PayloadId, RpcError> {
         match self.of.as_ref().ok_or_else(|| incomplete("request for a payload"))? {
             payload_request::Of::Secret(secret) => Ok(PayloadId::Secret(id(secret)?)),
             payload_request::Of::Config(config) => Ok(PayloadId::Config(id(config)?)),
@@ -123,24 +123,24 @@ impl proto::PayloadRequest {
     }
 }
 
-impl From<PayloadPiece> for proto::PayloadPiece {
-    fn from(PayloadPiece { data, size, is_template }: PayloadPiece) -> Self {
+impl From<PayloadChunk> for proto::PayloadPiece {
+    fn from(PayloadChunk { data, size, is_template }: PayloadChunk) -> Self {
         Self { data: data.0.into(), size, is_template }
     }
 }
 
-impl From<proto::PayloadPiece> for PayloadPiece {
+impl From<proto::PayloadPiece> for PayloadChunk {
     fn from(proto::PayloadPiece { data, size, is_template }: proto::PayloadPiece) -> Self {
         Self { data: Payload(data.into()), size, is_template }
     }
 }
 
 /// An id that the other side sent.
-pub(super) fn id<Id: std::str::FromStr>(text: &str) -> Result<Id, Refusal>
+pub(super) fn id<Id: std::str::FromStr>(text: &str) -> Result<Id, RpcError>
 where
     Id::Err: std::fmt::Display,
 {
-    text.parse().map_err(|error: Id::Err| Refusal::new(Code::InvalidArgument, error.to_string()))
+    text.parse().map_err(|error: Id::Err| RpcError::new(Code::InvalidArgument, error.to_string()))
 }
 
 impl proto::RelayPiece {
@@ -154,12 +154,12 @@ impl proto::RelayPiece {
     }
 
     /// What is in it. A message that has no place in the middle of a stream is a refusal.
-    fn read(self) -> Result<Bytes, Refusal> {
+    fn read(self) -> Result<Bytes, RpcError> {
         match self.of {
             Some(relay_piece::Of::Data(data)) => Ok(data),
-            Some(relay_piece::Of::Failed(why)) => Err(Refusal::new(Code::Aborted, why)),
+            Some(relay_piece::Of::Failed(why)) => Err(RpcError::new(Code::Aborted, why)),
             Some(relay_piece::Of::Relay(_) | relay_piece::Of::Ask(_)) => {
-                Err(Refusal::new(Code::InvalidArgument, "head of a stream in its middle"))
+                Err(RpcError::new(Code::InvalidArgument, "head of a stream in its middle"))
             }
             None => Err(incomplete("piece of a stream")),
         }
@@ -167,7 +167,7 @@ impl proto::RelayPiece {
 }
 
 /// Bytes as messages: the first is given, a failure becomes the last.
-pub(super) fn pieces(
+pub(super) fn chunks(
     head: Option<proto::RelayPiece>,
     data: Stream<Bytes>,
 ) -> impl futures_util::Stream<Item = proto::RelayPiece> + Send {
@@ -184,20 +184,20 @@ pub(super) fn pieces(
 
 /// Messages as bytes; ends after the first failure.
 pub(super) fn bytes(messages: tonic::Streaming<proto::RelayPiece>) -> Stream<Bytes> {
-    until_error(messages.map(|message| message.map_err(Refusal::from).and_then(proto::RelayPiece::read)))
+    until_error(messages.map(|message| message.map_err(RpcError::from).and_then(proto::RelayPiece::read)))
 }
 
 /// Messages as what they say; ends after the first failure.
-pub(super) fn said<M, T>(messages: tonic::Streaming<M>) -> Stream<T>
+pub(super) fn decode_stream<M, T>(messages: tonic::Streaming<M>) -> Stream<T>
 where
     M: Send + 'static,
-    T: TryFrom<M, Error = Refusal> + Send + 'static,
+    T: TryFrom<M, Error = RpcError> + Send + 'static,
 {
-    until_error(messages.map(|message| message.map_err(Refusal::from).and_then(T::try_from)))
+    until_error(messages.map(|message| message.map_err(RpcError::from).and_then(T::try_from)))
 }
 
 fn until_error<T: Send + 'static>(
-    items: impl futures_util::Stream<Item = Result<T, Refusal>> + Send + 'static,
+    items: impl futures_util::Stream<Item = Result<T, RpcError>> + Send + 'static,
 ) -> Stream<T> {
     items
         .scan(false, |ended, item| {
@@ -217,9 +217,10 @@ pub(super) fn role_name(role: Role) -> &'static str {
 }
 
 /// The role of this name.
-pub(super) fn role(name: &str) -> Result<Role, Refusal> {
+pub(super) fn role(name: &str) -> Result<Role, RpcError> {
     let all = [Role::Worker, Role::Manager];
     let found = all.into_iter().find(|role| role_name(*role) == name);
-    found
-        .ok_or_else(|| Refusal::new(Code::InvalidArgument, format!("\"{name}\" is not a role: worker and manager are")))
+    found.ok_or_else(|| {
+        RpcError::new(Code::InvalidArgument, format!("\"{name}\" is not a role: worker and manager are"))
+    })
 }

@@ -3,10 +3,10 @@
 //! What a manager does for its peers is one trait a service: [`Trust`], [`Raft`], [`Dispatcher`],
 //! [`Relay`], [`Health`]. Who implements one knows no gRPC and no TLS; a method gets the [`Peer`] that calls, and is
 //! called only by those who may: all but the joining part of `Trust` need a certificate, `Raft` a
-//! manager's. [`Server`] is the port of a manager. [`Peers`] gives a [`Link`] to one by address, on which all calls
+//! manager's. [`Server`] is the port of a manager. [`Peers`] gives a [`ManagerClient`] to one by address, on which all calls
 //! are methods. Both show and check what [`Credentials`] hold at the time.
 //!
-//! A failure is a [`Refusal`], with gRPC's code and a text that users of Docker know. Streams end with an error if
+//! A failure is a [`RpcError`], with gRPC's code and a text that users of Docker know. Streams end with an error if
 //! they are incomplete. Dropping a stream or a call ends it on the other side as well.
 //!
 //! The bounds: [`MAX_MESSAGE`], [`MAX_RAFT_MESSAGE`], [`MAX_TRUST_MESSAGE`] and the rest of `limits`; at each the caller
@@ -26,16 +26,16 @@ mod status;
 mod tests;
 mod tls;
 
-pub use client::{Checked, Link, Peers};
+pub use client::{Checked, ManagerClient, Peers};
 pub use limits::{MAX_MESSAGE, MAX_RAFT_MESSAGE, MAX_TRUST_MESSAGE};
 pub use network::{Listener, Network, Socket, tcp};
-pub use relays::{Invited, Relays};
-pub use server::{Gate, Server, Services};
+pub use relays::{Invitation, Relays};
+pub use server::{Authorizer, Server, Services};
 pub use service_traits::{
-    Asked, Dispatcher, Downward, Granted, Health, Hello, PayloadPiece, Proof, Raft, Reach, Relay, Standing, Stream,
-    Trust, Upward,
+    AgentMessage, CertRequest, CertStatus, Dispatcher, Health, Hello, IssuedCert, JoinProof, ManagerAddr,
+    ManagerMessage, PayloadChunk, Raft, Relay, Stream, Trust,
 };
-pub use status::{Code, REMOVED, Refusal};
+pub use status::{Code, REMOVED, RpcError};
 pub use tls::{Credentials, TlsError};
 /// For implementations of the traits here, whose methods wait.
 pub use tonic::async_trait;

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::service_traits::Stream;
-use super::status::{Code, Refusal};
+use super::status::{Code, RpcError};
 use crate::cluster::ca::Peer;
 use crate::model::id::NodeId;
 
@@ -22,26 +22,26 @@ const MAX_WAITING: usize = 1024;
 /// The invitations of a manager.
 #[derive(Clone)]
 pub struct Relays {
-    waiting: Arc<Mutex<HashMap<u64, Waiting>>>,
+    waiting: Arc<Mutex<HashMap<u64, PendingRelay>>>,
     draw: Arc<dyn Fn() -> u64 + Send + Sync>,
 }
 
-struct Waiting {
+struct PendingRelay {
     node: NodeId,
-    met: oneshot::Sender<Arrival>,
+    met: oneshot::Sender<RelayStreams>,
 }
 
 /// A node has come: what it sends, and where to put what it should get.
-struct Arrival {
+struct RelayStreams {
     up: Stream<Bytes>,
     down: oneshot::Sender<Stream<Bytes>>,
 }
 
 /// An invitation; it is withdrawn when this is dropped.
-pub struct Invited {
+pub struct Invitation {
     relays: Relays,
     number: u64,
-    met: oneshot::Receiver<Arrival>,
+    met: oneshot::Receiver<RelayStreams>,
 }
 
 impl Relays {
@@ -54,26 +54,26 @@ impl Relays {
     ///
     /// # Errors
     /// If too many invitations are waiting.
-    pub fn invite(&self, node: NodeId) -> Result<Invited, Refusal> {
+    pub fn invite(&self, node: NodeId) -> Result<Invitation, RpcError> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if waiting.len() >= MAX_WAITING {
-            return Err(Refusal::new(Code::ResourceExhausted, format!("{MAX_WAITING} streams to nodes are waiting")));
+            return Err(RpcError::new(Code::ResourceExhausted, format!("{MAX_WAITING} streams to nodes are waiting")));
         }
         let mut number = (self.draw)();
         while waiting.contains_key(&number) {
             number = number.wrapping_add(1);
         }
         let (sender, met) = oneshot::channel();
-        waiting.insert(number, Waiting { node, met: sender });
-        Ok(Invited { relays: self.clone(), number, met })
+        waiting.insert(number, PendingRelay { node, met: sender });
+        Ok(Invitation { relays: self.clone(), number, met })
     }
 
     /// A node comes to an invitation. What it sends is `up`; what it should get is the answer.
     ///
     /// # Errors
     /// If it was not invited, or is too late.
-    pub async fn open(&self, from: Peer, relay: u64, up: Stream<Bytes>) -> Result<Stream<Bytes>, Refusal> {
-        let gone = || Refusal::new(Code::NotFound, "no such invitation, or no longer");
+    pub async fn open(&self, from: Peer, relay: u64, up: Stream<Bytes>) -> Result<Stream<Bytes>, RpcError> {
+        let gone = || RpcError::new(Code::NotFound, "no such invitation, or no longer");
         let waiting = {
             let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
             match waiting.get(&relay) {
@@ -83,12 +83,12 @@ impl Relays {
             }
         };
         let (down, answer) = oneshot::channel();
-        waiting.ok_or_else(gone)?.met.send(Arrival { up, down }).map_err(|_| gone())?;
+        waiting.ok_or_else(gone)?.met.send(RelayStreams { up, down }).map_err(|_| gone())?;
         answer.await.map_err(|_| gone())
     }
 }
 
-impl Invited {
+impl Invitation {
     /// To send to the node.
     pub fn number(&self) -> u64 {
         self.number
@@ -98,16 +98,16 @@ impl Invited {
     ///
     /// # Errors
     /// If it does not come in time.
-    pub async fn meet(mut self, down: Stream<Bytes>, deadline: Duration) -> Result<Stream<Bytes>, Refusal> {
+    pub async fn accept(mut self, down: Stream<Bytes>, deadline: Duration) -> Result<Stream<Bytes>, RpcError> {
         let late =
-            || Refusal::new(Code::Unavailable, format!("the node has not opened the stream within {deadline:?}"));
+            || RpcError::new(Code::Unavailable, format!("the node has not opened the stream within {deadline:?}"));
         let arrival = timeout(deadline, &mut self.met).await.map_err(|_| late())?.map_err(|_| late())?;
-        arrival.down.send(down).map_err(|_| Refusal::new(Code::Unavailable, "the node has closed the stream"))?;
+        arrival.down.send(down).map_err(|_| RpcError::new(Code::Unavailable, "the node has closed the stream"))?;
         Ok(arrival.up)
     }
 }
 
-impl Drop for Invited {
+impl Drop for Invitation {
     fn drop(&mut self) {
         self.relays.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.number);
     }

@@ -7,42 +7,42 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use tonic::async_trait;
 
-use super::status::Refusal;
+use super::status::RpcError;
 use crate::cluster::ca::Peer;
 use crate::model::id::NodeId;
 use crate::model::node::Role;
 use crate::model::payload::{Payload, PayloadId};
 
 /// A stream from or to a peer. It ends with the connection, at the latest.
-pub type Stream<T> = BoxStream<'static, Result<T, Refusal>>;
+pub type Stream<T> = BoxStream<'static, Result<T, RpcError>>;
 
 /// Joining and certificates. `root` and `issue` with a token are for anybody who reaches the port.
 #[async_trait]
 pub trait Trust: Send + Sync {
     /// The roots of the cluster, in PEM; the first is the one that join tokens name.
-    async fn root(&self) -> Result<Bytes, Refusal>;
+    async fn root(&self) -> Result<Bytes, RpcError>;
 
     /// A certificate: for whoever has a join token, or for a peer whose own is to be renewed.
-    async fn issue(&self, asked: Asked) -> Result<Granted, Refusal>;
+    async fn issue(&self, asked: CertRequest) -> Result<IssuedCert, RpcError>;
 
     /// What the managers think of a peer's certificate.
-    async fn status(&self, from: Peer) -> Result<Standing, Refusal>;
+    async fn status(&self, from: Peer) -> Result<CertStatus, RpcError>;
 }
 
 /// A request for a certificate.
 #[derive(Debug, Clone)]
-pub struct Asked {
+pub struct CertRequest {
     /// PEM; only the key in it counts.
     pub csr: String,
     /// What the asking side has to show.
-    pub proof: Proof,
+    pub proof: JoinProof,
     /// Where it comes from, for the limit on attempts.
     pub from: SocketAddr,
 }
 
 /// Why somebody should have a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Proof {
+pub enum JoinProof {
     /// A join token, and how the node would like to be listed at first ("active", "pause", "drain", or ""
     /// for the default).
     Token {
@@ -61,7 +61,7 @@ pub enum Proof {
 
 /// A certificate that was issued.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Granted {
+pub struct IssuedCert {
     /// The node it names.
     pub node: NodeId,
     /// PEM: the node's certificate, then what leads to the roots.
@@ -72,7 +72,7 @@ pub struct Granted {
 
 /// What the managers think of a node's certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standing {
+pub struct CertStatus {
     /// The role that it should name.
     pub role: Role,
     /// Whether it should be renewed at once.
@@ -85,25 +85,25 @@ pub struct Standing {
 #[async_trait]
 pub trait Raft: Send + Sync {
     /// One request and its reply. `kind` says which.
-    async fn call(&self, from: Peer, kind: u32, body: Bytes) -> Result<Bytes, Refusal>;
+    async fn call(&self, from: Peer, kind: u32, body: Bytes) -> Result<Bytes, RpcError>;
 }
 
 /// One stream a node: what it should do comes down, what became of it goes up.
 #[async_trait]
 pub trait Dispatcher: Send + Sync {
-    /// A session, for as long as both streams last. The first thing up is always `Upward::Hello`.
-    async fn session(&self, from: Peer, up: Stream<Upward>) -> Result<Stream<Downward>, Refusal>;
+    /// A session, for as long as both streams last. The first thing up is always `AgentMessage::Hello`.
+    async fn session(&self, from: Peer, up: Stream<AgentMessage>) -> Result<Stream<ManagerMessage>, RpcError>;
 
     /// Does what a node asks for its user's own containers; returns how the one is that was meant.
-    async fn standalone(&self, from: Peer, wish: Bytes) -> Result<Bytes, Refusal>;
+    async fn standalone(&self, from: Peer, wish: Bytes) -> Result<Bytes, RpcError>;
 
     /// What a secret or a config holds, from this byte on, for a node with a task that uses it.
-    async fn payload(&self, from: Peer, id: PayloadId, offset: u64) -> Result<PayloadPiece, Refusal>;
+    async fn payload(&self, from: Peer, id: PayloadId, offset: u64) -> Result<PayloadChunk, RpcError>;
 }
 
 /// A piece of what a secret or a config holds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PayloadPiece {
+pub struct PayloadChunk {
     /// The bytes.
     pub data: Payload,
     /// How many the whole has.
@@ -114,7 +114,7 @@ pub struct PayloadPiece {
 
 /// What a node says in its session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Upward {
+pub enum AgentMessage {
     /// First.
     Hello(Hello),
     /// Statuses of tasks. Each batch is repeated in the next session until it was taken.
@@ -149,7 +149,7 @@ pub struct Hello {
 
 /// What a manager says in a node's session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Downward {
+pub enum ManagerMessage {
     /// First: the name of the session, and how often to say that one is alive.
     Welcome {
         /// To name in the next `Hello`.
@@ -167,7 +167,7 @@ pub enum Downward {
         body: Bytes,
     },
     /// Who else could be asked.
-    Managers(Vec<Reach>),
+    Managers(Vec<ManagerAddr>),
     /// Keys of membership and of encrypted networks.
     NetworkKeys(Bytes),
     /// Roots to trust (PEM), and whether to renew the certificate at once.
@@ -194,7 +194,7 @@ pub enum Downward {
 
 /// Where a manager is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reach {
+pub struct ManagerAddr {
     /// Its node.
     pub node: NodeId,
     /// Host and port.
@@ -207,11 +207,11 @@ pub struct Reach {
 #[async_trait]
 pub trait Relay: Send + Sync {
     /// A node comes to an invitation. What it sends is `up`; what it should get is the answer.
-    async fn open(&self, from: Peer, relay: u64, up: Stream<Bytes>) -> Result<Stream<Bytes>, Refusal>;
+    async fn open(&self, from: Peer, relay: u64, up: Stream<Bytes>) -> Result<Stream<Bytes>, RpcError>;
 
     /// Another manager would like a stream of a node that has its session here. `down` is for the node; what the
     /// node sends is the answer.
-    async fn reach(&self, node: NodeId, request: Bytes, down: Stream<Bytes>) -> Result<Stream<Bytes>, Refusal>;
+    async fn reach(&self, node: NodeId, request: Bytes, down: Stream<Bytes>) -> Result<Stream<Bytes>, RpcError>;
 }
 
 /// Whether this manager can be worked with.

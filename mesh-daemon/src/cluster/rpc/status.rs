@@ -73,7 +73,7 @@ impl fmt::Display for Code {
 /// `rpc error: code = InvalidArgument desc = A valid join token is necessary to join this cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("rpc error: code = {code} desc = {text}")]
-pub struct Refusal {
+pub struct RpcError {
     /// What kind it is.
     pub code: Code,
     /// What a person reads.
@@ -83,7 +83,7 @@ pub struct Refusal {
 
 /// How an end of the handshake is told that one side's root is the cause: by the other side's alert (RFC 8446 section 6.2, as
 /// rustls names them), or in our own words.
-const STRANGE: [&str; 4] = [
+const UNKNOWN_CA: [&str; 4] = [
     "received fatal alert: DecryptError",
     "received fatal alert: UnknownCA",
     "received fatal alert: BadCertificate",
@@ -93,16 +93,16 @@ const STRANGE: [&str; 4] = [
 /// How a manager's refusal ends to a node that is no longer in the swarm.
 pub const REMOVED: &str = "was removed from the swarm";
 
-impl Refusal {
+impl RpcError {
     /// Is it for a node that is no longer in the swarm?
-    pub fn is_of_removed(&self) -> bool {
+    pub fn is_node_removed(&self) -> bool {
         self.code == Code::PermissionDenied && self.text.ends_with(REMOVED)
     }
 
     /// Have this node and a manager no root in common? A node of the swarm has renewed its certificate before an old root goes,
     /// so one that was away meanwhile is none any more.
-    pub fn is_of_a_stranger(&self) -> bool {
-        STRANGE.iter().any(|words| self.text.contains(words))
+    pub fn is_unknown_ca(&self) -> bool {
+        UNKNOWN_CA.iter().any(|words| self.text.contains(words))
     }
 
     /// A refusal of this kind, with this text.
@@ -117,7 +117,7 @@ impl Refusal {
     }
 }
 
-impl From<tonic::Status> for Refusal {
+impl From<tonic::Status> for RpcError {
     fn from(status: tonic::Status) -> Self {
         let said = CODES.iter().find(|(_, grpc, _)| *grpc == status.code()).map_or(Code::Unknown, |(code, ..)| *code);
         // What came over the wire has no cause here: with one, this side lost the connection.
@@ -138,8 +138,8 @@ impl From<tonic::Status> for Refusal {
     }
 }
 
-impl From<Refusal> for tonic::Status {
-    fn from(refusal: Refusal) -> Self {
+impl From<RpcError> for tonic::Status {
+    fn from(refusal: RpcError) -> Self {
         let code = CODES.iter().find(|(code, ..)| *code == refusal.code).map_or(Grpc::Unknown, |(_, grpc, _)| *grpc);
         Self::new(code, refusal.text)
     }

@@ -9,9 +9,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::client::explain;
-use super::{Code, Credentials, Downward, Refusal, Upward, proto};
+use super::{AgentMessage, Code, Credentials, ManagerMessage, RpcError, proto};
 use crate::cluster::ca::Keys;
-use crate::cluster::trust::found;
+use crate::cluster::trust::bootstrap;
 use crate::model::clock::Clock;
 use crate::model::id::{ClusterId, NodeId};
 
@@ -23,7 +23,7 @@ fn credentials() -> Credentials {
 fn of_swarm(id: u128) -> Credentials {
     let clock = Clock::new(|| SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000));
     let life = Duration::from_secs(24 * 3600);
-    let (_, joined) = found(ClusterId::from_u128(id), NodeId::from_u128(2), life, &clock).unwrap();
+    let (_, joined) = bootstrap(ClusterId::from_u128(id), NodeId::from_u128(2), life, &clock).unwrap();
     Credentials::new(&joined.keys, &joined.roots, clock).unwrap()
 }
 
@@ -79,30 +79,30 @@ async fn a_manager_of_another_swarm_is_told_from_one_whose_root_has_changed() {
         let (_, refused) = tokio::join!(server, client);
         let said = explain(&refused.unwrap_err());
         assert!(said.contains(wanted), "{said}");
-        assert_eq!(Refusal::new(Code::Unavailable, said).is_of_a_stranger(), id == 1);
+        assert_eq!(RpcError::new(Code::Unavailable, said).is_unknown_ca(), id == 1);
     }
 }
 
 #[test]
 fn what_is_wrong_with_credentials_is_said_and_the_old_ones_stay() {
     let credentials = credentials();
-    let before = credentials.own();
+    let before = credentials.identity();
     let (key, _) = Keys::request().unwrap();
     let roots = credentials.roots();
     let bad = Keys { chain: roots.clone(), key, data_keys: Vec::new() };
     assert!(credentials.install(&bad, &roots).is_err());
     assert!(Credentials::new(&bad, "nothing", Clock::new(|| SystemTime::UNIX_EPOCH)).is_err());
-    assert_eq!((credentials.own(), credentials.generation()), (before, 0));
+    assert_eq!((credentials.identity(), credentials.generation()), (before, 0));
 }
 
 #[test]
 fn a_refusal_crosses_the_wire_unchanged() {
     let codes = [Code::InvalidArgument, Code::PermissionDenied, Code::ResourceExhausted, Code::Unavailable];
     for code in codes.into_iter().chain([Code::NotFound, Code::Cancelled, Code::Unknown, Code::DataLoss]) {
-        let refusal = Refusal::new(code, "why");
-        assert_eq!(Refusal::from(tonic::Status::from(refusal.clone())), refusal);
+        let refusal = RpcError::new(code, "why");
+        assert_eq!(RpcError::from(tonic::Status::from(refusal.clone())), refusal);
     }
-    assert_eq!(Refusal::new(Code::Cancelled, "x").to_string(), "rpc error: code = Canceled desc = x");
+    assert_eq!(RpcError::new(Code::Cancelled, "x").to_string(), "rpc error: code = Canceled desc = x");
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn a_message_that_only_newer_versions_know_is_no_end_of_a_session() {
     // Field 99, of which nothing is known, with two bytes.
     let newer: &[u8] = &[0x9a, 0x06, 0x02, b'h', b'i'];
     let down = <proto::Downward as prost::Message>::decode(newer).unwrap();
-    assert_eq!(Downward::try_from(down), Ok(Downward::Unknown));
+    assert_eq!(ManagerMessage::try_from(down), Ok(ManagerMessage::Unknown));
     let up = <proto::Upward as prost::Message>::decode(newer).unwrap();
-    assert_eq!(Upward::try_from(up), Ok(Upward::Unknown));
+    assert_eq!(AgentMessage::try_from(up), Ok(AgentMessage::Unknown));
 }

@@ -55,13 +55,13 @@ pub enum TlsError {
 #[derive(Debug)]
 pub struct Credentials {
     clock: Clock,
-    live: ArcSwap<Live>,
+    live: ArcSwap<ActiveConfig>,
     changed: watch::Sender<u64>,
 }
 
 /// What is in force.
 #[derive(Debug)]
-pub(super) struct Live {
+pub(super) struct ActiveConfig {
     pub(super) own: Peer,
     pub(super) server: Arc<ServerConfig>,
     pub(super) client: Arc<ClientConfig>,
@@ -75,7 +75,7 @@ impl Credentials {
     /// # Errors
     /// If they are not what they should be.
     pub fn new(keys: &Keys, roots: &str, clock: Clock) -> Result<Self, TlsError> {
-        let live = Live::new(keys, roots, &clock)?;
+        let live = ActiveConfig::new(keys, roots, &clock)?;
         Ok(Self { clock, live: ArcSwap::from_pointee(live), changed: watch::Sender::new(0) })
     }
 
@@ -84,13 +84,13 @@ impl Credentials {
     /// # Errors
     /// If they are not what they should be; then nothing has changed.
     pub fn install(&self, keys: &Keys, roots: &str) -> Result<(), TlsError> {
-        self.live.store(Arc::new(Live::new(keys, roots, &self.clock)?));
+        self.live.store(Arc::new(ActiveConfig::new(keys, roots, &self.clock)?));
         self.changed.send_modify(|generation| *generation += 1);
         Ok(())
     }
 
     /// Who this node is, by the certificate it shows now.
-    pub fn own(&self) -> Peer {
+    pub fn identity(&self) -> Peer {
         self.live.load().own.clone()
     }
 
@@ -105,7 +105,7 @@ impl Credentials {
     }
 
     /// Whether a chain that was shown earlier would be believed now: roots change.
-    pub(super) fn believes(&self, chain: &[CertificateDer<'_>]) -> bool {
+    pub(super) fn trusts(&self, chain: &[CertificateDer<'_>]) -> bool {
         let Some((leaf, rest)) = chain.split_first() else { return false };
         let since = self.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         self.live.load().verifier.verify_client_cert(leaf, rest, UnixTime::since_unix_epoch(since)).is_ok()
@@ -115,7 +115,7 @@ impl Credentials {
         *self.changed.borrow()
     }
 
-    pub(super) fn live(&self) -> Arc<Live> {
+    pub(super) fn live(&self) -> Arc<ActiveConfig> {
         self.live.load_full()
     }
 
@@ -124,7 +124,7 @@ impl Credentials {
     }
 }
 
-impl Live {
+impl ActiveConfig {
     fn new(keys: &Keys, roots: &str, clock: &Clock) -> Result<Self, TlsError> {
         let store = Arc::new(store(roots)?);
         let provider = Arc::new(default_provider());
@@ -139,20 +139,20 @@ impl Live {
         let mut server = ServerConfig::builder_with_details(provider.clone(), Arc::new(Time(clock.clone())))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(TlsError::Tls)?
-            .with_client_cert_verifier(Arc::new(EvenEnded(verifier.clone())))
+            .with_client_cert_verifier(Arc::new(AllowExpiredVerifier(verifier.clone())))
             .with_single_cert(chain.clone(), key.clone_key())
             .map_err(TlsError::Tls)?;
         server.alpn_protocols = vec![PROTOCOL.to_vec()];
         server.send_tls13_tickets = 0;
         server.session_storage = Arc::new(NoServerSessionStorage {});
-        let own = keys.own().map_err(TlsError::Own)?;
+        let own = keys.identity().map_err(TlsError::Own)?;
         let roots_of = WebPkiServerVerifier::builder_with_provider(store, provider.clone());
         let by_root = roots_of.build().map_err(TlsError::Verifier)?;
         let client = ClientConfig::builder_with_details(provider, Arc::new(Time(clock.clone())))
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(TlsError::Tls)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(OfSwarm { cluster: own.cluster, by_root }))
+            .with_custom_certificate_verifier(Arc::new(SwarmVerifier { cluster: own.cluster, by_root }))
             .with_client_auth_cert(chain, key)
             .map_err(TlsError::Tls)?;
         Ok(Self { own, server: Arc::new(server), client: Arc::new(finish(client)), roots: roots.to_owned(), verifier })
@@ -160,7 +160,7 @@ impl Live {
 }
 
 /// For who has no certificate yet and knows the roots (PEM).
-pub(super) fn guest(roots: &str, clock: &Clock) -> Result<Arc<ClientConfig>, TlsError> {
+pub(super) fn anonymous(roots: &str, clock: &Clock) -> Result<Arc<ClientConfig>, TlsError> {
     let provider = Arc::new(default_provider());
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(store(roots)?), provider.clone())
         .build()
@@ -170,9 +170,9 @@ pub(super) fn guest(roots: &str, clock: &Clock) -> Result<Arc<ClientConfig>, Tls
 
 /// For who does not know the roots yet, and will check what it is told against a join token. Nothing secret may
 /// be sent over such a connection.
-pub(super) fn stranger(clock: &Clock) -> Result<Arc<ClientConfig>, TlsError> {
+pub(super) fn insecure(clock: &Clock) -> Result<Arc<ClientConfig>, TlsError> {
     let provider = Arc::new(default_provider());
-    unauthenticated(provider.clone(), clock, Arc::new(Anybody(provider)))
+    unauthenticated(provider.clone(), clock, Arc::new(InsecureVerifier(provider)))
 }
 
 fn unauthenticated(
@@ -216,9 +216,9 @@ impl TimeProvider for Time {
 
 /// Takes certificates that have ended too, if they were right by then: who shows one may ask for another, and for nothing else.
 #[derive(Debug)]
-struct EvenEnded(Arc<dyn ClientCertVerifier>);
+struct AllowExpiredVerifier(Arc<dyn ClientCertVerifier>);
 
-impl ClientCertVerifier for EvenEnded {
+impl ClientCertVerifier for AllowExpiredVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.0.client_auth_mandatory()
     }
@@ -273,12 +273,12 @@ impl ClientCertVerifier for EvenEnded {
 /// Takes the certificates that the roots say are right. Of the others it tells those of another swarm
 /// (`ApplicationVerificationFailure`) from those of this one, whose root is another by now.
 #[derive(Debug)]
-struct OfSwarm {
+struct SwarmVerifier {
     cluster: ClusterId,
     by_root: Arc<WebPkiServerVerifier>,
 }
 
-impl ServerCertVerifier for OfSwarm {
+impl ServerCertVerifier for SwarmVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -322,9 +322,9 @@ impl ServerCertVerifier for OfSwarm {
 
 /// Takes any certificate, if its owner has the key.
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct InsecureVerifier(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for InsecureVerifier {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,

@@ -10,11 +10,13 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use super::rate_limit::Attempts;
+use super::rate_limit::JoinRateLimit;
 use crate::cluster::ca::{
     self, JoinToken, Keys, Peer, PeerError, RootDigest, RootError, Subject, TrustError, root_digest,
 };
-use crate::cluster::rpc::{Asked, Code, Gate, Granted, Proof, REMOVED, Refusal, Standing, Trust, async_trait};
+use crate::cluster::rpc::{
+    Authorizer, CertRequest, CertStatus, Code, IssuedCert, JoinProof, REMOVED, RpcError, Trust, async_trait,
+};
 use crate::model::clock::Clock;
 use crate::model::cluster::RootCa;
 use crate::model::id::{ClusterId, NodeId};
@@ -31,21 +33,21 @@ pub trait Registry: Send + Sync {
     ///
     /// # Errors
     /// If it does not know it yet.
-    fn trusted(&self) -> Result<Trusted, Refusal>;
+    fn trusted(&self) -> Result<ClusterTrust, RpcError>;
 
     /// A node as this manager knows it.
-    fn node(&self, node: NodeId) -> Recorded;
+    fn node(&self, node: NodeId) -> RegisteredNode;
 
     /// A new node: recorded when this returns.
-    async fn admit(&self, newcomer: Newcomer) -> Result<(), Refusal>;
+    async fn admit(&self, newcomer: JoiningNode) -> Result<(), RpcError>;
 
     /// A node has another certificate.
-    async fn renewed(&self, node: NodeId, certificate: Certificate) -> Result<(), Refusal>;
+    async fn renewed(&self, node: NodeId, certificate: Certificate) -> Result<(), RpcError>;
 }
 
 /// The trust of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Trusted {
+pub struct ClusterTrust {
     /// Which cluster.
     pub cluster: ClusterId,
     /// Its root and tokens.
@@ -56,7 +58,7 @@ pub struct Trusted {
 
 /// What is recorded of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Recorded {
+pub enum RegisteredNode {
     /// It is one of the cluster's.
     Known {
         /// What it should be.
@@ -72,7 +74,7 @@ pub enum Recorded {
 
 /// A node that joins.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Newcomer {
+pub struct JoiningNode {
     /// Its id, just drawn.
     pub node: NodeId,
     /// By its token.
@@ -96,12 +98,12 @@ pub struct Authority {
     draw: Box<dyn Fn() -> NodeId + Send + Sync>,
     /// The managers that the leader's session names, which is ahead of a log that still has to come.
     named: Box<dyn Fn() -> Vec<NodeId> + Send + Sync>,
-    attempts: Attempts,
-    recent: Mutex<VecDeque<(Recent, Granted)>>,
+    attempts: JoinRateLimit,
+    recent: Mutex<VecDeque<(RecentJoin, IssuedCert)>>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Recent {
+struct RecentJoin {
     csr: RootDigest,
     role: Role,
 }
@@ -115,7 +117,7 @@ impl Authority {
         draw: impl Fn() -> NodeId + Send + Sync + 'static,
         named: impl Fn() -> Vec<NodeId> + Send + Sync + 'static,
     ) -> Self {
-        let (attempts, recent) = (Attempts::default(), Mutex::default());
+        let (attempts, recent) = (JoinRateLimit::default(), Mutex::default());
         Self { registry, clock, draw: Box::new(draw), named: Box::new(named), attempts, recent }
     }
 
@@ -125,18 +127,18 @@ impl Authority {
         (token, availability): (&str, &str),
         (data_path, format): (Option<IpAddr>, u32),
         from: SocketAddr,
-    ) -> Result<Granted, Refusal> {
+    ) -> Result<IssuedCert, RpcError> {
         let trusted = self.registry.trusted()?;
         let role = self.role(&trusted.ca, token, from)?;
         let availability = self::availability(availability)?;
-        let recent = Recent { csr: root_digest(csr), role };
-        if let Some(granted) = self.again(&recent) {
+        let recent = RecentJoin { csr: root_digest(csr), role };
+        if let Some(granted) = self.cached_cert(&recent) {
             return Ok(granted);
         }
         let to = Subject { node: (self.draw)(), role, cluster: trusted.cluster };
         let (granted, certificate) = self.sign(&trusted, csr, &to)?;
         self.registry
-            .admit(Newcomer { node: to.node, role, availability, certificate, from, data_path, format })
+            .admit(JoiningNode { node: to.node, role, availability, certificate, from, data_path, format })
             .await?;
         let mut known = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         if known.len() == MAX_RECENT {
@@ -146,29 +148,29 @@ impl Authority {
         Ok(granted)
     }
 
-    fn again(&self, recent: &Recent) -> Option<Granted> {
+    fn cached_cert(&self, recent: &RecentJoin) -> Option<IssuedCert> {
         let known = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
         let (_, granted) = known.iter().find(|(known, _)| known == recent)?;
-        let there = matches!(self.registry.node(granted.node), Recorded::Known { .. });
+        let there = matches!(self.registry.node(granted.node), RegisteredNode::Known { .. });
         there.then(|| granted.clone())
     }
 
-    fn role(&self, ca: &RootCa, token: &str, from: SocketAddr) -> Result<Role, Refusal> {
+    fn role(&self, ca: &RootCa, token: &str, from: SocketAddr) -> Result<Role, RpcError> {
         self.attempts.may_try(from.ip(), Instant::now())?;
         let role = token.parse::<JoinToken>().ok().and_then(|token| ca::role_of_token(ca, &token));
         role.ok_or_else(|| {
             self.attempts.failed(from.ip(), Instant::now());
             // Swarm's words, which tools look for.
-            Refusal::new(Code::InvalidArgument, "A valid join token is necessary to join this cluster")
+            RpcError::new(Code::InvalidArgument, "A valid join token is necessary to join this cluster")
         })
     }
 
-    async fn renew(&self, csr: &str, peer: &Peer) -> Result<Granted, Refusal> {
+    async fn renew(&self, csr: &str, peer: &Peer) -> Result<IssuedCert, RpcError> {
         let trusted = self.registry.trusted()?;
         let role = self.recorded(peer)?;
         if peer.not_after <= self.clock.system_time() && !self.is_last(peer) {
             let text = "the certificate has expired, and is not the last of its node: it can leave and join again";
-            return Err(Refusal::new(Code::PermissionDenied, text));
+            return Err(RpcError::new(Code::PermissionDenied, text));
         }
         let to = Subject { node: peer.node, role, cluster: trusted.cluster };
         let (granted, certificate) = self.sign(&trusted, csr, &to)?;
@@ -179,28 +181,28 @@ impl Authority {
     /// Whether a node was given no other certificate since. A machine that was off for long has its last one, and who came
     /// by its keys long ago has not.
     fn is_last(&self, peer: &Peer) -> bool {
-        let Recorded::Known { not_after, .. } = self.registry.node(peer.node) else { return false };
+        let RegisteredNode::Known { not_after, .. } = self.registry.node(peer.node) else { return false };
         not_after.is_some() && not_after == Timestamp::try_from(peer.not_after).ok()
     }
 
-    fn sign(&self, trusted: &Trusted, csr: &str, to: &Subject) -> Result<(Granted, Certificate), Refusal> {
+    fn sign(&self, trusted: &ClusterTrust, csr: &str, to: &Subject) -> Result<(IssuedCert, Certificate), RpcError> {
         let chain = ca::issue(&trusted.ca, csr, to, self.clock.system_time(), trusted.life).map_err(refuse)?;
-        let certificate = to_record(&chain, csr).map_err(|error| Refusal::new(Code::Internal, error.to_string()))?;
+        let certificate = to_record(&chain, csr).map_err(|error| RpcError::new(Code::Internal, error.to_string()))?;
         let roots = Bytes::from(ca::roots(&trusted.ca));
-        Ok((Granted { node: to.node, chain: Bytes::from(chain), roots }, certificate))
+        Ok((IssuedCert { node: to.node, chain: Bytes::from(chain), roots }, certificate))
     }
 
     /// The role that a peer should have.
-    fn recorded(&self, peer: &Peer) -> Result<Role, Refusal> {
+    fn recorded(&self, peer: &Peer) -> Result<Role, RpcError> {
         match self.registry.node(peer.node) {
-            Recorded::Known { role, .. } => Ok(role),
-            Recorded::Removed => {
+            RegisteredNode::Known { role, .. } => Ok(role),
+            RegisteredNode::Removed => {
                 let text = format!("Permission denied: node {} {REMOVED}", peer.node);
-                Err(Refusal::new(Code::PermissionDenied, text))
+                Err(RpcError::new(Code::PermissionDenied, text))
             }
-            Recorded::Unknown => {
+            RegisteredNode::Unknown => {
                 let text = format!("node {} is not known to this manager, or not yet", peer.node);
-                Err(Refusal::new(Code::Unavailable, text))
+                Err(RpcError::new(Code::Unavailable, text))
             }
         }
     }
@@ -209,7 +211,7 @@ impl Authority {
 /// What is recorded of a certificate that was issued.
 pub(super) fn to_record(chain: &str, csr: &str) -> Result<Certificate, PeerError> {
     let keys = Keys { chain: chain.to_owned(), key: String::new(), data_keys: Vec::new() };
-    let own = keys.own()?;
+    let own = keys.identity()?;
     Ok(Certificate {
         role: own.role,
         csr: csr.to_owned(),
@@ -223,24 +225,24 @@ pub(super) fn to_record(chain: &str, csr: &str) -> Result<Certificate, PeerError
 
 #[async_trait]
 impl Trust for Authority {
-    async fn root(&self) -> Result<Bytes, Refusal> {
+    async fn root(&self) -> Result<Bytes, RpcError> {
         Ok(Bytes::from(ca::roots(&self.registry.trusted()?.ca)))
     }
 
-    async fn issue(&self, asked: Asked) -> Result<Granted, Refusal> {
+    async fn issue(&self, asked: CertRequest) -> Result<IssuedCert, RpcError> {
         match &asked.proof {
-            Proof::Token { token, availability, data_path, format } => {
+            JoinProof::Token { token, availability, data_path, format } => {
                 self.join(&asked.csr, (token, availability), (*data_path, *format), asked.from).await
             }
-            Proof::Certificate(peer) => self.renew(&asked.csr, peer).await,
+            JoinProof::Certificate(peer) => self.renew(&asked.csr, peer).await,
         }
     }
 
-    async fn status(&self, from: Peer) -> Result<Standing, Refusal> {
+    async fn status(&self, from: Peer) -> Result<CertStatus, RpcError> {
         let trusted = self.registry.trusted()?;
         let role = self.recorded(&from)?;
         let renew = role != from.role || !ca::is_current(&trusted.ca, &from);
-        Ok(Standing { role, renew, roots: Bytes::from(ca::roots(&trusted.ca)) })
+        Ok(CertStatus { role, renew, roots: Bytes::from(ca::roots(&trusted.ca)) })
     }
 }
 
@@ -251,24 +253,24 @@ impl Authority {
     fn is_ahead_of_records(&self, peer: &Peer) -> bool {
         let named = (self.named)();
         match self.registry.node(peer.node) {
-            Recorded::Removed => false,
+            RegisteredNode::Removed => false,
             _ if named.contains(&peer.node) => true,
             // Without any records, a manager that was removed and still has its certificate could win this one over.
             _ if self.registry.trusted().is_err() => named.is_empty(),
             // A certificate is recorded before it is handed over: one that ends later than the record is news.
-            Recorded::Known { not_after, .. } => {
+            RegisteredNode::Known { not_after, .. } => {
                 let peers = Timestamp::try_from(peer.not_after).ok();
                 not_after.is_some_and(|recorded| peers > Some(recorded))
             }
-            Recorded::Unknown => true,
+            RegisteredNode::Unknown => true,
         }
     }
 }
 
-impl Gate for Authority {
+impl Authorizer for Authority {
     /// A manager that was demoted may act as a worker before it has renewed; one that was promoted acts as a
     /// worker until it has.
-    fn admits(&self, peer: &Peer) -> Result<Role, Refusal> {
+    fn admits(&self, peer: &Peer) -> Result<Role, RpcError> {
         match peer.role {
             Role::Manager if self.is_ahead_of_records(peer) => Ok(Role::Manager),
             Role::Worker if self.registry.trusted().is_err() => Ok(Role::Worker),
@@ -278,26 +280,26 @@ impl Gate for Authority {
     }
 }
 
-fn refuse(error: TrustError) -> Refusal {
+fn refuse(error: TrustError) -> RpcError {
     match error {
         TrustError::Root(RootError::Request(what)) | TrustError::NewRoot(RootError::Request(what)) => {
-            Refusal::new(Code::InvalidArgument, format!("certificate signing request: {what}"))
+            RpcError::new(Code::InvalidArgument, format!("certificate signing request: {what}"))
         }
-        TrustError::NoKey => Refusal::new(Code::FailedPrecondition, error.to_string()),
+        TrustError::NoKey => RpcError::new(Code::FailedPrecondition, error.to_string()),
         TrustError::Root(source) | TrustError::NewRoot(source) => {
-            Refusal::new(Code::Internal, format!("the cluster's root: {source}"))
+            RpcError::new(Code::Internal, format!("the cluster's root: {source}"))
         }
         TrustError::Token(_) | TrustError::NoRotation | TrustError::Time | TrustError::Wanted(_) => {
-            Refusal::new(Code::Internal, error.to_string())
+            RpcError::new(Code::Internal, error.to_string())
         }
     }
 }
 
-fn availability(text: &str) -> Result<Availability, Refusal> {
+fn availability(text: &str) -> Result<Availability, RpcError> {
     match text {
         "" | "active" => Ok(Availability::Active),
         "pause" => Ok(Availability::Pause),
         "drain" => Ok(Availability::Drain),
-        other => Err(Refusal::new(Code::InvalidArgument, format!("invalid Availability: \"{other}\""))),
+        other => Err(RpcError::new(Code::InvalidArgument, format!("invalid Availability: \"{other}\""))),
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use thiserror::Error;
 
 use super::join::Joined;
-use crate::cluster::ca::{self, KeepError, Keys, Subject, TrustError};
+use crate::cluster::ca::{self, KeyFileError, Keys, Subject, TrustError};
 use crate::model::clock::Clock;
 use crate::model::cluster::RootCa;
 use crate::model::id::{ClusterId, NodeId};
@@ -13,22 +13,27 @@ use crate::model::node::Role;
 
 /// Why a cluster was not founded.
 #[derive(Debug, Error)]
-pub enum FoundError {
+pub enum BootstrapError {
     /// Its root was not made, or did not sign.
     #[error(transparent)]
     Trust(#[from] TrustError),
     /// The first manager's key was not made.
     #[error(transparent)]
-    Key(#[from] KeepError),
+    Key(#[from] KeyFileError),
 }
 
 /// The trust of a new cluster, for its store, and what its first manager gets of it.
 ///
 /// # Errors
 /// If keys cannot be made.
-pub fn found(cluster: ClusterId, node: NodeId, life: Duration, clock: &Clock) -> Result<(RootCa, Joined), FoundError> {
-    let trust = ca::found(clock.system_time())?;
-    let joined = found_again(&trust, cluster, node, life, clock)?;
+pub fn bootstrap(
+    cluster: ClusterId,
+    node: NodeId,
+    life: Duration,
+    clock: &Clock,
+) -> Result<(RootCa, Joined), BootstrapError> {
+    let trust = ca::bootstrap(clock.system_time())?;
+    let joined = bootstrap_existing(&trust, cluster, node, life, clock)?;
     Ok((trust, joined))
 }
 
@@ -36,13 +41,13 @@ pub fn found(cluster: ClusterId, node: NodeId, life: Duration, clock: &Clock) ->
 ///
 /// # Errors
 /// If keys cannot be made, or the root's key is not there.
-pub fn found_again(
+pub fn bootstrap_existing(
     trust: &RootCa,
     cluster: ClusterId,
     node: NodeId,
     life: Duration,
     clock: &Clock,
-) -> Result<Joined, FoundError> {
+) -> Result<Joined, BootstrapError> {
     let (key, csr) = Keys::request()?;
     let to = Subject { node, role: Role::Manager, cluster };
     let chain = ca::issue(trust, &csr, &to, clock.system_time(), life)?;

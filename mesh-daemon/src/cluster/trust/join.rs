@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use crate::cluster::ca::{InvalidToken, JoinToken, KeepError, Keys, RootDigest, root_digest};
-use crate::cluster::rpc::{Code, Link, Network, Refusal};
+use crate::cluster::ca::{InvalidToken, JoinToken, KeyFileError, Keys, RootDigest, root_digest};
+use crate::cluster::rpc::{Code, ManagerClient, Network, RpcError};
 use crate::model::clock::Clock;
 
 /// Why a node did not join. The texts are Docker's.
@@ -22,7 +22,7 @@ pub enum JoinError {
     Fingerprint(RootDigest),
     /// The manager said no, or did not answer.
     #[error(transparent)]
-    Refused(#[from] Refusal),
+    Refused(#[from] RpcError),
     /// What the manager answered is not what it should be.
     #[error("the manager at {address} answered with {what}")]
     Answer {
@@ -33,7 +33,7 @@ pub enum JoinError {
     },
     /// A key cannot be made.
     #[error(transparent)]
-    Key(KeepError),
+    Key(KeyFileError),
     /// No address was given.
     #[error("no address of a manager to join at")]
     NoAddress,
@@ -41,7 +41,7 @@ pub enum JoinError {
 
 impl JoinError {
     /// Whether another attempt, or another manager, may have another answer.
-    pub fn is_passing(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self {
             Self::Refused(refusal) => {
                 matches!(refusal.code, Code::Unavailable | Code::DeadlineExceeded | Code::Aborted | Code::Cancelled)
@@ -81,17 +81,17 @@ pub async fn join(
     let mut last = JoinError::NoAddress;
     for address in addresses {
         let asking =
-            Asking { address, token, expected: parsed.digest(), availability, data_path, csr: &csr, key: &key };
-        match asking.ask(network, clock, deadline).await {
+            JoinAttempt { address, token, expected: parsed.digest(), availability, data_path, csr: &csr, key: &key };
+        match asking.request_cert(network, clock, deadline).await {
             Ok(joined) => return Ok(joined),
-            Err(error) if error.is_passing() => last = error,
+            Err(error) if error.is_transient() => last = error,
             Err(error) => return Err(error),
         }
     }
     Err(last)
 }
 
-struct Asking<'a> {
+struct JoinAttempt<'a> {
     address: &'a str,
     token: &'a str,
     expected: RootDigest,
@@ -101,18 +101,23 @@ struct Asking<'a> {
     key: &'a str,
 }
 
-impl Asking<'_> {
-    async fn ask(&self, network: &Arc<dyn Network>, clock: &Clock, deadline: Duration) -> Result<Joined, JoinError> {
+impl JoinAttempt<'_> {
+    async fn request_cert(
+        &self,
+        network: &Arc<dyn Network>,
+        clock: &Clock,
+        deadline: Duration,
+    ) -> Result<Joined, JoinError> {
         let wrong = |what| JoinError::Answer { address: self.address.to_owned(), what };
-        let roots = Link::stranger(network, self.address, clock)?.root(deadline).await?;
+        let roots = ManagerClient::insecure(network, self.address, clock)?.root(deadline).await?;
         let roots = std::str::from_utf8(&roots).map_err(|_| wrong("roots that are not PEM"))?;
-        let root = self.the_one_of_the_token(roots)?;
+        let root = self.root_matching_token(roots)?;
         // From here on the other side has shown a certificate of that root: the token's secret is safe with it.
-        let link = Link::guest(network, self.address, &root, clock)?;
+        let link = ManagerClient::anonymous(network, self.address, &root, clock)?;
         let granted = link.join(self.csr, self.token, self.availability, self.data_path, deadline).await?;
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| wrong("certificates that are not PEM"));
         let keys = Keys { chain: text(&granted.chain)?, key: self.key.to_owned(), data_keys: Vec::new() };
-        if !keys.belong_together() || keys.own().map(|own| own.node) != Ok(granted.node) {
+        if !keys.belong_together() || keys.identity().map(|own| own.node) != Ok(granted.node) {
             return Err(wrong("a certificate of another key or node"));
         }
         Ok(Joined { keys, roots: text(&granted.roots)? })
@@ -120,7 +125,7 @@ impl Asking<'_> {
 
     /// Of several roots, the one that the token names; that there are others is for the manager to say once it is
     /// trusted.
-    fn the_one_of_the_token(&self, roots: &str) -> Result<String, JoinError> {
+    fn root_matching_token(&self, roots: &str) -> Result<String, JoinError> {
         let blocks = pem::parse_many(roots).unwrap_or_default();
         let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
         let mut texts = blocks.iter().map(|block| pem::encode_config(block, config));

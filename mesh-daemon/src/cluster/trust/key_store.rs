@@ -9,7 +9,7 @@ use thiserror::Error;
 
 use super::join::Joined;
 use crate::cluster::ca::{
-    Cipher, CipherError, KeepError, Keys, LockedKeys, NodeFiles, Peer, Stored, UnlockError, UnlockKey,
+    Cipher, CipherError, KeyFileError, Keys, LockedKeys, NodeFiles, Peer, Stored, UnlockError, UnlockKey,
 };
 use crate::cluster::rpc::{Credentials, TlsError};
 use crate::model::clock::Clock;
@@ -17,10 +17,10 @@ use crate::model::node::Certificate;
 
 /// Why a node's keys were not read or changed.
 #[derive(Debug, Error)]
-pub enum KeeperError {
+pub enum KeyStoreError {
     /// A file was not read or written.
     #[error(transparent)]
-    Files(#[from] KeepError),
+    Files(#[from] KeyFileError),
     /// They do not serve for connections.
     #[error(transparent)]
     Tls(#[from] TlsError),
@@ -46,7 +46,7 @@ pub enum Opened {
     /// It waits for the unlock key.
     Locked(LockedNode),
     /// It knows who it is.
-    Ready(Keeper),
+    Ready(KeyStore),
 }
 
 /// A manager that waits for the unlock key.
@@ -60,47 +60,47 @@ pub struct LockedNode {
 
 impl LockedNode {
     /// Who it is; that is not locked.
-    pub fn own(&self) -> Option<Peer> {
-        self.locked.own().ok()
+    pub fn identity(&self) -> Option<Peer> {
+        self.locked.identity().ok()
     }
 
     /// Opens the lock.
     ///
     /// # Errors
     /// If this is not the key; then it may be tried again.
-    pub fn unlock(&self, key: &UnlockKey) -> Result<Keeper, KeeperError> {
+    pub fn unlock(&self, key: &UnlockKey) -> Result<KeyStore, KeyStoreError> {
         let keys = self.locked.unlock(key)?;
-        Keeper::with(self.files.clone(), keys, self.roots.clone(), Some(key.clone()), self.clock.clone())
+        KeyStore::with(self.files.clone(), keys, self.roots.clone(), Some(key.clone()), self.clock.clone())
     }
 }
 
 /// A node's keys.
 #[derive(Debug)]
-pub struct Keeper {
+pub struct KeyStore {
     files: NodeFiles,
     credentials: Arc<Credentials>,
-    held: Mutex<Held>,
+    held: Mutex<KeyState>,
 }
 
 #[derive(Debug)]
-struct Held {
+struct KeyState {
     keys: Keys,
     roots: String,
     lock: Option<UnlockKey>,
     cipher: Option<Arc<Cipher>>,
 }
 
-impl Keeper {
+impl KeyStore {
     /// What the node has on disk.
     ///
     /// # Errors
     /// If a file is damaged: it is named, and nothing is changed.
-    pub fn open(files: NodeFiles, clock: Clock) -> Result<Opened, KeeperError> {
+    pub fn open(files: NodeFiles, clock: Clock) -> Result<Opened, KeyStoreError> {
         let stored = files.load()?;
         let roots = files.load_roots()?;
         match (stored, roots) {
             (Stored::Nothing, _) => Ok(Opened::Nothing),
-            (_, None) => Err(KeeperError::NoRoots),
+            (_, None) => Err(KeyStoreError::NoRoots),
             (Stored::Open(keys), Some(roots)) => Self::with(files, keys, roots, None, clock).map(Opened::Ready),
             (Stored::Locked(locked), Some(roots)) => Ok(Opened::Locked(LockedNode { files, locked, roots, clock })),
         }
@@ -110,9 +110,9 @@ impl Keeper {
     ///
     /// # Errors
     /// If it does not serve, or cannot be written.
-    pub fn adopt(files: NodeFiles, joined: Joined, clock: Clock) -> Result<Self, KeeperError> {
+    pub fn adopt(files: NodeFiles, joined: Joined, clock: Clock) -> Result<Self, KeyStoreError> {
         let keeper = Self::with(files, joined.keys, joined.roots, None, clock)?;
-        let held = keeper.held();
+        let held = keeper.state();
         keeper.files.save_roots(&held.roots)?;
         keeper.files.save(&held.keys, None)?;
         drop(held);
@@ -125,14 +125,14 @@ impl Keeper {
         roots: String,
         lock: Option<UnlockKey>,
         clock: Clock,
-    ) -> Result<Self, KeeperError> {
+    ) -> Result<Self, KeyStoreError> {
         let credentials = Arc::new(Credentials::new(&keys, &roots, clock)?);
         let cipher =
             if keys.data_keys.is_empty() { None } else { Some(Arc::new(Cipher::new(keys.data_keys.clone())?)) };
-        Ok(Self { files, credentials, held: Mutex::new(Held { keys, roots, lock, cipher }) })
+        Ok(Self { files, credentials, held: Mutex::new(KeyState { keys, roots, lock, cipher }) })
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
+    fn state(&self) -> MutexGuard<'_, KeyState> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -143,7 +143,7 @@ impl Keeper {
 
     /// This node's certificate and what leads to the roots, PEM.
     pub fn chain(&self) -> String {
-        self.held().keys.chain.clone()
+        self.state().keys.chain.clone()
     }
 
     /// What the cluster records of that certificate; nothing if it is none of a node.
@@ -155,8 +155,8 @@ impl Keeper {
     ///
     /// # Errors
     /// If that key cannot be made or written.
-    pub fn cipher(&self) -> Result<Arc<Cipher>, KeeperError> {
-        let mut held = self.held();
+    pub fn cipher(&self) -> Result<Arc<Cipher>, KeyStoreError> {
+        let mut held = self.state();
         if let Some(cipher) = &held.cipher {
             return Ok(cipher.clone());
         }
@@ -173,8 +173,8 @@ impl Keeper {
     ///
     /// # Errors
     /// If they do not serve, or cannot be written; then the old ones stay.
-    pub fn renewed(&self, key: &str, chain: &str, roots: &str) -> Result<(), KeeperError> {
-        let mut held = self.held();
+    pub fn renewed(&self, key: &str, chain: &str, roots: &str) -> Result<(), KeyStoreError> {
+        let mut held = self.state();
         let keys = Keys { key: key.to_owned(), chain: chain.to_owned(), data_keys: held.keys.data_keys.clone() };
         // Roots first: they hold the old ones as long as those are needed, so that each state between serves.
         self.files.save_roots(roots)?;
@@ -189,8 +189,8 @@ impl Keeper {
     ///
     /// # Errors
     /// If they are none, or cannot be written; then the old ones stay.
-    pub fn trust(&self, roots: &str) -> Result<(), KeeperError> {
-        let mut held = self.held();
+    pub fn trust(&self, roots: &str) -> Result<(), KeyStoreError> {
+        let mut held = self.state();
         if held.roots == roots {
             return Ok(());
         }
@@ -201,12 +201,12 @@ impl Keeper {
     }
 
     /// Locks this manager's keys with another unlock key, or with none. The key of its data is changed as well, for
-    /// who could read the old one from disk; what the old one sealed still opens, until [`Keeper::forget_old`].
+    /// who could read the old one from disk; what the old one sealed still opens, until [`KeyStore::forget_old`].
     ///
     /// # Errors
     /// If it cannot be written, or there are too many old data keys; then nothing has changed.
-    pub fn lock(&self, with: Option<UnlockKey>) -> Result<(), KeeperError> {
-        let mut held = self.held();
+    pub fn lock(&self, with: Option<UnlockKey>) -> Result<(), KeyStoreError> {
+        let mut held = self.state();
         if held.lock == with {
             return Ok(());
         }
@@ -225,15 +225,15 @@ impl Keeper {
 
     /// Whether there are data keys beside the one that seals: something may still be sealed with them.
     pub fn has_old_keys(&self) -> bool {
-        self.held().keys.data_keys.len() > 1
+        self.state().keys.data_keys.len() > 1
     }
 
     /// Forgets all data keys but the newest: all data has been sealed anew.
     ///
     /// # Errors
     /// If it cannot be written; then nothing has changed.
-    pub fn forget_old(&self) -> Result<(), KeeperError> {
-        let mut held = self.held();
+    pub fn forget_old(&self) -> Result<(), KeyStoreError> {
+        let mut held = self.state();
         if held.keys.data_keys.len() < 2 {
             return Ok(());
         }

@@ -7,46 +7,46 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::cluster::rpc::{Code, Refusal};
-use crate::cluster::unauthenticated::neighbourhood;
+use crate::cluster::rpc::{Code, RpcError};
+use crate::cluster::unauthenticated::source_prefix;
 
 /// Failures in a row that an address has free.
-const FREE: u32 = 10;
+const BURST: u32 = 10;
 /// One more is free again after this.
-const REGAINED: Duration = Duration::from_secs(6);
+const REFILL_INTERVAL: Duration = Duration::from_secs(6);
 /// Addresses that are remembered. At the bound, the one that is nearest to being forgiven is forgotten.
 const MAX_ADDRESSES: usize = 4096;
 
 /// The failures of late, by address.
 #[derive(Debug, Default)]
-pub(super) struct Attempts {
+pub(super) struct JoinRateLimit {
     /// When all of an address's failures are forgiven.
     forgiven: Mutex<HashMap<IpAddr, Instant>>,
 }
 
-impl Attempts {
+impl JoinRateLimit {
     /// Whether somebody may try.
     ///
     /// # Errors
     /// After too many failures; it says how long to wait.
-    pub(super) fn may_try(&self, from: IpAddr, now: Instant) -> Result<(), Refusal> {
+    pub(super) fn may_try(&self, from: IpAddr, now: Instant) -> Result<(), RpcError> {
         let forgiven = self.forgiven.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(until) = forgiven.get(&neighbourhood(from)) else {
+        let Some(until) = forgiven.get(&source_prefix(from)) else {
             return Ok(());
         };
         let owed = until.saturating_duration_since(now);
-        let wait = (owed + REGAINED).saturating_sub(REGAINED * FREE);
+        let wait = (owed + REFILL_INTERVAL).saturating_sub(REFILL_INTERVAL * BURST);
         if wait.is_zero() {
             return Ok(());
         }
         let seconds = wait.as_secs() + 1;
         let text = format!("too many attempts to join from {}: try again in {seconds} s", from.to_canonical());
-        Err(Refusal::new(Code::ResourceExhausted, text))
+        Err(RpcError::new(Code::ResourceExhausted, text))
     }
 
     /// Somebody tried with a wrong token.
     pub(super) fn failed(&self, from: IpAddr, now: Instant) {
-        let address = neighbourhood(from);
+        let address = source_prefix(from);
         let mut forgiven = self.forgiven.lock().unwrap_or_else(PoisonError::into_inner);
         if forgiven.len() >= MAX_ADDRESSES && !forgiven.contains_key(&address) {
             forgiven.retain(|_, until| *until > now);
@@ -56,6 +56,6 @@ impl Attempts {
             }
         }
         let until = forgiven.entry(address).or_insert(now);
-        *until = (*until).max(now) + REGAINED;
+        *until = (*until).max(now) + REFILL_INTERVAL;
     }
 }

@@ -8,15 +8,15 @@ use thiserror::Error;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use super::key_store::{Keeper, KeeperError};
-use crate::cluster::ca::{KeepError, Keys, renew_at, retry_after};
-use crate::cluster::rpc::{Granted, Peers, Reach, Refusal};
+use super::key_store::{KeyStore, KeyStoreError};
+use crate::cluster::ca::{KeyFileError, Keys, renew_at, retry_after};
+use crate::cluster::rpc::{IssuedCert, ManagerAddr, Peers, RpcError};
 use crate::model::clock::Clock;
 
 /// A call to one manager.
-const CALL: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The wall clock is looked at this often, since it may jump.
-const LOOK: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why a certificate was not renewed.
 #[derive(Debug, Error)]
@@ -31,14 +31,14 @@ pub enum RenewError {
         address: String,
         /// What it said.
         #[source]
-        source: Refusal,
+        source: RpcError,
     },
     /// A key was not made.
     #[error(transparent)]
-    Key(#[from] KeepError),
+    Key(#[from] KeyFileError),
     /// What was given does not serve, or was not written.
     #[error("take the new certificate into use")]
-    Keep(#[source] KeeperError),
+    Keep(#[source] KeyStoreError),
     /// What was given is not text.
     #[error("the certificate that {address} gave is not PEM")]
     Answer {
@@ -49,9 +49,9 @@ pub enum RenewError {
 
 /// The renewing of one node's certificate.
 pub struct Renewal {
-    keeper: Arc<Keeper>,
+    keeper: Arc<KeyStore>,
     peers: Arc<Peers>,
-    managers: Box<dyn Fn() -> Vec<Reach> + Send + Sync>,
+    managers: Box<dyn Fn() -> Vec<ManagerAddr> + Send + Sync>,
     chance: Box<dyn Fn() -> f64 + Send + Sync>,
     clock: Clock,
     now: Notify,
@@ -60,17 +60,17 @@ pub struct Renewal {
 impl Renewal {
     /// Renews what the keeper holds. `managers` says whom to ask; `chance` draws from 0 to 1.
     pub fn new(
-        keeper: Arc<Keeper>,
+        keeper: Arc<KeyStore>,
         peers: Arc<Peers>,
         clock: Clock,
-        managers: impl Fn() -> Vec<Reach> + Send + Sync + 'static,
+        managers: impl Fn() -> Vec<ManagerAddr> + Send + Sync + 'static,
         chance: impl Fn() -> f64 + Send + Sync + 'static,
     ) -> Self {
         Self { keeper, peers, managers: Box::new(managers), chance: Box::new(chance), clock, now: Notify::new() }
     }
 
     /// A manager said: at once.
-    pub fn at_once(&self) {
+    pub fn renew_now(&self) {
         self.now.notify_one();
     }
 
@@ -100,9 +100,9 @@ impl Renewal {
     }
 
     async fn due(&self, chance: f64) {
-        let at = renew_at(&self.keeper.credentials().own(), chance);
+        let at = renew_at(&self.keeper.credentials().identity(), chance);
         while let Ok(left) = at.duration_since(self.clock.system_time()) {
-            tokio::time::sleep(left.min(LOOK)).await;
+            tokio::time::sleep(left.min(POLL_INTERVAL)).await;
         }
     }
 
@@ -116,17 +116,17 @@ impl Renewal {
         let mut last = RenewError::NoManager;
         let mut managers = (self.managers)();
         managers.sort_by_key(|manager| !manager.leader);
-        for Reach { node, address, .. } in managers {
-            let asked = async { self.peers.to(&address, Some(node))?.renew(&csr, CALL).await };
+        for ManagerAddr { node, address, .. } in managers {
+            let asked = async { self.peers.to(&address, Some(node))?.renew(&csr, CALL_TIMEOUT).await };
             match asked.await {
-                Ok(granted) => return self.take(key, granted, address).await,
+                Ok(granted) => return self.install(key, granted, address).await,
                 Err(source) => last = RenewError::Refused { address, source },
             }
         }
         Err(last)
     }
 
-    async fn take(&self, key: String, granted: Granted, address: String) -> Result<(), RenewError> {
+    async fn install(&self, key: String, granted: IssuedCert, address: String) -> Result<(), RenewError> {
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec());
         let (Ok(chain), Ok(roots)) = (text(&granted.chain), text(&granted.roots)) else {
             return Err(RenewError::Answer { address });

@@ -1,8 +1,8 @@
 //! The registry that a manager's store is.
 
-use super::authority::{Newcomer, Recorded, Registry, Trusted};
+use super::authority::{ClusterTrust, JoiningNode, RegisteredNode, Registry};
 use crate::cluster::ca::{self, Peer};
-use crate::cluster::rpc::{Code, Refusal, async_trait};
+use crate::cluster::rpc::{Code, RpcError, async_trait};
 use crate::model::cluster::Cluster;
 use crate::model::id::NodeId;
 use crate::model::node::{Certificate, Node};
@@ -11,27 +11,27 @@ use crate::store::{Error, Store, Tx};
 /// Nodes and trust as the store has them.
 #[async_trait]
 impl Registry for Store {
-    fn trusted(&self) -> Result<Trusted, Refusal> {
+    fn trusted(&self) -> Result<ClusterTrust, RpcError> {
         let view = self.view();
-        let missing = || Refusal::new(Code::Unavailable, "this manager does not know its cluster yet");
+        let missing = || RpcError::new(Code::Unavailable, "this manager does not know its cluster yet");
         let cluster = view.cluster().ok_or_else(missing)?;
         let life = cluster.spec.ca.node_cert_expiry;
-        Ok(Trusted { cluster: cluster.id, ca: cluster.root_ca.clone(), life })
+        Ok(ClusterTrust { cluster: cluster.id, ca: cluster.root_ca.clone(), life })
     }
 
-    fn node(&self, node: NodeId) -> Recorded {
+    fn node(&self, node: NodeId) -> RegisteredNode {
         let view = self.view();
         let removed =
             |node| view.cluster().is_some_and(|cluster| cluster.removed_nodes.iter().any(|it| it.node_id == node));
         match view.nodes().get(node) {
-            Some(known) => Recorded::Known { role: known.role, not_after: known.certificate.not_after },
-            None if removed(node) => Recorded::Removed,
-            None => Recorded::Unknown,
+            Some(known) => RegisteredNode::Known { role: known.role, not_after: known.certificate.not_after },
+            None if removed(node) => RegisteredNode::Removed,
+            None => RegisteredNode::Unknown,
         }
     }
 
-    async fn admit(&self, newcomer: Newcomer) -> Result<(), Refusal> {
-        let (view, unfit) = (self.view(), |why| Refusal::new(Code::FailedPrecondition, why));
+    async fn admit(&self, newcomer: JoiningNode) -> Result<(), RpcError> {
+        let (view, unfit) = (self.view(), |why| RpcError::new(Code::FailedPrecondition, why));
         view.cluster().map_or(Ok(()), |cluster| cluster.is_read_by(newcomer.format)).map_err(unfit)?;
         if let Some(vtep) = newcomer.data_path {
             Node::check_tunnels(&[vtep], view.nodes().iter().map(AsRef::as_ref)).map_err(unfit)?;
@@ -42,15 +42,15 @@ impl Registry for Store {
         node.status.addr = newcomer.from.ip().to_canonical().to_string();
         let issued = node.certificate.certificate.clone();
         let update = |tx: &mut Tx| {
-            of_the_root_that_stays(tx, &issued)?;
+            check_issuer(tx, &issued)?;
             tx.create(node.clone())
         };
         self.update(update).await.map_err(refuse)
     }
 
-    async fn renewed(&self, node: NodeId, certificate: Certificate) -> Result<(), Refusal> {
+    async fn renewed(&self, node: NodeId, certificate: Certificate) -> Result<(), RpcError> {
         let update = |tx: &mut Tx| {
-            of_the_root_that_stays(tx, &certificate.certificate)?;
+            check_issuer(tx, &certificate.certificate)?;
             tx.modify::<Node>(node, |node| node.certificate = certificate.clone())
         };
         self.update(update).await.map_err(refuse)
@@ -59,7 +59,7 @@ impl Registry for Store {
 
 /// A manager that lags may not know that the root is being rotated: what it signs by then would soon be worth
 /// nothing, and the rotation does not wait for a node that is not recorded yet.
-fn of_the_root_that_stays(tx: &mut Tx, issued: &str) -> Result<(), Error> {
+fn check_issuer(tx: &mut Tx, issued: &str) -> Result<(), Error> {
     let Some(cluster) = tx.cluster().cloned() else { return Ok(()) };
     let leaf = pem::parse(issued).ok().and_then(|leaf| Peer::from_certificate(leaf.contents()).ok());
     if !leaf.is_some_and(|leaf| ca::is_current(&cluster.root_ca, &leaf)) {
@@ -70,12 +70,12 @@ fn of_the_root_that_stays(tx: &mut Tx, issued: &str) -> Result<(), Error> {
     tx.require::<Cluster>(cluster.id)
 }
 
-fn refuse(error: Error) -> Refusal {
+fn refuse(error: Error) -> RpcError {
     let code = match &error {
         Error::NotFound { .. } => Code::NotFound,
         Error::OutOfSequence | Error::Rejected(_) | Error::Refused(_) => Code::Aborted,
         Error::Propose(_) => Code::Unavailable,
         Error::TooManyChanges | Error::TooManyBytes { .. } | Error::Encode { .. } => Code::Internal,
     };
-    Refusal::new(code, error.to_string())
+    RpcError::new(code, error.to_string())
 }

@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use super::rate_limit::Attempts;
-use super::{Authority, Registry as _, found};
+use super::rate_limit::JoinRateLimit;
+use super::{Authority, Registry as _, bootstrap};
 use crate::cluster::ca::{self, Keys, Peer, Subject};
-use crate::cluster::rpc::{Asked, Code, Gate as _, Proof, Trust as _};
+use crate::cluster::rpc::{Authorizer as _, CertRequest, Code, JoinProof, Trust as _};
 use crate::model::clock::Clock;
 use crate::model::cluster::{Cluster, RemovedNode};
 use crate::model::format::FORMAT;
@@ -22,7 +22,7 @@ fn address(text: &str) -> IpAddr {
 
 #[test]
 fn ten_failures_are_free_and_each_six_seconds_give_one_back() {
-    let attempts = Attempts::default();
+    let attempts = JoinRateLimit::default();
     let (from, begin) = (address("192.0.2.1"), Instant::now());
     let at = |seconds: u64| begin + Duration::from_secs(seconds);
     let may = |seconds: u64| attempts.may_try(from, at(seconds)).is_ok();
@@ -46,7 +46,7 @@ fn ten_failures_are_free_and_each_six_seconds_give_one_back() {
 
 #[test]
 fn an_address_of_ipv6_answers_for_its_network_and_a_mapped_one_is_ipv4() {
-    let attempts = Attempts::default();
+    let attempts = JoinRateLimit::default();
     let now = Instant::now();
     for n in 0..10 {
         attempts.failed(address(&format!("2001:db8::{n}")), now);
@@ -59,7 +59,7 @@ fn an_address_of_ipv6_answers_for_its_network_and_a_mapped_one_is_ipv4() {
 
 #[test]
 fn many_addresses_are_remembered_but_not_all_there_are() {
-    let attempts = Attempts::default();
+    let attempts = JoinRateLimit::default();
     let now = Instant::now();
     let worst = address("192.0.2.1");
     for _ in 0..20 {
@@ -78,16 +78,16 @@ async fn a_managers_store_is_its_registry() {
     let clock = Clock::new(|| SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000));
     let (cluster, node) = (ClusterId::from_u128(1), NodeId::from_u128(7));
     let mut own = Cluster::new(cluster);
-    own.root_ca = found(cluster, node, own.spec.ca.node_cert_expiry, &clock).unwrap().0;
+    own.root_ca = bootstrap(cluster, node, own.spec.ca.node_cert_expiry, &clock).unwrap().0;
     let token = own.root_ca.join_tokens.worker.clone();
     store.update(|tx| tx.create(own.clone())).await.unwrap();
 
     let authority = Authority::new(Arc::new(store.clone()), clock, move || node, Vec::new);
-    let asked = |csr: String, proof| Asked { csr, proof, from: ([192, 0, 2, 9], 4000).into() };
+    let asked = |csr: String, proof| CertRequest { csr, proof, from: ([192, 0, 2, 9], 4000).into() };
     let (_, csr) = Keys::request().unwrap();
     let proof = |data_path: &str| {
         let (token, availability) = (token.clone(), "pause".to_owned());
-        Proof::Token { token, availability, data_path: data_path.parse().ok(), format: FORMAT }
+        JoinProof::Token { token, availability, data_path: data_path.parse().ok(), format: FORMAT }
     };
     let mut other = Node::new(NodeId::from_u128(8), Role::Worker);
     other.vteps = vec![[192, 0, 2, 8].into()];
@@ -100,10 +100,10 @@ async fn a_managers_store_is_its_registry() {
     );
     assert!(store.view().nodes().get(node).is_none());
     let old = |proof| match proof {
-        Proof::Token { token, availability, data_path, .. } => {
-            Proof::Token { token, availability, data_path, format: 1 }
+        JoinProof::Token { token, availability, data_path, .. } => {
+            JoinProof::Token { token, availability, data_path, format: 1 }
         }
-        certificate @ Proof::Certificate(_) => certificate,
+        certificate @ JoinProof::Certificate(_) => certificate,
     };
     let refused = authority.issue(asked(csr.clone(), old(proof("192.0.2.9")))).await.unwrap_err();
     assert!(refused.text.contains("meshd of this node reads up to 1: install a newer one"), "{refused}");
@@ -118,7 +118,7 @@ async fn a_managers_store_is_its_registry() {
     store.update(|tx| tx.modify::<Node>(node, |node| node.role = Role::Manager)).await.unwrap();
     assert!(authority.status(peer.clone()).await.unwrap().renew);
     let (_, csr) = Keys::request().unwrap();
-    authority.issue(asked(csr, Proof::Certificate(peer.clone()))).await.unwrap();
+    authority.issue(asked(csr, JoinProof::Certificate(peer.clone()))).await.unwrap();
     assert_eq!(recorded(&store).certificate.role, Role::Manager);
     assert_ne!(recorded(&store).certificate.serial, peer.serial);
 
@@ -129,7 +129,7 @@ async fn a_managers_store_is_its_registry() {
     store.update(|tx| tx.modify::<Cluster>(cluster, forget)).await.unwrap();
     assert_eq!(authority.admits(&peer).unwrap_err().code, Code::PermissionDenied);
     let (_, csr) = Keys::request().unwrap();
-    let refusal = authority.issue(asked(csr, Proof::Certificate(peer))).await.unwrap_err();
+    let refusal = authority.issue(asked(csr, JoinProof::Certificate(peer))).await.unwrap_err();
     assert_eq!(refusal.code, Code::PermissionDenied);
 }
 
@@ -140,7 +140,7 @@ async fn records_decide_who_is_a_manager_unless_its_certificate_is_newer() {
     let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
     let (cluster, founder, peer_id) = (ClusterId::from_u128(1), NodeId::from_u128(7), NodeId::from_u128(8));
     let mut own = Cluster::new(cluster);
-    own.root_ca = found(cluster, founder, own.spec.ca.node_cert_expiry, &Clock::new(move || now)).unwrap().0;
+    own.root_ca = bootstrap(cluster, founder, own.spec.ca.node_cert_expiry, &Clock::new(move || now)).unwrap().0;
     let issued = |role, after: u64| {
         let (_, csr) = Keys::request().unwrap();
         let (to, life) = (Subject { node: peer_id, role, cluster }, Duration::from_secs(90 * 86_400));

@@ -29,7 +29,7 @@ impl Addresses {
     }
 
     /// Gives the next free address, with the prefix of the subnet.
-    pub(super) fn give(&mut self) -> Option<Cidr> {
+    pub(super) fn allocate(&mut self) -> Option<Cidr> {
         let free = self.free_from(self.cursor, self.last).or_else(|| self.free_from(self.first, self.cursor))?;
         self.used.insert(free);
         self.cursor = if free >= self.last { self.first } else { free + 1 };
@@ -37,7 +37,7 @@ impl Addresses {
     }
 
     /// Gives this very address; false if it is not of the subnet or not free.
-    pub(super) fn give_exactly(&mut self, wanted: IpAddr) -> bool {
+    pub(super) fn allocate_exact(&mut self, wanted: IpAddr) -> bool {
         self.contains(wanted) && self.used.insert(number(wanted))
     }
 
@@ -48,7 +48,7 @@ impl Addresses {
         }
     }
 
-    pub(super) fn take_back(&mut self, address: IpAddr) {
+    pub(super) fn release(&mut self, address: IpAddr) {
         self.used.remove(&number(address));
     }
 

@@ -83,7 +83,7 @@ pub enum AllocateError {
 
 /// What is given of one network, and to it.
 #[derive(Debug, Clone)]
-struct Given {
+struct Allocated {
     name: String,
     vni: Option<Vni>,
     internal: bool,
@@ -100,7 +100,7 @@ enum Holder {
 /// What is given.
 #[derive(Debug, Clone)]
 pub struct Allocator {
-    networks: BTreeMap<NetworkId, Given>,
+    networks: BTreeMap<NetworkId, Allocated>,
     ingress: Option<NetworkId>,
     subnets: Subnets,
     vnis: BTreeSet<Vni>,
@@ -138,9 +138,9 @@ impl Allocator {
     }
 
     /// Networks that ask for no subnet get none to which nodes have a way of their own.
-    pub fn keep_away(&mut self, nodes: impl Iterator<Item = Cidr>) {
+    pub fn avoid(&mut self, nodes: impl Iterator<Item = Cidr>) {
         let foreign: BTreeSet<_> = nodes.collect();
-        self.subnets.keep_away(foreign.into_iter().collect());
+        self.subnets.avoid(foreign.into_iter().collect());
     }
 
     fn mark(&mut self, network: &Network) {
@@ -155,7 +155,8 @@ impl Allocator {
         }
         let subnets = network.subnets.iter().map(Addresses::new).collect();
         let name = network.spec.annotations.name.clone();
-        self.networks.insert(network.id, Given { name, vni: network.vni, internal: network.spec.internal, subnets });
+        self.networks
+            .insert(network.id, Allocated { name, vni: network.vni, internal: network.spec.internal, subnets });
     }
 
     /// Notes that somebody has addresses, and no others.
@@ -172,7 +173,7 @@ impl Allocator {
     }
 
     /// Takes back what somebody has, but for what is to stay.
-    fn take_back(&mut self, holder: Holder, stays: &[(NetworkId, Cidr)]) {
+    fn release(&mut self, holder: Holder, stays: &[(NetworkId, Cidr)]) {
         let has = self.addresses.remove(&holder).unwrap_or_default();
         let (stay, go): (Vec<_>, Vec<_>) = has.into_iter().partition(|address| stays.contains(address));
         self.free(&go);
@@ -181,7 +182,7 @@ impl Allocator {
 
     fn free(&mut self, addresses: &[(NetworkId, Cidr)]) {
         for (network, cidr) in addresses {
-            self.subnets_with(*network, *cidr).for_each(|subnet| subnet.take_back(cidr.address));
+            self.subnets_with(*network, *cidr).for_each(|subnet| subnet.release(cidr.address));
         }
     }
 
@@ -201,7 +202,7 @@ impl Allocator {
         self.free_network(network.id);
         let mut subnets = self.subnets.clone();
         let mut changed = network.clone();
-        changed.subnets = give_subnets(&mut subnets, network)?;
+        changed.subnets = allocate_subnets(&mut subnets, network)?;
         let vni = self.choose_vni(network)?;
         changed.vni = Some(vni);
         changed.driver_options.clone_from(&network.spec.options);
@@ -281,12 +282,12 @@ impl Allocator {
         let mut vips: Vec<_> = old.vips.iter().copied().filter(|vip| wanted.contains(&vip.network_id)).collect();
         let holder = Holder::Service(service.id);
         let stays: Vec<_> = old.vips.iter().map(|vip| (vip.network_id, vip.address)).collect();
-        self.take_back(holder, &stays);
+        self.release(holder, &stays);
         let missing: Vec<_> =
             wanted.iter().filter(|network| !vips.iter().any(|vip| vip.network_id == **network)).copied().collect();
         let mut given = Vec::new();
         for network_id in missing {
-            match self.give_addresses(network_id, &[]) {
+            match self.allocate_addresses(network_id, &[]) {
                 Ok(addresses) => given.extend(addresses.into_iter().map(|address| (network_id, address))),
                 Err(error) => {
                     self.free(&given);
@@ -294,7 +295,7 @@ impl Allocator {
                 }
             }
         }
-        let ports = match self.ports.give(service.id, &service.spec.endpoint.ports, &old.ports) {
+        let ports = match self.ports.allocate(service.id, &service.spec.endpoint.ports, &old.ports) {
             Ok(ports) => ports,
             Err(error) => {
                 self.free(&given);
@@ -303,7 +304,7 @@ impl Allocator {
         };
         vips.extend(given.into_iter().map(|(network_id, address)| Vip { network_id, address }));
         let has: Vec<_> = vips.iter().map(|vip| (vip.network_id, vip.address)).collect();
-        self.take_back(holder, &has);
+        self.release(holder, &has);
         self.hold(holder, has);
         Ok(Some(Endpoint { spec: service.spec.endpoint.clone(), ports, vips, most_tasks }))
     }
@@ -342,10 +343,10 @@ impl Allocator {
                 addresses: Vec::new(),
             }));
         }
-        self.take_back(Holder::Task(task.id), &[]);
+        self.release(Holder::Task(task.id), &[]);
         let mut attachments: Vec<NetworkAttachment> = Vec::new();
         for spec in wanted {
-            match self.give_addresses(spec.network_id, &spec.addresses) {
+            match self.allocate_addresses(spec.network_id, &spec.addresses) {
                 Ok(addresses) => attachments.push(NetworkAttachment {
                     network_id: spec.network_id,
                     addresses,
@@ -363,16 +364,20 @@ impl Allocator {
     }
 
     /// One address of each subnet family; those asked for, where they are.
-    fn give_addresses(&mut self, network: NetworkId, asked: &[std::net::IpAddr]) -> Result<Vec<Cidr>, AllocateError> {
+    fn allocate_addresses(
+        &mut self,
+        network: NetworkId,
+        asked: &[std::net::IpAddr],
+    ) -> Result<Vec<Cidr>, AllocateError> {
         let Some(given) = self.networks.get_mut(&network) else {
             return Err(AllocateError::NetworkNotReady(network));
         };
         let mut addresses: Vec<Cidr> = Vec::new();
-        let result = given.give(asked, &mut addresses);
+        let result = given.allocate(asked, &mut addresses);
         if result.is_err() {
             for cidr in &addresses {
                 given.subnets.iter_mut().filter(|subnet| subnet.contains(cidr.address)).for_each(|subnet| {
-                    subnet.take_back(cidr.address);
+                    subnet.release(cidr.address);
                 });
             }
         }
@@ -381,19 +386,19 @@ impl Allocator {
 
     /// The task is gone or has ended: its addresses are free.
     pub fn free_task(&mut self, task: TaskId) {
-        self.take_back(Holder::Task(task), &[]);
+        self.release(Holder::Task(task), &[]);
     }
 
     /// The service is gone: its ports and virtual addresses are free.
     pub fn free_service(&mut self, service: ServiceId) {
-        self.ports.take_back(service);
-        self.take_back(Holder::Service(service), &[]);
+        self.ports.release(service);
+        self.release(Holder::Service(service), &[]);
     }
 
     /// The network is gone: its subnets and its number are free.
     pub fn free_network(&mut self, network: NetworkId) {
         if let Some(given) = self.networks.remove(&network) {
-            given.subnets.iter().for_each(|subnet| self.subnets.take_back(subnet.subnet()));
+            given.subnets.iter().for_each(|subnet| self.subnets.release(subnet.subnet()));
             if let Some(vni) = given.vni {
                 self.vnis.remove(&vni);
             }
@@ -404,11 +409,11 @@ impl Allocator {
     }
 }
 
-impl Given {
-    fn give(&mut self, asked: &[std::net::IpAddr], addresses: &mut Vec<Cidr>) -> Result<(), AllocateError> {
+impl Allocated {
+    fn allocate(&mut self, asked: &[std::net::IpAddr], addresses: &mut Vec<Cidr>) -> Result<(), AllocateError> {
         for address in asked {
             let subnet = self.subnets.iter_mut().find(|subnet| subnet.contains(*address));
-            let prefix = subnet.and_then(|subnet| subnet.give_exactly(*address).then(|| subnet.prefix()));
+            let prefix = subnet.and_then(|subnet| subnet.allocate_exact(*address).then(|| subnet.prefix()));
             let Some(prefix) = prefix else {
                 return Err(AllocateError::Address { address: *address, network: self.name.clone() });
             };
@@ -419,7 +424,7 @@ impl Given {
             if family.peek().is_none() || addresses.iter().any(|cidr| cidr.address.is_ipv4() == is_v4) {
                 continue;
             }
-            match family.find_map(Addresses::give) {
+            match family.find_map(Addresses::allocate) {
                 Some(cidr) => addresses.push(cidr),
                 None => return Err(AllocateError::AddressesExhausted(self.name.clone())),
             }
@@ -455,11 +460,11 @@ fn holds_addresses(task: &Task) -> bool {
 }
 
 /// Whether the service has a port on every node.
-fn give_subnets(subnets: &mut Subnets, network: &Network) -> Result<Vec<Subnet>, AllocateError> {
+fn allocate_subnets(subnets: &mut Subnets, network: &Network) -> Result<Vec<Subnet>, AllocateError> {
     let mut given = Vec::new();
     for config in &network.spec.ipam {
         if let Some(wanted) = config.subnet {
-            if !subnets.give_exactly(wanted) {
+            if !subnets.allocate_exact(wanted) {
                 return Err(AllocateError::Overlap(wanted.network()));
             }
             given.push(subnet(wanted.network(), Some(config))?);
@@ -468,10 +473,10 @@ fn give_subnets(subnets: &mut Subnets, network: &Network) -> Result<Vec<Subnet>,
     let has = |is_v4: bool| given.iter().any(|subnet: &Subnet| subnet.subnet.address.is_ipv4() == is_v4);
     let (v4, v6) = (network.spec.ipv4 && !has(true), network.spec.ipv6 && !has(false));
     if v4 {
-        given.push(subnet(subnets.give_v4().ok_or(AllocateError::PoolsExhausted)?, None)?);
+        given.push(subnet(subnets.allocate_v4().ok_or(AllocateError::PoolsExhausted)?, None)?);
     }
     if v6 {
-        given.push(subnet(subnets.give_v6().ok_or(AllocateError::PoolsExhausted)?, None)?);
+        given.push(subnet(subnets.allocate_v6().ok_or(AllocateError::PoolsExhausted)?, None)?);
     }
     Ok(given)
 }

@@ -40,17 +40,22 @@ impl Ports {
     }
 
     /// Gives a service what it asks for, all or nothing; what it has of it already stays as it is.
-    pub(super) fn give(&mut self, service: ServiceId, wanted: &[Port], has: &[Port]) -> Result<Vec<Port>, PortError> {
+    pub(super) fn allocate(
+        &mut self,
+        service: ServiceId,
+        wanted: &[Port],
+        has: &[Port],
+    ) -> Result<Vec<Port>, PortError> {
         let before = self.clone();
-        self.take_back(service);
-        let given = self.give_all(service, wanted, has);
+        self.release(service);
+        let given = self.allocate_all(service, wanted, has);
         if given.is_err() {
             *self = before;
         }
         given
     }
 
-    fn give_all(&mut self, service: ServiceId, wanted: &[Port], has: &[Port]) -> Result<Vec<Port>, PortError> {
+    fn allocate_all(&mut self, service: ServiceId, wanted: &[Port], has: &[Port]) -> Result<Vec<Port>, PortError> {
         let mut ports = wanted.to_vec();
         let ingress = |port: &&mut Port| port.publish_mode == PublishMode::Ingress;
         // Those that are named first, so that no chosen one is in their way.
@@ -79,7 +84,7 @@ impl Ports {
     }
 
     /// Takes back all that a service was given, whether it ever learnt of it or not.
-    pub(super) fn take_back(&mut self, service: ServiceId) {
+    pub(super) fn release(&mut self, service: ServiceId) {
         self.given.retain(|_, owner| *owner != service);
     }
 

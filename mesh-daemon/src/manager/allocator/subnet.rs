@@ -27,26 +27,26 @@ impl Subnets {
     }
 
     /// These are given only where nothing else is left.
-    pub(super) fn keep_away(&mut self, foreign: Vec<Cidr>) {
+    pub(super) fn avoid(&mut self, foreign: Vec<Cidr>) {
         self.foreign = foreign;
     }
 
     /// The first free subnet of the IPv4 pools.
-    pub(super) fn give_v4(&mut self) -> Option<Cidr> {
+    pub(super) fn allocate_v4(&mut self) -> Option<Cidr> {
         let pools: Vec<_> = self.pools.iter().copied().filter(|pool| pool.address.is_ipv4()).collect();
-        pools.into_iter().find_map(|pool| self.give_from(pool, self.size.max(pool.prefix)))
+        pools.into_iter().find_map(|pool| self.allocate_from(pool, self.size.max(pool.prefix)))
     }
 
     /// The first free subnet of the IPv6 pools; of the cluster's own, if it was given none.
-    pub(super) fn give_v6(&mut self) -> Option<Cidr> {
+    pub(super) fn allocate_v6(&mut self) -> Option<Cidr> {
         let own = [self.v6];
         let pools: Vec<_> = self.pools.iter().copied().filter(|pool| pool.address.is_ipv6()).collect();
         let pools = if pools.is_empty() { own.to_vec() } else { pools };
-        pools.into_iter().find_map(|pool| self.give_from(pool, V6_PREFIX.max(pool.prefix)))
+        pools.into_iter().find_map(|pool| self.allocate_from(pool, V6_PREFIX.max(pool.prefix)))
     }
 
     /// Gives a subnet that a user asked for; false if it has addresses in common with another.
-    pub(super) fn give_exactly(&mut self, wanted: Cidr) -> bool {
+    pub(super) fn allocate_exact(&mut self, wanted: Cidr) -> bool {
         let free = !self.given.iter().any(|given| given.overlaps(wanted));
         if free {
             self.mark(wanted);
@@ -58,13 +58,13 @@ impl Subnets {
         self.given.push(subnet.network());
     }
 
-    pub(super) fn take_back(&mut self, subnet: Cidr) {
+    pub(super) fn release(&mut self, subnet: Cidr) {
         if let Some(at) = self.given.iter().position(|given| *given == subnet.network()) {
             self.given.swap_remove(at);
         }
     }
 
-    fn give_from(&mut self, pool: Cidr, prefix: u8) -> Option<Cidr> {
+    fn allocate_from(&mut self, pool: Cidr, prefix: u8) -> Option<Cidr> {
         // One that covers the pool, as the route of a VPN, leaves nothing to choose.
         let foreign = self.foreign.iter().copied().filter(|foreign| foreign.prefix > pool.prefix);
         let taken: Vec<_> = self.given.iter().copied().chain(foreign).collect();

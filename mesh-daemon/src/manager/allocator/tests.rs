@@ -390,7 +390,7 @@ fn a_network_keeps_away_from_where_nodes_have_a_way_of_their_own() {
     let cidr = |text: &str| text.parse::<Cidr>().unwrap();
     let given = |ways: &[&str]| {
         let mut allocator = allocator();
-        allocator.keep_away(ways.iter().map(|way| cidr(way)));
+        allocator.avoid(ways.iter().map(|way| cidr(way)));
         let network = allocator.allocate_network(&network(1, |_| ())).unwrap().unwrap();
         network.subnets[0].subnet.to_string()
     };

@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::feed::{Feed, News, Topic};
-use crate::model::assignment::{Assigned, Backend, Item, ItemKey, Member, Reachable};
+use super::feed::{AssignmentChanges, Feed, Topic};
+use crate::model::assignment::{AssignedTask, Backend, Item, ItemKey, PeerNode, ServiceEndpoint};
 use crate::model::format;
 use crate::model::id::{NodeId, TaskId};
 use crate::model::network::Network;
@@ -23,7 +23,7 @@ const TERM_SHIFT: u32 = 32;
 
 /// All items.
 #[derive(Debug, Default)]
-pub(super) struct Board {
+pub(super) struct AssignmentSet {
     feed: Feed,
     /// Tasks that are to stop, and the version from which on no node sends to them.
     draining: HashMap<TaskId, u64>,
@@ -64,7 +64,7 @@ fn distinct(mut topics: Vec<Topic>) -> Vec<Topic> {
     topics
 }
 
-impl Board {
+impl AssignmentSet {
     /// Everything anew.
     pub(super) fn rebuild(&mut self, view: &Tables) {
         let feed = Feed::starting_at(self.feed.version.max(view.version().0) + 1);
@@ -77,7 +77,7 @@ impl Board {
 
     /// This manager leads now. From here on its versions are above all that leaders before it gave: what a node
     /// has put in force for one of them must not count as an answer to this one.
-    pub(super) fn lead(&mut self, term: u64) {
+    pub(super) fn start_term(&mut self, term: u64) {
         let first = term << TERM_SHIFT;
         if self.feed.version < first {
             self.feed.version = first;
@@ -86,7 +86,7 @@ impl Board {
     }
 
     /// This happened.
-    pub(super) fn note(&mut self, view: &Tables, events: &[Event]) {
+    pub(super) fn handle_event(&mut self, view: &Tables, events: &[Event]) {
         self.feed.version = (self.feed.version + 1).max(view.version().0);
         for event in events {
             match (event, event.object()) {
@@ -119,7 +119,7 @@ impl Board {
     }
 
     fn node(&mut self, view: &Tables, node: &Node) {
-        let member = Member {
+        let member = PeerNode {
             id: node.id,
             hostname: node.description.as_ref().map(|it| it.hostname.clone()).unwrap_or_default(),
             vteps: node.vteps.clone(),
@@ -136,7 +136,7 @@ impl Board {
 
     fn service(&mut self, view: &Tables, service: &Service) {
         let item = service.endpoint.as_ref().map(|endpoint| {
-            Item::Service(Box::new(Reachable {
+            Item::Service(Box::new(ServiceEndpoint {
                 id: service.id,
                 name: service.spec.annotations.name.clone(),
                 labels: service.spec.annotations.labels.clone(),
@@ -162,7 +162,7 @@ impl Board {
         // It may run on where only the daemon is gone.
         let is_lost = node.is_some_and(|node| node.status.state == NodeState::Down);
         let only_speaks = is_lost || task.status.state < TaskState::Running;
-        let is_known = || view.cluster().is_some_and(|cluster| cluster.format >= format::SPEAKING);
+        let is_known = || view.cluster().is_some_and(|cluster| cluster.format >= format::NON_SERVING_TASKS);
         let backend = node.filter(|_| !only_speaks || is_known()).map(|node| node.id).map(|node| {
             Item::Backend(Backend {
                 id: task.id,
@@ -187,7 +187,7 @@ impl Board {
         // One that has ended stays with its node until its record goes: the node keeps its output so long.
         let has_node = task.status.state >= TaskState::Assigned;
         let assigned = task.node_id.filter(|_| has_node).map(|_| {
-            Item::Task(Box::new(Assigned { task: task.clone(), secrets: Vec::new(), configs: Vec::new(), drained }))
+            Item::Task(Box::new(AssignedTask { task: task.clone(), secrets: Vec::new(), configs: Vec::new(), drained }))
         });
         self.feed.put(ItemKey::Task(task.id), task.node_id.map(Topic::Node).as_slice(), assigned);
     }
@@ -222,7 +222,7 @@ impl Board {
         self.draining.remove(&task);
         let key = ItemKey::Task(task);
         let Some(Item::Task(assigned)) = self.feed.item(key) else { return };
-        let (node, stops) = (assigned.task.node_id, Assigned { drained: true, ..(**assigned).clone() });
+        let (node, stops) = (assigned.task.node_id, AssignedTask { drained: true, ..(**assigned).clone() });
         self.feed.version += 1;
         self.feed.put(key, node.map(Topic::Node).as_slice(), Some(Item::Task(Box::new(stops))));
     }
@@ -232,7 +232,7 @@ impl Board {
     }
 
     /// What a node that knows everything up to `since` has not been told; 0: it knows nothing.
-    pub(super) fn news(&self, node: NodeId, since: u64) -> News {
-        self.feed.news(node, since)
+    pub(super) fn changes_since(&self, node: NodeId, since: u64) -> AssignmentChanges {
+        self.feed.changes_since(node, since)
     }
 }

@@ -7,13 +7,13 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use super::feed::{News, Told};
+use super::feed::{AssignmentChanges, EncodedItem};
 use super::session::write;
 use crate::cluster::rpc::MAX_MESSAGE;
 use crate::model::assignment::ItemKey;
 
 /// A message aims at so many bytes.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// The name of an item takes so many bytes at most.
 const KEY_BYTES: usize = 64;
 /// An item has so many bytes at most: the rest of a message is for what is around it.
@@ -21,28 +21,28 @@ pub(super) const MAX_ITEM: usize = MAX_MESSAGE - 4096;
 
 /// News, cut.
 #[derive(Default)]
-pub(super) struct Cut {
+pub(super) struct Chunks {
     /// At least one; each a [`Batch`](crate::model::assignment::Batch) as JSON.
     pub(super) bodies: Vec<Bytes>,
     /// What fits no message, and how many bytes it has.
-    pub(super) unfit: Vec<(Arc<Told>, usize)>,
+    pub(super) unfit: Vec<(Arc<EncodedItem>, usize)>,
 }
 
 /// A [`Batch`](crate::model::assignment::Batch), of items that are written already.
 #[derive(Default, Serialize)]
-struct Piece<'a> {
+struct Chunk<'a> {
     set: Vec<Cow<'a, RawValue>>,
     gone: &'a [ItemKey],
     more: bool,
 }
 
 /// Cuts news; `json` has an item as this node reads it.
-pub(super) fn cut<'a>(news: &'a News, json: impl Fn(&'a Told) -> Cow<'a, RawValue>) -> Cut {
-    let mut cut = Cut::default();
-    let (mut piece, mut bytes) = (Piece::default(), 0);
-    for gone in news.gone.chunks(PIECE_BYTES / KEY_BYTES) {
+pub(super) fn split<'a>(news: &'a AssignmentChanges, json: impl Fn(&'a EncodedItem) -> Cow<'a, RawValue>) -> Chunks {
+    let mut cut = Chunks::default();
+    let (mut piece, mut bytes) = (Chunk::default(), 0);
+    for gone in news.gone.chunks(CHUNK_BYTES / KEY_BYTES) {
         if !piece.gone.is_empty() {
-            cut.bodies.push(write(&Piece { more: true, ..std::mem::take(&mut piece) }));
+            cut.bodies.push(write(&Chunk { more: true, ..std::mem::take(&mut piece) }));
         }
         (piece.gone, bytes) = (gone, gone.len() * KEY_BYTES);
     }
@@ -53,8 +53,8 @@ pub(super) fn cut<'a>(news: &'a News, json: impl Fn(&'a Told) -> Cow<'a, RawValu
             cut.unfit.push((Arc::clone(told), size));
             continue;
         }
-        if bytes > 0 && bytes + size > PIECE_BYTES {
-            cut.bodies.push(write(&Piece { more: true, ..std::mem::take(&mut piece) }));
+        if bytes > 0 && bytes + size > CHUNK_BYTES {
+            cut.bodies.push(write(&Chunk { more: true, ..std::mem::take(&mut piece) }));
             bytes = 0;
         }
         bytes += size;

@@ -31,14 +31,14 @@ pub(super) enum Topic {
 
 /// An item, and how it is sent.
 #[derive(Debug)]
-pub(super) struct Told {
+pub(super) struct EncodedItem {
     item: Item,
     /// Of a task: since this version nothing but its progress has changed.
     pub(super) base: u64,
     json: OnceLock<Box<RawValue>>,
 }
 
-impl Told {
+impl EncodedItem {
     /// The item as JSON, made when the first node is told.
     pub(super) fn json(&self) -> &RawValue {
         self.json.get_or_init(|| json(&self.item))
@@ -50,7 +50,7 @@ pub(super) fn json(item: &Item) -> Box<RawValue> {
     serde_json::value::to_raw_value(item).unwrap_or_default()
 }
 
-impl std::ops::Deref for Told {
+impl std::ops::Deref for EncodedItem {
     type Target = Item;
 
     fn deref(&self) -> &Item {
@@ -60,8 +60,8 @@ impl std::ops::Deref for Told {
 
 /// What a node has not been told yet.
 #[derive(Debug, Default)]
-pub(super) struct News {
-    pub(super) set: Vec<Arc<Told>>,
+pub(super) struct AssignmentChanges {
+    pub(super) set: Vec<Arc<EncodedItem>>,
     pub(super) gone: Vec<ItemKey>,
     /// Whether this is all there is, in the place of what the node had.
     pub(super) complete: bool,
@@ -70,8 +70,8 @@ pub(super) struct News {
 
 /// An item, or that it is gone.
 #[derive(Debug, Default)]
-struct Entry {
-    item: Option<Arc<Told>>,
+struct FeedEntry {
+    item: Option<Arc<EncodedItem>>,
     topics: Vec<Topic>,
     /// When it changed last in each topic that it has, and when it left those that it had.
     versions: Vec<(Topic, u64)>,
@@ -100,7 +100,7 @@ pub(super) struct Feed {
     pub(super) version: u64,
     /// Who is further behind gets everything.
     oldest: u64,
-    entries: BTreeMap<ItemKey, Entry>,
+    entries: BTreeMap<ItemKey, FeedEntry>,
     order: BTreeSet<(Topic, u64, ItemKey)>,
     /// Networks and services by their last change.
     changed: BTreeSet<(u64, Topic)>,
@@ -149,7 +149,7 @@ impl Feed {
         entry.topics = topics.to_vec();
         entry.item = item.map(|item| {
             let base = before.filter(|before| only_progressed(before, &item)).map_or(self.version, |told| told.base);
-            Arc::new(Told { item, base, json: OnceLock::new() })
+            Arc::new(EncodedItem { item, base, json: OnceLock::new() })
         });
         self.entries.insert(key, entry);
         if self.tombstones > MAX_TOMBSTONES {
@@ -203,7 +203,7 @@ impl Feed {
     }
 
     /// What a node that knows everything up to `since` has not been told; 0: it knows nothing.
-    pub(super) fn news(&self, node: NodeId, since: u64) -> News {
+    pub(super) fn changes_since(&self, node: NodeId, since: u64) -> AssignmentChanges {
         let complete = since == 0 || since < self.oldest;
         let since = if complete { 0 } else { since };
         let (subscriber, always) = (self.subscribers.get(&node), [Topic::All, Topic::Node(node)]);
@@ -219,7 +219,7 @@ impl Feed {
             let counts = |(version, key): &(u64, ItemKey)| *version > since || self.topics(*key).contains(topic);
             keys.extend(self.after(*topic, 0).filter(counts).map(|(_, key)| key));
         }
-        let mut news = News { complete, version: self.version, ..News::default() };
+        let mut news = AssignmentChanges { complete, version: self.version, ..AssignmentChanges::default() };
         for key in keys {
             let entry = self.entries.get(&key).filter(|entry| entry.topics.iter().any(follows));
             match entry.and_then(|entry| entry.item.as_ref()) {

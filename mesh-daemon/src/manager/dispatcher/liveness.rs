@@ -5,16 +5,16 @@ use std::time::Duration;
 use crate::model::node::{Node, NodeState};
 
 /// A session was silent for less than this: its node is there.
-pub(super) const HEARD: Duration = Duration::from_millis(2500);
+pub(super) const RECENT_HEARTBEAT: Duration = Duration::from_millis(2500);
 /// So many periods may pass in silence: as in Swarm.
-const MISSED: u32 = 3;
+const MAX_MISSED_HEARTBEATS: u32 = 3;
 
 /// A place is held for so long (`--absence`, unless it is set).
-const HELD: Duration = Duration::from_secs(60);
+const RESTART_GRACE: Duration = Duration::from_secs(60);
 
 /// What is known of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Signs {
+pub(super) struct Heartbeats {
     /// Whether it has a session.
     pub(super) connected: bool,
     /// How long ago it was heard in a session, or its session ended; None: it has had none with this leader.
@@ -33,11 +33,12 @@ pub(super) struct Signs {
 ///
 /// Whether traffic goes to it is no matter of this: membership says that, within a second. This is about its tasks, which are
 /// made anew elsewhere: a link that fails for a moment, or a machine that is busy, is no reason for that.
-pub(super) fn judge(node: &Node, signs: Signs) -> Option<(NodeState, &'static str)> {
+pub(super) fn evaluate(node: &Node, signs: Heartbeats) -> Option<(NodeState, &'static str)> {
     // With the default of 5 s the tasks of a dead machine run elsewhere within 5 s.
-    let patience = if signs.dead { signs.period * 4 / 5 } else { signs.period * MISSED }.max(HEARD);
+    let patience =
+        if signs.dead { signs.period * 4 / 5 } else { signs.period * MAX_MISSED_HEARTBEATS }.max(RECENT_HEARTBEAT);
     let now = match signs.heard {
-        Some(heard) if signs.connected && heard < HEARD => (NodeState::Ready, ""),
+        Some(heard) if signs.connected && heard < RECENT_HEARTBEAT => (NodeState::Ready, ""),
         // Its tasks run and its packet path is in force: as long as its place is held it keeps them, and gets no more.
         heard if signs.away => {
             let is_short = heard.unwrap_or(signs.known) < signs.period;
@@ -48,7 +49,9 @@ pub(super) fn judge(node: &Node, signs: Signs) -> Option<(NodeState, &'static st
         }
         Some(heard) if signs.connected && heard < patience => (NodeState::Ready, ""),
         // Another leader knew that its place is held. Membership may have forgotten it, if all daemons have started anew since.
-        None if node.status.state == NodeState::Disconnected && !signs.dead && signs.known < HELD => return None,
+        None if node.status.state == NodeState::Disconnected && !signs.dead && signs.known < RESTART_GRACE => {
+            return None;
+        }
         heard if heard.unwrap_or(signs.known) < patience => return None,
         _ if signs.dead => (NodeState::Down, "membership reports the node dead"),
         Some(_) if signs.connected => (NodeState::Down, "heartbeat failure"),
@@ -59,7 +62,7 @@ pub(super) fn judge(node: &Node, signs: Signs) -> Option<(NodeState, &'static st
 }
 
 /// The same of a node that lives, by a leader whom nobody reaches: the silence is likely the leader's fault.
-pub(super) fn spared(judged: (NodeState, &'static str)) -> (NodeState, &'static str) {
+pub(super) fn evaluate_isolated(judged: (NodeState, &'static str)) -> (NodeState, &'static str) {
     let unreached = (NodeState::Disconnected, "no node reaches the leader: is its port (2377/tcp) open?");
     if judged.0 == NodeState::Down { unreached } else { judged }
 }

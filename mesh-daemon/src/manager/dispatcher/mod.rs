@@ -26,39 +26,41 @@ use futures_util::StreamExt as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use self::assignments::Board;
-use self::feed::News;
-use self::liveness::{HEARD, Signs, judge, spared};
+use self::assignments::AssignmentSet;
+use self::feed::AssignmentChanges;
+use self::liveness::{Heartbeats, RECENT_HEARTBEAT, evaluate, evaluate_isolated};
 use self::session::Session;
 use super::standalone;
 use crate::cluster::ca::Peer;
-use crate::cluster::rpc::{self, Code, Downward, PayloadPiece, Reach, Refusal, Relays, Stream, Upward, async_trait};
+use crate::cluster::rpc::{
+    self, AgentMessage, Code, ManagerAddr, ManagerMessage, PayloadChunk, Relays, RpcError, Stream, async_trait,
+};
 use crate::model::clock::Clock;
 use crate::model::cluster::{Cluster, DispatcherSpec};
 use crate::model::id::{NodeId, TaskId};
 use crate::model::meta::Version;
 use crate::model::node::{Node, NodeState};
 use crate::model::payload::PayloadId;
-use crate::store::{Error, Notice, Store, Tables};
+use crate::store::{Error, Store, Tables, WatchEvent};
 
 /// A task that is to stop waits so long for nodes of which nothing is heard, or that have put nothing in force yet.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// It waits so long for nodes that are there and slow: to stop sooner would refuse what they still send.
 const MAX_DRAIN: Duration = Duration::from_secs(10);
 /// A session says that it is alive so often, unless the cluster's setting is shorter.
-const HEARTBEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often nodes and drains are looked at although nothing has happened.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A manager that wakes up so much later than it wanted to did not run, and could hear nobody.
-const STALL: Duration = Duration::from_millis(500);
+const STALL_THRESHOLD: Duration = Duration::from_millis(500);
 /// The other managers answer within this time, or this one was cut off.
-const ANSWER: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Nodes find back to a manager that was cut off within this time, and the time that they have anyway.
-const REUNION: Duration = Duration::from_secs(10);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// So many invitations wait for a session to send them.
 const MAX_INVITATIONS: usize = 64;
 /// A node comes to an invitation within this time.
-const MEET: Duration = Duration::from_secs(5);
+const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A report has at most so many statuses.
 pub const MAX_STATUSES: usize = 10_000;
 
@@ -74,13 +76,13 @@ pub struct Presence {
 }
 
 /// A session as the dispatcher knows it.
-struct Live {
+struct SessionState {
     /// Tells a session from the one before of the same node.
     number: u64,
     connected: bool,
     heard: Instant,
     applied: u64,
-    invite: mpsc::Sender<Downward>,
+    invite: mpsc::Sender<ManagerMessage>,
 }
 
 struct Inner {
@@ -92,7 +94,7 @@ struct Inner {
     clock: Clock,
     /// Tells this run of the manager from all others.
     run: u64,
-    board: Mutex<Board>,
+    board: Mutex<AssignmentSet>,
     common: Mutex<(Version, Arc<Common>)>,
     changed: watch::Sender<u64>,
     sessions: Mutex<Sessions>,
@@ -104,13 +106,13 @@ struct Inner {
 #[derive(Default)]
 struct Common {
     cluster: Option<Arc<Cluster>>,
-    managers: Vec<Reach>,
+    managers: Vec<ManagerAddr>,
 }
 
 #[derive(Default)]
 struct Sessions {
     last: u64,
-    of: HashMap<NodeId, Live>,
+    of: HashMap<NodeId, SessionState>,
     /// Since when nodes have been known here.
     known: HashMap<NodeId, Instant>,
     /// When this leader last had no session but its own.
@@ -120,7 +122,7 @@ struct Sessions {
 }
 
 impl Sessions {
-    fn know(&mut self, view: &Tables) {
+    fn refresh(&mut self, view: &Tables) {
         if self.known.len() > view.nodes().len() {
             self.known.retain(|node, _| view.nodes().get(*node).is_some());
             self.of.retain(|node, live| live.connected || self.known.contains_key(node));
@@ -133,19 +135,21 @@ impl Sessions {
 
     /// Whether any node but the leader's own has a session.
     fn has_others(&self, leader: Option<NodeId>) -> bool {
-        self.of.iter().any(|(node, live)| Some(*node) != leader && live.connected && live.heard.elapsed() < HEARD)
+        self.of
+            .iter()
+            .any(|(node, live)| Some(*node) != leader && live.connected && live.heard.elapsed() < RECENT_HEARTBEAT)
     }
 
     /// What the slowest node has in force, of those that are there and have ever put anything in force.
     fn slowest(&self) -> Option<u64> {
-        let there = self.of.values().filter(|live| live.connected && live.heard.elapsed() < HEARD);
+        let there = self.of.values().filter(|live| live.connected && live.heard.elapsed() < RECENT_HEARTBEAT);
         there.map(|live| live.applied).filter(|applied| *applied > 0).min()
     }
 }
 
 /// How long a drain of this version may take.
-fn patience(since: u64, slowest: Option<u64>) -> Duration {
-    if slowest.is_some_and(|applied| applied < since) { MAX_DRAIN } else { DRAIN_PATIENCE }
+fn drain_timeout(since: u64, slowest: Option<u64>) -> Duration {
+    if slowest.is_some_and(|applied| applied < since) { MAX_DRAIN } else { DRAIN_TIMEOUT }
 }
 
 /// The sessions of all nodes.
@@ -185,20 +189,20 @@ impl Dispatcher {
     pub async fn run(&self) {
         let inner = &self.inner;
         let (view, mut watch) = inner.store.watch();
-        inner.board().rebuild(&view);
+        inner.assignment_set().rebuild(&view);
         inner.publish();
-        let mut look = tokio::time::interval(LOOK);
+        let mut look = tokio::time::interval(POLL_INTERVAL);
         loop {
             tokio::select! {
                 notice = watch.next() => match notice {
                     None => return,
-                    Some(Notice::Transaction(transaction)) => {
-                        inner.board().note(&transaction.view, &transaction.events);
+                    Some(WatchEvent::Transaction(transaction)) => {
+                        inner.assignment_set().handle_event(&transaction.view, &transaction.events);
                     }
-                    Some(Notice::Resync) => {
+                    Some(WatchEvent::Resync) => {
                         let view;
                         (view, watch) = inner.store.watch();
-                        inner.board().rebuild(&view);
+                        inner.assignment_set().rebuild(&view);
                     }
                 },
                 _ = look.tick() => inner.end_drains(),
@@ -216,30 +220,30 @@ impl Dispatcher {
         let mut since = Instant::now();
         loop {
             let slept = Instant::now();
-            tokio::time::sleep(LOOK).await;
-            let late = slept.elapsed().saturating_sub(LOOK);
-            if late > STALL {
-                self.inner.excuse(late);
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let late = slept.elapsed().saturating_sub(POLL_INTERVAL);
+            if late > STALL_THRESHOLD {
+                self.inner.extend_deadline(late);
                 // Nobody could come either.
                 since += late;
             }
             if self.inner.leading.borrow().is_none() {
                 // It takes no sessions now.
-                since = Instant::now() + REUNION;
+                since = Instant::now() + RECONNECT_TIMEOUT;
                 continue;
             }
-            let changes = self.inner.judge_all(since, &presence.borrow());
+            let changes = self.inner.evaluate_all(since, &presence.borrow());
             if changes.is_empty() {
                 continue;
             }
             // Who is cut off hears nobody. What it wrote of that would be taken when the others are back, and cost them their tasks.
             let asked = Instant::now();
             let is_verdict = changes.iter().any(|(_, state, _)| *state == NodeState::Down);
-            if is_verdict && (self.inner.store.fresh_view().await.is_err() || asked.elapsed() > ANSWER) {
+            if is_verdict && (self.inner.store.fresh_view().await.is_err() || asked.elapsed() > RESPONSE_TIMEOUT) {
                 tracing::info!(
                     "other managers answer late or not at all: nodes are not judged by their silence for a while"
                 );
-                since = Instant::now() + REUNION;
+                since = Instant::now() + RECONNECT_TIMEOUT;
                 self.inner.release_leader();
                 continue;
             }
@@ -279,25 +283,25 @@ impl Dispatcher {
         node: NodeId,
         request: bytes::Bytes,
         down: Stream<bytes::Bytes>,
-    ) -> Result<Stream<bytes::Bytes>, Refusal> {
+    ) -> Result<Stream<bytes::Bytes>, RpcError> {
         let invited = self.relays.invite(node)?;
-        let away = || Refusal::new(Code::Unavailable, format!("node {node} has no session with this manager"));
+        let away = || RpcError::new(Code::Unavailable, format!("node {node} has no session with this manager"));
         let invite = self.inner.sessions().of.get(&node).filter(|live| live.connected).map(|live| live.invite.clone());
-        let invitation = Downward::Invitation { relay: invited.number(), request };
+        let invitation = ManagerMessage::Invitation { relay: invited.number(), request };
         invite.ok_or_else(away)?.send(invitation).await.map_err(|_| away())?;
-        invited.meet(down, MEET).await
+        invited.accept(down, RELAY_TIMEOUT).await
     }
 }
 
 #[async_trait]
 impl rpc::Dispatcher for Dispatcher {
-    async fn session(&self, from: Peer, mut up: Stream<Upward>) -> Result<Stream<Downward>, Refusal> {
+    async fn session(&self, from: Peer, mut up: Stream<AgentMessage>) -> Result<Stream<ManagerMessage>, RpcError> {
         let inner = &self.inner;
         let leading = *inner.leading.borrow();
-        let Some(term) = leading else { return Ok(inner.tells_of_others()) };
+        let Some(term) = leading else { return Ok(inner.redirect()) };
         let first = up.next().await.transpose()?;
-        let Some(Upward::Hello(hello)) = first else {
-            return Err(Refusal::new(Code::InvalidArgument, "a session begins with Hello"));
+        let Some(AgentMessage::Hello(hello)) = first else {
+            return Err(RpcError::new(Code::InvalidArgument, "a session begins with Hello"));
         };
         let announcement = status_updates::description(&hello.description)?;
         let format = announcement.description.format;
@@ -306,34 +310,34 @@ impl rpc::Dispatcher for Dispatcher {
             inner.store.fresh_view().await.map_err(|_| inner.not_leading())?;
         }
         inner.announce(from.node, announcement).await?;
-        inner.board().lead(term);
+        inner.assignment_set().start_term(term);
         let (invite, invitations) = mpsc::channel(MAX_INVITATIONS);
         let number = {
             let mut sessions = inner.sessions();
             sessions.last += 1;
             let number = sessions.last;
             // What it was told it need not have put in force: it says so itself.
-            let live = Live { number, connected: true, heard: Instant::now(), applied: 0, invite };
+            let live = SessionState { number, connected: true, heard: Instant::now(), applied: 0, invite };
             sessions.of.insert(from.node, live);
             number
         };
         Ok(Session::new(Arc::clone(inner), from.node, number, up, invitations, &hello, format).into_stream())
     }
 
-    async fn payload(&self, from: Peer, id: PayloadId, offset: u64) -> Result<PayloadPiece, Refusal> {
-        payloads::piece(&self.inner.store.view(), from.node, id, offset)
+    async fn payload(&self, from: Peer, id: PayloadId, offset: u64) -> Result<PayloadChunk, RpcError> {
+        payloads::chunk(&self.inner.store.view(), from.node, id, offset)
     }
 
-    async fn standalone(&self, from: Peer, wish: bytes::Bytes) -> Result<bytes::Bytes, Refusal> {
+    async fn standalone(&self, from: Peer, wish: bytes::Bytes) -> Result<bytes::Bytes, RpcError> {
         let wish = session::read(&wish, "standalone container")?;
         let inner = &self.inner;
-        Ok(session::write(&standalone::fulfil(&inner.store, from.node, wish, inner.clock.now()).await?))
+        Ok(session::write(&standalone::execute(&inner.store, from.node, wish, inner.clock.now()).await?))
     }
 }
 
 #[async_trait]
 impl rpc::Relay for Dispatcher {
-    async fn open(&self, from: Peer, relay: u64, up: Stream<bytes::Bytes>) -> Result<Stream<bytes::Bytes>, Refusal> {
+    async fn open(&self, from: Peer, relay: u64, up: Stream<bytes::Bytes>) -> Result<Stream<bytes::Bytes>, RpcError> {
         self.relays.open(from, relay, up).await
     }
 
@@ -342,7 +346,7 @@ impl rpc::Relay for Dispatcher {
         node: NodeId,
         request: bytes::Bytes,
         down: Stream<bytes::Bytes>,
-    ) -> Result<Stream<bytes::Bytes>, Refusal> {
+    ) -> Result<Stream<bytes::Bytes>, RpcError> {
         self.stream(node, request, down).await
     }
 }
@@ -350,12 +354,12 @@ impl rpc::Relay for Dispatcher {
 impl Inner {
     /// What a manager that does not lead says to a node: who else there is, and no. The node may know no other manager: it
     /// has joined by this one, or those that it knew are gone.
-    fn tells_of_others(&self) -> Stream<Downward> {
-        let said = [Ok(Downward::Managers(managers(&self.store.view()))), Err(self.not_leading())];
+    fn redirect(&self) -> Stream<ManagerMessage> {
+        let said = [Ok(ManagerMessage::Managers(managers(&self.store.view()))), Err(self.not_leading())];
         futures_util::stream::iter(said).boxed()
     }
 
-    fn board(&self) -> MutexGuard<'_, Board> {
+    fn assignment_set(&self) -> MutexGuard<'_, AssignmentSet> {
         self.board.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -380,7 +384,7 @@ impl Inner {
     }
 
     fn publish(&self) {
-        let version = self.board().version();
+        let version = self.assignment_set().version();
         self.changed.send_if_modified(|seen| {
             let changed = *seen != version;
             *seen = version;
@@ -388,8 +392,8 @@ impl Inner {
         });
     }
 
-    fn news(&self, node: NodeId, since: u64) -> News {
-        self.board().news(node, since)
+    fn changes_since(&self, node: NodeId, since: u64) -> AssignmentChanges {
+        self.assignment_set().changes_since(node, since)
     }
 
     /// What a session goes on in: the same leader's same term. Terms are counted anew where a cluster is begun again
@@ -399,15 +403,15 @@ impl Inner {
     }
 
     fn heartbeat_ms(&self) -> u32 {
-        u32::try_from(period(&self.store.view()).min(HEARTBEAT).as_millis()).unwrap_or(1000)
+        u32::try_from(period(&self.store.view()).min(HEARTBEAT_INTERVAL).as_millis()).unwrap_or(1000)
     }
 
-    fn not_leading(&self) -> Refusal {
+    fn not_leading(&self) -> RpcError {
         let leader = (self.leader)().unwrap_or_default();
-        Refusal::new(Code::FailedPrecondition, format!("this manager does not lead; the leader is at \"{leader}\""))
+        RpcError::new(Code::FailedPrecondition, format!("this manager does not lead; the leader is at \"{leader}\""))
     }
 
-    fn heard(&self, node: NodeId, number: u64) {
+    fn record_heartbeat(&self, node: NodeId, number: u64) {
         if let Some(live) = self.sessions().of.get_mut(&node).filter(|live| live.number == number) {
             live.heard = Instant::now();
         }
@@ -428,7 +432,7 @@ impl Inner {
     }
 
     /// This manager did not run for so long: that is no silence of the nodes.
-    fn excuse(&self, late: Duration) {
+    fn extend_deadline(&self, late: Duration) {
         let now = Instant::now();
         self.sessions().of.values_mut().for_each(|live| live.heard = (live.heard + late).min(now));
     }
@@ -446,12 +450,12 @@ impl Inner {
                 live.applied = live.applied.max(version);
             }
             // Each of all nodes says it of each change.
-            if self.board().draining().next().is_none() {
+            if self.assignment_set().draining().next().is_none() {
                 return;
             }
             self.applied_everywhere(&sessions)
         };
-        if self.board().applied_everywhere(everywhere) {
+        if self.assignment_set().applied_everywhere(everywhere) {
             self.publish();
         }
     }
@@ -467,35 +471,35 @@ impl Inner {
 
     /// Tasks that have waited for too long may stop; a node that went away no longer holds up others.
     fn end_drains(&self) {
-        if self.board().draining().next().is_none() {
+        if self.assignment_set().draining().next().is_none() {
             return self.drains.lock().unwrap_or_else(PoisonError::into_inner).clear();
         }
         let (everywhere, slowest) = {
             let sessions = self.sessions();
             (self.applied_everywhere(&sessions), sessions.slowest())
         };
-        let mut board = self.board();
+        let mut board = self.assignment_set();
         board.applied_everywhere(everywhere);
         let draining: HashMap<_, _> = board.draining().collect();
         let mut drains = self.drains.lock().unwrap_or_else(PoisonError::into_inner);
         drains.retain(|task, _| draining.contains_key(task));
         for (task, version) in draining {
             let begun = *drains.entry(task).or_insert_with(Instant::now);
-            if begun.elapsed() >= patience(version, slowest) {
+            if begun.elapsed() >= drain_timeout(version, slowest) {
                 board.let_stop(task);
             }
         }
     }
 
-    fn judge_all(&self, since: Instant, presence: &Presence) -> Vec<(NodeId, NodeState, &'static str)> {
+    fn evaluate_all(&self, since: Instant, presence: &Presence) -> Vec<(NodeId, NodeState, &'static str)> {
         let view = self.store.view();
         let period = period(&view);
         let mut sessions = self.sessions();
-        sessions.know(&view);
+        sessions.refresh(&view);
         if !sessions.has_others(self.leader_node()) {
             sessions.unreached_at = Some(Instant::now());
         }
-        let is_unreached = sessions.unreached_at.is_some_and(|at| at.elapsed() < REUNION);
+        let is_unreached = sessions.unreached_at.is_some_and(|at| at.elapsed() < RECONNECT_TIMEOUT);
         let there = view.nodes().iter().filter(|node| sessions.of.get(&node.id).is_some_and(|live| live.connected));
         let addresses: BTreeSet<_> = there.filter_map(|node| node.gossip_addr).collect();
         let judged = view.nodes().iter().filter_map(|node| {
@@ -503,7 +507,7 @@ impl Inner {
             // A manager may lead again: what it heard when it led before, or did not hear since, says nothing of now.
             let heard = live.map(|live| live.heard).filter(|heard| *heard >= since);
             let known = sessions.known.get(&node.id).copied().unwrap_or(since).max(since);
-            let signs = Signs {
+            let signs = Heartbeats {
                 connected: live.is_some_and(|live| live.connected),
                 heard: heard.map(|heard| heard.elapsed()),
                 dead: presence.dead.contains(&node.id),
@@ -519,9 +523,9 @@ impl Inner {
                 let replaced = (NodeState::Down, "another node has joined at its address");
                 (node.status.state != NodeState::Down).then_some(replaced)
             } else if is_unreached && presence.alive.contains(&node.id) {
-                judge(node, signs).map(spared).filter(|(state, _)| *state != node.status.state)
+                evaluate(node, signs).map(evaluate_isolated).filter(|(state, _)| *state != node.status.state)
             } else {
-                judge(node, signs)
+                evaluate(node, signs)
             };
             let judged = judged.filter(|(state, _)| *state != NodeState::Down || !leads);
             judged.map(|(state, message)| (node.id, state, message))
@@ -537,10 +541,10 @@ fn period(view: &Tables) -> Duration {
 }
 
 /// The managers, where nodes find them.
-fn managers(view: &Tables) -> Vec<Reach> {
+fn managers(view: &Tables) -> Vec<ManagerAddr> {
     let managers = view.nodes().iter().filter_map(|node| {
         let manager = node.manager.as_ref()?;
-        Some(Reach { node: node.id, address: manager.addr.to_string(), leader: manager.leader })
+        Some(ManagerAddr { node: node.id, address: manager.addr.to_string(), leader: manager.leader })
     });
     managers.collect()
 }

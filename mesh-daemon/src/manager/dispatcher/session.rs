@@ -12,8 +12,8 @@ use tokio::sync::{mpsc, watch};
 use super::chunks::{self, MAX_ITEM};
 use super::{Common, Inner, feed, payloads, status_updates};
 use crate::cluster::ca;
-use crate::cluster::rpc::{Code, Downward, Hello, Reach, Refusal, Stream, Upward};
-use crate::model::assignment::{Batch, Item, OwnNode, Report};
+use crate::cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerMessage, RpcError, Stream};
+use crate::model::assignment::{Batch, Item, NodeRecord, Report};
 use crate::model::cluster::{Cluster, PublishedAt};
 use crate::model::format;
 use crate::model::id::NodeId;
@@ -34,10 +34,10 @@ pub(super) struct Session {
     inner: Arc<Inner>,
     node: NodeId,
     number: u64,
-    up: Stream<Upward>,
+    up: Stream<AgentMessage>,
     changed: watch::Receiver<u64>,
-    invitations: mpsc::Receiver<Downward>,
-    outbox: VecDeque<Downward>,
+    invitations: mpsc::Receiver<ManagerMessage>,
+    outbox: VecDeque<ManagerMessage>,
     /// Whether the node fetches what secrets and configs hold.
     fetches_payloads: bool,
     /// The newest format that it reads.
@@ -52,7 +52,7 @@ pub(super) struct Session {
     applied: u64,
     /// What was looked at last: as long as both are the same, there is nothing new to say.
     seen: Option<(Arc<Common>, Option<Arc<Node>>)>,
-    managers: Vec<Reach>,
+    managers: Vec<ManagerAddr>,
     own: Option<Bytes>,
     keys: Option<Bytes>,
     trust: Option<Trust>,
@@ -63,14 +63,14 @@ impl Session {
         inner: Arc<Inner>,
         node: NodeId,
         number: u64,
-        up: Stream<Upward>,
-        invitations: mpsc::Receiver<Downward>,
+        up: Stream<AgentMessage>,
+        invitations: mpsc::Receiver<ManagerMessage>,
         hello: &Hello,
         format: u32,
     ) -> Self {
         let since = if hello.session == inner.name() { hello.version } else { 0 };
         let changed = inner.changed.subscribe();
-        let welcome = Downward::Welcome { session: inner.name(), heartbeat_ms: inner.heartbeat_ms() };
+        let welcome = ManagerMessage::Welcome { session: inner.name(), heartbeat_ms: inner.heartbeat_ms() };
         let mut session = Self {
             inner,
             node,
@@ -91,12 +91,12 @@ impl Session {
             keys: None,
             trust: None,
         };
-        session.tell();
+        session.send_updates();
         session
     }
 
     /// As a stream that ends with the session.
-    pub(super) fn into_stream(self) -> Stream<Downward> {
+    pub(super) fn into_stream(self) -> Stream<ManagerMessage> {
         futures_util::stream::unfold(Some(self), |session| async move {
             let mut session = session?;
             let mut leading = session.inner.leading.clone();
@@ -115,7 +115,7 @@ impl Session {
         .boxed()
     }
 
-    async fn next(&mut self) -> Result<Option<Downward>, Refusal> {
+    async fn next(&mut self) -> Result<Option<ManagerMessage>, RpcError> {
         loop {
             if !self.rejected.statuses.is_empty() {
                 self.inner.report(self.node, std::mem::take(&mut self.rejected)).await?;
@@ -126,44 +126,46 @@ impl Session {
             tokio::select! {
                 said = self.up.next() => match said {
                     None => return Ok(None),
-                    Some(said) => self.hear(said?).await?,
+                    Some(said) => self.handle_message(said?).await?,
                 },
                 changed = self.changed.changed() => {
-                    changed.map_err(|_| Refusal::new(Code::Unavailable, "this manager stops"))?;
-                    self.tell();
+                    changed.map_err(|_| RpcError::new(Code::Unavailable, "this manager stops"))?;
+                    self.send_updates();
                 }
                 invitation = self.invitations.recv() => match invitation {
                     Some(invitation) => self.outbox.push_back(invitation),
                     // The node has begun another session.
-                    None => return Err(Refusal::new(Code::Aborted, "another session of this node has begun")),
+                    None => return Err(RpcError::new(Code::Aborted, "another session of this node has begun")),
                 },
             }
         }
     }
 
-    async fn hear(&mut self, said: Upward) -> Result<(), Refusal> {
-        self.inner.heard(self.node, self.number);
+    async fn handle_message(&mut self, said: AgentMessage) -> Result<(), RpcError> {
+        self.inner.record_heartbeat(self.node, self.number);
         match said {
-            Upward::Heartbeat => {}
-            Upward::Applied(version) => {
+            AgentMessage::Heartbeat => {}
+            AgentMessage::Applied(version) => {
                 self.applied = self.applied.max(version);
                 self.inner.applied(self.node, self.number, version);
             }
-            Upward::Statuses { batch, body } => {
+            AgentMessage::Statuses { batch, body } => {
                 let report: Report = read(&body, "statuses")?;
                 self.inner.report(self.node, report).await?;
-                self.outbox.push_back(Downward::StatusesTaken(batch));
+                self.outbox.push_back(ManagerMessage::StatusesTaken(batch));
             }
-            Upward::Description(body) => self.inner.announce(self.node, status_updates::description(&body)?).await?,
-            Upward::Unknown => tracing::debug!(node = %self.node, "it says what this version does not know"),
-            Upward::Hello(_) => return Err(Refusal::new(Code::InvalidArgument, "a session begins once")),
+            AgentMessage::Description(body) => {
+                self.inner.announce(self.node, status_updates::description(&body)?).await?
+            }
+            AgentMessage::Unknown => tracing::debug!(node = %self.node, "it says what this version does not know"),
+            AgentMessage::Hello(_) => return Err(RpcError::new(Code::InvalidArgument, "a session begins once")),
         }
         Ok(())
     }
 
     /// Puts what the node does not know yet into the outbox.
-    fn tell(&mut self) {
-        self.tell_assignments();
+    fn send_updates(&mut self) {
+        self.send_assignments();
         let view = self.inner.store.view();
         let (common, node) = (self.inner.common(&view), view.nodes().get(self.node).cloned());
         if let Some((before, known)) = &self.seen
@@ -175,11 +177,11 @@ impl Session {
         self.seen = Some((Arc::clone(&common), node.clone()));
         if common.managers != self.managers {
             self.managers.clone_from(&common.managers);
-            self.outbox.push_back(Downward::Managers(common.managers.clone()));
+            self.outbox.push_back(ManagerMessage::Managers(common.managers.clone()));
         }
         let Some(cluster) = &common.cluster else { return };
         if let Some(node) = &node {
-            let own = write(&OwnNode {
+            let own = write(&NodeRecord {
                 role: node.role,
                 data_path_port: cluster.data_path_port,
                 published_at: PublishedAt::of(&cluster.spec.annotations.labels).unwrap_or_default(),
@@ -189,19 +191,19 @@ impl Session {
             });
             if self.own.as_ref() != Some(&own) {
                 self.own = Some(own.clone());
-                self.outbox.push_back(Downward::Node(own));
+                self.outbox.push_back(ManagerMessage::Node(own));
             }
         }
-        self.tell_trust(node.as_deref(), cluster);
+        self.send_trust(node.as_deref(), cluster);
         let keys = write(&cluster.shared_keys);
         if self.keys.as_ref() != Some(&keys) {
             self.keys = Some(keys.clone());
-            self.outbox.push_back(Downward::NetworkKeys(keys));
+            self.outbox.push_back(ManagerMessage::NetworkKeys(keys));
         }
     }
 
     /// The roots to trust, and whether the node's certificate, as it was announced, is of one that goes.
-    fn tell_trust(&mut self, node: Option<&Node>, cluster: &Cluster) {
+    fn send_trust(&mut self, node: Option<&Node>, cluster: &Cluster) {
         let Some(description) = node.and_then(|node| node.description.as_ref()) else { return };
         let roots = Bytes::from(ca::roots(&cluster.root_ca));
         if self.trust.as_ref().is_some_and(|told| told.roots == roots && told.tls == description.tls) {
@@ -212,20 +214,20 @@ impl Session {
         // A renewal that was under way may have brought it older roots than it was told.
         let is_astray = description.tls.trust_root.as_bytes() != &roots[..];
         if is_astray || told.as_ref() != Some(&(roots.clone(), renew)) {
-            self.outbox.push_back(Downward::Renew { roots: roots.clone(), now: renew });
+            self.outbox.push_back(ManagerMessage::Renew { roots: roots.clone(), now: renew });
         }
         self.trust = Some(Trust { roots, tls: description.tls.clone(), renew });
     }
 
-    fn tell_assignments(&mut self) {
-        let news = self.inner.news(self.node, self.looked);
+    fn send_assignments(&mut self) {
+        let news = self.inner.changes_since(self.node, self.looked);
         let version = news.version;
         if !news.complete && news.set.is_empty() && news.gone.is_empty() {
-            self.tell_of_nothing(version);
+            self.advance_version(version);
             return;
         }
         let view = self.inner.store.view();
-        let cut = chunks::cut(&news, |told| match &**told {
+        let cut = chunks::split(&news, |told| match &**told {
             Item::Task(assigned) if !self.fetches_payloads => {
                 Cow::Owned(feed::json(&Item::Task(Box::new(payloads::with_payloads(&view, assigned)))))
             }
@@ -236,17 +238,17 @@ impl Session {
         });
         let mut since = if news.complete { 0 } else { self.sent };
         for body in cut.bodies {
-            self.outbox.push_back(Downward::Assignments { version, since, body });
+            self.outbox.push_back(ManagerMessage::Assignments { version, since, body });
             since = version;
         }
         for (told, bytes) in cut.unfit {
-            self.pass_over(&told, bytes);
+            self.skip_oversized(&told, bytes);
         }
         (self.sent, self.looked) = (version, version);
     }
 
     /// An item that fits no message costs nothing but itself; of a task people are told why.
-    fn pass_over(&mut self, item: &Item, bytes: usize) {
+    fn skip_oversized(&mut self, item: &Item, bytes: usize) {
         let text = format!("{bytes} bytes are to be told to its node, which takes {MAX_ITEM} at once");
         tracing::warn!(node = %self.node, item = ?item.key(), text, "not told");
         let Item::Task(assigned) = item else { return };
@@ -266,7 +268,7 @@ impl Session {
 
     /// Nothing up to this version is for this node. If it has all that it was told in force, it has this too, without
     /// a word: a change of one task is no message to a thousand nodes. Else it is asked to say how far it is.
-    fn tell_of_nothing(&mut self, version: u64) {
+    fn advance_version(&mut self, version: u64) {
         if version <= self.looked {
             return;
         }
@@ -276,7 +278,7 @@ impl Session {
             return;
         }
         let body = write(&Batch::default());
-        self.outbox.push_back(Downward::Assignments { version, since: self.sent, body });
+        self.outbox.push_back(ManagerMessage::Assignments { version, since: self.sent, body });
         self.sent = version;
     }
 }
@@ -287,8 +289,8 @@ impl Drop for Session {
     }
 }
 
-pub(super) fn read<T: serde::de::DeserializeOwned>(body: &[u8], what: &str) -> Result<T, Refusal> {
-    serde_json::from_slice(body).map_err(|error| Refusal::new(Code::InvalidArgument, format!("{what}: {error}")))
+pub(super) fn read<T: serde::de::DeserializeOwned>(body: &[u8], what: &str) -> Result<T, RpcError> {
+    serde_json::from_slice(body).map_err(|error| RpcError::new(Code::InvalidArgument, format!("{what}: {error}")))
 }
 
 /// Plain data always has a JSON form; an empty body is what its reader refuses.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{Inner, MAX_STATUSES, session};
-use crate::cluster::rpc::{Code, Refusal};
+use crate::cluster::rpc::{Code, RpcError};
 use crate::model::assignment::{Announcement, Report};
 use crate::model::id::{NodeId, TaskId};
 use crate::model::node::{Node, NodeState};
@@ -19,20 +19,20 @@ pub(super) const MAX_DESCRIPTION: usize = 256 << 10;
 pub(super) const DESCRIPTION_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Reads what a node says of itself.
-pub(super) fn description(body: &[u8]) -> Result<Announcement, Refusal> {
+pub(super) fn description(body: &[u8]) -> Result<Announcement, RpcError> {
     if body.len() > MAX_DESCRIPTION {
         let text = format!("the node's description has {} bytes; the limit is {MAX_DESCRIPTION}", body.len());
-        return Err(Refusal::new(Code::ResourceExhausted, text));
+        return Err(RpcError::new(Code::ResourceExhausted, text));
     }
     session::read(body, "description")
 }
 
 impl Inner {
-    pub(super) async fn announce(&self, node: NodeId, announcement: Announcement) -> Result<(), Refusal> {
+    pub(super) async fn announce(&self, node: NodeId, announcement: Announcement) -> Result<(), RpcError> {
         let now = self.clock.now();
         let view = self.store.view();
         let Some(there) = view.nodes().get(node) else {
-            return Err(Refusal::new(
+            return Err(RpcError::new(
                 Code::Unavailable,
                 format!("node {node} is not known to this manager, or not yet"),
             ));
@@ -41,7 +41,7 @@ impl Inner {
         if there.vteps.is_empty() {
             let others = view.nodes().iter().map(AsRef::as_ref);
             Node::check_tunnels(&announcement.vteps, others)
-                .map_err(|why| Refusal::new(Code::FailedPrecondition, why))?;
+                .map_err(|why| RpcError::new(Code::FailedPrecondition, why))?;
         }
         let take = |node: &mut Node| {
             node.description = Some(announcement.description.clone());
@@ -72,20 +72,20 @@ impl Inner {
         self.store.update(|tx| tx.modify::<Node>(node, take)).await.map_err(refused)
     }
 
-    pub(super) async fn report(&self, node: NodeId, report: Report) -> Result<(), Refusal> {
+    pub(super) async fn report(&self, node: NodeId, report: Report) -> Result<(), RpcError> {
         if report.statuses.len() > MAX_STATUSES {
-            return Err(Refusal::new(Code::ResourceExhausted, format!("at most {MAX_STATUSES} statuses in a report")));
+            return Err(RpcError::new(Code::ResourceExhausted, format!("at most {MAX_STATUSES} statuses in a report")));
         }
         let term = *self.leading.borrow();
         let written =
-            self.store.batch(term, &report.statuses, |tx, (task, status)| take_status(tx, node, *task, status));
+            self.store.batch(term, &report.statuses, |tx, (task, status)| update_status(tx, node, *task, status));
         written.await.map_err(|(_, error)| refused(error))
     }
 }
 
 /// Takes what a node says of a task of its own, as far as it may move it. A daemon that starts anew says it all again: since
 /// when it has been so stays.
-fn take_status(tx: &mut Tx, node: NodeId, id: TaskId, status: &TaskStatus) -> Result<(), Error> {
+fn update_status(tx: &mut Tx, node: NodeId, id: TaskId, status: &TaskStatus) -> Result<(), Error> {
     let taken = |task: &Task| {
         let is_same = task.status.state == status.state;
         let timestamp = if is_same { task.status.timestamp } else { status.timestamp };
@@ -99,6 +99,6 @@ fn take_status(tx: &mut Tx, node: NodeId, id: TaskId, status: &TaskStatus) -> Re
     tx.modify::<Task>(id, |task| task.status = now)
 }
 
-fn refused(error: Error) -> Refusal {
-    Refusal::new(Code::Unavailable, error.to_string())
+fn refused(error: Error) -> RpcError {
+    RpcError::new(Code::Unavailable, error.to_string())
 }

@@ -5,49 +5,49 @@ use std::collections::BTreeMap;
 use crate::model::node::{Availability, Node, NodeState};
 use crate::model::service::Service;
 use crate::model::state::TaskState;
-use crate::store::fits;
+use crate::store::node_matches;
 
-use super::super::action::Step;
-use super::slot::{Place, Slot};
+use super::super::action::Action;
+use super::slot::{Slot, SlotId};
 use super::{Context, Plan};
 
 /// Adds a task where one is missing, stops those that are where none should be; returns the places that stay.
 pub(super) fn plan<'a>(
     context: &mut Context<'_>,
     service: &Service,
-    slots: &'a BTreeMap<Place, Slot>,
+    slots: &'a BTreeMap<SlotId, Slot>,
     plan: &mut Plan,
 ) -> Vec<&'a Slot> {
     let mut staying = Vec::new();
     let view = context.view;
     for node in view.nodes().iter() {
-        let place = Place::Node(node.id);
+        let place = SlotId::Node(node.id);
         let slot = slots.get(&place).filter(|slot| context.is_filled(service, slot));
-        match (standing(service, node), slot) {
-            (Standing::Wanted, None) => {
-                plan.steps.push(Step::Create(context.task(service, place, TaskState::Running)));
+        match (eligibility(service, node), slot) {
+            (NodeEligibility::Wanted, None) => {
+                plan.steps.push(Action::Create(context.task(service, place, TaskState::Running)));
             }
-            (Standing::Wanted | Standing::Kept, Some(slot)) => staying.push(slot),
-            (Standing::Unwanted, Some(slot)) => stop(slot, plan),
-            (Standing::Kept | Standing::Unwanted, None) => {}
+            (NodeEligibility::Wanted | NodeEligibility::Kept, Some(slot)) => staying.push(slot),
+            (NodeEligibility::Unwanted, Some(slot)) => stop(slot, plan),
+            (NodeEligibility::Kept | NodeEligibility::Unwanted, None) => {}
         }
     }
     let gone = slots.values().filter(|slot| match slot.place {
-        Place::Node(node) => view.nodes().get(node).is_none(),
-        Place::Slot(_) => true, // not placed by this rule: the service was not global, or its node is gone
+        SlotId::Node(node) => view.nodes().get(node).is_none(),
+        SlotId::Slot(_) => true, // not placed by this rule: the service was not global, or its node is gone
     });
     for slot in gone {
         let tasks = slot.tasks.iter().filter(|task| task.desired_state < TaskState::Remove);
-        plan.steps.extend(tasks.map(|task| Step::Want { task: task.id, state: TaskState::Remove }));
+        plan.steps.extend(tasks.map(|task| Action::Want { task: task.id, state: TaskState::Remove }));
     }
     staying
 }
 
 fn stop(slot: &Slot, plan: &mut Plan) {
-    plan.steps.extend(slot.live().map(|task| Step::Want { task: task.id, state: TaskState::Shutdown }));
+    plan.steps.extend(slot.live().map(|task| Action::Want { task: task.id, state: TaskState::Shutdown }));
 }
 
-enum Standing {
+enum NodeEligibility {
     /// The node should have a task.
     Wanted,
     /// It keeps the one it has.
@@ -56,13 +56,13 @@ enum Standing {
     Unwanted,
 }
 
-fn standing(service: &Service, node: &Node) -> Standing {
-    if !fits(node, &service.spec.task.placement.constraints) || node.status.state == NodeState::Down {
-        return Standing::Unwanted;
+fn eligibility(service: &Service, node: &Node) -> NodeEligibility {
+    if !node_matches(node, &service.spec.task.placement.constraints) || node.status.state == NodeState::Down {
+        return NodeEligibility::Unwanted;
     }
     match (node.availability(), node.status.state) {
-        (Availability::Drain, _) => Standing::Unwanted,
-        (Availability::Active, NodeState::Ready) => Standing::Wanted,
-        (Availability::Active | Availability::Pause, _) => Standing::Kept,
+        (Availability::Drain, _) => NodeEligibility::Unwanted,
+        (Availability::Active, NodeState::Ready) => NodeEligibility::Wanted,
+        (Availability::Active | Availability::Pause, _) => NodeEligibility::Kept,
     }
 }

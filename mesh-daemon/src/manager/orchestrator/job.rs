@@ -8,29 +8,29 @@ use crate::model::node::{Availability, NodeState};
 use crate::model::service::{JobStatus, Service};
 use crate::model::state::TaskState;
 use crate::model::task::Task;
-use crate::store::fits;
+use crate::store::node_matches;
 
-use super::super::action::Step;
-use super::slot::{Place, Slot, is_live};
+use super::super::action::Action;
+use super::slot::{Slot, SlotId, is_live};
 use super::{Context, Plan};
 
 /// Removes what is left of the run before, and notes that this one began.
-pub(super) fn begin(context: &Context<'_>, service: &Service, slots: &BTreeMap<Place, Slot>, plan: &mut Plan) {
+pub(super) fn begin(context: &Context<'_>, service: &Service, slots: &BTreeMap<SlotId, Slot>, plan: &mut Plan) {
     let iteration = service.spec_version;
     if service.job_status.map(|status| status.iteration) != Some(iteration) {
         let status = JobStatus { iteration, last_execution: Some(context.now) };
-        plan.steps.push(Step::Job { service: service.id, status });
+        plan.steps.push(Action::Job { service: service.id, status });
     }
     let old = slots.values().flat_map(|slot| &slot.tasks).filter(|task| !is_of_run(service, task));
     let old = old.filter(|task| task.desired_state < TaskState::Remove);
-    plan.steps.extend(old.map(|task| Step::Want { task: task.id, state: TaskState::Remove }));
+    plan.steps.extend(old.map(|task| Action::Want { task: task.id, state: TaskState::Remove }));
 }
 
 /// So many runs to their end, at most so many at once.
 pub(super) fn replicated(
     context: &mut Context<'_>,
     service: &Service,
-    slots: &BTreeMap<Place, Slot>,
+    slots: &BTreeMap<SlotId, Slot>,
     (max_concurrent, total): (u64, u64),
     plan: &mut Plan,
 ) {
@@ -42,7 +42,7 @@ pub(super) fn replicated(
     };
     let (mut busy, mut free) = (0, Vec::new());
     for number in 1..=total {
-        let place = Place::Slot(number);
+        let place = SlotId::Slot(number);
         match slots.get(&place).map(states) {
             Some((true, ..)) => {}
             Some((_, true, _)) => busy += 1,
@@ -56,7 +56,7 @@ pub(super) fn replicated(
     }
     let room = usize::try_from(max_concurrent).unwrap_or(usize::MAX).saturating_sub(busy);
     for place in free.into_iter().take(room) {
-        plan.steps.push(Step::Create(context.task(service, place, TaskState::Complete)));
+        plan.steps.push(Action::Create(context.task(service, place, TaskState::Complete)));
     }
 }
 
@@ -66,18 +66,18 @@ pub(super) fn replicated(
 pub(super) fn global<'a>(
     context: &mut Context<'_>,
     service: &Service,
-    slots: &'a BTreeMap<Place, Slot>,
+    slots: &'a BTreeMap<SlotId, Slot>,
     plan: &mut Plan,
 ) -> Vec<&'a Slot> {
     let (view, mut staying) = (context.view, Vec::new());
     for node in view.nodes().iter() {
-        let place = Place::Node(node.id);
+        let place = SlotId::Node(node.id);
         let slot = slots.get(&place);
         let has = slot.is_some_and(|slot| slot.tasks.iter().any(|task| is_of_run(service, task)));
         let is_drained = node.availability() == Availability::Drain;
-        if is_drained || !fits(node, &service.spec.task.placement.constraints) {
+        if is_drained || !node_matches(node, &service.spec.task.placement.constraints) {
             let undone = slot.into_iter().flat_map(Slot::live).filter(|task| task.status.state != TaskState::Complete);
-            plan.steps.extend(undone.map(|task| Step::Want { task: task.id, state: TaskState::Remove }));
+            plan.steps.extend(undone.map(|task| Action::Want { task: task.id, state: TaskState::Remove }));
             continue;
         }
         if node.status.state == NodeState::Down {
@@ -85,14 +85,14 @@ pub(super) fn global<'a>(
         }
         let takes = node.takes_tasks();
         if !has && takes {
-            plan.steps.push(Step::Create(context.task(service, place, TaskState::Complete)));
+            plan.steps.push(Action::Create(context.task(service, place, TaskState::Complete)));
         }
         staying.extend(slot);
     }
-    let is_gone = |slot: &&Slot| !matches!(slot.place, Place::Node(node) if view.nodes().get(node).is_some());
+    let is_gone = |slot: &&Slot| !matches!(slot.place, SlotId::Node(node) if view.nodes().get(node).is_some());
     let gone = slots.values().filter(is_gone).flat_map(|slot| &slot.tasks);
     let gone = gone.filter(|task| task.desired_state < TaskState::Remove);
-    plan.steps.extend(gone.map(|task| Step::Want { task: task.id, state: TaskState::Remove }));
+    plan.steps.extend(gone.map(|task| Action::Want { task: task.id, state: TaskState::Remove }));
     staying
 }
 

@@ -23,9 +23,9 @@ use jiff::Timestamp;
 use self::rebalance::Moves;
 pub(super) use self::restart::later;
 use self::restart::{Restarts, Start};
-use self::slot::{Place, Seat, Slot, seat};
+use self::slot::{NodeFit, Slot, SlotId, node_fit};
 use self::update::Updates;
-use super::action::Step;
+use super::action::Action;
 use crate::model::id::{ServiceId, TaskId};
 use crate::model::service::{Service, ServiceMode, UpdateOrder};
 use crate::model::state::TaskState;
@@ -37,7 +37,7 @@ pub type Ids = Box<dyn FnMut() -> TaskId + Send>;
 
 /// What is remembered while a manager leads.
 #[derive(Debug, Default)]
-struct Memory {
+struct LeaderState {
     restarts: Restarts,
     updates: Updates,
     moves: Moves,
@@ -45,7 +45,7 @@ struct Memory {
 
 /// Decides which tasks there should be.
 pub struct Orchestrator {
-    memory: Memory,
+    memory: LeaderState,
     ids: Ids,
 }
 
@@ -53,7 +53,7 @@ pub struct Orchestrator {
 #[derive(Debug, Default)]
 pub struct Plan {
     /// What to change.
-    pub steps: Vec<Step>,
+    pub steps: Vec<Action>,
     /// When to look again.
     pub wake: Option<Timestamp>,
 }
@@ -67,14 +67,14 @@ impl Plan {
 /// What the rules look at.
 struct Context<'a> {
     view: &'a Tables,
-    memory: &'a mut Memory,
+    memory: &'a mut LeaderState,
     ids: &'a mut Ids,
     now: Timestamp,
 }
 
 impl Context<'_> {
     /// A new task for a place.
-    fn task(&mut self, service: &Service, place: Place, desired: TaskState) -> Box<Task> {
+    fn task(&mut self, service: &Service, place: SlotId, desired: TaskState) -> Box<Task> {
         let mut task = Task::new((self.ids)(), Some(service.id), template(service));
         task.spec_version = service.spec_version;
         task.service_name.clone_from(&service.spec.annotations.name);
@@ -84,8 +84,8 @@ impl Context<'_> {
         task.status.timestamp = self.now;
         task.job_iteration = service.spec.mode.is_job().then_some(service.spec_version);
         match place {
-            Place::Slot(number) => task.slot = number,
-            Place::Node(node) => task.node_id = Some(node),
+            SlotId::Slot(number) => task.slot = number,
+            SlotId::Node(node) => task.node_id = Some(node),
         }
         Box::new(task)
     }
@@ -96,7 +96,7 @@ impl Context<'_> {
             task.desired_state == TaskState::Shutdown
                 && task.status.state.is_terminal()
                 && task.status.state != TaskState::Shutdown
-                && !self.memory.restarts.wanted(service, slot.place, task, self.now)
+                && !self.memory.restarts.should_restart(service, slot.place, task, self.now)
         });
         slot.is_live() || ended
     }
@@ -106,7 +106,7 @@ impl Orchestrator {
     /// One that remembers nothing.
     #[must_use]
     pub fn new(ids: Ids) -> Self {
-        Self { memory: Memory::default(), ids }
+        Self { memory: LeaderState::default(), ids }
     }
 
     /// What to change in a service.
@@ -117,7 +117,7 @@ impl Orchestrator {
             self.memory.updates.forget(id);
             self.memory.moves.forget(id);
             let tasks = slot::tasks(view, id).filter(|task| task.desired_state < TaskState::Remove);
-            plan.steps.extend(tasks.map(|task| Step::Want { task: task.id, state: TaskState::Remove }));
+            plan.steps.extend(tasks.map(|task| Action::Want { task: task.id, state: TaskState::Remove }));
             reaper::plan(view, id, 0, &mut plan);
             return plan;
         };
@@ -148,7 +148,7 @@ impl Orchestrator {
             let live = slot.live().filter(|task| task.desired_state == TaskState::Ready);
             for task in live {
                 match restart::start(view, slot, task, now) {
-                    Start::Now => plan.steps.push(Step::Want { task: task.id, state: goal(service) }),
+                    Start::Now => plan.steps.push(Action::Want { task: task.id, state: goal(service) }),
                     Start::At(time) => plan.wake_at(time),
                 }
             }
@@ -179,10 +179,10 @@ fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan
             replace(context, service, slot, task, plan);
             continue;
         }
-        match seat(view, task) {
-            Seat::Fine => {}
-            Seat::Lost => replace(context, service, slot, task, plan),
-            Seat::Left => leave(context, service, slot, task, plan),
+        match node_fit(view, task) {
+            NodeFit::Fine => {}
+            NodeFit::Lost => replace(context, service, slot, task, plan),
+            NodeFit::Left => leave(context, service, slot, task, plan),
         }
     }
 }
@@ -190,12 +190,12 @@ fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan
 fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task, plan: &mut Plan) {
     // Another of the place may have come already: of a change that starts the new one first.
     let has_other = slot.live().any(|other| other.id != task.id);
-    if has_other || !context.memory.restarts.wanted(service, slot.place, task, context.now) {
-        plan.steps.push(Step::Want { task: task.id, state: TaskState::Shutdown });
+    if has_other || !context.memory.restarts.should_restart(service, slot.place, task, context.now) {
+        plan.steps.push(Action::Want { task: task.id, state: TaskState::Shutdown });
         if !has_other && task.status.state.is_terminal() {
             let why = restart::why_not(task);
             let reason = if task.status.err.is_empty() { why } else { format!("{}; {why}", task.status.err) };
-            plan.steps.push(Step::Says { task: task.id, reason });
+            plan.steps.push(Action::Says { task: task.id, reason });
         }
         return;
     }
@@ -206,7 +206,7 @@ fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Tas
         return;
     }
     context.memory.restarts.add(service, slot.place, task.id, context.now);
-    plan.steps.push(Step::Replace { old: task.id, new: context.task(service, slot.place, TaskState::Ready) });
+    plan.steps.push(Action::Replace { old: task.id, new: context.task(service, slot.place, TaskState::Ready) });
 }
 
 /// A task leaves a node where it is not to be in the order in which its service changes: with `start-first` it
@@ -218,18 +218,18 @@ fn leave(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task,
     if others().any(|other| other.status.state == TaskState::Running || has_no_node(other))
         || (others().next().is_some() && !starts_first)
     {
-        plan.steps.push(Step::Want { task: task.id, state: TaskState::Shutdown });
+        plan.steps.push(Action::Want { task: task.id, state: TaskState::Shutdown });
     } else if others().next().is_none() {
         if starts_first {
-            plan.steps.push(Step::Create(context.task(service, slot.place, TaskState::Running)));
+            plan.steps.push(Action::Create(context.task(service, slot.place, TaskState::Running)));
         } else {
             let new = context.task(service, slot.place, TaskState::Ready);
-            plan.steps.push(Step::Replace { old: task.id, new });
+            plan.steps.push(Action::Replace { old: task.id, new });
         }
     }
 }
 
 /// A task of which no more is heard.
 fn is_lost(view: &Tables, task: &Task) -> bool {
-    seat(view, task) == Seat::Lost
+    node_fit(view, task) == NodeFit::Lost
 }

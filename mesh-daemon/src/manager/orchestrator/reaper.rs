@@ -8,8 +8,8 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::Tables;
 
-use super::super::action::Step;
-use super::slot::{is_live, is_over, tasks};
+use super::super::action::Action;
+use super::slot::{is_finished, is_live, tasks};
 use super::{Plan, is_lost};
 
 /// Removes tasks that are wanted away and have ended or never began, and of those that ended all but so
@@ -19,10 +19,10 @@ pub(super) fn plan(view: &Tables, service: ServiceId, limit: i64, plan: &mut Pla
     for task in tasks(view, service) {
         if task.desired_state == TaskState::Remove {
             let node_gone = task.node_id.is_some_and(|node| view.nodes().get(node).is_none());
-            if is_over(task) || node_gone {
-                plan.steps.push(Step::Remove(task.id));
+            if is_finished(task) || node_gone {
+                plan.steps.push(Action::Remove(task.id));
             }
-        } else if !is_live(task) && (is_over(task) || is_forgotten(view, task)) {
+        } else if !is_live(task) && (is_finished(task) || is_forgotten(view, task)) {
             let node = task.node_id.filter(|_| task.slot == 0);
             ended.entry((task.slot, node)).or_default().push(task);
         }
@@ -31,7 +31,7 @@ pub(super) fn plan(view: &Tables, service: ServiceId, limit: i64, plan: &mut Pla
     for tasks in ended.values_mut() {
         tasks.sort_by_key(|task| (task.meta.created_at, task.id));
         let surplus = tasks.len().saturating_sub(keep);
-        plan.steps.extend(tasks.iter().take(surplus).map(|task| Step::Remove(task.id)));
+        plan.steps.extend(tasks.iter().take(surplus).map(|task| Action::Remove(task.id)));
     }
 }
 

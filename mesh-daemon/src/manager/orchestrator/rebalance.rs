@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use super::super::action::Step;
+use super::super::action::Action;
 use super::super::scheduler::{Candidate, Decision, Failures, schedule};
 use super::restart::later;
-use super::slot::{Seat, Slot, seat};
+use super::slot::{NodeFit, Slot, node_fit};
 use super::{Context, Plan};
 use crate::model::id::{NodeId, ServiceId, TaskId};
 use crate::model::meta::Labels;
@@ -23,7 +23,7 @@ use crate::model::task::Task;
 use crate::store::{Tables, is_current};
 
 /// After moves that failed, the wait is doubled so often at most.
-const DOUBLINGS: u32 = 6;
+const MAX_BACKOFF_DOUBLINGS: u32 = 6;
 
 /// Moves that were begun, as long as this manager leads.
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ impl Moves {
     }
 
     /// Whether this task was made to take over from another.
-    pub(super) fn is_under_way(&self, service: ServiceId, new: TaskId) -> bool {
+    pub(super) fn is_in_progress(&self, service: ServiceId, new: TaskId) -> bool {
         self.services.get(&service).is_some_and(|last| last.new == new)
     }
 }
@@ -63,11 +63,11 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
     if !is_quiet(context.view, service, slots) {
         return;
     }
-    let failures = settle(context, service, slots);
+    let failures = count_failures(context, service, slots);
     let last_start = slots.iter().flat_map(|slot| slot.live()).map(|task| task.meta.updated_at).max();
     let last_move = context.memory.moves.services.get(&service.id).map(|last| last.begun);
     let Some(last) = last_start.max(last_move) else { return };
-    let due = later(last, wait * 2_u32.pow(failures.min(DOUBLINGS)));
+    let due = later(last, wait * 2_u32.pow(failures.min(MAX_BACKOFF_DOUBLINGS)));
     if due > context.now {
         plan.wake_at(due);
         return;
@@ -77,7 +77,7 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
     let Some(moving) = candidate(context.view, service, slots, context.now) else { return };
     let new = context.task(service, moving.place, TaskState::Running);
     context.memory.moves.services.insert(service.id, Move { new: new.id, begun: context.now, failures });
-    plan.steps.push(Step::Create(new));
+    plan.steps.push(Action::Create(new));
 }
 
 /// Nothing else is going on: every place has one task, which runs where it may and is what is wanted.
@@ -89,7 +89,9 @@ fn is_quiet(view: &Tables, service: &Service, slots: &[&Slot]) -> bool {
     let is_still = |slot: &&Slot| {
         let mut live = slot.live();
         let one = live.next().is_some_and(|task| {
-            task.status.state == TaskState::Running && seat(view, task) == Seat::Fine && is_current(view, service, task)
+            task.status.state == TaskState::Running
+                && node_fit(view, task) == NodeFit::Fine
+                && is_current(view, service, task)
         });
         one && live.next().is_none()
     };
@@ -97,7 +99,7 @@ fn is_quiet(view: &Tables, service: &Service, slots: &[&Slot]) -> bool {
 }
 
 /// How many moves failed in a row, the last one counted.
-fn settle(context: &mut Context<'_>, service: &Service, slots: &[&Slot]) -> u32 {
+fn count_failures(context: &mut Context<'_>, service: &Service, slots: &[&Slot]) -> u32 {
     let Some(last) = context.memory.moves.services.get_mut(&service.id) else { return 0 };
     let runs = slots.iter().any(|slot| slot.live().any(|task| task.id == last.new));
     if runs {

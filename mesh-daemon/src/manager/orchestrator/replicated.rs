@@ -6,15 +6,15 @@ use crate::model::id::NodeId;
 use crate::model::service::Service;
 use crate::model::state::TaskState;
 
-use super::super::action::Step;
-use super::slot::{Place, Slot};
+use super::super::action::Action;
+use super::slot::{Slot, SlotId};
 use super::{Context, Plan};
 
 /// Adds or removes places until there are as many as wanted; returns those that stay.
 pub(super) fn plan<'a>(
     context: &mut Context<'_>,
     service: &Service,
-    slots: &'a BTreeMap<Place, Slot>,
+    slots: &'a BTreeMap<SlotId, Slot>,
     replicas: u64,
     plan: &mut Plan,
 ) -> Vec<&'a Slot> {
@@ -24,14 +24,14 @@ pub(super) fn plan<'a>(
         let surplus = rank(&mut filled).split_off(wanted);
         for slot in surplus {
             let tasks = slot.tasks.iter().filter(|task| task.desired_state < TaskState::Remove);
-            plan.steps.extend(tasks.map(|task| Step::Want { task: task.id, state: TaskState::Remove }));
+            plan.steps.extend(tasks.map(|task| Action::Want { task: task.id, state: TaskState::Remove }));
         }
         filled.truncate(wanted);
     }
     let taken: BTreeSet<_> = filled.iter().map(|slot| slot.place).collect();
-    let free = (1..).map(Place::Slot).filter(|place| !taken.contains(place));
+    let free = (1..).map(SlotId::Slot).filter(|place| !taken.contains(place));
     for place in free.take(wanted.saturating_sub(filled.len())) {
-        plan.steps.push(Step::Create(context.task(service, place, TaskState::Running)));
+        plan.steps.push(Action::Create(context.task(service, place, TaskState::Running)));
     }
     filled
 }

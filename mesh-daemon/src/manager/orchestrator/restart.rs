@@ -12,12 +12,12 @@ use crate::model::state::TaskState;
 use crate::model::task::{RestartCondition, Task};
 use crate::store::Tables;
 
-use super::slot::{Place, Seat, Slot, is_over, seat};
+use super::slot::{NodeFit, Slot, SlotId, is_finished, node_fit};
 
 /// A successor waits so long for a task to end that does not.
-const PATIENCE: Duration = Duration::from_mins(1);
+const OLD_TASK_TIMEOUT: Duration = Duration::from_mins(1);
 /// So many restarts of a place are remembered: more than anyone sets as a limit.
-const REMEMBERED: usize = 1024;
+const MAX_HISTORY: usize = 1024;
 
 /// Restarts of one place, of one version of the service.
 #[derive(Debug, Default)]
@@ -32,12 +32,12 @@ struct History {
 /// What was restarted, as long as this manager leads.
 #[derive(Debug, Default)]
 pub(super) struct Restarts {
-    places: HashMap<(ServiceId, Place), History>,
+    places: HashMap<(ServiceId, SlotId), History>,
 }
 
 impl Restarts {
     /// A task of this place is replaced because it ended.
-    pub(super) fn add(&mut self, service: &Service, place: Place, task: TaskId, now: Timestamp) {
+    pub(super) fn add(&mut self, service: &Service, place: SlotId, task: TaskId, now: Timestamp) {
         let history = self.places.entry((service.id, place)).or_default();
         if history.version != service.spec_version {
             *history = History { version: service.spec_version, ..History::default() };
@@ -46,7 +46,7 @@ impl Restarts {
             return;
         }
         history.count += 1;
-        if history.times.len() >= REMEMBERED {
+        if history.times.len() >= MAX_HISTORY {
             history.times.pop_front();
         }
         history.times.push_back(now);
@@ -57,7 +57,7 @@ impl Restarts {
     }
 
     /// Whether a task that ended, or whose node is lost, is replaced.
-    pub(super) fn wanted(&self, service: &Service, place: Place, task: &Task, now: Timestamp) -> bool {
+    pub(super) fn should_restart(&self, service: &Service, place: SlotId, task: &Task, now: Timestamp) -> bool {
         let policy = &task.spec.restart;
         let ended_well = task.status.state == TaskState::Complete;
         let by_condition = match policy.condition {
@@ -71,12 +71,12 @@ impl Restarts {
                 || self.attempts(service, place, policy.window, now) < policy.max_attempts)
     }
 
-    fn is_decided(&self, service: &Service, place: Place, task: TaskId) -> bool {
+    fn is_decided(&self, service: &Service, place: SlotId, task: TaskId) -> bool {
         let history = self.places.get(&(service.id, place));
         history.is_some_and(|history| history.version == service.spec_version && history.last == Some(task))
     }
 
-    fn attempts(&self, service: &Service, place: Place, window: Duration, now: Timestamp) -> u64 {
+    fn attempts(&self, service: &Service, place: SlotId, window: Duration, now: Timestamp) -> u64 {
         let Some(history) = self.places.get(&(service.id, place)) else { return 0 };
         if history.version != service.spec_version {
             return 0;
@@ -120,10 +120,10 @@ pub(super) fn start(view: &Tables, slot: &Slot, task: &Task, now: Timestamp) -> 
     let delay = if created > now { Duration::ZERO } else { task.spec.restart.delay };
     let mut start = created.min(now);
     for before in slot.before(task) {
-        let ended = is_over(before);
+        let ended = is_finished(before);
         let failed = matches!(before.status.state, TaskState::Complete | TaskState::Failed | TaskState::Rejected);
-        if !ended && seat(view, before) != Seat::Lost {
-            start = start.max(later(created, PATIENCE));
+        if !ended && node_fit(view, before) != NodeFit::Lost {
+            start = start.max(later(created, OLD_TASK_TIMEOUT));
         } else if failed
             && slot.tasks.iter().rfind(|other| other.id != task.id).is_some_and(|last| last.id == before.id)
         {

@@ -8,11 +8,11 @@ use crate::model::node::{Availability, NodeState};
 use crate::model::service::Service;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
-use crate::store::{Key, Tables, fits};
+use crate::store::{Key, Tables, node_matches};
 
 /// A place that one task of a service at a time is to fill: a number, or a node of a global service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) enum Place {
+pub(super) enum SlotId {
     /// A replica.
     Slot(u64),
     /// A node.
@@ -22,7 +22,7 @@ pub(super) enum Place {
 /// A place with its tasks, oldest first.
 #[derive(Debug, Clone)]
 pub(super) struct Slot {
-    pub(super) place: Place,
+    pub(super) place: SlotId,
     pub(super) tasks: Vec<Arc<Task>>,
 }
 
@@ -56,7 +56,7 @@ pub(super) fn is_live(task: &Task) -> bool {
 
 /// Whether nothing of the task holds anything any more: it has ended, or was called off before it had a
 /// node, which nobody will report.
-pub(super) fn is_over(task: &Task) -> bool {
+pub(super) fn is_finished(task: &Task) -> bool {
     task.status.state.is_terminal() || (!is_live(task) && task.status.state < TaskState::Assigned)
 }
 
@@ -65,13 +65,13 @@ fn order(task: &Task) -> (crate::model::meta::Version, jiff::Timestamp, crate::m
 }
 
 /// The places of a service that have tasks.
-pub(super) fn slots(view: &Tables, service: &Service) -> BTreeMap<Place, Slot> {
+pub(super) fn slots(view: &Tables, service: &Service) -> BTreeMap<SlotId, Slot> {
     let is_global = service.spec.mode.is_global();
     let mut slots = BTreeMap::new();
     for task in tasks(view, service.id) {
         let place = match task.node_id {
-            Some(node) if is_global => Place::Node(node),
-            _ => Place::Slot(task.slot),
+            Some(node) if is_global => SlotId::Node(node),
+            _ => SlotId::Slot(task.slot),
         };
         let slot = slots.entry(place).or_insert_with(|| Slot { place, tasks: Vec::new() });
         slot.tasks.push(Arc::clone(task));
@@ -88,7 +88,7 @@ pub(super) fn tasks(view: &Tables, service: ServiceId) -> impl Iterator<Item = &
 
 /// How things stand with the node of a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Seat {
+pub(super) enum NodeFit {
     /// The task has none yet, or it is fine.
     Fine,
     /// It is down, or no longer of the cluster.
@@ -97,13 +97,13 @@ pub(super) enum Seat {
     Left,
 }
 
-pub(super) fn seat(view: &Tables, task: &Task) -> Seat {
-    let Some(id) = task.node_id else { return Seat::Fine };
+pub(super) fn node_fit(view: &Tables, task: &Task) -> NodeFit {
+    let Some(id) = task.node_id else { return NodeFit::Fine };
     match view.nodes().get(id) {
-        None => Seat::Lost,
-        Some(node) if node.status.state == NodeState::Down => Seat::Lost,
-        Some(node) if node.availability() == Availability::Drain => Seat::Left,
-        Some(node) if !fits(node, &task.spec.placement.constraints) => Seat::Left,
-        Some(_) => Seat::Fine,
+        None => NodeFit::Lost,
+        Some(node) if node.status.state == NodeState::Down => NodeFit::Lost,
+        Some(node) if node.availability() == Availability::Drain => NodeFit::Left,
+        Some(node) if !node_matches(node, &task.spec.placement.constraints) => NodeFit::Left,
+        Some(_) => NodeFit::Fine,
     }
 }

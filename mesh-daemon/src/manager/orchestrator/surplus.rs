@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use super::job::is_of_run;
 use super::rebalance::{Moves, wait};
-use super::slot::{Place, Seat, Slot, is_live, seat};
-use super::{Plan, Step};
+use super::slot::{NodeFit, Slot, SlotId, is_live, node_fit};
+use super::{Action, Plan};
 use crate::model::service::Service;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
@@ -23,7 +23,7 @@ pub(super) fn plan(
     view: &Tables,
     service: &Service,
     moves: &Moves,
-    slots: &mut BTreeMap<Place, Slot>,
+    slots: &mut BTreeMap<SlotId, Slot>,
     plan: &mut Plan,
 ) {
     for slot in slots.values_mut().filter(|slot| slot.live().nth(1).is_some()) {
@@ -34,11 +34,11 @@ pub(super) fn plan(
         let claims: Vec<_> = tasks.iter().enumerate().map(|(age, task)| Claim::new(view, service, task, age)).collect();
         let moves_tasks = wait(&service.spec.annotations.labels).is_some();
         for (task, claim) in tasks.iter().zip(&claims) {
-            let is_outdone = claims.iter().any(|other| other.outdoes(claim, moves_tasks));
-            if !is_outdone || (!claim.runs && moves.is_under_way(service.id, task.id)) {
+            let is_outdone = claims.iter().any(|other| other.supersedes(claim, moves_tasks));
+            if !is_outdone || (!claim.runs && moves.is_in_progress(service.id, task.id)) {
                 continue;
             }
-            plan.steps.push(Step::Want { task: task.id, state: TaskState::Shutdown });
+            plan.steps.push(Action::Want { task: task.id, state: TaskState::Shutdown });
             for stopped in slot.tasks.iter_mut().filter(|other| other.id == task.id) {
                 Arc::make_mut(stopped).desired_state = TaskState::Shutdown;
             }
@@ -59,13 +59,13 @@ struct Claim {
 impl Claim {
     fn new(view: &Tables, service: &Service, task: &Task, age: usize) -> Self {
         let state = task.status.state;
-        let fits = (is_current(view, service, task), seat(view, task) == Seat::Fine);
+        let fits = (is_current(view, service, task), node_fit(view, task) == NodeFit::Fine);
         Self { fits, runs: state == TaskState::Running, state, age }
     }
 
     /// Whether this one has the place, and the other has nothing to do there any more. A task that runs gives way
     /// only to another that does.
-    fn outdoes(&self, other: &Self, moves_tasks: bool) -> bool {
+    fn supersedes(&self, other: &Self, moves_tasks: bool) -> bool {
         match self.fits.cmp(&other.fits) {
             Ordering::Less => false,
             Ordering::Greater => self.runs,

@@ -16,9 +16,9 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Tables, is_current};
 
-use super::super::action::Step;
+use super::super::action::Action;
 use super::restart::later;
-use super::slot::{Slot, is_live, is_over};
+use super::slot::{Slot, is_finished, is_live};
 use super::{Context, Plan};
 
 /// One change of one service.
@@ -57,7 +57,7 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
         Some(UpdateState::Updating | UpdateState::RollbackStarted) => {}
         None | Some(UpdateState::Completed | UpdateState::RollbackCompleted) => {
             if !dirty.is_empty() {
-                plan.steps.push(Step::Update { service: service.id, status: begun(context.now) });
+                plan.steps.push(Action::Update { service: service.id, status: begun(context.now) });
             }
             context.memory.updates.forget(service.id);
             return;
@@ -79,7 +79,7 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
             return;
         }
     }
-    let pending: Vec<_> = slots.iter().copied().filter(|slot| is_under_way(view, service, slot)).collect();
+    let pending: Vec<_> = slots.iter().copied().filter(|slot| is_in_progress(view, service, slot)).collect();
     for slot in &pending {
         finish(view, service, slot, plan);
     }
@@ -141,7 +141,7 @@ fn act_on_failure(
     plan: &mut Plan,
 ) -> bool {
     let why = |what: &str| format!("{what} due to failure or early termination of task {task}");
-    let pause = |state, what: &str| Step::Update {
+    let pause = |state, what: &str| Action::Update {
         service: service.id,
         status: UpdateStatus {
             state,
@@ -157,7 +157,7 @@ fn act_on_failure(
             plan.steps.push(pause(UpdateState::RollbackPaused, "rollback paused"));
         }
         FailureAction::Rollback if service.previous_spec.is_some() => {
-            plan.steps.push(Step::RollBack { service: service.id, message: why("update rolled back") });
+            plan.steps.push(Action::RollBack { service: service.id, message: why("update rolled back") });
         }
         FailureAction::Pause | FailureAction::Rollback => {
             plan.steps.push(pause(UpdateState::Paused, "update paused"));
@@ -188,7 +188,7 @@ fn complete(
     };
     let started_at = service.update_status.as_ref().and_then(|status| status.started_at);
     let status = UpdateStatus { state, started_at, completed_at: Some(now), message: message.to_owned() };
-    plan.steps.push(Step::Update { service: service.id, status });
+    plan.steps.push(Action::Update { service: service.id, status });
 }
 
 /// Begins as many places as may be under way at once.
@@ -212,11 +212,11 @@ fn begin(
         let new = |context: &mut Context<'_>, desired| context.task(service, slot.place, desired);
         let old: Vec<_> = slot.live().collect();
         match (config.order, old.split_first()) {
-            (_, None) => plan.steps.push(Step::Create(new(context, TaskState::Running))),
-            (UpdateOrder::StartFirst, Some(_)) => plan.steps.push(Step::Create(new(context, TaskState::Running))),
+            (_, None) => plan.steps.push(Action::Create(new(context, TaskState::Running))),
+            (UpdateOrder::StartFirst, Some(_)) => plan.steps.push(Action::Create(new(context, TaskState::Running))),
             (UpdateOrder::StopFirst, Some((first, others))) => {
-                plan.steps.push(Step::Replace { old: first.id, new: new(context, TaskState::Ready) });
-                plan.steps.extend(others.iter().map(|task| Step::Want { task: task.id, state: TaskState::Shutdown }));
+                plan.steps.push(Action::Replace { old: first.id, new: new(context, TaskState::Ready) });
+                plan.steps.extend(others.iter().map(|task| Action::Want { task: task.id, state: TaskState::Shutdown }));
             }
         }
     }
@@ -227,7 +227,7 @@ fn finish(view: &Tables, service: &Service, slot: &Slot, plan: &mut Plan) {
     let new_runs = slot.live().any(|task| is_current(view, service, task) && task.status.state == TaskState::Running);
     let old = slot.live().filter(|task| !is_current(view, service, task));
     if new_runs {
-        plan.steps.extend(old.map(|task| Step::Want { task: task.id, state: TaskState::Shutdown }));
+        plan.steps.extend(old.map(|task| Action::Want { task: task.id, state: TaskState::Shutdown }));
     }
 }
 
@@ -242,12 +242,12 @@ fn is_dirty(view: &Tables, service: &Service, slot: &Slot) -> bool {
 }
 
 /// A place whose new task does not run yet, or whose old one has not ended yet.
-fn is_under_way(view: &Tables, service: &Service, slot: &Slot) -> bool {
+fn is_in_progress(view: &Tables, service: &Service, slot: &Slot) -> bool {
     if is_dirty(view, service, slot) {
         return false;
     }
     let (new, old): (Vec<_>, Vec<_>) = slot.tasks.iter().partition(|task| is_current(view, service, task));
-    let old_there = old.iter().any(|task| !is_over(task) && !super::is_lost(view, task));
+    let old_there = old.iter().any(|task| !is_finished(task) && !super::is_lost(view, task));
     let new_starts = new.iter().any(|task| is_live(task) && task.status.state != TaskState::Running);
     old_there || new_starts
 }

@@ -41,7 +41,7 @@ impl Candidate {
 
     /// Counts a task that is placed here now, and returns the generic resources it gets.
     pub(super) fn place(&mut self, task: &Task) -> Vec<crate::model::resources::GenericResource> {
-        let got = self.available.take(&task.spec.resources.reservations);
+        let got = self.available.claim(&task.spec.resources.reservations);
         self.settle(task);
         got
     }

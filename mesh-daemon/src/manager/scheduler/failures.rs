@@ -9,7 +9,7 @@ use crate::model::id::{NodeId, ServiceId};
 use crate::model::meta::Version;
 
 /// So many failures of a service within [`WINDOW`] put a node behind all others.
-const LIMIT: usize = 5;
+const MAX_FAILURES: usize = 5;
 const WINDOW: Duration = Duration::from_mins(5);
 /// At most so many pairs of node and service are remembered; the oldest is forgotten.
 const CAPACITY: usize = 65_536;
@@ -37,7 +37,7 @@ impl Failures {
             self.order.push_back(key);
         }
         let times = self.times.entry(key).or_default();
-        if times.len() >= LIMIT {
+        if times.len() >= MAX_FAILURES {
             times.pop_front();
         }
         times.push_back(now);
@@ -47,6 +47,6 @@ impl Failures {
     pub(super) fn too_many(&self, node: NodeId, service: Option<ServiceId>, version: Version, now: Timestamp) -> bool {
         let times = service.and_then(|service| self.times.get(&(node, service, version)));
         let recent = |time: &&Timestamp| now.duration_since(**time).unsigned_abs() <= WINDOW;
-        times.is_some_and(|times| times.iter().filter(recent).count() >= LIMIT)
+        times.is_some_and(|times| times.iter().filter(recent).count() >= MAX_FAILURES)
     }
 }

@@ -10,7 +10,7 @@ use crate::model::task::Task;
 
 use super::candidate::{Candidate, host_ports};
 
-/// A condition. A new one is a variant, an arm of [`Filters::refuses`] and its words.
+/// A condition. A new one is a variant, an arm of [`Filters::rejects`] and its words.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Filter {
     /// The node is there and takes tasks.
@@ -74,11 +74,11 @@ impl<'a> Filters<'a> {
     }
 
     /// The first condition that the node does not meet.
-    pub(super) fn refusal(&self, node: &Candidate) -> Option<Filter> {
-        Filter::ALL.into_iter().find(|filter| self.refuses(*filter, node))
+    pub(super) fn failed_filter(&self, node: &Candidate) -> Option<Filter> {
+        Filter::ALL.into_iter().find(|filter| self.rejects(*filter, node))
     }
 
-    fn refuses(&self, filter: Filter, node: &Candidate) -> bool {
+    fn rejects(&self, filter: Filter, node: &Candidate) -> bool {
         let placement = &self.task.spec.placement;
         match filter {
             Filter::Ready => node.node.status.state != NodeState::Ready || !node.node.takes_tasks(),
@@ -88,7 +88,7 @@ impl<'a> Filters<'a> {
             }
             Filter::Resources => !node.available.has(&self.task.spec.resources.reservations),
             Filter::Constraints => match &self.constraints {
-                Some(constraints) => constraints.iter().any(|constraint| !constraint.fits(&node.node)),
+                Some(constraints) => constraints.iter().any(|constraint| !constraint.matches(&node.node)),
                 None => true,
             },
             Filter::Platform => {
@@ -109,9 +109,9 @@ fn runs(wanted: &Platform, own: &Platform) -> bool {
 
 /// How often each condition refused a node.
 #[derive(Debug, Default)]
-pub(super) struct Refusals([usize; Filter::ALL.len()]);
+pub(super) struct FilterFailures([usize; Filter::ALL.len()]);
 
-impl Refusals {
+impl FilterFailures {
     pub(super) fn add(&mut self, filter: Filter) {
         if let Some(count) = Filter::ALL.iter().position(|one| *one == filter).and_then(|at| self.0.get_mut(at)) {
             *count += 1;

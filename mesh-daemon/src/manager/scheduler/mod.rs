@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
-use self::filter::{Filters, Refusals};
+use self::filter::{FilterFailures, Filters};
 use self::spread::{Rank, Spread};
 use crate::model::id::{NodeId, ServiceId, TaskId};
 use crate::model::meta::Version;
@@ -72,9 +72,9 @@ pub fn schedule(nodes: &mut [Candidate], waiting: &[Arc<Task>], failures: &Failu
 /// A task of a global service has its node already: only whether that takes it is asked. A standalone container was
 /// put there by its user, whatever services may do there.
 fn confirm(nodes: &mut [Candidate], place: Option<usize>, task: &Task) -> Decision {
-    let mut refusals = Refusals::default();
+    let mut refusals = FilterFailures::default();
     if let Some(candidate) = place.and_then(|place| nodes.get_mut(place)) {
-        match task.service_id.and_then(|_| Filters::new(task).refusal(candidate)) {
+        match task.service_id.and_then(|_| Filters::new(task).failed_filter(candidate)) {
             None => {
                 let resources = candidate.place(task);
                 return Decision::Place { task: task.id, node: candidate.node.id, resources };
@@ -103,7 +103,7 @@ fn place(
     let filters = Filters::new(first);
     let mut spread = Spread::new();
     for (place, candidate) in nodes.iter().enumerate() {
-        if filters.refusal(candidate).is_none() {
+        if filters.failed_filter(candidate).is_none() {
             spread.add(preferences, &candidate.node, rank(place, candidate));
         }
     }
@@ -113,7 +113,7 @@ fn place(
         let mut placed = None;
         spread.place(&mut |place| {
             let candidate = nodes.get_mut(place)?;
-            if filters.refusal(candidate).is_some() {
+            if filters.failed_filter(candidate).is_some() {
                 return None;
             }
             let resources = candidate.place(task);
@@ -130,8 +130,8 @@ fn place(
     }
     // What no node takes is refused to all that follow for the same reasons.
     let Some(first) = rest else { return };
-    let mut refusals = Refusals::default();
-    nodes.iter().filter_map(|candidate| filters.refusal(candidate)).for_each(|filter| refusals.add(filter));
+    let mut refusals = FilterFailures::default();
+    nodes.iter().filter_map(|candidate| filters.failed_filter(candidate)).for_each(|filter| refusals.add(filter));
     let reason = refusals.explain();
     let waiting = std::iter::once(first).chain(left);
     decisions.extend(waiting.map(|task| Decision::Wait { task: task.id, reason: reason.clone() }));

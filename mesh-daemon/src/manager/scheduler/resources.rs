@@ -42,7 +42,7 @@ impl Available {
     }
 
     /// Takes what is reserved, and says which generic resources that were: of named ones, which.
-    pub(super) fn take(&mut self, wanted: &Resources) -> Vec<GenericResource> {
+    pub(super) fn claim(&mut self, wanted: &Resources) -> Vec<GenericResource> {
         self.nano_cpus -= wanted.nano_cpus;
         self.memory_bytes -= wanted.memory_bytes;
         let mut got = Vec::new();
@@ -60,7 +60,7 @@ impl Available {
                     }
                 },
                 GenericResource::Named { .. } => {
-                    self.take_given(generic);
+                    self.claim_assigned(generic);
                     got.push(generic.clone());
                 }
             }
@@ -73,11 +73,11 @@ impl Available {
         self.nano_cpus -= reserved.nano_cpus;
         self.memory_bytes -= reserved.memory_bytes;
         for generic in given {
-            self.take_given(generic);
+            self.claim_assigned(generic);
         }
     }
 
-    fn take_given(&mut self, given: &GenericResource) {
+    fn claim_assigned(&mut self, given: &GenericResource) {
         match given {
             GenericResource::Discrete { kind, value } => *self.discrete.entry(kind.clone()).or_default() -= value,
             GenericResource::Named { kind, value } => {

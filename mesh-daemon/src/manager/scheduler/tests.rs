@@ -244,7 +244,7 @@ fn constraints_read_as_swarmkit_reads_them() {
     let others = ["node.role==worker", "node.labels.zone!=b", "node.labels.none==x", "node.color==red", "node.ip==x"];
     for (texts, fit) in [(&fits[..], true), (&others[..], false)] {
         for text in texts {
-            assert_eq!(Constraint::parse(text).unwrap().fits(&manager), fit, "{text}");
+            assert_eq!(Constraint::parse(text).unwrap().matches(&manager), fit, "{text}");
         }
     }
 }

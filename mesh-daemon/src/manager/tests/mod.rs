@@ -24,14 +24,14 @@ use crate::model::node::{Node, NodeDescription, NodeState, Role};
 use crate::model::service::{Service, ServiceMode, ServiceSpec, UpdateState};
 use crate::model::state::TaskState;
 use crate::model::task::Task;
-use crate::store::{AnyObject, Error, Event, Notice, Store, Tx, View, Watch};
+use crate::store::{AnyObject, Error, Event, Store, Tx, View, Watch, WatchEvent};
 
 const SERVICE: ServiceId = ServiceId::from_u128(1);
 /// An image that no node can have.
 const MISSING: &str = "missing";
 
 /// A cluster in one thread, with a clock that only the test moves.
-struct World {
+struct Fixture {
     runtime: tokio::runtime::Runtime,
     clock: Arc<AtomicI64>,
     store: Store,
@@ -47,7 +47,7 @@ struct World {
     behind: Duration,
 }
 
-impl World {
+impl Fixture {
     fn new(nodes: u128) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let clock = Arc::new(AtomicI64::new(1_000_000_000));
@@ -109,10 +109,10 @@ impl World {
     }
 
     /// What happened so far reaches the controllers.
-    fn hear(&mut self) {
+    fn handle_events(&mut self) {
         while let Some(notice) = self.watch.try_next() {
             match notice {
-                Notice::Transaction(transaction) => {
+                WatchEvent::Transaction(transaction) => {
                     self.view = Arc::clone(&transaction.view);
                     for event in &transaction.events {
                         if let (Event::Changed { .. } | Event::Created(_), AnyObject::Task(task)) =
@@ -120,10 +120,10 @@ impl World {
                         {
                             self.log.push((task.id, task.status.state));
                         }
-                        self.controllers.note(&self.view, event, self.now());
+                        self.controllers.handle_event(&self.view, event, self.now());
                     }
                 }
-                Notice::Resync => {
+                WatchEvent::Resync => {
                     self.view = self.store.view();
                     self.controllers.resync(&self.view);
                 }
@@ -134,13 +134,13 @@ impl World {
     /// Controllers and nodes act until nothing changes any more at this time.
     fn settle(&mut self) {
         for _ in 0..1000 {
-            self.hear();
+            self.handle_events();
             let (now, pass) = (self.now(), self.controllers.pass(&self.view, self.now()));
             let written = self.store.batch(None, &pass.steps, |tx, step| step.apply(tx, now));
             self.runtime.block_on(written).unwrap();
             let moved = self.agents();
             if pass.steps.is_empty() && !moved {
-                self.hear();
+                self.handle_events();
                 return;
             }
         }
@@ -225,7 +225,7 @@ impl World {
 
     /// Another manager leads: what was only remembered is gone.
     fn new_leader(&mut self) {
-        self.hear();
+        self.handle_events();
         self.leaders += 1;
         self.controllers = controllers(self.leaders);
         self.controllers.resync(&self.view);

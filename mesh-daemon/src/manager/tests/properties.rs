@@ -7,11 +7,11 @@ use crate::model::state::TaskState;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{SERVICE, World, image, replicas};
+use super::{Fixture, SERVICE, image, replicas};
 
 /// Something that happens to a cluster.
 #[derive(Debug, Clone)]
-enum Happens {
+enum ClusterEvent {
     Scale(u64),
     Change(u8),
     Fail(usize),
@@ -22,17 +22,17 @@ enum Happens {
     Time(u8),
 }
 
-fn happens() -> impl Strategy<Value = Happens> {
+fn cluster_event() -> impl Strategy<Value = ClusterEvent> {
     let node = 1_u128..4;
     prop_oneof![
-        (0_u64..8).prop_map(Happens::Scale),
-        any::<u8>().prop_map(Happens::Change),
-        any::<usize>().prop_map(Happens::Fail),
-        node.clone().prop_map(Happens::NodeDown),
-        node.clone().prop_map(Happens::NodeUp),
-        node.prop_map(Happens::Drain),
-        Just(Happens::Leader),
-        (1_u8..40).prop_map(Happens::Time),
+        (0_u64..8).prop_map(ClusterEvent::Scale),
+        any::<u8>().prop_map(ClusterEvent::Change),
+        any::<usize>().prop_map(ClusterEvent::Fail),
+        node.clone().prop_map(ClusterEvent::NodeDown),
+        node.clone().prop_map(ClusterEvent::NodeUp),
+        node.prop_map(ClusterEvent::Drain),
+        Just(ClusterEvent::Leader),
+        (1_u8..40).prop_map(ClusterEvent::Time),
     ]
 }
 
@@ -41,28 +41,28 @@ proptest! {
 
     /// Whatever happens, when it ends and a node is there the service is as its user wants it.
     #[test]
-    fn after_everything_the_service_is_as_wanted(steps in proptest::collection::vec(happens(), 1..25)) {
-        let mut world = World::new(3);
+    fn after_everything_the_service_is_as_wanted(steps in proptest::collection::vec(cluster_event(), 1..25)) {
+        let mut world = Fixture::new(3);
         world.with_service(replicas(3));
         let mut wanted = 3;
         for step in steps {
             match step {
-                Happens::Scale(count) => { wanted = count; world.change(replicas(count)); }
-                Happens::Change(number) => world.change(|spec| image(&format!("image{number}"))(spec)),
-                Happens::Fail(which) => {
+                ClusterEvent::Scale(count) => { wanted = count; world.change(replicas(count)); }
+                ClusterEvent::Change(number) => world.change(|spec| image(&format!("image{number}"))(spec)),
+                ClusterEvent::Fail(which) => {
                     let running = world.running();
                     if let Some(task) = running.get(which % running.len().max(1)) {
                         world.end(task.id, TaskState::Failed);
                     }
                 }
-                Happens::NodeDown(number) => world.on_node(number, |node| node.status.state = NodeState::Down),
-                Happens::NodeUp(number) => world.on_node(number, |node| {
+                ClusterEvent::NodeDown(number) => world.on_node(number, |node| node.status.state = NodeState::Down),
+                ClusterEvent::NodeUp(number) => world.on_node(number, |node| {
                     node.status.state = NodeState::Ready;
                     node.spec.availability = Availability::Active;
                 }),
-                Happens::Drain(number) => world.on_node(number, |node| node.spec.availability = Availability::Drain),
-                Happens::Leader => world.new_leader(),
-                Happens::Time(tenths) => world.pass_time(f64::from(tenths) / 10.0),
+                ClusterEvent::Drain(number) => world.on_node(number, |node| node.spec.availability = Availability::Drain),
+                ClusterEvent::Leader => world.new_leader(),
+                ClusterEvent::Time(tenths) => world.pass_time(f64::from(tenths) / 10.0),
             }
         }
         for number in 1..=3 {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{World, image, replicas};
+use super::{Fixture, image, replicas};
 use crate::model::node::{Availability, NodeState};
 use crate::model::service::{REBALANCE_LABEL, ServiceSpec};
 use crate::model::state::TaskState;
@@ -15,7 +15,7 @@ fn moving(count: u64, seconds: &'static str) -> impl Fn(&mut ServiceSpec) {
 }
 
 /// Node 3 goes, its tasks go elsewhere, it comes back.
-fn gone_and_back(world: &mut World) {
+fn gone_and_back(world: &mut Fixture) {
     world.on_node(3, |node| node.status.state = NodeState::Down);
     world.pass_time(6.0);
     world.on_node(3, |node| node.status.state = NodeState::Ready);
@@ -23,7 +23,7 @@ fn gone_and_back(world: &mut World) {
 
 #[test]
 fn a_node_that_comes_back_gets_tasks_one_by_one_and_no_place_is_ever_empty() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.with_service(moving(6, "10"));
     gone_and_back(&mut world);
     assert_eq!(world.on_nodes(), BTreeMap::from([(1, 3), (2, 3)]));
@@ -50,7 +50,7 @@ fn a_node_that_comes_back_gets_tasks_one_by_one_and_no_place_is_ever_empty() {
 
 #[test]
 fn without_the_label_a_node_that_comes_back_gets_nothing() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.with_service(replicas(6));
     gone_and_back(&mut world);
     world.pass_time(60.0);
@@ -59,14 +59,14 @@ fn without_the_label_a_node_that_comes_back_gets_nothing() {
 
 #[test]
 fn a_node_that_takes_none_gets_none() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.with_service(|spec| {
         moving(6, "10")(spec);
         spec.task.placement.constraints = vec!["node.hostname != node3".to_owned()];
     });
     world.pass_time(60.0);
     assert_eq!(world.on_nodes(), BTreeMap::from([(1, 3), (2, 3)]));
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.on_node(3, |node| node.spec.availability = Availability::Pause);
     world.with_service(moving(6, "10"));
     world.pass_time(60.0);
@@ -75,7 +75,7 @@ fn a_node_that_takes_none_gets_none() {
 
 #[test]
 fn a_move_that_fails_leaves_the_task_where_it_was_and_is_tried_less_and_less() {
-    let mut world = World::new(2);
+    let mut world = Fixture::new(2);
     world.on_node(2, |node| node.spec.availability = Availability::Drain);
     world.with_service(moving(4, "10"));
     let before: Vec<_> = world.running().iter().map(|task| task.id).collect();
@@ -91,7 +91,7 @@ fn a_move_that_fails_leaves_the_task_where_it_was_and_is_tried_less_and_less() {
 
 #[test]
 fn a_change_of_the_service_comes_first_and_another_leader_goes_on() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.with_service(moving(6, "5"));
     gone_and_back(&mut world);
     world.change(image("other"));

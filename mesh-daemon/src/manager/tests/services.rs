@@ -15,11 +15,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{MISSING, SERVICE, World, image, node, replicas};
+use super::{Fixture, MISSING, SERVICE, image, node, replicas};
 
 #[test]
 fn replicas_run_spread_over_the_nodes_with_addresses_and_ports() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.with_service(|spec| {
         replicas(6)(spec);
         spec.endpoint.ports = vec![Port { target_port: 80, ..Port::default() }];
@@ -36,7 +36,7 @@ fn replicas_run_spread_over_the_nodes_with_addresses_and_ports() {
 
 #[test]
 fn scaling_keeps_who_runs_and_takes_from_the_fullest_node() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.with_service(replicas(2));
     let before: BTreeSet<_> = world.running().iter().map(|task| task.id).collect();
     world.change(replicas(7));
@@ -51,7 +51,7 @@ fn scaling_keeps_who_runs_and_takes_from_the_fullest_node() {
 
 #[test]
 fn a_task_that_ended_is_replaced_after_the_delay() {
-    let mut world = World::new(1);
+    let mut world = Fixture::new(1);
     world.with_service(replicas(1));
     let first = world.running()[0].id;
     world.end(first, TaskState::Failed);
@@ -70,7 +70,7 @@ fn a_task_that_ended_is_replaced_after_the_delay() {
 
 #[test]
 fn a_task_that_ends_before_its_start_is_replaced_once_in_a_delay() {
-    let mut world = World::new(1);
+    let mut world = Fixture::new(1);
     world.with_service(image(MISSING));
     world.pass_time(20.5);
     let made = world.log.iter().filter(|(_, state)| *state == TaskState::Rejected).map(|(id, _)| *id);
@@ -88,7 +88,7 @@ fn who_is_not_to_be_restarted_keeps_its_place() {
         (RestartCondition::OnFailure, TaskState::Failed, true),
         (RestartCondition::None, TaskState::Failed, false),
     ] {
-        let mut world = World::new(1);
+        let mut world = Fixture::new(1);
         world.with_service(|spec| {
             replicas(2)(spec);
             spec.task.restart.condition = condition;
@@ -110,7 +110,7 @@ fn who_is_not_to_be_restarted_keeps_its_place() {
 
 #[test]
 fn restarts_end_at_their_limit() {
-    let mut world = World::new(1);
+    let mut world = Fixture::new(1);
     world.fails.lock().unwrap().insert("broken".into());
     world.with_service(|spec| {
         image("broken")(spec);
@@ -124,7 +124,7 @@ fn restarts_end_at_their_limit() {
 
 #[test]
 fn history_is_bounded() {
-    let mut world = World::new(1);
+    let mut world = Fixture::new(1);
     world.fails.lock().unwrap().insert("broken".into());
     world.with_service(|spec| {
         image("broken")(spec);
@@ -137,7 +137,7 @@ fn history_is_bounded() {
 
 #[test]
 fn tasks_of_a_lost_node_run_elsewhere_at_once_and_the_old_ones_end_when_it_returns() {
-    let mut world = World::new(2);
+    let mut world = Fixture::new(2);
     world.with_service(replicas(4));
     world.on_node(2, |node| node.status.state = NodeState::Down);
     world.pass_time(0.2);
@@ -151,7 +151,7 @@ fn tasks_of_a_lost_node_run_elsewhere_at_once_and_the_old_ones_end_when_it_retur
 #[test]
 fn a_drained_node_is_emptied_and_keeps_others_running() {
     for order in [UpdateOrder::StartFirst, UpdateOrder::StopFirst] {
-        let mut world = World::new(2);
+        let mut world = Fixture::new(2);
         world.with_service(|spec| {
             replicas(4)(spec);
             spec.update = Some(UpdateConfig { order, ..UpdateConfig::default() });
@@ -168,8 +168,8 @@ fn a_drained_node_is_emptied_and_keeps_others_running() {
 #[test]
 fn a_node_that_no_longer_fits_is_left_in_order() {
     for order in [UpdateOrder::StartFirst, UpdateOrder::StopFirst] {
-        let mut world = World::new(2);
-        let zone = |world: &mut World, number, zone: &str| {
+        let mut world = Fixture::new(2);
+        let zone = |world: &mut Fixture, number, zone: &str| {
             world.on_node(number, |node| drop(node.spec.annotations.labels.insert("zone".into(), zone.into())));
         };
         zone(&mut world, 1, "a");
@@ -189,7 +189,7 @@ fn a_node_that_no_longer_fits_is_left_in_order() {
 
 #[test]
 fn a_service_that_no_node_takes_says_why_and_runs_when_one_does() {
-    let mut world = World::new(2);
+    let mut world = Fixture::new(2);
     world.with_service(|spec| spec.task.placement.constraints = vec!["node.role==manager".into()]);
     let reason = "no suitable node (scheduling constraints not satisfied on 2 nodes)";
     assert_eq!(world.states(), [(1, TaskState::Pending, TaskState::Running, reason.into())]);
@@ -199,7 +199,7 @@ fn a_service_that_no_node_takes_says_why_and_runs_when_one_does() {
 
 #[test]
 fn a_global_service_follows_the_nodes() {
-    let mut world = World::new(2);
+    let mut world = Fixture::new(2);
     world.with_service(|spec| spec.mode = ServiceMode::Global);
     assert_eq!(world.on_nodes(), BTreeMap::from([(1, 1), (2, 1)]));
     world.write(|tx| tx.create(node(3)));
@@ -218,7 +218,7 @@ fn a_global_service_follows_the_nodes() {
 
 #[test]
 fn a_global_service_is_updated_node_by_node() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.with_service(|spec| spec.mode = ServiceMode::Global);
     world.change(image("new"));
     world.pass_time(10.0);
@@ -235,7 +235,7 @@ fn a_change_goes_place_by_place() {
         (UpdateOrder::StartFirst, 1),
         (UpdateOrder::StartFirst, 0),
     ] {
-        let mut world = World::new(3);
+        let mut world = Fixture::new(3);
         world.with_service(|spec| {
             replicas(4)(spec);
             spec.update =
@@ -269,7 +269,7 @@ fn a_change_goes_place_by_place() {
 
 #[test]
 fn a_change_is_watched_for_its_time_by_the_managers_clock() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.behind = Duration::from_hours(1);
     world.with_service(|spec| {
         spec.update = Some(UpdateConfig { monitor: Duration::from_secs(10), ..UpdateConfig::default() });
@@ -283,7 +283,7 @@ fn a_change_is_watched_for_its_time_by_the_managers_clock() {
 
 #[test]
 fn a_broken_change_pauses_and_waits_for_its_user() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.fails.lock().unwrap().insert("broken".into());
     world.with_service(replicas(3));
     world.change(image("broken"));
@@ -300,7 +300,7 @@ fn a_broken_change_pauses_and_waits_for_its_user() {
 
 #[test]
 fn a_broken_change_goes_back_if_it_is_to() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.fails.lock().unwrap().insert("broken".into());
     world.with_service(|spec| {
         replicas(3)(spec);
@@ -315,7 +315,7 @@ fn a_broken_change_goes_back_if_it_is_to() {
 
 #[test]
 fn a_broken_change_goes_on_if_it_is_to() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.fails.lock().unwrap().insert("broken".into());
     world.with_service(|spec| {
         replicas(2)(spec);
@@ -330,7 +330,7 @@ fn a_broken_change_goes_on_if_it_is_to() {
 
 #[test]
 fn what_the_packet_path_changes_alone_replaces_no_task() {
-    let mut world = World::new(2);
+    let mut world = Fixture::new(2);
     world.with_service(replicas(2));
     let port = |published_port| Port { target_port: 80, published_port, ..Port::default() };
     // Its tasks are in no network by which packets to ports could come.
@@ -350,11 +350,11 @@ fn what_the_packet_path_changes_alone_replaces_no_task() {
 
 #[test]
 fn a_job_runs_to_its_number_so_many_at_once_and_again_when_it_changes() {
-    let mut world = World::new(2);
+    let mut world = Fixture::new(2);
     let mode = ServiceMode::ReplicatedJob { max_concurrent: 2, total_completions: 5 };
     world.with_service(|spec| spec.mode = mode);
     let completed =
-        |world: &World| world.tasks().iter().filter(|task| task.status.state == TaskState::Complete).count();
+        |world: &Fixture| world.tasks().iter().filter(|task| task.status.state == TaskState::Complete).count();
     assert_eq!((completed(&world), world.tasks().len()), (5, 5));
     world.change(|spec| spec.task.force_update += 1);
     assert_eq!((completed(&world), world.tasks().len()), (5, 5));
@@ -362,7 +362,7 @@ fn a_job_runs_to_its_number_so_many_at_once_and_again_when_it_changes() {
 
 #[test]
 fn a_global_job_runs_once_on_each_node() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.with_service(|spec| spec.mode = ServiceMode::GlobalJob);
     let done: Vec<_> = world.tasks().iter().map(|task| (task.node_id.unwrap().to_u128(), task.status.state)).collect();
     assert_eq!(done, [(1, TaskState::Complete), (2, TaskState::Complete), (3, TaskState::Complete)]);
@@ -371,7 +371,7 @@ fn a_global_job_runs_once_on_each_node() {
 /// The leader made tasks for such nodes for ever, a hundred a second.
 #[test]
 fn a_global_job_comes_to_rest_whatever_becomes_of_its_nodes_and_runs_where_it_was_called_off() {
-    let mut world = World::new(4);
+    let mut world = Fixture::new(4);
     world.write(|tx| {
         let mut spec = ServiceSpec { mode: ServiceMode::GlobalJob, ..ServiceSpec::default() };
         spec.task.placement.constraints = vec!["node.labels.zone!=away".to_owned()];
@@ -379,7 +379,7 @@ fn a_global_job_comes_to_rest_whatever_becomes_of_its_nodes_and_runs_where_it_wa
     });
     // The tasks are on their nodes, which have not begun with them.
     while world.tasks().iter().filter(|task| task.status.state == TaskState::Assigned).count() < 4 {
-        world.hear();
+        world.handle_events();
         let (now, pass) = (world.now(), world.controllers.pass(&world.view, world.now()));
         let written = world.store.batch(None, &pass.steps, |tx, step| step.apply(tx, now));
         world.runtime.block_on(written).unwrap();
@@ -392,7 +392,7 @@ fn a_global_job_comes_to_rest_whatever_becomes_of_its_nodes_and_runs_where_it_wa
         })
     });
     world.pass_time(10.0);
-    let done = |world: &World| {
+    let done = |world: &Fixture| {
         let done = world.tasks().into_iter().filter(|task| task.status.state == TaskState::Complete);
         done.map(|task| task.node_id.unwrap().to_u128()).collect::<Vec<_>>()
     };
@@ -408,7 +408,7 @@ fn a_global_job_comes_to_rest_whatever_becomes_of_its_nodes_and_runs_where_it_wa
 
 #[test]
 fn a_service_that_goes_leaves_nothing() {
-    let mut world = World::new(2);
+    let mut world = Fixture::new(2);
     world.with_service(replicas(3));
     world.write(|tx| tx.remove::<Service>(SERVICE));
     world.settle();
@@ -417,7 +417,7 @@ fn a_service_that_goes_leaves_nothing() {
 
 #[test]
 fn a_conflict_over_a_port_is_shown_and_ends_with_it() {
-    let mut world = World::new(1);
+    let mut world = Fixture::new(1);
     let published = |spec: &mut ServiceSpec| {
         spec.endpoint.ports = vec![Port { target_port: 80, published_port: 8080, ..Port::default() }];
     };
@@ -437,7 +437,7 @@ fn a_conflict_over_a_port_is_shown_and_ends_with_it() {
 }
 
 /// What `service ps` shows of a service: the state of each task, and why it is none better.
-fn of_service(world: &World, service: ServiceId) -> Vec<(TaskState, String)> {
+fn of_service(world: &Fixture, service: ServiceId) -> Vec<(TaskState, String)> {
     let view = world.store.view();
     let tasks = view.tasks().by_key(Key::Service(service));
     tasks.map(|task| (task.status.state, task.status.err.clone())).collect()
@@ -445,7 +445,7 @@ fn of_service(world: &World, service: ServiceId) -> Vec<(TaskState, String)> {
 
 #[test]
 fn tasks_wait_for_an_address_and_get_one_that_another_service_gives_back() {
-    let mut world = World::new(1);
+    let mut world = Fixture::new(1);
     let (network, other) = (NetworkId::from_u128(9), ServiceId::from_u128(2));
     let subnet: Cidr = "10.9.0.0/29".parse().unwrap();
     let in_network = |spec: &mut ServiceSpec, tasks| {
@@ -479,7 +479,7 @@ fn tasks_wait_for_an_address_and_get_one_that_another_service_gives_back() {
 
 #[test]
 fn a_new_leader_goes_on_where_the_old_one_stopped() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.with_service(replicas(4));
     world.change(image("new"));
     for _ in 0..40 {
@@ -495,11 +495,12 @@ fn a_new_leader_goes_on_where_the_old_one_stopped() {
 /// Nobody waits for ever for a machine that does not come back.
 #[test]
 fn tasks_of_a_node_that_is_away_for_a_day_are_given_up() {
-    let mut world = World::new(2);
+    let mut world = Fixture::new(2);
     world.with_service(replicas(2));
     let now = world.now();
     world.on_node(2, |node| (node.status.state, node.status.since) = (NodeState::Down, Some(now)));
-    let orphaned = |world: &World| world.tasks().iter().filter(|task| task.status.state == TaskState::Orphaned).count();
+    let orphaned =
+        |world: &Fixture| world.tasks().iter().filter(|task| task.status.state == TaskState::Orphaned).count();
     world.clock.fetch_add(23 * 3_600_000, Ordering::Relaxed);
     world.settle();
     assert_eq!(orphaned(&world), 0);
@@ -510,7 +511,7 @@ fn tasks_of_a_node_that_is_away_for_a_day_are_given_up() {
 
 #[test]
 fn a_clock_that_is_set_back_does_not_hold_up_a_restart() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.with_service(replicas(2));
     let task = world.running()[0].id;
     world.end(task, TaskState::Failed);
@@ -522,7 +523,7 @@ fn a_clock_that_is_set_back_does_not_hold_up_a_restart() {
 
 #[test]
 fn the_ports_of_a_telephone_exchange_are_published() {
-    let mut world = World::new(1);
+    let mut world = Fixture::new(1);
     let port = |number| Port { target_port: number, published_port: number, ..Port::default() };
     world.with_service(|spec| spec.endpoint.ports = (10_000..=20_000).map(port).collect());
     assert_eq!(world.running().len(), 1);
@@ -535,7 +536,7 @@ fn the_ports_of_a_telephone_exchange_are_published() {
 
 #[test]
 fn a_paused_change_goes_on_when_it_is_given_again() {
-    let mut world = World::new(3);
+    let mut world = Fixture::new(3);
     world.fails.lock().unwrap().insert("late".into());
     world.with_service(replicas(3));
     world.change(image("late"));

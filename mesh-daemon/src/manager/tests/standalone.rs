@@ -1,11 +1,11 @@
 //! Containers that users run by hand.
 
 use super::*;
-use crate::cluster::rpc::{Code, Refusal};
-use crate::manager::standalone::fulfil;
+use crate::cluster::rpc::{Code, RpcError};
+use crate::manager::standalone::execute;
 use crate::model::network::NetworkSpec;
 use crate::model::service::{Port, PublishMode};
-use crate::model::standalone::{Attachment, Standalone, Wish};
+use crate::model::standalone::{Attachment, ContainerRequest, Standalone};
 use crate::model::task::TaskStatus;
 
 const ID: TaskId = TaskId::from_u128(7);
@@ -23,8 +23,8 @@ fn wanted(network: &str, auto_remove: bool) -> Standalone {
     }
 }
 
-fn with_networks() -> World {
-    let mut world = World::new(2);
+fn with_networks() -> Fixture {
+    let mut world = Fixture::new(2);
     world.write(|tx| {
         [("front", true), ("closed", false)].iter().enumerate().try_for_each(|(number, (name, attachable))| {
             let annotations = Annotations::named(*name);
@@ -36,8 +36,8 @@ fn with_networks() -> World {
     world
 }
 
-fn ask(world: &mut World, node: u128, wish: Wish) -> Result<TaskStatus, Refusal> {
-    let done = world.runtime.block_on(fulfil(&world.store, NodeId::from_u128(node), wish, world.now()));
+fn ask(world: &mut Fixture, node: u128, wish: ContainerRequest) -> Result<TaskStatus, RpcError> {
+    let done = world.runtime.block_on(execute(&world.store, NodeId::from_u128(node), wish, world.now()));
     world.settle();
     done
 }
@@ -47,18 +47,18 @@ fn one_is_made_on_its_node_waits_for_its_start_and_goes_when_it_is_removed() {
     let mut world = with_networks();
     // Whether services may run there is another matter.
     world.on_node(2, |node| node.spec.availability = crate::model::node::Availability::Drain);
-    ask(&mut world, 2, Wish::Make(Box::new(wanted("front", false)))).unwrap();
+    ask(&mut world, 2, ContainerRequest::Make(Box::new(wanted("front", false)))).unwrap();
     let [task] = &world.tasks()[..] else { panic!("{:?}", world.states()) };
     assert_eq!((task.status.state, task.node_id), (TaskState::Ready, Some(NodeId::from_u128(2))));
     assert_eq!(task.networks[0].addresses.len(), 1);
-    ask(&mut world, 2, Wish::Start(ID)).unwrap();
-    assert_eq!(ask(&mut world, 2, Wish::Watch(ID, TaskState::Running)).unwrap().state, TaskState::Running);
+    ask(&mut world, 2, ContainerRequest::Start(ID)).unwrap();
+    assert_eq!(ask(&mut world, 2, ContainerRequest::Watch(ID, TaskState::Running)).unwrap().state, TaskState::Running);
     // It is not restarted, and stays for who asks what it said.
     world.end(ID, TaskState::Failed);
     world.pass_time(20.0);
     assert_eq!(world.states().len(), 1);
     world.new_leader();
-    ask(&mut world, 2, Wish::Remove(ID)).unwrap();
+    ask(&mut world, 2, ContainerRequest::Remove(ID)).unwrap();
     assert!(world.tasks().is_empty(), "{:?}", world.states());
 }
 
@@ -66,8 +66,8 @@ fn one_is_made_on_its_node_waits_for_its_start_and_goes_when_it_is_removed() {
 fn nothing_stays_of_one_that_removes_itself_or_whose_node_is_gone() {
     for auto_remove in [true, false] {
         let mut world = with_networks();
-        ask(&mut world, 2, Wish::Make(Box::new(wanted("front", auto_remove)))).unwrap();
-        ask(&mut world, 2, Wish::Start(ID)).unwrap();
+        ask(&mut world, 2, ContainerRequest::Make(Box::new(wanted("front", auto_remove)))).unwrap();
+        ask(&mut world, 2, ContainerRequest::Start(ID)).unwrap();
         assert_eq!(world.running().len(), 1);
         if auto_remove {
             world.end(ID, TaskState::Complete);
@@ -94,15 +94,15 @@ fn a_node_gets_no_more_than_its_users_may_have() {
         (wanted("nowhere", false), Code::NotFound),
         (with_secret, Code::PermissionDenied),
     ] {
-        assert_eq!(ask(&mut world, 1, Wish::Make(Box::new(wanted))).unwrap_err().code, code);
+        assert_eq!(ask(&mut world, 1, ContainerRequest::Make(Box::new(wanted))).unwrap_err().code, code);
     }
-    ask(&mut world, 1, Wish::Make(Box::new(wanted("front", false)))).unwrap();
+    ask(&mut world, 1, ContainerRequest::Make(Box::new(wanted("front", false)))).unwrap();
     // Nor those of others, or a service's.
-    assert_eq!(ask(&mut world, 2, Wish::Remove(ID)).unwrap_err().code, Code::NotFound);
+    assert_eq!(ask(&mut world, 2, ContainerRequest::Remove(ID)).unwrap_err().code, Code::NotFound);
     world.with_service(replicas(1));
     let of_service = world.running()[0].id;
     let node = world.running()[0].node_id.unwrap().to_u128();
-    assert_eq!(ask(&mut world, node, Wish::Remove(of_service)).unwrap_err().code, Code::NotFound);
+    assert_eq!(ask(&mut world, node, ContainerRequest::Remove(of_service)).unwrap_err().code, Code::NotFound);
 }
 
 #[test]
@@ -114,7 +114,9 @@ fn a_port_that_a_service_has_on_all_nodes_is_no_containers() {
     world.write(|tx| tx.create(Service::new(SERVICE, spec.clone())));
     world.settle();
     let on_node = |number| Port { published_port: number, publish_mode: PublishMode::Host, ..port.clone() };
-    let wish = |number| Wish::Make(Box::new(Standalone { ports: vec![on_node(number)], ..wanted("front", false) }));
+    let wish = |number| {
+        ContainerRequest::Make(Box::new(Standalone { ports: vec![on_node(number)], ..wanted("front", false) }))
+    };
     let refused = ask(&mut world, 2, wish(8080)).unwrap_err();
     assert_eq!(
         (refused.code, refused.text.as_str()),
@@ -130,7 +132,7 @@ fn those_of_one_node_have_a_share_of_the_store() {
     let large = |number: u128| {
         let mut large = Standalone { id: TaskId::from_u128(100 + number), ..wanted("front", false) };
         large.container.env = vec!["x".repeat(1_450_000)];
-        Wish::Make(Box::new(large))
+        ContainerRequest::Make(Box::new(large))
     };
     let refused = (0..20).find_map(|number| Some((number, ask(&mut world, 1, large(number)).err()?.code)));
     assert_eq!(refused, Some((11, Code::ResourceExhausted)));

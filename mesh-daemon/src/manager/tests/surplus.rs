@@ -4,7 +4,7 @@ use super::*;
 use crate::model::service::{UpdateConfig, UpdateOrder};
 
 /// Gives a task's place another one, as if it had been made twice.
-fn double(world: &mut World, task: &Task, id: u128, change: impl Fn(&mut Task)) -> TaskId {
+fn double(world: &mut Fixture, task: &Task, id: u128, change: impl Fn(&mut Task)) -> TaskId {
     let mut twin = Task { id: TaskId::from_u128(id), ..task.clone() };
     change(&mut twin);
     world.clock.fetch_add(2000, Ordering::Relaxed);
@@ -12,14 +12,14 @@ fn double(world: &mut World, task: &Task, id: u128, change: impl Fn(&mut Task)) 
     twin.id
 }
 
-fn ids(world: &World) -> Vec<TaskId> {
+fn ids(world: &Fixture) -> Vec<TaskId> {
     world.running().iter().map(|task| task.id).collect()
 }
 
 #[test]
 fn a_place_with_two_tasks_keeps_the_better_one() {
     for mode in [ServiceMode::Replicated { replicas: 3 }, ServiceMode::Global] {
-        let mut world = World::new(3);
+        let mut world = Fixture::new(3);
         world.with_service(|spec| spec.mode = mode);
         let before = ids(&world);
         assert_eq!(before.len(), 3);
@@ -38,7 +38,7 @@ fn a_place_with_two_tasks_keeps_the_better_one() {
 
 #[test]
 fn a_change_that_starts_the_new_one_first_has_two_until_that_runs() {
-    let mut world = World::new(1);
+    let mut world = Fixture::new(1);
     world.with_service(|spec| {
         spec.update = Some(UpdateConfig { order: UpdateOrder::StartFirst, ..UpdateConfig::default() });
     });

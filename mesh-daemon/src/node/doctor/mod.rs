@@ -21,13 +21,13 @@ use tokio::sync::watch;
 
 use self::swarm::{esp, ports, subnets, tunnels};
 use super::listen_addr;
-use super::relay::{Wanted, Ways};
-use super::remotes::Book;
+use super::relay::{NodeStreams, StreamRequest};
+use super::remotes::Remotes;
 use super::settings::PublishedAt;
 use crate::agent;
 use crate::cluster::gossip::{Liveness, Members, NodeKey};
-use crate::cluster::rpc::{Peers, Reach, Stream};
-use crate::cluster::trust::Keeper;
+use crate::cluster::rpc::{ManagerAddr, Peers, Stream};
+use crate::cluster::trust::KeyStore;
 use crate::datapath::maps::Maps;
 use crate::datapath::{Pins, ethtool, facts};
 use crate::doctor::{self, Finding, Level};
@@ -39,21 +39,21 @@ use crate::store::{self, Tables};
 use crate::supervisor::Supervisor;
 
 /// A node is waited for so long: it listens for a while.
-const PATIENCE: Duration = Duration::from_secs(8);
+const NODE_TIMEOUT: Duration = Duration::from_secs(8);
 /// A manager or a member is given so long to answer.
-const CALL: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Members that are spoken with; beyond, a fleet has other means.
 const MAX_MEMBERS: usize = 64;
 /// A report is not longer.
 const MAX_REPORT: usize = 1 << 20;
 /// Clocks may differ by so much before somebody should know. Certificates bear an hour.
-const SKEW: Duration = Duration::from_secs(2);
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(2);
 
 /// Examines this node.
-pub(super) struct Examiner {
+pub(super) struct Doctor {
     pub(super) pins: Pins,
-    pub(super) keeper: Arc<Keeper>,
-    pub(super) book: Arc<Book>,
+    pub(super) keeper: Arc<KeyStore>,
+    pub(super) book: Arc<Remotes>,
     pub(super) peers: Arc<Peers>,
     pub(super) members: watch::Receiver<Arc<Members>>,
     pub(super) clock: Clock,
@@ -61,7 +61,7 @@ pub(super) struct Examiner {
     pub(super) picture: PathBuf,
     pub(super) hostname: String,
     pub(super) supervisor: Supervisor,
-    pub(super) shown: agent::Shown,
+    pub(super) shown: agent::AgentSnapshot,
     /// Where its user wants published ports to answer.
     pub(super) published_at: Option<PublishedAt>,
 }
@@ -87,7 +87,7 @@ struct Report {
 }
 
 /// What a node that is asked sends: its report, once it has it.
-pub(super) fn reported(examiner: Arc<Examiner>) -> Stream<Bytes> {
+pub(super) fn reported(examiner: Arc<Doctor>) -> Stream<Bytes> {
     let report = async move {
         let report = examiner.examine(true).await;
         Ok(Bytes::from(serde_json::to_vec(&report).unwrap_or_default()))
@@ -96,7 +96,7 @@ pub(super) fn reported(examiner: Arc<Examiner>) -> Stream<Bytes> {
 }
 
 /// The machine, and nothing of a swarm. `folder` is where the node keeps what it has of one.
-pub(super) async fn alone(pins: Pins, folder: PathBuf) -> Vec<Finding> {
+pub(super) async fn check_local(pins: Pins, folder: PathBuf) -> Vec<Finding> {
     let look = move || {
         let mut findings = doctor::machine(&pins);
         findings.push(doctor::disk(&folder));
@@ -108,15 +108,15 @@ pub(super) async fn alone(pins: Pins, folder: PathBuf) -> Vec<Finding> {
 }
 
 /// Parts of the daemon that are broken, and what cannot be in the packet path.
-pub(super) fn parts(supervisor: &Supervisor, shown: &agent::Shown) -> Vec<Finding> {
+pub(super) fn parts(supervisor: &Supervisor, shown: &agent::AgentSnapshot) -> Vec<Finding> {
     let broken = supervisor.broken().into_iter().map(|(part, cause)| {
         let fix = "it is begun anew by itself; if this stays, the daemon's log says more";
         Finding::broken("daemon", format!("{part} broke off: {cause}"), fix)
     });
-    let left_out = shown.left_out().into_iter().map(|line| {
-        let fix = if line.ends_with(agent::KEPT) {
+    let left_out = shown.omitted().into_iter().map(|line| {
+        let fix = if line.ends_with(agent::REASON_RESERVED) {
             "publish another port: `docker service update --publish-rm`, `--publish-add`"
-        } else if line.ends_with(agent::NO_ROOM) {
+        } else if line.ends_with(agent::REASON_MAP_FULL) {
             "publish fewer ports, or at fewer addresses (`meshd node --published-at data-path`)"
         } else {
             "let that node leave and join with a `--data-path-addr` of the family that the others have"
@@ -128,9 +128,9 @@ pub(super) fn parts(supervisor: &Supervisor, shown: &agent::Shown) -> Vec<Findin
     broken.chain(failure).chain(left_out).collect()
 }
 
-impl Examiner {
+impl Doctor {
     /// This node, and its ways to managers and members.
-    pub(super) async fn alone(&self) -> Vec<Finding> {
+    pub(super) async fn check_local(&self) -> Vec<Finding> {
         let mut findings = named(self.examine(false).await.findings, &self.hostname);
         findings.push(Finding::warning(
             "scope",
@@ -154,17 +154,17 @@ impl Examiner {
 
     /// All nodes: this one by itself, so that it says what it lacks while nobody leads; the others by their sessions with
     /// the leader.
-    pub(super) async fn all(&self, view: &Tables, ways: &Ways) -> Vec<Finding> {
-        let (findings, is_lost) = self.look_at_all(view, ways).await;
+    pub(super) async fn all(&self, view: &Tables, ways: &NodeStreams) -> Vec<Finding> {
+        let (findings, is_lost) = self.check_cluster(view, ways).await;
         // What is lost once may be chance, or meant for a node that is just taking up its part: a fault is there twice.
-        if is_lost { self.look_at_all(view, ways).await.0 } else { findings }
+        if is_lost { self.check_cluster(view, ways).await.0 } else { findings }
     }
 
     /// Also says whether nodes that can be asked do not get what others send them.
-    async fn look_at_all(&self, view: &Tables, ways: &Ways) -> (Vec<Finding>, bool) {
-        let own = self.keeper.credentials().own().node;
+    async fn check_cluster(&self, view: &Tables, ways: &NodeStreams) -> (Vec<Finding>, bool) {
+        let own = self.keeper.credentials().identity().node;
         let asked = view.nodes().iter().map(|node| async move {
-            let asked = if node.id == own { Ok(self.examine(true).await) } else { ask(node.id, ways).await };
+            let asked = if node.id == own { Ok(self.examine(true).await) } else { request_report(node.id, ways).await };
             (Arc::clone(node), asked, self.clock.now())
         });
         let answers = futures_util::future::join_all(asked).await;
@@ -183,7 +183,7 @@ impl Examiner {
                     reports.push(report);
                 }
                 Err(why) => {
-                    findings.push(away(&node, &why));
+                    findings.push(unreachable_node(&node, &why));
                     // Its report may be lost for the very reason that is looked for.
                     let is_there = node.status.state == NodeState::Ready;
                     silent.extend(node.vteps.iter().filter(|_| is_there).map(|vtep| (node.name().to_owned(), *vtep)));
@@ -203,7 +203,7 @@ impl Examiner {
         let settings = self.book.settings();
         let port = settings.data_path_port.unwrap_or(DATA_PATH_PORT);
         let pins = self.pins.clone();
-        let machine = alone(pins.clone(), self.picture.parent().unwrap_or(&self.picture).to_owned());
+        let machine = check_local(pins.clone(), self.picture.parent().unwrap_or(&self.picture).to_owned());
         let uplink = listen_addr::interface_of(settings.data_path).ok().flatten().unwrap_or_default();
         let mtu = listen_addr::mtu(&uplink).await.unwrap_or(0);
         let sent_to = self.others();
@@ -222,7 +222,7 @@ impl Examiner {
         let findings =
             [machine, parts(&self.supervisor, &self.shown), links, managers, members, vec![self.certificate()]]
                 .concat();
-        let warnings = [self.silent_addresses(&uplink), unbound, self.moved()];
+        let warnings = [self.unserved_addresses(&uplink), unbound, self.moved()];
         let findings = findings.into_iter().chain(warnings.into_iter().flatten()).chain(netfilter).collect();
         let now = self.clock.now();
         Report { hostname: self.hostname.clone(), findings, vtep: own, mtu, sent_to, heard, esp, now }
@@ -230,7 +230,7 @@ impl Examiner {
 
     /// Where the tunnels of the other nodes end, as managers said last.
     fn others(&self) -> Vec<IpAddr> {
-        let own = self.keeper.credentials().own().node;
+        let own = self.keeper.credentials().identity().node;
         let family = self.book.settings().data_path.is_ipv4();
         let others = self.shown.members().into_iter().filter(|member| member.id != own);
         others.filter_map(|it| it.vteps.into_iter().find(|vtep| vtep.is_ipv4() == family)).take(MAX_MEMBERS).collect()
@@ -270,7 +270,7 @@ impl Examiner {
     }
 
     /// Addresses at which published ports do not answer, though nobody has said that they should not.
-    fn silent_addresses(&self, uplink: &str) -> Option<Finding> {
+    fn unserved_addresses(&self, uplink: &str) -> Option<Finding> {
         let settings = self.book.settings();
         let at = self.published_at.or(settings.swarm_published_at).is_none().then_some(settings.published_at)?;
         let own = listen_addr::all_addresses().ok()?;
@@ -286,7 +286,7 @@ impl Examiner {
     fn moved(&self) -> Option<Finding> {
         let settings = self.book.settings();
         let (was, now) = (settings.raft_id.and(settings.advertise_origin)?.address, settings.advertise.ip());
-        let (own, heard) = (self.keeper.credentials().own().node, self.members.borrow());
+        let (own, heard) = (self.keeper.credentials().identity().node, self.members.borrow());
         let is_heard = |id: NodeId| heard.get(&NodeKey(id.to_u128())).is_some_and(|it| it.liveness == Liveness::Alive);
         let is_missed = self.shown.members().iter().any(|member| member.id != own && !is_heard(member.id));
         let found = format!("this manager has moved from {was} to {now}, and not all nodes have found it");
@@ -297,9 +297,9 @@ impl Examiner {
     }
 
     async fn netfilter(&self, uplink: &str) -> Vec<Finding> {
-        let read = tokio::time::timeout(CALL, tokio::task::spawn_blocking(doctor::netfilter::Ruleset::read));
+        let read = tokio::time::timeout(CALL_TIMEOUT, tokio::task::spawn_blocking(doctor::netfilter::Ruleset::read));
         let Ok(Ok(rules)) = read.await else { return Vec::new() };
-        let bridge = tokio::time::timeout(CALL, bridged_card(uplink)).await.ok().flatten();
+        let bridge = tokio::time::timeout(CALL_TIMEOUT, bridged_card(uplink)).await.ok().flatten();
         let bypassed = rules.bypassed().filter(|_| !self.shown.published().is_empty());
         [bypassed, rules.masquerades(), bridge.and_then(|bridge| rules.reassembles(&bridge))]
             .into_iter()
@@ -309,22 +309,22 @@ impl Examiner {
 
     /// Whether managers are reached and serve, and what they think of this node's certificate.
     async fn managers(&self) -> Vec<Finding> {
-        let own = self.keeper.credentials().own().node;
+        let own = self.keeper.credentials().identity().node;
         let advertised = self.book.settings().advertise.ip();
-        let checks = self.book.reaches().into_iter().filter(|reach| reach.node != own).map(|reach| {
-            let Reach { node, address, .. } = reach;
+        let checks = self.book.manager_addrs().into_iter().filter(|reach| reach.node != own).map(|reach| {
+            let ManagerAddr { node, address, .. } = reach;
             async move {
-                let link = match self.peers.anew(&address, Some(node)) {
+                let link = match self.peers.dedicated(&address, Some(node)) {
                     Ok(link) => link,
                     Err(refusal) => return vec![Finding::broken("2377/tcp", format!("{address}: {}", refusal.text), "")],
                 };
-                let checked = match link.check(CALL).await {
+                let checked = match link.check(CALL_TIMEOUT).await {
                     Ok(checked) => checked,
                     Err(refusal) => {
                         // Who gives this node its tasks has not removed it.
-                        let fix = if refusal.is_of_removed() && !self.shown.is_removed() {
+                        let fix = if refusal.is_node_removed() && !self.shown.is_removed() {
                             "that manager has begun a swarm of its own: `docker swarm leave --force` there, and join again"
-                        } else if refusal.is_of_removed() {
+                        } else if refusal.is_node_removed() {
                             "`docker swarm leave --force`, and join again"
                         } else {
                             "is its daemon running, and is the port open between the nodes?"
@@ -345,7 +345,7 @@ impl Examiner {
                     ),
                     Some(_) | None => Finding::ok("2377/tcp", format!("manager at {address}")),
                 }];
-                if let Ok(standing) = link.status(CALL).await
+                if let Ok(standing) = link.status(CALL_TIMEOUT).await
                     && standing.renew
                 {
                     let found = format!("manager at {address} wants this node's certificate renewed");
@@ -391,7 +391,7 @@ impl Examiner {
 
     /// Whether this node's certificate is good for a while.
     fn certificate(&self) -> Finding {
-        let own = self.keeper.credentials().own();
+        let own = self.keeper.credentials().identity();
         let left = own.not_after.duration_since(self.clock.system_time()).unwrap_or_default();
         let life = own.not_after.duration_since(own.not_before).unwrap_or_default();
         let until = Timestamp::try_from(own.not_after).map_or_else(|_| String::new(), |time| format!("{time:.0}"));
@@ -415,7 +415,7 @@ async fn bridged_card(uplink: &str) -> Option<String> {
 /// A port that other nodes may send here, but that no client can dial here.
 async fn unbound(pins: Pins) -> Option<Finding> {
     let tables = tokio::task::spawn_blocking(move || Maps::open(&pins)?.tables());
-    let tables = tokio::time::timeout(CALL, tables).await.ok()?.ok()?.ok()?;
+    let tables = tokio::time::timeout(CALL_TIMEOUT, tables).await.ok()?.ok()?.ok()?;
     let ports = || tables.services.keys().filter(|key| key.proto != 0);
     let dialled: BTreeSet<_> = ports().filter(|key| key.vni == 0).map(|key| key.port).collect();
     let port = u16::from_be_bytes(ports().find(|key| !dialled.contains(&key.port))?.port);
@@ -424,20 +424,20 @@ async fn unbound(pins: Pins) -> Option<Finding> {
 }
 
 async fn tcp(address: SocketAddr) -> Finding {
-    let connected = tokio::time::timeout(CALL, tokio::net::TcpStream::connect(address)).await;
+    let connected = tokio::time::timeout(CALL_TIMEOUT, tokio::net::TcpStream::connect(address)).await;
     let why = match connected {
         Ok(Ok(_)) => return Finding::ok("7946/tcp", address.to_string()),
         Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("no answer within {CALL:?}"),
+        Err(_) => format!("no answer within {CALL_TIMEOUT:?}"),
     };
     let fix = "is its daemon running, and is the port open between the nodes?";
     Finding::broken("7946/tcp", format!("{address}: {why}"), fix)
 }
 
-async fn ask(node: NodeId, ways: &Ways) -> Result<Report, String> {
+async fn request_report(node: NodeId, ways: &NodeStreams) -> Result<Report, String> {
     let asked = async {
         let nothing = futures_util::stream::pending().boxed();
-        let mut pieces = ways.stream(node, &Wanted::Doctor, nothing).await.map_err(|refusal| refusal.text)?;
+        let mut pieces = ways.stream(node, &StreamRequest::Doctor, nothing).await.map_err(|refusal| refusal.text)?;
         let mut body = Vec::new();
         while let Some(piece) = pieces.next().await {
             body.extend_from_slice(&piece.map_err(|refusal| refusal.text)?);
@@ -447,7 +447,8 @@ async fn ask(node: NodeId, ways: &Ways) -> Result<Report, String> {
         }
         Ok(body)
     };
-    let body = tokio::time::timeout(PATIENCE, asked).await.map_err(|_| format!("no report within {PATIENCE:?}"))??;
+    let body =
+        tokio::time::timeout(NODE_TIMEOUT, asked).await.map_err(|_| format!("no report within {NODE_TIMEOUT:?}"))??;
     if body.is_empty() {
         return Err("the connection to it broke off before its report came: ask once more".to_owned());
     }
@@ -459,7 +460,7 @@ fn named(mut findings: Vec<Finding>, node: &str) -> Vec<Finding> {
     findings
 }
 
-fn away(node: &Node, why: &str) -> Finding {
+fn unreachable_node(node: &Node, why: &str) -> Finding {
     let finding = match node.status.state {
         NodeState::Down => Finding::broken(
             "node",
@@ -475,7 +476,7 @@ fn away(node: &Node, why: &str) -> Finding {
 
 fn clock(leader: Timestamp, theirs: Timestamp) -> Finding {
     let skew = leader.duration_since(theirs).unsigned_abs();
-    if skew <= SKEW {
+    if skew <= MAX_CLOCK_SKEW {
         return Finding::ok("clock", "as the leader's");
     }
     let found = format!("{:.1} s off the leader's", skew.as_secs_f64());

@@ -15,9 +15,9 @@ use crate::datapath::observability::event_reader::EventReader;
 /// Below the numbers that networks get.
 const VNI: u32 = 7;
 /// All nodes listen by then: they are asked at the same time.
-const GATHER: Duration = Duration::from_millis(700);
+const START_DELAY: Duration = Duration::from_millis(700);
 /// What was sent has come by then.
-const ARRIVE: Duration = Duration::from_millis(1500);
+const RECEIVE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Each is sent so often: UDP may be lost.
 const ROUNDS: usize = 3;
 /// A short packet's payload.
@@ -33,11 +33,11 @@ pub(super) async fn exchange(
 ) -> Option<BTreeMap<IpAddr, u32>> {
     let opened = tokio::task::spawn_blocking(move || EventReader::drops(&pins)).await.ok()?;
     let mut listener = opened.inspect_err(|error| tracing::debug!(%error, "no look at tunnels")).ok()?;
-    tokio::time::sleep(GATHER).await;
+    tokio::time::sleep(START_DELAY).await;
     if let Err(error) = send(own, port, mtu, &others) {
         tracing::info!(%error, %own, "probes of tunnels were not sent");
     }
-    tokio::time::sleep(ARRIVE).await;
+    tokio::time::sleep(RECEIVE_TIMEOUT).await;
     let mut heard = BTreeMap::new();
     for report in listener.take().report {
         let frame = report.frame(port);
@@ -78,7 +78,7 @@ fn send(own: IpAddr, port: u16, mtu: u32, others: &[IpAddr]) -> std::io::Result<
 pub(super) async fn exchange_esp(own: IpAddr, others: Vec<IpAddr>) -> Option<BTreeSet<IpAddr>> {
     let socket = esp_socket(own).inspect_err(|error| tracing::debug!(%error, "no look at ESP")).ok()?;
     let say = async {
-        tokio::time::sleep(GATHER).await;
+        tokio::time::sleep(START_DELAY).await;
         for to in std::iter::repeat_n(&others, ROUNDS).flatten() {
             // What one is refused the others may get.
             let _ = socket.send_to(ESP, SocketAddr::new(*to, 0)).await;
@@ -91,7 +91,7 @@ pub(super) async fn exchange_esp(own: IpAddr, others: Vec<IpAddr>) -> Option<BTr
             heard.insert(from.ip());
         }
     };
-    let _ = tokio::join!(say, tokio::time::timeout(GATHER + ARRIVE, hear));
+    let _ = tokio::join!(say, tokio::time::timeout(START_DELAY + RECEIVE_TIMEOUT, hear));
     Some(heard)
 }
 

@@ -10,12 +10,12 @@ use crate::cluster::ca;
 use crate::model::clock::Clock;
 use crate::model::cluster::Cluster;
 use crate::model::node::Node;
-use crate::store::{Error, Notice, Rejection, Store, Tables};
+use crate::store::{Error, Rejection, Store, Tables, WatchEvent};
 
 /// After a change was not written, until the next try.
-const AGAIN: std::time::Duration = std::time::Duration::from_secs(1);
+const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(1);
 /// How often it looks although nothing has changed: certificates end by themselves.
-const LOOK: std::time::Duration = std::time::Duration::from_secs(60);
+const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Runs while this manager leads.
 ///
@@ -31,14 +31,14 @@ pub(super) async fn lead(store: &Store, term: u64, clock: &Clock) -> Result<(), 
                 Err(error @ Error::Rejected(Rejection::TermEnded { .. })) => return Err(error),
                 Err(error) => {
                     tracing::warn!(error = &error as &dyn std::error::Error, "the rotation of the root was not ended");
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
-        match tokio::time::timeout(LOOK, watch.next()).await {
+        match tokio::time::timeout(POLL_INTERVAL, watch.next()).await {
             Ok(None) => return Ok(()),
-            Ok(Some(Notice::Transaction(transaction))) => view = std::sync::Arc::clone(&transaction.view),
-            Ok(Some(Notice::Resync)) | Err(_) => (view, watch) = store.watch(),
+            Ok(Some(WatchEvent::Transaction(transaction))) => view = std::sync::Arc::clone(&transaction.view),
+            Ok(Some(WatchEvent::Resync)) | Err(_) => (view, watch) = store.watch(),
         }
     }
 }

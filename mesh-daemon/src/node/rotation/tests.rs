@@ -22,16 +22,16 @@ fn now() -> Timestamp {
 }
 
 /// A cluster of so many nodes that have certificates of its root.
-struct World {
+struct Fixture {
     store: Store,
 }
 
-impl World {
+impl Fixture {
     async fn new(nodes: u128) -> Self {
         let world = Self { store: Store::local(Clock::new(now)) };
         let life = Duration::from_secs(90 * 24 * 3600);
         let mut cluster = Cluster::new(CLUSTER);
-        cluster.root_ca = trust::found(CLUSTER, NodeId::from_u128(1), life, &Clock::new(clock)).unwrap().0;
+        cluster.root_ca = trust::bootstrap(CLUSTER, NodeId::from_u128(1), life, &Clock::new(clock)).unwrap().0;
         world.write(|tx| tx.create(cluster.clone())).await;
         for number in 1..=nodes {
             world.write(|tx| tx.create(Node::new(NodeId::from_u128(number), Role::Worker))).await;
@@ -76,7 +76,7 @@ impl World {
 
 #[tokio::test]
 async fn a_rotation_is_done_when_every_node_that_can_come_has_renewed() {
-    let world = World::new(3).await;
+    let world = Fixture::new(3).await;
     assert!(!world.is_done(), "there is none");
     world.begin().await;
     for number in [1, 2] {
@@ -97,7 +97,7 @@ async fn a_rotation_is_done_when_every_node_that_can_come_has_renewed() {
 
 #[tokio::test]
 async fn another_leader_goes_on_with_a_rotation_and_a_second_one_begins_it_anew() {
-    let world = World::new(2).await;
+    let world = Fixture::new(2).await;
     let before = world.root();
     world.begin().await;
     world.renew(1).await;

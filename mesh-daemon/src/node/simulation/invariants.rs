@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::net::Link;
-use super::{FAULT, REPLICAS, World};
+use super::{FAULT_DURATION, REPLICAS, Simulation};
 use crate::model::node::{NodeState, Reachability, Role};
 use crate::model::state::TaskState;
 use crate::store::{Key, Tables, View};
@@ -15,9 +15,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A swarm without a fault is at rest within this time.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// It is at rest when it has looked so for so many looks in a row.
-const LOOKS: usize = 6;
+const STABLE_POLLS: usize = 6;
 
-impl World {
+impl Simulation {
     pub(super) fn check_votes(&self) {
         let faults = self.net.faults.lock().unwrap();
         for voter in self.consoles().flat_map(|(_, console)| console.raft.status().voters.into_values()) {
@@ -29,7 +29,7 @@ impl World {
     /// The fault alone has left a quorum: the command must have too.
     pub(super) async fn check_quorum(&mut self) {
         let begun = Instant::now();
-        while begun.elapsed() < FAULT {
+        while begun.elapsed() < FAULT_DURATION {
             if let Some((_, leader)) = self.leader()
                 && self.write(&leader, 1).await.is_some()
             {
@@ -46,8 +46,8 @@ impl World {
         let view = loop {
             sleep(POLL_INTERVAL).await;
             self.consoles().for_each(|(_, console)| Self::check_tasks(&console.store.view()));
-            match self.at_rest() {
-                Ok(view) if looks == LOOKS => break view,
+            match self.converged() {
+                Ok(view) if looks == STABLE_POLLS => break view,
                 Ok(_) => looks += 1,
                 Err(_) if begun.elapsed() < SETTLE_TIMEOUT => looks = 0,
                 Err(why) => panic!("{why}\n{}", self.statuses()),
@@ -78,7 +78,7 @@ impl World {
         }
     }
 
-    fn at_rest(&self) -> Result<View, String> {
+    fn converged(&self) -> Result<View, String> {
         let (_, leader) = self.leader().ok_or("nobody leads")?;
         let (view, status) = (leader.store.view(), leader.raft.status());
         let mut managers = BTreeSet::new();

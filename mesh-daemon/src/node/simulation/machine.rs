@@ -13,17 +13,17 @@ use crate::agent;
 use crate::cluster::ca::NodeFiles;
 use crate::cluster::raft::Raft;
 use crate::cluster::rpc::{Network, Peers};
-use crate::cluster::trust::{self, Joined, Keeper, Opened, Renewal};
-use crate::model::assignment::{Announcement, OwnNode};
+use crate::cluster::trust::{self, Joined, KeyStore, Opened, Renewal};
+use crate::model::assignment::{Announcement, NodeRecord};
 use crate::model::clock::Clock;
 use crate::model::cluster::Cluster;
 use crate::model::format::FORMAT;
 use crate::model::id::{ClusterId, NodeId};
-use crate::node::local_role::OwnRole;
-use crate::node::manager::Parts;
-use crate::node::relay::Ways;
-use crate::node::remotes::Book;
-use crate::node::settings::{Known, Settings};
+use crate::node::local_role::LocalRole;
+use crate::node::manager::ManagerConfig;
+use crate::node::relay::NodeStreams;
+use crate::node::remotes::Remotes;
+use crate::node::settings::{KnownManager, Settings};
 use crate::node::{Paths, recovery};
 use crate::store::Store;
 use crate::supervisor::Supervisor;
@@ -33,7 +33,7 @@ use crate::supervisor::Supervisor;
 pub(super) struct Console {
     pub(super) raft: Raft,
     pub(super) store: Store,
-    pub(super) ways: Ways,
+    pub(super) ways: NodeStreams,
 }
 
 struct Daemon {
@@ -69,18 +69,19 @@ impl Machine {
     }
 
     pub(super) fn renew(&self) {
-        self.daemon.iter().for_each(|daemon| daemon.renewal.at_once());
+        self.daemon.iter().for_each(|daemon| daemon.renewal.renew_now());
     }
 
     /// `docker swarm init`.
     pub(super) async fn init(&mut self) {
         let (mut cluster, node) = (Cluster::new(ClusterId::from_u128(1)), NodeId::from_u128(1));
-        let (root_ca, joined) = trust::found(cluster.id, node, cluster.spec.ca.node_cert_expiry, &self.clock).unwrap();
+        let (root_ca, joined) =
+            trust::bootstrap(cluster.id, node, cluster.spec.ca.node_cert_expiry, &self.clock).unwrap();
         (cluster.root_ca, cluster.last_raft_id) = (root_ca, 1);
         let own = recovery::only_manager(node, 1, self.address, self.adopt(joined, self.address).to_record());
         self.start_with(async |role| {
             let manager = role.manage(1).await.unwrap();
-            manager.found(node, own.manager.as_ref().unwrap().addr, 1).await.unwrap();
+            manager.bootstrap(node, own.manager.as_ref().unwrap().addr, 1).await.unwrap();
             manager.store.update(|tx| tx.create(cluster.clone()).and_then(|()| tx.create(own.clone()))).await.unwrap();
         })
         .await;
@@ -95,11 +96,11 @@ impl Machine {
         }
     }
 
-    fn adopt(&mut self, joined: Joined, manager: SocketAddr) -> Keeper {
-        let keeper = Keeper::adopt(NodeFiles::new(self.paths().swarm()), joined, self.clock.clone()).unwrap();
-        self.node = Some(keeper.credentials().own().node);
+    fn adopt(&mut self, joined: Joined, manager: SocketAddr) -> KeyStore {
+        let keeper = KeyStore::adopt(NodeFiles::new(self.paths().swarm()), joined, self.clock.clone()).unwrap();
+        self.node = Some(keeper.credentials().identity().node);
         let settings = Settings {
-            managers: vec![Known::new(None, manager.to_string(), false)],
+            managers: vec![KnownManager::new(None, manager.to_string(), false)],
             // The session looks whether the host has the last.
             ..Settings::new(self.address, self.address, [127, 0, 0, 1].into())
         };
@@ -114,15 +115,16 @@ impl Machine {
         }
     }
 
-    async fn start_with(&mut self, first: impl AsyncFnOnce(&mut OwnRole)) {
+    async fn start_with(&mut self, first: impl AsyncFnOnce(&mut LocalRole)) {
         let (paths, clock) = (self.paths(), self.clock.clone());
-        let Ok(Opened::Ready(keeper)) = Keeper::open(NodeFiles::new(paths.swarm()), clock.clone()) else { panic!() };
+        let Ok(Opened::Ready(keeper)) = KeyStore::open(NodeFiles::new(paths.swarm()), clock.clone()) else { panic!() };
         let settings = Settings::load(&paths.settings()).unwrap().unwrap();
-        let peers = Arc::new(Peers::over(Arc::clone(&self.network), keeper.credentials()));
-        let book = Arc::new(Book::new(Arc::clone(&peers), paths.settings(), settings.clone()));
+        let peers = Arc::new(Peers::with_network(Arc::clone(&self.network), keeper.credentials()));
+        let book = Arc::new(Remotes::new(Arc::clone(&peers), paths.settings(), settings.clone()));
         let ((gossip, members), supervisor) = (watch::channel(Arc::default()), Supervisor::default());
-        let parts = Parts { keeper: Arc::new(keeper), peers, book: Arc::clone(&book), members, clock, supervisor };
-        let mut role = OwnRole::new(parts, paths, watch::Sender::new(None));
+        let parts =
+            ManagerConfig { keeper: Arc::new(keeper), peers, book: Arc::clone(&book), members, clock, supervisor };
+        let mut role = LocalRole::new(parts, paths, watch::Sender::new(None));
         if let Some(raft_id) = settings.raft_id {
             role.try_to_manage(raft_id).await.unwrap();
         }
@@ -158,8 +160,8 @@ impl Machine {
 }
 
 async fn follow(
-    mut role: OwnRole,
-    mut told: mpsc::Receiver<OwnNode>,
+    mut role: LocalRole,
+    mut told: mpsc::Receiver<NodeRecord>,
     show: watch::Sender<Option<Console>>,
     stop: CancellationToken,
 ) {
@@ -173,9 +175,9 @@ async fn follow(
         }));
         tokio::select! {
             () = stop.cancelled() => return role.stop().await,
-            Some(own) = told.recv() => role.hear(own).await.unwrap(),
+            Some(own) = told.recv() => role.set_desired(own).await.unwrap(),
             _ = tick.tick() => role.tick().await.unwrap(),
-            cause = role.breaks_off() => panic!("a manager has failed: {cause}"),
+            cause = role.wait_for_failure() => panic!("a manager has failed: {cause}"),
         }
     }
 }

@@ -31,7 +31,7 @@ const MACHINES: u8 = 4;
 const STEPS: usize = 20;
 const REPLICAS: u64 = 3;
 /// A fault lasts so long at least, and a command at most: too short for a node to be given up.
-const FAULT: Duration = Duration::from_secs(5);
+const FAULT_DURATION: Duration = Duration::from_secs(5);
 
 /// What goes wrong while a command is carried out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +62,7 @@ enum Command {
     LargeConfigs,
 }
 
-struct World {
+struct Simulation {
     chance: StdRng,
     net: Arc<Net>,
     clock: Clock,
@@ -71,7 +71,7 @@ struct World {
     acknowledged: Vec<ConfigId>,
 }
 
-impl World {
+impl Simulation {
     async fn new(seed: u64) -> Self {
         let (net, born) = (Arc::default(), Instant::now());
         let clock = Clock::new(move || Timestamp::constant(1_800_000_000, 0) + born.elapsed());
@@ -122,7 +122,7 @@ impl World {
     }
 
     async fn play(&mut self, command: Command, fault: Fault) {
-        let (leader, end) = (self.leader().unwrap().0, Instant::now() + FAULT);
+        let (leader, end) = (self.leader().unwrap().0, Instant::now() + FAULT_DURATION);
         let managers = self.consoles().count();
         match (fault, command) {
             (Fault::ClosedPort, Command::Join(machine, _) | Command::Promote(machine)) => {
@@ -136,7 +136,7 @@ impl World {
         let asked = self.consoles().collect::<Vec<_>>().choose(&mut self.chance).cloned();
         if let Some((at, console)) = asked {
             // Whether it has happened shows once the swarm is at rest.
-            let _unknown = timeout(FAULT, self.command(command, at, &console)).await;
+            let _unknown = timeout(FAULT_DURATION, self.command(command, at, &console)).await;
         }
         if let Fault::LeaderDies(after_ms) = fault {
             sleep(Duration::from_millis(after_ms)).await;
@@ -210,7 +210,7 @@ impl World {
 }
 
 async fn play(seed: u64) {
-    let mut world = World::new(seed).await;
+    let mut world = Simulation::new(seed).await;
     world.settle().await;
     // Odd seeds have a history and three managers, so that the lead can move; even ones begin young.
     let opening =
@@ -247,7 +247,7 @@ fn managers_come_and_go_in_any_order_and_the_swarm_keeps_its_rules() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_whose_port_is_closed_gives_the_lead_away_and_no_task_up() {
-    let mut world = World::new(0).await;
+    let mut world = Simulation::new(0).await;
     for command in [Command::Join(1, Role::Manager), Command::Join(2, Role::Manager), Command::Deploy] {
         world.settle().await;
         world.play(command, Fault::None).await;
@@ -263,7 +263,7 @@ async fn a_leader_whose_port_is_closed_gives_the_lead_away_and_no_task_up() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_without_a_quorum_sends_its_workers_to_the_next_one() {
-    let mut world = World::new(0).await;
+    let mut world = Simulation::new(0).await;
     for (machine, role) in [(1, Role::Manager), (2, Role::Manager), (3, Role::Worker)] {
         world.settle().await;
         world.play(Command::Join(machine, role), Fault::None).await;

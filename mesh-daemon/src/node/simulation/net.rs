@@ -67,7 +67,7 @@ impl Net {
         }
     }
 
-    async fn carry(&self, way: [IpAddr; 2], mut sent: ReadHalf<DuplexStream>, mut to: WriteHalf<DuplexStream>) {
+    async fn forward(&self, way: [IpAddr; 2], mut sent: ReadHalf<DuplexStream>, mut to: WriteHalf<DuplexStream>) {
         let mut segment = vec![0; WINDOW];
         loop {
             let length = sent.read(&mut segment).await.unwrap_or(0);
@@ -92,7 +92,7 @@ impl Network for Host {
         let (near, far) = (split(near), split(far));
         self.0.connections.lock().unwrap().spawn(async move {
             let carried = async {
-                tokio::join!(net.carry([from, to.ip()], near.0, far.1), net.carry([to.ip(), from], far.0, near.1))
+                tokio::join!(net.forward([from, to.ip()], near.0, far.1), net.forward([to.ip(), from], far.0, near.1))
             };
             let closed = async {
                 while net.is_open(from, to.ip()) {

@@ -147,7 +147,7 @@ pub(super) fn described(seen: DistributionInspect) -> Result<Described, RuntimeE
 }
 
 /// A name with its registry, as other runtimes have it.
-fn whole(name: String) -> String {
+fn normalize(name: String) -> String {
     name.parse::<Reference>().map_or(name, |reference| reference.whole())
 }
 
@@ -156,7 +156,7 @@ pub(super) fn image(seen: EngineImage) -> Option<ImageSummary> {
     let id: Digest = seen.id.parse().ok()?;
     let from_registry = seen.repo_digests.iter().find_map(|name| name.split_once('@')?.1.parse::<Digest>().ok());
     Some(ImageSummary {
-        names: seen.repo_tags.into_iter().filter(|name| name != "<none>:<none>").map(whole).collect(),
+        names: seen.repo_tags.into_iter().filter(|name| name != "<none>:<none>").map(normalize).collect(),
         manifest: from_registry.clone().unwrap_or_else(|| id.clone()),
         index: from_registry,
         created: Timestamp::from_second(seen.created).ok().map(|created| created.to_string()),

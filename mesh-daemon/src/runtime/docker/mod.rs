@@ -31,19 +31,19 @@ use self::to_engine::TASK;
 use super::images::{Credentials, Described, Digest, ImageSummary};
 use super::secret_files;
 use super::{
-    Answer, Container, ContainerId, Description, Exec, ExecSession, Exit, Health, LogQuery, LogStream, NetworkOrder,
-    Output, Runtime, RuntimeError, Size, Started, State, Stats, Status, Stream,
+    Container, ContainerId, Description, Exec, ExecSession, Exit, Health, LogQuery, LogStream, NetworkOrder, Output,
+    Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats, Status, Stream,
 };
 use crate::model::id::TaskId;
 
 /// For an answer of the engine; what waits for a container asks again.
-const ANSWER_SECONDS: u64 = 120;
+const REQUEST_TIMEOUT_SECONDS: u64 = 120;
 /// From SIGKILL to the end.
-const KILL: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often an exec is looked at.
-const LOOK: Duration = Duration::from_millis(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(30);
 /// Health is looked at when the engine tells of it, and so often.
-const HEALTH: Duration = Duration::from_secs(2);
+const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The runtime over an engine.
 pub struct DockerRuntime {
@@ -62,18 +62,19 @@ impl DockerRuntime {
     pub async fn open(socket: &Path, root: &Path) -> Result<Self, RuntimeError> {
         let failed = failed(format!("reach the engine at {}", socket.display()));
         let path = socket.to_string_lossy();
-        let docker = Docker::connect_with_unix(&path, ANSWER_SECONDS, bollard::API_DEFAULT_VERSION).map_err(&failed)?;
+        let docker =
+            Docker::connect_with_unix(&path, REQUEST_TIMEOUT_SECONDS, bollard::API_DEFAULT_VERSION).map_err(&failed)?;
         let docker = docker.negotiate_version().await.map_err(&failed)?;
         let version = docker.version().await.map_err(&failed)?.version.unwrap_or_default();
         Ok(Self { docker, version, files: root.join("files"), tasks: Mutex::default() })
     }
 
-    async fn seen(&self, id: &ContainerId) -> Result<ContainerInspectResponse, RuntimeError> {
+    async fn inspect_raw(&self, id: &ContainerId) -> Result<ContainerInspectResponse, RuntimeError> {
         self.docker.inspect_container(&id.0, None).await.map_err(|error| of(id, "inspect", error))
     }
 
     async fn status(&self, id: &ContainerId) -> Result<Status, RuntimeError> {
-        Ok(from_engine::status(id.clone(), self.seen(id).await?))
+        Ok(from_engine::status(id.clone(), self.inspect_raw(id).await?))
     }
 
     /// Our containers, or that of a task.
@@ -129,7 +130,7 @@ impl DockerRuntime {
         } else {
             secret_files::unmount(memory)?;
             secret_files::mount(memory, container)?;
-            secret_files::place(memory, container, numbers)?
+            secret_files::write_all(memory, container, numbers)?
         };
         let mut body = to_engine::create(container, &placed)?;
         body.image = Some(by_digest(&container.spec.image));
@@ -190,7 +191,7 @@ impl DockerRuntime {
     }
 
     async fn stop(&self, id: &ContainerId, grace: Option<Duration>) -> Result<Exit, RuntimeError> {
-        let seen = self.seen(id).await?;
+        let seen = self.inspect_raw(id).await?;
         let config = seen.config.clone().unwrap_or_default();
         match from_engine::status(id.clone(), seen).state {
             State::Exited(exit) => return Ok(exit),
@@ -212,11 +213,11 @@ impl DockerRuntime {
         if let Err(error) = self.signal(id, "SIGKILL").await {
             tracing::debug!(container = %id, %error, "cannot be killed");
         }
-        let late = |_| RuntimeError::Timeout { act: "kill", id: id.clone(), seconds: KILL.as_secs() };
-        tokio::time::timeout(KILL, self.ended(id)).await.map_err(late)?
+        let late = |_| RuntimeError::Timeout { act: "kill", id: id.clone(), seconds: KILL_TIMEOUT.as_secs() };
+        tokio::time::timeout(KILL_TIMEOUT, self.ended(id)).await.map_err(late)?
     }
 
-    async fn unmake(&self, id: &ContainerId) -> Result<(), RuntimeError> {
+    async fn remove_container(&self, id: &ContainerId) -> Result<(), RuntimeError> {
         let task = match self.status(id).await {
             Ok(status) => status.task,
             Err(RuntimeError::Unknown { .. }) => return Ok(()),
@@ -274,7 +275,7 @@ impl DockerRuntime {
                         Some(size) => drop(docker.resize_exec(&made, window(size)).await),
                         None => open = false,
                     },
-                    () = tokio::time::sleep(LOOK) => {}
+                    () = tokio::time::sleep(POLL_INTERVAL) => {}
                 }
             }
         });
@@ -294,7 +295,7 @@ impl DockerRuntime {
             let mut events = Box::pin(docker.events(Some(options)));
             loop {
                 tokio::select! {
-                    _ = tokio::time::timeout(HEALTH, events.next()) => {}
+                    _ = tokio::time::timeout(HEALTH_POLL_INTERVAL, events.next()) => {}
                     () = tell.closed() => return,
                 }
                 let Ok(seen) = docker.inspect_container(&id.0, None).await else { return };
@@ -369,35 +370,35 @@ impl Runtime for DockerRuntime {
         NetworkOrder::AfterStart
     }
 
-    fn prepare<'a>(&'a self, container: &'a Container) -> Answer<'a, ContainerId> {
+    fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId> {
         Box::pin(self.make(container))
     }
 
-    fn start<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Started> {
+    fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started> {
         Box::pin(self.run(id))
     }
 
-    fn wait<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Exit> {
+    fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit> {
         Box::pin(self.ended(id))
     }
 
-    fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> Answer<'a, Exit> {
+    fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> RuntimeFuture<'a, Exit> {
         Box::pin(self.stop(id, grace))
     }
 
-    fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> Answer<'a, ()> {
+    fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(self.signal(id, signal))
     }
 
-    fn remove<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, ()> {
-        Box::pin(self.unmake(id))
+    fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
+        Box::pin(self.remove_container(id))
     }
 
-    fn inspect<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Status> {
+    fn inspect<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Status> {
         Box::pin(self.status(id))
     }
 
-    fn list(&self) -> Answer<'_, Vec<Status>> {
+    fn list(&self) -> RuntimeFuture<'_, Vec<Status>> {
         Box::pin(async move {
             let mut all = Vec::new();
             for id in self.find(None).await? {
@@ -413,25 +414,25 @@ impl Runtime for DockerRuntime {
         })
     }
 
-    fn of_task(&self, task: TaskId) -> Answer<'_, Option<ContainerId>> {
+    fn of_task(&self, task: TaskId) -> RuntimeFuture<'_, Option<ContainerId>> {
         Box::pin(async move { Ok(self.find(Some(&task.to_string())).await?.pop()) })
     }
 
-    fn health<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, watch::Receiver<Health>> {
+    fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>> {
         Box::pin(self.watch(id))
     }
 
-    fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> Answer<'a, LogStream> {
+    fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream> {
         Box::pin(async move {
             // The engine follows what runs, and nothing that is about to.
             while self.status(id).await?.state == State::Created && query.follow {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Ok(self.lines(id, query))
         })
     }
 
-    fn stats<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Stats> {
+    fn stats<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Stats> {
         Box::pin(async move {
             let State::Running { .. } = self.status(id).await?.state else {
                 return Err(RuntimeError::State { id: id.clone(), why: "is not running" });
@@ -443,26 +444,26 @@ impl Runtime for DockerRuntime {
         })
     }
 
-    fn exec<'a>(&'a self, id: &'a ContainerId, exec: Exec) -> Answer<'a, ExecSession> {
+    fn exec<'a>(&'a self, id: &'a ContainerId, exec: Exec) -> RuntimeFuture<'a, ExecSession> {
         Box::pin(self.session(id, exec))
     }
 
-    fn images(&self) -> Answer<'_, Vec<ImageSummary>> {
+    fn images(&self) -> RuntimeFuture<'_, Vec<ImageSummary>> {
         Box::pin(async move {
             let listed = self.docker.list_images(None::<ListImagesOptions>).await.map_err(failed("list images"))?;
             Ok(listed.into_iter().filter_map(from_engine::image).collect())
         })
     }
 
-    fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> Answer<'a, ()> {
+    fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, ()> {
         Box::pin(self.fetch(reference, credentials))
     }
 
-    fn load<'a>(&'a self, archive: &'a Path) -> Answer<'a, Vec<String>> {
+    fn load<'a>(&'a self, archive: &'a Path) -> RuntimeFuture<'a, Vec<String>> {
         Box::pin(self.load_archive(archive))
     }
 
-    fn tag<'a>(&'a self, reference: &'a str, name: &'a str) -> Answer<'a, ()> {
+    fn tag<'a>(&'a self, reference: &'a str, name: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
             let (repo, tag) = name.rsplit_once(':').unwrap_or((name, "latest"));
             let options = TagImageOptions { repo: Some(repo.to_owned()), tag: Some(tag.to_owned()) };
@@ -471,30 +472,30 @@ impl Runtime for DockerRuntime {
         })
     }
 
-    fn remove_image<'a>(&'a self, reference: &'a str) -> Answer<'a, ()> {
+    fn remove_image<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
             let removed = self.docker.remove_image(&by_digest(reference), None::<RemoveImageOptions>, None).await;
             removed.map(drop).map_err(failed(format!("remove image {reference}")))
         })
     }
 
-    fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> Answer<'a, Described> {
+    fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Described> {
         Box::pin(async move {
             let asked = self.docker.inspect_registry_image(reference, for_engine(credentials)).await;
             from_engine::described(asked.map_err(failed(format!("ask the registry of {reference}")))?)
         })
     }
 
-    fn leave(&self) -> Answer<'_, ()> {
+    fn leave(&self) -> RuntimeFuture<'_, ()> {
         Box::pin(async move {
             for id in self.find(None).await? {
-                self.unmake(&id).await?;
+                self.remove_container(&id).await?;
             }
             Ok(())
         })
     }
 
-    fn collect_images(&self) -> Answer<'_, Vec<String>> {
+    fn collect_images(&self) -> RuntimeFuture<'_, Vec<String>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 }

@@ -6,14 +6,14 @@ use bollard::models::ContainerCreateBody;
 use serde_json::{Value, json};
 
 use crate::model::container::{Healthcheck, Mount, MountKind, Seccomp};
-use crate::runtime::secret_files::Placed;
+use crate::runtime::secret_files::MountedFile;
 use crate::runtime::{Container, RuntimeError};
 
 /// Marks containers of ours among those of others on the engine.
 pub(super) const TASK: &str = "mesh.task";
 
 /// What the engine is asked to make.
-pub(super) fn create(container: &Container, files: &[Placed]) -> Result<ContainerCreateBody, RuntimeError> {
+pub(super) fn create(container: &Container, files: &[MountedFile]) -> Result<ContainerCreateBody, RuntimeError> {
     let spec = &container.spec;
     let mut labels = container.labels.clone();
     labels.insert(TASK.to_owned(), container.task.to_string());
@@ -46,7 +46,7 @@ pub(super) fn create(container: &Container, files: &[Placed]) -> Result<Containe
         .map_err(|source| RuntimeError::Json { what: format!("what the engine is told of {}", container.name), source })
 }
 
-fn host_config(container: &Container, files: &[Placed]) -> Result<Value, RuntimeError> {
+fn host_config(container: &Container, files: &[MountedFile]) -> Result<Value, RuntimeError> {
     let (spec, resources) = (&container.spec, &container.resources);
     let mut mounts = spec.mounts.iter().map(mount).collect::<Result<Vec<_>, _>>()?;
     mounts.extend(

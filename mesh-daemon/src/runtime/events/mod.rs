@@ -15,30 +15,30 @@ use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
 use super::images::{Credentials, Described, ImageSummary};
-use super::locker::Turns;
+use super::locker::Locker;
 use super::{
-    Answer, Attached, Container, ContainerId, Description, Exec, ExecSession, Exit, FileStream, FoundFile, Health,
-    LogQuery, LogStream, NetworkOrder, Probes, Runtime, RuntimeError, Size, Started, State, Stats, Status, Volume,
+    Attached, Container, ContainerId, Description, Exec, ExecSession, Exit, FileStream, Health, LogQuery, LogStream,
+    NetworkOrder, PathStat, Probes, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats, Status, Volume,
 };
 use crate::model::id::TaskId;
 
 /// How far a listener may lag behind before it loses steps.
-const LAG: usize = 1024;
+const EVENT_QUEUE: usize = 1024;
 /// A container that is removed while it runs ends within this time, or its removal says why not.
-const END: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What has become of a container or an image.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Step {
+pub enum RuntimeEvent {
     /// Of a container, as it was then.
-    Container(Box<Status>, Act),
+    Container(Box<Status>, ContainerAction),
     /// Of an image, by this name.
-    Image(String, ImageAct),
+    Image(String, ImageAction),
 }
 
 /// What a container did, or was done to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Act {
+pub enum ContainerAction {
     /// It was made.
     Created,
     /// It runs.
@@ -57,7 +57,7 @@ pub enum Act {
 
 /// What was done to an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ImageAct {
+pub enum ImageAction {
     /// Fetched from its registry.
     Pulled,
     /// Taken from an archive.
@@ -69,13 +69,13 @@ pub enum ImageAct {
 }
 
 /// A runtime that tells.
-pub struct Told {
+pub struct RuntimeWithEvents {
     inner: Arc<dyn Runtime>,
-    steps: broadcast::Sender<Step>,
+    steps: broadcast::Sender<RuntimeEvent>,
     /// Those that were seen to run: the end of each is told once.
     running: Arc<Mutex<BTreeSet<ContainerId>>>,
     /// What is told of a container stands behind its end, also where another saw that.
-    turns: Turns,
+    turns: Locker,
     /// One for each container of `followed`.
     followers: Mutex<JoinSet<()>>,
     /// Whose health is followed, until it is known no more: however many ask for it, a change is told once.
@@ -86,18 +86,18 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Told {
+impl RuntimeWithEvents {
     /// Tells what `inner` does.
     #[must_use]
     pub fn new(inner: Arc<dyn Runtime>) -> Self {
-        let steps = broadcast::Sender::new(LAG);
-        let (turns, followers) = (Turns::default(), Mutex::default());
+        let steps = broadcast::Sender::new(EVENT_QUEUE);
+        let (turns, followers) = (Locker::default(), Mutex::default());
         Self { inner, steps, running: Arc::default(), turns, followers, followed: Arc::default() }
     }
 
     /// What happens from now on.
     #[must_use]
-    pub fn listen(&self) -> broadcast::Receiver<Step> {
+    pub fn subscribe(&self) -> broadcast::Receiver<RuntimeEvent> {
         self.steps.subscribe()
     }
 
@@ -105,15 +105,15 @@ impl Told {
         lock(&self.running)
     }
 
-    fn tell(&self, step: Step) {
+    fn publish(&self, step: RuntimeEvent) {
         // It fails if nobody listens.
         let _ = self.steps.send(step);
     }
 
-    async fn tell_of(&self, id: &ContainerId, act: Act) {
+    async fn publish_action(&self, id: &ContainerId, act: ContainerAction) {
         // One that is gone by now is told of by who removed it.
         if let Ok(status) = self.inner.inspect(id).await {
-            self.tell(Step::Container(Box::new(status), act));
+            self.publish(RuntimeEvent::Container(Box::new(status), act));
         }
     }
 
@@ -127,10 +127,10 @@ impl Told {
     }
 
     async fn died(&self, id: &ContainerId, exit: &Exit) {
-        let _turn = self.turns.take(&id.0).await;
+        let _turn = self.turns.lock(&id.0).await;
         let first = self.running().remove(id);
         if first {
-            self.tell_of(id, Act::Died(exit.code)).await;
+            self.publish_action(id, ContainerAction::Died(exit.code)).await;
         }
     }
 
@@ -140,7 +140,7 @@ impl Told {
         // One that cannot be killed, or does not end, is the removal's to fail for.
         if self.running().contains(id)
             && self.kill(id, "KILL").await.is_ok()
-            && let Ok(Ok(exit)) = tokio::time::timeout(END, self.inner.wait(id)).await
+            && let Ok(Ok(exit)) = tokio::time::timeout(EXIT_TIMEOUT, self.inner.wait(id)).await
         {
             self.died(id, &exit).await;
         }
@@ -158,12 +158,12 @@ impl Told {
         let was_here = self.names().await.contains(&whole);
         let id = self.inner.prepare(container).await?;
         if !was_here && self.names().await.contains(&whole) {
-            self.tell(Step::Image(image.clone(), ImageAct::Pulled));
+            self.publish(RuntimeEvent::Image(image.clone(), ImageAction::Pulled));
         }
         if let Ok(status) = self.inner.inspect(&id).await
             && status.state == State::Created
         {
-            self.tell(Step::Container(Box::new(status), Act::Created));
+            self.publish(RuntimeEvent::Container(Box::new(status), ContainerAction::Created));
         }
         Ok(id)
     }
@@ -184,7 +184,7 @@ impl Told {
                     && now != Health::Starting
                     && let Ok(status) = inner.inspect(&id).await
                 {
-                    let _ = steps.send(Step::Container(Box::new(status), Act::Health(now.clone())));
+                    let _ = steps.send(RuntimeEvent::Container(Box::new(status), ContainerAction::Health(now.clone())));
                 }
                 last = now;
             }
@@ -197,7 +197,7 @@ impl Told {
     }
 }
 
-impl Runtime for Told {
+impl Runtime for RuntimeWithEvents {
     fn description(&self) -> Description {
         self.inner.description()
     }
@@ -206,23 +206,23 @@ impl Runtime for Told {
         self.inner.network_order()
     }
 
-    fn prepare<'a>(&'a self, container: &'a Container) -> Answer<'a, ContainerId> {
+    fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId> {
         Box::pin(self.make(container))
     }
 
-    fn start<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Started> {
+    fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started> {
         Box::pin(async move {
             self.adopt(id).await;
             let started = self.inner.start(id).await?;
             let first = self.running().insert(id.clone());
             if first {
-                self.tell_of(id, Act::Started).await;
+                self.publish_action(id, ContainerAction::Started).await;
             }
             Ok(started)
         })
     }
 
-    fn wait<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Exit> {
+    fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit> {
         Box::pin(async move {
             self.adopt(id).await;
             let exit = self.inner.wait(id).await?;
@@ -231,92 +231,92 @@ impl Runtime for Told {
         })
     }
 
-    fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> Answer<'a, Exit> {
+    fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> RuntimeFuture<'a, Exit> {
         Box::pin(async move {
             self.adopt(id).await;
             let ran = self.running().contains(id);
             let exit = self.inner.shutdown(id, grace).await?;
             self.died(id, &exit).await;
             if ran {
-                self.tell_of(id, Act::Stopped).await;
+                self.publish_action(id, ContainerAction::Stopped).await;
             }
             Ok(exit)
         })
     }
 
-    fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> Answer<'a, ()> {
+    fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
             self.inner.kill(id, signal).await?;
-            self.tell_of(id, Act::Killed(signal.to_owned())).await;
+            self.publish_action(id, ContainerAction::Killed(signal.to_owned())).await;
             Ok(())
         })
     }
 
-    fn remove<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, ()> {
+    fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
             self.end(id).await;
-            let _turn = self.turns.take(&id.0).await;
+            let _turn = self.turns.lock(&id.0).await;
             let last = self.inner.inspect(id).await;
             // Who waits for its end may come to tell of it when it is gone.
             if let Ok(Status { state: State::Exited(exit), .. }) = &last
                 && self.running().remove(id)
             {
-                self.tell_of(id, Act::Died(exit.code)).await;
+                self.publish_action(id, ContainerAction::Died(exit.code)).await;
             }
             self.inner.remove(id).await?;
             self.running().remove(id);
             if let Ok(status) = last {
-                self.tell(Step::Container(Box::new(status), Act::Removed));
+                self.publish(RuntimeEvent::Container(Box::new(status), ContainerAction::Removed));
             }
             Ok(())
         })
     }
 
-    fn inspect<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Status> {
+    fn inspect<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Status> {
         self.inner.inspect(id)
     }
 
-    fn list(&self) -> Answer<'_, Vec<Status>> {
+    fn list(&self) -> RuntimeFuture<'_, Vec<Status>> {
         self.inner.list()
     }
 
-    fn of_task(&self, task: TaskId) -> Answer<'_, Option<ContainerId>> {
+    fn of_task(&self, task: TaskId) -> RuntimeFuture<'_, Option<ContainerId>> {
         self.inner.of_task(task)
     }
 
-    fn call_off(&self, task: TaskId) -> Answer<'_, ()> {
-        self.inner.call_off(task)
+    fn cancel_prepare(&self, task: TaskId) -> RuntimeFuture<'_, ()> {
+        self.inner.cancel_prepare(task)
     }
 
-    fn health<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, watch::Receiver<Health>> {
+    fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>> {
         Box::pin(self.follow(id))
     }
 
-    fn probes<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Probes> {
+    fn probes<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Probes> {
         self.inner.probes(id)
     }
 
-    fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> Answer<'a, LogStream> {
+    fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream> {
         self.inner.logs(id, query)
     }
 
-    fn stats<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Stats> {
+    fn stats<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Stats> {
         self.inner.stats(id)
     }
 
-    fn exec<'a>(&'a self, id: &'a ContainerId, exec: Exec) -> Answer<'a, ExecSession> {
+    fn exec<'a>(&'a self, id: &'a ContainerId, exec: Exec) -> RuntimeFuture<'a, ExecSession> {
         self.inner.exec(id, exec)
     }
 
-    fn attach<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Attached> {
+    fn attach<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
         self.inner.attach(id)
     }
 
-    fn resize<'a>(&'a self, id: &'a ContainerId, size: Size) -> Answer<'a, ()> {
+    fn resize<'a>(&'a self, id: &'a ContainerId, size: Size) -> RuntimeFuture<'a, ()> {
         self.inner.resize(id, size)
     }
 
-    fn read_files<'a>(&'a self, id: &'a ContainerId, path: &'a Path) -> Answer<'a, (FoundFile, FileStream)> {
+    fn read_files<'a>(&'a self, id: &'a ContainerId, path: &'a Path) -> RuntimeFuture<'a, (PathStat, FileStream)> {
         self.inner.read_files(id, path)
     }
 
@@ -326,86 +326,86 @@ impl Runtime for Told {
         path: &'a Path,
         archive: FileStream,
         as_user: bool,
-    ) -> Answer<'a, ()> {
+    ) -> RuntimeFuture<'a, ()> {
         self.inner.write_files(id, path, archive, as_user)
     }
 
-    fn images(&self) -> Answer<'_, Vec<ImageSummary>> {
+    fn images(&self) -> RuntimeFuture<'_, Vec<ImageSummary>> {
         self.inner.images()
     }
 
-    fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> Answer<'a, Described> {
+    fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Described> {
         self.inner.describe(reference, credentials)
     }
 
-    fn login<'a>(&'a self, registry: &'a str, credentials: &'a Credentials) -> Answer<'a, Option<String>> {
+    fn login<'a>(&'a self, registry: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Option<String>> {
         self.inner.login(registry, credentials)
     }
 
-    fn volumes(&self) -> Answer<'_, Vec<Volume>> {
+    fn volumes(&self) -> RuntimeFuture<'_, Vec<Volume>> {
         self.inner.volumes()
     }
 
-    fn make_volume<'a>(&'a self, name: &'a str) -> Answer<'a, ()> {
+    fn make_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, ()> {
         self.inner.make_volume(name)
     }
 
-    fn remove_volume<'a>(&'a self, name: &'a str) -> Answer<'a, u64> {
+    fn remove_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, u64> {
         self.inner.remove_volume(name)
     }
 
-    fn leave(&self) -> Answer<'_, ()> {
+    fn leave(&self) -> RuntimeFuture<'_, ()> {
         Box::pin(async move {
             let all = self.inner.list().await.unwrap_or_default();
             join_all(all.iter().map(|one| self.end(&one.id))).await;
             self.inner.leave().await?;
             self.running().clear();
             for one in all {
-                self.tell(Step::Container(Box::new(one), Act::Removed));
+                self.publish(RuntimeEvent::Container(Box::new(one), ContainerAction::Removed));
             }
             Ok(())
         })
     }
 
-    fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> Answer<'a, ()> {
+    fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
             self.inner.pull(reference, credentials).await?;
-            self.tell(Step::Image(reference.to_owned(), ImageAct::Pulled));
+            self.publish(RuntimeEvent::Image(reference.to_owned(), ImageAction::Pulled));
             Ok(())
         })
     }
 
-    fn load<'a>(&'a self, archive: &'a Path) -> Answer<'a, Vec<String>> {
+    fn load<'a>(&'a self, archive: &'a Path) -> RuntimeFuture<'a, Vec<String>> {
         Box::pin(async move {
             let names = self.inner.load(archive).await?;
             for name in &names {
-                self.tell(Step::Image(name.clone(), ImageAct::Loaded));
+                self.publish(RuntimeEvent::Image(name.clone(), ImageAction::Loaded));
             }
             Ok(names)
         })
     }
 
-    fn tag<'a>(&'a self, reference: &'a str, name: &'a str) -> Answer<'a, ()> {
+    fn tag<'a>(&'a self, reference: &'a str, name: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
             self.inner.tag(reference, name).await?;
-            self.tell(Step::Image(name.to_owned(), ImageAct::Tagged));
+            self.publish(RuntimeEvent::Image(name.to_owned(), ImageAction::Tagged));
             Ok(())
         })
     }
 
-    fn remove_image<'a>(&'a self, reference: &'a str) -> Answer<'a, ()> {
+    fn remove_image<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
             self.inner.remove_image(reference).await?;
-            self.tell(Step::Image(reference.to_owned(), ImageAct::Untagged));
+            self.publish(RuntimeEvent::Image(reference.to_owned(), ImageAction::Untagged));
             Ok(())
         })
     }
 
-    fn collect_images(&self) -> Answer<'_, Vec<String>> {
+    fn collect_images(&self) -> RuntimeFuture<'_, Vec<String>> {
         Box::pin(async move {
             let names = self.inner.collect_images().await?;
             for name in &names {
-                self.tell(Step::Image(name.clone(), ImageAct::Untagged));
+                self.publish(RuntimeEvent::Image(name.clone(), ImageAction::Untagged));
             }
             Ok(names)
         })

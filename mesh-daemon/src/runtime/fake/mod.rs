@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 use super::images::{Credentials, Described, Digest, ImageError, ImageSummary};
 use super::{
-    Answer, Container, ContainerId, Description, Exec, ExecSession, Exit, Health, LogLine, LogQuery, LogStream,
-    NetworkOrder, Runtime, RuntimeError, Started, State, Stats, Status, Stream,
+    Container, ContainerId, Description, Exec, ExecSession, Exit, Health, LogLine, LogQuery, LogStream, NetworkOrder,
+    Runtime, RuntimeError, RuntimeFuture, Started, State, Stats, Status, Stream,
 };
 
 /// What happens to a container.
@@ -79,23 +79,23 @@ struct Fake {
     container: Container,
     script: Script,
     created: Timestamp,
-    life: watch::Sender<Life>,
+    life: watch::Sender<Lifecycle>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Life {
+struct Lifecycle {
     started: Option<Instant>,
     exit: Option<Exit>,
 }
 
 impl Fake {
     /// When it ends by itself.
-    fn end(&self, life: &Life) -> Option<(Instant, i32)> {
+    fn end(&self, life: &Lifecycle) -> Option<(Instant, i32)> {
         let (after, code) = self.script.ends?;
         Some((life.started? + after, code))
     }
 
-    fn health_at(&self, now: Instant, life: &Life) -> Health {
+    fn health_at(&self, now: Instant, life: &Lifecycle) -> Health {
         let Some(healthy) = self.script.healthy else { return Health::None };
         let age = life.started.map(|started| now.duration_since(started)).unwrap_or_default();
         match self.script.unhealthy {
@@ -146,7 +146,7 @@ impl FakeRuntime {
     }
 
     /// The life so far; an end whose time has come is one.
-    fn life(&self, fake: &Fake) -> Life {
+    fn lifecycle(&self, fake: &Fake) -> Lifecycle {
         let life = fake.life.borrow().clone();
         if let (None, Some((end, code))) = (&life.exit, fake.end(&life))
             && Instant::now() >= end
@@ -166,7 +166,7 @@ impl FakeRuntime {
         if let Some(said) = script.prepare_fails {
             return Err(RuntimeError::Refused { act: "prepare", id, said });
         }
-        let life = watch::channel(Life::default()).0;
+        let life = watch::channel(Lifecycle::default()).0;
         let created = self.at(Instant::now());
         let fake = Fake { container: container.clone(), script, created, life };
         self.all().entry(id.clone()).or_insert_with(|| Arc::new(fake));
@@ -177,7 +177,7 @@ impl FakeRuntime {
         let fake = self.get(id)?;
         let started =
             Started { pid: 1, netns: fake.container.netns.clone().unwrap_or_else(|| "/proc/1/ns/net".into()) };
-        let life = self.life(&fake);
+        let life = self.lifecycle(&fake);
         if life.exit.is_some() {
             return Err(RuntimeError::State { id: id.clone(), why: "has run already: a container runs once" });
         }
@@ -199,7 +199,7 @@ impl FakeRuntime {
         let fake = self.get(id)?;
         let mut changes = fake.life.subscribe();
         loop {
-            let life = self.life(&fake);
+            let life = self.lifecycle(&fake);
             if let Some(exit) = life.exit {
                 return Ok(exit);
             }
@@ -219,7 +219,7 @@ impl FakeRuntime {
 
     async fn stop(&self, id: &ContainerId, grace: Option<Duration>) -> Result<Exit, RuntimeError> {
         let fake = self.get(id)?;
-        let life = self.life(&fake);
+        let life = self.lifecycle(&fake);
         if life.exit.is_none() && life.started.is_none() {
             self.exit(&fake, 0, true);
         }
@@ -239,7 +239,7 @@ impl FakeRuntime {
 
     fn status(&self, id: &ContainerId) -> Result<Status, RuntimeError> {
         let fake = self.get(id)?;
-        let life = self.life(&fake);
+        let life = self.lifecycle(&fake);
         let state = match (&life.exit, life.started) {
             (Some(exit), _) => State::Exited(exit.clone()),
             (None, Some(started)) => State::Running { pid: 1, since: self.at(started) },
@@ -263,10 +263,10 @@ impl FakeRuntime {
     }
 }
 
-const NOT_HERE: &str = "fake";
+const UNSUPPORTED: &str = "fake";
 
-fn not_here<T: Send + 'static>(what: &'static str) -> Answer<'static, T> {
-    Box::pin(std::future::ready(Err(RuntimeError::Unsupported { what, runtime: NOT_HERE })))
+fn not_simulated<T: Send + 'static>(what: &'static str) -> RuntimeFuture<'static, T> {
+    Box::pin(std::future::ready(Err(RuntimeError::Unsupported { what, runtime: UNSUPPORTED })))
 }
 
 impl Runtime for FakeRuntime {
@@ -278,26 +278,26 @@ impl Runtime for FakeRuntime {
         NetworkOrder::BeforeStart
     }
 
-    fn prepare<'a>(&'a self, container: &'a Container) -> Answer<'a, ContainerId> {
+    fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId> {
         Box::pin(self.make(container))
     }
 
-    fn start<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Started> {
+    fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started> {
         Box::pin(self.run(id))
     }
 
-    fn wait<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Exit> {
+    fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit> {
         Box::pin(self.ended(id))
     }
 
-    fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> Answer<'a, Exit> {
+    fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> RuntimeFuture<'a, Exit> {
         Box::pin(self.stop(id, grace))
     }
 
-    fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> Answer<'a, ()> {
+    fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
             let fake = self.get(id)?;
-            let life = self.life(&fake);
+            let life = self.lifecycle(&fake);
             if life.started.is_none() || life.exit.is_some() {
                 return Err(RuntimeError::State { id: id.clone(), why: "is not running" });
             }
@@ -313,7 +313,7 @@ impl Runtime for FakeRuntime {
         })
     }
 
-    fn remove<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, ()> {
+    fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
             if let Some(fake) = self.all().remove(id) {
                 self.exit(&fake, 137, false);
@@ -322,19 +322,19 @@ impl Runtime for FakeRuntime {
         })
     }
 
-    fn inspect<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Status> {
+    fn inspect<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Status> {
         Box::pin(std::future::ready(self.status(id)))
     }
 
-    fn list(&self) -> Answer<'_, Vec<Status>> {
+    fn list(&self) -> RuntimeFuture<'_, Vec<Status>> {
         let ids: Vec<ContainerId> = self.all().keys().cloned().collect();
         Box::pin(std::future::ready(ids.iter().map(|id| self.status(id)).collect()))
     }
 
-    fn health<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, watch::Receiver<Health>> {
+    fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>> {
         Box::pin(async move {
             let fake = self.get(id)?;
-            let (tell, told) = watch::channel(fake.health_at(Instant::now(), &self.life(&fake)));
+            let (tell, told) = watch::channel(fake.health_at(Instant::now(), &self.lifecycle(&fake)));
             let times = [fake.script.healthy, fake.script.unhealthy];
             // Health changes at times that are known: whoever reads is woken at each.
             let waking = async move {
@@ -357,10 +357,10 @@ impl Runtime for FakeRuntime {
         })
     }
 
-    fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> Answer<'a, LogStream> {
+    fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream> {
         Box::pin(async move {
             let fake = self.get(id)?;
-            let life = self.life(&fake);
+            let life = self.lifecycle(&fake);
             let at = life.started.map(|started| self.at(started));
             let wrote = if query.stdout { fake.script.writes.clone() } else { Vec::new() };
             let line = move |text: String| {
@@ -373,40 +373,40 @@ impl Runtime for FakeRuntime {
         })
     }
 
-    fn stats<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Stats> {
+    fn stats<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Stats> {
         Box::pin(std::future::ready(self.get(id).map(|_| Stats::default())))
     }
 
-    fn exec<'a>(&'a self, _: &'a ContainerId, _: Exec) -> Answer<'a, ExecSession> {
-        not_here("exec")
+    fn exec<'a>(&'a self, _: &'a ContainerId, _: Exec) -> RuntimeFuture<'a, ExecSession> {
+        not_simulated("exec")
     }
 
-    fn images(&self) -> Answer<'_, Vec<ImageSummary>> {
+    fn images(&self) -> RuntimeFuture<'_, Vec<ImageSummary>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
-    fn pull<'a>(&'a self, _: &'a str, _: &'a Credentials) -> Answer<'a, ()> {
+    fn pull<'a>(&'a self, _: &'a str, _: &'a Credentials) -> RuntimeFuture<'a, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn load<'a>(&'a self, _: &'a Path) -> Answer<'a, Vec<String>> {
-        not_here("an archive of images")
+    fn load<'a>(&'a self, _: &'a Path) -> RuntimeFuture<'a, Vec<String>> {
+        not_simulated("an archive of images")
     }
 
-    fn tag<'a>(&'a self, _: &'a str, _: &'a str) -> Answer<'a, ()> {
+    fn tag<'a>(&'a self, _: &'a str, _: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn remove_image<'a>(&'a self, _: &'a str) -> Answer<'a, ()> {
+    fn remove_image<'a>(&'a self, _: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    fn describe<'a>(&'a self, reference: &'a str, _credentials: &'a Credentials) -> Answer<'a, Described> {
+    fn describe<'a>(&'a self, reference: &'a str, _credentials: &'a Credentials) -> RuntimeFuture<'a, Described> {
         let unknown = ImageError::Unknown { reference: reference.to_owned() };
         Box::pin(std::future::ready(Err(unknown.into())))
     }
 
-    fn leave(&self) -> Answer<'_, ()> {
+    fn leave(&self) -> RuntimeFuture<'_, ()> {
         Box::pin(async move {
             for status in self.list().await? {
                 self.remove(&status.id).await?;
@@ -415,7 +415,7 @@ impl Runtime for FakeRuntime {
         })
     }
 
-    fn collect_images(&self) -> Answer<'_, Vec<String>> {
+    fn collect_images(&self) -> RuntimeFuture<'_, Vec<String>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 }

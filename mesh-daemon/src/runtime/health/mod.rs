@@ -14,7 +14,7 @@ use crate::model::container::Healthcheck;
 pub(super) const OUTPUT_BYTES: usize = 4096;
 
 /// So many of the last probes are kept, as Docker does.
-const KEPT: usize = 5;
+const MAX_LOG_ENTRIES: usize = 5;
 
 /// The exit code of a probe that did not come to its end.
 pub(super) const NOT_ENDED: i32 = -1;
@@ -64,15 +64,15 @@ impl Check {
 
 /// What the answers so far mean.
 #[derive(Debug)]
-struct Judge<'a> {
+struct HealthTracker<'a> {
     check: &'a Check,
     probes: Probes,
     health: Health,
 }
 
-impl<'a> Judge<'a> {
+impl<'a> HealthTracker<'a> {
     /// Counts a probe that was made so long after the container's start.
-    fn hear(&mut self, probe: Probe, since_start: Duration) {
+    fn record(&mut self, probe: Probe, since_start: Duration) {
         if probe.code == 0 {
             self.probes.failing = 0;
             self.health = Health::Healthy;
@@ -84,7 +84,7 @@ impl<'a> Judge<'a> {
             }
         }
         let last = &mut self.probes.last;
-        last.drain(..(last.len() + 1).saturating_sub(KEPT));
+        last.drain(..(last.len() + 1).saturating_sub(MAX_LOG_ENTRIES));
         last.push(probe);
     }
 
@@ -107,14 +107,14 @@ pub(super) async fn watch<F>(
 {
     let begun = Instant::now();
     let since_start = || age + begun.elapsed();
-    let mut judge = Judge { check: &check, probes: log.borrow().clone(), health: told.borrow().clone() };
+    let mut judge = HealthTracker { check: &check, probes: log.borrow().clone(), health: told.borrow().clone() };
     loop {
         tokio::select! {
             () = tokio::time::sleep(judge.pause(since_start())) => {}
             () = told.closed() => return,
         }
         let asked = since_start();
-        judge.hear(probe().await, asked);
+        judge.record(probe().await, asked);
         told.send_if_modified(|health| {
             let changed = *health != judge.health;
             health.clone_from(&judge.health);

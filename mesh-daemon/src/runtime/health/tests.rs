@@ -39,17 +39,17 @@ fn probe(code: i32, output: &str) -> Probe {
     Probe { begun: at, ended: at, code, output: output.to_owned() }
 }
 
-fn judge(check: &Check) -> Judge<'_> {
-    Judge { check, probes: Probes::default(), health: Health::Starting }
+fn tracker(check: &Check) -> HealthTracker<'_> {
+    HealthTracker { check, probes: Probes::default(), health: Health::Starting }
 }
 
 /// The health after each answer, as letters: `s`tarting, `h`ealthy, `u`nhealthy. An answer is `+` or
 /// `-`, ten seconds apart.
-fn judged(check: &Check, answers: &str) -> String {
-    let mut judge = judge(check);
+fn evaluated(check: &Check, answers: &str) -> String {
+    let mut judge = tracker(check);
     let hear = |(at, answer): (usize, char)| {
         let since_start = seconds(10) * u32::try_from(at).unwrap();
-        judge.hear(probe(i32::from(answer != '+'), ""), since_start);
+        judge.record(probe(i32::from(answer != '+'), ""), since_start);
         match judge.health {
             Health::Healthy => 'h',
             Health::Unhealthy { .. } => 'u',
@@ -72,16 +72,16 @@ fn so_many_failures_in_a_row_make_it_unhealthy_and_one_success_makes_it_well() {
         // Once well, they count at once.
         (&started, "+---", "hhhu"),
     ] {
-        assert_eq!(judged(check, answers), healths, "{answers}");
+        assert_eq!(evaluated(check, answers), healths, "{answers}");
     }
 }
 
 #[test]
 fn the_last_five_probes_are_kept_and_how_many_failed_in_a_row() {
     let check = check(&["CMD", "a"]).unwrap();
-    let mut judge = judge(&check);
+    let mut judge = tracker(&check);
     for (code, output) in [(0, "a"), (1, "b"), (0, "c"), (0, "d"), (1, "e"), (-1, "f")] {
-        judge.hear(probe(code, output), seconds(0));
+        judge.record(probe(code, output), seconds(0));
     }
     let kept: Vec<_> = judge.probes.last.iter().map(|probe| (probe.code, probe.output.as_str())).collect();
     assert_eq!((judge.probes.failing, kept), (2, vec![(1, "b"), (0, "c"), (0, "d"), (1, "e"), (-1, "f")]));

@@ -55,7 +55,7 @@ impl Content {
     }
 
     /// Takes a whole blob from a reader; returns its digest.
-    pub(super) fn take(&self, from: &mut impl Read, expected: Option<&Digest>) -> Result<Digest, ImageError> {
+    pub(super) fn ingest(&self, from: &mut impl Read, expected: Option<&Digest>) -> Result<Digest, ImageError> {
         let mut ingest = self.begin(None)?;
         let mut chunk = vec![0; CHUNK];
         loop {

@@ -21,7 +21,7 @@ const LEGACY_LINKS: usize = 8;
 
 /// An image that was found, by the name it carries.
 #[derive(Debug)]
-pub(super) struct Found {
+pub(super) struct ImportedImage {
     pub(super) name: Option<String>,
     pub(super) manifest: Digest,
     pub(super) index: Option<Digest>,
@@ -37,7 +37,7 @@ struct Saved {
 }
 
 /// Takes the content of every image of a file or directory, and says which there are.
-pub(super) fn import(content: &Content, path: &Path) -> Result<Vec<Found>, ImageError> {
+pub(super) fn import(content: &Content, path: &Path) -> Result<Vec<ImportedImage>, ImageError> {
     let archive = if path.is_dir() { directory(content, path)? } else { tar_file(content, path)? };
     if let Some(index) = archive.documents.get(INDEX) {
         return layout(content, index);
@@ -90,7 +90,7 @@ fn directory(content: &Content, path: &Path) -> Result<Archive, ImageError> {
         let digest: Digest = format!("sha256:{name}").parse()?;
         if !content.has(&digest) {
             let mut file = File::open(entry.path()).map_err(ImageError::file("open", &entry.path()))?;
-            content.take(&mut file, Some(&digest))?;
+            content.ingest(&mut file, Some(&digest))?;
         }
         archive.files.insert(format!("blobs/sha256/{name}"), digest);
     }
@@ -120,7 +120,7 @@ fn tar_file(content: &Content, path: &Path) -> Result<Archive, ImageError> {
             }
             EntryType::Regular | EntryType::Continuous => {
                 let expected = name.strip_prefix("blobs/sha256/").map(|hex| format!("sha256:{hex}").parse::<Digest>());
-                let digest = content.take(&mut entry, expected.transpose()?.as_ref())?;
+                let digest = content.ingest(&mut entry, expected.transpose()?.as_ref())?;
                 archive.files.insert(name, digest);
             }
             EntryType::Symlink | EntryType::Link => {
@@ -164,7 +164,7 @@ fn document(reader: impl Read, path: &Path) -> Result<Vec<u8>, ImageError> {
 }
 
 /// The images of a layout's index, for this machine.
-fn layout(content: &Content, index: &[u8]) -> Result<Vec<Found>, ImageError> {
+fn layout(content: &Content, index: &[u8]) -> Result<Vec<ImportedImage>, ImageError> {
     let index: ImageIndex = serde_json::from_slice(index).map_err(|source| malformed(INDEX, source))?;
     let named = index.manifests().iter().map(|entry| {
         let digest = manifest::digest(entry)?;
@@ -174,7 +174,7 @@ fn layout(content: &Content, index: &[u8]) -> Result<Vec<Found>, ImageError> {
             Document::Manifest(_) => (digest, None),
             Document::Index(inner) => (manifest::digest(manifest::choose(&digest.to_string(), &inner)?)?, Some(digest)),
         };
-        Ok(Found { name: name_of(entry), manifest, index })
+        Ok(ImportedImage { name: name_of(entry), manifest, index })
     });
     named.collect()
 }
@@ -187,7 +187,7 @@ fn name_of(entry: &Descriptor) -> Option<String> {
 }
 
 /// Makes a manifest of what `docker save` lists: it has none of its own.
-fn docker(content: &Content, archive: &Archive, saved: &Saved, path: &Path) -> Result<Vec<Found>, ImageError> {
+fn docker(content: &Content, archive: &Archive, saved: &Saved, path: &Path) -> Result<Vec<ImportedImage>, ImageError> {
     let find = |name: &str| {
         let why = || ImageError::NotAnImage { path: path.to_owned(), why: format!("\"{name}\" is not in it") };
         archive.find(name).cloned().ok_or_else(why)
@@ -212,8 +212,8 @@ fn docker(content: &Content, archive: &Archive, saved: &Saved, path: &Path) -> R
         "config": described(&config, "application/vnd.oci.image.config.v1+json")?,
         "layers": layers.collect::<Result<Vec<_>, ImageError>>()?,
     });
-    let manifest = content.take(&mut manifest.to_string().as_bytes(), None)?;
-    let found = |name: Option<String>| Found { name, manifest: manifest.clone(), index: None };
+    let manifest = content.ingest(&mut manifest.to_string().as_bytes(), None)?;
+    let found = |name: Option<String>| ImportedImage { name, manifest: manifest.clone(), index: None };
     let tags = saved.repo_tags.clone().unwrap_or_default();
     if tags.is_empty() {
         return Ok(vec![found(None)]);

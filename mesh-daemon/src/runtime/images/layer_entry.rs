@@ -47,7 +47,7 @@ pub(super) enum DeviceKind {
 
 /// The parts of a tar header that decide.
 #[derive(Debug)]
-pub(super) struct Entry<'a> {
+pub(super) struct LayerEntry<'a> {
     pub(super) kind: EntryType,
     pub(super) path: &'a Path,
     pub(super) link: Option<&'a Path>,
@@ -55,7 +55,7 @@ pub(super) struct Entry<'a> {
 }
 
 /// What to do with an entry, or why the layer is refused.
-pub(super) fn decide(entry: &Entry<'_>) -> Result<Action, &'static str> {
+pub(super) fn decide(entry: &LayerEntry<'_>) -> Result<Action, &'static str> {
     // They carry names and sizes of other entries, or of the whole archive.
     if matches!(entry.kind, EntryType::XGlobalHeader | EntryType::XHeader | EntryType::GNULongName) {
         return Ok(Action::Skip);

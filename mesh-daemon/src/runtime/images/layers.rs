@@ -14,7 +14,7 @@ use super::ImageError;
 use super::content::Content;
 use super::digest::Digest;
 use super::manifest::{Layer, malformed};
-use super::unpack::{Packed, unpack};
+use super::unpack::{LayerBlob, unpack};
 use crate::atomic_file;
 
 /// 128 bits of a digest: many names must fit the options of a mount.
@@ -29,7 +29,7 @@ pub(super) struct Layers {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Mark {
+struct LayerInUse {
     chain: Digest,
     bytes: u64,
 }
@@ -64,7 +64,7 @@ impl Layers {
     pub(super) fn unpack(&self, content: &Content, layer: &Layer, limit: u64) -> Result<(), ImageError> {
         let new = self.root.join(format!("{UNFINISHED}{}", self.next.fetch_add(1, Ordering::Relaxed)));
         fs::create_dir(&new).map_err(ImageError::file("make", &new))?;
-        let packed = Packed {
+        let packed = LayerBlob {
             blob: layer.blob.clone(),
             packing: layer.packing,
             diff: layer.diff.clone(),
@@ -78,7 +78,7 @@ impl Layers {
             fs::rename(&new, &place).map_err(ImageError::file("put in place", &place))?;
             let directory = fs::File::open(&place).map_err(ImageError::file("open", &place))?;
             rustix::fs::syncfs(&directory).map_err(|errno| ImageError::file("write", &place)(errno.into()))?;
-            let mark = Mark { chain: layer.chain.clone(), bytes };
+            let mark = LayerInUse { chain: layer.chain.clone(), bytes };
             let mark = serde_json::to_vec(&mark).map_err(|source| malformed("the mark of a layer", source))?;
             let place = self.mark(layer);
             atomic_file::write(&place, &mark, 0o600).map_err(ImageError::file("write", &place))
@@ -95,13 +95,14 @@ impl Layers {
     pub(super) fn list(&self) -> Result<Vec<(Digest, u64)>, ImageError> {
         let marks = self.entries()?.into_iter().map(|entry| entry.path());
         let marks = marks.filter(|path| path.extension().is_some_and(|extension| extension == "json"));
-        let read =
-            |path: PathBuf| atomic_file::read_json(&path).ok().flatten().map(|mark: Mark| (mark.chain, mark.bytes));
+        let read = |path: PathBuf| {
+            atomic_file::read_json(&path).ok().flatten().map(|mark: LayerInUse| (mark.chain, mark.bytes))
+        };
         Ok(marks.filter_map(read).collect())
     }
 
     /// Removes every layer but these.
-    pub(super) fn keep(&self, needed: &BTreeSet<Digest>) -> Result<(), ImageError> {
+    pub(super) fn retain(&self, needed: &BTreeSet<Digest>) -> Result<(), ImageError> {
         let needed: BTreeSet<_> = needed.iter().map(|chain| &chain.hex()[..NAME_DIGITS]).collect();
         let marks = self.entries()?.into_iter().map(|entry| entry.path());
         let is_idle = |path: &PathBuf| {

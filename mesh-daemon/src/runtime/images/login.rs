@@ -14,11 +14,11 @@ use super::ImageError;
 use super::credentials::Credentials;
 
 /// One answer is waited for so long, as Docker has it.
-const PATIENCE: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// An answer that is longer is none.
-const MAX_ANSWER: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// Of what a registry says, a user is told so many characters.
-const MAX_SAID: usize = 1000;
+const MAX_ERROR_LEN: usize = 1000;
 /// Some token servers let in only programs that they know.
 const CLIENT: &str = "docker";
 
@@ -55,7 +55,8 @@ impl<'a> Login<'a> {
     pub(super) fn new(registry: &str, protocol: &ClientProtocol, who: &'a Credentials) -> Result<Self, ImageError> {
         let scheme = if matches!(protocol, ClientProtocol::Http) { "http" } else { "https" };
         let url = address(&format!("{scheme}://{registry}/v2/"))?;
-        let client = Client::builder().user_agent(concat!("meshd/", env!("CARGO_PKG_VERSION"))).timeout(PATIENCE);
+        let client =
+            Client::builder().user_agent(concat!("meshd/", env!("CARGO_PKG_VERSION"))).timeout(REQUEST_TIMEOUT);
         let client = client.build().map_err(unreachable(&url))?;
         Ok(Self { client, url, who })
     }
@@ -70,7 +71,7 @@ impl<'a> Login<'a> {
                 let tokens = self.tokens(&realm, &service, None).await?;
                 (self.send(&self.url, again().bearer_auth(&tokens.token)).await?, tokens.refresh_token)
             }
-            Some(Challenge::Basic) => (self.send(&self.url, self.signed(again())).await?, String::new()),
+            Some(Challenge::Basic) => (self.send(&self.url, self.with_auth(again())).await?, String::new()),
             None => (first, String::new()),
         };
         if answer.status() != StatusCode::OK {
@@ -107,7 +108,7 @@ impl<'a> Login<'a> {
                 asked.extend([("account", user.as_str()), ("offline_token", "true")]);
             }
             url.query_pairs_mut().extend_pairs(asked);
-            self.signed(self.client.get(url.clone()))
+            self.with_auth(self.client.get(url.clone()))
         };
         let answer = self.send(&url, request).await?;
         if !answer.status().is_success() {
@@ -124,7 +125,7 @@ impl<'a> Login<'a> {
         Ok(tokens)
     }
 
-    fn signed(&self, request: RequestBuilder) -> RequestBuilder {
+    fn with_auth(&self, request: RequestBuilder) -> RequestBuilder {
         match self.who {
             Credentials::Basic { user, password } => request.basic_auth(user, Some(password)),
             Credentials::Bearer(token) => request.bearer_auth(token),
@@ -152,14 +153,14 @@ fn unreachable(url: &Url) -> impl FnOnce(reqwest::Error) -> ImageError {
 /// What an answer without access wants; None if it says nothing that is known here.
 fn challenge(answer: &Response) -> Option<Challenge> {
     let headers = answer.headers().get_all(header::WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
-    let mut found: Vec<_> = headers.filter_map(wanted).collect();
+    let mut found: Vec<_> = headers.filter_map(parse_challenge).collect();
     // A token where both will do, as Docker does it.
     let best = found.iter().position(|one| matches!(one, Challenge::Bearer { .. })).unwrap_or(0);
     (best < found.len()).then(|| found.swap_remove(best))
 }
 
 /// Of one header.
-fn wanted(text: &str) -> Option<Challenge> {
+fn parse_challenge(text: &str) -> Option<Challenge> {
     let all = http_auth::parse_challenges(text).ok()?;
     let bearer = all.iter().find(|one| one.scheme.eq_ignore_ascii_case("bearer"));
     if let Some(bearer) = bearer {
@@ -174,8 +175,8 @@ async fn body(url: &Url, mut answer: Response) -> Result<Vec<u8>, ImageError> {
     let mut body = Vec::new();
     while let Some(piece) = answer.chunk().await.map_err(unreachable(url))? {
         body.extend_from_slice(&piece);
-        if body.len() > MAX_ANSWER {
-            let (found, limit) = (body.len() as u64, MAX_ANSWER as u64);
+        if body.len() > MAX_RESPONSE_BYTES {
+            let (found, limit) = (body.len() as u64, MAX_RESPONSE_BYTES as u64);
             return Err(ImageError::Limit { what: "the size of the registry's answer", found, limit });
         }
     }
@@ -188,11 +189,11 @@ async fn refused(url: &Url, answer: Response) -> ImageError {
         return ImageError::LoginStatus { url: url.to_string(), status: status.to_string() };
     }
     let body = body(&url, answer).await.unwrap_or_default();
-    ImageError::Login { url: url.to_string(), said: said(status, &body) }
+    ImageError::Login { url: url.to_string(), said: error_message(status, &body) }
 }
 
 /// Why somebody is not let in, in Docker's words: `unauthorized: incorrect username or password`.
-fn said(status: StatusCode, body: &[u8]) -> String {
+fn error_message(status: StatusCode, body: &[u8]) -> String {
     let answer: Value = serde_json::from_slice(body).unwrap_or_default();
     let text = |value: &Value| value.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
     let usual = match status {
@@ -204,7 +205,7 @@ fn said(status: StatusCode, body: &[u8]) -> String {
     // Docker Hub's token server has a form of its own.
     let message = text(&first["message"]).or_else(|| text(&answer["details"]));
     let said = format!("{}: {}", code.as_deref().unwrap_or(usual[0]), message.as_deref().unwrap_or(usual[1]));
-    said.chars().take(MAX_SAID).collect()
+    said.chars().take(MAX_ERROR_LEN).collect()
 }
 
 #[cfg(test)]
@@ -282,7 +283,7 @@ mod tests {
             ("Negotiate", None),
             ("", None),
         ] {
-            assert_eq!(wanted(header), expected, "{header}");
+            assert_eq!(parse_challenge(header), expected, "{header}");
         }
     }
 
@@ -294,7 +295,7 @@ mod tests {
             (403, r#"{"errors":[{"code":"DENIED"}]}"#, "denied: requested access to the resource is denied"),
             (401, "<html>", "unauthorized: authentication required"),
         ] {
-            assert_eq!(said(StatusCode::from_u16(status).unwrap(), body.as_bytes()), expected);
+            assert_eq!(error_message(StatusCode::from_u16(status).unwrap(), body.as_bytes()), expected);
         }
     }
 }

@@ -11,7 +11,7 @@ use super::content::Content;
 use super::digest::Digest;
 
 /// More would not fit the options of one overlay mount, which are one page.
-pub const LAYERS: usize = 110;
+pub const MAX_LAYERS: usize = 110;
 
 /// This machine, as the image specification names it.
 pub(super) const ARCHITECTURE: &str = match () {
@@ -41,7 +41,7 @@ pub struct Layer {
     /// Its blob.
     pub blob: Digest,
     /// How it is packed.
-    pub packing: Packing,
+    pub packing: Compression,
     /// Its content, unpacked.
     pub diff: Digest,
     /// Its content and everything below it (image-spec, config.md, "chain id").
@@ -50,7 +50,7 @@ pub struct Layer {
 
 /// How a layer is packed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Packing {
+pub enum Compression {
     /// Not at all.
     Tar,
     /// gzip.
@@ -222,13 +222,13 @@ pub(super) fn read(content: &Content, manifest: &Digest) -> Result<Image, ImageE
         let why = format!("it has {} layers, and its configuration names {}", blobs.len(), diffs.len());
         return Err(malformed(&what, why));
     }
-    if blobs.len() > LAYERS {
+    if blobs.len() > MAX_LAYERS {
         let found = blobs.len() as u64;
-        return Err(ImageError::Limit { what: "the number of layers", found, limit: LAYERS as u64 });
+        return Err(ImageError::Limit { what: "the number of layers", found, limit: MAX_LAYERS as u64 });
     }
     let chains = chains(&diffs);
     let layers = blobs.iter().zip(diffs).zip(chains).map(|((blob, diff), chain)| {
-        Ok(Layer { blob: digest(blob)?, packing: packing(blob.media_type())?, diff, chain })
+        Ok(Layer { blob: digest(blob)?, packing: compression(blob.media_type())?, diff, chain })
     });
     let layers = layers.collect::<Result<_, ImageError>>()?;
     let (config, created) = (config.config.unwrap_or_default(), config.created);
@@ -247,17 +247,17 @@ fn chains(diffs: &[Digest]) -> Vec<Digest> {
     diffs.iter().scan(None, next).collect()
 }
 
-fn packing(media: &MediaType) -> Result<Packing, ImageError> {
+fn compression(media: &MediaType) -> Result<Compression, ImageError> {
     let media = media.to_string();
     match media.as_str() {
         "application/vnd.oci.image.layer.v1.tar"
         | "application/vnd.oci.image.layer.nondistributable.v1.tar"
-        | "application/vnd.docker.image.rootfs.diff.tar" => Ok(Packing::Tar),
+        | "application/vnd.docker.image.rootfs.diff.tar" => Ok(Compression::Tar),
         "application/vnd.oci.image.layer.v1.tar+gzip"
         | "application/vnd.oci.image.layer.nondistributable.v1.tar+gzip"
-        | "application/vnd.docker.image.rootfs.diff.tar.gzip" => Ok(Packing::Gzip),
+        | "application/vnd.docker.image.rootfs.diff.tar.gzip" => Ok(Compression::Gzip),
         "application/vnd.oci.image.layer.v1.tar+zstd"
-        | "application/vnd.oci.image.layer.nondistributable.v1.tar+zstd" => Ok(Packing::Zstd),
+        | "application/vnd.oci.image.layer.nondistributable.v1.tar+zstd" => Ok(Compression::Zstd),
         _ => Err(ImageError::Unsupported { what: "a layer of this kind", found: media }),
     }
 }

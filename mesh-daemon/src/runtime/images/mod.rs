@@ -24,6 +24,6 @@ mod unpack;
 pub use credentials::{Credentials, CredentialsError};
 pub use digest::Digest;
 pub use error::ImageError;
-pub use manifest::{Image, ImageConfig, ImageHealthcheck, LAYERS};
+pub use manifest::{Image, ImageConfig, ImageHealthcheck, MAX_LAYERS};
 pub use pull::Described;
-pub use store::{Hold, ImageOptions, ImageStore, ImageSummary, InUse, Used};
+pub use store::{ImageOptions, ImageStore, ImageSummary, InUse, Lease, Used};

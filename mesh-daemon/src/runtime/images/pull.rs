@@ -19,14 +19,14 @@ use super::login::Login;
 use super::manifest::{self, Document};
 
 /// A registry that is silent for so long has failed.
-const SILENCE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the rest of a blob is asked for after a break.
-const TRIES: u32 = 5;
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const MAX_ATTEMPTS: u32 = 5;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// Blobs of one image that are fetched at a time.
-const AT_ONCE: usize = 3;
+const MAX_IN_FLIGHT: usize = 3;
 /// Pieces of a blob between network and disk.
-const PIECES: usize = 16;
+const CHUNK_QUEUE: usize = 16;
 
 /// A configuration that is larger is none.
 const MAX_CONFIG: usize = 4 << 20;
@@ -53,7 +53,7 @@ pub struct Described {
 
 /// How long somebody waits for a registry to take a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Patience {
+pub(super) enum ConnectTimeout {
     /// A task needs the image.
     Long,
     /// A person waits to hear what an image is: time for one more try of TCP.
@@ -62,7 +62,7 @@ pub(super) enum Patience {
     Least,
 }
 
-impl Patience {
+impl ConnectTimeout {
     fn time(self) -> Duration {
         Duration::from_millis(match self {
             Self::Long => 10_000,
@@ -79,7 +79,7 @@ pub(super) struct Registry {
     client: Client,
     credentials: Credentials,
     protocol: ClientProtocol,
-    patience: Patience,
+    patience: ConnectTimeout,
 }
 
 impl Registry {
@@ -88,11 +88,11 @@ impl Registry {
         reference: &Reference,
         credentials: &Credentials,
         protocol: ClientProtocol,
-        patience: Patience,
+        patience: ConnectTimeout,
     ) -> Result<Self, ImageError> {
         let config = ClientConfig {
             protocol: protocol.clone(),
-            read_timeout: Some(SILENCE),
+            read_timeout: Some(IDLE_TIMEOUT),
             connect_timeout: Some(patience.time()),
             user_agent: concat!("meshd/", env!("CARGO_PKG_VERSION")),
             ..ClientConfig::default()
@@ -102,7 +102,7 @@ impl Registry {
     }
 
     /// The same registry, which lets the user in to fetch this now.
-    async fn entered(&self, reference: &Reference) -> Result<Self, ImageError> {
+    async fn authenticated(&self, reference: &Reference) -> Result<Self, ImageError> {
         let registry = if matches!(self.credentials, Credentials::Identity(_)) {
             let login = Login::new(reference.resolve_registry(), &self.protocol, &self.credentials)?;
             let token = login.token(reference.repository()).await.map_err(|error| match error {
@@ -127,7 +127,7 @@ impl Registry {
         content: &Arc<Content>,
         reference: &Reference,
     ) -> Result<(Digest, Option<Digest>), ImageError> {
-        let entered = self.entered(reference).await?;
+        let entered = self.authenticated(reference).await?;
         let (top, bytes) = entered.document(content, reference).await?;
         let (manifest, index, parts) = match Document::parse(&format!("manifest {top}"), &bytes)? {
             Document::Manifest(parts) => (top, None, parts),
@@ -147,17 +147,17 @@ impl Registry {
         let fetched = blobs.into_iter().map(|blob| async move {
             // A token that was got for an identity token lasts minutes, and a blob may have waited for longer.
             match self.credentials {
-                Credentials::Identity(_) => self.entered(reference).await?.blob(content, reference, blob).await,
+                Credentials::Identity(_) => self.authenticated(reference).await?.blob(content, reference, blob).await,
                 _ => entered.blob(content, reference, blob).await,
             }
         });
-        futures_util::stream::iter(fetched).buffer_unordered(AT_ONCE).try_collect::<()>().await?;
+        futures_util::stream::iter(fetched).buffer_unordered(MAX_IN_FLIGHT).try_collect::<()>().await?;
         Ok((manifest, index))
     }
 
     /// What a name stands for, without fetching more than its documents; nothing is kept.
     pub(super) async fn describe(&self, reference: &Reference) -> Result<Described, ImageError> {
-        let entered = self.entered(reference).await?;
+        let entered = self.authenticated(reference).await?;
         let (client, auth) = (&entered.client, entered.credentials.for_client());
         let error = |source| self.failed(reference, source);
         let (bytes, digest) = client.pull_manifest_raw(reference, &auth, MANIFESTS).await.map_err(error)?;
@@ -196,7 +196,7 @@ impl Registry {
         let (bytes, _) = pulled.map_err(|source| self.failed(reference, source))?;
         let expected = reference.digest().map(str::parse::<Digest>).transpose()?;
         let (content, kept) = (content.clone(), bytes.clone());
-        let digest = blocking(move || content.take(&mut kept.as_ref(), expected.as_ref())).await?;
+        let digest = blocking(move || content.ingest(&mut kept.as_ref(), expected.as_ref())).await?;
         Ok((digest, bytes))
     }
 
@@ -205,7 +205,7 @@ impl Registry {
         if content.has(&digest) {
             return Ok(());
         }
-        let (pieces, arriving) = mpsc::channel(PIECES);
+        let (pieces, arriving) = mpsc::channel(CHUNK_QUEUE);
         let (content, length) = (content.clone(), blob.size());
         let writing = blocking(move || write(&content, arriving, &digest, length));
         let fetching = async {
@@ -228,9 +228,9 @@ impl Registry {
         pieces: mpsc::Sender<Bytes>,
     ) -> Result<(), OciDistributionError> {
         let digest = blob.digest().to_string();
-        let (mut have, mut pause) = (0_u64, FIRST_PAUSE);
-        for left in (0..TRIES).rev() {
-            let failure = match self.rest(reference, &digest, &mut have, &pieces).await {
+        let (mut have, mut pause) = (0_u64, INITIAL_BACKOFF);
+        for left in (0..MAX_ATTEMPTS).rev() {
+            let failure = match self.resume(reference, &digest, &mut have, &pieces).await {
                 Ok(()) => return Ok(()),
                 Err(failure) => failure,
             };
@@ -250,7 +250,7 @@ impl Registry {
         Ok(())
     }
 
-    async fn rest(
+    async fn resume(
         &self,
         reference: &Reference,
         digest: &str,

@@ -15,7 +15,7 @@ use super::manifest::malformed;
 use crate::atomic_file::{self, ReadError};
 
 /// How many names a node keeps.
-const REFERENCES: usize = 10_000;
+const MAX_REFERENCES: usize = 10_000;
 
 /// The image behind a name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,8 +96,8 @@ impl References {
 
     pub(super) fn put(&mut self, name: String, named: Named) -> Result<(), ImageError> {
         let found = self.named.len() as u64 + 1;
-        if self.named.len() >= REFERENCES && !self.named.contains_key(&name) {
-            return Err(ImageError::Limit { what: "the number of images", found, limit: REFERENCES as u64 });
+        if self.named.len() >= MAX_REFERENCES && !self.named.contains_key(&name) {
+            return Err(ImageError::Limit { what: "the number of images", found, limit: MAX_REFERENCES as u64 });
         }
         self.unknown.remove(&name);
         let before = self.named.insert(name.clone(), named);
@@ -139,12 +139,12 @@ impl References {
         /// A name's image, of whichever version.
         #[derive(Serialize)]
         #[serde(untagged)]
-        enum One<'a> {
+        enum StoredReference<'a> {
             Known(&'a Named),
             Unknown(&'a Value),
         }
-        let known = self.named.iter().map(|(name, named)| (name, One::Known(named)));
-        let unknown = self.unknown.iter().map(|(name, value)| (name, One::Unknown(value)));
+        let known = self.named.iter().map(|(name, named)| (name, StoredReference::Known(named)));
+        let unknown = self.unknown.iter().map(|(name, value)| (name, StoredReference::Unknown(value)));
         let all: BTreeMap<_, _> = known.chain(unknown).collect();
         let bytes = serde_json::to_vec(&all).map_err(|source| malformed("the list of images", source))?;
         atomic_file::write(&self.file, &bytes, 0o600).map_err(ImageError::file("write", &self.file))

@@ -14,20 +14,20 @@ use super::ImageError;
 use super::content::Content;
 use super::credentials::Credentials;
 use super::digest::Digest;
-use super::import::{self, Found};
+use super::import::{self, ImportedImage};
 use super::layers::Layers;
 use super::login::Login;
 use super::manifest::{self, Image};
-use super::pull::{Described, Patience, Registry, blocking};
+use super::pull::{ConnectTimeout, Described, Registry, blocking};
 use super::recover;
 use super::references::{self, Named, References};
-use crate::runtime::locker::Turns;
+use crate::runtime::locker::Locker;
 
 /// How often, and how far apart, the right to remove is tried for.
-const TRIES: u32 = 100;
-const PAUSE: Duration = Duration::from_millis(20);
+const MAX_ATTEMPTS: u32 = 100;
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Registries and users that a node knows at a time.
-const CLIENTS: usize = 64;
+const MAX_CLIENTS: usize = 64;
 
 /// How a node keeps images.
 #[derive(Clone, Debug)]
@@ -62,8 +62,8 @@ struct Inner {
     /// Whoever adds content that no name leads to yet holds it shared; whoever removes, alone.
     gate: Arc<RwLock<()>>,
     /// One at a time pulls an image, or unpacks a layer.
-    busy: Turns,
-    clients: Mutex<BTreeMap<(String, Credentials, Patience), Registry>>,
+    busy: Locker,
+    clients: Mutex<BTreeMap<(String, Credentials, ConnectTimeout), Registry>>,
     clock: fn() -> Timestamp,
     used: Used,
 }
@@ -90,7 +90,7 @@ struct Needed {
 }
 
 /// While it lives, no image is removed.
-pub struct Hold(#[expect(dead_code, reason = "its life is its meaning")] OwnedRwLockReadGuard<()>);
+pub struct Lease(#[expect(dead_code, reason = "its life is its meaning")] OwnedRwLockReadGuard<()>);
 
 /// One image, as a list shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -127,20 +127,20 @@ impl ImageStore {
         let layers = Layers::open(options.root.join("layers"))?;
         let here = || recover::images(&content, clock());
         let references = Mutex::new(References::open(options.root.join("images.json"), here)?);
-        let (gate, busy, clients) = (Arc::default(), Turns::default(), Mutex::default());
+        let (gate, busy, clients) = (Arc::default(), Locker::default(), Mutex::default());
         Ok(Self(Arc::new(Inner { options, content, layers, references, gate, busy, clients, clock, used })))
     }
 
     /// Keeps every image as long as the returned value lives.
-    pub async fn hold(&self) -> Hold {
-        Hold(self.0.gate.clone().read_owned().await)
+    pub async fn lease(&self) -> Lease {
+        Lease(self.0.gate.clone().read_owned().await)
     }
 
     /// The image of a reference, if it is on this node.
     ///
     /// # Errors
     /// It is no reference, or what lies on disk is damaged.
-    pub fn find(&self, _hold: &Hold, reference: &str) -> Result<Option<Image>, ImageError> {
+    pub fn find(&self, _hold: &Lease, reference: &str) -> Result<Option<Image>, ImageError> {
         let parsed = references::parse(reference)?;
         let found = self.references().find(&parsed).map(|(_, named)| named.manifest.clone());
         found.map(|manifest| manifest::read(&self.0.content, &manifest)).transpose()
@@ -150,8 +150,8 @@ impl ImageStore {
     ///
     /// # Errors
     /// It is neither here nor there.
-    pub async fn ensure(&self, hold: &Hold, reference: &str, who: &Credentials) -> Result<Image, ImageError> {
-        if let Some(image) = self.whole(hold, reference)? {
+    pub async fn ensure(&self, hold: &Lease, reference: &str, who: &Credentials) -> Result<Image, ImageError> {
+        if let Some(image) = self.find_intact(hold, reference)? {
             self.touch(reference);
             return Ok(image);
         }
@@ -159,7 +159,7 @@ impl ImageStore {
     }
 
     /// As [`ImageStore::find`], if nothing of it is damaged or missing.
-    fn whole(&self, hold: &Hold, reference: &str) -> Result<Option<Image>, ImageError> {
+    fn find_intact(&self, hold: &Lease, reference: &str) -> Result<Option<Image>, ImageError> {
         let has = |layer: &manifest::Layer| self.0.layers.has(layer) || self.0.content.has(&layer.blob);
         match self.find(hold, reference) {
             Ok(found) => Ok(found.filter(|image| image.layers.iter().all(has))),
@@ -176,16 +176,16 @@ impl ImageStore {
     /// # Errors
     /// The registry cannot be reached, refuses, or sends what is not what was asked for; or the disk
     /// is full. Nothing of a blob stays that is not whole.
-    pub async fn pull(&self, hold: &Hold, reference: &str, who: &Credentials) -> Result<Image, ImageError> {
+    pub async fn pull(&self, hold: &Lease, reference: &str, who: &Credentials) -> Result<Image, ImageError> {
         let parsed = references::parse(reference)?;
-        let _turn = self.0.busy.take(format!("pull {}", parsed.whole())).await;
+        let _turn = self.0.busy.lock(format!("pull {}", parsed.whole())).await;
         // Whoever had the turn before may have brought it.
         if parsed.digest().is_some()
-            && let Some(image) = self.whole(hold, reference)?
+            && let Some(image) = self.find_intact(hold, reference)?
         {
             return Ok(image);
         }
-        let registry = self.registry(&parsed, who, Patience::Long)?;
+        let registry = self.registry(&parsed, who, ConnectTimeout::Long)?;
         let (manifest, index) = registry.pull(&self.0.content, &parsed).await?;
         let image = manifest::read(&self.0.content, &manifest)?;
         self.references().put(parsed.whole(), Named { manifest, index, used: (self.0.clock)() })?;
@@ -199,7 +199,7 @@ impl ImageStore {
     pub async fn describe(&self, reference: &str, who: &Credentials) -> Result<Described, ImageError> {
         let parsed = references::parse(reference)?;
         let is_here = self.references().find(&parsed).is_some();
-        let patience = if is_here { Patience::Least } else { Patience::Short };
+        let patience = if is_here { ConnectTimeout::Least } else { ConnectTimeout::Short };
         self.registry(&parsed, who, patience)?.describe(&parsed).await
     }
 
@@ -218,15 +218,15 @@ impl ImageStore {
     /// # Errors
     /// It is neither, or damaged, or has no name and none is given; or the disk is full.
     pub async fn import(&self, path: &Path, name: Option<&str>) -> Result<Vec<String>, ImageError> {
-        let result = self.import_held(path, name).await;
+        let result = self.import_leased(path, name).await;
         if result.is_err() {
             self.sweep_if_idle().await;
         }
         result
     }
 
-    async fn import_held(&self, path: &Path, name: Option<&str>) -> Result<Vec<String>, ImageError> {
-        let _hold = self.hold().await;
+    async fn import_leased(&self, path: &Path, name: Option<&str>) -> Result<Vec<String>, ImageError> {
+        let _hold = self.lease().await;
         let (content, from) = (self.0.content.clone(), path.to_owned());
         let found = blocking(move || import::import(&content, &from)).await?;
         if name.is_some() && found.len() != 1 {
@@ -241,7 +241,7 @@ impl ImageStore {
     }
 
     /// The name of an imported image, after a look whether it is whole.
-    fn name(&self, path: &Path, given: Option<&str>, found: Found) -> Result<(String, Named), ImageError> {
+    fn name(&self, path: &Path, given: Option<&str>, found: ImportedImage) -> Result<(String, Named), ImageError> {
         let image = manifest::read(&self.0.content, &found.manifest)?;
         let nameless =
             || ImageError::NotAnImage { path: path.to_owned(), why: "it has no name: give it one".to_owned() };
@@ -258,9 +258,9 @@ impl ImageStore {
     ///
     /// # Errors
     /// A layer is damaged or leads out of itself, or the disk is full.
-    pub async fn unpack(&self, _hold: &Hold, image: &Image) -> Result<(), ImageError> {
+    pub async fn unpack(&self, _hold: &Lease, image: &Image) -> Result<(), ImageError> {
         for layer in &image.layers {
-            let _turn = self.0.busy.take(format!("unpack {}", layer.chain)).await;
+            let _turn = self.0.busy.lock(format!("unpack {}", layer.chain)).await;
             if self.0.layers.has(layer) {
                 continue;
             }
@@ -282,7 +282,7 @@ impl ImageStore {
     ///
     /// # Errors
     /// What lies on disk is damaged.
-    pub fn list(&self, _hold: &Hold) -> Result<Vec<ImageSummary>, ImageError> {
+    pub fn list(&self, _hold: &Lease) -> Result<Vec<ImageSummary>, ImageError> {
         let mut by_manifest: BTreeMap<Digest, (Vec<String>, Option<Digest>)> = BTreeMap::new();
         for (name, named) in self.references().iter() {
             let (names, index) = by_manifest.entry(named.manifest.clone()).or_default();
@@ -308,7 +308,7 @@ impl ImageStore {
     /// # Errors
     /// There is no such image, or the name is none, or has a digest.
     pub async fn tag(&self, reference: &str, name: &str) -> Result<(), ImageError> {
-        let _hold = self.hold().await;
+        let _hold = self.lease().await;
         let (from, to) = (references::parse(reference)?, references::parse(name)?);
         if to.digest().is_some() {
             return Err(ImageError::Unsupported { what: "a digest in the name of an image", found: name.to_owned() });
@@ -325,7 +325,7 @@ impl ImageStore {
     /// There is no such image, or a container needs it and this is its last name.
     pub async fn remove(&self, reference: &str) -> Result<(), ImageError> {
         let parsed = references::parse(reference)?;
-        let _alone = self.alone().await.ok_or_else(|| ImageError::Busy { reference: reference.to_owned() })?;
+        let _alone = self.try_gc_lock().await.ok_or_else(|| ImageError::Busy { reference: reference.to_owned() })?;
         let used = (self.0.used)();
         let unknown = || ImageError::Unknown { reference: reference.to_owned() };
         let (name, manifest) = {
@@ -350,7 +350,7 @@ impl ImageStore {
     /// A file cannot be read or removed.
     pub async fn collect(&self) -> Result<Vec<String>, ImageError> {
         // A pull takes what it takes; the next collection comes.
-        let Some(_alone) = self.alone().await else { return Ok(Vec::new()) };
+        let Some(_alone) = self.try_gc_lock().await else { return Ok(Vec::new()) };
         let used = (self.0.used)();
         let sizes = self.0.sizes()?;
         let mut removed = Vec::new();
@@ -381,12 +381,12 @@ impl ImageStore {
 
     /// The right to remove, if nobody holds images for a moment. It is not waited for in line: whoever wants
     /// to hold would wait behind us, and so for the slowest pull.
-    async fn alone(&self) -> Option<RwLockWriteGuard<'_, ()>> {
-        for _ in 0..TRIES {
+    async fn try_gc_lock(&self) -> Option<RwLockWriteGuard<'_, ()>> {
+        for _ in 0..MAX_ATTEMPTS {
             if let Ok(alone) = self.0.gate.try_write() {
                 return Some(alone);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         None
     }
@@ -409,14 +409,19 @@ impl ImageStore {
         }
     }
 
-    fn registry(&self, reference: &Reference, who: &Credentials, patience: Patience) -> Result<Registry, ImageError> {
+    fn registry(
+        &self,
+        reference: &Reference,
+        who: &Credentials,
+        patience: ConnectTimeout,
+    ) -> Result<Registry, ImageError> {
         let address = reference.resolve_registry();
         let mut clients = self.0.clients.lock().unwrap_or_else(PoisonError::into_inner);
         let key = (address.to_owned(), who.clone(), patience);
         if let Some(client) = clients.get(&key) {
             return Ok(client.clone());
         }
-        if clients.len() >= CLIENTS {
+        if clients.len() >= MAX_CLIENTS {
             // They hold nothing but connections and tokens.
             clients.clear();
         }
@@ -474,7 +479,7 @@ impl Inner {
         if needed.has_unknown {
             tracing::warn!("unpacked layers stay: a container or its image cannot be read, and may stand on them");
         } else {
-            self.layers.keep(&needed.parts)?;
+            self.layers.retain(&needed.parts)?;
         }
         let blobs = self.content.list()?;
         let mut idle = blobs.iter().filter(|(blob, _)| !needed.parts.contains(blob));

@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 use tar::EntryType;
 use tempfile::TempDir;
 
-use super::layer_entry::{Action, DeviceKind, Entry, decide};
+use super::layer_entry::{Action, DeviceKind, LayerEntry, decide};
 use super::*;
 
-fn entry<'a>(kind: EntryType, path: &'a str, link: Option<&'a str>) -> Entry<'a> {
-    Entry { kind, path: Path::new(path), link: link.map(Path::new), device: None }
+fn entry<'a>(kind: EntryType, path: &'a str, link: Option<&'a str>) -> LayerEntry<'a> {
+    LayerEntry { kind, path: Path::new(path), link: link.map(Path::new), device: None }
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn each_entry_becomes_what_it_is() {
     ] {
         assert_eq!(decide(&entry(kind, name, link)), Ok(action), "{name}");
     }
-    let device = |numbers| Entry { device: Some(numbers), ..entry(EntryType::Char, "a", None) };
+    let device = |numbers| LayerEntry { device: Some(numbers), ..entry(EntryType::Char, "a", None) };
     assert_eq!(decide(&device((1, 3))), Ok(Action::Device(path("a"), DeviceKind::Character, 1, 3)));
     // To overlayfs this is a whiteout.
     assert_eq!(decide(&device((0, 0))), Ok(Action::Skip));
@@ -76,13 +76,13 @@ fn a_digest_is_sha256_and_64_digits() {
 }
 
 /// A store whose clock counts calls, and who needs what.
-struct Bed {
+struct Fixture {
     files: TempDir,
     store: ImageStore,
     used: Arc<Mutex<BTreeMap<Digest, String>>>,
 }
 
-impl Bed {
+impl Fixture {
     fn new(limit: u64) -> Self {
         fn clock() -> Timestamp {
             use std::sync::atomic::{AtomicI64, Ordering};
@@ -107,7 +107,7 @@ impl Bed {
     }
 
     async fn names(&self) -> Vec<String> {
-        let hold = self.store.hold().await;
+        let hold = self.store.lease().await;
         self.store.list(&hold).unwrap().into_iter().flat_map(|image| image.names).collect()
     }
 
@@ -161,9 +161,9 @@ fn layout(name: &str, content: &str) -> BTreeMap<String, Vec<u8>> {
 
 #[tokio::test]
 async fn a_layout_is_imported_by_its_name_and_found_by_name_and_digest() {
-    let bed = Bed::new(u64::MAX);
+    let bed = Fixture::new(u64::MAX);
     assert_eq!(bed.import(&layout("web:1", "a")).await.unwrap(), ["docker.io/library/web:1"]);
-    let hold = bed.store.hold().await;
+    let hold = bed.store.lease().await;
     let image = bed.store.find(&hold, "web:1").unwrap().unwrap();
     assert_eq!((image.config.cmd.as_deref(), image.config.entrypoint), (Some(&["/file".to_owned()][..]), None));
     let by_digest = format!("web:other@{}", image.manifest);
@@ -174,7 +174,7 @@ async fn a_layout_is_imported_by_its_name_and_found_by_name_and_digest() {
 
 #[tokio::test]
 async fn what_docker_save_writes_is_imported_with_its_tags() {
-    let bed = Bed::new(u64::MAX);
+    let bed = Fixture::new(u64::MAX);
     let mut files = layout("unused", "b");
     files.remove("index.json");
     let path = |media: &str| {
@@ -210,7 +210,7 @@ async fn what_is_damaged_is_refused_and_leaves_nothing() {
             "i",
         ),
     ] {
-        let bed = Bed::new(u64::MAX);
+        let bed = Fixture::new(u64::MAX);
         let error = bed.import(&files).await.expect_err(what);
         assert!(error.to_string().contains(said), "{what}: {error}");
         assert_eq!((bed.blobs(), bed.names().await.len()), (0, 0), "{what}");
@@ -219,11 +219,11 @@ async fn what_is_damaged_is_refused_and_leaves_nothing() {
 
 #[tokio::test]
 async fn beyond_the_limit_what_was_used_longest_ago_goes_and_what_is_in_use_stays() {
-    let bed = Bed::new(1);
+    let bed = Fixture::new(1);
     for (name, content) in [("a:1", "a"), ("b:1", "b"), ("c:1", "c")] {
         bed.import(&layout(name, content)).await.unwrap();
     }
-    let hold = bed.store.hold().await;
+    let hold = bed.store.lease().await;
     let b = bed.store.find(&hold, "b:1").unwrap().unwrap().manifest;
     // A use makes `a` younger than `c`.
     bed.store.ensure(&hold, "a:1", &Credentials::Anonymous).await.unwrap();
@@ -242,12 +242,12 @@ async fn beyond_the_limit_what_was_used_longest_ago_goes_and_what_is_in_use_stay
 
 #[tokio::test]
 async fn whoever_removes_does_not_wait_in_line_before_those_who_hold() {
-    let bed = Bed::new(1);
+    let bed = Fixture::new(1);
     bed.import(&layout("a:1", "a")).await.unwrap();
-    let _slow_pull = bed.store.hold().await;
+    let _slow_pull = bed.store.lease().await;
     let holding = async {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-        tokio::time::timeout(std::time::Duration::from_secs(1), bed.store.hold()).await.map(drop)
+        tokio::time::timeout(std::time::Duration::from_secs(1), bed.store.lease()).await.map(drop)
     };
     let (collected, held) = tokio::join!(bed.store.collect(), holding);
     assert_eq!((collected.unwrap(), held), (vec![], Ok(())));
@@ -256,13 +256,13 @@ async fn whoever_removes_does_not_wait_in_line_before_those_who_hold() {
 
 #[tokio::test]
 async fn a_store_that_is_opened_again_knows_its_images_and_forgets_what_was_half_done() {
-    let bed = Bed::new(u64::MAX);
+    let bed = Fixture::new(u64::MAX);
     bed.import(&layout("a:1", "a")).await.unwrap();
     let root = bed.files.path().join("store");
     fs::write(root.join("ingest/7"), "half").unwrap();
     fs::create_dir_all(root.join("layers/new-0/etc")).unwrap();
     let again = ImageStore::open(ImageOptions::new(root.clone()), Timestamp::now, Box::new(InUse::default)).unwrap();
-    let hold = again.hold().await;
+    let hold = again.lease().await;
     assert!(again.find(&hold, "a:1").unwrap().is_some());
     assert_eq!(fs::read_dir(root.join("ingest")).unwrap().count(), 0);
     assert_eq!(fs::read_dir(root.join("layers")).unwrap().count(), 0);
@@ -270,13 +270,13 @@ async fn a_store_that_is_opened_again_knows_its_images_and_forgets_what_was_half
 
 #[tokio::test]
 async fn what_is_torn_costs_what_it_describes_and_no_other_image() {
-    let bed = Bed::new(u64::MAX);
+    let bed = Fixture::new(u64::MAX);
     for name in ["a", "b"] {
         bed.import(&layout(&format!("{name}:1"), name)).await.unwrap();
     }
     let root = bed.files.path().join("store");
     let open = || ImageStore::open(ImageOptions::new(root.clone()), Timestamp::now, Box::new(InUse::default)).unwrap();
-    let hold = bed.store.hold().await;
+    let hold = bed.store.lease().await;
     let images = ["a:1", "b:1"].map(|name| bed.store.find(&hold, name).unwrap().unwrap());
     for image in &images {
         bed.store.unpack(&hold, image).await.unwrap();
@@ -290,7 +290,7 @@ async fn what_is_torn_costs_what_it_describes_and_no_other_image() {
     // A manifest: the other image is shown, kept and used; this one can be removed.
     fs::write(root.join("blobs/sha256").join(images[0].manifest.hex()), "").unwrap();
     let store = open();
-    let shown = async || store.list(&store.hold().await).unwrap().into_iter().flat_map(|image| image.names).collect();
+    let shown = async || store.list(&store.lease().await).unwrap().into_iter().flat_map(|image| image.names).collect();
     let names: Vec<String> = shown().await;
     assert_eq!(names.len(), 2);
     store.remove("a:1").await.unwrap();
@@ -299,7 +299,7 @@ async fn what_is_torn_costs_what_it_describes_and_no_other_image() {
     // The list of names: they are lost, and the file is set aside. Images are still known by their digests.
     fs::write(root.join("images.json"), "").unwrap();
     for store in [open(), open()] {
-        let hold = store.hold().await;
+        let hold = store.lease().await;
         assert!(store.find(&hold, "b:1").unwrap().is_none());
         let by_digest = store.find(&hold, &format!("b:1@{}", images[1].manifest)).unwrap();
         assert_eq!(by_digest.unwrap().manifest, images[1].manifest);
@@ -312,7 +312,7 @@ async fn what_is_torn_costs_what_it_describes_and_no_other_image() {
 /// A daemon of an earlier version that is started again does not forget what the later one knew.
 #[tokio::test]
 async fn names_that_another_version_wrote_stay_in_the_list() {
-    let bed = Bed::new(u64::MAX);
+    let bed = Fixture::new(u64::MAX);
     let file = bed.files.path().join("store/images.json");
     fs::write(&file, r#"{"later:1":{"parts":["x"]}}"#).unwrap();
     let root = bed.files.path().join("store");

@@ -15,11 +15,11 @@ use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, XattrFlags, lse
 
 use super::ImageError;
 use super::digest::Digest;
-use super::layer_entry::{Action, DeviceKind, Entry, decide};
-use super::manifest::Packing;
+use super::layer_entry::{Action, DeviceKind, LayerEntry, decide};
+use super::manifest::Compression;
 
 /// How many entries a layer may have.
-const ENTRIES: u64 = 4_000_000;
+const MAX_ENTRIES: u64 = 4_000_000;
 /// The window of a zstd frame may need so much memory (2 to the power of).
 const ZSTD_WINDOW_LOG: u32 = 27;
 /// overlayfs takes a directory with this attribute as if lower layers had none of its name.
@@ -27,15 +27,15 @@ const OPAQUE: &str = "trusted.overlay.opaque";
 
 /// What a layer is, and where its packed form lies.
 #[derive(Debug, Clone)]
-pub(super) struct Packed {
+pub(super) struct LayerBlob {
     pub(super) blob: Digest,
-    pub(super) packing: Packing,
+    pub(super) packing: Compression,
     pub(super) diff: Digest,
     pub(super) file: PathBuf,
 }
 
 /// Unpacks into an empty directory; returns how many bytes its files have.
-pub(super) fn unpack(packed: &Packed, directory: &Path, limit: u64) -> Result<u64, ImageError> {
+pub(super) fn unpack(packed: &LayerBlob, directory: &Path, limit: u64) -> Result<u64, ImageError> {
     let file = File::open(&packed.file).map_err(ImageError::file("open", &packed.file))?;
     let confined = |source: nix::Error| ImageError::File {
         what: "make the root of a thread",
@@ -54,7 +54,7 @@ pub(super) fn unpack(packed: &Packed, directory: &Path, limit: u64) -> Result<u6
 }
 
 struct Layer<'a> {
-    packed: &'a Packed,
+    packed: &'a LayerBlob,
     left: u64,
     limit: u64,
     /// Times of directories are set last: what is put into them moves their times.
@@ -65,9 +65,9 @@ impl Layer<'_> {
     fn read(mut self, file: File) -> Result<u64, ImageError> {
         let file = BufReader::new(file);
         let plain: Box<dyn Read> = match self.packed.packing {
-            Packing::Tar => Box::new(file),
-            Packing::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(file)),
-            Packing::Zstd => {
+            Compression::Tar => Box::new(file),
+            Compression::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(file)),
+            Compression::Zstd => {
                 let mut decoder = zstd::Decoder::with_buffer(file).map_err(|source| self.failed("", source))?;
                 decoder.window_log_max(ZSTD_WINDOW_LOG).map_err(|source| self.failed("", source))?;
                 Box::new(decoder)
@@ -78,8 +78,12 @@ impl Layer<'_> {
         for entry in archive.entries().map_err(|source| self.failed("", source))? {
             let mut entry = entry.map_err(|source| self.failed("", source))?;
             count += 1;
-            if count > ENTRIES {
-                return Err(ImageError::Limit { what: "the number of files of a layer", found: count, limit: ENTRIES });
+            if count > MAX_ENTRIES {
+                return Err(ImageError::Limit {
+                    what: "the number of files of a layer",
+                    found: count,
+                    limit: MAX_ENTRIES,
+                });
             }
             self.entry(&mut entry)?;
         }
@@ -101,7 +105,7 @@ impl Layer<'_> {
         let link = entry.link_name().map_err(failed)?.map(std::borrow::Cow::into_owned);
         let header = entry.header();
         let device = header.device_major().ok().flatten().zip(header.device_minor().ok().flatten());
-        let parts = Entry { kind: header.entry_type(), path: &path, link: link.as_deref(), device };
+        let parts = LayerEntry { kind: header.entry_type(), path: &path, link: link.as_deref(), device };
         let refused = |why| ImageError::Entry { layer: self.packed.blob.clone(), entry: name.clone(), why };
         let action = decide(&parts).map_err(refused)?;
         if let Action::File(_) = action {
@@ -112,61 +116,61 @@ impl Layer<'_> {
                 limit: self.limit,
             })?;
         }
-        self.carry_out(&action, entry).map_err(|source| self.failed(&name, source))
+        self.execute(&action, entry).map_err(|source| self.failed(&name, source))
     }
 
-    fn carry_out(&mut self, action: &Action, entry: &mut tar::Entry<'_, impl Read>) -> io::Result<()> {
+    fn execute(&mut self, action: &Action, entry: &mut tar::Entry<'_, impl Read>) -> io::Result<()> {
         match action {
             Action::Skip => Ok(()),
             Action::Directory(path) => {
                 let path = rooted(path);
                 if !fs::symlink_metadata(&path).is_ok_and(|there| there.is_dir()) {
-                    make_room(&path)?;
+                    prepare_path(&path)?;
                     fs::create_dir(&path)?;
                 }
-                let mtime = adorn(&path, entry, Whose::File)?;
+                let mtime = set_attributes(&path, entry, FileKind::File)?;
                 self.directories.push((path, mtime));
                 Ok(())
             }
             Action::File(path) => {
                 let path = rooted(path);
-                make_room(&path)?;
+                prepare_path(&path)?;
                 io::copy(entry, &mut File::create_new(&path)?)?;
-                adorn(&path, entry, Whose::File).and_then(|mtime| set_time(&path, mtime))
+                set_attributes(&path, entry, FileKind::File).and_then(|mtime| set_time(&path, mtime))
             }
             Action::Symlink(path, target) => {
                 let path = rooted(path);
-                make_room(&path)?;
+                prepare_path(&path)?;
                 std::os::unix::fs::symlink(target, &path)?;
-                adorn(&path, entry, Whose::Link).and_then(|mtime| set_time(&path, mtime))
+                set_attributes(&path, entry, FileKind::Link).and_then(|mtime| set_time(&path, mtime))
             }
             Action::HardLink(path, target) => {
                 let (path, target) = (rooted(path), rooted(target));
                 if path == target {
                     return Ok(());
                 }
-                make_room(&path)?;
+                prepare_path(&path)?;
                 fs::hard_link(target, path)
             }
             Action::Fifo(path) => {
                 let path = rooted(path);
-                make_room(&path)?;
+                prepare_path(&path)?;
                 mkfifo(&path, Mode::from_bits_truncate(0o600))?;
-                adorn(&path, entry, Whose::File).and_then(|mtime| set_time(&path, mtime))
+                set_attributes(&path, entry, FileKind::File).and_then(|mtime| set_time(&path, mtime))
             }
             Action::Device(path, kind, major, minor) => {
                 let path = rooted(path);
-                make_room(&path)?;
+                prepare_path(&path)?;
                 let kind = match kind {
                     DeviceKind::Character => SFlag::S_IFCHR,
                     DeviceKind::Block => SFlag::S_IFBLK,
                 };
                 mknod(&path, kind, Mode::from_bits_truncate(0o600), makedev(u64::from(*major), u64::from(*minor)))?;
-                adorn(&path, entry, Whose::File).and_then(|mtime| set_time(&path, mtime))
+                set_attributes(&path, entry, FileKind::File).and_then(|mtime| set_time(&path, mtime))
             }
             Action::Whiteout(path) => {
                 let path = rooted(path);
-                make_room(&path)?;
+                prepare_path(&path)?;
                 Ok(mknod(&path, SFlag::S_IFCHR, Mode::empty(), 0)?)
             }
             Action::Opaque(path) => {
@@ -192,7 +196,7 @@ fn rooted(path: &Path) -> PathBuf {
 }
 
 /// Makes the parent, and removes what an earlier entry of the layer put in this place.
-fn make_room(path: &Path) -> io::Result<()> {
+fn prepare_path(path: &Path) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
     }
@@ -206,17 +210,17 @@ fn make_room(path: &Path) -> io::Result<()> {
 
 /// A symbolic link has no permissions of its own.
 #[derive(PartialEq, Eq)]
-enum Whose {
+enum FileKind {
     File,
     Link,
 }
 
 /// Owner, permissions and attributes, in the order in which none undoes another; returns the time.
-fn adorn(path: &Path, entry: &mut tar::Entry<'_, impl Read>, whose: Whose) -> io::Result<u64> {
+fn set_attributes(path: &Path, entry: &mut tar::Entry<'_, impl Read>, whose: FileKind) -> io::Result<u64> {
     let number = |number: u64| u32::try_from(number).map_err(|_| io::Error::other("an owner beyond 32 bits"));
     let (uid, gid) = (number(entry.header().uid()?)?, number(entry.header().gid()?)?);
     std::os::unix::fs::lchown(path, Some(uid), Some(gid))?;
-    if whose == Whose::File {
+    if whose == FileKind::File {
         fs::set_permissions(path, Permissions::from_mode(entry.header().mode()? & 0o7777))?;
     }
     for extension in entry.pax_extensions()?.into_iter().flatten() {

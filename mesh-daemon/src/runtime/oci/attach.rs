@@ -22,26 +22,26 @@ use tokio::net::UnixStream;
 
 use super::Inner;
 use super::attach_protocol::{FRAME_BYTES, Frame};
-use super::state_dir::{Directory, Phase};
+use super::state_dir::{Phase, StateDir};
 use crate::runtime::{Attached, ContainerId, Output, RuntimeError, Size, State};
 
 /// Doors of containers that somebody is attached to before their start.
-pub(super) type Doors = Mutex<HashMap<ContainerId, UnixListener>>;
+pub(super) type AttachSockets = Mutex<HashMap<ContainerId, UnixListener>>;
 
 impl Inner {
-    fn doors(&self) -> MutexGuard<'_, HashMap<ContainerId, UnixListener>> {
+    fn attach_sockets(&self) -> MutexGuard<'_, HashMap<ContainerId, UnixListener>> {
         self.doors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The door of a container that is to start, for its shim.
-    pub(super) fn door(&self, directory: &Directory, id: &ContainerId) -> Result<UnixListener, RuntimeError> {
-        let known = self.doors().remove(id);
+    pub(super) fn attach_socket(&self, directory: &StateDir, id: &ContainerId) -> Result<UnixListener, RuntimeError> {
+        let known = self.attach_sockets().remove(id);
         known.map_or_else(|| bind(directory), Ok)
     }
 
     /// Lets those go who are attached to a container that will not start.
-    pub(super) fn shut(&self, id: &ContainerId) {
-        self.doors().remove(id);
+    pub(super) fn close_attach_socket(&self, id: &ContainerId) {
+        self.attach_sockets().remove(id);
     }
 
     pub(super) async fn attach(&self, id: &ContainerId) -> Result<Attached, RuntimeError> {
@@ -61,14 +61,14 @@ impl Inner {
 
     async fn connect(&self, id: &ContainerId) -> Result<UnixStream, RuntimeError> {
         // Between a start and its shim's first word there is no telling whose the door is.
-        let _turn = self.turns.take(&id.0).await;
+        let _turn = self.turns.lock(&id.0).await;
         let (directory, _) = self.record(id)?;
         let over = || RuntimeError::State { id: id.clone(), why: "is not running" };
         if let Phase::Is(State::Exited(_)) | Phase::Lost = directory.phase()? {
             return Err(over());
         }
         if !directory.shim().exists()
-            && let Entry::Vacant(place) = self.doors().entry(id.clone())
+            && let Entry::Vacant(place) = self.attach_sockets().entry(id.clone())
         {
             place.insert(bind(&directory)?);
         }
@@ -82,7 +82,7 @@ impl Inner {
 }
 
 /// Binds the door of a container; one of an earlier daemon, which nobody has opened, gives way.
-fn bind(directory: &Directory) -> Result<UnixListener, RuntimeError> {
+fn bind(directory: &StateDir) -> Result<UnixListener, RuntimeError> {
     let bind = || {
         let (_open, path) = short(directory)?;
         match fs::remove_file(&path) {
@@ -95,9 +95,9 @@ fn bind(directory: &Directory) -> Result<UnixListener, RuntimeError> {
 }
 
 /// The path of a socket has at most 107 bytes: that of a container's door is short while its directory is open.
-fn short(directory: &Directory) -> io::Result<(File, PathBuf)> {
+fn short(directory: &StateDir) -> io::Result<(File, PathBuf)> {
     let open = File::open(&directory.path)?;
-    let path = format!("/proc/self/fd/{}/{}", open.as_raw_fd(), Directory::DOOR);
+    let path = format!("/proc/self/fd/{}/{}", open.as_raw_fd(), StateDir::ATTACH_SOCKET);
     Ok((open, path.into()))
 }
 

@@ -15,7 +15,7 @@ pub(super) struct Hierarchies {
 
 impl Hierarchies {
     /// Those of this node.
-    pub(super) fn look() -> Self {
+    pub(super) fn detect() -> Self {
         Self::parse(&fs::read_to_string("/proc/self/mountinfo").unwrap_or_default())
     }
 

@@ -17,7 +17,7 @@ use rustix::fs::{CWD, Mode, OFlags, fstat, openat, stat};
 use serde::{Deserialize, Serialize};
 use tar::{Builder, EntryType, Header};
 
-use crate::runtime::FoundFile;
+use crate::runtime::PathStat;
 
 /// The name by which an archive has what stands for a longer one (GNU tar).
 const LONG: &[u8] = b"././@LongLink";
@@ -26,7 +26,7 @@ const SHORT: usize = 100;
 
 /// What is to be done.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Order {
+pub struct CopyRequest {
     /// The container's root, as the node sees it.
     pub root: PathBuf,
     /// Its first process; None if it does not run. Then its root is there, and its volumes are not.
@@ -34,12 +34,12 @@ pub struct Order {
     /// In the container.
     pub path: PathBuf,
     /// What.
-    pub act: Act,
+    pub act: CopyAction,
 }
 
 /// What is done with files.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Act {
+pub enum CopyAction {
     /// An archive of them is written to standard output.
     Read,
     /// An archive from standard input is unpacked in a directory, its files owned by this user and group, or else
@@ -51,7 +51,7 @@ pub enum Act {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Reply {
     /// What is there.
-    Found(FoundFile),
+    Found(PathStat),
     /// Nothing is there.
     Nothing,
     /// What was asked for cannot be.
@@ -66,27 +66,27 @@ pub(super) enum Reply {
 /// Nobody reads the answer.
 pub fn run(order: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    let order: Order = serde_json::from_str(order)?;
+    let order: CopyRequest = serde_json::from_str(order)?;
     let done = enter(&order).and_then(|()| match order.act {
-        Act::Read => read(&order.path, &mut out),
-        Act::Write(owner) => write(&order.path, owner, io::stdin().lock()),
+        CopyAction::Read => read(&order.path, &mut out),
+        CopyAction::Write(owner) => write(&order.path, owner, io::stdin().lock()),
     });
     match done {
         Ok(None) => Ok(()),
-        Ok(Some(reply)) => say(&mut out, &reply),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => say(&mut out, &Reply::Nothing),
-        Err(error) => say(&mut out, &Reply::Failed(error.to_string())),
+        Ok(Some(reply)) => send_reply(&mut out, &reply),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => send_reply(&mut out, &Reply::Nothing),
+        Err(error) => send_reply(&mut out, &Reply::Failed(error.to_string())),
     }
 }
 
-fn say(out: &mut impl Write, reply: &Reply) -> io::Result<()> {
+fn send_reply(out: &mut impl Write, reply: &Reply) -> io::Result<()> {
     serde_json::to_writer(&mut *out, reply)?;
     out.write_all(b"\n")?;
     out.flush()
 }
 
 /// From here on `/` is the container's.
-fn enter(order: &Order) -> io::Result<()> {
+fn enter(order: &CopyRequest) -> io::Result<()> {
     let root = openat(CWD, &order.root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let Some(pid) = order.pid else {
         fchdir(&root)?;
@@ -113,14 +113,14 @@ fn read(path: &Path, out: &mut impl Write) -> io::Result<Option<Reply>> {
         Some(Component::Normal(name)) if !is_content => name.as_bytes().to_vec(),
         _ => b".".to_vec(),
     };
-    say(out, &Reply::Found(describe(&path, &name, &found)))?;
+    send_reply(out, &Reply::Found(describe(&path, &name, &found)))?;
     // Whoever reads sees an archive that breaks off: there is no other way to say it now.
     pack(path, name, &mut Builder::new(out)).map(|()| None)
 }
 
-fn describe(path: &Path, name: &[u8], found: &Metadata) -> FoundFile {
+fn describe(path: &Path, name: &[u8], found: &Metadata) -> PathStat {
     let link = found.file_type().is_symlink().then(|| fs::read_link(path).ok()).flatten();
-    FoundFile {
+    PathStat {
         name: if name == b"." { "/".to_owned() } else { String::from_utf8_lossy(name).into_owned() },
         size: found.size(),
         mode: found.mode(),

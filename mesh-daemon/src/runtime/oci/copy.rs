@@ -10,16 +10,16 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::process::{Child, ChildStdout, Command};
 
 use super::Inner;
-use super::container_fs::{Act, Order, Reply};
-use super::state_dir::{self, Directory, Phase};
-use crate::runtime::{ContainerId, FileStream, FoundFile, RuntimeError, State};
+use super::container_fs::{CopyAction, CopyRequest, Reply};
+use super::state_dir::{self, Phase, StateDir};
+use crate::runtime::{ContainerId, FileStream, PathStat, RuntimeError, State};
 
 /// The line that comes back has a path or two.
-const LINE: u64 = 64 << 10;
-const PIECE: usize = 64 << 10;
+const MAX_REPLY_BYTES: u64 = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// A process inside, and what it says.
-struct Inside {
+struct CopyProcess {
     child: Child,
     said: BufReader<ChildStdout>,
 }
@@ -30,12 +30,12 @@ impl Inner {
         &self,
         id: &ContainerId,
         path: &Path,
-    ) -> Result<(FoundFile, FileStream), RuntimeError> {
+    ) -> Result<(PathStat, FileStream), RuntimeError> {
         let (directory, _) = self.record(id)?;
-        let mut inside = self.enter(&directory, path, Act::Read)?;
+        let mut inside = self.enter(&directory, path, CopyAction::Read)?;
         let found = inside.reply(id, path).await?;
-        let next = |mut inside: Inside| async move {
-            let mut piece = BytesMut::with_capacity(PIECE);
+        let next = |mut inside: CopyProcess| async move {
+            let mut piece = BytesMut::with_capacity(CHUNK_BYTES);
             match inside.said.read_buf(&mut piece).await {
                 // What was packed is whole only if it went well.
                 Ok(0) => match inside.child.wait().await {
@@ -59,7 +59,7 @@ impl Inner {
     ) -> Result<(), RuntimeError> {
         let (directory, _) = self.record(id)?;
         let owner = if as_user { Some(user(&directory)?) } else { None };
-        let mut inside = self.enter(&directory, path, Act::Write(owner))?;
+        let mut inside = self.enter(&directory, path, CopyAction::Write(owner))?;
         if let Some(mut input) = inside.child.stdin.take() {
             while let Some(piece) = archive.next().await {
                 let piece = piece.map_err(|error| failed(id, error.to_string()))?;
@@ -72,12 +72,12 @@ impl Inner {
         inside.reply(id, path).await.map(drop)
     }
 
-    fn enter(&self, directory: &Directory, path: &Path, act: Act) -> Result<Inside, RuntimeError> {
+    fn enter(&self, directory: &StateDir, path: &Path, act: CopyAction) -> Result<CopyProcess, RuntimeError> {
         let pid = match directory.phase()? {
             Phase::Is(State::Running { pid, .. }) => Some(pid),
             Phase::Is(State::Created | State::Exited(_)) | Phase::Lost => None,
         };
-        let order = Order { root: directory.rootfs(), pid, path: path.to_owned(), act };
+        let order = CopyRequest { root: directory.rootfs(), pid, path: path.to_owned(), act };
         let json = |source| RuntimeError::Json { what: "an order of ours".to_owned(), source };
         let program = &self.options.shim;
         let mut command = Command::new(program);
@@ -86,14 +86,14 @@ impl Inner {
         let failed = |source| RuntimeError::Program { program: program.clone(), source };
         let mut child = command.spawn().map_err(failed)?;
         let said = child.stdout.take().ok_or_else(|| failed(io::ErrorKind::BrokenPipe.into()))?;
-        Ok(Inside { child, said: BufReader::new(said) })
+        Ok(CopyProcess { child, said: BufReader::new(said) })
     }
 }
 
-impl Inside {
-    async fn reply(&mut self, id: &ContainerId, path: &Path) -> Result<FoundFile, RuntimeError> {
+impl CopyProcess {
+    async fn reply(&mut self, id: &ContainerId, path: &Path) -> Result<PathStat, RuntimeError> {
         let mut line = Vec::new();
-        let read = (&mut self.said).take(LINE).read_until(b'\n', &mut line).await;
+        let read = (&mut self.said).take(MAX_REPLY_BYTES).read_until(b'\n', &mut line).await;
         read.map_err(|error| failed(id, error.to_string()))?;
         match serde_json::from_slice(&line) {
             Ok(Reply::Found(found)) => Ok(found),
@@ -110,7 +110,7 @@ fn failed(id: &ContainerId, said: String) -> RuntimeError {
 }
 
 /// The user and group of a container's first process.
-fn user(directory: &Directory) -> Result<(u32, u32), RuntimeError> {
+fn user(directory: &StateDir) -> Result<(u32, u32), RuntimeError> {
     let configuration: serde_json::Value = state_dir::read(&directory.configuration())?.unwrap_or_default();
     let number = |name: &str| configuration["process"]["user"][name].as_u64().and_then(|id| u32::try_from(id).ok());
     Ok((number("uid").unwrap_or(0), number("gid").unwrap_or(0)))

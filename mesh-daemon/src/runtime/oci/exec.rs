@@ -22,20 +22,20 @@ use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 
-use super::runtime_cli::{Control, code_of, said};
+use super::runtime_cli::{RuntimeCli, code_of, error_message};
 use super::shim::terminal_of;
 use crate::runtime::health::{NOT_ENDED, OUTPUT_BYTES};
 use crate::runtime::{ContainerId, ExecSession, Input, Output, RuntimeError, Size, Stream};
 
 /// Sizes of a terminal that wait to be set.
-const SIZES: usize = 8;
-const PIECE: usize = 16 << 10;
+const RESIZE_QUEUE: usize = 8;
+const CHUNK_BYTES: usize = 16 << 10;
 /// From the end of a program on a terminal to its last words.
-const LAST: Duration = Duration::from_millis(200);
+const LINGER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// An exec, ready to start: the process file is written.
 pub(super) struct Ready {
-    pub(super) control: Control,
+    pub(super) control: RuntimeCli,
     pub(super) id: ContainerId,
     /// The process, as the runtime specification has it. Removed at the end.
     pub(super) process: PathBuf,
@@ -74,9 +74,9 @@ impl Ready {
         if code == 0 {
             return Ok(code);
         }
-        match code_of(&said(&words)) {
+        match code_of(&error_message(&words)) {
             128 if started => Ok(code),
-            128 => Err(RuntimeError::Refused { act: "exec", id: self.id.clone(), said: said(&words) }),
+            128 => Err(RuntimeError::Refused { act: "exec", id: self.id.clone(), said: error_message(&words) }),
             code => Ok(code),
         }
     }
@@ -94,8 +94,8 @@ impl Ready {
         command.args(self.arguments()).arg(&self.id.0).stdout(Stdio::piped()).stderr(Stdio::piped());
         command.stdin(if stdin { Stdio::piped() } else { Stdio::null() });
         let mut child = command.spawn().map_err(|source| self.failed(source))?;
-        let stdout = child.stdout.take().map(|from| pieces(from, Stream::Stdout));
-        let stderr = child.stderr.take().map(|from| pieces(from, Stream::Stderr));
+        let stdout = child.stdout.take().map(|from| chunks(from, Stream::Stdout));
+        let stderr = child.stderr.take().map(|from| chunks(from, Stream::Stderr));
         let output = stream::select_all(stdout.into_iter().chain(stderr)).boxed();
         let input = child.stdin.take().map(|input| Box::pin(input) as Input);
         let (resize, _) = mpsc::channel(1);
@@ -126,7 +126,7 @@ impl Ready {
             () = &mut over => None,
         };
         let _ = std::fs::remove_file(&self.socket);
-        let (resize, mut sizes) = mpsc::channel(SIZES);
+        let (resize, mut sizes) = mpsc::channel(RESIZE_QUEUE);
         let Some(ours) = received else {
             // It did not start.
             return Ok(ExecSession {
@@ -149,8 +149,8 @@ impl Ready {
             }
         };
         // What the program left behind may hold the terminal for long.
-        let last = over.then(|()| tokio::time::sleep(LAST));
-        let output = pieces(screen, Stream::Stdout).take_until(last).boxed();
+        let last = over.then(|()| tokio::time::sleep(LINGER_TIMEOUT));
+        let output = chunks(screen, Stream::Stdout).take_until(last).boxed();
         Ok(ExecSession { input: Some(Box::pin(keys)), output, resize, exit: exit.boxed() })
     }
 
@@ -212,9 +212,9 @@ fn ends(terminal: &OwnedFd, size: Size) -> io::Result<(pipe::Receiver, pipe::Sen
 }
 
 /// What comes from a program, as it comes.
-fn pieces(from: impl AsyncRead + Send + 'static, stream: Stream) -> BoxStream<'static, io::Result<Output>> {
+fn chunks(from: impl AsyncRead + Send + 'static, stream: Stream) -> BoxStream<'static, io::Result<Output>> {
     let next = move |mut from: Pin<Box<dyn AsyncRead + Send>>| async move {
-        let mut buffer = BytesMut::with_capacity(PIECE);
+        let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
         match from.read_buf(&mut buffer).await {
             Ok(0) => None,
             // That is how a terminal ends.

@@ -6,25 +6,25 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use crate::runtime::{ContainerId, Exit, RuntimeError};
 
 /// So many are remembered, the last ones: more than are removed in that moment.
-const KEPT: usize = 256;
+const MAX_EXITS: usize = 256;
 
 #[derive(Default)]
-pub(super) struct Removed(Mutex<VecDeque<(ContainerId, Exit)>>);
+pub(super) struct ExitCache(Mutex<VecDeque<(ContainerId, Exit)>>);
 
-impl Removed {
+impl ExitCache {
     fn all(&self) -> MutexGuard<'_, VecDeque<(ContainerId, Exit)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn add(&self, id: &ContainerId, exit: Exit) {
         let mut all = self.all();
-        if all.len() == KEPT {
+        if all.len() == MAX_EXITS {
             all.pop_front();
         }
         all.push_back((id.clone(), exit));
     }
 
-    pub(super) fn end_of(&self, id: &ContainerId) -> Result<Exit, RuntimeError> {
+    pub(super) fn exit_of(&self, id: &ContainerId) -> Result<Exit, RuntimeError> {
         let exit = self.all().iter().rev().find(|(of, _)| of == id).map(|(_, exit)| exit.clone());
         exit.ok_or_else(|| RuntimeError::Unknown { id: id.clone() })
     }

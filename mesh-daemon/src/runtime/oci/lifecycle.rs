@@ -15,12 +15,12 @@ use tokio::net::unix::pipe;
 use tokio::process::Command;
 use tokio::sync::watch;
 
-use super::bundle::{self, Host, Parts};
+use super::bundle::{self, Host, SpecInputs};
 use super::cgroup::Hierarchies;
 use super::logs::Limits;
-use super::runtime_cli::{find, is_over};
-use super::shim::{Order, STARTED};
-use super::state_dir::{self, Directory, Phase, Record};
+use super::runtime_cli::{find, is_not_running};
+use super::shim::{STARTED, ShimConfig};
+use super::state_dir::{self, Phase, Record, StateDir};
 use super::volumes::Mounted;
 use super::{Inner, blocking, rootfs};
 use crate::atomic_file;
@@ -31,11 +31,11 @@ use crate::runtime::images::{Digest, Image};
 use crate::runtime::{Container, ContainerId, Exec, Exit, Health, Probe, RuntimeError, Started, State};
 
 /// An OCI runtime starts a container in tens of milliseconds; a node may be busy.
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Between two looks whether a shim is there whose end would have been told.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const SHIM_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// From SIGKILL to the end.
-const KILL: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What this node can do.
 pub(super) fn host(hierarchies: &Hierarchies, version: &str, cgroup_parent: &str) -> Host {
@@ -52,12 +52,12 @@ pub(super) fn host(hierarchies: &Hierarchies, version: &str, cgroup_parent: &str
 }
 
 /// Where the health of a container is kept, for a daemon that comes back.
-pub(super) fn health_file(directory: &Directory) -> PathBuf {
+pub(super) fn health_file(directory: &StateDir) -> PathBuf {
     directory.path.join("health.json")
 }
 
 /// Where its last probes are.
-pub(super) fn probes_file(directory: &Directory) -> PathBuf {
+pub(super) fn probes_file(directory: &StateDir) -> PathBuf {
     directory.path.join("probes.json")
 }
 
@@ -73,12 +73,12 @@ impl Inner {
             // It may run, and nobody could say so of it: it is made anew.
             self.remove(&id).await?;
         }
-        let turn = self.turns.take(&id.0).await;
+        let turn = self.turns.lock(&id.0).await;
         let directory = self.directory(&id);
         if directory.record().exists() {
             return Ok(id);
         }
-        let hold = self.images.hold().await;
+        let hold = self.images.lease().await;
         let image = self.images.ensure(&hold, &container.spec.image, &container.credentials).await?;
         self.images.unpack(&hold, &image).await?;
         let (inner, container, of) = (self.clone(), container.clone(), id.clone());
@@ -100,7 +100,7 @@ impl Inner {
 
     fn make(
         &self,
-        directory: &Directory,
+        directory: &StateDir,
         id: &ContainerId,
         container: &Container,
         image: &Image,
@@ -118,7 +118,7 @@ impl Inner {
         // What the user mounts stands before what we make, in the same place.
         binds.retain(|bind| mounted.binds.iter().all(|other| other.target != bind.target));
         binds.extend(mounted.binds.iter().cloned());
-        let parts = Parts {
+        let parts = SpecInputs {
             id: &id.0,
             container,
             image: &image.config,
@@ -132,7 +132,7 @@ impl Inner {
             .map_err(|errno| RuntimeError::file("make", &directory.alive())(errno.into()))?;
         let check = Check::of(spec.healthcheck.as_ref(), image.config.healthcheck.as_ref());
         let signals = [spec.stop_signal.as_str(), image.config.stop_signal.as_deref().unwrap_or_default(), "SIGTERM"];
-        let order = self.order(id, container)?;
+        let order = self.shim_config(id, container)?;
         state_dir::write(&directory.path.join("order.json"), &order)?;
         let record = Record {
             id: id.clone(),
@@ -156,8 +156,8 @@ impl Inner {
         state_dir::write(&directory.record(), &record)
     }
 
-    fn order(&self, id: &ContainerId, container: &Container) -> Result<Order, RuntimeError> {
-        Ok(Order {
+    fn shim_config(&self, id: &ContainerId, container: &Container) -> Result<ShimConfig, RuntimeError> {
+        Ok(ShimConfig {
             program: self.control.program.clone(),
             state: self.control.state.clone(),
             id: id.0.clone(),
@@ -177,7 +177,7 @@ impl Inner {
     }
 
     pub(super) async fn start(self: &Arc<Self>, id: &ContainerId) -> Result<Started, RuntimeError> {
-        let _turn = self.turns.take(&id.0).await;
+        let _turn = self.turns.lock(&id.0).await;
         let (directory, record) = self.record(id)?;
         match directory.phase()? {
             Phase::Is(State::Created) => {}
@@ -196,7 +196,7 @@ impl Inner {
         let Phase::Is(State::Running { pid, .. }) = directory.phase()? else {
             // It was short.
             let pid =
-                state_dir::read_if_whole::<state_dir::Running>(&directory.running()).map_or(0, |running| running.pid);
+                state_dir::read_if_valid::<state_dir::Running>(&directory.running()).map_or(0, |running| running.pid);
             return Ok(started(pid, &record));
         };
         self.watch_health(&directory, &record, Duration::ZERO);
@@ -204,25 +204,25 @@ impl Inner {
     }
 
     /// Starts the process beside a container; returns the one line that it says.
-    async fn spawn_shim(&self, directory: &Directory, id: &ContainerId) -> Result<String, RuntimeError> {
+    async fn spawn_shim(&self, directory: &StateDir, id: &ContainerId) -> Result<String, RuntimeError> {
         let program = self.options.shim.clone();
         let mut command = Command::new(&program);
         command.args(["shim", "--directory"]).arg(&directory.path).current_dir("/");
         // runc would wait until the container says to the daemon's service manager that it is ready.
         command.env_remove("NOTIFY_SOCKET");
-        command.stdin(OwnedFd::from(self.door(directory, id)?)).stdout(Stdio::piped()).stderr(Stdio::null());
+        command.stdin(OwnedFd::from(self.attach_socket(directory, id)?)).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn().map_err(|source| RuntimeError::Program { program, source })?;
         let stdout = child.stdout.take();
         // It outlives us; while we are here, it is our child to reap.
-        self.beside(async move {
+        self.spawn(async move {
             let _ = child.wait().await;
         });
         let mut line = String::new();
         if let Some(stdout) = stdout {
             let mut stdout = BufReader::new(stdout.take(64 << 10));
             let read = stdout.read_line(&mut line);
-            let late = |_| RuntimeError::Timeout { act: "start", id: id.clone(), seconds: START.as_secs() };
-            tokio::time::timeout(START, read)
+            let late = |_| RuntimeError::Timeout { act: "start", id: id.clone(), seconds: START_TIMEOUT.as_secs() };
+            tokio::time::timeout(START_TIMEOUT, read)
                 .await
                 .map_err(late)?
                 .map_err(RuntimeError::file("hear the shim of", &directory.path))?;
@@ -237,18 +237,18 @@ impl Inner {
             let phase = directory.phase()?;
             // Behind the phase: of what is removed the record goes first, and without it no other file says anything.
             if !directory.record().exists() {
-                return self.removed.end_of(id);
+                return self.removed.exit_of(id);
             }
             match phase {
                 Phase::Is(State::Exited(exit)) => return Ok(exit),
                 Phase::Is(State::Created | State::Running { .. }) => gone(&directory).await?,
-                Phase::Lost => return self.bury(&directory, id).await,
+                Phase::Lost => return self.record_exit(&directory, id).await,
             }
         }
     }
 
     /// Ends what a lost shim left, and says so.
-    async fn bury(&self, directory: &Directory, id: &ContainerId) -> Result<Exit, RuntimeError> {
+    async fn record_exit(&self, directory: &StateDir, id: &ContainerId) -> Result<Exit, RuntimeError> {
         self.control.delete(id).await?;
         let exit = state_dir::lost((self.clock)());
         if let Err(error) = directory.put_exit(&exit) {
@@ -261,19 +261,19 @@ impl Inner {
     pub(super) async fn shutdown(&self, id: &ContainerId, grace: Option<Duration>) -> Result<Exit, RuntimeError> {
         let (directory, record) = self.record(id)?;
         if directory.phase()? == Phase::Is(State::Created) {
-            let _turn = self.turns.take(&id.0).await;
+            let _turn = self.turns.lock(&id.0).await;
             if directory.phase()? == Phase::Is(State::Created) {
                 let error = Some("it was stopped before it was started".to_owned());
                 directory.put_exit(&Exit { code: 0, oom_killed: false, error, at: (self.clock)() })?;
-                self.shut(id);
-                directory.stir();
+                self.close_attach_socket(id);
+                directory.wake_waiters();
             }
         }
         if let Phase::Is(State::Exited(exit)) = directory.phase()? {
             return Ok(exit);
         }
         let asked = match self.control.kill(id, &record.stop_signal).await {
-            Err(RuntimeError::Refused { said, .. }) if !is_over(&said) => {
+            Err(RuntimeError::Refused { said, .. }) if !is_not_running(&said) => {
                 tracing::warn!(container = %record.name, signal = record.stop_signal, said, "cannot be asked to stop");
                 false
             }
@@ -286,15 +286,15 @@ impl Inner {
             return exit;
         }
         match self.control.kill(id, "SIGKILL").await {
-            Err(RuntimeError::Refused { said, .. }) if is_over(&said) => {}
+            Err(RuntimeError::Refused { said, .. }) if is_not_running(&said) => {}
             other => other?,
         }
-        let late = |_| RuntimeError::Timeout { act: "kill", id: id.clone(), seconds: KILL.as_secs() };
-        tokio::time::timeout(KILL, self.wait(id)).await.map_err(late)?
+        let late = |_| RuntimeError::Timeout { act: "kill", id: id.clone(), seconds: KILL_TIMEOUT.as_secs() };
+        tokio::time::timeout(KILL_TIMEOUT, self.wait(id)).await.map_err(late)?
     }
 
     pub(super) async fn remove(self: &Arc<Self>, id: &ContainerId) -> Result<(), RuntimeError> {
-        let _turn = self.turns.take(&id.0).await;
+        let _turn = self.turns.lock(&id.0).await;
         let directory = self.directory(id);
         let own_volumes = match state_dir::read::<Record>(&directory.record()) {
             Ok(Some(record)) => record.volumes,
@@ -306,22 +306,22 @@ impl Inner {
         if !matches!(directory.phase()?, Phase::Is(State::Created | State::Exited(_))) {
             self.control.delete(id).await?;
             // The shim says its last word and goes.
-            let late = |_| RuntimeError::Timeout { act: "remove", id: id.clone(), seconds: KILL.as_secs() };
-            tokio::time::timeout(KILL, self.wait(id)).await.map_err(late)??;
+            let late = |_| RuntimeError::Timeout { act: "remove", id: id.clone(), seconds: KILL_TIMEOUT.as_secs() };
+            tokio::time::timeout(KILL_TIMEOUT, self.wait(id)).await.map_err(late)??;
         }
         self.control.delete(id).await?;
         if let Phase::Is(State::Exited(exit)) = directory.phase()? {
             self.removed.add(id, exit);
         }
-        self.told().remove(id);
-        self.shut(id);
+        self.health_watches().remove(id);
+        self.close_attach_socket(id);
         let volumes = self.volumes.clone();
         blocking(move || {
             volumes.remove(&own_volumes)?;
             // Without a record it is no container: what is left after a crash here goes at the next start.
             let path = directory.record();
             fs::remove_file(&path).map_err(RuntimeError::file("remove", &path))?;
-            directory.stir();
+            directory.wake_waiters();
             rootfs::remove(&directory)
         })
         .await
@@ -340,7 +340,7 @@ impl Inner {
     }
 
     /// Sweeps what is half made or half removed, says of what is lost that it is, and goes on with health checks.
-    async fn adopt_one(self: &Arc<Self>, directory: Directory) -> Result<(), RuntimeError> {
+    async fn adopt_one(self: &Arc<Self>, directory: StateDir) -> Result<(), RuntimeError> {
         let Some(record) = state_dir::read::<Record>(&directory.record())? else {
             self.control.delete(&directory.id()).await?;
             return blocking(move || rootfs::remove(&directory)).await;
@@ -350,18 +350,18 @@ impl Inner {
                 let age = Duration::try_from((self.clock)().duration_since(since)).unwrap_or_default();
                 self.watch_health(&directory, &record, age);
             }
-            Phase::Lost => drop(self.bury(&directory, &record.id).await?),
+            Phase::Lost => drop(self.record_exit(&directory, &record.id).await?),
             Phase::Is(State::Created | State::Exited(_)) => {}
         }
         Ok(())
     }
 
-    fn watch_health(self: &Arc<Self>, directory: &Directory, record: &Record, age: Duration) {
+    fn watch_health(self: &Arc<Self>, directory: &StateDir, record: &Record, age: Duration) {
         let Some(check) = record.check.clone() else { return };
         let (health_file, probes_file) = (health_file(directory), probes_file(directory));
-        let (tell, told) = watch::channel(state_dir::read_if_whole(&health_file).unwrap_or(Health::Starting));
-        let (log, mut probes) = watch::channel(state_dir::read_if_whole(&probes_file).unwrap_or_default());
-        self.told().insert(record.id.clone(), told.clone());
+        let (tell, told) = watch::channel(state_dir::read_if_valid(&health_file).unwrap_or(Health::Starting));
+        let (log, mut probes) = watch::channel(state_dir::read_if_valid(&probes_file).unwrap_or_default());
+        self.health_watches().insert(record.id.clone(), told.clone());
         // Not the runtime itself: its tasks end with it.
         let (weak, directory, id) = (Arc::downgrade(self), directory.clone(), record.id.clone());
         let ends = directory.clone();
@@ -388,7 +388,7 @@ impl Inner {
                 }
             }
         };
-        self.beside(async move {
+        self.spawn(async move {
             tokio::select! {
                 () = health::watch(check, age, tell, log, probe) => {}
                 () = keep => {}
@@ -399,7 +399,7 @@ impl Inner {
 }
 
 /// Waits until the shim of a container is gone, also if it is still to come.
-async fn gone(directory: &Directory) -> Result<(), RuntimeError> {
+async fn gone(directory: &StateDir) -> Result<(), RuntimeError> {
     let alive = directory.alive();
     let mut fifo = match pipe::OpenOptions::new().open_receiver(&alive) {
         // Removed this moment.
@@ -412,7 +412,7 @@ async fn gone(directory: &Directory) -> Result<(), RuntimeError> {
     while let Phase::Is(State::Created | State::Running { .. }) = directory.phase()?
         && directory.record().exists()
     {
-        if let Ok(read) = tokio::time::timeout(LOOK_AGAIN, fifo.read(&mut nothing)).await {
+        if let Ok(read) = tokio::time::timeout(SHIM_POLL_INTERVAL, fifo.read(&mut nothing)).await {
             return read.map(drop).map_err(RuntimeError::file("read", &alive));
         }
     }

@@ -35,25 +35,25 @@ use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use self::attach::Doors;
+use self::attach::AttachSockets;
 use self::cgroup::Hierarchies;
-use self::exit_cache::Removed;
-use self::logs::Place;
-use self::runtime_cli::Control;
-use self::state_dir::{Directory, Phase, Record};
+use self::exit_cache::ExitCache;
+use self::logs::LogPosition;
+use self::runtime_cli::RuntimeCli;
+use self::state_dir::{Phase, Record, StateDir};
 use self::volumes::Volumes;
 use super::images::{Credentials, Described, ImageOptions, ImageStore, ImageSummary, InUse};
-use super::locker::Turns;
+use super::locker::Locker;
 use super::{
-    Answer, Attached, Container, ContainerId, Description, Exec, ExecSession, Exit, FileStream, FoundFile, Health,
-    LogQuery, LogStream, NetworkOrder, Probes, Runtime, RuntimeError, Size, Started, State, Stats, Status, Volume,
+    Attached, Container, ContainerId, Description, Exec, ExecSession, Exit, FileStream, Health, LogQuery, LogStream,
+    NetworkOrder, PathStat, Probes, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats, Status, Volume,
 };
 use crate::model::id::TaskId;
 use crate::model::meta::Labels;
 use crate::report::chain;
 
 /// Between two looks for new lines of a container that runs.
-const FOLLOW: Duration = Duration::from_millis(150);
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Where the embedded runtime keeps what, and what it uses.
 #[derive(Clone, Debug)]
@@ -98,15 +98,15 @@ pub struct OciRuntime(Arc<Inner>);
 
 struct Inner {
     options: OciOptions,
-    control: Control,
+    control: RuntimeCli,
     version: String,
     host: bundle::Host,
     hierarchies: Hierarchies,
     images: ImageStore,
     volumes: Volumes,
-    turns: Turns,
-    doors: Doors,
-    removed: Removed,
+    turns: Locker,
+    doors: AttachSockets,
+    removed: ExitCache,
     health: Mutex<HashMap<ContainerId, watch::Receiver<Health>>>,
     /// Shims to reap and health checks; they end with the runtime.
     tasks: Mutex<JoinSet<()>>,
@@ -130,9 +130,9 @@ impl OciRuntime {
         for made in [&containers, &options.root.join("volumes"), &options.state] {
             fs::create_dir_all(made).map_err(RuntimeError::file("make", made))?;
         }
-        let control = Control { program, state: options.state.clone() };
+        let control = RuntimeCli { program, state: options.state.clone() };
         let version = control.version()?;
-        let hierarchies = Hierarchies::look();
+        let hierarchies = Hierarchies::detect();
         let host = lifecycle::host(&hierarchies, &version, &options.cgroup_parent);
         let used = Box::new(move || used(&containers));
         let images = ImageStore::open(options.images.clone(), clock, used)?;
@@ -144,9 +144,9 @@ impl OciRuntime {
             hierarchies,
             images,
             volumes,
-            turns: Turns::default(),
-            doors: Doors::default(),
-            removed: Removed::default(),
+            turns: Locker::default(),
+            doors: AttachSockets::default(),
+            removed: ExitCache::default(),
             health: Mutex::default(),
             tasks: Mutex::default(),
             execs: AtomicU64::default(),
@@ -168,7 +168,7 @@ impl OciRuntime {
 fn used(containers: &Path) -> InUse {
     let mut used = InUse::default();
     for entry in fs::read_dir(containers).into_iter().flatten().flatten() {
-        match state_dir::read::<Record>(&Directory { path: entry.path() }.record()) {
+        match state_dir::read::<Record>(&StateDir { path: entry.path() }.record()) {
             Ok(Some(record)) => drop(used.manifests.insert(record.manifest, record.name)),
             Ok(None) => {}
             Err(_) => used.has_unknown = true,
@@ -178,19 +178,19 @@ fn used(containers: &Path) -> InUse {
 }
 
 impl Inner {
-    fn directory(&self, id: &ContainerId) -> Directory {
+    fn directory(&self, id: &ContainerId) -> StateDir {
         // An id is a name of ours; any other leads to a directory that is not there.
         let name = if id.0.bytes().all(|byte| byte.is_ascii_hexdigit()) { &id.0 } else { "-" };
-        Directory { path: self.options.root.join("containers").join(name) }
+        StateDir { path: self.options.root.join("containers").join(name) }
     }
 
-    fn directories(&self) -> Result<Vec<Directory>, RuntimeError> {
+    fn directories(&self) -> Result<Vec<StateDir>, RuntimeError> {
         let containers = self.options.root.join("containers");
         let entries = fs::read_dir(&containers).map_err(RuntimeError::file("list", &containers))?;
-        Ok(entries.flatten().map(|entry| Directory { path: entry.path() }).collect())
+        Ok(entries.flatten().map(|entry| StateDir { path: entry.path() }).collect())
     }
 
-    fn record(&self, id: &ContainerId) -> Result<(Directory, Record), RuntimeError> {
+    fn record(&self, id: &ContainerId) -> Result<(StateDir, Record), RuntimeError> {
         let directory = self.directory(id);
         let record = state_dir::read(&directory.record())?.ok_or_else(|| RuntimeError::Unknown { id: id.clone() })?;
         Ok((directory, record))
@@ -198,7 +198,7 @@ impl Inner {
 
     /// What is shown of a directory; nothing of what is half made. Of a container whose files cannot be read that is its
     /// id and why: so it can be removed.
-    fn look(&self, directory: &Directory) -> Option<Status> {
+    fn read_status(&self, directory: &StateDir) -> Option<Status> {
         let record = state_dir::read::<Record>(&directory.record());
         let error = match record.and_then(|record| record.map(|it| self.status(directory, it)).transpose()) {
             Ok(status) => return status,
@@ -229,18 +229,18 @@ impl Inner {
         format!("{}/{id}", self.options.cgroup_parent)
     }
 
-    fn status(&self, directory: &Directory, record: Record) -> Result<Status, RuntimeError> {
+    fn status(&self, directory: &StateDir, record: Record) -> Result<Status, RuntimeError> {
         let state = match directory.phase()? {
             Phase::Is(state) => state,
             Phase::Lost => State::Exited(state_dir::lost((self.clock)())),
         };
-        let told = self.told().get(&record.id).map(|told| told.borrow().clone());
+        let told = self.health_watches().get(&record.id).map(|told| told.borrow().clone());
         let health = match (&state, &record.check) {
             (_, None) => Health::None,
             (_, Some(_)) if told.is_some() => told.unwrap_or_default(),
             (State::Created, Some(_)) => Health::Starting,
             (State::Running { .. } | State::Exited(_), Some(_)) => {
-                state_dir::read_if_whole(&lifecycle::health_file(directory)).unwrap_or(Health::Starting)
+                state_dir::read_if_valid(&lifecycle::health_file(directory)).unwrap_or(Health::Starting)
             }
         };
         Ok(Status {
@@ -259,12 +259,12 @@ impl Inner {
         })
     }
 
-    fn told(&self) -> MutexGuard<'_, HashMap<ContainerId, watch::Receiver<Health>>> {
+    fn health_watches(&self) -> MutexGuard<'_, HashMap<ContainerId, watch::Receiver<Health>>> {
         self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs something beside the callers, to its end or that of the runtime.
-    fn beside(&self, work: impl Future<Output = ()> + Send + 'static) {
+    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         while tasks.try_join_next().is_some() {}
         tasks.spawn(work);
@@ -300,9 +300,9 @@ async fn blocking<T: Send + 'static>(
 
 /// A reader of logs.
 struct Reader {
-    directory: Directory,
+    directory: StateDir,
     query: LogQuery,
-    place: Option<Place>,
+    place: Option<LogPosition>,
     /// The container has ended: what is there is all.
     last: bool,
 }
@@ -327,7 +327,7 @@ impl Reader {
             match self.directory.phase()? {
                 // One that is being started seems lost for a moment; of one that is, whoever waits for it tells the end.
                 Phase::Is(State::Created | State::Running { .. }) | Phase::Lost if self.directory.record().exists() => {
-                    tokio::time::sleep(FOLLOW).await;
+                    tokio::time::sleep(LOG_POLL_INTERVAL).await;
                 }
                 // It may have written between our reading and its end.
                 _ => self.last = true,
@@ -355,60 +355,60 @@ impl Runtime for OciRuntime {
         NetworkOrder::BeforeStart
     }
 
-    fn prepare<'a>(&'a self, container: &'a Container) -> Answer<'a, ContainerId> {
+    fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId> {
         Box::pin(self.0.prepare(container))
     }
 
-    fn start<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Started> {
+    fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started> {
         Box::pin(self.0.start(id))
     }
 
-    fn wait<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Exit> {
+    fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit> {
         Box::pin(self.0.wait(id))
     }
 
-    fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> Answer<'a, Exit> {
+    fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> RuntimeFuture<'a, Exit> {
         Box::pin(self.0.shutdown(id, grace))
     }
 
-    fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> Answer<'a, ()> {
+    fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
             self.0.record(id)?;
             self.0.control.kill(id, signal).await
         })
     }
 
-    fn remove<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, ()> {
+    fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
         Box::pin(self.0.remove(id))
     }
 
-    fn inspect<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Status> {
-        let found = self.0.look(&self.0.directory(id)).ok_or_else(|| RuntimeError::Unknown { id: id.clone() });
+    fn inspect<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Status> {
+        let found = self.0.read_status(&self.0.directory(id)).ok_or_else(|| RuntimeError::Unknown { id: id.clone() });
         Box::pin(std::future::ready(found))
     }
 
-    fn list(&self) -> Answer<'_, Vec<Status>> {
+    fn list(&self) -> RuntimeFuture<'_, Vec<Status>> {
         Box::pin(async move {
-            let mut all: Vec<_> = self.0.directories()?.iter().filter_map(|one| self.0.look(one)).collect();
+            let mut all: Vec<_> = self.0.directories()?.iter().filter_map(|one| self.0.read_status(one)).collect();
             all.sort_by_key(|status| status.created);
             Ok(all)
         })
     }
 
-    fn of_task(&self, task: TaskId) -> Answer<'_, Option<ContainerId>> {
+    fn of_task(&self, task: TaskId) -> RuntimeFuture<'_, Option<ContainerId>> {
         let id = lifecycle::id_of(task);
         let is_here = self.0.directory(&id).record().exists();
         Box::pin(std::future::ready(Ok(is_here.then_some(id))))
     }
 
-    fn call_off(&self, task: TaskId) -> Answer<'_, ()> {
+    fn cancel_prepare(&self, task: TaskId) -> RuntimeFuture<'_, ()> {
         // Waits for what is being made.
         Box::pin(async move { self.0.remove(&lifecycle::id_of(task)).await })
     }
 
-    fn health<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, watch::Receiver<Health>> {
+    fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>> {
         Box::pin(async move {
-            if let Some(told) = self.0.told().get(id) {
+            if let Some(told) = self.0.health_watches().get(id) {
                 return Ok(told.clone());
             }
             let (directory, record) = self.0.record(id)?;
@@ -416,12 +416,12 @@ impl Runtime for OciRuntime {
         })
     }
 
-    fn probes<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Probes> {
-        let kept = state_dir::read_if_whole(&lifecycle::probes_file(&self.0.directory(id)));
+    fn probes<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Probes> {
+        let kept = state_dir::read_if_valid(&lifecycle::probes_file(&self.0.directory(id)));
         Box::pin(std::future::ready(Ok(kept.unwrap_or_default())))
     }
 
-    fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> Answer<'a, LogStream> {
+    fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream> {
         Box::pin(async move {
             let (directory, _) = self.0.record(id)?;
             let reader = Reader { directory, query, place: None, last: false };
@@ -434,7 +434,7 @@ impl Runtime for OciRuntime {
         })
     }
 
-    fn stats<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Stats> {
+    fn stats<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Stats> {
         Box::pin(async move {
             let (directory, _) = self.0.record(id)?;
             let Phase::Is(State::Running { pid, .. }) = directory.phase()? else {
@@ -453,7 +453,7 @@ impl Runtime for OciRuntime {
         })
     }
 
-    fn exec<'a>(&'a self, id: &'a ContainerId, exec: Exec) -> Answer<'a, ExecSession> {
+    fn exec<'a>(&'a self, id: &'a ContainerId, exec: Exec) -> RuntimeFuture<'a, ExecSession> {
         Box::pin(async move {
             let (directory, _) = self.0.record(id)?;
             let Phase::Is(State::Running { .. }) = directory.phase()? else {
@@ -463,15 +463,15 @@ impl Runtime for OciRuntime {
         })
     }
 
-    fn attach<'a>(&'a self, id: &'a ContainerId) -> Answer<'a, Attached> {
+    fn attach<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
         Box::pin(self.0.attach(id))
     }
 
-    fn resize<'a>(&'a self, id: &'a ContainerId, size: Size) -> Answer<'a, ()> {
+    fn resize<'a>(&'a self, id: &'a ContainerId, size: Size) -> RuntimeFuture<'a, ()> {
         Box::pin(self.0.resize(id, size))
     }
 
-    fn read_files<'a>(&'a self, id: &'a ContainerId, path: &'a Path) -> Answer<'a, (FoundFile, FileStream)> {
+    fn read_files<'a>(&'a self, id: &'a ContainerId, path: &'a Path) -> RuntimeFuture<'a, (PathStat, FileStream)> {
         Box::pin(self.0.read_files(id, path))
     }
 
@@ -481,60 +481,60 @@ impl Runtime for OciRuntime {
         path: &'a Path,
         archive: FileStream,
         as_user: bool,
-    ) -> Answer<'a, ()> {
+    ) -> RuntimeFuture<'a, ()> {
         Box::pin(self.0.write_files(id, path, archive, as_user))
     }
 
-    fn images(&self) -> Answer<'_, Vec<ImageSummary>> {
+    fn images(&self) -> RuntimeFuture<'_, Vec<ImageSummary>> {
         Box::pin(async move {
-            let hold = self.0.images.hold().await;
+            let hold = self.0.images.lease().await;
             Ok(self.0.images.list(&hold)?)
         })
     }
 
-    fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> Answer<'a, ()> {
+    fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
-            let hold = self.0.images.hold().await;
+            let hold = self.0.images.lease().await;
             self.0.images.pull(&hold, reference, credentials).await?;
             Ok(())
         })
     }
 
-    fn load<'a>(&'a self, archive: &'a Path) -> Answer<'a, Vec<String>> {
+    fn load<'a>(&'a self, archive: &'a Path) -> RuntimeFuture<'a, Vec<String>> {
         Box::pin(async move { Ok(self.0.images.import(archive, None).await?) })
     }
 
-    fn tag<'a>(&'a self, reference: &'a str, name: &'a str) -> Answer<'a, ()> {
+    fn tag<'a>(&'a self, reference: &'a str, name: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move { Ok(self.0.images.tag(reference, name).await?) })
     }
 
-    fn remove_image<'a>(&'a self, reference: &'a str) -> Answer<'a, ()> {
+    fn remove_image<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move { Ok(self.0.images.remove(reference).await?) })
     }
 
-    fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> Answer<'a, Described> {
+    fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Described> {
         Box::pin(async move { Ok(self.0.images.describe(reference, credentials).await?) })
     }
 
-    fn login<'a>(&'a self, registry: &'a str, credentials: &'a Credentials) -> Answer<'a, Option<String>> {
+    fn login<'a>(&'a self, registry: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Option<String>> {
         Box::pin(async move { Ok(self.0.images.login(registry, credentials).await?) })
     }
 
-    fn volumes(&self) -> Answer<'_, Vec<Volume>> {
+    fn volumes(&self) -> RuntimeFuture<'_, Vec<Volume>> {
         let inner = Arc::clone(&self.0);
         Box::pin(blocking(move || inner.volumes.list(&inner.directories()?)))
     }
 
-    fn make_volume<'a>(&'a self, name: &'a str) -> Answer<'a, ()> {
+    fn make_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move { self.0.volumes.make(name) })
     }
 
-    fn remove_volume<'a>(&'a self, name: &'a str) -> Answer<'a, u64> {
+    fn remove_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, u64> {
         let (inner, name) = (Arc::clone(&self.0), name.to_owned());
         Box::pin(blocking(move || inner.volumes.discard(&name, &inner.directories()?)))
     }
 
-    fn leave(&self) -> Answer<'_, ()> {
+    fn leave(&self) -> RuntimeFuture<'_, ()> {
         Box::pin(async move {
             let mut left = Ok(());
             for directory in self.0.directories()? {
@@ -549,7 +549,7 @@ impl Runtime for OciRuntime {
         })
     }
 
-    fn collect_images(&self) -> Answer<'_, Vec<String>> {
+    fn collect_images(&self) -> RuntimeFuture<'_, Vec<String>> {
         Box::pin(async move { Ok(self.0.images.collect().await?) })
     }
 }

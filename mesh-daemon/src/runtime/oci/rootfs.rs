@@ -12,18 +12,18 @@ use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 
 use super::bundle::{Accounts, Bind};
-use super::state_dir::Directory;
+use super::state_dir::StateDir;
 use crate::runtime::images::ImageStore;
 use crate::runtime::{Container, RuntimeError, secret_files};
 
 /// Of /etc/passwd and /etc/group.
 const ACCOUNT_BYTES: u64 = 1 << 20;
 /// So often a path is resolved that others change meanwhile.
-const OPENS: u32 = 32;
+const MAX_OPEN_ATTEMPTS: u32 = 32;
 
 /// Stacks the layers of an image below what the container changes.
 pub(super) fn mount_root(
-    directory: &Directory,
+    directory: &StateDir,
     images: &ImageStore,
     image: &crate::runtime::images::Image,
 ) -> Result<(), RuntimeError> {
@@ -56,7 +56,7 @@ pub(super) fn mount_root(
 }
 
 /// Users and groups, read inside the container's root: a link there leads nowhere else.
-pub(super) fn accounts(directory: &Directory) -> Result<Accounts, RuntimeError> {
+pub(super) fn accounts(directory: &StateDir) -> Result<Accounts, RuntimeError> {
     let read = |path: &str| match open_inside(directory, path) {
         Ok(file) => {
             let mut text = String::new();
@@ -71,7 +71,7 @@ pub(super) fn accounts(directory: &Directory) -> Result<Accounts, RuntimeError> 
 }
 
 /// Opens a path as the container would see it.
-pub(super) fn open_inside(directory: &Directory, path: &str) -> Result<OwnedFd, Errno> {
+pub(super) fn open_inside(directory: &StateDir, path: &str) -> Result<OwnedFd, Errno> {
     open_below(&directory.rootfs(), Path::new(path.trim_start_matches('/')), OFlags::RDONLY | OFlags::NONBLOCK)
 }
 
@@ -87,7 +87,7 @@ pub(super) fn open_below(root: &Path, path: &Path, how: OFlags) -> Result<OwnedF
         tries += 1;
         match opened {
             // openat2(2): something was renamed while a ".." was followed.
-            Err(rustix::io::Errno::AGAIN) if tries < OPENS => {}
+            Err(rustix::io::Errno::AGAIN) if tries < MAX_OPEN_ATTEMPTS => {}
             other => return other.map_err(errno),
         }
     }
@@ -95,7 +95,7 @@ pub(super) fn open_below(root: &Path, path: &Path, how: OFlags) -> Result<OwnedF
 
 /// Puts secrets, configs, hosts, hostname and resolv.conf into memory; returns how the container sees them.
 pub(super) fn mount_files(
-    directory: &Directory,
+    directory: &StateDir,
     container: &Container,
     hostname: &str,
     accounts: &Accounts,
@@ -113,7 +113,7 @@ pub(super) fn mount_files(
         secret_files::put(&source, text.as_bytes(), (0, 0), 0o644)?;
         binds.push(Bind { source, target: format!("/etc/{name}"), options: options_of(&["rbind", "rprivate"]) });
     }
-    for placed in secret_files::place(&memory, container, |uid, gid| accounts.owner(uid, gid))? {
+    for placed in secret_files::write_all(&memory, container, |uid, gid| accounts.owner(uid, gid))? {
         let options = options_of(&["rbind", "rprivate", "ro", "nosuid", "nodev"]);
         binds.push(Bind { source: placed.source, target: placed.target, options });
     }
@@ -154,7 +154,7 @@ fn resolv_conf(container: &Container) -> String {
 }
 
 /// Unmounts and removes everything of a container.
-pub(super) fn remove(directory: &Directory) -> Result<(), RuntimeError> {
+pub(super) fn remove(directory: &StateDir) -> Result<(), RuntimeError> {
     // Nothing is removed through a mount: of a share that would be everybody's files.
     let of_volumes = fs::read_dir(directory.mounts()).into_iter().flatten().flatten().map(|entry| entry.path());
     for mounted in [directory.rootfs(), directory.files()].into_iter().chain(of_volumes) {

@@ -10,16 +10,16 @@ use tokio::process::Command;
 use crate::runtime::{ContainerId, RuntimeError};
 
 /// None of its acts takes so long on a node that works.
-const LIMIT: Duration = Duration::from_secs(30);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Where the program is, and where it keeps what it knows.
 #[derive(Clone, Debug)]
-pub(super) struct Control {
+pub(super) struct RuntimeCli {
     pub(super) program: PathBuf,
     pub(super) state: PathBuf,
 }
 
-impl Control {
+impl RuntimeCli {
     /// Its first words, before the act.
     pub(super) fn prefix(&self) -> [OsString; 2] {
         ["--root".into(), self.state.clone().into()]
@@ -35,12 +35,12 @@ impl Control {
 
     /// Sends a signal.
     pub(super) async fn kill(&self, id: &ContainerId, signal: &str) -> Result<(), RuntimeError> {
-        self.act("kill", id, [OsStr::new(&id.0), OsStr::new(signal)]).await
+        self.invoke("kill", id, [OsStr::new(&id.0), OsStr::new(signal)]).await
     }
 
     /// Ends what runs of a container, and removes what the OCI runtime knows of it.
     pub(super) async fn delete(&self, id: &ContainerId) -> Result<(), RuntimeError> {
-        match self.act("delete", id, [OsStr::new("--force"), OsStr::new(&id.0)]).await {
+        match self.invoke("delete", id, [OsStr::new("--force"), OsStr::new(&id.0)]).await {
             Err(RuntimeError::Refused { said, .. }) if is_unknown(&said) => Ok(()),
             other => other,
         }
@@ -53,20 +53,24 @@ impl Control {
         command
     }
 
-    async fn act<'a>(
+    async fn invoke<'a>(
         &self,
         act: &'static str,
         id: &ContainerId,
         args: impl IntoIterator<Item = &'a OsStr>,
     ) -> Result<(), RuntimeError> {
         let output = self.command(act).args(args).stdin(Stdio::null()).output();
-        let late = |_| RuntimeError::Timeout { act, id: id.clone(), seconds: LIMIT.as_secs() };
-        let output = tokio::time::timeout(LIMIT, output).await.map_err(late)?;
+        let late = |_| RuntimeError::Timeout { act, id: id.clone(), seconds: COMMAND_TIMEOUT.as_secs() };
+        let output = tokio::time::timeout(COMMAND_TIMEOUT, output).await.map_err(late)?;
         let output = output.map_err(|source| RuntimeError::Program { program: self.program.clone(), source })?;
         if output.status.success() {
             return Ok(());
         }
-        Err(RuntimeError::Refused { act, id: id.clone(), said: said(&String::from_utf8_lossy(&output.stderr)) })
+        Err(RuntimeError::Refused {
+            act,
+            id: id.clone(),
+            said: error_message(&String::from_utf8_lossy(&output.stderr)),
+        })
     }
 }
 
@@ -76,12 +80,12 @@ pub(super) fn is_unknown(said: &str) -> bool {
 }
 
 /// Does it say that the container's process has ended?
-pub(super) fn is_over(said: &str) -> bool {
+pub(super) fn is_not_running(said: &str) -> bool {
     is_unknown(said) || said.contains("not running") || said.contains("process already finished")
 }
 
 /// What a runtime says when it fails: the message of the last line, whichever form it writes.
-pub(super) fn said(stderr: &str) -> String {
+pub(super) fn error_message(stderr: &str) -> String {
     let Some(line) = stderr.lines().map(str::trim).rfind(|line| !line.is_empty()) else {
         return "it failed without a word".to_owned();
     };

@@ -2,7 +2,7 @@
 //!
 //! It starts the container by the OCI runtime, is the parent of its first process, writes its output to
 //! files, and in the end its exit code. So a daemon may stop and come back: containers, output and exit
-//! codes are not lost. It speaks to the daemon by files, and by being alive: see `Directory::alive`; to who is
+//! codes are not lost. It speaks to the daemon by files, and by being alive: see `StateDir::alive`; to who is
 //! attached, by a socket: see `stdio`. One thread, and small, since there is one for each container.
 
 use std::ffi::OsString;
@@ -22,9 +22,9 @@ use serde::{Deserialize, Serialize};
 
 use super::cgroup::Hierarchies;
 use super::logs::{Limits, Lines, Writer};
-use super::runtime_cli::{code_of, said};
-use super::state_dir::{self, Directory, Running};
-use super::stdio::{Ends, Streams};
+use super::runtime_cli::{code_of, error_message};
+use super::state_dir::{self, Running, StateDir};
+use super::stdio::{StdioFds, Streams};
 use crate::runtime::{Exit, RuntimeError, Stream};
 
 /// What a shim says when its container runs; otherwise, why it does not.
@@ -32,7 +32,7 @@ pub(super) const STARTED: &str = "started";
 
 /// What a shim is to do.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Order {
+pub(super) struct ShimConfig {
     pub(super) program: PathBuf,
     pub(super) state: PathBuf,
     pub(super) id: String,
@@ -53,7 +53,7 @@ pub(super) struct Order {
 /// # Errors
 /// The files of the container cannot be read or written.
 pub fn run(directory: &Path, clock: fn() -> Timestamp) -> Result<(), RuntimeError> {
-    let shim = Shim { directory: Directory { path: directory.to_owned() }, clock };
+    let shim = Shim { directory: StateDir { path: directory.to_owned() }, clock };
     shim.run()
 }
 
@@ -62,7 +62,7 @@ pub fn run(directory: &Path, clock: fn() -> Timestamp) -> Result<(), RuntimeErro
 ///
 /// # Errors
 /// The command cannot be started, or leaves no number.
-pub fn attend(pid_file: &Path, command: &[OsString]) -> io::Result<u8> {
+pub fn supervise(pid_file: &Path, command: &[OsString]) -> io::Result<u8> {
     nix::sys::prctl::set_child_subreaper(true)?;
     let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let status = Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).status()?;
@@ -75,12 +75,12 @@ fn number_in(pid_file: &Path) -> io::Result<u32> {
 }
 
 struct Shim {
-    directory: Directory,
+    directory: StateDir,
     clock: fn() -> Timestamp,
 }
 
 /// What says that we live, in the order in which it goes.
-type Life = (File, File);
+type LivenessGuard = (File, File);
 
 impl Shim {
     fn run(&self) -> Result<(), RuntimeError> {
@@ -90,22 +90,22 @@ impl Shim {
         let held: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGCHLD].into_iter().collect();
         let system = |what| move |errno: nix::Error| RuntimeError::file(what, &self.directory.path)(errno.into());
         held.thread_block().map_err(system("hold back signals of the shim of"))?;
-        let life = self.show_life()?;
-        let door = door().map_err(RuntimeError::file("take who attaches to", &self.directory.path))?;
+        let life = self.liveness_guard()?;
+        let door = attach_socket().map_err(RuntimeError::file("take who attaches to", &self.directory.path))?;
         // The container's first process becomes our child when the OCI runtime ends.
         nix::sys::prctl::set_child_subreaper(true).map_err(system("become the parent of the processes of"))?;
         let order_file = self.directory.shim();
-        let order: Order = state_dir::read(&order_file)?
+        let order: ShimConfig = state_dir::read(&order_file)?
             .ok_or_else(|| RuntimeError::file("read", &order_file)(io::ErrorKind::NotFound.into()))?;
         match self.start(&order, door) {
-            Ok((pid, streams)) => self.attend(&order, pid, streams, life),
-            Err(error) => self.give_up(&order, &error),
+            Ok((pid, streams)) => self.supervise(&order, pid, streams, life),
+            Err(error) => self.abort_start(&order, &error),
         }
     }
 
     /// The lock comes before the FIFO, so that at our end it goes first: whoever then opens a FIFO
     /// without a writer finds the lock free.
-    fn show_life(&self) -> Result<Life, RuntimeError> {
+    fn liveness_guard(&self) -> Result<LivenessGuard, RuntimeError> {
         let (lock_path, alive_path) = (self.directory.lock(), self.directory.alive());
         let lock = File::create(&lock_path).map_err(RuntimeError::file("make", &lock_path))?;
         lock.try_lock().map_err(|error| RuntimeError::file("lock", &lock_path)(error.into()))?;
@@ -113,7 +113,7 @@ impl Shim {
         Ok((lock, fifo.map_err(RuntimeError::file("open", &alive_path))?))
     }
 
-    fn start(&self, order: &Order, door: UnixListener) -> Result<(u32, Streams), String> {
+    fn start(&self, order: &ShimConfig, door: UnixListener) -> Result<(u32, Streams), String> {
         let (well, mut ends) = self.spawn(order)?;
         if !well {
             // Its words went where the container's would have gone.
@@ -121,7 +121,7 @@ impl Shim {
             if let Some((_, reader)) = ends.outputs.last_mut() {
                 let _ = reader.take(64 << 10).read_to_string(&mut words);
             }
-            return Err(said(&words));
+            return Err(error_message(&words));
         }
         let pid_file = self.directory.path.join("pid");
         let missing = |_| format!("the OCI runtime left no number in {}", pid_file.display());
@@ -133,7 +133,7 @@ impl Shim {
     }
 
     /// Has the OCI runtime start the container, and waits until that is done; says whether it went well.
-    fn spawn(&self, order: &Order) -> Result<(bool, Ends), String> {
+    fn spawn(&self, order: &ShimConfig) -> Result<(bool, StdioFds), String> {
         let text = |error: io::Error| error.to_string();
         let mut command = Command::new(&order.program);
         command.arg("--root").arg(&order.state).args(["run", "--detach", "--bundle"]).arg(self.directory.bundle());
@@ -160,16 +160,16 @@ impl Shim {
         let well = child.wait().map_err(text)?.success();
         let outputs = [(Stream::Stdout, stdout), (Stream::Stderr, stderr)];
         let outputs = outputs.map(|(stream, pipe)| (stream, OwnedFd::from(pipe).into())).into();
-        Ok((well, Ends { outputs, input, input_once: order.stdin_once }))
+        Ok((well, StdioFds { outputs, input, input_once: order.stdin_once }))
     }
 
     /// The OCI runtime makes the terminal, and sends our end of it over a socket.
     fn spawn_on_terminal(
         &self,
-        order: &Order,
+        order: &ShimConfig,
         mut command: Command,
         stderr: PipeReader,
-    ) -> Result<(bool, Ends), String> {
+    ) -> Result<(bool, StdioFds), String> {
         let text = |error: io::Error| error.to_string();
         // In a directory of its own with a short name: the path of a socket has at most 107 bytes.
         let socket = std::env::temp_dir().join(format!("mesh-shim-{}", std::process::id()));
@@ -188,20 +188,26 @@ impl Shim {
         let well = waited.map_err(|error| format!("start {}: {error}", order.program.display()))?;
         let Some(terminal) = terminal.map_err(text)?.map(File::from) else {
             let outputs = vec![(Stream::Stderr, OwnedFd::from(stderr).into())];
-            return Ok((well, Ends { outputs, input: None, input_once: false }));
+            return Ok((well, StdioFds { outputs, input: None, input_once: false }));
         };
         let input = order.stdin.then(|| terminal.try_clone()).transpose().map_err(text)?;
         // What is typed at a terminal has no end: whoever comes next types on.
-        Ok((well, Ends { outputs: vec![(Stream::Stdout, terminal)], input, input_once: false }))
+        Ok((well, StdioFds { outputs: vec![(Stream::Stdout, terminal)], input, input_once: false }))
     }
 
     /// Looks after a container that runs, to its end.
-    fn attend(&self, order: &Order, pid: u32, mut streams: Streams, life: Life) -> Result<(), RuntimeError> {
+    fn supervise(
+        &self,
+        order: &ShimConfig,
+        pid: u32,
+        mut streams: Streams,
+        life: LivenessGuard,
+    ) -> Result<(), RuntimeError> {
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
         let children = SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), flags)
             .map_err(|errno| RuntimeError::file("follow the processes of", &self.directory.path)(errno.into()))?;
         state_dir::write_volatile(&self.directory.running(), &Running { pid, since: (self.clock)() })?;
-        tell(STARTED);
+        notify(STARTED);
         let code = loop {
             // First: a child that ends behind our look wakes us.
             let _ = children.read_signal();
@@ -209,10 +215,10 @@ impl Shim {
                 break code;
             }
             streams.wait(Some(children.as_fd()));
-            streams.turn();
+            streams.poll_once();
         };
         // Before the group goes.
-        let oom_killed = Hierarchies::look().oom_killed(&order.group);
+        let oom_killed = Hierarchies::detect().oom_killed(&order.group);
         delete(order);
         // All that could write has ended, so its outputs come to an end.
         streams.end();
@@ -220,15 +226,15 @@ impl Shim {
         self.directory.put_exit(&exit)?;
         // For everybody but who is attached that was all, however slowly they read.
         drop(life);
-        streams.part();
+        streams.close_clients();
         Ok(())
     }
 
-    fn give_up(&self, order: &Order, why: &str) -> Result<(), RuntimeError> {
+    fn abort_start(&self, order: &ShimConfig, why: &str) -> Result<(), RuntimeError> {
         delete(order);
         let exit = Exit { code: code_of(why), oom_killed: false, error: Some(why.to_owned()), at: (self.clock)() };
         self.directory.put_exit(&exit)?;
-        tell(why);
+        notify(why);
         Ok(())
     }
 }
@@ -242,12 +248,12 @@ fn spawn(command: &mut Command) -> io::Result<Child> {
 }
 
 /// One line to whoever started us; it may be gone.
-fn tell(line: &str) {
+fn notify(line: &str) {
     let mut out = io::stdout();
     let _ = writeln!(out, "{}", line.replace('\n', " ")).and_then(|()| out.flush());
 }
 
-fn delete(order: &Order) {
+fn delete(order: &ShimConfig) {
     let mut command = Command::new(&order.program);
     command.arg("--root").arg(&order.state).args(["delete", "--force", &order.id]);
     // It says so where there is nothing left to delete.
@@ -270,7 +276,7 @@ fn reap(pid: u32, flags: Option<WaitPidFlag>) -> Option<i32> {
 }
 
 /// The socket for who attaches. Nobody else keeps it, children neither: when we close it, nobody comes in any more.
-fn door() -> io::Result<UnixListener> {
+fn attach_socket() -> io::Result<UnixListener> {
     let door = io::stdin().as_fd().try_clone_to_owned()?;
     dup2_stdin(File::open("/dev/null")?)?;
     Ok(door.into())

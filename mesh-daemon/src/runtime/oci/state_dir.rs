@@ -20,7 +20,7 @@ const MODE: u32 = 0o600;
 
 /// The directory of a container.
 #[derive(Clone, Debug)]
-pub(super) struct Directory {
+pub(super) struct StateDir {
     pub(super) path: PathBuf,
 }
 
@@ -67,7 +67,7 @@ pub(super) enum Phase {
     Lost,
 }
 
-impl Directory {
+impl StateDir {
     /// Its name is the container's id.
     pub(super) fn id(&self) -> ContainerId {
         ContainerId(self.path.file_name().unwrap_or_default().to_string_lossy().into_owned())
@@ -120,11 +120,11 @@ impl Directory {
         self.path.join("alive")
     }
     /// Where the shim takes who attaches.
-    pub(super) const DOOR: &str = "attach";
+    pub(super) const ATTACH_SOCKET: &str = "attach";
 
     /// Has all look again who wait for the end of a container that was never started: to them it is as if a shim had
     /// come and gone.
-    pub(super) fn stir(&self) {
+    pub(super) fn wake_waiters(&self) {
         // Where there is no FIFO, nobody waits.
         let _ = File::options().read(true).write(true).open(self.alive());
     }
@@ -135,7 +135,7 @@ impl Directory {
         match read(&self.exit()) {
             Ok(Some(exit)) => return Ok(Phase::Is(State::Exited(exit))),
             Ok(None) => {
-                if let Some(exit) = read_if_whole(&self.exit_in_memory()) {
+                if let Some(exit) = read_if_valid(&self.exit_in_memory()) {
                     return Ok(Phase::Is(State::Exited(exit)));
                 }
             }
@@ -147,7 +147,7 @@ impl Directory {
             }
             Err(other) => return Err(other),
         }
-        match (self.said(), shim_lives) {
+        match (self.read_running(), shim_lives) {
             (Some(Running { pid, since }), true) => Ok(Phase::Is(State::Running { pid, since })),
             (None, false) if !self.shim().exists() => Ok(Phase::Is(State::Created)),
             // Between its start and its word.
@@ -166,8 +166,8 @@ impl Directory {
     }
 
     /// What the shim said; of a word that cannot be read the number of the process is left.
-    fn said(&self) -> Option<Running> {
-        read_if_whole(&self.running()).or_else(|| {
+    fn read_running(&self) -> Option<Running> {
+        read_if_valid(&self.running()).or_else(|| {
             let since = fs::metadata(self.running()).ok()?.modified().ok()?.try_into().ok()?;
             let pid = fs::read_to_string(self.path.join("pid")).ok()?.trim().parse().ok()?;
             Some(Running { pid, since })
@@ -195,7 +195,7 @@ pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Runtim
 }
 
 /// As [`read`]; one that cannot be read says as little as one that is not there.
-pub(super) fn read_if_whole<T: DeserializeOwned>(path: &Path) -> Option<T> {
+pub(super) fn read_if_valid<T: DeserializeOwned>(path: &Path) -> Option<T> {
     atomic_file::read_json(path).ok().flatten()
 }
 

@@ -22,7 +22,7 @@ use crate::runtime::Stream;
 const MAX_CLIENTS: usize = 64;
 
 /// The ends of a container's input and output that stay with its shim.
-pub(super) struct Ends {
+pub(super) struct StdioFds {
     pub(super) outputs: Vec<(Stream, File)>,
     /// None: it has no input. Held open, so that the container does not read the end of it before there is one.
     pub(super) input: Option<File>,
@@ -31,7 +31,7 @@ pub(super) struct Ends {
 }
 
 pub(super) struct Streams {
-    ends: Ends,
+    ends: StdioFds,
     log: Lines,
     /// Where clients come in, until the container has ended.
     door: Option<UnixListener>,
@@ -45,7 +45,7 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    pub(super) fn new(ends: Ends, log: Lines, door: UnixListener) -> io::Result<Self> {
+    pub(super) fn new(ends: StdioFds, log: Lines, door: UnixListener) -> io::Result<Self> {
         for file in ends.outputs.iter().map(|(_, file)| file).chain(&ends.input) {
             ioctl_fionbio(file, true)?;
         }
@@ -75,11 +75,11 @@ impl Streams {
     }
 
     /// Does what can be done without waiting.
-    pub(super) fn turn(&mut self) {
-        self.clients.iter_mut().for_each(Client::tell);
+    pub(super) fn poll_once(&mut self) {
+        self.clients.iter_mut().for_each(Client::send);
         self.read();
         self.accept();
-        self.hear();
+        self.receive();
         self.feed();
     }
 
@@ -90,20 +90,20 @@ impl Streams {
         self.typed.clear();
         while !self.ends.outputs.is_empty() {
             self.wait(None);
-            self.turn();
+            self.poll_once();
         }
         self.door = None;
     }
 
     /// Lets each client go when it has taken the last words.
-    pub(super) fn part(mut self) {
+    pub(super) fn close_clients(mut self) {
         loop {
             self.clients.retain(|client| !client.untold.is_empty());
             if self.clients.is_empty() {
                 return;
             }
             self.wait(None);
-            self.turn();
+            self.poll_once();
         }
     }
 
@@ -120,7 +120,7 @@ impl Streams {
                 return true;
             }
             match file.read(&mut piece) {
-                Ok(length @ 1..) => self.spread(*stream, &piece[..length]),
+                Ok(length @ 1..) => self.broadcast(*stream, &piece[..length]),
                 Err(error) if is_early(&error) => {}
                 // The end of a terminal is an error, as the end of a pipe is none.
                 Ok(0) | Err(_) => {
@@ -133,20 +133,20 @@ impl Streams {
         self.ends.outputs = outputs;
     }
 
-    fn spread(&mut self, stream: Stream, piece: &[u8]) {
+    fn broadcast(&mut self, stream: Stream, piece: &[u8]) {
         self.log.add(stream, piece);
         // Now, not before we read: whoever was connected when this was written is told of it.
         self.accept();
         for client in &mut self.clients {
             Frame::Output(stream, piece).put(&mut client.untold);
-            client.tell();
+            client.send();
         }
     }
 
     fn accept(&mut self) {
         while let Some(door) = &self.door {
             match door.accept() {
-                Ok((connection, _)) => self.welcome(connection),
+                Ok((connection, _)) => self.add_client(connection),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::ConnectionAborted) => {}
                 Err(_) => self.door = None,
@@ -154,7 +154,7 @@ impl Streams {
         }
     }
 
-    fn welcome(&mut self, connection: UnixStream) {
+    fn add_client(&mut self, connection: UnixStream) {
         if connection.set_nonblocking(true).is_err() {
             return;
         }
@@ -165,18 +165,18 @@ impl Streams {
         }
         let refusal = format!("{MAX_CLIENTS} clients are attached to this container already\n");
         Frame::Output(Stream::Stderr, refusal.as_bytes()).put(&mut client.untold);
-        client.tell();
+        client.send();
     }
 
     /// Takes what clients say, once the container has taken what they typed before.
-    fn hear(&mut self) {
+    fn receive(&mut self) {
         if !self.typed.is_empty() {
             return;
         }
         let Self { ends, clients, typed, all_typed, .. } = self;
         clients.retain_mut(|client| {
             let mut leaves = false;
-            let is_there = client.hear(|frame| match frame {
+            let is_there = client.receive(|frame| match frame {
                 Frame::Input(bytes) if ends.input.is_some() && !*all_typed => typed.extend_from_slice(bytes),
                 Frame::EndOfInput if ends.input_once => *all_typed = true,
                 // As with Docker: `echo line | docker attach NAME` does not wait for the container's end.
@@ -225,7 +225,7 @@ struct Client {
 
 impl Client {
     /// Sends as much as it takes.
-    fn tell(&mut self) {
+    fn send(&mut self) {
         while self.listens && !self.untold.is_empty() {
             match self.connection.write(&self.untold) {
                 Ok(length) => drop(self.untold.drain(..length)),
@@ -240,7 +240,7 @@ impl Client {
     }
 
     /// Reads once; whether it is still there.
-    fn hear(&mut self, mut act: impl FnMut(Frame<'_>)) -> bool {
+    fn receive(&mut self, mut act: impl FnMut(Frame<'_>)) -> bool {
         let mut piece = [0; LINE_BYTES];
         match self.connection.read(&mut piece) {
             Ok(0) => return false,

@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::bundle::Bind;
 use super::rootfs::{open_below, open_inside};
-use super::state_dir::{self, Directory, Record};
+use super::state_dir::{self, Record, StateDir};
 use crate::atomic_file;
 use crate::model::container::{Mount, MountKind};
 use crate::runtime::images::{Digest, ImageConfig};
@@ -55,7 +55,7 @@ impl Volumes {
     /// has in their place.
     pub(super) fn mount(
         &self,
-        directory: &Directory,
+        directory: &StateDir,
         id: &str,
         container: &Container,
         image: &ImageConfig,
@@ -95,7 +95,7 @@ impl Volumes {
 
     fn volume(
         &self,
-        directory: &Directory,
+        directory: &StateDir,
         id: &str,
         mount: &Mount,
         mounted: &mut Mounted,
@@ -107,16 +107,17 @@ impl Volumes {
         let data = if options.driver_options.is_empty() {
             self.data(directory, id, mount, mounted)?
         } else {
-            driven(directory, &mount.target, &options.driver_options)?
+            mount_with_driver(directory, &mount.target, &options.driver_options)?
         };
-        let source = if options.subpath.is_empty() { data } else { part(directory, mount, &data, &options.subpath)? };
+        let source =
+            if options.subpath.is_empty() { data } else { mount_subpath(directory, mount, &data, &options.subpath)? };
         Ok(Bind { source, target: mount.target.clone(), options: access(mount, "rbind", "rprivate") })
     }
 
     /// Where the files of a volume are. A new one has those that the image has in its place, if it is to.
     fn data(
         &self,
-        directory: &Directory,
+        directory: &StateDir,
         id: &str,
         mount: &Mount,
         mounted: &mut Mounted,
@@ -140,10 +141,10 @@ impl Volumes {
     }
 
     /// All that are here. A container whose record cannot be read may have any.
-    pub(super) fn list(&self, containers: &[Directory]) -> Result<Vec<Volume>, RuntimeError> {
+    pub(super) fn list(&self, containers: &[StateDir]) -> Result<Vec<Volume>, RuntimeError> {
         let (mut mounts, mut unknown) = (Vec::new(), Vec::new());
         for container in containers {
-            let configuration: Value = state_dir::read_if_whole(&container.configuration()).unwrap_or_default();
+            let configuration: Value = state_dir::read_if_valid(&container.configuration()).unwrap_or_default();
             let id = container.id();
             let sources = configuration["mounts"].as_array().into_iter().flatten();
             let sources = sources.filter_map(|mount| Some(PathBuf::from(mount["source"].as_str()?)));
@@ -178,7 +179,7 @@ impl Volumes {
     }
 
     /// Removes one that no container has; how many bytes it had.
-    pub(super) fn discard(&self, name: &str, containers: &[Directory]) -> Result<u64, RuntimeError> {
+    pub(super) fn discard(&self, name: &str, containers: &[StateDir]) -> Result<u64, RuntimeError> {
         let all = self.list(containers)?;
         let found = all.into_iter().find(|volume| volume.name == name);
         let found = found.ok_or_else(|| RuntimeError::NoVolume { name: name.to_owned() })?;
@@ -212,7 +213,11 @@ fn bytes(directory: &Path) -> u64 {
 
 /// What the driver `local` mounts as its options say: a share, a device, a path. Each container has a mount of
 /// its own, which goes with it, so that no other has to be asked whether it is still needed.
-fn driven(directory: &Directory, target: &str, options: &BTreeMap<String, String>) -> Result<PathBuf, RuntimeError> {
+fn mount_with_driver(
+    directory: &StateDir,
+    target: &str,
+    options: &BTreeMap<String, String>,
+) -> Result<PathBuf, RuntimeError> {
     let wrong = |why: String| RuntimeError::spec("Mounts.VolumeOptions.DriverConfig.Options", why);
     if let Some(name) = options.keys().find(|name| !["type", "o", "device"].contains(&name.as_str())) {
         return Err(wrong(format!("there is no \"{name}\": there are type, o and device")));
@@ -345,7 +350,7 @@ fn inside(subpath: &str) -> Result<PathBuf, RuntimeError> {
 
 /// Mounts a part of a volume for a container. Whoever else writes there may leave links, and exchange them at any time:
 /// the path is resolved inside the volume, and what it led to then is what the container gets.
-fn part(directory: &Directory, mount: &Mount, data: &Path, subpath: &str) -> Result<PathBuf, RuntimeError> {
+fn mount_subpath(directory: &StateDir, mount: &Mount, data: &Path, subpath: &str) -> Result<PathBuf, RuntimeError> {
     let found = match open_below(data, &inside(subpath)?, OFlags::PATH) {
         Ok(found) => found,
         Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => {
@@ -390,7 +395,7 @@ fn begin(volume: &Path, fill: impl FnOnce(&Path) -> Result<bool, RuntimeError>) 
 
 /// Copies what the image has at the target, with owners and permissions; whether it has anything. cp follows no link
 /// below it, and the target itself is found inside the root.
-fn fill(directory: &Directory, target: &str, data: &Path) -> Result<bool, RuntimeError> {
+fn fill(directory: &StateDir, target: &str, data: &Path) -> Result<bool, RuntimeError> {
     let from = match open_inside(directory, target) {
         Ok(from) => from,
         // The image has nothing there.

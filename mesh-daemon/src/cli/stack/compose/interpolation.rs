@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::spanned::{Node, Value, Wrong};
+use super::spanned::{ComposeError, Node, Value};
 
 /// The user's environment.
 pub(in crate::cli::stack) type Environment = BTreeMap<String, String>;
@@ -14,11 +14,11 @@ pub(super) fn put(
     path: &str,
     environment: &Environment,
     missing: &mut BTreeSet<String>,
-) -> Result<(), Wrong> {
+) -> Result<(), ComposeError> {
     match &mut node.value {
         Value::Text(text) if text.contains('$') => match substitute(text, environment, missing) {
             Ok(put) => *text = put,
-            Err(why) => return Err(Wrong::at(&node.at, why.said_of(path, text))),
+            Err(why) => return Err(ComposeError::at(&node.at, why.error_message(path, text))),
         },
         Value::List(items) => {
             for (index, item) in items.iter_mut().enumerate() {
@@ -37,13 +37,13 @@ pub(super) fn put(
 }
 
 #[derive(Debug, PartialEq)]
-enum Bad {
+enum InterpolationError {
     Format,
     Required(String),
 }
 
-impl Bad {
-    fn said_of(&self, path: &str, text: &str) -> String {
+impl InterpolationError {
+    fn error_message(&self, path: &str, text: &str) -> String {
         match self {
             Self::Format => format!(
                 "invalid interpolation format for {path}: \"{text}\"; you may need to escape any $ with another $"
@@ -53,7 +53,11 @@ impl Bad {
     }
 }
 
-fn substitute(text: &str, environment: &Environment, missing: &mut BTreeSet<String>) -> Result<String, Bad> {
+fn substitute(
+    text: &str,
+    environment: &Environment,
+    missing: &mut BTreeSet<String>,
+) -> Result<String, InterpolationError> {
     let mut out = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
@@ -62,11 +66,11 @@ fn substitute(text: &str, environment: &Environment, missing: &mut BTreeSet<Stri
             out.push('$');
             rest = after;
         } else if let Some(after) = after.strip_prefix('{') {
-            let (inside, after) = after.split_once('}').ok_or(Bad::Format)?;
+            let (inside, after) = after.split_once('}').ok_or(InterpolationError::Format)?;
             out.push_str(&braced(inside, environment, missing)?);
             rest = after;
         } else {
-            let (name, after) = name(after).ok_or(Bad::Format)?;
+            let (name, after) = name(after).ok_or(InterpolationError::Format)?;
             out.push_str(&value(name, environment, missing));
             rest = after;
         }
@@ -90,8 +94,12 @@ fn value(name: &str, environment: &Environment, missing: &mut BTreeSet<String>) 
     })
 }
 
-fn braced(inside: &str, environment: &Environment, missing: &mut BTreeSet<String>) -> Result<String, Bad> {
-    let (name, how) = name(inside).ok_or(Bad::Format)?;
+fn braced(
+    inside: &str,
+    environment: &Environment,
+    missing: &mut BTreeSet<String>,
+) -> Result<String, InterpolationError> {
+    let (name, how) = name(inside).ok_or(InterpolationError::Format)?;
     let set = environment.get(name);
     // With a colon, an empty value counts as none.
     let (how, set) = match how.strip_prefix(':') {
@@ -104,15 +112,16 @@ fn braced(inside: &str, environment: &Environment, missing: &mut BTreeSet<String
     if let Some(default) = how.strip_prefix('-') {
         return Ok(set.cloned().unwrap_or_else(|| default.to_owned()));
     }
-    let why = how.strip_prefix('?').ok_or(Bad::Format)?;
-    set.cloned().ok_or_else(|| Bad::Required(format!("required variable {name} is missing a value: {why}")))
+    let why = how.strip_prefix('?').ok_or(InterpolationError::Format)?;
+    set.cloned()
+        .ok_or_else(|| InterpolationError::Required(format!("required variable {name} is missing a value: {why}")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn check(text: &str, expected: Result<&str, Bad>) {
+    fn check(text: &str, expected: Result<&str, InterpolationError>) {
         let environment = Environment::from([("SET".into(), "x".into()), ("EMPTY".into(), String::new())]);
         let put = substitute(text, &environment, &mut BTreeSet::new());
         assert_eq!(put, expected.map(str::to_owned), "{text}");
@@ -137,9 +146,12 @@ mod tests {
             check(text, Ok(put));
         }
         for text in ["$", "$1", "${", "${}", "${1}", "${SET", "${SET+x}", "a $ b"] {
-            check(text, Err(Bad::Format));
+            check(text, Err(InterpolationError::Format));
         }
-        check("${EMPTY:?why}", Err(Bad::Required("required variable EMPTY is missing a value: why".into())));
+        check(
+            "${EMPTY:?why}",
+            Err(InterpolationError::Required("required variable EMPTY is missing a value: why".into())),
+        );
     }
 
     #[test]

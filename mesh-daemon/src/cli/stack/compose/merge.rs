@@ -3,7 +3,7 @@
 use super::spanned::{Map, Node, Value};
 
 /// Puts what a later file says into an earlier one.
-pub(super) fn over(base: &mut Node, later: Node) {
+pub(super) fn merge_into(base: &mut Node, later: Node) {
     let Value::Map(later) = later.value else { return };
     let Some(base) = base.map_mut() else { return };
     for (section, node) in later {

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 pub(super) use interpolation::Environment;
-pub(super) use spanned::{Map, Node, Value, Wrong};
+pub(super) use spanned::{ComposeError, Map, Node, Value};
 
 /// A file as it was given.
 pub(super) struct Source {
@@ -74,9 +74,9 @@ const FORBIDDEN: [(&str, &str); 8] = [
 ];
 
 /// Reads files as one; paths in them are of `folder`.
-pub(super) fn load(sources: &[Source], folder: &Path, environment: &Environment) -> Result<Stack, Wrong> {
+pub(super) fn load(sources: &[Source], folder: &Path, environment: &Environment) -> Result<Stack, ComposeError> {
     let folder = absolute(folder)?;
-    let around = normalize::Around { folder: &folder, environment };
+    let around = normalize::LoadContext { folder: &folder, environment };
     let mut missing = BTreeSet::new();
     let mut warnings = Vec::new();
     let mut merged: Option<Node> = None;
@@ -85,14 +85,14 @@ pub(super) fn load(sources: &[Source], folder: &Path, environment: &Environment)
     for source in sources {
         let mut file = spanned::parse(&source.name, &source.text)?;
         if file.map().is_none() {
-            return Err(Wrong::at(&file.at, "top-level object must be a mapping"));
+            return Err(ComposeError::at(&file.at, "top-level object must be a mapping"));
         }
         check_version(&file)?;
         check_forbidden(&file)?;
         interpolation::put(&mut file, "", environment, &mut missing)?;
         let mut wrong = Vec::new();
         schema::check(&mut file, &schema::FILE, "", &mut wrong);
-        if let Some(first) = wrong.into_iter().min_by_key(Wrong::place) {
+        if let Some(first) = wrong.into_iter().min_by_key(ComposeError::position) {
             return Err(first);
         }
         let used = |name: &str| services(&file).any(|(_, service)| service.get(name).is_some());
@@ -100,11 +100,11 @@ pub(super) fn load(sources: &[Source], folder: &Path, environment: &Environment)
         deprecated.extend(DEPRECATED.into_iter().filter(|(name, _)| used(name)));
         normalize::all(&mut file, &around)?;
         match &mut merged {
-            Some(merged) => merge::over(merged, file),
+            Some(merged) => merge::merge_into(merged, file),
             None => merged = Some(file),
         }
     }
-    let tree = merged.ok_or_else(|| Wrong::anywhere("specify a Compose file (with --compose-file)"))?;
+    let tree = merged.ok_or_else(|| ComposeError::anywhere("specify a Compose file (with --compose-file)"))?;
     for name in missing {
         warnings.push(format!("The \"{name}\" variable is not set. Defaulting to a blank string."));
     }
@@ -119,8 +119,8 @@ pub(super) fn load(sources: &[Source], folder: &Path, environment: &Environment)
     Ok(Stack { tree, warnings })
 }
 
-fn absolute(folder: &Path) -> Result<PathBuf, Wrong> {
-    std::path::absolute(folder).map_err(|error| Wrong::anywhere(format!("{}: {error}", folder.display())))
+fn absolute(folder: &Path) -> Result<PathBuf, ComposeError> {
+    std::path::absolute(folder).map_err(|error| ComposeError::anywhere(format!("{}: {error}", folder.display())))
 }
 
 /// The services of a file, by name.
@@ -128,7 +128,7 @@ fn services(file: &Node) -> impl Iterator<Item = (&String, &Node)> {
     file.get("services").and_then(Node::map).into_iter().flatten()
 }
 
-fn check_version(file: &Node) -> Result<(), Wrong> {
+fn check_version(file: &Node) -> Result<(), ComposeError> {
     let Some(version) = file.get("version") else { return Ok(()) };
     let text = version.plain().unwrap_or_default();
     let minor = match text.split_once('.') {
@@ -138,14 +138,17 @@ fn check_version(file: &Node) -> Result<(), Wrong> {
     if minor.is_some_and(|minor| minor <= 14) {
         return Ok(());
     }
-    Err(Wrong::at(&version.at, format!("unsupported Compose file version: {text}")))
+    Err(ComposeError::at(&version.at, format!("unsupported Compose file version: {text}")))
 }
 
-fn check_forbidden(file: &Node) -> Result<(), Wrong> {
+fn check_forbidden(file: &Node) -> Result<(), ComposeError> {
     for (service, node) in services(file) {
         for (name, instead) in FORBIDDEN {
             if let Some(found) = node.get(name) {
-                return Err(Wrong::at(&found.at, format!("services.{service}.{name} is not supported: {instead}")));
+                return Err(ComposeError::at(
+                    &found.at,
+                    format!("services.{service}.{name} is not supported: {instead}"),
+                ));
             }
         }
     }

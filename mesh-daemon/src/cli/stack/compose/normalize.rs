@@ -7,15 +7,15 @@ use std::path::Path;
 use super::super::super::{env_file, shlex};
 use super::interpolation::Environment;
 use super::ports;
-use super::spanned::{At, Map, Node, Value, Wrong};
+use super::spanned::{At, ComposeError, Map, Node, Value};
 
 /// Where a file stands, and what its user's environment is.
-pub(super) struct Around<'a> {
+pub(super) struct LoadContext<'a> {
     pub(super) folder: &'a Path,
     pub(super) environment: &'a Environment,
 }
 
-impl Around<'_> {
+impl LoadContext<'_> {
     fn path(&self, text: &str) -> String {
         let home = self.environment.get("HOME");
         let text = match (text.strip_prefix('~'), home) {
@@ -42,7 +42,7 @@ impl Around<'_> {
 }
 
 /// Makes everything in a file long.
-pub(super) fn all(file: &mut Node, around: &Around<'_>) -> Result<(), Wrong> {
+pub(super) fn all(file: &mut Node, around: &LoadContext<'_>) -> Result<(), ComposeError> {
     let Some(file) = file.map_mut() else { return Ok(()) };
     for (section, service) in each(file, &["services"]) {
         let path = format!("{section}.{}", service.0);
@@ -79,7 +79,7 @@ fn each<'a>(
 }
 
 /// An object that is made by others has the name it has there, or its own.
-fn external(section: &str, name: &str, map: &mut Map) -> Result<(), Wrong> {
+fn external(section: &str, name: &str, map: &mut Map) -> Result<(), ComposeError> {
     let Some(mut external) = map.remove("external") else { return Ok(()) };
     let what = section.trim_end_matches('s');
     let given = external.get("name").and_then(Node::text).map(str::to_owned);
@@ -89,7 +89,7 @@ fn external(section: &str, name: &str, map: &mut Map) -> Result<(), Wrong> {
     if section == "volumes" {
         for key in ["driver", "driver_opts", "labels"] {
             if let Some(node) = map.get(key) {
-                return Err(Wrong::at(
+                return Err(ComposeError::at(
                     &node.at,
                     format!("conflicting parameters \"external\" and \"{key}\" specified for volume \"{name}\""),
                 ));
@@ -97,19 +97,19 @@ fn external(section: &str, name: &str, map: &mut Map) -> Result<(), Wrong> {
         }
     }
     if given.is_some() && map.contains_key("name") {
-        return Err(Wrong::at(
+        return Err(ComposeError::at(
             &external.at,
             format!("{what} {name}: {what}.external.name and {what}.name conflict; only use {what}.name"),
         ));
     }
-    let own = external.text_beside(given.unwrap_or_else(|| name.to_owned()));
+    let own = external.with_text(given.unwrap_or_else(|| name.to_owned()));
     map.entry("name".to_owned()).or_insert(own);
     external.value = Value::Bool(true);
     map.insert("external".to_owned(), external);
     Ok(())
 }
 
-fn service(service: &mut Map, path: &str, around: &Around<'_>) -> Result<(), Wrong> {
+fn service(service: &mut Map, path: &str, around: &LoadContext<'_>) -> Result<(), ComposeError> {
     for key in ["labels", "sysctls"] {
         pairs(service, key);
     }
@@ -137,7 +137,7 @@ fn service(service: &mut Map, path: &str, around: &Around<'_>) -> Result<(), Wro
         sources(service, key);
     }
     if let Some(ports) = service.get_mut("ports") {
-        ports::lengthen(ports, &format!("{path}.ports"))?;
+        ports::expand(ports, &format!("{path}.ports"))?;
     }
     if let Some(volumes) = service.get_mut("volumes")
         && let Value::List(items) = &mut volumes.value
@@ -159,7 +159,7 @@ fn pairs(map: &mut Map, key: &str) {
                 .unwrap_or_default()
                 .split_once('=')
                 .unwrap_or_else(|| (item.text().unwrap_or_default(), ""));
-            (name.to_owned(), item.text_beside(value))
+            (name.to_owned(), item.with_text(value))
         };
         node.value = Value::Map(items.iter().map(pair).collect());
     }
@@ -174,11 +174,11 @@ fn texts(map: &mut Map, key: &str) {
 }
 
 /// A word becomes the list that is made of it.
-fn listed(map: &mut Map, key: &str, of: impl Fn(&str) -> Result<Vec<String>, String>) -> Result<(), Wrong> {
+fn listed(map: &mut Map, key: &str, of: impl Fn(&str) -> Result<Vec<String>, String>) -> Result<(), ComposeError> {
     let Some(node) = map.get_mut(key) else { return Ok(()) };
     let Some(text) = node.text() else { return Ok(()) };
-    let items = of(text).map_err(|why| Wrong::at(&node.at, why))?;
-    node.value = Value::List(items.into_iter().map(|item| node.text_beside(item)).collect());
+    let items = of(text).map_err(|why| ComposeError::at(&node.at, why))?;
+    node.value = Value::List(items.into_iter().map(|item| node.with_text(item)).collect());
     Ok(())
 }
 
@@ -186,8 +186,7 @@ fn listed(map: &mut Map, key: &str, of: impl Fn(&str) -> Result<Vec<String>, Str
 fn hosts(service: &mut Map) {
     let Some(node) = service.get_mut("extra_hosts") else { return };
     if let Value::Map(map) = &node.value {
-        let host =
-            |(name, address): (&String, &Node)| Some(address.text_beside(format!("{name}:{}", address.plain()?)));
+        let host = |(name, address): (&String, &Node)| Some(address.with_text(format!("{name}:{}", address.plain()?)));
         node.value = Value::List(map.iter().filter_map(host).collect());
     }
 }
@@ -195,7 +194,7 @@ fn hosts(service: &mut Map) {
 fn networks(service: &mut Map) {
     let Some(node) = service.get_mut("networks") else { return };
     if let Value::List(items) = &node.value {
-        let named = items.iter().filter_map(|item| Some((item.text()?.to_owned(), item.beside(Value::Null))));
+        let named = items.iter().filter_map(|item| Some((item.text()?.to_owned(), item.with_value(Value::Null))));
         node.value = Value::Map(named.collect());
     }
 }
@@ -204,30 +203,30 @@ fn sources(service: &mut Map, key: &str) {
     let Some(Value::List(items)) = service.get_mut(key).map(|node| &mut node.value) else { return };
     for item in items {
         if let Some(text) = item.text() {
-            let source = item.text_beside(text);
+            let source = item.with_text(text);
             item.value = Value::Map(Map::from([("source".to_owned(), source)]));
         }
     }
 }
 
 /// A volume as `SOURCE:TARGET:OPTIONS`, and the path of a bind.
-fn volume(item: &mut Node, path: &str, around: &Around<'_>) -> Result<(), Wrong> {
+fn volume(item: &mut Node, path: &str, around: &LoadContext<'_>) -> Result<(), ComposeError> {
     if let Some(text) = item.text() {
         item.value = Value::Map(
             short_volume(item, text)
-                .map_err(|why| Wrong::at(&item.at, format!("{path}: invalid spec: {text}: {why}")))?,
+                .map_err(|why| ComposeError::at(&item.at, format!("{path}: invalid spec: {text}: {why}")))?,
         );
     }
     let at = item.at.clone();
     let Some(map) = item.map_mut() else { return Ok(()) };
     let Some(kind) = map.get("type").and_then(Node::text) else {
-        return Err(Wrong::at(&at, format!("{path} type is required")));
+        return Err(ComposeError::at(&at, format!("{path} type is required")));
     };
     if kind != "bind" {
         return Ok(());
     }
     let Some(source) = map.get_mut("source").filter(|source| source.text().is_some_and(|text| !text.is_empty())) else {
-        return Err(Wrong::at(&at, "invalid mount config for type \"bind\": field Source must not be empty"));
+        return Err(ComposeError::at(&at, "invalid mount config for type \"bind\": field Source must not be empty"));
     };
     source.value = Value::Text(around.path(source.text().unwrap_or_default()));
     Ok(())
@@ -250,7 +249,7 @@ fn short_volume(item: &Node, text: &str) -> Result<Map, &'static str> {
         _ => return Err("too many colons"),
     };
     let mut map = Map::new();
-    let mut put = |key: &str, value: Value| drop(map.insert(key.to_owned(), item.beside(value)));
+    let mut put = |key: &str, value: Value| drop(map.insert(key.to_owned(), item.with_value(value)));
     let is_path = source.starts_with(['.', '/', '~']);
     put("type", Value::Text(if is_path { "bind" } else { "volume" }.to_owned()));
     put("target", Value::Text(target.to_owned()));
@@ -258,7 +257,7 @@ fn short_volume(item: &Node, text: &str) -> Result<Map, &'static str> {
         put("source", Value::Text(source.to_owned()));
     }
     for option in options.split(',') {
-        let of = |key: &str, value: Value| Value::Map(Map::from([(key.to_owned(), item.beside(value))]));
+        let of = |key: &str, value: Value| Value::Map(Map::from([(key.to_owned(), item.with_value(value))]));
         match option {
             "ro" => put("read_only", Value::Bool(true)),
             "nocopy" => put("volume", of("nocopy", Value::Bool(true))),
@@ -271,7 +270,7 @@ fn short_volume(item: &Node, text: &str) -> Result<Map, &'static str> {
 }
 
 /// The service's environment: of its files, then its own; what has no value takes the user's.
-fn environment(service: &mut Map, around: &Around<'_>) -> Result<(), Wrong> {
+fn environment(service: &mut Map, around: &LoadContext<'_>) -> Result<(), ComposeError> {
     let mut all: BTreeMap<String, (At, Option<String>)> = BTreeMap::new();
     let mut add = |at: &At, name: String, value: Option<String>| {
         let value = match (value, around.environment.get(&name)) {
@@ -311,8 +310,8 @@ fn environment(service: &mut Map, around: &Around<'_>) -> Result<(), Wrong> {
 }
 
 /// The variables of a file that a service names.
-fn variables(file: &Node, around: &Around<'_>) -> Result<Vec<(String, Option<String>)>, Wrong> {
+fn variables(file: &Node, around: &LoadContext<'_>) -> Result<Vec<(String, Option<String>)>, ComposeError> {
     let path = around.path(file.text().unwrap_or_default());
     let read = env_file::read(&path, |name| around.environment.contains_key(name));
-    read.map_err(|why| Wrong::at(&file.at, why))
+    read.map_err(|why| ComposeError::at(&file.at, why))
 }

@@ -1,10 +1,10 @@
 //! Long forms of published ports in the place of short ones.
 
 use super::super::super::ports::short;
-use super::spanned::{Map, Node, Value, Wrong};
+use super::spanned::{ComposeError, Map, Node, Value};
 
 /// Makes ports long: a range becomes several.
-pub(super) fn lengthen(ports: &mut Node, path: &str) -> Result<(), Wrong> {
+pub(super) fn expand(ports: &mut Node, path: &str) -> Result<(), ComposeError> {
     let Value::List(items) = &mut ports.value else { return Ok(()) };
     let mut long = Vec::with_capacity(items.len());
     for (index, item) in items.drain(..).enumerate() {
@@ -12,17 +12,17 @@ pub(super) fn lengthen(ports: &mut Node, path: &str) -> Result<(), Wrong> {
             long.push(item);
             continue;
         };
-        let ports = short(&text).map_err(|why| Wrong::at(&item.at, format!("{path}.{index}: {why}")))?;
+        let ports = short(&text).map_err(|why| ComposeError::at(&item.at, format!("{path}.{index}: {why}")))?;
         for (published, target, protocol) in ports {
             let mut map = Map::from([
-                ("mode".to_owned(), item.text_beside("ingress")),
-                ("protocol".to_owned(), item.text_beside(protocol)),
-                ("target".to_owned(), item.beside(Value::Integer(target.into()))),
+                ("mode".to_owned(), item.with_text("ingress")),
+                ("protocol".to_owned(), item.with_text(protocol)),
+                ("target".to_owned(), item.with_value(Value::Integer(target.into()))),
             ]);
             if published != 0 {
-                map.insert("published".to_owned(), item.beside(Value::Integer(published.into())));
+                map.insert("published".to_owned(), item.with_value(Value::Integer(published.into())));
             }
-            long.push(item.beside(Value::Map(map)));
+            long.push(item.with_value(Value::Map(map)));
         }
     }
     *items = long;

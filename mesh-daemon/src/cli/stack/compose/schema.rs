@@ -3,7 +3,7 @@
 //! A word stands for a number or a boolean where one is asked for, since what a variable gives is a word.
 
 use super::super::super::units;
-use super::spanned::{Node, Value, Wrong};
+use super::spanned::{ComposeError, Node, Value};
 
 /// What may stand at a place.
 pub(super) enum Shape {
@@ -217,15 +217,15 @@ const FILE_OBJECT: Shape = Fields(&[
 ]);
 
 /// Checks a node and all below it; words become what is asked for.
-pub(super) fn check(node: &mut Node, shape: &'static Shape, path: &str, wrong: &mut Vec<Wrong>) {
+pub(super) fn check(node: &mut Node, shape: &'static Shape, path: &str, wrong: &mut Vec<ComposeError>) {
     if let Either(shapes) = shape {
-        return match shapes.iter().find(|shape| fits(node, shape)) {
+        return match shapes.iter().find(|shape| matches_shape(node, shape)) {
             Some(shape) => check(node, shape, path, wrong),
-            None => wrong.push(Wrong::at(&node.at, format!("{path} must be {}", words(shape)))),
+            None => wrong.push(ComposeError::at(&node.at, format!("{path} must be {}", describe(shape)))),
         };
     }
-    if !fits(node, shape) {
-        wrong.push(Wrong::at(&node.at, format!("{path} must be {}", words(shape))));
+    if !matches_shape(node, shape) {
+        wrong.push(ComposeError::at(&node.at, format!("{path} must be {}", describe(shape))));
         return;
     }
     cast(node, shape);
@@ -246,7 +246,7 @@ pub(super) fn check(node: &mut Node, shape: &'static Shape, path: &str, wrong: &
                 match fields.iter().find(|(field, _)| field == name) {
                     Some((_, shape)) => check(item, shape, &below(name), wrong),
                     None if name.starts_with("x-") => {}
-                    None => wrong.push(Wrong::at(&item.at, unknown(path, name, fields))),
+                    None => wrong.push(ComposeError::at(&item.at, unknown(path, name, fields))),
                 }
             }
         }
@@ -283,7 +283,7 @@ fn is_name(name: &str) -> bool {
 }
 
 /// Whether a node is of a shape, as far as can be said without looking below it.
-fn fits(node: &Node, shape: &Shape) -> bool {
+fn matches_shape(node: &Node, shape: &Shape) -> bool {
     match (&node.value, shape) {
         (_, Any)
         | (Value::Text(_), Text)
@@ -298,7 +298,7 @@ fn fits(node: &Node, shape: &Shape) -> bool {
         (Value::Text(text), Word(words)) => words.contains(&text.as_str()),
         (Value::Text(text), Duration) => units::duration(text).is_ok(),
         (Value::Text(_), Bool | Integer | Number) => as_asked(node, shape).is_some(),
-        (_, Either(shapes)) => shapes.iter().any(|shape| fits(node, shape)),
+        (_, Either(shapes)) => shapes.iter().any(|shape| matches_shape(node, shape)),
         _ => false,
     }
 }
@@ -324,7 +324,7 @@ fn cast(node: &mut Node, shape: &Shape) {
     }
 }
 
-fn words(shape: &Shape) -> String {
+fn describe(shape: &Shape) -> String {
     let fixed = match shape {
         Any => "a value",
         Text => "a string",
@@ -338,7 +338,7 @@ fn words(shape: &Shape) -> String {
         Free(_) | Fields(_) => "a mapping",
         Null => "null",
         Word(words) => return format!("one of {}", words.join(", ")),
-        Either(shapes) => return shapes.iter().map(words).collect::<Vec<_>>().join(" or "),
+        Either(shapes) => return shapes.iter().map(describe).collect::<Vec<_>>().join(" or "),
     };
     fixed.to_owned()
 }

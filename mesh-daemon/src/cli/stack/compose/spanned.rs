@@ -28,12 +28,12 @@ impl fmt::Display for At {
 
 /// What is wrong with a file, and where.
 #[derive(Debug)]
-pub(in crate::cli::stack) struct Wrong {
+pub(in crate::cli::stack) struct ComposeError {
     at: Option<At>,
     text: String,
 }
 
-impl Wrong {
+impl ComposeError {
     pub(in crate::cli::stack) fn at(at: &At, text: impl Into<String>) -> Self {
         Self { at: Some(at.clone()), text: text.into() }
     }
@@ -44,12 +44,12 @@ impl Wrong {
     }
 
     /// What stands first in a file comes first.
-    pub(super) fn place(&self) -> (u64, u64) {
+    pub(super) fn position(&self) -> (u64, u64) {
         self.at.as_ref().map_or((0, 0), |at| (at.line, at.column))
     }
 }
 
-impl fmt::Display for Wrong {
+impl fmt::Display for ComposeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.at {
             Some(at) => write!(f, "{at}: {}", self.text),
@@ -58,7 +58,7 @@ impl fmt::Display for Wrong {
     }
 }
 
-impl std::error::Error for Wrong {}
+impl std::error::Error for ComposeError {}
 
 /// A value, and where it stands: what has a name, where its name does.
 #[derive(Clone, Debug, PartialEq)]
@@ -83,12 +83,12 @@ pub(in crate::cli::stack) enum Value {
 
 impl Node {
     /// A value that stands where another does that it was made of.
-    pub(super) fn beside(&self, value: Value) -> Self {
+    pub(super) fn with_value(&self, value: Value) -> Self {
         Self { at: self.at.clone(), value }
     }
 
-    pub(super) fn text_beside(&self, text: impl Into<String>) -> Self {
-        self.beside(Value::Text(text.into()))
+    pub(super) fn with_text(&self, text: impl Into<String>) -> Self {
+        self.with_value(Value::Text(text.into()))
     }
 
     pub(in crate::cli::stack) fn text(&self) -> Option<&str> {
@@ -126,7 +126,7 @@ impl Node {
 }
 
 /// Reads the text of a file: `name` is what errors call it.
-pub(super) fn parse(name: &str, text: &str) -> Result<Node, Wrong> {
+pub(super) fn parse(name: &str, text: &str) -> Result<Node, ComposeError> {
     let file: Arc<str> = name.into();
     // As the docker CLI reads YAML: 0440 is a mode, and `yes` is a word.
     let options = serde_saphyr::options! {
@@ -137,7 +137,7 @@ pub(super) fn parse(name: &str, text: &str) -> Result<Node, Wrong> {
     };
     let place = |location: Location| At { file: file.clone(), line: location.line(), column: location.column() };
     match serde_saphyr::from_str_with_options::<Spanned<Raw>>(text, options) {
-        Ok(raw) => Ok(raw.value.placed(place(raw.referenced), &place)),
+        Ok(raw) => Ok(raw.value.with_spans(place(raw.referenced), &place)),
         Err(error) => {
             let text = match error.without_snippet() {
                 Error::Budget { breach: BudgetBreach::Nodes { .. }, .. } => {
@@ -147,8 +147,8 @@ pub(super) fn parse(name: &str, text: &str) -> Result<Node, Wrong> {
                 other => other.to_string(),
             };
             Err(match error.location() {
-                Some(location) => Wrong::at(&place(location), text),
-                None => Wrong::anywhere(format!("{name}: {text}")),
+                Some(location) => ComposeError::at(&place(location), text),
+                None => ComposeError::anywhere(format!("{name}: {text}")),
             })
         }
     }
@@ -162,15 +162,15 @@ enum Raw {
 }
 
 impl Raw {
-    fn placed(self, at: At, place: &impl Fn(Location) -> At) -> Node {
+    fn with_spans(self, at: At, place: &impl Fn(Location) -> At) -> Node {
         let value = match self {
             Self::Scalar(value) => value,
-            Self::List(items) => {
-                Value::List(items.into_iter().map(|item| item.value.placed(place(item.referenced), place)).collect())
-            }
+            Self::List(items) => Value::List(
+                items.into_iter().map(|item| item.value.with_spans(place(item.referenced), place)).collect(),
+            ),
             Self::Map(entries) => {
                 let entry = |(key, item): (Spanned<String>, Spanned<Raw>)| {
-                    let node = item.value.placed(place(key.referenced), place);
+                    let node = item.value.with_spans(place(key.referenced), place);
                     (key.value, node)
                 };
                 Value::Map(entries.into_iter().map(entry).collect())

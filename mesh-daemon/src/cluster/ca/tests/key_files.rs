@@ -3,7 +3,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use super::{DAY, now, root, subject};
 use crate::cluster::ca::{
-    CipherError, DataKey, KeepError, Keys, MAX_DATA_KEYS, NodeFiles, Stored, UnlockError, UnlockKey,
+    CipherError, DataKey, KeyFileError, Keys, MAX_DATA_KEYS, NodeFiles, Stored, UnlockError, UnlockKey,
 };
 use crate::model::node::Role;
 
@@ -63,7 +63,7 @@ fn a_file_cut_or_changed_anywhere_is_named_and_left_alone() {
         for bytes in bad {
             fs::write(&path, &bytes).unwrap();
             let error = load().unwrap_err();
-            assert!(matches!(error, KeepError::Damaged { .. }), "{error}");
+            assert!(matches!(error, KeyFileError::Damaged { .. }), "{error}");
             assert!(error.to_string().starts_with(&path.display().to_string()), "{error}");
             assert_eq!(fs::read(&path).unwrap(), bytes);
         }
@@ -80,7 +80,7 @@ fn a_lock_hides_every_key_and_opens_with_its_own_key_only() {
     let text = fs::read_to_string(folder.path().join("certificates/node.pem")).unwrap();
     assert!(!text.contains("PRIVATE KEY") && !text.contains("DATA KEY"));
     let Stored::Locked(locked) = files.load().unwrap() else { panic!("it is locked") };
-    assert_eq!(locked.own().unwrap(), keys.own().unwrap());
+    assert_eq!(locked.identity().unwrap(), keys.identity().unwrap());
     assert_eq!(locked.unlock(&UnlockKey::generate().unwrap()), Err(UnlockError::Key));
     assert_eq!(UnlockError::Key.to_string(), "swarm could not be unlocked: invalid key provided");
     assert_eq!(locked.unlock(&lock).unwrap(), keys);
@@ -92,7 +92,7 @@ fn what_does_not_belong_together_is_not_written() {
     let good = keys();
     files.save(&good, None).unwrap();
     let mixed = Keys { key: keys().key, ..good.clone() };
-    assert!(matches!(files.save(&mixed, None), Err(KeepError::Damaged { .. })));
+    assert!(matches!(files.save(&mixed, None), Err(KeyFileError::Damaged { .. })));
     assert!(files.save_roots("nothing").is_err());
     let Stored::Open(still) = files.load().unwrap() else { panic!("it is not locked") };
     assert_eq!(still, good);

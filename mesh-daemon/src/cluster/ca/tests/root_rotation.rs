@@ -1,6 +1,6 @@
 use super::{DAY, now, root, subject};
 use crate::cluster::ca::{
-    JoinToken, Keys, Peer, TrustError, begin_rotation, finish_rotation, found, has_renewed, is_current, issue,
+    JoinToken, Keys, Peer, TrustError, begin_rotation, bootstrap, finish_rotation, has_renewed, is_current, issue,
     issuer_of, role_of_token, roots, rotate_token,
 };
 use crate::model::cluster::RootCa;
@@ -21,7 +21,7 @@ fn peer(chain: &str) -> Peer {
 
 #[test]
 fn each_token_gives_its_role_until_it_is_rotated() {
-    let mut ca = found(now()).unwrap();
+    let mut ca = bootstrap(now()).unwrap();
     let (worker, manager) = (token(&ca.join_tokens.worker), token(&ca.join_tokens.manager));
     assert_eq!(role_of_token(&ca, &worker), Some(Role::Worker));
     assert_eq!(role_of_token(&ca, &manager), Some(Role::Manager));
@@ -29,13 +29,13 @@ fn each_token_gives_its_role_until_it_is_rotated() {
     assert_eq!(role_of_token(&ca, &worker), None);
     assert_eq!(role_of_token(&ca, &manager), Some(Role::Manager));
     assert_eq!(role_of_token(&ca, &token(&ca.join_tokens.worker)), Some(Role::Worker));
-    let other = found(now()).unwrap();
+    let other = bootstrap(now()).unwrap();
     assert_eq!(role_of_token(&ca, &token(&other.join_tokens.manager)), None);
 }
 
 #[test]
 fn a_rotation_of_the_root_goes_through_both_roots_to_the_new_one() {
-    let mut ca = found(now()).unwrap();
+    let mut ca = bootstrap(now()).unwrap();
     let before = chain(&ca);
     let old_tokens = ca.join_tokens.clone();
     begin_rotation(&mut ca, None, now()).unwrap();
@@ -61,7 +61,7 @@ fn a_rotation_of_the_root_goes_through_both_roots_to_the_new_one() {
 
 #[test]
 fn a_given_root_takes_the_place_as_well_and_a_second_rotation_replaces_the_first() {
-    let mut ca = found(now()).unwrap();
+    let mut ca = bootstrap(now()).unwrap();
     begin_rotation(&mut ca, None, now()).unwrap();
     let given_up = chain(&ca);
     let given = root();
@@ -74,7 +74,7 @@ fn a_given_root_takes_the_place_as_well_and_a_second_rotation_replaces_the_first
 
 #[test]
 fn without_the_key_of_the_root_nothing_is_signed() {
-    let mut ca = found(now()).unwrap();
+    let mut ca = bootstrap(now()).unwrap();
     ca.key.0.clear();
     let (_, csr) = Keys::request().unwrap();
     assert!(matches!(issue(&ca, &csr, &subject(1, Role::Worker), now(), DAY), Err(TrustError::NoKey)));

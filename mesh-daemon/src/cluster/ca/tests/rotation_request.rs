@@ -4,7 +4,8 @@ use rcgen::{
 
 use super::{DAY, now, root, subject};
 use crate::cluster::ca::{
-    Keys, Peer, Root, begin_rotation, finish_rotation, follow, found, has_renewed, is_current, issue, issuer_of, roots,
+    Keys, Peer, Root, apply, begin_rotation, bootstrap, finish_rotation, has_renewed, is_current, issue, issuer_of,
+    roots,
 };
 use crate::model::cluster::{CaSpec, ExternalCa, RootCa};
 use crate::model::node::Role;
@@ -16,7 +17,7 @@ fn spec(certificate: &str, key: &str, force_rotate: u64) -> CaSpec {
 }
 
 fn asked(ca: &mut RootCa, mut spec: CaSpec) -> Result<CaSpec, String> {
-    follow(ca, &mut spec, now()).map(|()| spec).map_err(|error| {
+    apply(ca, &mut spec, now()).map(|()| spec).map_err(|error| {
         let source = std::error::Error::source(&error).map(|source| format!(": {source}")).unwrap_or_default();
         format!("{error}{source}")
     })
@@ -24,7 +25,7 @@ fn asked(ca: &mut RootCa, mut spec: CaSpec) -> Result<CaSpec, String> {
 
 #[test]
 fn the_root_is_rotated_once_for_each_time_that_it_is_asked_for() {
-    let mut ca = found(now()).unwrap();
+    let mut ca = bootstrap(now()).unwrap();
     asked(&mut ca, spec("", "", 0)).unwrap();
     assert_eq!(ca.rotation, None);
     asked(&mut ca, spec("", "", 1)).unwrap();
@@ -40,7 +41,7 @@ fn the_root_is_rotated_once_for_each_time_that_it_is_asked_for() {
 
 #[test]
 fn a_given_root_is_taken_its_key_does_not_stay_and_the_old_one_takes_the_rotation_back() {
-    let mut ca = found(now()).unwrap();
+    let mut ca = bootstrap(now()).unwrap();
     let (certificate, key) = (ca.certificate.clone(), String::from_utf8(ca.key.0.clone()).unwrap());
     let given = root();
     let after = asked(&mut ca, spec(given.certificate(), &given.key(), 0)).unwrap();
@@ -68,7 +69,7 @@ fn what_is_no_root_for_a_swarm_is_refused_and_changes_nothing() {
         (CaSpec { external_cas: vec![ExternalCa::default()], ..CaSpec::default() }, "external CAs are not supported"),
     ];
     for (spec, says) in rows {
-        let mut ca = found(now()).unwrap();
+        let mut ca = bootstrap(now()).unwrap();
         let before = ca.clone();
         let said = asked(&mut ca, spec).unwrap_err();
         assert!(said.contains(says), "{said}");
@@ -91,7 +92,7 @@ fn foreign() -> (String, String) {
 }
 
 /// Whether who trusts these roots believes a node's chain.
-fn is_believed(chain: &str, roots: &str) -> bool {
+fn is_trusted(chain: &str, roots: &str) -> bool {
     use rustls_pki_types::pem::PemObject as _;
     use rustls_pki_types::{CertificateDer, UnixTime};
     let all = |pem: &str| -> Vec<_> {
@@ -110,7 +111,7 @@ fn is_believed(chain: &str, roots: &str) -> bool {
 
 #[test]
 fn a_root_of_another_name_is_believed_by_who_trusts_the_old_the_new_or_both() {
-    let mut ca = found(now()).unwrap();
+    let mut ca = bootstrap(now()).unwrap();
     let (old, (certificate, key)) = (ca.certificate.clone(), foreign());
     asked(&mut ca, spec(&certificate, &key, 0)).unwrap();
     let (_, csr) = Keys::request().unwrap();
@@ -121,15 +122,15 @@ fn a_root_of_another_name_is_believed_by_who_trusts_the_old_the_new_or_both() {
     let both = roots(&ca);
     finish_rotation(&mut ca).unwrap();
     for (roots, who) in [(&old, "old"), (&both, "both"), (&roots(&ca), "new")] {
-        assert!(is_believed(&chain, roots), "by who trusts {who}");
+        assert!(is_trusted(&chain, roots), "by who trusts {who}");
     }
-    assert!(!is_believed(&chain, root().certificate()));
+    assert!(!is_trusted(&chain, root().certificate()));
     // What was given up is still believed under the rotation that took its place.
-    let mut ca = found(now()).unwrap();
+    let mut ca = bootstrap(now()).unwrap();
     begin_rotation(&mut ca, None, now()).unwrap();
     let given_up = issue(&ca, &csr, &subject(1, Role::Worker), now(), DAY).unwrap();
     begin_rotation(&mut ca, None, now()).unwrap();
-    assert!(is_believed(&given_up, &roots(&ca)));
+    assert!(is_trusted(&given_up, &roots(&ca)));
 }
 
 #[test]

@@ -10,22 +10,23 @@ use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 
 use super::{
-    Agenda, Belief, Detector, Entry, Event, Frame, Identity, Member, Members, NodeKey, TOLD_DIRECTLY, Transmit, lock,
+    Detector, Event, Frame, Identity, MAX_DIRECT_FANOUT, Member, MemberEntry, MemberState, Members, NodeKey,
+    TimerQueue, Transmit, lock,
 };
 
 /// How many members ask a suspect to object in one period.
-const PRESSED_BY: u32 = 8;
+const SUSPECT_NOTIFIERS: u32 = 8;
 
 /// Whether what was learnt is passed on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Spread {
+pub(super) enum Rebroadcast {
     AsRumour,
     Silently,
 }
 
 impl Detector {
     /// Carries out what the protocol asked for.
-    pub(super) fn settle(&mut self, now: Duration) {
+    pub(super) fn apply_effects(&mut self, now: Duration) {
         while let Some((to, data)) = self.effects.to_send() {
             self.send(to.address, &Frame::Protocol(data.to_vec()));
         }
@@ -36,16 +37,16 @@ impl Detector {
             self.stale = true;
             // Among many, most of what happens is that somebody comes who was not missed.
             self.unseen |= matches!(notification, OwnedNotification::MemberDown(_)) || !self.absences.is_empty();
-            self.notice(notification);
+            self.handle_notification(notification);
         }
-        self.see_absent(now);
+        self.mark_restarting(now);
     }
 
-    fn notice(&mut self, notification: OwnedNotification<Identity>) {
+    fn handle_notification(&mut self, notification: OwnedNotification<Identity>) {
         match notification {
             // Where all are told, nobody waits for the rumour.
-            OwnedNotification::MemberDown(id) if self.deciding && self.protocol.num_members() <= TOLD_DIRECTLY => {
-                self.tell_all(&Frame::News(Entry { id, incarnation: 0, state: Belief::Down }));
+            OwnedNotification::MemberDown(id) if self.deciding && self.protocol.num_members() <= MAX_DIRECT_FANOUT => {
+                self.send_to_all(&Frame::News(MemberEntry { id, incarnation: 0, state: MemberState::Down }));
             }
             OwnedNotification::Rejoin(_) => self.counters.rejoined += 1,
             OwnedNotification::MemberUp(_)
@@ -59,10 +60,10 @@ impl Detector {
 
     fn schedule(&mut self, after: Duration, timer: Timer<Identity>, now: Duration) {
         let after = match &timer {
-            Timer::ProbeRandomMember(_) | Timer::SendIndirectProbe { .. } => self.health.stretch(after),
+            Timer::ProbeRandomMember(_) | Timer::SendIndirectProbe { .. } => self.health.scale_timeout(after),
             Timer::ChangeSuspectToDown { member_id, incarnation, .. } => {
                 self.probe_failed(*member_id, *incarnation, now);
-                self.health.stretch(self.timing.suspicion_among(self.protocol.num_members()))
+                self.health.scale_timeout(self.timing.suspicion_among(self.protocol.num_members()))
             }
             Timer::PeriodicAnnounce(_)
             | Timer::PeriodicAnnounceDown(_)
@@ -78,9 +79,9 @@ impl Detector {
         self.counters.probes_failed += 1;
         let deaf = now.saturating_sub(self.heard_at) > 3 * self.timing.probe_period;
         if deaf && self.protocol.num_members() > 1 {
-            self.health.deaf();
+            self.health.probe_failed();
         }
-        self.send(id.address, &Frame::Accuse(Entry { id, incarnation, state: Belief::Suspect }));
+        self.send(id.address, &Frame::Accuse(MemberEntry { id, incarnation, state: MemberState::Suspect }));
     }
 
     pub(super) fn send(&mut self, to: SocketAddr, frame: &Frame) {
@@ -90,19 +91,19 @@ impl Detector {
         }
     }
 
-    pub(super) fn tell_all(&mut self, frame: &Frame) {
+    pub(super) fn send_to_all(&mut self, frame: &Frame) {
         let all: Vec<_> = self.protocol.iter_members().map(|member| member.id().address).collect();
         for to in all {
             self.send(to, frame);
         }
     }
 
-    pub(super) fn absorb(&mut self, entries: Vec<Entry>, spread: Spread) {
+    pub(super) fn merge_members(&mut self, entries: Vec<MemberEntry>, spread: Rebroadcast) {
         // The protocol looks through all members for each entry: it is only asked what is news.
-        let known: HashMap<NodeKey, Entry> =
+        let known: HashMap<NodeKey, MemberEntry> =
             self.protocol.iter_membership_state().map(|member| (member.id().node, member.into())).collect();
         let mut room = super::MAX_MEMBERS.saturating_sub(known.len());
-        let is_news = |entry: &Entry| match known.get(&entry.id.node) {
+        let is_news = |entry: &MemberEntry| match known.get(&entry.id.node) {
             Some(before) => before != entry,
             None => {
                 let fits = room > 0;
@@ -112,7 +113,7 @@ impl Detector {
         };
         let entries: Vec<_> = entries.into_iter().filter(is_news).collect();
         let updates = entries.into_iter().map(foca::Member::from);
-        let done = self.protocol.apply_many(updates, spread == Spread::AsRumour, &mut self.effects);
+        let done = self.protocol.apply_many(updates, spread == Rebroadcast::AsRumour, &mut self.effects);
         self.count(done);
     }
 
@@ -146,7 +147,7 @@ impl Detector {
             self.members = Arc::new(members);
         }
         if told != self.drawn_at {
-            let gone = board.notices.gone();
+            let gone = board.notices.removed_tasks();
             if gone != *self.gone {
                 self.gone = Arc::new(gone);
             }
@@ -158,19 +159,19 @@ impl Detector {
     /// Asks one of the suspects to object. The protocol leaves that to rumour; but if the rumour
     /// misses the suspect, and who began it changed its mind or died, the doubt would stay for ever.
     /// All members together ask about as often whatever their number.
-    pub(super) fn press_suspect(&mut self) {
+    pub(super) fn notify_suspect(&mut self) {
         let members = u32::try_from(self.protocol.num_members()).unwrap_or(u32::MAX);
-        if self.suspects == 0 || !self.chance.random_ratio(PRESSED_BY.min(members), members.max(1)) {
+        if self.suspects == 0 || !self.chance.random_ratio(SUSPECT_NOTIFIERS.min(members), members.max(1)) {
             return;
         }
         let suspects = self.protocol.iter_members().filter(|member| member.state() == foca::State::Suspect);
-        if let Some(entry) = suspects.map(Entry::from).choose(&mut self.chance) {
+        if let Some(entry) = suspects.map(MemberEntry::from).choose(&mut self.chance) {
             self.send(entry.id.address, &Frame::Accuse(entry));
         }
     }
 
     /// Who is suspected is not announced by the protocol: it is looked up, as one number.
-    pub(super) fn see_suspects(&mut self) {
+    pub(super) fn update_suspects(&mut self) {
         let mark = |member: &foca::Member<Identity>| match member.state() {
             foca::State::Suspect => (member.id().node.0 as u64) | 1,
             foca::State::Alive | foca::State::Down => 0,
@@ -182,6 +183,6 @@ impl Detector {
     }
 
     pub(super) fn stop(&mut self) {
-        self.agenda = Agenda::default();
+        self.agenda = TimerQueue::default();
     }
 }

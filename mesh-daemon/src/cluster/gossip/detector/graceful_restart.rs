@@ -11,19 +11,19 @@ use std::time::Duration;
 
 use foca::State;
 
-use super::{Detector, Event, Identity, Liveness, NodeKey, TOLD_DIRECTLY, Transmit};
+use super::{Detector, Event, Identity, Liveness, MAX_DIRECT_FANOUT, NodeKey, Transmit};
 
 /// So long a member that the protocol holds for dead is doubted only, until a knock is answered: the holder's
 /// kernel answers within a round trip.
-const PATIENCE: Duration = Duration::from_millis(250);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Who has been away for longer is dead, whoever keeps its place: a daemon that hangs keeps its own.
-pub const MAX_ABSENCE: Duration = Duration::from_secs(120);
+pub const MAX_RESTART_GRACE: Duration = Duration::from_secs(120);
 /// How many places are knocked at, at a time; who is missed beyond that is taken for dead unasked.
-const MAX_KNOCKS: usize = 64;
+const MAX_PROBES: usize = 64;
 
 /// What a knock has brought.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum PortState {
     /// Not answered yet.
     Asked,
     /// Somebody has the socket.
@@ -34,9 +34,9 @@ pub enum Place {
 
 /// A member that does not answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Absence {
+pub(super) struct GracefulRestart {
     generation: u64,
-    place: Place,
+    place: PortState,
     /// The protocol holds it for dead, and the end of its absence is set.
     down: bool,
     /// No knock changes anything any more: it has been away for too long, or it said good-bye.
@@ -44,16 +44,16 @@ pub(super) struct Absence {
 }
 
 /// The members that do not answer.
-pub(super) type Absences = BTreeMap<NodeKey, Absence>;
+pub(super) type GracefulRestarts = BTreeMap<NodeKey, GracefulRestart>;
 
 impl Detector {
     /// Begins to knock where somebody is missed, and forgets who is back.
-    pub(super) fn see_absent(&mut self, now: Duration) {
+    pub(super) fn mark_restarting(&mut self, now: Duration) {
         if !std::mem::take(&mut self.unseen) {
             return;
         }
         // Among many a suspicion is a rumour to all, and most are groundless: there only death is asked about.
-        let asks_early = self.protocol.num_members() <= TOLD_DIRECTLY;
+        let asks_early = self.protocol.num_members() <= MAX_DIRECT_FANOUT;
         let missed = |state: State| state == State::Down || (state == State::Suspect && asks_early);
         let absent: BTreeMap<NodeKey, (Identity, State)> = self
             .others()
@@ -66,19 +66,19 @@ impl Detector {
         for (node, (id, state)) in absent {
             let generation = id.generation;
             let absence = *self.absences.entry(node).or_insert_with(|| {
-                let over = knocks >= MAX_KNOCKS;
+                let over = knocks >= MAX_PROBES;
                 if !over {
                     knocks += 1;
                     self.out.push(Transmit::Knock { node, generation, at: id.address });
-                    self.agenda.add(now + PATIENCE, Event::Unanswered(node, generation));
+                    self.agenda.add(now + PROBE_TIMEOUT, Event::Unanswered(node, generation));
                 }
-                let place = if over { Place::Empty } else { Place::Asked };
-                Absence { generation, place, down: false, over }
+                let place = if over { PortState::Empty } else { PortState::Asked };
+                GracefulRestart { generation, place, down: false, over }
             });
             if state == State::Down && !absence.down {
-                self.absences.insert(node, Absence { down: true, ..absence });
+                self.absences.insert(node, GracefulRestart { down: true, ..absence });
                 if !absence.over {
-                    self.agenda.add(now + MAX_ABSENCE, Event::Overdue(node, generation));
+                    self.agenda.add(now + MAX_RESTART_GRACE, Event::Overdue(node, generation));
                 }
             }
         }
@@ -86,7 +86,7 @@ impl Detector {
 
     /// A node has said good-bye: there is nothing to ask.
     pub(super) fn has_left(&mut self, id: Identity) {
-        let absence = Absence { generation: id.generation, place: Place::Empty, down: true, over: true };
+        let absence = GracefulRestart { generation: id.generation, place: PortState::Empty, down: true, over: true };
         self.absences.insert(id.node, absence);
     }
 
@@ -96,7 +96,7 @@ impl Detector {
     }
 
     /// What a knock has brought.
-    pub fn knocked(&mut self, node: NodeKey, generation: u64, place: Place) {
+    pub fn probed(&mut self, node: NodeKey, generation: u64, place: PortState) {
         if self.is_missed(node, generation)
             && let Some(absence) = self.absences.get_mut(&node)
         {
@@ -106,14 +106,14 @@ impl Detector {
     }
 
     pub(super) fn unanswered(&mut self, node: NodeKey, generation: u64) {
-        let asked = |absence: &Absence| absence.generation == generation && absence.place == Place::Asked;
+        let asked = |absence: &GracefulRestart| absence.generation == generation && absence.place == PortState::Asked;
         if self.absences.get(&node).is_some_and(asked) {
-            self.knocked(node, generation, Place::Empty);
+            self.probed(node, generation, PortState::Empty);
         }
     }
 
     pub(super) fn overdue(&mut self, node: NodeKey, generation: u64) {
-        self.knocked(node, generation, Place::Empty);
+        self.probed(node, generation, PortState::Empty);
         if let Some(absence) = self.absences.get_mut(&node).filter(|absence| absence.generation == generation) {
             absence.over = true;
         }
@@ -124,9 +124,9 @@ impl Detector {
         let id = member.id();
         let absence = self.absences.get(&id.node).filter(|absence| absence.generation == id.generation);
         match (member.state(), absence.map(|absence| absence.place)) {
-            (State::Down, Some(Place::Held)) => Liveness::Away,
-            (State::Down, Some(Place::Asked)) => Liveness::Suspect,
-            (State::Down, Some(Place::Empty) | None) => Liveness::Down,
+            (State::Down, Some(PortState::Held)) => Liveness::Away,
+            (State::Down, Some(PortState::Asked)) => Liveness::Suspect,
+            (State::Down, Some(PortState::Empty) | None) => Liveness::Down,
             (State::Suspect, _) => Liveness::Suspect,
             (State::Alive, _) => Liveness::Alive,
         }

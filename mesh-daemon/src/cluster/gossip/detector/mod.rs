@@ -16,26 +16,26 @@ use foca::{AccumulatingRuntime, BroadcastHandler, Codec as _, Foca, PostcardCode
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 
-use super::awareness::Health;
-use super::broadcasts::{Fact, FactError, Gone, Heard, Notice, Notices};
+use super::awareness::Awareness;
+use super::broadcasts::{Broadcast, BroadcastError, BroadcastPayload, Broadcasts, ReceiveOutcome, RemovedTasks};
 use super::config::Timing;
-use super::encryption::{KeyRing, Me, Rejected, Seal};
+use super::encryption::{KeyRing, LocalIdentity, PacketCipher, Rejected};
 use super::member::{Identity, Members, Peer};
-use super::message::{About, Belief, Entry, Frame, Sync};
-use super::timers::{Agenda, Event};
-use super::{KeyRingError, Liveness, MAX_MEMBERS, Member, NodeKey, TOLD_DIRECTLY, state_sync};
-use effects::Spread;
-use graceful_restart::Absences;
+use super::message::{BroadcastKey, Frame, MemberEntry, MemberState, Sync};
+use super::timers::{Event, TimerQueue};
+use super::{KeyRingError, Liveness, MAX_DIRECT_FANOUT, MAX_MEMBERS, Member, NodeKey, state_sync};
+use effects::Rebroadcast;
+use graceful_restart::GracefulRestarts;
 
-pub use graceful_restart::{MAX_ABSENCE, Place};
+pub use graceful_restart::{MAX_RESTART_GRACE, PortState};
 pub use push_pull::Exchange;
 
 /// How many exchanges in a row are put off while news still comes in.
-const MOST_PUT_OFF: u32 = 4;
+const MAX_DEFERRED_SYNCS: u32 = 4;
 /// How many forgotten nodes are kept out.
-const MAX_OUTCASTS: usize = 256;
+const MAX_REMOVED: usize = 256;
 /// How many silent nodes are spoken to at once.
-const ANNOUNCED_TO: usize = 3;
+const ANNOUNCE_FANOUT: usize = 3;
 
 /// What is to be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,18 +91,18 @@ pub struct Counters {
     pub health: u32,
 }
 
-type Protocol = Foca<Identity, PostcardCodec, StdRng, Rumours>;
+type Protocol = Foca<Identity, PostcardCodec, StdRng, BroadcastReceiver>;
 type Effects = AccumulatingRuntime<Identity>;
 
 /// The part of foca that takes notices in.
-struct Rumours {
-    notices: Arc<Mutex<Board>>,
+struct BroadcastReceiver {
+    notices: Arc<Mutex<BroadcastState>>,
 }
 
 /// The notices, and what foca cannot pass on to who hears them.
 #[derive(Default)]
-struct Board {
-    notices: Notices,
+struct BroadcastState {
+    notices: Broadcasts,
     now: Duration,
     refused: u64,
 }
@@ -110,23 +110,23 @@ struct Board {
 /// A notice that cannot be read.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
 #[error("a notice that cannot be read")]
-struct Unreadable;
+struct DecodeError;
 
-impl BroadcastHandler<Identity> for Rumours {
-    type Key = About;
-    type Error = Unreadable;
+impl BroadcastHandler<Identity> for BroadcastReceiver {
+    type Key = BroadcastKey;
+    type Error = DecodeError;
 
-    fn receive_item(&mut self, data: &[u8], _sender: Option<&Identity>) -> Result<Option<About>, Unreadable> {
-        let notice = Notice::from_bytes(data).ok_or(Unreadable)?;
+    fn receive_item(&mut self, data: &[u8], _sender: Option<&Identity>) -> Result<Option<BroadcastKey>, DecodeError> {
+        let notice = Broadcast::from_bytes(data).ok_or(DecodeError)?;
         let mut board = lock(&self.notices);
         let now = board.now;
-        match board.notices.hear(&notice, now) {
-            Heard::New => {
+        match board.notices.receive(&notice, now) {
+            ReceiveOutcome::New => {
                 let age = (notice.life, notice.number);
-                Ok(Some(About { origin: notice.origin, topic: notice.fact.topic(), age }))
+                Ok(Some(BroadcastKey { origin: notice.origin, topic: notice.fact.topic(), age }))
             }
-            Heard::Known => Ok(None),
-            Heard::Refused => {
+            ReceiveOutcome::Known => Ok(None),
+            ReceiveOutcome::Refused => {
                 board.refused += 1;
                 Ok(None)
             }
@@ -134,20 +134,20 @@ impl BroadcastHandler<Identity> for Rumours {
     }
 }
 
-fn lock(board: &Mutex<Board>) -> MutexGuard<'_, Board> {
+fn lock(board: &Mutex<BroadcastState>) -> MutexGuard<'_, BroadcastState> {
     board.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// One node's view of who is alive. See [the module](super).
 pub struct Detector {
-    me: Me,
+    me: LocalIdentity,
     timing: Timing,
     protocol: Protocol,
     effects: Effects,
-    agenda: Agenda,
-    health: Health,
-    seal: Seal,
-    board: Arc<Mutex<Board>>,
+    agenda: TimerQueue,
+    health: Awareness,
+    seal: PacketCipher,
+    board: Arc<Mutex<BroadcastState>>,
     chance: StdRng,
     known: HashMap<NodeKey, SocketAddr>,
     /// Nodes that were forgotten; the first of too many is taken for a stranger again.
@@ -160,14 +160,14 @@ pub struct Detector {
     /// The timer at work is the one that declares a suspect dead.
     deciding: bool,
     members: Arc<Members>,
-    gone: Arc<Gone>,
+    gone: Arc<RemovedTasks>,
     /// The views may be out of date.
     stale: bool,
     /// The change of the notices that the views have.
     drawn_at: u64,
     suspects: u64,
     /// Members that do not answer.
-    absences: Absences,
+    absences: GracefulRestarts,
     /// Somebody may have become absent, or be back.
     unseen: bool,
     /// The last doubt that was objected to: generation and incarnation.
@@ -186,19 +186,19 @@ impl Detector {
     ///
     /// No key of the ring can be used.
     pub fn new(
-        me: Me,
+        me: LocalIdentity,
         address: SocketAddr,
         timing: Timing,
         ring: KeyRing,
         mut chance: StdRng,
     ) -> Result<Self, KeyRingError> {
         let identity = Identity { node: me.node, address, generation: me.life };
-        let seal = Seal::new(me, ring, &mut chance)?;
-        let board = Arc::new(Mutex::new(Board::default()));
-        let rumours = Rumours { notices: Arc::clone(&board) };
+        let seal = PacketCipher::new(me, ring, &mut chance)?;
+        let board = Arc::new(Mutex::new(BroadcastState::default()));
+        let rumours = BroadcastReceiver { notices: Arc::clone(&board) };
         let fork = rand::SeedableRng::from_rng(&mut chance);
         let protocol = Foca::with_custom_broadcast(identity, timing.to_foca(), fork, PostcardCodec, rumours);
-        let mut agenda = Agenda::default();
+        let mut agenda = TimerQueue::default();
         agenda.add(Duration::ZERO, Event::Announce);
         agenda.add(timing.sync_interval, Event::Hint);
         Ok(Self {
@@ -207,7 +207,7 @@ impl Detector {
             protocol,
             effects: Effects::new(),
             agenda,
-            health: Health::default(),
+            health: Awareness::default(),
             seal,
             board,
             chance,
@@ -224,7 +224,7 @@ impl Detector {
             stale: false,
             drawn_at: 0,
             suspects: 0,
-            absences: Absences::new(),
+            absences: GracefulRestarts::new(),
             unseen: false,
             objected_to: None,
             hinted: None,
@@ -234,10 +234,10 @@ impl Detector {
 
     /// Takes in a datagram.
     pub fn receive(&mut self, packet: &[u8], now: Duration) {
-        if let Err(rejected) = self.hear(packet, now) {
+        if let Err(rejected) = self.handle_packet(packet, now) {
             *self.counters.rejected.entry(rejected).or_default() += 1;
         }
-        self.settle(now);
+        self.apply_effects(now);
     }
 
     /// Does what is due. If this process did not run for long, everything is put off by as much:
@@ -252,7 +252,7 @@ impl Detector {
         }
         while let Some(event) = self.agenda.pop_due(now) {
             self.fire(event, now);
-            self.settle(now);
+            self.apply_effects(now);
         }
     }
 
@@ -268,7 +268,7 @@ impl Detector {
 
     /// Takes in what a manager knows of other nodes. Those it knows to be alive are members at
     /// once, the others are spoken to until they answer.
-    pub fn introduce(&mut self, peers: &[Peer], now: Duration) {
+    pub fn add_peers(&mut self, peers: &[Peer], now: Duration) {
         for peer in peers.iter().filter(|peer| peer.node != self.me.node) {
             self.outcasts.retain(|outcast| *outcast != peer.node);
             if self.known.len() < MAX_MEMBERS || self.known.contains_key(&peer.node) {
@@ -277,31 +277,34 @@ impl Detector {
         }
         let alive = peers.iter().filter_map(|peer| {
             let id = Identity { node: peer.node, address: peer.address, generation: peer.generation? };
-            Some(Entry { id, incarnation: 0, state: Belief::Alive })
+            Some(MemberEntry { id, incarnation: 0, state: MemberState::Alive })
         });
         let alive: Vec<_> = alive.filter(|entry| entry.id.node != self.me.node).collect();
-        self.absorb(alive, Spread::Silently);
+        self.merge_members(alive, Rebroadcast::Silently);
         self.agenda.set(now, Event::Announce);
-        self.settle(now);
+        self.apply_effects(now);
     }
 
     /// Forgets a node that is no longer of the cluster, and does not hear it until it is introduced
     /// again.
     pub fn forget(&mut self, node: NodeKey, now: Duration) {
         self.known.remove(&node);
-        if self.outcasts.len() == MAX_OUTCASTS {
+        if self.outcasts.len() == MAX_REMOVED {
             self.outcasts.pop_front();
         }
         self.outcasts.push_back(node);
         self.stale = true;
         if let Some(id) = self.identity_of(node) {
-            self.absorb(vec![Entry { id, incarnation: 0, state: Belief::Down }], Spread::Silently);
+            self.merge_members(
+                vec![MemberEntry { id, incarnation: 0, state: MemberState::Down }],
+                Rebroadcast::Silently,
+            );
             let done = self.protocol.handle_timer(Timer::RemoveDown(id), &mut self.effects);
             self.count(done);
         }
         lock(&self.board).notices.forget(node);
         self.seal.forget(node);
-        self.settle(now);
+        self.apply_effects(now);
     }
 
     /// Takes other keys.
@@ -314,34 +317,34 @@ impl Detector {
     /// # Errors
     ///
     /// It is too long.
-    pub fn tell(&mut self, fact: Fact, now: Duration) -> Result<(), FactError> {
+    pub fn broadcast(&mut self, fact: BroadcastPayload, now: Duration) -> Result<(), BroadcastError> {
         fact.check()?;
-        let number = self.told.checked_add(1).ok_or(FactError::OutOfNumbers)?;
+        let number = self.told.checked_add(1).ok_or(BroadcastError::OutOfNumbers)?;
         self.told = number;
-        let notice = Notice { origin: self.me.node, life: self.me.life, number, fact };
+        let notice = Broadcast { origin: self.me.node, life: self.me.life, number, fact };
         if let Some(bytes) = notice.to_bytes() {
             lock(&self.board).now = now;
             let added = self.protocol.add_broadcast(&bytes).map(drop);
             self.count(added);
         }
-        if self.protocol.num_members() <= TOLD_DIRECTLY {
-            self.tell_all(&Frame::Notice(notice));
+        if self.protocol.num_members() <= MAX_DIRECT_FANOUT {
+            self.send_to_all(&Frame::Notice(notice));
         }
         let spread = self.protocol.broadcast(&mut self.effects);
         self.count(spread);
-        self.settle(now);
+        self.apply_effects(now);
         Ok(())
     }
 
     /// Says good-bye: this node will not be back. The detector is of no use afterwards.
     pub fn leave(&mut self, now: Duration) {
-        let entry = Entry { id: *self.protocol.identity(), incarnation: 0, state: Belief::Down };
-        if self.protocol.num_members() <= TOLD_DIRECTLY {
-            self.tell_all(&Frame::News(entry));
+        let entry = MemberEntry { id: *self.protocol.identity(), incarnation: 0, state: MemberState::Down };
+        if self.protocol.num_members() <= MAX_DIRECT_FANOUT {
+            self.send_to_all(&Frame::News(entry));
         }
         let left = self.protocol.leave_cluster(&mut self.effects);
         self.count(left);
-        self.settle(now);
+        self.apply_effects(now);
         self.stop();
     }
 
@@ -352,7 +355,7 @@ impl Detector {
     }
 
     /// All tasks known to be gone. Another value after each change.
-    pub fn gone(&mut self) -> Arc<Gone> {
+    pub fn removed_tasks(&mut self) -> Arc<RemovedTasks> {
         self.refresh();
         Arc::clone(&self.gone)
     }
@@ -367,7 +370,7 @@ impl Detector {
         self.protocol.identity().generation
     }
 
-    fn hear(&mut self, packet: &[u8], now: Duration) -> Result<(), Rejected> {
+    fn handle_packet(&mut self, packet: &[u8], now: Duration) -> Result<(), Rejected> {
         let (from, text) = self.seal.open(packet, now)?;
         if self.outcasts.contains(&from) {
             return Err(Rejected::Outcast);
@@ -377,18 +380,18 @@ impl Detector {
         self.heard_at = now;
         lock(&self.board).now = now;
         match frame {
-            Frame::Protocol(data) => self.hear_protocol(from, &data)?,
+            Frame::Protocol(data) => self.handle_swim(from, &data)?,
             Frame::Accuse(entry) => {
-                if entry.id == *self.protocol.identity() && entry.state == Belief::Suspect {
+                if entry.id == *self.protocol.identity() && entry.state == MemberState::Suspect {
                     self.counters.accused += 1;
-                    self.health.accused();
-                    self.absorb(vec![entry], Spread::AsRumour);
-                    self.object(from, entry);
+                    self.health.suspected();
+                    self.merge_members(vec![entry], Rebroadcast::AsRumour);
+                    self.refute(from, entry);
                 }
             }
             Frame::News(entry) => {
-                self.absorb(vec![entry], Spread::AsRumour);
-                if entry.id.node == from && entry.state == Belief::Down {
+                self.merge_members(vec![entry], Rebroadcast::AsRumour);
+                if entry.id.node == from && entry.state == MemberState::Down {
                     self.has_left(entry.id);
                 }
             }
@@ -404,7 +407,7 @@ impl Detector {
         Ok(())
     }
 
-    fn hear_protocol(&mut self, from: NodeKey, data: &[u8]) -> Result<(), Rejected> {
+    fn handle_swim(&mut self, from: NodeKey, data: &[u8]) -> Result<(), Rejected> {
         let header: foca::Header<Identity> =
             PostcardCodec.decode_header(Bytes::copy_from_slice(data)).map_err(|_| Rejected::NotUnderstood)?;
         if header.src.node != from {
@@ -421,13 +424,13 @@ impl Detector {
 
     /// Answers an accuser at once: any packet says that this node lives, and in which incarnation.
     /// The accuser may be whom it does not reach; so all are told, once in an incarnation.
-    fn object(&mut self, accuser: NodeKey, accusation: Entry) {
+    fn refute(&mut self, accuser: NodeKey, accusation: MemberEntry) {
         let doubted = (accusation.id.generation, accusation.incarnation);
         let news = self.objected_to.is_none_or(|before| before < doubted);
         if let Some(incarnation) = accusation.incarnation.checked_add(1).filter(|_| news) {
             self.objected_to = Some(doubted);
-            if self.protocol.num_members() <= TOLD_DIRECTLY {
-                self.tell_all(&Frame::News(Entry { incarnation, state: Belief::Alive, ..accusation }));
+            if self.protocol.num_members() <= MAX_DIRECT_FANOUT {
+                self.send_to_all(&Frame::News(MemberEntry { incarnation, state: MemberState::Alive, ..accusation }));
             }
         }
         if let Some(id) = self.identity_of(accuser) {
@@ -445,8 +448,8 @@ impl Detector {
         }
         // Among many, what rumours are still bringing is not worth an exchange; but neither is it
         // waited for without end.
-        let moving = self.hinted != Some(ours) && self.protocol.num_members() > TOLD_DIRECTLY;
-        if moving && self.put_off < MOST_PUT_OFF {
+        let moving = self.hinted != Some(ours) && self.protocol.num_members() > MAX_DIRECT_FANOUT;
+        if moving && self.put_off < MAX_DEFERRED_SYNCS {
             self.put_off += 1;
             return;
         }
@@ -466,14 +469,14 @@ impl Detector {
                 let probes = matches!(timer, Timer::ProbeRandomMember(_));
                 let done = self.protocol.handle_timer(timer, &mut self.effects);
                 self.count(done);
-                self.settle(now);
+                self.apply_effects(now);
                 self.deciding = false;
                 if probes && self.counters.probes_failed == failed {
-                    self.health.heard();
+                    self.health.probe_succeeded();
                 }
                 if probes {
-                    self.see_suspects();
-                    self.press_suspect();
+                    self.update_suspects();
+                    self.notify_suspect();
                 }
             }
             Event::Announce => {
@@ -507,7 +510,7 @@ impl Detector {
                 foca::State::Alive | foca::State::Suspect => silent.remove(&member.id().node),
             };
         }
-        for (node, address) in silent.into_iter().sample(&mut self.chance, ANNOUNCED_TO) {
+        for (node, address) in silent.into_iter().sample(&mut self.chance, ANNOUNCE_FANOUT) {
             // Whom an announcement is for is decided by the node alone.
             let id = Identity { node, address, generation: 0 };
             let sent = self.protocol.announce(id, &mut self.effects);
@@ -520,14 +523,14 @@ impl Detector {
     }
 
     fn fingerprint(&self) -> u64 {
-        let marks = lock(&self.board).notices.marks();
+        let marks = lock(&self.board).notices.watermarks();
         let alive = self.protocol.iter_members().map(foca::Member::id);
         state_sync::fingerprint(alive.chain([self.protocol.identity()]), &marks)
     }
 
-    fn entries(&self) -> Vec<Entry> {
-        let me = Entry { id: *self.protocol.identity(), incarnation: 0, state: Belief::Alive };
-        self.others().map(Entry::from).chain([me]).collect()
+    fn entries(&self) -> Vec<MemberEntry> {
+        let me = MemberEntry { id: *self.protocol.identity(), incarnation: 0, state: MemberState::Alive };
+        self.others().map(MemberEntry::from).chain([me]).collect()
     }
 
     /// All that the protocol knows but earlier selves of this node, and nodes that were forgotten: a

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Detector, Frame, Heard, MAX_MEMBERS, Rejected, Spread, Sync, lock, state_sync};
+use super::{Detector, Frame, MAX_MEMBERS, Rebroadcast, ReceiveOutcome, Rejected, Sync, lock, state_sync};
 
 /// The steps of an exchange that go over the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,16 +34,16 @@ impl Detector {
         step: Exchange,
         now: Duration,
     ) -> Result<Option<Vec<u8>>, Rejected> {
-        let taken = self.take_exchange(message, step, now);
+        let taken = self.handle_exchange(message, step, now);
         if let Err(rejected) = &taken {
             *self.counters.rejected.entry(*rejected).or_default() += 1;
         }
-        self.settle(now);
+        self.apply_effects(now);
         let answer = taken?.and_then(|sync| Frame::Sync(sync).to_bytes());
         Ok(answer.and_then(|bytes| self.seal.seal(&bytes)))
     }
 
-    fn take_exchange(&mut self, message: &[u8], step: Exchange, now: Duration) -> Result<Option<Sync>, Rejected> {
+    fn handle_exchange(&mut self, message: &[u8], step: Exchange, now: Duration) -> Result<Option<Sync>, Rejected> {
         let (from, text) = self.seal.open(message, now)?;
         if self.outcasts.contains(&from) {
             return Err(Rejected::Outcast);
@@ -57,12 +57,12 @@ impl Detector {
         {
             let mut board = lock(&self.board);
             for notice in &sync.notices {
-                let refused = board.notices.hear(notice, now) == Heard::Refused;
+                let refused = board.notices.receive(notice, now) == ReceiveOutcome::Refused;
                 board.refused += u64::from(refused);
             }
             board.notices.complete(&sync.then);
         }
-        self.absorb(sync.members.clone(), Spread::Silently);
+        self.merge_members(sync.members.clone(), Rebroadcast::Silently);
         let board = lock(&self.board);
         Ok(match step {
             Exchange::Answer => {

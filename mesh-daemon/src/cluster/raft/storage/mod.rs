@@ -23,13 +23,13 @@ use tokio_util::sync::CancellationToken;
 use self::reserve::Reserved;
 pub use self::reserve::remove_log;
 pub(super) use self::transaction::Pages;
-use super::encoding::Written;
+use super::encoding::Encode;
 use super::types::Entry;
 use crate::cluster::ca::Cipher;
 use crate::store::Pending;
 
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
+const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
 const SNAPSHOT: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("snapshot");
 
 /// The fact that says how long the snapshot is.
@@ -38,16 +38,16 @@ const SNAPSHOT_BYTES: &str = "snapshot-bytes";
 /// redb's own cache: entries are read once, so a large one would only hold memory.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
 /// A snapshot lies in pieces of this size: redb rounds each up to a power of two, with its seal.
-const PIECE_BYTES: usize = 1023 * 1024;
+const CHUNK_BYTES: usize = 1023 * 1024;
 
 /// A full disk is looked at so often.
-const LOOK_FOR_ROOM: Duration = Duration::from_millis(500);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// And so often for what needs much: each time others, who need little, wait for a moment.
-const LOOK_FOR_MUCH_ROOM: Duration = Duration::from_secs(10);
+const LARGE_WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Why the file cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum DiskError {
+pub enum StorageError {
     /// It cannot be opened.
     #[error("open {}", path.display())]
     Open {
@@ -95,7 +95,7 @@ pub enum DiskError {
 }
 
 /// Where work on the disk is done, so that nobody else waits for it.
-pub trait Work: Send + Sync {
+pub trait Executor: Send + Sync {
     /// Does a piece of work; returns when it is done.
     fn run(&self, job: Box<dyn FnOnce() + Send>) -> Pending<'_, ()>;
 }
@@ -103,7 +103,7 @@ pub trait Work: Send + Sync {
 /// On a thread that may block.
 pub struct Threads;
 
-impl Work for Threads {
+impl Executor for Threads {
     fn run(&self, job: Box<dyn FnOnce() + Send>) -> Pending<'_, ()> {
         Box::pin(async move {
             // A job that panics leaves no answer, which its caller sees.
@@ -114,9 +114,9 @@ impl Work for Threads {
 
 /// An open file.
 #[derive(Clone)]
-pub struct Disk {
+pub struct Storage {
     file: Arc<File>,
-    work: Arc<dyn Work>,
+    work: Arc<dyn Executor>,
 }
 
 /// The file itself: every call may block.
@@ -124,7 +124,7 @@ pub(super) struct File {
     /// None while it is opened anew.
     database: RwLock<Option<Database>>,
     /// Opens it anew; a simulated disk that is full stays so.
-    again: Option<Again>,
+    again: Option<Reopen>,
     cipher: Arc<Cipher>,
     path: PathBuf,
     /// Why it does not work, if it does not.
@@ -139,7 +139,7 @@ pub(super) struct File {
     log_bytes: AtomicU64,
 }
 
-pub(super) type Again = Box<dyn Fn() -> Result<Database, DatabaseError> + Send + Sync>;
+pub(super) type Reopen = Box<dyn Fn() -> Result<Database, DatabaseError> + Send + Sync>;
 
 /// What is wrong with the disk, in words.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -150,39 +150,39 @@ pub(super) enum Failure {
     Broken(String),
 }
 
-impl Disk {
+impl Storage {
     /// Opens the file, or makes it, and reads all of it once.
     ///
     /// # Errors
     ///
     /// If it cannot be opened, or is damaged, or was encrypted under another key.
-    pub fn open(path: &Path, cipher: Arc<Cipher>) -> Result<Self, DiskError> {
+    pub fn open(path: &Path, cipher: Arc<Cipher>) -> Result<Self, StorageError> {
         let own = path.to_owned();
         let open = move || builder().create_with_backend(Reserved::open(&own)?);
         Self::with(open.clone(), Some(Box::new(open)), path, cipher, Arc::new(Threads))
     }
 
-    /// As [`Disk::open`], on a disk that is none: for simulations. `name` stands in errors.
+    /// As [`Storage::open`], on a disk that is none: for simulations. `name` stands in errors.
     ///
     /// # Errors
     ///
-    /// As [`Disk::open`].
+    /// As [`Storage::open`].
     pub fn simulated(
         backend: impl StorageBackend,
         name: &Path,
         cipher: Arc<Cipher>,
-        work: Arc<dyn Work>,
-    ) -> Result<Self, DiskError> {
+        work: Arc<dyn Executor>,
+    ) -> Result<Self, StorageError> {
         Self::with(|| builder().create_with_backend(backend), None, name, cipher, work)
     }
 
     pub(super) fn with(
         open: impl FnOnce() -> Result<Database, DatabaseError>,
-        again: Option<Again>,
+        again: Option<Reopen>,
         path: &Path,
         cipher: Arc<Cipher>,
-        work: Arc<dyn Work>,
-    ) -> Result<Self, DiskError> {
+        work: Arc<dyn Executor>,
+    ) -> Result<Self, StorageError> {
         let path = path.to_owned();
         // redb panics on some damage; for its user that is damage, not a reason to die.
         let opened = catch_unwind(AssertUnwindSafe(|| {
@@ -194,11 +194,11 @@ impl Disk {
             let file = File { database, again, cipher, path, failure, is_spent, begins, ends, log_bytes };
             file.prepare()?;
             file.check()?;
-            file.weigh()?;
+            file.measure()?;
             Ok(file)
         }));
         let what = "its structure contradicts itself".to_owned();
-        let file = opened.unwrap_or_else(|_| Err(DiskError::Damaged { path: path.clone(), what }))?;
+        let file = opened.unwrap_or_else(|_| Err(StorageError::Damaged { path: path.clone(), what }))?;
         Ok(Self { file: Arc::new(file), work })
     }
 
@@ -207,8 +207,8 @@ impl Disk {
     /// # Errors
     ///
     /// If the file cannot be read or written; then all is as it was.
-    pub async fn seal_anew(&self) -> std::io::Result<()> {
-        self.run(|file| file.write(|pages| pages.seal_anew())).await
+    pub async fn rotate_key(&self) -> std::io::Result<()> {
+        self.run(|file| file.write(|pages| pages.rotate_key())).await
     }
 
     /// The manager ends: whoever waits for room on the disk gives up.
@@ -222,43 +222,43 @@ impl Disk {
     }
 
     /// The error of a disk that is full, if it is.
-    pub(super) fn full(&self) -> Option<DiskError> {
-        self.file.is_full().then(|| DiskError::Full { path: self.file.path.clone() })
+    pub(super) fn full(&self) -> Option<StorageError> {
+        self.file.is_full().then(|| StorageError::Full { path: self.file.path.clone() })
     }
 
     /// Does something with the file where it may block. On a disk that is full it waits for room, and
-    /// [`Disk::failure`] says so: an error here would end the manager for good.
+    /// [`Storage::failure`] says so: an error here would end the manager for good.
     pub(super) async fn run<T: Send + 'static>(
         &self,
-        job: impl Fn(&File) -> Result<T, DiskError> + Send + Sync + 'static,
+        job: impl Fn(&File) -> Result<T, StorageError> + Send + Sync + 'static,
     ) -> std::io::Result<T> {
-        self.run_each(LOOK_FOR_ROOM, job).await
+        self.run_each(DISK_FULL_RETRY_DELAY, job).await
     }
 
-    /// As [`Disk::run`], for a snapshot: entries may have room where it has none.
+    /// As [`Storage::run`], for a snapshot: entries may have room where it has none.
     pub(super) async fn run_large<T: Send + 'static>(
         &self,
-        job: impl Fn(&File) -> Result<T, DiskError> + Send + Sync + 'static,
+        job: impl Fn(&File) -> Result<T, StorageError> + Send + Sync + 'static,
     ) -> std::io::Result<T> {
-        self.run_each(LOOK_FOR_MUCH_ROOM, job).await
+        self.run_each(LARGE_WRITE_RETRY_DELAY, job).await
     }
 
     async fn run_each<T: Send + 'static>(
         &self,
         pause: Duration,
-        job: impl Fn(&File) -> Result<T, DiskError> + Send + Sync + 'static,
+        job: impl Fn(&File) -> Result<T, StorageError> + Send + Sync + 'static,
     ) -> std::io::Result<T> {
         let job = Arc::new(job);
         loop {
             let job = Arc::clone(&job);
-            match self.once(move |file| job(file)).await {
-                Err(error @ DiskError::Full { .. }) if self.file.waits() => {
+            match self.run_once(move |file| job(file)).await {
+                Err(error @ StorageError::Full { .. }) if self.file.waits() => {
                     let pause = tokio::time::sleep(pause);
                     if self.file.ends.run_until_cancelled(pause).await.is_none() {
                         return Err(std::io::Error::other(error));
                     }
                     // One that does not open is seen by the job.
-                    let _ = self.once(File::open_again).await;
+                    let _ = self.run_once(File::reopen).await;
                 }
                 Err(error) => return Err(std::io::Error::other(error)),
                 Ok(done) => return Ok(done),
@@ -266,10 +266,10 @@ impl Disk {
         }
     }
 
-    async fn once<T: Send + 'static>(
+    async fn run_once<T: Send + 'static>(
         &self,
-        job: impl FnOnce(&File) -> Result<T, DiskError> + Send + 'static,
-    ) -> Result<T, DiskError> {
+        job: impl FnOnce(&File) -> Result<T, StorageError> + Send + 'static,
+    ) -> Result<T, StorageError> {
         let answer = Arc::new(Mutex::new(None));
         let (slot, file) = (Arc::clone(&answer), Arc::clone(&self.file));
         let run = move || {
@@ -279,8 +279,8 @@ impl Disk {
         self.work.run(Box::new(run)).await;
         let done = answer.lock().unwrap_or_else(PoisonError::into_inner).take();
         let path = self.file.path.clone();
-        let panicked = || Err(DiskError::Damaged { path, what: "reading it went wrong".to_owned() });
-        done.unwrap_or_else(panicked).inspect_err(|error| self.file.remember(error))
+        let panicked = || Err(StorageError::Damaged { path, what: "reading it went wrong".to_owned() });
+        done.unwrap_or_else(panicked).inspect_err(|error| self.file.record_failure(error))
     }
 
     /// Bytes of the log.
@@ -290,7 +290,7 @@ impl Disk {
 
     /// Bytes of the snapshot.
     pub(super) async fn snapshot_bytes(&self) -> std::io::Result<u64> {
-        self.run(|file| Ok(file.fact::<usize>(SNAPSHOT_BYTES)?.unwrap_or(0) as u64)).await
+        self.run(|file| Ok(file.metadata::<usize>(SNAPSHOT_BYTES)?.unwrap_or(0) as u64)).await
     }
 
     /// Why the disk stopped working, if it has.
@@ -300,7 +300,7 @@ impl Disk {
         })
     }
 
-    /// Changes when [`Disk::failure`] does.
+    /// Changes when [`Storage::failure`] does.
     pub(super) fn watch_failure(&self) -> watch::Receiver<Option<Failure>> {
         self.file.failure.subscribe()
     }
@@ -317,19 +317,19 @@ fn builder() -> redb::Builder {
     builder
 }
 
-fn not_opened(path: &Path, error: redb::DatabaseError) -> DiskError {
+fn not_opened(path: &Path, error: redb::DatabaseError) -> StorageError {
     let path = path.to_owned();
     match redb::Error::from(error) {
-        redb::Error::DatabaseAlreadyOpen => DiskError::Locked { path },
-        redb::Error::Corrupted(what) => DiskError::Damaged { path, what },
+        redb::Error::DatabaseAlreadyOpen => StorageError::Locked { path },
+        redb::Error::Corrupted(what) => StorageError::Damaged { path, what },
         redb::Error::Io(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-            DiskError::Damaged { path, what: error.to_string() }
+            StorageError::Damaged { path, what: error.to_string() }
         }
-        redb::Error::Io(error) if is_full(&error) => DiskError::Full { path },
+        redb::Error::Io(error) if is_full(&error) => StorageError::Full { path },
         redb::Error::Io(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
-            DiskError::Damaged { path, what: "it ends too early".to_owned() }
+            StorageError::Damaged { path, what: "it ends too early".to_owned() }
         }
-        source => DiskError::Open { path, source: Box::new(source) },
+        source => StorageError::Open { path, source: Box::new(source) },
     }
 }
 
@@ -338,12 +338,12 @@ fn is_full(error: &std::io::Error) -> bool {
 }
 
 impl File {
-    fn remember(&self, error: &DiskError) {
+    fn record_failure(&self, error: &StorageError) {
         let mut text = error.to_string();
         if let Some(source) = std::error::Error::source(error) {
             text = format!("{text}: {source}");
         }
-        let is_full = matches!(error, DiskError::Full { .. }) && self.again.is_some();
+        let is_full = matches!(error, StorageError::Full { .. }) && self.again.is_some();
         self.failure.send_if_modified(|failure| {
             let news = match failure {
                 Some(Failure::Broken(_)) => return false,
@@ -373,7 +373,7 @@ impl File {
     }
 
     /// A disk that was full is tried again. Whether there is room the next write shows.
-    fn open_again(&self) -> Result<(), DiskError> {
+    fn reopen(&self) -> Result<(), StorageError> {
         let Some(again) = self.again.as_ref().filter(|_| self.is_full()) else { return Ok(()) };
         let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
         // Others wait too, and one of them may have opened it and be at work.
@@ -387,7 +387,7 @@ impl File {
     }
 
     /// Something was written.
-    fn has_room(&self) {
+    fn clear_disk_full(&self) {
         self.failure.send_if_modified(|failure| {
             let was_full = matches!(failure, Some(Failure::Full(_)));
             if was_full {
@@ -398,73 +398,76 @@ impl File {
         });
     }
 
-    fn begin_read(&self) -> Result<ReadTransaction, DiskError> {
+    fn begin_read(&self) -> Result<ReadTransaction, StorageError> {
         let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
-        let database = database.as_ref().ok_or_else(|| DiskError::Full { path: self.path.clone() })?;
+        let database = database.as_ref().ok_or_else(|| StorageError::Full { path: self.path.clone() })?;
         database.begin_read().map_err(|error| self.failed(error))
     }
 
-    fn begin_write(&self) -> Result<WriteTransaction, DiskError> {
+    fn begin_write(&self) -> Result<WriteTransaction, StorageError> {
         let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
-        let database = database.as_ref().ok_or_else(|| DiskError::Full { path: self.path.clone() })?;
+        let database = database.as_ref().ok_or_else(|| StorageError::Full { path: self.path.clone() })?;
         database.begin_write().map_err(|error| self.failed(error))
     }
 
-    fn failed(&self, error: impl Into<redb::Error>) -> DiskError {
+    fn failed(&self, error: impl Into<redb::Error>) -> StorageError {
         let path = self.path.clone();
         match error.into() {
             redb::Error::Io(error) if is_full(&error) => {
                 self.is_spent.store(true, Ordering::Release);
-                DiskError::Full { path }
+                StorageError::Full { path }
             }
             // Whoever met the cause may not have told it yet.
             redb::Error::PreviousIo | redb::Error::DatabaseClosed if !self.is_broken() => {
                 self.is_spent.store(true, Ordering::Release);
-                DiskError::Full { path }
+                StorageError::Full { path }
             }
-            redb::Error::Corrupted(what) => DiskError::Damaged { path, what },
-            source => DiskError::Io { path, source: Box::new(source) },
+            redb::Error::Corrupted(what) => StorageError::Damaged { path, what },
+            source => StorageError::Io { path, source: Box::new(source) },
         }
     }
 
-    pub(super) fn of_another_version(&self, what: String) -> DiskError {
-        DiskError::Version { path: self.path.clone(), what }
+    pub(super) fn of_another_version(&self, what: String) -> StorageError {
+        StorageError::Version { path: self.path.clone(), what }
     }
 
-    pub(super) fn damaged(&self, what: impl Into<String>) -> DiskError {
-        DiskError::Damaged { path: self.path.clone(), what: what.into() }
+    pub(super) fn damaged(&self, what: impl Into<String>) -> StorageError {
+        StorageError::Damaged { path: self.path.clone(), what: what.into() }
     }
 
     /// Makes the tables, so that they can be read.
-    fn prepare(&self) -> Result<(), DiskError> {
+    fn prepare(&self) -> Result<(), StorageError> {
         self.transact(Durability::Immediate, |_| Ok(()))
     }
 
     /// One transaction: all of it is on the disk when this returns, or nothing of it ever is.
-    pub(super) fn write(&self, change: impl FnOnce(&mut Pages<'_>) -> Result<(), DiskError>) -> Result<(), DiskError> {
+    pub(super) fn write(
+        &self,
+        change: impl FnOnce(&mut Pages<'_>) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
         self.transact(Durability::Immediate, change)
     }
 
     /// As `write`, but it comes to the disk with the next `write` only.
     pub(super) fn write_later(
         &self,
-        change: impl FnOnce(&mut Pages<'_>) -> Result<(), DiskError>,
-    ) -> Result<(), DiskError> {
+        change: impl FnOnce(&mut Pages<'_>) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
         self.transact(Durability::None, change)
     }
 
     fn transact(
         &self,
         durability: Durability,
-        change: impl FnOnce(&mut Pages<'_>) -> Result<(), DiskError>,
-    ) -> Result<(), DiskError> {
+        change: impl FnOnce(&mut Pages<'_>) -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
         // What is not on the disk yet does not show that there is room.
         let durability = if self.is_full() { Durability::Immediate } else { durability };
         let mut transaction = self.begin_write()?;
         transaction.set_durability(durability).map_err(|error| self.failed(error))?;
         let (added, removed) = {
             let log = transaction.open_table(LOG).map_err(|error| self.failed(error))?;
-            let facts = transaction.open_table(FACTS).map_err(|error| self.failed(error))?;
+            let facts = transaction.open_table(METADATA).map_err(|error| self.failed(error))?;
             let snapshot = transaction.open_table(SNAPSHOT).map_err(|error| self.failed(error))?;
             let mut pages = Pages { file: self, log, facts, snapshot, added: 0, removed: 0 };
             change(&mut pages)?;
@@ -474,12 +477,12 @@ impl File {
         // One writes at a time.
         self.log_bytes.fetch_add(added, Ordering::Relaxed);
         self.log_bytes.fetch_sub(removed, Ordering::Relaxed);
-        self.has_room();
+        self.clear_disk_full();
         Ok(())
     }
 
     /// Counts what there is already.
-    fn weigh(&self) -> Result<(), DiskError> {
+    fn measure(&self) -> Result<(), StorageError> {
         let read = self.begin_read()?;
         let table = read.open_table(LOG).map_err(|error| self.failed(error))?;
         let mut bytes = 0;
@@ -491,15 +494,15 @@ impl File {
     }
 
     /// A fact by name.
-    pub(super) fn fact<T: Written>(&self, name: &str) -> Result<Option<T>, DiskError> {
+    pub(super) fn metadata<T: Encode>(&self, name: &str) -> Result<Option<T>, StorageError> {
         let read = self.begin_read()?;
-        let table = read.open_table(FACTS).map_err(|error| self.failed(error))?;
+        let table = read.open_table(METADATA).map_err(|error| self.failed(error))?;
         let sealed = table.get(name).map_err(|error| self.failed(error))?;
-        sealed.map(|sealed| self.unseal(&place("facts", name.as_bytes()), sealed.value())).transpose()
+        sealed.map(|sealed| self.unseal(&record_context("facts", name.as_bytes()), sealed.value())).transpose()
     }
 
     /// Entries from `first` on and before `end`, as many as fit `bytes`, but one at least.
-    pub(super) fn entries(&self, first: u64, end: u64, bytes: usize) -> Result<Vec<Entry>, DiskError> {
+    pub(super) fn entries(&self, first: u64, end: u64, bytes: usize) -> Result<Vec<Entry>, StorageError> {
         let read = self.begin_read()?;
         let table = read.open_table(LOG).map_err(|error| self.failed(error))?;
         let (mut entries, mut size) = (Vec::new(), 0);
@@ -509,13 +512,13 @@ impl File {
             if size > bytes && !entries.is_empty() {
                 break;
             }
-            entries.push(self.unseal(&place("log", &index.value().to_be_bytes()), sealed.value())?);
+            entries.push(self.unseal(&record_context("log", &index.value().to_be_bytes()), sealed.value())?);
         }
         Ok(entries)
     }
 
     /// The numbers of the first and the last entry.
-    pub(super) fn bounds(&self) -> Result<Option<(u64, u64)>, DiskError> {
+    pub(super) fn bounds(&self) -> Result<Option<(u64, u64)>, StorageError> {
         let read = self.begin_read()?;
         let table = read.open_table(LOG).map_err(|error| self.failed(error))?;
         let first = table.first().map_err(|error| self.failed(error))?;
@@ -524,7 +527,7 @@ impl File {
     }
 
     /// The bytes of the snapshot.
-    pub(super) fn snapshot(&self) -> Result<Vec<u8>, DiskError> {
+    pub(super) fn snapshot(&self) -> Result<Vec<u8>, StorageError> {
         let read = self.begin_read()?;
         let table = read.open_table(SNAPSHOT).map_err(|error| self.failed(error))?;
         let mut bytes = Vec::new();
@@ -533,10 +536,10 @@ impl File {
             if piece.value() != expected {
                 return Err(self.damaged(format!("piece {expected} of the snapshot is missing")));
             }
-            let place = place("snapshot", &expected.to_be_bytes());
+            let place = record_context("snapshot", &expected.to_be_bytes());
             bytes.extend(self.open_record(&place, sealed.value())?);
         }
-        let length: Option<usize> = self.fact(SNAPSHOT_BYTES)?;
+        let length: Option<usize> = self.metadata(SNAPSHOT_BYTES)?;
         if length.unwrap_or(0) != bytes.len() {
             return Err(self.damaged("the snapshot is not as long as it was written"));
         }
@@ -544,12 +547,12 @@ impl File {
     }
 
     /// Reads everything once.
-    fn check(&self) -> Result<(), DiskError> {
+    fn check(&self) -> Result<(), StorageError> {
         let read = self.begin_read()?;
-        let facts = read.open_table(FACTS).map_err(|error| self.failed(error))?;
+        let facts = read.open_table(METADATA).map_err(|error| self.failed(error))?;
         for record in facts.range::<&str>(..).map_err(|error| self.failed(error))? {
             let (name, sealed) = record.map_err(|error| self.failed(error))?;
-            self.open_record(&place("facts", name.value().as_bytes()), sealed.value())?;
+            self.open_record(&record_context("facts", name.value().as_bytes()), sealed.value())?;
         }
         let log = read.open_table(LOG).map_err(|error| self.failed(error))?;
         let mut expected = None;
@@ -559,26 +562,26 @@ impl File {
             if expected.is_some_and(|expected| expected != index) {
                 return Err(self.damaged(format!("entries of the log before {index} are missing")));
             }
-            self.open_record(&place("log", &index.to_be_bytes()), sealed.value())?;
+            self.open_record(&record_context("log", &index.to_be_bytes()), sealed.value())?;
             expected = Some(index + 1);
         }
         self.snapshot().map(drop)
     }
 
-    fn open_record(&self, place: &[u8], sealed: &[u8]) -> Result<Vec<u8>, DiskError> {
+    fn open_record(&self, place: &[u8], sealed: &[u8]) -> Result<Vec<u8>, StorageError> {
         let what = |_| self.damaged("a record cannot be decrypted, or the key is another");
         self.cipher.open(place, sealed).map_err(what)
     }
 
-    fn unseal<T: Written>(&self, place: &[u8], sealed: &[u8]) -> Result<T, DiskError> {
+    fn unseal<T: Encode>(&self, place: &[u8], sealed: &[u8]) -> Result<T, StorageError> {
         let plain = self.open_record(place, sealed)?;
         // It was sealed by a manager, so nobody has changed it since.
-        let read = serde_json::from_slice(&plain).map_err(|error| error.to_string()).and_then(T::of_written);
+        let read = serde_json::from_slice(&plain).map_err(|error| error.to_string()).and_then(T::from_encoded);
         read.map_err(|what| self.of_another_version(what))
     }
 }
 
 /// Names a record's place, so that its encryption is bound to it.
-fn place(table: &str, key: &[u8]) -> Vec<u8> {
+fn record_context(table: &str, key: &[u8]) -> Vec<u8> {
     [table.as_bytes(), b"/", key].concat()
 }

@@ -4,8 +4,8 @@ use std::ops::RangeBounds;
 
 use redb::ReadableTable as _;
 
-use super::{DiskError, File, PIECE_BYTES, SNAPSHOT_BYTES, place};
-use crate::cluster::raft::encoding::Written;
+use super::{CHUNK_BYTES, File, SNAPSHOT_BYTES, StorageError, record_context};
+use crate::cluster::raft::encoding::Encode;
 use crate::cluster::raft::types::Entry;
 
 /// The tables, in a transaction.
@@ -25,15 +25,15 @@ impl Pages<'_> {
     pub(in crate::cluster::raft) fn put_fact(
         &mut self,
         name: &'static str,
-        value: &impl Written,
-    ) -> Result<(), DiskError> {
-        let sealed = seal(self.file, &place("facts", name.as_bytes()), value)?;
+        value: &impl Encode,
+    ) -> Result<(), StorageError> {
+        let sealed = seal(self.file, &record_context("facts", name.as_bytes()), value)?;
         self.facts.insert(name, sealed.as_slice()).map_err(|error| self.file.failed(error)).map(drop)
     }
 
     /// Puts an entry.
-    pub(in crate::cluster::raft) fn put_entry(&mut self, index: u64, entry: &Entry) -> Result<(), DiskError> {
-        let sealed = seal(self.file, &place("log", &index.to_be_bytes()), entry)?;
+    pub(in crate::cluster::raft) fn put_entry(&mut self, index: u64, entry: &Entry) -> Result<(), StorageError> {
+        let sealed = seal(self.file, &record_context("log", &index.to_be_bytes()), entry)?;
         let before = self.log.insert(index, sealed.as_slice()).map_err(|error| self.file.failed(error))?;
         self.removed += before.map_or(0, |before| before.value().len() as u64);
         self.added += sealed.len() as u64;
@@ -41,16 +41,16 @@ impl Pages<'_> {
     }
 
     /// Takes all entries from this one on away.
-    pub(in crate::cluster::raft) fn cut_from(&mut self, first: u64) -> Result<(), DiskError> {
+    pub(in crate::cluster::raft) fn cut_from(&mut self, first: u64) -> Result<(), StorageError> {
         self.cut(first..)
     }
 
     /// Takes all entries up to this one away.
-    pub(in crate::cluster::raft) fn cut_to(&mut self, last: u64) -> Result<(), DiskError> {
+    pub(in crate::cluster::raft) fn cut_to(&mut self, last: u64) -> Result<(), StorageError> {
         self.cut(..=last)
     }
 
-    fn cut(&mut self, entries: impl RangeBounds<u64> + Clone) -> Result<(), DiskError> {
+    fn cut(&mut self, entries: impl RangeBounds<u64> + Clone) -> Result<(), StorageError> {
         let forget = |_, sealed: &[u8]| {
             self.removed += sealed.len() as u64;
             false
@@ -59,27 +59,27 @@ impl Pages<'_> {
     }
 
     /// Puts a snapshot in the place of the one before.
-    pub(in crate::cluster::raft) fn put_snapshot(&mut self, bytes: &[u8]) -> Result<(), DiskError> {
+    pub(in crate::cluster::raft) fn put_snapshot(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         self.snapshot.retain(|_, _| false).map_err(|error| self.file.failed(error))?;
-        for (number, piece) in (0..).zip(bytes.chunks(PIECE_BYTES)) {
+        for (number, piece) in (0..).zip(bytes.chunks(CHUNK_BYTES)) {
             let number: u64 = number;
-            let sealed = self.file.cipher.seal(&place("snapshot", &number.to_be_bytes()), piece);
+            let sealed = self.file.cipher.seal(&record_context("snapshot", &number.to_be_bytes()), piece);
             let sealed = sealed.map_err(|error| self.file.damaged(error.to_string()))?;
             self.snapshot.insert(number, sealed.as_slice()).map_err(|error| self.file.failed(error))?;
         }
         self.put_fact(SNAPSHOT_BYTES, &bytes.len())
     }
 
-    pub(super) fn seal_anew(&mut self) -> Result<(), DiskError> {
+    pub(super) fn rotate_key(&mut self) -> Result<(), StorageError> {
         let file = self.file;
         let failed = |error: redb::StorageError| file.failed(error);
         seal_table(file, "log", &mut self.log, |index| index.to_be_bytes().to_vec())?;
         seal_table(file, "snapshot", &mut self.snapshot, |piece| piece.to_be_bytes().to_vec())?;
         let names = self.facts.iter().map_err(failed)?.map(|record| Ok(record.map_err(failed)?.0.value().to_owned()));
-        for name in names.collect::<Result<Vec<String>, DiskError>>()? {
-            let place = place("facts", name.as_bytes());
+        for name in names.collect::<Result<Vec<String>, StorageError>>()? {
+            let place = record_context("facts", name.as_bytes());
             let sealed = self.facts.get(name.as_str()).map_err(failed)?.map(|sealed| sealed.value().to_vec());
-            let sealed = again(file, &place, &sealed.unwrap_or_default())?;
+            let sealed = reseal(file, &place, &sealed.unwrap_or_default())?;
             self.facts.insert(name.as_str(), sealed.as_slice()).map_err(failed)?;
         }
         Ok(())
@@ -92,23 +92,23 @@ fn seal_table(
     name: &str,
     table: &mut redb::Table<'_, u64, &'static [u8]>,
     key: impl Fn(u64) -> Vec<u8>,
-) -> Result<(), DiskError> {
+) -> Result<(), StorageError> {
     let failed = |error: redb::StorageError| file.failed(error);
     let numbers = table.iter().map_err(failed)?.map(|record| Ok(record.map_err(failed)?.0.value()));
-    for number in numbers.collect::<Result<Vec<u64>, DiskError>>()? {
+    for number in numbers.collect::<Result<Vec<u64>, StorageError>>()? {
         let sealed = table.get(number).map_err(failed)?.map(|sealed| sealed.value().to_vec());
-        let sealed = again(file, &place(name, &key(number)), &sealed.unwrap_or_default())?;
+        let sealed = reseal(file, &record_context(name, &key(number)), &sealed.unwrap_or_default())?;
         table.insert(number, sealed.as_slice()).map_err(failed)?;
     }
     Ok(())
 }
 
-fn again(file: &File, place: &[u8], sealed: &[u8]) -> Result<Vec<u8>, DiskError> {
+fn reseal(file: &File, place: &[u8], sealed: &[u8]) -> Result<Vec<u8>, StorageError> {
     let plain = file.open_record(place, sealed)?;
     file.cipher.seal(place, &plain).map_err(|error| file.damaged(error.to_string()))
 }
 
-fn seal(file: &File, place: &[u8], value: &impl Written) -> Result<Vec<u8>, DiskError> {
-    let plain = serde_json::to_vec(&value.to_written()).map_err(|error| file.damaged(error.to_string()))?;
+fn seal(file: &File, place: &[u8], value: &impl Encode) -> Result<Vec<u8>, StorageError> {
+    let plain = serde_json::to_vec(&value.to_encoded()).map_err(|error| file.damaged(error.to_string()))?;
     file.cipher.seal(place, &plain).map_err(|error| file.damaged(error.to_string()))
 }

@@ -8,12 +8,12 @@ use futures_util::StreamExt as _;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::Link;
+use super::ManagerClient;
 use crate::cluster::rpc::convert;
 use crate::cluster::rpc::limits::{MAX_MESSAGE, MAX_RAFT_MESSAGE};
 use crate::cluster::rpc::proto::{self, relay_piece};
-use crate::cluster::rpc::service_traits::{Downward, Granted, PayloadPiece, Standing, Stream, Upward};
-use crate::cluster::rpc::status::{Code, Refusal};
+use crate::cluster::rpc::service_traits::{AgentMessage, CertStatus, IssuedCert, ManagerMessage, PayloadChunk, Stream};
+use crate::cluster::rpc::status::{Code, RpcError};
 use crate::model::format::FORMAT;
 use crate::model::id::NodeId;
 use crate::model::payload::PayloadId;
@@ -33,20 +33,20 @@ pub struct Checked {
 async fn within<T>(
     deadline: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
-) -> Result<T, Refusal> {
+) -> Result<T, RpcError> {
     match timeout(deadline, call).await {
         Ok(answer) => Ok(answer?.into_inner()),
-        Err(_) => Err(Refusal::new(Code::DeadlineExceeded, format!("no answer within {deadline:?}"))),
+        Err(_) => Err(RpcError::new(Code::DeadlineExceeded, format!("no answer within {deadline:?}"))),
     }
 }
 
-impl Link {
+impl ManagerClient {
     /// The roots of the cluster, PEM. Whom it is asked without trust tells anything: see
     /// [`crate::cluster::trust`].
     ///
     /// # Errors
     /// If there is no answer in time.
-    pub async fn root(&self, deadline: Duration) -> Result<Bytes, Refusal> {
+    pub async fn root(&self, deadline: Duration) -> Result<Bytes, RpcError> {
         let mut client = proto::trust_client::TrustClient::new(self.channel.clone());
         Ok(within(deadline, client.get_root(proto::RootRequest {})).await?.roots)
     }
@@ -62,7 +62,7 @@ impl Link {
         availability: &str,
         data_path: Option<IpAddr>,
         deadline: Duration,
-    ) -> Result<Granted, Refusal> {
+    ) -> Result<IssuedCert, RpcError> {
         let request = proto::IssueRequest {
             csr: Bytes::copy_from_slice(csr.as_bytes()),
             token: token.to_owned(),
@@ -77,33 +77,33 @@ impl Link {
     ///
     /// # Errors
     /// As the manager says, or if there is no answer in time.
-    pub async fn renew(&self, csr: &str, deadline: Duration) -> Result<Granted, Refusal> {
+    pub async fn renew(&self, csr: &str, deadline: Duration) -> Result<IssuedCert, RpcError> {
         let csr = Bytes::copy_from_slice(csr.as_bytes());
         self.issue(proto::IssueRequest { csr, ..proto::IssueRequest::default() }, deadline).await
     }
 
-    async fn issue(&self, request: proto::IssueRequest, deadline: Duration) -> Result<Granted, Refusal> {
+    async fn issue(&self, request: proto::IssueRequest, deadline: Duration) -> Result<IssuedCert, RpcError> {
         let mut client = proto::trust_client::TrustClient::new(self.channel.clone());
         let proto::IssueReply { node, chain, roots } = within(deadline, client.issue(request)).await?;
-        Ok(Granted { node: convert::id(&node)?, chain, roots })
+        Ok(IssuedCert { node: convert::id(&node)?, chain, roots })
     }
 
     /// What the managers think of this node's certificate.
     ///
     /// # Errors
     /// As the manager says, or if there is no answer in time.
-    pub async fn status(&self, deadline: Duration) -> Result<Standing, Refusal> {
+    pub async fn status(&self, deadline: Duration) -> Result<CertStatus, RpcError> {
         let mut client = proto::trust_client::TrustClient::new(self.channel.clone());
         let proto::StatusReply { role, renew, roots } =
             within(deadline, client.status(proto::StatusRequest {})).await?;
-        Ok(Standing { role: convert::role(&role)?, renew, roots })
+        Ok(CertStatus { role: convert::role(&role)?, renew, roots })
     }
 
     /// A request of consensus and its reply.
     ///
     /// # Errors
     /// As the manager says, or if there is no answer in time.
-    pub async fn raft(&self, kind: u32, body: Bytes, deadline: Duration) -> Result<Bytes, Refusal> {
+    pub async fn raft(&self, kind: u32, body: Bytes, deadline: Duration) -> Result<Bytes, RpcError> {
         let mut client = proto::raft_client::RaftClient::new(self.channel.clone())
             .max_decoding_message_size(MAX_RAFT_MESSAGE)
             .max_encoding_message_size(MAX_RAFT_MESSAGE);
@@ -116,21 +116,21 @@ impl Link {
     /// As the manager says, or if it has not taken the session in time.
     pub async fn session(
         &self,
-        up: impl futures_util::Stream<Item = Upward> + Send + 'static,
+        up: impl futures_util::Stream<Item = AgentMessage> + Send + 'static,
         deadline: Duration,
-    ) -> Result<Stream<Downward>, Refusal> {
+    ) -> Result<Stream<ManagerMessage>, RpcError> {
         // A manager of format 1 puts what secrets and configs hold into each task.
         let mut client = proto::dispatcher_client::DispatcherClient::new(self.channel.clone())
             .max_decoding_message_size(MAX_RAFT_MESSAGE);
         let down = within(deadline, client.session(up.map(proto::Upward::from))).await?;
-        Ok(convert::said(down))
+        Ok(convert::decode_stream(down))
     }
 
     /// Asks for one of this node's standalone containers; returns how it is.
     ///
     /// # Errors
     /// As the manager says, or if there is no answer in time.
-    pub async fn standalone(&self, wish: Bytes, deadline: Duration) -> Result<Bytes, Refusal> {
+    pub async fn standalone(&self, wish: Bytes, deadline: Duration) -> Result<Bytes, RpcError> {
         let mut client = proto::dispatcher_client::DispatcherClient::new(self.channel.clone());
         Ok(within(deadline, client.standalone(proto::Wish { body: wish })).await?.body)
     }
@@ -139,7 +139,7 @@ impl Link {
     ///
     /// # Errors
     /// As the manager says, or if there is no answer in time.
-    pub async fn payload(&self, id: PayloadId, offset: u64, deadline: Duration) -> Result<PayloadPiece, Refusal> {
+    pub async fn payload(&self, id: PayloadId, offset: u64, deadline: Duration) -> Result<PayloadChunk, RpcError> {
         let mut client = proto::dispatcher_client::DispatcherClient::new(self.channel.clone());
         Ok(within(deadline, client.payload(proto::PayloadRequest::new(id, offset))).await?.into())
     }
@@ -148,11 +148,11 @@ impl Link {
     ///
     /// # Errors
     /// As the manager says, or if it has not taken the stream in time.
-    pub async fn relay(&self, relay: u64, up: Stream<Bytes>, deadline: Duration) -> Result<Stream<Bytes>, Refusal> {
+    pub async fn relay(&self, relay: u64, up: Stream<Bytes>, deadline: Duration) -> Result<Stream<Bytes>, RpcError> {
         let mut client =
             proto::relay_client::RelayClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
         let head = proto::RelayPiece { of: Some(relay_piece::Of::Relay(relay)) };
-        let down = within(deadline, client.open(convert::pieces(Some(head), up))).await?;
+        let down = within(deadline, client.open(convert::chunks(Some(head), up))).await?;
         Ok(convert::bytes(down))
     }
 
@@ -167,12 +167,12 @@ impl Link {
         request: Bytes,
         down: Stream<Bytes>,
         deadline: Duration,
-    ) -> Result<Stream<Bytes>, Refusal> {
+    ) -> Result<Stream<Bytes>, RpcError> {
         let mut client =
             proto::relay_client::RelayClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
         let ask = proto::Ask { node: node.to_string(), request };
         let head = proto::RelayPiece { of: Some(relay_piece::Of::Ask(ask)) };
-        let up = within(deadline, client.reach(convert::pieces(Some(head), down))).await?;
+        let up = within(deadline, client.reach(convert::chunks(Some(head), down))).await?;
         Ok(convert::bytes(up))
     }
 
@@ -180,7 +180,7 @@ impl Link {
     ///
     /// # Errors
     /// If there is no answer in time.
-    pub async fn check(&self, deadline: Duration) -> Result<Checked, Refusal> {
+    pub async fn check(&self, deadline: Duration) -> Result<Checked, RpcError> {
         let mut client = proto::health_client::HealthClient::new(self.channel.clone());
         let proto::CheckReply { node, serving, seen_from } =
             within(deadline, client.check(proto::CheckRequest {})).await?;

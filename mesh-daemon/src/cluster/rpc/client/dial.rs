@@ -15,7 +15,7 @@ use tonic::transport::Uri;
 
 use super::source::Sources;
 use crate::cluster::ca::{Peer, PeerError};
-use crate::cluster::rpc::limits::{REDIAL_FIRST, REDIAL_LAST};
+use crate::cluster::rpc::limits::{MAX_DIAL_BACKOFF, MIN_DIAL_BACKOFF};
 use crate::cluster::rpc::network::{Network, Socket};
 use crate::model::id::{ClusterId, NodeId};
 use crate::model::node::Role;
@@ -27,7 +27,7 @@ type Tls = TlsStream<Box<dyn Socket>>;
 
 /// Who must be at the other end.
 #[derive(Debug, Clone)]
-pub(super) enum Whom {
+pub(super) enum ExpectedPeer {
     /// A manager of the cluster, and if it is known which, this one.
     Manager { cluster: ClusterId, node: Option<NodeId> },
     /// A manager of whom only the root is known.
@@ -65,7 +65,7 @@ pub(super) struct Dialler {
     address: String,
     config: Arc<ClientConfig>,
     network: Arc<dyn Network>,
-    whom: Whom,
+    whom: ExpectedPeer,
     sources: Arc<Sources>,
     failed: Arc<Mutex<Option<Failed>>>,
 }
@@ -78,7 +78,12 @@ struct Failed {
 }
 
 impl Dialler {
-    pub(super) fn new(network: &Arc<dyn Network>, address: &str, config: Arc<ClientConfig>, whom: Whom) -> Self {
+    pub(super) fn new(
+        network: &Arc<dyn Network>,
+        address: &str,
+        config: Arc<ClientConfig>,
+        whom: ExpectedPeer,
+    ) -> Self {
         let (network, address) = (Arc::clone(network), address.to_owned());
         Self { address, config, network, whom, sources: Arc::default(), failed: Arc::default() }
     }
@@ -113,9 +118,9 @@ impl Dialler {
         let dialled = self.connect().await;
         let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         *failed = dialled.as_ref().err().map(|error| {
-            let wait = failed.as_ref().map_or(REDIAL_FIRST, |failed| (failed.wait * 2).min(REDIAL_LAST));
-            if wait == REDIAL_LAST {
-                self.sources.keep(&self.address, None);
+            let wait = failed.as_ref().map_or(MIN_DIAL_BACKOFF, |failed| (failed.wait * 2).min(MAX_DIAL_BACKOFF));
+            if wait == MAX_DIAL_BACKOFF {
+                self.sources.record(&self.address, None);
             }
             Failed { reason: reasons(error), wait, until: Instant::now() + wait }
         });
@@ -144,7 +149,7 @@ impl Dialler {
             .await
             .map_err(|error| self.handshake(explain(&error)))?;
         self.check(&tls)?;
-        self.sources.keep(&self.address, Some(source));
+        self.sources.record(&self.address, Some(source));
         Ok(tls)
     }
 
@@ -154,7 +159,7 @@ impl Dialler {
 
     /// TLS has seen that a manager's certificate of a trusted root answers; whose, is seen here.
     fn check(&self, tls: &Tls) -> Result<(), DialError> {
-        let Whom::Manager { cluster, node } = &self.whom else {
+        let ExpectedPeer::Manager { cluster, node } = &self.whom else {
             return Ok(());
         };
         let leaf = tls.get_ref().1.peer_certificates().and_then(<[_]>::first).map_or(&[][..], |leaf| leaf.as_ref());

@@ -14,12 +14,12 @@ pub use self::calls::Checked;
 pub(super) use self::dial::DialError;
 #[cfg(test)]
 pub(super) use self::dial::explain;
-use self::dial::{Dialler, Whom};
+use self::dial::{Dialler, ExpectedPeer};
 use self::source::Sources;
 pub(super) use self::source::connect_from;
-use super::limits::{DIAL, KEEPALIVE, KEEPALIVE_ANSWER, MAX_HEADERS, MAX_PEERS};
+use super::limits::{DIAL_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_HEADERS, MAX_PEERS};
 use super::network::{Network, tcp};
-use super::status::{Code, Refusal};
+use super::status::{Code, RpcError};
 use super::tls::{self, Credentials};
 use crate::model::clock::Clock;
 use crate::model::id::NodeId;
@@ -37,23 +37,23 @@ pub struct Peers {
 
 #[derive(Default)]
 struct Table {
-    links: HashMap<(String, Option<NodeId>), Entry>,
+    links: HashMap<(String, Option<NodeId>), PeerEntry>,
     uses: u64,
 }
 
-struct Entry {
-    link: Link,
+struct PeerEntry {
+    link: ManagerClient,
     generation: u64,
     used: u64,
 }
 
 /// The way to one manager. Cheap to clone; dials when it is first needed.
 #[derive(Clone)]
-pub struct Link {
+pub struct ManagerClient {
     channel: Channel,
 }
 
-impl fmt::Debug for Link {
+impl fmt::Debug for ManagerClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Link")
     }
@@ -62,11 +62,11 @@ impl fmt::Debug for Link {
 impl Peers {
     /// No connections yet; they will show these credentials.
     pub fn new(credentials: Arc<Credentials>) -> Self {
-        Self::over(tcp(), credentials)
+        Self::with_network(tcp(), credentials)
     }
 
     /// The same over any network.
-    pub fn over(network: Arc<dyn Network>, credentials: Arc<Credentials>) -> Self {
+    pub fn with_network(network: Arc<dyn Network>, credentials: Arc<Credentials>) -> Self {
         Self { credentials, network, sources: Arc::default(), links: Mutex::default() }
     }
 
@@ -79,7 +79,7 @@ impl Peers {
     ///
     /// # Errors
     /// If the address is none.
-    pub fn to(&self, address: &str, node: Option<NodeId>) -> Result<Link, Refusal> {
+    pub fn to(&self, address: &str, node: Option<NodeId>) -> Result<ManagerClient, RpcError> {
         let generation = self.credentials.generation();
         let mut table = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         table.uses += 1;
@@ -89,12 +89,12 @@ impl Peers {
             entry.used = used;
             return Ok(entry.link.clone());
         }
-        let link = self.anew(address, node)?;
+        let link = self.dedicated(address, node)?;
         if table.links.len() >= MAX_PEERS && !table.links.contains_key(&key) {
             let oldest = table.links.iter().min_by_key(|(_, entry)| entry.used).map(|(key, _)| key.clone());
             oldest.map(|oldest| table.links.remove(&oldest));
         }
-        table.links.insert(key, Entry { link: link.clone(), generation, used });
+        table.links.insert(key, PeerEntry { link: link.clone(), generation, used });
         Ok(link)
     }
 
@@ -102,10 +102,10 @@ impl Peers {
     ///
     /// # Errors
     /// If the address is none.
-    pub fn anew(&self, address: &str, node: Option<NodeId>) -> Result<Link, Refusal> {
+    pub fn dedicated(&self, address: &str, node: Option<NodeId>) -> Result<ManagerClient, RpcError> {
         let live = self.credentials.live();
-        let whom = Whom::Manager { cluster: live.own.cluster, node };
-        Link::new(Dialler::new(&self.network, address, live.client.clone(), whom).after(&self.sources))
+        let whom = ExpectedPeer::Manager { cluster: live.own.cluster, node };
+        ManagerClient::new(Dialler::new(&self.network, address, live.client.clone(), whom).after(&self.sources))
     }
 
     /// Closes connections that nobody is using at the moment; others end with their last call.
@@ -114,37 +114,37 @@ impl Peers {
     }
 }
 
-impl Link {
+impl ManagerClient {
     /// To ask for the roots, before anybody is trusted. Nothing secret goes over it.
     ///
     /// # Errors
     /// If the address is none.
-    pub fn stranger(network: &Arc<dyn Network>, address: &str, clock: &Clock) -> Result<Self, Refusal> {
-        let config = tls::stranger(clock).map_err(|error| Refusal::new(Code::Internal, error.to_string()))?;
-        Self::new(Dialler::new(network, address, config, Whom::Anybody))
+    pub fn insecure(network: &Arc<dyn Network>, address: &str, clock: &Clock) -> Result<Self, RpcError> {
+        let config = tls::insecure(clock).map_err(|error| RpcError::new(Code::Internal, error.to_string()))?;
+        Self::new(Dialler::new(network, address, config, ExpectedPeer::Anybody))
     }
 
     /// To a manager of a cluster with these roots (PEM), without a certificate of one's own.
     ///
     /// # Errors
     /// If the address is none, or the roots are none.
-    pub fn guest(network: &Arc<dyn Network>, address: &str, roots: &str, clock: &Clock) -> Result<Self, Refusal> {
+    pub fn anonymous(network: &Arc<dyn Network>, address: &str, roots: &str, clock: &Clock) -> Result<Self, RpcError> {
         let config =
-            tls::guest(roots, clock).map_err(|error| Refusal::new(Code::InvalidArgument, error.to_string()))?;
-        Self::new(Dialler::new(network, address, config, Whom::Unknown))
+            tls::anonymous(roots, clock).map_err(|error| RpcError::new(Code::InvalidArgument, error.to_string()))?;
+        Self::new(Dialler::new(network, address, config, ExpectedPeer::Unknown))
     }
 
-    fn new(dialler: Dialler) -> Result<Self, Refusal> {
+    fn new(dialler: Dialler) -> Result<Self, RpcError> {
         let bad = |error: tonic::transport::Error| {
             let text = format!("\"{}\" is not an address: host:port is ({error})", dialler.address());
-            Refusal::new(Code::InvalidArgument, text)
+            RpcError::new(Code::InvalidArgument, text)
         };
         // The scheme only fills its place: the dialler speaks TLS.
         let endpoint = Endpoint::from_shared(format!("http://{}", dialler.address()))
             .map_err(bad)?
-            .connect_timeout(DIAL)
-            .http2_keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(KEEPALIVE_ANSWER)
+            .connect_timeout(DIAL_TIMEOUT)
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true)
             .http2_max_header_list_size(MAX_HEADERS);
         Ok(Self { channel: endpoint.connect_with_connector_lazy(dialler.service()) })

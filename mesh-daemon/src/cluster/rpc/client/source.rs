@@ -24,7 +24,7 @@ impl Sources {
     }
 
     /// The first one counts: what is dialled from while it is away is for that time. None: the kernel is to choose anew.
-    pub(super) fn keep(&self, manager: &str, source: Option<IpAddr>) {
+    pub(super) fn record(&self, manager: &str, source: Option<IpAddr>) {
         let mut all = self.all();
         match source {
             Some(source) if all.len() < MAX_PEERS || all.contains_key(manager) => {

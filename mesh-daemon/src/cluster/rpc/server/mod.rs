@@ -1,7 +1,7 @@
 //! The management port: accepts, asks who is there, and hands calls to the services.
 //!
 //! Handshakes run beside each other and under a deadline, so one that stalls holds up nobody. A certificate
-//! is looked at in the handshake, and held against [`Gate`] then, at each call, and each second: a node that was
+//! is looked at in the handshake, and held against [`Authorizer`] then, at each call, and each second: a node that was
 //! removed or changed its role loses its connections at once.
 
 mod services;
@@ -22,25 +22,26 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::limits::{
-    GUEST_STAY, HANDSHAKE, KEEPALIVE, KEEPALIVE_ANSWER, MAX_CONNECTIONS, MAX_GUEST_STREAMS, MAX_GUESTS,
-    MAX_GUESTS_OF_ADDRESS, MAX_HEADERS, MAX_STREAMS, RECHECK,
+    CERT_CHECK_INTERVAL, HANDSHAKE_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_CONNECTIONS, MAX_HEADERS,
+    MAX_STREAMS, MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_ADDRESS, MAX_UNAUTHENTICATED_STREAMS,
+    UNAUTHENTICATED_TIMEOUT,
 };
 use super::network::{Listener, Socket};
 use super::service_traits::{Dispatcher, Health, Raft, Relay, Trust};
-use super::status::Refusal;
+use super::status::RpcError;
 use super::tls::Credentials;
 use crate::cluster::ca::Peer;
-use crate::cluster::unauthenticated::{Guests, Place};
+use crate::cluster::unauthenticated::{HandshakeLimit, HandshakePermit};
 use crate::model::node::Role;
 
 /// What the cluster says of a certificate that is good by itself: whether the node has been removed, or has
 /// another role by now. Asked often, so it answers from memory.
-pub trait Gate: Send + Sync {
+pub trait Authorizer: Send + Sync {
     /// What this peer may act as: at most what its certificate says.
     ///
     /// # Errors
     /// Why it may not be spoken with at all.
-    fn admits(&self, peer: &Peer) -> Result<Role, Refusal>;
+    fn admits(&self, peer: &Peer) -> Result<Role, RpcError>;
 }
 
 /// What a manager does for its peers.
@@ -61,7 +62,7 @@ pub struct Services {
 /// The management port of a manager.
 pub struct Server {
     credentials: Arc<Credentials>,
-    gate: Arc<dyn Gate>,
+    gate: Arc<dyn Authorizer>,
     routes: Routes,
 }
 
@@ -73,19 +74,19 @@ struct Caller {
     /// Whether that certificate has ended.
     has_ended: bool,
     from: SocketAddr,
-    gate: Arc<dyn Gate>,
+    gate: Arc<dyn Authorizer>,
 }
 
 impl Server {
     /// A server with these services.
-    pub fn new(credentials: Arc<Credentials>, gate: Arc<dyn Gate>, services: Services) -> Self {
-        let routes = services::routes(services, credentials.own().node).prepare();
+    pub fn new(credentials: Arc<Credentials>, gate: Arc<dyn Authorizer>, services: Services) -> Self {
+        let routes = services::routes(services, credentials.identity().node).prepare();
         Self { credentials, gate, routes }
     }
 
     /// Serves until `stop`; then closes what is open. A connection that fails ends alone.
     pub async fn serve(self: Arc<Self>, mut listener: Box<dyn Listener>, stop: CancellationToken) {
-        let guests = Guests::new(MAX_GUESTS, MAX_GUESTS_OF_ADDRESS);
+        let guests = HandshakeLimit::new(MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_ADDRESS);
         let mut connections = JoinSet::new();
         loop {
             let accepted = tokio::select! {
@@ -110,10 +111,10 @@ impl Server {
         connections.shutdown().await;
     }
 
-    async fn connection(self: Arc<Self>, tcp: Box<dyn Socket>, from: SocketAddr, place: Place) {
+    async fn connection(self: Arc<Self>, tcp: Box<dyn Socket>, from: SocketAddr, place: HandshakePermit) {
         let generation = self.credentials.generation();
         let acceptor = TlsAcceptor::from(self.credentials.live().server.clone());
-        let tls = match place.run(HANDSHAKE, acceptor.accept(tcp)).await {
+        let tls = match place.run(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)).await {
             Some(Ok(tls)) => tls,
             Some(Err(error)) => return tracing::debug!(%from, %error, "handshake failed"),
             None => return tracing::debug!(%from, "handshake took too long"),
@@ -130,14 +131,14 @@ impl Server {
             Some((role, peer)) => {
                 drop(place);
                 tokio::select! {
-                    () = self.speak(tls, caller, MAX_STREAMS) => {}
-                    () = sleep_until(self.lasts(&peer)) => {}
+                    () = self.serve_http(tls, caller, MAX_STREAMS) => {}
+                    () = sleep_until(self.cert_expiry(&peer)) => {}
                     () = self.changes(&peer, role, &chain, generation) => {}
                 }
             }
             // It is still told why, call by call, but not for long.
             None => {
-                place.run(GUEST_STAY, self.speak(tls, caller, MAX_GUEST_STREAMS)).await;
+                place.run(UNAUTHENTICATED_TIMEOUT, self.serve_http(tls, caller, MAX_UNAUTHENTICATED_STREAMS)).await;
             }
         }
     }
@@ -148,17 +149,17 @@ impl Server {
             return Ok(None);
         };
         let peer = Peer::from_certificate(leaf).map_err(|_| ())?;
-        if peer.cluster == self.credentials.own().cluster { Ok(Some(peer)) } else { Err(()) }
+        if peer.cluster == self.credentials.identity().cluster { Ok(Some(peer)) } else { Err(()) }
     }
 
     /// When the peer's certificate ends, and with it the connection.
-    fn lasts(&self, peer: &Peer) -> Instant {
+    fn cert_expiry(&self, peer: &Peer) -> Instant {
         let left = peer.not_after.duration_since(self.credentials.now()).unwrap_or_default();
         // No timer runs for as long as a root's certificate might.
         Instant::now() + left.min(std::time::Duration::from_secs(365 * 24 * 3600))
     }
 
-    async fn speak(&self, tls: TlsStream<Box<dyn Socket>>, caller: Caller, streams: u32) {
+    async fn serve_http(&self, tls: TlsStream<Box<dyn Socket>>, caller: Caller, streams: u32) {
         let routes = self.routes.clone();
         let service = tower::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
             request.extensions_mut().insert(caller.clone());
@@ -166,8 +167,8 @@ impl Server {
         });
         let connection = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
-            .keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(KEEPALIVE_ANSWER)
+            .keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .max_concurrent_streams(streams)
             .max_header_list_size(MAX_HEADERS)
             .serve_connection(TokioIo::new(tls), TowerToHyperService::new(service));
@@ -179,12 +180,12 @@ impl Server {
     /// Waits until a peer may not act as it could when it came, or would not be believed any more: a root that was
     /// rotated away is trusted in no connection, not in an old one either.
     async fn changes(&self, peer: &Peer, role: Role, chain: &[CertificateDer<'static>], mut believed_in: u64) {
-        let mut ticks = interval(RECHECK);
+        let mut ticks = interval(CERT_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             let generation = self.credentials.generation();
-            if generation != believed_in && !self.credentials.believes(chain) {
+            if generation != believed_in && !self.credentials.trusts(chain) {
                 return tracing::info!(node = %peer.node, "management connection closed: its root is trusted no more");
             }
             believed_in = generation;

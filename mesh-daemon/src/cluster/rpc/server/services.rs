@@ -11,10 +11,10 @@ use tonic::{Request, Response, Status, Streaming, async_trait};
 use super::{Caller, Services};
 use crate::cluster::ca::Peer;
 use crate::cluster::rpc::convert;
-use crate::cluster::rpc::limits::{CALL, MAX_MESSAGE, MAX_RAFT_MESSAGE, MAX_TRUST_MESSAGE};
+use crate::cluster::rpc::limits::{CALL_TIMEOUT, MAX_MESSAGE, MAX_RAFT_MESSAGE, MAX_TRUST_MESSAGE};
 use crate::cluster::rpc::proto::{self, relay_piece};
-use crate::cluster::rpc::service_traits::{self, Asked, Proof, Upward};
-use crate::cluster::rpc::status::{Code, Refusal};
+use crate::cluster::rpc::service_traits::{self, AgentMessage, CertRequest, JoinProof};
+use crate::cluster::rpc::status::{Code, RpcError};
 use crate::model::id::NodeId;
 use crate::model::node::Role;
 
@@ -36,44 +36,44 @@ pub(super) fn routes(services: Services, own: NodeId) -> Routes {
 }
 
 /// Who calls. Every connection's requests carry it.
-fn caller<T>(request: &Request<T>) -> Result<Caller, Refusal> {
+fn caller<T>(request: &Request<T>) -> Result<Caller, RpcError> {
     let caller = request.extensions().get::<Caller>().cloned();
-    caller.ok_or_else(|| Refusal::new(Code::Internal, "call without a connection"))
+    caller.ok_or_else(|| RpcError::new(Code::Internal, "call without a connection"))
 }
 
 /// The node that calls, if the cluster still knows it.
-fn any_node<T>(request: &Request<T>) -> Result<Peer, Refusal> {
+fn any_node<T>(request: &Request<T>) -> Result<Peer, RpcError> {
     if caller(request)?.has_ended {
-        return Err(Refusal::new(Code::Unauthenticated, "x509: certificate has expired or is not yet valid"));
+        return Err(RpcError::new(Code::Unauthenticated, "x509: certificate has expired or is not yet valid"));
     }
     whose_certificate(request)
 }
 
 /// The same, whether its certificate has ended or not: it may have it renewed.
-fn whose_certificate<T>(request: &Request<T>) -> Result<Peer, Refusal> {
+fn whose_certificate<T>(request: &Request<T>) -> Result<Peer, RpcError> {
     let caller = caller(request)?;
-    let peer = caller.peer.ok_or_else(|| Refusal::new(Code::Unauthenticated, "no client certificates in request"))?;
+    let peer = caller.peer.ok_or_else(|| RpcError::new(Code::Unauthenticated, "no client certificates in request"))?;
     caller.gate.admits(&peer)?;
     Ok(peer)
 }
 
 /// The manager that calls.
-fn manager<T>(request: &Request<T>) -> Result<Peer, Refusal> {
+fn manager<T>(request: &Request<T>) -> Result<Peer, RpcError> {
     let peer = any_node(request)?;
     match caller(request)?.gate.admits(&peer)? {
         Role::Manager => Ok(peer),
         Role::Worker => {
             let text = "Permission denied: remote certificate not authorized for a manager's calls";
-            Err(Refusal::new(Code::PermissionDenied, text))
+            Err(RpcError::new(Code::PermissionDenied, text))
         }
     }
 }
 
 /// A call that is no stream, under its deadline.
-async fn answer<T>(call: impl Future<Output = Result<T, Refusal>> + Send) -> Result<Response<T>, Status> {
-    match timeout(CALL, call).await {
+async fn answer<T>(call: impl Future<Output = Result<T, RpcError>> + Send) -> Result<Response<T>, Status> {
+    match timeout(CALL_TIMEOUT, call).await {
         Ok(answer) => Ok(Response::new(answer?)),
-        Err(_) => Err(Refusal::new(Code::DeadlineExceeded, "the call took too long").into()),
+        Err(_) => Err(RpcError::new(Code::DeadlineExceeded, "the call took too long").into()),
     }
 }
 
@@ -91,12 +91,12 @@ impl proto::trust_server::Trust for TrustService {
         let known = if request.get_ref().token.is_empty() { Some(whose_certificate(&request)?) } else { None };
         let proto::IssueRequest { csr, token, availability, data_path, format } = request.into_inner();
         let data_path = data_path.parse().ok();
-        let proof =
-            known.map_or(Proof::Token { token, availability, data_path, format: format.max(1) }, Proof::Certificate);
+        let proof = known
+            .map_or(JoinProof::Token { token, availability, data_path, format: format.max(1) }, JoinProof::Certificate);
         let csr = String::from_utf8(csr.to_vec())
-            .map_err(|_| Refusal::new(Code::InvalidArgument, "certificate signing request is not PEM"))?;
+            .map_err(|_| RpcError::new(Code::InvalidArgument, "certificate signing request is not PEM"))?;
         answer(async {
-            let granted = self.0.issue(Asked { csr, proof, from }).await?;
+            let granted = self.0.issue(CertRequest { csr, proof, from }).await?;
             Ok(proto::IssueReply { node: granted.node.to_string(), chain: granted.chain, roots: granted.roots })
         })
         .await
@@ -135,10 +135,10 @@ impl proto::dispatcher_server::Dispatcher for DispatcherService {
         request: Request<Streaming<proto::Upward>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let peer = any_node(&request)?;
-        let mut up = convert::said::<_, Upward>(request.into_inner());
+        let mut up = convert::decode_stream::<_, AgentMessage>(request.into_inner());
         let first = up.next().await.transpose()?;
-        if !matches!(first, Some(Upward::Hello(_))) {
-            return Err(Refusal::new(Code::InvalidArgument, "a session begins with a hello").into());
+        if !matches!(first, Some(AgentMessage::Hello(_))) {
+            return Err(RpcError::new(Code::InvalidArgument, "a session begins with a hello").into());
         }
         let up = futures_util::stream::iter(first.map(Ok)).chain(up).boxed();
         let down = self.0.session(peer, up).await?;
@@ -169,10 +169,10 @@ impl proto::relay_server::Relay for RelayService {
         let peer = any_node(&request)?;
         let mut pieces = request.into_inner();
         let Some(relay_piece::Of::Relay(relay)) = pieces.message().await?.and_then(|piece| piece.of) else {
-            return Err(Refusal::new(Code::InvalidArgument, "a relay begins with its number").into());
+            return Err(RpcError::new(Code::InvalidArgument, "a relay begins with its number").into());
         };
         let down = self.0.open(peer, relay, convert::bytes(pieces)).await?;
-        Ok(Response::new(convert::pieces(None, down).map(Ok).boxed()))
+        Ok(Response::new(convert::chunks(None, down).map(Ok).boxed()))
     }
 
     async fn reach(
@@ -182,11 +182,11 @@ impl proto::relay_server::Relay for RelayService {
         manager(&request)?;
         let mut pieces = request.into_inner();
         let Some(relay_piece::Of::Ask(ask)) = pieces.message().await?.and_then(|piece| piece.of) else {
-            return Err(Refusal::new(Code::InvalidArgument, "a stream to a node begins with which one").into());
+            return Err(RpcError::new(Code::InvalidArgument, "a stream to a node begins with which one").into());
         };
         let node = convert::id(&ask.node)?;
         let up = self.0.reach(node, ask.request, convert::bytes(pieces)).await?;
-        Ok(Response::new(convert::pieces(None, up).map(Ok).boxed()))
+        Ok(Response::new(convert::chunks(None, up).map(Ok).boxed()))
     }
 }
 

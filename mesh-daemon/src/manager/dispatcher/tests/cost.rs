@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::manager::dispatcher::status_updates::{DESCRIPTION_INTERVAL, MAX_DESCRIPTION};
-use crate::model::assignment::{Assigned, Report};
+use crate::model::assignment::{AssignedTask, Report};
 use crate::model::format;
 use crate::model::id::ServiceId;
 use crate::model::service::{Service, ServiceSpec};
 use crate::model::task::{NetworkAttachmentSpec, TaskStatus};
 
-impl World {
+impl Fixture {
     /// Makes a service in one network, or changes it.
     fn service(&mut self, number: u128, network: u128, ports: usize) {
         let (id, network_id) = (ServiceId::from_u128(number), NetworkId::from_u128(network));
@@ -36,7 +36,7 @@ impl World {
 
     /// The numbers of the services and of the tasks that a node can reach.
     fn reaches(&mut self, node: u128) -> (Vec<u128>, Vec<u128>) {
-        let picture = self.picture(node);
+        let picture = self.assignments(node);
         (
             picture.services.keys().map(|id| id.to_u128()).collect(),
             picture.backends.keys().map(|id| id.to_u128()).collect(),
@@ -46,14 +46,14 @@ impl World {
 
 #[test]
 fn a_node_is_told_of_its_own_networks_and_of_what_is_published() {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     for (service, network, ports) in [(1, 7, 0), (2, 7, 0), (3, 8, 1)] {
         world.service(service, network, ports);
         world.replica(10 * service, service, 1);
     }
     assert_eq!(world.reaches(2), (vec![3], vec![30]));
     world.replica(11, 1, 1);
-    let news = world.board.news(node_id(2), world.known[&node_id(2)].0);
+    let news = world.board.changes_since(node_id(2), world.known[&node_id(2)].0);
     assert!(news.set.is_empty() && news.gone.is_empty(), "{news:?}");
     world.replica(21, 2, 2);
     assert_eq!(world.reaches(2), (vec![1, 2, 3], vec![10, 11, 20, 21, 30]));
@@ -69,12 +69,12 @@ proptest! {
     fn a_node_that_enters_and_leaves_networks_knows_what_a_new_leader_would_tell_it(
         steps in prop::collection::vec((0..4_u8, 1..4_u128, 1..7_u128, 1..3_u128), 0..40),
     ) {
-        let (mut world, mut tasks) = (World::new(), BTreeSet::new());
+        let (mut world, mut tasks) = (Fixture::new(), BTreeSet::new());
         (1..4).for_each(|service| world.service(service, service, 0));
         for (what, service, number, node) in steps {
             match what {
                 0 => world.service(service, 1 + number % 3, usize::from(number == 6)),
-                1 => world.tell(node_id(node)),
+                1 => world.send_changes(node_id(node)),
                 _ if tasks.remove(&number) => world.write(|tx| tx.remove::<Task>(TaskId::from_u128(number))),
                 _ => {
                     tasks.insert(number);
@@ -82,9 +82,9 @@ proptest! {
                 }
             }
         }
-        let followed = [1, 2].map(|node| world.picture(node));
+        let followed = [1, 2].map(|node| world.assignments(node));
         world.board.rebuild(&world.store.view());
-        prop_assert_eq!(followed, [1, 2].map(|node| world.picture(node)));
+        prop_assert_eq!(followed, [1, 2].map(|node| world.assignments(node)));
     }
 }
 
@@ -108,15 +108,15 @@ async fn a_step_of_a_task_is_told_without_its_spec_to_nodes_that_read_that() {
         let mut announcement = Announcement::default();
         announcement.description.format = format;
         let description = serde_json::to_vec(&announcement).unwrap().into();
-        let hello = Upward::Hello(Hello { description, fetches_payloads: true, ..Hello::default() });
+        let hello = AgentMessage::Hello(Hello { description, fetches_payloads: true, ..Hello::default() });
         let up = futures_util::stream::iter([Ok(hello)]).chain(futures_util::stream::pending()).boxed();
         let story = async {
             let (mut down, mut picture) =
-                (rpc::Dispatcher::session(&dispatcher, worker(2), up).await.unwrap(), Picture::default());
+                (rpc::Dispatcher::session(&dispatcher, worker(2), up).await.unwrap(), Assignments::default());
             let mut listen = async || {
                 let mut bytes = 0;
                 while let Ok(said) = tokio::time::timeout(Duration::from_secs(1), down.next()).await {
-                    if let Downward::Assignments { body, .. } = said.unwrap().unwrap() {
+                    if let ManagerMessage::Assignments { body, .. } = said.unwrap().unwrap() {
                         picture.apply(Batch::read(&body).unwrap().0);
                         bytes += body.len();
                     }
@@ -127,7 +127,7 @@ async fn a_step_of_a_task_is_told_without_its_spec_to_nodes_that_read_that() {
             store.update(|tx| tx.modify::<Task>(id, |task| task.desired_state = TaskState::Shutdown)).await.unwrap();
             let told = listen().await;
             assert!(bytes.contains(&told), "format {format}: {told} bytes");
-            let Assigned { task, drained, .. } = &picture.tasks[&id];
+            let AssignedTask { task, drained, .. } = &picture.tasks[&id];
             assert_eq!(
                 (task.desired_state, *drained, task.spec.container.env[0].len()),
                 (TaskState::Shutdown, true, 100_000)
@@ -145,7 +145,8 @@ async fn a_step_of_a_task_is_told_without_its_spec_to_nodes_that_read_that() {
 async fn what_one_node_makes_managers_keep_and_write_is_bounded() {
     let ((store, dispatcher, _leads), id) = (leader().await, TaskId::from_u128(1));
     let at = |addr: String| Announcement { addr, ..Announcement::default() };
-    let session = rpc::Dispatcher::session(&dispatcher, worker(2), comes_with(&at("x".repeat(MAX_DESCRIPTION)))).await;
+    let session =
+        rpc::Dispatcher::session(&dispatcher, worker(2), connect_with(&at("x".repeat(MAX_DESCRIPTION)))).await;
     assert_eq!(session.err().unwrap().code, Code::ResourceExhausted);
 
     let begun = tokio::time::Instant::now();

@@ -7,12 +7,12 @@ use futures_util::StreamExt as _;
 use proptest::prelude::*;
 use tokio::sync::watch;
 
-use super::assignments::Board;
-use super::liveness::{Signs, judge};
-use super::{DRAIN_PATIENCE, Dispatcher, MAX_DRAIN, Presence, patience, payloads};
+use super::assignments::AssignmentSet;
+use super::liveness::{Heartbeats, evaluate};
+use super::{DRAIN_TIMEOUT, Dispatcher, MAX_DRAIN, Presence, drain_timeout, payloads};
 use crate::cluster::ca::{KeyId, Peer};
-use crate::cluster::rpc::{self, Code, Downward, Hello, MAX_MESSAGE, Relays, Upward};
-use crate::model::assignment::{Announcement, Batch, Item, ItemKey, Picture};
+use crate::cluster::rpc::{self, AgentMessage, Code, Hello, MAX_MESSAGE, ManagerMessage, Relays};
+use crate::model::assignment::{Announcement, Assignments, Batch, Item, ItemKey};
 use crate::model::cidr::Cidr;
 use crate::model::clock::Clock;
 use crate::model::container::{ConfigReference, FileTarget};
@@ -23,7 +23,7 @@ use crate::model::payload::{Config, Payload, PayloadId, PayloadSpec};
 use crate::model::service::{Endpoint, Port};
 use crate::model::state::TaskState;
 use crate::model::task::{NetworkAttachment, Task, TaskSpec};
-use crate::store::{Notice, Store};
+use crate::store::{Store, WatchEvent};
 
 fn node_id(number: u128) -> NodeId {
     NodeId::from_u128(number)
@@ -45,20 +45,20 @@ fn attached(number: u128, node: u128, state: TaskState) -> Task {
 }
 
 /// A store, a board that follows it, and what two nodes know.
-struct World {
+struct Fixture {
     runtime: tokio::runtime::Runtime,
     store: Store,
     watch: crate::store::Watch,
-    board: Board,
-    known: BTreeMap<NodeId, (u64, Picture)>,
+    board: AssignmentSet,
+    known: BTreeMap<NodeId, (u64, Assignments)>,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let store = Store::local(Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
         let (view, watch) = store.watch();
-        let mut board = Board::default();
+        let mut board = AssignmentSet::default();
         board.rebuild(&view);
         let known = [1, 2].into_iter().map(|number| (node_id(number), Default::default())).collect();
         let mut world = Self { runtime, store, watch, board, known };
@@ -73,25 +73,25 @@ impl World {
     fn write(&mut self, run: impl Fn(&mut crate::store::Tx) -> Result<(), crate::store::Error>) {
         self.runtime.block_on(self.store.update(run)).unwrap();
         while let Some(notice) = self.watch.try_next() {
-            let Notice::Transaction(transaction) = notice else { panic!("a resync of a short test") };
-            self.board.note(&transaction.view, &transaction.events);
+            let WatchEvent::Transaction(transaction) = notice else { panic!("a resync of a short test") };
+            self.board.handle_event(&transaction.view, &transaction.events);
         }
     }
 
     /// The node takes in what is new.
-    fn tell(&mut self, node: NodeId) {
+    fn send_changes(&mut self, node: NodeId) {
         let (since, picture) = self.known.get_mut(&node).unwrap();
-        let news = self.board.news(node, *since);
+        let news = self.board.changes_since(node, *since);
         if news.complete {
-            *picture = Picture::default();
+            *picture = Assignments::default();
         }
         let set = news.set.iter().map(|item| serde_json::from_str(item.json().get()).unwrap()).collect();
         picture.apply(Batch { set, gone: news.gone, more: false });
         *since = news.version;
     }
 
-    fn picture(&mut self, number: u128) -> Picture {
-        self.tell(node_id(number));
+    fn assignments(&mut self, number: u128) -> Assignments {
+        self.send_changes(node_id(number));
         self.known[&node_id(number)].1.clone()
     }
 
@@ -109,30 +109,30 @@ impl World {
 
 #[test]
 fn a_task_is_its_nodes_and_is_reached_by_all_while_it_runs() {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     world.task(1, 1, TaskState::Assigned);
     let task = TaskId::from_u128(1);
-    assert!(world.picture(1).tasks.contains_key(&task));
-    assert!(world.picture(2).tasks.is_empty());
-    assert!(world.picture(2).backends.is_empty(), "it does not run yet");
+    assert!(world.assignments(1).tasks.contains_key(&task));
+    assert!(world.assignments(2).tasks.is_empty());
+    assert!(world.assignments(2).backends.is_empty(), "it does not run yet");
     world.change(1, |task| task.status.state = TaskState::Running);
-    assert!(!world.picture(2).backends[&task].draining);
+    assert!(!world.assignments(2).backends[&task].draining);
     world.change(1, |task| task.status.state = TaskState::Failed);
-    assert!(world.picture(2).backends.is_empty());
-    assert!(world.picture(1).tasks.contains_key(&task), "its node keeps its output");
+    assert!(world.assignments(2).backends.is_empty());
+    assert!(world.assignments(1).tasks.contains_key(&task), "its node keeps its output");
     world.write(|tx| tx.remove::<Task>(task));
-    assert!(world.picture(1).tasks.is_empty());
+    assert!(world.assignments(1).tasks.is_empty());
 }
 
 #[test]
 fn a_drain_waits_longer_for_a_node_that_is_slow_than_for_one_that_says_nothing() {
     let rows = [
-        ("nobody is there, or none has a packet path", None, DRAIN_PATIENCE),
-        ("who is there has it in force", Some(7), DRAIN_PATIENCE),
+        ("nobody is there, or none has a packet path", None, DRAIN_TIMEOUT),
+        ("who is there has it in force", Some(7), DRAIN_TIMEOUT),
         ("one is behind", Some(6), MAX_DRAIN),
     ];
     for (what, slowest, expected) in rows {
-        assert_eq!(patience(7, slowest), expected, "{what}");
+        assert_eq!(drain_timeout(7, slowest), expected, "{what}");
     }
 }
 
@@ -154,13 +154,13 @@ fn worker(number: u128) -> Peer {
 }
 
 /// What a node says that comes and is silent then.
-fn comes() -> rpc::Stream<Upward> {
-    comes_with(&Announcement::default())
+fn connect() -> rpc::Stream<AgentMessage> {
+    connect_with(&Announcement::default())
 }
 
-fn comes_with(announcement: &Announcement) -> rpc::Stream<Upward> {
+fn connect_with(announcement: &Announcement) -> rpc::Stream<AgentMessage> {
     let description = serde_json::to_vec(announcement).unwrap().into();
-    let hello = Upward::Hello(Hello { description, ..Hello::default() });
+    let hello = AgentMessage::Hello(Hello { description, ..Hello::default() });
     futures_util::stream::iter([Ok(hello)]).chain(futures_util::stream::pending()).boxed()
 }
 
@@ -170,7 +170,7 @@ async fn what_a_manager_did_not_hear_while_it_did_not_run_is_no_silence() {
     store.update(|tx| tx.create(Node::new(node_id(2), Role::Worker))).await.unwrap();
     let (_leads, leading) = watch::channel(Some(1));
     let dispatcher = dispatcher(&store, leading);
-    let _session = rpc::Dispatcher::session(&dispatcher, worker(2), comes()).await.unwrap();
+    let _session = rpc::Dispatcher::session(&dispatcher, worker(2), connect()).await.unwrap();
     let (_present, presence) = watch::channel(Presence::default());
     let state = || store.view().nodes().get(node_id(2)).unwrap().status.state;
     let half = Duration::from_millis(500);
@@ -209,7 +209,7 @@ async fn a_node_that_came_when_a_manager_led_before_is_given_time_to_come_again(
     let dispatcher = dispatcher(&store, leading);
     let (_present, presence) = watch::channel(Presence::default());
     let state = || store.view().nodes().get(node_id(2)).unwrap().status.state;
-    drop(rpc::Dispatcher::session(&dispatcher, worker(2), comes()).await.unwrap());
+    drop(rpc::Dispatcher::session(&dispatcher, worker(2), connect()).await.unwrap());
     leads.send_replace(None);
     tokio::time::sleep(Duration::from_mins(5)).await;
     leads.send_replace(Some(3));
@@ -218,7 +218,7 @@ async fn a_node_that_came_when_a_manager_led_before_is_given_time_to_come_again(
         assert_eq!(state(), NodeState::Ready, "it is on its way");
         tokio::time::sleep(Duration::from_secs(2)).await;
         assert_eq!(state(), NodeState::Down, "it has not come");
-        let _session = rpc::Dispatcher::session(&dispatcher, worker(2), comes()).await.unwrap();
+        let _session = rpc::Dispatcher::session(&dispatcher, worker(2), connect()).await.unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!(state(), NodeState::Ready);
     };
@@ -244,7 +244,7 @@ async fn a_node_is_down_once_another_has_joined_at_its_address() {
     let story = async {
         tokio::time::sleep(Duration::from_secs(20)).await;
         assert_eq!(state(2), NodeState::Disconnected, "its place is held");
-        let says = comes_with(&Announcement { gossip: address, ..Announcement::default() });
+        let says = connect_with(&Announcement { gossip: address, ..Announcement::default() });
         let _session = rpc::Dispatcher::session(&dispatcher, worker(3), says).await.unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert_eq!((state(2), state(3)), (NodeState::Down, NodeState::Ready));
@@ -268,15 +268,15 @@ async fn who_has_all_in_force_hears_nothing_of_what_is_for_others_and_holds_up_n
     follows.spawn(async move { following.run().await });
     let description = serde_json::to_vec(&Announcement::default()).unwrap().into();
     let (up, mut said) = tokio::sync::mpsc::channel(8);
-    up.send(Upward::Hello(Hello { description, ..Hello::default() })).await.unwrap();
+    up.send(AgentMessage::Hello(Hello { description, ..Hello::default() })).await.unwrap();
     let said = futures_util::stream::poll_fn(move |cx| said.poll_recv(cx)).map(Ok).boxed();
     let mut session = rpc::Dispatcher::session(&dispatcher, worker(2), said).await.unwrap();
     let silence = Duration::from_secs(1);
     let mut told = 0;
     while let Ok(Some(Ok(down))) = tokio::time::timeout(silence, session.next()).await {
-        if let Downward::Assignments { version, .. } = down {
+        if let ManagerMessage::Assignments { version, .. } = down {
             told = version;
-            up.send(Upward::Applied(version)).await.unwrap();
+            up.send(AgentMessage::Applied(version)).await.unwrap();
         }
     }
     assert!(told > 0, "it was told of the nodes");
@@ -284,7 +284,7 @@ async fn who_has_all_in_force_hears_nothing_of_what_is_for_others_and_holds_up_n
     (task.node_id, task.status.state) = (Some(node_id(1)), TaskState::Assigned);
     store.update(|tx| tx.create(task.clone())).await.unwrap();
     assert!(tokio::time::timeout(silence, session.next()).await.is_err(), "the task is another node's");
-    let version = dispatcher.inner.board().version();
+    let version = dispatcher.inner.assignment_set().version();
     assert!(version > told);
     assert_eq!(dispatcher.inner.sessions().of[&node_id(2)].applied, version);
 }
@@ -311,14 +311,14 @@ async fn reader(configs: u128) -> Store {
 }
 
 /// What a node is told within a second, as it reads it, and the bytes of it.
-async fn told(dispatcher: &Dispatcher, fetches_payloads: bool) -> (Picture, usize) {
+async fn received(dispatcher: &Dispatcher, fetches_payloads: bool) -> (Assignments, usize) {
     let description = serde_json::to_vec(&Announcement::default()).unwrap().into();
-    let hello = Upward::Hello(Hello { description, fetches_payloads, ..Hello::default() });
+    let hello = AgentMessage::Hello(Hello { description, fetches_payloads, ..Hello::default() });
     let up = futures_util::stream::iter([Ok(hello)]).chain(futures_util::stream::pending()).boxed();
     let mut session = rpc::Dispatcher::session(dispatcher, worker(1), up).await.unwrap();
-    let (mut picture, mut bytes) = (Picture::default(), 0);
+    let (mut picture, mut bytes) = (Assignments::default(), 0);
     while let Ok(Some(said)) = tokio::time::timeout(Duration::from_secs(1), session.next()).await {
-        if let Downward::Assignments { body, .. } = said.unwrap() {
+        if let ManagerMessage::Assignments { body, .. } = said.unwrap() {
             assert!(body.len() < MAX_MESSAGE, "{} bytes in one message", body.len());
             bytes += body.len();
             picture.apply(serde_json::from_slice(&body).unwrap());
@@ -331,17 +331,17 @@ async fn told(dispatcher: &Dispatcher, fetches_payloads: bool) -> (Picture, usiz
 async fn what_configs_hold_is_told_with_a_task_only_to_nodes_that_do_not_fetch_it() {
     let (_leads, leading) = watch::channel(Some(1));
     let dispatcher = dispatcher(&reader(2).await, leading);
-    dispatcher.inner.board().rebuild(&dispatcher.inner.store.view());
-    let (picture, bytes) = told(&dispatcher, true).await;
+    dispatcher.inner.assignment_set().rebuild(&dispatcher.inner.store.view());
+    let (picture, bytes) = received(&dispatcher, true).await;
     assert_eq!(picture.tasks.len(), 2);
     assert!(bytes < 10_000, "{bytes} bytes for two tasks");
-    let (picture, _) = told(&dispatcher, false).await;
+    let (picture, _) = received(&dispatcher, false).await;
     assert_eq!(picture.tasks[&TaskId::from_u128(1)].configs.len(), 2);
     // Once it runs it has them.
     let running = |task: &mut Task| task.status.state = TaskState::Running;
     dispatcher.inner.store.update(|tx| tx.modify(TaskId::from_u128(1), running)).await.unwrap();
-    dispatcher.inner.board().rebuild(&dispatcher.inner.store.view());
-    let (picture, bytes) = told(&dispatcher, false).await;
+    dispatcher.inner.assignment_set().rebuild(&dispatcher.inner.store.view());
+    let (picture, bytes) = received(&dispatcher, false).await;
     assert!(picture.tasks.len() == 2 && bytes < 10_000, "{bytes} bytes for two tasks");
 }
 
@@ -349,8 +349,8 @@ async fn what_configs_hold_is_told_with_a_task_only_to_nodes_that_do_not_fetch_i
 async fn a_task_that_fits_no_message_is_rejected_with_the_reason_and_others_are_told() {
     let (_leads, leading) = watch::channel(Some(1));
     let dispatcher = dispatcher(&reader(5).await, leading);
-    dispatcher.inner.board().rebuild(&dispatcher.inner.store.view());
-    let (picture, _) = told(&dispatcher, false).await;
+    dispatcher.inner.assignment_set().rebuild(&dispatcher.inner.store.view());
+    let (picture, _) = received(&dispatcher, false).await;
     assert_eq!(picture.tasks.keys().copied().collect::<Vec<_>>(), [TaskId::from_u128(2)]);
     let view = dispatcher.inner.store.view();
     let status = &view.tasks().get(TaskId::from_u128(1)).unwrap().status;
@@ -362,7 +362,7 @@ async fn a_task_that_fits_no_message_is_rejected_with_the_reason_and_others_are_
 async fn a_payload_is_given_piece_by_piece_to_nodes_whose_tasks_use_it() {
     let store = reader(1).await;
     let fetch = |node, config, offset| {
-        payloads::piece(&store.view(), node_id(node), PayloadId::Config(ConfigId::from_u128(config)), offset)
+        payloads::chunk(&store.view(), node_id(node), PayloadId::Config(ConfigId::from_u128(config)), offset)
     };
     let mut whole = Vec::new();
     while whole.len() < 999_000 {
@@ -376,95 +376,95 @@ async fn a_payload_is_given_piece_by_piece_to_nodes_whose_tasks_use_it() {
     assert_eq!(refused, [Code::PermissionDenied, Code::PermissionDenied, Code::OutOfRange]);
     let ends = |task: &mut Task| task.status.state = TaskState::Failed;
     store.update(|tx| tx.modify(TaskId::from_u128(1), ends)).await.unwrap();
-    let refusal = payloads::piece(&store.view(), node_id(1), PayloadId::Config(ConfigId::from_u128(1)), 0);
+    let refusal = payloads::chunk(&store.view(), node_id(1), PayloadId::Config(ConfigId::from_u128(1)), 0);
     assert_eq!(refusal.unwrap_err().code, Code::PermissionDenied, "nothing of it runs any more");
 }
 
 #[test]
 fn who_joined_by_a_manager_that_follows_is_told_where_the_others_are() {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     let addr = ([10, 0, 0, 1], 2377).into();
     let leads =
         ManagerStatus { raft_id: 1, addr, leader: true, reachability: Reachability::Reachable, message: String::new() };
     world.write(|tx| tx.modify::<Node>(node_id(1), |node| node.manager = Some(leads.clone())));
     let (_leads, leading) = watch::channel(None);
     let dispatcher = dispatcher(&world.store, leading);
-    let comes = |world: &World| {
+    let comes = |world: &Fixture| {
         let session = rpc::Dispatcher::session(&dispatcher, worker(2), futures_util::stream::pending().boxed());
         world.runtime.block_on(async { session.await?.next().await.transpose() })
     };
-    let Ok(Some(Downward::Managers(managers))) = comes(&world) else { panic!("it is not told") };
+    let Ok(Some(ManagerMessage::Managers(managers))) = comes(&world) else { panic!("it is not told") };
     assert_eq!(managers.iter().map(|manager| manager.address.as_str()).collect::<Vec<_>>(), ["10.0.0.1:2377"]);
     // Who had a session too: all managers that it knew may be gone.
     world.write(|tx| tx.modify::<Node>(node_id(2), |node| node.description = Some(NodeDescription::default())));
-    assert!(matches!(comes(&world), Ok(Some(Downward::Managers(_)))));
+    assert!(matches!(comes(&world), Ok(Some(ManagerMessage::Managers(_)))));
 }
 
 #[test]
 fn a_task_stops_when_no_node_sends_to_it_any_more() {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     world.task(1, 1, TaskState::Running);
     let task = TaskId::from_u128(1);
     world.change(1, |task| task.desired_state = TaskState::Shutdown);
-    assert!(!world.picture(1).tasks[&task].drained);
-    assert!(world.picture(2).backends[&task].draining);
+    assert!(!world.assignments(1).tasks[&task].drained);
+    assert!(world.assignments(2).backends[&task].draining);
     let told = world.board.version();
     assert!(!world.board.applied_everywhere(told - 1));
-    assert!(!world.picture(1).tasks[&task].drained);
+    assert!(!world.assignments(1).tasks[&task].drained);
     assert!(world.board.applied_everywhere(told));
-    assert!(world.picture(1).tasks[&task].drained);
+    assert!(world.assignments(1).tasks[&task].drained);
 }
 
 #[test]
 fn what_was_in_force_for_another_leader_does_not_end_a_drain() {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     world.task(1, 1, TaskState::Running);
     let task = TaskId::from_u128(1);
-    world.board.lead(3);
+    world.board.start_term(3);
     world.change(1, |task| task.desired_state = TaskState::Shutdown);
     let told = world.board.version();
     // Another manager, which has followed the same store, leads.
-    let mut next = Board::default();
+    let mut next = AssignmentSet::default();
     next.rebuild(&world.store.view());
-    next.lead(4);
+    next.start_term(4);
     assert!(!next.applied_everywhere(told), "told by the leader before");
     assert!(next.applied_everywhere(next.version()));
     assert!(
-        matches!(next.news(node_id(1), 0).set.iter().find(|item| item.key() == ItemKey::Task(task)).map(|item| &***item),
+        matches!(next.changes_since(node_id(1), 0).set.iter().find(|item| item.key() == ItemKey::Task(task)).map(|item| &***item),
         Some(Item::Task(assigned)) if assigned.drained)
     );
 }
 
 #[test]
 fn a_task_that_nobody_was_told_of_need_not_be_drained() {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     world.task(1, 1, TaskState::Preparing);
     world.change(1, |task| task.desired_state = TaskState::Shutdown);
-    assert!(world.picture(1).tasks[&TaskId::from_u128(1)].drained);
+    assert!(world.assignments(1).tasks[&TaskId::from_u128(1)].drained);
 }
 
 #[test]
 fn tasks_of_a_node_that_is_down_are_reached_by_nobody_and_what_it_sends_is_taken() {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     world.task(1, 1, TaskState::Running);
-    assert_eq!(world.picture(2).backends.len(), 1);
+    assert_eq!(world.assignments(2).backends.len(), 1);
     let vtep = vec![std::net::IpAddr::from([192, 0, 2, 1])];
     world.write(|tx| {
         tx.modify::<Node>(node_id(1), |node| (node.status.state, node.vteps) = (NodeState::Down, vtep.clone()))
     });
-    assert_eq!((world.picture(2).backends.len(), world.picture(2).members.len()), (0, 2));
+    assert_eq!((world.assignments(2).backends.len(), world.assignments(2).members.len()), (0, 2));
     // Its machine joins anew.
     world.write(|tx| tx.modify::<Node>(node_id(2), |node| node.vteps = vtep.clone()));
-    assert_eq!(world.picture(2).members.into_keys().collect::<Vec<_>>(), [node_id(2)]);
+    assert_eq!(world.assignments(2).members.into_keys().collect::<Vec<_>>(), [node_id(2)]);
     world.write(|tx| tx.modify::<Node>(node_id(2), |node| node.vteps = Vec::new()));
     world.write(|tx| tx.modify::<Node>(node_id(1), |node| node.status.state = NodeState::Ready));
-    assert_eq!((world.picture(2).backends.len(), world.picture(2).members.len()), (1, 2));
+    assert_eq!((world.assignments(2).backends.len(), world.assignments(2).members.len()), (1, 2));
 }
 
 /// It dials others as soon as it starts, and their answers must find it. Older nodes would send to it.
 #[test]
 fn a_task_that_only_speaks_is_told_of_once_all_nodes_know_what_that_means() {
-    let mut world = World::new();
+    let mut world = Fixture::new();
     let cluster = |format| {
         let mut cluster = crate::model::cluster::Cluster::new(crate::model::id::ClusterId::from_u128(1));
         cluster.format = format;
@@ -472,13 +472,14 @@ fn a_task_that_only_speaks_is_told_of_once_all_nodes_know_what_that_means() {
     };
     world.write(|tx| tx.create(cluster(1)));
     world.task(1, 1, TaskState::Assigned);
-    assert!(world.picture(2).backends.is_empty());
+    assert!(world.assignments(2).backends.is_empty());
     world.write(|tx| {
         let id = tx.cluster().map(|cluster| cluster.id).unwrap();
         tx.modify::<crate::model::cluster::Cluster>(id, |cluster| cluster.format = 2)
     });
     world.change(1, |task| task.status.state = TaskState::Preparing);
-    let speaks = |world: &mut World| world.picture(2).backends.values().map(|it| it.only_speaks).collect::<Vec<_>>();
+    let speaks =
+        |world: &mut Fixture| world.assignments(2).backends.values().map(|it| it.only_speaks).collect::<Vec<_>>();
     assert_eq!(speaks(&mut world), [true]);
     world.change(1, |task| task.status.state = TaskState::Running);
     assert_eq!(speaks(&mut world), [false]);
@@ -489,7 +490,7 @@ fn a_task_that_only_speaks_is_told_of_once_all_nodes_know_what_that_means() {
 #[test]
 fn nodes_are_judged_by_every_sign() {
     let second = Duration::from_secs(1);
-    let signs = Signs {
+    let signs = Heartbeats {
         connected: true,
         heard: Some(second / 10),
         dead: false,
@@ -497,43 +498,48 @@ fn nodes_are_judged_by_every_sign() {
         known: 60 * second,
         period: 5 * second,
     };
-    let dead = Signs { dead: true, ..signs };
-    let gone = Signs { connected: false, ..signs };
+    let dead = Heartbeats { dead: true, ..signs };
+    let gone = Heartbeats { connected: false, ..signs };
     let (never, silent) =
-        (Signs { heard: None, ..gone }, |signs, seconds| Signs { heard: Some(seconds * second), ..signs });
+        (Heartbeats { heard: None, ..gone }, |signs, seconds| Heartbeats { heard: Some(seconds * second), ..signs });
     use NodeState::{Disconnected, Down, Ready, Unknown};
     let rows = [
         ("heard a moment ago", Unknown, signs, Some(Ready)),
         ("silent for long, and nobody holds it for dead", Ready, silent(signs, 14), None),
         ("silent for three periods", Ready, silent(signs, 15), Some(Down)),
-        ("silent for three long periods", Ready, Signs { period: 15 * second, ..silent(signs, 44) }, None),
+        ("silent for three long periods", Ready, Heartbeats { period: 15 * second, ..silent(signs, 44) }, None),
         ("dead to its peers but talking", Ready, dead, None),
         ("dead to its peers, while a link fails", Ready, silent(dead, 3), None),
         ("dead to its peers and silent", Ready, silent(dead, 4), Some(Down)),
-        ("dead to its peers, and given longer", Ready, Signs { period: 15 * second, ..silent(dead, 11) }, None),
-        ("the shortest period", Ready, Signs { period: second, ..silent(dead, 2) }, None),
+        ("dead to its peers, and given longer", Ready, Heartbeats { period: 15 * second, ..silent(dead, 11) }, None),
+        ("the shortest period", Ready, Heartbeats { period: second, ..silent(dead, 2) }, None),
         ("session lost", Ready, silent(gone, 14), None),
         ("session lost for too long", Ready, silent(gone, 15), Some(Down)),
-        ("session lost, and dead", Ready, Signs { dead: true, ..silent(gone, 4) }, Some(Down)),
-        ("its daemon starts anew", Ready, Signs { away: true, ..silent(gone, 4) }, None),
-        ("session lost, but its place is held", Ready, Signs { away: true, ..silent(gone, 50) }, Some(Disconnected)),
-        ("silent, but its place is held", Ready, Signs { away: true, ..silent(signs, 50) }, Some(Disconnected)),
-        ("new leader, its place is held", Ready, Signs { away: true, ..never }, Some(Disconnected)),
-        ("new leader, who knows that it was away", Disconnected, Signs { known: 59 * second, ..never }, None),
+        ("session lost, and dead", Ready, Heartbeats { dead: true, ..silent(gone, 4) }, Some(Down)),
+        ("its daemon starts anew", Ready, Heartbeats { away: true, ..silent(gone, 4) }, None),
+        (
+            "session lost, but its place is held",
+            Ready,
+            Heartbeats { away: true, ..silent(gone, 50) },
+            Some(Disconnected),
+        ),
+        ("silent, but its place is held", Ready, Heartbeats { away: true, ..silent(signs, 50) }, Some(Disconnected)),
+        ("new leader, its place is held", Ready, Heartbeats { away: true, ..never }, Some(Disconnected)),
+        ("new leader, who knows that it was away", Disconnected, Heartbeats { known: 59 * second, ..never }, None),
         ("new leader, and it never came back", Disconnected, never, Some(Down)),
         ("its place is no longer held", Disconnected, silent(gone, 60), Some(Down)),
         ("its daemon is back", Disconnected, signs, Some(Ready)),
-        ("given up, and its place is held", Down, Signs { away: true, ..never }, None),
-        ("back before membership knows", Down, Signs { away: true, ..signs }, Some(Ready)),
-        ("new leader, not here yet", Ready, Signs { known: 14 * second, ..never }, None),
-        ("new leader, dead, perhaps for a moment", Ready, Signs { dead: true, known: second, ..never }, None),
+        ("given up, and its place is held", Down, Heartbeats { away: true, ..never }, None),
+        ("back before membership knows", Down, Heartbeats { away: true, ..signs }, Some(Ready)),
+        ("new leader, not here yet", Ready, Heartbeats { known: 14 * second, ..never }, None),
+        ("new leader, dead, perhaps for a moment", Ready, Heartbeats { dead: true, known: second, ..never }, None),
         ("new leader, never came", Ready, never, Some(Down)),
         ("down and still away", Down, never, None),
     ];
     for (what, state, signs, expected) in rows {
         let mut node = Node::new(node_id(1), Role::Worker);
         node.status.state = state;
-        assert_eq!(judge(&node, signs).map(|(state, _)| state), expected, "{what}");
+        assert_eq!(evaluate(&node, signs).map(|(state, _)| state), expected, "{what}");
     }
 }
 
@@ -543,7 +549,7 @@ proptest! {
     /// However often a node looks, it ends with what one knows that looks once at the end.
     #[test]
     fn pieces_add_up_to_the_whole(steps in proptest::collection::vec((0_u128..6, 0_u8..5, any::<bool>()), 1..60)) {
-        let mut world = World::new();
+        let mut world = Fixture::new();
         for (number, what, looks) in steps {
             let id = TaskId::from_u128(number);
             let there = world.store.view().tasks().get(id).cloned();
@@ -562,11 +568,11 @@ proptest! {
                 _ => { let version = world.board.version(); world.board.applied_everywhere(version); }
             }
             if looks {
-                world.tell(node_id(1));
+                world.send_changes(node_id(1));
             }
         }
-        let bit_by_bit = world.picture(1);
+        let bit_by_bit = world.assignments(1);
         world.known.insert(node_id(1), Default::default());
-        prop_assert_eq!(world.picture(1), bit_by_bit);
+        prop_assert_eq!(world.assignments(1), bit_by_bit);
     }
 }

@@ -43,7 +43,7 @@ pub(super) struct Bind {
 }
 
 /// All that decides how a container runs.
-pub(super) struct Parts<'a> {
+pub(super) struct SpecInputs<'a> {
     pub(super) id: &'a str,
     pub(super) container: &'a Container,
     pub(super) image: &'a ImageConfig,
@@ -66,7 +66,7 @@ pub(super) fn capabilities_of(bits: u64) -> Vec<String> {
 const INIT: &str = "/sbin/docker-init";
 
 /// The configuration of a container.
-pub(super) fn configuration(parts: &Parts<'_>) -> Result<Value, RuntimeError> {
+pub(super) fn configuration(parts: &SpecInputs<'_>) -> Result<Value, RuntimeError> {
     let spec = &parts.container.spec;
     let hostname = hostname(parts.id, &spec.hostname);
     let identity = parts.accounts.identity(user(parts), &spec.groups)?;
@@ -129,7 +129,7 @@ pub(super) fn hostname(id: &str, wanted: &str) -> String {
     if wanted.is_empty() { id.chars().take(12).collect() } else { wanted.to_owned() }
 }
 
-fn user<'a>(parts: &Parts<'a>) -> &'a str {
+fn user<'a>(parts: &SpecInputs<'a>) -> &'a str {
     let spec = &parts.container.spec;
     if spec.user.is_empty() { parts.image.user.as_deref().unwrap_or_default() } else { &spec.user }
 }
@@ -140,7 +140,7 @@ fn directory(wanted: &str, image: &ImageConfig) -> String {
 }
 
 /// Low ports need no privilege in a namespace of one's own, nor does ping: Docker's defaults.
-fn sysctls(parts: &Parts<'_>) -> Value {
+fn sysctls(parts: &SpecInputs<'_>) -> Value {
     let mut sysctls = match parts.container.is_on_node() {
         // The node's are its own to set.
         true => json!({}),
@@ -152,7 +152,7 @@ fn sysctls(parts: &Parts<'_>) -> Value {
     sysctls
 }
 
-fn mounts(parts: &Parts<'_>) -> Result<Vec<Value>, RuntimeError> {
+fn mounts(parts: &SpecInputs<'_>) -> Result<Vec<Value>, RuntimeError> {
     let mount = |target: &str, kind: &str, source: &str, options: &[&str]| json!({ "destination": target, "type": kind, "source": source, "options": options });
     let mut mounts = vec![
         mount("/proc", "proc", "proc", &["nosuid", "noexec", "nodev"]),

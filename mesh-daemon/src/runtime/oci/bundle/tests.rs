@@ -33,8 +33,15 @@ fn accounts() -> Accounts {
 /// The configuration for a container and an image; what the runtime specification's own types accept.
 fn made(container: &Container, image: &ImageConfig) -> Result<Value, String> {
     let (accounts, host) = (accounts(), host());
-    let parts =
-        Parts { id: "0123456789abcdef", container, image, accounts: &accounts, binds: &[], init: None, host: &host };
+    let parts = SpecInputs {
+        id: "0123456789abcdef",
+        container,
+        image,
+        accounts: &accounts,
+        binds: &[],
+        init: None,
+        host: &host,
+    };
     let made = configuration(&parts).map_err(|error| error.to_string())?;
     serde_json::from_value::<oci_spec::runtime::Spec>(made.clone()).map_err(|error| format!("not a spec: {error}"))?;
     Ok(made)

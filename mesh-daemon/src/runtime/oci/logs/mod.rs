@@ -80,7 +80,7 @@ fn size_of(text: &str) -> Option<u64> {
 }
 
 #[derive(Serialize, Deserialize)]
-struct Line<'a> {
+struct JsonLine<'a> {
     #[serde(borrow)]
     log: std::borrow::Cow<'a, str>,
     stream: Stream,
@@ -101,23 +101,23 @@ impl Writer {
     pub(super) fn open(directory: PathBuf, limits: Limits) -> io::Result<Self> {
         fs::create_dir_all(&directory)?;
         let number = numbers(&directory)?.last().copied().unwrap_or(1);
-        let file = OpenOptions::new().create(true).append(true).open(place(&directory, number))?;
+        let file = OpenOptions::new().create(true).append(true).open(file_path(&directory, number))?;
         let written = file.metadata()?.len();
         Ok(Self { directory, limits, number, file, written })
     }
 
     /// Appends one line, with its line feed if it has one.
     pub(super) fn write(&mut self, at: Timestamp, stream: Stream, text: &[u8]) -> io::Result<()> {
-        let mut line = serde_json::to_vec(&Line { log: String::from_utf8_lossy(text), stream, time: at })?;
+        let mut line = serde_json::to_vec(&JsonLine { log: String::from_utf8_lossy(text), stream, time: at })?;
         line.push(b'\n');
         if self.written > 0 && self.written + line.len() as u64 > self.limits.bytes {
-            self.file = File::create(place(&self.directory, self.number + 1))?;
+            self.file = File::create(file_path(&self.directory, self.number + 1))?;
             self.number += 1;
             self.written = 0;
             let all = numbers(&self.directory)?;
             let keep = usize::try_from(self.limits.files).unwrap_or(usize::MAX);
             for old in &all[..all.len().saturating_sub(keep)] {
-                fs::remove_file(place(&self.directory, *old))?;
+                fs::remove_file(file_path(&self.directory, *old))?;
             }
         }
         self.file.write_all(&line)?;
@@ -126,7 +126,7 @@ impl Writer {
     }
 }
 
-fn place(directory: &Path, number: u64) -> PathBuf {
+fn file_path(directory: &Path, number: u64) -> PathBuf {
     directory.join(number.to_string())
 }
 
@@ -140,19 +140,19 @@ fn numbers(directory: &Path) -> io::Result<Vec<u64>> {
 
 /// Where a reader is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
+pub(super) struct LogPosition {
     number: u64,
     offset: u64,
 }
 
 /// Where to begin, so that not more than `tail` lines come.
-pub(super) fn begin(directory: &Path, query: &LogQuery) -> Result<Place, RuntimeError> {
-    let Some(tail) = query.tail else { return Ok(Place::default()) };
+pub(super) fn begin(directory: &Path, query: &LogQuery) -> Result<LogPosition, RuntimeError> {
+    let Some(tail) = query.tail else { return Ok(LogPosition::default()) };
     let tail = usize::try_from(tail).unwrap_or(usize::MAX);
-    let mut last: VecDeque<Place> = VecDeque::new();
-    let mut at = Place::default();
+    let mut last: VecDeque<LogPosition> = VecDeque::new();
+    let mut at = LogPosition::default();
     loop {
-        let (lines, next) = read_places(directory, query, at)?;
+        let (lines, next) = read_from(directory, query, at)?;
         if next == at {
             break;
         }
@@ -170,12 +170,20 @@ pub(super) fn begin(directory: &Path, query: &LogQuery) -> Result<Place, Runtime
 }
 
 /// Some lines from a place, and where to go on. The same place: there is nothing new.
-pub(super) fn read(directory: &Path, query: &LogQuery, at: Place) -> Result<(Vec<LogLine>, Place), RuntimeError> {
-    let (lines, next) = read_places(directory, query, at)?;
+pub(super) fn read(
+    directory: &Path,
+    query: &LogQuery,
+    at: LogPosition,
+) -> Result<(Vec<LogLine>, LogPosition), RuntimeError> {
+    let (lines, next) = read_from(directory, query, at)?;
     Ok((lines.into_iter().map(|(_, line)| line).collect(), next))
 }
 
-fn read_places(directory: &Path, query: &LogQuery, at: Place) -> Result<(Vec<(Place, LogLine)>, Place), RuntimeError> {
+fn read_from(
+    directory: &Path,
+    query: &LogQuery,
+    at: LogPosition,
+) -> Result<(Vec<(LogPosition, LogLine)>, LogPosition), RuntimeError> {
     let error = |error| RuntimeError::file("read", directory)(error);
     let numbers = match numbers(directory) {
         Ok(numbers) => numbers,
@@ -187,8 +195,8 @@ fn read_places(directory: &Path, query: &LogQuery, at: Place) -> Result<(Vec<(Pl
         return Ok((Vec::new(), at));
     };
     // The file where the reader was may have gone: on with the oldest.
-    let mut place = if number == at.number { at } else { Place { number, offset: 0 } };
-    let mut file = File::open(self::place(directory, number)).map_err(error)?;
+    let mut place = if number == at.number { at } else { LogPosition { number, offset: 0 } };
+    let mut file = File::open(self::file_path(directory, number)).map_err(error)?;
     file.seek(SeekFrom::Start(place.offset)).map_err(error)?;
     let (mut reader, mut lines, begun) = (BufReader::new(file), Vec::new(), place.offset);
     let mut text = Vec::new();
@@ -200,24 +208,24 @@ fn read_places(directory: &Path, query: &LogQuery, at: Place) -> Result<(Vec<(Pl
             break;
         }
         // A damaged line, of a full disk perhaps, costs no other.
-        if let Some(line) = parse(&text).filter(|line| wanted(query, line)) {
+        if let Some(line) = parse(&text).filter(|line| matches_query(query, line)) {
             lines.push((place, line));
         }
         place.offset += length as u64;
     }
     let ended = place.offset == begun;
     if ended && numbers.iter().any(|other| *other > number) {
-        place = Place { number: number + 1, offset: 0 };
+        place = LogPosition { number: number + 1, offset: 0 };
     }
     Ok((lines, place))
 }
 
 fn parse(text: &[u8]) -> Option<LogLine> {
-    let line: Line<'_> = serde_json::from_slice(text).ok()?;
+    let line: JsonLine<'_> = serde_json::from_slice(text).ok()?;
     Some(LogLine { at: line.time, stream: line.stream, text: Bytes::from(line.log.into_owned().into_bytes()) })
 }
 
-fn wanted(query: &LogQuery, line: &LogLine) -> bool {
+fn matches_query(query: &LogQuery, line: &LogLine) -> bool {
     let stream = match line.stream {
         Stream::Stdout => query.stdout,
         Stream::Stderr => query.stderr,

@@ -51,7 +51,7 @@ fn files_are_bounded_in_size_and_number_and_the_newest_lines_stay() {
     let files = numbers(directory.path()).unwrap();
     assert_eq!(files.len(), 2);
     for number in files {
-        assert!(fs::metadata(place(directory.path(), number)).unwrap().len() <= 300);
+        assert!(fs::metadata(file_path(directory.path(), number)).unwrap().len() <= 300);
     }
     let kept = texts(directory.path(), &LogQuery::default());
     assert!(kept.len() >= 4 && kept.last().unwrap() == "99", "{kept:?}");
@@ -66,9 +66,14 @@ fn a_reader_goes_on_over_a_change_of_files_and_over_damage() {
     let limits = Limits { bytes: 200, files: 50 };
     written(directory.path(), limits, 0..3);
     let all = LogQuery::default();
-    let (first, mut place) = read(directory.path(), &all, Place::default()).unwrap();
+    let (first, mut place) = read(directory.path(), &all, LogPosition::default()).unwrap();
     assert!(!first.is_empty());
-    fs::OpenOptions::new().append(true).open(self::place(directory.path(), 1)).unwrap().write_all(b"{half\n").unwrap();
+    fs::OpenOptions::new()
+        .append(true)
+        .open(self::file_path(directory.path(), 1))
+        .unwrap()
+        .write_all(b"{half\n")
+        .unwrap();
     written(directory.path(), limits, 3..9);
     let mut rest = Vec::new();
     loop {
