@@ -33,7 +33,7 @@ pub struct DatapathConfig {
 /// The packet path of this node.
 pub struct DatapathDriver {
     config: DatapathConfig,
-    shown: AgentSnapshot,
+    snapshot: AgentSnapshot,
     applied: watch::Sender<u64>,
     keys_flushed: watch::Sender<Option<NonZeroU32>>,
 }
@@ -42,15 +42,15 @@ impl DatapathDriver {
     /// With it, the version in force, and the salt whose keys another program took away.
     pub(super) fn new(
         config: DatapathConfig,
-        shown: AgentSnapshot,
+        snapshot: AgentSnapshot,
     ) -> (Self, watch::Receiver<u64>, watch::Receiver<Option<NonZeroU32>>) {
         let ((applied, version), (keys_flushed, salt)) = (watch::channel(0), watch::channel(None));
-        (Self { config, shown, applied, keys_flushed }, version, salt)
+        (Self { config, snapshot, applied, keys_flushed }, version, salt)
     }
 
     /// Follows what is wanted until nobody wants anything any more.
     pub(super) async fn run(&self, mut wanted: watch::Receiver<Option<Desired>>) {
-        let _turn = self.shown.packets.lock().await;
+        let _permit = self.snapshot.packets.lock().await;
         let mut datapath: Option<Datapath> = None;
         let (mut said, mut failures) = (String::new(), 0_u32);
         loop {
@@ -79,19 +79,19 @@ impl DatapathDriver {
                 };
                 let keys_flushed = datapath.as_ref().and_then(Datapath::keys_flushed);
                 self.keys_flushed.send_if_modified(|was| std::mem::replace(was, keys_flushed) != keys_flushed);
-                self.shown.put_map_usage(datapath.as_ref().map(Datapath::fill).unwrap_or_default());
-                self.shown.put_path_mtu(datapath.as_ref().and_then(Datapath::path_mtu));
+                self.snapshot.put_map_usage(datapath.as_ref().map(Datapath::fill).unwrap_or_default());
+                self.snapshot.put_path_mtu(datapath.as_ref().and_then(Datapath::path_mtu));
                 failures = if done.is_ok() { 0 } else { failures.saturating_add(1) };
                 let lasting = done.as_ref().err().filter(|_| failures >= MAX_FAILURES);
-                self.shown.put_datapath_failure(lasting.map(|error| chain(error)));
+                self.snapshot.put_datapath_failure(lasting.map(|error| chain(error)));
                 match done {
                     Ok(()) => {
                         said.clear();
                         let links = desired.endpoints.iter().filter_map(|endpoint| {
                             endpoint.link.clone().map(|link| (link, endpoint.service.is_some()))
                         });
-                        self.shown.put_linked(links.collect());
-                        self.shown.firewall.send_replace(Some([desired.node.ban, desired.node.admit]));
+                        self.snapshot.put_linked(links.collect());
+                        self.snapshot.firewall.send_replace(Some([desired.node.ban, desired.node.admit]));
                         // Also if it is the same: a new session has not heard it.
                         self.applied.send_replace(desired.version);
                     }

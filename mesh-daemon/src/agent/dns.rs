@@ -82,19 +82,19 @@ impl TaskDns {
     /// Makes names and resolvers as they should be now. Until packets find what is new (`in_force`), no name leads there.
     pub(super) fn follow(
         &mut self,
-        picture: &Assignments,
-        rumours: &GossipState,
+        assignments: &Assignments,
+        gossip_state: &GossipState,
         links: &BTreeMap<TaskId, TaskNetwork>,
         in_force: bool,
     ) {
-        self.follow_networks(picture);
-        let now = records(picture, rumours);
+        self.follow_networks(assignments);
+        let now = records(assignments, gossip_state);
         let is_first = self.records.is_empty();
         self.follow_records(if in_force || is_first { now } else { without_additions(now, &self.records) });
-        self.kept.retain(|task| picture.tasks.contains_key(&TaskId::from_u128(task)));
+        self.kept.retain(|task| assignments.tasks.contains_key(&TaskId::from_u128(task)));
         for (task, linked) in links {
             if !self.served.contains_key(task)
-                && let Some(assigned) = picture.tasks.get(task)
+                && let Some(assigned) = assignments.tasks.get(task)
             {
                 let networks = assigned.task.networks.iter().map(|attachment| key(attachment.network_id));
                 let resolver = self.resolver_of(&custom_nameservers(&assigned.task.spec.container));
@@ -111,9 +111,9 @@ impl TaskDns {
         while self.servers.try_join_next().is_some() {}
     }
 
-    fn follow_networks(&mut self, picture: &Assignments) {
+    fn follow_networks(&mut self, assignments: &Assignments) {
         let mut now = Networks::new();
-        for network in picture.networks.values() {
+        for network in assignments.networks.values() {
             let subnets = network.subnets.iter().map(|subnet| (subnet.subnet.address, subnet.subnet.prefix));
             now.insert(key(network.id), (network.spec.annotations.name.clone(), subnets.collect()));
         }
@@ -241,15 +241,15 @@ fn without_additions(now: Records, known: &Records) -> Records {
 }
 
 /// All names of all networks. A task that drains, only speaks, or is known to be gone has none.
-fn records(picture: &Assignments, rumours: &GossipState) -> Records {
+fn records(assignments: &Assignments, gossip_state: &GossipState) -> Records {
     let mut records = Records::new();
     let mut of_service: BTreeMap<_, Vec<IpAddr>> = BTreeMap::new();
     let mut called: BTreeMap<_, BTreeSet<&String>> = BTreeMap::new();
-    for backend in picture.backends.values() {
+    for backend in assignments.backends.values() {
         if backend.draining
             || backend.only_speaks
-            || rumours.gone.contains(&backend.id)
-            || rumours.dead.contains(&backend.node)
+            || gossip_state.gone.contains(&backend.id)
+            || gossip_state.dead.contains(&backend.node)
         {
             continue;
         }
@@ -270,7 +270,7 @@ fn records(picture: &Assignments, rumours: &GossipState) -> Records {
         }
     }
     let placed: BTreeSet<_> = of_service.keys().map(|(service, _)| *service).collect();
-    for service in picture.services.values() {
+    for service in assignments.services.values() {
         let own = service.networks.iter().map(|network| network.network_id).filter(|network| *network != HOST_ID);
         let own: BTreeSet<_> = own.collect();
         for network in own {
@@ -294,8 +294,8 @@ fn records(picture: &Assignments, rumours: &GossipState) -> Records {
     }
     // An update takes tasks from one network to another: as long as there are some in the former, they are found there.
     for ((id, network), tasks) in of_service {
-        let is_ingress = picture.networks.get(&network).is_some_and(|network| network.spec.ingress);
-        let Some(service) = picture.services.get(&id).filter(|_| !is_ingress) else { continue };
+        let is_ingress = assignments.networks.get(&network).is_some_and(|network| network.spec.ingress);
+        let Some(service) = assignments.services.get(&id).filter(|_| !is_ingress) else { continue };
         let aliases = called.remove(&(id, network)).unwrap_or_default();
         let mut names = vec![service.name.clone()];
         names.extend(aliases.into_iter().filter(|alias| **alias != service.name).cloned());
@@ -344,8 +344,8 @@ mod tests {
                 addresses: Vec::new(),
             }],
         };
-        let called = |picture: &Assignments| {
-            let records = records(picture, &GossipState::default()).into_values();
+        let called = |assignments: &Assignments| {
+            let records = records(assignments, &GossipState::default()).into_values();
             let names = records.map(|record| match record {
                 Record::Service(service) if service.vips.is_empty() => (service.names, service.tasks),
                 Record::Service(service) => (service.names, service.vips),
@@ -355,9 +355,10 @@ mod tests {
             named.flat_map(|(_, addresses)| addresses).map(|address| address.to_string()).collect::<Vec<_>>()
         };
         let services = [(service, reachable)].into();
-        let picture = Assignments { services, backends: [attachment(Some(service))].into(), ..Assignments::default() };
-        assert_eq!(called(&picture), ["10.0.1.2"]);
-        let mut wider = picture.clone();
+        let assignments =
+            Assignments { services, backends: [attachment(Some(service))].into(), ..Assignments::default() };
+        assert_eq!(called(&assignments), ["10.0.1.2"]);
+        let mut wider = assignments.clone();
         let reachable = wider.services.get_mut(&service).unwrap();
         let other = NetworkId::from_u128(9);
         reachable.networks.push(NetworkAttachmentSpec { network_id: other, ..reachable.networks[0].clone() });
@@ -365,7 +366,7 @@ mod tests {
         assert_eq!(called(&wider), ["10.0.1.2"], "nobody is in the other network yet");
         wider.backends.clear();
         assert_eq!(called(&wider), ["10.0.1.2", "10.0.9.2"]);
-        let mut moving = picture.clone();
+        let mut moving = assignments.clone();
         let reachable = moving.services.get_mut(&service).unwrap();
         reachable.networks[0].network_id = other;
         reachable.endpoint.vips = vec![Vip { network_id: other, address: "10.0.9.2/24".parse().unwrap() }];
@@ -373,7 +374,8 @@ mod tests {
         moving.services.get_mut(&service).unwrap().endpoint.vips.push(vip);
         assert_eq!(called(&moving), ["10.0.1.2"], "and have their address there");
         // What is new has no name yet, what has gone has none any more: of both, only the service in its first network stays.
-        let [with_task, with_network] = [&picture, &wider].map(|picture| records(picture, &GossipState::default()));
+        let [with_task, with_network] =
+            [&assignments, &wider].map(|assignments| records(assignments, &GossipState::default()));
         for (now, known) in [(&with_task, &with_network), (&with_network, &with_task)] {
             let still = without_additions(now.clone(), known);
             assert_eq!(still.into_keys().collect::<Vec<_>>(), [(key(network_id), service.to_u128())]);

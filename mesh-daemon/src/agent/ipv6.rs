@@ -43,13 +43,13 @@ pub(super) fn is_supported() -> bool {
 }
 
 /// What is added to each link of a task; None if it gets nothing.
-pub(super) fn additions(task: &Task, cables: &[VethSpec]) -> Option<Vec<VethSpec>> {
+pub(super) fn additions(task: &Task, veth_specs: &[VethSpec]) -> Option<Vec<VethSpec>> {
     let declines =
         task.spec.container.sysctls.iter().any(|(name, value)| name.ends_with(".disable_ipv6") && value != "0");
-    let addition = |cable: &VethSpec| {
-        let leads_out = !cable.gateways.is_empty();
-        let addresses = Vec::from_iter(leads_out.then(|| Cidr { address: of_link(cable.mac), prefix: 128 }));
-        VethSpec { addresses, gateways: Vec::from_iter(leads_out.then_some(GATEWAY)), ..cable.clone() }
+    let addition = |veth_spec: &VethSpec| {
+        let leads_out = !veth_spec.gateways.is_empty();
+        let addresses = Vec::from_iter(leads_out.then(|| Cidr { address: of_link(veth_spec.mac), prefix: 128 }));
+        VethSpec { addresses, gateways: Vec::from_iter(leads_out.then_some(GATEWAY)), ..veth_spec.clone() }
     };
-    (!declines && is_missing(&task.networks) && is_supported()).then(|| cables.iter().map(addition).collect())
+    (!declines && is_missing(&task.networks) && is_supported()).then(|| veth_specs.iter().map(addition).collect())
 }

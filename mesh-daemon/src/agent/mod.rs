@@ -72,7 +72,7 @@ pub use self::datapath::{DatapathConfig, DatapathDriver};
 pub use self::desired::{Host, Publishing, REASON_MAP_FULL, REASON_RESERVED};
 pub use self::session::Managers;
 pub use self::snapshot::{AgentSnapshot, MapUsage};
-pub use self::storage::load as picture_at;
+pub use self::storage::load as load_assignments;
 pub use self::veth::{VethError, remove_links};
 
 /// So many things that the session says wait to be taken in.
@@ -122,7 +122,7 @@ pub struct AgentConfig {
     /// Sockets of its tasks' resolvers.
     pub resolvers: SocketStore,
     /// Where it shows how it does.
-    pub shown: AgentSnapshot,
+    pub snapshot: AgentSnapshot,
     /// Keeps its parts running.
     pub supervisor: Supervisor,
 }
@@ -156,12 +156,12 @@ pub enum AgentError {
 /// A node's agent.
 pub struct Agent {
     parts: AgentConfig,
-    heard: mpsc::Sender<AgentEvent>,
+    events: mpsc::Sender<AgentEvent>,
 }
 
 /// What changes while the agent runs.
 struct Running {
-    picture: Assignments,
+    assignments: Assignments,
     /// Pieces of a picture that is not complete yet.
     coming: Option<Assignments>,
     /// Whether the picture comes from managers of now, not from disk.
@@ -176,15 +176,15 @@ struct Running {
     port: Option<u16>,
     /// What keys of encrypted networks are made of, the oldest first; none until managers have said it.
     secrets: Vec<Secret>,
-    shown: AgentSnapshot,
+    snapshot: AgentSnapshot,
 }
 
 impl Agent {
     /// An agent, and what it has to say to the rest of the node.
     #[must_use]
     pub fn new(parts: AgentConfig) -> (Self, mpsc::Receiver<AgentEvent>) {
-        let (heard, receiver) = mpsc::channel(SESSION_QUEUE);
-        (Self { parts, heard }, receiver)
+        let (events, receiver) = mpsc::channel(SESSION_QUEUE);
+        (Self { parts, events }, receiver)
     }
 
     /// Works until `stop`; containers and packet path stay then, and nobody changes them any more.
@@ -193,50 +193,50 @@ impl Agent {
     ///
     /// If it cannot begin.
     pub async fn run(self, stop: CancellationToken) -> Result<(), AgentError> {
-        let Self { parts, heard } = self;
-        let outbox = StatusReporter::default();
+        let Self { parts, events } = self;
+        let reporter = StatusReporter::default();
         let mut announcement = parts.announcement.clone();
         let NodeAddresses { mut host, mut firewall, .. } = parts.place.clone();
         let (leader, leads) = watch::channel(None);
         let payloads = Arc::new(Payloads::new(leads));
         let links = watch::Sender::new(std::collections::BTreeMap::new());
-        let shared = Arc::new(shared(&parts, outbox.clone(), Arc::clone(&payloads), links.clone()).await?);
+        let shared = Arc::new(shared(&parts, reporter.clone(), Arc::clone(&payloads), links.clone()).await?);
         let mut worker = Worker::new(shared, parts.supervisor.clone()).await?;
-        let (packets, applied, mut keys_flushed) = DatapathDriver::new(parts.packets.clone(), parts.shown.clone());
+        let (packets, applied, mut keys_flushed) = DatapathDriver::new(parts.packets.clone(), parts.snapshot.clone());
         let (told, mut telling) = mpsc::channel(SESSION_QUEUE);
         let mut in_force = AppliedVersion::new(applied.clone());
-        let session = session(&parts, outbox, applied, told, leader);
+        let session = session(&parts, reporter, applied, told, leader);
         let (wanted, wants) = watch::channel(None);
         let ending = CancellationToken::new();
         let mut parts_running = supervise(&parts, session, packets, wants, &ending);
         let ending = ending.drop_guard();
         let (mut running, mut keeping) = Running::begin(&parts, payloads);
         let mut adoption = Adoption::new(worker.running_before());
-        worker.follow(&running.picture.tasks, false);
+        worker.follow(&running.assignments.tasks, false);
         let mut links = links.subscribe();
         let mut names = TaskDns::new(parts.supervisor.clone(), parts.resolvers.clone(), parts.packets.pins.clone());
         let (mut members, mut gone) = (parts.gossip.members(), parts.gossip.removed_tasks());
-        let (mut removed, mut news) = (parts.shown.watch_removed(), Vec::new());
+        let (mut removed, mut news) = (parts.snapshot.watch_removed(), Vec::new());
         loop {
-            let rumours = gossip_state(&members.borrow_and_update(), &gone.borrow_and_update());
+            let gossip_state = gossip_state(&members.borrow_and_update(), &gone.borrow_and_update());
             let linked = links.borrow_and_update().clone();
-            names.follow(&running.picture, &rumours, &linked, in_force.has(running.version));
-            let is_adopted = adoption.is_complete(&running.picture.tasks, running.fresh, &linked);
+            names.follow(&running.assignments, &gossip_state, &linked, in_force.has(running.version));
+            let is_adopted = adoption.is_complete(&running.assignments.tasks, running.fresh, &linked);
             if let (true, Some(port)) = (is_adopted, running.port) {
                 let salt = announcement.borrow_and_update().salt;
                 let facts = NodeFacts { port, secrets: running.secrets.clone(), ..facts(&parts.place, salt) };
                 // Others take nothing from a node that was removed: its ports would lead nowhere, in silence.
-                let alone = removed.borrow_and_update().then(|| running.picture.local_only());
-                let picture = alone.as_ref().unwrap_or(&running.picture);
-                let (now, left_out) = desired(picture, &facts, &linked, &rumours, running.version);
-                parts.shown.put_omitted(left_out);
+                let alone = removed.borrow_and_update().then(|| running.assignments.local_only());
+                let assignments = alone.as_ref().unwrap_or(&running.assignments);
+                let (now, omitted) = desired(assignments, &facts, &linked, &gossip_state, running.version);
+                parts.snapshot.put_omitted(omitted);
                 set_desired(&wanted, now);
             }
-            stop.run_until_cancelled(tokio::time::sleep(storage::throttle_delay(&running.picture))).await;
+            stop.run_until_cancelled(tokio::time::sleep(storage::throttle_delay(&running.assignments))).await;
             tokio::select! {
                 count = telling.recv_many(&mut news, SESSION_QUEUE) => match count {
                     0 => break,
-                    _ => running.handle_messages(&mut news, &heard, &mut worker).await,
+                    _ => running.handle_messages(&mut news, &events, &mut worker).await,
                 },
                 // One after the other follows: a look at all of them together is enough.
                 Ok(()) = links.changed() => tokio::time::sleep(DEBOUNCE).await,
@@ -248,7 +248,7 @@ impl Agent {
                 Ok(()) = firewall.changed() => {}
                 () = in_force.changed() => {}
                 // The node is gone: the agent is dropped next.
-                Ok(()) = keys_flushed.changed() => drop(heard.send(AgentEvent::KeysFlushed).await),
+                Ok(()) = keys_flushed.changed() => drop(events.send(AgentEvent::KeysFlushed).await),
                 () = worker.reap() => {}
                 () = adoption.wait_for_timeout() => {}
                 () = stop.cancelled() => break,
@@ -296,21 +296,21 @@ async fn done(part: impl Future<Output = ()>) -> Result<(), Infallible> {
 
 fn session(
     parts: &AgentConfig,
-    outbox: StatusReporter,
+    reporter: StatusReporter,
     applied: watch::Receiver<u64>,
     told: mpsc::Sender<SessionMessage>,
     leader: watch::Sender<Leader>,
 ) -> Session {
     let (managers, announcement) = (Arc::clone(&parts.managers), parts.announcement.clone());
-    let shown = parts.shown.clone();
+    let snapshot = parts.snapshot.clone();
     Session {
         managers,
         announcement,
-        outbox,
+        reporter,
         applied,
         told,
         leader,
-        shown,
+        snapshot,
         name: String::new(),
         version: 0,
         strange: 0,
@@ -320,26 +320,26 @@ fn session(
 /// What all lives of tasks use.
 async fn shared(
     parts: &AgentConfig,
-    outbox: StatusReporter,
+    reporter: StatusReporter,
     payloads: Arc<Payloads>,
     links: watch::Sender<std::collections::BTreeMap<TaskId, task::TaskNetwork>>,
 ) -> Result<Shared, AgentError> {
-    let wires = VethManager::open().map_err(veth_error)?;
-    let own = Arc::new(bridge_network::BridgeAddresses::of(wires.aliases().await.map_err(veth_error)?));
+    let veths = VethManager::open().map_err(veth_error)?;
+    let own = Arc::new(bridge_network::BridgeAddresses::of(veths.aliases().await.map_err(veth_error)?));
     Ok(Shared {
         runtime: Arc::clone(&parts.runtime),
         payloads,
-        wires,
+        veths,
         throttle: throttle::Throttle::new(std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN)),
-        shown: parts.shown.clone(),
-        outbox,
+        snapshot: parts.snapshot.clone(),
+        reporter,
         clock: parts.clock.clone(),
         announcement: parts.announcement.clone(),
         namespaces: parts.namespaces.clone(),
         links,
-        cables: veth_specs(parts, Arc::clone(&own)),
+        veth_specs: veth_specs(parts, Arc::clone(&own)),
         own,
-        targets: targets(Arc::clone(&parts.shown.picture)),
+        targets: targets(Arc::clone(&parts.snapshot.assignments)),
     })
 }
 
@@ -369,16 +369,16 @@ impl Running {
     /// With what the node was told before the daemon's restart; if that is lost, its managers say it again. Changes are
     /// kept until it is dropped.
     fn begin(parts: &AgentConfig, payloads: Arc<Payloads>) -> (Self, JoinSet<()>) {
-        let picture = storage::load(&parts.state).unwrap_or_else(|error| {
+        let assignments = storage::load(&parts.state).unwrap_or_else(|error| {
             tracing::warn!(error = chain(&error), "what this node was told is lost: its managers are asked anew");
             Assignments::default()
         });
-        parts.shown.put_assignments(&picture);
+        parts.snapshot.put_assignments(&assignments);
         let (changed, changes) = watch::channel(());
         let mut keeping = JoinSet::new();
-        keeping.spawn(storage::save_on_change(parts.state.clone(), parts.shown.clone(), changes));
+        keeping.spawn(storage::save_on_change(parts.state.clone(), parts.snapshot.clone(), changes));
         let running = Self {
-            picture,
+            assignments,
             coming: None,
             fresh: false,
             unread: BTreeSet::new(),
@@ -387,7 +387,7 @@ impl Running {
             version: 0,
             port: parts.place.port,
             secrets: Vec::new(),
-            shown: parts.shown.clone(),
+            snapshot: parts.snapshot.clone(),
         };
         (running, keeping)
     }
@@ -396,26 +396,26 @@ impl Running {
     async fn handle_messages(
         &mut self,
         news: &mut Vec<SessionMessage>,
-        heard: &mpsc::Sender<AgentEvent>,
+        events: &mpsc::Sender<AgentEvent>,
         worker: &mut Worker,
     ) {
         let last = news.iter().rposition(|told| matches!(told, SessionMessage::Change(_, batch, _) if !batch.more));
         for (at, told) in news.drain(..).enumerate() {
-            self.handle_message(told, heard).await;
+            self.handle_message(told, events).await;
             if last == Some(at) {
-                self.payloads.follow(&mut self.picture.tasks);
-                self.shown.put_assignments(&self.picture);
-                worker.follow(&self.picture.tasks, self.fresh);
+                self.payloads.follow(&mut self.assignments.tasks);
+                self.snapshot.put_assignments(&self.assignments);
+                worker.follow(&self.assignments.tasks, self.fresh);
                 self.changed.send_replace(());
             }
         }
     }
 
-    async fn handle_message(&mut self, told: SessionMessage, heard: &mpsc::Sender<AgentEvent>) {
+    async fn handle_message(&mut self, told: SessionMessage, events: &mpsc::Sender<AgentEvent>) {
         // The node is gone: the agent is dropped next.
-        let tell = async |what: AgentEvent| drop(heard.send(what).await);
+        let tell = async |what: AgentEvent| drop(events.send(what).await);
         match told {
-            SessionMessage::Anew => {
+            SessionMessage::Reset => {
                 self.coming = Some(Assignments::default());
                 self.unread.clear();
             }
@@ -424,15 +424,15 @@ impl Running {
                 let more = batch.more;
                 match &mut self.coming {
                     Some(coming) => coming.apply(batch),
-                    None => self.picture.apply(batch),
+                    None => self.assignments.apply(batch),
                 }
                 if more {
                     return;
                 }
                 let unread = std::mem::take(&mut self.unread);
                 if let Some(mut coming) = self.coming.take() {
-                    unread.into_iter().for_each(|key| coming.keep_previous(&self.picture, key));
-                    (self.picture, self.fresh) = (coming, true);
+                    unread.into_iter().for_each(|key| coming.keep_previous(&self.assignments, key));
+                    (self.assignments, self.fresh) = (coming, true);
                 }
                 self.version = version;
             }
@@ -479,8 +479,8 @@ fn veth_error(error: VethError) -> AgentError {
 }
 
 fn veth_specs(parts: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -> VethSpecs {
-    let (picture, place, salt) =
-        (Arc::clone(&parts.shown.picture), parts.place.clone(), parts.announcement.borrow().salt);
+    let (assignments, place, salt) =
+        (Arc::clone(&parts.snapshot.assignments), parts.place.clone(), parts.announcement.borrow().salt);
     Box::new(move |assigned, addresses| {
         let facts = facts(&place, salt);
         if !addresses.is_empty() {
@@ -488,15 +488,15 @@ fn veth_specs(parts: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) ->
             let alias = own.alias(&veth::host_name(task, 0));
             return Ok(vec![bridge_network::veth_spec(desired::mac(task, 0), addresses.to_vec(), alias, &facts.host)]);
         }
-        let picture = picture.lock().unwrap_or_else(PoisonError::into_inner);
-        desired::veth_specs(assigned, &picture, &facts)
+        let assignments = assignments.lock().unwrap_or_else(PoisonError::into_inner);
+        desired::veth_specs(assigned, &assignments, &facts)
     })
 }
 
-fn targets(picture: Arc<Mutex<Assignments>>) -> Targets {
+fn targets(assignments: Arc<Mutex<Assignments>>) -> Targets {
     Box::new(move |assigned| {
-        let picture = picture.lock().unwrap_or_else(PoisonError::into_inner);
-        readiness::targets(assigned, &picture)
+        let assignments = assignments.lock().unwrap_or_else(PoisonError::into_inner);
+        readiness::targets(assigned, &assignments)
     })
 }
 

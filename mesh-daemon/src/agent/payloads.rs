@@ -70,12 +70,12 @@ pub(super) struct Payloads {
     kept: Mutex<BTreeMap<PayloadId, Arc<PayloadEntry>>>,
     leader: watch::Receiver<Leader>,
     /// One is fetched at a time, so that the way to the managers is free for other things.
-    turn: tokio::sync::Mutex<()>,
+    permit: tokio::sync::Mutex<()>,
 }
 
 impl Payloads {
     pub(super) fn new(leader: watch::Receiver<Leader>) -> Self {
-        Self { kept: Mutex::default(), leader, turn: tokio::sync::Mutex::default() }
+        Self { kept: Mutex::default(), leader, permit: tokio::sync::Mutex::default() }
     }
 
     fn entries(&self) -> MutexGuard<'_, BTreeMap<PayloadId, Arc<PayloadEntry>>> {
@@ -128,9 +128,9 @@ impl Payloads {
             };
             match content {
                 Ok(content) => contents.insert(id, Arc::clone(content)),
-                Err(refusal) => {
+                Err(rpc_error) => {
                     self.forget(id, &entry);
-                    return Err(told(refusal));
+                    return Err(told(rpc_error));
                 }
             };
         }
@@ -148,7 +148,7 @@ impl Payloads {
     /// Asks until there is an answer: without managers it waits for them.
     async fn fetch(&self, id: PayloadId, trouble: &watch::Sender<String>) -> Result<Arc<Content>, RpcError> {
         let mut leader = self.leader.clone();
-        let (mut content, mut refusals) = (Content::default(), 0);
+        let (mut content, mut rejections) = (Content::default(), 0);
         loop {
             // A manager of an older version may lead by now, and have told it.
             if let Some(told) = self.entries().get(&id).and_then(|entry| entry.content().cloned()) {
@@ -162,17 +162,17 @@ impl Payloads {
                 }
                 continue;
             };
-            let turn = self.turn.lock().await;
+            let permit = self.permit.lock().await;
             let fetched = fetch_rest(&*source, id, &mut content).await;
-            drop(turn);
-            let Err(refusal) = fetched else { return Ok(Arc::new(content)) };
-            refusals += usize::from(is_final(refusal.code));
-            if refusals == MAX_REJECTIONS {
-                return Err(refusal);
+            drop(permit);
+            let Err(rpc_error) = fetched else { return Ok(Arc::new(content)) };
+            rejections += usize::from(is_final(rpc_error.code));
+            if rejections == MAX_REJECTIONS {
+                return Err(rpc_error);
             }
             // Said once per distinct reason.
             trouble.send_if_modified(|said| {
-                let reason = refusal.to_string();
+                let reason = rpc_error.to_string();
                 let is_new = *said != reason;
                 if is_new {
                     tracing::info!(%id, reason, "not fetched yet");

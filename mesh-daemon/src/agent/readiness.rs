@@ -18,8 +18,8 @@ const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
 
 /// The TCP ports of a task that others are led to.
-pub(super) fn targets(assigned: &AssignedTask, picture: &Assignments) -> Vec<u16> {
-    let service = assigned.task.service_id.and_then(|service| picture.services.get(&service));
+pub(super) fn targets(assigned: &AssignedTask, assignments: &Assignments) -> Vec<u16> {
+    let service = assigned.task.service_id.and_then(|service| assignments.services.get(&service));
     let ports = service.into_iter().flat_map(|service| &service.endpoint.ports);
     let led = ports.filter(|port| port.protocol == Protocol::Tcp && port.publish_mode == PublishMode::Ingress);
     led.map(|port| port.target_port).collect()

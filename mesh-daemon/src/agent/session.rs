@@ -55,7 +55,7 @@ const MAX_CANDIDATES: usize = 2;
 #[derive(Debug)]
 pub(super) enum SessionMessage {
     /// Forget the picture: a complete one follows.
-    Anew,
+    Reset,
     /// A change of the picture that leads to this version, and items that stay as they are: they cannot be read.
     Change(u64, Batch, Vec<ItemKey>),
     /// What the managers hold of the node itself (JSON).
@@ -73,13 +73,13 @@ pub(super) enum SessionMessage {
 pub(super) struct Session {
     pub(super) managers: Arc<dyn Managers>,
     pub(super) announcement: watch::Receiver<Announcement>,
-    pub(super) outbox: StatusReporter,
+    pub(super) reporter: StatusReporter,
     /// The version in force on this node.
     pub(super) applied: watch::Receiver<u64>,
     pub(super) told: mpsc::Sender<SessionMessage>,
     /// The manager of the session, while there is one.
     pub(super) leader: watch::Sender<Leader>,
-    pub(super) shown: AgentSnapshot,
+    pub(super) snapshot: AgentSnapshot,
     /// How often managers took this node for a stranger since its last session.
     pub(super) strange: u32,
     /// The session to go on from.
@@ -96,22 +96,22 @@ impl Session {
             // Managers would give it tasks that nobody reaches.
             let managers = if self.managers.has_advertise_addr() { self.managers.known() } else { Vec::new() };
             let guesses =
-                if self.shown.disconnected_warning().is_some() { self.candidates(&managers) } else { Vec::new() };
+                if self.snapshot.disconnected_warning().is_some() { self.candidates(&managers) } else { Vec::new() };
             for manager in managers.iter().chain(&guesses) {
                 let began = tokio::time::Instant::now();
-                let refusal = match self.run_once(manager).await {
+                let rpc_error = match self.run_once(manager).await {
                     Ok(()) => "the session ended".to_owned(),
                     Err(_) if !self.managers.known().contains(manager) && guesses.contains(manager) => said.clone(),
-                    Err(refusal) => {
-                        self.strange += u32::from(refusal.is_unknown_ca());
-                        if refusal.is_node_removed() || self.strange >= MAX_UNKNOWN_CA_FAILURES {
-                            self.shown.put_removed(true);
+                    Err(rpc_error) => {
+                        self.strange += u32::from(rpc_error.is_unknown_ca());
+                        if rpc_error.is_node_removed() || self.strange >= MAX_UNKNOWN_CA_FAILURES {
+                            self.snapshot.put_removed(true);
                         }
-                        chain(&refusal)
+                        chain(&rpc_error)
                     }
                 };
                 self.leader.send_replace(None);
-                self.shown.lose_session();
+                self.snapshot.lose_session();
                 if self.told.is_closed() {
                     return;
                 }
@@ -119,9 +119,9 @@ impl Session {
                     wait = BACKOFF.0;
                 }
                 // Said once per distinct reason.
-                if refusal != said {
-                    tracing::info!(%manager, reason = refusal, "no session with the manager");
-                    said = refusal;
+                if rpc_error != said {
+                    tracing::info!(%manager, reason = rpc_error, "no session with the manager");
+                    said = rpc_error;
                 }
             }
             tokio::time::sleep(wait).await;
@@ -134,7 +134,7 @@ impl Session {
         let Some(port) = known.iter().find_map(|address| address.rsplit(':').next()?.parse().ok()) else {
             return Vec::new();
         };
-        let others = self.shown.members().into_iter().filter_map(|member| member.gossip);
+        let others = self.snapshot.members().into_iter().filter_map(|member| member.gossip);
         let others = others.map(|at| std::net::SocketAddr::new(at.ip(), port).to_string());
         rand::seq::IteratorRandom::sample(
             others.filter(|address| !known.contains(address)),
@@ -174,7 +174,7 @@ impl Session {
                     }
                     send(&up, AgentMessage::Heartbeat).await;
                 }
-                () = self.outbox.wait_for_pending() => self.report(&up, &mut reported).await,
+                () = self.reporter.wait_for_pending() => self.report(&up, &mut reported).await,
                 changed = self.applied.changed() => if changed.is_ok() {
                     let version = *self.applied.borrow_and_update();
                     // Versions are counted anew by another leader: one that is ahead is of the one before.
@@ -204,8 +204,8 @@ impl Session {
                 }
                 *heartbeat = tokio::time::interval(Duration::from_millis(heartbeat_ms.max(100).into()));
                 self.leader.send_replace(Some(Arc::new(link.clone())));
-                self.shown.put_removed(false);
-                self.shown.gain_session();
+                self.snapshot.put_removed(false);
+                self.snapshot.gain_session();
                 self.strange = 0;
                 return Ok(());
             }
@@ -215,7 +215,7 @@ impl Session {
                 for UnknownItem { key, error } in &unread {
                     tracing::warn!(item = ?key, %error, "passed over: a newer manager says what this version cannot read");
                 }
-                if since == 0 && self.told.send(SessionMessage::Anew).await.is_err() {
+                if since == 0 && self.told.send(SessionMessage::Reset).await.is_err() {
                     return Ok(());
                 }
                 // A complete picture that breaks off halfway is no base for changes.
@@ -236,7 +236,7 @@ impl Session {
                 return Ok(());
             }
             ManagerMessage::StatusesTaken(number) => {
-                self.outbox.acknowledge(number);
+                self.reporter.acknowledge(number);
                 return Ok(());
             }
             ManagerMessage::NetworkKeys(body) => SessionMessage::Keys(body),
@@ -254,7 +254,7 @@ impl Session {
     }
 
     async fn report(&self, up: &mpsc::Sender<AgentMessage>, reported: &mut u64) {
-        while let Some((batch, report)) = self.outbox.report(MAX_STATUSES) {
+        while let Some((batch, report)) = self.reporter.report(MAX_STATUSES) {
             if batch <= *reported {
                 return;
             }

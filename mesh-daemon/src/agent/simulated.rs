@@ -13,32 +13,32 @@ use crate::model::task::TaskStatus;
 
 /// Runs until it is dropped, and passes on what the leader says of the node's role.
 pub(crate) async fn run(managers: Arc<dyn Managers>, announcement: Announcement, own: mpsc::Sender<NodeRecord>) {
-    let (outbox, announcement, applied) =
+    let (reporter, announcement, applied) =
         (StatusReporter::default(), watch::Sender::new(announcement), watch::Sender::new(0));
     let (told, mut telling) = mpsc::channel(SESSION_QUEUE);
     let session = Session {
         managers,
         announcement: announcement.subscribe(),
-        outbox: outbox.clone(),
+        reporter: reporter.clone(),
         applied: applied.subscribe(),
         told,
         leader: watch::Sender::new(None),
-        shown: AgentSnapshot::default(),
+        snapshot: AgentSnapshot::default(),
         strange: 0,
         name: String::new(),
         version: 0,
     };
     let obey = async {
-        let mut picture = Assignments::default();
+        let mut assignments = Assignments::default();
         while let Some(told) = telling.recv().await {
             match told {
-                SessionMessage::Anew => picture = Assignments::default(),
+                SessionMessage::Reset => assignments = Assignments::default(),
                 SessionMessage::Change(version, batch, _) => {
-                    picture.apply(batch);
-                    for task in picture.tasks.values().map(|assigned| &assigned.task) {
+                    assignments.apply(batch);
+                    for task in assignments.tasks.values().map(|assigned| &assigned.task) {
                         let state = task.desired_state.min(TaskState::Shutdown);
                         if task.status.state < state {
-                            outbox.put(task.id, TaskStatus { state, ..TaskStatus::default() });
+                            reporter.put(task.id, TaskStatus { state, ..TaskStatus::default() });
                         }
                     }
                     applied.send_replace(version);

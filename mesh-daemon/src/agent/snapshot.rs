@@ -24,10 +24,10 @@ pub type MapUsage = (&'static str, usize, u32);
 #[derive(Clone, Default)]
 pub struct AgentSnapshot {
     /// What managers told last.
-    pub(super) picture: Arc<Mutex<Assignments>>,
-    places: Arc<Mutex<Vec<MapUsage>>>,
+    pub(super) assignments: Arc<Mutex<Assignments>>,
+    map_usage: Arc<Mutex<Vec<MapUsage>>>,
     path_mtu: Arc<Mutex<Option<u32>>>,
-    left_out: Arc<Mutex<Omitted>>,
+    omitted: Arc<Mutex<Omitted>>,
     datapath_failure: Arc<Mutex<Option<String>>>,
     removed: Arc<watch::Sender<bool>>,
     /// Links of tasks that packets find, and whether those to a service do; None until the packet path follows this daemon.
@@ -46,14 +46,14 @@ impl AgentSnapshot {
     /// What people call the services of the swarm.
     #[must_use]
     pub fn service_names(&self) -> BTreeMap<ServiceId, String> {
-        let picture = lock(&self.picture);
-        picture.services.values().map(|service| (service.id, service.name.clone())).collect()
+        let assignments = lock(&self.assignments);
+        assignments.services.values().map(|service| (service.id, service.name.clone())).collect()
     }
 
     /// The nodes of the swarm.
     #[must_use]
     pub fn members(&self) -> Vec<PeerNode> {
-        lock(&self.picture).members.values().cloned().collect()
+        lock(&self.assignments).members.values().cloned().collect()
     }
 
     /// Why the packet path does not follow what the node is told, if that lasts.
@@ -84,20 +84,20 @@ impl AgentSnapshot {
     /// A task of this node.
     #[must_use]
     pub fn local_task(&self, task: TaskId) -> Option<Task> {
-        lock(&self.picture).tasks.get(&task).map(|assigned| assigned.task.clone())
+        lock(&self.assignments).tasks.get(&task).map(|assigned| assigned.task.clone())
     }
 
     /// What people call a network.
     #[must_use]
     pub fn network_name(&self, network: NetworkId) -> Option<String> {
-        lock(&self.picture).networks.get(&network).map(|network| network.spec.annotations.name.clone())
+        lock(&self.assignments).networks.get(&network).map(|network| network.spec.annotations.name.clone())
     }
 
     /// The ports that services publish on all nodes.
     #[must_use]
     pub fn published(&self) -> BTreeSet<(Protocol, u16)> {
-        let picture = lock(&self.picture);
-        let ports = picture.services.values().flat_map(|service| &service.endpoint.ports);
+        let assignments = lock(&self.assignments);
+        let ports = assignments.services.values().flat_map(|service| &service.endpoint.ports);
         let ports = ports.filter(|port| port.publish_mode == PublishMode::Ingress);
         ports.map(|port| (port.protocol, port.published_port)).collect()
     }
@@ -105,14 +105,14 @@ impl AgentSnapshot {
     /// How full the maps of the packet path are, but for that of flows.
     #[must_use]
     pub fn map_usage(&self) -> Vec<MapUsage> {
-        lock(&self.places).clone()
+        lock(&self.map_usage).clone()
     }
 
     /// What should be in the packet path of this node and cannot, a line for each reason.
     #[must_use]
     pub fn omitted(&self) -> Vec<String> {
         let line = |(why, count): (&String, &usize)| format!("{count} left out of the packet path: {why}");
-        lock(&self.left_out).iter().map(line).collect()
+        lock(&self.omitted).iter().map(line).collect()
     }
 
     /// Whether managers say that this node is no longer in the swarm.
@@ -137,13 +137,13 @@ impl AgentSnapshot {
         self.gain_session();
         self.put_datapath_failure(None);
         // The next agent may be of another swarm.
-        lock(&self.picture).members.clear();
-        lock(&self.left_out).clear();
+        lock(&self.assignments).members.clear();
+        lock(&self.omitted).clear();
     }
 
     /// Says what is new of it.
     pub(super) fn put_omitted(&self, now: Omitted) {
-        let mut before = lock(&self.left_out);
+        let mut before = lock(&self.omitted);
         for (why, count) in now.iter().filter(|(why, _)| !before.contains_key(*why)) {
             tracing::error!(count, why, "left out of the packet path");
         }
@@ -194,17 +194,17 @@ impl AgentSnapshot {
         *lock(&self.path_mtu) = mtu;
     }
 
-    pub(super) fn put_map_usage(&self, places: Vec<MapUsage>) {
-        *lock(&self.places) = places;
+    pub(super) fn put_map_usage(&self, map_usage: Vec<MapUsage>) {
+        *lock(&self.map_usage) = map_usage;
     }
 
     pub(super) fn assignments(&self) -> Assignments {
-        lock(&self.picture).clone()
+        lock(&self.assignments).clone()
     }
 
-    pub(super) fn put_assignments(&self, picture: &Assignments) {
-        lock(&self.picture).clone_from(picture);
-        let now = picture.services.values().filter(|it| !it.endpoint.ports.is_empty()).map(|it| it.id).collect();
+    pub(super) fn put_assignments(&self, assignments: &Assignments) {
+        lock(&self.assignments).clone_from(assignments);
+        let now = assignments.services.values().filter(|it| !it.endpoint.ports.is_empty()).map(|it| it.id).collect();
         self.publishing.send_if_modified(|ids| std::mem::replace(ids, now) != *ids);
     }
 }

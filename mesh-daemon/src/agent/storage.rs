@@ -20,11 +20,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// How long to wait after a pass over the whole picture: some times what the pass costs, so that in a burst many changes share
 /// one. A change that comes alone does not wait.
-pub(super) fn throttle_delay(picture: &Assignments) -> Duration {
+pub(super) fn throttle_delay(assignments: &Assignments) -> Duration {
     const DELAY_PER_ITEM: Duration = Duration::from_micros(150);
     const MAX_DELAY: Duration = Duration::from_millis(300);
-    let services: usize = picture.services.values().map(|service| 1 + service.endpoint.ports.len() / 4).sum();
-    let items = services + picture.backends.len() + picture.tasks.len();
+    let services: usize = assignments.services.values().map(|service| 1 + service.endpoint.ports.len() / 4).sum();
+    let items = services + assignments.backends.len() + assignments.tasks.len();
     DELAY_PER_ITEM.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX)).min(MAX_DELAY)
 }
 
@@ -38,29 +38,29 @@ pub fn load(path: &Path) -> Result<Assignments, ReadError> {
 }
 
 /// The same without anything secret.
-fn plain(mut picture: Assignments) -> Assignments {
-    for assigned in picture.tasks.values_mut() {
+fn plain(mut assignments: Assignments) -> Assignments {
+    for assigned in assignments.tasks.values_mut() {
         assigned.secrets.clear();
         assigned.configs.clear();
         assigned.task.spec.registry_auth = None;
     }
-    picture
+    assignments
 }
 
-fn save(path: &Path, picture: Assignments) -> io::Result<()> {
-    atomic_file::write(path, &serde_json::to_vec(&plain(picture))?, 0o600)
+fn save(path: &Path, assignments: Assignments) -> io::Result<()> {
+    atomic_file::write(path, &serde_json::to_vec(&plain(assignments))?, 0o600)
 }
 
 /// Keeps what is shown, now and each time that it has changed, until nobody can change it any more.
-pub(super) async fn save_on_change(path: PathBuf, shown: AgentSnapshot, mut changed: watch::Receiver<()>) {
+pub(super) async fn save_on_change(path: PathBuf, snapshot: AgentSnapshot, mut changed: watch::Receiver<()>) {
     // The file may be one of an older version, with secrets in it.
     changed.mark_changed();
     let mut said = None;
     while changed.changed().await.is_ok() {
-        let (path, picture) = (path.clone(), shown.assignments());
-        let pause = SAVE_INTERVAL.max(4 * throttle_delay(&picture));
+        let (path, assignments) = (path.clone(), snapshot.assignments());
+        let pause = SAVE_INTERVAL.max(4 * throttle_delay(&assignments));
         // A disk may take its time, and tasks do not wait for it.
-        let kept = tokio::task::spawn_blocking(move || save(&path, picture)).await;
+        let kept = tokio::task::spawn_blocking(move || save(&path, assignments)).await;
         let Err(error) = kept.map_err(io::Error::other).flatten() else {
             said = None;
             tokio::time::sleep(pause).await;

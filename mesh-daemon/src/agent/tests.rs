@@ -117,19 +117,19 @@ async fn what_a_node_was_told_is_kept_without_secrets_and_a_torn_file_is_only_lo
     let stored = include_str!("stored/assignments.json");
     assert!(stored.contains("dG9wIHNlY3JldA=="));
     fs::write(&path, stored).unwrap();
-    let picture = storage::load(&path).unwrap();
-    assert_eq!((picture.networks.len(), picture.members.len(), picture.tasks.len()), (3, 2, 2));
-    let shown = AgentSnapshot::default();
-    let mut told = picture.clone();
+    let assignments = storage::load(&path).unwrap();
+    assert_eq!((assignments.networks.len(), assignments.members.len(), assignments.tasks.len()), (3, 2, 2));
+    let snapshot = AgentSnapshot::default();
+    let mut told = assignments.clone();
     let login = Some(Payload(b"{\"password\":\"hunter2\"}".to_vec()));
     told.tasks.values_mut().for_each(|assigned| assigned.task.spec.registry_auth.clone_from(&login));
-    shown.put_assignments(&told);
+    snapshot.put_assignments(&told);
     let (changed, changes) = watch::channel(());
     drop(changed);
-    storage::save_on_change(path.clone(), shown, changes).await;
+    storage::save_on_change(path.clone(), snapshot, changes).await;
     let kept = fs::read_to_string(&path).unwrap();
     assert!(!kept.contains("dG9wIHNlY3JldA=="));
-    assert_eq!(storage::load(&path).unwrap(), picture);
+    assert_eq!(storage::load(&path).unwrap(), assignments);
     for torn in ["", "{", &kept[..kept.len() / 2], "\0\0\0\0"] {
         fs::write(&path, torn).unwrap();
         assert!(storage::load(&path).is_err(), "{torn}");
@@ -156,16 +156,16 @@ async fn packets_flow_as_before_until_it_is_known_whose_the_running_containers_a
 
 #[test]
 fn reports_fit_into_messages() {
-    let outbox = StatusReporter::default();
+    let reporter = StatusReporter::default();
     let err = "\u{1}".repeat(1 << 20);
     for number in 0..1000 {
-        outbox.put(TaskId::from_u128(number), TaskStatus { err: err.clone(), ..TaskStatus::default() });
+        reporter.put(TaskId::from_u128(number), TaskStatus { err: err.clone(), ..TaskStatus::default() });
     }
     let mut reported = 0;
-    while let Some((number, report)) = outbox.report(1000) {
+    while let Some((number, report)) = reporter.report(1000) {
         assert!(serde_json::to_vec(&report).unwrap().len() < MAX_MESSAGE);
         reported += report.statuses.len();
-        outbox.acknowledge(number);
+        reporter.acknowledge(number);
     }
     assert_eq!(reported, 1000);
 }

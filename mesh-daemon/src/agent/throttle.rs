@@ -41,7 +41,7 @@ impl Throttle {
     pub(super) async fn acquire(&self, service: Option<ServiceId>) -> Permit {
         let own = {
             let mut services = self.services.lock().unwrap_or_else(PoisonError::into_inner);
-            services.retain(|_, turns| Arc::strong_count(turns) > 1);
+            services.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
             Arc::clone(services.entry(service).or_insert_with(|| Arc::new(Semaphore::new(self.per_service))))
         };
         // Neither is ever closed.
@@ -72,9 +72,9 @@ mod tests {
         for (services, tasks, takes, last, begins) in [(1, 300, 1, 99, 0), (2, 300, 1, 50, 1), (6, 6, 3600, 0, 5)] {
             let (throttle, begun) = (&Throttle::new(NonZero::<usize>::MIN), Instant::now());
             let start = |service| async move {
-                let mut turn = throttle.acquire(Some(ServiceId::from_u128(service))).await;
+                let mut permit = throttle.acquire(Some(ServiceId::from_u128(service))).await;
                 let at = begun.elapsed().as_secs();
-                turn.during(tokio::time::sleep(Duration::from_secs(takes))).await;
+                permit.during(tokio::time::sleep(Duration::from_secs(takes))).await;
                 at
             };
             let all = (0..tasks).map(|task| task % services).chain([99]).map(start);

@@ -140,10 +140,10 @@ impl VethManager {
         &self,
         task: TaskId,
         netns: &Path,
-        cables: &[VethSpec],
+        veth_specs: &[VethSpec],
     ) -> Result<Vec<String>, VethError> {
         let (inside, _driver) = connect_in(netns)?;
-        if cables.iter().flat_map(|cable| &cable.addresses).any(|cidr| cidr.address.is_ipv6()) {
+        if veth_specs.iter().flat_map(|veth_spec| &veth_spec.addresses).any(|cidr| cidr.address.is_ipv6()) {
             netns::enter(netns, allow_ipv6)?;
         }
         let lo = index(&inside, "lo").await?;
@@ -151,11 +151,11 @@ impl VethManager {
             set(&inside, LinkUnspec::new_with_index(lo).up().build(), "bring up lo").await?;
         }
         let mut names = Vec::new();
-        for (number, cable) in cables.iter().enumerate() {
+        for (number, veth_spec) in veth_specs.iter().enumerate() {
             let name = host_name(task, number);
             if index(&inside, &task_name(number)).await?.is_none() {
-                self.make(&inside, netns, &name, number, cable).await?;
-                add_gateway_routes(&inside, cables, number).await?;
+                self.make(&inside, netns, &name, number, veth_spec).await?;
+                add_gateway_routes(&inside, veth_specs, number).await?;
             }
             names.push(name);
         }
@@ -168,13 +168,13 @@ impl VethManager {
         netns: &Path,
         name: &str,
         number: usize,
-        cable: &VethSpec,
+        veth_spec: &VethSpec,
     ) -> Result<(), VethError> {
         // One that an earlier attempt left half made.
         self.remove(name).await?;
         let peer = peer_name(name);
         let netlink = |what: String| move |source| VethError::Netlink { what, source };
-        let pair = LinkVeth::new(name, &peer).mtu(cable.takes).build();
+        let pair = LinkVeth::new(name, &peer).mtu(veth_spec.takes).build();
         self.handle.link().add(pair).execute().await.map_err(netlink(format!("make link {name}")))?;
         // The node's end needs no address and no route. A host without IPv6 has no such file.
         let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
@@ -185,14 +185,15 @@ impl VethManager {
             return Err(netlink(format!("find {peer} in the namespace"))(rtnetlink::Error::RequestFailed));
         };
         let own = task_name(number);
-        let end = LinkUnspec::new_with_index(at).name(&own).address(cable.mac.to_vec()).mtu(cable.takes).up().build();
+        let end =
+            LinkUnspec::new_with_index(at).name(&own).address(veth_spec.mac.to_vec()).mtu(veth_spec.takes).up().build();
         set(inside, end, "bring up the task's end").await?;
         let mut end = LinkUnspec::new_with_name(name).up().build();
-        end.attributes.extend(cable.alias.clone().map(LinkAttribute::IfAlias));
+        end.attributes.extend(veth_spec.alias.clone().map(LinkAttribute::IfAlias));
         set(&self.handle, end, "bring up the node's end").await?;
-        for cidr in &cable.addresses {
+        for cidr in &veth_spec.addresses {
             add_address(inside, at, *cidr).await.map_err(netlink(format!("add address {cidr}")))?;
-            let route = inside.route().add(to_subnet(*cidr, at, cable.mtu)).execute().await;
+            let route = inside.route().add(to_subnet(*cidr, at, veth_spec.mtu)).execute().await;
             route.map_err(netlink(format!("route {}", cidr.network())))?;
         }
         netns::enter(netns, || ethtool::switch(&own, &[ethtool::GRO], &TUNNEL_OFFLOADS))?
@@ -231,9 +232,9 @@ impl VethManager {
 ///
 /// If a link stays.
 pub async fn remove_links(tasks: &[TaskId]) -> Result<(), VethError> {
-    let wires = VethManager::open()?;
+    let veths = VethManager::open()?;
     for task in tasks {
-        wires.disconnect_all(*task).await?;
+        veths.disconnect_all(*task).await?;
     }
     Ok(())
 }
@@ -242,8 +243,8 @@ pub async fn remove_links(tasks: &[TaskId]) -> Result<(), VethError> {
 pub(super) async fn add_ipv6(netns: &Path, additions: &[VethSpec]) -> Result<(), VethError> {
     let (inside, _driver) = connect_in(netns)?;
     netns::enter(netns, allow_ipv6)?;
-    for (number, cable) in additions.iter().enumerate() {
-        let (Some(cidr), Some(link)) = (cable.addresses.first(), index(&inside, &task_name(number)).await?) else {
+    for (number, veth_spec) in additions.iter().enumerate() {
+        let (Some(cidr), Some(link)) = (veth_spec.addresses.first(), index(&inside, &task_name(number)).await?) else {
             continue;
         };
         match add_address(&inside, link, *cidr).await {
@@ -263,15 +264,15 @@ async fn add_address(inside: &Handle, link: u32, cidr: Cidr) -> Result<(), rtnet
 }
 
 /// Adds the routes that lead to the routers of one link.
-async fn add_gateway_routes(inside: &Handle, cables: &[VethSpec], number: usize) -> Result<(), VethError> {
-    let cable = &cables[number];
-    for gateway in &cable.gateways {
-        if egress_link(cables, gateway.is_ipv4()) == Some(number) {
-            route(inside, *gateway, number, cable.outside_mtu).await?;
+async fn add_gateway_routes(inside: &Handle, veth_specs: &[VethSpec], number: usize) -> Result<(), VethError> {
+    let veth_spec = &veth_specs[number];
+    for gateway in &veth_spec.gateways {
+        if egress_link(veth_specs, gateway.is_ipv4()) == Some(number) {
+            route(inside, *gateway, number, veth_spec.outside_mtu).await?;
         }
     }
-    if cables.len() > 1
-        && let Err(error) = answer(inside, number, cable).await
+    if veth_specs.len() > 1
+        && let Err(error) = answer(inside, number, veth_spec).await
     {
         tracing::warn!(error = chain(&error), "who comes to a task by one of its networks gets no answers");
     }
@@ -359,10 +360,10 @@ async fn route(inside: &Handle, gateway: IpAddr, number: usize, mtu: u32) -> Res
 /// The link by which a task leaves for everywhere else, of those with a router of this family: the first one with both families,
 /// if there is one. Published ports lead there too, so a server that answers datagrams from whatever address its kernel takes is
 /// understood.
-fn egress_link(cables: &[VethSpec], v4: bool) -> Option<usize> {
-    let has = |cable: &VethSpec, v4: bool| cable.gateways.iter().any(|gateway| gateway.is_ipv4() == v4);
-    let leading = cables.iter().enumerate().filter(|(_, cable)| has(cable, v4));
-    leading.min_by_key(|(number, cable)| (!has(cable, false), *number)).map(|(number, _)| number)
+fn egress_link(veth_specs: &[VethSpec], v4: bool) -> Option<usize> {
+    let has = |veth_spec: &VethSpec, v4: bool| veth_spec.gateways.iter().any(|gateway| gateway.is_ipv4() == v4);
+    let leading = veth_specs.iter().enumerate().filter(|(_, veth_spec)| has(veth_spec, v4));
+    leading.min_by_key(|(number, veth_spec)| (!has(veth_spec, false), *number)).map(|(number, _)| number)
 }
 
 /// The way to everywhere.
@@ -380,13 +381,15 @@ fn default_route(gateway: IpAddr, link: u32, mtu: u32) -> RouteMessage {
 
 /// Has the task answer by this link whoever came by it: all else leaves by one of them. So published ports may lead to any
 /// network of a task, as they do for a while when a service changes its networks.
-async fn answer(inside: &Handle, number: usize, cable: &VethSpec) -> Result<(), VethError> {
+async fn answer(inside: &Handle, number: usize, veth_spec: &VethSpec) -> Result<(), VethError> {
     let Some(link) = index(inside, &task_name(number)).await? else { return Ok(()) };
     let table = FIRST_REPLY_TABLE.saturating_add(u32::try_from(number).unwrap_or(0));
     let refused = |source| VethError::Netlink { what: format!("route answers by {}", task_name(number)), source };
-    for cidr in &cable.addresses {
-        let Some(gateway) = cable.gateways.iter().find(|it| it.is_ipv4() == cidr.address.is_ipv4()) else { continue };
-        for mut way in [to_subnet(*cidr, link, cable.mtu), default_route(*gateway, link, cable.outside_mtu)] {
+    for cidr in &veth_spec.addresses {
+        let Some(gateway) = veth_spec.gateways.iter().find(|it| it.is_ipv4() == cidr.address.is_ipv4()) else {
+            continue;
+        };
+        for mut way in [to_subnet(*cidr, link, veth_spec.mtu), default_route(*gateway, link, veth_spec.outside_mtu)] {
             way.attributes.push(RouteAttribute::Table(table));
             inside.route().add(way).execute().await.map_err(refused)?;
         }

@@ -17,7 +17,7 @@ use crate::supervisor::Supervisor;
 pub(super) struct Worker {
     shared: Arc<Shared>,
     supervisor: Supervisor,
-    lives: BTreeMap<TaskId, watch::Sender<TaskCommand>>,
+    runners: BTreeMap<TaskId, watch::Sender<TaskCommand>>,
     running: JoinSet<TaskId>,
     /// Containers of an earlier daemon that no task has claimed yet.
     found: HashMap<TaskId, (ContainerId, State)>,
@@ -28,7 +28,7 @@ impl Worker {
     pub(super) async fn new(shared: Arc<Shared>, supervisor: Supervisor) -> Result<Self, RuntimeError> {
         let found = shared.runtime.list().await?;
         let found = found.into_iter().filter_map(|status| Some((status.task?, (status.id, status.state)))).collect();
-        Ok(Self { shared, supervisor, lives: BTreeMap::new(), running: JoinSet::new(), found })
+        Ok(Self { shared, supervisor, runners: BTreeMap::new(), running: JoinSet::new(), found })
     }
 
     /// Tasks whose containers run from before: their links are there, and will be found.
@@ -41,24 +41,24 @@ impl Worker {
     /// tasks with a container are taken up: for a new one there is not all that it needs.
     pub(super) fn follow(&mut self, tasks: &BTreeMap<TaskId, AssignedTask>, complete: bool) {
         for (id, assigned) in tasks {
-            match self.lives.get(id) {
-                Some(orders) => {
-                    self.shared.outbox.compare(*id, assigned.task.status.state);
-                    orders.send_if_modified(|order| {
-                        let same = matches!(order, TaskCommand::Be(before) if **before == *assigned);
+            match self.runners.get(id) {
+                Some(commands) => {
+                    self.shared.reporter.compare(*id, assigned.task.status.state);
+                    commands.send_if_modified(|command| {
+                        let same = matches!(command, TaskCommand::SetDesired(before) if **before == *assigned);
                         if !same {
-                            *order = TaskCommand::Be(Arc::new(assigned.clone()));
+                            *command = TaskCommand::SetDesired(Arc::new(assigned.clone()));
                         }
                         !same
                     });
                 }
                 None if !complete && !self.found.contains_key(id) => {}
-                None => self.begin(*id, TaskCommand::Be(Arc::new(assigned.clone()))),
+                None => self.begin(*id, TaskCommand::SetDesired(Arc::new(assigned.clone()))),
             }
         }
-        for (id, orders) in &self.lives {
+        for (id, commands) in &self.runners {
             if !tasks.contains_key(id) {
-                orders.send_replace(TaskCommand::Gone);
+                commands.send_replace(TaskCommand::Gone);
             }
         }
         if complete {
@@ -70,8 +70,8 @@ impl Worker {
         }
     }
 
-    fn begin(&mut self, id: TaskId, order: TaskCommand) {
-        let (orders, receiver) = watch::channel(order);
+    fn begin(&mut self, id: TaskId, command: TaskCommand) {
+        let (commands, receiver) = watch::channel(command);
         let (shared, supervisor) = (Arc::clone(&self.shared), self.supervisor.clone());
         let mut first = Some(self.found.remove(&id));
         self.running.spawn(async move {
@@ -90,15 +90,15 @@ impl Worker {
             supervisor.supervise(&format!("the life of task {id}"), &CancellationToken::new(), begin).await;
             id
         });
-        self.lives.insert(id, orders);
+        self.runners.insert(id, commands);
     }
 
     /// Waits until a life has ended, and forgets it; never returns while there is none.
     pub(super) async fn reap(&mut self) {
         match self.running.join_next().await {
             Some(Ok(id)) => {
-                self.lives.remove(&id);
-                self.shared.outbox.forget(id);
+                self.runners.remove(&id);
+                self.shared.reporter.forget(id);
             }
             Some(Err(error)) if error.is_panic() => tracing::error!(%error, "the life of a task broke off"),
             Some(Err(_)) => {}

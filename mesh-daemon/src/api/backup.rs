@@ -38,7 +38,7 @@ pub(super) async fn restore(
 ) -> Result<Json<String>, Error> {
     // First: who is refused while it still sends sees a broken connection, not why.
     let backup = body::read_up_to(body, MAX_BYTES).await?;
-    if !matches!(api.cluster.local().standing, LocalNodeState::Outside | LocalNodeState::Error) {
+    if !matches!(api.cluster.local().node_state, LocalNodeState::Outside | LocalNodeState::Error) {
         return Err(already_member());
     }
     let given = |name: &str| params.get(name).unwrap_or_default().to_owned();

@@ -114,5 +114,5 @@ pub(super) async fn events(
     if !answer.status().is_success() {
         return None;
     }
-    Some(answer.into_body().into_data_stream().map(|piece| piece.map_err(std::io::Error::other)).boxed())
+    Some(answer.into_body().into_data_stream().map(|chunk| chunk.map_err(std::io::Error::other)).boxed())
 }

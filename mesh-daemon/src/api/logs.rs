@@ -168,14 +168,14 @@ struct ServiceLogFollower {
 impl ServiceLogFollower {
     async fn next(mut self) -> Option<(io::Result<(Output, Bytes)>, Self)> {
         while !(self.is_removed && self.streams.is_empty()) {
-            let notice = tokio::select! {
+            let watch_event = tokio::select! {
                 line = self.streams.next(), if !self.streams.is_empty() => match line {
                     Some(line) => return Some((line, self)),
                     None => continue,
                 },
-                notice = self.watch.next() => notice?,
+                watch_event = self.watch.next() => watch_event?,
             };
-            match notice {
+            match watch_event {
                 WatchEvent::Transaction(done) if done.events.iter().any(|event| self.concerns(event)) => {
                     self.refresh(&done.view)
                 }

@@ -146,7 +146,7 @@ pub trait Cluster: Send + Sync + 'static {
     fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>>;
 
     /// Asks managers for a standalone container of this node; how it is then.
-    fn standalone(&self, wish: ContainerRequest) -> ApiFuture<'_, TaskStatus>;
+    fn standalone(&self, container_request: ContainerRequest) -> ApiFuture<'_, TaskStatus>;
 
     /// What a registry says of an image to who asks; None if that is not known in a moment. The CLI waits for it
     /// before each create, so this must answer fast.
@@ -154,7 +154,7 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Has the tasks of this node move elsewhere, since its machine is about to go down, and waits so long for that. Which
     /// are still here. None: it does not go down after all, and takes tasks again.
-    fn drain(&self, patience: Option<Duration>) -> ApiFuture<'_, Vec<String>>;
+    fn drain(&self, timeout: Option<Duration>) -> ApiFuture<'_, Vec<String>>;
 
     /// The firewall rules of this node, and those of the swarm as it has heard them.
     fn firewall(&self) -> [Rules; 2];
@@ -197,7 +197,7 @@ pub trait Cluster: Send + Sync + 'static {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalNode {
     /// What it is.
-    pub standing: LocalNodeState,
+    pub node_state: LocalNodeState,
     /// Why it takes no part, if it does not.
     pub error: String,
     /// Whether that may pass by itself.
@@ -216,7 +216,7 @@ pub struct LocalNode {
 
 impl LocalNode {
     /// What who asks for the swarm is told where [`LocalNode::error`] says something.
-    pub(crate) fn refusal(self) -> Error {
+    pub(crate) fn rpc_error(self) -> Error {
         match self.passes {
             _ if self.is_removed => Error::unavailable(self.error),
             true => Error::Waiting(self.error),
@@ -424,18 +424,18 @@ impl Shared {
         let (store, local) = (self.cluster.stores().borrow().clone(), self.cluster.local());
         if let Some(store) = store {
             // It was removed while it was away: what it knows is of then.
-            if local.standing == LocalNodeState::Error {
-                return Err(local.refusal());
+            if local.node_state == LocalNodeState::Error {
+                return Err(local.rpc_error());
             }
             // Until it has its vote it need not know of everything that there is.
-            let is_new = local.standing == LocalNodeState::Manager
+            let is_new = local.node_state == LocalNodeState::Manager
                 && local.node_id.is_some_and(|own| !self.cluster.has_vote(own));
             return if is_new { Err(Error::Worker) } else { Ok(store) };
         }
-        Err(match local.standing {
+        Err(match local.node_state {
             LocalNodeState::Outside => Error::NotInSwarm,
             LocalNodeState::Locked => Error::Locked,
-            LocalNodeState::Error => local.refusal(),
+            LocalNodeState::Error => local.rpc_error(),
             LocalNodeState::Worker => Error::Worker,
             // It becomes one: the store is there in a moment.
             LocalNodeState::Manager => Error::NoLeader { missing: Vec::new() },
@@ -463,9 +463,9 @@ impl Shared {
 
     /// Runs a transaction: all of it happens and is acknowledged by most managers, or nothing.
     async fn update<R>(&self, run: impl Fn(&mut Tx) -> Result<R, Error>) -> Result<R, Error> {
-        let refusal = Mutex::new(None);
+        let rpc_error = Mutex::new(None);
         let keep = |error| {
-            *refusal.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+            *rpc_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
             crate::store::Error::Refused(String::new())
         };
         let done = self.store()?.update(|tx| run(tx).map_err(keep)).await;
@@ -473,7 +473,7 @@ impl Shared {
             *self.missed.lock().unwrap_or_else(PoisonError::into_inner) = None;
         }
         done.map_err(|error| {
-            let refused = refusal.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let refused = rpc_error.lock().unwrap_or_else(PoisonError::into_inner).take();
             match (error, refused) {
                 (crate::store::Error::Refused(_), Some(refused)) => refused,
                 (error, _) => error.into(),

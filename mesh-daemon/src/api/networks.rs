@@ -177,7 +177,7 @@ pub(super) async fn create(State(api): Api, body: Body) -> Result<(StatusCode, J
         ));
     }
     // The real one answers this with 500, and clients print the text alone.
-    if api.store().is_err() && api.cluster.local().standing == LocalNodeState::Outside {
+    if api.store().is_err() && api.cluster.local().node_state == LocalNodeState::Outside {
         return Err(Error::internal(Error::NotInSwarm.to_string()));
     }
     let spec = convert::network_spec(&request)?;

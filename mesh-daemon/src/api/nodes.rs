@@ -66,9 +66,9 @@ pub(super) async fn drain(State(api): Api, params: Params) -> Result<axum::Json<
     let seconds =
         seconds.ok_or_else(|| Error::bad(format!("timeout is a number of seconds up to {MAX_DRAIN_SECONDS}")))?;
     let local = api.cluster.local();
-    match local.standing {
+    match local.node_state {
         LocalNodeState::Outside => return Err(Error::NotInSwarm),
-        LocalNodeState::Error => return Err(local.refusal()),
+        LocalNodeState::Error => return Err(local.rpc_error()),
         // A locked manager has no tasks that could move, and is not heard.
         LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Manager => {}
     }

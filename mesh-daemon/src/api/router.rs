@@ -223,7 +223,7 @@ fn set_common_headers(shared: &Shared, response: &mut Response<Body>) {
     put("server", concat!("mesh/", env!("CARGO_PKG_VERSION"), " (linux)"));
     put(
         "swarm",
-        match shared.cluster.local().standing {
+        match shared.cluster.local().node_state {
             LocalNodeState::Outside => "inactive",
             LocalNodeState::Locked => "locked",
             LocalNodeState::Error => "error",

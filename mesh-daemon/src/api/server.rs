@@ -239,8 +239,8 @@ pub async fn serve(api: Arc<Api>, listener: impl Borrow<Listener>, stop: Cancell
                     let gone = hang_up(&stream);
                     connection(api, stream, serve_full_api, gone, stop).await;
                 }
-                Accepted::Tcp(stranger) => {
-                    if let Some(stream) = stranger.admit().await {
+                Accepted::Tcp(handshake) => {
+                    if let Some(stream) = handshake.admit().await {
                         connection(api, stream, serve_full_api, std::future::pending(), stop).await;
                     }
                 }

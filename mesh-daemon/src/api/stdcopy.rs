@@ -40,34 +40,34 @@ pub(super) fn frame(output: Output, payload: &[u8]) -> Bytes {
     framed.freeze()
 }
 
-/// `pieces` as they are sent; `raw` for a terminal, whose outputs are one. It may be asked again after its end.
-pub(super) fn framed<S>(pieces: S, raw: bool) -> BoxStream<'static, io::Result<Bytes>>
+/// `chunks` as they are sent; `raw` for a terminal, whose outputs are one. It may be asked again after its end.
+pub(super) fn framed<S>(chunks: S, raw: bool) -> BoxStream<'static, io::Result<Bytes>>
 where
     S: Stream<Item = io::Result<(Output, Bytes)>> + Send + 'static,
 {
     if raw {
-        return pieces.map(|piece| piece.map(|(_, bytes)| bytes)).fuse().boxed();
+        return chunks.map(|chunk| chunk.map(|(_, bytes)| bytes)).fuse().boxed();
     }
-    let probed = stream::unfold(frames(pieces), |mut frames| async move {
+    let probed = stream::unfold(frames(chunks), |mut frames| async move {
         let next = tokio::time::timeout(KEEPALIVE_INTERVAL, frames.next()).await;
         Some((next.unwrap_or_else(|_| Some(Ok(frame(Output::Stdout, b""))))?, frames))
     });
     probed.fuse().boxed()
 }
 
-fn frames<S>(pieces: S) -> BoxStream<'static, io::Result<Bytes>>
+fn frames<S>(chunks: S) -> BoxStream<'static, io::Result<Bytes>>
 where
     S: Stream<Item = io::Result<(Output, Bytes)>> + Send + 'static,
 {
-    pieces.map(|piece| piece.map(|(output, bytes)| frame(output, &bytes))).boxed()
+    chunks.map(|chunk| chunk.map(|(output, bytes)| frame(output, &bytes))).boxed()
 }
 
-/// An answer that streams `pieces`, as [`framed`] has them.
-pub(super) fn answer<S>(pieces: S, version: Version, raw: bool) -> Response
+/// An answer that streams `chunks`, as [`framed`] has them.
+pub(super) fn answer<S>(chunks: S, version: Version, raw: bool) -> Response
 where
     S: Stream<Item = io::Result<(Output, Bytes)>> + Send + 'static,
 {
-    respond(framed(pieces, raw), version, raw)
+    respond(framed(chunks, raw), version, raw)
 }
 
 /// An answer that streams lines which begin with who wrote them. None is empty: `docker service logs` gives up where

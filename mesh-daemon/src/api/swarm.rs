@@ -34,12 +34,12 @@ pub(super) async fn inspect(State(api): Api) -> Result<Json<types::Swarm>, Error
 pub(super) async fn init(State(api): Api, body: Body) -> Result<Json<String>, Error> {
     let request: types::InitRequest = body::parse(&body::read(body).await?)?;
     let local = api.cluster.local();
-    match local.standing {
+    match local.node_state {
         LocalNodeState::Outside => {}
         LocalNodeState::Manager if request.force_new_cluster => {}
         LocalNodeState::Worker if request.force_new_cluster => return Err(Error::Worker),
         LocalNodeState::Locked if request.force_new_cluster => return Err(Error::Locked),
-        LocalNodeState::Error => return Err(local.refusal()),
+        LocalNodeState::Error => return Err(local.rpc_error()),
         LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Manager => {
             return Err(already_member());
         }
@@ -126,9 +126,9 @@ pub(super) fn check_address(what: &str, given: &str) -> Result<(), Error> {
 pub(super) async fn join(State(api): Api, body: Body) -> Result<StatusCode, Error> {
     let request: types::JoinRequest = body::parse(&body::read(body).await?)?;
     let local = api.cluster.local();
-    match local.standing {
+    match local.node_state {
         LocalNodeState::Outside => {}
-        LocalNodeState::Error => return Err(local.refusal()),
+        LocalNodeState::Error => return Err(local.rpc_error()),
         LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Manager => return Err(already_member()),
     }
     if request.remote_addrs.is_empty() {
@@ -166,15 +166,15 @@ fn is_token(token: &str) -> bool {
 pub(super) async fn leave(State(api): Api, params: Params) -> Result<StatusCode, Error> {
     let force = params.flag("force");
     let local = api.cluster.local();
-    match local.standing {
+    match local.node_state {
         LocalNodeState::Outside => return Err(Error::unavailable("This node is not part of a swarm")),
-        LocalNodeState::Error if !force && !local.is_removed => return Err(local.refusal()),
+        LocalNodeState::Error if !force && !local.is_removed => return Err(local.rpc_error()),
         LocalNodeState::Manager if !force => return Err(manager_leaves(&api, local.node_id).await),
         LocalNodeState::Locked if !force => return Err(Error::Locked),
         LocalNodeState::Worker | LocalNodeState::Error if !force => keep_containers(&api).await?,
         LocalNodeState::Manager | LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Error => {}
     }
-    if let (LocalNodeState::Manager, Some(node)) = (local.standing, local.node_id) {
+    if let (LocalNodeState::Manager, Some(node)) = (local.node_state, local.node_id) {
         nodes::remove_voter(&api, node).await;
     }
     api.cluster.leave().await?;
@@ -316,7 +316,7 @@ pub(super) async fn unlock_key(State(api): Api) -> Result<Json<types::UnlockRequ
 
 pub(super) async fn unlock(State(api): Api, body: Body) -> Result<StatusCode, Error> {
     let request: types::UnlockRequest = body::parse(&body::read(body).await?)?;
-    match api.cluster.local().standing {
+    match api.cluster.local().node_state {
         LocalNodeState::Locked => {}
         LocalNodeState::Outside => return Err(Error::NotInSwarm),
         LocalNodeState::Worker | LocalNodeState::Manager | LocalNodeState::Error => {

@@ -70,7 +70,7 @@ pub(super) fn go_arch() -> &'static str {
     }
 }
 
-pub(super) async fn version(State(api): Api) -> Json<types::VersionAnswer> {
+pub(super) async fn version(State(api): Api) -> Json<types::VersionResponse> {
     let host = Host::read();
     let runtime = api.cluster.runtime();
     let component = |name: &str, version: &str, details: &[(&str, &str)]| types::Component {
@@ -100,7 +100,7 @@ pub(super) async fn version(State(api): Api) -> Json<types::VersionAnswer> {
     if !runtime.name.is_empty() {
         components.push(component(&runtime.name, &runtime.version, &[]));
     }
-    Json(types::VersionAnswer {
+    Json(types::VersionResponse {
         platform: types::PlatformName { name: "mesh".to_owned(), ..types::PlatformName::default() },
         components,
         version: MESH.to_owned(),
@@ -109,7 +109,7 @@ pub(super) async fn version(State(api): Api) -> Json<types::VersionAnswer> {
         os: "linux".to_owned(),
         arch: go_arch().to_owned(),
         kernel_version: host.kernel,
-        ..types::VersionAnswer::default()
+        ..types::VersionResponse::default()
     })
 }
 
@@ -190,7 +190,7 @@ const NO_LEADER: &str = "The swarm does not have a leader. It's possible that to
 /// From what this manager knows: `info` must answer whatever the others do.
 fn swarm_info(api: &Shared) -> types::SwarmInfo {
     let local = api.cluster.local();
-    let (state, error) = match local.standing {
+    let (state, error) = match local.node_state {
         LocalNodeState::Outside => ("inactive", ""),
         LocalNodeState::Error => ("error", local.error.as_str()),
         LocalNodeState::Locked => ("locked", "swarm is encrypted and needs to be unlocked before it can be used"),
@@ -207,7 +207,7 @@ fn swarm_info(api: &Shared) -> types::SwarmInfo {
         node_id: local.node_id.map(|id| id.to_string()).unwrap_or_default(),
         node_addr: local.addr,
         local_node_state: state.to_owned(),
-        control_available: local.standing == LocalNodeState::Manager,
+        control_available: local.node_state == LocalNodeState::Manager,
         error: error.to_owned(),
         remote_managers: (!remote.is_empty()).then_some(remote),
         ..types::SwarmInfo::default()

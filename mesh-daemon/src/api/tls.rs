@@ -93,7 +93,7 @@ pub enum RemoteError {
 /// A port that lets in whom it trusts.
 pub(super) struct TlsListener {
     listener: TcpListener,
-    guests: HandshakeLimit,
+    handshakes: HandshakeLimit,
     acceptor: TlsAcceptor,
 }
 
@@ -101,7 +101,7 @@ pub(super) struct TlsListener {
 pub(super) struct PendingHandshake {
     stream: TcpStream,
     from: SocketAddr,
-    place: HandshakePermit,
+    permit: HandshakePermit,
     acceptor: TlsAcceptor,
 }
 
@@ -123,7 +123,7 @@ impl TlsListener {
         let listener = TcpListener::bind(remote.address).await.map_err(listen)?;
         Ok(Self {
             listener,
-            guests: HandshakeLimit::new(MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_ADDRESS),
+            handshakes: HandshakeLimit::new(MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_ADDRESS),
             acceptor: TlsAcceptor::from(Arc::new(config)),
         })
     }
@@ -135,8 +135,8 @@ impl TlsListener {
     pub(super) async fn accept(&self) -> io::Result<PendingHandshake> {
         loop {
             let (stream, from) = self.listener.accept().await?;
-            match self.guests.admit(from.ip()) {
-                Some(place) => return Ok(PendingHandshake { stream, from, place, acceptor: self.acceptor.clone() }),
+            match self.handshakes.admit(from.ip()) {
+                Some(permit) => return Ok(PendingHandshake { stream, from, permit, acceptor: self.acceptor.clone() }),
                 None => debug!(%from, "a client of the Docker API is refused: too many handshakes are open"),
             }
         }
@@ -146,12 +146,12 @@ impl TlsListener {
 impl PendingHandshake {
     /// The connection, if who is there may use it.
     pub(super) async fn admit(self) -> Option<TlsStream<TcpStream>> {
-        let Self { stream, from, place, acceptor } = self;
+        let Self { stream, from, permit, acceptor } = self;
         // Without these it works all the same.
         let _ = stream.set_nodelay(true);
         let _ = setsockopt(&stream, sockopt::KeepAlive, &true);
         let _ = setsockopt(&stream, sockopt::TcpKeepIdle, &KEEPALIVE);
-        match place.run(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+        match permit.run(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
             Some(Ok(stream)) => Some(stream),
             Some(Err(error)) => {
                 debug!(%from, %error, "a client of the Docker API is not let in");

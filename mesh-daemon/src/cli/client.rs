@@ -56,13 +56,13 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// A reader's bytes, as it gives them.
 fn streamed_body(from: impl Read + Send + 'static) -> Content {
     let next = |mut from: Box<dyn Read + Send>| async move {
-        let mut piece = vec![0; CHUNK_BYTES];
-        let read = from.read(&mut piece).map(|length| {
-            piece.truncate(length);
-            Bytes::from(piece)
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let read = from.read(&mut chunk).map(|length| {
+            chunk.truncate(length);
+            Bytes::from(chunk)
         });
         match read {
-            Ok(piece) if piece.is_empty() => None,
+            Ok(chunk) if chunk.is_empty() => None,
             read => Some((read.map(Frame::data), from)),
         }
     };
@@ -161,8 +161,8 @@ impl Client {
         let mut body = answer.into_body();
         // Whoever takes a piece may ask for something else in between.
         while let Some(frame) = self.runtime.block_on(body.frame()) {
-            if let Ok(piece) = frame.context("read the stream")?.into_data() {
-                take(&piece)?;
+            if let Ok(chunk) = frame.context("read the stream")?.into_data() {
+                take(&chunk)?;
             }
         }
         Ok(())

@@ -114,18 +114,18 @@ async fn copy_streams(
     tokio::pin!(feed);
     let mut resized = signal(SignalKind::window_change()).context("follow the terminal's size")?;
     let mut frames = Frames::default();
-    let mut piece = vec![0; CHUNK_BYTES];
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         tokio::select! {
-            read = from.read(&mut piece) => {
+            read = from.read(&mut chunk) => {
                 let length = read.context("read what the program writes")?;
                 if length == 0 {
                     return Ok(());
                 }
                 if args.tty {
-                    write(1, &piece[..length])?;
+                    write(1, &chunk[..length])?;
                 } else {
-                    frames.feed(&piece[..length], write)?;
+                    frames.feed(&chunk[..length], write)?;
                 }
             }
             () = &mut feed => {}
@@ -144,10 +144,10 @@ fn input() -> mpsc::Receiver<Vec<u8>> {
     let (give, take) = mpsc::channel(CHUNK_QUEUE);
     std::thread::spawn(move || {
         let mut stdin = std::io::stdin().lock();
-        let mut piece = vec![0; CHUNK_BYTES];
-        while let Ok(length) = stdin.read(&mut piece)
+        let mut chunk = vec![0; CHUNK_BYTES];
+        while let Ok(length) = stdin.read(&mut chunk)
             && length > 0
-            && give.blocking_send(piece[..length].to_vec()).is_ok()
+            && give.blocking_send(chunk[..length].to_vec()).is_ok()
         {}
     });
     take

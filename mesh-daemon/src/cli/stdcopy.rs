@@ -9,8 +9,8 @@ pub(super) struct Frames {
 }
 
 impl Frames {
-    pub(super) fn feed(&mut self, piece: &[u8], mut each: impl FnMut(u8, &[u8]) -> Result<()>) -> Result<()> {
-        self.kept.extend_from_slice(piece);
+    pub(super) fn feed(&mut self, chunk: &[u8], mut each: impl FnMut(u8, &[u8]) -> Result<()>) -> Result<()> {
+        self.kept.extend_from_slice(chunk);
         let mut at = 0;
         while let Some(head) = self.kept.get(at..at + 8) {
             let length = u32::from_be_bytes([head[4], head[5], head[6], head[7]]) as usize;
@@ -29,12 +29,12 @@ fn frames_are_cut_wherever_pieces_end() {
     let stream = b"\x01\0\0\0\0\0\0\x03hi\n\x02\0\0\0\0\0\0\x02e\n";
     for size in 1..stream.len() {
         let (mut frames, mut seen) = (Frames::default(), Vec::new());
-        for piece in stream.chunks(size) {
+        for chunk in stream.chunks(size) {
             let see = |output, bytes: &[u8]| {
                 seen.push((output, bytes.to_vec()));
                 Ok(())
             };
-            frames.feed(piece, see).unwrap();
+            frames.feed(chunk, see).unwrap();
         }
         assert_eq!(seen, [(1, b"hi\n".to_vec()), (2, b"e\n".to_vec())]);
     }

@@ -109,8 +109,8 @@ mod tests {
         write(&store.view()).unwrap()
     }
 
-    fn id(remains: &RecoveredState) -> u128 {
-        remains.replica.view().cluster().unwrap().id.to_u128()
+    fn id(recovered: &RecoveredState) -> u128 {
+        recovered.replica.view().cluster().unwrap().id.to_u128()
     }
 
     #[tokio::test]

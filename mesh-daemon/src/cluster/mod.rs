@@ -10,19 +10,19 @@
 //!
 //! A node is put together so:
 //!
-//! 1. [`trust::Keeper::open`] says who it is: nobody yet, a locked manager, or a node.
+//! 1. [`trust::KeyStore::open`] says who it is: nobody yet, a locked manager, or a node.
 //! 2. Nobody yet: [`trust::bootstrap`] makes a cluster (its [`crate::model::cluster::RootCa`] goes into the store),
-//!    [`trust::join`] joins one; [`trust::Keeper::adopt`] keeps what came of it. A locked manager:
+//!    [`trust::join`] joins one; [`trust::KeyStore::adopt`] keeps what came of it. A locked manager:
 //!    [`trust::LockedNode::unlock`].
-//! 3. All nodes: [`rpc::Peers`] over [`trust::Keeper::credentials`]; a [`trust::Renewal`] that runs.
-//!    [`rpc::Downward::Renew`] goes to [`trust::Keeper::trust`] and, if it says so, [`trust::Renewal::at_once`].
-//! 4. Managers: [`raft::Disk`] with the cipher of [`trust::Keeper::cipher`], [`raft::Raft`] over [`RpcTransport`]; a
+//! 3. All nodes: [`rpc::Peers`] over [`trust::KeyStore::credentials`]; a [`trust::Renewal`] that runs.
+//!    [`rpc::ManagerMessage::Renew`] goes to [`trust::KeyStore::trust`] and, if it says so, [`trust::Renewal::renew_now`].
+//! 4. Managers: [`raft::Storage`] with the cipher of [`trust::KeyStore::cipher`], [`raft::Raft`] over [`RpcTransport`]; a
 //!    [`trust::Authority`] over the store; an [`rpc::Server`] with the authority as `trust` and as gate, the raft as
 //!    `raft`, an [`rpc::Relays`] as `relay`, and what `api` and `manager` make for the rest. It stops when the node
 //!    is demoted.
 //! 5. The node's role changes: it renews, then does or undoes 4. `Peers` dial anew by themselves.
-//! 6. The leader looks after a rotation of the root, which [`ca::follow`] begins: when [`ca::has_renewed`] holds of all
-//!    nodes, [`ca::finish_rotation`]. When the unlock key changes, each manager calls [`trust::Keeper::lock`].
+//! 6. The leader looks after a rotation of the root, which [`ca::apply`] begins: when [`ca::has_renewed`] holds of all
+//!    nodes, [`ca::finish_rotation`]. When the unlock key changes, each manager calls [`trust::KeyStore::lock`].
 //! 7. The node leaves: [`ca::NodeFiles::remove`].
 
 pub mod backup;

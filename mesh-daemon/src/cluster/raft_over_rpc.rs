@@ -34,9 +34,9 @@ impl Transport for RpcTransport {
         let (addr, node) = (member.addr.to_string(), member.node_id);
         Box::pin(async move {
             let asked = async { self.peers.to(&addr, Some(node))?.raft(REQUEST_KIND, question, CALL_TIMEOUT).await };
-            asked.await.map_err(|refusal| {
-                let why = refusal.text.clone();
-                if refusal.was_never_sent() {
+            asked.await.map_err(|rpc_error| {
+                let why = rpc_error.text.clone();
+                if rpc_error.was_never_sent() {
                     TransportError::Unreached { addr, why }
                 } else {
                     TransportError::Lost { addr, why }

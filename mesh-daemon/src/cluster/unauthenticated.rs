@@ -46,11 +46,11 @@ impl HandshakeLimit {
     pub fn admit(&self, from: IpAddr) -> Option<HandshakePermit> {
         let address = source_prefix(from);
         let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        taken.retain(|guest| !guest.gone.is_cancelled());
-        let has_its_share = taken.iter().filter(|guest| guest.address == address).count() >= self.max_of_address;
+        taken.retain(|pending| !pending.gone.is_cancelled());
+        let has_its_share = taken.iter().filter(|pending| pending.address == address).count() >= self.max_of_address;
         if has_its_share || taken.len() >= self.max {
-            let oldest = taken.iter().find(|guest| !has_its_share || guest.address == address);
-            oldest.filter(|guest| guest.since.elapsed() >= EVICTION_GRACE)?.gone.cancel();
+            let oldest = taken.iter().find(|pending| !has_its_share || pending.address == address);
+            oldest.filter(|pending| pending.since.elapsed() >= EVICTION_GRACE)?.gone.cancel();
         }
         let gone = CancellationToken::new();
         taken.push_back(PendingConnection { address, since: Instant::now(), gone: gone.clone() });
@@ -85,10 +85,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_oldest_idle_connection_makes_room_for_a_new_one() {
-        let guests = HandshakeLimit::new(3, 2);
-        let admit = |from: &str| guests.admit(from.parse().unwrap());
+        let handshakes = HandshakeLimit::new(3, 2);
+        let admit = |from: &str| handshakes.admit(from.parse().unwrap());
         let first = ["192.0.2.1", "2001:db8::1", "2001:db8::2"].map(|from| admit(from).unwrap());
-        let evicted = || first.each_ref().map(|place| place.0.is_cancelled());
+        let evicted = || first.each_ref().map(|permit| permit.0.is_cancelled());
         assert!(admit("2001:db8::3").is_none() && admit("192.0.2.2").is_none(), "all have just come");
         tokio::time::advance(EVICTION_GRACE).await;
         let neighbour = admit("2001:db8::3").unwrap();

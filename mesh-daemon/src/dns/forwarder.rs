@@ -78,7 +78,7 @@ pub fn upstreams(path: &str) -> Result<Vec<SocketAddr>, UpstreamError> {
 /// Asks other servers.
 pub struct Forwarder {
     servers: Vec<SocketAddr>,
-    patience: Duration,
+    timeout: Duration,
     under_way: Semaphore,
 }
 
@@ -88,9 +88,9 @@ impl Forwarder {
         Self::with_timeout(servers, UPSTREAM_TIMEOUT)
     }
 
-    pub(super) fn with_timeout(mut servers: Vec<SocketAddr>, patience: Duration) -> Self {
+    pub(super) fn with_timeout(mut servers: Vec<SocketAddr>, timeout: Duration) -> Self {
         servers.truncate(MAX_SERVERS);
-        Self { servers, patience, under_way: Semaphore::new(MAX_IN_FLIGHT) }
+        Self { servers, timeout, under_way: Semaphore::new(MAX_IN_FLIGHT) }
     }
 
     pub(super) async fn query(&self, question: &[u8], transport: Transport) -> Result<Vec<u8>, ForwardError> {
@@ -103,7 +103,7 @@ impl Forwarder {
                     Transport::Tcp => by_tcp(*server, question).await,
                 }
             };
-            match timeout(self.patience, asked).await {
+            match timeout(self.timeout, asked).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(error)) => last = ForwardError::Unanswered { server: *server, why: error.to_string() },
                 Err(_) => last = ForwardError::Unanswered { server: *server, why: "was silent".to_owned() },

@@ -72,7 +72,7 @@ pub struct Resolver {
     zone: Arc<Zone>,
     forwarder: Forwarder,
     chance: Mutex<StdRng>,
-    tally: AtomicCounters,
+    counters: AtomicCounters,
 }
 
 /// What is to be done about a message.
@@ -96,46 +96,46 @@ enum Verdict {
 impl Resolver {
     /// Answers from this zone, and else by this forwarder; in an order by this chance.
     pub fn new(zone: Arc<Zone>, forwarder: Forwarder, chance: StdRng) -> Self {
-        Self { zone, forwarder, chance: Mutex::new(chance), tally: AtomicCounters::default() }
+        Self { zone, forwarder, chance: Mutex::new(chance), counters: AtomicCounters::default() }
     }
 
     /// How often what was answered.
     pub fn counters(&self) -> Counters {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         Counters {
-            answered: read(&self.tally.answered),
-            forwarded: read(&self.tally.forwarded),
-            failed: read(&self.tally.failed),
-            refused: read(&self.tally.refused),
-            malformed: read(&self.tally.malformed),
+            answered: read(&self.counters.answered),
+            forwarded: read(&self.counters.forwarded),
+            failed: read(&self.counters.failed),
+            refused: read(&self.counters.refused),
+            malformed: read(&self.counters.malformed),
         }
     }
 
     /// What this view's zone says to a message.
     pub(super) fn reply(&self, message: &[u8], view: &View, transport: Transport) -> Reply {
         let Ok(asked) = Message::from_vec(message) else {
-            add(&self.tally.malformed);
+            add(&self.counters.malformed);
             return format_error(message).map_or(Reply::Nothing, Reply::Now);
         };
         if asked.metadata.message_type != MessageType::Query {
-            add(&self.tally.malformed);
+            add(&self.counters.malformed);
             return Reply::Nothing; // an answer to nobody's question: to answer it could go on for ever
         }
         let code = match (asked.metadata.op_code, asked.queries.as_slice()) {
             (OpCode::Query, [_]) if asked.edns.as_ref().is_some_and(|edns| edns.version() > 0) => ResponseCode::BADVERS,
             (OpCode::Query, [query]) => match self.lookup(query, view) {
                 Verdict::Records(records) => {
-                    add(&self.tally.answered);
+                    add(&self.counters.answered);
                     return encode(&asked, ResponseCode::NoError, records, transport);
                 }
                 Verdict::NoSuchName => {
-                    add(&self.tally.answered);
+                    add(&self.counters.answered);
                     ResponseCode::NXDomain
                 }
                 Verdict::NotOurs => return Reply::Forward,
             },
             (OpCode::Query, _) => {
-                add(&self.tally.malformed);
+                add(&self.counters.malformed);
                 ResponseCode::FormErr
             }
             _ => ResponseCode::NotImp,
@@ -147,12 +147,12 @@ impl Resolver {
     pub(super) async fn forward(&self, message: &[u8], transport: Transport) -> Option<Vec<u8>> {
         match self.forwarder.query(message, transport).await {
             Ok(answer) => {
-                add(&self.tally.forwarded);
+                add(&self.counters.forwarded);
                 Some(answer)
             }
             Err(error) => {
                 tracing::debug!(%error, "a name was not resolved");
-                add(&self.tally.failed);
+                add(&self.counters.failed);
                 failure(message)
             }
         }
@@ -160,7 +160,7 @@ impl Resolver {
 
     /// The answer to a message for which there is no room.
     pub(super) fn refuse(&self, message: &[u8]) -> Option<Vec<u8>> {
-        add(&self.tally.refused);
+        add(&self.counters.refused);
         failure(message)
     }
 

@@ -19,7 +19,7 @@ pub enum Action {
     /// A new task.
     Create(Box<Task>),
     /// A task is to come to this state.
-    Want {
+    SetDesiredState {
         /// Which.
         task: TaskId,
         /// The state.
@@ -88,7 +88,7 @@ pub enum Action {
         endpoint: Option<Endpoint>,
     },
     /// A task gets a node.
-    Place {
+    Assign {
         /// The task.
         task: TaskId,
         /// The node.
@@ -97,7 +97,7 @@ pub enum Action {
         resources: Vec<GenericResource>,
     },
     /// Why a task waits, or why no other takes its place.
-    Says {
+    SetMessage {
         /// The task.
         task: TaskId,
         /// Why.
@@ -123,7 +123,7 @@ impl Action {
     pub fn apply(&self, tx: &mut Tx, now: Timestamp) -> Result<(), Error> {
         match self {
             Self::Create(task) => create(tx, task),
-            Self::Want { task, state } => set_desired_state(tx, *task, *state),
+            Self::SetDesiredState { task, state } => set_desired_state(tx, *task, *state),
             Self::Replace { old, new } => {
                 if tx.tasks().get(*old).is_none() {
                     return Ok(());
@@ -170,7 +170,7 @@ impl Action {
                     task.status.err.clear();
                 })
             }
-            Self::Place { task, node, resources } => {
+            Self::Assign { task, node, resources } => {
                 move_task(tx, *task, Actor::Scheduler, TaskState::Assigned, now, |task| {
                     task.node_id = Some(*node);
                     task.generic_resources.clone_from(resources);
@@ -178,7 +178,7 @@ impl Action {
                     task.status.err.clear();
                 })
             }
-            Self::Says { task, reason } => match tx.tasks().get(*task) {
+            Self::SetMessage { task, reason } => match tx.tasks().get(*task) {
                 Some(there) if there.status.err != *reason => {
                     tx.modify::<Task>(*task, |task| task.status.err.clone_from(reason))
                 }
@@ -217,14 +217,14 @@ impl Action {
                 Some(Self::ServiceRefused { service: *service, reason })
             }
             Self::Network(network) => Some(Self::NetworkRefused { network: network.id, reason }),
-            Self::Addresses { task, .. } | Self::Place { task, .. } => Some(Self::Says { task: *task, reason }),
-            Self::Want { .. }
+            Self::Addresses { task, .. } | Self::Assign { task, .. } => Some(Self::SetMessage { task: *task, reason }),
+            Self::SetDesiredState { .. }
             | Self::Remove(_)
             | Self::Update { .. }
             | Self::Job { .. }
             | Self::NetworkRefused { .. }
             | Self::ServiceRefused { .. }
-            | Self::Says { .. }
+            | Self::SetMessage { .. }
             | Self::Evict { .. }
             | Self::Orphan(_) => None,
         }

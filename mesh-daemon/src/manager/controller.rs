@@ -54,7 +54,7 @@ pub struct Controllers {
 #[derive(Debug, Default)]
 pub struct Pass {
     /// What to write, in order.
-    pub steps: Vec<Action>,
+    pub actions: Vec<Action>,
     /// When to make a pass although nothing has changed.
     pub wake: Option<Timestamp>,
 }
@@ -165,11 +165,11 @@ impl Controllers {
         let due: Vec<_> = self.wakes.iter().filter(|(_, time)| **time <= now).map(|(service, _)| *service).collect();
         let services: BTreeSet<_> = dirty.services.iter().copied().chain(due).collect();
         for node in &dirty.nodes {
-            pass.steps.extend(enforcer::plan(view, *node));
+            pass.actions.extend(enforcer::plan(view, *node));
             if view.nodes().get(*node).is_none() {
                 // Nobody will say any more how its tasks are.
                 let tasks = view.tasks().by_key(Key::Node(*node)).filter(|task| task.status.state.is_on_node());
-                pass.steps.extend(tasks.map(|task| Action::Orphan(task.id)));
+                pass.actions.extend(tasks.map(|task| Action::Orphan(task.id)));
             }
         }
         let given_up = orphan_tasks(view, now, &mut pass);
@@ -177,12 +177,12 @@ impl Controllers {
             self.allocate_service(view, *service, &mut pass);
             self.wakes.remove(service);
             let plan = self.orchestrator.plan(view, *service, now);
-            pass.steps.extend(plan.steps);
+            pass.actions.extend(plan.actions);
             if let Some(wake) = plan.wake {
                 self.wakes.insert(*service, wake);
             }
         }
-        pass.steps.extend(dirty.standalone.iter().filter_map(|task| standalone::plan(view, *task)));
+        pass.actions.extend(dirty.standalone.iter().filter_map(|task| standalone::plan(view, *task)));
         if dirty.tasks || !services.is_empty() {
             let of_services = services.iter().flat_map(|service| view.tasks().by_key(Key::Service(*service)));
             let standalone = dirty.standalone.iter().filter_map(|task| view.tasks().get(*task));
@@ -199,11 +199,11 @@ impl Controllers {
         for network in view.networks().iter() {
             match allocator.allocate_network(network) {
                 Ok(None) => {}
-                Ok(Some(changed)) => pass.steps.push(Action::Network(Box::new(changed))),
+                Ok(Some(changed)) => pass.actions.push(Action::Network(Box::new(changed))),
                 Err(error) => {
                     let reason = error.to_string();
                     if network.allocation_error != reason {
-                        pass.steps.push(Action::NetworkRefused { network: network.id, reason });
+                        pass.actions.push(Action::NetworkRefused { network: network.id, reason });
                     }
                 }
             }
@@ -218,11 +218,11 @@ impl Controllers {
         };
         match allocator.allocate_service(service, has_tasks) {
             Ok(None) => {}
-            Ok(Some(endpoint)) => pass.steps.push(Action::Endpoint { service: id, endpoint }),
+            Ok(Some(endpoint)) => pass.actions.push(Action::Endpoint { service: id, endpoint }),
             Err(error) => {
                 let reason = error.to_string();
                 if service.allocation_error != reason {
-                    pass.steps.push(Action::ServiceRefused { service: id, reason });
+                    pass.actions.push(Action::ServiceRefused { service: id, reason });
                 }
             }
         }
@@ -241,7 +241,7 @@ impl Controllers {
             };
             match allocator.allocate_task(task, service.map(Arc::as_ref)) {
                 Ok(networks) => {
-                    pass.steps.push(Action::Addresses { task: task.id, networks, endpoint: Some(endpoint) });
+                    pass.actions.push(Action::Addresses { task: task.id, networks, endpoint: Some(endpoint) });
                 }
                 Err(error) => wait(task, error.to_string(), pass),
             }
@@ -269,7 +269,9 @@ impl Controllers {
         }
         for decision in schedule(&mut nodes, &waiting, &self.failures, now) {
             match decision {
-                Decision::Place { task, node, resources } => pass.steps.push(Action::Place { task, node, resources }),
+                Decision::Assign { task, node, resources } => {
+                    pass.actions.push(Action::Assign { task, node, resources })
+                }
                 Decision::Wait { task, reason } => {
                     if let Some(task) = view.tasks().get(task) {
                         wait(task, reason, pass);
@@ -303,7 +305,7 @@ fn is_desired(task: &Task) -> bool {
 /// Says why a task waits, once.
 fn wait(task: &Task, reason: String, pass: &mut Pass) {
     if task.status.err != reason {
-        pass.steps.push(Action::Says { task: task.id, reason });
+        pass.actions.push(Action::SetMessage { task: task.id, reason });
     }
 }
 
@@ -323,7 +325,7 @@ fn orphan_tasks(view: &Tables, now: Timestamp, pass: &mut Pass) -> Option<Timest
         let (Some(since), Some(_)) = (node.status.since, tasks.peek()) else { continue };
         let due = later(since, ORPHAN_TIMEOUT);
         if due <= now {
-            pass.steps.extend(tasks.map(|task| Action::Orphan(task.id)));
+            pass.actions.extend(tasks.map(|task| Action::Orphan(task.id)));
         } else {
             next = Some(next.map_or(due, |next| next.min(due)));
         }

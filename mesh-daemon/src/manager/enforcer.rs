@@ -24,15 +24,16 @@ pub(super) fn plan(view: &Tables, node: NodeId) -> Vec<Action> {
     let (mut cpus, mut memory) = node.description.as_ref().map_or((i64::MAX, i64::MAX), |description| {
         (description.resources.nano_cpus, description.resources.memory_bytes)
     });
-    let mut steps = Vec::new();
+    let mut actions = Vec::new();
     for task in tasks {
         let reserved = &task.spec.resources.reservations;
         if reserved.nano_cpus <= cpus && reserved.memory_bytes <= memory {
             cpus -= reserved.nano_cpus;
             memory -= reserved.memory_bytes;
         } else {
-            steps.push(Action::Evict { task: task.id, reason: "assigned node no longer has the resources".to_owned() });
+            actions
+                .push(Action::Evict { task: task.id, reason: "assigned node no longer has the resources".to_owned() });
         }
     }
-    steps
+    actions
 }

@@ -56,8 +56,8 @@ pub async fn lead(store: &Store, term: u64, clock: &Clock, ids: Ids) -> Result<(
     loop {
         let now = clock.now();
         let pass = controllers.pass(&view, now);
-        let idle = pass.steps.is_empty();
-        match write(store, term, &pass.steps, now).await {
+        let idle = pass.actions.is_empty();
+        match write(store, term, &pass.actions, now).await {
             Ok(WriteOutcome::All) => {}
             Ok(WriteOutcome::Some) => controllers.refused(&store.view(), now),
             Err(error) if has_ended(&error) => return Err(error),
@@ -69,10 +69,10 @@ pub async fn lead(store: &Store, term: u64, clock: &Clock, ids: Ids) -> Result<(
                 continue;
             }
         }
-        let patience = if idle { wait_time(pass.wake, clock.now()) } else { Some(DEBOUNCE) };
-        match next(&mut watch, patience).await {
+        let timeout = if idle { wait_time(pass.wake, clock.now()) } else { Some(DEBOUNCE) };
+        match next(&mut watch, timeout).await {
             None => return Ok(()),
-            Some(notice) => follow(store, &mut controllers, &mut view, &mut watch, notice, now),
+            Some(watch_event) => follow(store, &mut controllers, &mut view, &mut watch, watch_event, now),
         }
     }
 }
@@ -115,21 +115,21 @@ enum WriteOutcome {
 /// # Errors
 ///
 /// If another leads now, or the managers do not agree: what was written is not known then.
-async fn write(store: &Store, term: u64, steps: &[Action], now: Timestamp) -> Result<WriteOutcome, Error> {
+async fn write(store: &Store, term: u64, actions: &[Action], now: Timestamp) -> Result<WriteOutcome, Error> {
     let (mut written, mut at) = (WriteOutcome::All, 0);
-    while let Err((done, error)) = store.batch(Some(term), &steps[at..], |tx, step| step.apply(tx, now)).await {
+    while let Err((done, error)) = store.batch(Some(term), &actions[at..], |tx, action| action.apply(tx, now)).await {
         at += done;
         if is_of_managers(&error) {
             return Err(error);
         }
-        let Some(step) = steps.get(at) else { break };
+        let Some(action) = actions.get(at) else { break };
         // Managers refuse a whole transaction, perhaps for what another step of it does.
         let is_known = !matches!(error, Error::Rejected(_));
-        let outcome = if is_known { Err(error) } else { write_one(store, term, step, now).await? };
+        let outcome = if is_known { Err(error) } else { write_one(store, term, action, now).await? };
         if let Err(error) = outcome {
             written = WriteOutcome::Some;
             tracing::warn!(%error, "a decision cannot be written");
-            if let Some(says) = step.refused(&error)
+            if let Some(says) = action.refused(&error)
                 && let Err(error) = write_one(store, term, &says, now).await?
             {
                 tracing::warn!(%error, "nor can its reason");
@@ -141,8 +141,8 @@ async fn write(store: &Store, term: u64, steps: &[Action], now: Timestamp) -> Re
 }
 
 /// Writes one step; the inner error is why that cannot be.
-async fn write_one(store: &Store, term: u64, step: &Action, now: Timestamp) -> Result<Result<(), Error>, Error> {
-    match store.update_fenced(Some(term), |tx| step.apply(tx, now)).await {
+async fn write_one(store: &Store, term: u64, action: &Action, now: Timestamp) -> Result<Result<(), Error>, Error> {
+    match store.update_fenced(Some(term), |tx| action.apply(tx, now)).await {
         Err(error) if is_of_managers(&error) => Err(error),
         outcome => Ok(outcome),
     }
@@ -157,8 +157,8 @@ fn follow(
     first: Option<WatchEvent>,
     now: Timestamp,
 ) {
-    let mut notice = first;
-    while let Some(one) = notice {
+    let mut watch_event = first;
+    while let Some(one) = watch_event {
         match one {
             WatchEvent::Transaction(transaction) => {
                 *view = std::sync::Arc::clone(&transaction.view);
@@ -169,7 +169,7 @@ fn follow(
                 controllers.resync(view);
             }
         }
-        notice = watch.try_next();
+        watch_event = watch.try_next();
     }
 }
 
@@ -178,11 +178,11 @@ fn wait_time(wake: Option<Timestamp>, now: Timestamp) -> Option<Duration> {
 }
 
 /// The next notice; `Some(None)` if there was none for so long, None when the store is gone.
-async fn next(watch: &mut Watch, patience: Option<Duration>) -> Option<Option<WatchEvent>> {
-    match patience {
+async fn next(watch: &mut Watch, timeout: Option<Duration>) -> Option<Option<WatchEvent>> {
+    match timeout {
         None => watch.next().await.map(Some),
-        Some(patience) => match tokio::time::timeout(patience, watch.next()).await {
-            Ok(notice) => notice.map(Some),
+        Some(timeout) => match tokio::time::timeout(timeout, watch.next()).await {
+            Ok(watch_event) => watch_event.map(Some),
             Err(_) => Some(None),
         },
     }

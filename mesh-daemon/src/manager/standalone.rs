@@ -49,10 +49,10 @@ pub(super) fn plan(view: &Tables, task: TaskId) -> Option<Action> {
 pub async fn execute(
     store: &Store,
     node: NodeId,
-    wish: ContainerRequest,
+    container_request: ContainerRequest,
     now: Timestamp,
 ) -> Result<TaskStatus, RpcError> {
-    match wish {
+    match container_request {
         ContainerRequest::Make(wanted) => {
             let view = store.fresh_view().await.map_err(refused)?;
             let task = task(&view, node, *wanted, now)?;
@@ -180,7 +180,7 @@ async fn set_desired_state(
 ) -> Result<TaskStatus, RpcError> {
     let view = store.fresh_view().await.map_err(refused)?;
     let status = owned_task(&view, node, task)?.status.clone();
-    store.update(|tx| Action::Want { task, state }.apply(tx, now)).await.map_err(refused)?;
+    store.update(|tx| Action::SetDesiredState { task, state }.apply(tx, now)).await.map_err(refused)?;
     Ok(status)
 }
 
@@ -194,11 +194,11 @@ async fn watch(store: &Store, node: NodeId, task: TaskId, least: TaskState) -> R
         if status.state >= least || !status.err.is_empty() {
             return Ok(status.clone());
         }
-        let notice = tokio::select! {
-            notice = watch.next() => notice,
+        let watch_event = tokio::select! {
+            watch_event = watch.next() => watch_event,
             () = &mut until => return Ok(status.clone()),
         };
-        match notice {
+        match watch_event {
             Some(WatchEvent::Transaction(transaction)) => view = Arc::clone(&transaction.view),
             Some(WatchEvent::Resync) => (view, watch) = store.watch(),
             None => return Err(RpcError::new(Code::Unavailable, "this manager stops")),

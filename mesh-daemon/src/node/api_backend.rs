@@ -41,10 +41,10 @@ pub(super) enum Command {
 
 /// What the API holds.
 pub(super) struct ApiBackend {
-    pub(super) base: Arc<NodeContext>,
+    pub(super) context: Arc<NodeContext>,
     pub(super) commands: mpsc::Sender<Command>,
     pub(super) local: watch::Receiver<LocalNode>,
-    pub(super) ways: watch::Receiver<Option<NodeStreams>>,
+    pub(super) node_streams: watch::Receiver<Option<NodeStreams>>,
     pub(super) registries: Registries,
 }
 
@@ -62,7 +62,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl ApiBackend {
     fn node_streams(&self) -> Result<NodeStreams, Error> {
-        self.ways.borrow().clone().ok_or_else(|| Error::internal("this node is not a manager"))
+        self.node_streams.borrow().clone().ok_or_else(|| Error::internal("this node is not a manager"))
     }
 
     fn send_command<T: Send + 'static>(
@@ -84,7 +84,7 @@ impl ApiBackend {
 
 impl Cluster for ApiBackend {
     fn now(&self) -> Timestamp {
-        self.base.clock.now()
+        self.context.clock.now()
     }
 
     fn random(&self) -> u128 {
@@ -96,11 +96,11 @@ impl Cluster for ApiBackend {
     }
 
     fn stores(&self) -> watch::Receiver<Option<Store>> {
-        self.base.stores.subscribe()
+        self.context.stores.subscribe()
     }
 
     fn runtime(&self) -> RuntimeFacts {
-        runtime::facts(self.base.runtime.as_ref(), &self.base.paths.root)
+        runtime::facts(self.context.runtime.as_ref(), &self.context.paths.root)
     }
 
     fn init(&self, init: Init) -> ApiFuture<'_, NodeId> {
@@ -120,21 +120,21 @@ impl Cluster for ApiBackend {
     }
 
     fn local_task(&self, task: TaskId) -> Option<Task> {
-        self.base.shown.local_task(task)
+        self.context.snapshot.local_task(task)
     }
 
     fn network_name(&self, network: NetworkId) -> Option<String> {
-        self.base.shown.network_name(network)
+        self.context.snapshot.network_name(network)
     }
 
     fn has_vote(&self, node: NodeId) -> bool {
-        self.ways.borrow().as_ref().is_some_and(|ways| ways.vote(node).is_some())
+        self.node_streams.borrow().as_ref().is_some_and(|node_streams| node_streams.vote(node).is_some())
     }
 
     fn check_demotion(&self, node: NodeId) -> ApiFuture<'_, ()> {
         Box::pin(async move {
             let checked = self.node_streams()?.check_demotion(node).await;
-            checked.map_err(|refusal| Error::precondition(refusal.to_string()))
+            checked.map_err(|rpc_error| Error::precondition(rpc_error.to_string()))
         })
     }
 
@@ -144,41 +144,41 @@ impl Cluster for ApiBackend {
 
     fn logs(&self, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>> {
         Box::pin(async move {
-            let view = self.base.stores.borrow().as_ref().map(Store::view);
+            let view = self.context.stores.borrow().as_ref().map(Store::view);
             let node = view.and_then(|view| view.tasks().get(task).and_then(|task| task.node_id));
             let node = node.ok_or_else(|| Error::internal(format!("task {task} has no node yet")))?;
             let wanted = StreamRequest::Logs(logs::LogRequest::new(task, &options));
             let (reader, silence) = logs::reader();
-            let pieces = self.node_streams()?.stream(node, &wanted, silence).await;
-            Ok(logs::decode(pieces.map_err(|refusal| Error::unavailable(refusal.text))?, reader))
+            let chunks = self.node_streams()?.stream(node, &wanted, silence).await;
+            Ok(logs::decode(chunks.map_err(|rpc_error| Error::unavailable(rpc_error.text))?, reader))
         })
     }
 
     fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>> {
         Box::pin(async move {
             let joined = relay::to_containers(&self.node_streams()?, node).await;
-            joined.map_err(|refusal| Error::unavailable(refusal.text))
+            joined.map_err(|rpc_error| Error::unavailable(rpc_error.text))
         })
     }
 
-    fn standalone(&self, wish: ContainerRequest) -> ApiFuture<'_, TaskStatus> {
+    fn standalone(&self, container_request: ContainerRequest) -> ApiFuture<'_, TaskStatus> {
         Box::pin(async move {
-            let (store, book) = (self.base.stores.borrow().clone(), self.base.book.borrow().clone());
-            let done = match (store, self.local().node_id, book) {
-                (Some(store), Some(node), _) => standalone::execute(&store, node, wish, self.now()).await,
-                (None, _, Some(book)) => book.standalone(&wish).await,
+            let (store, remotes) = (self.context.stores.borrow().clone(), self.context.remotes.borrow().clone());
+            let done = match (store, self.local().node_id, remotes) {
+                (Some(store), Some(node), _) => standalone::execute(&store, node, container_request, self.now()).await,
+                (None, _, Some(remotes)) => remotes.standalone(&container_request).await,
                 _ => {
                     let local = self.local();
-                    let is_broken = local.standing == LocalNodeState::Error;
-                    return Err(if is_broken { local.refusal() } else { Error::NotInSwarm });
+                    let is_broken = local.node_state == LocalNodeState::Error;
+                    return Err(if is_broken { local.rpc_error() } else { Error::NotInSwarm });
                 }
             };
-            done.map_err(|refusal| {
-                let (status, message) = match refusal.code {
-                    Code::NotFound => (StatusCode::NOT_FOUND, refusal.text),
-                    Code::PermissionDenied => (StatusCode::FORBIDDEN, refusal.to_string()),
-                    Code::AlreadyExists => (StatusCode::INTERNAL_SERVER_ERROR, refusal.text),
-                    _ => return Error::internal(refusal.to_string()),
+            done.map_err(|rpc_error| {
+                let (status, message) = match rpc_error.code {
+                    Code::NotFound => (StatusCode::NOT_FOUND, rpc_error.text),
+                    Code::PermissionDenied => (StatusCode::FORBIDDEN, rpc_error.to_string()),
+                    Code::AlreadyExists => (StatusCode::INTERNAL_SERVER_ERROR, rpc_error.text),
+                    _ => return Error::internal(rpc_error.to_string()),
                 };
                 Error::Refused { status, message }
             })
@@ -187,21 +187,21 @@ impl Cluster for ApiBackend {
 
     fn image(&self, reference: String, who: Credentials) -> ApiFuture<'_, Option<types::Distribution>> {
         Box::pin(async move {
-            let asked = self.base.runtime.describe(&reference, &who);
+            let asked = self.context.runtime.describe(&reference, &who);
             Ok(self.registries.describe(&reference, asked).await.map(distribution))
         })
     }
 
-    fn drain(&self, patience: Option<Duration>) -> ApiFuture<'_, Vec<String>> {
+    fn drain(&self, timeout: Option<Duration>) -> ApiFuture<'_, Vec<String>> {
         Box::pin(async move {
-            self.base.leaving.send_replace(patience.is_some());
-            let Some(patience) = patience else { return Ok(Vec::new()) };
+            self.context.leaving.send_replace(timeout.is_some());
+            let Some(timeout) = timeout else { return Ok(Vec::new()) };
             tracing::info!("the tasks of this node move elsewhere, until its daemon begins anew");
-            let end = tokio::time::Instant::now() + patience;
+            let end = tokio::time::Instant::now() + timeout;
             // Until managers know, they may send it another one.
-            tokio::time::sleep(DRAIN_PROPAGATION_DELAY.min(patience)).await;
+            tokio::time::sleep(DRAIN_PROPAGATION_DELAY.min(timeout)).await;
             loop {
-                let here = self.base.runtime.list().await.map_err(|error| Error::internal(chain(&error)))?;
+                let here = self.context.runtime.list().await.map_err(|error| Error::internal(chain(&error)))?;
                 // What was run by hand belongs to this node.
                 let of_services = here.into_iter().filter(|container| container.labels.contains_key(SERVICE_LABEL));
                 let running = of_services.filter(|container| matches!(container.state, State::Running { .. }));
@@ -215,14 +215,16 @@ impl Cluster for ApiBackend {
     }
 
     fn firewall(&self) -> [Rules; 2] {
-        self.base.firewall.rules()
+        self.context.firewall.rules()
     }
 
     fn change_firewall(&self, change: RuleChange) -> ApiFuture<'_, ()> {
         Box::pin(async move {
-            self.base.firewall.change(&change).await.map_err(Error::bad)?;
-            let enforced =
-                tokio::time::timeout(FIREWALL_TIMEOUT, self.base.shown.until_enforced(&self.base.firewall.merged));
+            self.context.firewall.change(&change).await.map_err(Error::bad)?;
+            let enforced = tokio::time::timeout(
+                FIREWALL_TIMEOUT,
+                self.context.snapshot.until_enforced(&self.context.firewall.merged),
+            );
             enforced
                 .await
                 .map_err(|_| Error::unavailable("the rules are stored, but not in force yet: see `meshctl doctor`"))
@@ -231,23 +233,23 @@ impl Cluster for ApiBackend {
 
     fn doctor(&self) -> ApiFuture<'_, Vec<Finding>> {
         Box::pin(async move {
-            let examiner = self.base.examiner.borrow().clone();
-            let (store, ways) = (self.base.stores.borrow().clone(), self.ways.borrow().clone());
-            let mut findings = match (examiner, store, ways) {
+            let doctor = self.context.doctor.borrow().clone();
+            let (store, node_streams) = (self.context.stores.borrow().clone(), self.node_streams.borrow().clone());
+            let mut findings = match (doctor, store, node_streams) {
                 (None, _, _) => {
                     let mut findings =
-                        doctor::check_local(self.base.packets.pins.clone(), self.base.paths.swarm()).await;
-                    findings.extend(doctor::parts(&self.base.supervisor, &self.base.shown));
+                        doctor::check_local(self.context.packets.pins.clone(), self.context.paths.swarm()).await;
+                    findings.extend(doctor::parts(&self.context.supervisor, &self.context.snapshot));
                     findings
                 }
-                (Some(examiner), Some(store), Some(ways)) => match store.fresh_view().await {
-                    Ok(view) => examiner.all(&view, &ways).await,
-                    Err(error) => examiner.without_quorum(&error).await,
+                (Some(doctor), Some(store), Some(node_streams)) => match store.fresh_view().await {
+                    Ok(view) => doctor.all(&view, &node_streams).await,
+                    Err(error) => doctor.without_quorum(&error).await,
                 },
-                (Some(examiner), _, _) => examiner.check_local().await,
+                (Some(doctor), _, _) => doctor.check_local().await,
             };
             let local = self.local();
-            if local.standing == LocalNodeState::Error {
+            if local.node_state == LocalNodeState::Error {
                 let fix = if local.passes {
                     "it goes on by itself once that has passed"
                 } else {
@@ -255,7 +257,7 @@ impl Cluster for ApiBackend {
                 };
                 findings.push(Finding { node: host_name(&findings), ..Finding::broken("swarm", local.error, fix) });
             }
-            if local.standing == LocalNodeState::Locked {
+            if local.node_state == LocalNodeState::Locked {
                 let found = "this manager is locked, and takes no part in its swarm";
                 findings.push(Finding::broken("swarm", found, "`docker swarm unlock`, with the key of the swarm"));
             }
@@ -264,32 +266,32 @@ impl Cluster for ApiBackend {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let problems = self.base.problems().into_iter().map(|problem| problem.message);
-        problems.chain(self.base.shown.disconnected_warning()).chain(self.base.shown.omitted()).collect()
+        let problems = self.context.problems().into_iter().map(|problem| problem.message);
+        problems.chain(self.context.snapshot.disconnected_warning()).chain(self.context.snapshot.omitted()).collect()
     }
 
     fn containers(&self) -> Arc<dyn Runtime> {
-        Arc::<RuntimeWithEvents>::clone(&self.base.told)
+        Arc::<RuntimeWithEvents>::clone(&self.context.told)
     }
 
     fn runtime_events(&self) -> broadcast::Receiver<RuntimeEvent> {
-        self.base.told.subscribe()
+        self.context.told.subscribe()
     }
 
     fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>> {
         Box::pin(async move {
-            let ways = self.node_streams()?;
-            let view = self.base.stores.borrow().as_ref().map(Store::view);
+            let node_streams = self.node_streams()?;
+            let view = self.context.stores.borrow().as_ref().map(Store::view);
             let ready = |node: &&Arc<Node>| node.status.state == NodeState::Ready;
             let nodes = view.iter().flat_map(|view| view.nodes().iter().filter(ready)).map(|node| node.id);
-            Ok(usage::request_usage(&ways, nodes.collect()).await)
+            Ok(usage::request_usage(&node_streams, nodes.collect()).await)
         })
     }
 
     fn counts(&self) -> ApiFuture<'_, Counts> {
-        let (pins, shown) = (self.base.packets.pins.clone(), self.base.shown.clone());
+        let (pins, snapshot) = (self.context.packets.pins.clone(), self.context.snapshot.clone());
         Box::pin(async move {
-            let counted = tokio::task::spawn_blocking(move || usage::all(&pins, &shown)).await;
+            let counted = tokio::task::spawn_blocking(move || usage::all(&pins, &snapshot)).await;
             let failed =
                 |error: &dyn std::error::Error| Error::internal(format!("read the packet path's counts: {error}"));
             counted.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
@@ -297,7 +299,7 @@ impl Cluster for ApiBackend {
     }
 
     fn engine(&self) -> Option<PathBuf> {
-        self.base.engine.clone()
+        self.context.engine.clone()
     }
 }
 

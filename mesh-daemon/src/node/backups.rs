@@ -182,8 +182,8 @@ mod tests {
         assert_eq!(kept(&folder), [MAX_BACKUPS, 1]);
         let newest = names(&folder, KINDS[0]).unwrap().pop().unwrap();
         assert_eq!(made_at(&newest), Some(at(24 * 19)));
-        let remains = backup::read(&fs::read(folder.join(newest)).unwrap(), None).unwrap();
-        assert_eq!(remains.replica.view().cluster().unwrap().id, id);
+        let recovered = backup::read(&fs::read(folder.join(newest)).unwrap(), None).unwrap();
+        assert_eq!(recovered.replica.view().cluster().unwrap().id, id);
         // The clock was a year ahead: the next one is not awaited for a year.
         look(24 * 365, "2");
         look(24 * 20, "2");

@@ -49,13 +49,13 @@ pub enum NodeError {
     Remote(#[from] RemoteError),
     /// Keys.
     #[error(transparent)]
-    Keeper(#[from] KeyStoreError),
+    KeyStore(#[from] KeyStoreError),
     /// The place in the swarm.
     #[error(transparent)]
     Settings(#[from] SettingsError),
     /// Addresses.
     #[error(transparent)]
-    Place(Box<dyn std::error::Error + Send + Sync>),
+    Address(Box<dyn std::error::Error + Send + Sync>),
     /// It has another address than the one that others know, or none yet.
     #[error(
         "this node joined its swarm at {0}, which is none of its addresses now, and has no other of its kind at that \
@@ -64,13 +64,13 @@ pub enum NodeError {
     Moved(std::net::IpAddr),
     /// The log's file.
     #[error(transparent)]
-    Disk(#[from] StorageError),
+    Storage(#[from] StorageError),
     /// The log.
     #[error(transparent)]
     Raft(#[from] StartError),
     /// A log that was to begin anew.
     #[error(transparent)]
-    Revive(#[from] RecoveryError),
+    Recovery(#[from] RecoveryError),
     /// Membership.
     #[error(transparent)]
     Gossip(#[from] GossipError),
@@ -156,11 +156,11 @@ impl NodeError {
     /// for which the API is needed.
     pub(super) fn is_permanent(&self) -> bool {
         match self {
-            Self::Keeper(_)
+            Self::KeyStore(_)
             | Self::Settings(_)
-            | Self::Disk(_)
+            | Self::Storage(_)
             | Self::Raft(_)
-            | Self::Revive(_)
+            | Self::Recovery(_)
             | Self::Moved(_)
             | Self::Listen { .. }
             | Self::NoSettings(_) => true,
@@ -169,7 +169,7 @@ impl NodeError {
             | Self::Format(_)
             | Self::Serve(_)
             | Self::Remote(_)
-            | Self::Place(_)
+            | Self::Address(_)
             | Self::Gossip(_)
             | Self::KeyRing(_)
             | Self::Agent(_)
@@ -193,6 +193,6 @@ impl NodeError {
 
 impl From<AddressError> for NodeError {
     fn from(error: AddressError) -> Self {
-        Self::Place(Box::new(error))
+        Self::Address(Box::new(error))
     }
 }

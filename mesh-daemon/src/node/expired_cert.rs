@@ -15,8 +15,8 @@ use crate::store::Store;
 /// # Errors
 ///
 /// If it cannot be signed or kept.
-pub(super) async fn renew(keeper: &Arc<KeyStore>, store: &Store, clock: &Clock) -> Result<bool, NodeError> {
-    let own = keeper.credentials().identity();
+pub(super) async fn renew(key_store: &Arc<KeyStore>, store: &Store, clock: &Clock) -> Result<bool, NodeError> {
+    let own = key_store.credentials().identity();
     if own.not_after > clock.system_time() {
         return Ok(false);
     }
@@ -27,8 +27,8 @@ pub(super) async fn renew(keeper: &Arc<KeyStore>, store: &Store, clock: &Clock) 
     };
     let Some(cluster) = store.view().cluster().filter(|_| is_manager).cloned() else { return Ok(false) };
     let joined = bootstrap_existing(&cluster.root_ca, cluster.id, own.node, cluster.spec.ca.node_cert_expiry, clock)?;
-    let keeper = Arc::clone(keeper);
-    let kept = move || keeper.renewed(&joined.keys.key, &joined.keys.chain, &joined.roots);
+    let key_store = Arc::clone(key_store);
+    let kept = move || key_store.renewed(&joined.keys.key, &joined.keys.chain, &joined.roots);
     tokio::task::spawn_blocking(kept).await.map_err(|_| NodeError::Stopping)??;
     tracing::warn!("the certificate of this manager had ended, and it has signed another");
     Ok(true)

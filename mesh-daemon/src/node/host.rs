@@ -64,7 +64,7 @@ pub(super) async fn read(
 
 /// Keeps what the agent and the managers know of addresses true, until the node has to move.
 pub(super) async fn follow(
-    book: Arc<Remotes>,
+    remotes: Arc<Remotes>,
     flag: Option<PublishedAt>,
     host: watch::Sender<Host>,
     announcement: watch::Sender<Announcement>,
@@ -74,7 +74,7 @@ pub(super) async fn follow(
     let (mut due, mut moves_at, mut before) = (Instant::now(), None, None);
     loop {
         sleep(POLL_INTERVAL).await;
-        let (now, settings) = (Instant::now(), book.settings());
+        let (now, settings) = (Instant::now(), remotes.settings());
         let is_news = changes.as_ref().is_some_and(Changes::take) || before.as_ref() != Some(&settings);
         if !is_news && now < due && moves_at.is_none() {
             continue;
@@ -84,7 +84,7 @@ pub(super) async fn follow(
         if (moved.advertise, moved.data_path) == (settings.advertise, settings.data_path) {
             moves_at = None;
             // The interface may have another name now.
-            book.update(|settings| *settings = settings.clone().relocated(&own));
+            remotes.update(|settings| *settings = settings.clone().relocated(&own));
         } else if *moves_at.get_or_insert(now + MOVE_DELAY) <= now {
             return NodeError::Moved(settings.data_path);
         }

@@ -18,7 +18,7 @@ use crate::store::Store;
 /// A node's role, and its manager while it is one.
 pub(super) struct LocalRole {
     pub(super) manager: Option<Manager>,
-    pub(super) trouble: Option<StorageFault>,
+    pub(super) fault: Option<StorageFault>,
     /// What the managers hold of the node, as last heard.
     held: Option<NodeRecord>,
     parts: ManagerConfig,
@@ -32,15 +32,16 @@ pub(super) struct LocalRole {
 impl LocalRole {
     /// A worker, until it is told otherwise.
     pub(super) fn new(parts: ManagerConfig, paths: Paths, stores: watch::Sender<Option<Store>>) -> Self {
-        let ManagerConfig { keeper, peers, book, clock, .. } = parts.clone();
+        let ManagerConfig { key_store, peers, remotes, clock, .. } = parts.clone();
         let managers = move || {
-            book.manager_addrs()
+            remotes
+                .manager_addrs()
                 .into_iter()
-                .map(|it| ManagerAddr { address: book.dial_addr(&it.address), ..it })
+                .map(|it| ManagerAddr { address: remotes.dial_addr(&it.address), ..it })
                 .collect()
         };
-        let renewal = Arc::new(Renewal::new(keeper, peers, clock, managers, rand::random::<f64>));
-        Self { manager: None, trouble: None, held: None, parts, paths, renewal, stores }
+        let renewal = Arc::new(Renewal::new(key_store, peers, clock, managers, rand::random::<f64>));
+        Self { manager: None, fault: None, held: None, parts, paths, renewal, stores }
     }
 
     /// The leader has said what the node is.
@@ -55,8 +56,8 @@ impl LocalRole {
 
     /// Looks again: the certificate may have come, or room on the disk.
     pub(super) async fn tick(&mut self) -> Result<(), NodeError> {
-        if self.trouble.is_some()
-            && let Some(raft_id) = self.parts.book.settings().raft_id
+        if self.fault.is_some()
+            && let Some(raft_id) = self.parts.remotes.settings().raft_id
         {
             self.try_to_manage(raft_id).await?;
         }
@@ -91,7 +92,7 @@ impl LocalRole {
         }
         if self.manager.is_none() {
             let manager = Manager::start(self.parts.clone(), &self.paths, raft_id).await?;
-            self.parts.book.update(|settings| settings.raft_id = Some(raft_id));
+            self.parts.remotes.update(|settings| settings.raft_id = Some(raft_id));
             self.stores.send_replace(Some(manager.store.clone()));
             self.manager = Some(manager);
         }
@@ -101,7 +102,7 @@ impl LocalRole {
     /// Whether it was demoted and promoted while it was away: its log is that of a manager that is no more. Numbers grow,
     /// and none is given twice; a lower one is old news.
     fn was_another(&self, raft_id: u64) -> bool {
-        self.parts.book.settings().raft_id.is_some_and(|former| former < raft_id)
+        self.parts.remotes.settings().raft_id.is_some_and(|former| former < raft_id)
     }
 
     /// As [`LocalRole::manage`]. Where files do not let it, the rest of the node goes on, and says why.
@@ -110,18 +111,18 @@ impl LocalRole {
     ///
     /// For any other reason.
     pub(super) async fn try_to_manage(&mut self, raft_id: u64) -> Result<(), NodeError> {
-        let is_one = self.manager.is_some() || !self.trouble.as_ref().is_none_or(StorageFault::is_due);
+        let is_one = self.manager.is_some() || !self.fault.as_ref().is_none_or(StorageFault::is_due);
         if is_one && !self.was_another(raft_id) {
             return Ok(());
         }
         match self.manage(raft_id).await.map(drop) {
-            Ok(()) => self.trouble = None,
+            Ok(()) => self.fault = None,
             Err(error) if error.is_permanent() => {
                 let now = StorageFault::of(&error);
-                if self.trouble.as_ref().is_none_or(|trouble| trouble.why != now.why) {
+                if self.fault.as_ref().is_none_or(|fault| fault.why != now.why) {
                     tracing::error!(why = now.why, "this manager takes no part; the tasks of the node go on");
                 }
-                self.trouble = Some(now);
+                self.fault = Some(now);
             }
             Err(error) => return Err(error),
         }
@@ -130,14 +131,14 @@ impl LocalRole {
 
     /// Is a manager no longer: its log goes.
     async fn step_down(&mut self) {
-        let trouble = self.trouble.take();
-        if self.manager.is_none() && trouble.is_none() && self.parts.book.settings().raft_id.is_none() {
+        let fault = self.fault.take();
+        if self.manager.is_none() && fault.is_none() && self.parts.remotes.settings().raft_id.is_none() {
             return;
         }
         self.stop().await;
-        self.parts.book.update(|settings| settings.raft_id = None);
-        let keeper = Arc::clone(&self.parts.keeper);
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || keeper.lock(None)).await {
+        self.parts.remotes.update(|settings| settings.raft_id = None);
+        let key_store = Arc::clone(&self.parts.key_store);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || key_store.lock(None)).await {
             // It would wait for a key at its next start, and workers are not asked for one.
             tracing::error!(error = &error as &dyn std::error::Error, "the keys of the former manager stay locked");
         }
@@ -145,7 +146,7 @@ impl LocalRole {
             tracing::warn!(%error, "the log of the former manager stays behind");
         }
         // No worker's disk has the secrets of its swarm. The managers have backups of their own.
-        let cluster = self.parts.keeper.credentials().identity().cluster;
+        let cluster = self.parts.key_store.credentials().identity().cluster;
         if let Err(error) = backups::remove(&self.paths.backups(), cluster) {
             tracing::warn!(%error, "backups of the former manager stay behind");
         }
@@ -155,7 +156,7 @@ impl LocalRole {
     /// manager that was asked before may not have known of the change yet.
     async fn follow(&mut self) -> Result<(), NodeError> {
         let Some(held) = &self.held else { return Ok(()) };
-        if held.role != self.parts.keeper.credentials().identity().role {
+        if held.role != self.parts.key_store.credentials().identity().role {
             self.renewal.renew_now();
             return Ok(());
         }

@@ -44,7 +44,7 @@ impl LogRequest {
 pub(super) async fn written(runtime: &dyn Runtime, wanted: LogRequest) -> Stream<Bytes> {
     match lines(runtime, wanted).await {
         Ok(lines) => lines.map(|line| Ok(encode(&line.map_err(|error| rpc_error(&error))?))).boxed(),
-        Err(refusal) => futures_util::stream::iter([Err(refusal)]).boxed(),
+        Err(rpc_error) => futures_util::stream::iter([Err(rpc_error)]).boxed(),
     }
 }
 
@@ -86,17 +86,17 @@ pub(super) fn reader() -> (Reader, Stream<Bytes>) {
 }
 
 /// Reads what a node sends: pieces may end within a line.
-pub(super) fn decode(pieces: Stream<Bytes>, reader: Reader) -> BoxStream<'static, LogLine> {
-    let state = (pieces, Vec::new(), reader);
-    let lines = futures_util::stream::unfold(state, |(mut pieces, mut rest, reader)| async move {
+pub(super) fn decode(chunks: Stream<Bytes>, reader: Reader) -> BoxStream<'static, LogLine> {
+    let state = (chunks, Vec::new(), reader);
+    let lines = futures_util::stream::unfold(state, |(mut chunks, mut rest, reader)| async move {
         loop {
             if let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = rest.drain(..=end).collect();
                 let Ok(LogRecord { at, stderr, bytes }) = serde_json::from_slice(&line) else { continue };
                 let output = if stderr { api::Output::Stderr } else { api::Output::Stdout };
-                return Some((LogLine { at, output, bytes: bytes.into() }, (pieces, rest, reader)));
+                return Some((LogLine { at, output, bytes: bytes.into() }, (chunks, rest, reader)));
             }
-            rest.extend_from_slice(&pieces.next().await?.ok()?);
+            rest.extend_from_slice(&chunks.next().await?.ok()?);
         }
     });
     lines.boxed()

@@ -41,7 +41,7 @@ pub(super) struct Manager {
     pub(super) raft: Raft,
     pub(super) store: Store,
     /// To nodes, by whoever leads.
-    pub(super) ways: NodeStreams,
+    pub(super) node_streams: NodeStreams,
     disk: Storage,
     stop: CancellationToken,
     tasks: JoinSet<()>,
@@ -50,9 +50,9 @@ pub(super) struct Manager {
 /// What a manager is made of.
 #[derive(Clone)]
 pub(super) struct ManagerConfig {
-    pub(super) keeper: Arc<KeyStore>,
+    pub(super) key_store: Arc<KeyStore>,
     pub(super) peers: Arc<Peers>,
-    pub(super) book: Arc<Remotes>,
+    pub(super) remotes: Arc<Remotes>,
     pub(super) members: watch::Receiver<Arc<gossip::Members>>,
     pub(super) clock: Clock,
     pub(super) supervisor: Supervisor,
@@ -61,14 +61,14 @@ pub(super) struct ManagerConfig {
 impl Manager {
     /// Opens the log and the port.
     pub(super) async fn start(parts: ManagerConfig, paths: &Paths, raft_id: u64) -> Result<Self, NodeError> {
-        let settings = parts.book.settings();
-        let (path, keeper) = (paths.log(), Arc::clone(&parts.keeper));
+        let settings = parts.remotes.settings();
+        let (path, key_store) = (paths.log(), Arc::clone(&parts.key_store));
         let is_known = settings.raft_id == Some(raft_id);
         let opened = tokio::task::spawn_blocking(move || -> Result<Storage, NodeError> {
             if is_known {
                 check_log_exists(&path)?;
             }
-            Ok(Storage::open(&path, keeper.cipher()?)?)
+            Ok(Storage::open(&path, key_store.cipher()?)?)
         });
         let disk = opened.await.map_err(|_| NodeError::Stopping)??;
         let listener = parts.peers.network().listen(settings.listen).await;
@@ -79,12 +79,12 @@ impl Manager {
         let store = raft.store(parts.clock.clone());
         let relays = Relays::new(rand::random::<u64>);
         let (leads, leading) = watch::channel(None);
-        let book = Arc::clone(&parts.book);
-        let leader = move || book.manager_addrs().into_iter().find(|reach| reach.leader).map(|reach| reach.address);
+        let remotes = Arc::clone(&parts.remotes);
+        let leader = move || remotes.manager_addrs().into_iter().find(|reach| reach.leader).map(|reach| reach.address);
         let (clock, run) = (parts.clock.clone(), rand::random());
         let dispatcher = Dispatcher::new(store.clone(), leading, leader, clock, relays.clone(), run);
-        let book = Arc::clone(&parts.book);
-        let named = move || book.manager_addrs().into_iter().map(|reach| reach.node).collect();
+        let remotes = Arc::clone(&parts.remotes);
+        let named = move || remotes.manager_addrs().into_iter().map(|reach| reach.node).collect();
         let draw = || NodeId::random(&mut rand::rng());
         let authority = Arc::new(Authority::new(Arc::new(store.clone()), parts.clock.clone(), draw, named));
         let services = Services {
@@ -94,7 +94,7 @@ impl Manager {
             relay: Arc::new(dispatcher.clone()),
             health: Arc::new(Serving { raft: raft.clone() }),
         };
-        let server = Arc::new(Server::new(parts.keeper.credentials(), authority, services));
+        let server = Arc::new(Server::new(parts.key_store.credentials(), authority, services));
         let stop = CancellationToken::new();
         let mut tasks = JoinSet::new();
         tasks.spawn(server.serve(listener, stop.clone()));
@@ -114,14 +114,14 @@ impl Manager {
         let locking = store.clone();
         tasks.spawn(async move {
             // Its user must hear of a failure: the former key is still needed then.
-            let begin = || follow_autolock(locking.clone(), Arc::clone(&parts.keeper), file.clone());
+            let begin = || follow_autolock(locking.clone(), Arc::clone(&parts.key_store), file.clone());
             parts
                 .supervisor
                 .supervise("the change of the unlock key (keep the former one)", &CancellationToken::new(), begin)
                 .await;
         });
-        let ways = NodeStreams::new(dispatcher, raft.clone(), parts.peers);
-        Ok(Self { raft, store, ways, disk: ending, stop, tasks })
+        let node_streams = NodeStreams::new(dispatcher, raft.clone(), parts.peers);
+        Ok(Self { raft, store, node_streams, disk: ending, stop, tasks })
     }
 
     /// Begins the log of a new cluster, with this manager alone.
@@ -247,7 +247,7 @@ impl Leader {
 const AUTOLOCK_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Locks this manager's keys as the cluster wants it, whenever that changes.
-async fn follow_autolock(store: Store, keeper: Arc<KeyStore>, disk: Storage) -> Result<(), NodeError> {
+async fn follow_autolock(store: Store, key_store: Arc<KeyStore>, disk: Storage) -> Result<(), NodeError> {
     let (mut view, mut watch) = store.watch();
     let mut locked = None;
     loop {
@@ -264,7 +264,7 @@ async fn follow_autolock(store: Store, keeper: Arc<KeyStore>, disk: Storage) -> 
         if let Some(cluster) = view.cluster().filter(|_| differs(&view)) {
             let wanted = cluster.unlock_key.clone();
             let key = <[u8; 32]>::try_from(wanted.0.as_slice()).ok().map(UnlockKey::from_bytes);
-            lock(&keeper, &disk, key).await?;
+            lock(&key_store, &disk, key).await?;
             locked = Some(wanted);
         }
         match watch.next().await {
@@ -277,12 +277,12 @@ async fn follow_autolock(store: Store, keeper: Arc<KeyStore>, disk: Storage) -> 
 
 /// Each new lock changes the key of the data too; what the one before sealed is sealed anew, so that it can be
 /// forgotten.
-async fn lock(keeper: &Arc<KeyStore>, disk: &Storage, key: Option<UnlockKey>) -> Result<(), NodeError> {
-    let locks = Arc::clone(keeper);
+async fn lock(key_store: &Arc<KeyStore>, disk: &Storage, key: Option<UnlockKey>) -> Result<(), NodeError> {
+    let locks = Arc::clone(key_store);
     tokio::task::spawn_blocking(move || locks.lock(key)).await.map_err(|_| NodeError::Stopping)??;
-    if keeper.has_old_keys() {
+    if key_store.has_old_keys() {
         disk.rotate_key().await.map_err(NodeError::Seal)?;
-        let forgets = Arc::clone(keeper);
+        let forgets = Arc::clone(key_store);
         tokio::task::spawn_blocking(move || forgets.forget_old()).await.map_err(|_| NodeError::Stopping)??;
     }
     Ok(())

@@ -43,21 +43,21 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// What happens to a member.
 pub(super) enum Event {
     /// The agent has something to say.
-    Heard(AgentEvent),
+    Agent(AgentEvent),
     /// It is time to look again: which members managers know, and what its certificate says.
     Tick,
 }
 
 /// A node in a swarm.
 pub(super) struct Member {
-    pub(super) keeper: Arc<KeyStore>,
-    pub(super) book: Arc<Remotes>,
+    pub(super) key_store: Arc<KeyStore>,
+    pub(super) remotes: Arc<Remotes>,
     pub(super) role: LocalRole,
     /// When to ask for another certificate again, as long as the managers say that it should be renewed.
     renew_again: Option<tokio::time::Instant>,
     /// When to look again whether a manager must sign its own.
     signs_at: tokio::time::Instant,
-    base: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     gossip: gossip::Handle,
     holder: Option<PortHolder>,
     heard: mpsc::Receiver<AgentEvent>,
@@ -69,46 +69,47 @@ pub(super) struct Member {
     tick: tokio::time::Interval,
 }
 
-fn gossip_port(base: &NodeContext, settings: &Settings) -> u16 {
-    base.gossip_port.or(settings.gossip_port).unwrap_or(gossip::PORT)
+fn gossip_port(context: &NodeContext, settings: &Settings) -> u16 {
+    context.gossip_port.or(settings.gossip_port).unwrap_or(gossip::PORT)
 }
 
 /// The ports by which nodes speak to each other.
-fn reserved_ports(base: &NodeContext, settings: &Settings) -> Vec<(Protocol, u16)> {
-    let gossip = gossip_port(base, settings);
+fn reserved_ports(context: &NodeContext, settings: &Settings) -> Vec<(Protocol, u16)> {
+    let gossip = gossip_port(context, settings);
     vec![(Protocol::Tcp, settings.listen.port()), (Protocol::Tcp, gossip), (Protocol::Udp, gossip)]
 }
 
 /// Where this node is, and what it says of itself. Both are kept true by `tasks`.
 async fn local_node(
-    base: &NodeContext,
-    keeper: &Arc<KeyStore>,
-    book: &Arc<Remotes>,
+    context: &NodeContext,
+    key_store: &Arc<KeyStore>,
+    remotes: &Arc<Remotes>,
     tasks: &mut JoinSet<Result<(), NodeError>>,
     stop: &CancellationToken,
 ) -> Result<(agent::NodeAddresses, watch::Sender<Announcement>), NodeError> {
-    let settings = book.settings();
+    let settings = remotes.settings();
     let uplink = listen_addr::interface_of(settings.data_path)?.ok_or(NodeError::Moved(settings.data_path))?;
-    let machine = host::read(&settings, base.published_at, &listen_addr::all_addresses()?, &uplink).await;
-    let (kept, told) = (reserved_ports(base, &settings), Arc::clone(book));
+    let machine = host::read(&settings, context.published_at, &listen_addr::all_addresses()?, &uplink).await;
+    let (kept, told) = (reserved_ports(context, &settings), Arc::clone(remotes));
     let kept =
         move || [&kept[..], &[(Protocol::Udp, told.settings().data_path_port.unwrap_or(DATA_PATH_PORT))]].concat();
     // From before the announcement is made: what comes meanwhile is announced then.
-    let changes = keeper.credentials().changes();
-    let (mut scanner, mut said) = (host::Scanner::default(), announcement(base, keeper, &settings, &machine).await);
+    let changes = key_store.credentials().changes();
+    let (mut scanner, mut said) =
+        (host::Scanner::default(), announcement(context, key_store, &settings, &machine).await);
     said.description.listeners = scanner.scan(kept()).await;
     let (said, (machine, host)) = (watch::Sender::new(said), watch::channel(machine));
-    tasks.spawn(until(stop.clone(), host::follow(Arc::clone(book), base.published_at, machine, said.clone())));
+    tasks.spawn(until(stop.clone(), host::follow(Arc::clone(remotes), context.published_at, machine, said.clone())));
     tasks.spawn(until(stop.clone(), scanner.follow(kept, said.clone())));
-    tasks.spawn(announce_trust(Arc::clone(keeper), changes, said.clone(), stop.clone()));
-    tasks.spawn(announce_leaving(base.leaving.subscribe(), said.clone(), stop.clone()));
+    tasks.spawn(announce_trust(Arc::clone(key_store), changes, said.clone(), stop.clone()));
+    tasks.spawn(announce_leaving(context.leaving.subscribe(), said.clone(), stop.clone()));
     let place = agent::NodeAddresses {
-        node: keeper.credentials().identity().node,
+        node: key_store.credentials().identity().node,
         vtep: settings.data_path,
         host,
-        firewall: base.firewall.merged.subscribe(),
+        firewall: context.firewall.merged.subscribe(),
         port: settings.data_path_port,
-        kept: reserved_ports(base, &settings),
+        kept: reserved_ports(context, &settings),
     };
     Ok((place, said))
 }
@@ -129,16 +130,21 @@ async fn salt(vtep: IpAddr) -> Option<NonZeroU32> {
 }
 
 /// What this node says of itself.
-async fn announcement(base: &NodeContext, keeper: &KeyStore, settings: &Settings, here: &agent::Host) -> Announcement {
-    let mut description = base.description.clone();
-    description.tls = ca::issuer_of(&keeper.chain(), &keeper.credentials().roots()).unwrap_or_default();
+async fn announcement(
+    context: &NodeContext,
+    key_store: &KeyStore,
+    settings: &Settings,
+    here: &agent::Host,
+) -> Announcement {
+    let mut description = context.description.clone();
+    description.tls = ca::issuer_of(&key_store.chain(), &key_store.credentials().roots()).unwrap_or_default();
     Announcement {
         description,
         addr: settings.advertise.ip().to_string(),
         vteps: vec![settings.data_path],
         addresses: here.addresses.clone(),
         subnets: listen_addr::subnets(),
-        gossip: Some(std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(base, settings))),
+        gossip: Some(std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(context, settings))),
         listens: Some(settings.advertise),
         salt: salt(settings.data_path).await,
     }
@@ -147,8 +153,8 @@ async fn announcement(base: &NodeContext, keeper: &KeyStore, settings: &Settings
 impl Member {
     /// Starts everything but the manager's part.
     pub(super) async fn start(
-        base: Arc<NodeContext>,
-        keeper: Arc<KeyStore>,
+        context: Arc<NodeContext>,
+        key_store: Arc<KeyStore>,
         before: Settings,
     ) -> Result<Self, NodeError> {
         let mut settings = before.clone().relocated(&listen_addr::all_addresses()?);
@@ -157,41 +163,41 @@ impl Member {
             tracing::warn!(%advertise, %data_path, "this node's address has changed: it goes on there");
         }
         // Peers take a life that is not later than one before for a replay.
-        let now = base.clock.now().as_millisecond();
+        let now = context.clock.now().as_millisecond();
         settings.life = u64::try_from(now).unwrap_or(0).max(settings.life + 1);
-        let own = keeper.credentials().identity();
-        let peers = Arc::new(Peers::new(keeper.credentials()));
-        let book = Arc::new(Remotes::new(Arc::clone(&peers), base.paths.settings(), settings.clone()));
-        base.book.send_replace(Some(Arc::clone(&book)));
-        let endpoint = bind_gossip(&base, &settings, own.node.to_u128()).await?;
+        let own = key_store.credentials().identity();
+        let peers = Arc::new(Peers::new(key_store.credentials()));
+        let remotes = Arc::new(Remotes::new(Arc::clone(&peers), context.paths.settings(), settings.clone()));
+        context.remotes.send_replace(Some(Arc::clone(&remotes)));
+        let endpoint = bind_gossip(&context, &settings, own.node.to_u128()).await?;
         let gossip = endpoint.handle();
-        let (holder, resolvers) = start_port_holder(&base, &endpoint).await;
+        let (holder, resolvers) = start_port_holder(&context, &endpoint).await;
         let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
-        let (here, announcement) = local_node(&base, &keeper, &book, &mut tasks, &stop).await?;
+        let (here, announcement) = local_node(&context, &key_store, &remotes, &mut tasks, &stop).await?;
         let (agent, heard) = Agent::new(agent::AgentConfig {
             place: here,
-            runtime: Arc::clone(&base.told) as _,
-            clock: base.clock.clone(),
-            managers: Arc::clone(&book) as _,
+            runtime: Arc::clone(&context.told) as _,
+            clock: context.clock.clone(),
+            managers: Arc::clone(&remotes) as _,
             announcement: announcement.subscribe(),
             gossip: gossip.clone(),
-            packets: base.packets.clone(),
-            state: base.paths.assignments(),
-            namespaces: base.paths.namespaces(),
+            packets: context.packets.clone(),
+            state: context.paths.assignments(),
+            namespaces: context.paths.namespaces(),
             resolvers,
-            shown: base.shown.clone(),
-            supervisor: base.supervisor.clone(),
+            snapshot: context.snapshot.clone(),
+            supervisor: context.supervisor.clone(),
         });
         let parts = ManagerConfig {
-            keeper: Arc::clone(&keeper),
+            key_store: Arc::clone(&key_store),
             peers,
-            book: Arc::clone(&book),
+            remotes: Arc::clone(&remotes),
             members: gossip.members(),
-            clock: base.clock.clone(),
-            supervisor: base.supervisor.clone(),
+            clock: context.clock.clone(),
+            supervisor: context.supervisor.clone(),
         };
-        base.examiner.send_replace(Some(Arc::new(doctor(&base, parts.clone()))));
-        let role = LocalRole::new(parts, base.paths.clone(), base.stores.clone());
+        context.doctor.send_replace(Some(Arc::new(doctor(&context, parts.clone()))));
+        let role = LocalRole::new(parts, context.paths.clone(), context.stores.clone());
         let (renewing, stopping) = (Arc::clone(&role.renewal), stop.clone());
         tasks.spawn(async move {
             renewing.run(stopping).await;
@@ -202,12 +208,12 @@ impl Member {
         let stopping = stop.clone();
         tasks.spawn(async move { Ok(agent.run(stopping).await?) });
         Ok(Self {
-            keeper,
-            book,
+            key_store,
+            remotes,
             role,
             renew_again: None,
             signs_at: tokio::time::Instant::now(),
-            base,
+            context,
             gossip,
             holder,
             heard,
@@ -228,7 +234,7 @@ impl Member {
         loop {
             tokio::select! {
                 heard = self.heard.recv() => return match heard {
-                    Some(heard) => Ok(Event::Heard(heard)),
+                    Some(heard) => Ok(Event::Agent(heard)),
                     None => self.ended().await,
                 },
                 Some(ended) = self.tasks.join_next() => {
@@ -252,7 +258,7 @@ impl Member {
     /// The node cannot become what it is to be.
     pub(super) async fn handle_event(&mut self, event: Event) -> Result<(), NodeError> {
         match event {
-            Event::Heard(heard) => self.handle_agent_event(heard).await,
+            Event::Agent(heard) => self.handle_agent_event(heard).await,
             Event::Tick => {
                 self.add_peers();
                 self.find_moved_managers();
@@ -267,7 +273,7 @@ impl Member {
                     holder.ensure_running();
                 }
                 // What there was no room for.
-                self.book.update(|_| {});
+                self.remotes.update(|_| {});
                 self.role.tick().await
             }
         }
@@ -275,7 +281,7 @@ impl Member {
 
     async fn renew_expired(&mut self, now: tokio::time::Instant) {
         let Some(manager) = self.role.manager.as_ref().filter(|_| self.signs_at <= now) else { return };
-        match expired_cert::renew(&self.keeper, &manager.store, &self.base.clock).await {
+        match expired_cert::renew(&self.key_store, &manager.store, &self.context.clock).await {
             // It is to be recorded too.
             Ok(true) => self.role.renewal.renew_now(),
             Ok(false) => {}
@@ -288,7 +294,7 @@ impl Member {
 
     /// Each is announced when it comes and when it goes. Its words may change each second, and would be written as often.
     fn announce_problems(&self) {
-        let mut problems = self.base.problems();
+        let mut problems = self.context.problems();
         problems.dedup_by(|one, other| one.kind == other.kind);
         self.announcement.send_if_modified(|said| {
             let said = &mut said.description.problems;
@@ -303,14 +309,14 @@ impl Member {
     /// The only manager can tell of its new address in no session, but it does in membership.
     fn find_moved_managers(&self) {
         let members = Arc::clone(&self.gossip.members().borrow());
-        let moved = self.book.manager_addrs().into_iter().filter_map(|reach| {
+        let moved = self.remotes.manager_addrs().into_iter().filter_map(|reach| {
             let member =
                 members.get(&NodeKey(reach.node.to_u128())).filter(|it| it.liveness == gossip::Liveness::Alive)?;
             let known: std::net::SocketAddr = reach.address.parse().ok()?;
             let now = std::net::SocketAddr::new(member.address.ip(), known.port());
             (now != known).then(|| ManagerAddr { address: now.to_string(), ..reach })
         });
-        self.book.add_candidates(moved.collect());
+        self.remotes.add_candidates(moved.collect());
     }
 
     async fn ended(&mut self) -> Result<Event, NodeError> {
@@ -324,8 +330,8 @@ impl Member {
     async fn handle_agent_event(&mut self, heard: AgentEvent) -> Result<(), NodeError> {
         match heard {
             AgentEvent::Own(own) => {
-                self.base.firewall.follow(own.firewall.clone()).await;
-                self.book.update(|settings| {
+                self.context.firewall.follow(own.firewall.clone()).await;
+                self.remotes.update(|settings| {
                     // It hears of its swarm for the first time.
                     if settings.data_path_port.replace(own.data_path_port).is_none() {
                         settings.published_at = own.first_published_at;
@@ -337,7 +343,7 @@ impl Member {
             AgentEvent::Keys(keys) => self.rotate(&keys),
             AgentEvent::Renew(roots, now) => self.trust(roots, now).await,
             AgentEvent::Invitation(number, request, link) if self.streams.len() < MAX_STREAMS => {
-                self.streams.spawn(relay::answer(Arc::clone(&self.base), number, request, link));
+                self.streams.spawn(relay::answer(Arc::clone(&self.context), number, request, link));
             }
             AgentEvent::Invitation(..) => tracing::warn!("{MAX_STREAMS} streams to managers are open: no more"),
             AgentEvent::KeysFlushed => self.announcement.send_modify(|said| said.salt = Some(rand::random())),
@@ -354,8 +360,8 @@ impl Member {
 
     async fn trust(&mut self, roots: Bytes, now: bool) {
         if let Ok(roots) = String::from_utf8(roots.to_vec()) {
-            let keeper = Arc::clone(&self.keeper);
-            let trusted = tokio::task::spawn_blocking(move || keeper.trust(&roots)).await;
+            let key_store = Arc::clone(&self.key_store);
+            let trusted = tokio::task::spawn_blocking(move || key_store.trust(&roots)).await;
             if let Ok(Err(error)) = trusted {
                 tracing::warn!(error = &error as &dyn std::error::Error, "the roots are not taken into use");
             }
@@ -368,8 +374,8 @@ impl Member {
 
     /// Passes on the members that managers know, so that nobody has to be found.
     fn add_peers(&self) {
-        let own = self.keeper.credentials().identity().node;
-        let others = self.base.shown.members().into_iter().filter(|member| member.id != own);
+        let own = self.key_store.credentials().identity().node;
+        let others = self.context.snapshot.members().into_iter().filter(|member| member.id != own);
         let peers: Vec<_> = others
             .filter_map(|member| {
                 Some(gossip::Peer { node: NodeKey(member.id.to_u128()), address: member.gossip?, generation: None })
@@ -393,28 +399,28 @@ impl Member {
     }
 
     async fn end(&mut self) {
-        self.base.examiner.send_replace(None);
-        self.base.book.send_replace(None);
+        self.context.doctor.send_replace(None);
+        self.context.remotes.send_replace(None);
         self.role.stop().await;
         self.stop.cancel();
         // What it has to say yet is said.
         let ended = async { while self.tasks.join_next().await.is_some() {} };
         let _in_time = tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await;
         self.tasks.shutdown().await;
-        self.base.shown.end();
+        self.context.snapshot.end();
     }
 }
 
 /// What the node says of its certificate and its roots follows what it has of them.
 async fn announce_trust(
-    keeper: Arc<KeyStore>,
+    key_store: Arc<KeyStore>,
     mut changes: watch::Receiver<u64>,
     announcement: watch::Sender<Announcement>,
     stop: CancellationToken,
 ) -> Result<(), NodeError> {
-    let credentials = keeper.credentials();
+    let credentials = key_store.credentials();
     while let Some(Ok(())) = stop.run_until_cancelled(changes.changed()).await {
-        let tls = ca::issuer_of(&keeper.chain(), &credentials.roots()).unwrap_or_default();
+        let tls = ca::issuer_of(&key_store.chain(), &credentials.roots()).unwrap_or_default();
         announcement.send_if_modified(|said| {
             let is_other = said.description.tls != tls;
             said.description.tls = tls;
@@ -439,33 +445,35 @@ async fn announce_leaving(
 }
 
 /// What looks at this node when a user asks for it.
-fn doctor(base: &NodeContext, parts: ManagerConfig) -> doctor::Doctor {
+fn doctor(context: &NodeContext, parts: ManagerConfig) -> doctor::Doctor {
     doctor::Doctor {
-        pins: base.packets.pins.clone(),
-        keeper: parts.keeper,
-        book: parts.book,
+        pins: context.packets.pins.clone(),
+        key_store: parts.key_store,
+        remotes: parts.remotes,
         peers: parts.peers,
         members: parts.members,
         clock: parts.clock,
-        picture: base.paths.assignments(),
-        hostname: base.description.hostname.clone(),
-        supervisor: base.supervisor.clone(),
-        shown: base.shown.clone(),
-        published_at: base.published_at,
+        assignments: context.paths.assignments(),
+        hostname: context.description.hostname.clone(),
+        supervisor: context.supervisor.clone(),
+        snapshot: context.snapshot.clone(),
+        published_at: context.published_at,
     }
 }
 
 /// Takes the node's place over from the daemon before this one, and has it held, with the sockets of resolvers.
-async fn start_port_holder(base: &NodeContext, endpoint: &Endpoint) -> (Option<PortHolder>, SocketStore) {
-    let socket = base.paths.port_holder();
+async fn start_port_holder(context: &NodeContext, endpoint: &Endpoint) -> (Option<PortHolder>, SocketStore) {
+    let socket = context.paths.port_holder();
     let earlier = socket.clone();
     let taken = tokio::task::spawn_blocking(move || port_holder::take_over(&earlier)).await;
     let resolvers = SocketStore::new(taken.unwrap_or_default());
-    if base.absence.is_zero() {
+    if context.absence.is_zero() {
         return (None, resolvers);
     }
     let holder = match endpoint.clone_listener() {
-        Ok(place) => Some(PortHolder::start(place, resolvers.clone(), socket, &base.paths.assignments(), base.absence)),
+        Ok(place) => {
+            Some(PortHolder::start(place, resolvers.clone(), socket, &context.paths.assignments(), context.absence))
+        }
         Err(error) => {
             tracing::warn!(%error, "a restart of this daemon will be taken for the node's end");
             None
@@ -483,17 +491,17 @@ fn ring(keys: &[SharedKey]) -> Option<KeyRing> {
     KeyRing::new(keys.collect()).ok()
 }
 
-async fn bind_gossip(base: &NodeContext, settings: &Settings, node: u128) -> Result<Endpoint, NodeError> {
+async fn bind_gossip(context: &NodeContext, settings: &Settings, node: u128) -> Result<Endpoint, NodeError> {
     use rand::SeedableRng as _;
     let mut chance = rand::rngs::StdRng::from_rng(&mut rand::rng());
-    let me = LocalIdentity { node: NodeKey(node), life: settings.life };
+    let me = LocalIdentity { node: NodeKey(node), boot_id: settings.life };
     let ring = KeyRing::new(vec![RingKey { number: NO_KEY, secret: rand::random() }])?;
-    let address = std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(base, settings));
+    let address = std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(context, settings));
     let detector = Detector::new(me, address, Timing::default(), ring, rand::rngs::StdRng::from_rng(&mut chance))?;
     let unspecified: std::net::IpAddr = if settings.advertise.is_ipv4() {
         std::net::Ipv4Addr::UNSPECIFIED.into()
     } else {
         std::net::Ipv6Addr::UNSPECIFIED.into()
     };
-    Ok(Endpoint::bind(std::net::SocketAddr::new(unspecified, gossip_port(base, settings)), detector).await?)
+    Ok(Endpoint::bind(std::net::SocketAddr::new(unspecified, gossip_port(context, settings)), detector).await?)
 }

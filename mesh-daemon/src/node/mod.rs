@@ -180,13 +180,13 @@ struct NodeContext {
     stores: watch::Sender<Option<Store>>,
     /// Whether the machine is about to go down.
     leaving: watch::Sender<bool>,
-    examiner: watch::Sender<Option<Arc<doctor::Doctor>>>,
+    doctor: watch::Sender<Option<Arc<doctor::Doctor>>>,
     /// How the agent does.
-    shown: agent::AgentSnapshot,
+    snapshot: agent::AgentSnapshot,
     /// Keeps parts running.
     supervisor: Supervisor,
     /// The managers that this node knows, while it is in a swarm.
-    book: watch::Sender<Option<Arc<remotes::Remotes>>>,
+    remotes: watch::Sender<Option<Arc<remotes::Remotes>>>,
     /// The API of this node, which managers ask of its containers. It holds this in turn.
     api: OnceLock<Weak<Api>>,
 }
@@ -210,7 +210,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
     let _lock = preflight::lock(&config.root).await?;
     format::claim(&config.root)?;
     let runtime::Opened { runtime, engine } = runtime::open(&config.root, &config.socket, &config.runtime, now).await?;
-    let base = Arc::new(NodeContext {
+    let context = Arc::new(NodeContext {
         description: swarm::description(runtime.as_ref(), config.generic_resources),
         paths,
         gossip_port: config.gossip_port,
@@ -224,33 +224,33 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
         engine,
         stores: watch::Sender::new(None),
         leaving: watch::Sender::new(false),
-        examiner: watch::Sender::new(None),
-        shown: agent::AgentSnapshot::default(),
+        doctor: watch::Sender::new(None),
+        snapshot: agent::AgentSnapshot::default(),
         supervisor: Supervisor::default(),
-        book: watch::Sender::new(None),
+        remotes: watch::Sender::new(None),
         api: OnceLock::new(),
     });
     let (commands, mut commanded) = mpsc::channel(COMMAND_QUEUE);
-    let (local, standing) = watch::channel(LocalNode::default());
-    let (sends, ways) = watch::channel(None);
+    let (local, node_state) = watch::channel(LocalNode::default());
+    let (sends, node_streams) = watch::channel(None);
     let registries = Registries::default();
-    let face = ApiBackend { base: Arc::clone(&base), commands, local: standing, ways, registries };
-    let api = Api::new(Arc::new(face));
-    base.api.get_or_init(|| Arc::downgrade(&api));
+    let backend = ApiBackend { context: Arc::clone(&context), commands, local: node_state, node_streams, registries };
+    let api = Api::new(Arc::new(backend));
+    context.api.get_or_init(|| Arc::downgrade(&api));
     // Who dials before the node is back in its swarm waits: it would be told of none.
     let listeners = listen(&config.socket, config.remote.as_ref(), config.metrics).await?;
     let mut serving = JoinSet::new();
-    serving.spawn(follow(base.supervisor.clone(), Arc::clone(&api)));
-    let mut part = base.supervisor.component("this node's part in the swarm");
-    let mut node = Node { base, state: State::Outside };
+    serving.spawn(follow(context.supervisor.clone(), Arc::clone(&api)));
+    let mut part = context.supervisor.component("this node's part in the swarm");
+    let mut node = Node { context, state: State::Outside };
     node.resume().await?;
     local.send_replace(node.local());
     for listener in listeners {
-        serving.spawn(serve(node.base.supervisor.clone(), Arc::clone(&api), listener, stop.clone()));
+        serving.spawn(serve(node.context.supervisor.clone(), Arc::clone(&api), listener, stop.clone()));
     }
     tracing::info!(socket = %config.socket.display(), "ready");
     let is_member = matches!(node.state, State::Member(_));
-    serving.spawn(notify_ready(is_member.then(|| node.base.shown.clone())));
+    serving.spawn(notify_ready(is_member.then(|| node.context.snapshot.clone())));
     loop {
         local.send_replace(node.local());
         sends.send_replace(node.node_streams());
@@ -298,8 +298,8 @@ async fn listen(
 /// Tells a service manager that waits for it: what needs the socket starts, and an administrator goes on to the next node. So the
 /// packet path of a member leads clients to the tasks that there are by then, if it ever does.
 async fn notify_ready(member: Option<agent::AgentSnapshot>) {
-    if let Some(shown) = member {
-        let _followed = tokio::time::timeout(READY_TIMEOUT, shown.until_followed()).await;
+    if let Some(snapshot) = member {
+        let _followed = tokio::time::timeout(READY_TIMEOUT, snapshot.until_followed()).await;
     }
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
         tracing::warn!(%error, "the service manager is not told");
@@ -333,16 +333,16 @@ fn now() -> Timestamp {
 
 /// A node, and what it is at the moment.
 struct Node {
-    base: Arc<NodeContext>,
+    context: Arc<NodeContext>,
     state: State,
 }
 
 impl Node {
     /// Goes on where it was before the daemon stopped.
     async fn resume(&mut self) -> Result<(), NodeError> {
-        let folder = self.base.paths.swarm();
+        let folder = self.context.paths.swarm();
         self.quarantine().restore().map_err(|source| NodeError::Folder { path: folder.clone(), source })?;
-        let entered = match KeyStore::open(NodeFiles::new(folder), self.base.clock.clone()) {
+        let entered = match KeyStore::open(NodeFiles::new(folder), self.context.clock.clone()) {
             Ok(Opened::Nothing) => {
                 self.state = State::Outside;
                 Ok(())
@@ -351,16 +351,16 @@ impl Node {
                 self.state = State::Locked(Box::new(locked));
                 Ok(())
             }
-            Ok(Opened::Ready(keeper)) => self.enter(Arc::new(keeper)).await,
+            Ok(Opened::Ready(key_store)) => self.enter(Arc::new(key_store)).await,
             Err(error) => Err(error.into()),
         };
         entered.or_else(|error| self.enter_error_state(error))
     }
 
-    async fn enter(&mut self, keeper: Arc<KeyStore>) -> Result<(), NodeError> {
-        let settings = self.settings(&keeper).await?;
+    async fn enter(&mut self, key_store: Arc<KeyStore>) -> Result<(), NodeError> {
+        let settings = self.settings(&key_store).await?;
         let raft_id = settings.raft_id;
-        let mut member = Member::start(Arc::clone(&self.base), keeper, settings).await?;
+        let mut member = Member::start(Arc::clone(&self.context), key_store, settings).await?;
         if let Some(raft_id) = raft_id {
             member.role.try_to_manage(raft_id).await?;
         }
@@ -377,10 +377,10 @@ impl Node {
     ) -> Result<(), NodeError> {
         let pause = if let NodeError::Broken(cause) = cause { part.record_failure(cause) } else { Duration::ZERO };
         if let State::Member(member) = std::mem::replace(&mut self.state, State::Outside) {
-            let keeper = Arc::clone(&member.keeper);
+            let key_store = Arc::clone(&member.key_store);
             member.stop().await;
             if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some() {
-                self.enter(keeper).await.or_else(|error| self.enter_error_state(error))?;
+                self.enter(key_store).await.or_else(|error| self.enter_error_state(error))?;
             }
         }
         part.begins();
@@ -390,8 +390,8 @@ impl Node {
     async fn next(&mut self) -> Result<Event, NodeError> {
         match &mut self.state {
             State::Member(member) => member.next().await,
-            State::Broken(trouble) => {
-                trouble.until_due().await;
+            State::Broken(fault) => {
+                fault.until_due().await;
                 Ok(Event::Tick)
             }
             State::Outside | State::Locked(_) => std::future::pending().await,
@@ -410,17 +410,17 @@ impl Node {
         &mut self,
         command: Command,
         local: &watch::Sender<LocalNode>,
-        ways: &watch::Sender<Option<NodeStreams>>,
+        node_streams: &watch::Sender<Option<NodeStreams>>,
     ) {
         // Whoever asked sees the node as it is by then.
         let tell = |node: &Self| {
             local.send_replace(node.local());
-            ways.send_replace(node.node_streams());
+            node_streams.send_replace(node.node_streams());
         };
         match command {
             Command::Init(init, to) => {
                 // Whoever holds it holds the log's file open, which may have to begin anew.
-                ways.send_replace(None);
+                node_streams.send_replace(None);
                 let done = self.init(*init).await;
                 tell(self);
                 answer(to, done);
@@ -454,40 +454,40 @@ impl Node {
             State::Outside => return LocalNode::default(),
             State::Locked(locked) => {
                 let node_id = locked.identity().map(|own| own.node);
-                return LocalNode { standing: LocalNodeState::Locked, node_id, ..LocalNode::default() };
+                return LocalNode { node_state: LocalNodeState::Locked, node_id, ..LocalNode::default() };
             }
-            State::Broken(trouble) => {
+            State::Broken(fault) => {
                 return LocalNode {
-                    standing: LocalNodeState::Error,
+                    node_state: LocalNodeState::Error,
                     error,
-                    passes: trouble.is_transient(),
+                    passes: fault.is_transient(),
                     ..LocalNode::default()
                 };
             }
             State::Member(member) => member,
         };
-        let (settings, own) = (member.book.settings(), member.keeper.credentials().identity());
-        let is_removed = self.base.shown.is_removed();
+        let (settings, own) = (member.remotes.settings(), member.key_store.credentials().identity());
+        let is_removed = self.context.snapshot.is_removed();
         LocalNode {
-            standing: match (&member.role.manager, &member.role.trouble) {
+            node_state: match (&member.role.manager, &member.role.fault) {
                 _ if is_removed => LocalNodeState::Error,
                 (Some(_), _) => LocalNodeState::Manager,
                 (None, Some(_)) => LocalNodeState::Error,
                 (None, None) => LocalNodeState::Worker,
             },
             error: if is_removed { REMOVED.to_owned() } else { error },
-            passes: member.role.trouble.as_ref().is_some_and(StorageFault::is_transient),
+            passes: member.role.fault.as_ref().is_some_and(StorageFault::is_transient),
             is_removed,
             node_id: Some(own.node),
             certificate_end: Timestamp::try_from(own.not_after).ok(),
             addr: settings.advertise.ip().to_string(),
-            managers: member.book.manager_addrs().into_iter().map(|reach| (reach.node, reach.address)).collect(),
+            managers: member.remotes.manager_addrs().into_iter().map(|reach| (reach.node, reach.address)).collect(),
         }
     }
 
     fn node_streams(&self) -> Option<NodeStreams> {
         match &self.state {
-            State::Member(member) => member.role.manager.as_ref().map(|manager| manager.ways.clone()),
+            State::Member(member) => member.role.manager.as_ref().map(|manager| manager.node_streams.clone()),
             State::Outside | State::Locked(_) | State::Broken(_) => None,
         }
     }

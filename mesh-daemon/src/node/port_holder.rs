@@ -80,8 +80,8 @@ pub fn run(socket: &Path, assignments: &Path, absence: Duration) -> Result<(), P
 
 /// The first processes of the node's tasks; None if one may run whose process is not recorded yet, or none is meant to last.
 fn processes(assignments: &Path) -> Option<Vec<u32>> {
-    let picture = agent::picture_at(assignments).ok()?;
-    let tasks = picture.tasks.values().map(|assigned| &assigned.task);
+    let assignments = agent::load_assignments(assignments).ok()?;
+    let tasks = assignments.tasks.values().map(|assigned| &assigned.task);
     // One that is only to be ready has no process.
     let live = tasks.filter(|task| task.status.state.is_on_node() && task.desired_state >= TaskState::Running);
     live.clone().find(|task| task.service_id.is_some() && task.desired_state == TaskState::Running)?;
@@ -101,7 +101,7 @@ pub(super) fn take_over(socket: &Path) -> TaskSockets {
 
 /// The holder of this daemon's place.
 pub(super) struct PortHolder {
-    place: OwnedFd,
+    listener: OwnedFd,
     resolvers: SocketStore,
     assignments: PathBuf,
     socket: PathBuf,
@@ -113,7 +113,7 @@ pub(super) struct PortHolder {
 impl PortHolder {
     /// Starts it. A node without one works; but its daemon's end is taken for the node's.
     pub(super) fn start(
-        place: OwnedFd,
+        listener: OwnedFd,
         resolvers: SocketStore,
         socket: PathBuf,
         assignments: &Path,
@@ -121,7 +121,7 @@ impl PortHolder {
     ) -> Self {
         // It works in another folder.
         let assignments = std::path::absolute(assignments).unwrap_or_default();
-        let mut holder = Self { place, resolvers, assignments, socket, absence, running: None };
+        let mut holder = Self { listener, resolvers, assignments, socket, absence, running: None };
         holder.ensure_running();
         holder
     }
@@ -146,13 +146,13 @@ impl PortHolder {
 
     fn begin(&self) -> Result<Child, PortHolderError> {
         let (theirs, ours) = UnixStream::pair().map_err(PortHolderError::Start)?;
-        let place = self.place.try_clone().map_err(PortHolderError::Start)?;
+        let listener = self.listener.try_clone().map_err(PortHolderError::Start)?;
         // The file of this program may have been replaced.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("meshd").arg("hold").arg("--socket").arg(&self.socket);
         command.arg("--assignments").arg(&self.assignments);
         command.arg("--seconds").arg(self.absence.as_secs().to_string());
-        command.stdin(OwnedFd::from(theirs)).stdout(place).stderr(Stdio::null()).current_dir("/");
+        command.stdin(OwnedFd::from(theirs)).stdout(listener).stderr(Stdio::null()).current_dir("/");
         let child = command.spawn().map_err(PortHolderError::Start)?;
         self.resolvers.by(ours);
         Ok(child)

@@ -15,7 +15,7 @@ impl NodeContext {
         let broken = self.supervisor.broken().into_iter();
         let broken =
             broken.map(|(part, cause)| Problem::new(DAEMON, format!("{part} broke off and is begun anew: {cause}")));
-        let datapath = self.shown.datapath_failure();
+        let datapath = self.snapshot.datapath_failure();
         let datapath = datapath.map(|why| Problem::new(DATAPATH, format!("the packet path does not work: {why}")));
         let mut folders = vec![self.paths.root.clone(), self.paths.swarm()];
         // What is kept of the swarm may have a file system of its own.

@@ -83,7 +83,7 @@ mod tests {
     fn a_crash_at_any_moment_leaves_all_that_was_there_or_the_whole_backup() {
         let folder = tempfile::tempdir().unwrap();
         let at = |name: &str| folder.path().join(name);
-        let aside = Quarantine::of(folder.path().to_owned());
+        let quarantine = Quarantine::of(folder.path().to_owned());
         let is_old = || {
             let names: Vec<_> = files(folder.path()).unwrap().into_iter().map(|(_, name)| name).collect();
             assert_eq!(names.len(), 2, "{names:?}");
@@ -93,27 +93,27 @@ mod tests {
         };
         fs::write(at("node.pem"), "old key").unwrap();
         fs::write(at("raft.redb"), "old log").unwrap();
-        aside.restore().unwrap();
+        quarantine.restore().unwrap();
         is_old();
         // Half of them moved.
         fs::create_dir(at("moving")).unwrap();
         fs::rename(at("node.pem"), at("moving/node.pem")).unwrap();
-        aside.restore().unwrap();
+        quarantine.restore().unwrap();
         is_old();
         // Half of the backup has come; then half of what was there is back.
-        aside.stash().unwrap();
+        quarantine.stash().unwrap();
         assert!(files(folder.path()).unwrap().is_empty());
         fs::write(at("node.pem"), "new key").unwrap();
         fs::write(at("node.json"), "new").unwrap();
         fs::remove_file(at("node.pem")).unwrap();
-        aside.restore().unwrap();
+        quarantine.restore().unwrap();
         is_old();
         // All of it has, and what was there is half removed.
-        aside.stash().unwrap();
+        quarantine.stash().unwrap();
         fs::write(at("node.pem"), "new key").unwrap();
         fs::rename(at("broken"), at("replaced")).unwrap();
         fs::remove_file(at("replaced/raft.redb")).unwrap();
-        aside.restore().unwrap();
+        quarantine.restore().unwrap();
         assert_eq!(fs::read_to_string(at("node.pem")).unwrap(), "new key");
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
     }

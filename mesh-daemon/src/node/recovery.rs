@@ -32,8 +32,8 @@ impl Node {
                 return Err(NodeError::NotManager);
             }
         };
-        let (keeper, mut settings) = (Arc::clone(&member.keeper), member.book.settings());
-        let own = keeper.credentials().identity().node;
+        let (key_store, mut settings) = (Arc::clone(&member.key_store), member.remotes.settings());
+        let own = key_store.credentials().identity().node;
         let advertise = match advertise {
             "" => Ok(settings.advertise),
             given => listen_addr::choose(given, MANAGEMENT_PORT),
@@ -42,11 +42,11 @@ impl Node {
         let begun = match advertise {
             Ok(advertise) => {
                 (settings.advertise, settings.advertise_origin) = (advertise, None);
-                self.recover(&keeper, own, settings).await
+                self.recover(&key_store, own, settings).await
             }
             Err(error) => Err(error.into()),
         };
-        self.enter(keeper).await.or_else(|error| self.enter_error_state(error))?;
+        self.enter(key_store).await.or_else(|error| self.enter_error_state(error))?;
         begun?;
         self.until_it_leads().await;
         Ok(own)
@@ -67,13 +67,13 @@ impl Node {
     }
 
     pub(super) async fn restored(&mut self, restore: Restore) -> Result<NodeId, NodeError> {
-        let clock = self.base.clock.clone();
+        let clock = self.context.clock.clone();
         let port = listen_addr::port(&restore.listen_addr, MANAGEMENT_PORT);
         let advertise = listen_addr::choose(&restore.advertise_addr, port)?;
         let key = restore.unlock_key.as_deref().map(str::parse::<UnlockKey>).transpose();
         let key = key.map_err(BackupError::from)?;
-        let remains = blocking(move || Ok(backup::read(&restore.backup, key.as_ref())?)).await?;
-        let view = remains.replica.view();
+        let recovered = blocking(move || Ok(backup::read(&restore.backup, key.as_ref())?)).await?;
+        let view = recovered.replica.view();
         let cluster = view.cluster().ok_or(BackupError::Foreign)?;
         let is_at = |node: &&Arc<Object>| node.manager.as_ref().is_some_and(|manager| manager.addr == advertise);
         let own = view.nodes().iter().find(is_at).map_or_else(|| NodeId::random(&mut rand::rng()), |node| node.id);
@@ -88,47 +88,47 @@ impl Node {
             ..Settings::chosen(&restore.listen_addr, advertise, &restore.data_path_addr).await?
         };
         // First: a node with keys and without a place would be a broken one.
-        settings.save(&self.base.paths.settings())?;
-        let keeper = KeyStore::adopt(NodeFiles::new(self.base.paths.swarm()), joined, clock)?;
-        let (epoch, keeper) = (rand::random(), Arc::new(keeper));
-        let node = only_manager(own, raft_id, advertise, keeper.to_record());
-        self.amend(&remains, &node).await?;
-        let disk = self.open_log(&keeper).await?;
-        blocking(move || Ok(remains.begin(&disk, raft_id, RaftMember { node_id: own, addr: advertise }, epoch)?))
+        settings.save(&self.context.paths.settings())?;
+        let key_store = KeyStore::adopt(NodeFiles::new(self.context.paths.swarm()), joined, clock)?;
+        let (epoch, key_store) = (rand::random(), Arc::new(key_store));
+        let node = only_manager(own, raft_id, advertise, key_store.to_record());
+        self.amend(&recovered, &node).await?;
+        let disk = self.open_log(&key_store).await?;
+        blocking(move || Ok(recovered.begin(&disk, raft_id, RaftMember { node_id: own, addr: advertise }, epoch)?))
             .await?;
-        self.enter(keeper).await?;
+        self.enter(key_store).await?;
         self.until_it_leads().await;
         Ok(own)
     }
 
     /// Changes the objects before the swarm begins: a leader would look for the managers that are lost.
-    async fn amend(&self, remains: &RecoveredState, own: &Object) -> Result<(), NodeError> {
-        let replica = remains.replica.clone();
-        let store = Store::new(replica.clone(), Arc::new(Local::new(replica)), self.base.clock.clone());
-        let now = self.base.clock.now();
+    async fn amend(&self, recovered: &RecoveredState, own: &Object) -> Result<(), NodeError> {
+        let replica = recovered.replica.clone();
+        let store = Store::new(replica.clone(), Arc::new(Local::new(replica)), self.context.clock.clone());
+        let now = self.context.clock.now();
         Ok(store.update(|tx| keep_only_self(tx, own, now)).await?)
     }
 
-    async fn recover(&self, keeper: &Arc<KeyStore>, own: NodeId, mut settings: Settings) -> Result<(), NodeError> {
+    async fn recover(&self, key_store: &Arc<KeyStore>, own: NodeId, mut settings: Settings) -> Result<(), NodeError> {
         let raft_id = settings.raft_id.ok_or(NodeError::NotManager)?;
         settings.managers = vec![KnownManager::new(Some(own), settings.advertise.to_string(), true)];
         let (addr, epoch) = (settings.advertise, rand::random());
-        let disk = self.open_log(keeper).await?;
+        let disk = self.open_log(key_store).await?;
         let log = disk.clone();
-        let remains = blocking(move || Ok(RecoveredState::of_log(&log)?)).await?;
-        self.amend(&remains, &only_manager(own, raft_id, addr, keeper.to_record())).await?;
-        blocking(move || Ok(remains.begin(&disk, raft_id, RaftMember { node_id: own, addr }, epoch)?)).await?;
-        Ok(settings.save(&self.base.paths.settings())?)
+        let recovered = blocking(move || Ok(RecoveredState::of_log(&log)?)).await?;
+        self.amend(&recovered, &only_manager(own, raft_id, addr, key_store.to_record())).await?;
+        blocking(move || Ok(recovered.begin(&disk, raft_id, RaftMember { node_id: own, addr }, epoch)?)).await?;
+        Ok(settings.save(&self.context.paths.settings())?)
     }
 
     /// Opens the log once nobody has it any more.
-    async fn open_log(&self, keeper: &Arc<KeyStore>) -> Result<Storage, NodeError> {
+    async fn open_log(&self, key_store: &Arc<KeyStore>) -> Result<Storage, NodeError> {
         let deadline = tokio::time::Instant::now() + LOG_RELEASE_TIMEOUT;
         loop {
-            let (path, keeper) = (self.base.paths.log(), Arc::clone(keeper));
-            let open = move || -> Result<Storage, NodeError> { Ok(Storage::open(&path, keeper.cipher()?)?) };
+            let (path, key_store) = (self.context.paths.log(), Arc::clone(key_store));
+            let open = move || -> Result<Storage, NodeError> { Ok(Storage::open(&path, key_store.cipher()?)?) };
             match blocking(open).await {
-                Err(NodeError::Disk(StorageError::Locked { .. })) if tokio::time::Instant::now() < deadline => {
+                Err(NodeError::Storage(StorageError::Locked { .. })) if tokio::time::Instant::now() < deadline => {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 opened => return opened,

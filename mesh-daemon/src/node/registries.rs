@@ -106,8 +106,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_registry_that_answers_or_fails_at_once_is_asked_again() {
         let registries = Registries::default();
-        let refusal = || ImageError::NotFound { registry: String::new(), reference: String::new() };
-        for (after_ms, error) in [(900, refusal()), (900, refusal()), (10, silence()), (10, silence())] {
+        let rpc_error = || ImageError::NotFound { registry: String::new(), reference: String::new() };
+        for (after_ms, error) in [(900, rpc_error()), (900, rpc_error()), (10, silence()), (10, silence())] {
             assert_eq!(ask(&registries, "a.test/web:1", after_ms, error).await, u128::from(after_ms));
         }
     }

@@ -106,27 +106,28 @@ impl NodeStreams {
 /// # Errors
 ///
 /// As [`NodeStreams::stream`].
-pub(super) async fn to_containers(ways: &NodeStreams, node: NodeId) -> Result<Box<dyn Connection>, RpcError> {
+pub(super) async fn to_containers(node_streams: &NodeStreams, node: NodeId) -> Result<Box<dyn Connection>, RpcError> {
     let (outgoing, down) = channel();
-    let up = ways.stream(node, &StreamRequest::Containers, down).await?;
+    let up = node_streams.stream(node, &StreamRequest::Containers, down).await?;
     Ok(Box::new(connection(up, outgoing)))
 }
 
 /// Comes to an invitation, and gives what it asks for.
-pub(super) async fn answer(base: Arc<NodeContext>, number: u64, request: Bytes, link: ManagerClient) {
+pub(super) async fn answer(context: Arc<NodeContext>, number: u64, request: Bytes, link: ManagerClient) {
     let answered = match serde_json::from_slice(&request) {
         Ok(StreamRequest::Logs(wanted)) => {
-            let up = logs::written(base.runtime.as_ref(), wanted).await;
+            let up = logs::written(context.runtime.as_ref(), wanted).await;
             link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
         }
         Ok(StreamRequest::Doctor) => {
-            let examiner = base.examiner.borrow().clone();
-            let up = examiner.map_or_else(|| futures_util::stream::empty().boxed(), doctor::reported);
+            let doctor = context.doctor.borrow().clone();
+            let up = doctor.map_or_else(|| futures_util::stream::empty().boxed(), doctor::reported);
             link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
         }
-        Ok(StreamRequest::Usage) => {
-            link.relay(number, usage::counted(base.packets.pins.clone()), OPEN_TIMEOUT).await.map(|down| (down, None))
-        }
+        Ok(StreamRequest::Usage) => link
+            .relay(number, usage::counted(context.packets.pins.clone()), OPEN_TIMEOUT)
+            .await
+            .map(|down| (down, None)),
         Ok(StreamRequest::Containers) => {
             let (outgoing, up) = channel();
             link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, Some(outgoing)))
@@ -141,7 +142,7 @@ pub(super) async fn answer(base: Arc<NodeContext>, number: u64, request: Bytes, 
         // Lasts until the manager has enough.
         Ok((mut down, None)) => while down.next().await.is_some() {},
         Ok((down, Some(outgoing))) => {
-            if let Some(api) = base.api.get().and_then(Weak::upgrade) {
+            if let Some(api) = context.api.get().and_then(Weak::upgrade) {
                 api.serve_manager(connection(down, outgoing)).await;
             }
         }
@@ -151,13 +152,13 @@ pub(super) async fn answer(base: Arc<NodeContext>, number: u64, request: Bytes, 
 
 /// What is written to the one comes out of the other.
 fn channel() -> (mpsc::Sender<Bytes>, Stream<Bytes>) {
-    let (outgoing, pieces) = mpsc::channel(CHUNK_QUEUE);
-    (outgoing, ReceiverStream::new(pieces).map(Ok).boxed())
+    let (outgoing, chunks) = mpsc::channel(CHUNK_QUEUE);
+    (outgoing, ReceiverStream::new(chunks).map(Ok).boxed())
 }
 
 /// Two streams as one connection: its end of input is the end of `from`, its shutdown that of `to`.
 fn connection(from: Stream<Bytes>, to: mpsc::Sender<Bytes>) -> impl Connection {
-    let reader = StreamReader::new(from.map(|piece| piece.map_err(io::Error::other)));
+    let reader = StreamReader::new(from.map(|chunk| chunk.map_err(io::Error::other)));
     let sink = PollSender::new(to).sink_map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe));
     tokio::io::join(reader, SinkWriter::new(CopyToBytes::new(sink)))
 }

@@ -50,10 +50,10 @@ struct RemotesState {
 impl Remotes {
     /// Writes them at once. Where that fails, for want of room say, the node goes on, and it is tried again.
     pub(super) fn new(peers: Arc<Peers>, path: PathBuf, settings: Settings) -> Self {
-        let book =
+        let remotes =
             Self { peers, path, settings: Mutex::new(RemotesState { settings, is_written: false, is_told: false }) };
-        book.update(|_| {});
-        book
+        remotes.update(|_| {});
+        remotes
     }
 
     pub(super) fn settings(&self) -> Settings {
@@ -83,18 +83,18 @@ impl Remotes {
     /// # Errors
     ///
     /// As the first one says that can be reached.
-    pub(super) async fn standalone(&self, wish: &ContainerRequest) -> Result<TaskStatus, RpcError> {
+    pub(super) async fn standalone(&self, container_request: &ContainerRequest) -> Result<TaskStatus, RpcError> {
         let text = |error: serde_json::Error| RpcError::new(Code::Internal, error.to_string());
-        let body = Bytes::from(serde_json::to_vec(wish).map_err(text)?);
-        let mut refusal = RpcError::new(Code::Unavailable, "this node knows no manager");
+        let body = Bytes::from(serde_json::to_vec(container_request).map_err(text)?);
+        let mut rpc_error = RpcError::new(Code::Unavailable, "this node knows no manager");
         for manager in self.known() {
             match self.link(&manager)?.standalone(body.clone(), RESPONSE_TIMEOUT).await {
                 Ok(status) => return serde_json::from_slice(&status).map_err(text),
-                Err(other) if other.code == Code::Unavailable => refusal = other,
+                Err(other) if other.code == Code::Unavailable => rpc_error = other,
                 Err(other) => return Err(other),
             }
         }
-        Err(refusal)
+        Err(rpc_error)
     }
 
     /// Where a manager is dialled. This node dials itself inside: not every NAT leads back.

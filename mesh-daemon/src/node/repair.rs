@@ -31,8 +31,8 @@ impl Node {
     /// Why the node takes no part in its swarm, if its files are the reason.
     pub(super) fn broken(&self) -> Option<&str> {
         match &self.state {
-            State::Broken(trouble) => Some(&trouble.why),
-            State::Member(member) => member.role.trouble.as_ref().map(|trouble| trouble.why.as_str()),
+            State::Broken(fault) => Some(&fault.why),
+            State::Member(member) => member.role.fault.as_ref().map(|fault| fault.why.as_str()),
             State::Outside | State::Locked(_) => None,
         }
     }
@@ -42,28 +42,28 @@ impl Node {
         if !error.is_permanent() {
             return Err(error);
         }
-        let trouble = StorageFault::of(&error);
-        if self.broken() != Some(&trouble.why) {
-            tracing::error!(why = trouble.why, "this node takes no part in its swarm");
+        let fault = StorageFault::of(&error);
+        if self.broken() != Some(&fault.why) {
+            tracing::error!(why = fault.why, "this node takes no part in its swarm");
         }
-        self.state = State::Broken(trouble);
+        self.state = State::Broken(fault);
         Ok(())
     }
 
     /// The node's place in the swarm. Where it is lost, a manager's log has it, or what a worker was told last.
-    pub(super) async fn settings(&self, keeper: &Arc<KeyStore>) -> Result<Settings, NodeError> {
-        let path = self.base.paths.settings();
+    pub(super) async fn settings(&self, key_store: &Arc<KeyStore>) -> Result<Settings, NodeError> {
+        let path = self.context.paths.settings();
         let lost = match Settings::load(&path) {
             Ok(Some(settings)) => return Ok(settings),
             Ok(None) => NodeError::NoSettings(path),
             Err(error @ SettingsError::Read(ReadError::Damaged { .. })) => error.into(),
             Err(error) => return Err(error.into()),
         };
-        let own = keeper.credentials().identity();
+        let own = key_store.credentials().identity();
         let found = match own.role {
             Role::Manager => {
-                let (log, keeper) = (self.base.paths.log(), Arc::clone(keeper));
-                blocking(move || of_log(&log, &keeper, own.node)).await?
+                let (log, key_store) = (self.context.paths.log(), Arc::clone(key_store));
+                blocking(move || of_log(&log, &key_store, own.node)).await?
             }
             Role::Worker => self.of_assignments(&own),
         };
@@ -75,7 +75,7 @@ impl Node {
 
     /// As managers told it last.
     fn of_assignments(&self, own: &Peer) -> Option<Settings> {
-        let members = agent::picture_at(&self.base.paths.assignments()).ok()?.members;
+        let members = agent::load_assignments(&self.context.paths.assignments()).ok()?.members;
         let port = MANAGEMENT_PORT;
         let address = |ip: IpAddr| SocketAddr::new(ip, port);
         let here = members.values().find(|member| member.id == own.node)?;
@@ -94,8 +94,8 @@ impl Node {
     /// Begins the swarm of a backup in the place of what is broken. That comes back if it fails.
     pub(super) async fn restore_over(&mut self, restore: Restore) -> Result<NodeId, NodeError> {
         let known = match &self.state {
-            State::Member(member) => Some(member.book.settings()),
-            _ => Settings::load(&self.base.paths.settings()).ok().flatten(),
+            State::Member(member) => Some(member.remotes.settings()),
+            _ => Settings::load(&self.context.paths.settings()).ok().flatten(),
         };
         if let Some(known) = known
             && let Some(manager) = other_manager(known).await
@@ -103,15 +103,15 @@ impl Node {
             return Err(NodeError::OthersAnswer(manager));
         }
         self.pause().await;
-        let aside = self.quarantine();
-        let folder_error = |source| NodeError::Folder { path: self.base.paths.swarm(), source };
-        let restored = match aside.stash().map_err(folder_error) {
+        let quarantine = self.quarantine();
+        let folder_error = |source| NodeError::Folder { path: self.context.paths.swarm(), source };
+        let restored = match quarantine.stash().map_err(folder_error) {
             Ok(()) => self.restored(restore).await,
             Err(error) => Err(error),
         };
         match &restored {
             Ok(_) => {
-                if let Err(error) = aside.replace() {
+                if let Err(error) = quarantine.replace() {
                     tracing::warn!(%error, "what the backup has replaced stays behind");
                 }
             }
@@ -131,7 +131,7 @@ impl Node {
     }
 
     pub(super) fn quarantine(&self) -> Quarantine {
-        Quarantine::of(self.base.paths.swarm())
+        Quarantine::of(self.context.paths.swarm())
     }
 }
 
@@ -147,10 +147,10 @@ pub(super) async fn other_manager(settings: Settings) -> Option<String> {
 }
 
 /// As the swarm has agreed on it.
-fn of_log(path: &Path, keeper: &KeyStore, own: NodeId) -> Result<Option<Settings>, NodeError> {
+fn of_log(path: &Path, key_store: &KeyStore, own: NodeId) -> Result<Option<Settings>, NodeError> {
     check_log_exists(path)?;
-    let remains = RecoveredState::of_log(&Storage::open(path, keeper.cipher()?)?)?;
-    let view = remains.replica.view();
+    let recovered = RecoveredState::of_log(&Storage::open(path, key_store.cipher()?)?)?;
+    let view = recovered.replica.view();
     let Some((node, cluster)) = view.nodes().get(own).zip(view.cluster()) else { return Ok(None) };
     let Some(manager) = &node.manager else { return Ok(None) };
     let known = view.nodes().iter().filter_map(|node| {

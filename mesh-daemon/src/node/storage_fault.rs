@@ -49,7 +49,7 @@ fn is_transient(error: &NodeError) -> bool {
     if matches!(error, NodeError::Moved(_) | NodeError::Listen { .. }) {
         return true;
     }
-    if let NodeError::Disk(error) | NodeError::Raft(StartError::Disk(error)) = error
+    if let NodeError::Storage(error) | NodeError::Raft(StartError::Storage(error)) = error
         && matches!(error, StorageError::Full { .. } | StorageError::Locked { .. })
     {
         return true;

@@ -35,7 +35,7 @@ impl Node {
             return self.force_new_cluster(&init.advertise_addr).await;
         }
         self.is_outside()?;
-        let base = std::sync::Arc::clone(&self.base);
+        let context = std::sync::Arc::clone(&self.context);
         let port = listen_addr::port(&init.listen_addr, MANAGEMENT_PORT);
         let advertise = listen_addr::choose(&init.advertise_addr, port)?;
         let settings = Settings {
@@ -45,25 +45,25 @@ impl Node {
         };
         let (cluster_id, node_id) = (ClusterId::random(&mut rand::rng()), NodeId::random(&mut rand::rng()));
         let life = init.spec.ca.node_cert_expiry;
-        let (root_ca, joined) = trust::bootstrap(cluster_id, node_id, life, &base.clock)?;
+        let (root_ca, joined) = trust::bootstrap(cluster_id, node_id, life, &context.clock)?;
         // First: a node with keys and without a place would be a broken one.
-        settings.save(&base.paths.settings())?;
-        let keeper = KeyStore::adopt(NodeFiles::new(base.paths.swarm()), joined, base.clock.clone())?;
+        settings.save(&context.paths.settings())?;
+        let key_store = KeyStore::adopt(NodeFiles::new(context.paths.swarm()), joined, context.clock.clone())?;
         let mut cluster = Cluster::new(cluster_id);
         cluster.root_ca = RootCa { last_forced_rotation: init.spec.ca.force_rotate, ..root_ca };
         cluster.data_path_port = init.data_path_port;
         cluster.subnet_size = init.subnet_size;
         cluster.last_raft_id = FIRST_RAFT_ID;
-        cluster.shared_keys = renewed(&[], base.clock.now()).unwrap_or_default();
+        cluster.shared_keys = renewed(&[], context.clock.now()).unwrap_or_default();
         if !init.default_address_pools.is_empty() {
             cluster.default_address_pools.clone_from(&init.default_address_pools);
         }
         cluster.spec = init.spec;
-        let mut own = recovery::only_manager(node_id, FIRST_RAFT_ID, advertise, keeper.to_record());
+        let mut own = recovery::only_manager(node_id, FIRST_RAFT_ID, advertise, key_store.to_record());
         own.spec.availability = init.availability;
         // The first network is made before the node has said anything.
         own.subnets = listen_addr::subnets();
-        let made = self.bootstrap(keeper, settings, cluster, own).await;
+        let made = self.bootstrap(key_store, settings, cluster, own).await;
         if made.is_err() {
             // Nothing of it stays: the next attempt is a first one.
             self.reset().await;
@@ -73,7 +73,7 @@ impl Node {
 
     async fn bootstrap(
         &mut self,
-        keeper: KeyStore,
+        key_store: KeyStore,
         settings: Settings,
         cluster: Cluster,
         own: Object,
@@ -81,11 +81,11 @@ impl Node {
         let advertise = settings.advertise;
         let node_id = own.id;
         let mut member =
-            Member::start(std::sync::Arc::clone(&self.base), std::sync::Arc::new(keeper), settings).await?;
+            Member::start(std::sync::Arc::clone(&self.context), std::sync::Arc::new(key_store), settings).await?;
         let manager = member.role.manage(FIRST_RAFT_ID).await?;
         manager.bootstrap(node_id, advertise, rand::random()).await?;
         manager.store.update(|tx| begin(tx, &cluster, &own)).await?;
-        member.book.update(|settings| {
+        member.remotes.update(|settings| {
             settings.managers = vec![KnownManager::new(Some(node_id), advertise.to_string(), true)];
         });
         self.state = State::Member(Box::new(member));
@@ -99,7 +99,7 @@ impl Node {
 
     pub(super) async fn join(&mut self, join: Join) -> Result<(), NodeError> {
         self.is_outside()?;
-        let base = std::sync::Arc::clone(&self.base);
+        let context = std::sync::Arc::clone(&self.context);
         let port = listen_addr::port(&join.listen_addr, MANAGEMENT_PORT);
         let remotes: Vec<_> = join.remotes.iter().map(|remote| with_port(remote, MANAGEMENT_PORT)).collect();
         let found = if join.advertise_addr.is_empty() { listen_addr::towards(&remotes).await } else { None };
@@ -115,15 +115,23 @@ impl Node {
         // First: a node that cannot be one would stay in the list.
         let mut settings = Settings::chosen(&join.listen_addr, advertise, &join.data_path_addr).await?;
         let data_path = settings.data_path;
-        let joined =
-            trust::join(&rpc::tcp(), &remotes, &join.token, availability, Some(data_path), &base.clock, JOIN_TIMEOUT)
-                .await?;
+        let joined = trust::join(
+            &rpc::tcp(),
+            &remotes,
+            &join.token,
+            availability,
+            Some(data_path),
+            &context.clock,
+            JOIN_TIMEOUT,
+        )
+        .await?;
         settings.managers = remotes.into_iter().map(|address| KnownManager::new(None, address, false)).collect();
-        settings.save(&base.paths.settings())?;
-        let keeper = KeyStore::adopt(NodeFiles::new(base.paths.swarm()), joined, base.clock.clone())?;
-        let role = keeper.credentials().identity().role;
+        settings.save(&context.paths.settings())?;
+        let key_store = KeyStore::adopt(NodeFiles::new(context.paths.swarm()), joined, context.clock.clone())?;
+        let role = key_store.credentials().identity().role;
         let started = async {
-            let mut member = Member::start(std::sync::Arc::clone(&base), std::sync::Arc::new(keeper), settings).await?;
+            let mut member =
+                Member::start(std::sync::Arc::clone(&context), std::sync::Arc::new(key_store), settings).await?;
             let is_in = match role {
                 Role::Manager => become_manager(&mut member, advertise).await,
                 Role::Worker => until_registered(&mut member).await,
@@ -151,9 +159,9 @@ impl Node {
 
     pub(super) async fn unlock(&mut self, key: &str) -> Result<(), NodeError> {
         let State::Locked(locked) = &self.state else { return Err(KeyStoreError::NotLocked.into()) };
-        let key = key.parse().map_err(|error| NodeError::Keeper(KeyStoreError::Unlock(error)))?;
-        let keeper = locked.unlock(&key)?;
-        self.enter(std::sync::Arc::new(keeper)).await.or_else(|error| self.enter_error_state(error))
+        let key = key.parse().map_err(|error| NodeError::KeyStore(KeyStoreError::Unlock(error)))?;
+        let key_store = locked.unlock(&key)?;
+        self.enter(std::sync::Arc::new(key_store)).await.or_else(|error| self.enter_error_state(error))
     }
 
     /// Leaves: the node's tasks, its packet path and everything it kept of the swarm go.
@@ -166,19 +174,19 @@ impl Node {
     }
 
     pub(super) async fn reset(&mut self) {
-        let base = &self.base;
+        let context = &self.context;
         if let State::Member(member) = std::mem::replace(&mut self.state, State::Outside) {
             member.leave().await;
         }
-        clean::machine(&base.paths, &base.told, &base.packets.pins).await;
-        base.firewall.follow(Default::default()).await;
+        clean::machine(&context.paths, &context.told, &context.packets.pins).await;
+        context.firewall.follow(Default::default()).await;
         if let Err(error) = self.quarantine().remove() {
             tracing::warn!(%error, "files that a backup was to replace stay behind");
         }
-        if let Err(error) = remove_log(&base.paths.log()) {
+        if let Err(error) = remove_log(&context.paths.log()) {
             tracing::warn!(%error, "the manager's log stays behind");
         }
-        for path in [base.paths.settings(), base.paths.assignments()] {
+        for path in [context.paths.settings(), context.paths.assignments()] {
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                     tracing::warn!(path = %path.display(), %error, "stays behind");
@@ -187,7 +195,7 @@ impl Node {
             }
         }
         // Last: without them a start would take what is left for that of a node in no swarm.
-        if let Err(error) = NodeFiles::new(base.paths.swarm()).remove() {
+        if let Err(error) = NodeFiles::new(context.paths.swarm()).remove() {
             tracing::warn!(error = &error as &dyn std::error::Error, "keys stay behind");
         }
     }
@@ -209,7 +217,7 @@ async fn until_registered(member: &mut Member) -> Result<(), NodeError> {
 /// Whether a manager still takes connections, of those that the node joined. If all have left meanwhile, nobody will tell it
 /// anything.
 async fn is_awaited(member: &Member) -> Result<(), NodeError> {
-    let answers = repair::other_manager(member.book.settings()).await.is_some();
+    let answers = repair::other_manager(member.remotes.settings()).await.is_some();
     if answers { Ok(()) } else { Err(NodeError::Forsaken { within: PROMOTION_TIMEOUT }) }
 }
 
@@ -224,8 +232,8 @@ async fn become_manager(member: &mut Member, advertise: std::net::SocketAddr) ->
             () = tokio::time::sleep_until(deadline) => break,
         };
         member.handle_event(event).await?;
-        if let Some(trouble) = &member.role.trouble {
-            return Err(NodeError::Place(trouble.why.clone().into()));
+        if let Some(fault) = &member.role.fault {
+            return Err(NodeError::Address(fault.why.clone().into()));
         }
     }
     is_awaited(member).await?;

@@ -34,14 +34,14 @@ struct Usage(BTreeMap<String, ServiceCounts>);
 
 /// What a node that is asked sends: one piece.
 pub(super) fn counted(pins: Pins) -> Stream<Bytes> {
-    let piece = async move {
+    let chunk = async move {
         match tokio::task::spawn_blocking(move || by_service(&Maps::open(&pins)?)).await {
             Ok(Ok(services)) => serde_json::to_vec(&Usage(services)).map(Bytes::from).map_err(|error| failed(&error)),
             Ok(Err(error)) => Err(failed(&error)),
             Err(error) => Err(failed(&error)),
         }
     };
-    stream::once(piece).boxed()
+    stream::once(chunk).boxed()
 }
 
 fn failed(error: &dyn std::error::Error) -> RpcError {
@@ -68,26 +68,26 @@ fn by_service(maps: &Maps) -> Result<BTreeMap<String, ServiceCounts>, MapsError>
 }
 
 /// Everything that the packet path of this node counted; nothing before it has one.
-pub(super) fn all(pins: &Pins, shown: &AgentSnapshot) -> Result<Counts, MapsError> {
+pub(super) fn all(pins: &Pins, snapshot: &AgentSnapshot) -> Result<Counts, MapsError> {
     if !pins.root().exists() {
         return Ok(Counts::default());
     }
     let maps = Maps::open(pins)?;
-    let names = shown.service_names();
+    let names = snapshot.service_names();
     let named = |(id, counts): (String, ServiceCounts)| Some((names.get(&id.parse().ok()?)?.clone(), counts));
     let flows = ("FLOWS", maps.flows()?.len(), limits::FLOW_SETS * WAYS as u32);
     Ok(Counts {
         drops: maps.drops()?.into_iter().map(|(reason, count)| (reason.name(), count)).collect(),
         counters: maps.counters()?.into_iter().map(|(counter, count)| (counter.name(), count)).collect(),
         services: by_service(&maps)?.into_iter().filter_map(named).collect(),
-        places: shown.map_usage().into_iter().chain([flows]).collect(),
+        places: snapshot.map_usage().into_iter().chain([flows]).collect(),
     })
 }
 
 /// Asks nodes; those that do not answer in time are left out.
-pub(super) async fn request_usage(ways: &NodeStreams, nodes: Vec<NodeId>) -> Vec<types::NodeUsage> {
+pub(super) async fn request_usage(node_streams: &NodeStreams, nodes: Vec<NodeId>) -> Vec<types::NodeUsage> {
     let asked = stream::iter(nodes).map(|node| async move {
-        let answered = tokio::time::timeout(NODE_TIMEOUT, one(ways, node)).await;
+        let answered = tokio::time::timeout(NODE_TIMEOUT, one(node_streams, node)).await;
         match answered {
             Ok(Some(usage)) => Some(of(node, usage)),
             Ok(None) | Err(_) => None,
@@ -96,12 +96,12 @@ pub(super) async fn request_usage(ways: &NodeStreams, nodes: Vec<NodeId>) -> Vec
     asked.buffer_unordered(MAX_IN_FLIGHT).filter_map(std::future::ready).collect().await
 }
 
-async fn one(ways: &NodeStreams, node: NodeId) -> Option<Usage> {
+async fn one(node_streams: &NodeStreams, node: NodeId) -> Option<Usage> {
     let nothing = Box::pin(stream::pending());
-    let mut pieces = ways.stream(node, &StreamRequest::Usage, nothing).await.ok()?;
+    let mut chunks = node_streams.stream(node, &StreamRequest::Usage, nothing).await.ok()?;
     let mut json = Vec::new();
-    while let Some(Ok(piece)) = pieces.next().await {
-        json.extend_from_slice(&piece);
+    while let Some(Ok(chunk)) = chunks.next().await {
+        json.extend_from_slice(&chunk);
         if json.len() > MAX_RESPONSE_BYTES {
             return None;
         }

@@ -21,7 +21,7 @@ pub struct Replica {
 
 struct Shared {
     view: Mutex<View>,
-    notices: broadcast::Sender<WatchEvent>,
+    watch_events: broadcast::Sender<WatchEvent>,
     version: watch::Sender<Version>,
 }
 
@@ -29,7 +29,7 @@ impl Default for Replica {
     fn default() -> Self {
         let shared = Shared {
             view: Mutex::default(),
-            notices: broadcast::Sender::new(WATCH_BATCHES),
+            watch_events: broadcast::Sender::new(WATCH_BATCHES),
             version: watch::Sender::new(Version::default()),
         };
         Self { shared: Arc::new(shared) }
@@ -45,7 +45,7 @@ impl Replica {
 
     pub(super) fn watch(&self) -> (View, Watch) {
         let view = self.shared.view.lock().unwrap_or_else(PoisonError::into_inner);
-        (Arc::clone(&view), Watch::new(self.shared.notices.subscribe()))
+        (Arc::clone(&view), Watch::new(self.shared.watch_events.subscribe()))
     }
 
     /// Carries out what was agreed on. Replicas that are fed the same in the same order are equal.
@@ -95,8 +95,8 @@ impl Replica {
     }
 
     /// Called with the view locked, so that notices come in the order of their transactions.
-    fn notify(&self, version: Version, notice: WatchEvent) {
-        let _ = self.shared.notices.send(notice); // it fails if nobody watches
+    fn notify(&self, version: Version, watch_event: WatchEvent) {
+        let _ = self.shared.watch_events.send(watch_event); // it fails if nobody watches
         self.shared.version.send_replace(version);
     }
 }

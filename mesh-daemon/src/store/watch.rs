@@ -64,7 +64,7 @@ impl Watch {
     /// What happened next; None when the store is gone.
     pub async fn next(&mut self) -> Option<WatchEvent> {
         match self.receiver.recv().await {
-            Ok(notice) => Some(notice),
+            Ok(watch_event) => Some(watch_event),
             Err(broadcast::error::RecvError::Lagged(_)) => Some(self.resync()),
             Err(broadcast::error::RecvError::Closed) => None,
         }
@@ -73,7 +73,7 @@ impl Watch {
     /// What has happened already, without waiting; None if there is nothing new.
     pub fn try_next(&mut self) -> Option<WatchEvent> {
         match self.receiver.try_recv() {
-            Ok(notice) => Some(notice),
+            Ok(watch_event) => Some(watch_event),
             Err(broadcast::error::TryRecvError::Lagged(_)) => Some(self.resync()),
             Err(broadcast::error::TryRecvError::Empty | broadcast::error::TryRecvError::Closed) => None,
         }

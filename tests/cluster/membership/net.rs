@@ -80,7 +80,7 @@ impl Net {
     pub(crate) fn new(nodes: usize, seed: u64) -> Self {
         let mut chance = StdRng::seed_from_u64(seed);
         let detector = |node| {
-            let me = LocalIdentity { node: key_of(node), life: 1 };
+            let me = LocalIdentity { node: key_of(node), boot_id: 1 };
             let fork = StdRng::from_rng(&mut chance);
             Detector::new(me, address_of(node), Timing::default(), ring(&[1]), fork).unwrap()
         };
@@ -221,7 +221,7 @@ impl Net {
 
     /// The process of a node is killed, and started again.
     pub(crate) fn restart(&mut self, node: usize, life: u64) {
-        let me = LocalIdentity { node: key_of(node), life };
+        let me = LocalIdentity { node: key_of(node), boot_id: life };
         let fork = StdRng::from_rng(&mut self.chance);
         let timing = Timing::default();
         self.nodes[node] = Detector::new(me, address_of(node), timing, ring(&[1]), fork).unwrap();
@@ -270,7 +270,7 @@ impl Net {
                     let event = Event::Exchange { from: node, with: node_at(with) };
                     self.add(self.now + MS, event);
                 }
-                Transmit::Knock { generation, at, .. } => {
+                Transmit::TcpProbe { generation, at, .. } => {
                     let event = Event::Knock { from: node, at: node_at(at), generation };
                     self.add(self.now + MS, event);
                 }

@@ -175,7 +175,7 @@ impl World {
         let files = NodeFiles::new(disk.path().join("manager"));
         let own = Arc::new(KeyStore::adopt(files, joined, hands.clock()).unwrap());
         let records = Arc::new(Records {
-            trusted: Mutex::new(ClusterTrust { cluster, ca, life: 90 * DAY }),
+            trusted: Mutex::new(ClusterTrust { cluster, ca, validity: 90 * DAY }),
             nodes: Mutex::new(HashMap::from([(manager, known(Role::Manager))])),
             newcomers: Mutex::default(),
             certificates: Mutex::default(),

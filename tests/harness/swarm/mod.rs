@@ -101,7 +101,7 @@ impl FakeCluster {
     /// Makes this node a member without a store.
     pub fn stand(&self, standing: LocalNodeState) {
         let mut local = self.local.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        local.standing = standing;
+        local.node_state = standing;
         local.node_id.get_or_insert_with(|| NodeId::from_u128(random()));
     }
 
@@ -238,7 +238,7 @@ impl Cluster for FakeCluster {
             let node = self.add_node("node1", &addr, Role::Manager).await;
             let node = node.map_err(|error| api::Error::internal(format!("{error:#}")))?;
             *self.local.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = LocalNode {
-                standing: LocalNodeState::Manager,
+                node_state: LocalNodeState::Manager,
                 node_id: Some(node),
                 addr: addr.clone(),
                 managers: vec![(node, format!("{addr}:2377"))],

@@ -75,33 +75,33 @@ pub(super) type Omitted = BTreeMap<String, usize>;
 
 /// The packet path of this node, and what cannot be in it.
 pub(super) fn desired(
-    picture: &Assignments,
+    assignments: &Assignments,
     facts: &NodeFacts,
     links: &BTreeMap<TaskId, TaskNetwork>,
-    rumours: &GossipState,
+    gossip_state: &GossipState,
     version: u64,
 ) -> (Desired, Omitted) {
     let mut desired = Desired {
         version,
         node: host::local_node(facts),
-        nodes: members(picture, facts),
-        networks: picture.networks.values().filter_map(|network| overlay(network, facts)).collect(),
+        nodes: members(assignments, facts),
+        networks: assignments.networks.values().filter_map(|network| overlay(network, facts)).collect(),
         services: Vec::new(),
         endpoints: Vec::new(),
     };
     let networks: BTreeSet<NetworkId> =
-        picture.networks.values().filter(|network| network.vni.is_some()).map(|network| network.id).collect();
-    let made = services(picture, &networks, &mut desired.services);
-    let (apart, mut left_out) =
-        (unreachable_members(picture, facts), exclude_reserved_ports(&mut desired.services, facts));
-    for backend in picture.backends.values() {
+        assignments.networks.values().filter(|network| network.vni.is_some()).map(|network| network.id).collect();
+    let made = services(assignments, &networks, &mut desired.services);
+    let (apart, mut omitted) =
+        (unreachable_members(assignments, facts), exclude_reserved_ports(&mut desired.services, facts));
+    for backend in assignments.backends.values() {
         let local = backend.node == facts.node;
-        let reached = local || picture.members.contains_key(&backend.node);
-        if !reached || rumours.gone.contains(&backend.id) {
+        let reached = local || assignments.members.contains_key(&backend.node);
+        if !reached || gossip_state.gone.contains(&backend.id) {
             continue;
         }
         if let Some(why) = apart.get(&backend.node) {
-            *left_out.entry(why.clone()).or_default() += 1;
+            *omitted.entry(why.clone()).or_default() += 1;
             continue;
         }
         let linked = links.get(&backend.id);
@@ -112,8 +112,8 @@ pub(super) fn desired(
         let of_none = backend.only_speaks.then(|| Backend { service: None, ..backend.clone() });
         let backend = of_none.as_ref().unwrap_or(backend);
         // A link that fails for a second must not cut connections: they wait until the managers give the node up.
-        let draining = backend.draining || rumours.dead.contains(&backend.node);
-        endpoints(backend, draining, linked.filter(|_| local), picture, &made, &mut desired.endpoints);
+        let draining = backend.draining || gossip_state.dead.contains(&backend.node);
+        endpoints(backend, draining, linked.filter(|_| local), assignments, &made, &mut desired.endpoints);
     }
     let is_own = |linked: &TaskNetwork| !linked.own.is_empty();
     if links.values().any(is_own) {
@@ -124,8 +124,8 @@ pub(super) fn desired(
     );
     // Tasks that are not reached by others yet (starting, or waiting to be healthy) may speak already. Their node sends
     // them connections first: others do as soon as they hear that they run.
-    let is_known = |task: TaskId| picture.backends.get(&task).is_some_and(|backend| !backend.only_speaks);
-    for assigned in picture.tasks.values().filter(|assigned| !is_known(assigned.task.id)) {
+    let is_known = |task: TaskId| assignments.backends.get(&task).is_some_and(|backend| !backend.only_speaks);
+    for assigned in assignments.tasks.values().filter(|assigned| !is_known(assigned.task.id)) {
         if let Some(linked) = links.get(&assigned.task.id) {
             let serves = linked.ready && assigned.task.desired_state == TaskState::Running;
             let backend = Backend {
@@ -137,28 +137,28 @@ pub(super) fn desired(
                 draining: false,
                 only_speaks: false,
             };
-            endpoints(&backend, false, Some(linked), picture, &made, &mut desired.endpoints);
+            endpoints(&backend, false, Some(linked), assignments, &made, &mut desired.endpoints);
         }
     }
-    add_host_ports(&mut desired, links, picture);
-    fit_ports(&mut desired, &mut left_out);
+    add_host_ports(&mut desired, links, assignments);
+    fit_ports(&mut desired, &mut omitted);
     host::publish(&mut desired, facts);
     for wrong in desired.sift() {
-        *left_out.entry(wrong.to_string()).or_default() += 1;
+        *omitted.entry(wrong.to_string()).or_default() += 1;
     }
-    (desired, left_out)
+    (desired, omitted)
 }
 
 /// Adds all services, in each of these networks that they have; which those are, and whether they publish ports.
 fn services(
-    picture: &Assignments,
+    assignments: &Assignments,
     networks: &BTreeSet<NetworkId>,
     into: &mut Vec<Service>,
 ) -> BTreeMap<(ServiceId, NetworkId), bool> {
     let mut made = BTreeMap::new();
     // As all nodes are told, whatever each knows beyond that: their tables must be of one size.
     let mut tasks: BTreeMap<ServiceId, (usize, Attached)> = BTreeMap::new();
-    for backend in picture.backends.values().filter(|backend| !backend.only_speaks) {
+    for backend in assignments.backends.values().filter(|backend| !backend.only_speaks) {
         let Some(service) = backend.service else { continue };
         let (count, attached) = tasks.entry(service).or_default();
         *count += 1;
@@ -166,16 +166,16 @@ fn services(
             *attached.entry(attachment.network_id).or_default() += usize::from(!backend.draining);
         }
     }
-    for service in picture.services.values() {
+    for service in assignments.services.values() {
         let (tasks, attached) = tasks.remove(&service.id).unwrap_or_default();
         // An update takes tasks from one network to another: who is still in the former is reached there.
-        let mut all = service_networks(service, picture);
+        let mut all = service_networks(service, assignments);
         all.extend(attached.keys().filter(|network| !all.contains(network)).copied().collect::<Vec<_>>());
         all.retain(|network| networks.contains(network));
         // A task that has IPv6 in one network has it there alone; and from an internal one no answer comes back.
-        all.sort_by_key(|network| (is_internal(picture, *network), !has_ipv6(picture, *network)));
+        all.sort_by_key(|network| (is_internal(assignments, *network), !has_ipv6(assignments, *network)));
         let out =
-            all.iter().copied().filter(|network| !is_internal(picture, *network) && attached.contains_key(network));
+            all.iter().copied().filter(|network| !is_internal(assignments, *network) && attached.contains_key(network));
         let ports_in = most_attached(&out.collect::<Vec<_>>(), &attached).or_else(|| most_attached(&all, &attached));
         for network in all {
             made.insert((service.id, network), publishes(service));
@@ -188,34 +188,34 @@ fn services(
     made
 }
 
-fn is_internal(picture: &Assignments, network: NetworkId) -> bool {
-    picture.networks.get(&network).is_some_and(|network| network.spec.internal)
+fn is_internal(assignments: &Assignments, network: NetworkId) -> bool {
+    assignments.networks.get(&network).is_some_and(|network| network.spec.internal)
 }
 
-fn has_ipv6(picture: &Assignments, network: NetworkId) -> bool {
-    let network = picture.networks.get(&network);
+fn has_ipv6(assignments: &Assignments, network: NetworkId) -> bool {
+    let network = assignments.networks.get(&network);
     network.is_some_and(|network| network.subnets.iter().any(|subnet| subnet.subnet.address.is_ipv6()))
 }
 
 /// Takes from services the ports by which nodes speak to each other: without those nobody would hear that a service is gone.
 fn exclude_reserved_ports(services: &mut [Service], facts: &NodeFacts) -> Omitted {
-    let mut left_out = Omitted::new();
+    let mut omitted = Omitted::new();
     let kept = facts.kept.iter().filter_map(|(protocol, number)| Some((carried(*protocol)?, *number)));
     let kept: Vec<_> = kept.chain([(Protocol::Udp, facts.port)]).collect();
     for service in services {
         service.ports.retain(|port| {
             let is_kept = kept.contains(&(port.protocol, port.published));
             if is_kept {
-                *left_out.entry(format!("port {} {REASON_RESERVED}", port.published)).or_default() += 1;
+                *omitted.entry(format!("port {} {REASON_RESERVED}", port.published)).or_default() += 1;
             }
             !is_kept
         });
     }
-    left_out
+    omitted
 }
 
 /// Where a node has too many addresses for all ports, whoever has the most loses the last ones, and nobody else anything.
-fn fit_ports(desired: &mut Desired, left_out: &mut Omitted) {
+fn fit_ports(desired: &mut Desired, omitted: &mut Omitted) {
     let addresses = desired.node.addresses.len();
     let vips: usize = desired.services.iter().map(|service| service.vips.len()).sum();
     // One entry an address, and one a family for what other nodes send on.
@@ -228,7 +228,7 @@ fn fit_ports(desired: &mut Desired, left_out: &mut Omitted) {
         room -= fitting;
         if let Some(first) = ports.get(fitting) {
             let why = format!("ports from {} on, at {addresses} addresses, {REASON_MAP_FULL}", first.published);
-            left_out.insert(why, ports.len() - fitting);
+            omitted.insert(why, ports.len() - fitting);
             ports.truncate(fitting);
         }
     }
@@ -239,8 +239,8 @@ type Attached = BTreeMap<NetworkId, usize>;
 
 /// The first of the networks in which most tasks are.
 fn most_attached(networks: &[NetworkId], attached: &Attached) -> Option<NetworkId> {
-    let places = networks.iter().enumerate();
-    let most = places.max_by_key(|(place, network)| (attached.get(network).copied(), std::cmp::Reverse(*place)));
+    let map_usage = networks.iter().enumerate();
+    let most = map_usage.max_by_key(|(place, network)| (attached.get(network).copied(), std::cmp::Reverse(*place)));
     most.map(|(_, network)| *network)
 }
 
@@ -260,14 +260,14 @@ fn bridge_endpoint(task: TaskId, linked: &TaskNetwork, facts: &NodeFacts) -> End
     }
 }
 
-/// Leads ports of this node to the tasks that have them, by the networks by which those leave (`wire`). A port of all nodes goes
+/// Leads ports of this node to the tasks that have them, by the networks by which those leave (`veth`). A port of all nodes goes
 /// before, should the managers not have seen the conflict.
-fn add_host_ports(desired: &mut Desired, links: &BTreeMap<TaskId, TaskNetwork>, picture: &Assignments) {
+fn add_host_ports(desired: &mut Desired, links: &BTreeMap<TaskId, TaskNetwork>, assignments: &Assignments) {
     let of_services = desired.services.iter().flat_map(|service| &service.ports);
     let mut taken: BTreeSet<_> = of_services.map(|port| (port.protocol, port.published)).collect();
     for (id, linked) in links.iter().filter(|(_, linked)| !linked.ports.is_empty()) {
-        let service = picture.tasks.get(id).and_then(|assigned| assigned.task.service_id);
-        let labels = service.and_then(|id| picture.services.get(&id)).map(|service| &service.labels);
+        let service = assignments.tasks.get(id).and_then(|assigned| assigned.task.service_id);
+        let labels = service.and_then(|id| assignments.services.get(&id)).map(|service| &service.labels);
         let own = linked.ports.iter().filter_map(|published| port(published, labels));
         let own = own.filter(|port| taken.insert((port.protocol, port.published)));
         let own: Vec<_> = own.collect();
@@ -290,14 +290,14 @@ fn vtep(member: &Reached, facts: &NodeFacts) -> Option<IpAddr> {
 }
 
 /// Members to which no tunnel leads from here, and why.
-fn unreachable_members(picture: &Assignments, facts: &NodeFacts) -> BTreeMap<NodeId, String> {
+fn unreachable_members(assignments: &Assignments, facts: &NodeFacts) -> BTreeMap<NodeId, String> {
     let family = if facts.vtep.is_ipv4() { "IPv4" } else { "IPv6" };
-    let others = picture.members.values().filter(|member| member.id != facts.node && vtep(member, facts).is_none());
+    let others = assignments.members.values().filter(|member| member.id != facts.node && vtep(member, facts).is_none());
     others.map(|member| (member.id, format!("node {} has no {family} address for tunnels", member.hostname))).collect()
 }
 
-fn members(picture: &Assignments, facts: &NodeFacts) -> Vec<Member> {
-    let others = picture.members.values().filter(|member| member.id != facts.node);
+fn members(assignments: &Assignments, facts: &NodeFacts) -> Vec<Member> {
+    let others = assignments.members.values().filter(|member| member.id != facts.node);
     let reached = others.filter_map(|member| {
         let vtep = vtep(member, facts)?;
         Some(Member { name: member.id.to_string(), vtep, addresses: member.addresses.clone(), salt: member.salt })
@@ -334,10 +334,10 @@ fn publishes(service: &ServiceEndpoint) -> bool {
 }
 
 /// The networks in which a service is balanced: its own, and the one of published ports if none of them leads out.
-fn service_networks(service: &ServiceEndpoint, picture: &Assignments) -> Vec<NetworkId> {
+fn service_networks(service: &ServiceEndpoint, assignments: &Assignments) -> Vec<NetworkId> {
     let mut networks: Vec<_> = service.networks.iter().map(|network| network.network_id).collect();
-    if networks.is_empty() || publishes(service) && networks.iter().all(|network| is_internal(picture, *network)) {
-        networks.extend(picture.networks.values().filter(|network| network.spec.ingress).map(|network| network.id));
+    if networks.is_empty() || publishes(service) && networks.iter().all(|network| is_internal(assignments, *network)) {
+        networks.extend(assignments.networks.values().filter(|network| network.spec.ingress).map(|network| network.id));
     }
     networks
 }
@@ -404,13 +404,13 @@ fn endpoints(
     backend: &Backend,
     draining: bool,
     linked: Option<&TaskNetwork>,
-    picture: &Assignments,
+    assignments: &Assignments,
     services: &BTreeMap<(ServiceId, NetworkId), bool>,
     into: &mut Vec<Endpoint>,
 ) {
     for (place, attachment) in backend.networks.iter().enumerate() {
         let network = attachment.network_id;
-        let Some(known) = picture.networks.get(&network).filter(|network| network.vni.is_some()) else { continue };
+        let Some(known) = assignments.networks.get(&network).filter(|network| network.vni.is_some()) else { continue };
         let service = backend.service.filter(|service| services.contains_key(&(*service, network)));
         let publishes = service.is_some_and(|service| services.get(&(service, network)) == Some(&true));
         let derives = linked.map_or(publishes && ipv6::is_missing(&backend.networks), |linked| linked.has_derived_ipv6);
@@ -443,16 +443,16 @@ pub(super) fn mac(task: TaskId, place: usize) -> [u8; 6] {
 /// The links that a task of this node needs: none in the network `host`.
 pub(super) fn veth_specs(
     assigned: &AssignedTask,
-    picture: &Assignments,
+    assignments: &Assignments,
     facts: &NodeFacts,
 ) -> Result<Vec<VethSpec>, String> {
     let attachments = assigned.task.networks.iter().enumerate();
-    let cable = attachments.map(|(place, attachment)| {
+    let veth_spec = attachments.map(|(place, attachment)| {
         let id = attachment.network_id;
         if id == HOST_ID {
             return Ok(None);
         }
-        let network = picture.networks.get(&id).ok_or_else(|| format!("network {id} is not known on this node"))?;
+        let network = assignments.networks.get(&id).ok_or_else(|| format!("network {id} is not known on this node"))?;
         if network.spec.is_encrypted() && facts.salt.is_none() {
             let name = &network.spec.annotations.name;
             return Err(format!("network {name} is encrypted, and the kernel of this node cannot encrypt (ESP)"));
@@ -467,7 +467,7 @@ pub(super) fn veth_specs(
         let (outside_mtu, takes) = (mtu.min(facts.host.outside_mtu), mtu.max(facts.host.largest_mtu));
         Ok(Some(VethSpec { mac, addresses, gateways, mtu, outside_mtu, takes, alias: None }))
     });
-    cable.filter_map(Result::transpose).collect()
+    veth_spec.filter_map(Result::transpose).collect()
 }
 
 #[cfg(test)]

@@ -105,40 +105,42 @@ fn assignments(members: &[Reached]) -> Assignments {
 
 #[test]
 fn a_node_without_a_tunnel_from_here_costs_its_own_tasks_and_no_other() {
-    let picture = assignments(&[member(2, &["192.0.2.2"]), member(3, &["2001:db8::3"]), member(4, &[])]);
-    let (desired, left_out) = desired(&picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
+    let assignments = assignments(&[member(2, &["192.0.2.2"]), member(3, &["2001:db8::3"]), member(4, &[])]);
+    let (desired, omitted) =
+        desired(&assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
     assert_eq!(desired.check(), Ok(()));
     let nodes: Vec<_> = desired.endpoints.iter().map(|endpoint| endpoint.node.clone()).collect();
     assert_eq!(nodes, [NodeId::from_u128(2).to_string()]);
     let why = |node: &str| (format!("node {node} has no IPv4 address for tunnels"), 1);
-    assert_eq!(left_out, [why("n3"), why("n4")].into());
+    assert_eq!(omitted, [why("n3"), why("n4")].into());
 }
 
 #[test]
 fn tasks_of_a_node_that_seems_dead_keep_what_connections_they_have() {
-    let picture = assignments(&[member(2, &["192.0.2.2"]), member(3, &["192.0.2.3"])]);
-    let rumours = GossipState { dead: [NodeId::from_u128(3)].into(), ..GossipState::default() };
-    let (desired, _) = desired(&picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &rumours, 1);
+    let assignments = assignments(&[member(2, &["192.0.2.2"]), member(3, &["192.0.2.3"])]);
+    let gossip_state = GossipState { dead: [NodeId::from_u128(3)].into(), ..GossipState::default() };
+    let (desired, _) = desired(&assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &gossip_state, 1);
     let draining: Vec<_> = desired.endpoints.iter().map(|endpoint| endpoint.draining).collect();
     assert_eq!(draining, [false, true]);
 }
 
 #[test]
 fn a_port_by_which_nodes_speak_is_no_services() {
-    let mut picture = assignments(&[]);
+    let mut assignments = assignments(&[]);
     let port = |published_port| service::Port { published_port, target_port: 80, ..service::Port::default() };
     let mut web = service_endpoint();
     web.endpoint.ports = vec![port(2377), port(8080)];
-    picture.services.insert(SERVICE, web);
-    let (desired, left_out) = desired(&picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
+    assignments.services.insert(SERVICE, web);
+    let (desired, omitted) =
+        desired(&assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
     let published: Vec<_> = desired.services[0].ports.iter().map(|port| port.published).collect();
     assert_eq!(published, [8080]);
-    assert_eq!(left_out, [("port 2377 is the swarm's own".to_owned(), 1)].into());
+    assert_eq!(omitted, [("port 2377 is the swarm's own".to_owned(), 1)].into());
 }
 
 #[test]
 fn published_ports_are_reached_by_both_families_if_a_network_has_both() {
-    let mut picture = assignments(&[]);
+    let mut assignments = assignments(&[]);
     let other = NetworkId::from_u128(9);
     let mut dual = network::Network::new(other, network::NetworkSpec::default());
     dual.vni = Some(Vni(5001));
@@ -149,12 +151,12 @@ fn published_ports_are_reached_by_both_families_if_a_network_has_both() {
         reserved: BTreeMap::new(),
     };
     dual.subnets = vec![subnet("10.0.2.0/24", "10.0.2.1"), subnet("fd00:2::/64", "fd00:2::1")];
-    picture.networks.insert(other, dual);
+    assignments.networks.insert(other, dual);
     let mut web = service_endpoint();
     web.networks.push(NetworkAttachmentSpec { network_id: other, ..web.networks[0].clone() });
     web.endpoint.ports = vec![service::Port { published_port: 80, target_port: 80, ..service::Port::default() }];
-    picture.services.insert(SERVICE, web);
-    let (desired, _) = desired(&picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
+    assignments.services.insert(SERVICE, web);
+    let (desired, _) = desired(&assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
     let with_ports = desired.services.iter().filter(|service| !service.ports.is_empty());
     assert_eq!(with_ports.map(|service| &*service.network).collect::<Vec<_>>(), [other.to_string()]);
 }
@@ -162,19 +164,19 @@ fn published_ports_are_reached_by_both_families_if_a_network_has_both() {
 #[test]
 fn published_ports_lead_to_a_network_from_which_answers_come_back() {
     let [inside, front, ingress] = [(NETWORK, 5000), (NetworkId::from_u128(9), 5001), (NetworkId::from_u128(10), 5002)];
-    let mut picture = assignments(&[]);
+    let mut assignments = assignments(&[]);
     for (id, vni) in [inside, front, ingress] {
         let mut network = network::Network::new(id, network::NetworkSpec::default());
         (network.vni, network.spec.internal, network.spec.ingress) = (Some(Vni(vni)), id == inside.0, id == ingress.0);
-        picture.networks.insert(id, network);
+        assignments.networks.insert(id, network);
     }
     let attached = |(network_id, _)| NetworkAttachmentSpec { network_id, ..service_endpoint().networks[0].clone() };
     for (networks, expected) in [(vec![inside, front], front), (vec![inside], ingress)] {
         let mut web = service_endpoint();
         web.networks = networks.into_iter().map(attached).collect();
         web.endpoint.ports = vec![service::Port { published_port: 80, target_port: 80, ..service::Port::default() }];
-        picture.services.insert(SERVICE, web);
-        let (desired, _) = desired(&picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
+        assignments.services.insert(SERVICE, web);
+        let (desired, _) = desired(&assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
         let with_ports = desired.services.iter().filter(|service| !service.ports.is_empty());
         assert_eq!(with_ports.map(|service| &*service.network).collect::<Vec<_>>(), [expected.0.to_string()]);
     }
@@ -183,15 +185,15 @@ fn published_ports_lead_to_a_network_from_which_answers_come_back() {
 /// Nodes hear at different moments to which of its networks the ports of a service lead.
 #[test]
 fn published_ports_reach_tasks_in_every_network_of_theirs() {
-    let mut picture = assignments(&[member(1, &["192.0.2.1"])]);
+    let mut assignments = assignments(&[member(1, &["192.0.2.1"])]);
     let to = NetworkId::from_u128(9);
     let mut other = network::Network::new(to, network::NetworkSpec::default());
     other.vni = Some(Vni(5001));
-    picture.networks.insert(to, other);
+    assignments.networks.insert(to, other);
     let mut web = service_endpoint();
     web.endpoint.ports = vec![service::Port { published_port: 80, target_port: 80, ..service::Port::default() }];
-    let published = |picture: &Assignments| {
-        let (desired, _) = desired(picture, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
+    let published = |assignments: &Assignments| {
+        let (desired, _) = desired(assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
         desired.services.iter().map(|service| service.published).collect::<Vec<_>>()
     };
     let mut task = Backend { service: Some(SERVICE), ..backend(7) };
@@ -207,16 +209,16 @@ fn published_ports_reach_tasks_in_every_network_of_theirs() {
         web.networks = of_service.iter().map(attached).collect();
         let attached = |id: &NetworkId| NetworkAttachment { network_id: *id, ..attachment(7) };
         task.networks = of_task.iter().map(attached).collect();
-        picture.services.insert(SERVICE, web.clone());
-        picture.backends = [(task.id, task.clone())].into();
-        assert_eq!(published(&picture), vec![true; expected], "{of_service:?} {of_task:?}");
+        assignments.services.insert(SERVICE, web.clone());
+        assignments.backends = [(task.id, task.clone())].into();
+        assert_eq!(published(&assignments), vec![true; expected], "{of_service:?} {of_task:?}");
     }
 }
 
 #[test]
 fn a_task_serves_on_its_own_node_before_the_managers_say_so() {
-    let mut picture = assignments(&[]);
-    picture.services.insert(SERVICE, service_endpoint());
+    let mut assignments = assignments(&[]);
+    assignments.services.insert(SERVICE, service_endpoint());
     let mut task = Task::new(TaskId::from_u128(7 << 100), Some(SERVICE), TaskSpec::default());
     task.networks = vec![attachment(7)];
     let id = task.id;
@@ -234,9 +236,9 @@ fn a_task_serves_on_its_own_node_before_the_managers_say_so() {
     {
         task.desired_state = wanted;
         let assigned = AssignedTask { task: task.clone(), secrets: Vec::new(), configs: Vec::new(), drained: false };
-        picture.tasks.insert(id, assigned);
+        assignments.tasks.insert(id, assigned);
         links.get_mut(&id).unwrap().ready = ready;
-        let (desired, _) = desired(&picture, &facts("192.0.2.1", 1), &links, &GossipState::default(), 1);
+        let (desired, _) = desired(&assignments, &facts("192.0.2.1", 1), &links, &GossipState::default(), 1);
         assert_eq!(desired.endpoints[0].service.is_some(), serves, "{wanted:?}, ready: {ready}");
     }
 }
@@ -251,7 +253,7 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
         }
         (id, network)
     };
-    let picture = Assignments { networks: [network(2, false), network(3, true)].into(), ..Assignments::default() };
+    let assignments = Assignments { networks: [network(2, false), network(3, true)].into(), ..Assignments::default() };
     let mut task = Task::new(TaskId::from_u128(1), None, TaskSpec::default());
     let attached = |id: &NetworkId| NetworkAttachment {
         network_id: *id,
@@ -259,14 +261,14 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
         aliases: Vec::new(),
         driver_options: BTreeMap::new(),
     };
-    task.networks = picture.networks.keys().map(attached).collect();
+    task.networks = assignments.networks.keys().map(attached).collect();
     let assigned = AssignedTask { task, secrets: Vec::new(), configs: Vec::new(), drained: false };
     for (vtep, sizes) in [("192.0.2.1", [1450, 1396]), ("2001:db8::1", [1430, 1356])] {
-        let cables = veth_specs(&assigned, &picture, &facts(vtep, 1)).unwrap();
-        assert_eq!(cables.iter().map(|cable| cable.mtu).collect::<Vec<_>>(), sizes);
-        assert!(cables.iter().all(|cable| cable.takes == 1500), "as clients at this node send");
+        let veth_specs = veth_specs(&assigned, &assignments, &facts(vtep, 1)).unwrap();
+        assert_eq!(veth_specs.iter().map(|veth_spec| veth_spec.mtu).collect::<Vec<_>>(), sizes);
+        assert!(veth_specs.iter().all(|veth_spec| veth_spec.takes == 1500), "as clients at this node send");
     }
-    let refused = veth_specs(&assigned, &picture, &facts("192.0.2.1", 0)).unwrap_err();
+    let refused = veth_specs(&assigned, &assignments, &facts("192.0.2.1", 0)).unwrap_err();
     assert!(refused.contains("the kernel of this node cannot encrypt"), "{refused}");
 }
 
@@ -283,19 +285,19 @@ fn every_accepted_label_value_selects_its_mode() {
 
 #[test]
 fn ports_that_do_not_fit_a_node_of_many_addresses_cost_the_largest_service_alone() {
-    let (mut picture, mut facts) = (assignments(&[]), facts("192.0.2.1", 1));
+    let (mut assignments, mut facts) = (assignments(&[]), facts("192.0.2.1", 1));
     for (id, ports) in [(ServiceId::from_u128(1), 10_000..20_000), (ServiceId::from_u128(2), 80..81)] {
         let mut service = ServiceEndpoint { id, ..service_endpoint() };
         service.endpoint.vips.clear();
         service.endpoint.ports =
             ports.map(|published_port| service::Port { published_port, ..Default::default() }).collect();
-        picture.services.insert(id, service);
+        assignments.services.insert(id, service);
     }
     facts.host.addresses = (1..=14).map(|last| [192, 0, 2, last].into()).collect();
-    let (desired, left_out) = desired(&picture, &facts, &BTreeMap::new(), &GossipState::default(), 1);
+    let (desired, omitted) = desired(&assignments, &facts, &BTreeMap::new(), &GossipState::default(), 1);
     assert_eq!(desired.services.iter().map(|service| service.ports.len()).collect::<Vec<_>>(), [8191, 1]);
     assert_eq!(
-        left_out,
+        omitted,
         [("ports from 18191 on, at 14 addresses, do not fit the map SERVICES".to_owned(), 1809)].into()
     );
 }

@@ -47,7 +47,7 @@ const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone)]
 pub(super) enum TaskCommand {
     /// As this says.
-    Be(Arc<AssignedTask>),
+    SetDesired(Arc<AssignedTask>),
     /// Its record is gone: nothing of it stays.
     Gone,
 }
@@ -57,10 +57,10 @@ pub(super) struct Shared {
     pub(super) runtime: Arc<dyn Runtime>,
     /// What secrets and configs hold.
     pub(super) payloads: Arc<Payloads>,
-    pub(super) wires: VethManager,
+    pub(super) veths: VethManager,
     pub(super) throttle: Throttle,
-    pub(super) shown: AgentSnapshot,
-    pub(super) outbox: StatusReporter,
+    pub(super) snapshot: AgentSnapshot,
+    pub(super) reporter: StatusReporter,
     pub(super) clock: Clock,
     pub(super) announcement: watch::Receiver<Announcement>,
     /// Where network namespaces are pinned.
@@ -68,7 +68,7 @@ pub(super) struct Shared {
     /// Links that are there, by task: what the packet path is made from.
     pub(super) links: watch::Sender<std::collections::BTreeMap<TaskId, TaskNetwork>>,
     /// Cables of a task, as the picture has them now.
-    pub(super) cables: VethSpecs,
+    pub(super) veth_specs: VethSpecs,
     /// Addresses of tasks that are in none of the cluster's networks.
     pub(super) own: Arc<bridge_network::BridgeAddresses>,
     /// Ports of a task that others are led to.
@@ -109,8 +109,8 @@ impl TaskNetwork {
 pub(super) struct TaskRunner {
     shared: Arc<Shared>,
     id: TaskId,
-    orders: watch::Receiver<TaskCommand>,
-    cables: usize,
+    commands: watch::Receiver<TaskCommand>,
+    veth_specs: usize,
     container: Option<ContainerId>,
     pid: u32,
     /// Ports of the node that lead to it alone.
@@ -126,8 +126,8 @@ enum TaskOutcome {
 }
 
 impl TaskRunner {
-    pub(super) fn new(shared: Arc<Shared>, id: TaskId, orders: watch::Receiver<TaskCommand>) -> Self {
-        Self { shared, id, orders, cables: 0, container: None, pid: 0, ports: Vec::new() }
+    pub(super) fn new(shared: Arc<Shared>, id: TaskId, commands: watch::Receiver<TaskCommand>) -> Self {
+        Self { shared, id, commands, veth_specs: 0, container: None, pid: 0, ports: Vec::new() }
     }
 
     /// Lives. `found` is the container that is there already.
@@ -161,7 +161,7 @@ impl TaskRunner {
         if let Some(State::Exited(exit)) = found {
             return Ok(ended(&exit));
         }
-        let mut turn = None;
+        let mut permit = None;
         if found.is_none() {
             let runs_once = assigned.task.spec.restart.condition == RestartCondition::None;
             if runs_once && assigned.task.status.state == TaskState::Running {
@@ -172,19 +172,19 @@ impl TaskRunner {
                 ));
             }
             self.report(TaskState::Accepted, "accepted");
-            let turn = turn.insert(self.acquire_permit(&assigned).await?);
+            let permit = permit.insert(self.acquire_permit(&assigned).await?);
             self.report(TaskState::Preparing, "preparing");
-            turn.during(self.prepare(&assigned)).await?;
+            permit.during(self.prepare(&assigned)).await?;
             self.report(TaskState::Ready, "prepared");
         }
         if !ran_before {
             // One that waits for its restart delay, or for another to stop, keeps no turn.
             let is_due = self.assigned()?.task.desired_state >= TaskState::Running;
-            let kept = turn.take().filter(|_| is_due);
-            self.until_desired(|order| order >= TaskState::Running).await?;
-            let mut turn = if let Some(turn) = kept { turn } else { self.acquire_permit(&assigned).await? };
+            let kept = permit.take().filter(|_| is_due);
+            self.until_desired(|command| command >= TaskState::Running).await?;
+            let mut permit = if let Some(permit) = kept { permit } else { self.acquire_permit(&assigned).await? };
             self.report(TaskState::Starting, "starting");
-            turn.during(self.start(&assigned)).await?;
+            permit.during(self.start(&assigned)).await?;
         } else if let Some(State::Running { pid, .. }) = found {
             self.pid = pid;
             self.reattach_networks(&assigned, None).await?;
@@ -209,8 +209,8 @@ impl TaskRunner {
 
     /// What is wanted now; an end if nothing is any more.
     fn assigned(&self) -> Result<Arc<AssignedTask>, TaskOutcome> {
-        match &*self.orders.borrow() {
-            TaskCommand::Be(assigned) => Ok(Arc::clone(assigned)),
+        match &*self.commands.borrow() {
+            TaskCommand::SetDesired(assigned) => Ok(Arc::clone(assigned)),
             TaskCommand::Gone => Err(TaskOutcome::Gone),
         }
     }
@@ -240,7 +240,7 @@ impl TaskRunner {
     async fn acquire_permit(&mut self, assigned: &AssignedTask) -> Result<Permit, TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         tokio::select! {
-            turn = shared.throttle.acquire(assigned.task.service_id) => Ok(turn),
+            permit = shared.throttle.acquire(assigned.task.service_id) => Ok(permit),
             end = self.until_shutdown_desired() => Err(end),
         }
     }
@@ -259,7 +259,7 @@ impl TaskRunner {
         let tell = |trouble: &str| {
             let (timestamp, state) = (shared.clock.now(), TaskState::Preparing);
             let (message, err) = ("preparing".to_owned(), trouble.to_owned());
-            shared.outbox.put(id, TaskStatus { timestamp, state, message, err, ..TaskStatus::default() });
+            shared.reporter.put(id, TaskStatus { timestamp, state, message, err, ..TaskStatus::default() });
         };
         let fetched = shared.payloads.of(&assigned.task.spec.container, tell);
         let contents = tokio::select! {
@@ -298,7 +298,7 @@ impl TaskRunner {
     async fn until_reachable(&mut self) -> Result<(), TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let names = shared.links.borrow().get(&self.id).map(|linked| linked.names.clone()).unwrap_or_default();
-        let found = tokio::time::timeout(START_TIMEOUT, shared.shown.until_linked(&names, false));
+        let found = tokio::time::timeout(START_TIMEOUT, shared.snapshot.until_linked(&names, false));
         tokio::select! {
             // If not, it is told when the task runs.
             _found = found => Ok(()),
@@ -308,7 +308,7 @@ impl TaskRunner {
 
     /// Whom clients are led to stays until they are led elsewhere, as far as that can be waited for.
     async fn until_followed(&self) {
-        let _followed = tokio::time::timeout(START_TIMEOUT, self.shared.shown.until_followed()).await;
+        let _followed = tokio::time::timeout(START_TIMEOUT, self.shared.snapshot.until_followed()).await;
     }
 
     async fn until_healthy(&mut self) -> Result<(), TaskOutcome> {
@@ -362,11 +362,11 @@ impl TaskRunner {
         let names = linked.map(|linked| linked.names).unwrap_or_default();
         let id = self.id;
         let found = async {
-            if tokio::time::timeout(LINK_TIMEOUT, shared.shown.until_linked(&names, false)).await.is_err() {
+            if tokio::time::timeout(LINK_TIMEOUT, shared.snapshot.until_linked(&names, false)).await.is_err() {
                 tracing::warn!(task = %id, "it runs, and no packet finds it yet");
             } else if serves {
                 // Managers may not have told of the service yet.
-                let _told = tokio::time::timeout(SERVICE_TIMEOUT, shared.shown.until_linked(&names, true)).await;
+                let _told = tokio::time::timeout(SERVICE_TIMEOUT, shared.snapshot.until_linked(&names, true)).await;
             }
         };
         tokio::select! {
@@ -405,9 +405,9 @@ impl TaskRunner {
     async fn until_drained(&mut self) {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         loop {
-            match &*self.orders.borrow_and_update() {
-                TaskCommand::Be(assigned) if !assigned.drained => {}
-                TaskCommand::Be(_) | TaskCommand::Gone => return,
+            match &*self.commands.borrow_and_update() {
+                TaskCommand::SetDesired(assigned) if !assigned.drained => {}
+                TaskCommand::SetDesired(_) | TaskCommand::Gone => return,
             }
             if tokio::time::timeout_at(deadline, self.next_command()).await.is_err() {
                 return;
@@ -472,12 +472,12 @@ impl TaskRunner {
             applied_by: None,
         };
         tracing::debug!(task = %self.id, %state, err, "task");
-        self.shared.outbox.put(self.id, status);
+        self.shared.reporter.put(self.id, status);
     }
 
     async fn until_gone(&mut self) {
         loop {
-            if matches!(&*self.orders.borrow_and_update(), TaskCommand::Gone) {
+            if matches!(&*self.commands.borrow_and_update(), TaskCommand::Gone) {
                 return;
             }
             self.next_command().await;
@@ -505,7 +505,7 @@ impl TaskRunner {
     /// Waits for other orders. Where nobody can give any, the daemon stops: the container is left to the next
     /// one as it is, and this future is dropped.
     async fn next_command(&mut self) {
-        if self.orders.changed().await.is_err() {
+        if self.commands.changed().await.is_err() {
             std::future::pending().await
         }
     }

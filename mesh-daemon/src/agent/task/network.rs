@@ -22,7 +22,7 @@ impl TaskRunner {
 
     /// Whether the task has its node's own interfaces: it is in the network `host`, and needs no link.
     pub(super) fn is_on_node(&self, assigned: &AssignedTask) -> Result<bool, String> {
-        Ok(!assigned.task.networks.is_empty() && (self.shared.cables)(assigned, &[])?.is_empty())
+        Ok(!assigned.task.networks.is_empty() && (self.shared.veth_specs)(assigned, &[])?.is_empty())
     }
 
     /// The task's own namespace.
@@ -67,15 +67,17 @@ impl TaskRunner {
             return Ok(());
         }
         let own = self.bridge_addresses(assigned).map_err(failed)?;
-        let cables = (self.shared.cables)(assigned, &own).map_err(failed)?;
-        self.cables = cables.len();
+        let veth_specs = (self.shared.veth_specs)(assigned, &own).map_err(failed)?;
+        self.veth_specs = veth_specs.len();
         let space = match space {
             Some(space) => space,
             None if netns::exists(&self.path()) => self.path(),
             None => PathBuf::from(format!("/proc/{}/ns/net", self.pid)),
         };
-        let names = self.shared.wires.connect(self.id, &space, &cables).await.map_err(|error| failed(chain(&error)))?;
-        let publishes = assigned.task.service_id.is_some_and(|id| self.shared.shown.publishing.borrow().contains(&id));
+        let names =
+            self.shared.veths.connect(self.id, &space, &veth_specs).await.map_err(|error| failed(chain(&error)))?;
+        let publishes =
+            assigned.task.service_id.is_some_and(|id| self.shared.snapshot.publishing.borrow().contains(&id));
         let has_ports = publishes || ports::requested(&assigned.task).next().is_some();
         let has_derived_ipv6 = has_ports && derive_ipv6(&self.shared, assigned, &space).await;
         let linked = TaskNetwork { names, netns: space, own, ports: Vec::new(), has_derived_ipv6, ready: false };
@@ -90,7 +92,7 @@ impl TaskRunner {
         let taken = match ports::requested(&assigned.task).next() {
             Some(_) => {
                 let taken = tokio::task::spawn_blocking(UsedPorts::by_processes).await.map_err(lost)?;
-                taken.and_by_services(self.shared.shown.published())
+                taken.and_by_services(self.shared.snapshot.published())
             }
             None => UsedPorts::default(),
         };
@@ -110,12 +112,12 @@ impl TaskRunner {
     }
 
     pub(super) async fn detach_networks(&mut self) {
-        if self.cables > 0 {
+        if self.veth_specs > 0 {
             until_sent(self.path()).await;
         }
         self.shared.links.send_if_modified(|links| links.remove(&self.id).is_some());
         self.ports.clear();
-        if let Err(error) = self.shared.wires.disconnect(self.id, self.cables).await {
+        if let Err(error) = self.shared.veths.disconnect(self.id, self.veth_specs).await {
             tracing::warn!(task = %self.id, link = host_name(self.id, 0), error = chain(&error), "links stay behind");
         }
         self.shared.own.release(&host_name(self.id, 0));
@@ -130,8 +132,10 @@ impl TaskRunner {
 
 /// Whether the task has the addresses of [`ipv6`] then.
 async fn derive_ipv6(shared: &Shared, assigned: &AssignedTask, space: &Path) -> bool {
-    let cables = (shared.cables)(assigned, &[]).ok();
-    let Some(additions) = cables.and_then(|cables| ipv6::additions(&assigned.task, &cables)) else { return false };
+    let veth_specs = (shared.veth_specs)(assigned, &[]).ok();
+    let Some(additions) = veth_specs.and_then(|veth_specs| ipv6::additions(&assigned.task, &veth_specs)) else {
+        return false;
+    };
     let added = add_ipv6(space, &additions).await;
     added
         .inspect_err(|error| tracing::warn!(task = %assigned.task.id, error = chain(error), "no IPv6 for its ports"))
@@ -143,7 +147,7 @@ pub(super) async fn follow_ports(shared: &Shared, assigned: &AssignedTask) -> In
     let task = &assigned.task;
     let lacking = shared.links.borrow().get(&task.id).filter(|it| !it.has_derived_ipv6).map(|it| it.netns.clone());
     if let Some((service, space)) = task.service_id.zip(lacking)
-        && shared.shown.publishing.subscribe().wait_for(|ids| ids.contains(&service)).await.is_ok()
+        && shared.snapshot.publishing.subscribe().wait_for(|ids| ids.contains(&service)).await.is_ok()
         && derive_ipv6(shared, assigned, &space).await
     {
         shared.links.send_if_modified(|links| links.get_mut(&task.id).map(|it| it.has_derived_ipv6 = true).is_some());

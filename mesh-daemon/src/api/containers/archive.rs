@@ -86,18 +86,18 @@ fn path(params: &Params) -> Result<PathBuf, Error> {
 
 /// What a client sends, as long as it sends and is not too much.
 fn bounded(body: Body) -> FileStream {
-    let next = |(mut pieces, bytes): (axum::body::BodyDataStream, u64)| async move {
-        let piece = match tokio::time::timeout(IDLE_TIMEOUT, pieces.next()).await {
+    let next = |(mut chunks, bytes): (axum::body::BodyDataStream, u64)| async move {
+        let chunk = match tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await {
             Err(_) => Err(io::Error::other(format!("nothing of the archive came for {IDLE_TIMEOUT:?}"))),
             Ok(None) => return None,
-            Ok(Some(piece)) => piece.map_err(io::Error::other),
+            Ok(Some(chunk)) => chunk.map_err(io::Error::other),
         };
-        let bytes = bytes + piece.as_ref().map_or(0, |piece| piece.len() as u64);
-        let piece = match bytes {
-            0..=MAX_BYTES => piece,
+        let bytes = bytes + chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
+        let chunk = match bytes {
+            0..=MAX_BYTES => chunk,
             _ => Err(io::Error::other(format!("the archive is larger than {} GiB", MAX_BYTES >> 30))),
         };
-        Some((piece, (pieces, bytes)))
+        Some((chunk, (chunks, bytes)))
     };
     stream::unfold((body.into_data_stream(), 0), next).boxed()
 }

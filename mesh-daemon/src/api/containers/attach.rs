@@ -58,13 +58,13 @@ pub(in crate::api) async fn attach(
         Stream::Stdout => stdout,
         Stream::Stderr => stderr,
     };
-    let written = written.filter_map(move |piece| {
-        let piece = piece.map(|piece| wanted(piece.stream).then(|| (output_of(piece.stream), piece.bytes)));
-        future::ready(piece.transpose())
+    let written = written.filter_map(move |chunk| {
+        let chunk = chunk.map(|chunk| wanted(chunk.stream).then(|| (output_of(chunk.stream), chunk.bytes)));
+        future::ready(chunk.transpose())
     });
-    let pieces = stream::select(logged, written);
-    let Some(place) = place else { return Ok(framing::answer(pieces, version, one.tty)) };
-    let mut output = framing::framed(pieces, one.tty);
+    let chunks = stream::select(logged, written);
+    let Some(place) = place else { return Ok(framing::answer(chunks, version, one.tty)) };
+    let mut output = framing::framed(chunks, one.tty);
     let upgrade = hyper::upgrade::on(&mut request);
     api.tasks.spawn(async move {
         match upgrade.await {

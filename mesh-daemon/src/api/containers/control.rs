@@ -117,7 +117,7 @@ pub(in crate::api) async fn wait(
         if let Some(steps) = gone {
             removed(&api, &one.id, steps).await;
         }
-        let answer = types::WaitAnswer { status_code: code, ..types::WaitAnswer::default() };
+        let answer = types::WaitResponse { status_code: code, ..types::WaitResponse::default() };
         Ok::<_, Infallible>(serde_json::to_string(&answer).unwrap_or_default() + "\n")
     });
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(line)).into_response())

@@ -87,8 +87,8 @@ mod tests {
             let mut keys = Keys::parse(Some("a,b")).unwrap();
             let mut all = Vec::new();
             let mut is_left = false;
-            for piece in typed {
-                let (through, leaves) = keys.pass(piece.as_bytes());
+            for chunk in typed {
+                let (through, leaves) = keys.pass(chunk.as_bytes());
                 all.extend_from_slice(&through);
                 is_left = leaves;
                 if leaves {

@@ -155,8 +155,8 @@ pub(in crate::api) async fn start(
     mut request: Request,
 ) -> Result<Response, Error> {
     let upgrade = if request.headers().contains_key(header::UPGRADE) {
-        let place = api.attach()?;
-        Some((hyper::upgrade::on(&mut request), place))
+        let permit = api.attach()?;
+        Some((hyper::upgrade::on(&mut request), permit))
     } else {
         None
     };
@@ -170,13 +170,13 @@ pub(in crate::api) async fn start(
     })?;
     let ExecSession { input, output, resize, exit } = session;
     api.execs.set(&id, Phase::Runs(Some(resize)));
-    let pieces = output_stream(Arc::clone(&api), id, output, exit);
+    let chunks = output_stream(Arc::clone(&api), id, output, exit);
     if upgrade.is_none() && !how.detach {
-        return Ok(framing::answer(pieces, version, tty));
+        return Ok(framing::answer(chunks, version, tty));
     }
-    let mut output = framing::framed(pieces, tty);
+    let mut output = framing::framed(chunks, tty);
     api.tasks.spawn(async move {
-        if let Some((upgrade, _place)) = upgrade.filter(|_| !how.detach) {
+        if let Some((upgrade, _permit)) = upgrade.filter(|_| !how.detach) {
             match upgrade.await {
                 Ok(client) => copy_streams(TokioIo::new(client), input, &mut output, keys).await,
                 Err(error) => debug!(%error, "an exec whose client went away"),
@@ -205,8 +205,8 @@ fn output_stream(
         end(&api, &id, exit.await);
         drop(ended);
     });
-    let pieces = output.map(|piece| piece.map(|piece| (output_of(piece.stream), piece.bytes)));
-    pieces.chain(stream::once(over).filter_map(|_| async { None }))
+    let chunks = output.map(|chunk| chunk.map(|chunk| (output_of(chunk.stream), chunk.bytes)));
+    chunks.chain(stream::once(over).filter_map(|_| async { None }))
 }
 
 fn end(api: &Shared, id: &str, exit: Result<i32, RuntimeError>) {

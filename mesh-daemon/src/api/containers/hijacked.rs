@@ -56,8 +56,8 @@ pub(super) async fn copy_streams(
 
 /// Until the program has said all, or the client has gone.
 async fn copy_output(output: &mut Output, to: &mut (impl AsyncWrite + Unpin)) {
-    while let Some(piece) = output.next().await {
-        let Ok(bytes) = piece.inspect_err(|error| debug!(%error, "the output of a container cannot be read")) else {
+    while let Some(chunk) = output.next().await {
+        let Ok(bytes) = chunk.inspect_err(|error| debug!(%error, "the output of a container cannot be read")) else {
             return;
         };
         if to.write_all(&bytes).await.is_err() || to.flush().await.is_err() {
@@ -69,11 +69,11 @@ async fn copy_output(output: &mut Output, to: &mut (impl AsyncWrite + Unpin)) {
 /// Until the client has gone. One that has no more input may listen on; not so at a terminal, where input has no other
 /// end.
 async fn copy_input(from: &mut (impl AsyncRead + Unpin), input: &mut Option<Input>, mut keys: Option<Keys>) {
-    let mut piece = vec![0; CHUNK_BYTES];
+    let mut chunk = vec![0; CHUNK_BYTES];
     loop {
-        let typed = match from.read(&mut piece).await {
+        let typed = match from.read(&mut chunk).await {
             Ok(0) => break,
-            Ok(length) => &piece[..length],
+            Ok(length) => &chunk[..length],
             Err(_) => return,
         };
         let (typed, leaves) = keys.as_mut().map_or((typed.into(), false), |keys| keys.pass(typed));

@@ -25,8 +25,10 @@ pub(in crate::api) async fn create(
 ) -> Result<(StatusCode, Json<types::ContainerCreated>), Error> {
     let mut request: types::ContainerCreateRequest = body::parse(&body::read(request).await?)?;
     // Where this node takes no part as a manager, others may do it.
-    if !matches!(api.cluster.local().standing, LocalNodeState::Worker | LocalNodeState::Manager | LocalNodeState::Error)
-    {
+    if !matches!(
+        api.cluster.local().node_state,
+        LocalNodeState::Worker | LocalNodeState::Manager | LocalNodeState::Error
+    ) {
         return Err(Error::unavailable(
             "this node runs containers as a part of a swarm: make one by \"docker swarm init\", or join one",
         ));
@@ -35,8 +37,8 @@ pub(in crate::api) async fn create(
     request.image = images::known(&api, &request.image).await?;
     let name = name(&api, &params).await?;
     let id = TaskId::from_u128(api.cluster.random());
-    let wish = ContainerRequest::Make(Box::new(convert::standalone(id, name, request)?));
-    api.cluster.standalone(wish).await.map_err(|error| match error {
+    let container_request = ContainerRequest::Make(Box::new(convert::standalone(id, name, request)?));
+    api.cluster.standalone(container_request).await.map_err(|error| match error {
         // A client would take it for a missing image.
         Error::Refused { status: StatusCode::NOT_FOUND, message } => Error::bad(message),
         other => other,
@@ -131,7 +133,7 @@ pub(super) async fn remove(api: &Shared, task: TaskId, id: &ContainerId) -> Resu
         // Managers have removed it already: its node hears of it.
         Ok(_) | Err(Error::Refused { status: StatusCode::NOT_FOUND, .. }) => {}
         // Nobody else will do it, and its room may be what is missing.
-        Err(_) if api.cluster.local().standing == LocalNodeState::Error => {
+        Err(_) if api.cluster.local().node_state == LocalNodeState::Error => {
             return api.runtime().remove(id).await.map_err(|error| rpc_error(&error));
         }
         Err(error) => return Err(error),

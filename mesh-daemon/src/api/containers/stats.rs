@@ -49,14 +49,18 @@ pub(in crate::api) async fn stats(
     Ok((json, Body::from_stream(samples.map(Ok::<_, std::convert::Infallible>))).into_response())
 }
 
-fn text(answer: &types::StatsAnswer) -> String {
+fn text(answer: &types::StatsResponse) -> String {
     serde_json::to_string(answer).unwrap_or_default() + "\n"
 }
 
-async fn sample(api: &Shared, one: &Status, before: Option<types::StatsAnswer>) -> Result<types::StatsAnswer, Error> {
+async fn sample(
+    api: &Shared,
+    one: &Status,
+    before: Option<types::StatsResponse>,
+) -> Result<types::StatsResponse, Error> {
     let stats = api.runtime().stats(&one.id).await.map_err(|error| rpc_error(&error))?;
     let before = before.unwrap_or_default();
-    Ok(types::StatsAnswer {
+    Ok(types::StatsResponse {
         read: convert::time(api.cluster.now()),
         preread: if before.read.is_empty() { super::inspect::NEVER.to_owned() } else { before.read },
         name: format!("/{}", one.name),
@@ -89,12 +93,12 @@ impl HostStats {
     }
 }
 
-fn answer(stats: &Stats, machine: &HostStats) -> types::StatsAnswer {
+fn answer(stats: &Stats, machine: &HostStats) -> types::StatsResponse {
     let disk = |op: &str, value| types::DiskBytes { op: op.to_owned(), value, ..types::DiskBytes::default() };
     let (rx_bytes, tx_bytes) = stats.network_bytes;
     // Counted for all links at once.
     let links = types::LinkStats { rx_bytes, tx_bytes, ..types::LinkStats::default() };
-    types::StatsAnswer {
+    types::StatsResponse {
         pids_stats: types::PidsStats { current: stats.pids, ..types::PidsStats::default() },
         cpu_stats: types::CpuStats {
             cpu_usage: types::CpuUsage { total_usage: stats.cpu_ns, ..types::CpuUsage::default() },
@@ -112,7 +116,7 @@ fn answer(stats: &Stats, machine: &HostStats) -> types::StatsAnswer {
             ..types::DiskStats::default()
         },
         networks: BTreeMap::from([("all".to_owned(), links)]),
-        ..types::StatsAnswer::default()
+        ..types::StatsResponse::default()
     }
 }
 

@@ -9,19 +9,22 @@ use nix::unistd::{Uid, User};
 
 use super::{Api, find_running};
 use crate::api::error::Error;
-use crate::api::types::TopAnswer;
+use crate::api::types::TopResponse;
 use crate::runtime::State;
 
 /// More processes are not listed: a container may have many thousands.
 const MAX_PROCESSES: usize = 4096;
 
-pub(in crate::api) async fn top(AxumState(api): Api, UrlPath(name): UrlPath<String>) -> Result<Json<TopAnswer>, Error> {
+pub(in crate::api) async fn top(
+    AxumState(api): Api,
+    UrlPath(name): UrlPath<String>,
+) -> Result<Json<TopResponse>, Error> {
     let one = find_running(&api, &name).await?;
     let State::Running { pid, .. } = one.state else { return Err(Error::NoContainer(name)) };
     let read = tokio::task::spawn_blocking(move || processes(pid)).await;
     let processes = read.map_err(|_| Error::internal("a thread that looked at processes ended early"))?;
     let titles = ["UID", "PID", "PPID", "CMD"].map(str::to_owned).to_vec();
-    Ok(Json(TopAnswer { titles, processes, ..TopAnswer::default() }))
+    Ok(Json(TopResponse { titles, processes, ..TopResponse::default() }))
 }
 
 fn processes(first: u32) -> Vec<Vec<String>> {

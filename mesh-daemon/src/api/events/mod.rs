@@ -115,7 +115,7 @@ async fn follow_store(api: &Shared) {
         drop(store);
         loop {
             tokio::select! {
-                notice = watch.next() => match notice {
+                watch_event = watch.next() => match watch_event {
                     Some(WatchEvent::Transaction(transaction)) => {
                         let now = api.cluster.now();
                         let described = transaction.events.iter().filter_map(|event| describe::event(event, now));

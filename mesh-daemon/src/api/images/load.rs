@@ -59,23 +59,23 @@ fn unnamed(folder: &Path, chance: u128) -> io::Result<File> {
 }
 
 async fn receive(body: Body, file: &mut tokio::fs::File) -> Result<(), Error> {
-    let mut pieces = body.into_data_stream();
+    let mut chunks = body.into_data_stream();
     let mut bytes = 0;
     loop {
-        let piece = match tokio::time::timeout(IDLE_TIMEOUT, pieces.next()).await {
+        let chunk = match tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await {
             Err(_) => {
                 let message = format!("nothing of the archive came for {IDLE_TIMEOUT:?}");
                 return Err(Error::Refused { status: StatusCode::REQUEST_TIMEOUT, message });
             }
             Ok(None) => break,
-            Ok(Some(piece)) => piece.map_err(|error| Error::bad(format!("read the archive: {error}")))?,
+            Ok(Some(chunk)) => chunk.map_err(|error| Error::bad(format!("read the archive: {error}")))?,
         };
-        bytes += piece.len() as u64;
+        bytes += chunk.len() as u64;
         if bytes > MAX_BYTES {
             let message = format!("the archive is larger than {} GiB", MAX_BYTES >> 30);
             return Err(Error::Refused { status: StatusCode::PAYLOAD_TOO_LARGE, message });
         }
-        file.write_all(&piece).await.map_err(|error| write_error(&error))?;
+        file.write_all(&chunk).await.map_err(|error| write_error(&error))?;
     }
     file.flush().await.map_err(|error| write_error(&error))?;
     if bytes == 0 { Err(Error::bad("the archive is empty")) } else { Ok(()) }

@@ -198,7 +198,7 @@ wire! {
         gateway "Gateway": String,
         mac_address "MacAddress": String,
     }
-    WaitAnswer {
+    WaitResponse {
         status_code "StatusCode": i32,
     }
     ExecCreated {
@@ -223,11 +223,11 @@ wire! {
         arguments "arguments": Vec<String>,
         privileged "privileged": bool,
     }
-    TopAnswer {
+    TopResponse {
         titles "Titles": Vec<String>,
         processes "Processes": Vec<Vec<String>>,
     }
-    StatsAnswer {
+    StatsResponse {
         read "read": String,
         preread "preread": String,
         name "name": String,

@@ -38,7 +38,7 @@ wire! {
         identity_token "identitytoken"?: String,
         registry_token "registrytoken"?: String,
     }
-    AuthAnswer {
+    AuthResponse {
         status "Status": String,
         identity_token "IdentityToken": String,
     }

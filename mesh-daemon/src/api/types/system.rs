@@ -9,7 +9,7 @@ wire! {
     ErrorBody {
         message "message": String,
     }
-    VersionAnswer {
+    VersionResponse {
         platform "Platform": PlatformName,
         components "Components": Vec<Component>,
         version "Version": String,

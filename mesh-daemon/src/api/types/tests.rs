@@ -78,7 +78,7 @@ fn what_the_real_swarm_answers_is_read_and_written_whole() {
     check::<Secret>("Secret");
     check::<Config>("Config");
     check::<SystemInfo>("SystemInfo");
-    check::<VersionAnswer>("VersionAnswer");
+    check::<VersionResponse>("VersionAnswer");
     check::<ContainerSummary>("ContainerSummary");
     check::<Distribution>("Distribution");
     check::<Event>("Event");

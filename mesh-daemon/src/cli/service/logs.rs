@@ -96,14 +96,14 @@ impl Args {
         mut each: impl FnMut(u8, &[u8]) -> Result<()>,
     ) -> Result<()> {
         let (mut frames, mut line) = (Frames::default(), Vec::new());
-        client.stream(path, |piece| match self.output {
+        client.stream(path, |chunk| match self.output {
             // A frame without bytes only asks whether we are there.
             _ if !tty => {
-                frames.feed(piece, |output, bytes| if bytes.is_empty() { Ok(()) } else { each(output, bytes) })
+                frames.feed(chunk, |output, bytes| if bytes.is_empty() { Ok(()) } else { each(output, bytes) })
             }
-            Output::Table => each(1, piece),
+            Output::Table => each(1, chunk),
             Output::Json => {
-                line.extend_from_slice(piece);
+                line.extend_from_slice(chunk);
                 while let Some(end) = line.iter().position(|byte| *byte == b'\n') {
                     each(1, &line.drain(..=end).collect::<Vec<_>>())?;
                 }

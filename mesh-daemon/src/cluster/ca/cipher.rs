@@ -141,12 +141,12 @@ impl Cipher {
         Ok(())
     }
 
-    /// Seals a value. `place` says where it will lie (a table and a number, a file): it opens with the same
+    /// Seals a value. `context` says where it will lie (a table and a number, a file): it opens with the same
     /// place only, so that nobody who writes to the disk can put one value where another belongs.
     ///
     /// # Errors
     /// If the value is longer than the cipher can take (64 GiB).
-    pub fn seal(&self, place: &[u8], value: &[u8]) -> Result<Vec<u8>, CipherError> {
+    pub fn seal(&self, context: &[u8], value: &[u8]) -> Result<Vec<u8>, CipherError> {
         let ring = self.ring.load();
         let counter = ring.counter.fetch_add(1, Ordering::Relaxed);
         let mut out = Vec::with_capacity(HEAD + value.len() + TAG);
@@ -156,7 +156,7 @@ impl Cipher {
         out.extend_from_slice(&counter.to_be_bytes());
         let mut body = value.to_vec();
         ring.sealing
-            .seal_in_place_append_tag(nonce(counter), bound(&out, place), &mut body)
+            .seal_in_place_append_tag(nonce(counter), bound(&out, context), &mut body)
             .map_err(|_| CipherError::Damaged)?;
         out.append(&mut body);
         Ok(out)
@@ -166,13 +166,13 @@ impl Cipher {
     ///
     /// # Errors
     /// If it is no sealed value, its key is not at hand, it was changed, or it belongs to another place.
-    pub fn open(&self, place: &[u8], sealed: &[u8]) -> Result<Vec<u8>, CipherError> {
+    pub fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, CipherError> {
         let head = Head::read(sealed).ok_or(CipherError::Format(sealed.len()))?;
         let key = self.opening(&head)?;
         let (named, body) = sealed.split_at(HEAD);
         let mut body = body.to_vec();
         let opened = key
-            .open_in_place(nonce(head.counter), bound(named, place), &mut body)
+            .open_in_place(nonce(head.counter), bound(named, context), &mut body)
             .map_err(|_| CipherError::Damaged)?
             .len();
         body.truncate(opened);
@@ -225,8 +225,8 @@ impl Head {
 }
 
 /// The head and the place are authenticated with the value.
-fn bound(head: &[u8], place: &[u8]) -> Aad<Vec<u8>> {
-    Aad::from([head, place].concat())
+fn bound(head: &[u8], context: &[u8]) -> Aad<Vec<u8>> {
+    Aad::from([head, context].concat())
 }
 
 fn nonce(counter: u64) -> Nonce {

@@ -11,8 +11,8 @@ const LATEST: f64 = 0.8;
 
 /// When to renew a certificate. `chance` is from 0 to 1; draw it once a certificate.
 pub fn renew_at(own: &Peer, chance: f64) -> SystemTime {
-    let life = own.not_after.duration_since(own.not_before).unwrap_or_default();
-    own.not_before + life.mul_f64(EARLIEST + (LATEST - EARLIEST) * chance.clamp(0.0, 1.0))
+    let validity = own.not_after.duration_since(own.not_before).unwrap_or_default();
+    own.not_before + validity.mul_f64(EARLIEST + (LATEST - EARLIEST) * chance.clamp(0.0, 1.0))
 }
 
 /// How long to wait for the next attempt after this many failed: from a second to a minute.

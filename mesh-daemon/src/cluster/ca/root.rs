@@ -162,7 +162,7 @@ impl Root {
     ///
     /// # Errors
     /// If the request is none, its key is not of P-256, or a name of the subject cannot stand in a certificate.
-    pub fn issue(&self, csr: &str, to: &Subject, now: SystemTime, life: Duration) -> Result<String, RootError> {
+    pub fn issue(&self, csr: &str, to: &Subject, now: SystemTime, validity: Duration) -> Result<String, RootError> {
         if csr.len() > MAX_CSR {
             return Err(RootError::Request("too long"));
         }
@@ -171,7 +171,7 @@ impl Root {
         if request.public_key.algorithm() != &PKCS_ECDSA_P256_SHA256 {
             return Err(RootError::Request("not of a key of ECDSA P-256"));
         }
-        request.params = node(to, now, life)?;
+        request.params = node(to, now, validity)?;
         request
             .signed_by(&self.issuer)
             .map(|certificate| certificate.pem())
@@ -251,7 +251,7 @@ fn authority(now: SystemTime) -> CertificateParams {
 }
 
 /// The names it may be dialled by: its id, its role, and for managers that of the authority, as Swarm's.
-fn node(to: &Subject, now: SystemTime, life: Duration) -> Result<CertificateParams, RootError> {
+fn node(to: &Subject, now: SystemTime, validity: Duration) -> Result<CertificateParams, RootError> {
     let mut params = CertificateParams::default();
     let node = to.node.to_string();
     let mut names = vec![unit(to.role), &node];
@@ -270,7 +270,7 @@ fn node(to: &Subject, now: SystemTime, life: Duration) -> Result<CertificatePara
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.not_before = (now - BACKDATED).into();
-    params.not_after = (now + life).into();
+    params.not_after = (now + validity).into();
     params.use_authority_key_identifier_extension = true;
     Ok(params)
 }

@@ -100,12 +100,12 @@ pub fn role_of_token(ca: &RootCa, token: &JoinToken) -> Option<Role> {
 ///
 /// # Errors
 /// If the cluster's root does not load or is not held here, or the request is not one.
-pub fn issue(ca: &RootCa, csr: &str, to: &Subject, now: SystemTime, life: Duration) -> Result<String, TrustError> {
+pub fn issue(ca: &RootCa, csr: &str, to: &Subject, now: SystemTime, validity: Duration) -> Result<String, TrustError> {
     let Some(rotation) = &ca.rotation else {
-        return load(&ca.certificate, &ca.key)?.issue(csr, to, now, life).map_err(TrustError::Root);
+        return load(&ca.certificate, &ca.key)?.issue(csr, to, now, validity).map_err(TrustError::Root);
     };
     let new = load(&rotation.certificate, &rotation.key)?;
-    let leaf = new.issue(csr, to, now, life).map_err(TrustError::NewRoot)?;
+    let leaf = new.issue(csr, to, now, validity).map_err(TrustError::NewRoot)?;
     Ok(format!("{leaf}{}", rotation.cross_signed))
 }
 

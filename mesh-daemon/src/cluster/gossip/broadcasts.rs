@@ -54,16 +54,16 @@ pub type RemovedTasks = BTreeMap<TaskKey, NodeKey>;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Broadcast {
     pub(super) origin: NodeKey,
-    pub(super) life: u64,
+    pub(super) boot_id: u64,
     pub(super) number: u32,
-    pub(super) fact: BroadcastPayload,
+    pub(super) payload: BroadcastPayload,
 }
 
 /// Of one origin's life, everything up to a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Watermark {
     pub(super) origin: NodeKey,
-    pub(super) life: u64,
+    pub(super) boot_id: u64,
     pub(super) complete: u32,
 }
 
@@ -100,7 +100,7 @@ impl BroadcastPayload {
 /// What one node said in its latest life.
 #[derive(Debug, Default)]
 struct OriginLog {
-    life: u64,
+    boot_id: u64,
     complete: u32,
     gone: BTreeMap<u32, (TaskKey, Duration)>,
     draining: Option<(u32, bool)>,
@@ -130,24 +130,24 @@ impl Broadcasts {
     }
 
     /// Takes in a notice heard at this time.
-    pub(super) fn receive(&mut self, notice: &Broadcast, now: Duration) -> ReceiveOutcome {
-        if notice.fact.check().is_err() || notice.number == 0 {
+    pub(super) fn receive(&mut self, broadcast: &Broadcast, now: Duration) -> ReceiveOutcome {
+        if broadcast.payload.check().is_err() || broadcast.number == 0 {
             return ReceiveOutcome::Refused;
         }
         let full = self.count >= MAX_BROADCASTS;
-        let room = self.said.len() < MAX_MEMBERS || self.said.contains_key(&notice.origin);
+        let room = self.said.len() < MAX_MEMBERS || self.said.contains_key(&broadcast.origin);
         if full || !room {
             return ReceiveOutcome::Refused;
         }
-        let said = self.said.entry(notice.origin).or_default();
-        if notice.life < said.life {
+        let said = self.said.entry(broadcast.origin).or_default();
+        if broadcast.boot_id < said.boot_id {
             return ReceiveOutcome::Known;
         }
         self.count -= said.count();
-        if notice.life > said.life {
-            *said = OriginLog { life: notice.life, ..OriginLog::default() };
+        if broadcast.boot_id > said.boot_id {
+            *said = OriginLog { boot_id: broadcast.boot_id, ..OriginLog::default() };
         }
-        let heard = said.receive(notice, now);
+        let heard = said.receive(broadcast, now);
         self.count += said.count();
         self.changes += u64::from(heard == ReceiveOutcome::New);
         heard
@@ -160,11 +160,11 @@ impl Broadcasts {
                 continue;
             }
             let said = self.said.entry(mark.origin).or_default();
-            if mark.life > said.life {
+            if mark.boot_id > said.boot_id {
                 self.count -= said.count();
-                *said = OriginLog { life: mark.life, ..OriginLog::default() };
+                *said = OriginLog { boot_id: mark.boot_id, ..OriginLog::default() };
             }
-            if mark.life == said.life {
+            if mark.boot_id == said.boot_id {
                 said.complete = said.complete.max(mark.complete);
                 said.advance();
             }
@@ -174,7 +174,7 @@ impl Broadcasts {
     pub(super) fn watermarks(&self) -> Vec<Watermark> {
         let mark = |(origin, said): (&NodeKey, &OriginLog)| Watermark {
             origin: *origin,
-            life: said.life,
+            boot_id: said.boot_id,
             complete: said.complete,
         };
         self.said.iter().map(mark).collect()
@@ -184,23 +184,23 @@ impl Broadcasts {
     /// so many notices; origins that do not fit whole are left for the next time.
     pub(super) fn newer_than(&self, marks: &[Watermark], limit: usize) -> (Vec<Broadcast>, Vec<Watermark>) {
         let has: HashMap<NodeKey, (u64, u32)> =
-            marks.iter().map(|mark| (mark.origin, (mark.life, mark.complete))).collect();
-        let (mut notices, mut reached) = (Vec::new(), Vec::new());
+            marks.iter().map(|mark| (mark.origin, (mark.boot_id, mark.complete))).collect();
+        let (mut broadcasts, mut reached) = (Vec::new(), Vec::new());
         for (origin, said) in &self.said {
             let after = match has.get(origin) {
-                Some((life, _)) if *life > said.life => continue,
-                Some((life, complete)) if *life == said.life => *complete,
+                Some((boot_id, _)) if *boot_id > said.boot_id => continue,
+                Some((boot_id, complete)) if *boot_id == said.boot_id => *complete,
                 Some(_) | None => 0,
             };
-            let before = notices.len();
-            notices.extend(said.after(*origin, after));
-            if notices.len() > limit {
-                notices.truncate(before);
+            let before = broadcasts.len();
+            broadcasts.extend(said.after(*origin, after));
+            if broadcasts.len() > limit {
+                broadcasts.truncate(before);
                 break;
             }
-            reached.push(Watermark { origin: *origin, life: said.life, complete: said.complete });
+            reached.push(Watermark { origin: *origin, boot_id: said.boot_id, complete: said.complete });
         }
-        (notices, reached)
+        (broadcasts, reached)
     }
 
     /// Drops what is too old to matter.
@@ -243,9 +243,9 @@ impl OriginLog {
         self.gone.len() + usize::from(self.draining.is_some()) + usize::from(self.metadata.is_some())
     }
 
-    fn receive(&mut self, notice: &Broadcast, now: Duration) -> ReceiveOutcome {
-        let number = notice.number;
-        let known = match &notice.fact {
+    fn receive(&mut self, broadcast: &Broadcast, now: Duration) -> ReceiveOutcome {
+        let number = broadcast.number;
+        let known = match &broadcast.payload {
             BroadcastPayload::Gone(_) => number <= self.complete || self.gone.contains_key(&number),
             BroadcastPayload::Draining(_) => self.draining.is_some_and(|(latest, _)| number <= latest),
             BroadcastPayload::Metadata(_) => self.metadata.as_ref().is_some_and(|(latest, _)| number <= *latest),
@@ -253,7 +253,7 @@ impl OriginLog {
         if known {
             return ReceiveOutcome::Known;
         }
-        match &notice.fact {
+        match &broadcast.payload {
             BroadcastPayload::Gone(task) => {
                 self.gone.insert(number, (*task, now));
                 if self.gone.len() > MAX_REMOVED_TASKS {
@@ -280,14 +280,16 @@ impl OriginLog {
     }
 
     fn after(&self, origin: NodeKey, after: u32) -> Vec<Broadcast> {
-        let notice = |number, fact| Broadcast { origin, life: self.life, number, fact };
+        let broadcast = |number, payload| Broadcast { origin, boot_id: self.boot_id, number, payload };
         let gone = self
             .gone
             .range(after.saturating_add(1)..)
-            .map(|(number, (task, _))| notice(*number, BroadcastPayload::Gone(*task)));
-        let draining = self.draining.map(|(number, draining)| notice(number, BroadcastPayload::Draining(draining)));
-        let metadata =
-            self.metadata.as_ref().map(|(number, bytes)| notice(*number, BroadcastPayload::Metadata(bytes.to_vec())));
-        gone.chain(draining).chain(metadata).filter(|notice| notice.number > after).collect()
+            .map(|(number, (task, _))| broadcast(*number, BroadcastPayload::Gone(*task)));
+        let draining = self.draining.map(|(number, draining)| broadcast(number, BroadcastPayload::Draining(draining)));
+        let metadata = self
+            .metadata
+            .as_ref()
+            .map(|(number, bytes)| broadcast(*number, BroadcastPayload::Metadata(bytes.to_vec())));
+        gone.chain(draining).chain(metadata).filter(|broadcast| broadcast.number > after).collect()
     }
 }

@@ -123,19 +123,19 @@ pub struct LocalIdentity {
     pub node: NodeKey,
     /// Larger than in any earlier life of this node: the time in milliseconds, or one more than the
     /// last that was stored, whichever is larger.
-    pub life: u64,
+    pub boot_id: u64,
 }
 
 /// The names a sealing key is derived for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct SenderId {
     node: NodeKey,
-    life: u64,
+    boot_id: u64,
     salt: u32,
 }
 
 struct SenderState {
-    speaker: SenderId,
+    sender_id: SenderId,
     keys: Vec<(u32, LessSafeKey)>,
     window: ReplayWindow,
     at: Duration,
@@ -155,7 +155,7 @@ impl PacketCipher {
     ///
     /// The first key of the ring cannot be used.
     pub(super) fn new(me: LocalIdentity, ring: KeyRing, chance: &mut impl Rng) -> Result<Self, KeyRingError> {
-        let me = SenderId { node: me.node, life: me.life, salt: chance.next_u32() };
+        let me = SenderId { node: me.node, boot_id: me.boot_id, salt: chance.next_u32() };
         let first = ring.keys.first().ok_or(KeyRingError::Empty)?;
         let sealing = derive(first, me).ok_or(KeyRingError::Empty)?;
         Ok(Self { me, ring, sealing, counter: 0, heard: HashMap::new() })
@@ -185,7 +185,7 @@ impl PacketCipher {
         packet.push(VERSION);
         packet.extend(self.ring.keys.first()?.number.to_be_bytes());
         packet.extend(self.me.node.0.to_be_bytes());
-        packet.extend(self.me.life.to_be_bytes());
+        packet.extend(self.me.boot_id.to_be_bytes());
         packet.extend(self.me.salt.to_be_bytes());
         packet.extend(self.counter.to_be_bytes());
         let mut body = text.to_vec();
@@ -197,8 +197,8 @@ impl PacketCipher {
     /// Opens a packet: who sealed it, and what it says.
     pub(super) fn open(&mut self, packet: &[u8], now: Duration) -> Result<(NodeKey, Vec<u8>), Rejected> {
         let (clear, body) = packet.split_at_checked(HEADER).ok_or(Rejected::Malformed)?;
-        let (number, speaker, counter) = read_header(clear).ok_or(Rejected::Malformed)?;
-        if speaker.node == self.me.node {
+        let (number, sender_id, counter) = read_header(clear).ok_or(Rejected::Malformed)?;
+        if sender_id.node == self.me.node {
             return Err(Rejected::Own);
         }
         let key = self.ring.get(number).ok_or(Rejected::UnknownKey)?;
@@ -208,30 +208,30 @@ impl PacketCipher {
             text.truncate(length);
             Some(text)
         };
-        if let Some(heard) = self.heard.get_mut(&speaker.node).filter(|heard| heard.speaker == speaker) {
+        if let Some(heard) = self.heard.get_mut(&sender_id.node).filter(|heard| heard.sender_id == sender_id) {
             if !heard.window.is_new(counter) {
                 return Err(Rejected::Replayed);
             }
             if !heard.keys.iter().any(|(known, _)| *known == number) {
-                heard.keys.push((number, derive(key, speaker).ok_or(Rejected::Forged)?));
+                heard.keys.push((number, derive(key, sender_id).ok_or(Rejected::Forged)?));
             }
             let with = heard.keys.iter().find(|(known, _)| *known == number).ok_or(Rejected::UnknownKey)?;
             let text = open(&with.1).ok_or(Rejected::Forged)?;
             heard.window.mark(counter);
             heard.at = now;
-            return Ok((speaker.node, text));
+            return Ok((sender_id.node, text));
         }
-        let with = derive(key, speaker).ok_or(Rejected::Forged)?;
+        let with = derive(key, sender_id).ok_or(Rejected::Forged)?;
         // Nothing is remembered of who only claims to be somebody.
         let text = open(&with).ok_or(Rejected::Forged)?;
-        if self.heard.get(&speaker.node).is_some_and(|heard| heard.speaker.life >= speaker.life) {
+        if self.heard.get(&sender_id.node).is_some_and(|heard| heard.sender_id.boot_id >= sender_id.boot_id) {
             return Err(Rejected::Replayed);
         }
-        self.evict_oldest(speaker.node);
+        self.evict_oldest(sender_id.node);
         let mut window = ReplayWindow::default();
         window.mark(counter);
-        self.heard.insert(speaker.node, SenderState { speaker, keys: vec![(number, with)], window, at: now });
-        Ok((speaker.node, text))
+        self.heard.insert(sender_id.node, SenderState { sender_id, keys: vec![(number, with)], window, at: now });
+        Ok((sender_id.node, text))
     }
 
     /// Forgets who was silent longest, if there is no room for one more.
@@ -250,23 +250,23 @@ fn read_header(clear: &[u8]) -> Option<(u32, SenderId, u64)> {
     let (version, rest) = clear.split_first()?;
     let (number, rest) = rest.split_first_chunk()?;
     let (node, rest) = rest.split_first_chunk()?;
-    let (life, rest) = rest.split_first_chunk()?;
+    let (boot_id, rest) = rest.split_first_chunk()?;
     let (salt, rest) = rest.split_first_chunk()?;
     let (counter, _) = rest.split_first_chunk()?;
-    let speaker = SenderId {
+    let sender_id = SenderId {
         node: NodeKey(u128::from_be_bytes(*node)),
-        life: u64::from_be_bytes(*life),
+        boot_id: u64::from_be_bytes(*boot_id),
         salt: u32::from_be_bytes(*salt),
     };
-    (*version == VERSION).then_some((u32::from_be_bytes(*number), speaker, u64::from_be_bytes(*counter)))
+    (*version == VERSION).then_some((u32::from_be_bytes(*number), sender_id, u64::from_be_bytes(*counter)))
 }
 
-fn derive(key: &RingKey, speaker: SenderId) -> Option<LessSafeKey> {
+fn derive(key: &RingKey, sender_id: SenderId) -> Option<LessSafeKey> {
     let names = [
         b"mesh membership 1".as_slice(),
-        &speaker.node.0.to_be_bytes(),
-        &speaker.life.to_be_bytes(),
-        &speaker.salt.to_be_bytes(),
+        &sender_id.node.0.to_be_bytes(),
+        &sender_id.boot_id.to_be_bytes(),
+        &sender_id.salt.to_be_bytes(),
     ];
     let secret = Salt::new(HKDF_SHA256, &[]).extract(&key.secret);
     let key = secret.expand(&names, &AES_256_GCM).ok()?;

@@ -31,9 +31,9 @@ pub(super) enum Frame {
     /// To a suspect: object, if you can.
     Accuse(MemberEntry),
     /// A member is dead, or says that it is not: told at once to all, where they are few.
-    News(MemberEntry),
+    MemberUpdate(MemberEntry),
     /// A notice, told at once to all, where they are few.
-    Notice(Broadcast),
+    Broadcast(Broadcast),
     /// What the sender knows, as one number.
     Hint(u64),
     /// One of the three steps of an exchange.
@@ -46,7 +46,7 @@ pub(super) struct Sync {
     pub(super) members: Vec<MemberEntry>,
     /// What the sender has.
     pub(super) has: Vec<Watermark>,
-    pub(super) notices: Vec<Broadcast>,
+    pub(super) broadcasts: Vec<Broadcast>,
     /// What the receiver has once it took the notices.
     pub(super) then: Vec<Watermark>,
 }

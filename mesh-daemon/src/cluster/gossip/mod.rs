@@ -17,8 +17,8 @@
 //!
 //! Whoever assembles a node makes an [`Endpoint`] with [`Endpoint::bind`], takes its [`Handle`],
 //! and awaits [`Endpoint::run`] as a task of its own. Through the handle it passes in what managers
-//! say ([`Handle::introduce`], [`Handle::rotate`], [`Handle::forget`]) and what this node has to tell
-//! ([`Handle::tell`]), and watches [`Handle::members`] and [`Handle::gone`].
+//! say ([`Handle::add_peers`], [`Handle::rotate`], [`Handle::forget`]) and what this node has to tell
+//! ([`Handle::broadcast`]), and watches [`Handle::members`] and [`Handle::removed_tasks`].
 //!
 //! A simulation drives a [`Detector`] itself: [`Detector::receive`], [`Detector::tick`] at
 //! [`Detector::deadline`], then [`Detector::transmits`].

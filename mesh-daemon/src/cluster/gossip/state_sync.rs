@@ -12,18 +12,18 @@ use super::message::{MemberEntry, Sync};
 /// How many notices one message has at most.
 pub(super) const MAX_BROADCASTS: usize = 16_384;
 
-pub(super) fn open(members: Vec<MemberEntry>, notices: &Broadcasts) -> Sync {
-    Sync { members, has: notices.watermarks(), ..Sync::default() }
+pub(super) fn open(members: Vec<MemberEntry>, broadcasts: &Broadcasts) -> Sync {
+    Sync { members, has: broadcasts.watermarks(), ..Sync::default() }
 }
 
-pub(super) fn answer(members: Vec<MemberEntry>, notices: &Broadcasts, asked: &Sync) -> Sync {
-    let (lacking, then) = notices.newer_than(&asked.has, MAX_BROADCASTS);
-    Sync { members, has: notices.watermarks(), notices: lacking, then }
+pub(super) fn answer(members: Vec<MemberEntry>, broadcasts: &Broadcasts, asked: &Sync) -> Sync {
+    let (lacking, then) = broadcasts.newer_than(&asked.has, MAX_BROADCASTS);
+    Sync { members, has: broadcasts.watermarks(), broadcasts: lacking, then }
 }
 
-pub(super) fn close(notices: &Broadcasts, answered: &Sync) -> Sync {
-    let (lacking, then) = notices.newer_than(&answered.has, MAX_BROADCASTS);
-    Sync { notices: lacking, then, ..Sync::default() }
+pub(super) fn close(broadcasts: &Broadcasts, answered: &Sync) -> Sync {
+    let (lacking, then) = broadcasts.newer_than(&answered.has, MAX_BROADCASTS);
+    Sync { broadcasts: lacking, then, ..Sync::default() }
 }
 
 /// What is known, as one number that does not depend on an order. Only what all nodes should agree
@@ -31,7 +31,7 @@ pub(super) fn close(notices: &Broadcasts, answered: &Sync) -> Sync {
 pub(super) fn fingerprint<'a>(alive: impl Iterator<Item = &'a Identity>, marks: &[Watermark]) -> u64 {
     let members = alive.map(|id| hash(&[1, id.node.0, u128::from(id.generation)]));
     let told = marks.iter().filter(|mark| mark.complete > 0).map(|mark| {
-        let reach = u128::from(mark.life) << 32 | u128::from(mark.complete);
+        let reach = u128::from(mark.boot_id) << 32 | u128::from(mark.complete);
         hash(&[2, mark.origin.0, reach])
     });
     members.chain(told).fold(0, u64::wrapping_add)

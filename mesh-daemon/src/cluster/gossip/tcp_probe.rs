@@ -67,8 +67,8 @@ impl TcpProbe {
         self.shared.detector().is_missed(self.node, self.generation)
     }
 
-    fn report(&self, place: PortState) {
-        self.shared.detector().probed(self.node, self.generation, place);
+    fn report(&self, port_state: PortState) {
+        self.shared.detector().probed(self.node, self.generation, port_state);
         self.shared.wake();
     }
 

@@ -18,13 +18,17 @@ fn ring(numbers: &[u32]) -> KeyRing {
         .unwrap()
 }
 
-fn seal(node: u128, life: u64, numbers: &[u32]) -> PacketCipher {
-    PacketCipher::new(LocalIdentity { node: NodeKey(node), life }, ring(numbers), &mut StdRng::seed_from_u64(life))
-        .unwrap()
+fn seal(node: u128, boot_id: u64, numbers: &[u32]) -> PacketCipher {
+    PacketCipher::new(
+        LocalIdentity { node: NodeKey(node), boot_id },
+        ring(numbers),
+        &mut StdRng::seed_from_u64(boot_id),
+    )
+    .unwrap()
 }
 
 fn detector(node: u8) -> Detector {
-    let me = LocalIdentity { node: NodeKey(node.into()), life: 1 };
+    let me = LocalIdentity { node: NodeKey(node.into()), boot_id: 1 };
     let address = SocketAddr::from(([10, 0, 0, node], PORT));
     Detector::new(me, address, Timing::default(), ring(&[1]), StdRng::seed_from_u64(node.into())).unwrap()
 }
@@ -100,23 +104,23 @@ fn suspicion_grows_with_the_rounds_a_rumour_takes() {
 
 #[test]
 fn what_was_missed_is_asked_for_by_number() {
-    let notice = |number| Broadcast {
+    let broadcast = |number| Broadcast {
         origin: NodeKey(9),
-        life: 1,
+        boot_id: 1,
         number,
-        fact: BroadcastPayload::Gone(TaskKey(number.into())),
+        payload: BroadcastPayload::Gone(TaskKey(number.into())),
     };
     let (mut whole, mut holes) = (Broadcasts::default(), Broadcasts::default());
     for number in 1..=10 {
-        assert_eq!(whole.receive(&notice(number), NOW), ReceiveOutcome::New);
+        assert_eq!(whole.receive(&broadcast(number), NOW), ReceiveOutcome::New);
     }
     for number in [1, 2, 5, 10] {
-        assert_eq!(holes.receive(&notice(number), NOW), ReceiveOutcome::New);
-        assert_eq!(holes.receive(&notice(number), NOW), ReceiveOutcome::Known);
+        assert_eq!(holes.receive(&broadcast(number), NOW), ReceiveOutcome::New);
+        assert_eq!(holes.receive(&broadcast(number), NOW), ReceiveOutcome::Known);
     }
     let (lacking, then) = whole.newer_than(&holes.watermarks(), 100);
     assert_eq!(lacking.len(), 8, "3 to 10");
-    assert!(lacking.iter().all(|notice| holes.receive(notice, NOW) != ReceiveOutcome::Refused));
+    assert!(lacking.iter().all(|broadcast| holes.receive(broadcast, NOW) != ReceiveOutcome::Refused));
     holes.complete(&then);
     assert_eq!((holes.removed_tasks(), holes.watermarks()), (whole.removed_tasks(), whole.watermarks()));
     assert_eq!(whole.newer_than(&holes.watermarks(), 100), (vec![], holes.watermarks()));
@@ -124,40 +128,40 @@ fn what_was_missed_is_asked_for_by_number() {
 
 #[test]
 fn a_later_life_makes_an_earlier_one_void() {
-    let fact = |life, number, draining| Broadcast {
+    let payload = |boot_id, number, draining| Broadcast {
         origin: NodeKey(9),
-        life,
+        boot_id,
         number,
-        fact: BroadcastPayload::Draining(draining),
+        payload: BroadcastPayload::Draining(draining),
     };
-    let mut notices = Broadcasts::default();
-    assert_eq!(notices.receive(&fact(1, 7, true), NOW), ReceiveOutcome::New);
-    assert_eq!(notices.receive(&fact(2, 1, false), NOW), ReceiveOutcome::New);
-    assert_eq!(notices.receive(&fact(1, 8, true), NOW), ReceiveOutcome::Known);
-    assert!(!notices.is_draining(NodeKey(9)));
+    let mut broadcasts = Broadcasts::default();
+    assert_eq!(broadcasts.receive(&payload(1, 7, true), NOW), ReceiveOutcome::New);
+    assert_eq!(broadcasts.receive(&payload(2, 1, false), NOW), ReceiveOutcome::New);
+    assert_eq!(broadcasts.receive(&payload(1, 8, true), NOW), ReceiveOutcome::Known);
+    assert!(!broadcasts.is_draining(NodeKey(9)));
 }
 
 #[test]
 fn notices_have_a_bound_and_an_end() {
-    let notice = |origin, number| Broadcast {
+    let broadcast = |origin, number| Broadcast {
         origin: NodeKey(origin),
-        life: 1,
+        boot_id: 1,
         number,
-        fact: BroadcastPayload::Gone(TaskKey(u128::from(number) << 64 | origin)),
+        payload: BroadcastPayload::Gone(TaskKey(u128::from(number) << 64 | origin)),
     };
-    let mut notices = Broadcasts::default();
+    let mut broadcasts = Broadcasts::default();
     for number in 1..=5000 {
-        notices.receive(&notice(1, number), NOW);
+        broadcasts.receive(&broadcast(1, number), NOW);
     }
-    assert_eq!(notices.removed_tasks().len(), 4096, "the oldest make room");
+    assert_eq!(broadcasts.removed_tasks().len(), 4096, "the oldest make room");
     let refused = (2..40)
         .flat_map(|origin| (1..=4096).map(move |number| (origin, number)))
-        .filter(|(origin, number)| notices.receive(&notice(*origin, *number), NOW) == ReceiveOutcome::Refused)
+        .filter(|(origin, number)| broadcasts.receive(&broadcast(*origin, *number), NOW) == ReceiveOutcome::Refused)
         .count();
     assert_eq!(refused, 39 * 4096 - 65_536);
-    notices.expire(NOW + Duration::from_hours(1));
-    assert!(notices.removed_tasks().is_empty());
-    assert_eq!(notices.receive(&notice(1, 5001), NOW), ReceiveOutcome::New);
+    broadcasts.expire(NOW + Duration::from_hours(1));
+    assert!(broadcasts.removed_tasks().is_empty());
+    assert_eq!(broadcasts.receive(&broadcast(1, 5001), NOW), ReceiveOutcome::New);
 }
 
 #[test]
@@ -226,7 +230,7 @@ mod on_sockets {
         let mut all = Vec::new();
         for number in 1..=nodes {
             let address = SocketAddr::from(([127, 46, net, number], PORT));
-            let me = LocalIdentity { node: NodeKey(number.into()), life: 1 };
+            let me = LocalIdentity { node: NodeKey(number.into()), boot_id: 1 };
             // A machine that runs tests is not a quiet one.
             let timing = Timing { suspicion: Duration::from_secs(2), ..Timing::default() };
             let chance = StdRng::seed_from_u64(number.into());
@@ -295,7 +299,7 @@ mod on_sockets {
         // All four run in one process; the one that dies is a fifth, whose task is dropped.
         let mut dying = JoinSet::new();
         let address = SocketAddr::from(([127, 46, 79, 99], PORT));
-        let me = LocalIdentity { node: NodeKey(99), life: 1 };
+        let me = LocalIdentity { node: NodeKey(99), boot_id: 1 };
         let detector = Detector::new(me, address, Timing::default(), ring(&[1]), StdRng::seed_from_u64(99)).unwrap();
         let endpoint = Endpoint::bind(address, detector).await.unwrap();
         endpoint.handle().add_peers(&peers);
@@ -324,7 +328,7 @@ mod on_sockets {
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                let me = LocalIdentity { node: NodeKey(99), life: 1 };
+                let me = LocalIdentity { node: NodeKey(99), boot_id: 1 };
                 let timing = Timing { suspicion: Duration::from_secs(2), ..Timing::default() };
                 let chance = StdRng::seed_from_u64(99);
                 let detector = Detector::new(me, address, timing, ring(&[1]), chance).unwrap();

@@ -128,8 +128,8 @@ impl Handle {
     /// # Errors
     ///
     /// It is too long.
-    pub fn broadcast(&self, fact: BroadcastPayload) -> Result<(), BroadcastError> {
-        self.with(|detector, now| detector.broadcast(fact, now))
+    pub fn broadcast(&self, payload: BroadcastPayload) -> Result<(), BroadcastError> {
+        self.with(|detector, now| detector.broadcast(payload, now))
     }
 
     /// See [`Detector::leave`].
@@ -160,7 +160,7 @@ pub struct Endpoint {
     shared: Arc<Shared>,
     udp: Arc<UdpSocket>,
     tcp: TcpListener,
-    guests: HandshakeLimit,
+    handshakes: HandshakeLimit,
     address: SocketAddr,
 }
 
@@ -188,7 +188,7 @@ impl Endpoint {
             shared: Arc::new(shared),
             udp: Arc::new(udp),
             tcp,
-            guests: HandshakeLimit::new(MAX_SERVED, MAX_EXCHANGES),
+            handshakes: HandshakeLimit::new(MAX_SERVED, MAX_EXCHANGES),
             address,
         })
     }
@@ -219,7 +219,7 @@ impl Endpoint {
     ///
     /// The socket broke.
     pub async fn run(self, stop: CancellationToken) -> Result<(), GossipError> {
-        let (mut asked, mut served, mut knocks) = (JoinSet::new(), JoinSet::new(), JoinSet::new());
+        let (mut asked, mut served, mut probes) = (JoinSet::new(), JoinSet::new(), JoinSet::new());
         loop {
             self.read()?;
             let deadline = {
@@ -227,7 +227,7 @@ impl Endpoint {
                 detector.tick(self.shared.now());
                 detector.deadline()
             };
-            self.flush(&mut asked, &mut knocks);
+            self.flush(&mut asked, &mut probes);
             let due = deadline.map_or_else(|| Instant::now() + EXCHANGE_TIMEOUT, |at| self.shared.start + at);
             tokio::select! {
                 () = stop.cancelled() => break,
@@ -236,14 +236,14 @@ impl Endpoint {
                 () = sleep_until(due) => {}
                 Some(_) = asked.join_next() => {}
                 Some(_) = served.join_next() => {}
-                Some(_) = knocks.join_next() => {}
+                Some(_) = probes.join_next() => {}
                 accepted = self.tcp.accept(), if served.len() <= MAX_SERVED => self.accept(accepted, &mut served),
             }
         }
-        self.flush(&mut asked, &mut knocks);
+        self.flush(&mut asked, &mut probes);
         asked.shutdown().await;
         served.shutdown().await;
-        knocks.shutdown().await;
+        probes.shutdown().await;
         Ok(())
     }
 
@@ -266,7 +266,7 @@ impl Endpoint {
     }
 
     /// Sends what is to be sent, and shows what has changed.
-    fn flush(&self, asked: &mut JoinSet<()>, knocks: &mut JoinSet<()>) {
+    fn flush(&self, asked: &mut JoinSet<()>, probes: &mut JoinSet<()>) {
         let (transmits, members, gone) = {
             let mut detector = self.shared.detector();
             (detector.transmits(), detector.members(), detector.removed_tasks())
@@ -287,9 +287,9 @@ impl Endpoint {
                 }
                 Transmit::Exchange { .. } => {}
                 // The detector bounds their number.
-                Transmit::Knock { node, generation, at } => {
-                    let knocker = TcpProbe { shared: Arc::clone(&self.shared), node, generation, at };
-                    knocks.spawn(knocker.run());
+                Transmit::TcpProbe { node, generation, at } => {
+                    let probe = TcpProbe { shared: Arc::clone(&self.shared), node, generation, at };
+                    probes.spawn(probe.run());
                 }
             }
         }
@@ -300,7 +300,7 @@ impl Endpoint {
     fn accept(&self, accepted: io::Result<(TcpStream, SocketAddr)>, served: &mut JoinSet<()>) {
         match accepted {
             Ok((stream, from)) => {
-                let Some(place) = self.guests.admit(from.ip()) else {
+                let Some(place) = self.handshakes.admit(from.ip()) else {
                     return tracing::debug!(%from, "an exchange of membership is refused: too many are open");
                 };
                 let shared = Arc::clone(&self.shared);

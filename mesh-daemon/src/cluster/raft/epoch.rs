@@ -16,14 +16,14 @@ const NONE: u64 = 0;
 /// The number of this manager's life.
 pub(super) struct Epoch {
     number: AtomicU64,
-    disk: Storage,
+    storage: Storage,
 }
 
 impl Epoch {
     /// Reads it. May block: done before anything runs.
-    pub(super) fn open(disk: Storage) -> Result<Self, StorageError> {
-        let number: Option<u64> = disk.file().metadata(EPOCH)?;
-        Ok(Self { number: AtomicU64::new(number.unwrap_or(NONE)), disk })
+    pub(super) fn open(storage: Storage) -> Result<Self, StorageError> {
+        let number: Option<u64> = storage.file().metadata(EPOCH)?;
+        Ok(Self { number: AtomicU64::new(number.unwrap_or(NONE)), storage })
     }
 
     pub(super) fn get(&self) -> u64 {
@@ -45,7 +45,7 @@ impl Epoch {
 
     /// Begins a life.
     pub(super) async fn begin(&self, number: u64) -> std::io::Result<()> {
-        self.disk.run(move |file| file.write(|pages| pages.put_fact(EPOCH, &number))).await?;
+        self.storage.run(move |file| file.write(|pages| pages.put_metadata(EPOCH, &number))).await?;
         self.number.store(number, Ordering::Release);
         Ok(())
     }

@@ -35,7 +35,7 @@ pub struct Timing {
     /// have come late.
     pub election: Duration,
     /// A write that is not done asks after this time whether enough managers answer.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// A write that is not done is given up after this time.
     pub deadline: Duration,
     /// A snapshot is made after so many entries.
@@ -51,7 +51,7 @@ impl Default for Timing {
         Self {
             heartbeat: Duration::from_millis(100),
             election: Duration::from_millis(300),
-            patience: Duration::from_millis(1400),
+            timeout: Duration::from_millis(1400),
             deadline: Duration::from_secs(20),
             snapshot_entries: 10_000,
             kept_entries: 500,
@@ -64,7 +64,7 @@ impl Default for Timing {
 pub enum StartError {
     /// Its file cannot be used.
     #[error(transparent)]
-    Disk(#[from] StorageError),
+    Storage(#[from] StorageError),
     /// The times contradict each other.
     #[error("the times of the log contradict each other")]
     Timing(#[source] openraft::ConfigError),
@@ -82,9 +82,9 @@ pub struct Raft {
 pub(super) struct Inner {
     pub(super) id: RaftId,
     pub(super) engine: Engine,
-    pub(super) asker: RpcClient,
+    pub(super) client: RpcClient,
     pub(super) replica: Replica,
-    pub(super) disk: Storage,
+    pub(super) storage: Storage,
     pub(super) timing: Timing,
     pub(super) room: Semaphore,
     pub(super) arriving: tokio::sync::Mutex<Option<IncomingSnapshot>>,
@@ -105,33 +105,33 @@ impl Raft {
     /// If the file is damaged, or the times contradict each other.
     pub async fn start(
         id: RaftId,
-        disk: Storage,
+        storage: Storage,
         transport: Arc<dyn Transport>,
         timing: Timing,
     ) -> Result<Self, StartError> {
         let replica = Replica::default();
-        let machine = StateMachine::open(disk.clone(), replica.clone())?;
-        let epoch = Arc::new(Epoch::open(disk.clone())?);
-        let asker = RpcClient { me: id, epoch, transport, metrics: Arc::default() };
+        let machine = StateMachine::open(storage.clone(), replica.clone())?;
+        let epoch = Arc::new(Epoch::open(storage.clone())?);
+        let client = RpcClient { me: id, epoch, transport, metrics: Arc::default() };
         let config = Arc::new(configured(&timing)?);
-        disk.begin(true);
-        let engine = Engine::new(id, config, asker.clone(), Log::new(disk.clone()), machine).await;
-        disk.begin(false);
-        let engine = engine.map_err(|error| match disk.full() {
-            Some(full) => StartError::Disk(full),
+        storage.begin(true);
+        let engine = Engine::new(id, config, client.clone(), Log::new(storage.clone()), machine).await;
+        storage.begin(false);
+        let engine = engine.map_err(|error| match storage.full() {
+            Some(full) => StartError::Storage(full),
             None => StartError::Engine(error.to_string()),
         })?;
-        asker.metrics.get_or_init(|| engine.metrics());
+        client.metrics.get_or_init(|| engine.metrics());
         let (room, arriving) = (Semaphore::new(MAX_PENDING), tokio::sync::Mutex::new(None));
         let (election_timeout, mut watching) = (Arc::new(ElectionTimeout::default()), JoinSet::new());
         watching.spawn(Arc::clone(&election_timeout).gate_elections(engine.clone(), timing.heartbeat, timing.election));
-        watching.spawn(purge::compact_when_large(engine.clone(), disk.clone(), replica.clone()));
+        watching.spawn(purge::compact_when_large(engine.clone(), storage.clone(), replica.clone()));
         let inner = Inner {
             id,
             engine,
-            asker,
+            client,
             replica,
-            disk,
+            storage,
             timing,
             room,
             arriving,
@@ -158,20 +158,20 @@ impl Raft {
     /// What this manager knows of the others and of itself.
     #[must_use]
     pub fn status(&self) -> Status {
-        Status::of(&self.inner.engine.metrics().borrow_watched(), self.inner.disk.failure())
+        Status::of(&self.inner.engine.metrics().borrow_watched(), self.inner.storage.failure())
     }
 
     /// Follows [`Raft::status`].
     #[must_use]
     pub fn watch(&self) -> StatusWatch {
-        let (metrics, failure) = (self.inner.engine.metrics(), self.inner.disk.watch_failure());
+        let (metrics, failure) = (self.inner.engine.metrics(), self.inner.storage.watch_failure());
         StatusWatch { raft: self.clone(), metrics, failure, last: None }
     }
 
     /// Whether any other manager has reached this one, ever.
     #[must_use]
     pub fn was_asked(&self) -> bool {
-        self.inner.asker.epoch.is_begun()
+        self.inner.client.epoch.is_begun()
     }
 
     /// How the other managers follow, if this one leads.

@@ -20,12 +20,12 @@ const MESSAGE_BYTES: usize = 1024 * 1024;
 /// The log of this manager.
 #[derive(Clone)]
 pub(super) struct Log {
-    disk: Storage,
+    storage: Storage,
 }
 
 impl Log {
-    pub(super) fn new(disk: Storage) -> Self {
-        Self { disk }
+    pub(super) fn new(storage: Storage) -> Self {
+        Self { storage }
     }
 }
 
@@ -35,15 +35,15 @@ impl RaftLogReader<Types> for Log {
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
         let (first, end) = half_open(&range);
-        self.disk.run(move |file| file.entries(first, end, usize::MAX)).await
+        self.storage.run(move |file| file.entries(first, end, usize::MAX)).await
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        self.disk.run(|file| file.metadata(VOTE)).await
+        self.storage.run(|file| file.metadata(VOTE)).await
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        self.disk.run(move |file| file.entries(start, end, MESSAGE_BYTES)).await
+        self.storage.run(move |file| file.entries(start, end, MESSAGE_BYTES)).await
     }
 }
 
@@ -73,7 +73,7 @@ impl RaftLogStorage<Types> for Log {
             let last: Vec<Entry> = file.entries(last, last + 1, usize::MAX)?;
             Ok(LogState { last_purged_log_id: purged, last_log_id: last.first().map(|entry| entry.log_id) })
         };
-        self.disk.run(read).await
+        self.storage.run(read).await
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -82,16 +82,16 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
-        self.disk.run(move |file| file.write(|pages| pages.put_fact(VOTE, &vote))).await
+        self.storage.run(move |file| file.write(|pages| pages.put_metadata(VOTE, &vote))).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         // Lost in a crash, it is learned again from the leader: no reason to wait for the disk.
-        self.disk.run(move |file| file.write_later(|pages| pages.put_fact(COMMITTED, &committed))).await
+        self.storage.run(move |file| file.write_later(|pages| pages.put_metadata(COMMITTED, &committed))).await
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        self.disk.run(|file| file.metadata::<Option<LogId>>(COMMITTED)).await.map(Option::flatten)
+        self.storage.run(|file| file.metadata::<Option<LogId>>(COMMITTED)).await.map(Option::flatten)
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> Result<(), io::Error>
@@ -103,23 +103,23 @@ impl RaftLogStorage<Types> for Log {
         let write = move |file: &super::storage::File| {
             file.write(|pages| entries.iter().try_for_each(|entry| pages.put_entry(entry.log_id.index, entry)))
         };
-        self.disk.run(write).await?;
+        self.storage.run(write).await?;
         callback.io_completed(Ok(()));
         Ok(())
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let first = last.map_or(0, |last| last.index + 1);
-        self.disk.run(move |file| file.write(|pages| pages.cut_from(first))).await
+        self.storage.run(move |file| file.write(|pages| pages.truncate_from(first))).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         let purge = move |file: &super::storage::File| {
             file.write(|pages| {
-                pages.put_fact(PURGED, &log_id)?;
-                pages.cut_to(log_id.index)
+                pages.put_metadata(PURGED, &log_id)?;
+                pages.purge_to(log_id.index)
             })
         };
-        self.disk.run(purge).await
+        self.storage.run(purge).await
     }
 }

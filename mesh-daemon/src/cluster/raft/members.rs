@@ -48,7 +48,7 @@ impl Raft {
         if engine.is_initialized().await.map_err(|error| failed(&error))? {
             return Ok(());
         }
-        self.inner.asker.epoch.begin(epoch).await.map_err(|error| failed(&error))?;
+        self.inner.client.epoch.begin(epoch).await.map_err(|error| failed(&error))?;
         let alone = BTreeMap::from([(self.id(), member)]);
         engine.initialize(alone).await.map_err(|error| failed(&error))
     }
@@ -213,28 +213,28 @@ impl Raft {
     ///
     /// # Errors
     ///
-    /// If it is the last, or too few of the others answer within `patience`.
-    pub async fn keeps_quorum_without(&self, id: RaftId, patience: Duration) -> Result<(), MemberChangeError> {
+    /// If it is the last, or too few of the others answer within `timeout`.
+    pub async fn keeps_quorum_without(&self, id: RaftId, time_limit: Duration) -> Result<(), MemberChangeError> {
         let mut staying = self.status().voters;
         staying.remove(&id);
         let (total, needed) = (staying.len(), staying.len() / 2 + 1);
         if total == 0 {
             return Err(MemberChangeError::LastManager);
         }
-        let asked = staying.into_iter().map(|(id, member)| self.unhealthy_member(id, member, patience));
+        let asked = staying.into_iter().map(|(id, member)| self.unhealthy_member(id, member, time_limit));
         let missing: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         if total - missing.len() < needed { Err(MemberChangeError::LosesQuorum { missing }) } else { Ok(()) }
     }
 
     /// Names a manager that does not answer, or whose disk hangs: that one answers pings, and takes no entry.
-    async fn unhealthy_member(&self, id: RaftId, member: RaftMember, patience: Duration) -> Option<String> {
+    async fn unhealthy_member(&self, id: RaftId, member: RaftMember, time_limit: Duration) -> Option<String> {
         // Any answer will do: older versions say that they do not know the question.
         let hangs = if id == self.id() {
             timeout(SYNC_TIMEOUT, self.sync()).await.is_err()
-        } else if let Some(missing) = self.missing(id, member, patience).await {
+        } else if let Some(missing) = self.missing(id, member, time_limit).await {
             return Some(missing);
         } else {
-            !matches!(timeout(SYNC_TIMEOUT, self.inner.asker.request(id, &member, Request::Sync)).await, Ok(Ok(_)))
+            !matches!(timeout(SYNC_TIMEOUT, self.inner.client.request(id, &member, Request::Sync)).await, Ok(Ok(_)))
         };
         hangs.then(|| format!("{} (node {}, whose disk takes no write)", member.addr, member.node_id))
     }

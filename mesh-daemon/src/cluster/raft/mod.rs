@@ -8,7 +8,7 @@
 //!
 //! - [`Storage::open`] reads and checks its file, with the key that `ca` keeps (with autolock: once it is
 //!   unlocked). [`Raft::start`] begins from it.
-//! - The first manager of a cluster calls [`Raft::found`]. Any other waits until the leader has called
+//! - The first manager of a cluster calls [`Raft::bootstrap`]. Any other waits until the leader has called
 //!   [`Raft::add`] for it, and later [`Raft::promote`]. To leave: [`Raft::demote`], [`Raft::remove`].
 //!   Any manager may be asked for these: it asks the leader. A leader that is to lose its vote gives the
 //!   lead away first.

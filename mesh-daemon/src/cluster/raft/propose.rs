@@ -74,13 +74,13 @@ impl Raft {
         work: impl Future<Output = Result<T, ProposeError>>,
     ) -> Result<T, ProposeError> {
         let mut work = pin!(work);
-        let (patience, deadline) = (self.inner.timing.patience, self.inner.timing.deadline);
+        let (time_limit, deadline) = (self.inner.timing.timeout, self.inner.timing.deadline);
         let mut waited = Duration::ZERO;
         while waited < deadline {
-            if let Ok(done) = timeout(patience, &mut work).await {
+            if let Ok(done) = timeout(time_limit, &mut work).await {
                 return done;
             }
-            waited += patience;
+            waited += time_limit;
             if let Some(stopped) = self.interrupted() {
                 return Err(stopped);
             }
@@ -138,7 +138,7 @@ impl Raft {
         let lost = || TransportError::Lost { addr: member.addr.to_string(), why: "another leads now".to_owned() };
         tokio::select! {
             biased;
-            reply = self.inner.asker.request(target, member, request) => reply,
+            reply = self.inner.client.request(target, member, request) => reply,
             () = self.leader_changes() => Err(lost()),
         }
     }
@@ -184,7 +184,7 @@ impl Raft {
     }
 
     pub(super) async fn missing(&self, id: RaftId, member: RaftMember, within: Duration) -> Option<String> {
-        let pinged = timeout(within, self.inner.asker.request(id, &member, Request::Ping)).await;
+        let pinged = timeout(within, self.inner.client.request(id, &member, Request::Ping)).await;
         match pinged {
             Ok(Ok(Reply::Pong)) => None,
             _ => Some(format!("{} (node {})", member.addr, member.node_id)),

@@ -22,7 +22,7 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes a snapshot and forgets what it has, each time that the log is large, or most payloads were removed.
-pub(super) async fn compact_when_large(engine: Engine, disk: Storage, replica: Replica) {
+pub(super) async fn compact_when_large(engine: Engine, storage: Storage, replica: Replica) {
     // The most that the last snapshot may have of them.
     let mut most = 0;
     loop {
@@ -30,11 +30,11 @@ pub(super) async fn compact_when_large(engine: Engine, disk: Storage, replica: R
         let payloads = payload_bytes(&replica.view());
         most = payloads.max(most);
         if most < LARGE + 2 * payloads {
-            if disk.log_bytes() < LARGE {
+            if storage.log_bytes() < LARGE {
                 continue;
             }
-            let Ok(snapshot) = disk.snapshot_bytes().await else { return };
-            if disk.log_bytes() < 2 * snapshot.max(payloads) {
+            let Ok(snapshot) = storage.snapshot_bytes().await else { return };
+            if storage.log_bytes() < 2 * snapshot.max(payloads) {
                 continue;
             }
         }

@@ -20,7 +20,7 @@ type LeaderId = openraft::alias::LeaderIdOf<Types>;
 pub enum RecoveryError {
     /// The file cannot be used.
     #[error(transparent)]
-    Disk(#[from] StorageError),
+    Storage(#[from] StorageError),
     /// What was saved cannot be used.
     #[error("the backup cannot be used")]
     Snapshot(#[from] SnapshotError),
@@ -67,11 +67,11 @@ impl RecoveredState {
     /// # Errors
     ///
     /// If the file is damaged, or holds no cluster.
-    pub fn of_log(disk: &Storage) -> Result<Self, RecoveryError> {
-        let file = disk.file();
+    pub fn of_log(storage: &Storage) -> Result<Self, RecoveryError> {
+        let file = storage.file();
         let vote: Option<Vote> = file.metadata(VOTE)?;
         let replica = Replica::default();
-        let mut machine = StateMachine::open(disk.clone(), replica.clone())?;
+        let mut machine = StateMachine::open(storage.clone(), replica.clone())?;
         let meta: Option<SnapshotMeta> = file.metadata(SNAPSHOT_META)?;
         let mut last = meta.and_then(|meta| meta.last_log_id);
         if vote.is_none() && last.is_none() && file.bounds()?.is_none() {
@@ -94,8 +94,8 @@ impl RecoveredState {
     /// # Errors
     ///
     /// If the file is damaged, or holds something although a backup is put into it.
-    pub fn begin(self, disk: &Storage, id: RaftId, member: RaftMember, epoch: u64) -> Result<(), RecoveryError> {
-        let file = disk.file();
+    pub fn begin(self, storage: &Storage, id: RaftId, member: RaftMember, epoch: u64) -> Result<(), RecoveryError> {
+        let file = storage.file();
         let has: (Option<Vote>, Option<SnapshotMeta>) = (file.metadata(VOTE)?, file.metadata(SNAPSHOT_META)?);
         let is_empty = has == (None, None) && file.bounds()?.is_none();
         let past = match self.past {
@@ -103,7 +103,7 @@ impl RecoveredState {
             None => LogPosition { term: 0, index: 0 },
             Some(past) => past,
         };
-        begin(disk, &self.replica, id, member, epoch, past)
+        begin(storage, &self.replica, id, member, epoch, past)
     }
 }
 
@@ -116,7 +116,7 @@ struct LogPosition {
 /// Puts a snapshot in the place of everything, in one transaction. The log goes on after it, in a term
 /// that is higher than any before.
 fn begin(
-    disk: &Storage,
+    storage: &Storage,
     replica: &Replica,
     id: RaftId,
     member: RaftMember,
@@ -128,17 +128,17 @@ fn begin(
     let vote = Vote::new(past.term + 1, id);
     let last = LogId::new(LeaderId::new(past.term + 1, id).to_committed(), past.index + 1);
     let alone = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, member)]));
-    let alone = alone.map_err(|error| disk.file().damaged(error.to_string()))?;
+    let alone = alone.map_err(|error| storage.file().damaged(error.to_string()))?;
     let last_membership = StoredMembership::new(Some(last), alone);
     let meta = SnapshotMeta { last_log_id: Some(last), last_membership };
-    disk.file().write(|pages| {
-        pages.cut_from(0)?;
+    storage.file().write(|pages| {
+        pages.truncate_from(0)?;
         pages.put_snapshot(&bytes)?;
-        pages.put_fact(SNAPSHOT_META, &meta)?;
-        pages.put_fact(VOTE, &vote)?;
-        pages.put_fact(PURGED, &last)?;
-        pages.put_fact(COMMITTED, &Some(last))?;
-        pages.put_fact(EPOCH, &epoch)
+        pages.put_metadata(SNAPSHOT_META, &meta)?;
+        pages.put_metadata(VOTE, &vote)?;
+        pages.put_metadata(PURGED, &last)?;
+        pages.put_metadata(COMMITTED, &Some(last))?;
+        pages.put_metadata(EPOCH, &epoch)
     })?;
     Ok(())
 }

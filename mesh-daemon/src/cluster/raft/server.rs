@@ -24,18 +24,18 @@ pub(super) struct IncomingSnapshot {
 
 impl Raft {
     /// Answers another manager of this cluster; that it is one, the caller has proven.
-    pub async fn handle(&self, question: &[u8]) -> Bytes {
-        let reply = match serde_json::from_slice::<Envelope>(question) {
-            Ok(question) => self.answer(question).await,
+    pub async fn handle(&self, envelope: &[u8]) -> Bytes {
+        let reply = match serde_json::from_slice::<Envelope>(envelope) {
+            Ok(envelope) => self.answer(envelope).await,
             Err(error) => Reply::Failed(format!("the question is not understood: {error}")),
         };
         // All replies can be written: they hold no maps whose keys are not texts.
         serde_json::to_vec(&reply).unwrap_or_default().into()
     }
 
-    async fn answer(&self, question: Envelope) -> Reply {
-        let Envelope { epoch, from, request } = question;
-        match self.inner.asker.epoch.is_shared(epoch).await {
+    async fn answer(&self, envelope: Envelope) -> Reply {
+        let Envelope { epoch, from, request } = envelope;
+        match self.inner.client.epoch.is_shared(epoch).await {
             Ok(true) => {}
             Ok(false) => return Reply::Failed("it is of another cluster, or of one that was forced anew".to_owned()),
             Err(error) => return Reply::Failed(error.to_string()),
@@ -49,7 +49,7 @@ impl Raft {
             }
             Request::Vote(request) => replied(engine.vote(request).await, Reply::Vote),
             Request::PreVote(request) => replied(engine.pre_vote(request).await, Reply::Vote),
-            Request::Snapshot(piece) => self.receive_chunk(from, piece).await,
+            Request::Snapshot(chunk) => self.receive_chunk(from, chunk).await,
             Request::Transfer(request) => replied(engine.handle_transfer_leader(request).await, Reply::Transferred),
             // One that takes no part, as for want of room on its disk, is not there for those who count on it.
             Request::Ping => self.status().stopped.map_or(Reply::Pong, Reply::Failed),
@@ -63,7 +63,7 @@ impl Raft {
     /// Writes nothing, durably. One at a time: each holds a thread for as long as the disk hangs.
     pub(super) async fn sync(&self) -> Reply {
         let turn = Arc::clone(&self.inner.syncing).lock_owned().await;
-        let synced = self.inner.disk.run(move |file| {
+        let synced = self.inner.storage.run(move |file| {
             let _held = &turn;
             file.write(|_| Ok(()))
         });
@@ -92,13 +92,13 @@ impl Raft {
 
     /// What went wrong: the disk's own words, if it was the disk.
     fn reason(&self, error: &impl std::fmt::Display) -> String {
-        self.inner.disk.failure().unwrap_or_else(|| error.to_string())
+        self.inner.storage.failure().unwrap_or_else(|| error.to_string())
     }
 
     /// Pieces come in order, from one leader at a time; anything else begins anew.
-    async fn receive_chunk(&self, from: RaftId, piece: SnapshotChunk) -> Reply {
+    async fn receive_chunk(&self, from: RaftId, chunk: SnapshotChunk) -> Reply {
         let mut arriving = self.inner.arriving.lock().await;
-        let SnapshotChunk { vote, meta, offset, bytes, last } = piece;
+        let SnapshotChunk { vote, meta, offset, bytes, last } = chunk;
         if offset == 0 {
             *arriving = Some(IncomingSnapshot { from, vote, meta, bytes: Vec::new() });
         }

@@ -16,15 +16,15 @@ pub(super) const SNAPSHOT_META: &str = "snapshot-meta";
 /// The state of this manager as its log has made it.
 pub(super) struct StateMachine {
     replica: Replica,
-    disk: Storage,
+    storage: Storage,
     applied: Option<LogId>,
     membership: StoredMembership,
 }
 
 impl StateMachine {
     /// Begins with the snapshot on disk, if there is one. May block: done before anything runs.
-    pub(super) fn open(disk: Storage, replica: Replica) -> Result<Self, StorageError> {
-        let file = disk.file();
+    pub(super) fn open(storage: Storage, replica: Replica) -> Result<Self, StorageError> {
+        let file = storage.file();
         let meta: Option<SnapshotMeta> = file.metadata(SNAPSHOT_META)?;
         let meta = meta.unwrap_or_default();
         let bytes = file.snapshot()?;
@@ -33,7 +33,7 @@ impl StateMachine {
             let what = |error: SnapshotError| file.of_another_version(format!("its snapshot: {error}"));
             replica.restore(&bytes[..]).map_err(what)?;
         }
-        Ok(Self { replica, disk, applied: meta.last_log_id, membership: meta.last_membership })
+        Ok(Self { replica, storage, applied: meta.last_log_id, membership: meta.last_membership })
     }
 
     /// Carries one entry out.
@@ -51,7 +51,7 @@ impl StateMachine {
 
     pub(super) fn snapshot(&self) -> SnapshotBuilder {
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
-        SnapshotBuilder { view: self.replica.view(), meta, disk: self.disk.clone() }
+        SnapshotBuilder { view: self.replica.view(), meta, storage: self.storage.clone() }
     }
 }
 
@@ -93,7 +93,7 @@ impl RaftStateMachine<Types> for StateMachine {
         self.replica.restore(&snapshot[..]).map_err(io::Error::other)?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        save_snapshot(&self.disk, meta.clone(), snapshot).await
+        save_snapshot(&self.storage, meta.clone(), snapshot).await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
@@ -101,7 +101,7 @@ impl RaftStateMachine<Types> for StateMachine {
             let meta: Option<SnapshotMeta> = file.metadata(SNAPSHOT_META)?;
             meta.map(|meta| Ok(Snapshot { meta, snapshot: Bytes::from(file.snapshot()?) })).transpose()
         };
-        self.disk.run(read).await
+        self.storage.run(read).await
     }
 }
 
@@ -109,7 +109,7 @@ impl RaftStateMachine<Types> for StateMachine {
 pub(super) struct SnapshotBuilder {
     view: View,
     meta: SnapshotMeta,
-    disk: Storage,
+    storage: Storage,
 }
 
 impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
@@ -122,13 +122,13 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
             Replica::save(&view, &mut bytes).map_err(|error| file.damaged(error.to_string()))?;
             Ok(Bytes::from(bytes))
         };
-        let snapshot = self.disk.run(write).await?;
-        save_snapshot(&self.disk, self.meta.clone(), snapshot.clone()).await?;
+        let snapshot = self.storage.run(write).await?;
+        save_snapshot(&self.storage, self.meta.clone(), snapshot.clone()).await?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot })
     }
 }
 
-async fn save_snapshot(disk: &Storage, meta: SnapshotMeta, bytes: Bytes) -> io::Result<()> {
+async fn save_snapshot(storage: &Storage, meta: SnapshotMeta, bytes: Bytes) -> io::Result<()> {
     let write = move |file: &super::storage::File| {
         // One that has waited for room may be older than one that came from the leader since.
         let there: Option<SnapshotMeta> = file.metadata(SNAPSHOT_META)?;
@@ -137,8 +137,8 @@ async fn save_snapshot(disk: &Storage, meta: SnapshotMeta, bytes: Bytes) -> io::
         }
         file.write(|pages| {
             pages.put_snapshot(&bytes)?;
-            pages.put_fact(SNAPSHOT_META, &meta)
+            pages.put_metadata(SNAPSHOT_META, &meta)
         })
     };
-    disk.run_large(write).await
+    storage.run_large(write).await
 }

@@ -359,7 +359,7 @@ impl Transport for Slow {
     }
 }
 
-/// Without the guard in `serve`, openraft panics at each row: the first is its issue 2116.
+/// Without the guard in `server`, openraft panics at each row: the first is its issue 2116.
 #[tokio::test(start_paused = true)]
 async fn a_slow_follower_takes_a_snapshot_before_it_has_applied_its_log() {
     let append = |term, after: Option<u64>, entries: std::ops::Range<u64>| {

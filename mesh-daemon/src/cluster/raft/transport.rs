@@ -58,7 +58,7 @@ pub enum TransportError {
 /// Asks other managers. Both sides have proven to each other that they are managers of this cluster.
 pub trait Transport: Send + Sync + 'static {
     /// Has [`super::Raft::handle`] of another manager answer. Bounds itself in no way: callers give up.
-    fn call(&self, target: RaftId, member: &RaftMember, question: Bytes) -> Pending<'_, Result<Bytes, TransportError>>;
+    fn call(&self, target: RaftId, member: &RaftMember, envelope: Bytes) -> Pending<'_, Result<Bytes, TransportError>>;
 }
 
 /// Asks in the words of the log.
@@ -82,13 +82,13 @@ impl RpcClient {
     }
 
     fn written(&self, member: &RaftMember, request: Request) -> Result<Bytes, TransportError> {
-        let question = Envelope { epoch: self.epoch.get(), from: self.me, request };
+        let envelope = Envelope { epoch: self.epoch.get(), from: self.me, request };
         let unreached = |why: String| TransportError::Unreached { addr: member.addr.to_string(), why };
-        serde_json::to_vec(&question).map(Bytes::from).map_err(|error| unreached(error.to_string()))
+        serde_json::to_vec(&envelope).map(Bytes::from).map_err(|error| unreached(error.to_string()))
     }
 
-    async fn send(&self, target: RaftId, member: &RaftMember, question: Bytes) -> Result<Reply, TransportError> {
-        let answer = self.transport.call(target, member, question).await?;
+    async fn send(&self, target: RaftId, member: &RaftMember, envelope: Bytes) -> Result<Reply, TransportError> {
+        let answer = self.transport.call(target, member, envelope).await?;
         let lost = |why: String| TransportError::Lost { addr: member.addr.to_string(), why };
         serde_json::from_slice(&answer).map_err(|error| lost(error.to_string()))
     }
@@ -98,24 +98,24 @@ impl RaftNetworkFactory<Types> for RpcClient {
     type Network = PeerConnection;
 
     async fn new_client(&mut self, target: RaftId, member: &RaftMember) -> PeerConnection {
-        PeerConnection { asker: self.clone(), target, member: *member }
+        PeerConnection { client: self.clone(), target, member: *member }
     }
 }
 
 /// To one other manager.
 pub(super) struct PeerConnection {
-    asker: RpcClient,
+    client: RpcClient,
     target: RaftId,
     member: RaftMember,
 }
 
 impl PeerConnection {
     async fn request(&self, request: Request, timeout: Duration) -> Result<Reply, RPCError<Types>> {
-        let question = self.asker.written(&self.member, request).map_err(|error| unanswered(&error))?;
-        let timeout = timeout + Duration::from_secs(question.len() as u64 / MIN_LINK_BYTES_PER_S);
-        let members = self.asker.metrics.get().map(|metrics| Arc::clone(&metrics.borrow_watched().membership_config));
+        let envelope = self.client.written(&self.member, request).map_err(|error| unanswered(&error))?;
+        let timeout = timeout + Duration::from_secs(envelope.len() as u64 / MIN_LINK_BYTES_PER_S);
+        let members = self.client.metrics.get().map(|metrics| Arc::clone(&metrics.borrow_watched().membership_config));
         let member = members.and_then(|now| now.membership().get_node(&self.target).copied()).unwrap_or(self.member);
-        let asked = self.asker.send(self.target, &member, question);
+        let asked = self.client.send(self.target, &member, envelope);
         match tokio::time::timeout(timeout, asked).await {
             Ok(reply) => reply.map_err(|error| unanswered(&error)),
             Err(_) => Err(failed(format!("{} does not answer in {} ms", member.addr, timeout.as_millis()))),
@@ -211,10 +211,10 @@ impl PeerConnection {
             let length = bytes.len() as u64;
             let last = rest.is_empty();
             let meta = snapshot.meta.clone();
-            let piece = SnapshotChunk { vote, meta, offset, bytes: Payload(bytes.to_vec()), last };
+            let chunk = SnapshotChunk { vote, meta, offset, bytes: Payload(bytes.to_vec()), last };
             let install = Duration::from_secs((offset + length) / INSTALL_BYTES_PER_S);
             let timeout = if last { CHUNK_TIMEOUT + install } else { CHUNK_TIMEOUT };
-            match self.request(Request::Snapshot(piece), timeout).await? {
+            match self.request(Request::Snapshot(chunk), timeout).await? {
                 Reply::Snapshot(answer) => return Ok(answer),
                 Reply::Piece if !last => offset += length,
                 other => return Err(self.unexpected(other)),

@@ -2,7 +2,7 @@
 
 use futures_util::{StreamExt as _, stream};
 
-use super::proto::{self, downward, payload_request, relay_piece, upward};
+use super::proto::{self, agent_message, manager_message, payload_request, relay_chunk};
 use super::service_traits::{AgentMessage, Hello, ManagerAddr, ManagerMessage, PayloadChunk, Stream};
 use super::status::{Code, RpcError};
 use bytes::Bytes;
@@ -14,9 +14,9 @@ fn incomplete(what: &str) -> RpcError {
     RpcError::new(Code::InvalidArgument, format!("{what} without a content that this version knows"))
 }
 
-impl From<AgentMessage> for proto::Upward {
+impl From<AgentMessage> for proto::AgentMessage {
     fn from(said: AgentMessage) -> Self {
-        use upward::Of;
+        use agent_message::Of;
         let of = match said {
             AgentMessage::Hello(Hello { description, session, version, fetches_payloads }) => {
                 Of::Hello(proto::Hello { description, session, version, fetches_payloads })
@@ -31,11 +31,11 @@ impl From<AgentMessage> for proto::Upward {
     }
 }
 
-impl TryFrom<proto::Upward> for AgentMessage {
+impl TryFrom<proto::AgentMessage> for AgentMessage {
     type Error = RpcError;
 
-    fn try_from(said: proto::Upward) -> Result<Self, RpcError> {
-        use upward::Of;
+    fn try_from(said: proto::AgentMessage) -> Result<Self, RpcError> {
+        use agent_message::Of;
         let Some(of) = said.of else { return Ok(Self::Unknown) };
         Ok(match of {
             Of::Hello(proto::Hello { description, session, version, fetches_payloads }) => {
@@ -49,9 +49,9 @@ impl TryFrom<proto::Upward> for AgentMessage {
     }
 }
 
-impl From<ManagerMessage> for proto::Downward {
+impl From<ManagerMessage> for proto::ManagerMessage {
     fn from(said: ManagerMessage) -> Self {
-        use downward::Of;
+        use manager_message::Of;
         let of = match said {
             ManagerMessage::Welcome { session, heartbeat_ms } => Of::Welcome(proto::Welcome { session, heartbeat_ms }),
             ManagerMessage::Assignments { version, since, body } => {
@@ -71,11 +71,11 @@ impl From<ManagerMessage> for proto::Downward {
     }
 }
 
-impl TryFrom<proto::Downward> for ManagerMessage {
+impl TryFrom<proto::ManagerMessage> for ManagerMessage {
     type Error = RpcError;
 
-    fn try_from(said: proto::Downward) -> Result<Self, RpcError> {
-        use downward::Of;
+    fn try_from(said: proto::ManagerMessage) -> Result<Self, RpcError> {
+        use manager_message::Of;
         let Some(of) = said.of else { return Ok(Self::Unknown) };
         Ok(match of {
             Of::Welcome(proto::Welcome { session, heartbeat_ms }) => Self::Welcome { session, heartbeat_ms },
@@ -123,14 +123,14 @@ impl proto::PayloadRequest {
     }
 }
 
-impl From<PayloadChunk> for proto::PayloadPiece {
+impl From<PayloadChunk> for proto::PayloadChunk {
     fn from(PayloadChunk { data, size, is_template }: PayloadChunk) -> Self {
         Self { data: data.0.into(), size, is_template }
     }
 }
 
-impl From<proto::PayloadPiece> for PayloadChunk {
-    fn from(proto::PayloadPiece { data, size, is_template }: proto::PayloadPiece) -> Self {
+impl From<proto::PayloadChunk> for PayloadChunk {
+    fn from(proto::PayloadChunk { data, size, is_template }: proto::PayloadChunk) -> Self {
         Self { data: Payload(data.into()), size, is_template }
     }
 }
@@ -143,22 +143,22 @@ where
     text.parse().map_err(|error: Id::Err| RpcError::new(Code::InvalidArgument, error.to_string()))
 }
 
-impl proto::RelayPiece {
+impl proto::RelayChunk {
     fn data(data: Bytes) -> Self {
-        Self { of: Some(relay_piece::Of::Data(data)) }
+        Self { of: Some(relay_chunk::Of::Data(data)) }
     }
 
     /// For the reason that ends an incomplete stream.
     fn failed(why: String) -> Self {
-        Self { of: Some(relay_piece::Of::Failed(why)) }
+        Self { of: Some(relay_chunk::Of::Failed(why)) }
     }
 
     /// What is in it. A message that has no place in the middle of a stream is a refusal.
     fn read(self) -> Result<Bytes, RpcError> {
         match self.of {
-            Some(relay_piece::Of::Data(data)) => Ok(data),
-            Some(relay_piece::Of::Failed(why)) => Err(RpcError::new(Code::Aborted, why)),
-            Some(relay_piece::Of::Relay(_) | relay_piece::Of::Ask(_)) => {
+            Some(relay_chunk::Of::Data(data)) => Ok(data),
+            Some(relay_chunk::Of::Failed(why)) => Err(RpcError::new(Code::Aborted, why)),
+            Some(relay_chunk::Of::Relay(_) | relay_chunk::Of::Ask(_)) => {
                 Err(RpcError::new(Code::InvalidArgument, "head of a stream in its middle"))
             }
             None => Err(incomplete("piece of a stream")),
@@ -168,23 +168,23 @@ impl proto::RelayPiece {
 
 /// Bytes as messages: the first is given, a failure becomes the last.
 pub(super) fn chunks(
-    head: Option<proto::RelayPiece>,
+    head: Option<proto::RelayChunk>,
     data: Stream<Bytes>,
-) -> impl futures_util::Stream<Item = proto::RelayPiece> + Send {
-    let whole = data.scan(false, |ended, piece| {
+) -> impl futures_util::Stream<Item = proto::RelayChunk> + Send {
+    let whole = data.scan(false, |ended, chunk| {
         let over = *ended;
-        *ended = piece.is_err();
-        std::future::ready((!over).then_some(piece))
+        *ended = chunk.is_err();
+        std::future::ready((!over).then_some(chunk))
     });
-    stream::iter(head).chain(whole.map(|piece| match piece {
-        Ok(data) => proto::RelayPiece::data(data),
-        Err(refusal) => proto::RelayPiece::failed(refusal.text),
+    stream::iter(head).chain(whole.map(|chunk| match chunk {
+        Ok(data) => proto::RelayChunk::data(data),
+        Err(rpc_error) => proto::RelayChunk::failed(rpc_error.text),
     }))
 }
 
 /// Messages as bytes; ends after the first failure.
-pub(super) fn bytes(messages: tonic::Streaming<proto::RelayPiece>) -> Stream<Bytes> {
-    until_error(messages.map(|message| message.map_err(RpcError::from).and_then(proto::RelayPiece::read)))
+pub(super) fn bytes(messages: tonic::Streaming<proto::RelayChunk>) -> Stream<Bytes> {
+    until_error(messages.map(|message| message.map_err(RpcError::from).and_then(proto::RelayChunk::read)))
 }
 
 /// Messages as what they say; ends after the first failure.

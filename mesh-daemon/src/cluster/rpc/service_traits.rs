@@ -95,7 +95,7 @@ pub trait Dispatcher: Send + Sync {
     async fn session(&self, from: Peer, up: Stream<AgentMessage>) -> Result<Stream<ManagerMessage>, RpcError>;
 
     /// Does what a node asks for its user's own containers; returns how the one is that was meant.
-    async fn standalone(&self, from: Peer, wish: Bytes) -> Result<Bytes, RpcError>;
+    async fn standalone(&self, from: Peer, container_request: Bytes) -> Result<Bytes, RpcError>;
 
     /// What a secret or a config holds, from this byte on, for a node with a task that uses it.
     async fn payload(&self, from: Peer, id: PayloadId, offset: u64) -> Result<PayloadChunk, RpcError>;

@@ -139,8 +139,8 @@ impl From<tonic::Status> for RpcError {
 }
 
 impl From<RpcError> for tonic::Status {
-    fn from(refusal: RpcError) -> Self {
-        let code = CODES.iter().find(|(code, ..)| *code == refusal.code).map_or(Grpc::Unknown, |(_, grpc, _)| *grpc);
-        Self::new(code, refusal.text)
+    fn from(rpc_error: RpcError) -> Self {
+        let code = CODES.iter().find(|(code, ..)| *code == rpc_error.code).map_or(Grpc::Unknown, |(_, grpc, _)| *grpc);
+        Self::new(code, rpc_error.text)
     }
 }

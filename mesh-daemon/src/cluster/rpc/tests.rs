@@ -22,8 +22,8 @@ fn credentials() -> Credentials {
 /// With a root of its own.
 fn of_swarm(id: u128) -> Credentials {
     let clock = Clock::new(|| SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000));
-    let life = Duration::from_secs(24 * 3600);
-    let (_, joined) = bootstrap(ClusterId::from_u128(id), NodeId::from_u128(2), life, &clock).unwrap();
+    let validity = Duration::from_secs(24 * 3600);
+    let (_, joined) = bootstrap(ClusterId::from_u128(id), NodeId::from_u128(2), validity, &clock).unwrap();
     Credentials::new(&joined.keys, &joined.roots, clock).unwrap()
 }
 
@@ -99,8 +99,8 @@ fn what_is_wrong_with_credentials_is_said_and_the_old_ones_stay() {
 fn a_refusal_crosses_the_wire_unchanged() {
     let codes = [Code::InvalidArgument, Code::PermissionDenied, Code::ResourceExhausted, Code::Unavailable];
     for code in codes.into_iter().chain([Code::NotFound, Code::Cancelled, Code::Unknown, Code::DataLoss]) {
-        let refusal = RpcError::new(code, "why");
-        assert_eq!(RpcError::from(tonic::Status::from(refusal.clone())), refusal);
+        let rpc_error = RpcError::new(code, "why");
+        assert_eq!(RpcError::from(tonic::Status::from(rpc_error.clone())), rpc_error);
     }
     assert_eq!(RpcError::new(Code::Cancelled, "x").to_string(), "rpc error: code = Canceled desc = x");
 }
@@ -109,8 +109,8 @@ fn a_refusal_crosses_the_wire_unchanged() {
 fn a_message_that_only_newer_versions_know_is_no_end_of_a_session() {
     // Field 99, of which nothing is known, with two bytes.
     let newer: &[u8] = &[0x9a, 0x06, 0x02, b'h', b'i'];
-    let down = <proto::Downward as prost::Message>::decode(newer).unwrap();
+    let down = <proto::ManagerMessage as prost::Message>::decode(newer).unwrap();
     assert_eq!(ManagerMessage::try_from(down), Ok(ManagerMessage::Unknown));
-    let up = <proto::Upward as prost::Message>::decode(newer).unwrap();
+    let up = <proto::AgentMessage as prost::Message>::decode(newer).unwrap();
     assert_eq!(AgentMessage::try_from(up), Ok(AgentMessage::Unknown));
 }

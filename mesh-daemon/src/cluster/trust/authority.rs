@@ -39,7 +39,7 @@ pub trait Registry: Send + Sync {
     fn node(&self, node: NodeId) -> RegisteredNode;
 
     /// A new node: recorded when this returns.
-    async fn admit(&self, newcomer: JoiningNode) -> Result<(), RpcError>;
+    async fn admit(&self, joining: JoiningNode) -> Result<(), RpcError>;
 
     /// A node has another certificate.
     async fn renewed(&self, node: NodeId, certificate: Certificate) -> Result<(), RpcError>;
@@ -53,7 +53,7 @@ pub struct ClusterTrust {
     /// Its root and tokens.
     pub ca: RootCa,
     /// How long a certificate lasts.
-    pub life: Duration,
+    pub validity: Duration,
 }
 
 /// What is recorded of a node.
@@ -132,11 +132,11 @@ impl Authority {
         let role = self.role(&trusted.ca, token, from)?;
         let availability = self::availability(availability)?;
         let recent = RecentJoin { csr: root_digest(csr), role };
-        if let Some(granted) = self.cached_cert(&recent) {
-            return Ok(granted);
+        if let Some(issued) = self.cached_cert(&recent) {
+            return Ok(issued);
         }
         let to = Subject { node: (self.draw)(), role, cluster: trusted.cluster };
-        let (granted, certificate) = self.sign(&trusted, csr, &to)?;
+        let (issued, certificate) = self.sign(&trusted, csr, &to)?;
         self.registry
             .admit(JoiningNode { node: to.node, role, availability, certificate, from, data_path, format })
             .await?;
@@ -144,15 +144,15 @@ impl Authority {
         if known.len() == MAX_RECENT {
             known.pop_front();
         }
-        known.push_back((recent, granted.clone()));
-        Ok(granted)
+        known.push_back((recent, issued.clone()));
+        Ok(issued)
     }
 
     fn cached_cert(&self, recent: &RecentJoin) -> Option<IssuedCert> {
         let known = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
-        let (_, granted) = known.iter().find(|(known, _)| known == recent)?;
-        let there = matches!(self.registry.node(granted.node), RegisteredNode::Known { .. });
-        there.then(|| granted.clone())
+        let (_, issued) = known.iter().find(|(known, _)| known == recent)?;
+        let there = matches!(self.registry.node(issued.node), RegisteredNode::Known { .. });
+        there.then(|| issued.clone())
     }
 
     fn role(&self, ca: &RootCa, token: &str, from: SocketAddr) -> Result<Role, RpcError> {
@@ -173,9 +173,9 @@ impl Authority {
             return Err(RpcError::new(Code::PermissionDenied, text));
         }
         let to = Subject { node: peer.node, role, cluster: trusted.cluster };
-        let (granted, certificate) = self.sign(&trusted, csr, &to)?;
+        let (issued, certificate) = self.sign(&trusted, csr, &to)?;
         self.registry.renewed(peer.node, certificate).await?;
-        Ok(granted)
+        Ok(issued)
     }
 
     /// Whether a node was given no other certificate since. A machine that was off for long has its last one, and who came
@@ -186,7 +186,7 @@ impl Authority {
     }
 
     fn sign(&self, trusted: &ClusterTrust, csr: &str, to: &Subject) -> Result<(IssuedCert, Certificate), RpcError> {
-        let chain = ca::issue(&trusted.ca, csr, to, self.clock.system_time(), trusted.life).map_err(refuse)?;
+        let chain = ca::issue(&trusted.ca, csr, to, self.clock.system_time(), trusted.validity).map_err(refuse)?;
         let certificate = to_record(&chain, csr).map_err(|error| RpcError::new(Code::Internal, error.to_string()))?;
         let roots = Bytes::from(ca::roots(&trusted.ca));
         Ok((IssuedCert { node: to.node, chain: Bytes::from(chain), roots }, certificate))

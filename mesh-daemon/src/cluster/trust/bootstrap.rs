@@ -29,11 +29,11 @@ pub enum BootstrapError {
 pub fn bootstrap(
     cluster: ClusterId,
     node: NodeId,
-    life: Duration,
+    validity: Duration,
     clock: &Clock,
 ) -> Result<(RootCa, Joined), BootstrapError> {
     let trust = ca::bootstrap(clock.system_time())?;
-    let joined = bootstrap_existing(&trust, cluster, node, life, clock)?;
+    let joined = bootstrap_existing(&trust, cluster, node, validity, clock)?;
     Ok((trust, joined))
 }
 
@@ -45,11 +45,11 @@ pub fn bootstrap_existing(
     trust: &RootCa,
     cluster: ClusterId,
     node: NodeId,
-    life: Duration,
+    validity: Duration,
     clock: &Clock,
 ) -> Result<Joined, BootstrapError> {
     let (key, csr) = Keys::request()?;
     let to = Subject { node, role: Role::Manager, cluster };
-    let chain = ca::issue(trust, &csr, &to, clock.system_time(), life)?;
+    let chain = ca::issue(trust, &csr, &to, clock.system_time(), validity)?;
     Ok(Joined { keys: Keys { chain, key, data_keys: Vec::new() }, roots: ca::roots(trust) })
 }

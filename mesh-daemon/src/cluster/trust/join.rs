@@ -43,8 +43,8 @@ impl JoinError {
     /// Whether another attempt, or another manager, may have another answer.
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::Refused(refusal) => {
-                matches!(refusal.code, Code::Unavailable | Code::DeadlineExceeded | Code::Aborted | Code::Cancelled)
+            Self::Refused(rpc_error) => {
+                matches!(rpc_error.code, Code::Unavailable | Code::DeadlineExceeded | Code::Aborted | Code::Cancelled)
             }
             Self::Answer { .. } => true,
             Self::Token(_) | Self::Fingerprint(_) | Self::Key(_) | Self::NoAddress => false,
@@ -114,13 +114,13 @@ impl JoinAttempt<'_> {
         let root = self.root_matching_token(roots)?;
         // From here on the other side has shown a certificate of that root: the token's secret is safe with it.
         let link = ManagerClient::anonymous(network, self.address, &root, clock)?;
-        let granted = link.join(self.csr, self.token, self.availability, self.data_path, deadline).await?;
+        let issued = link.join(self.csr, self.token, self.availability, self.data_path, deadline).await?;
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| wrong("certificates that are not PEM"));
-        let keys = Keys { chain: text(&granted.chain)?, key: self.key.to_owned(), data_keys: Vec::new() };
-        if !keys.belong_together() || keys.identity().map(|own| own.node) != Ok(granted.node) {
+        let keys = Keys { chain: text(&issued.chain)?, key: self.key.to_owned(), data_keys: Vec::new() };
+        if !keys.belong_together() || keys.identity().map(|own| own.node) != Ok(issued.node) {
             return Err(wrong("a certificate of another key or node"));
         }
-        Ok(Joined { keys, roots: text(&granted.roots)? })
+        Ok(Joined { keys, roots: text(&issued.roots)? })
     }
 
     /// Of several roots, the one that the token names; that there are others is for the manager to say once it is

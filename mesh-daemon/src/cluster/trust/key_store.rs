@@ -111,12 +111,12 @@ impl KeyStore {
     /// # Errors
     /// If it does not serve, or cannot be written.
     pub fn adopt(files: NodeFiles, joined: Joined, clock: Clock) -> Result<Self, KeyStoreError> {
-        let keeper = Self::with(files, joined.keys, joined.roots, None, clock)?;
-        let held = keeper.state();
-        keeper.files.save_roots(&held.roots)?;
-        keeper.files.save(&held.keys, None)?;
+        let key_store = Self::with(files, joined.keys, joined.roots, None, clock)?;
+        let held = key_store.state();
+        key_store.files.save_roots(&held.roots)?;
+        key_store.files.save(&held.keys, None)?;
         drop(held);
-        Ok(keeper)
+        Ok(key_store)
     }
 
     fn with(

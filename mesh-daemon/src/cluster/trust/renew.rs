@@ -49,7 +49,7 @@ pub enum RenewError {
 
 /// The renewing of one node's certificate.
 pub struct Renewal {
-    keeper: Arc<KeyStore>,
+    key_store: Arc<KeyStore>,
     peers: Arc<Peers>,
     managers: Box<dyn Fn() -> Vec<ManagerAddr> + Send + Sync>,
     chance: Box<dyn Fn() -> f64 + Send + Sync>,
@@ -60,13 +60,13 @@ pub struct Renewal {
 impl Renewal {
     /// Renews what the keeper holds. `managers` says whom to ask; `chance` draws from 0 to 1.
     pub fn new(
-        keeper: Arc<KeyStore>,
+        key_store: Arc<KeyStore>,
         peers: Arc<Peers>,
         clock: Clock,
         managers: impl Fn() -> Vec<ManagerAddr> + Send + Sync + 'static,
         chance: impl Fn() -> f64 + Send + Sync + 'static,
     ) -> Self {
-        Self { keeper, peers, managers: Box::new(managers), chance: Box::new(chance), clock, now: Notify::new() }
+        Self { key_store, peers, managers: Box::new(managers), chance: Box::new(chance), clock, now: Notify::new() }
     }
 
     /// A manager said: at once.
@@ -100,7 +100,7 @@ impl Renewal {
     }
 
     async fn due(&self, chance: f64) {
-        let at = renew_at(&self.keeper.credentials().identity(), chance);
+        let at = renew_at(&self.key_store.credentials().identity(), chance);
         while let Ok(left) = at.duration_since(self.clock.system_time()) {
             tokio::time::sleep(left.min(POLL_INTERVAL)).await;
         }
@@ -119,20 +119,20 @@ impl Renewal {
         for ManagerAddr { node, address, .. } in managers {
             let asked = async { self.peers.to(&address, Some(node))?.renew(&csr, CALL_TIMEOUT).await };
             match asked.await {
-                Ok(granted) => return self.install(key, granted, address).await,
+                Ok(issued) => return self.install(key, issued, address).await,
                 Err(source) => last = RenewError::Refused { address, source },
             }
         }
         Err(last)
     }
 
-    async fn install(&self, key: String, granted: IssuedCert, address: String) -> Result<(), RenewError> {
+    async fn install(&self, key: String, issued: IssuedCert, address: String) -> Result<(), RenewError> {
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec());
-        let (Ok(chain), Ok(roots)) = (text(&granted.chain), text(&granted.roots)) else {
+        let (Ok(chain), Ok(roots)) = (text(&issued.chain), text(&issued.roots)) else {
             return Err(RenewError::Answer { address });
         };
-        let keeper = self.keeper.clone();
-        let taken = tokio::task::spawn_blocking(move || keeper.renewed(&key, &chain, &roots)).await;
+        let key_store = self.key_store.clone();
+        let taken = tokio::task::spawn_blocking(move || key_store.renewed(&key, &chain, &roots)).await;
         match taken {
             Ok(taken) => taken.map_err(RenewError::Keep),
             // The runtime is shutting down: the next start renews.

@@ -15,8 +15,8 @@ impl Registry for Store {
         let view = self.view();
         let missing = || RpcError::new(Code::Unavailable, "this manager does not know its cluster yet");
         let cluster = view.cluster().ok_or_else(missing)?;
-        let life = cluster.spec.ca.node_cert_expiry;
-        Ok(ClusterTrust { cluster: cluster.id, ca: cluster.root_ca.clone(), life })
+        let validity = cluster.spec.ca.node_cert_expiry;
+        Ok(ClusterTrust { cluster: cluster.id, ca: cluster.root_ca.clone(), validity })
     }
 
     fn node(&self, node: NodeId) -> RegisteredNode {
@@ -30,16 +30,16 @@ impl Registry for Store {
         }
     }
 
-    async fn admit(&self, newcomer: JoiningNode) -> Result<(), RpcError> {
+    async fn admit(&self, joining: JoiningNode) -> Result<(), RpcError> {
         let (view, unfit) = (self.view(), |why| RpcError::new(Code::FailedPrecondition, why));
-        view.cluster().map_or(Ok(()), |cluster| cluster.is_read_by(newcomer.format)).map_err(unfit)?;
-        if let Some(vtep) = newcomer.data_path {
+        view.cluster().map_or(Ok(()), |cluster| cluster.is_read_by(joining.format)).map_err(unfit)?;
+        if let Some(vtep) = joining.data_path {
             Node::check_tunnels(&[vtep], view.nodes().iter().map(AsRef::as_ref)).map_err(unfit)?;
         }
-        let mut node = Node::new(newcomer.node, newcomer.role);
-        node.spec.availability = newcomer.availability;
-        node.certificate = newcomer.certificate;
-        node.status.addr = newcomer.from.ip().to_canonical().to_string();
+        let mut node = Node::new(joining.node, joining.role);
+        node.spec.availability = joining.availability;
+        node.certificate = joining.certificate;
+        node.status.addr = joining.from.ip().to_canonical().to_string();
         let issued = node.certificate.certificate.clone();
         let update = |tx: &mut Tx| {
             check_issuer(tx, &issued)?;

@@ -40,8 +40,8 @@ fn ten_failures_are_free_and_each_six_seconds_give_one_back() {
         assert!(may(200));
         attempts.failed(from, at(200));
     }
-    let refusal = attempts.may_try(from, at(200)).unwrap_err();
-    assert_eq!(refusal.text, "too many attempts to join from 192.0.2.1: try again in 7 s");
+    let rpc_error = attempts.may_try(from, at(200)).unwrap_err();
+    assert_eq!(rpc_error.text, "too many attempts to join from 192.0.2.1: try again in 7 s");
 }
 
 #[test]
@@ -107,8 +107,8 @@ async fn a_managers_store_is_its_registry() {
     };
     let refused = authority.issue(asked(csr.clone(), old(proof("192.0.2.9")))).await.unwrap_err();
     assert!(refused.text.contains("meshd of this node reads up to 1: install a newer one"), "{refused}");
-    let granted = authority.issue(asked(csr, proof("192.0.2.9"))).await.unwrap();
-    let peer = Peer::from_certificate(pem::parse(&granted.chain).unwrap().contents()).unwrap();
+    let issued = authority.issue(asked(csr, proof("192.0.2.9"))).await.unwrap();
+    let peer = Peer::from_certificate(pem::parse(&issued.chain).unwrap().contents()).unwrap();
     let recorded = |store: &Store| store.view().nodes().get(node).unwrap().clone();
     let made = recorded(&store);
     assert_eq!((made.role, made.spec.availability), (Role::Worker, Availability::Pause));
@@ -129,8 +129,8 @@ async fn a_managers_store_is_its_registry() {
     store.update(|tx| tx.modify::<Cluster>(cluster, forget)).await.unwrap();
     assert_eq!(authority.admits(&peer).unwrap_err().code, Code::PermissionDenied);
     let (_, csr) = Keys::request().unwrap();
-    let refusal = authority.issue(asked(csr, JoinProof::Certificate(peer))).await.unwrap_err();
-    assert_eq!(refusal.code, Code::PermissionDenied);
+    let rpc_error = authority.issue(asked(csr, JoinProof::Certificate(peer))).await.unwrap_err();
+    assert_eq!(rpc_error.code, Code::PermissionDenied);
 }
 
 /// A manager whose log has yet to say who leads must take that log; one that knows better must not.
@@ -143,8 +143,8 @@ async fn records_decide_who_is_a_manager_unless_its_certificate_is_newer() {
     own.root_ca = bootstrap(cluster, founder, own.spec.ca.node_cert_expiry, &Clock::new(move || now)).unwrap().0;
     let issued = |role, after: u64| {
         let (_, csr) = Keys::request().unwrap();
-        let (to, life) = (Subject { node: peer_id, role, cluster }, Duration::from_secs(90 * 86_400));
-        let chain = ca::issue(&own.root_ca, &csr, &to, now + Duration::from_secs(after), life).unwrap();
+        let (to, validity) = (Subject { node: peer_id, role, cluster }, Duration::from_secs(90 * 86_400));
+        let chain = ca::issue(&own.root_ca, &csr, &to, now + Duration::from_secs(after), validity).unwrap();
         Peer::from_certificate(pem::parse(&chain).unwrap().contents()).unwrap()
     };
     let authority = |named: Vec<NodeId>| {

@@ -37,16 +37,16 @@ struct Chunk<'a> {
 }
 
 /// Cuts news; `json` has an item as this node reads it.
-pub(super) fn split<'a>(news: &'a AssignmentChanges, json: impl Fn(&'a EncodedItem) -> Cow<'a, RawValue>) -> Chunks {
+pub(super) fn split<'a>(changes: &'a AssignmentChanges, json: impl Fn(&'a EncodedItem) -> Cow<'a, RawValue>) -> Chunks {
     let mut cut = Chunks::default();
-    let (mut piece, mut bytes) = (Chunk::default(), 0);
-    for gone in news.gone.chunks(CHUNK_BYTES / KEY_BYTES) {
-        if !piece.gone.is_empty() {
-            cut.bodies.push(write(&Chunk { more: true, ..std::mem::take(&mut piece) }));
+    let (mut chunk, mut bytes) = (Chunk::default(), 0);
+    for gone in changes.gone.chunks(CHUNK_BYTES / KEY_BYTES) {
+        if !chunk.gone.is_empty() {
+            cut.bodies.push(write(&Chunk { more: true, ..std::mem::take(&mut chunk) }));
         }
-        (piece.gone, bytes) = (gone, gone.len() * KEY_BYTES);
+        (chunk.gone, bytes) = (gone, gone.len() * KEY_BYTES);
     }
-    for told in &news.set {
+    for told in &changes.set {
         let json = json(told);
         let size = json.get().len();
         if size > MAX_ITEM {
@@ -54,12 +54,12 @@ pub(super) fn split<'a>(news: &'a AssignmentChanges, json: impl Fn(&'a EncodedIt
             continue;
         }
         if bytes > 0 && bytes + size > CHUNK_BYTES {
-            cut.bodies.push(write(&Chunk { more: true, ..std::mem::take(&mut piece) }));
+            cut.bodies.push(write(&Chunk { more: true, ..std::mem::take(&mut chunk) }));
             bytes = 0;
         }
         bytes += size;
-        piece.set.push(json);
+        chunk.set.push(json);
     }
-    cut.bodies.push(write(&piece));
+    cut.bodies.push(write(&chunk));
     cut
 }

@@ -219,16 +219,16 @@ impl Feed {
             let counts = |(version, key): &(u64, ItemKey)| *version > since || self.topics(*key).contains(topic);
             keys.extend(self.after(*topic, 0).filter(counts).map(|(_, key)| key));
         }
-        let mut news = AssignmentChanges { complete, version: self.version, ..AssignmentChanges::default() };
+        let mut changes = AssignmentChanges { complete, version: self.version, ..AssignmentChanges::default() };
         for key in keys {
             let entry = self.entries.get(&key).filter(|entry| entry.topics.iter().any(follows));
             match entry.and_then(|entry| entry.item.as_ref()) {
-                Some(item) => news.set.push(Arc::clone(item)),
+                Some(item) => changes.set.push(Arc::clone(item)),
                 None if complete => {}
-                None => news.gone.push(key),
+                None => changes.gone.push(key),
             }
         }
-        news
+        changes
     }
 }
 

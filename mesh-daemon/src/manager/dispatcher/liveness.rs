@@ -33,28 +33,31 @@ pub(super) struct Heartbeats {
 ///
 /// Whether traffic goes to it is no matter of this: membership says that, within a second. This is about its tasks, which are
 /// made anew elsewhere: a link that fails for a moment, or a machine that is busy, is no reason for that.
-pub(super) fn evaluate(node: &Node, signs: Heartbeats) -> Option<(NodeState, &'static str)> {
+pub(super) fn evaluate(node: &Node, heartbeats: Heartbeats) -> Option<(NodeState, &'static str)> {
     // With the default of 5 s the tasks of a dead machine run elsewhere within 5 s.
-    let patience =
-        if signs.dead { signs.period * 4 / 5 } else { signs.period * MAX_MISSED_HEARTBEATS }.max(RECENT_HEARTBEAT);
-    let now = match signs.heard {
-        Some(heard) if signs.connected && heard < RECENT_HEARTBEAT => (NodeState::Ready, ""),
+    let timeout = if heartbeats.dead { heartbeats.period * 4 / 5 } else { heartbeats.period * MAX_MISSED_HEARTBEATS }
+        .max(RECENT_HEARTBEAT);
+    let now = match heartbeats.heard {
+        Some(heard) if heartbeats.connected && heard < RECENT_HEARTBEAT => (NodeState::Ready, ""),
         // Its tasks run and its packet path is in force: as long as its place is held it keeps them, and gets no more.
-        heard if signs.away => {
-            let is_short = heard.unwrap_or(signs.known) < signs.period;
+        heard if heartbeats.away => {
+            let is_short = heard.unwrap_or(heartbeats.known) < heartbeats.period;
             if is_short || node.status.state == NodeState::Down {
                 return None;
             }
             (NodeState::Disconnected, "its daemon is away, and its tasks run on")
         }
-        Some(heard) if signs.connected && heard < patience => (NodeState::Ready, ""),
+        Some(heard) if heartbeats.connected && heard < timeout => (NodeState::Ready, ""),
         // Another leader knew that its place is held. Membership may have forgotten it, if all daemons have started anew since.
-        None if node.status.state == NodeState::Disconnected && !signs.dead && signs.known < RESTART_GRACE => {
+        None if node.status.state == NodeState::Disconnected
+            && !heartbeats.dead
+            && heartbeats.known < RESTART_GRACE =>
+        {
             return None;
         }
-        heard if heard.unwrap_or(signs.known) < patience => return None,
-        _ if signs.dead => (NodeState::Down, "membership reports the node dead"),
-        Some(_) if signs.connected => (NodeState::Down, "heartbeat failure"),
+        heard if heard.unwrap_or(heartbeats.known) < timeout => return None,
+        _ if heartbeats.dead => (NodeState::Down, "membership reports the node dead"),
+        Some(_) if heartbeats.connected => (NodeState::Down, "heartbeat failure"),
         Some(_) => (NodeState::Down, "heartbeat failure: the session ended"),
         None => (NodeState::Down, "the node has not come to the leader"),
     };

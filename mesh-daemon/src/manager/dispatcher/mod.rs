@@ -94,7 +94,7 @@ struct Inner {
     clock: Clock,
     /// Tells this run of the manager from all others.
     run: u64,
-    board: Mutex<AssignmentSet>,
+    assignment_set: Mutex<AssignmentSet>,
     common: Mutex<(Version, Arc<Common>)>,
     changed: watch::Sender<u64>,
     sessions: Mutex<Sessions>,
@@ -176,7 +176,7 @@ impl Dispatcher {
             leader: Box::new(leader),
             clock,
             run,
-            board: Mutex::default(),
+            assignment_set: Mutex::default(),
             common: Mutex::default(),
             changed: watch::Sender::new(0),
             sessions: Mutex::default(),
@@ -194,7 +194,7 @@ impl Dispatcher {
         let mut look = tokio::time::interval(POLL_INTERVAL);
         loop {
             tokio::select! {
-                notice = watch.next() => match notice {
+                watch_event = watch.next() => match watch_event {
                     None => return,
                     Some(WatchEvent::Transaction(transaction)) => {
                         inner.assignment_set().handle_event(&transaction.view, &transaction.events);
@@ -328,10 +328,10 @@ impl rpc::Dispatcher for Dispatcher {
         payloads::chunk(&self.inner.store.view(), from.node, id, offset)
     }
 
-    async fn standalone(&self, from: Peer, wish: bytes::Bytes) -> Result<bytes::Bytes, RpcError> {
-        let wish = session::read(&wish, "standalone container")?;
+    async fn standalone(&self, from: Peer, container_request: bytes::Bytes) -> Result<bytes::Bytes, RpcError> {
+        let container_request = session::read(&container_request, "standalone container")?;
         let inner = &self.inner;
-        Ok(session::write(&standalone::execute(&inner.store, from.node, wish, inner.clock.now()).await?))
+        Ok(session::write(&standalone::execute(&inner.store, from.node, container_request, inner.clock.now()).await?))
     }
 }
 
@@ -360,7 +360,7 @@ impl Inner {
     }
 
     fn assignment_set(&self) -> MutexGuard<'_, AssignmentSet> {
-        self.board.lock().unwrap_or_else(PoisonError::into_inner)
+        self.assignment_set.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn common(&self, view: &Tables) -> Arc<Common> {
@@ -478,15 +478,15 @@ impl Inner {
             let sessions = self.sessions();
             (self.applied_everywhere(&sessions), sessions.slowest())
         };
-        let mut board = self.assignment_set();
-        board.applied_everywhere(everywhere);
-        let draining: HashMap<_, _> = board.draining().collect();
+        let mut assignment_set = self.assignment_set();
+        assignment_set.applied_everywhere(everywhere);
+        let draining: HashMap<_, _> = assignment_set.draining().collect();
         let mut drains = self.drains.lock().unwrap_or_else(PoisonError::into_inner);
         drains.retain(|task, _| draining.contains_key(task));
         for (task, version) in draining {
             let begun = *drains.entry(task).or_insert_with(Instant::now);
             if begun.elapsed() >= drain_timeout(version, slowest) {
-                board.let_stop(task);
+                assignment_set.let_stop(task);
             }
         }
     }
@@ -507,7 +507,7 @@ impl Inner {
             // A manager may lead again: what it heard when it led before, or did not hear since, says nothing of now.
             let heard = live.map(|live| live.heard).filter(|heard| *heard >= since);
             let known = sessions.known.get(&node.id).copied().unwrap_or(since).max(since);
-            let signs = Heartbeats {
+            let heartbeats = Heartbeats {
                 connected: live.is_some_and(|live| live.connected),
                 heard: heard.map(|heard| heard.elapsed()),
                 dead: presence.dead.contains(&node.id),
@@ -518,14 +518,15 @@ impl Inner {
             // Who judges is there, however late its own agent's words come.
             let leads = node.manager.as_ref().is_some_and(|manager| manager.leader);
             // A machine that has lost its files comes as another node, and answers for the former one too.
-            let is_replaced = !signs.connected && node.gossip_addr.is_some_and(|address| addresses.contains(&address));
+            let is_replaced =
+                !heartbeats.connected && node.gossip_addr.is_some_and(|address| addresses.contains(&address));
             let judged = if is_replaced {
                 let replaced = (NodeState::Down, "another node has joined at its address");
                 (node.status.state != NodeState::Down).then_some(replaced)
             } else if is_unreached && presence.alive.contains(&node.id) {
-                evaluate(node, signs).map(evaluate_isolated).filter(|(state, _)| *state != node.status.state)
+                evaluate(node, heartbeats).map(evaluate_isolated).filter(|(state, _)| *state != node.status.state)
             } else {
-                evaluate(node, signs)
+                evaluate(node, heartbeats)
             };
             let judged = judged.filter(|(state, _)| *state != NodeState::Down || !leads);
             judged.map(|(state, message)| (node.id, state, message))

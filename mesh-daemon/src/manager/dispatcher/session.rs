@@ -109,7 +109,7 @@ impl Session {
             match next.unwrap_or_else(|| Err(session.inner.not_leading())) {
                 Ok(Some(down)) => Some((Ok(down), Some(session))),
                 Ok(None) => None,
-                Err(refusal) => Some((Err(refusal), None)),
+                Err(rpc_error) => Some((Err(rpc_error), None)),
             }
         })
         .boxed()
@@ -220,23 +220,25 @@ impl Session {
     }
 
     fn send_assignments(&mut self) {
-        let news = self.inner.changes_since(self.node, self.looked);
-        let version = news.version;
-        if !news.complete && news.set.is_empty() && news.gone.is_empty() {
+        let changes = self.inner.changes_since(self.node, self.looked);
+        let version = changes.version;
+        if !changes.complete && changes.set.is_empty() && changes.gone.is_empty() {
             self.advance_version(version);
             return;
         }
         let view = self.inner.store.view();
-        let cut = chunks::split(&news, |told| match &**told {
+        let cut = chunks::split(&changes, |told| match &**told {
             Item::Task(assigned) if !self.fetches_payloads => {
                 Cow::Owned(feed::json(&Item::Task(Box::new(payloads::with_payloads(&view, assigned)))))
             }
-            Item::Task(assigned) if self.format >= format::PROGRESS && !news.complete && told.base <= self.looked => {
+            Item::Task(assigned)
+                if self.format >= format::PROGRESS && !changes.complete && told.base <= self.looked =>
+            {
                 Cow::Owned(feed::json(&assigned.progress()))
             }
             _ => Cow::Borrowed(told.json()),
         });
-        let mut since = if news.complete { 0 } else { self.sent };
+        let mut since = if changes.complete { 0 } else { self.sent };
         for body in cut.bodies {
             self.outbox.push_back(ManagerMessage::Assignments { version, since, body });
             since = version;

@@ -21,30 +21,30 @@ pub(super) fn plan<'a>(
     let mut staying = Vec::new();
     let view = context.view;
     for node in view.nodes().iter() {
-        let place = SlotId::Node(node.id);
-        let slot = slots.get(&place).filter(|slot| context.is_filled(service, slot));
+        let slot_id = SlotId::Node(node.id);
+        let slot = slots.get(&slot_id).filter(|slot| context.is_filled(service, slot));
         match (eligibility(service, node), slot) {
             (NodeEligibility::Wanted, None) => {
-                plan.steps.push(Action::Create(context.task(service, place, TaskState::Running)));
+                plan.actions.push(Action::Create(context.task(service, slot_id, TaskState::Running)));
             }
             (NodeEligibility::Wanted | NodeEligibility::Kept, Some(slot)) => staying.push(slot),
-            (NodeEligibility::Unwanted, Some(slot)) => stop(slot, plan),
-            (NodeEligibility::Kept | NodeEligibility::Unwanted, None) => {}
+            (NodeEligibility::Ineligible, Some(slot)) => stop(slot, plan),
+            (NodeEligibility::Kept | NodeEligibility::Ineligible, None) => {}
         }
     }
-    let gone = slots.values().filter(|slot| match slot.place {
+    let gone = slots.values().filter(|slot| match slot.slot_id {
         SlotId::Node(node) => view.nodes().get(node).is_none(),
         SlotId::Slot(_) => true, // not placed by this rule: the service was not global, or its node is gone
     });
     for slot in gone {
         let tasks = slot.tasks.iter().filter(|task| task.desired_state < TaskState::Remove);
-        plan.steps.extend(tasks.map(|task| Action::Want { task: task.id, state: TaskState::Remove }));
+        plan.actions.extend(tasks.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));
     }
     staying
 }
 
 fn stop(slot: &Slot, plan: &mut Plan) {
-    plan.steps.extend(slot.live().map(|task| Action::Want { task: task.id, state: TaskState::Shutdown }));
+    plan.actions.extend(slot.live().map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }));
 }
 
 enum NodeEligibility {
@@ -53,15 +53,15 @@ enum NodeEligibility {
     /// It keeps the one it has.
     Kept,
     /// It should have none. A node that is down is among these, so that an update need not wait for it.
-    Unwanted,
+    Ineligible,
 }
 
 fn eligibility(service: &Service, node: &Node) -> NodeEligibility {
     if !node_matches(node, &service.spec.task.placement.constraints) || node.status.state == NodeState::Down {
-        return NodeEligibility::Unwanted;
+        return NodeEligibility::Ineligible;
     }
     match (node.availability(), node.status.state) {
-        (Availability::Drain, _) => NodeEligibility::Unwanted,
+        (Availability::Drain, _) => NodeEligibility::Ineligible,
         (Availability::Active, NodeState::Ready) => NodeEligibility::Wanted,
         (Availability::Active | Availability::Pause, _) => NodeEligibility::Kept,
     }

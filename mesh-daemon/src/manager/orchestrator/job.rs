@@ -19,11 +19,11 @@ pub(super) fn begin(context: &Context<'_>, service: &Service, slots: &BTreeMap<S
     let iteration = service.spec_version;
     if service.job_status.map(|status| status.iteration) != Some(iteration) {
         let status = JobStatus { iteration, last_execution: Some(context.now) };
-        plan.steps.push(Action::Job { service: service.id, status });
+        plan.actions.push(Action::Job { service: service.id, status });
     }
     let old = slots.values().flat_map(|slot| &slot.tasks).filter(|task| !is_of_run(service, task));
     let old = old.filter(|task| task.desired_state < TaskState::Remove);
-    plan.steps.extend(old.map(|task| Action::Want { task: task.id, state: TaskState::Remove }));
+    plan.actions.extend(old.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));
 }
 
 /// So many runs to their end, at most so many at once.
@@ -42,21 +42,21 @@ pub(super) fn replicated(
     };
     let (mut busy, mut free) = (0, Vec::new());
     for number in 1..=total {
-        let place = SlotId::Slot(number);
-        match slots.get(&place).map(states) {
+        let slot_id = SlotId::Slot(number);
+        match slots.get(&slot_id).map(states) {
             Some((true, ..)) => {}
             Some((_, true, _)) => busy += 1,
             // A place whose task failed for good is not tried again.
             Some((.., true)) => {}
-            Some(_) | None => free.push(place),
+            Some(_) | None => free.push(slot_id),
         }
         if free.len() > usize::try_from(max_concurrent).unwrap_or(usize::MAX) {
             break;
         }
     }
     let room = usize::try_from(max_concurrent).unwrap_or(usize::MAX).saturating_sub(busy);
-    for place in free.into_iter().take(room) {
-        plan.steps.push(Action::Create(context.task(service, place, TaskState::Complete)));
+    for slot_id in free.into_iter().take(room) {
+        plan.actions.push(Action::Create(context.task(service, slot_id, TaskState::Complete)));
     }
 }
 
@@ -71,13 +71,13 @@ pub(super) fn global<'a>(
 ) -> Vec<&'a Slot> {
     let (view, mut staying) = (context.view, Vec::new());
     for node in view.nodes().iter() {
-        let place = SlotId::Node(node.id);
-        let slot = slots.get(&place);
+        let slot_id = SlotId::Node(node.id);
+        let slot = slots.get(&slot_id);
         let has = slot.is_some_and(|slot| slot.tasks.iter().any(|task| is_of_run(service, task)));
         let is_drained = node.availability() == Availability::Drain;
         if is_drained || !node_matches(node, &service.spec.task.placement.constraints) {
             let undone = slot.into_iter().flat_map(Slot::live).filter(|task| task.status.state != TaskState::Complete);
-            plan.steps.extend(undone.map(|task| Action::Want { task: task.id, state: TaskState::Remove }));
+            plan.actions.extend(undone.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));
             continue;
         }
         if node.status.state == NodeState::Down {
@@ -85,14 +85,14 @@ pub(super) fn global<'a>(
         }
         let takes = node.takes_tasks();
         if !has && takes {
-            plan.steps.push(Action::Create(context.task(service, place, TaskState::Complete)));
+            plan.actions.push(Action::Create(context.task(service, slot_id, TaskState::Complete)));
         }
         staying.extend(slot);
     }
-    let is_gone = |slot: &&Slot| !matches!(slot.place, SlotId::Node(node) if view.nodes().get(node).is_some());
+    let is_gone = |slot: &&Slot| !matches!(slot.slot_id, SlotId::Node(node) if view.nodes().get(node).is_some());
     let gone = slots.values().filter(is_gone).flat_map(|slot| &slot.tasks);
     let gone = gone.filter(|task| task.desired_state < TaskState::Remove);
-    plan.steps.extend(gone.map(|task| Action::Want { task: task.id, state: TaskState::Remove }));
+    plan.actions.extend(gone.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));
     staying
 }
 

@@ -53,7 +53,7 @@ pub struct Orchestrator {
 #[derive(Debug, Default)]
 pub struct Plan {
     /// What to change.
-    pub steps: Vec<Action>,
+    pub actions: Vec<Action>,
     /// When to look again.
     pub wake: Option<Timestamp>,
 }
@@ -74,7 +74,7 @@ struct Context<'a> {
 
 impl Context<'_> {
     /// A new task for a place.
-    fn task(&mut self, service: &Service, place: SlotId, desired: TaskState) -> Box<Task> {
+    fn task(&mut self, service: &Service, slot_id: SlotId, desired: TaskState) -> Box<Task> {
         let mut task = Task::new((self.ids)(), Some(service.id), template(service));
         task.spec_version = service.spec_version;
         task.service_name.clone_from(&service.spec.annotations.name);
@@ -83,7 +83,7 @@ impl Context<'_> {
         "created".clone_into(&mut task.status.message);
         task.status.timestamp = self.now;
         task.job_iteration = service.spec.mode.is_job().then_some(service.spec_version);
-        match place {
+        match slot_id {
             SlotId::Slot(number) => task.slot = number,
             SlotId::Node(node) => task.node_id = Some(node),
         }
@@ -96,7 +96,7 @@ impl Context<'_> {
             task.desired_state == TaskState::Shutdown
                 && task.status.state.is_terminal()
                 && task.status.state != TaskState::Shutdown
-                && !self.memory.restarts.should_restart(service, slot.place, task, self.now)
+                && !self.memory.restarts.should_restart(service, slot.slot_id, task, self.now)
         });
         slot.is_live() || ended
     }
@@ -117,7 +117,7 @@ impl Orchestrator {
             self.memory.updates.forget(id);
             self.memory.moves.forget(id);
             let tasks = slot::tasks(view, id).filter(|task| task.desired_state < TaskState::Remove);
-            plan.steps.extend(tasks.map(|task| Action::Want { task: task.id, state: TaskState::Remove }));
+            plan.actions.extend(tasks.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));
             reaper::plan(view, id, 0, &mut plan);
             return plan;
         };
@@ -148,7 +148,7 @@ impl Orchestrator {
             let live = slot.live().filter(|task| task.desired_state == TaskState::Ready);
             for task in live {
                 match restart::start(view, slot, task, now) {
-                    Start::Now => plan.steps.push(Action::Want { task: task.id, state: goal(service) }),
+                    Start::Now => plan.actions.push(Action::SetDesiredState { task: task.id, state: goal(service) }),
                     Start::At(time) => plan.wake_at(time),
                 }
             }
@@ -190,12 +190,12 @@ fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan
 fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task, plan: &mut Plan) {
     // Another of the place may have come already: of a change that starts the new one first.
     let has_other = slot.live().any(|other| other.id != task.id);
-    if has_other || !context.memory.restarts.should_restart(service, slot.place, task, context.now) {
-        plan.steps.push(Action::Want { task: task.id, state: TaskState::Shutdown });
+    if has_other || !context.memory.restarts.should_restart(service, slot.slot_id, task, context.now) {
+        plan.actions.push(Action::SetDesiredState { task: task.id, state: TaskState::Shutdown });
         if !has_other && task.status.state.is_terminal() {
             let why = restart::why_not(task);
             let reason = if task.status.err.is_empty() { why } else { format!("{}; {why}", task.status.err) };
-            plan.steps.push(Action::Says { task: task.id, reason });
+            plan.actions.push(Action::SetMessage { task: task.id, reason });
         }
         return;
     }
@@ -205,8 +205,8 @@ fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Tas
         plan.wake_at(time);
         return;
     }
-    context.memory.restarts.add(service, slot.place, task.id, context.now);
-    plan.steps.push(Action::Replace { old: task.id, new: context.task(service, slot.place, TaskState::Ready) });
+    context.memory.restarts.add(service, slot.slot_id, task.id, context.now);
+    plan.actions.push(Action::Replace { old: task.id, new: context.task(service, slot.slot_id, TaskState::Ready) });
 }
 
 /// A task leaves a node where it is not to be in the order in which its service changes: with `start-first` it
@@ -218,13 +218,13 @@ fn leave(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task,
     if others().any(|other| other.status.state == TaskState::Running || has_no_node(other))
         || (others().next().is_some() && !starts_first)
     {
-        plan.steps.push(Action::Want { task: task.id, state: TaskState::Shutdown });
+        plan.actions.push(Action::SetDesiredState { task: task.id, state: TaskState::Shutdown });
     } else if others().next().is_none() {
         if starts_first {
-            plan.steps.push(Action::Create(context.task(service, slot.place, TaskState::Running)));
+            plan.actions.push(Action::Create(context.task(service, slot.slot_id, TaskState::Running)));
         } else {
-            let new = context.task(service, slot.place, TaskState::Ready);
-            plan.steps.push(Action::Replace { old: task.id, new });
+            let new = context.task(service, slot.slot_id, TaskState::Ready);
+            plan.actions.push(Action::Replace { old: task.id, new });
         }
     }
 }

@@ -20,7 +20,7 @@ pub(super) fn plan(view: &Tables, service: ServiceId, limit: i64, plan: &mut Pla
         if task.desired_state == TaskState::Remove {
             let node_gone = task.node_id.is_some_and(|node| view.nodes().get(node).is_none());
             if is_finished(task) || node_gone {
-                plan.steps.push(Action::Remove(task.id));
+                plan.actions.push(Action::Remove(task.id));
             }
         } else if !is_live(task) && (is_finished(task) || is_forgotten(view, task)) {
             let node = task.node_id.filter(|_| task.slot == 0);
@@ -31,7 +31,7 @@ pub(super) fn plan(view: &Tables, service: ServiceId, limit: i64, plan: &mut Pla
     for tasks in ended.values_mut() {
         tasks.sort_by_key(|task| (task.meta.created_at, task.id));
         let surplus = tasks.len().saturating_sub(keep);
-        plan.steps.extend(tasks.iter().take(surplus).map(|task| Action::Remove(task.id)));
+        plan.actions.extend(tasks.iter().take(surplus).map(|task| Action::Remove(task.id)));
     }
 }
 

@@ -75,9 +75,9 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
     // Nodes come back without a word to this service.
     plan.wake_at(later(context.now, wait));
     let Some(moving) = candidate(context.view, service, slots, context.now) else { return };
-    let new = context.task(service, moving.place, TaskState::Running);
+    let new = context.task(service, moving.slot_id, TaskState::Running);
     context.memory.moves.services.insert(service.id, Move { new: new.id, begun: context.now, failures });
-    plan.steps.push(Action::Create(new));
+    plan.actions.push(Action::Create(new));
 }
 
 /// Nothing else is going on: every place has one task, which runs where it may and is what is wanted.
@@ -124,7 +124,7 @@ fn candidate<'a>(view: &Tables, service: &Service, slots: &[&'a Slot], now: Time
         }
     }
     let (from, fullest) = on_node.iter().max_by_key(|(node, slots)| (slots.len(), std::cmp::Reverse(**node)))?;
-    let slot = fullest.iter().max_by_key(|slot| slot.place)?;
+    let slot = fullest.iter().max_by_key(|slot| slot.slot_id)?;
     let moving = slot.live().next()?;
     let to = target(view, service, moving, now)?;
     let there = on_node.get(&to).map_or(0, Vec::len);
@@ -134,11 +134,11 @@ fn candidate<'a>(view: &Tables, service: &Service, slots: &[&'a Slot], now: Time
 /// Where the scheduler would put a task, were it not there yet.
 fn target(view: &Tables, service: &Service, moving: &Task, now: Timestamp) -> Option<NodeId> {
     let mut nodes: Vec<_> = view.nodes().iter().map(|node| Candidate::new(Arc::clone(node))).collect();
-    let places: BTreeMap<_, _> = view.nodes().iter().enumerate().map(|(place, node)| (node.id, place)).collect();
+    let slot_ids: BTreeMap<_, _> = view.nodes().iter().enumerate().map(|(slot_id, node)| (node.id, slot_id)).collect();
     let others = view.tasks().iter().filter(|task| task.id != moving.id && task.status.state >= TaskState::Assigned);
     for task in others {
-        let place = task.node_id.and_then(|node| places.get(&node));
-        if let Some(candidate) = place.and_then(|place| nodes.get_mut(*place)) {
+        let slot_id = task.node_id.and_then(|node| slot_ids.get(&node));
+        if let Some(candidate) = slot_id.and_then(|slot_id| nodes.get_mut(*slot_id)) {
             candidate.count(task);
         }
     }
@@ -147,7 +147,7 @@ fn target(view: &Tables, service: &Service, moving: &Task, now: Timestamp) -> Op
     task.service_id = Some(service.id);
     let decided = schedule(&mut nodes, &[Arc::new(task)], &Failures::default(), now);
     decided.into_iter().find_map(|decision| match decision {
-        Decision::Place { node, .. } => Some(node),
+        Decision::Assign { node, .. } => Some(node),
         Decision::Wait { .. } => None,
     })
 }

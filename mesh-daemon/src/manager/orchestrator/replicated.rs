@@ -24,21 +24,21 @@ pub(super) fn plan<'a>(
         let surplus = rank(&mut filled).split_off(wanted);
         for slot in surplus {
             let tasks = slot.tasks.iter().filter(|task| task.desired_state < TaskState::Remove);
-            plan.steps.extend(tasks.map(|task| Action::Want { task: task.id, state: TaskState::Remove }));
+            plan.actions.extend(tasks.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));
         }
         filled.truncate(wanted);
     }
-    let taken: BTreeSet<_> = filled.iter().map(|slot| slot.place).collect();
-    let free = (1..).map(SlotId::Slot).filter(|place| !taken.contains(place));
-    for place in free.take(wanted.saturating_sub(filled.len())) {
-        plan.steps.push(Action::Create(context.task(service, place, TaskState::Running)));
+    let taken: BTreeSet<_> = filled.iter().map(|slot| slot.slot_id).collect();
+    let free = (1..).map(SlotId::Slot).filter(|slot_id| !taken.contains(slot_id));
+    for slot_id in free.take(wanted.saturating_sub(filled.len())) {
+        plan.actions.push(Action::Create(context.task(service, slot_id, TaskState::Running)));
     }
     filled
 }
 
 /// Those to keep first: one a node before a second one anywhere, running ones before others.
 fn rank<'a>(slots: &mut Vec<&'a Slot>) -> Vec<&'a Slot> {
-    slots.sort_by_key(|slot| (!slot.runs(), slot.place));
+    slots.sort_by_key(|slot| (!slot.runs(), slot.slot_id));
     let mut on_node: BTreeMap<Option<NodeId>, usize> = BTreeMap::new();
     let mut ranked: Vec<_> = slots
         .iter()
@@ -46,10 +46,10 @@ fn rank<'a>(slots: &mut Vec<&'a Slot>) -> Vec<&'a Slot> {
             let node = slot.live().next().and_then(|task| task.node_id);
             let nth = on_node.entry(node).or_default();
             *nth += 1;
-            (!slot.runs(), *nth, slot.place, *slot)
+            (!slot.runs(), *nth, slot.slot_id, *slot)
         })
         .collect();
-    ranked.sort_by_key(|(idle, nth, place, _)| (*idle, *nth, *place));
+    ranked.sort_by_key(|(idle, nth, slot_id, _)| (*idle, *nth, *slot_id));
     *slots = ranked.into_iter().map(|(.., slot)| slot).collect();
     slots.clone()
 }

@@ -32,13 +32,13 @@ struct History {
 /// What was restarted, as long as this manager leads.
 #[derive(Debug, Default)]
 pub(super) struct Restarts {
-    places: HashMap<(ServiceId, SlotId), History>,
+    slot_ids: HashMap<(ServiceId, SlotId), History>,
 }
 
 impl Restarts {
     /// A task of this place is replaced because it ended.
-    pub(super) fn add(&mut self, service: &Service, place: SlotId, task: TaskId, now: Timestamp) {
-        let history = self.places.entry((service.id, place)).or_default();
+    pub(super) fn add(&mut self, service: &Service, slot_id: SlotId, task: TaskId, now: Timestamp) {
+        let history = self.slot_ids.entry((service.id, slot_id)).or_default();
         if history.version != service.spec_version {
             *history = History { version: service.spec_version, ..History::default() };
         }
@@ -53,11 +53,11 @@ impl Restarts {
     }
 
     pub(super) fn forget(&mut self, service: ServiceId) {
-        self.places.retain(|(of, _), _| *of != service);
+        self.slot_ids.retain(|(of, _), _| *of != service);
     }
 
     /// Whether a task that ended, or whose node is lost, is replaced.
-    pub(super) fn should_restart(&self, service: &Service, place: SlotId, task: &Task, now: Timestamp) -> bool {
+    pub(super) fn should_restart(&self, service: &Service, slot_id: SlotId, task: &Task, now: Timestamp) -> bool {
         let policy = &task.spec.restart;
         let ended_well = task.status.state == TaskState::Complete;
         let by_condition = match policy.condition {
@@ -67,17 +67,17 @@ impl Restarts {
         };
         by_condition
             && (policy.max_attempts == 0
-                || self.is_decided(service, place, task.id)
-                || self.attempts(service, place, policy.window, now) < policy.max_attempts)
+                || self.is_decided(service, slot_id, task.id)
+                || self.attempts(service, slot_id, policy.window, now) < policy.max_attempts)
     }
 
-    fn is_decided(&self, service: &Service, place: SlotId, task: TaskId) -> bool {
-        let history = self.places.get(&(service.id, place));
+    fn is_decided(&self, service: &Service, slot_id: SlotId, task: TaskId) -> bool {
+        let history = self.slot_ids.get(&(service.id, slot_id));
         history.is_some_and(|history| history.version == service.spec_version && history.last == Some(task))
     }
 
-    fn attempts(&self, service: &Service, place: SlotId, window: Duration, now: Timestamp) -> u64 {
-        let Some(history) = self.places.get(&(service.id, place)) else { return 0 };
+    fn attempts(&self, service: &Service, slot_id: SlotId, window: Duration, now: Timestamp) -> u64 {
+        let Some(history) = self.slot_ids.get(&(service.id, slot_id)) else { return 0 };
         if history.version != service.spec_version {
             return 0;
         }

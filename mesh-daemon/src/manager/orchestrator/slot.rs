@@ -22,7 +22,7 @@ pub(super) enum SlotId {
 /// A place with its tasks, oldest first.
 #[derive(Debug, Clone)]
 pub(super) struct Slot {
-    pub(super) place: SlotId,
+    pub(super) slot_id: SlotId,
     pub(super) tasks: Vec<Arc<Task>>,
 }
 
@@ -69,11 +69,11 @@ pub(super) fn slots(view: &Tables, service: &Service) -> BTreeMap<SlotId, Slot> 
     let is_global = service.spec.mode.is_global();
     let mut slots = BTreeMap::new();
     for task in tasks(view, service.id) {
-        let place = match task.node_id {
+        let slot_id = match task.node_id {
             Some(node) if is_global => SlotId::Node(node),
             _ => SlotId::Slot(task.slot),
         };
-        let slot = slots.entry(place).or_insert_with(|| Slot { place, tasks: Vec::new() });
+        let slot = slots.entry(slot_id).or_insert_with(|| Slot { slot_id, tasks: Vec::new() });
         slot.tasks.push(Arc::clone(task));
     }
     for slot in slots.values_mut() {

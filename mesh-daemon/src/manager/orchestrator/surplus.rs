@@ -38,7 +38,7 @@ pub(super) fn plan(
             if !is_outdone || (!claim.runs && moves.is_in_progress(service.id, task.id)) {
                 continue;
             }
-            plan.steps.push(Action::Want { task: task.id, state: TaskState::Shutdown });
+            plan.actions.push(Action::SetDesiredState { task: task.id, state: TaskState::Shutdown });
             for stopped in slot.tasks.iter_mut().filter(|other| other.id == task.id) {
                 Arc::make_mut(stopped).desired_state = TaskState::Shutdown;
             }

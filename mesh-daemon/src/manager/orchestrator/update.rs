@@ -25,7 +25,7 @@ use super::{Context, Plan};
 #[derive(Debug, Default)]
 struct Progress {
     version: Version,
-    places: usize,
+    slot_ids: usize,
     /// When a new task was first seen running.
     running: BTreeMap<TaskId, Timestamp>,
     failed: BTreeSet<TaskId>,
@@ -57,7 +57,7 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
         Some(UpdateState::Updating | UpdateState::RollbackStarted) => {}
         None | Some(UpdateState::Completed | UpdateState::RollbackCompleted) => {
             if !dirty.is_empty() {
-                plan.steps.push(Action::Update { service: service.id, status: begun(context.now) });
+                plan.actions.push(Action::Update { service: service.id, status: begun(context.now) });
             }
             context.memory.updates.forget(service.id);
             return;
@@ -70,7 +70,7 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
         let begun = service.update_status.as_ref().and_then(|status| status.started_at);
         let ended = slots.iter().flat_map(|slot| &slot.tasks).filter(|task| task.status.state.is_terminal());
         let earlier = ended.filter(|task| Some(task.meta.created_at) < begun).map(|task| task.id).collect();
-        *progress = Progress { version: service.spec_version, places: dirty.len(), earlier, ..Progress::default() };
+        *progress = Progress { version: service.spec_version, slot_ids: dirty.len(), earlier, ..Progress::default() };
     }
     progress.observe(service, slots, &config, context.now);
     if let Some(failed) = progress.too_many(&config) {
@@ -126,7 +126,7 @@ impl Progress {
     /// The task whose failure is one too many.
     #[expect(clippy::cast_precision_loss, reason = "SwarmKit compares as floating-point numbers, and places are few")]
     fn too_many(&self, config: &UpdateConfig) -> Option<TaskId> {
-        let share = self.failed.len() as f32 / self.places.max(1) as f32;
+        let share = self.failed.len() as f32 / self.slot_ids.max(1) as f32;
         self.failed.last().copied().filter(|_| share > config.max_failure_ratio)
     }
 }
@@ -154,13 +154,13 @@ fn act_on_failure(
         FailureAction::Continue => return false,
         // Never roll back a rollback.
         FailureAction::Pause | FailureAction::Rollback if is_rollback => {
-            plan.steps.push(pause(UpdateState::RollbackPaused, "rollback paused"));
+            plan.actions.push(pause(UpdateState::RollbackPaused, "rollback paused"));
         }
         FailureAction::Rollback if service.previous_spec.is_some() => {
-            plan.steps.push(Action::RollBack { service: service.id, message: why("update rolled back") });
+            plan.actions.push(Action::RollBack { service: service.id, message: why("update rolled back") });
         }
         FailureAction::Pause | FailureAction::Rollback => {
-            plan.steps.push(pause(UpdateState::Paused, "update paused"));
+            plan.actions.push(pause(UpdateState::Paused, "update paused"));
         }
     }
     true
@@ -188,7 +188,7 @@ fn complete(
     };
     let started_at = service.update_status.as_ref().and_then(|status| status.started_at);
     let status = UpdateStatus { state, started_at, completed_at: Some(now), message: message.to_owned() };
-    plan.steps.push(Action::Update { service: service.id, status });
+    plan.actions.push(Action::Update { service: service.id, status });
 }
 
 /// Begins as many places as may be under way at once.
@@ -209,14 +209,16 @@ fn begin(
         return;
     }
     for slot in dirty.iter().take(room) {
-        let new = |context: &mut Context<'_>, desired| context.task(service, slot.place, desired);
+        let new = |context: &mut Context<'_>, desired| context.task(service, slot.slot_id, desired);
         let old: Vec<_> = slot.live().collect();
         match (config.order, old.split_first()) {
-            (_, None) => plan.steps.push(Action::Create(new(context, TaskState::Running))),
-            (UpdateOrder::StartFirst, Some(_)) => plan.steps.push(Action::Create(new(context, TaskState::Running))),
+            (_, None) => plan.actions.push(Action::Create(new(context, TaskState::Running))),
+            (UpdateOrder::StartFirst, Some(_)) => plan.actions.push(Action::Create(new(context, TaskState::Running))),
             (UpdateOrder::StopFirst, Some((first, others))) => {
-                plan.steps.push(Action::Replace { old: first.id, new: new(context, TaskState::Ready) });
-                plan.steps.extend(others.iter().map(|task| Action::Want { task: task.id, state: TaskState::Shutdown }));
+                plan.actions.push(Action::Replace { old: first.id, new: new(context, TaskState::Ready) });
+                plan.actions.extend(
+                    others.iter().map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }),
+                );
             }
         }
     }
@@ -227,7 +229,7 @@ fn finish(view: &Tables, service: &Service, slot: &Slot, plan: &mut Plan) {
     let new_runs = slot.live().any(|task| is_current(view, service, task) && task.status.state == TaskState::Running);
     let old = slot.live().filter(|task| !is_current(view, service, task));
     if new_runs {
-        plan.steps.extend(old.map(|task| Action::Want { task: task.id, state: TaskState::Shutdown }));
+        plan.actions.extend(old.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }));
     }
 }
 

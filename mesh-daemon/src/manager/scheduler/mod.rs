@@ -33,7 +33,7 @@ pub use self::failures::Failures;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
     /// It runs there, with these generic resources.
-    Place {
+    Assign {
         /// The task.
         task: TaskId,
         /// Its node.
@@ -77,7 +77,7 @@ fn confirm(nodes: &mut [Candidate], place: Option<usize>, task: &Task) -> Decisi
         match task.service_id.and_then(|_| Filters::new(task).failed_filter(candidate)) {
             None => {
                 let resources = candidate.place(task);
-                return Decision::Place { task: task.id, node: candidate.node.id, resources };
+                return Decision::Assign { task: task.id, node: candidate.node.id, resources };
             }
             Some(filter) => refusals.add(filter),
         }
@@ -117,7 +117,7 @@ fn place(
                 return None;
             }
             let resources = candidate.place(task);
-            placed = Some(Decision::Place { task: task.id, node: candidate.node.id, resources });
+            placed = Some(Decision::Assign { task: task.id, node: candidate.node.id, resources });
             Some(rank(place, candidate))
         });
         match placed {

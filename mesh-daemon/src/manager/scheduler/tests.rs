@@ -66,7 +66,7 @@ fn run(nodes: &mut [Candidate], waiting: &[Arc<Task>]) -> Vec<Decision> {
 fn counts(decisions: &[Decision]) -> BTreeMap<u128, usize> {
     let mut counts = BTreeMap::new();
     for decision in decisions {
-        if let Decision::Place { node, .. } = decision {
+        if let Decision::Assign { node, .. } = decision {
             *counts.entry(node.to_u128()).or_default() += 1;
         }
     }
@@ -77,7 +77,7 @@ fn reasons(decisions: &[Decision]) -> Vec<&str> {
     fn reason(decision: &Decision) -> Option<&str> {
         match decision {
             Decision::Wait { reason, .. } => Some(reason.as_str()),
-            Decision::Place { .. } => None,
+            Decision::Assign { .. } => None,
         }
     }
     decisions.iter().filter_map(reason).collect()
@@ -138,7 +138,7 @@ fn counted_things_are_given_once() {
     let waiting = tasks(3, |task| task.spec.resources.reservations.generic = vec![ssd(1)]);
     let decisions = run(&mut nodes, &waiting);
     assert_eq!(counts(&decisions), BTreeMap::from([(1, 2)]));
-    assert!(matches!(&decisions[0], Decision::Place { resources, .. } if *resources == [ssd(1)]));
+    assert!(matches!(&decisions[0], Decision::Assign { resources, .. } if *resources == [ssd(1)]));
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn named_things_are_given_by_name() {
     let got: Vec<_> = decisions
         .iter()
         .filter_map(|decision| match decision {
-            Decision::Place { resources, .. } => Some(resources.clone()),
+            Decision::Assign { resources, .. } => Some(resources.clone()),
             Decision::Wait { .. } => None,
         })
         .collect();

@@ -110,8 +110,8 @@ impl Fixture {
 
     /// What happened so far reaches the controllers.
     fn handle_events(&mut self) {
-        while let Some(notice) = self.watch.try_next() {
-            match notice {
+        while let Some(watch_event) = self.watch.try_next() {
+            match watch_event {
                 WatchEvent::Transaction(transaction) => {
                     self.view = Arc::clone(&transaction.view);
                     for event in &transaction.events {
@@ -136,10 +136,10 @@ impl Fixture {
         for _ in 0..1000 {
             self.handle_events();
             let (now, pass) = (self.now(), self.controllers.pass(&self.view, self.now()));
-            let written = self.store.batch(None, &pass.steps, |tx, step| step.apply(tx, now));
+            let written = self.store.batch(None, &pass.actions, |tx, action| action.apply(tx, now));
             self.runtime.block_on(written).unwrap();
             let moved = self.agents();
-            if pass.steps.is_empty() && !moved {
+            if pass.actions.is_empty() && !moved {
                 self.handle_events();
                 return;
             }

@@ -381,7 +381,7 @@ fn a_global_job_comes_to_rest_whatever_becomes_of_its_nodes_and_runs_where_it_wa
     while world.tasks().iter().filter(|task| task.status.state == TaskState::Assigned).count() < 4 {
         world.handle_events();
         let (now, pass) = (world.now(), world.controllers.pass(&world.view, world.now()));
-        let written = world.store.batch(None, &pass.steps, |tx, step| step.apply(tx, now));
+        let written = world.store.batch(None, &pass.actions, |tx, step| step.apply(tx, now));
         world.runtime.block_on(written).unwrap();
     }
     world.write(|tx| {

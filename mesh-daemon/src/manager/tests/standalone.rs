@@ -36,8 +36,8 @@ fn with_networks() -> Fixture {
     world
 }
 
-fn ask(world: &mut Fixture, node: u128, wish: ContainerRequest) -> Result<TaskStatus, RpcError> {
-    let done = world.runtime.block_on(execute(&world.store, NodeId::from_u128(node), wish, world.now()));
+fn ask(world: &mut Fixture, node: u128, container_request: ContainerRequest) -> Result<TaskStatus, RpcError> {
+    let done = world.runtime.block_on(execute(&world.store, NodeId::from_u128(node), container_request, world.now()));
     world.settle();
     done
 }
@@ -114,16 +114,16 @@ fn a_port_that_a_service_has_on_all_nodes_is_no_containers() {
     world.write(|tx| tx.create(Service::new(SERVICE, spec.clone())));
     world.settle();
     let on_node = |number| Port { published_port: number, publish_mode: PublishMode::Host, ..port.clone() };
-    let wish = |number| {
+    let container_request = |number| {
         ContainerRequest::Make(Box::new(Standalone { ports: vec![on_node(number)], ..wanted("front", false) }))
     };
-    let refused = ask(&mut world, 2, wish(8080)).unwrap_err();
+    let refused = ask(&mut world, 2, container_request(8080)).unwrap_err();
     assert_eq!(
         (refused.code, refused.text.as_str()),
         (Code::AlreadyExists, "Bind for :::8080 failed: port is already allocated to service web on all nodes")
     );
     // Both leave the number open.
-    ask(&mut world, 2, wish(0)).unwrap();
+    ask(&mut world, 2, container_request(0)).unwrap();
 }
 
 #[test]

@@ -52,16 +52,16 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(2);
 /// Examines this node.
 pub(super) struct Doctor {
     pub(super) pins: Pins,
-    pub(super) keeper: Arc<KeyStore>,
-    pub(super) book: Arc<Remotes>,
+    pub(super) key_store: Arc<KeyStore>,
+    pub(super) remotes: Arc<Remotes>,
     pub(super) peers: Arc<Peers>,
     pub(super) members: watch::Receiver<Arc<Members>>,
     pub(super) clock: Clock,
     /// What managers said last, on disk.
-    pub(super) picture: PathBuf,
+    pub(super) assignments: PathBuf,
     pub(super) hostname: String,
     pub(super) supervisor: Supervisor,
-    pub(super) shown: agent::AgentSnapshot,
+    pub(super) snapshot: agent::AgentSnapshot,
     /// Where its user wants published ports to answer.
     pub(super) published_at: Option<PublishedAt>,
 }
@@ -87,9 +87,9 @@ struct Report {
 }
 
 /// What a node that is asked sends: its report, once it has it.
-pub(super) fn reported(examiner: Arc<Doctor>) -> Stream<Bytes> {
+pub(super) fn reported(doctor: Arc<Doctor>) -> Stream<Bytes> {
     let report = async move {
-        let report = examiner.examine(true).await;
+        let report = doctor.examine(true).await;
         Ok(Bytes::from(serde_json::to_vec(&report).unwrap_or_default()))
     };
     futures_util::stream::once(report).boxed()
@@ -108,12 +108,12 @@ pub(super) async fn check_local(pins: Pins, folder: PathBuf) -> Vec<Finding> {
 }
 
 /// Parts of the daemon that are broken, and what cannot be in the packet path.
-pub(super) fn parts(supervisor: &Supervisor, shown: &agent::AgentSnapshot) -> Vec<Finding> {
+pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) -> Vec<Finding> {
     let broken = supervisor.broken().into_iter().map(|(part, cause)| {
         let fix = "it is begun anew by itself; if this stays, the daemon's log says more";
         Finding::broken("daemon", format!("{part} broke off: {cause}"), fix)
     });
-    let left_out = shown.omitted().into_iter().map(|line| {
+    let left_out = snapshot.omitted().into_iter().map(|line| {
         let fix = if line.ends_with(agent::REASON_RESERVED) {
             "publish another port: `docker service update --publish-rm`, `--publish-add`"
         } else if line.ends_with(agent::REASON_MAP_FULL) {
@@ -124,7 +124,7 @@ pub(super) fn parts(supervisor: &Supervisor, shown: &agent::AgentSnapshot) -> Ve
         Finding::broken("packet path", line, fix)
     });
     let fix = "it is tried again twice a second; until it works, this node gets no new task that is in a network";
-    let failure = shown.datapath_failure().map(|why| Finding::broken("packet path", why, fix));
+    let failure = snapshot.datapath_failure().map(|why| Finding::broken("packet path", why, fix));
     broken.chain(failure).chain(left_out).collect()
 }
 
@@ -143,7 +143,7 @@ impl Doctor {
     /// This node, and its ways to managers and members, where those do not agree: the others are asked by who leads.
     pub(super) async fn without_quorum(&self, why: &store::Error) -> Vec<Finding> {
         let mut findings = self.examine(false).await.findings;
-        let fix = if self.shown.is_removed() {
+        let fix = if self.snapshot.is_removed() {
             "this node was removed from its swarm: `docker swarm leave`, and join again"
         } else {
             "start the managers that are missing, or give them their links back; only if most of them are lost for good: `docker swarm init --force-new-cluster`"
@@ -154,23 +154,24 @@ impl Doctor {
 
     /// All nodes: this one by itself, so that it says what it lacks while nobody leads; the others by their sessions with
     /// the leader.
-    pub(super) async fn all(&self, view: &Tables, ways: &NodeStreams) -> Vec<Finding> {
-        let (findings, is_lost) = self.check_cluster(view, ways).await;
+    pub(super) async fn all(&self, view: &Tables, node_streams: &NodeStreams) -> Vec<Finding> {
+        let (findings, is_lost) = self.check_cluster(view, node_streams).await;
         // What is lost once may be chance, or meant for a node that is just taking up its part: a fault is there twice.
-        if is_lost { self.check_cluster(view, ways).await.0 } else { findings }
+        if is_lost { self.check_cluster(view, node_streams).await.0 } else { findings }
     }
 
     /// Also says whether nodes that can be asked do not get what others send them.
-    async fn check_cluster(&self, view: &Tables, ways: &NodeStreams) -> (Vec<Finding>, bool) {
-        let own = self.keeper.credentials().identity().node;
+    async fn check_cluster(&self, view: &Tables, node_streams: &NodeStreams) -> (Vec<Finding>, bool) {
+        let own = self.key_store.credentials().identity().node;
         let asked = view.nodes().iter().map(|node| async move {
-            let asked = if node.id == own { Ok(self.examine(true).await) } else { request_report(node.id, ways).await };
+            let asked =
+                if node.id == own { Ok(self.examine(true).await) } else { request_report(node.id, node_streams).await };
             (Arc::clone(node), asked, self.clock.now())
         });
         let answers = futures_util::future::join_all(asked).await;
         let (mut findings, mut reports, mut silent) = (Vec::new(), Vec::new(), Vec::new());
         for (node, answer, now) in answers {
-            if let Some(problem) = node.manager_problem(|node| ways.vote(node.id).is_some()) {
+            if let Some(problem) = node.manager_problem(|node| node_streams.vote(node.id).is_some()) {
                 let fix = "it could not take over now; if this stays, see its daemon's log, or `docker node demote` it";
                 findings.extend(named(vec![Finding::warning("manager", problem.message, fix)], node.name()));
             }
@@ -200,15 +201,15 @@ impl Doctor {
     }
 
     async fn examine(&self, listens: bool) -> Report {
-        let settings = self.book.settings();
+        let settings = self.remotes.settings();
         let port = settings.data_path_port.unwrap_or(DATA_PATH_PORT);
         let pins = self.pins.clone();
-        let machine = check_local(pins.clone(), self.picture.parent().unwrap_or(&self.picture).to_owned());
+        let machine = check_local(pins.clone(), self.assignments.parent().unwrap_or(&self.assignments).to_owned());
         let uplink = listen_addr::interface_of(settings.data_path).ok().flatten().unwrap_or_default();
         let mtu = listen_addr::mtu(&uplink).await.unwrap_or(0);
         let sent_to = self.others();
         let own = settings.data_path;
-        let (card, mtu) = (mtu, self.shown.path_mtu().unwrap_or(mtu));
+        let (card, mtu) = (mtu, self.snapshot.path_mtu().unwrap_or(mtu));
         let heard = async {
             if !listens {
                 return (None, None);
@@ -220,7 +221,7 @@ impl Doctor {
         let (machine, (heard, esp), links, managers, members, (unbound, netfilter)) =
             tokio::join!(machine, heard, self.uplink(&uplink, card), self.managers(), self.members(), ports);
         let findings =
-            [machine, parts(&self.supervisor, &self.shown), links, managers, members, vec![self.certificate()]]
+            [machine, parts(&self.supervisor, &self.snapshot), links, managers, members, vec![self.certificate()]]
                 .concat();
         let warnings = [self.unserved_addresses(&uplink), unbound, self.moved()];
         let findings = findings.into_iter().chain(warnings.into_iter().flatten()).chain(netfilter).collect();
@@ -230,9 +231,9 @@ impl Doctor {
 
     /// Where the tunnels of the other nodes end, as managers said last.
     fn others(&self) -> Vec<IpAddr> {
-        let own = self.keeper.credentials().identity().node;
-        let family = self.book.settings().data_path.is_ipv4();
-        let others = self.shown.members().into_iter().filter(|member| member.id != own);
+        let own = self.key_store.credentials().identity().node;
+        let family = self.remotes.settings().data_path.is_ipv4();
+        let others = self.snapshot.members().into_iter().filter(|member| member.id != own);
         others.filter_map(|it| it.vteps.into_iter().find(|vtep| vtep.is_ipv4() == family)).take(MAX_MEMBERS).collect()
     }
 
@@ -271,7 +272,7 @@ impl Doctor {
 
     /// Addresses at which published ports do not answer, though nobody has said that they should not.
     fn unserved_addresses(&self, uplink: &str) -> Option<Finding> {
-        let settings = self.book.settings();
+        let settings = self.remotes.settings();
         let at = self.published_at.or(settings.swarm_published_at).is_none().then_some(settings.published_at)?;
         let own = listen_addr::all_addresses().ok()?;
         let [now, all] = [at, PublishedAt::All].map(|at| listen_addr::published(&own, uplink, at));
@@ -284,11 +285,11 @@ impl Doctor {
 
     /// Of a manager that has another address than others may know.
     fn moved(&self) -> Option<Finding> {
-        let settings = self.book.settings();
+        let settings = self.remotes.settings();
         let (was, now) = (settings.raft_id.and(settings.advertise_origin)?.address, settings.advertise.ip());
-        let (own, heard) = (self.keeper.credentials().identity().node, self.members.borrow());
+        let (own, heard) = (self.key_store.credentials().identity().node, self.members.borrow());
         let is_heard = |id: NodeId| heard.get(&NodeKey(id.to_u128())).is_some_and(|it| it.liveness == Liveness::Alive);
-        let is_missed = self.shown.members().iter().any(|member| member.id != own && !is_heard(member.id));
+        let is_missed = self.snapshot.members().iter().any(|member| member.id != own && !is_heard(member.id));
         let found = format!("this manager has moved from {was} to {now}, and not all nodes have found it");
         let fix = format!(
             "give it {was} back; or `docker swarm init --force-new-cluster` here if no manager leads, then leave and join on nodes that stay down"
@@ -300,7 +301,7 @@ impl Doctor {
         let read = tokio::time::timeout(CALL_TIMEOUT, tokio::task::spawn_blocking(doctor::netfilter::Ruleset::read));
         let Ok(Ok(rules)) = read.await else { return Vec::new() };
         let bridge = tokio::time::timeout(CALL_TIMEOUT, bridged_card(uplink)).await.ok().flatten();
-        let bypassed = rules.bypassed().filter(|_| !self.shown.published().is_empty());
+        let bypassed = rules.bypassed().filter(|_| !self.snapshot.published().is_empty());
         [bypassed, rules.masquerades(), bridge.and_then(|bridge| rules.reassembles(&bridge))]
             .into_iter()
             .flatten()
@@ -309,27 +310,27 @@ impl Doctor {
 
     /// Whether managers are reached and serve, and what they think of this node's certificate.
     async fn managers(&self) -> Vec<Finding> {
-        let own = self.keeper.credentials().identity().node;
-        let advertised = self.book.settings().advertise.ip();
-        let checks = self.book.manager_addrs().into_iter().filter(|reach| reach.node != own).map(|reach| {
+        let own = self.key_store.credentials().identity().node;
+        let advertised = self.remotes.settings().advertise.ip();
+        let checks = self.remotes.manager_addrs().into_iter().filter(|reach| reach.node != own).map(|reach| {
             let ManagerAddr { node, address, .. } = reach;
             async move {
                 let link = match self.peers.dedicated(&address, Some(node)) {
                     Ok(link) => link,
-                    Err(refusal) => return vec![Finding::broken("2377/tcp", format!("{address}: {}", refusal.text), "")],
+                    Err(rpc_error) => return vec![Finding::broken("2377/tcp", format!("{address}: {}", rpc_error.text), "")],
                 };
                 let checked = match link.check(CALL_TIMEOUT).await {
                     Ok(checked) => checked,
-                    Err(refusal) => {
+                    Err(rpc_error) => {
                         // Who gives this node its tasks has not removed it.
-                        let fix = if refusal.is_node_removed() && !self.shown.is_removed() {
+                        let fix = if rpc_error.is_node_removed() && !self.snapshot.is_removed() {
                             "that manager has begun a swarm of its own: `docker swarm leave --force` there, and join again"
-                        } else if refusal.is_node_removed() {
+                        } else if rpc_error.is_node_removed() {
                             "`docker swarm leave --force`, and join again"
                         } else {
                             "is its daemon running, and is the port open between the nodes?"
                         };
-                        return vec![Finding::broken("2377/tcp", format!("manager at {address}: {}", refusal.text), fix)];
+                        return vec![Finding::broken("2377/tcp", format!("manager at {address}: {}", rpc_error.text), fix)];
                     }
                 };
                 let mut findings = vec![match checked.seen_from {
@@ -345,8 +346,8 @@ impl Doctor {
                     ),
                     Some(_) | None => Finding::ok("2377/tcp", format!("manager at {address}")),
                 }];
-                if let Ok(standing) = link.status(CALL_TIMEOUT).await
-                    && standing.renew
+                if let Ok(node_state) = link.status(CALL_TIMEOUT).await
+                    && node_state.renew
                 {
                     let found = format!("manager at {address} wants this node's certificate renewed");
                     let fix = "it is done by itself; if this stays, the daemon's log says why it fails";
@@ -362,7 +363,7 @@ impl Doctor {
     async fn members(&self) -> Vec<Finding> {
         let members = Arc::clone(&*self.members.borrow());
         // Gossip remembers nodes that were removed, or have joined again as others.
-        let listed = self.shown.members();
+        let listed = self.snapshot.members();
         let members: Vec<_> = listed
             .iter()
             .filter_map(|listed| members.get(&NodeKey(listed.id.to_u128())))
@@ -391,12 +392,12 @@ impl Doctor {
 
     /// Whether this node's certificate is good for a while.
     fn certificate(&self) -> Finding {
-        let own = self.keeper.credentials().identity();
+        let own = self.key_store.credentials().identity();
         let left = own.not_after.duration_since(self.clock.system_time()).unwrap_or_default();
-        let life = own.not_after.duration_since(own.not_before).unwrap_or_default();
+        let validity = own.not_after.duration_since(own.not_before).unwrap_or_default();
         let until = Timestamp::try_from(own.not_after).map_or_else(|_| String::new(), |time| format!("{time:.0}"));
         // It should have been renewed at four fifths of its life.
-        if left < life / 5 {
+        if left < validity / 5 {
             let fix = "the daemon's log says why it is not renewed; is a manager reached?";
             return Finding::broken("certificate", format!("ends {until}"), fix);
         }
@@ -434,13 +435,14 @@ async fn tcp(address: SocketAddr) -> Finding {
     Finding::broken("7946/tcp", format!("{address}: {why}"), fix)
 }
 
-async fn request_report(node: NodeId, ways: &NodeStreams) -> Result<Report, String> {
+async fn request_report(node: NodeId, node_streams: &NodeStreams) -> Result<Report, String> {
     let asked = async {
         let nothing = futures_util::stream::pending().boxed();
-        let mut pieces = ways.stream(node, &StreamRequest::Doctor, nothing).await.map_err(|refusal| refusal.text)?;
+        let mut chunks =
+            node_streams.stream(node, &StreamRequest::Doctor, nothing).await.map_err(|rpc_error| rpc_error.text)?;
         let mut body = Vec::new();
-        while let Some(piece) = pieces.next().await {
-            body.extend_from_slice(&piece.map_err(|refusal| refusal.text)?);
+        while let Some(chunk) = chunks.next().await {
+            body.extend_from_slice(&chunk.map_err(|rpc_error| rpc_error.text)?);
             if body.len() > MAX_REPORT {
                 return Err(format!("its report is longer than {MAX_REPORT} bytes"));
             }

@@ -29,9 +29,9 @@ struct Fixture {
 impl Fixture {
     async fn new(nodes: u128) -> Self {
         let world = Self { store: Store::local(Clock::new(now)) };
-        let life = Duration::from_secs(90 * 24 * 3600);
+        let validity = Duration::from_secs(90 * 24 * 3600);
         let mut cluster = Cluster::new(CLUSTER);
-        cluster.root_ca = trust::bootstrap(CLUSTER, NodeId::from_u128(1), life, &Clock::new(clock)).unwrap().0;
+        cluster.root_ca = trust::bootstrap(CLUSTER, NodeId::from_u128(1), validity, &Clock::new(clock)).unwrap().0;
         world.write(|tx| tx.create(cluster.clone())).await;
         for number in 1..=nodes {
             world.write(|tx| tx.create(Node::new(NodeId::from_u128(number), Role::Worker))).await;

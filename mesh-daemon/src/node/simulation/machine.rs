@@ -33,7 +33,7 @@ use crate::supervisor::Supervisor;
 pub(super) struct Console {
     pub(super) raft: Raft,
     pub(super) store: Store,
-    pub(super) ways: NodeStreams,
+    pub(super) node_streams: NodeStreams,
 }
 
 struct Daemon {
@@ -97,15 +97,15 @@ impl Machine {
     }
 
     fn adopt(&mut self, joined: Joined, manager: SocketAddr) -> KeyStore {
-        let keeper = KeyStore::adopt(NodeFiles::new(self.paths().swarm()), joined, self.clock.clone()).unwrap();
-        self.node = Some(keeper.credentials().identity().node);
+        let key_store = KeyStore::adopt(NodeFiles::new(self.paths().swarm()), joined, self.clock.clone()).unwrap();
+        self.node = Some(key_store.credentials().identity().node);
         let settings = Settings {
             managers: vec![KnownManager::new(None, manager.to_string(), false)],
             // The session looks whether the host has the last.
             ..Settings::new(self.address, self.address, [127, 0, 0, 1].into())
         };
         settings.save(&self.paths().settings()).unwrap();
-        keeper
+        key_store
     }
 
     /// Starts the daemon of a node from its files, unless it runs.
@@ -117,13 +117,21 @@ impl Machine {
 
     async fn start_with(&mut self, first: impl AsyncFnOnce(&mut LocalRole)) {
         let (paths, clock) = (self.paths(), self.clock.clone());
-        let Ok(Opened::Ready(keeper)) = KeyStore::open(NodeFiles::new(paths.swarm()), clock.clone()) else { panic!() };
+        let Ok(Opened::Ready(key_store)) = KeyStore::open(NodeFiles::new(paths.swarm()), clock.clone()) else {
+            panic!()
+        };
         let settings = Settings::load(&paths.settings()).unwrap().unwrap();
-        let peers = Arc::new(Peers::with_network(Arc::clone(&self.network), keeper.credentials()));
-        let book = Arc::new(Remotes::new(Arc::clone(&peers), paths.settings(), settings.clone()));
+        let peers = Arc::new(Peers::with_network(Arc::clone(&self.network), key_store.credentials()));
+        let remotes = Arc::new(Remotes::new(Arc::clone(&peers), paths.settings(), settings.clone()));
         let ((gossip, members), supervisor) = (watch::channel(Arc::default()), Supervisor::default());
-        let parts =
-            ManagerConfig { keeper: Arc::new(keeper), peers, book: Arc::clone(&book), members, clock, supervisor };
+        let parts = ManagerConfig {
+            key_store: Arc::new(key_store),
+            peers,
+            remotes: Arc::clone(&remotes),
+            members,
+            clock,
+            supervisor,
+        };
         let mut role = LocalRole::new(parts, paths, watch::Sender::new(None));
         if let Some(raft_id) = settings.raft_id {
             role.try_to_manage(raft_id).await.unwrap();
@@ -138,7 +146,7 @@ impl Machine {
             tokio::select! {
                 () = follow(role, told, show, stopping) => drop(gossip),
                 () = renewing.run(CancellationToken::new()) => {}
-                () = agent::simulated::run(book, announcement, tell) => {}
+                () = agent::simulated::run(remotes, announcement, tell) => {}
             }
         });
         self.daemon = Some(Daemon { renewal, console, stop, running });
@@ -171,7 +179,7 @@ async fn follow(
         show.send_replace(manager.map(|it| Console {
             raft: it.raft.clone(),
             store: it.store.clone(),
-            ways: it.ways.clone(),
+            node_streams: it.node_streams.clone(),
         }));
         tokio::select! {
             () = stop.cancelled() => return role.stop().await,

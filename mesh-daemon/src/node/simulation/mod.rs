@@ -171,7 +171,7 @@ impl Simulation {
             Command::Promote(machine) => set_role(self.machines[machine].node?, Role::Manager).await?,
             Command::Demote(machine) => {
                 let node = self.machines[machine].node?;
-                console.ways.check_demotion(node).await.ok()?;
+                console.node_streams.check_demotion(node).await.ok()?;
                 set_role(node, Role::Worker).await?;
             }
             Command::Remove(machine) => {

@@ -279,7 +279,7 @@ impl DockerRuntime {
                 }
             }
         });
-        let output = output.map(|piece| piece.map(from_engine::output).map_err(std::io::Error::other)).boxed();
+        let output = output.map(|chunk| chunk.map(from_engine::output).map_err(std::io::Error::other)).boxed();
         Ok(ExecSession { input: exec.stdin.then_some(input), output, resize, exit })
     }
 
@@ -345,12 +345,12 @@ impl DockerRuntime {
     async fn load_archive(&self, archive: &Path) -> Result<Vec<String>, RuntimeError> {
         use tokio::io::AsyncReadExt as _;
         let file = tokio::fs::File::open(archive).await.map_err(RuntimeError::file("open", archive))?;
-        let pieces = stream::try_unfold(file, |mut file| async move {
-            let mut piece = bytes::BytesMut::with_capacity(64 << 10);
-            let read = file.read_buf(&mut piece).await?;
-            Ok::<_, std::io::Error>((read > 0).then(|| (piece.freeze(), file)))
+        let chunks = stream::try_unfold(file, |mut file| async move {
+            let mut chunk = bytes::BytesMut::with_capacity(64 << 10);
+            let read = file.read_buf(&mut chunk).await?;
+            Ok::<_, std::io::Error>((read > 0).then(|| (chunk.freeze(), file)))
         });
-        let mut said = Box::pin(self.docker.import_image_stream(ImportImageOptions::default(), pieces, None));
+        let mut said = Box::pin(self.docker.import_image_stream(ImportImageOptions::default(), chunks, None));
         let mut names = Vec::new();
         while let Some(step) = said.next().await {
             let step = step.map_err(failed(format!("load {}", archive.display())))?;

@@ -71,11 +71,11 @@ pub enum ImageAction {
 /// A runtime that tells.
 pub struct RuntimeWithEvents {
     inner: Arc<dyn Runtime>,
-    steps: broadcast::Sender<RuntimeEvent>,
+    events: broadcast::Sender<RuntimeEvent>,
     /// Those that were seen to run: the end of each is told once.
     running: Arc<Mutex<BTreeSet<ContainerId>>>,
     /// What is told of a container stands behind its end, also where another saw that.
-    turns: Locker,
+    locker: Locker,
     /// One for each container of `followed`.
     followers: Mutex<JoinSet<()>>,
     /// Whose health is followed, until it is known no more: however many ask for it, a change is told once.
@@ -90,30 +90,30 @@ impl RuntimeWithEvents {
     /// Tells what `inner` does.
     #[must_use]
     pub fn new(inner: Arc<dyn Runtime>) -> Self {
-        let steps = broadcast::Sender::new(EVENT_QUEUE);
-        let (turns, followers) = (Locker::default(), Mutex::default());
-        Self { inner, steps, running: Arc::default(), turns, followers, followed: Arc::default() }
+        let events = broadcast::Sender::new(EVENT_QUEUE);
+        let (locker, followers) = (Locker::default(), Mutex::default());
+        Self { inner, events, running: Arc::default(), locker, followers, followed: Arc::default() }
     }
 
     /// What happens from now on.
     #[must_use]
     pub fn subscribe(&self) -> broadcast::Receiver<RuntimeEvent> {
-        self.steps.subscribe()
+        self.events.subscribe()
     }
 
     fn running(&self) -> MutexGuard<'_, BTreeSet<ContainerId>> {
         lock(&self.running)
     }
 
-    fn publish(&self, step: RuntimeEvent) {
+    fn publish(&self, event: RuntimeEvent) {
         // It fails if nobody listens.
-        let _ = self.steps.send(step);
+        let _ = self.events.send(event);
     }
 
-    async fn publish_action(&self, id: &ContainerId, act: ContainerAction) {
+    async fn publish_action(&self, id: &ContainerId, action: ContainerAction) {
         // One that is gone by now is told of by who removed it.
         if let Ok(status) = self.inner.inspect(id).await {
-            self.publish(RuntimeEvent::Container(Box::new(status), act));
+            self.publish(RuntimeEvent::Container(Box::new(status), action));
         }
     }
 
@@ -127,7 +127,7 @@ impl RuntimeWithEvents {
     }
 
     async fn died(&self, id: &ContainerId, exit: &Exit) {
-        let _turn = self.turns.lock(&id.0).await;
+        let _guard = self.locker.lock(&id.0).await;
         let first = self.running().remove(id);
         if first {
             self.publish_action(id, ContainerAction::Died(exit.code)).await;
@@ -174,7 +174,7 @@ impl RuntimeWithEvents {
             return Ok(health);
         }
         let mut seen = health.clone();
-        let (inner, steps, id) = (Arc::clone(&self.inner), self.steps.clone(), id.clone());
+        let (inner, events, id) = (Arc::clone(&self.inner), self.events.clone(), id.clone());
         let followed = Arc::clone(&self.followed);
         let follower = async move {
             let mut last = seen.borrow_and_update().clone();
@@ -184,7 +184,8 @@ impl RuntimeWithEvents {
                     && now != Health::Starting
                     && let Ok(status) = inner.inspect(&id).await
                 {
-                    let _ = steps.send(RuntimeEvent::Container(Box::new(status), ContainerAction::Health(now.clone())));
+                    let _ =
+                        events.send(RuntimeEvent::Container(Box::new(status), ContainerAction::Health(now.clone())));
                 }
                 last = now;
             }
@@ -255,7 +256,7 @@ impl Runtime for RuntimeWithEvents {
     fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
             self.end(id).await;
-            let _turn = self.turns.lock(&id.0).await;
+            let _guard = self.locker.lock(&id.0).await;
             let last = self.inner.inspect(id).await;
             // Who waits for its end may come to tell of it when it is gone.
             if let Ok(Status { state: State::Exited(exit), .. }) = &last

@@ -18,10 +18,10 @@ fn fake(script: &Script) -> Arc<FakeRuntime> {
 }
 
 /// What was told of containers so far.
-fn actions(steps: &mut broadcast::Receiver<RuntimeEvent>) -> Vec<ContainerAction> {
-    std::iter::from_fn(|| steps.try_recv().ok())
-        .filter_map(|step| match step {
-            RuntimeEvent::Container(_, act) => Some(act),
+fn actions(events: &mut broadcast::Receiver<RuntimeEvent>) -> Vec<ContainerAction> {
+    std::iter::from_fn(|| events.try_recv().ok())
+        .filter_map(|event| match event {
+            RuntimeEvent::Container(_, action) => Some(action),
             RuntimeEvent::Image(..) => None,
         })
         .collect()
@@ -30,18 +30,18 @@ fn actions(steps: &mut broadcast::Receiver<RuntimeEvent>) -> Vec<ContainerAction
 #[tokio::test]
 async fn each_step_of_a_life_is_told_once_whoever_waits_for_it() {
     let told = RuntimeWithEvents::new(fake(&Script::default()));
-    let mut steps = told.subscribe();
+    let mut events = told.subscribe();
     let id = told.prepare(&container()).await.unwrap();
     for _ in 0..2 {
         told.start(&id).await.unwrap();
     }
-    assert_eq!(actions(&mut steps), [ContainerAction::Created, ContainerAction::Started]);
+    assert_eq!(actions(&mut events), [ContainerAction::Created, ContainerAction::Started]);
     let (one, other, stop) = tokio::join!(told.wait(&id), told.wait(&id), told.shutdown(&id, None));
     assert_eq!((one.unwrap().code, other.unwrap().code, stop.unwrap().code), (0, 0, 0));
-    assert_eq!(actions(&mut steps), [ContainerAction::Died(0), ContainerAction::Stopped]);
+    assert_eq!(actions(&mut events), [ContainerAction::Died(0), ContainerAction::Stopped]);
     told.remove(&id).await.unwrap();
     told.remove(&id).await.unwrap();
-    assert_eq!(actions(&mut steps), [ContainerAction::Removed]);
+    assert_eq!(actions(&mut events), [ContainerAction::Removed]);
 }
 
 // Time stands still until everyone waits: a busy machine is not late for the first change.
@@ -50,22 +50,22 @@ async fn a_signal_and_a_health_are_told() {
     let soon = Duration::from_millis(30);
     let told =
         RuntimeWithEvents::new(fake(&Script { healthy: Some(soon), unhealthy: Some(2 * soon), ..Script::default() }));
-    let mut steps = told.subscribe();
+    let mut events = told.subscribe();
     let id = told.prepare(&container()).await.unwrap();
     told.start(&id).await.unwrap();
     // Whoever asks for it besides changes nothing.
     let _watched = [told.health(&id).await.unwrap(), told.health(&id).await.unwrap()];
     let mut seen = Vec::new();
     while seen.len() < 4 {
-        let step = tokio::time::timeout(Duration::from_secs(5), steps.recv()).await.unwrap().unwrap();
-        let RuntimeEvent::Container(_, act) = step else { continue };
-        seen.push(act);
+        let event = tokio::time::timeout(Duration::from_secs(5), events.recv()).await.unwrap().unwrap();
+        let RuntimeEvent::Container(_, action) = event else { continue };
+        seen.push(action);
     }
     assert_eq!(seen[2], ContainerAction::Health(Health::Healthy));
     assert!(matches!(seen[3], ContainerAction::Health(Health::Unhealthy { .. })), "{seen:?}");
     told.kill(&id, "KILL").await.unwrap();
     told.wait(&id).await.unwrap();
-    assert_eq!(actions(&mut steps), [ContainerAction::Killed("KILL".to_owned()), ContainerAction::Died(137)]);
+    assert_eq!(actions(&mut events), [ContainerAction::Killed("KILL".to_owned()), ContainerAction::Died(137)]);
 }
 
 #[tokio::test]
@@ -74,17 +74,17 @@ async fn what_an_earlier_daemon_saw_is_not_told_again() {
     let id = inner.prepare(&container()).await.unwrap();
     inner.start(&id).await.unwrap();
     let told = RuntimeWithEvents::new(Arc::clone(&inner) as Arc<dyn Runtime>);
-    let mut steps = told.subscribe();
+    let mut events = told.subscribe();
     told.prepare(&container()).await.unwrap();
     told.start(&id).await.unwrap();
-    assert_eq!(actions(&mut steps), []);
+    assert_eq!(actions(&mut events), []);
     // Its end is news; that of one that had ended is not.
     inner.end(&id, 3).unwrap();
     let again = RuntimeWithEvents::new(inner as Arc<dyn Runtime>);
     let mut later = again.subscribe();
     told.wait(&id).await.unwrap();
     again.wait(&id).await.unwrap();
-    assert_eq!((actions(&mut steps), actions(&mut later)), (vec![ContainerAction::Died(3)], vec![]));
+    assert_eq!((actions(&mut events), actions(&mut later)), (vec![ContainerAction::Died(3)], vec![]));
 }
 
 #[tokio::test]
@@ -92,10 +92,10 @@ async fn one_that_is_removed_while_it_runs_is_told_to_have_ended_before() {
     let told = RuntimeWithEvents::new(fake(&Script::default()));
     let id = told.prepare(&container()).await.unwrap();
     told.start(&id).await.unwrap();
-    let mut steps = told.subscribe();
+    let mut events = told.subscribe();
     told.remove(&id).await.unwrap();
     assert_eq!(
-        actions(&mut steps),
+        actions(&mut events),
         [ContainerAction::Killed("KILL".to_owned()), ContainerAction::Died(137), ContainerAction::Removed]
     );
 }
@@ -105,18 +105,18 @@ async fn a_stop_is_told_behind_the_end_that_another_saw() {
     let told = RuntimeWithEvents::new(fake(&Script::default()));
     let id = told.prepare(&container()).await.unwrap();
     told.start(&id).await.unwrap();
-    let mut steps = told.subscribe();
+    let mut events = told.subscribe();
     // Another, who waits, has seen the end, and looks at the container before it tells.
-    let turn = told.turns.lock(&id.0).await;
+    let guard = told.locker.lock(&id.0).await;
     let stop = told.shutdown(&id, None);
     tokio::pin!(stop);
     assert!(tokio::time::timeout(Duration::from_millis(20), &mut stop).await.is_err(), "it does not wait for its turn");
     assert!(told.running().remove(&id));
-    assert_eq!(actions(&mut steps), []);
+    assert_eq!(actions(&mut events), []);
     told.publish_action(&id, ContainerAction::Died(0)).await;
-    drop(turn);
+    drop(guard);
     assert_eq!(stop.await.unwrap().code, 0);
-    assert_eq!(actions(&mut steps), [ContainerAction::Died(0), ContainerAction::Stopped]);
+    assert_eq!(actions(&mut events), [ContainerAction::Died(0), ContainerAction::Stopped]);
 }
 
 #[tokio::test]
@@ -125,8 +125,8 @@ async fn a_removal_tells_the_end_that_nobody_has_told() {
     let told = RuntimeWithEvents::new(Arc::clone(&inner) as Arc<dyn Runtime>);
     let id = told.prepare(&container()).await.unwrap();
     told.start(&id).await.unwrap();
-    let mut steps = told.subscribe();
+    let mut events = told.subscribe();
     inner.end(&id, 3).unwrap();
     told.remove(&id).await.unwrap();
-    assert_eq!(actions(&mut steps), [ContainerAction::Died(3), ContainerAction::Removed]);
+    assert_eq!(actions(&mut events), [ContainerAction::Died(3), ContainerAction::Removed]);
 }

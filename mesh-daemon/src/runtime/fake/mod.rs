@@ -79,7 +79,7 @@ struct Fake {
     container: Container,
     script: Script,
     created: Timestamp,
-    life: watch::Sender<Lifecycle>,
+    lifecycle: watch::Sender<Lifecycle>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -90,17 +90,17 @@ struct Lifecycle {
 
 impl Fake {
     /// When it ends by itself.
-    fn end(&self, life: &Lifecycle) -> Option<(Instant, i32)> {
+    fn end(&self, lifecycle: &Lifecycle) -> Option<(Instant, i32)> {
         let (after, code) = self.script.ends?;
-        Some((life.started? + after, code))
+        Some((lifecycle.started? + after, code))
     }
 
-    fn health_at(&self, now: Instant, life: &Lifecycle) -> Health {
+    fn health_at(&self, now: Instant, lifecycle: &Lifecycle) -> Health {
         let Some(healthy) = self.script.healthy else { return Health::None };
-        let age = life.started.map(|started| now.duration_since(started)).unwrap_or_default();
+        let age = lifecycle.started.map(|started| now.duration_since(started)).unwrap_or_default();
         match self.script.unhealthy {
             Some(unhealthy) if age >= unhealthy => Health::Unhealthy { output: "as scripted".to_owned() },
-            _ if age >= healthy && life.started.is_some() => Health::Healthy,
+            _ if age >= healthy && lifecycle.started.is_some() => Health::Healthy,
             _ => Health::Starting,
         }
     }
@@ -138,22 +138,22 @@ impl FakeRuntime {
     fn exit(&self, fake: &Fake, code: i32, never_ran: bool) {
         let error = never_ran.then(|| "it was stopped before it was started".to_owned());
         let exit = Exit { code, oom_killed: false, error, at: self.at(Instant::now()) };
-        fake.life.send_if_modified(|life| {
-            let first = life.exit.is_none();
-            life.exit.get_or_insert(exit);
+        fake.lifecycle.send_if_modified(|lifecycle| {
+            let first = lifecycle.exit.is_none();
+            lifecycle.exit.get_or_insert(exit);
             first
         });
     }
 
     /// The life so far; an end whose time has come is one.
     fn lifecycle(&self, fake: &Fake) -> Lifecycle {
-        let life = fake.life.borrow().clone();
-        if let (None, Some((end, code))) = (&life.exit, fake.end(&life))
+        let lifecycle = fake.lifecycle.borrow().clone();
+        if let (None, Some((end, code))) = (&lifecycle.exit, fake.end(&lifecycle))
             && Instant::now() >= end
         {
             self.exit(fake, code, false);
         }
-        fake.life.borrow().clone()
+        fake.lifecycle.borrow().clone()
     }
 
     async fn make(&self, container: &Container) -> Result<ContainerId, RuntimeError> {
@@ -166,9 +166,9 @@ impl FakeRuntime {
         if let Some(said) = script.prepare_fails {
             return Err(RuntimeError::Refused { act: "prepare", id, said });
         }
-        let life = watch::channel(Lifecycle::default()).0;
+        let lifecycle = watch::channel(Lifecycle::default()).0;
         let created = self.at(Instant::now());
-        let fake = Fake { container: container.clone(), script, created, life };
+        let fake = Fake { container: container.clone(), script, created, lifecycle };
         self.all().entry(id.clone()).or_insert_with(|| Arc::new(fake));
         Ok(id)
     }
@@ -177,11 +177,11 @@ impl FakeRuntime {
         let fake = self.get(id)?;
         let started =
             Started { pid: 1, netns: fake.container.netns.clone().unwrap_or_else(|| "/proc/1/ns/net".into()) };
-        let life = self.lifecycle(&fake);
-        if life.exit.is_some() {
+        let lifecycle = self.lifecycle(&fake);
+        if lifecycle.exit.is_some() {
             return Err(RuntimeError::State { id: id.clone(), why: "has run already: a container runs once" });
         }
-        if life.started.is_some() {
+        if lifecycle.started.is_some() {
             return Ok(started);
         }
         tokio::time::sleep(fake.script.start).await;
@@ -189,22 +189,22 @@ impl FakeRuntime {
             self.exit(&fake, 127, false);
             return Err(RuntimeError::Refused { act: "start", id: id.clone(), said });
         }
-        fake.life.send_modify(|life| {
-            life.started.get_or_insert_with(Instant::now);
+        fake.lifecycle.send_modify(|lifecycle| {
+            lifecycle.started.get_or_insert_with(Instant::now);
         });
         Ok(started)
     }
 
     async fn ended(&self, id: &ContainerId) -> Result<Exit, RuntimeError> {
         let fake = self.get(id)?;
-        let mut changes = fake.life.subscribe();
+        let mut changes = fake.lifecycle.subscribe();
         loop {
-            let life = self.lifecycle(&fake);
-            if let Some(exit) = life.exit {
+            let lifecycle = self.lifecycle(&fake);
+            if let Some(exit) = lifecycle.exit {
                 return Ok(exit);
             }
             let end = async {
-                match fake.end(&life) {
+                match fake.end(&lifecycle) {
                     Some((end, _)) => tokio::time::sleep_until(end).await,
                     None => std::future::pending().await,
                 }
@@ -219,8 +219,8 @@ impl FakeRuntime {
 
     async fn stop(&self, id: &ContainerId, grace: Option<Duration>) -> Result<Exit, RuntimeError> {
         let fake = self.get(id)?;
-        let life = self.lifecycle(&fake);
-        if life.exit.is_none() && life.started.is_none() {
+        let lifecycle = self.lifecycle(&fake);
+        if lifecycle.exit.is_none() && lifecycle.started.is_none() {
             self.exit(&fake, 0, true);
         }
         let grace = grace.unwrap_or_else(|| fake.container.spec.stop_grace());
@@ -239,8 +239,8 @@ impl FakeRuntime {
 
     fn status(&self, id: &ContainerId) -> Result<Status, RuntimeError> {
         let fake = self.get(id)?;
-        let life = self.lifecycle(&fake);
-        let state = match (&life.exit, life.started) {
+        let lifecycle = self.lifecycle(&fake);
+        let state = match (&lifecycle.exit, lifecycle.started) {
             (Some(exit), _) => State::Exited(exit.clone()),
             (None, Some(started)) => State::Running { pid: 1, since: self.at(started) },
             (None, None) => State::Created,
@@ -258,7 +258,7 @@ impl FakeRuntime {
             command: spec.command.into_iter().chain(spec.args).collect(),
             created: fake.created,
             state,
-            health: fake.health_at(Instant::now(), &life),
+            health: fake.health_at(Instant::now(), &lifecycle),
         })
     }
 }
@@ -297,8 +297,8 @@ impl Runtime for FakeRuntime {
     fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
             let fake = self.get(id)?;
-            let life = self.lifecycle(&fake);
-            if life.started.is_none() || life.exit.is_some() {
+            let lifecycle = self.lifecycle(&fake);
+            if lifecycle.started.is_none() || lifecycle.exit.is_some() {
                 return Err(RuntimeError::State { id: id.clone(), why: "is not running" });
             }
             let code = match signal.trim_start_matches("SIG") {
@@ -338,15 +338,19 @@ impl Runtime for FakeRuntime {
             let times = [fake.script.healthy, fake.script.unhealthy];
             // Health changes at times that are known: whoever reads is woken at each.
             let waking = async move {
-                let mut life = fake.life.subscribe();
-                let Ok(started) = life.wait_for(|life| life.started.is_some()).await.map(|life| life.started) else {
+                let mut lifecycle = fake.lifecycle.subscribe();
+                let Ok(started) = lifecycle
+                    .wait_for(|lifecycle| lifecycle.started.is_some())
+                    .await
+                    .map(|lifecycle| lifecycle.started)
+                else {
                     return;
                 };
                 for time in times.into_iter().flatten() {
                     if let Some(started) = started {
                         tokio::time::sleep_until(started + time).await;
                     }
-                    let now = fake.life.borrow().clone();
+                    let now = fake.lifecycle.borrow().clone();
                     tell.send_replace(fake.health_at(Instant::now(), &now));
                 }
             };
@@ -360,8 +364,8 @@ impl Runtime for FakeRuntime {
     fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream> {
         Box::pin(async move {
             let fake = self.get(id)?;
-            let life = self.lifecycle(&fake);
-            let at = life.started.map(|started| self.at(started));
+            let lifecycle = self.lifecycle(&fake);
+            let at = lifecycle.started.map(|started| self.at(started));
             let wrote = if query.stdout { fake.script.writes.clone() } else { Vec::new() };
             let line = move |text: String| {
                 at.map(|at| Ok(LogLine { at, stream: Stream::Stdout, text: Bytes::from(format!("{text}\n")) }))

@@ -107,20 +107,20 @@ pub(super) async fn watch<F>(
 {
     let begun = Instant::now();
     let since_start = || age + begun.elapsed();
-    let mut judge = HealthTracker { check: &check, probes: log.borrow().clone(), health: told.borrow().clone() };
+    let mut tracker = HealthTracker { check: &check, probes: log.borrow().clone(), health: told.borrow().clone() };
     loop {
         tokio::select! {
-            () = tokio::time::sleep(judge.pause(since_start())) => {}
+            () = tokio::time::sleep(tracker.pause(since_start())) => {}
             () = told.closed() => return,
         }
         let asked = since_start();
-        judge.record(probe().await, asked);
+        tracker.record(probe().await, asked);
         told.send_if_modified(|health| {
-            let changed = *health != judge.health;
-            health.clone_from(&judge.health);
+            let changed = *health != tracker.health;
+            health.clone_from(&tracker.health);
             changed
         });
-        log.send_replace(judge.probes.clone());
+        log.send_replace(tracker.probes.clone());
     }
 }
 

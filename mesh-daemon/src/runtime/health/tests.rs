@@ -46,11 +46,11 @@ fn tracker(check: &Check) -> HealthTracker<'_> {
 /// The health after each answer, as letters: `s`tarting, `h`ealthy, `u`nhealthy. An answer is `+` or
 /// `-`, ten seconds apart.
 fn evaluated(check: &Check, answers: &str) -> String {
-    let mut judge = tracker(check);
+    let mut tracker = tracker(check);
     let hear = |(at, answer): (usize, char)| {
         let since_start = seconds(10) * u32::try_from(at).unwrap();
-        judge.record(probe(i32::from(answer != '+'), ""), since_start);
-        match judge.health {
+        tracker.record(probe(i32::from(answer != '+'), ""), since_start);
+        match tracker.health {
             Health::Healthy => 'h',
             Health::Unhealthy { .. } => 'u',
             Health::Starting | Health::None => 's',
@@ -79,12 +79,12 @@ fn so_many_failures_in_a_row_make_it_unhealthy_and_one_success_makes_it_well() {
 #[test]
 fn the_last_five_probes_are_kept_and_how_many_failed_in_a_row() {
     let check = check(&["CMD", "a"]).unwrap();
-    let mut judge = tracker(&check);
+    let mut tracker = tracker(&check);
     for (code, output) in [(0, "a"), (1, "b"), (0, "c"), (0, "d"), (1, "e"), (-1, "f")] {
-        judge.record(probe(code, output), seconds(0));
+        tracker.record(probe(code, output), seconds(0));
     }
-    let kept: Vec<_> = judge.probes.last.iter().map(|probe| (probe.code, probe.output.as_str())).collect();
-    assert_eq!((judge.probes.failing, kept), (2, vec![(1, "b"), (0, "c"), (0, "d"), (1, "e"), (-1, "f")]));
+    let kept: Vec<_> = tracker.probes.last.iter().map(|probe| (probe.code, probe.output.as_str())).collect();
+    assert_eq!((tracker.probes.failing, kept), (2, vec![(1, "b"), (0, "c"), (0, "d"), (1, "e"), (-1, "f")]));
 }
 
 #[tokio::test]

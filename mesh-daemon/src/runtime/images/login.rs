@@ -173,8 +173,8 @@ fn parse_challenge(text: &str) -> Option<Challenge> {
 
 async fn body(url: &Url, mut answer: Response) -> Result<Vec<u8>, ImageError> {
     let mut body = Vec::new();
-    while let Some(piece) = answer.chunk().await.map_err(unreachable(url))? {
-        body.extend_from_slice(&piece);
+    while let Some(chunk) = answer.chunk().await.map_err(unreachable(url))? {
+        body.extend_from_slice(&chunk);
         if body.len() > MAX_RESPONSE_BYTES {
             let (found, limit) = (body.len() as u64, MAX_RESPONSE_BYTES as u64);
             return Err(ImageError::Limit { what: "the size of the registry's answer", found, limit });

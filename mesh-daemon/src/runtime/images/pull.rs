@@ -79,7 +79,7 @@ pub(super) struct Registry {
     client: Client,
     credentials: Credentials,
     protocol: ClientProtocol,
-    patience: ConnectTimeout,
+    timeout: ConnectTimeout,
 }
 
 impl Registry {
@@ -88,17 +88,17 @@ impl Registry {
         reference: &Reference,
         credentials: &Credentials,
         protocol: ClientProtocol,
-        patience: ConnectTimeout,
+        timeout: ConnectTimeout,
     ) -> Result<Self, ImageError> {
         let config = ClientConfig {
             protocol: protocol.clone(),
             read_timeout: Some(IDLE_TIMEOUT),
-            connect_timeout: Some(patience.time()),
+            connect_timeout: Some(timeout.time()),
             user_agent: concat!("meshd/", env!("CARGO_PKG_VERSION")),
             ..ClientConfig::default()
         };
         let client = Client::try_from(config).map_err(|source| failed(reference, credentials, source))?;
-        Ok(Self { client, credentials: credentials.clone(), protocol, patience })
+        Ok(Self { client, credentials: credentials.clone(), protocol, timeout })
     }
 
     /// The same registry, which lets the user in to fetch this now.
@@ -110,7 +110,7 @@ impl Registry {
                 error => error,
             })?;
             let credentials = token.map_or(Credentials::Anonymous, Credentials::Bearer);
-            Self::new(reference, &credentials, self.protocol.clone(), self.patience)?
+            Self::new(reference, &credentials, self.protocol.clone(), self.timeout)?
         } else {
             self.clone()
         };
@@ -168,10 +168,10 @@ impl Registry {
             Document::Index(index) => manifest::platforms(&index),
             Document::Manifest(parts) => {
                 let config = parts.config().digest().to_string();
-                let mut pieces = client.pull_blob_stream(reference, config.as_str()).await.map_err(error)?.stream;
+                let mut chunks = client.pull_blob_stream(reference, config.as_str()).await.map_err(error)?.stream;
                 let mut config = Vec::new();
-                while let Some(piece) = pieces.try_next().await.map_err(|source| error(source.into()))? {
-                    config.extend_from_slice(&piece);
+                while let Some(chunk) = chunks.try_next().await.map_err(|source| error(source.into()))? {
+                    config.extend_from_slice(&chunk);
                     if config.len() > MAX_CONFIG {
                         let (found, limit) = (config.len() as u64, MAX_CONFIG as u64);
                         return Err(ImageError::Limit { what: "the size of the configuration", found, limit });
@@ -205,11 +205,11 @@ impl Registry {
         if content.has(&digest) {
             return Ok(());
         }
-        let (pieces, arriving) = mpsc::channel(CHUNK_QUEUE);
+        let (chunks, arriving) = mpsc::channel(CHUNK_QUEUE);
         let (content, length) = (content.clone(), blob.size());
         let writing = blocking(move || write(&content, arriving, &digest, length));
         let fetching = async {
-            let fetched = self.fetch(reference, &blob, pieces).await;
+            let fetched = self.fetch(reference, &blob, chunks).await;
             fetched.map_err(|source| self.failed(reference, source))
         };
         let (fetched, written) = tokio::join!(fetching, writing);
@@ -225,12 +225,12 @@ impl Registry {
         &self,
         reference: &Reference,
         blob: &Descriptor,
-        pieces: mpsc::Sender<Bytes>,
+        chunks: mpsc::Sender<Bytes>,
     ) -> Result<(), OciDistributionError> {
         let digest = blob.digest().to_string();
         let (mut have, mut pause) = (0_u64, INITIAL_BACKOFF);
         for left in (0..MAX_ATTEMPTS).rev() {
-            let failure = match self.resume(reference, &digest, &mut have, &pieces).await {
+            let failure = match self.resume(reference, &digest, &mut have, &chunks).await {
                 Ok(()) => return Ok(()),
                 Err(failure) => failure,
             };
@@ -255,7 +255,7 @@ impl Registry {
         reference: &Reference,
         digest: &str,
         have: &mut u64,
-        pieces: &mpsc::Sender<Bytes>,
+        chunks: &mpsc::Sender<Bytes>,
     ) -> Result<(), OciDistributionError> {
         // From its start the library checks the digest too; of a rest it cannot.
         let (mut stream, mut skip) = if *have == 0 {
@@ -266,12 +266,12 @@ impl Registry {
                 BlobResponse::Full(stream) => (stream, *have),
             }
         };
-        while let Some(mut piece) = stream.stream.try_next().await? {
-            let known = skip.min(piece.len() as u64);
+        while let Some(mut chunk) = stream.stream.try_next().await? {
+            let known = skip.min(chunk.len() as u64);
             skip -= known;
-            let piece = piece.split_off(usize::try_from(known).unwrap_or(piece.len()));
-            *have += piece.len() as u64;
-            if pieces.send(piece).await.is_err() {
+            let chunk = chunk.split_off(usize::try_from(known).unwrap_or(chunk.len()));
+            *have += chunk.len() as u64;
+            if chunks.send(chunk).await.is_err() {
                 // The writer has failed and says why.
                 return Ok(());
             }
@@ -291,8 +291,8 @@ fn write(
     length: u64,
 ) -> Result<(), ImageError> {
     let mut ingest = content.begin(Some(length))?;
-    while let Some(piece) = arriving.blocking_recv() {
-        ingest.write(&piece)?;
+    while let Some(chunk) = arriving.blocking_recv() {
+        ingest.write(&chunk)?;
         // What is longer than announced ends here and not at the end of the disk.
         if ingest.written() > length {
             break;

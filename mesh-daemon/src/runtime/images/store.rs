@@ -178,7 +178,7 @@ impl ImageStore {
     /// is full. Nothing of a blob stays that is not whole.
     pub async fn pull(&self, hold: &Lease, reference: &str, who: &Credentials) -> Result<Image, ImageError> {
         let parsed = references::parse(reference)?;
-        let _turn = self.0.busy.lock(format!("pull {}", parsed.whole())).await;
+        let _guard = self.0.busy.lock(format!("pull {}", parsed.whole())).await;
         // Whoever had the turn before may have brought it.
         if parsed.digest().is_some()
             && let Some(image) = self.find_intact(hold, reference)?
@@ -199,8 +199,8 @@ impl ImageStore {
     pub async fn describe(&self, reference: &str, who: &Credentials) -> Result<Described, ImageError> {
         let parsed = references::parse(reference)?;
         let is_here = self.references().find(&parsed).is_some();
-        let patience = if is_here { ConnectTimeout::Least } else { ConnectTimeout::Short };
-        self.registry(&parsed, who, patience)?.describe(&parsed).await
+        let timeout = if is_here { ConnectTimeout::Least } else { ConnectTimeout::Short };
+        self.registry(&parsed, who, timeout)?.describe(&parsed).await
     }
 
     /// Asks a registry, `HOST` or `HOST:PORT`, whether it takes a login; the identity token that is to be kept in place of
@@ -260,7 +260,7 @@ impl ImageStore {
     /// A layer is damaged or leads out of itself, or the disk is full.
     pub async fn unpack(&self, _hold: &Lease, image: &Image) -> Result<(), ImageError> {
         for layer in &image.layers {
-            let _turn = self.0.busy.lock(format!("unpack {}", layer.chain)).await;
+            let _guard = self.0.busy.lock(format!("unpack {}", layer.chain)).await;
             if self.0.layers.has(layer) {
                 continue;
             }
@@ -413,11 +413,11 @@ impl ImageStore {
         &self,
         reference: &Reference,
         who: &Credentials,
-        patience: ConnectTimeout,
+        timeout: ConnectTimeout,
     ) -> Result<Registry, ImageError> {
         let address = reference.resolve_registry();
         let mut clients = self.0.clients.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (address.to_owned(), who.clone(), patience);
+        let key = (address.to_owned(), who.clone(), timeout);
         if let Some(client) = clients.get(&key) {
             return Ok(client.clone());
         }
@@ -425,7 +425,7 @@ impl ImageStore {
             // They hold nothing but connections and tokens.
             clients.clear();
         }
-        let client = Registry::new(reference, who, self.protocol(address), patience)?;
+        let client = Registry::new(reference, who, self.protocol(address), timeout)?;
         clients.insert(key, client.clone());
         Ok(client)
     }

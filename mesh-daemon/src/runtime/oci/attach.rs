@@ -30,7 +30,7 @@ pub(super) type AttachSockets = Mutex<HashMap<ContainerId, UnixListener>>;
 
 impl Inner {
     fn attach_sockets(&self) -> MutexGuard<'_, HashMap<ContainerId, UnixListener>> {
-        self.doors.lock().unwrap_or_else(PoisonError::into_inner)
+        self.attach_sockets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The door of a container that is to start, for its shim.
@@ -61,7 +61,7 @@ impl Inner {
 
     async fn connect(&self, id: &ContainerId) -> Result<UnixStream, RuntimeError> {
         // Between a start and its shim's first word there is no telling whose the door is.
-        let _turn = self.turns.lock(&id.0).await;
+        let _guard = self.locker.lock(&id.0).await;
         let (directory, _) = self.record(id)?;
         let over = || RuntimeError::State { id: id.clone(), why: "is not running" };
         if let Phase::Is(State::Exited(_)) | Phase::Lost = directory.phase()? {

@@ -35,14 +35,14 @@ impl Inner {
         let mut inside = self.enter(&directory, path, CopyAction::Read)?;
         let found = inside.reply(id, path).await?;
         let next = |mut inside: CopyProcess| async move {
-            let mut piece = BytesMut::with_capacity(CHUNK_BYTES);
-            match inside.said.read_buf(&mut piece).await {
+            let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+            match inside.said.read_buf(&mut chunk).await {
                 // What was packed is whole only if it went well.
                 Ok(0) => match inside.child.wait().await {
                     Ok(status) if status.success() => None,
                     _ => Some((Err(io::Error::other("the archive breaks off")), inside)),
                 },
-                Ok(_) => Some((Ok(piece.freeze()), inside)),
+                Ok(_) => Some((Ok(chunk.freeze()), inside)),
                 Err(error) => Some((Err(error), inside)),
             }
         };
@@ -61,10 +61,10 @@ impl Inner {
         let owner = if as_user { Some(user(&directory)?) } else { None };
         let mut inside = self.enter(&directory, path, CopyAction::Write(owner))?;
         if let Some(mut input) = inside.child.stdin.take() {
-            while let Some(piece) = archive.next().await {
-                let piece = piece.map_err(|error| failed(id, error.to_string()))?;
+            while let Some(chunk) = archive.next().await {
+                let chunk = chunk.map_err(|error| failed(id, error.to_string()))?;
                 // It reads no more once it has refused, and says why.
-                if input.write_all(&piece).await.is_err() {
+                if input.write_all(&chunk).await.is_err() {
                     break;
                 }
             }

@@ -102,9 +102,9 @@ impl Ready {
         Ok(ExecSession { input, output, resize, exit: Box::pin(self.end(child)) })
     }
 
-    /// The OCI runtime makes the terminal and sends our end of it, then leaves the program to its parent, [`attend`].
+    /// The OCI runtime makes the terminal and sends our end of it, then leaves the program to its parent, [`supervise`].
     ///
-    /// [`attend`]: super::shim::attend
+    /// [`supervise`]: super::shim::supervise
     async fn on_terminal(self, size: Size) -> Result<ExecSession, RuntimeError> {
         let _ = std::fs::remove_file(&self.socket);
         let listener = UnixListener::bind(&self.socket).map_err(|source| self.failed(source))?;
@@ -163,9 +163,9 @@ impl Ready {
         };
         let mut output = BytesMut::new();
         let run = async {
-            while let Some(piece) = session.output.next().await {
+            while let Some(chunk) = session.output.next().await {
                 let room = OUTPUT_BYTES.saturating_sub(output.len());
-                let bytes = piece.map(|piece| piece.bytes).unwrap_or_default();
+                let bytes = chunk.map(|chunk| chunk.bytes).unwrap_or_default();
                 output.extend_from_slice(&bytes[..bytes.len().min(room)]);
             }
             session.exit.await

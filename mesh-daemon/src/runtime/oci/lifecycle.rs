@@ -73,7 +73,7 @@ impl Inner {
             // It may run, and nobody could say so of it: it is made anew.
             self.remove(&id).await?;
         }
-        let turn = self.turns.lock(&id.0).await;
+        let guard = self.locker.lock(&id.0).await;
         let directory = self.directory(&id);
         if directory.record().exists() {
             return Ok(id);
@@ -84,7 +84,7 @@ impl Inner {
         let (inner, container, of) = (self.clone(), container.clone(), id.clone());
         let make = move || {
             // Whoever asked may be gone by the end; the turn and the images are needed until then.
-            let _needed = (turn, hold);
+            let _needed = (guard, hold);
             let mut mounted = Mounted::default();
             let made =
                 rootfs::remove(&directory).and_then(|()| inner.make(&directory, &of, &container, &image, &mut mounted));
@@ -132,8 +132,8 @@ impl Inner {
             .map_err(|errno| RuntimeError::file("make", &directory.alive())(errno.into()))?;
         let check = Check::of(spec.healthcheck.as_ref(), image.config.healthcheck.as_ref());
         let signals = [spec.stop_signal.as_str(), image.config.stop_signal.as_deref().unwrap_or_default(), "SIGTERM"];
-        let order = self.shim_config(id, container)?;
-        state_dir::write(&directory.path.join("order.json"), &order)?;
+        let config = self.shim_config(id, container)?;
+        state_dir::write(&directory.path.join("order.json"), &config)?;
         let record = Record {
             id: id.clone(),
             task: container.task,
@@ -177,7 +177,7 @@ impl Inner {
     }
 
     pub(super) async fn start(self: &Arc<Self>, id: &ContainerId) -> Result<Started, RuntimeError> {
-        let _turn = self.turns.lock(&id.0).await;
+        let _guard = self.locker.lock(&id.0).await;
         let (directory, record) = self.record(id)?;
         match directory.phase()? {
             Phase::Is(State::Created) => {}
@@ -186,9 +186,9 @@ impl Inner {
                 return Err(RuntimeError::State { id: id.clone(), why: "has run already: a container runs once" });
             }
         }
-        let order = directory.path.join("order.json");
+        let config = directory.path.join("order.json");
         // For good: a container that was started must not seem new after a loss of power.
-        atomic_file::put(&order, &directory.shim()).map_err(RuntimeError::file("put in place", &directory.shim()))?;
+        atomic_file::put(&config, &directory.shim()).map_err(RuntimeError::file("put in place", &directory.shim()))?;
         let said = self.spawn_shim(&directory, id).await?;
         if said != STARTED {
             return Err(RuntimeError::Refused { act: "start", id: id.clone(), said });
@@ -261,7 +261,7 @@ impl Inner {
     pub(super) async fn shutdown(&self, id: &ContainerId, grace: Option<Duration>) -> Result<Exit, RuntimeError> {
         let (directory, record) = self.record(id)?;
         if directory.phase()? == Phase::Is(State::Created) {
-            let _turn = self.turns.lock(&id.0).await;
+            let _guard = self.locker.lock(&id.0).await;
             if directory.phase()? == Phase::Is(State::Created) {
                 let error = Some("it was stopped before it was started".to_owned());
                 directory.put_exit(&Exit { code: 0, oom_killed: false, error, at: (self.clock)() })?;
@@ -294,7 +294,7 @@ impl Inner {
     }
 
     pub(super) async fn remove(self: &Arc<Self>, id: &ContainerId) -> Result<(), RuntimeError> {
-        let _turn = self.turns.lock(&id.0).await;
+        let _guard = self.locker.lock(&id.0).await;
         let directory = self.directory(id);
         let own_volumes = match state_dir::read::<Record>(&directory.record()) {
             Ok(Some(record)) => record.volumes,

@@ -91,15 +91,16 @@ impl Shim {
         let system = |what| move |errno: nix::Error| RuntimeError::file(what, &self.directory.path)(errno.into());
         held.thread_block().map_err(system("hold back signals of the shim of"))?;
         let life = self.liveness_guard()?;
-        let door = attach_socket().map_err(RuntimeError::file("take who attaches to", &self.directory.path))?;
+        let attach_socket =
+            attach_socket().map_err(RuntimeError::file("take who attaches to", &self.directory.path))?;
         // The container's first process becomes our child when the OCI runtime ends.
         nix::sys::prctl::set_child_subreaper(true).map_err(system("become the parent of the processes of"))?;
-        let order_file = self.directory.shim();
-        let order: ShimConfig = state_dir::read(&order_file)?
-            .ok_or_else(|| RuntimeError::file("read", &order_file)(io::ErrorKind::NotFound.into()))?;
-        match self.start(&order, door) {
-            Ok((pid, streams)) => self.supervise(&order, pid, streams, life),
-            Err(error) => self.abort_start(&order, &error),
+        let config_file = self.directory.shim();
+        let config: ShimConfig = state_dir::read(&config_file)?
+            .ok_or_else(|| RuntimeError::file("read", &config_file)(io::ErrorKind::NotFound.into()))?;
+        match self.start(&config, attach_socket) {
+            Ok((pid, streams)) => self.supervise(&config, pid, streams, life),
+            Err(error) => self.abort_start(&config, &error),
         }
     }
 
@@ -113,8 +114,8 @@ impl Shim {
         Ok((lock, fifo.map_err(RuntimeError::file("open", &alive_path))?))
     }
 
-    fn start(&self, order: &ShimConfig, door: UnixListener) -> Result<(u32, Streams), String> {
-        let (well, mut ends) = self.spawn(order)?;
+    fn start(&self, config: &ShimConfig, attach_socket: UnixListener) -> Result<(u32, Streams), String> {
+        let (well, mut ends) = self.spawn(config)?;
         if !well {
             // Its words went where the container's would have gone.
             let mut words = String::new();
@@ -126,26 +127,26 @@ impl Shim {
         let pid_file = self.directory.path.join("pid");
         let missing = |_| format!("the OCI runtime left no number in {}", pid_file.display());
         let pid = number_in(&pid_file).map_err(missing)?;
-        let writer = order.log.map(|limits| Writer::open(self.directory.logs(), limits)).transpose();
+        let writer = config.log.map(|limits| Writer::open(self.directory.logs(), limits)).transpose();
         // A log that cannot be written is no reason to stop a container.
         let log = Lines::new(writer.ok().flatten(), self.clock);
-        Ok((pid, Streams::new(ends, log, door).map_err(|error| error.to_string())?))
+        Ok((pid, Streams::new(ends, log, attach_socket).map_err(|error| error.to_string())?))
     }
 
     /// Has the OCI runtime start the container, and waits until that is done; says whether it went well.
-    fn spawn(&self, order: &ShimConfig) -> Result<(bool, StdioFds), String> {
+    fn spawn(&self, config: &ShimConfig) -> Result<(bool, StdioFds), String> {
         let text = |error: io::Error| error.to_string();
-        let mut command = Command::new(&order.program);
-        command.arg("--root").arg(&order.state).args(["run", "--detach", "--bundle"]).arg(self.directory.bundle());
+        let mut command = Command::new(&config.program);
+        command.arg("--root").arg(&config.state).args(["run", "--detach", "--bundle"]).arg(self.directory.bundle());
         command.arg("--pid-file").arg(self.directory.path.join("pid"));
         let (stderr, stderr_end) = io::pipe().map_err(text)?;
         command.stderr(stderr_end);
-        if order.tty {
-            return self.spawn_on_terminal(order, command, stderr);
+        if config.tty {
+            return self.spawn_on_terminal(config, command, stderr);
         }
         let (stdout, stdout_end) = io::pipe().map_err(text)?;
         command.stdout(stdout_end);
-        let input = if order.stdin {
+        let input = if config.stdin {
             let (theirs, ours) = io::pipe().map_err(text)?;
             command.stdin(theirs);
             Some(File::from(OwnedFd::from(ours)))
@@ -153,20 +154,20 @@ impl Shim {
             command.stdin(Stdio::null());
             None
         };
-        command.arg(&order.id);
-        let mut child = spawn(&mut command).map_err(|error| format!("start {}: {error}", order.program.display()))?;
+        command.arg(&config.id);
+        let mut child = spawn(&mut command).map_err(|error| format!("start {}: {error}", config.program.display()))?;
         // With it go our copies of the container's ends.
         drop(command);
         let well = child.wait().map_err(text)?.success();
         let outputs = [(Stream::Stdout, stdout), (Stream::Stderr, stderr)];
         let outputs = outputs.map(|(stream, pipe)| (stream, OwnedFd::from(pipe).into())).into();
-        Ok((well, StdioFds { outputs, input, input_once: order.stdin_once }))
+        Ok((well, StdioFds { outputs, input, input_once: config.stdin_once }))
     }
 
     /// The OCI runtime makes the terminal, and sends our end of it over a socket.
     fn spawn_on_terminal(
         &self,
-        order: &ShimConfig,
+        config: &ShimConfig,
         mut command: Command,
         stderr: PipeReader,
     ) -> Result<(bool, StdioFds), String> {
@@ -175,7 +176,7 @@ impl Shim {
         let socket = std::env::temp_dir().join(format!("mesh-shim-{}", std::process::id()));
         let _ = fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).map_err(text)?;
-        command.arg("--console-socket").arg(&socket).arg(&order.id).stdin(Stdio::null()).stdout(Stdio::null());
+        command.arg("--console-socket").arg(&socket).arg(&config.id).stdin(Stdio::null()).stdout(Stdio::null());
         let spawned = spawn(&mut command);
         drop(command);
         let waited = spawned.and_then(|mut child| child.wait()).map(|status| status.success());
@@ -185,12 +186,12 @@ impl Shim {
             _ => Ok(None),
         };
         let _ = fs::remove_file(&socket);
-        let well = waited.map_err(|error| format!("start {}: {error}", order.program.display()))?;
+        let well = waited.map_err(|error| format!("start {}: {error}", config.program.display()))?;
         let Some(terminal) = terminal.map_err(text)?.map(File::from) else {
             let outputs = vec![(Stream::Stderr, OwnedFd::from(stderr).into())];
             return Ok((well, StdioFds { outputs, input: None, input_once: false }));
         };
-        let input = order.stdin.then(|| terminal.try_clone()).transpose().map_err(text)?;
+        let input = config.stdin.then(|| terminal.try_clone()).transpose().map_err(text)?;
         // What is typed at a terminal has no end: whoever comes next types on.
         Ok((well, StdioFds { outputs: vec![(Stream::Stdout, terminal)], input, input_once: false }))
     }
@@ -198,7 +199,7 @@ impl Shim {
     /// Looks after a container that runs, to its end.
     fn supervise(
         &self,
-        order: &ShimConfig,
+        config: &ShimConfig,
         pid: u32,
         mut streams: Streams,
         life: LivenessGuard,
@@ -218,8 +219,8 @@ impl Shim {
             streams.poll_once();
         };
         // Before the group goes.
-        let oom_killed = Hierarchies::detect().oom_killed(&order.group);
-        delete(order);
+        let oom_killed = Hierarchies::detect().oom_killed(&config.group);
+        delete(config);
         // All that could write has ended, so its outputs come to an end.
         streams.end();
         let exit = Exit { code, oom_killed, error: None, at: (self.clock)() };
@@ -230,8 +231,8 @@ impl Shim {
         Ok(())
     }
 
-    fn abort_start(&self, order: &ShimConfig, why: &str) -> Result<(), RuntimeError> {
-        delete(order);
+    fn abort_start(&self, config: &ShimConfig, why: &str) -> Result<(), RuntimeError> {
+        delete(config);
         let exit = Exit { code: code_of(why), oom_killed: false, error: Some(why.to_owned()), at: (self.clock)() };
         self.directory.put_exit(&exit)?;
         notify(why);
@@ -253,9 +254,9 @@ fn notify(line: &str) {
     let _ = writeln!(out, "{}", line.replace('\n', " ")).and_then(|()| out.flush());
 }
 
-fn delete(order: &ShimConfig) {
-    let mut command = Command::new(&order.program);
-    command.arg("--root").arg(&order.state).args(["delete", "--force", &order.id]);
+fn delete(config: &ShimConfig) {
+    let mut command = Command::new(&config.program);
+    command.arg("--root").arg(&config.state).args(["delete", "--force", &config.id]);
     // It says so where there is nothing left to delete.
     let _ = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
 }
@@ -277,9 +278,9 @@ fn reap(pid: u32, flags: Option<WaitPidFlag>) -> Option<i32> {
 
 /// The socket for who attaches. Nobody else keeps it, children neither: when we close it, nobody comes in any more.
 fn attach_socket() -> io::Result<UnixListener> {
-    let door = io::stdin().as_fd().try_clone_to_owned()?;
+    let attach_socket = io::stdin().as_fd().try_clone_to_owned()?;
     dup2_stdin(File::open("/dev/null")?)?;
-    Ok(door.into())
+    Ok(attach_socket.into())
 }
 
 /// Takes the file descriptor that comes over a connection.

@@ -34,7 +34,7 @@ pub(super) struct Streams {
     ends: StdioFds,
     log: Lines,
     /// Where clients come in, until the container has ended.
-    door: Option<UnixListener>,
+    attach_socket: Option<UnixListener>,
     clients: Vec<Client>,
     /// What they typed, and the container has not taken.
     typed: Vec<u8>,
@@ -45,13 +45,13 @@ pub(super) struct Streams {
 }
 
 impl Streams {
-    pub(super) fn new(ends: StdioFds, log: Lines, door: UnixListener) -> io::Result<Self> {
+    pub(super) fn new(ends: StdioFds, log: Lines, attach_socket: UnixListener) -> io::Result<Self> {
         for file in ends.outputs.iter().map(|(_, file)| file).chain(&ends.input) {
             ioctl_fionbio(file, true)?;
         }
-        door.set_nonblocking(true)?;
+        attach_socket.set_nonblocking(true)?;
         let (clients, typed) = (Vec::new(), Vec::new());
-        Ok(Self { ends, log, door: Some(door), clients, typed, all_typed: false, over: false })
+        Ok(Self { ends, log, attach_socket: Some(attach_socket), clients, typed, all_typed: false, over: false })
     }
 
     /// Waits until something can go on, or `other` can be read.
@@ -59,7 +59,7 @@ impl Streams {
         let reads = |file| PollFd::new(file, PollFlags::POLLIN);
         let writes = |file| PollFd::new(file, PollFlags::POLLOUT);
         let mut all: Vec<PollFd<'_>> = other.into_iter().map(reads).collect();
-        all.extend(self.door.iter().map(|door| reads(door.as_fd())));
+        all.extend(self.attach_socket.iter().map(|attach_socket| reads(attach_socket.as_fd())));
         if self.may_read() {
             all.extend(self.ends.outputs.iter().map(|(_, file)| reads(file.as_fd())));
         }
@@ -70,7 +70,7 @@ impl Streams {
         }
         let behind = self.clients.iter().filter(|client| !client.untold.is_empty());
         all.extend(behind.map(|client| writes(client.connection.as_fd())));
-        // Whatever woke us, an interruption too: `turn` looks at everything.
+        // Whatever woke us, an interruption too: `guard` looks at everything.
         let _ = poll(&mut all, PollTimeout::NONE);
     }
 
@@ -92,7 +92,7 @@ impl Streams {
             self.wait(None);
             self.poll_once();
         }
-        self.door = None;
+        self.attach_socket = None;
     }
 
     /// Lets each client go when it has taken the last words.
@@ -113,14 +113,14 @@ impl Streams {
 
     /// Takes a piece of each output.
     fn read(&mut self) {
-        let mut piece = [0; LINE_BYTES];
+        let mut chunk = [0; LINE_BYTES];
         let mut outputs = std::mem::take(&mut self.ends.outputs);
         outputs.retain_mut(|(stream, file)| {
             if !self.may_read() {
                 return true;
             }
-            match file.read(&mut piece) {
-                Ok(length @ 1..) => self.broadcast(*stream, &piece[..length]),
+            match file.read(&mut chunk) {
+                Ok(length @ 1..) => self.broadcast(*stream, &chunk[..length]),
                 Err(error) if is_early(&error) => {}
                 // The end of a terminal is an error, as the end of a pipe is none.
                 Ok(0) | Err(_) => {
@@ -133,23 +133,23 @@ impl Streams {
         self.ends.outputs = outputs;
     }
 
-    fn broadcast(&mut self, stream: Stream, piece: &[u8]) {
-        self.log.add(stream, piece);
+    fn broadcast(&mut self, stream: Stream, chunk: &[u8]) {
+        self.log.add(stream, chunk);
         // Now, not before we read: whoever was connected when this was written is told of it.
         self.accept();
         for client in &mut self.clients {
-            Frame::Output(stream, piece).put(&mut client.untold);
+            Frame::Output(stream, chunk).put(&mut client.untold);
             client.send();
         }
     }
 
     fn accept(&mut self) {
-        while let Some(door) = &self.door {
-            match door.accept() {
+        while let Some(attach_socket) = &self.attach_socket {
+            match attach_socket.accept() {
                 Ok((connection, _)) => self.add_client(connection),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::ConnectionAborted) => {}
-                Err(_) => self.door = None,
+                Err(_) => self.attach_socket = None,
             }
         }
     }
@@ -241,10 +241,10 @@ impl Client {
 
     /// Reads once; whether it is still there.
     fn receive(&mut self, mut act: impl FnMut(Frame<'_>)) -> bool {
-        let mut piece = [0; LINE_BYTES];
-        match self.connection.read(&mut piece) {
+        let mut chunk = [0; LINE_BYTES];
+        match self.connection.read(&mut chunk) {
             Ok(0) => return false,
-            Ok(length) => self.heard.extend_from_slice(&piece[..length]),
+            Ok(length) => self.heard.extend_from_slice(&chunk[..length]),
             Err(error) => return is_early(&error),
         }
         while let Some((frame, length)) = Frame::first(&self.heard) {

@@ -7,7 +7,7 @@ use std::path::Path;
 use super::super::super::{env_file, shlex};
 use super::interpolation::Environment;
 use super::ports;
-use super::spanned::{At, ComposeError, Map, Node, Value};
+use super::spanned::{ComposeError, Map, Node, Span, Value};
 
 /// Where a file stands, and what its user's environment is.
 pub(super) struct LoadContext<'a> {
@@ -271,8 +271,8 @@ fn short_volume(item: &Node, text: &str) -> Result<Map, &'static str> {
 
 /// The service's environment: of its files, then its own; what has no value takes the user's.
 fn environment(service: &mut Map, around: &LoadContext<'_>) -> Result<(), ComposeError> {
-    let mut all: BTreeMap<String, (At, Option<String>)> = BTreeMap::new();
-    let mut add = |at: &At, name: String, value: Option<String>| {
+    let mut all: BTreeMap<String, (Span, Option<String>)> = BTreeMap::new();
+    let mut add = |at: &Span, name: String, value: Option<String>| {
         let value = match (value, around.environment.get(&name)) {
             (None, found) => found.cloned(),
             (Some(value), Some(found)) if value.is_empty() => Some(found.clone()),
@@ -297,7 +297,7 @@ fn environment(service: &mut Map, around: &LoadContext<'_>) -> Result<(), Compos
             add(&item.at, name.clone(), item.plain());
         }
     }
-    let node = |(name, (at, value)): (String, (At, Option<String>))| {
+    let node = |(name, (at, value)): (String, (Span, Option<String>))| {
         (name, Node { at, value: value.map_or(Value::Null, Value::Text) })
     };
     let all: Map = all.into_iter().map(node).collect();

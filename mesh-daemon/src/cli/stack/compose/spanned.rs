@@ -14,13 +14,13 @@ const MAX_NODES: usize = 500_000;
 
 /// A place in a file.
 #[derive(Clone, Debug, PartialEq)]
-pub(in crate::cli::stack) struct At {
+pub(in crate::cli::stack) struct Span {
     file: Arc<str>,
     line: u64,
     column: u64,
 }
 
-impl fmt::Display for At {
+impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}:{}", self.file, self.line, self.column)
     }
@@ -29,12 +29,12 @@ impl fmt::Display for At {
 /// What is wrong with a file, and where.
 #[derive(Debug)]
 pub(in crate::cli::stack) struct ComposeError {
-    at: Option<At>,
+    at: Option<Span>,
     text: String,
 }
 
 impl ComposeError {
-    pub(in crate::cli::stack) fn at(at: &At, text: impl Into<String>) -> Self {
+    pub(in crate::cli::stack) fn at(at: &Span, text: impl Into<String>) -> Self {
         Self { at: Some(at.clone()), text: text.into() }
     }
 
@@ -63,7 +63,7 @@ impl std::error::Error for ComposeError {}
 /// A value, and where it stands: what has a name, where its name does.
 #[derive(Clone, Debug, PartialEq)]
 pub(in crate::cli::stack) struct Node {
-    pub(in crate::cli::stack) at: At,
+    pub(in crate::cli::stack) at: Span,
     pub(in crate::cli::stack) value: Value,
 }
 
@@ -135,7 +135,7 @@ pub(super) fn parse(name: &str, text: &str) -> Result<Node, ComposeError> {
         strict_booleans: true,
         with_snippet: false,
     };
-    let place = |location: Location| At { file: file.clone(), line: location.line(), column: location.column() };
+    let place = |location: Location| Span { file: file.clone(), line: location.line(), column: location.column() };
     match serde_saphyr::from_str_with_options::<Spanned<Raw>>(text, options) {
         Ok(raw) => Ok(raw.value.with_spans(place(raw.referenced), &place)),
         Err(error) => {
@@ -162,7 +162,7 @@ enum Raw {
 }
 
 impl Raw {
-    fn with_spans(self, at: At, place: &impl Fn(Location) -> At) -> Node {
+    fn with_spans(self, at: Span, place: &impl Fn(Location) -> Span) -> Node {
         let value = match self {
             Self::Scalar(value) => value,
             Self::List(items) => Value::List(

@@ -94,8 +94,8 @@ fn renewal_falls_between_half_and_four_fifths_of_a_life() {
     let (_, csr) = Keys::request().unwrap();
     let issued = root().issue(&csr, &subject(1, Role::Worker), now(), 90 * DAY).unwrap();
     let own = leaf(&issued);
-    let life = own.not_after.duration_since(own.not_before).unwrap();
-    let part = |at: SystemTime| at.duration_since(own.not_before).unwrap().as_secs_f64() / life.as_secs_f64();
+    let validity = own.not_after.duration_since(own.not_before).unwrap();
+    let part = |at: SystemTime| at.duration_since(own.not_before).unwrap().as_secs_f64() / validity.as_secs_f64();
     for (chance, expected) in [(0.0, 0.5), (0.5, 0.65), (1.0, 0.8), (7.0, 0.8)] {
         assert!((part(renew_at(&own, chance)) - expected).abs() < 1e-6, "{chance}");
     }

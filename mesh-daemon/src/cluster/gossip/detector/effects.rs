@@ -36,7 +36,7 @@ impl Detector {
         while let Some(notification) = self.effects.to_notify() {
             self.stale = true;
             // Among many, most of what happens is that somebody comes who was not missed.
-            self.unseen |= matches!(notification, OwnedNotification::MemberDown(_)) || !self.absences.is_empty();
+            self.unseen |= matches!(notification, OwnedNotification::MemberDown(_)) || !self.restarts.is_empty();
             self.handle_notification(notification);
         }
         self.mark_restarting(now);
@@ -46,7 +46,7 @@ impl Detector {
         match notification {
             // Where all are told, nobody waits for the rumour.
             OwnedNotification::MemberDown(id) if self.deciding && self.protocol.num_members() <= MAX_DIRECT_FANOUT => {
-                self.send_to_all(&Frame::News(MemberEntry { id, incarnation: 0, state: MemberState::Down }));
+                self.send_to_all(&Frame::MemberUpdate(MemberEntry { id, incarnation: 0, state: MemberState::Down }));
             }
             OwnedNotification::Rejoin(_) => self.counters.rejoined += 1,
             OwnedNotification::MemberUp(_)
@@ -70,7 +70,7 @@ impl Detector {
             | Timer::PeriodicGossip(_)
             | Timer::RemoveDown(_) => after,
         };
-        self.agenda.add(now.saturating_add(after), Event::Protocol(timer));
+        self.timers.add(now.saturating_add(after), Event::Protocol(timer));
     }
 
     /// Nobody answered for a member. If nobody was heard at all, it is rather this node that is cut
@@ -126,8 +126,8 @@ impl Detector {
 
     /// Draws the views anew, if anything in them may have changed.
     pub(super) fn refresh(&mut self) {
-        let board = lock(&self.board);
-        let told = board.notices.changes();
+        let broadcast_state = lock(&self.broadcast_state);
+        let told = broadcast_state.broadcasts.changes();
         if !self.stale && told == self.drawn_at {
             return;
         }
@@ -137,8 +137,8 @@ impl Detector {
                 address: id.address,
                 generation: id.generation,
                 liveness: self.liveness(member),
-                draining: board.notices.is_draining(id.node),
-                metadata: board.notices.metadata(id.node),
+                draining: broadcast_state.broadcasts.is_draining(id.node),
+                metadata: broadcast_state.broadcasts.metadata(id.node),
             };
             (id.node, view)
         };
@@ -147,7 +147,7 @@ impl Detector {
             self.members = Arc::new(members);
         }
         if told != self.drawn_at {
-            let gone = board.notices.removed_tasks();
+            let gone = broadcast_state.broadcasts.removed_tasks();
             if gone != *self.gone {
                 self.gone = Arc::new(gone);
             }
@@ -183,6 +183,6 @@ impl Detector {
     }
 
     pub(super) fn stop(&mut self) {
-        self.agenda = TimerQueue::default();
+        self.timers = TimerQueue::default();
     }
 }

@@ -36,7 +36,7 @@ pub enum PortState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct GracefulRestart {
     generation: u64,
-    place: PortState,
+    port_state: PortState,
     /// The protocol holds it for dead, and the end of its absence is set.
     down: bool,
     /// No knock changes anything any more: it has been away for too long, or it said good-bye.
@@ -60,25 +60,25 @@ impl Detector {
             .filter(|member| missed(member.state()))
             .map(|member| (member.id().node, (*member.id(), member.state())))
             .collect();
-        self.absences
-            .retain(|node, absence| absent.get(node).is_some_and(|(id, _)| id.generation == absence.generation));
-        let mut knocks = self.absences.values().filter(|absence| !absence.over).count();
+        self.restarts
+            .retain(|node, restart| absent.get(node).is_some_and(|(id, _)| id.generation == restart.generation));
+        let mut probes = self.restarts.values().filter(|restart| !restart.over).count();
         for (node, (id, state)) in absent {
             let generation = id.generation;
-            let absence = *self.absences.entry(node).or_insert_with(|| {
-                let over = knocks >= MAX_PROBES;
+            let restart = *self.restarts.entry(node).or_insert_with(|| {
+                let over = probes >= MAX_PROBES;
                 if !over {
-                    knocks += 1;
-                    self.out.push(Transmit::Knock { node, generation, at: id.address });
-                    self.agenda.add(now + PROBE_TIMEOUT, Event::Unanswered(node, generation));
+                    probes += 1;
+                    self.out.push(Transmit::TcpProbe { node, generation, at: id.address });
+                    self.timers.add(now + PROBE_TIMEOUT, Event::Unanswered(node, generation));
                 }
-                let place = if over { PortState::Empty } else { PortState::Asked };
-                GracefulRestart { generation, place, down: false, over }
+                let port_state = if over { PortState::Empty } else { PortState::Asked };
+                GracefulRestart { generation, port_state, down: false, over }
             });
-            if state == State::Down && !absence.down {
-                self.absences.insert(node, GracefulRestart { down: true, ..absence });
-                if !absence.over {
-                    self.agenda.add(now + MAX_RESTART_GRACE, Event::Overdue(node, generation));
+            if state == State::Down && !restart.down {
+                self.restarts.insert(node, GracefulRestart { down: true, ..restart });
+                if !restart.over {
+                    self.timers.add(now + MAX_RESTART_GRACE, Event::Overdue(node, generation));
                 }
             }
         }
@@ -86,44 +86,46 @@ impl Detector {
 
     /// A node has said good-bye: there is nothing to ask.
     pub(super) fn has_left(&mut self, id: Identity) {
-        let absence = GracefulRestart { generation: id.generation, place: PortState::Empty, down: true, over: true };
-        self.absences.insert(id.node, absence);
+        let restart =
+            GracefulRestart { generation: id.generation, port_state: PortState::Empty, down: true, over: true };
+        self.restarts.insert(id.node, restart);
     }
 
     /// Whether knocks at this one's place are still of use.
     pub fn is_missed(&self, node: NodeKey, generation: u64) -> bool {
-        self.absences.get(&node).is_some_and(|absence| absence.generation == generation && !absence.over)
+        self.restarts.get(&node).is_some_and(|restart| restart.generation == generation && !restart.over)
     }
 
     /// What a knock has brought.
-    pub fn probed(&mut self, node: NodeKey, generation: u64, place: PortState) {
+    pub fn probed(&mut self, node: NodeKey, generation: u64, port_state: PortState) {
         if self.is_missed(node, generation)
-            && let Some(absence) = self.absences.get_mut(&node)
+            && let Some(restart) = self.restarts.get_mut(&node)
         {
-            self.stale |= absence.place != place;
-            absence.place = place;
+            self.stale |= restart.port_state != port_state;
+            restart.port_state = port_state;
         }
     }
 
     pub(super) fn unanswered(&mut self, node: NodeKey, generation: u64) {
-        let asked = |absence: &GracefulRestart| absence.generation == generation && absence.place == PortState::Asked;
-        if self.absences.get(&node).is_some_and(asked) {
+        let asked =
+            |restart: &GracefulRestart| restart.generation == generation && restart.port_state == PortState::Asked;
+        if self.restarts.get(&node).is_some_and(asked) {
             self.probed(node, generation, PortState::Empty);
         }
     }
 
     pub(super) fn overdue(&mut self, node: NodeKey, generation: u64) {
         self.probed(node, generation, PortState::Empty);
-        if let Some(absence) = self.absences.get_mut(&node).filter(|absence| absence.generation == generation) {
-            absence.over = true;
+        if let Some(restart) = self.restarts.get_mut(&node).filter(|restart| restart.generation == generation) {
+            restart.over = true;
         }
     }
 
     /// What is believed of a member.
     pub(super) fn liveness(&self, member: &foca::Member<Identity>) -> Liveness {
         let id = member.id();
-        let absence = self.absences.get(&id.node).filter(|absence| absence.generation == id.generation);
-        match (member.state(), absence.map(|absence| absence.place)) {
+        let restart = self.restarts.get(&id.node).filter(|restart| restart.generation == id.generation);
+        match (member.state(), restart.map(|restart| restart.port_state)) {
             (State::Down, Some(PortState::Held)) => Liveness::Away,
             (State::Down, Some(PortState::Asked)) => Liveness::Suspect,
             (State::Down, Some(PortState::Empty) | None) => Liveness::Down,

@@ -53,8 +53,8 @@ pub enum Transmit {
         with: SocketAddr,
     },
     /// A node is missed: is its place held? As long as [`Detector::is_missed`], what is found goes to
-    /// [`Detector::knocked`].
-    Knock {
+    /// [`Detector::probed`].
+    TcpProbe {
         /// Which.
         node: NodeKey,
         /// In which of its generations.
@@ -82,7 +82,7 @@ pub struct Counters {
     /// Times this node came back from being declared dead.
     pub rejoined: u64,
     /// Notices for which there was no room, or that make no sense.
-    pub notices_refused: u64,
+    pub broadcasts_refused: u64,
     /// Exchanges that were begun or answered.
     pub exchanges: u64,
     /// Steps that the protocol refused.
@@ -96,13 +96,13 @@ type Effects = AccumulatingRuntime<Identity>;
 
 /// The part of foca that takes notices in.
 struct BroadcastReceiver {
-    notices: Arc<Mutex<BroadcastState>>,
+    broadcasts: Arc<Mutex<BroadcastState>>,
 }
 
 /// The notices, and what foca cannot pass on to who hears them.
 #[derive(Default)]
 struct BroadcastState {
-    notices: Broadcasts,
+    broadcasts: Broadcasts,
     now: Duration,
     refused: u64,
 }
@@ -117,25 +117,25 @@ impl BroadcastHandler<Identity> for BroadcastReceiver {
     type Error = DecodeError;
 
     fn receive_item(&mut self, data: &[u8], _sender: Option<&Identity>) -> Result<Option<BroadcastKey>, DecodeError> {
-        let notice = Broadcast::from_bytes(data).ok_or(DecodeError)?;
-        let mut board = lock(&self.notices);
-        let now = board.now;
-        match board.notices.receive(&notice, now) {
+        let broadcast = Broadcast::from_bytes(data).ok_or(DecodeError)?;
+        let mut broadcast_state = lock(&self.broadcasts);
+        let now = broadcast_state.now;
+        match broadcast_state.broadcasts.receive(&broadcast, now) {
             ReceiveOutcome::New => {
-                let age = (notice.life, notice.number);
-                Ok(Some(BroadcastKey { origin: notice.origin, topic: notice.fact.topic(), age }))
+                let age = (broadcast.boot_id, broadcast.number);
+                Ok(Some(BroadcastKey { origin: broadcast.origin, topic: broadcast.payload.topic(), age }))
             }
             ReceiveOutcome::Known => Ok(None),
             ReceiveOutcome::Refused => {
-                board.refused += 1;
+                broadcast_state.refused += 1;
                 Ok(None)
             }
         }
     }
 }
 
-fn lock(board: &Mutex<BroadcastState>) -> MutexGuard<'_, BroadcastState> {
-    board.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(broadcast_state: &Mutex<BroadcastState>) -> MutexGuard<'_, BroadcastState> {
+    broadcast_state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// One node's view of who is alive. See [the module](super).
@@ -144,14 +144,14 @@ pub struct Detector {
     timing: Timing,
     protocol: Protocol,
     effects: Effects,
-    agenda: TimerQueue,
+    timers: TimerQueue,
     health: Awareness,
     seal: PacketCipher,
-    board: Arc<Mutex<BroadcastState>>,
+    broadcast_state: Arc<Mutex<BroadcastState>>,
     chance: StdRng,
     known: HashMap<NodeKey, SocketAddr>,
     /// Nodes that were forgotten; the first of too many is taken for a stranger again.
-    outcasts: VecDeque<NodeKey>,
+    removed: VecDeque<NodeKey>,
     out: Vec<Transmit>,
     counters: Counters,
     heard_at: Duration,
@@ -167,7 +167,7 @@ pub struct Detector {
     drawn_at: u64,
     suspects: u64,
     /// Members that do not answer.
-    absences: GracefulRestarts,
+    restarts: GracefulRestarts,
     /// Somebody may have become absent, or be back.
     unseen: bool,
     /// The last doubt that was objected to: generation and incarnation.
@@ -192,27 +192,27 @@ impl Detector {
         ring: KeyRing,
         mut chance: StdRng,
     ) -> Result<Self, KeyRingError> {
-        let identity = Identity { node: me.node, address, generation: me.life };
+        let identity = Identity { node: me.node, address, generation: me.boot_id };
         let seal = PacketCipher::new(me, ring, &mut chance)?;
-        let board = Arc::new(Mutex::new(BroadcastState::default()));
-        let rumours = BroadcastReceiver { notices: Arc::clone(&board) };
+        let broadcast_state = Arc::new(Mutex::new(BroadcastState::default()));
+        let receiver = BroadcastReceiver { broadcasts: Arc::clone(&broadcast_state) };
         let fork = rand::SeedableRng::from_rng(&mut chance);
-        let protocol = Foca::with_custom_broadcast(identity, timing.to_foca(), fork, PostcardCodec, rumours);
-        let mut agenda = TimerQueue::default();
-        agenda.add(Duration::ZERO, Event::Announce);
-        agenda.add(timing.sync_interval, Event::Hint);
+        let protocol = Foca::with_custom_broadcast(identity, timing.to_foca(), fork, PostcardCodec, receiver);
+        let mut timers = TimerQueue::default();
+        timers.add(Duration::ZERO, Event::Announce);
+        timers.add(timing.sync_interval, Event::Hint);
         Ok(Self {
             me,
             timing,
             protocol,
             effects: Effects::new(),
-            agenda,
+            timers,
             health: Awareness::default(),
             seal,
-            board,
+            broadcast_state,
             chance,
             known: HashMap::new(),
-            outcasts: VecDeque::new(),
+            removed: VecDeque::new(),
             out: Vec::new(),
             counters: Counters::default(),
             heard_at: Duration::ZERO,
@@ -224,7 +224,7 @@ impl Detector {
             stale: false,
             drawn_at: 0,
             suspects: 0,
-            absences: GracefulRestarts::new(),
+            restarts: GracefulRestarts::new(),
             unseen: false,
             objected_to: None,
             hinted: None,
@@ -243,14 +243,14 @@ impl Detector {
     /// Does what is due. If this process did not run for long, everything is put off by as much:
     /// what the others sent in the meantime has to be read first.
     pub fn tick(&mut self, now: Duration) {
-        let late = self.agenda.next().map_or(Duration::ZERO, |at| now.saturating_sub(at));
+        let late = self.timers.next().map_or(Duration::ZERO, |at| now.saturating_sub(at));
         if late > self.timing.probe_period {
             self.counters.stalls += 1;
             self.health.stalled();
-            self.agenda.shift(late + self.timing.probe_timeout);
+            self.timers.shift(late + self.timing.probe_timeout);
             return;
         }
-        while let Some(event) = self.agenda.pop_due(now) {
+        while let Some(event) = self.timers.pop_due(now) {
             self.fire(event, now);
             self.apply_effects(now);
         }
@@ -258,7 +258,7 @@ impl Detector {
 
     /// When [`Detector::tick`] is to be called next.
     pub fn deadline(&self) -> Option<Duration> {
-        self.agenda.next()
+        self.timers.next()
     }
 
     /// What is to be sent; to be taken after each call.
@@ -270,7 +270,7 @@ impl Detector {
     /// once, the others are spoken to until they answer.
     pub fn add_peers(&mut self, peers: &[Peer], now: Duration) {
         for peer in peers.iter().filter(|peer| peer.node != self.me.node) {
-            self.outcasts.retain(|outcast| *outcast != peer.node);
+            self.removed.retain(|outcast| *outcast != peer.node);
             if self.known.len() < MAX_MEMBERS || self.known.contains_key(&peer.node) {
                 self.known.insert(peer.node, peer.address);
             }
@@ -281,7 +281,7 @@ impl Detector {
         });
         let alive: Vec<_> = alive.filter(|entry| entry.id.node != self.me.node).collect();
         self.merge_members(alive, Rebroadcast::Silently);
-        self.agenda.set(now, Event::Announce);
+        self.timers.set(now, Event::Announce);
         self.apply_effects(now);
     }
 
@@ -289,10 +289,10 @@ impl Detector {
     /// again.
     pub fn forget(&mut self, node: NodeKey, now: Duration) {
         self.known.remove(&node);
-        if self.outcasts.len() == MAX_REMOVED {
-            self.outcasts.pop_front();
+        if self.removed.len() == MAX_REMOVED {
+            self.removed.pop_front();
         }
-        self.outcasts.push_back(node);
+        self.removed.push_back(node);
         self.stale = true;
         if let Some(id) = self.identity_of(node) {
             self.merge_members(
@@ -302,7 +302,7 @@ impl Detector {
             let done = self.protocol.handle_timer(Timer::RemoveDown(id), &mut self.effects);
             self.count(done);
         }
-        lock(&self.board).notices.forget(node);
+        lock(&self.broadcast_state).broadcasts.forget(node);
         self.seal.forget(node);
         self.apply_effects(now);
     }
@@ -317,18 +317,18 @@ impl Detector {
     /// # Errors
     ///
     /// It is too long.
-    pub fn broadcast(&mut self, fact: BroadcastPayload, now: Duration) -> Result<(), BroadcastError> {
-        fact.check()?;
+    pub fn broadcast(&mut self, payload: BroadcastPayload, now: Duration) -> Result<(), BroadcastError> {
+        payload.check()?;
         let number = self.told.checked_add(1).ok_or(BroadcastError::OutOfNumbers)?;
         self.told = number;
-        let notice = Broadcast { origin: self.me.node, life: self.me.life, number, fact };
-        if let Some(bytes) = notice.to_bytes() {
-            lock(&self.board).now = now;
+        let broadcast = Broadcast { origin: self.me.node, boot_id: self.me.boot_id, number, payload };
+        if let Some(bytes) = broadcast.to_bytes() {
+            lock(&self.broadcast_state).now = now;
             let added = self.protocol.add_broadcast(&bytes).map(drop);
             self.count(added);
         }
         if self.protocol.num_members() <= MAX_DIRECT_FANOUT {
-            self.send_to_all(&Frame::Notice(notice));
+            self.send_to_all(&Frame::Broadcast(broadcast));
         }
         let spread = self.protocol.broadcast(&mut self.effects);
         self.count(spread);
@@ -340,7 +340,7 @@ impl Detector {
     pub fn leave(&mut self, now: Duration) {
         let entry = MemberEntry { id: *self.protocol.identity(), incarnation: 0, state: MemberState::Down };
         if self.protocol.num_members() <= MAX_DIRECT_FANOUT {
-            self.send_to_all(&Frame::News(entry));
+            self.send_to_all(&Frame::MemberUpdate(entry));
         }
         let left = self.protocol.leave_cluster(&mut self.effects);
         self.count(left);
@@ -362,7 +362,11 @@ impl Detector {
 
     /// How often what happened.
     pub fn counters(&self) -> Counters {
-        Counters { health: self.health.score(), notices_refused: lock(&self.board).refused, ..self.counters.clone() }
+        Counters {
+            health: self.health.score(),
+            broadcasts_refused: lock(&self.broadcast_state).refused,
+            ..self.counters.clone()
+        }
     }
 
     /// The generation this node lives in now: what managers tell the others.
@@ -372,13 +376,13 @@ impl Detector {
 
     fn handle_packet(&mut self, packet: &[u8], now: Duration) -> Result<(), Rejected> {
         let (from, text) = self.seal.open(packet, now)?;
-        if self.outcasts.contains(&from) {
+        if self.removed.contains(&from) {
             return Err(Rejected::Outcast);
         }
         let frame = Frame::from_bytes(&text).ok_or(Rejected::NotUnderstood)?;
         self.counters.received += 1;
         self.heard_at = now;
-        lock(&self.board).now = now;
+        lock(&self.broadcast_state).now = now;
         match frame {
             Frame::Protocol(data) => self.handle_swim(from, &data)?,
             Frame::Accuse(entry) => {
@@ -389,15 +393,15 @@ impl Detector {
                     self.refute(from, entry);
                 }
             }
-            Frame::News(entry) => {
+            Frame::MemberUpdate(entry) => {
                 self.merge_members(vec![entry], Rebroadcast::AsRumour);
                 if entry.id.node == from && entry.state == MemberState::Down {
                     self.has_left(entry.id);
                 }
             }
-            Frame::Notice(notice) => {
+            Frame::Broadcast(broadcast) => {
                 // As if it had been heard as a rumour, so that it is passed on.
-                let bytes = notice.to_bytes().ok_or(Rejected::NotUnderstood)?;
+                let bytes = broadcast.to_bytes().ok_or(Rejected::NotUnderstood)?;
                 let added = self.protocol.add_broadcast(&bytes).map(drop);
                 self.count(added);
             }
@@ -430,7 +434,11 @@ impl Detector {
         if let Some(incarnation) = accusation.incarnation.checked_add(1).filter(|_| news) {
             self.objected_to = Some(doubted);
             if self.protocol.num_members() <= MAX_DIRECT_FANOUT {
-                self.send_to_all(&Frame::News(MemberEntry { incarnation, state: MemberState::Alive, ..accusation }));
+                self.send_to_all(&Frame::MemberUpdate(MemberEntry {
+                    incarnation,
+                    state: MemberState::Alive,
+                    ..accusation
+                }));
             }
         }
         if let Some(id) = self.identity_of(accuser) {
@@ -461,7 +469,7 @@ impl Detector {
     }
 
     fn fire(&mut self, event: Event, now: Duration) {
-        lock(&self.board).now = now;
+        lock(&self.broadcast_state).now = now;
         match event {
             Event::Protocol(timer) => {
                 self.deciding = matches!(timer, Timer::ChangeSuspectToDown { .. });
@@ -482,12 +490,12 @@ impl Detector {
             Event::Announce => {
                 self.announce();
                 let due = now + self.timing.announce_among(self.protocol.num_members());
-                self.agenda.set(due, Event::Announce);
+                self.timers.set(due, Event::Announce);
             }
             Event::Unanswered(node, generation) => self.unanswered(node, generation),
             Event::Overdue(node, generation) => self.overdue(node, generation),
             Event::Hint => {
-                lock(&self.board).notices.expire(now);
+                lock(&self.broadcast_state).broadcasts.expire(now);
                 let ours = self.fingerprint();
                 self.hinted = Some(ours);
                 let hint = Frame::Hint(ours);
@@ -495,7 +503,7 @@ impl Detector {
                 if let Some(to) = chosen {
                     self.send(to, &hint);
                 }
-                self.agenda.add(now + self.timing.sync_interval, Event::Hint);
+                self.timers.add(now + self.timing.sync_interval, Event::Hint);
             }
         }
     }
@@ -523,7 +531,7 @@ impl Detector {
     }
 
     fn fingerprint(&self) -> u64 {
-        let marks = lock(&self.board).notices.watermarks();
+        let marks = lock(&self.broadcast_state).broadcasts.watermarks();
         let alive = self.protocol.iter_members().map(foca::Member::id);
         state_sync::fingerprint(alive.chain([self.protocol.identity()]), &marks)
     }
@@ -536,7 +544,7 @@ impl Detector {
     /// All that the protocol knows but earlier selves of this node, and nodes that were forgotten: a
     /// rumour of their death may come late.
     fn others(&self) -> impl Iterator<Item = &foca::Member<Identity>> {
-        let other = |node: NodeKey| node != self.me.node && !self.outcasts.contains(&node);
+        let other = |node: NodeKey| node != self.me.node && !self.removed.contains(&node);
         self.protocol.iter_membership_state().filter(move |member| other(member.id().node))
     }
 }

@@ -19,7 +19,7 @@ impl Detector {
     /// Begins an exchange: the message to send.
     pub fn open_exchange(&mut self) -> Option<Vec<u8>> {
         self.counters.exchanges += 1;
-        let sync = state_sync::open(self.entries(), &lock(&self.board).notices);
+        let sync = state_sync::open(self.entries(), &lock(&self.broadcast_state).broadcasts);
         self.seal.seal(&Frame::Sync(sync).to_bytes()?)
     }
 
@@ -45,7 +45,7 @@ impl Detector {
 
     fn handle_exchange(&mut self, message: &[u8], step: Exchange, now: Duration) -> Result<Option<Sync>, Rejected> {
         let (from, text) = self.seal.open(message, now)?;
-        if self.outcasts.contains(&from) {
+        if self.removed.contains(&from) {
             return Err(Rejected::Outcast);
         }
         let Some(Frame::Sync(sync)) = Frame::from_bytes(&text) else {
@@ -55,21 +55,21 @@ impl Detector {
             return Err(Rejected::TooManyMembers);
         }
         {
-            let mut board = lock(&self.board);
-            for notice in &sync.notices {
-                let refused = board.notices.receive(notice, now) == ReceiveOutcome::Refused;
-                board.refused += u64::from(refused);
+            let mut broadcast_state = lock(&self.broadcast_state);
+            for broadcast in &sync.broadcasts {
+                let refused = broadcast_state.broadcasts.receive(broadcast, now) == ReceiveOutcome::Refused;
+                broadcast_state.refused += u64::from(refused);
             }
-            board.notices.complete(&sync.then);
+            broadcast_state.broadcasts.complete(&sync.then);
         }
         self.merge_members(sync.members.clone(), Rebroadcast::Silently);
-        let board = lock(&self.board);
+        let broadcast_state = lock(&self.broadcast_state);
         Ok(match step {
             Exchange::Answer => {
                 self.counters.exchanges += 1;
-                Some(state_sync::answer(self.entries(), &board.notices, &sync))
+                Some(state_sync::answer(self.entries(), &broadcast_state.broadcasts, &sync))
             }
-            Exchange::Close => Some(state_sync::close(&board.notices, &sync)),
+            Exchange::Close => Some(state_sync::close(&broadcast_state.broadcasts, &sync)),
             Exchange::Finish => None,
         })
     }

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::reserve::Reserved;
 pub use self::reserve::remove_log;
-pub(super) use self::transaction::Pages;
+pub(super) use self::transaction::StorageTransaction;
 use super::encoding::Encode;
 use super::types::Entry;
 use crate::cluster::ca::Cipher;
@@ -443,7 +443,7 @@ impl File {
     /// One transaction: all of it is on the disk when this returns, or nothing of it ever is.
     pub(super) fn write(
         &self,
-        change: impl FnOnce(&mut Pages<'_>) -> Result<(), StorageError>,
+        change: impl FnOnce(&mut StorageTransaction<'_>) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         self.transact(Durability::Immediate, change)
     }
@@ -451,7 +451,7 @@ impl File {
     /// As `write`, but it comes to the disk with the next `write` only.
     pub(super) fn write_later(
         &self,
-        change: impl FnOnce(&mut Pages<'_>) -> Result<(), StorageError>,
+        change: impl FnOnce(&mut StorageTransaction<'_>) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         self.transact(Durability::None, change)
     }
@@ -459,7 +459,7 @@ impl File {
     fn transact(
         &self,
         durability: Durability,
-        change: impl FnOnce(&mut Pages<'_>) -> Result<(), StorageError>,
+        change: impl FnOnce(&mut StorageTransaction<'_>) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         // What is not on the disk yet does not show that there is room.
         let durability = if self.is_full() { Durability::Immediate } else { durability };
@@ -469,7 +469,7 @@ impl File {
             let log = transaction.open_table(LOG).map_err(|error| self.failed(error))?;
             let facts = transaction.open_table(METADATA).map_err(|error| self.failed(error))?;
             let snapshot = transaction.open_table(SNAPSHOT).map_err(|error| self.failed(error))?;
-            let mut pages = Pages { file: self, log, facts, snapshot, added: 0, removed: 0 };
+            let mut pages = StorageTransaction { file: self, log, facts, snapshot, added: 0, removed: 0 };
             change(&mut pages)?;
             (pages.added, pages.removed)
         };
@@ -532,12 +532,12 @@ impl File {
         let table = read.open_table(SNAPSHOT).map_err(|error| self.failed(error))?;
         let mut bytes = Vec::new();
         for (expected, record) in (0..).zip(table.range::<u64>(..).map_err(|error| self.failed(error))?) {
-            let (piece, sealed) = record.map_err(|error| self.failed(error))?;
-            if piece.value() != expected {
+            let (chunk, sealed) = record.map_err(|error| self.failed(error))?;
+            if chunk.value() != expected {
                 return Err(self.damaged(format!("piece {expected} of the snapshot is missing")));
             }
-            let place = record_context("snapshot", &expected.to_be_bytes());
-            bytes.extend(self.open_record(&place, sealed.value())?);
+            let context = record_context("snapshot", &expected.to_be_bytes());
+            bytes.extend(self.open_record(&context, sealed.value())?);
         }
         let length: Option<usize> = self.metadata(SNAPSHOT_BYTES)?;
         if length.unwrap_or(0) != bytes.len() {
@@ -568,13 +568,13 @@ impl File {
         self.snapshot().map(drop)
     }
 
-    fn open_record(&self, place: &[u8], sealed: &[u8]) -> Result<Vec<u8>, StorageError> {
+    fn open_record(&self, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, StorageError> {
         let what = |_| self.damaged("a record cannot be decrypted, or the key is another");
-        self.cipher.open(place, sealed).map_err(what)
+        self.cipher.open(context, sealed).map_err(what)
     }
 
-    fn unseal<T: Encode>(&self, place: &[u8], sealed: &[u8]) -> Result<T, StorageError> {
-        let plain = self.open_record(place, sealed)?;
+    fn unseal<T: Encode>(&self, context: &[u8], sealed: &[u8]) -> Result<T, StorageError> {
+        let plain = self.open_record(context, sealed)?;
         // It was sealed by a manager, so nobody has changed it since.
         let read = serde_json::from_slice(&plain).map_err(|error| error.to_string()).and_then(T::from_encoded);
         read.map_err(|what| self.of_another_version(what))

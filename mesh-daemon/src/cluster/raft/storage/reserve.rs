@@ -69,9 +69,9 @@ impl Reserved {
     /// Only where as much stays free: the first room that an operator makes is for others.
     fn refill(&self) -> io::Result<()> {
         let ballast = open(&self.ballast)?;
-        let disk = fstatvfs(&ballast)?;
-        let wanted = RESERVE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / SHARE);
-        if ballast.metadata()?.len() < wanted && disk.f_bfree.saturating_mul(disk.f_frsize) >= 2 * wanted {
+        let storage = fstatvfs(&ballast)?;
+        let wanted = RESERVE_BYTES.min(storage.f_blocks.saturating_mul(storage.f_frsize) / SHARE);
+        if ballast.metadata()?.len() < wanted && storage.f_bfree.saturating_mul(storage.f_frsize) >= 2 * wanted {
             fallocate(&ballast, FallocateFlags::empty(), 0, wanted)?;
         }
         Ok(())

@@ -9,7 +9,7 @@ use crate::cluster::raft::encoding::Encode;
 use crate::cluster::raft::types::Entry;
 
 /// The tables, in a transaction.
-pub(in crate::cluster::raft) struct Pages<'a> {
+pub(in crate::cluster::raft) struct StorageTransaction<'a> {
     pub(super) file: &'a File,
     pub(super) log: redb::Table<'a, u64, &'static [u8]>,
     pub(super) facts: redb::Table<'a, &'static str, &'static [u8]>,
@@ -20,9 +20,9 @@ pub(in crate::cluster::raft) struct Pages<'a> {
     pub(super) removed: u64,
 }
 
-impl Pages<'_> {
+impl StorageTransaction<'_> {
     /// Puts a fact.
-    pub(in crate::cluster::raft) fn put_fact(
+    pub(in crate::cluster::raft) fn put_metadata(
         &mut self,
         name: &'static str,
         value: &impl Encode,
@@ -41,12 +41,12 @@ impl Pages<'_> {
     }
 
     /// Takes all entries from this one on away.
-    pub(in crate::cluster::raft) fn cut_from(&mut self, first: u64) -> Result<(), StorageError> {
+    pub(in crate::cluster::raft) fn truncate_from(&mut self, first: u64) -> Result<(), StorageError> {
         self.cut(first..)
     }
 
     /// Takes all entries up to this one away.
-    pub(in crate::cluster::raft) fn cut_to(&mut self, last: u64) -> Result<(), StorageError> {
+    pub(in crate::cluster::raft) fn purge_to(&mut self, last: u64) -> Result<(), StorageError> {
         self.cut(..=last)
     }
 
@@ -61,25 +61,25 @@ impl Pages<'_> {
     /// Puts a snapshot in the place of the one before.
     pub(in crate::cluster::raft) fn put_snapshot(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         self.snapshot.retain(|_, _| false).map_err(|error| self.file.failed(error))?;
-        for (number, piece) in (0..).zip(bytes.chunks(CHUNK_BYTES)) {
+        for (number, chunk) in (0..).zip(bytes.chunks(CHUNK_BYTES)) {
             let number: u64 = number;
-            let sealed = self.file.cipher.seal(&record_context("snapshot", &number.to_be_bytes()), piece);
+            let sealed = self.file.cipher.seal(&record_context("snapshot", &number.to_be_bytes()), chunk);
             let sealed = sealed.map_err(|error| self.file.damaged(error.to_string()))?;
             self.snapshot.insert(number, sealed.as_slice()).map_err(|error| self.file.failed(error))?;
         }
-        self.put_fact(SNAPSHOT_BYTES, &bytes.len())
+        self.put_metadata(SNAPSHOT_BYTES, &bytes.len())
     }
 
     pub(super) fn rotate_key(&mut self) -> Result<(), StorageError> {
         let file = self.file;
         let failed = |error: redb::StorageError| file.failed(error);
         seal_table(file, "log", &mut self.log, |index| index.to_be_bytes().to_vec())?;
-        seal_table(file, "snapshot", &mut self.snapshot, |piece| piece.to_be_bytes().to_vec())?;
+        seal_table(file, "snapshot", &mut self.snapshot, |chunk| chunk.to_be_bytes().to_vec())?;
         let names = self.facts.iter().map_err(failed)?.map(|record| Ok(record.map_err(failed)?.0.value().to_owned()));
         for name in names.collect::<Result<Vec<String>, StorageError>>()? {
-            let place = record_context("facts", name.as_bytes());
+            let context = record_context("facts", name.as_bytes());
             let sealed = self.facts.get(name.as_str()).map_err(failed)?.map(|sealed| sealed.value().to_vec());
-            let sealed = reseal(file, &place, &sealed.unwrap_or_default())?;
+            let sealed = reseal(file, &context, &sealed.unwrap_or_default())?;
             self.facts.insert(name.as_str(), sealed.as_slice()).map_err(failed)?;
         }
         Ok(())
@@ -103,12 +103,12 @@ fn seal_table(
     Ok(())
 }
 
-fn reseal(file: &File, place: &[u8], sealed: &[u8]) -> Result<Vec<u8>, StorageError> {
-    let plain = file.open_record(place, sealed)?;
-    file.cipher.seal(place, &plain).map_err(|error| file.damaged(error.to_string()))
+fn reseal(file: &File, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, StorageError> {
+    let plain = file.open_record(context, sealed)?;
+    file.cipher.seal(context, &plain).map_err(|error| file.damaged(error.to_string()))
 }
 
-fn seal(file: &File, place: &[u8], value: &impl Encode) -> Result<Vec<u8>, StorageError> {
+fn seal(file: &File, context: &[u8], value: &impl Encode) -> Result<Vec<u8>, StorageError> {
     let plain = serde_json::to_vec(&value.to_encoded()).map_err(|error| file.damaged(error.to_string()))?;
-    file.cipher.seal(place, &plain).map_err(|error| file.damaged(error.to_string()))
+    file.cipher.seal(context, &plain).map_err(|error| file.damaged(error.to_string()))
 }

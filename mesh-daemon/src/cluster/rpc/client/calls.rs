@@ -11,7 +11,7 @@ use tonic::Status;
 use super::ManagerClient;
 use crate::cluster::rpc::convert;
 use crate::cluster::rpc::limits::{MAX_MESSAGE, MAX_RAFT_MESSAGE};
-use crate::cluster::rpc::proto::{self, relay_piece};
+use crate::cluster::rpc::proto::{self, relay_chunk};
 use crate::cluster::rpc::service_traits::{AgentMessage, CertStatus, IssuedCert, ManagerMessage, PayloadChunk, Stream};
 use crate::cluster::rpc::status::{Code, RpcError};
 use crate::model::format::FORMAT;
@@ -122,7 +122,7 @@ impl ManagerClient {
         // A manager of format 1 puts what secrets and configs hold into each task.
         let mut client = proto::dispatcher_client::DispatcherClient::new(self.channel.clone())
             .max_decoding_message_size(MAX_RAFT_MESSAGE);
-        let down = within(deadline, client.session(up.map(proto::Upward::from))).await?;
+        let down = within(deadline, client.session(up.map(proto::AgentMessage::from))).await?;
         Ok(convert::decode_stream(down))
     }
 
@@ -130,9 +130,9 @@ impl ManagerClient {
     ///
     /// # Errors
     /// As the manager says, or if there is no answer in time.
-    pub async fn standalone(&self, wish: Bytes, deadline: Duration) -> Result<Bytes, RpcError> {
+    pub async fn standalone(&self, container_request: Bytes, deadline: Duration) -> Result<Bytes, RpcError> {
         let mut client = proto::dispatcher_client::DispatcherClient::new(self.channel.clone());
-        Ok(within(deadline, client.standalone(proto::Wish { body: wish })).await?.body)
+        Ok(within(deadline, client.standalone(proto::ContainerRequest { body: container_request })).await?.body)
     }
 
     /// What a secret or a config holds that a task of this node uses, from this byte on.
@@ -151,7 +151,7 @@ impl ManagerClient {
     pub async fn relay(&self, relay: u64, up: Stream<Bytes>, deadline: Duration) -> Result<Stream<Bytes>, RpcError> {
         let mut client =
             proto::relay_client::RelayClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
-        let head = proto::RelayPiece { of: Some(relay_piece::Of::Relay(relay)) };
+        let head = proto::RelayChunk { of: Some(relay_chunk::Of::Relay(relay)) };
         let down = within(deadline, client.open(convert::chunks(Some(head), up))).await?;
         Ok(convert::bytes(down))
     }
@@ -171,7 +171,7 @@ impl ManagerClient {
         let mut client =
             proto::relay_client::RelayClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
         let ask = proto::Ask { node: node.to_string(), request };
-        let head = proto::RelayPiece { of: Some(relay_piece::Of::Ask(ask)) };
+        let head = proto::RelayChunk { of: Some(relay_chunk::Of::Ask(ask)) };
         let up = within(deadline, client.reach(convert::chunks(Some(head), down))).await?;
         Ok(convert::bytes(up))
     }

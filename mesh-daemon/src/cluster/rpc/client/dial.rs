@@ -65,7 +65,7 @@ pub(super) struct Dialler {
     address: String,
     config: Arc<ClientConfig>,
     network: Arc<dyn Network>,
-    whom: ExpectedPeer,
+    expected: ExpectedPeer,
     sources: Arc<Sources>,
     failed: Arc<Mutex<Option<Failed>>>,
 }
@@ -82,10 +82,10 @@ impl Dialler {
         network: &Arc<dyn Network>,
         address: &str,
         config: Arc<ClientConfig>,
-        whom: ExpectedPeer,
+        expected: ExpectedPeer,
     ) -> Self {
         let (network, address) = (Arc::clone(network), address.to_owned());
-        Self { address, config, network, whom, sources: Arc::default(), failed: Arc::default() }
+        Self { address, config, network, expected, sources: Arc::default(), failed: Arc::default() }
     }
 
     /// It goes on from the address that another had before it.
@@ -159,7 +159,7 @@ impl Dialler {
 
     /// TLS has seen that a manager's certificate of a trusted root answers; whose, is seen here.
     fn check(&self, tls: &Tls) -> Result<(), DialError> {
-        let ExpectedPeer::Manager { cluster, node } = &self.whom else {
+        let ExpectedPeer::Manager { cluster, node } = &self.expected else {
             return Ok(());
         };
         let leaf = tls.get_ref().1.peer_certificates().and_then(<[_]>::first).map_or(&[][..], |leaf| leaf.as_ref());

@@ -104,8 +104,8 @@ impl Peers {
     /// If the address is none.
     pub fn dedicated(&self, address: &str, node: Option<NodeId>) -> Result<ManagerClient, RpcError> {
         let live = self.credentials.live();
-        let whom = ExpectedPeer::Manager { cluster: live.own.cluster, node };
-        ManagerClient::new(Dialler::new(&self.network, address, live.client.clone(), whom).after(&self.sources))
+        let expected = ExpectedPeer::Manager { cluster: live.own.cluster, node };
+        ManagerClient::new(Dialler::new(&self.network, address, live.client.clone(), expected).after(&self.sources))
     }
 
     /// Closes connections that nobody is using at the moment; others end with their last call.

@@ -62,7 +62,7 @@ pub struct Services {
 /// The management port of a manager.
 pub struct Server {
     credentials: Arc<Credentials>,
-    gate: Arc<dyn Authorizer>,
+    authorizer: Arc<dyn Authorizer>,
     routes: Routes,
 }
 
@@ -74,19 +74,19 @@ struct Caller {
     /// Whether that certificate has ended.
     has_ended: bool,
     from: SocketAddr,
-    gate: Arc<dyn Authorizer>,
+    authorizer: Arc<dyn Authorizer>,
 }
 
 impl Server {
     /// A server with these services.
-    pub fn new(credentials: Arc<Credentials>, gate: Arc<dyn Authorizer>, services: Services) -> Self {
+    pub fn new(credentials: Arc<Credentials>, authorizer: Arc<dyn Authorizer>, services: Services) -> Self {
         let routes = services::routes(services, credentials.identity().node).prepare();
-        Self { credentials, gate, routes }
+        Self { credentials, authorizer, routes }
     }
 
     /// Serves until `stop`; then closes what is open. A connection that fails ends alone.
     pub async fn serve(self: Arc<Self>, mut listener: Box<dyn Listener>, stop: CancellationToken) {
-        let guests = HandshakeLimit::new(MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_ADDRESS);
+        let handshakes = HandshakeLimit::new(MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_ADDRESS);
         let mut connections = JoinSet::new();
         loop {
             let accepted = tokio::select! {
@@ -101,20 +101,20 @@ impl Server {
                     continue;
                 }
             };
-            let place = guests.admit(from.ip()).filter(|_| connections.len() < MAX_CONNECTIONS);
-            let Some(place) = place else {
+            let permit = handshakes.admit(from.ip()).filter(|_| connections.len() < MAX_CONNECTIONS);
+            let Some(permit) = permit else {
                 tracing::warn!(%from, "management connection refused: too many are open");
                 continue;
             };
-            connections.spawn(self.clone().connection(tcp, from, place));
+            connections.spawn(self.clone().connection(tcp, from, permit));
         }
         connections.shutdown().await;
     }
 
-    async fn connection(self: Arc<Self>, tcp: Box<dyn Socket>, from: SocketAddr, place: HandshakePermit) {
+    async fn connection(self: Arc<Self>, tcp: Box<dyn Socket>, from: SocketAddr, permit: HandshakePermit) {
         let generation = self.credentials.generation();
         let acceptor = TlsAcceptor::from(self.credentials.live().server.clone());
-        let tls = match place.run(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)).await {
+        let tls = match permit.run(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)).await {
             Some(Ok(tls)) => tls,
             Some(Err(error)) => return tracing::debug!(%from, %error, "handshake failed"),
             None => return tracing::debug!(%from, "handshake took too long"),
@@ -125,11 +125,11 @@ impl Server {
         let chain = tls.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let has_ended = peer.as_ref().is_some_and(|peer| peer.not_after <= self.credentials.now());
         let good = peer.clone().filter(|_| !has_ended);
-        let admitted = good.and_then(|peer| Some((self.gate.admits(&peer).ok()?, peer)));
-        let caller = Caller { peer, has_ended, from, gate: self.gate.clone() };
+        let admitted = good.and_then(|peer| Some((self.authorizer.admits(&peer).ok()?, peer)));
+        let caller = Caller { peer, has_ended, from, authorizer: self.authorizer.clone() };
         match admitted {
             Some((role, peer)) => {
-                drop(place);
+                drop(permit);
                 tokio::select! {
                     () = self.serve_http(tls, caller, MAX_STREAMS) => {}
                     () = sleep_until(self.cert_expiry(&peer)) => {}
@@ -138,7 +138,7 @@ impl Server {
             }
             // It is still told why, call by call, but not for long.
             None => {
-                place.run(UNAUTHENTICATED_TIMEOUT, self.serve_http(tls, caller, MAX_UNAUTHENTICATED_STREAMS)).await;
+                permit.run(UNAUTHENTICATED_TIMEOUT, self.serve_http(tls, caller, MAX_UNAUTHENTICATED_STREAMS)).await;
             }
         }
     }
@@ -189,11 +189,11 @@ impl Server {
                 return tracing::info!(node = %peer.node, "management connection closed: its root is trusted no more");
             }
             believed_in = generation;
-            match self.gate.admits(peer) {
+            match self.authorizer.admits(peer) {
                 Ok(now) if now == role => {}
                 Ok(_) => return tracing::info!(node = %peer.node, "management connection closed: another role"),
-                Err(refusal) => {
-                    return tracing::info!(node = %peer.node, reason = %refusal.text, "management connection closed");
+                Err(rpc_error) => {
+                    return tracing::info!(node = %peer.node, reason = %rpc_error.text, "management connection closed");
                 }
             }
         }

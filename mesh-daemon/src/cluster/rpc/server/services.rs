@@ -12,7 +12,7 @@ use super::{Caller, Services};
 use crate::cluster::ca::Peer;
 use crate::cluster::rpc::convert;
 use crate::cluster::rpc::limits::{CALL_TIMEOUT, MAX_MESSAGE, MAX_RAFT_MESSAGE, MAX_TRUST_MESSAGE};
-use crate::cluster::rpc::proto::{self, relay_piece};
+use crate::cluster::rpc::proto::{self, relay_chunk};
 use crate::cluster::rpc::service_traits::{self, AgentMessage, CertRequest, JoinProof};
 use crate::cluster::rpc::status::{Code, RpcError};
 use crate::model::id::NodeId;
@@ -53,14 +53,14 @@ fn any_node<T>(request: &Request<T>) -> Result<Peer, RpcError> {
 fn whose_certificate<T>(request: &Request<T>) -> Result<Peer, RpcError> {
     let caller = caller(request)?;
     let peer = caller.peer.ok_or_else(|| RpcError::new(Code::Unauthenticated, "no client certificates in request"))?;
-    caller.gate.admits(&peer)?;
+    caller.authorizer.admits(&peer)?;
     Ok(peer)
 }
 
 /// The manager that calls.
 fn manager<T>(request: &Request<T>) -> Result<Peer, RpcError> {
     let peer = any_node(request)?;
-    match caller(request)?.gate.admits(&peer)? {
+    match caller(request)?.authorizer.admits(&peer)? {
         Role::Manager => Ok(peer),
         Role::Worker => {
             let text = "Permission denied: remote certificate not authorized for a manager's calls";
@@ -96,8 +96,8 @@ impl proto::trust_server::Trust for TrustService {
         let csr = String::from_utf8(csr.to_vec())
             .map_err(|_| RpcError::new(Code::InvalidArgument, "certificate signing request is not PEM"))?;
         answer(async {
-            let granted = self.0.issue(CertRequest { csr, proof, from }).await?;
-            Ok(proto::IssueReply { node: granted.node.to_string(), chain: granted.chain, roots: granted.roots })
+            let issued = self.0.issue(CertRequest { csr, proof, from }).await?;
+            Ok(proto::IssueReply { node: issued.node.to_string(), chain: issued.chain, roots: issued.roots })
         })
         .await
     }
@@ -105,9 +105,9 @@ impl proto::trust_server::Trust for TrustService {
     async fn status(&self, request: Request<proto::StatusRequest>) -> Result<Response<proto::StatusReply>, Status> {
         let peer = any_node(&request)?;
         answer(async {
-            let standing = self.0.status(peer).await?;
-            let role = convert::role_name(standing.role).to_owned();
-            Ok(proto::StatusReply { role, renew: standing.renew, roots: standing.roots })
+            let cert_status = self.0.status(peer).await?;
+            let role = convert::role_name(cert_status.role).to_owned();
+            Ok(proto::StatusReply { role, renew: cert_status.renew, roots: cert_status.roots })
         })
         .await
     }
@@ -128,11 +128,11 @@ struct DispatcherService(Arc<dyn service_traits::Dispatcher>);
 
 #[async_trait]
 impl proto::dispatcher_server::Dispatcher for DispatcherService {
-    type SessionStream = BoxStream<'static, Result<proto::Downward, Status>>;
+    type SessionStream = BoxStream<'static, Result<proto::ManagerMessage, Status>>;
 
     async fn session(
         &self,
-        request: Request<Streaming<proto::Upward>>,
+        request: Request<Streaming<proto::AgentMessage>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let peer = any_node(&request)?;
         let mut up = convert::decode_stream::<_, AgentMessage>(request.into_inner());
@@ -145,13 +145,16 @@ impl proto::dispatcher_server::Dispatcher for DispatcherService {
         Ok(Response::new(down.map(|said| said.map(Into::into).map_err(Into::into)).boxed()))
     }
 
-    async fn standalone(&self, request: Request<proto::Wish>) -> Result<Response<proto::Standing>, Status> {
+    async fn standalone(
+        &self,
+        request: Request<proto::ContainerRequest>,
+    ) -> Result<Response<proto::ContainerReply>, Status> {
         let peer = any_node(&request)?;
-        let wish = request.into_inner().body;
-        answer(async { Ok(proto::Standing { body: self.0.standalone(peer, wish).await? }) }).await
+        let container_request = request.into_inner().body;
+        answer(async { Ok(proto::ContainerReply { body: self.0.standalone(peer, container_request).await? }) }).await
     }
 
-    async fn payload(&self, request: Request<proto::PayloadRequest>) -> Result<Response<proto::PayloadPiece>, Status> {
+    async fn payload(&self, request: Request<proto::PayloadRequest>) -> Result<Response<proto::PayloadChunk>, Status> {
         let peer = any_node(&request)?;
         let (id, offset) = (request.get_ref().payload()?, request.get_ref().offset);
         answer(async { Ok(self.0.payload(peer, id, offset).await?.into()) }).await
@@ -162,30 +165,30 @@ struct RelayService(Arc<dyn service_traits::Relay>);
 
 #[async_trait]
 impl proto::relay_server::Relay for RelayService {
-    type OpenStream = BoxStream<'static, Result<proto::RelayPiece, Status>>;
-    type ReachStream = BoxStream<'static, Result<proto::RelayPiece, Status>>;
+    type OpenStream = BoxStream<'static, Result<proto::RelayChunk, Status>>;
+    type ReachStream = BoxStream<'static, Result<proto::RelayChunk, Status>>;
 
-    async fn open(&self, request: Request<Streaming<proto::RelayPiece>>) -> Result<Response<Self::OpenStream>, Status> {
+    async fn open(&self, request: Request<Streaming<proto::RelayChunk>>) -> Result<Response<Self::OpenStream>, Status> {
         let peer = any_node(&request)?;
-        let mut pieces = request.into_inner();
-        let Some(relay_piece::Of::Relay(relay)) = pieces.message().await?.and_then(|piece| piece.of) else {
+        let mut chunks = request.into_inner();
+        let Some(relay_chunk::Of::Relay(relay)) = chunks.message().await?.and_then(|chunk| chunk.of) else {
             return Err(RpcError::new(Code::InvalidArgument, "a relay begins with its number").into());
         };
-        let down = self.0.open(peer, relay, convert::bytes(pieces)).await?;
+        let down = self.0.open(peer, relay, convert::bytes(chunks)).await?;
         Ok(Response::new(convert::chunks(None, down).map(Ok).boxed()))
     }
 
     async fn reach(
         &self,
-        request: Request<Streaming<proto::RelayPiece>>,
+        request: Request<Streaming<proto::RelayChunk>>,
     ) -> Result<Response<Self::ReachStream>, Status> {
         manager(&request)?;
-        let mut pieces = request.into_inner();
-        let Some(relay_piece::Of::Ask(ask)) = pieces.message().await?.and_then(|piece| piece.of) else {
+        let mut chunks = request.into_inner();
+        let Some(relay_chunk::Of::Ask(ask)) = chunks.message().await?.and_then(|chunk| chunk.of) else {
             return Err(RpcError::new(Code::InvalidArgument, "a stream to a node begins with which one").into());
         };
         let node = convert::id(&ask.node)?;
-        let up = self.0.reach(node, ask.request, convert::bytes(pieces)).await?;
+        let up = self.0.reach(node, ask.request, convert::bytes(chunks)).await?;
         Ok(Response::new(convert::chunks(None, up).map(Ok).boxed()))
     }
 }

@@ -36,10 +36,10 @@ impl Fixture {
 
     /// The numbers of the services and of the tasks that a node can reach.
     fn reaches(&mut self, node: u128) -> (Vec<u128>, Vec<u128>) {
-        let picture = self.assignments(node);
+        let assignments = self.assignments(node);
         (
-            picture.services.keys().map(|id| id.to_u128()).collect(),
-            picture.backends.keys().map(|id| id.to_u128()).collect(),
+            assignments.services.keys().map(|id| id.to_u128()).collect(),
+            assignments.backends.keys().map(|id| id.to_u128()).collect(),
         )
     }
 }
@@ -53,8 +53,8 @@ fn a_node_is_told_of_its_own_networks_and_of_what_is_published() {
     }
     assert_eq!(world.reaches(2), (vec![3], vec![30]));
     world.replica(11, 1, 1);
-    let news = world.board.changes_since(node_id(2), world.known[&node_id(2)].0);
-    assert!(news.set.is_empty() && news.gone.is_empty(), "{news:?}");
+    let changes = world.assignment_set.changes_since(node_id(2), world.known[&node_id(2)].0);
+    assert!(changes.set.is_empty() && changes.gone.is_empty(), "{changes:?}");
     world.replica(21, 2, 2);
     assert_eq!(world.reaches(2), (vec![1, 2, 3], vec![10, 11, 20, 21, 30]));
     world.write(|tx| tx.remove::<Task>(TaskId::from_u128(21)));
@@ -83,7 +83,7 @@ proptest! {
             }
         }
         let followed = [1, 2].map(|node| world.assignments(node));
-        world.board.rebuild(&world.store.view());
+        world.assignment_set.rebuild(&world.store.view());
         prop_assert_eq!(followed, [1, 2].map(|node| world.assignments(node)));
     }
 }
@@ -111,13 +111,13 @@ async fn a_step_of_a_task_is_told_without_its_spec_to_nodes_that_read_that() {
         let hello = AgentMessage::Hello(Hello { description, fetches_payloads: true, ..Hello::default() });
         let up = futures_util::stream::iter([Ok(hello)]).chain(futures_util::stream::pending()).boxed();
         let story = async {
-            let (mut down, mut picture) =
+            let (mut down, mut assignments) =
                 (rpc::Dispatcher::session(&dispatcher, worker(2), up).await.unwrap(), Assignments::default());
             let mut listen = async || {
                 let mut bytes = 0;
                 while let Ok(said) = tokio::time::timeout(Duration::from_secs(1), down.next()).await {
                     if let ManagerMessage::Assignments { body, .. } = said.unwrap().unwrap() {
-                        picture.apply(Batch::read(&body).unwrap().0);
+                        assignments.apply(Batch::read(&body).unwrap().0);
                         bytes += body.len();
                     }
                 }
@@ -127,7 +127,7 @@ async fn a_step_of_a_task_is_told_without_its_spec_to_nodes_that_read_that() {
             store.update(|tx| tx.modify::<Task>(id, |task| task.desired_state = TaskState::Shutdown)).await.unwrap();
             let told = listen().await;
             assert!(bytes.contains(&told), "format {format}: {told} bytes");
-            let AssignedTask { task, drained, .. } = &picture.tasks[&id];
+            let AssignedTask { task, drained, .. } = &assignments.tasks[&id];
             assert_eq!(
                 (task.desired_state, *drained, task.spec.container.env[0].len()),
                 (TaskState::Shutdown, true, 100_000)

@@ -49,7 +49,7 @@ struct Fixture {
     runtime: tokio::runtime::Runtime,
     store: Store,
     watch: crate::store::Watch,
-    board: AssignmentSet,
+    assignment_set: AssignmentSet,
     known: BTreeMap<NodeId, (u64, Assignments)>,
 }
 
@@ -58,10 +58,10 @@ impl Fixture {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let store = Store::local(Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
         let (view, watch) = store.watch();
-        let mut board = AssignmentSet::default();
-        board.rebuild(&view);
+        let mut assignment_set = AssignmentSet::default();
+        assignment_set.rebuild(&view);
         let known = [1, 2].into_iter().map(|number| (node_id(number), Default::default())).collect();
-        let mut world = Self { runtime, store, watch, board, known };
+        let mut world = Self { runtime, store, watch, assignment_set, known };
         for number in [1, 2] {
             let mut node = Node::new(node_id(number), Role::Worker);
             node.status.state = NodeState::Ready;
@@ -72,22 +72,22 @@ impl Fixture {
 
     fn write(&mut self, run: impl Fn(&mut crate::store::Tx) -> Result<(), crate::store::Error>) {
         self.runtime.block_on(self.store.update(run)).unwrap();
-        while let Some(notice) = self.watch.try_next() {
-            let WatchEvent::Transaction(transaction) = notice else { panic!("a resync of a short test") };
-            self.board.handle_event(&transaction.view, &transaction.events);
+        while let Some(watch_event) = self.watch.try_next() {
+            let WatchEvent::Transaction(transaction) = watch_event else { panic!("a resync of a short test") };
+            self.assignment_set.handle_event(&transaction.view, &transaction.events);
         }
     }
 
     /// The node takes in what is new.
     fn send_changes(&mut self, node: NodeId) {
-        let (since, picture) = self.known.get_mut(&node).unwrap();
-        let news = self.board.changes_since(node, *since);
-        if news.complete {
-            *picture = Assignments::default();
+        let (since, assignments) = self.known.get_mut(&node).unwrap();
+        let changes = self.assignment_set.changes_since(node, *since);
+        if changes.complete {
+            *assignments = Assignments::default();
         }
-        let set = news.set.iter().map(|item| serde_json::from_str(item.json().get()).unwrap()).collect();
-        picture.apply(Batch { set, gone: news.gone, more: false });
-        *since = news.version;
+        let set = changes.set.iter().map(|item| serde_json::from_str(item.json().get()).unwrap()).collect();
+        assignments.apply(Batch { set, gone: changes.gone, more: false });
+        *since = changes.version;
     }
 
     fn assignments(&mut self, number: u128) -> Assignments {
@@ -316,15 +316,15 @@ async fn received(dispatcher: &Dispatcher, fetches_payloads: bool) -> (Assignmen
     let hello = AgentMessage::Hello(Hello { description, fetches_payloads, ..Hello::default() });
     let up = futures_util::stream::iter([Ok(hello)]).chain(futures_util::stream::pending()).boxed();
     let mut session = rpc::Dispatcher::session(dispatcher, worker(1), up).await.unwrap();
-    let (mut picture, mut bytes) = (Assignments::default(), 0);
+    let (mut assignments, mut bytes) = (Assignments::default(), 0);
     while let Ok(Some(said)) = tokio::time::timeout(Duration::from_secs(1), session.next()).await {
         if let ManagerMessage::Assignments { body, .. } = said.unwrap() {
             assert!(body.len() < MAX_MESSAGE, "{} bytes in one message", body.len());
             bytes += body.len();
-            picture.apply(serde_json::from_slice(&body).unwrap());
+            assignments.apply(serde_json::from_slice(&body).unwrap());
         }
     }
-    (picture, bytes)
+    (assignments, bytes)
 }
 
 #[tokio::test(start_paused = true)]
@@ -332,17 +332,17 @@ async fn what_configs_hold_is_told_with_a_task_only_to_nodes_that_do_not_fetch_i
     let (_leads, leading) = watch::channel(Some(1));
     let dispatcher = dispatcher(&reader(2).await, leading);
     dispatcher.inner.assignment_set().rebuild(&dispatcher.inner.store.view());
-    let (picture, bytes) = received(&dispatcher, true).await;
-    assert_eq!(picture.tasks.len(), 2);
+    let (assignments, bytes) = received(&dispatcher, true).await;
+    assert_eq!(assignments.tasks.len(), 2);
     assert!(bytes < 10_000, "{bytes} bytes for two tasks");
-    let (picture, _) = received(&dispatcher, false).await;
-    assert_eq!(picture.tasks[&TaskId::from_u128(1)].configs.len(), 2);
+    let (assignments, _) = received(&dispatcher, false).await;
+    assert_eq!(assignments.tasks[&TaskId::from_u128(1)].configs.len(), 2);
     // Once it runs it has them.
     let running = |task: &mut Task| task.status.state = TaskState::Running;
     dispatcher.inner.store.update(|tx| tx.modify(TaskId::from_u128(1), running)).await.unwrap();
     dispatcher.inner.assignment_set().rebuild(&dispatcher.inner.store.view());
-    let (picture, bytes) = received(&dispatcher, false).await;
-    assert!(picture.tasks.len() == 2 && bytes < 10_000, "{bytes} bytes for two tasks");
+    let (assignments, bytes) = received(&dispatcher, false).await;
+    assert!(assignments.tasks.len() == 2 && bytes < 10_000, "{bytes} bytes for two tasks");
 }
 
 #[tokio::test(start_paused = true)]
@@ -350,8 +350,8 @@ async fn a_task_that_fits_no_message_is_rejected_with_the_reason_and_others_are_
     let (_leads, leading) = watch::channel(Some(1));
     let dispatcher = dispatcher(&reader(5).await, leading);
     dispatcher.inner.assignment_set().rebuild(&dispatcher.inner.store.view());
-    let (picture, _) = received(&dispatcher, false).await;
-    assert_eq!(picture.tasks.keys().copied().collect::<Vec<_>>(), [TaskId::from_u128(2)]);
+    let (assignments, _) = received(&dispatcher, false).await;
+    assert_eq!(assignments.tasks.keys().copied().collect::<Vec<_>>(), [TaskId::from_u128(2)]);
     let view = dispatcher.inner.store.view();
     let status = &view.tasks().get(TaskId::from_u128(1)).unwrap().status;
     assert_eq!(status.state, TaskState::Rejected);
@@ -366,18 +366,18 @@ async fn a_payload_is_given_piece_by_piece_to_nodes_whose_tasks_use_it() {
     };
     let mut whole = Vec::new();
     while whole.len() < 999_000 {
-        let piece = fetch(1, 1, whole.len() as u64).unwrap();
-        assert_eq!((piece.size, piece.is_template), (999_000, false));
-        assert!((1..=256 << 10).contains(&piece.data.0.len()));
-        whole.extend(piece.data.0);
+        let chunk = fetch(1, 1, whole.len() as u64).unwrap();
+        assert_eq!((chunk.size, chunk.is_template), (999_000, false));
+        assert!((1..=256 << 10).contains(&chunk.data.0.len()));
+        whole.extend(chunk.data.0);
     }
     assert_eq!(whole, vec![7; 999_000]);
     let refused = [fetch(2, 1, 0), fetch(1, 2, 0), fetch(1, 1, 999_001)].map(|answer| answer.unwrap_err().code);
     assert_eq!(refused, [Code::PermissionDenied, Code::PermissionDenied, Code::OutOfRange]);
     let ends = |task: &mut Task| task.status.state = TaskState::Failed;
     store.update(|tx| tx.modify(TaskId::from_u128(1), ends)).await.unwrap();
-    let refusal = payloads::chunk(&store.view(), node_id(1), PayloadId::Config(ConfigId::from_u128(1)), 0);
-    assert_eq!(refusal.unwrap_err().code, Code::PermissionDenied, "nothing of it runs any more");
+    let rpc_error = payloads::chunk(&store.view(), node_id(1), PayloadId::Config(ConfigId::from_u128(1)), 0);
+    assert_eq!(rpc_error.unwrap_err().code, Code::PermissionDenied, "nothing of it runs any more");
 }
 
 #[test]
@@ -408,10 +408,10 @@ fn a_task_stops_when_no_node_sends_to_it_any_more() {
     world.change(1, |task| task.desired_state = TaskState::Shutdown);
     assert!(!world.assignments(1).tasks[&task].drained);
     assert!(world.assignments(2).backends[&task].draining);
-    let told = world.board.version();
-    assert!(!world.board.applied_everywhere(told - 1));
+    let told = world.assignment_set.version();
+    assert!(!world.assignment_set.applied_everywhere(told - 1));
     assert!(!world.assignments(1).tasks[&task].drained);
-    assert!(world.board.applied_everywhere(told));
+    assert!(world.assignment_set.applied_everywhere(told));
     assert!(world.assignments(1).tasks[&task].drained);
 }
 
@@ -420,9 +420,9 @@ fn what_was_in_force_for_another_leader_does_not_end_a_drain() {
     let mut world = Fixture::new();
     world.task(1, 1, TaskState::Running);
     let task = TaskId::from_u128(1);
-    world.board.start_term(3);
+    world.assignment_set.start_term(3);
     world.change(1, |task| task.desired_state = TaskState::Shutdown);
-    let told = world.board.version();
+    let told = world.assignment_set.version();
     // Another manager, which has followed the same store, leads.
     let mut next = AssignmentSet::default();
     next.rebuild(&world.store.view());
@@ -490,7 +490,7 @@ fn a_task_that_only_speaks_is_told_of_once_all_nodes_know_what_that_means() {
 #[test]
 fn nodes_are_judged_by_every_sign() {
     let second = Duration::from_secs(1);
-    let signs = Heartbeats {
+    let heartbeats = Heartbeats {
         connected: true,
         heard: Some(second / 10),
         dead: false,
@@ -498,16 +498,18 @@ fn nodes_are_judged_by_every_sign() {
         known: 60 * second,
         period: 5 * second,
     };
-    let dead = Heartbeats { dead: true, ..signs };
-    let gone = Heartbeats { connected: false, ..signs };
-    let (never, silent) =
-        (Heartbeats { heard: None, ..gone }, |signs, seconds| Heartbeats { heard: Some(seconds * second), ..signs });
+    let dead = Heartbeats { dead: true, ..heartbeats };
+    let gone = Heartbeats { connected: false, ..heartbeats };
+    let (never, silent) = (Heartbeats { heard: None, ..gone }, |heartbeats, seconds| Heartbeats {
+        heard: Some(seconds * second),
+        ..heartbeats
+    });
     use NodeState::{Disconnected, Down, Ready, Unknown};
     let rows = [
-        ("heard a moment ago", Unknown, signs, Some(Ready)),
-        ("silent for long, and nobody holds it for dead", Ready, silent(signs, 14), None),
-        ("silent for three periods", Ready, silent(signs, 15), Some(Down)),
-        ("silent for three long periods", Ready, Heartbeats { period: 15 * second, ..silent(signs, 44) }, None),
+        ("heard a moment ago", Unknown, heartbeats, Some(Ready)),
+        ("silent for long, and nobody holds it for dead", Ready, silent(heartbeats, 14), None),
+        ("silent for three periods", Ready, silent(heartbeats, 15), Some(Down)),
+        ("silent for three long periods", Ready, Heartbeats { period: 15 * second, ..silent(heartbeats, 44) }, None),
         ("dead to its peers but talking", Ready, dead, None),
         ("dead to its peers, while a link fails", Ready, silent(dead, 3), None),
         ("dead to its peers and silent", Ready, silent(dead, 4), Some(Down)),
@@ -523,23 +525,28 @@ fn nodes_are_judged_by_every_sign() {
             Heartbeats { away: true, ..silent(gone, 50) },
             Some(Disconnected),
         ),
-        ("silent, but its place is held", Ready, Heartbeats { away: true, ..silent(signs, 50) }, Some(Disconnected)),
+        (
+            "silent, but its place is held",
+            Ready,
+            Heartbeats { away: true, ..silent(heartbeats, 50) },
+            Some(Disconnected),
+        ),
         ("new leader, its place is held", Ready, Heartbeats { away: true, ..never }, Some(Disconnected)),
         ("new leader, who knows that it was away", Disconnected, Heartbeats { known: 59 * second, ..never }, None),
         ("new leader, and it never came back", Disconnected, never, Some(Down)),
         ("its place is no longer held", Disconnected, silent(gone, 60), Some(Down)),
-        ("its daemon is back", Disconnected, signs, Some(Ready)),
+        ("its daemon is back", Disconnected, heartbeats, Some(Ready)),
         ("given up, and its place is held", Down, Heartbeats { away: true, ..never }, None),
-        ("back before membership knows", Down, Heartbeats { away: true, ..signs }, Some(Ready)),
+        ("back before membership knows", Down, Heartbeats { away: true, ..heartbeats }, Some(Ready)),
         ("new leader, not here yet", Ready, Heartbeats { known: 14 * second, ..never }, None),
         ("new leader, dead, perhaps for a moment", Ready, Heartbeats { dead: true, known: second, ..never }, None),
         ("new leader, never came", Ready, never, Some(Down)),
         ("down and still away", Down, never, None),
     ];
-    for (what, state, signs, expected) in rows {
+    for (what, state, heartbeats, expected) in rows {
         let mut node = Node::new(node_id(1), Role::Worker);
         node.status.state = state;
-        assert_eq!(evaluate(&node, signs).map(|(state, _)| state), expected, "{what}");
+        assert_eq!(evaluate(&node, heartbeats).map(|(state, _)| state), expected, "{what}");
     }
 }
 
@@ -565,7 +572,7 @@ proptest! {
                 (Some(task), _) if task.status.state < TaskState::Running => {
                     world.change(number, |task| task.status.state = TaskState::Running);
                 }
-                _ => { let version = world.board.version(); world.board.applied_everywhere(version); }
+                _ => { let version = world.assignment_set.version(); world.assignment_set.applied_everywhere(version); }
             }
             if looks {
                 world.send_changes(node_id(1));

@@ -20,9 +20,9 @@ impl Lines {
     }
 
     /// Writes the lines that a piece completes.
-    pub(in crate::runtime::oci) fn add(&mut self, stream: Stream, piece: &[u8]) {
+    pub(in crate::runtime::oci) fn add(&mut self, stream: Stream, chunk: &[u8]) {
         let mut begun = std::mem::take(&mut self.begun[stream as usize]);
-        begun.extend_from_slice(piece);
+        begun.extend_from_slice(chunk);
         let mut rest = &begun[..];
         while let Some(length) = first_line(rest) {
             let (line, others) = rest.split_at(length);
