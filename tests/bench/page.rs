@@ -1,4 +1,4 @@
-//! Puts measured sections into a page, between marks; the words around them are a person's.
+//! Inserts results between markers in a page; the text around them is written by hand.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Medians, and how far apart rounds are.
+//! Medians and the spread between rounds.
 
 /// The middle of the values; the mean of the two middle ones if their number is even, 0 of none.
 pub(crate) fn median(values: &[f64]) -> f64 {

@@ -1,4 +1,4 @@
-//! What a file sets of `meshd node`, and what `meshd pages` writes for those who install it.
+//! The configuration file of `meshd node`, and the output of `meshd pages` for packagers.
 
 use std::path::Path;
 use std::process::{Command, Output};

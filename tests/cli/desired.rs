@@ -1,4 +1,4 @@
-//! Files that are no desired state: the message names file, line and field.
+//! Invalid desired-state files: the message names file, line and field.
 
 use super::{Node, RIGHT, assert_says};
 

@@ -1,5 +1,5 @@
-//! What a user types and reads: every mistake gets one line that says what is wrong, the exit code
-//! is 1, and nothing is left attached or pinned.
+//! Command-line tests: every mistake gets one line that says what is wrong, the exit code is 1, and nothing is left
+//! attached or pinned.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod api;

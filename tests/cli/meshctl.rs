@@ -1,4 +1,4 @@
-//! `meshctl maps dump`: what it prints, and what it says when it cannot.
+//! Output and errors of `meshctl maps dump`.
 
 use harness::Output;
 use serde_json::Value;

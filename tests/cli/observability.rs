@@ -1,4 +1,4 @@
-//! `meshctl datapath`: what it says when it cannot, and what a first look shows.
+//! Errors and basic output of `meshctl datapath`.
 
 use harness::Output;
 

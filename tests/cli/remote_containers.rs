@@ -1,5 +1,5 @@
-//! Any manager answers for every task, also one that does not lead and of nodes that are not its own: logs, exec,
-//! attach, stats, top, stop. Real nodes, the unmodified docker CLI, at a follower.
+//! Any manager serves logs, exec, attach, stats, top and stop for a task on any node. Tested on real nodes with the
+//! unmodified docker CLI at a follower.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Answers as another client reads them that is stricter than docker: bollard has a type for each. A member of a wrong
-//! type is an error; one that it does not know is lost on the way through, and told.
+//! Checks responses against bollard's types, which are stricter than docker's. A field of the wrong type fails; an
+//! unknown field is lost in the round trip and reported.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
-//! Every node renders its tables alone, from the same cluster state. A client may dial any of them:
-//! all must send its flow to the same task, or a node that fails over takes connections with it.
+//! Every node renders its tables alone, from the same cluster state. A client may connect to any of them: all must send
+//! its flow to the same task, or a node that fails over takes connections with it.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

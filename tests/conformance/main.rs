@@ -1,5 +1,5 @@
-//! How near a cluster is to Docker Swarm, by the docker CLI: one script of commands on a mesh node and on a Swarm of
-//! Debian's dockerd beside it.
+//! Conformance with Docker Swarm, by the docker CLI: one script of commands on a mesh node and on a Swarm of Debian's
+//! dockerd beside it.
 //!
 //! It prints each difference, and what share is the same; a difference without a reason fails. What continuous
 //! integration runs is the layer cli, which plays recordings of the real Swarm on one in memory.

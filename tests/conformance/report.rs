@@ -1,4 +1,4 @@
-//! What was compared, and how it came out.
+//! The conformance report.
 
 use std::process::ExitCode;
 

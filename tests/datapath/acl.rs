@@ -1,4 +1,4 @@
-//! Who may dial a published port, and where it answers.
+//! ACLs and bind addresses of published ports.
 
 use harness::packet::udp;
 use harness::prog_test_run::{Action, Hook};

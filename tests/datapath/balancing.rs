@@ -1,4 +1,4 @@
-//! Who gets a new flow, by each policy, and where the rest of the flow goes: at a node that was dialled.
+//! Backend selection and persistence on the ingress node, for each algorithm.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! What a task sends: who may send what, and which questions are answered on the spot.
+//! Packets from tasks: anti-spoofing, and replies to ARP and neighbour discovery.
 
 use harness::Packet;
 use harness::packet::{

@@ -1,4 +1,4 @@
-//! Packets to services that no stack sends unasked, or that come in pieces.
+//! Unusual and fragmented packets to services.
 
 use harness::packet::{icmp_port_unreachable, ip, tcp, udp, vxlan};
 use mesh_common::counter::Counter::{DecapTc, DecapXdp, FlowNew, Local, Reply, Vip};

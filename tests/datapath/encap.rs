@@ -1,4 +1,4 @@
-//! What a task sends to another node: the tunnel put on, byte by byte, and taken off there.
+//! VXLAN encapsulation, byte by byte, and decapsulation on the other node.
 
 use std::collections::BTreeSet;
 

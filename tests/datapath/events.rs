@@ -1,4 +1,4 @@
-//! What watchers are told of packets, program by program.
+//! Packet events of each program.
 
 use harness::Packet;
 use harness::packet::{tcp, udp, vxlan};

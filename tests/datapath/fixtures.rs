@@ -1,5 +1,5 @@
-//! The cluster that the rows speak of: nodes 0, 1 and 2, networks "red" and "blue" with the same
-//! subnets, tasks on nodes, and a client outside.
+//! The test cluster: nodes 0, 1 and 2, networks "red" and "blue" with the same subnets, tasks on nodes, and a client
+//! outside.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

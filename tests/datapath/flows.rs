@@ -1,5 +1,4 @@
-//! What a node remembers: one place a flow, whose place a new one takes, and what keeps a client on
-//! its backend.
+//! The flow table: one entry per flow, eviction, and persistence of backends.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

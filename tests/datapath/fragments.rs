@@ -1,4 +1,4 @@
-//! Pieces of packets that were too long for their way: all of a packet reach the task that its first one reaches.
+//! IP fragments: all follow the first fragment to the same task.
 
 use harness::Packet;
 use harness::packet::{fragments, icmp_echo, icmp_echo_reply, udp};

@@ -1,4 +1,4 @@
-//! What grown hosts and their networks ask of the programs: congestion marks, bans, bonds, another VXLAN on the port.
+//! Coexistence with the host's network: ECN, bans, bonds, and another VXLAN device on the port.
 
 use std::collections::BTreeSet;
 

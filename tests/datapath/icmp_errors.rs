@@ -1,5 +1,4 @@
-//! ICMP errors about packets of services: they reach who sent the packet that they are about, as if it had been
-//! told itself.
+//! ICMP errors about service traffic are translated and reach the sender of the embedded packet.
 
 use harness::Packet;
 use harness::packet::{icmp_error, tcp, udp};

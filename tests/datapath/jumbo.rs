@@ -1,4 +1,4 @@
-//! Frames longer than a page: at XDP only the first part of one lies in place, and the rest comes along.
+//! Jumbo frames: in multi-buffer XDP only the first buffer is directly accessible.
 
 use harness::packet::{icmp_too_big, udp};
 use mesh_common::counter::Counter::{DecapXdp, FlowNew, Forwarded, Local};

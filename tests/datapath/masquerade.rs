@@ -1,4 +1,4 @@
-//! The edges: what tasks send to the outside, what the node's own processes send to itself.
+//! Source NAT: egress of tasks, and host processes that connect to their own node.
 
 use harness::Packet;
 use harness::packet::{icmp_echo, icmp_echo_reply, icmp_error, ip, tcp, udp};

@@ -1,4 +1,4 @@
-//! The segment size that both ends of a connection through a tunnel are told.
+//! TCP MSS clamping for both ends of a tunnelled connection.
 
 use harness::Packet;
 use harness::packet::tcp;

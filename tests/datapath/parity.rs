@@ -1,5 +1,4 @@
-//! What user space computes, the programs do: the same parser, the same choice of a backend. Any
-//! packet will do to show it.
+//! Property tests: user space and the programs parse any packet alike and select the same backend.
 
 use harness::Packet;
 use harness::packet::{arp_request, ethernet, icmp_echo, tcp, udp, vxlan};

@@ -1,4 +1,4 @@
-//! Clients outside that dial a published port of any node.
+//! External clients of a published port, on any node.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Cases that were wrong once.
+//! Regression tests.
 
 use harness::Packet;
 use harness::packet::{icmp, icmp_echo, tcp, udp};

@@ -1,4 +1,4 @@
-//! Refusals: a reset or "port unreachable" in the place of the packet, byte by byte.
+//! Rejection with a TCP reset or ICMP port unreachable, byte by byte.
 
 use harness::Packet;
 use harness::packet::{Checksum, icmp_port_unreachable, icmp_too_big, tcp, udp};

@@ -1,4 +1,4 @@
-//! What is counted by service and by task, and where.
+//! Traffic statistics per service and task, and the node that counts them.
 
 use harness::packet::{tcp, udp};
 use harness::prog_test_run::Node;

@@ -1,4 +1,4 @@
-//! What other nodes send: the tunnel taken off, or the frame left alone.
+//! VXLAN from other nodes: decapsulated, or passed on unchanged.
 
 use harness::Packet;
 use harness::packet::{ethernet, icmp_echo, ip, tcp, udp, vxlan};

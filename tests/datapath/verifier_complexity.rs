@@ -1,5 +1,5 @@
-//! How much the kernel's verifier has to walk to accept each program, and what it leaves of it. It gives up at a million
-//! instructions, and what it walks is time at each start; older kernels walk more.
+//! Verifier complexity and final size of each program. The verifier gives up at a million instructions, and its work
+//! delays each start; older kernels process more.
 
 use std::collections::{BTreeMap, HashSet};
 

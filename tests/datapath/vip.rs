@@ -1,4 +1,4 @@
-//! Tasks that dial a VIP: the backend on the same node, on another, and the task itself.
+//! Tasks that connect to a VIP: the backend on the same node, on another, and the task itself.
 
 use harness::Packet;
 use harness::packet::{Checksum, icmp_echo, icmp_echo_reply, tcp, udp};

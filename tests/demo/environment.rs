@@ -1,4 +1,4 @@
-//! Where the life of a swarm is played, and who types its commands.
+//! The demo's nodes and the CLI that drives them.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

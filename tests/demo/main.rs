@@ -1,6 +1,5 @@
-//! The demo: nodes and a client on one machine, each in a network namespace of its own, real daemons, real
-//! packets. It tells what it does, shows what comes of it, and fails if something else comes of it than it
-//! says.
+//! The demo: nodes and a client on one machine, each in a network namespace of its own, real daemons, real packets. It
+//! prints each step and its result, and fails on an unexpected one.
 //!
 //! `demo` plays the life of a swarm, by `meshctl`, or with `docker` by the docker CLI; `demo path` the packet path
 //! alone; `keep` leaves a swarm to play with until it is interrupted.

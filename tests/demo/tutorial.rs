@@ -1,5 +1,5 @@
-//! The life of a swarm: made, joined, a stack deployed, dialled, scaled, broken, mended and taken down. One script
-//! for `meshctl` and for the docker CLI.
+//! The tutorial: init, join, deploy a stack, connect, scale, fail, recover and tear down. One script for `meshctl` and
+//! for the docker CLI.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,4 +1,4 @@
-//! What must be so after each step: the one list, of which the report has a line each.
+//! The invariants checked after each step; the report has a line for each.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The swarm, and what is done to it.
+//! The swarm under test, and the execution of steps on it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

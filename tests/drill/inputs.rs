@@ -1,4 +1,4 @@
-//! Commands that must be refused, at no cost to anybody else. Each that has ever hurt a swarm gets a line.
+//! Invalid commands, which must be rejected without side effects. Add each one that has ever harmed a swarm.
 
 /// Arguments of the docker CLI; `HUGE` is a file of two megabytes.
 pub(crate) const WRONG: &[&str] = &[

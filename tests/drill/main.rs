@@ -1,8 +1,9 @@
-//! The drill: real daemons under requests, and what happens to a swarm in a year done to them in minutes.
+//! The drill, a chaos test: real daemons under load go through a year's faults and operations in minutes.
 //!
-//! `drill SEED SECONDS` draws one step after the other from the seed. After each step the swarm must be whole: every node
-//! ready, each task once, no acknowledged write lost, the packet paths of all nodes as the managers say. No request may
-//! fail but for a reason that the step names. With `MESH_RELEASED`, the swarm is made by that daemon and upgraded first.
+//! `drill SEED SECONDS` draws one step after the other from the seed. After each step the swarm must be healthy: every
+//! node ready, each task once, no acknowledged write lost, the packet paths of all nodes as the managers say. No
+//! request may fail but for a reason that the step names. With `MESH_RELEASED`, the swarm is made by that daemon and
+//! upgraded first.
 
 #![expect(clippy::print_stdout, reason = "a drill talks to the person who started it")]
 

@@ -1,4 +1,4 @@
-//! Clients outside who ask every node ten times a second, and which of their requests may fail.
+//! External clients that query every node ten times a second, and the windows in which failures are tolerated.
 
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

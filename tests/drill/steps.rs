@@ -1,4 +1,4 @@
-//! What happens to a swarm: the kinds of steps, how one is drawn, and what each may cost.
+//! The kinds of steps, their random selection, and the disruption that each may cause.
 
 use std::fmt;
 

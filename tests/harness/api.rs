@@ -1,4 +1,4 @@
-//! Asks a node as clients of Docker do, without a program in between: how the test bed looks at a swarm.
+//! A minimal Docker API client, with which the testbed inspects a swarm.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;

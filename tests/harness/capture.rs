@@ -1,7 +1,7 @@
-//! What passed an interface, by tcpdump, as a pcap file.
+//! Captures an interface's packets with tcpdump into a pcap file.
 //!
-//! The file goes when the capture is dropped, unless the thread is panicking (the test failed) or
-//! `MESH_KEEP` is set: then it stays and its path is printed.
+//! The file goes when the capture is dropped, unless the thread is panicking (the test failed) or `MESH_KEEP` is set:
+//! then it stays and its path is printed.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

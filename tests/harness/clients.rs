@@ -1,4 +1,4 @@
-//! Real clients, run in a namespace, with what they say as numbers.
+//! Runs real clients in a namespace and parses their output.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};

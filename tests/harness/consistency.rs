@@ -1,5 +1,4 @@
-//! Do all nodes of a cluster agree? Compares what each node's kernel, each task's names and the managers' store
-//! say of services and tasks.
+//! Cluster consistency: compares services and tasks in each node's maps, each task's DNS and the managers' store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -1,5 +1,5 @@
-//! Debian's dockerd as the only node of a Swarm, on a machine of its own: a network namespace, and a host name and
-//! a resolv.conf of its own. What names nothing answers at once: else each create waits for DNS.
+//! Debian's dockerd as the only node of a Swarm, on a machine of its own: a network namespace, and a host name and a
+//! resolv.conf of its own. Unknown names fail at once: else each create waits for DNS.
 
 use std::path::Path;
 use std::time::Duration;

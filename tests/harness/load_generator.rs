@@ -1,8 +1,8 @@
-//! A load that never ceases: clients outside who ask a published port of every node in turn, on connections of
-//! their own and on connections that are kept, and remember each request that failed.
+//! Continuous load: external clients query a published port on every node in turn, over new and keep-alive connections,
+//! and record each failure.
 //!
-//! No port of the client is used towards two nodes: a task sees the client's own address, and could not tell two
-//! such connections apart (`PortTaken`). Real clients have an address each.
+//! No port of the client is used towards two nodes: a task sees the client's own address, and could not tell two such
+//! connections apart (`PortTaken`). Real clients have an address each.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpStream};

@@ -1,7 +1,7 @@
-//! A real meshd on every node of a bed: the file it follows, its log, its maps as meshctl prints
-//! them, and its end in every manner.
+//! A real meshd on every node of a testbed: the file it follows, its log, its maps as meshctl prints them, and ways to
+//! stop it.
 //!
-//! [`Cluster::start`] returns when every daemon is ready and knows the way to every other node.
+//! [`Cluster::start`] returns when every daemon is ready and has a path to every other node.
 
 use std::net::IpAddr;
 use std::panic::resume_unwind;

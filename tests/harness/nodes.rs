@@ -1,7 +1,7 @@
-//! Real nodes: a `meshd node` in each namespace of a bed, driven by the real docker CLI.
+//! Real nodes: a `meshd node` in each namespace of a testbed, driven by the real docker CLI.
 //!
-//! Each has its own files, pins and host name, as a machine has; what differs from machines is that they
-//! share a kernel and its control groups. It never speaks to a node but by its socket and its packets.
+//! Each has its own files, pins and host name, as a machine has; what differs from machines is that they share a kernel
+//! and its control groups. It never speaks to a node but by its socket and its packets.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
-//! Which beds exist, who owns them, and how everything of a bed goes away.
+//! Ownership and cleanup of testbeds.
 //!
-//! A bed holds the lock of a file under /run/mesh-test for as long as its process lives, so a free
-//! lock means that the owner is gone, however it ended. Everything of a bed carries its id as a
-//! prefix; nothing without one is ever touched.
+//! A testbed holds the lock of a file under /run/mesh-test for as long as its process lives, so a free lock means that
+//! the owner is gone, however it ended. Everything of a testbed carries its id as a prefix; nothing without one is ever
+//! touched.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, TryLockError};

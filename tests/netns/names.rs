@@ -1,5 +1,4 @@
-//! Names as a task's C library resolves them: 127.0.0.11 in its namespace, /etc/resolv.conf pointing
-//! there, `getent` asking.
+//! DNS as a task's C library uses it: `getent` queries 127.0.0.11 through /etc/resolv.conf.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};

@@ -1,4 +1,4 @@
-//! Registries on this machine or on one of a bed's: a real one that asks for a user, and one that fails as it is told.
+//! Test registries, on this machine or in a testbed: a real one with authentication, and one with fault injection.
 
 use std::fs;
 use std::io::{Read as _, Write as _};

@@ -1,9 +1,8 @@
-//! A service that tells its clients how they look from here.
+//! A service that returns to each client its address as the server sees it.
 //!
-//! One port, TCP and UDP, IPv4 and IPv6: a line over TCP or a datagram gets one JSON line back, a
-//! first line that is an HTTP request gets HTTP/1.1. It needs only std, so that it links statically
-//! into an image with nothing else in it. It never trusts its clients: connections, lines and idle
-//! time have limits.
+//! One port, TCP and UDP, IPv4 and IPv6: a line over TCP or a datagram gets one JSON line back, a first line that is an
+//! HTTP request gets HTTP/1.1. It needs only std, so that it links statically into an image with nothing else in it. It
+//! never trusts its clients: connections, lines and idle time have limits.
 
 mod answer;
 mod http;

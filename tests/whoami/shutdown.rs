@@ -1,8 +1,7 @@
 //! SIGTERM and SIGINT as an event to wait for.
 //!
-//! As the first process of a container it would not even be ended by a signal it has no handler
-//! for. std has no face for handlers and this program has no other dependency, so the two C
-//! functions that std links anyway are declared here.
+//! As the first process of a container it would not even be ended by a signal it has no handler for. std has no API for
+//! handlers and this program has no other dependency, so the two C functions that std links anyway are declared here.
 
 use std::io::{self, Read as _};
 use std::os::fd::{AsRawFd as _, IntoRawFd as _};

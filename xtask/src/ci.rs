@@ -1,5 +1,5 @@
-//! What continuous integration runs, in the order of what fails cheapest. Every static check runs
-//! even if one before it failed, so that one run shows all there is to mend.
+//! What continuous integration runs, in the order of what fails cheapest. Every static check runs even if one before it
+//! failed, so that one run shows all failures.
 
 use crate::build_ebpf::{self, cargo_for_bpf};
 use crate::reference::Gen;

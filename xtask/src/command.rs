@@ -1,5 +1,5 @@
-//! Runs the programs that commands are made of. Each is shown before it runs, and its failure names
-//! the command line, so that a person can repeat it by hand.
+//! Runs external programs. Each is shown before it runs, and its failure names the command line, so that a person can
+//! repeat it by hand.
 
 use crate::workspace;
 use anyhow::{Context as _, Result, bail};

@@ -1,4 +1,4 @@
-//! Builds and runs the drill (tests/drill): a swarm under requests, to which happens what happens in a year.
+//! Builds and runs the drill (tests/drill): a chaos test of a swarm under load.
 
 use crate::test::released;
 use crate::{bpffs, command, setup, workspace};

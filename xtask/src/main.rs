@@ -1,8 +1,8 @@
-//! The commands of mesh, one file each: `cargo xtask <command>`. What continuous integration runs is
-//! `cargo xtask ci`, so that what passes here passes there.
+//! The development commands of mesh, one file each: `cargo xtask <command>`. What continuous integration runs is `cargo
+//! xtask ci`, so that what passes here passes there.
 //!
-//! A command is a `clap` argument struct with `run`; its file is the only place that knows how it is
-//! done, and the list below the only place that knows which there are.
+//! A command is a `clap` argument struct with `run`; its file is the only place that knows how it is done, and the list
+//! below the only place that knows which there are.
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "commands talk to the person who started them")]
 

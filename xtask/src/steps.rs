@@ -1,4 +1,4 @@
-//! How long the parts of a long command took, so that what to cut next is seen.
+//! Times the steps of a long command, to show the slowest.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Requests by hand over a unix socket, as clients make them, and how long answers take.
+//! Raw HTTP requests over a unix socket, and their latency.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::UnixStream;

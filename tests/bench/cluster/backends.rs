@@ -1,4 +1,4 @@
-//! To whom a node's packet path sends: looked up in its maps, and only there.
+//! Reads a node's backends from its BPF maps.
 
 use std::net::Ipv4Addr;
 

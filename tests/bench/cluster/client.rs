@@ -1,4 +1,4 @@
-//! One request at a time over a unix socket, and what is looked for by it.
+//! A sequential API client over a unix socket, with polling for conditions.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;

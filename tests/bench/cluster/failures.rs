@@ -1,4 +1,4 @@
-//! A leader, a worker and a quorum that are lost with all their processes, as the others notice it.
+//! Failure detection and recovery times after the loss of a leader, a worker or the quorum.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! Ten times what people bring, on real daemons. Each case runs at a tenth of its size and whole, on a swarm of its own: the
-//! ratio of the two says whether cost follows the change.
+//! Workloads of ten times the usual size, on real daemons. Each case runs at a tenth of its size and whole, on a swarm
+//! of its own: the ratio of the two says whether cost follows the change.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};

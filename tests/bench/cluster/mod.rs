@@ -1,5 +1,5 @@
-//! How long a swarm takes to notice and to mend, on five real nodes, and what a node costs; as a part of its own, what
-//! a leader of a thousand nodes does, in one process.
+//! Cluster benchmarks: detection and recovery times and resource use on five real nodes; separately, a leader of a
+//! thousand nodes in one process.
 
 mod backends;
 mod client;

@@ -1,4 +1,4 @@
-//! What a row says: a figure beside what it should be, and beside Swarm's.
+//! A result row: the measurement, its goal, and Swarm's figure.
 
 use std::time::Duration;
 

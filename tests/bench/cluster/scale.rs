@@ -1,6 +1,5 @@
 //! A leader of a thousand nodes and a hundred thousand tasks, in this process: its real store, controllers and
-//! dispatcher; nodes that run what they are told in the runtime of simulations. No log, no disk, no wire, and no
-//! networks.
+//! dispatcher; nodes that run their assignments in the fake runtime. No log, no disk, no wire, and no networks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Services by the Docker API: made, scaled, hurt; how long their tasks take to run. The same for mesh and dockerd.
+//! Task start times after create, scale and kill, through the Docker API of mesh or dockerd.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

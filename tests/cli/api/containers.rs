@@ -1,5 +1,5 @@
-//! Containers and images of a node without an engine, of a runtime in memory: what `docker events` tells of them,
-//! and how tasks of other nodes are asked for.
+//! Containers and images on the fake runtime, without an engine: `docker events`, and requests for tasks on other
+//! nodes.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};

@@ -1,4 +1,4 @@
-//! What is an engine's is passed on, upgrades included; what is the swarm's never reaches it.
+//! The engine proxy: engine requests are forwarded, including upgrades; swarm requests never are.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};

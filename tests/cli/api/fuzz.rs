@@ -1,5 +1,4 @@
-//! Bodies that clients sent, with something wrong in them: whatever it is, it is refused in words or taken, and
-//! the daemon goes on.
+//! Fuzzing with mutated request bodies: each is accepted or rejected with a message, and the daemon survives.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;

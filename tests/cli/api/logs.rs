@@ -1,4 +1,4 @@
-//! Output of tasks, as the docker CLI reads it: each line tells who wrote it, or the CLI gives up.
+//! Task logs as the docker CLI reads them: it fails unless each line names its task.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;

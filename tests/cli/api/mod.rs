@@ -1,4 +1,4 @@
-//! The Docker API below the CLI: what its wire says where the docker CLI does not look, and what it stands.
+//! The Docker API at the HTTP level: details that the docker CLI does not exercise, and robustness.
 
 mod containers;
 mod engine;

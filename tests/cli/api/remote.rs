@@ -1,5 +1,5 @@
-//! The Docker API over TCP: who shows a certificate of the right authority is served, by the real docker CLI;
-//! everybody else is not, and holds up nobody.
+//! The Docker API over mutual TLS: a docker CLI with a certificate from the right CA is served; other clients are
+//! rejected and block none.
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};

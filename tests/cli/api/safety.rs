@@ -1,4 +1,4 @@
-//! What the socket stands: many clients, slow ones, large and senseless requests.
+//! Robustness of the API socket: many clients, slow clients, oversized and malformed requests.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;

@@ -1,4 +1,4 @@
-//! Debian's Prometheus finds what to ask by `dockerswarm_sd`: nodes, services and tasks become targets. And it reads
+//! Debian's Prometheus discovers targets by `dockerswarm_sd`: nodes, services and tasks become targets. And it reads
 //! the metrics of meshd.
 
 use std::collections::BTreeSet;

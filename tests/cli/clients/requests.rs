@@ -1,4 +1,4 @@
-//! Traefik and Portainer are not installed here: what their sources ask is asked, and what they read is read.
+//! Traefik and Portainer are not installed here: the tests replay their requests and check the fields they read.
 //!
 //! Traefik: pkg/provider/docker/pswarm.go; to 3.6.0 it speaks 1.24 without negotiating. Portainer:
 //! api/docker/snapshot.go, and the pages of its browser application, app/docker/rest.

@@ -1,4 +1,4 @@
-//! What is wrong with a request is said, and nothing is half made of it.
+//! An invalid request gets an error message and leaves no partial state.
 
 use std::fmt::Write as _;
 

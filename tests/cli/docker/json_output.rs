@@ -1,4 +1,4 @@
-//! What meshctl tells as JSON, beside the lists that the session has.
+//! JSON output of meshctl, beyond the lists that `session` covers.
 
 use harness::swarm::Served;
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-//! `meshctl` beside the docker CLI, on one swarm: the same words, columns and exit codes.
+//! `meshctl` compared with the docker CLI, on one swarm: the same words, columns and exit codes.
 
 use super::session::three_nodes;
 use super::{Outcome, docker, require_docker, run};

@@ -1,10 +1,9 @@
-//! The unmodified docker CLI against our router: what it prints and how it exits is compared with what
-//! it printed before the real Swarm, command by command.
+//! The unmodified docker CLI against our router: what it prints and how it exits is compared with what it printed
+//! against the real Swarm, command by command.
 //!
-//! `tests/cli/recordings/cases.json` has the commands as recorded: docker 28.2.2, dockerd 20.10.24. Here
-//! a [`Served`] swarm in memory stands for the cluster. Each difference is in [`explained`], with its
-//! reason; another one fails, and so does a reason without a difference. The page
-//! docs/reference/docker-api.md is made of the outcome.
+//! `tests/cli/recordings/cases.json` has the commands as recorded: docker 28.2.2, dockerd 20.10.24. Here a [`Served`]
+//! swarm in memory stands for the cluster. Each difference is in [`known_differences`], with its reason; another one
+//! fails, and so does a reason without a difference. The page docs/reference/docker-api.md is made of the outcome.
 
 mod fields;
 mod invalid_requests;

@@ -1,5 +1,5 @@
-//! docs/reference/docker-api.md: which endpoints are served, and how near the docker CLI's output is to what
-//! it is before the real Swarm.
+//! Generates docs/reference/docker-api.md: the endpoints served, and how closely the docker CLI's output matches the
+//! real Swarm's.
 
 use std::fmt::Write as _;
 

@@ -1,4 +1,4 @@
-//! Which commands are compared, and what they find: worlds that are set up and then used in order.
+//! The compared commands, in scenarios that are set up and then run in order.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! `meshctl stack` beside `docker stack`: of the same file both make the same, and again makes nothing new.
+//! `meshctl stack` compared with `docker stack`: both create the same objects, and a second deploy changes nothing.
 
 use std::path::Path;
 

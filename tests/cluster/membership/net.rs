@@ -1,4 +1,4 @@
-//! A network of detectors: one queue of events on a clock of its own, all chance from one seed.
+//! A simulated network of failure detectors: one event queue, a virtual clock, and one seed for all randomness.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

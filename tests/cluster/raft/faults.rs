@@ -1,4 +1,4 @@
-//! What befalls managers, one thing at a time.
+//! Raft under single faults.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! What clients did and saw, and whether one register in one place could have shown them that.
+//! Records client operations and checks them for linearizability against a single register.
 //!
-//! The cluster orders transactions by version. Clients' calls are linearizable if that order agrees
-//! with their clock: what ended before another began comes before it, for writes and reads alike.
+//! The cluster orders transactions by version. Clients' calls are linearizable if that order agrees with their clock:
+//! what ended before another began comes before it, for writes and reads alike.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,8 +1,7 @@
-//! Managers in one process, on a clock that jumps, on disks and wires that fail as a seed says.
+//! Managers in one process, with a virtual clock and seeded disk and network faults.
 //!
-//! A run that fails prints its seed; `MESH_SEED=N cargo test -p mesh-tests --test cluster raft` plays
-//! it again (as far as tokio wakes tasks in the same order). `MESH_SEEDS=N` plays so many; with `--release` that is
-//! many times as fast.
+//! A run that fails prints its seed; `MESH_SEED=N cargo test -p mesh-tests --test cluster raft` plays it again (as far
+//! as tokio wakes tasks in the same order). `MESH_SEEDS=N` plays so many; with `--release` that is many times as fast.
 
 mod disk;
 mod faults;

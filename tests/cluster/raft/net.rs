@@ -1,4 +1,4 @@
-//! Wires between managers: late, lossy, doubling, cut in one direction or both.
+//! The simulated network between managers: delay, loss, duplication, and one-way or two-way partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! A cluster, its clients, and all that befalls them.
+//! The simulated cluster, its clients and its fault injection.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

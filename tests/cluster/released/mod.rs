@@ -1,5 +1,5 @@
-//! What a released version has stored opens whole in every later one, for ever: a manager's folder and a backup, as that
-//! version wrote them. Their keys and tokens belong to a swarm that is gone.
+//! Storage compatibility: every later version must read a manager's folder and a backup written by a released version.
+//! Their keys and tokens belong to a swarm that no longer exists.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};

@@ -1,4 +1,4 @@
-//! Who may join, who may call what, and how long: on sockets.
+//! Joining, authorisation of RPCs and certificate lifetimes, on real sockets.
 
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "a test fails by panicking")]
 

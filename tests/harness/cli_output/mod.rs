@@ -1,5 +1,4 @@
-//! What a run of the docker CLI left, made comparable with another, and the runs that were recorded before the
-//! real Swarm: docker 28.2.2, dockerd 20.10.24.
+//! Comparable output of the docker CLI, and the runs recorded against the real Swarm: docker 28.2.2, dockerd 20.10.24.
 
 mod normalise;
 

@@ -1,4 +1,4 @@
-//! A described packet to bytes.
+//! Serialises a packet description.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! Bytes to text, one line a layer, every checksum judged.
+//! Dissects a packet into one line per layer and verifies every checksum.
 //!
 //! Reads the bytes by itself and not by the builder's crate, so that each checks the other.
 

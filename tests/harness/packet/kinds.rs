@@ -1,4 +1,4 @@
-//! The packets there are: each function names one and gives it what it cannot be without.
+//! Packet constructors, one per kind, each taking the required fields.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 

@@ -1,4 +1,4 @@
-//! Makes what a store asks for come true at once: addresses, ports, tasks that run.
+//! A fake orchestrator: allocates addresses and ports and marks tasks as running, at once.
 
 use std::net::IpAddr;
 use std::sync::Arc;

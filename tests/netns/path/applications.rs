@@ -1,5 +1,4 @@
-//! Programs as people run them, by every way there is: each node dialled, a task on each node, both return paths, both
-//! families.
+//! Real applications over every path: each ingress node, a task on each node, both return paths, both families.
 
 use std::net::IpAddr;
 

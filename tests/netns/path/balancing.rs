@@ -1,4 +1,4 @@
-//! Policies with real sockets: who answers, dialled at which node.
+//! Load balancing algorithms with real sockets, per ingress node.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

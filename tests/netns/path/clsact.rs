@@ -1,4 +1,4 @@
-//! The one thing that `--tc clsact` has no kernel help for: taking a filter off again.
+//! Filter removal with `--tc clsact`, which the kernel does not do by itself.
 
 use harness::clients::{Ping, ping};
 use harness::meshd::{State, TaskSpec};

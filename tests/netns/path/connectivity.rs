@@ -1,4 +1,4 @@
-//! Two nodes, a task on each.
+//! Basic connectivity: two nodes, a task on each.
 
 use harness::clients::{Ping, iperf3};
 use harness::meshd::{State, TaskSpec, VNI};

@@ -1,4 +1,4 @@
-//! A task that is about to go finishes what it has begun; one that is gone is refused for.
+//! Draining: a task keeps its connections; after its removal they are reset.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Hosts as people have them: narrow paths, odd routes, bonds, VPNs, old kernels, and programs that were there first.
+//! Real-world hosts: small path MTUs, unusual routes, bonds, VPNs, old kernels, and other programs.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A node that is no mesh node at all: a vxlan device of the kernel, with static entries.
+//! Interoperability with a plain kernel VXLAN device with static entries.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! A wire that carries packets of 9000 bytes.
+//! Jumbo frames: an MTU of 9000 bytes.
 
 use std::net::IpAddr;
 

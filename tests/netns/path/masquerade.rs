@@ -1,5 +1,4 @@
-//! The edges of the packet path: the node's own processes dial published ports, and tasks dial the
-//! world outside.
+//! Source NAT: host processes connect to published ports, and tasks to external hosts.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

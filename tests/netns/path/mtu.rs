@@ -1,4 +1,4 @@
-//! Packets that are too long for their way: who sends them hears of it, and pieces stay together.
+//! Path MTU: senders of oversized packets get an ICMP error, and fragments stay together.
 
 use std::net::{IpAddr, Ipv6Addr};
 

@@ -1,5 +1,4 @@
-//! What people see of packets: explained before they are sent, traced when they are dropped, captured
-//! as the programs see them.
+//! `meshctl datapath explain`, `trace` and `capture` on live traffic.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;

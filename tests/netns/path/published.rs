@@ -1,4 +1,4 @@
-//! Published ports: every node answers, whichever has the tasks, and the task sees who asks.
+//! Published ports: every node answers, whichever has the tasks, and the task sees the client's address.
 
 use std::collections::BTreeSet;
 

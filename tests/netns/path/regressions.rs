@@ -1,4 +1,4 @@
-//! Small things that were wrong once.
+//! Regression tests.
 
 use std::io::ErrorKind;
 use std::net::UdpSocket;

@@ -1,4 +1,4 @@
-//! The daemon comes and goes; packets do not notice. What it cannot follow changes nothing.
+//! Daemon restarts lose no packets, and an invalid desired state changes nothing.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,4 @@
-//! Virtual addresses between tasks: all ports, both families, and oneself among the tasks.
+//! Virtual addresses between tasks: all ports, both families, and hairpinning.
 
 use std::net::IpAddr;
 

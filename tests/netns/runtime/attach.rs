@@ -1,4 +1,4 @@
-//! Who is attached to a container of the embedded runtime: nothing is lost on the way, in either direction.
+//! Attach in the embedded runtime: no data is lost in either direction.
 
 use futures_util::StreamExt as _;
 use futures_util::future::join;

@@ -1,4 +1,4 @@
-//! The fake of simulations must behave as the others do, as far as nothing runs in it.
+//! The fake runtime passes the parts of the suite that need no real process.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Behaviours of all runtimes: from nothing to an end, seen from outside.
+//! The container lifecycle, common to all runtimes.
 
 use std::time::{Duration, Instant};
 

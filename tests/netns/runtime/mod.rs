@@ -1,4 +1,4 @@
-//! Runtimes: one suite of behaviours, and who must behave so. What only one of them can show is beside it.
+//! One behavioural suite for all runtimes, and the tests specific to each.
 
 mod attach;
 mod docker;

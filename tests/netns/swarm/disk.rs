@@ -1,5 +1,5 @@
-//! A manager whose disk is full takes no part until there is room; everything else goes on. What a loss of power tears
-//! costs what it says, and no daemon its start.
+//! Disk faults. A manager with a full disk pauses until there is space, while the rest continues. A file torn by a
+//! power loss costs only its contents and stops no daemon from starting.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! What a container reaches outside of the cluster, and ports of one node that lead into it.
+//! Egress from containers, and host-mode ports.
 
 use std::io;
 use std::net::{IpAddr, UdpSocket};

@@ -1,4 +1,4 @@
-//! What fails, and what goes on.
+//! Failures of daemons, machines and links.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, UdpSocket};

@@ -1,4 +1,4 @@
-//! What is set, cut or stopped halfway: clocks, one way of a link, a drain. After each all nodes agree.
+//! Fault injection: clock jumps, one-way partitions, an interrupted drain. All nodes converge after each.
 
 use std::time::{Duration, Instant};
 

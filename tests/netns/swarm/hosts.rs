@@ -1,4 +1,4 @@
-//! A swarm on machines that have a life of their own: a public side, programs, a firewall, leases that end.
+//! A swarm on real-world hosts: a public interface, other programs, a firewall, expiring leases.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr, TcpListener, UdpSocket};

@@ -1,4 +1,4 @@
-//! Where nodes are: interfaces in the place of addresses, a port of the user's own, IPv6 under it all.
+//! Listen and advertise addresses: interface names, a custom port, an IPv6 underlay.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! How nodes come, change and go.
+//! Joining, role changes and leaving.
 
 use harness::nodes::{Node, Nodes};
 

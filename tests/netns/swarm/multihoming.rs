@@ -1,4 +1,4 @@
-//! Nodes with two cards: tunnels take the private one, and clients come by the public one.
+//! Nodes with two NICs: tunnels take the private one, and clients come by the public one.
 
 use std::net::{IpAddr, Ipv4Addr};
 

@@ -1,4 +1,4 @@
-//! What dies on a node is seen at the managers, and costs no more than it must.
+//! A component that fails on a node is reported to the managers, and its impact stays limited.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A machine that is to go down is emptied first, by itself; when it is back it takes tasks again.
+//! A node drains itself before a shutdown, and takes tasks again after the reboot.
 
 use harness::load_generator::Load;
 use harness::nodes::Nodes;

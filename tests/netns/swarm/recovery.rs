@@ -1,4 +1,4 @@
-//! A swarm that has lost its managers, and goes on.
+//! Disaster recovery after the loss of the managers.
 
 use harness::nodes::Nodes;
 

@@ -1,4 +1,4 @@
-//! A service with more configs than a message holds, and a node that forgets what it was told.
+//! A service with more configs than a message holds, and a node that loses its assignments.
 
 use std::fs;
 use std::path::PathBuf;

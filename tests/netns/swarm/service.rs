@@ -1,4 +1,4 @@
-//! The life of a stack, from its file to its end: one story, whatever runs the containers.
+//! The lifecycle of a stack, from deploy to removal, on any runtime.
 
 use harness::Transport;
 use harness::clients::ask;

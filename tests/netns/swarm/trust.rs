@@ -1,4 +1,4 @@
-//! Whom a swarm trusts: its root is rotated, its managers are locked.
+//! Root CA rotation and autolock.
 
 use harness::Testbed;
 use harness::nodes::{Nodes, Runs};

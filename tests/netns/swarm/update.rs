@@ -1,4 +1,4 @@
-//! Changes under requests that never cease, on connections of their own and on those that are kept: none of them fails.
+//! Rolling updates under continuous load, on new and keep-alive connections: no request fails.
 
 use std::collections::BTreeSet;
 

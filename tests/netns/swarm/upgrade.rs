@@ -1,4 +1,4 @@
-//! A swarm of an earlier version gets this one, node by node, under requests that never cease.
+//! Rolling upgrade from an earlier version, under continuous load.
 
 use std::path::PathBuf;
 

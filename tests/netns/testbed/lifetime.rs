@@ -1,4 +1,4 @@
-//! Beds beside each other, and what is left when one is gone: nothing.
+//! Testbeds are isolated from each other and leave nothing behind.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! The bed itself: what the other tests take for granted is proved here.
+//! Tests of the testbed itself, on which the other tests rely.
 
 mod lifetime;
 mod programs;

@@ -1,4 +1,4 @@
-//! Tasks, servers and clients on the bed.
+//! Tasks, servers and clients on the testbed.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What the wire carries, and how large.
+//! The testbed's links: what they carry, and their MTU.
 
 use std::net::IpAddr;
 use std::time::Duration;

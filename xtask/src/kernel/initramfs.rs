@@ -1,4 +1,4 @@
-//! The file system that a kernel starts from: an archive in the "newc" format of cpio, files in one folder.
+//! Builds the initramfs: an archive in the "newc" format of cpio, files in one folder.
 
 use anyhow::{Context as _, Result};
 use std::fs;

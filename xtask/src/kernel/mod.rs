@@ -1,7 +1,7 @@
 //! Other kernels than this machine's own: `cargo xtask kernel 6.1 COMMAND` runs a command under one.
 //!
-//! They are Debian's, unpacked below `target`. qemu starts them on a processor that is a program too, since few test
-//! machines can lend theirs. The command finds all files of this machine; what it writes is gone with the kernel.
+//! They are Debian's, unpacked below `target`. qemu emulates the CPU, since few test machines offer KVM. The command
+//! finds all files of this machine; what it writes is gone with the kernel.
 
 mod initramfs;
 

@@ -1,5 +1,5 @@
-//! What a reference page promises, read back from its text: the ABI version, and per heading the
-//! first columns of its table. Two versions of a page are compared by this.
+//! The ABI contract of a reference page, parsed from its text: the ABI version, and per heading the first columns of
+//! its table. Two versions of a page are compared by this.
 
 use std::collections::BTreeMap;
 

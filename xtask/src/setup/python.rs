@@ -1,4 +1,4 @@
-//! What comes from PyPI, each in an environment of its own below `target`.
+//! Installs tools from PyPI, each in a virtual environment of its own below `target`.
 
 use std::fs;
 use std::path::PathBuf;

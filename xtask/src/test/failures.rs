@@ -1,5 +1,4 @@
-//! What the tests that failed have printed, of the runner's output. It is shown again at the end, where whoever has the
-//! last lines of a long run alone finds it.
+//! Collects the output of failed tests and repeats it at the end, so that the tail of a long log shows it.
 
 /// How many lines of each test are shown: a message, and not the logs of all nodes that may follow it.
 const SHOWN: usize = 30;

@@ -1,4 +1,4 @@
-//! What marks code as unfinished, and lints waved through without a reason.
+//! Finds markers of unfinished code, and lints suppressed without a reason.
 
 use super::Finding;
 use super::source::{SourceFile, Token};

@@ -1,5 +1,5 @@
-//! The rules of the house that neither rustc nor clippy knows, each a pure function over the files
-//! of the repository. docs/STYLE.md says why they are there.
+//! Project rules that neither rustc nor clippy knows, each a pure function over the files of the repository.
+//! docs/STYLE.md says why they are there.
 
 mod decisions;
 mod files;

@@ -1,5 +1,5 @@
-//! Modules of mesh-daemon name each other along these edges only, so that the graph of ARCHITECTURE.md
-//! is the graph of the code. A new module is a line here.
+//! Modules of mesh-daemon depend on each other along these edges only, so that the graph of ARCHITECTURE.md is the
+//! graph of the code. A new module is a line here.
 
 use super::Finding;
 use super::source::{SourceFile, Token};

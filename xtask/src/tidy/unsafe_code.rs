@@ -1,4 +1,4 @@
-//! Unsafe code stays in the files that are there for it. Everything else calls their safe faces.
+//! Unsafe code stays in the files that are there for it. Everything else calls their safe wrappers.
 
 use super::Finding;
 use super::source::SourceFile;
