@@ -33,7 +33,7 @@ fn report(node: &Node, hook: Hook, config: EventConfig, packet: &Packet) -> Pack
     let mut reader = node.listen(consumer::TRACE, config).unwrap();
     node.run(hook, &packet.build()).unwrap();
     let batch = reader.take();
-    let [report] = &batch.report[..] else { panic!("told of {batch:?}") };
+    let [report] = &batch.events[..] else { panic!("told of {batch:?}") };
     assert_eq!(batch.lost, 0);
     report.clone()
 }
@@ -116,7 +116,7 @@ fn above_the_limit_events_are_kept_back_and_counted() {
         node.run(BULK, &lost.build()).unwrap();
         sent += 1;
         let batch = reader.take();
-        report += batch.report.len() as u64;
+        report += batch.events.len() as u64;
         missed += batch.lost;
     }
     assert!(report + missed <= sent, "{report} told, {missed} missed of {sent}");
@@ -139,7 +139,7 @@ fn a_frame_is_captured_as_it_comes_and_as_it_leaves() {
             let mut reader = node.listen(consumer::CAPTURE, config).unwrap();
             node.run(hook, &outer).unwrap();
             let batch = reader.take();
-            let [came, left] = &batch.report[..] else { panic!("{batch:?}") };
+            let [came, left] = &batch.events[..] else { panic!("{batch:?}") };
             let cut = |frame: &[u8]| frame[..frame.len().min(bytes as usize)].to_vec();
             assert_eq!((came.event.verdict, &came.bytes), (verdict::ARRIVED, &cut(&outer)));
             assert_eq!((left.event.verdict, &left.bytes), (verdict::REDIRECTED, &cut(&inner.build())));

@@ -160,7 +160,7 @@ impl TaskDns {
 
     fn serve(&mut self, task: TaskId, linked: &TaskNetwork, networks: Vec<NetworkKey>, resolver: Arc<Resolver>) {
         let (kept, netns, pins) = (self.kept.clone(), linked.netns.clone(), self.pins.clone());
-        let is_early = !self.kept.has(task.to_u128()) && !datapath::names::is_there(&pins);
+        let is_early = !self.kept.has(task.to_u128()) && !datapath::names::is_pinned(&pins);
         let open = {
             let pins = pins.clone();
             move || kept.open(task.to_u128(), || bind(&netns, &pins))
@@ -192,7 +192,7 @@ impl TaskDns {
 /// Waits for the packet path of a node that has just begun: without it nobody is reached, and the task could not have port 53.
 async fn until_datapath_ready(pins: &Pins) {
     let there = async {
-        while !datapath::names::is_there(pins) {
+        while !datapath::names::is_pinned(pins) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
@@ -202,7 +202,7 @@ async fn until_datapath_ready(pins: &Pins) {
 /// The sockets of a task's resolver, in its network namespace.
 fn bind(netns: &Path, pins: &Pins) -> Result<Sockets, String> {
     let bound = netns::enter(netns, || -> std::io::Result<Sockets> {
-        let port = match datapath::names::lead(pins) {
+        let port = match datapath::names::attach(pins) {
             Ok(()) => datapath::names::LISTENED,
             Err(error) => {
                 tracing::info!(error = chain(&error), "a task cannot listen on port 53, where its resolver is");

@@ -42,7 +42,7 @@ const TC_PROGRAMS: [&str; 7] = [UNDERLAY_BULK, FRAME, CONTAINER, OUTWARD, HOST_L
 /// The priority of our filter on a clsact qdisc.
 pub(super) const PRIORITY: u16 = 0x6d65;
 /// The priority of a second filter, which gets what the first passes.
-pub(super) const SECOND: u16 = PRIORITY + 1;
+pub(super) const SECOND_PRIORITY: u16 = PRIORITY + 1;
 /// See [`PRIORITY`].
 pub(super) const HANDLE: TcHandle = TcHandle::new(0, 0x7368);
 
@@ -280,7 +280,7 @@ pub fn ingress(
 fn clsact(program: &mut SchedClassifier, name: &'static str, target: Target<'_>) -> Result<(), AttachError> {
     let attach = |source| attach_error(name, target.name, source);
     let is_second = name == OUTWARD || name == HOST || name == UNDERLAY_BULK && target.is_l3;
-    let priority = if is_second { SECOND } else { PRIORITY };
+    let priority = if is_second { SECOND_PRIORITY } else { PRIORITY };
     match tc::qdisc_add_clsact(target.name) {
         Ok(()) => {}
         Err(error) if netlink_errno(&error) == Some(nix::libc::EEXIST) => {}

@@ -30,7 +30,7 @@ const AFFINITY_SECONDS: u32 = 10_800;
 /// A week.
 const MAX_AFFINITY_SECONDS: u32 = 604_800;
 /// The maximum weight, which keeps a share above the rounding error of the largest table.
-const HEAVIEST: u32 = 256;
+const MAX_WEIGHT: u32 = 256;
 
 /// The default weight of a task.
 pub(super) fn default_weight() -> u32 {
@@ -88,8 +88,11 @@ pub(super) fn check_service(service: &Service) -> Result<(), Problem> {
 
 /// Validates the balancing fields of a task.
 pub(super) fn check_endpoint(endpoint: &Endpoint) -> Result<(), Problem> {
-    if !(1..=HEAVIEST).contains(&endpoint.weight) {
-        return Err(("weight", format!("{} is not in 1..{HEAVIEST}; to send nothing new, drain it", endpoint.weight)));
+    if !(1..=MAX_WEIGHT).contains(&endpoint.weight) {
+        return Err((
+            "weight",
+            format!("{} is not in 1..{MAX_WEIGHT}; to send nothing new, drain it", endpoint.weight),
+        ));
     }
     if endpoint.drain_until.is_some() && !endpoint.draining {
         return Err(("drain_until", "needs draining = true".to_owned()));

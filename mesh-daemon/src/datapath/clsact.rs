@@ -8,7 +8,7 @@ use futures_util::TryStreamExt as _;
 use netlink_packet_route::tc::{TcHandle, TcMessage};
 use rtnetlink::Handle;
 
-use super::attach::{HANDLE, PRIORITY, SECOND};
+use super::attach::{HANDLE, PRIORITY, SECOND_PRIORITY};
 use super::facts::Facts;
 use super::netlink::{NetlinkError, request};
 
@@ -27,7 +27,7 @@ pub(super) async fn remove(handle: &Handle, facts: &Facts, wanted: &BTreeSet<u32
         if !filters.iter().any(is_ours) {
             continue;
         }
-        for priority in [PRIORITY, SECOND] {
+        for priority in [PRIORITY, SECOND_PRIORITY] {
             if let Ok(link) = SchedClassifierLink::attached(name, TcAttachType::Ingress, priority, HANDLE, None) {
                 drop(link); // dropping it detaches the filter
             }
@@ -60,5 +60,5 @@ async fn filters(handle: &Handle, ifindex: u32) -> Result<Vec<TcMessage>, Netlin
 
 /// The upper half of `info` is the priority (`TC_H_MAJ`).
 fn is_ours(filter: &TcMessage) -> bool {
-    [PRIORITY, SECOND].iter().any(|priority| filter.header.info >> 16 == u32::from(*priority))
+    [PRIORITY, SECOND_PRIORITY].iter().any(|priority| filter.header.info >> 16 == u32::from(*priority))
 }

@@ -34,7 +34,7 @@ pub(super) fn pin(ebpf: &mut Ebpf, pins: &Pins) -> Result<(), AttachError> {
 }
 
 /// Whether there is a program to attach.
-pub fn is_there(pins: &Pins) -> bool {
+pub fn is_pinned(pins: &Pins) -> bool {
     pins.program(NAMES).exists()
 }
 
@@ -42,11 +42,11 @@ pub fn is_there(pins: &Pins) -> bool {
 ///
 /// # Errors
 /// There is none yet, or the kernel refuses.
-pub fn lead(pins: &Pins) -> Result<(), ProgramError> {
+pub fn attach(pins: &Pins) -> Result<(), ProgramError> {
     let mut program = SchedClassifier::from_pin(pins.program(NAMES))?;
-    let is_there = |error: &tc::TcError| netlink_errno(error) == Some(nix::libc::EEXIST);
+    let is_pinned = |error: &tc::TcError| netlink_errno(error) == Some(nix::libc::EEXIST);
     match tc::qdisc_add_clsact(LOOPBACK) {
-        Err(error) if !is_there(&error) => return Err(error.into()),
+        Err(error) if !is_pinned(&error) => return Err(error.into()),
         _ => {}
     }
     let options = NlOptions { priority: PRIORITY, handle: HANDLE, ..NlOptions::default() };
@@ -56,7 +56,7 @@ pub fn lead(pins: &Pins) -> Result<(), ProgramError> {
             std::mem::forget(program.take_link(id)?);
             Ok(())
         }
-        Err(ProgramError::TcError(error)) if is_there(&error) => Ok(()),
+        Err(ProgramError::TcError(error)) if is_pinned(&error) => Ok(()),
         Err(error) => Err(error),
     }
 }

@@ -20,12 +20,12 @@ pub(super) struct PathMtus(BTreeMap<Addr, (u32, Instant)>);
 
 impl PathMtus {
     /// Records newly reported MTUs and lowers those of the paths.
-    pub(super) fn narrow(&mut self, report: BTreeMap<Addr, u32>, facts: &mut Facts, now: Instant) {
+    pub(super) fn narrow(&mut self, reported: BTreeMap<Addr, u32>, facts: &mut Facts, now: Instant) {
         self.0.retain(|_, (_, since)| now - *since < EXPIRY);
         for (vtep, path) in &mut facts.paths {
             let key = addr(*vtep);
             path.mtu = self.0.get(&key).map_or(path.mtu, |(mtu, _)| path.mtu.min(*mtu));
-            if let Some(mtu) = report.get(&key).map(|mtu| MIN_MTU.max(*mtu)).filter(|mtu| *mtu < path.mtu) {
+            if let Some(mtu) = reported.get(&key).map(|mtu| MIN_MTU.max(*mtu)).filter(|mtu| *mtu < path.mtu) {
                 tracing::info!(%vtep, mtu, "a router has lowered the path MTU");
                 self.0.insert(key, (mtu, now));
                 path.mtu = mtu;
@@ -43,7 +43,7 @@ mod tests {
     fn a_path_narrows_at_once_and_widens_after_ten_minutes() {
         let (mut known, begun, vtep) = (PathMtus::default(), Instant::now(), [192, 0, 2, 2].into());
         let path = Path { ifindex: 2, source_mac: Mac::ZERO, mtu: 1500, next_hop: Mac::ZERO };
-        for (minute, report, mtu) in [
+        for (minute, reported, mtu) in [
             (0, Some(9000), 1500),
             (1, Some(1400), 1400),
             (2, Some(1450), 1400),
@@ -51,8 +51,8 @@ mod tests {
             (12, Some(68), 1280),
         ] {
             let mut facts = Facts { paths: [(vtep, path)].into(), ..Facts::default() };
-            let report = report.map(|report| (addr(vtep), report)).into_iter().collect();
-            known.narrow(report, &mut facts, begun + Duration::from_mins(minute));
+            let reported = reported.map(|reported| (addr(vtep), reported)).into_iter().collect();
+            known.narrow(reported, &mut facts, begun + Duration::from_mins(minute));
             assert_eq!(facts.paths[&vtep].mtu, mtu, "minute {minute}");
         }
     }

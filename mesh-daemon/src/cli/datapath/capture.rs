@@ -58,7 +58,7 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
     file.flush().with_context(failed)?;
     follow(&mut reader, args.bounds.seconds, |batch| {
         lost += batch.lost;
-        for report in &batch.report {
+        for report in &batch.events {
             let (frame, interface) = (report.frame(vxlan_port), interface_name(report.event.ifindex));
             if !args.bounds.filters.iter().all(|filter| filter.holds(report, &frame, &interface)) {
                 continue;

@@ -47,7 +47,7 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
     let mut clock = Clock::default();
     table::to_stdout(|out| {
         follow(&mut reader, args.bounds.seconds, |batch| {
-            for report in &batch.report {
+            for report in &batch.events {
                 let frame = report.frame(vxlan_port);
                 let interface = interface_name(report.event.ifindex);
                 if !args.bounds.filters.iter().all(|filter| filter.holds(report, &frame, &interface)) {

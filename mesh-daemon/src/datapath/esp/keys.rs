@@ -20,7 +20,7 @@ use crate::datapath::desired::{Desired, addr};
 pub struct Secret(Vec<u8>);
 
 /// Minimum length of a secret in bytes.
-const SHORTEST: usize = 32;
+const MIN_SECRET_LEN: usize = 32;
 
 /// A 128-bit AES-GCM key and the implicit 32 bits of the nonce (RFC 4106 section 8.1).
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -138,7 +138,7 @@ impl Secret {
 
     /// Is it too short to be one?
     pub fn is_short(&self) -> bool {
-        self.0.len() < SHORTEST
+        self.0.len() < MIN_SECRET_LEN
     }
 }
 

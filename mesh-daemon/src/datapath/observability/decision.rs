@@ -50,10 +50,10 @@ fn line(about: &'static str, text: impl Into<String>) -> ExplainLine {
 /// Packet, service, slot, backend and path, as the maps have them.
 pub(super) fn before(context: &ExplainContext<'_>) -> Vec<ExplainLine> {
     let mut lines = vec![line("packet", format!("{}, {}", context.packet, arrival(context)))];
-    let Some(key) = orig_dst(context) else {
+    let Some(key) = frontend(context) else {
         lines.push(line("service", "none: neither a VIP nor a port that is published at this address"));
         lines.extend(endpoint(context));
-        lines.extend(way(context));
+        lines.extend(egress(context));
         return lines;
     };
     lines.push(line("service", service(context, &key)));
@@ -106,7 +106,7 @@ fn arrival(context: &ExplainContext<'_>) -> String {
 }
 
 /// The key with which the program looks the service up, if there is one.
-fn orig_dst(context: &ExplainContext<'_>) -> Option<ServiceKey> {
+fn frontend(context: &ExplainContext<'_>) -> Option<ServiceKey> {
     let to = addr(context.packet.dst);
     let published = |to| {
         let port = context.packet.ports.unwrap_or_default().1;
@@ -153,7 +153,7 @@ fn endpoint(context: &ExplainContext<'_>) -> Option<ExplainLine> {
 }
 
 /// The egress route of a packet that leaves its task's network.
-fn way(context: &ExplainContext<'_>) -> Option<ExplainLine> {
+fn egress(context: &ExplainContext<'_>) -> Option<ExplainLine> {
     let Ingress::Link(ifindex) = context.entry else { return None };
     let tables = context.tables;
     let vni = tables.links.get(&ifindex)?.vni;
@@ -268,7 +268,7 @@ fn leaves(context: &ExplainContext<'_>, ran: &TestRunResult) -> String {
 /// Reports a frame that went to another task than the hash selects: a tracked flow keeps its backend, or the versions
 /// differ.
 fn agreement(context: &ExplainContext<'_>, ran: &TestRunResult, refused: bool) -> Option<ExplainLine> {
-    let selection = selection(context, &orig_dst(context)?).filter(|_| !refused)?;
+    let selection = selection(context, &frontend(context)?).filter(|_| !refused)?;
     let (_, to) = Frame::read(&ran.frame, vxlan_port(context)).macs?;
     if to == selection.backend.mac {
         return None;

@@ -141,7 +141,7 @@ fn event(bytes: &[u8]) -> Event {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
     /// Sorted by time.
-    pub report: Vec<PacketEvent>,
+    pub events: Vec<PacketEvent>,
     /// Events lost to a full buffer or suppressed by the rate limit.
     pub lost: u64,
 }
@@ -208,13 +208,13 @@ impl EventReader {
                 PerfEvent::Sample { head, tail } => {
                     if let Some(report) = PacketEvent::read(&[head, tail].concat()) {
                         batch.lost += u64::from(report.event.suppressed);
-                        batch.report.push(report);
+                        batch.events.push(report);
                     }
                 }
                 PerfEvent::Lost { count } => batch.lost += count,
             });
         }
-        batch.report.sort_by_key(|report| report.event.time);
+        batch.events.sort_by_key(|report| report.event.time);
         batch
     }
 }

@@ -31,13 +31,13 @@ pub enum SandboxError {
     Programs(#[from] AttachError),
     /// The events.
     #[error(transparent)]
-    EventConfig(#[from] EventReaderError),
+    Events(#[from] EventReaderError),
     /// The object has no such program.
     #[error("the eBPF object has no program {0}")]
     Missing(&'static str),
     /// The kernel refused a run.
     #[error("run {program} on a frame of {length} bytes from interface {ifindex}")]
-    SlotRange {
+    Run {
         /// The program.
         program: &'static str,
         /// Length of the frame.
@@ -135,8 +135,7 @@ impl Sandbox {
         }
         let (counters, drops) = (self.maps.counters()?, self.maps.drops()?);
         let mut out = vec![0; frame.len() + MAX_GROWTH];
-        let refused =
-            |source| SandboxError::SlotRange { program, length: frame.len(), ifindex, source: Box::new(source) };
+        let refused = |source| SandboxError::Run { program, length: frame.len(), ifindex, source: Box::new(source) };
         let end = u32::try_from(frame.len()).map_err(|_| SandboxError::TooLong(frame.len()))?;
         let missing = || SandboxError::Missing(program);
         let loaded = self.ebpf.program(program).ok_or_else(missing)?;
@@ -152,7 +151,7 @@ impl Sandbox {
             tc.test_run(options(frame, &mut out, &context)).map_err(refused)?
         };
         out.truncate(done.data_size_out as usize);
-        let report = self.reader.take().report.pop().ok_or(SandboxError::Silent(program))?;
+        let report = self.reader.take().events.pop().ok_or(SandboxError::Silent(program))?;
         let (counters, drops) = (moved(&counters, &self.maps.counters()?), moved(&drops, &self.maps.drops()?));
         Ok(TestRunResult { report, frame: out, counters, drops })
     }

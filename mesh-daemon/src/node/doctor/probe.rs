@@ -39,7 +39,7 @@ pub(super) async fn exchange(
     }
     tokio::time::sleep(RECEIVE_TIMEOUT).await;
     let mut heard = BTreeMap::new();
-    for report in listener.take().report {
+    for report in listener.take().events {
         let frame = report.frame(port);
         if let (Some(VNI), Some((from, _))) = (frame.vni, frame.tunnel) {
             let longest = heard.entry(from).or_insert(0);
