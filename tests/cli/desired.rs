@@ -99,7 +99,7 @@ const CONTRADICTIONS: &[Wrong] = &[
     wrong(
         "addresses = [\"10.0.9.3\"]",
         "addresses = [\"127.0.0.1\"]",
-        ", line 33: endpoints[1].addresses: 127.0.0.1 is no address of a host",
+        ", line 33: endpoints[1].addresses: 127.0.0.1 is not a host address",
     ),
     wrong(
         "02:42:0a:00:09:03",
@@ -131,7 +131,7 @@ const SHAPES: &[(&str, &str, &[&str])] = &[
     ("vni = 77", "vni = \"many\"", &["line 13", "invalid type: string \"many\"", "u32"]),
     ("vni = 77\n", "", &["missing field `vni`"]),
     ("vtep = \"192.0.2.1\"", "vtep = \"192.0.2\"", &["line 4", "invalid IP address syntax"]),
-    ("02:42:0a:00:09:03", "02:42", &["line 32", "\"02:42\" is no link-layer address like 02:42:0a:00:00:02"]),
+    ("02:42:0a:00:09:03", "02:42", &["line 32", "\"02:42\" is not a MAC address like 02:42:0a:00:00:02"]),
     ("target = 80", "target = 70000", &["line 19", "70000", "u16"]),
     (
         "published = 8080",

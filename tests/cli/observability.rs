@@ -38,7 +38,7 @@ fn bad_arguments_are_named() {
         (&["trace", "--filter", "reason=Bad"], "there is no drop reason \"Bad\""),
         (&["trace", "--verdicts", "0"], "0 is not in 1.."),
         (&["capture", "--snaplen", "10"], "10 is not in 64..=32768"),
-        (&["capture", "--filter", "host=web"], "\"web\" is no IP address"),
+        (&["capture", "--filter", "host=web"], "\"web\" is not an IP address"),
         (&["status", "--interval-ms", "1"], "1 is not in 10..=60000"),
     ];
     for (arguments, says) in rows {

@@ -142,7 +142,7 @@ fn connect(demo: &Environment) -> Result<()> {
 }
 
 fn on_the_wire(demo: &Environment) -> Result<()> {
-    heading("On the wire, between the node that is dialled and the node of the task (tcpdump udp port 4789)");
+    heading("On the wire, between the ingress node and the node of the task (tcpdump udp port 4789)");
     let without = without_task(demo)?;
     let entry = &demo.node(without)?.host;
     let mut capture = Capture::start(&demo.nodes.bed.wire, &entry.port, "udp port 4789")?;

@@ -69,7 +69,7 @@ pub(super) fn check_service(service: &Service) -> Result<(), Problem> {
     if let Some(slots) = service.slots
         && !(slots.is_power_of_two() && (maglev::SMALLEST..=maglev::LARGEST).contains(&slots))
     {
-        let problem = format!("{slots} is no power of two in {}..{}", maglev::SMALLEST, maglev::LARGEST);
+        let problem = format!("{slots} is not a power of two in {}..{}", maglev::SMALLEST, maglev::LARGEST);
         return Err(("slots", problem));
     }
     match (service.affinity_seconds, service.balancing) {
@@ -81,7 +81,7 @@ pub(super) fn check_service(service: &Service) -> Result<(), Problem> {
         (Some(_), _) => return Err(("affinity_seconds", "needs balancing = \"client\"".to_owned())),
     }
     if service.new_flows_per_second == Some(0) {
-        return Err(("new_flows_per_second", "0 would let nobody in; leave it out for no limit".to_owned()));
+        return Err(("new_flows_per_second", "0 would block all new flows; omit it for no limit".to_owned()));
     }
     Ok(())
 }

@@ -36,7 +36,7 @@ pub(super) async fn remove(handle: &Handle, facts: &Facts, wanted: &BTreeSet<u32
             let mut removal = handle.qdisc().del(interface.ifindex as i32);
             removal.message_mut().header.handle = CLSACT;
             removal.message_mut().header.parent = CLSACT_PARENT;
-            removal.execute().await.map_err(request("qdiscs to let go of clsact"))?;
+            removal.execute().await.map_err(request("remove the clsact qdisc"))?;
         }
     }
     Ok(())

@@ -307,7 +307,7 @@ impl Desired {
             return Err(node("vxlan_port", "must not be 0"));
         }
         if self.node.secrets.iter().any(Secret::is_short) {
-            return Err(node("secrets", "has one of less than 32 characters"));
+            return Err(node("secrets", "has a secret shorter than 32 characters"));
         }
         let PortRange { first, last } = self.node.masquerade_ports;
         if first == 0 || first > last {
@@ -380,7 +380,7 @@ impl Desired {
         for (index, endpoint) in self.endpoints.iter().enumerate() {
             let wrong = |problem| InvalidDesired { section: "endpoints", index: Some(index), field: "ports", problem };
             if !endpoint.ports.is_empty() && endpoint.node != self.node.name {
-                return Err(wrong("only tasks of this node have ports of their own".to_owned()));
+                return Err(wrong("only tasks of this node can have host ports".to_owned()));
             }
             Self::check_ports(&endpoint.ports, &mut ports).map_err(wrong)?;
         }
@@ -494,7 +494,7 @@ fn check_addresses<'a>(endpoint: &'a Endpoint, seen: &mut BTreeSet<(&'a str, IpA
     }
     for addr in &endpoint.addresses {
         if addr.is_multicast() || addr.is_unspecified() || addr.is_loopback() {
-            return Err(format!("{addr} is no address of a host"));
+            return Err(format!("{addr} is not a host address"));
         }
         if !seen.insert((endpoint.network.as_str(), *addr)) {
             return Err(format!("{addr} is the address of another task of the network too"));
@@ -547,8 +547,7 @@ pub mod mac {
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Mac, D::Error> {
         let text = String::deserialize(deserializer)?;
-        parse(&text).ok_or_else(|| {
-            serde::de::Error::custom(format!("{text:?} is no link-layer address like 02:42:0a:00:00:02"))
-        })
+        parse(&text)
+            .ok_or_else(|| serde::de::Error::custom(format!("{text:?} is not a MAC address like 02:42:0a:00:00:02")))
     }
 }

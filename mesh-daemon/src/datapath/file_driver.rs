@@ -79,7 +79,7 @@ pub async fn run(
         }
         (failed, untold) = (outcome, written);
     }
-    info!("stops; the packet path stays in place");
+    info!("stopping; the packet path stays in place");
     Ok(())
 }
 
@@ -102,7 +102,7 @@ fn follow(path: &Path, version: &mut Option<Version>, desired: &mut Desired) {
             info!(file = %path.display(), "read again");
             *desired = new;
         }
-        Err(error) => error!("{}; the state in force stays", chain(&error)),
+        Err(error) => error!("{}; keeping the previous state", chain(&error)),
     }
 }
 

@@ -41,10 +41,10 @@ impl GroDevice {
             IpAddr::V6(_) => device.local6(Ipv6Addr::UNSPECIFIED),
         };
         match handle.link().add(device.build()).execute().await {
-            Ok(()) => info!(device = GRO_DEVICE, port, "made, so that the kernel coalesces what comes in VXLAN"),
+            Ok(()) => info!(device = GRO_DEVICE, port, "created the GRO device for VXLAN"),
             Err(error) => {
                 self.is_refused = true;
-                warn!("cannot make {GRO_DEVICE}: {error}; bulk TCP between nodes is slower without");
+                warn!("failed to create {GRO_DEVICE}: {error}; bulk TCP between nodes will be slower");
             }
         }
     }
@@ -56,5 +56,5 @@ impl GroDevice {
 /// The kernel refuses.
 pub(super) async fn remove(handle: &Handle, facts: &Facts) -> Result<(), NetlinkError> {
     let Some(device) = facts.interfaces.get(GRO_DEVICE) else { return Ok(()) };
-    handle.link().del(device.ifindex).execute().await.map_err(request("anchor device to go"))
+    handle.link().del(device.ifindex).execute().await.map_err(request("remove the GRO device"))
 }

@@ -10,7 +10,7 @@ pub enum NetlinkError {
     #[error("open a netlink socket")]
     Socket(#[source] std::io::Error),
     /// One request failed.
-    #[error("ask the kernel for its {what}")]
+    #[error("{what} by netlink")]
     Request {
         /// The attempted action.
         what: &'static str,

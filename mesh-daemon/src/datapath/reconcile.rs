@@ -218,9 +218,9 @@ impl Datapath {
         match self.legacy.as_ref().map(Legacy::flows) {
             Some(Ok(flows)) => {
                 let (known, lost) = (flows.len(), self.maps.insert_flows(flows)?);
-                info!(known, lost, "flows of another version");
+                info!(known, lost, "migrated flows");
             }
-            Some(Err(error)) => warn!(error = chain(&error), "flows of another version are not taken over"),
+            Some(Err(error)) => warn!(error = chain(&error), "failed to migrate flows"),
             None => {}
         }
         Ok(())
@@ -231,7 +231,7 @@ impl Datapath {
         let (tables, waiting) = render(&status::at(desired, now), facts, self.maps.flow_sets(), &self.tables);
         let changes = plan(&self.tables, &tables);
         if !changes.is_empty() {
-            info!(changes = changes.len(), endpoints = tables.endpoints.len(), "maps change");
+            info!(changes = changes.len(), endpoints = tables.endpoints.len(), "updating maps");
         }
         self.maps.write(changes, &mut self.tables)?;
         self.reserved.follow(&self.tables);
@@ -297,7 +297,11 @@ impl Datapath {
             for program in tc_programs(interface).iter().copied() {
                 wanted.insert((program, interface.ifindex));
                 if let Err(error) = self.attach_one(program, target(name, interface)) {
-                    warn!(interface = name, error = chain(&error), "published ports do not answer at this interface");
+                    warn!(
+                        interface = name,
+                        error = chain(&error),
+                        "failed to attach; published ports are unreachable on this interface"
+                    );
                     // Recorded, so that the failure is not retried on every pass.
                     self.attached.insert((program, interface.ifindex), interface.mtu);
                 }
@@ -331,7 +335,7 @@ impl Datapath {
             if clsact::has_ours(self.observer.handle(), ifindex).await {
                 self.on_clsact.insert(ifindex);
             } else if self.on_clsact.remove(&ifindex) {
-                warn!(ifindex, "the TC programs of an interface are gone; they are attached anew");
+                warn!(ifindex, "TC filters were removed from an interface; reattaching");
                 self.attached.retain(|(program, at), _| *at != ifindex || *program == attach::UNDERLAY);
             }
         }
@@ -381,7 +385,7 @@ impl Datapath {
     fn report(&mut self, waiting: Vec<Unresolved>) {
         for news in waiting.iter().filter(|item| !self.waiting.contains(item)) {
             match news {
-                Unresolved::Routes { .. } => warn!("{news}; tasks take shorter ones instead"),
+                Unresolved::Routes { .. } => warn!("{news}; tasks use less specific routes instead"),
                 _ => warn!("{news}; its traffic is dropped until then"),
             }
         }

@@ -55,7 +55,7 @@ impl Reserved {
         if now != before.trim()
             && let Err(error) = write(&now)
         {
-            warn!("cannot set {SYSCTL}: {error}; connections of this node from published ports get no answers");
+            warn!("failed to set {SYSCTL}: {error}; host connections from published ports get no replies");
         }
         (self.ports, self.left) = (ports, Some((read(SYSCTL), ephemeral())));
     }

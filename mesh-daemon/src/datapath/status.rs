@@ -90,7 +90,7 @@ impl Drains {
             let ended = is_overdue(endpoint, now);
             if ended {
                 count = self.left.get(&key).copied().unwrap_or_else(|| {
-                    info!(network = key.0, mac = key.1, connections = count, "drain ends at its time");
+                    info!(network = key.0, mac = key.1, connections = count, "drain deadline reached");
                     count
                 });
                 left.insert(key.clone(), count);

@@ -185,7 +185,7 @@ fn a_drain_ends_at_its_time_with_a_reset_for_those_who_are_left() {
             name => assert_eq!(answer.unwrap().name, name),
         }
     }
-    assert!(cluster.meshd[1].log().unwrap().contains("drain ends at its time"));
+    assert!(cluster.meshd[1].log().unwrap().contains("drain deadline reached"));
 }
 
 #[expect(clippy::disallowed_methods, reason = "the time that the daemon under test goes by")]

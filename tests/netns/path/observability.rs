@@ -56,7 +56,7 @@ fn a_packet_is_explained_as_it_then_happens_and_leaves_no_trace() {
     for (client, target_addr) in addresses(&cluster.bed.clients[0]).into_iter().zip(addresses(&cluster.bed.nodes[0])) {
         let (src, dst) = (SocketAddr::new(client, 40000).to_string(), SocketAddr::new(target_addr, 8080).to_string());
         let task: IpAddr = if target_addr.is_ipv4() { [10, 0, 9, 3].into() } else { "fd00:9::3".parse().unwrap() };
-        // At the node that is dialled.
+        // At the ingress node.
         let answer = explain(entry, &[&src, &dst]);
         assert_eq!((&answer["verdict"], &answer["reason"]), (&"redirected".into(), &Value::Null), "{answer:#}");
         assert!(
@@ -127,14 +127,14 @@ fn what_the_nodes_own_processes_send_is_explained_too() {
     for (from, dst) in [("127.0.0.1:5000", "127.0.0.1:8080"), ("[::1]:5000", "[::1]:8080")] {
         let answer = explain(meshd, &[from, dst, "udp"]);
         assert_eq!((&answer["verdict"], &answer["reason"]), (&"redirected".into(), &Value::Null), "{answer:#}");
-        assert!(about(&answer, "slot").starts_with("by the port that this node lends it"), "{answer:#}");
+        assert!(about(&answer, "slot").starts_with("by its source NAT port"), "{answer:#}");
         assert!(about(&answer, "backend").contains("on node "), "{answer:#}");
         assert_eq!(about(&answer, "differs"), "", "{answer:#}");
     }
     let answer = explain(meshd, &["127.0.0.1:5000", "127.0.0.1:22", "--from", "lo"]);
     assert_eq!(answer["verdict"], "passed", "{answer:#}");
     let elsewhere = meshd.meshctl_datapath(&["explain", &from, &other]).unwrap().attempt().unwrap();
-    assert!(elsewhere.stderr.contains("ask at the node that has this address"), "{elsewhere}");
+    assert!(elsewhere.stderr.contains("run this command on the node that has this address"), "{elsewhere}");
     assert_eq!(meshd.dump("FLOWS").unwrap(), Vec::<Value>::new());
 }
 
@@ -300,5 +300,5 @@ fn the_status_says_what_is_attached_how_full_how_busy_and_what_was_lost() {
     let lost = || status(&cluster.meshd[0])["drops"].as_array().unwrap().iter().any(|row| row["reason"] == "NoBackend");
     send_until(&cluster, to, lost);
     let text = cluster.meshd[0].meshctl_datapath(&["status", "--interval-ms", "10"]).unwrap().run().unwrap().stdout;
-    assert!(text.contains("The service has no backend that is fit"), "{text}");
+    assert!(text.contains("The service has no available backend"), "{text}");
 }

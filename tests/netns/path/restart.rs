@@ -81,12 +81,12 @@ fn check_restart(arguments: &[&str], pinned_links: usize) {
     let mut changes = Vec::new();
     without_loss(&mut cluster, LEAST, |cluster| {
         for meshd in &mut cluster.meshd {
-            changes.push(meshd.log().unwrap().matches("maps change").count());
+            changes.push(meshd.log().unwrap().matches("updating maps").count());
             meshd.kill().unwrap();
             meshd.start().unwrap();
             let output = meshd.terminate().unwrap();
             assert!(output.status.success(), "{output}");
-            assert!(output.stderr.contains("stops; the packet path stays in place"), "{output}");
+            assert!(output.stderr.contains("stopping; the packet path stays in place"), "{output}");
             meshd.start().unwrap();
         }
     });
@@ -96,7 +96,7 @@ fn check_restart(arguments: &[&str], pinned_links: usize) {
     // An adopted state is the desired one: nothing was left to change.
     for (meshd, before) in cluster.meshd.iter().zip(changes) {
         let log = meshd.log().unwrap();
-        assert_eq!(log.matches("maps change").count(), before, "{log}");
+        assert_eq!(log.matches("updating maps").count(), before, "{log}");
     }
     assert_no_drops(&cluster);
 }
@@ -195,7 +195,7 @@ fn a_broken_file_changes_nothing_until_it_is_right_again() {
     let broken = right.replace("vni = 77", "vni = 16777216");
     let line = 1 + broken.lines().position(|line| line.starts_with("vni")).unwrap();
     cluster.meshd[0].write(&broken).unwrap();
-    let said = cluster.meshd[0].wait_line("the state in force stays").unwrap();
+    let said = cluster.meshd[0].wait_line("keeping the previous state").unwrap();
     assert!(said.contains(&format!(", line {line}: networks[0].vni: 16777216 is not in 1..16777215")), "{said}");
     assert_pings(&from, there, &Ping::default());
 

@@ -35,7 +35,7 @@ pub enum EspError {
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
     /// Keys.
-    #[error("give the kernel a key for ESP")]
+    #[error("install an IPsec security association")]
     Key(#[from] io::Error),
 }
 
@@ -92,7 +92,7 @@ impl Esp {
             }
         }
         if self.keys_flushed == Some(salt) {
-            let problem = "another program took keys away; this node needs another salt".to_owned();
+            let problem = "another program flushed the IPsec state; this node needs a new salt".to_owned();
             return vec![Unresolved::Keys { vtep: desired.node.vtep, problem }];
         }
         if self.seen.as_ref().is_some_and(|(node, nodes)| *node == desired.node && *nodes == desired.nodes) {
@@ -125,7 +125,7 @@ impl Esp {
         };
         let changes = keys::plan(desired, held);
         if !changes.is_empty() {
-            info!(changes = changes.len(), "keys of encrypted networks change");
+            info!(changes = changes.len(), "updating IPsec security associations");
         }
         let mut waiting = Vec::new();
         for change in changes {
@@ -171,12 +171,12 @@ fn take_all(xfrm: &mut Xfrm, held: &mut BTreeSet<Association>) -> io::Result<()>
 async fn make(handle: &Handle, facts: &Facts, salt: NonZeroU32) -> Result<(), NetlinkError> {
     remove_device(handle, facts).await?;
     let device = LinkMessageBuilder::<LinkXfrm>::new(NAME).if_id(salt.get()).mtu(u16::MAX.into()).up().build();
-    handle.link().add(device).execute().await.map_err(request("interface that encrypts"))
+    handle.link().add(device).execute().await.map_err(request("create the XFRM interface"))
 }
 
 async fn remove_device(handle: &Handle, facts: &Facts) -> Result<(), NetlinkError> {
     let Some(device) = facts.esp else { return Ok(()) };
-    handle.link().del(device.ifindex).execute().await.map_err(request("interface that encrypts to go"))
+    handle.link().del(device.ifindex).execute().await.map_err(request("remove the XFRM interface"))
 }
 
 /// Removes all SAs and the interface.

@@ -260,17 +260,18 @@ impl Observer {
     }
 
     async fn links(&self) -> Result<Vec<LinkMessage>, NetlinkError> {
-        self.handle().link().get().execute().try_collect().await.map_err(request("interfaces"))
+        self.handle().link().get().execute().try_collect().await.map_err(request("list interfaces"))
     }
 
     async fn addresses(&self) -> Result<Vec<InterfaceAddr>, NetlinkError> {
-        let all: Vec<_> = self.handle().address().get().execute().try_collect().await.map_err(request("addresses"))?;
+        let all: Vec<_> =
+            self.handle().address().get().execute().try_collect().await.map_err(request("list addresses"))?;
         Ok(all.iter().filter_map(own).collect())
     }
 
     async fn neighbours(&self) -> Result<BTreeMap<(u32, IpAddr), Neighbour>, NetlinkError> {
         let entries: Vec<_> =
-            self.handle().neighbours().get().execute().try_collect().await.map_err(request("neighbours"))?;
+            self.handle().neighbours().get().execute().try_collect().await.map_err(request("list neighbours"))?;
         let mut neighbours = BTreeMap::new();
         for entry in entries {
             let (mut addr, mut mac) = (None, None);
@@ -329,7 +330,7 @@ impl Observer {
             Ok(routes) => Ok(routes.into_iter().next()),
             // ENETUNREACH and its like: an answer, not a failure.
             Err(rtnetlink::Error::NetlinkError(_)) => Ok(None),
-            Err(error) => Err(request("route")(error)),
+            Err(error) => Err(request("look up a route")(error)),
         }
     }
 
@@ -341,7 +342,7 @@ impl Observer {
             .replace()
             .execute()
             .await
-            .map_err(request("next hop"))
+            .map_err(request("resolve the next hop"))
     }
 }
 

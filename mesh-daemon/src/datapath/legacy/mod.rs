@@ -33,10 +33,10 @@ pub(super) enum LegacyError {
         source: io::Error,
     },
     /// The map's BTF cannot be parsed.
-    #[error("the kernel's description of the map makes no sense")]
+    #[error("the map's BTF is invalid")]
     Description,
     /// The map type differs between the versions.
-    #[error("it was a map of another kind")]
+    #[error("the map type has changed")]
     Kind,
 }
 
@@ -56,19 +56,18 @@ impl Legacy {
     /// empty.
     pub(super) fn take_over(pins: &Pins) -> Option<Self> {
         let version = pins.other_versions().pop()?;
-        info!(from = version, "takes over the maps of another version");
+        info!(from = version, "migrating the maps of another ABI version");
         for name in maps::pinned().filter(|name| !NOT_COPIED.contains(name)) {
             let copied = open(pins, version, name).and_then(|(conversion, new, key)| match conversion {
                 Some(conversion) => copy(&conversion, &new, &key),
                 None => Ok(()),
             });
             if let Err(error) = copied {
-                warn!(map = name, error = chain(&error), "a map of another version is not taken over");
+                warn!(map = name, error = chain(&error), "failed to migrate a map");
             }
         }
         let flows = open(pins, version, FLOWS).map(|(conversion, ..)| conversion);
-        let flows =
-            flows.inspect_err(|error| warn!(error = chain(error), "flows of another version are not taken over"));
+        let flows = flows.inspect_err(|error| warn!(error = chain(error), "failed to migrate flows"));
         Some(Self { flows: flows.ok().flatten() })
     }
 

@@ -26,7 +26,7 @@ pub(super) fn close(memory: &Path) {
 fn open_in(sysctl: &Path, memory: &Path) {
     for setting in SETTINGS {
         if let Err(error) = remember(sysctl, memory, setting).and_then(|()| fs::write(sysctl.join(setting), "1")) {
-            warn!("cannot set {setting} of lo to 1: {error}; own processes do not reach published ports without");
+            warn!("failed to set {setting} of lo to 1: {error}; host processes cannot reach published ports");
         }
     }
 }
@@ -35,7 +35,7 @@ fn close_in(sysctl: &Path, memory: &Path) {
     for setting in SETTINGS {
         let Some(value) = remembered(memory, setting) else { continue };
         if let Err(error) = fs::write(sysctl.join(setting), &value) {
-            warn!("cannot set {setting} of lo back to {value}: {error}");
+            warn!("failed to restore {setting} of lo to {value}: {error}");
         }
     }
 }

@@ -58,17 +58,17 @@ pub(super) fn before(context: &ExplainContext<'_>) -> Vec<ExplainLine> {
     };
     lines.push(line("service", service(context, &key)));
     if context.entry == Ingress::Loopback && addr(context.packet.src) != key.addr {
-        lines.push(line("slot", "by the port that this node lends it: see below"));
+        lines.push(line("slot", "by its source NAT port: see below"));
         return lines;
     }
     let Some(selection) = selection(context, &key) else {
-        lines.push(line("backend", "none is fit"));
+        lines.push(line("backend", "none is available"));
         return lines;
     };
     let Selection { service, index, slots, slot, backend } = &selection;
     let previous = match slot.previous {
         0 => String::new(),
-        number => format!(", before it backend {number}: what the present one does not know is handed to that"),
+        number => format!(", previously backend {number}, which gets the flows that the current one does not know"),
     };
     lines.push(line("slot", format!("{index} of {slots}, by {}: backend {}{previous}", policy(service), slot.current)));
     lines.push(line(
@@ -82,9 +82,9 @@ pub(super) fn before(context: &ExplainContext<'_>) -> Vec<ExplainLine> {
 fn policy(service: &Service) -> &'static str {
     let has = |flag| service.flags & flag != 0;
     if has(service_flag::ROUND_ROBIN) {
-        "the flow's hash, where the node that is dialled does not deal flows out in turn"
+        "the flow's hash, unless the ingress node selects by round robin"
     } else if has(service_flag::LEAST_CONNECTIONS) {
-        "the flow's hash, where the node that is dialled finds no less busy one"
+        "the flow's hash, unless the ingress node finds a less busy backend"
     } else if has(service_flag::CLIENT_AFFINITY) {
         "the client's hash"
     } else {
@@ -136,7 +136,7 @@ fn service(context: &ExplainContext<'_>, key: &ServiceKey) -> String {
         0 => String::new(),
         target => format!(", port {target} of its tasks"),
     };
-    let back = if key.proto != 0 && service.flags & service_flag::DSR != 0 { ", replies go direct" } else { "" };
+    let back = if key.proto != 0 && service.flags & service_flag::DSR != 0 { ", direct server return" } else { "" };
     format!("{name}: {what}{target}{back}")
 }
 
@@ -194,7 +194,7 @@ fn node(context: &ExplainContext<'_>, number: u32) -> String {
             node.mtu
         ),
         Some(node) => format!("node {}, whose next hop is not resolved", ip(node.vtep)),
-        None => format!("node number {number}, which nobody knows"),
+        None => format!("unknown node number {number}"),
     }
 }
 
@@ -247,7 +247,7 @@ fn passed(program: &str) -> &'static str {
     if program == attach::UNDERLAY {
         "passed on: not for XDP; TC sees it next, tunnelled TCP after the kernel coalesced it"
     } else if program == attach::CONTAINER {
-        "passed on: for nobody in the network, and no flow that is known; `outward` sees it next"
+        "passed on: no endpoint or flow matches; `outward` sees it next"
     } else if program == attach::HOST_LEND {
         "passed on: `host` sees it next"
     } else {
@@ -276,5 +276,5 @@ fn agreement(context: &ExplainContext<'_>, ran: &TestRunResult, refused: bool) -
     let others = context.tables.backends.values().find(|backend| backend.mac == to);
     let v4 = context.packet.dst.is_ipv4();
     let who = others.map_or_else(|| mac::format(to), |backend| task(backend, v4));
-    Some(line("differs", format!("the program chose {who}, not the present backend of the slot")))
+    Some(line("differs", format!("the program chose {who}, not the current backend of the slot")))
 }

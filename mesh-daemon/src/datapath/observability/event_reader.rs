@@ -57,7 +57,7 @@ pub enum EventReaderError {
         source: PerfBufferError,
     },
     /// The event configuration could not be written.
-    #[error("switch the watch")]
+    #[error("write the event configuration")]
     Switch(#[source] aya::maps::MapError),
 }
 

@@ -44,11 +44,11 @@ pub enum ExplainError {
         dst: IpAddr,
     },
     /// `NODE` has not been written.
-    #[error("the map NODE is empty: meshd has not described this node yet")]
+    #[error("the map NODE is empty: meshd has not configured this node yet")]
     NotConfigured,
     /// No program sees it.
     #[error(
-        "what a process of this node sends to {dst} leaves as the host's routes say, and no program sees it here: ask at \
+        "the host routes traffic from this node to {dst}, and no mesh program handles it here; run this command on \
          the node that has this address"
     )]
     Leaves {

@@ -62,9 +62,9 @@ impl Filter {
         let (key, value) = text.split_once('=').ok_or_else(|| FilterError::Shape { text: text.to_owned() })?;
         let wrong = |problem: String| FilterError::Value { text: text.to_owned(), problem };
         match key {
-            "host" => value.parse().map(Self::Host).map_err(|_| wrong(format!("{value:?} is no IP address"))),
-            "port" => value.parse().map(Self::Port).map_err(|_| wrong(format!("{value:?} is no port"))),
-            "vni" => value.parse().map(Self::Vni).map_err(|_| wrong(format!("{value:?} is no VNI"))),
+            "host" => value.parse().map(Self::Host).map_err(|_| wrong(format!("{value:?} is not an IP address"))),
+            "port" => value.parse().map(Self::Port).map_err(|_| wrong(format!("{value:?} is not a port"))),
+            "vni" => value.parse().map(Self::Vni).map_err(|_| wrong(format!("{value:?} is not a VNI"))),
             "interface" => Ok(Self::Interface(value.to_owned())),
             "proto" => {
                 let known = [proto::TCP, proto::UDP, proto::ICMP, proto::ICMPV6];

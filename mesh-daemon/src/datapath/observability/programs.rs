@@ -20,7 +20,7 @@ pub enum ProgramsError {
         source: io::Error,
     },
     /// One attachment.
-    #[error("look at the attachment of {program} to interface {ifindex}")]
+    #[error("inspect the attachment of {program} to interface {ifindex}")]
     Link {
         /// The program.
         program: String,

@@ -52,10 +52,10 @@ pub enum SandboxError {
     #[error("a frame of {0} bytes is too long")]
     TooLong(usize),
     /// A program emitted no event.
-    #[error("the program {0} ran and told nothing of what it did")]
+    #[error("the program {0} emitted no event")]
     Silent(&'static str),
     /// Its fingerprint.
-    #[error("read the fingerprint of {program}")]
+    #[error("read the tag of {program}")]
     Tag {
         /// The program.
         program: &'static str,

@@ -98,8 +98,8 @@ fn a_filter_that_is_none_says_what_is_expected() {
     let said = |text: &str| Filter::parse(text).unwrap_err().to_string();
     assert_eq!(Filter::parse("port"), Err(FilterError::Shape { text: "port".to_owned() }));
     assert!(said("colour=red").ends_with("the keys are host, port, proto, vni, reason, interface"));
-    assert_eq!(said("port=70000"), "filter \"port=70000\": \"70000\" is no port");
-    assert_eq!(said("host=web"), "filter \"host=web\": \"web\" is no IP address");
+    assert_eq!(said("port=70000"), "filter \"port=70000\": \"70000\" is not a port");
+    assert_eq!(said("host=web"), "filter \"host=web\": \"web\" is not an IP address");
     assert!(said("reason=Bad").contains("there is no drop reason \"Bad\"; the reasons are Truncated, "));
 }
 

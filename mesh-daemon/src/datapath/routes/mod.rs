@@ -58,7 +58,7 @@ pub(super) async fn read_all(handle: &Handle, own: &[InterfaceAddr]) -> Result<H
         let (family, mut tables) = (all.header.address_family, RouteTables::new());
         let mut objects = BTreeMap::new();
         let mut messages = std::pin::pin!(handle.route().get(all).execute());
-        while let Some(message) = messages.try_next().await.map_err(request("routes"))? {
+        while let Some(message) = messages.try_next().await.map_err(request("list routes"))? {
             let message = with_next_hop(handle, message, &mut objects).await;
             // A kernel without IPv6 answers with the other families.
             let read = read(&message, own).filter(|_| message.header.address_family == family);

@@ -20,7 +20,7 @@ pub struct Subnet {
 
 /// A text that is no subnet.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no subnet like 10.0.9.0/24")]
+#[error("{0:?} is not a subnet like 10.0.9.0/24")]
 pub struct NoSubnet(String);
 
 impl Subnet {

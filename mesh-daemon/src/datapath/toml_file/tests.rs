@@ -55,7 +55,7 @@ fn a_wrong_shape_is_refused_with_its_line() {
     refused("vni = 5000", "vin = 5000", &["line 13", "vin"]);
     refused("vtep = \"192.0.2.1\"", "vtep = \"192.0.2\"", &["line 4", "vtep"]);
     refused("vtep = \"192.0.2.1\"\n", "", &["node", "vtep"]);
-    refused("02:42:0a:01:00:02", "02:42:0a", &["line 25", "link-layer address"]);
+    refused("02:42:0a:01:00:02", "02:42:0a", &["line 25", "MAC address"]);
     refused("published = 80", "published = 65536", &["line 19", "65536"]);
 }
 
@@ -77,7 +77,7 @@ fn a_contradiction_is_refused_with_line_and_field() {
     refused("02:42:0a:01:00:02", "02:42:6d:65:73:68", &["line 25: endpoints[0].mac", "router"]);
     refused("[\"10.1.0.2\"]", "[]", &["line 26: endpoints[0].addresses", "needs one"]);
     refused("[\"10.1.0.2\"]", "[\"10.1.0.2\", \"10.1.0.3\"]", &["endpoints[0].addresses", "family"]);
-    refused("[\"10.1.0.2\"]", "[\"224.0.0.1\"]", &["endpoints[0].addresses", "no address of a host"]);
+    refused("[\"10.1.0.2\"]", "[\"224.0.0.1\"]", &["endpoints[0].addresses", "not a host address"]);
     refused("service = \"web\"", "service = \"wob\"", &["line 27: endpoints[0].service", "no service"]);
 }
 
@@ -87,7 +87,7 @@ fn fields_on_balancing_are_checked() {
         refused("ports = [{ published", &format!("{more}\nports = [{{ published"), said);
     };
     service("balancing = \"random\"", &["line 19", "balancing", "round-robin", "least-connections", "prefer-local"]);
-    service("slots = 100", &["line 19", "services[0].slots", "100 is no power of two in 64..65536"]);
+    service("slots = 100", &["line 19", "services[0].slots", "100 is not a power of two in 64..65536"]);
     service("slots = 32", &["services[0].slots"]);
     service("slots = 131072", &["services[0].slots"]);
     service("affinity_seconds = 60", &["line 19", "services[0].affinity_seconds", "balancing = \"client\""]);
