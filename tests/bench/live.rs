@@ -84,10 +84,10 @@ fn rows() -> Vec<Row> {
         mpps: Vec::new(),
         arrived: 0.0,
     };
-    let dialled = format!("{}:{}", fixtures::VTEP, fixtures::PORT_FAR);
+    let frontend = format!("{}:{}", fixtures::VTEP, fixtures::PORT_FAR);
     let inner = udp("10.1.0.0:40000", format!("{}:{}", fixtures::B.ip4, fixtures::TARGET).as_str())
         .macs(fixtures::FAR.mac, fixtures::B.mac);
-    let out = tcp("203.0.113.9:40000", dialled.as_str());
+    let out = tcp("203.0.113.9:40000", frontend.as_str());
     vec![
         row("addresses swapped, sent back (XDP_TX)", Program::Reference("mac_swap"), out.clone()),
         row("published port, task on another node: tunnel on", Program::Mesh("underlay"), out),

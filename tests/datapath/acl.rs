@@ -18,7 +18,7 @@ fn site(change: impl Fn(&mut Port)) -> Site {
     Site::new(world, 1)
 }
 
-/// Each client dials the port, from a port of its own that no other row has: who gets in?
+/// Each client connects to the port, from a port of its own that no other row has: who gets in?
 #[track_caller]
 fn check_clients(site: &Site, rows: &[(Family, u8, bool)]) {
     let reason = if site.world.ban.is_empty() { NotAdmitted } else { Banned };

@@ -19,7 +19,7 @@ const A: u8 = 21;
 const B: u8 = 22;
 const C: u8 = 23;
 
-/// Node 0 with these tasks, dialled by clients.
+/// Node 0 with these tasks, as the ingress node.
 fn site(balancing: Balancing, tasks: &[Task]) -> Site {
     let mut world = World::new(V4, tasks).with_web();
     world.services[0].balancing = balancing;

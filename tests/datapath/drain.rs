@@ -96,7 +96,7 @@ fn where_all_backends_drain_they_go_on_serving() {
     check(&site.nodes[0], XDP, "a new flow", from_outside(V4)(50000).syn(), &expect);
 }
 
-/// Node 0 is dialled, the backends are on nodes 1 (old) and 2 (new).
+/// Node 0 is the ingress, the backends are on nodes 1 (old) and 2 (new).
 #[test]
 fn across_nodes_the_new_backend_hands_old_flows_back_to_the_old_one() {
     for family in BOTH {
@@ -171,7 +171,7 @@ fn a_flow_that_neither_backend_knows_is_refused_after_one_hand_on() {
         let back = site.world.our_tunnel((1, 0), INGRESS, &reset, &seen);
         let expect = turns_back(&*back).counting(&[DecapTc]).refused(UnknownFlow);
         check(home, BULK, "refused", second, &expect);
-        check(entry, BULK, "back at the node dialled", back, &redirects(reset).counting(&[ReplyForwarded]));
+        check(entry, BULK, "back at the ingress node", back, &redirects(reset).counting(&[ReplyForwarded]));
     }
 }
 

@@ -101,13 +101,13 @@ fn headers_that_lie_reach_no_service() {
     let site = site();
     let node = &site.nodes[0];
     for family in BOTH {
-        let dial =
+        let connect =
             || tcp(&*at(&family.client(7), 4000), &*at(&family.node(0), 8080)).syn().macs(CLIENT_MAC, uplink_mac(0));
         let header = if family == V4 { 20 } else { 40 };
         for hook in [XDP, BULK] {
             // Cut off inside the transport, or of another version than its EtherType says.
-            check(node, hook, "cut off", dial().truncate(14 + header + 10), &left_to_the_host(hook));
-            check(node, hook, "a version that lies", dial().set(14, &[0x25]), &passes());
+            check(node, hook, "cut off", connect().truncate(14 + header + 10), &left_to_the_host(hook));
+            check(node, hook, "a version that lies", connect().set(14, &[0x25]), &passes());
         }
         let vip = || tcp(&*at(&family.host(11), 4000), &*at(&family.host(VIP), 80)).syn().macs(mac(11), ROUTER);
         let cut = vip().truncate(14 + header + 10);

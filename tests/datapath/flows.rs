@@ -19,7 +19,7 @@ use crate::fixtures::{CLIENT_MAC, ROUTER, Site, V4, World, XDP, at, from_task, l
 
 const TASK: u8 = 21;
 
-/// A client's end of a flow to the published port, whose backend is task 0 on the node dialled.
+/// A client's end of a flow to the published port, whose backend is task 0 on the ingress node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Client {
     host: u8,
@@ -196,7 +196,7 @@ const THIRD: &str = "192.0.2.78";
 /// What the task takes for the port 40000 where that is another flow's.
 const TRANSLATED: u16 = 56384;
 
-/// The node dialled at three addresses, and one task.
+/// The ingress node at three addresses, and one task.
 fn site_of_many_addresses() -> Site {
     let mut site = site();
     site.world.more_addresses = [SECOND, THIRD].map(|address| address.parse().unwrap()).to_vec();
@@ -204,7 +204,7 @@ fn site_of_many_addresses() -> Site {
     site
 }
 
-/// A client dials the same service at several addresses from one port, as kernels do now and then: to the task both would
+/// A client connects to the same service at several addresses from one port, as kernels do now and then: to the task both would
 /// look the same.
 #[test]
 fn connections_from_one_port_to_two_addresses_do_not_meet() {
@@ -244,7 +244,7 @@ fn connections_from_one_port_to_two_addresses_do_not_meet() {
     // To the task its own port is the second's, and the other one the first's.
     let reset = tcp("192.0.2.1:8080", &*translated.end()).seq(0).ack(1).rst().window(0).id(0).ttl(64);
     let refused = turns_back(reset.macs(uplink_mac(0), CLIENT_MAC)).refused(PortTaken);
-    check(node, XDP, "one from the port that was lent", translated.request().seq(0).syn(), &refused);
+    check(node, XDP, "one from the translated port", translated.request().seq(0).syn(), &refused);
 }
 
 #[test]

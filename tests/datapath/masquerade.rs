@@ -288,18 +288,18 @@ fn a_nodes_own_process_connects_by_each_of_its_names() {
         let own = family.node(0);
         let task = at(&family.host(TASK), 80);
         // By the node's address the process keeps its port.
-        let dials = segment(&at(&own, 5000), &at(&own, 8080)).syn().macs(zero, zero);
-        check(node, Hook::HostLend, "own", dials.clone(), &passes());
+        let connect = segment(&at(&own, 5000), &at(&own, 8080)).syn().macs(zero, zero);
+        check(node, Hook::HostLend, "own", connect.clone(), &passes());
         let delivered = segment(&at(&own, 5000), &task).syn().macs(ROUTER, mac(TASK));
         let counted = [FromHost, Local, FlowNew];
-        check(node, Hook::Host, "own", dials, &redirects(delivered).counting(&counted));
+        check(node, Hook::Host, "own", connect, &redirects(delivered).counting(&counted));
         let replies = segment(&task, &at(&own, 5000)).syn().ack(1).macs(mac(TASK), ROUTER);
         let answered = segment(&at(&own, 8080), &at(&own, 5000)).syn().ack(1).macs(zero, zero);
         check(node, from_task(2), "own", replies, &redirects(answered).counting(&[Reply]));
 
         // By the loopback address it is given both.
-        let dials = segment(&at(loopback, 5000), &at(loopback, 8080)).syn().macs(zero, zero);
-        let snat = node.run(Hook::HostLend, &dials.clone().build()).unwrap();
+        let connect = segment(&at(loopback, 5000), &at(loopback, 8080)).syn().macs(zero, zero);
+        let snat = node.run(Hook::HostLend, &connect.clone().build()).unwrap();
         let port = source_port(family, &snat.frame);
         let want = segment(&at(&own, port), &at(&own, 8080)).syn().macs(zero, zero);
         assert_eq!(snat.frame, want.build(), "{:?}", snat.drops);

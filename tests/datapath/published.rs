@@ -183,7 +183,7 @@ fn a_node_that_is_the_client_is_answered_through_the_ingress_node_whatever_the_s
     let site = Site::new(world, 2);
     let home = &site.nodes[1];
     for family in BOTH {
-        // The node that is dialled, and that of the task.
+        // The ingress node, and that of the task.
         for client in [0, 1] {
             let (client, orig_dst) = (at(&family.node(client), PORT), at(&family.node(0), 8080));
             let asks = tcp(&*client, &*orig_dst).syn().macs(ROUTER, mac(TASK));

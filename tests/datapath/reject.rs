@@ -16,7 +16,7 @@ const CLIENT: u8 = 11;
 const TASK: u8 = 21;
 const PORT: u16 = 40000;
 
-/// A way to a service: where its packets come in, who dials what, and between which MACs.
+/// A way to a service: where its packets come in, its client and frontend, and between which MACs.
 struct ServicePath {
     hook: Hook,
     client: String,
@@ -204,7 +204,7 @@ fn a_backend_elsewhere_refuses_through_the_ingress_node() {
     }
 }
 
-/// The node that was dialled has not heard that the task is gone, as while its daemon is away.
+/// The ingress node has not heard that the task is gone, as while its daemon is away.
 #[test]
 fn who_is_sent_to_a_task_that_is_gone_is_refused_there() {
     for underlay in BOTH {

@@ -15,7 +15,7 @@ fn stats(node: &Node, task: Option<u8>) -> TrafficStats {
     let task = task.map_or(Mac::ZERO, |host| Mac { bytes: mac(host) });
     let rows = node.traffic_stats().unwrap();
     let row = rows.iter().find(|row| row.label.service.as_str() == "web" && row.label.task == task);
-    row.unwrap_or_else(|| panic!("no tally of {task:?} in {rows:?}")).stats
+    row.unwrap_or_else(|| panic!("no statistics of {task:?} in {rows:?}")).stats
 }
 
 #[test]
@@ -75,11 +75,11 @@ fn what_is_refused_is_counted_for_the_service_alone() {
 #[test]
 fn a_number_that_is_given_away_starts_from_nothing() {
     let mut site = Site::new(World::new(V4, &[web(0, 21), web(0, 22)]).with_web(), 1);
-    let dial = |site: &Site, port| {
+    let connect = |site: &Site, port| {
         let ask = udp(&*at(&V4.client(7), port), &*at(&V4.node(0), 5353)).macs(CLIENT_MAC, uplink_mac(0));
         site.nodes[0].run(XDP, &ask.build()).unwrap();
     };
-    (0..64).for_each(|port| dial(&site, 4000 + port));
+    (0..64).for_each(|port| connect(&site, 4000 + port));
     let number = |site: &Site, task: u8| {
         let task = Mac { bytes: mac(task) };
         site.nodes[0].traffic_stats().unwrap().iter().find(|row| row.label.task == task).map(|row| row.number)

@@ -86,7 +86,7 @@ fn connectivity(cluster: &Cluster) -> Result<()> {
 }
 
 fn published(cluster: &Cluster) -> Result<()> {
-    heading("The client dials port 80 of node1, which has no task");
+    heading("The client connects to port 80 of node1, which has no task");
     let (client, entry) = (client(cluster)?, &cluster.bed.nodes[0]);
     let mut servers = std::collections::BTreeSet::new();
     for _ in 0..12 {
@@ -152,7 +152,7 @@ fn in_the_maps(cluster: &Cluster) -> Result<()> {
         let output = meshd.ns.command(argv).env("MESH_PIN_DIR", &meshd.pins).run()?;
         println!("{}", output.stdout);
     }
-    println!("Only the task's node remembers a flow: node1, which was dialled, has none:");
+    println!("Only the task's node remembers a flow: node1, the ingress node, has none:");
     let flows = cluster.meshd[0].dump("FLOWS")?.len();
     ensure!(flows == 0, "node1 tracks {flows} flows");
     println!("node1 FLOWS: {flows} elements");

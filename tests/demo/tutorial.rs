@@ -110,7 +110,7 @@ fn without_task(demo: &Environment) -> Result<usize> {
 }
 
 fn connect(demo: &Environment) -> Result<()> {
-    heading("The client dials port 80 of every node; one of them has no task");
+    heading("The client connects to port 80 of every node; one of them has no task");
     let client = IpAddr::from(demo.client()?.ip4);
     let without = without_task(demo)?;
     let mut answers: BTreeMap<String, usize> = BTreeMap::new();

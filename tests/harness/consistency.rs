@@ -25,7 +25,7 @@ const OWN: u32 = 4094;
 const INGRESS: u32 = 4095;
 
 /// What one node's packet path does with services and tasks, without what is the node's own: numbers, places
-/// and interfaces. By network and what is dialled or looked up there, what comes of it.
+/// and interfaces. By network and the frontend or name looked up there, what comes of it.
 type Path = BTreeMap<(u32, String), String>;
 
 /// A protocol's number and a port.

@@ -240,7 +240,7 @@ impl Testbed {
             format!("addr add {client6}/128 dev lo nodad"),
             format!("route add 198.18.0.0/24 dev lan src {client4}"),
             format!("route add 2001:db8:18::/64 dev lan src {client6}"),
-            // Whatever a node dials, a name server or a registry, refuses at once.
+            // Whatever a node connects to, a name server or a registry, refuses at once.
             "route add local 0.0.0.0/0 dev lo table main".to_owned(),
         ];
         let cable = |Host { port, ns, .. }: &Host| {

@@ -16,14 +16,14 @@ use super::fixtures::{WAIT_TIMEOUT, World};
 async fn who_has_no_certificate_may_ask_to_join_and_nothing_else() {
     let world = World::new().await;
     let roots = world.own.credentials().roots();
-    let guest = ManagerClient::anonymous(&tcp(), &world.address, &roots, &world.hands.clock()).unwrap();
-    assert!(!guest.root(WAIT_TIMEOUT).await.unwrap().is_empty());
+    let anonymous = ManagerClient::anonymous(&tcp(), &world.address, &roots, &world.hands.clock()).unwrap();
+    assert!(!anonymous.root(WAIT_TIMEOUT).await.unwrap().is_empty());
     let refused = [
-        guest.raft(1, Bytes::new(), WAIT_TIMEOUT).await.unwrap_err(),
-        guest.status(WAIT_TIMEOUT).await.unwrap_err(),
-        guest.check(WAIT_TIMEOUT).await.unwrap_err(),
-        guest.renew(&Keys::request().unwrap().1, WAIT_TIMEOUT).await.unwrap_err(),
-        guest.session(futures_util::stream::pending(), WAIT_TIMEOUT).await.err().unwrap(),
+        anonymous.raft(1, Bytes::new(), WAIT_TIMEOUT).await.unwrap_err(),
+        anonymous.status(WAIT_TIMEOUT).await.unwrap_err(),
+        anonymous.check(WAIT_TIMEOUT).await.unwrap_err(),
+        anonymous.renew(&Keys::request().unwrap().1, WAIT_TIMEOUT).await.unwrap_err(),
+        anonymous.session(futures_util::stream::pending(), WAIT_TIMEOUT).await.err().unwrap(),
     ];
     for refusal in refused {
         assert_eq!(refusal.code, Code::Unauthenticated, "{refusal}");
@@ -113,8 +113,9 @@ async fn a_message_that_is_too_long_is_refused_and_the_connection_goes_on() {
     let fits = Bytes::from(vec![0; MAX_MESSAGE]);
     assert_eq!(link.raft(1, fits.clone(), WAIT_TIMEOUT).await.unwrap().len(), fits.len() + 4);
     let roots = world.own.credentials().roots();
-    let guest = ManagerClient::anonymous(&tcp(), &world.address, &roots, &world.hands.clock()).unwrap();
-    let long = guest.join(&"x".repeat(100_000), &world.token(Role::Worker), "", None, WAIT_TIMEOUT).await.unwrap_err();
+    let anonymous = ManagerClient::anonymous(&tcp(), &world.address, &roots, &world.hands.clock()).unwrap();
+    let long =
+        anonymous.join(&"x".repeat(100_000), &world.token(Role::Worker), "", None, WAIT_TIMEOUT).await.unwrap_err();
     assert_eq!(long.code, Code::OutOfRange, "{long}");
 }
 

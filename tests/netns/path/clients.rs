@@ -99,7 +99,7 @@ impl LongConnection {
         Self::on(from.enter(|| connect(SocketAddr::new(to, port), WAIT_TIMEOUT)).unwrap().unwrap())
     }
 
-    /// From the port of another, which dialled another address.
+    /// From the port of another, which connected to another address.
     #[track_caller]
     pub(crate) fn open_beside(other: &Self, from: &Netns, to: IpAddr, port: u16) -> io::Result<Self> {
         let own = other.stream.get_ref().local_addr()?.port();

@@ -61,7 +61,7 @@ fn check_drain(return_path: &str) {
     for entry in entries.iter().cycle().take(48) {
         assert_eq!(ask(&client, Transport::Tcp, *entry, PORT).unwrap().name, "stays");
     }
-    assert_eq!(cluster.counter("HandedOn").unwrap(), 0, "the nodes dialled know whose the connections are");
+    assert_eq!(cluster.counter("HandedOn").unwrap(), 0, "the ingress nodes know whose the connections are");
     assert_no_drops(&cluster);
 
     state.tasks.pop();
@@ -105,7 +105,7 @@ fn a_connection_outlives_the_arrival_of_another_task() {
         let answer = long.ask().unwrap();
         assert_eq!((long.name.as_str(), answer.name.as_str()), ("stays", "stays"));
     }
-    assert_eq!(cluster.counter("HandedOn").unwrap(), 0, "the nodes dialled know whose the connections are");
+    assert_eq!(cluster.counter("HandedOn").unwrap(), 0, "the ingress nodes know whose the connections are");
     let names: Vec<_> =
         entries.iter().cycle().take(48).map(|entry| ask(&client, Transport::Tcp, *entry, PORT).unwrap().name).collect();
     assert!(names.iter().any(|name| name == "leaves"), "{names:?}");

@@ -89,7 +89,7 @@ fn every_node_answers_for_every_task_and_the_task_sees_the_client() {
     let returned_by_first = first.counter("ReplyForwarded").unwrap();
 
     check(&cluster, DIRECT, ["direct1", "direct2"]);
-    assert_eq!(third.counter("ReplyForwarded").unwrap(), returned, "a direct reply went through the node dialled");
+    assert_eq!(third.counter("ReplyForwarded").unwrap(), returned, "a direct reply went through the ingress node");
     assert_eq!(first.counter("ReplyForwarded").unwrap(), returned_by_first);
     for with_tasks in [first, second] {
         for counter in ["Local", "Reply", "FlowNew"] {
@@ -189,7 +189,7 @@ fn an_ipv6_underlay_carries_published_ports_too() {
     check(&cluster, DIRECT, ["direct1", "direct2"]);
 }
 
-/// With affinity a client meets one task, whichever node it dials and from whichever port.
+/// With affinity a client meets one task, whichever node it connects to and from whichever port.
 #[test]
 fn a_client_stays_with_its_task_where_the_service_says_so() {
     let services = SERVICES.replace("name = \"tunnel\"", "name = \"tunnel\"\nbalancing = \"client\"");

@@ -159,7 +159,7 @@ fn a_port_in_host_mode_leads_to_the_task_of_its_node_alone() {
         .unwrap();
 }
 
-/// A datagram as long as the client's link carries reaches a task of the node dialled: it goes through no tunnel.
+/// A datagram as long as the client's link carries reaches a task of the ingress node: it goes through no tunnel.
 #[track_caller]
 fn check_long_datagrams(nodes: &Nodes) {
     let publish = format!("mode=host,published=8081,target={TARGET},protocol=udp");
