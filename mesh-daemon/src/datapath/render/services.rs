@@ -121,8 +121,7 @@ pub(super) fn render(
             }
         }
         for vip in &service.vips {
-            let key = NeighbourKey::new(vni, addr(*vip));
-            tables.neighbours.insert(key, Neighbour { mac: Mac::ROUTER, pad: [0; 2] });
+            tables.neighbours.insert(NeighbourKey::new(vni, addr(*vip)), Neighbour { mac: Mac::ROUTER, pad: [0; 2] });
         }
     }
     // After the services, which keep their slot ranges.
@@ -130,12 +129,10 @@ pub(super) fn render(
         let Some(vni) = vnis.get(endpoint.network.as_str()) else { continue };
         let key = EndpointKey::new(*vni, endpoint.mac);
         let stats_id = endpoint.service.as_deref().and_then(|service| counted.get(service)).copied().unwrap_or(0);
-        if (HostPorts { desired, facts, endpoint, key, stats_id })
-            .render(before, &mut allocator, &mut acls, tables)
-            .is_none()
-        {
-            waiting
-                .push(Unresolved::Slots { service: format!("of the task at {}", desired::mac::format(endpoint.mac)) });
+        let ports = HostPorts { desired, facts, endpoint, key, stats_id };
+        if ports.render(before, &mut allocator, &mut acls, tables).is_none() {
+            let service = format!("of the task at {}", desired::mac::format(endpoint.mac));
+            waiting.push(Unresolved::Slots { service });
         }
     }
 }
