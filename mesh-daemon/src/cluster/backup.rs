@@ -1,7 +1,7 @@
-//! A backup as a file: a line that says what it is, all objects of the cluster, and a checksum.
+//! The backup file: a header line, all objects of the cluster, and a checksum.
 //!
-//! It holds every secret of the swarm, its root's key too. Of a swarm that locks its managers it is sealed by the
-//! unlock key, so that who has the file alone has nothing.
+//! A backup contains every secret of the swarm, including the root CA key. With autolock it is encrypted with the
+//! unlock key, so the file alone reveals nothing.
 
 use aws_lc_rs::digest;
 use thiserror::Error;
@@ -13,36 +13,36 @@ use crate::store::View;
 const PLAIN: &[u8] = b"mesh backup 1 plain\n";
 const SEALED: &[u8] = b"mesh backup 1 sealed\n";
 const CHECKSUM: &[u8] = b"# sha256:";
-/// So many bytes of a backup tell whether it is sealed.
+/// Number of leading bytes that [`is_sealed`] needs.
 pub const START: usize = SEALED.len();
 
-/// Why a backup is not made or used.
+/// Errors of writing or reading a backup.
 #[derive(Debug, Error)]
 pub enum BackupError {
-    /// The file is of something else.
-    #[error("this is no backup of a swarm")]
+    /// The file has no backup header.
+    #[error("the file is not a swarm backup")]
     Foreign,
-    /// It was cut short or changed.
+    /// The file is truncated or modified.
     #[error("the backup is damaged: {0}")]
     Damaged(&'static str),
-    /// There is no key to open it with.
-    #[error("the backup is sealed by the unlock key of its swarm, which must be given")]
+    /// The backup is encrypted and no key was supplied.
+    #[error("the backup is encrypted: provide the unlock key of its swarm")]
     Sealed,
-    /// It is not the key.
+    /// The unlock key is wrong.
     #[error(transparent)]
     Key(#[from] UnlockError),
-    /// It was not sealed.
-    #[error("seal the backup")]
+    /// Encryption failed.
+    #[error("encrypt the backup")]
     Seal(#[source] super::ca::CipherError),
-    /// Its objects.
+    /// The objects cannot be encoded or decoded.
     #[error(transparent)]
     Objects(#[from] RecoveryError),
 }
 
-/// All objects of a view.
+/// Encodes all objects of a view as a backup.
 ///
 /// # Errors
-/// If they cannot be written or sealed.
+/// If encoding or encryption fails.
 pub fn write(view: &View) -> Result<Vec<u8>, BackupError> {
     let mut objects = Vec::new();
     raft::backup(view, &mut objects)?;
@@ -58,26 +58,26 @@ pub fn write(view: &View) -> Result<Vec<u8>, BackupError> {
     Ok(file)
 }
 
-/// Is a backup that begins so of no use without the unlock key?
+/// Whether a backup that starts with these bytes needs the unlock key.
 #[must_use]
 pub fn is_sealed(start: &[u8]) -> bool {
     start.starts_with(SEALED)
 }
 
-/// What [`write()`] wrote.
+/// Decodes the output of [`write()`].
 ///
 /// # Errors
-/// If it is not whole, or sealed by another key than the given one.
+/// If the file is damaged, or the unlock key is missing or wrong.
 pub fn read(file: &[u8], key: Option<&UnlockKey>) -> Result<RecoveredState, BackupError> {
     let is_sealed = is_sealed(file);
     if !is_sealed && !file.starts_with(PLAIN) {
         return Err(BackupError::Foreign);
     }
-    let end = file.len().checked_sub(CHECKSUM.len() + 64 + 1).ok_or(BackupError::Damaged("its end is missing"))?;
+    let end = file.len().checked_sub(CHECKSUM.len() + 64 + 1).ok_or(BackupError::Damaged("it is truncated"))?;
     let (before, tail) = file.split_at(end);
     let sum = tail.strip_prefix(CHECKSUM).and_then(|sum| sum.strip_suffix(b"\n"));
-    if sum.ok_or(BackupError::Damaged("its end is missing"))? != checksum(before).as_bytes() {
-        return Err(BackupError::Damaged("its checksum is wrong"));
+    if sum.ok_or(BackupError::Damaged("it is truncated"))? != checksum(before).as_bytes() {
+        return Err(BackupError::Damaged("checksum mismatch"));
     }
     if !is_sealed {
         return Ok(RecoveredState::of_backup(&before[PLAIN.len()..])?);
@@ -127,7 +127,7 @@ mod tests {
         assert!(holds(&plain) && !holds(&sealed));
     }
 
-    /// As payloads stand in objects.
+    /// The JSON encoding of a payload.
     fn wire(bytes: &[u8]) -> String {
         serde_json::to_string(&Payload(bytes.to_vec())).unwrap()
     }

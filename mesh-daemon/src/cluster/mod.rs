@@ -1,27 +1,27 @@
-//! How nodes find, trust and agree with each other.
+//! Clustering: discovery, authentication and consensus between nodes.
 //!
-//! - [`raft`]: managers keep the same log, and so the same store.
-//! - [`ca`]: whom a cluster trusts, and how its managers keep secrets. No sockets.
-//! - [`rpc`]: the wire between nodes.
-//! - [`trust`]: getting, giving and renewing certificates, over that wire.
-//! - [`RpcTransport`]: the questions of `raft` over `rpc`.
-//! - [`gossip`]: which nodes are alive.
-//! - [`backup`]: all that a cluster agreed on, as a file.
+//! - [`raft`]: replicates the store among managers.
+//! - [`ca`]: the certificate authority and encryption at rest. No sockets.
+//! - [`rpc`]: gRPC between nodes.
+//! - [`trust`]: requests, issues and renews certificates over `rpc`.
+//! - [`RpcTransport`]: carries `raft` messages over `rpc`.
+//! - [`gossip`]: failure detection.
+//! - [`backup`]: the cluster state as a file.
 //!
-//! A node is put together so:
+//! The lifecycle of a node:
 //!
-//! 1. [`trust::KeyStore::open`] says who it is: nobody yet, a locked manager, or a node.
-//! 2. Nobody yet: [`trust::bootstrap`] makes a cluster (its [`crate::model::cluster::RootCa`] goes into the store),
-//!    [`trust::join`] joins one; [`trust::KeyStore::adopt`] keeps what came of it. A locked manager:
+//! 1. [`trust::KeyStore::open`] finds the node not joined, locked or ready.
+//! 2. Not joined: [`trust::bootstrap`] creates a cluster (its [`crate::model::cluster::RootCa`] goes into the store),
+//!    [`trust::join`] joins one; [`trust::KeyStore::adopt`] saves the resulting keys. Locked:
 //!    [`trust::LockedNode::unlock`].
 //! 3. All nodes: [`rpc::Peers`] over [`trust::KeyStore::credentials`]; a [`trust::Renewal`] that runs.
 //!    [`rpc::ManagerMessage::Renew`] goes to [`trust::KeyStore::trust`] and, if it says so, [`trust::Renewal::renew_now`].
 //! 4. Managers: [`raft::Storage`] with the cipher of [`trust::KeyStore::cipher`], [`raft::Raft`] over [`RpcTransport`]; a
-//!    [`trust::Authority`] over the store; an [`rpc::Server`] with the authority as `trust` and as gate, the raft as
-//!    `raft`, an [`rpc::Relays`] as `relay`, and what `api` and `manager` make for the rest. It stops when the node
+//!    [`trust::Authority`] over the store; an [`rpc::Server`] with the authority as `trust` and authorizer, the raft as
+//!    `raft`, an [`rpc::Relays`] as `relay`, and the other services from `api` and `manager`. It stops when the node
 //!    is demoted.
-//! 5. The node's role changes: it renews, then does or undoes 4. `Peers` dial anew by themselves.
-//! 6. The leader looks after a rotation of the root, which [`ca::apply`] begins: when [`ca::has_renewed`] holds of all
+//! 5. On a role change the node renews its certificate, then does or undoes step 4. `Peers` reconnects automatically.
+//! 6. The leader completes a root rotation, which [`ca::apply`] starts: when [`ca::has_renewed`] holds for all
 //!    nodes, [`ca::finish_rotation`]. When the unlock key changes, each manager calls [`trust::KeyStore::lock`].
 //! 7. The node leaves: [`ca::NodeFiles::remove`].
 

@@ -1,5 +1,5 @@
-//! Between the log and the wire: what [`raft`](super::raft) asks goes over [`rpc`](super::rpc), and comes in
-//! by it. The log knows no sockets, the wire no log.
+//! Carries [`raft`](super::raft) messages over [`rpc`](super::rpc) in both directions, so that neither module depends
+//! on the other.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,19 +11,19 @@ use super::raft::{RaftId, RaftMember, Transport, TransportError};
 use super::rpc::{Code, Peers, Raft, RpcError, async_trait};
 use crate::store::Pending;
 
-/// Questions of the log are of this kind; others are for later versions.
+/// The `kind` of all Raft requests; other values are reserved.
 const REQUEST_KIND: u32 = 1;
-/// Callers give up by themselves, at the latest when a snapshot is not in force by now.
+/// A backstop: callers have their own timeouts, of which the snapshot's is the longest.
 const CALL_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// Carries the log's questions to other managers.
+/// The Raft transport over gRPC.
 #[derive(Clone)]
 pub struct RpcTransport {
     peers: Arc<Peers>,
 }
 
 impl RpcTransport {
-    /// By these connections.
+    /// Uses this connection pool.
     pub fn new(peers: Arc<Peers>) -> Self {
         Self { peers }
     }
@@ -50,7 +50,10 @@ impl Transport for RpcTransport {
 impl Raft for super::raft::Raft {
     async fn call(&self, _: Peer, kind: u32, body: Bytes) -> Result<Bytes, RpcError> {
         if kind != REQUEST_KIND {
-            return Err(RpcError::new(Code::Unimplemented, format!("this version knows no question of kind {kind}")));
+            return Err(RpcError::new(
+                Code::Unimplemented,
+                format!("this version does not support Raft requests of kind {kind}"),
+            ));
         }
         Ok(self.handle(&body).await)
     }

@@ -1,7 +1,7 @@
-//! Bounds connections that are not authenticated yet, in all and by address.
+//! Limits unauthenticated connections, in total and per address.
 //!
-//! At a bound the oldest one makes room. Tasks leave a node by its address: if the newest were refused, one container with idle
-//! connections would keep its node's daemon out.
+//! At a limit the oldest connection is evicted. Tasks are masqueraded to their node's address: if the newest were
+//! refused, one container with idle connections could lock its node's daemon out.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// A younger connection is not evicted: when a thousand nodes come at once, handshakes must still end.
+/// Younger connections are not evicted, so that handshakes complete when a thousand nodes connect at once.
 const EVICTION_GRACE: Duration = Duration::from_millis(500);
 
 /// The unauthenticated connections of one port.
@@ -30,18 +30,18 @@ struct PendingConnection {
     gone: CancellationToken,
 }
 
-/// One connection's place; given back when dropped.
+/// One connection's slot; released on drop.
 #[derive(Debug)]
 pub struct HandshakePermit(CancellationToken);
 
 impl HandshakeLimit {
-    /// Places for so many connections, and so many of them from one address (of IPv6: one /64).
+    /// Allows `max` connections, and `max_of_address` per address (IPv6: per /64).
     #[must_use]
     pub fn new(max: usize, max_of_address: usize) -> Self {
         Self { max, max_of_address, taken: Arc::default() }
     }
 
-    /// A place for a connection from there; None if all that could make room have just come.
+    /// Admits a connection; None if a limit is reached and no connection is old enough to evict.
     #[must_use]
     pub fn admit(&self, from: IpAddr) -> Option<HandshakePermit> {
         let address = source_prefix(from);
@@ -59,7 +59,7 @@ impl HandshakeLimit {
 }
 
 impl HandshakePermit {
-    /// Does the connection's work; None if it takes longer than `limit`, or a newer one takes the place.
+    /// Runs `work`; None if it exceeds `limit` or the connection is evicted.
     pub async fn run<T>(&self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
         self.0.run_until_cancelled(tokio::time::timeout(limit, work)).await?.ok()
     }
@@ -71,7 +71,7 @@ impl Drop for HandshakePermit {
     }
 }
 
-/// Whoever has an address of IPv6 has its whole /64.
+/// The key for per-address limits. An IPv6 host usually controls a whole /64.
 pub(super) fn source_prefix(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V4(address) => IpAddr::V4(address),

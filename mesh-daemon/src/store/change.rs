@@ -1,4 +1,4 @@
-//! What a transaction would have the cluster do.
+//! Changes and proposals: the form of a transaction in the Raft log.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -11,43 +11,43 @@ use crate::model::task::Progress;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Change {
-    /// An object, new or in the place of the one of its id.
+    /// Creates or replaces an object.
     Put {
         /// The object.
         object: AnyObject,
-        /// The version it takes the place of; None: there is none.
+        /// The expected version; None for a new object.
         seen: Option<Version>,
     },
-    /// A task moves on; the rest of it stays.
+    /// Updates only a task's progress.
     Progress {
-        /// Which.
+        /// The task's id.
         id: Bits,
-        /// The version that moves on.
+        /// The expected version.
         seen: Version,
-        /// How far.
+        /// The new progress.
         progress: Box<Progress>,
     },
-    /// An object goes.
+    /// Removes an object.
     Remove {
-        /// Of what.
+        /// The object's kind.
         kind: Kind,
-        /// Which.
+        /// The object's id.
         id: Bits,
-        /// The version that goes.
+        /// The expected version.
         seen: Version,
     },
-    /// Nothing changes, but an object must still be what the writer saw.
+    /// A precondition: an object that was only read must be unchanged.
     Require {
-        /// Of what.
+        /// The object's kind.
         kind: Kind,
-        /// Which.
+        /// The object's id.
         id: Bits,
-        /// The version that must be there.
+        /// The expected version.
         seen: Version,
     },
 }
 
-/// The number behind an id, whatever its kind; hexadecimal in JSON, where numbers end at 64 bits.
+/// The 128 bits of any id. A hexadecimal string in JSON, whose numbers are limited to 64 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Bits(pub u128);
 
@@ -65,7 +65,7 @@ impl<'de> Deserialize<'de> for Bits {
 }
 
 impl Change {
-    /// What it is about.
+    /// Kind and id of the affected object.
     pub(super) fn target(&self) -> (Kind, u128) {
         match self {
             Self::Put { object, .. } => (object.kind(), object.id_bits()),
@@ -83,13 +83,13 @@ impl Change {
     }
 }
 
-/// A transaction, on its way to be agreed on.
+/// A transaction proposed for consensus.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// All of them happen, or none.
+    /// Applied atomically.
     pub changes: Vec<Change>,
-    /// When it was made: objects carry it as their time.
+    /// The proposer's time, used for the objects' timestamps.
     pub at: Timestamp,
-    /// Only the leader of this term may carry it out; None: any.
+    /// If set, the proposal applies only when it is appended in this term.
     pub fence: Option<u64>,
 }

@@ -1,48 +1,48 @@
-//! Why a transaction does not happen.
+//! Errors of store transactions.
 
 use super::object::Kind;
 use super::proposer::ProposeError;
 use super::{MAX_BYTES, MAX_CHANGES};
 use crate::model::state::TaskState;
 
-/// Why a transaction was not carried out.
+/// Reasons why a transaction failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// There is no such object.
     #[error("{kind} {id} not found")]
     NotFound {
-        /// Its kind.
+        /// The object's kind.
         kind: Kind,
-        /// Its id, or what the user called it.
+        /// The id or name that was looked up.
         id: String,
     },
-    /// The object was changed since its writer looked.
+    /// The object changed after the writer read it.
     #[error("update out of sequence")]
     OutOfSequence,
     /// The transaction has too many changes.
-    #[error("a transaction has at most {MAX_CHANGES} changes")]
+    #[error("the transaction exceeds the limit of {MAX_CHANGES} changes")]
     TooManyChanges,
     /// The transaction is too large.
-    #[error("{bytes} bytes in one transaction: at most {MAX_BYTES} fit")]
+    #[error("the transaction has {bytes} bytes: the limit is {MAX_BYTES}")]
     TooManyBytes {
-        /// How large it would be.
+        /// The encoded size.
         bytes: usize,
     },
     /// An object cannot be written as JSON.
     #[error("write {kind} as JSON")]
     Encode {
-        /// Its kind.
+        /// The object's kind.
         kind: Kind,
-        /// Why.
+        /// The cause.
         source: serde_json::Error,
     },
-    /// The writer refuses, for a reason of its own, which is shown to the user.
+    /// The transaction's closure refused, with a message for the user.
     #[error("{0}")]
     Refused(String),
-    /// The changes do not fit what is there.
+    /// The changes conflict with the current state.
     #[error(transparent)]
     Rejected(Rejection),
-    /// The cluster cannot agree now.
+    /// Consensus failed.
     #[error(transparent)]
     Propose(ProposeError),
 }
@@ -62,53 +62,53 @@ impl From<ProposeError> for Error {
     }
 }
 
-/// Why changes do not fit what is there. Every replica comes to the same answer.
+/// A conflict with the current state. Deterministic: every replica rejects alike.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
 pub enum Rejection {
     /// Another writer came first.
     #[error("update out of sequence: {kind} {id} has changed")]
     OutOfSequence {
-        /// Of what.
+        /// The object's kind.
         kind: Kind,
-        /// Which.
+        /// The object's id.
         id: String,
     },
     /// An object with this id exists.
     #[error("{kind} {id} already exists")]
     Exists {
-        /// Of what.
+        /// The object's kind.
         kind: Kind,
-        /// Which.
+        /// The object's id.
         id: String,
     },
     /// An object of this kind has the name.
     #[error("{kind} {name} already exists")]
     NameTaken {
-        /// Of what.
+        /// The object's kind.
         kind: Kind,
         /// The name.
         name: String,
     },
-    /// A task would go back.
+    /// A task's state would move backwards.
     #[error("task {id} cannot go from {from} back to {to}")]
     TaskWentBack {
-        /// Which.
+        /// The task's id.
         id: String,
-        /// Where it is.
+        /// The current state.
         from: TaskState,
-        /// Where it would be.
+        /// The requested state.
         to: TaskState,
     },
     /// Another manager leads now.
     #[error("the leadership of term {term} has ended")]
     TermEnded {
-        /// The term in which the transaction was to happen.
+        /// The term to which the transaction was fenced.
         term: u64,
     },
 }
 
 impl Rejection {
-    /// Whether the same writer may succeed on what is there now.
+    /// Whether a retry on the current state may succeed.
     #[must_use]
     pub fn is_race(&self) -> bool {
         match self {

@@ -1,17 +1,17 @@
-//! Agrees alone: one replica, no log, no disk.
+//! A proposer without consensus: one replica, no log, no disk.
 
 use super::change::Proposal;
 use super::proposer::{Pending, ProposeError, Proposer};
 use super::replica::Replica;
 use crate::model::meta::Version;
 
-/// A cluster of one that forgets when it stops: for tests and simulation.
+/// Applies proposals directly in memory, for tests and simulation.
 pub struct Local {
     replica: Replica,
 }
 
 impl Local {
-    /// Feeds this replica.
+    /// Creates a proposer for this replica.
     #[must_use]
     pub fn new(replica: Replica) -> Self {
         Self { replica }

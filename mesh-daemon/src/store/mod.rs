@@ -1,18 +1,15 @@
-//! What the cluster agrees on: its objects, the same on all managers.
+//! The replicated object store of the managers.
 //!
-//! A [`Store`] is read by [`Store::view`], which costs nothing and never changes under its reader, and
-//! written by [`Store::update`]: a closure sees a view and collects changes, a [`Proposer`] (the
-//! cluster's log; [`Local`] in tests) has the cluster agree on them, and every manager's [`Replica`]
-//! applies them, each in the same way. A change carries the version that its writer saw; if another
-//! writer came first, the whole transaction is refused ("update out of sequence"), and `update` runs
-//! the closure again on what is there now. So no lock is held while managers talk, and transactions of
-//! several writers go to disk as one.
+//! [`Store::view`] returns a cheap, immutable view. [`Store::update`] runs a closure that collects changes; a
+//! [`Proposer`] (Raft, or [`Local`] in tests) commits them, and every manager's [`Replica`] applies them
+//! deterministically. Concurrency is optimistic: each change carries the version that its writer read. On a conflict
+//! the whole transaction is rejected ("update out of sequence") and `update` reruns the closure. So no lock is held
+//! during consensus, and concurrent transactions share a disk write.
 //!
-//! Controllers meet here and nowhere else. They follow a [`Watch`].
+//! Controllers communicate only through the store, by following a [`Watch`].
 //!
-//! Everything is bounded: a transaction ([`MAX_CHANGES`], [`MAX_BYTES`]), how often `update` tries again
-//! ([`MAX_TRIES`]), how far a watch may lag ([`WATCH_BATCHES`]); at that bound it is told to look at
-//! everything anew.
+//! Transaction size ([`MAX_CHANGES`], [`MAX_BYTES`]), retries ([`MAX_TRIES`]) and the lag of a watch
+//! ([`WATCH_BATCHES`]) are bounded.
 
 mod change;
 mod error;
@@ -48,22 +45,22 @@ pub use tx::Tx;
 pub use up_to_date::{is_current, node_matches, template};
 pub use watch::{Event, Transaction, Watch, WatchEvent};
 
-/// A transaction has at most so many changes.
+/// Maximum changes per transaction.
 pub const MAX_CHANGES: usize = 200;
-/// A transaction has at most so many bytes, written as JSON.
+/// Maximum size of a transaction, encoded as JSON.
 pub const MAX_BYTES: usize = 1536 * 1024;
-/// A transaction that others overtake is tried so often in all.
+/// Maximum attempts of a transaction that conflicts with others.
 pub const MAX_TRIES: u32 = 16;
-/// A watch may lag by so many transactions; then it is told to look at everything anew.
+/// Maximum lag of a watch, in transactions; beyond it the watch gets [`WatchEvent::Resync`].
 pub const WATCH_BATCHES: usize = 1024;
 
-/// A transaction that has happened is waited for so long to be seen in the views of this manager.
+/// Time to wait for the local replica to apply a committed transaction.
 pub const APPLY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// All tables at one moment. To keep one is cheap, and it never changes.
+/// An immutable view of all tables. Cheap to keep.
 pub type View = Arc<Tables>;
 
-/// The cluster's objects, to read and to write.
+/// Read and write access to the cluster's objects.
 #[derive(Clone)]
 pub struct Store {
     replica: Replica,
@@ -72,27 +69,26 @@ pub struct Store {
 }
 
 impl Store {
-    /// A store that reads this replica and has its changes agreed on by `proposer`, which must feed the
-    /// same replica.
+    /// Creates a store that reads `replica` and writes through `proposer`, which must apply to the same replica.
     #[must_use]
     pub fn new(replica: Replica, proposer: Arc<dyn Proposer>, clock: Clock) -> Self {
         Self { replica, proposer, clock }
     }
 
-    /// A store that nobody else shares: for tests and simulation.
+    /// An unreplicated store, for tests and simulation.
     #[must_use]
     pub fn local(clock: Clock) -> Self {
         let replica = Replica::default();
         Self::new(replica.clone(), Arc::new(Local::new(replica)), clock)
     }
 
-    /// The objects as this manager knows them: perhaps a moment behind the leader.
+    /// The local replica's state, which may lag behind the leader.
     #[must_use]
     pub fn view(&self) -> View {
         self.replica.view()
     }
 
-    /// The objects, with everything in that was acknowledged to anyone before this call.
+    /// A linearizable read: the view includes every write acknowledged before this call.
     ///
     /// # Errors
     ///
@@ -102,25 +98,23 @@ impl Store {
         Ok(self.view())
     }
 
-    /// A view, and everything that happens after it.
+    /// The current view, and a watch of all later transactions.
     #[must_use]
     pub fn watch(&self) -> (View, Watch) {
         self.replica.watch()
     }
 
-    /// Runs one transaction: when this returns, all of its changes are on the disks of most managers and
-    /// in the views of this one (unless it lags by more than [`APPLY_TIMEOUT`]), or none ever will be. The closure may run several times; what it
-    /// decides must come from `tx` alone.
+    /// Runs an atomic transaction. On success it is durable on a quorum and visible locally, unless this manager lags
+    /// by more than [`APPLY_TIMEOUT`]. The closure may run several times and must depend only on `tx`.
     ///
     /// # Errors
     ///
-    /// What the closure returns; why the changes are refused; why the cluster cannot agree now.
+    /// If the closure fails, the changes are rejected, or consensus fails. In the last case the outcome may be unknown.
     pub async fn update<R>(&self, run: impl Fn(&mut Tx) -> Result<R, Error>) -> Result<R, Error> {
         self.update_fenced(None, run).await
     }
 
-    /// As [`Store::update`], for controllers: the transaction is refused unless the leader of this term
-    /// carries it out, so that one who has lost leadership writes nothing more.
+    /// Like [`Store::update`], but fenced to a term, so that the controllers of a deposed leader cannot write.
     ///
     /// # Errors
     ///
@@ -136,7 +130,7 @@ impl Store {
             let mut tx = Tx::new(View::clone(&view));
             let result = match run(&mut tx) {
                 Ok(result) => result,
-                // It may have decided on what was: a manager may lag behind the leader.
+                // The closure may have failed on a stale view.
                 Err(_) if tries < MAX_TRIES && self.moved_on_from(&view).await? => {
                     tries += 1;
                     continue;
@@ -150,13 +144,13 @@ impl Store {
         }
     }
 
-    /// Whether there is anything newer in the cluster than in a view.
+    /// Whether the cluster has committed anything after `view`.
     async fn moved_on_from(&self, view: &View) -> Result<bool, Error> {
         Ok(self.fresh_view().await?.version() > view.version())
     }
 
-    /// Runs `run` for each item, in as few transactions as the bounds allow: changes of one item stay
-    /// together, those of several need not. Returns how many items were done before an error.
+    /// Runs `run` for each item, in as few transactions as the limits allow. The changes of one item are atomic; the
+    /// batch is not.
     ///
     /// # Errors
     ///
@@ -175,10 +169,10 @@ impl Store {
         Ok(())
     }
 
-    /// Has the cluster agree on nothing, in the term in which this manager leads. The log keeps the order in which it
-    /// was given proposals: when this returns, what was proposed in this term before has happened and is in the views
-    /// of this manager, or never will. So it settles a write whose end is unknown ([`Error::Propose`]). A view that is merely fresh would
-    /// not do: it may lack what lies in the log and is agreed on a moment later.
+    /// Commits an empty transaction in this leader's term, to settle a write with an unknown outcome
+    /// ([`Error::Propose`]). The log preserves order, so on return each earlier proposal of the term is either visible
+    /// locally or will never apply. A fresh view is not enough: it may lack an entry that is appended but commits a
+    /// moment later.
     ///
     /// # Errors
     ///
@@ -198,12 +192,12 @@ impl Store {
         }
         let proposal = Proposal { changes, at: self.clock.now(), fence };
         let version = match self.proposer.propose(proposal.clone()).await {
-            // A leader's own duties begin anew with the next one.
+            // Fenced writes are not retried: the next leader's controllers redo the work.
             Err(ProposeError::Interrupted) if fence.is_none() => self.retry(proposal).await?,
             other => other?,
         };
         if self.version() < version {
-            // It has happened; that this manager shows it is a courtesy, and a manager may be cut off.
+            // Already committed. Waiting for the local replica is best effort, since this manager may be partitioned.
             let _ = tokio::time::timeout(APPLY_TIMEOUT, self.replica.reached(version)).await;
         }
         Ok(())
@@ -216,8 +210,8 @@ impl Store {
     }
 }
 
-/// Runs items until the transaction is full, or one cannot be done: that is for the next transaction to say, so that
-/// those before it happen. Returns how many went in.
+/// Adds items until the transaction is full or an item fails, and returns their count. The next transaction reports the
+/// failure, so that the earlier items commit.
 fn fill<T>(tx: &mut Tx, items: &[T], run: &impl Fn(&mut Tx, &T) -> Result<(), Error>) -> Result<usize, Error> {
     for (at, item) in items.iter().enumerate() {
         let before = tx.clone();

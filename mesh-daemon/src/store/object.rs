@@ -1,4 +1,4 @@
-//! The one list of kinds of objects, and what a table must know of each.
+//! The list of object kinds, and the trait through which tables handle them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ macro_rules! for_each_kind {
 }
 pub(super) use for_each_kind;
 
-/// What other objects an object belongs to or uses: tables find it by these.
+/// A secondary index key: an object that the indexed object belongs to or uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
     /// A task of this service.
@@ -48,57 +48,57 @@ pub enum Key {
     Config(ConfigId),
 }
 
-/// What a table must know of its objects.
+/// An object that a table can store.
 pub trait Object: Clone + PartialEq + fmt::Debug + Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The type of its id.
     type Id: Copy + Ord + fmt::Display + fmt::Debug + std::hash::Hash + Send + Sync + 'static;
 
-    /// What it is.
+    /// The object's kind.
     const KIND: Kind;
 
     /// Whether no two objects may have the same name.
     const UNIQUE_NAMES: bool;
 
-    /// Its id.
+    /// The object's id.
     fn id(&self) -> Self::Id;
 
-    /// The id of this number.
+    /// Builds an id from its 128 bits.
     fn id_from(bits: u128) -> Self::Id;
 
-    /// The number behind an id.
+    /// The 128 bits of an id.
     fn id_bits(id: Self::Id) -> u128;
 
-    /// Its version and times.
+    /// The version and timestamps.
     fn meta(&self) -> &Meta;
 
-    /// To write them.
+    /// Mutable access to the version and timestamps.
     fn meta_mut(&mut self) -> &mut Meta;
 
-    /// What people call it; empty if nothing.
+    /// The object's name; may be empty.
     fn name(&self) -> &str;
 
-    /// What it belongs to and uses.
+    /// The object's secondary index keys.
     fn keys(&self) -> Vec<Key>;
 
-    /// Its table.
+    /// The table of this kind.
     fn table(tables: &Tables) -> &Table<Self>;
 
-    /// Its table, to write.
+    /// Mutable access to the table of this kind.
     fn table_mut(tables: &mut Tables) -> &mut Table<Self>;
 
-    /// This object as one of any kind.
+    /// Wraps the object in an [`AnyObject`].
     fn wrap(object: Arc<Self>) -> AnyObject;
 }
 
 macro_rules! kinds {
     ($($variant:ident, $object:ident, $id:ident, $word:literal, $table:ident;)*) => {
-        /// What an object is.
+        /// The kind of an object.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[serde(rename_all = "lowercase")]
         pub enum Kind { $(#[doc = concat!("A ", $word, ".")] $variant,)* }
 
         impl Kind {
-            /// The word for it.
+            /// The kind's name in messages.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$variant => $word,)* }
@@ -113,25 +113,25 @@ macro_rules! kinds {
         }
 
         impl AnyObject {
-            /// What it is.
+            /// The object's kind.
             #[must_use]
             pub const fn kind(&self) -> Kind {
                 match self { $(Self::$variant(_) => Kind::$variant,)* }
             }
 
-            /// The number behind its id.
+            /// The 128 bits of the object's id.
             #[must_use]
             pub fn id_bits(&self) -> u128 {
                 match self { $(Self::$variant(object) => object.id.to_u128(),)* }
             }
 
-            /// Its version and times.
+            /// The version and timestamps.
             #[must_use]
             pub fn meta(&self) -> &Meta {
                 match self { $(Self::$variant(object) => &object.meta,)* }
             }
 
-            /// The same object with another version and other times.
+            /// A copy with other metadata.
             pub(super) fn with_meta(&self, meta: Meta) -> Self {
                 match self { $(
                     Self::$variant(object) => Self::$variant(Arc::new($object { meta, ..(**object).clone() })),
@@ -148,7 +148,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// How shared objects are written: as what they share, with what a newer version wrote into them.
+/// Serde for `Arc<T>` that preserves the unknown fields written by newer versions.
 mod shared {
     use serde::de::Error as _;
     use serde::ser::Error as _;

@@ -1,4 +1,4 @@
-//! Has the cluster agree.
+//! The store's interface to consensus.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -7,60 +7,61 @@ use super::change::Proposal;
 use super::error::Rejection;
 use crate::model::meta::Version;
 
-/// An answer that takes time.
+/// A boxed future.
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Has the cluster agree on transactions, and feeds what it agreed on to the replica of this manager.
+/// Commits transactions and applies them to this manager's replica.
 pub trait Proposer: Send + Sync {
-    /// Has the cluster agree on a transaction; returns the version that it made.
+    /// Commits a transaction and returns the resulting version.
     fn propose(&self, proposal: Proposal) -> Pending<'_, Result<Version, ProposeError>>;
 
     /// Returns when the replica of this manager holds everything that was acknowledged before the call.
     fn barrier(&self) -> Pending<'_, Result<(), ProposeError>>;
 }
 
-/// Why the cluster does not agree.
+/// Reasons why a proposal failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// The transaction does not fit what is there.
+    /// The transaction conflicts with the current state.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// Too few managers answer. What was proposed may or may not happen later.
+    /// There is no quorum. The proposal may still commit later.
     #[error("the swarm does not have a leader: {needed} of {total} managers must answer, and {} {}", missing_names(missing), if missing.len() == 1 { "does not" } else { "do not" })]
     NoQuorum {
-        /// So many must answer.
+        /// The quorum size.
         needed: usize,
-        /// So many there are.
+        /// The number of voters.
         total: usize,
-        /// Those that do not: address and number.
+        /// Address and node id of each unreachable manager.
         missing: Vec<String>,
     },
-    /// Managers answer, but none led for as long as we waited. What was proposed may or may not happen
-    /// later.
-    #[error("the swarm has not agreed in {waited_ms} ms: its managers are electing a leader, or it is overloaded")]
+    /// The proposal timed out although managers answer. It may still commit later.
+    #[error(
+        "the swarm did not reach consensus within {waited_ms} ms: its managers are electing a leader, or it is overloaded"
+    )]
     Late {
-        /// How long we waited.
+        /// The time waited.
         waited_ms: u64,
     },
-    /// The leader was lost while it worked on this: it may or may not have happened.
-    #[error("the leader was lost while it worked on this: it may or may not have happened")]
+    /// The leader was lost during the request; the outcome is unknown.
+    #[error("the leader was lost during the request: the change may or may not have happened")]
     Interrupted,
     /// This manager has stopped, for this reason.
     #[error("this manager has stopped: {reason}")]
     Stopped {
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// So many transactions wait that another is not let in.
-    #[error("{limit} transactions wait already")]
+    /// Too many proposals are pending.
+    #[error("too many pending transactions: the limit is {limit}")]
     Overloaded {
-        /// How many may.
+        /// The maximum number of pending proposals.
         limit: usize,
     },
-    /// Managers do not understand each other.
-    #[error("the answer of the leader is not understood: {what}")]
+    /// The leader sent an unexpected reply.
+    #[error("unexpected reply from the leader: {what}")]
     Garbled {
-        /// What was wrong with it.
+        /// The reply.
         what: String,
     },
 }

@@ -1,4 +1,4 @@
-//! The tables of one manager, as its log feeds them.
+//! One manager's copy of the tables, updated from the Raft log.
 
 use std::io::{BufRead, Write};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,7 +13,7 @@ use super::watch::{Transaction, Watch, WatchEvent};
 use super::{View, WATCH_BATCHES};
 use crate::model::meta::Version;
 
-/// The tables of one manager. Only what carries out the log writes them.
+/// The tables of one manager. Only the state machine writes them.
 #[derive(Clone)]
 pub struct Replica {
     shared: Arc<Shared>,
@@ -37,7 +37,7 @@ impl Default for Replica {
 }
 
 impl Replica {
-    /// All objects as they are.
+    /// The current view.
     #[must_use]
     pub fn view(&self) -> View {
         Arc::clone(&self.shared.view.lock().unwrap_or_else(PoisonError::into_inner))
@@ -48,11 +48,11 @@ impl Replica {
         (Arc::clone(&view), Watch::new(self.shared.watch_events.subscribe()))
     }
 
-    /// Carries out what was agreed on. Replicas that are fed the same in the same order are equal.
+    /// Applies a committed proposal. Replicas that apply the same sequence are equal.
     ///
     /// # Errors
     ///
-    /// If the transaction does not fit what is there: then nothing changes, on any replica.
+    /// If the transaction conflicts with the current state; no replica changes.
     pub fn apply(&self, proposal: &Proposal) -> Result<Version, Rejection> {
         let mut view = self.shared.view.lock().unwrap_or_else(PoisonError::into_inner);
         let mut next = Tables::clone(&view);
@@ -64,7 +64,7 @@ impl Replica {
         Ok(version)
     }
 
-    /// Writes all objects, as JSON, one a line.
+    /// Writes all objects as JSON lines.
     ///
     /// # Errors
     ///
@@ -73,11 +73,11 @@ impl Replica {
         snapshot::save(view, writer)
     }
 
-    /// Puts all objects back that [`Replica::save`] wrote. After an error nothing has changed.
+    /// Replaces all objects by the output of [`Replica::save`]. On error nothing changes.
     ///
     /// # Errors
     ///
-    /// If reading fails, or what is read is not what was written.
+    /// If reading fails or the snapshot is invalid.
     pub fn restore(&self, reader: impl BufRead) -> Result<(), SnapshotError> {
         let tables = snapshot::load(reader)?;
         let version = tables.version();
@@ -87,16 +87,16 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns when this version is in.
+    /// Waits until this version is applied.
     pub(super) async fn reached(&self, version: Version) {
         let mut seen = self.shared.version.subscribe();
         // The sender lives as long as self.
         let _ = seen.wait_for(|at| *at >= version).await;
     }
 
-    /// Called with the view locked, so that notices come in the order of their transactions.
+    /// Called with the view locked, so that events are in transaction order.
     fn notify(&self, version: Version, watch_event: WatchEvent) {
-        let _ = self.shared.watch_events.send(watch_event); // it fails if nobody watches
+        let _ = self.shared.watch_events.send(watch_event); // fails only without watchers
         self.shared.version.send_replace(version);
     }
 }

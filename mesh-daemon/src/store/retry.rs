@@ -1,21 +1,21 @@
-//! Asks again for what was asked of a leader that was lost: so a planned change of leaders fails nobody's write.
+//! Retries proposals that a leader change interrupted, so that a leadership transfer fails no write.
 
 use super::change::{Change, Proposal};
 use super::object::AnyObject;
 use super::{Error, ProposeError, Rejection, Store, Tables};
 use crate::model::meta::Version;
 
-/// As often, before it is said that nobody knows.
+/// Retries before the outcome is reported as unknown.
 const MAX_ATTEMPTS: u32 = 3;
 
 impl Store {
-    /// Has the cluster agree on what it may have agreed on already. It happens once at most, for each change names the version
-    /// that it takes the place of.
+    /// Resends a proposal that may already be committed. It applies at most once, because each change carries its
+    /// expected version.
     pub(super) async fn retry(&self, proposal: Proposal) -> Result<Version, Error> {
         for _ in 0..MAX_ATTEMPTS {
             match self.proposer.propose(proposal.clone()).await {
                 Err(ProposeError::Interrupted) => {}
-                // By itself, or by another writer.
+                // The conflict is either with the first attempt or with another writer.
                 Err(ProposeError::Rejected(Rejection::OutOfSequence { .. } | Rejection::Exists { .. })) => {
                     let view = self.fresh_view().await?;
                     if is_committed(&view, &proposal) {
@@ -30,7 +30,7 @@ impl Store {
     }
 }
 
-/// Whether all that a transaction writes is there as it left it. What others have changed since says nothing.
+/// Whether the view contains all writes of the proposal. False if others have changed the objects since.
 fn is_committed(view: &Tables, proposal: &Proposal) -> bool {
     proposal.changes.iter().all(|change| {
         let (kind, id) = change.target();
@@ -47,7 +47,7 @@ fn is_committed(view: &Tables, proposal: &Proposal) -> bool {
     })
 }
 
-/// Whether an object is what was written, but for its version and times.
+/// Compares two objects, ignoring versions and timestamps.
 fn is_same(written: &AnyObject, there: &AnyObject) -> bool {
     let mut written = written.with_meta(there.meta().clone());
     if let (AnyObject::Service(written), AnyObject::Service(there)) = (&mut written, there) {

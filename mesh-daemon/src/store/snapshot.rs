@@ -1,4 +1,4 @@
-//! All objects as a text: a line that says what it is, then an object a line.
+//! The snapshot format: a header line, then one JSON object per line.
 
 use std::io::{self, BufRead, Write};
 
@@ -19,30 +19,30 @@ struct Header {
     objects: usize,
 }
 
-/// Why objects cannot be written or put back.
+/// Errors of saving or restoring a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// They cannot be written.
+    /// Writing failed.
     #[error("write a snapshot")]
     Write(#[source] io::Error),
-    /// They cannot be read.
+    /// Reading failed.
     #[error("read a snapshot")]
     Read(#[source] io::Error),
-    /// A line is not what was written.
-    #[error("line {line} of the snapshot is not what was written there")]
+    /// A line cannot be parsed.
+    #[error("line {line} of the snapshot is invalid")]
     Line {
-        /// Which, from 1.
+        /// The line number, from 1.
         line: usize,
-        /// Why.
+        /// The cause.
         source: serde_json::Error,
     },
     /// A later version of mesh wrote it.
     #[error("the snapshot has format {format}: this version reads {FORMAT}")]
     Format {
-        /// What it has.
+        /// The snapshot's format.
         format: u32,
     },
-    /// All nodes of its cluster read what this version does not.
+    /// The cluster format is newer than this version supports.
     #[error(
         "its swarm has format {format}, and this version of meshd reads up to {}: start a newer one",
         format::FORMAT
@@ -54,13 +54,13 @@ pub enum SnapshotError {
     /// Objects are missing.
     #[error("the snapshot ends after {found} of {expected} objects")]
     Short {
-        /// So many are there.
+        /// The number of objects read.
         found: usize,
-        /// So many were written.
+        /// The number in the header.
         expected: usize,
     },
-    /// Two objects cannot both be.
-    #[error("the snapshot contradicts itself")]
+    /// Two objects conflict.
+    #[error("the snapshot is inconsistent")]
     Contradiction(#[source] Rejection),
 }
 

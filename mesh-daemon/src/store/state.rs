@@ -1,4 +1,4 @@
-//! All tables, and how a transaction changes them: the same on every replica.
+//! All tables, and the deterministic application of a transaction to them.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::model::task::Task;
 
 macro_rules! tables {
     ($($variant:ident, $object:ident, $id:ident, $word:literal, $table:ident;)*) => {
-        /// Every object of the cluster. A copy shares what has not changed since.
+        /// Every object of the cluster. Clones share unchanged data.
         #[derive(Clone, Default)]
         pub struct Tables {
             version: Version,
@@ -42,26 +42,26 @@ macro_rules! tables {
                 )* }
             }
 
-            /// Takes an object of any kind out.
+            /// Removes an object of any kind.
             fn take(&mut self, kind: Kind, id: u128) -> Option<AnyObject> {
                 match kind { $(
                     Kind::$variant => self.$table.take($object::id_from(id)).map(AnyObject::$variant),
                 )* }
             }
 
-            /// Puts an object of any kind.
+            /// Inserts or replaces an object of any kind.
             pub(super) fn put(&mut self, object: AnyObject) -> Result<(), Rejection> {
                 match object { $(
                     AnyObject::$variant(object) => self.$table.put(object).map(drop),
                 )* }
             }
 
-            /// Every object, those first that others name.
+            /// Every object, referenced kinds first.
             pub(super) fn all(&self) -> impl Iterator<Item = AnyObject> {
                 std::iter::empty()$(.chain(self.$table.iter().cloned().map(AnyObject::$variant)))*
             }
 
-            /// How an id of this kind is written.
+            /// Formats an id of this kind.
             pub(super) fn id_text(kind: Kind, id: u128) -> String {
                 match kind { $(Kind::$variant => $object::id_from(id).to_string(),)* }
             }
@@ -71,13 +71,13 @@ macro_rules! tables {
 for_each_kind!(tables);
 
 impl Tables {
-    /// The version of the last transaction that is in.
+    /// The version of the last applied transaction.
     #[must_use]
     pub fn version(&self) -> Version {
         self.version
     }
 
-    /// The cluster: there is one, from the moment it was made.
+    /// The cluster object; None before the bootstrap.
     #[must_use]
     pub fn cluster(&self) -> Option<&Arc<Cluster>> {
         self.clusters.iter().next()
@@ -87,15 +87,14 @@ impl Tables {
         Self { version, ..Self::default() }
     }
 
-    /// Carries a transaction out, or nothing of it. Depends on nothing but the tables and the
-    /// transaction.
+    /// Applies a transaction atomically. Depends only on the tables and the proposal.
     pub(super) fn apply(&mut self, proposal: &Proposal) -> Result<Vec<Event>, Rejection> {
         for change in &proposal.changes {
             self.check(change)?;
         }
         let mut next = self.clone();
         next.version = Version(self.version.0 + 1);
-        // What changes goes out first: the order of changes does not matter to names.
+        // Remove all affected objects first, so that name conflicts do not depend on the order of changes.
         let before: Vec<_> = proposal.changes.iter().map(|change| next.take_out(change)).collect();
         let mut events = Vec::with_capacity(proposal.changes.len());
         for (change, before) in proposal.changes.iter().zip(before) {
@@ -152,7 +151,7 @@ impl Tables {
     }
 }
 
-/// The states of a task only grow, observed and wanted.
+/// A task's observed and desired states are monotonic.
 fn only_grows(before: &Task, after: &Task) -> Result<(), Rejection> {
     let observed = (before.status.state, after.status.state);
     let wanted = (before.desired_state, after.desired_state);
@@ -162,13 +161,13 @@ fn only_grows(before: &Task, after: &Task) -> Result<(), Rejection> {
     }
 }
 
-/// The object as it goes in: with its version and times, and a service with the version of its spec.
+/// Sets an object's version and timestamps, and a service's spec version.
 fn stamp(object: &AnyObject, before: Option<&AnyObject>, version: Version, at: Timestamp) -> AnyObject {
     let created_at = before.map_or(at, |before| before.meta().created_at);
     let unknown = object.meta().unknown.clone();
     let mut object = object.with_meta(Meta { version, created_at, updated_at: at, unknown });
     if let AnyObject::Service(service) = &mut object {
-        // Managers of all versions come to the same answer.
+        // Compare unknown fields too, so that managers of all versions decide alike.
         let same = matches!(before, Some(AnyObject::Service(before))
             if before.spec == service.spec && before.meta.unknown.of("spec") == service.meta.unknown.of("spec"));
         if !same {

@@ -1,4 +1,4 @@
-//! One table: the objects of a kind, found by id, by name, and by what they belong to and use.
+//! A table: the objects of one kind, indexed by id, name and secondary keys.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use super::error::Rejection;
 use super::object::{Key, Object};
 use crate::model::id::DIGITS;
 
-/// The objects of a kind. A copy shares what has not changed since.
+/// The objects of one kind. Clones share unchanged data.
 #[derive(Clone)]
 pub struct Table<T: Object> {
     objects: OrdMap<T::Id, Arc<T>>,
@@ -46,14 +46,14 @@ impl<T: Object> Table<T> {
         self.objects.values()
     }
 
-    /// Objects of this name, whatever the case of its letters: at most one, unless they are nodes.
+    /// Objects with this name, ignoring case: at most one, unless they are nodes.
     pub fn by_name(&self, name: &str) -> impl Iterator<Item = &Arc<T>> {
         let name = name.to_lowercase();
         let range = (name.clone(), T::id_from(0))..=(name, T::id_from(u128::MAX));
         self.names.range(range).filter_map(|(_, id)| self.objects.get(id))
     }
 
-    /// The object of this name, whatever the case of its letters; the first if several have it.
+    /// The first object with this name, ignoring case.
     #[must_use]
     pub fn named(&self, name: &str) -> Option<&Arc<T>> {
         self.by_name(name).next()
@@ -67,13 +67,13 @@ impl<T: Object> Table<T> {
             .map(|(_, object)| object)
     }
 
-    /// Objects that belong to or use this one.
+    /// Objects with this secondary key.
     pub fn by_key(&self, key: Key) -> impl Iterator<Item = &Arc<T>> {
         let range = (key, T::id_from(0))..=(key, T::id_from(u128::MAX));
         self.keys.range(range).filter_map(|(_, id)| self.objects.get(id))
     }
 
-    /// Puts an object, in the place of the one of its id; returns that.
+    /// Inserts an object and returns the one that it replaces.
     pub(super) fn put(&mut self, object: Arc<T>) -> Result<Option<Arc<T>>, Rejection> {
         let id = object.id();
         let name = object.name().to_lowercase();
@@ -89,7 +89,7 @@ impl<T: Object> Table<T> {
         Ok(before)
     }
 
-    /// Takes an object out.
+    /// Removes an object.
     pub(super) fn take(&mut self, id: T::Id) -> Option<Arc<T>> {
         let object = self.objects.remove(&id)?;
         self.names.remove(&(object.name().to_lowercase(), id));
@@ -100,7 +100,7 @@ impl<T: Object> Table<T> {
     }
 }
 
-/// The first and the last number whose digits begin so; None if none does.
+/// The inclusive range of ids with this prefix; None if there is none.
 fn ids_with_prefix(prefix: &str) -> Option<(u128, u128)> {
     if prefix.len() > DIGITS || prefix.starts_with('+') {
         return None;
@@ -110,7 +110,7 @@ fn ids_with_prefix(prefix: &str) -> Option<(u128, u128)> {
         return None;
     }
     let rest = u32::try_from(DIGITS - prefix.len()).ok()?;
-    // 36 to the power of 25 is more than 128 bits hold, and the range of an empty prefix is all.
+    // 36^25 overflows 128 bits: the empty prefix matches all ids.
     let Some(width) = 36u128.checked_pow(rest) else {
         return Some((0, u128::MAX));
     };

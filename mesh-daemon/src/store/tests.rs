@@ -16,7 +16,7 @@ use crate::model::service::{Service, ServiceMode, ServiceSpec};
 use crate::model::state::TaskState;
 use crate::model::task::{NetworkAttachmentSpec, Task, TaskSpec};
 
-/// A clock that moves by a second whenever it is looked at.
+/// A clock that advances by a second on each read.
 fn store() -> Store {
     let seconds = AtomicI64::new(0);
     let tick = move || Timestamp::from_second(seconds.fetch_add(1, Ordering::Relaxed)).unwrap();
@@ -195,7 +195,7 @@ async fn a_batch_cuts_itself_along_the_bound_of_bytes_too() {
     store.batch(None, &numbers, |tx, number| tx.create(secret(*number, 499 * 1024))).await.unwrap();
     assert_eq!((store.view().secrets().len(), store.version().0), (4, 2));
     let error = store.update(|tx| tx.create(secret(9, 1200 * 1024))).await.unwrap_err();
-    assert!(error.to_string().ends_with("bytes in one transaction: at most 1572864 fit"), "{error}");
+    assert!(error.to_string().ends_with("bytes: the limit is 1572864"), "{error}");
 }
 
 #[tokio::test]
@@ -324,8 +324,8 @@ async fn a_snapshot_brings_everything_back_and_says_what_is_wrong_with_it() {
     let rows = [
         (text.lines().next().unwrap().to_owned(), "the snapshot ends after 0 of 2 objects"),
         (text.replace("\"format\":1", "\"format\":2"), "the snapshot has format 2: this version reads 1"),
-        (text[..text.len() - 3].to_owned(), "line 3 of the snapshot is not what was written there"),
-        (String::new(), "line 1 of the snapshot is not what was written there"),
+        (text[..text.len() - 3].to_owned(), "line 3 of the snapshot is invalid"),
+        (String::new(), "line 1 of the snapshot is invalid"),
     ];
     for (broken, message) in rows {
         assert_eq!(replica.restore(broken.as_bytes()).unwrap_err().to_string(), message);
@@ -407,8 +407,8 @@ fn take(tx: &mut Tx, step: &Step) -> Result<(), Error> {
 }
 
 proptest! {
-    /// Two replicas that carry out the same are equal; so is one that was put back half way; and what a
-    /// transaction sees while it is made is what comes of it.
+    /// Replicas that apply the same proposals are equal, even after a restore halfway; and a transaction's own reads
+    /// match its result.
     #[test]
     fn replicas_agree(transactions in prop::collection::vec(prop::collection::vec(step(), 0..6), 0..20), half in 0..20usize) {
         let (leader, follower, late) = (Replica::default(), Replica::default(), Replica::default());
@@ -456,10 +456,10 @@ fn unstamped(objects: Vec<AnyObject>) -> Vec<AnyObject> {
     objects.into_iter().map(clear).collect()
 }
 
-/// A leader that is lost with its answers: the first transactions, some of which happen.
+/// A proposer that loses the replies to the first transactions, some of which commit.
 struct Losing {
     local: Local,
-    /// Whether each of them happens.
+    /// Whether each of them commits.
     lost: std::sync::Mutex<Vec<bool>>,
 }
 
@@ -509,7 +509,7 @@ async fn a_write_whose_leader_is_lost_happens_once() {
             continue;
         }
         assert_eq!(store.version().0, 1, "it happened once");
-        // A change, and that something goes.
+        // An update and a removal.
         for change in [true, false] {
             proposer.lost.lock().unwrap().push(true);
             let before = store.version().0;

@@ -1,4 +1,4 @@
-//! A transaction while its writer makes it.
+//! A transaction under construction.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::{MAX_BYTES, MAX_CHANGES, View};
 use crate::model::format;
 use crate::model::meta::Version;
 
-/// A transaction: reads see its own writes, nobody else does.
+/// A transaction. Its writes are visible only to its own reads until it commits.
 #[derive(Clone)]
 pub struct Tx {
     base: View,
@@ -37,7 +37,7 @@ impl Tx {
     ///
     /// # Errors
     ///
-    /// If its id or name is taken; at a bound of transactions.
+    /// If its id or name is taken, or the transaction is full.
     pub fn create<T: Object>(&mut self, object: T) -> Result<(), Error> {
         let id = object.id();
         if T::table(&self.tables).get(id).is_some() {
@@ -46,12 +46,11 @@ impl Tx {
         self.put(object)
     }
 
-    /// Puts an object in the place of the one of its id. That must be the one whose copy was changed: a
-    /// version that is no longer there is refused.
+    /// Replaces an object. Its version must match the stored one.
     ///
     /// # Errors
     ///
-    /// If there is none, if it has changed since, if its name is taken; at a bound of transactions.
+    /// If the object is missing or has changed, its name is taken, or the transaction is full.
     pub fn update<T: Object>(&mut self, object: T) -> Result<(), Error> {
         let there = self.find::<T>(object.id())?;
         if there.meta().version != object.meta().version {
@@ -71,11 +70,11 @@ impl Tx {
         self.put(object)
     }
 
-    /// Takes the object of this id out.
+    /// Removes an object.
     ///
     /// # Errors
     ///
-    /// If there is none; at a bound of transactions.
+    /// If the object is missing, or the transaction is full.
     pub fn remove<T: Object>(&mut self, id: T::Id) -> Result<(), Error> {
         self.find::<T>(id)?;
         T::table_mut(&mut self.tables).take(id);
@@ -89,12 +88,11 @@ impl Tx {
         }
     }
 
-    /// Has the transaction refused if the object of this id changes before it happens: for decisions
-    /// that rest on an object which is only read.
+    /// Makes the commit conditional on an object being unchanged. For decisions based on an object that is only read.
     ///
     /// # Errors
     ///
-    /// If there is none; at a bound of transactions.
+    /// If the object is missing, or the transaction is full.
     pub fn require<T: Object>(&mut self, id: T::Id) -> Result<(), Error> {
         self.find::<T>(id)?;
         let id = T::id_bits(id);
@@ -107,11 +105,11 @@ impl Tx {
         }
     }
 
-    /// Refuses unless the object of this id has this version: what a user of the API saw.
+    /// Checks an object's version against the one that an API client sent.
     ///
     /// # Errors
     ///
-    /// If there is none, or its version is another.
+    /// If the object is missing or has another version.
     pub fn expect_version<T: Object>(&self, id: T::Id, version: Version) -> Result<(), Error> {
         if self.find::<T>(id)?.meta().version == version { Ok(()) } else { Err(Error::OutOfSequence) }
     }
@@ -138,7 +136,7 @@ impl Tx {
         self.record(self.progress(&object).unwrap_or(Change::Put { object, seen }))
     }
 
-    /// The short form of a change, if it only moves a task on and all managers read that.
+    /// The compact form of a change that only advances a task, if the cluster format allows it.
     fn progress(&self, object: &AnyObject) -> Option<Change> {
         let AnyObject::Task(task) = object else { return None };
         self.base.cluster().filter(|cluster| cluster.format >= format::PROGRESS)?;
@@ -152,7 +150,7 @@ impl Tx {
         self.base.get(kind, id).as_ref().map(AnyObject::meta).map(|meta| meta.version)
     }
 
-    /// Adds a change, in the place of an earlier one of the same object.
+    /// Adds a change, replacing an earlier change of the same object.
     fn record(&mut self, change: Change) -> Result<(), Error> {
         let bytes = self.bytes + size(&change)?;
         if bytes > MAX_BYTES {

@@ -1,4 +1,4 @@
-//! Whether a task is what its service asks for now: who updates a service asks that, and who waits for an update.
+//! Whether a task matches its service's current spec. Used by the updater and by callers that wait for an update.
 
 use super::Tables;
 use crate::model::constraint::Constraint;
@@ -6,15 +6,15 @@ use crate::model::node::Node;
 use crate::model::service::{Port, PublishMode, Service};
 use crate::model::task::{Task, TaskSpec};
 
-/// What the service's tasks are made from, with the networks where they are read.
+/// The spec for the service's tasks, with the service's effective networks.
 #[must_use]
 pub fn template(service: &Service) -> TaskSpec {
     let networks = service.spec.networks().to_vec();
     TaskSpec { networks, ..service.spec.task.clone() }
 }
 
-/// Whether a task is what the service wants now. Where it may run is no part of what it is, as long as
-/// it runs where it may; nor are the ports of all nodes, which the packet path changes without it.
+/// Whether a task is up to date. A placement change is ignored while the task's node still meets the constraints.
+/// Ingress ports are ignored too, since the data path changes them without a restart.
 #[must_use]
 pub fn is_current(view: &Tables, service: &Service, task: &Task) -> bool {
     if task.spec_version == service.spec_version {
@@ -36,7 +36,7 @@ pub fn is_current(view: &Tables, service: &Service, task: &Task) -> bool {
         ports.iter().filter(|port| port.publish_mode == PublishMode::Host).cloned().collect()
     };
     let has = task.endpoint.as_ref().map(|endpoint| host_ports(&endpoint.spec.ports));
-    // Ports lead to it by a network from which answers come back.
+    // Published ports need a non-internal network, or replies cannot return.
     let leads_out = |id| view.networks().get(id).is_none_or(|network| !network.spec.internal);
     let is_reached = !service.publishes() || task.networks.iter().any(|network| leads_out(network.network_id));
     same && placed && is_reached && has.is_none_or(|has| has == host_ports(&service.spec.endpoint.ports))

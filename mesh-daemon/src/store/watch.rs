@@ -1,4 +1,4 @@
-//! Follows the store: what every transaction did, in order.
+//! Watches: the events of every transaction, in order.
 
 use std::sync::Arc;
 
@@ -7,24 +7,24 @@ use tokio::sync::broadcast;
 use super::View;
 use super::object::AnyObject;
 
-/// What happened to an object.
+/// A change of one object.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// It was made.
+    /// The object was created.
     Created(AnyObject),
-    /// It was changed.
+    /// The object was updated.
     Changed {
-        /// What it was.
+        /// The old value.
         before: AnyObject,
-        /// What it is.
+        /// The new value.
         after: AnyObject,
     },
-    /// It is gone.
+    /// The object was removed.
     Removed(AnyObject),
 }
 
 impl Event {
-    /// The object: as it is, or was before it went.
+    /// The new value, or the last value of a removed object.
     #[must_use]
     pub fn object(&self) -> &AnyObject {
         match self {
@@ -33,25 +33,24 @@ impl Event {
     }
 }
 
-/// What one transaction did.
+/// An applied transaction.
 pub struct Transaction {
-    /// All objects after it.
+    /// The view after the transaction.
     pub view: View,
-    /// What happened, in no order.
+    /// The changes, in no particular order.
     pub events: Vec<Event>,
 }
 
-/// What a watch says.
+/// An item of a [`Watch`].
 #[derive(Clone)]
 pub enum WatchEvent {
-    /// A transaction happened, right after the one before.
+    /// The next transaction, without a gap.
     Transaction(Arc<Transaction>),
-    /// Transactions were missed, or the tables were put back from a snapshot: take a new view, and look
-    /// at everything.
+    /// Transactions were missed, or a snapshot was restored: take a new view and reconcile everything.
     Resync,
 }
 
-/// Follows the store.
+/// A subscription to the store's transactions.
 pub struct Watch {
     receiver: broadcast::Receiver<WatchEvent>,
 }
@@ -61,7 +60,7 @@ impl Watch {
         Self { receiver }
     }
 
-    /// What happened next; None when the store is gone.
+    /// Waits for the next event; None when the store is dropped.
     pub async fn next(&mut self) -> Option<WatchEvent> {
         match self.receiver.recv().await {
             Ok(watch_event) => Some(watch_event),
@@ -70,7 +69,7 @@ impl Watch {
         }
     }
 
-    /// What has happened already, without waiting; None if there is nothing new.
+    /// The next event, if one is queued.
     pub fn try_next(&mut self) -> Option<WatchEvent> {
         match self.receiver.try_recv() {
             Ok(watch_event) => Some(watch_event),
@@ -79,7 +78,7 @@ impl Watch {
         }
     }
 
-    /// Who missed some gets the rest too, but a view taken now has them in: they are skipped.
+    /// Skips the queued events, which a new view already includes.
     fn resync(&mut self) -> WatchEvent {
         self.receiver = self.receiver.resubscribe();
         WatchEvent::Resync

@@ -386,7 +386,7 @@ fn raft_a_manager_whose_disk_hangs_does_not_count_when_another_is_to_go() {
         world.disks[&3].slow(1 << 32);
         for asked in [1, 3] {
             let refused = world.up[&asked].raft.keeps_quorum_without(2, Duration::from_secs(1)).await.unwrap_err();
-            assert!(refused.to_string().contains("whose disk takes no write"), "{refused}");
+            assert!(refused.to_string().contains("whose disk is not responding"), "{refused}");
         }
         world.up[&1].raft.demote(2).await.unwrap_err();
         world.up[&1].raft.demote(3).await.unwrap();

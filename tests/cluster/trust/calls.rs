@@ -27,7 +27,7 @@ async fn a_session_begins_with_a_hello_and_goes_both_ways() {
     assert!(matches!(down.next().await, Some(Ok(ManagerMessage::Welcome { .. }))));
     assert_eq!(down.next().await, Some(Ok(ManagerMessage::StatusesTaken(9))));
     let without = world.link(&member).session(stream::iter([statuses]), WAIT_TIMEOUT).await.err().unwrap();
-    assert_eq!(without, RpcError::new(Code::InvalidArgument, "a session begins with a hello"));
+    assert_eq!(without, RpcError::new(Code::InvalidArgument, "the first message of a session must be Hello"));
 }
 
 #[tokio::test]
@@ -36,7 +36,7 @@ async fn a_node_comes_to_its_invitation_and_to_no_others() {
     let (member, other) = (world.join(Role::Worker).await, world.join(Role::Worker).await);
     let invited = world.relays.invite(member.node).unwrap();
     let number = invited.number();
-    let gone = RpcError::new(Code::NotFound, "no such invitation, or no longer");
+    let gone = RpcError::new(Code::NotFound, "the stream invitation is unknown or has expired");
     for (who, number) in [(&other, number), (&member, number + 1)] {
         let refused = world.link(who).relay(number, pieces([]), WAIT_TIMEOUT).await.err().unwrap();
         assert_eq!(refused, gone);

@@ -107,7 +107,7 @@ async fn the_next_address_is_asked_when_one_does_not_answer() {
     assert!(error.is_transient(), "{error}");
     assert_eq!(
         join(&tcp(), &[], &token, "", None, &clock, wait).await.unwrap_err().to_string(),
-        "no address of a manager to join at"
+        "no manager address to join"
     );
 }
 

@@ -127,7 +127,7 @@ fn a_daemon_starts_over_torn_files_and_on_a_full_disk() {
     // A log that cannot be read: nothing is begun anew by itself. A backup takes its place.
     meanwhile(&mut nodes, |folder| std::fs::write(folder.join("raft.redb"), "").unwrap());
     assert_eq!(info(&nodes, "{{.Swarm.LocalNodeState}}"), "error");
-    assert!(info(&nodes, "{{.Swarm.Error}}").ends_with("join anew"), "{}", info(&nodes, "{{.Swarm.Error}}"));
+    assert!(info(&nodes, "{{.Swarm.Error}}").ends_with("join again"), "{}", info(&nodes, "{{.Swarm.Error}}"));
     assert!(nodes.nodes[0].refused(&["swarm", "leave"]).unwrap().contains("raft.redb is damaged: it is empty"));
     nodes.docker(0, &["image", "prune", "-f"]).unwrap();
     let address = nodes.nodes[0].host.ip4.to_string();

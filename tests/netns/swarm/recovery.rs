@@ -95,7 +95,7 @@ fn a_swarm_is_begun_again_from_its_backup_and_its_workers_come_by_themselves() {
         nodes.nodes[0].meshctl_command(&arguments).unwrap().input(key.as_bytes()).attempt().unwrap()
     };
     let said = restore(&[], "");
-    assert!(said.stderr.contains("sealed by the unlock key of its swarm"), "{said}");
+    assert!(said.stderr.contains("provide the unlock key of its swarm"), "{said}");
     let wrong = format!("SWMKEY-1-{}", "A".repeat(43));
     assert!(restore(&["--unlock"], &wrong).stderr.contains("invalid key provided"));
     assert!(nodes.nodes[0].refused(&["node", "ls"]).unwrap().contains("This node is not a swarm manager"));

@@ -1,8 +1,7 @@
-//! Seals what managers keep on disk: entries of the log, snapshots, votes.
+//! Encryption at rest for a manager's Raft log entries, snapshots and votes.
 //!
-//! AES-256-GCM. Each [`Cipher`] draws a salt of its own and seals with a key derived from the data key and
-//! that salt, so that its nonce can be a plain counter: there is no number of messages after which random
-//! nonces of one key would meet. Never touches a file: where data keys lie is `key_files`'s part.
+//! AES-256-GCM. Each [`Cipher`] derives its key from the data key and a random salt, so the nonce can be a counter and
+//! the collision limit of random nonces does not apply. Does no I/O: `key_files` stores the data keys.
 //!
 //! A sealed value is `1 | key id (4) | salt (16) | counter (8) | ciphertext | tag (16)`.
 
@@ -19,37 +18,35 @@ const FORMAT: u8 = 1;
 const SALT: usize = 16;
 const HEAD: usize = 1 + 4 + SALT + 8;
 const TAG: usize = 16;
-/// How many data keys a cipher opens with: the current one, and those that a rotation has not yet
-/// replaced everywhere.
+/// Maximum number of data keys: the current one, plus older ones whose data is not yet re-encrypted.
 pub const MAX_DATA_KEYS: usize = 4;
-/// Derived keys that are kept at hand for opening. A log that many starts of the daemon wrote has more
-/// salts; they are derived again, which costs microseconds.
+/// Size of the cache of derived keys. Each start of the daemon adds a salt to the log; a cache miss costs microseconds.
 const MAX_DERIVED: usize = 16;
 
-/// Why something was not sealed or opened.
+/// Errors of encryption and decryption.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum CipherError {
     /// The system's source of randomness failed.
-    #[error("the system has no randomness to give")]
+    #[error("the system's random number generator failed")]
     Randomness,
-    /// The bytes are too few for a sealed value, or begin with another format's number.
-    #[error("not a sealed value: {0} bytes that do not begin as one")]
+    /// The input is too short or has an unknown format byte.
+    #[error("not an encrypted value: {0} bytes without a valid header")]
     Format(usize),
-    /// None of the keys at hand sealed this.
-    #[error("sealed with key {0:08x}, which is not among the keys of this node")]
+    /// The value was encrypted with a key that this node lacks.
+    #[error("encrypted with key {0:08x}, which this node does not have")]
     UnknownKey(u32),
-    /// The bytes were changed, or belong to another place.
-    #[error("sealed value does not open: it was damaged, or moved from another place")]
+    /// Authentication failed: the value was modified, or has another context.
+    #[error("decryption failed: the value is damaged or belongs to another record")]
     Damaged,
     /// More keys than [`MAX_DATA_KEYS`].
-    #[error("more than {MAX_DATA_KEYS} data keys: what the oldest sealed must be sealed anew first")]
+    #[error("more than {MAX_DATA_KEYS} data keys: data under the oldest key must be re-encrypted first")]
     TooManyKeys,
     /// A cipher needs one key at least.
     #[error("no data key")]
     NoKey,
 }
 
-/// The key under which a manager's data lies on disk. Its bytes are shown to nobody by `Debug`.
+/// A manager's data encryption key (SwarmKit's DEK). `Debug` prints only its id.
 #[derive(Clone, PartialEq, Eq)]
 pub struct DataKey([u8; 32]);
 
@@ -57,14 +54,14 @@ impl DataKey {
     /// A new random key.
     ///
     /// # Errors
-    /// If the system has no randomness to give.
+    /// If the random number generator fails.
     pub fn generate() -> Result<Self, CipherError> {
         let mut bytes = [0; 32];
         rand::fill(&mut bytes).map_err(|_| CipherError::Randomness)?;
         Ok(Self(bytes))
     }
 
-    /// The key of these bytes.
+    /// Wraps raw key bytes.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
@@ -73,7 +70,7 @@ impl DataKey {
         &self.0
     }
 
-    /// What names the key in sealed values and in messages. Says nothing about the key.
+    /// Identifies the key in sealed values and messages, without revealing it.
     pub fn id(&self) -> u32 {
         let mut named = b"mesh data key".to_vec();
         named.extend_from_slice(&self.0);
@@ -99,14 +96,14 @@ impl std::fmt::Debug for DataKey {
     }
 }
 
-/// Seals with the newest data key, opens with any of those at hand.
+/// Encrypts with the newest data key and decrypts with any of them.
 #[derive(Debug)]
 pub struct Cipher {
     ring: ArcSwap<Ring>,
     opened: Mutex<VecDeque<Derived>>,
 }
 
-/// The data keys, newest first, and what seals now.
+/// The data keys, newest first, and the current encryption state.
 #[derive(Debug)]
 struct Ring {
     keys: Vec<DataKey>,
@@ -123,29 +120,29 @@ struct Derived {
 }
 
 impl Cipher {
-    /// Seals with the first of the keys, and opens with all of them.
+    /// Creates a cipher that encrypts with the first key.
     ///
     /// # Errors
-    /// If there are no keys or too many, or the system has no randomness to give.
+    /// If there are no keys or too many, or the random number generator fails.
     pub fn new(keys: Vec<DataKey>) -> Result<Self, CipherError> {
         Ok(Self { ring: ArcSwap::from_pointee(Ring::new(keys)?), opened: Mutex::default() })
     }
 
-    /// Goes over to other keys: what is sealed from now on is sealed with the first of them.
+    /// Replaces the keys. New values are encrypted with the first.
     ///
     /// # Errors
-    /// As [`Cipher::new`]; then nothing has changed.
+    /// As [`Cipher::new`]; the old keys stay in use.
     pub fn replace_keys(&self, keys: Vec<DataKey>) -> Result<(), CipherError> {
         self.ring.store(std::sync::Arc::new(Ring::new(keys)?));
         self.opened.lock().unwrap_or_else(PoisonError::into_inner).clear();
         Ok(())
     }
 
-    /// Seals a value. `context` says where it will lie (a table and a number, a file): it opens with the same
-    /// place only, so that nobody who writes to the disk can put one value where another belongs.
+    /// Encrypts a value. `context` names its location (table and index, or file) and is authenticated, so that an
+    /// attacker with write access to the disk cannot swap values.
     ///
     /// # Errors
-    /// If the value is longer than the cipher can take (64 GiB).
+    /// If the value exceeds the limit of AES-GCM (64 GiB).
     pub fn seal(&self, context: &[u8], value: &[u8]) -> Result<Vec<u8>, CipherError> {
         let ring = self.ring.load();
         let counter = ring.counter.fetch_add(1, Ordering::Relaxed);
@@ -162,10 +159,10 @@ impl Cipher {
         Ok(out)
     }
 
-    /// Opens what [`Cipher::seal`] sealed for this place.
+    /// Decrypts the output of [`Cipher::seal`] for the same context.
     ///
     /// # Errors
-    /// If it is no sealed value, its key is not at hand, it was changed, or it belongs to another place.
+    /// If the value is malformed or modified, its key is unknown, or the context differs.
     pub fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, CipherError> {
         let head = Head::read(sealed).ok_or(CipherError::Format(sealed.len()))?;
         let key = self.opening(&head)?;
@@ -224,7 +221,7 @@ impl Head {
     }
 }
 
-/// The head and the place are authenticated with the value.
+/// The associated data: header and context.
 fn bound(head: &[u8], context: &[u8]) -> Aad<Vec<u8>> {
     Aad::from([head, context].concat())
 }

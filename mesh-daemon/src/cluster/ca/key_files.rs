@@ -1,8 +1,7 @@
-//! What a node keeps on disk of its trust: its certificate and key, the roots, and of a manager the keys of
-//! its data.
+//! A node's key material on disk: certificate, private key, trusted roots and, on a manager, the data keys.
 //!
-//! Two files, both for their owner only, replaced as a whole or not at all, and ended by a checksum. A file
-//! that was damaged is named and left as it is: nothing here is ever made anew behind a user's back.
+//! Both files have mode 0600, are replaced atomically and end with a checksum. A damaged file is reported and left
+//! untouched, never regenerated.
 
 use std::fs;
 use std::io;
@@ -28,59 +27,59 @@ const SEALED_KEYS: &str = "MESH SEALED KEYS";
 const CERTIFICATE: &str = "CERTIFICATE";
 const CHECKSUM: &str = "# sha256:";
 
-/// Why a file of a node's trust was not read or written.
+/// Errors of reading or writing the key files.
 #[derive(Debug, Error)]
 pub enum KeyFileError {
-    /// The file is there and cannot be read.
+    /// The file exists but cannot be read.
     #[error("read {path}")]
     Read {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         #[source]
         source: io::Error,
     },
     /// The file cannot be replaced; the old one is still there.
     #[error("write {path}")]
     Write {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// What is there is not what was written.
+    /// The file is corrupt.
     #[error("{path} is damaged: {what}; restore it from a backup, or leave the swarm and join again")]
     Damaged {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The defect.
         what: &'static str,
     },
-    /// What is there was written so, and not by this version.
+    /// The checksum is valid, but this version cannot parse the content.
     #[error("{path} was written by another version of meshd: start that one ({what})")]
     Version {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What is not known.
+        /// The parse error.
         what: &'static str,
     },
-    /// Sealing failed.
+    /// Encryption with the unlock key failed.
     #[error("lock the keys of this node")]
     Seal(#[source] CipherError),
-    /// The key for a request cannot be made.
-    #[error("make a key and a signing request")]
+    /// Key or CSR generation failed.
+    #[error("generate a key and a certificate signing request")]
     Request(#[source] rcgen::Error),
 }
 
-/// What a node has of its own. `Debug` shows no key.
+/// A node's certificate and keys. `Debug` prints no key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Keys {
-    /// PEM: the node's certificate, then what leads to the roots.
+    /// PEM: the node's certificate, then the intermediates.
     pub chain: String,
     /// PEM: the key of the certificate.
     pub key: String,
-    /// Of a manager: the keys of its data, newest first. At most [`MAX_DATA_KEYS`].
+    /// A manager's data keys, newest first. At most [`MAX_DATA_KEYS`].
     pub data_keys: Vec<DataKey>,
 }
 
@@ -91,10 +90,10 @@ impl std::fmt::Debug for Keys {
 }
 
 impl Keys {
-    /// A new key and the request to have it signed, both PEM: (key, request).
+    /// Generates a private key and its CSR. Returns (key, CSR), both PEM.
     ///
     /// # Errors
-    /// If the system has no randomness to give.
+    /// If the random number generator fails.
     pub fn request() -> Result<(String, String), KeyFileError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(KeyFileError::Request)?;
         let csr = CertificateParams::default()
@@ -104,19 +103,19 @@ impl Keys {
         Ok((key.serialize_pem(), csr))
     }
 
-    /// Who the certificate says this node is.
+    /// The identity in the node's certificate.
     ///
     /// # Errors
-    /// If the first of the chain is not a certificate of a node.
+    /// If the leaf is not a node certificate.
     pub fn identity(&self) -> Result<Peer, PeerError> {
         let leaf = pem::parse(&self.chain).map_err(|_| PeerError::Certificate)?;
         Peer::from_certificate(leaf.contents())
     }
 
-    /// Puts a new data key in front. The older ones stay, for what they sealed.
+    /// Adds a new current data key. The older keys are kept for decryption.
     ///
     /// # Errors
-    /// If there are [`MAX_DATA_KEYS`] already: what the oldest sealed must be sealed anew and the key forgotten first.
+    /// If there are already [`MAX_DATA_KEYS`]: re-encrypt the data and drop the oldest key first.
     pub fn renew_data_key(&mut self) -> Result<(), CipherError> {
         if self.data_keys.len() >= MAX_DATA_KEYS {
             return Err(CipherError::TooManyKeys);
@@ -125,7 +124,7 @@ impl Keys {
         Ok(())
     }
 
-    /// Whether the key is that of the first certificate.
+    /// Whether the private key matches the leaf certificate.
     pub(in crate::cluster) fn belong_together(&self) -> bool {
         let Ok(key) = KeyPair::from_pkcs8_pem_and_sign_algo(&self.key, &PKCS_ECDSA_P256_SHA256) else {
             return false;
@@ -139,7 +138,7 @@ impl Keys {
         })
     }
 
-    /// The part that a lock seals, as PEM.
+    /// The keys that autolock encrypts, as PEM.
     fn secrets(&self) -> Result<String, &'static str> {
         let mut blocks = vec![pem::parse(&self.key).map_err(|_| "the key is not PEM")?];
         for key in &self.data_keys {
@@ -170,7 +169,7 @@ fn data_key(bytes: &[u8]) -> Option<DataKey> {
     (*id == key.id().to_be_bytes()).then_some(key)
 }
 
-/// What was found on disk.
+/// The state of the key file.
 #[derive(Debug)]
 pub enum Stored {
     /// The node has never joined.
@@ -189,18 +188,18 @@ pub struct LockedKeys {
 }
 
 impl LockedKeys {
-    /// Who this node is: a lock does not hide its certificate.
+    /// The node's identity. Autolock does not encrypt the certificate.
     ///
     /// # Errors
-    /// If the first of the chain is not a certificate of a node.
+    /// If the leaf is not a node certificate.
     pub fn identity(&self) -> Result<Peer, PeerError> {
         Peer::from_certificate(self.chain.first().map_or(&[], Pem::contents))
     }
 
-    /// Opens the lock.
+    /// Decrypts the keys.
     ///
     /// # Errors
-    /// If another key locked it.
+    /// If the unlock key is wrong.
     pub fn unlock(&self, key: &UnlockKey) -> Result<Keys, UnlockError> {
         let secrets = key.open(&self.sealed).map_err(|_| UnlockError::Key)?;
         let secrets = pem::parse_many(secrets).map_err(|_| UnlockError::Key)?;
@@ -208,19 +207,19 @@ impl LockedKeys {
     }
 }
 
-/// The folder of a node's trust. Its calls wait for the disk.
+/// The directory of a node's key files. All calls block on disk I/O.
 #[derive(Debug, Clone)]
 pub struct NodeFiles {
     folder: PathBuf,
 }
 
 impl NodeFiles {
-    /// The files in this folder, which is made when something is written.
+    /// Uses this directory, which is created on the first write.
     pub fn new(folder: impl Into<PathBuf>) -> Self {
         Self { folder: folder.into() }
     }
 
-    /// What the node has.
+    /// Loads the certificate and keys.
     ///
     /// # Errors
     /// If the file is there and cannot be read, or is damaged.
@@ -235,15 +234,15 @@ impl NodeFiles {
         }
     }
 
-    /// Keeps what the node has; under a lock if there is an unlock key.
+    /// Saves the certificate and keys. The keys are encrypted if `lock` is set.
     ///
     /// # Errors
-    /// If it cannot be written; then what was there before still is.
+    /// If the write fails; the old file is kept.
     pub fn save(&self, keys: &Keys, lock: Option<&UnlockKey>) -> Result<(), KeyFileError> {
         let path = self.folder.join(NODE_FILE);
         let damaged = |what| KeyFileError::Damaged { path: path.clone(), what };
         if !keys.belong_together() {
-            return Err(damaged("it was to get a private key that does not belong to its certificate"));
+            return Err(damaged("the new private key does not match the certificate"));
         }
         let secrets = keys.secrets().map_err(damaged)?;
         let secrets = match lock {
@@ -269,24 +268,24 @@ impl NodeFiles {
             Ok(text) => text,
             Err(what) => return Err(KeyFileError::Damaged { path, what }),
         };
-        let what = "it holds something else than certificates";
+        let what = "it contains data other than certificates";
         let roots = certificates(text).ok_or(KeyFileError::Version { path, what })?;
         Ok(Some(normal(&roots)))
     }
 
-    /// Keeps the roots that the node trusts.
+    /// Saves the trusted roots.
     ///
     /// # Errors
-    /// If they are no certificates, or cannot be written; then what was there before still is.
+    /// If `roots` are not certificates or the write fails; the old file is kept.
     pub fn save_roots(&self, roots: &str) -> Result<(), KeyFileError> {
         let path = self.folder.join(ROOTS_FILE);
         let Some(roots) = certificates(roots) else {
-            return Err(KeyFileError::Damaged { path, what: "it was to get something else than certificates" });
+            return Err(KeyFileError::Damaged { path, what: "the new roots are not certificates" });
         };
         self.replace(&path, &normal(&roots))
     }
 
-    /// Forgets everything: the node has left.
+    /// Deletes both files, when the node leaves the swarm.
     ///
     /// # Errors
     /// If a file is there and cannot be removed.
@@ -303,7 +302,7 @@ impl NodeFiles {
         Ok(())
     }
 
-    /// All of it or nothing, ended by a checksum.
+    /// Appends a checksum and replaces the file atomically.
     fn replace(&self, path: &Path, text: &str) -> Result<(), KeyFileError> {
         let whole = format!("{text}{CHECKSUM}{}\n", checksum(text));
         let written =
@@ -336,9 +335,9 @@ fn parse(text: &str) -> Result<Stored, &'static str> {
 
 /// The text before the checksum, if the checksum is right.
 fn verify_checksum(text: &str) -> Result<&str, &'static str> {
-    let (before, sum) = text.rsplit_once(CHECKSUM).ok_or("its end is missing")?;
-    let sum = sum.strip_suffix('\n').ok_or("its end is missing")?;
-    if sum == checksum(before) { Ok(before) } else { Err("its checksum is wrong") }
+    let (before, sum) = text.rsplit_once(CHECKSUM).ok_or("it is truncated")?;
+    let sum = sum.strip_suffix('\n').ok_or("it is truncated")?;
+    if sum == checksum(before) { Ok(before) } else { Err("checksum mismatch") }
 }
 
 fn checksum(text: &str) -> String {

@@ -1,8 +1,8 @@
-//! Whom a cluster trusts, and how its managers keep secrets.
+//! The cluster's certificate authority, and encryption at rest.
 //!
-//! No sockets, no clock, no store: [`Root`] signs, the functions on [`crate::model::cluster::RootCa`] say how a
-//! cluster's trust changes ([`bootstrap`], [`begin_rotation`], [`finish_rotation`], [`rotate_token`]), [`Peer`] is whom a
-//! certificate names, [`NodeFiles`] what a node keeps on disk, [`Cipher`] what seals the rest.
+//! Uses no sockets, clock or store. [`Root`] signs certificates. [`bootstrap`], [`begin_rotation`], [`finish_rotation`]
+//! and [`rotate_token`] create and change a [`crate::model::cluster::RootCa`]. [`Peer`] is the identity in a
+//! certificate, [`NodeFiles`] stores a node's keys, and [`Cipher`] encrypts a manager's data.
 
 mod base36;
 mod cipher;

@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection, as a certificate says it.
+//! The identity of a node, parsed from its certificate.
 
 use std::time::SystemTime;
 
@@ -16,12 +16,12 @@ pub(super) fn unit(role: Role) -> &'static str {
     }
 }
 
-/// Whom a certificate names, and who says so. Made of certificates that were verified, or of our own.
+/// Subject and issuer of a node certificate. Built only from verified certificates or the node's own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
     /// The node: the common name.
     pub node: NodeId,
-    /// What it may do: the organisational unit.
+    /// The role: the organisational unit.
     pub role: Role,
     /// The cluster it belongs to: the organisation.
     pub cluster: ClusterId,
@@ -29,30 +29,30 @@ pub struct Peer {
     pub issuer: KeyId,
     /// The certificate's serial number, hexadecimal.
     pub serial: String,
-    /// From when the certificate is good.
+    /// Start of the validity period.
     pub not_before: SystemTime,
-    /// Until when.
+    /// End of the validity period.
     pub not_after: SystemTime,
 }
 
-/// Names a key of a root: the beginning of a hash of it.
+/// X.509 key identifier of a root: a truncated hash of its key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct KeyId(pub Vec<u8>);
 
-/// Why a certificate does not say who a node is.
+/// Reasons why a certificate is not a node certificate.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum PeerError {
     /// Not an X.509 certificate.
     #[error("not an X.509 certificate")]
     Certificate,
-    /// A part of the subject is missing, or there twice.
-    #[error("certificate's subject has no single {0}")]
+    /// A subject attribute is missing or repeated.
+    #[error("certificate's subject must have exactly one {0}")]
     Subject(&'static str),
-    /// A part of the subject is not an id.
+    /// A subject attribute is not an id.
     #[error("certificate's {0} is not an id")]
     Id(&'static str),
     /// The unit is neither of the two roles.
-    #[error("certificate's organisational unit is \"{0}\": it is a role, swarm-worker or swarm-manager")]
+    #[error("certificate's organisational unit is \"{0}\": expected swarm-worker or swarm-manager")]
     Unit(String),
 }
 
@@ -60,7 +60,7 @@ impl Peer {
     /// Reads a certificate. Does not verify it.
     ///
     /// # Errors
-    /// If it is no certificate of a node.
+    /// If it is not a node certificate.
     pub fn from_certificate(der: &[u8]) -> Result<Self, PeerError> {
         let (_, certificate) = X509Certificate::from_der(der).map_err(|_| PeerError::Certificate)?;
         let subject = certificate.subject();
@@ -105,7 +105,7 @@ fn authority(certificate: &X509Certificate<'_>) -> KeyId {
     KeyId(identifier.map(|identifier| identifier.0.to_vec()).unwrap_or_default())
 }
 
-/// A time of a certificate: seconds since 1970.
+/// Converts a certificate's Unix timestamp.
 pub(super) fn time(seconds: i64) -> SystemTime {
     let since = std::time::Duration::from_secs(seconds.unsigned_abs());
     let time =

@@ -1,6 +1,6 @@
-//! The root of a cluster's trust: a key of P-256 and a certificate that it signs itself. What it signs.
+//! The root CA: a P-256 key and a self-signed certificate. Signs node certificates and cross-signs other roots.
 //!
-//! Never decides who gets a certificate: that is `authority`'s part.
+//! Never authorises a request: `trust::authority` does.
 
 use std::time::{Duration, SystemTime};
 
@@ -20,49 +20,49 @@ use super::token::RootDigest;
 use crate::model::id::{ClusterId, NodeId};
 use crate::model::node::Role;
 
-/// As Swarm's.
+/// The common name of the root, as in SwarmKit.
 const ROOT_NAME: &str = "swarm-ca";
 const ROOT_VALIDITY: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
-/// Certificates begin to be good an hour ago, for nodes whose clocks are behind.
+/// Certificates are backdated to tolerate clock skew.
 const BACKDATED: Duration = Duration::from_secs(3600);
-/// A signing request of a key of P-256 is under 1 KiB.
+/// A P-256 CSR is under 1 KiB.
 const MAX_CSR: usize = 16 * 1024;
 
-/// Why a root cannot be made, read or used.
+/// Errors of creating, loading or using a root CA.
 #[derive(Debug, Error)]
 pub enum RootError {
-    /// The certificate is not one.
+    /// The certificate is invalid.
     #[error("root certificate: {0}")]
     Certificate(&'static str),
-    /// The key is not one of P-256.
-    #[error("root key is not a key of ECDSA P-256 in PEM")]
+    /// The key is not a P-256 key.
+    #[error("root key is not an ECDSA P-256 key in PEM format")]
     Key,
     /// Key and certificate do not belong together.
     #[error("root key does not belong to the root certificate")]
     Pair,
-    /// The request is no signing request, is not signed by its own key, or too long.
+    /// The CSR is malformed, too long, or has an invalid signature.
     #[error("certificate signing request: {0}")]
     Request(&'static str),
-    /// A name cannot stand in a certificate.
-    #[error("\"{0}\" cannot stand in a certificate")]
+    /// A name is not valid in a certificate.
+    #[error("\"{0}\" is not a valid name in a certificate")]
     Name(String),
     /// Signing failed.
     #[error("sign {what}")]
     Sign {
-        /// What was to be signed.
+        /// The kind of certificate.
         what: &'static str,
-        /// Why it was not.
+        /// The cause.
         #[source]
         source: rcgen::Error,
     },
 }
 
-/// Whom a certificate is for. What a node asks for is never looked at.
+/// The subject of a node certificate. The subject in the CSR is ignored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subject {
     /// The node's id.
     pub node: NodeId,
-    /// What it may do.
+    /// The node's role.
     pub role: Role,
     /// The cluster's id.
     pub cluster: ClusterId,
@@ -79,10 +79,10 @@ pub struct Root {
 }
 
 impl Root {
-    /// A new root, good for 20 years.
+    /// Generates a root that is valid for 20 years.
     ///
     /// # Errors
-    /// If the key cannot be made.
+    /// If key generation fails.
     pub fn create(now: SystemTime) -> Result<Self, RootError> {
         let sign = |source| RootError::Sign { what: "a new root", source };
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(sign)?;
@@ -93,7 +93,7 @@ impl Root {
     /// Reads certificate and key, both PEM.
     ///
     /// # Errors
-    /// If one is not what it should be, or they do not belong together.
+    /// If either is invalid, or they do not match.
     pub fn load(certificate: &str, key: &str) -> Result<Self, RootError> {
         // PKCS #8, or as openssl's `ecparam -genkey` writes it.
         let key = KeyPair::from_pem_and_sign_algo(key, &PKCS_ECDSA_P256_SHA256).map_err(|_| RootError::Key)?;
@@ -101,16 +101,16 @@ impl Root {
         let (_, parsed) = X509Certificate::from_der(block.contents())
             .map_err(|_| RootError::Certificate("not an X.509 certificate"))?;
         if !parsed.is_ca() {
-            return Err(RootError::Certificate("not of an authority"));
+            return Err(RootError::Certificate("not a CA certificate"));
         }
         if *parsed.public_key().subject_public_key.data != *key.der_bytes() {
             return Err(RootError::Pair);
         }
         let key_id = key_id(&parsed).ok_or(RootError::Certificate("has no key identifier"))?;
-        let name = name(&parsed).ok_or(RootError::Certificate("has a name that cannot be signed again"))?;
+        let name = name(&parsed).ok_or(RootError::Certificate("its subject cannot be re-encoded for cross-signing"))?;
         let not_after = time(parsed.validity().not_after.timestamp());
         let issuer = Issuer::from_ca_cert_der(&block.contents().into(), key)
-            .map_err(|_| RootError::Certificate("not of an authority"))?;
+            .map_err(|_| RootError::Certificate("not a CA certificate"))?;
         Ok(Self { certificate: normal(&[block]), key_id, name, not_after, issuer })
     }
 
@@ -119,33 +119,32 @@ impl Root {
         &self.certificate
     }
 
-    /// The key, PEM. It is the cluster's deepest secret.
+    /// The private key, PEM. Its holder can impersonate any node.
     pub fn key(&self) -> String {
         self.issuer.key().serialize_pem()
     }
 
-    /// What names the key in what it signed.
+    /// The authority key identifier of the certificates that this root signs.
     pub fn key_id(&self) -> &KeyId {
         &self.key_id
     }
 
-    /// When it ends.
+    /// The expiry time.
     pub fn not_after(&self) -> SystemTime {
         self.not_after
     }
 
-    /// What join tokens name.
+    /// The digest that join tokens carry.
     pub fn digest(&self) -> RootDigest {
         root_digest(&self.certificate)
     }
 
-    /// A certificate of another root's key, signed by this one: who trusts this root then trusts what the other
-    /// signs.
+    /// Cross-signs another root, so that nodes that trust this root accept the other's certificates.
     ///
     /// # Errors
     /// If signing fails.
     pub fn cross_sign(&self, other: &Self, now: SystemTime) -> Result<String, RootError> {
-        // What the other signs names it so: by its own name, and its own identifier of its key.
+        // Certificates refer to their issuer by subject and key identifier, so both must be preserved.
         let mut params = authority(now);
         params.distinguished_name = other.name.clone();
         params.key_identifier_method = KeyIdMethod::PreSpecified(other.key_id.0.clone());
@@ -153,23 +152,23 @@ impl Root {
             .signed_by(other.issuer.key(), &self.issuer)
             .map_err(|source| RootError::Sign { what: "a cross-signed root", source })?;
         if subject_of(signed.der()) != subject_of(single(&other.certificate)?.contents()) {
-            return Err(RootError::Certificate("has a name that cannot be signed again"));
+            return Err(RootError::Certificate("its subject cannot be re-encoded for cross-signing"));
         }
         Ok(signed.pem())
     }
 
-    /// A node's certificate, PEM, for the key of a signing request.
+    /// Issues a node certificate (PEM) for the key in a CSR.
     ///
     /// # Errors
-    /// If the request is none, its key is not of P-256, or a name of the subject cannot stand in a certificate.
+    /// If the CSR is invalid, its key is not P-256, or a subject name is invalid.
     pub fn issue(&self, csr: &str, to: &Subject, now: SystemTime, validity: Duration) -> Result<String, RootError> {
         if csr.len() > MAX_CSR {
             return Err(RootError::Request("too long"));
         }
         let mut request = CertificateSigningRequestParams::from_pem(csr)
-            .map_err(|_| RootError::Request("not one that its own key signed"))?;
+            .map_err(|_| RootError::Request("malformed, or not signed by its own key"))?;
         if request.public_key.algorithm() != &PKCS_ECDSA_P256_SHA256 {
-            return Err(RootError::Request("not of a key of ECDSA P-256"));
+            return Err(RootError::Request("the key is not ECDSA P-256"));
         }
         request.params = node(to, now, validity)?;
         request
@@ -179,7 +178,7 @@ impl Root {
     }
 }
 
-/// The digest that a join token has for the first certificate of a PEM text.
+/// The SHA-256 of a root's PEM text, as used in join tokens.
 pub fn root_digest(pem: &str) -> RootDigest {
     let hash = digest::digest(&digest::SHA256, pem.as_bytes());
     let mut bytes = [0; 32];
@@ -187,12 +186,12 @@ pub fn root_digest(pem: &str) -> RootDigest {
     RootDigest(bytes)
 }
 
-/// PEM as everybody writes it: lines of 64, ended by a line feed each. Digests are taken of this form.
+/// Canonical PEM: lines of 64 characters with LF endings. Digests are computed over this form.
 pub(super) fn normal(blocks: &[pem::Pem]) -> String {
     pem::encode_many_config(blocks, pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF))
 }
 
-/// The certificates of a PEM text, in their normal form, one by one.
+/// Parses a PEM bundle; None if it is empty or contains anything but certificates.
 pub(super) fn certificates(pem: &str) -> Option<Vec<pem::Pem>> {
     let blocks = pem::parse_many(pem).ok()?;
     let certificate =
@@ -212,7 +211,7 @@ fn single(pem: &str) -> Result<pem::Pem, RootError> {
     match <[pem::Pem; 1]>::try_from(pem::parse_many(pem).unwrap_or_default()) {
         Ok([block]) => Ok(block),
         Err(blocks) if blocks.is_empty() => Err(RootError::Certificate("not PEM")),
-        Err(_) => Err(RootError::Certificate("more than one: a root stands alone")),
+        Err(_) => Err(RootError::Certificate("more than one certificate, expected a single root")),
     }
 }
 
@@ -221,7 +220,7 @@ fn subject_of(der: &[u8]) -> Option<Vec<u8>> {
     Some(parsed.subject().as_raw().to_vec())
 }
 
-/// The subject of a certificate, so that it is written again byte for byte.
+/// Copies a certificate's subject so that it re-encodes to the same bytes.
 fn name(certificate: &X509Certificate<'_>) -> Option<DistinguishedName> {
     let mut name = DistinguishedName::new();
     for part in certificate.subject().iter_attributes() {
@@ -250,7 +249,7 @@ fn authority(now: SystemTime) -> CertificateParams {
     params
 }
 
-/// The names it may be dialled by: its id, its role, and for managers that of the authority, as Swarm's.
+/// Parameters of a node certificate. As in SwarmKit, the SANs are the role, the node id and, for managers, the CA name.
 fn node(to: &Subject, now: SystemTime, validity: Duration) -> Result<CertificateParams, RootError> {
     let mut params = CertificateParams::default();
     let node = to.node.to_string();

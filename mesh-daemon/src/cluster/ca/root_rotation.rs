@@ -1,11 +1,10 @@
-//! What a cluster agrees on in matters of trust, and how it changes: the root and its rotation, join tokens,
-//! who gets a certificate of which root.
+//! Operations on the cluster's CA state: root rotation, join tokens, and the choice of the signing root.
 //!
-//! Pure: the caller reads [`RootCa`] from the store and writes back what comes of it.
+//! Pure: the caller reads [`RootCa`] from the store and writes the result back.
 //!
-//! A rotation of the root goes: the new root is made and signed by the old one as well; from then on
-//! certificates are signed by the new root and shown together with that signature, so that nodes which
-//! trust one of the two accept them; every node renews; then the new root stands alone, with new tokens.
+//! In a rotation, the old root cross-signs the new one. The new root then signs all certificates, which carry the
+//! cross-signed intermediate and so verify against either root. Once every node has renewed, the old root is dropped
+//! and new join tokens are generated.
 
 use std::time::{Duration, SystemTime};
 
@@ -23,36 +22,36 @@ use crate::model::cluster::{JoinTokens, RootCa, RootRotation};
 use crate::model::node::{Role, TlsDescription};
 use crate::model::payload::Payload;
 
-/// Why the trust of a cluster was not read or changed.
+/// Errors of operations on the CA state.
 #[derive(Debug, Error)]
 pub enum TrustError {
-    /// The root does not load, or does not sign.
-    #[error("the cluster's root")]
+    /// The root cannot be loaded or fails to sign.
+    #[error("the cluster's root CA")]
     Root(#[source] RootError),
-    /// A root is being rotated; what it loads is damaged.
-    #[error("the root that takes the place of the cluster's")]
+    /// The new root of a rotation is unusable.
+    #[error("the new root CA")]
     NewRoot(#[source] RootError),
-    /// The system has no randomness to give.
-    #[error("make a join token")]
+    /// The random number generator failed.
+    #[error("generate a join token")]
     Token(#[source] CipherError),
-    /// What a user wants of the root cannot be.
+    /// The requested rotation is invalid.
     #[error(transparent)]
     Wanted(#[from] super::rotation_request::RotationError),
-    /// Not without its key.
-    #[error("the key of the cluster's root is not held by the cluster")]
+    /// The root's private key is missing.
+    #[error("the cluster does not have the key of its root CA")]
     NoKey,
-    /// Nothing to finish.
-    #[error("no rotation of the root is in progress")]
+    /// There is no rotation to finish.
+    #[error("no root CA rotation is in progress")]
     NoRotation,
     /// The time is before 1970 or after 9999.
     #[error("the clock of this machine is out of range")]
     Time,
 }
 
-/// The trust of a new cluster.
+/// Generates the root and join tokens of a new cluster.
 ///
 /// # Errors
-/// If keys cannot be made.
+/// If key generation fails.
 pub fn bootstrap(now: SystemTime) -> Result<RootCa, TrustError> {
     with_root(&Root::create(now).map_err(TrustError::Root)?)
 }
@@ -69,16 +68,16 @@ fn with_root(root: &Root) -> Result<RootCa, TrustError> {
     })
 }
 
-/// All roots to trust, PEM: the one in force first, then the one that takes its place.
+/// All trusted roots, PEM: the current root, then the new one during a rotation.
 pub fn roots(ca: &RootCa) -> String {
     let new = ca.rotation.as_ref().map_or("", |rotation| &rotation.certificate);
     format!("{}{new}", ca.certificate)
 }
 
-/// A token with a new secret for a role. Nodes that have joined do not notice.
+/// Replaces the join token of a role. Nodes that have joined are not affected.
 ///
 /// # Errors
-/// If the system has no randomness to give.
+/// If the random number generator fails.
 pub fn rotate_token(ca: &mut RootCa, role: Role) -> Result<(), TrustError> {
     let token = JoinToken::generate(root_digest(&ca.certificate)).map_err(TrustError::Token)?.to_string();
     match role {
@@ -88,18 +87,18 @@ pub fn rotate_token(ca: &mut RootCa, role: Role) -> Result<(), TrustError> {
     Ok(())
 }
 
-/// The role that a token gives; None: it is not one of this cluster's.
+/// The role that a token grants; None if it is not valid for this cluster.
 pub fn role_of_token(ca: &RootCa, token: &JoinToken) -> Option<Role> {
     let is = |own: &str| own.parse::<JoinToken>().is_ok_and(|own| own.is(token));
-    // Both are always compared: how long it takes does not tell which was nearer.
+    // Always compare both, to avoid a timing side channel.
     let (worker, manager) = (is(&ca.join_tokens.worker), is(&ca.join_tokens.manager));
     if manager { Some(Role::Manager) } else { worker.then_some(Role::Worker) }
 }
 
-/// Signs a node's request: (chain, PEM; who it names).
+/// Signs a node's CSR and returns the chain, PEM.
 ///
 /// # Errors
-/// If the cluster's root does not load or is not held here, or the request is not one.
+/// If the root is unusable or lacks its key, or the CSR is invalid.
 pub fn issue(ca: &RootCa, csr: &str, to: &Subject, now: SystemTime, validity: Duration) -> Result<String, TrustError> {
     let Some(rotation) = &ca.rotation else {
         return load(&ca.certificate, &ca.key)?.issue(csr, to, now, validity).map_err(TrustError::Root);
@@ -117,11 +116,10 @@ fn load(certificate: &str, key: &Payload) -> Result<Root, TrustError> {
     Root::load(certificate, key).map_err(TrustError::Root)
 }
 
-/// Begins to put another root in the place of the one in force: a new one, or the given one. A rotation that is
-/// going on is given up for it.
+/// Starts a rotation to the given root, or to a generated one. Replaces any rotation in progress.
 ///
 /// # Errors
-/// If the given root is none, the one in force is not held here, or signing fails.
+/// If the new root is invalid, the current root's key is missing, or signing fails.
 pub fn begin_rotation(ca: &mut RootCa, given: Option<Root>, now: SystemTime) -> Result<(), TrustError> {
     let old = load(&ca.certificate, &ca.key)?;
     let new = match given {
@@ -138,19 +136,19 @@ pub fn begin_rotation(ca: &mut RootCa, given: Option<Root>, now: SystemTime) -> 
     Ok(())
 }
 
-/// Whether a node's certificate is of the root that will stay. The rotation is finished when all are.
+/// Whether the newest root issued a node's certificate. A rotation is complete when this holds for all nodes.
 pub fn has_renewed(ca: &RootCa, node: &TlsDescription) -> bool {
     let staying = ca.rotation.as_ref().map_or(&ca.certificate, |rotation| &rotation.certificate);
     public_key(staying).is_some_and(|key| key == node.cert_issuer_public_key)
 }
 
-/// Whether a peer's certificate was signed by the root that will stay: if not, it should renew.
+/// Whether the newest root issued a peer's certificate. If not, the peer should renew.
 pub fn is_current(ca: &RootCa, peer: &Peer) -> bool {
     let staying = ca.rotation.as_ref().map_or(&ca.certificate, |rotation| &rotation.certificate);
     key_id(staying).is_some_and(|key| key == peer.issuer)
 }
 
-/// Lets the new root stand alone, with new join tokens.
+/// Drops the old root and generates new join tokens.
 ///
 /// # Errors
 /// If there is no rotation, or its root does not load.
@@ -161,8 +159,7 @@ pub fn finish_rotation(ca: &mut RootCa) -> Result<(), TrustError> {
     Ok(())
 }
 
-/// What a node says of its trust, from its own chain and the roots it trusts: None if no certificate at hand is
-/// that of the chain's issuer.
+/// The TLS description that a node reports. None if its issuer is in neither `chain` nor `roots`.
 pub fn issuer_of(chain: &str, roots: &str) -> Option<TlsDescription> {
     let chain = certificates(chain)?;
     let own = Peer::from_certificate(chain.first()?.contents()).ok()?;
@@ -177,7 +174,7 @@ pub fn issuer_of(chain: &str, roots: &str) -> Option<TlsDescription> {
     })
 }
 
-/// What names the key of a root.
+/// The subject key identifier of a root.
 fn key_id(certificate: &str) -> Option<KeyId> {
     let block = pem::parse(certificate).ok()?;
     let (_, parsed) = X509Certificate::from_der(block.contents()).ok()?;

@@ -1,6 +1,6 @@
-//! What a user asks of the root, held against what it is: another root, a given one, or the one in force.
+//! Applies the CA settings of a cluster update: rotates to a generated or supplied root, or cancels a rotation.
 //!
-//! The rules and the words are Swarm's. Pure, as `root_rotation` is.
+//! Rules and messages follow SwarmKit. Pure, like `root_rotation`.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,36 +10,35 @@ use super::root::{Root, RootError};
 use super::root_rotation::{TrustError, begin_rotation};
 use crate::model::cluster::{CaSpec, RootCa};
 
-/// A given root must be good for so long at least.
+/// Minimum remaining validity of a supplied root.
 const MIN_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Why the root does not become what a user wants.
+/// Reasons to reject a requested rotation.
 #[derive(Debug, Error)]
 pub enum RotationError {
-    /// Half of a root.
+    /// A key was supplied without a certificate.
     #[error("if a signing CA key is provided, the signing CA cert must also be provided")]
     NoCertificate,
-    /// The other half: Swarm would ask an external CA.
-    #[error("the signing CA cert needs its key: an external CA, which would sign in its place, is not supported")]
+    /// A certificate was supplied without a key, for which Swarm would use an external CA.
+    #[error("the signing CA cert needs its key: signing by an external CA is not supported")]
     NoKey,
-    /// Signing outside of the cluster.
+    /// An external CA was configured.
     #[error(
         "external CAs are not supported: give the root and its key (`swarm ca --rotate --ca-cert FILE --ca-key FILE`)"
     )]
     External,
-    /// It ends within a year.
+    /// The certificate expires within a year.
     #[error("CA certificate expires too soon")]
     Ends,
-    /// It is no root.
+    /// Certificate and key do not form a valid root.
     #[error("the signing CA cert and key cannot be used")]
     Root(#[source] RootError),
 }
 
-/// Has the trust of a cluster follow its settings. What they say of a root is done by this, so it is taken out of
-/// them: a key must not lie where settings are shown.
+/// Applies `spec` to the CA state, then clears its signing certificate and key, because the API exposes the spec.
 ///
 /// # Errors
-/// If it cannot be what they say; then nothing has changed.
+/// If the request is invalid; nothing is changed.
 pub fn apply(ca: &mut RootCa, spec: &mut CaSpec, now: SystemTime) -> Result<(), TrustError> {
     if !spec.external_cas.is_empty() {
         return Err(RotationError::External.into());
@@ -66,7 +65,7 @@ fn supplied_root(spec: &CaSpec, now: SystemTime) -> Result<Root, RotationError> 
     Ok(root)
 }
 
-/// The one in force takes back a rotation from it, the one that comes already goes on coming.
+/// Requesting the current root cancels a rotation. Requesting the target of the running rotation changes nothing.
 fn rotate_to(ca: &mut RootCa, root: Root, now: SystemTime) -> Result<(), TrustError> {
     if root.certificate() == ca.certificate {
         ca.rotation = None;

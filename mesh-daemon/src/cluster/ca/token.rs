@@ -1,6 +1,6 @@
 //! Join tokens: `SWMTKN-1-<50 digits: SHA-256 of the root, base 36>-<25 digits: a secret, base 36>`.
 //!
-//! The first part lets the joining node know the cluster, the second lets the cluster know the node.
+//! The digest authenticates the cluster to the joining node; the secret authenticates the node to the cluster.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,7 +16,7 @@ const VERSION: &str = "1";
 const DIGEST_DIGITS: usize = 50;
 const SECRET_DIGITS: usize = 25;
 
-/// What Docker says of any text that is not a token.
+/// A malformed join token. The message is Docker's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("invalid join token")]
 pub struct InvalidToken;
@@ -48,24 +48,24 @@ impl JoinToken {
     /// A token with a new secret, for a cluster with this root.
     ///
     /// # Errors
-    /// If the system has no randomness to give.
+    /// If the random number generator fails.
     pub fn generate(digest: RootDigest) -> Result<Self, CipherError> {
         let mut secret = [0; 16];
         rand::fill(&mut secret).map_err(|_| CipherError::Randomness)?;
         Ok(Self { digest, secret })
     }
 
-    /// The token of these parts.
+    /// Builds a token from its parts.
     pub fn from_parts(digest: RootDigest, secret: [u8; 16]) -> Self {
         Self { digest, secret }
     }
 
-    /// The root that the cluster must show.
+    /// The digest that the cluster's root must have.
     pub fn digest(&self) -> RootDigest {
         self.digest
     }
 
-    /// Whether this is that token, in a time that does not depend on where they differ.
+    /// Compares two tokens in constant time.
     pub fn is(&self, other: &Self) -> bool {
         let bytes = |token: &Self| [&token.digest.0[..], &token.secret[..]].concat();
         constant_time::verify_slices_are_equal(&bytes(self), &bytes(other)).is_ok()

@@ -10,30 +10,30 @@ use thiserror::Error;
 use super::cipher::{Cipher, CipherError, DataKey};
 
 const PREFIX: &str = "SWMKEY-1-";
-/// Sealed keys open as sealed keys only.
+/// Encryption context of a manager's keys.
 const KEYS_CONTEXT: &[u8] = b"keys of a locked manager";
 
-/// Backups open as backups only.
+/// Encryption context of backups; distinct, so that a backup cannot pass for a key file.
 const BACKUP_CONTEXT: &[u8] = b"backup of a locked swarm";
 
-/// Why a swarm does not open.
+/// Errors of unlocking a swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum UnlockError {
-    /// Not of the form of an unlock key.
+    /// The key is malformed.
     #[error("invalid key string")]
     Form,
-    /// Another key locked it.
+    /// The key is wrong.
     #[error("swarm could not be unlocked: invalid key provided")]
     Key,
 }
 
-/// Seals the keys of managers while they are not running. `Debug` does not show it; `Display` is the key as
-/// it is typed.
+/// The autolock key (SwarmKit's KEK), which encrypts a manager's keys at rest. `Debug` hides it; `Display` prints it as
+/// users type it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct UnlockKey(DataKey);
 
 impl UnlockKey {
-    /// The key of these bytes: as the cluster keeps it.
+    /// Wraps the raw bytes that the cluster object stores.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(DataKey::from_bytes(bytes))
     }
@@ -41,23 +41,23 @@ impl UnlockKey {
     /// A new key.
     ///
     /// # Errors
-    /// If the system has no randomness to give.
+    /// If the random number generator fails.
     pub fn generate() -> Result<Self, CipherError> {
         DataKey::generate().map(Self)
     }
 
-    /// Seals a backup of the swarm.
+    /// Encrypts a backup of the swarm.
     ///
     /// # Errors
-    /// If it is longer than 64 GiB, or the system has no randomness to give.
+    /// If it is longer than 64 GiB, or the random number generator fails.
     pub fn seal_backup(&self, objects: &[u8]) -> Result<Vec<u8>, CipherError> {
         Cipher::new(vec![self.0.clone()])?.seal(BACKUP_CONTEXT, objects)
     }
 
-    /// Opens what [`UnlockKey::seal_backup`] sealed.
+    /// Decrypts the output of [`UnlockKey::seal_backup`].
     ///
     /// # Errors
-    /// If another key sealed it.
+    /// If the key is wrong.
     pub fn open_backup(&self, sealed: &[u8]) -> Result<Vec<u8>, UnlockError> {
         let cipher = Cipher::new(vec![self.0.clone()]).map_err(|_| UnlockError::Key)?;
         cipher.open(BACKUP_CONTEXT, sealed).map_err(|_| UnlockError::Key)

@@ -1,13 +1,13 @@
-//! How far a node trusts itself (Lifeguard: Dadgar, Phillips, Currey 2018).
+//! Local health awareness (Lifeguard: Dadgar, Phillips, Currey 2018).
 //!
-//! A node that is starved, stopped or cut off sees everybody else silent. Signs of that make it more
-//! patient with the others, up to fivefold; each probe that succeeds takes one back.
+//! To a starved, paused or partitioned node, all other nodes look dead. Signs of this raise a score that scales the
+//! timeouts up to fivefold; each successful probe lowers it by one.
 
 use std::time::Duration;
 
 const MAX_SCORE: u32 = 4;
 
-/// The score of a node's own health: 0 is well.
+/// The local health score: 0 is healthy.
 #[derive(Debug, Default)]
 pub(super) struct Awareness {
     score: u32,
@@ -19,12 +19,12 @@ impl Awareness {
         self.worsen(2);
     }
 
-    /// A probe failed while nobody else was heard either.
+    /// A probe failed while no other packets arrived either.
     pub(super) fn probe_failed(&mut self) {
         self.worsen(1);
     }
 
-    /// Another member does not hear this one.
+    /// Another member suspects this node.
     pub(super) fn suspected(&mut self) {
         self.worsen(1);
     }
@@ -34,7 +34,7 @@ impl Awareness {
         self.score = self.score.saturating_sub(1);
     }
 
-    /// A timeout, as long as this node needs it.
+    /// Scales a timeout by the health score.
     pub(super) fn scale_timeout(&self, timeout: Duration) -> Duration {
         timeout.saturating_mul(1 + self.score)
     }

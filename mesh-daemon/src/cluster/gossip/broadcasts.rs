@@ -1,8 +1,7 @@
-//! What nodes tell each other without asking a manager, and how all come to know the same.
+//! Broadcasts: updates that nodes gossip to each other without a manager.
 //!
-//! A node numbers what it says within a life. Notices travel as rumours, which may be lost; so each
-//! node also keeps, of every origin, the number up to which nothing is missing, and compares it with
-//! others now and then ([`Watermark`]). Of facts that replace each other only the latest is kept.
+//! Each origin numbers its broadcasts per boot. Gossip is lossy, so every node keeps a [`Watermark`] per origin and
+//! periodically compares it with a peer's. Only the latest broadcast of a topic is kept.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -13,44 +12,44 @@ use serde::{Deserialize, Serialize};
 use super::MAX_MEMBERS;
 use super::member::{NodeKey, TaskKey};
 
-/// How many bytes a node may tell about itself.
+/// Maximum size of a node's metadata, in bytes.
 pub const MAX_METADATA: usize = 256;
-/// How long a task is known to be gone: by then managers have said so too.
+/// Lifetime of a removed task's tombstone. By then the managers have distributed the removal too.
 const REMOVED_TASK_TTL: Duration = Duration::from_mins(10);
-/// How many tasks of one node are known to be gone; the oldest makes room.
+/// Maximum tombstones per node; the oldest is evicted.
 const MAX_REMOVED_TASKS: usize = 4096;
-/// How many notices there are in all; what is beyond is refused and counted.
+/// Maximum stored broadcasts; further ones are refused and counted.
 const MAX_BROADCASTS: usize = 65_536;
 
-/// What a node has to tell.
+/// The content of a broadcast.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BroadcastPayload {
     /// A task of this node is gone: nothing should be sent to it.
     Gone(TaskKey),
-    /// Whether the tasks of this node are moving away.
+    /// Whether this node is draining.
     Draining(bool),
-    /// What this node tells about itself, in words of the caller's.
+    /// Node metadata, opaque to this module.
     Metadata(Vec<u8>),
 }
 
-/// A fact that is not told.
+/// Reasons why a broadcast is not sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BroadcastError {
-    /// Packets must not be filled by it.
-    #[error("membership: {length} bytes of metadata; at most {MAX_METADATA} are told")]
+    /// The metadata exceeds [`MAX_METADATA`].
+    #[error("membership: {length} bytes of metadata exceed the limit of {MAX_METADATA}")]
     MetadataTooLong {
-        /// How long it is.
+        /// The size in bytes.
         length: usize,
     },
-    /// The numbers of this life are used up.
-    #[error("membership: this node has told all it can in one life: restart it")]
+    /// The sequence numbers of this boot are exhausted.
+    #[error("membership: broadcast sequence numbers are exhausted: restart this node")]
     OutOfNumbers,
 }
 
 /// Tasks that are gone, and the node each was on.
 pub type RemovedTasks = BTreeMap<TaskKey, NodeKey>;
 
-/// A fact, and which of its origin's it is.
+/// A payload with its origin and sequence number.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Broadcast {
     pub(super) origin: NodeKey,
@@ -59,7 +58,7 @@ pub(super) struct Broadcast {
     pub(super) payload: BroadcastPayload,
 }
 
-/// Of one origin's life, everything up to a number.
+/// The sequence number up to which all broadcasts of an origin's boot were received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Watermark {
     pub(super) origin: NodeKey,
@@ -67,7 +66,7 @@ pub(super) struct Watermark {
     pub(super) complete: u32,
 }
 
-/// Which facts replace each other.
+/// A broadcast supersedes its origin's earlier ones with the same topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Topic {
     Gone(TaskKey),
@@ -86,7 +85,7 @@ impl BroadcastPayload {
 
     /// # Errors
     ///
-    /// It is too long to be told.
+    /// If the metadata is too long.
     pub(super) fn check(&self) -> Result<(), BroadcastError> {
         match self {
             Self::Metadata(bytes) if bytes.len() > MAX_METADATA => {
@@ -97,7 +96,7 @@ impl BroadcastPayload {
     }
 }
 
-/// What one node said in its latest life.
+/// The broadcasts of one origin's latest boot.
 #[derive(Debug, Default)]
 struct OriginLog {
     boot_id: u64,
@@ -107,7 +106,7 @@ struct OriginLog {
     metadata: Option<(u32, Arc<[u8]>)>,
 }
 
-/// What became of a notice.
+/// The result of receiving a broadcast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReceiveOutcome {
     New,
@@ -115,7 +114,7 @@ pub(super) enum ReceiveOutcome {
     Refused,
 }
 
-/// All that was told by all nodes, this one included.
+/// The broadcasts of all nodes, including this one.
 #[derive(Debug, Default)]
 pub(super) struct Broadcasts {
     said: HashMap<NodeKey, OriginLog>,
@@ -129,7 +128,7 @@ impl Broadcasts {
         self.changes
     }
 
-    /// Takes in a notice heard at this time.
+    /// Stores a broadcast received at `now`.
     pub(super) fn receive(&mut self, broadcast: &Broadcast, now: Duration) -> ReceiveOutcome {
         if broadcast.payload.check().is_err() || broadcast.number == 0 {
             return ReceiveOutcome::Refused;
@@ -153,7 +152,7 @@ impl Broadcasts {
         heard
     }
 
-    /// Another node has all of these, and has just told what was missing here.
+    /// Advances to a peer's watermarks, after the peer has sent the missing broadcasts.
     pub(super) fn complete(&mut self, marks: &[Watermark]) {
         for mark in marks {
             if !self.said.contains_key(&mark.origin) && self.said.len() >= MAX_MEMBERS {
@@ -180,8 +179,8 @@ impl Broadcasts {
         self.said.iter().map(mark).collect()
     }
 
-    /// What is known here and not to who has these marks, and the marks it will have then. At most
-    /// so many notices; origins that do not fit whole are left for the next time.
+    /// The broadcasts that a peer with these watermarks lacks, and its watermarks after receiving them. Returns at most
+    /// `limit`; an origin that does not fit completely waits for the next exchange.
     pub(super) fn newer_than(&self, marks: &[Watermark], limit: usize) -> (Vec<Broadcast>, Vec<Watermark>) {
         let has: HashMap<NodeKey, (u64, u32)> =
             marks.iter().map(|mark| (mark.origin, (mark.boot_id, mark.complete))).collect();
@@ -203,7 +202,7 @@ impl Broadcasts {
         (broadcasts, reached)
     }
 
-    /// Drops what is too old to matter.
+    /// Drops expired tombstones.
     pub(super) fn expire(&mut self, now: Duration) {
         for said in self.said.values_mut() {
             let before = said.gone.len();
@@ -267,7 +266,7 @@ impl OriginLog {
         ReceiveOutcome::New
     }
 
-    /// Nothing is missing up to the first number that was not heard.
+    /// Advances the watermark to the first gap.
     fn advance(&mut self) {
         let has = |number| {
             self.gone.contains_key(&number)

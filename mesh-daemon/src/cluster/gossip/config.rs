@@ -1,36 +1,36 @@
-//! How patient the detector is.
+//! Intervals and timeouts of the failure detector.
 //!
-//! The defaults are for a LAN. A node's death is known by all after at most: the time until anybody
-//! probes it (1.6 periods on average, 4.6 in the slowest hundredth), one period for that probe to
-//! fail, and the suspicion. What a healthy node may be silent for is a period and the suspicion;
-//! so probes are frequent, and the time saved is given to the suspicion.
+//! The defaults suit a LAN. Detection takes the time until some member probes the dead node (1.6 periods on average,
+//! 4.6 at the 99th percentile), one period for the probe to fail, and the suspicion timeout. A healthy node may be
+//! silent for one period plus the suspicion timeout. So probes are frequent, and the time saved goes to the suspicion
+//! timeout.
 
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
 
 use super::MAX_DIRECT_FANOUT;
 
-/// Room for a packet in an MTU of 1,500 after IPv6, UDP, and what sealing adds.
+/// Payload that fits an MTU of 1,500 after IPv6, UDP and encryption overhead.
 pub(super) const MAX_PAYLOAD: usize = 1340;
 
-/// What each update is sent along with: 4 log10(n + 1) packets, for as many members as there may be.
+/// Transmissions of each update: 4 log10(n + 1), for the maximum number of members.
 const TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(14).unwrap();
 const THREE: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 
-/// The knobs of failure detection.
+/// The settings of failure detection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
     /// How often one member is probed.
     pub probe_period: Duration,
-    /// How long it has for an answer before others are asked to try.
+    /// Timeout of a direct probe, after which indirect probes start.
     pub probe_timeout: Duration,
-    /// How long a suspect has to object.
+    /// Time that a suspect has to refute.
     pub suspicion: Duration,
-    /// How often what is new is passed on to three members.
+    /// How often updates are gossiped to three members.
     pub gossip_interval: Duration,
-    /// How often what is known is compared with one member.
+    /// How often the state is compared with one member's.
     pub sync_interval: Duration,
-    /// How often nodes that are known and not members are spoken to.
+    /// How often this node announces itself to known nodes that are not members.
     pub announce_interval: Duration,
     /// How long a dead node is remembered.
     pub forget_after: Duration,
@@ -50,18 +50,18 @@ impl Default for Timing {
     }
 }
 
-/// A knob at which the detector would not work.
+/// An invalid [`Timing`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TimingError {
     /// A duration is zero, or longer than a week.
-    #[error("membership: {knob} is {value:?}: more than 0 and at most 7 days can be used")]
+    #[error("membership: {knob} is {value:?}: it must be more than 0 and at most 7 days")]
     OutOfRange {
-        /// Which.
+        /// The name of the setting.
         knob: &'static str,
-        /// What was asked for.
+        /// The rejected value.
         value: Duration,
     },
-    /// Others would be asked for help when it is too late.
+    /// Indirect probes would start after the probe period has ended.
     #[error("membership: probe_timeout ({timeout:?}) is not shorter than probe_period ({period:?})")]
     TimeoutNotBelowPeriod {
         /// The timeout.
@@ -74,11 +74,11 @@ pub enum TimingError {
 const WEEK: Duration = Duration::from_hours(7 * 24);
 
 impl Timing {
-    /// Whether a detector can run on these.
+    /// Validates the settings.
     ///
     /// # Errors
     ///
-    /// The first knob that is wrong.
+    /// The first invalid setting.
     pub fn check(&self) -> Result<(), TimingError> {
         let knobs = [
             ("probe_period", self.probe_period),
@@ -99,15 +99,14 @@ impl Timing {
         Ok(())
     }
 
-    /// The suspicion among this many members. Beyond those told directly, the suspect hears of it by
-    /// rumour, which takes a round more for each doubling.
+    /// The suspicion timeout for a cluster size. Beyond the direct fan-out, a suspect learns of the suspicion by
+    /// gossip, which takes one more round per doubling.
     pub(super) fn suspicion_among(&self, members: usize) -> Duration {
         let doublings = (members / MAX_DIRECT_FANOUT).checked_ilog2().map_or(0, |whole| whole + 1);
         self.suspicion + self.suspicion * doublings / 4
     }
 
-    /// Between two announcements of one node, so that all together make about as many whatever
-    /// their number.
+    /// The announce interval for a cluster size, scaled to keep the cluster-wide rate about constant.
     pub(super) fn announce_among(&self, members: usize) -> Duration {
         const AT_ONCE: usize = 32;
         let share = u32::try_from(members / AT_ONCE).unwrap_or(u32::MAX).max(1);
@@ -124,7 +123,7 @@ impl Timing {
             remove_down_after: Some(self.forget_after),
             max_packet_size: const { NonZeroUsize::new(MAX_PAYLOAD).unwrap() },
             notify_down_members: true,
-            // Announcing is the detector's: foca stops when it is alone, which is when it matters.
+            // The detector announces by itself: foca stops when it has no members, which is when announcing matters.
             periodic_announce: None,
             periodic_announce_to_down_members: None,
             periodic_gossip: Some(foca::PeriodicParams { frequency: self.gossip_interval, num_members: THREE }),

@@ -1,13 +1,11 @@
-//! Packets are sealed: who has no key reads nothing, and is not heard.
+//! Encryption, authentication and replay protection of gossip packets.
 //!
-//! A packet is `version, key, node, life, salt, counter` in clear and what is said, by AES-256-GCM.
-//! All of the clear part is authenticated. Each life of a node seals with a key of its own, derived
-//! from the ring's by HKDF over the clear names, so that counters can be nonces: no two packets
-//! share key and nonce, whatever the other nodes do. Counters also say what was heard before.
+//! A packet is the cleartext header `version, key, node, boot id, salt, counter` and an AES-256-GCM payload. The header
+//! is authenticated. Each boot of a node derives its own key from the ring key, by HKDF over node, boot id and salt, so
+//! the counter is a unique nonce regardless of other nodes. The counter also detects replays.
 //!
-//! Who holds a ring key is a member and can speak in the name of any: that is what keys are handed
-//! out for. A receiver that has just started knows no counters; an old packet shown to it names, at
-//! the worst, a node that is dead, and is found out as one.
+//! Any holder of a ring key is a member and can impersonate other members. A receiver that has just started has no
+//! replay state; at worst, a replayed packet announces a dead node, which probing then detects.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -19,17 +17,17 @@ use rand::Rng;
 use super::MAX_MEMBERS;
 use super::member::NodeKey;
 
-/// How many keys a ring holds: the one in use, the one before, the one to come.
+/// Maximum keys in a ring: current, previous and next.
 pub const MAX_KEYS: usize = 3;
 
 const VERSION: u8 = 1;
 const HEADER: usize = 1 + 4 + 16 + 8 + 4 + 8;
 const TAG: usize = 16;
-/// How far packets may overtake each other. A power of two.
+/// Size of the replay window, in packets. A power of two.
 const WINDOW: u64 = 1024;
 const WORDS: usize = (WINDOW / 64) as usize;
 
-/// A key of the ring, by the number that managers gave it.
+/// A gossip key with the number that the managers assigned to it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RingKey {
     /// Names the key in packets.
@@ -56,7 +54,7 @@ pub enum KeyRingError {
         /// How many were given.
         count: usize,
     },
-    /// Packets could not say which one is meant.
+    /// Two keys share a number, so packets would be ambiguous.
     #[error("membership: two keys of the ring have the number {number}")]
     Twice {
         /// The number.
@@ -64,18 +62,18 @@ pub enum KeyRingError {
     },
 }
 
-/// The keys that are accepted. What is sent is sealed with the first.
+/// The accepted keys. The first, the primary key, encrypts outgoing packets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRing {
     keys: Vec<RingKey>,
 }
 
 impl KeyRing {
-    /// A ring of these keys, the one to seal with first.
+    /// Creates a ring, primary key first.
     ///
     /// # Errors
     ///
-    /// None, more than [`MAX_KEYS`], or two of one number.
+    /// If there are no keys, more than [`MAX_KEYS`], or two with the same number.
     pub fn new(keys: Vec<RingKey>) -> Result<Self, KeyRingError> {
         if keys.is_empty() {
             return Err(KeyRingError::Empty);
@@ -95,38 +93,37 @@ impl KeyRing {
     }
 }
 
-/// Why a packet was not heard.
+/// Reasons to reject a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Rejected {
     /// Too short, or of another version.
     Malformed,
-    /// Sealed with a key that is not in the ring.
+    /// Encrypted with a key that is not in the ring.
     UnknownKey,
-    /// Not sealed by who holds the key, or changed on the way.
+    /// Authentication failed.
     Forged,
-    /// Heard before, or from an earlier life of its sender.
+    /// A duplicate, or from an earlier boot of the sender.
     Replayed,
     /// Our own packet came back.
     Own,
-    /// Well sealed, and not understood: another version of mesh.
+    /// Authentic but not decodable: from another version of mesh.
     NotUnderstood,
-    /// Its sender is one node too many.
+    /// The sender would exceed the member limit.
     TooManyMembers,
-    /// Managers took its sender out of the cluster.
+    /// The sender was removed from the cluster.
     Outcast,
 }
 
-/// Who speaks here.
+/// This node's identity as a sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct LocalIdentity {
     /// This node.
     pub node: NodeKey,
-    /// Larger than in any earlier life of this node: the time in milliseconds, or one more than the
-    /// last that was stored, whichever is larger.
+    /// Increases with each start of the daemon: the time in milliseconds, or the stored value plus one if that is larger.
     pub boot_id: u64,
 }
 
-/// The names a sealing key is derived for.
+/// The inputs from which a sender's key is derived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct SenderId {
     node: NodeKey,
@@ -141,7 +138,7 @@ struct SenderState {
     at: Duration,
 }
 
-/// Seals and opens packets for one life of one node.
+/// Encrypts and decrypts packets for one boot of one node.
 pub(super) struct PacketCipher {
     me: SenderId,
     ring: KeyRing,
@@ -161,7 +158,7 @@ impl PacketCipher {
         Ok(Self { me, ring, sealing, counter: 0, heard: HashMap::new() })
     }
 
-    /// Takes another ring: from now on its keys are accepted, and no others.
+    /// Replaces the ring. Only the new ring's keys are accepted from now on.
     pub(super) fn rotate(&mut self, ring: KeyRing) {
         let Some(sealing) = ring.keys.first().and_then(|key| derive(key, self.me)) else {
             return; // a ring is never empty
@@ -169,7 +166,7 @@ impl PacketCipher {
         self.sealing = sealing;
         self.ring = ring;
         for heard in self.heard.values_mut() {
-            // A number may come back with another secret.
+            // A key number may be reused for another secret.
             heard.keys.clear();
         }
     }
@@ -178,7 +175,7 @@ impl PacketCipher {
         self.heard.remove(&node);
     }
 
-    /// Seals a text. None never happens with texts of less than a gigabyte.
+    /// Encrypts a message. Never returns None for less than a gigabyte.
     pub(super) fn seal(&mut self, text: &[u8]) -> Option<Vec<u8>> {
         self.counter = self.counter.checked_add(1)?;
         let mut packet = Vec::with_capacity(HEADER + text.len() + TAG);
@@ -194,7 +191,7 @@ impl PacketCipher {
         Some(packet)
     }
 
-    /// Opens a packet: who sealed it, and what it says.
+    /// Decrypts a packet and returns its sender and plaintext.
     pub(super) fn open(&mut self, packet: &[u8], now: Duration) -> Result<(NodeKey, Vec<u8>), Rejected> {
         let (clear, body) = packet.split_at_checked(HEADER).ok_or(Rejected::Malformed)?;
         let (number, sender_id, counter) = read_header(clear).ok_or(Rejected::Malformed)?;
@@ -222,7 +219,7 @@ impl PacketCipher {
             return Ok((sender_id.node, text));
         }
         let with = derive(key, sender_id).ok_or(Rejected::Forged)?;
-        // Nothing is remembered of who only claims to be somebody.
+        // Authenticate before storing any state for the sender.
         let text = open(&with).ok_or(Rejected::Forged)?;
         if self.heard.get(&sender_id.node).is_some_and(|heard| heard.sender_id.boot_id >= sender_id.boot_id) {
             return Err(Rejected::Replayed);
@@ -234,7 +231,7 @@ impl PacketCipher {
         Ok((sender_id.node, text))
     }
 
-    /// Forgets who was silent longest, if there is no room for one more.
+    /// Evicts the least recently seen sender if the table is full.
     fn evict_oldest(&mut self, node: NodeKey) {
         if self.heard.len() < MAX_MEMBERS || self.heard.contains_key(&node) {
             return;
@@ -280,8 +277,7 @@ fn nonce(counter: u64) -> Nonce {
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// Which counters were heard (RFC 6479): those above the highest less [`WINDOW`] are remembered one
-/// by one, those below count as heard.
+/// Anti-replay window (RFC 6479): a bitmap of the last [`WINDOW`] counters. Older counters count as replays.
 #[derive(Debug, Default)]
 struct ReplayWindow {
     highest: u64,

@@ -1,4 +1,4 @@
-//! Who takes part, as the protocol names them and as the rest of the daemon reads them.
+//! Member identities in the protocol, and the member view that the rest of the daemon reads.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ pub struct NodeKey(pub u128);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TaskKey(pub u128);
 
-/// A member as packets name it. Of two identities of one node the later generation is right.
+/// A member's identity in packets. Of two identities of one node, the higher generation wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct Identity {
     pub(super) node: NodeKey,
@@ -25,8 +25,7 @@ pub(super) struct Identity {
 impl foca::Identity for Identity {
     type Addr = NodeKey;
 
-    /// What a node calls itself once the others have declared it dead: death is for ever, so it
-    /// comes back as somebody else.
+    /// In SWIM a dead identity stays dead, so a node that was declared dead rejoins with the next generation.
     fn renew(&self) -> Option<Self> {
         Some(Self { generation: self.generation.checked_add(1)?, ..*self })
     }
@@ -36,49 +35,49 @@ impl foca::Identity for Identity {
     }
 
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        // The address decides between two claims of one generation, so that all decide alike.
+        // The address breaks ties, so that all nodes decide alike.
         (self.generation, self.address) > (adversary.generation, adversary.address)
     }
 }
 
-/// What is believed of a node.
+/// The detector's verdict on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Liveness {
-    /// It answers.
+    /// The node answers probes.
     Alive,
-    /// It did not answer, and has a moment to object.
+    /// The node missed a probe and may still refute.
     Suspect,
-    /// Its daemon does not answer, but its place is held: its tasks run, and it will be back.
+    /// The daemon does not answer but its port is held: the tasks keep running while it restarts.
     Away,
-    /// It is dead, or has left.
+    /// The node is dead or has left.
     Down,
 }
 
 /// A node of the cluster other than this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Where its packets go.
+    /// The gossip address.
     pub address: SocketAddr,
-    /// Grows with each of its lives and each return from a false death.
+    /// Increases with each restart, and each rejoin after being wrongly declared dead.
     pub generation: u64,
-    /// What is believed of it.
+    /// The detector's verdict.
     pub liveness: Liveness,
-    /// It said that its tasks are moving away.
+    /// Whether the node broadcast that it is draining.
     pub draining: bool,
-    /// What it tells about itself; empty until it did.
+    /// The metadata that the node broadcast; empty until then.
     pub metadata: Arc<[u8]>,
 }
 
 /// All nodes known, by id, without this one.
 pub type Members = BTreeMap<NodeKey, Member>;
 
-/// A node that a manager tells of.
+/// A node as reported by a manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Peer {
-    /// Its id.
+    /// The node's id.
     pub node: NodeKey,
-    /// Where its membership listens.
+    /// The gossip address.
     pub address: SocketAddr,
-    /// Its generation, if the manager knows it to be alive. Without one, the node is asked first.
+    /// The generation, if the manager knows the node to be alive. Otherwise the node must answer an announcement first.
     pub generation: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! What nodes say under the seal.
+//! Gossip messages: the plaintext of a packet.
 
 use foca::{Invalidates, State};
 use serde::de::DeserializeOwned;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::broadcasts::{Broadcast, Topic, Watermark};
 use super::member::{Identity, NodeKey};
 
-/// A member as a bulk list has it.
+/// A member and its state on the wire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MemberEntry {
     pub(super) id: Identity,
@@ -23,31 +23,31 @@ pub(super) enum MemberState {
     Down,
 }
 
-/// A message. By datagram but for [`Frame::Sync`]. Kinds are appended, never reused.
+/// A message. All but [`Frame::Sync`] travel over UDP. Variants are appended, never reused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Frame {
-    /// A message of the protocol.
+    /// A SWIM message of foca.
     Protocol(Vec<u8>),
-    /// To a suspect: object, if you can.
+    /// Asks a suspect to refute.
     Accuse(MemberEntry),
-    /// A member is dead, or says that it is not: told at once to all, where they are few.
+    /// A death or a refutation, sent directly to all members of a small cluster.
     MemberUpdate(MemberEntry),
-    /// A notice, told at once to all, where they are few.
+    /// A broadcast, sent directly to all members of a small cluster.
     Broadcast(Broadcast),
-    /// What the sender knows, as one number.
+    /// The fingerprint of the sender's state.
     Hint(u64),
-    /// One of the three steps of an exchange.
+    /// One of the three messages of a push/pull exchange.
     Sync(Sync),
 }
 
-/// What one node tells another in bulk.
+/// The state in a push/pull message.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Sync {
     pub(super) members: Vec<MemberEntry>,
-    /// What the sender has.
+    /// The sender's watermarks.
     pub(super) has: Vec<Watermark>,
     pub(super) broadcasts: Vec<Broadcast>,
-    /// What the receiver has once it took the notices.
+    /// The receiver's watermarks after it has applied the broadcasts.
     pub(super) then: Vec<Watermark>,
 }
 
@@ -75,7 +75,7 @@ fn to_bytes(value: &impl Serialize) -> Option<Vec<u8>> {
     postcard::to_allocvec(value).ok()
 }
 
-/// All of the bytes, and nothing behind them.
+/// Decodes a value and rejects trailing bytes.
 fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
     rest.is_empty().then_some(value)
@@ -103,7 +103,7 @@ impl From<MemberEntry> for foca::Member<Identity> {
     }
 }
 
-/// What a rumour is about: a later one on the same makes an earlier one idle talk.
+/// A broadcast's key in foca's queue: a newer broadcast with the same origin and topic invalidates an older one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct BroadcastKey {
     pub(super) origin: NodeKey,

@@ -1,24 +1,22 @@
-//! Membership: which nodes are alive, and what they have to tell at once.
+//! Gossip: failure detection and urgent broadcasts between nodes.
 //!
-//! SWIM (Das, Gupta, Motivala 2002) by the crate foca, tuned so that a killed node is known dead by
-//! all in less than a second on a LAN of a few tens of nodes. It serves two things only: the
-//! liveness of nodes, and notices that cannot wait for a manager: a task is gone, a node drains.
-//! What *should* exist comes from managers; nothing here is the truth about it.
+//! SWIM (Das, Gupta, Motivala 2002) by the crate foca, tuned so that all nodes detect a dead node within a second on a
+//! LAN of a few tens of nodes. It carries only node liveness and updates that cannot wait for a manager: a task is
+//! gone, a node drains. The desired state always comes from the managers.
 //!
 //! | part | holds |
 //! |---|---|
-//! | [`Detector`] | the state machine: no socket, no clock, no chance but what it is given |
-//! | `timers`, `awareness` | its timers; how far it trusts itself |
-//! | `tcp_probe` | asks whether the place of a member that is missed is held |
+//! | [`Detector`] | the state machine, without sockets, clock or randomness of its own |
+//! | `timers`, `awareness` | the timer queue; the local health score |
+//! | `tcp_probe` | checks whether the port of an unresponsive member is still held |
 //! | [`KeyRing`], `encryption` | keys from managers; encryption, senders, replay |
-//! | [`BroadcastPayload`], `broadcasts` | what nodes tell each other, by origin and number |
-//! | `state_sync` | one exchange by TCP after which two nodes know the same |
+//! | [`BroadcastPayload`], `broadcasts` | broadcasts, by origin and sequence number |
+//! | `state_sync` | push/pull anti-entropy over TCP |
 //! | [`Endpoint`] | the sockets, and the one task that drives a detector |
 //!
-//! Whoever assembles a node makes an [`Endpoint`] with [`Endpoint::bind`], takes its [`Handle`],
-//! and awaits [`Endpoint::run`] as a task of its own. Through the handle it passes in what managers
-//! say ([`Handle::add_peers`], [`Handle::rotate`], [`Handle::forget`]) and what this node has to tell
-//! ([`Handle::broadcast`]), and watches [`Handle::members`] and [`Handle::removed_tasks`].
+//! The node calls [`Endpoint::bind`], takes the [`Handle`], and runs [`Endpoint::run`] as a task. The handle accepts
+//! updates from managers ([`Handle::add_peers`], [`Handle::rotate`], [`Handle::forget`]) and local broadcasts
+//! ([`Handle::broadcast`]), and publishes [`Handle::members`] and [`Handle::removed_tasks`].
 //!
 //! A simulation drives a [`Detector`] itself: [`Detector::receive`], [`Detector::tick`] at
 //! [`Detector::deadline`], then [`Detector::transmits`].
@@ -45,11 +43,11 @@ pub use encryption::{KeyRing, KeyRingError, LocalIdentity, MAX_KEYS, Rejected, R
 pub use member::{Liveness, Member, Members, NodeKey, Peer, TaskKey};
 pub use transport::{Endpoint, GossipError, Handle};
 
-/// The port of membership, for UDP and for TCP, as in Swarm.
+/// The gossip port, UDP and TCP, as in Swarm.
 pub const PORT: u16 = crate::model::cluster::MEMBERSHIP_PORT;
 
-/// How many nodes one node keeps in mind, dead ones included. What is beyond is refused and counted.
+/// Maximum tracked nodes, including dead ones. Further nodes are refused and counted.
 pub const MAX_MEMBERS: usize = 4096;
 
-/// Up to this many members are told of what is urgent one by one, in place of by rumour.
+/// Up to this many members, urgent updates are sent to each directly instead of only by gossip.
 pub const MAX_DIRECT_FANOUT: usize = 64;

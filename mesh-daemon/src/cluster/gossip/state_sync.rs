@@ -1,15 +1,14 @@
-//! An exchange after which two nodes know the same: who is there, and what was told.
+//! Push/pull anti-entropy: repairs the member list and broadcasts after lost gossip.
 //!
-//! Rumours get lost; this finds what they left out. A hint, one number by datagram, says whether
-//! there is anything to exchange. Then, by TCP: one side opens with its list of members and how
-//! far it has every node's notices; the other answers with its own and what the first lacks; the
-//! first closes with what the other lacks.
+//! A hint over UDP carries a fingerprint of the state. If it differs, three messages follow over TCP: the initiator
+//! sends its members and watermarks; the peer replies with its own and the broadcasts that the initiator lacks; the
+//! initiator sends those that the peer lacks.
 
 use super::broadcasts::{Broadcasts, Watermark};
 use super::member::Identity;
 use super::message::{MemberEntry, Sync};
 
-/// How many notices one message has at most.
+/// Maximum broadcasts per message.
 pub(super) const MAX_BROADCASTS: usize = 16_384;
 
 pub(super) fn open(members: Vec<MemberEntry>, broadcasts: &Broadcasts) -> Sync {
@@ -26,8 +25,7 @@ pub(super) fn close(broadcasts: &Broadcasts, answered: &Sync) -> Sync {
     Sync { broadcasts: lacking, then, ..Sync::default() }
 }
 
-/// What is known, as one number that does not depend on an order. Only what all nodes should agree
-/// on goes in: who is alive in which generation, and how far notices are complete.
+/// An order-independent hash of the state on which all nodes should agree: live members with their generations, and watermarks.
 pub(super) fn fingerprint<'a>(alive: impl Iterator<Item = &'a Identity>, marks: &[Watermark]) -> u64 {
     let members = alive.map(|id| hash(&[1, id.node.0, u128::from(id.generation)]));
     let told = marks.iter().filter(|mark| mark.complete > 0).map(|mark| {
@@ -37,7 +35,7 @@ pub(super) fn fingerprint<'a>(alive: impl Iterator<Item = &'a Identity>, marks: 
     members.chain(told).fold(0, u64::wrapping_add)
 }
 
-/// FNV-1a, 64 bits: nodes of different builds must come to the same number.
+/// FNV-1a, 64 bits: the hash must be stable across builds.
 fn hash(numbers: &[u128]) -> u64 {
     let bytes = numbers.iter().flat_map(|number| number.to_be_bytes());
     bytes.fold(0xCBF2_9CE4_8422_2325, |sum, byte| (sum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01B3))

@@ -1,7 +1,7 @@
-//! Knocks at the place of a node that is missed, and stays at the door.
+//! TCP probe of an unresponsive node's gossip port.
 //!
-//! A connection that the kernel there has taken is kept, and a byte sent on it now and then: it breaks at once
-//! when the last process that has the listening socket ends, and soon when the machine does.
+//! An established connection is kept open with keepalive bytes. It breaks immediately when the last process that holds
+//! the listening socket exits, and shortly after the machine dies.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,21 +16,20 @@ use super::detector::PortState;
 use super::member::NodeKey;
 use super::transport::Shared;
 
-/// The kernel there has so long to take a connection.
+/// Timeout of one connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(110);
-/// An attempt that failed is made once more after this time: a packet may be lost, and the socket changes hands
-/// when a daemon is back.
+/// Delay before a retry: a packet may be lost, and the socket changes owner when the daemon returns.
 const RETRY_DELAY: Duration = Duration::from_millis(30);
-/// Attempts until nobody is at home.
+/// Failed attempts after which the port counts as closed.
 const MAX_ATTEMPTS: u32 = 2;
-/// Then it is tried again after this time: a link may have been down.
+/// A closed port is probed again at this interval, since a link may have been down.
 const REPROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Between two bytes.
+/// Interval between keepalive bytes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(100);
-/// A byte that the kernel there has not acknowledged for so long breaks the connection.
+/// `TCP_USER_TIMEOUT`: a byte that stays unacknowledged for this long breaks the connection.
 const USER_TIMEOUT_MS: u32 = 500;
 
-/// Knocks at one place.
+/// The probe of one node.
 pub(super) struct TcpProbe {
     pub(super) shared: Arc<Shared>,
     pub(super) node: NodeKey,
@@ -39,7 +38,7 @@ pub(super) struct TcpProbe {
 }
 
 impl TcpProbe {
-    /// Knocks until the node is missed no longer.
+    /// Probes for as long as the detector needs results.
     pub(super) async fn run(self) {
         let mut failed = 0;
         while self.is_missed() {
@@ -72,19 +71,19 @@ impl TcpProbe {
         self.shared.wake();
     }
 
-    /// Stays until the connection breaks, or the node is back.
+    /// Returns when the connection breaks or the node is back.
     async fn monitor(&self, mut stream: TcpStream) {
         if setsockopt(&stream, sockopt::TcpUserTimeout, &USER_TIMEOUT_MS).is_err() {
             return;
         }
         let (mut reader, mut writer) = stream.split();
-        // A daemon that runs takes this for a knock, and closes.
+        // An empty message: a running daemon recognises the probe and closes.
         if writer.write_all(&[0; 4]).await.is_err() {
             return;
         }
         loop {
             let moved = tokio::select! {
-                // Nobody says anything here: it is the end, or an error.
+                // The peer never sends data, so this is EOF or an error.
                 _ = reader.read_u8() => return,
                 () = sleep(KEEPALIVE_INTERVAL) => writer.write_all(&[0]).await,
             };

@@ -167,7 +167,7 @@ fn notices_have_a_bound_and_an_end() {
 #[test]
 fn too_much_metadata_is_refused_by_name() {
     let error = detector(1).broadcast(BroadcastPayload::Metadata(vec![0; 257]), NOW).unwrap_err();
-    assert_eq!(error.to_string(), "membership: 257 bytes of metadata; at most 256 are told");
+    assert_eq!(error.to_string(), "membership: 257 bytes of metadata exceed the limit of 256");
 }
 
 proptest! {
@@ -188,7 +188,7 @@ proptest! {
         prop_assert!(two.open(&packet, NOW).is_err());
     }
 
-    /// Who has the key may be of another version, or mad.
+    /// An authenticated member may run another version, or be faulty.
     #[test]
     fn nonsense_of_a_member_does_no_harm(
         texts in prop::collection::vec((0u8..7, prop::collection::vec(any::<u8>(), 0..120)), 1..20),
@@ -210,7 +210,7 @@ proptest! {
     }
 }
 
-/// Real sockets on this machine: what a simulation cannot say is whether the transport works.
+/// Uses real local sockets, since a simulation cannot test the transport.
 mod on_sockets {
     use std::sync::Arc;
 
@@ -231,7 +231,7 @@ mod on_sockets {
         for number in 1..=nodes {
             let address = SocketAddr::from(([127, 46, net, number], PORT));
             let me = LocalIdentity { node: NodeKey(number.into()), boot_id: 1 };
-            // A machine that runs tests is not a quiet one.
+            // Generous timeouts: test machines are busy.
             let timing = Timing { suspicion: Duration::from_secs(2), ..Timing::default() };
             let chance = StdRng::seed_from_u64(number.into());
             let detector = Detector::new(me, address, timing, ring(&[1]), chance).unwrap();

@@ -1,4 +1,4 @@
-//! What is to be done when. Time is the time since some start, and the caller's.
+//! The detector's timer queue. Times are durations since a start that the caller chooses.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -8,18 +8,18 @@ use foca::Timer;
 
 use super::member::{Identity, NodeKey};
 
-/// Something to be done at a time.
+/// A timer event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Event {
-    /// A timer of the protocol.
+    /// A timer of foca.
     Protocol(Timer<Identity>),
-    /// Speak to nodes that are known and not members.
+    /// Announce this node to known nodes that are not members.
     Announce,
-    /// Compare what is known with a member.
+    /// Send the state fingerprint to a member.
     Hint,
-    /// A knock at the place of this node, of this generation, had time to be answered.
+    /// The TCP probe of this node and generation timed out.
     Unanswered(NodeKey, u64),
-    /// This node, of this generation, has been away for too long.
+    /// The restart grace period of this node and generation expired.
     Overdue(NodeKey, u64),
 }
 
@@ -43,7 +43,7 @@ impl PartialOrd for TimerEntry {
     }
 }
 
-/// Events in the order of their times; at one time, in the order the protocol needs.
+/// Events ordered by time, with ties broken by `rank`.
 #[derive(Debug, Default)]
 pub(super) struct TimerQueue {
     heap: BinaryHeap<Reverse<TimerEntry>>,
@@ -56,7 +56,7 @@ impl TimerQueue {
         self.heap.push(Reverse(TimerEntry { at, rank: rank(&event), number: self.number, event }));
     }
 
-    /// As [`TimerQueue::add`], in the place of any other time for the same.
+    /// Like [`TimerQueue::add`], but replaces pending timers of the same event.
     pub(super) fn set(&mut self, at: Duration, event: Event) {
         self.heap.retain(|Reverse(entry)| entry.event != event);
         self.add(at, event);
@@ -71,7 +71,7 @@ impl TimerQueue {
         self.heap.pop().map(|Reverse(entry)| entry.event)
     }
 
-    /// Puts everything off: the time that passed did not count.
+    /// Postpones all timers.
     pub(super) fn shift(&mut self, by: Duration) {
         let entries = std::mem::take(&mut self.heap).into_vec();
         let later =
@@ -80,7 +80,7 @@ impl TimerQueue {
     }
 }
 
-/// Others must be asked before the probe they are asked for is over.
+/// Orders simultaneous events: indirect probes must be sent before their probe period ends.
 fn rank(event: &Event) -> u8 {
     match event {
         Event::Protocol(Timer::SendIndirectProbe { .. }) => 0,

@@ -1,7 +1,6 @@
-//! The sockets of membership, and the task that drives a [`Detector`] by them.
+//! The gossip sockets, and the task that drives a [`Detector`].
 //!
-//! Packets that lie in the socket are read before timers are looked at: what a timer would conclude
-//! from silence may have been said already.
+//! Queued packets are read before timers fire, so that a probe does not time out while its ack is in the socket.
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,25 +24,24 @@ use crate::cluster::unauthenticated::HandshakeLimit;
 
 /// How many packets are read in a row before timers have their turn.
 const READ_BATCH: usize = 256;
-/// Larger than any packet; what is longer is cut, and then does not authenticate.
+/// Receive buffer, larger than any valid packet. A longer packet is truncated and fails authentication.
 const PACKET: usize = 2048;
-/// How many exchanges this node begins at a time, and takes from one address.
+/// Maximum concurrent exchanges: outgoing, and incoming per address.
 const MAX_EXCHANGES: usize = 4;
-/// How many it takes in all; the oldest makes room for a new one.
+/// Maximum incoming exchanges in total; the oldest is evicted.
 const MAX_SERVED: usize = 16;
-/// So many connections wait to be taken: one of each node that misses this one, and then some.
+/// Listen backlog: must hold a TCP probe from every node that probes this one.
 const BACKLOG: u32 = 1024;
 /// How long an exchange may take.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a connection that the system had no room for counts as one, so that failing takes time.
+/// A failed `accept` occupies a slot for this long, which prevents a busy loop.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-/// How long a message of an exchange may be.
+/// Maximum size of a push/pull message.
 const MAX_MESSAGE: usize = 4 << 20;
-/// What is read before a message has authenticated is never more than what arrived; this is how
-/// much room is made at a time.
+/// The read buffer grows in steps of this size, so that an unauthenticated length prefix cannot force a large allocation.
 const CHUNK: usize = 64 << 10;
 
-/// Why membership does not work.
+/// Errors of the gossip sockets.
 #[derive(Debug, thiserror::Error)]
 pub enum GossipError {
     /// The port is taken, or the address is not this node's.
@@ -51,18 +49,18 @@ pub enum GossipError {
     Listen {
         /// `udp` or `tcp`.
         transport: &'static str,
-        /// Where.
+        /// The listen address.
         address: SocketAddr,
-        /// Why not.
+        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// The socket broke.
+    /// Receiving from the UDP socket failed.
     #[error("membership: receive on udp {address}")]
     Receive {
-        /// Where.
+        /// The listen address.
         address: SocketAddr,
-        /// How.
+        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -85,13 +83,13 @@ impl Shared {
         self.start.elapsed()
     }
 
-    /// Something was learnt: it is to be shown.
+    /// Wakes the endpoint's task to publish changes.
     pub(super) fn wake(&self) {
         self.wake.notify_one();
     }
 }
 
-/// What the rest of the daemon holds of membership. Cheap to clone.
+/// The daemon's interface to gossip. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle {
     shared: Arc<Shared>,
@@ -127,7 +125,7 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// It is too long.
+    /// If the payload is too long.
     pub fn broadcast(&self, payload: BroadcastPayload) -> Result<(), BroadcastError> {
         self.with(|detector, now| detector.broadcast(payload, now))
     }
@@ -155,7 +153,7 @@ impl Handle {
     }
 }
 
-/// The sockets of one node's membership.
+/// The gossip sockets of one node.
 pub struct Endpoint {
     shared: Arc<Shared>,
     udp: Arc<UdpSocket>,
@@ -165,12 +163,12 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Takes the sockets: UDP and TCP at one address. The one of TCP is shared with the process that held the
-    /// node's place until now; two daemons would meet at UDP's.
+    /// Binds UDP and TCP to one address. The TCP port is shared with the previous port holder; a second daemon fails on
+    /// the UDP port.
     ///
     /// # Errors
     ///
-    /// One of them cannot be had.
+    /// If either socket cannot be bound.
     pub async fn bind(address: SocketAddr, detector: Detector) -> Result<Self, GossipError> {
         let failed = |transport| move |source| GossipError::Listen { transport, address, source };
         let udp = UdpSocket::bind(address).await.map_err(failed("udp"))?;
@@ -193,12 +191,12 @@ impl Endpoint {
         })
     }
 
-    /// What the rest of the daemon needs.
+    /// A handle to this endpoint.
     pub fn handle(&self) -> Handle {
         Handle { shared: Arc::clone(&self.shared) }
     }
 
-    /// Its listening socket once more, for who keeps the node's place while this process is away.
+    /// Duplicates the listening socket for the port holder, which keeps it open while the daemon is away.
     ///
     /// # Errors
     ///
@@ -207,17 +205,16 @@ impl Endpoint {
         self.tcp.as_fd().try_clone_to_owned()
     }
 
-    /// Where it listens.
+    /// The bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Takes part until `stop`. It ends without a word, unless [`Handle::leave`] came before: the node's place
-    /// may be kept.
+    /// Runs until `stop`. Announces no leave unless [`Handle::leave`] was called, since the daemon may only be restarting.
     ///
     /// # Errors
     ///
-    /// The socket broke.
+    /// If the UDP socket fails.
     pub async fn run(self, stop: CancellationToken) -> Result<(), GossipError> {
         let (mut asked, mut served, mut probes) = (JoinSet::new(), JoinSet::new(), JoinSet::new());
         loop {
@@ -257,7 +254,7 @@ impl Endpoint {
             match self.udp.try_recv_from(&mut packet) {
                 Ok((length, _)) => self.shared.detector().receive(&packet[..length], self.shared.now()),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                // An earlier packet met a closed port: that is for the detector to find out.
+                // An ICMP error for an earlier packet. Failure detection is left to the detector.
                 Err(error) if is_of_a_peer(&error) => {}
                 Err(source) => return Err(self.broken(source)),
             }
@@ -265,7 +262,7 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Sends what is to be sent, and shows what has changed.
+    /// Performs the detector's pending I/O and publishes its views.
     fn flush(&self, asked: &mut JoinSet<()>, probes: &mut JoinSet<()>) {
         let (transmits, members, gone) = {
             let mut detector = self.shared.detector();
@@ -274,9 +271,9 @@ impl Endpoint {
         for transmit in transmits {
             match transmit {
                 Transmit::Datagram { to, packet } => {
-                    // A packet that does not fit into the socket is lost as on the wire.
+                    // A full socket buffer is treated as packet loss.
                     if let Err(error) = self.udp.try_send_to(&packet, to) {
-                        tracing::trace!(%error, %to, "a packet of membership was not sent");
+                        tracing::trace!(%error, %to, "membership: failed to send a packet");
                     }
                 }
                 Transmit::Exchange { with } if asked.len() < MAX_EXCHANGES => {
@@ -301,7 +298,7 @@ impl Endpoint {
         match accepted {
             Ok((stream, from)) => {
                 let Some(place) = self.handshakes.admit(from.ip()) else {
-                    return tracing::debug!(%from, "an exchange of membership is refused: too many are open");
+                    return tracing::debug!(%from, "membership: push/pull refused: too many connections");
                 };
                 let shared = Arc::clone(&self.shared);
                 served.spawn(async move {
@@ -309,14 +306,14 @@ impl Endpoint {
                 });
             }
             Err(error) => {
-                tracing::debug!(%error, "an exchange of membership was not accepted");
+                tracing::debug!(%error, "membership: failed to accept a connection");
                 served.spawn(tokio::time::sleep(ACCEPT_BACKOFF));
             }
         }
     }
 }
 
-/// A listening socket that another may have too: whoever keeps this node's place goes when this one is there.
+/// Listens with `SO_REUSEPORT`, because the previous port holder exits only after this socket is bound.
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
@@ -341,8 +338,8 @@ fn is_of_a_peer(error: &io::Error) -> bool {
 fn finish(done: Option<io::Result<()>>, with: SocketAddr, shared: &Shared) {
     match done {
         Some(Ok(())) => {}
-        Some(Err(error)) => tracing::debug!(%error, %with, "an exchange of membership"),
-        None => tracing::debug!(%with, "an exchange of membership took too long"),
+        Some(Err(error)) => tracing::debug!(%error, %with, "membership: push/pull failed"),
+        None => tracing::debug!(%with, "membership: push/pull timed out"),
     }
     shared.wake.notify_one();
 }
@@ -362,7 +359,7 @@ async fn push_pull(shared: &Shared, with: SocketAddr) -> io::Result<()> {
 async fn serve(shared: &Shared, mut stream: TcpStream) -> io::Result<()> {
     let asked = read(&mut stream).await?;
     if asked.is_empty() {
-        // Somebody knocked: that it is taken is the answer.
+        // A TCP probe: accepting the connection is the answer.
         return Ok(());
     }
     let answer = handle_exchange(shared, &asked, Exchange::Answer)?;
@@ -386,7 +383,7 @@ async fn write(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
 async fn read(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let length = stream.read_u32().await? as usize;
     if length > MAX_MESSAGE {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{length} bytes announced")));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("message too long: {length} bytes")));
     }
     let mut message = Vec::new();
     while message.len() < length {

@@ -1,8 +1,8 @@
-//! The election timeout: how long a leader may be silent before this manager stands for election.
+//! The adaptive election timeout.
 //!
-//! On busy machines signs of life come late, and who takes each pause for a death changes leaders all the time. So it is twice the
-//! longest pause of late, between [`Timing::election`](super::Timing::election) and [`MAX_TIMEOUT`]. Whether a leader that was given up
-//! had died does not matter: the next one is given that much more for some minutes.
+//! On busy machines heartbeats arrive late, and a fixed timeout causes constant leader changes. So the timeout is twice
+//! the longest recent gap between heartbeats, clamped between [`Timing::election`](super::Timing::election) and
+//! [`MAX_TIMEOUT`]. The gap left by a dead leader counts too: its successor gets more time for some minutes.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,12 +13,12 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::instance::Engine;
 
-/// Nobody waits longer for a leader that may be dead.
+/// Upper bound of the election timeout.
 const MAX_TIMEOUT: Duration = Duration::from_secs(3);
-/// With each sign of life, the longest pause that is remembered loses this part: it halves in two minutes.
+/// Each heartbeat reduces the longest gap by 1/`DECAY`, which halves it in two minutes.
 const DECAY: u32 = 2048;
 
-/// What this manager has heard of leaders.
+/// Tracks the gaps between the leader's heartbeats.
 #[derive(Debug, Default)]
 pub(super) struct ElectionTimeout(Mutex<LeaderContact>);
 
@@ -27,7 +27,8 @@ struct LeaderContact {
     term: u64,
     last: Option<Instant>,
     longest: Duration,
-    /// Whether `last` was put off since the leader has spoken: once, or a machine that is always late would never elect anybody.
+    /// Whether the deadline was extended since the last heartbeat. Allowed once, or a machine that always stalls would
+    /// never start an election.
     is_excused: bool,
 }
 
@@ -36,7 +37,7 @@ impl ElectionTimeout {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The leader of a term has spoken.
+    /// Records a message from the leader of `term`.
     pub(super) fn record_contact(&self, term: u64) {
         let (now, mut heard) = (Instant::now(), self.contact());
         if term < heard.term {
@@ -47,7 +48,7 @@ impl ElectionTimeout {
         (heard.term, heard.is_excused) = (term, false);
     }
 
-    /// This manager led, and others gave it up though it lives.
+    /// Raises the timeout after this manager lost leadership while alive.
     fn record_deposed(&self) {
         let mut heard = self.contact();
         heard.longest = heard.longest.max(MAX_TIMEOUT / 2);
@@ -60,7 +61,7 @@ impl ElectionTimeout {
         heard.last.is_none_or(|last| last.elapsed() > most)
     }
 
-    /// This manager did not run for a while, and could hear nobody: what was said meanwhile is still to be read.
+    /// Restarts the timeout after a stall of this process, since heartbeats may still be queued.
     fn extend_deadline(&self) {
         let mut heard = self.contact();
         if !heard.is_excused && heard.last.is_some() {
@@ -68,7 +69,7 @@ impl ElectionTimeout {
         }
     }
 
-    /// Says at each heartbeat whether the engine may stand for election.
+    /// Enables or disables openraft's elections, once per heartbeat interval.
     pub(super) async fn gate_elections(self: Arc<Self>, engine: Engine, heartbeat: Duration, least: Duration) {
         let mut pulse = tokio::time::interval(heartbeat);
         pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);

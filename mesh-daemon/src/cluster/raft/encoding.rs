@@ -1,5 +1,5 @@
-//! How votes, entries and members are written, on disk and to other managers: in types of our own, so that the consensus library may
-//! change its own. Here alone one becomes the other.
+//! The disk and wire format of votes, entries and membership. Separate types keep it stable when openraft changes its
+//! own; all conversions are here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,14 +14,14 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::types::{Command, Entry, LogId, RaftId, RaftMember, SnapshotMeta, StoredMembership, Types, Vote};
 
-/// Something that is written as something else.
+/// Conversion to and from the stable format.
 pub(super) trait Encode: Sized {
-    /// As what.
+    /// The encoded type.
     type As: Serialize + DeserializeOwned;
 
     fn to_encoded(&self) -> Self::As;
 
-    /// Fails, with the reason, if there can be no such thing.
+    /// Fails with a reason if the encoded value is invalid.
     fn from_encoded(written: Self::As) -> Result<Self, String>;
 }
 
@@ -61,7 +61,7 @@ impl Encode for Vote {
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct EncodedLogId {
-    /// The term: it had one leader.
+    /// The term, which identifies its only leader.
     leader_id: u64,
     index: u64,
 }
@@ -115,9 +115,9 @@ impl Encode for Entry {
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct EncodedMembership {
-    /// Who votes; two sets while it changes.
+    /// The voters; two sets during joint consensus.
     configs: Vec<BTreeSet<RaftId>>,
-    /// Those, and who only gets the log.
+    /// Voters and learners.
     nodes: BTreeMap<RaftId, RaftMember>,
 }
 
@@ -138,7 +138,7 @@ impl Encode for Membership<RaftId, RaftMember> {
 pub(super) struct EncodedSnapshotMeta {
     last_log_id: Option<EncodedLogId>,
     last_membership: EncodedStoredMembership,
-    /// Has no use: older versions look for it.
+    /// Unused, but older versions require the field.
     #[serde(default)]
     snapshot_id: String,
 }

@@ -1,8 +1,7 @@
-//! Which life of the cluster this manager is in.
+//! The cluster epoch, which fences off managers from before a `--force-new-cluster`.
 //!
-//! A cluster that was forced anew from one manager begins another life. Managers of the old one that
-//! come back must not take part: their questions carry another number, and are refused. A manager that
-//! is new takes the number of the first who asks.
+//! Recovery starts a new epoch. Requests from returning managers carry the old epoch and are refused. A new manager
+//! adopts the epoch of the first request that it receives.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,17 +9,17 @@ use super::storage::{Storage, StorageError};
 
 pub(super) const EPOCH: &str = "epoch";
 
-/// No life yet.
+/// No epoch yet.
 const NONE: u64 = 0;
 
-/// The number of this manager's life.
+/// This manager's persistent epoch.
 pub(super) struct Epoch {
     number: AtomicU64,
     storage: Storage,
 }
 
 impl Epoch {
-    /// Reads it. May block: done before anything runs.
+    /// Loads the epoch. Blocks, so it is called only at startup.
     pub(super) fn open(storage: Storage) -> Result<Self, StorageError> {
         let number: Option<u64> = storage.file().metadata(EPOCH)?;
         Ok(Self { number: AtomicU64::new(number.unwrap_or(NONE)), storage })
@@ -30,12 +29,12 @@ impl Epoch {
         self.number.load(Ordering::Acquire)
     }
 
-    /// Whether it takes part in any.
+    /// Whether this manager has an epoch.
     pub(super) fn is_begun(&self) -> bool {
         self.get() != NONE
     }
 
-    /// Whether one who asks is of the same life; who has none takes it on, for ever.
+    /// Whether a request's epoch matches. A manager without an epoch adopts it permanently.
     pub(super) async fn is_shared(&self, theirs: u64) -> std::io::Result<bool> {
         if self.get() == NONE && theirs != NONE {
             self.begin(theirs).await?;
@@ -43,7 +42,7 @@ impl Epoch {
         Ok(self.get() == theirs)
     }
 
-    /// Begins a life.
+    /// Persists a new epoch.
     pub(super) async fn begin(&self, number: u64) -> std::io::Result<()> {
         self.storage.run(move |file| file.write(|pages| pages.put_metadata(EPOCH, &number))).await?;
         self.number.store(number, Ordering::Release);

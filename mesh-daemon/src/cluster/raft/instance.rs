@@ -1,4 +1,4 @@
-//! One manager among those that agree: its start, its state, its end.
+//! A manager's Raft instance: startup, status and shutdown.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,30 +23,29 @@ use crate::store::{Replica, Store};
 
 pub(super) type Engine = openraft::Raft<Types, StateMachine>;
 
-/// So many transactions may wait at a manager at once.
+/// Maximum pending proposals per manager.
 pub(super) const MAX_PENDING: usize = 8192;
 
-/// How long things take, and how much is kept.
+/// Raft timeouts and log retention.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timing {
-    /// Between two signs of life of a leader.
+    /// The leader's heartbeat interval.
     pub heartbeat: Duration,
-    /// Without one for this long, and up to twice as long by chance, a manager stands for election; later where signs of life
-    /// have come late.
+    /// Minimum election timeout. It is randomised up to twice this, and grows after late heartbeats.
     pub election: Duration,
-    /// A write that is not done asks after this time whether enough managers answer.
+    /// A pending write checks for a quorum at this interval.
     pub timeout: Duration,
-    /// A write that is not done is given up after this time.
+    /// A pending write fails after this time.
     pub deadline: Duration,
-    /// A snapshot is made after so many entries.
+    /// Log entries between snapshots.
     pub snapshot_entries: u64,
-    /// So many entries are kept behind a snapshot, for managers that lag.
+    /// Log entries kept before a snapshot, for slow followers.
     pub kept_entries: u64,
 }
 
 impl Default for Timing {
-    /// The leader's crash is noticed in 600 ms, as openraft lets followers wait for the longest election
-    /// time before the election, and the election takes 300 to 600 ms more. Snapshots are Swarm's.
+    /// Followers notice a leader's crash after 600 ms, since openraft first waits for the maximum election timeout; the
+    /// election takes another 300 to 600 ms. The snapshot settings are Swarm's.
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(100),
@@ -59,21 +58,21 @@ impl Default for Timing {
     }
 }
 
-/// Why a manager does not start.
+/// Errors of starting Raft.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Its file cannot be used.
+    /// The storage is unusable.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The times contradict each other.
-    #[error("the times of the log contradict each other")]
+    /// The timing is inconsistent.
+    #[error("invalid Raft timing")]
     Timing(#[source] openraft::ConfigError),
-    /// The consensus library does not start.
-    #[error("start the log: {0}")]
+    /// openraft failed to start.
+    #[error("start Raft: {0}")]
     Engine(String),
 }
 
-/// A manager among those that agree. A copy is the same manager.
+/// A handle to this manager's Raft instance. Clones share the instance.
 #[derive(Clone)]
 pub struct Raft {
     pub(super) inner: Arc<Inner>,
@@ -88,21 +87,21 @@ pub(super) struct Inner {
     pub(super) timing: Timing,
     pub(super) room: Semaphore,
     pub(super) arriving: tokio::sync::Mutex<Option<IncomingSnapshot>>,
-    /// Written while a snapshot is installed, read while entries are appended.
+    /// Write-locked while a snapshot is installed, read-locked while entries are appended.
     pub(super) installing: tokio::sync::RwLock<()>,
-    /// Held while the disk is tried.
+    /// Held during a disk health check.
     pub(super) syncing: Arc<tokio::sync::Mutex<()>>,
     pub(super) election_timeout: Arc<ElectionTimeout>,
-    /// Says when this manager may stand for election, and keeps its log short; ends with it.
+    /// The election gate and log compaction; aborted on drop.
     _watching: JoinSet<()>,
 }
 
 impl Raft {
-    /// Starts a manager from its file, whatever is in it.
+    /// Starts Raft from the storage, which may be empty.
     ///
     /// # Errors
     ///
-    /// If the file is damaged, or the times contradict each other.
+    /// If the storage is damaged or the timing is inconsistent.
     pub async fn start(
         id: RaftId,
         storage: Storage,
@@ -143,7 +142,7 @@ impl Raft {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// This manager's number.
+    /// This manager's Raft id.
     #[must_use]
     pub fn id(&self) -> RaftId {
         self.inner.id
@@ -155,13 +154,13 @@ impl Raft {
         Store::new(self.inner.replica.clone(), Arc::new(self.clone()), clock)
     }
 
-    /// What this manager knows of the others and of itself.
+    /// The current Raft status.
     #[must_use]
     pub fn status(&self) -> Status {
         Status::of(&self.inner.engine.metrics().borrow_watched(), self.inner.storage.failure())
     }
 
-    /// Follows [`Raft::status`].
+    /// Watches [`Raft::status`].
     #[must_use]
     pub fn watch(&self) -> StatusWatch {
         let (metrics, failure) = (self.inner.engine.metrics(), self.inner.storage.watch_failure());
@@ -174,13 +173,13 @@ impl Raft {
         self.inner.client.epoch.is_begun()
     }
 
-    /// How the other managers follow, if this one leads.
+    /// The replication state of the followers; empty unless this manager leads.
     #[must_use]
     pub fn followers(&self) -> BTreeMap<RaftId, Follower> {
         Follower::all(&self.inner.engine.metrics().borrow_watched())
     }
 
-    /// Makes a snapshot now, and forgets the entries before it but for those that are kept.
+    /// Triggers a snapshot, after which older entries are purged except for [`Timing::kept_entries`].
     ///
     /// # Errors
     ///
@@ -190,7 +189,7 @@ impl Raft {
         done.map_err(|error| StartError::Engine(error.to_string()))
     }
 
-    /// Ends this manager's part. What was acknowledged is on disk already.
+    /// Shuts Raft down. Acknowledged writes are already on disk.
     pub async fn stop(&self) {
         // It fails only if it has stopped already.
         let _ = self.inner.engine.shutdown().await;
@@ -208,11 +207,11 @@ fn configured(timing: &Timing) -> Result<Config, StartError> {
         max_in_snapshot_log_to_keep: timing.kept_entries,
         replication_lag_threshold: timing.kept_entries.max(1),
         enable_pre_vote: Some(true),
-        // A leader that restarts and leads on in its old term does not know what it had committed, and
-        // answers reads from before that (seen in simulation). It stands for election like anyone else.
+        // A restarted leader that resumes its old term does not know its commit index and serves stale reads, so it
+        // must win a new election.
         enable_leader_restore: Some(false),
-        // A manager whose machine went back to a copy of before has lost what it said it had. It is given that again; the
-        // leader would panic.
+        // A follower restored from a machine image has lost entries that it acknowledged. Replicate them again; by
+        // default the leader would panic.
         allow_log_reversion: Some(true),
         install_snapshot_timeout: 120_000,
         ..Config::default()
@@ -220,12 +219,12 @@ fn configured(timing: &Timing) -> Result<Config, StartError> {
     config.validate().map_err(StartError::Timing)
 }
 
-/// How a manager follows its leader.
+/// A follower's replication state, as the leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Follower {
-    /// The last entry of the leader's log that it is known to have; None until it has answered in this term.
+    /// The match index; None until the follower has answered in this term.
     pub matched: Option<u64>,
-    /// How long ago it answered last; None if it has not in this term.
+    /// Time since its last response; None if there was none in this term.
     pub silent: Option<Duration>,
 }
 
@@ -240,30 +239,30 @@ impl Follower {
     }
 }
 
-/// What a manager knows of the others and of itself.
+/// A manager's view of the Raft cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// Its number.
+    /// This manager's Raft id.
     pub id: RaftId,
-    /// The term it is in.
+    /// The current term.
     pub term: u64,
-    /// Who leads, as far as it knows.
+    /// The leader, if known.
     pub leader: Option<RaftId>,
-    /// Whether it leads; then, in which term is `term`.
+    /// Whether this manager is the leader of `term`.
     pub is_leader: bool,
-    /// Those that have a vote.
+    /// The voting members.
     pub voters: BTreeMap<RaftId, RaftMember>,
-    /// Those that get the log and have no vote.
+    /// The members that replicate the log without voting.
     pub learners: BTreeMap<RaftId, RaftMember>,
-    /// Whether a change of who has a vote is halfway: until it ends, a majority of those before must agree too.
+    /// Whether the cluster is in joint consensus, which also needs a majority of the old voters.
     pub is_changing: bool,
-    /// The last entry that is carried out here.
+    /// Index of the last applied entry.
     pub applied: u64,
-    /// The last entry of the log here.
+    /// Index of the last log entry.
     pub last: u64,
-    /// The last entry that the snapshot has in it.
+    /// Index of the last entry in the snapshot.
     pub snapshot: u64,
-    /// Why it takes no part, if it does not: it has stopped, or its disk is full.
+    /// The reason if this manager is not participating: it has stopped, or its disk is full.
     pub stopped: Option<String>,
 }
 
@@ -298,14 +297,14 @@ impl Status {
         (self.is_leader && self.stopped.is_none()).then_some(self.term)
     }
 
-    /// How many managers may fail without an end to writing.
+    /// How many managers may fail without a loss of quorum.
     #[must_use]
     pub fn tolerates(&self) -> usize {
         self.voters.len().saturating_sub(1) / 2
     }
 }
 
-/// Follows the status of a manager.
+/// Watches a manager's [`Status`].
 pub struct StatusWatch {
     raft: Raft,
     metrics: openraft::alias::WatchReceiverOf<Types, RaftMetrics<Types>>,
@@ -314,7 +313,7 @@ pub struct StatusWatch {
 }
 
 impl StatusWatch {
-    /// The status at first, and from then on whenever it is another; None when the manager has ended.
+    /// Returns the current status first, then each change; None after shutdown.
     pub async fn next(&mut self) -> Option<Status> {
         loop {
             let status = self.raft.status();
@@ -324,13 +323,13 @@ impl StatusWatch {
             }
             tokio::select! {
                 changed = self.metrics.changed() => changed.ok()?,
-                // Its disk lives as long as this does.
+                // Cannot fail: `self` keeps the storage alive.
                 Ok(()) = self.failure.changed() => {}
             }
         }
     }
 
-    /// The first status of which this is true; None when the manager has ended.
+    /// Waits for a status that satisfies the predicate; None after shutdown.
     pub async fn until(&mut self, is: impl Fn(&Status) -> bool) -> Option<Status> {
         loop {
             let status = self.next().await?;

@@ -1,4 +1,4 @@
-//! The log and the vote on disk, as openraft asks for them.
+//! openraft's log storage: entries and vote on disk.
 
 use std::fmt::Debug;
 use std::io;
@@ -14,7 +14,7 @@ pub(super) const VOTE: &str = "vote";
 pub(super) const COMMITTED: &str = "committed";
 pub(super) const PURGED: &str = "purged";
 
-/// A message to another manager carries entries of so many bytes, but one at least.
+/// Size limit of the entries in one AppendEntries request; at least one entry is sent.
 const MESSAGE_BYTES: usize = 1024 * 1024;
 
 /// The log of this manager.
@@ -86,7 +86,7 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        // Lost in a crash, it is learned again from the leader: no reason to wait for the disk.
+        // No fsync: after a crash the leader sends the commit index again.
         self.storage.run(move |file| file.write_later(|pages| pages.put_metadata(COMMITTED, &committed))).await
     }
 

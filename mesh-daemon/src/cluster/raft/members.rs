@@ -1,4 +1,4 @@
-//! Changes who agrees. Asked of any manager, done by the leader.
+//! Raft membership changes. Any manager accepts them and forwards them to the leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,29 +15,29 @@ use super::server::WriteError;
 use super::types::{RaftId, RaftMember};
 use crate::store::ProposeError;
 
-/// A manager that is to get a vote has caught up within this time.
+/// Time that a learner has to catch up before its promotion.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// A disk that works takes a write within this time.
+/// Timeout of the disk health check.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(4);
-/// The lead has moved within this time, or does not.
+/// Timeout of a leadership transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often one looks whether it has.
+/// Poll interval while waiting for a catch-up or transfer.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Why managers were not changed.
+/// Errors of a membership change.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
-    /// The change cannot be.
+    /// The leader refused the change.
     #[error(transparent)]
     Refused(MemberChangeError),
-    /// The cluster cannot agree now.
+    /// Consensus failed.
     #[error(transparent)]
     Propose(#[from] ProposeError),
 }
 
 impl Raft {
-    /// Founds a cluster of this manager alone. `epoch` is a number of chance, not 0: it tells this
-    /// cluster's life from others'. Does nothing on a file that belongs to a cluster already.
+    /// Creates a cluster with this manager as its only voter. `epoch` is random and not 0. Does nothing if the storage
+    /// is already initialised.
     ///
     /// # Errors
     ///
@@ -53,66 +53,66 @@ impl Raft {
         engine.initialize(alone).await.map_err(|error| failed(&error))
     }
 
-    /// Has a manager get the log, without a vote.
+    /// Adds a manager as a learner.
     ///
     /// # Errors
     ///
-    /// If it does not answer the leader, if the number is another's, or the cluster cannot agree.
+    /// If the leader cannot reach it, the id is taken, or consensus fails.
     pub async fn add(&self, id: RaftId, member: RaftMember) -> Result<(), MemberError> {
         self.change(MemberChange::Add(id, member)).await
     }
 
-    /// Gives a manager a vote, once it has all that was in the log when it was asked for.
+    /// Promotes a learner to voter, once it has replicated the log as of this request.
     ///
     /// # Errors
     ///
-    /// If it is not known, does not answer or does not catch up, or the cluster cannot agree.
+    /// If it is unknown, unreachable or does not catch up, or consensus fails.
     pub async fn promote(&self, id: RaftId) -> Result<(), MemberError> {
         self.change(MemberChange::Promote(id)).await
     }
 
-    /// Takes a manager's vote. It still gets the log.
+    /// Demotes a voter to learner.
     ///
     /// # Errors
     ///
-    /// If it is the last that has one, if too few of the others answer, or the cluster cannot agree.
+    /// If it is the last voter, quorum would be lost, or consensus fails.
     pub async fn demote(&self, id: RaftId) -> Result<(), MemberError> {
         self.change(MemberChange::Demote(id)).await
     }
 
-    /// Takes a manager out: it gets nothing more, and its number is never used again.
+    /// Removes a member. Its id is never reused.
     ///
     /// # Errors
     ///
-    /// If it is the last, if too few of the others answer, or the cluster cannot agree.
+    /// If it is the last voter, quorum would be lost, or consensus fails.
     pub async fn remove(&self, id: RaftId) -> Result<(), MemberError> {
         self.change(MemberChange::Remove(id)).await
     }
 
-    /// Has a manager lead.
+    /// Transfers leadership to a voter.
     ///
     /// # Errors
     ///
-    /// If it has no vote or lags, or the cluster cannot agree.
+    /// If it is not a voter or lags, or consensus fails.
     pub async fn transfer_leadership(&self, id: RaftId) -> Result<(), MemberError> {
         self.change(MemberChange::Lead(id)).await
     }
 
-    /// Has others find a manager elsewhere.
+    /// Changes a member's address.
     ///
     /// # Errors
     ///
-    /// If it is not known, or the cluster cannot agree.
+    /// If it is unknown, or consensus fails.
     pub async fn relocate(&self, id: RaftId, member: RaftMember) -> Result<(), MemberError> {
         self.change(MemberChange::Move(id, member)).await
     }
 
-    /// Ends a change of votes that broke off between its two steps, as when the lead moved meanwhile. Until then the
-    /// death of one manager may stop three: two of the managers before must agree, and two of those after.
+    /// Leaves a joint consensus that was interrupted, for example by a leader change. Until then one failure can stop a
+    /// cluster of three, since both the old and the new voters need a majority.
     ///
     /// # Errors
     ///
-    /// If the cluster cannot agree.
+    /// If consensus fails.
     pub async fn finish_joint_consensus(&self) -> Result<(), MemberError> {
         self.change(MemberChange::Settle).await
     }
@@ -120,7 +120,7 @@ impl Raft {
     async fn change(&self, change: MemberChange) -> Result<(), MemberError> {
         let work = async {
             loop {
-                // Each of these changes comes to the same if it is done twice.
+                // All changes are idempotent, so retrying is safe.
                 if let LeaderReply::Reply(reply) = self.call_leader(|| Request::Change(change.clone())).await? {
                     return Ok(reply);
                 }
@@ -133,7 +133,7 @@ impl Raft {
         }
     }
 
-    /// Changes who agrees, if this manager leads.
+    /// Performs a membership change, if this manager leads.
     pub(super) async fn change_as_leader(&self, change: MemberChange) -> Reply {
         let status = self.status();
         if status.leads().is_none() {
@@ -179,13 +179,12 @@ impl Raft {
                 self.commit(ChangeMembers::SetNodes(BTreeMap::from([(id, member)])), true).await
             }
             MemberChange::Settle if !status.is_changing => Reply::Changed,
-            // Nobody more: what is halfway becomes what it was to be.
+            // An empty change commits the target configuration.
             MemberChange::Settle => self.commit(ChangeMembers::AddVoterIds(BTreeSet::new()), true).await,
         }
     }
 
-    /// From the moment that a manager has a vote, writes may need its answer: so it must have shown that it answers,
-    /// and that it has the log.
+    /// A new voter counts towards the quorum immediately, so it must be reachable and caught up first.
     async fn promote_known(&self, id: RaftId, member: RaftMember) -> Reply {
         let target = self.status().last;
         let catches_up = async {
@@ -201,7 +200,7 @@ impl Raft {
         match timeout(CATCH_UP_TIMEOUT, catches_up).await {
             Err(_) => Reply::Refused(MemberChangeError::Lags(id)),
             Ok(false) => Reply::NotLeader(self.status().leader.filter(|leader| *leader != self.id())),
-            // What it had it may have had an hour ago.
+            // The match index may be old, so check that the learner is still reachable.
             Ok(true) if self.missing(id, member, PING_TIMEOUT).await.is_some() => {
                 Reply::Refused(MemberChangeError::Silent(member.addr))
             }
@@ -209,11 +208,11 @@ impl Raft {
         }
     }
 
-    /// Whether most of the managers that stay answer if this one loses its vote.
+    /// Checks that a majority of the remaining voters is healthy without `id`.
     ///
     /// # Errors
     ///
-    /// If it is the last, or too few of the others answer within `timeout`.
+    /// If it is the last voter, or too few of the others answer within `time_limit`.
     pub async fn keeps_quorum_without(&self, id: RaftId, time_limit: Duration) -> Result<(), MemberChangeError> {
         let mut staying = self.status().voters;
         staying.remove(&id);
@@ -226,9 +225,9 @@ impl Raft {
         if total - missing.len() < needed { Err(MemberChangeError::LosesQuorum { missing }) } else { Ok(()) }
     }
 
-    /// Names a manager that does not answer, or whose disk hangs: that one answers pings, and takes no entry.
+    /// Describes a member that is unreachable or whose disk hangs. The latter answers pings but cannot append.
     async fn unhealthy_member(&self, id: RaftId, member: RaftMember, time_limit: Duration) -> Option<String> {
-        // Any answer will do: older versions say that they do not know the question.
+        // Any reply counts: older versions reject `Sync` as unknown.
         let hangs = if id == self.id() {
             timeout(SYNC_TIMEOUT, self.sync()).await.is_err()
         } else if let Some(missing) = self.missing(id, member, time_limit).await {
@@ -236,7 +235,7 @@ impl Raft {
         } else {
             !matches!(timeout(SYNC_TIMEOUT, self.inner.client.request(id, &member, Request::Sync)).await, Ok(Ok(_)))
         };
-        hangs.then(|| format!("{} (node {}, whose disk takes no write)", member.addr, member.node_id))
+        hangs.then(|| format!("{} (node {}, whose disk is not responding)", member.addr, member.node_id))
     }
 
     async fn commit(&self, change: ChangeMembers<RaftId, RaftMember>, retain: bool) -> Reply {
@@ -246,7 +245,7 @@ impl Raft {
         }
     }
 
-    /// Has another lead, so that this one can go; who asks turns to the new leader.
+    /// Transfers leadership so that this manager can be removed. The caller retries at the new leader.
     async fn step_down(&self) -> Reply {
         let status = self.status();
         for id in status.voters.into_keys().filter(|id| *id != self.id()) {

@@ -1,4 +1,4 @@
-//! What managers say to each other about the log, as JSON.
+//! Raft messages between managers, encoded as JSON.
 
 use std::net::SocketAddr;
 
@@ -11,12 +11,12 @@ use serde::{Deserialize, Serialize};
 use super::types::{Command, Outcome, RaftId, RaftMember, SnapshotMeta, Types, Vote};
 use crate::model::payload::Payload;
 
-/// A question, and what tells whether it is meant for us.
+/// A request with its epoch and sender.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Envelope {
-    /// Which life of the cluster: another begins when it is forced anew.
+    /// The sender's cluster epoch; a mismatch is refused.
     pub(super) epoch: u64,
-    /// Who asks.
+    /// The sender.
     pub(super) from: RaftId,
     pub(super) request: Request,
 }
@@ -29,12 +29,12 @@ pub(super) enum Request {
     PreVote(#[serde(with = "super::encoding")] VoteRequest<Types>),
     Snapshot(SnapshotChunk),
     Transfer(#[serde(with = "super::encoding")] TransferLeaderRequest<Types>),
-    /// Are you there?
+    /// A liveness check.
     Ping,
-    /// As `Ping`, answered once its disk has taken a write.
+    /// Like `Ping`, but answered after a durable write.
     Sync,
     Propose(Command),
-    /// How far must one be who reads?
+    /// Asks for the index that a linearizable read must wait for.
     ReadIndex,
     Change(MemberChange),
 }
@@ -45,24 +45,24 @@ pub(super) enum Reply {
     Append(#[serde(with = "super::encoding")] AppendEntriesResponse<Types>),
     Vote(#[serde(with = "super::encoding")] VoteResponse<Types>),
     Snapshot(#[serde(with = "super::encoding")] SnapshotResponse<Types>),
-    /// More pieces are to come.
+    /// A snapshot chunk was accepted, and more are expected.
     Piece,
     Transferred(#[serde(with = "super::encoding")] TransferLeaderResponse<Types>),
     Pong,
     Proposed(Outcome),
     ReadIndex(u64),
     Changed,
-    /// Ask this one.
+    /// Redirects to the leader, if known.
     NotLeader(Option<RaftId>),
-    /// The leader was lost while it worked: perhaps it happened.
+    /// Leadership was lost during the request; the outcome is unknown.
     Interrupted,
-    /// It cannot be done.
+    /// The membership change was refused.
     Refused(MemberChangeError),
-    /// The one asked has stopped, or did not understand.
+    /// The receiver has stopped or cannot handle the request.
     Failed(String),
 }
 
-/// A part of a snapshot, in order.
+/// A chunk of a snapshot. Chunks are sent in order.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct SnapshotChunk {
     #[serde(with = "super::encoding")]
@@ -74,57 +74,57 @@ pub(super) struct SnapshotChunk {
     pub(super) last: bool,
 }
 
-/// A change of who agrees.
+/// A membership change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum MemberChange {
-    /// Gets the log, has no vote.
+    /// Adds a learner.
     Add(RaftId, RaftMember),
-    /// Gets a vote.
+    /// Makes a learner a voter.
     Promote(RaftId),
-    /// Loses its vote.
+    /// Makes a voter a learner.
     Demote(RaftId),
-    /// Gets nothing more.
+    /// Removes a member.
     Remove(RaftId),
-    /// Leads.
+    /// Transfers leadership.
     Lead(RaftId),
-    /// Is found elsewhere.
+    /// Changes a member's address.
     Move(RaftId, RaftMember),
-    /// What was begun and broke off is ended.
+    /// Leaves an interrupted joint consensus.
     Settle,
 }
 
-/// Why managers are not changed so.
+/// Reasons to refuse a membership change.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum MemberChangeError {
-    /// Nobody would be left.
+    /// No voter would remain.
     #[error("attempting to demote the last manager of the swarm")]
     LastManager,
     /// There is no such manager.
     #[error("manager {0} is not known")]
     Unknown(RaftId),
-    /// The number is another's.
-    #[error("the number {0} is another manager's")]
+    /// The Raft id is in use.
+    #[error("the Raft id {0} belongs to another manager")]
     NumberTaken(RaftId),
-    /// It does not answer the leader.
+    /// The leader cannot reach the manager.
     #[error("manager at {0} does not answer the leader: is this port open there?")]
     Silent(SocketAddr),
-    /// Most of those that stay must answer. Docker's words.
+    /// The remaining voters would have no quorum. The message is Docker's.
     #[error(
         "can't remove member from the raft: this would result in a loss of quorum, as {} does not answer",
         .missing.join(" and ")
     )]
     LosesQuorum {
-        /// Who does not answer: address and node.
+        /// Address and node id of each unhealthy manager.
         missing: Vec<String>,
     },
-    /// It is not near enough to the leader to get a vote, or the lead.
+    /// The manager lags too far to become a voter or the leader.
     #[error("manager {0} does not answer, or lags too far behind")]
     Lags(RaftId),
-    /// Another change has not ended.
-    #[error("another change of the managers has not ended")]
+    /// Another change is in progress.
+    #[error("another Raft membership change is in progress")]
     Busy,
-    /// The consensus library refuses, for a reason it gives.
-    #[error("the managers cannot be changed so: {0}")]
+    /// openraft refused the change.
+    #[error("invalid Raft membership change: {0}")]
     Impossible(String),
 }

@@ -1,4 +1,4 @@
-//! Has the cluster agree, from any manager: asks the leader, and waits for one if there is none.
+//! Proposals and linearizable reads from any manager: forwards them to the leader, and waits if there is none.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -15,14 +15,14 @@ use super::types::{Command, Outcome, RaftId, RaftMember};
 use crate::model::meta::Version;
 use crate::store::{Pending, Proposal, ProposeError, Proposer};
 
-/// Who has no leader looks again after this time.
+/// Delay between attempts while there is no leader.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// A manager that answers, answers within this time.
+/// Timeout of a ping to another manager.
 pub(super) const PING_TIMEOUT: Duration = Duration::from_millis(400);
-/// A follower that was told how far to read is there within this time, or too slow.
+/// Time that a follower has to apply the log up to the read index.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the leader said.
+/// The outcome of a request to the leader.
 pub(super) enum LeaderReply {
     Reply(Reply),
     Interrupted,
@@ -50,7 +50,7 @@ impl Proposer for Raft {
                     match self.call_leader(|| Request::ReadIndex).await? {
                         LeaderReply::Reply(Reply::ReadIndex(index)) => return Ok(index),
                         LeaderReply::Reply(other) => return Err(unexpected_reply(&other)),
-                        LeaderReply::Interrupted => {} // to read twice does no harm
+                        LeaderReply::Interrupted => {} // reads are safe to retry
                     }
                 }
             };
@@ -68,7 +68,7 @@ fn unexpected_reply(reply: &Reply) -> ProposeError {
 }
 
 impl Raft {
-    /// Works until it is done, or too few managers answer, or the deadline has passed.
+    /// Awaits `work` until it completes, the quorum is lost, or the deadline passes.
     pub(super) async fn with_deadline<T>(
         &self,
         work: impl Future<Output = Result<T, ProposeError>>,
@@ -91,7 +91,7 @@ impl Raft {
         Err(ProposeError::Late { waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX) })
     }
 
-    /// Has the leader answer, whoever it is; waits while there is none.
+    /// Sends a request to the current leader; waits while there is none.
     pub(super) async fn call_leader(&self, ask: impl Fn() -> Request) -> Result<LeaderReply, ProposeError> {
         let mut leader = self.status().leader;
         loop {
@@ -125,7 +125,7 @@ impl Raft {
             Request::Propose(command) => self.write_as_leader(command).await,
             Request::ReadIndex => self.read_index().await,
             Request::Change(change) => self.change_as_leader(change).await,
-            other => Reply::Failed(format!("a leader is not asked for {other:?}")),
+            other => Reply::Failed(format!("not a request for the leader: {other:?}")),
         }
     }
 
@@ -133,9 +133,9 @@ impl Raft {
         let status = self.status();
         let Some(member) = status.voters.get(&target).or_else(|| status.learners.get(&target)) else {
             let addr = format!("manager {target}");
-            return Err(TransportError::Unreached { addr, why: "it is not known here".to_owned() });
+            return Err(TransportError::Unreached { addr, why: "not a known Raft member".to_owned() });
         };
-        let lost = || TransportError::Lost { addr: member.addr.to_string(), why: "another leads now".to_owned() };
+        let lost = || TransportError::Lost { addr: member.addr.to_string(), why: "the leader changed".to_owned() };
         tokio::select! {
             biased;
             reply = self.inner.client.request(target, member, request) => reply,
@@ -143,13 +143,12 @@ impl Raft {
         }
     }
 
-    /// Returns when this manager knows of another leader or term than now: who was asked may be cut off,
-    /// and never answer.
+    /// Returns when the leader or term changes. The old leader may be partitioned and never answer.
     async fn leader_changes(&self) {
         let now = self.status();
         let changed = self.watch().until(|status| (status.term, status.leader) != (now.term, now.leader)).await;
         if changed.is_none() {
-            std::future::pending::<()>().await; // this manager has ended: nothing changes any more
+            std::future::pending::<()>().await; // shut down: the status no longer changes
         }
     }
 
@@ -157,18 +156,18 @@ impl Raft {
         self.status().stopped.map(|reason| ProposeError::Stopped { reason })
     }
 
-    /// Its disk is full, and it was asked before: whether that happens yet, nobody knows.
+    /// The error for a request that was pending when this manager stopped, as on a full disk. Its outcome is unknown.
     fn interrupted(&self) -> Option<ProposeError> {
         let reason = self.status().stopped?;
-        Some(ProposeError::Stopped { reason: format!("{reason}. What was asked for may still happen") })
+        Some(ProposeError::Stopped { reason: format!("{reason}. The request may still take effect") })
     }
 
-    /// Asks all managers whether they are there. An error names those that are not, if they are too many.
+    /// Pings all voters. Without a quorum, returns an error that names the unreachable ones.
     async fn missing_quorum(&self) -> Option<ProposeError> {
         let voters = self.status().voters;
         let total = voters.len();
         if total == 0 {
-            // It has joined, and has no log yet.
+            // This manager has joined but has no log yet.
             return Some(ProposeError::Late { waited_ms: 0 });
         }
         let needed = total / 2 + 1;
@@ -177,7 +176,7 @@ impl Raft {
         too_few.then_some(ProposeError::NoQuorum { needed, total, missing })
     }
 
-    /// Which of these managers do not answer within a time, by address and node.
+    /// Address and node id of each member that does not answer a ping in time.
     pub(super) async fn missing_of(&self, members: BTreeMap<RaftId, RaftMember>, within: Duration) -> Vec<String> {
         let others = members.into_iter().filter(|(id, _)| *id != self.id());
         join_all(others.map(|(id, member)| self.missing(id, member, within))).await.into_iter().flatten().collect()

@@ -1,7 +1,7 @@
-//! Keeps the log short where its entries are large.
+//! Size-based log compaction.
 //!
-//! A snapshot is made after so many entries ([`Timing`](super::Timing)), whatever they hold. Configs of half a megabyte, removed long
-//! ago, would go on filling the disk, and whoever joins, or seals the file anew for another key, would read all of them.
+//! Regular snapshots depend only on the number of entries ([`Timing`](super::Timing)). Deleted configs of half a
+//! megabyte would otherwise stay on disk, and each join or key rotation would read them all.
 
 use std::time::Duration;
 
@@ -12,18 +12,18 @@ use super::instance::{Engine, Follower};
 use super::storage::Storage;
 use crate::store::{Replica, Tables};
 
-/// A log of so many bytes is large, if neither its snapshot nor the payloads that there are have more than half of it.
+/// A log of this size is compacted if it is also twice the size of the snapshot and of the live payloads.
 const LARGE: u64 = 32 << 20;
-/// How often it is looked at.
+/// Interval between size checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// A snapshot takes so long at most; then it is looked at anew.
+/// Time to wait for a snapshot before checking again.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Who has not answered for so long gets a snapshot when it is back.
+/// A follower that is silent for this long no longer delays purging; it gets a snapshot when it returns.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Makes a snapshot and forgets what it has, each time that the log is large, or most payloads were removed.
+/// Takes a snapshot and purges the log whenever the log is large or most payloads were removed.
 pub(super) async fn compact_when_large(engine: Engine, storage: Storage, replica: Replica) {
-    // The most that the last snapshot may have of them.
+    // Upper bound of the payload bytes in the last snapshot.
     let mut most = 0;
     loop {
         sleep(POLL_INTERVAL).await;
@@ -41,7 +41,7 @@ pub(super) async fn compact_when_large(engine: Engine, storage: Storage, replica
         most = payloads;
         let applied = engine.metrics().borrow_watched().last_applied.map_or(0, |log_id| log_id.index);
         let is_made = || engine.metrics().borrow_watched().snapshot.is_some_and(|log_id| log_id.index >= applied);
-        // It may be there, and wait for a manager that lags.
+        // The snapshot may exist already, with the purge waiting for a slow follower.
         if !is_made() && engine.trigger().snapshot().await.is_err() {
             return; // this manager has stopped
         }
@@ -58,14 +58,14 @@ pub(super) async fn compact_when_large(engine: Engine, storage: Storage, replica
     }
 }
 
-/// What secrets and configs hold.
+/// Total size of all secrets and configs.
 fn payload_bytes(view: &Tables) -> u64 {
     let specs =
         view.configs().iter().map(|config| &config.spec).chain(view.secrets().iter().map(|secret| &secret.spec));
     specs.map(|spec| spec.data.0.len() as u64).sum()
 }
 
-/// The last entry up to this one that all managers have which answer this one, if it leads.
+/// The highest index up to `applied` that all responsive followers have replicated.
 fn known_to_all(engine: &Engine, applied: u64) -> u64 {
     let followers = Follower::all(&engine.metrics().borrow_watched());
     let answering =

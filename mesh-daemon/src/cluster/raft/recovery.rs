@@ -1,4 +1,4 @@
-//! Saves what a manager has, puts it back, and begins a cluster anew from one manager.
+//! Disaster recovery: backup, restore, and a new cluster from a single manager.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, Write};
@@ -15,24 +15,24 @@ use crate::store::{Replica, SnapshotError, View};
 
 type LeaderId = openraft::alias::LeaderIdOf<Types>;
 
-/// Why a cluster cannot be saved or revived.
+/// Errors of backup and recovery.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     /// The file cannot be used.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// What was saved cannot be used.
+    /// The backup cannot be encoded or decoded.
     #[error("the backup cannot be used")]
     Snapshot(#[from] SnapshotError),
-    /// There is nothing to begin with.
-    #[error("this manager has never belonged to a cluster: there is nothing to begin anew from")]
+    /// The storage holds no cluster.
+    #[error("this manager has never belonged to a cluster: there is no state to recover")]
     Empty,
-    /// There is something already.
-    #[error("this manager belongs to a cluster already: a backup is put into an empty directory only")]
+    /// The storage already holds a cluster.
+    #[error("this manager already belongs to a cluster: restore the backup into an empty directory")]
     NotEmpty,
 }
 
-/// Writes all objects of a view, secrets and keys too: whoever gets it must be trusted as a manager is.
+/// Writes all objects of a view. The output includes secrets and keys, so it is as sensitive as a manager.
 ///
 /// # Errors
 ///
@@ -41,28 +41,28 @@ pub fn backup(view: &View, writer: impl Write) -> Result<(), RecoveryError> {
     Ok(Replica::save(view, writer)?)
 }
 
-/// What is left of a cluster. Its objects may be changed before it begins anew: nobody agrees with anybody about
-/// them by then.
+/// Recovered cluster state. The caller may change its objects before [`RecoveredState::begin`], since nothing is
+/// replicated yet.
 pub struct RecoveredState {
-    /// Its objects.
+    /// The recovered objects.
     pub replica: Replica,
     past: Option<LogPosition>,
 }
 
 impl RecoveredState {
-    /// Of what [`backup`] wrote.
+    /// Reads the output of [`backup`].
     ///
     /// # Errors
     ///
-    /// If it is not whole.
+    /// If the backup is incomplete.
     pub fn of_backup(reader: impl BufRead) -> Result<Self, RecoveryError> {
         let replica = Replica::default();
         replica.restore(reader)?;
         Ok(Self { replica, past: None })
     }
 
-    /// Of everything that the log of a manager has, agreed on or not: what was acknowledged is among it, if this
-    /// manager had it. May block; nothing else uses the file.
+    /// Replays a manager's whole log, including uncommitted entries, so that no acknowledged write that it received is
+    /// lost. Blocks, and needs exclusive use of the storage.
     ///
     /// # Errors
     ///
@@ -87,13 +87,12 @@ impl RecoveredState {
         Ok(Self { replica, past: Some(LogPosition { term, index }) })
     }
 
-    /// Begins the cluster anew with these objects and this manager alone. The others are no managers any more, and
-    /// cannot come back but by joining. What comes of a backup is put into the file of a manager that is none yet.
-    /// May block; nothing else uses the file.
+    /// Starts a new cluster with these objects and this manager as its only voter. Former managers must join again. A
+    /// backup needs empty storage. Blocks, and needs exclusive use of the storage.
     ///
     /// # Errors
     ///
-    /// If the file is damaged, or holds something although a backup is put into it.
+    /// If the storage is damaged, or is not empty when restoring a backup.
     pub fn begin(self, storage: &Storage, id: RaftId, member: RaftMember, epoch: u64) -> Result<(), RecoveryError> {
         let file = storage.file();
         let has: (Option<Vote>, Option<SnapshotMeta>) = (file.metadata(VOTE)?, file.metadata(SNAPSHOT_META)?);
@@ -107,14 +106,13 @@ impl RecoveredState {
     }
 }
 
-/// Where the log was.
+/// The last term and index of the old log.
 struct LogPosition {
     term: u64,
     index: u64,
 }
 
-/// Puts a snapshot in the place of everything, in one transaction. The log goes on after it, in a term
-/// that is higher than any before.
+/// Atomically replaces the storage's content by a snapshot. The log continues after it, in a higher term.
 fn begin(
     storage: &Storage,
     replica: &Replica,

@@ -1,4 +1,4 @@
-//! Tokio as openraft's runtime, with chance from a source that a simulation can replay.
+//! Tokio as openraft's runtime, with a seedable random number generator for simulations.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -12,13 +12,12 @@ thread_local! {
     static RNG: RefCell<StdRng> = RefCell::new(StdRng::from_rng(&mut rand::rng()));
 }
 
-/// Has everything random of this thread's managers (when they stand for election) come from a seed. For
-/// simulations, which run on one thread.
+/// Seeds the election jitter of all managers on this thread. For simulations, which are single-threaded.
 pub fn seed_this_thread(seed: u64) {
     RNG.with_borrow_mut(|chance| *chance = StdRng::seed_from_u64(seed));
 }
 
-/// Tokio, but for its chance.
+/// `TokioRuntime` with the seedable generator.
 #[derive(Debug)]
 pub(super) struct Runtime(TokioRuntime);
 

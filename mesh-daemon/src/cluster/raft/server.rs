@@ -1,4 +1,4 @@
-//! Answers what other managers ask.
+//! Handles Raft requests from other managers.
 
 use std::sync::Arc;
 
@@ -11,10 +11,10 @@ use super::instance::Raft;
 use super::messages::{Envelope, Reply, Request, SnapshotChunk};
 use super::types::{Command, Outcome, RaftId, SnapshotMeta, Types, Vote};
 
-/// A snapshot that arrives has at most so many bytes.
+/// Maximum size of an incoming snapshot.
 const MAX_SNAPSHOT_BYTES: usize = 4 * 1024 * 1024 * 1024;
 
-/// A snapshot of which some pieces have arrived.
+/// A partly received snapshot.
 pub(super) struct IncomingSnapshot {
     from: RaftId,
     vote: Vote,
@@ -23,13 +23,13 @@ pub(super) struct IncomingSnapshot {
 }
 
 impl Raft {
-    /// Answers another manager of this cluster; that it is one, the caller has proven.
+    /// Handles a request. The caller must have authenticated the peer as a manager of this cluster.
     pub async fn handle(&self, envelope: &[u8]) -> Bytes {
         let reply = match serde_json::from_slice::<Envelope>(envelope) {
             Ok(envelope) => self.answer(envelope).await,
-            Err(error) => Reply::Failed(format!("the question is not understood: {error}")),
+            Err(error) => Reply::Failed(format!("cannot decode the Raft request: {error}")),
         };
-        // All replies can be written: they hold no maps whose keys are not texts.
+        // Cannot fail: replies contain no maps with non-string keys.
         serde_json::to_vec(&reply).unwrap_or_default().into()
     }
 
@@ -37,7 +37,12 @@ impl Raft {
         let Envelope { epoch, from, request } = envelope;
         match self.inner.client.epoch.is_shared(epoch).await {
             Ok(true) => {}
-            Ok(false) => return Reply::Failed("it is of another cluster, or of one that was forced anew".to_owned()),
+            Ok(false) => {
+                return Reply::Failed(
+                    "the manager belongs to another cluster, or one side was recovered with --force-new-cluster"
+                        .to_owned(),
+                );
+            }
             Err(error) => return Reply::Failed(error.to_string()),
         }
         let engine = &self.inner.engine;
@@ -51,7 +56,7 @@ impl Raft {
             Request::PreVote(request) => replied(engine.pre_vote(request).await, Reply::Vote),
             Request::Snapshot(chunk) => self.receive_chunk(from, chunk).await,
             Request::Transfer(request) => replied(engine.handle_transfer_leader(request).await, Reply::Transferred),
-            // One that takes no part, as for want of room on its disk, is not there for those who count on it.
+            // A manager that has stopped, as on a full disk, must not count towards a quorum.
             Request::Ping => self.status().stopped.map_or(Reply::Pong, Reply::Failed),
             Request::Sync => self.sync().await,
             Request::Propose(command) => self.write_as_leader(command).await,
@@ -60,7 +65,7 @@ impl Raft {
         }
     }
 
-    /// Writes nothing, durably. One at a time: each holds a thread for as long as the disk hangs.
+    /// Disk health check: an empty durable write. Serialised, since each one blocks a thread while the disk hangs.
     pub(super) async fn sync(&self) -> Reply {
         let turn = Arc::clone(&self.inner.syncing).lock_owned().await;
         let synced = self.inner.storage.run(move |file| {
@@ -80,7 +85,7 @@ impl Raft {
         }
     }
 
-    /// How far the log is, once most managers have said that this one leads still.
+    /// The read index, after a quorum has confirmed this manager's leadership.
     pub(super) async fn read_index(&self) -> Reply {
         match self.inner.engine.get_read_log_id(ReadPolicy::ReadIndex).await {
             Ok((read, _)) => Reply::ReadIndex(read.index()),
@@ -90,12 +95,12 @@ impl Raft {
         }
     }
 
-    /// What went wrong: the disk's own words, if it was the disk.
+    /// The error text, preferring a storage failure as the root cause.
     fn reason(&self, error: &impl std::fmt::Display) -> String {
         self.inner.storage.failure().unwrap_or_else(|| error.to_string())
     }
 
-    /// Pieces come in order, from one leader at a time; anything else begins anew.
+    /// Receives a snapshot chunk. Chunks must come in order from one leader; otherwise the transfer restarts.
     async fn receive_chunk(&self, from: RaftId, chunk: SnapshotChunk) -> Reply {
         let mut arriving = self.inner.arriving.lock().await;
         let SnapshotChunk { vote, meta, offset, bytes, last } = chunk;
@@ -104,23 +109,24 @@ impl Raft {
         }
         let fits = |it: &&mut IncomingSnapshot| it.from == from && it.vote == vote && it.bytes.len() as u64 == offset;
         let Some(snapshot) = arriving.as_mut().filter(fits) else {
-            return Reply::Failed("a piece of a snapshot is missing".to_owned());
+            return Reply::Failed("a snapshot chunk is missing".to_owned());
         };
         if snapshot.bytes.len() + bytes.0.len() > MAX_SNAPSHOT_BYTES {
             *arriving = None;
-            return Reply::Failed(format!("a snapshot has at most {MAX_SNAPSHOT_BYTES} bytes"));
+            return Reply::Failed(format!("the snapshot exceeds the limit of {MAX_SNAPSHOT_BYTES} bytes"));
         }
         snapshot.bytes.extend_from_slice(&bytes.0);
         if !last {
             return Reply::Piece;
         }
         let Some(IncomingSnapshot { vote, meta, bytes, .. }) = arriving.take() else {
-            return Reply::Failed("a piece of a snapshot is missing".to_owned());
+            return Reply::Failed("a snapshot chunk is missing".to_owned());
         };
         drop(arriving);
-        // openraft panics if a snapshot waits in its queue while entries can be applied (its issue 2116), and loses track of a log
-        // that goes on beyond the snapshot. So the snapshot's end is first said as a heartbeat would: the answer comes when the
-        // queue is empty, and a log that has this entry is applied in the snapshot's place (Raft paper, section 7).
+        // openraft panics if a snapshot is queued while entries can be applied (its issue 2116), and loses track of a
+        // log that extends beyond the snapshot. So first send it a heartbeat that commits the snapshot's last entry:
+        // the reply comes when the queue is empty, and a log that has this entry is applied instead of the snapshot
+        // (Raft paper, section 7).
         let _no_entries = self.inner.installing.write().await;
         let end = meta.last_log_id;
         let heartbeat = AppendEntriesRequest { vote, prev_log_id: end, entries: Vec::new(), leader_commit: end };
@@ -142,5 +148,5 @@ impl From<Outcome> for Reply {
     }
 }
 
-/// What openraft calls its errors of one request.
+/// openraft's error for a client write.
 pub(super) type WriteError = RaftError<Types, ClientWriteError<Types>>;

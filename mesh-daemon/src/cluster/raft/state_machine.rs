@@ -1,4 +1,4 @@
-//! Carries out the log: feeds the replica, and makes and takes snapshots of it.
+//! The Raft state machine: applies entries to the replica, and builds and installs snapshots.
 
 use std::io;
 
@@ -13,7 +13,7 @@ use crate::store::{Proposal, Rejection, Replica, SnapshotError, View};
 
 pub(super) const SNAPSHOT_META: &str = "snapshot-meta";
 
-/// The state of this manager as its log has made it.
+/// The state that results from the applied entries.
 pub(super) struct StateMachine {
     replica: Replica,
     storage: Storage,
@@ -22,21 +22,21 @@ pub(super) struct StateMachine {
 }
 
 impl StateMachine {
-    /// Begins with the snapshot on disk, if there is one. May block: done before anything runs.
+    /// Restores the snapshot on disk, if any. Blocks, so it is called only at startup.
     pub(super) fn open(storage: Storage, replica: Replica) -> Result<Self, StorageError> {
         let file = storage.file();
         let meta: Option<SnapshotMeta> = file.metadata(SNAPSHOT_META)?;
         let meta = meta.unwrap_or_default();
         let bytes = file.snapshot()?;
         if !bytes.is_empty() {
-            // It was sealed by a manager, so nobody has changed it since.
+            // The snapshot is authenticated, so a parse error means another version, not corruption.
             let what = |error: SnapshotError| file.of_another_version(format!("its snapshot: {error}"));
             replica.restore(&bytes[..]).map_err(what)?;
         }
         Ok(Self { replica, storage, applied: meta.last_log_id, membership: meta.last_membership })
     }
 
-    /// Carries one entry out.
+    /// Applies one entry.
     pub(super) fn apply_entry(&mut self, entry: Entry) -> Outcome {
         self.applied = Some(entry.log_id);
         match entry.payload {
@@ -55,7 +55,7 @@ impl StateMachine {
     }
 }
 
-/// A transaction that only the leader of one term may carry out must lie in an entry of that term.
+/// Applies a proposal. A fenced proposal is rejected unless its entry has the fence's term.
 fn transact(replica: &Replica, proposal: &Proposal, log_id: LogId) -> Outcome {
     let term = log_id.committed_leader_id().term;
     match proposal.fence.filter(|fence| *fence != term) {
@@ -105,7 +105,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 }
 
-/// Makes a snapshot of one moment while the machine goes on.
+/// Builds a snapshot from an immutable view while the state machine continues.
 pub(super) struct SnapshotBuilder {
     view: View,
     meta: SnapshotMeta,
@@ -130,7 +130,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
 
 async fn save_snapshot(storage: &Storage, meta: SnapshotMeta, bytes: Bytes) -> io::Result<()> {
     let write = move |file: &super::storage::File| {
-        // One that has waited for room may be older than one that came from the leader since.
+        // A snapshot that waited for disk space may be older than one received from the leader since.
         let there: Option<SnapshotMeta> = file.metadata(SNAPSHOT_META)?;
         if there.is_some_and(|there| there.last_log_id > meta.last_log_id) {
             return Ok(());

@@ -77,7 +77,7 @@ async fn what_was_written_is_read_again_and_only_with_its_key() {
     written(&path, 20).await;
     assert_eq!(read(&path).unwrap(), (1..=20).collect::<Vec<u64>>());
     let other = Storage::open(&path, cipher(2)).map(drop).unwrap_err();
-    assert!(other.to_string().contains("or the key is another"), "{other}");
+    assert!(other.to_string().contains("or the key is wrong"), "{other}");
     let bytes = std::fs::read(&path).unwrap();
     assert!(!bytes.windows(11).any(|window| window == b"annotations"), "objects lie on disk in clear");
 }
@@ -160,7 +160,7 @@ async fn a_full_disk_is_said_in_plain_words() {
         }
         assert!(index < 100_000, "the disk never filled");
     };
-    let plain = format!("no space is left to write {}: free some", name.display());
+    let plain = format!("no space is left to write {}: free some disk space", name.display());
     assert_eq!(error.to_string(), plain);
     assert_eq!(disk.failure(), Some(plain));
 }
@@ -224,7 +224,7 @@ async fn there_is_room_again_when_something_was_written_and_nobody_waits_for_it_
     });
     let full = |failure: &Option<storage::Failure>| matches!(failure, Some(storage::Failure::Full(_)));
     failure.wait_for(full).await.unwrap();
-    // It is looked at twice a second.
+    // The write is retried twice a second.
     let changed = tokio::time::timeout(std::time::Duration::from_millis(1200), failure.changed()).await;
     assert!(changed.is_err(), "it is said that there is room: {:?}", disk.failure());
     small.room.store(u64::MAX, Ordering::Relaxed);
@@ -236,7 +236,7 @@ async fn there_is_room_again_when_something_was_written_and_nobody_waits_for_it_
     assert!(ended.expect("it waits for room for ever").unwrap().unwrap() > 1);
 }
 
-/// Of those who write at the same time one meets the full disk, and the others an error that says less.
+/// Only one concurrent writer gets the disk-full error; the others get a less specific one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn whoever_writes_beside_others_waits_for_room_too() {
     let small = FullDisk::of(2 * 1024 * 1024);
@@ -292,8 +292,7 @@ async fn a_backup_is_put_into_an_empty_place_only() {
     assert!(matches!(RecoveredState::of_log(&none), Err(RecoveryError::Empty)));
 }
 
-/// Log, vote and snapshots lie on the disks of managers, and managers of two versions speak to each other: whoever writes other
-/// words finds no cluster.
+/// The encoding is stored on disk and exchanged between managers of different versions, so it must not change.
 #[test]
 fn what_is_stored_and_said_of_the_log_is_spelled_as_in_format_1() {
     fn spelled<T: Encode>(text: &str) {
@@ -341,7 +340,7 @@ fn what_is_stored_and_said_of_the_log_is_spelled_as_in_format_1() {
     }
 }
 
-/// A disk that takes 50 ms for everything, on a manager that reaches nobody.
+/// A disk with 50 ms latency, on a manager that reaches no peer.
 struct Slow;
 
 impl Executor for Slow {

@@ -1,4 +1,4 @@
-//! Brings questions to other managers, and their answers back.
+//! openraft's network layer: sends requests to other managers over a [`Transport`].
 
 use std::future::Future;
 use std::io;
@@ -22,52 +22,51 @@ use super::types::{RaftId, RaftMember, Snapshot, Types, Vote};
 use crate::model::payload::Payload;
 use crate::store::Pending;
 
-/// Entries and votes have at least so long, whatever openraft would allow: a disk may be slow, and who
-/// gives up too early asks again and again.
+/// Minimum timeout of append and vote requests, overriding openraft's. With a slow disk, a shorter one causes endless retries.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Entries get time for their size on top, for links that carry at least so many bytes a second.
+/// Assumed minimum bandwidth, by which the timeout grows with the request's size.
 const MIN_LINK_BYTES_PER_S: u64 = 128 * 1024;
-/// A piece of a snapshot has so long.
+/// Timeout of one snapshot chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Who has all pieces puts them in force, at least so many bytes a second.
+/// Assumed minimum speed of installing a snapshot, which extends the last chunk's timeout.
 const INSTALL_BYTES_PER_S: u64 = 4 * 1024 * 1024;
-/// A snapshot travels in pieces of this size.
+/// Size of a snapshot chunk on the wire.
 const CHUNK_BYTES: usize = 1024 * 1024;
 
-/// Why a question got no answer.
+/// Reasons why a request got no reply.
 #[derive(Debug, thiserror::Error)]
 pub enum TransportError {
-    /// It was surely never asked.
+    /// The request was certainly not sent.
     #[error("{addr} cannot be reached: {why}")]
     Unreached {
-        /// Who was to be asked.
+        /// The peer's address.
         addr: String,
-        /// Why.
+        /// The cause.
         why: String,
     },
-    /// It may have been asked, and even done.
-    #[error("the answer of {addr} was lost: {why}")]
+    /// The request may have been delivered and executed.
+    #[error("no reply from {addr}: {why}")]
     Lost {
-        /// Who was asked.
+        /// The peer's address.
         addr: String,
-        /// Why.
+        /// The cause.
         why: String,
     },
 }
 
-/// Asks other managers. Both sides have proven to each other that they are managers of this cluster.
+/// Sends requests to other managers. Both sides are authenticated as managers of this cluster.
 pub trait Transport: Send + Sync + 'static {
-    /// Has [`super::Raft::handle`] of another manager answer. Bounds itself in no way: callers give up.
+    /// Calls [`super::Raft::handle`] on another manager. The caller applies the timeout.
     fn call(&self, target: RaftId, member: &RaftMember, envelope: Bytes) -> Pending<'_, Result<Bytes, TransportError>>;
 }
 
-/// Asks in the words of the log.
+/// Encodes Raft requests and decodes their replies.
 #[derive(Clone)]
 pub(super) struct RpcClient {
     pub(super) me: RaftId,
     pub(super) epoch: Arc<Epoch>,
     pub(super) transport: Arc<dyn Transport>,
-    /// Has the members of now: the engine keeps its line to one that has moved.
+    /// Provides current member addresses: openraft keeps its connection when a member's address changes.
     pub(super) metrics: Arc<OnceLock<WatchReceiverOf<Types, RaftMetrics<Types>>>>,
 }
 
@@ -102,7 +101,7 @@ impl RaftNetworkFactory<Types> for RpcClient {
     }
 }
 
-/// To one other manager.
+/// openraft's connection to one other manager.
 pub(super) struct PeerConnection {
     client: RpcClient,
     target: RaftId,
@@ -118,14 +117,14 @@ impl PeerConnection {
         let asked = self.client.send(self.target, &member, envelope);
         match tokio::time::timeout(timeout, asked).await {
             Ok(reply) => reply.map_err(|error| unanswered(&error)),
-            Err(_) => Err(failed(format!("{} does not answer in {} ms", member.addr, timeout.as_millis()))),
+            Err(_) => Err(failed(format!("{} did not reply within {} ms", member.addr, timeout.as_millis()))),
         }
     }
 
     fn unexpected(&self, reply: Reply) -> RPCError<Types> {
         match reply {
             Reply::Failed(why) => failed(format!("{}: {why}", self.member.addr)),
-            other => failed(format!("{} answers with {other:?}", self.member.addr)),
+            other => failed(format!("unexpected reply from {}: {other:?}", self.member.addr)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What openraft is told of us.
+//! The type configuration for openraft.
 
 use std::fmt;
 use std::net::{Ipv6Addr, SocketAddr};
@@ -10,16 +10,15 @@ use crate::model::id::NodeId;
 use crate::model::meta::Version;
 use crate::store::{Proposal, Rejection};
 
-/// A manager's number among the managers that agree. Never given twice in the life of a cluster: one who
-/// comes back without its disk is another.
+/// A manager's Raft id. Never reused within a cluster: a manager that returns without its storage gets a new one.
 pub type RaftId = u64;
 
-/// A manager: which node it is, and where other managers find it.
+/// A Raft member's node and address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftMember {
-    /// Which node.
+    /// The node's id.
     pub node_id: NodeId,
-    /// Where.
+    /// The address at which other managers reach it.
     pub addr: SocketAddr,
 }
 
@@ -29,14 +28,14 @@ impl Default for RaftMember {
     }
 }
 
-/// What became of an entry of the log.
+/// The result of applying a log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Outcome {
-    /// A transaction was carried out.
+    /// The transaction was applied.
     Applied(Version),
-    /// A transaction does not fit what is there.
+    /// The transaction conflicts with the current state.
     Rejected(Rejection),
-    /// There was nothing to carry out.
+    /// The entry holds no transaction.
     Nothing,
 }
 
@@ -62,7 +61,7 @@ impl fmt::Display for Command {
 }
 
 openraft::declare_raft_types!(
-    /// The types of our log. One leader a term, as the Raft paper has it.
+    /// openraft's type configuration. One leader per term, as in the Raft paper.
     pub(super) Types:
         D = Command,
         R = Outcome,

@@ -1,4 +1,4 @@
-//! Between what crosses the wire and what the traits speak of.
+//! Conversions between protobuf messages and the types of the service traits.
 
 use futures_util::{StreamExt as _, stream};
 
@@ -11,7 +11,7 @@ use crate::model::node::Role;
 use crate::model::payload::{Payload, PayloadId};
 
 fn incomplete(what: &str) -> RpcError {
-    RpcError::new(Code::InvalidArgument, format!("{what} without a content that this version knows"))
+    RpcError::new(Code::InvalidArgument, format!("{what} is empty or of a kind that this version does not support"))
 }
 
 impl From<AgentMessage> for proto::AgentMessage {
@@ -116,7 +116,7 @@ impl proto::PayloadRequest {
     }
 
     pub(super) fn payload(&self) -> Result<PayloadId, RpcError> {
-        match self.of.as_ref().ok_or_else(|| incomplete("request for a payload"))? {
+        match self.of.as_ref().ok_or_else(|| incomplete("payload request"))? {
             payload_request::Of::Secret(secret) => Ok(PayloadId::Secret(id(secret)?)),
             payload_request::Of::Config(config) => Ok(PayloadId::Config(id(config)?)),
         }
@@ -135,7 +135,7 @@ impl From<proto::PayloadChunk> for PayloadChunk {
     }
 }
 
-/// An id that the other side sent.
+/// Parses an id received from the peer.
 pub(super) fn id<Id: std::str::FromStr>(text: &str) -> Result<Id, RpcError>
 where
     Id::Err: std::fmt::Display,
@@ -148,25 +148,25 @@ impl proto::RelayChunk {
         Self { of: Some(relay_chunk::Of::Data(data)) }
     }
 
-    /// For the reason that ends an incomplete stream.
+    /// The last chunk of a failed stream.
     fn failed(why: String) -> Self {
         Self { of: Some(relay_chunk::Of::Failed(why)) }
     }
 
-    /// What is in it. A message that has no place in the middle of a stream is a refusal.
+    /// The chunk's data. Any other kind of chunk is an error in mid-stream.
     fn read(self) -> Result<Bytes, RpcError> {
         match self.of {
             Some(relay_chunk::Of::Data(data)) => Ok(data),
             Some(relay_chunk::Of::Failed(why)) => Err(RpcError::new(Code::Aborted, why)),
             Some(relay_chunk::Of::Relay(_) | relay_chunk::Of::Ask(_)) => {
-                Err(RpcError::new(Code::InvalidArgument, "head of a stream in its middle"))
+                Err(RpcError::new(Code::InvalidArgument, "unexpected header in the middle of a stream"))
             }
-            None => Err(incomplete("piece of a stream")),
+            None => Err(incomplete("stream chunk")),
         }
     }
 }
 
-/// Bytes as messages: the first is given, a failure becomes the last.
+/// Encodes a byte stream as chunks, after an optional header. An error becomes the last chunk.
 pub(super) fn chunks(
     head: Option<proto::RelayChunk>,
     data: Stream<Bytes>,
@@ -182,12 +182,12 @@ pub(super) fn chunks(
     }))
 }
 
-/// Messages as bytes; ends after the first failure.
+/// Decodes chunks into bytes; ends after the first error.
 pub(super) fn bytes(messages: tonic::Streaming<proto::RelayChunk>) -> Stream<Bytes> {
     until_error(messages.map(|message| message.map_err(RpcError::from).and_then(proto::RelayChunk::read)))
 }
 
-/// Messages as what they say; ends after the first failure.
+/// Decodes a stream of messages; ends after the first error.
 pub(super) fn decode_stream<M, T>(messages: tonic::Streaming<M>) -> Stream<T>
 where
     M: Send + 'static,
@@ -216,11 +216,11 @@ pub(super) fn role_name(role: Role) -> &'static str {
     }
 }
 
-/// The role of this name.
+/// Parses a role name.
 pub(super) fn role(name: &str) -> Result<Role, RpcError> {
     let all = [Role::Worker, Role::Manager];
     let found = all.into_iter().find(|role| role_name(*role) == name);
     found.ok_or_else(|| {
-        RpcError::new(Code::InvalidArgument, format!("\"{name}\" is not a role: worker and manager are"))
+        RpcError::new(Code::InvalidArgument, format!("invalid role \"{name}\": expected worker or manager"))
     })
 }

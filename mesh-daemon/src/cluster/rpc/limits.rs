@@ -1,47 +1,46 @@
-//! How much, how many, how long, on the wire.
+//! Size limits, connection limits and timeouts of the RPC layer.
 
 use std::time::Duration;
 
-/// The longest message, but for those below: a transaction of the store is at most 1.5 MiB.
+/// Default maximum message size. A store transaction is at most 1.5 MiB.
 pub const MAX_MESSAGE: usize = 4 * 1024 * 1024;
-/// The longest message of consensus, which carries several transactions. Who sends more splits it.
+/// Maximum size of a Raft message, which carries several transactions. The sender splits larger batches.
 pub const MAX_RAFT_MESSAGE: usize = 16 * 1024 * 1024;
-/// The longest message of who has no certificate yet.
+/// Maximum message size for peers without a certificate.
 pub const MAX_TRUST_MESSAGE: usize = 64 * 1024;
-/// Headers of a call.
+/// Maximum size of a call's headers.
 pub(super) const MAX_HEADERS: u32 = 16 * 1024;
-/// Calls and streams at once on a connection; more wait in the caller.
+/// Maximum concurrent streams per connection; further calls wait in the client.
 pub(super) const MAX_STREAMS: u32 = 1024;
-/// The same, of who has no certificate.
+/// The same for unauthenticated connections.
 pub(super) const MAX_UNAUTHENTICATED_STREAMS: u32 = 4;
 
-/// Connections at once; a new one beyond is closed. Five thousand nodes have a session each, and some more.
+/// Maximum connections; further ones are closed. Leaves headroom above the sessions of 5,000 nodes.
 pub(super) const MAX_CONNECTIONS: usize = 16 * 1024;
-/// Connections at once of which nobody has shown a certificate that is good; the oldest makes room for a new one.
+/// Maximum unauthenticated connections; the oldest is evicted.
 pub(super) const MAX_UNAUTHENTICATED: usize = 512;
-/// The same, from one address (of IPv6: one /64), so that nobody takes all the places.
+/// The same per address (IPv6: per /64), so that one host cannot take all slots.
 pub(super) const MAX_UNAUTHENTICATED_PER_ADDRESS: usize = 32;
 
-/// A handshake that takes longer is given up.
+/// Timeout of the TLS handshake.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A connection without a good certificate ends after this.
+/// Maximum lifetime of an unauthenticated connection.
 pub(super) const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a connection's certificate is held against the cluster's list again.
+/// Interval at which an open connection is authorised again.
 pub(super) const CERT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A call that is not a stream is given up after this, whatever its caller thinks.
+/// Server-side timeout of a unary call, regardless of the client's deadline.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Dialling, with the handshake.
+/// Timeout of connecting, including the handshake.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a connection may be silent before it is asked whether it is alive, and how long it may take to
-/// answer. After a partition heals, an old connection would otherwise time out call after call.
+/// Interval and timeout of HTTP/2 pings. Without them, calls on a dead connection would keep timing out after a
+/// partition heals.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// After a failed attempt to dial, the next one waits: this long at first, twice as long each time, at most so
-/// long. Calls in between fail at once.
+/// Bounds of the exponential backoff after a failed connection attempt. Calls fail immediately meanwhile.
 pub(super) const MIN_DIAL_BACKOFF: Duration = Duration::from_millis(50);
 pub(super) const MAX_DIAL_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Addresses that connections are kept to; the one that was not used for longest makes room.
+/// Size of the connection pool; the least recently used entry is evicted.
 pub(super) const MAX_PEERS: usize = 256;

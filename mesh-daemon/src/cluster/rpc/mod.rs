@@ -1,16 +1,15 @@
-//! The wire between nodes: gRPC over mutual TLS 1.3.
+//! RPC between nodes: gRPC over mutual TLS 1.3.
 //!
-//! What a manager does for its peers is one trait a service: [`Trust`], [`Raft`], [`Dispatcher`],
-//! [`Relay`], [`Health`]. Who implements one knows no gRPC and no TLS; a method gets the [`Peer`] that calls, and is
-//! called only by those who may: all but the joining part of `Trust` need a certificate, `Raft` a
-//! manager's. [`Server`] is the port of a manager. [`Peers`] gives a [`ManagerClient`] to one by address, on which all calls
-//! are methods. Both show and check what [`Credentials`] hold at the time.
+//! Each service of a manager is a trait: [`Trust`], [`Raft`], [`Dispatcher`], [`Relay`], [`Health`]. Implementations
+//! see neither gRPC nor TLS, only the authorised [`Peer`]. All calls except those for joining need a certificate;
+//! `Raft` needs a manager's. [`Server`] serves the management port, and [`Peers`] pools a [`ManagerClient`] per
+//! address. Both use the current [`Credentials`].
 //!
-//! A failure is a [`RpcError`], with gRPC's code and a text that users of Docker know. Streams end with an error if
-//! they are incomplete. Dropping a stream or a call ends it on the other side as well.
+//! An [`RpcError`] has a gRPC code and a text familiar from Docker. An incomplete stream ends with an error. Dropping a
+//! stream or call cancels it on the other side.
 //!
-//! The bounds: [`MAX_MESSAGE`], [`MAX_RAFT_MESSAGE`], [`MAX_TRUST_MESSAGE`] and the rest of `limits`; at each the caller
-//! gets a refusal that says so, or the connection is closed and a line of the log says why.
+//! At each limit ([`MAX_MESSAGE`], [`MAX_RAFT_MESSAGE`], [`MAX_TRUST_MESSAGE`] and the rest of `limits`), either the
+//! caller gets an error, or the connection is closed and the reason logged.
 //!
 //! [`Peer`]: crate::cluster::ca::Peer
 
@@ -37,10 +36,10 @@ pub use service_traits::{
 };
 pub use status::{Code, REMOVED, RpcError};
 pub use tls::{Credentials, TlsError};
-/// For implementations of the traits here, whose methods wait.
+/// Re-exported for implementations of the service traits.
 pub use tonic::async_trait;
 
-/// What crosses the wire; see `proto/mesh.proto`.
+/// Generated from `proto/mesh.proto`.
 mod proto {
     #![expect(unreachable_pub, clippy::too_many_lines, reason = "generated code is as it is")]
     #![expect(clippy::allow_attributes_without_reason, reason = "generated code has its own exceptions")]

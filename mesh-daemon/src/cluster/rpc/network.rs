@@ -1,4 +1,4 @@
-//! What carries the connections between nodes: TCP, or the wires of a simulation.
+//! The network below the RPC layer: TCP, or a simulation.
 
 use std::fmt::Debug;
 use std::io;
@@ -16,20 +16,20 @@ pub trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Socket for T {}
 
-/// Makes connections, and takes them.
+/// Opens and accepts connections.
 #[async_trait]
 pub trait Network: Debug + Send + Sync {
     /// Connects to `host:port`, from `source` if the node still has it; returns the source address too.
     async fn connect(&self, source: Option<IpAddr>, to: &str) -> io::Result<(Box<dyn Socket>, IpAddr)>;
 
-    /// Opens a port.
+    /// Listens on an address.
     async fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>>;
 }
 
-/// An open port.
+/// A listening socket.
 #[async_trait]
 pub trait Listener: Send {
-    /// The next connection, and where it comes from. Loses none when it is dropped.
+    /// Accepts a connection and returns it with the peer's address. Cancel-safe.
     async fn next(&mut self) -> io::Result<(Box<dyn Socket>, SocketAddr)>;
 }
 
@@ -59,7 +59,7 @@ impl Network for Tcp {
 impl Listener for TcpListener {
     async fn next(&mut self) -> io::Result<(Box<dyn Socket>, SocketAddr)> {
         let (tcp, from) = self.accept().await?;
-        // Small messages wait for nothing; a socket that cannot be told so works all the same.
+        // `TCP_NODELAY` only lowers latency, so a failure is harmless.
         let _ = tcp.set_nodelay(true);
         Ok((Box::new(tcp), from))
     }

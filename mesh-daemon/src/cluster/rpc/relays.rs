@@ -1,7 +1,7 @@
-//! The manager's side of relays: invites a node to a stream, and waits for it to come.
+//! The manager's side of relays: invites a node to open a stream, and waits for it.
 //!
-//! A node listens on nothing. A manager that wants its logs, or to run something in a task of it, sends an
-//! invitation in the node's session; the node opens a stream with the invitation's number.
+//! Workers run no gRPC server. For logs or exec, the manager sends an invitation in the node's session, and the node
+//! opens a stream with the invitation's number.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,7 +16,7 @@ use super::status::{Code, RpcError};
 use crate::cluster::ca::Peer;
 use crate::model::id::NodeId;
 
-/// Invitations that nobody has come to yet.
+/// Maximum pending invitations.
 const MAX_WAITING: usize = 1024;
 
 /// The invitations of a manager.
@@ -31,7 +31,7 @@ struct PendingRelay {
     met: oneshot::Sender<RelayStreams>,
 }
 
-/// A node has come: what it sends, and where to put what it should get.
+/// The node's stream, and the channel for the manager's stream to the node.
 struct RelayStreams {
     up: Stream<Bytes>,
     down: oneshot::Sender<Stream<Bytes>>,
@@ -45,19 +45,22 @@ pub struct Invitation {
 }
 
 impl Relays {
-    /// None yet. `draw` gives numbers by chance: a node that comes late must not meet another's invitation.
+    /// `draw` returns random invitation numbers, so that a late node cannot match a newer invitation.
     pub fn new(draw: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         Self { waiting: Arc::default(), draw: Arc::new(draw) }
     }
 
-    /// Prepares for a node to come. The caller sends the number in the node's session.
+    /// Creates an invitation. The caller sends its number in the node's session.
     ///
     /// # Errors
     /// If too many invitations are waiting.
     pub fn invite(&self, node: NodeId) -> Result<Invitation, RpcError> {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         if waiting.len() >= MAX_WAITING {
-            return Err(RpcError::new(Code::ResourceExhausted, format!("{MAX_WAITING} streams to nodes are waiting")));
+            return Err(RpcError::new(
+                Code::ResourceExhausted,
+                format!("too many pending streams to nodes: the limit is {MAX_WAITING}"),
+            ));
         }
         let mut number = (self.draw)();
         while waiting.contains_key(&number) {
@@ -68,17 +71,17 @@ impl Relays {
         Ok(Invitation { relays: self.clone(), number, met })
     }
 
-    /// A node comes to an invitation. What it sends is `up`; what it should get is the answer.
+    /// Matches a node's stream `up` with its invitation, and returns the stream to the node.
     ///
     /// # Errors
-    /// If it was not invited, or is too late.
+    /// If the node was not invited, or the invitation was withdrawn.
     pub async fn open(&self, from: Peer, relay: u64, up: Stream<Bytes>) -> Result<Stream<Bytes>, RpcError> {
-        let gone = || RpcError::new(Code::NotFound, "no such invitation, or no longer");
+        let gone = || RpcError::new(Code::NotFound, "the stream invitation is unknown or has expired");
         let waiting = {
             let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
             match waiting.get(&relay) {
                 Some(invitation) if invitation.node == from.node => waiting.remove(&relay),
-                // Another node's is as good as none.
+                // Another node's invitation counts as unknown.
                 _ => None,
             }
         };
@@ -89,7 +92,7 @@ impl Relays {
 }
 
 impl Invitation {
-    /// To send to the node.
+    /// The number to send to the node.
     pub fn number(&self) -> u64 {
         self.number
     }
@@ -97,7 +100,7 @@ impl Invitation {
     /// Waits for the node; sends it `down`, and returns what it sends.
     ///
     /// # Errors
-    /// If it does not come in time.
+    /// If the node does not open the stream in time.
     pub async fn accept(mut self, down: Stream<Bytes>, deadline: Duration) -> Result<Stream<Bytes>, RpcError> {
         let late =
             || RpcError::new(Code::Unavailable, format!("the node has not opened the stream within {deadline:?}"));

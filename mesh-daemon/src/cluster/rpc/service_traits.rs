@@ -1,5 +1,4 @@
-//! What a node does for its peers: one trait a service. Who implements one knows nothing of gRPC, TLS or
-//! sockets, and is called only by peers whose certificate allows it.
+//! One trait per RPC service. Implementations see no gRPC, TLS or sockets, and are called only for authorised peers.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -16,64 +15,63 @@ use crate::model::payload::{Payload, PayloadId};
 /// A stream from or to a peer. It ends with the connection, at the latest.
 pub type Stream<T> = BoxStream<'static, Result<T, RpcError>>;
 
-/// Joining and certificates. `root` and `issue` with a token are for anybody who reaches the port.
+/// Joining and certificates. `root`, and `issue` with a token, need no client certificate.
 #[async_trait]
 pub trait Trust: Send + Sync {
     /// The roots of the cluster, in PEM; the first is the one that join tokens name.
     async fn root(&self) -> Result<Bytes, RpcError>;
 
-    /// A certificate: for whoever has a join token, or for a peer whose own is to be renewed.
+    /// Issues a certificate, for a join or a renewal.
     async fn issue(&self, asked: CertRequest) -> Result<IssuedCert, RpcError>;
 
-    /// What the managers think of a peer's certificate.
+    /// The status of a peer's certificate.
     async fn status(&self, from: Peer) -> Result<CertStatus, RpcError>;
 }
 
 /// A request for a certificate.
 #[derive(Debug, Clone)]
 pub struct CertRequest {
-    /// PEM; only the key in it counts.
+    /// PEM; only its public key is used.
     pub csr: String,
-    /// What the asking side has to show.
+    /// The requester's credential.
     pub proof: JoinProof,
-    /// Where it comes from, for the limit on attempts.
+    /// The source address, for rate limiting.
     pub from: SocketAddr,
 }
 
-/// Why somebody should have a certificate.
+/// The credential that authorises a certificate request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JoinProof {
-    /// A join token, and how the node would like to be listed at first ("active", "pause", "drain", or ""
-    /// for the default).
+    /// A join token, with the new node's settings.
     Token {
-        /// As it was typed.
+        /// The unparsed token.
         token: String,
-        /// As it was typed.
+        /// The initial availability: "active", "pause", "drain", or "" for the default.
         availability: String,
-        /// Where the node's tunnels will end, if it says so.
+        /// The node's VTEP address, if it sent one.
         data_path: Option<IpAddr>,
-        /// The newest format of the cluster that the node reads.
+        /// The newest cluster format that the node supports.
         format: u32,
     },
-    /// The certificate it called with.
+    /// The client certificate, for a renewal.
     Certificate(Peer),
 }
 
 /// A certificate that was issued.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssuedCert {
-    /// The node it names.
+    /// The node's id.
     pub node: NodeId,
-    /// PEM: the node's certificate, then what leads to the roots.
+    /// PEM: the node's certificate, then the intermediates.
     pub chain: Bytes,
     /// PEM: all roots to trust.
     pub roots: Bytes,
 }
 
-/// What the managers think of a node's certificate.
+/// The status of a node's certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertStatus {
-    /// The role that it should name.
+    /// The role that the node should have.
     pub role: Role,
     /// Whether it should be renewed at once.
     pub renew: bool,
@@ -81,121 +79,121 @@ pub struct CertStatus {
     pub roots: Bytes,
 }
 
-/// Consensus, from manager to manager. What the bytes are is the caller's affair.
+/// Raft messages between managers. The bodies are opaque here.
 #[async_trait]
 pub trait Raft: Send + Sync {
-    /// One request and its reply. `kind` says which.
+    /// Handles one request of the given `kind`.
     async fn call(&self, from: Peer, kind: u32, body: Bytes) -> Result<Bytes, RpcError>;
 }
 
-/// One stream a node: what it should do comes down, what became of it goes up.
+/// One session per node: the manager sends assignments, the agent reports task statuses.
 #[async_trait]
 pub trait Dispatcher: Send + Sync {
-    /// A session, for as long as both streams last. The first thing up is always `AgentMessage::Hello`.
+    /// Runs a session until either stream ends. `up` always starts with `AgentMessage::Hello`.
     async fn session(&self, from: Peer, up: Stream<AgentMessage>) -> Result<Stream<ManagerMessage>, RpcError>;
 
-    /// Does what a node asks for its user's own containers; returns how the one is that was meant.
+    /// Handles a node's request about one of its standalone containers, and returns the container's state.
     async fn standalone(&self, from: Peer, container_request: Bytes) -> Result<Bytes, RpcError>;
 
-    /// What a secret or a config holds, from this byte on, for a node with a task that uses it.
+    /// Returns the chunk at `offset` of a secret or config, if a task of the node uses it.
     async fn payload(&self, from: Peer, id: PayloadId, offset: u64) -> Result<PayloadChunk, RpcError>;
 }
 
-/// A piece of what a secret or a config holds.
+/// A chunk of a secret's or config's data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PayloadChunk {
     /// The bytes.
     pub data: Payload,
-    /// How many the whole has.
+    /// Size of the whole payload.
     pub size: u64,
-    /// Whether the whole is a template, to be filled in for each task.
+    /// Whether the payload is a template that is expanded for each task.
     pub is_template: bool,
 }
 
-/// What a node says in its session.
+/// A session message from agent to manager.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AgentMessage {
-    /// First.
+    /// The first message.
     Hello(Hello),
-    /// Statuses of tasks. Each batch is repeated in the next session until it was taken.
+    /// Task statuses. A batch is resent in the next session until it is acknowledged.
     Statuses {
-        /// Grows by one a batch.
+        /// The batch's sequence number.
         batch: u64,
         /// The statuses.
         body: Bytes,
     },
-    /// Assignments of this version are in force on the node.
+    /// The node has applied the assignments of this version.
     Applied(u64),
-    /// Alive.
+    /// The agent is alive.
     Heartbeat,
-    /// What the node is (resources, labels of its engine, plugins), when it has changed.
+    /// The node description (resources, engine labels, plugins), sent when it changes.
     Description(Bytes),
-    /// Something that only newer versions know.
+    /// A message kind of a newer version; ignored.
     Unknown,
 }
 
 /// The beginning of a session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hello {
-    /// What the node is.
+    /// The node description.
     pub description: Bytes,
-    /// The session to go on from; empty at first.
+    /// The session to resume; empty for the first one.
     pub session: String,
-    /// The last version of assignments that was applied in it.
+    /// The last assignment version applied in that session.
     pub version: u64,
-    /// Whether the node fetches what secrets and configs hold. To others it is told with each task.
+    /// Whether the agent fetches secrets and configs itself. Otherwise their data is sent with each task.
     pub fetches_payloads: bool,
 }
 
-/// What a manager says in a node's session.
+/// A session message from manager to agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ManagerMessage {
-    /// First: the name of the session, and how often to say that one is alive.
+    /// The first message.
     Welcome {
-        /// To name in the next `Hello`.
+        /// The session id, for the next `Hello`.
         session: String,
-        /// In milliseconds.
+        /// The heartbeat interval.
         heartbeat_ms: u32,
     },
-    /// What should run.
+    /// The node's assignments, complete or incremental.
     Assignments {
-        /// What this batch leads to.
+        /// The version after this batch.
         version: u64,
-        /// What it is a change of; 0: it is complete.
+        /// The version that this batch is a delta to; 0 if it is complete.
         since: u64,
         /// The assignments.
         body: Bytes,
     },
-    /// Who else could be asked.
+    /// The current managers.
     Managers(Vec<ManagerAddr>),
-    /// Keys of membership and of encrypted networks.
+    /// Keys for gossip and encrypted networks.
     NetworkKeys(Bytes),
     /// Roots to trust (PEM), and whether to renew the certificate at once.
     Renew {
-        /// All of them.
+        /// All trusted roots.
         roots: Bytes,
-        /// At once, or when it is time.
+        /// Renew immediately instead of on schedule.
         now: bool,
     },
-    /// Statuses up to this batch are safe with the managers.
+    /// Acknowledges all status batches up to this one.
     StatusesTaken(u64),
-    /// A manager would like a stream: see [`Relay`].
+    /// Asks the node to open a stream: see [`Relay`].
     Invitation {
-        /// To name when it is opened.
+        /// The number with which to open the stream.
         relay: u64,
-        /// What for.
+        /// The encoded stream request.
         request: Bytes,
     },
-    /// What the managers hold of the node itself.
+    /// The managers' record of this node.
     Node(Bytes),
-    /// Something that only newer versions know.
+    /// A message kind of a newer version; ignored.
     Unknown,
 }
 
-/// Where a manager is.
+/// A manager and its address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ManagerAddr {
-    /// Its node.
+    /// The manager's node id.
     pub node: NodeId,
     /// Host and port.
     pub address: String,
@@ -206,15 +204,14 @@ pub struct ManagerAddr {
 /// Streams of bytes that nodes open after an invitation: logs, exec, attach.
 #[async_trait]
 pub trait Relay: Send + Sync {
-    /// A node comes to an invitation. What it sends is `up`; what it should get is the answer.
+    /// Matches a node's stream `up` with its invitation, and returns the stream to the node.
     async fn open(&self, from: Peer, relay: u64, up: Stream<Bytes>) -> Result<Stream<Bytes>, RpcError>;
 
-    /// Another manager would like a stream of a node that has its session here. `down` is for the node; what the
-    /// node sends is the answer.
+    /// Connects another manager to a node whose session is here: sends `down` and returns the node's stream.
     async fn reach(&self, node: NodeId, request: Bytes, down: Stream<Bytes>) -> Result<Stream<Bytes>, RpcError>;
 }
 
-/// Whether this manager can be worked with.
+/// A manager's health check.
 #[async_trait]
 pub trait Health: Send + Sync {
     /// Whether it has caught up and serves.

@@ -1,4 +1,4 @@
-//! Why a call was not done, as it crosses the wire.
+//! RPC errors, and their conversion to and from a gRPC status.
 
 use std::fmt;
 
@@ -6,44 +6,44 @@ use tonic::Code as Grpc;
 
 use super::client::DialError;
 
-/// What kind of refusal it is. The numbers and names are those of gRPC, which Swarm's messages show.
+/// The gRPC status codes, whose names appear in Swarm's messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Code {
-    /// The caller gave up.
+    /// The caller cancelled the call.
     Cancelled,
-    /// What was asked makes no sense, whatever the state.
+    /// The request is invalid in any state.
     InvalidArgument,
-    /// Not in time.
+    /// The call timed out.
     DeadlineExceeded,
-    /// Named something that is not there.
+    /// The object does not exist.
     NotFound,
-    /// Would make something that is there.
+    /// The object already exists.
     AlreadyExists,
-    /// The caller may not.
+    /// The caller is not authorised.
     PermissionDenied,
-    /// The caller has not said who it is.
+    /// The caller has no valid credentials.
     Unauthenticated,
-    /// A limit was reached: of size, of rate, of number.
+    /// A size, rate or count limit was reached.
     ResourceExhausted,
-    /// Not in this state: not a leader, locked, paused.
+    /// The server is in the wrong state: not the leader, locked or paused.
     FailedPrecondition,
-    /// Somebody else was first; try again from the start.
+    /// A concurrent change won; retry from the start.
     Aborted,
-    /// Past the end.
+    /// An offset is past the end.
     OutOfRange,
-    /// Not known to this version.
+    /// This version does not support the call.
     Unimplemented,
-    /// A fault on the other side.
+    /// A server fault.
     Internal,
-    /// Cannot be reached now; try again.
+    /// The server is temporarily unreachable; retry.
     Unavailable,
-    /// What was there is lost.
+    /// Data is lost.
     DataLoss,
-    /// Not said.
+    /// No other code applies.
     Unknown,
 }
 
-/// The names, and gRPC's own.
+/// Each code with tonic's equivalent and its printed name.
 const CODES: &[(Code, Grpc, &str)] = &[
     (Code::Cancelled, Grpc::Cancelled, "Canceled"),
     (Code::InvalidArgument, Grpc::InvalidArgument, "InvalidArgument"),
@@ -69,20 +69,20 @@ impl fmt::Display for Code {
     }
 }
 
-/// Why the other side, or the way to it, did not do what was asked. Shown as Swarm shows it:
+/// An error from the peer or the transport. Formatted as in Swarm:
 /// `rpc error: code = InvalidArgument desc = A valid join token is necessary to join this cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("rpc error: code = {code} desc = {text}")]
 pub struct RpcError {
-    /// What kind it is.
+    /// The status code.
     pub code: Code,
-    /// What a person reads.
+    /// The message for users.
     pub text: String,
     unsent: bool,
 }
 
-/// How an end of the handshake is told that one side's root is the cause: by the other side's alert (RFC 8446 section 6.2, as
-/// rustls names them), or in our own words.
+/// Texts of a handshake that failed on an untrusted root: the peer's alerts (RFC 8446 section 6.2, as rustls names
+/// them), and the local error.
 const UNKNOWN_CA: [&str; 4] = [
     "received fatal alert: DecryptError",
     "received fatal alert: UnknownCA",
@@ -90,28 +90,27 @@ const UNKNOWN_CA: [&str; 4] = [
     "certificate signed by unknown authority",
 ];
 
-/// How a manager's refusal ends to a node that is no longer in the swarm.
+/// Suffix of the error that a manager returns to a removed node. Nodes match on it.
 pub const REMOVED: &str = "was removed from the swarm";
 
 impl RpcError {
-    /// Is it for a node that is no longer in the swarm?
+    /// Whether the manager reports that this node was removed from the swarm.
     pub fn is_node_removed(&self) -> bool {
         self.code == Code::PermissionDenied && self.text.ends_with(REMOVED)
     }
 
-    /// Have this node and a manager no root in common? A node of the swarm has renewed its certificate before an old root goes,
-    /// so one that was away meanwhile is none any more.
+    /// Whether this node and the manager share no root. All members renew before an old root is dropped, so a node that
+    /// missed a rotation is no longer a member.
     pub fn is_unknown_ca(&self) -> bool {
         UNKNOWN_CA.iter().any(|words| self.text.contains(words))
     }
 
-    /// A refusal of this kind, with this text.
+    /// Creates an error.
     pub fn new(code: Code, text: impl Into<String>) -> Self {
         Self { code, text: text.into(), unsent: false }
     }
 
-    /// Whether the call surely never reached anybody, so that it can be made again whatever it does: there was no
-    /// connection to make it on.
+    /// Whether the call failed before a connection existed. It is then safe to retry, even if it is not idempotent.
     pub fn was_never_sent(&self) -> bool {
         self.unsent
     }
@@ -120,10 +119,10 @@ impl RpcError {
 impl From<tonic::Status> for RpcError {
     fn from(status: tonic::Status) -> Self {
         let said = CODES.iter().find(|(_, grpc, _)| *grpc == status.code()).map_or(Code::Unknown, |(code, ..)| *code);
-        // What came over the wire has no cause here: with one, this side lost the connection.
+        // A status from the peer has no source, so a source means that the connection was lost.
         let lost = matches!(said, Code::Cancelled | Code::Unknown) && std::error::Error::source(&status).is_some();
         let code = if lost { Code::Unavailable } else { said };
-        // A status that the client's side made names only "transport error"; its causes say what happened.
+        // A local status says only "transport error"; its sources have the details.
         let mut text = status.message().to_owned();
         let (mut cause, mut unsent) = (std::error::Error::source(&status), false);
         while let Some(because) = cause {

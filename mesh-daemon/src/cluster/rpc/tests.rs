@@ -61,12 +61,13 @@ async fn no_session_is_resumed_even_if_the_other_side_would_like_to() {
             assert_eq!(handshake(server, client).await, HandshakeKind::Full);
         }
     }
-    // Two that would both like to do it: so the test can see it.
+    // Control: two peers that both allow resumption do resume.
     handshake(&generous, &eager).await;
     assert_eq!(handshake(&generous, &eager).await, HandshakeKind::Resumed);
 }
 
-/// Who has lost the last manager may begin another swarm in its place: the workers of the old one were not removed by that.
+/// An operator who lost the last manager may start a new swarm at its address. The old workers must not take that for
+/// their removal.
 #[tokio::test]
 async fn a_manager_of_another_swarm_is_told_from_one_whose_root_has_changed() {
     let ours = credentials().live();

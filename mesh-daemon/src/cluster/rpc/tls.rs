@@ -1,7 +1,7 @@
-//! TLS between nodes: version 1.3 only, certificates on both sides, replaced while running.
+//! Mutual TLS 1.3 between nodes, with certificates that can be replaced at run time.
 //!
-//! No resumption and no tickets: a resumed session keeps the identity it began with, so that a node that was
-//! removed would live on. No early data for the same reason.
+//! Resumption, tickets and early data are disabled: a resumed session keeps its original identity, so a removed node
+//! would keep its access.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -27,31 +27,31 @@ use crate::cluster::ca::{Keys, Peer, PeerError};
 use crate::model::clock::Clock;
 use crate::model::id::ClusterId;
 
-/// HTTP/2 is all that is spoken.
+/// The only ALPN protocol: HTTP/2.
 const PROTOCOL: &[u8] = b"h2";
 
-/// Why a node cannot show or check certificates.
+/// Errors of building the TLS configuration.
 #[derive(Debug, Error)]
 pub enum TlsError {
     /// The roots are not certificates.
-    #[error("roots to trust: not certificates in PEM")]
+    #[error("trusted roots: not PEM certificates")]
     Roots,
-    /// None of them can be trusted.
-    #[error("roots to trust")]
+    /// No root is usable as a trust anchor.
+    #[error("load the trusted roots")]
     Verifier(#[source] rustls::client::VerifierBuilderError),
     /// The chain or the key is not PEM.
     #[error("this node's {0} is not PEM")]
     Pem(&'static str),
-    /// The certificate does not say who this node is.
+    /// The certificate is not a node certificate.
     #[error("this node's certificate")]
     Own(#[source] PeerError),
-    /// TLS refuses to work with them.
+    /// rustls rejects the certificate or key.
     #[error("this node's certificate and key")]
     Tls(#[source] rustls::Error),
 }
 
-/// Who this node is and whom it trusts, for all its connections. Made once; what it holds is replaced when
-/// the certificate is renewed or the roots change. Connections that are open go on as they began.
+/// The node's TLS identity and trusted roots, shared by all connections. Updated on renewal or a change of roots; open
+/// connections keep their old configuration.
 #[derive(Debug)]
 pub struct Credentials {
     clock: Clock,
@@ -59,7 +59,7 @@ pub struct Credentials {
     changed: watch::Sender<u64>,
 }
 
-/// What is in force.
+/// The current TLS configuration.
 #[derive(Debug)]
 pub(super) struct ActiveConfig {
     pub(super) own: Peer,
@@ -70,26 +70,26 @@ pub(super) struct ActiveConfig {
 }
 
 impl Credentials {
-    /// Of these keys, trusting these roots (PEM).
+    /// Creates credentials from the node's keys and trusted roots (PEM).
     ///
     /// # Errors
-    /// If they are not what they should be.
+    /// If the keys or roots are invalid.
     pub fn new(keys: &Keys, roots: &str, clock: Clock) -> Result<Self, TlsError> {
         let live = ActiveConfig::new(keys, roots, &clock)?;
         Ok(Self { clock, live: ArcSwap::from_pointee(live), changed: watch::Sender::new(0) })
     }
 
-    /// Goes over to others: connections from now on show and check these.
+    /// Replaces the keys and roots for new connections.
     ///
     /// # Errors
-    /// If they are not what they should be; then nothing has changed.
+    /// If they are invalid; the old ones stay in use.
     pub fn install(&self, keys: &Keys, roots: &str) -> Result<(), TlsError> {
         self.live.store(Arc::new(ActiveConfig::new(keys, roots, &self.clock)?));
         self.changed.send_modify(|generation| *generation += 1);
         Ok(())
     }
 
-    /// Who this node is, by the certificate it shows now.
+    /// The identity in the current certificate.
     pub fn identity(&self) -> Peer {
         self.live.load().own.clone()
     }
@@ -99,12 +99,12 @@ impl Credentials {
         self.live.load().roots.clone()
     }
 
-    /// Counts how often they were replaced, and tells when they are.
+    /// Watches a counter that increases with each replacement.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    /// Whether a chain that was shown earlier would be believed now: roots change.
+    /// Whether a chain presented earlier still verifies against the current roots.
     pub(super) fn trusts(&self, chain: &[CertificateDer<'_>]) -> bool {
         let Some((leaf, rest)) = chain.split_first() else { return false };
         let since = self.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -159,7 +159,7 @@ impl ActiveConfig {
     }
 }
 
-/// For who has no certificate yet and knows the roots (PEM).
+/// Client configuration for a node that knows the roots (PEM) but has no certificate yet.
 pub(super) fn anonymous(roots: &str, clock: &Clock) -> Result<Arc<ClientConfig>, TlsError> {
     let provider = Arc::new(default_provider());
     let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(store(roots)?), provider.clone())
@@ -168,8 +168,8 @@ pub(super) fn anonymous(roots: &str, clock: &Clock) -> Result<Arc<ClientConfig>,
     unauthenticated(provider, clock, verifier)
 }
 
-/// For who does not know the roots yet, and will check what it is told against a join token. Nothing secret may
-/// be sent over such a connection.
+/// Client configuration without server verification, for fetching roots that are then checked against a join token.
+/// Never send secrets over such a connection.
 pub(super) fn insecure(clock: &Clock) -> Result<Arc<ClientConfig>, TlsError> {
     let provider = Arc::new(default_provider());
     unauthenticated(provider.clone(), clock, Arc::new(InsecureVerifier(provider)))
@@ -214,7 +214,7 @@ impl TimeProvider for Time {
     }
 }
 
-/// Takes certificates that have ended too, if they were right by then: who shows one may ask for another, and for nothing else.
+/// Also accepts expired certificates that were valid when they expired. The server allows such a client only to renew.
 #[derive(Debug)]
 struct AllowExpiredVerifier(Arc<dyn ClientCertVerifier>);
 
@@ -270,8 +270,8 @@ impl ClientCertVerifier for AllowExpiredVerifier {
     }
 }
 
-/// Takes the certificates that the roots say are right. Of the others it tells those of another swarm
-/// (`ApplicationVerificationFailure`) from those of this one, whose root is another by now.
+/// Verifies against the roots. On failure, distinguishes a manager of another swarm (`ApplicationVerificationFailure`)
+/// from one of this swarm whose root was rotated.
 #[derive(Debug)]
 struct SwarmVerifier {
     cluster: ClusterId,
@@ -320,7 +320,7 @@ impl ServerCertVerifier for SwarmVerifier {
     }
 }
 
-/// Takes any certificate, if its owner has the key.
+/// Accepts any certificate whose private key the server holds.
 #[derive(Debug)]
 struct InsecureVerifier(Arc<CryptoProvider>);
 
@@ -342,7 +342,7 @@ impl ServerCertVerifier for InsecureVerifier {
         _cert: &CertificateDer<'_>,
         _signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("TLS 1.2 is not spoken".to_owned()))
+        Err(rustls::Error::General("TLS 1.2 is not supported".to_owned()))
     }
 
     fn verify_tls13_signature(

@@ -1,5 +1,4 @@
-//! Gives certificates: to who brings a join token, and to nodes whose own is to be renewed. Says at the port
-//! who may come in.
+//! The CA server: issues certificates for joins and renewals, and authorises peers on the management port.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -22,72 +21,71 @@ use crate::model::cluster::RootCa;
 use crate::model::id::{ClusterId, NodeId};
 use crate::model::node::{Availability, Certificate, CertificateState, Role};
 
-/// Certificates of new nodes that are given again to who asks again with the same key, since an answer may
-/// be lost on its way.
+/// Size of the cache of recent joins. A retry with the same CSR gets the same certificate, since a reply may be lost.
 const MAX_RECENT: usize = 256;
 
-/// What the cluster has recorded of its trust and its nodes.
+/// The CA server's access to the cluster's CA state and nodes.
 #[async_trait]
 pub trait Registry: Send + Sync {
-    /// The trust of the cluster as this manager knows it.
+    /// The CA state, from this manager's replica.
     ///
     /// # Errors
-    /// If it does not know it yet.
+    /// If the replica has no cluster yet.
     fn trusted(&self) -> Result<ClusterTrust, RpcError>;
 
-    /// A node as this manager knows it.
+    /// Looks a node up in this manager's replica.
     fn node(&self, node: NodeId) -> RegisteredNode;
 
-    /// A new node: recorded when this returns.
+    /// Registers a new node; committed on return.
     async fn admit(&self, joining: JoiningNode) -> Result<(), RpcError>;
 
-    /// A node has another certificate.
+    /// Records a node's renewed certificate.
     async fn renewed(&self, node: NodeId, certificate: Certificate) -> Result<(), RpcError>;
 }
 
-/// The trust of a cluster.
+/// The cluster's CA state and settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterTrust {
-    /// Which cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
-    /// Its root and tokens.
+    /// The root and join tokens.
     pub ca: RootCa,
-    /// How long a certificate lasts.
+    /// The validity period of node certificates.
     pub validity: Duration,
 }
 
-/// What is recorded of a node.
+/// The registry's record of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RegisteredNode {
-    /// It is one of the cluster's.
+    /// The node is a member.
     Known {
-        /// What it should be.
+        /// The role that it should have.
         role: Role,
-        /// When the certificate ends that was issued to it last.
+        /// The expiry of its latest certificate.
         not_after: Option<Timestamp>,
     },
-    /// It was removed.
+    /// The node was removed.
     Removed,
-    /// Nothing; it may have joined a moment ago, by another manager.
+    /// No record; the node may just have joined through another manager.
     Unknown,
 }
 
 /// A node that joins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoiningNode {
-    /// Its id, just drawn.
+    /// The newly generated id.
     pub node: NodeId,
-    /// By its token.
+    /// The role that the token grants.
     pub role: Role,
-    /// As it would like to be listed.
+    /// The requested availability.
     pub availability: Availability,
-    /// Its certificate, issued but not handed over yet.
+    /// The certificate, signed but not yet returned to the node.
     pub certificate: Certificate,
-    /// Where it came from.
+    /// The source address of the request.
     pub from: SocketAddr,
-    /// Where its tunnels will end, if it says so.
+    /// The node's VTEP address, if it sent one.
     pub data_path: Option<IpAddr>,
-    /// The newest format of the cluster that it reads.
+    /// The newest cluster format that the node supports.
     pub format: u32,
 }
 
@@ -96,7 +94,7 @@ pub struct Authority {
     registry: Arc<dyn Registry>,
     clock: Clock,
     draw: Box<dyn Fn() -> NodeId + Send + Sync>,
-    /// The managers that the leader's session names, which is ahead of a log that still has to come.
+    /// The managers listed in the session with the leader, which may be ahead of the local log.
     named: Box<dyn Fn() -> Vec<NodeId> + Send + Sync>,
     attempts: JoinRateLimit,
     recent: Mutex<VecDeque<(RecentJoin, IssuedCert)>>,
@@ -109,8 +107,7 @@ struct RecentJoin {
 }
 
 impl Authority {
-    /// An authority over this registry. `draw` gives ids for new nodes, `named` the managers that the session with
-    /// the leader names.
+    /// Creates an authority. `draw` generates node ids; `named` returns the managers listed in the session with the leader.
     pub fn new(
         registry: Arc<dyn Registry>,
         clock: Clock,
@@ -160,7 +157,7 @@ impl Authority {
         let role = token.parse::<JoinToken>().ok().and_then(|token| ca::role_of_token(ca, &token));
         role.ok_or_else(|| {
             self.attempts.failed(from.ip(), Instant::now());
-            // Swarm's words, which tools look for.
+            // Swarm's message, which tools match on.
             RpcError::new(Code::InvalidArgument, "A valid join token is necessary to join this cluster")
         })
     }
@@ -169,7 +166,7 @@ impl Authority {
         let trusted = self.registry.trusted()?;
         let role = self.recorded(peer)?;
         if peer.not_after <= self.clock.system_time() && !self.is_last(peer) {
-            let text = "the certificate has expired, and is not the last of its node: it can leave and join again";
+            let text = "the certificate has expired and is not the node's latest: leave the swarm and join again";
             return Err(RpcError::new(Code::PermissionDenied, text));
         }
         let to = Subject { node: peer.node, role, cluster: trusted.cluster };
@@ -178,8 +175,8 @@ impl Authority {
         Ok(issued)
     }
 
-    /// Whether a node was given no other certificate since. A machine that was off for long has its last one, and who came
-    /// by its keys long ago has not.
+    /// Whether this is the node's latest certificate. A machine that was off for a long time has the latest; an
+    /// attacker with old stolen keys does not.
     fn is_last(&self, peer: &Peer) -> bool {
         let RegisteredNode::Known { not_after, .. } = self.registry.node(peer.node) else { return false };
         not_after.is_some() && not_after == Timestamp::try_from(peer.not_after).ok()
@@ -208,7 +205,7 @@ impl Authority {
     }
 }
 
-/// What is recorded of a certificate that was issued.
+/// The store's record of an issued certificate.
 pub(super) fn to_record(chain: &str, csr: &str) -> Result<Certificate, PeerError> {
     let keys = Keys { chain: chain.to_owned(), key: String::new(), data_keys: Vec::new() };
     let own = keys.identity()?;
@@ -247,17 +244,17 @@ impl Trust for Authority {
 }
 
 impl Authority {
-    /// Whether a manager's certificate says more than this manager's records. The log comes from managers; one that
-    /// has just begun, or was away while others were replaced, has records in which the leader is a worker or
-    /// unknown. If they decided, it would refuse the very log that mends them.
+    /// Whether a manager's certificate is newer than the local replica. A new manager, or one that was offline while
+    /// others were replaced, may record the leader as a worker or not at all. Trusting that record would reject the log
+    /// that corrects it.
     fn is_ahead_of_records(&self, peer: &Peer) -> bool {
         let named = (self.named)();
         match self.registry.node(peer.node) {
             RegisteredNode::Removed => false,
             _ if named.contains(&peer.node) => true,
-            // Without any records, a manager that was removed and still has its certificate could win this one over.
+            // With an empty replica, a removed manager that kept its certificate could take this one over.
             _ if self.registry.trusted().is_err() => named.is_empty(),
-            // A certificate is recorded before it is handed over: one that ends later than the record is news.
+            // Certificates are recorded before they are returned, so a later expiry means that the replica is stale.
             RegisteredNode::Known { not_after, .. } => {
                 let peers = Timestamp::try_from(peer.not_after).ok();
                 not_after.is_some_and(|recorded| peers > Some(recorded))
@@ -268,8 +265,7 @@ impl Authority {
 }
 
 impl Authorizer for Authority {
-    /// A manager that was demoted may act as a worker before it has renewed; one that was promoted acts as a
-    /// worker until it has.
+    /// A demoted manager acts as a worker even before it renews; a promoted worker stays a worker until it renews.
     fn admits(&self, peer: &Peer) -> Result<Role, RpcError> {
         match peer.role {
             Role::Manager if self.is_ahead_of_records(peer) => Ok(Role::Manager),
@@ -287,7 +283,7 @@ fn refuse(error: TrustError) -> RpcError {
         }
         TrustError::NoKey => RpcError::new(Code::FailedPrecondition, error.to_string()),
         TrustError::Root(source) | TrustError::NewRoot(source) => {
-            RpcError::new(Code::Internal, format!("the cluster's root: {source}"))
+            RpcError::new(Code::Internal, format!("the cluster's root CA: {source}"))
         }
         TrustError::Token(_) | TrustError::NoRotation | TrustError::Time | TrustError::Wanted(_) => {
             RpcError::new(Code::Internal, error.to_string())

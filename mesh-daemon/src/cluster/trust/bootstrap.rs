@@ -1,4 +1,4 @@
-//! Founds a cluster: its root, its tokens, and the first manager's own certificate.
+//! Bootstraps a cluster: root CA, join tokens and the first manager's certificate.
 
 use std::time::Duration;
 
@@ -11,21 +11,21 @@ use crate::model::cluster::RootCa;
 use crate::model::id::{ClusterId, NodeId};
 use crate::model::node::Role;
 
-/// Why a cluster was not founded.
+/// Errors of bootstrapping a cluster.
 #[derive(Debug, Error)]
 pub enum BootstrapError {
-    /// Its root was not made, or did not sign.
+    /// The root cannot be generated or fails to sign.
     #[error(transparent)]
     Trust(#[from] TrustError),
-    /// The first manager's key was not made.
+    /// The first manager's key cannot be generated.
     #[error(transparent)]
     Key(#[from] KeyFileError),
 }
 
-/// The trust of a new cluster, for its store, and what its first manager gets of it.
+/// Generates a new cluster's CA state, for the store, and the first manager's credentials.
 ///
 /// # Errors
-/// If keys cannot be made.
+/// If key generation fails.
 pub fn bootstrap(
     cluster: ClusterId,
     node: NodeId,
@@ -37,10 +37,10 @@ pub fn bootstrap(
     Ok((trust, joined))
 }
 
-/// What the first manager gets of a cluster whose trust there is already: of a backup.
+/// Issues the first manager's credentials from existing CA state, when restoring a backup.
 ///
 /// # Errors
-/// If keys cannot be made, or the root's key is not there.
+/// If key generation fails, or the root's key is missing.
 pub fn bootstrap_existing(
     trust: &RootCa,
     cluster: ClusterId,

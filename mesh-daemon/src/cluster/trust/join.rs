@@ -1,5 +1,5 @@
-//! Joins a cluster: asks for its root, compares it with the join token, and asks for a certificate from a
-//! manager that has one of that root.
+//! Joins a cluster: fetches its root, checks it against the join token, and requests a certificate over a connection
+//! verified by that root.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,36 +11,36 @@ use crate::cluster::ca::{InvalidToken, JoinToken, KeyFileError, Keys, RootDigest
 use crate::cluster::rpc::{Code, ManagerClient, Network, RpcError};
 use crate::model::clock::Clock;
 
-/// Why a node did not join. The texts are Docker's.
+/// Errors of joining. The messages follow Docker's.
 #[derive(Debug, Error)]
 pub enum JoinError {
-    /// Not a token at all: no manager was asked.
+    /// The token is malformed; no manager was contacted.
     #[error(transparent)]
     Token(#[from] InvalidToken),
     /// The cluster is not the one that the token is for.
     #[error("remote CA does not match fingerprint. Expected: {0}")]
     Fingerprint(RootDigest),
-    /// The manager said no, or did not answer.
+    /// The manager refused or did not answer.
     #[error(transparent)]
     Refused(#[from] RpcError),
-    /// What the manager answered is not what it should be.
+    /// The manager's reply is invalid.
     #[error("the manager at {address} answered with {what}")]
     Answer {
-        /// Where it is.
+        /// The manager's address.
         address: String,
-        /// What it sent.
+        /// A description of the reply.
         what: &'static str,
     },
-    /// A key cannot be made.
+    /// Key generation failed.
     #[error(transparent)]
     Key(KeyFileError),
     /// No address was given.
-    #[error("no address of a manager to join at")]
+    #[error("no manager address to join")]
     NoAddress,
 }
 
 impl JoinError {
-    /// Whether another attempt, or another manager, may have another answer.
+    /// Whether a retry or another manager may succeed.
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Refused(rpc_error) => {
@@ -52,21 +52,21 @@ impl JoinError {
     }
 }
 
-/// What a node has after it has joined.
+/// The credentials of a node that has joined.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Joined {
-    /// Its certificate and key.
+    /// The certificate and key.
     pub keys: Keys,
-    /// What it trusts from now on, PEM.
+    /// The trusted roots, PEM.
     pub roots: String,
 }
 
-/// Joins at the first of these addresses (`host:port`) that answers. Each is given `deadline` for each of two
-/// calls. `data_path` is where this node's tunnels will end. Writes nothing.
+/// Joins through the first of `addresses` (`host:port`) that answers. `deadline` applies to each of the two calls per
+/// address. `data_path` is this node's VTEP address. Writes nothing to disk.
 ///
 /// # Errors
-/// If the token is none, the cluster another, or no manager gives a certificate; of several addresses, the error
-/// of the last one that was asked.
+/// If the token is malformed or for another cluster, or no manager issues a certificate. Returns the error of the last
+/// address tried.
 pub async fn join(
     network: &Arc<dyn Network>,
     addresses: &[String],
@@ -112,7 +112,7 @@ impl JoinAttempt<'_> {
         let roots = ManagerClient::insecure(network, self.address, clock)?.root(deadline).await?;
         let roots = std::str::from_utf8(&roots).map_err(|_| wrong("roots that are not PEM"))?;
         let root = self.root_matching_token(roots)?;
-        // From here on the other side has shown a certificate of that root: the token's secret is safe with it.
+        // This connection verifies the server against that root, so it is safe to send the token's secret.
         let link = ManagerClient::anonymous(network, self.address, &root, clock)?;
         let issued = link.join(self.csr, self.token, self.availability, self.data_path, deadline).await?;
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| wrong("certificates that are not PEM"));
@@ -123,8 +123,7 @@ impl JoinAttempt<'_> {
         Ok(Joined { keys, roots: text(&issued.roots)? })
     }
 
-    /// Of several roots, the one that the token names; that there are others is for the manager to say once it is
-    /// trusted.
+    /// Selects the root with the token's digest. Other roots are accepted only later, from the verified manager.
     fn root_matching_token(&self, roots: &str) -> Result<String, JoinError> {
         let blocks = pem::parse_many(roots).unwrap_or_default();
         let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);

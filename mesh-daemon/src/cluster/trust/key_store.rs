@@ -1,7 +1,6 @@
-//! The one owner of a node's keys: on disk, in its connections, and in the cipher of its data, in step.
+//! Owns a node's keys, and keeps the key files, TLS credentials and data cipher consistent.
 //!
-//! What changes is written first and used then. Calls wait for the disk: from async code, by
-//! `spawn_blocking`.
+//! Each change is written to disk before it takes effect. Calls block, so async code uses `spawn_blocking`.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -15,22 +14,22 @@ use crate::cluster::rpc::{Credentials, TlsError};
 use crate::model::clock::Clock;
 use crate::model::node::Certificate;
 
-/// Why a node's keys were not read or changed.
+/// Errors of loading or changing a node's keys.
 #[derive(Debug, Error)]
 pub enum KeyStoreError {
-    /// A file was not read or written.
+    /// A key file cannot be read or written.
     #[error(transparent)]
     Files(#[from] KeyFileError),
-    /// They do not serve for connections.
+    /// The keys are unusable for TLS.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// A data key was not made.
-    #[error("keys of this manager's data")]
+    /// A data key cannot be generated or used.
+    #[error("this manager's data encryption keys")]
     Cipher(#[from] CipherError),
-    /// Not the key that locked it.
+    /// The unlock key is wrong.
     #[error(transparent)]
     Unlock(#[from] UnlockError),
-    /// There is a certificate, but nothing to hold others against.
+    /// There is a certificate but no roots file.
     #[error("this node has a certificate, but the roots it trusts are missing; leave the swarm and join again")]
     NoRoots,
     /// There is nothing to unlock.
@@ -38,14 +37,14 @@ pub enum KeyStoreError {
     NotLocked,
 }
 
-/// What a node starts with.
+/// The state of a node's keys at startup.
 #[derive(Debug)]
 pub enum Opened {
-    /// It has never joined.
+    /// The node has never joined.
     Nothing,
-    /// It waits for the unlock key.
+    /// The node needs the unlock key.
     Locked(LockedNode),
-    /// It knows who it is.
+    /// The keys are loaded.
     Ready(KeyStore),
 }
 
@@ -59,15 +58,15 @@ pub struct LockedNode {
 }
 
 impl LockedNode {
-    /// Who it is; that is not locked.
+    /// The node's identity, which is readable while locked.
     pub fn identity(&self) -> Option<Peer> {
         self.locked.identity().ok()
     }
 
-    /// Opens the lock.
+    /// Decrypts the keys.
     ///
     /// # Errors
-    /// If this is not the key; then it may be tried again.
+    /// If the key is wrong; the caller may retry.
     pub fn unlock(&self, key: &UnlockKey) -> Result<KeyStore, KeyStoreError> {
         let keys = self.locked.unlock(key)?;
         KeyStore::with(self.files.clone(), keys, self.roots.clone(), Some(key.clone()), self.clock.clone())
@@ -91,10 +90,10 @@ struct KeyState {
 }
 
 impl KeyStore {
-    /// What the node has on disk.
+    /// Loads the node's keys from disk.
     ///
     /// # Errors
-    /// If a file is damaged: it is named, and nothing is changed.
+    /// If a file is damaged. The error names it, and nothing is changed.
     pub fn open(files: NodeFiles, clock: Clock) -> Result<Opened, KeyStoreError> {
         let stored = files.load()?;
         let roots = files.load_roots()?;
@@ -106,10 +105,10 @@ impl KeyStore {
         }
     }
 
-    /// Begins with what a node has got by joining, or by founding a cluster.
+    /// Saves and uses the credentials from a join or bootstrap.
     ///
     /// # Errors
-    /// If it does not serve, or cannot be written.
+    /// If they are invalid or cannot be written.
     pub fn adopt(files: NodeFiles, joined: Joined, clock: Clock) -> Result<Self, KeyStoreError> {
         let key_store = Self::with(files, joined.keys, joined.roots, None, clock)?;
         let held = key_store.state();
@@ -136,22 +135,22 @@ impl KeyStore {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What this node's connections show and check.
+    /// The TLS credentials for this node's connections.
     pub fn credentials(&self) -> Arc<Credentials> {
         self.credentials.clone()
     }
 
-    /// This node's certificate and what leads to the roots, PEM.
+    /// This node's certificate and intermediates, PEM.
     pub fn chain(&self) -> String {
         self.state().keys.chain.clone()
     }
 
-    /// What the cluster records of that certificate; nothing if it is none of a node.
+    /// The store's record of this node's certificate; empty if it is not a node certificate.
     pub fn to_record(&self) -> Certificate {
         super::authority::to_record(&self.chain(), "").unwrap_or_default()
     }
 
-    /// What seals this manager's data. Its first key is made when it is first asked for.
+    /// The cipher for this manager's data. Generates the first data key on first use.
     ///
     /// # Errors
     /// If that key cannot be made or written.
@@ -169,14 +168,14 @@ impl KeyStore {
         Ok(cipher)
     }
 
-    /// Takes another certificate and its key into use, with the roots that came with it.
+    /// Installs a renewed certificate with its key and roots.
     ///
     /// # Errors
-    /// If they do not serve, or cannot be written; then the old ones stay.
+    /// If they are invalid or cannot be written; the old ones stay in use.
     pub fn renewed(&self, key: &str, chain: &str, roots: &str) -> Result<(), KeyStoreError> {
         let mut held = self.state();
         let keys = Keys { key: key.to_owned(), chain: chain.to_owned(), data_keys: held.keys.data_keys.clone() };
-        // Roots first: they hold the old ones as long as those are needed, so that each state between serves.
+        // Roots first: they include the old root while it is needed, so a crash in between leaves a working state.
         self.files.save_roots(roots)?;
         self.files.save(&keys, held.lock.as_ref())?;
         self.credentials.install(&keys, roots)?;
@@ -185,10 +184,10 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Trusts these roots (PEM) from now on. What is the same already costs nothing.
+    /// Replaces the trusted roots (PEM). Does nothing if they are unchanged.
     ///
     /// # Errors
-    /// If they are none, or cannot be written; then the old ones stay.
+    /// If they are invalid or cannot be written; the old ones stay in use.
     pub fn trust(&self, roots: &str) -> Result<(), KeyStoreError> {
         let mut held = self.state();
         if held.roots == roots {
@@ -200,8 +199,8 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Locks this manager's keys with another unlock key, or with none. The key of its data is changed as well, for
-    /// who could read the old one from disk; what the old one sealed still opens, until [`KeyStore::forget_old`].
+    /// Sets or removes the unlock key. Setting it also rotates the data key, since the old one may have been read from
+    /// disk. Old data stays readable until [`KeyStore::forget_old`].
     ///
     /// # Errors
     /// If it cannot be written, or there are too many old data keys; then nothing has changed.
@@ -223,12 +222,12 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Whether there are data keys beside the one that seals: something may still be sealed with them.
+    /// Whether old data keys remain, so that some data may still need re-encryption.
     pub fn has_old_keys(&self) -> bool {
         self.state().keys.data_keys.len() > 1
     }
 
-    /// Forgets all data keys but the newest: all data has been sealed anew.
+    /// Drops all data keys but the newest. Call it after re-encrypting all data.
     ///
     /// # Errors
     /// If it cannot be written; then nothing has changed.

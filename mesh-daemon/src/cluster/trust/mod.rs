@@ -1,7 +1,7 @@
-//! Getting, giving and renewing certificates, over the wire.
+//! Requests, issues and renews node certificates over RPC.
 //!
-//! [`found()`] and [`join()`] are how a node gets its first one, [`KeyStore`] owns it from then on, [`Renewal`] keeps it
-//! good. [`Authority`] gives them, on each manager, by what a [`Registry`] has recorded: the store.
+//! A node gets its first certificate from [`bootstrap()`] or [`join()`]. [`KeyStore`] owns it, and [`Renewal`] renews
+//! it. On each manager, [`Authority`] issues certificates according to a [`Registry`], which is the store.
 
 mod authority;
 mod bootstrap;

@@ -1,4 +1,4 @@
-//! How often one may try to join with a wrong token: often enough for people, not for guessing.
+//! Rate limit on joins with a wrong token: a token bucket per address, against brute force.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,22 +10,22 @@ use tokio::time::Instant;
 use crate::cluster::rpc::{Code, RpcError};
 use crate::cluster::unauthenticated::source_prefix;
 
-/// Failures in a row that an address has free.
+/// Consecutive failures allowed per address.
 const BURST: u32 = 10;
-/// One more is free again after this.
+/// One more attempt is allowed after each interval.
 const REFILL_INTERVAL: Duration = Duration::from_secs(6);
-/// Addresses that are remembered. At the bound, the one that is nearest to being forgiven is forgotten.
+/// Maximum tracked addresses. At the limit, the entry that expires first is evicted.
 const MAX_ADDRESSES: usize = 4096;
 
-/// The failures of late, by address.
+/// Recent failures by address.
 #[derive(Debug, Default)]
 pub(super) struct JoinRateLimit {
-    /// When all of an address's failures are forgiven.
+    /// When each address's bucket is full again.
     forgiven: Mutex<HashMap<IpAddr, Instant>>,
 }
 
 impl JoinRateLimit {
-    /// Whether somebody may try.
+    /// Checks whether an address may attempt a join.
     ///
     /// # Errors
     /// After too many failures; it says how long to wait.
@@ -44,7 +44,7 @@ impl JoinRateLimit {
         Err(RpcError::new(Code::ResourceExhausted, text))
     }
 
-    /// Somebody tried with a wrong token.
+    /// Records an attempt with a wrong token.
     pub(super) fn failed(&self, from: IpAddr, now: Instant) {
         let address = source_prefix(from);
         let mut forgiven = self.forgiven.lock().unwrap_or_else(PoisonError::into_inner);

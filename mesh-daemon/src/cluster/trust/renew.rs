@@ -1,5 +1,5 @@
-//! Keeps a node's certificate good: renews it between 50 and 80 % of its life, or at once when a manager says
-//! so, and tries again as long as it takes.
+//! Renews a node's certificate at 50 to 80 % of its validity period, or immediately on a manager's request. Retries
+//! until it succeeds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,41 +13,41 @@ use crate::cluster::ca::{KeyFileError, Keys, renew_at, retry_after};
 use crate::cluster::rpc::{IssuedCert, ManagerAddr, Peers, RpcError};
 use crate::model::clock::Clock;
 
-/// A call to one manager.
+/// Timeout of a call to one manager.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The wall clock is looked at this often, since it may jump.
+/// The wall clock may jump, so it is polled at this interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why a certificate was not renewed.
 #[derive(Debug, Error)]
 pub enum RenewError {
     /// No manager is known.
-    #[error("no manager is known to renew the certificate at")]
+    #[error("cannot renew the certificate: no manager is known")]
     NoManager,
-    /// None gave one; this is what the last said.
+    /// All managers failed.
     #[error("renew the certificate at {address}")]
     Refused {
-        /// Who was asked last.
+        /// The last manager tried.
         address: String,
-        /// What it said.
+        /// That manager's error.
         #[source]
         source: RpcError,
     },
-    /// A key was not made.
+    /// Key generation failed.
     #[error(transparent)]
     Key(#[from] KeyFileError),
-    /// What was given does not serve, or was not written.
-    #[error("take the new certificate into use")]
+    /// The new certificate is invalid or cannot be written.
+    #[error("install the new certificate")]
     Keep(#[source] KeyStoreError),
-    /// What was given is not text.
-    #[error("the certificate that {address} gave is not PEM")]
+    /// The reply is not text.
+    #[error("the certificate from {address} is not PEM")]
     Answer {
-        /// Who gave it.
+        /// The manager's address.
         address: String,
     },
 }
 
-/// The renewing of one node's certificate.
+/// The renewal loop of a node's certificate.
 pub struct Renewal {
     key_store: Arc<KeyStore>,
     peers: Arc<Peers>,
@@ -58,7 +58,8 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Renews what the keeper holds. `managers` says whom to ask; `chance` draws from 0 to 1.
+    /// Renews the certificate in `key_store`. `managers` lists the managers to try; `jitter` returns a random number
+    /// from 0 to 1.
     pub fn new(
         key_store: Arc<KeyStore>,
         peers: Arc<Peers>,
@@ -69,7 +70,7 @@ impl Renewal {
         Self { key_store, peers, managers: Box::new(managers), chance: Box::new(chance), clock, now: Notify::new() }
     }
 
-    /// A manager said: at once.
+    /// Triggers an immediate renewal.
     pub fn renew_now(&self) {
         self.now.notify_one();
     }
@@ -93,7 +94,7 @@ impl Renewal {
                 }
                 Err(error) => {
                     failed += 1;
-                    tracing::warn!(error = &error as &dyn std::error::Error, failed, "certificate not renewed");
+                    tracing::warn!(error = &error as &dyn std::error::Error, failed, "failed to renew the certificate");
                 }
             }
         }
@@ -110,7 +111,7 @@ impl Renewal {
     /// root is being rotated.
     ///
     /// # Errors
-    /// If none gives a certificate, or it cannot be taken into use; then the old one stays.
+    /// If no manager issues a certificate or it cannot be installed; the old one stays in use.
     pub async fn renew(&self) -> Result<(), RenewError> {
         let (key, csr) = Keys::request()?;
         let mut last = RenewError::NoManager;

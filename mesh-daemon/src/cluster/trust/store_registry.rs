@@ -1,4 +1,4 @@
-//! The registry that a manager's store is.
+//! Implements [`Registry`] for the store.
 
 use super::authority::{ClusterTrust, JoiningNode, RegisteredNode, Registry};
 use crate::cluster::ca::{self, Peer};
@@ -8,12 +8,12 @@ use crate::model::id::NodeId;
 use crate::model::node::{Certificate, Node};
 use crate::store::{Error, Store, Tx};
 
-/// Nodes and trust as the store has them.
+/// Reads from the local replica and writes through Raft.
 #[async_trait]
 impl Registry for Store {
     fn trusted(&self) -> Result<ClusterTrust, RpcError> {
         let view = self.view();
-        let missing = || RpcError::new(Code::Unavailable, "this manager does not know its cluster yet");
+        let missing = || RpcError::new(Code::Unavailable, "this manager has not received the cluster state yet");
         let cluster = view.cluster().ok_or_else(missing)?;
         let validity = cluster.spec.ca.node_cert_expiry;
         Ok(ClusterTrust { cluster: cluster.id, ca: cluster.root_ca.clone(), validity })
@@ -57,14 +57,14 @@ impl Registry for Store {
     }
 }
 
-/// A manager that lags may not know that the root is being rotated: what it signs by then would soon be worth
-/// nothing, and the rotation does not wait for a node that is not recorded yet.
+/// Rejects a certificate of an outgoing root. A lagging manager may sign one during a rotation, which does not wait for
+/// unregistered nodes, so the certificate would soon be invalid.
 fn check_issuer(tx: &mut Tx, issued: &str) -> Result<(), Error> {
     let Some(cluster) = tx.cluster().cloned() else { return Ok(()) };
     let leaf = pem::parse(issued).ok().and_then(|leaf| Peer::from_certificate(leaf.contents()).ok());
     if !leaf.is_some_and(|leaf| ca::is_current(&cluster.root_ca, &leaf)) {
         return Err(Error::Refused(
-            "the root is being rotated, and this manager did not know yet: ask again".to_owned(),
+            "a root CA rotation started while the certificate was being issued: try again".to_owned(),
         ));
     }
     tx.require::<Cluster>(cluster.id)

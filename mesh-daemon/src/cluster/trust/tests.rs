@@ -35,7 +35,7 @@ fn ten_failures_are_free_and_each_six_seconds_give_one_back() {
     assert!(may(6));
     attempts.failed(from, at(6));
     assert!(!may(6) && !may(11) && may(12));
-    // After a minute of peace all are free again.
+    // The bucket is full again after a minute.
     for _ in 0..10 {
         assert!(may(200));
         attempts.failed(from, at(200));
@@ -133,7 +133,7 @@ async fn a_managers_store_is_its_registry() {
     assert_eq!(rpc_error.code, Code::PermissionDenied);
 }
 
-/// A manager whose log has yet to say who leads must take that log; one that knows better must not.
+/// A manager with a stale replica must accept the leader's log; an up-to-date one must reject a former manager.
 #[tokio::test]
 async fn records_decide_who_is_a_manager_unless_its_certificate_is_newer() {
     let store = Store::local(Clock::new(|| Timestamp::UNIX_EPOCH));
@@ -152,7 +152,7 @@ async fn records_decide_who_is_a_manager_unless_its_certificate_is_newer() {
         Authority::new(Arc::new(store.clone()), clock, move || peer_id, move || named.clone())
     };
     let manager = issued(Role::Manager, 60);
-    // No records at all: whom the leader names, and anyone where nobody was named.
+    // Empty replica: accept the managers that the leader lists, or any manager if there is no list.
     assert_eq!(authority(vec![]).admits(&manager), Ok(Role::Manager));
     assert_eq!(authority(vec![peer_id]).admits(&manager), Ok(Role::Manager));
     assert_eq!(authority(vec![founder]).admits(&manager).unwrap_err().code, Code::Unavailable);

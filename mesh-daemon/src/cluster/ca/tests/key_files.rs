@@ -50,7 +50,7 @@ fn a_file_cut_or_changed_anywhere_is_named_and_left_alone() {
             "node.pem" => files.load().map(drop),
             _ => files.load_roots().map(drop),
         };
-        // All of the checksum's line, and of the rest each seventh place.
+        // Every byte of the checksum line, and every seventh byte of the rest.
         let tail = whole.len() - 80;
         let places = || (0..whole.len()).filter(|at| *at > tail || at % 7 == 0);
         let mut bad: Vec<_> = places().map(|at| whole[..at].to_vec()).collect();

@@ -1,4 +1,4 @@
-//! Trust, asked in sentences.
+//! Unit tests of the CA, key files and encryption at rest.
 
 mod cipher;
 mod key_files;

@@ -63,8 +63,8 @@ fn a_root_is_read_back_whole_or_not_at_all() {
     let rows = [
         (b.certificate(), a.key(), "root key does not belong to the root certificate"),
         ("", a.key(), "root certificate: not PEM"),
-        (a.certificate(), String::new(), "root key is not a key of ECDSA P-256 in PEM"),
-        (&node, a.key(), "root certificate: not of an authority"),
+        (a.certificate(), String::new(), "root key is not an ECDSA P-256 key in PEM format"),
+        (&node, a.key(), "root certificate: not a CA certificate"),
     ];
     for (certificate, key, says) in rows {
         assert_eq!(Root::load(certificate, &key).unwrap_err().to_string(), says);

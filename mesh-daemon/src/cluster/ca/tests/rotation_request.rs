@@ -64,7 +64,7 @@ fn what_is_no_root_for_a_swarm_is_refused_and_changes_nothing() {
         (spec(given.certificate(), "", 1), "the signing CA cert needs its key"),
         (spec(given.certificate(), &old.key(), 1), "root key does not belong to the root certificate"),
         (spec(old.certificate(), &old.key(), 1), "CA certificate expires too soon"),
-        (spec(&both, &key, 1), "more than one: a root stands alone"),
+        (spec(&both, &key, 1), "expected a single root"),
         (spec("nothing", &key, 1), "root certificate: not PEM"),
         (CaSpec { external_cas: vec![ExternalCa::default()], ..CaSpec::default() }, "external CAs are not supported"),
     ];
@@ -77,7 +77,7 @@ fn what_is_no_root_for_a_swarm_is_refused_and_changes_nothing() {
     }
 }
 
-/// A root as others make it: of a name, of a kind of text, and of a key identifier of its own.
+/// A third-party root, with its own subject, string type and key identifier.
 fn foreign() -> (String, String) {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::default();
@@ -91,7 +91,7 @@ fn foreign() -> (String, String) {
     (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
 }
 
-/// Whether who trusts these roots believes a node's chain.
+/// Whether a node's chain verifies against these roots.
 fn is_trusted(chain: &str, roots: &str) -> bool {
     use rustls_pki_types::pem::PemObject as _;
     use rustls_pki_types::{CertificateDer, UnixTime};
@@ -125,7 +125,7 @@ fn a_root_of_another_name_is_believed_by_who_trusts_the_old_the_new_or_both() {
         assert!(is_trusted(&chain, roots), "by who trusts {who}");
     }
     assert!(!is_trusted(&chain, root().certificate()));
-    // What was given up is still believed under the rotation that took its place.
+    // Certificates of an abandoned rotation stay valid during the rotation that replaced it.
     let mut ca = bootstrap(now()).unwrap();
     begin_rotation(&mut ca, None, now()).unwrap();
     let given_up = issue(&ca, &csr, &subject(1, Role::Worker), now(), DAY).unwrap();

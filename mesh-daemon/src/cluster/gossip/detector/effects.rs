@@ -1,4 +1,4 @@
-//! What becomes of a step of the protocol: packets are sealed, timers set, views drawn.
+//! Applies the effects of a SWIM step: encrypts packets, sets timers and rebuilds the published views.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -14,10 +14,10 @@ use super::{
     TimerQueue, Transmit, lock,
 };
 
-/// How many members ask a suspect to object in one period.
+/// Expected number of members that notify a suspect per probe period.
 const SUSPECT_NOTIFIERS: u32 = 8;
 
-/// Whether what was learnt is passed on.
+/// Whether merged updates are gossiped further.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rebroadcast {
     AsRumour,
@@ -25,7 +25,7 @@ pub(super) enum Rebroadcast {
 }
 
 impl Detector {
-    /// Carries out what the protocol asked for.
+    /// Drains foca's pending packets, timers and notifications.
     pub(super) fn apply_effects(&mut self, now: Duration) {
         while let Some((to, data)) = self.effects.to_send() {
             self.send(to.address, &Frame::Protocol(data.to_vec()));
@@ -35,7 +35,7 @@ impl Detector {
         }
         while let Some(notification) = self.effects.to_notify() {
             self.stale = true;
-            // Among many, most of what happens is that somebody comes who was not missed.
+            // In large clusters most notifications are plain joins, which need no scan for restarts.
             self.unseen |= matches!(notification, OwnedNotification::MemberDown(_)) || !self.restarts.is_empty();
             self.handle_notification(notification);
         }
@@ -44,7 +44,7 @@ impl Detector {
 
     fn handle_notification(&mut self, notification: OwnedNotification<Identity>) {
         match notification {
-            // Where all are told, nobody waits for the rumour.
+            // Small clusters notify every member directly instead of waiting for gossip.
             OwnedNotification::MemberDown(id) if self.deciding && self.protocol.num_members() <= MAX_DIRECT_FANOUT => {
                 self.send_to_all(&Frame::MemberUpdate(MemberEntry { id, incarnation: 0, state: MemberState::Down }));
             }
@@ -73,8 +73,8 @@ impl Detector {
         self.timers.add(now.saturating_add(after), Event::Protocol(timer));
     }
 
-    /// Nobody answered for a member. If nobody was heard at all, it is rather this node that is cut
-    /// off; where there are only two, nobody can tell.
+    /// Handles a failed probe. If no packet arrived at all, this node is probably the partitioned one; with only two
+    /// nodes the cases cannot be distinguished.
     fn probe_failed(&mut self, id: Identity, incarnation: u16, now: Duration) {
         self.counters.probes_failed += 1;
         let deaf = now.saturating_sub(self.heard_at) > 3 * self.timing.probe_period;
@@ -99,7 +99,7 @@ impl Detector {
     }
 
     pub(super) fn merge_members(&mut self, entries: Vec<MemberEntry>, spread: Rebroadcast) {
-        // The protocol looks through all members for each entry: it is only asked what is news.
+        // foca scans all members for each entry, so pass it only the changed ones.
         let known: HashMap<NodeKey, MemberEntry> =
             self.protocol.iter_membership_state().map(|member| (member.id().node, member.into())).collect();
         let mut room = super::MAX_MEMBERS.saturating_sub(known.len());
@@ -119,12 +119,12 @@ impl Detector {
 
     pub(super) fn count(&mut self, done: Result<(), foca::Error>) {
         if let Err(error) = done {
-            tracing::debug!(%error, "a step of the membership protocol");
+            tracing::debug!(%error, "membership: protocol step failed");
             self.counters.protocol_errors += 1;
         }
     }
 
-    /// Draws the views anew, if anything in them may have changed.
+    /// Rebuilds the published views if they may be stale.
     pub(super) fn refresh(&mut self) {
         let broadcast_state = lock(&self.broadcast_state);
         let told = broadcast_state.broadcasts.changes();
@@ -156,9 +156,8 @@ impl Detector {
         self.drawn_at = told;
     }
 
-    /// Asks one of the suspects to object. The protocol leaves that to rumour; but if the rumour
-    /// misses the suspect, and who began it changed its mind or died, the doubt would stay for ever.
-    /// All members together ask about as often whatever their number.
+    /// Asks a random suspect to refute. SWIM leaves this to gossip, but the suspicion would never end if gossip missed
+    /// the suspect and the accuser withdrew or died. The cluster-wide rate is independent of the cluster size.
     pub(super) fn notify_suspect(&mut self) {
         let members = u32::try_from(self.protocol.num_members()).unwrap_or(u32::MAX);
         if self.suspects == 0 || !self.chance.random_ratio(SUSPECT_NOTIFIERS.min(members), members.max(1)) {
@@ -170,7 +169,7 @@ impl Detector {
         }
     }
 
-    /// Who is suspected is not announced by the protocol: it is looked up, as one number.
+    /// Detects changes of the set of suspects by a checksum, since foca has no notification for them.
     pub(super) fn update_suspects(&mut self) {
         let mark = |member: &foca::Member<Identity>| match member.state() {
             foca::State::Suspect => (member.id().node.0 as u64) | 1,

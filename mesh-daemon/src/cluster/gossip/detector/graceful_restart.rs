@@ -1,10 +1,9 @@
-//! Members that do not answer: is somebody keeping their place?
+//! Graceful restart: distinguishes a node whose daemon is restarting from a dead node.
 //!
-//! A daemon that ends, crashes or hangs leaves its tasks running and its packet path in force. Beside it a
-//! holder has its listening socket, so that the kernel there takes connections as long as one of the two
-//! lives. Whoever misses a member knocks: a connection that is taken says that the machine and its processes
-//! are there and the daemon is *away*; one that is refused, or not answered, says that they are not. The knock
-//! begins with the suspicion, so that the death of a machine is not believed later for it.
+//! When a daemon exits, crashes or hangs, its tasks and data path keep working. A port holder process shares its
+//! listening socket, so the kernel accepts connections while either process lives. An unresponsive member gets a TCP
+//! probe: if it connects, the daemon is *away*; if it is refused or times out, the node is down. The probe starts with
+//! the suspicion, so it does not delay the detection of a dead machine.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,22 +12,22 @@ use foca::State;
 
 use super::{Detector, Event, Identity, Liveness, MAX_DIRECT_FANOUT, NodeKey, Transmit};
 
-/// So long a member that the protocol holds for dead is doubted only, until a knock is answered: the holder's
-/// kernel answers within a round trip.
+/// How long a member that SWIM declared dead stays suspect while its TCP probe is pending. The remote kernel answers
+/// within a round trip.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
-/// Who has been away for longer is dead, whoever keeps its place: a daemon that hangs keeps its own.
+/// A member that is away for longer is down even if its port is open: a hung daemon holds its own port.
 pub const MAX_RESTART_GRACE: Duration = Duration::from_secs(120);
-/// How many places are knocked at, at a time; who is missed beyond that is taken for dead unasked.
+/// Maximum concurrent TCP probes; further unresponsive members are declared down without one.
 const MAX_PROBES: usize = 64;
 
-/// What a knock has brought.
+/// The result of a TCP probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortState {
     /// Not answered yet.
     Asked,
-    /// Somebody has the socket.
+    /// A process holds the listening socket.
     Held,
-    /// Nobody has: refused, or silence.
+    /// The connection was refused or timed out.
     Empty,
 }
 
@@ -37,9 +36,9 @@ pub enum PortState {
 pub(super) struct GracefulRestart {
     generation: u64,
     port_state: PortState,
-    /// The protocol holds it for dead, and the end of its absence is set.
+    /// SWIM declared the member dead, and the grace period is running.
     down: bool,
-    /// No knock changes anything any more: it has been away for too long, or it said good-bye.
+    /// Probing has ended: the grace period expired, or the member left.
     over: bool,
 }
 
@@ -47,12 +46,12 @@ pub(super) struct GracefulRestart {
 pub(super) type GracefulRestarts = BTreeMap<NodeKey, GracefulRestart>;
 
 impl Detector {
-    /// Begins to knock where somebody is missed, and forgets who is back.
+    /// Starts TCP probes of unresponsive members, and drops the entries of those that are back.
     pub(super) fn mark_restarting(&mut self, now: Duration) {
         if !std::mem::take(&mut self.unseen) {
             return;
         }
-        // Among many a suspicion is a rumour to all, and most are groundless: there only death is asked about.
+        // In large clusters every node learns of each suspicion and most are false, so only dead members are probed.
         let asks_early = self.protocol.num_members() <= MAX_DIRECT_FANOUT;
         let missed = |state: State| state == State::Down || (state == State::Suspect && asks_early);
         let absent: BTreeMap<NodeKey, (Identity, State)> = self
@@ -84,19 +83,19 @@ impl Detector {
         }
     }
 
-    /// A node has said good-bye: there is nothing to ask.
+    /// Records that a node left gracefully and needs no probe.
     pub(super) fn has_left(&mut self, id: Identity) {
         let restart =
             GracefulRestart { generation: id.generation, port_state: PortState::Empty, down: true, over: true };
         self.restarts.insert(id.node, restart);
     }
 
-    /// Whether knocks at this one's place are still of use.
+    /// Whether this member should still be probed over TCP.
     pub fn is_missed(&self, node: NodeKey, generation: u64) -> bool {
         self.restarts.get(&node).is_some_and(|restart| restart.generation == generation && !restart.over)
     }
 
-    /// What a knock has brought.
+    /// Records the result of a TCP probe.
     pub fn probed(&mut self, node: NodeKey, generation: u64, port_state: PortState) {
         if self.is_missed(node, generation)
             && let Some(restart) = self.restarts.get_mut(&node)
@@ -121,7 +120,7 @@ impl Detector {
         }
     }
 
-    /// What is believed of a member.
+    /// Combines a member's SWIM state with the result of its TCP probe.
     pub(super) fn liveness(&self, member: &foca::Member<Identity>) -> Liveness {
         let id = member.id();
         let restart = self.restarts.get(&id.node).filter(|restart| restart.generation == id.generation);

@@ -1,6 +1,6 @@
-//! The state machine of membership: foca, its timers, the seal, the notices.
+//! The membership state machine: foca with its timers, packet encryption and broadcasts.
 //!
-//! Packets, time and chance come in, packets go out; nothing here waits or reads a clock.
+//! Sans-I/O: takes packets, time and randomness, and returns packets. Never blocks or reads a clock.
 
 mod effects;
 mod graceful_restart;
@@ -30,76 +30,75 @@ use graceful_restart::GracefulRestarts;
 pub use graceful_restart::{MAX_RESTART_GRACE, PortState};
 pub use push_pull::Exchange;
 
-/// How many exchanges in a row are put off while news still comes in.
+/// Maximum consecutive push/pull exchanges that are deferred while gossip is still converging.
 const MAX_DEFERRED_SYNCS: u32 = 4;
-/// How many forgotten nodes are kept out.
+/// Maximum number of removed nodes whose packets are rejected.
 const MAX_REMOVED: usize = 256;
-/// How many silent nodes are spoken to at once.
+/// Number of unresponsive nodes that get an announcement per round.
 const ANNOUNCE_FANOUT: usize = 3;
 
-/// What is to be sent.
+/// I/O that the detector asks its transport to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Transmit {
     /// A datagram.
     Datagram {
-        /// To whom.
+        /// The destination.
         to: SocketAddr,
-        /// What.
+        /// The encrypted packet.
         packet: Vec<u8>,
     },
-    /// An exchange is due with the node that listens there.
+    /// A push/pull exchange.
     Exchange {
-        /// With whom.
+        /// The peer's address.
         with: SocketAddr,
     },
-    /// A node is missed: is its place held? As long as [`Detector::is_missed`], what is found goes to
-    /// [`Detector::probed`].
+    /// A TCP probe of an unresponsive node. Report results to [`Detector::probed`] while [`Detector::is_missed`] holds.
     TcpProbe {
-        /// Which.
+        /// The node to probe.
         node: NodeKey,
-        /// In which of its generations.
+        /// The node's generation.
         generation: u64,
-        /// Where its socket was.
+        /// The node's gossip address.
         at: SocketAddr,
     },
 }
 
-/// How often things happened since the start.
+/// Event counts since the detector started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Packets that were heard.
+    /// Packets that were accepted.
     pub received: u64,
     /// Packets that were sent.
     pub sent: u64,
-    /// Packets that were not heard, by reason.
+    /// Packets that were rejected, by reason.
     pub rejected: HashMap<Rejected, u64>,
-    /// Probes that nobody answered.
+    /// Probes without a direct or indirect ack.
     pub probes_failed: u64,
     /// Times this process did not run when it should have.
     pub stalls: u64,
-    /// Times others asked this node to object to being suspected.
+    /// Requests to refute a suspicion of this node.
     pub accused: u64,
     /// Times this node came back from being declared dead.
     pub rejoined: u64,
-    /// Notices for which there was no room, or that make no sense.
+    /// Broadcasts that were invalid or over a limit.
     pub broadcasts_refused: u64,
-    /// Exchanges that were begun or answered.
+    /// Push/pull exchanges started or answered.
     pub exchanges: u64,
-    /// Steps that the protocol refused.
+    /// Errors returned by foca.
     pub protocol_errors: u64,
-    /// How far this node distrusts itself: 0 is well, 4 the worst.
+    /// The local health score: 0 is healthy, 4 the worst.
     pub health: u32,
 }
 
 type Protocol = Foca<Identity, PostcardCodec, StdRng, BroadcastReceiver>;
 type Effects = AccumulatingRuntime<Identity>;
 
-/// The part of foca that takes notices in.
+/// foca's handler for incoming broadcasts.
 struct BroadcastReceiver {
     broadcasts: Arc<Mutex<BroadcastState>>,
 }
 
-/// The notices, and what foca cannot pass on to who hears them.
+/// State shared with the broadcast handler, to which foca cannot pass arguments.
 #[derive(Default)]
 struct BroadcastState {
     broadcasts: Broadcasts,
@@ -107,9 +106,9 @@ struct BroadcastState {
     refused: u64,
 }
 
-/// A notice that cannot be read.
+/// A broadcast that cannot be decoded.
 #[derive(Debug, Clone, Copy, thiserror::Error)]
-#[error("a notice that cannot be read")]
+#[error("malformed broadcast")]
 struct DecodeError;
 
 impl BroadcastHandler<Identity> for BroadcastReceiver {
@@ -138,7 +137,7 @@ fn lock(broadcast_state: &Mutex<BroadcastState>) -> MutexGuard<'_, BroadcastStat
     broadcast_state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// One node's view of who is alive. See [the module](super).
+/// One node's failure detector. See [the module](super).
 pub struct Detector {
     me: LocalIdentity,
     timing: Timing,
@@ -150,37 +149,36 @@ pub struct Detector {
     broadcast_state: Arc<Mutex<BroadcastState>>,
     chance: StdRng,
     known: HashMap<NodeKey, SocketAddr>,
-    /// Nodes that were forgotten; the first of too many is taken for a stranger again.
+    /// Removed nodes, whose packets are rejected. The oldest entry is evicted at the limit.
     removed: VecDeque<NodeKey>,
     out: Vec<Transmit>,
     counters: Counters,
     heard_at: Duration,
     exchanged_at: Option<Duration>,
     told: u32,
-    /// The timer at work is the one that declares a suspect dead.
+    /// Set while the timer that declares a suspect dead is handled.
     deciding: bool,
     members: Arc<Members>,
     gone: Arc<RemovedTasks>,
     /// The views may be out of date.
     stale: bool,
-    /// The change of the notices that the views have.
+    /// The change count of the broadcasts when the views were built.
     drawn_at: u64,
     suspects: u64,
     /// Members that do not answer.
     restarts: GracefulRestarts,
-    /// Somebody may have become absent, or be back.
+    /// A member may have become unresponsive or returned.
     unseen: bool,
-    /// The last doubt that was objected to: generation and incarnation.
+    /// Generation and incarnation of the last refuted suspicion.
     objected_to: Option<(u64, u16)>,
-    /// What this node knew when it last said so.
+    /// The fingerprint in the last hint sent.
     hinted: Option<u64>,
-    /// How many exchanges in a row were put off.
+    /// Consecutive deferred exchanges.
     put_off: u32,
 }
 
 impl Detector {
-    /// A detector that knows nobody. Time is counted from here on; `address` is where the others
-    /// reach this node.
+    /// Creates a detector without members. Time is counted from this call; `address` is the advertised address.
     ///
     /// # Errors
     ///
@@ -232,7 +230,7 @@ impl Detector {
         })
     }
 
-    /// Takes in a datagram.
+    /// Handles a datagram.
     pub fn receive(&mut self, packet: &[u8], now: Duration) {
         if let Err(rejected) = self.handle_packet(packet, now) {
             *self.counters.rejected.entry(rejected).or_default() += 1;
@@ -240,8 +238,8 @@ impl Detector {
         self.apply_effects(now);
     }
 
-    /// Does what is due. If this process did not run for long, everything is put off by as much:
-    /// what the others sent in the meantime has to be read first.
+    /// Fires due timers. After a stall of this process, all timers are postponed by its length, so that queued packets
+    /// are read first.
     pub fn tick(&mut self, now: Duration) {
         let late = self.timers.next().map_or(Duration::ZERO, |at| now.saturating_sub(at));
         if late > self.timing.probe_period {
@@ -261,13 +259,13 @@ impl Detector {
         self.timers.next()
     }
 
-    /// What is to be sent; to be taken after each call.
+    /// Takes the pending I/O. Call it after every other call.
     pub fn transmits(&mut self) -> Vec<Transmit> {
         std::mem::take(&mut self.out)
     }
 
-    /// Takes in what a manager knows of other nodes. Those it knows to be alive are members at
-    /// once, the others are spoken to until they answer.
+    /// Adds nodes that a manager reported. Those reported alive become members immediately; the others get
+    /// announcements until they answer.
     pub fn add_peers(&mut self, peers: &[Peer], now: Duration) {
         for peer in peers.iter().filter(|peer| peer.node != self.me.node) {
             self.removed.retain(|outcast| *outcast != peer.node);
@@ -285,8 +283,7 @@ impl Detector {
         self.apply_effects(now);
     }
 
-    /// Forgets a node that is no longer of the cluster, and does not hear it until it is introduced
-    /// again.
+    /// Removes a node from the cluster, and rejects its packets until it is added again.
     pub fn forget(&mut self, node: NodeKey, now: Duration) {
         self.known.remove(&node);
         if self.removed.len() == MAX_REMOVED {
@@ -307,16 +304,16 @@ impl Detector {
         self.apply_effects(now);
     }
 
-    /// Takes other keys.
+    /// Replaces the key ring.
     pub fn rotate(&mut self, ring: KeyRing) {
         self.seal.rotate(ring);
     }
 
-    /// Tells all members of something.
+    /// Broadcasts a payload to all members.
     ///
     /// # Errors
     ///
-    /// It is too long.
+    /// If the payload is too long.
     pub fn broadcast(&mut self, payload: BroadcastPayload, now: Duration) -> Result<(), BroadcastError> {
         payload.check()?;
         let number = self.told.checked_add(1).ok_or(BroadcastError::OutOfNumbers)?;
@@ -336,7 +333,7 @@ impl Detector {
         Ok(())
     }
 
-    /// Says good-bye: this node will not be back. The detector is of no use afterwards.
+    /// Announces that this node leaves permanently, and stops the detector.
     pub fn leave(&mut self, now: Duration) {
         let entry = MemberEntry { id: *self.protocol.identity(), incarnation: 0, state: MemberState::Down };
         if self.protocol.num_members() <= MAX_DIRECT_FANOUT {
@@ -348,19 +345,19 @@ impl Detector {
         self.stop();
     }
 
-    /// All nodes known. Another value after each change.
+    /// All known nodes. Each change yields a new `Arc`.
     pub fn members(&mut self) -> Arc<Members> {
         self.refresh();
         Arc::clone(&self.members)
     }
 
-    /// All tasks known to be gone. Another value after each change.
+    /// All tasks known to be removed. Each change yields a new `Arc`.
     pub fn removed_tasks(&mut self) -> Arc<RemovedTasks> {
         self.refresh();
         Arc::clone(&self.gone)
     }
 
-    /// How often what happened.
+    /// The current counters.
     pub fn counters(&self) -> Counters {
         Counters {
             health: self.health.score(),
@@ -369,7 +366,7 @@ impl Detector {
         }
     }
 
-    /// The generation this node lives in now: what managers tell the others.
+    /// This node's current generation, which managers distribute to the other nodes.
     pub fn generation(&self) -> u64 {
         self.protocol.identity().generation
     }
@@ -400,7 +397,7 @@ impl Detector {
                 }
             }
             Frame::Broadcast(broadcast) => {
-                // As if it had been heard as a rumour, so that it is passed on.
+                // Feed it to foca, so that it is gossiped further.
                 let bytes = broadcast.to_bytes().ok_or(Rejected::NotUnderstood)?;
                 let added = self.protocol.add_broadcast(&bytes).map(drop);
                 self.count(added);
@@ -426,8 +423,8 @@ impl Detector {
         Ok(())
     }
 
-    /// Answers an accuser at once: any packet says that this node lives, and in which incarnation.
-    /// The accuser may be whom it does not reach; so all are told, once in an incarnation.
+    /// Refutes a suspicion immediately: any packet proves liveness and carries the incarnation. The accuser may be
+    /// unreachable, so all members are notified too, once per incarnation.
     fn refute(&mut self, accuser: NodeKey, accusation: MemberEntry) {
         let doubted = (accusation.id.generation, accusation.incarnation);
         let news = self.objected_to.is_none_or(|before| before < doubted);
@@ -447,15 +444,14 @@ impl Detector {
         }
     }
 
-    /// Asks for an exchange with a member that knows something else.
+    /// Requests a push/pull exchange with a member whose fingerprint differs.
     fn compare(&mut self, from: NodeKey, theirs: u64, now: Duration) {
         let recent = self.exchanged_at.is_some_and(|at| now.saturating_sub(at) < self.timing.sync_interval / 4);
         let ours = self.fingerprint();
         if theirs == ours || recent {
             return;
         }
-        // Among many, what rumours are still bringing is not worth an exchange; but neither is it
-        // waited for without end.
+        // In large clusters, give gossip a bounded time to converge before paying for an exchange.
         let moving = self.hinted != Some(ours) && self.protocol.num_members() > MAX_DIRECT_FANOUT;
         if moving && self.put_off < MAX_DEFERRED_SYNCS {
             self.put_off += 1;
@@ -508,8 +504,8 @@ impl Detector {
         }
     }
 
-    /// Speaks to some of the nodes that are known and silent: an announcement may have been lost, a
-    /// partition may be over.
+    /// Announces this node to some known but unresponsive nodes: an announcement may have been lost, or a partition may
+    /// have healed.
     fn announce(&mut self) {
         let mut silent = self.known.clone();
         for member in self.others() {
@@ -519,7 +515,7 @@ impl Detector {
             };
         }
         for (node, address) in silent.into_iter().sample(&mut self.chance, ANNOUNCE_FANOUT) {
-            // Whom an announcement is for is decided by the node alone.
+            // The receiver matches an announcement by node id only.
             let id = Identity { node, address, generation: 0 };
             let sent = self.protocol.announce(id, &mut self.effects);
             self.count(sent);
@@ -541,8 +537,7 @@ impl Detector {
         self.others().map(MemberEntry::from).chain([me]).collect()
     }
 
-    /// All that the protocol knows but earlier selves of this node, and nodes that were forgotten: a
-    /// rumour of their death may come late.
+    /// foca's members, without this node's earlier generations and without removed nodes, which late gossip may bring back.
     fn others(&self) -> impl Iterator<Item = &foca::Member<Identity>> {
         let other = |node: NodeKey| node != self.me.node && !self.removed.contains(&node);
         self.protocol.iter_membership_state().filter(move |member| other(member.id().node))

@@ -1,33 +1,33 @@
-//! The steps of an exchange with another node, as messages of a stream.
+//! The detector's side of a push/pull exchange over TCP.
 
 use std::time::Duration;
 
 use super::{Detector, Frame, MAX_MEMBERS, Rebroadcast, ReceiveOutcome, Rejected, Sync, lock, state_sync};
 
-/// The steps of an exchange that go over the wire.
+/// How to handle a received push/pull message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exchange {
-    /// The other side asked: what it gets in return.
+    /// First message: reply with the local state and the broadcasts that the peer lacks.
     Answer,
-    /// The other side answered: what it lacks.
+    /// Second message: reply with the broadcasts that the peer lacks.
     Close,
-    /// The other side closed: nothing more is sent.
+    /// Third message: no reply.
     Finish,
 }
 
 impl Detector {
-    /// Begins an exchange: the message to send.
+    /// Starts an exchange and returns its first message.
     pub fn open_exchange(&mut self) -> Option<Vec<u8>> {
         self.counters.exchanges += 1;
         let sync = state_sync::open(self.entries(), &lock(&self.broadcast_state).broadcasts);
         self.seal.seal(&Frame::Sync(sync).to_bytes()?)
     }
 
-    /// Takes in a message of an exchange: what to send in return.
+    /// Handles a message of an exchange and returns the reply, if any.
     ///
     /// # Errors
     ///
-    /// It was not heard; nothing is answered to that.
+    /// If the message is rejected; it gets no reply.
     pub fn continue_exchange(
         &mut self,
         message: &[u8],

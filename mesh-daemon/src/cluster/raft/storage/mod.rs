@@ -1,8 +1,7 @@
-//! The file of a manager: log, vote, snapshot, all encrypted record by record.
+//! Raft storage: log, vote and snapshot in one redb file, encrypted per record.
 //!
-//! Everything is read and decrypted when the file is opened. A record that is not what was written, or
-//! is missing between two others, is an error that names the file; nothing is ever thrown away or begun
-//! anew because of it.
+//! Opening the file decrypts every record. A corrupt or missing record is an error that names the file; data is never
+//! discarded or reinitialised because of it.
 
 mod reserve;
 mod transaction;
@@ -32,87 +31,87 @@ const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
 const SNAPSHOT: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("snapshot");
 
-/// The fact that says how long the snapshot is.
+/// Metadata key of the snapshot's length.
 const SNAPSHOT_BYTES: &str = "snapshot-bytes";
 
 /// redb's own cache: entries are read once, so a large one would only hold memory.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
-/// A snapshot lies in pieces of this size: redb rounds each up to a power of two, with its seal.
+/// Size of a stored snapshot chunk. redb rounds each up to a power of two, including the encryption overhead.
 const CHUNK_BYTES: usize = 1023 * 1024;
 
-/// A full disk is looked at so often.
+/// Delay before a write is retried on a full disk.
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// And so often for what needs much: each time others, who need little, wait for a moment.
+/// The same for snapshots; longer, because each failed attempt briefly blocks small writes.
 const LARGE_WRITE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Why the file cannot be used.
+/// Errors of the Raft storage.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    /// It cannot be opened.
+    /// The file cannot be opened.
     #[error("open {}", path.display())]
     Open {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: Box<redb::Error>,
     },
-    /// Another process has it.
+    /// Another process has locked the file.
     #[error("{} is in use by another meshd", path.display())]
     Locked {
         /// The file.
         path: PathBuf,
     },
-    /// What it holds is not what was written.
-    #[error("{} is damaged: {what}; if no other manager is left, restore a backup, else let this one leave and join anew", path.display())]
+    /// The file is corrupt.
+    #[error("{} is damaged: {what}; restore a backup if no other manager is left, otherwise leave the swarm and join again", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The defect.
         what: String,
     },
-    /// What it holds was written so, and not by this version.
+    /// The records are authentic, but this version cannot parse them.
     #[error("{} was written by another version of meshd: start that one ({what})", path.display())]
     Version {
         /// The file.
         path: PathBuf,
-        /// What is not known.
+        /// The parse error.
         what: String,
     },
-    /// There is no room left.
-    #[error("no space is left to write {}: free some", path.display())]
+    /// The disk is full.
+    #[error("no space is left to write {}: free some disk space", path.display())]
     Full {
         /// The file.
         path: PathBuf,
     },
-    /// It cannot be read or written.
+    /// Another I/O error.
     #[error("read or write {}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: Box<redb::Error>,
     },
 }
 
-/// Where work on the disk is done, so that nobody else waits for it.
+/// Runs blocking disk I/O outside the async runtime.
 pub trait Executor: Send + Sync {
-    /// Does a piece of work; returns when it is done.
+    /// Runs a job to completion.
     fn run(&self, job: Box<dyn FnOnce() + Send>) -> Pending<'_, ()>;
 }
 
-/// On a thread that may block.
+/// Runs jobs on tokio's blocking pool.
 pub struct Threads;
 
 impl Executor for Threads {
     fn run(&self, job: Box<dyn FnOnce() + Send>) -> Pending<'_, ()> {
         Box::pin(async move {
-            // A job that panics leaves no answer, which its caller sees.
+            // The caller detects a panic by the missing result.
             let _ = tokio::task::spawn_blocking(job).await;
         })
     }
 }
 
-/// An open file.
+/// An async handle to the storage file.
 #[derive(Clone)]
 pub struct Storage {
     file: Arc<File>,
@@ -121,37 +120,37 @@ pub struct Storage {
 
 /// The file itself: every call may block.
 pub(super) struct File {
-    /// None while it is opened anew.
+    /// None while the file is being reopened.
     database: RwLock<Option<Database>>,
-    /// Opens it anew; a simulated disk that is full stays so.
+    /// Reopens the file. None for a simulated disk, which stays full.
     again: Option<Reopen>,
     cipher: Arc<Cipher>,
     path: PathBuf,
-    /// Why it does not work, if it does not.
+    /// The current failure, if any.
     failure: watch::Sender<Option<Failure>>,
-    /// Whether a write has failed: nothing is read or written then until it is opened anew.
+    /// Set by a failed write: redb then refuses all I/O until the file is reopened.
     is_spent: AtomicBool,
-    /// Nobody waits for room yet: the manager is about to begin, and whoever begins it is to be told.
+    /// Set during startup, when a full disk is reported to the caller instead of waited for.
     begins: AtomicBool,
-    /// Nobody waits for room any more.
+    /// Cancels all waiting for disk space.
     ends: CancellationToken,
-    /// How many bytes the entries of the log have.
+    /// Total size of the log entries.
     log_bytes: AtomicU64,
 }
 
 pub(super) type Reopen = Box<dyn Fn() -> Result<Database, DatabaseError> + Send + Sync>;
 
-/// What is wrong with the disk, in words.
+/// A storage failure with its message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// There is no room: it goes on when there is some.
+    /// The disk is full; writes resume when space is freed.
     Full(String),
-    /// It is of no use any more.
+    /// A permanent failure.
     Broken(String),
 }
 
 impl Storage {
-    /// Opens the file, or makes it, and reads all of it once.
+    /// Opens or creates the file and verifies all records.
     ///
     /// # Errors
     ///
@@ -162,7 +161,7 @@ impl Storage {
         Self::with(open.clone(), Some(Box::new(open)), path, cipher, Arc::new(Threads))
     }
 
-    /// As [`Storage::open`], on a disk that is none: for simulations. `name` stands in errors.
+    /// Like [`Storage::open`], on a simulated disk. `name` appears in errors.
     ///
     /// # Errors
     ///
@@ -184,7 +183,7 @@ impl Storage {
         work: Arc<dyn Executor>,
     ) -> Result<Self, StorageError> {
         let path = path.to_owned();
-        // redb panics on some damage; for its user that is damage, not a reason to die.
+        // redb panics on some kinds of corruption; report those as errors.
         let opened = catch_unwind(AssertUnwindSafe(|| {
             let database = open().map_err(|error| not_opened(&path, error))?;
             let database = RwLock::new(Some(database));
@@ -197,37 +196,37 @@ impl Storage {
             file.measure()?;
             Ok(file)
         }));
-        let what = "its structure contradicts itself".to_owned();
+        let what = "its structure is inconsistent".to_owned();
         let file = opened.unwrap_or_else(|_| Err(StorageError::Damaged { path: path.clone(), what }))?;
         Ok(Self { file: Arc::new(file), work })
     }
 
-    /// Seals everything that is in the file with the newest key, and has whoever writes wait.
+    /// Re-encrypts all records with the newest key. Other writes wait meanwhile.
     ///
     /// # Errors
     ///
-    /// If the file cannot be read or written; then all is as it was.
+    /// On an I/O error; the file is unchanged.
     pub async fn rotate_key(&self) -> std::io::Result<()> {
         self.run(|file| file.write(|pages| pages.rotate_key())).await
     }
 
-    /// The manager ends: whoever waits for room on the disk gives up.
+    /// Fails all writes that wait for disk space. Called at shutdown.
     pub fn end(&self) {
         self.file.ends.cancel();
     }
 
-    /// Whether a full disk is an error, and not waited for.
+    /// Sets whether a full disk fails a write instead of blocking it.
     pub(super) fn begin(&self, begins: bool) {
         self.file.begins.store(begins, Ordering::Release);
     }
 
-    /// The error of a disk that is full, if it is.
+    /// The error to report if the disk is full.
     pub(super) fn full(&self) -> Option<StorageError> {
         self.file.is_full().then(|| StorageError::Full { path: self.file.path.clone() })
     }
 
-    /// Does something with the file where it may block. On a disk that is full it waits for room, and
-    /// [`Storage::failure`] says so: an error here would end the manager for good.
+    /// Runs a job on the executor. On a full disk it retries and sets [`Storage::failure`], since an error would stop
+    /// openraft permanently.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         job: impl Fn(&File) -> Result<T, StorageError> + Send + Sync + 'static,
@@ -235,7 +234,7 @@ impl Storage {
         self.run_each(DISK_FULL_RETRY_DELAY, job).await
     }
 
-    /// As [`Storage::run`], for a snapshot: entries may have room where it has none.
+    /// Like [`Storage::run`], for snapshots: entries may still fit when a snapshot does not.
     pub(super) async fn run_large<T: Send + 'static>(
         &self,
         job: impl Fn(&File) -> Result<T, StorageError> + Send + Sync + 'static,
@@ -257,7 +256,7 @@ impl Storage {
                     if self.file.ends.run_until_cancelled(pause).await.is_none() {
                         return Err(std::io::Error::other(error));
                     }
-                    // One that does not open is seen by the job.
+                    // If reopening fails, the job reports it.
                     let _ = self.run_once(File::reopen).await;
                 }
                 Err(error) => return Err(std::io::Error::other(error)),
@@ -279,7 +278,7 @@ impl Storage {
         self.work.run(Box::new(run)).await;
         let done = answer.lock().unwrap_or_else(PoisonError::into_inner).take();
         let path = self.file.path.clone();
-        let panicked = || Err(StorageError::Damaged { path, what: "reading it went wrong".to_owned() });
+        let panicked = || Err(StorageError::Damaged { path, what: "the storage operation panicked".to_owned() });
         done.unwrap_or_else(panicked).inspect_err(|error| self.file.record_failure(error))
     }
 
@@ -305,7 +304,7 @@ impl Storage {
         self.file.failure.subscribe()
     }
 
-    /// The file, for who may block.
+    /// Direct access, for callers that may block.
     pub(super) fn file(&self) -> &File {
         &self.file
     }
@@ -327,7 +326,7 @@ fn not_opened(path: &Path, error: redb::DatabaseError) -> StorageError {
         }
         redb::Error::Io(error) if is_full(&error) => StorageError::Full { path },
         redb::Error::Io(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
-            StorageError::Damaged { path, what: "it ends too early".to_owned() }
+            StorageError::Damaged { path, what: "it is truncated".to_owned() }
         }
         source => StorageError::Open { path, source: Box::new(source) },
     }
@@ -349,8 +348,8 @@ impl File {
                 Some(Failure::Broken(_)) => return false,
                 Some(Failure::Full(_)) if is_full => return false,
                 Some(Failure::Full(_)) | None if is_full => {
-                    tracing::error!("{text}; this manager takes no part until there is room");
-                    Failure::Full(format!("{text}; this manager takes no part until there is room"))
+                    tracing::error!("{text}; this manager is suspended until space is available");
+                    Failure::Full(format!("{text}; this manager is suspended until space is available"))
                 }
                 Some(Failure::Full(_)) | None => Failure::Broken(text.clone()),
             };
@@ -367,18 +366,18 @@ impl File {
         matches!(*self.failure.borrow(), Some(Failure::Full(_)))
     }
 
-    /// Whether who finds no room waits for it.
+    /// Whether writes wait on a full disk.
     fn waits(&self) -> bool {
         self.again.is_some() && !self.begins.load(Ordering::Acquire)
     }
 
-    /// A disk that was full is tried again. Whether there is room the next write shows.
+    /// Reopens the file after the disk was full. Only the next write shows whether there is space.
     fn reopen(&self) -> Result<(), StorageError> {
         let Some(again) = self.again.as_ref().filter(|_| self.is_full()) else { return Ok(()) };
         let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
-        // Others wait too, and one of them may have opened it and be at work.
+        // Another waiting writer may have reopened the file and be using it.
         if self.is_spent.load(Ordering::Acquire) {
-            // The old one has the lock of the file.
+            // Drop the old handle first: it holds the file lock.
             *database = None;
             *database = Some(again().map_err(|error| self.failed(error))?);
             self.is_spent.store(false, Ordering::Release);
@@ -386,13 +385,13 @@ impl File {
         Ok(())
     }
 
-    /// Something was written.
+    /// Called after a successful write.
     fn clear_disk_full(&self) {
         self.failure.send_if_modified(|failure| {
             let was_full = matches!(failure, Some(Failure::Full(_)));
             if was_full {
                 *failure = None;
-                tracing::info!(path = %self.path.display(), "there is room again: this manager takes part");
+                tracing::info!(path = %self.path.display(), "disk space is available again: this manager resumes");
             }
             was_full
         });
@@ -417,7 +416,7 @@ impl File {
                 self.is_spent.store(true, Ordering::Release);
                 StorageError::Full { path }
             }
-            // Whoever met the cause may not have told it yet.
+            // The writer that hit the original error may not have recorded it yet.
             redb::Error::PreviousIo | redb::Error::DatabaseClosed if !self.is_broken() => {
                 self.is_spent.store(true, Ordering::Release);
                 StorageError::Full { path }
@@ -435,12 +434,12 @@ impl File {
         StorageError::Damaged { path: self.path.clone(), what: what.into() }
     }
 
-    /// Makes the tables, so that they can be read.
+    /// Creates the tables, so that reads find them.
     fn prepare(&self) -> Result<(), StorageError> {
         self.transact(Durability::Immediate, |_| Ok(()))
     }
 
-    /// One transaction: all of it is on the disk when this returns, or nothing of it ever is.
+    /// Runs an atomic transaction that is durable on return.
     pub(super) fn write(
         &self,
         change: impl FnOnce(&mut StorageTransaction<'_>) -> Result<(), StorageError>,
@@ -448,7 +447,7 @@ impl File {
         self.transact(Durability::Immediate, change)
     }
 
-    /// As `write`, but it comes to the disk with the next `write` only.
+    /// Like `write`, but durable only with the next `write`.
     pub(super) fn write_later(
         &self,
         change: impl FnOnce(&mut StorageTransaction<'_>) -> Result<(), StorageError>,
@@ -461,7 +460,7 @@ impl File {
         durability: Durability,
         change: impl FnOnce(&mut StorageTransaction<'_>) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        // What is not on the disk yet does not show that there is room.
+        // Only a durable write proves that there is space again.
         let durability = if self.is_full() { Durability::Immediate } else { durability };
         let mut transaction = self.begin_write()?;
         transaction.set_durability(durability).map_err(|error| self.failed(error))?;
@@ -474,14 +473,14 @@ impl File {
             (pages.added, pages.removed)
         };
         transaction.commit().map_err(|error| self.failed(error))?;
-        // One writes at a time.
+        // redb serialises writers.
         self.log_bytes.fetch_add(added, Ordering::Relaxed);
         self.log_bytes.fetch_sub(removed, Ordering::Relaxed);
         self.clear_disk_full();
         Ok(())
     }
 
-    /// Counts what there is already.
+    /// Initialises `log_bytes` from the stored entries.
     fn measure(&self) -> Result<(), StorageError> {
         let read = self.begin_read()?;
         let table = read.open_table(LOG).map_err(|error| self.failed(error))?;
@@ -493,7 +492,7 @@ impl File {
         Ok(())
     }
 
-    /// A fact by name.
+    /// Reads a metadata record.
     pub(super) fn metadata<T: Encode>(&self, name: &str) -> Result<Option<T>, StorageError> {
         let read = self.begin_read()?;
         let table = read.open_table(METADATA).map_err(|error| self.failed(error))?;
@@ -501,7 +500,7 @@ impl File {
         sealed.map(|sealed| self.unseal(&record_context("facts", name.as_bytes()), sealed.value())).transpose()
     }
 
-    /// Entries from `first` on and before `end`, as many as fit `bytes`, but one at least.
+    /// Reads the entries in `first..end`, up to `bytes` in total but at least one.
     pub(super) fn entries(&self, first: u64, end: u64, bytes: usize) -> Result<Vec<Entry>, StorageError> {
         let read = self.begin_read()?;
         let table = read.open_table(LOG).map_err(|error| self.failed(error))?;
@@ -517,7 +516,7 @@ impl File {
         Ok(entries)
     }
 
-    /// The numbers of the first and the last entry.
+    /// The indexes of the first and the last entry.
     pub(super) fn bounds(&self) -> Result<Option<(u64, u64)>, StorageError> {
         let read = self.begin_read()?;
         let table = read.open_table(LOG).map_err(|error| self.failed(error))?;
@@ -534,19 +533,19 @@ impl File {
         for (expected, record) in (0..).zip(table.range::<u64>(..).map_err(|error| self.failed(error))?) {
             let (chunk, sealed) = record.map_err(|error| self.failed(error))?;
             if chunk.value() != expected {
-                return Err(self.damaged(format!("piece {expected} of the snapshot is missing")));
+                return Err(self.damaged(format!("chunk {expected} of the snapshot is missing")));
             }
             let context = record_context("snapshot", &expected.to_be_bytes());
             bytes.extend(self.open_record(&context, sealed.value())?);
         }
         let length: Option<usize> = self.metadata(SNAPSHOT_BYTES)?;
         if length.unwrap_or(0) != bytes.len() {
-            return Err(self.damaged("the snapshot is not as long as it was written"));
+            return Err(self.damaged("the snapshot has the wrong length"));
         }
         Ok(bytes)
     }
 
-    /// Reads everything once.
+    /// Verifies that all records decrypt and that the log has no gaps.
     fn check(&self) -> Result<(), StorageError> {
         let read = self.begin_read()?;
         let facts = read.open_table(METADATA).map_err(|error| self.failed(error))?;
@@ -560,7 +559,7 @@ impl File {
             let (index, sealed) = record.map_err(|error| self.failed(error))?;
             let index = index.value();
             if expected.is_some_and(|expected| expected != index) {
-                return Err(self.damaged(format!("entries of the log before {index} are missing")));
+                return Err(self.damaged(format!("log entries before index {index} are missing")));
             }
             self.open_record(&record_context("log", &index.to_be_bytes()), sealed.value())?;
             expected = Some(index + 1);
@@ -569,19 +568,19 @@ impl File {
     }
 
     fn open_record(&self, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, StorageError> {
-        let what = |_| self.damaged("a record cannot be decrypted, or the key is another");
+        let what = |_| self.damaged("a record cannot be decrypted: it is corrupt, or the key is wrong");
         self.cipher.open(context, sealed).map_err(what)
     }
 
     fn unseal<T: Encode>(&self, context: &[u8], sealed: &[u8]) -> Result<T, StorageError> {
         let plain = self.open_record(context, sealed)?;
-        // It was sealed by a manager, so nobody has changed it since.
+        // The record is authenticated, so a parse error means another version, not corruption.
         let read = serde_json::from_slice(&plain).map_err(|error| error.to_string()).and_then(T::from_encoded);
         read.map_err(|what| self.of_another_version(what))
     }
 }
 
-/// Names a record's place, so that its encryption is bound to it.
+/// The encryption context, which binds a record to its table and key.
 fn record_context(table: &str, key: &[u8]) -> Vec<u8> {
     [table.as_bytes(), b"/", key].concat()
 }

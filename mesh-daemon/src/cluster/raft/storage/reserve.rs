@@ -1,7 +1,7 @@
-//! The log's file, and a file of ballast beside it that gives way when the disk is full.
+//! Reserves disk space for the Raft log in a ballast file, which shrinks when the disk is full.
 //!
-//! Images, volumes and logs of containers share the file system, and one global service can fill that of every manager. The
-//! ballast gives one write's worth at a time: whoever fills the disk would take the rest.
+//! Images, volumes and container logs share the file system, and one global service can fill it on every manager. The
+//! ballast releases only enough for one write at a time, or the process that fills the disk would take the rest.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -16,20 +16,20 @@ use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 
 use super::is_full;
 
-/// Some ten thousand changes of tasks.
+/// Enough for some ten thousand task updates.
 const RESERVE_BYTES: u64 = 64 << 20;
-/// Of a small file system it is this part.
+/// The reserve takes at most 1/`SHARE` of the file system.
 const SHARE: u64 = 8;
-/// What a file system needs beside the bytes of a write.
+/// File system overhead of a write.
 const SLACK_BYTES: u64 = 16 << 10;
-/// What was used of it is asked for again so often.
+/// Interval between attempts to refill the ballast.
 const REFILL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Removes a manager's log, and its reserve.
 ///
 /// # Errors
 ///
-/// If one of them is there and stays.
+/// If either file exists and cannot be removed.
 pub fn remove_log(path: &Path) -> io::Result<()> {
     [path, &ballast(path)].into_iter().try_for_each(|file| match fs::remove_file(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -45,7 +45,7 @@ fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
 }
 
-/// What redb writes to.
+/// A redb backend that draws on the ballast when the disk is full.
 #[derive(Debug)]
 pub(super) struct Reserved {
     file: FileBackend,
@@ -58,7 +58,7 @@ impl Reserved {
         Ok(Self { file: FileBackend::new(open(path)?)?, ballast: ballast(path), refill_at: Mutex::new(Instant::now()) })
     }
 
-    /// Frees so many bytes; false if there are none left.
+    /// Shrinks the ballast by `bytes`; false if it was empty.
     fn release(&self, bytes: u64) -> io::Result<bool> {
         let ballast = open(&self.ballast)?;
         let left = ballast.metadata()?.len();
@@ -66,7 +66,7 @@ impl Reserved {
         Ok(left > 0)
     }
 
-    /// Only where as much stays free: the first room that an operator makes is for others.
+    /// Refills only if as much space stays free, so that the ballast does not take the first space that an operator frees.
     fn refill(&self) -> io::Result<()> {
         let ballast = open(&self.ballast)?;
         let storage = fstatvfs(&ballast)?;
@@ -78,7 +78,7 @@ impl Reserved {
     }
 }
 
-/// Locks are the file's own affair.
+/// Delegates locking to the file backend.
 macro_rules! locks {
     ($($name:ident -> $answer:ty;)*) => { $(
         fn $name(&self, start: Bound<u64>, end: Bound<u64>) -> Result<$answer, BackendError> {

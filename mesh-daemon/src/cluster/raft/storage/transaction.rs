@@ -1,4 +1,4 @@
-//! What one transaction writes: entries, facts, the snapshot, each sealed for its place.
+//! A write transaction on entries, metadata and the snapshot. Each record is encrypted with its own context.
 
 use std::ops::RangeBounds;
 
@@ -14,14 +14,14 @@ pub(in crate::cluster::raft) struct StorageTransaction<'a> {
     pub(super) log: redb::Table<'a, u64, &'static [u8]>,
     pub(super) facts: redb::Table<'a, &'static str, &'static [u8]>,
     pub(super) snapshot: redb::Table<'a, u64, &'static [u8]>,
-    /// Bytes of entries that were put.
+    /// Bytes of log entries added.
     pub(super) added: u64,
-    /// And of those that were taken away.
+    /// Bytes of log entries removed.
     pub(super) removed: u64,
 }
 
 impl StorageTransaction<'_> {
-    /// Puts a fact.
+    /// Writes a metadata record.
     pub(in crate::cluster::raft) fn put_metadata(
         &mut self,
         name: &'static str,
@@ -31,7 +31,7 @@ impl StorageTransaction<'_> {
         self.facts.insert(name, sealed.as_slice()).map_err(|error| self.file.failed(error)).map(drop)
     }
 
-    /// Puts an entry.
+    /// Writes a log entry.
     pub(in crate::cluster::raft) fn put_entry(&mut self, index: u64, entry: &Entry) -> Result<(), StorageError> {
         let sealed = seal(self.file, &record_context("log", &index.to_be_bytes()), entry)?;
         let before = self.log.insert(index, sealed.as_slice()).map_err(|error| self.file.failed(error))?;
@@ -40,12 +40,12 @@ impl StorageTransaction<'_> {
         Ok(())
     }
 
-    /// Takes all entries from this one on away.
+    /// Deletes the entries from `first` on.
     pub(in crate::cluster::raft) fn truncate_from(&mut self, first: u64) -> Result<(), StorageError> {
         self.cut(first..)
     }
 
-    /// Takes all entries up to this one away.
+    /// Deletes the entries up to and including `last`.
     pub(in crate::cluster::raft) fn purge_to(&mut self, last: u64) -> Result<(), StorageError> {
         self.cut(..=last)
     }
@@ -58,7 +58,7 @@ impl StorageTransaction<'_> {
         self.log.retain_in(entries, forget).map_err(|error| self.file.failed(error))
     }
 
-    /// Puts a snapshot in the place of the one before.
+    /// Replaces the snapshot.
     pub(in crate::cluster::raft) fn put_snapshot(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
         self.snapshot.retain(|_, _| false).map_err(|error| self.file.failed(error))?;
         for (number, chunk) in (0..).zip(bytes.chunks(CHUNK_BYTES)) {
@@ -86,7 +86,7 @@ impl StorageTransaction<'_> {
     }
 }
 
-/// Seals the records of a table anew, one after the other.
+/// Re-encrypts the records of a table, one at a time.
 fn seal_table(
     file: &File,
     name: &str,

@@ -1,4 +1,4 @@
-//! What can be asked of a manager.
+//! The client side of each RPC to a manager.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,18 +18,18 @@ use crate::model::format::FORMAT;
 use crate::model::id::NodeId;
 use crate::model::payload::PayloadId;
 
-/// A manager that was reached.
+/// The reply to a health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checked {
-    /// Which.
+    /// The manager's node id.
     pub node: NodeId,
-    /// Whether it serves.
+    /// Whether the manager is serving.
     pub serving: bool,
-    /// Where it saw this node come from.
+    /// This node's source address, as the manager sees it.
     pub seen_from: Option<IpAddr>,
 }
 
-/// Waits for an answer, but not for ever.
+/// Awaits a call with a deadline.
 async fn within<T>(
     deadline: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
@@ -41,20 +41,20 @@ async fn within<T>(
 }
 
 impl ManagerClient {
-    /// The roots of the cluster, PEM. Whom it is asked without trust tells anything: see
+    /// Fetches the cluster's roots, PEM. Over an insecure connection the caller must verify them: see
     /// [`crate::cluster::trust`].
     ///
     /// # Errors
-    /// If there is no answer in time.
+    /// If the call times out.
     pub async fn root(&self, deadline: Duration) -> Result<Bytes, RpcError> {
         let mut client = proto::trust_client::TrustClient::new(self.channel.clone());
         Ok(within(deadline, client.get_root(proto::RootRequest {})).await?.roots)
     }
 
-    /// A certificate for a request (PEM), with a join token; `data_path` is where the node's tunnels will end.
+    /// Requests a certificate for a CSR (PEM) with a join token. `data_path` is the node's VTEP address.
     ///
     /// # Errors
-    /// As the manager says, or if there is no answer in time.
+    /// If the manager returns an error or the call times out.
     pub async fn join(
         &self,
         csr: &str,
@@ -73,10 +73,10 @@ impl ManagerClient {
         self.issue(request, deadline).await
     }
 
-    /// A certificate for a request (PEM), in place of the one that this link shows.
+    /// Requests a certificate for a CSR (PEM), authenticated by the current certificate.
     ///
     /// # Errors
-    /// As the manager says, or if there is no answer in time.
+    /// If the manager returns an error or the call times out.
     pub async fn renew(&self, csr: &str, deadline: Duration) -> Result<IssuedCert, RpcError> {
         let csr = Bytes::copy_from_slice(csr.as_bytes());
         self.issue(proto::IssueRequest { csr, ..proto::IssueRequest::default() }, deadline).await
@@ -88,10 +88,10 @@ impl ManagerClient {
         Ok(IssuedCert { node: convert::id(&node)?, chain, roots })
     }
 
-    /// What the managers think of this node's certificate.
+    /// Fetches the status of this node's certificate.
     ///
     /// # Errors
-    /// As the manager says, or if there is no answer in time.
+    /// If the manager returns an error or the call times out.
     pub async fn status(&self, deadline: Duration) -> Result<CertStatus, RpcError> {
         let mut client = proto::trust_client::TrustClient::new(self.channel.clone());
         let proto::StatusReply { role, renew, roots } =
@@ -99,10 +99,10 @@ impl ManagerClient {
         Ok(CertStatus { role: convert::role(&role)?, renew, roots })
     }
 
-    /// A request of consensus and its reply.
+    /// Sends a Raft request and returns the reply.
     ///
     /// # Errors
-    /// As the manager says, or if there is no answer in time.
+    /// If the manager returns an error or the call times out.
     pub async fn raft(&self, kind: u32, body: Bytes, deadline: Duration) -> Result<Bytes, RpcError> {
         let mut client = proto::raft_client::RaftClient::new(self.channel.clone())
             .max_decoding_message_size(MAX_RAFT_MESSAGE)
@@ -110,44 +110,44 @@ impl ManagerClient {
         Ok(within(deadline, client.call(proto::RaftRequest { kind, body })).await?.body)
     }
 
-    /// A session: what this node says goes up, what the manager says comes down. It lasts as long as both.
+    /// Opens a dispatcher session, which lasts until either stream ends.
     ///
     /// # Errors
-    /// As the manager says, or if it has not taken the session in time.
+    /// If the manager refuses the session or does not accept it in time.
     pub async fn session(
         &self,
         up: impl futures_util::Stream<Item = AgentMessage> + Send + 'static,
         deadline: Duration,
     ) -> Result<Stream<ManagerMessage>, RpcError> {
-        // A manager of format 1 puts what secrets and configs hold into each task.
+        // A manager of format 1 embeds secrets and configs in each task, so messages can be large.
         let mut client = proto::dispatcher_client::DispatcherClient::new(self.channel.clone())
             .max_decoding_message_size(MAX_RAFT_MESSAGE);
         let down = within(deadline, client.session(up.map(proto::AgentMessage::from))).await?;
         Ok(convert::decode_stream(down))
     }
 
-    /// Asks for one of this node's standalone containers; returns how it is.
+    /// Sends a request about one of this node's standalone containers, and returns the container's state.
     ///
     /// # Errors
-    /// As the manager says, or if there is no answer in time.
+    /// If the manager returns an error or the call times out.
     pub async fn standalone(&self, container_request: Bytes, deadline: Duration) -> Result<Bytes, RpcError> {
         let mut client = proto::dispatcher_client::DispatcherClient::new(self.channel.clone());
         Ok(within(deadline, client.standalone(proto::ContainerRequest { body: container_request })).await?.body)
     }
 
-    /// What a secret or a config holds that a task of this node uses, from this byte on.
+    /// Fetches the chunk at `offset` of a secret or config that a task of this node uses.
     ///
     /// # Errors
-    /// As the manager says, or if there is no answer in time.
+    /// If the manager returns an error or the call times out.
     pub async fn payload(&self, id: PayloadId, offset: u64, deadline: Duration) -> Result<PayloadChunk, RpcError> {
         let mut client = proto::dispatcher_client::DispatcherClient::new(self.channel.clone());
         Ok(within(deadline, client.payload(proto::PayloadRequest::new(id, offset))).await?.into())
     }
 
-    /// Comes to an invitation: `up` goes to the manager, its side comes back.
+    /// Opens the stream for an invitation: sends `up` and returns the manager's stream.
     ///
     /// # Errors
-    /// As the manager says, or if it has not taken the stream in time.
+    /// If the manager refuses the stream or does not accept it in time.
     pub async fn relay(&self, relay: u64, up: Stream<Bytes>, deadline: Duration) -> Result<Stream<Bytes>, RpcError> {
         let mut client =
             proto::relay_client::RelayClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE);
@@ -156,11 +156,11 @@ impl ManagerClient {
         Ok(convert::bytes(down))
     }
 
-    /// Has a manager join this one to a node that has its session there: `down` is for the node, what the node sends
-    /// comes back. Only for managers.
+    /// Opens a stream to a node through the manager that holds its session: sends `down` and returns the node's stream.
+    /// Only managers may call it.
     ///
     /// # Errors
-    /// As the manager says, or if the node has not come in time.
+    /// If the manager refuses, or the node does not open the stream in time.
     pub async fn reach(
         &self,
         node: NodeId,
@@ -176,10 +176,10 @@ impl ManagerClient {
         Ok(convert::bytes(up))
     }
 
-    /// Whether the manager is there and serves.
+    /// Checks that the manager is reachable and serving.
     ///
     /// # Errors
-    /// If there is no answer in time.
+    /// If the call times out.
     pub async fn check(&self, deadline: Duration) -> Result<Checked, RpcError> {
         let mut client = proto::health_client::HealthClient::new(self.channel.clone());
         let proto::CheckReply { node, serving, seen_from } =

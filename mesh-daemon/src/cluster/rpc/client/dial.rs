@@ -1,5 +1,5 @@
-//! Opens one connection: TCP, TLS, and a look at who answers. After a failure it waits before the next
-//! attempt, and calls in between fail at once with the reason.
+//! Opens one connection: TCP, TLS and a check of the peer's identity. After a failure it backs off, and calls fail
+//! immediately with the last error.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -20,23 +20,23 @@ use crate::cluster::rpc::network::{Network, Socket};
 use crate::model::id::{ClusterId, NodeId};
 use crate::model::node::Role;
 
-/// Managers have it among their names.
+/// The TLS server name: a SAN of every manager certificate.
 const MANAGER: &str = "swarm-manager";
 
 type Tls = TlsStream<Box<dyn Socket>>;
 
-/// Who must be at the other end.
+/// The identity that the server must have.
 #[derive(Debug, Clone)]
 pub(super) enum ExpectedPeer {
-    /// A manager of the cluster, and if it is known which, this one.
+    /// A manager of this cluster; with `node`, exactly that manager.
     Manager { cluster: ClusterId, node: Option<NodeId> },
-    /// A manager of whom only the root is known.
+    /// Any manager under a trusted root.
     Unknown,
-    /// Whoever is there.
+    /// Any server, unverified.
     Anybody,
 }
 
-/// Why there is no connection.
+/// Errors of opening a connection.
 #[derive(Debug, Error)]
 pub(in crate::cluster::rpc) enum DialError {
     #[error("dial {address}")]
@@ -47,7 +47,7 @@ pub(in crate::cluster::rpc) enum DialError {
     },
     #[error("{address}: {reason}")]
     Handshake { address: String, reason: String },
-    #[error("{address}: certificate of who answers")]
+    #[error("{address}: invalid peer certificate")]
     Peer {
         address: String,
         #[source]
@@ -88,7 +88,7 @@ impl Dialler {
         Self { address, config, network, expected, sources: Arc::default(), failed: Arc::default() }
     }
 
-    /// It goes on from the address that another had before it.
+    /// Shares the source addresses that earlier connections used.
     pub(super) fn after(self, sources: &Arc<Sources>) -> Self {
         Self { sources: Arc::clone(sources), ..self }
     }
@@ -157,7 +157,7 @@ impl Dialler {
         DialError::Handshake { address: self.address.clone(), reason }
     }
 
-    /// TLS has seen that a manager's certificate of a trusted root answers; whose, is seen here.
+    /// Checks role, cluster and node id. TLS has verified only that a trusted root issued a manager certificate.
     fn check(&self, tls: &Tls) -> Result<(), DialError> {
         let ExpectedPeer::Manager { cluster, node } = &self.expected else {
             return Ok(());
@@ -178,7 +178,7 @@ impl Dialler {
     }
 }
 
-/// What TLS says, in the words that users of Docker know.
+/// Translates a TLS error into the text that Docker prints.
 pub(in crate::cluster::rpc) fn explain(error: &std::io::Error) -> String {
     use rustls::{CertificateError, Error};
     let certificate = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()).and_then(|error| match error {
@@ -186,7 +186,7 @@ pub(in crate::cluster::rpc) fn explain(error: &std::io::Error) -> String {
         _ => None,
     });
     match certificate {
-        // All roots have the same name, so a foreign one's certificate is first seen as badly signed.
+        // All roots have the same subject, so a certificate of a foreign root shows up as a bad signature.
         Some(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             "x509: certificate signed by unknown authority".to_owned()
         }

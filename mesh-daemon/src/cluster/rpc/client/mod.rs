@@ -1,4 +1,4 @@
-//! Calls to managers: a connection an address, kept alive, dialled again when it breaks.
+//! The RPC client: one connection per manager address, kept alive and reopened when it breaks.
 
 mod calls;
 mod dial;
@@ -24,10 +24,10 @@ use super::tls::{self, Credentials};
 use crate::model::clock::Clock;
 use crate::model::id::NodeId;
 
-/// Connections to managers, by address. Made once a node.
+/// A node's pool of connections to managers.
 ///
-/// A connection shows the certificate that was in force when it was dialled: when [`Credentials`] are replaced,
-/// the next call to an address dials anew.
+/// A connection keeps the certificate that it was opened with. After the [`Credentials`] change, the next call opens a
+/// new connection.
 pub struct Peers {
     credentials: Arc<Credentials>,
     network: Arc<dyn Network>,
@@ -47,7 +47,7 @@ struct PeerEntry {
     used: u64,
 }
 
-/// The way to one manager. Cheap to clone; dials when it is first needed.
+/// A client for one manager. Cheap to clone; connects lazily.
 #[derive(Clone)]
 pub struct ManagerClient {
     channel: Channel,
@@ -55,30 +55,30 @@ pub struct ManagerClient {
 
 impl fmt::Debug for ManagerClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Link")
+        f.write_str("ManagerClient")
     }
 }
 
 impl Peers {
-    /// No connections yet; they will show these credentials.
+    /// Creates an empty pool that authenticates with these credentials.
     pub fn new(credentials: Arc<Credentials>) -> Self {
         Self::with_network(tcp(), credentials)
     }
 
-    /// The same over any network.
+    /// Like [`Peers::new`], over any network.
     pub fn with_network(network: Arc<dyn Network>, credentials: Arc<Credentials>) -> Self {
         Self { credentials, network, sources: Arc::default(), links: Mutex::default() }
     }
 
-    /// What carries its connections.
+    /// The underlying network.
     pub fn network(&self) -> &dyn Network {
         &*self.network
     }
 
-    /// The way to the manager at an address (`host:port`). If its node is known, nobody else is spoken with there.
+    /// The pooled client for the manager at `host:port`. If `node` is set, any other peer is rejected.
     ///
     /// # Errors
-    /// If the address is none.
+    /// If the address is invalid.
     pub fn to(&self, address: &str, node: Option<NodeId>) -> Result<ManagerClient, RpcError> {
         let generation = self.credentials.generation();
         let mut table = self.links.lock().unwrap_or_else(PoisonError::into_inner);
@@ -98,36 +98,36 @@ impl Peers {
         Ok(link)
     }
 
-    /// As [`Peers::to`], by a connection of its own: those that are there may have been made while the node had other addresses.
+    /// Like [`Peers::to`], but with a new connection: pooled ones may predate a change of this node's addresses.
     ///
     /// # Errors
-    /// If the address is none.
+    /// If the address is invalid.
     pub fn dedicated(&self, address: &str, node: Option<NodeId>) -> Result<ManagerClient, RpcError> {
         let live = self.credentials.live();
         let expected = ExpectedPeer::Manager { cluster: live.own.cluster, node };
         ManagerClient::new(Dialler::new(&self.network, address, live.client.clone(), expected).after(&self.sources))
     }
 
-    /// Closes connections that nobody is using at the moment; others end with their last call.
+    /// Empties the pool. Idle connections close now, the others after their last call.
     pub fn forget(&self) {
         self.links.lock().unwrap_or_else(PoisonError::into_inner).links.clear();
     }
 }
 
 impl ManagerClient {
-    /// To ask for the roots, before anybody is trusted. Nothing secret goes over it.
+    /// A client that does not verify the server, for fetching the roots. Never send secrets over it.
     ///
     /// # Errors
-    /// If the address is none.
+    /// If the address is invalid.
     pub fn insecure(network: &Arc<dyn Network>, address: &str, clock: &Clock) -> Result<Self, RpcError> {
         let config = tls::insecure(clock).map_err(|error| RpcError::new(Code::Internal, error.to_string()))?;
         Self::new(Dialler::new(network, address, config, ExpectedPeer::Anybody))
     }
 
-    /// To a manager of a cluster with these roots (PEM), without a certificate of one's own.
+    /// A client without a certificate that verifies the server against these roots (PEM).
     ///
     /// # Errors
-    /// If the address is none, or the roots are none.
+    /// If the address or the roots are invalid.
     pub fn anonymous(network: &Arc<dyn Network>, address: &str, roots: &str, clock: &Clock) -> Result<Self, RpcError> {
         let config =
             tls::anonymous(roots, clock).map_err(|error| RpcError::new(Code::InvalidArgument, error.to_string()))?;
@@ -136,10 +136,10 @@ impl ManagerClient {
 
     fn new(dialler: Dialler) -> Result<Self, RpcError> {
         let bad = |error: tonic::transport::Error| {
-            let text = format!("\"{}\" is not an address: host:port is ({error})", dialler.address());
+            let text = format!("invalid address \"{}\": expected host:port ({error})", dialler.address());
             RpcError::new(Code::InvalidArgument, text)
         };
-        // The scheme only fills its place: the dialler speaks TLS.
+        // The scheme is a placeholder: the dialler does TLS.
         let endpoint = Endpoint::from_shared(format!("http://{}", dialler.address()))
             .map_err(bad)?
             .connect_timeout(DIAL_TIMEOUT)

@@ -1,4 +1,4 @@
-//! From where managers are dialled: from the address that they were reached from before.
+//! Sticky source addresses for connections to managers.
 
 use std::collections::HashMap;
 use std::io;
@@ -9,8 +9,8 @@ use tokio::net::{TcpSocket, TcpStream, lookup_host};
 
 use crate::cluster::rpc::limits::MAX_PEERS;
 
-/// From which address of this node each manager was reached. While a link is down the kernel would take another one's, and
-/// stay there: on a public card, say.
+/// The source address first used for each manager. While a link is down, the kernel would pick another interface's
+/// address, possibly a public one, and the connection would stay on it.
 #[derive(Debug, Default)]
 pub(super) struct Sources(Mutex<HashMap<String, IpAddr>>);
 
@@ -23,7 +23,7 @@ impl Sources {
         self.all().get(manager).copied()
     }
 
-    /// The first one counts: what is dialled from while it is away is for that time. None: the kernel is to choose anew.
+    /// Keeps the first source address, so that a fallback stays temporary. None lets the kernel choose again.
     pub(super) fn record(&self, manager: &str, source: Option<IpAddr>) {
         let mut all = self.all();
         match source {
@@ -35,7 +35,7 @@ impl Sources {
     }
 }
 
-/// Connects from an address of this node, if it is still one.
+/// Connects from `source`, if the node still has that address.
 pub(in crate::cluster::rpc) async fn connect_from(source: Option<IpAddr>, to: &str) -> io::Result<TcpStream> {
     let Some(source) = source else { return TcpStream::connect(to).await };
     let mut last = None;

@@ -1,8 +1,8 @@
-//! The management port: accepts, asks who is there, and hands calls to the services.
+//! The management port: accepts connections, authenticates peers and routes calls to the services.
 //!
-//! Handshakes run beside each other and under a deadline, so one that stalls holds up nobody. A certificate
-//! is looked at in the handshake, and held against [`Authorizer`] then, at each call, and each second: a node that was
-//! removed or changed its role loses its connections at once.
+//! Handshakes run concurrently with a timeout, so a stalled one blocks no other. The [`Authorizer`] checks a
+//! certificate after the handshake, on each call and every second: a node that is removed or changes its role loses its
+//! connections promptly.
 
 mod services;
 
@@ -34,20 +34,20 @@ use crate::cluster::ca::Peer;
 use crate::cluster::unauthenticated::{HandshakeLimit, HandshakePermit};
 use crate::model::node::Role;
 
-/// What the cluster says of a certificate that is good by itself: whether the node has been removed, or has
-/// another role by now. Asked often, so it answers from memory.
+/// Checks a valid certificate against the cluster state: the node may have been removed or changed its role. Called
+/// often, so it must answer from memory.
 pub trait Authorizer: Send + Sync {
-    /// What this peer may act as: at most what its certificate says.
+    /// The peer's effective role: at most the role in its certificate.
     ///
     /// # Errors
-    /// Why it may not be spoken with at all.
+    /// If the peer is denied all access.
     fn admits(&self, peer: &Peer) -> Result<Role, RpcError>;
 }
 
-/// What a manager does for its peers.
+/// The services of a manager.
 #[derive(Clone)]
 pub struct Services {
-    /// For anybody, in part.
+    /// Partly open to unauthenticated peers.
     pub trust: Arc<dyn Trust>,
     /// For managers.
     pub raft: Arc<dyn Raft>,
@@ -66,12 +66,12 @@ pub struct Server {
     routes: Routes,
 }
 
-/// Who calls, beside each call.
+/// The client's identity, attached to each request.
 #[derive(Clone)]
 struct Caller {
-    /// Whom its certificate names; None: it has shown none.
+    /// None if the client presented no certificate.
     peer: Option<Peer>,
-    /// Whether that certificate has ended.
+    /// Whether the certificate has expired.
     has_ended: bool,
     from: SocketAddr,
     authorizer: Arc<dyn Authorizer>,
@@ -84,7 +84,7 @@ impl Server {
         Self { credentials, authorizer, routes }
     }
 
-    /// Serves until `stop`; then closes what is open. A connection that fails ends alone.
+    /// Serves until `stop`, then closes all connections. A failed connection does not affect others.
     pub async fn serve(self: Arc<Self>, mut listener: Box<dyn Listener>, stop: CancellationToken) {
         let handshakes = HandshakeLimit::new(MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_ADDRESS);
         let mut connections = JoinSet::new();
@@ -117,10 +117,10 @@ impl Server {
         let tls = match permit.run(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)).await {
             Some(Ok(tls)) => tls,
             Some(Err(error)) => return tracing::debug!(%from, %error, "handshake failed"),
-            None => return tracing::debug!(%from, "handshake took too long"),
+            None => return tracing::debug!(%from, "handshake timed out"),
         };
         let Ok(peer) = self.identify(&tls) else {
-            return tracing::warn!(%from, "certificate of this cluster's root does not name a node of it");
+            return tracing::warn!(%from, "management connection refused: not a node certificate of this cluster");
         };
         let chain = tls.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let has_ended = peer.as_ref().is_some_and(|peer| peer.not_after <= self.credentials.now());
@@ -136,14 +136,14 @@ impl Server {
                     () = self.changes(&peer, role, &chain, generation) => {}
                 }
             }
-            // It is still told why, call by call, but not for long.
+            // Serve it for a limited time, so that its calls get an error with the reason.
             None => {
                 permit.run(UNAUTHENTICATED_TIMEOUT, self.serve_http(tls, caller, MAX_UNAUTHENTICATED_STREAMS)).await;
             }
         }
     }
 
-    /// Whom the certificate names: Ok(None) if there is none, an error if it is not of a node of this cluster.
+    /// The peer's identity: Ok(None) without a certificate, an error if it is not a node of this cluster.
     fn identify(&self, tls: &TlsStream<Box<dyn Socket>>) -> Result<Option<Peer>, ()> {
         let Some(leaf) = tls.get_ref().1.peer_certificates().and_then(<[_]>::first) else {
             return Ok(None);
@@ -152,10 +152,10 @@ impl Server {
         if peer.cluster == self.credentials.identity().cluster { Ok(Some(peer)) } else { Err(()) }
     }
 
-    /// When the peer's certificate ends, and with it the connection.
+    /// When the peer's certificate expires, which closes the connection.
     fn cert_expiry(&self, peer: &Peer) -> Instant {
         let left = peer.not_after.duration_since(self.credentials.now()).unwrap_or_default();
-        // No timer runs for as long as a root's certificate might.
+        // Capped: a certificate may be valid for longer than a timer can run.
         Instant::now() + left.min(std::time::Duration::from_secs(365 * 24 * 3600))
     }
 
@@ -173,12 +173,12 @@ impl Server {
             .max_header_list_size(MAX_HEADERS)
             .serve_connection(TokioIo::new(tls), TowerToHyperService::new(service));
         if let Err(error) = connection.await {
-            tracing::debug!(%error, "management connection broke");
+            tracing::debug!(%error, "management connection failed");
         }
     }
 
-    /// Waits until a peer may not act as it could when it came, or would not be believed any more: a root that was
-    /// rotated away is trusted in no connection, not in an old one either.
+    /// Returns when the peer's role changes or it loses access. A root that was rotated out must not stay trusted on
+    /// open connections.
     async fn changes(&self, peer: &Peer, role: Role, chain: &[CertificateDer<'static>], mut believed_in: u64) {
         let mut ticks = interval(CERT_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -186,12 +186,12 @@ impl Server {
             ticks.tick().await;
             let generation = self.credentials.generation();
             if generation != believed_in && !self.credentials.trusts(chain) {
-                return tracing::info!(node = %peer.node, "management connection closed: its root is trusted no more");
+                return tracing::info!(node = %peer.node, "management connection closed: root CA no longer trusted");
             }
             believed_in = generation;
             match self.authorizer.admits(peer) {
                 Ok(now) if now == role => {}
-                Ok(_) => return tracing::info!(node = %peer.node, "management connection closed: another role"),
+                Ok(_) => return tracing::info!(node = %peer.node, "management connection closed: role changed"),
                 Err(rpc_error) => {
                     return tracing::info!(node = %peer.node, reason = %rpc_error.text, "management connection closed");
                 }
@@ -200,7 +200,7 @@ impl Server {
     }
 }
 
-/// No file descriptors left: the next attempt would fail as well, and at once.
+/// Backs off if file descriptors are exhausted, since the next `accept` would fail immediately.
 async fn pause_if_exhausted(error: &io::Error) {
     tracing::warn!(%error, "cannot accept a management connection");
     let transient = matches!(

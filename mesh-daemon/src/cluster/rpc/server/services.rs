@@ -1,4 +1,4 @@
-//! The services as gRPC has them: checks who calls, converts, and calls the trait behind it.
+//! The gRPC services: each authorises the caller, converts the messages and calls its trait.
 
 use std::sync::Arc;
 
@@ -35,13 +35,13 @@ pub(super) fn routes(services: Services, own: NodeId) -> Routes {
         )
 }
 
-/// Who calls. Every connection's requests carry it.
+/// The caller, which the server attaches to every request.
 fn caller<T>(request: &Request<T>) -> Result<Caller, RpcError> {
     let caller = request.extensions().get::<Caller>().cloned();
     caller.ok_or_else(|| RpcError::new(Code::Internal, "call without a connection"))
 }
 
-/// The node that calls, if the cluster still knows it.
+/// Authorises any node of the cluster.
 fn any_node<T>(request: &Request<T>) -> Result<Peer, RpcError> {
     if caller(request)?.has_ended {
         return Err(RpcError::new(Code::Unauthenticated, "x509: certificate has expired or is not yet valid"));
@@ -49,7 +49,7 @@ fn any_node<T>(request: &Request<T>) -> Result<Peer, RpcError> {
     whose_certificate(request)
 }
 
-/// The same, whether its certificate has ended or not: it may have it renewed.
+/// Like `any_node`, but accepts an expired certificate, for renewal.
 fn whose_certificate<T>(request: &Request<T>) -> Result<Peer, RpcError> {
     let caller = caller(request)?;
     let peer = caller.peer.ok_or_else(|| RpcError::new(Code::Unauthenticated, "no client certificates in request"))?;
@@ -57,7 +57,7 @@ fn whose_certificate<T>(request: &Request<T>) -> Result<Peer, RpcError> {
     Ok(peer)
 }
 
-/// The manager that calls.
+/// Authorises managers only.
 fn manager<T>(request: &Request<T>) -> Result<Peer, RpcError> {
     let peer = any_node(request)?;
     match caller(request)?.authorizer.admits(&peer)? {
@@ -69,11 +69,11 @@ fn manager<T>(request: &Request<T>) -> Result<Peer, RpcError> {
     }
 }
 
-/// A call that is no stream, under its deadline.
+/// Runs a unary call with the server-side timeout.
 async fn answer<T>(call: impl Future<Output = Result<T, RpcError>> + Send) -> Result<Response<T>, Status> {
     match timeout(CALL_TIMEOUT, call).await {
         Ok(answer) => Ok(Response::new(answer?)),
-        Err(_) => Err(RpcError::new(Code::DeadlineExceeded, "the call took too long").into()),
+        Err(_) => Err(RpcError::new(Code::DeadlineExceeded, "the call timed out").into()),
     }
 }
 
@@ -87,7 +87,7 @@ impl proto::trust_server::Trust for TrustService {
 
     async fn issue(&self, request: Request<proto::IssueRequest>) -> Result<Response<proto::IssueReply>, Status> {
         let from = caller(&request)?.from;
-        // With a token a node is made, whatever else it shows; without one its certificate is renewed.
+        // A token creates a new node, even if the caller has a certificate. Without a token this is a renewal.
         let known = if request.get_ref().token.is_empty() { Some(whose_certificate(&request)?) } else { None };
         let proto::IssueRequest { csr, token, availability, data_path, format } = request.into_inner();
         let data_path = data_path.parse().ok();
@@ -138,7 +138,7 @@ impl proto::dispatcher_server::Dispatcher for DispatcherService {
         let mut up = convert::decode_stream::<_, AgentMessage>(request.into_inner());
         let first = up.next().await.transpose()?;
         if !matches!(first, Some(AgentMessage::Hello(_))) {
-            return Err(RpcError::new(Code::InvalidArgument, "a session begins with a hello").into());
+            return Err(RpcError::new(Code::InvalidArgument, "the first message of a session must be Hello").into());
         }
         let up = futures_util::stream::iter(first.map(Ok)).chain(up).boxed();
         let down = self.0.session(peer, up).await?;
@@ -172,7 +172,7 @@ impl proto::relay_server::Relay for RelayService {
         let peer = any_node(&request)?;
         let mut chunks = request.into_inner();
         let Some(relay_chunk::Of::Relay(relay)) = chunks.message().await?.and_then(|chunk| chunk.of) else {
-            return Err(RpcError::new(Code::InvalidArgument, "a relay begins with its number").into());
+            return Err(RpcError::new(Code::InvalidArgument, "a relay must start with its invitation number").into());
         };
         let down = self.0.open(peer, relay, convert::bytes(chunks)).await?;
         Ok(Response::new(convert::chunks(None, down).map(Ok).boxed()))
@@ -185,7 +185,7 @@ impl proto::relay_server::Relay for RelayService {
         manager(&request)?;
         let mut chunks = request.into_inner();
         let Some(relay_chunk::Of::Ask(ask)) = chunks.message().await?.and_then(|chunk| chunk.of) else {
-            return Err(RpcError::new(Code::InvalidArgument, "a stream to a node begins with which one").into());
+            return Err(RpcError::new(Code::InvalidArgument, "a stream to a node must start with the node id").into());
         };
         let node = convert::id(&ask.node)?;
         let up = self.0.reach(node, ask.request, convert::bytes(chunks)).await?;
