@@ -30,10 +30,10 @@ impl RpcTransport {
 }
 
 impl Transport for RpcTransport {
-    fn call(&self, _: RaftId, member: &RaftMember, question: Bytes) -> Pending<'_, Result<Bytes, TransportError>> {
+    fn call(&self, _: RaftId, member: &RaftMember, request: Bytes) -> Pending<'_, Result<Bytes, TransportError>> {
         let (addr, node) = (member.addr.to_string(), member.node_id);
         Box::pin(async move {
-            let asked = async { self.peers.to(&addr, Some(node))?.raft(REQUEST_KIND, question, CALL_TIMEOUT).await };
+            let asked = async { self.peers.to(&addr, Some(node))?.raft(REQUEST_KIND, request, CALL_TIMEOUT).await };
             asked.await.map_err(|rpc_error| {
                 let why = rpc_error.text.clone();
                 if rpc_error.was_never_sent() {

@@ -180,9 +180,9 @@ impl Store {
     pub async fn commit_noop(&self, term: u64) -> Result<(), Error> {
         let nothing = Proposal { changes: Vec::new(), at: self.clock.now(), fence: Some(term) };
         let version = self.proposer.propose(nothing).await?;
-        let shown = tokio::time::timeout(APPLY_TIMEOUT, self.replica.reached(version)).await;
+        let applied = tokio::time::timeout(APPLY_TIMEOUT, self.replica.reached(version)).await;
         let waited_ms = u64::try_from(APPLY_TIMEOUT.as_millis()).unwrap_or(u64::MAX);
-        shown.map_err(|_| ProposeError::Late { waited_ms }.into())
+        applied.map_err(|_| ProposeError::Late { waited_ms }.into())
     }
 
     async fn propose(&self, tx: Tx, fence: Option<u64>) -> Result<(), Error> {

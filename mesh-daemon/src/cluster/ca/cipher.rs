@@ -153,7 +153,7 @@ impl Cipher {
         out.extend_from_slice(&counter.to_be_bytes());
         let mut body = value.to_vec();
         ring.sealing
-            .seal_in_place_append_tag(nonce(counter), bound(&out, context), &mut body)
+            .seal_in_place_append_tag(nonce(counter), associated_data(&out, context), &mut body)
             .map_err(|_| CipherError::Damaged)?;
         out.append(&mut body);
         Ok(out)
@@ -169,7 +169,7 @@ impl Cipher {
         let (named, body) = sealed.split_at(HEAD);
         let mut body = body.to_vec();
         let opened = key
-            .open_in_place(nonce(head.counter), bound(named, context), &mut body)
+            .open_in_place(nonce(head.counter), associated_data(named, context), &mut body)
             .map_err(|_| CipherError::Damaged)?
             .len();
         body.truncate(opened);
@@ -222,7 +222,7 @@ impl Head {
 }
 
 /// The associated data: header and context.
-fn bound(head: &[u8], context: &[u8]) -> Aad<Vec<u8>> {
+fn associated_data(head: &[u8], context: &[u8]) -> Aad<Vec<u8>> {
     Aad::from([head, context].concat())
 }
 

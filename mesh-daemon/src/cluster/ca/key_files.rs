@@ -15,7 +15,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::cipher::{CipherError, DataKey, MAX_DATA_KEYS};
 use super::peer::{Peer, PeerError};
-use super::root::{certificates, normal};
+use super::root::{canonical_pem, certificates};
 use super::unlock::{UnlockError, UnlockKey};
 use crate::atomic_file;
 
@@ -125,7 +125,7 @@ impl Keys {
     }
 
     /// Whether the private key matches the leaf certificate.
-    pub(in crate::cluster) fn belong_together(&self) -> bool {
+    pub(in crate::cluster) fn key_matches_certificate(&self) -> bool {
         let Ok(key) = KeyPair::from_pkcs8_pem_and_sign_algo(&self.key, &PKCS_ECDSA_P256_SHA256) else {
             return false;
         };
@@ -144,7 +144,7 @@ impl Keys {
         for key in &self.data_keys {
             blocks.push(Pem::new(DATA_KEY, [&key.bytes()[..], &key.id().to_be_bytes()[..]].concat()));
         }
-        Ok(normal(&blocks))
+        Ok(canonical_pem(&blocks))
     }
 
     fn from_blocks(chain: Vec<Pem>, secrets: &[Pem]) -> Result<Self, &'static str> {
@@ -152,11 +152,11 @@ impl Keys {
         let data_keys: Option<Vec<_>> =
             secrets.iter().filter(|block| block.tag() == DATA_KEY).map(|block| data_key(block.contents())).collect();
         let keys = Self {
-            chain: normal(&chain),
-            key: normal(std::slice::from_ref(key)),
+            chain: canonical_pem(&chain),
+            key: canonical_pem(std::slice::from_ref(key)),
             data_keys: data_keys.ok_or("a data key in it is damaged")?,
         };
-        if !keys.belong_together() {
+        if !keys.key_matches_certificate() {
             return Err("its private key does not belong to its certificate");
         }
         Ok(keys)
@@ -241,7 +241,7 @@ impl NodeFiles {
     pub fn save(&self, keys: &Keys, lock: Option<&UnlockKey>) -> Result<(), KeyFileError> {
         let path = self.folder.join(NODE_FILE);
         let damaged = |what| KeyFileError::Damaged { path: path.clone(), what };
-        if !keys.belong_together() {
+        if !keys.key_matches_certificate() {
             return Err(damaged("the new private key does not match the certificate"));
         }
         let secrets = keys.secrets().map_err(damaged)?;
@@ -249,7 +249,7 @@ impl NodeFiles {
             None => secrets,
             Some(lock) => {
                 let sealed = lock.seal(secrets.as_bytes()).map_err(KeyFileError::Seal)?;
-                normal(&[Pem::new(SEALED_KEYS, sealed)])
+                canonical_pem(&[Pem::new(SEALED_KEYS, sealed)])
             }
         };
         self.replace(&path, &format!("{}{secrets}", keys.chain))
@@ -270,7 +270,7 @@ impl NodeFiles {
         };
         let what = "it contains data other than certificates";
         let roots = certificates(text).ok_or(KeyFileError::Version { path, what })?;
-        Ok(Some(normal(&roots)))
+        Ok(Some(canonical_pem(&roots)))
     }
 
     /// Saves the trusted roots.
@@ -282,7 +282,7 @@ impl NodeFiles {
         let Some(roots) = certificates(roots) else {
             return Err(KeyFileError::Damaged { path, what: "the new roots are not certificates" });
         };
-        self.replace(&path, &normal(&roots))
+        self.replace(&path, &canonical_pem(&roots))
     }
 
     /// Deletes both files, when the node leaves the swarm.

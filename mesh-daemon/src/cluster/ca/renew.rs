@@ -10,9 +10,9 @@ const EARLIEST: f64 = 0.5;
 const LATEST: f64 = 0.8;
 
 /// When to renew a certificate. `jitter` is a random number from 0 to 1, drawn once per certificate.
-pub fn renew_at(own: &Peer, chance: f64) -> SystemTime {
+pub fn renew_at(own: &Peer, jitter: f64) -> SystemTime {
     let validity = own.not_after.duration_since(own.not_before).unwrap_or_default();
-    own.not_before + validity.mul_f64(EARLIEST + (LATEST - EARLIEST) * chance.clamp(0.0, 1.0))
+    own.not_before + validity.mul_f64(EARLIEST + (LATEST - EARLIEST) * jitter.clamp(0.0, 1.0))
 }
 
 /// Exponential backoff after `failed` attempts: from a second to a minute.

@@ -111,7 +111,7 @@ impl Root {
         let not_after = time(parsed.validity().not_after.timestamp());
         let issuer = Issuer::from_ca_cert_der(&block.contents().into(), key)
             .map_err(|_| RootError::Certificate("not a CA certificate"))?;
-        Ok(Self { certificate: normal(&[block]), key_id, name, not_after, issuer })
+        Ok(Self { certificate: canonical_pem(&[block]), key_id, name, not_after, issuer })
     }
 
     /// The certificate, PEM.
@@ -187,7 +187,7 @@ pub fn root_digest(pem: &str) -> RootDigest {
 }
 
 /// Canonical PEM: lines of 64 characters with LF endings. Digests are computed over this form.
-pub(super) fn normal(blocks: &[pem::Pem]) -> String {
+pub(super) fn canonical_pem(blocks: &[pem::Pem]) -> String {
     pem::encode_many_config(blocks, pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF))
 }
 

@@ -117,7 +117,7 @@ pub(super) enum ReceiveOutcome {
 /// The broadcasts of all nodes, including this one.
 #[derive(Debug, Default)]
 pub(super) struct Broadcasts {
-    said: HashMap<NodeKey, OriginLog>,
+    origins: HashMap<NodeKey, OriginLog>,
     count: usize,
     /// Grows with every change.
     changes: u64,
@@ -134,49 +134,49 @@ impl Broadcasts {
             return ReceiveOutcome::Refused;
         }
         let full = self.count >= MAX_BROADCASTS;
-        let room = self.said.len() < MAX_MEMBERS || self.said.contains_key(&broadcast.origin);
+        let room = self.origins.len() < MAX_MEMBERS || self.origins.contains_key(&broadcast.origin);
         if full || !room {
             return ReceiveOutcome::Refused;
         }
-        let said = self.said.entry(broadcast.origin).or_default();
-        if broadcast.boot_id < said.boot_id {
+        let log = self.origins.entry(broadcast.origin).or_default();
+        if broadcast.boot_id < log.boot_id {
             return ReceiveOutcome::Known;
         }
-        self.count -= said.count();
-        if broadcast.boot_id > said.boot_id {
-            *said = OriginLog { boot_id: broadcast.boot_id, ..OriginLog::default() };
+        self.count -= log.count();
+        if broadcast.boot_id > log.boot_id {
+            *log = OriginLog { boot_id: broadcast.boot_id, ..OriginLog::default() };
         }
-        let heard = said.receive(broadcast, now);
-        self.count += said.count();
-        self.changes += u64::from(heard == ReceiveOutcome::New);
-        heard
+        let outcome = log.receive(broadcast, now);
+        self.count += log.count();
+        self.changes += u64::from(outcome == ReceiveOutcome::New);
+        outcome
     }
 
     /// Advances to a peer's watermarks, after the peer has sent the missing broadcasts.
     pub(super) fn complete(&mut self, marks: &[Watermark]) {
         for mark in marks {
-            if !self.said.contains_key(&mark.origin) && self.said.len() >= MAX_MEMBERS {
+            if !self.origins.contains_key(&mark.origin) && self.origins.len() >= MAX_MEMBERS {
                 continue;
             }
-            let said = self.said.entry(mark.origin).or_default();
-            if mark.boot_id > said.boot_id {
-                self.count -= said.count();
-                *said = OriginLog { boot_id: mark.boot_id, ..OriginLog::default() };
+            let log = self.origins.entry(mark.origin).or_default();
+            if mark.boot_id > log.boot_id {
+                self.count -= log.count();
+                *log = OriginLog { boot_id: mark.boot_id, ..OriginLog::default() };
             }
-            if mark.boot_id == said.boot_id {
-                said.complete = said.complete.max(mark.complete);
-                said.advance();
+            if mark.boot_id == log.boot_id {
+                log.complete = log.complete.max(mark.complete);
+                log.advance();
             }
         }
     }
 
     pub(super) fn watermarks(&self) -> Vec<Watermark> {
-        let mark = |(origin, said): (&NodeKey, &OriginLog)| Watermark {
+        let mark = |(origin, log): (&NodeKey, &OriginLog)| Watermark {
             origin: *origin,
-            boot_id: said.boot_id,
-            complete: said.complete,
+            boot_id: log.boot_id,
+            complete: log.complete,
         };
-        self.said.iter().map(mark).collect()
+        self.origins.iter().map(mark).collect()
     }
 
     /// The broadcasts that a peer with these watermarks lacks, and its watermarks after receiving them. Returns at most
@@ -185,54 +185,54 @@ impl Broadcasts {
         let has: HashMap<NodeKey, (u64, u32)> =
             marks.iter().map(|mark| (mark.origin, (mark.boot_id, mark.complete))).collect();
         let (mut broadcasts, mut reached) = (Vec::new(), Vec::new());
-        for (origin, said) in &self.said {
+        for (origin, log) in &self.origins {
             let after = match has.get(origin) {
-                Some((boot_id, _)) if *boot_id > said.boot_id => continue,
-                Some((boot_id, complete)) if *boot_id == said.boot_id => *complete,
+                Some((boot_id, _)) if *boot_id > log.boot_id => continue,
+                Some((boot_id, complete)) if *boot_id == log.boot_id => *complete,
                 Some(_) | None => 0,
             };
             let before = broadcasts.len();
-            broadcasts.extend(said.after(*origin, after));
+            broadcasts.extend(log.after(*origin, after));
             if broadcasts.len() > limit {
                 broadcasts.truncate(before);
                 break;
             }
-            reached.push(Watermark { origin: *origin, boot_id: said.boot_id, complete: said.complete });
+            reached.push(Watermark { origin: *origin, boot_id: log.boot_id, complete: log.complete });
         }
         (broadcasts, reached)
     }
 
     /// Drops expired tombstones.
     pub(super) fn expire(&mut self, now: Duration) {
-        for said in self.said.values_mut() {
-            let before = said.gone.len();
-            said.gone.retain(|_, (_, at)| now.saturating_sub(*at) < REMOVED_TASK_TTL);
-            self.count -= before - said.gone.len();
-            self.changes += u64::from(before != said.gone.len());
+        for log in self.origins.values_mut() {
+            let before = log.gone.len();
+            log.gone.retain(|_, (_, at)| now.saturating_sub(*at) < REMOVED_TASK_TTL);
+            self.count -= before - log.gone.len();
+            self.changes += u64::from(before != log.gone.len());
         }
     }
 
     pub(super) fn forget(&mut self, origin: NodeKey) {
-        if let Some(said) = self.said.remove(&origin) {
-            self.count -= said.count();
+        if let Some(log) = self.origins.remove(&origin) {
+            self.count -= log.count();
             self.changes += 1;
         }
     }
 
     pub(super) fn removed_tasks(&self) -> RemovedTasks {
-        let of = |(origin, said): (&NodeKey, &OriginLog)| {
+        let of = |(origin, log): (&NodeKey, &OriginLog)| {
             let origin = *origin;
-            said.gone.values().map(move |(task, _)| (*task, origin)).collect::<Vec<_>>()
+            log.gone.values().map(move |(task, _)| (*task, origin)).collect::<Vec<_>>()
         };
-        self.said.iter().flat_map(of).collect()
+        self.origins.iter().flat_map(of).collect()
     }
 
     pub(super) fn is_draining(&self, node: NodeKey) -> bool {
-        self.said.get(&node).and_then(|said| said.draining).is_some_and(|(_, draining)| draining)
+        self.origins.get(&node).and_then(|log| log.draining).is_some_and(|(_, draining)| draining)
     }
 
     pub(super) fn metadata(&self, node: NodeKey) -> Arc<[u8]> {
-        let metadata = self.said.get(&node).and_then(|said| said.metadata.as_ref());
+        let metadata = self.origins.get(&node).and_then(|log| log.metadata.as_ref());
         metadata.map_or_else(|| Arc::from([]), |(_, bytes)| Arc::clone(bytes))
     }
 }

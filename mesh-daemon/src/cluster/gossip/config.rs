@@ -108,8 +108,8 @@ impl Timing {
 
     /// The announce interval for a cluster size, scaled to keep the cluster-wide rate about constant.
     pub(super) fn announce_among(&self, members: usize) -> Duration {
-        const AT_ONCE: usize = 32;
-        let share = u32::try_from(members / AT_ONCE).unwrap_or(u32::MAX).max(1);
+        const ANNOUNCERS_PER_INTERVAL: usize = 32;
+        let share = u32::try_from(members / ANNOUNCERS_PER_INTERVAL).unwrap_or(u32::MAX).max(1);
         self.announce_interval.saturating_mul(share)
     }
 

@@ -144,18 +144,18 @@ pub(super) struct PacketCipher {
     ring: KeyRing,
     sealing: LessSafeKey,
     counter: u64,
-    heard: HashMap<NodeKey, SenderState>,
+    senders: HashMap<NodeKey, SenderState>,
 }
 
 impl PacketCipher {
     /// # Errors
     ///
     /// The first key of the ring cannot be used.
-    pub(super) fn new(me: LocalIdentity, ring: KeyRing, chance: &mut impl Rng) -> Result<Self, KeyRingError> {
-        let me = SenderId { node: me.node, boot_id: me.boot_id, salt: chance.next_u32() };
+    pub(super) fn new(me: LocalIdentity, ring: KeyRing, rng: &mut impl Rng) -> Result<Self, KeyRingError> {
+        let me = SenderId { node: me.node, boot_id: me.boot_id, salt: rng.next_u32() };
         let first = ring.keys.first().ok_or(KeyRingError::Empty)?;
         let sealing = derive(first, me).ok_or(KeyRingError::Empty)?;
-        Ok(Self { me, ring, sealing, counter: 0, heard: HashMap::new() })
+        Ok(Self { me, ring, sealing, counter: 0, senders: HashMap::new() })
     }
 
     /// Replaces the ring. Only the new ring's keys are accepted from now on.
@@ -165,14 +165,14 @@ impl PacketCipher {
         };
         self.sealing = sealing;
         self.ring = ring;
-        for heard in self.heard.values_mut() {
+        for sender in self.senders.values_mut() {
             // A key number may be reused for another secret.
-            heard.keys.clear();
+            sender.keys.clear();
         }
     }
 
     pub(super) fn forget(&mut self, node: NodeKey) {
-        self.heard.remove(&node);
+        self.senders.remove(&node);
     }
 
     /// Encrypts a message. Never returns None for less than a gigabyte.
@@ -205,40 +205,40 @@ impl PacketCipher {
             text.truncate(length);
             Some(text)
         };
-        if let Some(heard) = self.heard.get_mut(&sender_id.node).filter(|heard| heard.sender_id == sender_id) {
-            if !heard.window.is_new(counter) {
+        if let Some(sender) = self.senders.get_mut(&sender_id.node).filter(|sender| sender.sender_id == sender_id) {
+            if !sender.window.is_new(counter) {
                 return Err(Rejected::Replayed);
             }
-            if !heard.keys.iter().any(|(known, _)| *known == number) {
-                heard.keys.push((number, derive(key, sender_id).ok_or(Rejected::Forged)?));
+            if !sender.keys.iter().any(|(known, _)| *known == number) {
+                sender.keys.push((number, derive(key, sender_id).ok_or(Rejected::Forged)?));
             }
-            let with = heard.keys.iter().find(|(known, _)| *known == number).ok_or(Rejected::UnknownKey)?;
+            let with = sender.keys.iter().find(|(known, _)| *known == number).ok_or(Rejected::UnknownKey)?;
             let text = open(&with.1).ok_or(Rejected::Forged)?;
-            heard.window.mark(counter);
-            heard.at = now;
+            sender.window.mark(counter);
+            sender.at = now;
             return Ok((sender_id.node, text));
         }
         let with = derive(key, sender_id).ok_or(Rejected::Forged)?;
         // Authenticate before storing any state for the sender.
         let text = open(&with).ok_or(Rejected::Forged)?;
-        if self.heard.get(&sender_id.node).is_some_and(|heard| heard.sender_id.boot_id >= sender_id.boot_id) {
+        if self.senders.get(&sender_id.node).is_some_and(|sender| sender.sender_id.boot_id >= sender_id.boot_id) {
             return Err(Rejected::Replayed);
         }
         self.evict_oldest(sender_id.node);
         let mut window = ReplayWindow::default();
         window.mark(counter);
-        self.heard.insert(sender_id.node, SenderState { sender_id, keys: vec![(number, with)], window, at: now });
+        self.senders.insert(sender_id.node, SenderState { sender_id, keys: vec![(number, with)], window, at: now });
         Ok((sender_id.node, text))
     }
 
     /// Evicts the least recently seen sender if the table is full.
     fn evict_oldest(&mut self, node: NodeKey) {
-        if self.heard.len() < MAX_MEMBERS || self.heard.contains_key(&node) {
+        if self.senders.len() < MAX_MEMBERS || self.senders.contains_key(&node) {
             return;
         }
-        let silent = self.heard.iter().min_by_key(|(_, heard)| heard.at).map(|(node, _)| *node);
+        let silent = self.senders.iter().min_by_key(|(_, sender)| sender.at).map(|(node, _)| *node);
         if let Some(silent) = silent {
-            self.heard.remove(&silent);
+            self.senders.remove(&silent);
         }
     }
 }

@@ -255,7 +255,7 @@ impl Endpoint {
                 Ok((length, _)) => self.shared.detector().receive(&packet[..length], self.shared.now()),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 // An ICMP error for an earlier packet. Failure detection is left to the detector.
-                Err(error) if is_of_a_peer(&error) => {}
+                Err(error) if is_peer_error(&error) => {}
                 Err(source) => return Err(self.broken(source)),
             }
         }
@@ -297,12 +297,12 @@ impl Endpoint {
     fn accept(&self, accepted: io::Result<(TcpStream, SocketAddr)>, served: &mut JoinSet<()>) {
         match accepted {
             Ok((stream, from)) => {
-                let Some(place) = self.handshakes.admit(from.ip()) else {
+                let Some(permit) = self.handshakes.admit(from.ip()) else {
                     return tracing::debug!(%from, "membership: push/pull refused: too many connections");
                 };
                 let shared = Arc::clone(&self.shared);
                 served.spawn(async move {
-                    finish(place.run(EXCHANGE_TIMEOUT, serve(&shared, stream)).await, from, &shared)
+                    finish(permit.run(EXCHANGE_TIMEOUT, serve(&shared, stream)).await, from, &shared)
                 });
             }
             Err(error) => {
@@ -323,14 +323,14 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 fn publish<T: PartialEq>(to: &watch::Sender<Arc<T>>, value: Arc<T>) {
-    to.send_if_modified(|shown| {
-        let changed = !Arc::ptr_eq(shown, &value);
-        *shown = value;
+    to.send_if_modified(|published| {
+        let changed = !Arc::ptr_eq(published, &value);
+        *published = value;
         changed
     });
 }
 
-fn is_of_a_peer(error: &io::Error) -> bool {
+fn is_peer_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, HostUnreachable, Interrupted, NetworkUnreachable};
     matches!(error.kind(), ConnectionRefused | ConnectionReset | HostUnreachable | NetworkUnreachable | Interrupted)
 }

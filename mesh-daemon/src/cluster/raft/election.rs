@@ -29,7 +29,7 @@ struct LeaderContact {
     longest: Duration,
     /// Whether the deadline was extended since the last heartbeat. Allowed once, or a machine that always stalls would
     /// never start an election.
-    is_excused: bool,
+    is_extended: bool,
 }
 
 impl ElectionTimeout {
@@ -39,53 +39,53 @@ impl ElectionTimeout {
 
     /// Records a message from the leader of `term`.
     pub(super) fn record_contact(&self, term: u64) {
-        let (now, mut heard) = (Instant::now(), self.contact());
-        if term < heard.term {
+        let (now, mut contact) = (Instant::now(), self.contact());
+        if term < contact.term {
             return;
         }
-        let pause = heard.last.replace(now).map_or(Duration::ZERO, |last| now - last);
-        heard.longest = (heard.longest - heard.longest / DECAY).max(pause.min(MAX_TIMEOUT / 2));
-        (heard.term, heard.is_excused) = (term, false);
+        let pause = contact.last.replace(now).map_or(Duration::ZERO, |last| now - last);
+        contact.longest = (contact.longest - contact.longest / DECAY).max(pause.min(MAX_TIMEOUT / 2));
+        (contact.term, contact.is_extended) = (term, false);
     }
 
     /// Raises the timeout after this manager lost leadership while alive.
     fn record_deposed(&self) {
-        let mut heard = self.contact();
-        heard.longest = heard.longest.max(MAX_TIMEOUT / 2);
+        let mut contact = self.contact();
+        contact.longest = contact.longest.max(MAX_TIMEOUT / 2);
     }
 
     /// Whether the leader has been silent for too long, or there was none yet.
-    fn has_expired(&self, least: Duration) -> bool {
-        let heard = self.contact();
-        let most = (2 * heard.longest).clamp(least, MAX_TIMEOUT.max(least));
-        heard.last.is_none_or(|last| last.elapsed() > most)
+    fn has_expired(&self, min_timeout: Duration) -> bool {
+        let contact = self.contact();
+        let most = (2 * contact.longest).clamp(min_timeout, MAX_TIMEOUT.max(min_timeout));
+        contact.last.is_none_or(|last| last.elapsed() > most)
     }
 
     /// Restarts the timeout after a stall of this process, since heartbeats may still be queued.
     fn extend_deadline(&self) {
-        let mut heard = self.contact();
-        if !heard.is_excused && heard.last.is_some() {
-            (heard.last, heard.is_excused) = (Some(Instant::now()), true);
+        let mut contact = self.contact();
+        if !contact.is_extended && contact.last.is_some() {
+            (contact.last, contact.is_extended) = (Some(Instant::now()), true);
         }
     }
 
     /// Enables or disables openraft's elections, once per heartbeat interval.
-    pub(super) async fn gate_elections(self: Arc<Self>, engine: Engine, heartbeat: Duration, least: Duration) {
-        let mut pulse = tokio::time::interval(heartbeat);
-        pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    pub(super) async fn gate_elections(self: Arc<Self>, engine: Engine, heartbeat: Duration, min_timeout: Duration) {
+        let mut ticks = tokio::time::interval(heartbeat);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut before, mut led) = (Instant::now(), false);
         loop {
-            pulse.tick().await;
+            ticks.tick().await;
             let leads = engine.metrics().borrow_watched().state == ServerState::Leader;
             if led && !leads {
                 self.record_deposed();
             }
             led = leads;
-            if before.elapsed() > least {
+            if before.elapsed() > min_timeout {
                 self.extend_deadline();
             }
             before = Instant::now();
-            engine.runtime_config().elect(self.has_expired(least));
+            engine.runtime_config().elect(self.has_expired(min_timeout));
         }
     }
 }

@@ -22,7 +22,7 @@ pub(super) trait Encode: Sized {
     fn to_encoded(&self) -> Self::As;
 
     /// Fails with a reason if the encoded value is invalid.
-    fn from_encoded(written: Self::As) -> Result<Self, String>;
+    fn from_encoded(encoded: Self::As) -> Result<Self, String>;
 }
 
 pub(super) fn serialize<T: Encode, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
@@ -159,11 +159,11 @@ impl Encode for SnapshotMeta {
         EncodedSnapshotMeta { last_log_id: self.last_log_id.to_encoded(), last_membership, snapshot_id: String::new() }
     }
 
-    fn from_encoded(written: EncodedSnapshotMeta) -> Result<Self, String> {
-        let EncodedStoredMembership { log_id, membership } = written.last_membership;
+    fn from_encoded(encoded: EncodedSnapshotMeta) -> Result<Self, String> {
+        let EncodedStoredMembership { log_id, membership } = encoded.last_membership;
         let last_membership =
             StoredMembership::new(Option::from_encoded(log_id)?, Membership::from_encoded(membership)?);
-        Ok(Self { last_log_id: Option::from_encoded(written.last_log_id)?, last_membership })
+        Ok(Self { last_log_id: Option::from_encoded(encoded.last_log_id)?, last_membership })
     }
 }
 
@@ -187,12 +187,12 @@ impl Encode for AppendEntriesRequest<Types> {
         }
     }
 
-    fn from_encoded(written: EncodedAppend) -> Result<Self, String> {
+    fn from_encoded(encoded: EncodedAppend) -> Result<Self, String> {
         Ok(Self {
-            vote: Vote::from_encoded(written.vote)?,
-            prev_log_id: Option::from_encoded(written.prev_log_id)?,
-            entries: written.entries.into_iter().map(Entry::from_encoded).collect::<Result<_, _>>()?,
-            leader_commit: Option::from_encoded(written.leader_commit)?,
+            vote: Vote::from_encoded(encoded.vote)?,
+            prev_log_id: Option::from_encoded(encoded.prev_log_id)?,
+            entries: encoded.entries.into_iter().map(Entry::from_encoded).collect::<Result<_, _>>()?,
+            leader_commit: Option::from_encoded(encoded.leader_commit)?,
         })
     }
 }
@@ -217,8 +217,8 @@ impl Encode for AppendEntriesResponse<Types> {
         }
     }
 
-    fn from_encoded(written: EncodedAppendResponse) -> Result<Self, String> {
-        Ok(match written {
+    fn from_encoded(encoded: EncodedAppendResponse) -> Result<Self, String> {
+        Ok(match encoded {
             EncodedAppendResponse::Success => Self::Success,
             EncodedAppendResponse::PartialSuccess(last) => Self::PartialSuccess(Option::from_encoded(last)?),
             EncodedAppendResponse::Conflict => Self::Conflict,
@@ -330,8 +330,8 @@ impl Encode for TransferLeaderResponse<Types> {
         })
     }
 
-    fn from_encoded(written: Self::As) -> Result<Self, String> {
-        Ok(match written {
+    fn from_encoded(encoded: Self::As) -> Result<Self, String> {
+        Ok(match encoded {
             Ok(()) => Ok(()),
             Err(EncodedTransferError::VoteChanged { expected, actual }) => {
                 let (expected, actual) = (Vote::from_encoded(expected)?, Vote::from_encoded(actual)?);
@@ -352,8 +352,8 @@ impl<T: Encode> Encode for Option<T> {
         self.as_ref().map(T::to_encoded)
     }
 
-    fn from_encoded(written: Self::As) -> Result<Self, String> {
-        written.map(T::from_encoded).transpose()
+    fn from_encoded(encoded: Self::As) -> Result<Self, String> {
+        encoded.map(T::from_encoded).transpose()
     }
 }
 
@@ -366,8 +366,8 @@ macro_rules! encode_as_is {
                 *self
             }
 
-            fn from_encoded(written: Self) -> Result<Self, String> {
-                Ok(written)
+            fn from_encoded(encoded: Self) -> Result<Self, String> {
+                Ok(encoded)
             }
         }
     )* };

@@ -44,7 +44,7 @@ impl Epoch {
 
     /// Persists a new epoch.
     pub(super) async fn begin(&self, number: u64) -> std::io::Result<()> {
-        self.storage.run(move |file| file.write(|pages| pages.put_metadata(EPOCH, &number))).await?;
+        self.storage.run(move |file| file.write(|tx| tx.put_metadata(EPOCH, &number))).await?;
         self.number.store(number, Ordering::Release);
         Ok(())
     }

@@ -85,15 +85,15 @@ pub(super) struct Inner {
     pub(super) replica: Replica,
     pub(super) storage: Storage,
     pub(super) timing: Timing,
-    pub(super) room: Semaphore,
-    pub(super) arriving: tokio::sync::Mutex<Option<IncomingSnapshot>>,
+    pub(super) proposal_slots: Semaphore,
+    pub(super) incoming_snapshot: tokio::sync::Mutex<Option<IncomingSnapshot>>,
     /// Write-locked while a snapshot is installed, read-locked while entries are appended.
     pub(super) installing: tokio::sync::RwLock<()>,
     /// Held during a disk health check.
     pub(super) syncing: Arc<tokio::sync::Mutex<()>>,
     pub(super) election_timeout: Arc<ElectionTimeout>,
     /// The election gate and log compaction; aborted on drop.
-    _watching: JoinSet<()>,
+    _background: JoinSet<()>,
 }
 
 impl Raft {
@@ -113,18 +113,22 @@ impl Raft {
         let epoch = Arc::new(Epoch::open(storage.clone())?);
         let client = RpcClient { me: id, epoch, transport, metrics: Arc::default() };
         let config = Arc::new(configured(&timing)?);
-        storage.begin(true);
+        storage.set_starting(true);
         let engine = Engine::new(id, config, client.clone(), Log::new(storage.clone()), machine).await;
-        storage.begin(false);
+        storage.set_starting(false);
         let engine = engine.map_err(|error| match storage.full() {
             Some(full) => StartError::Storage(full),
             None => StartError::Engine(error.to_string()),
         })?;
         client.metrics.get_or_init(|| engine.metrics());
-        let (room, arriving) = (Semaphore::new(MAX_PENDING), tokio::sync::Mutex::new(None));
-        let (election_timeout, mut watching) = (Arc::new(ElectionTimeout::default()), JoinSet::new());
-        watching.spawn(Arc::clone(&election_timeout).gate_elections(engine.clone(), timing.heartbeat, timing.election));
-        watching.spawn(purge::compact_when_large(engine.clone(), storage.clone(), replica.clone()));
+        let (proposal_slots, incoming_snapshot) = (Semaphore::new(MAX_PENDING), tokio::sync::Mutex::new(None));
+        let (election_timeout, mut background) = (Arc::new(ElectionTimeout::default()), JoinSet::new());
+        background.spawn(Arc::clone(&election_timeout).gate_elections(
+            engine.clone(),
+            timing.heartbeat,
+            timing.election,
+        ));
+        background.spawn(purge::compact_when_large(engine.clone(), storage.clone(), replica.clone()));
         let inner = Inner {
             id,
             engine,
@@ -132,12 +136,12 @@ impl Raft {
             replica,
             storage,
             timing,
-            room,
-            arriving,
+            proposal_slots,
+            incoming_snapshot,
             installing: Default::default(),
             syncing: Arc::default(),
             election_timeout,
-            _watching: watching,
+            _background: background,
         };
         Ok(Self { inner: Arc::new(inner) })
     }
@@ -230,10 +234,10 @@ pub struct Follower {
 
 impl Follower {
     pub(super) fn all(metrics: &RaftMetrics<Types>) -> BTreeMap<RaftId, Self> {
-        let heard = |id: &RaftId| metrics.heartbeat.as_ref()?.get(id)?.as_ref().map(|at| at.elapsed());
+        let silence = |id: &RaftId| metrics.heartbeat.as_ref()?.get(id)?.as_ref().map(|at| at.elapsed());
         let matched = metrics.replication.iter().flatten();
         let follower = |(id, log_id): (&RaftId, &Option<super::types::LogId>)| {
-            (*id, Self { matched: log_id.map(|log_id| log_id.index), silent: heard(id) })
+            (*id, Self { matched: log_id.map(|log_id| log_id.index), silent: silence(id) })
         };
         matched.filter(|(id, _)| **id != metrics.id).map(follower).collect()
     }

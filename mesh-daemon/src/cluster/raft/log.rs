@@ -82,12 +82,12 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
-        self.storage.run(move |file| file.write(|pages| pages.put_metadata(VOTE, &vote))).await
+        self.storage.run(move |file| file.write(|tx| tx.put_metadata(VOTE, &vote))).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         // No fsync: after a crash the leader sends the commit index again.
-        self.storage.run(move |file| file.write_later(|pages| pages.put_metadata(COMMITTED, &committed))).await
+        self.storage.run(move |file| file.write_later(|tx| tx.put_metadata(COMMITTED, &committed))).await
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
@@ -101,7 +101,7 @@ impl RaftLogStorage<Types> for Log {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let write = move |file: &super::storage::File| {
-            file.write(|pages| entries.iter().try_for_each(|entry| pages.put_entry(entry.log_id.index, entry)))
+            file.write(|tx| entries.iter().try_for_each(|entry| tx.put_entry(entry.log_id.index, entry)))
         };
         self.storage.run(write).await?;
         callback.io_completed(Ok(()));
@@ -110,14 +110,14 @@ impl RaftLogStorage<Types> for Log {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let first = last.map_or(0, |last| last.index + 1);
-        self.storage.run(move |file| file.write(|pages| pages.truncate_from(first))).await
+        self.storage.run(move |file| file.write(|tx| tx.truncate_from(first))).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         let purge = move |file: &super::storage::File| {
-            file.write(|pages| {
-                pages.put_metadata(PURGED, &log_id)?;
-                pages.purge_to(log_id.index)
+            file.write(|tx| {
+                tx.put_metadata(PURGED, &log_id)?;
+                tx.purge_to(log_id.index)
             })
         };
         self.storage.run(purge).await

@@ -31,7 +31,8 @@ pub(super) enum LeaderReply {
 impl Proposer for Raft {
     fn propose(&self, proposal: Proposal) -> Pending<'_, Result<Version, ProposeError>> {
         Box::pin(async move {
-            let _room = self.inner.room.try_acquire().map_err(|_| ProposeError::Overloaded { limit: MAX_PENDING })?;
+            let _permit =
+                self.inner.proposal_slots.try_acquire().map_err(|_| ProposeError::Overloaded { limit: MAX_PENDING })?;
             let command = Command(proposal);
             let ask = || Request::Propose(command.clone());
             match self.with_deadline(self.call_leader(ask)).await? {

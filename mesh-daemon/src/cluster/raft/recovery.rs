@@ -129,14 +129,14 @@ fn begin(
     let alone = alone.map_err(|error| storage.file().damaged(error.to_string()))?;
     let last_membership = StoredMembership::new(Some(last), alone);
     let meta = SnapshotMeta { last_log_id: Some(last), last_membership };
-    storage.file().write(|pages| {
-        pages.truncate_from(0)?;
-        pages.put_snapshot(&bytes)?;
-        pages.put_metadata(SNAPSHOT_META, &meta)?;
-        pages.put_metadata(VOTE, &vote)?;
-        pages.put_metadata(PURGED, &last)?;
-        pages.put_metadata(COMMITTED, &Some(last))?;
-        pages.put_metadata(EPOCH, &epoch)
+    storage.file().write(|tx| {
+        tx.truncate_from(0)?;
+        tx.put_snapshot(&bytes)?;
+        tx.put_metadata(SNAPSHOT_META, &meta)?;
+        tx.put_metadata(VOTE, &vote)?;
+        tx.put_metadata(PURGED, &last)?;
+        tx.put_metadata(COMMITTED, &Some(last))?;
+        tx.put_metadata(EPOCH, &epoch)
     })?;
     Ok(())
 }

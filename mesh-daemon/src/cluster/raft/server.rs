@@ -102,27 +102,27 @@ impl Raft {
 
     /// Receives a snapshot chunk. Chunks must come in order from one leader; otherwise the transfer restarts.
     async fn receive_chunk(&self, from: RaftId, chunk: SnapshotChunk) -> Reply {
-        let mut arriving = self.inner.arriving.lock().await;
+        let mut incoming_snapshot = self.inner.incoming_snapshot.lock().await;
         let SnapshotChunk { vote, meta, offset, bytes, last } = chunk;
         if offset == 0 {
-            *arriving = Some(IncomingSnapshot { from, vote, meta, bytes: Vec::new() });
+            *incoming_snapshot = Some(IncomingSnapshot { from, vote, meta, bytes: Vec::new() });
         }
         let fits = |it: &&mut IncomingSnapshot| it.from == from && it.vote == vote && it.bytes.len() as u64 == offset;
-        let Some(snapshot) = arriving.as_mut().filter(fits) else {
+        let Some(snapshot) = incoming_snapshot.as_mut().filter(fits) else {
             return Reply::Failed("a snapshot chunk is missing".to_owned());
         };
         if snapshot.bytes.len() + bytes.0.len() > MAX_SNAPSHOT_BYTES {
-            *arriving = None;
+            *incoming_snapshot = None;
             return Reply::Failed(format!("the snapshot exceeds the limit of {MAX_SNAPSHOT_BYTES} bytes"));
         }
         snapshot.bytes.extend_from_slice(&bytes.0);
         if !last {
             return Reply::Piece;
         }
-        let Some(IncomingSnapshot { vote, meta, bytes, .. }) = arriving.take() else {
+        let Some(IncomingSnapshot { vote, meta, bytes, .. }) = incoming_snapshot.take() else {
             return Reply::Failed("a snapshot chunk is missing".to_owned());
         };
-        drop(arriving);
+        drop(incoming_snapshot);
         // openraft panics if a snapshot is queued while entries can be applied (its issue 2116), and loses track of a
         // log that extends beyond the snapshot. So first send it a heartbeat that commits the snapshot's last entry:
         // the reply comes when the queue is empty, and a log that has this entry is applied instead of the snapshot

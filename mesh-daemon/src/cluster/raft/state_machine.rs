@@ -135,9 +135,9 @@ async fn save_snapshot(storage: &Storage, meta: SnapshotMeta, bytes: Bytes) -> i
         if there.is_some_and(|there| there.last_log_id > meta.last_log_id) {
             return Ok(());
         }
-        file.write(|pages| {
-            pages.put_snapshot(&bytes)?;
-            pages.put_metadata(SNAPSHOT_META, &meta)
+        file.write(|tx| {
+            tx.put_snapshot(&bytes)?;
+            tx.put_metadata(SNAPSHOT_META, &meta)
         })
     };
     storage.run_large(write).await

@@ -77,10 +77,10 @@ impl RpcClient {
         member: &RaftMember,
         request: Request,
     ) -> Result<Reply, TransportError> {
-        self.send(target, member, self.written(member, request)?).await
+        self.send(target, member, self.encode(member, request)?).await
     }
 
-    fn written(&self, member: &RaftMember, request: Request) -> Result<Bytes, TransportError> {
+    fn encode(&self, member: &RaftMember, request: Request) -> Result<Bytes, TransportError> {
         let envelope = Envelope { epoch: self.epoch.get(), from: self.me, request };
         let unreached = |why: String| TransportError::Unreached { addr: member.addr.to_string(), why };
         serde_json::to_vec(&envelope).map(Bytes::from).map_err(|error| unreached(error.to_string()))
@@ -110,7 +110,7 @@ pub(super) struct PeerConnection {
 
 impl PeerConnection {
     async fn request(&self, request: Request, timeout: Duration) -> Result<Reply, RPCError<Types>> {
-        let envelope = self.client.written(&self.member, request).map_err(|error| unanswered(&error))?;
+        let envelope = self.client.encode(&self.member, request).map_err(|error| unanswered(&error))?;
         let timeout = timeout + Duration::from_secs(envelope.len() as u64 / MIN_LINK_BYTES_PER_S);
         let members = self.client.metrics.get().map(|metrics| Arc::clone(&metrics.borrow_watched().membership_config));
         let member = members.and_then(|now| now.membership().get_node(&self.target).copied()).unwrap_or(self.member);

@@ -15,9 +15,9 @@ fn incomplete(what: &str) -> RpcError {
 }
 
 impl From<AgentMessage> for proto::AgentMessage {
-    fn from(said: AgentMessage) -> Self {
+    fn from(message: AgentMessage) -> Self {
         use agent_message::Of;
-        let of = match said {
+        let of = match message {
             AgentMessage::Hello(Hello { description, session, version, fetches_payloads }) => {
                 Of::Hello(proto::Hello { description, session, version, fetches_payloads })
             }
@@ -34,9 +34,9 @@ impl From<AgentMessage> for proto::AgentMessage {
 impl TryFrom<proto::AgentMessage> for AgentMessage {
     type Error = RpcError;
 
-    fn try_from(said: proto::AgentMessage) -> Result<Self, RpcError> {
+    fn try_from(message: proto::AgentMessage) -> Result<Self, RpcError> {
         use agent_message::Of;
-        let Some(of) = said.of else { return Ok(Self::Unknown) };
+        let Some(of) = message.of else { return Ok(Self::Unknown) };
         Ok(match of {
             Of::Hello(proto::Hello { description, session, version, fetches_payloads }) => {
                 Self::Hello(Hello { description, session, version, fetches_payloads })
@@ -50,9 +50,9 @@ impl TryFrom<proto::AgentMessage> for AgentMessage {
 }
 
 impl From<ManagerMessage> for proto::ManagerMessage {
-    fn from(said: ManagerMessage) -> Self {
+    fn from(message: ManagerMessage) -> Self {
         use manager_message::Of;
-        let of = match said {
+        let of = match message {
             ManagerMessage::Welcome { session, heartbeat_ms } => Of::Welcome(proto::Welcome { session, heartbeat_ms }),
             ManagerMessage::Assignments { version, since, body } => {
                 Of::Assignments(proto::Assignments { version, since, body })
@@ -74,9 +74,9 @@ impl From<ManagerMessage> for proto::ManagerMessage {
 impl TryFrom<proto::ManagerMessage> for ManagerMessage {
     type Error = RpcError;
 
-    fn try_from(said: proto::ManagerMessage) -> Result<Self, RpcError> {
+    fn try_from(message: proto::ManagerMessage) -> Result<Self, RpcError> {
         use manager_message::Of;
-        let Some(of) = said.of else { return Ok(Self::Unknown) };
+        let Some(of) = message.of else { return Ok(Self::Unknown) };
         Ok(match of {
             Of::Welcome(proto::Welcome { session, heartbeat_ms }) => Self::Welcome { session, heartbeat_ms },
             Of::Assignments(proto::Assignments { version, since, body }) => Self::Assignments { version, since, body },

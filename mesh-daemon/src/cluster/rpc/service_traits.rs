@@ -22,7 +22,7 @@ pub trait Trust: Send + Sync {
     async fn root(&self) -> Result<Bytes, RpcError>;
 
     /// Issues a certificate, for a join or a renewal.
-    async fn issue(&self, asked: CertRequest) -> Result<IssuedCert, RpcError>;
+    async fn issue(&self, request: CertRequest) -> Result<IssuedCert, RpcError>;
 
     /// The status of a peer's certificate.
     async fn status(&self, from: Peer) -> Result<CertStatus, RpcError>;

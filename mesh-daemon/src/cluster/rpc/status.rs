@@ -118,18 +118,19 @@ impl RpcError {
 
 impl From<tonic::Status> for RpcError {
     fn from(status: tonic::Status) -> Self {
-        let said = CODES.iter().find(|(_, grpc, _)| *grpc == status.code()).map_or(Code::Unknown, |(code, ..)| *code);
+        let received =
+            CODES.iter().find(|(_, grpc, _)| *grpc == status.code()).map_or(Code::Unknown, |(code, ..)| *code);
         // A status from the peer has no source, so a source means that the connection was lost.
-        let lost = matches!(said, Code::Cancelled | Code::Unknown) && std::error::Error::source(&status).is_some();
-        let code = if lost { Code::Unavailable } else { said };
+        let lost = matches!(received, Code::Cancelled | Code::Unknown) && std::error::Error::source(&status).is_some();
+        let code = if lost { Code::Unavailable } else { received };
         // A local status says only "transport error"; its sources have the details.
         let mut text = status.message().to_owned();
         let (mut cause, mut unsent) = (std::error::Error::source(&status), false);
         while let Some(because) = cause {
             unsent |= because.is::<DialError>();
-            let said = because.to_string();
-            if !text.contains(&said) {
-                text = format!("{text}: {said}");
+            let detail = because.to_string();
+            if !text.contains(&detail) {
+                text = format!("{text}: {detail}");
             }
             cause = because.source();
         }

@@ -78,9 +78,9 @@ async fn a_manager_of_another_swarm_is_told_from_one_whose_root_has_changed() {
         let server = TlsAcceptor::from(theirs.server.clone()).accept(far);
         let client = TlsConnector::from(ours.client.clone()).connect(name, near);
         let (_, refused) = tokio::join!(server, client);
-        let said = explain(&refused.unwrap_err());
-        assert!(said.contains(wanted), "{said}");
-        assert_eq!(RpcError::new(Code::Unavailable, said).is_unknown_ca(), id == 1);
+        let message = explain(&refused.unwrap_err());
+        assert!(message.contains(wanted), "{message}");
+        assert_eq!(RpcError::new(Code::Unavailable, message).is_unknown_ca(), id == 1);
     }
 }
 

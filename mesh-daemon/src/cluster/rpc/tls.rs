@@ -234,12 +234,12 @@ impl ClientCertVerifier for AllowExpiredVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         let verified = self.0.verify_client_cert(end_entity, intermediates, now);
-        let has_ended = matches!(
+        let has_expired = matches!(
             verified,
             Err(rustls::Error::InvalidCertificate(CertificateError::Expired | CertificateError::ExpiredContext { .. }))
         );
         match Peer::from_certificate(end_entity) {
-            Ok(peer) if has_ended => {
+            Ok(peer) if has_expired => {
                 let end = peer.not_after.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
                 self.0.verify_client_cert(end_entity, intermediates, UnixTime::since_unix_epoch(end))
             }

@@ -226,12 +226,12 @@ impl Trust for Authority {
         Ok(Bytes::from(ca::roots(&self.registry.trusted()?.ca)))
     }
 
-    async fn issue(&self, asked: CertRequest) -> Result<IssuedCert, RpcError> {
-        match &asked.proof {
+    async fn issue(&self, request: CertRequest) -> Result<IssuedCert, RpcError> {
+        match &request.proof {
             JoinProof::Token { token, availability, data_path, format } => {
-                self.join(&asked.csr, (token, availability), (*data_path, *format), asked.from).await
+                self.join(&request.csr, (token, availability), (*data_path, *format), request.from).await
             }
-            JoinProof::Certificate(peer) => self.renew(&asked.csr, peer).await,
+            JoinProof::Certificate(peer) => self.renew(&request.csr, peer).await,
         }
     }
 

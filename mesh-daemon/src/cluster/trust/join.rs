@@ -80,9 +80,9 @@ pub async fn join(
     let (key, csr) = Keys::request().map_err(JoinError::Key)?;
     let mut last = JoinError::NoAddress;
     for address in addresses {
-        let asking =
+        let attempt =
             JoinAttempt { address, token, expected: parsed.digest(), availability, data_path, csr: &csr, key: &key };
-        match asking.request_cert(network, clock, deadline).await {
+        match attempt.request_cert(network, clock, deadline).await {
             Ok(joined) => return Ok(joined),
             Err(error) if error.is_transient() => last = error,
             Err(error) => return Err(error),
@@ -117,7 +117,7 @@ impl JoinAttempt<'_> {
         let issued = link.join(self.csr, self.token, self.availability, self.data_path, deadline).await?;
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(|_| wrong("certificates that are not PEM"));
         let keys = Keys { chain: text(&issued.chain)?, key: self.key.to_owned(), data_keys: Vec::new() };
-        if !keys.belong_together() || keys.identity().map(|own| own.node) != Ok(issued.node) {
+        if !keys.key_matches_certificate() || keys.identity().map(|own| own.node) != Ok(issued.node) {
             return Err(wrong("a certificate of another key or node"));
         }
         Ok(Joined { keys, roots: text(&issued.roots)? })

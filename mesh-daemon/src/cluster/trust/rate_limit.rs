@@ -21,7 +21,7 @@ const MAX_ADDRESSES: usize = 4096;
 #[derive(Debug, Default)]
 pub(super) struct JoinRateLimit {
     /// When each address's bucket is full again.
-    forgiven: Mutex<HashMap<IpAddr, Instant>>,
+    refilled_at: Mutex<HashMap<IpAddr, Instant>>,
 }
 
 impl JoinRateLimit {
@@ -30,8 +30,8 @@ impl JoinRateLimit {
     /// # Errors
     /// After too many failures; it says how long to wait.
     pub(super) fn may_try(&self, from: IpAddr, now: Instant) -> Result<(), RpcError> {
-        let forgiven = self.forgiven.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(until) = forgiven.get(&source_prefix(from)) else {
+        let refilled_at = self.refilled_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(until) = refilled_at.get(&source_prefix(from)) else {
             return Ok(());
         };
         let owed = until.saturating_duration_since(now);
@@ -47,15 +47,15 @@ impl JoinRateLimit {
     /// Records an attempt with a wrong token.
     pub(super) fn failed(&self, from: IpAddr, now: Instant) {
         let address = source_prefix(from);
-        let mut forgiven = self.forgiven.lock().unwrap_or_else(PoisonError::into_inner);
-        if forgiven.len() >= MAX_ADDRESSES && !forgiven.contains_key(&address) {
-            forgiven.retain(|_, until| *until > now);
-            if forgiven.len() >= MAX_ADDRESSES {
-                let nearest = forgiven.iter().min_by_key(|(_, until)| **until).map(|(address, _)| *address);
-                nearest.map(|nearest| forgiven.remove(&nearest));
+        let mut refilled_at = self.refilled_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if refilled_at.len() >= MAX_ADDRESSES && !refilled_at.contains_key(&address) {
+            refilled_at.retain(|_, until| *until > now);
+            if refilled_at.len() >= MAX_ADDRESSES {
+                let nearest = refilled_at.iter().min_by_key(|(_, until)| **until).map(|(address, _)| *address);
+                nearest.map(|nearest| refilled_at.remove(&nearest));
             }
         }
-        let until = forgiven.entry(address).or_insert(now);
+        let until = refilled_at.entry(address).or_insert(now);
         *until = (*until).max(now) + REFILL_INTERVAL;
     }
 }

@@ -52,7 +52,7 @@ pub struct Renewal {
     key_store: Arc<KeyStore>,
     peers: Arc<Peers>,
     managers: Box<dyn Fn() -> Vec<ManagerAddr> + Send + Sync>,
-    chance: Box<dyn Fn() -> f64 + Send + Sync>,
+    jitter: Box<dyn Fn() -> f64 + Send + Sync>,
     clock: Clock,
     now: Notify,
 }
@@ -65,9 +65,9 @@ impl Renewal {
         peers: Arc<Peers>,
         clock: Clock,
         managers: impl Fn() -> Vec<ManagerAddr> + Send + Sync + 'static,
-        chance: impl Fn() -> f64 + Send + Sync + 'static,
+        jitter: impl Fn() -> f64 + Send + Sync + 'static,
     ) -> Self {
-        Self { key_store, peers, managers: Box::new(managers), chance: Box::new(chance), clock, now: Notify::new() }
+        Self { key_store, peers, managers: Box::new(managers), jitter: Box::new(jitter), clock, now: Notify::new() }
     }
 
     /// Triggers an immediate renewal.
@@ -78,18 +78,18 @@ impl Renewal {
     /// Renews until `stop`.
     pub async fn run(&self, stop: CancellationToken) {
         let mut failed = 0;
-        let mut chance = (self.chance)();
+        let mut jitter = (self.jitter)();
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = self.now.notified(), if failed == 0 => {}
-                () = self.due(chance), if failed == 0 => {}
+                () = self.due(jitter), if failed == 0 => {}
                 () = tokio::time::sleep(retry_after(failed)), if failed > 0 => {}
             }
             match self.renew().await {
                 Ok(()) => {
                     failed = 0;
-                    chance = (self.chance)();
+                    jitter = (self.jitter)();
                     tracing::info!("certificate renewed");
                 }
                 Err(error) => {
@@ -100,8 +100,8 @@ impl Renewal {
         }
     }
 
-    async fn due(&self, chance: f64) {
-        let at = renew_at(&self.key_store.credentials().identity(), chance);
+    async fn due(&self, jitter: f64) {
+        let at = renew_at(&self.key_store.credentials().identity(), jitter);
         while let Ok(left) = at.duration_since(self.clock.system_time()) {
             tokio::time::sleep(left.min(POLL_INTERVAL)).await;
         }

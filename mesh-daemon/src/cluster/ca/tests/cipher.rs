@@ -8,11 +8,11 @@ fn cipher() -> Cipher {
 
 proptest! {
     #[test]
-    fn what_is_sealed_opens_at_its_place_and_nowhere_else(value: Vec<u8>, place: Vec<u8>, other: Vec<u8>) {
+    fn what_is_sealed_opens_at_its_place_and_nowhere_else(value: Vec<u8>, context: Vec<u8>, other: Vec<u8>) {
         let cipher = cipher();
-        let sealed = cipher.seal(&place, &value).unwrap();
-        prop_assert_eq!(cipher.open(&place, &sealed).unwrap(), value);
-        if other != place {
+        let sealed = cipher.seal(&context, &value).unwrap();
+        prop_assert_eq!(cipher.open(&context, &sealed).unwrap(), value);
+        if other != context {
             prop_assert_eq!(cipher.open(&other, &sealed), Err(CipherError::Damaged));
         }
     }

@@ -66,8 +66,8 @@ fn a_root_is_read_back_whole_or_not_at_all() {
         (a.certificate(), String::new(), "root key is not an ECDSA P-256 key in PEM format"),
         (&node, a.key(), "root certificate: not a CA certificate"),
     ];
-    for (certificate, key, says) in rows {
-        assert_eq!(Root::load(certificate, &key).unwrap_err().to_string(), says);
+    for (certificate, key, expected_text) in rows {
+        assert_eq!(Root::load(certificate, &key).unwrap_err().to_string(), expected_text);
     }
 }
 

@@ -68,12 +68,12 @@ fn what_is_no_root_for_a_swarm_is_refused_and_changes_nothing() {
         (spec("nothing", &key, 1), "root certificate: not PEM"),
         (CaSpec { external_cas: vec![ExternalCa::default()], ..CaSpec::default() }, "external CAs are not supported"),
     ];
-    for (spec, says) in rows {
+    for (spec, expected_text) in rows {
         let mut ca = bootstrap(now()).unwrap();
         let before = ca.clone();
-        let said = asked(&mut ca, spec).unwrap_err();
-        assert!(said.contains(says), "{said}");
-        assert_eq!(ca, before, "{says}");
+        let message = asked(&mut ca, spec).unwrap_err();
+        assert!(message.contains(expected_text), "{message}");
+        assert_eq!(ca, before, "{expected_text}");
     }
 }
 

@@ -36,7 +36,8 @@ impl Detector {
         while let Some(notification) = self.effects.to_notify() {
             self.stale = true;
             // In large clusters most notifications are plain joins, which need no scan for restarts.
-            self.unseen |= matches!(notification, OwnedNotification::MemberDown(_)) || !self.restarts.is_empty();
+            self.restarts_stale |=
+                matches!(notification, OwnedNotification::MemberDown(_)) || !self.restarts.is_empty();
             self.handle_notification(notification);
         }
         self.mark_restarting(now);
@@ -45,7 +46,9 @@ impl Detector {
     fn handle_notification(&mut self, notification: OwnedNotification<Identity>) {
         match notification {
             // Small clusters notify every member directly instead of waiting for gossip.
-            OwnedNotification::MemberDown(id) if self.deciding && self.protocol.num_members() <= MAX_DIRECT_FANOUT => {
+            OwnedNotification::MemberDown(id)
+                if self.declaring_down && self.protocol.num_members() <= MAX_DIRECT_FANOUT =>
+            {
                 self.send_to_all(&Frame::MemberUpdate(MemberEntry { id, incarnation: 0, state: MemberState::Down }));
             }
             OwnedNotification::Rejoin(_) => self.counters.rejoined += 1,
@@ -77,15 +80,15 @@ impl Detector {
     /// nodes the cases cannot be distinguished.
     fn probe_failed(&mut self, id: Identity, incarnation: u16, now: Duration) {
         self.counters.probes_failed += 1;
-        let deaf = now.saturating_sub(self.heard_at) > 3 * self.timing.probe_period;
-        if deaf && self.protocol.num_members() > 1 {
+        let is_isolated = now.saturating_sub(self.received_at) > 3 * self.timing.probe_period;
+        if is_isolated && self.protocol.num_members() > 1 {
             self.health.probe_failed();
         }
         self.send(id.address, &Frame::Accuse(MemberEntry { id, incarnation, state: MemberState::Suspect }));
     }
 
     pub(super) fn send(&mut self, to: SocketAddr, frame: &Frame) {
-        if let Some(packet) = frame.to_bytes().and_then(|text| self.seal.seal(&text)) {
+        if let Some(packet) = frame.to_bytes().and_then(|text| self.cipher.seal(&text)) {
             self.counters.sent += 1;
             self.out.push(Transmit::Datagram { to, packet });
         }
@@ -127,8 +130,8 @@ impl Detector {
     /// Rebuilds the published views if they may be stale.
     pub(super) fn refresh(&mut self) {
         let broadcast_state = lock(&self.broadcast_state);
-        let told = broadcast_state.broadcasts.changes();
-        if !self.stale && told == self.drawn_at {
+        let change_count = broadcast_state.broadcasts.changes();
+        if !self.stale && change_count == self.published_changes {
             return;
         }
         let member = |member: &foca::Member<Identity>| {
@@ -146,25 +149,25 @@ impl Detector {
         if members != *self.members {
             self.members = Arc::new(members);
         }
-        if told != self.drawn_at {
+        if change_count != self.published_changes {
             let gone = broadcast_state.broadcasts.removed_tasks();
             if gone != *self.gone {
                 self.gone = Arc::new(gone);
             }
         }
         self.stale = false;
-        self.drawn_at = told;
+        self.published_changes = change_count;
     }
 
     /// Asks a random suspect to refute. SWIM leaves this to gossip, but the suspicion would never end if gossip missed
     /// the suspect and the accuser withdrew or died. The cluster-wide rate is independent of the cluster size.
     pub(super) fn notify_suspect(&mut self) {
         let members = u32::try_from(self.protocol.num_members()).unwrap_or(u32::MAX);
-        if self.suspects == 0 || !self.chance.random_ratio(SUSPECT_NOTIFIERS.min(members), members.max(1)) {
+        if self.suspects == 0 || !self.rng.random_ratio(SUSPECT_NOTIFIERS.min(members), members.max(1)) {
             return;
         }
         let suspects = self.protocol.iter_members().filter(|member| member.state() == foca::State::Suspect);
-        if let Some(entry) = suspects.map(MemberEntry::from).choose(&mut self.chance) {
+        if let Some(entry) = suspects.map(MemberEntry::from).choose(&mut self.rng) {
             self.send(entry.id.address, &Frame::Accuse(entry));
         }
     }
@@ -177,7 +180,7 @@ impl Detector {
         };
         let suspects = self.protocol.iter_membership_state().map(mark).fold(0, u64::wrapping_add);
         self.stale |= suspects != self.suspects;
-        self.unseen |= suspects != self.suspects;
+        self.restarts_stale |= suspects != self.suspects;
         self.suspects = suspects;
     }
 

@@ -48,7 +48,7 @@ pub(super) type GracefulRestarts = BTreeMap<NodeKey, GracefulRestart>;
 impl Detector {
     /// Starts TCP probes of unresponsive members, and drops the entries of those that are back.
     pub(super) fn mark_restarting(&mut self, now: Duration) {
-        if !std::mem::take(&mut self.unseen) {
+        if !std::mem::take(&mut self.restarts_stale) {
             return;
         }
         // In large clusters every node learns of each suspicion and most are false, so only dead members are probed.

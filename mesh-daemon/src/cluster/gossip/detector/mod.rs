@@ -145,36 +145,36 @@ pub struct Detector {
     effects: Effects,
     timers: TimerQueue,
     health: Awareness,
-    seal: PacketCipher,
+    cipher: PacketCipher,
     broadcast_state: Arc<Mutex<BroadcastState>>,
-    chance: StdRng,
+    rng: StdRng,
     known: HashMap<NodeKey, SocketAddr>,
     /// Removed nodes, whose packets are rejected. The oldest entry is evicted at the limit.
     removed: VecDeque<NodeKey>,
     out: Vec<Transmit>,
     counters: Counters,
-    heard_at: Duration,
+    received_at: Duration,
     exchanged_at: Option<Duration>,
-    told: u32,
+    last_broadcast: u32,
     /// Set while the timer that declares a suspect dead is handled.
-    deciding: bool,
+    declaring_down: bool,
     members: Arc<Members>,
     gone: Arc<RemovedTasks>,
     /// The views may be out of date.
     stale: bool,
     /// The change count of the broadcasts when the views were built.
-    drawn_at: u64,
+    published_changes: u64,
     suspects: u64,
     /// Members that do not answer.
     restarts: GracefulRestarts,
     /// A member may have become unresponsive or returned.
-    unseen: bool,
+    restarts_stale: bool,
     /// Generation and incarnation of the last refuted suspicion.
-    objected_to: Option<(u64, u16)>,
+    refuted: Option<(u64, u16)>,
     /// The fingerprint in the last hint sent.
     hinted: Option<u64>,
     /// Consecutive deferred exchanges.
-    put_off: u32,
+    deferred_syncs: u32,
 }
 
 impl Detector {
@@ -188,13 +188,13 @@ impl Detector {
         address: SocketAddr,
         timing: Timing,
         ring: KeyRing,
-        mut chance: StdRng,
+        mut rng: StdRng,
     ) -> Result<Self, KeyRingError> {
         let identity = Identity { node: me.node, address, generation: me.boot_id };
-        let seal = PacketCipher::new(me, ring, &mut chance)?;
+        let cipher = PacketCipher::new(me, ring, &mut rng)?;
         let broadcast_state = Arc::new(Mutex::new(BroadcastState::default()));
         let receiver = BroadcastReceiver { broadcasts: Arc::clone(&broadcast_state) };
-        let fork = rand::SeedableRng::from_rng(&mut chance);
+        let fork = rand::SeedableRng::from_rng(&mut rng);
         let protocol = Foca::with_custom_broadcast(identity, timing.to_foca(), fork, PostcardCodec, receiver);
         let mut timers = TimerQueue::default();
         timers.add(Duration::ZERO, Event::Announce);
@@ -206,27 +206,27 @@ impl Detector {
             effects: Effects::new(),
             timers,
             health: Awareness::default(),
-            seal,
+            cipher,
             broadcast_state,
-            chance,
+            rng,
             known: HashMap::new(),
             removed: VecDeque::new(),
             out: Vec::new(),
             counters: Counters::default(),
-            heard_at: Duration::ZERO,
+            received_at: Duration::ZERO,
             exchanged_at: None,
-            told: 0,
-            deciding: false,
+            last_broadcast: 0,
+            declaring_down: false,
             members: Arc::default(),
             gone: Arc::default(),
             stale: false,
-            drawn_at: 0,
+            published_changes: 0,
             suspects: 0,
             restarts: GracefulRestarts::new(),
-            unseen: false,
-            objected_to: None,
+            restarts_stale: false,
+            refuted: None,
             hinted: None,
-            put_off: 0,
+            deferred_syncs: 0,
         })
     }
 
@@ -300,13 +300,13 @@ impl Detector {
             self.count(done);
         }
         lock(&self.broadcast_state).broadcasts.forget(node);
-        self.seal.forget(node);
+        self.cipher.forget(node);
         self.apply_effects(now);
     }
 
     /// Replaces the key ring.
     pub fn rotate(&mut self, ring: KeyRing) {
-        self.seal.rotate(ring);
+        self.cipher.rotate(ring);
     }
 
     /// Broadcasts a payload to all members.
@@ -316,8 +316,8 @@ impl Detector {
     /// If the payload is too long.
     pub fn broadcast(&mut self, payload: BroadcastPayload, now: Duration) -> Result<(), BroadcastError> {
         payload.check()?;
-        let number = self.told.checked_add(1).ok_or(BroadcastError::OutOfNumbers)?;
-        self.told = number;
+        let number = self.last_broadcast.checked_add(1).ok_or(BroadcastError::OutOfNumbers)?;
+        self.last_broadcast = number;
         let broadcast = Broadcast { origin: self.me.node, boot_id: self.me.boot_id, number, payload };
         if let Some(bytes) = broadcast.to_bytes() {
             lock(&self.broadcast_state).now = now;
@@ -372,13 +372,13 @@ impl Detector {
     }
 
     fn handle_packet(&mut self, packet: &[u8], now: Duration) -> Result<(), Rejected> {
-        let (from, text) = self.seal.open(packet, now)?;
+        let (from, text) = self.cipher.open(packet, now)?;
         if self.removed.contains(&from) {
             return Err(Rejected::Outcast);
         }
         let frame = Frame::from_bytes(&text).ok_or(Rejected::NotUnderstood)?;
         self.counters.received += 1;
-        self.heard_at = now;
+        self.received_at = now;
         lock(&self.broadcast_state).now = now;
         match frame {
             Frame::Protocol(data) => self.handle_swim(from, &data)?,
@@ -427,9 +427,9 @@ impl Detector {
     /// unreachable, so all members are notified too, once per incarnation.
     fn refute(&mut self, accuser: NodeKey, accusation: MemberEntry) {
         let doubted = (accusation.id.generation, accusation.incarnation);
-        let news = self.objected_to.is_none_or(|before| before < doubted);
+        let news = self.refuted.is_none_or(|before| before < doubted);
         if let Some(incarnation) = accusation.incarnation.checked_add(1).filter(|_| news) {
-            self.objected_to = Some(doubted);
+            self.refuted = Some(doubted);
             if self.protocol.num_members() <= MAX_DIRECT_FANOUT {
                 self.send_to_all(&Frame::MemberUpdate(MemberEntry {
                     incarnation,
@@ -453,11 +453,11 @@ impl Detector {
         }
         // In large clusters, give gossip a bounded time to converge before paying for an exchange.
         let moving = self.hinted != Some(ours) && self.protocol.num_members() > MAX_DIRECT_FANOUT;
-        if moving && self.put_off < MAX_DEFERRED_SYNCS {
-            self.put_off += 1;
+        if moving && self.deferred_syncs < MAX_DEFERRED_SYNCS {
+            self.deferred_syncs += 1;
             return;
         }
-        self.put_off = 0;
+        self.deferred_syncs = 0;
         if let Some(id) = self.identity_of(from) {
             self.exchanged_at = Some(now);
             self.out.push(Transmit::Exchange { with: id.address });
@@ -468,13 +468,13 @@ impl Detector {
         lock(&self.broadcast_state).now = now;
         match event {
             Event::Protocol(timer) => {
-                self.deciding = matches!(timer, Timer::ChangeSuspectToDown { .. });
+                self.declaring_down = matches!(timer, Timer::ChangeSuspectToDown { .. });
                 let failed = self.counters.probes_failed;
                 let probes = matches!(timer, Timer::ProbeRandomMember(_));
                 let done = self.protocol.handle_timer(timer, &mut self.effects);
                 self.count(done);
                 self.apply_effects(now);
-                self.deciding = false;
+                self.declaring_down = false;
                 if probes && self.counters.probes_failed == failed {
                     self.health.probe_succeeded();
                 }
@@ -495,7 +495,7 @@ impl Detector {
                 let ours = self.fingerprint();
                 self.hinted = Some(ours);
                 let hint = Frame::Hint(ours);
-                let chosen = self.protocol.iter_members().choose(&mut self.chance).map(|member| member.id().address);
+                let chosen = self.protocol.iter_members().choose(&mut self.rng).map(|member| member.id().address);
                 if let Some(to) = chosen {
                     self.send(to, &hint);
                 }
@@ -514,7 +514,7 @@ impl Detector {
                 foca::State::Alive | foca::State::Suspect => silent.remove(&member.id().node),
             };
         }
-        for (node, address) in silent.into_iter().sample(&mut self.chance, ANNOUNCE_FANOUT) {
+        for (node, address) in silent.into_iter().sample(&mut self.rng, ANNOUNCE_FANOUT) {
             // The receiver matches an announcement by node id only.
             let id = Identity { node, address, generation: 0 };
             let sent = self.protocol.announce(id, &mut self.effects);

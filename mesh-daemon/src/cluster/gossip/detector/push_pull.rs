@@ -20,7 +20,7 @@ impl Detector {
     pub fn open_exchange(&mut self) -> Option<Vec<u8>> {
         self.counters.exchanges += 1;
         let sync = state_sync::open(self.entries(), &lock(&self.broadcast_state).broadcasts);
-        self.seal.seal(&Frame::Sync(sync).to_bytes()?)
+        self.cipher.seal(&Frame::Sync(sync).to_bytes()?)
     }
 
     /// Handles a message of an exchange and returns the reply, if any.
@@ -40,11 +40,11 @@ impl Detector {
         }
         self.apply_effects(now);
         let answer = taken?.and_then(|sync| Frame::Sync(sync).to_bytes());
-        Ok(answer.and_then(|bytes| self.seal.seal(&bytes)))
+        Ok(answer.and_then(|bytes| self.cipher.seal(&bytes)))
     }
 
     fn handle_exchange(&mut self, message: &[u8], step: Exchange, now: Duration) -> Result<Option<Sync>, Rejected> {
-        let (from, text) = self.seal.open(message, now)?;
+        let (from, text) = self.cipher.open(message, now)?;
         if self.removed.contains(&from) {
             return Err(Rejected::Outcast);
         }

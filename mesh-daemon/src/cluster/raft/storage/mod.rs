@@ -123,17 +123,17 @@ pub(super) struct File {
     /// None while the file is being reopened.
     database: RwLock<Option<Database>>,
     /// Reopens the file. None for a simulated disk, which stays full.
-    again: Option<Reopen>,
+    opener: Option<Reopen>,
     cipher: Arc<Cipher>,
     path: PathBuf,
     /// The current failure, if any.
     failure: watch::Sender<Option<Failure>>,
     /// Set by a failed write: redb then refuses all I/O until the file is reopened.
-    is_spent: AtomicBool,
+    needs_reopen: AtomicBool,
     /// Set during startup, when a full disk is reported to the caller instead of waited for.
-    begins: AtomicBool,
+    is_starting: AtomicBool,
     /// Cancels all waiting for disk space.
-    ends: CancellationToken,
+    shutdown: CancellationToken,
     /// Total size of the log entries.
     log_bytes: AtomicU64,
 }
@@ -177,7 +177,7 @@ impl Storage {
 
     pub(super) fn with(
         open: impl FnOnce() -> Result<Database, DatabaseError>,
-        again: Option<Reopen>,
+        opener: Option<Reopen>,
         path: &Path,
         cipher: Arc<Cipher>,
         work: Arc<dyn Executor>,
@@ -187,10 +187,10 @@ impl Storage {
         let opened = catch_unwind(AssertUnwindSafe(|| {
             let database = open().map_err(|error| not_opened(&path, error))?;
             let database = RwLock::new(Some(database));
-            let (failure, ends) = (watch::Sender::new(None), CancellationToken::new());
-            let (is_spent, begins) = (AtomicBool::new(false), AtomicBool::new(false));
+            let (failure, shutdown) = (watch::Sender::new(None), CancellationToken::new());
+            let (needs_reopen, is_starting) = (AtomicBool::new(false), AtomicBool::new(false));
             let (path, log_bytes) = (path.clone(), AtomicU64::new(0));
-            let file = File { database, again, cipher, path, failure, is_spent, begins, ends, log_bytes };
+            let file = File { database, opener, cipher, path, failure, needs_reopen, is_starting, shutdown, log_bytes };
             file.prepare()?;
             file.check()?;
             file.measure()?;
@@ -207,17 +207,17 @@ impl Storage {
     ///
     /// On an I/O error; the file is unchanged.
     pub async fn rotate_key(&self) -> std::io::Result<()> {
-        self.run(|file| file.write(|pages| pages.rotate_key())).await
+        self.run(|file| file.write(|tx| tx.rotate_key())).await
     }
 
     /// Fails all writes that wait for disk space. Called at shutdown.
     pub fn end(&self) {
-        self.file.ends.cancel();
+        self.file.shutdown.cancel();
     }
 
     /// Sets whether a full disk fails a write instead of blocking it.
-    pub(super) fn begin(&self, begins: bool) {
-        self.file.begins.store(begins, Ordering::Release);
+    pub(super) fn set_starting(&self, is_starting: bool) {
+        self.file.is_starting.store(is_starting, Ordering::Release);
     }
 
     /// The error to report if the disk is full.
@@ -253,7 +253,7 @@ impl Storage {
             match self.run_once(move |file| job(file)).await {
                 Err(error @ StorageError::Full { .. }) if self.file.waits() => {
                     let pause = tokio::time::sleep(pause);
-                    if self.file.ends.run_until_cancelled(pause).await.is_none() {
+                    if self.file.shutdown.run_until_cancelled(pause).await.is_none() {
                         return Err(std::io::Error::other(error));
                     }
                     // If reopening fails, the job reports it.
@@ -342,7 +342,7 @@ impl File {
         if let Some(source) = std::error::Error::source(error) {
             text = format!("{text}: {source}");
         }
-        let is_full = matches!(error, StorageError::Full { .. }) && self.again.is_some();
+        let is_full = matches!(error, StorageError::Full { .. }) && self.opener.is_some();
         self.failure.send_if_modified(|failure| {
             let news = match failure {
                 Some(Failure::Broken(_)) => return false,
@@ -368,19 +368,19 @@ impl File {
 
     /// Whether writes wait on a full disk.
     fn waits(&self) -> bool {
-        self.again.is_some() && !self.begins.load(Ordering::Acquire)
+        self.opener.is_some() && !self.is_starting.load(Ordering::Acquire)
     }
 
     /// Reopens the file after the disk was full. Only the next write shows whether there is space.
     fn reopen(&self) -> Result<(), StorageError> {
-        let Some(again) = self.again.as_ref().filter(|_| self.is_full()) else { return Ok(()) };
+        let Some(opener) = self.opener.as_ref().filter(|_| self.is_full()) else { return Ok(()) };
         let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
         // Another waiting writer may have reopened the file and be using it.
-        if self.is_spent.load(Ordering::Acquire) {
+        if self.needs_reopen.load(Ordering::Acquire) {
             // Drop the old handle first: it holds the file lock.
             *database = None;
-            *database = Some(again().map_err(|error| self.failed(error))?);
-            self.is_spent.store(false, Ordering::Release);
+            *database = Some(opener().map_err(|error| self.failed(error))?);
+            self.needs_reopen.store(false, Ordering::Release);
         }
         Ok(())
     }
@@ -413,12 +413,12 @@ impl File {
         let path = self.path.clone();
         match error.into() {
             redb::Error::Io(error) if is_full(&error) => {
-                self.is_spent.store(true, Ordering::Release);
+                self.needs_reopen.store(true, Ordering::Release);
                 StorageError::Full { path }
             }
             // The writer that hit the original error may not have recorded it yet.
             redb::Error::PreviousIo | redb::Error::DatabaseClosed if !self.is_broken() => {
-                self.is_spent.store(true, Ordering::Release);
+                self.needs_reopen.store(true, Ordering::Release);
                 StorageError::Full { path }
             }
             redb::Error::Corrupted(what) => StorageError::Damaged { path, what },
@@ -466,11 +466,11 @@ impl File {
         transaction.set_durability(durability).map_err(|error| self.failed(error))?;
         let (added, removed) = {
             let log = transaction.open_table(LOG).map_err(|error| self.failed(error))?;
-            let facts = transaction.open_table(METADATA).map_err(|error| self.failed(error))?;
+            let metadata = transaction.open_table(METADATA).map_err(|error| self.failed(error))?;
             let snapshot = transaction.open_table(SNAPSHOT).map_err(|error| self.failed(error))?;
-            let mut pages = StorageTransaction { file: self, log, facts, snapshot, added: 0, removed: 0 };
-            change(&mut pages)?;
-            (pages.added, pages.removed)
+            let mut tx = StorageTransaction { file: self, log, metadata, snapshot, added: 0, removed: 0 };
+            change(&mut tx)?;
+            (tx.added, tx.removed)
         };
         transaction.commit().map_err(|error| self.failed(error))?;
         // redb serialises writers.
@@ -548,8 +548,8 @@ impl File {
     /// Verifies that all records decrypt and that the log has no gaps.
     fn check(&self) -> Result<(), StorageError> {
         let read = self.begin_read()?;
-        let facts = read.open_table(METADATA).map_err(|error| self.failed(error))?;
-        for record in facts.range::<&str>(..).map_err(|error| self.failed(error))? {
+        let metadata = read.open_table(METADATA).map_err(|error| self.failed(error))?;
+        for record in metadata.range::<&str>(..).map_err(|error| self.failed(error))? {
             let (name, sealed) = record.map_err(|error| self.failed(error))?;
             self.open_record(&record_context("facts", name.value().as_bytes()), sealed.value())?;
         }

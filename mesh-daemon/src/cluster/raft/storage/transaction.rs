@@ -12,7 +12,7 @@ use crate::cluster::raft::types::Entry;
 pub(in crate::cluster::raft) struct StorageTransaction<'a> {
     pub(super) file: &'a File,
     pub(super) log: redb::Table<'a, u64, &'static [u8]>,
-    pub(super) facts: redb::Table<'a, &'static str, &'static [u8]>,
+    pub(super) metadata: redb::Table<'a, &'static str, &'static [u8]>,
     pub(super) snapshot: redb::Table<'a, u64, &'static [u8]>,
     /// Bytes of log entries added.
     pub(super) added: u64,
@@ -28,7 +28,7 @@ impl StorageTransaction<'_> {
         value: &impl Encode,
     ) -> Result<(), StorageError> {
         let sealed = seal(self.file, &record_context("facts", name.as_bytes()), value)?;
-        self.facts.insert(name, sealed.as_slice()).map_err(|error| self.file.failed(error)).map(drop)
+        self.metadata.insert(name, sealed.as_slice()).map_err(|error| self.file.failed(error)).map(drop)
     }
 
     /// Writes a log entry.
@@ -75,12 +75,13 @@ impl StorageTransaction<'_> {
         let failed = |error: redb::StorageError| file.failed(error);
         seal_table(file, "log", &mut self.log, |index| index.to_be_bytes().to_vec())?;
         seal_table(file, "snapshot", &mut self.snapshot, |chunk| chunk.to_be_bytes().to_vec())?;
-        let names = self.facts.iter().map_err(failed)?.map(|record| Ok(record.map_err(failed)?.0.value().to_owned()));
+        let names =
+            self.metadata.iter().map_err(failed)?.map(|record| Ok(record.map_err(failed)?.0.value().to_owned()));
         for name in names.collect::<Result<Vec<String>, StorageError>>()? {
             let context = record_context("facts", name.as_bytes());
-            let sealed = self.facts.get(name.as_str()).map_err(failed)?.map(|sealed| sealed.value().to_vec());
+            let sealed = self.metadata.get(name.as_str()).map_err(failed)?.map(|sealed| sealed.value().to_vec());
             let sealed = reseal(file, &context, &sealed.unwrap_or_default())?;
-            self.facts.insert(name.as_str(), sealed.as_slice()).map_err(failed)?;
+            self.metadata.insert(name.as_str(), sealed.as_slice()).map_err(failed)?;
         }
         Ok(())
     }

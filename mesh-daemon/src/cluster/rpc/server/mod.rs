@@ -72,7 +72,7 @@ struct Caller {
     /// None if the client presented no certificate.
     peer: Option<Peer>,
     /// Whether the certificate has expired.
-    has_ended: bool,
+    has_expired: bool,
     from: SocketAddr,
     authorizer: Arc<dyn Authorizer>,
 }
@@ -123,10 +123,10 @@ impl Server {
             return tracing::warn!(%from, "management connection refused: not a node certificate of this cluster");
         };
         let chain = tls.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-        let has_ended = peer.as_ref().is_some_and(|peer| peer.not_after <= self.credentials.now());
-        let good = peer.clone().filter(|_| !has_ended);
+        let has_expired = peer.as_ref().is_some_and(|peer| peer.not_after <= self.credentials.now());
+        let good = peer.clone().filter(|_| !has_expired);
         let admitted = good.and_then(|peer| Some((self.authorizer.admits(&peer).ok()?, peer)));
-        let caller = Caller { peer, has_ended, from, authorizer: self.authorizer.clone() };
+        let caller = Caller { peer, has_expired, from, authorizer: self.authorizer.clone() };
         match admitted {
             Some((role, peer)) => {
                 drop(permit);
@@ -179,16 +179,16 @@ impl Server {
 
     /// Returns when the peer's role changes or it loses access. A root that was rotated out must not stay trusted on
     /// open connections.
-    async fn changes(&self, peer: &Peer, role: Role, chain: &[CertificateDer<'static>], mut believed_in: u64) {
+    async fn changes(&self, peer: &Peer, role: Role, chain: &[CertificateDer<'static>], mut verified_generation: u64) {
         let mut ticks = interval(CERT_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             let generation = self.credentials.generation();
-            if generation != believed_in && !self.credentials.trusts(chain) {
+            if generation != verified_generation && !self.credentials.trusts(chain) {
                 return tracing::info!(node = %peer.node, "management connection closed: root CA no longer trusted");
             }
-            believed_in = generation;
+            verified_generation = generation;
             match self.authorizer.admits(peer) {
                 Ok(now) if now == role => {}
                 Ok(_) => return tracing::info!(node = %peer.node, "management connection closed: role changed"),

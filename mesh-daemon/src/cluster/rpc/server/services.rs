@@ -43,14 +43,14 @@ fn caller<T>(request: &Request<T>) -> Result<Caller, RpcError> {
 
 /// Authorises any node of the cluster.
 fn any_node<T>(request: &Request<T>) -> Result<Peer, RpcError> {
-    if caller(request)?.has_ended {
+    if caller(request)?.has_expired {
         return Err(RpcError::new(Code::Unauthenticated, "x509: certificate has expired or is not yet valid"));
     }
-    whose_certificate(request)
+    renewing_node(request)
 }
 
 /// Like `any_node`, but accepts an expired certificate, for renewal.
-fn whose_certificate<T>(request: &Request<T>) -> Result<Peer, RpcError> {
+fn renewing_node<T>(request: &Request<T>) -> Result<Peer, RpcError> {
     let caller = caller(request)?;
     let peer = caller.peer.ok_or_else(|| RpcError::new(Code::Unauthenticated, "no client certificates in request"))?;
     caller.authorizer.admits(&peer)?;
@@ -88,7 +88,7 @@ impl proto::trust_server::Trust for TrustService {
     async fn issue(&self, request: Request<proto::IssueRequest>) -> Result<Response<proto::IssueReply>, Status> {
         let from = caller(&request)?.from;
         // A token creates a new node, even if the caller has a certificate. Without a token this is a renewal.
-        let known = if request.get_ref().token.is_empty() { Some(whose_certificate(&request)?) } else { None };
+        let known = if request.get_ref().token.is_empty() { Some(renewing_node(&request)?) } else { None };
         let proto::IssueRequest { csr, token, availability, data_path, format } = request.into_inner();
         let data_path = data_path.parse().ok();
         let proof = known
@@ -142,7 +142,7 @@ impl proto::dispatcher_server::Dispatcher for DispatcherService {
         }
         let up = futures_util::stream::iter(first.map(Ok)).chain(up).boxed();
         let down = self.0.session(peer, up).await?;
-        Ok(Response::new(down.map(|said| said.map(Into::into).map_err(Into::into)).boxed()))
+        Ok(Response::new(down.map(|message| message.map(Into::into).map_err(Into::into)).boxed()))
     }
 
     async fn standalone(
