@@ -21,10 +21,10 @@ pub use peer::{KeyId, Peer, PeerError};
 pub use renew::{renew_at, retry_after};
 pub use root::{Root, RootError, Subject, root_digest};
 pub use root_rotation::{
-    TrustError, begin_rotation, bootstrap, finish_rotation, has_renewed, is_current, issue, issuer_of, role_of_token,
-    roots, rotate_token,
+    RotationError, TrustError, begin_rotation, bootstrap, finish_rotation, has_renewed, is_current, issue, issuer_of,
+    role_of_token, roots, rotate_token,
 };
-pub use rotation_request::{RotationError, apply};
+pub use rotation_request::apply;
 pub use token::{InvalidToken, JoinToken, RootDigest};
 pub use unlock::{UnlockError, UnlockKey};
 

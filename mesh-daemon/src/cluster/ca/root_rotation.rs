@@ -22,6 +22,28 @@ use crate::model::cluster::{JoinTokens, RootCa, RootRotation};
 use crate::model::node::{Role, TlsDescription};
 use crate::model::payload::Payload;
 
+/// Reasons to reject a requested rotation.
+#[derive(Debug, Error)]
+pub enum RotationError {
+    /// A key was supplied without a certificate.
+    #[error("if a signing CA key is provided, the signing CA cert must also be provided")]
+    NoCertificate,
+    /// A certificate was supplied without a key, for which Swarm would use an external CA.
+    #[error("the signing CA cert needs its key: signing by an external CA is not supported")]
+    NoKey,
+    /// An external CA was configured.
+    #[error(
+        "external CAs are not supported: give the root and its key (`swarm ca --rotate --ca-cert FILE --ca-key FILE`)"
+    )]
+    External,
+    /// The certificate expires within a year.
+    #[error("CA certificate expires too soon")]
+    Ends,
+    /// Certificate and key do not form a valid root.
+    #[error("the signing CA cert and key cannot be used")]
+    Root(#[source] RootError),
+}
+
 /// Errors of operations on the CA state.
 #[derive(Debug, Error)]
 pub enum TrustError {
@@ -36,7 +58,7 @@ pub enum TrustError {
     Token(#[source] CipherError),
     /// The requested rotation is invalid.
     #[error(transparent)]
-    Wanted(#[from] super::rotation_request::RotationError),
+    Wanted(#[from] RotationError),
     /// The root's private key is missing.
     #[error("the cluster does not have the key of its root CA")]
     NoKey,

@@ -4,36 +4,12 @@
 
 use std::time::{Duration, SystemTime};
 
-use thiserror::Error;
-
 use super::root::{Root, RootError};
-use super::root_rotation::{TrustError, begin_rotation};
+use super::root_rotation::{RotationError, TrustError, begin_rotation};
 use crate::model::cluster::{CaSpec, RootCa};
 
 /// Minimum remaining validity of a supplied root.
 const MIN_VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
-
-/// Reasons to reject a requested rotation.
-#[derive(Debug, Error)]
-pub enum RotationError {
-    /// A key was supplied without a certificate.
-    #[error("if a signing CA key is provided, the signing CA cert must also be provided")]
-    NoCertificate,
-    /// A certificate was supplied without a key, for which Swarm would use an external CA.
-    #[error("the signing CA cert needs its key: signing by an external CA is not supported")]
-    NoKey,
-    /// An external CA was configured.
-    #[error(
-        "external CAs are not supported: give the root and its key (`swarm ca --rotate --ca-cert FILE --ca-key FILE`)"
-    )]
-    External,
-    /// The certificate expires within a year.
-    #[error("CA certificate expires too soon")]
-    Ends,
-    /// Certificate and key do not form a valid root.
-    #[error("the signing CA cert and key cannot be used")]
-    Root(#[source] RootError),
-}
 
 /// Applies `spec` to the CA state, then clears its signing certificate and key, because the API exposes the spec.
 ///

@@ -28,6 +28,7 @@ mod detector;
 mod encryption;
 mod member;
 mod message;
+mod shared;
 mod state_sync;
 mod tcp_probe;
 mod timers;

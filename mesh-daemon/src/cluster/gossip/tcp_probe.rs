@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::detector::PortState;
 use super::member::NodeKey;
-use super::transport::Shared;
+use super::shared::Shared;
 
 /// Timeout of one connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(110);

@@ -5,7 +5,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -19,6 +19,7 @@ use super::broadcasts::{BroadcastError, BroadcastPayload, RemovedTasks};
 use super::detector::{Counters, Detector, Exchange, Transmit};
 use super::encryption::KeyRing;
 use super::member::{Members, NodeKey, Peer};
+use super::shared::Shared;
 use super::tcp_probe::TcpProbe;
 use crate::cluster::unauthenticated::HandshakeLimit;
 
@@ -64,29 +65,6 @@ pub enum GossipError {
         #[source]
         source: io::Error,
     },
-}
-
-pub(super) struct Shared {
-    detector: Mutex<Detector>,
-    start: Instant,
-    wake: Notify,
-    members: watch::Sender<Arc<Members>>,
-    gone: watch::Sender<Arc<RemovedTasks>>,
-}
-
-impl Shared {
-    pub(super) fn detector(&self) -> MutexGuard<'_, Detector> {
-        self.detector.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn now(&self) -> Duration {
-        self.start.elapsed()
-    }
-
-    /// Wakes the endpoint's task to publish changes.
-    pub(super) fn wake(&self) {
-        self.wake.notify_one();
-    }
 }
 
 /// The daemon's interface to gossip. Cheap to clone.

@@ -74,6 +74,14 @@ pub(super) struct SnapshotChunk {
     pub(super) last: bool,
 }
 
+/// A partly received snapshot.
+pub(super) struct IncomingSnapshot {
+    pub(super) from: RaftId,
+    pub(super) vote: Vote,
+    pub(super) meta: SnapshotMeta,
+    pub(super) bytes: Vec<u8>,
+}
+
 /// A membership change.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -8,19 +8,11 @@ use openraft::raft::AppendEntriesRequest;
 use openraft::{ReadPolicy, Snapshot as Complete};
 
 use super::instance::Raft;
-use super::messages::{Envelope, Reply, Request, SnapshotChunk};
-use super::types::{Command, Outcome, RaftId, SnapshotMeta, Types, Vote};
+use super::messages::{Envelope, IncomingSnapshot, Reply, Request, SnapshotChunk};
+use super::types::{Command, Outcome, RaftId, Types};
 
 /// Maximum size of an incoming snapshot.
 const MAX_SNAPSHOT_BYTES: usize = 4 * 1024 * 1024 * 1024;
-
-/// A partly received snapshot.
-pub(super) struct IncomingSnapshot {
-    from: RaftId,
-    vote: Vote,
-    meta: SnapshotMeta,
-    bytes: Vec<u8>,
-}
 
 impl Raft {
     /// Handles a request. The caller must have authenticated the peer as a manager of this cluster.

@@ -1,10 +1,11 @@
 //! RPC errors, and their conversion to and from a gRPC status.
 
 use std::fmt;
+use std::time::Duration;
 
 use tonic::Code as Grpc;
 
-use super::client::DialError;
+use crate::cluster::ca::PeerError;
 
 /// The gRPC status codes, whose names appear in Swarm's messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -114,6 +115,29 @@ impl RpcError {
     pub fn was_never_sent(&self) -> bool {
         self.unsent
     }
+}
+
+/// Errors of opening a connection.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DialError {
+    #[error("dial {address}")]
+    Connect {
+        address: String,
+        #[source]
+        source: std::io::Error,
+    },
+    #[error("{address}: {reason}")]
+    Handshake { address: String, reason: String },
+    #[error("{address}: invalid peer certificate")]
+    Peer {
+        address: String,
+        #[source]
+        source: PeerError,
+    },
+    #[error("{address} is {found}, not {wanted}")]
+    Another { address: String, found: String, wanted: String },
+    #[error("{address} could not be reached ({reason}); the next attempt is in {left:?}")]
+    Waiting { address: String, reason: String, left: Duration },
 }
 
 impl From<tonic::Status> for RpcError {

@@ -7,16 +7,16 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
-use thiserror::Error;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::transport::Uri;
 
 use super::source::Sources;
-use crate::cluster::ca::{Peer, PeerError};
+use crate::cluster::ca::Peer;
 use crate::cluster::rpc::limits::{MAX_DIAL_BACKOFF, MIN_DIAL_BACKOFF};
 use crate::cluster::rpc::network::{Network, Socket};
+use crate::cluster::rpc::status::DialError;
 use crate::model::id::{ClusterId, NodeId};
 use crate::model::node::Role;
 
@@ -34,29 +34,6 @@ pub(super) enum ExpectedPeer {
     Unknown,
     /// Any server, unverified.
     Anybody,
-}
-
-/// Errors of opening a connection.
-#[derive(Debug, Error)]
-pub(in crate::cluster::rpc) enum DialError {
-    #[error("dial {address}")]
-    Connect {
-        address: String,
-        #[source]
-        source: std::io::Error,
-    },
-    #[error("{address}: {reason}")]
-    Handshake { address: String, reason: String },
-    #[error("{address}: invalid peer certificate")]
-    Peer {
-        address: String,
-        #[source]
-        source: PeerError,
-    },
-    #[error("{address} is {found}, not {wanted}")]
-    Another { address: String, found: String, wanted: String },
-    #[error("{address} could not be reached ({reason}); the next attempt is in {left:?}")]
-    Waiting { address: String, reason: String, left: Duration },
 }
 
 /// Opens connections to one address.

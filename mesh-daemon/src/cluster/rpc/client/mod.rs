@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tonic::transport::{Channel, Endpoint};
 
 pub use self::calls::Checked;
-pub(super) use self::dial::DialError;
 #[cfg(test)]
 pub(super) use self::dial::explain;
 use self::dial::{Dialler, ExpectedPeer};

@@ -1,0 +1,34 @@
+//! The detector and its published views, shared by the endpoint, its handles and the TCP probes.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use super::broadcasts::RemovedTasks;
+use super::detector::Detector;
+use super::member::Members;
+
+pub(super) struct Shared {
+    pub(super) detector: Mutex<Detector>,
+    pub(super) start: Instant,
+    pub(super) wake: Notify,
+    pub(super) members: watch::Sender<Arc<Members>>,
+    pub(super) gone: watch::Sender<Arc<RemovedTasks>>,
+}
+
+impl Shared {
+    pub(super) fn detector(&self) -> MutexGuard<'_, Detector> {
+        self.detector.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn now(&self) -> Duration {
+        self.start.elapsed()
+    }
+
+    /// Wakes the endpoint's task to publish changes.
+    pub(super) fn wake(&self) {
+        self.wake.notify_one();
+    }
+}
