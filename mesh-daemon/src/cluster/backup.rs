@@ -3,10 +3,9 @@
 //! A backup contains every secret of the swarm, including the root CA key. With autolock it is encrypted with the
 //! unlock key, so the file alone reveals nothing.
 
-use aws_lc_rs::digest;
 use thiserror::Error;
 
-use super::ca::{UnlockError, UnlockKey};
+use super::ca::{UnlockError, UnlockKey, checksum};
 use super::raft::{self, RecoveredState, RecoveryError};
 use crate::store::View;
 
@@ -84,11 +83,6 @@ pub fn read(file: &[u8], key: Option<&UnlockKey>) -> Result<RecoveredState, Back
     }
     let objects = key.ok_or(BackupError::Sealed)?.open_backup(&before[SEALED.len()..])?;
     Ok(RecoveredState::of_backup(&objects[..])?)
-}
-
-fn checksum(bytes: &[u8]) -> String {
-    let hash = digest::digest(&digest::SHA256, bytes);
-    hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

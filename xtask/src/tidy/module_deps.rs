@@ -31,7 +31,7 @@ const TABLE: &[Edges] = &[
     edges("doctor", &["datapath"]),
     edges("manager", &["cluster", "store", "model"]),
     edges("agent", &["atomic_file", "cluster", "runtime", "dns", "datapath", "model", "report", "supervisor"]),
-    edges("cluster", &["atomic_file", "store", "model"]),
+    edges("cluster", &["atomic_file", "store", "model", "report"]),
     edges("runtime", &["atomic_file", "model", "report"]),
     edges("dns", &[]),
     edges("datapath", &["mesh_common", "aya", "aya_log", "malloc", "report"]),

@@ -226,7 +226,8 @@ fn associated_data(head: &[u8], context: &[u8]) -> Aad<Vec<u8>> {
     Aad::from([head, context].concat())
 }
 
-fn nonce(counter: u64) -> Nonce {
+/// A counter as an AES-GCM nonce. The caller must use each counter only once per key.
+pub(in crate::cluster) fn nonce(counter: u64) -> Nonce {
     let mut bytes = [0; 12];
     bytes[4..].copy_from_slice(&counter.to_be_bytes());
     Nonce::assume_unique_for_key(bytes)

@@ -304,7 +304,7 @@ impl NodeFiles {
 
     /// Appends a checksum and replaces the file atomically.
     fn replace(&self, path: &Path, text: &str) -> Result<(), KeyFileError> {
-        let whole = format!("{text}{CHECKSUM}{}\n", checksum(text));
+        let whole = format!("{text}{CHECKSUM}{}\n", checksum(text.as_bytes()));
         let written =
             atomic_file::private_folder(&self.folder).and_then(|()| atomic_file::write(path, whole.as_bytes(), 0o600));
         written.map_err(|source| KeyFileError::Write { path: path.to_owned(), source })
@@ -337,10 +337,11 @@ fn parse(text: &str) -> Result<Stored, &'static str> {
 fn verify_checksum(text: &str) -> Result<&str, &'static str> {
     let (before, sum) = text.rsplit_once(CHECKSUM).ok_or("it is truncated")?;
     let sum = sum.strip_suffix('\n').ok_or("it is truncated")?;
-    if sum == checksum(before) { Ok(before) } else { Err("checksum mismatch") }
+    if sum == checksum(before.as_bytes()) { Ok(before) } else { Err("checksum mismatch") }
 }
 
-fn checksum(text: &str) -> String {
-    let hash = digest::digest(&digest::SHA256, text.as_bytes());
+/// The SHA-256 that ends a key file or a backup, in hexadecimal.
+pub(in crate::cluster) fn checksum(bytes: &[u8]) -> String {
+    let hash = digest::digest(&digest::SHA256, bytes);
     hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -15,7 +15,9 @@ mod rotation_request;
 mod token;
 mod unlock;
 
+pub(super) use cipher::nonce;
 pub use cipher::{Cipher, CipherError, DataKey, MAX_DATA_KEYS};
+pub(super) use key_files::checksum;
 pub use key_files::{KeyFileError, Keys, LockedKeys, NodeFiles, Stored};
 pub use peer::{KeyId, Peer, PeerError};
 pub use renew::{renew_at, retry_after};

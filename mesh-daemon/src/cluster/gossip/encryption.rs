@@ -10,12 +10,13 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use rand::Rng;
 
 use super::MAX_MEMBERS;
 use super::member::NodeKey;
+use crate::cluster::ca::nonce;
 
 /// Maximum keys in a ring: current, previous and next.
 pub const MAX_KEYS: usize = 3;
@@ -268,13 +269,6 @@ fn derive(key: &RingKey, sender_id: SenderId) -> Option<LessSafeKey> {
     let secret = Salt::new(HKDF_SHA256, &[]).extract(&key.secret);
     let key = secret.expand(&names, &AES_256_GCM).ok()?;
     Some(LessSafeKey::new(UnboundKey::from(key)))
-}
-
-/// Unique under a sealing key, since a counter is used once.
-fn nonce(counter: u64) -> Nonce {
-    let mut bytes = [0; 12];
-    bytes[4..].copy_from_slice(&counter.to_be_bytes());
-    Nonce::assume_unique_for_key(bytes)
 }
 
 /// Anti-replay window (RFC 6479): a bitmap of the last [`WINDOW`] counters. Older counters count as replays.

@@ -171,12 +171,7 @@ pub(super) fn chunks(
     head: Option<proto::RelayChunk>,
     data: Stream<Bytes>,
 ) -> impl futures_util::Stream<Item = proto::RelayChunk> + Send {
-    let whole = data.scan(false, |ended, chunk| {
-        let over = *ended;
-        *ended = chunk.is_err();
-        std::future::ready((!over).then_some(chunk))
-    });
-    stream::iter(head).chain(whole.map(|chunk| match chunk {
+    stream::iter(head).chain(until_error(data).map(|chunk| match chunk {
         Ok(data) => proto::RelayChunk::data(data),
         Err(rpc_error) => proto::RelayChunk::failed(rpc_error.text),
     }))

@@ -19,6 +19,7 @@ use crate::cluster::rpc::network::{Network, Socket};
 use crate::cluster::rpc::status::DialError;
 use crate::model::id::{ClusterId, NodeId};
 use crate::model::node::Role;
+use crate::report;
 
 /// The TLS server name: a SAN of every manager certificate.
 const MANAGER: &str = "swarm-manager";
@@ -99,7 +100,7 @@ impl Dialler {
             if wait == MAX_DIAL_BACKOFF {
                 self.sources.record(&self.address, None);
             }
-            Failed { reason: reasons(error), wait, until: Instant::now() + wait }
+            Failed { reason: report::chain(error), wait, until: Instant::now() + wait }
         });
         dialled
     }
@@ -179,15 +180,4 @@ pub(in crate::cluster::rpc) fn explain(error: &std::io::Error) -> String {
         }
         _ => error.to_string(),
     }
-}
-
-/// An error and all its causes, in one line.
-fn reasons(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(because) = cause {
-        text = format!("{text}: {because}");
-        cause = because.source();
-    }
-    text
 }
