@@ -8,10 +8,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
+use super::base36;
+
 /// How many digits an id has: the fewest of base 36 that hold 128 bits.
 pub const DIGITS: usize = 25;
-
-const BASE: u128 = 36;
 
 /// Why a text is not an id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -99,26 +99,13 @@ ids! {
 }
 
 /// The digits of a number, most significant first; always [`DIGITS`] of them.
-fn digits(mut number: u128) -> String {
-    let mut text = ['0'; DIGITS];
-    for place in text.iter_mut().rev() {
-        let digit = u32::try_from(number % BASE).unwrap_or_default();
-        *place = char::from_digit(digit, 36).unwrap_or('0');
-        number /= BASE;
-    }
-    text.iter().collect()
+fn digits(number: u128) -> String {
+    base36::digits(number.to_be_bytes(), DIGITS)
 }
 
 fn number(text: &str) -> Option<u128> {
     if text.len() != DIGITS {
         return None;
     }
-    text.bytes().try_fold(0u128, |sum, byte| {
-        let digit = match byte {
-            b'0'..=b'9' => byte - b'0',
-            b'a'..=b'z' => byte - b'a' + 10,
-            _ => return None,
-        };
-        sum.checked_mul(BASE)?.checked_add(u128::from(digit))
-    })
+    base36::number(text).map(u128::from_be_bytes)
 }

@@ -15,6 +15,7 @@
 //! - [`assignment`]: what nodes are told of all this
 
 pub mod assignment;
+pub(crate) mod base36;
 pub mod cidr;
 pub mod clock;
 pub mod cluster;

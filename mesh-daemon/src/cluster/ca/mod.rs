@@ -4,7 +4,6 @@
 //! and [`rotate_token`] create and change a [`crate::model::cluster::RootCa`]. [`Peer`] is the identity in a
 //! certificate, [`NodeFiles`] stores a node's keys, and [`Cipher`] encrypts a manager's data.
 
-mod base36;
 mod cipher;
 mod key_files;
 mod peer;

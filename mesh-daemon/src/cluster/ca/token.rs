@@ -8,8 +8,8 @@ use std::str::FromStr;
 use aws_lc_rs::{constant_time, rand};
 use thiserror::Error;
 
-use super::base36;
 use super::cipher::CipherError;
+use crate::model::base36;
 
 const PREFIX: &str = "SWMTKN";
 const VERSION: &str = "1";
@@ -74,8 +74,8 @@ impl JoinToken {
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let digest = base36::digits(&self.digest.0, DIGEST_DIGITS);
-        let secret = base36::digits(&self.secret, SECRET_DIGITS);
+        let digest = base36::digits(self.digest.0, DIGEST_DIGITS);
+        let secret = base36::digits(self.secret, SECRET_DIGITS);
         write!(f, "{PREFIX}-{VERSION}-{digest}-{secret}")
     }
 }
