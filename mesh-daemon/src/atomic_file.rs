@@ -1,5 +1,5 @@
-//! Files that the daemon reads when it starts. Each is replaced as a whole: a crash, a loss of power or a full disk
-//! leaves the old one or the new one. One that cannot be read is told as what it is: damaged, or of another version.
+//! Atomic replacement of state files: a crash, a power cut or a full disk leaves either the old or the new content.
+//! Read errors distinguish a damaged file from a file of another version.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -9,33 +9,33 @@ use std::path::{Path, PathBuf};
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-/// Why a file was not read. None of these is a reason to remove it.
+/// Failure to read a state file. No variant justifies removing the file.
 #[derive(Debug, Error)]
 pub enum ReadError {
-    /// It is there.
+    /// The file exists but cannot be read.
     #[error("read {}", path.display())]
     Io {
-        /// Which file.
+        /// Path of the file.
         path: PathBuf,
-        /// Why not.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// Its text is none that was ever written.
+    /// The content is not valid JSON.
     #[error("{} is damaged", path.display())]
     Damaged {
-        /// Which file.
+        /// Path of the file.
         path: PathBuf,
-        /// Where.
+        /// The syntax error, with its position.
         #[source]
         source: serde_json::Error,
     },
-    /// It is whole, and has what this version does not know.
-    #[error("{} was written by another version of meshd: start that one", path.display())]
+    /// The content is valid JSON that does not match this version's schema.
+    #[error("{} was written by another version of meshd: start that version", path.display())]
     Version {
-        /// Which file.
+        /// Path of the file.
         path: PathBuf,
-        /// What is not known.
+        /// The schema mismatch.
         #[source]
         source: serde_json::Error,
     },
@@ -50,18 +50,18 @@ enum WriteStep {
     SyncFolder,
 }
 
-/// Whichever of them is the last before the power fails, the file is whole.
+/// In this order, a power cut after any step leaves a complete file.
 const DURABLE: [WriteStep; 4] = [WriteStep::Write, WriteStep::Sync, WriteStep::Rename, WriteStep::SyncFolder];
 
-/// Replaces a file, for its owner only where `mode` is 0600. It is on the disk when this returns. May block.
+/// Replaces a file atomically and durably, with the permissions `mode`. May block.
 ///
 /// # Errors
-/// If it cannot be written; then what was there before still is, and nothing is left beside it.
+/// The file cannot be written. The old content remains and the temporary file is removed.
 pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     replace(path, bytes, mode, &DURABLE)
 }
 
-/// As [`write()`], for what means nothing any more once the machine has lost its power: nobody waits for the disk.
+/// Like [`write()`] but without fsync, for state that is meaningless after a reboot.
 ///
 /// # Errors
 /// As [`write()`].
@@ -69,27 +69,27 @@ pub fn write_volatile(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     replace(path, bytes, mode, &[WriteStep::Write, WriteStep::Rename])
 }
 
-/// Moves what is whole, and on the disk, to its place. It is there for good when this returns. May block.
+/// Renames an already synced file and syncs the target directory. May block.
 ///
 /// # Errors
-/// If it cannot be moved.
+/// The rename or the sync fails.
 pub fn put(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)?;
     sync_folder(to)
 }
 
-/// Makes a folder that only its owner may enter, and those that lead to it.
+/// Creates a directory and its missing parents with mode 0700.
 ///
 /// # Errors
-/// If it cannot be made.
+/// A directory cannot be created.
 pub fn private_folder(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Reads JSON that was written here; None if there is none.
+/// Reads a JSON state file. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// If it is there and cannot be read, or not be understood.
+/// The file exists but cannot be read or parsed.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ReadError> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
@@ -98,14 +98,14 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ReadErro
     };
     serde_json::from_slice(&bytes).map(Some).map_err(|source| {
         let path = path.to_owned();
-        // A part of a file is no JSON; JSON that says something else was written so.
+        // Truncation causes a syntax error. A data error means that the file was written with another schema.
         if source.is_data() { ReadError::Version { path, source } } else { ReadError::Damaged { path, source } }
     })
 }
 
 fn replace(path: &Path, bytes: &[u8], mode: u32, steps: &[WriteStep]) -> io::Result<()> {
     let beside = temp_path(path);
-    // What a crash left may have another mode.
+    // A temporary file left by a crash may have another mode.
     remove(&beside)?;
     let write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside)?;
@@ -117,12 +117,12 @@ fn replace(path: &Path, bytes: &[u8], mode: u32, steps: &[WriteStep]) -> io::Res
         })
     };
     write().inspect_err(|_| {
-        // The first error is the one to tell. On a full disk its room is needed.
+        // Free the space, as the disk may be full. The first error is the one to report.
         let _ = remove(&beside);
     })
 }
 
-/// `node.json.new`: two files that differ in their extension alone are not written in one place.
+/// Appends `.new`. Replacing the extension would give files with the same stem the same temporary path.
 fn temp_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".new");
@@ -136,7 +136,7 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// A name is on the disk once its folder is.
+/// A rename is durable only after the parent directory is synced.
 fn sync_folder(path: &Path) -> io::Result<()> {
     File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
@@ -158,15 +158,14 @@ mod tests {
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         }
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
-        // It cannot be replaced: nothing stays beside it.
+        // A failed replacement leaves no temporary file.
         let place = folder.path().join("folder/file");
         fs::create_dir_all(&place).unwrap();
         write(&place, b"text", 0o600).unwrap_err();
         assert_eq!(fs::read_dir(place.parent().unwrap()).unwrap().count(), 1);
     }
 
-    /// What the file may hold if the power fails after these steps: bytes that were not synced are lost, and a name that was
-    /// not synced may be.
+    /// Possible contents after a power cut that follows `steps`: unsynced data is lost, an unsynced rename may be lost.
     fn after_a_power_cut(steps: &[WriteStep]) -> Vec<String> {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("node.json");
@@ -183,7 +182,7 @@ mod tests {
             fs::write(if temp_path(&path).exists() { temp_path(&path) } else { path.clone() }, "").unwrap();
         }
         let held = fs::read_to_string(&path).unwrap();
-        write(&path, b"next", 0o600).expect("what the cut has left is in nobody's way");
+        write(&path, b"next", 0o600).expect("leftovers do not block the next write");
         has_dirty_name.then(|| "old".to_owned()).into_iter().chain([held]).collect()
     }
 

@@ -1,22 +1,22 @@
-//! The code map of meshd, the node daemon of mesh, and of meshctl, its command line.
+//! The library behind meshd, the node daemon of mesh, and meshctl, its command line client.
 //!
-//! - [`model`]: what the system is, as plain data.
-//! - [`store`]: what the cluster agrees on.
-//! - [`cluster`]: how nodes find, trust and agree with each other.
-//! - [`manager`]: what the leader decides.
-//! - [`agent`]: what a worker does.
-//! - [`runtime`]: how a task runs.
-//! - [`dns`]: how names resolve.
-//! - [`datapath`]: how packets move. Give it a [`datapath::Desired`], it makes the kernel so.
-//! - [`doctor`]: what a machine lacks to be a node.
-//! - [`atomic_file`]: files that are replaced as a whole.
-//! - `report`: errors as text.
-//! - [`malloc`]: what the C library does with freed memory.
-//! - [`supervisor`]: parts that run as long as the daemon does.
-//! - [`api`]: how users speak.
-//! - [`node`]: all of it together.
-//! - [`cli`]: what a user types.
-//! - [`config`]: flags that a file sets.
+//! - [`model`]: cluster objects as plain data.
+//! - [`store`]: the replicated object store.
+//! - [`cluster`]: Raft, gossip, RPC and the certificate authority.
+//! - [`manager`]: the leader's orchestrators, allocator, scheduler and dispatcher.
+//! - [`agent`]: runs the tasks assigned to this node.
+//! - [`runtime`]: container runtimes and images.
+//! - [`dns`]: the embedded DNS server.
+//! - [`datapath`]: reconciles eBPF programs and maps with a [`datapath::Desired`] state.
+//! - [`doctor`]: host diagnostics.
+//! - [`atomic_file`]: atomic file replacement.
+//! - `report`: error formatting.
+//! - [`malloc`]: allocator tuning.
+//! - [`supervisor`]: restarts failed components.
+//! - [`api`]: the Docker Engine API.
+//! - [`node`]: wires the components into a daemon.
+//! - [`cli`]: the meshctl commands.
+//! - [`config`]: the daemon's configuration file.
 //!
 //! Modules depend downward only; `cargo xtask tidy` knows the allowed edges.
 

@@ -1,4 +1,4 @@
-//! How the daemon gives memory back, and how the C library gives it out.
+//! Allocator tuning that keeps the daemon's resident set small.
 #![expect(unsafe_code, reason = "mallopt, malloc_trim and madvise are functions of C")]
 
 use std::ops::Range;
@@ -6,31 +6,31 @@ use std::path::Path;
 
 use nix::libc;
 
-/// Has all threads share one pool of memory. glibc makes one for each of them, up to eight a processor, and what one
-/// has given back no other takes: a node kept 35 MiB after its first tasks where it needs 16.
+/// Limits glibc to one malloc arena. By default it creates one per thread, up to eight per CPU, and arenas do not share
+/// freed memory: after its first tasks a node holds 35 MiB instead of 16.
 ///
-/// To be called before there are threads. Other C libraries have one pool anyway.
+/// Call before any thread starts. Other C libraries have a single arena anyway.
 pub fn use_single_arena() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: it takes two numbers, and no other thread is in the allocator yet. A failure changes nothing.
+    // SAFETY: the arguments are integers, and no other thread uses the allocator yet. A failure changes nothing.
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, 1);
     }
 }
 
-/// Gives the system what was only needed to begin: of a node that has taken the kernel programs apart to load them, and
-/// never does so again. glibc keeps what lies below anything still in use, 11 MiB. And most of the program has been read
-/// once, two thirds of what a node seems to have; the kernel keeps it, and maps what is used again.
+/// Releases memory that only start-up needs. Parsing the eBPF object leaves 11 MiB of free heap, which glibc retains
+/// because it lies below live allocations. Pages of the executable that were read once make up two thirds of the
+/// resident set; they stay in the page cache and fault back in on use.
 pub fn trim() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: it takes a number, and looks at free memory only, under the allocator's own lock.
+    // SAFETY: the argument is an integer, and the call touches only free memory, under the allocator's lock.
     unsafe {
         libc::malloc_trim(0);
     }
     let (Ok(maps), Ok(program)) = (std::fs::read_to_string("/proc/self/maps"), std::env::current_exe()) else { return };
     for pages in read_only_mappings(&maps, &program) {
-        // SAFETY: these pages are the file's, and nobody can have written to them: whoever reads them next gets the same. A failure
-        // changes nothing.
+        // SAFETY: the pages are file-backed and were never written, so they fault back in with the same content. A
+        // failure changes nothing.
         unsafe {
             let first = std::ptr::with_exposed_provenance_mut(pages.start);
             libc::madvise(first, pages.len(), libc::MADV_DONTNEED);
@@ -38,8 +38,8 @@ pub fn trim() {
     }
 }
 
-/// Where the code and the constants of a program are mapped (proc_pid_maps(5)): the latter at the beginning of its file. What may
-/// only be read now, but was written to when the program was linked as it began, lies elsewhere.
+/// The text and read-only data mappings of `program` (proc_pid_maps(5)); the latter is at file offset 0. Excludes
+/// RELRO, which is read-only now but was written during relocation.
 fn read_only_mappings(maps: &str, program: &Path) -> Vec<Range<usize>> {
     let pages = |line: &str| {
         let (range, rest) = line.split_once(' ')?;

@@ -1,6 +1,6 @@
-//! Errors as users and logs see them.
+//! Error formatting for users and logs.
 
-/// An error with all its sources on one line.
+/// Formats an error and all its sources on one line.
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
     let sources = std::iter::successors(error.source(), |error| error.source());
     sources.fold(error.to_string(), |text, source| format!("{text}: {source}"))

@@ -1,5 +1,5 @@
-//! Parts of the daemon that run as long as it does. One that fails or panics is begun anew after a pause, and is known as
-//! broken until it has run for a while again.
+//! Supervision of long-running components. A component that fails or panics is restarted with exponential backoff, and
+//! is reported as broken until it has run stably again.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -12,23 +12,23 @@ use futures_util::FutureExt as _;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Between attempts, at first and at most.
+/// Initial and maximum restart delay.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
-/// What has run for so long is whole again.
+/// A component that has run this long counts as healthy again.
 const BACKOFF_RESET_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Knows which parts are broken. Copies know the same.
+/// Tracks failed components. Clones share the state.
 #[derive(Clone, Default)]
 pub struct Supervisor(Arc<Mutex<BTreeMap<String, Failure>>>);
 
-/// How a part broke off last.
+/// The last failure of a component.
 struct Failure {
     cause: String,
-    /// When it was begun anew, if it was.
+    /// Time of the restart; `None` during the backoff.
     again: Option<Instant>,
 }
 
-/// A part, as long as somebody keeps it.
+/// Handle of a supervised component. Dropping it clears the recorded failure.
 pub struct Component {
     supervisor: Supervisor,
     name: String,
@@ -37,7 +37,7 @@ pub struct Component {
 }
 
 impl Supervisor {
-    /// Runs a part until it ends without an error, or until `stop`. One that fails or panics is begun anew.
+    /// Runs a component until it returns `Ok` or `stop` is cancelled. Restarts it after an error or a panic.
     pub async fn supervise<F, E>(&self, name: &str, stop: &CancellationToken, mut begin: impl FnMut() -> F)
     where
         F: Future<Output = Result<(), E>>,
@@ -58,13 +58,13 @@ impl Supervisor {
         }
     }
 
-    /// A part that somebody else begins anew.
+    /// Returns a handle for a component that the caller restarts itself.
     #[must_use]
     pub fn component(&self, name: &str) -> Component {
         Component { supervisor: self.clone(), name: name.to_owned(), begun: Instant::now(), pause: BACKOFF.0 }
     }
 
-    /// The parts that are broken now, and why they broke off.
+    /// Name and failure cause of each component that is currently broken.
     #[must_use]
     pub fn broken(&self) -> Vec<(String, String)> {
         let is_broken = |broken: &Failure| broken.again.is_none_or(|again| again.elapsed() < BACKOFF_RESET_INTERVAL);
@@ -79,7 +79,7 @@ impl Supervisor {
 }
 
 impl Component {
-    /// It runs from now on.
+    /// Records that the component has started.
     pub fn begins(&mut self) {
         self.begun = Instant::now();
         if let Some(broken) = self.supervisor.lock().get_mut(&self.name) {
@@ -87,11 +87,11 @@ impl Component {
         }
     }
 
-    /// It runs no more: how long to wait before it is begun anew.
+    /// Records a failure and returns the delay before the restart.
     pub fn record_failure(&mut self, cause: String) -> Duration {
         let pause = if self.begun.elapsed() >= BACKOFF_RESET_INTERVAL { BACKOFF.0 } else { self.pause };
         self.pause = (pause * 2).min(BACKOFF.1);
-        tracing::error!(part = self.name, cause, "a part of this daemon broke off: it is begun anew in {pause:?}");
+        tracing::error!(part = self.name, cause, "supervisor: component failed, restarting in {pause:?}");
         self.supervisor.lock().insert(self.name.clone(), Failure { cause, again: None });
         pause
     }
@@ -103,10 +103,10 @@ impl Drop for Component {
     }
 }
 
-/// What a panic said.
+/// Formats a panic payload.
 fn panicked(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
-    format!("it panicked: {}", text.unwrap_or("without a word"))
+    format!("panicked: {}", text.unwrap_or("no message"))
 }
 
 #[cfg(test)]
@@ -128,7 +128,7 @@ mod tests {
         });
         let watched = async {
             for (after_ms, times, expected) in [
-                (500, 1, Some("it panicked: no map")),
+                (500, 1, Some("panicked: no map")),
                 (1000, 2, Some("no room")),
                 (2000, 3, Some("no room")),
                 (BACKOFF_RESET_INTERVAL.as_millis() as u64, 3, None),
@@ -142,7 +142,7 @@ mod tests {
             }
         };
         tokio::select! {
-            () = kept => panic!("nobody stopped it"),
+            () = kept => panic!("supervision ended without cancellation"),
             () = watched => {}
         }
     }

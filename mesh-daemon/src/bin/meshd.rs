@@ -20,11 +20,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing_subscriber::EnvFilter;
 
-/// The node daemon of mesh.
+/// The mesh node daemon: Swarm mode on an eBPF data path.
 #[derive(Parser)]
 #[command(name = "meshd", version)]
 struct Args {
-    /// Where maps and links are pinned; several nodes on one host each need their own.
+    /// Directory for pinned BPF maps and links (must differ between nodes on one host).
     #[arg(long, env = "MESH_PIN_DIR", default_value = pins::DEFAULT_DIR, global = true)]
     pin_dir: PathBuf,
     #[command(subcommand)]
@@ -33,67 +33,65 @@ struct Args {
 
 #[derive(clap::Args)]
 struct NodeArgs {
-    /// Sets the other options, unless they are typed or in the environment: `NAME = VALUE`, without dashes.
+    /// Daemon configuration file (`NAME = VALUE`, without leading dashes); flags and environment variables override it.
     #[arg(long, env = "MESH_CONFIG_FILE", value_name = "FILE", default_value = "/etc/mesh/meshd.toml")]
     config_file: PathBuf,
-    /// Check the options, the file that sets them and the files that they name, and exit.
+    /// Validate daemon configuration and the files it refers to, and exit.
     #[arg(long)]
     validate: bool,
-    /// Print the path of the Docker API's socket, and exit.
+    /// Print the path of the Docker API socket and exit.
     #[arg(long, conflicts_with_all = ["validate", "clean"])]
     print_socket: bool,
-    /// Take off this machine what a daemon that was stopped has left running: its containers and the packet path. What is
-    /// stored stays.
+    /// Remove the containers and the data path that a stopped daemon left running; persistent state is kept.
     #[arg(long, conflicts_with = "validate")]
     clean: bool,
-    /// Where everything is kept that must outlive the daemon.
+    /// Root directory of persistent state.
     #[arg(long, env = "MESH_ROOT", default_value = "/var/lib/mesh")]
     root: PathBuf,
-    /// Where everything is kept that goes with a restart of the machine.
+    /// Root directory for execution state files, which do not survive a reboot.
     #[arg(long, env = "MESH_RUN", default_value = "/run/mesh")]
     run: PathBuf,
-    /// The socket of the Docker API; docker.sock in the folder of --run, if left out.
+    /// Path of the Docker API socket (default: docker.sock in the --run directory).
     #[arg(long, env = "MESH_SOCKET")]
     socket: Option<PathBuf>,
     #[command(flatten)]
     remote: RemoteArgs,
-    /// Serve metrics at http://ADDRESS:PORT/metrics, to whoever asks: docs/reference/metrics.md.
+    /// Address and port to serve /metrics on, without authentication (see docs/reference/metrics.md).
     #[arg(long, value_name = "ADDRESS:PORT")]
     metrics_addr: Option<SocketAddr>,
-    /// The OCI runtime that starts containers; runc, crun or youki, the first that is installed, if left out.
+    /// OCI runtime for containers (default: the first installed of runc, crun, youki).
     #[arg(long)]
     oci_runtime: Option<PathBuf>,
-    /// What runs containers: oci, the node itself; docker, a Docker Engine.
+    /// Container runtime: oci (built in) or docker (a Docker Engine).
     #[arg(long, value_enum, default_value_t)]
     runtime: node::RuntimeKind,
-    /// The Docker Engine.
+    /// Docker Engine socket to connect to.
     #[arg(long, default_value = "unix:///var/run/docker.sock")]
     docker_host: String,
-    /// A registry that speaks HTTP, HOST:PORT; those of this host may anyway. May be given more than once.
+    /// Enable insecure (HTTP) communication with a registry; always enabled for localhost (repeatable).
     #[arg(long, value_name = "HOST:PORT")]
     insecure_registry: Vec<String>,
-    /// Bytes of images on disk beyond which those that no container uses are removed, least recently used
-    /// first; 50 GiB, if left out.
+    /// Image disk usage above which unused images are removed, least recently used first (default: 50 GiB).
     #[arg(long, value_name = "BYTES")]
     image_limit: Option<u64>,
-    /// What tasks may reserve of this node, KIND=NUMBER or KIND=NAME. May be given more than once.
+    /// Advertise user-defined resource, as KIND=NUMBER or KIND=NAME (repeatable).
     #[arg(long, value_name = "KIND=VALUE")]
     node_generic_resource: Vec<node::GenericResource>,
-    /// Where published ports answer: data-path, at the interface that tunnels take; all, at every address of the
-    /// node. Left out: as the swarm says (`meshctl swarm update --published-at`).
+    /// Addresses to publish ports on: data-path (the data path interface) or all (default: the swarm's setting, see
+    /// `meshctl swarm update --published-at`).
     #[arg(long, value_enum, value_name = "WHERE")]
     published_at: Option<node::PublishedAt>,
-    /// How TC programs are attached.
+    /// Attach mode for TC programs.
     #[arg(long, value_enum, default_value_t)]
     tc: TcMode,
-    /// Do without a feature of the kernel: with xdp, TC takes all traffic. May be given more than once.
+    /// Disable the use of a kernel feature; without xdp, TC handles all traffic (repeatable).
     #[arg(long, value_enum, value_name = "FEATURE", value_delimiter = ',')]
     disable_feature: Vec<Feature>,
-    /// The TCP and UDP port of membership at this node. Left out: 7946, or the next free one if that was taken when the node joined.
+    /// TCP and UDP port for gossip (default: 7946, or the next free port if it was in use when the node joined).
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     gossip_port: Option<u16>,
-    /// For so many seconds after the daemon has ended, its tasks are left alone and sent to: it will be
-    /// back. 0: its end is the node's.
+    /// Seconds for which tasks stay in service after the daemon exits, so that it can restart (0 = the node is down at
+    /// once).
     #[arg(long, env = "MESH_ABSENCE", value_name = "SECONDS", default_value_t = 60,
         value_parser = clap::value_parser!(u64).range(..=node::MAX_RESTART_GRACE_SECONDS))]
     absence: u64,
@@ -101,84 +99,84 @@ struct NodeArgs {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a node: in no swarm at first; the docker CLI or meshctl makes or joins one by the socket.
+    /// Run a node; use the docker CLI or meshctl to initialize or join a swarm.
     Node(Box<NodeArgs>),
-    /// Run the packet path alone, without a cluster.
+    /// Run only the data path, without a swarm.
     Datapath {
-        /// The desired state, a TOML file; read again when it changes.
+        /// Path to the desired state (TOML), reloaded on change.
         #[arg(long, required_unless_present = "remove")]
         desired: Option<PathBuf>,
-        /// How TC programs are attached.
+        /// Attach mode for TC programs.
         #[arg(long, value_enum, default_value_t)]
         tc: TcMode,
-        /// Do without a feature of the kernel: with xdp, TC takes all traffic. May be given more than once.
+        /// Disable the use of a kernel feature; without xdp, TC handles all traffic (repeatable).
         #[arg(long, value_enum, value_name = "FEATURE", value_delimiter = ',')]
         disable_feature: Vec<Feature>,
-        /// Where to say what is in force, as JSON: the version, what is missing, and how drains are doing.
+        /// Write the status to a JSON file: applied version, unresolved items and drain progress.
         #[arg(long, conflicts_with = "remove")]
         status: Option<PathBuf>,
-        /// Detach everything, remove every pin, and exit.
+        /// Detach all programs, remove all pins, and exit.
         #[arg(long, conflicts_with = "desired")]
         remove: bool,
     },
-    /// Be the parent of a program that an OCI runtime leaves in a container: meshd starts it.
+    /// Reap a process that the OCI runtime starts in a container (internal).
     #[command(hide = true)]
     Attend {
-        /// Where its number will be.
+        /// File that the runtime writes the PID to.
         pid_file: PathBuf,
-        /// What starts it.
+        /// Runtime command that starts the process.
         #[arg(last = true)]
         command: Vec<OsString>,
     },
-    /// Keep the node's place while its daemon is away: meshd starts it.
+    /// Hold the node's port open while the daemon restarts (internal).
     #[command(hide = true)]
     Hold {
-        /// Where the next daemon finds it.
+        /// Socket for the handover to the next daemon.
         #[arg(long)]
         socket: PathBuf,
-        /// Which tasks the node has.
+        /// Path to the node's assignments.
         #[arg(long)]
         assignments: PathBuf,
-        /// It waits so long for one.
+        /// Seconds to wait for the next daemon.
         #[arg(long)]
         seconds: u64,
     },
-    /// Read or write files of one container: meshd starts it.
+    /// Read or write files in a container (internal).
     #[command(hide = true)]
     Inside {
-        /// What to do, as JSON.
+        /// Request in JSON format.
         order: String,
     },
-    /// Write manual pages, completions of shells, and a configuration file that shows all options and sets none.
+    /// Generate man pages, shell completions and a configuration file template.
     Pages {
-        /// Where to.
+        /// Output directory.
         folder: PathBuf,
     },
-    /// Stand beside one container: meshd starts it.
+    /// Run the shim of a container (internal).
     #[command(hide = true)]
     Shim {
-        /// The container's directory.
+        /// State directory of the container.
         #[arg(long)]
         directory: PathBuf,
     },
 }
 
-/// The Docker API over TCP, in dockerd's words.
+/// Options for the Docker API over TCP, named as in dockerd.
 #[derive(clap::Args)]
 struct RemoteArgs {
-    /// Serve the Docker API at tcp://ADDRESS:PORT too, to clients with a certificate.
+    /// Also serve the Docker API on a TCP address (requires client certificates).
     #[arg(long, value_name = "tcp://ADDRESS:PORT", value_parser = tcp, requires_all = ["tlsverify", "tlscacert", "tlscert", "tlskey"])]
     api: Option<SocketAddr>,
-    /// Let in only who shows a certificate of --tlscacert; there is no TCP without it.
+    /// Use TLS and verify the remote (required with --api).
     #[arg(long, requires = "api")]
     tlsverify: bool,
-    /// The authority of clients' certificates, PEM.
+    /// Trust certs signed only by this CA (PEM).
     #[arg(long, requires = "api")]
     tlscacert: Option<PathBuf>,
-    /// The certificate that is shown, PEM.
+    /// Path to TLS certificate file (PEM).
     #[arg(long, requires = "api")]
     tlscert: Option<PathBuf>,
-    /// Its key, PEM.
+    /// Path to TLS key file (PEM).
     #[arg(long, requires = "api")]
     tlskey: Option<PathBuf>,
 }
@@ -189,17 +187,17 @@ impl RemoteArgs {
     }
 }
 
-/// `tcp://ADDRESS:PORT`.
+/// Parses `tcp://ADDRESS:PORT`.
 fn tcp(text: &str) -> Result<SocketAddr, String> {
-    let address = text.strip_prefix("tcp://").ok_or("it begins with tcp://")?;
+    let address = text.strip_prefix("tcp://").ok_or("the address must start with tcp://")?;
     address
         .parse()
-        .map_err(|_| format!("{address} is not an address with a port, as 192.0.2.1:2376 or [2001:db8::1]:2376"))
+        .map_err(|_| format!("{address} is not an address with a port, such as 192.0.2.1:2376 or [2001:db8::1]:2376"))
 }
 
-/// What openraft warns of comes ten times a second while a manager is away; what matters of it is said by `cluster::raft`.
+/// openraft warns ten times a second while a manager is unreachable; `cluster::raft` logs the relevant events instead.
 const LOGGED: &str = "openraft=off";
-/// The logged levels, if RUST_LOG does not say others.
+/// Log level when `RUST_LOG` is not set.
 const LEVEL: &str = "info";
 
 fn main() -> ExitCode {
@@ -216,14 +214,14 @@ fn main() -> ExitCode {
     cli::exit("meshd", start(args))
 }
 
-/// What is logged: as RUST_LOG says, which may name openraft too.
+/// Builds the log filter from `RUST_LOG`, which may enable openraft again.
 fn filter(wanted: Option<String>) -> EnvFilter {
     let wanted = wanted.filter(|wanted| !wanted.trim().is_empty()).unwrap_or_else(|| LEVEL.to_owned());
     EnvFilter::try_new(format!("{LOGGED},{wanted}")).unwrap_or_else(|_| EnvFilter::new(format!("{LOGGED},{LEVEL}")))
 }
 
 fn start(args: Args) -> Result<()> {
-    // There is one for each container: without the threads of a daemon.
+    // These subprocesses run without tokio's threads, since there may be one per container.
     if let Command::Shim { directory } = &args.command {
         return Ok(shim::run(directory, Timestamp::now)?);
     }
@@ -243,7 +241,7 @@ fn start(args: Args) -> Result<()> {
     runtime.block_on(run(args))
 }
 
-/// What a package brings beside the two programs.
+/// Writes the generated files that a package ships.
 fn pages(folder: &Path) -> Result<()> {
     cli::man_pages::write(folder, Args::command(), "8")?;
     cli::man_pages::write(folder, cli::command(), "1")?;
@@ -306,8 +304,8 @@ impl NodeArgs {
 /// Runs a node until a signal ends it.
 async fn run_node(config: node::Config) -> Result<()> {
     let stop = CancellationToken::new();
-    let mut terminate = signal(SignalKind::terminate()).context("wait for signals")?;
-    let mut interrupt = signal(SignalKind::interrupt()).context("wait for signals")?;
+    let mut terminate = signal(SignalKind::terminate()).context("install the signal handler")?;
+    let mut interrupt = signal(SignalKind::interrupt()).context("install the signal handler")?;
     let running = node::run(config, stop.clone());
     tokio::pin!(running);
     loop {
@@ -319,13 +317,13 @@ async fn run_node(config: node::Config) -> Result<()> {
     }
 }
 
-/// The time, in seconds since 1970.
+/// Unix time in seconds.
 fn seconds() -> u64 {
     wall().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
-/// The time.
-#[expect(clippy::disallowed_methods, reason = "the one clock of the process, which it hands to its parts")]
+/// Wall-clock time.
+#[expect(clippy::disallowed_methods, reason = "the only clock of the process, injected into its components")]
 fn wall() -> SystemTime {
     SystemTime::now()
 }

@@ -1,5 +1,4 @@
-//! Commands that take several objects: each is tried, what fails is said, and the command fails if any
-//! did.
+//! Commands on several objects: tries each, reports every error, and fails if any object failed.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +10,7 @@ use serde_json::Value;
 use super::client::{ApiError, Client};
 use super::columns::{json, line};
 
-/// A program that was run for the user ended with this code, and so does meshctl, without a word.
+/// Makes meshctl exit silently with this code, such as that of a command it ran for the user.
 #[derive(Debug)]
 pub struct ProgramExit(pub u8);
 
@@ -23,7 +22,7 @@ impl fmt::Display for ProgramExit {
 
 impl std::error::Error for ProgramExit {}
 
-/// Several failures, each a line.
+/// Several errors, printed one per line.
 #[derive(Debug)]
 struct Failures(Vec<anyhow::Error>);
 
@@ -36,12 +35,12 @@ impl fmt::Display for Failures {
 
 impl std::error::Error for Failures {}
 
-/// Whether an error is already in the words of the docker CLI, and is printed bare.
+/// Whether an error is in the docker CLI's format, and so printed without the program name.
 pub(super) fn is_bare(error: &anyhow::Error) -> bool {
     error.is::<ApiError>() || error.is::<Failures>()
 }
 
-/// Objects by name.
+/// The names of the objects that a command acts on.
 pub(super) struct Batch<'a> {
     names: &'a [String],
 }
@@ -51,7 +50,7 @@ impl<'a> Batch<'a> {
         Self { names }
     }
 
-    /// Does something with each, and prints its name.
+    /// Calls `act` for each name, and prints the name on success.
     pub(super) fn for_each_printing(&self, act: impl Fn(&str) -> Result<()>) -> Result<()> {
         for_each(self.names, |name| {
             act(name)?;
@@ -60,17 +59,17 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Does something with each.
+/// Calls `act` for each name and collects the errors.
 pub(super) fn for_each(names: &[String], mut act: impl FnMut(&str) -> Result<()>) -> Result<()> {
     let failures: Vec<_> = names.iter().filter_map(|name| act(name).err()).collect();
     if failures.is_empty() { Ok(()) } else { Err(Failures(failures).into()) }
 }
 
-/// So many requests are under way at a time: each waits for the disks of managers, which take several at once.
+/// Maximum concurrent requests. Each waits for a disk write on the managers, which batch concurrent writes.
 const MAX_IN_FLIGHT: usize = 16;
 
-/// Makes changes, several at a time. `begin` has the items one by one and in their order, and says what is to be done;
-/// `end` does it. What became of them comes back in their order. After a failure nothing more is begun.
+/// Applies changes concurrently. `begin` prepares the items serially and in order; `end` executes them in parallel.
+/// Results keep the input order. No new item starts after a failure.
 pub(super) fn in_parallel<T, W, D: Send>(
     items: impl IntoIterator<Item = T, IntoIter: Send>,
     begin: impl FnMut(T) -> Result<W> + Send,
@@ -104,18 +103,18 @@ pub(super) fn in_parallel<T, W, D: Send>(
     }
 }
 
-/// What every `inspect` is given.
+/// Options shared by all `inspect` commands.
 #[derive(clap::Args)]
 pub(super) struct InspectOpts {
-    /// By id or name; a node also as `self`.
+    /// Names or IDs (`self` for the current node).
     #[arg(required = true)]
     pub(super) names: Vec<String>,
-    /// How to print: as JSON, said or not.
+    /// Output format.
     #[arg(short, long, value_parser = ["json"], default_value = "json")]
     output: String,
 }
 
-/// Prints each as the node wrote it, in one list.
+/// Prints the objects unmodified, as one JSON array.
 pub(super) fn inspect(client: &Client, names: &[String], path: impl Fn(&str) -> String) -> Result<()> {
     let mut found: Vec<Value> = Vec::new();
     let looked = for_each(names, |name| {
@@ -126,7 +125,7 @@ pub(super) fn inspect(client: &Client, names: &[String], path: impl Fn(&str) -> 
     looked
 }
 
-/// A failure in words that are printed as they are.
+/// Creates an error that is printed without the program name.
 pub(super) fn bare(text: impl Into<String>) -> anyhow::Error {
     Failures(vec![anyhow::Error::msg(text.into())]).into()
 }
@@ -138,7 +137,7 @@ mod tests {
     #[test]
     fn changes_are_begun_in_order_and_made_beside_each_other() {
         let mut begun = Vec::new();
-        // Each waits for the others: one after the other they would never end.
+        // Serial execution would deadlock on this barrier.
         let all = std::sync::Barrier::new(MAX_IN_FLIGHT);
         let begin = |number| {
             begun.push(number);

@@ -1,5 +1,4 @@
-//! Speaks HTTP to the Docker API of a node: one request at a time, over the socket that `DOCKER_HOST`
-//! names.
+//! Blocking HTTP client for the Docker API at `DOCKER_HOST`, with one connection per request.
 
 use std::fmt;
 use std::io::Read;
@@ -22,13 +21,13 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::api::types::ErrorBody;
 
-/// Where meshd listens.
+/// Default socket of meshd.
 pub(super) const DEFAULT_HOST: &str = "unix:///run/mesh/docker.sock";
 
-/// The version that is spoken: what the types of `api::types` were recorded with, and a little more.
+/// API version of requests, slightly above the version that `api::types` was recorded with.
 const VERSION: &str = "v1.47";
 
-/// What the node answered when it refused: printed as the docker CLI prints it.
+/// An error response, displayed as the docker CLI does.
 #[derive(Debug)]
 pub(super) struct ApiError {
     pub(super) status: StatusCode,
@@ -43,17 +42,17 @@ impl fmt::Display for ApiError {
 
 impl std::error::Error for ApiError {}
 
-/// What goes with a request.
+/// A request body.
 type Content = UnsyncBoxBody<Bytes, std::io::Error>;
 
 fn full_body(bytes: Bytes) -> Content {
     Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
 }
 
-/// A file is sent in pieces of this size.
+/// Chunk size of uploads.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// A reader's bytes, as it gives them.
+/// Streams a reader as a request body.
 fn streamed_body(from: impl Read + Send + 'static) -> Content {
     let next = |mut from: Box<dyn Read + Send>| async move {
         let mut chunk = vec![0; CHUNK_BYTES];
@@ -74,7 +73,7 @@ enum Address {
     Tcp(String),
 }
 
-/// A node that can be asked.
+/// API client for one node.
 pub(super) struct Client {
     host: String,
     address: Address,
@@ -82,36 +81,36 @@ pub(super) struct Client {
 }
 
 impl Client {
-    /// For the node at `unix://PATH` or `tcp://HOST:PORT`.
+    /// Creates a client for `unix://PATH` or `tcp://HOST:PORT`.
     pub(super) fn new(host: &str) -> Result<Self> {
         let address = match host.split_once("://") {
             Some(("unix", path)) => Address::Unix(path.into()),
             Some(("tcp" | "http", address)) => Address::Tcp(address.to_owned()),
-            _ => bail!("the host \"{host}\" is neither unix://PATH nor tcp://ADDRESS:PORT"),
+            _ => bail!("invalid host \"{host}\": expected unix://PATH or tcp://ADDRESS:PORT"),
         };
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
         Ok(Self { host: host.to_owned(), address, runtime })
     }
 
-    /// Reads an object or a list.
+    /// Sends a GET and decodes the JSON response.
     pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         let body = self.get_raw(path)?;
-        serde_json::from_slice(&body).with_context(|| format!("read the answer to GET {path}"))
+        serde_json::from_slice(&body).with_context(|| format!("decode the response to GET {path}"))
     }
 
     /// As [`Client::get`], with headers.
     pub(super) fn get_with<T: DeserializeOwned>(&self, path: &str, headers: &[(&str, String)]) -> Result<T> {
         let body = self.exchange(Method::GET, path, Bytes::new(), headers)?;
-        serde_json::from_slice(&body).with_context(|| format!("read the answer to GET {path}"))
+        serde_json::from_slice(&body).with_context(|| format!("decode the response to GET {path}"))
     }
 
-    /// Reads the bytes of an object, as the node wrote them.
+    /// Sends a GET and returns the raw response body.
     pub(super) fn get_raw(&self, path: &str) -> Result<Bytes> {
         self.exchange(Method::GET, path, Bytes::new(), &[])
     }
 
-    /// Asks for something that answers with an object.
+    /// Posts JSON and decodes the JSON response.
     pub(super) fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
         self.post_with(path, body, &[])
     }
@@ -123,12 +122,12 @@ impl Client {
         body: &impl Serialize,
         headers: &[(&str, String)],
     ) -> Result<T> {
-        let body = serde_json::to_vec(body).context("write the request")?;
+        let body = serde_json::to_vec(body).context("encode the request")?;
         let answer = self.exchange(Method::POST, path, body.into(), headers)?;
-        serde_json::from_slice(&answer).with_context(|| format!("read the answer to POST {path}"))
+        serde_json::from_slice(&answer).with_context(|| format!("decode the response to POST {path}"))
     }
 
-    /// Sends bytes as they are to something that answers with an object.
+    /// Posts raw bytes and decodes the JSON response.
     pub(super) fn post_bytes<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -136,16 +135,16 @@ impl Client {
         headers: &[(&str, String)],
     ) -> Result<T> {
         let answer = self.exchange(Method::POST, path, body.into(), headers)?;
-        serde_json::from_slice(&answer).with_context(|| format!("read the answer to POST {path}"))
+        serde_json::from_slice(&answer).with_context(|| format!("decode the response to POST {path}"))
     }
 
-    /// Asks for something that answers with nothing.
+    /// Posts JSON and discards the response body.
     pub(super) fn post_empty(&self, path: &str, body: &impl Serialize) -> Result<()> {
-        let body = serde_json::to_vec(body).context("write the request")?;
+        let body = serde_json::to_vec(body).context("encode the request")?;
         self.exchange(Method::POST, path, body.into(), &[]).map(drop)
     }
 
-    /// Asks for something that takes no body; the bytes of the answer.
+    /// Sends a POST without a body and returns the raw response body.
     pub(super) fn post_raw(&self, path: &str) -> Result<Bytes> {
         self.exchange(Method::POST, path, Bytes::new(), &[])
     }
@@ -155,11 +154,11 @@ impl Client {
         self.exchange(Method::DELETE, path, Bytes::new(), &[]).map(drop)
     }
 
-    /// Reads a stream piece by piece, until it ends or `take` has had enough.
+    /// Passes each chunk of a streamed response to `take`, until the stream ends or `take` fails.
     pub(super) fn stream(&self, path: &str, mut take: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
         let answer = self.runtime.block_on(self.send(Method::GET, path, full_body(Bytes::new()), &[]))?;
         let mut body = answer.into_body();
-        // Whoever takes a piece may ask for something else in between.
+        // `take` runs outside `block_on`, so it may send requests of its own.
         while let Some(frame) = self.runtime.block_on(body.frame()) {
             if let Ok(chunk) = frame.context("read the stream")?.into_data() {
                 take(&chunk)?;
@@ -168,42 +167,42 @@ impl Client {
         Ok(())
     }
 
-    /// Sends all that a reader has; the answer.
+    /// Posts the content of a reader and returns the response body.
     pub(super) fn upload(&self, path: &str, from: impl Read + Send + 'static) -> Result<Bytes> {
         self.runtime.block_on(async {
             let answer = self.send(Method::POST, path, streamed_body(from), &[]).await?;
-            Ok(answer.into_body().collect().await.context("read the answer")?.to_bytes())
+            Ok(answer.into_body().collect().await.context("read the response")?.to_bytes())
         })
     }
 
-    /// Begins a conversation, and lets `talk` have it.
+    /// Hijacks the connection (HTTP upgrade) and passes the raw stream to `talk`.
     pub(super) fn hijack<T>(
         &self,
         path: &str,
         body: &impl Serialize,
         talk: impl AsyncFnOnce(TokioIo<Upgraded>) -> Result<T>,
     ) -> Result<T> {
-        let body = serde_json::to_vec(body).context("write the request")?;
+        let body = serde_json::to_vec(body).context("encode the request")?;
         let headers = [("Connection", "Upgrade".to_owned()), ("Upgrade", "tcp".to_owned())];
         self.runtime.block_on(async {
             let answer = self.send(Method::POST, path, full_body(body.into()), &headers).await?;
-            let stream = hyper::upgrade::on(answer).await.context("begin the conversation")?;
+            let stream = hyper::upgrade::on(answer).await.context("upgrade the connection")?;
             talk(TokioIo::new(stream)).await
         })
     }
 
-    /// From now on ctrl-C does not end the program, but [`Client::sleep_or_interrupt`].
+    /// Installs a SIGINT handler: ctrl-C then ends [`Client::sleep_or_interrupt`] instead of the process.
     pub(super) fn interrupts(&self) -> Result<Signal> {
         let _within = self.runtime.enter();
         signal(SignalKind::interrupt()).context("listen for ctrl-C")
     }
 
-    /// Rests between two looks; whether the user has interrupted.
+    /// Sleeps for `time`. Returns true if the user interrupted.
     pub(super) fn sleep_or_interrupt(&self, interrupts: &mut Signal, time: Duration) -> bool {
         self.runtime.block_on(async { tokio::time::timeout(time, interrupts.recv()).await.is_ok() })
     }
 
-    /// As [`Client::post_raw`], from within a conversation.
+    /// As [`Client::post_raw`], for use inside [`Client::hijack`].
     pub(super) async fn post_async(&self, path: &str) -> Result<()> {
         self.send(Method::POST, path, full_body(Bytes::new()), &[]).await.map(drop)
     }
@@ -211,7 +210,7 @@ impl Client {
     fn exchange(&self, method: Method, path: &str, body: Bytes, headers: &[(&str, String)]) -> Result<Bytes> {
         self.runtime.block_on(async {
             let answer = self.send(method, path, full_body(body), headers).await?;
-            Ok(answer.into_body().collect().await.context("read the answer")?.to_bytes())
+            Ok(answer.into_body().collect().await.context("read the response")?.to_bytes())
         })
     }
 
@@ -222,21 +221,22 @@ impl Client {
         body: Content,
         headers: &[(&str, String)],
     ) -> Result<Response<Incoming>> {
-        let unreachable = || format!("cannot connect to meshd at {}: does it run, and may you use it?", self.host);
+        let unreachable =
+            || format!("cannot connect to meshd at {}: is it running, and do you have access?", self.host);
         let mut request = Request::builder()
             .method(method)
             .uri(format!("/{VERSION}{path}"))
             .header("Host", "meshd")
             .header("User-Agent", concat!("meshctl/", env!("CARGO_PKG_VERSION")));
         if body.size_hint().upper() != Some(0) {
-            // A whole body is JSON; what comes in pieces is an archive.
+            // Bodies of known length are JSON; streamed bodies are archives.
             let kind = if body.size_hint().exact().is_some() { "application/json" } else { "application/x-tar" };
             request = request.header("Content-Type", kind);
         }
         for (name, value) in headers {
             request = request.header(*name, value);
         }
-        let request = request.body(body).with_context(|| format!("\"{path}\" cannot be asked for"))?;
+        let request = request.body(body).with_context(|| format!("invalid request for \"{path}\""))?;
         let answer = match &self.address {
             Address::Unix(path) => {
                 exchange_over(UnixStream::connect(path).await.with_context(unreachable)?, request).await?
@@ -249,7 +249,7 @@ impl Client {
             return Ok(answer);
         }
         let status = answer.status();
-        let body = answer.into_body().collect().await.context("read the refusal")?.to_bytes();
+        let body = answer.into_body().collect().await.context("read the error response")?.to_bytes();
         let message = match serde_json::from_slice::<ErrorBody>(&body) {
             Ok(error) => error.message,
             Err(_) => String::from_utf8_lossy(&body).trim().to_owned(),
@@ -262,20 +262,21 @@ async fn exchange_over(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Content>,
 ) -> Result<Response<Incoming>> {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.context("speak to meshd")?;
-    // The connection lives as long as the answer's body, on the client's own runtime.
-    #[expect(clippy::disallowed_methods, reason = "it ends with its socket, which the answer holds")]
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .context("open an HTTP connection to meshd")?;
+    // The connection lives as long as the response's body, on the client's own runtime.
+    #[expect(clippy::disallowed_methods, reason = "it ends with its socket, which the response holds")]
     tokio::spawn(connection.with_upgrades());
-    sender.send_request(request).await.context("ask meshd")
+    sender.send_request(request).await.context("send the request to meshd")
 }
 
-/// Whether an error says that an object does not exist.
+/// Whether an error is a 404 response.
 pub(super) fn is_not_found(error: &anyhow::Error) -> bool {
     error.downcast_ref::<ApiError>().is_some_and(|refusal| refusal.status == StatusCode::NOT_FOUND)
 }
 
-/// A value in a path or a query.
+/// Percent-encodes a path segment or query value.
 pub(super) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -287,7 +288,7 @@ pub(super) fn escape(text: &str) -> String {
     escaped
 }
 
-/// The query of filters, `?filters=..`, or nothing: of each key, its values.
+/// Encodes filters as `?filters=..`; empty if there are none.
 pub(super) fn filters(wanted: &[(&str, &str)]) -> String {
     let mut keys = serde_json::Map::new();
     for (key, value) in wanted {
@@ -306,7 +307,7 @@ pub(super) fn filter_pairs(given: &[String]) -> Result<Vec<(&str, &str)>> {
     given
         .iter()
         .map(|filter| {
-            filter.split_once('=').with_context(|| format!("invalid filter \"{filter}\": it should be KEY=VALUE"))
+            filter.split_once('=').with_context(|| format!("invalid filter \"{filter}\": expected KEY=VALUE"))
         })
         .collect()
 }

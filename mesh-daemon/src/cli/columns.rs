@@ -7,13 +7,13 @@ use serde::Serialize;
 
 use super::table::{self, Output};
 
-/// The narrowest column.
+/// Minimum column width.
 const MIN_WIDTH: usize = 10;
 
 /// Spaces between columns.
 const GAP: usize = 3;
 
-/// Rows under headers.
+/// A table with a header row.
 pub(super) struct Listing {
     lines: Vec<Vec<String>>,
 }
@@ -41,7 +41,7 @@ impl Listing {
         let widths: Vec<_> = (0..columns).map(width).collect();
         for line in &self.lines {
             for (column, cell) in line.iter().enumerate() {
-                // The last column ends where its text does.
+                // The last column is not padded.
                 let width = if column + 1 == columns { 0 } else { widths[column] };
                 write!(out, "{cell:<width$}")?;
             }
@@ -51,16 +51,16 @@ impl Listing {
     }
 }
 
-/// How a list is asked for, by every `ls`.
+/// Options shared by all `ls` commands.
 #[derive(clap::Args)]
 pub(super) struct Style {
-    /// Only ids.
+    /// Only display IDs.
     #[arg(short, long)]
     pub(super) quiet: bool,
-    /// How to print.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
-    /// Only what fits KEY=VALUE; may be given more than once.
+    /// Filter output based on conditions provided.
     #[arg(short, long, value_name = "KEY=VALUE")]
     pub(super) filter: Vec<String>,
 }
@@ -83,7 +83,7 @@ impl Style {
     }
 }
 
-/// Prints a document.
+/// Prints indented JSON.
 pub(super) fn json(document: &impl Serialize) -> Result<()> {
     table::to_stdout(|out| Ok(writeln!(out, "{}", indent(document)?)?))
 }

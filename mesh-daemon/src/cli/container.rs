@@ -1,4 +1,4 @@
-//! `meshctl ps`, `stop`, `kill` and `rm`: the containers of one node; and how other commands find one of them.
+//! `meshctl ps`, `stop`, `kill` and `rm`, and container lookup for other commands.
 
 use anyhow::Result;
 use jiff::Timestamp;
@@ -11,45 +11,45 @@ use crate::api::types;
 
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// Those that have ended too.
+    /// Show all containers (default shows just running).
     #[arg(short, long)]
     all: bool,
-    /// Whole ids and commands.
+    /// Don't truncate output.
     #[arg(long)]
     no_trunc: bool,
     #[command(flatten)]
     style: Style,
 }
 
-/// How containers are stopped. Their service has others take their place.
+/// Options of `stop`. A service replaces its stopped containers.
 #[derive(clap::Args)]
 pub(super) struct Stop {
-    /// By id, name, or SERVICE.SLOT.
+    /// Container names, IDs or SERVICE.SLOT.
     #[arg(required = true)]
     containers: Vec<String>,
-    /// Seconds until they are killed, in place of the service's own grace; -1 is for ever.
+    /// Seconds to wait before killing the container (default: the service's stop grace period; -1 = no limit).
     #[arg(short, long, allow_negative_numbers = true)]
     time: Option<i64>,
 }
 
-/// How containers are killed.
+/// Options of `kill`.
 #[derive(clap::Args)]
 pub(super) struct Kill {
-    /// By id, name, or SERVICE.SLOT.
+    /// Container names, IDs or SERVICE.SLOT.
     #[arg(required = true)]
     containers: Vec<String>,
-    /// The signal.
+    /// Signal to send to the container.
     #[arg(short, long, default_value = "KILL")]
     signal: String,
 }
 
-/// How containers are removed.
+/// Options of `rm`.
 #[derive(clap::Args)]
 pub(super) struct Remove {
-    /// By id, name, or SERVICE.SLOT.
+    /// Container names, IDs or SERVICE.SLOT.
     #[arg(required = true)]
     containers: Vec<String>,
-    /// Even if they run.
+    /// Force the removal of a running container.
     #[arg(short, long)]
     force: bool,
 }
@@ -74,7 +74,7 @@ pub(super) fn remove(client: &Client, remove: &Remove) -> Result<()> {
         .for_each_printing(|name| client.delete(&format!("/containers/{}{query}", find(client, name)?.id)))
 }
 
-/// How long a command is shown.
+/// Commands are truncated to this many characters.
 const MAX_COMMAND: usize = 20;
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
@@ -121,13 +121,13 @@ fn name(container: &types::ContainerSummary) -> &str {
     container.names.first().map_or("", |name| name.trim_start_matches('/'))
 }
 
-/// The container that a name means: its own, its id's beginning, or its task's (`web.1`).
+/// Finds a container by name, ID prefix or task name (`web.1`).
 pub(super) fn find(client: &Client, given: &str) -> Result<types::ContainerDetails> {
     let unknown = match client.get(&format!("/containers/{}/json", escape(given))) {
         Err(error) if is_not_found(&error) => error,
         found => return found,
     };
-    // By what is left of the dot alone any task of a service would be meant.
+    // A service name without a slot would match any of its tasks.
     if !given.contains('.') {
         return Err(unknown);
     }
@@ -136,7 +136,7 @@ pub(super) fn find(client: &Client, given: &str) -> Result<types::ContainerDetai
         name(container).strip_prefix(given).is_some_and(|rest| rest.starts_with('.') && rest.len() > 1)
     };
     let mut of_task: Vec<_> = all.iter().filter(of_task).collect();
-    // Of a slot's tasks the one that runs, else the newest, stands for it.
+    // Prefer the running task of the slot, then the newest.
     of_task.sort_by_key(|container| (container.state == "running", container.created));
     match of_task.pop() {
         Some(one) => client.get(&format!("/containers/{}/json", one.id)),
@@ -144,7 +144,7 @@ pub(super) fn find(client: &Client, given: &str) -> Result<types::ContainerDetai
     }
 }
 
-/// The task that a name (`web.1`) means: the newest of its slot; None where nobody can be asked.
+/// Finds the newest task of a slot (`web.1`). Returns `None` if the service cannot be looked up.
 pub(super) fn task(client: &Client, given: &str) -> Result<Option<types::Task>> {
     let Some((service, slot)) = given.rsplit_once('.') else { return Ok(None) };
     let Ok(slot) = slot.parse::<u64>() else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! `meshctl doctor`: what is wrong, and what to do about it.
+//! `meshctl doctor`: prints diagnostics with suggested fixes.
 
 use std::io::Write as _;
 
@@ -13,13 +13,13 @@ use crate::doctor::{self, Finding, Level};
 
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// Where maps and programs are pinned, for a look without a daemon.
+    /// Directory for pinned BPF maps and programs, checked if the daemon is not running.
     #[arg(long, env = "MESH_PIN_DIR", default_value = pins::DEFAULT_DIR)]
     pin_dir: std::path::PathBuf,
-    /// Only what is not as it should be.
+    /// Only display warnings and failures.
     #[arg(short, long)]
     quiet: bool,
-    /// How to print.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
 }
@@ -28,10 +28,10 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let findings = match client.get("/doctor") {
         Ok(findings) => findings,
         Err(error) if error.is::<ApiError>() => return Err(error),
-        // Without a daemon the machine can still be looked at.
+        // The host checks do not need the daemon.
         Err(error) => {
             let mut findings = doctor::machine(&Pins::new(&args.pin_dir));
-            let fix = "start it: `meshd node` (the rest of a node can only be looked at by its daemon)";
+            let fix = "start it: `meshd node` (the remaining checks need the daemon)";
             findings.push(Finding::broken("daemon", format!("{error:#}"), fix));
             findings
         }
@@ -43,8 +43,8 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     })?;
     match findings.iter().filter(|finding| finding.level == Level::Broken).count() {
         0 => Ok(()),
-        1 => Err(batch::bare("1 thing is broken")),
-        broken => Err(batch::bare(format!("{broken} things are broken"))),
+        1 => Err(batch::bare("1 check failed")),
+        broken => Err(batch::bare(format!("{broken} checks failed"))),
     }
 }
 

@@ -1,14 +1,14 @@
-//! Files of variables: lines of NAME=VALUE.
+//! Parser for environment files: one NAME=VALUE per line.
 
-/// The largest one.
+/// Maximum file size.
 const MAX_BYTES: u64 = 1 << 20;
 
-/// Reads one. NAME alone takes the user's value later, and is left out where `has` knows none.
+/// Reads an environment file. A bare NAME inherits the user's value later, and is omitted if `has` finds it unset.
 pub(super) fn read(path: &str, has: impl Fn(&str) -> bool) -> Result<Vec<(String, Option<String>)>, String> {
     let fail = |why: String| format!("env_file {path}: {why}");
     let length = std::fs::metadata(path).map_err(|error| fail(error.to_string()))?.len();
     if length > MAX_BYTES {
-        return Err(fail(format!("it has more than {MAX_BYTES} bytes")));
+        return Err(fail(format!("file is larger than {MAX_BYTES} bytes")));
     }
     let text = std::fs::read_to_string(path).map_err(|error| fail(error.to_string()))?;
     let mut found = Vec::new();

@@ -1,4 +1,4 @@
-//! `meshctl exec`: one more program in a container of the node that is asked.
+//! `meshctl exec`: executes a command in a running container.
 
 use std::io::{IsTerminal as _, Read as _, Write as _};
 
@@ -17,34 +17,34 @@ use crate::api::types;
 
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// Give it what is typed.
+    /// Keep STDIN open and attached.
     #[arg(short, long)]
     interactive: bool,
-    /// Give it a terminal.
+    /// Allocate a pseudo-TTY.
     #[arg(short, long)]
     tty: bool,
-    /// Do not wait for it.
+    /// Detached mode: run command in the background.
     #[arg(short, long)]
     detach: bool,
-    /// NAME=VALUE in its environment.
+    /// Set environment variables (NAME=VALUE).
     #[arg(short, long)]
     env: Vec<String>,
-    /// `user[:group]`.
+    /// Username or UID (format: `<name|uid>[:<group|gid>]`).
     #[arg(short, long, default_value = "")]
     user: String,
-    /// Where it begins.
+    /// Working directory inside the container.
     #[arg(short, long, default_value = "")]
     workdir: String,
-    /// The container: by name, by id, or by its task, as web.1.
+    /// Container name, ID or SERVICE.SLOT.
     container: String,
-    /// The program and its arguments.
+    /// Command and arguments.
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
 }
 
-/// A piece of input.
+/// Size of a read buffer.
 const CHUNK_BYTES: usize = 16 << 10;
-/// Pieces of input that wait.
+/// Maximum number of queued stdin chunks.
 const CHUNK_QUEUE: usize = 16;
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
@@ -85,11 +85,11 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     match ended.exit_code {
         Some(0) => Ok(()),
         Some(code) => Err(ProgramExit(u8::try_from(code).unwrap_or(1)).into()),
-        None => Err(bare("the connection ended before the program did, which may still run")),
+        None => Err(bare("connection closed before the command exited; it may still be running")),
     }
 }
 
-/// Passes on what is typed and what is written, until the program has ended.
+/// Copies stdin to the process and prints its output, until the output ends.
 async fn copy_streams(
     client: &Client,
     path: &str,
@@ -98,7 +98,7 @@ async fn copy_streams(
 ) -> Result<()> {
     let (mut from, mut to) = tokio::io::split(stream);
     let typed = args.interactive.then(input);
-    // Beside what is written: a program that waits for its output to be read may read no input until then.
+    // Runs concurrently with the output: a process blocked on a write may not read its input.
     let feed = async {
         if let Some(mut typed) = typed {
             while let Some(bytes) = typed.recv().await {
@@ -106,19 +106,19 @@ async fn copy_streams(
                     break;
                 }
             }
-            // Who has ended reads no more; how it ended is told where its output ends.
+            // This fails if the process has exited, which the end of the output reports.
             let _ = to.shutdown().await;
         }
         std::future::pending::<()>().await;
     };
     tokio::pin!(feed);
-    let mut resized = signal(SignalKind::window_change()).context("follow the terminal's size")?;
+    let mut resized = signal(SignalKind::window_change()).context("watch the terminal size")?;
     let mut frames = Frames::default();
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         tokio::select! {
             read = from.read(&mut chunk) => {
-                let length = read.context("read what the program writes")?;
+                let length = read.context("read the command's output")?;
                 if length == 0 {
                     return Ok(());
                 }
@@ -131,7 +131,7 @@ async fn copy_streams(
             () = &mut feed => {}
             Some(()) = resized.recv(), if args.tty => {
                 if let Some([rows, columns]) = window() {
-                    // A program that has ended has no terminal to size.
+                    // The resize fails harmlessly if the process has exited.
                     let _ = client.post_async(&format!("{path}/resize?h={rows}&w={columns}")).await;
                 }
             }
@@ -139,7 +139,7 @@ async fn copy_streams(
     }
 }
 
-/// Reads standard input on a thread of its own: such a read cannot be called off, and ends with the process.
+/// Reads stdin on a detached thread, because a blocking read cannot be cancelled.
 fn input() -> mpsc::Receiver<Vec<u8>> {
     let (give, take) = mpsc::channel(CHUNK_QUEUE);
     std::thread::spawn(move || {
@@ -160,7 +160,7 @@ fn write(output: u8, bytes: &[u8]) -> Result<()> {
         let mut out = std::io::stdout().lock();
         out.write_all(bytes).and_then(|()| out.flush())
     };
-    written.context("print what the program writes")
+    written.context("print the command's output")
 }
 
 /// Rows and columns of this terminal.
@@ -169,7 +169,7 @@ fn window() -> Option<[u16; 2]> {
     (size.ws_row > 0).then_some([size.ws_row, size.ws_col])
 }
 
-/// While it lives, the terminal passes every key on as it is.
+/// Guard that keeps the terminal in raw mode.
 struct RawMode(Termios);
 
 impl RawMode {
@@ -177,7 +177,7 @@ impl RawMode {
         let before = termios::tcgetattr(std::io::stdin()).context("read the settings of the terminal")?;
         let mut raw = before.clone();
         raw.make_raw();
-        termios::tcsetattr(std::io::stdin(), OptionalActions::Now, &raw).context("set the terminal")?;
+        termios::tcsetattr(std::io::stdin(), OptionalActions::Now, &raw).context("set the terminal to raw mode")?;
         Ok(Self(before))
     }
 }

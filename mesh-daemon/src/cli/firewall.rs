@@ -1,4 +1,4 @@
-//! `meshctl firewall`: keep clients from all published ports.
+//! `meshctl firewall`: source address rules for all published ports.
 
 use anyhow::Result;
 use clap::Subcommand;
@@ -12,15 +12,15 @@ const PATH: &str = "/mesh/firewall";
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Drop what these clients send to any published port, also in connections that they have.
+    /// Drop traffic from clients to all published ports, including established connections.
     Ban(Clients),
-    /// Make an exception from a wider ban: the longest prefix decides.
+    /// Exempt clients from a wider ban (the longest prefix wins).
     Admit(Clients),
-    /// Remove rules.
+    /// Remove one or more rules.
     Rm(Clients),
-    /// List the rules that hold on this node.
+    /// List the rules in effect on this node.
     Ls {
-        /// How to print.
+        /// Output format.
         #[arg(short, long, value_enum, default_value_t)]
         output: Output,
     },
@@ -28,10 +28,10 @@ pub(super) enum Command {
 
 #[derive(clap::Args)]
 pub(super) struct Clients {
-    /// Addresses or subnets.
+    /// IP addresses or subnets in CIDR format.
     #[arg(required = true)]
     subnets: Vec<String>,
-    /// For the whole swarm, not this node alone; on a manager.
+    /// Apply to all nodes in the swarm (requires a manager).
     #[arg(long)]
     all_nodes: bool,
 }

@@ -1,22 +1,22 @@
-//! How the docker CLI words things: ages, sizes, states, short ids and names of images.
+//! Formats ages, sizes, states, IDs and image names as the docker CLI does.
 
 use jiff::Timestamp;
 
-/// Ids are shown to this length.
+/// Length of a truncated ID.
 const SHORT_ID_LEN: usize = 12;
 
-/// The first of an id.
+/// Truncates an ID.
 pub(super) fn short(id: &str) -> String {
     id.chars().take(SHORT_ID_LEN).collect()
 }
 
-/// With a capital letter.
+/// Capitalises the first letter.
 pub(super) fn capital(text: &str) -> String {
     let mut letters = text.chars();
     letters.next().map_or(String::new(), |first| first.to_uppercase().chain(letters).collect())
 }
 
-/// How long ago something was, as `now` sees it; empty if that cannot be read.
+/// Formats the age of a timestamp (`2 hours ago`); empty if `then` does not parse.
 pub(super) fn ago(then: &str, now: Timestamp) -> String {
     let Ok(then) = then.parse::<Timestamp>() else { return String::new() };
     format!("{} ago", duration(now.duration_since(then).as_secs().max(0)))

@@ -15,9 +15,9 @@ use crate::api::types;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Take the images of an archive: of docker save, or an OCI layout.
+    /// Load images from a tar archive or STDIN (docker save format or OCI layout).
     Load {
-        /// The archive; without it, standard input.
+        /// Read from tar archive file, instead of STDIN.
         #[arg(short, long)]
         input: Option<String>,
     },
@@ -26,26 +26,26 @@ pub(super) enum Command {
         #[command(flatten)]
         style: Style,
     },
-    /// Print images as JSON.
+    /// Display detailed information on one or more images.
     Inspect(batch::InspectOpts),
-    /// Fetch an image from its registry.
+    /// Download an image from a registry.
     Pull {
-        /// Its name.
+        /// Image reference.
         image: String,
     },
-    /// Give an image one more name.
+    /// Create a tag NAME that refers to IMAGE.
     Tag {
-        /// By name or id.
+        /// Source image name or ID.
         image: String,
-        /// The new name.
+        /// Target image name.
         name: String,
     },
-    /// Remove images.
+    /// Remove one or more images.
     Rm {
-        /// By name or id.
+        /// Image names or IDs.
         #[arg(required = true)]
         images: Vec<String>,
-        /// Under all their names.
+        /// Force removal of the image, with all its tags.
         #[arg(short, long)]
         force: bool,
     },
@@ -80,17 +80,17 @@ fn load(client: &Client, input: Option<&str>) -> Result<()> {
     let from: Box<dyn Read + Send> = match input {
         Some(path) => Box::new(File::open(path).with_context(|| format!("open {path}"))?),
         None if stdin().is_terminal() => {
-            return Err(bare("requested load from stdin, but stdin is empty: name an archive by -i"));
+            return Err(bare("requested load from stdin, but stdin is empty: specify an archive with -i"));
         }
         None => Box::new(stdin()),
     };
     print_progress(&client.upload("/images/load", from)?)
 }
 
-/// Prints the lines of a long answer; a failure is among them.
+/// Prints a JSON progress stream, which also carries errors.
 fn print_progress(answer: &[u8]) -> Result<()> {
     for progress in serde_json::Deserializer::from_slice(answer).into_iter::<types::Progress>() {
-        let progress = progress.context("read the answer")?;
+        let progress = progress.context("decode the response")?;
         if !progress.error.is_empty() {
             return Err(bare(progress.error));
         }
@@ -99,7 +99,7 @@ fn print_progress(answer: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// An id without the name of its hash.
+/// Strips the algorithm prefix from a digest.
 fn hex(id: &str) -> &str {
     id.split_once(':').map_or(id, |(_, hex)| hex)
 }

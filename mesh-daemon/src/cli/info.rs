@@ -10,7 +10,7 @@ use crate::api::types;
 
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// How to print.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
 }

@@ -1,10 +1,10 @@
-//! `KEY=VALUE` on the command line.
+//! Parsers for `KEY=VALUE` options.
 
 use anyhow::{Context as _, Result};
 
 use crate::api::types::Labels;
 
-/// Reads labels; a key alone has an empty value.
+/// Parses labels. A bare key has an empty value.
 pub(super) fn labels(given: &[String]) -> Labels {
     let pair = |text: &String| {
         let (key, value) = text.split_once('=').unwrap_or((text, ""));
@@ -22,7 +22,7 @@ pub(super) fn change(labels: &mut Labels, add: &[String], remove: &[String]) -> 
     Ok(())
 }
 
-/// Reads the parts of `key=value,key=value`, a key alone being `key=true`.
+/// Parses `key=value,key=value`. A bare key means `key=true`.
 pub(super) fn fields(text: &str) -> Vec<(String, String)> {
     let part = |part: &str| {
         let (key, value) = part.split_once('=').unwrap_or((part, "true"));

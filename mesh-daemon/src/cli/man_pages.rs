@@ -1,4 +1,4 @@
-//! Manual pages and completions of shells, made from the command lines themselves.
+//! Generates man pages and shell completions from the clap definitions.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -11,8 +11,7 @@ use clap_mangen::Man;
 /// The shells that completions are written for.
 const SHELLS: [Shell; 3] = [Shell::Bash, Shell::Zsh, Shell::Fish];
 
-/// Writes `man/PROGRAM[-COMMAND..].SECTION` and `SHELL/FILE` below `folder`, each file by the name that its reader looks
-/// for.
+/// Writes `man/PROGRAM[-COMMAND..].SECTION` and `SHELL/FILE` under `folder`, named as man and each shell expect.
 ///
 /// # Errors
 /// A file cannot be written.
@@ -20,18 +19,18 @@ pub fn write(folder: &Path, mut program: Command, section: &str) -> Result<()> {
     let name = program.get_name().to_owned();
     for shell in SHELLS {
         let place = folder.join(shell.to_string());
-        fs::create_dir_all(&place).with_context(|| format!("make {}", place.display()))?;
+        fs::create_dir_all(&place).with_context(|| format!("create {}", place.display()))?;
         clap_complete::generate_to(shell, &mut program, &name, &place)
             .with_context(|| format!("write the completions for {shell} to {}", place.display()))?;
     }
     let place = folder.join("man");
-    fs::create_dir_all(&place).with_context(|| format!("make {}", place.display()))?;
+    fs::create_dir_all(&place).with_context(|| format!("create {}", place.display()))?;
     let mut program = program.disable_help_subcommand(true);
     program.build();
     describe(&place, &program, section)
 }
 
-/// The page of a command, and of each below it.
+/// Writes the man pages of a command and its visible subcommands.
 fn describe(folder: &Path, command: &Command, section: &str) -> Result<()> {
     let page = Man::new(command.clone()).section(section).manual("mesh");
     let path = folder.join(page.get_filename());
@@ -43,7 +42,7 @@ fn describe(folder: &Path, command: &Command, section: &str) -> Result<()> {
         .try_for_each(|below| describe(folder, below, section))
 }
 
-/// Writes the completions of `program` for one shell to where its output goes.
+/// Prints the completion script of `program` for one shell.
 pub(super) fn complete(mut program: Command, shell: Shell) {
     let name = program.get_name().to_owned();
     clap_complete::generate(shell, &mut program, name, &mut std::io::stdout());

@@ -24,14 +24,14 @@ pub(super) struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Print maps, every field decoded.
+    /// Display the decoded contents of BPF maps.
     Dump {
-        /// One map; all of them if left out.
+        /// Map name (default: all maps).
         name: Option<String>,
-        /// How to print.
+        /// Output format.
         #[arg(short, long, value_enum, default_value_t)]
         output: Output,
-        /// Where meshd pinned them.
+        /// Directory of meshd's pinned BPF maps.
         #[arg(long, env = "MESH_PIN_DIR", default_value = pins::DEFAULT_DIR)]
         pin_dir: PathBuf,
     },
@@ -105,7 +105,7 @@ fn collect(record: &dyn Record, output: Output, row: &mut Row) {
     });
 }
 
-/// `-` for no address at all.
+/// Formats an address; `-` if it is unspecified.
 fn format_addr(addr: Addr) -> String {
     if addr == Addr::ZERO || addr == Addr::v4([0; 4]) {
         return "-".to_owned();

@@ -1,7 +1,7 @@
-//! What a user types: `meshctl`, one file per noun.
+//! The `meshctl` commands, one file per noun.
 //!
-//! Words, columns and exit codes are the docker CLI's. The cluster is asked by HTTP, over the socket that
-//! `DOCKER_HOST` names; the kernel of this node through the maps' one owner.
+//! Messages, columns and exit codes follow the docker CLI. Cluster commands use the Docker API at `DOCKER_HOST`; data
+//! path commands read this node's BPF maps through `datapath`.
 
 mod batch;
 mod client;
@@ -41,11 +41,11 @@ use clap::{Parser, Subcommand};
 pub use batch::ProgramExit;
 use client::Client;
 
-/// The command line of mesh.
+/// The command line client for mesh.
 #[derive(Parser)]
 #[command(name = "meshctl", version)]
 struct Args {
-    /// The node to ask: unix://PATH or tcp://ADDRESS:PORT.
+    /// Daemon socket to connect to (unix://PATH or tcp://ADDRESS:PORT).
     #[arg(short = 'H', long, env = "DOCKER_HOST", default_value = client::DEFAULT_HOST, global = true)]
     host: String,
     #[command(subcommand)]
@@ -54,79 +54,79 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Make, join, set and leave a swarm.
+    /// Manage Swarm.
     #[command(subcommand)]
     Swarm(swarm::Command),
-    /// The machines of a swarm.
+    /// Manage Swarm nodes.
     #[command(subcommand)]
     Node(node::Command),
-    /// What should run.
+    /// Manage Swarm services.
     #[command(subcommand)]
     Service(service::Command),
-    /// What a compose file says.
+    /// Manage Swarm stacks.
     #[command(subcommand)]
     Stack(stack::Command),
-    /// Overlay networks.
+    /// Manage networks.
     #[command(subcommand)]
     Network(objects::NetworkCommand),
-    /// Files of tasks that nobody else sees.
+    /// Manage Swarm secrets.
     #[command(subcommand)]
     Secret(objects::PayloadCommand),
-    /// Files of tasks.
+    /// Manage Swarm configs.
     #[command(subcommand)]
     Config(objects::PayloadCommand),
-    /// The images of this node.
+    /// Manage images.
     #[command(subcommand)]
     Image(image::Command),
-    /// Keep clients from all published ports.
+    /// Manage firewall rules for published ports.
     #[command(subcommand)]
     Firewall(firewall::Command),
-    /// The containers of this node.
+    /// List containers.
     Ps(container::Args),
-    /// Stop containers of this node, as their services would.
+    /// Stop one or more running containers.
     Stop(container::Stop),
-    /// Send a signal to containers of this node.
+    /// Kill one or more running containers.
     Kill(container::Kill),
-    /// Remove containers of this node.
+    /// Remove one or more containers.
     Rm(container::Remove),
-    /// Print what a service, a task or a container wrote.
+    /// Fetch the logs of a service, task or container.
     Logs(service::logs::Args),
-    /// Run one more program in a container of this node.
+    /// Execute a command in a running container.
     Exec(exec::Args),
-    /// Services, their tasks and how fast they are used, live.
+    /// Display a live stream of services, their tasks and traffic rates.
     Top(top::Args),
-    /// What this node is.
+    /// Display system-wide information.
     Info(info::Args),
-    /// What is wrong with this node, or with all of them, and what to do about it.
+    /// Check this node or the whole swarm for problems and suggest fixes.
     Doctor(doctor::Args),
-    /// Pack what a report of a bug needs: state, versions and logs of this node, without secrets.
+    /// Collect this node's state, versions and logs for a bug report, without secrets.
     Sysdump(sysdump::Args),
-    /// Look into the kernel's maps.
+    /// Inspect BPF maps.
     Maps(maps::Args),
-    /// See what the packet path does.
+    /// Inspect and trace the data path.
     Datapath(datapath::Args),
-    /// Print what a shell needs to complete commands: `meshctl completion bash > /etc/bash_completion.d/meshctl`.
+    /// Generate the autocompletion script for a shell (`meshctl completion bash > /etc/bash_completion.d/meshctl`).
     Completion {
-        /// For which one.
+        /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
 }
 
-/// The command line of meshctl.
+/// The clap definition of meshctl.
 #[must_use]
 pub fn command() -> clap::Command {
     <Args as clap::CommandFactory>::command()
 }
 
-/// Ends a program: an error is one line that says what was tried and why it failed.
-#[expect(clippy::print_stderr, reason = "the one place where a program speaks its last words")]
+/// Converts a program's result to its exit code, and prints an error with its causes on one line.
+#[expect(clippy::print_stderr, reason = "the only function that prints fatal errors")]
 pub fn exit(program: &str, result: Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<ProgramExit>() => {
             error.downcast_ref::<ProgramExit>().map_or(ExitCode::FAILURE, |ended| ended.0.into())
         }
-        // In the docker CLI's words, which scripts match on.
+        // No prefix: scripts match on the docker CLI's text.
         Err(error) if batch::is_bare(&error) => {
             eprintln!("{error:#}");
             ExitCode::FAILURE
@@ -141,7 +141,7 @@ pub fn exit(program: &str, result: Result<()>) -> ExitCode {
 /// Runs meshctl.
 ///
 /// # Errors
-/// What the command could not do.
+/// The command fails.
 pub fn main() -> Result<()> {
     let args = Args::parse();
     let client = || Client::new(&args.host);
@@ -174,9 +174,9 @@ pub fn main() -> Result<()> {
     }
 }
 
-/// What acts says what it did; whatever else there is tells facts, and programs read those.
+/// Every command that is not an action is a query, and scripts need its output as JSON.
 #[test]
-fn every_command_that_tells_facts_tells_them_as_json() {
+fn every_query_command_has_json_output() {
     const ACTIONS: &str = "swarm init, swarm join, swarm leave, swarm update, swarm unlock, swarm backup, swarm restore, \
         node update, node promote, node demote, node drain, node rm, service create, service update, service scale, \
         service rollback, service rm, stack deploy, stack rm, network create, network rm, secret create, secret rm, \

@@ -1,4 +1,4 @@
-//! `meshctl node`: the machines of a swarm.
+//! `meshctl node`: manages swarm nodes.
 
 use anyhow::Result;
 use clap::Subcommand;
@@ -13,72 +13,73 @@ use crate::api::types;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// List nodes.
+    /// List nodes in the swarm.
     Ls {
         #[command(flatten)]
         style: Style,
     },
-    /// List the tasks of nodes; of this one if none is named.
+    /// List tasks running on one or more nodes, defaults to current node.
     Ps {
-        /// By id, name, or `self`.
+        /// Node names, IDs or `self`.
         nodes: Vec<String>,
         #[command(flatten)]
         style: task::PsStyle,
     },
-    /// Print nodes as JSON.
+    /// Display detailed information on one or more nodes.
     Inspect {
         #[command(flatten)]
         nodes: batch::InspectOpts,
-        /// For people.
+        /// Print the information in a human friendly format.
         #[arg(long, conflicts_with = "output")]
         pretty: bool,
     },
-    /// Change a node.
+    /// Update a node.
     Update {
-        /// By id, name, or `self`.
+        /// Node name, ID or `self`.
         node: String,
-        /// Whether it takes tasks: active, pause or drain.
+        /// Availability of the node ("active", "pause", "drain").
         #[arg(long)]
         availability: Option<String>,
-        /// worker or manager.
+        /// Role of the node ("worker", "manager").
         #[arg(long)]
         role: Option<String>,
-        /// KEY=VALUE to add or change.
+        /// Add or update a node label ("key=value").
         #[arg(long)]
         label_add: Vec<String>,
-        /// KEY to remove.
+        /// Remove a node label by its key.
         #[arg(long)]
         label_rm: Vec<String>,
     },
-    /// Make workers managers.
+    /// Promote one or more nodes to manager in the swarm.
     Promote {
-        /// By id or name.
+        /// Node names or IDs.
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Make managers workers.
+    /// Demote one or more nodes from manager in the swarm.
     Demote {
-        /// By id or name.
+        /// Node names or IDs.
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Move the tasks of this node elsewhere, until its daemon starts anew: before its machine goes down.
+    /// Drain the current node before a shutdown, until its daemon restarts.
     ///
-    /// A worker may do so too. Tasks leave as their services are updated: with `start-first` another one runs before.
+    /// Also works on a worker. Tasks move in their service's update order: with `start-first` the replacement starts
+    /// first.
     Drain {
-        /// Wait so many seconds until none is left.
+        /// Seconds to wait for all tasks to leave.
         #[arg(long, value_name = "SECONDS", default_value_t = 60)]
         timeout: u64,
-        /// The machine does not go down after all: take tasks again.
+        /// Cancel the drain and accept tasks again.
         #[arg(long, conflicts_with = "timeout")]
         undo: bool,
     },
-    /// Remove nodes that are down.
+    /// Remove one or more nodes from the swarm.
     Rm {
-        /// By id or name.
+        /// Node names or IDs.
         #[arg(required = true)]
         nodes: Vec<String>,
-        /// Even if they are not down.
+        /// Force remove a node from the swarm, even if it is not down.
         #[arg(short, long)]
         force: bool,
     },
@@ -108,7 +109,11 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
         Command::Drain { undo: true, .. } => client.delete("/mesh/drain"),
         Command::Drain { timeout, .. } => {
             let drained: types::Drained = client.post(&format!("/mesh/drain?timeout={timeout}"), &())?;
-            anyhow::ensure!(drained.left.is_empty(), "still here after {timeout} s: {}", drained.left.join(", "));
+            anyhow::ensure!(
+                drained.left.is_empty(),
+                "tasks still on this node after {timeout} s: {}",
+                drained.left.join(", ")
+            );
             line("No task of the swarm is left here. This node gets none until its daemon starts anew.")
         }
         Command::Rm { nodes, force } => {
@@ -118,14 +123,14 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
     }
 }
 
-/// `self` is the node that answers.
+/// Resolves `self` to the ID of the connected node.
 fn resolve(client: &Client, node: &str) -> Result<String> {
     if node != "self" {
         return Ok(node.to_owned());
     }
     let info: types::SystemInfo = client.get("/info")?;
     if info.swarm.node_id.is_empty() {
-        // The node's own words for why: it is no manager, or in no swarm.
+        // Provoke the daemon's own error: the node is not a manager, or not in a swarm.
         let _: Vec<types::Node> = client.get("/nodes")?;
     }
     Ok(info.swarm.node_id)
@@ -209,7 +214,7 @@ fn set_role(client: &Client, nodes: &[String], role: &str) -> Result<()> {
     })
 }
 
-/// One node for people, as `docker node inspect --pretty` lays it out.
+/// Prints a node in the layout of `docker node inspect --pretty`.
 fn show(node: &types::Node) -> Result<()> {
     let description = &node.description;
     let mut text = vec![format!("ID:\t\t\t{}", node.id)];

@@ -13,43 +13,43 @@ use super::formatter::{ago, short};
 use super::key_value;
 use crate::api::types;
 
-/// The largest file that is worth sending: a config has fewer bytes.
+/// Maximum input size, above the size limit of a config.
 const MAX_BYTES: u64 = 1024 * 1024;
 
 #[derive(Subcommand)]
 pub(super) enum NetworkCommand {
-    /// Make a network.
+    /// Create a network.
     Create {
-        /// Its name.
+        /// Network name.
         name: String,
-        /// Who carries it.
+        /// Driver to manage the Network.
         #[arg(short, long, default_value = "overlay")]
         driver: String,
-        /// Containers that are no service's may join it.
+        /// Enable manual container attachment.
         #[arg(long)]
         attachable: bool,
-        /// There is no way out of it.
+        /// Restrict external access to the network.
         #[arg(long)]
         internal: bool,
-        /// Packets to published ports travel on it.
+        /// Create swarm routing-mesh network.
         #[arg(long)]
         ingress: bool,
-        /// It has IPv6 too.
+        /// Enable IPv6 address assignment.
         #[arg(long)]
         ipv6: bool,
-        /// Its subnet, as 10.0.9.0/24.
+        /// Subnet in CIDR format that represents a network segment.
         #[arg(long)]
         subnet: Vec<String>,
-        /// Its router, of each subnet.
+        /// IPv4 or IPv6 Gateway, one per subnet.
         #[arg(long)]
         gateway: Vec<String>,
-        /// Give addresses from this part of each subnet only.
+        /// Allocate container ip from a sub-range, one per subnet.
         #[arg(long)]
         ip_range: Vec<String>,
-        /// KEY=VALUE.
+        /// Set metadata on a network (KEY=VALUE).
         #[arg(long)]
         label: Vec<String>,
-        /// KEY=VALUE for the driver.
+        /// Set driver specific options (KEY=VALUE).
         #[arg(short, long)]
         opt: Vec<String>,
     },
@@ -58,17 +58,17 @@ pub(super) enum NetworkCommand {
         #[command(flatten)]
         style: Style,
     },
-    /// Print networks as JSON.
+    /// Display detailed information on one or more networks.
     Inspect {
         #[command(flatten)]
         networks: batch::InspectOpts,
-        /// With the services in them.
+        /// Verbose output for diagnostics, including attached services.
         #[arg(short, long)]
         verbose: bool,
     },
-    /// Remove networks.
+    /// Remove one or more networks.
     Rm {
-        /// By id or name.
+        /// Network names or IDs.
         #[arg(required = true)]
         networks: Vec<String>,
     },

@@ -1,9 +1,9 @@
 //! Published ports in their short form: `[PUBLISHED[-END]:]TARGET[-END][/PROTOCOL]`.
 
-/// A range that is longer than this is a mistake.
+/// Maximum number of ports in a range; a longer range is taken for a typo.
 const MAX_RANGE: usize = 1 << 12;
 
-/// Published port (0: any), target port, protocol.
+/// Parses the short syntax into (published port, target port, protocol). Published port 0 means any.
 pub(super) fn short(text: &str) -> Result<Vec<(u16, u16, String)>, String> {
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let protocol = protocol.to_lowercase();
@@ -22,7 +22,7 @@ pub(super) fn short(text: &str) -> Result<Vec<(u16, u16, String)>, String> {
             let address = before.strip_suffix(port).unwrap_or_default();
             if !["", "0.0.0.0:", "[::]:", "::"].contains(&address) {
                 return Err(format!(
-                    "\"{text}\" has an address: a service has its ports on every node (its label mesh.port.{port}.bind says at which addresses)"
+                    "\"{text}\" has an address: a service publishes its ports on every node (select addresses with the label mesh.port.{port}.bind)"
                 ));
             }
             if port.is_empty() { None } else { Some(range(port).map_err(|()| format!("invalid hostPort: {port}"))?) }

@@ -1,5 +1,4 @@
-//! What this user's machine knows of registries: who the user is there, as `docker login` kept it; and the
-//! digest that a tag stands for.
+//! Registry credentials stored by `docker login`, and resolution of image tags to digests.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -12,13 +11,13 @@ use serde_json::{Value, json};
 use super::client::Client;
 use crate::api::types;
 
-/// The header that says who asks a registry.
+/// The header that carries registry credentials.
 pub(super) const AUTH: &str = "X-Registry-Auth";
 
-/// Where Docker Hub's users are kept.
+/// The key of Docker Hub in the credential store.
 const HUB: &str = "https://index.docker.io/v1/";
 
-/// The registry that an image is of.
+/// The registry of an image reference.
 fn registry(image: &str) -> &str {
     match image.split_once('/') {
         Some(("docker.io" | "index.docker.io", _)) => HUB,
@@ -27,11 +26,11 @@ fn registry(image: &str) -> &str {
     }
 }
 
-/// The header's value for an image, if the user is known to its registry.
+/// The [`AUTH`] value for an image, if the user is logged in to its registry.
 ///
 /// # Errors
 ///
-/// What is kept of logins cannot be read: a user who has one would not know why it is not used.
+/// The credential store cannot be read. Ignoring that would hide why a login is not used.
 pub(super) fn auth(image: &str) -> Result<Option<String>> {
     let registry = registry(image);
     let Some(path) = settings_file() else { return Ok(None) };
@@ -57,7 +56,7 @@ fn settings_file() -> Option<PathBuf> {
     Some(folder.join("config.json"))
 }
 
-/// What is kept of a registry, under its name or, as older clients wrote it, under an address: `https://HOST/v1/`.
+/// The `auths` entry of a registry, keyed by host or, by older clients, by URL (`https://HOST/v1/`).
 fn entry<'a>(kept: &'a Value, registry: &str) -> &'a Value {
     let host = types::registry_host(registry);
     let alike = || kept.as_object()?.iter().find(|(address, _)| types::registry_host(address) == host);
@@ -67,7 +66,7 @@ fn entry<'a>(kept: &'a Value, registry: &str) -> &'a Value {
     }
 }
 
-/// Of the settings themselves.
+/// Decodes credentials stored in `config.json` itself.
 fn stored_auth(entry: &Value) -> Option<Value> {
     if let Some(token) = entry["identitytoken"].as_str().filter(|token| !token.is_empty()) {
         return Some(json!({ "identitytoken": token }));
@@ -78,7 +77,7 @@ fn stored_auth(entry: &Value) -> Option<Value> {
     Some(json!({ "username": username, "password": password.trim_end_matches('\0') }))
 }
 
-/// Of a credential helper.
+/// Gets credentials from a Docker credential helper.
 fn run_credential_helper(helper: &str, registry: &str) -> Result<Option<Value>> {
     let program = format!("docker-credential-{helper}");
     let mut child = Command::new(&program)
@@ -89,17 +88,17 @@ fn run_credential_helper(helper: &str, registry: &str) -> Result<Option<Value>> 
         .spawn()
         .with_context(|| format!("run {program}"))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // One that has ended without listening says why.
+        // If the program exits without reading, its output gives the reason.
         let _ = stdin.write_all(registry.as_bytes());
     }
     let output = child.wait_with_output().with_context(|| format!("run {program}"))?;
     let said = String::from_utf8_lossy(&output.stdout);
     if !output.status.success() {
-        // The words of the helpers' protocol for "nobody".
+        // The protocol's message for a registry without a login.
         ensure!(said.contains("credentials not found"), "{program}: {}", said.trim());
         return Ok(None);
     }
-    let answer: Value = serde_json::from_str(&said).with_context(|| format!("understand {program}"))?;
+    let answer: Value = serde_json::from_str(&said).with_context(|| format!("parse the output of {program}"))?;
     let (Some(user), Some(secret)) = (answer["Username"].as_str(), answer["Secret"].as_str()) else { return Ok(None) };
     Ok(Some(match user {
         "<token>" => json!({ "identitytoken": secret }),
@@ -107,7 +106,7 @@ fn run_credential_helper(helper: &str, registry: &str) -> Result<Option<Value>> 
     }))
 }
 
-/// A name with the tag that it has if it says none.
+/// Appends `:latest` to a reference without tag or digest.
 pub(super) fn tagged(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or_default();
     if image.is_empty() || image.contains('@') || last.contains(':') {
@@ -117,14 +116,13 @@ pub(super) fn tagged(image: &str) -> String {
     }
 }
 
-/// What registries said. Each is asked once of an image, however many services are made of it.
+/// Cache of digest lookups, so that an image shared by several services is resolved once.
 #[derive(Default)]
 pub(super) struct Digests(BTreeMap<(String, Option<String>), Option<types::Distribution>>);
 
 impl Digests {
-    /// Pins the image to what its tag means now, so that all nodes run the same, and says for which platforms
-    /// it is; a registry that does not answer leaves the tag, and the user is to be warned of it, once: then its
-    /// name is returned.
+    /// Pins the image to its current digest, so that all nodes run the same image, and sets the supported platforms. If
+    /// the lookup fails the tag stays, and the first such call returns the image name for a warning.
     pub(super) fn pin(&mut self, client: &Client, task: &mut types::TaskSpec, auth: Option<&str>) -> Option<String> {
         let container = task.container_spec.as_mut()?;
         container.image = tagged(&container.image);
@@ -149,7 +147,7 @@ fn distribution(client: &Client, image: &str, auth: Option<&str>) -> Result<type
     client.get_with(&format!("/distribution/{image}/json"), &headers)
 }
 
-/// As the docker CLI: what is built for one ARM may run on others.
+/// Omits the architecture `arm`, as the docker CLI does: an image for one ARM variant may run on others.
 fn platform(platform: &types::ImagePlatform) -> types::Platform {
     let architecture = if platform.architecture == "arm" { String::new() } else { platform.architecture.clone() };
     types::Platform { architecture, os: platform.os.clone(), ..types::Platform::default() }

@@ -1,6 +1,6 @@
-//! Cuts a command line into words, as a shell does.
+//! Splits a command line into words, as a shell does.
 
-/// The words of a line: quotes keep words together, a backslash keeps a letter, `#` begins a comment.
+/// Splits a line. Quotes group words, a backslash escapes a character, `#` starts a comment.
 pub(super) fn split(line: &str) -> Result<Vec<String>, String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;

@@ -1,8 +1,8 @@
-//! Output of containers as the API frames it.
+//! Demultiplexer for container output (moby's `stdcopy` format).
 
 use anyhow::Result;
 
-/// Cuts a stream into its frames: a byte for the output, three zeros, four of length.
+/// Splits a stream into frames. The header has one byte of stream type, three zeros and a big-endian 32-bit length.
 #[derive(Default)]
 pub(super) struct Frames {
     kept: Vec<u8>,

@@ -1,4 +1,4 @@
-//! `meshctl swarm`: make, join, set and leave a swarm.
+//! `meshctl swarm`: manages swarm membership, settings, certificates and backups.
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -14,53 +14,53 @@ use crate::api::types;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Make this node the first of a new swarm.
+    /// Initialize a swarm.
     Init(Init),
-    /// Join a swarm.
+    /// Join a swarm as a node and/or manager.
     Join(Join),
-    /// Print what lets machines join.
+    /// Manage join tokens.
     JoinToken {
-        /// As what they join.
+        /// Role of the joining node.
         role: Role,
-        /// Make a new token; the old one is worth nothing from then on.
+        /// Rotate join token, invalidating the old one.
         #[arg(long)]
         rotate: bool,
-        /// Only the token.
+        /// Only display token.
         #[arg(short, long)]
         quiet: bool,
-        /// How to print; as JSON it is what `/swarm/join` takes.
+        /// Output format (json prints a request body for `/swarm/join`).
         #[arg(short, long, value_enum, default_value_t)]
         output: Output,
     },
     /// Leave the swarm.
     Leave {
-        /// Even if this node is a manager.
+        /// Force this node to leave the swarm, even if it is a manager.
         #[arg(short, long)]
         force: bool,
     },
-    /// Change settings of the swarm.
+    /// Update the swarm.
     Update(Settings),
-    /// Print or rotate the root of trust.
+    /// Display and rotate the root CA.
     Ca(Ca),
-    /// Unlock a manager that has restarted; the key is read from standard input.
+    /// Unlock swarm (reads the key from STDIN).
     Unlock,
-    /// Write all that the swarm agreed on to a file, secrets too; of a locked swarm it is sealed by the unlock key.
+    /// Back up the swarm state, including secrets, to a file (encrypted with the unlock key if autolock is on).
     Backup {
-        /// Where to; it must not be there yet.
+        /// Path of the backup file (must not exist).
         file: PathBuf,
     },
-    /// Begin the swarm of a backup again, with this node as its only manager. Workers of the swarm come by themselves
-    /// to the address of a manager that they knew.
+    /// Restore a swarm from a backup, with this node as its only manager; workers reconnect if it has a former
+    /// manager's address.
     Restore(Restore),
-    /// Print what unlocks managers.
+    /// Manage the unlock key.
     UnlockKey {
-        /// Make a new key.
+        /// Rotate unlock key.
         #[arg(long)]
         rotate: bool,
-        /// Only the key.
+        /// Only display the key.
         #[arg(short, long)]
         quiet: bool,
-        /// How to print.
+        /// Output format.
         #[arg(short, long, value_enum, default_value_t)]
         output: Output,
     },
@@ -68,32 +68,32 @@ pub(super) enum Command {
 
 #[derive(clap::Args)]
 pub(super) struct Ca {
-    /// Make a new root, and certificates by it.
+    /// Rotate the swarm CA - if no certificate or key are provided, new ones will be generated.
     #[arg(long)]
     rotate: bool,
-    /// Do not wait until every node has its new certificate.
+    /// Exit immediately instead of waiting for the root rotation to converge.
     #[arg(short, long)]
     detach: bool,
-    /// No progress.
+    /// Suppress progress output.
     #[arg(short, long)]
     quiet: bool,
-    /// How to print.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
     #[command(flatten)]
     wanted: RootCaOpts,
 }
 
-/// What a root is rotated to.
+/// Options of a root CA rotation.
 #[derive(clap::Args)]
 pub(super) struct RootCaOpts {
-    /// How long certificates last from now on.
+    /// Validity period for node certificates (ns|us|ms|s|m|h).
     #[arg(long, value_parser = units::duration)]
     cert_expiry: Option<i64>,
-    /// A root of your own, PEM; with its key.
+    /// Path to the PEM-formatted root CA certificate to use for the new cluster (requires --ca-key).
     #[arg(long, value_name = "FILE")]
     ca_cert: Option<PathBuf>,
-    /// The key of that root, PEM.
+    /// Path to the PEM-formatted root CA key to use for the new cluster.
     #[arg(long, value_name = "FILE")]
     ca_key: Option<PathBuf>,
 }
@@ -115,12 +115,10 @@ impl RootCaOpts {
     }
 }
 
-/// What a machine joins as.
+/// The role that a join token grants.
 #[derive(Clone, Copy, ValueEnum)]
 pub(super) enum Role {
-    /// Runs tasks.
     Worker,
-    /// Keeps the cluster's state too.
     Manager,
 }
 
@@ -133,16 +131,16 @@ impl Role {
     }
 }
 
-/// Where a node is.
+/// Address options shared by `init`, `join` and `restore`.
 #[derive(clap::Args)]
 struct Addresses {
-    /// Where other nodes find this one: an address or an interface, with or without a port.
+    /// Advertised address (format: `<ip|interface>[:port]`).
     #[arg(long, default_value = "")]
     advertise_addr: String,
-    /// Where to listen.
+    /// Listen address (format: `<ip|interface>[:port]`).
     #[arg(long, default_value = "0.0.0.0:2377")]
     listen_addr: String,
-    /// Where tunnels end; the advertised address if left out.
+    /// Address or interface to use for data path traffic (the advertised address if not set).
     #[arg(long, default_value = "")]
     data_path_addr: String,
 }
@@ -151,19 +149,19 @@ struct Addresses {
 pub(super) struct Init {
     #[command(flatten)]
     at: Addresses,
-    /// The UDP port of tunnels.
+    /// UDP port number to use for data path traffic (0 = the default port).
     #[arg(long, default_value_t = 0)]
     data_path_port: u32,
-    /// Whence networks get their subnets; may be given more than once.
+    /// Default address pool in CIDR format (repeatable).
     #[arg(long, value_delimiter = ',')]
     default_addr_pool: Vec<String>,
-    /// How long the prefix of such a subnet is.
+    /// Default address pool subnet mask length.
     #[arg(long, default_value_t = 24)]
     default_addr_pool_mask_length: u32,
-    /// Start anew from the state of this manager alone, after the others are lost.
+    /// Force create a new cluster from current state, after the other managers are lost.
     #[arg(long)]
     force_new_cluster: bool,
-    /// Whether this node takes tasks: active, pause or drain.
+    /// Availability of the node ("active", "pause", "drain").
     #[arg(long, default_value = "active")]
     availability: String,
     #[command(flatten)]
@@ -172,50 +170,50 @@ pub(super) struct Init {
 
 #[derive(clap::Args)]
 pub(super) struct Join {
-    /// A manager of the swarm.
+    /// Address of a manager (HOST:PORT).
     remote: String,
-    /// What lets this machine join.
+    /// Token for entry into the swarm.
     #[arg(long)]
     token: String,
     #[command(flatten)]
     at: Addresses,
-    /// Whether this node takes tasks: active, pause or drain.
+    /// Availability of the node ("active", "pause", "drain").
     #[arg(long, default_value = "active")]
     availability: String,
 }
 
 #[derive(clap::Args)]
 pub(super) struct Restore {
-    /// The backup.
+    /// Path to the backup file.
     file: PathBuf,
     #[command(flatten)]
     at: Addresses,
-    /// The backup is of a locked swarm: the unlock key is read from standard input.
+    /// Read the unlock key of an encrypted backup from STDIN.
     #[arg(long)]
     unlock: bool,
 }
 
 #[derive(clap::Args)]
 pub(super) struct Settings {
-    /// Whether managers that restart wait for the unlock key.
+    /// Enable manager autolocking (requiring an unlock key to start a stopped manager).
     #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     autolock: Option<bool>,
-    /// How many tasks that ended are kept, a slot or a node.
+    /// Task history retention limit.
     #[arg(long)]
     task_history_limit: Option<i64>,
-    /// How long certificates last.
+    /// Validity period for node certificates (ns|us|ms|s|m|h).
     #[arg(long, value_parser = units::duration)]
     cert_expiry: Option<i64>,
-    /// Between two heartbeats of a node.
+    /// Dispatcher heartbeat period (ns|us|ms|s|m|h).
     #[arg(long, value_parser = units::duration)]
     dispatcher_heartbeat: Option<i64>,
-    /// How many snapshots of the log are kept beside the newest.
+    /// Number of additional Raft snapshots to retain.
     #[arg(long)]
     max_snapshots: Option<u64>,
-    /// A snapshot of the log is made after so many entries.
+    /// Number of log entries between Raft snapshots.
     #[arg(long)]
     snapshot_interval: Option<u64>,
-    /// Where ports answer that no label binds: at all addresses of a node, or at the interface that tunnels take.
+    /// Addresses to publish ports on, unless a label binds them: all node addresses, or the data path interface.
     #[arg(long, value_name = "WHERE", value_parser = ["all", "data-path"])]
     published_at: Option<String>,
 }
@@ -328,7 +326,7 @@ fn token(client: &Client, role: Role) -> Result<String> {
     })
 }
 
-/// What lets machines join, and whom they ask: the manager that answers.
+/// The join token and the address of the connected manager.
 fn invitation(client: &Client, role: Role) -> Result<(String, String)> {
     let token = token(client, role)?;
     let info: types::SystemInfo = client.get("/info")?;
@@ -346,7 +344,7 @@ fn how_to_join(client: &Client, role: Role) -> Result<()> {
     ])
 }
 
-/// Says what to do where no address was chosen, as the docker CLI does.
+/// Adds the docker CLI's `--advertise-addr` hint to address selection errors.
 fn with_hint(error: anyhow::Error) -> anyhow::Error {
     let said = format!("{error:#}");
     let is_of_addresses = ["could not choose an IP address", "could not find the system's IP address"]
@@ -410,7 +408,7 @@ fn ca(client: &Client, asked: &Ca) -> Result<()> {
     root()
 }
 
-/// How far a rotation is, in the docker CLI's words, and whether it is done.
+/// The progress line of a root rotation, as the docker CLI words it, and whether the rotation is complete.
 fn progress(swarm: &types::Swarm, nodes: &[types::Node]) -> (String, bool) {
     let wanted = &swarm.tls_info;
     let count =
@@ -454,10 +452,10 @@ fn prompt_key() -> Result<String> {
 fn backup(client: &Client, path: &Path) -> Result<()> {
     let backup = client.get_raw("/swarm/backup")?;
     let mut options = std::fs::OpenOptions::new();
-    // It holds every secret: for its owner alone, and never in the place of another file.
+    // The backup contains all secrets: use mode 0600 and never reuse an existing file.
     let mut file = std::os::unix::fs::OpenOptionsExt::mode(options.write(true).create_new(true), 0o600)
         .open(path)
-        .with_context(|| format!("make {}", path.display()))?;
+        .with_context(|| format!("create {}", path.display()))?;
     file.write_all(&backup).and_then(|()| file.sync_all()).with_context(|| format!("write {}", path.display()))?;
     line(format!("Swarm saved to {} ({} bytes): keep it as you keep its secrets.", path.display(), backup.len()))
 }

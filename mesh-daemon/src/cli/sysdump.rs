@@ -1,7 +1,7 @@
-//! `meshctl sysdump`: what a report of a bug needs to know of a node, in one archive and without secrets.
+//! `meshctl sysdump`: collects a node's diagnostics for a bug report into one archive, with secrets redacted.
 //!
-//! Each file of it is the answer to one question, to the daemon, the packet path or the machine. What cannot be answered
-//! says why, in its place: a dump is made when something does not work.
+//! Each file holds the output of one API request or command. If that fails, the file holds the error instead, because
+//! dumps are taken on broken nodes.
 
 use std::fs::OpenOptions;
 use std::io::{Read as _, Write};
@@ -18,7 +18,7 @@ use serde_json::Value;
 use super::client::Client;
 use super::columns::line;
 
-/// What the daemon is asked for.
+/// API endpoints to collect, by file name.
 const API_REQUESTS: [(&str, &str); 14] = [
     ("version", "/version"),
     ("info", "/info"),
@@ -35,10 +35,10 @@ const API_REQUESTS: [(&str, &str); 14] = [
     ("volumes", "/volumes"),
     ("metrics", "/metrics"),
 ];
-/// What this program is asked for, of the packet path.
+/// meshctl subcommands that dump the data path.
 const DATAPATH_COMMANDS: [(&str, &[&str]); 2] =
     [("datapath", &["datapath", "status", "-o", "json"]), ("maps", &["maps", "dump", "-o", "json"])];
-/// What programs of the machine are asked for.
+/// Host commands to collect.
 const HOST_COMMANDS: [(&str, &[&str]); 12] = [
     ("kernel", &["uname", "-a"]),
     ("distribution", &["cat", "/etc/os-release"]),
@@ -50,16 +50,16 @@ const HOST_COMMANDS: [(&str, &[&str]); 12] = [
     ("routes", &["ip", "route", "show", "table", "all"]),
     ("routes-ipv6", &["ip", "-6", "route", "show", "table", "all"]),
     ("neighbours", &["ip", "neighbour"]),
-    // It fails for a few that nobody may read.
+    // sysctl fails on a few unreadable keys.
     ("sysctls", &["sh", "-c", "sysctl -e net.core net.ipv4 net.ipv6.conf.all kernel.unprivileged_bpf_disabled; true"]),
     ("log", &["journalctl", "--unit", "meshd", "--lines", "20000", "--no-pager", "--output", "short-iso-precise"]),
 ];
-/// A program has so many seconds. All flows of a busy node take some.
+/// Timeout per command. Dumping all flows of a busy node takes several seconds.
 const COMMAND_TIMEOUT_SECONDS: &str = "60";
-/// One answer has at most so many bytes; what is longer is cut.
+/// Command output is truncated to this size.
 const MAX_RESPONSE_BYTES: u64 = 64 << 20;
 
-/// Members that users fill with whatever they like, secrets too.
+/// Free-form fields, in which users may store secrets.
 const USER_FIELDS: [&str; 12] = [
     "Args",
     "Cmd",
@@ -74,21 +74,21 @@ const USER_FIELDS: [&str; 12] = [
     "Options",
     "Test",
 ];
-/// Parts of the names of members that are secrets.
+/// Substrings that mark a field name as secret.
 const SECRET: [&str; 4] = ["auth", "key", "password", "token"];
-/// Labels and options that are ours and Docker's.
+/// Prefixes of mesh's and Docker's own labels and options, which are not redacted.
 const PUBLIC_PREFIXES: [&str; 2] = ["com.docker.", "mesh."];
-/// What stands for what is left out.
+/// Placeholder for redacted text.
 const REDACTED: &str = "…";
 
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// Where to write it, as a gzipped tar archive; left out, it is named by host and time.
+    /// Path of the gzipped tar archive (default: mesh-sysdump-HOST-TIME.tar.gz).
     file: Option<PathBuf>,
 }
 
 pub(super) fn run(client: impl Fn() -> Result<Client>, args: &Args) -> Result<()> {
-    let (now, system) = (Timestamp::now(), nix::sys::utsname::uname().context("ask for this machine's name")?);
+    let (now, system) = (Timestamp::now(), nix::sys::utsname::uname().context("get the hostname")?);
     let name = format!("mesh-sysdump-{}-{}", system.nodename().display(), now.strftime("%Y%m%d-%H%M%S"));
     let file = args.file.clone().unwrap_or_else(|| format!("{name}.tar.gz").into());
     let mut open = OpenOptions::new();
@@ -105,7 +105,7 @@ pub(super) fn run(client: impl Fn() -> Result<Client>, args: &Args) -> Result<()
     for (name, path) in API_REQUESTS {
         dump.add(name, client().and_then(|client| client.get_raw(path)).map(|answer| plain(&answer)))?;
     }
-    let this = std::env::current_exe().context("find this program")?;
+    let this = std::env::current_exe().context("locate the meshctl executable")?;
     for (name, words) in DATAPATH_COMMANDS {
         dump.add(name, answer(Command::new("timeout").arg(COMMAND_TIMEOUT_SECONDS).arg(&this).args(words)))?;
     }
@@ -114,7 +114,7 @@ pub(super) fn run(client: impl Fn() -> Result<Client>, args: &Args) -> Result<()
     }
     let missing = dump.end().with_context(|| format!("write {}", file.display()))?;
     if !missing.is_empty() {
-        line(format!("Not answered, which the archive says too: {}", missing.join(", ")))?;
+        line(format!("Failed to collect (see the archive for the errors): {}", missing.join(", ")))?;
     }
     line(format!("{}: look into it before you pass it on; logs and names are in it as they are", file.display()))
 }
@@ -125,7 +125,7 @@ struct Dump<W: Write> {
     folder: String,
     /// Seconds since 1970.
     time: u64,
-    /// What was not answered.
+    /// Items that could not be collected.
     missing: Vec<&'static str>,
 }
 
@@ -149,25 +149,25 @@ impl<W: Write> Dump<W> {
     }
 }
 
-/// All that a program prints; an error if it fails.
+/// Runs a command and returns its combined stdout and stderr.
 fn answer(command: &mut Command) -> Result<Vec<u8>> {
-    let (said, writer) = std::io::pipe().context("make a pipe")?;
-    command.stdin(Stdio::null()).stdout(writer.try_clone().context("share the pipe")?).stderr(writer);
+    let (said, writer) = std::io::pipe().context("create a pipe")?;
+    command.stdin(Stdio::null()).stdout(writer.try_clone().context("duplicate the pipe")?).stderr(writer);
     let words: Vec<_> = command.get_args().skip(1).map(|word| word.to_string_lossy()).collect();
     let what = words.join(" ");
     let mut child = command.spawn().with_context(|| format!("start {what}"))?;
-    // The pipe ends when nobody writes into it any more, so not before this program lets go of it.
+    // Close this process's write ends, or the pipe never reaches EOF.
     command.stdout(Stdio::null()).stderr(Stdio::null());
     let mut answer = Vec::new();
-    said.take(MAX_RESPONSE_BYTES).read_to_end(&mut answer).with_context(|| format!("read what {what} says"))?;
+    said.take(MAX_RESPONSE_BYTES).read_to_end(&mut answer).with_context(|| format!("read the output of {what}"))?;
     let end = child.wait().with_context(|| format!("wait for {what}"))?;
-    // One that had more to say could not end well.
+    // A command whose output is truncated fails on the closed pipe.
     let is_cut = answer.len() as u64 == MAX_RESPONSE_BYTES;
     anyhow::ensure!(end.success() || is_cut, "{what}: {end}: {}", String::from_utf8_lossy(&answer).trim_end());
     Ok(answer)
 }
 
-/// An answer of the daemon without what may be secret; what is no JSON stays as it is.
+/// Redacts a JSON response. Other content is returned unchanged.
 fn plain(answer: &[u8]) -> Vec<u8> {
     let Ok(mut value) = serde_json::from_slice::<Value>(answer) else { return answer.to_vec() };
     clear(&mut value);
@@ -191,7 +191,7 @@ fn clear(value: &mut Value) {
     }
 }
 
-/// Leaves out all text: of variables, what follows their names.
+/// Redacts all strings, but keeps the names of environment variables.
 fn redact(value: &mut Value, is_variables: bool) {
     match value {
         Value::String(text) => {

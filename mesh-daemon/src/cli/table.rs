@@ -6,13 +6,11 @@ use anyhow::Result;
 use serde_json::{Map, Value};
 use tabwriter::TabWriter;
 
-/// How to print.
+/// Output format: aligned columns or text for people, or JSON.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Output {
-    /// For people: aligned columns, or sentences.
     #[default]
     Table,
-    /// One JSON document.
     Json,
 }
 
@@ -22,7 +20,7 @@ pub(super) type Row = Map<String, Value>;
 /// Writes rows that all have the same columns.
 pub(super) fn write(out: &mut impl Write, rows: &[Row]) -> Result<()> {
     let Some(first) = rows.first() else { return Ok(()) };
-    // The docker CLI's: three spaces between columns.
+    // Three spaces between columns, as in the docker CLI.
     let mut table = TabWriter::new(out).minwidth(0).padding(3);
     let header: Vec<_> = first.keys().map(|name| name.to_uppercase().replace('_', " ")).collect();
     writeln!(table, "{}", header.join("\t"))?;
@@ -41,7 +39,7 @@ fn cell(value: &Value) -> String {
     }
 }
 
-/// Runs `print` on standard output; a reader that went away (`| head`) is no error.
+/// Runs `print` on stdout. A broken pipe (`| head`) is not an error.
 pub(super) fn to_stdout(print: impl FnOnce(&mut io::StdoutLock<'_>) -> Result<()>) -> Result<()> {
     let closed = |error: &anyhow::Error| {
         error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)

@@ -11,30 +11,30 @@ use super::formatter::{ago, capital, image, short};
 use super::table::Output;
 use crate::api::types;
 
-/// How long an error is shown.
+/// Errors are truncated to this many characters.
 const MAX_ERROR: usize = 30;
 
-/// How a list of tasks is asked for.
+/// Options shared by the commands that list tasks.
 #[derive(clap::Args)]
 pub(super) struct PsStyle {
-    /// Whole ids, images and errors.
+    /// Do not truncate output.
     #[arg(long)]
     no_trunc: bool,
-    /// Ids of nodes instead of names.
+    /// Do not map IDs to Names.
     #[arg(long)]
     no_resolve: bool,
-    /// Only ids.
+    /// Only display task IDs.
     #[arg(short, long)]
     quiet: bool,
-    /// How to print.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
-    /// Only what fits KEY=VALUE; may be given more than once.
+    /// Filter output based on conditions provided.
     #[arg(short, long, value_name = "KEY=VALUE")]
     pub(super) filter: Vec<String>,
 }
 
-/// Prints tasks: by service and slot, the newest of a slot first, those before it below.
+/// Prints tasks sorted by service and slot, newest first within a slot.
 pub(super) fn print(client: &Client, mut tasks: Vec<types::Task>, style: &PsStyle) -> Result<()> {
     if style.output == Output::Json {
         return json(&tasks);
@@ -88,7 +88,7 @@ fn lower(text: &str) -> String {
     letters.next().map_or(String::new(), |first| first.to_lowercase().chain(letters).collect())
 }
 
-/// Names of services and nodes, each asked for once.
+/// Cache of service and node names by ID.
 struct Names<'a> {
     client: &'a Client,
     services: BTreeMap<String, String>,

@@ -1,4 +1,4 @@
-//! `meshctl top`: services, how many of their tasks run and where, and how fast they are used at each node.
+//! `meshctl top`: running tasks and traffic rates, per service and node.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write as _};
@@ -15,18 +15,18 @@ use crate::api::types;
 
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// Milliseconds over which rates are measured.
+    /// Sampling interval for rates, in milliseconds.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(100..=60_000))]
     interval_ms: u64,
-    /// Once, and not until it is stopped; so it is where nobody looks.
+    /// Disable streaming and only print the first result (implied if STDOUT is not a terminal).
     #[arg(long)]
     once: bool,
-    /// How to print.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
 }
 
-/// To the upper left corner, and nothing behind it.
+/// ANSI sequence that moves the cursor home and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[J";
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
@@ -52,7 +52,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     }
 }
 
-/// What happens in a second.
+/// Traffic per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Rate {
     flows: u64,
@@ -60,10 +60,10 @@ struct Rate {
     bytes: u64,
 }
 
-/// By node and service, in a second.
+/// Rates by node ID and service ID.
 type Rates = BTreeMap<(String, String), Rate>;
 
-/// What all nodes counted so far.
+/// The cumulative counters of all nodes at one instant.
 struct Sample {
     at: Instant,
     nodes: Vec<types::NodeUsage>,
@@ -74,7 +74,7 @@ impl Sample {
         Ok(Self { nodes: client.get("/mesh/usage")?, at: Instant::now() })
     }
 
-    /// What was more than before, in a second; of a node that was not heard of before, nothing is known.
+    /// Rates since an earlier sample. Nodes missing from that sample are omitted.
     fn since(&self, before: &Self) -> Rates {
         let seconds = (self.at - before.at).as_secs_f64().max(0.001);
         let then: BTreeMap<_, _> = before.nodes.iter().flat_map(counts).collect();
@@ -110,7 +110,7 @@ struct Row {
     name: String,
     mode: &'static str,
     replicas: String,
-    /// By name, which two may have.
+    /// A list rather than a map, because hostnames need not be unique.
     nodes: Vec<(String, NodeRow)>,
 }
 
@@ -118,7 +118,7 @@ struct Row {
 #[derive(Clone, Copy, Default)]
 struct NodeRow {
     tasks: u64,
-    /// Packets are counted where they are dialled, flows where their task is; None: the node did not say.
+    /// Packets count on the node that balances them, flows on the backend's node. `None` if the node did not report.
     rate: Option<Rate>,
 }
 
@@ -229,7 +229,7 @@ mod tests {
         let now =
             Sample { at: at + Duration::from_secs(2), nodes: vec![usage("a", 300), usage("b", 10), usage("c", 900)] };
         let rates: Vec<_> = now.since(&before).into_iter().map(|((node, _), rate)| (node, rate.packets)).collect();
-        // Of b the maps began anew.
+        // The counters of b were reset.
         assert_eq!(rates, [("a".to_owned(), 100), ("b".to_owned(), 0)]);
     }
 }

@@ -1,4 +1,4 @@
-//! Durations and sizes, as the docker CLI reads them.
+//! Parsers for durations and sizes in the docker CLI's syntax.
 
 use anyhow::{Context as _, Result, bail};
 
@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 pub(super) fn duration(text: &str) -> Result<i64> {
     const UNITS: [(&str, f64); 7] =
         [("ns", 1.0), ("us", 1e3), ("µs", 1e3), ("ms", 1e6), ("s", 1e9), ("m", 6e10), ("h", 3.6e12)];
-    let wrong = || format!("invalid duration \"{text}\": it should be as 1m30s or 500ms");
+    let wrong = || format!("invalid duration \"{text}\": expected a value such as 1m30s or 500ms");
     let mut rest = text;
     let mut nanos = 0.0;
     if rest == "0" {
@@ -51,7 +51,7 @@ pub(super) fn size(text: &str) -> Result<i64> {
     Ok(bytes as i64)
 }
 
-/// Reads `0.5` processors as billionths.
+/// Parses a CPU count such as `0.5` into nano-CPUs.
 pub(super) fn cpus(text: &str) -> Result<i64> {
     let cpus: f64 = text.parse().with_context(|| format!("invalid cpus value: \"{text}\""))?;
     if !(0.0..1e6).contains(&cpus) {

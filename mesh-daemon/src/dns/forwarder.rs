@@ -1,5 +1,4 @@
-//! Questions that are not ours go to the servers the node itself uses, as they came, and so do the
-//! answers. Nothing is kept.
+//! Forwards external queries to the node's upstream servers. Messages pass unmodified and are not cached.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -10,63 +9,63 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// How many questions of this node may be under way; as in Docker.
+/// Maximum concurrent upstream queries per node, as in Docker.
 const MAX_IN_FLIGHT: usize = 1024;
-/// How many servers are asked, one after the other; as resolvers do.
+/// Maximum number of upstream servers, tried in order (`MAXNS` in resolv.conf(5)).
 const MAX_SERVERS: usize = 3;
-/// How long a server has. A C library asks again after five seconds.
+/// Timeout per server. The C library's resolver retries after five seconds.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_millis(1500);
 const PORT: u16 = 53;
-/// The largest answer that is taken by datagram.
+/// Maximum size of a UDP response.
 const DATAGRAM: usize = 4096;
 const ID: usize = 2;
 
-/// How a question came, and so is forwarded.
+/// The transport of a query, which is also used to forward it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Transport {
     Udp,
     Tcp,
 }
 
-/// Servers that cannot be used.
+/// Failure to load the upstream servers.
 #[derive(Debug, thiserror::Error)]
 pub enum UpstreamError {
     /// The file cannot be read.
     #[error("dns: read {path}")]
     Read {
-        /// Which.
+        /// Path of the file.
         path: String,
-        /// Why not.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
-    /// It names no server.
+    /// The file has no `nameserver` line.
     #[error("dns: {path} names no server: add a line `nameserver ADDRESS`")]
     NoServer {
-        /// Which.
+        /// Path of the file.
         path: String,
     },
 }
 
-/// Why a question was not answered.
+/// Failure to forward a query.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ForwardError {
-    #[error("no other server is known")]
+    #[error("no upstream server is configured")]
     NoServer,
-    #[error("{MAX_IN_FLIGHT} questions are under way")]
+    #[error("limit of {MAX_IN_FLIGHT} concurrent queries reached")]
     Busy,
-    #[error("no server answered; the last, {server}, {why}")]
+    #[error("all upstream servers failed; last tried {server}: {why}")]
     Unanswered { server: SocketAddr, why: String },
 }
 
-/// The servers that a file in the form of /etc/resolv.conf names.
+/// Reads the name servers from a file in resolv.conf format.
 ///
 /// # Errors
 ///
-/// It cannot be read, or names none.
+/// The file cannot be read or lists no server.
 pub fn upstreams(path: &str) -> Result<Vec<SocketAddr>, UpstreamError> {
     let text = std::fs::read(path).map_err(|source| UpstreamError::Read { path: path.to_owned(), source })?;
-    // As the C library does, it passes over lines that it does not know.
+    // Skip unknown lines, as the C library does.
     let (config, _) = resolv_conf::Config::parse_with_errors(&text);
     let servers: Vec<_> = config.nameservers.iter().map(|server| SocketAddr::new(server.into(), PORT)).collect();
     if servers.is_empty() {
@@ -75,7 +74,7 @@ pub fn upstreams(path: &str) -> Result<Vec<SocketAddr>, UpstreamError> {
     Ok(servers)
 }
 
-/// Asks other servers.
+/// Client for the upstream servers.
 pub struct Forwarder {
     servers: Vec<SocketAddr>,
     timeout: Duration,
@@ -83,7 +82,7 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// Asks these, in their order; at most three.
+    /// Creates a forwarder that tries the first three `servers` in order.
     pub fn new(servers: Vec<SocketAddr>) -> Self {
         Self::with_timeout(servers, UPSTREAM_TIMEOUT)
     }
@@ -106,15 +105,14 @@ impl Forwarder {
             match timeout(self.timeout, asked).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(error)) => last = ForwardError::Unanswered { server: *server, why: error.to_string() },
-                Err(_) => last = ForwardError::Unanswered { server: *server, why: "was silent".to_owned() },
+                Err(_) => last = ForwardError::Unanswered { server: *server, why: "timed out".to_owned() },
             }
         }
         Err(last)
     }
 }
 
-/// From a port of its own, which the kernel chooses; so an answer to another question, or one from
-/// who cannot see this one, does not pass (RFC 5452 section 9.2).
+/// Sends each query from a new ephemeral port, to reject stray and off-path spoofed responses (RFC 5452 section 9.2).
 async fn by_udp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let any = match server.ip() {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -143,7 +141,7 @@ async fn by_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
     let mut answer = vec![0; usize::from(length)];
     stream.read_exact(&mut answer).await?;
     if !is_answer(question, &answer) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "answered another question"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "response does not match the query"));
     }
     Ok(answer)
 }

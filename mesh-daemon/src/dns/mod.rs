@@ -1,7 +1,6 @@
-//! How names resolve for tasks.
+//! The embedded DNS server for service discovery.
 //!
-//! A task asks 127.0.0.11 in its own network namespace; its node answers. What it may see are the
-//! names of its networks, and no others:
+//! The node serves 127.0.0.11 in each task's network namespace. A task sees only the names of its own networks:
 //!
 //! | name | answer |
 //! |---|---|
@@ -11,14 +10,13 @@
 //! | any of these, and `.NETWORK` | the same, in that network alone |
 //! | an address, in reverse | `NAME.NETWORK` |
 //!
-//! A name with a single label that is not known does not exist: nothing of the cluster leaks to
-//! others' servers. All other names are forwarded as they came.
+//! An unknown single-label name gets NXDOMAIN, so that cluster names do not leak upstream. Other unknown names are
+//! forwarded unmodified.
 //!
-//! - [`Zone`] holds the names of all networks, once for the node; who knows what should run changes
-//!   it name by name.
-//! - [`Resolver`] answers one message; it has no socket but those of [`Forwarder`].
-//! - [`serve`] drives the sockets of one task. They are opened in its namespace, by who makes it.
-//! - [`SocketStore`] has them outlive the daemon.
+//! - [`Zone`] holds the records of all networks, once per node. The agent updates it incrementally.
+//! - [`Resolver`] answers one message. Its only I/O goes through [`Forwarder`].
+//! - [`serve`] drives the sockets of one task, which the caller binds in the task's namespace.
+//! - [`SocketStore`] keeps the sockets open across daemon restarts.
 
 mod forwarder;
 mod resolver;
@@ -35,6 +33,6 @@ pub use server::{DnsError, Sockets, serve};
 pub use socket_store::{SocketStore, TaskSockets, follow, inherit, send_all};
 pub use zone::{Host, NetworkKey, Owner, Service, Subnet, Zone, ZoneError};
 
-/// Where a task finds its resolver, in its own namespace; as in Docker.
+/// The resolver's address in each task's namespace, as in Docker.
 pub const ADDRESS: std::net::SocketAddr =
     std::net::SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 11)), 53);

@@ -1,4 +1,4 @@
-//! From a question to an answer. No sockets: what is not ours is for [`Forwarder`].
+//! Answers queries from the zone. Opens no sockets: external names go to [`Forwarder`].
 
 use std::net::IpAddr;
 use std::str::FromStr as _;
@@ -15,17 +15,17 @@ use rand::seq::SliceRandom as _;
 use super::forwarder::{Forwarder, Transport};
 use super::zone::{Kind, LookupResult, NetworkKey, Zone};
 
-/// How many seconds the address of a task may be kept: it is gone from balancing much sooner.
+/// TTL of task addresses, in seconds. Load balancing drops a task much sooner.
 const TASK_TTL: u32 = 2;
-/// How many seconds a VIP may be kept.
+/// TTL of VIPs, in seconds.
 const VIP_TTL: u32 = 5;
-/// What a datagram holds for who does not say (RFC 1035 section 4.2.1).
+/// UDP payload limit for clients without EDNS (RFC 1035 section 4.2.1).
 const DEFAULT_UDP_BYTES: u16 = 512;
-/// The most that is sent in a datagram: it crosses nothing but a loopback.
+/// Maximum UDP payload. Responses cross only the loopback interface.
 const MAX_UDP_BYTES: u16 = 4096;
 const HEADER: usize = 12;
 
-/// The networks that one task sees, in the order names are looked for.
+/// The networks visible to one task, in lookup order.
 #[derive(Debug, Default)]
 pub struct View {
     networks: ArcSwap<Vec<NetworkKey>>,
@@ -37,24 +37,24 @@ impl View {
         Self { networks: ArcSwap::from_pointee(networks) }
     }
 
-    /// Sees these networks from now on.
+    /// Replaces the visible networks.
     pub fn set(&self, networks: Vec<NetworkKey>) {
         self.networks.store(Arc::new(networks));
     }
 }
 
-/// How often what was answered.
+/// Query counts by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// By what the zone knows.
+    /// Answered from the zone.
     pub answered: u64,
-    /// By another server.
+    /// Answered by an upstream server.
     pub forwarded: u64,
-    /// With an error, since no other server answered in time.
+    /// SERVFAIL because no upstream server responded in time.
     pub failed: u64,
-    /// With an error, since too many questions were under way.
+    /// SERVFAIL because too many queries were in flight.
     pub refused: u64,
-    /// Not at all or with an error: it was no question.
+    /// Not a valid query: dropped, or answered with FORMERR.
     pub malformed: u64,
 }
 
@@ -67,7 +67,7 @@ struct AtomicCounters {
     malformed: AtomicU64,
 }
 
-/// Answers for all tasks of a node.
+/// The resolver shared by all tasks of a node.
 pub struct Resolver {
     zone: Arc<Zone>,
     forwarder: Forwarder,
@@ -75,18 +75,18 @@ pub struct Resolver {
     counters: AtomicCounters,
 }
 
-/// What is to be done about a message.
+/// The action to take for a received message.
 #[derive(Debug)]
 pub(super) enum Reply {
-    /// Send this.
+    /// Send this response.
     Now(Vec<u8>),
-    /// Ask others, as the message asks.
+    /// Forward the query upstream.
     Forward,
-    /// It was no question.
+    /// Drop the message.
     Nothing,
 }
 
-/// What the zone says.
+/// The result of a zone lookup.
 enum Verdict {
     Records(Vec<Record>),
     NoSuchName,
@@ -94,12 +94,12 @@ enum Verdict {
 }
 
 impl Resolver {
-    /// Answers from this zone, and else by this forwarder; in an order by this chance.
+    /// Creates a resolver. `chance` shuffles task addresses for DNS round robin.
     pub fn new(zone: Arc<Zone>, forwarder: Forwarder, chance: StdRng) -> Self {
         Self { zone, forwarder, chance: Mutex::new(chance), counters: AtomicCounters::default() }
     }
 
-    /// How often what was answered.
+    /// Returns the query counts.
     pub fn counters(&self) -> Counters {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         Counters {
@@ -111,7 +111,7 @@ impl Resolver {
         }
     }
 
-    /// What this view's zone says to a message.
+    /// Resolves a message against the networks of `view`.
     pub(super) fn reply(&self, message: &[u8], view: &View, transport: Transport) -> Reply {
         let Ok(asked) = Message::from_vec(message) else {
             add(&self.counters.malformed);
@@ -119,7 +119,7 @@ impl Resolver {
         };
         if asked.metadata.message_type != MessageType::Query {
             add(&self.counters.malformed);
-            return Reply::Nothing; // an answer to nobody's question: to answer it could go on for ever
+            return Reply::Nothing; // replying to a response could start a loop
         }
         let code = match (asked.metadata.op_code, asked.queries.as_slice()) {
             (OpCode::Query, [_]) if asked.edns.as_ref().is_some_and(|edns| edns.version() > 0) => ResponseCode::BADVERS,
@@ -143,7 +143,7 @@ impl Resolver {
         encode(&asked, code, Vec::new(), transport)
     }
 
-    /// Asks others what the message asks. If nobody answers, an error is answered.
+    /// Forwards a query upstream. Returns SERVFAIL if that fails.
     pub(super) async fn forward(&self, message: &[u8], transport: Transport) -> Option<Vec<u8>> {
         match self.forwarder.query(message, transport).await {
             Ok(answer) => {
@@ -151,14 +151,14 @@ impl Resolver {
                 Some(answer)
             }
             Err(error) => {
-                tracing::debug!(%error, "a name was not resolved");
+                tracing::debug!(%error, "dns: failed to forward query");
                 add(&self.counters.failed);
                 failure(message)
             }
         }
     }
 
-    /// The answer to a message for which there is no room.
+    /// Builds the SERVFAIL response for a query over the in-flight limit.
     pub(super) fn refuse(&self, message: &[u8]) -> Option<Vec<u8>> {
         add(&self.counters.refused);
         failure(message)
@@ -202,8 +202,8 @@ impl Resolver {
         }
     }
 
-    /// The addresses that were asked for. A name that is known and has none of that kind exists: it
-    /// has no records, which is not the same as no such name (RFC 2308 section 2).
+    /// The records of the queried type. A known name without such records gets NODATA, not NXDOMAIN (RFC 2308 section
+    /// 2).
     fn records(&self, query: &Query, found: LookupResult) -> Vec<Record> {
         let (ttl, mut addresses) = match found.kind {
             Kind::Vip => (VIP_TTL, found.addresses),
@@ -230,8 +230,7 @@ fn add(count: &AtomicU64) {
     count.fetch_add(1, Ordering::Relaxed);
 }
 
-/// A name without a dot, or the list of a service's tasks: it can only be meant for the cluster. The
-/// root, which has no name, is anybody's.
+/// Whether a name is a single label or `tasks.LABEL`, and so can only be a cluster name. The root is not.
 fn is_single(name: &str) -> bool {
     let service = name.strip_prefix("tasks.").unwrap_or(name);
     !service.is_empty() && !service.contains('.')
@@ -257,7 +256,7 @@ fn encode(asked: &Message, code: ResponseCode, records: Vec<Record>, transport: 
     fit(answer, usize::from(limit)).map_or(Reply::Nothing, Reply::Now)
 }
 
-/// The message, without the answers that do not fit; then it says so (RFC 2181 section 9).
+/// Encodes a message, dropping answers beyond `limit` and then setting the TC bit (RFC 2181 section 9).
 fn fit(mut message: Message, limit: usize) -> Option<Vec<u8>> {
     loop {
         let bytes = message.to_vec().ok()?;
@@ -270,12 +269,12 @@ fn fit(mut message: Message, limit: usize) -> Option<Vec<u8>> {
     }
 }
 
-/// What can be said to bytes that are no message: that, if they have at least an id.
+/// Builds a FORMERR response for an unparsable message, if it has a query header.
 fn format_error(message: &[u8]) -> Option<Vec<u8>> {
     header_only(message, ResponseCode::FormErr)
 }
 
-/// What is said if nobody else answered.
+/// Builds a SERVFAIL response.
 fn failure(message: &[u8]) -> Option<Vec<u8>> {
     let Ok(asked) = Message::from_vec(message) else {
         return header_only(message, ResponseCode::ServFail);

@@ -1,4 +1,4 @@
-//! The sockets of one task's resolver.
+//! The UDP and TCP server for one task.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,25 +14,24 @@ use tokio_util::sync::CancellationToken;
 use super::forwarder::Transport;
 use super::resolver::{Reply, Resolver, View};
 
-/// How many questions of one task may be with other servers, and how many connections it may have.
-/// What is more is answered with an error, or not accepted yet.
+/// Maximum forwarded queries plus TCP connections per task. Further queries get SERVFAIL; further connections wait.
 const MAX_IN_FLIGHT: usize = 64;
-/// How long a connection may be silent.
+/// Idle timeout of a TCP connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The largest question.
+/// Maximum size of a UDP query.
 const MAX_QUERY_BYTES: usize = 4096;
-/// How long a connection that the system had no room for counts as one, so that failing takes time.
+/// A failed accept occupies an in-flight slot for this long, which prevents a busy loop when resources run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Why a task has no resolver.
+/// Failure of a task's DNS server.
 #[derive(Debug, thiserror::Error)]
 pub enum DnsError {
     /// The sockets cannot be used.
-    #[error("dns: use the {transport} socket")]
+    #[error("dns: serve on the {transport} socket")]
     Socket {
         /// `udp` or `tcp`.
         transport: &'static str,
-        /// Why not.
+        /// The I/O error.
         #[source]
         source: io::Error,
     },
@@ -41,17 +40,17 @@ pub enum DnsError {
 /// The sockets of a task, bound to [`ADDRESS`](super::ADDRESS) in its namespace.
 #[derive(Debug)]
 pub struct Sockets {
-    /// For datagrams.
+    /// The UDP socket.
     pub udp: std::net::UdpSocket,
-    /// For what is too long for them.
+    /// The TCP listener, for responses too large for UDP.
     pub tcp: std::net::TcpListener,
 }
 
-/// Answers the questions of one task until `stop`.
+/// Serves the queries of one task until `stop` is cancelled.
 ///
 /// # Errors
 ///
-/// The sockets cannot be used, or broke.
+/// A socket cannot be set up, or fails.
 pub async fn serve(
     sockets: Sockets,
     resolver: Arc<Resolver>,
@@ -89,12 +88,12 @@ struct Task {
 }
 
 impl Task {
-    /// Answers one datagram. The buffer lives as long: an idle task has none.
+    /// Handles one datagram. The buffer is on the stack, so that an idle task holds none.
     fn read(&self, socket: &Arc<UdpSocket>, work: &mut JoinSet<()>) -> io::Result<()> {
         let mut buffer = [0; MAX_QUERY_BYTES];
         let (length, from) = match socket.try_recv_from(&mut buffer) {
             Ok(received) => received,
-            // The asker of an earlier answer is gone, or the datagram was taken back by the kernel.
+            // The client of an earlier response has gone, or the kernel discarded the datagram.
             Err(error) if is_transient(&error) => return Ok(()),
             Err(error) => return Err(error),
         };
@@ -125,12 +124,12 @@ impl Task {
                 let task = self.clone();
                 work.spawn(async move {
                     if let Err(error) = task.serve_tcp(stream).await {
-                        tracing::trace!(%error, "a connection to the resolver");
+                        tracing::trace!(%error, "dns: TCP connection ended");
                     }
                 });
             }
             Err(error) => {
-                tracing::debug!(%error, "a connection to the resolver was not accepted");
+                tracing::debug!(%error, "dns: failed to accept connection");
                 work.spawn(tokio::time::sleep(ACCEPT_BACKOFF));
             }
         }
@@ -145,7 +144,7 @@ impl Task {
                 Reply::Forward => self.resolver.forward(&question, Transport::Tcp).await,
             };
             let Some(answer) = answer else {
-                return Ok(()); // who speaks no DNS is hung up on
+                return Ok(()); // not a DNS query: close the connection
             };
             let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
             let message = [&length.to_be_bytes(), answer.as_slice()].concat();
@@ -163,7 +162,7 @@ async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
 
 fn send(socket: &UdpSocket, answer: &[u8], to: SocketAddr) {
     if let Err(error) = socket.try_send_to(answer, to) {
-        tracing::trace!(%error, %to, "an answer of the resolver was not sent");
+        tracing::trace!(%error, %to, "dns: failed to send response");
     }
 }
 

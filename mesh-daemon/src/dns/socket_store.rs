@@ -1,8 +1,9 @@
-//! Sockets of resolvers outlive the daemon. A process beside it has them too and gives them to the next daemon: what a task asks
-//! meanwhile waits in them.
+//! Keeps DNS sockets open across daemon restarts. The holder process has duplicates and passes them to the next daemon;
+//! meanwhile queries queue in the sockets.
 //!
-//! Daemon and holder speak over a unix socket. Each message is the number of a task, with its two sockets, or without: then they are
-//! no longer kept. The next daemon says a byte first: one that knows nothing of all this is sent nothing.
+//! Daemon and holder share a Unix socket. Each message is a task ID, either with two descriptors (`SCM_RIGHTS`) to
+//! store, or without to release them. The next daemon first sends one byte, so a version without this protocol receives
+//! nothing.
 
 use std::collections::BTreeMap;
 use std::io::{self, IoSlice, IoSliceMut, Read as _, Write as _};
@@ -19,15 +20,15 @@ use rustix::net::{
 
 use super::server::Sockets;
 
-/// The next daemon says so soon that it would like them.
+/// Time for the next daemon to request the sockets.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(200);
-/// Each side waits so long for the other.
+/// Read and write timeout of the transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sockets, by the tasks that they are of.
+/// Sockets by task ID.
 pub type TaskSockets = BTreeMap<u128, Sockets>;
 
-/// Keeps what a daemon says of its resolvers. Returns when that has ended.
+/// Holder side: stores and releases sockets as the daemon directs, until it disconnects.
 pub fn follow(daemon: &UnixStream, held: &Mutex<TaskSockets>) {
     while let Ok(Some((task, sockets))) = receive(daemon) {
         let mut held = held.lock().unwrap_or_else(PoisonError::into_inner);
@@ -38,10 +39,10 @@ pub fn follow(daemon: &UnixStream, held: &Mutex<TaskSockets>) {
     }
 }
 
-/// Gives all of them to the next daemon.
+/// Holder side: passes all sockets to the next daemon.
 ///
 /// # Errors
-/// It does not want them, or has ended.
+/// The daemon does not request them, or has exited.
 pub fn send_all(next: &UnixStream, held: &Mutex<TaskSockets>) -> io::Result<()> {
     next.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
     (&mut &*next).read_exact(&mut [0])?;
@@ -50,7 +51,7 @@ pub fn send_all(next: &UnixStream, held: &Mutex<TaskSockets>) -> io::Result<()> 
     held.iter().try_for_each(|(task, sockets)| send(next, *task, Some(sockets), SendFlags::empty()))
 }
 
-/// Takes them from who kept them for the daemon before this one. Returns when that has ended.
+/// Daemon side: receives the previous daemon's sockets, until the holder disconnects.
 pub fn inherit(holder: &UnixStream) -> TaskSockets {
     let mut held = TaskSockets::new();
     if holder.set_read_timeout(Some(TRANSFER_TIMEOUT)).is_err() || (&mut &*holder).write_all(&[0]).is_err() {
@@ -62,7 +63,7 @@ pub fn inherit(holder: &UnixStream) -> TaskSockets {
     held
 }
 
-/// The sockets of a daemon's resolvers: those that it got, and who keeps them from now on.
+/// The daemon's inherited DNS sockets and its connection to the current holder.
 #[derive(Clone, Default)]
 pub struct SocketStore(Arc<Mutex<Inner>>);
 
@@ -73,27 +74,27 @@ struct Inner {
 }
 
 impl SocketStore {
-    /// Those of the daemon before; nobody keeps them yet.
+    /// Creates a store with the inherited sockets and no holder yet.
     #[must_use]
     pub fn new(before: TaskSockets) -> Self {
         Self(Arc::new(Mutex::new(Inner { before, holder: None })))
     }
 
-    /// Has this process keep them.
+    /// Sets the holder that receives sockets from now on.
     pub fn by(&self, holder: UnixStream) {
         self.inner().holder = Some(holder);
     }
 
-    /// The sockets of a task: those that there were, or new ones.
+    /// Returns the inherited sockets of a task, or binds new ones.
     ///
     /// # Errors
-    /// As `bind`.
+    /// `bind` fails.
     pub fn open<E>(&self, task: u128, bind: impl FnOnce() -> Result<Sockets, E>) -> Result<Sockets, E> {
         let before = self.inner().before.remove(&task);
         let sockets = match before {
             Some(sockets) => sockets,
             None => {
-                // Those that broke would be in the way.
+                // The holder's duplicates of failed sockets would keep the address in use.
                 self.forget(task);
                 bind()?
             }
@@ -102,20 +103,20 @@ impl SocketStore {
         Ok(sockets)
     }
 
-    /// Whether there are sockets of a task from before.
+    /// Whether a task has inherited sockets.
     #[must_use]
     pub fn has(&self, task: u128) -> bool {
         self.inner().before.contains_key(&task)
     }
 
-    /// A task has gone. As long as somebody has its sockets, its namespace stays.
+    /// Releases the sockets of a removed task, which would otherwise keep its network namespace alive.
     pub fn forget(&self, task: u128) {
         let mut inner = self.inner();
         inner.before.remove(&task);
         inner.notify(task, None);
     }
 
-    /// Lets go of what was of tasks that are no more.
+    /// Closes the inherited sockets of tasks that no longer exist.
     pub fn retain(&self, is_there: impl Fn(u128) -> bool) {
         self.inner().before.retain(|task, _| is_there(*task));
     }
@@ -130,7 +131,7 @@ impl Inner {
         if let Some(holder) = &self.holder
             && let Err(error) = send(holder, task, sockets, SendFlags::DONTWAIT)
         {
-            tracing::debug!(%error, "names of a task will not be answered during the next restart");
+            tracing::debug!(%error, "dns: failed to update the socket holder; a task's queries will fail during the next restart");
         }
     }
 }
@@ -146,7 +147,7 @@ fn send(to: &UnixStream, task: u128, sockets: Option<&Sockets>, flags: SendFlags
     Ok(())
 }
 
-/// The next message; None: there is none any more.
+/// Receives one message; `None` at EOF.
 fn receive(from: &UnixStream) -> io::Result<Option<(u128, Option<Sockets>)>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -185,7 +186,7 @@ mod tests {
             first.open(task, bind).unwrap();
         }
         first.forget(2);
-        // It ends, and its own sockets with it.
+        // The first daemon exits and closes its descriptors.
         drop(first);
         follow(&holder, &held);
         let task = UdpSocket::bind("127.0.0.1:0").unwrap();

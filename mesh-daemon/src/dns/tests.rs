@@ -1,4 +1,4 @@
-//! Questions as tasks ask them, and what comes back.
+//! Tests of the resolver, from query to response.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr as _;
@@ -76,7 +76,7 @@ fn data(message: &Message) -> Vec<String> {
     texts
 }
 
-/// What the zone says: `Err` of a code, or the records.
+/// Asserts the result of a query: the records, or `Err` with the response code.
 fn check(networks: &[NetworkKey], name: &str, kind: RecordType, expected: Result<&[&str], &str>) {
     let answer = ask_for(&resolver(zone(), vec![]), networks, &question(name, kind), Transport::Udp);
     let seen = match &answer {
@@ -249,7 +249,7 @@ fn names_that_cannot_be_are_refused_and_change_nothing() {
     let zone = zone();
     let long = "a".repeat(254);
     let error = zone.put_host(FRONT, Owner(3), &Host { names: vec![long], addresses: vec![] }).unwrap_err();
-    assert!(error.to_string().ends_with("is no name: 1 to 253 characters are"));
+    assert!(error.to_string().ends_with("must have 1 to 253 characters"));
     let error = zone.put_host(NetworkKey(9), Owner(3), &Host::default()).unwrap_err();
     assert_eq!(error, ZoneError::UnknownNetwork { key: NetworkKey(9) });
     let resolver = resolver(zone, vec![]);
@@ -267,7 +267,7 @@ fn each_family_comes_from_a_network_in_which_the_service_has_it() {
             ask_for(&resolver(Arc::clone(zone), vec![]), &[FRONT, BACK], &question("web.", kind), Transport::Udp);
         data(&answer.unwrap())
     };
-    // Another's of the same name does not count.
+    // Another owner of the same name does not count.
     zone.put_service(BACK, Owner(9), &web(&["fd00:2::9"])).unwrap();
     assert_eq!(asked(&zone, RecordType::AAAA), [""; 0]);
     zone.remove(BACK, Owner(9));
@@ -304,7 +304,7 @@ proptest! {
         }
     }
 
-    /// Almost a question is what finds the corners of a parser.
+    /// Mutated valid queries reach more of the parser than random bytes do.
     #[test]
     fn no_question_with_changed_bytes_stops_the_resolver(
         name in "[a-z]{1,10}(\\.[a-z]{1,10}){0,3}\\.",
@@ -335,7 +335,7 @@ mod on_sockets {
     const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 
     fn sockets() -> (Sockets, SocketAddr) {
-        // A free port for datagrams may be taken for streams.
+        // A free UDP port may be in use for TCP.
         loop {
             let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
             let address = udp.local_addr().unwrap();
@@ -363,7 +363,7 @@ mod on_sockets {
         Message::from_vec(&answer).unwrap()
     }
 
-    /// A resolver of its own whose one name is not of any network here: the server of the world.
+    /// Starts an upstream server that knows one external name.
     fn world(running: &mut JoinSet<Result<(), DnsError>>) -> SocketAddr {
         let zone = Zone::default();
         zone.put_network(FRONT, "example", vec![]);

@@ -1,31 +1,30 @@
-//! The names of every network of this node, shared by all tasks that may see them.
+//! The DNS records of this node's networks, shared by all tasks.
 //!
-//! A change touches the names of one owner; nothing is rebuilt. Reading takes a lock that is held
-//! for one look-up.
+//! An update touches only one owner's records. Readers hold the lock for one lookup.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// How many names a network has at most: ten thousand services, aliases and tasks.
+/// Maximum names per network: enough for ten thousand services with their aliases and tasks.
 pub(super) const MAX_NAMES: usize = 1 << 20;
-/// How long a name is at most (RFC 1035 section 2.3.4).
+/// Maximum length of a name (RFC 1035 section 2.3.4).
 const MAX_NAME: usize = 253;
 
 /// The 128 bits of a network's id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct NetworkKey(pub u128);
 
-/// Who has a name: the 128 bits of a service's or task's id. Several may have the same one.
+/// The ID of the service or task that owns a record. Several owners may share a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Owner(pub u128);
 
-/// Addresses of a network.
+/// A subnet of a network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Subnet {
-    /// The first of them.
+    /// Network address.
     pub address: IpAddr,
-    /// How many bits they share.
+    /// Prefix length.
     pub prefix: u8,
 }
 
@@ -46,9 +45,9 @@ impl Subnet {
 /// A service in a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Service {
-    /// Its name, then its aliases.
+    /// The service name, then its aliases.
     pub names: Vec<String>,
-    /// Its virtual addresses; none if it has no balancer (`dnsrr`).
+    /// Virtual IPs; empty in `dnsrr` mode.
     pub vips: Vec<IpAddr>,
     /// The addresses of its healthy tasks.
     pub tasks: Vec<IpAddr>,
@@ -57,45 +56,45 @@ pub struct Service {
 /// A task in a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Host {
-    /// The name of its container, then its host name and aliases.
+    /// The container name, then the hostname and aliases.
     pub names: Vec<String>,
-    /// Its addresses.
+    /// The task's addresses in this network.
     pub addresses: Vec<IpAddr>,
 }
 
-/// Names that were not taken.
+/// A rejected zone update.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ZoneError {
-    /// Its network was not put first, or is gone.
-    #[error("dns: no network {key:?}")]
+    /// The network was never added, or has been removed.
+    #[error("dns: unknown network {key:?}")]
     UnknownNetwork {
-        /// Which.
+        /// The network's ID.
         key: NetworkKey,
     },
-    /// It cannot be asked for.
-    #[error("dns: \"{name}\" is no name: 1 to {MAX_NAME} characters are")]
+    /// The name is empty or too long.
+    #[error("dns: invalid name \"{name}\": must have 1 to {MAX_NAME} characters")]
     Name {
-        /// Which.
+        /// The rejected name.
         name: String,
     },
-    /// The network has too many.
-    #[error("dns: network \"{network}\" has {MAX_NAMES} names already")]
+    /// The network has too many names.
+    #[error("dns: network \"{network}\" has reached the limit of {MAX_NAMES} names")]
     Full {
         /// The network.
         network: String,
     },
 }
 
-/// How far an answer may be kept by who asked.
+/// The kind of an address, which determines its TTL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// It stays while the service lives.
+    /// Stable for the lifetime of the service.
     Vip,
-    /// It goes with a task. Several are given in another order each time.
+    /// Valid for the lifetime of a task. Shuffled in each response.
     Task,
 }
 
-/// What one owner says of a name.
+/// One owner's addresses for a name.
 #[derive(Debug, Clone)]
 struct DnsEntry {
     owner: Owner,
@@ -103,7 +102,7 @@ struct DnsEntry {
     addresses: Box<[IpAddr]>,
 }
 
-/// What a name stands for.
+/// The addresses that a name resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LookupResult {
     pub(super) kind: Kind,
@@ -121,13 +120,13 @@ impl LookupResult {
 struct Network {
     name: String,
     subnets: Vec<Subnet>,
-    /// By name in lower case. Hardly ever has a name two owners.
+    /// Keyed by lower-case name. A name rarely has more than one owner.
     names: HashMap<Box<str>, Vec<DnsEntry>>,
     owned: HashMap<Owner, Owned>,
     reverse: HashMap<IpAddr, (Owner, Box<str>)>,
 }
 
-/// What is to be removed with an owner.
+/// Index of an owner's records, for their removal.
 #[derive(Debug, Default)]
 struct Owned {
     names: Vec<Box<str>>,
@@ -141,7 +140,7 @@ pub struct Zone {
 }
 
 impl Zone {
-    /// Begins a network, or changes what it is called; its names stay.
+    /// Adds a network, or updates its name and subnets and keeps its records.
     pub fn put_network(&self, key: NetworkKey, name: &str, subnets: Vec<Subnet>) {
         let mut networks = self.write();
         let network = networks.entry(key).or_default();
@@ -149,16 +148,16 @@ impl Zone {
         network.subnets = subnets;
     }
 
-    /// Forgets a network with all its names.
+    /// Removes a network and its records.
     pub fn remove_network(&self, key: NetworkKey) {
         self.write().remove(&key);
     }
 
-    /// Says what a service is called and where it is, in place of what was said before.
+    /// Replaces the records of a service.
     ///
     /// # Errors
     ///
-    /// A name that cannot be one, or no room; then nothing has changed.
+    /// A name is invalid, or the network is unknown or full. The zone is then unchanged.
     pub fn put_service(&self, key: NetworkKey, owner: Owner, service: &Service) -> Result<(), ZoneError> {
         let (kind, addresses) =
             if service.vips.is_empty() { (Kind::Task, &service.tasks) } else { (Kind::Vip, &service.vips) };
@@ -167,17 +166,17 @@ impl Zone {
         self.put(key, owner, named.chain(tasks).collect(), service.names.first().map(|name| (name, &service.vips)))
     }
 
-    /// Says what a task is called and where it is, in place of what was said before.
+    /// Replaces the records of a task.
     ///
     /// # Errors
     ///
-    /// A name that cannot be one, or no room; then nothing has changed.
+    /// A name is invalid, or the network is unknown or full. The zone is then unchanged.
     pub fn put_host(&self, key: NetworkKey, owner: Owner, host: &Host) -> Result<(), ZoneError> {
         let named = host.names.iter().map(|name| (name.clone(), Kind::Task, &host.addresses));
         self.put(key, owner, named.collect(), host.names.first().map(|name| (name, &host.addresses)))
     }
 
-    /// Forgets what an owner is called.
+    /// Removes the records of an owner.
     pub fn remove(&self, key: NetworkKey, owner: Owner) {
         if let Some(network) = self.write().get_mut(&key) {
             network.remove(owner);
@@ -221,8 +220,8 @@ impl Zone {
         Ok(())
     }
 
-    /// What a name in lower case and without a last dot stands for in these networks: in the first that knows it. If its owner
-    /// has none of the addresses that are asked for there, in the first where it has some.
+    /// Resolves a name (lower case, no trailing dot) in the first network of `view` that has it. If its owner has no
+    /// address of the queried family there, uses the first network in which that owner has one.
     pub(super) fn find(
         &self,
         view: &[NetworkKey],
@@ -242,13 +241,13 @@ impl Zone {
         Some(LookupResult::of(known.iter().find(is_its).copied().unwrap_or(first)))
     }
 
-    /// Whether a name is in the domain of one of these networks, and so nobody else's affair.
+    /// Whether a name is in the domain of one of these networks, and so must not be forwarded.
     pub(super) fn is_authoritative(&self, view: &[NetworkKey], name: &str) -> bool {
         let networks = self.read();
         view.iter().filter_map(|key| networks.get(key)).any(|network| network.unqualified(name).is_some())
     }
 
-    /// The name of an address, with its network's.
+    /// Reverse lookup: returns `NAME.NETWORK`.
     pub(super) fn find_reverse(&self, view: &[NetworkKey], address: IpAddr) -> Option<String> {
         let networks = self.read();
         let named = |network: &Network| {
@@ -258,7 +257,7 @@ impl Zone {
         view.iter().filter_map(|key| networks.get(key)).find_map(named)
     }
 
-    /// Whether an address is of one of these networks.
+    /// Whether an address is in a subnet of one of these networks.
     pub(super) fn has_address(&self, view: &[NetworkKey], address: IpAddr) -> bool {
         let networks = self.read();
         let mut subnets = view.iter().filter_map(|key| networks.get(key)).flat_map(|network| &network.subnets);

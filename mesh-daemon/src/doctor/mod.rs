@@ -1,7 +1,6 @@
-//! Is this machine fit to be a node? What it lacks, and what to do about it.
+//! Host diagnostics: checks the requirements of a node and suggests fixes.
 //!
-//! Only looks: nothing is attached or changed. What lies between nodes is `node`'s part, which adds its own
-//! findings to these.
+//! Read-only: nothing is attached or changed. `node` adds the checks between nodes.
 
 pub mod netfilter;
 
@@ -14,52 +13,52 @@ use crate::datapath::Pins;
 use crate::datapath::features::{self, Feature};
 use crate::datapath::preflight::{Host, PreflightError};
 
-/// With less room a manager may not be able to write its log.
+/// Below this free space a manager may fail to write its Raft log.
 const MIN_FREE_BYTES: u64 = 16 << 20;
-/// With less room an image may not fit.
+/// Below this free space an image may not fit.
 const LOW_FREE_BYTES: u64 = 512 << 20;
 
-/// How bad it is.
+/// Severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
-    /// As it should be.
+    /// The check passed.
     Ok,
-    /// It works, not as well as it could, or it could not be seen.
+    /// The node is degraded, or the check could not run.
     Warning,
-    /// Something does not work.
+    /// The check failed.
     Broken,
 }
 
-/// One thing that was looked at.
+/// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// The node's host name; empty: this machine.
+    /// Hostname of the node; empty for the local host.
     #[serde(default)]
     pub node: String,
-    /// What was looked at.
+    /// Name of the check.
     pub check: String,
-    /// How bad it is.
+    /// Severity.
     pub level: Level,
-    /// What was seen.
+    /// The observed state.
     pub found: String,
-    /// What to do; empty if there is nothing.
+    /// Suggested fix; may be empty.
     #[serde(default)]
     pub fix: String,
 }
 
 impl Finding {
-    /// As it should be.
+    /// Creates the finding of a passed check.
     pub fn ok(check: &str, found: impl Into<String>) -> Self {
         Self::new(check, Level::Ok, found, "")
     }
 
-    /// Worse than it could be.
+    /// Creates a warning.
     pub fn warning(check: &str, found: impl Into<String>, fix: impl Into<String>) -> Self {
         Self::new(check, Level::Warning, found, fix)
     }
 
-    /// Something does not work.
+    /// Creates the finding of a failed check.
     pub fn broken(check: &str, found: impl Into<String>, fix: impl Into<String>) -> Self {
         Self::new(check, Level::Broken, found, fix)
     }
@@ -69,14 +68,14 @@ impl Finding {
     }
 }
 
-/// The machine alone. May block.
+/// Runs the checks that need no daemon. May block.
 pub fn machine(pins: &Pins) -> Vec<Finding> {
     let host = Host::inspect(pins.root());
     let mut findings = kernel(&host, pins);
     findings.push(tc());
     findings.push(match features::missing().join(", ").as_str() {
         "" => Finding::ok("kernel features", "all"),
-        missing => Finding::ok("kernel features", format!("does without {missing}")),
+        missing => Finding::ok("kernel features", format!("running without {missing}")),
     });
     findings.push(jit(std::fs::read_to_string("/proc/sys/net/core/bpf_jit_enable").ok().as_deref()));
     findings.push(overlay(&std::fs::read_to_string("/proc/filesystems").unwrap_or_default()));
@@ -84,26 +83,26 @@ pub fn machine(pins: &Pins) -> Vec<Finding> {
     findings
 }
 
-/// Whether there is room where the daemon keeps what it must not lose. What root alone may use counts: that is us.
+/// Checks the free space of the state directory. Reserved blocks count, since the daemon runs as root.
 pub fn disk(folder: &Path) -> Finding {
     let stat = match rustix::fs::statvfs(folder) {
         Ok(stat) => stat,
         Err(errno) => {
-            return Finding::warning("disk", format!("{} cannot be looked at: {errno}", folder.display()), "");
+            return Finding::warning("disk", format!("failed to stat {}: {errno}", folder.display()), "");
         }
     };
-    // ext4 keeps up to 4,096 blocks from root too, and calls them free.
+    // ext4 reports up to 4,096 blocks as free that even root cannot use.
     let free = stat.f_bfree.saturating_sub(4096).max(stat.f_bavail);
-    // Some file systems do not count files: they say that there are none at all.
+    // File systems without an inode limit report a total of zero inodes.
     free_space(folder, free.saturating_mul(stat.f_frsize), stat.f_files > 0 && stat.f_ffree == 0)
 }
 
 fn free_space(folder: &Path, free: u64, no_files: bool) -> Finding {
     let (found, fix) =
-        (format!("{} has {} MiB left", folder.display(), free >> 20), "`docker system df` says what takes it");
+        (format!("{} has {} MiB left", folder.display(), free >> 20), "`docker system df` shows the disk usage");
     match free {
         _ if no_files => {
-            let found = format!("{} can take no more files (`df -i`)", folder.display());
+            let found = format!("{} has no free inodes (`df -i`)", folder.display());
             Finding::broken("disk", found, "remove images and containers")
         }
         ..MIN_FREE_BYTES => {
@@ -114,7 +113,7 @@ fn free_space(folder: &Path, free: u64, no_files: bool) -> Finding {
     }
 }
 
-/// What the programs need, check by check, in the words of the daemon's own start.
+/// Runs the data path's preflight checks, with the same messages as at daemon start-up.
 fn kernel(host: &Host, pins: &Pins) -> Vec<Finding> {
     let unfit = host.unfit(pins.root());
     let about = |check: &str, good: String, is: fn(&PreflightError) -> bool| match unfit.iter().find(|it| is(it)) {
@@ -127,8 +126,8 @@ fn kernel(host: &Host, pins: &Pins) -> Vec<Finding> {
     };
     vec![
         about("kernel", host.release.clone(), |it| matches!(it, PreflightError::Kernel { .. })),
-        about("capabilities", "enough".to_owned(), |it| matches!(it, PreflightError::Capabilities { .. })),
-        about("btf", "there".to_owned(), |it| matches!(it, PreflightError::Btf)),
+        about("capabilities", "sufficient".to_owned(), |it| matches!(it, PreflightError::Capabilities { .. })),
+        about("btf", "available".to_owned(), |it| matches!(it, PreflightError::Btf)),
         about("bpffs", pins.root().display().to_string(), |it| matches!(it, PreflightError::Bpffs { .. })),
     ]
 }
@@ -137,17 +136,17 @@ fn tc() -> Finding {
     if Feature::Tcx.is_present() {
         return Finding::ok("tc", "TCX");
     }
-    Finding::ok("tc", "clsact: this kernel has no TCX, which 6.6 brought")
+    Finding::ok("tc", "clsact: this kernel has no TCX (added in Linux 6.6)")
 }
 
-/// Without the compiler every packet is interpreted.
+/// Checks the BPF JIT compiler, without which the programs are interpreted.
 fn jit(value: Option<&str>) -> Finding {
     match value.map(str::trim) {
-        // Where it cannot be switched there is no file.
+        // The sysctl is absent where the JIT cannot be switched.
         None => Finding::ok("bpf jit", "always on"),
         Some("0") => Finding::warning(
             "bpf jit",
-            "off: packets cost many times as much",
+            "off: packet processing is many times slower",
             "run `sysctl net.core.bpf_jit_enable=1`",
         ),
         Some(_) => Finding::ok("bpf jit", "on"),
@@ -157,7 +156,7 @@ fn jit(value: Option<&str>) -> Finding {
 fn overlay(filesystems: &str) -> Finding {
     let there = filesystems.lines().any(|line| line.split_whitespace().last() == Some("overlay"));
     if there {
-        return Finding::ok("overlayfs", "there");
+        return Finding::ok("overlayfs", "available");
     }
     Finding::broken(
         "overlayfs",
@@ -180,10 +179,10 @@ fn runtime() -> Finding {
         }
         Ok(output) => Finding::broken(
             "runtime",
-            format!("{} --version ended with {}", program.display(), output.status),
-            "install it again",
+            format!("{} --version failed with {}", program.display(), output.status),
+            "reinstall the runtime",
         ),
-        Err(error) => Finding::broken("runtime", format!("{}: {error}", program.display()), "install it again"),
+        Err(error) => Finding::broken("runtime", format!("{}: {error}", program.display()), "reinstall the runtime"),
     }
 }
 

@@ -1,17 +1,17 @@
-//! Where the host's firewall and the packet path do not see each other: XDP and TC take a packet before netfilter does.
+//! Checks for conflicts between the host firewall and the data path: XDP and TC handle packets before netfilter.
 
 use std::process::Command;
 
 use super::Finding;
 
-/// The rules of the host, as its tools print them.
+/// The host's firewall rules, as `nft` and `iptables-save` print them.
 pub struct Ruleset {
     nft: String,
     iptables: String,
 }
 
 impl Ruleset {
-    /// Empty where there are no such tools. May block.
+    /// Reads the rules; empty if the tools are not installed. May block.
     pub fn read() -> Self {
         let listed = |program: &str, arguments: &[&str]| {
             let output = Command::new(program).args(arguments).output();
@@ -22,7 +22,7 @@ impl Ruleset {
         Self { nft: listed("nft", &["--terse", "list", "ruleset"]), iptables }
     }
 
-    /// A warning, if published ports pass by rules.
+    /// Warns if traffic to published ports bypasses filter rules.
     pub fn bypassed(&self) -> Option<Finding> {
         let chain = of_nft(&self.nft).or_else(|| of_iptables(&self.iptables))?;
         Some(Finding::warning(
@@ -32,13 +32,13 @@ impl Ruleset {
         ))
     }
 
-    /// A warning, if the node translates for others and may keep the ports that their tasks were lent.
+    /// Warns if the host masquerades other nodes and may preserve their tasks' SNAT ports, which collide with its own.
     pub fn masquerades(&self) -> Option<Finding> {
         let is_harmless =
             |line: &str| ["to :", "--to-ports", "docker", "br-", "dport"].iter().any(|word| line.contains(word));
         let mut lines = self.nft.lines().chain(self.iptables.lines());
         lines.find(|line| line.to_lowercase().contains("masquerade") && !is_harmless(line))?;
-        let found = "this node masquerades: tasks of nodes behind it may get the ports of its own tasks, which cuts connections";
+        let found = "this node masquerades: tasks of nodes behind it may collide with its own SNAT ports, which breaks connections";
         Some(Finding::warning(
             "firewall",
             found,
@@ -46,7 +46,7 @@ impl Ruleset {
         ))
     }
 
-    /// A warning, if netfilter joins the fragments that come by this bridge.
+    /// Warns if netfilter reassembles fragments that cross this bridge.
     pub fn reassembles(&self, bridge: &str) -> Option<Finding> {
         let calls = std::fs::read_to_string("/proc/sys/net/bridge/bridge-nf-call-iptables")
             .is_ok_and(|value| value.trim() == "1");
@@ -59,7 +59,7 @@ impl Ruleset {
     }
 }
 
-/// Chains of Docker's engine, and those of packets that are not for this host, guard no port.
+/// Whether a chain may protect host ports. Docker Engine's own chains and those for non-local packets do not.
 fn guards(chain: &str) -> bool {
     let chain = chain.to_lowercase();
     chain == "docker-user" || !["docker", "forward", "output", "prerouting"].iter().any(|word| chain.contains(word))

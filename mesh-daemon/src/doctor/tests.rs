@@ -16,7 +16,7 @@ fn each_thing_that_a_host_lacks_is_named_with_its_fix_and_hides_no_other() {
     assert!(kernel(&fit, &pins).iter().all(|finding| finding.level == Level::Ok && finding.fix.is_empty()));
     let unfit = Host { capabilities: 0, release: "5.4.0".to_owned(), atomics: false, btf: false, bpffs: false };
     let mut findings = kernel(&unfit, &pins);
-    // Only who may load programs finds out what the kernel can do.
+    // Probing kernel features needs the capabilities to load programs.
     findings[0] = kernel(&Host { capabilities: u64::MAX, ..unfit }, &pins).remove(0);
     let all = ["kernel", "capabilities", "btf", "bpffs"].map(|check| (check, Level::Broken));
     assert_eq!(levels(&findings), all);
@@ -43,7 +43,7 @@ fn a_disk_without_room_is_named() {
         (0, false, Level::Broken, "/var/lib/mesh has 0 MiB left"),
         (100 << 20, false, Level::Warning, "/var/lib/mesh has 100 MiB left"),
         (9 << 30, false, Level::Ok, "/var/lib/mesh has 9216 MiB left"),
-        (9 << 30, true, Level::Broken, "/var/lib/mesh can take no more files (`df -i`)"),
+        (9 << 30, true, Level::Broken, "/var/lib/mesh has no free inodes (`df -i`)"),
     ];
     for (free, no_files, level, found) in rows {
         let finding = free_space(Path::new("/var/lib/mesh"), free, no_files);

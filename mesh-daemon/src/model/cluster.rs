@@ -31,11 +31,11 @@ pub const PUBLISHED_AT_LABEL: &str = "mesh.published-at";
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum PublishedAt {
-    /// At the addresses of the interface that tunnels take.
+    /// Publish on the addresses of the data path interface.
     // Nodes that joined a swarm when there was nothing else have private ports on their other cards.
     #[default]
     DataPath,
-    /// At all addresses of the node.
+    /// Publish on all addresses of the node.
     All,
 }
 

@@ -13,10 +13,10 @@ use crate::runtime::oci::{OciOptions, OciRuntime};
 /// Who runs containers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum RuntimeKind {
-    /// The node itself, by an OCI runtime.
+    /// Run containers directly with an OCI runtime.
     #[default]
     Oci,
-    /// A Docker Engine.
+    /// Run containers through a Docker Engine.
     Docker,
 }
 

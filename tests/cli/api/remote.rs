@@ -143,7 +143,7 @@ fn a_port_without_what_it_needs_is_refused_in_words() {
     let plain = attempt(&["--api", "tcp://127.0.0.1:0"]);
     assert!(plain.contains("--tlsverify"), "{plain}");
     let no_scheme = attempt(&["--api", "127.0.0.1:2376"]);
-    assert!(no_scheme.contains("it begins with tcp://"), "{no_scheme}");
+    assert!(no_scheme.contains("must start with tcp://"), "{no_scheme}");
     let missing = folder.path().join("ca.pem");
     let missing = missing.to_str().unwrap();
     let files = ["--tlsverify", "--tlscacert", missing, "--tlscert", missing, "--tlskey", missing];

@@ -129,7 +129,7 @@ fn a_file_of_ten_thousand_services_with_one_mistake_says_which_line() {
     }
     std::fs::write(swarm.folder.path().join("large.yml"), text).unwrap();
     let outcome = swarm.run("meshctl", "stack deploy -c large.yml large");
-    let said = "large.yml:18003:5: services.s9000 Additional property imagee is not allowed: is \"image\" meant?\n";
+    let said = "large.yml:18003:5: services.s9000 Additional property imagee is not allowed: did you mean \"image\"?\n";
     assert_eq!((outcome.code, outcome.err.as_str()), (1, said));
     assert_eq!(swarm.objects(), before);
 }

@@ -15,33 +15,33 @@ use crate::datapath::observability::event_reader::{EventReader, PacketEvent, ver
 
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// The file to write; standard output if it is `-`.
+    /// Write to a file, or "-" for STDOUT.
     #[arg(short, long, default_value = "-")]
     write: PathBuf,
     #[command(flatten)]
     bounds: Bounds,
-    /// Capture one packet in so many.
+    /// Capture one in N packets.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     sample: u32,
-    /// Bytes of each frame that are kept at most.
+    /// Maximum number of bytes to capture per frame.
     #[arg(short, long, default_value_t = 1600, value_parser = clap::value_parser!(u32).range(64..=32_768))]
     snaplen: u32,
-    /// Frames that each CPU sends at most in a window of 256 jiffies (0.3 to 2.6 s); the rest is counted.
+    /// Maximum number of frames per CPU in 256 jiffies (0.3 to 2.6 s); further frames are only counted.
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
 }
 
-/// Pages of each CPU's buffer.
+/// Size of the per-CPU event buffer, in pages.
 const PAGES: usize = 1024;
 
 pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
     let out: Box<dyn Write> = if args.write.as_os_str() == "-" {
         if io::stdout().is_terminal() {
-            bail!("a terminal shows no pcapng: name a file with -w, or pipe into `tcpdump -r -`");
+            bail!("refusing to write pcapng to a terminal: name a file with -w, or pipe into `tcpdump -r -`");
         }
         Box::new(io::stdout())
     } else {
-        let file = File::create(&args.write).with_context(|| format!("make {}", args.write.display()))?;
+        let file = File::create(&args.write).with_context(|| format!("create {}", args.write.display()))?;
         Box::new(BufWriter::new(file))
     };
     let vxlan_port = vxlan_port(pins)?;

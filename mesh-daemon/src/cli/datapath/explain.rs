@@ -16,22 +16,22 @@ use crate::datapath::observability::explain::{ExplainRequest, explain};
 
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// Who sends: ADDRESS:PORT, an IPv6 address in brackets.
+    /// Source ADDRESS:PORT (IPv6 addresses in brackets).
     src: SocketAddr,
-    /// What is dialled: ADDRESS:PORT.
+    /// Destination ADDRESS:PORT.
     dst: SocketAddr,
-    /// The protocol.
+    /// Transport protocol.
     #[arg(value_enum, default_value_t)]
     proto: Proto,
-    /// Where it comes in: `underlay`, an interface (`lo` for processes of this node), the address of a
-    /// task of this node, or the VTEP address of a member that sends it in VXLAN. Left out: from who
-    /// has the source address, a task or this node, else from the underlay.
+    /// Ingress point: `underlay`, an interface (`lo` for host processes), the address of a local task, or the VTEP
+    /// address of a peer that sends VXLAN (default: the local task or host that owns the source address, else the
+    /// underlay).
     #[arg(long)]
     from: Option<String>,
-    /// The middle of a TCP connection, not its beginning.
+    /// Simulate a packet of an established TCP connection instead of a SYN.
     #[arg(long)]
     midflow: bool,
-    /// How to print.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
 }

@@ -1,4 +1,4 @@
-//! `meshctl datapath`: what the packet path does, has done and would do.
+//! `meshctl datapath`: status, tracing, capture and dry runs of the data path.
 
 mod capture;
 mod explain;
@@ -19,7 +19,7 @@ use crate::datapath::{Pins, pins};
 
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// Where meshd pinned its maps.
+    /// Directory of meshd's pinned BPF maps.
     #[arg(long, env = "MESH_PIN_DIR", default_value = pins::DEFAULT_DIR, global = true)]
     pin_dir: PathBuf,
     #[command(subcommand)]
@@ -28,13 +28,13 @@ pub(super) struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Programs, maps and their fill, drops with their reasons, services with their rates.
+    /// Display programs, map usage, drop counters and service traffic rates.
     Status(status::Args),
-    /// Follow packets that are dropped or refused, decoded.
+    /// Display a live stream of dropped and rejected packets.
     Trace(trace::Args),
-    /// Say what would become of a packet, step by step; sends none.
+    /// Show step by step how a packet would be handled, without sending it.
     Explain(explain::Args),
-    /// Write frames as the programs see them, coming and leaving, to a pcapng file.
+    /// Capture frames entering and leaving the eBPF programs to a pcapng file.
     Capture(capture::Args),
 }
 
@@ -48,42 +48,41 @@ pub(super) fn run(args: Args) -> Result<()> {
     }
 }
 
-/// The name of an interface of this network namespace, else its number.
+/// The name of an interface in this network namespace, or its index if it has none.
 fn interface_name(ifindex: u32) -> String {
     let name = nix::net::if_::if_indextoname(ifindex).ok().and_then(|name| name.into_string().ok());
     name.unwrap_or_else(|| format!("interface {ifindex}"))
 }
 
-/// The number of an interface of this name.
+/// The index of the named interface.
 fn interface_number(name: &str) -> Option<u32> {
     nix::net::if_::if_nametoindex(name).ok()
 }
 
-/// The port by which VXLAN is known here.
+/// The UDP port that this node uses for VXLAN.
 fn vxlan_port(pins: &Pins) -> Result<u16> {
     let config = Maps::open(pins)?.config()?;
     Ok(u16::from_be_bytes(config.vxlan_port))
 }
 
-/// How long and how much somebody watches.
+/// Filters and stop conditions shared by `trace` and `capture`.
 #[derive(clap::Args)]
 struct Bounds {
-    /// Only packets of which this holds; all of them, if given several times. Keys: host, port, proto,
-    /// vni, reason, interface.
+    /// Filter packets based on conditions provided; all must match (keys: host, port, proto, vni, reason, interface).
     #[arg(long = "filter", value_name = "KEY=VALUE", value_parser = Filter::parse)]
     filters: Vec<Filter>,
-    /// End after so many packets.
+    /// Exit after this number of packets.
     #[arg(short, long, value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// End after so many seconds.
+    /// Exit after this number of seconds.
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..))]
     seconds: Option<u64>,
 }
 
-/// How often the buffers are looked at: 4 MiB a CPU hold what comes in between at 80 MB/s.
+/// At this interval a per-CPU buffer of 4 MiB keeps up with 80 MB/s.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Takes what is told until `see` says that it is enough, time is over, or somebody interrupts.
+/// Passes event batches to `see` until it returns false, `seconds` elapse, or SIGINT or SIGTERM arrives.
 fn follow(reader: &mut EventReader, seconds: Option<u64>, mut see: impl FnMut(Batch) -> Result<bool>) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
     runtime.block_on(async {

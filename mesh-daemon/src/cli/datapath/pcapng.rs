@@ -1,27 +1,27 @@
-//! The pcapng file format (draft-ietf-opsawg-pcapng): one section, an interface for each place where a
-//! frame was seen, and the frames. tcpdump and Wireshark read it.
+//! Writer for pcapng (draft-ietf-opsawg-pcapng), as read by tcpdump and Wireshark. A file has one section, with one
+//! interface per capture point.
 
 use std::io::{self, Write};
 
 /// Writes a file, block by block.
 pub(super) struct Pcapng<W> {
     out: W,
-    /// Places that have a block, by their names.
+    /// Capture points that have an Interface Description Block, indexed by interface ID.
     places: Vec<String>,
     snap: u32,
 }
 
-/// A frame for the file.
+/// A captured frame.
 pub(super) struct Record<'a> {
-    /// Name of the place where it was seen.
+    /// Name of the capture point.
     pub(super) place: &'a str,
     /// Nanoseconds since 1970.
     pub(super) time: u64,
-    /// Its first bytes.
+    /// The captured bytes.
     pub(super) bytes: &'a [u8],
-    /// Its length.
+    /// Original length of the frame.
     pub(super) len: u32,
-    /// What to say about it.
+    /// Packet comment (`opt_comment`).
     pub(super) comment: &'a str,
 }
 
@@ -33,11 +33,11 @@ const ETHERNET: u16 = 1;
 const OPTION_COMMENT: u16 = 1;
 const OPTION_NAME: u16 = 2;
 const OPTION_RESOLUTION: u16 = 9;
-/// Nanoseconds: ten to the power of minus nine.
+/// `if_tsresol` for nanoseconds (10^-9).
 const RESOLUTION: [u8; 1] = [9];
 
 impl<W: Write> Pcapng<W> {
-    /// Begins a file whose frames have at most `snap` bytes.
+    /// Writes the Section Header Block. `snap` is the snapshot length.
     pub(super) fn begin(mut out: W, snap: u32) -> io::Result<Self> {
         let mut body = BYTE_ORDER.to_le_bytes().to_vec();
         // Version 1.0, and a section of unknown length.
@@ -62,7 +62,7 @@ impl<W: Write> Pcapng<W> {
         block(&mut self.out, PACKET, body)
     }
 
-    /// Everything written so far reaches the file.
+    /// Flushes the underlying writer.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
     }
@@ -94,7 +94,7 @@ fn option(body: &mut Vec<u8>, code: u16, value: &[u8]) {
     pad(body);
 }
 
-/// A block says its length at both ends.
+/// Writes a block, with its total length before and after the body.
 fn block(out: &mut impl Write, kind: u32, body: Vec<u8>) -> io::Result<()> {
     let len = (body.len() + 12) as u32;
     let bytes = [&kind.to_le_bytes()[..], &len.to_le_bytes(), &body, &len.to_le_bytes()].concat();

@@ -24,10 +24,10 @@ use crate::datapath::{Pins, attach, clsact};
 
 #[derive(clap::Args)]
 pub(super) struct Args {
-    /// Milliseconds over which rates are measured.
+    /// Sampling interval for rates, in milliseconds.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(10..=60_000))]
     interval_ms: u64,
-    /// How to print.
+    /// Output format.
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
 }
@@ -83,7 +83,7 @@ fn node(tables: &Tables) -> Vec<Row> {
     config.map(of).into_iter().collect()
 }
 
-/// The ways into the node, and what takes each first.
+/// The ingress interfaces of the node, each with its first hook (XDP or TC).
 fn interfaces(pins: &Pins, tables: &Tables) -> Result<Vec<Row>> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let (observer, mut rows) = (Observer::open()?, Vec::new());
@@ -132,7 +132,7 @@ fn drops(maps: &Maps) -> Result<Vec<Row>> {
     Ok(drops.map(row_of).collect())
 }
 
-/// Flows that have not ended, by the number of their backend.
+/// Counts live flows by backend ID.
 fn live_flows(flows: &[(u32, Flow)]) -> BTreeMap<u32, u64> {
     let mut live = BTreeMap::new();
     let of_tasks = flows.iter().map(|(_, flow)| flow).filter(|flow| flow.ifindex & SERVICE_ENTRY == 0);
@@ -142,7 +142,7 @@ fn live_flows(flows: &[(u32, Flow)]) -> BTreeMap<u32, u64> {
     live
 }
 
-/// A row for each service and one for each of its tasks here.
+/// One row per service and per local task.
 fn services(
     tables: &Tables,
     before: &[LabelledStats],
@@ -183,7 +183,7 @@ fn services(
     rows
 }
 
-/// Is the backend with this tally the task, or one of the service, that `number` counts?
+/// Whether the backend with `stats_id` belongs to the stats entry `number`: a service if `whole`, else a task.
 fn belongs(tables: &Tables, stats_id: u16, number: u32, whole: bool) -> bool {
     let own = u32::from(stats_id);
     if own == 0 {
@@ -198,7 +198,7 @@ fn belongs(tables: &Tables, stats_id: u16, number: u32, whole: bool) -> bool {
     }
 }
 
-/// The address of a task, by its tally; else its link-layer address.
+/// The IP address of the task with this stats ID, or else its MAC address.
 fn task(tables: &Tables, number: u32, address: Mac) -> String {
     let backend = tables.backends.values().find(|backend| u32::from(backend.stats_id) == number);
     let addr = backend

@@ -17,20 +17,20 @@ use crate::datapath::{Pins, attach};
 pub(super) struct Args {
     #[command(flatten)]
     bounds: Bounds,
-    /// Tell of packets that are not dropped too: of one in so many.
+    /// Also show one in N packets that are not dropped.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     verdicts: Option<u32>,
-    /// Events that each CPU sends at most in a window of 256 jiffies (0.3 to 2.6 s); the rest is counted.
+    /// Maximum number of events per CPU in 256 jiffies (0.3 to 2.6 s); further events are only counted.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
-    /// How to print: lines, or a JSON document a line.
+    /// Output format (json prints one object per line).
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
 }
 
-/// Bytes of a frame that say where it goes: a tunnel over IPv6 and the inner headers.
+/// Snapshot length: covers IPv6 tunnel headers and the inner headers.
 const HEADERS: u32 = 192;
-/// Pages of each CPU's buffer.
+/// Size of the per-CPU event buffer, in pages.
 const PAGES: usize = 64;
 
 pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
@@ -85,7 +85,7 @@ fn text(report: &PacketEvent, frame: &Frame, interface: &str, time: Timestamp) -
         (None, 0) => verdict_text(event.verdict).to_owned(),
         (None, to) => format!("{} to {}", verdict_text(event.verdict), interface_name(to)),
     };
-    // A tunnel that is off is known by its network alone.
+    // After decapsulation only the event has the VNI.
     let vni = if frame.vni.is_none() && event.vni != 0 { format!("vni {}: ", event.vni) } else { String::new() };
     format!("{time:.6} {interface} {} {what} {vni}{frame} ({} bytes)", program(event.hook), event.len)
 }
@@ -125,7 +125,7 @@ pub(super) fn program(number: u8) -> &'static str {
     }
 }
 
-/// Turns the kernel's time since the system started into time of day: what came last came just now.
+/// Converts kernel timestamps (time since boot) to wall-clock time, assuming that the first event has just occurred.
 #[derive(Default)]
 pub(super) struct Clock {
     started: Option<Timestamp>,

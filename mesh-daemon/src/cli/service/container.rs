@@ -1,53 +1,53 @@
-//! What flags say of the programs in a service's containers: what they have, and what they may.
+//! Container options of `service create` and `service update`: DNS, capabilities, limits and logging.
 
 use anyhow::{Context as _, Result};
 
 use super::super::{key_value, shlex, stack};
 use crate::api::types::{ContainerSpec, DiscreteResource, GenericResource, TaskSpec, Ulimit};
 
-/// What is added or set. `update` knows the first name of each too, and `-add` after it.
+/// Options that add or set a value. List options have an `-add` alias, as in `docker service update`.
 #[derive(clap::Args)]
 pub(super) struct ContainerOpts {
-    /// What runs in the place of the image's entrypoint.
+    /// Overwrite the default ENTRYPOINT of the image.
     #[arg(long)]
     entrypoint: Option<String>,
-    /// `NAME:ADDRESS` in /etc/hosts.
+    /// Add a custom host-to-IP mapping ("host:ip").
     #[arg(long)]
     host_add: Vec<String>,
-    /// A server that is asked for names which are not the swarm's.
+    /// Set custom DNS servers.
     #[arg(long, visible_alias = "dns-add")]
     dns: Vec<String>,
-    /// An option of resolv.conf.
+    /// Set DNS options.
     #[arg(long, visible_alias = "dns-option-add")]
     dns_option: Vec<String>,
-    /// A domain in which names are looked for.
+    /// Set custom DNS search domains.
     #[arg(long, visible_alias = "dns-search-add")]
     dns_search: Vec<String>,
-    /// One more group of the user.
+    /// Set one or more supplementary user groups for the container.
     #[arg(long, visible_alias = "group-add")]
     group: Vec<String>,
-    /// A capability, as NET_ADMIN.
+    /// Add Linux capabilities.
     #[arg(long)]
     cap_add: Vec<String>,
-    /// A capability that is taken away.
+    /// Drop Linux capabilities.
     #[arg(long)]
     cap_drop: Vec<String>,
-    /// NAME=VALUE of the kernel, for the containers.
+    /// Sysctl options (NAME=VALUE).
     #[arg(long, visible_alias = "sysctl-add")]
     sysctl: Vec<String>,
-    /// `NAME=SOFT[:HARD]`, as nofile=1024:2048.
+    /// Ulimit options (`NAME=SOFT[:HARD]`, e.g. nofile=1024:2048).
     #[arg(long, visible_alias = "ulimit-add")]
     ulimit: Vec<String>,
-    /// From -1000 to 1000: the higher, the sooner it is killed where memory is short.
+    /// Tune host's OOM preferences (-1000 to 1000).
     #[arg(long, allow_hyphen_values = true)]
     oom_score_adj: Option<i64>,
-    /// Where output goes: json-file, local or none.
+    /// Logging driver for service ("json-file", "local", "none").
     #[arg(long)]
     log_driver: Option<String>,
-    /// NAME=VALUE for that, as max-size=10m.
+    /// Logging driver options (e.g. max-size=10m).
     #[arg(long)]
     log_opt: Vec<String>,
-    /// KIND=NUMBER of what nodes count, as gpu=2.
+    /// User defined resources (e.g. gpu=2).
     #[arg(long, visible_alias = "generic-resource-add")]
     generic_resource: Vec<String>,
 }
@@ -88,7 +88,7 @@ impl ContainerOpts {
             container.ulimits.push(limit);
         }
         container.oom_score_adj = self.oom_score_adj.unwrap_or(container.oom_score_adj);
-        // What is said last holds.
+        // The flags override the existing spec.
         let (add, drop) = stack::capabilities(&self.cap_add, &self.cap_drop);
         container.capability_add.retain(|name| !drop.contains(name));
         container.capability_drop.retain(|name| !add.contains(name));
@@ -101,7 +101,7 @@ impl ContainerOpts {
 }
 
 fn ulimit(text: &str) -> Result<Ulimit> {
-    let wrong = || format!("invalid ulimit \"{text}\": it should be as nofile=1024:2048");
+    let wrong = || format!("invalid ulimit \"{text}\": expected a value such as nofile=1024:2048");
     let (name, limits) = text.split_once('=').with_context(wrong)?;
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
     let (soft, hard) = (soft.parse().with_context(wrong)?, hard.parse().with_context(wrong)?);
@@ -109,7 +109,7 @@ fn ulimit(text: &str) -> Result<Ulimit> {
 }
 
 fn generic(text: &str) -> Result<GenericResource> {
-    let wrong = || format!("invalid generic resource \"{text}\": it should be as gpu=2");
+    let wrong = || format!("invalid generic resource \"{text}\": expected a value such as gpu=2");
     let (kind, value) = text.split_once('=').with_context(wrong)?;
     let value = value.parse().with_context(wrong)?;
     let discrete = DiscreteResource { kind: kind.to_owned(), value, ..DiscreteResource::default() };

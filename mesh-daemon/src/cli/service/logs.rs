@@ -15,38 +15,38 @@ use crate::api::types;
 
 #[derive(Clone, clap::Args)]
 pub(in crate::cli) struct Args {
-    /// A service or a task, by id or name.
+    /// Name or ID of a service or task.
     service: String,
-    /// Go on with what comes.
+    /// Follow log output.
     #[arg(short, long)]
     follow: bool,
-    /// Only what was written since: a time, or how long ago.
+    /// Show logs since timestamp (e.g. "2013-01-02T13:23:37Z") or relative (e.g. "42m" for 42 minutes).
     #[arg(long, default_value = "")]
     since: String,
-    /// At most so many lines of each task's past.
+    /// Number of lines to show from the end of the logs of each task.
     #[arg(short = 'n', long, default_value = "all")]
     tail: String,
-    /// When each line was written.
+    /// Show timestamps.
     #[arg(short, long)]
     timestamps: bool,
-    /// Only what the tasks wrote.
+    /// Do not neatly format logs.
     #[arg(long)]
     raw: bool,
-    /// Ids of nodes instead of names.
+    /// Do not map IDs to Names in output.
     #[arg(long)]
     no_resolve: bool,
-    /// Names of tasks without their ids.
+    /// Do not include task IDs in output.
     #[arg(long)]
     no_task_ids: bool,
-    /// Whole ids.
+    /// Do not truncate output.
     #[arg(long)]
     no_trunc: bool,
-    /// How to print; as JSON each line is a document.
+    /// Output format (json prints one object per line).
     #[arg(short, long, value_enum, default_value_t)]
     output: Output,
 }
 
-/// Of a service, a task, or a container of the node that is asked, whichever there is.
+/// Prints the logs of the service, task or container that the name matches, tried in this order.
 pub(in crate::cli) fn any(client: &Client, args: &Args) -> Result<()> {
     if client.get::<types::Service>(&format!("/services/{}", escape(&args.service))).is_ok() {
         return run(client, args);
@@ -73,12 +73,12 @@ fn of_container(client: &Client, args: &Args, found: &types::ContainerDetails) -
     })
 }
 
-/// A word, and what follows it.
+/// Splits at the first space.
 fn cut(text: &str) -> (&str, &str) {
     text.split_once(' ').unwrap_or((text, ""))
 }
 
-/// Prints a line as JSON: when who wrote what, and on which node.
+/// Prints a log line as a JSON object.
 fn document(output: u8, time: &str, name: &str, node: Option<&str>, said: &str) -> Result<()> {
     let stream = if output == 2 { "stderr" } else { "stdout" };
     let text = said.trim_end_matches(['\r', '\n']);
@@ -87,7 +87,7 @@ fn document(output: u8, time: &str, name: &str, node: Option<&str>, said: &str) 
 }
 
 impl Args {
-    /// Reads output frame by frame. A terminal's has none: it comes as it is, or for JSON line by line.
+    /// Demultiplexes a log stream. TTY output has no frames: it is passed through, or split into lines for JSON.
     fn read(
         &self,
         client: &Client,
@@ -97,7 +97,7 @@ impl Args {
     ) -> Result<()> {
         let (mut frames, mut line) = (Frames::default(), Vec::new());
         client.stream(path, |chunk| match self.output {
-            // A frame without bytes only asks whether we are there.
+            // An empty frame is a keepalive.
             _ if !tty => {
                 frames.feed(chunk, |output, bytes| if bytes.is_empty() { Ok(()) } else { each(output, bytes) })
             }
@@ -151,7 +151,7 @@ struct Printer<'a> {
     writers: BTreeMap<String, Writer>,
 }
 
-/// A task and its node, as people call them.
+/// Display names of a task and its node.
 #[derive(Clone)]
 struct Writer {
     task: String,
@@ -159,7 +159,7 @@ struct Writer {
 }
 
 impl Printer<'_> {
-    /// A line: its time, then the context in which it was written, then itself.
+    /// Prints a log line, received as timestamp, details and message.
     fn line(&mut self, output: u8, bytes: &[u8]) -> Result<()> {
         if self.raw {
             return write(output, bytes);
@@ -206,7 +206,7 @@ impl Printer<'_> {
     }
 }
 
-/// Writes output. Who read it and has gone ends us: there may be no other end.
+/// Writes to stdout or stderr. Exits on a broken pipe, since a followed stream may never end.
 fn write(output: u8, bytes: &[u8]) -> Result<()> {
     let put = |mut out: Box<dyn Write>| out.write_all(bytes).and_then(|()| out.flush());
     match put(if output == 2 { Box::new(stderr()) } else { Box::new(stdout()) }) {

@@ -1,4 +1,4 @@
-//! `meshctl service`: what should run.
+//! `meshctl service`: manages swarm services.
 
 mod container;
 pub(super) mod logs;
@@ -18,45 +18,45 @@ use crate::api::types;
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Make a service.
+    /// Create a new service.
     Create(Box<Create>),
     /// List services.
     Ls {
         #[command(flatten)]
         style: Style,
     },
-    /// List the tasks of services.
+    /// List the tasks of one or more services.
     Ps {
-        /// By id or name.
+        /// Service names or IDs.
         #[arg(required = true)]
         services: Vec<String>,
         #[command(flatten)]
         style: task::PsStyle,
     },
-    /// Print services as JSON.
+    /// Display detailed information on one or more services.
     Inspect(batch::InspectOpts),
-    /// Change a service.
+    /// Update a service.
     Update(Box<Update>),
-    /// Change how many tasks services have.
+    /// Scale one or multiple replicated services.
     Scale {
-        /// SERVICE=REPLICAS.
+        /// Number of tasks per service (SERVICE=REPLICAS).
         #[arg(required = true)]
         scales: Vec<String>,
         #[command(flatten)]
         waiting: WaitOpts,
     },
-    /// Take services back to what they were before.
+    /// Revert changes to a service's configuration.
     Rollback {
-        /// By id or name.
+        /// Service name or ID.
         service: String,
         #[command(flatten)]
         waiting: WaitOpts,
     },
-    /// Print what a service's tasks wrote.
+    /// Fetch the logs of a service or task.
     Logs(logs::Args),
-    /// Remove services.
+    /// Remove one or more services.
     Rm {
-        /// By id or name.
+        /// Service names or IDs.
         #[arg(required = true)]
         services: Vec<String>,
     },
@@ -64,18 +64,18 @@ pub(super) enum Command {
 
 #[derive(clap::Args)]
 pub(super) struct Create {
-    /// What runs.
+    /// Service image.
     image: String,
-    /// Arguments of it.
+    /// Command and arguments.
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     args: Vec<String>,
-    /// Its name.
+    /// Service name.
     #[arg(long, default_value = "")]
     name: String,
-    /// replicated, global, replicated-job or global-job.
+    /// Service mode ("replicated", "global", "replicated-job", "global-job").
     #[arg(long, default_value = "replicated")]
     mode: String,
-    /// Of a job: how many tasks run at once.
+    /// Number of job tasks to run concurrently (default equal to --replicas).
     #[arg(long)]
     max_concurrent: Option<u64>,
     #[command(flatten)]
@@ -86,18 +86,18 @@ pub(super) struct Create {
 
 #[derive(clap::Args)]
 pub(super) struct Update {
-    /// By id or name.
+    /// Service name or ID.
     service: String,
-    /// Another image.
+    /// Service image tag.
     #[arg(long)]
     image: Option<String>,
-    /// Other arguments.
+    /// Service command args.
     #[arg(long)]
     args: Option<String>,
-    /// Replace the tasks even if nothing changes.
+    /// Force update even if no changes require it.
     #[arg(long)]
     force: bool,
-    /// Go back to what it was before.
+    /// Rollback to previous specification.
     #[arg(long)]
     rollback: bool,
     #[command(flatten)]
@@ -108,13 +108,13 @@ pub(super) struct Update {
     how: ApplyOpts,
 }
 
-/// Whether a change is waited for.
+/// Options for waiting until a service converges.
 #[derive(clap::Args)]
 pub(super) struct WaitOpts {
-    /// Do not wait until it is so.
+    /// Exit immediately instead of waiting for the service to converge.
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
     detach: bool,
-    /// No progress.
+    /// Suppress progress output.
     #[arg(short, long)]
     quiet: bool,
 }
@@ -125,15 +125,15 @@ impl WaitOpts {
     }
 }
 
-/// How a change is made.
+/// Options for submitting a spec.
 #[derive(clap::Args)]
 pub(super) struct ApplyOpts {
     #[command(flatten)]
     waiting: WaitOpts,
-    /// Keep the image's tag: do not ask its registry for the digest.
+    /// Do not query the registry to resolve image digest and supported platforms.
     #[arg(long)]
     no_resolve_image: bool,
-    /// Send what this user's docker login keeps, for nodes to fetch the image with.
+    /// Send registry authentication details to swarm agents.
     #[arg(long)]
     with_registry_auth: bool,
 }
@@ -177,13 +177,13 @@ fn create(client: &Client, create: Create) -> Result<()> {
 }
 
 impl ApplyOpts {
-    /// Who the user is to the image's registry, if that may be sent.
+    /// Credentials for the image's registry, if `--with-registry-auth` is set.
     fn auth(&self, spec: &types::ServiceSpec) -> Result<Option<String>> {
         let container = spec.task_template.container_spec.as_ref();
         container.filter(|_| self.with_registry_auth).map_or(Ok(None), |container| registry::auth(&container.image))
     }
 
-    /// Gives the image its digest, or at least its tag; the image that no registry knew is returned.
+    /// Pins the image to a digest, or at least a tag. Returns the image name if the registry lookup fails.
     fn resolve(&self, client: &Client, spec: &mut types::ServiceSpec, auth: Option<&String>) -> Option<String> {
         if !self.no_resolve_image {
             return registry::Digests::default().pin(client, &mut spec.task_template, auth.map(String::as_str));
@@ -198,7 +198,7 @@ fn headers(auth: Option<&String>) -> Vec<(&'static str, String)> {
     auth.map(|auth| (registry::AUTH, auth.clone())).into_iter().collect()
 }
 
-/// Lists services; `more` narrows the list further.
+/// Lists services, with the additional filters `more`.
 pub(super) fn ls(client: &Client, style: &Style, more: Vec<(&str, &str)>) -> Result<()> {
     let mut wanted = client::filter_pairs(&style.filter)?;
     wanted.extend(more);
@@ -306,9 +306,8 @@ fn update(client: &Client, update: Update) -> Result<()> {
 fn scale(client: &Client, scales: &[String], waiting: &WaitOpts) -> Result<()> {
     let mut changed = Vec::new();
     let scaled = batch::for_each(scales, |scale| {
-        let (name, replicas) = scale
-            .split_once('=')
-            .with_context(|| format!("invalid scale \"{scale}\": it should be SERVICE=REPLICAS"))?;
+        let (name, replicas) =
+            scale.split_once('=').with_context(|| format!("invalid scale \"{scale}\": expected SERVICE=REPLICAS"))?;
         let replicas = replicas.parse().with_context(|| format!("{name}: invalid replicas value {replicas}"))?;
         let mut service = get(client, name)?;
         opts::scale(&mut service.spec, replicas).map_err(|why| batch::bare(format!("{name}: {why}")))?;

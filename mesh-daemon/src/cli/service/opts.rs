@@ -1,4 +1,4 @@
-//! What the flags of `service create` and `service update` make of a spec.
+//! Applies the options of `service create` and `service update` to a service spec.
 
 use anyhow::{Context as _, Result, bail};
 
@@ -11,157 +11,158 @@ use crate::api::types::{
     SecretReference, ServiceMode, ServiceSpec, SpreadOver, UpdateConfig,
 };
 
-/// What is added or set. `update` knows the first name of each too, and `-add` after it.
+/// Options that add or set a value. List options have an `-add` alias, as in `docker service update`.
 #[derive(clap::Args)]
 pub(super) struct ServiceOpts {
-    /// How many tasks.
+    /// Number of tasks.
     #[arg(long)]
     pub(super) replicas: Option<u64>,
-    /// NAME=VALUE in the tasks' environment.
+    /// Set environment variables (NAME=VALUE).
     #[arg(short, long, visible_alias = "env-add")]
     env: Vec<String>,
-    /// A file with such lines.
+    /// Read in a file of environment variables.
     #[arg(long)]
     env_file: Vec<String>,
-    /// KEY=VALUE of the service.
+    /// Service labels (KEY=VALUE).
     #[arg(short, long, visible_alias = "label-add")]
     label: Vec<String>,
-    /// KEY=VALUE of the containers.
+    /// Container labels (KEY=VALUE).
     #[arg(long, visible_alias = "container-label-add")]
     container_label: Vec<String>,
-    /// Where tasks may run: node.role==worker, node.labels.zone!=a.
+    /// Placement constraints (e.g. node.role==worker, node.labels.zone!=a).
     #[arg(long, visible_alias = "constraint-add")]
     constraint: Vec<String>,
-    /// spread=node.labels.zone: spread tasks over the values.
+    /// Add a placement preference (e.g. spread=node.labels.zone).
     #[arg(long, visible_alias = "placement-pref-add")]
     placement_pref: Vec<String>,
-    /// PUBLISHED:TARGET[/PROTOCOL], ranges too, or published=..,target=..,protocol=..,mode=host.
+    /// Publish a port or range as a node port (`PUBLISHED:TARGET[/PROTOCOL]`, or
+    /// published=..,target=..,protocol=..,mode=host).
     #[arg(short, long, visible_alias = "publish-add")]
     publish: Vec<String>,
-    /// A network, by name or id, or name=..,alias=..
+    /// Network attachments (name, ID, or name=..,alias=..).
     #[arg(long, visible_alias = "network-add")]
     network: Vec<String>,
-    /// `type=volume|bind|tmpfs,source=..,target=..[,readonly]`.
+    /// Attach a filesystem mount to the service (`type=volume|bind|tmpfs,source=..,target=..[,readonly]`).
     #[arg(long, visible_alias = "mount-add")]
     mount: Vec<String>,
-    /// A secret, by name, or source=..,target=..,mode=0400.
+    /// Specify secrets to expose to the service (name, or source=..,target=..,mode=0400).
     #[arg(long, visible_alias = "secret-add")]
     secret: Vec<String>,
-    /// A config, by name, or source=..,target=..,mode=0400.
+    /// Specify configurations to expose to the service (name, or source=..,target=..,mode=0400).
     #[arg(long, visible_alias = "config-add")]
     config: Vec<String>,
-    /// Host name in the containers.
+    /// Container hostname.
     #[arg(long)]
     hostname: Option<String>,
-    /// `user[:group]`.
+    /// Username or UID (format: `<name|uid>[:<group|gid>]`).
     #[arg(short, long)]
     user: Option<String>,
-    /// Working directory.
+    /// Working directory inside the container.
     #[arg(short, long)]
     workdir: Option<String>,
-    /// An init process reaps orphans.
+    /// Use an init inside each service container to forward signals and reap processes.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     init: Option<bool>,
-    /// The root file system is read-only.
+    /// Mount the container's root filesystem as read only.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     read_only: Option<bool>,
-    /// A terminal.
+    /// Allocate a pseudo-TTY.
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     tty: Option<bool>,
-    /// How long tasks have to stop.
+    /// Time to wait before force killing a container (ns|us|ms|s|m|h).
     #[arg(long, value_parser = units::duration)]
     stop_grace_period: Option<i64>,
-    /// The signal that asks them to.
+    /// Signal to stop the container.
     #[arg(long)]
     stop_signal: Option<String>,
-    /// vip or dnsrr.
+    /// Endpoint mode (vip or dnsrr).
     #[arg(long)]
     endpoint_mode: Option<String>,
-    /// At most so many processors.
+    /// Limit CPUs.
     #[arg(long, value_parser = units::cpus)]
     limit_cpu: Option<i64>,
-    /// At most so much memory.
+    /// Limit Memory.
     #[arg(long, value_parser = units::size)]
     limit_memory: Option<i64>,
-    /// At most so many processes.
+    /// Limit maximum number of processes (0 = unlimited).
     #[arg(long)]
     limit_pids: Option<i64>,
-    /// Set so many processors aside.
+    /// Reserve CPUs.
     #[arg(long, value_parser = units::cpus)]
     reserve_cpu: Option<i64>,
-    /// Set so much memory aside.
+    /// Reserve Memory.
     #[arg(long, value_parser = units::size)]
     reserve_memory: Option<i64>,
-    /// At most so many tasks on a node.
+    /// Maximum number of tasks per node (0 = unlimited).
     #[arg(long)]
     replicas_max_per_node: Option<u64>,
-    /// none, on-failure or any.
+    /// Restart when condition is met ("none", "on-failure", "any").
     #[arg(long)]
     restart_condition: Option<String>,
-    /// Between the end of a task and the start of the next.
+    /// Delay between restart attempts (ns|us|ms|s|m|h).
     #[arg(long, value_parser = units::duration)]
     restart_delay: Option<i64>,
-    /// At most so many restarts in the window.
+    /// Maximum number of restarts before giving up.
     #[arg(long)]
     restart_max_attempts: Option<u64>,
-    /// The window.
+    /// Window used to evaluate the restart policy (ns|us|ms|s|m|h).
     #[arg(long, value_parser = units::duration)]
     restart_window: Option<i64>,
-    /// So many tasks at once; 0: all.
+    /// Maximum number of tasks updated simultaneously (0 to update all at once).
     #[arg(long)]
     update_parallelism: Option<u64>,
-    /// Between one batch and the next.
+    /// Delay between updates (ns|us|ms|s|m|h).
     #[arg(long, value_parser = units::duration)]
     update_delay: Option<i64>,
-    /// pause, continue or rollback.
+    /// Action on update failure ("pause", "continue", "rollback").
     #[arg(long)]
     update_failure_action: Option<String>,
-    /// So long a new task's failure counts.
+    /// Duration after each task update to monitor for failure (ns|us|ms|s|m|h).
     #[arg(long, value_parser = units::duration)]
     update_monitor: Option<i64>,
-    /// Which share may fail.
+    /// Failure rate to tolerate during an update.
     #[arg(long)]
     update_max_failure_ratio: Option<f64>,
-    /// stop-first or start-first.
+    /// Update order ("start-first", "stop-first").
     #[arg(long)]
     update_order: Option<String>,
-    /// The same of the way back: so many tasks at once.
+    /// Maximum number of tasks rolled back simultaneously (0 to roll back all at once).
     #[arg(long)]
     rollback_parallelism: Option<u64>,
-    /// Between one batch and the next.
+    /// Delay between task rollbacks (ns|us|ms|s|m|h).
     #[arg(long, value_parser = units::duration)]
     rollback_delay: Option<i64>,
-    /// pause or continue.
+    /// Action on rollback failure ("pause", "continue").
     #[arg(long)]
     rollback_failure_action: Option<String>,
-    /// So long a new task's failure counts.
+    /// Duration after each task rollback to monitor for failure (ns|us|ms|s|m|h).
     #[arg(long, value_parser = units::duration)]
     rollback_monitor: Option<i64>,
-    /// Which share may fail.
+    /// Failure rate to tolerate during a rollback.
     #[arg(long)]
     rollback_max_failure_ratio: Option<f64>,
-    /// stop-first or start-first.
+    /// Rollback order ("start-first", "stop-first").
     #[arg(long)]
     rollback_order: Option<String>,
-    /// A command that says whether a task is well.
+    /// Command to run to check health.
     #[arg(long)]
     health_cmd: Option<String>,
-    /// Between two probes.
+    /// Time between running the check (ms|s|m|h).
     #[arg(long, value_parser = units::duration)]
     health_interval: Option<i64>,
-    /// For one probe.
+    /// Maximum time to allow one check to run (ms|s|m|h).
     #[arg(long, value_parser = units::duration)]
     health_timeout: Option<i64>,
-    /// Failures in a row.
+    /// Consecutive failures needed to report unhealthy.
     #[arg(long)]
     health_retries: Option<i64>,
-    /// Failures in this time do not count.
+    /// Start period for the container to initialize before counting retries towards unstable (ms|s|m|h).
     #[arg(long, value_parser = units::duration)]
     health_start_period: Option<i64>,
-    /// Between two probes in that time.
+    /// Time between running the check during the start period (ms|s|m|h).
     #[arg(long, value_parser = units::duration)]
     health_start_interval: Option<i64>,
-    /// No health check, whatever the image says.
+    /// Disable any container-specified HEALTHCHECK.
     #[arg(long)]
     no_healthcheck: bool,
     #[command(flatten)]
@@ -189,7 +190,7 @@ pub(super) fn mode(name: &str, replicas: Option<u64>, concurrent: Option<u64>) -
     Ok(mode)
 }
 
-/// Sets how many tasks a service has.
+/// Sets the replica count of a replicated service or job.
 pub(super) fn scale(spec: &mut ServiceSpec, replicas: u64) -> Result<(), &'static str> {
     if let Some(replicated) = &mut spec.mode.replicated {
         replicated.replicas = Some(replicas);
@@ -209,7 +210,7 @@ fn set<T: Clone>(place: &mut T, value: Option<&T>) {
 }
 
 impl ServiceOpts {
-    /// Puts all that was given into a spec.
+    /// Applies the options to a spec.
     pub(super) fn put(&self, client: &Client, spec: &mut ServiceSpec) -> Result<()> {
         spec.labels.extend(key_value::labels(&self.label));
         self.put_networks(client, spec)?;
@@ -243,7 +244,7 @@ impl ServiceOpts {
         for variable in variables.iter().chain(&self.env) {
             let name = variable.split('=').next().unwrap_or_default();
             container.env.retain(|old| old.split('=').next() != Some(name));
-            // As the docker CLI: a name alone takes the value of one's own environment.
+            // As in the docker CLI, a bare name inherits its value from the user's environment.
             container.env.push(match (variable.contains('='), std::env::var(name)) {
                 (false, Ok(value)) => format!("{name}={value}"),
                 _ => variable.clone(),
@@ -251,7 +252,7 @@ impl ServiceOpts {
         }
         container.labels.extend(key_value::labels(&self.container_label));
         let mounts = self.mount.iter().map(|text| mount(text)).collect::<Result<Vec<_>>>()?;
-        // What is mounted at a path takes the place of what was there.
+        // A new mount replaces an existing mount with the same target.
         container.mounts.retain(|old| mounts.iter().all(|new| new.target != old.target));
         container.mounts.extend(mounts);
         set(&mut container.hostname, self.hostname.as_ref());
@@ -386,7 +387,7 @@ struct UpdateFlags<'a> {
 }
 
 impl UpdateFlags<'_> {
-    /// Nothing asked for leaves no config: the defaults are the manager's.
+    /// Leaves the config unset if no flag changes it, so that the manager's defaults apply.
     fn put(&self, place: &mut Option<UpdateConfig>) {
         let before = place.clone();
         let mut config = before.clone().unwrap_or_else(|| UpdateConfig {
@@ -405,7 +406,7 @@ impl UpdateFlags<'_> {
     }
 }
 
-/// Reads published ports: `8080:80/udp`, `80`, `8000-8010:8000-8010`, or fields.
+/// Parses `--publish`: `8080:80/udp`, `80`, `8000-8010:8000-8010`, or the long syntax.
 pub(super) fn ports(text: &str) -> Result<Vec<PortConfig>> {
     let mode = "ingress".to_owned();
     if !text.contains('=') {
@@ -443,7 +444,7 @@ fn driver(mount: &mut Mount) -> &mut Driver {
     mount.volume_options.get_or_insert_default().driver_config.get_or_insert_default()
 }
 
-/// Reads a mount's fields.
+/// Parses `--mount`.
 fn mount(text: &str) -> Result<Mount> {
     let mut mount = Mount { kind: "volume".to_owned(), ..Mount::default() };
     for (key, value) in key_value::fields(text) {
@@ -480,7 +481,7 @@ fn mount(text: &str) -> Result<Mount> {
     Ok(mount)
 }
 
-/// Reads `source=..,target=..,uid=..,gid=..,mode=..`, or a name alone.
+/// Parses `source=..,target=..,uid=..,gid=..,mode=..`, or a bare name.
 fn file(what: &str, text: &str) -> Result<(String, FileTarget)> {
     let mut target = FileTarget { uid: "0".to_owned(), gid: "0".to_owned(), mode: 0o444, ..FileTarget::default() };
     let mut name = text.to_owned();

@@ -1,4 +1,4 @@
-//! Waits until a service is as it should be, and says how far it is.
+//! Waits for a service to converge and displays the progress.
 
 use std::collections::BTreeSet;
 use std::io::{IsTerminal as _, Write as _};
@@ -13,16 +13,16 @@ use super::super::client::{Client, filters, is_not_found};
 use super::super::table::to_stdout;
 use crate::api::types;
 
-/// Between two looks.
+/// Interval between polls of the service and its tasks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long tasks must go on running, unless the service says otherwise.
+/// Time for which tasks must stay running, unless the service sets an update monitor period.
 const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 
-/// Slots that get a bar of their own, and errors that are told where there are no bars.
+/// Maximum number of progress bars or, without a terminal, of distinct errors printed.
 const MAX_BARS: usize = 20;
 
-/// Steps of a task, in order: a bar is as long as this list.
+/// Task states in order, one step of a progress bar each.
 const STEPS: [&str; 9] =
     ["new", "allocated", "pending", "assigned", "accepted", "preparing", "ready", "starting", "running"];
 
@@ -72,7 +72,7 @@ pub(in crate::cli) fn wait(client: &Client, id: &str, quiet: bool) -> Result<()>
     }
 }
 
-/// Rests between two looks. Who interrupts is told that the swarm goes on, and meshctl ends.
+/// Sleeps until the next poll. On ctrl-C, prints that the operation continues and makes meshctl exit.
 fn sleep_or_interrupt(
     client: &Client,
     interrupts: &mut Signal,
@@ -83,7 +83,7 @@ fn sleep_or_interrupt(
         return Ok(());
     }
     let name = &service.spec.name;
-    screen.end(&format!("The swarm goes on with it: meshctl service ps {name} shows how far it is."))?;
+    screen.end(&format!("Operation continuing in background. Use `meshctl service ps {name}` to check progress."))?;
     Err(batch::ProgramExit(0).into())
 }
 
@@ -92,7 +92,7 @@ fn monitor(service: &types::Service) -> Duration {
     u64::try_from(nanos).ok().filter(|nanos| *nanos > 0).map_or(DEFAULT_MONITOR, Duration::from_nanos)
 }
 
-/// Of a job: how many of its tasks have run to their end, and how many are to.
+/// Completed and total task counts of a job; `None` for other services.
 fn job(service: &types::Service, tasks: &[types::Task]) -> Option<(u64, u64)> {
     let iteration = service.job_status.as_ref().map(|status| &status.job_iteration);
     let of_run = || tasks.iter().filter(|task| task.job_iteration.as_ref() == iteration);
@@ -100,13 +100,13 @@ fn job(service: &types::Service, tasks: &[types::Task]) -> Option<(u64, u64)> {
     let mode = &service.spec.mode;
     match (&mode.replicated_job, &mode.global_job) {
         (Some(job), _) => Some((done, job.total_completions.unwrap_or(1))),
-        // Its tasks are made all at once; those that failed are replaced.
+        // A global job creates all its tasks at once, and failed tasks are replaced.
         (None, Some(_)) => Some((done, of_run().filter(|task| task.desired_state == "complete").count() as u64)),
         (None, None) => None,
     }
 }
 
-/// How many run, and how many should.
+/// Running and desired task counts.
 fn count(client: &Client, service: &types::Service, tasks: &[types::Task]) -> Result<(u64, u64)> {
     let running = tasks.iter().filter(|task| task.status.state == "running" && task.desired_state == "running");
     let running = running.count() as u64;
@@ -122,7 +122,7 @@ fn count(client: &Client, service: &types::Service, tasks: &[types::Task]) -> Re
     Ok((running, wanted))
 }
 
-/// Bars on a terminal, lines elsewhere, nothing if asked to be quiet.
+/// Progress output: bars on a terminal, plain lines otherwise, nothing with `--quiet`.
 enum Screen {
     Quiet,
     Lines { overall: String, last: String, wrong: BTreeSet<String> },
@@ -177,7 +177,7 @@ impl Screen {
         self.print_line(overall)
     }
 
-    /// One line; the same twice is said once.
+    /// Prints a status line unless it repeats the previous line.
     fn print_line(&mut self, text: &str) -> Result<()> {
         match self {
             Self::Quiet => Ok(()),
@@ -203,7 +203,7 @@ impl Screen {
     }
 }
 
-/// An error beside a bar is cut to this.
+/// Errors next to a bar are truncated to this many characters.
 const MAX_ERROR: usize = 75;
 
 fn cut(error: &str) -> String {

@@ -1,4 +1,4 @@
-//! What the flags of `service update` take out of a spec. What is not there is no mistake, as with docker.
+//! The `--*-rm` options of `service update`. As in docker, removing an absent item is not an error.
 
 use anyhow::Result;
 
@@ -8,64 +8,64 @@ use crate::api::types::{self, ContainerSpec, PortConfig, ServiceSpec, TaskSpec};
 
 #[derive(clap::Args)]
 pub(super) struct UpdateRmOpts {
-    /// A variable, by name.
+    /// Remove an environment variable.
     #[arg(long)]
     env_rm: Vec<String>,
-    /// A label of the service, by key.
+    /// Remove a label by its key.
     #[arg(long)]
     label_rm: Vec<String>,
-    /// A label of the containers, by key.
+    /// Remove a container label by its key.
     #[arg(long)]
     container_label_rm: Vec<String>,
-    /// A constraint, as it was given.
+    /// Remove a constraint.
     #[arg(long)]
     constraint_rm: Vec<String>,
-    /// A preference, as it was given.
+    /// Remove a placement preference.
     #[arg(long)]
     placement_pref_rm: Vec<String>,
-    /// A published port, by its target port, or as it was given.
+    /// Remove a published port by its target port, or by its --publish value.
     #[arg(long)]
     publish_rm: Vec<String>,
-    /// A network, by name or id.
+    /// Remove a network.
     #[arg(long)]
     network_rm: Vec<String>,
-    /// A mount, by its target.
+    /// Remove a mount by its target path.
     #[arg(long)]
     mount_rm: Vec<String>,
-    /// A secret, by name.
+    /// Remove a secret.
     #[arg(long)]
     secret_rm: Vec<String>,
-    /// A config, by name.
+    /// Remove a configuration file.
     #[arg(long)]
     config_rm: Vec<String>,
-    /// A name in /etc/hosts, or `NAME:ADDRESS`.
+    /// Remove a custom host-to-IP mapping ("host" or "host:ip").
     #[arg(long)]
     host_rm: Vec<String>,
-    /// A server that is asked for names.
+    /// Remove a custom DNS server.
     #[arg(long)]
     dns_rm: Vec<String>,
-    /// An option of resolv.conf.
+    /// Remove a DNS option.
     #[arg(long)]
     dns_option_rm: Vec<String>,
-    /// A domain in which names are looked for.
+    /// Remove a DNS search domain.
     #[arg(long)]
     dns_search_rm: Vec<String>,
-    /// A group of the user.
+    /// Remove a previously added supplementary user group from the container.
     #[arg(long)]
     group_rm: Vec<String>,
-    /// A setting of the kernel, by name.
+    /// Remove a Sysctl option.
     #[arg(long)]
     sysctl_rm: Vec<String>,
-    /// A limit, by name.
+    /// Remove a ulimit option.
     #[arg(long)]
     ulimit_rm: Vec<String>,
-    /// What nodes count, by kind.
+    /// Remove a Generic resource by its kind.
     #[arg(long)]
     generic_resource_rm: Vec<String>,
 }
 
 impl UpdateRmOpts {
-    /// Takes all that was named out of a spec.
+    /// Removes the named items from a spec.
     pub(super) fn put(&self, client: &Client, spec: &mut ServiceSpec) -> Result<()> {
         for name in &self.network_rm {
             let network: types::Network = client.get(&format!("/networks/{}", escape(name)))?;
@@ -123,7 +123,7 @@ impl UpdateRmOpts {
         container.ulimits.retain(|limit| !self.ulimit_rm.contains(&limit.name));
     }
 
-    /// A line of /etc/hosts without the names that go; None if no name stays.
+    /// Strips the removed names from an /etc/hosts line. Returns `None` if no name remains.
     fn without_hosts(&self, line: &str) -> Option<String> {
         let (address, names) = line.split_once(' ').unwrap_or((line, ""));
         let goes = |name: &&str| self.host_rm.iter().any(|gone| gone == name || *gone == format!("{name}:{address}"));
@@ -132,7 +132,7 @@ impl UpdateRmOpts {
     }
 }
 
-/// Which ports are meant: by a number alone those of this target, else those that have all that is said.
+/// Predicate for `--publish-rm`: a bare number matches the target port; otherwise all given fields must match.
 fn port_matcher(text: &str) -> Result<impl Fn(&PortConfig) -> bool + use<>> {
     let (is_target, says_mode) = (text.parse::<u16>().is_ok(), text.contains("mode="));
     let named = ports(text)?;

@@ -1,5 +1,4 @@
-//! Makes a stack what its files say: all of it is read and checked before anything is made, what is as it
-//! should be is left alone.
+//! `meshctl stack deploy`. Validates the whole stack before creating anything, and skips unchanged objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,41 +19,38 @@ use crate::api::types::{self, ConfigSpec, SecretSpec, ServiceSpec};
 
 #[derive(clap::Args)]
 pub(in crate::cli) struct Args {
-    /// The stack's name.
+    /// Stack name.
     stack: String,
-    /// The files; - is standard input. Later ones are put over earlier ones.
+    /// Path to a Compose file, or "-" to read from stdin; later files override earlier ones.
     #[arg(short, long = "compose-file", required = true)]
     compose_file: Vec<String>,
-    /// Remove services that the files do not have.
+    /// Prune services that are no longer referenced.
     #[arg(long)]
     prune: bool,
-    /// Ask registries for digests of images.
+    /// Query the registry to resolve image digest and supported platforms.
     #[arg(long, value_enum, default_value_t)]
     resolve_image: Resolve,
-    /// Send what this user's docker login keeps, for nodes to fetch images with.
+    /// Send registry authentication details to Swarm agents.
     #[arg(long)]
     with_registry_auth: bool,
-    /// Do not wait until it is so.
+    /// Exit immediately instead of waiting for the stack services to converge.
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set)]
     detach: bool,
-    /// No progress.
+    /// Suppress progress output.
     #[arg(short, long)]
     quiet: bool,
 }
 
-/// When a registry is asked what a tag stands for.
+/// When to resolve a tag to a digest. `Changed`: only if the file names another image than the deployed service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(in crate::cli) enum Resolve {
-    /// Each time.
     #[default]
     Always,
-    /// If the file names another image.
     Changed,
-    /// Never.
     Never,
 }
 
-/// What should be, read and checked.
+/// The validated desired state of a stack.
 pub(super) struct DesiredStack<'a> {
     networks: Networks<'a>,
     secrets: Vec<SecretSpec>,
@@ -100,7 +96,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     Ok(())
 }
 
-/// Reads all of a tree, and the files that it names.
+/// Converts a Compose tree to specs, reading the files that it refers to.
 pub(super) fn desired_stack<'a>(tree: &'a Node, name: &'a Namespace<'a>) -> Result<DesiredStack<'a>, ComposeError> {
     let services = Fields::of(Some(tree))
         .entries("services")
@@ -122,7 +118,7 @@ fn prune(client: &Client, wanted: &DesiredStack<'_>, there: &[types::Service]) -
     Ok(())
 }
 
-/// Ids of what services refer to by name.
+/// IDs of the objects that services refer to by name.
 struct Ids {
     networks: BTreeMap<String, String>,
     secrets: BTreeMap<String, types::Secret>,
@@ -130,7 +126,7 @@ struct Ids {
 }
 
 impl Ids {
-    /// Looks what there is; whatever others should have made is there, or nothing is begun.
+    /// Looks up existing objects. Fails before any change if an external object is missing.
     fn find(client: &Client, wanted: &DesiredStack<'_>) -> Result<Self> {
         let mut networks = BTreeMap::new();
         for (name, node) in &wanted.networks.external {
@@ -183,7 +179,7 @@ impl Ids {
     fn make_secrets(&mut self, client: &Client, wanted: &[SecretSpec]) -> Result<()> {
         for spec in wanted {
             if let Some(secret) = self.secrets.get(&spec.name) {
-                // What it holds is not shown: whether it is the same is for the managers to say.
+                // The API never returns secret data, so only the managers can compare it.
                 let path = format!("/secrets/{}/update?version={}", secret.id, secret.version.index);
                 client
                     .post_empty(&path, spec)
@@ -218,11 +214,11 @@ impl Ids {
         Ok(())
     }
 
-    /// Puts ids beside names, and in the place of names of networks.
+    /// Fills in secret and config IDs, and replaces network names by IDs.
     fn put(&self, spec: &mut ServiceSpec) -> Result<()> {
         for network in &mut spec.task_template.networks {
             let id = self.networks.get(&network.target);
-            network.target.clone_from(id.with_context(|| format!("network {} is not there", network.target))?);
+            network.target.clone_from(id.with_context(|| format!("network {} not found", network.target))?);
         }
         let Some(container) = &mut spec.task_template.container_spec else { return Ok(()) };
         for secret in &mut container.secrets {
@@ -237,7 +233,7 @@ impl Ids {
     }
 }
 
-/// The id of a network that others made.
+/// The ID of an external network.
 fn external(client: &Client, name: &str, node: &Node) -> Result<String> {
     let found: Result<types::Network> = client.get(&format!("/networks/{}", super::client::escape(name)));
     let wrong = |why: &str| {
@@ -253,7 +249,7 @@ fn external(client: &Client, name: &str, node: &Node) -> Result<String> {
     }
 }
 
-/// Who the user is to the image's registry, if that may be sent.
+/// Credentials for the image's registry, if `--with-registry-auth` is set.
 fn auth(args: &Args, spec: &ServiceSpec) -> Result<Option<String>> {
     let container = spec.task_template.container_spec.as_ref();
     container.filter(|_| args.with_registry_auth).map_or(Ok(None), |container| registry::auth(&container.image))
@@ -273,18 +269,18 @@ fn resolve(client: &Client, digests: &mut Digests, spec: &mut ServiceSpec, ask: 
     }
 }
 
-/// A service as it should be.
+/// A planned creation or update of a service.
 struct ServiceChange {
-    /// None: it is new.
+    /// `None` for a new service.
     id: Option<String>,
-    /// Where that is said; None: it is so already.
+    /// API path to post to; `None` if the service is unchanged.
     path: Option<String>,
     spec: ServiceSpec,
     auth: Option<String>,
 }
 
 impl ServiceChange {
-    /// Has the managers make it so; the service's id.
+    /// Submits the change and returns the service ID.
     fn make(self, client: &Client) -> Result<String> {
         let mut made = types::Created::default();
         if let Some(path) = &self.path {
@@ -325,7 +321,7 @@ fn update(
         && is_named_so
         && let (Some(container), Some(image)) = (&mut spec.task_template.container_spec, image(&before.spec))
     {
-        // What it was resolved to stays, and with it for which platforms it is.
+        // Keep the previously resolved digest and platforms.
         container.image = image;
         let platforms: Vec<_> =
             before.spec.task_template.placement.iter().flat_map(|of| of.platforms.clone()).collect();

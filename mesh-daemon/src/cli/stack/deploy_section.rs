@@ -1,4 +1,4 @@
-//! What `deploy:` says of a service: how many, where, with what, and how it changes.
+//! Converts the `deploy:` section of a service: mode, resources, placement, restart and update policies.
 
 use super::super::units;
 use super::compose::{ComposeError, Node};
@@ -8,7 +8,7 @@ use crate::api::types::{
     ResourceRequirements, Resources, RestartPolicy, ServiceMode, SpreadOver, UpdateConfig,
 };
 
-/// More than any cluster: a number beyond it is a mistake.
+/// Upper bound for counts, far above any real cluster.
 const MAX_COUNT: u64 = u32::MAX as u64;
 
 pub(super) fn mode(deploy: Fields<'_>, path: &str) -> Result<ServiceMode, ComposeError> {
@@ -67,7 +67,7 @@ fn generic(node: &Node) -> GenericResource {
     GenericResource { discrete, ..GenericResource::default() }
 }
 
-/// What `deploy.restart_policy` says, or what the older `restart` does.
+/// Converts `deploy.restart_policy`, falling back to the older `restart`.
 pub(super) fn restart(
     service: Fields<'_>,
     policy: Fields<'_>,

@@ -1,4 +1,4 @@
-//! Reads the fields of what was checked: what is not there is its type's zero.
+//! Typed access to a validated Compose tree. A missing field reads as the zero value of its type.
 
 use super::super::units;
 use super::compose::{ComposeError, Map, Node, Value};
@@ -57,7 +57,7 @@ impl<'a> Fields<'a> {
         self.some_integer(name).unwrap_or_default()
     }
 
-    /// A number that cannot be negative, up to a bound.
+    /// Reads an integer in `0..=most`.
     pub(super) fn count(&self, name: &str, path: &str, most: u64) -> Result<Option<u64>, ComposeError> {
         let Some(number) = self.some_integer(name) else { return Ok(None) };
         match u64::try_from(number) {
@@ -75,7 +75,7 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// In nanoseconds.
+    /// Reads a duration in nanoseconds.
     pub(super) fn some_duration(&self, name: &str) -> Option<i64> {
         units::duration(self.node(name)?.text()?).ok()
     }
@@ -100,7 +100,7 @@ impl<'a> Fields<'a> {
         self.entries(name).map(|(name, node)| (name.clone(), node.plain().unwrap_or_default())).collect()
     }
 
-    /// What a field's text means to `read`, or what is wrong with it.
+    /// Parses a field with `read`, and adds the field's position to an error.
     pub(super) fn read(
         &self,
         name: &str,
@@ -111,7 +111,7 @@ impl<'a> Fields<'a> {
         read(&text).map_err(|error| self.error_at(name, format!("{path}.{name}: {error}")))
     }
 
-    /// Something is wrong at a field.
+    /// Creates an error at the position of a field.
     pub(super) fn error_at(&self, name: &str, text: String) -> ComposeError {
         match self.node(name) {
             Some(node) => ComposeError::at(&node.at, text),

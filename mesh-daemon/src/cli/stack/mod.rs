@@ -1,4 +1,4 @@
-//! `meshctl stack`: what a compose file says, as networks, secrets, configs and services of a swarm.
+//! `meshctl stack`: deploys Compose files as swarm networks, secrets, configs and services.
 
 mod compose;
 mod deploy;
@@ -32,45 +32,45 @@ pub(super) use service::{address_first, capabilities};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Make a stack what its file says.
+    /// Deploy a new stack or update an existing stack.
     #[command(visible_alias = "up")]
     Deploy(deploy::Args),
     /// List stacks.
     Ls {
-        /// How to print.
+        /// Output format.
         #[arg(short, long, value_enum, default_value_t)]
         output: Output,
     },
-    /// List the tasks of a stack.
+    /// List the tasks in the stack.
     Ps {
-        /// By name.
+        /// Stack name.
         stack: String,
         #[command(flatten)]
         style: task::PsStyle,
     },
-    /// List the services of a stack.
+    /// List the services in the stack.
     Services {
-        /// By name.
+        /// Stack name.
         stack: String,
         #[command(flatten)]
         style: Style,
     },
-    /// Remove stacks.
+    /// Remove one or more stacks.
     #[command(visible_aliases = ["remove", "down"])]
     Rm {
-        /// By name.
+        /// Stack names.
         #[arg(required = true)]
         stacks: Vec<String>,
-        /// Do not wait until the tasks are gone.
+        /// Do not wait for stack removal.
         #[arg(short, long, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set)]
         detach: bool,
     },
-    /// Print what files say, checked, completed and as one.
+    /// Outputs the final config file, after doing merges and interpolations.
     Config {
-        /// The files; - is standard input.
+        /// Path to a Compose file, or "-" to read from stdin.
         #[arg(short, long = "compose-file", required = true)]
         compose_file: Vec<String>,
-        /// How to print.
+        /// Output format.
         #[arg(short, long, value_parser = ["yaml", "json"], default_value = "yaml")]
         output: String,
     },
@@ -97,7 +97,7 @@ pub(super) fn run(client: impl Fn() -> Result<Client>, command: Command) -> Resu
     }
 }
 
-/// Reads files, and says what of them is left out.
+/// Loads Compose files and prints their warnings.
 fn read(names: &[String]) -> Result<Stack> {
     let mut sources = Vec::new();
     for name in names {
@@ -107,7 +107,7 @@ fn read(names: &[String]) -> Result<Stack> {
             }
             _ => error,
         })?;
-        let text = String::from_utf8(bytes).map_err(|_| batch::bare(format!("{name}: it is not text (UTF-8)")))?;
+        let text = String::from_utf8(bytes).map_err(|_| batch::bare(format!("{name}: not valid UTF-8")))?;
         sources.push(Source { name: if name == "-" { "stdin".to_owned() } else { name.clone() }, text });
     }
     let folder = names.first().filter(|name| *name != "-").and_then(|name| Path::new(name).parent());

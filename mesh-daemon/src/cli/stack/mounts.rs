@@ -1,4 +1,4 @@
-//! The volumes of a service.
+//! Converts the `volumes:` of a service to mounts.
 
 use super::compose::{ComposeError, Node};
 use super::field_reader::Fields;
@@ -55,7 +55,7 @@ fn mount(reader: &Reader<'_>, node: &Node, path: &str) -> Result<Mount, ComposeE
     Ok(mount)
 }
 
-/// A volume that the file names.
+/// Completes the mount of a named volume from its top-level declaration.
 fn named(reader: &Reader<'_>, node: &Node, volume: Fields<'_>, mount: &mut Mount) -> Result<(), ComposeError> {
     let declared = reader.object("volumes", &mount.source, node)?;
     let mut options = VolumeOptions { no_copy: volume.below("volume").bool("nocopy"), ..VolumeOptions::default() };

@@ -1,4 +1,4 @@
-//! The name of a stack, and the labels that say what is part of it.
+//! The stack namespace: the name prefix and the label of a stack's objects.
 
 use anyhow::Result;
 
@@ -6,10 +6,10 @@ use super::super::batch;
 use super::compose::{Map, Node};
 use crate::api::types::Labels;
 
-/// Whatever belongs to a stack has its name under this label.
+/// Label with the stack name, set on every object of the stack.
 pub(super) const NAMESPACE: &str = "com.docker.stack.namespace";
 
-/// The image as the file names it.
+/// Label with the image reference as written in the Compose file.
 pub(super) const IMAGE: &str = "com.docker.stack.image";
 
 /// A stack's name.
@@ -28,23 +28,23 @@ impl<'a> Namespace<'a> {
         self.0
     }
 
-    /// What one of the stack's objects is called outside of it.
+    /// Prefixes a name with the stack name.
     pub(super) fn of(&self, name: &str) -> String {
         format!("{}_{name}", self.0)
     }
 
-    /// What an object of the file is called in the swarm: its own name, if it has one.
+    /// The name of an object in the swarm: its explicit `name`, or else the prefixed key.
     pub(super) fn of_object(&self, key: &str, object: &Map) -> String {
         object.get("name").and_then(Node::plain).unwrap_or_else(|| self.of(key))
     }
 
-    /// Labels, and the one that says that this is the stack's.
+    /// Adds the namespace label.
     pub(super) fn label(&self, mut labels: Labels) -> Labels {
         labels.insert(NAMESPACE.to_owned(), self.0.to_owned());
         labels
     }
 
-    /// The filter for what is the stack's.
+    /// The label filter that selects the stack's objects.
     pub(super) fn filter(&self) -> String {
         format!("{NAMESPACE}={}", self.0)
     }

@@ -1,4 +1,4 @@
-//! The networks, secrets and configs of a stack, as they should be.
+//! Converts the top-level networks, secrets and configs of a Compose file to specs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,16 +10,16 @@ use crate::api::types::{self, ConfigSpec, Driver, Ipam, IpamConfig, NetworkCreat
 /// The network of services that name none.
 pub(super) const DEFAULT_NETWORK: &str = "default";
 
-/// The largest file that is read: a config has fewer bytes.
+/// Maximum file size, above the size limit of a config.
 const MAX_BYTES: u64 = 1 << 20;
 
-/// Networks to be made, and those that others made and must be there: by name, where the file says so.
+/// Networks to create, and external networks that must exist, with their declarations for error positions.
 pub(super) struct Networks<'a> {
     pub(super) own: BTreeMap<String, NetworkCreateRequest>,
     pub(super) external: Vec<(String, &'a Node)>,
 }
 
-/// The networks that services are in.
+/// The networks that at least one service uses.
 pub(super) fn networks<'a>(tree: &'a Node, name: &Namespace<'_>) -> Networks<'a> {
     let mut used = BTreeSet::new();
     for (_, service) in Fields::of(Some(tree)).entries("services") {
@@ -69,7 +69,7 @@ fn ipam(ipam: Fields<'_>) -> Option<Ipam> {
     Some(Ipam { driver, config: Some(config), ..Ipam::default() })
 }
 
-/// The secrets that the file makes.
+/// Specs of the secrets that are not external.
 pub(super) fn secrets(tree: &Node, name: &Namespace<'_>) -> Result<Vec<SecretSpec>, ComposeError> {
     non_external(tree, "secrets")
         .map(|(key, node, map)| {
@@ -90,7 +90,7 @@ pub(super) fn secrets(tree: &Node, name: &Namespace<'_>) -> Result<Vec<SecretSpe
         .collect()
 }
 
-/// The configs that the file makes.
+/// Specs of the configs that are not external.
 pub(super) fn configs(tree: &Node, name: &Namespace<'_>) -> Result<Vec<ConfigSpec>, ComposeError> {
     non_external(tree, "configs")
         .map(|(key, node, map)| {
@@ -116,7 +116,7 @@ fn templating(fields: Fields<'_>) -> Option<Driver> {
     Some(Driver { name: fields.some_text("template_driver")?, ..Driver::default() })
 }
 
-/// The bytes of an object's file.
+/// The base64-encoded content of an object's `file`.
 fn data(section: &str, key: &str, node: &Node, fields: Fields<'_>) -> Result<String, ComposeError> {
     let Some(path) = fields.some_text("file") else {
         return Err(ComposeError::at(&node.at, format!("{section}.{key} needs a file, or external: true")));
@@ -124,7 +124,7 @@ fn data(section: &str, key: &str, node: &Node, fields: Fields<'_>) -> Result<Str
     let fail = |why: String| fields.error_at("file", format!("{section}.{key}.file: {path}: {why}"));
     let length = std::fs::metadata(&path).map_err(|error| fail(error.to_string()))?.len();
     if length > MAX_BYTES {
-        return Err(fail(format!("it has more than {MAX_BYTES} bytes")));
+        return Err(fail(format!("file is larger than {MAX_BYTES} bytes")));
     }
     let bytes = std::fs::read(&path).map_err(|error| fail(error.to_string()))?;
     Ok(types::base64::encode(&bytes))

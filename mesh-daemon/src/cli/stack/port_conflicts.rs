@@ -1,4 +1,4 @@
-//! Published ports that another service has: told before anything of a stack is made.
+//! Detects conflicts of published ports before any object of a stack is created.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::super::batch;
 use super::super::client::Client;
 use crate::api::types::{PortConfig, Service, ServiceSpec};
 
-/// Refuses ports that are taken; `leaving` are services that go before any is made.
+/// Fails if a port is in use. Ignores `leaving`, the services that are pruned first.
 pub(super) fn check(client: &Client, wanted: &[ServiceSpec], leaving: &[Service]) -> Result<()> {
     if wanted.iter().all(|service| published(service).next().is_none()) {
         return Ok(());
@@ -23,10 +23,10 @@ fn published(service: &ServiceSpec) -> impl Iterator<Item = &PortConfig> {
     ports.filter(|port| port.published_port != 0)
 }
 
-/// The first port that two services would publish. On single nodes both may: the scheduler keeps them apart.
+/// The first port that two services would publish. Two host-mode ports do not conflict: the scheduler separates them.
 fn conflict(wanted: &[ServiceSpec], others: &[Service]) -> Option<String> {
     let mut taken: BTreeMap<(&str, u32), (&str, &str)> = BTreeMap::new();
-    // A service of the same name becomes what is wanted.
+    // The deployment replaces services of the same name, and their ports.
     for other in others.iter().filter(|other| wanted.iter().all(|service| service.name != other.spec.name)) {
         for port in published(&other.spec).chain(&other.endpoint.ports) {
             let by = (other.spec.name.as_str(), port.publish_mode.as_str());

@@ -1,4 +1,4 @@
-//! Removes what belongs to a stack.
+//! `meshctl stack rm`: removes all objects of a stack.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use super::namespace::Namespace;
 use super::warn;
 use crate::api::types;
 
-/// Between two looks at the tasks that are going.
+/// Interval between polls of the stopping tasks.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) fn run(client: &Client, name: &Namespace<'_>, detach: bool) -> Result<()> {
@@ -30,7 +30,7 @@ pub(super) fn run(client: &Client, name: &Namespace<'_>, detach: bool) -> Result
     all.extend(secrets.into_iter().map(|one| ("secret", one.spec.name, one.id)));
     all.extend(configs.into_iter().map(|one| ("config", one.spec.name, one.id)));
     all.extend(networks.into_iter().map(|one| ("network", one.name, one.id)));
-    // The kinds in this order, since each uses those after it.
+    // Services go first, because they refer to the other kinds.
     let kinds = ["service", "secret", "config", "network"];
     all.sort_by_key(|(kind, name, _)| (kinds.iter().position(|other| other == kind), name.clone()));
     let begin = |one: &(&'static str, String, String)| {
@@ -55,7 +55,7 @@ pub(super) fn run(client: &Client, name: &Namespace<'_>, detach: bool) -> Result
     Ok(())
 }
 
-/// Until no task of the stack runs.
+/// Waits until all tasks of the stack are in a terminal state.
 fn wait(client: &Client, label: &str) -> Result<()> {
     loop {
         let tasks: Vec<types::Task> = client.get(&format!("/tasks{}", filters(&[("label", label)])))?;

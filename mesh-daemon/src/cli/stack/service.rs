@@ -1,4 +1,4 @@
-//! What the file says of a service, as the spec that the docker CLI would send.
+//! Converts a Compose service to the spec that the docker CLI would send.
 
 use super::compose::{ComposeError, Node, Value};
 use super::deploy_section;
@@ -11,18 +11,18 @@ use crate::api::types::{
     NetworkAttachmentConfig, PortConfig, Privileges, SecretReference, ServiceSpec, TaskSpec, Ulimit,
 };
 
-/// One service of a stack.
+/// Converter for one service of a stack.
 pub(super) struct Reader<'a> {
     pub(super) tree: &'a Node,
     pub(super) name: &'a Namespace<'a>,
     pub(super) key: &'a str,
     pub(super) service: Fields<'a>,
-    /// Where the service stands.
+    /// The service's node, for error positions.
     pub(super) node: &'a Node,
 }
 
 impl<'a> Reader<'a> {
-    /// Something is wrong at a node.
+    /// Creates an error about this service at the position of `node`.
     fn error_at(&self, node: &Node, text: impl std::fmt::Display) -> ComposeError {
         ComposeError::at(&node.at, format!("service {}: {text}", self.key))
     }
@@ -31,7 +31,7 @@ impl<'a> Reader<'a> {
         format!("services.{}", self.key)
     }
 
-    /// An object of a section, which must be there.
+    /// Looks up a top-level object, and fails if it is undefined.
     pub(super) fn object(&self, section: &str, key: &str, from: &Node) -> Result<Fields<'a>, ComposeError> {
         match Fields::of(Some(self.tree)).below(section).node(key) {
             Some(node) => Ok(Fields::of(Some(node))),
@@ -39,7 +39,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The spec; what it refers to is named, and has no ids yet.
+    /// Builds the spec. References have names but no IDs yet.
     pub(super) fn spec(&self) -> Result<ServiceSpec, ComposeError> {
         let deploy = self.service.below("deploy");
         let image = self.service.text("image");
@@ -79,7 +79,7 @@ impl<'a> Reader<'a> {
         let service = self.service;
         let (capability_add, capability_drop) = capabilities(&service.texts("cap_add"), &service.texts("cap_drop"));
         if let Some(node) = service.node("credential_spec") {
-            return Err(self.error_at(node, "credential_spec is of Windows, and no node runs it"));
+            return Err(self.error_at(node, "credential_spec is not supported: it requires Windows nodes"));
         }
         Ok(ContainerSpec {
             image: service.text("image"),
@@ -147,7 +147,7 @@ impl<'a> Reader<'a> {
             };
             let used = Fields::of(node);
             if let Some(address) = used.node("ipv4_address").or_else(|| used.node("ipv6_address")) {
-                return Err(self.error_at(address, "a service has no fixed address: use its name"));
+                return Err(self.error_at(address, "static addresses are not supported: use the service name"));
             }
             let mut aliases = used.texts("aliases");
             aliases.push(self.key.to_owned());
@@ -192,7 +192,7 @@ impl<'a> Reader<'a> {
         Ok(EndpointSpec { mode: deploy.text("endpoint_mode").to_lowercase(), ports, ..EndpointSpec::default() })
     }
 
-    /// Of each use of a secret or config, by the object's name: the file that it becomes.
+    /// The object name and file target of each secret or config reference.
     fn files(&self, section: &str) -> Result<Vec<(String, FileTarget)>, ComposeError> {
         let mut files: Vec<(String, FileTarget)> = Vec::new();
         for (index, node) in self.service.items(section).iter().enumerate() {
@@ -214,7 +214,7 @@ impl<'a> Reader<'a> {
             }
             files.push((object.some_text("name").unwrap_or_else(|| self.name.of(&source)), file));
         }
-        // In one order, so that writing them in another changes nothing.
+        // Sorted, so that reordering the file does not update the service.
         files.sort_by(|(a, _), (b, _)| a.cmp(b));
         Ok(files)
     }
@@ -239,7 +239,7 @@ fn variable(name: &str, value: &Node) -> String {
     }
 }
 
-/// `NAME:ADDRESS` as `ADDRESS NAME`.
+/// Converts `NAME:ADDRESS` to the /etc/hosts form `ADDRESS NAME`.
 pub(in crate::cli) fn address_first(host: &str) -> Option<String> {
     let (name, address) = host.split_once(':')?;
     Some(format!("{address} {name}"))
@@ -262,7 +262,7 @@ fn ulimit(name: &str, limit: &Node) -> Ulimit {
     Ulimit { name: name.to_owned(), soft, hard, ..Ulimit::default() }
 }
 
-/// Capabilities by one spelling, sorted; what is added is not dropped.
+/// Normalises and sorts capabilities. A capability in both lists is added, not dropped.
 pub(in crate::cli) fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
     const ALL: &str = "ALL";
     let named = |names: &[String]| {

@@ -1,4 +1,4 @@
-//! Compose files: what is wrong is said with its line, and what several files say becomes one.
+//! Tests of the Compose loader: error positions, interpolation and merging.
 
 use std::path::Path;
 
@@ -24,10 +24,10 @@ fn services(texts: &[&str]) -> Result<Vec<ServiceSpec>, String> {
 fn what_is_wrong_is_said_with_file_line_and_field() {
     for (text, said) in [
         ("services:\n  web:\n    build: .\n", "0.yml:2:3: invalid image reference for service web: no image specified"),
-        ("services:\n  a: {image: x}\n  a: {image: y}\n", "0.yml:3:3: \"a\" is there twice"),
+        ("services:\n  a: {image: x}\n  a: {image: y}\n", "0.yml:3:3: duplicate key \"a\""),
         (
             "services:\n  web:\n    imag: a\n",
-            "0.yml:3:5: services.web Additional property imag is not allowed: is \"image\" meant?",
+            "0.yml:3:5: services.web Additional property imag is not allowed: did you mean \"image\"?",
         ),
         ("services:\n  web:\n    image: a\n    init: maybe\n", "0.yml:4:5: services.web.init must be a boolean"),
         (
@@ -56,7 +56,7 @@ fn what_is_wrong_is_said_with_file_line_and_field() {
         ),
         (
             "services:\n  web:\n    image: a\n    deploy:\n      update_config: {delay: 10}\n",
-            "0.yml:5:23: services.web.deploy.update_config.delay must be a duration as 1m30s",
+            "0.yml:5:23: services.web.deploy.update_config.delay must be a duration such as 1m30s",
         ),
         (
             "services:\n  web:\n    image: a\n    deploy: {resources: {limits: {memory: 1q}}}\n",
@@ -96,7 +96,7 @@ fn text_that_is_no_yaml_is_said_with_its_line() {
 #[test]
 fn a_file_that_is_too_long_says_where_it_is() {
     let text = format!("services: {{}}\nx-many:\n{}", "- 0\n".repeat(500_000));
-    let said = "0.yml:499998:3: there are more than 500000 names and values up to here: make several stacks of it";
+    let said = "0.yml:499998:3: the file has more than 500000 keys and values: split it into several stacks";
     assert_eq!(services(&[&text]).unwrap_err(), said);
 }
 

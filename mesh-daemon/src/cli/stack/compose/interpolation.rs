@@ -1,4 +1,4 @@
-//! Variables of the user's environment in a file: `$NAME`, `${NAME:-default}`, `${NAME:?why}`, `$$`.
+//! Compose variable interpolation: `$NAME`, `${NAME:-default}`, `${NAME:?error}`, `$$`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,8 +7,7 @@ use super::spanned::{ComposeError, Node, Value};
 /// The user's environment.
 pub(in crate::cli::stack) type Environment = BTreeMap<String, String>;
 
-/// Puts values in the place of variables, everywhere below a node. `missing` gets the names of those that
-/// had none.
+/// Interpolates all strings under `node`, and adds the names of unset variables to `missing`.
 pub(super) fn put(
     node: &mut Node,
     path: &str,
@@ -79,7 +78,7 @@ fn substitute(
     Ok(out)
 }
 
-/// A name at the beginning of a text, and what follows it.
+/// Splits a leading variable name from the rest of the text.
 fn name(text: &str) -> Option<(&str, &str)> {
     let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(text.len());
     let (name, rest) = text.split_at(end);
@@ -101,7 +100,7 @@ fn braced(
 ) -> Result<String, InterpolationError> {
     let (name, how) = name(inside).ok_or(InterpolationError::Format)?;
     let set = environment.get(name);
-    // With a colon, an empty value counts as none.
+    // With a colon, an empty variable counts as unset.
     let (how, set) = match how.strip_prefix(':') {
         Some(how) => (how, set.filter(|value| !value.is_empty())),
         None => (how, set),

@@ -1,8 +1,8 @@
-//! Several files as one: what a later one says, it says instead, or in addition.
+//! Merges Compose files: later files override or extend earlier files.
 
 use super::spanned::{Map, Node, Value};
 
-/// Puts what a later file says into an earlier one.
+/// Merges `later` into `base`.
 pub(super) fn merge_into(base: &mut Node, later: Node) {
     let Value::Map(later) = later.value else { return };
     let Some(base) = base.map_mut() else { return };
@@ -21,7 +21,7 @@ pub(super) fn merge_into(base: &mut Node, later: Node) {
                     }
                 }
             }
-            // Networks, volumes, secrets and configs are said whole.
+            // Networks, volumes, secrets and configs are replaced whole.
             (_, Value::Map(objects)) => match before.map_mut() {
                 Some(before) => before.extend(objects),
                 None => before.value = Value::Map(objects),
@@ -50,7 +50,7 @@ fn service(before: &mut Node, later: Node) {
     }
 }
 
-/// What tells a published port from others.
+/// The merge key of a published port.
 fn port(item: &Node) -> String {
     let field = |name: &str| item.get(name).and_then(Node::plain).unwrap_or_default();
     format!("{:0>5} {} {} {}", field("published"), field("target"), field("protocol"), field("mode"))
@@ -63,19 +63,19 @@ fn differ(one: &Node, other: &Node, field: &str) -> bool {
     }
 }
 
-/// Lists whose items have a key: a later item takes the place of the earlier one, sorted by it.
+/// Merges lists by key: a later item replaces the earlier item with its key. The result is sorted by key.
 fn by(old: &mut Node, later: Node, key: impl Fn(&Node) -> Option<String>) {
     let items = old.items().iter().chain(later.items()).cloned();
     let keyed: std::collections::BTreeMap<_, _> = items.map(|item| (key(&item), item)).collect();
     old.value = Value::List(keyed.into_values().collect());
 }
 
-/// Mappings are merged, lists go on, anything else is replaced.
+/// Merges mappings, appends lists and replaces other values.
 fn deep(old: &mut Node, later: Node) {
     match (&mut old.value, later.value) {
         (Value::Map(old), Value::Map(later)) => merge_maps(old, later),
         (Value::List(old), Value::List(later)) => old.extend(later),
-        // Nothing said is nothing changed.
+        // Null does not override.
         (_, Value::Null) => {}
         (_, value) => *old = Node { at: later.at, value },
     }

@@ -1,7 +1,7 @@
-//! Compose files of version 3: read, checked, completed and merged into one tree, in which everything has
-//! its long form and knows the line it came from.
+//! Loader for version 3 Compose files: parses, validates, normalises and merges them into one tree in long syntax, with
+//! the source position of every node.
 //!
-//! YAML is serde-saphyr's; what it means is here. Reads files that the compose files name, and nothing else.
+//! serde-saphyr parses the YAML. The only I/O here is reading files that the Compose files refer to.
 
 mod interpolation;
 mod merge;
@@ -16,21 +16,21 @@ use std::path::{Path, PathBuf};
 pub(super) use interpolation::Environment;
 pub(super) use spanned::{ComposeError, Map, Node, Value};
 
-/// A file as it was given.
+/// An unparsed Compose file.
 pub(super) struct Source {
-    /// What errors call it.
+    /// File name for error messages.
     pub(super) name: String,
     pub(super) text: String,
 }
 
-/// What files say.
+/// The merged Compose files.
 pub(super) struct Stack {
     pub(super) tree: Node,
-    /// What should be said to the user of things that are left out.
+    /// Warnings about ignored options and unset variables.
     pub(super) warnings: Vec<String>,
 }
 
-/// What a service cannot have in a swarm, and what is not carried: said, and left out.
+/// Unsupported service options, ignored with a warning.
 const IGNORED: [&str; 18] = [
     "build",
     "cgroup_parent",
@@ -52,7 +52,7 @@ const IGNORED: [&str; 18] = [
     "userns_mode",
 ];
 
-/// What is of no use any more, and why.
+/// Deprecated options, each with its warning.
 const DEPRECATED: [(&str, &str); 2] = [
     ("container_name", "Setting the container name is not supported."),
     (
@@ -61,7 +61,7 @@ const DEPRECATED: [(&str, &str); 2] = [
     ),
 ];
 
-/// What version 3 does not have, and what it has instead.
+/// Options removed in version 3, each with its replacement.
 const FORBIDDEN: [(&str, &str); 8] = [
     ("cpu_quota", "set resource limits using deploy.resources"),
     ("cpu_shares", "set resource limits using deploy.resources"),
@@ -73,7 +73,7 @@ const FORBIDDEN: [(&str, &str); 8] = [
     ("volumes_from", "define a volume using the top-level `volumes` option and reference it from each service"),
 ];
 
-/// Reads files as one; paths in them are of `folder`.
+/// Loads and merges files. Relative paths are resolved against `folder`.
 pub(super) fn load(sources: &[Source], folder: &Path, environment: &Environment) -> Result<Stack, ComposeError> {
     let folder = absolute(folder)?;
     let around = normalize::LoadContext { folder: &folder, environment };

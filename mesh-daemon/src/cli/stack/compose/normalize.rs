@@ -1,5 +1,4 @@
-//! Makes the long form of what may be written short, reads files of variables, and completes paths, so
-//! that whoever reads a service afterwards knows one form of everything.
+//! Normalisation: expands short syntax, reads `env_file` and resolves paths, so that later stages handle one form only.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,7 +8,7 @@ use super::interpolation::Environment;
 use super::ports;
 use super::spanned::{ComposeError, Map, Node, Span, Value};
 
-/// Where a file stands, and what its user's environment is.
+/// The project directory and the user's environment.
 pub(super) struct LoadContext<'a> {
     pub(super) folder: &'a Path,
     pub(super) environment: &'a Environment,
@@ -26,7 +25,7 @@ impl LoadContext<'_> {
             return text;
         }
         let joined = self.folder.join(&text);
-        // Without `.` and `..`, as the docker CLI joins.
+        // Remove `.` and `..` lexically, as the docker CLI does.
         let mut clean = std::path::PathBuf::new();
         for part in joined.components() {
             match part {
@@ -41,7 +40,7 @@ impl LoadContext<'_> {
     }
 }
 
-/// Makes everything in a file long.
+/// Normalises a whole file.
 pub(super) fn all(file: &mut Node, around: &LoadContext<'_>) -> Result<(), ComposeError> {
     let Some(file) = file.map_mut() else { return Ok(()) };
     for (section, service) in each(file, &["services"]) {
@@ -67,7 +66,7 @@ pub(super) fn all(file: &mut Node, around: &LoadContext<'_>) -> Result<(), Compo
     Ok(())
 }
 
-/// The objects of sections.
+/// Iterates over the objects of the given top-level sections.
 fn each<'a>(
     file: &'a mut Map,
     sections: &'static [&'static str],
@@ -78,7 +77,7 @@ fn each<'a>(
         .flat_map(|(section, map)| map.iter_mut().map(move |object| (section, object)))
 }
 
-/// An object that is made by others has the name it has there, or its own.
+/// Normalises `external`. The object's name is `external.name`, `name`, or else its key.
 fn external(section: &str, name: &str, map: &mut Map) -> Result<(), ComposeError> {
     let Some(mut external) = map.remove("external") else { return Ok(()) };
     let what = section.trim_end_matches('s');
@@ -149,7 +148,7 @@ fn service(service: &mut Map, path: &str, around: &LoadContext<'_>) -> Result<()
     environment(service, around)
 }
 
-/// `KEY=VALUE` in a list, or a mapping, as a mapping to words.
+/// Converts a `KEY=VALUE` list or a mapping to a mapping of strings.
 fn pairs(map: &mut Map, key: &str) {
     let Some(node) = map.get_mut(key) else { return };
     if let Value::List(items) = &node.value {
@@ -166,14 +165,14 @@ fn pairs(map: &mut Map, key: &str) {
     texts(map, key);
 }
 
-/// The values of a mapping become words.
+/// Converts the values of a mapping to strings.
 fn texts(map: &mut Map, key: &str) {
     for node in map.get_mut(key).and_then(Node::map_mut).into_iter().flat_map(Map::values_mut) {
         node.value = Value::Text(node.plain().unwrap_or_default());
     }
 }
 
-/// A word becomes the list that is made of it.
+/// Replaces a string by the list that `of` makes from it.
 fn listed(map: &mut Map, key: &str, of: impl Fn(&str) -> Result<Vec<String>, String>) -> Result<(), ComposeError> {
     let Some(node) = map.get_mut(key) else { return Ok(()) };
     let Some(text) = node.text() else { return Ok(()) };
@@ -182,7 +181,7 @@ fn listed(map: &mut Map, key: &str, of: impl Fn(&str) -> Result<Vec<String>, Str
     Ok(())
 }
 
-/// `extra_hosts`: a list of NAME:ADDRESS.
+/// Converts `extra_hosts` to a list of NAME:ADDRESS.
 fn hosts(service: &mut Map) {
     let Some(node) = service.get_mut("extra_hosts") else { return };
     if let Value::Map(map) = &node.value {
@@ -209,7 +208,7 @@ fn sources(service: &mut Map, key: &str) {
     }
 }
 
-/// A volume as `SOURCE:TARGET:OPTIONS`, and the path of a bind.
+/// Expands `SOURCE:TARGET:OPTIONS` and resolves the source path of a bind mount.
 fn volume(item: &mut Node, path: &str, around: &LoadContext<'_>) -> Result<(), ComposeError> {
     if let Some(text) = item.text() {
         item.value = Value::Map(
@@ -262,14 +261,14 @@ fn short_volume(item: &Node, text: &str) -> Result<Map, &'static str> {
             "ro" => put("read_only", Value::Bool(true)),
             "nocopy" => put("volume", of("nocopy", Value::Bool(true))),
             other if PROPAGATIONS.contains(&other) => put("bind", of("propagation", Value::Text(other.to_owned()))),
-            // As the docker CLI: others mean nothing.
+            // The docker CLI ignores other options too.
             _ => {}
         }
     }
     Ok(map)
 }
 
-/// The service's environment: of its files, then its own; what has no value takes the user's.
+/// Merges `env_file` and then `environment`. A variable without a value inherits the user's.
 fn environment(service: &mut Map, around: &LoadContext<'_>) -> Result<(), ComposeError> {
     let mut all: BTreeMap<String, (Span, Option<String>)> = BTreeMap::new();
     let mut add = |at: &Span, name: String, value: Option<String>| {
@@ -309,7 +308,7 @@ fn environment(service: &mut Map, around: &LoadContext<'_>) -> Result<(), Compos
     Ok(())
 }
 
-/// The variables of a file that a service names.
+/// Reads one `env_file` entry.
 fn variables(file: &Node, around: &LoadContext<'_>) -> Result<Vec<(String, Option<String>)>, ComposeError> {
     let path = around.path(file.text().unwrap_or_default());
     let read = env_file::read(&path, |name| around.environment.contains_key(name));

@@ -1,9 +1,9 @@
-//! Long forms of published ports in the place of short ones.
+//! Expands the short syntax of `ports`.
 
 use super::super::super::ports::short;
 use super::spanned::{ComposeError, Map, Node, Value};
 
-/// Makes ports long: a range becomes several.
+/// Converts ports to the long syntax, with one entry per port of a range.
 pub(super) fn expand(ports: &mut Node, path: &str) -> Result<(), ComposeError> {
     let Value::List(items) = &mut ports.value else { return Ok(()) };
     let mut long = Vec::with_capacity(items.len());

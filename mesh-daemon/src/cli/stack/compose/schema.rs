@@ -1,32 +1,32 @@
-//! What may stand where: the compose format 3.13, as data.
+//! The schema of Compose file format 3.13, and its validator.
 //!
-//! A word stands for a number or a boolean where one is asked for, since what a variable gives is a word.
+//! Strings are cast where the schema expects a number or a boolean, because interpolation yields strings.
 
 use super::super::super::units;
 use super::spanned::{ComposeError, Node, Value};
 
-/// What may stand at a place.
+/// The type that the schema allows for a node.
 pub(super) enum Shape {
     Any,
     Text,
     Bool,
     Integer,
     Number,
-    /// As `1m30s`.
+    /// A duration such as `1m30s`.
     Duration,
-    /// A word, a number, or nothing.
+    /// A scalar or null.
     Plain,
-    /// One of these words.
+    /// One of these strings.
     Word(&'static [&'static str]),
     List(&'static Shape),
-    /// By names of objects.
+    /// A mapping whose keys are object names.
     Named(&'static Shape),
-    /// By any names.
+    /// A mapping with arbitrary keys.
     Free(&'static Shape),
-    /// These names only, and those that begin with `x-`.
+    /// A mapping with only these keys and `x-` extensions.
     Fields(&'static [(&'static str, Shape)]),
     Null,
-    /// The first that fits.
+    /// The first alternative that matches.
     Either(&'static [Shape]),
 }
 
@@ -216,7 +216,7 @@ const FILE_OBJECT: Shape = Fields(&[
     ("template_driver", Text),
 ]);
 
-/// Checks a node and all below it; words become what is asked for.
+/// Validates a node recursively and casts strings to the expected types.
 pub(super) fn check(node: &mut Node, shape: &'static Shape, path: &str, wrong: &mut Vec<ComposeError>) {
     if let Either(shapes) = shape {
         return match shapes.iter().find(|shape| matches_shape(node, shape)) {
@@ -258,11 +258,11 @@ fn unknown(path: &str, name: &str, fields: &[(&'static str, Shape)]) -> String {
     let place = if path.is_empty() { "(root)" } else { path };
     let near = fields.iter().map(|(field, _)| *field).filter(|field| distance(field, name) <= 2);
     let meant = near.min_by_key(|field| distance(field, name));
-    let meant = meant.map(|field| format!(": is \"{field}\" meant?")).unwrap_or_default();
+    let meant = meant.map(|field| format!(": did you mean \"{field}\"?")).unwrap_or_default();
     format!("{place} Additional property {name} is not allowed{meant}")
 }
 
-/// How many letters two words differ in (Levenshtein).
+/// Levenshtein distance.
 fn distance(a: &str, b: &str) -> usize {
     let b: Vec<char> = b.chars().collect();
     let mut row: Vec<usize> = (0..=b.len()).collect();
@@ -282,7 +282,7 @@ fn is_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
-/// Whether a node is of a shape, as far as can be said without looking below it.
+/// Whether a node matches a shape, ignoring its children.
 fn matches_shape(node: &Node, shape: &Shape) -> bool {
     match (&node.value, shape) {
         (_, Any)
@@ -303,7 +303,7 @@ fn matches_shape(node: &Node, shape: &Shape) -> bool {
     }
 }
 
-/// The boolean or number that a word stands for.
+/// Parses a string as the boolean or number that `shape` expects.
 fn as_asked(node: &Node, shape: &Shape) -> Option<Value> {
     let text = node.text()?;
     match shape {
@@ -331,10 +331,10 @@ fn describe(shape: &Shape) -> String {
         Bool => "a boolean",
         Integer => "an integer",
         Number => "a number",
-        Duration => "a duration as 1m30s",
+        Duration => "a duration such as 1m30s",
         Plain => "a string, a number or null",
         List(_) => "a list",
-        Named(_) => "a mapping, its names of letters, digits, \".\", \"_\" and \"-\"",
+        Named(_) => "a mapping whose keys consist of letters, digits, \".\", \"_\" and \"-\"",
         Free(_) | Fields(_) => "a mapping",
         Null => "null",
         Word(words) => return format!("one of {}", words.join(", ")),

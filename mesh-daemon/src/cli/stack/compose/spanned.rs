@@ -1,4 +1,4 @@
-//! A compose file as a tree in which everything knows where it stands.
+//! A YAML tree with the source position of every node.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,10 +9,10 @@ use serde::ser::{Serialize, Serializer};
 use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::{Error, Location, Spanned};
 
-/// Names and values that a file may have: ten thousand services with fifty each.
+/// Maximum number of keys and values in a file: ten thousand services with fifty each.
 const MAX_NODES: usize = 500_000;
 
-/// A place in a file.
+/// A source position.
 #[derive(Clone, Debug, PartialEq)]
 pub(in crate::cli::stack) struct Span {
     file: Arc<str>,
@@ -26,7 +26,7 @@ impl fmt::Display for Span {
     }
 }
 
-/// What is wrong with a file, and where.
+/// An error in a Compose file, with its position if known.
 #[derive(Debug)]
 pub(in crate::cli::stack) struct ComposeError {
     at: Option<Span>,
@@ -38,12 +38,12 @@ impl ComposeError {
         Self { at: Some(at.clone()), text: text.into() }
     }
 
-    /// Of the files as a whole.
+    /// Creates an error without a position.
     pub(in crate::cli::stack) fn anywhere(text: impl Into<String>) -> Self {
         Self { at: None, text: text.into() }
     }
 
-    /// What stands first in a file comes first.
+    /// Line and column, for sorting errors.
     pub(super) fn position(&self) -> (u64, u64) {
         self.at.as_ref().map_or((0, 0), |at| (at.line, at.column))
     }
@@ -60,14 +60,14 @@ impl fmt::Display for ComposeError {
 
 impl std::error::Error for ComposeError {}
 
-/// A value, and where it stands: what has a name, where its name does.
+/// A value with its position. A mapping entry has the position of its key.
 #[derive(Clone, Debug, PartialEq)]
 pub(in crate::cli::stack) struct Node {
     pub(in crate::cli::stack) at: Span,
     pub(in crate::cli::stack) value: Value,
 }
 
-/// What a name leads to, sorted: one file makes the same of itself each time.
+/// A mapping, sorted by key so that results are deterministic.
 pub(in crate::cli::stack) type Map = BTreeMap<String, Node>;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -82,7 +82,7 @@ pub(in crate::cli::stack) enum Value {
 }
 
 impl Node {
-    /// A value that stands where another does that it was made of.
+    /// Creates a derived node at this node's position.
     pub(super) fn with_value(&self, value: Value) -> Self {
         Self { at: self.at.clone(), value }
     }
@@ -95,7 +95,7 @@ impl Node {
         if let Value::Text(text) = &self.value { Some(text) } else { None }
     }
 
-    /// The items of a list; of anything else none.
+    /// The items of a list; empty for other values.
     pub(in crate::cli::stack) fn items(&self) -> &[Node] {
         if let Value::List(items) = &self.value { items } else { &[] }
     }
@@ -108,12 +108,12 @@ impl Node {
         if let Value::Map(map) = &mut self.value { Some(map) } else { None }
     }
 
-    /// What a name leads to.
+    /// Looks up a key of a mapping.
     pub(in crate::cli::stack) fn get(&self, name: &str) -> Option<&Node> {
         self.map()?.get(name)
     }
 
-    /// A scalar as text; None of what is null.
+    /// A scalar as text; `None` for null and collections.
     pub(in crate::cli::stack) fn plain(&self) -> Option<String> {
         match &self.value {
             Value::Bool(is) => Some(is.to_string()),
@@ -125,10 +125,10 @@ impl Node {
     }
 }
 
-/// Reads the text of a file: `name` is what errors call it.
+/// Parses YAML. `name` is the file name for error messages.
 pub(super) fn parse(name: &str, text: &str) -> Result<Node, ComposeError> {
     let file: Arc<str> = name.into();
-    // As the docker CLI reads YAML: 0440 is a mode, and `yes` is a word.
+    // As in the docker CLI, 0440 is octal and `yes` is a string.
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! { max_nodes: MAX_NODES, max_events: 4 * MAX_NODES },
         legacy_octal_numbers: true,
@@ -141,9 +141,9 @@ pub(super) fn parse(name: &str, text: &str) -> Result<Node, ComposeError> {
         Err(error) => {
             let text = match error.without_snippet() {
                 Error::Budget { breach: BudgetBreach::Nodes { .. }, .. } => {
-                    format!("there are more than {MAX_NODES} names and values up to here: make several stacks of it")
+                    format!("the file has more than {MAX_NODES} keys and values: split it into several stacks")
                 }
-                Error::DuplicateMappingKey { key: Some(key), .. } => format!("\"{key}\" is there twice"),
+                Error::DuplicateMappingKey { key: Some(key), .. } => format!("duplicate key \"{key}\""),
                 other => other.to_string(),
             };
             Err(match error.location() {
@@ -154,7 +154,7 @@ pub(super) fn parse(name: &str, text: &str) -> Result<Node, ComposeError> {
     }
 }
 
-/// As the parser gives it.
+/// The parser's output.
 enum Raw {
     Scalar(Value),
     List(Vec<Spanned<Raw>>),
@@ -240,7 +240,7 @@ impl<'de> Visitor<'de> for RawVisitor {
         let mut entries: Vec<(Spanned<String>, _)> = Vec::new();
         while let Some(entry) = from.next_entry::<Spanned<String>, Spanned<Raw>>()? {
             if entries.len() >= MAX_NAMES {
-                return Err(A::Error::custom(format!("more than {MAX_NAMES} names in one place")));
+                return Err(A::Error::custom(format!("more than {MAX_NAMES} keys in one mapping")));
             }
             entries.push(entry);
         }
@@ -248,7 +248,7 @@ impl<'de> Visitor<'de> for RawVisitor {
     }
 }
 
-/// Names in one mapping: ten thousand services are a large stack.
+/// Maximum number of keys in one mapping; a large stack has ten thousand services.
 const MAX_NAMES: usize = 100_000;
 
 impl Serialize for Node {
@@ -258,7 +258,7 @@ impl Serialize for Node {
             Value::Bool(is) => to.serialize_bool(*is),
             Value::Integer(number) => to.serialize_i64(*number),
             Value::Number(number) => to.serialize_f64(*number),
-            // Who reads it again puts variables again.
+            // Escape `$`, because the output is interpolated again when it is loaded.
             Value::Text(text) => to.serialize_str(&text.replace('$', "$$")),
             Value::List(items) => to.collect_seq(items),
             Value::Map(map) => to.collect_map(map),
