@@ -104,21 +104,21 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ReadErro
 }
 
 fn replace(path: &Path, bytes: &[u8], mode: u32, steps: &[WriteStep]) -> io::Result<()> {
-    let beside = temp_path(path);
+    let temp = temp_path(path);
     // A temporary file left by a crash may have another mode.
-    remove(&beside)?;
+    remove(&temp)?;
     let write = || {
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside)?;
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temp)?;
         steps.iter().try_for_each(|step| match step {
             WriteStep::Write => file.write_all(bytes),
             WriteStep::Sync => file.sync_all(),
-            WriteStep::Rename => fs::rename(&beside, path),
+            WriteStep::Rename => fs::rename(&temp, path),
             WriteStep::SyncFolder => sync_folder(path),
         })
     };
     write().inspect_err(|_| {
         // Free the space, as the disk may be full. The first error is the one to report.
-        let _ = remove(&beside);
+        let _ = remove(&temp);
     })
 }
 
@@ -159,10 +159,10 @@ mod tests {
         }
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
         // A failed replacement leaves no temporary file.
-        let place = folder.path().join("folder/file");
-        fs::create_dir_all(&place).unwrap();
-        write(&place, b"text", 0o600).unwrap_err();
-        assert_eq!(fs::read_dir(place.parent().unwrap()).unwrap().count(), 1);
+        let occupied = folder.path().join("folder/file");
+        fs::create_dir_all(&occupied).unwrap();
+        write(&occupied, b"text", 0o600).unwrap_err();
+        assert_eq!(fs::read_dir(occupied.parent().unwrap()).unwrap().count(), 1);
     }
 
     /// Possible contents after a power cut that follows `steps`: unsynced data is lost, an unsynced rename may be lost.

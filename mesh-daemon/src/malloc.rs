@@ -44,10 +44,10 @@ fn read_only_mappings(maps: &str, program: &Path) -> Vec<Range<usize>> {
     let pages = |line: &str| {
         let (range, rest) = line.split_once(' ')?;
         let (start, end) = range.split_once('-')?;
-        let is_its = Path::new(rest.get(rest.find('/')?..)?) == program;
+        let is_program = Path::new(rest.get(rest.find('/')?..)?) == program;
         let is_unwritten = rest.starts_with("r-xp") || rest.starts_with("r--p 00000000 ");
         let number = |text| usize::from_str_radix(text, 16).ok();
-        Some(number(start)?..number(end)?).filter(|_| is_its && is_unwritten)
+        Some(number(start)?..number(end)?).filter(|_| is_program && is_unwritten)
     };
     maps.lines().filter_map(pages).collect()
 }

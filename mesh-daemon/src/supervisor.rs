@@ -25,15 +25,15 @@ pub struct Supervisor(Arc<Mutex<BTreeMap<String, Failure>>>);
 struct Failure {
     cause: String,
     /// Time of the restart; `None` during the backoff.
-    again: Option<Instant>,
+    restarted_at: Option<Instant>,
 }
 
 /// Handle of a supervised component. Dropping it clears the recorded failure.
 pub struct Component {
     supervisor: Supervisor,
     name: String,
-    begun: Instant,
-    pause: Duration,
+    started: Instant,
+    backoff: Duration,
 }
 
 impl Supervisor {
@@ -43,16 +43,16 @@ impl Supervisor {
         F: Future<Output = Result<(), E>>,
         E: Display,
     {
-        let mut part = self.component(name);
+        let mut component = self.component(name);
         loop {
-            part.begins();
+            component.begins();
             let cause = match AssertUnwindSafe(async { begin().await }).catch_unwind().await {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => error.to_string(),
                 Err(panic) => panicked(panic.as_ref()),
             };
-            let pause = part.record_failure(cause);
-            if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
+            let backoff = component.record_failure(cause);
+            if stop.run_until_cancelled(tokio::time::sleep(backoff)).await.is_none() {
                 return;
             }
         }
@@ -61,15 +61,17 @@ impl Supervisor {
     /// Returns a handle for a component that the caller restarts itself.
     #[must_use]
     pub fn component(&self, name: &str) -> Component {
-        Component { supervisor: self.clone(), name: name.to_owned(), begun: Instant::now(), pause: BACKOFF.0 }
+        Component { supervisor: self.clone(), name: name.to_owned(), started: Instant::now(), backoff: BACKOFF.0 }
     }
 
     /// Name and failure cause of each component that is currently broken.
     #[must_use]
     pub fn broken(&self) -> Vec<(String, String)> {
-        let is_broken = |broken: &Failure| broken.again.is_none_or(|again| again.elapsed() < BACKOFF_RESET_INTERVAL);
-        let parts = self.lock();
-        let broken = parts.iter().filter(|(_, broken)| is_broken(broken));
+        let is_broken = |broken: &Failure| {
+            broken.restarted_at.is_none_or(|restarted_at| restarted_at.elapsed() < BACKOFF_RESET_INTERVAL)
+        };
+        let failures = self.lock();
+        let broken = failures.iter().filter(|(_, broken)| is_broken(broken));
         broken.map(|(name, broken)| (name.clone(), broken.cause.clone())).collect()
     }
 
@@ -81,19 +83,19 @@ impl Supervisor {
 impl Component {
     /// Records that the component has started.
     pub fn begins(&mut self) {
-        self.begun = Instant::now();
+        self.started = Instant::now();
         if let Some(broken) = self.supervisor.lock().get_mut(&self.name) {
-            broken.again = Some(self.begun);
+            broken.restarted_at = Some(self.started);
         }
     }
 
     /// Records a failure and returns the delay before the restart.
     pub fn record_failure(&mut self, cause: String) -> Duration {
-        let pause = if self.begun.elapsed() >= BACKOFF_RESET_INTERVAL { BACKOFF.0 } else { self.pause };
-        self.pause = (pause * 2).min(BACKOFF.1);
-        tracing::error!(part = self.name, cause, "supervisor: component failed, restarting in {pause:?}");
-        self.supervisor.lock().insert(self.name.clone(), Failure { cause, again: None });
-        pause
+        let backoff = if self.started.elapsed() >= BACKOFF_RESET_INTERVAL { BACKOFF.0 } else { self.backoff };
+        self.backoff = (backoff * 2).min(BACKOFF.1);
+        tracing::error!(part = self.name, cause, "supervisor: component failed, restarting in {backoff:?}");
+        self.supervisor.lock().insert(self.name.clone(), Failure { cause, restarted_at: None });
+        backoff
     }
 }
 
@@ -118,9 +120,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_breaks_off_is_begun_anew_and_said_to_be_broken_until_it_runs() {
-        let (supervisor, stop, begun) = (Supervisor::default(), CancellationToken::new(), AtomicU32::new(0));
+        let (supervisor, stop, started) = (Supervisor::default(), CancellationToken::new(), AtomicU32::new(0));
         let kept = supervisor.supervise("packets", &stop, || async {
-            match begun.fetch_add(1, Ordering::Relaxed) {
+            match started.fetch_add(1, Ordering::Relaxed) {
                 0 => panic!("no {}", "map"),
                 1 => Err("no room"),
                 _ => std::future::pending().await,
@@ -136,7 +138,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(after_ms)).await;
                 let broken = supervisor.broken();
                 assert_eq!(
-                    (begun.load(Ordering::Relaxed), broken.first().map(|(_, cause)| &**cause)),
+                    (started.load(Ordering::Relaxed), broken.first().map(|(_, cause)| &**cause)),
                     (times, expected)
                 );
             }

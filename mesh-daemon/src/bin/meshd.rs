@@ -196,9 +196,9 @@ fn tcp(text: &str) -> Result<SocketAddr, String> {
 }
 
 /// openraft warns ten times a second while a manager is unreachable; `cluster::raft` logs the relevant events instead.
-const LOGGED: &str = "openraft=off";
+const BASE_LOG_FILTER: &str = "openraft=off";
 /// Log level when `RUST_LOG` is not set.
-const LEVEL: &str = "info";
+const DEFAULT_LOG_LEVEL: &str = "info";
 
 fn main() -> ExitCode {
     malloc::use_single_arena();
@@ -216,8 +216,9 @@ fn main() -> ExitCode {
 
 /// Builds the log filter from `RUST_LOG`, which may enable openraft again.
 fn filter(wanted: Option<String>) -> EnvFilter {
-    let wanted = wanted.filter(|wanted| !wanted.trim().is_empty()).unwrap_or_else(|| LEVEL.to_owned());
-    EnvFilter::try_new(format!("{LOGGED},{wanted}")).unwrap_or_else(|_| EnvFilter::new(format!("{LOGGED},{LEVEL}")))
+    let wanted = wanted.filter(|wanted| !wanted.trim().is_empty()).unwrap_or_else(|| DEFAULT_LOG_LEVEL.to_owned());
+    EnvFilter::try_new(format!("{BASE_LOG_FILTER},{wanted}"))
+        .unwrap_or_else(|_| EnvFilter::new(format!("{BASE_LOG_FILTER},{DEFAULT_LOG_LEVEL}")))
 }
 
 fn start(args: Args) -> Result<()> {

@@ -123,8 +123,8 @@ impl Client {
         headers: &[(&str, String)],
     ) -> Result<T> {
         let body = serde_json::to_vec(body).context("encode the request")?;
-        let answer = self.exchange(Method::POST, path, body.into(), headers)?;
-        serde_json::from_slice(&answer).with_context(|| format!("decode the response to POST {path}"))
+        let response = self.exchange(Method::POST, path, body.into(), headers)?;
+        serde_json::from_slice(&response).with_context(|| format!("decode the response to POST {path}"))
     }
 
     /// Posts raw bytes and decodes the JSON response.
@@ -134,8 +134,8 @@ impl Client {
         body: Vec<u8>,
         headers: &[(&str, String)],
     ) -> Result<T> {
-        let answer = self.exchange(Method::POST, path, body.into(), headers)?;
-        serde_json::from_slice(&answer).with_context(|| format!("decode the response to POST {path}"))
+        let response = self.exchange(Method::POST, path, body.into(), headers)?;
+        serde_json::from_slice(&response).with_context(|| format!("decode the response to POST {path}"))
     }
 
     /// Posts JSON and discards the response body.
@@ -156,8 +156,8 @@ impl Client {
 
     /// Passes each chunk of a streamed response to `take`, until the stream ends or `take` fails.
     pub(super) fn stream(&self, path: &str, mut take: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
-        let answer = self.runtime.block_on(self.send(Method::GET, path, full_body(Bytes::new()), &[]))?;
-        let mut body = answer.into_body();
+        let response = self.runtime.block_on(self.send(Method::GET, path, full_body(Bytes::new()), &[]))?;
+        let mut body = response.into_body();
         // `take` runs outside `block_on`, so it may send requests of its own.
         while let Some(frame) = self.runtime.block_on(body.frame()) {
             if let Ok(chunk) = frame.context("read the stream")?.into_data() {
@@ -170,24 +170,24 @@ impl Client {
     /// Posts the content of a reader and returns the response body.
     pub(super) fn upload(&self, path: &str, from: impl Read + Send + 'static) -> Result<Bytes> {
         self.runtime.block_on(async {
-            let answer = self.send(Method::POST, path, streamed_body(from), &[]).await?;
-            Ok(answer.into_body().collect().await.context("read the response")?.to_bytes())
+            let response = self.send(Method::POST, path, streamed_body(from), &[]).await?;
+            Ok(response.into_body().collect().await.context("read the response")?.to_bytes())
         })
     }
 
-    /// Hijacks the connection (HTTP upgrade) and passes the raw stream to `talk`.
+    /// Hijacks the connection (HTTP upgrade) and passes the raw stream to `session`.
     pub(super) fn hijack<T>(
         &self,
         path: &str,
         body: &impl Serialize,
-        talk: impl AsyncFnOnce(TokioIo<Upgraded>) -> Result<T>,
+        session: impl AsyncFnOnce(TokioIo<Upgraded>) -> Result<T>,
     ) -> Result<T> {
         let body = serde_json::to_vec(body).context("encode the request")?;
         let headers = [("Connection", "Upgrade".to_owned()), ("Upgrade", "tcp".to_owned())];
         self.runtime.block_on(async {
-            let answer = self.send(Method::POST, path, full_body(body.into()), &headers).await?;
-            let stream = hyper::upgrade::on(answer).await.context("upgrade the connection")?;
-            talk(TokioIo::new(stream)).await
+            let response = self.send(Method::POST, path, full_body(body.into()), &headers).await?;
+            let stream = hyper::upgrade::on(response).await.context("upgrade the connection")?;
+            session(TokioIo::new(stream)).await
         })
     }
 
@@ -209,8 +209,8 @@ impl Client {
 
     fn exchange(&self, method: Method, path: &str, body: Bytes, headers: &[(&str, String)]) -> Result<Bytes> {
         self.runtime.block_on(async {
-            let answer = self.send(method, path, full_body(body), headers).await?;
-            Ok(answer.into_body().collect().await.context("read the response")?.to_bytes())
+            let response = self.send(method, path, full_body(body), headers).await?;
+            Ok(response.into_body().collect().await.context("read the response")?.to_bytes())
         })
     }
 
@@ -237,7 +237,7 @@ impl Client {
             request = request.header(*name, value);
         }
         let request = request.body(body).with_context(|| format!("invalid request for \"{path}\""))?;
-        let answer = match &self.address {
+        let response = match &self.address {
             Address::Unix(path) => {
                 exchange_over(UnixStream::connect(path).await.with_context(unreachable)?, request).await?
             }
@@ -245,11 +245,11 @@ impl Client {
                 exchange_over(TcpStream::connect(address).await.with_context(unreachable)?, request).await?
             }
         };
-        if answer.status().is_success() || answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-            return Ok(answer);
+        if response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            return Ok(response);
         }
-        let status = answer.status();
-        let body = answer.into_body().collect().await.context("read the error response")?.to_bytes();
+        let status = response.status();
+        let body = response.into_body().collect().await.context("read the error response")?.to_bytes();
         let message = match serde_json::from_slice::<ErrorBody>(&body) {
             Ok(error) => error.message,
             Err(_) => String::from_utf8_lossy(&body).trim().to_owned(),
@@ -273,7 +273,7 @@ async fn exchange_over(
 
 /// Whether an error is a 404 response.
 pub(super) fn is_not_found(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<ApiError>().is_some_and(|refusal| refusal.status == StatusCode::NOT_FOUND)
+    error.downcast_ref::<ApiError>().is_some_and(|error| error.status == StatusCode::NOT_FOUND)
 }
 
 /// Percent-encodes a path segment or query value.

@@ -36,10 +36,10 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
             findings
         }
     };
-    let shown: Vec<&Finding> = findings.iter().filter(|finding| !args.quiet || finding.level != Level::Ok).collect();
+    let visible: Vec<&Finding> = findings.iter().filter(|finding| !args.quiet || finding.level != Level::Ok).collect();
     table::to_stdout(|out| match args.output {
-        Output::Json => Ok(writeln!(out, "{:#}", json!(shown))?),
-        Output::Table => table::write(out, &shown.iter().map(|finding| row(finding)).collect::<Vec<_>>()),
+        Output::Json => Ok(writeln!(out, "{:#}", json!(visible))?),
+        Output::Table => table::write(out, &visible.iter().map(|finding| row(finding)).collect::<Vec<_>>()),
     })?;
     match findings.iter().filter(|finding| finding.level == Level::Broken).count() {
         0 => Ok(()),

@@ -53,7 +53,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     }
     let found = container::find(client, &args.container)?;
     let size = if args.tty { window() } else { None };
-    let wanted = types::ExecCreateRequest {
+    let request = types::ExecCreateRequest {
         user: args.user.clone(),
         tty: args.tty,
         attach_stdin: args.interactive,
@@ -65,22 +65,22 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         console_size: size,
         ..types::ExecCreateRequest::default()
     };
-    let made: types::ExecCreated = client.post(&format!("/containers/{}/exec", found.id), &wanted)?;
+    let created: types::ExecCreated = client.post(&format!("/containers/{}/exec", found.id), &request)?;
     let start = types::ExecStartRequest {
         detach: args.detach,
         tty: args.tty,
         console_size: size,
         ..types::ExecStartRequest::default()
     };
-    let path = format!("/exec/{}", made.id);
+    let path = format!("/exec/{}", created.id);
     if args.detach {
         return client.post_empty(&format!("{path}/start"), &start);
     }
     let raw = if args.tty && args.interactive { Some(RawMode::begin()?) } else { None };
-    let talked =
+    let copied =
         client.hijack(&format!("{path}/start"), &start, async |stream| copy_streams(client, &path, stream, args).await);
     drop(raw);
-    talked?;
+    copied?;
     let ended: types::ExecDetails = client.get(&format!("{path}/json"))?;
     match ended.exit_code {
         Some(0) => Ok(()),
@@ -141,16 +141,16 @@ async fn copy_streams(
 
 /// Reads stdin on a detached thread, because a blocking read cannot be cancelled.
 fn input() -> mpsc::Receiver<Vec<u8>> {
-    let (give, take) = mpsc::channel(CHUNK_QUEUE);
+    let (sender, receiver) = mpsc::channel(CHUNK_QUEUE);
     std::thread::spawn(move || {
         let mut stdin = std::io::stdin().lock();
         let mut chunk = vec![0; CHUNK_BYTES];
         while let Ok(length) = stdin.read(&mut chunk)
             && length > 0
-            && give.blocking_send(chunk[..length].to_vec()).is_ok()
+            && sender.blocking_send(chunk[..length].to_vec()).is_ok()
         {}
     });
-    take
+    receiver
 }
 
 fn write(output: u8, bytes: &[u8]) -> Result<()> {

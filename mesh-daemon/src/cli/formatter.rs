@@ -120,13 +120,13 @@ mod tests {
 
     #[test]
     fn an_image_loses_its_digest_only_beside_a_tag() {
-        for (reference, shown) in [
+        for (reference, expected) in [
             ("nginx:latest@sha256:0", "nginx:latest"),
             ("nginx@sha256:0", "nginx@sha256:0"),
             ("a.b:5000/web@sha256:0", "a.b:5000/web@sha256:0"),
             ("a.b:5000/web:1@sha256:0", "a.b:5000/web:1"),
         ] {
-            assert_eq!(image(reference), shown);
+            assert_eq!(image(reference), expected);
         }
     }
 

@@ -18,28 +18,28 @@ const SHELLS: [Shell; 3] = [Shell::Bash, Shell::Zsh, Shell::Fish];
 pub fn write(folder: &Path, mut program: Command, section: &str) -> Result<()> {
     let name = program.get_name().to_owned();
     for shell in SHELLS {
-        let place = folder.join(shell.to_string());
-        fs::create_dir_all(&place).with_context(|| format!("create {}", place.display()))?;
-        clap_complete::generate_to(shell, &mut program, &name, &place)
-            .with_context(|| format!("write the completions for {shell} to {}", place.display()))?;
+        let dir = folder.join(shell.to_string());
+        fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
+        clap_complete::generate_to(shell, &mut program, &name, &dir)
+            .with_context(|| format!("write the completions for {shell} to {}", dir.display()))?;
     }
-    let place = folder.join("man");
-    fs::create_dir_all(&place).with_context(|| format!("create {}", place.display()))?;
+    let dir = folder.join("man");
+    fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
     let mut program = program.disable_help_subcommand(true);
     program.build();
-    describe(&place, &program, section)
+    write_pages(&dir, &program, section)
 }
 
 /// Writes the man pages of a command and its visible subcommands.
-fn describe(folder: &Path, command: &Command, section: &str) -> Result<()> {
+fn write_pages(folder: &Path, command: &Command, section: &str) -> Result<()> {
     let page = Man::new(command.clone()).section(section).manual("mesh");
     let path = folder.join(page.get_filename());
     let write = || page.render(&mut File::create(&path)?);
     write().with_context(|| format!("write {}", path.display()))?;
     command
         .get_subcommands()
-        .filter(|below| !below.is_hide_set() && below.get_name() != "help")
-        .try_for_each(|below| describe(folder, below, section))
+        .filter(|subcommand| !subcommand.is_hide_set() && subcommand.get_name() != "help")
+        .try_for_each(|subcommand| write_pages(folder, subcommand, section))
 }
 
 /// Prints the completion script of `program` for one shell.

@@ -57,10 +57,10 @@ fn settings_file() -> Option<PathBuf> {
 }
 
 /// The `auths` entry of a registry, keyed by host or, by older clients, by URL (`https://HOST/v1/`).
-fn entry<'a>(kept: &'a Value, registry: &str) -> &'a Value {
+fn entry<'a>(auths: &'a Value, registry: &str) -> &'a Value {
     let host = types::registry_host(registry);
-    let alike = || kept.as_object()?.iter().find(|(address, _)| types::registry_host(address) == host);
-    match &kept[registry] {
+    let alike = || auths.as_object()?.iter().find(|(address, _)| types::registry_host(address) == host);
+    match &auths[registry] {
         Value::Null => alike().map_or(&Value::Null, |(_, entry)| entry),
         entry => entry,
     }
@@ -92,13 +92,13 @@ fn run_credential_helper(helper: &str, registry: &str) -> Result<Option<Value>> 
         let _ = stdin.write_all(registry.as_bytes());
     }
     let output = child.wait_with_output().with_context(|| format!("run {program}"))?;
-    let said = String::from_utf8_lossy(&output.stdout);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     if !output.status.success() {
         // The protocol's message for a registry without a login.
-        ensure!(said.contains("credentials not found"), "{program}: {}", said.trim());
+        ensure!(stdout.contains("credentials not found"), "{program}: {}", stdout.trim());
         return Ok(None);
     }
-    let answer: Value = serde_json::from_str(&said).with_context(|| format!("parse the output of {program}"))?;
+    let answer: Value = serde_json::from_str(&stdout).with_context(|| format!("parse the output of {program}"))?;
     let (Some(user), Some(secret)) = (answer["Username"].as_str(), answer["Secret"].as_str()) else { return Ok(None) };
     Ok(Some(match user {
         "<token>" => json!({ "identitytoken": secret }),
@@ -129,9 +129,9 @@ impl Digests {
         if container.image.contains('@') || container.image.is_empty() {
             return None;
         }
-        let asked = (container.image.clone(), auth.map(str::to_owned));
-        let is_known = self.0.contains_key(&asked);
-        let found = self.0.entry(asked).or_insert_with(|| distribution(client, &container.image, auth).ok());
+        let key = (container.image.clone(), auth.map(str::to_owned));
+        let is_known = self.0.contains_key(&key);
+        let found = self.0.entry(key).or_insert_with(|| distribution(client, &container.image, auth).ok());
         let Some(found) = found else { return (!is_known).then(|| container.image.clone()) };
         container.image = format!("{}@{}", container.image, found.descriptor.digest);
         if !found.platforms.is_empty() {

@@ -220,8 +220,8 @@ pub(super) struct Settings {
 
 impl Settings {
     fn put(&self, spec: &mut types::SwarmSpec) {
-        fn set<T: Copy>(place: &mut T, value: Option<T>) {
-            *place = value.unwrap_or(*place);
+        fn set<T: Copy>(field: &mut T, value: Option<T>) {
+            *field = value.unwrap_or(*field);
         }
         set(&mut spec.encryption_config.auto_lock_managers, self.autolock);
         set(&mut spec.ca_config.node_cert_expiry, self.cert_expiry);
@@ -243,7 +243,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
             line("Node left the swarm.")
         }
         Command::Update(settings) => self::update(client, &settings),
-        Command::Ca(asked) => ca(client, &asked),
+        Command::Ca(args) => ca(client, &args),
         Command::Unlock => unlock(client),
         Command::Backup { file } => backup(client, &file),
         Command::Restore(restore) => self::restore(client, &restore),
@@ -308,7 +308,7 @@ fn join_token(client: &Client, role: Role, rotate: bool, quiet: bool, output: Ou
         }
     }
     if output == Output::Json {
-        let (token, address) = invitation(client, role)?;
+        let (token, address) = token_and_address(client, role)?;
         return json(&serde_json::json!({ "JoinToken": token, "RemoteAddrs": [address] }));
     }
     if quiet {
@@ -327,7 +327,7 @@ fn token(client: &Client, role: Role) -> Result<String> {
 }
 
 /// The join token and the address of the connected manager.
-fn invitation(client: &Client, role: Role) -> Result<(String, String)> {
+fn token_and_address(client: &Client, role: Role) -> Result<(String, String)> {
     let token = token(client, role)?;
     let info: types::SystemInfo = client.get("/info")?;
     let node: types::Node = client.get(&format!("/nodes/{}", info.swarm.node_id))?;
@@ -335,7 +335,7 @@ fn invitation(client: &Client, role: Role) -> Result<(String, String)> {
 }
 
 fn how_to_join(client: &Client, role: Role) -> Result<()> {
-    let (token, address) = invitation(client, role)?;
+    let (token, address) = token_and_address(client, role)?;
     lines([
         format!("To add a {} to this swarm, run the following command:", role.name()),
         String::new(),
@@ -346,11 +346,11 @@ fn how_to_join(client: &Client, role: Role) -> Result<()> {
 
 /// Adds the docker CLI's `--advertise-addr` hint to address selection errors.
 fn with_hint(error: anyhow::Error) -> anyhow::Error {
-    let said = format!("{error:#}");
+    let message = format!("{error:#}");
     let is_of_addresses = ["could not choose an IP address", "could not find the system's IP address"]
         .iter()
-        .any(|words| said.contains(words));
-    if is_of_addresses { anyhow::anyhow!("{said} - specify one with --advertise-addr") } else { error }
+        .any(|words| message.contains(words));
+    if is_of_addresses { anyhow::anyhow!("{message} - specify one with --advertise-addr") } else { error }
 }
 
 /// Reads the swarm's settings, changes them, and writes them back.
@@ -370,39 +370,39 @@ fn update(client: &Client, settings: &Settings) -> Result<()> {
     Ok(())
 }
 
-fn ca(client: &Client, asked: &Ca) -> Result<()> {
+fn ca(client: &Client, args: &Ca) -> Result<()> {
     let root = || {
         let swarm: types::Swarm = client.get("/swarm")?;
-        match asked.output {
+        match args.output {
             Output::Table => line(swarm.tls_info.trust_root.trim_end()),
             Output::Json => json(&swarm.tls_info),
         }
     };
-    if !asked.rotate {
-        if !asked.wanted.is_nothing() || asked.detach || asked.quiet {
+    if !args.rotate {
+        if !args.wanted.is_nothing() || args.detach || args.quiet {
             bail!("--cert-expiry, --ca-cert, --ca-key, --detach and --quiet require --rotate");
         }
         return root();
     }
     let mut swarm: types::Swarm = client.get("/swarm")?;
-    asked.wanted.put(&mut swarm.spec.ca_config)?;
+    args.wanted.put(&mut swarm.spec.ca_config)?;
     client.post_empty(&format!("/swarm/update?version={}", swarm.version.index), &swarm.spec)?;
-    if asked.detach {
+    if args.detach {
         return Ok(());
     }
-    let tells = !asked.quiet && asked.output == Output::Table;
-    let mut said = String::new();
+    let shows_progress = !args.quiet && args.output == Output::Table;
+    let mut message = String::new();
     loop {
         let swarm: types::Swarm = client.get("/swarm")?;
         let nodes: Vec<types::Node> = client.get("/nodes")?;
         let (progress, is_done) = progress(&swarm, &nodes);
-        if tells && progress != said {
+        if shows_progress && progress != message {
             line(&progress)?;
         }
         if is_done {
             break;
         }
-        said = progress;
+        message = progress;
         std::thread::sleep(std::time::Duration::from_millis(200));
     }
     root()
@@ -417,12 +417,12 @@ fn progress(swarm: &types::Swarm, nodes: &[types::Node]) -> (String, bool) {
         tls.cert_issuer_public_key == wanted.cert_issuer_public_key
             && tls.cert_issuer_subject == wanted.cert_issuer_subject
     });
-    let turns = !swarm.root_rotation_in_progress && certificates == nodes.len();
-    let roots = if turns { count(&|tls| tls.trust_root == wanted.trust_root) } else { 0 };
+    let is_reissued = !swarm.root_rotation_in_progress && certificates == nodes.len();
+    let roots = if is_reissued { count(&|tls| tls.trust_root == wanted.trust_root) } else { 0 };
     let all = nodes.len();
     let text =
         format!("  rotated TLS certificates: {certificates}/{all} nodes, rotated CA certificates: {roots}/{all} nodes");
-    (text, turns && roots == all)
+    (text, is_reissued && roots == all)
 }
 
 fn unlock(client: &Client) -> Result<()> {
@@ -463,13 +463,13 @@ fn backup(client: &Client, path: &Path) -> Result<()> {
 fn restore(client: &Client, restore: &Restore) -> Result<()> {
     let backup = std::fs::read(&restore.file).with_context(|| format!("read {}", restore.file.display()))?;
     let key = if restore.unlock { vec![("Mesh-Unlock-Key", prompt_key()?)] } else { Vec::new() };
-    let place = format!(
+    let path = format!(
         "/swarm/restore?advertiseAddr={}&listenAddr={}&dataPathAddr={}",
         escape(&restore.at.advertise_addr),
         escape(&restore.at.listen_addr),
         escape(&restore.at.data_path_addr)
     );
-    let node: String = client.post_bytes(&place, backup, &key)?;
+    let node: String = client.post_bytes(&path, backup, &key)?;
     line(format!("Swarm restored: current node ({node}) is now its only manager."))
 }
 

@@ -103,14 +103,14 @@ pub(super) fn run(client: impl Fn() -> Result<Client>, args: &Args) -> Result<()
         missing: Vec::new(),
     };
     for (name, path) in API_REQUESTS {
-        dump.add(name, client().and_then(|client| client.get_raw(path)).map(|answer| plain(&answer)))?;
+        dump.add(name, client().and_then(|client| client.get_raw(path)).map(|output| redacted(&output)))?;
     }
     let this = std::env::current_exe().context("locate the meshctl executable")?;
     for (name, words) in DATAPATH_COMMANDS {
-        dump.add(name, answer(Command::new("timeout").arg(COMMAND_TIMEOUT_SECONDS).arg(&this).args(words)))?;
+        dump.add(name, output(Command::new("timeout").arg(COMMAND_TIMEOUT_SECONDS).arg(&this).args(words)))?;
     }
     for (name, words) in HOST_COMMANDS {
-        dump.add(name, answer(Command::new("timeout").arg(COMMAND_TIMEOUT_SECONDS).args(words)))?;
+        dump.add(name, output(Command::new("timeout").arg(COMMAND_TIMEOUT_SECONDS).args(words)))?;
     }
     let missing = dump.end().with_context(|| format!("write {}", file.display()))?;
     if !missing.is_empty() {
@@ -130,17 +130,17 @@ struct Dump<W: Write> {
 }
 
 impl<W: Write> Dump<W> {
-    fn add(&mut self, name: &'static str, answer: Result<Vec<u8>>) -> Result<()> {
-        let answer = answer.unwrap_or_else(|error| {
+    fn add(&mut self, name: &'static str, output: Result<Vec<u8>>) -> Result<()> {
+        let output = output.unwrap_or_else(|error| {
             self.missing.push(name);
             format!("{error:#}\n").into_bytes()
         });
         let mut header = tar::Header::new_gnu();
-        header.set_size(answer.len() as u64);
+        header.set_size(output.len() as u64);
         header.set_mode(0o600);
         header.set_mtime(self.time);
         let path = format!("{}/{name}.txt", self.folder);
-        self.archive.append_data(&mut header, path, &*answer).context("write the archive")
+        self.archive.append_data(&mut header, path, &*output).context("write the archive")
     }
 
     fn end(self) -> Result<Vec<&'static str>> {
@@ -150,40 +150,40 @@ impl<W: Write> Dump<W> {
 }
 
 /// Runs a command and returns its combined stdout and stderr.
-fn answer(command: &mut Command) -> Result<Vec<u8>> {
-    let (said, writer) = std::io::pipe().context("create a pipe")?;
+fn output(command: &mut Command) -> Result<Vec<u8>> {
+    let (reader, writer) = std::io::pipe().context("create a pipe")?;
     command.stdin(Stdio::null()).stdout(writer.try_clone().context("duplicate the pipe")?).stderr(writer);
     let words: Vec<_> = command.get_args().skip(1).map(|word| word.to_string_lossy()).collect();
     let what = words.join(" ");
     let mut child = command.spawn().with_context(|| format!("start {what}"))?;
     // Close this process's write ends, or the pipe never reaches EOF.
     command.stdout(Stdio::null()).stderr(Stdio::null());
-    let mut answer = Vec::new();
-    said.take(MAX_RESPONSE_BYTES).read_to_end(&mut answer).with_context(|| format!("read the output of {what}"))?;
+    let mut output = Vec::new();
+    reader.take(MAX_RESPONSE_BYTES).read_to_end(&mut output).with_context(|| format!("read the output of {what}"))?;
     let end = child.wait().with_context(|| format!("wait for {what}"))?;
     // A command whose output is truncated fails on the closed pipe.
-    let is_cut = answer.len() as u64 == MAX_RESPONSE_BYTES;
-    anyhow::ensure!(end.success() || is_cut, "{what}: {end}: {}", String::from_utf8_lossy(&answer).trim_end());
-    Ok(answer)
+    let is_cut = output.len() as u64 == MAX_RESPONSE_BYTES;
+    anyhow::ensure!(end.success() || is_cut, "{what}: {end}: {}", String::from_utf8_lossy(&output).trim_end());
+    Ok(output)
 }
 
 /// Redacts a JSON response. Other content is returned unchanged.
-fn plain(answer: &[u8]) -> Vec<u8> {
-    let Ok(mut value) = serde_json::from_slice::<Value>(answer) else { return answer.to_vec() };
-    clear(&mut value);
+fn redacted(output: &[u8]) -> Vec<u8> {
+    let Ok(mut value) = serde_json::from_slice::<Value>(output) else { return output.to_vec() };
+    redact_fields(&mut value);
     format!("{value:#}\n").into_bytes()
 }
 
-fn clear(value: &mut Value) {
+fn redact_fields(value: &mut Value) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(clear),
+        Value::Array(items) => items.iter_mut().for_each(redact_fields),
         Value::Object(members) => {
             for (name, member) in members {
                 let small = name.to_lowercase();
                 if USER_FIELDS.contains(&name.as_str()) || SECRET.iter().any(|secret| small.contains(secret)) {
                     redact(member, name == "Env");
                 } else {
-                    clear(member);
+                    redact_fields(member);
                 }
             }
         }
@@ -230,21 +230,21 @@ mod tests {
             "SigningCAKey": "SECRET",
             "RegistryAuth": {"a": ["SECRET"]},
         });
-        let text = String::from_utf8(plain(service.to_string().as_bytes())).unwrap();
+        let text = String::from_utf8(redacted(service.to_string().as_bytes())).unwrap();
         assert!(!text.contains("SECRET"), "{text}");
         for stays in
             ["\"web\"", "maglev", "nginx:1", "PASSWORD=…", "\"data\"", "\"Retries\": 3", "\"PublishedPort\": 80"]
         {
             assert!(text.contains(stays), "{stays}: {text}");
         }
-        assert_eq!(plain(b"mesh_nodes 3\n"), b"mesh_nodes 3\n");
+        assert_eq!(redacted(b"mesh_nodes 3\n"), b"mesh_nodes 3\n");
     }
 
     #[test]
     fn a_program_is_answered_for_or_says_why_not() {
-        assert_eq!(answer(Command::new("timeout").args(["9", "echo", "yes"])).unwrap(), b"yes\n");
-        let error = answer(Command::new("timeout").args(["9", "cat", "/nosuch"])).unwrap_err();
+        assert_eq!(output(Command::new("timeout").args(["9", "echo", "yes"])).unwrap(), b"yes\n");
+        let error = output(Command::new("timeout").args(["9", "cat", "/nosuch"])).unwrap_err();
         assert!(error.to_string().contains("No such file"), "{error}");
-        assert!(answer(Command::new("timeout").args(["9", "no-such-program"])).is_err());
+        assert!(output(Command::new("timeout").args(["9", "no-such-program"])).is_err());
     }
 }

@@ -42,9 +42,9 @@ pub(super) fn print(client: &Client, mut tasks: Vec<types::Task>, style: &PsStyl
     let mut names = Names { client, services: BTreeMap::new(), nodes: BTreeMap::new(), raw: style.no_resolve };
     let mut keyed: Vec<_> = tasks.drain(..).map(|task| (names.task(&task), task)).collect();
     keyed.sort_by(|(a, one), (b, other)| {
-        let place = |task: &types::Task| (task.slot, if task.slot == 0 { task.node_id.clone() } else { String::new() });
+        let slot = |task: &types::Task| (task.slot, if task.slot == 0 { task.node_id.clone() } else { String::new() });
         let service = |name: &str| name.rsplit_once('.').map_or(name, |(service, _)| service).to_owned();
-        (service(a), place(one)).cmp(&(service(b), place(other))).then_with(|| other.created_at.cmp(&one.created_at))
+        (service(a), slot(one)).cmp(&(service(b), slot(other))).then_with(|| other.created_at.cmp(&one.created_at))
     });
     if style.quiet {
         let id = |task: &types::Task| if style.no_trunc { task.id.clone() } else { short(&task.id) };
@@ -54,9 +54,9 @@ pub(super) fn print(client: &Client, mut tasks: Vec<types::Task>, style: &PsStyl
     let mut before = String::new();
     let now = Timestamp::now();
     for (name, task) in keyed {
-        let shown = if name == before { format!(" \\_ {name}") } else { name.clone() };
+        let label = if name == before { format!(" \\_ {name}") } else { name.clone() };
         before = name;
-        list.push(row(&task, shown, names.node(&task.node_id), style.no_trunc, now));
+        list.push(row(&task, label, names.node(&task.node_id), style.no_trunc, now));
     }
     list.print()
 }

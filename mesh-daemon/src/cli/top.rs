@@ -193,16 +193,16 @@ fn table(rows: &[Row]) -> Listing {
             total.bytes.to_string(),
         ]);
         for (node, at) in &row.nodes {
-            let shown = |number: fn(Rate) -> u64| at.rate.map_or("-".to_owned(), |rate| number(rate).to_string());
+            let cell = |number: fn(Rate) -> u64| at.rate.map_or("-".to_owned(), |rate| number(rate).to_string());
             list.push([
                 String::new(),
                 String::new(),
                 String::new(),
                 node.clone(),
                 at.tasks.to_string(),
-                shown(|rate| rate.flows),
-                shown(|rate| rate.packets),
-                shown(|rate| rate.bytes),
+                cell(|rate| rate.flows),
+                cell(|rate| rate.packets),
+                cell(|rate| rate.bytes),
             ]);
         }
     }

@@ -78,7 +78,7 @@ pub fn upstreams(path: &str) -> Result<Vec<SocketAddr>, UpstreamError> {
 pub struct Forwarder {
     servers: Vec<SocketAddr>,
     timeout: Duration,
-    under_way: Semaphore,
+    in_flight: Semaphore,
 }
 
 impl Forwarder {
@@ -89,20 +89,20 @@ impl Forwarder {
 
     pub(super) fn with_timeout(mut servers: Vec<SocketAddr>, timeout: Duration) -> Self {
         servers.truncate(MAX_SERVERS);
-        Self { servers, timeout, under_way: Semaphore::new(MAX_IN_FLIGHT) }
+        Self { servers, timeout, in_flight: Semaphore::new(MAX_IN_FLIGHT) }
     }
 
-    pub(super) async fn query(&self, question: &[u8], transport: Transport) -> Result<Vec<u8>, ForwardError> {
-        let _room = self.under_way.try_acquire().map_err(|_| ForwardError::Busy)?;
+    pub(super) async fn query(&self, query: &[u8], transport: Transport) -> Result<Vec<u8>, ForwardError> {
+        let _permit = self.in_flight.try_acquire().map_err(|_| ForwardError::Busy)?;
         let mut last = ForwardError::NoServer;
         for server in &self.servers {
-            let asked = async {
+            let exchange = async {
                 match transport {
-                    Transport::Udp => by_udp(*server, question).await,
-                    Transport::Tcp => by_tcp(*server, question).await,
+                    Transport::Udp => by_udp(*server, query).await,
+                    Transport::Tcp => by_tcp(*server, query).await,
                 }
             };
-            match timeout(self.timeout, asked).await {
+            match timeout(self.timeout, exchange).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(error)) => last = ForwardError::Unanswered { server: *server, why: error.to_string() },
                 Err(_) => last = ForwardError::Unanswered { server: *server, why: "timed out".to_owned() },
@@ -113,41 +113,41 @@ impl Forwarder {
 }
 
 /// Sends each query from a new ephemeral port, to reject stray and off-path spoofed responses (RFC 5452 section 9.2).
-async fn by_udp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+async fn by_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let any = match server.ip() {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
     };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
     socket.connect(server).await?;
-    socket.send(question).await?;
+    socket.send(query).await?;
     let mut answer = vec![0; DATAGRAM];
     loop {
         let length = socket.recv(&mut answer).await?;
-        if is_answer(question, &answer[..length]) {
+        if is_answer(query, &answer[..length]) {
             answer.truncate(length);
             return Ok(answer);
         }
     }
 }
 
-async fn by_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> {
+async fn by_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
-    let length = u16::try_from(question.len()).map_err(io::Error::other)?;
+    let length = u16::try_from(query.len()).map_err(io::Error::other)?;
     let mut message = length.to_be_bytes().to_vec();
-    message.extend(question);
+    message.extend(query);
     stream.write_all(&message).await?;
     let length = stream.read_u16().await?;
     let mut answer = vec![0; usize::from(length)];
     stream.read_exact(&mut answer).await?;
-    if !is_answer(question, &answer) {
+    if !is_answer(query, &answer) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "response does not match the query"));
     }
     Ok(answer)
 }
 
-fn is_answer(question: &[u8], answer: &[u8]) -> bool {
+fn is_answer(query: &[u8], answer: &[u8]) -> bool {
     const HEADER: usize = 12;
     const QR_BIT: u8 = 0x80;
-    answer.len() >= HEADER && answer[..ID] == question[..ID] && answer[2] & QR_BIT != 0
+    answer.len() >= HEADER && answer[..ID] == query[..ID] && answer[2] & QR_BIT != 0
 }

@@ -71,7 +71,7 @@ struct AtomicCounters {
 pub struct Resolver {
     zone: Arc<Zone>,
     forwarder: Forwarder,
-    chance: Mutex<StdRng>,
+    rng: Mutex<StdRng>,
     counters: AtomicCounters,
 }
 
@@ -90,13 +90,13 @@ pub(super) enum Reply {
 enum Verdict {
     Records(Vec<Record>),
     NoSuchName,
-    NotOurs,
+    External,
 }
 
 impl Resolver {
-    /// Creates a resolver. `chance` shuffles task addresses for DNS round robin.
-    pub fn new(zone: Arc<Zone>, forwarder: Forwarder, chance: StdRng) -> Self {
-        Self { zone, forwarder, chance: Mutex::new(chance), counters: AtomicCounters::default() }
+    /// Creates a resolver. `rng` shuffles task addresses for DNS round robin.
+    pub fn new(zone: Arc<Zone>, forwarder: Forwarder, rng: StdRng) -> Self {
+        Self { zone, forwarder, rng: Mutex::new(rng), counters: AtomicCounters::default() }
     }
 
     /// Returns the query counts.
@@ -113,26 +113,28 @@ impl Resolver {
 
     /// Resolves a message against the networks of `view`.
     pub(super) fn reply(&self, message: &[u8], view: &View, transport: Transport) -> Reply {
-        let Ok(asked) = Message::from_vec(message) else {
+        let Ok(request) = Message::from_vec(message) else {
             add(&self.counters.malformed);
             return format_error(message).map_or(Reply::Nothing, Reply::Now);
         };
-        if asked.metadata.message_type != MessageType::Query {
+        if request.metadata.message_type != MessageType::Query {
             add(&self.counters.malformed);
             return Reply::Nothing; // replying to a response could start a loop
         }
-        let code = match (asked.metadata.op_code, asked.queries.as_slice()) {
-            (OpCode::Query, [_]) if asked.edns.as_ref().is_some_and(|edns| edns.version() > 0) => ResponseCode::BADVERS,
+        let code = match (request.metadata.op_code, request.queries.as_slice()) {
+            (OpCode::Query, [_]) if request.edns.as_ref().is_some_and(|edns| edns.version() > 0) => {
+                ResponseCode::BADVERS
+            }
             (OpCode::Query, [query]) => match self.lookup(query, view) {
                 Verdict::Records(records) => {
                     add(&self.counters.answered);
-                    return encode(&asked, ResponseCode::NoError, records, transport);
+                    return encode(&request, ResponseCode::NoError, records, transport);
                 }
                 Verdict::NoSuchName => {
                     add(&self.counters.answered);
                     ResponseCode::NXDomain
                 }
-                Verdict::NotOurs => return Reply::Forward,
+                Verdict::External => return Reply::Forward,
             },
             (OpCode::Query, _) => {
                 add(&self.counters.malformed);
@@ -140,7 +142,7 @@ impl Resolver {
             }
             _ => ResponseCode::NotImp,
         };
-        encode(&asked, code, Vec::new(), transport)
+        encode(&request, code, Vec::new(), transport)
     }
 
     /// Forwards a query upstream. Returns SERVFAIL if that fails.
@@ -166,7 +168,7 @@ impl Resolver {
 
     fn lookup(&self, query: &Query, view: &View) -> Verdict {
         if query.query_class != DNSClass::IN {
-            return Verdict::NotOurs;
+            return Verdict::External;
         }
         let networks = view.networks.load();
         let reversed = query.name.parse_arpa_name().ok();
@@ -178,15 +180,15 @@ impl Resolver {
         // RFC 6761 section 6.3: a resolver answers for localhost itself.
         let localhost =
             || (name == "localhost").then(|| LookupResult { kind: Kind::Vip, addresses: LOCALHOST.to_vec() });
-        let is_asked = |address: &IpAddr| match query.query_type {
+        let is_queried = |address: &IpAddr| match query.query_type {
             RecordType::A => address.is_ipv4(),
             RecordType::AAAA => address.is_ipv6(),
             _ => true,
         };
-        match self.zone.find(&networks, name, is_asked).or_else(localhost) {
+        match self.zone.find(&networks, name, is_queried).or_else(localhost) {
             Some(found) => Verdict::Records(self.records(query, found)),
             None if is_single(name) || self.zone.is_authoritative(&networks, name) => Verdict::NoSuchName,
-            None => Verdict::NotOurs,
+            None => Verdict::External,
         }
     }
 
@@ -198,7 +200,7 @@ impl Resolver {
             }
             Some(_) => Verdict::Records(Vec::new()),
             None if self.zone.has_address(networks, address) => Verdict::NoSuchName,
-            None => Verdict::NotOurs,
+            None => Verdict::External,
         }
     }
 
@@ -210,7 +212,7 @@ impl Resolver {
             Kind::Task => (TASK_TTL, found.addresses),
         };
         if found.kind == Kind::Task && addresses.len() > 1 {
-            addresses.shuffle(&mut *self.chance.lock().unwrap_or_else(PoisonError::into_inner));
+            addresses.shuffle(&mut *self.rng.lock().unwrap_or_else(PoisonError::into_inner));
         }
         let record = |address| {
             let data = match (address, query.query_type) {
@@ -236,21 +238,21 @@ fn is_single(name: &str) -> bool {
     !service.is_empty() && !service.contains('.')
 }
 
-fn encode(asked: &Message, code: ResponseCode, records: Vec<Record>, transport: Transport) -> Reply {
-    let mut answer = Message::response(asked.metadata.id, asked.metadata.op_code);
-    answer.metadata.recursion_desired = asked.metadata.recursion_desired;
+fn encode(request: &Message, code: ResponseCode, records: Vec<Record>, transport: Transport) -> Reply {
+    let mut answer = Message::response(request.metadata.id, request.metadata.op_code);
+    answer.metadata.recursion_desired = request.metadata.recursion_desired;
     answer.metadata.recursion_available = true;
     answer.metadata.authoritative = matches!(code, ResponseCode::NoError | ResponseCode::NXDomain);
     answer.metadata.response_code = code;
-    answer.add_queries(asked.queries.iter().cloned());
+    answer.add_queries(request.queries.iter().cloned());
     answer.add_answers(records);
-    if asked.edns.is_some() {
+    if request.edns.is_some() {
         let mut edns = Edns::new();
         edns.set_max_payload(MAX_UDP_BYTES).set_version(0).set_rcode_high(code.high());
         answer.set_edns(edns);
     }
     let limit = match transport {
-        Transport::Udp => asked.max_payload().clamp(DEFAULT_UDP_BYTES, MAX_UDP_BYTES),
+        Transport::Udp => request.max_payload().clamp(DEFAULT_UDP_BYTES, MAX_UDP_BYTES),
         Transport::Tcp => u16::MAX,
     };
     fit(answer, usize::from(limit)).map_or(Reply::Nothing, Reply::Now)
@@ -276,10 +278,10 @@ fn format_error(message: &[u8]) -> Option<Vec<u8>> {
 
 /// Builds a SERVFAIL response.
 fn failure(message: &[u8]) -> Option<Vec<u8>> {
-    let Ok(asked) = Message::from_vec(message) else {
+    let Ok(request) = Message::from_vec(message) else {
         return header_only(message, ResponseCode::ServFail);
     };
-    match encode(&asked, ResponseCode::ServFail, Vec::new(), Transport::Udp) {
+    match encode(&request, ResponseCode::ServFail, Vec::new(), Transport::Udp) {
         Reply::Now(answer) => Some(answer),
         Reply::Forward | Reply::Nothing => None,
     }

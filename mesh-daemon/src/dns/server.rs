@@ -66,14 +66,14 @@ pub async fn serve(
     let task = Task { resolver, view };
     let mut work = JoinSet::new();
     loop {
-        let room = work.len() < MAX_IN_FLIGHT;
+        let has_capacity = work.len() < MAX_IN_FLIGHT;
         tokio::select! {
             () = stop.cancelled() => break,
             readable = socket.readable() => {
                 readable.map_err(udp)?;
                 task.read(&socket, &mut work).map_err(udp)?;
             }
-            accepted = listener.accept(), if room => task.accept(accepted, &mut work),
+            accepted = listener.accept(), if has_capacity => task.accept(accepted, &mut work),
             Some(_) = work.join_next() => {}
         }
     }
@@ -97,20 +97,20 @@ impl Task {
             Err(error) if is_transient(&error) => return Ok(()),
             Err(error) => return Err(error),
         };
-        let question = &buffer[..length];
-        match self.resolver.reply(question, &self.view, Transport::Udp) {
+        let query = &buffer[..length];
+        match self.resolver.reply(query, &self.view, Transport::Udp) {
             Reply::Now(answer) => send(socket, &answer, from),
             Reply::Nothing => {}
             Reply::Forward if work.len() < MAX_IN_FLIGHT => {
-                let (task, socket, question) = (self.clone(), Arc::clone(socket), question.to_vec());
+                let (task, socket, query) = (self.clone(), Arc::clone(socket), query.to_vec());
                 work.spawn(async move {
-                    if let Some(answer) = task.resolver.forward(&question, Transport::Udp).await {
+                    if let Some(answer) = task.resolver.forward(&query, Transport::Udp).await {
                         send(&socket, &answer, from);
                     }
                 });
             }
             Reply::Forward => {
-                if let Some(answer) = self.resolver.refuse(question) {
+                if let Some(answer) = self.resolver.refuse(query) {
                     send(socket, &answer, from);
                 }
             }
@@ -137,11 +137,11 @@ impl Task {
 
     async fn serve_tcp(&self, mut stream: TcpStream) -> io::Result<()> {
         loop {
-            let question = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
-            let answer = match self.resolver.reply(&question, &self.view, Transport::Tcp) {
+            let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
+            let answer = match self.resolver.reply(&query, &self.view, Transport::Tcp) {
                 Reply::Now(answer) => Some(answer),
                 Reply::Nothing => None,
-                Reply::Forward => self.resolver.forward(&question, Transport::Tcp).await,
+                Reply::Forward => self.resolver.forward(&query, Transport::Tcp).await,
             };
             let Some(answer) = answer else {
                 return Ok(()); // not a DNS query: close the connection

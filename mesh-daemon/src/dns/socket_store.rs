@@ -117,8 +117,8 @@ impl SocketStore {
     }
 
     /// Closes the inherited sockets of tasks that no longer exist.
-    pub fn retain(&self, is_there: impl Fn(u128) -> bool) {
-        self.inner().before.retain(|task, _| is_there(*task));
+    pub fn retain(&self, exists: impl Fn(u128) -> bool) {
+        self.inner().before.retain(|task, _| exists(*task));
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {

@@ -226,7 +226,7 @@ impl Zone {
         &self,
         view: &[NetworkKey],
         name: &str,
-        is_asked: impl Fn(&IpAddr) -> bool,
+        is_queried: impl Fn(&IpAddr) -> bool,
     ) -> Option<LookupResult> {
         let networks = self.read();
         let seen = || view.iter().filter_map(|key| networks.get(key));
@@ -234,11 +234,11 @@ impl Zone {
         let qualified = seen().filter_map(|network| network.entries(network.unqualified(name)?));
         let known: Vec<_> = plain.chain(qualified).collect();
         let first = *known.first()?;
-        let is_its = |entries: &&&[DnsEntry]| {
+        let has_family = |entries: &&&[DnsEntry]| {
             let is_same = entries.iter().all(|entry| first.iter().any(|other| other.owner == entry.owner));
-            is_same && entries.iter().flat_map(|entry| &entry.addresses).any(&is_asked)
+            is_same && entries.iter().flat_map(|entry| &entry.addresses).any(&is_queried)
         };
-        Some(LookupResult::of(known.iter().find(is_its).copied().unwrap_or(first)))
+        Some(LookupResult::of(known.iter().find(has_family).copied().unwrap_or(first)))
     }
 
     /// Whether a name is in the domain of one of these networks, and so must not be forwarded.

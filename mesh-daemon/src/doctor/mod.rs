@@ -154,8 +154,8 @@ fn jit(value: Option<&str>) -> Finding {
 }
 
 fn overlay(filesystems: &str) -> Finding {
-    let there = filesystems.lines().any(|line| line.split_whitespace().last() == Some("overlay"));
-    if there {
+    let is_supported = filesystems.lines().any(|line| line.split_whitespace().last() == Some("overlay"));
+    if is_supported {
         return Finding::ok("overlayfs", "available");
     }
     Finding::broken(
@@ -174,8 +174,8 @@ fn runtime() -> Finding {
     };
     match Command::new(&program).arg("--version").output() {
         Ok(output) if output.status.success() => {
-            let said = String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default().to_owned();
-            Finding::ok("runtime", format!("{} ({said})", program.display()))
+            let version = String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default().to_owned();
+            Finding::ok("runtime", format!("{} ({version})", program.display()))
         }
         Ok(output) => Finding::broken(
             "runtime",

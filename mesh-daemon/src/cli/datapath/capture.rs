@@ -84,15 +84,15 @@ fn write(
 ) -> io::Result<()> {
     let event = &report.event;
     let arrives = event.verdict == verdict::ARRIVED;
-    let way = if arrives { "in" } else { "out" };
-    let place = format!("{interface} {} {way}", program(event.hook));
+    let direction = if arrives { "in" } else { "out" };
+    let point = format!("{interface} {} {direction}", program(event.hook));
     let comment = match (report.reason(), event.to) {
         (Some(reason), _) => format!("dropped: {}", reason.name()),
         (None, 0) => verdict_text(event.verdict).to_owned(),
         (None, to) => format!("{} to {}", verdict_text(event.verdict), interface_name(to)),
     };
     let time = u64::try_from(clock.time_of(event.time).as_nanosecond()).unwrap_or(0);
-    file.write(&Record { place: &place, time, bytes: &report.bytes, len: event.len, comment: &comment })
+    file.write(&Record { point: &point, time, bytes: &report.bytes, len: event.len, comment: &comment })
 }
 
 #[expect(clippy::print_stderr, reason = "standard output may be the file")]

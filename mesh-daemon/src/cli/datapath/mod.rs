@@ -82,8 +82,12 @@ struct Bounds {
 /// At this interval a per-CPU buffer of 4 MiB keeps up with 80 MB/s.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Passes event batches to `see` until it returns false, `seconds` elapse, or SIGINT or SIGTERM arrives.
-fn follow(reader: &mut EventReader, seconds: Option<u64>, mut see: impl FnMut(Batch) -> Result<bool>) -> Result<()> {
+/// Passes event batches to `on_batch` until it returns false, `seconds` elapse, or SIGINT or SIGTERM arrives.
+fn follow(
+    reader: &mut EventReader,
+    seconds: Option<u64>,
+    mut on_batch: impl FnMut(Batch) -> Result<bool>,
+) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("start the runtime")?;
     runtime.block_on(async {
         let end = async {
@@ -102,7 +106,7 @@ fn follow(reader: &mut EventReader, seconds: Option<u64>, mut see: impl FnMut(Ba
                 () = &mut end => true,
                 _ = ticks.tick() => false,
             };
-            if !see(reader.take())? || over {
+            if !on_batch(reader.take())? || over {
                 return Ok(());
             }
         }

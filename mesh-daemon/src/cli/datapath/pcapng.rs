@@ -7,14 +7,14 @@ use std::io::{self, Write};
 pub(super) struct Pcapng<W> {
     out: W,
     /// Capture points that have an Interface Description Block, indexed by interface ID.
-    places: Vec<String>,
+    points: Vec<String>,
     snap: u32,
 }
 
 /// A captured frame.
 pub(super) struct Record<'a> {
     /// Name of the capture point.
-    pub(super) place: &'a str,
+    pub(super) point: &'a str,
     /// Nanoseconds since 1970.
     pub(super) time: u64,
     /// The captured bytes.
@@ -44,13 +44,13 @@ impl<W: Write> Pcapng<W> {
         body.extend([1, 0, 0, 0]);
         body.extend(u64::MAX.to_le_bytes());
         block(&mut out, SECTION, body)?;
-        Ok(Self { out, places: Vec::new(), snap })
+        Ok(Self { out, points: Vec::new(), snap })
     }
 
     /// Adds a frame.
     pub(super) fn write(&mut self, record: &Record<'_>) -> io::Result<()> {
-        let place = self.interface_id(record.place)?;
-        let mut body = place.to_le_bytes().to_vec();
+        let point = self.interface_id(record.point)?;
+        let mut body = point.to_le_bytes().to_vec();
         body.extend(((record.time >> 32) as u32).to_le_bytes());
         body.extend((record.time as u32).to_le_bytes());
         body.extend((record.bytes.len() as u32).to_le_bytes());
@@ -68,7 +68,7 @@ impl<W: Write> Pcapng<W> {
     }
 
     fn interface_id(&mut self, name: &str) -> io::Result<u32> {
-        if let Some(known) = self.places.iter().position(|place| place == name) {
+        if let Some(known) = self.points.iter().position(|point| point == name) {
             return Ok(known as u32);
         }
         let mut body = ETHERNET.to_le_bytes().to_vec();
@@ -78,8 +78,8 @@ impl<W: Write> Pcapng<W> {
         option(&mut body, OPTION_RESOLUTION, &RESOLUTION);
         body.extend([0; 4]);
         block(&mut self.out, INTERFACE, body)?;
-        self.places.push(name.to_owned());
-        Ok(self.places.len() as u32 - 1)
+        self.points.push(name.to_owned());
+        Ok(self.points.len() as u32 - 1)
     }
 }
 

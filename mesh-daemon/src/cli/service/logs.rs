@@ -67,8 +67,8 @@ fn of_container(client: &Client, args: &Args, found: &types::ContainerDetails) -
         Output::Table => write(output, bytes),
         Output::Json => {
             let text = String::from_utf8_lossy(bytes);
-            let (time, said) = cut(&text);
-            document(output, time, found.name.trim_start_matches('/'), None, said)
+            let (time, message) = cut(&text);
+            document(output, time, found.name.trim_start_matches('/'), None, message)
         }
     })
 }
@@ -79,9 +79,9 @@ fn cut(text: &str) -> (&str, &str) {
 }
 
 /// Prints a log line as a JSON object.
-fn document(output: u8, time: &str, name: &str, node: Option<&str>, said: &str) -> Result<()> {
+fn document(output: u8, time: &str, name: &str, node: Option<&str>, message: &str) -> Result<()> {
     let stream = if output == 2 { "stderr" } else { "stdout" };
-    let text = said.trim_end_matches(['\r', '\n']);
+    let text = message.trim_end_matches(['\r', '\n']);
     let line = json!({ "time": time, "name": name, "node": node, "stream": stream, "text": text });
     write(1, format!("{line}\n").as_bytes())
 }
@@ -167,13 +167,13 @@ impl Printer<'_> {
         let text = String::from_utf8_lossy(bytes);
         let has_time = self.args.timestamps || self.args.output == Output::Json;
         let (time, rest) = if has_time { cut(&text) } else { ("", &*text) };
-        let (context, said) = cut(rest);
+        let (context, message) = cut(rest);
         let Writer { task, node } = self.writer(context);
         if self.args.output == Output::Json {
-            return document(output, time, &task, Some(&node), said);
+            return document(output, time, &task, Some(&node), message);
         }
         let time = if time.is_empty() { String::new() } else { format!("{time} ") };
-        write(output, format!("{time}{task}@{node}    | {said}").as_bytes())
+        write(output, format!("{time}{task}@{node}    | {message}").as_bytes())
     }
 
     fn writer(&mut self, context: &str) -> Writer {
@@ -190,12 +190,12 @@ impl Printer<'_> {
             self.client.get(&format!("/services/{}", field("com.docker.swarm.service.id"))).ok();
         let mode = service.as_ref().map(|service| service.spec.mode.clone()).unwrap_or_default();
         let name = service.map_or_else(|| "task".to_owned(), |service| service.spec.name);
-        let place = match found {
+        let slot_name = match found {
             Some(task) if mode.global.is_none() && mode.global_job.is_none() => format!("{name}.{}", task.slot),
             _ => format!("{name}.{node}"),
         };
         let id = if self.args.no_trunc { task } else { short(&task) };
-        let task = if self.args.no_task_ids { place } else { format!("{place}.{id}") };
+        let task = if self.args.no_task_ids { slot_name } else { format!("{slot_name}.{id}") };
         let node = match self.client.get::<types::Node>(&format!("/nodes/{node}")) {
             Ok(found) if !self.args.no_resolve => found.description.hostname,
             _ => node,

@@ -203,9 +203,9 @@ pub(super) fn scale(spec: &mut ServiceSpec, replicas: u64) -> Result<(), &'stati
     Ok(())
 }
 
-fn set<T: Clone>(place: &mut T, value: Option<&T>) {
+fn set<T: Clone>(field: &mut T, value: Option<&T>) {
     if let Some(value) = value {
-        place.clone_from(value);
+        field.clone_from(value);
     }
 }
 
@@ -388,8 +388,8 @@ struct UpdateFlags<'a> {
 
 impl UpdateFlags<'_> {
     /// Leaves the config unset if no flag changes it, so that the manager's defaults apply.
-    fn put(&self, place: &mut Option<UpdateConfig>) {
-        let before = place.clone();
+    fn put(&self, field: &mut Option<UpdateConfig>) {
+        let before = field.clone();
         let mut config = before.clone().unwrap_or_else(|| UpdateConfig {
             parallelism: 1,
             order: "stop-first".to_owned(),
@@ -402,7 +402,7 @@ impl UpdateFlags<'_> {
         set(&mut config.monitor, self.monitor.as_ref());
         set(&mut config.max_failure_ratio, self.ratio.map(Ratio).as_ref());
         set(&mut config.order, self.order);
-        *place = if config == untouched { before } else { Some(config) };
+        *field = if config == untouched { before } else { Some(config) };
     }
 }
 
@@ -525,7 +525,7 @@ fn config(client: &Client, text: &str) -> Result<ConfigReference> {
 
 #[test]
 fn ports_are_read_in_both_forms() {
-    let shown = |text: &str| {
+    let parsed = |text: &str| {
         let line = |port: &PortConfig| {
             format!("{}:{}/{} {}", port.published_port, port.target_port, port.protocol, port.publish_mode)
         };
@@ -538,9 +538,9 @@ fn ports_are_read_in_both_forms() {
         ("8000-8001:80-81", "8000:80/tcp ingress, 8001:81/tcp ingress"),
         ("published=8083,target=80,mode=host", "8083:80/tcp host"),
     ] {
-        assert_eq!(shown(text).unwrap(), expected);
+        assert_eq!(parsed(text).unwrap(), expected);
     }
     for text in ["", "x", "0:0", "99999:80", "127.0.0.1:80:80", "target=80,foo=1"] {
-        assert!(shown(text).is_err(), "{text}");
+        assert!(parsed(text).is_err(), "{text}");
     }
 }

@@ -114,9 +114,9 @@ fn count(client: &Client, service: &types::Service, tasks: &[types::Task]) -> Re
         Some(replicated) => replicated.replicas.unwrap_or(1),
         None => {
             let nodes: Vec<types::Node> = client.get("/nodes")?;
-            let there = |node: &&types::Node| node.status.state != "down";
-            let there: Vec<_> = nodes.iter().filter(there).map(|node| &node.id).collect();
-            tasks.iter().filter(|task| there.contains(&&task.node_id)).count() as u64
+            let live = |node: &&types::Node| node.status.state != "down";
+            let live: Vec<_> = nodes.iter().filter(live).map(|node| &node.id).collect();
+            tasks.iter().filter(|task| live.contains(&&task.node_id)).count() as u64
         }
     };
     Ok((running, wanted))
@@ -125,7 +125,7 @@ fn count(client: &Client, service: &types::Service, tasks: &[types::Task]) -> Re
 /// Progress output: bars on a terminal, plain lines otherwise, nothing with `--quiet`.
 enum Screen {
     Quiet,
-    Lines { overall: String, last: String, wrong: BTreeSet<String> },
+    Lines { overall: String, last: String, errors: BTreeSet<String> },
     Bars { all: MultiProgress, head: ProgressBar, slots: Vec<ProgressBar> },
 }
 
@@ -135,7 +135,7 @@ impl Screen {
             return Self::Quiet;
         }
         if !std::io::stdout().is_terminal() {
-            return Self::Lines { overall: String::new(), last: String::new(), wrong: BTreeSet::new() };
+            return Self::Lines { overall: String::new(), last: String::new(), errors: BTreeSet::new() };
         }
         let all = MultiProgress::with_draw_target(indicatif::ProgressDrawTarget::stdout());
         let head = all.add(ProgressBar::no_length().with_style(text_only()));
@@ -144,13 +144,13 @@ impl Screen {
 
     fn show(&mut self, overall: &str, tasks: &[types::Task], wanted: u64) -> Result<()> {
         let wanted = usize::try_from(wanted).unwrap_or(usize::MAX);
-        if let Self::Lines { overall: said, wrong, .. } = self {
-            if said != overall {
-                overall.clone_into(said);
+        if let Self::Lines { overall: printed, errors, .. } = self {
+            if printed != overall {
+                overall.clone_into(printed);
                 to_stdout(|out| Ok(writeln!(out, "{overall}")?))?;
             }
             for error in tasks.iter().map(|task| &task.status.err).filter(|error| !error.is_empty()) {
-                if wrong.len() < MAX_BARS && wrong.insert(error.clone()) {
+                if errors.len() < MAX_BARS && errors.insert(error.clone()) {
                     to_stdout(|out| Ok(writeln!(out, "{error}")?))?;
                 }
             }

@@ -79,8 +79,8 @@ impl UpdateRmOpts {
         spec.labels.retain(|key, _| !self.label_rm.contains(key));
         if let Some(endpoint) = &mut spec.endpoint_spec {
             for text in &self.publish_rm {
-                let meant = port_matcher(text)?;
-                endpoint.ports.retain(|port| !meant(port));
+                let matches = port_matcher(text)?;
+                endpoint.ports.retain(|port| !matches(port));
             }
         }
         self.remove_from_task(&mut spec.task_template);
@@ -126,21 +126,22 @@ impl UpdateRmOpts {
     /// Strips the removed names from an /etc/hosts line. Returns `None` if no name remains.
     fn without_hosts(&self, line: &str) -> Option<String> {
         let (address, names) = line.split_once(' ').unwrap_or((line, ""));
-        let goes = |name: &&str| self.host_rm.iter().any(|gone| gone == name || *gone == format!("{name}:{address}"));
-        let names: Vec<_> = names.split_whitespace().filter(|name| !goes(name)).collect();
+        let is_removed =
+            |name: &&str| self.host_rm.iter().any(|gone| gone == name || *gone == format!("{name}:{address}"));
+        let names: Vec<_> = names.split_whitespace().filter(|name| !is_removed(name)).collect();
         (!names.is_empty()).then(|| format!("{address} {}", names.join(" ")))
     }
 }
 
 /// Predicate for `--publish-rm`: a bare number matches the target port; otherwise all given fields must match.
 fn port_matcher(text: &str) -> Result<impl Fn(&PortConfig) -> bool + use<>> {
-    let (is_target, says_mode) = (text.parse::<u16>().is_ok(), text.contains("mode="));
+    let (is_target, has_mode) = (text.parse::<u16>().is_ok(), text.contains("mode="));
     let named = ports(text)?;
     Ok(move |port: &PortConfig| {
         named.iter().any(|named| {
             let is_same = named.protocol == port.protocol
                 && [0, port.published_port].contains(&named.published_port)
-                && (!says_mode || named.publish_mode == port.publish_mode);
+                && (!has_mode || named.publish_mode == port.publish_mode);
             named.target_port == port.target_port && (is_target || is_same)
         })
     })

@@ -65,29 +65,29 @@ fn to_anyhow(wrong: &ComposeError) -> anyhow::Error {
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let name = Namespace::new(&args.stack)?;
     let stack = super::read(&args.compose_file)?;
-    let wanted = desired_stack(&stack.tree, &name).map_err(|wrong| to_anyhow(&wrong))?;
+    let desired = desired_stack(&stack.tree, &name).map_err(|wrong| to_anyhow(&wrong))?;
     let label = name.filter();
     let query = filters(&[("label", &label)]);
-    let there: Vec<types::Service> = client.get(&format!("/services{query}"))?;
-    let mut ids = Ids::find(client, &wanted)?;
-    port_conflicts::check(client, &wanted.services, if args.prune { &there } else { &[] })?;
+    let existing: Vec<types::Service> = client.get(&format!("/services{query}"))?;
+    let mut ids = Ids::find(client, &desired)?;
+    port_conflicts::check(client, &desired.services, if args.prune { &existing } else { &[] })?;
 
     if args.prune {
-        prune(client, &wanted, &there)?;
+        prune(client, &desired, &existing)?;
     }
-    ids.make_networks(client, &wanted, &query)?;
-    ids.make_secrets(client, &wanted.secrets)?;
-    ids.make_configs(client, &wanted.configs)?;
-    let there: BTreeMap<_, _> = there.iter().map(|service| (service.spec.name.as_str(), service)).collect();
+    ids.make_networks(client, &desired, &query)?;
+    ids.make_secrets(client, &desired.secrets)?;
+    ids.make_configs(client, &desired.configs)?;
+    let existing: BTreeMap<_, _> = existing.iter().map(|service| (service.spec.name.as_str(), service)).collect();
     let mut digests = Digests::default();
     let begin = |mut spec: ServiceSpec| {
         ids.put(&mut spec)?;
-        match there.get(spec.name.as_str()) {
+        match existing.get(spec.name.as_str()) {
             Some(before) => update(client, args, &mut digests, before, spec),
             None => create(client, args, &mut digests, spec),
         }
     };
-    let changed = batch::in_parallel(wanted.services, begin, |change| change.make(client))?;
+    let changed = batch::in_parallel(desired.services, begin, |change| change.make(client))?;
     if !args.detach {
         for id in changed {
             progress::wait(client, &id, args.quiet)?;
@@ -109,9 +109,9 @@ pub(super) fn desired_stack<'a>(tree: &'a Node, name: &'a Namespace<'a>) -> Resu
     })
 }
 
-fn prune(client: &Client, wanted: &DesiredStack<'_>, there: &[types::Service]) -> Result<()> {
-    let keep: BTreeSet<_> = wanted.services.iter().map(|service| service.name.as_str()).collect();
-    for service in there.iter().filter(|service| !keep.contains(service.spec.name.as_str())) {
+fn prune(client: &Client, desired: &DesiredStack<'_>, existing: &[types::Service]) -> Result<()> {
+    let keep: BTreeSet<_> = desired.services.iter().map(|service| service.name.as_str()).collect();
+    for service in existing.iter().filter(|service| !keep.contains(service.spec.name.as_str())) {
         line(format!("Removing service {}", service.spec.name))?;
         client.delete(&format!("/services/{}", service.id))?;
     }
@@ -127,30 +127,30 @@ struct Ids {
 
 impl Ids {
     /// Looks up existing objects. Fails before any change if an external object is missing.
-    fn find(client: &Client, wanted: &DesiredStack<'_>) -> Result<Self> {
+    fn find(client: &Client, desired: &DesiredStack<'_>) -> Result<Self> {
         let mut networks = BTreeMap::new();
-        for (name, node) in &wanted.networks.external {
+        for (name, node) in &desired.networks.external {
             networks.insert(name.clone(), external(client, name, node)?);
         }
         let mut ids = Self { networks, secrets: BTreeMap::new(), configs: BTreeMap::new() };
-        let containers = || wanted.services.iter().filter_map(|service| service.task_template.container_spec.as_ref());
-        if containers().any(|container| !container.secrets.is_empty()) || !wanted.secrets.is_empty() {
+        let containers = || desired.services.iter().filter_map(|service| service.task_template.container_spec.as_ref());
+        if containers().any(|container| !container.secrets.is_empty()) || !desired.secrets.is_empty() {
             let all: Vec<types::Secret> = client.get("/secrets")?;
             ids.secrets = all.into_iter().map(|secret| (secret.spec.name.clone(), secret)).collect();
         }
-        if containers().any(|container| !container.configs.is_empty()) || !wanted.configs.is_empty() {
+        if containers().any(|container| !container.configs.is_empty()) || !desired.configs.is_empty() {
             let all: Vec<types::Config> = client.get("/configs")?;
             ids.configs = all.into_iter().map(|config| (config.spec.name.clone(), config)).collect();
         }
         for container in containers() {
             for secret in &container.secrets {
-                let is_own = wanted.secrets.iter().any(|own| own.name == secret.secret_name);
+                let is_own = desired.secrets.iter().any(|own| own.name == secret.secret_name);
                 if !is_own && !ids.secrets.contains_key(&secret.secret_name) {
                     return Err(batch::bare(format!("secret not found: {}", secret.secret_name)));
                 }
             }
             for config in &container.configs {
-                let is_own = wanted.configs.iter().any(|own| own.name == config.config_name);
+                let is_own = desired.configs.iter().any(|own| own.name == config.config_name);
                 if !is_own && !ids.configs.contains_key(&config.config_name) {
                     return Err(batch::bare(format!("config not found: {}", config.config_name)));
                 }
@@ -159,25 +159,26 @@ impl Ids {
         Ok(ids)
     }
 
-    fn make_networks(&mut self, client: &Client, wanted: &DesiredStack<'_>, query: &str) -> Result<()> {
-        let there: Vec<types::Network> = client.get(&format!("/networks{query}"))?;
-        for network in there {
+    fn make_networks(&mut self, client: &Client, desired: &DesiredStack<'_>, query: &str) -> Result<()> {
+        let existing: Vec<types::Network> = client.get(&format!("/networks{query}"))?;
+        for network in existing {
             self.networks.insert(network.name, network.id);
         }
-        for (name, request) in &wanted.networks.own {
+        for (name, request) in &desired.networks.own {
             if self.networks.contains_key(name) {
                 continue;
             }
             line(format!("Creating network {name}"))?;
-            let made: Result<types::NetworkCreated> = client.post("/networks/create", request);
-            let made = made.map_err(|error| batch::bare(format!("failed to create network {name}: {error:#}")))?;
-            self.networks.insert(name.clone(), made.id);
+            let created: Result<types::NetworkCreated> = client.post("/networks/create", request);
+            let created =
+                created.map_err(|error| batch::bare(format!("failed to create network {name}: {error:#}")))?;
+            self.networks.insert(name.clone(), created.id);
         }
         Ok(())
     }
 
-    fn make_secrets(&mut self, client: &Client, wanted: &[SecretSpec]) -> Result<()> {
-        for spec in wanted {
+    fn make_secrets(&mut self, client: &Client, desired: &[SecretSpec]) -> Result<()> {
+        for spec in desired {
             if let Some(secret) = self.secrets.get(&spec.name) {
                 // The API never returns secret data, so only the managers can compare it.
                 let path = format!("/secrets/{}/update?version={}", secret.id, secret.version.index);
@@ -187,15 +188,16 @@ impl Ids {
                 continue;
             }
             line(format!("Creating secret {}", spec.name))?;
-            let made: Result<types::Created> = client.post("/secrets/create", spec);
-            let id = made.map_err(|error| batch::bare(format!("failed to create secret {}: {error:#}", spec.name)))?.id;
+            let created: Result<types::Created> = client.post("/secrets/create", spec);
+            let id =
+                created.map_err(|error| batch::bare(format!("failed to create secret {}: {error:#}", spec.name)))?.id;
             self.secrets.insert(spec.name.clone(), types::Secret { id, ..types::Secret::default() });
         }
         Ok(())
     }
 
-    fn make_configs(&mut self, client: &Client, wanted: &[ConfigSpec]) -> Result<()> {
-        for spec in wanted {
+    fn make_configs(&mut self, client: &Client, desired: &[ConfigSpec]) -> Result<()> {
+        for spec in desired {
             if let Some(config) = self.configs.get(&spec.name) {
                 if config.spec == *spec {
                     continue;
@@ -207,8 +209,9 @@ impl Ids {
                 continue;
             }
             line(format!("Creating config {}", spec.name))?;
-            let made: Result<types::Created> = client.post("/configs/create", spec);
-            let id = made.map_err(|error| batch::bare(format!("failed to create config {}: {error:#}", spec.name)))?.id;
+            let created: Result<types::Created> = client.post("/configs/create", spec);
+            let id =
+                created.map_err(|error| batch::bare(format!("failed to create config {}: {error:#}", spec.name)))?.id;
             self.configs.insert(spec.name.clone(), types::Config { id, ..types::Config::default() });
         }
         Ok(())
@@ -282,14 +285,14 @@ struct ServiceChange {
 impl ServiceChange {
     /// Submits the change and returns the service ID.
     fn make(self, client: &Client) -> Result<String> {
-        let mut made = types::Created::default();
+        let mut created = types::Created::default();
         if let Some(path) = &self.path {
             let verb = if self.id.is_none() { "create" } else { "update" };
             let failed = |error| batch::bare(format!("failed to {verb} service {}: {error:#}", self.spec.name));
-            made = client.post_with(path, &self.spec, &headers(self.auth.as_ref())).map_err(failed)?;
+            created = client.post_with(path, &self.spec, &headers(self.auth.as_ref())).map_err(failed)?;
         }
-        made.warnings.iter().for_each(|line| super::warn(line));
-        Ok(self.id.unwrap_or(made.id))
+        created.warnings.iter().for_each(|line| super::warn(line));
+        Ok(self.id.unwrap_or(created.id))
     }
 }
 
@@ -308,17 +311,17 @@ fn update(
     mut spec: ServiceSpec,
 ) -> Result<ServiceChange> {
     let auth = auth(args, &spec)?;
-    let is_named_so = before.spec.labels.get(IMAGE) == spec.labels.get(IMAGE);
+    let is_same_image = before.spec.labels.get(IMAGE) == spec.labels.get(IMAGE);
     let ask = match args.resolve_image {
         Resolve::Always => true,
-        Resolve::Changed => !is_named_so,
+        Resolve::Changed => !is_same_image,
         Resolve::Never => false,
     };
     let image =
         |spec: &ServiceSpec| spec.task_template.container_spec.as_ref().map(|container| container.image.clone());
     resolve(client, digests, &mut spec, ask, auth.as_ref());
     if !ask
-        && is_named_so
+        && is_same_image
         && let (Some(container), Some(image)) = (&mut spec.task_template.container_spec, image(&before.spec))
     {
         // Keep the previously resolved digest and platforms.

@@ -64,8 +64,8 @@ fn named(reader: &Reader<'_>, node: &Node, volume: Fields<'_>, mount: &mut Mount
         options.labels = reader.name.label(declared.labels("labels"));
         let driver =
             Driver { name: declared.text("driver"), options: declared.labels("driver_opts"), ..Driver::default() };
-        let is_said = !driver.name.is_empty() || declared.node("driver_opts").is_some();
-        options.driver_config = is_said.then_some(driver);
+        let has_driver = !driver.name.is_empty() || declared.node("driver_opts").is_some();
+        options.driver_config = has_driver.then_some(driver);
     }
     mount.volume_options = Some(options);
     Ok(())

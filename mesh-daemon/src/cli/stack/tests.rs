@@ -22,7 +22,7 @@ fn services(texts: &[&str]) -> Result<Vec<ServiceSpec>, String> {
 
 #[test]
 fn what_is_wrong_is_said_with_file_line_and_field() {
-    for (text, said) in [
+    for (text, message) in [
         ("services:\n  web:\n    build: .\n", "0.yml:2:3: invalid image reference for service web: no image specified"),
         ("services:\n  a: {image: x}\n  a: {image: y}\n", "0.yml:3:3: duplicate key \"a\""),
         (
@@ -81,23 +81,23 @@ fn what_is_wrong_is_said_with_file_line_and_field() {
         ),
         ("- a\n", "0.yml:1:1: top-level object must be a mapping"),
     ] {
-        assert_eq!(services(&[text]).unwrap_err(), said);
+        assert_eq!(services(&[text]).unwrap_err(), message);
     }
 }
 
 #[test]
 fn text_that_is_no_yaml_is_said_with_its_line() {
     for text in ["services:\n  web: [\n", "services:\n  a: 1\n  a: 2\n", "services:\n\tweb: {}\n", "a: &a [*a]\n"] {
-        let said = services(&[text]).unwrap_err();
-        assert!(said.starts_with("0.yml"), "{said}");
+        let message = services(&[text]).unwrap_err();
+        assert!(message.starts_with("0.yml"), "{message}");
     }
 }
 
 #[test]
 fn a_file_that_is_too_long_says_where_it_is() {
     let text = format!("services: {{}}\nx-many:\n{}", "- 0\n".repeat(500_000));
-    let said = "0.yml:499998:3: the file has more than 500000 keys and values: split it into several stacks";
-    assert_eq!(services(&[&text]).unwrap_err(), said);
+    let message = "0.yml:499998:3: the file has more than 500000 keys and values: split it into several stacks";
+    assert_eq!(services(&[&text]).unwrap_err(), message);
 }
 
 #[test]

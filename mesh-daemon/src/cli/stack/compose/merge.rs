@@ -41,11 +41,11 @@ fn service(before: &mut Node, later: Node) {
         };
         match field.as_str() {
             "command" | "entrypoint" | "ulimits" => *old = node,
-            "secrets" | "configs" => by(old, node, |item| item.get("source").and_then(Node::plain)),
-            "volumes" => by(old, node, |item| item.get("target").and_then(Node::plain)),
-            "ports" => by(old, node, |item| Some(port(item))),
+            "secrets" | "configs" => merge_by_key(old, node, |item| item.get("source").and_then(Node::plain)),
+            "volumes" => merge_by_key(old, node, |item| item.get("target").and_then(Node::plain)),
+            "ports" => merge_by_key(old, node, |item| Some(port(item))),
             "logging" if differ(old, &node, "driver") => *old = node,
-            _ => deep(old, node),
+            _ => merge_deep(old, node),
         }
     }
 }
@@ -64,14 +64,14 @@ fn differ(one: &Node, other: &Node, field: &str) -> bool {
 }
 
 /// Merges lists by key: a later item replaces the earlier item with its key. The result is sorted by key.
-fn by(old: &mut Node, later: Node, key: impl Fn(&Node) -> Option<String>) {
+fn merge_by_key(old: &mut Node, later: Node, key: impl Fn(&Node) -> Option<String>) {
     let items = old.items().iter().chain(later.items()).cloned();
     let keyed: std::collections::BTreeMap<_, _> = items.map(|item| (key(&item), item)).collect();
     old.value = Value::List(keyed.into_values().collect());
 }
 
 /// Merges mappings, appends lists and replaces other values.
-fn deep(old: &mut Node, later: Node) {
+fn merge_deep(old: &mut Node, later: Node) {
     match (&mut old.value, later.value) {
         (Value::Map(old), Value::Map(later)) => merge_maps(old, later),
         (Value::List(old), Value::List(later)) => old.extend(later),
@@ -84,7 +84,7 @@ fn deep(old: &mut Node, later: Node) {
 fn merge_maps(old: &mut Map, later: Map) {
     for (name, node) in later {
         match old.get_mut(&name) {
-            Some(before) => deep(before, node),
+            Some(before) => merge_deep(before, node),
             None => drop(old.insert(name, node)),
         }
     }

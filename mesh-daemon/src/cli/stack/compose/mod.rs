@@ -76,7 +76,7 @@ const FORBIDDEN: [(&str, &str); 8] = [
 /// Loads and merges files. Relative paths are resolved against `folder`.
 pub(super) fn load(sources: &[Source], folder: &Path, environment: &Environment) -> Result<Stack, ComposeError> {
     let folder = absolute(folder)?;
-    let around = normalize::LoadContext { folder: &folder, environment };
+    let context = normalize::LoadContext { folder: &folder, environment };
     let mut missing = BTreeSet::new();
     let mut warnings = Vec::new();
     let mut merged: Option<Node> = None;
@@ -90,15 +90,15 @@ pub(super) fn load(sources: &[Source], folder: &Path, environment: &Environment)
         check_version(&file)?;
         check_forbidden(&file)?;
         interpolation::put(&mut file, "", environment, &mut missing)?;
-        let mut wrong = Vec::new();
-        schema::check(&mut file, &schema::FILE, "", &mut wrong);
-        if let Some(first) = wrong.into_iter().min_by_key(ComposeError::position) {
+        let mut errors = Vec::new();
+        schema::check(&mut file, &schema::FILE, "", &mut errors);
+        if let Some(first) = errors.into_iter().min_by_key(ComposeError::position) {
             return Err(first);
         }
         let used = |name: &str| services(&file).any(|(_, service)| service.get(name).is_some());
         ignored.extend(IGNORED.into_iter().filter(|name| used(name)));
         deprecated.extend(DEPRECATED.into_iter().filter(|(name, _)| used(name)));
-        normalize::all(&mut file, &around)?;
+        normalize::all(&mut file, &context)?;
         match &mut merged {
             Some(merged) => merge::merge_into(merged, file),
             None => merged = Some(file),

@@ -41,12 +41,12 @@ impl LoadContext<'_> {
 }
 
 /// Normalises a whole file.
-pub(super) fn all(file: &mut Node, around: &LoadContext<'_>) -> Result<(), ComposeError> {
+pub(super) fn all(file: &mut Node, context: &LoadContext<'_>) -> Result<(), ComposeError> {
     let Some(file) = file.map_mut() else { return Ok(()) };
     for (section, service) in each(file, &["services"]) {
         let path = format!("{section}.{}", service.0);
         if let Some(map) = service.1.map_mut() {
-            self::service(map, &path, around)?;
+            self::service(map, &path, context)?;
         }
     }
     for (section, (name, object)) in each(file, &["networks", "volumes", "secrets", "configs"]) {
@@ -59,7 +59,7 @@ pub(super) fn all(file: &mut Node, around: &LoadContext<'_>) -> Result<(), Compo
         external(section, name, map)?;
         let is_file = matches!(section, "secrets" | "configs");
         if is_file && let Some(file) = map.get_mut("file") {
-            let path = around.path(file.text().unwrap_or_default());
+            let path = context.path(file.text().unwrap_or_default());
             file.value = Value::Text(path);
         }
     }
@@ -108,7 +108,7 @@ fn external(section: &str, name: &str, map: &mut Map) -> Result<(), ComposeError
     Ok(())
 }
 
-fn service(service: &mut Map, path: &str, around: &LoadContext<'_>) -> Result<(), ComposeError> {
+fn service(service: &mut Map, path: &str, context: &LoadContext<'_>) -> Result<(), ComposeError> {
     for key in ["labels", "sysctls"] {
         pairs(service, key);
     }
@@ -142,10 +142,10 @@ fn service(service: &mut Map, path: &str, around: &LoadContext<'_>) -> Result<()
         && let Value::List(items) = &mut volumes.value
     {
         for (index, item) in items.iter_mut().enumerate() {
-            volume(item, &format!("{path}.volumes.{index}"), around)?;
+            volume(item, &format!("{path}.volumes.{index}"), context)?;
         }
     }
-    environment(service, around)
+    environment(service, context)
 }
 
 /// Converts a `KEY=VALUE` list or a mapping to a mapping of strings.
@@ -209,7 +209,7 @@ fn sources(service: &mut Map, key: &str) {
 }
 
 /// Expands `SOURCE:TARGET:OPTIONS` and resolves the source path of a bind mount.
-fn volume(item: &mut Node, path: &str, around: &LoadContext<'_>) -> Result<(), ComposeError> {
+fn volume(item: &mut Node, path: &str, context: &LoadContext<'_>) -> Result<(), ComposeError> {
     if let Some(text) = item.text() {
         item.value = Value::Map(
             short_volume(item, text)
@@ -227,7 +227,7 @@ fn volume(item: &mut Node, path: &str, around: &LoadContext<'_>) -> Result<(), C
     let Some(source) = map.get_mut("source").filter(|source| source.text().is_some_and(|text| !text.is_empty())) else {
         return Err(ComposeError::at(&at, "invalid mount config for type \"bind\": field Source must not be empty"));
     };
-    source.value = Value::Text(around.path(source.text().unwrap_or_default()));
+    source.value = Value::Text(context.path(source.text().unwrap_or_default()));
     Ok(())
 }
 
@@ -269,10 +269,10 @@ fn short_volume(item: &Node, text: &str) -> Result<Map, &'static str> {
 }
 
 /// Merges `env_file` and then `environment`. A variable without a value inherits the user's.
-fn environment(service: &mut Map, around: &LoadContext<'_>) -> Result<(), ComposeError> {
+fn environment(service: &mut Map, context: &LoadContext<'_>) -> Result<(), ComposeError> {
     let mut all: BTreeMap<String, (Span, Option<String>)> = BTreeMap::new();
     let mut add = |at: &Span, name: String, value: Option<String>| {
-        let value = match (value, around.environment.get(&name)) {
+        let value = match (value, context.environment.get(&name)) {
             (None, found) => found.cloned(),
             (Some(value), Some(found)) if value.is_empty() => Some(found.clone()),
             (value, _) => value,
@@ -280,7 +280,7 @@ fn environment(service: &mut Map, around: &LoadContext<'_>) -> Result<(), Compos
         all.insert(name, (at.clone(), value));
     };
     for file in service.remove("env_file").iter().flat_map(Node::items) {
-        for (name, value) in variables(file, around)? {
+        for (name, value) in variables(file, context)? {
             add(&file.at, name, value);
         }
     }
@@ -309,8 +309,8 @@ fn environment(service: &mut Map, around: &LoadContext<'_>) -> Result<(), Compos
 }
 
 /// Reads one `env_file` entry.
-fn variables(file: &Node, around: &LoadContext<'_>) -> Result<Vec<(String, Option<String>)>, ComposeError> {
-    let path = around.path(file.text().unwrap_or_default());
-    let read = env_file::read(&path, |name| around.environment.contains_key(name));
+fn variables(file: &Node, context: &LoadContext<'_>) -> Result<Vec<(String, Option<String>)>, ComposeError> {
+    let path = context.path(file.text().unwrap_or_default());
+    let read = env_file::read(&path, |name| context.environment.contains_key(name));
     read.map_err(|why| ComposeError::at(&file.at, why))
 }

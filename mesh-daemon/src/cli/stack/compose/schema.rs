@@ -217,15 +217,15 @@ const FILE_OBJECT: Shape = Fields(&[
 ]);
 
 /// Validates a node recursively and casts strings to the expected types.
-pub(super) fn check(node: &mut Node, shape: &'static Shape, path: &str, wrong: &mut Vec<ComposeError>) {
+pub(super) fn check(node: &mut Node, shape: &'static Shape, path: &str, errors: &mut Vec<ComposeError>) {
     if let Either(shapes) = shape {
         return match shapes.iter().find(|shape| matches_shape(node, shape)) {
-            Some(shape) => check(node, shape, path, wrong),
-            None => wrong.push(ComposeError::at(&node.at, format!("{path} must be {}", describe(shape)))),
+            Some(shape) => check(node, shape, path, errors),
+            None => errors.push(ComposeError::at(&node.at, format!("{path} must be {}", describe(shape)))),
         };
     }
     if !matches_shape(node, shape) {
-        wrong.push(ComposeError::at(&node.at, format!("{path} must be {}", describe(shape))));
+        errors.push(ComposeError::at(&node.at, format!("{path} must be {}", describe(shape))));
         return;
     }
     cast(node, shape);
@@ -233,20 +233,20 @@ pub(super) fn check(node: &mut Node, shape: &'static Shape, path: &str, wrong: &
     match (&mut node.value, shape) {
         (Value::List(items), List(shape)) => {
             for (index, item) in items.iter_mut().enumerate() {
-                check(item, shape, &below(&index.to_string()), wrong);
+                check(item, shape, &below(&index.to_string()), errors);
             }
         }
         (Value::Map(map), Named(shape) | Free(shape)) => {
             for (name, item) in map {
-                check(item, shape, &below(name), wrong);
+                check(item, shape, &below(name), errors);
             }
         }
         (Value::Map(map), Fields(fields)) => {
             for (name, item) in map {
                 match fields.iter().find(|(field, _)| field == name) {
-                    Some((_, shape)) => check(item, shape, &below(name), wrong),
+                    Some((_, shape)) => check(item, shape, &below(name), errors),
                     None if name.starts_with("x-") => {}
-                    None => wrong.push(ComposeError::at(&item.at, unknown(path, name, fields))),
+                    None => errors.push(ComposeError::at(&item.at, unknown(path, name, fields))),
                 }
             }
         }
@@ -255,11 +255,11 @@ pub(super) fn check(node: &mut Node, shape: &'static Shape, path: &str, wrong: &
 }
 
 fn unknown(path: &str, name: &str, fields: &[(&'static str, Shape)]) -> String {
-    let place = if path.is_empty() { "(root)" } else { path };
+    let parent = if path.is_empty() { "(root)" } else { path };
     let near = fields.iter().map(|(field, _)| *field).filter(|field| distance(field, name) <= 2);
-    let meant = near.min_by_key(|field| distance(field, name));
-    let meant = meant.map(|field| format!(": did you mean \"{field}\"?")).unwrap_or_default();
-    format!("{place} Additional property {name} is not allowed{meant}")
+    let suggestion = near.min_by_key(|field| distance(field, name));
+    let suggestion = suggestion.map(|field| format!(": did you mean \"{field}\"?")).unwrap_or_default();
+    format!("{parent} Additional property {name} is not allowed{suggestion}")
 }
 
 /// Levenshtein distance.
@@ -297,14 +297,14 @@ fn matches_shape(node: &Node, shape: &Shape) -> bool {
         (Value::Map(map), Named(_)) => map.keys().all(|name| is_name(name)),
         (Value::Text(text), Word(words)) => words.contains(&text.as_str()),
         (Value::Text(text), Duration) => units::duration(text).is_ok(),
-        (Value::Text(_), Bool | Integer | Number) => as_asked(node, shape).is_some(),
+        (Value::Text(_), Bool | Integer | Number) => parse_as(node, shape).is_some(),
         (_, Either(shapes)) => shapes.iter().any(|shape| matches_shape(node, shape)),
         _ => false,
     }
 }
 
 /// Parses a string as the boolean or number that `shape` expects.
-fn as_asked(node: &Node, shape: &Shape) -> Option<Value> {
+fn parse_as(node: &Node, shape: &Shape) -> Option<Value> {
     let text = node.text()?;
     match shape {
         Integer => text.parse().ok().map(Value::Integer),
@@ -319,7 +319,7 @@ fn as_asked(node: &Node, shape: &Shape) -> Option<Value> {
 }
 
 fn cast(node: &mut Node, shape: &Shape) {
-    if let Some(value) = as_asked(node, shape) {
+    if let Some(value) = parse_as(node, shape) {
         node.value = value;
     }
 }

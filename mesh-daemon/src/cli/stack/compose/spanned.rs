@@ -135,9 +135,9 @@ pub(super) fn parse(name: &str, text: &str) -> Result<Node, ComposeError> {
         strict_booleans: true,
         with_snippet: false,
     };
-    let place = |location: Location| Span { file: file.clone(), line: location.line(), column: location.column() };
+    let span_of = |location: Location| Span { file: file.clone(), line: location.line(), column: location.column() };
     match serde_saphyr::from_str_with_options::<Spanned<Raw>>(text, options) {
-        Ok(raw) => Ok(raw.value.with_spans(place(raw.referenced), &place)),
+        Ok(raw) => Ok(raw.value.with_spans(span_of(raw.referenced), &span_of)),
         Err(error) => {
             let text = match error.without_snippet() {
                 Error::Budget { breach: BudgetBreach::Nodes { .. }, .. } => {
@@ -147,7 +147,7 @@ pub(super) fn parse(name: &str, text: &str) -> Result<Node, ComposeError> {
                 other => other.to_string(),
             };
             Err(match error.location() {
-                Some(location) => ComposeError::at(&place(location), text),
+                Some(location) => ComposeError::at(&span_of(location), text),
                 None => ComposeError::anywhere(format!("{name}: {text}")),
             })
         }
@@ -162,15 +162,15 @@ enum Raw {
 }
 
 impl Raw {
-    fn with_spans(self, at: Span, place: &impl Fn(Location) -> Span) -> Node {
+    fn with_spans(self, at: Span, span_of: &impl Fn(Location) -> Span) -> Node {
         let value = match self {
             Self::Scalar(value) => value,
             Self::List(items) => Value::List(
-                items.into_iter().map(|item| item.value.with_spans(place(item.referenced), place)).collect(),
+                items.into_iter().map(|item| item.value.with_spans(span_of(item.referenced), span_of)).collect(),
             ),
             Self::Map(entries) => {
                 let entry = |(key, item): (Spanned<String>, Spanned<Raw>)| {
-                    let node = item.value.with_spans(place(key.referenced), place);
+                    let node = item.value.with_spans(span_of(key.referenced), span_of);
                     (key.value, node)
                 };
                 Value::Map(entries.into_iter().map(entry).collect())
