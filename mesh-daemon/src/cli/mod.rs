@@ -6,6 +6,7 @@
 mod batch;
 mod client;
 mod columns;
+mod config;
 mod container;
 mod datapath;
 mod doctor;
@@ -15,13 +16,15 @@ mod firewall;
 mod formatter;
 mod image;
 mod info;
+mod input;
 mod key_value;
 pub mod man_pages;
 mod maps;
+mod network;
 mod node;
-mod objects;
 mod ports;
 mod registry;
+mod secret;
 mod service;
 mod shlex;
 mod stack;
@@ -68,13 +71,13 @@ enum Command {
     Stack(stack::Command),
     /// Manage networks.
     #[command(subcommand)]
-    Network(objects::NetworkCommand),
+    Network(network::Command),
     /// Manage Swarm secrets.
     #[command(subcommand)]
-    Secret(objects::PayloadCommand),
+    Secret(secret::Command),
     /// Manage Swarm configs.
     #[command(subcommand)]
-    Config(objects::PayloadCommand),
+    Config(config::Command),
     /// Manage images.
     #[command(subcommand)]
     Image(image::Command),
@@ -150,9 +153,9 @@ pub fn main() -> Result<()> {
         Command::Node(command) => node::run(&client()?, command),
         Command::Service(command) => service::run(&client()?, command),
         Command::Stack(command) => stack::run(client, command),
-        Command::Network(command) => objects::network(&client()?, command),
-        Command::Secret(command) => objects::secret(&client()?, command),
-        Command::Config(command) => objects::config(&client()?, command),
+        Command::Network(command) => network::run(&client()?, command),
+        Command::Secret(command) => secret::run(&client()?, command),
+        Command::Config(command) => config::run(&client()?, command),
         Command::Image(command) => image::run(&client()?, command),
         Command::Firewall(command) => firewall::run(&client()?, command),
         Command::Ps(args) => container::run(&client()?, &args),

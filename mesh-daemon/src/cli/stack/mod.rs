@@ -23,7 +23,7 @@ use clap::Subcommand;
 use super::client::{self, Client, filters};
 use super::columns::{Listing, Style};
 use super::table::{Output, to_stdout};
-use super::{batch, columns, objects as files, service as services, task};
+use super::{batch, columns, input, service as services, task};
 use crate::api::types;
 
 use compose::{Source, Stack};
@@ -101,7 +101,7 @@ pub(super) fn run(client: impl Fn() -> Result<Client>, command: Command) -> Resu
 fn read(names: &[String]) -> Result<Stack> {
     let mut sources = Vec::new();
     for name in names {
-        let bytes = files::read(name).map_err(|error| match error.downcast_ref::<std::io::Error>() {
+        let bytes = input::read(name).map_err(|error| match error.downcast_ref::<std::io::Error>() {
             Some(why) if why.kind() == std::io::ErrorKind::NotFound => {
                 batch::bare(format!("open {name}: no such file or directory"))
             }
