@@ -111,6 +111,12 @@ pub(super) fn line(text: impl Into<String>) -> Result<()> {
     lines([text.into()])
 }
 
+/// Prints a warning to stderr.
+#[expect(clippy::print_stderr, reason = "a warning beside the output that scripts read")]
+pub(super) fn warn(text: &str) {
+    eprintln!("{text}");
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

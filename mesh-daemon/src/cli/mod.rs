@@ -8,6 +8,7 @@ mod client;
 mod columns;
 mod config;
 mod container;
+mod container_spec;
 mod datapath;
 mod doctor;
 mod env_file;

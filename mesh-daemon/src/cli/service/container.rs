@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 
-use super::super::{key_value, shlex, stack};
+use super::super::{container_spec, key_value, shlex};
 use crate::api::types::{ContainerSpec, DiscreteResource, GenericResource, TaskSpec, Ulimit};
 
 /// Options that add or set a value. List options have an `-add` alias, as in `docker service update`.
@@ -71,7 +71,8 @@ impl ContainerOpts {
             container.command = shlex::split(line).map_err(|why| anyhow::anyhow!("entrypoint \"{line}\": {why}"))?;
         }
         for host in &self.host_add {
-            let host = stack::address_first(host).with_context(|| format!("\"{host}\" is not NAME:ADDRESS"))?;
+            let host =
+                container_spec::address_first(host).with_context(|| format!("\"{host}\" is not NAME:ADDRESS"))?;
             container.hosts.push(host);
         }
         if !(self.dns.is_empty() && self.dns_option.is_empty() && self.dns_search.is_empty()) {
@@ -89,12 +90,12 @@ impl ContainerOpts {
         }
         container.oom_score_adj = self.oom_score_adj.unwrap_or(container.oom_score_adj);
         // The flags override the existing spec.
-        let (add, drop) = stack::capabilities(&self.cap_add, &self.cap_drop);
+        let (add, drop) = container_spec::capabilities(&self.cap_add, &self.cap_drop);
         container.capability_add.retain(|name| !drop.contains(name));
         container.capability_drop.retain(|name| !add.contains(name));
         container.capability_add.extend(add);
         container.capability_drop.extend(drop);
-        let both = stack::capabilities(&container.capability_add, &container.capability_drop);
+        let both = container_spec::capabilities(&container.capability_add, &container.capability_drop);
         (container.capability_add, container.capability_drop) = both;
         Ok(())
     }

@@ -11,7 +11,7 @@ use clap::Subcommand;
 
 use super::batch::{self, Batch};
 use super::client::{self, Client, escape, filters, is_not_found};
-use super::columns::{Listing, Style, line};
+use super::columns::{Listing, Style, line, warn};
 use super::formatter::{image, short};
 use super::{registry, shlex, task};
 use crate::api::types;
@@ -170,7 +170,7 @@ fn create(client: &Client, create: Create) -> Result<()> {
     let auth = create.how.auth(&spec)?;
     let unresolved = create.how.resolve(client, &mut spec, auth.as_ref());
     let created: types::Created = client.post_with("/services/create", &spec, &headers(auth.as_ref()))?;
-    created.warnings.iter().for_each(|line| super::stack::warn(line));
+    created.warnings.iter().for_each(|line| warn(line));
     unresolved.iter().for_each(|image| registry::warn_of_tag(image));
     line(&created.id)?;
     create.how.waiting.wait(client, &created.id)
@@ -270,7 +270,7 @@ fn ps(client: &Client, names: &[String], style: &task::PsStyle) -> Result<()> {
 fn put(client: &Client, service: &types::Service, query: &str, headers: &[(&str, String)]) -> Result<()> {
     let path = format!("/services/{}/update?version={}{query}", service.id, service.version.index);
     let updated: types::Updated = client.post_with(&path, &service.spec, headers)?;
-    updated.warnings.iter().flatten().for_each(|line| super::stack::warn(line));
+    updated.warnings.iter().flatten().for_each(|line| warn(line));
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 
 use super::super::batch;
 use super::super::client::{Client, filters, is_not_found};
-use super::super::columns::line;
+use super::super::columns::{line, warn};
 use super::super::registry::{self, AUTH, Digests};
 use super::super::service::progress;
 use super::compose::{ComposeError, Node};
@@ -14,7 +14,7 @@ use super::field_reader::Fields;
 use super::namespace::{IMAGE, Namespace};
 use super::objects::{self, Networks};
 use super::port_conflicts;
-use super::service::Reader;
+use super::service_reader::Reader;
 use crate::api::types::{self, ConfigSpec, SecretSpec, ServiceSpec};
 
 #[derive(clap::Args)]
@@ -291,7 +291,7 @@ impl ServiceChange {
             let failed = |error| batch::bare(format!("failed to {verb} service {}: {error:#}", self.spec.name));
             created = client.post_with(path, &self.spec, &headers(self.auth.as_ref())).map_err(failed)?;
         }
-        created.warnings.iter().for_each(|line| super::warn(line));
+        created.warnings.iter().for_each(|line| warn(line));
         Ok(self.id.unwrap_or(created.id))
     }
 }

@@ -10,6 +10,7 @@ mod objects;
 mod port_conflicts;
 mod remove;
 mod service;
+mod service_reader;
 #[cfg(test)]
 mod tests;
 
@@ -21,14 +22,13 @@ use anyhow::{Context as _, Result};
 use clap::Subcommand;
 
 use super::client::{self, Client, filters};
-use super::columns::{Listing, Style};
+use super::columns::{Listing, Style, warn};
 use super::table::{Output, to_stdout};
 use super::{batch, columns, input, service as services, task};
 use crate::api::types;
 
 use compose::{Source, Stack};
 use namespace::{NAMESPACE, Namespace};
-pub(super) use service::{address_first, capabilities};
 
 #[derive(Subcommand)]
 pub(super) enum Command {
@@ -118,11 +118,6 @@ fn read(names: &[String]) -> Result<Stack> {
     let stack = compose::load(&sources, folder, &environment).map_err(|wrong| batch::bare(wrong.to_string()))?;
     stack.warnings.iter().for_each(|warning| warn(warning));
     Ok(stack)
-}
-
-#[expect(clippy::print_stderr, reason = "a warning beside the output that scripts read")]
-pub(super) fn warn(text: &str) {
-    eprintln!("{text}");
 }
 
 fn ls(client: &Client, output: Output) -> Result<()> {

@@ -2,7 +2,7 @@
 
 use super::compose::{ComposeError, Node};
 use super::field_reader::Fields;
-use super::service::Reader;
+use super::service_reader::Reader;
 use crate::api::types::{BindOptions, Driver, Mount, TmpfsOptions, VolumeOptions};
 
 pub(super) fn all(reader: &Reader<'_>) -> Result<Vec<Mount>, ComposeError> {

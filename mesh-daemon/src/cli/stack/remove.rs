@@ -6,9 +6,8 @@ use anyhow::Result;
 
 use super::super::batch;
 use super::super::client::{Client, filters, is_not_found};
-use super::super::columns::line;
+use super::super::columns::{line, warn};
 use super::namespace::Namespace;
-use super::warn;
 use crate::api::types;
 
 /// Interval between polls of the stopping tasks.

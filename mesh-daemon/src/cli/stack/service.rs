@@ -1,44 +1,19 @@
 //! Converts a Compose service to the spec that the docker CLI would send.
 
+use super::super::container_spec::{address_first, capabilities};
 use super::compose::{ComposeError, Node, Value};
 use super::deploy_section;
 use super::field_reader::Fields;
 use super::mounts;
-use super::namespace::{IMAGE, Namespace};
+use super::namespace::IMAGE;
 use super::objects::DEFAULT_NETWORK;
+use super::service_reader::Reader;
 use crate::api::types::{
     ConfigReference, ContainerSpec, DnsConfig, EndpointSpec, FileTarget, Healthcheck, LogDriver,
     NetworkAttachmentConfig, PortConfig, Privileges, SecretReference, ServiceSpec, TaskSpec, Ulimit,
 };
 
-/// Converter for one service of a stack.
-pub(super) struct Reader<'a> {
-    pub(super) tree: &'a Node,
-    pub(super) name: &'a Namespace<'a>,
-    pub(super) key: &'a str,
-    pub(super) service: Fields<'a>,
-    /// The service's node, for error positions.
-    pub(super) node: &'a Node,
-}
-
-impl<'a> Reader<'a> {
-    /// Creates an error about this service at the position of `node`.
-    fn error_at(&self, node: &Node, text: impl std::fmt::Display) -> ComposeError {
-        ComposeError::at(&node.at, format!("service {}: {text}", self.key))
-    }
-
-    pub(super) fn path(&self) -> String {
-        format!("services.{}", self.key)
-    }
-
-    /// Looks up a top-level object, and fails if it is undefined.
-    pub(super) fn object(&self, section: &str, key: &str, from: &Node) -> Result<Fields<'a>, ComposeError> {
-        match Fields::of(Some(self.tree)).below(section).node(key) {
-            Some(node) => Ok(Fields::of(Some(node))),
-            None => Err(self.error_at(from, format!("undefined {} \"{key}\"", section.trim_end_matches('s')))),
-        }
-    }
-
+impl Reader<'_> {
     /// Builds the spec. References have names but no IDs yet.
     pub(super) fn spec(&self) -> Result<ServiceSpec, ComposeError> {
         let deploy = self.service.below("deploy");
@@ -239,12 +214,6 @@ fn variable(name: &str, value: &Node) -> String {
     }
 }
 
-/// Converts `NAME:ADDRESS` to the /etc/hosts form `ADDRESS NAME`.
-pub(in crate::cli) fn address_first(host: &str) -> Option<String> {
-    let (name, address) = host.split_once(':')?;
-    Some(format!("{address} {name}"))
-}
-
 fn dns(service: Fields<'_>) -> Option<DnsConfig> {
     let (nameservers, search) = (service.texts("dns"), service.texts("dns_search"));
     let any = !nameservers.is_empty() || !search.is_empty();
@@ -260,22 +229,4 @@ fn ulimit(name: &str, limit: &Node) -> Ulimit {
         }
     };
     Ulimit { name: name.to_owned(), soft, hard, ..Ulimit::default() }
-}
-
-/// Normalises and sorts capabilities. A capability in both lists is added, not dropped.
-pub(in crate::cli) fn capabilities(add: &[String], drop: &[String]) -> (Vec<String>, Vec<String>) {
-    const ALL: &str = "ALL";
-    let named = |names: &[String]| {
-        let spelled = names.iter().map(|name| {
-            let name = name.trim().to_uppercase();
-            if name == ALL || name == "RESET" || name.starts_with("CAP_") { name } else { format!("CAP_{name}") }
-        });
-        let mut names: Vec<_> = spelled.filter(|name| name != "RESET").collect();
-        names.sort();
-        names.dedup();
-        if names.iter().any(|name| name == ALL) { vec![ALL.to_owned()] } else { names }
-    };
-    let (add, mut drop) = (named(add), named(drop));
-    drop.retain(|name| !add.contains(name));
-    (add, drop)
 }

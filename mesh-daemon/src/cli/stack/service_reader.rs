@@ -1,0 +1,34 @@
+//! The context for converting one Compose service: its fields, its stack and the top-level objects.
+
+use super::compose::{ComposeError, Node};
+use super::field_reader::Fields;
+use super::namespace::Namespace;
+
+/// Converter for one service of a stack.
+pub(super) struct Reader<'a> {
+    pub(super) tree: &'a Node,
+    pub(super) name: &'a Namespace<'a>,
+    pub(super) key: &'a str,
+    pub(super) service: Fields<'a>,
+    /// The service's node, for error positions.
+    pub(super) node: &'a Node,
+}
+
+impl<'a> Reader<'a> {
+    /// Creates an error about this service at the position of `node`.
+    pub(super) fn error_at(&self, node: &Node, text: impl std::fmt::Display) -> ComposeError {
+        ComposeError::at(&node.at, format!("service {}: {text}", self.key))
+    }
+
+    pub(super) fn path(&self) -> String {
+        format!("services.{}", self.key)
+    }
+
+    /// Looks up a top-level object, and fails if it is undefined.
+    pub(super) fn object(&self, section: &str, key: &str, from: &Node) -> Result<Fields<'a>, ComposeError> {
+        match Fields::of(Some(self.tree)).below(section).node(key) {
+            Some(node) => Ok(Fields::of(Some(node))),
+            None => Err(self.error_at(from, format!("undefined {} \"{key}\"", section.trim_end_matches('s')))),
+        }
+    }
+}
