@@ -2,6 +2,8 @@
 
 use jiff::Timestamp;
 
+use crate::api::types::human_duration;
+
 /// Length of a truncated ID.
 const SHORT_ID_LEN: usize = 12;
 
@@ -19,26 +21,7 @@ pub(super) fn capital(text: &str) -> String {
 /// Formats the age of a timestamp (`2 hours ago`); empty if `then` does not parse.
 pub(super) fn ago(then: &str, now: Timestamp) -> String {
     let Ok(then) = then.parse::<Timestamp>() else { return String::new() };
-    format!("{} ago", duration(now.duration_since(then).as_secs().max(0)))
-}
-
-/// A duration in seconds, rounded as docker rounds.
-pub(super) fn duration(seconds: i64) -> String {
-    let minutes = seconds / 60;
-    let hours = (seconds + 1800) / 3600;
-    match () {
-        () if seconds < 1 => "Less than a second".to_owned(),
-        () if seconds == 1 => "1 second".to_owned(),
-        () if seconds < 60 => format!("{seconds} seconds"),
-        () if minutes == 1 => "About a minute".to_owned(),
-        () if minutes < 60 => format!("{minutes} minutes"),
-        () if hours == 1 => "About an hour".to_owned(),
-        () if hours < 48 => format!("{hours} hours"),
-        () if hours < 24 * 7 * 2 => format!("{} days", hours / 24),
-        () if hours < 24 * 30 * 2 => format!("{} weeks", hours / 24 / 7),
-        () if hours < 24 * 365 * 2 => format!("{} months", hours / 24 / 30),
-        () => format!("{} years", hours / 24 / 365),
-    }
+    format!("{} ago", human_duration(now.duration_since(then).as_secs().max(0)))
 }
 
 /// The name of an image without its digest, if it has a tag beside it.
@@ -97,26 +80,6 @@ pub(super) fn decimal(count: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn durations_are_rounded_as_docker_rounds() {
-        for (seconds, text) in [
-            (0, "Less than a second"),
-            (1, "1 second"),
-            (59, "59 seconds"),
-            (60, "About a minute"),
-            (120, "2 minutes"),
-            (3599, "59 minutes"),
-            (3600, "About an hour"),
-            (7200, "2 hours"),
-            (86400 * 2, "2 days"),
-            (86400 * 14, "2 weeks"),
-            (86400 * 60, "2 months"),
-            (86400 * 730, "2 years"),
-        ] {
-            assert_eq!(duration(seconds), text);
-        }
-    }
 
     #[test]
     fn an_image_loses_its_digest_only_beside_a_tag() {

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 
-use crate::api::types::{ContainerPort, ContainerSummary};
+use crate::api::types::{ContainerPort, ContainerSummary, human_duration};
 use crate::model::service::Port;
 use crate::runtime::{Health, State, Status};
 
@@ -74,7 +74,7 @@ pub(super) fn summary(one: &Status, published: &[Port], now: Timestamp) -> Conta
 
 /// `Up 9 seconds (healthy)`.
 fn status(one: &Status, now: Timestamp) -> String {
-    let since = |then: Timestamp| duration(now.duration_since(then).as_secs().max(0));
+    let since = |then: Timestamp| human_duration(now.duration_since(then).as_secs().max(0));
     match &one.state {
         State::Created => "Created".to_owned(),
         State::Running { since: begin, .. } => {
@@ -87,25 +87,6 @@ fn status(one: &Status, now: Timestamp) -> String {
             format!("Up {}{health}", since(*begin))
         }
         State::Exited(exit) => format!("Exited ({}) {} ago", exit.code, since(exit.at)),
-    }
-}
-
-/// A duration in seconds, rounded as the engine rounds.
-fn duration(seconds: i64) -> String {
-    let minutes = seconds / 60;
-    let hours = (seconds + 1800) / 3600;
-    match () {
-        () if seconds < 1 => "Less than a second".to_owned(),
-        () if seconds == 1 => "1 second".to_owned(),
-        () if seconds < 60 => format!("{seconds} seconds"),
-        () if minutes == 1 => "About a minute".to_owned(),
-        () if minutes < 60 => format!("{minutes} minutes"),
-        () if hours == 1 => "About an hour".to_owned(),
-        () if hours < 48 => format!("{hours} hours"),
-        () if hours < 24 * 14 => format!("{} days", hours / 24),
-        () if hours < 24 * 60 => format!("{} weeks", hours / 24 / 7),
-        () if hours < 24 * 730 => format!("{} months", hours / 24 / 30),
-        () => format!("{} years", hours / 24 / 365),
     }
 }
 

@@ -7,6 +7,7 @@
 
 mod case_insensitive;
 mod container;
+mod duration;
 mod event;
 mod firewall;
 mod image;
@@ -23,6 +24,7 @@ mod tests;
 mod usage;
 
 pub use container::*;
+pub(crate) use duration::human_duration;
 pub use event::*;
 pub use firewall::*;
 pub use image::*;
