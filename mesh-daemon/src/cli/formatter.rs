@@ -32,47 +32,33 @@ pub(super) fn image(reference: &str) -> &str {
     }
 }
 
-/// Bytes as docker prints them in binary units: four digits at most.
+/// Formats a memory size as docker does: binary units, four significant digits.
 pub(super) fn bytes(count: i64) -> String {
-    #[expect(clippy::cast_precision_loss, reason = "four digits are shown")]
-    let mut size = count as f64;
-    let mut units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"].into_iter();
-    let mut unit = units.next().unwrap_or_default();
-    while size >= 1024.0
-        && let Some(next) = units.next()
-    {
-        size /= 1024.0;
-        unit = next;
-    }
-    let digits = match size {
-        ..10.0 => 3,
-        ..100.0 => 2,
-        ..1000.0 => 1,
-        _ => 0,
-    };
-    let text = format!("{size:.digits$}");
-    let text = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
-    format!("{text}{unit}")
+    scaled(count as f64, 1024.0, &["B", "KiB", "MiB", "GiB", "TiB", "PiB"], 4)
 }
 
-/// Bytes as docker prints sizes of images: in decimal units, three digits.
+/// Formats an image size as docker does: decimal units, three significant digits.
 pub(super) fn decimal(count: u64) -> String {
-    #[expect(clippy::cast_precision_loss, reason = "three digits are shown")]
-    let mut size = count as f64;
-    let mut units = ["B", "kB", "MB", "GB", "TB", "PB"].into_iter();
+    scaled(count as f64, 1000.0, &["B", "kB", "MB", "GB", "TB", "PB"], 3)
+}
+
+fn scaled(mut size: f64, base: f64, units: &[&str], significant: usize) -> String {
+    let mut units = units.iter().copied();
     let mut unit = units.next().unwrap_or_default();
-    while size >= 1000.0
+    while size >= base
         && let Some(next) = units.next()
     {
-        size /= 1000.0;
+        size /= base;
         unit = next;
     }
-    let digits = match size {
-        ..10.0 => 2,
-        ..100.0 => 1,
-        _ => 0,
+    let integer_digits = match size {
+        ..10.0 => 1,
+        ..100.0 => 2,
+        ..1000.0 => 3,
+        _ => 4,
     };
-    let text = format!("{size:.digits$}");
+    let decimals = significant.saturating_sub(integer_digits);
+    let text = format!("{size:.decimals$}");
     let text = if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text };
     format!("{text}{unit}")
 }

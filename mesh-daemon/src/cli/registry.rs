@@ -12,7 +12,7 @@ use super::client::Client;
 use crate::api::types;
 
 /// The header that carries registry credentials.
-pub(super) const AUTH: &str = "X-Registry-Auth";
+const AUTH: &str = "X-Registry-Auth";
 
 /// The key of Docker Hub in the credential store.
 const HUB: &str = "https://index.docker.io/v1/";
@@ -48,6 +48,11 @@ pub(super) fn auth(image: &str) -> Result<Option<String>> {
         found["serveraddress"] = registry.into();
         types::base64::encode(found.to_string().as_bytes())
     }))
+}
+
+/// The request headers that carry `auth`, if any.
+pub(super) fn headers(auth: Option<&str>) -> Vec<(&'static str, String)> {
+    auth.map(|auth| (AUTH, auth.to_owned())).into_iter().collect()
 }
 
 fn settings_file() -> Option<PathBuf> {
@@ -143,8 +148,7 @@ impl Digests {
 }
 
 fn distribution(client: &Client, image: &str, auth: Option<&str>) -> Result<types::Distribution> {
-    let headers: Vec<_> = auth.map(|auth| (AUTH, auth.to_owned())).into_iter().collect();
-    client.get_with(&format!("/distribution/{image}/json"), &headers)
+    client.get_with(&format!("/distribution/{image}/json"), &headers(auth))
 }
 
 /// Omits the architecture `arm`, as the docker CLI does: an image for one ARM variant may run on others.

@@ -169,7 +169,7 @@ fn create(client: &Client, create: Create) -> Result<()> {
     create.edits.put(client, &mut spec)?;
     let auth = create.how.auth(&spec)?;
     let unresolved = create.how.resolve(client, &mut spec, auth.as_ref());
-    let created: types::Created = client.post_with("/services/create", &spec, &headers(auth.as_ref()))?;
+    let created: types::Created = client.post_with("/services/create", &spec, &registry::headers(auth.as_deref()))?;
     created.warnings.iter().for_each(|line| warn(line));
     unresolved.iter().for_each(|image| registry::warn_of_tag(image));
     line(&created.id)?;
@@ -192,10 +192,6 @@ impl ApplyOpts {
         container.image = registry::tagged(&container.image);
         None
     }
-}
-
-fn headers(auth: Option<&String>) -> Vec<(&'static str, String)> {
-    auth.map(|auth| (registry::AUTH, auth.clone())).into_iter().collect()
 }
 
 /// Lists services, with the additional filters `more`.
@@ -297,7 +293,7 @@ fn update(client: &Client, update: Update) -> Result<()> {
         unresolved = update.how.resolve(client, spec, auth.as_ref());
     }
     let auth = update.how.auth(&service.spec)?;
-    put(client, &service, "", &headers(auth.as_ref()))?;
+    put(client, &service, "", &registry::headers(auth.as_deref()))?;
     unresolved.iter().for_each(|image| registry::warn_of_tag(image));
     line(&update.service)?;
     update.how.waiting.wait(client, &service.id)

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use super::super::batch;
 use super::super::client::{Client, filters, is_not_found};
 use super::super::columns::{line, warn};
-use super::super::registry::{self, AUTH, Digests};
+use super::super::registry::{self, Digests};
 use super::super::service::progress;
 use super::compose::{ComposeError, Node};
 use super::field_reader::Fields;
@@ -258,10 +258,6 @@ fn auth(args: &Args, spec: &ServiceSpec) -> Result<Option<String>> {
     container.filter(|_| args.with_registry_auth).map_or(Ok(None), |container| registry::auth(&container.image))
 }
 
-fn headers(auth: Option<&String>) -> Vec<(&'static str, String)> {
-    auth.map(|auth| (AUTH, auth.clone())).into_iter().collect()
-}
-
 fn resolve(client: &Client, digests: &mut Digests, spec: &mut ServiceSpec, ask: bool, auth: Option<&String>) {
     if ask {
         if let Some(image) = digests.pin(client, &mut spec.task_template, auth.map(String::as_str)) {
@@ -289,7 +285,7 @@ impl ServiceChange {
         if let Some(path) = &self.path {
             let verb = if self.id.is_none() { "create" } else { "update" };
             let failed = |error| batch::bare(format!("failed to {verb} service {}: {error:#}", self.spec.name));
-            created = client.post_with(path, &self.spec, &headers(self.auth.as_ref())).map_err(failed)?;
+            created = client.post_with(path, &self.spec, &registry::headers(self.auth.as_deref())).map_err(failed)?;
         }
         created.warnings.iter().for_each(|line| warn(line));
         Ok(self.id.unwrap_or(created.id))
