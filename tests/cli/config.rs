@@ -45,3 +45,12 @@ fn options_with_which_no_daemon_would_start_are_not_valid() {
         assert!(!refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains(named), "{refused:?}");
     }
 }
+
+#[test]
+fn restart_grace_is_an_alias_of_absence() {
+    let run = |seconds| meshd(&["node", "--config-file", "/dev/null", "--print-socket", "--restart-grace", seconds]);
+    let (accepted, rejected) = (run("30"), run("soon"));
+    assert!(accepted.status.success(), "{accepted:?}");
+    let error = String::from_utf8_lossy(&rejected.stderr);
+    assert!(error.contains("invalid value 'soon' for '--absence <SECONDS>'"), "{rejected:?}");
+}
