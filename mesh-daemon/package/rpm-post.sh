@@ -1,4 +1,4 @@
-# Its members may speak to the daemon, as those of docker's group.
+# Members may use the API socket, like those of the docker group.
 getent group mesh >/dev/null || groupadd --system mesh
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
@@ -6,8 +6,8 @@ fi
 if [ "$1" = 1 ]; then
     systemctl preset --quiet meshd.service meshd-drain.service || true
 elif ! /usr/bin/meshd node --validate; then
-    # A daemon that runs is not stopped for one that would not start.
-    echo "mesh: the former meshd still runs; mend what is named above, then: systemctl restart meshd" >&2
+    # Do not stop a running daemon if the new one would fail to start.
+    echo "mesh: the previous meshd is still running; fix the error above, then run: systemctl restart meshd" >&2
 elif [ -d /run/systemd/system ]; then
     systemctl try-restart meshd.service || true
 fi

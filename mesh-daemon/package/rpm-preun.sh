@@ -1,9 +1,9 @@
 if [ "$1" = 0 ]; then
     systemctl --quiet disable --now meshd-drain.service meshd.service || true
-    # What the service leaves running goes too; what is stored stays.
+    # Remove the containers and data path that outlive the daemon. Stored state stays.
     if ! /usr/bin/meshd node --clean; then
-        # With a typing error in the configuration, at least what is in the default places goes.
+        # If the configuration is invalid, clean up the default locations.
         /usr/bin/meshd node --clean --config-file /dev/null || true
-        echo "mesh: something may still run here; a restart of the machine ends it" >&2
+        echo "mesh: cleanup may be incomplete; reboot to stop what is left" >&2
     fi
 fi
