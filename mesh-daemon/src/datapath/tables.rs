@@ -2,7 +2,11 @@
 //!
 //! The list below is the one place that names a map on this side: its field, its kernel name, key,
 //! value and capacity. Everything else (reading, comparing, applying, dumping, the contract test)
-//! walks it.
+//! walks it, so a new map cannot be forgotten in one of them. Insertions follow the order of the list and removals the reverse, so
+//! that no element refers to a missing one. Maps that the programs write are not listed.
+//!
+//! A macro keeps keys and values typed, so tests can inspect a plan. Trait objects would erase the types, and BTF does not know the
+//! write order. The daemon keeps a copy of all tables to write only the difference.
 
 use std::collections::BTreeMap;
 

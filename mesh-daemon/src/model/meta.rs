@@ -36,7 +36,7 @@ pub type Labels = BTreeMap<String, String>;
 pub struct Annotations {
     /// Unique among objects of its kind, whatever the case of its letters.
     pub name: String,
-    /// For users and their tools; some of ours are read too, see docs/design/control-plane.md.
+    /// For users and their tools; some of ours are read too, see docs/reference/labels.md.
     pub labels: Labels,
 }
 

@@ -1,10 +1,10 @@
-//! What openraft counts its batches and delays with, in the place of the library of the same name.
+//! Replaces the histogram crate that openraft uses for batch sizes and latencies.
 //!
-//! That one builds tables for sixteen grades of precision on first use and keeps them: 26 MiB in each manager, half
-//! of what one may take. openraft uses a single grade, for statistics that mesh does not show. Here a value is
-//! counted by its number of bits, which needs no table: a percentile is right to a factor of two.
+//! The original builds tables for sixteen precisions on first use: 26 MiB per manager. openraft uses one of them, for statistics
+//! that mesh does not show. This version buckets by bit length, which needs no table and is accurate to a factor of two. It has only
+//! what openraft calls; a fork would mean 4,000 lines to maintain.
 //!
-//! It goes when openraft or the library no longer costs that (decision 0036).
+//! Remove it once the original builds its tables lazily.
 
 use std::fmt;
 use std::marker::PhantomData;

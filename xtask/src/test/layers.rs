@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use std::ffi::OsStr;
 use std::process::Command;
 
-/// A layer; docs/STYLE.md says which question belongs to which.
+/// A test layer; CONTRIBUTING.md says what each covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Layer {
     /// Beside the code, and the examples in its documentation.

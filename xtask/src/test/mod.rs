@@ -1,6 +1,6 @@
 //! Runs the tests, layer by layer, and checks that they leave the machine as they found it.
 //!
-//! The test runner is `cargo test` (docs/decisions/0002-test-runner.md). Its own summary lines are
+//! The test runner is `cargo test` (CONTRIBUTING.md, "Test runner"). Its own summary lines are
 //! the last thing printed.
 
 mod boot;

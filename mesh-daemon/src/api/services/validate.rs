@@ -28,7 +28,7 @@ const MAX_REBALANCE: u32 = 86_400;
 /// The longest time for which a silent client keeps its task, in seconds: a week.
 const MAX_AFFINITY: u32 = 604_800;
 
-/// Labels whose value is a word; docs/design/labels.md says what each does.
+/// Labels whose value is a word; docs/reference/labels.md says what each does.
 const ENUM_LABELS: [(&str, &[&str]); 2] = [(BALANCING_LABEL, BALANCINGS), (RETURN_LABEL, RETURN_PATHS)];
 
 /// The least memory that can be reserved or allowed.

@@ -2,6 +2,10 @@
 //! the source position of every node.
 //!
 //! serde-saphyr parses the YAML. The only I/O here is reading files that the Compose files refer to.
+//!
+//! The tree is untyped because interpolation precedes type checks, and untagged serde enums lose source positions. The typed Compose
+//! crates reject files that Docker accepts, and a JSON schema validator gives neither lines nor Docker's messages. The cost is a
+//! hand-maintained `schema`: a field of a later Compose version is an error until it is listed there.
 
 mod interpolation;
 mod merge;
