@@ -1,4 +1,4 @@
-//! `POST /auth`: whether a registry takes a login. The docker CLI asks before it keeps one.
+//! `POST /auth`: checks credentials against a registry. The docker CLI calls it before it stores them.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! `/swarm/backup` and `/swarm/restore`: all that the swarm agreed on, as a file. They are mesh's own.
+//! `/swarm/backup` and `/swarm/restore`: the replicated cluster state as a file. Both are mesh extensions.
 
 use std::sync::Arc;
 
@@ -14,18 +14,18 @@ use super::swarm::{already_member, check_address, listen_addr};
 use super::{LocalNodeState, Restore, Shared, body};
 use crate::cluster::backup;
 
-/// The largest backup that is taken: five thousand nodes with fifty thousand tasks are about 110 MB.
+/// Maximum size of a backup. Five thousand nodes with fifty thousand tasks take about 110 MB.
 const MAX_BYTES: usize = 1 << 30;
-/// What opens a sealed backup, beside it.
+/// Request header that carries the key of an encrypted backup.
 const UNLOCK_KEY: &str = "mesh-unlock-key";
 
 type Api = State<Arc<Shared>>;
 
-/// Everything that was acknowledged to anyone; without a quorum what this manager has.
+/// Exports every acknowledged write or, without a quorum, this manager's replica.
 pub(super) async fn save(State(api): Api) -> Result<Response, Error> {
     let view = api.view().await?;
     let written = tokio::task::spawn_blocking(move || backup::write(&view)).await;
-    let written = written.map_err(|_| Error::internal("this node stops"))?;
+    let written = written.map_err(|_| Error::internal("this node is shutting down"))?;
     let file = written.map_err(|error| Error::internal(error.to_string()))?;
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], file).into_response())
 }
@@ -36,7 +36,7 @@ pub(super) async fn restore(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Json<String>, Error> {
-    // First: who is refused while it still sends sees a broken connection, not why.
+    // Read the body first: a client that is rejected while it still sends sees a broken connection instead of the error.
     let backup = body::read_up_to(body, MAX_BYTES).await?;
     if !matches!(api.cluster.local().node_state, LocalNodeState::Outside | LocalNodeState::Error) {
         return Err(already_member());

@@ -1,4 +1,4 @@
-//! Bodies: read up to a bound, parsed with the engine's words for what is wrong.
+//! Request bodies: read with size and time limits, and parsed with dockerd's error messages.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 
 use super::error::Error;
 
-/// The largest request: a config of 1000 KiB is 1.4 MB in base64, and Swarm's managers take 4 MiB.
+/// Maximum body size. A config of 1000 KiB is 1.4 MB in base64, and SwarmKit accepts 4 MiB.
 const MAX_BYTES: usize = 4 << 20;
 
 /// How long a client may take to send a body.
@@ -18,15 +18,15 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Reads a body whole.
 ///
 /// # Errors
-/// It is too large, too slow, or breaks off.
+/// The body is too large, times out, or is truncated.
 pub(super) async fn read(body: Body) -> Result<Bytes, Error> {
     read_up_to(body, MAX_BYTES).await
 }
 
-/// Reads a body whole, up to another bound.
+/// Reads a whole body of at most `max_bytes`.
 ///
 /// # Errors
-/// It is too large, too slow, or breaks off.
+/// The body is too large, times out, or is truncated.
 pub(super) async fn read_up_to(body: Body, max_bytes: usize) -> Result<Bytes, Error> {
     let refused = |status, message: String| Error::Refused { status, message };
     let whole = tokio::time::timeout(TIMEOUT, Limited::new(body, max_bytes).collect()).await;
@@ -35,7 +35,7 @@ pub(super) async fn read_up_to(body: Body, max_bytes: usize) -> Result<Bytes, Er
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
             Err(refused(StatusCode::PAYLOAD_TOO_LARGE, format!("the request body is larger than {max_bytes} bytes")))
         }
-        Ok(Err(error)) => Err(Error::bad(format!("read the request body: {error}"))),
+        Ok(Err(error)) => Err(Error::bad(format!("failed to read the request body: {error}"))),
         Ok(Ok(whole)) => Ok(whole.to_bytes()),
     }
 }
@@ -43,7 +43,7 @@ pub(super) async fn read_up_to(body: Body, max_bytes: usize) -> Result<Bytes, Er
 /// Parses a body.
 ///
 /// # Errors
-/// It is empty, not JSON, or not of this type; the text says where.
+/// The body is empty, not JSON, or not of this type; the message gives the position.
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     if body.iter().all(u8::is_ascii_whitespace) {
         return Err(Error::bad("got EOF while reading request body"));

@@ -1,4 +1,4 @@
-//! `/doctor`: is everything as it should be, on all nodes that can be asked? It is mesh's own.
+//! `/doctor`: runs diagnostics on all reachable nodes. A mesh extension.
 
 use std::sync::Arc;
 

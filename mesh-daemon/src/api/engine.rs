@@ -1,5 +1,5 @@
-//! The Docker Engine that runs this node's tasks: what is its business is passed on, byte by byte, with
-//! upgrades. Endpoints of the swarm never reach it.
+//! Proxy to the Docker Engine that runs this node's tasks. Engine endpoints are forwarded unchanged, including upgrades;
+//! swarm endpoints never reach it.
 
 use std::path::{Path, PathBuf};
 
@@ -13,11 +13,11 @@ use tracing::debug;
 use super::error::Error;
 use super::{Shared, proxy, types};
 
-/// The first words of paths that are an engine's.
+/// First path segments of the endpoints that the engine serves.
 const ENGINE_PATHS: &[&str] =
     &["auth", "build", "commit", "containers", "exec", "grpc", "images", "plugins", "session", "volumes"];
 
-/// Whether an engine answers this.
+/// Whether the engine serves this endpoint.
 pub(super) fn is_engine_path(method: &Method, path: &str) -> bool {
     let mut words = path.trim_start_matches('/').split('/');
     match (words.next().unwrap_or_default(), words.next()) {
@@ -27,8 +27,8 @@ pub(super) fn is_engine_path(method: &Method, path: &str) -> bool {
     }
 }
 
-/// Whether a request is ours although an engine answers its like: it is about a container that a user runs by hand in
-/// networks of the swarm. The request comes back, to be answered.
+/// Whether mesh must serve a request to an engine endpoint, because it concerns a standalone container in swarm networks.
+/// Also returns the request, whose body may have been buffered.
 pub(super) async fn is_swarm_request(api: &Shared, request: Request<Body>) -> Result<(bool, Request<Body>), Error> {
     let path = request.uri().path().to_owned();
     let Some(path) = path.strip_prefix("/containers/") else { return Ok((false, request)) };
@@ -39,7 +39,7 @@ pub(super) async fn is_swarm_request(api: &Shared, request: Request<Body>) -> Re
             let body = super::body::read(body).await?;
             let is_ours = match super::body::parse(&body) {
                 Ok(wanted) => is_in_swarm(api, &wanted).await,
-                // The engine says what is wrong with it.
+                // Let the engine report the error.
                 Err(_) => false,
             };
             Ok((is_ours, Request::from_parts(head, Body::from(body))))
@@ -51,7 +51,7 @@ pub(super) async fn is_swarm_request(api: &Shared, request: Request<Body>) -> Re
     }
 }
 
-/// Whether a container is to be in a network that the engine does not have.
+/// Whether the container joins a network that the engine does not have.
 async fn is_in_swarm(api: &Shared, wanted: &types::ContainerCreateRequest) -> bool {
     let mode = wanted.host_config.network_mode.as_str();
     let listed = wanted.networking_config.endpoints_config.keys().map(String::as_str);
@@ -64,7 +64,7 @@ async fn is_in_swarm(api: &Shared, wanted: &types::ContainerCreateRequest) -> bo
     !named.into_iter().all(has)
 }
 
-/// Passes a request on and its answer back. The path has no version: the engine speaks its newest.
+/// Proxies a request. The path has no version prefix, so the engine uses its newest API version.
 pub(super) async fn forward(api: &Shared, socket: &Path, mut request: Request<Body>) -> Result<Response<Body>, Error> {
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("docker"));
     let stream = UnixStream::connect(socket).await.map_err(|error| unreachable(socket, &error))?;
@@ -77,16 +77,17 @@ async fn send_request(api: &Shared, socket: &Path, request: Request<Body>) -> Re
 }
 
 fn unreachable(socket: &Path, error: &dyn std::fmt::Display) -> Error {
-    Error::internal(format!("the container engine at {} does not answer: {error}", socket.display()))
+    Error::internal(format!("the container engine at {} is unreachable: {error}", socket.display()))
 }
 
 fn get(path: &str) -> Result<Request<Body>, Error> {
     let request = Request::get(path).header(header::HOST, "docker").body(Body::empty());
-    request.map_err(|error| Error::internal(format!("ask the container engine for {path}: {error}")))
+    request
+        .map_err(|error| Error::internal(format!("failed to build the container engine request for {path}: {error}")))
 }
 
-/// The engine's own networks: `bridge`, `host`, `none` and what users made of them. None, if it does not
-/// answer: the swarm's are shown all the same.
+/// The engine's local networks: `bridge`, `host`, `none` and user-defined ones. Empty if the engine is unreachable, so that
+/// swarm networks are still listed.
 pub(super) async fn networks(api: &Shared) -> Vec<types::Network> {
     let Some(socket) = api.cluster.engine() else { return Vec::new() };
     let listed = async {
@@ -97,7 +98,7 @@ pub(super) async fn networks(api: &Shared) -> Vec<types::Network> {
     match listed.await {
         Ok(networks) => networks.into_iter().filter(|network| network.scope == "local").collect(),
         Err(error) => {
-            debug!(%error, "the engine's networks");
+            debug!(%error, "failed to list the engine's networks");
             Vec::new()
         }
     }

@@ -1,4 +1,4 @@
-//! What a client is told when something cannot be done: a status and Docker's words for it.
+//! API errors: HTTP status codes and Docker's messages.
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -16,40 +16,40 @@ pub enum Error {
     /// No endpoint has this path and method.
     #[error("page not found")]
     NoPage,
-    /// The client speaks a version that is not served yet.
+    /// The client's API version is too new.
     #[error("client version {version} is too new. Maximum supported API version is {max}")]
     VersionTooNew {
-        /// What it asked for.
+        /// The requested version.
         version: Version,
-        /// What is served.
+        /// The newest supported version.
         max: Version,
     },
-    /// The client speaks a version that is no longer served.
+    /// The client's API version is too old.
     #[error(
         "client version {version} is too old. Minimum supported API version is {min}, please upgrade your client to a newer version"
     )]
     VersionTooOld {
-        /// What it asked for.
+        /// The requested version.
         version: Version,
-        /// What is served.
+        /// The oldest supported version.
         min: Version,
     },
     /// An object that does not exist.
     #[error("{what} {name} not found")]
     NotFound {
-        /// Its noun.
+        /// The object type.
         what: &'static str,
-        /// As the client wrote it.
+        /// The name or id in the request.
         name: String,
     },
     /// A prefix that several objects share.
     #[error("{what} {name} is ambiguous ({matches} matches found)")]
     Ambiguous {
-        /// Its noun.
+        /// The object type.
         what: &'static str,
-        /// As the client wrote it.
+        /// The name or id in the request.
         name: String,
-        /// How many it may mean.
+        /// The number of matching objects.
         matches: usize,
     },
     /// A container that this node does not have.
@@ -70,37 +70,37 @@ pub enum Error {
         "Swarm is encrypted and needs to be unlocked before it can be used. Please use \"docker swarm unlock\" to unlock it."
     )]
     Locked,
-    /// The node's files do not let it take its part.
+    /// The node's state on disk prevents it from participating in the swarm.
     #[error(
-        "This node takes no part in its swarm: {0}. Leave with \"docker swarm leave --force\" and join again; if no other manager is left, restore a backup with \"meshctl swarm restore\"."
+        "This node cannot participate in its swarm: {0}. Leave with \"docker swarm leave --force\" and join again; if no other manager is left, restore a backup with \"meshctl swarm restore\"."
     )]
     Broken(String),
-    /// The same, and it may pass.
-    #[error("This node takes no part in its swarm for now: {0}. It goes on by itself once that has passed.")]
+    /// The node cannot participate in the swarm, for a reason that may be temporary.
+    #[error("This node cannot participate in its swarm for now: {0}. It resumes automatically once that is resolved.")]
     Waiting(String),
-    /// No manager leads.
+    /// The Raft cluster has no leader.
     #[error(
         "rpc error: code = Unknown desc = The swarm does not have a leader. It's possible that too few managers are online. Make sure more than half of the managers are online.{}",
         unreachable_managers(.missing)
     )]
     NoLeader {
-        /// The managers that do not answer, by name.
+        /// Names of the unreachable managers.
         missing: Vec<String>,
     },
-    /// What Swarm's managers answer by gRPC.
+    /// An error that SwarmKit returns as a gRPC status.
     #[error("rpc error: code = {} desc = {desc}", .code.name())]
     Rpc {
-        /// The kind.
+        /// The gRPC status code.
         code: Code,
-        /// What is wrong.
+        /// The error message.
         desc: String,
     },
-    /// A refusal of the engine itself.
+    /// An error that dockerd itself returns.
     #[error("{message}")]
     Refused {
-        /// The status of the answer.
+        /// The HTTP status code.
         status: StatusCode,
-        /// What is wrong.
+        /// The error message.
         message: String,
     },
 }
@@ -109,24 +109,24 @@ fn unreachable_managers(names: &[String]) -> String {
     if names.is_empty() {
         return String::new();
     }
-    // The leader that was may have it in its log.
-    format!(" Managers that do not answer: {}. What was asked for may still happen once they do.", names.join(", "))
+    // The previous leader may have the entry in its log.
+    format!(" Unreachable managers: {}. The request may still take effect once they are back.", names.join(", "))
 }
 
-/// The gRPC codes that Swarm's managers use.
+/// The gRPC status codes that SwarmKit uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
-    /// Anything without a better word; among it, an update of an old version.
+    /// Any other error, including an update out of sequence.
     Unknown,
-    /// The request is wrong in itself.
+    /// The request is invalid regardless of the cluster state.
     InvalidArgument,
-    /// The state of something forbids it.
+    /// The cluster state does not allow the request.
     FailedPrecondition,
     /// A name is taken.
     AlreadyExists,
-    /// Not done by Swarm.
+    /// Swarm mode does not support the operation.
     Unimplemented,
-    /// A bound of this daemon.
+    /// The request exceeds a limit of this daemon.
     ResourceExhausted,
 }
 
@@ -153,27 +153,27 @@ impl Code {
 }
 
 impl Error {
-    /// A wrong request, in Swarm's words.
+    /// An `InvalidArgument` error in SwarmKit's format.
     pub fn invalid(desc: impl Into<String>) -> Self {
         Self::Rpc { code: Code::InvalidArgument, desc: desc.into() }
     }
 
-    /// A state that forbids the request, in Swarm's words.
+    /// A `FailedPrecondition` error in SwarmKit's format.
     pub fn precondition(desc: impl Into<String>) -> Self {
         Self::Rpc { code: Code::FailedPrecondition, desc: desc.into() }
     }
 
-    /// A wrong request, in the engine's words.
+    /// A 400 Bad Request error.
     pub fn bad(message: impl Into<String>) -> Self {
         Self::Refused { status: StatusCode::BAD_REQUEST, message: message.into() }
     }
 
-    /// Something that cannot be served now.
+    /// A 503 Service Unavailable error.
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self::Refused { status: StatusCode::SERVICE_UNAVAILABLE, message: message.into() }
     }
 
-    /// Something that failed here.
+    /// A 500 Internal Server Error.
     pub fn internal(message: impl Into<String>) -> Self {
         Self::Refused { status: StatusCode::INTERNAL_SERVER_ERROR, message: message.into() }
     }
@@ -183,7 +183,7 @@ impl Error {
         Self::NotFound { what, name: name.into() }
     }
 
-    /// The status of the answer.
+    /// The HTTP status code.
     pub fn status(&self) -> StatusCode {
         match self {
             Self::NoPage | Self::NotFound { .. } | Self::NoContainer(_) => StatusCode::NOT_FOUND,
@@ -205,7 +205,7 @@ impl IntoResponse for Error {
     }
 }
 
-/// What a runtime refuses, with its reasons, in a status that clients know.
+/// Converts a runtime error and its causes to the HTTP status that Docker clients expect.
 pub(super) fn rpc_error(error: &RuntimeError) -> Error {
     let status = match error {
         RuntimeError::Unknown { id } => return Error::NoContainer(id.to_string()),
@@ -267,7 +267,7 @@ impl From<store::Error> for Error {
             store::Error::OutOfSequence | store::Error::Rejected(Rejection::OutOfSequence { .. }) => {
                 rpc(Code::Unknown, "update out of sequence".to_owned())
             }
-            // A service's name is in words of its own.
+            // SwarmKit has a separate message for service names.
             store::Error::Rejected(Rejection::NameTaken { kind: Kind::Service, name }) => rpc(
                 Code::AlreadyExists,
                 format!("name conflicts with an existing object: service {name} already exists"),

@@ -1,4 +1,4 @@
-//! The `filters` of a list: JSON, as maps (Go's clients) or as lists (docker-py and others).
+//! The `filters` query parameter: JSON whose values are maps (Go clients) or lists (docker-py and others).
 
 use std::collections::BTreeMap;
 
@@ -6,20 +6,20 @@ use serde_json::Value;
 
 use super::error::Error;
 
-/// What a list is narrowed by: of each key one value must fit.
+/// Parsed filters. An object must match at least one value of every key.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Filters {
     by_key: BTreeMap<String, Vec<String>>,
 }
 
-/// How many values one request may carry: a list asks for each of them of each object.
+/// Maximum number of values in a request, because each is compared with every object.
 const MAX_VALUES: usize = 4096;
 
 impl Filters {
     /// Reads the query's value; the keys must be among those `known`.
     ///
     /// # Errors
-    /// It is not JSON of either form, too long, or has an unknown key.
+    /// The text is not JSON of either form, has too many values, or has an unknown key.
     pub(super) fn parse(text: Option<&str>, known: &[&str]) -> Result<Self, Error> {
         let Some(text) = text.filter(|text| !text.is_empty()) else {
             return Ok(Self::default());
@@ -40,7 +40,7 @@ impl Filters {
         Ok(filters)
     }
 
-    /// Whether a key is filtered by at all.
+    /// Whether there is a filter on `key`.
     pub(super) fn has(&self, key: &str) -> bool {
         self.by_key.contains_key(key)
     }
@@ -50,17 +50,17 @@ impl Filters {
         self.by_key.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether no value is asked for, or one that `fits`.
+    /// Whether `key` has no values, or a value that `fits` accepts.
     pub(super) fn any(&self, key: &str, fits: impl Fn(&str) -> bool) -> bool {
         self.by_key.get(key).is_none_or(|values| values.is_empty() || values.iter().any(|value| fits(value)))
     }
 
-    /// As [`Filters::any`], for names and ids: a value fits what it begins.
+    /// Like [`Filters::any`], with prefix matching for names and ids.
     pub(super) fn prefix(&self, key: &str, text: &str) -> bool {
         self.any(key, |value| text.starts_with(value))
     }
 
-    /// Whether every label that is asked for is there: `key` or `key=value`.
+    /// Whether all label filters (`key` or `key=value`) match.
     pub(super) fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(key).iter().all(|wanted| match wanted.split_once('=') {
             Some((name, value)) => labels.get(name).is_some_and(|have| have == value),
@@ -68,10 +68,10 @@ impl Filters {
         })
     }
 
-    /// The one truth value of a key, if it has one.
+    /// The boolean value of a key, if present.
     ///
     /// # Errors
-    /// It is neither true nor false.
+    /// The value is not a boolean.
     pub(super) fn truth(&self, key: &str) -> Result<Option<bool>, Error> {
         match self.values(key).first().map(String::as_str) {
             None => Ok(None),

@@ -1,14 +1,14 @@
-//! Objects by what people call them: the whole id, the name, or the beginning of an id, in this order.
+//! Looks up store objects by full id, name or id prefix, in this order.
 
 use std::sync::Arc;
 
 use super::error::Error;
 use crate::store::{Object, Tables};
 
-/// The object that `name` means.
+/// Finds the object that `name` refers to.
 ///
 /// # Errors
-/// There is none, or several ids begin so.
+/// No object matches, or several do.
 pub(super) fn find<T: Object>(tables: &Tables, name: &str) -> Result<Arc<T>, Error>
 where
     T::Id: std::str::FromStr,
@@ -22,7 +22,7 @@ where
     match named.as_slice() {
         [object] => return Ok(Arc::clone(object)),
         [] => {}
-        // Two machines may have one host name.
+        // Two nodes may have the same hostname.
         several => return Err(Error::Ambiguous { what, name: name.to_owned(), matches: several.len() }),
     }
     if name.is_empty() {

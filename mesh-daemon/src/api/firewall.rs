@@ -1,4 +1,4 @@
-//! `/mesh/firewall`: who is kept from all published ports, for `meshctl firewall`.
+//! `/mesh/firewall`: source address rules for all published ports, for `meshctl firewall`.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ pub(super) async fn change(State(api): State<Arc<Shared>>, body: Body) -> Result
         "ban" => Some(Action::Ban),
         "admit" => Some(Action::Admit),
         "remove" => None,
-        other => return Err(Error::bad(format!("Action is ban, admit or remove, not {other:?}"))),
+        other => return Err(Error::bad(format!("Action must be ban, admit or remove, not {other:?}"))),
     };
     let change =
         RuleChange { subnets: asked.subnets.iter().map(|text| subnet(text)).collect::<Result<_, _>>()?, action };
@@ -48,14 +48,14 @@ pub(super) async fn change(State(api): State<Arc<Shared>>, body: Body) -> Result
         let [node, swarm] = api.cluster.firewall();
         let is_swarms = |subnet: &&Cidr| action.is_none() && swarm.contains_key(subnet) && !node.contains_key(subnet);
         if let Some(subnet) = change.subnets.iter().find(is_swarms) {
-            return Err(Error::bad(format!("the rule for {subnet} is the swarm's: remove it with --all-nodes")));
+            return Err(Error::bad(format!("the rule for {subnet} is swarm-wide: remove it with --all-nodes")));
         }
         api.cluster.change_firewall(change).await?;
     }
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Programs that listen on both families log a client of IPv4 as `::ffff:192.0.2.1`.
+/// Also accepts IPv4-mapped addresses, because dual-stack servers log IPv4 clients as `::ffff:192.0.2.1`.
 fn subnet(text: &str) -> Result<Cidr, Error> {
     let wrong = || Error::bad(format!("{text:?} is neither an address nor a subnet like 192.0.2.0/24"));
     let given = Cidr::or_host(text.trim()).ok_or_else(wrong)?.network();

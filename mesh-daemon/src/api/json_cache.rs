@@ -1,8 +1,8 @@
-//! Objects as JSON, kept from one answer to the next. An object of the store never changes: another takes its place.
-//! So its text holds for as long as the store has that very object, and with it what else the text was made of.
+//! Cache of objects serialised as JSON. Store objects are immutable, so an entry is valid while the store holds the same
+//! `Arc` for the object and for all else that the JSON was built from.
 //!
-//! Clients ask for the same lists again and again, `docker service create` five times a second until it has
-//! converged. What is made anew for them is what has changed.
+//! Clients poll the same lists, `docker service create` five times a second until convergence. Only changed objects are
+//! serialised again.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -22,11 +22,10 @@ use crate::model::service::Service;
 use crate::model::task::Task;
 use crate::store::Tables;
 
-/// Bytes of text that each kind of object may have here; at the bound all of it goes, and is made again when asked for.
-/// Some ten thousand tasks.
+/// Cache size per object type, enough for some ten thousand tasks. At the limit the cache is cleared and refills on demand.
 const MAX_BYTES: usize = 32 << 20;
 
-/// The texts of a kind of object: by its id, beside what they were made of.
+/// Cached JSON of one object type by id, with the source it was built from.
 struct ObjectCache<Id, Of> {
     kept: Mutex<CacheState<Id, Of>>,
     max_bytes: usize,
@@ -42,7 +41,7 @@ impl<Id: Hash + Eq, Of> ObjectCache<Id, Of> {
         Self { kept: Mutex::new(CacheState { texts: HashMap::new(), bytes: 0 }), max_bytes }
     }
 
-    /// The text of an object: the one that is here, if it `is` of what there is now, else what `show` makes.
+    /// Returns the cached JSON if `is` accepts its source; otherwise caches the result of `show`.
     fn text<T: Serialize>(
         &self,
         id: Id,
@@ -61,7 +60,7 @@ impl<Id: Hash + Eq, Of> ObjectCache<Id, Of> {
         if let Some((_, before)) = kept.texts.insert(id, (of, text.clone())) {
             kept.bytes -= before.len();
         }
-        // What is no longer in the store goes then, too.
+        // This also evicts objects that were removed from the store.
         if kept.bytes > self.max_bytes {
             kept.texts.clear();
             kept.bytes = 0;
@@ -71,10 +70,10 @@ impl<Id: Hash + Eq, Of> ObjectCache<Id, Of> {
 }
 
 fn json(shown: &impl Serialize) -> Result<Vec<u8>, Error> {
-    serde_json::to_vec(shown).map_err(|error| Error::internal(format!("write JSON: {error}")))
+    serde_json::to_vec(shown).map_err(|error| Error::internal(format!("failed to encode JSON: {error}")))
 }
 
-/// What a task's text is of: itself and its networks.
+/// The source of a task's JSON: the task and its networks.
 struct TaskSource {
     task: Arc<Task>,
     networks: Vec<Arc<Network>>,
@@ -87,18 +86,18 @@ impl TaskSource {
     }
 }
 
-/// The networks of a task that are there.
+/// The task's networks that still exist.
 fn networks<'a>(tables: &'a Tables, task: &'a Task) -> impl Iterator<Item = &'a Arc<Network>> {
     task.networks.iter().filter_map(|attachment| tables.networks().get(attachment.network_id))
 }
 
-/// What a service's text is of: itself and how many tasks it has, where that was asked for.
+/// The source of a service's JSON: the service and, if requested, its task counts.
 type ServiceSource = (Arc<Service>, Option<types::ServiceStatus>);
 
-/// The objects that lists are long of, as JSON.
+/// Caches for the object types that have long lists.
 pub(super) struct JsonCache {
     tasks: ObjectCache<TaskId, TaskSource>,
-    /// Those with and those without a count of their tasks.
+    /// Separate entries with and without task counts.
     services: ObjectCache<(ServiceId, bool), ServiceSource>,
     nodes: ObjectCache<NodeId, Arc<Node>>,
 }
@@ -136,7 +135,7 @@ impl JsonCache {
     }
 }
 
-/// An answer of JSON that is written already.
+/// A response of already serialised JSON.
 pub(super) struct Json(Bytes);
 
 impl Json {
@@ -174,8 +173,7 @@ mod tests {
 
     use super::*;
 
-    /// Asks for the text of one object after another, each of this version; what was answered, and which had to be
-    /// made.
+    /// Requests each (id, version) of `asked` in turn, and checks the results and that the cache misses are `made`.
     #[track_caller]
     fn check(max_bytes: usize, asked: &[(u8, u64)], made: &[(u8, u64)]) {
         let texts = ObjectCache::<u8, u64>::up_to(max_bytes);
@@ -203,7 +201,7 @@ mod tests {
     fn at_the_bound_all_texts_go_and_are_made_again() {
         check(10, &[(1, 1), (2, 1), (1, 1), (2, 1)], &[(1, 1), (2, 1)]);
         check(10, &[(1, 1), (2, 1), (3, 1), (1, 1)], &[(1, 1), (2, 1), (3, 1), (1, 1)]);
-        // One that is changed takes the place of the one before.
+        // A new version replaces the previous entry.
         check(10, &[(1, 1), (1, 2), (1, 3), (1, 3)], &[(1, 1), (1, 2), (1, 3)]);
         check(0, &[(1, 1), (1, 1)], &[(1, 1), (1, 1)]);
     }

@@ -1,4 +1,4 @@
-//! `/services/{id}/logs` and `/tasks/{id}/logs`: output of tasks, from whichever nodes have them.
+//! `/services/{id}/logs` and `/tasks/{id}/logs`: task logs, collected from the nodes that run the tasks.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -25,9 +25,9 @@ use crate::store::{AnyObject, Event, Key, View, Watch, WatchEvent};
 
 type Api = State<Arc<Shared>>;
 
-/// How many tasks one request reads at a time: a stream each.
+/// Maximum number of tasks that one request reads at a time; each needs a stream.
 const MAX_TASKS: usize = 1000;
-/// A node whose output has broken off is asked again after this.
+/// Delay before reopening a broken log stream.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) async fn of_service(
@@ -49,7 +49,7 @@ pub(super) async fn of_service(
     let streams: SelectAll<Lines> = tasks.iter().map(|task| wanted.lines(&api, task)).collect();
     let lines = if wanted.options.follow {
         let known = tasks.iter().map(|task| task.id).collect();
-        // What comes later is told from its beginning.
+        // `tail` does not apply to tasks that start later.
         let wanted = LogRequest { options: LogOptions { tail: None, ..wanted.options.clone() }, ..wanted };
         let following =
             ServiceLogFollower { api, wanted, service: service.id, known, streams, watch, is_removed: false };
@@ -72,12 +72,12 @@ pub(super) async fn of_task(
     Ok(wanted.answer(wanted.lines(&api, &task), version, task.spec.container.tty))
 }
 
-/// Whether a task may have written something: before, it has no container.
+/// Whether the task has progressed far enough to have a container.
 fn may_have_logs(task: &Task) -> bool {
     task.node_id.is_some() && task.status.state >= TaskState::Starting
 }
 
-/// Which output is wanted, and what stands before each line.
+/// Which logs to return, and how to prefix each line.
 #[derive(Clone)]
 struct LogRequest {
     options: LogOptions,
@@ -104,13 +104,13 @@ impl LogRequest {
     }
 }
 
-/// The output of one task. Where it is followed, a node that was away is asked for what came after the last line.
+/// Reads the logs of one task. In follow mode it resumes after the last line when the node is reachable again.
 struct TaskLogReader {
     api: Arc<Shared>,
     task: TaskId,
     options: LogOptions,
     output: Option<BoxStream<'static, LogLine>>,
-    /// Whether the reader was told that the node does not answer.
+    /// Whether the client has been notified that the node is unreachable.
     is_away: bool,
 }
 
@@ -125,7 +125,7 @@ impl TaskLogReader {
                 return Some((line, self));
             }
             if self.output.is_some() || self.is_away {
-                // It has ended, or broken off.
+                // The stream has ended or failed.
                 self.output = None;
                 if !self.may_log_more() {
                     return None;
@@ -134,7 +134,7 @@ impl TaskLogReader {
             }
             match self.api.cluster.logs(self.task, self.options.clone()).await {
                 Ok(output) => (self.output, self.is_away) = (Some(output), false),
-                // It hides the output of its own tasks alone: they seem to say why.
+                // Report the error as a log line of this task, so that the logs of other nodes keep flowing.
                 Err(error) if !self.is_away => {
                     self.is_away = true;
                     let (at, bytes) = (self.api.cluster.now(), format!("{error}\n").into());
@@ -145,7 +145,7 @@ impl TaskLogReader {
         }
     }
 
-    /// May the task still write something?
+    /// Whether the logs are followed and the task may still write.
     fn may_log_more(&self) -> bool {
         let task = self.api.store().ok().and_then(|store| store.view().tasks().get(self.task).cloned());
         let may_write =
@@ -154,7 +154,7 @@ impl TaskLogReader {
     }
 }
 
-/// The output of a service's tasks, and of those that come later.
+/// Follows the logs of a service's current and future tasks.
 struct ServiceLogFollower {
     api: Arc<Shared>,
     wanted: LogRequest,
@@ -204,7 +204,7 @@ impl ServiceLogFollower {
     }
 }
 
-/// Reads what is wanted of the output.
+/// Parses the log options from the query.
 pub(super) fn options(params: &Params, now: Timestamp) -> Result<LogOptions, Error> {
     let (stdout, stderr) = (params.flag("stdout"), params.flag("stderr"));
     if !stdout && !stderr {
@@ -212,7 +212,7 @@ pub(super) fn options(params: &Params, now: Timestamp) -> Result<LogOptions, Err
     }
     let tail = match params.get("tail") {
         None | Some("all") => None,
-        // As the engine does with what is no number.
+        // Like dockerd, treat an invalid number as "all".
         Some(count) => count.parse().ok(),
     };
     let time = |name: &str| params.get(name).map(|text| instant(text, now)).transpose();
@@ -226,10 +226,9 @@ pub(super) fn options(params: &Params, now: Timestamp) -> Result<LogOptions, Err
     })
 }
 
-/// An instant as clients write it: seconds with a fraction since 1970, RFC 3339, or a duration ago.
+/// Parses a time: Unix seconds with a fraction, RFC 3339, or a duration before `now`.
 pub(super) fn instant(text: &str, now: Timestamp) -> Result<Timestamp, Error> {
-    let invalid =
-        || Error::bad(format!("invalid timestamp \"{text}\": it is neither seconds, RFC 3339 nor a duration"));
+    let invalid = || Error::bad(format!("invalid timestamp \"{text}\": expected Unix seconds, RFC 3339 or a duration"));
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     if let Ok(seconds) = seconds.parse::<i64>() {
         let digits: String = fraction.chars().chain(std::iter::repeat('0')).take(9).collect();
@@ -245,7 +244,7 @@ pub(super) fn instant(text: &str, now: Timestamp) -> Result<Timestamp, Error> {
 
 type Lines = BoxStream<'static, Result<(Output, Bytes), io::Error>>;
 
-/// The CLI reads from this which task of which node spoke.
+/// The log details by which the CLI attributes a line to its task and node.
 fn context(task: &Task) -> String {
     let id = |id: Option<String>| id.unwrap_or_default();
     format!(
@@ -256,7 +255,7 @@ fn context(task: &Task) -> String {
     )
 }
 
-/// What stands before a line: its time, then its context.
+/// Prefixes a line with its timestamp and details.
 fn format_line(line: &LogLine, context: &str, timestamps: bool) -> Result<(Output, Bytes), io::Error> {
     if context.is_empty() && !timestamps {
         return Ok((line.output, line.bytes.clone()));
@@ -296,7 +295,7 @@ mod tests {
         assert_eq!(nine_digits("2026-11-24T04:07:05.1Z".parse().unwrap()), "2026-11-24T04:07:05.100000000Z");
     }
 
-    /// An empty frame would ask whether the client is there, and `docker service logs -f` would end with an error.
+    /// An empty keepalive frame would make `docker service logs -f` fail.
     #[tokio::test(start_paused = true)]
     async fn nothing_is_sent_in_silence_where_lines_say_who_wrote_them() {
         for (details, is_silent) in [("1", true), ("0", false)] {

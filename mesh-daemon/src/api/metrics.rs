@@ -1,6 +1,6 @@
-//! `/metrics`: what this node counts, as OpenMetrics 1.0 text, for Prometheus and its like.
+//! `/metrics`: this node's metrics in the OpenMetrics 1.0 text format.
 //!
-//! `METRICS` is the one list: of what is served, and of docs/reference/metrics.md.
+//! Both the response and docs/reference/metrics.md are generated from `METRICS`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write as _};
@@ -25,72 +25,71 @@ use crate::store::View;
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// What the packet path of a node has counted since its maps were made.
+/// A node's data path counters since its maps were created.
 #[derive(Clone, Debug, Default)]
 pub struct Counts {
-    /// Packets that died, by reason.
+    /// Dropped packets by reason.
     pub drops: Vec<(&'static str, u64)>,
-    /// What programs did.
+    /// Event counters of the eBPF programs.
     pub counters: Vec<(&'static str, u64)>,
-    /// By name of service.
+    /// Traffic by service name.
     pub services: BTreeMap<String, ServiceCounts>,
-    /// Places in each map: taken, and how many there are.
+    /// Name, used entries and capacity of each map.
     pub places: Vec<(&'static str, usize, u32)>,
 }
 
-/// What was dialled at this node, and what tasks here got and answered. Nodes tell it to managers, which may
-/// be older or newer.
+/// Traffic of one service on this node. Nodes report it to managers, which may run another version.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceCounts {
-    /// Frames that came for the service.
+    /// Packets received for the service.
     pub packets: u64,
-    /// Their bytes, link layer included.
+    /// Bytes received, including link-layer headers.
     pub bytes: u64,
-    /// Frames by which tasks answered clients.
+    /// Reply packets from tasks to clients.
     pub replies: u64,
-    /// Their bytes.
+    /// Bytes of the reply packets.
     pub reply_bytes: u64,
-    /// Flows that tasks got.
+    /// Flows delivered to tasks.
     pub flows: u64,
 }
 
-/// Everything that is told, at one moment.
+/// The values of one scrape.
 #[derive(Debug, Default)]
 struct MetricsSnapshot {
     packets: Counts,
-    /// How many containers of this node are how.
+    /// Local containers by state.
     containers: BTreeMap<&'static str, u64>,
-    /// How many things are wrong here.
+    /// Number of warnings on this node.
     warnings: u64,
-    /// When the node's certificate ends, in seconds since 1970; None: it is in no swarm.
+    /// Expiry of the node certificate in Unix seconds; None outside a swarm.
     certificate_end: Option<u64>,
-    /// None: this node is no manager.
+    /// None unless this node is a manager.
     swarm: Option<Swarm>,
 }
 
-/// What a manager knows.
+/// Values that only managers export.
 #[derive(Debug, Default)]
 struct Swarm {
     leads: bool,
-    /// Whether any manager does.
+    /// Whether the swarm has a leader.
     is_led: bool,
-    /// How many managers answer the leader, and how many do not.
+    /// Managers by reachability.
     managers: BTreeMap<&'static str, u64>,
-    /// How many nodes are how.
+    /// Nodes by state.
     nodes: BTreeMap<&'static str, u64>,
-    /// Names of nodes, and kinds of problems.
+    /// Pairs of node name and problem kind.
     problems: BTreeSet<(String, String)>,
-    /// By name of service: tasks that run, and that should.
+    /// Running and desired tasks by service name.
     services: BTreeMap<String, (u64, u64)>,
 }
 
-/// A number, and what its labels say.
+/// Label values and the sample value.
 type Series<'a> = (Vec<&'a str>, u64);
 
 struct Metric {
     name: &'static str,
-    /// Ends without a point: the encoder adds one.
+    /// Without a final full stop: the encoder adds one.
     help: &'static str,
     kind: MetricType,
     labels: &'static [&'static str],
@@ -232,7 +231,7 @@ async fn collect(api: &Shared) -> Result<MetricsSnapshot, Error> {
     for one in api.runtime().list().await.map_err(|error| rpc_error(&error))? {
         *containers.entry(summary::state(&one.state)).or_default() += 1;
     }
-    // A manager that waits for others tells what it knows.
+    // Without a quorum a manager exports its stale replica.
     let swarm = api.view().await.ok().map(|view| swarm(api, &view));
     let warnings = u64::try_from(api.cluster.warnings().len()).unwrap_or(u64::MAX);
     let end = api.cluster.local().certificate_end;
@@ -247,7 +246,7 @@ fn swarm(api: &Shared, view: &View) -> Swarm {
         leads: !is_stale() && own.and_then(|node| node.manager.as_ref()).is_some_and(|manager| manager.leader),
         ..Swarm::default()
     };
-    // Nodes choose both, and the encoder escapes nothing.
+    // Both values come from the nodes, and the encoder does not escape them.
     let label = |text: &str| text.replace(['"', '\\', '\n'], "_");
     for (node, problem) in problems::all(api, view) {
         swarm.problems.insert((label(&problems::name(node)), label(&problem.kind)));
@@ -265,7 +264,7 @@ fn swarm(api: &Shared, view: &View) -> Swarm {
     swarm
 }
 
-/// docs/reference/metrics.md.
+/// Generates docs/reference/metrics.md.
 #[must_use]
 pub fn page() -> String {
     let mut page = String::from(
@@ -282,7 +281,7 @@ pub fn page() -> String {
             _ => ("gauge", ""),
         };
         let labels: Vec<_> = metric.labels.iter().map(|label| format!("`{label}`")).collect();
-        // Into a String nothing fails.
+        // Writing to a String cannot fail.
         let _ = writeln!(page, "| `{}{suffix}` | {kind} | {} | {}. |", metric.name, labels.join(", "), metric.help);
     }
     page

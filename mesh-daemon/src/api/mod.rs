@@ -1,19 +1,18 @@
-//! How users speak: the Docker Engine API, on a unix socket, so that the unmodified docker CLI and the
-//! other clients of Docker Swarm drive a cluster.
+//! The Docker Engine API on a Unix socket, so that the unmodified docker CLI and other Swarm clients can manage a cluster.
 //!
-//! # For who assembles a node
+//! # Usage
 //!
-//! 1. Implement [`Cluster`]: what the API needs beside the store.
-//! 2. `let api = Api::new(cluster)`, once for the node's whole life, in a swarm or not.
-//! 3. `let socket = listen(path, "mesh")?`, then run [`serve`] and [`Api::follow`] until the node stops.
+//! 1. Implement [`Cluster`], which provides all that the API needs besides the store.
+//! 2. Call `Api::new(cluster)` once for the lifetime of the daemon, in a swarm or not.
+//! 3. Call `listen(path, "mesh")`, then run [`serve`] and [`Api::follow`] until the node stops.
 //!
-//! Every manager answers by itself: it reads its own replica behind a barrier ([`Store::fresh_view`])
-//! and writes through the log, which leads to the leader and back before the answer. So whoever writes
-//! through a manager reads it there. Without a quorum reads are answered from what the manager knows,
-//! marked by the header `Mesh-Stale`, and writes fail with the managers' names.
+//! Every manager serves requests itself. It reads its replica after a read barrier ([`Store::fresh_view`]), and responds to
+//! a write only once the leader has committed it and the replica has applied it, so clients read their own writes. Without a
+//! quorum, reads come from the local replica with the header `Mesh-Stale`, and writes fail with the names of the unreachable
+//! managers.
 //!
-//! `types` has Docker's JSON, `convert` is between it and the model; a file a noun has the endpoints. What
-//! is not a swarm's business (containers, images, volumes) is passed on to the engine, if one runs.
+//! `types` defines Docker's JSON, `convert` maps it to the model, and each resource has a module of handlers. If a Docker
+//! Engine runs the tasks, requests for containers, images and volumes are proxied to it.
 
 mod auth;
 mod backup;
@@ -46,7 +45,7 @@ mod swarm;
 mod system;
 mod tasks;
 mod tls;
-#[expect(missing_docs, reason = "the members are Docker's, and the Engine API's reference describes them")]
+#[expect(missing_docs, reason = "the fields are Docker's, and the Engine API's reference describes them")]
 pub mod types;
 mod usage;
 mod version;
@@ -85,137 +84,136 @@ use crate::runtime::images::Credentials;
 use crate::runtime::{Runtime, RuntimeEvent};
 use crate::store::{Store, Tx, View};
 
-/// Streams that are attached at once: by exec, by attach, and those that are passed on.
+/// Maximum number of hijacked connections: exec, attach and proxied ones.
 const MAX_ATTACHED: usize = 1024;
-/// After a read that found no leader others do not look for one.
+/// After a read found no leader, further reads skip the read barrier for this long.
 const NO_LEADER_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Something that takes time and may be refused.
+/// The boxed future of a fallible API operation.
 pub type ApiFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
-/// What HTTP can be spoken over.
+/// A byte stream that can carry HTTP.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection for T {}
 
-/// What the API needs of a node beside the store.
+/// The backend of the API: all that it needs from the node besides the store.
 pub trait Cluster: Send + Sync + 'static {
-    /// The time.
+    /// The current time.
     fn now(&self) -> Timestamp;
 
-    /// 128 bits that nobody can guess: ids, keys and tokens are made of them.
+    /// Returns 128 cryptographically random bits, for ids, keys and tokens.
     fn random(&self) -> u128;
 
-    /// This node's place in a swarm.
+    /// This node's swarm membership.
     fn local(&self) -> LocalNode;
 
     /// The store, while this node is a manager and unlocked.
     fn stores(&self) -> watch::Receiver<Option<Store>>;
 
-    /// What runs containers here.
+    /// Describes the container runtime.
     fn runtime(&self) -> RuntimeFacts;
 
-    /// Makes this node the first of a new swarm, or with `force_new_cluster` the only one of the old. When
-    /// this returns, the node is in [`Cluster::stores`] and [`Cluster::local`].
+    /// Creates a swarm or, with `force_new_cluster`, makes this node the only manager of its current one. On return,
+    /// [`Cluster::stores`] and [`Cluster::local`] reflect the change.
     fn init(&self, init: Init) -> ApiFuture<'_, NodeId>;
 
     /// Joins a swarm. When this returns, the node is a member.
     fn join(&self, join: Join) -> ApiFuture<'_, ()>;
 
-    /// Leaves the swarm. The checks (the last manager, in a swarm at all) are made before.
+    /// Leaves the swarm. The caller has already checked membership and whether this is the last manager.
     fn leave(&self) -> ApiFuture<'_, ()>;
 
-    /// Begins the swarm of a backup again, with this node as its only manager. When this returns, the node is in
-    /// [`Cluster::stores`] and [`Cluster::local`].
+    /// Restores a swarm from a backup, with this node as its only manager. On return, [`Cluster::stores`] and
+    /// [`Cluster::local`] reflect the change.
     fn restore(&self, restore: Restore) -> ApiFuture<'_, NodeId>;
 
-    /// Whether a manager has a vote.
+    /// Whether the node is a Raft voter.
     fn has_vote(&self, node: NodeId) -> bool;
 
-    /// Looks whether the swarm stays able to write when a manager loses its vote; refused if it does not.
+    /// Fails if demoting the node would lose the quorum.
     fn check_demotion(&self, node: NodeId) -> ApiFuture<'_, ()>;
 
     /// Unlocks the state of a manager that has restarted: `key` as `SWMKEY-1-..`.
     fn unlock(&self, key: String) -> ApiFuture<'_, ()>;
 
-    /// The output of a task, from whichever node has it, as long as it follows or until it ends.
+    /// Streams a task's logs from the node that runs it.
     fn logs(&self, task: TaskId, options: LogOptions) -> ApiFuture<'_, BoxStream<'static, LogLine>>;
 
-    /// A connection to the Docker API of another node, which answers there as [`Api::serve_manager`] does. Only
-    /// managers have one.
+    /// Connects to another node's Docker API, served there by [`Api::serve_manager`]. Works only on managers.
     fn reach(&self, node: NodeId) -> ApiFuture<'_, Box<dyn Connection>>;
 
-    /// Asks managers for a standalone container of this node; how it is then.
+    /// Sends the managers a request about a local standalone container, and returns its task status.
     fn standalone(&self, container_request: ContainerRequest) -> ApiFuture<'_, TaskStatus>;
 
-    /// What a registry says of an image to who asks; None if that is not known in a moment. The CLI waits for it
-    /// before each create, so this must answer fast.
+    /// Resolves an image in its registry; None if there is no prompt result. The CLI waits for this before each create, so
+    /// it must be fast.
     fn image(&self, reference: String, who: Credentials) -> ApiFuture<'_, Option<types::Distribution>>;
 
-    /// Has the tasks of this node move elsewhere, since its machine is about to go down, and waits so long for that. Which
-    /// are still here. None: it does not go down after all, and takes tasks again.
+    /// Drains this node before a host shutdown, and returns the tasks that remain after `timeout`. A `timeout` of None
+    /// cancels the drain.
     fn drain(&self, timeout: Option<Duration>) -> ApiFuture<'_, Vec<String>>;
 
-    /// The firewall rules of this node, and those of the swarm as it has heard them.
+    /// This node's firewall rules, and the swarm-wide rules that it last received.
     fn firewall(&self) -> [Rules; 2];
 
-    /// Changes the former. When this returns, packets go by them.
+    /// Changes this node's firewall rules. They are in effect on return.
     fn change_firewall(&self, change: RuleChange) -> ApiFuture<'_, ()>;
 
-    /// What is as it should be and what is not: of all nodes on a manager, elsewhere of this one.
+    /// Runs diagnostics: of all nodes on a manager, otherwise of this node.
     fn doctor(&self) -> ApiFuture<'_, Vec<Finding>>;
 
-    /// What is wrong with this node now, a line each.
+    /// This node's current warnings, one line each.
     fn warnings(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// A task of this node, as managers have told of it.
+    /// Looks up a task in this node's assignments.
     fn local_task(&self, task: TaskId) -> Option<Task>;
 
-    /// What people call a network of such a task.
+    /// The name of a network in this node's assignments.
     fn network_name(&self, network: NetworkId) -> Option<String>;
 
-    /// Runs the containers of this node.
+    /// The container runtime.
     fn containers(&self) -> Arc<dyn Runtime>;
 
-    /// What becomes of them from now on.
+    /// Subscribes to container and image events.
     fn runtime_events(&self) -> broadcast::Receiver<RuntimeEvent>;
 
-    /// How much services are used, of every node that answers in time.
+    /// Traffic by service, from every node that responds in time.
     fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>>;
 
-    /// What the packet path of this node counted; nothing where there is none.
+    /// This node's data path counters; empty if no data path is loaded.
     fn counts(&self) -> ApiFuture<'_, metrics::Counts>;
 
-    /// The socket of the Docker Engine that runs this node's tasks, if one does: containers, images and
-    /// volumes are asked for there.
+    /// The socket of the Docker Engine that runs this node's tasks, if any. Requests for containers, images and volumes are
+    /// proxied to it.
     fn engine(&self) -> Option<PathBuf>;
 }
 
-/// A node's place in a swarm.
+/// This node's swarm membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalNode {
-    /// What it is.
+    /// The membership state.
     pub node_state: LocalNodeState,
-    /// Why it takes no part, if it does not.
+    /// Why the node cannot participate; empty if it can.
     pub error: String,
-    /// Whether that may pass by itself.
+    /// Whether the error may clear by itself.
     pub passes: bool,
-    /// Whether its swarm goes on without it.
+    /// Whether the node was removed from its swarm.
     pub is_removed: bool,
-    /// Its id, once it has one.
+    /// The node id, once assigned.
     pub node_id: Option<NodeId>,
-    /// When its certificate ends.
+    /// Expiry of the node certificate.
     pub certificate_end: Option<Timestamp>,
-    /// Where others find it, without a port.
+    /// The advertised address, without a port.
     pub addr: String,
     /// The managers it knows: id, address and port.
     pub managers: Vec<(NodeId, String)>,
 }
 
 impl LocalNode {
-    /// What who asks for the swarm is told where [`LocalNode::error`] says something.
+    /// The response to swarm requests while [`LocalNode::error`] is set.
     pub(crate) fn rpc_error(self) -> Error {
         match self.passes {
             _ if self.is_removed => Error::unavailable(self.error),
@@ -225,15 +223,16 @@ impl LocalNode {
     }
 }
 
-/// What a node is in a swarm.
+/// A node's membership state, like Docker's `LocalNodeState`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LocalNodeState {
-    /// In none.
+    /// Not in a swarm.
     #[default]
     Outside,
     /// A manager whose state is locked.
     Locked,
-    /// In one by files that do not let it take its part: [`LocalNode::error`] says why. Others may run its containers.
+    /// A member that cannot participate because of its state on disk; see [`LocalNode::error`]. Other managers may still
+    /// assign it tasks.
     Error,
     /// A worker.
     Worker,
@@ -241,103 +240,103 @@ pub enum LocalNodeState {
     Manager,
 }
 
-/// How a swarm is to be made.
+/// Parameters of `swarm init`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Init {
-    /// Where to listen: address and port.
+    /// Listen address and port.
     pub listen_addr: String,
-    /// Where others find this node: address or interface, with or without a port. Empty: to be found out.
+    /// Advertised address or interface, with an optional port. Detected if empty.
     pub advertise_addr: String,
-    /// Where tunnels end. Empty: the advertised address.
+    /// Address of the VXLAN tunnel endpoint. Defaults to the advertised address.
     pub data_path_addr: String,
-    /// The UDP port of tunnels.
+    /// The VXLAN UDP port.
     pub data_path_port: u16,
-    /// Whether the state of this manager, alone, becomes the swarm's.
+    /// Whether to create a single-manager swarm from this manager's state.
     pub force_new_cluster: bool,
     /// The swarm's settings.
     pub spec: ClusterSpec,
-    /// Whether this node takes tasks.
+    /// The initial availability of this node.
     pub availability: Availability,
-    /// Whence networks get their subnets; empty: 10.0.0.0/8.
+    /// Address pools for network subnets. Defaults to 10.0.0.0/8.
     pub default_address_pools: Vec<Cidr>,
-    /// How long the prefix of such a subnet is.
+    /// Prefix length of the subnets allocated from the pools.
     pub subnet_size: u8,
 }
 
-/// How a swarm is to be begun again.
+/// Parameters of `swarm restore`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Restore {
-    /// The file.
+    /// Content of the backup file.
     pub backup: Bytes,
-    /// What opens it, if it is sealed: `SWMKEY-1-..`.
+    /// The key of an encrypted backup: `SWMKEY-1-..`.
     pub unlock_key: Option<String>,
-    /// Where to listen: address and port.
+    /// Listen address and port.
     pub listen_addr: String,
-    /// Where others find this node: address or interface, with or without a port. Empty: to be found out.
+    /// Advertised address or interface, with an optional port. Detected if empty.
     pub advertise_addr: String,
-    /// Where tunnels end. Empty: the advertised address.
+    /// Address of the VXLAN tunnel endpoint. Defaults to the advertised address.
     pub data_path_addr: String,
 }
 
-/// How a swarm is to be joined.
+/// Parameters of `swarm join`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Join {
-    /// Where to listen: address and port.
+    /// Listen address and port.
     pub listen_addr: String,
-    /// Where others find this node: address or interface, with or without a port. Empty: to be found out.
+    /// Advertised address or interface, with an optional port. Detected if empty.
     pub advertise_addr: String,
-    /// Where tunnels end. Empty: the advertised address.
+    /// Address of the VXLAN tunnel endpoint. Defaults to the advertised address.
     pub data_path_addr: String,
-    /// Managers, each with or without a port.
+    /// Manager addresses, each with an optional port.
     pub remotes: Vec<String>,
-    /// What lets this machine join: `SWMTKN-1-..`, of good form.
+    /// A well-formed join token: `SWMTKN-1-..`.
     pub token: String,
-    /// Whether this node takes tasks.
+    /// The initial availability of this node.
     pub availability: Availability,
 }
 
-/// What runs containers on this node, for `docker info` and `docker version`.
+/// Details of the container runtime, for `docker info` and `docker version`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RuntimeFacts {
     /// `docker` or the OCI runtime's name.
     pub name: String,
-    /// Its version.
+    /// The runtime's version.
     pub version: String,
-    /// How root file systems are made.
+    /// The storage driver of root file systems.
     pub storage_driver: String,
-    /// Where images and containers lie.
+    /// The data directory of images and containers.
     pub root: String,
     /// `cgroupfs` or `systemd`.
     pub cgroup_driver: String,
     /// `1` or `2`.
     pub cgroup_version: String,
-    /// Where output goes unless a service says otherwise.
+    /// The default log driver.
     pub log_driver: String,
 }
 
-/// Which of a task's output is wanted.
+/// Selects log lines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogOptions {
-    /// Standard output.
+    /// Include stdout.
     pub stdout: bool,
-    /// Standard error.
+    /// Include stderr.
     pub stderr: bool,
-    /// Go on with what comes.
+    /// Keep streaming new lines.
     pub follow: bool,
-    /// Not before this.
+    /// Omit lines before this time.
     pub since: Option<Timestamp>,
-    /// Not after this.
+    /// Omit lines after this time.
     pub until: Option<Timestamp>,
-    /// At most so many lines of the past; None: all.
+    /// Maximum number of past lines; None for all.
     pub tail: Option<u64>,
 }
 
-/// A piece of output, usually a line with its end.
+/// A chunk of output, usually one line with its line feed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogLine {
     /// When it was written.
     pub at: Timestamp,
-    /// To which output.
+    /// The stream it was written to.
     pub output: Output,
     /// The bytes.
     pub bytes: Bytes,
@@ -349,23 +348,23 @@ pub struct Api {
     shared: Arc<Shared>,
 }
 
-/// What handlers see of the API.
+/// State shared by all handlers.
 struct Shared {
     cluster: Arc<dyn Cluster>,
     events: events::Journal,
     execs: containers::Execs,
     far_execs: remote_containers::Execs,
     shown: json_cache::JsonCache,
-    /// Places for connections that became streams: they outlive their request, and count here.
+    /// Limits hijacked connections, which outlive their request.
     attached: Arc<Semaphore>,
-    /// When a read found no leader.
+    /// When a read last found no leader.
     missed: Mutex<Option<Instant>>,
-    /// What goes on after an answer: attached streams, connections to the engine.
+    /// Tasks that outlive a response: hijacked streams and connections to the engine.
     tasks: TaskTracker,
 }
 
 impl Api {
-    /// The API of a node.
+    /// Creates the API on top of a backend.
     #[must_use]
     pub fn new(cluster: Arc<dyn Cluster>) -> Arc<Self> {
         let shared = Arc::new(Shared {
@@ -381,12 +380,12 @@ impl Api {
         Arc::new(Self { router: router::routes(Arc::clone(&shared)), shared })
     }
 
-    /// Answers one request. Streams and upgrades go on after it returns.
+    /// Handles one request. Streams and upgrades continue after it returns.
     pub async fn answer(&self, request: Request<Body>) -> Response<Body> {
         router::answer(self, request).await
     }
 
-    /// Serves a manager that was asked of a container of this node, until it hangs up: containers and nothing else.
+    /// Serves requests proxied by a manager until it disconnects. Only container and exec endpoints are allowed.
     pub async fn serve_manager(self: Arc<Self>, connection: impl Connection) {
         server::serve_http(connection, move |request| {
             let api = Arc::clone(&self);
@@ -395,39 +394,39 @@ impl Api {
         .await;
     }
 
-    /// Waits for streams that were attached and still go on.
+    /// Waits for the remaining hijacked streams.
     async fn finish(&self) {
         self.shared.tasks.close();
         self.shared.tasks.wait().await;
     }
 
-    /// Writes down what happens in the swarm and to containers of this node, for `docker events`; to be run as long as the node does.
+    /// Records swarm and container events for `docker events`. Must run as long as the node does.
     pub async fn follow(&self) {
         events::follow(&self.shared).await;
     }
 }
 
 impl Shared {
-    /// What runs containers here.
+    /// The container runtime.
     fn runtime(&self) -> Arc<dyn Runtime> {
         self.cluster.containers()
     }
 
-    /// A place for a connection that becomes a stream.
+    /// Acquires a permit for a hijacked connection.
     fn attach(&self) -> Result<OwnedSemaphorePermit, Error> {
         let place = Arc::clone(&self.attached).try_acquire_owned();
-        place.map_err(|_| Error::unavailable(format!("{MAX_ATTACHED} streams are attached already")))
+        place.map_err(|_| Error::unavailable(format!("too many attached streams: the limit is {MAX_ATTACHED}")))
     }
 
-    /// The store, or why this node cannot be asked about the swarm.
+    /// Returns the store, or the reason why this node cannot serve swarm requests.
     fn store(&self) -> Result<Store, Error> {
         let (store, local) = (self.cluster.stores().borrow().clone(), self.cluster.local());
         if let Some(store) = store {
-            // It was removed while it was away: what it knows is of then.
+            // The node was removed while it was down, so its replica is outdated.
             if local.node_state == LocalNodeState::Error {
                 return Err(local.rpc_error());
             }
-            // Until it has its vote it need not know of everything that there is.
+            // A manager that is not a voter yet may have an incomplete replica.
             let is_new = local.node_state == LocalNodeState::Manager
                 && local.node_id.is_some_and(|own| !self.cluster.has_vote(own));
             return if is_new { Err(Error::Worker) } else { Ok(store) };
@@ -437,13 +436,12 @@ impl Shared {
             LocalNodeState::Locked => Error::Locked,
             LocalNodeState::Error => local.rpc_error(),
             LocalNodeState::Worker => Error::Worker,
-            // It becomes one: the store is there in a moment.
+            // The manager is still starting; the store follows shortly.
             LocalNodeState::Manager => Error::NoLeader { missing: Vec::new() },
         })
     }
 
-    /// The cluster's objects: those acknowledged to anyone so far, or if managers are missing, those
-    /// known here.
+    /// A view that includes all acknowledged writes or, without a quorum, the local replica.
     async fn view(&self) -> Result<View, Error> {
         let store = self.store()?;
         let missed = || self.missed.lock().unwrap_or_else(PoisonError::into_inner);
@@ -454,14 +452,14 @@ impl Shared {
             *missed() = read.is_err().then(Instant::now);
             match read {
                 Ok(view) => return Ok(view),
-                Err(error) => tracing::debug!(%error, "a stale answer"),
+                Err(error) => tracing::debug!(%error, "read barrier failed; serving a stale view"),
             }
         }
         router::mark_stale();
         Ok(store.view())
     }
 
-    /// Runs a transaction: all of it happens and is acknowledged by most managers, or nothing.
+    /// Runs an atomic transaction and waits until a quorum has committed it.
     async fn update<R>(&self, run: impl Fn(&mut Tx) -> Result<R, Error>) -> Result<R, Error> {
         let rpc_error = Mutex::new(None);
         let keep = |error| {

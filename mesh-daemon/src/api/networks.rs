@@ -1,4 +1,4 @@
-//! `/networks`: overlay networks of the swarm, in the engine's shape.
+//! `/networks`: the swarm's overlay networks, in dockerd's format.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,10 +28,10 @@ type Api = State<Arc<Shared>>;
 
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
 
-/// Networks that come with an engine.
+/// Docker's predefined networks.
 const BUILT_IN: &[&str] = &["bridge", "host", "none"];
 
-/// Managers are given so long to say what a new network gets. Where nobody leads it waits for them.
+/// How long a create request waits for the allocator. Without a leader the network stays pending.
 const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn list(
@@ -44,10 +44,10 @@ pub(super) async fn list(
     let swarms = match api.store() {
         Ok(_) => {
             let view = api.view().await?;
-            // The nodes' own stand for it.
+            // The node-local `host` network is listed in place of the swarm's.
             view.networks().iter().filter(|network| !network.is_host()).map(|one| convert::network(one)).collect()
         }
-        // Outside a swarm a node has networks of its own only.
+        // Without a store only local networks are listed.
         Err(_) => Vec::new(),
     };
     let mut networks: Vec<types::Network> = swarms;
@@ -66,7 +66,7 @@ pub(super) async fn list(
     Ok(Json(networks))
 }
 
-/// As clients of this version know networks.
+/// Adapts a network to the client's API version.
 fn for_version(network: &mut types::Network, version: Version) {
     network.enable_ipv4 &= version >= NETWORKS_SAY_IPV4;
 }
@@ -82,7 +82,7 @@ pub(super) async fn inspect(
     Ok(Json(network))
 }
 
-/// Those of the engine; without one, those that come with any.
+/// Local networks: the engine's or, without an engine, the predefined ones.
 async fn of_this_node(api: &Shared) -> Vec<types::Network> {
     if api.cluster.engine().is_some() {
         return engine::networks(api).await;
@@ -110,7 +110,7 @@ async fn find(api: &Shared, name: String, params: &Params) -> Result<types::Netw
             Ok(network) if params.flag("verbose") => return Ok(verbose(&view, &network)),
             Ok(network) => return Ok(convert::network(&network)),
             Err(error @ Error::Ambiguous { .. }) => return Err(error),
-            // A service may be in it before any other was.
+            // The store has no `host` network until the first service uses it.
             Err(_) if params.get("scope") == Some("swarm") && is_host(&name) => {
                 return Ok(convert::network(&Network::host()));
             }
@@ -123,12 +123,12 @@ async fn find(api: &Shared, name: String, params: &Params) -> Result<types::Netw
     found.cloned().ok_or_else(|| Error::not_found("network", name))
 }
 
-/// Whether a service that names this network wants its nodes' own interfaces.
+/// Whether `name` refers to the `host` network.
 pub(super) fn is_host(name: &str) -> bool {
     name == HOST || name == HOST_ID.to_string()
 }
 
-/// With the services in it.
+/// Converts a network, including its services and their tasks.
 fn verbose(tables: &Tables, network: &Network) -> types::Network {
     let mut shown = convert::network(network);
     for service in tables.services().by_key(Key::Network(network.id)) {
@@ -166,17 +166,17 @@ pub(super) async fn create(State(api): Api, body: Body) -> Result<(StatusCode, J
     }
     if request.driver != "overlay" && !request.driver.is_empty() {
         return Err(Error::bad(format!(
-            "could not find plugin {} in v1 plugin registry: networks of this node have driver overlay",
+            "could not find plugin {} in v1 plugin registry: only the overlay driver is supported",
             request.driver
         )));
     }
     request.driver = "overlay".to_owned();
     if request.config_only || request.config_from.as_ref().is_some_and(|from| !from.network.is_empty()) {
         return Err(Error::bad(
-            "configuration-only networks are not kept: say subnets and options with each network (no --config-only, no --config-from)",
+            "configuration-only networks are not supported: set subnets and options on each network (no --config-only, no --config-from)",
         ));
     }
-    // The real one answers this with 500, and clients print the text alone.
+    // dockerd responds with 500 here, and clients print only the message.
     if api.store().is_err() && api.cluster.local().node_state == LocalNodeState::Outside {
         return Err(Error::internal(Error::NotInSwarm.to_string()));
     }
@@ -203,11 +203,11 @@ pub(super) async fn create(State(api): Api, body: Body) -> Result<(StatusCode, J
     Ok((StatusCode::CREATED, Json(created)))
 }
 
-/// Never in the clear where somebody counts on it: each node must be able to encrypt.
+/// Rejects an encrypted network unless every node supports ESP, so that its traffic is never sent in plaintext.
 fn check_encrypted(spec: &NetworkSpec, tx: &Tx) -> Result<(), Error> {
     if spec.ingress {
         return Err(Error::bad(
-            "the ingress network cannot be encrypted: clients of published ports speak in the clear",
+            "the ingress network cannot be encrypted: clients of published ports send unencrypted traffic",
         ));
     }
     let is_known = |node: &&Arc<Node>| node.description.is_some() && node.status.state != NodeState::Down;
@@ -229,7 +229,7 @@ fn check_encrypted(spec: &NetworkSpec, tx: &Tx) -> Result<(), Error> {
     )))
 }
 
-/// Why managers cannot give a network what it asks for; None if they do, or have not decided in time.
+/// Waits for the allocator and returns its error. None on success or timeout.
 async fn refused(store: Store, id: NetworkId) -> Option<String> {
     let (mut view, mut watch) = store.watch();
     let decided = async {
@@ -266,7 +266,7 @@ pub(super) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Tasks that shut down may still be in it, as in Swarm; services may not.
+/// As in SwarmKit, services block the removal but their terminating tasks do not.
 fn remove_unused(tx: &mut Tx, network: &Network) -> Result<(), Error> {
     let id = network.id;
     if let Some(service) = tx.services().by_key(Key::Network(id)).next() {
@@ -290,7 +290,7 @@ fn remove_unused(tx: &mut Tx, network: &Network) -> Result<(), Error> {
     Ok(tx.remove::<Network>(id)?)
 }
 
-/// Removes networks that nobody is in. The ingress network goes by name only.
+/// Removes unused networks, except the ingress network, which must be removed by name.
 pub(super) async fn prune(State(api): Api, params: Params) -> Result<Json<serde_json::Value>, Error> {
     let filters = params.filters(&["label", "until"])?;
     let until = filters.values("until").first().map(|text| instant(text, api.cluster.now())).transpose()?;
@@ -305,7 +305,7 @@ pub(super) async fn prune(State(api): Api, params: Params) -> Result<Json<serde_
                 && filters.labels("label", &network.spec.annotations.labels)
         };
         for network in view.networks().iter().filter(is_meant) {
-            // One that is in use stays.
+            // The removal fails for a network in use.
             if api.update(|tx| remove_unused(tx, network)).await.is_ok() {
                 removed.push(network.spec.annotations.name.clone());
             }
@@ -316,5 +316,5 @@ pub(super) async fn prune(State(api): Api, params: Params) -> Result<Json<serde_
 
 /// `/networks/ID/connect` and `/disconnect`.
 pub(super) async fn unsupported_action() -> Error {
-    unsupported("connect containers to networks, or take them off: name them when a container is made (`--network`)")
+    unsupported("connect or disconnect existing containers: use `--network` when creating the container")
 }

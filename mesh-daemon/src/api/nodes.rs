@@ -1,4 +1,4 @@
-//! `/nodes`: the machines of the swarm.
+//! `/nodes`: list, inspect, update and remove nodes; also `/mesh/drain`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,11 +20,11 @@ type Api = State<Arc<Shared>>;
 
 const FILTERS: &[&str] = &["id", "name", "role", "membership", "label", "node.label"];
 
-/// Who promotes or demotes a node waits so long until it has a vote, or has none, and looks so often.
+/// How long a promotion or demotion waits for the Raft membership change.
 const ROLE_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A node that is drained is waited for so long, if nobody says how long, and at most.
+/// Default and maximum timeout of a drain.
 const DRAIN_SECONDS: u64 = 60;
 const MAX_DRAIN_SECONDS: u64 = 3600;
 
@@ -59,41 +59,41 @@ pub(super) async fn inspect(State(api): Api, Path(name): Path<String>) -> Result
     Ok(Json::of(to_json(&api, &find_object::find::<Node>(&view, &name)?)?))
 }
 
-/// Moves the tasks of this node elsewhere until its daemon begins anew; says which are left after `timeout` seconds.
+/// Drains this node until its daemon restarts. Returns the tasks that remain after `timeout` seconds.
 pub(super) async fn drain(State(api): Api, params: Params) -> Result<axum::Json<types::Drained>, Error> {
     let given = params.get("timeout").map_or(Ok(DRAIN_SECONDS), str::parse);
     let seconds = given.ok().filter(|seconds| *seconds <= MAX_DRAIN_SECONDS);
     let seconds =
-        seconds.ok_or_else(|| Error::bad(format!("timeout is a number of seconds up to {MAX_DRAIN_SECONDS}")))?;
+        seconds.ok_or_else(|| Error::bad(format!("timeout must be a number of seconds up to {MAX_DRAIN_SECONDS}")))?;
     let local = api.cluster.local();
     match local.node_state {
         LocalNodeState::Outside => return Err(Error::NotInSwarm),
         LocalNodeState::Error => return Err(local.rpc_error()),
-        // A locked manager has no tasks that could move, and is not heard.
+        // A locked manager has no session and no tasks that could move.
         LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Manager => {}
     }
     let left = api.cluster.drain(Some(Duration::from_secs(seconds))).await?;
     Ok(axum::Json(types::Drained { left, ..types::Drained::default() }))
 }
 
-/// Its machine does not go down after all.
+/// Cancels a drain.
 pub(super) async fn undrain(State(api): Api) -> Result<StatusCode, Error> {
     api.cluster.drain(None).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// A node as JSON. Without a leader nobody knows how it is.
+/// Serialises a node. Without a leader its status is unknown.
 fn to_json(api: &Shared, node: &Arc<Node>) -> Result<Bytes, Error> {
     if router::is_stale() { api.shown.node(&Arc::new(last_known(node))) } else { api.shown.node(node) }
 }
 
-/// A node that was last heard of when there was a leader.
+/// Marks the status as unknown, because only a leader keeps it up to date.
 fn last_known(node: &Node) -> Node {
     let mut node = node.clone();
     if node.status.state == NodeState::Ready {
         node.status.state = NodeState::Unknown;
     }
-    "the swarm has no leader that would know".clone_into(&mut node.status.message);
+    "status unknown: the swarm has no leader".clone_into(&mut node.status.message);
     if let Some(manager) = &mut node.manager {
         (manager.leader, manager.reachability) = (false, Reachability::Unknown);
     }
@@ -117,7 +117,7 @@ pub(super) async fn update(
     }
     api.update(|tx| {
         let mut node = Node::clone(&*find_object::find::<Node>(tx, &name)?);
-        // What it is changes by itself while its user reads: to have seen the spec that is replaced is enough.
+        // Status updates raise the version all the time, so any version that had the current spec is accepted.
         if version <= node.former_spec || version > node.meta.version {
             return Err(store::Error::OutOfSequence.into());
         }
@@ -134,8 +134,8 @@ pub(super) async fn update(
     .await?;
     let was_manager = known.spec.role == Role::Manager;
     if was_manager != is_manager && (was_manager || known.status.state == NodeState::Ready) {
-        // Its user counts on a new manager from now on, and lets a former one leave. One that is late is shown as such by
-        // `docker node ls`.
+        // Wait, because the user may at once rely on a new manager or stop a former one. After a timeout, `docker node ls`
+        // shows the pending change.
         let follows = async {
             while api.cluster.has_vote(known.id) != is_manager {
                 tokio::time::sleep(ROLE_POLL_INTERVAL).await;
@@ -146,10 +146,10 @@ pub(super) async fn update(
     Ok(StatusCode::OK)
 }
 
-/// The vote of a manager that is gone would count all the same: one that leaves gives it up, if the others can go on without.
+/// Demotes a leaving manager if the others keep a quorum. Otherwise it would still count as a Raft voter.
 pub(super) async fn remove_voter(api: &Shared, id: NodeId) {
     let given_up = async {
-        // One that was promoted a moment ago takes no writes yet.
+        // A manager that was just promoted accepts no writes yet.
         while api.store().is_err() && api.cluster.has_vote(id) {
             tokio::time::sleep(ROLE_POLL_INTERVAL).await;
         }
@@ -166,8 +166,10 @@ pub(super) async fn remove_voter(api: &Shared, id: NodeId) {
     };
     match tokio::time::timeout(ROLE_CHANGE_TIMEOUT, given_up).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::warn!(%error, "this manager leaves, and its vote stays"),
-        Err(_) => tracing::warn!("this manager leaves, and its vote may stay"),
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "failed to demote this manager before leaving; it remains a Raft voter")
+        }
+        Err(_) => tracing::warn!("timed out demoting this manager before leaving; it may remain a Raft voter"),
     }
 }
 
@@ -176,7 +178,7 @@ fn check_demotion(tx: &mut Tx, id: NodeId) -> Result<(), Error> {
     if managers.len() == 1 && managers[0].id == id {
         return Err(Error::precondition("attempting to demote the last manager of the swarm"));
     }
-    // Two that are demoted at once must not both find the other.
+    // Make concurrent demotions conflict, so that they cannot remove the last two managers.
     for manager in managers {
         tx.require::<Node>(manager.id)?;
     }
@@ -189,7 +191,7 @@ pub(super) async fn remove(State(api): Api, Path(name): Path<String>, params: Pa
     api.update(|tx| {
         let node = find_object::find::<Node>(tx, &name)?;
         let id = node.id;
-        // One that never got a vote can go at once.
+        // A manager that never became a voter needs no demotion.
         if (node.spec.role == Role::Manager || node.role == Role::Manager) && api.cluster.has_vote(id) {
             return Err(Error::precondition(format!(
                 "node {id} is a cluster manager and is a member of the raft cluster. It must be demoted to worker before removal"

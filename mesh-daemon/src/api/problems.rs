@@ -1,4 +1,4 @@
-//! What is wrong with the nodes of the swarm, as a manager tells it.
+//! Node problems, as a manager reports them in warnings and metrics.
 
 use std::sync::Arc;
 
@@ -10,10 +10,10 @@ use crate::model::problem::Problem;
 use crate::model::service::Service;
 use crate::store::Tables;
 
-/// `docker info` has at most so many lines of them.
+/// Maximum number of problems that `docker info` lists.
 const MAX_LINES: usize = 20;
 
-/// All of them. Without a leader nobody keeps the records true, so there are none.
+/// The problems of all nodes. Empty without a leader, because node records are then stale.
 pub(super) fn all<'a>(api: &Shared, view: &'a Tables) -> Vec<(&'a Node, Problem)> {
     let Some(cluster) = view.cluster().filter(|_| !is_stale()) else { return Vec::new() };
     let (now, mut all) = (api.cluster.now(), Vec::new());
@@ -25,7 +25,7 @@ pub(super) fn all<'a>(api: &Shared, view: &'a Tables) -> Vec<(&'a Node, Problem)
     all
 }
 
-/// As lines of `docker info`, but for those that this node tells of itself.
+/// Formats problems for `docker info`, except those that this node already reports itself.
 pub(super) fn warnings(api: &Shared, view: &Tables) -> Vec<String> {
     let (own, mut all) = (api.cluster.local().node_id, all(api, view));
     all.retain(|(node, problem)| Some(node.id) != own || !node.reported_problems().any(|it| it == problem));
@@ -35,13 +35,13 @@ pub(super) fn warnings(api: &Shared, view: &Tables) -> Vec<String> {
     lines.take(MAX_LINES).chain(more).chain(shadowed(view.services().iter(), view)).collect()
 }
 
-/// Ports that these services take from programs of nodes, as warnings.
+/// Warns of published ports that shadow a listener on a host.
 pub(super) fn shadowed<'a>(services: impl Iterator<Item = &'a Arc<Service>>, view: &'a Tables) -> Vec<String> {
     let lines = listener::shadowed(services.map(|service| &service.spec), view.nodes().iter().map(AsRef::as_ref));
     lines.into_iter().map(|line| format!("WARNING: {line}")).collect()
 }
 
-/// A node that has never spoken has no name.
+/// Falls back to the id: a node that has never connected has no name.
 pub(super) fn name(node: &Node) -> String {
     if node.name().is_empty() { node.id.to_string() } else { node.name().to_owned() }
 }

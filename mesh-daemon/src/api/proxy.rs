@@ -1,4 +1,4 @@
-//! Passes a request on over a connection, and its answer back; if it upgrades, bytes go both ways from then on.
+//! HTTP proxy over an established connection, with support for upgrades.
 
 use axum::body::Body;
 use axum::http::{Request, Response, StatusCode, header};
@@ -10,10 +10,10 @@ use tracing::debug;
 use super::error::Error;
 use super::{Connection, Shared};
 
-/// Sends a request over `connection`; `failed` words what goes wrong there.
+/// Proxies a request over `connection`. `failed` converts transport errors.
 ///
 /// # Errors
-/// The other side does not answer, or there are too many streams for one more.
+/// The upstream does not respond, or the limit of hijacked connections is reached.
 pub(super) async fn forward(
     api: &Shared,
     connection: impl Connection,
@@ -34,7 +34,7 @@ pub(super) async fn forward(
     Ok(answer)
 }
 
-/// As [`forward`], of a request that does not upgrade.
+/// Like [`forward`], but does not handle an upgrade.
 pub(super) async fn send_request(
     tasks: &TaskTracker,
     connection: impl Connection,
@@ -43,21 +43,21 @@ pub(super) async fn send_request(
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(connection)).await?;
     tasks.spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
-            debug!(%error, "a connection that requests are passed on by ended early");
+            debug!(%error, "API proxy: upstream connection failed");
         }
     });
     let answer = sender.send_request(request).await?;
     Ok(answer.map(Body::new))
 }
 
-/// Copies both ways until both have ended; each may end first, as `docker exec -i` does with its input.
+/// Copies in both directions until both have ended. Half-close is preserved, which `docker exec -i` needs.
 async fn join(client: OnUpgrade, other: OnUpgrade) {
     let (client, other) = match futures_util::future::try_join(client, other).await {
         Ok(both) => both,
-        Err(error) => return debug!(%error, "an upgrade that did not happen"),
+        Err(error) => return debug!(%error, "API proxy: failed to upgrade the connection"),
     };
     let copied = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(other)).await;
     if let Err(error) = copied {
-        debug!(%error, "an attached stream broke off");
+        debug!(%error, "API proxy: hijacked stream failed");
     }
 }

@@ -1,4 +1,4 @@
-//! The query of a request, read as Go's clients write it.
+//! Query parameters, parsed as Go clients encode them.
 
 use std::collections::HashMap;
 
@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use super::error::Error;
 use super::filters::Filters;
 
-/// The query's members, each once.
+/// The query parameters, one value per name.
 pub(super) struct Params(pub(super) HashMap<String, String>);
 
 impl<S: Sync> FromRequestParts<S> for Params {
@@ -21,12 +21,12 @@ impl<S: Sync> FromRequestParts<S> for Params {
 }
 
 impl Params {
-    /// A member, if it is there and not empty.
+    /// Returns a parameter, unless it is missing or empty.
     pub(super) fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str).filter(|value| !value.is_empty())
     }
 
-    /// A truth value: everything is true but these words. Python writes `False`.
+    /// Parses a boolean: any value is true except those listed. Case is ignored, because Python sends `False`.
     pub(super) fn flag(&self, name: &str) -> bool {
         self.get(name).is_some_and(|value| {
             !matches!(value.trim().to_ascii_lowercase().as_str(), "" | "0" | "no" | "false" | "none")

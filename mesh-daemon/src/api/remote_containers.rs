@@ -1,9 +1,9 @@
-//! Containers of tasks on other nodes: a manager passes what it is asked of them on to their node, so that
-//! `docker logs`, `exec`, `attach`, `stats`, `top`, `stop` and `kill` work at any manager for every task.
+//! Proxies container requests from a manager to the node that runs the task, so that `docker logs`, `exec`, `attach`,
+//! `stats`, `top`, `stop` and `kill` work on any manager for every task.
 //!
-//! A container is meant by its id, or the first twelve letters of it at least; by its name; or as
-//! `SERVICE.SLOT`, which is the task that runs there now. Docker knows the first two. The id of a task alone
-//! means the task: `docker inspect` looks for a container first.
+//! A container is addressed by its id (at least twelve characters), by its name or, as a mesh extension, by `SERVICE.SLOT`
+//! for the task now running in that slot. A bare task id does not match, because `docker inspect` tries containers before
+//! tasks.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,13 +21,13 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Key, Object as _, Store, View};
 
-/// Programs started by exec on other nodes that are remembered.
+/// Maximum number of remote exec instances tracked.
 const MAX_EXECS: usize = 1024;
 
-/// The least of an id that is looked for in the whole cluster: what docker prints.
+/// Shortest id prefix that is looked up cluster-wide: the length that docker prints.
 const MIN_ID_PREFIX: usize = 12;
 
-/// Where programs run that were asked for here.
+/// The node of each exec instance that was created through this manager.
 #[derive(Default)]
 pub(super) struct Execs(Mutex<VecDeque<(String, NodeId)>>);
 
@@ -35,7 +35,7 @@ impl Execs {
     fn add(&self, id: String, node: NodeId) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if all.len() >= MAX_EXECS {
-            // Its node still knows it.
+            // The instance still exists on its node.
             all.pop_front();
         }
         all.push_back((id, node));
@@ -47,15 +47,15 @@ impl Execs {
     }
 }
 
-/// Which path of which node a request is for.
+/// The node that serves a request, and the rewritten path.
 pub(super) enum ProxyTarget {
-    /// This node, by this path.
+    /// This node.
     Here(String),
-    /// Another node, by this path.
+    /// Another node.
     There(NodeId, String),
 }
 
-/// Whether a manager may ask this of a node in another's name.
+/// Whether a manager may proxy this path to a node.
 pub(super) fn is_of_containers(path: &str) -> bool {
     of_container(path).is_some() || of_exec(path).is_some()
 }
@@ -71,7 +71,7 @@ fn of_exec(path: &str) -> Option<&str> {
     path.strip_prefix("/exec/")?.split('/').next()
 }
 
-/// Where a request is answered, if the store says so.
+/// Resolves the node that serves a container or exec request, if it is known.
 pub(super) fn proxy_target(api: &Shared, path: &str) -> Option<ProxyTarget> {
     if let Some(exec) = of_exec(path) {
         return api.far_execs.node(exec).map(|node| ProxyTarget::There(node, path.to_owned()));
@@ -88,7 +88,7 @@ pub(super) fn proxy_target(api: &Shared, path: &str) -> Option<ProxyTarget> {
     })
 }
 
-/// The task that a name of a container means.
+/// Finds the task of a container name or id.
 fn find(view: &View, name: &str) -> Option<Arc<Task>> {
     let tasks = view.tasks();
     if let Some((service, last)) = name.rsplit_once('.') {
@@ -100,7 +100,7 @@ fn find(view: &View, name: &str) -> Option<Arc<Task>> {
     }
     let mut begin_so =
         tasks.iter().filter(|task| task.status.container.as_ref().is_some_and(|of| of.container_id.starts_with(name)));
-    // One that several begin with is left to the node that was asked: it says so, or knows one of its own.
+    // Leave an ambiguous prefix to the local handler, which reports an error or finds a local container.
     let first = begin_so.next()?;
     begin_so.next().is_none().then(|| Arc::clone(first))
 }
@@ -113,7 +113,7 @@ fn in_slot(view: &View, service: &str, slot: &str) -> Option<Arc<Task>> {
     running.next().map(Arc::clone)
 }
 
-/// Has another node answer.
+/// Proxies a request to another node.
 pub(super) async fn forward(
     api: &Shared,
     node: NodeId,
@@ -127,7 +127,7 @@ pub(super) async fn forward(
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("docker"));
     let makes_exec = request.method() == Method::POST && path.starts_with("/containers/") && path.ends_with("/exec");
     let connection = api.cluster.reach(node).await?;
-    let failed = |error| Error::unavailable(format!("node {node} does not answer: {error}"));
+    let failed = |error| Error::unavailable(format!("node {node} is unreachable: {error}"));
     let answer = proxy::forward(api, connection, request, failed).await?;
     if !makes_exec || answer.status() != StatusCode::CREATED {
         return Ok(answer);

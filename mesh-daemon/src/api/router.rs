@@ -1,4 +1,4 @@
-//! Which path is answered by whom.
+//! Routes requests to a local handler, the Docker Engine or another node.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -19,22 +19,22 @@ use super::{
 };
 
 tokio::task_local! {
-    /// Whether the answer in the making is from a replica that may lag.
+    /// Whether the current response is built from a replica that may lag.
     static STALE: Cell<bool>;
 }
 
-/// Marks the answer in the making as one that may be old.
+/// Marks the current response as possibly stale.
 pub(super) fn mark_stale() {
-    // Outside a request there is no answer to mark.
+    // Fails only outside a request.
     let _ = STALE.try_with(|stale| stale.set(true));
 }
 
-/// Whether the answer in the making may be old.
+/// Whether the current response may be stale.
 pub(super) fn is_stale() -> bool {
     STALE.try_with(Cell::get).unwrap_or(false)
 }
 
-/// Every endpoint. Versions are cut off before: layers of a router run after it has routed.
+/// All endpoints. The caller strips the version prefix, because axum runs middleware after routing.
 pub(super) fn routes(shared: Arc<Shared>) -> Router {
     Router::new()
         .merge(swarm_routes())
@@ -129,12 +129,12 @@ fn node_routes() -> Router<Arc<Shared>> {
         .route("/volumes/create", post(volumes::create))
         .route("/volumes/prune", post(volumes::prune))
         .route("/volumes/{name}", get(volumes::inspect).delete(volumes::remove))
-        // `docker inspect NAME` asks for each kind of thing; these there are none of without an engine.
+        // `docker inspect NAME` tries every object type; without an engine there are no plugins.
         .route("/plugins", get(containers::no_list))
         .route("/plugins/{*rest}", get(containers::no_plugin))
 }
 
-/// Answers one request.
+/// Handles one request.
 pub(super) async fn answer(api: &Api, mut request: Request<Body>) -> Response<Body> {
     let shared = &api.shared;
     let mut response = match cut_version(&mut request) {
@@ -154,7 +154,7 @@ pub(super) async fn answer(api: &Api, mut request: Request<Body>) -> Response<Bo
     response
 }
 
-/// Answers a manager that was asked of a container here. It goes no further from here.
+/// Handles a container request proxied by a manager. Never proxies it to another node.
 pub(super) async fn answer_manager(api: &Api, mut request: Request<Body>) -> Response<Body> {
     let mut response = match cut_version(&mut request) {
         Err(error) => error.into_response(),
@@ -165,7 +165,7 @@ pub(super) async fn answer_manager(api: &Api, mut request: Request<Body>) -> Res
     response
 }
 
-/// Answers by what this node knows and runs.
+/// Handles a request on this node, in a handler or through its engine.
 async fn handle_locally(api: &Api, mut request: Request<Body>) -> Response<Body> {
     let shared = &api.shared;
     if let Some(socket) =
@@ -191,7 +191,7 @@ async fn handle_locally(api: &Api, mut request: Request<Body>) -> Response<Body>
     response
 }
 
-/// Takes the version out of the path and leaves it beside the request.
+/// Moves the API version from the path to a request extension.
 fn cut_version(request: &mut Request<Body>) -> Result<(), Error> {
     let (version, path) = version::cut(request.uri().path())?;
     let path = path.to_owned();
@@ -210,7 +210,7 @@ fn set_path(request: &mut Request<Body>, path: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// What every answer carries: clients negotiate by it.
+/// Sets the headers of every response, which clients use for version negotiation.
 fn set_common_headers(shared: &Shared, response: &mut Response<Body>) {
     let mut put = |name: &'static str, value: &str| {
         if let Ok(value) = HeaderValue::from_str(value) {

@@ -1,4 +1,4 @@
-//! `/secrets` and `/configs`: bytes that tasks get as files.
+//! `/secrets` and `/configs`: data that is mounted into tasks as files.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ type Api = State<Arc<Shared>>;
 
 const FILTERS: &[&str] = &["names", "name", "id", "label"];
 
-/// The longest name.
+/// Maximum length of a name.
 const MAX_NAME: usize = 64;
 
 pub(super) async fn secrets(State(api): Api, params: Params) -> Result<Json<Vec<types::Secret>>, Error> {
@@ -107,7 +107,7 @@ fn check_name(what: &str, name: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// The reserve of managers whose disks are full is for the commands that make room.
+/// Rejects large data while managers' disks are full: their reserve is for commands that free space.
 fn check_disk_space(what: &str, spec: &PayloadSpec, view: &Tables) -> Result<(), Error> {
     const SMALL_BYTES: usize = 16 << 10;
     let managers = || view.nodes().iter().filter(|node| node.manager.is_some());
@@ -117,7 +117,7 @@ fn check_disk_space(what: &str, spec: &PayloadSpec, view: &Tables) -> Result<(),
         return Ok(());
     }
     Err(Error::precondition(format!(
-        "the disk is full on {}: no {what} of more than {SMALL_BYTES} bytes is taken until most managers have room",
+        "the disk is full on {}: no {what} of more than {SMALL_BYTES} bytes is accepted until a majority of managers have free space",
         full.join(", ")
     )))
 }
@@ -142,7 +142,7 @@ pub(super) async fn update_secret(
         let mut secret = Secret::clone(&*find_object::find::<Secret>(tx, &name)?);
         tx.expect_version::<Secret>(secret.id, version)?;
         let spec = only_labels_change(&secret.spec, &spec)?;
-        // A stack that is deployed again says the same again.
+        // Redeploying a stack sends the unchanged spec again.
         if spec == secret.spec {
             return Ok(());
         }
@@ -172,7 +172,7 @@ pub(super) async fn update_config(
     Ok(StatusCode::OK)
 }
 
-/// Tasks have the bytes already: another version of them is another object.
+/// The data is immutable because tasks already have it; new data needs a new object.
 fn only_labels_change(before: &PayloadSpec, after: &PayloadSpec) -> Result<PayloadSpec, Error> {
     let same_data = after.data.0.is_empty() || after.data == before.data;
     if before.annotations.name != after.annotations.name || !same_data {

@@ -1,7 +1,7 @@
-//! The socket and the port: accept connections and let each speak HTTP/1.1 to the router.
+//! The HTTP/1.1 server: accepts connections on the Unix socket and the TCP ports, and passes requests to the router.
 //!
-//! Bounded: connections by a semaphore, the time for the head of a request by hyper's timer, bodies by
-//! [`super::body`]. A client that reads slowly holds its own connection and nothing else.
+//! A semaphore limits connections, hyper's timer the time for request headers, and [`super::body`] the bodies. A slow reader
+//! blocks only its own connection.
 
 use std::borrow::Borrow;
 use std::convert::Infallible;
@@ -34,81 +34,81 @@ use super::error::Error;
 use super::tls::{PendingHandshake, Remote, RemoteError, TlsListener};
 use super::{Api, Connection};
 
-/// Connections at a time; the next wait in the socket's backlog.
+/// Maximum number of connections to the Unix socket; further ones wait in the backlog.
 const MAX_CONNECTIONS: usize = 2048;
 
-/// The same over TCP, where the next is anybody until its handshake is done.
+/// The limit for TCP, where peers are unauthenticated until the handshake completes.
 const MAX_REMOTE: usize = 512;
 
-/// Each answer reads the maps of the packet path.
+/// The limit for the metrics port. It is low because each scrape reads the eBPF maps.
 const MAX_SCRAPERS: usize = 16;
 
-/// How long a client may take to send the head of a request.
+/// How long a client may take to send the request headers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long connections may finish what they answer when the node stops.
+/// Grace period for requests in flight at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long to wait when the process has no descriptor left for a connection.
+/// Delay after a failed accept, usually for lack of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// What can go wrong before anybody is served.
+/// Errors in setting up a listener.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The folder of the socket.
-    #[error("make the folder of the socket {path}")]
+    /// The socket's directory cannot be created.
+    #[error("create the directory of the socket {path}")]
     Folder {
-        /// The socket.
+        /// The socket path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Somebody answers there.
-    #[error("the socket {0} is served by another process")]
+    /// Another process is listening on the socket.
+    #[error("the socket {0} is in use by another process")]
     Taken(PathBuf),
-    /// The socket.
+    /// The socket cannot be bound.
     #[error("listen at {path}")]
     Listen {
-        /// The socket.
+        /// The socket path.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The port of metrics.
+    /// The metrics port cannot be bound.
     #[error("serve metrics at {address}")]
     Metrics {
-        /// The port.
+        /// The listen address.
         address: SocketAddr,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Who may use it.
-    #[error("let root and group {group} use {path}")]
+    /// The socket's group or mode cannot be set.
+    #[error("grant root and group {group} access to {path}")]
     Owner {
-        /// The socket.
+        /// The socket path.
         path: PathBuf,
         /// The group.
         group: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
 }
 
-/// Where the API is served.
+/// A listening socket of the API.
 pub struct Listener(ListenerKind);
 
 enum ListenerKind {
     Unix(UnixListener),
     Tcp(TlsListener),
-    /// For whoever comes: the metrics, and nothing else.
+    /// Unauthenticated; serves only the metrics.
     Metrics(TcpListener),
 }
 
-/// Who has come.
+/// An accepted connection.
 enum Accepted {
     Unix(UnixStream),
     Tcp(PendingHandshake),
@@ -116,7 +116,7 @@ enum Accepted {
 }
 
 impl Listener {
-    /// Where it is, if it is on TCP: the kernel has chosen the port if none was asked for.
+    /// The bound address of a TCP listener, which shows the port that the kernel chose for port 0.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         match &self.0 {
@@ -143,35 +143,34 @@ impl Listener {
     }
 }
 
-/// Listens on TCP, for who has a certificate.
+/// Listens on TCP with mutual TLS.
 ///
 /// # Errors
-/// The files are not what they should be, or the port is taken.
+/// The certificates or the key are invalid, or the port is in use.
 pub async fn listen_remote(remote: &Remote) -> Result<Listener, RemoteError> {
     Ok(Listener(ListenerKind::Tcp(TlsListener::open(remote).await?)))
 }
 
-/// Listens on TCP for whoever wants the metrics.
+/// Listens on TCP for unauthenticated metrics scrapes.
 ///
 /// # Errors
-/// The port is taken, or the address is not this machine's.
+/// The port is in use, or the address is not local.
 pub async fn listen_metrics(address: SocketAddr) -> Result<Listener, ServeError> {
     let listener = TcpListener::bind(address).await;
     Ok(Listener(ListenerKind::Metrics(listener.map_err(|source| ServeError::Metrics { address, source })?)))
 }
 
-/// Listens at `path`, for root and, if it exists, `group`. What a daemon that died left there is replaced;
-/// what is served is not.
+/// Listens on `path`, accessible to root and, if it exists, `group`. Replaces a stale socket, but not one in use.
 ///
 /// # Errors
-/// The socket is taken, or cannot be made.
+/// The socket is in use, or cannot be created.
 pub fn listen(path: &Path, group: &str) -> Result<Listener, ServeError> {
     if let Some(folder) = path.parent() {
         fs::create_dir_all(folder).map_err(|source| ServeError::Folder { path: path.to_owned(), source })?;
     }
     let listen = |source| ServeError::Listen { path: path.to_owned(), source };
     check_unused(path)?;
-    // Named only when its owner and mode are right: nobody else ever connects.
+    // Bind under a temporary name, so that the socket appears with the right owner and mode.
     let mut unnamed = path.as_os_str().to_owned();
     unnamed.push(".new");
     let unnamed = PathBuf::from(unnamed);
@@ -185,10 +184,10 @@ pub fn listen(path: &Path, group: &str) -> Result<Listener, ServeError> {
     Ok(Listener(ListenerKind::Unix(listener)))
 }
 
-/// Whether no daemon serves at `path`.
+/// Checks that no daemon is listening on `path`.
 ///
 /// # Errors
-/// One does.
+/// The socket accepts connections.
 pub fn check_unused(path: &Path) -> Result<(), ServeError> {
     if StdUnixStream::connect(path).is_ok() { Err(ServeError::Taken(path.to_owned())) } else { Ok(()) }
 }
@@ -198,13 +197,13 @@ fn admit(path: &Path, group: &str) -> Result<(), ServeError> {
     fs::set_permissions(path, fs::Permissions::from_mode(0o660)).map_err(owner)?;
     match nix::unistd::Group::from_name(group) {
         Ok(Some(group)) => nix::unistd::chown(path, None, Some(group.gid)).map_err(|errno| owner(errno.into())),
-        // Without such a group the socket is root's alone.
+        // Without the group, only root has access.
         Ok(None) => Ok(()),
         Err(errno) => Err(owner(errno.into())),
     }
 }
 
-/// Speaks HTTP on a connection until the other side hangs up.
+/// Serves HTTP on a connection until the peer closes it.
 pub(super) async fn serve_http<F>(connection: impl Connection, answer: impl Fn(Request<Body>) -> F)
 where
     F: Future<Output = Response<Body>> + Send,
@@ -214,7 +213,7 @@ where
         async move { Ok::<_, Infallible>(answered.await) }
     });
     if let Err(error) = http().serve_connection(TokioIo::new(connection), answer).with_upgrades().await {
-        debug!(%error, "a manager's connection to the Docker API ended early");
+        debug!(%error, "Docker API: connection from a manager failed");
     }
 }
 
@@ -224,7 +223,7 @@ fn http() -> http1::Builder {
     http
 }
 
-/// Serves until `stop`, then lets open answers end.
+/// Serves until `stop` is cancelled, then shuts down gracefully.
 pub async fn serve(api: Arc<Api>, listener: impl Borrow<Listener>, stop: CancellationToken) {
     let listener = listener.borrow();
     let permits = Arc::new(Semaphore::new(listener.max_connections()));
@@ -256,7 +255,7 @@ pub async fn serve(api: Arc<Api>, listener: impl Borrow<Listener>, stop: Cancell
         api.finish().await;
     };
     if tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_err() {
-        debug!(open = connections.len(), "connections are cut");
+        debug!(open = connections.len(), "Docker API: shutdown timed out; closing connections");
         connections.shutdown().await;
     }
 }
@@ -272,7 +271,7 @@ async fn accept(
             match listener.accept().await {
                 Ok(accepted) => return Some((accepted, permit)),
                 Err(error) => {
-                    warn!(%error, "accept a connection of the Docker API");
+                    warn!(%error, "Docker API: failed to accept a connection");
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
@@ -284,21 +283,21 @@ async fn accept(
     }
 }
 
-/// Waits until the client of a socket has closed it: one that only sends no more is there still. Where no descriptor is
-/// left, it is noticed when there is something to say.
+/// Waits until the client closes the socket; a half-close does not count. If the descriptor cannot be duplicated, the close
+/// is noticed only on the next write.
 fn hang_up(stream: &UnixStream) -> impl Future<Output = ()> + use<> {
     let descriptor = stream.as_fd().try_clone_to_owned();
     let watched = descriptor.and_then(|descriptor| UnixStream::from_std(descriptor.into()));
     async move {
         let Ok(watched) = watched else { return std::future::pending().await };
         while watched.ready(Interest::WRITABLE).await.is_ok_and(|ready| !ready.is_write_closed()) {
-            // Until the next event: that there is room to write is no news.
+            // Clear the readiness, so that the loop waits for the next event.
             let _ = watched.try_io(Interest::WRITABLE, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
         }
     }
 }
 
-/// A client that may ask for all there is.
+/// Path filter that allows every endpoint.
 fn serve_full_api(_path: &str) -> bool {
     true
 }
@@ -326,7 +325,7 @@ async fn connection(
     tokio::pin!(connection);
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,
-        // Nobody reads the answer any more; what was to be changed is changed all the same.
+        // The client has disconnected: cancel a read, but let a write complete.
         () = gone => if only_reads.load(Ordering::Relaxed) { Ok(()) } else { connection.await },
         () = stop.cancelled() => {
             connection.as_mut().graceful_shutdown();
@@ -334,6 +333,6 @@ async fn connection(
         }
     };
     if let Err(error) = ended {
-        debug!(%error, "a connection of the Docker API ended early");
+        debug!(%error, "Docker API: connection failed");
     }
 }

@@ -1,4 +1,4 @@
-//! The framing of container output: eight bytes of head, then the bytes as the container wrote them.
+//! Docker's stream multiplexing (moby `pkg/stdcopy`): an 8-byte header before each chunk of output.
 
 use std::io;
 use std::time::Duration;
@@ -12,11 +12,11 @@ use futures_util::{Stream, StreamExt as _};
 
 use super::version::{MEDIA_TYPE_OF_STREAMS, Version};
 
-/// Where there is no output for so long, a frame without bytes is sent: a client that has gone cannot take it, and
-/// looks otherwise as one that has nothing more to say. A terminal has no frames: there the next output shows it.
+/// An empty frame is sent after this long without output, because only a write distinguishes a disconnected client from a
+/// half-closed one. A TTY stream has no frames, so there the next output detects it.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Which of a container's outputs.
+/// An output stream of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Standard output.
@@ -25,9 +25,9 @@ pub enum Output {
     Stderr,
 }
 
-/// Puts the head before a piece of output: stream, three zeros, length.
+/// Prepends the header: stream id, three zero bytes, length.
 pub(super) fn frame(output: Output, payload: &[u8]) -> Bytes {
-    // A piece is far below 4 GiB: the runtimes cut output into lines of 16 KiB.
+    // A chunk is far below 4 GiB: the runtimes split lines at 16 KiB.
     let payload = &payload[..payload.len().min(u32::MAX as usize)];
     let mut framed = BytesMut::with_capacity(8 + payload.len());
     framed.put_u8(match output {
@@ -40,7 +40,7 @@ pub(super) fn frame(output: Output, payload: &[u8]) -> Bytes {
     framed.freeze()
 }
 
-/// `chunks` as they are sent; `raw` for a terminal, whose outputs are one. It may be asked again after its end.
+/// Frames `chunks`, or leaves them `raw` for a TTY, which has a single stream. The result is fused.
 pub(super) fn framed<S>(chunks: S, raw: bool) -> BoxStream<'static, io::Result<Bytes>>
 where
     S: Stream<Item = io::Result<(Output, Bytes)>> + Send + 'static,
@@ -62,7 +62,7 @@ where
     chunks.map(|chunk| chunk.map(|(output, bytes)| frame(output, &bytes))).boxed()
 }
 
-/// An answer that streams `chunks`, as [`framed`] has them.
+/// A streaming response of `chunks`, encoded by [`framed`].
 pub(super) fn answer<S>(chunks: S, version: Version, raw: bool) -> Response
 where
     S: Stream<Item = io::Result<(Output, Bytes)>> + Send + 'static,
@@ -70,8 +70,7 @@ where
     respond(framed(chunks, raw), version, raw)
 }
 
-/// An answer that streams lines which begin with who wrote them. None is empty: `docker service logs` gives up where
-/// that is missing.
+/// A streaming response of log lines with details. It has no keepalives: `docker service logs` fails on a frame without details.
 pub(super) fn answer_lines<S>(lines: S, version: Version) -> Response
 where
     S: Stream<Item = io::Result<(Output, Bytes)>> + Send + 'static,

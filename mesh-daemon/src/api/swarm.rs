@@ -1,4 +1,4 @@
-//! `/swarm`: make, join, set, lock and leave a swarm.
+//! `/swarm`: init, join, inspect, update, unlock and leave.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::model::node::{Availability, Node, Reachability, Role};
 use crate::model::payload::Payload;
 use crate::store::Tables;
 
-/// The ports that tunnels may have.
+/// Allowed VXLAN ports.
 const DATA_PATH_PORTS: std::ops::RangeInclusive<u32> = 1024..=49151;
 
 type Api = State<Arc<Shared>>;
@@ -51,7 +51,7 @@ pub(super) async fn init(State(api): Api, body: Body) -> Result<Json<String>, Er
         return Err(root_refused(&ca::RotationError::External.into()));
     }
     if !spec.ca.signing_ca_cert.is_empty() || !spec.ca.signing_ca_key.0.is_empty() {
-        return Err(Error::bad("a swarm begins with a root of its own: give another by `swarm ca --rotate`"));
+        return Err(Error::bad("a new swarm generates its own root CA: replace it with `swarm ca --rotate`"));
     }
     spec.encryption.auto_lock_managers |= request.auto_lock_managers;
     let pools = request.default_addr_pool.iter().map(|pool| pool.parse::<Cidr>());
@@ -101,7 +101,7 @@ fn availability(word: &str) -> Result<Availability, Error> {
     if word.is_empty() { Ok(Availability::Active) } else { convert::availability(word) }
 }
 
-/// An address, an interface of this node, or nothing.
+/// Accepts an IP address, the name of a local interface, or an empty string.
 pub(super) fn check_address(what: &str, given: &str) -> Result<(), Error> {
     if given.is_empty() {
         return Ok(());
@@ -181,29 +181,29 @@ pub(super) async fn leave(State(api): Api, params: Params) -> Result<StatusCode,
     Ok(StatusCode::OK)
 }
 
-/// Containers that were run by hand are the swarm's too, and go with it: not without a word.
+/// Fails if there are standalone containers, because leaving the swarm would silently delete them.
 async fn keep_containers(api: &Shared) -> Result<(), Error> {
     let names = containers::standalone_names(api).await?;
     if names.is_empty() {
         return Ok(());
     }
     Err(Error::unavailable(format!(
-        "Leaving the swarm removes the containers that were run by hand on this node, with all that they have written outside of volumes: {}. Use `--force` to leave all the same",
+        "Leaving the swarm removes the standalone containers on this node, including their data outside of volumes: {}. Use `--force` to leave anyway",
         names.join(", ")
     )))
 }
 
-/// Why a manager does not leave unasked.
+/// The error for a manager that tries to leave without `--force`.
 async fn manager_leaves(api: &Shared, own: Option<NodeId>) -> Error {
     let intro = "You are attempting to leave the swarm on a node that is participating as a manager. ";
     let (managers, answering) = api.view().await.map_or((1, 1), |view| managers(&view));
     if router::is_stale() && managers > 1 {
-        let why = "The swarm has no leader, and counts on this node to get one. Use `--force` to ignore this message. ";
+        let why = "The swarm has no leader, and needs this node to elect one. Use `--force` to ignore this message. ";
         return Error::unavailable(format!("{intro}{why}"));
     }
-    // Who leaves takes its vote along, as long as enough others answer.
+    // A leaving manager is removed from the voters, provided that enough others are reachable.
     let (left, voters) = (answering.saturating_sub(1), managers.saturating_sub(1));
-    // One that died a moment ago is not shown as such yet: the others are asked.
+    // Probe the other managers, because a very recent failure is not recorded yet.
     let is_safe = match own.filter(|_| voters > 0) {
         Some(own) => api.cluster.check_demotion(own).await.is_ok(),
         None => true,
@@ -215,7 +215,7 @@ async fn manager_leaves(api: &Shared, own: Option<NodeId>) -> Error {
                 .to_owned()
         }
         _ if left * 2 > voters => format!(
-            "Removing this node leaves {left} managers, and they stand the loss of {} more. Use `--force` to suppress this message. ",
+            "Removing this node leaves {left} managers, and they tolerate the loss of {} more. Use `--force` to suppress this message. ",
             left - voters / 2 - 1
         ),
         _ => format!(
@@ -225,7 +225,7 @@ async fn manager_leaves(api: &Shared, own: Option<NodeId>) -> Error {
     Error::unavailable(format!("{intro}{why}"))
 }
 
-/// How many managers there are, and how many of them answer.
+/// The total and the reachable number of managers.
 pub(super) fn managers(view: &Tables) -> (usize, usize) {
     let managers = || view.nodes().iter().filter(|node| node.role == Role::Manager);
     (managers().count(), managers().filter(|node| !is_unreachable(node)).count())
@@ -243,7 +243,7 @@ pub(super) async fn update(State(api): Api, params: Params, body: Body) -> Resul
     let rotate_key = params.flag("rotateManagerUnlockKey");
     let chance = [(); 4].map(|()| api.cluster.random());
     let now = std::time::SystemTime::try_from(api.cluster.now());
-    let now = now.map_err(|error| Error::internal(format!("the clock of this node: {error}")))?;
+    let now = now.map_err(|error| Error::internal(format!("invalid system time on this node: {error}")))?;
     api.update(|tx| {
         let mut cluster = crate::model::cluster::Cluster::clone(tx.cluster().ok_or(Error::NotInSwarm)?);
         tx.expect_version::<crate::model::cluster::Cluster>(cluster.id, version)?;
@@ -269,7 +269,7 @@ pub(super) async fn update(State(api): Api, params: Params, body: Body) -> Resul
     Ok(StatusCode::OK)
 }
 
-/// Why the root does not become what was asked for.
+/// Converts the error of a root CA rotation.
 fn root_refused(error: &TrustError) -> Error {
     let sources = std::iter::successors(std::error::Error::source(error), |error| error.source());
     let text = sources.fold(error.to_string(), |text, source| format!("{text}: {source}"));
@@ -280,10 +280,10 @@ fn root_refused(error: &TrustError) -> Error {
     }
 }
 
-/// A token for the same root, that nobody has yet.
+/// A join token with the same root CA digest and a new secret.
 fn with_new_secret(token: &str, chance: u128) -> String {
     let root = token.rsplit_once('-').map_or(token, |(root, _)| root);
-    // 128 bits in 25 digits of base 36: the form of ids too.
+    // Ids have the same encoding: 128 bits as 25 base-36 digits.
     format!("{root}-{}", SecretId::from_u128(chance))
 }
 

@@ -28,7 +28,7 @@ pub(super) async fn ping() -> Response {
     (headers, "OK").into_response()
 }
 
-/// What the kernel and the distribution say of this machine.
+/// Host details from /proc and /etc.
 struct Host {
     name: String,
     kernel: String,
@@ -61,7 +61,7 @@ impl Host {
     }
 }
 
-/// As Go names processors.
+/// This host's architecture as Go names it (`GOARCH`).
 pub(super) fn go_arch() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -80,7 +80,7 @@ pub(super) async fn version(State(api): Api) -> Json<types::VersionResponse> {
         ..types::Component::default()
     };
     let (api_version, min) = (version::MAX.to_string(), version::MIN.to_string());
-    // The CLI prints the one that is called so.
+    // The CLI prints the component with this name.
     let engine = component(
         "Engine",
         MESH,
@@ -113,10 +113,10 @@ pub(super) async fn version(State(api): Api) -> Json<types::VersionResponse> {
     })
 }
 
-/// Containers that run, others, and images. A runtime that does not answer has none to show.
+/// Counts running containers, stopped containers and images. Counts zero if the runtime fails.
 async fn counted(api: &Shared) -> (u64, u64, u64) {
     let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
-    let said = |error: &crate::runtime::RuntimeError| tracing::warn!(%error, "the runtime does not answer");
+    let said = |error: &crate::runtime::RuntimeError| tracing::warn!(%error, "failed to query the container runtime");
     let all = api.runtime().list().await.inspect_err(said).unwrap_or_default();
     let images = api.runtime().images().await.inspect_err(said).unwrap_or_default();
     let running = all.iter().filter(|one| matches!(one.state, crate::runtime::State::Running { .. })).count();
@@ -127,7 +127,7 @@ pub(super) async fn info(State(api): Api) -> Json<types::SystemInfo> {
     let host = Host::read();
     let runtime = api.cluster.runtime();
     let (running, stopped, images) = counted(&api).await;
-    // Whether somebody leads.
+    // Marks the response as stale if there is no leader.
     let _known = api.view().await;
     let swarm = swarm_info(&api);
     let of_node = api.cluster.warnings().into_iter().map(|warning| format!("WARNING: {warning}"));
@@ -157,7 +157,7 @@ pub(super) async fn info(State(api): Api) -> Json<types::SystemInfo> {
         cpu_set: true,
         pids_limit: true,
         ipv4_forwarding: true,
-        // Not used here: the packet path passes the kernel's bridge by. False would print a warning.
+        // The data path uses no Linux bridge, but the CLI would print a warning for false.
         bridge_nf_iptables: true,
         bridge_nf_ip6tables: true,
         oom_kill_disable: true,
@@ -184,10 +184,10 @@ pub(super) async fn info(State(api): Api) -> Json<types::SystemInfo> {
     })
 }
 
-/// What `docker info` says of a swarm in which nothing changes. Swarm's words.
+/// SwarmKit's message, which `docker info` shows without a quorum.
 const NO_LEADER: &str = "The swarm does not have a leader. It's possible that too few managers are online. Make sure more than half of the managers are online.";
 
-/// From what this manager knows: `info` must answer whatever the others do.
+/// Reads only the local replica, because `info` must work without a quorum.
 fn swarm_info(api: &Shared) -> types::SwarmInfo {
     let local = api.cluster.local();
     let (state, error) = match local.node_state {
@@ -218,20 +218,19 @@ fn swarm_info(api: &Shared) -> types::SwarmInfo {
     info.nodes = view.nodes().len() as u64;
     info.managers = managers as u64;
     info.cluster = view.cluster().map(|cluster| convert::cluster(cluster, Tokens::Hidden));
-    // Who has no vote yet and does not answer costs the others nothing.
+    // An unreachable non-voter does not affect the quorum.
     let silent = view.nodes().iter().filter(|node| super::swarm::is_unreachable(node) && api.cluster.has_vote(node.id));
     info.warnings = warnings(answering + silent.count(), answering);
     info.warnings.extend(super::problems::warnings(api, &view));
     info
 }
 
-/// An even number of managers stands the loss of no more of them than the odd number below, and those that are lost already
-/// count.
+/// Warns of reduced fault tolerance: unreachable managers, or an even number, which tolerates no more failures than one manager fewer.
 fn warnings(managers: usize, answering: usize) -> Vec<String> {
     let more = "         Refer to https://docs.docker.com/engine/swarm/admin_guide/ to configure the\n         Swarm for fault-tolerance.";
     match managers {
         _ if answering < managers => vec![format!(
-            "WARNING: {} of {managers} managers do not answer. The others tolerate the loss of {} more.\n{more}",
+            "WARNING: {} of {managers} managers are unreachable. The others tolerate the loss of {} more.\n{more}",
             managers - answering,
             answering.saturating_sub(managers / 2 + 1)
         )],
@@ -247,7 +246,7 @@ fn warnings(managers: usize, answering: usize) -> Vec<String> {
     }
 }
 
-/// Images and containers of this node; what containers wrote of their own is not counted, and volumes are not.
+/// Disk usage of this node's images and containers. Writable layers and volumes are not counted.
 pub(super) async fn disk_usage(State(api): State<Arc<Shared>>) -> Result<Json<types::DiskUsage>, Error> {
     let ((images, bytes), containers) = (images::used(&api).await?, containers::all(&api).await?);
     let layers_size = i64::try_from(bytes).unwrap_or(i64::MAX);
@@ -272,7 +271,7 @@ pub(super) async fn distribution(
     let found = api.cluster.image(name.to_owned(), who).await?;
     found.map(Json).ok_or_else(|| Error::Refused {
         status: StatusCode::NOT_FOUND,
-        message: format!("no registry answered for {name} in time, or none has it"),
+        message: format!("image {name} was not found, or its registry did not respond in time"),
     })
 }
 
@@ -285,7 +284,7 @@ mod tests {
         assert!([0, 1, 3].into_iter().all(|managers| warnings(managers, managers).is_empty()));
         assert!(warnings(2, 2)[0].starts_with("WARNING: Running Swarm in a two-manager configuration."));
         assert!(warnings(4, 4)[0].contains("4 managers. They tolerate the loss of 1, as 3 would."));
-        assert!(warnings(4, 3)[0].contains("1 of 4 managers do not answer. The others tolerate the loss of 0 more."));
+        assert!(warnings(4, 3)[0].contains("1 of 4 managers are unreachable. The others tolerate the loss of 0 more."));
         assert!(warnings(5, 4)[0].contains("tolerate the loss of 1 more."));
     }
 }

@@ -1,4 +1,4 @@
-//! `/tasks`: what runs, ran, and will run.
+//! `/tasks`: list and inspect.
 
 use std::sync::Arc;
 
@@ -29,12 +29,12 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json, Error>
     }
     let up_to_date = filters.truth("_up-to-date")?;
     let view = api.view().await?;
-    // Names of services and nodes are taken as their ids; what is neither fits nothing.
+    // Resolve services and nodes by name or id; an unknown value matches nothing.
     let services: Vec<_> =
         filters.values("service").iter().map(|name| find_object::find::<Service>(&view, name).ok()).collect();
     let nodes: Vec<_> = filters.values("node").iter().map(|name| find_object::find::<Node>(&view, name).ok()).collect();
     let fits = |task: &Task| {
-        // Docker's word for standalone containers. Who does not ask for them has them from their nodes.
+        // "attachment" is Docker's runtime name for standalone containers. They are listed only on request.
         let runtime = if task.service_id.is_some() { "container" } else { "attachment" };
         let is_asked_for =
             if filters.has("runtime") { filters.any("runtime", |it| it == runtime) } else { runtime == "container" };
@@ -60,13 +60,13 @@ pub(super) async fn inspect(State(api): Api, Path(name): Path<String>) -> Result
     Ok(Json::of(api.shown.task(&view, &find_object::find::<Task>(&view, &name)?)?))
 }
 
-/// A task is found by the labels of its service too: those of now, or if that is gone, those of then.
+/// Label filters also match the service's labels or, once the service is removed, the task's copy of them.
 fn has_labels(tables: &Tables, filters: &Filters, task: &Task) -> bool {
     let service = task.service_id.and_then(|id| tables.services().get(id));
     filters.labels("label", service.map_or(&task.service_labels, |service| &service.spec.annotations.labels))
 }
 
-/// Whether a task is what its service asks for now.
+/// Whether a task matches its service's current spec.
 fn is_up_to_date(tables: &Tables, task: &Task) -> bool {
     let service = task.service_id.and_then(|id| tables.services().get(id));
     service.is_some_and(|service| store::is_current(tables, service, task))

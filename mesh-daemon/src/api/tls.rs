@@ -1,5 +1,5 @@
-//! The Docker API over TCP: only for who shows a certificate of the authority that the operator names. There is
-//! no port without that, for whoever speaks to it is root on the node.
+//! The Docker API over TCP with mutual TLS. A client certificate from the configured CA is mandatory, because API access is
+//! equivalent to root on the node.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,84 +20,83 @@ use tracing::debug;
 
 use crate::cluster::unauthenticated::{HandshakeLimit, HandshakePermit};
 
-/// Handshakes at once, so that half of the port's connections stay for who has a certificate; and those from one address.
+/// Maximum number of pending handshakes, in total and per address. Half of the connections stay available to authenticated clients.
 const MAX_UNAUTHENTICATED: usize = 256;
 const MAX_UNAUTHENTICATED_PER_ADDRESS: usize = 128;
 
-/// A handshake that takes longer is given up.
+/// Time limit of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A client that is silent for so many seconds is asked whether it is there; one that has gone without a word
-/// would keep an attached stream open for ever.
+/// TCP keepalive idle time in seconds. Without it, a dead peer would keep a hijacked stream open for ever.
 const KEEPALIVE: u32 = 60;
 
-/// Where to listen, and whom to trust: Docker's `--host`, `--tlscacert`, `--tlscert` and `--tlskey`.
+/// Settings of the TLS listener: Docker's `--host`, `--tlscacert`, `--tlscert` and `--tlskey`.
 #[derive(Clone, Debug)]
 pub struct Remote {
     /// Address and port.
     pub address: SocketAddr,
-    /// Whose clients are let in: certificates, PEM.
+    /// CA certificates that verify clients, in PEM.
     pub ca: PathBuf,
-    /// What this node shows: its certificate and what leads to the root, PEM.
+    /// The server's certificate chain, in PEM.
     pub cert: PathBuf,
-    /// Its key, PEM.
+    /// The server's private key, in PEM.
     pub key: PathBuf,
 }
 
-/// Why there is no port.
+/// Errors in setting up the TLS listener.
 #[derive(Debug, thiserror::Error)]
 pub enum RemoteError {
-    /// A file is missing, or holds something else.
+    /// A PEM file is missing or invalid.
     #[error("read {what} of the Docker API from {}", path.display())]
     Pem {
-        /// What it should hold.
+        /// The expected content.
         what: &'static str,
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: rustls_pki_types::pem::Error,
     },
-    /// A file without any.
-    #[error("{} holds no certificate in PEM", .0.display())]
+    /// The file contains no certificate.
+    #[error("{} contains no PEM certificate", .0.display())]
     Empty(PathBuf),
-    /// The authority cannot be trusted.
-    #[error("trust {} for clients of the Docker API", path.display())]
+    /// The client CA is invalid.
+    #[error("load {} as the client CA of the Docker API", path.display())]
     Ca {
         /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// Certificate and key do not belong together, or cannot be used.
-    #[error("show {} to clients of the Docker API", path.display())]
+    #[error("load {} as the server certificate of the Docker API", path.display())]
     Own {
         /// The certificate.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: rustls::Error,
     },
-    /// The port.
+    /// The port cannot be bound.
     #[error("listen at tcp://{address}")]
     Listen {
-        /// Where.
+        /// The listen address.
         address: SocketAddr,
-        /// Why not.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
 }
 
-/// A port that lets in whom it trusts.
+/// A TCP listener that requires client certificates.
 pub(super) struct TlsListener {
     listener: TcpListener,
     handshakes: HandshakeLimit,
     acceptor: TlsAcceptor,
 }
 
-/// A connection that nobody has shown a certificate on yet.
+/// An accepted connection that is not authenticated yet.
 pub(super) struct PendingHandshake {
     stream: TcpStream,
     from: SocketAddr,
@@ -106,11 +105,11 @@ pub(super) struct PendingHandshake {
 }
 
 impl Remote {
-    /// Reads its files, and opens no port.
+    /// Validates the certificates and the key without opening the port.
     ///
     /// # Errors
     ///
-    /// If one of them cannot be used.
+    /// A file is missing or invalid.
     pub fn check(&self) -> Result<(), RemoteError> {
         config(self).map(drop)
     }
@@ -137,28 +136,28 @@ impl TlsListener {
             let (stream, from) = self.listener.accept().await?;
             match self.handshakes.admit(from.ip()) {
                 Some(permit) => return Ok(PendingHandshake { stream, from, permit, acceptor: self.acceptor.clone() }),
-                None => debug!(%from, "a client of the Docker API is refused: too many handshakes are open"),
+                None => debug!(%from, "Docker API: connection rejected: too many pending TLS handshakes"),
             }
         }
     }
 }
 
 impl PendingHandshake {
-    /// The connection, if who is there may use it.
+    /// Runs the TLS handshake. Returns None if it fails or times out.
     pub(super) async fn admit(self) -> Option<TlsStream<TcpStream>> {
         let Self { stream, from, permit, acceptor } = self;
-        // Without these it works all the same.
+        // Best effort: the connection works without these options.
         let _ = stream.set_nodelay(true);
         let _ = setsockopt(&stream, sockopt::KeepAlive, &true);
         let _ = setsockopt(&stream, sockopt::TcpKeepIdle, &KEEPALIVE);
         match permit.run(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
             Some(Ok(stream)) => Some(stream),
             Some(Err(error)) => {
-                debug!(%from, %error, "a client of the Docker API is not let in");
+                debug!(%from, %error, "Docker API: TLS handshake failed");
                 None
             }
             None => {
-                debug!(%from, "a client of the Docker API says nothing");
+                debug!(%from, "Docker API: TLS handshake timed out");
                 None
             }
         }
@@ -175,7 +174,7 @@ fn config(remote: &Remote) -> Result<ServerConfig, RemoteError> {
     let Remote { address: _, ca, cert, key } = remote;
     let distrust = |source: Box<dyn std::error::Error + Send + Sync>| RemoteError::Ca { path: ca.clone(), source };
     let mut roots = RootCertStore::empty();
-    for root in certificates("the authority of clients", ca)? {
+    for root in certificates("the client CA", ca)? {
         roots.add(root).map_err(|error| distrust(Box::new(error)))?;
     }
     let chain = certificates("the certificate", cert)?;

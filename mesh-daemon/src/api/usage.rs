@@ -1,4 +1,4 @@
-//! `/mesh/usage`: how much services are used at each node, for `meshctl top`.
+//! `/mesh/usage`: service traffic by node, for `meshctl top`.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::error::Error;
 use super::{Shared, types};
 
 pub(super) async fn list(State(api): State<Arc<Shared>>) -> Result<Json<Vec<types::NodeUsage>>, Error> {
-    // A node that is no manager says so in the words of all other requests.
+    // Return the usual error if this node is not a manager.
     api.store()?;
     Ok(Json(api.cluster.usage().await?))
 }

@@ -1,4 +1,4 @@
-//! API versions: what is served, and the prefix of a path that names one.
+//! Supported API versions, and the version prefix of paths.
 
 use std::fmt;
 
@@ -11,20 +11,20 @@ pub struct Version {
     minor: u16,
 }
 
-/// The newest that is served. Clients of docker 29.0 to 29.2 refuse less than 1.44; members that came
-/// after 1.41 are optional, so one set of bodies serves all.
+/// The newest supported version. docker 29.0 to 29.2 requires at least 1.44. Fields added after 1.41 are optional, so one
+/// set of types serves all versions.
 pub(super) const MAX: Version = Version { major: 1, minor: 47 };
 
-/// The oldest that is served: Traefik to 3.6.0 asks for it without negotiating.
+/// The oldest supported version. Traefik up to 3.6.0 uses it without negotiating.
 pub(super) const MIN: Version = Version { major: 1, minor: 24 };
 
-/// Log streams carry their media type from here on.
+/// Since this version, log streams have a media type.
 pub(super) const MEDIA_TYPE_OF_STREAMS: Version = Version { major: 1, minor: 42 };
 
-/// Volumes with a name of their own are pruned only if all are asked for, from here on.
+/// Since this version, named volumes are pruned only with `all`.
 pub(super) const PRUNE_SPARES_NAMED: Version = Version { major: 1, minor: 42 };
 
-/// Networks say whether they have IPv4 from here on; clients of before take all of them to.
+/// Since this version, networks have `EnableIPv4`; older clients assume IPv4.
 pub(super) const NETWORKS_SAY_IPV4: Version = Version { major: 1, minor: 47 };
 
 impl fmt::Display for Version {
@@ -33,10 +33,10 @@ impl fmt::Display for Version {
     }
 }
 
-/// Cuts the version off a path; a path without one asks for the newest.
+/// Splits the version prefix from a path. A path without one selects the newest version.
 ///
 /// # Errors
-/// The version is not served.
+/// The version is not supported.
 pub(super) fn cut(path: &str) -> Result<(Version, &str), Error> {
     let Some((version, rest)) = prefix(path) else {
         return Ok((MAX, path));

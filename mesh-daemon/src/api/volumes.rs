@@ -1,4 +1,4 @@
-//! Volumes of this node, where no engine has them. Services make them by using them.
+//! `/volumes`: this node's volumes, served here unless a Docker Engine has them. Tasks create them on first use.
 
 use std::sync::Arc;
 
@@ -49,14 +49,14 @@ pub(super) async fn inspect(State(api): Api, Path(name): Path<String>) -> Result
     found.map(Json).ok_or_else(absent)
 }
 
-/// `docker volume create`: for stacks that say `external`.
+/// `docker volume create`, which stacks with `external` volumes need.
 pub(super) async fn create(
     State(api): Api,
     sent: axum::body::Body,
 ) -> Result<(StatusCode, Json<types::Volume>), Error> {
     let wanted: types::VolumeCreateRequest = body::parse(&body::read(sent).await?)?;
     if !matches!(wanted.driver.as_str(), "" | "local") || !wanted.driver_opts.is_empty() {
-        let message = "volumes of a driver, or with options to one, are not made here".to_owned();
+        let message = "creating volumes with a driver or driver options is not supported".to_owned();
         return Err(Error::Refused { status: StatusCode::NOT_IMPLEMENTED, message });
     }
     api.runtime().make_volume(&wanted.name).await.map_err(|error| rpc_error(&error))?;
@@ -68,7 +68,7 @@ pub(super) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Removes volumes that no container has. Those without a name of their own go with their containers anyway.
+/// Removes unused volumes. Anonymous volumes are already removed with their containers.
 pub(super) async fn prune(
     State(api): Api,
     Extension(version): Extension<Version>,

@@ -1,4 +1,4 @@
-//! What the callers of a runtime and a runtime tell each other. Plain data.
+//! The plain data types of the runtime interface.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -22,7 +22,7 @@ use crate::model::payload::Payload;
 use crate::model::resources::ResourceRequirements;
 use crate::model::task::LogDriver;
 
-/// Names a container to its runtime.
+/// The runtime's id of a container.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ContainerId(pub String);
@@ -39,58 +39,58 @@ impl fmt::Debug for ContainerId {
     }
 }
 
-/// Stands in [`Container::netns`] for the node's own: the container has the node's interfaces and ports.
+/// The value of [`Container::netns`] that selects host networking.
 pub const NODE_NETNS: &str = "/proc/self/ns/net";
 
 /// A volume of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Volume {
-    /// As services call it.
+    /// The volume name.
     pub name: String,
-    /// Where its files are.
+    /// The data directory on the host.
     pub path: PathBuf,
-    /// When it was made.
+    /// The creation time.
     pub made: Timestamp,
-    /// The containers that have it, also those that have ended.
+    /// The containers that use the volume, including exited ones.
     pub containers: Vec<ContainerId>,
 }
 
-/// A container to make, with every template filled in.
+/// A container to create, with all templates expanded.
 #[derive(Clone, Debug)]
 pub struct Container {
-    /// The task that it is.
+    /// The task that the container runs.
     pub task: TaskId,
-    /// For people: `web.1.TASK`.
+    /// The container name: `web.1.TASK`.
     pub name: String,
-    /// What its user wants.
+    /// The container spec.
     pub spec: ContainerSpec,
-    /// What it may use.
+    /// Resource limits and reservations.
     pub resources: ResourceRequirements,
-    /// Where its output goes; None: files that are rotated.
+    /// The log driver; None selects rotated files.
     pub log: Option<LogDriver>,
-    /// All its labels: those of the spec, and those that say which service's it is.
+    /// The labels of the spec, plus those that identify the service.
     pub labels: Labels,
     /// Secrets, as files.
     pub secrets: Vec<FileContent>,
     /// Configs, as files.
     pub configs: Vec<FileContent>,
-    /// Its network namespace, where the caller makes it, or [`NODE_NETNS`]. None: one without links.
+    /// A network namespace that the caller created, or [`NODE_NETNS`]. None gives a new namespace without interfaces.
     pub netns: Option<PathBuf>,
-    /// Its own addresses, for its hosts file.
+    /// The container's addresses, for /etc/hosts.
     pub addresses: Vec<IpAddr>,
-    /// Whom it asks for names. Empty: as the node does.
+    /// DNS servers. Defaults to the host's.
     pub nameservers: Vec<IpAddr>,
-    /// For its image's registry.
+    /// Registry credentials for the image.
     pub credentials: Credentials,
 }
 
 impl Container {
-    /// Whether it has the node's own interfaces.
+    /// Whether the container uses host networking.
     pub fn is_on_node(&self) -> bool {
         self.netns.as_deref() == Some(Path::new(NODE_NETNS))
     }
 
-    /// One with nothing but what its user wants.
+    /// A container with defaults for everything but the spec.
     pub fn new(task: TaskId, name: String, spec: ContainerSpec) -> Self {
         Self {
             task,
@@ -109,92 +109,92 @@ impl Container {
     }
 }
 
-/// A file that a container gets.
+/// A secret or config file.
 #[derive(Clone, Debug)]
 pub struct FileContent {
-    /// Where, whose, with what permissions.
+    /// Path, owner and mode.
     pub target: FileTarget,
-    /// Its bytes.
+    /// The content.
     pub data: Payload,
 }
 
-/// What is at a path of a container.
+/// Metadata of a path in a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathStat {
     /// The last part of the path.
     pub name: String,
-    /// Its bytes.
+    /// The size in bytes.
     pub size: u64,
-    /// Kind and permissions, as the kernel has them (`st_mode`).
+    /// File type and permissions (`st_mode`).
     pub mode: u32,
-    /// When it was changed: seconds since 1970, and nanoseconds.
+    /// Modification time: Unix seconds and nanoseconds.
     pub modified: (i64, u32),
-    /// Where it leads, if it is a link.
+    /// The target, if the path is a symlink.
     pub link: String,
 }
 
-/// An archive, piece by piece.
+/// A tar archive as a stream of chunks.
 pub type FileStream = BoxStream<'static, std::io::Result<Bytes>>;
 
-/// What is known of a container.
+/// The status of a container.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Status {
-    /// Its id.
+    /// The container id.
     pub id: ContainerId,
-    /// The task that it is; None for one that is not of ours.
+    /// The container's task; None if mesh does not manage it.
     pub task: Option<TaskId>,
-    /// Its name.
+    /// The container name.
     pub name: String,
-    /// Its labels.
+    /// The container's labels.
     pub labels: Labels,
-    /// Its image, as it was asked for.
+    /// The image reference in the spec.
     pub image: String,
-    /// What its image is, by digest.
+    /// The image id.
     pub image_id: String,
     /// The program and its arguments.
     pub command: Vec<String>,
-    /// Ports that its image says it listens on, as `80/tcp`.
+    /// The ports that the image exposes, such as `80/tcp`.
     pub ports: Vec<String>,
-    /// Whether it has a terminal: then its outputs are one.
+    /// Whether the container has a TTY, which merges stdout and stderr.
     pub tty: bool,
-    /// When it was made.
+    /// The creation time.
     pub created: Timestamp,
-    /// How far it is.
+    /// The lifecycle state.
     pub state: State,
-    /// How it is.
+    /// The health status.
     pub health: Health,
 }
 
-/// How far a container is.
+/// The lifecycle state of a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Made, and not started.
+    /// Created, but not started.
     Created,
-    /// Runs.
+    /// Running.
     Running {
-        /// Its first process, in the node's numbers.
+        /// The host PID of the init process.
         pid: u32,
-        /// Since when.
+        /// The start time.
         since: Timestamp,
     },
-    /// Ended.
+    /// Exited.
     Exited(Exit),
 }
 
-/// How a container ended.
+/// The exit status of a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
-    /// Its exit code; 128 and the number of the signal that ended it.
+    /// The exit code, or 128 plus the number of the fatal signal.
     pub code: i32,
-    /// Whether the kernel killed a process of it for want of memory.
+    /// Whether the OOM killer killed one of its processes.
     pub oom_killed: bool,
-    /// Why it did not run, or how we lost sight of it.
+    /// Why the container did not start, or why its exit status is unknown.
     pub error: Option<String>,
-    /// When.
+    /// The exit time.
     pub at: Timestamp,
 }
 
-/// How a container is.
+/// The health status of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Health {
@@ -203,38 +203,38 @@ pub enum Health {
     None,
     /// Not known yet.
     Starting,
-    /// Well.
+    /// The health check passes.
     Healthy,
-    /// Its check failed as often as it may.
+    /// The health check has used up its retries.
     Unhealthy {
-        /// What the last probe wrote.
+        /// The output of the last probe.
         output: String,
     },
 }
 
-/// A look at how a container is.
+/// One run of a health check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
-    /// When it began.
+    /// The start time.
     pub begun: Timestamp,
-    /// When it was over.
+    /// The end time.
     pub ended: Timestamp,
-    /// The exit code of its program; -1 if that did not come to its end.
+    /// The exit code; -1 if the probe did not complete.
     pub code: i32,
-    /// What it wrote, or why it did not run.
+    /// The probe's output, or the reason why it did not run.
     pub output: String,
 }
 
-/// What the probes of a container have found.
+/// The health log of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probes {
-    /// How many have failed since the last that did not.
+    /// The number of consecutive failures.
     pub failing: u32,
-    /// The last of them, the oldest first.
+    /// The most recent probes, oldest first.
     pub last: Vec<Probe>,
 }
 
-/// Which of a container's two outputs.
+/// An output stream of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Stream {
@@ -247,31 +247,31 @@ pub enum Stream {
 /// A line that a container wrote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogLine {
-    /// When.
+    /// When it was written.
     pub at: Timestamp,
-    /// To which output.
+    /// The stream it was written to.
     pub stream: Stream,
-    /// What, with its line feed if it has one.
+    /// The text, with its line feed if it has one.
     pub text: Bytes,
 }
 
-/// Lines, as they come.
+/// A stream of log lines.
 pub type LogStream = BoxStream<'static, Result<LogLine, RuntimeError>>;
 
-/// Which lines are asked for.
+/// Selects log lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogQuery {
-    /// Whether to go on with new lines until the container has ended.
+    /// Keep streaming new lines until the container exits.
     pub follow: bool,
-    /// How many of the last lines; None: all.
+    /// Maximum number of past lines; None for all.
     pub tail: Option<u64>,
-    /// Not before.
+    /// Omit lines before this time.
     pub since: Option<Timestamp>,
-    /// Not after.
+    /// Omit lines after this time.
     pub until: Option<Timestamp>,
-    /// Standard output too.
+    /// Include stdout.
     pub stdout: bool,
-    /// Standard error too.
+    /// Include stderr.
     pub stderr: bool,
 }
 
@@ -281,18 +281,18 @@ impl Default for LogQuery {
     }
 }
 
-/// What a container uses.
+/// The resource usage of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Processor time since its start, in nanoseconds.
+    /// CPU time since the start, in nanoseconds.
     pub cpu_ns: u64,
-    /// Memory, without what the kernel can drop at once.
+    /// Memory usage, excluding inactive page cache.
     pub memory_bytes: u64,
-    /// The most it may use; None: as much as there is.
+    /// The memory limit; None if unlimited.
     pub memory_limit: Option<u64>,
     /// Processes and threads.
     pub pids: u64,
-    /// Bytes that came in by its links, and that went out.
+    /// Bytes received and sent.
     pub network_bytes: (u64, u64),
     /// Bytes read from disks, and written.
     pub disk_bytes: (u64, u64),
@@ -311,48 +311,47 @@ pub struct Exec {
     pub dir: String,
     /// The size of its terminal, if it has one.
     pub tty: Option<Size>,
-    /// Whether it has input.
+    /// Whether stdin is open.
     pub stdin: bool,
 }
 
-/// Of a terminal.
+/// The size of a terminal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size {
-    /// Lines.
+    /// Height in lines.
     pub rows: u16,
-    /// Characters.
+    /// Width in characters.
     pub columns: u16,
 }
 
-/// A piece of a program's output.
+/// A chunk of a process's output.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Output {
-    /// Which output; of a terminal it is always the first.
+    /// The stream; always stdout with a TTY.
     pub stream: Stream,
-    /// What.
+    /// The data.
     pub bytes: Bytes,
 }
 
-/// Where somebody writes what a program reads.
+/// The write end of a process's stdin.
 pub type Input = Pin<Box<dyn AsyncWrite + Send>>;
 
-/// A caller that is joined to a container. Dropping it leaves the container as it is.
+/// An attachment to a container's stdio. Dropping it does not affect the container.
 pub struct Attached {
-    /// What is written here is typed to the container, if it has input. Shutting it down ends the container's input, if
-    /// that is to end with a client's; else it ends `output`.
+    /// Writes to the container's stdin, if that is open. Shutting it down closes stdin with `StdinOnce`, and otherwise ends `output`.
     pub input: Input,
-    /// What the container writes, to its end. Who does not read it holds the container up.
+    /// The container's output until it exits. The container blocks if this is not read.
     pub output: BoxStream<'static, std::io::Result<Output>>,
 }
 
-/// A program that runs in a container. Dropping it does not end the program, but may hang up its terminal.
+/// A running exec process. Dropping it does not kill the process, but may hang up its terminal.
 pub struct ExecSession {
-    /// Its input, if it was asked for; closing it is the end of input.
+    /// The process's stdin, if requested. Closing it sends EOF.
     pub input: Option<Input>,
-    /// Its output, until it has ended.
+    /// The process's output until it exits.
     pub output: BoxStream<'static, std::io::Result<Output>>,
-    /// New sizes of its terminal.
+    /// Resizes the terminal.
     pub resize: mpsc::Sender<Size>,
-    /// Its exit code. The terminal gets its new sizes while this is awaited.
+    /// The exit code. Resizes are applied only while this future is polled.
     pub exit: BoxFuture<'static, Result<i32, RuntimeError>>,
 }

@@ -1,4 +1,4 @@
-//! What can go wrong with containers.
+//! Container runtime errors.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -7,49 +7,49 @@ use super::ContainerId;
 use super::images::ImageError;
 use crate::atomic_file::ReadError;
 
-/// Why a container is not as it should be.
+/// An error of a container runtime.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
-    /// Its image.
+    /// An image operation failed.
     #[error(transparent)]
     Image(#[from] ImageError),
-    /// There is none of this id.
+    /// The container does not exist.
     #[error("there is no container {id}")]
     Unknown {
-        /// As asked for.
+        /// The container id.
         id: ContainerId,
     },
-    /// It is not in the state that the act needs.
+    /// The container's state does not allow the operation.
     #[error("container {id} {why}")]
     State {
-        /// Which.
+        /// The container id.
         id: ContainerId,
         /// `is not running`, ...
         why: &'static str,
     },
-    /// Nothing is at this path of it.
+    /// The path does not exist in the container.
     #[error("Could not find the file {} in container {id}", path.display())]
     NoFile {
-        /// Which.
+        /// The container id.
         id: ContainerId,
-        /// In it.
+        /// The path inside the container.
         path: PathBuf,
     },
     /// There is no volume of this name.
     #[error("get {name}: no such volume")]
     NoVolume {
-        /// As asked for.
+        /// The volume name.
         name: String,
     },
-    /// A volume that is to go has containers.
+    /// The volume cannot be removed because containers use it.
     #[error("remove {name}: volume is in use - [{by}]")]
     VolumeInUse {
-        /// Which.
+        /// The volume name.
         name: String,
-        /// One of them.
+        /// A container that uses the volume.
         by: ContainerId,
     },
-    /// The spec asks for what cannot be.
+    /// The spec is invalid.
     #[error("{field}: {why}")]
     Spec {
         /// The field, as Docker's API calls it.
@@ -57,77 +57,77 @@ pub enum RuntimeError {
         /// What is wrong with it.
         why: String,
     },
-    /// A file or directory.
+    /// A file system operation failed.
     #[error("{what} {}", path.display())]
     File {
-        /// What was tried.
+        /// The failed operation.
         what: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// Why it failed.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
     /// A program that containers need cannot be started.
     #[error("start {}: is it installed?", program.display())]
     Program {
-        /// Which.
+        /// The program's path.
         program: PathBuf,
-        /// Why it failed.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The OCI runtime refuses.
+    /// The OCI runtime reported an error.
     #[error("{act} of container {id}: {said}")]
     Refused {
         /// `start`, `kill`, ...
         act: &'static str,
-        /// Which.
+        /// The container id.
         id: ContainerId,
-        /// Its words.
+        /// The OCI runtime's message.
         said: String,
     },
-    /// It took longer than it may.
+    /// An operation timed out.
     #[error("{act} of container {id} took longer than {seconds} s")]
     Timeout {
         /// `start`, `kill`, ...
         act: &'static str,
-        /// Which.
+        /// The container id.
         id: ContainerId,
         /// The limit.
         seconds: u64,
     },
-    /// A file of ours that cannot be read.
+    /// A state file cannot be read.
     #[error(transparent)]
     Stored(#[from] ReadError),
-    /// JSON that cannot be written, or an OCI runtime's that cannot be read.
+    /// JSON encoding or decoding failed.
     #[error("{what} cannot be read")]
     Json {
-        /// Which.
+        /// Describes the document.
         what: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: serde_json::Error,
     },
     /// The engine refuses or cannot be reached.
     #[error("{act}")]
     Engine {
-        /// What was asked of it.
+        /// The failed operation.
         act: String,
-        /// Why it failed.
+        /// The underlying error.
         #[source]
         source: Box<bollard::errors::Error>,
     },
-    /// What this runtime cannot do.
+    /// The runtime does not support a feature.
     #[error("{what} is not supported by the {runtime} runtime")]
     Unsupported {
-        /// What.
+        /// The feature.
         what: &'static str,
-        /// Which runtime.
+        /// The runtime's name.
         runtime: &'static str,
     },
-    /// A thread of ours died.
-    #[error("a thread that worked on containers ended early")]
+    /// A worker thread panicked or was cancelled.
+    #[error("a container worker thread ended unexpectedly")]
     Thread,
 }
 
@@ -142,7 +142,7 @@ impl RuntimeError {
         Self::Spec { field, why: why.into() }
     }
 
-    /// Whether a registry was asked, and neither knows the image nor refuses it, but says nothing that can be understood.
+    /// Whether the registry gave no usable response, as opposed to "not found" or "access denied".
     #[must_use]
     pub fn is_registry_unreachable(&self) -> bool {
         use bollard::errors::Error::DockerResponseServerError;

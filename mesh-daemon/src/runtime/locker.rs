@@ -1,24 +1,24 @@
-//! One at a time does a thing of a name; things of other names go on meanwhile.
+//! Locks by name, like moby's `locker`. Different names do not block each other.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::OwnedMutexGuard;
 
-/// Who has the turn, by name.
+/// A set of named locks.
 #[derive(Debug, Default)]
 pub(super) struct Locker(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>);
 
-/// The turn; dropping it gives it to the next.
+/// Releases the lock when dropped.
 #[derive(Debug)]
-pub(super) struct LockGuard(#[expect(dead_code, reason = "its life is its meaning")] OwnedMutexGuard<()>);
+pub(super) struct LockGuard(#[expect(dead_code, reason = "held only to be dropped")] OwnedMutexGuard<()>);
 
 impl Locker {
-    /// Waits for the turn.
+    /// Acquires the lock for `name`.
     pub(super) async fn lock(&self, name: impl Into<String>) -> LockGuard {
         let lock = {
             let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            // Those that nobody has or waits for are forgotten.
+            // Drop the locks that have no holder and no waiter.
             all.retain(|_, lock| Arc::strong_count(lock) > 1);
             all.entry(name.into()).or_default().clone()
         };

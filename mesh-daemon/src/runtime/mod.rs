@@ -1,9 +1,8 @@
-//! How a task runs: containers, and the images they are made of.
+//! Container runtimes and the image store.
 //!
-//! One trait, [`Runtime`], and three that do it: [`oci`] starts containers itself, by an OCI runtime's
-//! command line; [`docker`] has an engine do it; [`fake`] only says it did. Containers outlive the
-//! daemon: whoever starts next finds them by [`Runtime::list`]. Nothing here knows of services,
-//! networks or the cluster: a container comes with everything filled in.
+//! [`Runtime`] has three implementations: [`oci`] drives an OCI runtime's command line, [`docker`] delegates to a Docker
+//! Engine, and [`fake`] simulates. Containers outlive the daemon, which finds them again with [`Runtime::list`]. This module
+//! knows nothing of services, networks or the cluster: callers pass fully resolved containers.
 
 mod container;
 pub mod docker;
@@ -33,78 +32,77 @@ pub use error::RuntimeError;
 pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
 use images::{Credentials, Described, ImageSummary};
 
-/// What an act of a runtime becomes.
+/// The boxed future of a runtime operation.
 pub type RuntimeFuture<'a, T> = BoxFuture<'a, Result<T, RuntimeError>>;
 
-/// What a node says of its runtime.
+/// The description of a runtime that its node reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
     /// `oci`, `docker` or `fake`.
     pub name: &'static str,
-    /// What does the work, with its version.
+    /// Name and version of the underlying engine or OCI runtime.
     pub engine: String,
-    /// What it cannot do on this node, a sentence each.
+    /// Features that are unavailable on this node, one sentence each.
     pub lacks: Vec<String>,
 }
 
-/// When a container's network namespace is there.
+/// When a container's network namespace is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetworkOrder {
-    /// The caller makes it, and names it in [`Container::netns`].
+    /// The caller creates it and passes it in [`Container::netns`].
     BeforeStart,
-    /// The runtime makes it; [`Started::netns`] says where.
+    /// The runtime creates it and returns it in [`Started::netns`].
     AfterStart,
 }
 
-/// A container that runs.
+/// A started container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Started {
-    /// Its first process, in the node's numbers.
+    /// The host PID of the init process.
     pub pid: u32,
     /// Its network namespace.
     pub netns: PathBuf,
 }
 
-/// The answer of a runtime that cannot do it.
+/// The result of an operation that a runtime does not implement.
 fn unsupported<'a, T: Send + 'a>(runtime: &(impl Runtime + ?Sized), what: &'static str) -> RuntimeFuture<'a, T> {
     let runtime = runtime.description().name;
     Box::pin(std::future::ready(Err(RuntimeError::Unsupported { what, runtime })))
 }
 
-/// Runs containers. Every act may be repeated: what is done already is no error.
+/// A container runtime. All operations are idempotent.
 pub trait Runtime: Send + Sync {
-    /// Who does the work.
+    /// Describes the runtime.
     fn description(&self) -> Description;
 
-    /// Who makes network namespaces.
+    /// When a container's network namespace is created.
     fn network_order(&self) -> NetworkOrder;
 
-    /// Makes a container, after fetching its image if it is not there. It does not run yet.
+    /// Creates a container without starting it. Pulls the image if it is missing.
     fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId>;
 
     /// Starts a container that was prepared. A container runs once.
     fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started>;
 
-    /// Waits until a container has ended, however it did, also one that is still to start. Of the latter an engine is
-    /// asked itself.
+    /// Waits until a container exits. Also works before the start, except with an engine, to which the API proxies such requests.
     fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit>;
 
-    /// Asks a container to stop, and ends it by force when its grace is over: its own, or another.
+    /// Sends the stop signal, then SIGKILL after the grace period. `grace` overrides the container's own.
     fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> RuntimeFuture<'a, Exit>;
 
-    /// Sends a signal, by name or number, to a container's first process.
+    /// Sends a signal, by name or number, to a container's init process.
     fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> RuntimeFuture<'a, ()>;
 
-    /// Removes a container and all that was made for it. One that runs is ended by force.
+    /// Removes a container and its resources. Kills it if it is running.
     fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()>;
 
-    /// What is known of a container.
+    /// Returns the status of a container.
     fn inspect<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Status>;
 
-    /// The containers of this runtime, those of an earlier daemon too.
+    /// Lists all containers, including those of an earlier daemon.
     fn list(&self) -> RuntimeFuture<'_, Vec<Status>>;
 
-    /// The container that a task is, if it is here.
+    /// Finds the container of a task.
     fn of_task(&self, task: TaskId) -> RuntimeFuture<'_, Option<ContainerId>> {
         Box::pin(async move {
             let all = self.list().await?;
@@ -112,7 +110,7 @@ pub trait Runtime: Send + Sync {
         })
     }
 
-    /// Removes the container of a task whose [`Runtime::prepare`] was dropped, if it has come to be all the same.
+    /// Removes the container, if any, that a cancelled [`Runtime::prepare`] has created.
     fn cancel_prepare(&self, task: TaskId) -> RuntimeFuture<'_, ()> {
         Box::pin(async move {
             match self.of_task(task).await? {
@@ -122,41 +120,40 @@ pub trait Runtime: Send + Sync {
         })
     }
 
-    /// A container's health, now and when it changes. Closed when it is no longer watched.
+    /// Watches a container's health. The channel closes when the health checks end.
     fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>>;
 
-    /// The last probes of a container's health. Where an engine runs containers, it is asked itself.
+    /// Returns a container's health log. With an engine, the API proxies the request instead.
     fn probes<'a>(&'a self, _: &'a ContainerId) -> RuntimeFuture<'a, Probes> {
         Box::pin(std::future::ready(Ok(Probes::default())))
     }
 
-    /// What a container wrote.
+    /// Streams a container's logs.
     fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream>;
 
-    /// What a container uses at the moment.
+    /// Returns a container's current resource usage.
     fn stats<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Stats>;
 
-    /// Runs one more program in a container.
+    /// Runs an additional process in a container.
     fn exec<'a>(&'a self, id: &'a ContainerId, exec: Exec) -> RuntimeFuture<'a, ExecSession>;
 
-    /// Joins the caller to the input and output of a container from now on, also of one that is still to start. Where an
-    /// engine runs containers, it is asked itself.
+    /// Attaches to a container's stdio, even before its start. With an engine, the API proxies the request instead.
     fn attach<'a>(&'a self, _: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
         unsupported(self, "attaching to containers")
     }
 
-    /// Gives a container's terminal another size.
+    /// Resizes a container's TTY.
     fn resize<'a>(&'a self, _: &'a ContainerId, _: Size) -> RuntimeFuture<'a, ()> {
-        unsupported(self, "sizes of terminals")
+        unsupported(self, "resizing a terminal")
     }
 
-    /// What is at a path of a container, and an archive (tar) of it. Where an engine runs containers, it is asked
-    /// itself.
+    /// Returns the metadata and a tar archive of a path in a container. With an engine, the API proxies the request instead.
     fn read_files<'a>(&'a self, _: &'a ContainerId, _: &'a Path) -> RuntimeFuture<'a, (PathStat, FileStream)> {
         unsupported(self, "copying files")
     }
 
-    /// Unpacks an archive in a directory of a container, as files of the container's user or as it says.
+    /// Extracts an archive into a container directory. Files belong to the container's user if requested, otherwise to the
+    /// owners in the archive.
     fn write_files<'a>(
         &'a self,
         _: &'a ContainerId,
@@ -167,48 +164,48 @@ pub trait Runtime: Send + Sync {
         unsupported(self, "copying files")
     }
 
-    /// The images that are here.
+    /// Lists the local images.
     fn images(&self) -> RuntimeFuture<'_, Vec<ImageSummary>>;
 
-    /// What a name stands for in its registry now.
+    /// Resolves a reference in its registry.
     fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Described>;
 
-    /// Asks a registry, `HOST` or `HOST:PORT`, whether it takes a login; the identity token that is to be kept in place of
-    /// the password, if it gives one. Where an engine runs containers, it is asked itself.
+    /// Checks credentials against a registry (`HOST` or `HOST:PORT`). Returns the identity token to store in place of the
+    /// password, if there is one. With an engine, the API proxies the request instead.
     fn login<'a>(&'a self, _: &'a str, _: &'a Credentials) -> RuntimeFuture<'a, Option<String>> {
-        unsupported(self, "logins at registries")
+        unsupported(self, "registry login")
     }
 
-    /// Fetches an image from its registry.
+    /// Pulls an image from its registry.
     fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, ()>;
 
-    /// Takes the images of an archive; returns their names.
+    /// Loads the images of an archive and returns their names.
     fn load<'a>(&'a self, archive: &'a Path) -> RuntimeFuture<'a, Vec<String>>;
 
-    /// Gives an image that is here one more name, whole and with its tag.
+    /// Tags a local image. `name` is fully qualified and includes the tag.
     fn tag<'a>(&'a self, reference: &'a str, name: &'a str) -> RuntimeFuture<'a, ()>;
 
-    /// Forgets an image.
+    /// Removes an image reference.
     fn remove_image<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ()>;
 
-    /// The volumes that are here. Where an engine runs containers, it is asked itself.
+    /// Lists the local volumes. With an engine, the API proxies the request instead.
     fn volumes(&self) -> RuntimeFuture<'_, Vec<Volume>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }
 
-    /// Makes an empty volume; one that is there stays as it is.
+    /// Creates an empty volume, unless it exists.
     fn make_volume<'a>(&'a self, _: &'a str) -> RuntimeFuture<'a, ()> {
-        unsupported(self, "making volumes")
+        unsupported(self, "creating volumes")
     }
 
-    /// Removes a volume that no container has; how many bytes it had.
+    /// Removes an unused volume and returns the bytes freed.
     fn remove_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, u64> {
         Box::pin(std::future::ready(Err(RuntimeError::NoVolume { name: name.to_owned() })))
     }
 
-    /// Removes every container of ours, and what they share but images and volumes: for a node that leaves.
+    /// Removes all of mesh's containers and their shared state when the node leaves the swarm. Keeps images and volumes.
     fn leave(&self) -> RuntimeFuture<'_, ()>;
 
-    /// Removes images that no container uses, beyond the limit of the node; returns their names.
+    /// Removes unused images above the node's size limit, and returns their names.
     fn collect_images(&self) -> RuntimeFuture<'_, Vec<String>>;
 }

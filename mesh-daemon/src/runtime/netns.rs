@@ -1,7 +1,6 @@
-//! Network namespaces by name: made, found and removed without a process of their own.
+//! Named network namespaces, kept alive by a bind mount rather than a process.
 //!
-//! A namespace is entered by a thread that ends with the act, never by one of the daemon's: the
-//! rest of the daemon stays where it is.
+//! Only short-lived dedicated threads enter a namespace, so the daemon's other threads stay in the host's.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,36 +12,34 @@ use nix::sched::{CloneFlags, setns, unshare};
 
 use super::RuntimeError;
 
-/// Makes a namespace that lives as long as its name does. The kernel's own defaults hold in it; not even
-/// loopback is up.
+/// Creates a namespace and pins it at `path`. It has the kernel's defaults; even loopback is down.
 ///
 /// # Errors
-/// The name is taken by a namespace, or the kernel refuses.
+/// The path exists, or a system call fails.
 pub fn create(path: &Path) -> Result<(), RuntimeError> {
     if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent).map_err(RuntimeError::file("make", parent))?;
+        fs::create_dir_all(parent).map_err(RuntimeError::file("create", parent))?;
     }
-    File::create_new(path).map_err(RuntimeError::file("make", path))?;
+    File::create_new(path).map_err(RuntimeError::file("create", path))?;
     let pin = || {
         unshare(CloneFlags::CLONE_NEWNET)?;
         mount(Some("/proc/thread-self/ns/net"), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
     };
     let pinned = std::thread::scope(|scope| scope.spawn(pin).join()).map_err(|_| RuntimeError::Thread)?;
     pinned.map_err(|errno| {
-        // Nothing is mounted on it: the file is all there is.
+        // The mount failed, so only the file needs removing.
         let _ = fs::remove_file(path);
-        RuntimeError::file("make the network namespace", path)(errno.into())
+        RuntimeError::file("create the network namespace", path)(errno.into())
     })
 }
 
-/// Removes the name. The namespace itself goes when nothing is in it any more. One that does not exist is
-/// no error.
+/// Unpins a namespace; the kernel destroys it once it is unused. A missing namespace is not an error.
 ///
 /// # Errors
-/// The kernel refuses.
+/// The path cannot be unmounted or removed.
 pub fn remove(path: &Path) -> Result<(), RuntimeError> {
     match umount2(path, MntFlags::MNT_DETACH) {
-        // EINVAL: a file without a mount, whose maker was killed between the two.
+        // EINVAL: the daemon was killed between creating the file and mounting on it.
         Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
         Err(errno) => return Err(RuntimeError::file("unmount the network namespace", path)(errno.into())),
     }
@@ -52,7 +49,7 @@ pub fn remove(path: &Path) -> Result<(), RuntimeError> {
     }
 }
 
-/// Is a namespace behind this name?
+/// Whether a namespace is pinned at `path`.
 #[must_use]
 pub fn exists(path: &Path) -> bool {
     use nix::sys::statfs::{FsType, statfs};
@@ -61,7 +58,7 @@ pub fn exists(path: &Path) -> bool {
     statfs(path).is_ok_and(|of| of.filesystem_type() == NSFS)
 }
 
-/// Does something on a thread inside the namespace. Sockets that it makes stay there.
+/// Runs a closure on a thread inside the namespace. Sockets that it creates stay in that namespace.
 ///
 /// # Errors
 /// The namespace cannot be entered.

@@ -1,4 +1,4 @@
-//! Secrets and configs as files in memory, of which a container sees each in its place.
+//! Secrets and configs as files on a tmpfs, each bind-mounted into the container.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -10,30 +10,30 @@ use nix::mount::{MntFlags, MsFlags, mount as mount_at, umount2};
 
 use super::{Container, FileContent, RuntimeError};
 
-/// Beside the bytes of its files, the memory has room for so much.
+/// Spare capacity of the tmpfs.
 const SLACK_BYTES: usize = 1 << 20;
 const PAGE: usize = 4096;
 
-/// A file, and where the container sees it.
+/// A file's path on the host and in the container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct MountedFile {
     pub(super) source: PathBuf,
     pub(super) target: String,
 }
 
-/// Mounts memory for the files of a container.
+/// Mounts the tmpfs for a container's files.
 pub(super) fn mount(memory: &Path, container: &Container) -> Result<(), RuntimeError> {
-    fs::create_dir_all(memory).map_err(RuntimeError::file("make", memory))?;
+    fs::create_dir_all(memory).map_err(RuntimeError::file("create", memory))?;
     let files = container.secrets.iter().chain(&container.configs);
     let bytes: usize = files.map(|file| file.data.0.len().next_multiple_of(PAGE)).sum();
     let options = format!("size={},mode=700", bytes + SLACK_BYTES);
-    // As with Docker a config may be a program: many are what a container starts with.
+    // No `noexec`: as in Docker, configs are often entrypoint scripts.
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     mount_at(Some("tmpfs"), memory, Some("tmpfs"), flags, Some(options.as_str()))
-        .map_err(|errno| RuntimeError::file("mount memory on", memory)(errno.into()))
+        .map_err(|errno| RuntimeError::file("mount a tmpfs on", memory)(errno.into()))
 }
 
-/// Writes secrets and configs; `owner` knows the users and groups of the image.
+/// Writes secrets and configs. `owner` resolves user and group names.
 pub(super) fn write_all(
     memory: &Path,
     container: &Container,
@@ -50,15 +50,15 @@ pub(super) fn write_all(
     all.enumerate().map(write).collect()
 }
 
-/// Where a secret or config is seen.
+/// The path of a secret or config in the container.
 fn target(name: &str, home: &str) -> Result<String, RuntimeError> {
     let why = |why: &str| RuntimeError::spec("File.Name", format!("\"{name}\" {why}"));
     if name.is_empty() || name.contains('\0') {
-        return Err(why("is no name of a file"));
+        return Err(why("is not a valid file name"));
     }
     let target = if name.starts_with('/') { name.to_owned() } else { format!("{home}{name}") };
     if Path::new(&target).components().any(|part| part == Component::ParentDir) {
-        return Err(why("leads upwards"));
+        return Err(why("must not contain \"..\""));
     }
     Ok(target)
 }
@@ -73,7 +73,7 @@ pub(super) fn put(path: &Path, bytes: &[u8], owner: (u32, u32), mode: u32) -> Re
     write().map_err(RuntimeError::file("write", path))
 }
 
-/// Unmounts whatever is mounted on a path, however often.
+/// Unmounts all mounts stacked on a path.
 pub(super) fn unmount(path: &Path) -> Result<(), RuntimeError> {
     loop {
         match umount2(path, MntFlags::MNT_DETACH) {

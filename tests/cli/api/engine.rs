@@ -94,5 +94,5 @@ fn an_engine_that_is_gone_is_named() {
     std::fs::remove_file(folder.path().join("engine.sock")).unwrap();
     let answer = manager.get("/containers/json");
     assert_eq!(answer.status, 500);
-    assert!(answer.message().contains("engine.sock does not answer"), "{}", answer.body);
+    assert!(answer.message().contains("engine.sock is unreachable"), "{}", answer.body);
 }

@@ -21,7 +21,7 @@ fn a_socket_that_is_served_is_not_taken_over_and_a_dead_one_is() {
     let manager = Manager::new();
     let folder = manager.served.socket.parent().unwrap().to_owned();
     let second = harness::swarm::Served::new(&folder).err().map(|error| error.to_string());
-    assert!(second.is_some_and(|text| text.contains("is served by another process")));
+    assert!(second.is_some_and(|text| text.contains("is in use by another process")));
     assert_eq!(manager.get("/_ping").status, 200);
     let dead = tempfile::tempdir().unwrap();
     drop(std::os::unix::net::UnixListener::bind(dead.path().join("docker.sock")).unwrap());

@@ -176,7 +176,7 @@ async fn too_many(bed: &Testbed) {
     }
     bed.runtime.start(&id).await.unwrap();
     let one_more = bed.runtime.attach(&id).await.unwrap();
-    assert_eq!(rest(one_more).await, "64 clients are attached to this container already\n");
+    assert_eq!(rest(one_more).await, "64 clients are already attached to this container\n");
     type_to(&mut first, "all\n").await;
     others.push(first);
     for client in others {

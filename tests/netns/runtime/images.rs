@@ -181,7 +181,7 @@ fn no_layer_reaches_outside_of_itself() {
         assert_eq!((fs::read_dir(&outside).unwrap().count(), Path::new("/tmp/new").exists()), (1, false), "{name}");
     }
     let refused = store.unpack(&[layer(&[(EntryType::Regular, "../x", "x")])]).unwrap_err().to_string();
-    assert!(refused.contains("\"../x\": it leads out of the layer"), "{refused}");
+    assert!(refused.contains("\"../x\": it escapes the layer"), "{refused}");
 }
 
 #[test]

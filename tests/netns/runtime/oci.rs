@@ -63,7 +63,7 @@ fn a_container_whose_shim_is_killed_is_ended_and_said_to_be_lost() {
         }
         let exit = bed.runtime.wait(&id).await.unwrap();
         assert_eq!(exit.code, 137);
-        assert!(exit.error.unwrap().contains("lost sight of"));
+        assert!(exit.error.unwrap().contains("container lost"));
         bed.until("its process is gone", async || !Path::new(&format!("/proc/{pid}/ns/net")).exists()).await;
     });
 }
@@ -183,7 +183,7 @@ fn the_driver_local_mounts_what_its_options_say_and_nothing_is_removed_through_i
     assert!(!mounts.contains(&path), "{mounts}");
     for (options, said) in [
         (&[("device", "/nowhere"), ("o", "bind")][..], "/nowhere: mount: "),
-        (&[("size", "1m")], "there is no \"size\": there are type, o and device"),
+        (&[("size", "1m")], "unknown option \"size\": valid options are type, o and device"),
     ] {
         let refused = bed.block_on(bed.runtime.prepare(&run("true", options))).unwrap_err().to_string();
         assert!(refused.contains(said), "{refused}");

@@ -92,7 +92,7 @@ fn a_container_reaches_the_outside_in_a_network_of_the_cluster_or_in_none() {
 fn check_host(nodes: &Nodes) {
     let create = ["service", "create", "-d", "-q", "--name", "web", "--network", "host"];
     let both = nodes.nodes[0].refused(&[&create[..], &["--network", "net", IMAGE]].concat()).unwrap();
-    assert!(both.contains("can be in no other"), "{both}");
+    assert!(both.contains("cannot join other networks"), "{both}");
     nodes.docker(0, &[&create[..], &[IMAGE]].concat()).unwrap();
     let running = nodes.until_running(0, "web", 1).unwrap();
     let node = nodes.nodes.iter().find(|node| node.host.name == running[0].1).unwrap();

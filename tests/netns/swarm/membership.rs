@@ -265,7 +265,7 @@ fn managers_that_leave_by_force_stop_no_swarm() {
     let _turn = turn();
     let nodes = swarm(3, 3);
     until_column(&nodes, 0, "ManagerStatus", &[("node1", "Leader"), ("node2", "Reachable"), ("node3", "Reachable")]);
-    assert_refused(&nodes, 1, &["swarm", "leave"], "leaves 2 managers, and they stand the loss of 0 more");
+    assert_refused(&nodes, 1, &["swarm", "leave"], "leaves 2 managers, and they tolerate the loss of 0 more");
     let token = nodes.docker(0, &["swarm", "join-token", "-q", "manager"]).unwrap();
     for (at, to) in [(1, 0), (2, 0), (0, 1)] {
         let name = nodes.nodes[at].host.name.clone();

@@ -57,7 +57,7 @@ fn a_container_run_by_hand_is_in_an_attachable_network() {
     assert!(format!("{refused:#}").contains("is in use by container box"), "{refused:#}");
 
     let refused = nodes.nodes[1].refused(&["swarm", "leave"]).unwrap();
-    assert!(refused.contains("removes the containers that were run by hand") && refused.contains("box1"), "{refused}");
+    assert!(refused.contains("removes the standalone containers") && refused.contains("box1"), "{refused}");
     for node in [0, 1] {
         nodes.docker(node, &["rm", "-f", &format!("box{node}")]).unwrap();
         assert!(!nodes.docker(node, &["ps", "-a", "--format", "{{.Names}}"]).unwrap().contains("box"));

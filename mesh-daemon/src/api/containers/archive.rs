@@ -1,4 +1,4 @@
-//! `/containers/ID/archive`: files out of a container and into it, for `docker cp`.
+//! `/containers/ID/archive`: copies files from and to a container, for `docker cp`.
 
 use std::io;
 use std::path::{Path as FilePath, PathBuf};
@@ -18,13 +18,13 @@ use crate::api::query::Params;
 use crate::api::{Shared, rpc_error, types};
 use crate::runtime::{FileStream, PathStat};
 
-/// The largest archive that is taken.
+/// Maximum size of an uploaded archive.
 const MAX_BYTES: u64 = 32 << 30;
 
-/// A client that sends nothing for so long has gone.
+/// An upload is aborted after this long without data.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What a file is and what that is in the modes of Go, by which clients know it.
+/// File types of `st_mode` and their bits in Go's `os.FileMode`, which clients expect.
 const KINDS: [(u32, u32); 7] = [
     (0o040_000, 1 << 31),
     (0o120_000, 1 << 27),
@@ -34,20 +34,20 @@ const KINDS: [(u32, u32); 7] = [
     (0o020_000, 1 << 26 | 1 << 21),
     (0o100_000, 0),
 ];
-/// The same of what is beside permissions: set-user-ID, set-group-ID, sticky.
+/// The same mapping for the set-user-ID, set-group-ID and sticky bits.
 const FLAGS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 
-/// `HEAD`: what is there.
+/// `HEAD`: returns the metadata of a path.
 pub(in crate::api) async fn stat(
     AxumState(api): Api,
     Path(name): Path<String>,
     params: Params,
 ) -> Result<(StatusCode, HeaderMap), Error> {
-    // The archive is never asked for, and its maker ends with it.
+    // Dropping the unread archive kills the process that produces it.
     open(&api, &name, &params).await.map(|(found, _)| (StatusCode::OK, headers(&found)))
 }
 
-/// `GET`: an archive of it.
+/// `GET`: returns a tar archive of a path.
 pub(in crate::api) async fn read(
     AxumState(api): Api,
     Path(name): Path<String>,
@@ -63,7 +63,7 @@ async fn open(api: &Shared, name: &str, params: &Params) -> Result<(PathStat, Fi
     api.runtime().read_files(&one.id, &path).await.map_err(|error| rpc_error(&error))
 }
 
-/// `PUT`: an archive is unpacked in a directory.
+/// `PUT`: extracts a tar archive into a directory.
 pub(in crate::api) async fn write(
     AxumState(api): Api,
     Path(name): Path<String>,
@@ -84,11 +84,11 @@ fn path(params: &Params) -> Result<PathBuf, Error> {
     }
 }
 
-/// What a client sends, as long as it sends and is not too much.
+/// Streams the request body, enforcing the idle timeout and the size limit.
 fn bounded(body: Body) -> FileStream {
     let next = |(mut chunks, bytes): (axum::body::BodyDataStream, u64)| async move {
         let chunk = match tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await {
-            Err(_) => Err(io::Error::other(format!("nothing of the archive came for {IDLE_TIMEOUT:?}"))),
+            Err(_) => Err(io::Error::other(format!("archive upload timed out: no data for {IDLE_TIMEOUT:?}"))),
             Ok(None) => return None,
             Ok(Some(chunk)) => chunk.map_err(io::Error::other),
         };
@@ -102,7 +102,7 @@ fn bounded(body: Body) -> FileStream {
     stream::unfold((body.into_data_stream(), 0), next).boxed()
 }
 
-/// What is there, in a header, since the body has the archive.
+/// Puts the metadata in a header, because the body carries the archive.
 fn headers(found: &PathStat) -> HeaderMap {
     let modified = Timestamp::new(found.modified.0, found.modified.1.cast_signed()).unwrap_or_default();
     let stat = json!({

@@ -1,5 +1,5 @@
-//! `/containers/ID/attach`: what a container writes as it comes, and with `logs` what it wrote before; what the client
-//! types, if the container has input. `docker run` attaches before it starts.
+//! `/containers/ID/attach`: streams a container's output (with `logs`, past output too) and forwards the client's input if
+//! stdin is open. `docker run` attaches before it starts the container.
 
 use std::io;
 
@@ -32,9 +32,7 @@ pub(in crate::api) async fn attach(
     let [stdin, stdout, stderr, past, live] =
         ["stdin", "stdout", "stderr", "logs", "stream"].map(|name| params.flag(name));
     if !(stdin || stdout || stderr) || !(past || live) {
-        return Err(Error::bad(
-            "attach to stdin, stdout or stderr, with stream or logs: else there is nothing to tell",
-        ));
+        return Err(Error::bad("attach requires one of stdin, stdout or stderr, and one of stream or logs"));
     }
     let one = find(&api, &name).await?;
     let keys = Keys::parse(params.get("detachKeys"))?;
@@ -53,7 +51,7 @@ pub(in crate::api) async fn attach(
     };
     let logged = logged.map(|line| line.map(|line| (output_of(line.stream), line.text)).map_err(io::Error::other));
     let wanted = move |stream| match stream {
-        // What comes behind the past is in the log too: there nothing is missed or told twice.
+        // The followed log also carries the live output, without gaps or duplicates.
         _ if past => false,
         Stream::Stdout => stdout,
         Stream::Stderr => stderr,
@@ -71,7 +69,7 @@ pub(in crate::api) async fn attach(
             Ok(client) => {
                 copy_streams(TokioIo::new(client), input, &mut output, (one.tty && stdin).then_some(keys)).await
             }
-            Err(error) => debug!(%error, "a client that attaches went away"),
+            Err(error) => debug!(%error, "attach: failed to upgrade the connection"),
         }
         drop(place);
     });

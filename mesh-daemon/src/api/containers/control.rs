@@ -1,4 +1,4 @@
-//! Ends containers: stop, kill, remove, and waiting for the end.
+//! Container stop, kill, remove, prune and wait.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -19,11 +19,10 @@ use crate::api::query::Params;
 use crate::api::{Shared, rpc_error, types};
 use crate::runtime::{ContainerAction, ContainerId, RuntimeError, RuntimeEvent, State, Status};
 
-/// Nobody waits longer.
+/// Stands in for an unlimited grace period.
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Ends a container as its service would: its signal, its grace, and then by force. `t` is another grace, in
-/// seconds; less than nothing is for ever.
+/// Sends the stop signal, then SIGKILL after the grace period. `t` overrides that period, in seconds; a negative value waits for ever.
 pub(in crate::api) async fn stop(
     AxumState(api): Api,
     Path(name): Path<String>,
@@ -39,7 +38,9 @@ pub(in crate::api) async fn stop(
 }
 
 fn grace(text: &str) -> Result<Duration, Error> {
-    let seconds: i64 = text.parse().map_err(|_| Error::bad(format!("invalid grace \"{text}\": it is in seconds")))?;
+    let seconds: i64 = text
+        .parse()
+        .map_err(|_| Error::bad(format!("invalid stop timeout \"{text}\": expected a number of seconds")))?;
     Ok(u64::try_from(seconds).map_or(MAX_TIMEOUT, |seconds| Duration::from_secs(seconds).min(MAX_TIMEOUT)))
 }
 
@@ -57,7 +58,7 @@ pub(in crate::api) async fn kill(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Removes containers that have ended. Their tasks stay in `service ps`, without what they wrote.
+/// Removes exited containers. Their tasks stay in `service ps`, but lose their logs.
 pub(in crate::api) async fn prune(AxumState(api): Api, params: Params) -> Result<Json<Value>, Error> {
     params.filters(&[])?;
     let mut removed = Vec::new();
@@ -84,7 +85,7 @@ pub(in crate::api) async fn remove(
             );
             return Err(Error::Refused { status: StatusCode::CONFLICT, message });
         }
-        // It may have ended meanwhile.
+        // The container may have exited in the meantime.
         let _ended = api.runtime().kill(&one.id, "KILL").await;
     }
     remove_container(&api, &one).await?;
@@ -98,7 +99,7 @@ async fn remove_container(api: &Shared, one: &Status) -> Result<(), Error> {
     }
 }
 
-/// Answers at once, and says the exit code when there is one. `docker run` asks before it starts.
+/// Sends the headers at once and the exit code later, because `docker run` calls this before it starts the container.
 pub(in crate::api) async fn wait(
     AxumState(api): Api,
     Path(name): Path<String>,
@@ -108,7 +109,7 @@ pub(in crate::api) async fn wait(
     if !matches!(condition, "not-running" | "next-exit" | "removed") {
         return Err(Error::bad(format!("invalid condition: \"{condition}\"")));
     }
-    // Before we look, so that a removal is not missed.
+    // Subscribe before the lookup, so that a removal is not missed.
     let gone = (condition == "removed").then(|| api.cluster.runtime_events());
     let one = find(&api, &name).await?;
     let ended = condition == "not-running" && one.state == State::Created;
@@ -128,14 +129,14 @@ async fn code(api: &Shared, id: &ContainerId) -> i32 {
     api.runtime().wait(id).await.map_or(137, |exit| exit.code)
 }
 
-/// Waits until a container is gone. `steps` are those from before its removal was asked for.
+/// Waits until a container is removed. The caller must subscribe to `events` before it requests the removal.
 pub(super) async fn removed(api: &Shared, id: &ContainerId, mut steps: broadcast::Receiver<RuntimeEvent>) {
     while exists(api, id).await {
         loop {
             match steps.recv().await {
                 Ok(RuntimeEvent::Container(one, ContainerAction::Removed)) if one.id == *id => break,
                 Ok(_) => {}
-                // It may have been among those.
+                // The removal may be among the missed events.
                 Err(RecvError::Lagged(_)) => break,
                 Err(RecvError::Closed) => return,
             }

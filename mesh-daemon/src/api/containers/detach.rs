@@ -1,4 +1,4 @@
-//! The keys by which whoever is attached to a terminal leaves it, and its program as it is.
+//! Detach keys: the sequence that disconnects a client from a TTY and leaves the process running.
 
 use std::borrow::Cow;
 
@@ -7,16 +7,16 @@ use crate::api::error::Error;
 /// Ctrl-P, ctrl-Q.
 const DEFAULT: [u8; 2] = [16, 17];
 
-/// Looks for the keys in what is typed.
+/// Scans the input for the detach sequence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Keys {
     keys: Vec<u8>,
-    /// The last that was typed, as far as it may be the beginning of the keys: nobody has it yet.
+    /// Input that matches a prefix of the sequence and has not been forwarded yet.
     held: Vec<u8>,
 }
 
 impl Keys {
-    /// Reads them as the docker CLI writes them: letters and `ctrl-LETTER`, with commas between. Nothing: the default.
+    /// Parses the docker CLI's format: comma-separated letters and `ctrl-LETTER`. An empty value selects the default.
     pub(super) fn parse(text: Option<&str>) -> Result<Self, Error> {
         let keys = match text.filter(|text| !text.is_empty()) {
             None => Some(DEFAULT.to_vec()),
@@ -27,7 +27,7 @@ impl Keys {
         Ok(Self { keys, held: Vec::new() })
     }
 
-    /// What of it is for the program, and whether the keys were typed behind that.
+    /// Returns the input to forward, and whether the detach sequence followed it.
     pub(super) fn pass<'a>(&mut self, typed: &'a [u8]) -> (Cow<'a, [u8]>, bool) {
         if self.held.is_empty() && !typed.contains(&self.keys[0]) {
             return (typed.into(), false);

@@ -1,7 +1,6 @@
-//! One more program in a container: made, then started with the client's connection as its input and output.
+//! `docker exec`: an exec instance is created, then started with the client's connection as its stdio.
 //!
-//! What was made is remembered, with its exit code, until there are too many: then those that ended longest ago
-//! are forgotten.
+//! Instances are kept with their exit code. At the limit, the oldest instance that is not running is evicted.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,23 +29,23 @@ use crate::api::version::Version;
 use crate::api::{Shared, body, events, rpc_error, types};
 use crate::runtime::{ContainerId, Exec, ExecSession, Output, RuntimeError, Size, Status};
 
-/// How many are remembered.
+/// Maximum number of exec instances kept.
 const MAX_EXECS: usize = 1024;
 
-/// Of a terminal whose size nobody said.
+/// Default terminal size.
 const SIZE: Size = Size { rows: 24, columns: 80 };
 
-/// What was made, by id.
+/// Exec instances by id.
 #[derive(Default)]
 pub(in crate::api) struct Execs(Mutex<BTreeMap<String, ExecInstance>>);
 
 /// One exec.
 struct ExecInstance {
-    /// Which was made when.
+    /// Creation order.
     number: u64,
     container: Status,
     wanted: Exec,
-    /// Of whoever types at its terminal.
+    /// Detach keys, if the exec has a TTY and stdin.
     keys: Option<Keys>,
     phase: Phase,
 }
@@ -62,7 +61,7 @@ impl Execs {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Those of a container.
+    /// Ids of a container's exec instances.
     pub(super) fn of(&self, container: &ContainerId) -> Vec<String> {
         let all = self.all();
         all.iter().filter(|(_, made)| made.container.id == *container).map(|(id, _)| id.clone()).collect()
@@ -73,8 +72,8 @@ impl Execs {
         if all.len() >= MAX_EXECS {
             let idle = all.iter().filter(|(_, made)| !matches!(made.phase, Phase::Runs(_)));
             let oldest = idle.min_by_key(|(_, made)| made.number).map(|(id, _)| id.clone());
-            let oldest =
-                oldest.ok_or_else(|| Error::unavailable(format!("{MAX_EXECS} programs run by exec already")))?;
+            let oldest = oldest
+                .ok_or_else(|| Error::unavailable(format!("too many running execs: the limit is {MAX_EXECS}")))?;
             all.remove(&oldest);
         }
         let number = all.values().map(|made| made.number + 1).max().unwrap_or(0);
@@ -82,12 +81,12 @@ impl Execs {
         Ok(())
     }
 
-    /// Takes the right to start one.
+    /// Marks an instance as running, so that it starts only once.
     fn begin(&self, id: &str) -> Result<(Status, Exec, Option<Keys>), Error> {
         let mut all = self.all();
         let made = all.get_mut(id).ok_or_else(|| absent(id))?;
         if !matches!(made.phase, Phase::Made) {
-            let message = format!("exec {id} was started already");
+            let message = format!("exec {id} has already been started");
             return Err(Error::Refused { status: StatusCode::CONFLICT, message });
         }
         made.phase = Phase::Runs(None);
@@ -100,7 +99,7 @@ impl Execs {
         }
     }
 
-    /// Sets its exit code; whose program it was.
+    /// Records the exit code and returns the instance's container.
     fn end(&self, id: &str, code: i32) -> Option<Status> {
         let mut all = self.all();
         let made = all.get_mut(id)?;
@@ -123,9 +122,7 @@ pub(in crate::api) async fn create(
         return Err(Error::bad("No exec command specified"));
     }
     if wanted.privileged {
-        return Err(Error::bad(
-            "a program in a container has no more rights than the container: --privileged is not served",
-        ));
+        return Err(Error::bad("--privileged is not supported: an exec has the privileges of its container"));
     }
     let one = find_running(&api, &name).await?;
     let keys = Keys::parse(Some(&wanted.detach_keys))?;
@@ -146,8 +143,7 @@ pub(in crate::api) async fn create(
     Ok((StatusCode::CREATED, Json(types::ExecCreated { id, ..types::ExecCreated::default() })))
 }
 
-/// Starts what was made. With an upgrade the connection becomes its input and output; without one, its output
-/// is the answer.
+/// Starts an exec instance. An upgraded connection becomes its stdio; otherwise its output is the response body.
 pub(in crate::api) async fn start(
     AxumState(api): Api,
     Path(id): Path<String>,
@@ -179,19 +175,19 @@ pub(in crate::api) async fn start(
         if let Some((upgrade, _permit)) = upgrade.filter(|_| !how.detach) {
             match upgrade.await {
                 Ok(client) => copy_streams(TokioIo::new(client), input, &mut output, keys).await,
-                Err(error) => debug!(%error, "an exec whose client went away"),
+                Err(error) => debug!(%error, "exec: failed to upgrade the connection"),
             }
         }
-        // A client that has gone does not end the program.
+        // The process keeps running after the client disconnects.
         while output.next().await.is_some() {}
     });
     Ok(if how.detach { StatusCode::OK.into_response() } else { hijack() })
 }
 
-/// The exit code of what could not be started.
+/// Exit code of an exec that failed to start.
 const NOT_STARTED: i32 = 126;
 
-/// What a program says. Its exit code is known before the client sees the end of this, for then it asks.
+/// The output of an exec. It ends only after the exit code is recorded, because the client inspects the exec on EOF.
 fn output_stream(
     api: Arc<Shared>,
     id: String,
@@ -200,7 +196,7 @@ fn output_stream(
 ) -> impl Stream<Item = io::Result<(framing::Output, Bytes)>> + Send + 'static {
     let (ended, over) = oneshot::channel::<()>();
     let tasks = api.tasks.clone();
-    // However slowly the client reads.
+    // A separate task, so that a slow client does not delay the exit code.
     tasks.spawn(async move {
         end(&api, &id, exit.await);
         drop(ended);
@@ -211,7 +207,7 @@ fn output_stream(
 
 fn end(api: &Shared, id: &str, exit: Result<i32, RuntimeError>) {
     let code = exit.unwrap_or_else(|error| {
-        debug!(%error, "an exec did not start");
+        debug!(%error, "exec: failed to start the process");
         NOT_STARTED
     });
     if let Some(one) = api.execs.end(id, code) {
@@ -224,11 +220,11 @@ fn publish_event(api: &Shared, one: &Status, action: &str, more: &[(&str, String
     api.events.add(events::container(one, action, more, api.cluster.now()));
 }
 
-/// The size of a terminal that a request says.
+/// Parses the terminal size from the query.
 pub(super) fn size(params: &Params) -> Result<Size, Error> {
     let number = |name: &str| {
         let number = params.get(name).and_then(|text| text.parse::<u16>().ok());
-        number.ok_or_else(|| Error::bad(format!("the size of a terminal is missing, or no number: {name}")))
+        number.ok_or_else(|| Error::bad(format!("invalid terminal size: parameter {name} must be a number")))
     };
     Ok(Size { rows: number("h")?, columns: number("w")? })
 }
@@ -242,10 +238,10 @@ pub(in crate::api) async fn resize(
     let sender = match api.execs.all().get(&id).ok_or_else(|| absent(&id))?.phase {
         Phase::Runs(Some(ref sender)) => sender.clone(),
         Phase::Made | Phase::Runs(None) | Phase::Ended(_) => {
-            return Err(Error::Refused { status: StatusCode::CONFLICT, message: format!("exec {id} does not run") });
+            return Err(Error::Refused { status: StatusCode::CONFLICT, message: format!("exec {id} is not running") });
         }
     };
-    // One that is full gets a newer size soon, one that is closed has no terminal.
+    // If the queue is full, a newer size follows soon; if it is closed, there is no TTY.
     let _ = sender.try_send(size);
     Ok(StatusCode::OK)
 }

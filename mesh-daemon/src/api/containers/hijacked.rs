@@ -1,4 +1,4 @@
-//! A client whose connection has become the input and output of a program.
+//! Hijacked connections: copies between a client and the stdio of a container process.
 
 use std::io;
 use std::time::Duration;
@@ -12,18 +12,16 @@ use tracing::debug;
 use super::detach::Keys;
 use crate::runtime::Input;
 
-/// Input is read in pieces of this size.
+/// Size of the input buffer.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// So long a client has for its last input when it was told that all is over. Were it cut off in the middle, it would
-/// see an error in place of the end.
+/// How long client input is drained after the output ends. Closing with unread input would show the client an error instead of EOF.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a client is sent.
+/// The byte stream to the client.
 pub(super) type Output = BoxStream<'static, io::Result<Bytes>>;
 
-/// Carries what a client types to a program, and what that says to the client, until either has ended. `keys` are those
-/// of whoever types at a terminal.
+/// Copies stdin and output between a client and a process until either side ends. `keys` are the detach keys of an interactive TTY.
 pub(super) async fn copy_streams(
     client: impl AsyncRead + AsyncWrite,
     mut input: Option<Input>,
@@ -36,14 +34,14 @@ pub(super) async fn copy_streams(
         () = copy_input(&mut from, &mut input, keys) => {}
     }
     let part = async {
-        // It may have gone.
+        // The client may have disconnected.
         let _ = to.shutdown().await;
         if let Some(mut input) = input {
             let _ = input.shutdown().await;
         }
         let _ = tokio::time::timeout(LINGER_TIMEOUT, tokio::io::copy(&mut from, &mut tokio::io::sink())).await;
     };
-    // A program that is held up by its output takes no input.
+    // Keep draining: a process that is blocked on its output reads no input.
     let rest = async {
         while output.next().await.is_some() {}
         std::future::pending().await
@@ -54,10 +52,10 @@ pub(super) async fn copy_streams(
     }
 }
 
-/// Until the program has said all, or the client has gone.
+/// Copies until the output ends or the client disconnects.
 async fn copy_output(output: &mut Output, to: &mut (impl AsyncWrite + Unpin)) {
     while let Some(chunk) = output.next().await {
-        let Ok(bytes) = chunk.inspect_err(|error| debug!(%error, "the output of a container cannot be read")) else {
+        let Ok(bytes) = chunk.inspect_err(|error| debug!(%error, "failed to read container output")) else {
             return;
         };
         if to.write_all(&bytes).await.is_err() || to.flush().await.is_err() {
@@ -66,8 +64,7 @@ async fn copy_output(output: &mut Output, to: &mut (impl AsyncWrite + Unpin)) {
     }
 }
 
-/// Until the client has gone. One that has no more input may listen on; not so at a terminal, where input has no other
-/// end.
+/// Copies until the client disconnects. After a half-close the client still receives output, except on a TTY, where EOF detaches.
 async fn copy_input(from: &mut (impl AsyncRead + Unpin), input: &mut Option<Input>, mut keys: Option<Keys>) {
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
@@ -80,7 +77,7 @@ async fn copy_input(from: &mut (impl AsyncRead + Unpin), input: &mut Option<Inpu
         if let Some(to) = input
             && (to.write_all(&typed).await.is_err() || to.flush().await.is_err())
         {
-            // The program reads no more.
+            // The process has closed its stdin.
             *input = None;
         }
         if leaves {
@@ -113,14 +110,14 @@ mod tests {
         copy_streams(here, None, &mut silent(false), None).await;
 
         let (here, mut there) = tokio::io::duplex(1 << 10);
-        // It says nothing more, and hears on.
+        // Half-close: the client still reads.
         there.shutdown().await.unwrap();
         let mut output = silent(false);
         let stays = tokio::time::timeout(Duration::from_mins(1), copy_streams(here, None, &mut output, None)).await;
         assert!(stays.is_err());
     }
 
-    /// The connection is closed with the output over already.
+    /// The output has already ended when the connection is closed.
     #[tokio::test(start_paused = true)]
     async fn a_client_hears_the_end_of_a_program_once() {
         let (here, mut there) = tokio::io::duplex(1 << 10);

@@ -1,5 +1,4 @@
-//! `/containers/ID/json`: all that is known of a container. What its service asks for is as managers have told
-//! this node.
+//! `/containers/ID/json`: container details. Fields of the service spec come from this node's assignments.
 
 use std::net::IpAddr;
 
@@ -13,10 +12,10 @@ use crate::api::{Shared, convert, rpc_error, types};
 use crate::model::task::Task;
 use crate::runtime::{Health, Probe, Probes, State, Status};
 
-/// Go's zero of a time.
+/// Go's zero `time.Time`.
 pub(super) const NEVER: &str = "0001-01-01T00:00:00Z";
 
-/// A host name, unless the service has another: the beginning of the id.
+/// Length of the id prefix that is the default hostname.
 const HOSTNAME: usize = 12;
 
 pub(in crate::api) async fn inspect(

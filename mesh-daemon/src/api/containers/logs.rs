@@ -1,4 +1,4 @@
-//! `/containers/ID/logs`: what a container wrote.
+//! `/containers/ID/logs`: the logs of a container.
 
 use std::io;
 

@@ -1,5 +1,5 @@
-//! Containers of this node, where no engine has them: those of its tasks. They are looked at, stopped and
-//! removed here; made by services, or by hand (`standalone`).
+//! `/containers`: this node's containers, served here unless a Docker Engine runs them. Each is a task, either of a service
+//! or standalone (`docker run`).
 
 mod archive;
 mod attach;
@@ -42,12 +42,12 @@ pub(super) use top::top;
 
 type Api = AxumState<Arc<Shared>>;
 
-/// A list of what there is none of.
+/// An empty list, for object types that mesh does not have.
 pub(super) async fn no_list() -> Json<Value> {
     Json(json!([]))
 }
 
-/// Nothing is built here. `docker system prune` asks for it last.
+/// There is no build cache, but `docker system prune` prunes it as its last step.
 pub(super) async fn no_cache() -> Json<Value> {
     Json(json!({"CachesDeleted": null, "SpaceReclaimed": 0}))
 }
@@ -62,7 +62,7 @@ fn absent(message: String) -> Error {
     Error::Refused { status: StatusCode::NOT_FOUND, message }
 }
 
-/// The answer from which on a connection is the container's.
+/// The 101 response that hijacks the connection.
 fn hijack() -> Response {
     let mut response = StatusCode::SWITCHING_PROTOCOLS.into_response();
     let headers = response.headers_mut();
@@ -72,19 +72,19 @@ fn hijack() -> Response {
     response
 }
 
-/// What services do here, and nobody by hand.
+/// A 501 error for an operation that mesh does not implement.
 pub(super) fn unsupported(what: &str) -> Error {
     Error::Refused { status: StatusCode::NOT_IMPLEMENTED, message: format!("this node does not {what}") }
 }
 
-/// `/containers/ID/ACT`, of an act that is not served.
+/// Fallback for unsupported `/containers/ID/ACTION` requests.
 pub(super) async fn unsupported_action(
     AxumState(api): Api,
     Path((name, act)): Path<(String, String)>,
 ) -> Result<(), Error> {
     let container = find(&api, &name).await?;
     Err(unsupported(&match is_service(&container) {
-        true => format!("{act} containers by hand: {} is a service's", container.name),
+        true => format!("{act} containers directly: {} belongs to a service", container.name),
         false => format!("{act} containers"),
     }))
 }
@@ -92,29 +92,29 @@ pub(super) async fn unsupported_action(
 /// `GET /containers/ID/changes` and `export`.
 pub(super) async fn no_files(AxumState(api): Api, Path((name, _)): Path<(String, String)>) -> Result<(), Error> {
     let container = find(&api, &name).await?;
-    Err(unsupported(&format!("compare or export containers: copy what you need of {} by docker cp", container.name)))
+    Err(unsupported(&format!("compare or export containers: use docker cp to copy files from {}", container.name)))
 }
 
-/// Whether a name means a container that managers made for its user.
+/// Whether `name` refers to a standalone container.
 pub(super) async fn is_standalone(api: &Shared, name: &str) -> bool {
     find(api, name).await.is_ok_and(|one| one.task.is_some() && !is_service(&one))
 }
 
-/// The names of those that a user runs by hand here, or has run.
+/// Names of this node's standalone containers, running or not.
 pub(super) async fn standalone_names(api: &Shared) -> Result<Vec<String>, Error> {
     let all = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
     Ok(all.into_iter().filter(|one| one.task.is_some() && !is_service(one)).map(|one| one.name).collect())
 }
 
-/// Whether it is a service's, and not one that a user runs by hand.
+/// Whether the container belongs to a service.
 fn is_service(one: &Status) -> bool {
     one.labels.contains_key("com.docker.swarm.task")
 }
 
-/// The container that an id, a name or the beginning of an id means.
+/// Finds a container by id, name or id prefix.
 async fn find(api: &Shared, name: &str) -> Result<Status, Error> {
     let plain = name.strip_prefix('/').unwrap_or(name);
-    // Most are asked for by their whole id: the others need not be read for that.
+    // Fast path: most requests use the full id, which needs no listing.
     if let Ok(one) = api.runtime().inspect(&ContainerId(plain.to_owned())).await {
         return Ok(one);
     }
@@ -130,7 +130,7 @@ async fn find(api: &Shared, name: &str) -> Result<Status, Error> {
     }
 }
 
-/// As [`find`], of one that runs.
+/// Like [`find`], but fails unless the container is running.
 async fn find_running(api: &Shared, name: &str) -> Result<Status, Error> {
     let one = find(api, name).await?;
     match one.state {
@@ -142,7 +142,7 @@ async fn find_running(api: &Shared, name: &str) -> Result<Status, Error> {
     }
 }
 
-/// All of them, the newest first.
+/// All containers, newest first.
 pub(super) async fn all(api: &Shared) -> Result<Vec<types::ContainerSummary>, Error> {
     let mut found = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
     found.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
@@ -164,7 +164,7 @@ pub(super) async fn list(AxumState(api): Api, params: Params) -> Result<Json<Vec
     let filters = params.filters(&known)?;
     let is_task = filters.truth("is-task")?;
     let limit = params.get("limit").and_then(|limit| limit.parse::<usize>().ok()).filter(|limit| *limit > 0);
-    // Filters on how a container ended ask for those that did.
+    // A limit or a filter on the state implies `all`.
     let all = params.flag("all") || limit.is_some() || filters.has("status") || filters.has("exited");
     let mut found = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
     found.retain(|one| {
@@ -172,7 +172,7 @@ pub(super) async fn list(AxumState(api): Api, params: Params) -> Result<Json<Vec
             && is_task.is_none_or(|is_task| is_task == is_service(one))
             && matches_filters(one, &filters)
     });
-    // The newest stand first.
+    // Newest first.
     found.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
     found.truncate(limit.unwrap_or(usize::MAX));
     Ok(Json(summaries(&api, &found)))

@@ -1,5 +1,5 @@
-//! Containers that users run by hand: `docker run`, `create`, `start`. Managers make each a task of this node, so that
-//! it has addresses and a name in the cluster's networks.
+//! Standalone containers: `docker run`, `create` and `start`. Managers record each as a task of this node, which gives it
+//! addresses and a DNS name in overlay networks.
 
 use axum::Json;
 use axum::body::Body;
@@ -24,22 +24,22 @@ pub(in crate::api) async fn create(
     request: Body,
 ) -> Result<(StatusCode, Json<types::ContainerCreated>), Error> {
     let mut request: types::ContainerCreateRequest = body::parse(&body::read(request).await?)?;
-    // Where this node takes no part as a manager, others may do it.
+    // A manager in the error state can still run containers through the other managers.
     if !matches!(
         api.cluster.local().node_state,
         LocalNodeState::Worker | LocalNodeState::Manager | LocalNodeState::Error
     ) {
         return Err(Error::unavailable(
-            "this node runs containers as a part of a swarm: make one by \"docker swarm init\", or join one",
+            "this node must be part of a swarm to run containers: create one with \"docker swarm init\", or join one",
         ));
     }
-    // A client that hears of no image fetches it, and asks again.
+    // On 404 the client pulls the image and retries.
     request.image = images::known(&api, &request.image).await?;
     let name = name(&api, &params).await?;
     let id = TaskId::from_u128(api.cluster.random());
     let container_request = ContainerRequest::Make(Box::new(convert::standalone(id, name, request)?));
     api.cluster.standalone(container_request).await.map_err(|error| match error {
-        // A client would take it for a missing image.
+        // The client would mistake a 404 for a missing image.
         Error::Refused { status: StatusCode::NOT_FOUND, message } => Error::bad(message),
         other => other,
     })?;
@@ -55,7 +55,7 @@ pub(in crate::api) async fn create(
     }
 }
 
-/// The name that the client gives, or one of our own.
+/// Validates the requested name, or generates one.
 async fn name(api: &Shared, params: &Params) -> Result<String, Error> {
     let Some(name) = params.get("name").filter(|name| !name.is_empty()) else {
         return Ok(services::name_generator::from(api.cluster.random()));
@@ -79,7 +79,7 @@ async fn name(api: &Shared, params: &Params) -> Result<String, Error> {
     Ok(name.to_owned())
 }
 
-/// How a container is once it has come so far, or cannot come further.
+/// Waits until the task reaches the state `least` or reports an error.
 async fn until(api: &Shared, task: TaskId, least: TaskState) -> Result<TaskStatus, Error> {
     loop {
         let status = api.cluster.standalone(ContainerRequest::Watch(task, least)).await?;
@@ -89,33 +89,33 @@ async fn until(api: &Shared, task: TaskId, least: TaskState) -> Result<TaskStatu
     }
 }
 
-/// `POST /containers/ID/start`: answers when the program runs, or with the reason why it does not.
+/// `POST /containers/ID/start`: responds once the process is running or has failed to start.
 pub(in crate::api) async fn start(AxumState(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
     let one = find(&api, &name).await?;
     let Some(task) = one.task.filter(|_| !is_service(&one)) else {
-        return Err(unsupported(&format!("start containers of services by hand: {} is one", one.name)));
+        return Err(unsupported(&format!("start service containers directly: {} belongs to a service", one.name)));
     };
     match one.state {
         State::Created => {}
         State::Running { .. } => return Ok(StatusCode::NOT_MODIFIED),
         State::Exited(_) => {
-            let message = format!("container {} has ended, and runs once: run another", one.name);
+            let message = format!("container {} has exited and cannot be restarted: run a new one", one.name);
             return Err(Error::Refused { status: StatusCode::CONFLICT, message });
         }
     }
     let mut steps = api.cluster.runtime_events();
     api.cluster.standalone(ContainerRequest::Start(task)).await?;
-    // It may fail before there is a program: managers hear of that.
+    // A failure before the process exists shows only in the task status.
     let over = until(&api, task, TaskState::Complete);
     tokio::pin!(over);
     loop {
         tokio::select! {
-            // A short one may be over already.
+            // Prefer the start event: a short-lived container may have exited already.
             biased;
             step = steps.recv() => match step {
                 Ok(RuntimeEvent::Container(of, ContainerAction::Started)) if of.id == one.id => return Ok(StatusCode::NO_CONTENT),
                 Ok(_) => {}
-                // There were too many for us: it may have been among them.
+                // The start may be among the missed events.
                 Err(_) => match api.runtime().inspect(&one.id).await {
                     Ok(Status { state: State::Created, .. }) => {}
                     _ => return Ok(StatusCode::NO_CONTENT),
@@ -126,13 +126,13 @@ pub(in crate::api) async fn start(AxumState(api): Api, Path(name): Path<String>)
     }
 }
 
-/// Removes a container with its task; returns when nothing of it is left.
+/// Removes a container and its task, and waits until the container is gone.
 pub(super) async fn remove(api: &Shared, task: TaskId, id: &ContainerId) -> Result<(), Error> {
     let steps = api.cluster.runtime_events();
     match api.cluster.standalone(ContainerRequest::Remove(task)).await {
-        // Managers have removed it already: its node hears of it.
+        // Not found: the task is already deleted, and the agent will remove the container.
         Ok(_) | Err(Error::Refused { status: StatusCode::NOT_FOUND, .. }) => {}
-        // Nobody else will do it, and its room may be what is missing.
+        // Nothing else will remove it, and lack of disk space may be the cause of the error state.
         Err(_) if api.cluster.local().node_state == LocalNodeState::Error => {
             return api.runtime().remove(id).await.map_err(|error| rpc_error(&error));
         }

@@ -1,5 +1,5 @@
-//! `/containers/ID/stats`: what a container uses, once or every second. Each answer has the sample before, since
-//! clients show the difference.
+//! `/containers/ID/stats`: resource usage, once or every second. Each response includes the previous sample, because clients
+//! show the difference.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,7 +18,7 @@ use crate::api::query::Params;
 use crate::api::{Shared, convert, rpc_error, types};
 use crate::runtime::{Stats, Status};
 
-/// Between two samples, as Docker has it.
+/// The same as dockerd's.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The kernel counts processor time in hundredths of seconds (proc(5), USER_HZ).
@@ -70,7 +70,7 @@ async fn sample(
     })
 }
 
-/// The whole machine's part of the numbers.
+/// Host totals, from which clients compute percentages.
 struct HostStats {
     cpu_ns: u64,
     cpus: u64,
@@ -81,7 +81,7 @@ impl HostStats {
     fn read() -> Self {
         let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
         let all = stat.lines().next().unwrap_or_default().split_whitespace().skip(1);
-        // Guests' time is in the user's already (proc(5)).
+        // Guest time is already included in user time (proc(5)).
         let ticks: u64 = all.take(8).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
         let memory = fs::read_to_string("/proc/meminfo").unwrap_or_default();
         let kib = memory.lines().find_map(|line| line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB"));
@@ -96,7 +96,7 @@ impl HostStats {
 fn answer(stats: &Stats, machine: &HostStats) -> types::StatsResponse {
     let disk = |op: &str, value| types::DiskBytes { op: op.to_owned(), value, ..types::DiskBytes::default() };
     let (rx_bytes, tx_bytes) = stats.network_bytes;
-    // Counted for all links at once.
+    // The sum over all interfaces.
     let links = types::LinkStats { rx_bytes, tx_bytes, ..types::LinkStats::default() };
     types::StatsResponse {
         pids_stats: types::PidsStats { current: stats.pids, ..types::PidsStats::default() },

@@ -1,4 +1,4 @@
-//! How Docker words a container: its state, how long ago, its command line.
+//! Container summaries as Docker formats them: state, age and command line.
 
 use jiff::Timestamp;
 
@@ -6,7 +6,7 @@ use crate::api::types::{ContainerPort, ContainerSummary, human_duration};
 use crate::model::service::Port;
 use crate::runtime::{Health, State, Status};
 
-/// The word for a state.
+/// Docker's name of a container state.
 pub(in crate::api) fn state(state: &State) -> &'static str {
     match state {
         State::Created => "created",
@@ -15,7 +15,7 @@ pub(in crate::api) fn state(state: &State) -> &'static str {
     }
 }
 
-/// The word for a health.
+/// Docker's name of a health status.
 pub(super) fn health(health: &Health) -> &'static str {
     match health {
         Health::None => "none",
@@ -25,7 +25,7 @@ pub(super) fn health(health: &Health) -> &'static str {
     }
 }
 
-/// Whether a name is what a filter asks for: a part of it, or with `^` and `$` its beginning and end.
+/// Matches the `name` filter: a substring, optionally anchored with `^` and `$`.
 pub(super) fn is_named(name: &str, wanted: &str) -> bool {
     let (wanted, from_start) = match wanted.strip_prefix('^') {
         Some(rest) => (rest, true),
@@ -40,7 +40,7 @@ pub(super) fn is_named(name: &str, wanted: &str) -> bool {
     }
 }
 
-/// A container in a list; `published` are the node's ports that lead to it alone.
+/// Builds a list entry. `published` are the container's host-mode ports.
 pub(super) fn summary(one: &Status, published: &[Port], now: Timestamp) -> ContainerSummary {
     let exposed = |port: &String| {
         let (number, kind) = port.split_once('/').unwrap_or((port, "tcp"));
@@ -63,7 +63,7 @@ pub(super) fn summary(one: &Status, published: &[Port], now: Timestamp) -> Conta
         image_id: one.image_id.clone(),
         command: one.command.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" "),
         created: one.created.as_second(),
-        // Ports of all nodes are the service's, not one task's.
+        // Ingress ports belong to the service, not to a task.
         ports: one.ports.iter().filter_map(exposed).chain(bound).collect(),
         labels: one.labels.clone(),
         state: state(&one.state).to_owned(),
@@ -90,7 +90,7 @@ fn status(one: &Status, now: Timestamp) -> String {
     }
 }
 
-/// A word of a command line as the engine shows it.
+/// Quotes a command-line argument as dockerd does.
 fn quoted(word: &str) -> String {
     if word.contains([' ', '\t', '\n', '"', '\'']) {
         format!("'{}'", word.replace('\'', "\\'"))

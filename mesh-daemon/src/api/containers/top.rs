@@ -1,4 +1,4 @@
-//! `/containers/ID/top`: the processes of a container, from /proc: those in the process namespace of its first.
+//! `/containers/ID/top`: lists the processes in a container's PID namespace, from /proc.
 
 use std::fs;
 use std::path::Path;
@@ -12,7 +12,7 @@ use crate::api::error::Error;
 use crate::api::types::TopResponse;
 use crate::runtime::State;
 
-/// More processes are not listed: a container may have many thousands.
+/// The list is truncated here: a container may have many thousands of processes.
 const MAX_PROCESSES: usize = 4096;
 
 pub(in crate::api) async fn top(
@@ -22,7 +22,8 @@ pub(in crate::api) async fn top(
     let one = find_running(&api, &name).await?;
     let State::Running { pid, .. } = one.state else { return Err(Error::NoContainer(name)) };
     let read = tokio::task::spawn_blocking(move || processes(pid)).await;
-    let processes = read.map_err(|_| Error::internal("a thread that looked at processes ended early"))?;
+    let processes =
+        read.map_err(|_| Error::internal("failed to list processes: the worker thread ended unexpectedly"))?;
     let titles = ["UID", "PID", "PPID", "CMD"].map(str::to_owned).to_vec();
     Ok(Json(TopResponse { titles, processes, ..TopResponse::default() }))
 }
@@ -42,7 +43,7 @@ fn processes(first: u32) -> Vec<Vec<String>> {
     pids.into_iter().filter_map(describe).collect()
 }
 
-/// None if it has ended meanwhile.
+/// Returns None if the process has exited.
 fn describe(pid: u32) -> Option<Vec<String>> {
     let process = Path::new("/proc").join(pid.to_string());
     let status = fs::read_to_string(process.join("status")).ok()?;

@@ -1,4 +1,4 @@
-//! The swarm, from and to the client.
+//! Converts the cluster object and its spec.
 
 use x509_parser::pem::parse_x509_pem;
 
@@ -13,10 +13,10 @@ use crate::model::meta::Annotations;
 use crate::model::payload::Payload;
 use crate::model::task::LogDriver;
 
-/// The shortest life of a certificate that Swarm takes.
+/// SwarmKit's minimum certificate lifetime.
 const MIN_CERT_EXPIRY_S: u64 = 3600;
 
-/// Reads the settings of a swarm; what is left zero gets the default.
+/// Converts a swarm spec. Zero values select the defaults.
 pub(in crate::api) fn cluster_spec(spec: &types::SwarmSpec) -> Result<ClusterSpec, Error> {
     crate::model::cluster::PublishedAt::of(&spec.labels).map_err(Error::invalid)?;
     let defaults = ClusterSpec::default();
@@ -64,7 +64,7 @@ pub(in crate::api) fn cluster_spec(spec: &types::SwarmSpec) -> Result<ClusterSpe
     })
 }
 
-/// A given root is taken by the model, which keeps its key secret; it is not remembered as words.
+/// Removes the signing CA from the stored original spec. The model holds it, and keeps the key secret.
 fn without_root(spec: &types::SwarmSpec) -> types::SwarmSpec {
     let mut spec = spec.clone();
     spec.ca_config.signing_ca_cert.clear();
@@ -91,7 +91,7 @@ fn ca_spec(spec: &types::CaConfig, defaults: &CaSpec) -> Result<CaSpec, Error> {
             protocol,
             url: text("URL"),
             options: serde_json::from_value::<Option<_>>(options)
-                .map_err(|_| Error::bad("the options of an external CA are texts by name"))?
+                .map_err(|_| Error::bad("external CA options must be a map of strings"))?
                 .unwrap_or_default(),
             ca_cert: text("CACert"),
         })
@@ -130,7 +130,7 @@ fn swarm_spec(spec: &ClusterSpec) -> types::SwarmSpec {
         ca_config: types::CaConfig {
             node_cert_expiry: nanos(spec.ca.node_cert_expiry),
             external_cas: sent.ca_config.external_cas,
-            // Swarm's way too: who reads the settings and writes them back would ask for a root without its key.
+            // Redacted as in SwarmKit: a client that writes the spec back would otherwise request a root CA without its key.
             signing_ca_cert: String::new(),
             signing_ca_key: String::new(),
             force_rotate: spec.ca.force_rotate,
@@ -145,7 +145,7 @@ fn swarm_spec(spec: &ClusterSpec) -> types::SwarmSpec {
     }
 }
 
-/// The swarm; with what lets machines join only if asked for.
+/// Converts the cluster object, with or without its join tokens.
 pub(in crate::api) fn cluster(cluster: &Cluster, tokens: Tokens) -> types::Swarm {
     let root = &cluster.root_ca;
     let pools: Vec<_> = cluster.default_address_pools.iter().map(ToString::to_string).collect();
@@ -172,15 +172,15 @@ pub(in crate::api) fn cluster(cluster: &Cluster, tokens: Tokens) -> types::Swarm
     }
 }
 
-/// Whether a swarm is shown with what lets machines join.
+/// Whether a response includes the join tokens.
 #[derive(Clone, Copy)]
 pub(in crate::api) enum Tokens {
     Shown,
     Hidden,
 }
 
-/// The root in force, and who should have issued the nodes' certificates: while the root is rotated, the one that
-/// takes its place. The CLI's progress is told by these.
+/// The current trust root and the desired issuer of node certificates, which is the new root during a rotation. The CLI
+/// computes rotation progress from them.
 fn tls_info(root: &RootCa) -> types::TlsInfo {
     let mut info = types::TlsInfo { trust_root: root.certificate.clone(), ..types::TlsInfo::default() };
     let issuer = root.rotation.as_ref().map_or(&root.certificate, |rotation| &rotation.certificate);

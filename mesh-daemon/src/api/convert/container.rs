@@ -1,4 +1,4 @@
-//! What a task runs, from the client.
+//! Converts Docker's container spec to the model.
 
 use serde::Deserialize as _;
 use serde_json::Value;
@@ -96,7 +96,9 @@ fn tmpfs(tmpfs: &types::TmpfsOptions) -> Result<TmpfsOptions, Error> {
     let size_bytes = u64::try_from(tmpfs.size_bytes)
         .map_err(|_| Error::invalid(format!("invalid tmpfs size {}: it cannot be negative", tmpfs.size_bytes)))?;
     let options = match tmpfs.rest.get("Options") {
-        Some(options) => Vec::deserialize(options).map_err(|_| Error::invalid("tmpfs options are lists of words"))?,
+        Some(options) => {
+            Vec::deserialize(options).map_err(|_| Error::invalid("tmpfs options must be lists of strings"))?
+        }
         None => Vec::new(),
     };
     Ok(TmpfsOptions { size_bytes, mode: tmpfs.mode, options })
@@ -156,7 +158,7 @@ pub(super) fn healthcheck(check: &types::Healthcheck) -> Result<Healthcheck, Err
 fn privileges(privileges: &types::Privileges) -> Result<Privileges, Error> {
     let text = |value: &Value, name: &str| value.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
     if privileges.credential_spec.is_some() {
-        return Err(Error::invalid("ContainerSpec: credential specs are for Windows, and no node of ours has it"));
+        return Err(Error::invalid("ContainerSpec: credential specs require Windows, which is not supported"));
     }
     let selinux = privileges.selinux_context.as_ref().map(|context| SelinuxContext {
         disable: context.get("Disable").and_then(Value::as_bool).unwrap_or_default(),
@@ -185,7 +187,7 @@ fn seccomp(seccomp: &Value) -> Result<Seccomp, Error> {
         "custom" => {
             let profile = seccomp.get("Profile").and_then(Value::as_str).and_then(types::base64::decode);
             let profile = profile.and_then(|bytes| String::from_utf8(bytes).ok());
-            profile.map(Seccomp::Custom).ok_or_else(|| Error::bad("the seccomp profile is not base64 of JSON"))
+            profile.map(Seccomp::Custom).ok_or_else(|| Error::bad("the seccomp profile is not base64-encoded JSON"))
         }
         other => Err(Error::bad(format!("unrecognized seccomp mode \"{other}\""))),
     }

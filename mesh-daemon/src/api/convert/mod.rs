@@ -1,8 +1,7 @@
-//! Between Docker's JSON and the model: a spec comes in checked and typed, objects go out as Docker
-//! writes them.
+//! Conversion between Docker's API types and the model. Incoming specs are validated; outgoing objects have Docker's format.
 //!
-//! A model spec carries what the client sent in its member `docker`; that is what goes out again, so
-//! that members which the model does not know are not lost.
+//! Each model spec keeps the client's original JSON in its `docker` field. Responses are built from it, so fields that the
+//! model does not know survive a round trip.
 
 mod cluster;
 mod container;
@@ -34,17 +33,17 @@ use super::error::Error;
 use super::types;
 use crate::model::meta::Version;
 
-/// Nanoseconds of a request; `what` is named if there are less than none.
+/// Converts nanoseconds to a duration. `what` names the field in the error for a negative value.
 fn duration(what: &str, nanos: i64) -> Result<Duration, Error> {
     u64::try_from(nanos).map(Duration::from_nanos).map_err(|_| Error::invalid(format!("{what} cannot be negative")))
 }
 
-/// As Docker writes durations.
+/// Docker encodes durations as nanoseconds.
 fn nanos(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
-/// As Docker writes times: RFC 3339 with what nanoseconds there are.
+/// Formats a time as Docker does: RFC 3339 with up to nine fractional digits.
 pub(super) fn time(at: Timestamp) -> String {
     at.to_string()
 }
@@ -53,12 +52,12 @@ fn version(version: Version) -> types::Version {
     types::Version { index: version.0, ..types::Version::default() }
 }
 
-/// What a spec remembers of its client's words.
+/// Encodes the client's original spec for the `docker` field.
 fn encode_original(spec: &impl Serialize) -> Result<Option<Value>, Error> {
-    serde_json::to_value(spec).map(Some).map_err(|error| Error::internal(format!("keep the spec: {error}")))
+    serde_json::to_value(spec).map(Some).map_err(|error| Error::internal(format!("failed to encode the spec: {error}")))
 }
 
-/// A client's words, read back. What this version cannot read is as good as forgotten.
+/// Decodes the client's original spec. Returns None if this version cannot parse it.
 fn decode_original<T: DeserializeOwned>(docker: Option<&Value>) -> Option<T> {
     T::deserialize(docker?).ok()
 }

@@ -1,4 +1,4 @@
-//! Networks, from and to the client.
+//! Converts networks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,10 +10,10 @@ use crate::model::cidr::Cidr;
 use crate::model::meta::Annotations;
 use crate::model::network::{IpamConfig, Network, NetworkSpec};
 
-/// How the engine calls the option that shows a network's VNI.
+/// The driver option in which Docker reports a network's VNI.
 const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
-/// Reads what a network is to be.
+/// Converts a create request to a network spec.
 pub(in crate::api) fn network_spec(request: &types::NetworkCreateRequest) -> Result<NetworkSpec, Error> {
     let ipam = request.ipam.clone().unwrap_or_default();
     Ok(NetworkSpec {
@@ -46,7 +46,7 @@ fn ipam_config(config: &types::IpamConfig) -> Result<IpamConfig, Error> {
         _ => Ok(address),
     };
     let address = |what: &str, text: &str| {
-        let address = text.parse().map_err(|_| Error::bad(format!("invalid {what} \"{text}\": it is no address")))?;
+        let address = text.parse().map_err(|_| Error::bad(format!("invalid {what} \"{text}\": not an IP address")))?;
         inside(what, text, address)
     };
     let range = cidr("ip-range", &config.ip_range)?;
@@ -72,7 +72,7 @@ fn cidr(what: &str, text: &str) -> Result<Option<Cidr>, Error> {
     text.parse().map(Some).map_err(|error| Error::bad(format!("invalid {what}: {error}")))
 }
 
-/// A network, without what is in it.
+/// Converts a network, without its containers and services.
 pub(in crate::api) fn network(network: &Network) -> types::Network {
     let spec = &network.spec;
     let sent: types::NetworkCreateRequest = decode_original(spec.docker.as_ref()).unwrap_or_default();
@@ -106,7 +106,7 @@ pub(in crate::api) fn network(network: &Network) -> types::Network {
     }
 }
 
-/// What was given; what was asked for, until something is.
+/// The allocated subnets or, before allocation, the requested ones.
 fn subnets(network: &Network) -> Vec<types::IpamConfig> {
     let words = |addresses: &BTreeMap<String, IpAddr>| {
         addresses.iter().map(|(name, address)| (name.clone(), address.to_string())).collect()

@@ -1,4 +1,4 @@
-//! Nodes, from and to the client.
+//! Converts nodes.
 
 use super::{decode_original, encode_original, time, version};
 use crate::api::error::Error;
@@ -8,7 +8,7 @@ use crate::model::node::{
     Availability, ManagerStatus, Node, NodeDescription, NodeSpec, NodeState, Reachability, Role, TlsDescription,
 };
 
-/// Reads a spec.
+/// Converts a node spec to the model.
 pub(in crate::api) fn node_spec(spec: &types::NodeSpec) -> Result<NodeSpec, Error> {
     let role = match spec.role.as_str() {
         "worker" => Role::Worker,
@@ -23,7 +23,7 @@ pub(in crate::api) fn node_spec(spec: &types::NodeSpec) -> Result<NodeSpec, Erro
     })
 }
 
-/// Reads whether a node takes tasks.
+/// Parses a node availability.
 pub(in crate::api) fn availability(word: &str) -> Result<Availability, Error> {
     match word {
         "active" => Ok(Availability::Active),
@@ -33,7 +33,7 @@ pub(in crate::api) fn availability(word: &str) -> Result<Availability, Error> {
     }
 }
 
-/// The word for how a node is.
+/// Docker's name of a node state.
 pub(in crate::api) fn node_state(state: NodeState) -> &'static str {
     match state {
         NodeState::Unknown => "unknown",
@@ -43,7 +43,7 @@ pub(in crate::api) fn node_state(state: NodeState) -> &'static str {
     }
 }
 
-/// A node.
+/// Converts a node to its API type.
 pub(in crate::api) fn node(node: &Node) -> types::Node {
     types::Node {
         id: node.id.to_string(),
@@ -63,14 +63,14 @@ pub(in crate::api) fn node(node: &Node) -> types::Node {
     }
 }
 
-/// Why a node is as it is; of one that is there, why it cannot take over as a manager.
+/// The node's status message or, if that is empty, the reason why it cannot act as a manager.
 fn message(node: &Node) -> String {
     let manager = node.manager.as_ref().map(|manager| &manager.message);
     manager.filter(|_| node.status.message.is_empty()).unwrap_or(&node.status.message).clone()
 }
 
-/// The spec of a node: unlike that of a service it is written by others too (a promotion, a label), so
-/// that of the client only what the model does not know is taken.
+/// Unlike a service spec, a node spec also changes without a client (a promotion, a label). So only unknown fields come from
+/// the stored original.
 fn spec(spec: &NodeSpec) -> types::NodeSpec {
     let role = match spec.role {
         Role::Worker => "worker",
@@ -129,7 +129,7 @@ pub(super) fn tls_info(tls: &TlsDescription) -> types::TlsInfo {
     }
 }
 
-/// Whether a manager answers.
+/// Docker's name of a manager's reachability.
 pub(in crate::api) fn reachability(reachability: Reachability) -> &'static str {
     match reachability {
         Reachability::Unknown => "unknown",

@@ -1,4 +1,4 @@
-//! Secrets and configs, from and to the client.
+//! Converts secrets and configs.
 
 use super::{decode_original, encode_original, time, version};
 use crate::api::error::Error;
@@ -6,10 +6,10 @@ use crate::api::types;
 use crate::model::meta::Annotations;
 use crate::model::payload::{Config, Payload, PayloadSpec, Secret, Templating};
 
-/// Reads a secret.
+/// Converts a secret spec to the model.
 pub(in crate::api) fn payload_of_secret(spec: &types::SecretSpec) -> Result<PayloadSpec, Error> {
     let mut words = spec.clone();
-    // The bytes are the model's, which keeps them secret.
+    // Only the model holds the data, because it keeps the data secret.
     words.data.clear();
     Ok(PayloadSpec {
         annotations: Annotations { name: spec.name.clone(), labels: spec.labels.clone() },
@@ -20,7 +20,7 @@ pub(in crate::api) fn payload_of_secret(spec: &types::SecretSpec) -> Result<Payl
     })
 }
 
-/// Reads a config.
+/// Converts a config spec to the model.
 pub(in crate::api) fn payload_of_config(spec: &types::ConfigSpec) -> Result<PayloadSpec, Error> {
     let mut words = spec.clone();
     words.data.clear();
@@ -41,7 +41,7 @@ fn driver(driver: &types::Driver) -> Templating {
     Templating { name: driver.name.clone(), options: driver.options.clone() }
 }
 
-/// A secret, without its bytes: nobody gets them but the tasks.
+/// Converts a secret without its data, which only tasks receive.
 pub(in crate::api) fn secret(secret: &Secret) -> types::Secret {
     types::Secret {
         id: secret.id.to_string(),
@@ -63,7 +63,7 @@ fn secret_spec(spec: &PayloadSpec) -> types::SecretSpec {
     }
 }
 
-/// A config with its bytes.
+/// Converts a config, including its data.
 pub(in crate::api) fn config(config: &Config) -> types::Config {
     types::Config {
         id: config.id.to_string(),

@@ -1,4 +1,4 @@
-//! Services, to the client.
+//! Converts services to their API type.
 
 use super::{decode_original, time, version};
 use crate::api::types;
@@ -7,7 +7,7 @@ use crate::model::service::{
     UpdateStatus,
 };
 
-/// A service, without the count of its tasks.
+/// Converts a service, without its task counts.
 pub(in crate::api) fn service(service: &Service) -> types::Service {
     types::Service {
         id: service.id.to_string(),
@@ -23,8 +23,7 @@ pub(in crate::api) fn service(service: &Service) -> types::Service {
     }
 }
 
-/// A spec as its client sent it. One that no client sent shows what says the most: name, image, mode,
-/// ports.
+/// Returns the client's original spec. If there is none, fills in only the name, image, mode and ports.
 pub(in crate::api) fn service_spec(spec: &ServiceSpec) -> types::ServiceSpec {
     let sent: Option<types::ServiceSpec> = decode_original(spec.docker.as_ref());
     let mut shown = sent.unwrap_or_else(|| types::ServiceSpec {
@@ -34,12 +33,12 @@ pub(in crate::api) fn service_spec(spec: &ServiceSpec) -> types::ServiceSpec {
         endpoint_spec: Some(endpoint_spec(&spec.endpoint)),
         ..types::ServiceSpec::default()
     });
-    // A long list is not remembered with the rest.
+    // Long port lists are omitted from the stored original.
     if let Some(endpoint) = shown.endpoint_spec.as_mut().filter(|endpoint| endpoint.ports.is_empty()) {
         endpoint.ports = ports(&spec.endpoint.ports);
     }
     shown.task_template = super::task::task_spec(&spec.task);
-    // As the engine writes it; a task's own copy does not have it.
+    // dockerd sets this on the service, but not on a task's copy of the spec.
     if shown.task_template.runtime.is_empty() {
         shown.task_template.runtime = "container".to_owned();
     }
@@ -92,7 +91,7 @@ fn endpoint_spec(spec: &EndpointSpec) -> types::EndpointSpec {
     types::EndpointSpec { mode: mode.to_owned(), ports: ports(&spec.ports), ..types::EndpointSpec::default() }
 }
 
-/// Ports, of a spec or as they were given.
+/// Converts requested or allocated ports.
 pub(in crate::api) fn ports(ports: &[Port]) -> Vec<types::PortConfig> {
     let port = |port: &Port| {
         let publish_mode = match port.publish_mode {
@@ -129,8 +128,8 @@ fn update_status(status: &UpdateStatus) -> types::UpdateStatus {
     }
 }
 
-/// The docker command notes the execution when it has made the service: that is named by the version of the spec before the leader has
-/// begun it.
+/// The docker CLI reads the job iteration right after creating the service, before the leader has started the job. So the
+/// iteration is the spec version.
 fn job_status(service: &Service, status: &JobStatus) -> types::JobStatus {
     types::JobStatus {
         job_iteration: types::JobIteration { index: service.spec_version.0, ..types::JobIteration::default() },

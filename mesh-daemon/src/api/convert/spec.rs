@@ -1,4 +1,4 @@
-//! A service's spec, from the client.
+//! Converts Docker's service spec to the model.
 
 use super::service::ports;
 use super::{container, duration, encode_original};
@@ -15,12 +15,12 @@ use crate::model::service::{
 };
 use crate::model::task::{LogDriver, NetworkAttachmentSpec, RestartCondition, RestartPolicy, TaskSpec};
 
-/// Reads a spec whose networks are named by id already.
+/// Converts a spec whose networks are already resolved to ids.
 pub(in crate::api) fn service_spec(spec: &types::ServiceSpec) -> Result<ServiceSpec, Error> {
-    // The template is kept with the task's spec, from where tasks get it; once is enough.
+    // The task spec stores the original template, so it is not stored again here.
     let mut outside = spec.clone();
     outside.task_template = types::TaskSpec::default();
-    // The docker command sends a range in another order each time. Only ports in a row take little room.
+    // The docker CLI sends a port range in random order, and only consecutive ports are stored compactly.
     if let Some(sent) = outside.endpoint_spec.as_mut().filter(|sent| are_many(&sent.ports)) {
         sent.ports.sort_by_cached_key(|port| {
             let words = [&port.name, &port.protocol, &port.publish_mode].map(String::clone);
@@ -28,7 +28,7 @@ pub(in crate::api) fn service_spec(spec: &types::ServiceSpec) -> Result<ServiceS
         });
     }
     let endpoint = outside.endpoint_spec.as_ref().map_or_else(|| Ok(EndpointSpec::default()), endpoint)?;
-    // Nor is a long list of ports kept twice, if it says no more than the model does.
+    // Omit a long port list from the original if the model can reproduce it.
     if let Some(sent) = &mut outside.endpoint_spec
         && are_many(&endpoint.ports)
         && sent.ports == ports(&endpoint.ports)
@@ -141,7 +141,7 @@ fn endpoint(endpoint: &types::EndpointSpec) -> Result<EndpointSpec, Error> {
 
 fn port(port: &types::PortConfig) -> Result<Port, Error> {
     let number = |what: &str, number: u32| {
-        u16::try_from(number).map_err(|_| Error::invalid(format!("EndpointSpec: {what} {number} is no port")))
+        u16::try_from(number).map_err(|_| Error::invalid(format!("EndpointSpec: {what} {number} is not a valid port")))
     };
     let protocol = match port.protocol.as_str() {
         "" | "tcp" => Protocol::Tcp,
@@ -184,7 +184,7 @@ fn generic(resource: &types::GenericResource) -> Result<GenericResource, Error> 
         (Some(discrete), None) => Ok(GenericResource::Discrete { kind: discrete.kind.clone(), value: discrete.value }),
         (None, Some(named)) => Ok(GenericResource::Named { kind: named.kind.clone(), value: named.value.clone() }),
         (None, None) | (Some(_), Some(_)) => {
-            Err(Error::invalid("Reservations: a generic resource is either named or discrete"))
+            Err(Error::invalid("Reservations: a generic resource must be either named or discrete"))
         }
     }
 }

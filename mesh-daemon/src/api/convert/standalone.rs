@@ -1,4 +1,4 @@
-//! A standalone container, from the client: what `docker run` and `docker create` send.
+//! Converts the requests of `docker run` and `docker create` to a standalone container.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::model::service::{Port, Protocol, PublishMode};
 use crate::model::standalone::{Attachment, Standalone};
 use crate::model::task::LogDriver;
 
-/// Members that say nothing of a container, or nothing that is not so anyway.
+/// Fields that are safe to ignore: they concern only the client, or request the default behaviour.
 const IGNORED_FIELDS: &[&str] = &[
     "AttachStderr",
     "AttachStdin",
@@ -30,10 +30,10 @@ const IGNORED_FIELDS: &[&str] = &[
     "MaskedPaths",
     "ReadonlyPaths",
 ];
-/// Names of a node's own network, in which a container is that is in none of the cluster's.
+/// Names of the node-local bridge network, which a container uses if it joins no overlay network.
 const BRIDGE_NAMES: &[&str] = &["", "bridge", "default"];
 
-/// Reads a container; what would be left out without a word is refused by name.
+/// Converts a create request. Unsupported fields are rejected by name rather than silently ignored.
 pub(in crate::api) fn standalone(
     id: TaskId,
     name: String,
@@ -46,7 +46,7 @@ pub(in crate::api) fn standalone(
         unserved.push("RestartPolicy");
     }
     if !unserved.is_empty() {
-        let message = format!("not served for standalone containers: {}", unserved.join(", "));
+        let message = format!("not supported for standalone containers: {}", unserved.join(", "));
         return Err(Error::bad(message));
     }
     let mounts = mounts(&host, request.volumes.keys())?;
@@ -106,7 +106,7 @@ pub(in crate::api) fn standalone(
     })
 }
 
-/// The swap beside the memory: the engine counts both together. None: as the runtime has it; -1: no limit.
+/// Converts Docker's `MemorySwap` (memory plus swap) to swap alone. None selects the runtime's default; -1 is unlimited.
 fn swap(memory: i64, both: i64) -> Result<Option<i64>, Error> {
     match both {
         0 => Ok(None),
@@ -116,7 +116,7 @@ fn swap(memory: i64, both: i64) -> Result<Option<i64>, Error> {
     }
 }
 
-/// Members without a field of their own that a client has set.
+/// Names of the unknown fields that have a non-zero value.
 fn set(rest: &types::Rest) -> Vec<&str> {
     let is_set = |(name, value): &(&String, &Value)| !IGNORED_FIELDS.contains(&name.as_str()) && !is_zero(value);
     rest.iter().filter(is_set).map(|(name, _)| name.as_str()).collect()
@@ -133,8 +133,8 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
-/// All that is mounted. Clients name the places of binds among the nameless volumes too (docker-py, Compose 1): a volume
-/// there would hide what the user mounts.
+/// Collects all mounts. docker-py and Compose 1 also list bind targets as anonymous volumes; those are skipped, because they
+/// would hide the bind mount.
 fn mounts<'a>(host: &types::HostConfig, volumes: impl Iterator<Item = &'a String>) -> Result<Vec<Mount>, Error> {
     let given = host.mounts.iter().map(mount).chain(host.binds.iter().map(|text| bind(text)));
     let given = given.chain(host.tmpfs.iter().map(|(target, options)| Ok(tmpfs(target, options))));
@@ -154,7 +154,7 @@ fn mounts<'a>(host: &types::HostConfig, volumes: impl Iterator<Item = &'a String
     Ok(mounts)
 }
 
-/// `SOURCE:TARGET[:OPTION,..]`, as `-v` has it.
+/// Parses `SOURCE:TARGET[:OPTION,..]`, the syntax of `-v`.
 fn bind(text: &str) -> Result<Mount, Error> {
     let wrong = || Error::bad(format!("invalid volume specification: '{text}'"));
     let mut parts = text.split(':');
@@ -179,7 +179,7 @@ fn bind(text: &str) -> Result<Mount, Error> {
             ("private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave", Some(bind), _) => {
                 option.clone_into(&mut bind.propagation);
             }
-            // Labels of SELinux, and how some hosts share files: nothing here.
+            // SELinux relabelling and consistency options have no effect here.
             ("rw" | "z" | "Z" | "consistent" | "cached" | "delegated", ..) => {}
             _ => return Err(wrong()),
         }
@@ -187,7 +187,7 @@ fn bind(text: &str) -> Result<Mount, Error> {
     Ok(mount)
 }
 
-/// Memory at a path, with options as mount(8) has them.
+/// A tmpfs mount with options in mount(8) syntax.
 fn tmpfs(target: &str, options: &str) -> Mount {
     let words = |option: &str| option.split('=').map(str::to_owned).collect();
     let options = options.split(',').filter(|option| !option.is_empty()).map(words).collect();
@@ -202,7 +202,7 @@ fn host(text: &str) -> Result<String, Error> {
         let address: IpAddr = address.trim_matches(['[', ']']).parse().ok()?;
         Some(format!("{address} {name}"))
     });
-    line.ok_or_else(|| Error::bad(format!("invalid extra host \"{text}\": it is NAME:ADDRESS")))
+    line.ok_or_else(|| Error::bad(format!("invalid extra host \"{text}\": expected NAME:ADDRESS")))
 }
 
 fn privileges(options: &[String]) -> Result<Privileges, Error> {
@@ -220,28 +220,30 @@ fn privileges(options: &[String]) -> Result<Privileges, Error> {
             other => match other.strip_prefix("seccomp=") {
                 // The client sends the profile itself.
                 Some(profile) if profile.starts_with('{') => privileges.seccomp = Seccomp::Custom(profile.to_owned()),
-                _ => return Err(Error::bad(format!("security option \"{other}\" is not served"))),
+                _ => return Err(Error::bad(format!("security option \"{other}\" is not supported"))),
             },
         }
     }
     Ok(privileges)
 }
 
-/// `80/tcp`, and where the node has it.
+/// Converts a container port such as `80/tcp` and its host binding.
 fn port(target: &str, binding: &types::PortBinding) -> Result<Port, Error> {
     let wrong = || Error::bad(format!("invalid port \"{}:{target}\"", binding.host_port));
     let (number, protocol) = target.split_once('/').unwrap_or((target, "tcp"));
     let protocol = match protocol {
         "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
-        _ => return Err(Error::bad(format!("port {target}: only TCP and UDP are carried"))),
+        _ => return Err(Error::bad(format!("port {target}: only TCP and UDP are supported"))),
     };
     if !matches!(binding.host_ip.as_str(), "" | "0.0.0.0" | "::") {
-        let message =
-            format!("port {target}: it is published at all addresses of the node, not at {}", binding.host_ip);
+        let message = format!(
+            "port {target}: cannot bind to {}: ports are published on all addresses of the node",
+            binding.host_ip
+        );
         return Err(Error::bad(message));
     }
-    // The client leaves the choice to the node by no number, or by 0.
+    // An empty port or 0 lets the node choose.
     let published = if binding.host_port.is_empty() { "0" } else { &binding.host_port };
     Ok(Port {
         name: String::new(),
@@ -252,22 +254,23 @@ fn port(target: &str, binding: &types::PortBinding) -> Result<Port, Error> {
     })
 }
 
-/// The cluster's networks that are asked for: one by the mode, more by the list, which has their details.
+/// The requested swarm networks: one from `NetworkMode`, and further ones and all details from `EndpointsConfig`.
 fn networks(mode: &str, config: &types::NetworkingConfig) -> Result<Vec<Attachment>, Error> {
     if mode == "none" || mode.starts_with("container:") {
-        return Err(Error::bad(format!("the network mode \"{mode}\" is not served for standalone containers")));
+        return Err(Error::bad(format!("the network mode \"{mode}\" is not supported for standalone containers")));
     }
     let endpoints = &config.endpoints_config;
     let listed = endpoints.keys().map(String::as_str).filter(|name| *name != mode);
     let names: Vec<_> = [mode].into_iter().chain(listed).filter(|name| !BRIDGE_NAMES.contains(name)).collect();
     if names.len() > 1 && names.contains(&HOST) {
-        return Err(Error::bad("a container in the network host can be in no other"));
+        return Err(Error::bad("a container in the host network cannot join other networks"));
     }
     let attachment = |name: &&str| {
         let endpoint = endpoints.get(*name).cloned().flatten().unwrap_or_default();
         let ipam = endpoint.ipam_config.unwrap_or_default();
-        let address =
-            |text: &String| text.parse().map_err(|_| Error::bad(format!("network {name}: \"{text}\" is no address")));
+        let address = |text: &String| {
+            text.parse().map_err(|_| Error::bad(format!("network {name}: \"{text}\" is not an IP address")))
+        };
         let asked = [&ipam.ipv4_address, &ipam.ipv6_address].into_iter().filter(|text| !text.is_empty());
         Ok(Attachment {
             network: (*name).to_owned(),
@@ -282,7 +285,7 @@ fn networks(mode: &str, config: &types::NetworkingConfig) -> Result<Vec<Attachme
 mod tests {
     use super::*;
 
-    /// What `docker run --rm -it --network front -v /srv:/data:ro -p 8080:80 busybox sh` sends, but for what is empty.
+    /// The request of `docker run --rm -it --network front -v /srv:/data:ro -p 8080:80 busybox sh`, without most empty fields.
     const RUN: &str = r#"{
         "Hostname": "", "Domainname": "", "User": "", "AttachStdin": true, "AttachStdout": true, "AttachStderr": true,
         "Tty": true, "OpenStdin": true, "StdinOnce": true, "Env": null, "Cmd": ["sh"], "Image": "busybox",

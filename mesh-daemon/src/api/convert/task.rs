@@ -1,11 +1,11 @@
-//! Tasks, to the client.
+//! Converts tasks to their API type.
 
 use super::{decode_original, service::ports, time, version};
 use crate::api::types;
 use crate::model::resources::GenericResource;
 use crate::model::task::{Task, TaskSpec, TaskStatus};
 
-/// A task; `network` shows one of its networks, if that is still there.
+/// Converts a task. `network` looks up one of its networks, which may have been removed.
 pub(in crate::api) fn task(
     task: &Task,
     network: impl Fn(crate::model::id::NetworkId) -> Option<types::Network>,
@@ -40,7 +40,7 @@ pub(in crate::api) fn task(
     }
 }
 
-/// A template as its client sent it.
+/// Returns the client's original task template.
 pub(super) fn task_spec(spec: &TaskSpec) -> types::TaskSpec {
     decode_original(spec.docker.as_ref()).unwrap_or_else(|| types::TaskSpec {
         container_spec: Some(types::ContainerSpec {

@@ -1,4 +1,4 @@
-//! A change of the store, or a step of a container, as an event: what happened to whom, and of an update, what is new.
+//! Converts store changes and runtime events to Docker events. Update events list the changed attributes.
 
 use jiff::Timestamp;
 
@@ -9,7 +9,7 @@ use crate::model::service::{Service, ServiceMode, UpdateState};
 use crate::runtime::{ContainerAction, Health, ImageAction, RuntimeEvent, Status};
 use crate::store::{AnyObject, Event};
 
-/// None for what Docker has no events of: tasks, and the cluster itself.
+/// Returns None for tasks and the cluster object, for which Docker has no events.
 pub(super) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
     let object = event.object();
     let (action, at) = match event {
@@ -39,7 +39,7 @@ pub(super) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
     })
 }
 
-/// What has become of a container or an image of this node.
+/// Converts an event of a local container or image.
 pub(super) fn runtime_event(step: RuntimeEvent, now: Timestamp) -> types::Event {
     match step {
         RuntimeEvent::Container(one, act) => container(&one, &action(&act), &more(&act), now),
@@ -59,7 +59,7 @@ pub(super) fn runtime_event(step: RuntimeEvent, now: Timestamp) -> types::Event 
     }
 }
 
-/// An event of a container: its labels, image and name, and what `more` there is to say.
+/// Builds a container event. Its attributes are the labels, image and name, plus `more`.
 pub(in crate::api) fn container(one: &Status, action: &str, more: &[(&str, String)], now: Timestamp) -> types::Event {
     let mut attributes = one.labels.clone();
     attributes.insert("image".to_owned(), one.image.clone());
@@ -68,7 +68,7 @@ pub(in crate::api) fn container(one: &Status, action: &str, more: &[(&str, Strin
     local("container", action, one.id.to_string(), one.image.clone(), attributes, now)
 }
 
-/// Events of one node repeat what and who for clients of before 1.22.
+/// Builds a local-scope event, with the legacy fields that clients before API 1.22 read.
 fn local(kind: &str, action: &str, id: String, from: String, attributes: Labels, now: Timestamp) -> types::Event {
     types::Event {
         status: action.to_owned(),
@@ -123,7 +123,7 @@ fn named(object: &AnyObject) -> Option<(&'static str, String, String)> {
     }
 }
 
-/// `KEY.new` and `KEY.old` of what differs.
+/// Adds `KEY.new` and `KEY.old` for each changed attribute.
 fn changed_attributes(attributes: &mut Labels, before: &[(&str, String)], after: &[(&str, String)]) {
     for ((key, old), (_, new)) in before.iter().zip(after).filter(|(before, after)| before != after) {
         attributes.insert(format!("{key}.new"), new.clone());

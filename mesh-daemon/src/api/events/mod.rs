@@ -1,8 +1,7 @@
-//! `/events`: what happens, as lines of JSON, live and of the near past.
+//! `/events`: recent and live events as JSON lines.
 //!
-//! [`follow`] turns the store's transactions, and the steps of this node's containers and images, into events and
-//! keeps the last of them; a stream reads what was kept and goes on with what comes. With an engine the events of
-//! containers and images are the engine's, mixed in.
+//! [`follow`] converts store transactions and runtime events, and keeps a bounded history. A stream replays the history,
+//! then continues live. With a Docker Engine, container and image events are merged in from the engine.
 
 mod describe;
 
@@ -27,7 +26,7 @@ use super::query::Params;
 use super::{Shared, engine, logs, types};
 use crate::store::WatchEvent;
 
-/// Events of the past that are kept.
+/// Number of past events kept.
 const MAX_HISTORY: usize = 1024;
 
 /// How far a stream may lag behind before it loses events.
@@ -51,7 +50,7 @@ const FILTERS: &[&str] = &[
     "volume",
 ];
 
-/// The last events, and who listens.
+/// The event history and its subscribers.
 #[derive(Clone)]
 pub(super) struct Journal {
     kept: Arc<Mutex<VecDeque<Arc<types::Event>>>>,
@@ -67,13 +66,13 @@ impl Default for Journal {
 impl Journal {
     pub(super) fn add(&self, event: types::Event) {
         let event = Arc::new(event);
-        // Sent under the lock, so that a listener gets each event once: kept or live.
+        // Send under the lock, so that a subscriber gets each event exactly once: from the history or live.
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
         if kept.len() == MAX_HISTORY {
             kept.pop_front();
         }
         kept.push_back(Arc::clone(&event));
-        // It fails if nobody listens.
+        // Fails only if there is no subscriber.
         let _ = self.live.send(event);
     }
 
@@ -83,7 +82,7 @@ impl Journal {
     }
 }
 
-/// Follows the containers of this node, and its store each time it has one.
+/// Records the events of the runtime and, whenever this node has one, of the store.
 pub(super) async fn follow(api: &Shared) {
     tokio::join!(follow_store(api), follow_containers(api));
 }
@@ -92,10 +91,12 @@ async fn follow_containers(api: &Shared) {
     let mut steps = api.cluster.runtime_events();
     loop {
         match steps.recv().await {
-            // An engine tells of its own containers itself.
+            // The engine reports its own container events.
             Ok(_) if api.cluster.engine().is_some() => {}
             Ok(step) => api.events.add(describe::runtime_event(step, api.cluster.now())),
-            Err(broadcast::error::RecvError::Lagged(lost)) => tracing::debug!(lost, "events of containers are lost"),
+            Err(broadcast::error::RecvError::Lagged(lost)) => {
+                tracing::debug!(lost, "event journal lagged and lost container events")
+            }
             Err(broadcast::error::RecvError::Closed) => return,
         }
     }
@@ -121,7 +122,7 @@ async fn follow_store(api: &Shared) {
                         let described = transaction.events.iter().filter_map(|event| describe::event(event, now));
                         described.for_each(|event| api.events.add(event));
                     }
-                    // What was missed is not known as events any more.
+                    // Missed transactions cannot be reconstructed as events.
                     Some(WatchEvent::Resync) => {}
                     None => break,
                 },
@@ -168,7 +169,7 @@ fn local_events(
         Some(since) => past.into_iter().filter(|event| at(event) >= since).collect(),
         None => Vec::new(),
     };
-    // A stream that has lagged goes on with what there is: the past is gone.
+    // A lagging stream skips the lost events and continues.
     let live = BroadcastStream::new(live).filter_map(|event| async { event.ok() });
     let all = stream::iter(past).chain(live);
     let wanted = all.filter(move |event| std::future::ready(matches_filters(&filters, event)));
@@ -181,19 +182,19 @@ fn local_events(
         None => lines.boxed(),
         Some(until) => {
             let left = std::time::Duration::try_from(until.duration_since(now)).unwrap_or_default();
-            // The past is read at once; only what comes is waited for.
+            // The history is replayed at once; only future events need waiting for.
             lines.take_until(async move { tokio::time::sleep(left.max(REPLAY_TIMEOUT)).await }).boxed()
         }
     }
 }
 
-/// How long a stream of the past alone may take.
+/// Time allowed for replaying the history when `until` is in the past.
 const REPLAY_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(50);
 
 fn matches_filters(filters: &Filters, event: &types::Event) -> bool {
     let attribute = |name: &str| event.actor.attributes.get(name).map_or("", String::as_str);
     let (id, name, image) = (event.actor.id.as_str(), attribute("name"), attribute("image"));
-    // The beginning of an id or a name is enough, as for the engine.
+    // As in dockerd, a prefix of the id or name matches.
     let actor = |key: &str| {
         !filters.has(key)
             || event.kind == key && filters.any(key, |wanted| id.starts_with(wanted) || name.starts_with(wanted))
@@ -202,7 +203,7 @@ fn matches_filters(filters: &Filters, event: &types::Event) -> bool {
         "image" => is_image(id, wanted) || is_image(name, wanted),
         _ => is_image(image, wanted),
     };
-    // `exec_create: sh` and `health_status: healthy` are asked for by their first word.
+    // `exec_create: sh` and `health_status: healthy` also match by the part before the colon.
     let action = event.action.split(':').next().unwrap_or_default();
     filters.any("type", |kind| kind == event.kind)
         && filters.any("event", |wanted| wanted == event.action || wanted == action)
@@ -215,7 +216,7 @@ fn matches_filters(filters: &Filters, event: &types::Event) -> bool {
             .all(actor)
 }
 
-/// Whether an image is meant, with its tag or without.
+/// Matches an image reference, with or without its tag.
 fn is_image(image: &str, wanted: &str) -> bool {
     let plain = image.split('@').next().unwrap_or_default();
     !image.is_empty()

@@ -1,5 +1,4 @@
-//! `POST /images/load`: an archive, from the client's hand into a file without a name, from there into the
-//! runtime. Nothing of it stays if it is refused.
+//! `POST /images/load`: spools the uploaded archive to an unlinked file and imports it. A rejected archive leaves nothing behind.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -19,20 +18,21 @@ use super::{Api, familiar};
 use crate::api::error::Error;
 use crate::api::{rpc_error, types};
 
-/// The largest archive. Images of many GB are built, and a disk has an end.
+/// Maximum archive size: enough for images of many GB, but a bound on disk use.
 const MAX_BYTES: u64 = 32 << 30;
 
-/// A client that sends nothing for so long has gone.
+/// An upload is aborted after this long without data.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(in crate::api) async fn load(State(api): Api, body: Body) -> Result<Response, Error> {
     let root = api.cluster.runtime().root;
     let folder = if root.is_empty() { std::env::temp_dir() } else { PathBuf::from(root) };
-    let file = unnamed(&folder, api.cluster.random())
-        .map_err(|error| Error::internal(format!("make a file for the archive in {}: {error}", folder.display())))?;
+    let file = unnamed(&folder, api.cluster.random()).map_err(|error| {
+        Error::internal(format!("failed to create a file for the archive in {}: {error}", folder.display()))
+    })?;
     let mut file = tokio::fs::File::from_std(file);
     receive(body, &mut file).await?;
-    // It has no name; this one leads to it as long as it is open.
+    // The file is unlinked, but /proc gives access while it is open.
     let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
     let loaded = api.runtime().load(&path).await;
     let names = loaded.map_err(|error| renamed(rpc_error(&error), &path))?;
@@ -44,7 +44,7 @@ pub(in crate::api) async fn load(State(api): Api, body: Body) -> Result<Response
     Ok(([(header::CONTENT_TYPE, "application/json")], lines).into_response())
 }
 
-/// A line of a long answer.
+/// Encodes one line of a progress stream.
 pub(super) fn line(progress: &types::Progress) -> String {
     let mut text = serde_json::to_string(progress).unwrap_or_default();
     text.push_str("\r\n");
@@ -64,11 +64,11 @@ async fn receive(body: Body, file: &mut tokio::fs::File) -> Result<(), Error> {
     loop {
         let chunk = match tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await {
             Err(_) => {
-                let message = format!("nothing of the archive came for {IDLE_TIMEOUT:?}");
+                let message = format!("archive upload timed out: no data for {IDLE_TIMEOUT:?}");
                 return Err(Error::Refused { status: StatusCode::REQUEST_TIMEOUT, message });
             }
             Ok(None) => break,
-            Ok(Some(chunk)) => chunk.map_err(|error| Error::bad(format!("read the archive: {error}")))?,
+            Ok(Some(chunk)) => chunk.map_err(|error| Error::bad(format!("failed to read the archive: {error}")))?,
         };
         bytes += chunk.len() as u64;
         if bytes > MAX_BYTES {
@@ -82,10 +82,10 @@ async fn receive(body: Body, file: &mut tokio::fs::File) -> Result<(), Error> {
 }
 
 fn write_error(error: &io::Error) -> Error {
-    Error::internal(format!("keep the archive on this node: {error}"))
+    Error::internal(format!("failed to store the archive on this node: {error}"))
 }
 
-/// The same error, of the archive: its file is nobody's to look for.
+/// Replaces the /proc path in an error, since it means nothing to the user.
 fn renamed(error: Error, path: &Path) -> Error {
     match error {
         Error::Refused { status, message } => {

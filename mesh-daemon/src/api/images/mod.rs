@@ -1,7 +1,6 @@
-//! Images of this node: list, inspect, load, pull, tag, remove. What is kept, and how, is the runtime's.
+//! `/images`: list, inspect, load, pull, tag and remove. Storage is up to the runtime.
 //!
-//! Names go in and out as Docker writes them, `web:1`; the runtime has them whole,
-//! `docker.io/library/web:1`.
+//! The API uses familiar references (`web:1`); the runtime uses fully qualified ones (`docker.io/library/web:1`).
 
 mod load;
 mod pull;
@@ -26,21 +25,21 @@ pub(super) use pull::{credentials, pull, registry_auth};
 
 type Api = State<Arc<Shared>>;
 
-/// What Docker leaves out of a name.
+/// Prefixes that familiar references omit.
 const HUB: &str = "docker.io/";
 const LIBRARY: &str = "docker.io/library/";
 
-/// A name as people write it.
+/// Shortens a fully qualified reference to its familiar form.
 pub(super) fn familiar(whole: &str) -> String {
     whole.strip_prefix(LIBRARY).or_else(|| whole.strip_prefix(HUB)).unwrap_or(whole).to_owned()
 }
 
-/// A name as the runtime has it; None if it is none.
+/// Returns the fully qualified reference, or None if `name` is invalid.
 fn normalize(name: &str) -> Option<String> {
     name.parse::<Reference>().ok().map(|reference| reference.whole())
 }
 
-/// Names with digests: what a registry may be asked for again.
+/// The image's `RepoDigests`, by which it can be pulled again.
 fn digests(image: &ImageSummary) -> Vec<String> {
     let digest = image.index.as_ref().unwrap_or(&image.manifest);
     let repository = |name: &String| {
@@ -73,7 +72,7 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<typ
     Ok(Json(all))
 }
 
-/// All of them, with how many containers are made of each, and how many bytes they are together.
+/// All images with their container counts, and their total size in bytes.
 pub(super) async fn used(api: &Shared) -> Result<(Vec<types::ImageSummary>, u64), Error> {
     let images = api.runtime().images().await.map_err(|error| rpc_error(&error))?;
     let containers = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
@@ -87,7 +86,7 @@ pub(super) async fn used(api: &Shared) -> Result<(Vec<types::ImageSummary>, u64)
     Ok((images.iter().map(used).collect(), parts.values().map(|(bytes, _)| bytes).sum()))
 }
 
-/// The parts of all images, each once: its bytes, and how many images have it.
+/// The size and reference count of each distinct blob and layer.
 fn parts(all: &[ImageSummary]) -> BTreeMap<&Digest, (u64, usize)> {
     let mut parts = BTreeMap::new();
     for (part, bytes) in all.iter().flat_map(|image| &image.parts) {
@@ -96,7 +95,7 @@ fn parts(all: &[ImageSummary]) -> BTreeMap<&Digest, (u64, usize)> {
     parts
 }
 
-/// The bytes of an image that others have too.
+/// Bytes that the image shares with other images.
 fn shared(image: &ImageSummary, parts: &BTreeMap<&Digest, (u64, usize)>) -> u64 {
     let have = |part: &Digest| parts.get(part).is_some_and(|(_, images)| *images > 1);
     image.parts.iter().filter(|(part, _)| have(part)).map(|(_, bytes)| bytes).sum()
@@ -110,14 +109,14 @@ fn summary(image: &ImageSummary) -> types::ImageSummary {
         repo_digests: digests(image),
         created: created.map_or(0, Timestamp::as_second),
         size: image.bytes(),
-        // Not counted, in Docker's words.
+        // Docker's value for "not calculated".
         shared_size: -1,
         containers: -1,
         ..types::ImageSummary::default()
     }
 }
 
-/// The image that a name, an id or the beginning of an id means.
+/// Finds an image by name, id or id prefix.
 async fn find(api: &Shared, name: &str) -> Result<ImageSummary, Error> {
     let images = api.runtime().images().await.map_err(|error| rpc_error(&error))?;
     let whole = normalize(name);
@@ -139,7 +138,7 @@ async fn find(api: &Shared, name: &str) -> Result<ImageSummary, Error> {
     }
 }
 
-/// A name of an image that is here, as the runtime knows it: the one that is asked for, unless that is an id.
+/// Returns a reference under which the runtime knows a local image: `name` itself, unless it is an id.
 pub(super) async fn known(api: &Shared, name: &str) -> Result<String, Error> {
     let image = find(api, name).await?;
     let is_name = normalize(name).is_some_and(|whole| image.names.contains(&whole));
@@ -161,7 +160,7 @@ pub(super) async fn inspect(State(api): Api, Path(rest): Path<String>) -> Result
         repo_tags: tags(&image),
         repo_digests: digests(&image),
         created: image.created.clone().unwrap_or_default(),
-        // The runtime keeps the variant for this machine only.
+        // The runtime stores only this host's platform.
         architecture: super::system::go_arch().to_owned(),
         os: "linux".to_owned(),
         size: image.bytes(),
@@ -198,14 +197,13 @@ pub(super) async fn remove(
     Ok(Json(done))
 }
 
-/// Removes images that no container is made of, if all are meant (`-a`): each has a name here, so that the others
-/// are none.
+/// With `-a`, removes the images that no container uses. Without it removes nothing, because the store has no dangling images.
 pub(super) async fn prune(State(api): Api, params: Params) -> Result<Json<Value>, Error> {
     let all = params.filters(&["dangling"])?.truth("dangling")? == Some(false);
     let (before, mut removed) = (used(&api).await?, Vec::new());
     for image in before.0.iter().filter(|image| all && image.containers == 0) {
         for name in &image.repo_tags {
-            // One that was taken into use meanwhile stays.
+            // Skip an image that has come into use in the meantime.
             if let Some(whole) = normalize(name)
                 && api.runtime().remove_image(&whole).await.is_ok()
             {
@@ -217,7 +215,7 @@ pub(super) async fn prune(State(api): Api, params: Params) -> Result<Json<Value>
     Ok(Json(json!({"ImagesDeleted": removed, "SpaceReclaimed": freed})))
 }
 
-/// `POST /images/NAME/ACT`.
+/// `POST /images/NAME/ACTION`.
 pub(super) async fn post_action(
     State(api): Api,
     Path(rest): Path<String>,
@@ -225,12 +223,14 @@ pub(super) async fn post_action(
 ) -> Result<StatusCode, Error> {
     match rest.rsplit_once('/') {
         Some((name, "tag")) => tag(&api, name, &params).await,
-        Some((_, "push")) => Err(super::containers::unsupported("push images: push them from where they are made")),
+        Some((_, "push")) => {
+            Err(super::containers::unsupported("push images: push them from the host that builds them"))
+        }
         _ => Err(Error::NoPage),
     }
 }
 
-/// Gives an image one more name. What had the name before loses it.
+/// Tags an image. An existing tag moves to it.
 async fn tag(api: &Shared, name: &str, params: &Params) -> Result<StatusCode, Error> {
     let repository = params.get("repo").unwrap_or_default();
     let wanted = match params.get("tag").filter(|tag| !tag.is_empty()) {

@@ -1,5 +1,4 @@
-//! `POST /images/create`: an image from its registry. The answer tells what happens while it does; once
-//! it has begun, a failure is its last line.
+//! `POST /images/create`: pulls an image. The response is a progress stream; once it has started, an error is its last line.
 
 use std::sync::Arc;
 
@@ -19,7 +18,7 @@ use crate::runtime::images::Credentials;
 
 pub(in crate::api) async fn pull(State(api): Api, params: Params, headers: HeaderMap) -> Result<Response, Error> {
     let Some(from) = params.get("fromImage") else {
-        return Err(Error::bad("images are made elsewhere: fromImage must name one of a registry"));
+        return Err(Error::bad("importing images is not supported: fromImage must name an image in a registry"));
     };
     let name = match params.get("tag") {
         None => from.to_owned(),
@@ -58,16 +57,16 @@ async fn fetch(api: Arc<Shared>, whole: String, who: Credentials) -> String {
     }
 }
 
-/// Who the client is before the registry.
+/// The client's registry credentials.
 pub(in crate::api) fn credentials(headers: &HeaderMap) -> Result<Credentials, Error> {
     let Some(json) = registry_auth(headers)? else { return Ok(Credentials::Anonymous) };
     Credentials::of_docker(&json).map_err(|error| Error::bad(error.to_string()))
 }
 
-/// What a client says of itself to a registry, without its base64; None if it says nothing.
+/// The base64-decoded `X-Registry-Auth` header, if present.
 pub(in crate::api) fn registry_auth(headers: &HeaderMap) -> Result<Option<Vec<u8>>, Error> {
     let Some(auth) = headers.get("x-registry-auth").filter(|auth| !auth.is_empty()) else { return Ok(None) };
-    let wrong = || Error::bad("X-Registry-Auth is not base64 of JSON");
+    let wrong = || Error::bad("X-Registry-Auth is not base64-encoded JSON");
     types::base64::decode(auth.to_str().map_err(|_| wrong())?).ok_or_else(wrong).map(Some)
 }
 

@@ -1,4 +1,4 @@
-//! Who nodes fetch a service's image as: given with a request, kept with the spec, never shown.
+//! Registry credentials of a service: sent with a request, stored with the spec, and never returned.
 
 use axum::http::HeaderMap;
 
@@ -9,20 +9,20 @@ use crate::model::payload::Payload;
 use crate::model::service::Service;
 use crate::runtime::images::Credentials;
 
-/// What a request says; None if it says nothing.
+/// The credentials in a request; None if they are missing or anonymous.
 pub(super) fn from_headers(headers: &HeaderMap) -> Result<Option<Payload>, Error> {
     let Some(json) = registry_auth(headers)? else { return Ok(None) };
     let who = Credentials::of_docker(&json).map_err(|error| Error::bad(error.to_string()))?;
     Ok((who != Credentials::Anonymous).then_some(Payload(json)))
 }
 
-/// What becomes of it when a service changes.
+/// How a service update affects the stored credentials.
 pub(super) enum AuthChange {
-    /// It is given anew.
+    /// Replace them.
     New(Payload),
-    /// It stays.
+    /// Keep those of the current spec.
     Keep,
-    /// It is that of the spec before.
+    /// Use those of the previous spec.
     Previous,
 }
 
@@ -38,7 +38,7 @@ impl AuthChange {
         }
     }
 
-    /// Of this service.
+    /// The credentials of `service` after the update.
     pub(super) fn of(&self, service: &Service) -> Option<Payload> {
         match self {
             Self::New(new) => Some(new.clone()),

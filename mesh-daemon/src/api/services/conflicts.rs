@@ -1,4 +1,4 @@
-//! What a service must not share with another, what there must be room for, and what it names must be there.
+//! Validates a service against the store: port conflicts, size limits, and references to secrets and configs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,11 +12,11 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{MAX_BYTES, Tables};
 
-/// All services together publish at most so many ports. A node has 131,072 places for pairs of a port and an address
-/// at which it answers, and takes in no change at all beyond that: so four addresses have room.
+/// Maximum number of published ports in the cluster. A node's map holds 131,072 (address, port) pairs, and beyond that the
+/// node applies no change at all. This limit leaves room for four addresses.
 const MAX_PORTS: usize = 20_480;
 
-/// What a service has at most, written as JSON: what managers add later must fit into a transaction too.
+/// Maximum JSON size of a service. It leaves room in a transaction for the fields that managers add later.
 const MAX_SERVICE_BYTES: usize = MAX_BYTES - 64 * 1024;
 
 /// Checks a spec against the other objects; `id` is the service it is for, if that exists already.
@@ -26,12 +26,12 @@ pub(super) fn check(tables: &Tables, id: Option<ServiceId>, spec: &ServiceSpec) 
     let given: usize = others().map(|service| service.spec.endpoint.ports.len()).sum();
     if given + wanted > MAX_PORTS && has.is_none_or(|has| has.spec.endpoint.ports.len() < wanted) {
         return Err(Error::invalid(format!(
-            "EndpointSpec: all services together publish at most {MAX_PORTS} ports: this one wants {wanted}, and others have {given}"
+            "EndpointSpec: all services together can publish at most {MAX_PORTS} ports: this one requests {wanted}, and others have {given}"
         )));
     }
     if let Some(cluster) = tables.cluster().filter(|_| are_many(&spec.endpoint.ports)) {
         let written = cluster.may_write(ports::RANGES, tables.nodes().iter().map(AsRef::as_ref));
-        written.map_err(|why| Error::invalid(format!("EndpointSpec: so many ports cannot be written yet: {why}")))?;
+        written.map_err(|why| Error::invalid(format!("EndpointSpec: this many ports cannot be stored yet: {why}")))?;
     }
     let published = spec.endpoint.ports.iter().filter(|port| port.published_port != 0);
     let published: BTreeMap<_, _> = published.map(|port| ((port.protocol, port.published_port), port)).collect();
@@ -46,7 +46,7 @@ pub(super) fn check(tables: &Tables, id: Option<ServiceId>, spec: &ServiceSpec) 
     files_exist(tables, spec)
 }
 
-/// Two services publish one port only if both do so on single nodes: then the scheduler keeps them apart.
+/// Two services may publish the same port only in host mode, where the scheduler keeps their tasks apart.
 fn ports_are_free(published: &BTreeMap<(Protocol, u16), &Port>, service: &Service) -> Result<(), Error> {
     let given = service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     for other in service.spec.endpoint.ports.iter().chain(given) {
@@ -64,7 +64,7 @@ fn ports_are_free(published: &BTreeMap<(Protocol, u16), &Port>, service: &Servic
     Ok(())
 }
 
-/// Nodes would no longer hear each other, nor that the service is gone.
+/// Rejects the swarm's own ports. Publishing one would partition the nodes, so that even the service's removal would not reach them.
 fn check_reserved_ports(published: &BTreeMap<(Protocol, u16), &Port>, tables: &Tables) -> Result<(), Error> {
     let managers = tables.nodes().iter().filter_map(|node| Some(node.manager.as_ref()?.addr.port()));
     let members = tables.nodes().iter().filter_map(|node| Some(node.gossip_addr?.port()));
@@ -76,14 +76,14 @@ fn check_reserved_ports(published: &BTreeMap<(Protocol, u16), &Port>, tables: &T
     match published.keys().find(|port| own.contains(port)) {
         None => Ok(()),
         Some((protocol, port)) => Err(Error::invalid(format!(
-            "port '{port}/{}' is already in use by the swarm itself: its nodes speak to each other by it",
+            "port '{port}/{}' is already in use by the swarm itself: it is reserved for traffic between nodes",
             protocol.as_str()
         ))),
     }
 }
 
-/// A container that a user runs by hand keeps its ports, and a task those that its node has chosen: a service that is
-/// published on all nodes would take them. `id` is that service.
+/// Rejects ingress ports that would shadow the host ports of a standalone container, or those that a node has allocated to a
+/// task. `id` is the service being updated.
 fn check_container_ports(
     published: BTreeMap<(Protocol, u16), &Port>,
     id: Option<ServiceId>,
@@ -112,20 +112,20 @@ fn check_container_ports(
     Ok(())
 }
 
-/// Whether a service can be stored with what the allocator will give it: its ports once more.
+/// Checks that the service still fits after the allocator has copied its ports into the endpoint.
 pub(super) fn check_size(service: &Service) -> Result<(), Error> {
     let (spec, ports) = (service.spec.endpoint.clone(), service.spec.endpoint.ports.clone());
     let endpoint = Endpoint { spec, ports, ..service.endpoint.clone().unwrap_or_default() };
     let complete = Service { endpoint: Some(endpoint), ..service.clone() };
-    let written =
-        serde_json::to_vec(&complete).map_err(|error| Error::internal(format!("write a service: {error}")))?;
+    let written = serde_json::to_vec(&complete)
+        .map_err(|error| Error::internal(format!("failed to encode the service: {error}")))?;
     if written.len() <= MAX_SERVICE_BYTES {
         return Ok(());
     }
     Err(Error::Rpc {
         code: Code::ResourceExhausted,
         desc: format!(
-            "a service has at most {MAX_SERVICE_BYTES} bytes with its {} published ports and its previous spec, not {}: ports in a row take the least",
+            "a service can have at most {MAX_SERVICE_BYTES} bytes with its {} published ports and its previous spec, not {}: consecutive ports take the least space",
             service.spec.endpoint.ports.len(),
             written.len()
         ),
@@ -171,7 +171,7 @@ mod tests {
         let view = store.view();
         for (ports, refused) in [
             (30_000..=40_000, None),
-            (30_000..=40_479, Some("at most 20480 ports: this one wants 10480, and others have 10001")),
+            (30_000..=40_479, Some("at most 20480 ports: this one requests 10480, and others have 10001")),
             (20_000..=20_001, Some("port '20000' is already in use by service '1'")),
         ] {
             let checked = check(&view, None, &service(2, ports.clone(), "").spec).map_err(|error| error.to_string());
@@ -180,7 +180,7 @@ mod tests {
                 Some(text) => assert!(checked.clone().unwrap_err().contains(text), "{ports:?}: {checked:?}"),
             }
         }
-        // Its own ports are no others'.
+        // A service does not conflict with itself.
         assert_eq!(check(&view, Some(ServiceId::from_u128(1)), &service(1, 10_000..=20_000, "").spec), Ok(()));
     }
 
@@ -196,13 +196,13 @@ mod tests {
         assert_eq!(checked(8081), Ok(()));
         let refused = checked(8080).unwrap_err().to_string();
         assert!(refused.contains("port '8080' is already in use by container 'box'"), "{refused}");
-        // So has a task whose node has chosen it.
+        // A port that a node has allocated to a task conflicts too.
         let mut chosen = Task::new(TaskId::from_u128(8), Some(ServiceId::from_u128(9)), TaskSpec::default());
         chosen.status.ports = vec![Port { published_port: 20_674, publish_mode: PublishMode::Host, ..Port::default() }];
         store.update(|tx| tx.create(chosen.clone())).await.unwrap();
         let refused = checked(20_674).unwrap_err().to_string();
         assert!(refused.contains("port '20674' is already in use by container"), "{refused}");
-        // One that has it already can be changed.
+        // A service that already publishes the port can be updated.
         let service = service(1, std::iter::once(8080), "");
         store.update(|tx| tx.create(service.clone())).await.unwrap();
         assert_eq!(check(&store.view(), Some(service.id), &service.spec), Ok(()));
@@ -232,7 +232,7 @@ mod tests {
         assert_eq!(check_size(&service(1, 10_000..=20_000, "rtp")), Ok(()));
         let scattered = check_size(&service(1, (10_000..30_000).step_by(2), "rtp")).unwrap_err().to_string();
         assert!(
-            scattered.contains("a service has at most 1507328 bytes with its 10000 published ports"),
+            scattered.contains("a service can have at most 1507328 bytes with its 10000 published ports"),
             "{scattered}"
         );
     }

@@ -1,4 +1,4 @@
-//! What a service does where its spec says nothing: `docker service inspect --pretty` asks for it.
+//! Fills in the defaults of a service spec (`insertDefaults`), for `docker service inspect --pretty`.
 
 use crate::api::types::{DnsConfig, EndpointSpec, Ratio, RestartPolicy, ServiceSpec, UpdateConfig};
 

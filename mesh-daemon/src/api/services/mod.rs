@@ -1,4 +1,4 @@
-//! `/services`: what users want to run.
+//! `/services`: list, inspect, create, update, roll back and remove.
 
 mod auth;
 mod conflicts;
@@ -68,7 +68,7 @@ pub(super) async fn create(
 ) -> Result<(StatusCode, Json<types::Created>), Error> {
     let auth = auth::from_headers(&headers)?;
     let spec: types::ServiceSpec = body::parse(&body::read(body).await?)?;
-    // Why the node cannot be asked comes before what is wrong with the question.
+    // "Not a manager" takes precedence over validation errors.
     api.store()?;
     let mut spec = spec.with_defaults();
     let is_named = !spec.name.is_empty();
@@ -95,20 +95,20 @@ pub(super) async fn create(
     Ok((StatusCode::CREATED, Json(created)))
 }
 
-/// Of a service that was just written.
+/// Warnings about a service that was just created or updated.
 fn warnings(api: &Shared, name: &str) -> Vec<String> {
     let Ok(view) = api.store().map(|store| store.view()) else { return Vec::new() };
     let Ok(service) = find_object::find::<Service>(&view, name) else { return Vec::new() };
     let (ports, labels) = (&service.spec.endpoint.ports, service.spec.annotations.labels.keys());
     let number = |label: &str| label.strip_prefix(PORT_LABEL)?.split('.').next()?.parse::<u16>().ok();
-    // A port without a number is given one later.
+    // Port 0 is allocated later, and may then match the label.
     let is_idle = |number| ports.iter().all(|port| ![0, number].contains(&port.published_port));
     let idle = labels.filter(|label| number(label).is_some_and(is_idle));
     let idle = idle.map(|label| format!("WARNING: label {label} has no effect: it must name a published port"));
     idle.chain(problems::shadowed([&service].into_iter(), &view)).collect()
 }
 
-/// Reads a spec; its networks are named by id from then on.
+/// Resolves network names to ids and converts the spec.
 fn resolve(tx: &mut Tx, spec: &types::ServiceSpec) -> Result<ServiceSpec, Error> {
     let mut spec = spec.clone();
     let count = spec.task_template.networks.len().max(spec.networks.len());
@@ -136,14 +136,14 @@ fn resolve(tx: &mut Tx, spec: &types::ServiceSpec) -> Result<ServiceSpec, Error>
     convert::service_spec(&spec)
 }
 
-/// Tasks in the network `host` have the interfaces of their node and no other.
+/// Tasks in the `host` network have only the node's interfaces.
 fn check_host(networks: usize, publishes: bool) -> Result<(), Error> {
     if networks > 1 {
-        return Err(Error::invalid("a service in the network host can be in no other"));
+        return Err(Error::invalid("a service in the host network cannot join other networks"));
     }
     if publishes {
         return Err(Error::invalid(
-            "a service in the network host publishes no ports: its tasks listen at their nodes' own addresses",
+            "a service in the host network cannot publish ports: its tasks listen directly on their nodes' addresses",
         ));
     }
     Ok(())
@@ -174,9 +174,9 @@ pub(super) async fn update(
     Ok(Json(types::Updated { warnings, ..types::Updated::default() }))
 }
 
-/// The service, if nobody has changed its spec since its user read `version` of it.
+/// Returns the service for modification, unless its spec has changed since `version`.
 ///
-/// How its update goes on is written into it too, and is no reason to refuse what its user says.
+/// Progress of a rolling update also raises the version, but is no reason to reject the request.
 fn to_change(tx: &Tx, name: &str, version: Version) -> Result<Service, Error> {
     let service = find_object::find::<Service>(tx, name)?;
     if version < service.spec_version || version > service.meta.version {

@@ -1,4 +1,4 @@
-//! Names for services and containers that their users left without one.
+//! Generates default names for services and containers.
 
 const QUALITIES: [&str; 16] = [
     "agile", "bold", "brave", "bright", "calm", "clever", "eager", "gentle", "keen", "lively", "patient", "quick",
@@ -24,8 +24,7 @@ const BIRDS: [&str; 16] = [
     "wren",
 ];
 
-/// Two words and four digits: `quiet_heron4711`. Two services have one name about never; if so, the second
-/// is refused by name, as any.
+/// Two words and four digits: `quiet_heron4711`. A collision is rare, and fails like any other name conflict.
 pub(in crate::api) fn from(chance: u128) -> String {
     let pick = |words: &[&'static str; 16], shift: u32| words[(chance >> shift) as usize % 16];
     format!("{}_{}{:04}", pick(&QUALITIES, 0), pick(&BIRDS, 4), (chance >> 8) % 10_000)

@@ -1,4 +1,4 @@
-//! How many tasks a service has, and should have: `2/2` in `docker service ls`.
+//! Running and desired task counts of a service: `2/2` in `docker service ls`.
 
 use crate::api::types::ServiceStatus;
 use crate::model::node::NodeState;
@@ -13,13 +13,13 @@ pub(in crate::api) fn tasks(tables: &Tables, service: &Service) -> ServiceStatus
         let is_down = |id| tables.nodes().get(id).is_some_and(|node| node.status.state == NodeState::Down);
         let of_now = iteration.is_none() || task.job_iteration == iteration;
         match task.status.state {
-            // What a node that is down last said of its tasks is not true any more.
+            // The last status from a node that is down is stale.
             TaskState::Running if !task.node_id.is_some_and(is_down) => status.running_tasks += 1,
             TaskState::Complete if of_now => status.completed_tasks += 1,
             _ => {}
         }
         let wanted = match service.spec.mode {
-            // Also where its task fails again and again, and the next one waits.
+            // A node also counts while its task is in a crash loop and the replacement waits.
             ServiceMode::Global => task.desired_state <= TaskState::Running && nodes.insert(task.node_id),
             ServiceMode::GlobalJob | ServiceMode::ReplicatedJob { .. } => {
                 of_now && task.desired_state == TaskState::Complete && !task.status.state.is_terminal()

@@ -1,5 +1,4 @@
-//! What is refused before a service is written: the checks of Swarm's managers, in their order and
-//! words. Pure; what needs the other objects is in [`super::conflicts`].
+//! Validates service specs, with SwarmKit's checks, order and messages. Pure; checks against the store are in [`super::conflicts`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,25 +15,25 @@ use crate::model::service::{
     self, AFFINITY_LABEL, BALANCING_LABEL, BALANCINGS, PORT_LABEL, REBALANCE_LABEL, RETURN_LABEL, RETURN_PATHS,
 };
 
-/// The longest name of a service.
+/// Maximum length of a service name.
 const MAX_NAME: usize = 63;
 
-/// The most tasks of one service: as many as the packet path of a node has places for.
+/// Maximum number of tasks per service: the capacity of a node's data path.
 const MAX_TASKS: u64 = 131_072;
 
-/// The longest time between two moves of a service's tasks, in seconds: a day.
+/// Maximum rebalance interval in seconds: a day.
 const MAX_REBALANCE: u32 = 86_400;
 
-/// The longest time for which a silent client keeps its task, in seconds: a week.
+/// Maximum idle timeout of session affinity in seconds: a week.
 const MAX_AFFINITY: u32 = 604_800;
 
-/// Labels whose value is a word; docs/reference/labels.md says what each does.
+/// Labels with a fixed set of values; see docs/reference/labels.md.
 const ENUM_LABELS: [(&str, &[&str]); 2] = [(BALANCING_LABEL, BALANCINGS), (RETURN_LABEL, RETURN_PATHS)];
 
-/// The least memory that can be reserved or allowed.
+/// Minimum memory reservation or limit.
 const MIN_MEMORY: i64 = 4 << 20;
 
-/// The least share of a processor: a thousandth.
+/// Minimum CPU reservation or limit: 0.001 CPUs.
 const MIN_NANO_CPUS: i64 = 1_000_000;
 
 pub(super) fn spec(spec: &ServiceSpec) -> Result<(), Error> {
@@ -48,18 +47,18 @@ pub(super) fn spec(spec: &ServiceSpec) -> Result<(), Error> {
     Ok(())
 }
 
-/// A typing error must not have a manager make tasks until its memory is full.
+/// Limits the task count, so that a typo cannot exhaust a manager's memory.
 fn count(mode: &ServiceMode) -> Result<(), Error> {
     let replicas = mode.replicated.as_ref().and_then(|replicated| replicated.replicas);
     let job = mode.replicated_job.as_ref();
     let counts = [replicas, job.and_then(|job| job.max_concurrent), job.and_then(|job| job.total_completions)];
     match counts.into_iter().flatten().find(|count| *count > MAX_TASKS) {
-        Some(count) => Err(Error::invalid(format!("a service has at most {MAX_TASKS} tasks, not {count}"))),
+        Some(count) => Err(Error::invalid(format!("a service can have at most {MAX_TASKS} tasks, not {count}"))),
         None => Ok(()),
     }
 }
 
-/// What labels ask for is understood, or it is an error: nobody would miss a task that does not move.
+/// Rejects invalid values of `mesh.*` labels, because an ignored label would go unnoticed.
 fn labels(labels: &Labels) -> Result<(), Error> {
     for (label, words) in ENUM_LABELS {
         if let Some(word) = labels.get(label).filter(|word| !words.contains(&word.as_str())) {
@@ -79,15 +78,15 @@ fn labels(labels: &Labels) -> Result<(), Error> {
     Ok(())
 }
 
-/// A label about one published port.
+/// Validates a `mesh.port.*` label.
 fn port_label(labels: &Labels, label: &str, value: &str) -> Result<(), String> {
     let about = label.trim_start_matches(PORT_LABEL).split_once('.');
     let (port, what) = about.and_then(|(port, what)| Some((port.parse::<u16>().ok()?, what))).unwrap_or_default();
     if port == 0 || !["allow", "deny", "bind"].contains(&what) {
-        return Err("is none: those of a port are like mesh.port.8080.allow, .deny and .bind".to_owned());
+        return Err("is invalid: port labels look like mesh.port.8080.allow, .deny and .bind".to_owned());
     }
     if value.split(',').any(|part| part.trim().is_empty()) {
-        return Err("must be a list with commas, and nothing in it empty".to_owned());
+        return Err("must be a comma-separated list without empty items".to_owned());
     }
     if what == "bind" {
         let is_name =
@@ -104,12 +103,12 @@ fn port_label(labels: &Labels, label: &str, value: &str) -> Result<(), String> {
     }
     let denied = labels.get(&service::port_label(port, "deny")).map(|text| networks(text)).unwrap_or_default();
     match named.iter().flatten().find(|network| what == "allow" && denied.contains(&Some(**network))) {
-        Some(network) => Err(format!("has {network}, which is denied too")),
+        Some(network) => Err(format!("allows {network}, which is also denied")),
         None => Ok(()),
     }
 }
 
-/// Names of services are names in DNS.
+/// A service name must be a valid DNS label.
 fn name(name: &str) -> Result<(), Error> {
     if name.is_empty() {
         return Err(Error::invalid("meta: name must be provided"));
@@ -157,10 +156,10 @@ fn resources(requirements: &ResourceRequirements) -> Result<(), Error> {
     Ok(())
 }
 
-/// What constraints ask a node for; labels beside.
+/// Constraint keys other than labels.
 const KEYS: [&str; 6] = ["node.id", "node.hostname", "node.ip", "node.role", "node.platform.os", "node.platform.arch"];
 
-/// The syntax of constraints, and whether any node could ever fit; which does is the scheduler's question.
+/// Checks the syntax of constraints and that they can match at all. The scheduler evaluates them.
 fn constraints(placement: &Placement) -> Result<(), Error> {
     let wrong = |desc: String| Err(Error::Rpc { code: Code::Unknown, desc });
     for constraint in &placement.constraints {
@@ -183,8 +182,8 @@ fn constraints(placement: &Placement) -> Result<(), Error> {
         let is_label = ["node.labels.", "engine.labels."].iter().any(|labels| lower.starts_with(labels));
         if !is_label && !KEYS.contains(&lower.as_str()) {
             let known = KEYS.join(", ");
-            let known = format!("there are {known}, node.labels.NAME and engine.labels.NAME");
-            return Err(Error::invalid(format!("no node has '{key}': {known}")));
+            let known = format!("valid keys are {known}, node.labels.NAME and engine.labels.NAME");
+            return Err(Error::invalid(format!("unknown constraint key '{key}': {known}")));
         }
         if lower == "node.ip" && Cidr::or_host(value).is_none() {
             return Err(Error::invalid(format!("value '{value}' of node.ip is neither an address nor a subnet")));
@@ -219,10 +218,10 @@ fn mounts(mounts: &[Mount]) -> Result<(), Error> {
         if !seen.insert(Path::new(&mount.target)) {
             return Err(Error::invalid(format!("ContainerSpec: duplicate mount point: {}", mount.target)));
         }
-        // No node has them, so that no task of the service would ever run.
+        // No runtime supports these, so no task of the service would ever start.
         if matches!(mount.kind.as_str(), "npipe" | "cluster") {
             return Err(Error::invalid(format!(
-                "ContainerSpec: mounts of type {} are not carried: use volume, bind or tmpfs at {}",
+                "ContainerSpec: mounts of type {} are not supported: use volume, bind or tmpfs at {}",
                 mount.kind, mount.target
             )));
         }
@@ -256,9 +255,9 @@ fn endpoint(endpoint: &EndpointSpec) -> Result<(), Error> {
             return Err(Error::invalid("EndpointSpec: a port needs a target port"));
         }
         let protocol = if port.protocol.is_empty() { "tcp" } else { &port.protocol };
-        // Never a port that nothing answers at.
+        // The data path would never serve this port.
         if protocol == "sctp" {
-            return Err(Error::invalid("EndpointSpec: sctp ports are not carried by this version"));
+            return Err(Error::invalid("EndpointSpec: sctp ports are not supported by this version"));
         }
         if port.published_port != 0 && !seen.insert((port.published_port, protocol)) {
             return Err(Error::invalid("EndpointSpec: duplicate published ports provided"));
@@ -310,7 +309,7 @@ mod tests {
         let with =
             |mode: Value| json!({"Name": "web", "Mode": mode, "TaskTemplate": {"ContainerSpec": {"Image": "a"}}});
         check(&[("", with(json!({"Replicated": {"Replicas": 131_072}})))], Ok(()));
-        let error = "a service has at most 131072 tasks, not 70000000000";
+        let error = "a service can have at most 131072 tasks, not 70000000000";
         check(&[("", with(json!({"Replicated": {"Replicas": 70_000_000_000_u64}})))], Err(error));
         for count in ["MaxConcurrent", "TotalCompletions"] {
             check(&[("", with(json!({"ReplicatedJob": {count: 70_000_000_000_u64}})))], Err(error));
@@ -337,7 +336,7 @@ mod tests {
         check(&[(constraints, json!(["foo"]))], Err("Unknown: constraint expected one operator from ==, !="));
         check(&[(constraints, json!(["a b==c"]))], Err("Unknown: key 'a b' is invalid"));
         check(&[(constraints, json!(["node.role=="]))], Err("Unknown: value '' is invalid"));
-        let unknown = "no node has 'node.foo': there are node.id, node.hostname, node.ip, node.role, \
+        let unknown = "unknown constraint key 'node.foo': valid keys are node.id, node.hostname, node.ip, node.role, \
                        node.platform.os, node.platform.arch, node.labels.NAME and engine.labels.NAME";
         check(&[(constraints, json!(["node.foo==1"]))], Err(unknown));
         let address = "value '10.0.0.0/99' of node.ip is neither an address nor a subnet";
@@ -406,7 +405,7 @@ mod tests {
             (
                 "mesh.port.http.allow",
                 "10.0.0.0/8",
-                "label mesh.port.http.allow is none: those of a port are like mesh.port.8080.allow, .deny and .bind",
+                "label mesh.port.http.allow is invalid: port labels look like mesh.port.8080.allow, .deny and .bind",
             ),
             (
                 "mesh.port.80.deny",
@@ -418,7 +417,7 @@ mod tests {
                 "eth*",
                 "label mesh.port.80.bind must name addresses, subnets and interfaces, not \"eth*\"",
             ),
-            ("mesh.port.80.bind", "", "label mesh.port.80.bind must be a list with commas, and nothing in it empty"),
+            ("mesh.port.80.bind", "", "label mesh.port.80.bind must be a comma-separated list without empty items"),
         ] {
             check(&[("", with(label, value))], Err(error));
         }
@@ -428,7 +427,8 @@ mod tests {
     fn what_no_node_carries_is_refused() {
         for kind in ["npipe", "cluster"] {
             let mounts = json!([{"Type": kind, "Source": "a", "Target": "/a"}]);
-            let said = format!("ContainerSpec: mounts of type {kind} are not carried: use volume, bind or tmpfs at /a");
+            let said =
+                format!("ContainerSpec: mounts of type {kind} are not supported: use volume, bind or tmpfs at /a");
             check(&[("/TaskTemplate/ContainerSpec/Mounts", mounts)], Err(&said));
         }
         let container = |servers| json!({"Image": "nginx", "DNSConfig": {"Nameservers": servers}});
@@ -451,7 +451,7 @@ mod tests {
         let sctp = json!({"TargetPort": 80, "Protocol": "sctp"});
         check(
             &[("/EndpointSpec/Ports", json!([sctp]))],
-            Err("EndpointSpec: sctp ports are not carried by this version"),
+            Err("EndpointSpec: sctp ports are not supported by this version"),
         );
     }
 }

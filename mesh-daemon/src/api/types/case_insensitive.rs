@@ -1,8 +1,7 @@
-//! Members spelled as we do: Go takes them whatever the case of their letters, and docker-py sends `replicated` for
-//! `Replicated`.
+//! Case-insensitive field names, as in Go's `encoding/json`: docker-py sends `replicated` for `Replicated`.
 //!
-//! Names are exchanged on their way into a type, one at a time; nothing is copied for it. A member that is there
-//! in two spellings is there twice, and refused.
+//! Each key is replaced by its canonical spelling during deserialisation, without copying. A field that appears in two
+//! spellings is rejected as a duplicate.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,11 +11,11 @@ use serde::de::value::StrDeserializer;
 use serde::de::{DeserializeSeed, Deserializer, IntoDeserializer as _, MapAccess, Visitor};
 use serde::forward_to_deserialize_any;
 
-/// An object whose members are spelled by whoever wrote it.
+/// A deserialiser adapter that canonicalises the keys of an object.
 pub(super) struct CaseInsensitive<D> {
-    /// The object.
+    /// The wrapped deserialiser.
     pub(super) from: D,
-    /// How we spell the members that we know.
+    /// Canonical names of the known fields.
     pub(super) members: &'static [&'static str],
 }
 
@@ -56,7 +55,7 @@ struct Members<A> {
 }
 
 impl<A> Members<A> {
-    /// Our spelling of a name.
+    /// The canonical spelling of a known field.
     fn canonical(&self, name: &str) -> Option<&'static str> {
         self.members.iter().find(|member| member.eq_ignore_ascii_case(name)).copied()
     }
@@ -85,7 +84,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Members<A> {
     }
 }
 
-/// A name of a member, borrowed where it can be.
+/// A field name, borrowed if possible.
 struct Name<'de>(Cow<'de, str>);
 
 impl<'de> serde::Deserialize<'de> for Name<'de> {
@@ -94,7 +93,7 @@ impl<'de> serde::Deserialize<'de> for Name<'de> {
         impl<'de> Visitor<'de> for Words {
             type Value = Name<'de>;
             fn expecting(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-                to.write_str("the name of a member")
+                to.write_str("a field name")
             }
             fn visit_borrowed_str<E>(self, name: &'de str) -> Result<Name<'de>, E> {
                 Ok(Name(Cow::Borrowed(name)))

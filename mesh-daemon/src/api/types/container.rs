@@ -1,4 +1,4 @@
-//! Containers of one node, as far as the swarm's commands read them.
+//! Container, exec and stats types, limited to the fields that swarm commands use.
 
 use super::{Healthcheck, Labels, Mount, Ulimit, wire};
 

@@ -1,4 +1,4 @@
-//! Events: what happened, as one line of JSON each.
+//! Event types. Each event is sent as one line of JSON.
 
 use super::{Labels, wire};
 

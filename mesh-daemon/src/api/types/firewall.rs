@@ -1,4 +1,4 @@
-//! Who is kept from all published ports: mesh's own, not Docker's.
+//! Firewall rules for all published ports. A mesh extension.
 
 use super::wire;
 

@@ -25,12 +25,12 @@ wire! {
         os "Os": String,
         size "Size": u64,
     }
-    /// One thing that a removal did.
+    /// One entry of the response to an image removal.
     ImageRemoved {
         untagged "Untagged"?: String,
         deleted "Deleted"?: String,
     }
-    /// A login at a registry.
+    /// Registry credentials.
     AuthConfig {
         username "username"?: String,
         password "password"?: String,
@@ -42,7 +42,7 @@ wire! {
         status "Status": String,
         identity_token "IdentityToken": String,
     }
-    /// A line of a long answer: what happens, or why it failed.
+    /// One line of a progress stream: a status or an error.
     Progress {
         stream "stream"?: String,
         status "status"?: String,
@@ -52,8 +52,7 @@ wire! {
     }
 }
 
-/// The host of a registry, and its port if it says one, from an address as people type it: `https://HOST/v1/` is `HOST`, and
-/// none is Docker Hub.
+/// Extracts `HOST[:PORT]` from a registry address such as `https://HOST/v1/`. An empty address means Docker Hub.
 #[must_use]
 pub fn registry_host(address: &str) -> String {
     let address = address.trim().to_ascii_lowercase();

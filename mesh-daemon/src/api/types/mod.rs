@@ -1,9 +1,8 @@
-//! Docker's JSON: what clients send and read, and the only place with Docker's spelling.
+//! The JSON types of the Docker Engine API (moby `api/types`). Docker's field names appear only here.
 //!
-//! Members are named as in the Engine API's reference, which describes them. Every type keeps the
-//! members it does not know in `rest`, so that what a client sends comes back whole. As in Go, `null`
-//! and a missing member are the type's zero, and the case of a member's letters does not matter; a member with
-//! `?` is left out when it is zero.
+//! The Engine API reference documents the fields. Every type keeps unknown fields in `rest`, so that they survive a round
+//! trip. As in Go, `null` and a missing field decode to the zero value, and names are case-insensitive. `?` marks
+//! `omitempty`.
 
 mod case_insensitive;
 mod container;
@@ -45,7 +44,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// Labels, options: Go writes maps sorted by key.
 pub type Labels = BTreeMap<String, String>;
 
-/// Members that a type has no field for.
+/// Unknown fields.
 pub type Rest = serde_json::Map<String, serde_json::Value>;
 
 /// Declares types of Docker's JSON: `field "Json": Type` is always written, `field "Json"?: Type` only
@@ -72,7 +71,7 @@ macro_rules! wire {
     };
     (@take [$($meta:tt)*] $name:ident [$($json:literal)*] [$($done:tt)*]) => {
         $($meta)*
-        // `remote` leaves both traits to the impls below: what is read is spelled our way first.
+        // `remote` leaves both traits to the impls below, which canonicalise field names first.
         #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
         #[serde(default, remote = "Self")]
         pub struct $name {
@@ -137,13 +136,13 @@ pub mod base64 {
         GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
     );
 
-    /// Text of bytes.
+    /// Encodes with the standard alphabet and padding.
     #[must_use]
     pub fn encode(bytes: &[u8]) -> String {
         ENGINE.encode(bytes)
     }
 
-    /// Bytes of text in the standard or the URL alphabet, with or without padding; None if it is neither.
+    /// Decodes the standard or the URL alphabet, with or without padding. Returns None for invalid input.
     #[must_use]
     pub fn decode(text: &str) -> Option<Vec<u8>> {
         ENGINE.decode(text.replace('-', "+").replace('_', "/")).ok()

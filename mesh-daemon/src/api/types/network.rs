@@ -1,4 +1,4 @@
-//! Networks, in the engine's shape.
+//! Network types, in dockerd's format.
 
 use super::{Labels, wire};
 

@@ -3,7 +3,7 @@
 use super::{Labels, Platform, Version, wire};
 
 wire! {
-    /// What has not left a node that is drained.
+    /// The tasks that remain on a node after a drain.
     Drained {
         left "Left": Vec<String>,
     }

@@ -1,4 +1,4 @@
-//! Secrets and configs: bytes with a name.
+//! Secret and config types.
 
 use super::{Driver, Labels, Version, wire};
 

@@ -1,9 +1,9 @@
-//! Services as they are: a spec, what became of it, and what updates it.
+//! Service types: endpoint, update status and job status.
 
 use super::{EndpointSpec, PortConfig, ServiceSpec, wire};
 
 wire! {
-    /// The version of an object: what an update must name.
+    /// The version of an object, which an update must pass for optimistic locking.
     Version {
         index "Index": u64,
     }
@@ -46,12 +46,12 @@ wire! {
     JobIteration {
         index "Index"?: u64,
     }
-    /// The answer to a creation.
+    /// The response to a create request.
     Created {
         id "ID": String,
         warnings "Warnings"?: Vec<String>,
     }
-    /// The answer to an update of a service.
+    /// The response to a service update.
     Updated {
         warnings "Warnings": Option<Vec<String>>,
     }

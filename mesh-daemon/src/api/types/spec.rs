@@ -1,4 +1,4 @@
-//! What a user asks of a service: `ServiceSpec` and all below it.
+//! `ServiceSpec` and its nested types.
 
 use super::{Labels, Ratio, wire};
 
@@ -214,7 +214,7 @@ wire! {
 }
 
 impl ServiceSpec {
-    /// As a manager keeps it: with what it fills in.
+    /// Fills in the defaults that a manager stores.
     pub fn with_defaults(mut self) -> Self {
         let default = |text: &mut String, word: &str| {
             if text.is_empty() {
@@ -233,7 +233,7 @@ impl ServiceSpec {
             let concurrent = *job.max_concurrent.get_or_insert(1);
             job.total_completions.get_or_insert(concurrent);
         }
-        // Traefik sees no network of a service whose mode is not said.
+        // Traefik ignores the networks of a service without an explicit endpoint mode.
         if let Some(endpoint) = &mut self.endpoint_spec {
             default(&mut endpoint.mode, "vip");
             for port in &mut endpoint.ports {
@@ -241,7 +241,7 @@ impl ServiceSpec {
                 default(&mut port.publish_mode, "ingress");
             }
         }
-        // The runtime is the task's in the model, and put back when a service is shown.
+        // The model stores the default runtime as empty; responses for a service restore it.
         if self.task_template.runtime == "container" {
             self.task_template.runtime.clear();
         }

@@ -1,4 +1,4 @@
-//! The swarm itself: how it is made, joined, left and set.
+//! Swarm types: the cluster object, its spec, and the init, join and unlock requests.
 
 use super::{Labels, TlsInfo, Version, wire};
 

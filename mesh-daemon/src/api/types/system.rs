@@ -1,4 +1,4 @@
-//! The daemon itself.
+//! System types: errors, version, info, disk usage, volumes and distribution.
 
 use std::collections::BTreeMap;
 

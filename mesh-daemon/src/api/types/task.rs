@@ -1,4 +1,4 @@
-//! Tasks: what a node runs for a service.
+//! Task types.
 
 use super::{JobIteration, Labels, Network, PortConfig, TaskSpec, Version, wire};
 
@@ -40,7 +40,7 @@ wire! {
         network "Network": AttachedNetwork,
         addresses "Addresses"?: Vec<String>,
     }
-    /// A network as the swarm stores it: another shape than [`Network`], the engine's.
+    /// A network in SwarmKit's format, which differs from dockerd's [`Network`].
     AttachedNetwork {
         id "ID": String,
         version "Version": Version,

@@ -1,4 +1,4 @@
-//! What the docker CLI sent and read goes through the types of this module and comes out the same.
+//! Round trips of recorded Docker requests and responses through the API types.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -15,7 +15,7 @@ fn recorded(kind: &str) -> Vec<(String, Value)> {
     named.map(|body| (body["from"].as_str().unwrap().to_owned(), body["body"].clone())).collect()
 }
 
-/// Through the type and back; the members that it did not know.
+/// Deserialises `body` as `T` and serialises it again.
 fn through<T: Serialize + DeserializeOwned>(body: &Value) -> Value {
     let value: T = serde_json::from_value(body.clone()).unwrap();
     serde_json::to_value(value).unwrap()
@@ -84,7 +84,7 @@ fn what_the_real_swarm_answers_is_read_and_written_whole() {
     check::<Event>("Event");
 }
 
-/// The same members in the same order, zeros included: what `docker service inspect` prints.
+/// The same fields in the same order, including zero values, because `docker service inspect` prints them.
 #[test]
 fn specs_are_written_as_docker_writes_them() {
     for (name, body) in recorded("Service") {
@@ -101,7 +101,7 @@ fn members_that_nobody_knows_come_back() {
     assert_eq!(through::<ServiceSpec>(&body)["TaskTemplate"]["ContainerSpec"], body["TaskTemplate"]["ContainerSpec"]);
 }
 
-/// As Go reads them; what is no member's name stays as it is, labels above all.
+/// As in Go. Unknown fields and map keys, such as labels, keep their case.
 #[test]
 fn the_case_of_a_members_letters_does_not_matter() {
     let spec: ServiceSpec = serde_json::from_value(json!({
@@ -114,7 +114,7 @@ fn the_case_of_a_members_letters_does_not_matter() {
     let container = spec.task_template.container_spec.as_ref().unwrap();
     assert!(container.image == "a" && container.healthcheck.is_some() && container.rest.is_empty());
     assert_eq!(spec.task_template.rest["other"], json!(1));
-    // What is there in two spellings is there twice.
+    // Two spellings of a field are a duplicate.
     let both = serde_json::from_value::<SecretSpec>(json!({"name": "a", "Name": "b"})).unwrap_err();
     assert_eq!(both.to_string(), "duplicate field `Name`");
 }

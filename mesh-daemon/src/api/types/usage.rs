@@ -1,14 +1,14 @@
-//! How much services are used at each node: mesh's own, not Docker's.
+//! Service traffic by node. A mesh extension.
 
 use super::wire;
 
 wire! {
-    /// What a node counted since its packet path began.
+    /// A node's counters since its data path was first loaded.
     NodeUsage {
         node_id "NodeID": String,
         services "Services": Vec<ServiceUsage>,
     }
-    /// Of one service.
+    /// The counters of one service.
     ServiceUsage {
         service_id "ServiceID": String,
         flows "Flows": u64,

@@ -1,4 +1,4 @@
-//! What an engine says, in our words.
+//! Converts Docker Engine responses to runtime types.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ fn time(text: Option<&str>) -> Timestamp {
     text.and_then(|text| text.parse().ok()).unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
-/// A container.
+/// Converts a container's inspect response.
 pub(super) fn status(id: ContainerId, seen: ContainerInspectResponse) -> Status {
     let config = seen.config.unwrap_or_default();
     let labels = config.labels.unwrap_or_default();
@@ -83,7 +83,7 @@ fn code(code: Option<i64>) -> i32 {
     code.and_then(|code| i32::try_from(code).ok()).unwrap_or(255)
 }
 
-/// A piece of an exec's output.
+/// Converts a chunk of exec output.
 pub(super) fn output(frame: LogOutput) -> Output {
     let (stream, bytes) = split(frame);
     Output { stream, bytes }
@@ -98,7 +98,7 @@ fn split(frame: LogOutput) -> (Stream, Bytes) {
     }
 }
 
-/// A line of a log: a time, a space, and what was written.
+/// Parses a log line: a timestamp, a space, and the text.
 pub(super) fn line(frame: LogOutput) -> Option<LogLine> {
     let (stream, bytes) = split(frame);
     let space = bytes.iter().position(|byte| *byte == b' ')?;
@@ -106,7 +106,7 @@ pub(super) fn line(frame: LogOutput) -> Option<LogLine> {
     Some(LogLine { at, stream, text: bytes.slice(space + 1..) })
 }
 
-/// What a container uses.
+/// Converts a stats response.
 pub(super) fn stats(seen: &ContainerStatsResponse) -> Stats {
     let memory = seen.memory_stats.clone().unwrap_or_default();
     let idle = |stats: &std::collections::HashMap<String, u64>| {
@@ -133,7 +133,7 @@ pub(super) fn stats(seen: &ContainerStatsResponse) -> Stats {
     }
 }
 
-/// What a registry said of a name.
+/// Converts a distribution response.
 pub(super) fn described(seen: DistributionInspect) -> Result<Described, RuntimeError> {
     let descriptor = seen.descriptor;
     let digest = descriptor.digest.unwrap_or_default().parse()?;
@@ -146,12 +146,12 @@ pub(super) fn described(seen: DistributionInspect) -> Result<Described, RuntimeE
     })
 }
 
-/// A name with its registry, as other runtimes have it.
+/// Fully qualifies a reference, as the other runtimes do.
 fn normalize(name: String) -> String {
     name.parse::<Reference>().map_or(name, |reference| reference.whole())
 }
 
-/// An image. The engine gives a digest of the manifest only for what came from a registry.
+/// Converts an image. The engine knows the manifest digest only for pulled images.
 pub(super) fn image(seen: EngineImage) -> Option<ImageSummary> {
     let id: Digest = seen.id.parse().ok()?;
     let from_registry = seen.repo_digests.iter().find_map(|name| name.split_once('@')?.1.parse::<Digest>().ok());

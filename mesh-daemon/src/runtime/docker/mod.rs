@@ -1,8 +1,7 @@
-//! A Docker Engine as runtime, over its own socket: containers that `docker ps` shows and `docker stop` stops.
+//! The runtime backed by a Docker Engine, whose own `docker ps` and `docker stop` work on the containers.
 //!
-//! Containers have the network `none`; the caller puts links into their namespace once they run. Of the
-//! engine's containers only those with our label are seen. Its images are its owner's: none is removed here
-//! unless asked for by name.
+//! Containers use the network `none`; the caller adds interfaces once they run. Only containers with mesh's label are
+//! listed. Images belong to the engine's operator and are never garbage-collected, only removed by name.
 
 mod from_engine;
 mod to_engine;
@@ -36,31 +35,31 @@ use super::{
 };
 use crate::model::id::TaskId;
 
-/// For an answer of the engine; what waits for a container asks again.
+/// Timeout of an engine request. A wait for a container is retried after it.
 const REQUEST_TIMEOUT_SECONDS: u64 = 120;
-/// From SIGKILL to the end.
+/// How long a container may take to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often an exec is looked at.
+/// Interval for polling the state of an exec or a container.
 const POLL_INTERVAL: Duration = Duration::from_millis(30);
-/// Health is looked at when the engine tells of it, and so often.
+/// Health is polled at this interval, and on each engine event.
 const HEALTH_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The runtime over an engine.
+/// The runtime backed by a Docker Engine.
 pub struct DockerRuntime {
     docker: Docker,
     version: String,
-    /// Secrets and configs of containers, in memory.
+    /// Parent directory of the tmpfs mounts for secrets and configs.
     files: PathBuf,
     tasks: Mutex<JoinSet<()>>,
 }
 
 impl DockerRuntime {
-    /// Speaks to the engine behind a socket. `root` is a directory for secrets and configs.
+    /// Connects to the engine at `socket`. `root` is a directory for secrets and configs.
     ///
     /// # Errors
-    /// Nobody answers there.
+    /// The engine is unreachable.
     pub async fn open(socket: &Path, root: &Path) -> Result<Self, RuntimeError> {
-        let failed = failed(format!("reach the engine at {}", socket.display()));
+        let failed = failed(format!("connect to the engine at {}", socket.display()));
         let path = socket.to_string_lossy();
         let docker =
             Docker::connect_with_unix(&path, REQUEST_TIMEOUT_SECONDS, bollard::API_DEFAULT_VERSION).map_err(&failed)?;
@@ -77,7 +76,7 @@ impl DockerRuntime {
         Ok(from_engine::status(id.clone(), self.inspect_raw(id).await?))
     }
 
-    /// Our containers, or that of a task.
+    /// Lists mesh's containers, optionally only that of one task.
     async fn find(&self, task: Option<&str>) -> Result<Vec<ContainerId>, RuntimeError> {
         let label = task.map_or_else(|| TASK.to_owned(), |task| format!("{TASK}={task}"));
         let filters = HashMap::from([("label".to_owned(), vec![label])]);
@@ -90,12 +89,12 @@ impl DockerRuntime {
         match self.docker.inspect_image(&by_digest(reference)).await {
             Ok(_) => Ok(()),
             Err(error) if is(&error, 404) => self.fetch(reference, credentials).await,
-            Err(error) => Err(failed(format!("look at image {reference}"))(error)),
+            Err(error) => Err(failed(format!("inspect image {reference}"))(error)),
         }
     }
 
     async fn fetch(&self, reference: &str, credentials: &Credentials) -> Result<(), RuntimeError> {
-        // Without a tag the engine fetches all of them.
+        // Without a tag the engine would pull all tags.
         let from = if reference.contains('@') || has_tag(reference) {
             by_digest(reference)
         } else {
@@ -119,7 +118,7 @@ impl DockerRuntime {
         if made.is_err()
             && let Err(error) = self.forget_files(&task)
         {
-            tracing::warn!(task, error = &error as &dyn std::error::Error, "secrets and configs stay in memory");
+            tracing::warn!(task, error = &error as &dyn std::error::Error, "failed to remove the secrets tmpfs");
         }
         made
     }
@@ -137,7 +136,7 @@ impl DockerRuntime {
         let options =
             CreateContainerOptions { name: Some(container.name.clone()), ..CreateContainerOptions::default() };
         let made = self.docker.create_container(Some(options), body).await;
-        Ok(ContainerId(made.map_err(failed(format!("make container {}", container.name)))?.id))
+        Ok(ContainerId(made.map_err(failed(format!("create container {}", container.name)))?.id))
     }
 
     fn forget_files(&self, task: &str) -> Result<(), RuntimeError> {
@@ -154,7 +153,7 @@ impl DockerRuntime {
     async fn run(&self, id: &ContainerId) -> Result<Started, RuntimeError> {
         let state = self.status(id).await?.state;
         if let State::Exited(_) = state {
-            return Err(RuntimeError::State { id: id.clone(), why: "has run already: a container runs once" });
+            return Err(RuntimeError::State { id: id.clone(), why: "has exited and cannot be restarted" });
         }
         if state == State::Created {
             let started = self.docker.start_container(&id.0, None::<StartContainerOptions>).await;
@@ -162,7 +161,7 @@ impl DockerRuntime {
         }
         let pid = match self.status(id).await?.state {
             State::Running { pid, .. } => pid,
-            // It was short.
+            // The container has already exited.
             State::Created | State::Exited(_) => 0,
         };
         Ok(Started { pid, netns: format!("/proc/{pid}/ns/net").into() })
@@ -175,7 +174,7 @@ impl DockerRuntime {
                 State::Created => return Err(RuntimeError::State { id: id.clone(), why: "was not started" }),
                 State::Running { .. } => {}
             }
-            // Whatever it answers, an end or that it took too long to come: we look again.
+            // Inspect again, whether the wait completed or timed out.
             let mut waiting = self.docker.wait_container(&id.0, None::<WaitContainerOptions>);
             if let Some(Err(error)) = waiting.next().await
                 && is(&error, 404)
@@ -203,15 +202,15 @@ impl DockerRuntime {
         }
         let own = config.stop_timeout.and_then(|grace| u64::try_from(grace).ok()).unwrap_or(10);
         let grace = grace.unwrap_or(Duration::from_secs(own));
-        // It may have ended meanwhile, or know no such signal: what counts is whether it ends.
+        // The container may have exited, or the signal may be invalid; SIGKILL follows if needed.
         if let Err(error) = self.signal(id, config.stop_signal.as_deref().unwrap_or("SIGTERM")).await {
-            tracing::debug!(container = %id, %error, "cannot be asked to stop");
+            tracing::debug!(container = %id, %error, "failed to send the stop signal");
         }
         if let Ok(exit) = tokio::time::timeout(grace, self.ended(id)).await {
             return exit;
         }
         if let Err(error) = self.signal(id, "SIGKILL").await {
-            tracing::debug!(container = %id, %error, "cannot be killed");
+            tracing::debug!(container = %id, %error, "failed to send SIGKILL");
         }
         let late = |_| RuntimeError::Timeout { act: "kill", id: id.clone(), seconds: KILL_TIMEOUT.as_secs() };
         tokio::time::timeout(KILL_TIMEOUT, self.ended(id)).await.map_err(late)?
@@ -226,7 +225,7 @@ impl DockerRuntime {
         let options = RemoveContainerOptions { v: true, force: true, ..RemoveContainerOptions::default() };
         match self.docker.remove_container(&id.0, Some(options)).await {
             Ok(()) => {}
-            // Gone, or going by somebody else's hand.
+            // Already removed, or another client is removing it.
             Err(error) if is(&error, 404) || is(&error, 409) => {}
             Err(error) => return Err(of(id, "remove", error)),
         }
@@ -240,7 +239,7 @@ impl DockerRuntime {
             attach_stdout: Some(true),
             attach_stderr: Some(true),
             tty: Some(exec.tty.is_some()),
-            // Engines before API 1.42 do not know it: they are told after the start.
+            // Engines before API 1.42 ignore this, so the TTY is also resized after the start.
             console_size: exec.tty.map(|size| vec![usize::from(size.rows), usize::from(size.columns)]),
             env: Some(exec.env),
             cmd: Some(exec.command),
@@ -253,10 +252,10 @@ impl DockerRuntime {
         let options = StartExecOptions { tty: exec.tty.is_some(), ..StartExecOptions::default() };
         let begun = self.docker.start_exec(&made, Some(options)).await.map_err(error)?;
         let StartExecResults::Attached { output, input } = begun else {
-            return Err(RuntimeError::Unsupported { what: "an exec that is not attached", runtime: "docker" });
+            return Err(RuntimeError::Unsupported { what: "a detached exec", runtime: "docker" });
         };
         if let Some(size) = exec.tty {
-            // A program that has ended already has no terminal to size.
+            // Fails if the process has already exited.
             let _ = self.docker.resize_exec(&made, window(size)).await;
         }
         let (resize, mut sizes) = mpsc::channel::<Size>(8);
@@ -314,7 +313,7 @@ impl DockerRuntime {
     }
 
     fn lines(&self, id: &ContainerId, query: LogQuery) -> LogStream {
-        // The engine counts whole seconds; what is more is cut here.
+        // The engine filters by whole seconds; the exact filter is applied below.
         let seconds = |time: Option<Timestamp>| time.and_then(|time| i32::try_from(time.as_second()).ok()).unwrap_or(0);
         let options = LogsOptions {
             follow: query.follow,
@@ -329,7 +328,7 @@ impl DockerRuntime {
         let lines = self.docker.logs(&id.0, Some(options)).filter_map(move |frame| {
             let line = match frame {
                 Ok(frame) => from_engine::line(frame).map(Ok),
-                Err(error) => Some(Err(of(&of_container, "read the logs", error))),
+                Err(error) => Some(Err(of(&of_container, "read the logs of", error))),
             };
             let wanted = match &line {
                 Some(Ok(line)) => {
@@ -404,7 +403,7 @@ impl Runtime for DockerRuntime {
             for id in self.find(None).await? {
                 match self.status(&id).await {
                     Ok(status) => all.push(status),
-                    // Removed between the two questions.
+                    // Removed between the list and the inspect request.
                     Err(RuntimeError::Unknown { .. }) => {}
                     Err(other) => return Err(other),
                 }
@@ -424,7 +423,7 @@ impl Runtime for DockerRuntime {
 
     fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream> {
         Box::pin(async move {
-            // The engine follows what runs, and nothing that is about to.
+            // The engine does not follow the logs of a container that has not started.
             while self.status(id).await?.state == State::Created && query.follow {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
@@ -440,7 +439,10 @@ impl Runtime for DockerRuntime {
             let options = StatsOptions { stream: false, one_shot: true };
             let first = Box::pin(self.docker.stats(&id.0, Some(options))).next().await;
             let gone = || RuntimeError::State { id: id.clone(), why: "is not running" };
-            first.ok_or_else(gone)?.map(|stats| from_engine::stats(&stats)).map_err(|error| of(id, "measure", error))
+            first
+                .ok_or_else(gone)?
+                .map(|stats| from_engine::stats(&stats))
+                .map_err(|error| of(id, "read the stats of", error))
         })
     }
 
@@ -468,7 +470,7 @@ impl Runtime for DockerRuntime {
             let (repo, tag) = name.rsplit_once(':').unwrap_or((name, "latest"));
             let options = TagImageOptions { repo: Some(repo.to_owned()), tag: Some(tag.to_owned()) };
             let tagged = self.docker.tag_image(&by_digest(reference), Some(options)).await;
-            tagged.map_err(failed(format!("name the image {reference}")))
+            tagged.map_err(failed(format!("tag image {reference}")))
         })
     }
 
@@ -482,7 +484,7 @@ impl Runtime for DockerRuntime {
     fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Described> {
         Box::pin(async move {
             let asked = self.docker.inspect_registry_image(reference, for_engine(credentials)).await;
-            from_engine::described(asked.map_err(failed(format!("ask the registry of {reference}")))?)
+            from_engine::described(asked.map_err(failed(format!("query the registry for {reference}")))?)
         })
     }
 
@@ -522,7 +524,7 @@ fn failed(act: impl Into<String>) -> impl Fn(EngineError) -> RuntimeError {
     move |source| RuntimeError::Engine { act: act.clone(), source: Box::new(source) }
 }
 
-/// An error of an act on a container.
+/// Converts the error of a container operation.
 fn of(id: &ContainerId, act: &str, error: EngineError) -> RuntimeError {
     match error {
         error if is(&error, 404) && !error.to_string().contains("No such exec") => {
@@ -557,17 +559,21 @@ fn has_tag(name: &str) -> bool {
     without_tag(name) != name
 }
 
-/// A colon behind the last slash begins a tag; one before it, a port.
+/// A colon after the last slash starts a tag; an earlier one starts a port.
 fn without_tag(name: &str) -> &str {
     let last = name.rfind('/').map_or(0, |slash| slash + 1);
     name[last..].find(':').map_or(name, |colon| &name[..last + colon])
 }
 
-/// Owners by number: the files of the image, which name them, are the engine's.
+/// Accepts only numeric owners, because the image's /etc/passwd is inside the engine.
 fn numbers(uid: &str, gid: &str) -> Result<(u32, u32), RuntimeError> {
     let number = |text: &str| {
-        let why =
-            || RuntimeError::spec("File.UID", format!("\"{text}\" is no number, and an engine's image is not read"));
+        let why = || {
+            RuntimeError::spec(
+                "File.UID",
+                format!("\"{text}\" is not a number: the docker runtime cannot resolve user or group names"),
+            )
+        };
         if text.is_empty() { Ok(0) } else { text.parse().map_err(|_| why()) }
     };
     Ok((number(uid)?, number(gid)?))

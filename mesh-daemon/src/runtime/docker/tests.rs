@@ -17,5 +17,5 @@ fn a_reference_with_a_digest_loses_its_tag_and_a_port_is_no_tag() {
 #[test]
 fn owners_of_files_are_numbers() {
     assert_eq!(numbers("", "7").unwrap(), (0, 7));
-    assert!(numbers("app", "0").unwrap_err().to_string().contains("\"app\" is no number"));
+    assert!(numbers("app", "0").unwrap_err().to_string().contains("\"app\" is not a number"));
 }

@@ -1,4 +1,4 @@
-//! A container, in the words of the Engine API.
+//! Converts a container to a Docker Engine create request.
 
 use std::time::Duration;
 
@@ -9,10 +9,10 @@ use crate::model::container::{Healthcheck, Mount, MountKind, Seccomp};
 use crate::runtime::secret_files::MountedFile;
 use crate::runtime::{Container, RuntimeError};
 
-/// Marks containers of ours among those of others on the engine.
+/// The label that marks mesh's containers on the engine.
 pub(super) const TASK: &str = "mesh.task";
 
-/// What the engine is asked to make.
+/// Builds the body of a create request.
 pub(super) fn create(container: &Container, files: &[MountedFile]) -> Result<ContainerCreateBody, RuntimeError> {
     let spec = &container.spec;
     let mut labels = container.labels.clone();
@@ -43,7 +43,7 @@ pub(super) fn create(container: &Container, files: &[MountedFile]) -> Result<Con
         body["Healthcheck"] = healthcheck(check);
     }
     serde_json::from_value(body)
-        .map_err(|source| RuntimeError::Json { what: format!("what the engine is told of {}", container.name), source })
+        .map_err(|source| RuntimeError::Json { what: format!("the create request for {}", container.name), source })
 }
 
 fn host_config(container: &Container, files: &[MountedFile]) -> Result<Value, RuntimeError> {
@@ -70,7 +70,7 @@ fn host_config(container: &Container, files: &[MountedFile]) -> Result<Value, Ru
         })
         .collect();
     let mut host = json!({
-        // The caller puts links into its namespace.
+        // The caller adds the interfaces to the namespace.
         "NetworkMode": if container.is_on_node() { "host" } else { "none" },
         "Mounts": mounts,
         "ReadonlyRootfs": spec.read_only,
@@ -149,7 +149,7 @@ fn mount(mount: &Mount) -> Result<Value, RuntimeError> {
         MountKind::Tmpfs => "tmpfs",
         MountKind::Npipe | MountKind::Cluster | MountKind::Image => {
             return Err(RuntimeError::Unsupported {
-                what: "a mount that is no volume, path or memory",
+                what: "a mount type other than volume, bind or tmpfs",
                 runtime: "docker",
             });
         }
@@ -184,7 +184,7 @@ fn mount(mount: &Mount) -> Result<Value, RuntimeError> {
     Ok(value)
 }
 
-/// What is not set is the image's; 0 says so.
+/// A value of 0 inherits the image's setting.
 fn healthcheck(check: &Healthcheck) -> Value {
     let nanos = |time: Option<Duration>| time.map_or(0, |time| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX));
     json!({

@@ -1,5 +1,4 @@
-//! A runtime around another, which tells what becomes of containers and images: whoever listens hears of each step
-//! once, whoever asked for it.
+//! Decorator that publishes one event for each change of a container or image, whichever caller made it. `docker events` reads them.
 
 #[cfg(test)]
 mod tests;
@@ -22,63 +21,63 @@ use super::{
 };
 use crate::model::id::TaskId;
 
-/// How far a listener may lag behind before it loses steps.
+/// How far a subscriber may lag before it loses events.
 const EVENT_QUEUE: usize = 1024;
-/// A container that is removed while it runs ends within this time, or its removal says why not.
+/// How long a removal waits for the killed container to exit. After that the inner removal reports the error.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What has become of a container or an image.
+/// A change of a container or an image.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RuntimeEvent {
-    /// Of a container, as it was then.
+    /// A container event, with the status at that time.
     Container(Box<Status>, ContainerAction),
-    /// Of an image, by this name.
+    /// An image event, with the image reference.
     Image(String, ImageAction),
 }
 
-/// What a container did, or was done to it.
+/// The action of a container event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ContainerAction {
-    /// It was made.
+    /// The container was created.
     Created,
-    /// It runs.
+    /// The container was started.
     Started,
-    /// It got this signal.
+    /// The container was sent this signal.
     Killed(String),
-    /// It has ended, with this code.
+    /// The container exited with this code.
     Died(i32),
-    /// It was stopped, and has ended.
+    /// A stop request completed.
     Stopped,
-    /// Its check says otherwise than before.
+    /// The health status changed.
     Health(Health),
-    /// It is gone.
+    /// The container was removed.
     Removed,
 }
 
-/// What was done to an image.
+/// The action of an image event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ImageAction {
-    /// Fetched from its registry.
+    /// Pulled from a registry.
     Pulled,
-    /// Taken from an archive.
+    /// Loaded from an archive.
     Loaded,
-    /// Given this name too.
+    /// The reference was added.
     Tagged,
-    /// Forgotten by this name.
+    /// The reference was removed.
     Untagged,
 }
 
-/// A runtime that tells.
+/// Wraps a runtime and publishes its events.
 pub struct RuntimeWithEvents {
     inner: Arc<dyn Runtime>,
     events: broadcast::Sender<RuntimeEvent>,
-    /// Those that were seen to run: the end of each is told once.
+    /// Containers known to be running, so that each exit is published once.
     running: Arc<Mutex<BTreeSet<ContainerId>>>,
-    /// What is told of a container stands behind its end, also where another saw that.
+    /// Orders a container's later events after its exit event, even if another caller publishes that.
     locker: Locker,
-    /// One for each container of `followed`.
+    /// One task for each container in `followed`.
     followers: Mutex<JoinSet<()>>,
-    /// Whose health is followed, until it is known no more: however many ask for it, a change is told once.
+    /// Containers whose health is being watched, so that a change is published once for any number of callers.
     followed: Arc<Mutex<BTreeSet<ContainerId>>>,
 }
 
@@ -87,7 +86,7 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl RuntimeWithEvents {
-    /// Tells what `inner` does.
+    /// Wraps `inner`.
     #[must_use]
     pub fn new(inner: Arc<dyn Runtime>) -> Self {
         let events = broadcast::Sender::new(EVENT_QUEUE);
@@ -95,7 +94,7 @@ impl RuntimeWithEvents {
         Self { inner, events, running: Arc::default(), locker, followers, followed: Arc::default() }
     }
 
-    /// What happens from now on.
+    /// Subscribes to future events.
     #[must_use]
     pub fn subscribe(&self) -> broadcast::Receiver<RuntimeEvent> {
         self.events.subscribe()
@@ -106,18 +105,18 @@ impl RuntimeWithEvents {
     }
 
     fn publish(&self, event: RuntimeEvent) {
-        // It fails if nobody listens.
+        // Fails only if there is no subscriber.
         let _ = self.events.send(event);
     }
 
     async fn publish_action(&self, id: &ContainerId, action: ContainerAction) {
-        // One that is gone by now is told of by who removed it.
+        // If the container is already gone, its removal has published the last event.
         if let Ok(status) = self.inner.inspect(id).await {
             self.publish(RuntimeEvent::Container(Box::new(status), action));
         }
     }
 
-    /// Of an earlier daemon's container nobody here has seen the start.
+    /// Tracks a container that an earlier daemon started.
     async fn adopt(&self, id: &ContainerId) {
         if !self.running().contains(id)
             && let Ok(Status { state: State::Running { .. }, .. }) = self.inner.inspect(id).await
@@ -134,10 +133,10 @@ impl RuntimeWithEvents {
         }
     }
 
-    /// Ends one that is to be removed, as a step of its own: who listens hears how it ended before it is gone.
+    /// Kills a container before its removal, so that subscribers get the exit event first.
     async fn end(&self, id: &ContainerId) {
         self.adopt(id).await;
-        // One that cannot be killed, or does not end, is the removal's to fail for.
+        // If the kill fails or times out, the removal reports the error.
         if self.running().contains(id)
             && self.kill(id, "KILL").await.is_ok()
             && let Ok(Ok(exit)) = tokio::time::timeout(EXIT_TIMEOUT, self.inner.wait(id)).await
@@ -146,7 +145,7 @@ impl RuntimeWithEvents {
         }
     }
 
-    /// The names that images have here.
+    /// The references of all local images.
     async fn names(&self) -> BTreeSet<String> {
         let images = self.inner.images().await.unwrap_or_default();
         images.into_iter().flat_map(|image| image.names).collect()
@@ -258,7 +257,7 @@ impl Runtime for RuntimeWithEvents {
             self.end(id).await;
             let _guard = self.locker.lock(&id.0).await;
             let last = self.inner.inspect(id).await;
-            // Who waits for its end may come to tell of it when it is gone.
+            // Publish the exit now: a concurrent `wait` may get to it only after the removal.
             if let Ok(Status { state: State::Exited(exit), .. }) = &last
                 && self.running().remove(id)
             {

@@ -17,7 +17,7 @@ fn fake(script: &Script) -> Arc<FakeRuntime> {
     Arc::new(FakeRuntime::new(Timestamp::UNIX_EPOCH, Box::new(move |_| script.clone())))
 }
 
-/// What was told of containers so far.
+/// Drains the container events published so far.
 fn actions(events: &mut broadcast::Receiver<RuntimeEvent>) -> Vec<ContainerAction> {
     std::iter::from_fn(|| events.try_recv().ok())
         .filter_map(|event| match event {
@@ -44,7 +44,7 @@ async fn each_step_of_a_life_is_told_once_whoever_waits_for_it() {
     assert_eq!(actions(&mut events), [ContainerAction::Removed]);
 }
 
-// Time stands still until everyone waits: a busy machine is not late for the first change.
+// Paused time, so that a busy machine cannot miss the first change.
 #[tokio::test(start_paused = true)]
 async fn a_signal_and_a_health_are_told() {
     let soon = Duration::from_millis(30);
@@ -53,7 +53,7 @@ async fn a_signal_and_a_health_are_told() {
     let mut events = told.subscribe();
     let id = told.prepare(&container()).await.unwrap();
     told.start(&id).await.unwrap();
-    // Whoever asks for it besides changes nothing.
+    // A second watcher causes no duplicate events.
     let _watched = [told.health(&id).await.unwrap(), told.health(&id).await.unwrap()];
     let mut seen = Vec::new();
     while seen.len() < 4 {
@@ -78,7 +78,7 @@ async fn what_an_earlier_daemon_saw_is_not_told_again() {
     told.prepare(&container()).await.unwrap();
     told.start(&id).await.unwrap();
     assert_eq!(actions(&mut events), []);
-    // Its end is news; that of one that had ended is not.
+    // The exit is published only if the container was running when it was adopted.
     inner.end(&id, 3).unwrap();
     let again = RuntimeWithEvents::new(inner as Arc<dyn Runtime>);
     let mut later = again.subscribe();
@@ -106,7 +106,7 @@ async fn a_stop_is_told_behind_the_end_that_another_saw() {
     let id = told.prepare(&container()).await.unwrap();
     told.start(&id).await.unwrap();
     let mut events = told.subscribe();
-    // Another, who waits, has seen the end, and looks at the container before it tells.
+    // Simulate a concurrent `wait` that has seen the exit but has not published it yet.
     let guard = told.locker.lock(&id.0).await;
     let stop = told.shutdown(&id, None);
     tokio::pin!(stop);

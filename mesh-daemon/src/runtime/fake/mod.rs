@@ -1,5 +1,4 @@
-//! The runtime of simulations: nothing runs, and everything happens as its script says, on the clock of
-//! whoever simulates. The same script gives the same run.
+//! A fake runtime for simulations. It runs no processes: containers follow a script on tokio's clock, deterministically.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,32 +19,31 @@ use super::{
     Runtime, RuntimeError, RuntimeFuture, Started, State, Stats, Status, Stream,
 };
 
-/// What happens to a container.
+/// The scripted behaviour of a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Script {
-    /// How long its image takes to come.
+    /// Duration of `prepare`, which stands for the image pull.
     pub prepare: Duration,
-    /// Why it cannot be made.
+    /// Makes `prepare` fail with this message.
     pub prepare_fails: Option<String>,
-    /// How long it takes to start.
+    /// Duration of `start`.
     pub start: Duration,
-    /// Why it does not start.
+    /// Makes `start` fail with this message.
     pub start_fails: Option<String>,
-    /// When it ends by itself, after its start, and its code.
+    /// Run time and exit code of a container that exits by itself.
     pub ends: Option<(Duration, i32)>,
-    /// How long it takes to stop when asked, and its code; None: it does not listen, and is killed after
-    /// its grace.
+    /// Delay and exit code after the stop signal. With None the container ignores it and is killed after the grace period.
     pub stops: Option<(Duration, i32)>,
-    /// When it is healthy, after its start; None: it has no health check.
+    /// Time from the start until healthy; None for no health check.
     pub healthy: Option<Duration>,
-    /// When it becomes unhealthy, after its start.
+    /// Time from the start until unhealthy.
     pub unhealthy: Option<Duration>,
-    /// What it writes at its start, a line each.
+    /// Lines that the container logs at its start.
     pub writes: Vec<String>,
 }
 
 impl Default for Script {
-    /// Comes at once, runs for ever, and stops when asked.
+    /// Starts at once, runs for ever, and stops on request.
     fn default() -> Self {
         Self {
             prepare: Duration::ZERO,
@@ -61,17 +59,17 @@ impl Default for Script {
     }
 }
 
-/// Says what happens to which container.
+/// Chooses the script of each container.
 pub type Scripts = Box<dyn Fn(&Container) -> Script + Send + Sync>;
 
 /// The runtime of simulations.
 pub struct FakeRuntime {
     scripts: Scripts,
     containers: Mutex<BTreeMap<ContainerId, Arc<Fake>>>,
-    /// Who tells of health; they end with the runtime.
+    /// Tasks that publish health changes; aborted when the runtime is dropped.
     tasks: Mutex<JoinSet<()>>,
     begun: Instant,
-    /// The simulated time when `begun` was.
+    /// The simulated time at `begun`.
     epoch: Timestamp,
 }
 
@@ -89,7 +87,7 @@ struct Lifecycle {
 }
 
 impl Fake {
-    /// When it ends by itself.
+    /// The scripted exit time and code.
     fn end(&self, lifecycle: &Lifecycle) -> Option<(Instant, i32)> {
         let (after, code) = self.script.ends?;
         Some((lifecycle.started? + after, code))
@@ -113,10 +111,10 @@ impl FakeRuntime {
         Self { scripts, containers: Mutex::default(), tasks: Mutex::default(), begun: Instant::now(), epoch }
     }
 
-    /// Ends a container, as if by the hand of somebody else.
+    /// Makes a container exit, as if killed from outside.
     ///
     /// # Errors
-    /// There is none of this id.
+    /// The container does not exist.
     pub fn end(&self, id: &ContainerId, code: i32) -> Result<(), RuntimeError> {
         let fake = self.get(id)?;
         self.exit(&fake, code, false);
@@ -145,7 +143,7 @@ impl FakeRuntime {
         });
     }
 
-    /// The life so far; an end whose time has come is one.
+    /// The current lifecycle, after applying a scripted exit that is due.
     fn lifecycle(&self, fake: &Fake) -> Lifecycle {
         let lifecycle = fake.lifecycle.borrow().clone();
         if let (None, Some((end, code))) = (&lifecycle.exit, fake.end(&lifecycle))
@@ -179,7 +177,7 @@ impl FakeRuntime {
             Started { pid: 1, netns: fake.container.netns.clone().unwrap_or_else(|| "/proc/1/ns/net".into()) };
         let lifecycle = self.lifecycle(&fake);
         if lifecycle.exit.is_some() {
-            return Err(RuntimeError::State { id: id.clone(), why: "has run already: a container runs once" });
+            return Err(RuntimeError::State { id: id.clone(), why: "has exited and cannot be restarted" });
         }
         if lifecycle.started.is_some() {
             return Ok(started);
@@ -336,7 +334,7 @@ impl Runtime for FakeRuntime {
             let fake = self.get(id)?;
             let (tell, told) = watch::channel(fake.health_at(Instant::now(), &self.lifecycle(&fake)));
             let times = [fake.script.healthy, fake.script.unhealthy];
-            // Health changes at times that are known: whoever reads is woken at each.
+            // The script gives the times of the health changes; publish at each.
             let waking = async move {
                 let mut lifecycle = fake.lifecycle.subscribe();
                 let Ok(started) = lifecycle

@@ -11,12 +11,12 @@ fn runtime(script: Script) -> FakeRuntime {
     FakeRuntime::new(Timestamp::UNIX_EPOCH, Box::new(move |_| script.clone()))
 }
 
-/// So many hundredths of a second.
+/// A tick is 10 ms.
 fn ticks(number: u64) -> Duration {
     Duration::from_millis(10 * number)
 }
 
-/// It happened at this tick, or as much later as a busy machine takes.
+/// Asserts that `at` is at `tick`, with slack for a busy machine.
 #[track_caller]
 fn assert_at(at: Timestamp, tick: u64) {
     let at = Duration::try_from(at.duration_since(Timestamp::UNIX_EPOCH)).unwrap();

@@ -1,5 +1,4 @@
-//! Health checks: what they are of a spec and an image, when the next probe is due, and what the answers
-//! so far mean. Runtimes that have no checks of their own run probes by it.
+//! Health checks for runtimes that have none: merges the settings of spec and image, schedules probes, and derives the health status.
 
 use std::time::Duration;
 
@@ -10,16 +9,16 @@ use super::images::ImageHealthcheck;
 use super::{Health, Probe, Probes};
 use crate::model::container::Healthcheck;
 
-/// What of a probe's output is kept.
+/// A probe's output is truncated to this size.
 pub(super) const OUTPUT_BYTES: usize = 4096;
 
-/// So many of the last probes are kept, as Docker does.
+/// Number of recent probes kept, as in Docker.
 const MAX_LOG_ENTRIES: usize = 5;
 
-/// The exit code of a probe that did not come to its end.
+/// The exit code of a probe that did not complete.
 pub(super) const NOT_ENDED: i32 = -1;
 
-/// A health check with nothing left open.
+/// A health check with all defaults applied.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(super) struct Check {
     /// The program and its arguments.
@@ -32,7 +31,7 @@ pub(super) struct Check {
 }
 
 impl Check {
-    /// The check of a spec, filled up from the image's; None if there is none or it is switched off.
+    /// Merges the spec's check with the image's. None if there is no check or it is disabled.
     pub(super) fn of(spec: Option<&Healthcheck>, image: Option<&ImageHealthcheck>) -> Option<Self> {
         let empty = Healthcheck::default();
         let spec = spec.unwrap_or(&empty);
@@ -62,7 +61,7 @@ impl Check {
     }
 }
 
-/// What the answers so far mean.
+/// Derives the health status from probe results.
 #[derive(Debug)]
 struct HealthTracker<'a> {
     check: &'a Check,
@@ -71,12 +70,12 @@ struct HealthTracker<'a> {
 }
 
 impl<'a> HealthTracker<'a> {
-    /// Counts a probe that was made so long after the container's start.
+    /// Records a probe that began `since_start` after the container's start.
     fn record(&mut self, probe: Probe, since_start: Duration) {
         if probe.code == 0 {
             self.probes.failing = 0;
             self.health = Health::Healthy;
-        // Until it was well once, failures in the start period do not count.
+        // Until the first success, failures in the start period do not count.
         } else if self.health != Health::Starting || since_start >= self.check.start_period {
             self.probes.failing += 1;
             if self.probes.failing >= self.check.retries {
@@ -94,8 +93,8 @@ impl<'a> HealthTracker<'a> {
     }
 }
 
-/// Probes again and again and tells what that means, then what was found. Ends when nobody listens any more. `age`
-/// is how long the container runs already.
+/// Probes periodically and publishes the health status, then the log. Returns when the status has no receivers. `age` is the
+/// container's uptime.
 pub(super) async fn watch<F>(
     check: Check,
     age: Duration,

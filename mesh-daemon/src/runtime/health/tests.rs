@@ -43,8 +43,7 @@ fn tracker(check: &Check) -> HealthTracker<'_> {
     HealthTracker { check, probes: Probes::default(), health: Health::Starting }
 }
 
-/// The health after each answer, as letters: `s`tarting, `h`ealthy, `u`nhealthy. An answer is `+` or
-/// `-`, ten seconds apart.
+/// The status after each probe: `s`tarting, `h`ealthy or `u`nhealthy. Probes pass (`+`) or fail (`-`), ten seconds apart.
 fn evaluated(check: &Check, answers: &str) -> String {
     let mut tracker = tracker(check);
     let hear = |(at, answer): (usize, char)| {
@@ -69,7 +68,7 @@ fn so_many_failures_in_a_row_make_it_unhealthy_and_one_success_makes_it_well() {
         (&three, "--+---", "sshhhu"),
         // At 0, 10 and 20 s failures do not count; at 30 s they do.
         (&started, "------", "sssssu"),
-        // Once well, they count at once.
+        // After a success they count at once.
         (&started, "+---", "hhhu"),
     ] {
         assert_eq!(evaluated(check, answers), healths, "{answers}");
@@ -109,6 +108,6 @@ async fn probes_come_by_the_interval_and_changes_are_told() {
         assert!(begun.elapsed() >= interval * 4);
         drop(health);
     };
-    // The watch ends by itself when nobody listens.
+    // The watch ends when its receiver is dropped.
     tokio::join!(watching, reading);
 }

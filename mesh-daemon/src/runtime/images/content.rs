@@ -1,4 +1,4 @@
-//! Content by digest: each blob is one file, whole and checked, or not there at all.
+//! Content-addressed blob store. Each blob is one file, which appears only when it is complete and verified.
 
 use std::fs::{self, File};
 use std::io::{Read, Write as _};
@@ -11,7 +11,7 @@ use super::ImageError;
 use super::digest::Digest;
 use crate::atomic_file;
 
-/// Manifests, indexes and configurations are read into memory up to this.
+/// Maximum size of a manifest, index or configuration, which are read into memory.
 pub(super) const DOCUMENT_BYTES: u64 = 4 << 20;
 
 const CHUNK: usize = 128 << 10;
@@ -25,14 +25,14 @@ pub(super) struct Content {
 }
 
 impl Content {
-    /// Opens the store below a directory; what an interrupted daemon was writing is removed.
+    /// Opens the store under `root` and removes incomplete ingests.
     pub(super) fn open(root: &Path) -> Result<Self, ImageError> {
         let content =
             Self { blobs: root.join("blobs/sha256"), ingest: root.join("ingest"), next: AtomicU64::default() };
         for dir in [&content.blobs, &content.ingest] {
-            fs::create_dir_all(dir).map_err(ImageError::file("make", dir))?;
+            fs::create_dir_all(dir).map_err(ImageError::file("create", dir))?;
         }
-        // The folder stays: on a full disk there may be no room for another.
+        // Keep the directory: recreating it could fail on a full disk.
         for left in fs::read_dir(&content.ingest).map_err(ImageError::file("list", &content.ingest))?.flatten() {
             fs::remove_file(left.path()).map_err(ImageError::file("remove", &left.path()))?;
         }
@@ -47,26 +47,26 @@ impl Content {
         self.path(digest).is_file()
     }
 
-    /// Begins to write a blob of an announced length, if one was announced.
+    /// Starts writing a blob, with its expected length if known.
     pub(super) fn begin(&self, length: Option<u64>) -> Result<Ingest<'_>, ImageError> {
         let path = self.ingest.join(self.next.fetch_add(1, Ordering::Relaxed).to_string());
-        let file = File::create_new(&path).map_err(ImageError::file("make", &path))?;
+        let file = File::create_new(&path).map_err(ImageError::file("create", &path))?;
         Ok(Ingest { content: self, file, path, hash: Sha256::new(), written: 0, length })
     }
 
-    /// Takes a whole blob from a reader; returns its digest.
+    /// Stores a blob from a reader and returns its digest.
     pub(super) fn ingest(&self, from: &mut impl Read, expected: Option<&Digest>) -> Result<Digest, ImageError> {
         let mut ingest = self.begin(None)?;
         let mut chunk = vec![0; CHUNK];
         loop {
-            match from.read(&mut chunk).map_err(ImageError::file("read what goes to", &ingest.path))? {
+            match from.read(&mut chunk).map_err(ImageError::file("read the input for", &ingest.path))? {
                 0 => return ingest.commit(expected),
                 read => ingest.write(&chunk[..read])?,
             }
         }
     }
 
-    /// A document, checked again.
+    /// Reads a document and verifies its digest.
     pub(super) fn document(&self, digest: &Digest) -> Result<Vec<u8>, ImageError> {
         let path = self.path(digest);
         let file = File::open(&path).map_err(ImageError::file("open", &path))?;
@@ -78,7 +78,7 @@ impl Content {
         }
         match Digest::of(&bytes) {
             same if same == *digest => Ok(bytes),
-            // Without it, it is fetched again.
+            // Remove the corrupt blob, so that it is pulled again.
             found => self.remove(digest).and(Err(ImageError::Mismatch {
                 what: path.display().to_string(),
                 expected: digest.clone(),
@@ -103,7 +103,7 @@ impl Content {
     }
 }
 
-/// A blob that is being written; dropped without [`Ingest::commit`], it is gone.
+/// A blob being written. It is discarded if dropped without [`Ingest::commit`].
 #[derive(Debug)]
 pub(super) struct Ingest<'a> {
     content: &'a Content,
@@ -126,7 +126,7 @@ impl Ingest<'_> {
         self.written
     }
 
-    /// Puts the blob in its place, if its digest and length are as announced.
+    /// Verifies the digest and length, and moves the blob into the store.
     pub(super) fn commit(self, expected: Option<&Digest>) -> Result<Digest, ImageError> {
         let found = Digest::from_hash(self.hash.clone());
         if let Some(expected) = self.length.filter(|length| *length != self.written) {
@@ -137,14 +137,14 @@ impl Ingest<'_> {
         }
         self.file.sync_all().map_err(ImageError::file("write", &self.path))?;
         let place = self.content.path(&found);
-        atomic_file::put(&self.path, &place).map_err(ImageError::file("put in place", &place))?;
+        atomic_file::put(&self.path, &place).map_err(ImageError::file("rename to", &place))?;
         Ok(found)
     }
 }
 
 impl Drop for Ingest<'_> {
     fn drop(&mut self) {
-        // Gone already if it was put in place; what stays is removed at the next start.
+        // Fails after a commit. Other leftovers are removed at the next start.
         let _ = fs::remove_file(&self.path);
     }
 }

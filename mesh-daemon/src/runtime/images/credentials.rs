@@ -1,24 +1,24 @@
-//! Who asks a registry, and what the docker client says of it.
+//! Registry credentials, and their encoding by Docker clients.
 
 use oci_client::secrets::RegistryAuth;
 use serde::Deserialize;
 
-/// Who asks a registry.
+/// Credentials for a registry.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Credentials {
-    /// Nobody in particular.
+    /// No authentication.
     #[default]
     Anonymous,
-    /// A user.
+    /// HTTP basic authentication.
     Basic {
-        /// Name.
+        /// The user name.
         user: String,
         /// Password or token.
         password: String,
     },
-    /// The bearer of a token that the registry itself gave.
+    /// A bearer token issued by the registry.
     Bearer(String),
-    /// Who logged in and was given this in place of the password: it is good for other tokens.
+    /// An identity token (OAuth 2 refresh token), which replaces the password and is exchanged for bearer tokens.
     Identity(String),
 }
 
@@ -33,11 +33,11 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// Why credentials are not understood.
+/// An error in parsing credentials.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CredentialsError {
-    /// They have another form.
-    #[error("registry credentials are not the JSON that docker sends")]
+    /// The input is not Docker's `AuthConfig` JSON.
+    #[error("registry credentials are not valid Docker AuthConfig JSON")]
     Form,
 }
 
@@ -51,10 +51,10 @@ struct Docker {
 }
 
 impl Credentials {
-    /// Reads what docker clients put into the header `X-Registry-Auth`, without its base64.
+    /// Parses the base64-decoded `X-Registry-Auth` header.
     ///
     /// # Errors
-    /// It is something else.
+    /// The input is not Docker's `AuthConfig` JSON.
     pub fn of_docker(json: &[u8]) -> Result<Self, CredentialsError> {
         let docker: Docker = serde_json::from_slice(json).map_err(|_| CredentialsError::Form)?;
         let given = |text: Option<String>| text.filter(|text| !text.is_empty());
@@ -66,7 +66,7 @@ impl Credentials {
         })
     }
 
-    /// For the library, which knows no identity tokens: they are exchanged before.
+    /// Converts for `oci_client`, which does not support identity tokens: the caller exchanges those first.
     pub(super) fn for_client(&self) -> RegistryAuth {
         match self {
             Self::Anonymous | Self::Identity(_) => RegistryAuth::Anonymous,

@@ -1,4 +1,4 @@
-//! Names of content: SHA-256, as `sha256:` and 64 digits of base 16.
+//! Content digests: `sha256:` and 64 hexadecimal digits.
 
 use std::fmt::{self, Write as _};
 use std::str::FromStr;

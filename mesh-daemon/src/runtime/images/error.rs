@@ -1,123 +1,123 @@
-//! What can go wrong with images.
+//! Image store and registry errors.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use super::digest::Digest;
 
-/// Why an image is not there, or not as it should be.
+/// An error of an image operation.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// A reference that cannot be read.
-    #[error("\"{reference}\" is not the name of an image")]
+    /// An invalid image reference.
+    #[error("\"{reference}\" is not a valid image reference")]
     Reference {
-        /// As it was given.
+        /// The invalid input.
         reference: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: oci_client::ParseError,
     },
     /// A digest of another form than `sha256:` and 64 digits.
-    #[error("\"{text}\" is not a digest: sha256: and 64 digits of 0-9 and a-f are")]
+    #[error("\"{text}\" is not a digest: expected sha256: and 64 lower-case hexadecimal digits")]
     NotADigest {
-        /// As it was given, cut.
+        /// The invalid input, truncated.
         text: String,
     },
-    /// Neither here nor to be pulled.
+    /// The image is not on this node.
     #[error("image \"{reference}\" is not on this node")]
     Unknown {
-        /// Its name.
+        /// The image reference.
         reference: String,
     },
-    /// A container needs it.
+    /// A container uses the image.
     #[error("image \"{reference}\" is used by container {container}")]
     InUse {
-        /// Its name.
+        /// The image reference.
         reference: String,
-        /// One that needs it.
+        /// One of the containers that use it.
         container: String,
     },
-    /// Others are at work on images.
-    #[error("image \"{reference}\" is not removed while images are pulled or containers made: try again")]
+    /// A lease blocks the removal.
+    #[error("image \"{reference}\" cannot be removed during an image pull or container creation: try again")]
     Busy {
-        /// Its name.
+        /// The image reference.
         reference: String,
     },
     /// The disk is full.
-    #[error("no space is left for {}: free some, or lower the limit of images", path.display())]
+    #[error("no space is left for {}: free some, or lower the image store limit", path.display())]
     Full {
-        /// What was written.
+        /// The file being written.
         path: PathBuf,
     },
     /// A file that cannot be read or written.
     #[error("{what} {}", path.display())]
     File {
-        /// What was tried.
+        /// The failed operation.
         what: &'static str,
-        /// On what.
+        /// The file or directory.
         path: PathBuf,
-        /// Why it failed.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// Content that is not what its name promises.
+    /// Content does not match its digest.
     #[error("{what}: expected {expected}, found {found}")]
     Mismatch {
-        /// Of what.
+        /// Describes the content.
         what: String,
-        /// By its name.
+        /// The expected digest.
         expected: Digest,
-        /// By its bytes.
+        /// The computed digest.
         found: Digest,
     },
-    /// Content longer or shorter than announced.
-    #[error("{digest} has {found} bytes, {expected} were announced")]
+    /// A blob does not have the size in its descriptor.
+    #[error("{digest} has {found} bytes, expected {expected}")]
     Length {
-        /// Which content.
+        /// The blob.
         digest: Digest,
-        /// Announced.
+        /// The expected size.
         expected: u64,
-        /// Found.
+        /// The actual size.
         found: u64,
     },
-    /// JSON that does not have the form it should have.
-    #[error("{what} is not what the image specification says it is")]
+    /// A document violates the image specification.
+    #[error("{what} does not conform to the OCI image specification")]
     Malformed {
-        /// Which document.
+        /// Describes the document.
         what: String,
-        /// Why.
+        /// The underlying error.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// A document or number beyond a limit of ours.
-    #[error("{what} {found} is more than {limit}")]
+    /// A size or count exceeds its limit.
+    #[error("{what} {found} exceeds the limit of {limit}")]
     Limit {
-        /// What is too much.
+        /// The limited quantity.
         what: &'static str,
-        /// How much there is.
+        /// The actual value.
         found: u64,
-        /// How much there may be.
+        /// The maximum.
         limit: u64,
     },
-    /// Something that the image specification allows and we do not know.
+    /// A feature of the image specification that mesh does not support.
     #[error("{what} is not supported: {found}")]
     Unsupported {
-        /// What.
+        /// The feature.
         what: &'static str,
-        /// Its name.
+        /// The unsupported value.
         found: String,
     },
-    /// No variant for this machine.
+    /// The image has no manifest for this platform.
     #[error("image \"{reference}\" has no variant for linux/{architecture} (it has: {found})")]
     Platform {
-        /// Its name.
+        /// The image reference.
         reference: String,
-        /// Of this machine.
+        /// This host's architecture.
         architecture: &'static str,
-        /// What there is.
+        /// The available platforms.
         found: String,
     },
-    /// An archive without what makes it one.
+    /// The archive is not a valid image archive.
     #[error("{} is not an image: neither an OCI image layout nor the output of `docker save`: {why}", path.display())]
     NotAnImage {
         /// The file or directory.
@@ -125,94 +125,94 @@ pub enum ImageError {
         /// What is missing.
         why: String,
     },
-    /// A layer with an entry that leads out of it, or that no layer may have.
-    #[error("layer {layer} has an entry \"{entry}\": {why}")]
+    /// A layer entry escapes the root or is otherwise invalid.
+    #[error("layer {layer} has an invalid entry \"{entry}\": {why}")]
     Entry {
         /// The layer.
         layer: Digest,
-        /// The name in the layer, cut.
+        /// The entry's path, truncated.
         entry: String,
         /// What is wrong with it.
         why: &'static str,
     },
-    /// A layer that cannot be made into files.
+    /// A layer cannot be unpacked.
     #[error("unpack \"{entry}\" of layer {layer}")]
     Unpack {
         /// The layer.
         layer: Digest,
         /// The entry.
         entry: String,
-        /// Why it failed.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The registry refuses us.
+    /// The registry denies access.
     #[error("registry {registry} refuses access to \"{reference}\"{}", if *.anonymous { " without credentials" } else { " with the credentials given" })]
     Unauthorised {
-        /// Its address.
+        /// The registry's address.
         registry: String,
         /// The image.
         reference: String,
         /// Whether there were no credentials.
         anonymous: bool,
     },
-    /// The registry does not have it.
+    /// The registry does not have the image.
     #[error("registry {registry} has no image \"{reference}\"")]
     NotFound {
-        /// Its address.
+        /// The registry's address.
         registry: String,
         /// The image.
         reference: String,
     },
-    /// The registry cannot be asked, or answers nonsense.
+    /// The registry is unreachable, or its response is invalid.
     #[error("pull \"{reference}\" from registry {registry}")]
     Registry {
-        /// Its address.
+        /// The registry's address.
         registry: String,
         /// The image.
         reference: String,
-        /// Why it failed.
+        /// The underlying error.
         #[source]
         source: Box<oci_client::errors::OciDistributionError>,
     },
-    /// What should be the address of a registry.
-    #[error("\"{address}\" is not the address of a registry")]
+    /// An invalid registry address.
+    #[error("\"{address}\" is not a valid registry address")]
     Address {
-        /// As it was given.
+        /// The invalid input.
         address: String,
     },
-    /// The registry, or the token server that it names, does not take a login. Docker's words.
+    /// The registry or its token server rejects the credentials. The text is Docker's.
     #[error("Get \"{url}\": {said}")]
     Login {
-        /// What was asked for.
+        /// The request URL.
         url: String,
-        /// Why not.
+        /// The registry's message.
         said: String,
     },
-    /// It neither takes a login nor refuses it. Docker's words.
+    /// A login got an unexpected HTTP status. The text is Docker's.
     #[error("login attempt to {url} failed with status: {status}")]
     LoginStatus {
-        /// What was asked for.
+        /// The request URL.
         url: String,
-        /// What came.
+        /// The HTTP status.
         status: String,
     },
-    /// A registry that does not answer who logs in.
+    /// The registry is unreachable during a login.
     #[error("Get \"{url}\"")]
     Unreachable {
-        /// What was asked for.
+        /// The request URL.
         url: String,
-        /// Why it failed.
+        /// The underlying error.
         #[source]
         source: reqwest::Error,
     },
-    /// A thread of ours died.
-    #[error("a thread that worked on images ended early")]
+    /// A worker thread panicked or was cancelled.
+    #[error("an image worker thread ended unexpectedly")]
     Thread,
 }
 
 impl ImageError {
-    /// An error of the file system; a full disk is named as such.
+    /// Wraps a file system error; a full disk becomes [`ImageError::Full`].
     pub(super) fn file(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Self::Full { path: path.to_owned() },
@@ -220,7 +220,7 @@ impl ImageError {
         }
     }
 
-    /// Whether a file is not there.
+    /// Whether the cause is a missing file.
     pub(super) fn is_missing(&self) -> bool {
         matches!(self, Self::File { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }

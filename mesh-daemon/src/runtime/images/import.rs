@@ -1,4 +1,4 @@
-//! Images from files: an OCI image layout as a directory or a tar file, or what `docker save` writes.
+//! Imports images from an OCI image layout (a directory or tar file) or a `docker save` archive.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
@@ -19,7 +19,7 @@ const INDEX: &str = "index.json";
 const DOCKER_MANIFEST: &str = "manifest.json";
 const LEGACY_LINKS: usize = 8;
 
-/// An image that was found, by the name it carries.
+/// An image in an archive, with its name if it has one.
 #[derive(Debug)]
 pub(super) struct ImportedImage {
     pub(super) name: Option<String>,
@@ -36,7 +36,7 @@ struct Saved {
     layers: Vec<String>,
 }
 
-/// Takes the content of every image of a file or directory, and says which there are.
+/// Ingests the blobs of an archive or directory, and returns its images.
 pub(super) fn import(content: &Content, path: &Path) -> Result<Vec<ImportedImage>, ImageError> {
     let archive = if path.is_dir() { directory(content, path)? } else { tar_file(content, path)? };
     if let Some(index) = archive.documents.get(INDEX) {
@@ -53,7 +53,7 @@ pub(super) fn import(content: &Content, path: &Path) -> Result<Vec<ImportedImage
     })
 }
 
-/// What an archive holds: the two documents that say what it is, and files by their path.
+/// The content of an archive: `index.json`, `manifest.json`, and the other files by path.
 #[derive(Default)]
 struct Archive {
     documents: BTreeMap<String, Vec<u8>>,
@@ -62,7 +62,7 @@ struct Archive {
 }
 
 impl Archive {
-    /// The content behind a path; old versions of Docker link layers that images share.
+    /// Resolves a path to its blob. Old Docker versions store shared layers as links.
     fn find(&self, path: &str) -> Option<&Digest> {
         let mut path = path;
         for _ in 0..LEGACY_LINKS {
@@ -108,7 +108,7 @@ fn tar_file(content: &Content, path: &Path) -> Result<Archive, ImageError> {
     };
     let not_tar = |error: std::io::Error| ImageError::NotAnImage {
         path: path.to_owned(),
-        why: format!("it is no tar file: {error}"),
+        why: format!("invalid tar file: {error}"),
     };
     let mut archive = Archive::default();
     for entry in tar::Archive::new(plain).entries().map_err(not_tar)? {
@@ -139,7 +139,7 @@ fn tar_file(content: &Content, path: &Path) -> Result<Archive, ImageError> {
     Ok(archive)
 }
 
-/// A path without dots, as a name to compare; None if it leads out.
+/// Normalises a path for comparison. None if it escapes the root.
 fn plain_name(path: &Path) -> Option<String> {
     let mut parts: Vec<&str> = Vec::new();
     for part in path.components() {
@@ -163,7 +163,7 @@ fn document(reader: impl Read, path: &Path) -> Result<Vec<u8>, ImageError> {
     Ok(bytes)
 }
 
-/// The images of a layout's index, for this machine.
+/// The images in an OCI layout's index, for this platform.
 fn layout(content: &Content, index: &[u8]) -> Result<Vec<ImportedImage>, ImageError> {
     let index: ImageIndex = serde_json::from_slice(index).map_err(|source| malformed(INDEX, source))?;
     let named = index.manifests().iter().map(|entry| {
@@ -181,20 +181,20 @@ fn layout(content: &Content, index: &[u8]) -> Result<Vec<ImportedImage>, ImageEr
 
 fn name_of(entry: &Descriptor) -> Option<String> {
     let annotations = entry.annotations().as_ref()?;
-    // The second need only be a tag; the first is a whole name.
+    // The first annotation is a full reference; the second may be only a tag.
     let keys = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
     keys.iter().find_map(|key| annotations.get(*key)).cloned()
 }
 
-/// Makes a manifest of what `docker save` lists: it has none of its own.
+/// Builds an OCI manifest for a `docker save` image, which has none.
 fn docker(content: &Content, archive: &Archive, saved: &Saved, path: &Path) -> Result<Vec<ImportedImage>, ImageError> {
     let find = |name: &str| {
-        let why = || ImageError::NotAnImage { path: path.to_owned(), why: format!("\"{name}\" is not in it") };
+        let why = || ImageError::NotAnImage { path: path.to_owned(), why: format!("\"{name}\" is missing") };
         archive.find(name).cloned().ok_or_else(why)
     };
     let size = |digest: &Digest| {
         let path = content.path(digest);
-        fs::metadata(&path).map(|of| of.len()).map_err(ImageError::file("look at", &path))
+        fs::metadata(&path).map(|of| of.len()).map_err(ImageError::file("stat", &path))
     };
     let described = |digest: &Digest, media: &str| {
         Ok(json!({ "mediaType": media, "digest": digest.to_string(), "size": size(digest)? }))

@@ -1,4 +1,4 @@
-//! Decides what becomes of one entry of a layer. Pure: `unpack` does it.
+//! Validates a layer's tar entry and decides how to extract it. Pure: `unpack` performs the action.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -8,15 +8,15 @@ use tar::EntryType;
 const WHITEOUT: &str = ".wh.";
 /// Marks a directory whose lower content is hidden.
 const OPAQUE: &str = ".wh..wh..opq";
-/// Other marks of AUFS, which mean nothing to us.
+/// Prefix of other AUFS metadata, which is ignored.
 const AUFS: &str = ".wh..wh.";
-/// The kernel's own limit of a path.
+/// The kernel's `PATH_MAX`.
 const PATH_BYTES: usize = 4096;
 
-/// What to do.
+/// How to extract an entry.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Nothing.
+    /// Ignore the entry.
     Skip,
     /// A directory.
     Directory(PathBuf),
@@ -24,28 +24,28 @@ pub(super) enum Action {
     File(PathBuf),
     /// A symbolic link. Its target may be anything: it is only ever followed inside a container.
     Symlink(PathBuf, PathBuf),
-    /// A second name of a file of the same layer.
+    /// A hard link to a file of the same layer.
     HardLink(PathBuf, PathBuf),
     /// A FIFO.
     Fifo(PathBuf),
-    /// A device; the mount it is seen through has none.
+    /// A device node. It is harmless because the root file system is mounted `nodev`.
     Device(PathBuf, DeviceKind, u32, u32),
-    /// This path of lower layers is not seen.
+    /// A whiteout, which hides this path in lower layers.
     Whiteout(PathBuf),
-    /// Of this directory, what lower layers have is not seen.
+    /// An opaque directory, which hides its content in lower layers.
     Opaque(PathBuf),
 }
 
-/// Of a device.
+/// The type of a device node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DeviceKind {
-    /// By characters.
+    /// A character device.
     Character,
-    /// By blocks.
+    /// A block device.
     Block,
 }
 
-/// The parts of a tar header that decide.
+/// The relevant fields of a tar header.
 #[derive(Debug)]
 pub(super) struct LayerEntry<'a> {
     pub(super) kind: EntryType,
@@ -62,10 +62,10 @@ pub(super) fn decide(entry: &LayerEntry<'_>) -> Result<Action, &'static str> {
     }
     let path = inside(entry.path)?;
     let Some(name) = path.file_name() else {
-        // The root: its owner and mode are the layer's to say.
+        // The root directory: a layer may set its owner and mode.
         return match entry.kind {
             EntryType::Directory => Ok(Action::Directory(path)),
-            _ => Err("it stands where the root is, and is no directory"),
+            _ => Err("the root must be a directory"),
         };
     };
     if let Some(name) = name.to_str().filter(|name| name.starts_with(WHITEOUT)) {
@@ -88,7 +88,7 @@ pub(super) fn decide(entry: &LayerEntry<'_>) -> Result<Action, &'static str> {
         }
         EntryType::Fifo => Ok(Action::Fifo(path)),
         EntryType::Char => match entry.device.ok_or("it is a device without numbers")? {
-            // To overlayfs that is a whiteout; layers have another way to say so.
+            // overlayfs would treat this as a whiteout, for which layers use `.wh.` files.
             (0, 0) => Ok(Action::Skip),
             (major, minor) => Ok(Action::Device(path, DeviceKind::Character, major, minor)),
         },
@@ -96,7 +96,7 @@ pub(super) fn decide(entry: &LayerEntry<'_>) -> Result<Action, &'static str> {
             let (major, minor) = entry.device.ok_or("it is a device without numbers")?;
             Ok(Action::Device(path, DeviceKind::Block, major, minor))
         }
-        _ => Err("it is of a kind that no layer may have"),
+        _ => Err("its type is not allowed in a layer"),
     }
 }
 
@@ -109,12 +109,12 @@ fn whiteout(path: &Path, name: &str) -> Result<Action, &'static str> {
         return Ok(Action::Skip);
     }
     match &name[WHITEOUT.len()..] {
-        "" | "." | ".." => Err("it hides no file"),
+        "" | "." | ".." => Err("it is a whiteout without a file name"),
         hidden => Ok(Action::Whiteout(parent.join(hidden))),
     }
 }
 
-/// The path below the root of the layer; leading slashes and dots are cut, as every engine does.
+/// Makes a path relative to the layer root. Leading slashes and dots are stripped, as in other runtimes.
 fn inside(path: &Path) -> Result<PathBuf, &'static str> {
     bounded(path)?;
     let mut cut = PathBuf::new();
@@ -122,7 +122,7 @@ fn inside(path: &Path) -> Result<PathBuf, &'static str> {
         match part {
             Component::Normal(name) => cut.push(name),
             Component::RootDir | Component::CurDir => {}
-            Component::ParentDir | Component::Prefix(_) => return Err("it leads out of the layer"),
+            Component::ParentDir | Component::Prefix(_) => return Err("it escapes the layer"),
         }
     }
     Ok(cut)

@@ -1,7 +1,7 @@
 //! Unpacked layers, shared by all containers whose image has them.
 //!
-//! A layer is a directory named after its content and all below it, and a file beside it that says
-//! how large it is. That file is written last: a directory without one is what a crash left.
+//! A layer is a directory named after its chain id, plus a marker file with its size. The marker is written last, so a
+//! directory without one is left over from a crash.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -17,7 +17,7 @@ use super::manifest::{Layer, malformed};
 use super::unpack::{LayerBlob, unpack};
 use crate::atomic_file;
 
-/// 128 bits of a digest: many names must fit the options of a mount.
+/// Names have only 128 bits of the digest, because many must fit in the overlay mount options.
 const NAME_DIGITS: usize = 32;
 const UNFINISHED: &str = "new-";
 
@@ -36,7 +36,7 @@ struct LayerInUse {
 
 impl Layers {
     pub(super) fn open(root: PathBuf) -> Result<Self, ImageError> {
-        fs::create_dir_all(&root).map_err(ImageError::file("make", &root))?;
+        fs::create_dir_all(&root).map_err(ImageError::file("create", &root))?;
         let layers = Self { root, next: AtomicU64::default() };
         for entry in layers.entries()? {
             let path = entry.path();
@@ -60,10 +60,10 @@ impl Layers {
         self.mark(layer).exists()
     }
 
-    /// Unpacks a layer; the caller sees to it that nobody else does at the same time.
+    /// Unpacks a layer. The caller must hold the layer's lock.
     pub(super) fn unpack(&self, content: &Content, layer: &Layer, limit: u64) -> Result<(), ImageError> {
         let new = self.root.join(format!("{UNFINISHED}{}", self.next.fetch_add(1, Ordering::Relaxed)));
-        fs::create_dir(&new).map_err(ImageError::file("make", &new))?;
+        fs::create_dir(&new).map_err(ImageError::file("create", &new))?;
         let packed = LayerBlob {
             blob: layer.blob.clone(),
             packing: layer.packing,
@@ -75,23 +75,23 @@ impl Layers {
             if place.exists() {
                 fs::remove_dir_all(&place).map_err(ImageError::file("remove", &place))?;
             }
-            fs::rename(&new, &place).map_err(ImageError::file("put in place", &place))?;
+            fs::rename(&new, &place).map_err(ImageError::file("rename to", &place))?;
             let directory = fs::File::open(&place).map_err(ImageError::file("open", &place))?;
             rustix::fs::syncfs(&directory).map_err(|errno| ImageError::file("write", &place)(errno.into()))?;
             let mark = LayerInUse { chain: layer.chain.clone(), bytes };
-            let mark = serde_json::to_vec(&mark).map_err(|source| malformed("the mark of a layer", source))?;
+            let mark = serde_json::to_vec(&mark).map_err(|source| malformed("a layer marker", source))?;
             let place = self.mark(layer);
             atomic_file::write(&place, &mark, 0o600).map_err(ImageError::file("write", &place))
         });
         if done.is_err() {
-            // The error to tell is the first; what stays is removed at the next start.
+            // Report the original error; leftovers are removed at the next start.
             let _ = fs::remove_dir_all(&new);
         }
         done
     }
 
-    /// Every unpacked layer, as the digest of its chain, and its bytes. Of one whose mark cannot be read that is not
-    /// known; it is whole all the same, and containers may stand on it.
+    /// The chain id and size of each unpacked layer. Omits a layer with an unreadable marker, although it is complete and
+    /// containers may use it.
     pub(super) fn list(&self) -> Result<Vec<(Digest, u64)>, ImageError> {
         let marks = self.entries()?.into_iter().map(|entry| entry.path());
         let marks = marks.filter(|path| path.extension().is_some_and(|extension| extension == "json"));

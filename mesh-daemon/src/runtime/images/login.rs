@@ -1,7 +1,7 @@
-//! Who a user is to a registry: whether it takes a login, and tokens for who has an identity token in place of a password.
+//! Registry authentication: checks credentials, and exchanges identity tokens for bearer tokens.
 //!
-//! A registry says at `/v2/` what it wants to hear (RFC 9110 section 11): a name and a password, or a token of the token
-//! server that it names (token authentication of the distribution project).
+//! A registry sends its challenge at `/v2/` (RFC 9110 section 11): either basic authentication, or a bearer token from the
+//! token server that it names (token authentication of the distribution project).
 
 use std::time::Duration;
 
@@ -13,24 +13,24 @@ use serde_json::Value;
 use super::ImageError;
 use super::credentials::Credentials;
 
-/// One answer is waited for so long, as Docker has it.
+/// The same as Docker's.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// An answer that is longer is none.
+/// Longer responses are rejected.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
-/// Of what a registry says, a user is told so many characters.
+/// A registry's error message is truncated to this many characters.
 const MAX_ERROR_LEN: usize = 1000;
-/// Some token servers let in only programs that they know.
+/// Some token servers accept only known client ids.
 const CLIENT: &str = "docker";
 
-/// A user before a registry.
+/// Authenticates one user to one registry.
 pub(super) struct Login<'a> {
     client: Client,
-    /// Where the registry says what it wants to hear.
+    /// The `/v2/` endpoint, which returns the challenge.
     url: Url,
     who: &'a Credentials,
 }
 
-/// What a registry wants to hear.
+/// A `WWW-Authenticate` challenge.
 #[derive(Debug, PartialEq, Eq)]
 enum Challenge {
     /// A name and a password.
@@ -39,19 +39,19 @@ enum Challenge {
     Bearer { realm: String, service: String },
 }
 
-/// What a token server gives.
+/// The response of a token server.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Tokens {
     token: String,
-    /// The same, as OAuth 2 calls it.
+    /// OAuth 2's name for `token`.
     access_token: String,
-    /// To be kept in place of a password.
+    /// The identity token, which replaces the password.
     refresh_token: String,
 }
 
 impl<'a> Login<'a> {
-    /// `registry` is its host, and its port if it has another than the protocol's.
+    /// `registry` is `HOST` or `HOST:PORT`.
     pub(super) fn new(registry: &str, protocol: &ClientProtocol, who: &'a Credentials) -> Result<Self, ImageError> {
         let scheme = if matches!(protocol, ClientProtocol::Http) { "http" } else { "https" };
         let url = address(&format!("{scheme}://{registry}/v2/"))?;
@@ -61,8 +61,7 @@ impl<'a> Login<'a> {
         Ok(Self { client, url, who })
     }
 
-    /// Asks the registry whether it takes the user; the identity token that is to be kept in place of the password, if it
-    /// gives one.
+    /// Checks the credentials. Returns the identity token to store in place of the password, if there is one.
     pub(super) async fn check(&self) -> Result<Option<String>, ImageError> {
         let again = || self.client.get(self.url.clone());
         let first = self.send(&self.url, again()).await?;
@@ -84,7 +83,7 @@ impl<'a> Login<'a> {
         })
     }
 
-    /// A token that lets the user fetch from a repository, for some minutes; None if the registry wants no tokens.
+    /// Fetches a short-lived pull token for a repository. None if the registry does not use token authentication.
     pub(super) async fn token(&self, repository: &str) -> Result<Option<String>, ImageError> {
         let first = self.send(&self.url, self.client.get(self.url.clone())).await?;
         let Some(Challenge::Bearer { realm, service }) = challenge(&first) else { return Ok(None) };
@@ -119,7 +118,7 @@ impl<'a> Login<'a> {
             tokens.token = std::mem::take(&mut tokens.access_token);
         }
         if tokens.token.is_empty() {
-            let said = format!("the token server {} gives no token", url.host_str().unwrap_or_default());
+            let said = format!("the token server {} returned no token", url.host_str().unwrap_or_default());
             return Err(ImageError::Login { url: self.url.to_string(), said });
         }
         Ok(tokens)
@@ -143,23 +142,23 @@ fn address(text: &str) -> Result<Url, ImageError> {
     url.ok_or_else(|| ImageError::Address { address: text.to_owned() })
 }
 
-/// The address without what was asked: it may say who asks.
+/// Omits the query from the error, because it may contain the account name.
 fn unreachable(url: &Url) -> impl FnOnce(reqwest::Error) -> ImageError {
     let mut url = url.clone();
     url.set_query(None);
     move |source| ImageError::Unreachable { url: url.to_string(), source: source.without_url() }
 }
 
-/// What an answer without access wants; None if it says nothing that is known here.
+/// The challenge of a response; None if it has no supported scheme.
 fn challenge(answer: &Response) -> Option<Challenge> {
     let headers = answer.headers().get_all(header::WWW_AUTHENTICATE).iter().filter_map(|value| value.to_str().ok());
     let mut found: Vec<_> = headers.filter_map(parse_challenge).collect();
-    // A token where both will do, as Docker does it.
+    // Prefer bearer to basic authentication, as Docker does.
     let best = found.iter().position(|one| matches!(one, Challenge::Bearer { .. })).unwrap_or(0);
     (best < found.len()).then(|| found.swap_remove(best))
 }
 
-/// Of one header.
+/// Parses one `WWW-Authenticate` header.
 fn parse_challenge(text: &str) -> Option<Challenge> {
     let all = http_auth::parse_challenges(text).ok()?;
     let bearer = all.iter().find(|one| one.scheme.eq_ignore_ascii_case("bearer"));
@@ -177,7 +176,7 @@ async fn body(url: &Url, mut answer: Response) -> Result<Vec<u8>, ImageError> {
         body.extend_from_slice(&chunk);
         if body.len() > MAX_RESPONSE_BYTES {
             let (found, limit) = (body.len() as u64, MAX_RESPONSE_BYTES as u64);
-            return Err(ImageError::Limit { what: "the size of the registry's answer", found, limit });
+            return Err(ImageError::Limit { what: "the size of the registry's response", found, limit });
         }
     }
     Ok(body)
@@ -192,7 +191,7 @@ async fn refused(url: &Url, answer: Response) -> ImageError {
     ImageError::Login { url: url.to_string(), said: error_message(status, &body) }
 }
 
-/// Why somebody is not let in, in Docker's words: `unauthorized: incorrect username or password`.
+/// Formats an authentication failure as Docker does: `unauthorized: incorrect username or password`.
 fn error_message(status: StatusCode, body: &[u8]) -> String {
     let answer: Value = serde_json::from_slice(body).unwrap_or_default();
     let text = |value: &Value| value.as_str().filter(|text| !text.is_empty()).map(str::to_owned);
@@ -202,7 +201,7 @@ fn error_message(status: StatusCode, body: &[u8]) -> String {
     };
     let first = &answer["errors"][0];
     let code = text(&first["code"]).map(|code| code.to_lowercase().replace('_', " "));
-    // Docker Hub's token server has a form of its own.
+    // Docker Hub's token server uses `details`.
     let message = text(&first["message"]).or_else(|| text(&answer["details"]));
     let said = format!("{}: {}", code.as_deref().unwrap_or(usual[0]), message.as_deref().unwrap_or(usual[1]));
     said.chars().take(MAX_ERROR_LEN).collect()
@@ -218,8 +217,8 @@ mod tests {
 
     use super::*;
 
-    /// A registry and its token server: the password `p` of `u` gives the identity token `i`, and both give `t`, which
-    /// lets in. Returns its address; it ends with the other value.
+    /// Starts a registry with a token server. User `u` with password `p` gets the identity token `i`; either yields the
+    /// bearer token `t`. Returns the address and the server's task.
     async fn registry() -> (String, JoinSet<()>) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();

@@ -1,4 +1,4 @@
-//! What an image consists of: manifest, configuration, layers.
+//! Parses image indexes, manifests and configurations.
 
 use std::collections::BTreeMap;
 
@@ -10,48 +10,48 @@ use super::ImageError;
 use super::content::Content;
 use super::digest::Digest;
 
-/// More would not fit the options of one overlay mount, which are one page.
+/// Maximum number of layers: the options of an overlay mount must fit in one page.
 pub const MAX_LAYERS: usize = 110;
 
-/// This machine, as the image specification names it.
+/// This host's architecture, as the image specification names it.
 pub(super) const ARCHITECTURE: &str = match () {
     () if cfg!(target_arch = "x86_64") => "amd64",
     () if cfg!(target_arch = "aarch64") => "arm64",
     () => std::env::consts::ARCH,
 };
 
-/// An image that is on this node, whole.
+/// A complete local image.
 #[derive(Clone, Debug)]
 pub struct Image {
-    /// Names the image: the digest of its manifest.
+    /// The manifest digest, which identifies the image.
     pub manifest: Digest,
-    /// What Docker calls the image's id.
+    /// Docker's image id: the digest of the configuration.
     pub id: Digest,
-    /// How it wants to run.
+    /// Defaults for its containers.
     pub config: ImageConfig,
-    /// When it was made, as the image says it.
+    /// The creation time in the image configuration.
     pub created: Option<String>,
-    /// From the lowest to the highest.
+    /// The layers, lowest first.
     pub layers: Vec<Layer>,
 }
 
 /// One layer of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layer {
-    /// Its blob.
+    /// The digest of the blob.
     pub blob: Digest,
-    /// How it is packed.
+    /// The compression of the blob.
     pub packing: Compression,
-    /// Its content, unpacked.
+    /// The diff id: the digest of the uncompressed tar.
     pub diff: Digest,
-    /// Its content and everything below it (image-spec, config.md, "chain id").
+    /// The chain id, which also covers all lower layers (image-spec, config.md).
     pub chain: Digest,
 }
 
-/// How a layer is packed.
+/// The compression of a layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compression {
-    /// Not at all.
+    /// Uncompressed.
     Tar,
     /// gzip.
     Gzip,
@@ -59,7 +59,7 @@ pub enum Compression {
     Zstd,
 }
 
-/// How an image wants to run. Docker writes `null` for what is not there.
+/// An image's defaults for its containers. Docker writes `null` for unset fields.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct ImageConfig {
@@ -75,11 +75,11 @@ pub struct ImageConfig {
     pub working_dir: Option<String>,
     /// Labels.
     pub labels: Option<BTreeMap<String, String>>,
-    /// The signal that asks it to stop.
+    /// The stop signal.
     pub stop_signal: Option<String>,
-    /// Where it wants volumes.
+    /// Mount points of anonymous volumes.
     pub volumes: Option<BTreeMap<String, serde_json::Value>>,
-    /// Ports it listens on.
+    /// Exposed ports.
     pub exposed_ports: Option<BTreeMap<String, serde_json::Value>>,
     /// Docker's addition to the specification.
     pub healthcheck: Option<ImageHealthcheck>,
@@ -89,15 +89,15 @@ pub struct ImageConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct ImageHealthcheck {
-    /// As in the service.
+    /// The command, in the same format as in a service spec.
     pub test: Option<Vec<String>>,
-    /// Between probes.
+    /// Time between probes.
     pub interval: u64,
-    /// Of a probe.
+    /// Time limit of a probe.
     pub timeout: u64,
-    /// In which failures do not count.
+    /// Initial period in which failures do not count.
     pub start_period: u64,
-    /// Between probes in it.
+    /// Time between probes during the start period.
     pub start_interval: u64,
     /// Failures until unhealthy.
     pub retries: u32,
@@ -116,16 +116,16 @@ struct RootFs {
     diff_ids: Vec<Digest>,
 }
 
-/// What a document is, by its own words.
+/// A manifest or an index, distinguished by content.
 pub(super) enum Document {
-    /// Of one platform.
+    /// The manifest of one platform.
     Manifest(Box<ImageManifest>),
-    /// Of several.
+    /// A multi-platform index.
     Index(Box<ImageIndex>),
 }
 
 impl Document {
-    /// Reads a manifest or an index; `media` is what the sender calls it.
+    /// Parses a manifest or an index. `what` names it in errors.
     pub(super) fn parse(what: &str, bytes: &[u8]) -> Result<Self, ImageError> {
         #[derive(Deserialize)]
         struct Probe {
@@ -140,7 +140,7 @@ impl Document {
     }
 }
 
-/// The entry of an index for this machine.
+/// Selects the index entry for this platform.
 pub(super) fn choose<'a>(reference: &str, index: &'a ImageIndex) -> Result<&'a Descriptor, ImageError> {
     let entries = index.manifests();
     let fits = |entry: &&Descriptor| {
@@ -148,7 +148,7 @@ pub(super) fn choose<'a>(reference: &str, index: &'a ImageIndex) -> Result<&'a D
             platform.os().to_string() == "linux" && platform.architecture().to_string() == ARCHITECTURE
         })
     };
-    // An index of one entry need not say of what platform it is.
+    // The only entry of an index may omit its platform.
     let only = |entry: &&Descriptor| entries.len() == 1 && entry.platform().is_none();
     entries.iter().find(fits).or_else(|| entries.iter().find(only)).ok_or_else(|| {
         let platforms = entries.iter().filter_map(|entry| entry.platform().as_ref());
@@ -157,14 +157,14 @@ pub(super) fn choose<'a>(reference: &str, index: &'a ImageIndex) -> Result<&'a D
     })
 }
 
-/// What the entries of an index run on; what is no image (a signature) says `unknown`.
+/// The platforms of an index. Skips entries such as signatures, whose platform is `unknown`.
 pub(super) fn platforms(index: &ImageIndex) -> Vec<(String, String)> {
     let all = index.manifests().iter().filter_map(|entry| entry.platform().as_ref());
     let named = all.map(|of| (of.os().to_string(), of.architecture().to_string()));
     named.filter(|(os, _)| os != "unknown").collect()
 }
 
-/// What an image runs on, by its configuration.
+/// The platform in an image configuration.
 pub(super) fn platform(what: &str, config: &[u8]) -> Result<(String, String), ImageError> {
     #[derive(Deserialize)]
     #[serde(default)]
@@ -181,7 +181,7 @@ pub(super) fn platform(what: &str, config: &[u8]) -> Result<(String, String), Im
     Ok((read.os, read.architecture))
 }
 
-/// The kind of a document, by its own words; OCI's may have none, and are what they were read as.
+/// The media type of a document. OCI documents may omit it; then it follows from `is_index`.
 pub(super) fn media_type(document: &[u8], is_index: bool) -> String {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
@@ -204,7 +204,7 @@ pub(super) fn digest(descriptor: &Descriptor) -> Result<Digest, ImageError> {
 pub(super) fn read(content: &Content, manifest: &Digest) -> Result<Image, ImageError> {
     let what = format!("manifest {manifest}");
     let Document::Manifest(parts) = Document::parse(&what, &content.document(manifest)?)? else {
-        return Err(malformed(&what, "an index stands where a manifest should"));
+        return Err(malformed(&what, "expected a manifest, found an index"));
     };
     let id = digest(parts.config())?;
     let config = content.document(&id)?;
@@ -258,7 +258,7 @@ fn compression(media: &MediaType) -> Result<Compression, ImageError> {
         | "application/vnd.docker.image.rootfs.diff.tar.gzip" => Ok(Compression::Gzip),
         "application/vnd.oci.image.layer.v1.tar+zstd"
         | "application/vnd.oci.image.layer.nondistributable.v1.tar+zstd" => Ok(Compression::Zstd),
-        _ => Err(ImageError::Unsupported { what: "a layer of this kind", found: media }),
+        _ => Err(ImageError::Unsupported { what: "this layer media type", found: media }),
     }
 }
 

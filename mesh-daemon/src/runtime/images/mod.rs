@@ -1,8 +1,8 @@
-//! Images: from registries and files to directories that containers share.
+//! The image store: pulls or imports images, and unpacks them into layer directories that containers share.
 //!
-//! Content lies by its digest, each blob whole and checked or not at all; names lead to manifests,
-//! manifests to configurations and layers. Layers are unpacked once, each into a directory of its
-//! own, and stacked by overlayfs. Never runs anything.
+//! Blobs are content-addressed, and stored only when complete and verified. References point to manifests, manifests to
+//! configurations and layers. Each layer is unpacked once into its own directory, for overlayfs to stack. Never runs
+//! anything.
 
 mod content;
 mod credentials;

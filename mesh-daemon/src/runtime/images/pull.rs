@@ -1,4 +1,4 @@
-//! Images from registries.
+//! Pulls images from registries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,17 +18,17 @@ use super::digest::Digest;
 use super::login::Login;
 use super::manifest::{self, Document};
 
-/// A registry that is silent for so long has failed.
+/// A request fails after this long without data.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often the rest of a blob is asked for after a break.
+/// Maximum number of attempts to download a blob; each resumes the previous one.
 const MAX_ATTEMPTS: u32 = 5;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-/// Blobs of one image that are fetched at a time.
+/// Concurrent blob downloads per image.
 const MAX_IN_FLIGHT: usize = 3;
-/// Pieces of a blob between network and disk.
+/// Chunks buffered between the download and the disk.
 const CHUNK_QUEUE: usize = 16;
 
-/// A configuration that is larger is none.
+/// Larger image configurations are rejected.
 const MAX_CONFIG: usize = 4 << 20;
 
 const MANIFESTS: &[&str] = &[
@@ -38,27 +38,27 @@ const MANIFESTS: &[&str] = &[
     "application/vnd.docker.distribution.manifest.list.v2+json",
 ];
 
-/// What a registry says of a name.
+/// The descriptor and platforms that a reference resolves to in its registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Described {
-    /// What the name stands for now: of a manifest, or of the index of several.
+    /// The current digest of the manifest or index.
     pub digest: Digest,
-    /// The kind of document that it is.
+    /// The document's media type.
     pub media_type: String,
-    /// Its bytes.
+    /// The document's size in bytes.
     pub size: u64,
-    /// What it runs on: operating system and architecture.
+    /// Supported platforms: operating system and architecture.
     pub platforms: Vec<(String, String)>,
 }
 
-/// How long somebody waits for a registry to take a connection.
+/// How long to wait for a connection to a registry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ConnectTimeout {
     /// A task needs the image.
     Long,
-    /// A person waits to hear what an image is: time for one more try of TCP.
+    /// A user waits for the lookup. Allows one SYN retransmission.
     Short,
-    /// So it is, and the image is on this node already: perhaps no registry has it.
+    /// A user waits, and the image is already local, so it may not be in any registry.
     Least,
 }
 
@@ -72,8 +72,8 @@ impl ConnectTimeout {
     }
 }
 
-/// A client of one registry for one user. The library remembers the first credentials that it is
-/// given for a registry, so another user needs another client.
+/// A client for one registry and one user. `oci_client` caches the first credentials for each registry, so users cannot
+/// share a client.
 #[derive(Clone)]
 pub(super) struct Registry {
     client: Client,
@@ -83,7 +83,7 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    /// `protocol` is what the registry speaks.
+    /// `protocol` selects HTTP or HTTPS.
     pub(super) fn new(
         reference: &Reference,
         credentials: &Credentials,
@@ -101,7 +101,7 @@ impl Registry {
         Ok(Self { client, credentials: credentials.clone(), protocol, timeout })
     }
 
-    /// The same registry, which lets the user in to fetch this now.
+    /// Returns a client that is authorised to pull `reference`.
     async fn authenticated(&self, reference: &Reference) -> Result<Self, ImageError> {
         let registry = if matches!(self.credentials, Credentials::Identity(_)) {
             let login = Login::new(reference.resolve_registry(), &self.protocol, &self.credentials)?;
@@ -120,8 +120,7 @@ impl Registry {
         Ok(registry)
     }
 
-    /// Fetches what is missing of an image; returns the digests of its manifest and, if there is
-    /// one, of the index that names it.
+    /// Pulls the missing blobs of an image. Returns the digests of its manifest and, if there is one, its index.
     pub(super) async fn pull(
         &self,
         content: &Arc<Content>,
@@ -137,7 +136,7 @@ impl Registry {
                     entered.document(content, &reference.clone_with_digest(chosen.to_string())).await?;
                 let what = format!("manifest {manifest}");
                 let Document::Manifest(parts) = Document::parse(&what, &bytes)? else {
-                    return Err(manifest::malformed(&what, "an index stands where a manifest should"));
+                    return Err(manifest::malformed(&what, "expected a manifest, found an index"));
                 };
                 (manifest, Some(top), parts)
             }
@@ -145,7 +144,7 @@ impl Registry {
         let blobs: Vec<Descriptor> = std::iter::once(parts.config()).chain(parts.layers()).cloned().collect();
         let entered = &entered;
         let fetched = blobs.into_iter().map(|blob| async move {
-            // A token that was got for an identity token lasts minutes, and a blob may have waited for longer.
+            // A token obtained with an identity token expires in minutes, and the blob may have been queued for longer.
             match self.credentials {
                 Credentials::Identity(_) => self.authenticated(reference).await?.blob(content, reference, blob).await,
                 _ => entered.blob(content, reference, blob).await,
@@ -155,7 +154,7 @@ impl Registry {
         Ok((manifest, index))
     }
 
-    /// What a name stands for, without fetching more than its documents; nothing is kept.
+    /// Resolves a reference. Downloads no layers and stores nothing.
     pub(super) async fn describe(&self, reference: &Reference) -> Result<Described, ImageError> {
         let entered = self.authenticated(reference).await?;
         let (client, auth) = (&entered.client, entered.credentials.for_client());
@@ -189,7 +188,7 @@ impl Registry {
         })
     }
 
-    /// A manifest or index, checked against the digest by which it was asked for, and kept.
+    /// Fetches and stores a manifest or index, verifying the digest if the reference has one.
     async fn document(&self, content: &Arc<Content>, reference: &Reference) -> Result<(Digest, Bytes), ImageError> {
         let auth = self.credentials.for_client();
         let pulled = self.client.pull_manifest_raw(reference, &auth, MANIFESTS).await;
@@ -214,13 +213,13 @@ impl Registry {
         };
         let (fetched, written) = tokio::join!(fetching, writing);
         match (fetched, written) {
-            // Half a blob is what a failed fetch leaves to the writer; a full disk is its own reason.
+            // A truncated blob is only a symptom of the failed download; other write errors, such as a full disk, are causes.
             (Err(failed), Err(ImageError::Length { .. } | ImageError::Mismatch { .. })) => Err(failed),
             (_, written) => written,
         }
     }
 
-    /// Passes a blob on piece by piece; after a break goes on where it was.
+    /// Streams a blob to the writer, resuming after transient errors.
     async fn fetch(
         &self,
         reference: &Reference,
@@ -243,7 +242,7 @@ impl Registry {
             if lasting || left == 0 {
                 return Err(failure);
             }
-            tracing::debug!(%digest, have, error = %failure, "a pull broke off and goes on");
+            tracing::debug!(%digest, have, error = %failure, "blob download interrupted; resuming");
             tokio::time::sleep(pause).await;
             pause *= 2;
         }
@@ -257,7 +256,7 @@ impl Registry {
         have: &mut u64,
         chunks: &mpsc::Sender<Bytes>,
     ) -> Result<(), OciDistributionError> {
-        // From its start the library checks the digest too; of a rest it cannot.
+        // `oci_client` verifies the digest of a full download, but cannot for a partial one.
         let (mut stream, mut skip) = if *have == 0 {
             (self.client.pull_blob_stream(reference, digest).await?, 0)
         } else {
@@ -272,7 +271,7 @@ impl Registry {
             let chunk = chunk.split_off(usize::try_from(known).unwrap_or(chunk.len()));
             *have += chunk.len() as u64;
             if chunks.send(chunk).await.is_err() {
-                // The writer has failed and says why.
+                // The writer has failed and reports its own error.
                 return Ok(());
             }
         }
@@ -293,7 +292,7 @@ fn write(
     let mut ingest = content.begin(Some(length))?;
     while let Some(chunk) = arriving.blocking_recv() {
         ingest.write(&chunk)?;
-        // What is longer than announced ends here and not at the end of the disk.
+        // Stop an oversized blob before it fills the disk.
         if ingest.written() > length {
             break;
         }

@@ -1,4 +1,4 @@
-//! Images whose names are lost: what lies here by content is found again, and known by its digest.
+//! Recovers images from the content store after their references are lost. They are then known only by digest.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::digest::Digest;
 use super::manifest::{self, Document};
 use super::references::Named;
 
-/// Every image that is here, with the index that it came by.
+/// Finds every image in the content store, with its index if there is one.
 pub(super) fn images(content: &Content, now: Timestamp) -> Vec<Named> {
     let blobs = content.list().unwrap_or_default();
     let small: Vec<_> = blobs.into_iter().filter(|(_, bytes)| *bytes <= DOCUMENT_BYTES).map(|(blob, _)| blob).collect();

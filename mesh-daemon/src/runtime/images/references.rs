@@ -1,4 +1,4 @@
-//! Which names stand for which images.
+//! The reference store, which maps image names to manifests.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,34 +14,34 @@ use super::digest::Digest;
 use super::manifest::malformed;
 use crate::atomic_file::{self, ReadError};
 
-/// How many names a node keeps.
+/// Maximum number of references on a node.
 const MAX_REFERENCES: usize = 10_000;
 
-/// The image behind a name.
+/// The target of a reference.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Named {
-    /// Of this platform.
+    /// The manifest for this platform.
     pub(super) manifest: Digest,
-    /// Of all platforms, if the registry has several: what a service names by digest.
+    /// The multi-platform index, if any. Services pin this digest.
     pub(super) index: Option<Digest>,
-    /// When a container was last made of it, or it came.
+    /// When the image was added or last used for a container.
     pub(super) used: Timestamp,
 }
 
-/// The file of names; every change is on disk before it is told.
+/// The references file. A change is written to disk before the call returns.
 #[derive(Debug)]
 pub(super) struct References {
     file: PathBuf,
     named: BTreeMap<String, Named>,
-    /// Whether the file does not say it yet.
+    /// Whether there are unsaved changes.
     lags: bool,
-    /// What another version of the daemon wrote, and this one does not know: it stays as it is.
+    /// Entries of another daemon version that this one cannot parse. They are preserved.
     unknown: BTreeMap<String, Value>,
 }
 
 impl References {
-    /// Reads the file. One that cannot be read is set aside, and one that is lost is missed only where `images` finds any:
-    /// services name images by digest too, and go on by that.
+    /// Loads the file, and moves it aside if it is corrupt. Without a usable file, the images that `images` finds are
+    /// recovered by digest, which is enough for services that pin one.
     pub(super) fn open(file: PathBuf, images: impl FnOnce() -> Vec<Named>) -> Result<Self, ImageError> {
         let mut found = BTreeMap::new();
         let all: Option<BTreeMap<String, Value>> = match atomic_file::read_json(&file) {
@@ -51,7 +51,7 @@ impl References {
                 let aside = file.with_extension("unread");
                 fs::rename(&file, &aside).map_err(ImageError::file("set aside", &file))?;
                 let aside = aside.display();
-                tracing::error!(%error, %aside, "the list of images cannot be read");
+                tracing::error!(%error, %aside, "image store: failed to read the references file");
                 None
             }
         };
@@ -59,7 +59,7 @@ impl References {
             found.extend(images().into_iter().map(|image| (nameless(&image.manifest), image)));
         }
         if !found.is_empty() {
-            tracing::error!("the names of images are lost: pull, load or tag again what is missing");
+            tracing::error!("image store: references are lost; pull, load or tag the missing images again");
         }
         let mut references = Self { file, lags: !found.is_empty(), named: found, unknown: BTreeMap::new() };
         for (name, value) in all.unwrap_or_default() {
@@ -72,13 +72,13 @@ impl References {
         Ok(references)
     }
 
-    /// What entries lead to that this version does not know.
+    /// The digests that the unparsed entries mention.
     pub(super) fn unknown(&self) -> Vec<Digest> {
         let texts: Vec<_> = self.unknown.values().map(Value::to_string).collect();
         texts.iter().flat_map(|text| text.split('"')).filter_map(|word| word.parse().ok()).collect()
     }
 
-    /// The image that a reference means. One with a digest means that image under whatever name it came.
+    /// Resolves a reference. A digest matches regardless of the name.
     pub(super) fn find(&self, reference: &Reference) -> Option<(&str, &Named)> {
         let entry = match reference.digest() {
             None => self.named.get_key_value(&reference.whole()),
@@ -109,7 +109,8 @@ impl References {
         })
     }
 
-    /// Removes a name. On a full disk the file still has it: who removes its content calls [`References::catch_up`] then.
+    /// Removes a reference. On a full disk the change stays unsaved: the caller must call [`References::catch_up`] after
+    /// freeing the content.
     pub(super) fn remove(&mut self, name: &str) -> Result<(), ImageError> {
         let Some(before) = self.named.remove(name) else { return Ok(()) };
         match self.save() {
@@ -123,20 +124,20 @@ impl References {
         Ok(())
     }
 
-    /// Writes what could not be written for want of room.
+    /// Retries saving the unsaved changes.
     pub(super) fn catch_up(&mut self) {
         if !self.lags {
             return;
         }
         match self.save() {
             Ok(()) => self.lags = false,
-            // The next change writes it; a name without content is an image that can be removed.
-            Err(error) => tracing::warn!(%error, "the list of images on the disk is not up to date"),
+            // The next change saves again. A leftover reference without content can still be removed.
+            Err(error) => tracing::warn!(%error, "image store: failed to save the references file"),
         }
     }
 
     fn save(&self) -> Result<(), ImageError> {
-        /// A name's image, of whichever version.
+        /// An entry of this or another daemon version.
         #[derive(Serialize)]
         #[serde(untagged)]
         enum StoredReference<'a> {
@@ -151,12 +152,12 @@ impl References {
     }
 }
 
-/// What an image is called that is known by its digest alone.
+/// The placeholder name of a recovered image.
 fn nameless(manifest: &Digest) -> String {
     format!("docker.io/library/recovered@{manifest}")
 }
 
-/// Reads a reference; one without a registry is Docker's, as everywhere.
+/// Parses a reference. The default registry is Docker Hub.
 pub(super) fn parse(text: &str) -> Result<Reference, ImageError> {
     text.parse().map_err(|source| ImageError::Reference { reference: text.chars().take(300).collect(), source })
 }

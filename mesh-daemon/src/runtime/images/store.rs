@@ -1,4 +1,4 @@
-//! The images of a node: content, names and unpacked layers, and what may go when room is needed.
+//! A node's image store: blobs, references, unpacked layers, and their garbage collection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,22 +23,22 @@ use super::recover;
 use super::references::{self, Named, References};
 use crate::runtime::locker::Locker;
 
-/// How often, and how far apart, the right to remove is tried for.
+/// Number and spacing of the attempts to take the garbage collection lock.
 const MAX_ATTEMPTS: u32 = 100;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Registries and users that a node knows at a time.
+/// Maximum number of cached registry clients.
 const MAX_CLIENTS: usize = 64;
 
-/// How a node keeps images.
+/// Settings of the image store.
 #[derive(Clone, Debug)]
 pub struct ImageOptions {
-    /// Below it lies everything.
+    /// The store's root directory.
     pub root: PathBuf,
-    /// Bytes on disk beyond which images that no container uses are removed, oldest use first.
+    /// Disk usage in bytes above which unused images are removed, least recently used first.
     pub limit: u64,
-    /// Bytes that one layer may unpack to.
+    /// Maximum unpacked size of a layer in bytes.
     pub layer_limit: u64,
-    /// Registries that speak HTTP, as `host:port`; those of this host always do.
+    /// Insecure (plain HTTP) registries, as `host:port`. Loopback registries always use HTTP.
     pub plain_registries: Vec<String>,
 }
 
@@ -59,58 +59,57 @@ struct Inner {
     content: Arc<Content>,
     layers: Layers,
     references: Mutex<References>,
-    /// Whoever adds content that no name leads to yet holds it shared; whoever removes, alone.
+    /// The garbage collection lock. Leases share it, which protects unreferenced content; removals hold it exclusively.
     gate: Arc<RwLock<()>>,
-    /// One at a time pulls an image, or unpacks a layer.
+    /// Serialises pulls of the same image and unpacking of the same layer.
     busy: Locker,
     clients: Mutex<BTreeMap<(String, Credentials, ConnectTimeout), Registry>>,
     clock: fn() -> Timestamp,
     used: Used,
 }
 
-/// Says which images containers need.
+/// Callback that returns the images in use by containers.
 pub type Used = Box<dyn Fn() -> InUse + Send + Sync>;
 
 /// The images that containers need.
 #[derive(Clone, Debug, Default)]
 pub struct InUse {
-    /// By manifest, with one container each.
+    /// Manifest digests, each with the name of one container that uses it.
     pub manifests: BTreeMap<Digest, String>,
-    /// Whether there are containers of which it is not known: then no layer may go.
+    /// Whether some container's image is unknown. If so, no layer may be removed.
     pub has_unknown: bool,
 }
 
-/// What is not to be removed.
+/// The content that garbage collection must keep.
 struct Needed {
-    /// Blobs and layers. A digest names content, so they do not meet, but for a lowest layer that is not packed: it is
-    /// both.
+    /// Blob digests and chain ids. They coincide only for an uncompressed base layer.
     parts: BTreeSet<Digest>,
-    /// Whether containers may stand on other layers too.
+    /// Whether containers may use other layers too.
     has_unknown: bool,
 }
 
-/// While it lives, no image is removed.
-pub struct Lease(#[expect(dead_code, reason = "its life is its meaning")] OwnedRwLockReadGuard<()>);
+/// Blocks image removal while it is held, like a containerd lease.
+pub struct Lease(#[expect(dead_code, reason = "held only to be dropped")] OwnedRwLockReadGuard<()>);
 
 /// One image, as a list shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImageSummary {
-    /// Its names; none if only a container still needs it.
+    /// The image's references; empty if only a container still uses it.
     pub names: Vec<String>,
     /// Digest of its manifest.
     pub manifest: Digest,
-    /// Digest of the index that it came by.
+    /// Digest of the index through which it was pulled.
     pub index: Option<Digest>,
     /// Digest of its configuration.
     pub id: Digest,
-    /// When it was made, as it says.
+    /// The creation time in the image configuration.
     pub created: Option<String>,
-    /// Its blobs and unpacked layers, which others may have as well, and the bytes of each.
+    /// The size of each blob and unpacked layer. Other images may share them.
     pub parts: BTreeMap<Digest, u64>,
 }
 
 impl ImageSummary {
-    /// All of its bytes, also those that it shares.
+    /// The total size, including shared content.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.parts.values().sum()
@@ -118,10 +117,10 @@ impl ImageSummary {
 }
 
 impl ImageStore {
-    /// Opens the store; what a crash left half is removed.
+    /// Opens the store and removes incomplete content left by a crash.
     ///
     /// # Errors
-    /// The directory cannot be made, or holds what is not ours.
+    /// The directory cannot be created, or has unexpected content.
     pub fn open(options: ImageOptions, clock: fn() -> Timestamp, used: Used) -> Result<Self, ImageError> {
         let content = Arc::new(Content::open(&options.root)?);
         let layers = Layers::open(options.root.join("layers"))?;
@@ -131,7 +130,7 @@ impl ImageStore {
         Ok(Self(Arc::new(Inner { options, content, layers, references, gate, busy, clients, clock, used })))
     }
 
-    /// Keeps every image as long as the returned value lives.
+    /// Takes a lease, which protects all images until it is dropped.
     pub async fn lease(&self) -> Lease {
         Lease(self.0.gate.clone().read_owned().await)
     }
@@ -139,17 +138,17 @@ impl ImageStore {
     /// The image of a reference, if it is on this node.
     ///
     /// # Errors
-    /// It is no reference, or what lies on disk is damaged.
+    /// The reference is invalid, or the stored image is corrupt.
     pub fn find(&self, _hold: &Lease, reference: &str) -> Result<Option<Image>, ImageError> {
         let parsed = references::parse(reference)?;
         let found = self.references().find(&parsed).map(|(_, named)| named.manifest.clone());
         found.map(|manifest| manifest::read(&self.0.content, &manifest)).transpose()
     }
 
-    /// The image of a reference: that of this node, or else from its registry.
+    /// Returns the local image, and pulls it if it is missing.
     ///
     /// # Errors
-    /// It is neither here nor there.
+    /// The image is not local, and the pull fails.
     pub async fn ensure(&self, hold: &Lease, reference: &str, who: &Credentials) -> Result<Image, ImageError> {
         if let Some(image) = self.find_intact(hold, reference)? {
             self.touch(reference);
@@ -158,28 +157,27 @@ impl ImageStore {
         self.pull(hold, reference, who).await
     }
 
-    /// As [`ImageStore::find`], if nothing of it is damaged or missing.
+    /// Like [`ImageStore::find`], but treats a corrupt or incomplete image as missing.
     fn find_intact(&self, hold: &Lease, reference: &str) -> Result<Option<Image>, ImageError> {
         let has = |layer: &manifest::Layer| self.0.layers.has(layer) || self.0.content.has(&layer.blob);
         match self.find(hold, reference) {
             Ok(found) => Ok(found.filter(|image| image.layers.iter().all(has))),
             Err(error @ (ImageError::File { .. } | ImageError::Mismatch { .. } | ImageError::Malformed { .. })) => {
-                tracing::warn!(%error, reference, "an image is damaged: it is fetched again");
+                tracing::warn!(%error, reference, "image is corrupt; pulling it again");
                 Ok(None)
             }
             Err(error) => Err(error),
         }
     }
 
-    /// Fetches an image, or what is missing of it.
+    /// Pulls an image, skipping blobs that are already stored.
     ///
     /// # Errors
-    /// The registry cannot be reached, refuses, or sends what is not what was asked for; or the disk
-    /// is full. Nothing of a blob stays that is not whole.
+    /// The registry is unreachable, denies access or sends wrong content, or the disk is full. Partial blobs are discarded.
     pub async fn pull(&self, hold: &Lease, reference: &str, who: &Credentials) -> Result<Image, ImageError> {
         let parsed = references::parse(reference)?;
         let _guard = self.0.busy.lock(format!("pull {}", parsed.whole())).await;
-        // Whoever had the turn before may have brought it.
+        // The previous holder of the lock may have pulled it.
         if parsed.digest().is_some()
             && let Some(image) = self.find_intact(hold, reference)?
         {
@@ -192,7 +190,7 @@ impl ImageStore {
         Ok(image)
     }
 
-    /// What a name stands for in its registry now.
+    /// Resolves a reference in its registry.
     ///
     /// # Errors
     /// The registry cannot be reached, refuses, or does not have it.
@@ -203,20 +201,20 @@ impl ImageStore {
         self.registry(&parsed, who, timeout)?.describe(&parsed).await
     }
 
-    /// Asks a registry, `HOST` or `HOST:PORT`, whether it takes a login; the identity token that is to be kept in place of
-    /// the password, if it gives one.
+    /// Checks credentials against a registry (`HOST` or `HOST:PORT`). Returns the identity token to store in place of the
+    /// password, if there is one.
     ///
     /// # Errors
-    /// The registry cannot be reached, or does not take it.
+    /// The registry is unreachable or rejects the credentials.
     pub async fn login(&self, registry: &str, who: &Credentials) -> Result<Option<String>, ImageError> {
         Login::new(registry, &self.protocol(registry), who)?.check().await
     }
 
-    /// Takes every image of a file or directory: an OCI layout, or what `docker save` writes. `name` is for
-    /// a single image, and stands in for the one it carries. Returns the names.
+    /// Imports all images of an OCI layout or a `docker save` archive, and returns their names. `name` overrides the name of
+    /// a single image.
     ///
     /// # Errors
-    /// It is neither, or damaged, or has no name and none is given; or the disk is full.
+    /// The archive is invalid or corrupt, an image has no name, or the disk is full.
     pub async fn import(&self, path: &Path, name: Option<&str>) -> Result<Vec<String>, ImageError> {
         let result = self.import_leased(path, name).await;
         if result.is_err() {
@@ -230,7 +228,7 @@ impl ImageStore {
         let (content, from) = (self.0.content.clone(), path.to_owned());
         let found = blocking(move || import::import(&content, &from)).await?;
         if name.is_some() && found.len() != 1 {
-            let why = format!("it holds {} images, so one name does not fit", found.len());
+            let why = format!("it contains {} images, but a name can be given for only one", found.len());
             return Err(ImageError::NotAnImage { path: path.to_owned(), why });
         }
         let named = found.into_iter().map(|found| self.name(path, name, found)).collect::<Result<Vec<_>, _>>()?;
@@ -240,24 +238,24 @@ impl ImageStore {
         Ok(named.into_iter().map(|(name, _)| name).collect())
     }
 
-    /// The name of an imported image, after a look whether it is whole.
+    /// Checks that an imported image is complete, and determines its name.
     fn name(&self, path: &Path, given: Option<&str>, found: ImportedImage) -> Result<(String, Named), ImageError> {
         let image = manifest::read(&self.0.content, &found.manifest)?;
         let nameless =
             || ImageError::NotAnImage { path: path.to_owned(), why: "it has no name: give it one".to_owned() };
         let name = references::parse(&given.map(str::to_owned).or(found.name).ok_or_else(nameless)?)?;
         if let Some(lacking) = image.layers.iter().find(|layer| !self.0.content.has(&layer.blob)) {
-            let why = format!("layer {} is not in it", lacking.blob);
+            let why = format!("layer {} is missing", lacking.blob);
             return Err(ImageError::NotAnImage { path: path.to_owned(), why });
         }
         let named = Named { manifest: found.manifest, index: found.index, used: (self.0.clock)() };
         Ok((name.whole(), named))
     }
 
-    /// Unpacks the layers of an image that are not yet.
+    /// Unpacks the image's layers that are not unpacked yet.
     ///
     /// # Errors
-    /// A layer is damaged or leads out of itself, or the disk is full.
+    /// A layer is corrupt or escapes its root, or the disk is full.
     pub async fn unpack(&self, _hold: &Lease, image: &Image) -> Result<(), ImageError> {
         for layer in &image.layers {
             let _guard = self.0.busy.lock(format!("unpack {}", layer.chain)).await;
@@ -270,18 +268,17 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Where unpacked layers lie, and the directories of this image in it, the highest first, as
-    /// overlayfs wants them.
+    /// The layer root and this image's directories in it, topmost first, as overlayfs expects in `lowerdir`.
     #[must_use]
     pub fn lower(&self, image: &Image) -> (&Path, Vec<String>) {
         let names = image.layers.iter().rev().map(|layer| Layers::name(layer).to_owned());
         (self.0.layers.root(), names.collect())
     }
 
-    /// What is here, by name.
+    /// Lists the local images.
     ///
     /// # Errors
-    /// What lies on disk is damaged.
+    /// The store cannot be read.
     pub fn list(&self, _hold: &Lease) -> Result<Vec<ImageSummary>, ImageError> {
         let mut by_manifest: BTreeMap<Digest, (Vec<String>, Option<Digest>)> = BTreeMap::new();
         for (name, named) in self.references().iter() {
@@ -292,7 +289,7 @@ impl ImageStore {
         let sizes = self.0.sizes()?;
         let summary = |(manifest, (names, index)): (Digest, (Vec<String>, Option<Digest>))| {
             let Ok(image) = manifest::read(&self.0.content, &manifest) else {
-                // Shown, so that it can be removed.
+                // List a corrupt image too, so that the user can remove it.
                 let (id, created, parts) = (manifest.clone(), None, BTreeMap::new());
                 return ImageSummary { names, manifest, index, id, created, parts };
             };
@@ -303,10 +300,10 @@ impl ImageStore {
         Ok(by_manifest.into_iter().map(summary).collect())
     }
 
-    /// Gives an image that is here one more name; another image that had it loses it.
+    /// Tags a local image. An existing tag moves to it.
     ///
     /// # Errors
-    /// There is no such image, or the name is none, or has a digest.
+    /// The image does not exist, or `name` is invalid or has a digest.
     pub async fn tag(&self, reference: &str, name: &str) -> Result<(), ImageError> {
         let _hold = self.lease().await;
         let (from, to) = (references::parse(reference)?, references::parse(name)?);
@@ -319,7 +316,7 @@ impl ImageStore {
         references.put(to.whole(), Named { used: (self.0.clock)(), ..named })
     }
 
-    /// Forgets a name; content that nothing else needs goes with it.
+    /// Removes a reference, and the content that becomes unreferenced.
     ///
     /// # Errors
     /// There is no such image, or a container needs it and this is its last name.
@@ -349,7 +346,7 @@ impl ImageStore {
     /// # Errors
     /// A file cannot be read or removed.
     pub async fn collect(&self) -> Result<Vec<String>, ImageError> {
-        // A pull takes what it takes; the next collection comes.
+        // Do not wait for a slow pull; the next collection tries again.
         let Some(_alone) = self.try_gc_lock().await else { return Ok(Vec::new()) };
         let used = (self.0.used)();
         let sizes = self.0.sizes()?;
@@ -370,17 +367,16 @@ impl ImageStore {
         Ok(removed)
     }
 
-    /// After a failure: what it brought and nobody needs goes, unless others are at work, whose own
-    /// content has no name yet. Then the next collection does it.
+    /// Removes the content of a failed import. If a lease is held, leaves it to the next collection, because the holder's
+    /// content is unreferenced too.
     async fn sweep_if_idle(&self) {
         let Ok(_alone) = self.0.gate.try_write() else { return };
         if let Err(error) = self.sweep((self.0.used)()).await {
-            tracing::warn!(%error, "content of a failed image stays for now");
+            tracing::warn!(%error, "image store: failed to clean up after a failed import");
         }
     }
 
-    /// The right to remove, if nobody holds images for a moment. It is not waited for in line: whoever wants
-    /// to hold would wait behind us, and so for the slowest pull.
+    /// Polls for the garbage collection lock. Queueing for it would make new leases wait for the slowest pull.
     async fn try_gc_lock(&self) -> Option<RwLockWriteGuard<'_, ()>> {
         for _ in 0..MAX_ATTEMPTS {
             if let Ok(alone) = self.0.gate.try_write() {
@@ -398,14 +394,14 @@ impl ImageStore {
         swept
     }
 
-    /// Says that an image was used now. Where that cannot be written, a full disk say, it goes a little earlier.
+    /// Updates an image's last use. If that fails, for example on a full disk, the image is merely collected earlier.
     fn touch(&self, reference: &str) {
         let Ok(parsed) = references::parse(reference) else { return };
         let mut references = self.references();
         let found = references.find(&parsed).map(|(name, named)| (name.to_owned(), named.clone()));
         let Some((name, named)) = found else { return };
         if let Err(error) = references.put(name, Named { used: (self.0.clock)(), ..named }) {
-            tracing::warn!(%error, reference, "the use of an image is not written down");
+            tracing::warn!(%error, reference, "image store: failed to record the last use of an image");
         }
     }
 
@@ -422,7 +418,7 @@ impl ImageStore {
             return Ok(client.clone());
         }
         if clients.len() >= MAX_CLIENTS {
-            // They hold nothing but connections and tokens.
+            // Clients hold only connections and tokens, which are cheap to recreate.
             clients.clear();
         }
         let client = Registry::new(reference, who, self.protocol(address), timeout)?;
@@ -441,8 +437,8 @@ impl ImageStore {
 }
 
 impl Inner {
-    /// Every blob and layer that names and these images lead to. An image that is damaged leads to nothing, but its
-    /// containers stand on its layers. One that the disk does not give at the moment may lead to all.
+    /// The mark phase: all blobs and layers reachable from references and containers. A corrupt image marks nothing, but
+    /// sets `has_unknown` if containers use it. An I/O error aborts, because the image could refer to anything.
     fn needed(&self, used: &InUse) -> Result<Needed, ImageError> {
         let references = self.references.lock().unwrap_or_else(PoisonError::into_inner);
         let (named, unknown): (Vec<Named>, _) =
@@ -477,7 +473,7 @@ impl Inner {
     fn sweep(&self, used: &InUse) -> Result<(), ImageError> {
         let needed = self.needed(used)?;
         if needed.has_unknown {
-            tracing::warn!("unpacked layers stay: a container or its image cannot be read, and may stand on them");
+            tracing::warn!("image store: keeping all unpacked layers: an unreadable container or image may use them");
         } else {
             self.layers.retain(&needed.parts)?;
         }
@@ -494,7 +490,7 @@ fn parts(image: &Image) -> Vec<Digest> {
     documents.into_iter().chain(layers).collect()
 }
 
-/// As Docker has it: a registry of this host need not have a certificate.
+/// As in Docker, a loopback registry needs no TLS.
 fn is_this_host(address: &str) -> bool {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host == "localhost" || host == "[::1]" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())

@@ -75,7 +75,7 @@ fn a_digest_is_sha256_and_64_digits() {
     assert_eq!(Digest::of(b"").to_string(), known);
 }
 
-/// A store whose clock counts calls, and who needs what.
+/// A store with a counting clock and a settable list of images in use.
 struct Fixture {
     files: TempDir,
     store: ImageStore,
@@ -200,10 +200,10 @@ async fn what_is_damaged_is_refused_and_leaves_nothing() {
     foreign.remove(&format!("blobs/sha256/{}", Digest::of(&config).hex()));
     for (what, files, said) in [
         ("a blob that is not what its name says", bent, "expected sha256:"),
-        ("a layer that is not there", lacking, "is not in it"),
+        ("a layer that is not there", lacking, "is missing"),
         ("a configuration that is not there", foreign, "open "),
         ("no index at all", BTreeMap::new(), "neither index.json nor manifest.json"),
-        ("an index that is none", index("{"), "index.json is not what"),
+        ("an index that is none", index("{"), "index.json does not conform"),
         (
             "names that are no digests",
             index(r#"{"schemaVersion":2,"manifests":[{"mediaType":"a","digest":"sha256:../x","size":1}]}"#),
@@ -282,12 +282,12 @@ async fn what_is_torn_costs_what_it_describes_and_no_other_image() {
         bed.store.unpack(&hold, image).await.unwrap();
     }
     drop(hold);
-    // The mark of a layer: it is there all the same, and goes with its image.
+    // A corrupt layer marker: the layer stays until its image is removed.
     let layer = |image: &Image| root.join("layers").join(&image.layers[0].chain.hex()[..32]);
     fs::write(layer(&images[0]).with_extension("json"), "").unwrap();
     open().collect().await.unwrap();
     assert!(layer(&images[0]).join("file").exists());
-    // A manifest: the other image is shown, kept and used; this one can be removed.
+    // A corrupt manifest: the other image is unaffected, and this one can be removed.
     fs::write(root.join("blobs/sha256").join(images[0].manifest.hex()), "").unwrap();
     let store = open();
     let shown = async || store.list(&store.lease().await).unwrap().into_iter().flat_map(|image| image.names).collect();
@@ -296,7 +296,7 @@ async fn what_is_torn_costs_what_it_describes_and_no_other_image() {
     store.remove("a:1").await.unwrap();
     assert_eq!((shown().await, layer(&images[0]).exists()), (vec!["docker.io/library/b:1".to_owned()], false));
     assert!(layer(&images[1]).join("file").exists());
-    // The list of names: they are lost, and the file is set aside. Images are still known by their digests.
+    // A corrupt references file is moved aside. Images are still found by digest.
     fs::write(root.join("images.json"), "").unwrap();
     for store in [open(), open()] {
         let hold = store.lease().await;
@@ -309,7 +309,7 @@ async fn what_is_torn_costs_what_it_describes_and_no_other_image() {
     assert!(root.join("images.unread").exists() && layer(&images[1]).join("file").exists());
 }
 
-/// A daemon of an earlier version that is started again does not forget what the later one knew.
+/// A downgraded daemon preserves the entries of the newer version.
 #[tokio::test]
 async fn names_that_another_version_wrote_stay_in_the_list() {
     let bed = Fixture::new(u64::MAX);

@@ -1,7 +1,7 @@
-//! Makes a directory of a layer, in the form that overlayfs reads.
+//! Extracts a layer into a directory in overlayfs format.
 //!
-//! Runs on a thread of its own whose root is that directory: whatever names and links a layer
-//! holds, nothing outside can be reached. Names that try are refused all the same.
+//! Extraction runs on a dedicated thread chrooted to that directory, so no path or symlink can escape. Paths that try are
+//! rejected anyway.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufReader, Read};
@@ -20,12 +20,12 @@ use super::manifest::Compression;
 
 /// How many entries a layer may have.
 const MAX_ENTRIES: u64 = 4_000_000;
-/// The window of a zstd frame may need so much memory (2 to the power of).
+/// Base-2 logarithm of the maximum zstd window, which bounds the decoder's memory.
 const ZSTD_WINDOW_LOG: u32 = 27;
-/// overlayfs takes a directory with this attribute as if lower layers had none of its name.
+/// The xattr that makes overlayfs hide a directory's content in lower layers.
 const OPAQUE: &str = "trusted.overlay.opaque";
 
-/// What a layer is, and where its packed form lies.
+/// The digests, compression and file of a layer's blob.
 #[derive(Debug, Clone)]
 pub(super) struct LayerBlob {
     pub(super) blob: Digest,
@@ -37,13 +37,10 @@ pub(super) struct LayerBlob {
 /// Unpacks into an empty directory; returns how many bytes its files have.
 pub(super) fn unpack(packed: &LayerBlob, directory: &Path, limit: u64) -> Result<u64, ImageError> {
     let file = File::open(&packed.file).map_err(ImageError::file("open", &packed.file))?;
-    let confined = |source: nix::Error| ImageError::File {
-        what: "make the root of a thread",
-        path: directory.to_owned(),
-        source: source.into(),
-    };
+    let confined =
+        |source: nix::Error| ImageError::File { what: "chroot to", path: directory.to_owned(), source: source.into() };
     let work = || {
-        // Its root and working directory are its own from here on, and end with the thread.
+        // Gives this thread a private root and working directory.
         unshare(CloneFlags::CLONE_FS).map_err(confined)?;
         chroot(directory).map_err(confined)?;
         nix::unistd::chdir("/").map_err(confined)?;
@@ -57,7 +54,7 @@ struct Layer<'a> {
     packed: &'a LayerBlob,
     left: u64,
     limit: u64,
-    /// Times of directories are set last: what is put into them moves their times.
+    /// Directory mtimes are set last, because creating entries changes them.
     directories: Vec<(PathBuf, u64)>,
 }
 
@@ -111,7 +108,7 @@ impl Layer<'_> {
         if let Action::File(_) = action {
             let size = entry.size();
             self.left = self.left.checked_sub(size).ok_or(ImageError::Limit {
-                what: "the bytes of an image's files",
+                what: "the unpacked size of a layer",
                 found: self.limit.saturating_add(size - self.left.min(size)),
                 limit: self.limit,
             })?;
@@ -195,7 +192,7 @@ fn rooted(path: &Path) -> PathBuf {
     Path::new("/").join(path)
 }
 
-/// Makes the parent, and removes what an earlier entry of the layer put in this place.
+/// Creates the parent directory, and removes an earlier entry at the same path.
 fn prepare_path(path: &Path) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
@@ -215,9 +212,9 @@ enum FileKind {
     Link,
 }
 
-/// Owner, permissions and attributes, in the order in which none undoes another; returns the time.
+/// Sets owner, mode and xattrs, in this order so that none clears another. Returns the mtime.
 fn set_attributes(path: &Path, entry: &mut tar::Entry<'_, impl Read>, whose: FileKind) -> io::Result<u64> {
-    let number = |number: u64| u32::try_from(number).map_err(|_| io::Error::other("an owner beyond 32 bits"));
+    let number = |number: u64| u32::try_from(number).map_err(|_| io::Error::other("uid or gid exceeds 32 bits"));
     let (uid, gid) = (number(entry.header().uid()?)?, number(entry.header().gid()?)?);
     std::os::unix::fs::lchown(path, Some(uid), Some(gid))?;
     if whose == FileKind::File {
@@ -226,7 +223,7 @@ fn set_attributes(path: &Path, entry: &mut tar::Entry<'_, impl Read>, whose: Fil
     for extension in entry.pax_extensions()?.into_iter().flatten() {
         let extension = extension?;
         let name = extension.key().ok().and_then(|key| key.strip_prefix("SCHILY.xattr."));
-        // Of others, `trusted.overlay.*` would steer the mount.
+        // Allow only these: `trusted.overlay.*` would let a layer control overlayfs.
         if let Some(name) = name.filter(|name| *name == "security.capability" || name.starts_with("user.")) {
             lsetxattr(path, name, extension.value_bytes(), XattrFlags::empty())?;
         }
@@ -241,7 +238,7 @@ fn set_time(path: &Path, mtime: u64) -> io::Result<()> {
     Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
 }
 
-/// Passes bytes on and remembers their digest.
+/// A reader that hashes the bytes passing through.
 struct Hashing<R> {
     from: R,
     hash: sha2::Sha256,
@@ -252,7 +249,7 @@ impl<R: Read> Hashing<R> {
         Self { from, hash: <sha2::Sha256 as sha2::Digest>::new() }
     }
 
-    /// The digest of all there is: an archive may go on behind its last entry.
+    /// Reads to EOF and returns the digest: a tar may have data after its last entry.
     fn finish(mut self) -> io::Result<Digest> {
         io::copy(&mut self, &mut io::sink())?;
         Ok(Digest::from_hash(self.hash))

@@ -1,7 +1,7 @@
-//! Joins callers to the streams of a container, by the socket of its shim: the container's *door*.
+//! Attaches callers to a container's stdio through its shim's attach socket.
 //!
-//! The daemon binds it and hands it to the shim, so that there is always somebody to connect to, also before the
-//! start. What is said there waits until the shim comes.
+//! The daemon binds the socket and passes it to the shim, so that clients can connect before the start. Their input is
+//! buffered until the shim accepts.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -25,7 +25,7 @@ use super::attach_protocol::{FRAME_BYTES, Frame};
 use super::state_dir::{Phase, StateDir};
 use crate::runtime::{Attached, ContainerId, Output, RuntimeError, Size, State};
 
-/// Doors of containers that somebody is attached to before their start.
+/// Attach sockets of containers that have clients but have not started.
 pub(super) type AttachSockets = Mutex<HashMap<ContainerId, UnixListener>>;
 
 impl Inner {
@@ -33,13 +33,13 @@ impl Inner {
         self.attach_sockets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The door of a container that is to start, for its shim.
+    /// Takes or binds the attach socket, to pass it to the shim.
     pub(super) fn attach_socket(&self, directory: &StateDir, id: &ContainerId) -> Result<UnixListener, RuntimeError> {
         let known = self.attach_sockets().remove(id);
         known.map_or_else(|| bind(directory), Ok)
     }
 
-    /// Lets those go who are attached to a container that will not start.
+    /// Disconnects the clients of a container that will not start.
     pub(super) fn close_attach_socket(&self, id: &ContainerId) {
         self.attach_sockets().remove(id);
     }
@@ -54,13 +54,13 @@ impl Inner {
         let mut connection = self.connect(id).await?;
         let mut frame = Vec::new();
         Frame::Resize(size).put(&mut frame);
-        // One that ends this moment needs no size.
+        // Fails if the container is exiting.
         let _ = connection.write_all(&frame).await;
         Ok(())
     }
 
     async fn connect(&self, id: &ContainerId) -> Result<UnixStream, RuntimeError> {
-        // Between a start and its shim's first word there is no telling whose the door is.
+        // Wait for a start in progress, during which the socket passes from the daemon to the shim.
         let _guard = self.locker.lock(&id.0).await;
         let (directory, _) = self.record(id)?;
         let over = || RuntimeError::State { id: id.clone(), why: "is not running" };
@@ -81,7 +81,7 @@ impl Inner {
     }
 }
 
-/// Binds the door of a container; one of an earlier daemon, which nobody has opened, gives way.
+/// Binds the attach socket, replacing a stale one of an earlier daemon.
 fn bind(directory: &StateDir) -> Result<UnixListener, RuntimeError> {
     let bind = || {
         let (_open, path) = short(directory)?;
@@ -91,17 +91,17 @@ fn bind(directory: &StateDir) -> Result<UnixListener, RuntimeError> {
         }
         UnixListener::bind(path)
     };
-    bind().map_err(RuntimeError::file("make a socket in", &directory.path))
+    bind().map_err(RuntimeError::file("create the attach socket in", &directory.path))
 }
 
-/// The path of a socket has at most 107 bytes: that of a container's door is short while its directory is open.
+/// A path to the attach socket that fits the limit of 107 bytes. It is valid while the returned directory is open.
 fn short(directory: &StateDir) -> io::Result<(File, PathBuf)> {
     let open = File::open(&directory.path)?;
     let path = format!("/proc/self/fd/{}/{}", open.as_raw_fd(), StateDir::ATTACH_SOCKET);
     Ok((open, path.into()))
 }
 
-/// What the container writes, as it comes.
+/// Decodes the container's output from the shim's frames.
 fn output(from: ReadHalf<UnixStream>) -> BoxStream<'static, io::Result<Output>> {
     let next = |(mut from, mut read): (ReadHalf<UnixStream>, BytesMut)| async move {
         loop {
@@ -116,14 +116,14 @@ fn output(from: ReadHalf<UnixStream>) -> BoxStream<'static, io::Result<Output>> 
                 }
             }
             read.reserve(FRAME_BYTES);
-            // However the shim goes, that is the end of the output.
+            // Both EOF and an error mean that the shim has closed the stream.
             let Ok(1..) = from.read_buf(&mut read).await else { return None };
         }
     };
     stream::unfold((from, BytesMut::new()), next).boxed()
 }
 
-/// Sends what is written to it as frames.
+/// A writer that encodes stdin as frames.
 struct Input {
     to: WriteHalf<UnixStream>,
     unsent: Vec<u8>,

@@ -1,31 +1,30 @@
-//! What a shim and who is attached to its container tell each other over a socket: frames of a kind, a length and
-//! bytes.
+//! The protocol between a shim and attached clients: type-length-value frames.
 //!
-//! A shim outlives the daemon that started it. So a kind means the same for ever, and one that is not known is skipped.
+//! A shim outlives the daemon that started it, so frame types never change their meaning and unknown types are skipped.
 
 use crate::runtime::{Size, Stream};
 
-/// Kind and length.
+/// Header size: type and length.
 const HEAD: usize = 3;
 
-/// The most that a frame carries.
+/// Maximum payload size.
 pub(super) const FRAME_BYTES: usize = u16::MAX as usize;
 
-/// One thing that is told.
+/// A protocol message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Frame<'a> {
-    /// The container wrote this.
+    /// Output of the container.
     Output(Stream, &'a [u8]),
-    /// This is for the container's input.
+    /// Data for the container's stdin.
     Input(&'a [u8]),
-    /// Who sends it has no more input.
+    /// The client's input has reached EOF.
     EndOfInput,
-    /// The terminal has another size.
+    /// A new terminal size.
     Resize(Size),
 }
 
 impl<'a> Frame<'a> {
-    /// Appends it to what is to be sent.
+    /// Appends the encoded frame to a buffer.
     pub(super) fn put(self, to: &mut Vec<u8>) {
         let size;
         let (kind, bytes) = match self {
@@ -38,15 +37,14 @@ impl<'a> Frame<'a> {
                 (5, &size[..])
             }
         };
-        // Pieces are cut to `FRAME_BYTES` before.
+        // Callers limit chunks to `FRAME_BYTES`.
         let length = u16::try_from(bytes.len()).unwrap_or(u16::MAX);
         to.push(kind);
         to.extend_from_slice(&length.to_be_bytes());
         to.extend_from_slice(&bytes[..usize::from(length)]);
     }
 
-    /// The first frame of what was read, once it is there whole, and its length. A frame of None is of no kind that
-    /// we know.
+    /// Decodes the first frame, once it is complete, and returns it with its length. The inner None is a frame of unknown type.
     pub(super) fn first(read: &'a [u8]) -> Option<(Option<Self>, usize)> {
         let (&[kind, high, low], rest) = read.split_first_chunk::<HEAD>()?;
         let bytes = rest.get(..usize::from(u16::from_be_bytes([high, low])))?;

@@ -1,4 +1,4 @@
-//! Control groups, of version 1, 2, and both at once: where a container's are, and what they say.
+//! Locates cgroups and reads their statistics, on v1, v2 and hybrid hosts.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 /// Where each controller is mounted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Hierarchies {
-    /// Of version 1, by controller.
+    /// The v1 mount points by controller.
     controllers: BTreeMap<String, PathBuf>,
-    /// Of version 2.
+    /// The v2 mount point.
     unified: Option<PathBuf>,
 }
 
 impl Hierarchies {
-    /// Those of this node.
+    /// Reads this host's cgroup mounts.
     pub(super) fn detect() -> Self {
         Self::parse(&fs::read_to_string("/proc/self/mountinfo").unwrap_or_default())
     }
@@ -38,12 +38,12 @@ impl Hierarchies {
         found
     }
 
-    /// Is there version 2 alone?
+    /// Whether the host uses only cgroup v2.
     pub(super) fn is_unified(&self) -> bool {
         !self.controllers.contains_key("memory") && self.unified.is_some()
     }
 
-    /// Can swap be limited?
+    /// Whether swap accounting is enabled.
     pub(super) fn counts_swap(&self) -> bool {
         match self.controllers.get("memory") {
             Some(memory) => memory.join("memory.memsw.limit_in_bytes").exists(),
@@ -62,13 +62,13 @@ impl Hierarchies {
         fs::read_to_string(self.directory(controller, group)?.join(name)).ok()
     }
 
-    /// Did the kernel kill a process of the group for want of memory?
+    /// Whether the OOM killer has killed a process in the cgroup.
     pub(super) fn oom_killed(&self, group: &str) -> bool {
         let events = self.file("memory", group, "memory.oom_control", "memory.events").unwrap_or_default();
         field(&events, "oom_kill").is_some_and(|count| count > 0)
     }
 
-    /// Processor time in nanoseconds.
+    /// CPU time in nanoseconds.
     pub(super) fn cpu_ns(&self, group: &str) -> u64 {
         let usage = self.file("cpuacct", group, "cpuacct.usage", "cpu.stat").unwrap_or_default();
         usage.trim().parse().ok().or_else(|| Some(field(&usage, "usage_usec")? * 1000)).unwrap_or_default()
@@ -79,9 +79,9 @@ impl Hierarchies {
         let number = |v1, v2| self.file("memory", group, v1, v2).and_then(|text| text.trim().parse::<u64>().ok());
         let usage = number("memory.usage_in_bytes", "memory.current").unwrap_or_default();
         let stat = self.file("memory", group, "memory.stat", "memory.stat").unwrap_or_default();
-        // What the kernel can drop at once; as `docker stats` has it.
+        // Exclude inactive page cache, as `docker stats` does.
         let idle = field(&stat, "total_inactive_file").or_else(|| field(&stat, "inactive_file")).unwrap_or_default();
-        // Version 1 writes the largest number it knows for no limit.
+        // cgroup v1 reports "unlimited" as a huge number.
         let limit = number("memory.limit_in_bytes", "memory.max").filter(|limit| *limit < 1 << 60);
         (usage.saturating_sub(idle), limit)
     }
@@ -111,23 +111,23 @@ impl Hierarchies {
         })
     }
 
-    /// Removes the group of all containers, where it is empty.
+    /// Removes a cgroup from each hierarchy in which it is empty.
     pub(super) fn remove_empty(&self, group: &str) {
         let mounts = self.controllers.values().chain(&self.unified);
         for mount in mounts {
-            // A group with members stays: that is the kernel's to say.
+            // The kernel refuses to remove a populated cgroup.
             let _ = fs::remove_dir(mount.join(group.trim_start_matches('/')));
         }
     }
 }
 
-/// The number behind a word at the start of a line.
+/// Reads a value from a file of `key value` lines.
 fn field(text: &str, name: &str) -> Option<u64> {
     let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok();
     text.lines().find_map(value)
 }
 
-/// Bytes that came in by all links but loopback, and that went out, of a process's namespace.
+/// Bytes received and sent in a process's network namespace, excluding loopback.
 pub(super) fn network_bytes(pid: u32) -> (u64, u64) {
     let path = Path::new("/proc").join(pid.to_string()).join("net/dev");
     parse_network(&fs::read_to_string(path).unwrap_or_default())

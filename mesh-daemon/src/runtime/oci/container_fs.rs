@@ -1,8 +1,8 @@
-//! Files of a container, read and written from within: `meshd inside`.
+//! `meshd inside`: reads and writes a container's files from within its root.
 //!
-//! A process of its own enters the container's file systems and stays there, so that no link, and nothing that the
-//! container changes meanwhile, leads it to a file of the node. It answers by a line of JSON, after which comes the
-//! archive that was asked for, or before which it reads the one that was sent. Synchronous, and without a thread.
+//! A separate process enters the container's file system, so that neither a symlink nor a concurrent change can lead to host
+//! files. It replies with one line of JSON, before it writes an archive or after it has read one. Synchronous and
+//! single-threaded.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Write};
@@ -19,51 +19,50 @@ use tar::{Builder, EntryType, Header};
 
 use crate::runtime::PathStat;
 
-/// The name by which an archive has what stands for a longer one (GNU tar).
+/// The name of GNU tar's pseudo-entry for long names.
 const LONG: &[u8] = b"././@LongLink";
-/// Bytes of a name in a header.
+/// Size of the name field in a tar header.
 const SHORT: usize = 100;
 
-/// What is to be done.
+/// The request to the copy process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CopyRequest {
-    /// The container's root, as the node sees it.
+    /// The host path of the container's root.
     pub root: PathBuf,
-    /// Its first process; None if it does not run. Then its root is there, and its volumes are not.
+    /// The init PID. None if the container is not running; then its root is accessible, but its volumes are not.
     pub pid: Option<u32>,
-    /// In the container.
+    /// The path inside the container.
     pub path: PathBuf,
-    /// What.
+    /// The operation.
     pub act: CopyAction,
 }
 
-/// What is done with files.
+/// The direction of a copy.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum CopyAction {
-    /// An archive of them is written to standard output.
+    /// Write an archive of the path to stdout.
     Read,
-    /// An archive from standard input is unpacked in a directory, its files owned by this user and group, or else
-    /// as it says.
+    /// Extract an archive from stdin into the directory, optionally overriding the uid and gid.
     Write(Option<(u32, u32)>),
 }
 
-/// The line that comes back.
+/// The reply of the copy process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Reply {
-    /// What is there.
+    /// The path's metadata.
     Found(PathStat),
-    /// Nothing is there.
+    /// The path does not exist.
     Nothing,
-    /// What was asked for cannot be.
+    /// The request is invalid.
     Refused(String),
-    /// It failed.
+    /// The copy failed.
     Failed(String),
 }
 
-/// Does what is ordered, in JSON, and says how it went.
+/// Executes a JSON-encoded [`CopyRequest`] and writes the reply to stdout.
 ///
 /// # Errors
-/// Nobody reads the answer.
+/// The request is malformed, or the reply cannot be written.
 pub fn run(order: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     let order: CopyRequest = serde_json::from_str(order)?;
@@ -85,7 +84,7 @@ fn send_reply(out: &mut impl Write, reply: &Reply) -> io::Result<()> {
     out.flush()
 }
 
-/// From here on `/` is the container's.
+/// Switches this process to the container's root.
 fn enter(order: &CopyRequest) -> io::Result<()> {
     let root = openat(CWD, &order.root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let Some(pid) = order.pid else {
@@ -95,26 +94,26 @@ fn enter(order: &CopyRequest) -> io::Result<()> {
     };
     let space = OwnedFd::from(File::open(format!("/proc/{pid}/ns/mnt"))?);
     setns(space.as_fd(), CloneFlags::CLONE_NEWNS)?;
-    // It may have ended, and another process have its number.
+    // The container may have exited and its PID been reused.
     let (wanted, here) = (fstat(&root)?, stat("/")?);
     if (wanted.st_dev, wanted.st_ino) != (here.st_dev, here.st_ino) {
-        return Err(io::Error::other("the container has just ended"));
+        return Err(io::Error::other("the container has just exited"));
     }
     Ok(())
 }
 
-/// Tells what is at a path, and then writes an archive of it.
+/// Sends the metadata of a path, then an archive of it.
 fn read(path: &Path, out: &mut impl Write) -> io::Result<Option<Reply>> {
     let path = Path::new("/").join(path);
     let found = fs::symlink_metadata(&path)?;
-    // `DIR/.` means what is in it.
+    // `DIR/.` means the directory's content.
     let is_content = path.as_os_str().as_bytes().ends_with(b"/.");
     let name = match path.components().next_back() {
         Some(Component::Normal(name)) if !is_content => name.as_bytes().to_vec(),
         _ => b".".to_vec(),
     };
     send_reply(out, &Reply::Found(describe(&path, &name, &found)))?;
-    // Whoever reads sees an archive that breaks off: there is no other way to say it now.
+    // The reply is already sent, so an error can only show as a truncated archive.
     pack(path, name, &mut Builder::new(out)).map(|()| None)
 }
 
@@ -139,7 +138,7 @@ fn pack(path: PathBuf, name: Vec<u8>, into: &mut Builder<impl Write>) -> io::Res
             Err(error) => return Err(error),
         };
         let kind = found.file_type();
-        // A socket is nothing without who listens.
+        // Sockets cannot be archived.
         if kind.is_socket() {
             continue;
         }
@@ -156,7 +155,7 @@ fn pack(path: PathBuf, name: Vec<u8>, into: &mut Builder<impl Write>) -> io::Res
             left.extend(inside.into_iter().map(named));
         } else if kind.is_file() {
             header.set_size(found.size());
-            // As long as it was announced, whatever happens to it meanwhile.
+            // Pad or truncate to the size in the header, in case the file changes.
             put(into, header, &name, None, File::open(&path)?.chain(io::repeat(0)).take(found.size()))?;
         } else {
             if kind.is_char_device() || kind.is_block_device() {
@@ -169,7 +168,7 @@ fn pack(path: PathBuf, name: Vec<u8>, into: &mut Builder<impl Write>) -> io::Res
     into.finish()
 }
 
-/// Appends an entry under exactly this name, which the library would tidy up: docker looks for the `.` of `./file`.
+/// Appends an entry under exactly this name. The tar crate would normalise it, but docker needs the `.` of `./file`.
 fn put(
     into: &mut Builder<impl Write>,
     mut header: Header,
@@ -198,7 +197,7 @@ fn put(
     into.append(&header, data)
 }
 
-/// Unpacks an archive in a directory that is there.
+/// Extracts an archive into an existing directory.
 fn write(path: &Path, owner: Option<(u32, u32)>, from: impl Read) -> io::Result<Option<Reply>> {
     let path = fs::canonicalize(Path::new("/").join(path))?;
     let found = fs::metadata(&path)?;
@@ -220,9 +219,9 @@ fn write(path: &Path, owner: Option<(u32, u32)>, from: impl Read) -> io::Result<
             let why = format!("cannot overwrite {a} \"{}\" with {b}", target.display());
             return Ok(Some(Reply::Refused(why)));
         }
-        // What would lead out of the directory is passed over by the library, and told here.
+        // The tar crate skips an entry that escapes the directory; report it instead.
         if !entry.unpack_in(&path)? {
-            return Ok(Some(Reply::Refused(format!("\"{}\" leads out of {}", target.display(), path.display()))));
+            return Ok(Some(Reply::Refused(format!("\"{}\" escapes {}", target.display(), path.display()))));
         }
         if let Some((user, group)) = owner {
             lchown(&target, Some(user), Some(group))?;
@@ -276,7 +275,7 @@ mod tests {
             put(&mut into, header, name, None, &b"hi"[..]).unwrap();
             into.into_inner().unwrap()
         };
-        for (name, why) in [(&b"there"[..], "cannot overwrite directory"), (b"../out", "leads out of")] {
+        for (name, why) in [(&b"there"[..], "cannot overwrite directory"), (b"../out", "escapes")] {
             let Some(Reply::Refused(said)) = write(to.path(), None, &archive(name)[..]).unwrap() else {
                 panic!("{name:?} was taken");
             };

@@ -1,4 +1,4 @@
-//! Files out of containers and into them, by a process that goes [inside](super::container_fs).
+//! Copies files from and to containers through a [child process](super::container_fs).
 
 use std::io;
 use std::path::Path;
@@ -14,18 +14,18 @@ use super::container_fs::{CopyAction, CopyRequest, Reply};
 use super::state_dir::{self, Phase, StateDir};
 use crate::runtime::{ContainerId, FileStream, PathStat, RuntimeError, State};
 
-/// The line that comes back has a path or two.
+/// Maximum size of the reply, which holds up to two paths.
 const MAX_REPLY_BYTES: u64 = 64 << 10;
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// A process inside, and what it says.
+/// A `meshd inside` process and its stdout.
 struct CopyProcess {
     child: Child,
     said: BufReader<ChildStdout>,
 }
 
 impl Inner {
-    /// What is at a path of a container, and an archive of it.
+    /// Returns the metadata and a tar archive of a path in a container.
     pub(super) async fn read_files(
         &self,
         id: &ContainerId,
@@ -37,10 +37,10 @@ impl Inner {
         let next = |mut inside: CopyProcess| async move {
             let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
             match inside.said.read_buf(&mut chunk).await {
-                // What was packed is whole only if it went well.
+                // The archive is complete only if the process succeeded.
                 Ok(0) => match inside.child.wait().await {
                     Ok(status) if status.success() => None,
-                    _ => Some((Err(io::Error::other("the archive breaks off")), inside)),
+                    _ => Some((Err(io::Error::other("the archive is truncated")), inside)),
                 },
                 Ok(_) => Some((Ok(chunk.freeze()), inside)),
                 Err(error) => Some((Err(error), inside)),
@@ -49,7 +49,8 @@ impl Inner {
         Ok((found, stream::unfold(inside, next).boxed()))
     }
 
-    /// Unpacks an archive in a directory of a container; as its user's files, or as the archive says.
+    /// Extracts an archive into a container directory. Files belong to the container's user if requested, otherwise to the
+    /// owners in the archive.
     pub(super) async fn write_files(
         &self,
         id: &ContainerId,
@@ -63,7 +64,7 @@ impl Inner {
         if let Some(mut input) = inside.child.stdin.take() {
             while let Some(chunk) = archive.next().await {
                 let chunk = chunk.map_err(|error| failed(id, error.to_string()))?;
-                // It reads no more once it has refused, and says why.
+                // The process stops reading on an error, which its reply explains.
                 if input.write_all(&chunk).await.is_err() {
                     break;
                 }
@@ -78,7 +79,7 @@ impl Inner {
             Phase::Is(State::Created | State::Exited(_)) | Phase::Lost => None,
         };
         let order = CopyRequest { root: directory.rootfs(), pid, path: path.to_owned(), act };
-        let json = |source| RuntimeError::Json { what: "an order of ours".to_owned(), source };
+        let json = |source| RuntimeError::Json { what: "the copy request".to_owned(), source };
         let program = &self.options.shim;
         let mut command = Command::new(program);
         command.arg("inside").arg(serde_json::to_string(&order).map_err(json)?);
@@ -100,7 +101,7 @@ impl CopyProcess {
             Ok(Reply::Nothing) => Err(RuntimeError::NoFile { id: id.clone(), path: path.to_owned() }),
             Ok(Reply::Refused(why)) => Err(RuntimeError::spec("path", why)),
             Ok(Reply::Failed(said)) => Err(failed(id, said)),
-            Err(_) => Err(failed(id, "the process inside ended early".to_owned())),
+            Err(_) => Err(failed(id, "the copy process exited unexpectedly".to_owned())),
         }
     }
 }
@@ -109,7 +110,7 @@ fn failed(id: &ContainerId, said: String) -> RuntimeError {
     RuntimeError::Refused { act: "copy files", id: id.clone(), said }
 }
 
-/// The user and group of a container's first process.
+/// The uid and gid of a container's init process.
 fn user(directory: &StateDir) -> Result<(u32, u32), RuntimeError> {
     let configuration: serde_json::Value = state_dir::read(&directory.configuration())?.unwrap_or_default();
     let number = |name: &str| configuration["process"]["user"][name].as_u64().and_then(|id| u32::try_from(id).ok());

@@ -1,4 +1,4 @@
-//! One more program in a container: by a user, or as a probe of its health.
+//! Runs additional processes in a container, for `docker exec` and health checks.
 
 use std::ffi::OsString;
 use std::io;
@@ -27,29 +27,29 @@ use super::shim::terminal_of;
 use crate::runtime::health::{NOT_ENDED, OUTPUT_BYTES};
 use crate::runtime::{ContainerId, ExecSession, Input, Output, RuntimeError, Size, Stream};
 
-/// Sizes of a terminal that wait to be set.
+/// Maximum number of pending terminal resizes.
 const RESIZE_QUEUE: usize = 8;
 const CHUNK_BYTES: usize = 16 << 10;
-/// From the end of a program on a terminal to its last words.
+/// How long a TTY is still read after the process has exited.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// An exec, ready to start: the process file is written.
 pub(super) struct Ready {
     pub(super) control: RuntimeCli,
     pub(super) id: ContainerId,
-    /// The process, as the runtime specification has it. Removed at the end.
+    /// The process spec file. Removed after the exit.
     pub(super) process: PathBuf,
     pub(super) pid_file: PathBuf,
-    /// What the OCI runtime itself has to say.
+    /// The OCI runtime's log file.
     pub(super) words: PathBuf,
-    /// Where it sends a terminal: a short path, since that of a socket has at most 107 bytes.
+    /// The console socket. Its path is limited to 107 bytes.
     pub(super) socket: PathBuf,
     /// meshd itself.
     pub(super) shim: PathBuf,
 }
 
 impl Ready {
-    /// What the OCI runtime is told, but for the container.
+    /// The OCI runtime's arguments, without the container id.
     fn arguments(&self) -> Vec<OsString> {
         let [root, state] = self.control.prefix();
         let files = [("--log", &self.words), ("--process", &self.process), ("--pid-file", &self.pid_file)];
@@ -61,7 +61,7 @@ impl Ready {
         RuntimeError::Program { program: self.control.program.clone(), source }
     }
 
-    /// The exit code; of a program that did not start, the one that Docker gives it.
+    /// Waits for the exit code. A process that failed to start gets Docker's code for the failure.
     async fn end(self, mut child: Child) -> Result<i32, RuntimeError> {
         use std::os::unix::process::ExitStatusExt as _;
         let status = child.wait().await.map_err(|source| self.failed(source))?;
@@ -102,7 +102,7 @@ impl Ready {
         Ok(ExecSession { input, output, resize, exit: Box::pin(self.end(child)) })
     }
 
-    /// The OCI runtime makes the terminal and sends our end of it, then leaves the program to its parent, [`supervise`].
+    /// The OCI runtime creates the PTY, sends its master, and detaches. [`supervise`] then reaps the process.
     ///
     /// [`supervise`]: super::shim::supervise
     async fn on_terminal(self, size: Size) -> Result<ExecSession, RuntimeError> {
@@ -116,7 +116,7 @@ impl Ready {
         let mut child = spawned.map_err(|source| RuntimeError::Program { program: self.shim.clone(), source })?;
         let stdout = child.stdout.take();
         let mut over = Box::pin(async move {
-            // Nothing is written there: it is closed in the end.
+            // The pipe carries no data; EOF signals the exit.
             if let Some(mut stdout) = stdout {
                 let _ = stdout.read_u8().await;
             }
@@ -128,7 +128,7 @@ impl Ready {
         let _ = std::fs::remove_file(&self.socket);
         let (resize, mut sizes) = mpsc::channel(RESIZE_QUEUE);
         let Some(ours) = received else {
-            // It did not start.
+            // The process failed to start.
             return Ok(ExecSession {
                 input: None,
                 output: stream::empty().boxed(),
@@ -143,18 +143,18 @@ impl Ready {
             loop {
                 tokio::select! {
                     code = &mut end => return code,
-                    // A terminal that is gone has no size.
+                    // Fails if the terminal is already closed.
                     Some(size) = sizes.recv() => drop(tcsetwinsize(&ours, window(size))),
                 }
             }
         };
-        // What the program left behind may hold the terminal for long.
+        // Background processes may keep the terminal open indefinitely.
         let last = over.then(|()| tokio::time::sleep(LINGER_TIMEOUT));
         let output = chunks(screen, Stream::Stdout).take_until(last).boxed();
         Ok(ExecSession { input: Some(Box::pin(keys)), output, resize, exit: exit.boxed() })
     }
 
-    /// Runs a probe to its end: its exit code and what it wrote. One that takes too long is killed.
+    /// Runs a health probe and returns its exit code and output. Kills it on timeout.
     pub(super) async fn probe(self, limit: Duration) -> (i32, String) {
         let pid_file = self.pid_file.clone();
         let mut session = match self.on_pipes(false) {
@@ -178,7 +178,7 @@ impl Ready {
             Err(_) => {
                 let pid = std::fs::read_to_string(&pid_file).ok().and_then(|pid| pid.trim().parse().ok());
                 if let Some(pid) = pid {
-                    // It may have ended this moment.
+                    // The probe may have just exited.
                     let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
                 }
                 let _ = std::fs::remove_file(&pid_file);
@@ -188,7 +188,7 @@ impl Ready {
     }
 }
 
-/// What a program reads as its standard configuration when it is one more in a container.
+/// The container's process spec, on which execs are based.
 pub(super) fn process_of(configuration: &Value) -> &Value {
     &configuration["process"]
 }
@@ -197,13 +197,13 @@ pub(super) fn window(size: Size) -> Winsize {
     Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 }
 }
 
-/// Takes the terminal that the OCI runtime sends.
+/// Receives the PTY master from the OCI runtime.
 async fn receive(listener: &UnixListener) -> io::Result<OwnedFd> {
     let (connection, _) = listener.accept().await?;
     connection.async_io(Interest::READABLE, || terminal_of(&connection)).await
 }
 
-/// What is seen on a terminal of this size, and what is typed: it is read and written as a pipe is.
+/// Sets the terminal size, and wraps the PTY master as an async reader and writer.
 fn ends(terminal: &OwnedFd, size: Size) -> io::Result<(pipe::Receiver, pipe::Sender)> {
     tcsetwinsize(terminal, window(size))?;
     fcntl_setfl(terminal, fcntl_getfl(terminal)? | OFlags::NONBLOCK)?;
@@ -211,13 +211,13 @@ fn ends(terminal: &OwnedFd, size: Size) -> io::Result<(pipe::Receiver, pipe::Sen
     Ok((screen, pipe::Sender::from_owned_fd_unchecked(terminal.try_clone()?)?))
 }
 
-/// What comes from a program, as it comes.
+/// Streams a process's output in chunks.
 fn chunks(from: impl AsyncRead + Send + 'static, stream: Stream) -> BoxStream<'static, io::Result<Output>> {
     let next = move |mut from: Pin<Box<dyn AsyncRead + Send>>| async move {
         let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
         match from.read_buf(&mut buffer).await {
             Ok(0) => None,
-            // That is how a terminal ends.
+            // A PTY master signals EOF with EIO.
             Err(error) if error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error()) => None,
             Ok(_) => Some((Ok(Output { stream, bytes: Bytes::from(buffer) }), from)),
             Err(error) => Some((Err(error), Box::pin(tokio::io::empty()) as Pin<Box<dyn AsyncRead + Send>>)),

@@ -1,11 +1,11 @@
-//! How containers ended that are gone: who waits for an end may look a moment behind the removal.
+//! Exit statuses of recently removed containers, for a `wait` that races with the removal.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::runtime::{ContainerId, Exit, RuntimeError};
 
-/// So many are remembered, the last ones: more than are removed in that moment.
+/// Number of exits kept: more than can be removed during such a race.
 const MAX_EXITS: usize = 256;
 
 #[derive(Default)]

@@ -1,5 +1,5 @@
-//! From nothing to a container that runs, and back to nothing. Each step may be interrupted by the end of
-//! the daemon: what is half made has no record, and goes at the next start.
+//! The container lifecycle: create, start, stop, remove and adopt. The daemon may crash at any step; an incomplete container
+//! has no record and is cleaned up at the next start.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -32,12 +32,12 @@ use crate::runtime::{Container, ContainerId, Exec, Exit, Health, Probe, RuntimeE
 
 /// An OCI runtime starts a container in tens of milliseconds; a node may be busy.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two looks whether a shim is there whose end would have been told.
+/// Fallback interval for checking a shim whose exit the FIFO did not signal.
 const SHIM_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// From SIGKILL to the end.
+/// How long a container may take to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What this node can do.
+/// Detects the host's features.
 pub(super) fn host(hierarchies: &Hierarchies, version: &str, cgroup_parent: &str) -> Host {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bounding = status.lines().find_map(|line| line.strip_prefix("CapBnd:")).unwrap_or_default();
@@ -51,17 +51,17 @@ pub(super) fn host(hierarchies: &Hierarchies, version: &str, cgroup_parent: &str
     }
 }
 
-/// Where the health of a container is kept, for a daemon that comes back.
+/// The file that preserves a container's health across daemon restarts.
 pub(super) fn health_file(directory: &StateDir) -> PathBuf {
     directory.path.join("health.json")
 }
 
-/// Where its last probes are.
+/// The file with the container's health log.
 pub(super) fn probes_file(directory: &StateDir) -> PathBuf {
     directory.path.join("probes.json")
 }
 
-/// The id of a task's container: the same whoever asks.
+/// Derives a container id deterministically from the task id.
 pub(super) fn id_of(task: TaskId) -> ContainerId {
     ContainerId(Digest::of(format!("task {task}").as_bytes()).hex().to_owned())
 }
@@ -70,7 +70,7 @@ impl Inner {
     pub(super) async fn prepare(self: &Arc<Self>, container: &Container) -> Result<ContainerId, RuntimeError> {
         let id = id_of(container.task);
         if state_dir::read::<Record>(&self.directory(&id).record()).is_err() {
-            // It may run, and nobody could say so of it: it is made anew.
+            // With an unreadable record the container cannot be managed, although it may be running: recreate it.
             self.remove(&id).await?;
         }
         let guard = self.locker.lock(&id.0).await;
@@ -83,13 +83,13 @@ impl Inner {
         self.images.unpack(&hold, &image).await?;
         let (inner, container, of) = (self.clone(), container.clone(), id.clone());
         let make = move || {
-            // Whoever asked may be gone by the end; the turn and the images are needed until then.
+            // Hold the lock and the lease until the work is done, even if the caller is cancelled.
             let _needed = (guard, hold);
             let mut mounted = Mounted::default();
             let made =
                 rootfs::remove(&directory).and_then(|()| inner.make(&directory, &of, &container, &image, &mut mounted));
             made.inspect_err(|_| {
-                // The first error is the one to tell; what stays goes at the next start.
+                // Report the original error; leftovers are removed at the next start.
                 let _ = inner.volumes.remove(&mounted.nameless);
                 let _ = rootfs::remove(&directory);
             })
@@ -115,7 +115,7 @@ impl Inner {
         let hostname = bundle::hostname(&id.0, &spec.hostname);
         let mut binds = rootfs::mount_files(directory, container, &hostname, &accounts)?;
         self.volumes.mount(directory, &id.0, container, &image.config, mounted)?;
-        // What the user mounts stands before what we make, in the same place.
+        // User mounts override generated files at the same target.
         binds.retain(|bind| mounted.binds.iter().all(|other| other.target != bind.target));
         binds.extend(mounted.binds.iter().cloned());
         let parts = SpecInputs {
@@ -129,7 +129,7 @@ impl Inner {
         };
         state_dir::write(&directory.configuration(), &bundle::configuration(&parts)?)?;
         nix::unistd::mkfifo(&directory.alive(), Mode::from_bits_truncate(0o600))
-            .map_err(|errno| RuntimeError::file("make", &directory.alive())(errno.into()))?;
+            .map_err(|errno| RuntimeError::file("create", &directory.alive())(errno.into()))?;
         let check = Check::of(spec.healthcheck.as_ref(), image.config.healthcheck.as_ref());
         let signals = [spec.stop_signal.as_str(), image.config.stop_signal.as_deref().unwrap_or_default(), "SIGTERM"];
         let config = self.shim_config(id, container)?;
@@ -171,7 +171,7 @@ impl Inner {
 
     fn init(&self) -> Result<PathBuf, RuntimeError> {
         let named = self.options.init.clone();
-        // Those that need no library of the image.
+        // Statically linked ones, which need no library from the image.
         let found = named.or_else(|| ["tini-static", "docker-init", "catatonit"].into_iter().find_map(find));
         found.ok_or_else(|| RuntimeError::spec("Init", "no init program is installed on this node: install tini"))
     }
@@ -183,18 +183,18 @@ impl Inner {
             Phase::Is(State::Created) => {}
             Phase::Is(State::Running { pid, .. }) => return Ok(started(pid, &record)),
             Phase::Is(State::Exited(_)) | Phase::Lost => {
-                return Err(RuntimeError::State { id: id.clone(), why: "has run already: a container runs once" });
+                return Err(RuntimeError::State { id: id.clone(), why: "has exited and cannot be restarted" });
             }
         }
         let config = directory.path.join("order.json");
-        // For good: a container that was started must not seem new after a loss of power.
-        atomic_file::put(&config, &directory.shim()).map_err(RuntimeError::file("put in place", &directory.shim()))?;
+        // A durable rename: a started container must not look new after a power loss.
+        atomic_file::put(&config, &directory.shim()).map_err(RuntimeError::file("rename to", &directory.shim()))?;
         let said = self.spawn_shim(&directory, id).await?;
         if said != STARTED {
             return Err(RuntimeError::Refused { act: "start", id: id.clone(), said });
         }
         let Phase::Is(State::Running { pid, .. }) = directory.phase()? else {
-            // It was short.
+            // The container has already exited.
             let pid =
                 state_dir::read_if_valid::<state_dir::Running>(&directory.running()).map_or(0, |running| running.pid);
             return Ok(started(pid, &record));
@@ -203,17 +203,17 @@ impl Inner {
         Ok(started(pid, &record))
     }
 
-    /// Starts the process beside a container; returns the one line that it says.
+    /// Spawns the container's shim and returns its status line.
     async fn spawn_shim(&self, directory: &StateDir, id: &ContainerId) -> Result<String, RuntimeError> {
         let program = self.options.shim.clone();
         let mut command = Command::new(&program);
         command.args(["shim", "--directory"]).arg(&directory.path).current_dir("/");
-        // runc would wait until the container says to the daemon's service manager that it is ready.
+        // Otherwise runc would wait for an sd_notify(3) message from the container.
         command.env_remove("NOTIFY_SOCKET");
         command.stdin(OwnedFd::from(self.attach_socket(directory, id)?)).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut child = command.spawn().map_err(|source| RuntimeError::Program { program, source })?;
         let stdout = child.stdout.take();
-        // It outlives us; while we are here, it is our child to reap.
+        // The shim may outlive the daemon, but until then the daemon must reap it.
         self.spawn(async move {
             let _ = child.wait().await;
         });
@@ -225,17 +225,17 @@ impl Inner {
             tokio::time::timeout(START_TIMEOUT, read)
                 .await
                 .map_err(late)?
-                .map_err(RuntimeError::file("hear the shim of", &directory.path))?;
+                .map_err(RuntimeError::file("read the shim's status for", &directory.path))?;
         }
         let line = line.trim();
-        Ok(if line.is_empty() { "its shim ended without a word".to_owned() } else { line.to_owned() })
+        Ok(if line.is_empty() { "the shim exited without reporting a status".to_owned() } else { line.to_owned() })
     }
 
     pub(super) async fn wait(&self, id: &ContainerId) -> Result<Exit, RuntimeError> {
         let directory = self.directory(id);
         loop {
             let phase = directory.phase()?;
-            // Behind the phase: of what is removed the record goes first, and without it no other file says anything.
+            // Check after reading the phase: a removal deletes the record first, and the other files are then meaningless.
             if !directory.record().exists() {
                 return self.removed.exit_of(id);
             }
@@ -247,13 +247,13 @@ impl Inner {
         }
     }
 
-    /// Ends what a lost shim left, and says so.
+    /// Kills the container of a lost shim and records the exit.
     async fn record_exit(&self, directory: &StateDir, id: &ContainerId) -> Result<Exit, RuntimeError> {
         self.control.delete(id).await?;
         let exit = state_dir::lost((self.clock)());
         if let Err(error) = directory.put_exit(&exit) {
-            // On a full disk, say: then the next who asks buries it again.
-            tracing::warn!(container = %id, error = chain(&error), "the end of a container is not written down");
+            // For example on a full disk. The next caller tries again.
+            tracing::warn!(container = %id, error = chain(&error), "failed to record the container's exit");
         }
         Ok(exit)
     }
@@ -274,7 +274,7 @@ impl Inner {
         }
         let asked = match self.control.kill(id, &record.stop_signal).await {
             Err(RuntimeError::Refused { said, .. }) if !is_not_running(&said) => {
-                tracing::warn!(container = %record.name, signal = record.stop_signal, said, "cannot be asked to stop");
+                tracing::warn!(container = %record.name, signal = record.stop_signal, said, "failed to send the stop signal");
                 false
             }
             Err(RuntimeError::Refused { .. }) | Ok(()) => true,
@@ -299,13 +299,13 @@ impl Inner {
         let own_volumes = match state_dir::read::<Record>(&directory.record()) {
             Ok(Some(record)) => record.volumes,
             Ok(None) => return Ok(()),
-            // To be removed it need not be known.
+            // A corrupt record must not prevent the removal.
             Err(RuntimeError::Stored(_)) => Vec::new(),
             Err(other) => return Err(other),
         };
         if !matches!(directory.phase()?, Phase::Is(State::Created | State::Exited(_))) {
             self.control.delete(id).await?;
-            // The shim says its last word and goes.
+            // Wait for the shim to record the exit.
             let late = |_| RuntimeError::Timeout { act: "remove", id: id.clone(), seconds: KILL_TIMEOUT.as_secs() };
             tokio::time::timeout(KILL_TIMEOUT, self.wait(id)).await.map_err(late)??;
         }
@@ -318,7 +318,7 @@ impl Inner {
         let volumes = self.volumes.clone();
         blocking(move || {
             volumes.remove(&own_volumes)?;
-            // Without a record it is no container: what is left after a crash here goes at the next start.
+            // Delete the record first, so that leftovers of a crash are cleaned up at the next start.
             let path = directory.record();
             fs::remove_file(&path).map_err(RuntimeError::file("remove", &path))?;
             directory.wake_waiters();
@@ -327,19 +327,19 @@ impl Inner {
         .await
     }
 
-    /// Takes over what an earlier daemon left. A container that cannot be taken over is told of, and stays: it keeps
-    /// no other from it.
+    /// Adopts the containers of an earlier daemon. A failure is logged and leaves that container in place, without affecting
+    /// the others.
     pub(super) async fn adopt(self: &Arc<Self>) -> Result<(), RuntimeError> {
         for directory in self.directories()? {
             let id = directory.id();
             if let Err(error) = self.adopt_one(directory).await {
-                tracing::error!(container = %id, error = chain(&error), "a container is not taken over");
+                tracing::error!(container = %id, error = chain(&error), "failed to adopt the container");
             }
         }
         Ok(())
     }
 
-    /// Sweeps what is half made or half removed, says of what is lost that it is, and goes on with health checks.
+    /// Cleans up an incomplete container, records the exit of a lost one, or resumes the health checks of a running one.
     async fn adopt_one(self: &Arc<Self>, directory: StateDir) -> Result<(), RuntimeError> {
         let Some(record) = state_dir::read::<Record>(&directory.record())? else {
             self.control.delete(&directory.id()).await?;
@@ -362,7 +362,7 @@ impl Inner {
         let (tell, told) = watch::channel(state_dir::read_if_valid(&health_file).unwrap_or(Health::Starting));
         let (log, mut probes) = watch::channel(state_dir::read_if_valid(&probes_file).unwrap_or_default());
         self.health_watches().insert(record.id.clone(), told.clone());
-        // Not the runtime itself: its tasks end with it.
+        // A weak reference, so that dropping the runtime aborts its tasks.
         let (weak, directory, id) = (Arc::downgrade(self), directory.clone(), record.id.clone());
         let ends = directory.clone();
         let command = Exec { command: check.command.clone(), ..Exec::default() };
@@ -374,17 +374,17 @@ impl Inner {
                 let (code, output) = match ready {
                     Some(Ok(ready)) => ready.probe(limit).await,
                     Some(Err(error)) => (health::NOT_ENDED, error.to_string()),
-                    None => (health::NOT_ENDED, "the daemon ends".to_owned()),
+                    None => (health::NOT_ENDED, "the daemon is shutting down".to_owned()),
                 };
                 Probe { begun, ended: clock(), code, output }
             }
         };
         let keep = async move {
-            // What a probe means is told before it is.
+            // The status is published before the log, so it is current here.
             while probes.changed().await.is_ok() {
                 let kept = state_dir::write_volatile(&probes_file, &*probes.borrow_and_update());
                 if let Err(error) = kept.and_then(|()| state_dir::write_volatile(&health_file, &*told.borrow())) {
-                    tracing::warn!(%error, "the health of a container is not kept");
+                    tracing::warn!(%error, "failed to save the container's health");
                 }
             }
         };
@@ -398,17 +398,17 @@ impl Inner {
     }
 }
 
-/// Waits until the shim of a container is gone, also if it is still to come.
+/// Waits until a container's shim exits, even if it has not been spawned yet.
 async fn gone(directory: &StateDir) -> Result<(), RuntimeError> {
     let alive = directory.alive();
     let mut fifo = match pipe::OpenOptions::new().open_receiver(&alive) {
-        // Removed this moment.
+        // The container has just been removed.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         other => other.map_err(RuntimeError::file("open", &alive))?,
     };
     let mut nothing = [0; 1];
-    // Only now: were it gone before we opened the FIFO, its end would never be seen there. And now and then: a killed
-    // process closes its files in no order, so that its lock may outlive its FIFO for a moment.
+    // Check the phase after opening the FIFO, which would not signal an earlier exit. Recheck periodically: a killed process
+    // closes its files in any order, so its lock may briefly outlive its FIFO.
     while let Phase::Is(State::Created | State::Running { .. }) = directory.phase()?
         && directory.record().exists()
     {
@@ -419,7 +419,7 @@ async fn gone(directory: &StateDir) -> Result<(), RuntimeError> {
     Ok(())
 }
 
-/// Refuses what would otherwise be left out without a word.
+/// Rejects settings that would otherwise be silently ignored.
 fn check(container: &Container) -> Result<(), RuntimeError> {
     Limits::of(container.log.as_ref())?;
     let privileges = &container.spec.privileges;
@@ -427,7 +427,7 @@ fn check(container: &Container) -> Result<(), RuntimeError> {
         return Err(RuntimeError::Unsupported { what: "an SELinux context", runtime: "oci" });
     }
     if !matches!(container.spec.isolation.as_str(), "" | "default") {
-        let why = format!("\"{}\" is not known on Linux", container.spec.isolation);
+        let why = format!("\"{}\" is not supported on Linux", container.spec.isolation);
         return Err(RuntimeError::spec("Isolation", why));
     }
     Ok(())
@@ -438,8 +438,8 @@ fn started(pid: u32, record: &Record) -> Started {
     Started { pid, netns }
 }
 
-/// A directory that only root may enter: what containers write is theirs.
+/// Creates a directory that only root may enter, to keep container data private.
 pub(super) fn make_private(path: &std::path::Path) -> Result<(), RuntimeError> {
     use std::os::unix::fs::DirBuilderExt as _;
-    fs::DirBuilder::new().recursive(true).mode(0o710).create(path).map_err(RuntimeError::file("make", path))
+    fs::DirBuilder::new().recursive(true).mode(0o710).create(path).map_err(RuntimeError::file("create", path))
 }

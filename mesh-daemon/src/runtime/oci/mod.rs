@@ -1,9 +1,8 @@
-//! The embedded runtime: containers by the command line of an OCI runtime, without an engine.
+//! The embedded runtime: runs containers through an OCI runtime's command line, without an engine.
 //!
-//! A container is a directory. `state_dir` says what lies in it and what that means; `rootfs` and `volumes`
-//! make its file systems; `bundle` writes what the OCI runtime is told; [`shim`] is the process beside it,
-//! which outlives the daemon. The daemon itself only starts shims, reads files and waits. Networks are the
-//! caller's: a container joins a namespace that is there.
+//! Each container is a directory. `state_dir` defines its files, `rootfs` and `volumes` set up the mounts, `bundle`
+//! generates `config.json`, and [`shim`] is the supervising process, which outlives the daemon. The daemon only spawns
+//! shims, reads files and waits. Networking is up to the caller: a container joins an existing namespace.
 
 mod attach;
 mod attach_protocol;
@@ -52,32 +51,32 @@ use crate::model::id::TaskId;
 use crate::model::meta::Labels;
 use crate::report::chain;
 
-/// Between two looks for new lines of a container that runs.
+/// Interval for polling a followed log.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(150);
 
-/// Where the embedded runtime keeps what, and what it uses.
+/// Settings of the embedded runtime.
 #[derive(Clone, Debug)]
 pub struct OciOptions {
-    /// Images, containers, logs, volumes.
+    /// The data directory of images, containers, logs and volumes.
     pub root: PathBuf,
-    /// What the OCI runtime knows of containers that run; goes with a restart of the node.
+    /// The OCI runtime's state directory (`--root`). It does not survive a reboot.
     pub state: PathBuf,
     /// The OCI runtime. None: runc, crun or youki, the first that is installed.
     pub program: Option<PathBuf>,
     /// The program whose subcommand `shim` is [`shim::run`]: meshd itself.
     pub shim: PathBuf,
-    /// The control group of all containers.
+    /// The parent cgroup of all containers.
     pub cgroup_parent: String,
-    /// What reaps orphans where a container asks for it. None: tini, if it is installed.
+    /// The init binary for `--init`. Defaults to tini, if installed.
     pub init: Option<PathBuf>,
-    /// How images are kept.
+    /// Settings of the image store.
     pub images: ImageOptions,
-    /// The socket of the node's Docker API, which containers get that mount Docker's where there is none.
+    /// This node's API socket. It is substituted when a container mounts Docker's socket and the host has none.
     pub api: Option<PathBuf>,
 }
 
 impl OciOptions {
-    /// The defaults below a directory.
+    /// The default settings for a data directory.
     #[must_use]
     pub fn new(root: PathBuf) -> Self {
         Self {
@@ -115,20 +114,20 @@ struct Inner {
 }
 
 impl OciRuntime {
-    /// Opens the runtime, and adopts what runs.
+    /// Opens the runtime and adopts existing containers.
     ///
     /// # Errors
-    /// There is no OCI runtime, or its directory holds what cannot be read.
+    /// No OCI runtime is installed, or the data directory cannot be read.
     pub async fn open(options: OciOptions, clock: fn() -> Timestamp) -> Result<Self, RuntimeError> {
         let program = match &options.program {
             Some(program) => program.clone(),
             None => ["runc", "crun", "youki"].into_iter().find_map(runtime_cli::find).unwrap_or_else(|| "runc".into()),
         };
         let containers = options.root.join("containers");
-        // Images may hold programs that run as their owner whoever starts them.
+        // Images may contain set-user-ID binaries, which host users must not reach.
         lifecycle::make_private(&options.root)?;
         for made in [&containers, &options.root.join("volumes"), &options.state] {
-            fs::create_dir_all(made).map_err(RuntimeError::file("make", made))?;
+            fs::create_dir_all(made).map_err(RuntimeError::file("create", made))?;
         }
         let control = RuntimeCli { program, state: options.state.clone() };
         let version = control.version()?;
@@ -157,14 +156,14 @@ impl OciRuntime {
         Ok(runtime)
     }
 
-    /// The store of images, for what [`Runtime`] has no word for.
+    /// The image store, for operations that [`Runtime`] does not offer.
     #[must_use]
     pub fn image_store(&self) -> &ImageStore {
         &self.0.images
     }
 }
 
-/// The images that containers were made of.
+/// The images in use by containers.
 fn used(containers: &Path) -> InUse {
     let mut used = InUse::default();
     for entry in fs::read_dir(containers).into_iter().flatten().flatten() {
@@ -179,7 +178,7 @@ fn used(containers: &Path) -> InUse {
 
 impl Inner {
     fn directory(&self, id: &ContainerId) -> StateDir {
-        // An id is a name of ours; any other leads to a directory that is not there.
+        // Map an invalid id to a directory that does not exist, to prevent path traversal.
         let name = if id.0.bytes().all(|byte| byte.is_ascii_hexdigit()) { &id.0 } else { "-" };
         StateDir { path: self.options.root.join("containers").join(name) }
     }
@@ -196,8 +195,8 @@ impl Inner {
         Ok((directory, record))
     }
 
-    /// What is shown of a directory; nothing of what is half made. Of a container whose files cannot be read that is its
-    /// id and why: so it can be removed.
+    /// The status of a container directory; None if it is incomplete. An unreadable container is reported with its id and
+    /// the error, so that the user can remove it.
     fn read_status(&self, directory: &StateDir) -> Option<Status> {
         let record = state_dir::read::<Record>(&directory.record());
         let error = match record.and_then(|record| record.map(|it| self.status(directory, it)).transpose()) {
@@ -263,7 +262,7 @@ impl Inner {
         self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs something beside the callers, to its end or that of the runtime.
+    /// Spawns a background task, which is aborted when the runtime is dropped.
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         while tasks.try_join_next().is_some() {}
@@ -291,7 +290,7 @@ impl Inner {
     }
 }
 
-/// Work that may take long, beside the threads of the daemon.
+/// Runs work on tokio's blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, RuntimeError> + Send + 'static,
 ) -> Result<T, RuntimeError> {
@@ -303,7 +302,7 @@ struct Reader {
     directory: StateDir,
     query: LogQuery,
     place: Option<LogPosition>,
-    /// The container has ended: what is there is all.
+    /// The container has exited, so the log is complete.
     last: bool,
 }
 
@@ -325,11 +324,11 @@ impl Reader {
                 return Ok(None);
             }
             match self.directory.phase()? {
-                // One that is being started seems lost for a moment; of one that is, whoever waits for it tells the end.
+                // A starting container briefly looks lost. If it really is, `wait` records its exit.
                 Phase::Is(State::Created | State::Running { .. }) | Phase::Lost if self.directory.record().exists() => {
                     tokio::time::sleep(LOG_POLL_INTERVAL).await;
                 }
-                // It may have written between our reading and its end.
+                // Read once more: the container may have written just before it exited.
                 _ => self.last = true,
             }
         }
@@ -345,7 +344,7 @@ impl Runtime for OciRuntime {
             );
         }
         if !self.0.host.counts_swap {
-            lacks.push("swap of containers is not limited: the kernel does not count it".to_owned());
+            lacks.push("swap of containers is not limited: swap accounting is disabled in the kernel".to_owned());
         }
         let engine = self.0.version.lines().next().unwrap_or_default().to_owned();
         Description { name: "oci", engine, lacks }
@@ -402,7 +401,7 @@ impl Runtime for OciRuntime {
     }
 
     fn cancel_prepare(&self, task: TaskId) -> RuntimeFuture<'_, ()> {
-        // Waits for what is being made.
+        // The container's lock makes this wait for a creation in progress.
         Box::pin(async move { self.0.remove(&lifecycle::id_of(task)).await })
     }
 
@@ -538,12 +537,12 @@ impl Runtime for OciRuntime {
         Box::pin(async move {
             let mut left = Ok(());
             for directory in self.0.directories()? {
-                // One that stays does not keep the others.
+                // After a failure, still remove the other containers.
                 left = left.and(self.0.remove(&directory.id()).await);
             }
             left?;
             self.0.hierarchies.remove_empty(&self.0.options.cgroup_parent);
-            // Others may keep theirs there; it is empty where ours were alone.
+            // The directory may be shared, so it is removed only if empty.
             let _ = fs::remove_dir(&self.0.options.state);
             Ok(())
         })

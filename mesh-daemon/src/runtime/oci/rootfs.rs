@@ -1,4 +1,4 @@
-//! The file systems of a container: its root, stacked from layers, and memory with its files.
+//! A container's file systems: the overlayfs root, and a tmpfs for secrets, configs and generated files.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _};
@@ -16,12 +16,12 @@ use super::state_dir::StateDir;
 use crate::runtime::images::ImageStore;
 use crate::runtime::{Container, RuntimeError, secret_files};
 
-/// Of /etc/passwd and /etc/group.
+/// Maximum size read from /etc/passwd and /etc/group.
 const ACCOUNT_BYTES: u64 = 1 << 20;
-/// So often a path is resolved that others change meanwhile.
+/// Maximum number of attempts to resolve a path during concurrent renames.
 const MAX_OPEN_ATTEMPTS: u32 = 32;
 
-/// Stacks the layers of an image below what the container changes.
+/// Mounts the overlay of the image's layers and the container's writable layer.
 pub(super) fn mount_root(
     directory: &StateDir,
     images: &ImageStore,
@@ -29,12 +29,12 @@ pub(super) fn mount_root(
 ) -> Result<(), RuntimeError> {
     let (root, layers) = images.lower(image);
     for made in [directory.upper(), directory.work(), directory.rootfs()] {
-        fs::create_dir_all(&made).map_err(RuntimeError::file("make", &made))?;
+        fs::create_dir_all(&made).map_err(RuntimeError::file("create", &made))?;
     }
-    // An image without layers is an empty root: overlayfs wants one below all the same.
+    // overlayfs needs a lower directory even for an image without layers.
     let empty = directory.path.join("empty");
     let lower = if layers.is_empty() {
-        fs::create_dir_all(&empty).map_err(RuntimeError::file("make", &empty))?;
+        fs::create_dir_all(&empty).map_err(RuntimeError::file("create", &empty))?;
         empty.display().to_string()
     } else {
         layers.join(":")
@@ -42,25 +42,25 @@ pub(super) fn mount_root(
     let options =
         format!("lowerdir={lower},upperdir={},workdir={}", directory.upper().display(), directory.work().display());
     let target = directory.rootfs();
-    // Layers have short names where they lie, and a thread may have a working directory of its own.
+    // Relative paths keep the options short; a dedicated thread can have its own working directory.
     let stack = || {
         unshare(CloneFlags::CLONE_FS)?;
         nix::unistd::chdir(root)?;
-        // No device of an image is one.
+        // Disable the image's device nodes.
         mount(Some("overlay"), &target, Some("overlay"), MsFlags::MS_NODEV, Some(options.as_str()))
     };
     let stacked = std::thread::scope(|scope| scope.spawn(stack).join()).map_err(|_| RuntimeError::Thread)?;
     stacked.map_err(|errno| RuntimeError::file("mount the layers of the image on", &target)(errno.into()))?;
-    // The root of a container is its user's to enter, whatever our directories are.
+    // The container's user must be able to enter the root, whatever the mode of the upper directory.
     fs::set_permissions(&target, Permissions::from_mode(0o755)).map_err(RuntimeError::file("set the mode of", &target))
 }
 
-/// Users and groups, read inside the container's root: a link there leads nowhere else.
+/// Reads the users and groups. Symlinks are resolved inside the container's root.
 pub(super) fn accounts(directory: &StateDir) -> Result<Accounts, RuntimeError> {
     let read = |path: &str| match open_inside(directory, path) {
         Ok(file) => {
             let mut text = String::new();
-            // What is no text names nobody.
+            // A file that is not UTF-8 counts as empty.
             let _ = File::from(file).take(ACCOUNT_BYTES).read_to_string(&mut text);
             Ok(text)
         }
@@ -75,7 +75,7 @@ pub(super) fn open_inside(directory: &StateDir, path: &str) -> Result<OwnedFd, E
     open_below(&directory.rootfs(), Path::new(path.trim_start_matches('/')), OFlags::RDONLY | OFlags::NONBLOCK)
 }
 
-/// Opens a path below a root. No link leads out of there, whoever exchanges files in it meanwhile.
+/// Opens a path under `root`. Symlinks cannot escape, even with concurrent renames.
 pub(super) fn open_below(root: &Path, path: &Path, how: OFlags) -> Result<OwnedFd, Errno> {
     let errno = |error: rustix::io::Errno| Errno::from_raw(error.raw_os_error());
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
@@ -93,7 +93,7 @@ pub(super) fn open_below(root: &Path, path: &Path, how: OFlags) -> Result<OwnedF
     }
 }
 
-/// Puts secrets, configs, hosts, hostname and resolv.conf into memory; returns how the container sees them.
+/// Writes secrets, configs, hosts, hostname and resolv.conf to a tmpfs, and returns their bind mounts.
 pub(super) fn mount_files(
     directory: &StateDir,
     container: &Container,
@@ -101,7 +101,7 @@ pub(super) fn mount_files(
     accounts: &Accounts,
 ) -> Result<Vec<Bind>, RuntimeError> {
     let memory = directory.files();
-    fs::create_dir_all(&memory).map_err(RuntimeError::file("make", &memory))?;
+    fs::create_dir_all(&memory).map_err(RuntimeError::file("create", &memory))?;
     secret_files::mount(&memory, container)?;
     let mut binds = Vec::new();
     for (name, text) in [
@@ -141,7 +141,7 @@ fn hosts(container: &Container, hostname: &str) -> String {
 fn resolv_conf(container: &Container) -> String {
     let dns = &container.spec.dns;
     if container.nameservers.is_empty() {
-        // As the node does.
+        // Use the host's resolvers.
         return fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     }
     let mut text: String = container.nameservers.iter().map(|server| format!("nameserver {server}\n")).collect();
@@ -155,7 +155,7 @@ fn resolv_conf(container: &Container) -> String {
 
 /// Unmounts and removes everything of a container.
 pub(super) fn remove(directory: &StateDir) -> Result<(), RuntimeError> {
-    // Nothing is removed through a mount: of a share that would be everybody's files.
+    // Unmount first: deleting through the mount of a network share would destroy shared data.
     let of_volumes = fs::read_dir(directory.mounts()).into_iter().flatten().flatten().map(|entry| entry.path());
     for mounted in [directory.rootfs(), directory.files()].into_iter().chain(of_volumes) {
         secret_files::unmount(&mounted)?;

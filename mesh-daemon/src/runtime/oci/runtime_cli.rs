@@ -1,4 +1,4 @@
-//! An OCI runtime by its command line: runc, crun or youki.
+//! Invokes an OCI runtime's command line: runc, crun or youki.
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -9,10 +9,10 @@ use tokio::process::Command;
 
 use crate::runtime::{ContainerId, RuntimeError};
 
-/// None of its acts takes so long on a node that works.
+/// No command takes this long on a healthy node.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Where the program is, and where it keeps what it knows.
+/// The OCI runtime's binary and state directory.
 #[derive(Clone, Debug)]
 pub(super) struct RuntimeCli {
     pub(super) program: PathBuf,
@@ -20,12 +20,12 @@ pub(super) struct RuntimeCli {
 }
 
 impl RuntimeCli {
-    /// Its first words, before the act.
+    /// The global options before the subcommand.
     pub(super) fn prefix(&self) -> [OsString; 2] {
         ["--root".into(), self.state.clone().into()]
     }
 
-    /// What it is: the first line of its version, and all of it.
+    /// The output of `--version`.
     pub(super) fn version(&self) -> Result<String, RuntimeError> {
         let output = std::process::Command::new(&self.program).arg("--version").stdin(Stdio::null()).output();
         let program = || self.program.clone();
@@ -38,7 +38,7 @@ impl RuntimeCli {
         self.invoke("kill", id, [OsStr::new(&id.0), OsStr::new(signal)]).await
     }
 
-    /// Ends what runs of a container, and removes what the OCI runtime knows of it.
+    /// Kills a container's processes and deletes its state in the OCI runtime.
     pub(super) async fn delete(&self, id: &ContainerId) -> Result<(), RuntimeError> {
         match self.invoke("delete", id, [OsStr::new("--force"), OsStr::new(&id.0)]).await {
             Err(RuntimeError::Refused { said, .. }) if is_unknown(&said) => Ok(()),
@@ -46,7 +46,7 @@ impl RuntimeCli {
         }
     }
 
-    /// The command of an act, with nothing of its input and output settled.
+    /// Builds the command for a subcommand. The caller sets up stdio.
     pub(super) fn command(&self, act: &str) -> Command {
         let mut command = Command::new(&self.program);
         command.args(self.prefix()).arg(act).kill_on_drop(true);
@@ -74,20 +74,20 @@ impl RuntimeCli {
     }
 }
 
-/// Does it say that it has no such container?
+/// Whether the message means that the container does not exist.
 pub(super) fn is_unknown(said: &str) -> bool {
     said.contains("does not exist")
 }
 
-/// Does it say that the container's process has ended?
+/// Whether the message means that the container has exited.
 pub(super) fn is_not_running(said: &str) -> bool {
     is_unknown(said) || said.contains("not running") || said.contains("process already finished")
 }
 
-/// What a runtime says when it fails: the message of the last line, whichever form it writes.
+/// Extracts the error from the last line of a runtime's stderr, in plain or logrus format.
 pub(super) fn error_message(stderr: &str) -> String {
     let Some(line) = stderr.lines().map(str::trim).rfind(|line| !line.is_empty()) else {
-        return "it failed without a word".to_owned();
+        return "the OCI runtime failed without an error message".to_owned();
     };
     let message = match line.split_once("msg=\"") {
         // logrus: time=".." level=error msg=".."
@@ -107,7 +107,7 @@ pub(super) fn code_of(said: &str) -> i32 {
     }
 }
 
-/// A program on the search path of daemons.
+/// Finds a program in the standard system directories.
 pub(super) fn find(name: &str) -> Option<PathBuf> {
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"]
         .iter()

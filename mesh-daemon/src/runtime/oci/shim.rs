@@ -1,9 +1,8 @@
-//! The small process beside each container: `meshd shim`.
+//! `meshd shim`: the process that supervises one container.
 //!
-//! It starts the container by the OCI runtime, is the parent of its first process, writes its output to
-//! files, and in the end its exit code. So a daemon may stop and come back: containers, output and exit
-//! codes are not lost. It speaks to the daemon by files, and by being alive: see `StateDir::alive`; to who is
-//! attached, by a socket: see `stdio`. One thread, and small, since there is one for each container.
+//! The shim starts the container through the OCI runtime, reaps its init process, and writes its logs and exit code to
+//! files, so that all of them survive a daemon restart. The daemon reads those files and watches `StateDir::alive`; attached
+//! clients use a socket (see `stdio`). The shim is single-threaded and small, because there is one per container.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -27,28 +26,27 @@ use super::state_dir::{self, Running, StateDir};
 use super::stdio::{StdioFds, Streams};
 use crate::runtime::{Exit, RuntimeError, Stream};
 
-/// What a shim says when its container runs; otherwise, why it does not.
+/// The shim's status line on success. Any other line is an error message.
 pub(super) const STARTED: &str = "started";
 
-/// What a shim is to do.
+/// The configuration of a shim.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct ShimConfig {
     pub(super) program: PathBuf,
     pub(super) state: PathBuf,
     pub(super) id: String,
-    /// The container's control group.
+    /// The container's cgroup.
     pub(super) group: String,
     pub(super) tty: bool,
-    /// Whether it has input.
+    /// Whether stdin is open.
     pub(super) stdin: bool,
-    /// Whether its input ends with that of a client.
+    /// Whether a client's EOF closes the container's stdin (`StdinOnce`).
     #[serde(default)]
     pub(super) stdin_once: bool,
     pub(super) log: Option<Limits>,
 }
 
-/// Runs a container to its end. Writes one line to standard output when it runs, or why it does not. Standard input
-/// is the socket for who attaches.
+/// Runs a container until it exits. Reports the result of the start as one line on stdout. Expects the attach socket as stdin.
 ///
 /// # Errors
 /// The files of the container cannot be read or written.
@@ -57,11 +55,11 @@ pub fn run(directory: &Path, clock: fn() -> Timestamp) -> Result<(), RuntimeErro
     shim.run()
 }
 
-/// Runs a command that leaves a process behind, whose number it writes to a file, and awaits that too. Its exit code, or
-/// the command's, if that fails.
+/// Runs a command that detaches a process and writes its PID to `pid_file`, then reaps that process. Returns the process's
+/// exit code, or the command's if the command fails.
 ///
 /// # Errors
-/// The command cannot be started, or leaves no number.
+/// The command cannot be started, or writes no PID.
 pub fn supervise(pid_file: &Path, command: &[OsString]) -> io::Result<u8> {
     nix::sys::prctl::set_child_subreaper(true)?;
     let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
@@ -79,22 +77,22 @@ struct Shim {
     clock: fn() -> Timestamp,
 }
 
-/// What says that we live, in the order in which it goes.
+/// The lock and the FIFO that signal the shim's liveness, in drop order.
 type LivenessGuard = (File, File);
 
 impl Shim {
     fn run(&self) -> Result<(), RuntimeError> {
-        // Whoever stops the daemon's process group does not mean us. Ours alone already: fine.
+        // Leave the daemon's process group, to avoid its signals. Fails harmlessly for a group leader.
         let _ = nix::unistd::setsid();
-        // The end of a child is read from a descriptor.
+        // SIGCHLD is read from a signalfd.
         let held: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGCHLD].into_iter().collect();
         let system = |what| move |errno: nix::Error| RuntimeError::file(what, &self.directory.path)(errno.into());
-        held.thread_block().map_err(system("hold back signals of the shim of"))?;
+        held.thread_block().map_err(system("block signals in the shim of"))?;
         let life = self.liveness_guard()?;
         let attach_socket =
-            attach_socket().map_err(RuntimeError::file("take who attaches to", &self.directory.path))?;
-        // The container's first process becomes our child when the OCI runtime ends.
-        nix::sys::prctl::set_child_subreaper(true).map_err(system("become the parent of the processes of"))?;
+            attach_socket().map_err(RuntimeError::file("take over the attach socket of", &self.directory.path))?;
+        // The container's init process is reparented to the shim when the OCI runtime exits.
+        nix::sys::prctl::set_child_subreaper(true).map_err(system("become the subreaper for"))?;
         let config_file = self.directory.shim();
         let config: ShimConfig = state_dir::read(&config_file)?
             .ok_or_else(|| RuntimeError::file("read", &config_file)(io::ErrorKind::NotFound.into()))?;
@@ -104,11 +102,10 @@ impl Shim {
         }
     }
 
-    /// The lock comes before the FIFO, so that at our end it goes first: whoever then opens a FIFO
-    /// without a writer finds the lock free.
+    /// The lock is released before the FIFO, so a reader that finds no writer on the FIFO also finds the lock free.
     fn liveness_guard(&self) -> Result<LivenessGuard, RuntimeError> {
         let (lock_path, alive_path) = (self.directory.lock(), self.directory.alive());
-        let lock = File::create(&lock_path).map_err(RuntimeError::file("make", &lock_path))?;
+        let lock = File::create(&lock_path).map_err(RuntimeError::file("create", &lock_path))?;
         lock.try_lock().map_err(|error| RuntimeError::file("lock", &lock_path)(error.into()))?;
         let fifo = File::options().read(true).write(true).open(&alive_path);
         Ok((lock, fifo.map_err(RuntimeError::file("open", &alive_path))?))
@@ -117,7 +114,7 @@ impl Shim {
     fn start(&self, config: &ShimConfig, attach_socket: UnixListener) -> Result<(u32, Streams), String> {
         let (well, mut ends) = self.spawn(config)?;
         if !well {
-            // Its words went where the container's would have gone.
+            // The OCI runtime wrote its error to the container's stderr pipe.
             let mut words = String::new();
             if let Some((_, reader)) = ends.outputs.last_mut() {
                 let _ = reader.take(64 << 10).read_to_string(&mut words);
@@ -125,7 +122,7 @@ impl Shim {
             return Err(error_message(&words));
         }
         let pid_file = self.directory.path.join("pid");
-        let missing = |_| format!("the OCI runtime left no number in {}", pid_file.display());
+        let missing = |_| format!("the OCI runtime wrote no PID to {}", pid_file.display());
         let pid = number_in(&pid_file).map_err(missing)?;
         let writer = config.log.map(|limits| Writer::open(self.directory.logs(), limits)).transpose();
         // A log that cannot be written is no reason to stop a container.
@@ -133,7 +130,7 @@ impl Shim {
         Ok((pid, Streams::new(ends, log, attach_socket).map_err(|error| error.to_string())?))
     }
 
-    /// Has the OCI runtime start the container, and waits until that is done; says whether it went well.
+    /// Runs the OCI runtime to start the container. Returns whether it succeeded, and the shim's ends of stdio.
     fn spawn(&self, config: &ShimConfig) -> Result<(bool, StdioFds), String> {
         let text = |error: io::Error| error.to_string();
         let mut command = Command::new(&config.program);
@@ -156,7 +153,7 @@ impl Shim {
         };
         command.arg(&config.id);
         let mut child = spawn(&mut command).map_err(|error| format!("start {}: {error}", config.program.display()))?;
-        // With it go our copies of the container's ends.
+        // Closes the shim's copies of the container's pipe ends.
         drop(command);
         let well = child.wait().map_err(text)?.success();
         let outputs = [(Stream::Stdout, stdout), (Stream::Stderr, stderr)];
@@ -164,7 +161,7 @@ impl Shim {
         Ok((well, StdioFds { outputs, input, input_once: config.stdin_once }))
     }
 
-    /// The OCI runtime makes the terminal, and sends our end of it over a socket.
+    /// The OCI runtime creates the PTY and sends its master over the console socket.
     fn spawn_on_terminal(
         &self,
         config: &ShimConfig,
@@ -172,7 +169,7 @@ impl Shim {
         stderr: PipeReader,
     ) -> Result<(bool, StdioFds), String> {
         let text = |error: io::Error| error.to_string();
-        // In a directory of its own with a short name: the path of a socket has at most 107 bytes.
+        // Use the temporary directory, because a socket path is limited to 107 bytes.
         let socket = std::env::temp_dir().join(format!("mesh-shim-{}", std::process::id()));
         let _ = fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).map_err(text)?;
@@ -181,7 +178,7 @@ impl Shim {
         drop(command);
         let waited = spawned.and_then(|mut child| child.wait()).map(|status| status.success());
         let terminal = match &waited {
-            // It sends before it ends, so there is somebody to accept.
+            // The runtime connects before it exits, so this does not block.
             Ok(true) => listener.accept().and_then(|(connection, _)| terminal_of(&connection)).map(Some),
             _ => Ok(None),
         };
@@ -192,11 +189,11 @@ impl Shim {
             return Ok((well, StdioFds { outputs, input: None, input_once: false }));
         };
         let input = config.stdin.then(|| terminal.try_clone()).transpose().map_err(text)?;
-        // What is typed at a terminal has no end: whoever comes next types on.
+        // A TTY's input is never closed, so the next client can continue.
         Ok((well, StdioFds { outputs: vec![(Stream::Stdout, terminal)], input, input_once: false }))
     }
 
-    /// Looks after a container that runs, to its end.
+    /// Supervises a running container until it exits.
     fn supervise(
         &self,
         config: &ShimConfig,
@@ -206,11 +203,11 @@ impl Shim {
     ) -> Result<(), RuntimeError> {
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
         let children = SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), flags)
-            .map_err(|errno| RuntimeError::file("follow the processes of", &self.directory.path)(errno.into()))?;
+            .map_err(|errno| RuntimeError::file("create a signalfd for", &self.directory.path)(errno.into()))?;
         state_dir::write_volatile(&self.directory.running(), &Running { pid, since: (self.clock)() })?;
         notify(STARTED);
         let code = loop {
-            // First: a child that ends behind our look wakes us.
+            // Drain the signal before reaping, so that a later exit wakes the poll.
             let _ = children.read_signal();
             if let Some(code) = reap(pid, Some(WaitPidFlag::WNOHANG)) {
                 break code;
@@ -218,14 +215,14 @@ impl Shim {
             streams.wait(Some(children.as_fd()));
             streams.poll_once();
         };
-        // Before the group goes.
+        // Read before the cgroup is deleted.
         let oom_killed = Hierarchies::detect().oom_killed(&config.group);
         delete(config);
-        // All that could write has ended, so its outputs come to an end.
+        // All writers have exited, so the outputs reach EOF.
         streams.end();
         let exit = Exit { code, oom_killed, error: None, at: (self.clock)() };
         self.directory.put_exit(&exit)?;
-        // For everybody but who is attached that was all, however slowly they read.
+        // Signal the exit now, so that slow attached clients do not delay it.
         drop(life);
         streams.close_clients();
         Ok(())
@@ -240,7 +237,7 @@ impl Shim {
     }
 }
 
-/// Starts a command that holds back no signal: it would inherit what we do, and the container too.
+/// Spawns a command with an empty signal mask, because the container would inherit the shim's.
 fn spawn(command: &mut Command) -> io::Result<Child> {
     let held = SigSet::empty().thread_swap_mask(SigmaskHow::SIG_SETMASK)?;
     let child = command.spawn();
@@ -248,7 +245,7 @@ fn spawn(command: &mut Command) -> io::Result<Child> {
     child
 }
 
-/// One line to whoever started us; it may be gone.
+/// Sends the status line to the daemon, which may have exited.
 fn notify(line: &str) {
     let mut out = io::stdout();
     let _ = writeln!(out, "{}", line.replace('\n', " ")).and_then(|()| out.flush());
@@ -257,11 +254,11 @@ fn notify(line: &str) {
 fn delete(config: &ShimConfig) {
     let mut command = Command::new(&config.program);
     command.arg("--root").arg(&config.state).args(["delete", "--force", &config.id]);
-    // It says so where there is nothing left to delete.
+    // Fails if the container is already deleted.
     let _ = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status();
 }
 
-/// Reaps children until the container's first process has ended; its exit code. With `WNOHANG`, None: it runs.
+/// Reaps children until the container's init process exits, and returns its exit code. With `WNOHANG`, returns None while it runs.
 fn reap(pid: u32, flags: Option<WaitPidFlag>) -> Option<i32> {
     let first = Pid::from_raw(pid.cast_signed());
     loop {
@@ -270,20 +267,20 @@ fn reap(pid: u32, flags: Option<WaitPidFlag>) -> Option<i32> {
             Ok(WaitStatus::Signaled(child, signal, _)) if child == first => return Some(128 + signal as i32),
             Ok(WaitStatus::StillAlive) => return None,
             Ok(_) | Err(nix::Error::EINTR) => {}
-            // No child is left: it was not ours, or another reaped it.
+            // No children are left: the process was not a child, or was reaped elsewhere.
             Err(_) => return Some(255),
         }
     }
 }
 
-/// The socket for who attaches. Nobody else keeps it, children neither: when we close it, nobody comes in any more.
+/// Takes the attach socket from stdin. No other descriptor remains, even in children, so closing it refuses new clients.
 fn attach_socket() -> io::Result<UnixListener> {
     let attach_socket = io::stdin().as_fd().try_clone_to_owned()?;
     dup2_stdin(File::open("/dev/null")?)?;
     Ok(attach_socket.into())
 }
 
-/// Takes the file descriptor that comes over a connection.
+/// Receives the PTY master over a console socket (`SCM_RIGHTS`).
 pub(super) fn terminal_of(connection: &impl AsFd) -> io::Result<OwnedFd> {
     use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
     let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

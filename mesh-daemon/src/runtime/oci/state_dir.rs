@@ -1,4 +1,4 @@
-//! What of a container lies on disk, and what that says of its state.
+//! A container's state directory: its files, and the state derived from them.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -15,7 +15,7 @@ use crate::runtime::health::Check;
 use crate::runtime::images::Digest;
 use crate::runtime::{ContainerId, Exit, RuntimeError, State};
 
-/// Environments of containers stand in these files: they are root's to read.
+/// Only root may read these files, because they contain environment variables.
 const MODE: u32 = 0o600;
 
 /// The directory of a container.
@@ -44,31 +44,31 @@ pub(super) struct Record {
     pub(super) grace_ms: u64,
     pub(super) check: Option<Check>,
     pub(super) netns: Option<PathBuf>,
-    /// Volumes that go with it.
+    /// Anonymous volumes, which are removed with the container.
     pub(super) volumes: Vec<String>,
-    /// All volumes that it has.
+    /// All mounted volumes.
     #[serde(default)]
     pub(super) mounted: Vec<String>,
 }
 
-/// What a shim says when its container runs.
+/// Written by the shim once the container is running.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Running {
     pub(super) pid: u32,
     pub(super) since: Timestamp,
 }
 
-/// How far a container is, as far as files can say it.
+/// A container's state, as derived from its files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Known.
+    /// The state is known.
     Is(State),
-    /// It was started, and the shim that watched it is gone without a word.
+    /// The container was started, but its shim died without recording an exit.
     Lost,
 }
 
 impl StateDir {
-    /// Its name is the container's id.
+    /// The directory name is the container id.
     pub(super) fn id(&self) -> ContainerId {
         ContainerId(self.path.file_name().unwrap_or_default().to_string_lossy().into_owned())
     }
@@ -84,18 +84,18 @@ impl StateDir {
     pub(super) fn rootfs(&self) -> PathBuf {
         self.path.join("bundle/rootfs")
     }
-    /// What the container changes of its image.
+    /// The writable overlay layer.
     pub(super) fn upper(&self) -> PathBuf {
         self.path.join("upper")
     }
     pub(super) fn work(&self) -> PathBuf {
         self.path.join("work")
     }
-    /// Memory with its secrets, configs, hosts and resolv.conf.
+    /// The tmpfs with secrets, configs, hosts and resolv.conf.
     pub(super) fn files(&self) -> PathBuf {
         self.path.join("files")
     }
-    /// What its volumes' driver has mounted for it.
+    /// Mount points of volumes with driver options or a subpath.
     pub(super) fn mounts(&self) -> PathBuf {
         self.path.join("mounts")
     }
@@ -111,25 +111,24 @@ impl StateDir {
     pub(super) fn exit(&self) -> PathBuf {
         self.path.join("exit.json")
     }
-    /// Locked by the shim until it has said how the container ended.
+    /// Locked by the shim until it has recorded the exit.
     pub(super) fn lock(&self) -> PathBuf {
         self.path.join("lock")
     }
-    /// A FIFO that the shim holds open as long; its readers see the end of it.
+    /// A FIFO that the shim holds open as long as the lock. Readers see EOF when it exits.
     pub(super) fn alive(&self) -> PathBuf {
         self.path.join("alive")
     }
-    /// Where the shim takes who attaches.
+    /// File name of the attach socket.
     pub(super) const ATTACH_SOCKET: &str = "attach";
 
-    /// Has all look again who wait for the end of a container that was never started: to them it is as if a shim had
-    /// come and gone.
+    /// Wakes the waiters of a container that never started, by opening and closing the FIFO as a shim would.
     pub(super) fn wake_waiters(&self) {
-        // Where there is no FIFO, nobody waits.
+        // Without a FIFO there are no waiters.
         let _ = File::options().read(true).write(true).open(self.alive());
     }
 
-    /// The phase: an exit that was told, else what the shim's lock and its word say.
+    /// Derives the phase from the recorded exit or, without one, from the shim's lock and `running.json`.
     pub(super) fn phase(&self) -> Result<Phase, RuntimeError> {
         let shim_lives = self.shim_lives()?;
         match read(&self.exit()) {
@@ -142,7 +141,7 @@ impl StateDir {
             Err(RuntimeError::Stored(error @ (ReadError::Damaged { .. } | ReadError::Version { .. }))) => {
                 let at = fs::metadata(self.exit()).and_then(|of| of.modified()).ok();
                 let at = at.and_then(|at| at.try_into().ok()).unwrap_or_default();
-                let error = Some(format!("how it ended is not known: {error}"));
+                let error = Some(format!("exit status unknown: {error}"));
                 return Ok(Phase::Is(State::Exited(Exit { error, ..lost(at) })));
             }
             Err(other) => return Err(other),
@@ -150,13 +149,13 @@ impl StateDir {
         match (self.read_running(), shim_lives) {
             (Some(Running { pid, since }), true) => Ok(Phase::Is(State::Running { pid, since })),
             (None, false) if !self.shim().exists() => Ok(Phase::Is(State::Created)),
-            // Between its start and its word.
+            // The shim is still starting the container.
             (None, true) => Ok(Phase::Is(State::Created)),
             (_, false) => Ok(Phase::Lost),
         }
     }
 
-    /// Says how it ended. On a full disk that is kept in memory, beside its secrets.
+    /// Records the exit. On a full disk, falls back to the container's tmpfs.
     pub(super) fn put_exit(&self, exit: &Exit) -> Result<(), RuntimeError> {
         write(&self.exit(), exit).or_else(|error| write_volatile(&self.exit_in_memory(), exit).map_err(|_| error))
     }
@@ -165,7 +164,7 @@ impl StateDir {
         self.files().join("exit.json")
     }
 
-    /// What the shim said; of a word that cannot be read the number of the process is left.
+    /// Reads `running.json`, falling back to the PID file if it is corrupt.
     fn read_running(&self) -> Option<Running> {
         read_if_valid(&self.running()).or_else(|| {
             let since = fs::metadata(self.running()).ok()?.modified().ok()?.try_into().ok()?;
@@ -189,22 +188,22 @@ impl StateDir {
     }
 }
 
-/// Reads a file of ours; None if there is none.
+/// Reads a state file; None if it is missing.
 pub(super) fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, RuntimeError> {
     Ok(atomic_file::read_json(path)?)
 }
 
-/// As [`read`]; one that cannot be read says as little as one that is not there.
+/// Like [`read`], but treats an unreadable file as missing.
 pub(super) fn read_if_valid<T: DeserializeOwned>(path: &Path) -> Option<T> {
     atomic_file::read_json(path).ok().flatten()
 }
 
-/// Writes what is to outlive a loss of power.
+/// Writes a state file that must survive a power loss.
 pub(super) fn write(path: &Path, value: &impl Serialize) -> Result<(), RuntimeError> {
     atomic_file::write(path, &json(path, value)?, MODE).map_err(RuntimeError::file("write", path))
 }
 
-/// Writes what is said of a container that runs: with the power that ends too.
+/// Writes without syncing, for the state of a running container, which a power loss ends anyway.
 pub(super) fn write_volatile(path: &Path, value: &impl Serialize) -> Result<(), RuntimeError> {
     atomic_file::write_volatile(path, &json(path, value)?, MODE).map_err(RuntimeError::file("write", path))
 }
@@ -213,8 +212,8 @@ fn json(path: &Path, value: &impl Serialize) -> Result<Vec<u8>, RuntimeError> {
     serde_json::to_vec(value).map_err(|source| RuntimeError::Json { what: path.display().to_string(), source })
 }
 
-/// How a container ended whose shim cannot say it.
+/// The exit status of a container whose shim is lost.
 pub(super) fn lost(at: Timestamp) -> Exit {
-    let error = Some("it was lost sight of: its shim was killed, or the node was restarted".to_owned());
+    let error = Some("container lost: its shim was killed, or the node was restarted".to_owned());
     Exit { code: 137, oom_killed: false, error, at }
 }

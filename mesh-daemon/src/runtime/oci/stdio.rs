@@ -1,8 +1,7 @@
-//! The streams of a container, as its shim carries them: what it writes goes to its log and to all who are attached,
-//! what they type goes to it.
+//! The shim's stdio loop: copies container output to the log and all attached clients, and their input to the container.
 //!
-//! One thread does it all, and waits only in [`Streams::wait`]. The container is read when all who are attached have
-//! taken what it wrote before: who reads slowly holds it up, as with Docker, and nothing is lost or piles up.
+//! Single-threaded; it blocks only in [`Streams::wait`]. Output is read only after all clients have taken the previous
+//! chunk. As in Docker, a slow client therefore blocks the container, and nothing is dropped or buffered without bound.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write as _};
@@ -18,29 +17,29 @@ use super::exec::window;
 use super::logs::{LINE_BYTES, Lines};
 use crate::runtime::Stream;
 
-/// Who may be attached at once. One more is told so.
+/// Maximum number of attached clients. Further ones get an error message.
 const MAX_CLIENTS: usize = 64;
 
-/// The ends of a container's input and output that stay with its shim.
+/// The shim's ends of a container's stdio.
 pub(super) struct StdioFds {
     pub(super) outputs: Vec<(Stream, File)>,
-    /// None: it has no input. Held open, so that the container does not read the end of it before there is one.
+    /// None if stdin is closed. Held open, so that the container sees no premature EOF.
     pub(super) input: Option<File>,
-    /// Whether the end of a client's input is the container's.
+    /// Whether a client's EOF closes the container's stdin (`StdinOnce`).
     pub(super) input_once: bool,
 }
 
 pub(super) struct Streams {
     ends: StdioFds,
     log: Lines,
-    /// Where clients come in, until the container has ended.
+    /// Accepts clients until the container has exited.
     attach_socket: Option<UnixListener>,
     clients: Vec<Client>,
-    /// What they typed, and the container has not taken.
+    /// Client input not yet written to the container.
     typed: Vec<u8>,
-    /// Nothing more will be typed.
+    /// The input has reached EOF.
     all_typed: bool,
-    /// The container has ended: what is left of its output is read whoever is slow.
+    /// The container has exited, so its remaining output is read without backpressure.
     over: bool,
 }
 
@@ -54,7 +53,7 @@ impl Streams {
         Ok(Self { ends, log, attach_socket: Some(attach_socket), clients, typed, all_typed: false, over: false })
     }
 
-    /// Waits until something can go on, or `other` can be read.
+    /// Blocks until a stream is ready or `other` is readable.
     pub(super) fn wait(&self, other: Option<BorrowedFd<'_>>) {
         let reads = |file| PollFd::new(file, PollFlags::POLLIN);
         let writes = |file| PollFd::new(file, PollFlags::POLLOUT);
@@ -70,11 +69,11 @@ impl Streams {
         }
         let behind = self.clients.iter().filter(|client| !client.untold.is_empty());
         all.extend(behind.map(|client| writes(client.connection.as_fd())));
-        // Whatever woke us, an interruption too: `guard` looks at everything.
+        // The result does not matter, not even EINTR: `poll_once` tries every stream.
         let _ = poll(&mut all, PollTimeout::NONE);
     }
 
-    /// Does what can be done without waiting.
+    /// Performs all I/O that does not block.
     pub(super) fn poll_once(&mut self) {
         self.clients.iter_mut().for_each(Client::send);
         self.read();
@@ -83,7 +82,7 @@ impl Streams {
         self.feed();
     }
 
-    /// Reads what is left of the output of a container that has ended. Nobody comes in any more.
+    /// Drains the output of an exited container, then stops accepting clients.
     pub(super) fn end(&mut self) {
         self.over = true;
         self.ends.input = None;
@@ -95,7 +94,7 @@ impl Streams {
         self.attach_socket = None;
     }
 
-    /// Lets each client go when it has taken the last words.
+    /// Disconnects each client once its output is flushed.
     pub(super) fn close_clients(mut self) {
         loop {
             self.clients.retain(|client| !client.untold.is_empty());
@@ -111,7 +110,7 @@ impl Streams {
         self.over || self.clients.iter().all(|client| client.untold.is_empty())
     }
 
-    /// Takes a piece of each output.
+    /// Reads one chunk from each output.
     fn read(&mut self) {
         let mut chunk = [0; LINE_BYTES];
         let mut outputs = std::mem::take(&mut self.ends.outputs);
@@ -122,7 +121,7 @@ impl Streams {
             match file.read(&mut chunk) {
                 Ok(length @ 1..) => self.broadcast(*stream, &chunk[..length]),
                 Err(error) if is_early(&error) => {}
-                // The end of a terminal is an error, as the end of a pipe is none.
+                // A PTY signals EOF with an error, a pipe with 0.
                 Ok(0) | Err(_) => {
                     self.log.end(*stream);
                     return false;
@@ -135,7 +134,7 @@ impl Streams {
 
     fn broadcast(&mut self, stream: Stream, chunk: &[u8]) {
         self.log.add(stream, chunk);
-        // Now, not before we read: whoever was connected when this was written is told of it.
+        // Accept after reading, so that every client that connected before the write gets this chunk.
         self.accept();
         for client in &mut self.clients {
             Frame::Output(stream, chunk).put(&mut client.untold);
@@ -163,12 +162,12 @@ impl Streams {
             self.clients.push(client);
             return;
         }
-        let refusal = format!("{MAX_CLIENTS} clients are attached to this container already\n");
+        let refusal = format!("{MAX_CLIENTS} clients are already attached to this container\n");
         Frame::Output(Stream::Stderr, refusal.as_bytes()).put(&mut client.untold);
         client.send();
     }
 
-    /// Takes what clients say, once the container has taken what they typed before.
+    /// Reads client frames, once the container has consumed the previous input.
     fn receive(&mut self) {
         if !self.typed.is_empty() {
             return;
@@ -183,7 +182,7 @@ impl Streams {
                 Frame::EndOfInput => leaves = ends.input.is_some(),
                 Frame::Resize(size) => {
                     for (_, file) in &ends.outputs {
-                        // A pipe has no size.
+                        // Fails on a pipe.
                         let _ = tcsetwinsize(file, window(size));
                     }
                 }
@@ -200,7 +199,7 @@ impl Streams {
             match input.write(&self.typed) {
                 Ok(length) => drop(self.typed.drain(..length)),
                 Err(error) if is_early(&error) => {}
-                // It reads no more.
+                // The container has closed its stdin.
                 Err(_) => {
                     self.typed.clear();
                     self.ends.input = None;
@@ -213,18 +212,18 @@ impl Streams {
     }
 }
 
-/// Somebody who is attached.
+/// An attached client.
 struct Client {
     connection: UnixStream,
-    /// The beginning of a frame.
+    /// An incomplete received frame.
     heard: Vec<u8>,
-    /// Frames that it has not taken.
+    /// Frames not yet sent.
     untold: Vec<u8>,
     listens: bool,
 }
 
 impl Client {
-    /// Sends as much as it takes.
+    /// Sends until the socket would block.
     fn send(&mut self) {
         while self.listens && !self.untold.is_empty() {
             match self.connection.write(&self.untold) {
@@ -233,13 +232,13 @@ impl Client {
                 Err(_) => self.listens = false,
             }
         }
-        // What it said before it went is still to be heard.
+        // Keep the client: input that it sent before closing is still to be read.
         if !self.listens {
             self.untold.clear();
         }
     }
 
-    /// Reads once; whether it is still there.
+    /// Reads once. Returns whether the client is still connected.
     fn receive(&mut self, mut act: impl FnMut(Frame<'_>)) -> bool {
         let mut chunk = [0; LINE_BYTES];
         match self.connection.read(&mut chunk) {
@@ -255,7 +254,7 @@ impl Client {
     }
 }
 
-/// Whether it only has to be tried again later.
+/// Whether the operation only needs to be retried.
 fn is_early(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
 }

@@ -1,4 +1,4 @@
-//! Volumes and paths of the node in a container.
+//! Volumes and bind mounts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -26,33 +26,32 @@ use crate::runtime::{Container, ContainerId, RuntimeError, Volume};
 #[derive(Clone, Debug)]
 pub(super) struct Volumes {
     pub(super) root: PathBuf,
-    /// What stands in for Docker's socket.
+    /// The substitute for Docker's socket.
     pub(super) api: Option<PathBuf>,
-    /// Held by who makes one: another container may want the same.
+    /// Serialises volume creation, because containers may share a volume.
     pub(super) making: Arc<Mutex<()>>,
 }
 
-/// Where the files of a volume are, as in Docker.
+/// A volume's data directory, as in Docker.
 const DATA: &str = "_data";
-/// Where they are until all of them are there.
+/// The staging directory while a volume is populated.
 const NEW: &str = "_new";
 
-/// Where people find Docker's socket on a node.
+/// The usual paths of Docker's socket.
 const DOCKER: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 
-/// What a container sees of the node.
+/// The volumes and bind mounts of a container.
 #[derive(Debug, Default)]
 pub(super) struct Mounted {
     pub(super) binds: Vec<Bind>,
     /// The names of its volumes.
     pub(super) volumes: Vec<String>,
-    /// Volumes without a name of their own: they go with the container.
+    /// Anonymous volumes, which are removed with the container.
     pub(super) nameless: Vec<String>,
 }
 
 impl Volumes {
-    /// Makes what the spec and the image want: volumes that are not there yet, with the files that the image
-    /// has in their place.
+    /// Prepares the mounts of the spec and the image. Missing volumes are created and populated from the image.
     pub(super) fn mount(
         &self,
         directory: &StateDir,
@@ -67,11 +66,11 @@ impl Volumes {
             let bind = match mount.kind {
                 MountKind::Bind => self.bind(mount)?,
                 MountKind::Volume => self.volume(directory, id, mount, mounted)?,
-                // The bundle has it.
+                // `bundle` adds tmpfs mounts.
                 MountKind::Tmpfs => continue,
-                MountKind::Npipe => return Err(unsupported("a named pipe of Windows")),
+                MountKind::Npipe => return Err(unsupported("a Windows named pipe")),
                 MountKind::Cluster => return Err(unsupported("a cluster volume")),
-                MountKind::Image => return Err(unsupported("a mount of an image")),
+                MountKind::Image => return Err(unsupported("an image mount")),
             };
             mounted.binds.push(bind);
         }
@@ -102,7 +101,7 @@ impl Volumes {
     ) -> Result<Bind, RuntimeError> {
         let options = mount.volume.clone().unwrap_or_default();
         if !matches!(options.driver.as_str(), "" | "local") {
-            return Err(unsupported("a volume of a driver other than local"));
+            return Err(unsupported("a volume driver other than local"));
         }
         let data = if options.driver_options.is_empty() {
             self.data(directory, id, mount, mounted)?
@@ -114,7 +113,7 @@ impl Volumes {
         Ok(Bind { source, target: mount.target.clone(), options: access(mount, "rbind", "rprivate") })
     }
 
-    /// Where the files of a volume are. A new one has those that the image has in its place, if it is to.
+    /// Returns a volume's data directory. A new volume is populated from the image, unless `nocopy` is set.
     fn data(
         &self,
         directory: &StateDir,
@@ -140,7 +139,7 @@ impl Volumes {
         Ok(data)
     }
 
-    /// All that are here. A container whose record cannot be read may have any.
+    /// Lists all volumes. A container with an unreadable record counts as a user of each.
     pub(super) fn list(&self, containers: &[StateDir]) -> Result<Vec<Volume>, RuntimeError> {
         let (mut mounts, mut unknown) = (Vec::new(), Vec::new());
         for container in containers {
@@ -148,7 +147,7 @@ impl Volumes {
             let id = container.id();
             let sources = configuration["mounts"].as_array().into_iter().flatten();
             let sources = sources.filter_map(|mount| Some(PathBuf::from(mount["source"].as_str()?)));
-            // Of a part of a volume the source is a mount of its own.
+            // The source of a subpath mount is outside the volume, so consult the record too.
             let record = state_dir::read::<Record>(&container.record());
             unknown.extend(record.is_err().then(|| id.clone()));
             let named =
@@ -172,13 +171,13 @@ impl Volumes {
         Ok(all)
     }
 
-    /// Makes one that is filled by the first container that has it.
+    /// Creates a volume, which its first container populates.
     pub(super) fn make(&self, name: &str) -> Result<(), RuntimeError> {
         let path = self.root.join(named(name)?);
-        fs::create_dir_all(&path).map_err(RuntimeError::file("make", &path))
+        fs::create_dir_all(&path).map_err(RuntimeError::file("create", &path))
     }
 
-    /// Removes one that no container has; how many bytes it had.
+    /// Removes an unused volume and returns the bytes freed.
     pub(super) fn discard(&self, name: &str, containers: &[StateDir]) -> Result<u64, RuntimeError> {
         let all = self.list(containers)?;
         let found = all.into_iter().find(|volume| volume.name == name);
@@ -191,7 +190,7 @@ impl Volumes {
         Ok(bytes)
     }
 
-    /// Removes volumes that went with a container.
+    /// Deletes volumes without checking for users, such as a container's anonymous ones.
     pub(super) fn remove(&self, names: &[String]) -> Result<(), RuntimeError> {
         for path in names.iter().map(|name| self.root.join(name)).filter(|path| path.exists()) {
             fs::remove_dir_all(&path).map_err(RuntimeError::file("remove", &path))?;
@@ -200,7 +199,7 @@ impl Volumes {
     }
 }
 
-/// What files below a directory hold.
+/// The total size of the files under a directory.
 fn bytes(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let held = |entry: fs::DirEntry| match entry.metadata() {
@@ -211,8 +210,8 @@ fn bytes(directory: &Path) -> u64 {
     entries.map(held).sum()
 }
 
-/// What the driver `local` mounts as its options say: a share, a device, a path. Each container has a mount of
-/// its own, which goes with it, so that no other has to be asked whether it is still needed.
+/// Mounts a share, device or path according to the `local` driver's options. Each container gets its own mount, so no
+/// reference counting is needed.
 fn mount_with_driver(
     directory: &StateDir,
     target: &str,
@@ -220,14 +219,14 @@ fn mount_with_driver(
 ) -> Result<PathBuf, RuntimeError> {
     let wrong = |why: String| RuntimeError::spec("Mounts.VolumeOptions.DriverConfig.Options", why);
     if let Some(name) = options.keys().find(|name| !["type", "o", "device"].contains(&name.as_str())) {
-        return Err(wrong(format!("there is no \"{name}\": there are type, o and device")));
+        return Err(wrong(format!("unknown option \"{name}\": valid options are type, o and device")));
     }
     let option = |name: &str| options.get(name).map_or("", String::as_str);
     if option("device").is_empty() {
-        return Err(wrong("a device is needed".to_owned()));
+        return Err(wrong("the device option is required".to_owned()));
     }
     let place = directory.mounts().join(Digest::of(target.as_bytes()).hex());
-    fs::create_dir_all(&place).map_err(RuntimeError::file("make", &place))?;
+    fs::create_dir_all(&place).map_err(RuntimeError::file("create", &place))?;
     let (device, rest) = share(option("device"), option("o"));
     let mut mount = Command::new("mount");
     for (flag, value) in [("-t", option("type")), ("-o", &rest)] {
@@ -240,8 +239,8 @@ fn mount_with_driver(
     Ok(place)
 }
 
-/// A device and its options as mount's helpers read them. Docker has the host of a share in an option of its own:
-/// `addr=HOST` beside `:/PATH` is `HOST:/PATH`, and beside `//HOST/PATH` it says nothing new unless it is an address.
+/// Converts Docker's device and options for mount(8). `addr=HOST` with `:/PATH` becomes `HOST:/PATH`; with `//HOST/PATH`,
+/// `addr` is dropped unless it is an IP address.
 fn share(device: &str, options: &str) -> (String, String) {
     let address = |option: &&str| option.starts_with("addr=");
     let host = options.split(',').find(address).map_or("", |option| &option["addr=".len()..]);
@@ -273,7 +272,7 @@ fn shares_are_mounted_as_docker_users_write_them() {
     }
 }
 
-/// Runs a program to its end; the error is the first that it says, or why it did not start.
+/// Runs a program. The error is its first line of stderr, or the reason why it did not start.
 fn run(mut program: Command) -> Result<(), String> {
     let output = program.stdin(Stdio::null()).stdout(Stdio::null()).output().map_err(|error| error.to_string())?;
     if output.status.success() {
@@ -306,13 +305,13 @@ fn bind(mount: &Mount) -> Result<Bind, RuntimeError> {
             let why = format!("\"{}\" does not exist on this node", mount.source);
             return Err(RuntimeError::spec("Mounts.Source", why));
         }
-        fs::create_dir_all(source).map_err(RuntimeError::file("make", source))?;
+        fs::create_dir_all(source).map_err(RuntimeError::file("create", source))?;
     }
     let propagation = match options.propagation.as_str() {
         "" => "rprivate",
         known @ ("rprivate" | "private" | "rshared" | "shared" | "rslave" | "slave") => known,
         other => {
-            let why = format!("there is no propagation \"{other}\"");
+            let why = format!("unknown propagation mode \"{other}\"");
             return Err(RuntimeError::spec("Mounts.BindOptions.Propagation", why));
         }
     };
@@ -324,12 +323,12 @@ fn target(path: &str) -> Result<(), RuntimeError> {
     let parsed = Path::new(path);
     let leads_up = parsed.components().any(|part| part == Component::ParentDir);
     if !parsed.is_absolute() || leads_up || parsed == Path::new("/") || path.contains('\0') {
-        return Err(RuntimeError::spec("Mounts.Target", format!("\"{path}\" is no absolute path below the root")));
+        return Err(RuntimeError::spec("Mounts.Target", format!("\"{path}\" is not an absolute path below the root")));
     }
     Ok(())
 }
 
-/// A name that is one directory, as Docker allows it.
+/// Validates a volume name by Docker's rules, which make it a single path component.
 fn named(name: &str) -> Result<String, RuntimeError> {
     let mut letters = name.chars();
     let first = letters.next().is_some_and(|letter| letter.is_ascii_alphanumeric());
@@ -337,7 +336,7 @@ fn named(name: &str) -> Result<String, RuntimeError> {
     if first && rest && name.len() <= 255 {
         return Ok(name.to_owned());
     }
-    Err(RuntimeError::spec("Mounts.Source", format!("\"{name}\" is no name of a volume")))
+    Err(RuntimeError::spec("Mounts.Source", format!("\"{name}\" is not a valid volume name")))
 }
 
 fn inside(subpath: &str) -> Result<PathBuf, RuntimeError> {
@@ -345,11 +344,11 @@ fn inside(subpath: &str) -> Result<PathBuf, RuntimeError> {
     if path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir)) {
         return Ok(path.to_owned());
     }
-    Err(RuntimeError::spec("Mounts.VolumeOptions.Subpath", format!("\"{subpath}\" leads out of the volume")))
+    Err(RuntimeError::spec("Mounts.VolumeOptions.Subpath", format!("\"{subpath}\" escapes the volume")))
 }
 
-/// Mounts a part of a volume for a container. Whoever else writes there may leave links, and exchange them at any time:
-/// the path is resolved inside the volume, and what it led to then is what the container gets.
+/// Bind-mounts a subpath of a volume. Other containers may swap symlinks at any time, so the path is resolved inside the
+/// volume and mounted by file descriptor.
 fn mount_subpath(directory: &StateDir, mount: &Mount, data: &Path, subpath: &str) -> Result<PathBuf, RuntimeError> {
     let found = match open_below(data, &inside(subpath)?, OFlags::PATH) {
         Ok(found) => found,
@@ -365,36 +364,36 @@ fn mount_subpath(directory: &StateDir, mount: &Mount, data: &Path, subpath: &str
         fs::create_dir_all(directory.mounts())?;
         if shown.is_dir() { fs::create_dir(&place) } else { File::create_new(&place).map(drop) }
     };
-    make().map_err(RuntimeError::file("make", &place))?;
+    make().map_err(RuntimeError::file("create", &place))?;
     mount_at(Some(&shown), &place, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)
-        .map_err(|errno| RuntimeError::file("mount a part of a volume on", &place)(errno.into()))?;
+        .map_err(|errno| RuntimeError::file("mount a volume subpath on", &place)(errno.into()))?;
     Ok(place)
 }
 
-/// Makes the files of a new volume: all of them, or after a crash none. `fill` says whether it wrote any.
+/// Populates a new volume atomically. `fill` returns whether it wrote any files.
 fn begin(volume: &Path, fill: impl FnOnce(&Path) -> Result<bool, RuntimeError>) -> Result<(), RuntimeError> {
     let (new, data) = (volume.join(NEW), volume.join(DATA));
     match fs::remove_dir_all(&new) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(RuntimeError::file("remove", &new)(error)),
         _ => {}
     }
-    fs::create_dir_all(&new).map_err(RuntimeError::file("make", &new))?;
+    fs::create_dir_all(&new).map_err(RuntimeError::file("create", &new))?;
     let put = |filled| {
         if filled {
-            // All at once: one by one they would take a sync each.
+            // One syncfs is cheaper than an fsync per file.
             rustix::fs::syncfs(File::open(&new)?)?;
         }
         atomic_file::put(&new, &data)
     };
-    let done = fill(&new).and_then(|filled| put(filled).map_err(RuntimeError::file("put in place", &data)));
+    let done = fill(&new).and_then(|filled| put(filled).map_err(RuntimeError::file("rename to", &data)));
     done.inspect_err(|_| {
-        // The first error is the one to tell.
+        // Report the original error.
         let _ = fs::remove_dir_all(&new);
     })
 }
 
-/// Copies what the image has at the target, with owners and permissions; whether it has anything. cp follows no link
-/// below it, and the target itself is found inside the root.
+/// Copies the image's files at `target`, with owners and modes, and returns whether there are any. `target` is resolved
+/// inside the root, and cp follows no symlinks below it.
 fn fill(directory: &StateDir, target: &str, data: &Path) -> Result<bool, RuntimeError> {
     let from = match open_inside(directory, target) {
         Ok(from) => from,
@@ -408,6 +407,6 @@ fn fill(directory: &StateDir, target: &str, data: &Path) -> Result<bool, Runtime
     }
     let mut copy = Command::new("cp");
     copy.arg("-a").arg("--").arg(&source).arg(data);
-    run(copy).map_err(|why| RuntimeError::file("fill the volume", data)(std::io::Error::other(why)))?;
+    run(copy).map_err(|why| RuntimeError::file("populate the volume", data)(std::io::Error::other(why)))?;
     Ok(true)
 }

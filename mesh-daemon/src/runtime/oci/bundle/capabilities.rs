@@ -1,4 +1,4 @@
-//! What a container's processes may do beyond ordinary ones.
+//! The Linux capabilities of a container.
 
 use serde_json::{Value, json};
 
@@ -22,7 +22,7 @@ const DEFAULT: &[&str] = &[
     "CAP_AUDIT_WRITE",
 ];
 
-/// All that there are, by their numbers (linux/capability.h).
+/// All capabilities, indexed by number (linux/capability.h).
 pub(super) const ALL: &[&str] = &[
     "CAP_CHOWN",
     "CAP_DAC_OVERRIDE",
@@ -67,8 +67,7 @@ pub(super) const ALL: &[&str] = &[
     "CAP_CHECKPOINT_RESTORE",
 ];
 
-/// The default, with these added and those dropped. `available` is what this node can give: ALL means
-/// all of it.
+/// Applies `add` and `drop` to the default set. Adding `ALL` adds those `available` on this node.
 pub(super) fn of(add: &[String], drop: &[String], available: &[String]) -> Result<Vec<String>, RuntimeError> {
     let (add, drop) = (named("CapabilityAdd", add)?, named("CapabilityDrop", drop)?);
     let all = |list: &[String]| list.iter().any(|name| name == "ALL");
@@ -76,7 +75,7 @@ pub(super) fn of(add: &[String], drop: &[String], available: &[String]) -> Resul
     let dropped = |name: &str| drop.iter().any(|dropped| dropped == name);
     let given = |name: &str| available.iter().any(|given| given == name);
     let wanted = |name: &&&str| match (all(&add), all(&drop)) {
-        // As Docker has it: what is added by name stays when all are dropped.
+        // As in Docker, explicitly added capabilities survive dropping `ALL`.
         (_, true) => added(name),
         (true, false) => given(name) && !dropped(name),
         (false, false) => (DEFAULT.contains(*name) || added(name)) && !dropped(name),
@@ -94,12 +93,12 @@ fn named(field: &'static str, names: &[String]) -> Result<Vec<String>, RuntimeEr
         if ALL.contains(&full.as_str()) {
             return Ok(full);
         }
-        Err(RuntimeError::spec(field, format!("there is no capability \"{name}\"")))
+        Err(RuntimeError::spec(field, format!("unknown capability \"{name}\"")))
     };
     names.iter().map(known).collect()
 }
 
-/// An ordinary user has none at its start, whatever it might gain: what execve does.
+/// A non-root user gets only the bounding set, as after execve(2).
 pub(super) fn json(capabilities: &[String], uid: u32) -> Value {
     let at_start: &[String] = if uid == 0 { capabilities } else { &[] };
     json!({ "bounding": capabilities, "effective": at_start, "permitted": at_start })

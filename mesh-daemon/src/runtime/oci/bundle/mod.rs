@@ -1,4 +1,4 @@
-//! What an OCI runtime is told of a container: `config.json` of the runtime specification. Pure.
+//! Generates `config.json` of an OCI bundle (runtime-spec). Pure.
 
 mod capabilities;
 mod process;
@@ -34,7 +34,7 @@ const MASKED: &[&str] = &[
 ];
 const READ_ONLY: &[&str] = &["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// Something of the node that is seen in the container.
+/// A bind mount from the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Bind {
     pub(super) source: PathBuf,
@@ -42,27 +42,27 @@ pub(super) struct Bind {
     pub(super) options: Vec<String>,
 }
 
-/// All that decides how a container runs.
+/// The inputs of `config.json`.
 pub(super) struct SpecInputs<'a> {
     pub(super) id: &'a str,
     pub(super) container: &'a Container,
     pub(super) image: &'a ImageConfig,
     /// Users and groups of the image.
     pub(super) accounts: &'a Accounts,
-    /// Volumes, files and paths of the node, in the order in which they are mounted.
+    /// Bind mounts of volumes, files and host paths, in mount order.
     pub(super) binds: &'a [Bind],
-    /// A program that reaps orphans, where one is wanted.
+    /// The init binary, for `--init`.
     pub(super) init: Option<&'a Path>,
     pub(super) host: &'a Host,
 }
 
-/// The names of a set of capabilities, a bit for each.
+/// Converts a capability bit mask to names.
 pub(super) fn capabilities_of(bits: u64) -> Vec<String> {
     let set = capabilities::ALL.iter().enumerate().filter(|(bit, _)| bits >> bit & 1 == 1);
     set.map(|(_, name)| (*name).to_owned()).collect()
 }
 
-/// Where an init program is seen in a container.
+/// The path of the init binary inside a container.
 const INIT: &str = "/sbin/docker-init";
 
 /// The configuration of a container.
@@ -79,7 +79,7 @@ pub(super) fn configuration(parts: &SpecInputs<'_>) -> Result<Value, RuntimeErro
     let mut namespaces: Vec<Value> =
         ["pid", "ipc", "uts", "mount"].iter().map(|kind| json!({ "type": kind })).collect();
     match &parts.container.netns {
-        // What is not named is inherited: the node's own.
+        // Without an entry the container inherits the host's namespace.
         Some(_) if parts.container.is_on_node() => {}
         Some(path) => namespaces.push(json!({ "type": "network", "path": path })),
         None => namespaces.push(json!({ "type": "network" })),
@@ -95,10 +95,10 @@ pub(super) fn configuration(parts: &SpecInputs<'_>) -> Result<Value, RuntimeErro
         "cwd": directory(&spec.dir, parts.image),
         "capabilities": capabilities::json(&capabilities, identity.uid),
         "rlimits": resources::rlimits(&spec.ulimits)?,
-        // The daemon's own, which may be protected, is not inherited.
+        // Always set, so that the container does not inherit the daemon's OOM protection.
         "oomScoreAdj": spec.oom_score_adj,
     });
-    // youki sees that it is there, and not that it is false (0.7).
+    // youki 0.7 treats the field as true whenever it is present.
     if spec.privileges.no_new_privileges {
         process["noNewPrivileges"] = json!(true);
     }
@@ -124,7 +124,7 @@ pub(super) fn configuration(parts: &SpecInputs<'_>) -> Result<Value, RuntimeErro
     }))
 }
 
-/// Docker's: the start of the id.
+/// Defaults to the short container id, as in Docker.
 pub(super) fn hostname(id: &str, wanted: &str) -> String {
     if wanted.is_empty() { id.chars().take(12).collect() } else { wanted.to_owned() }
 }
@@ -139,10 +139,10 @@ fn directory(wanted: &str, image: &ImageConfig) -> String {
     if wanted.starts_with('/') { wanted.to_owned() } else { format!("/{wanted}") }
 }
 
-/// Low ports need no privilege in a namespace of one's own, nor does ping: Docker's defaults.
+/// Docker's defaults: in a private network namespace, low ports and ping need no privilege.
 fn sysctls(parts: &SpecInputs<'_>) -> Value {
     let mut sysctls = match parts.container.is_on_node() {
-        // The node's are its own to set.
+        // Leave the host's settings alone.
         true => json!({}),
         false => json!({ "net.ipv4.ip_unprivileged_port_start": "0", "net.ipv4.ping_group_range": "0 2147483647" }),
     };
@@ -176,7 +176,7 @@ fn mounts(parts: &SpecInputs<'_>) -> Result<Vec<Value>, RuntimeError> {
     if let Some(init) = parts.init {
         mounts.push(json!({ "destination": INIT, "type": "bind", "source": init, "options": ["bind", "ro"] }));
     }
-    // What lies below another target is mounted after it.
+    // Mount parents before their children.
     let depth = |mount: &Value| Path::new(mount["destination"].as_str().unwrap_or_default()).components().count();
     let standard = 7;
     mounts[standard..].sort_by_key(depth);

@@ -8,12 +8,12 @@ use crate::runtime::{Exec, RuntimeError};
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// The program and its arguments: what the spec says replaces what the image says, as in Docker.
+/// The command line. As in Docker, the spec overrides the image.
 pub(in crate::runtime::oci) fn command(spec: &ContainerSpec, image: &ImageConfig) -> Result<Vec<String>, RuntimeError> {
     let entrypoint = image.entrypoint.as_deref().unwrap_or_default();
     let default = image.cmd.as_deref().unwrap_or_default();
     let (program, arguments) = match (spec.command.is_empty(), spec.args.is_empty()) {
-        // Arguments of the image belong to its own entrypoint.
+        // Overriding the entrypoint also discards the image's `Cmd`.
         (false, _) => (spec.command.as_slice(), spec.args.as_slice()),
         (true, false) => (entrypoint, spec.args.as_slice()),
         (true, true) => (entrypoint, default),
@@ -25,7 +25,7 @@ pub(in crate::runtime::oci) fn command(spec: &ContainerSpec, image: &ImageConfig
     }
 }
 
-/// The environment, without doubles; `NAME` alone removes one of the image.
+/// The environment, without duplicates. A bare `NAME` unsets a variable of the image.
 pub(in crate::runtime::oci) fn environment(
     spec: &ContainerSpec,
     image: &ImageConfig,
@@ -62,7 +62,7 @@ fn set(list: &mut Vec<String>, entry: &str) {
     }
 }
 
-/// Who a process is.
+/// The user and groups of a process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::runtime::oci) struct Identity {
     pub(in crate::runtime::oci) uid: u32,
@@ -100,7 +100,7 @@ struct Group {
 }
 
 impl Accounts {
-    /// From the text of the two files; lines that are none are skipped.
+    /// Parses both files, skipping malformed lines.
     pub(in crate::runtime) fn parse(passwd: &str, group: &str) -> Self {
         let user = |line: &str| {
             let mut fields = line.split(':');
@@ -117,7 +117,7 @@ impl Accounts {
         Self { users: passwd.lines().filter_map(user).collect(), groups: group.lines().filter_map(group_of).collect() }
     }
 
-    /// The identity that `user[:group]` means, in further groups by name or number.
+    /// Resolves `user[:group]` and supplementary groups, by name or number.
     pub(in crate::runtime::oci) fn identity(&self, wanted: &str, further: &[String]) -> Result<Identity, RuntimeError> {
         let (name, group) = match wanted.split_once(':') {
             Some((name, group)) => (name, Some(group).filter(|group| !group.is_empty())),
@@ -131,7 +131,7 @@ impl Accounts {
             Some(group) => self.group(group)?,
             None => user.map_or(0, |user| user.gid),
         };
-        // Of a group that was named, the user is a member alone, as in Docker.
+        // As in Docker, an explicit group disables the memberships in /etc/group.
         let is_member =
             |group: &&Group| user.is_some_and(|user| group.members.contains(&user.name)) && group.gid != gid;
         let mut groups: Vec<u32> = match group {
@@ -147,7 +147,7 @@ impl Accounts {
         Ok(Identity { uid, gid, groups, home: home.unwrap_or_else(|| "/".to_owned()) })
     }
 
-    /// The owner of a file that a secret or config becomes.
+    /// Resolves the owner of a secret or config file.
     pub(in crate::runtime::oci) fn owner(&self, uid: &str, gid: &str) -> Result<(u32, u32), RuntimeError> {
         let or_root = |text: &str| if text.is_empty() { "0".to_owned() } else { text.to_owned() };
         let uid = self.identity(&or_root(uid), &[])?.uid;
@@ -166,7 +166,7 @@ impl Accounts {
     }
 }
 
-/// The process of an exec: the container's own (`process` of its configuration), with what the user changes.
+/// The process spec of an exec: the container's `process` with the exec's overrides.
 pub(in crate::runtime::oci) fn exec_process(
     process: &Value,
     exec: &Exec,

@@ -1,4 +1,4 @@
-//! Limits of a container, in the words of the runtime specification.
+//! Resource limits and tmpfs mounts in runtime-spec format.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use crate::model::container::{Mount, MountKind, Ulimit};
 use crate::model::resources::ResourceRequirements;
 use crate::runtime::RuntimeError;
 
-/// The length of the kernel's round of processor shares, in microseconds; Docker's.
+/// The CFS period in microseconds; the same as Docker's.
 const PERIOD_US: i64 = 100_000;
 const NANO: i64 = 1_000_000_000;
 
@@ -29,22 +29,22 @@ const ULIMITS: &[&str] = &[
     "stack",
 ];
 
-/// What this node can do, as far as it changes what a container is told.
+/// Host features that affect `config.json`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::runtime::oci) struct Host {
-    /// Whether there is one hierarchy of control groups (version 2).
+    /// Whether the host uses only cgroup v2.
     pub(in crate::runtime::oci) unified: bool,
-    /// Whether swap is counted.
+    /// Whether swap accounting is enabled.
     pub(in crate::runtime::oci) counts_swap: bool,
-    /// Whether the OCI runtime can filter system calls.
+    /// Whether the OCI runtime supports seccomp.
     pub(in crate::runtime::oci) filters_calls: bool,
-    /// Capabilities that the daemon can give.
+    /// The daemon's bounding set of capabilities.
     pub(in crate::runtime::oci) capabilities: Vec<String>,
-    /// The control group of all containers.
+    /// The parent cgroup of all containers.
     pub(in crate::runtime::oci) cgroup_parent: String,
 }
 
-/// Limits by control groups.
+/// The cgroup limits.
 pub(super) fn limits(wanted: &ResourceRequirements, host: &Host) -> Value {
     let mut resources = json!({ "devices": [{ "allow": false, "access": "rwm" }] });
     let limits = &wanted.limits;
@@ -72,7 +72,7 @@ pub(super) fn limits(wanted: &ResourceRequirements, host: &Host) -> Value {
     }
     if limits.nano_cpus > 0 {
         let quota = i128::from(limits.nano_cpus) * i128::from(PERIOD_US) / i128::from(NANO);
-        // Below a millisecond the kernel refuses.
+        // The kernel rejects a quota below 1 ms.
         resources["cpu"] = json!({ "period": PERIOD_US, "quota": i64::try_from(quota).unwrap_or(i64::MAX).max(1000) });
     }
     if limits.pids > 0 {
@@ -81,12 +81,12 @@ pub(super) fn limits(wanted: &ResourceRequirements, host: &Host) -> Value {
     resources
 }
 
-/// Limits of processes.
+/// Converts ulimits to rlimits.
 pub(super) fn rlimits(ulimits: &[Ulimit]) -> Result<Vec<Value>, RuntimeError> {
     let limit = |ulimit: &Ulimit| {
         let name = ulimit.name.to_lowercase();
         if !ULIMITS.contains(&name.as_str()) {
-            return Err(RuntimeError::spec("Ulimits", format!("there is no limit \"{}\"", ulimit.name)));
+            return Err(RuntimeError::spec("Ulimits", format!("unknown ulimit \"{}\"", ulimit.name)));
         }
         let number = |value: i64| u64::try_from(value).unwrap_or(u64::MAX);
         let (soft, hard) = (number(ulimit.soft), number(ulimit.hard));
@@ -99,12 +99,12 @@ pub(super) fn rlimits(ulimits: &[Ulimit]) -> Result<Vec<Value>, RuntimeError> {
     ulimits.iter().map(limit).collect()
 }
 
-/// Mounts of memory.
+/// The tmpfs mounts.
 pub(super) fn tmpfs(mounts: &[Mount]) -> Result<Vec<Value>, RuntimeError> {
     let wanted = mounts.iter().filter(|mount| mount.kind == MountKind::Tmpfs);
     let one = |mount: &Mount| {
         if !mount.source.is_empty() {
-            let why = format!("a tmpfs has no source, and {} is given one", mount.target);
+            let why = format!("the tmpfs mount at {} must not have a source", mount.target);
             return Err(RuntimeError::spec("Mounts", why));
         }
         let of = mount.tmpfs.clone().unwrap_or_default();
@@ -117,7 +117,7 @@ pub(super) fn tmpfs(mounts: &[Mount]) -> Result<Vec<Value>, RuntimeError> {
             options.push("ro".to_owned());
         }
         for option in &of.options {
-            // A wish for `exec` takes the place of `noexec`.
+            // An option such as `exec` overrides the default `noexec`.
             options.retain(|other| *other != format!("no{}", option.join("=")));
             options.push(option.join("="));
         }

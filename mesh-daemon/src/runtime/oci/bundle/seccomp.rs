@@ -1,8 +1,8 @@
-//! Which system calls a container has.
+//! The seccomp profile of a container.
 //!
-//! The runtime's list is of calls that are refused: those that Docker's documentation names, each but
-//! for whoever has the capability that makes it harmless or pointless to refuse. It is shorter than
-//! Docker's own list of calls that are allowed: a call that is new in the kernel is not refused.
+//! The default profile is a denylist of the system calls that Docker's documentation names. A call is allowed if the
+//! container has the capability that makes denying it pointless. Unlike Docker's allowlist, it does not deny calls that are
+//! new in the kernel.
 
 use serde_json::{Value, json};
 
@@ -10,7 +10,7 @@ use super::resources::Host;
 use crate::model::container::Seccomp;
 use crate::runtime::RuntimeError;
 
-/// Calls, and the capability with which they are not refused; an empty one: there is none.
+/// Denied system calls, by the capability that allows them. Those under the empty name are always denied.
 const REFUSED: &[(&str, &[&str])] = &[
     ("CAP_SYS_PACCT", &["acct"]),
     (
@@ -72,17 +72,17 @@ const REFUSED: &[(&str, &[&str])] = &[
 /// `CLONE_NEWNS`, `NEWCGROUP`, `NEWUTS`, `NEWIPC`, `NEWUSER`, `NEWPID`, `NEWNET` (linux/sched.h).
 const NEW_NAMESPACES: u64 = 0x7e02_0000;
 
-/// The filter that a container gets; None where the node has none, or none is wanted.
+/// The container's profile. None if it is unconfined, or the node does not support seccomp.
 pub(super) fn filter(wanted: &Seccomp, capabilities: &[String], host: &Host) -> Result<Option<Value>, RuntimeError> {
     match wanted {
         Seccomp::Unconfined => Ok(None),
         Seccomp::Default if !host.filters_calls => Ok(None),
         Seccomp::Default => Ok(Some(default(capabilities))),
         Seccomp::Custom(_) if !host.filters_calls => {
-            Err(RuntimeError::spec("Seccomp", "the OCI runtime of this node cannot filter system calls"))
+            Err(RuntimeError::spec("Seccomp", "the OCI runtime of this node does not support seccomp"))
         }
         Seccomp::Custom(profile) => {
-            let malformed = |error| RuntimeError::spec("Seccomp", format!("the profile is not one: {error}"));
+            let malformed = |error| RuntimeError::spec("Seccomp", format!("invalid profile: {error}"));
             let read: oci_spec::runtime::LinuxSeccomp = serde_json::from_str(profile).map_err(malformed)?;
             serde_json::to_value(read).map(Some).map_err(malformed)
         }
@@ -95,9 +95,9 @@ fn default(capabilities: &[String]) -> Value {
     let errno = |names: Vec<&str>, errno: u32| json!({ "names": names, "action": "SCMP_ACT_ERRNO", "errnoRet": errno });
     let mut rules = vec![errno(refused.copied().collect(), 1)];
     if !has("CAP_SYS_ADMIN") {
-        // Its flags lie in memory, where no filter looks: programs fall back to clone on ENOSYS.
+        // seccomp cannot inspect clone3's flags, which are in memory. Programs fall back to clone on ENOSYS.
         rules.push(errno(vec!["clone3"], 38));
-        // A bit of the mask at a time: an argument is compared as a whole, under one mask.
+        // One rule per flag, because a masked comparison cannot test for any of several bits.
         for bit in (0..64).map(|bit| 1_u64 << bit).filter(|bit| bit & NEW_NAMESPACES != 0) {
             let mut rule = errno(vec!["clone"], 1);
             rule["args"] = json!([{ "index": 0, "value": bit, "valueTwo": bit, "op": "SCMP_CMP_MASKED_EQ" }]);
@@ -107,7 +107,7 @@ fn default(capabilities: &[String]) -> Value {
     json!({ "defaultAction": "SCMP_ACT_ALLOW", "architectures": architectures(), "syscalls": rules })
 }
 
-/// A filter that knows one architecture only is passed by calls of its 32-bit sibling.
+/// Includes the 32-bit ABIs, through which calls would otherwise bypass the filter.
 fn architectures() -> &'static [&'static str] {
     match () {
         () if cfg!(target_arch = "x86_64") => &["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"],

@@ -30,7 +30,7 @@ fn accounts() -> Accounts {
     )
 }
 
-/// The configuration for a container and an image; what the runtime specification's own types accept.
+/// Generates `config.json` and checks that `oci_spec` can parse it.
 fn made(container: &Container, image: &ImageConfig) -> Result<Value, String> {
     let (accounts, host) = (accounts(), host());
     let parts = SpecInputs {
@@ -110,10 +110,10 @@ fn capabilities_are_dockers_with_changes() {
     assert_eq!(count(&[], &[]).unwrap().split(' ').count(), 14);
     assert!(count(&["sys_admin"], &["CAP_CHOWN"]).unwrap().contains("CAP_SYS_ADMIN"));
     assert!(!count(&["SYS_ADMIN"], &["CAP_CHOWN"]).unwrap().contains("CAP_CHOWN"));
-    // All is what the node can give.
+    // `ALL` means the node's bounding set.
     assert_eq!(count(&["ALL"], &["KILL"]).unwrap(), "CAP_CHOWN CAP_SYS_ADMIN");
     assert_eq!(count(&["NET_ADMIN"], &["all"]).unwrap(), "CAP_NET_ADMIN");
-    assert_eq!(count(&["FLY"], &[]), Err("CapabilityAdd: there is no capability \"FLY\"".to_owned()));
+    assert_eq!(count(&["FLY"], &[]), Err("CapabilityAdd: unknown capability \"FLY\"".to_owned()));
     assert_eq!(capabilities_of(0b1_0000_0000_0001), words(&["CAP_CHOWN", "CAP_NET_ADMIN"]));
 }
 
@@ -145,7 +145,7 @@ fn limits_are_those_of_the_specification() {
     assert_eq!((&of["cpu"]["quota"], &of["pids"]["limit"]), (&json!(150_000), &json!(9)));
     assert_eq!(made["process"]["rlimits"], json!([{ "type": "RLIMIT_NOFILE", "soft": 10, "hard": u64::MAX }]));
     wanted.spec.ulimits[0].name = "wings".to_owned();
-    assert_eq!(super::tests::made(&wanted, &image()), Err("Ulimits: there is no limit \"wings\"".to_owned()));
+    assert_eq!(super::tests::made(&wanted, &image()), Err("Ulimits: unknown ulimit \"wings\"".to_owned()));
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn system_calls_are_filtered_unless_the_capability_is_there() {
     open.privileges.seccomp = Seccomp::Unconfined;
     assert_eq!(refused(open.clone()), "");
     open.privileges.seccomp = Seccomp::Custom("{".to_owned());
-    assert!(made(&container(open), &image()).unwrap_err().starts_with("Seccomp: the profile is not one"));
+    assert!(made(&container(open), &image()).unwrap_err().starts_with("Seccomp: invalid profile"));
 }
 
 #[test]

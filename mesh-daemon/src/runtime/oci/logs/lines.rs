@@ -1,16 +1,16 @@
-//! What a container writes comes in pieces, and is kept as lines.
+//! Splits container output into log lines.
 
 use jiff::Timestamp;
 
 use super::{LINE_BYTES, Writer};
 use crate::runtime::Stream;
 
-/// Makes lines of pieces, and writes them.
+/// Buffers chunks of output and writes complete lines.
 pub(in crate::runtime::oci) struct Lines {
-    /// None: nothing is kept.
+    /// None if logging is disabled.
     writer: Option<Writer>,
     clock: fn() -> Timestamp,
-    /// Of each output, the line that has no end yet.
+    /// The incomplete line of each stream.
     begun: [Vec<u8>; 2],
 }
 
@@ -19,7 +19,7 @@ impl Lines {
         Self { writer, clock, begun: Default::default() }
     }
 
-    /// Writes the lines that a piece completes.
+    /// Writes the lines that a chunk completes.
     pub(in crate::runtime::oci) fn add(&mut self, stream: Stream, chunk: &[u8]) {
         let mut begun = std::mem::take(&mut self.begun[stream as usize]);
         begun.extend_from_slice(chunk);
@@ -44,7 +44,7 @@ impl Lines {
 
     fn write(&mut self, stream: Stream, line: &[u8]) {
         if let Some(writer) = &mut self.writer {
-            // A full disk loses lines, and never holds up a container.
+            // A full disk loses lines, but never blocks the container.
             let _ = writer.write((self.clock)(), stream, line);
         }
     }

@@ -1,8 +1,7 @@
-//! What containers wrote: files of JSON lines, as Docker's `json-file`, in numbered order.
+//! Container logs: numbered files of JSON lines, in Docker's `json-file` format.
 //!
-//! The writer appends to the highest number, and begins a new file when that is full; the lowest
-//! goes when there are too many. A reader knows its place by number and offset, so it never
-//! mistakes one file for another.
+//! The writer appends to the highest number, rotates when that file is full, and deletes the oldest beyond the limit. Files
+//! are never renamed, so a reader's position (number and offset) stays valid.
 
 mod lines;
 
@@ -19,17 +18,17 @@ pub(super) use self::lines::Lines;
 use crate::model::task::LogDriver;
 use crate::runtime::{LogLine, LogQuery, RuntimeError, Stream};
 
-/// A line that is longer is cut into several, as Docker does.
+/// Longer lines are split, as in Docker.
 pub(super) const LINE_BYTES: usize = 16 << 10;
-/// What is read at a time.
+/// Bytes read per batch.
 const BATCH_BYTES: u64 = 1 << 20;
 
-/// How much is kept.
+/// Log rotation limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Limits {
-    /// Of a file.
+    /// Maximum size of a file.
     pub(super) bytes: u64,
-    /// How many.
+    /// Maximum number of files.
     pub(super) files: u64,
 }
 
@@ -40,24 +39,25 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// What a service asks for; None: nothing is kept.
+    /// Parses the log driver's options. Returns None if logging is disabled.
     pub(super) fn of(driver: Option<&LogDriver>) -> Result<Option<Self>, RuntimeError> {
         let Some(driver) = driver else { return Ok(Some(Self::default())) };
         match driver.name.as_str() {
             "none" => return Ok(None),
             "" | "json-file" | "local" => {}
             other => {
-                let why = format!("\"{other}\" is not known here; json-file, local and none are");
+                let why = format!("\"{other}\" is not supported: use json-file, local or none");
                 return Err(RuntimeError::spec("LogDriver", why));
             }
         }
         let mut limits = Self::default();
         if let Some(size) = driver.options.get("max-size") {
-            let why = || RuntimeError::spec("LogDriver", format!("max-size \"{size}\" is no size"));
+            let why = || RuntimeError::spec("LogDriver", format!("max-size \"{size}\" is not a valid size"));
             limits.bytes = size_of(size).filter(|bytes| *bytes > 0).ok_or_else(why)?;
         }
         if let Some(files) = driver.options.get("max-file") {
-            let why = || RuntimeError::spec("LogDriver", format!("max-file \"{files}\" is no number from 1 to 1000"));
+            let why =
+                || RuntimeError::spec("LogDriver", format!("max-file \"{files}\" is not a number from 1 to 1000"));
             limits.files = files.parse().ok().filter(|files| (1..=1000).contains(files)).ok_or_else(why)?;
         }
         Ok(Some(limits))
@@ -130,7 +130,7 @@ fn file_path(directory: &Path, number: u64) -> PathBuf {
     directory.join(number.to_string())
 }
 
-/// Of the files, from the oldest.
+/// The log file numbers, oldest first.
 fn numbers(directory: &Path) -> io::Result<Vec<u64>> {
     let names = fs::read_dir(directory)?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let mut numbers: Vec<u64> = names.collect();
@@ -138,14 +138,14 @@ fn numbers(directory: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-/// Where a reader is.
+/// A reader's position in the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LogPosition {
     number: u64,
     offset: u64,
 }
 
-/// Where to begin, so that not more than `tail` lines come.
+/// The start position that yields at most `tail` lines.
 pub(super) fn begin(directory: &Path, query: &LogQuery) -> Result<LogPosition, RuntimeError> {
     let Some(tail) = query.tail else { return Ok(LogPosition::default()) };
     let tail = usize::try_from(tail).unwrap_or(usize::MAX);
@@ -169,7 +169,7 @@ pub(super) fn begin(directory: &Path, query: &LogQuery) -> Result<LogPosition, R
     Ok(last.front().copied().unwrap_or(at))
 }
 
-/// Some lines from a place, and where to go on. The same place: there is nothing new.
+/// Reads a batch of lines and returns the next position, which is unchanged if there is nothing new.
 pub(super) fn read(
     directory: &Path,
     query: &LogQuery,
@@ -194,7 +194,7 @@ fn read_from(
     let Some(number) = numbers.iter().copied().find(|number| *number >= at.number) else {
         return Ok((Vec::new(), at));
     };
-    // The file where the reader was may have gone: on with the oldest.
+    // If the reader's file was rotated away, continue with the oldest.
     let mut place = if number == at.number { at } else { LogPosition { number, offset: 0 } };
     let mut file = File::open(self::file_path(directory, number)).map_err(error)?;
     file.seek(SeekFrom::Start(place.offset)).map_err(error)?;
@@ -203,11 +203,11 @@ fn read_from(
     while place.offset - begun < BATCH_BYTES {
         text.clear();
         let length = reader.read_until(b'\n', &mut text).map_err(error)?;
-        // A line without an end is being written.
+        // A line without a line feed is still being written.
         if length == 0 || text.last() != Some(&b'\n') {
             break;
         }
-        // A damaged line, of a full disk perhaps, costs no other.
+        // Skip a corrupt line, which a full disk may leave.
         if let Some(line) = parse(&text).filter(|line| matches_query(query, line)) {
             lines.push((place, line));
         }

@@ -55,7 +55,7 @@ fn files_are_bounded_in_size_and_number_and_the_newest_lines_stay() {
     }
     let kept = texts(directory.path(), &LogQuery::default());
     assert!(kept.len() >= 4 && kept.last().unwrap() == "99", "{kept:?}");
-    // A daemon that starts again goes on in the same file.
+    // A reopened writer appends to the same file.
     written(directory.path(), limits, 100..101);
     assert_eq!(texts(directory.path(), &LogQuery { tail: Some(2), ..LogQuery::default() }), ["99", "100"]);
 }
