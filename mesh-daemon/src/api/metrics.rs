@@ -115,78 +115,86 @@ const fn gauge(
 }
 
 const METRICS: &[Metric] = &[
-    gauge("mesh_version", &["version"], "1, of the version of meshd that answers", |_| {
-        vec![(vec![env!("CARGO_PKG_VERSION")], 1)]
-    }),
-    counter("mesh_dropped_packets", &["reason"], "Packets that the packet path dropped (drop-reasons.md)", |seen| {
+    gauge("mesh_build_info", &["version"], "Always 1; the label is the version of meshd", build_info),
+    gauge("mesh_version", &["version"], "Alias of `mesh_build_info`", build_info),
+    counter("mesh_dropped_packets", &["reason"], "Packets dropped by the data path (drop-reasons.md)", |seen| {
         seen.packets.drops.iter().map(|(reason, count)| (vec![*reason], *count)).collect()
     }),
-    counter("mesh_packet_path", &["event"], "What the packet path did (counters.md)", |seen| {
+    counter("mesh_packet_path", &["event"], "Events counted by the data path (counters.md)", |seen| {
         seen.packets.counters.iter().map(|(event, count)| (vec![*event], *count)).collect()
     }),
-    counter("mesh_service_packets", &["service"], "Packets that came to this node for a service", |seen| {
+    counter("mesh_service_packets", &["service"], "Packets received on this node for a service", |seen| {
         of_services(seen, |counts| counts.packets)
     }),
-    counter("mesh_service_bytes", &["service"], "Their bytes, link layer included", |seen| {
+    counter("mesh_service_bytes", &["service"], "Bytes received for a service, including the link layer", |seen| {
         of_services(seen, |counts| counts.bytes)
     }),
-    counter("mesh_service_replies", &["service"], "Packets by which tasks of this node answered clients", |seen| {
+    counter("mesh_service_replies", &["service"], "Reply packets from this node's tasks to clients", |seen| {
         of_services(seen, |counts| counts.replies)
     }),
-    counter("mesh_service_reply_bytes", &["service"], "Their bytes, link layer included", |seen| {
+    counter("mesh_service_reply_bytes", &["service"], "Bytes of reply packets, including the link layer", |seen| {
         of_services(seen, |counts| counts.reply_bytes)
     }),
-    counter("mesh_service_flows", &["service"], "Connections, and flows of UDP, that tasks of this node got", |seen| {
+    counter("mesh_service_flows", &["service"], "TCP connections and UDP flows to this node's tasks", |seen| {
         of_services(seen, |counts| counts.flows)
     }),
-    gauge("mesh_map_entries", &["map"], "Places that are taken in a map of the packet path (maps-abi.md)", |seen| {
+    gauge("mesh_map_entries", &["map"], "Entries in use in an eBPF map (maps-abi.md)", |seen| {
         seen.packets.places.iter().map(|(map, used, _)| (vec![*map], *used as u64)).collect()
     }),
-    gauge("mesh_map_limit", &["map"], "Places that the map has", |seen| {
+    gauge("mesh_map_limit", &["map"], "Maximum number of entries in an eBPF map", |seen| {
         seen.packets.places.iter().map(|(map, _, limit)| (vec![*map], u64::from(*limit))).collect()
     }),
-    gauge("mesh_containers", &["state"], "Containers of this node, as `docker ps` names their states", |seen| {
+    gauge("mesh_containers", &["state"], "Containers on this node, by `docker ps` state", |seen| {
         seen.containers.iter().map(|(state, count)| (vec![*state], *count)).collect()
     }),
-    gauge("mesh_warnings", &[], "Things that are wrong on this node, as `docker info` tells them", |seen| {
-        vec![(vec![], seen.warnings)]
-    }),
+    gauge("mesh_warnings", &[], "Warnings about this node in `docker info`", |seen| vec![(vec![], seen.warnings)]),
     gauge(
         "mesh_certificate_end_seconds",
         &[],
-        "When this node's certificate ends, since 1970; it is renewed long before",
+        "Expiry of this node's certificate as Unix time; it is renewed long before",
         |seen| seen.certificate_end.iter().map(|end| (vec![], *end)).collect(),
     ),
-    gauge("mesh_manager_leads", &[], "Whether this manager leads; only managers have this and what follows", |seen| {
-        seen.swarm.iter().map(|swarm| (vec![], u64::from(swarm.leads))).collect()
-    }),
-    gauge("mesh_has_leader", &[], "Whether the swarm has a leader, so that changes are taken", |seen| {
+    gauge("mesh_manager_is_leader", &[], "1 if this manager is the Raft leader (managers only)", is_leader),
+    gauge("mesh_manager_leads", &[], "Alias of `mesh_manager_is_leader`", is_leader),
+    gauge("mesh_has_leader", &[], "1 if the swarm has a leader and accepts writes (managers only)", |seen| {
         seen.swarm.iter().map(|swarm| (vec![], u64::from(swarm.is_led))).collect()
     }),
-    gauge("mesh_managers", &["reachability"], "Managers, as `docker node ls` shows whether they answer", |seen| {
+    gauge("mesh_managers", &["reachability"], "Managers by reachability (managers only)", |seen| {
         let managers = seen.swarm.iter().flat_map(|swarm| &swarm.managers);
         managers.map(|(state, count)| (vec![*state], *count)).collect()
     }),
-    gauge("mesh_nodes", &["state"], "Nodes of the swarm", |seen| {
+    gauge("mesh_nodes", &["state"], "Nodes of the swarm by state (managers only)", |seen| {
         let nodes = seen.swarm.iter().flat_map(|swarm| &swarm.nodes);
         nodes.map(|(state, count)| (vec![*state], *count)).collect()
     }),
     gauge(
         "mesh_node_problem",
         &["node", "problem"],
-        "1 while a node has a problem: silent, unreachable, behind, no_vote, certificate, disk_full, datapath, daemon",
+        "1 while a node has a problem (managers only): \
+         silent, unreachable, behind, no_vote, certificate, disk_full, datapath, daemon",
         |seen| {
             let problems = seen.swarm.iter().flat_map(|swarm| &swarm.problems);
             problems.map(|(node, kind)| (vec![node.as_str(), kind.as_str()], 1)).collect()
         },
     ),
-    gauge("mesh_service_tasks_running", &["service"], "Tasks of a service that run", |seen| {
+    gauge("mesh_service_tasks_running", &["service"], "Running tasks of a service (managers only)", |seen| {
         of_swarm(seen, |(running, _)| running)
     }),
-    gauge("mesh_service_tasks_wanted", &["service"], "Tasks of a service that should", |seen| {
-        of_swarm(seen, |(_, wanted)| wanted)
-    }),
+    gauge("mesh_service_tasks_desired", &["service"], "Desired tasks of a service (managers only)", desired_tasks),
+    gauge("mesh_service_tasks_wanted", &["service"], "Alias of `mesh_service_tasks_desired`", desired_tasks),
 ];
+
+fn build_info(_: &MetricsSnapshot) -> Vec<Series<'_>> {
+    vec![(vec![env!("CARGO_PKG_VERSION")], 1)]
+}
+
+fn is_leader(seen: &MetricsSnapshot) -> Vec<Series<'_>> {
+    seen.swarm.iter().map(|swarm| (vec![], u64::from(swarm.leads))).collect()
+}
+
+fn desired_tasks(seen: &MetricsSnapshot) -> Vec<Series<'_>> {
+    of_swarm(seen, |(_, desired)| desired)
+}
 
 fn of_services(seen: &MetricsSnapshot, count: fn(&ServiceCounts) -> u64) -> Vec<Series<'_>> {
     seen.packets.services.iter().map(|(name, counts)| (vec![name.as_str()], count(counts))).collect()
@@ -269,10 +277,10 @@ fn swarm(api: &Shared, view: &View) -> Swarm {
 pub fn page() -> String {
     let mut page = String::from(
         "# Metrics\n\n\
-         Written by the test `prometheus` of the layer cli; not edited by hand.\n\n\
-         `meshd node --metrics-addr ADDRESS:PORT` serves them at `/metrics`, as OpenMetrics 1.0 text, to whoever asks: choose an address that\n\
-         only your Prometheus reaches. The API's socket has them too. Counters begin at 0 when the packet path is loaded for the first time,\n\
-         and outlive the daemon.\n\n\
+         Generated by the `prometheus` test of the cli layer; do not edit.\n\n\
+         `meshd node --metrics-addr ADDRESS:PORT` serves `/metrics` as OpenMetrics 1.0 text, without authentication: choose an address\n\
+         that only Prometheus can reach. The API socket serves it too. Counters start at 0 when the data path is first loaded,\n\
+         and survive daemon restarts.\n\n\
          | metric | kind | labels | meaning |\n|---|---|---|---|\n",
     );
     for metric in METRICS {

@@ -174,12 +174,16 @@ fn prometheus_reads_the_metrics_and_nothing_else_is_served_there() {
         (r#"mesh_packet_path_total{event="Forwarded"}"#, "8"),
         (r#"mesh_service_packets_total{service="web"}"#, "9"),
         (r#"mesh_map_entries{map="FLOWS"}/mesh_map_limit"#, "0.01"),
+        (r#"mesh_build_info{version!=""}"#, "1"),
+        ("mesh_version == mesh_build_info", "1"),
+        ("mesh_manager_is_leader", "1"),
         ("mesh_manager_leads", "1"),
         ("mesh_has_leader", "1"),
         (r#"mesh_managers{reachability="reachable"}"#, "1"),
         ("mesh_warnings", "0"),
         (r#"mesh_nodes{state="ready"}"#, "1"),
         (r#"mesh_service_tasks_running{service="web"}"#, "1"),
+        (r#"mesh_service_tasks_desired{service="web"}"#, "1"),
         (r#"mesh_service_tasks_wanted{service="web"}"#, "1"),
     ] {
         let escaped: String = query.bytes().map(|byte| format!("%{byte:02x}")).collect();
