@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 
 use super::types::ErrorBody;
-use super::version::Version;
+use super::version::VersionError;
 use crate::runtime::RuntimeError;
 use crate::runtime::images::ImageError;
 use crate::store::{self, Kind, ProposeError, Rejection};
@@ -16,24 +16,9 @@ pub enum Error {
     /// No endpoint has this path and method.
     #[error("page not found")]
     NoPage,
-    /// The client's API version is too new.
-    #[error("client version {version} is too new. Maximum supported API version is {max}")]
-    VersionTooNew {
-        /// The requested version.
-        version: Version,
-        /// The newest supported version.
-        max: Version,
-    },
-    /// The client's API version is too old.
-    #[error(
-        "client version {version} is too old. Minimum supported API version is {min}, please upgrade your client to a newer version"
-    )]
-    VersionTooOld {
-        /// The requested version.
-        version: Version,
-        /// The oldest supported version.
-        min: Version,
-    },
+    /// The client's API version is not supported.
+    #[error(transparent)]
+    Version(#[from] VersionError),
     /// An object that does not exist.
     #[error("{what} {name} not found")]
     NotFound {
@@ -187,7 +172,7 @@ impl Error {
     pub fn status(&self) -> StatusCode {
         match self {
             Self::NoPage | Self::NotFound { .. } | Self::NoContainer(_) => StatusCode::NOT_FOUND,
-            Self::VersionTooNew { .. } | Self::VersionTooOld { .. } | Self::Ambiguous { .. } => StatusCode::BAD_REQUEST,
+            Self::Version(_) | Self::Ambiguous { .. } => StatusCode::BAD_REQUEST,
             Self::NotInSwarm | Self::Worker | Self::Locked | Self::Broken(_) | Self::Waiting(_) => {
                 StatusCode::SERVICE_UNAVAILABLE
             }

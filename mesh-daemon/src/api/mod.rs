@@ -70,7 +70,7 @@ pub use error::{Code, Error};
 pub use server::{Listener, ServeError, check_unused, listen, listen_metrics, listen_remote, serve};
 pub use stdcopy::Output;
 pub use tls::{Remote, RemoteError};
-pub use version::Version;
+pub use version::{Version, VersionError};
 
 use crate::doctor::Finding;
 use crate::model::cidr::Cidr;

@@ -14,6 +14,7 @@ use super::convert::{self, Tokens};
 use super::error::Error;
 use super::router::is_stale;
 use super::{LocalNodeState, Shared, containers, images, types, version};
+use crate::runtime::images::ARCHITECTURE;
 
 type Api = State<Arc<Shared>>;
 
@@ -61,15 +62,6 @@ impl Host {
     }
 }
 
-/// This host's architecture as Go names it (`GOARCH`).
-pub(super) fn go_arch() -> &'static str {
-    match std::env::consts::ARCH {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
-}
-
 pub(super) async fn version(State(api): Api) -> Json<types::VersionResponse> {
     let host = Host::read();
     let runtime = api.cluster.runtime();
@@ -87,7 +79,7 @@ pub(super) async fn version(State(api): Api) -> Json<types::VersionResponse> {
         &[
             ("ApiVersion", &api_version),
             ("MinAPIVersion", &min),
-            ("Arch", go_arch()),
+            ("Arch", ARCHITECTURE),
             ("Os", "linux"),
             ("KernelVersion", &host.kernel),
             ("Experimental", "false"),
@@ -107,7 +99,7 @@ pub(super) async fn version(State(api): Api) -> Json<types::VersionResponse> {
         api_version,
         min_api_version: min,
         os: "linux".to_owned(),
-        arch: go_arch().to_owned(),
+        arch: ARCHITECTURE.to_owned(),
         kernel_version: host.kernel,
         ..types::VersionResponse::default()
     })

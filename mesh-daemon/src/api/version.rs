@@ -2,8 +2,6 @@
 
 use std::fmt;
 
-use super::error::Error;
-
 /// A version of the Engine API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version {
@@ -27,6 +25,29 @@ pub(super) const PRUNE_SPARES_NAMED: Version = Version { major: 1, minor: 42 };
 /// Since this version, networks have `EnableIPv4`; older clients assume IPv4.
 pub(super) const NETWORKS_SAY_IPV4: Version = Version { major: 1, minor: 47 };
 
+/// An unsupported API version. The messages are Docker's.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum VersionError {
+    /// The client's API version is too new.
+    #[error("client version {version} is too new. Maximum supported API version is {max}")]
+    TooNew {
+        /// The requested version.
+        version: Version,
+        /// The newest supported version.
+        max: Version,
+    },
+    /// The client's API version is too old.
+    #[error(
+        "client version {version} is too old. Minimum supported API version is {min}, please upgrade your client to a newer version"
+    )]
+    TooOld {
+        /// The requested version.
+        version: Version,
+        /// The oldest supported version.
+        min: Version,
+    },
+}
+
 impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.major, self.minor)
@@ -37,15 +58,15 @@ impl fmt::Display for Version {
 ///
 /// # Errors
 /// The version is not supported.
-pub(super) fn cut(path: &str) -> Result<(Version, &str), Error> {
+pub(super) fn cut(path: &str) -> Result<(Version, &str), VersionError> {
     let Some((version, rest)) = prefix(path) else {
         return Ok((MAX, path));
     };
     if version > MAX {
-        return Err(Error::VersionTooNew { version, max: MAX });
+        return Err(VersionError::TooNew { version, max: MAX });
     }
     if version < MIN {
-        return Err(Error::VersionTooOld { version, min: MIN });
+        return Err(VersionError::TooOld { version, min: MIN });
     }
     Ok((version, if rest.is_empty() { "/" } else { rest }))
 }

@@ -13,10 +13,12 @@ use serde_json::{Value, json};
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
-use super::{Api, find, find_running, is_service, standalone};
+use super::{Api, find, find_running, is_service};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::{Shared, rpc_error, types};
+use crate::api::{LocalNodeState, Shared, rpc_error, types};
+use crate::model::id::TaskId;
+use crate::model::standalone::ContainerRequest;
 use crate::runtime::{ContainerAction, ContainerId, RuntimeError, RuntimeEvent, State, Status};
 
 /// Stands in for an unlimited grace period.
@@ -94,7 +96,7 @@ pub(in crate::api) async fn remove(
 
 async fn remove_container(api: &Shared, one: &Status) -> Result<(), Error> {
     match one.task.filter(|_| !is_service(one)) {
-        Some(task) => standalone::remove(api, task, &one.id).await,
+        Some(task) => remove_standalone(api, task, &one.id).await,
         None => api.runtime().remove(&one.id).await.map_err(|error| rpc_error(&error)),
     }
 }
@@ -130,7 +132,7 @@ async fn code(api: &Shared, id: &ContainerId) -> i32 {
 }
 
 /// Waits until a container is removed. The caller must subscribe to `events` before it requests the removal.
-pub(super) async fn removed(api: &Shared, id: &ContainerId, mut steps: broadcast::Receiver<RuntimeEvent>) {
+async fn removed(api: &Shared, id: &ContainerId, mut steps: broadcast::Receiver<RuntimeEvent>) {
     while exists(api, id).await {
         loop {
             match steps.recv().await {
@@ -154,4 +156,20 @@ fn a_grace_is_in_seconds_and_less_than_none_is_for_ever() {
     assert_eq!(grace("-1").ok(), Some(MAX_TIMEOUT));
     assert_eq!(grace("99999999999").ok(), Some(MAX_TIMEOUT));
     assert!(grace("soon").is_err());
+}
+
+/// Removes a container and its task, and waits until the container is gone.
+async fn remove_standalone(api: &Shared, task: TaskId, id: &ContainerId) -> Result<(), Error> {
+    let steps = api.cluster.runtime_events();
+    match api.cluster.standalone(ContainerRequest::Remove(task)).await {
+        // Not found: the task is already deleted, and the agent will remove the container.
+        Ok(_) | Err(Error::Refused { status: StatusCode::NOT_FOUND, .. }) => {}
+        // Nothing else will remove it, and lack of disk space may be the cause of the error state.
+        Err(_) if api.cluster.local().node_state == LocalNodeState::Error => {
+            return api.runtime().remove(id).await.map_err(|error| rpc_error(&error));
+        }
+        Err(error) => return Err(error),
+    }
+    removed(api, id, steps).await;
+    Ok(())
 }

@@ -6,7 +6,6 @@ use axum::body::Body;
 use axum::extract::{Path, State as AxumState};
 use axum::http::StatusCode;
 
-use super::control::removed;
 use super::{Api, find, is_service, unsupported};
 use crate::api::error::Error;
 use crate::api::query::Params;
@@ -15,7 +14,7 @@ use crate::model::id::TaskId;
 use crate::model::standalone::ContainerRequest;
 use crate::model::state::TaskState;
 use crate::model::task::TaskStatus;
-use crate::runtime::{ContainerAction, ContainerId, RuntimeEvent, State, Status};
+use crate::runtime::{ContainerAction, RuntimeEvent, State, Status};
 
 /// `POST /containers/create`.
 pub(in crate::api) async fn create(
@@ -124,20 +123,4 @@ pub(in crate::api) async fn start(AxumState(api): Api, Path(name): Path<String>)
             status = &mut over => return Err(Error::bad(status?.err)),
         }
     }
-}
-
-/// Removes a container and its task, and waits until the container is gone.
-pub(super) async fn remove(api: &Shared, task: TaskId, id: &ContainerId) -> Result<(), Error> {
-    let steps = api.cluster.runtime_events();
-    match api.cluster.standalone(ContainerRequest::Remove(task)).await {
-        // Not found: the task is already deleted, and the agent will remove the container.
-        Ok(_) | Err(Error::Refused { status: StatusCode::NOT_FOUND, .. }) => {}
-        // Nothing else will remove it, and lack of disk space may be the cause of the error state.
-        Err(_) if api.cluster.local().node_state == LocalNodeState::Error => {
-            return api.runtime().remove(id).await.map_err(|error| rpc_error(&error));
-        }
-        Err(error) => return Err(error),
-    }
-    removed(api, id, steps).await;
-    Ok(())
 }

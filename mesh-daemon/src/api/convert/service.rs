@@ -6,6 +6,7 @@ use crate::model::service::{
     Endpoint, EndpointMode, EndpointSpec, JobStatus, Port, PublishMode, Service, ServiceMode, ServiceSpec, UpdateState,
     UpdateStatus,
 };
+use crate::model::task::TaskSpec;
 
 /// Converts a service, without its task counts.
 pub(in crate::api) fn service(service: &Service) -> types::Service {
@@ -37,7 +38,7 @@ pub(in crate::api) fn service_spec(spec: &ServiceSpec) -> types::ServiceSpec {
     if let Some(endpoint) = shown.endpoint_spec.as_mut().filter(|endpoint| endpoint.ports.is_empty()) {
         endpoint.ports = ports(&spec.endpoint.ports);
     }
-    shown.task_template = super::task::task_spec(&spec.task);
+    shown.task_template = task_spec(&spec.task);
     // dockerd sets this on the service, but not on a task's copy of the spec.
     if shown.task_template.runtime.is_empty() {
         shown.task_template.runtime = "container".to_owned();
@@ -136,4 +137,18 @@ fn job_status(service: &Service, status: &JobStatus) -> types::JobStatus {
         last_execution: status.last_execution.map(time),
         ..types::JobStatus::default()
     }
+}
+
+/// Returns the client's original task template.
+pub(super) fn task_spec(spec: &TaskSpec) -> types::TaskSpec {
+    decode_original(spec.docker.as_ref()).unwrap_or_else(|| types::TaskSpec {
+        container_spec: Some(types::ContainerSpec {
+            image: spec.container.image.clone(),
+            args: spec.container.args.clone(),
+            tty: spec.container.tty,
+            ..types::ContainerSpec::default()
+        }),
+        force_update: spec.force_update,
+        ..types::TaskSpec::default()
+    })
 }

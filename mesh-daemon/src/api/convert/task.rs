@@ -1,9 +1,10 @@
 //! Converts tasks to their API type.
 
-use super::{decode_original, service::ports, time, version};
+use super::service::{ports, task_spec};
+use super::{time, version};
 use crate::api::types;
 use crate::model::resources::GenericResource;
-use crate::model::task::{Task, TaskSpec, TaskStatus};
+use crate::model::task::{Task, TaskStatus};
 
 /// Converts a task. `network` looks up one of its networks, which may have been removed.
 pub(in crate::api) fn task(
@@ -38,20 +39,6 @@ pub(in crate::api) fn task(
             .map(|version| types::JobIteration { index: version.0, ..types::JobIteration::default() }),
         ..types::Task::default()
     }
-}
-
-/// Returns the client's original task template.
-pub(super) fn task_spec(spec: &TaskSpec) -> types::TaskSpec {
-    decode_original(spec.docker.as_ref()).unwrap_or_else(|| types::TaskSpec {
-        container_spec: Some(types::ContainerSpec {
-            image: spec.container.image.clone(),
-            args: spec.container.args.clone(),
-            tty: spec.container.tty,
-            ..types::ContainerSpec::default()
-        }),
-        force_update: spec.force_update,
-        ..types::TaskSpec::default()
-    })
 }
 
 fn status(status: &TaskStatus) -> types::TaskStatus {

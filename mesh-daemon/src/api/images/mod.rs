@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::error::Error;
 use super::query::Params;
 use super::{Shared, rpc_error, types};
-use crate::runtime::images::{Digest, ImageSummary};
+use crate::runtime::images::{ARCHITECTURE, Digest, ImageSummary};
 
 pub(super) use load::load;
 pub(super) use pull::{credentials, pull, registry_auth};
@@ -161,7 +161,7 @@ pub(super) async fn inspect(State(api): Api, Path(rest): Path<String>) -> Result
         repo_digests: digests(&image),
         created: image.created.clone().unwrap_or_default(),
         // The runtime stores only this host's platform.
-        architecture: super::system::go_arch().to_owned(),
+        architecture: ARCHITECTURE.to_owned(),
         os: "linux".to_owned(),
         size: image.bytes(),
         ..types::ImageDetails::default()

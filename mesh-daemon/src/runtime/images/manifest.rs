@@ -13,8 +13,8 @@ use super::digest::Digest;
 /// Maximum number of layers: the options of an overlay mount must fit in one page.
 pub const MAX_LAYERS: usize = 110;
 
-/// This host's architecture, as the image specification names it.
-pub(super) const ARCHITECTURE: &str = match () {
+/// This host's architecture, as the image specification and Go (`GOARCH`) name it.
+pub const ARCHITECTURE: &str = match () {
     () if cfg!(target_arch = "x86_64") => "amd64",
     () if cfg!(target_arch = "aarch64") => "arm64",
     () => std::env::consts::ARCH,

@@ -24,6 +24,6 @@ mod unpack;
 pub use credentials::{Credentials, CredentialsError};
 pub use digest::Digest;
 pub use error::ImageError;
-pub use manifest::{Image, ImageConfig, ImageHealthcheck, MAX_LAYERS};
+pub use manifest::{ARCHITECTURE, Image, ImageConfig, ImageHealthcheck, MAX_LAYERS};
 pub use pull::Described;
 pub use store::{ImageOptions, ImageStore, ImageSummary, InUse, Lease, Used};

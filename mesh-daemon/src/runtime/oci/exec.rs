@@ -14,7 +14,7 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
-use rustix::termios::{Winsize, tcsetwinsize};
+use rustix::termios::tcsetwinsize;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, Interest};
 use tokio::net::UnixListener;
@@ -23,7 +23,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 
 use super::runtime_cli::{RuntimeCli, code_of, error_message};
-use super::shim::terminal_of;
+use super::terminal::{terminal_of, window};
 use crate::runtime::health::{NOT_ENDED, OUTPUT_BYTES};
 use crate::runtime::{ContainerId, ExecSession, Input, Output, RuntimeError, Size, Stream};
 
@@ -191,10 +191,6 @@ impl Ready {
 /// The container's process spec, on which execs are based.
 pub(super) fn process_of(configuration: &Value) -> &Value {
     &configuration["process"]
-}
-
-pub(super) fn window(size: Size) -> Winsize {
-    Winsize { ws_row: size.rows, ws_col: size.columns, ws_xpixel: 0, ws_ypixel: 0 }
 }
 
 /// Receives the PTY master from the OCI runtime.

@@ -19,6 +19,7 @@ mod runtime_cli;
 pub mod shim;
 mod state_dir;
 mod stdio;
+mod terminal;
 mod volumes;
 
 use std::collections::HashMap;

@@ -7,7 +7,7 @@
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, PipeReader, Read as _, Write as _};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -24,6 +24,7 @@ use super::logs::{Limits, Lines, Writer};
 use super::runtime_cli::{code_of, error_message};
 use super::state_dir::{self, Running, StateDir};
 use super::stdio::{StdioFds, Streams};
+use super::terminal::terminal_of;
 use crate::runtime::{Exit, RuntimeError, Stream};
 
 /// The shim's status line on success. Any other line is an error message.
@@ -278,18 +279,4 @@ fn attach_socket() -> io::Result<UnixListener> {
     let attach_socket = io::stdin().as_fd().try_clone_to_owned()?;
     dup2_stdin(File::open("/dev/null")?)?;
     Ok(attach_socket.into())
-}
-
-/// Receives the PTY master over a console socket (`SCM_RIGHTS`).
-pub(super) fn terminal_of(connection: &impl AsFd) -> io::Result<OwnedFd> {
-    use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
-    let mut space = [std::mem::MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let mut name = [0; 4096];
-    recvmsg(connection, &mut [io::IoSliceMut::new(&mut name)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-    let sent = control.drain().find_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(mut files) => files.next(),
-        _ => None,
-    });
-    sent.ok_or_else(|| io::Error::other("the OCI runtime sent no terminal"))
 }

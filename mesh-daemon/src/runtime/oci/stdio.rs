@@ -13,8 +13,8 @@ use rustix::io::ioctl_fionbio;
 use rustix::termios::tcsetwinsize;
 
 use super::attach_protocol::Frame;
-use super::exec::window;
 use super::logs::{LINE_BYTES, Lines};
+use super::terminal::window;
 use crate::runtime::Stream;
 
 /// Maximum number of attached clients. Further ones get an error message.
