@@ -6,6 +6,7 @@ use axum::response::{IntoResponse, Response};
 
 use super::types::ErrorBody;
 use super::version::VersionError;
+use crate::report::chain;
 use crate::runtime::RuntimeError;
 use crate::runtime::images::ImageError;
 use crate::store::{self, Kind, ProposeError, Rejection};
@@ -208,13 +209,7 @@ pub(super) fn rpc_error(error: &RuntimeError) -> Error {
         | RuntimeError::Engine { .. }
         | RuntimeError::Thread => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    let mut message = error.to_string();
-    let mut source = std::error::Error::source(error);
-    while let Some(error) = source {
-        message.push_str(&format!(": {error}"));
-        source = error.source();
-    }
-    Error::Refused { status, message }
+    Error::Refused { status, message: chain(error) }
 }
 
 fn status_of_image(error: &ImageError) -> StatusCode {

@@ -42,7 +42,7 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json, Error>
     }
     let view = api.view().await?;
     let fits = |node: &Node| {
-        let role = if node.role == Role::Manager { "manager" } else { "worker" };
+        let role = convert::role_name(node.role);
         let engine = node.description.as_ref().map(|description| &description.engine.labels);
         filters.prefix("id", &node.id.to_string())
             && filters.prefix("name", node.name())

@@ -18,6 +18,7 @@ use crate::model::id::NodeId;
 use crate::model::id::SecretId;
 use crate::model::node::{Availability, Node, Reachability, Role};
 use crate::model::payload::Payload;
+use crate::report::chain;
 use crate::store::Tables;
 
 /// Allowed VXLAN ports.
@@ -271,8 +272,7 @@ pub(super) async fn update(State(api): Api, params: Params, body: Body) -> Resul
 
 /// Converts the error of a root CA rotation.
 fn root_refused(error: &TrustError) -> Error {
-    let sources = std::iter::successors(std::error::Error::source(error), |error| error.source());
-    let text = sources.fold(error.to_string(), |text, source| format!("{text}: {source}"));
+    let text = chain(error);
     match error {
         TrustError::Wanted(_) => Error::invalid(text),
         TrustError::NoKey | TrustError::NoRotation => Error::precondition(text),

@@ -27,7 +27,7 @@ const TABLE: &[Edges] = &[
     edges("node", &[ALL]),
     // meshctl asks the cluster by HTTP, and the kernel of its own node by the maps' one owner.
     edges("cli", &["api::types", "doctor", "datapath", "mesh_common"]),
-    edges("api", &["doctor", "cluster", "runtime", "store", "model"]),
+    edges("api", &["doctor", "cluster", "runtime", "store", "model", "report"]),
     edges("doctor", &["datapath"]),
     edges("manager", &["cluster", "store", "model"]),
     edges("agent", &["atomic_file", "cluster", "runtime", "dns", "datapath", "model", "report", "supervisor"]),

@@ -72,20 +72,11 @@ fn message(node: &Node) -> String {
 /// Unlike a service spec, a node spec also changes without a client (a promotion, a label). So only unknown fields come from
 /// the stored original.
 fn spec(spec: &NodeSpec) -> types::NodeSpec {
-    let role = match spec.role {
-        Role::Worker => "worker",
-        Role::Manager => "manager",
-    };
-    let availability = match spec.availability {
-        Availability::Active => "active",
-        Availability::Pause => "pause",
-        Availability::Drain => "drain",
-    };
     types::NodeSpec {
         name: spec.annotations.name.clone(),
         labels: spec.annotations.labels.clone(),
-        role: role.to_owned(),
-        availability: availability.to_owned(),
+        role: role_name(spec.role).to_owned(),
+        availability: availability_name(spec.availability).to_owned(),
         rest: decode_original::<types::NodeSpec>(spec.docker.as_ref()).unwrap_or_default().rest,
     }
 }
@@ -144,5 +135,22 @@ fn manager_status(status: &ManagerStatus) -> types::ManagerStatus {
         reachability: reachability(status.reachability).to_owned(),
         addr: status.addr.to_string(),
         ..types::ManagerStatus::default()
+    }
+}
+
+/// Docker's name of a node role.
+pub(in crate::api) fn role_name(role: Role) -> &'static str {
+    match role {
+        Role::Worker => "worker",
+        Role::Manager => "manager",
+    }
+}
+
+/// Docker's name of a node availability.
+pub(in crate::api) fn availability_name(availability: Availability) -> &'static str {
+    match availability {
+        Availability::Active => "active",
+        Availability::Pause => "pause",
+        Availability::Drain => "drain",
     }
 }

@@ -112,16 +112,8 @@ pub(in crate::api) fn ports(ports: &[Port]) -> Vec<types::PortConfig> {
 }
 
 fn update_status(status: &UpdateStatus) -> types::UpdateStatus {
-    let state = match status.state {
-        UpdateState::Updating => "updating",
-        UpdateState::Paused => "paused",
-        UpdateState::Completed => "completed",
-        UpdateState::RollbackStarted => "rollback_started",
-        UpdateState::RollbackPaused => "rollback_paused",
-        UpdateState::RollbackCompleted => "rollback_completed",
-    };
     types::UpdateStatus {
-        state: state.to_owned(),
+        state: update_state(status.state).to_owned(),
         started_at: status.started_at.map(time),
         completed_at: status.completed_at.map(time),
         message: status.message.clone(),
@@ -151,4 +143,16 @@ pub(super) fn task_spec(spec: &TaskSpec) -> types::TaskSpec {
         force_update: spec.force_update,
         ..types::TaskSpec::default()
     })
+}
+
+/// Docker's name of an update state.
+pub(in crate::api) fn update_state(state: UpdateState) -> &'static str {
+    match state {
+        UpdateState::Updating => "updating",
+        UpdateState::Paused => "paused",
+        UpdateState::Completed => "completed",
+        UpdateState::RollbackStarted => "rollback_started",
+        UpdateState::RollbackPaused => "rollback_paused",
+        UpdateState::RollbackCompleted => "rollback_completed",
+    }
 }

@@ -2,10 +2,10 @@
 
 use jiff::Timestamp;
 
-use crate::api::images;
 use crate::api::types::{self, Labels};
-use crate::model::node::{Availability, Node, NodeState, Reachability, Role};
-use crate::model::service::{Service, ServiceMode, UpdateState};
+use crate::api::{convert, images};
+use crate::model::node::Node;
+use crate::model::service::{Service, ServiceMode};
 use crate::runtime::{ContainerAction, Health, ImageAction, RuntimeEvent, Status};
 use crate::store::{AnyObject, Event};
 
@@ -134,32 +134,12 @@ fn changed_attributes(attributes: &mut Labels, before: &[(&str, String)], after:
 }
 
 fn of_node(node: &Node) -> [(&'static str, String); 5] {
-    let state = match node.status.state {
-        NodeState::Unknown => "unknown",
-        NodeState::Down => "down",
-        NodeState::Ready => "ready",
-        NodeState::Disconnected => "disconnected",
-    };
-    let role = match node.spec.role {
-        Role::Worker => "worker",
-        Role::Manager => "manager",
-    };
-    let availability = match node.spec.availability {
-        Availability::Active => "active",
-        Availability::Pause => "pause",
-        Availability::Drain => "drain",
-    };
-    let reachability = match node.manager.as_ref().map(|manager| manager.reachability) {
-        None => "",
-        Some(Reachability::Unknown) => "unknown",
-        Some(Reachability::Unreachable) => "unreachable",
-        Some(Reachability::Reachable) => "reachable",
-    };
+    let reachability = node.manager.as_ref().map_or("", |manager| convert::reachability(manager.reachability));
     let leader = node.manager.as_ref().map(|manager| manager.leader.to_string()).unwrap_or_default();
     [
-        ("state", state.to_owned()),
-        ("role", role.to_owned()),
-        ("availability", availability.to_owned()),
+        ("state", convert::node_state(node.status.state).to_owned()),
+        ("role", convert::role_name(node.spec.role).to_owned()),
+        ("availability", convert::availability_name(node.spec.availability).to_owned()),
         ("reachability", reachability.to_owned()),
         ("leader", leader),
     ]
@@ -170,14 +150,6 @@ fn of_service(service: &Service) -> [(&'static str, String); 3] {
         ServiceMode::Replicated { replicas } => replicas.to_string(),
         ServiceMode::Global | ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => String::new(),
     };
-    let update = match service.update_status.as_ref().map(|status| status.state) {
-        None => "",
-        Some(UpdateState::Updating) => "updating",
-        Some(UpdateState::Paused) => "paused",
-        Some(UpdateState::Completed) => "completed",
-        Some(UpdateState::RollbackStarted) => "rollback_started",
-        Some(UpdateState::RollbackPaused) => "rollback_paused",
-        Some(UpdateState::RollbackCompleted) => "rollback_completed",
-    };
+    let update = service.update_status.as_ref().map_or("", |status| convert::update_state(status.state));
     [("replicas", replicas), ("image", service.spec.task.container.image.clone()), ("updatestate", update.to_owned())]
 }
