@@ -7,15 +7,15 @@ use axum::body::Body;
 use axum::extract::State;
 
 use super::error::Error;
-use super::{Shared, body, rpc_error, types};
+use super::{Shared, body, runtime_error, types};
 use crate::runtime::images::Credentials;
 
 pub(super) async fn login(State(api): State<Arc<Shared>>, sent: Body) -> Result<Json<types::AuthResponse>, Error> {
     let wanted: types::AuthConfig = body::parse(&body::read(sent).await?)?;
-    let who = serde_json::to_vec(&wanted).unwrap_or_default();
-    let who = Credentials::of_docker(&who).map_err(|error| Error::bad(error.to_string()))?;
+    let credentials = serde_json::to_vec(&wanted).unwrap_or_default();
+    let credentials = Credentials::of_docker(&credentials).map_err(|error| Error::bad(error.to_string()))?;
     let registry = types::registry_host(&wanted.server_address);
-    let given = api.runtime().login(&registry, &who).await.map_err(|error| rpc_error(&error))?;
+    let given = api.runtime().login(&registry, &credentials).await.map_err(|error| runtime_error(&error))?;
     Ok(Json(types::AuthResponse {
         status: "Login Succeeded".to_owned(),
         identity_token: given.unwrap_or_default(),

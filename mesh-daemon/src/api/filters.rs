@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn invalid_filters_are_rejected_with_a_reason() {
         for (text, message) in [
             (r#"{"foo":["x"]}"#, "Invalid filter 'foo'"),
             (r#"{"name":"x"}"#, "invalid filters: 'name' is neither a map nor a list"),

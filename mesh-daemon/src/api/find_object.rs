@@ -28,8 +28,8 @@ where
     if name.is_empty() {
         return Err(Error::not_found(what, name));
     }
-    let mut begin_so = table.by_id_prefix(name);
-    match (begin_so.next(), begin_so.count()) {
+    let mut candidates = table.by_id_prefix(name);
+    match (candidates.next(), candidates.count()) {
         (Some(object), 0) => Ok(Arc::clone(object)),
         (Some(_), more) => Err(Error::Ambiguous { what, name: name.to_owned(), matches: more + 1 }),
         (None, _) => Err(Error::not_found(what, name)),

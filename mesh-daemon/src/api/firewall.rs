@@ -14,9 +14,9 @@ use crate::model::cluster::Cluster;
 use crate::model::firewall::{Action, MAX_SWARM_RULES, RuleChange};
 
 pub(super) async fn list(State(api): State<Arc<Shared>>) -> Json<Vec<types::FirewallRule>> {
-    let [node, told] = api.cluster.firewall();
+    let [node, received] = api.cluster.firewall();
     let stored = api.view().await.ok().and_then(|view| Some(view.cluster()?.firewall.clone()));
-    let rules = [("swarm", stored.unwrap_or(told)), ("node", node)].into_iter().flat_map(|(scope, rules)| {
+    let rules = [("swarm", stored.unwrap_or(received)), ("node", node)].into_iter().flat_map(|(scope, rules)| {
         rules.into_iter().map(move |(subnet, action)| types::FirewallRule {
             subnet: subnet.to_string(),
             action: if action == Action::Ban { "ban" } else { "admit" }.to_owned(),

@@ -26,51 +26,51 @@ use crate::store::Tables;
 const MAX_BYTES: usize = 32 << 20;
 
 /// Cached JSON of one object type by id, with the source it was built from.
-struct ObjectCache<Id, Of> {
-    kept: Mutex<CacheState<Id, Of>>,
+struct ObjectCache<Id, Source> {
+    state: Mutex<CacheState<Id, Source>>,
     max_bytes: usize,
 }
 
-struct CacheState<Id, Of> {
-    texts: HashMap<Id, (Of, Bytes)>,
+struct CacheState<Id, Source> {
+    texts: HashMap<Id, (Source, Bytes)>,
     bytes: usize,
 }
 
-impl<Id: Hash + Eq, Of> ObjectCache<Id, Of> {
+impl<Id: Hash + Eq, Source> ObjectCache<Id, Source> {
     fn up_to(max_bytes: usize) -> Self {
-        Self { kept: Mutex::new(CacheState { texts: HashMap::new(), bytes: 0 }), max_bytes }
+        Self { state: Mutex::new(CacheState { texts: HashMap::new(), bytes: 0 }), max_bytes }
     }
 
-    /// Returns the cached JSON if `is` accepts its source; otherwise caches the result of `show`.
+    /// Returns the cached JSON if `is_current` accepts its source; otherwise caches the result of `build`.
     fn text<T: Serialize>(
         &self,
         id: Id,
-        is: impl FnOnce(&Of) -> bool,
-        show: impl FnOnce() -> (Of, T),
+        is_current: impl FnOnce(&Source) -> bool,
+        build: impl FnOnce() -> (Source, T),
     ) -> Result<Bytes, Error> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((_, text)) = kept.texts.get(&id).filter(|(of, _)| is(of)) {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, text)) = state.texts.get(&id).filter(|(of, _)| is_current(of)) {
             return Ok(text.clone());
         }
-        drop(kept);
-        let (of, shown) = show();
-        let text = Bytes::from(json(&shown)?);
-        kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.bytes += text.len();
-        if let Some((_, before)) = kept.texts.insert(id, (of, text.clone())) {
-            kept.bytes -= before.len();
+        drop(state);
+        let (of, object) = build();
+        let text = Bytes::from(json(&object)?);
+        state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.bytes += text.len();
+        if let Some((_, before)) = state.texts.insert(id, (of, text.clone())) {
+            state.bytes -= before.len();
         }
         // This also evicts objects that were removed from the store.
-        if kept.bytes > self.max_bytes {
-            kept.texts.clear();
-            kept.bytes = 0;
+        if state.bytes > self.max_bytes {
+            state.texts.clear();
+            state.bytes = 0;
         }
         Ok(text)
     }
 }
 
-fn json(shown: &impl Serialize) -> Result<Vec<u8>, Error> {
-    serde_json::to_vec(shown).map_err(|error| Error::internal(format!("failed to encode JSON: {error}")))
+fn json(object: &impl Serialize) -> Result<Vec<u8>, Error> {
+    serde_json::to_vec(object).map_err(|error| Error::internal(format!("failed to encode JSON: {error}")))
 }
 
 /// The source of a task's JSON: the task and its networks.
@@ -80,7 +80,7 @@ struct TaskSource {
 }
 
 impl TaskSource {
-    fn is(&self, tables: &Tables, task: &Arc<Task>) -> bool {
+    fn is_current(&self, tables: &Tables, task: &Arc<Task>) -> bool {
         Arc::ptr_eq(&self.task, task)
             && self.networks.iter().map(Arc::as_ptr).eq(networks(tables, task).map(Arc::as_ptr))
     }
@@ -114,20 +114,20 @@ impl Default for JsonCache {
 
 impl JsonCache {
     pub(super) fn task(&self, tables: &Tables, task: &Arc<Task>) -> Result<Bytes, Error> {
-        let show = || {
+        let build = || {
             let of = TaskSource { task: Arc::clone(task), networks: networks(tables, task).map(Arc::clone).collect() };
             (of, convert::task(task, |id| tables.networks().get(id).map(|network| convert::network(network))))
         };
-        self.tasks.text(task.id, |of| of.is(tables, task), show)
+        self.tasks.text(task.id, |of| of.is_current(tables, task), build)
     }
 
     pub(super) fn service(&self, service: &Arc<Service>, status: Option<types::ServiceStatus>) -> Result<Bytes, Error> {
-        let is = |(before, counted): &ServiceSource| Arc::ptr_eq(before, service) && *counted == status;
-        let show = || {
-            let shown = types::Service { service_status: status.clone(), ..convert::service(service) };
-            ((Arc::clone(service), status.clone()), shown)
+        let is_current = |(before, counted): &ServiceSource| Arc::ptr_eq(before, service) && *counted == status;
+        let build = || {
+            let object = types::Service { service_status: status.clone(), ..convert::service(service) };
+            ((Arc::clone(service), status.clone()), object)
         };
-        self.services.text((service.id, status.is_some()), is, show)
+        self.services.text((service.id, status.is_some()), is_current, build)
     }
 
     pub(super) fn node(&self, node: &Arc<Node>) -> Result<Bytes, Error> {
@@ -179,13 +179,13 @@ mod tests {
         let texts = ObjectCache::<u8, u64>::up_to(max_bytes);
         let seen = Cell::new(Vec::new());
         for (id, version) in asked {
-            let show = || {
+            let build = || {
                 let mut all = seen.take();
                 all.push((*id, *version));
                 seen.set(all);
                 (*version, (*id, *version))
             };
-            let text = texts.text(*id, |of| of == version, show).unwrap();
+            let text = texts.text(*id, |of| of == version, build).unwrap();
             assert_eq!(text.as_ref(), format!("[{id},{version}]").as_bytes());
         }
         assert_eq!(seen.take(), made);

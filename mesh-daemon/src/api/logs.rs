@@ -36,7 +36,7 @@ pub(super) async fn of_service(
     Extension(version): Extension<Version>,
     params: Params,
 ) -> Result<Response, Error> {
-    let wanted = LogRequest::of(&params, api.cluster.now())?;
+    let request = LogRequest::of(&params, api.cluster.now())?;
     let view = api.view().await?;
     let service = find_object::find::<Service>(&view, &name)?;
     let (view, watch) = api.store()?.watch();
@@ -46,18 +46,18 @@ pub(super) async fn of_service(
         tasks.sort_by_key(|task| std::cmp::Reverse(task.meta.created_at));
         tasks.truncate(MAX_TASKS);
     }
-    let streams: SelectAll<Lines> = tasks.iter().map(|task| wanted.lines(&api, task)).collect();
-    let lines = if wanted.options.follow {
+    let streams: SelectAll<Lines> = tasks.iter().map(|task| request.lines(&api, task)).collect();
+    let lines = if request.options.follow {
         let known = tasks.iter().map(|task| task.id).collect();
         // `tail` does not apply to tasks that start later.
-        let wanted = LogRequest { options: LogOptions { tail: None, ..wanted.options.clone() }, ..wanted };
+        let request = LogRequest { options: LogOptions { tail: None, ..request.options.clone() }, ..request };
         let following =
-            ServiceLogFollower { api, wanted, service: service.id, known, streams, watch, is_removed: false };
+            ServiceLogFollower { api, request, service: service.id, known, streams, watch, is_removed: false };
         stream::unfold(following, ServiceLogFollower::next).boxed()
     } else {
         streams.boxed()
     };
-    Ok(wanted.answer(lines, version, service.spec.task.container.tty))
+    Ok(request.answer(lines, version, service.spec.task.container.tty))
 }
 
 pub(super) async fn of_task(
@@ -66,10 +66,10 @@ pub(super) async fn of_task(
     Extension(version): Extension<Version>,
     params: Params,
 ) -> Result<Response, Error> {
-    let wanted = LogRequest::of(&params, api.cluster.now())?;
+    let request = LogRequest::of(&params, api.cluster.now())?;
     let view = api.view().await?;
     let task = find_object::find::<Task>(&view, &name)?;
-    Ok(wanted.answer(wanted.lines(&api, &task), version, task.spec.container.tty))
+    Ok(request.answer(request.lines(&api, &task), version, task.spec.container.tty))
 }
 
 /// Whether the task has progressed far enough to have a container.
@@ -95,7 +95,8 @@ impl LogRequest {
     fn lines(&self, api: &Arc<Shared>, task: &Task) -> Lines {
         let context = if self.details { context(task) } else { String::new() };
         let (options, timestamps) = (self.options.clone(), self.timestamps);
-        let reading = TaskLogReader { api: Arc::clone(api), task: task.id, options, output: None, is_away: false };
+        let reading =
+            TaskLogReader { api: Arc::clone(api), task: task.id, options, output: None, is_unreachable: false };
         stream::unfold(reading, TaskLogReader::next).map(move |line| format_line(&line, &context, timestamps)).boxed()
     }
 
@@ -111,7 +112,7 @@ struct TaskLogReader {
     options: LogOptions,
     output: Option<BoxStream<'static, LogLine>>,
     /// Whether the client has been notified that the node is unreachable.
-    is_away: bool,
+    is_unreachable: bool,
 }
 
 impl TaskLogReader {
@@ -124,7 +125,7 @@ impl TaskLogReader {
                 self.options.tail = None;
                 return Some((line, self));
             }
-            if self.output.is_some() || self.is_away {
+            if self.output.is_some() || self.is_unreachable {
                 // The stream has ended or failed.
                 self.output = None;
                 if !self.may_log_more() {
@@ -133,10 +134,10 @@ impl TaskLogReader {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             match self.api.cluster.logs(self.task, self.options.clone()).await {
-                Ok(output) => (self.output, self.is_away) = (Some(output), false),
+                Ok(output) => (self.output, self.is_unreachable) = (Some(output), false),
                 // Report the error as a log line of this task, so that the logs of other nodes keep flowing.
-                Err(error) if !self.is_away => {
-                    self.is_away = true;
+                Err(error) if !self.is_unreachable => {
+                    self.is_unreachable = true;
                     let (at, bytes) = (self.api.cluster.now(), format!("{error}\n").into());
                     return Some((LogLine { at, output: Output::Stderr, bytes }, self));
                 }
@@ -157,7 +158,7 @@ impl TaskLogReader {
 /// Follows the logs of a service's current and future tasks.
 struct ServiceLogFollower {
     api: Arc<Shared>,
-    wanted: LogRequest,
+    request: LogRequest,
     service: ServiceId,
     known: BTreeSet<TaskId>,
     streams: SelectAll<Lines>,
@@ -198,7 +199,7 @@ impl ServiceLogFollower {
         self.is_removed = view.services().get(self.service).is_none();
         for task in view.tasks().by_key(Key::Service(self.service)).filter(|task| may_have_logs(task)) {
             if self.streams.len() < MAX_TASKS && self.known.insert(task.id) {
-                self.streams.push(self.wanted.lines(&self.api, task));
+                self.streams.push(self.request.lines(&self.api, task));
             }
         }
     }
@@ -297,11 +298,11 @@ mod tests {
 
     /// An empty keepalive frame would make `docker service logs -f` fail.
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_sent_in_silence_where_lines_say_who_wrote_them() {
+    async fn logs_with_details_have_no_keepalives() {
         for (details, is_silent) in [("1", true), ("0", false)] {
             let words = [("stdout", "1"), ("details", details)].map(|(name, is)| (name.to_owned(), is.to_owned()));
-            let wanted = LogRequest::of(&Params(words.into()), Timestamp::UNIX_EPOCH).unwrap();
-            let answer = wanted.answer(stream::pending().boxed(), super::super::version::MAX, false);
+            let request = LogRequest::of(&Params(words.into()), Timestamp::UNIX_EPOCH).unwrap();
+            let answer = request.answer(stream::pending().boxed(), super::super::version::MAX, false);
             let mut sent = answer.into_body().into_data_stream();
             let next = tokio::time::timeout(std::time::Duration::from_secs(60), sent.next()).await;
             assert_eq!(next.is_err(), is_silent, "details={details}");

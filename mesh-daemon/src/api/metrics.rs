@@ -16,7 +16,7 @@ use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 
 use super::containers::summary;
-use super::error::{Error, rpc_error};
+use super::error::{Error, runtime_error};
 use super::problems;
 use super::router::is_stale;
 use super::services::task_count;
@@ -71,9 +71,9 @@ struct MetricsSnapshot {
 /// Values that only managers export.
 #[derive(Debug, Default)]
 struct Swarm {
-    leads: bool,
+    is_leader: bool,
     /// Whether the swarm has a leader.
-    is_led: bool,
+    has_leader: bool,
     /// Managers by reachability.
     managers: BTreeMap<&'static str, u64>,
     /// Nodes by state.
@@ -117,54 +117,54 @@ const fn gauge(
 const METRICS: &[Metric] = &[
     gauge("mesh_build_info", &["version"], "Always 1; the label is the version of meshd", build_info),
     gauge("mesh_version", &["version"], "Alias of `mesh_build_info`", build_info),
-    counter("mesh_dropped_packets", &["reason"], "Packets dropped by the data path (drop-reasons.md)", |seen| {
-        seen.packets.drops.iter().map(|(reason, count)| (vec![*reason], *count)).collect()
+    counter("mesh_dropped_packets", &["reason"], "Packets dropped by the data path (drop-reasons.md)", |values| {
+        values.packets.drops.iter().map(|(reason, count)| (vec![*reason], *count)).collect()
     }),
-    counter("mesh_packet_path", &["event"], "Events counted by the data path (counters.md)", |seen| {
-        seen.packets.counters.iter().map(|(event, count)| (vec![*event], *count)).collect()
+    counter("mesh_packet_path", &["event"], "Events counted by the data path (counters.md)", |values| {
+        values.packets.counters.iter().map(|(event, count)| (vec![*event], *count)).collect()
     }),
-    counter("mesh_service_packets", &["service"], "Packets received on this node for a service", |seen| {
-        of_services(seen, |counts| counts.packets)
+    counter("mesh_service_packets", &["service"], "Packets received on this node for a service", |values| {
+        of_services(values, |counts| counts.packets)
     }),
-    counter("mesh_service_bytes", &["service"], "Bytes received for a service, including the link layer", |seen| {
-        of_services(seen, |counts| counts.bytes)
+    counter("mesh_service_bytes", &["service"], "Bytes received for a service, including the link layer", |values| {
+        of_services(values, |counts| counts.bytes)
     }),
-    counter("mesh_service_replies", &["service"], "Reply packets from this node's tasks to clients", |seen| {
-        of_services(seen, |counts| counts.replies)
+    counter("mesh_service_replies", &["service"], "Reply packets from this node's tasks to clients", |values| {
+        of_services(values, |counts| counts.replies)
     }),
-    counter("mesh_service_reply_bytes", &["service"], "Bytes of reply packets, including the link layer", |seen| {
-        of_services(seen, |counts| counts.reply_bytes)
+    counter("mesh_service_reply_bytes", &["service"], "Bytes of reply packets, including the link layer", |values| {
+        of_services(values, |counts| counts.reply_bytes)
     }),
-    counter("mesh_service_flows", &["service"], "TCP connections and UDP flows to this node's tasks", |seen| {
-        of_services(seen, |counts| counts.flows)
+    counter("mesh_service_flows", &["service"], "TCP connections and UDP flows to this node's tasks", |values| {
+        of_services(values, |counts| counts.flows)
     }),
-    gauge("mesh_map_entries", &["map"], "Entries in use in an eBPF map (maps-abi.md)", |seen| {
-        seen.packets.places.iter().map(|(map, used, _)| (vec![*map], *used as u64)).collect()
+    gauge("mesh_map_entries", &["map"], "Entries in use in an eBPF map (maps-abi.md)", |values| {
+        values.packets.places.iter().map(|(map, used, _)| (vec![*map], *used as u64)).collect()
     }),
-    gauge("mesh_map_limit", &["map"], "Maximum number of entries in an eBPF map", |seen| {
-        seen.packets.places.iter().map(|(map, _, limit)| (vec![*map], u64::from(*limit))).collect()
+    gauge("mesh_map_limit", &["map"], "Maximum number of entries in an eBPF map", |values| {
+        values.packets.places.iter().map(|(map, _, limit)| (vec![*map], u64::from(*limit))).collect()
     }),
-    gauge("mesh_containers", &["state"], "Containers on this node, by `docker ps` state", |seen| {
-        seen.containers.iter().map(|(state, count)| (vec![*state], *count)).collect()
+    gauge("mesh_containers", &["state"], "Containers on this node, by `docker ps` state", |values| {
+        values.containers.iter().map(|(state, count)| (vec![*state], *count)).collect()
     }),
-    gauge("mesh_warnings", &[], "Warnings about this node in `docker info`", |seen| vec![(vec![], seen.warnings)]),
+    gauge("mesh_warnings", &[], "Warnings about this node in `docker info`", |values| vec![(vec![], values.warnings)]),
     gauge(
         "mesh_certificate_end_seconds",
         &[],
         "Expiry of this node's certificate as Unix time; it is renewed long before",
-        |seen| seen.certificate_end.iter().map(|end| (vec![], *end)).collect(),
+        |values| values.certificate_end.iter().map(|end| (vec![], *end)).collect(),
     ),
     gauge("mesh_manager_is_leader", &[], "1 if this manager is the Raft leader (managers only)", is_leader),
     gauge("mesh_manager_leads", &[], "Alias of `mesh_manager_is_leader`", is_leader),
-    gauge("mesh_has_leader", &[], "1 if the swarm has a leader and accepts writes (managers only)", |seen| {
-        seen.swarm.iter().map(|swarm| (vec![], u64::from(swarm.is_led))).collect()
+    gauge("mesh_has_leader", &[], "1 if the swarm has a leader and accepts writes (managers only)", |values| {
+        values.swarm.iter().map(|swarm| (vec![], u64::from(swarm.has_leader))).collect()
     }),
-    gauge("mesh_managers", &["reachability"], "Managers by reachability (managers only)", |seen| {
-        let managers = seen.swarm.iter().flat_map(|swarm| &swarm.managers);
+    gauge("mesh_managers", &["reachability"], "Managers by reachability (managers only)", |values| {
+        let managers = values.swarm.iter().flat_map(|swarm| &swarm.managers);
         managers.map(|(state, count)| (vec![*state], *count)).collect()
     }),
-    gauge("mesh_nodes", &["state"], "Nodes of the swarm by state (managers only)", |seen| {
-        let nodes = seen.swarm.iter().flat_map(|swarm| &swarm.nodes);
+    gauge("mesh_nodes", &["state"], "Nodes of the swarm by state (managers only)", |values| {
+        let nodes = values.swarm.iter().flat_map(|swarm| &swarm.nodes);
         nodes.map(|(state, count)| (vec![*state], *count)).collect()
     }),
     gauge(
@@ -172,13 +172,13 @@ const METRICS: &[Metric] = &[
         &["node", "problem"],
         "1 while a node has a problem (managers only): \
          silent, unreachable, behind, no_vote, certificate, disk_full, datapath, daemon",
-        |seen| {
-            let problems = seen.swarm.iter().flat_map(|swarm| &swarm.problems);
+        |values| {
+            let problems = values.swarm.iter().flat_map(|swarm| &swarm.problems);
             problems.map(|(node, kind)| (vec![node.as_str(), kind.as_str()], 1)).collect()
         },
     ),
-    gauge("mesh_service_tasks_running", &["service"], "Running tasks of a service (managers only)", |seen| {
-        of_swarm(seen, |(running, _)| running)
+    gauge("mesh_service_tasks_running", &["service"], "Running tasks of a service (managers only)", |values| {
+        of_swarm(values, |(running, _)| running)
     }),
     gauge("mesh_service_tasks_desired", &["service"], "Desired tasks of a service (managers only)", desired_tasks),
     gauge("mesh_service_tasks_wanted", &["service"], "Alias of `mesh_service_tasks_desired`", desired_tasks),
@@ -188,20 +188,20 @@ fn build_info(_: &MetricsSnapshot) -> Vec<Series<'_>> {
     vec![(vec![env!("CARGO_PKG_VERSION")], 1)]
 }
 
-fn is_leader(seen: &MetricsSnapshot) -> Vec<Series<'_>> {
-    seen.swarm.iter().map(|swarm| (vec![], u64::from(swarm.leads))).collect()
+fn is_leader(values: &MetricsSnapshot) -> Vec<Series<'_>> {
+    values.swarm.iter().map(|swarm| (vec![], u64::from(swarm.is_leader))).collect()
 }
 
-fn desired_tasks(seen: &MetricsSnapshot) -> Vec<Series<'_>> {
-    of_swarm(seen, |(_, desired)| desired)
+fn desired_tasks(values: &MetricsSnapshot) -> Vec<Series<'_>> {
+    of_swarm(values, |(_, desired)| desired)
 }
 
-fn of_services(seen: &MetricsSnapshot, count: fn(&ServiceCounts) -> u64) -> Vec<Series<'_>> {
-    seen.packets.services.iter().map(|(name, counts)| (vec![name.as_str()], count(counts))).collect()
+fn of_services(values: &MetricsSnapshot, count: fn(&ServiceCounts) -> u64) -> Vec<Series<'_>> {
+    values.packets.services.iter().map(|(name, counts)| (vec![name.as_str()], count(counts))).collect()
 }
 
-fn of_swarm(seen: &MetricsSnapshot, count: fn((u64, u64)) -> u64) -> Vec<Series<'_>> {
-    let services = seen.swarm.iter().flat_map(|swarm| &swarm.services);
+fn of_swarm(values: &MetricsSnapshot, count: fn((u64, u64)) -> u64) -> Vec<Series<'_>> {
+    let services = values.swarm.iter().flat_map(|swarm| &swarm.services);
     services.map(|(name, tasks)| (vec![name.as_str()], count(*tasks))).collect()
 }
 
@@ -236,7 +236,7 @@ pub(super) async fn text(State(api): State<Arc<Shared>>) -> Result<Response, Err
 
 async fn collect(api: &Shared) -> Result<MetricsSnapshot, Error> {
     let mut containers = BTreeMap::new();
-    for one in api.runtime().list().await.map_err(|error| rpc_error(&error))? {
+    for one in api.runtime().list().await.map_err(|error| runtime_error(&error))? {
         *containers.entry(summary::state(&one.state)).or_default() += 1;
     }
     // Without a quorum a manager exports its stale replica.
@@ -250,8 +250,8 @@ async fn collect(api: &Shared) -> Result<MetricsSnapshot, Error> {
 fn swarm(api: &Shared, view: &View) -> Swarm {
     let own = api.cluster.local().node_id.and_then(|id| view.nodes().get(id));
     let mut swarm = Swarm {
-        is_led: !is_stale(),
-        leads: !is_stale() && own.and_then(|node| node.manager.as_ref()).is_some_and(|manager| manager.leader),
+        has_leader: !is_stale(),
+        is_leader: !is_stale() && own.and_then(|node| node.manager.as_ref()).is_some_and(|manager| manager.leader),
         ..Swarm::default()
     };
     // Both values come from the nodes, and the encoder does not escape them.

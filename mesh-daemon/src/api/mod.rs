@@ -65,7 +65,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, watch};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
-use error::rpc_error;
+use error::runtime_error;
 pub use error::{Code, Error};
 pub use server::{Listener, ServeError, check_unused, listen, listen_metrics, listen_remote, serve};
 pub use stdcopy::Output;
@@ -148,7 +148,7 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Resolves an image in its registry; None if there is no prompt result. The CLI waits for this before each create, so
     /// it must be fast.
-    fn image(&self, reference: String, who: Credentials) -> ApiFuture<'_, Option<types::Distribution>>;
+    fn image(&self, reference: String, credentials: Credentials) -> ApiFuture<'_, Option<types::Distribution>>;
 
     /// Drains this node before a host shutdown, and returns the tasks that remain after `timeout`. A `timeout` of None
     /// cancels the drain.
@@ -353,12 +353,12 @@ struct Shared {
     cluster: Arc<dyn Cluster>,
     events: events::Journal,
     execs: containers::Execs,
-    far_execs: remote_containers::Execs,
-    shown: json_cache::JsonCache,
+    remote_execs: remote_containers::Execs,
+    json_cache: json_cache::JsonCache,
     /// Limits hijacked connections, which outlive their request.
     attached: Arc<Semaphore>,
     /// When a read last found no leader.
-    missed: Mutex<Option<Instant>>,
+    no_leader_at: Mutex<Option<Instant>>,
     /// Tasks that outlive a response: hijacked streams and connections to the engine.
     tasks: TaskTracker,
 }
@@ -371,10 +371,10 @@ impl Api {
             cluster,
             events: events::Journal::default(),
             execs: containers::Execs::default(),
-            far_execs: remote_containers::Execs::default(),
-            shown: json_cache::JsonCache::default(),
+            remote_execs: remote_containers::Execs::default(),
+            json_cache: json_cache::JsonCache::default(),
             attached: Arc::new(Semaphore::new(MAX_ATTACHED)),
-            missed: Mutex::default(),
+            no_leader_at: Mutex::default(),
             tasks: TaskTracker::new(),
         });
         Arc::new(Self { router: router::routes(Arc::clone(&shared)), shared })
@@ -414,8 +414,8 @@ impl Shared {
 
     /// Acquires a permit for a hijacked connection.
     fn attach(&self) -> Result<OwnedSemaphorePermit, Error> {
-        let place = Arc::clone(&self.attached).try_acquire_owned();
-        place.map_err(|_| Error::unavailable(format!("too many attached streams: the limit is {MAX_ATTACHED}")))
+        let permit = Arc::clone(&self.attached).try_acquire_owned();
+        permit.map_err(|_| Error::unavailable(format!("too many attached streams: the limit is {MAX_ATTACHED}")))
     }
 
     /// Returns the store, or the reason why this node cannot serve swarm requests.
@@ -444,12 +444,12 @@ impl Shared {
     /// A view that includes all acknowledged writes or, without a quorum, the local replica.
     async fn view(&self) -> Result<View, Error> {
         let store = self.store()?;
-        let missed = || self.missed.lock().unwrap_or_else(PoisonError::into_inner);
+        let no_leader_at = || self.no_leader_at.lock().unwrap_or_else(PoisonError::into_inner);
         // A command may read dozens of times, and each would wait for the leader.
-        let is_missed = missed().is_some_and(|at| at.elapsed() < NO_LEADER_BACKOFF);
-        if !is_missed {
+        let is_backing_off = no_leader_at().is_some_and(|at| at.elapsed() < NO_LEADER_BACKOFF);
+        if !is_backing_off {
             let read = store.fresh_view().await;
-            *missed() = read.is_err().then(Instant::now);
+            *no_leader_at() = read.is_err().then(Instant::now);
             match read {
                 Ok(view) => return Ok(view),
                 Err(error) => tracing::debug!(%error, "read barrier failed; serving a stale view"),
@@ -461,17 +461,17 @@ impl Shared {
 
     /// Runs an atomic transaction and waits until a quorum has committed it.
     async fn update<R>(&self, run: impl Fn(&mut Tx) -> Result<R, Error>) -> Result<R, Error> {
-        let rpc_error = Mutex::new(None);
+        let rejection = Mutex::new(None);
         let keep = |error| {
-            *rpc_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+            *rejection.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
             crate::store::Error::Refused(String::new())
         };
         let done = self.store()?.update(|tx| run(tx).map_err(keep)).await;
         if done.is_ok() {
-            *self.missed.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *self.no_leader_at.lock().unwrap_or_else(PoisonError::into_inner) = None;
         }
         done.map_err(|error| {
-            let refused = rpc_error.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let refused = rejection.lock().unwrap_or_else(PoisonError::into_inner).take();
             match (error, refused) {
                 (crate::store::Error::Refused(_), Some(refused)) => refused,
                 (error, _) => error.into(),

@@ -14,7 +14,7 @@ use super::containers::unsupported;
 use super::error::{Code, Error};
 use super::logs::instant;
 use super::query::Params;
-use super::version::{NETWORKS_SAY_IPV4, Version};
+use super::version::{NETWORKS_REPORT_IPV4, Version};
 use super::{LocalNodeState, Shared, body, convert, engine, find_object, types};
 use crate::model::id::NetworkId;
 use crate::model::network::{HOST, HOST_ID, Network, NetworkSpec};
@@ -68,7 +68,7 @@ pub(super) async fn list(
 
 /// Adapts a network to the client's API version.
 fn for_version(network: &mut types::Network, version: Version) {
-    network.enable_ipv4 &= version >= NETWORKS_SAY_IPV4;
+    network.enable_ipv4 &= version >= NETWORKS_REPORT_IPV4;
 }
 
 pub(super) async fn inspect(
@@ -130,7 +130,7 @@ pub(super) fn is_host(name: &str) -> bool {
 
 /// Converts a network, including its services and their tasks.
 fn verbose(tables: &Tables, network: &Network) -> types::Network {
-    let mut shown = convert::network(network);
+    let mut converted = convert::network(network);
     for service in tables.services().by_key(Key::Network(network.id)) {
         let vips = service.endpoint.iter().flat_map(|endpoint| &endpoint.vips);
         let vip = vips.filter(|vip| vip.network_id == network.id).map(|vip| vip.address.address.to_string()).next();
@@ -150,9 +150,9 @@ fn verbose(tables: &Tables, network: &Network) -> types::Network {
             "LocalLBIndex": 0,
             "Tasks": tasks.collect::<Vec<_>>(),
         });
-        shown.services.insert(service.spec.annotations.name.clone(), of_service);
+        converted.services.insert(service.spec.annotations.name.clone(), of_service);
     }
-    shown
+    converted
 }
 
 pub(super) async fn create(State(api): Api, body: Body) -> Result<(StatusCode, Json<types::NetworkCreated>), Error> {
@@ -195,7 +195,7 @@ pub(super) async fn create(State(api): Api, body: Body) -> Result<(StatusCode, J
         Ok(tx.create(Network::new(id, spec.clone()))?)
     })
     .await?;
-    if let Some(message) = refused(api.store()?, id).await {
+    if let Some(message) = wait_for_allocation(api.store()?, id).await {
         api.update(|tx| Ok(tx.remove::<Network>(id)?)).await?;
         return Err(Error::Refused { status: StatusCode::FORBIDDEN, message });
     }
@@ -230,7 +230,7 @@ fn check_encrypted(spec: &NetworkSpec, tx: &Tx) -> Result<(), Error> {
 }
 
 /// Waits for the allocator and returns its error. None on success or timeout.
-async fn refused(store: Store, id: NetworkId) -> Option<String> {
+async fn wait_for_allocation(store: Store, id: NetworkId) -> Option<String> {
     let (mut view, mut watch) = store.watch();
     let decided = async {
         loop {

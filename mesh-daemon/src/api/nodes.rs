@@ -84,7 +84,7 @@ pub(super) async fn undrain(State(api): Api) -> Result<StatusCode, Error> {
 
 /// Serialises a node. Without a leader its status is unknown.
 fn to_json(api: &Shared, node: &Arc<Node>) -> Result<Bytes, Error> {
-    if router::is_stale() { api.shown.node(&Arc::new(last_known(node))) } else { api.shown.node(node) }
+    if router::is_stale() { api.json_cache.node(&Arc::new(last_known(node))) } else { api.json_cache.node(node) }
 }
 
 /// Marks the status as unknown, because only a leader keeps it up to date.
@@ -148,7 +148,7 @@ pub(super) async fn update(
 
 /// Demotes a leaving manager if the others keep a quorum. Otherwise it would still count as a Raft voter.
 pub(super) async fn remove_voter(api: &Shared, id: NodeId) {
-    let given_up = async {
+    let demotion = async {
         // A manager that was just promoted accepts no writes yet.
         while api.store().is_err() && api.cluster.has_vote(id) {
             tokio::time::sleep(ROLE_POLL_INTERVAL).await;
@@ -164,7 +164,7 @@ pub(super) async fn remove_voter(api: &Shared, id: NodeId) {
         }
         Ok::<_, Error>(())
     };
-    match tokio::time::timeout(ROLE_CHANGE_TIMEOUT, given_up).await {
+    match tokio::time::timeout(ROLE_CHANGE_TIMEOUT, demotion).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
             tracing::warn!(%error, "failed to demote this manager before leaving; it remains a Raft voter")

@@ -21,14 +21,14 @@ pub(super) async fn forward(
     failed: impl Fn(hyper::Error) -> Error,
 ) -> Result<Response<Body>, Error> {
     let upgrades = request.headers().contains_key(header::UPGRADE);
-    let place = upgrades.then(|| api.attach()).transpose()?;
+    let permit = upgrades.then(|| api.attach()).transpose()?;
     let client = hyper::upgrade::on(&mut request);
     let mut answer = send_request(&api.tasks, connection, request).await.map_err(failed)?;
-    if let Some(place) = place.filter(|_| answer.status() == StatusCode::SWITCHING_PROTOCOLS) {
+    if let Some(permit) = permit.filter(|_| answer.status() == StatusCode::SWITCHING_PROTOCOLS) {
         let other = hyper::upgrade::on(&mut answer);
         api.tasks.spawn(async move {
             join(client, other).await;
-            drop(place);
+            drop(permit);
         });
     }
     Ok(answer)

@@ -74,7 +74,7 @@ fn of_exec(path: &str) -> Option<&str> {
 /// Resolves the node that serves a container or exec request, if it is known.
 pub(super) fn proxy_target(api: &Shared, path: &str) -> Option<ProxyTarget> {
     if let Some(exec) = of_exec(path) {
-        return api.far_execs.node(exec).map(|node| ProxyTarget::There(node, path.to_owned()));
+        return api.remote_execs.node(exec).map(|node| ProxyTarget::There(node, path.to_owned()));
     }
     let (name, rest) = of_container(path)?;
     let view = api.cluster.stores().borrow().as_ref().map(Store::view)?;
@@ -98,11 +98,11 @@ fn find(view: &View, name: &str) -> Option<Arc<Task>> {
     if name.len() < MIN_ID_PREFIX || !name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
     }
-    let mut begin_so =
+    let mut candidates =
         tasks.iter().filter(|task| task.status.container.as_ref().is_some_and(|of| of.container_id.starts_with(name)));
     // Leave an ambiguous prefix to the local handler, which reports an error or finds a local container.
-    let first = begin_so.next()?;
-    begin_so.next().is_none().then(|| Arc::clone(first))
+    let first = candidates.next()?;
+    candidates.next().is_none().then(|| Arc::clone(first))
 }
 
 fn in_slot(view: &View, service: &str, slot: &str) -> Option<Arc<Task>> {
@@ -134,7 +134,7 @@ pub(super) async fn forward(
     }
     let made: Bytes = body::read(answer.into_body()).await?;
     let created: types::ExecCreated = body::parse(&made)?;
-    api.far_execs.add(created.id.clone(), node);
+    api.remote_execs.add(created.id.clone(), node);
     Ok((StatusCode::CREATED, axum::Json(created)).into_response())
 }
 

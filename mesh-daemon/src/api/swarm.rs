@@ -242,7 +242,7 @@ pub(super) async fn update(State(api): Api, params: Params, body: Body) -> Resul
     let spec = convert::cluster_spec(&spec)?;
     let (worker, manager) = (params.flag("rotateWorkerToken"), params.flag("rotateManagerToken"));
     let rotate_key = params.flag("rotateManagerUnlockKey");
-    let chance = [(); 4].map(|()| api.cluster.random());
+    let random = [(); 4].map(|()| api.cluster.random());
     let now = std::time::SystemTime::try_from(api.cluster.now());
     let now = now.map_err(|error| Error::internal(format!("invalid system time on this node: {error}")))?;
     api.update(|tx| {
@@ -250,10 +250,10 @@ pub(super) async fn update(State(api): Api, params: Params, body: Body) -> Resul
         tx.expect_version::<crate::model::cluster::Cluster>(cluster.id, version)?;
         let tokens = &mut cluster.root_ca.join_tokens;
         if worker {
-            tokens.worker = with_new_secret(&tokens.worker, chance[0]);
+            tokens.worker = with_new_secret(&tokens.worker, random[0]);
         }
         if manager {
-            tokens.manager = with_new_secret(&tokens.manager, chance[1]);
+            tokens.manager = with_new_secret(&tokens.manager, random[1]);
         }
         let mut spec = spec.clone();
         ca::apply(&mut cluster.root_ca, &mut spec.ca, now).map_err(|error| root_refused(&error))?;
@@ -261,7 +261,7 @@ pub(super) async fn update(State(api): Api, params: Params, body: Body) -> Resul
         if !after.auto_lock_managers {
             cluster.unlock_key = Payload::default();
         } else if rotate_key || !before.auto_lock_managers {
-            cluster.unlock_key = new_key([chance[2], chance[3]]);
+            cluster.unlock_key = new_key([random[2], random[3]]);
         }
         cluster.spec = spec;
         Ok(tx.update(cluster)?)
@@ -281,25 +281,25 @@ fn root_refused(error: &TrustError) -> Error {
 }
 
 /// A join token with the same root CA digest and a new secret.
-fn with_new_secret(token: &str, chance: u128) -> String {
+fn with_new_secret(token: &str, random: u128) -> String {
     let root = token.rsplit_once('-').map_or(token, |(root, _)| root);
     // Ids have the same encoding: 128 bits as 25 base-36 digits.
-    format!("{root}-{}", SecretId::from_u128(chance))
+    format!("{root}-{}", SecretId::from_u128(random))
 }
 
-fn new_key(chance: [u128; 2]) -> Payload {
-    Payload(chance.iter().flat_map(|half| half.to_be_bytes()).collect())
+fn new_key(random: [u128; 2]) -> Payload {
+    Payload(random.iter().flat_map(|half| half.to_be_bytes()).collect())
 }
 
 async fn set_unlock_key(api: &Shared) -> Result<(), Error> {
-    let chance = [api.cluster.random(), api.cluster.random()];
+    let random = [api.cluster.random(), api.cluster.random()];
     api.update(|tx| {
         let cluster = tx.cluster().ok_or(Error::NotInSwarm)?;
         let (id, locked) = (cluster.id, !cluster.unlock_key.0.is_empty());
         if locked {
             return Ok(());
         }
-        Ok(tx.modify::<crate::model::cluster::Cluster>(id, |cluster| cluster.unlock_key = new_key(chance))?)
+        Ok(tx.modify::<crate::model::cluster::Cluster>(id, |cluster| cluster.unlock_key = new_key(random))?)
     })
     .await
 }

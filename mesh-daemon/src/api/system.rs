@@ -108,9 +108,9 @@ pub(super) async fn version(State(api): Api) -> Json<types::VersionResponse> {
 /// Counts running containers, stopped containers and images. Counts zero if the runtime fails.
 async fn counted(api: &Shared) -> (u64, u64, u64) {
     let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
-    let said = |error: &crate::runtime::RuntimeError| tracing::warn!(%error, "failed to query the container runtime");
-    let all = api.runtime().list().await.inspect_err(said).unwrap_or_default();
-    let images = api.runtime().images().await.inspect_err(said).unwrap_or_default();
+    let warn = |error: &crate::runtime::RuntimeError| tracing::warn!(%error, "failed to query the container runtime");
+    let all = api.runtime().list().await.inspect_err(warn).unwrap_or_default();
+    let images = api.runtime().images().await.inspect_err(warn).unwrap_or_default();
     let running = all.iter().filter(|one| matches!(one.state, crate::runtime::State::Running { .. })).count();
     (count(running), count(all.len() - running), count(images.len()))
 }
@@ -259,8 +259,8 @@ pub(super) async fn distribution(
         }
         Err(_) => return Err(Error::bad("invalid reference format")),
     }
-    let who = super::images::credentials(&headers)?;
-    let found = api.cluster.image(name.to_owned(), who).await?;
+    let credentials = super::images::credentials(&headers)?;
+    let found = api.cluster.image(name.to_owned(), credentials).await?;
     found.map(Json).ok_or_else(|| Error::Refused {
         status: StatusCode::NOT_FOUND,
         message: format!("image {name} was not found, or its registry did not respond in time"),

@@ -52,12 +52,12 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json, Error>
     } else {
         view.tasks().iter().filter(|task| fits(task)).collect()
     };
-    Json::list(found.into_iter().map(|task| api.shown.task(&view, task)))
+    Json::list(found.into_iter().map(|task| api.json_cache.task(&view, task)))
 }
 
 pub(super) async fn inspect(State(api): Api, Path(name): Path<String>) -> Result<Json, Error> {
     let view = api.view().await?;
-    Ok(Json::of(api.shown.task(&view, &find_object::find::<Task>(&view, &name)?)?))
+    Ok(Json::of(api.json_cache.task(&view, &find_object::find::<Task>(&view, &name)?)?))
 }
 
 /// Label filters also match the service's labels or, once the service is removed, the task's copy of them.

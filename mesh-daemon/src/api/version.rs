@@ -23,7 +23,7 @@ pub(super) const MEDIA_TYPE_OF_STREAMS: Version = Version { major: 1, minor: 42 
 pub(super) const PRUNE_SPARES_NAMED: Version = Version { major: 1, minor: 42 };
 
 /// Since this version, networks have `EnableIPv4`; older clients assume IPv4.
-pub(super) const NETWORKS_SAY_IPV4: Version = Version { major: 1, minor: 47 };
+pub(super) const NETWORKS_REPORT_IPV4: Version = Version { major: 1, minor: 47 };
 
 /// An unsupported API version. The messages are Docker's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::error::Error;
 use super::query::Params;
 use super::version::{PRUNE_SPARES_NAMED, Version};
-use super::{Shared, body, rpc_error, types};
+use super::{Shared, body, runtime_error, types};
 use crate::runtime::Volume;
 
 type Api = State<Arc<Shared>>;
@@ -27,7 +27,7 @@ fn to_api(volume: &Volume) -> types::Volume {
 }
 
 async fn all(api: &Shared) -> Result<Vec<Volume>, Error> {
-    api.runtime().volumes().await.map_err(|error| rpc_error(&error))
+    api.runtime().volumes().await.map_err(|error| runtime_error(&error))
 }
 
 pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Value>, Error> {
@@ -59,12 +59,12 @@ pub(super) async fn create(
         let message = "creating volumes with a driver or driver options is not supported".to_owned();
         return Err(Error::Refused { status: StatusCode::NOT_IMPLEMENTED, message });
     }
-    api.runtime().make_volume(&wanted.name).await.map_err(|error| rpc_error(&error))?;
+    api.runtime().make_volume(&wanted.name).await.map_err(|error| runtime_error(&error))?;
     Ok((StatusCode::CREATED, inspect(State(api), Path(wanted.name)).await?))
 }
 
 pub(super) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
-    api.runtime().remove_volume(&name).await.map_err(|error| rpc_error(&error))?;
+    api.runtime().remove_volume(&name).await.map_err(|error| runtime_error(&error))?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -77,7 +77,7 @@ pub(super) async fn prune(
     let (mut removed, mut bytes) = (Vec::new(), 0);
     if params.filters(&["all"])?.truth("all")?.unwrap_or(version < PRUNE_SPARES_NAMED) {
         for volume in all(&api).await?.into_iter().filter(|volume| volume.containers.is_empty()) {
-            bytes += api.runtime().remove_volume(&volume.name).await.map_err(|error| rpc_error(&error))?;
+            bytes += api.runtime().remove_volume(&volume.name).await.map_err(|error| runtime_error(&error))?;
             removed.push(volume.name);
         }
     }

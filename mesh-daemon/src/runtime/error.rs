@@ -78,14 +78,14 @@ pub enum RuntimeError {
         source: io::Error,
     },
     /// The OCI runtime reported an error.
-    #[error("{act} of container {id}: {said}")]
+    #[error("{act} of container {id}: {reason}")]
     Refused {
         /// `start`, `kill`, ...
         act: &'static str,
         /// The container id.
         id: ContainerId,
         /// The OCI runtime's message.
-        said: String,
+        reason: String,
     },
     /// An operation timed out.
     #[error("{act} of container {id} took longer than {seconds} s")]

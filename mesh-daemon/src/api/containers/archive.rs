@@ -15,7 +15,7 @@ use serde_json::json;
 use super::{Api, find};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::{Shared, rpc_error, types};
+use crate::api::{Shared, runtime_error, types};
 use crate::runtime::{FileStream, PathStat};
 
 /// Maximum size of an uploaded archive.
@@ -60,7 +60,7 @@ pub(in crate::api) async fn read(
 async fn open(api: &Shared, name: &str, params: &Params) -> Result<(PathStat, FileStream), Error> {
     let path = path(params)?;
     let one = find(api, name).await?;
-    api.runtime().read_files(&one.id, &path).await.map_err(|error| rpc_error(&error))
+    api.runtime().read_files(&one.id, &path).await.map_err(|error| runtime_error(&error))
 }
 
 /// `PUT`: extracts a tar archive into a directory.
@@ -73,7 +73,7 @@ pub(in crate::api) async fn write(
     let path = path(&params)?;
     let one = find(&api, &name).await?;
     let as_user = params.flag("copyUIDGID");
-    api.runtime().write_files(&one.id, &path, bounded(body), as_user).await.map_err(|error| rpc_error(&error))?;
+    api.runtime().write_files(&one.id, &path, bounded(body), as_user).await.map_err(|error| runtime_error(&error))?;
     Ok(StatusCode::OK)
 }
 

@@ -17,7 +17,7 @@ use super::logs::output_of;
 use super::{Api, find, find_running, hijack};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::rpc_error;
+use crate::api::runtime_error;
 use crate::api::stdcopy as framing;
 use crate::api::version::Version;
 use crate::runtime::{LogQuery, Stream};
@@ -36,16 +36,16 @@ pub(in crate::api) async fn attach(
     }
     let one = find(&api, &name).await?;
     let keys = Keys::parse(params.get("detachKeys"))?;
-    let place = request.headers().contains_key(header::UPGRADE).then(|| api.attach()).transpose()?;
+    let permit = request.headers().contains_key(header::UPGRADE).then(|| api.attach()).transpose()?;
     let (input, written) = if live && (stdin || !past) {
-        let attached = api.runtime().attach(&one.id).await.map_err(|error| rpc_error(&error))?;
+        let attached = api.runtime().attach(&one.id).await.map_err(|error| runtime_error(&error))?;
         (stdin.then_some(attached.input), attached.output)
     } else {
         (None, stream::empty().boxed())
     };
     let logged = if past {
         let query = LogQuery { follow: live, stdout, stderr, ..LogQuery::default() };
-        api.runtime().logs(&one.id, query).await.map_err(|error| rpc_error(&error))?
+        api.runtime().logs(&one.id, query).await.map_err(|error| runtime_error(&error))?
     } else {
         stream::empty().boxed()
     };
@@ -61,7 +61,7 @@ pub(in crate::api) async fn attach(
         future::ready(chunk.transpose())
     });
     let chunks = stream::select(logged, written);
-    let Some(place) = place else { return Ok(framing::answer(chunks, version, one.tty)) };
+    let Some(permit) = permit else { return Ok(framing::answer(chunks, version, one.tty)) };
     let mut output = framing::framed(chunks, one.tty);
     let upgrade = hyper::upgrade::on(&mut request);
     api.tasks.spawn(async move {
@@ -71,7 +71,7 @@ pub(in crate::api) async fn attach(
             }
             Err(error) => debug!(%error, "attach: failed to upgrade the connection"),
         }
-        drop(place);
+        drop(permit);
     });
     Ok(hijack())
 }
@@ -83,6 +83,6 @@ pub(in crate::api) async fn resize(
 ) -> Result<StatusCode, Error> {
     let size = size(&params)?;
     let one = find_running(&api, &name).await?;
-    api.runtime().resize(&one.id, size).await.map_err(|error| rpc_error(&error))?;
+    api.runtime().resize(&one.id, size).await.map_err(|error| runtime_error(&error))?;
     Ok(StatusCode::OK)
 }

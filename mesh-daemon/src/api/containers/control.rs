@@ -16,7 +16,7 @@ use tokio::sync::broadcast::error::RecvError;
 use super::{Api, find, find_running, is_service};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::{LocalNodeState, Shared, rpc_error, types};
+use crate::api::{LocalNodeState, Shared, runtime_error, types};
 use crate::model::id::TaskId;
 use crate::model::standalone::ContainerRequest;
 use crate::runtime::{ContainerAction, ContainerId, RuntimeError, RuntimeEvent, State, Status};
@@ -35,7 +35,7 @@ pub(in crate::api) async fn stop(
         return Ok(StatusCode::NOT_MODIFIED);
     }
     let grace = params.get("t").map(grace).transpose()?;
-    api.runtime().shutdown(&one.id, grace).await.map_err(|error| rpc_error(&error))?;
+    api.runtime().shutdown(&one.id, grace).await.map_err(|error| runtime_error(&error))?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -56,7 +56,7 @@ pub(in crate::api) async fn kill(
     if !signal.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'+' || byte == b'-') {
         return Err(Error::bad(format!("Invalid signal: {signal}")));
     }
-    api.runtime().kill(&one.id, signal).await.map_err(|error| rpc_error(&error))?;
+    api.runtime().kill(&one.id, signal).await.map_err(|error| runtime_error(&error))?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -64,7 +64,7 @@ pub(in crate::api) async fn kill(
 pub(in crate::api) async fn prune(AxumState(api): Api, params: Params) -> Result<Json<Value>, Error> {
     params.filters(&[])?;
     let mut removed = Vec::new();
-    for one in api.runtime().list().await.map_err(|error| rpc_error(&error))? {
+    for one in api.runtime().list().await.map_err(|error| runtime_error(&error))? {
         if matches!(one.state, State::Exited(_)) {
             remove_container(&api, &one).await?;
             removed.push(one.id.to_string());
@@ -97,7 +97,7 @@ pub(in crate::api) async fn remove(
 async fn remove_container(api: &Shared, one: &Status) -> Result<(), Error> {
     match one.task.filter(|_| !is_service(one)) {
         Some(task) => remove_standalone(api, task, &one.id).await,
-        None => api.runtime().remove(&one.id).await.map_err(|error| rpc_error(&error)),
+        None => api.runtime().remove(&one.id).await.map_err(|error| runtime_error(&error)),
     }
 }
 
@@ -112,13 +112,13 @@ pub(in crate::api) async fn wait(
         return Err(Error::bad(format!("invalid condition: \"{condition}\"")));
     }
     // Subscribe before the lookup, so that a removal is not missed.
-    let gone = (condition == "removed").then(|| api.cluster.runtime_events());
+    let subscription = (condition == "removed").then(|| api.cluster.runtime_events());
     let one = find(&api, &name).await?;
     let ended = condition == "not-running" && one.state == State::Created;
     let line = stream::once(async move {
         let code = if ended { 0 } else { code(&api, &one.id).await };
-        if let Some(steps) = gone {
-            removed(&api, &one.id, steps).await;
+        if let Some(events) = subscription {
+            removed(&api, &one.id, events).await;
         }
         let answer = types::WaitResponse { status_code: code, ..types::WaitResponse::default() };
         Ok::<_, Infallible>(serde_json::to_string(&answer).unwrap_or_default() + "\n")
@@ -132,10 +132,10 @@ async fn code(api: &Shared, id: &ContainerId) -> i32 {
 }
 
 /// Waits until a container is removed. The caller must subscribe to `events` before it requests the removal.
-async fn removed(api: &Shared, id: &ContainerId, mut steps: broadcast::Receiver<RuntimeEvent>) {
+async fn removed(api: &Shared, id: &ContainerId, mut events: broadcast::Receiver<RuntimeEvent>) {
     while exists(api, id).await {
         loop {
-            match steps.recv().await {
+            match events.recv().await {
                 Ok(RuntimeEvent::Container(one, ContainerAction::Removed)) if one.id == *id => break,
                 Ok(_) => {}
                 // The removal may be among the missed events.
@@ -160,16 +160,16 @@ fn a_grace_is_in_seconds_and_less_than_none_is_for_ever() {
 
 /// Removes a container and its task, and waits until the container is gone.
 async fn remove_standalone(api: &Shared, task: TaskId, id: &ContainerId) -> Result<(), Error> {
-    let steps = api.cluster.runtime_events();
+    let events = api.cluster.runtime_events();
     match api.cluster.standalone(ContainerRequest::Remove(task)).await {
         // Not found: the task is already deleted, and the agent will remove the container.
         Ok(_) | Err(Error::Refused { status: StatusCode::NOT_FOUND, .. }) => {}
         // Nothing else will remove it, and lack of disk space may be the cause of the error state.
         Err(_) if api.cluster.local().node_state == LocalNodeState::Error => {
-            return api.runtime().remove(id).await.map_err(|error| rpc_error(&error));
+            return api.runtime().remove(id).await.map_err(|error| runtime_error(&error));
         }
         Err(error) => return Err(error),
     }
-    removed(api, id, steps).await;
+    removed(api, id, events).await;
     Ok(())
 }

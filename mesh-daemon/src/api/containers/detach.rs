@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_whole_row_of_keys_leaves_and_nothing_else_is_kept_back() {
+    fn only_the_full_sequence_detaches_and_other_input_is_forwarded() {
         for (typed, passed, left) in [
             (&["ls\n"][..], "ls\n", false),
             (&["a", "ab"], "a", true),

@@ -26,7 +26,7 @@ use crate::api::error::Error;
 use crate::api::query::Params;
 use crate::api::stdcopy as framing;
 use crate::api::version::Version;
-use crate::api::{Shared, body, events, rpc_error, types};
+use crate::api::{Shared, body, events, runtime_error, types};
 use crate::runtime::{ContainerId, Exec, ExecSession, Output, RuntimeError, Size, Status};
 
 /// Maximum number of exec instances kept.
@@ -51,8 +51,8 @@ struct ExecInstance {
 }
 
 enum Phase {
-    Made,
-    Runs(Option<mpsc::Sender<Size>>),
+    Created,
+    Running(Option<mpsc::Sender<Size>>),
     Ended(i32),
 }
 
@@ -64,51 +64,51 @@ impl Execs {
     /// Ids of a container's exec instances.
     pub(super) fn of(&self, container: &ContainerId) -> Vec<String> {
         let all = self.all();
-        all.iter().filter(|(_, made)| made.container.id == *container).map(|(id, _)| id.clone()).collect()
+        all.iter().filter(|(_, instance)| instance.container.id == *container).map(|(id, _)| id.clone()).collect()
     }
 
     fn add(&self, id: String, container: Status, wanted: Exec, keys: Option<Keys>) -> Result<(), Error> {
         let mut all = self.all();
         if all.len() >= MAX_EXECS {
-            let idle = all.iter().filter(|(_, made)| !matches!(made.phase, Phase::Runs(_)));
-            let oldest = idle.min_by_key(|(_, made)| made.number).map(|(id, _)| id.clone());
+            let idle = all.iter().filter(|(_, instance)| !matches!(instance.phase, Phase::Running(_)));
+            let oldest = idle.min_by_key(|(_, instance)| instance.number).map(|(id, _)| id.clone());
             let oldest = oldest
                 .ok_or_else(|| Error::unavailable(format!("too many running execs: the limit is {MAX_EXECS}")))?;
             all.remove(&oldest);
         }
-        let number = all.values().map(|made| made.number + 1).max().unwrap_or(0);
-        all.insert(id, ExecInstance { number, container, wanted, keys, phase: Phase::Made });
+        let number = all.values().map(|instance| instance.number + 1).max().unwrap_or(0);
+        all.insert(id, ExecInstance { number, container, wanted, keys, phase: Phase::Created });
         Ok(())
     }
 
     /// Marks an instance as running, so that it starts only once.
     fn begin(&self, id: &str) -> Result<(Status, Exec, Option<Keys>), Error> {
         let mut all = self.all();
-        let made = all.get_mut(id).ok_or_else(|| absent(id))?;
-        if !matches!(made.phase, Phase::Made) {
+        let instance = all.get_mut(id).ok_or_else(|| not_found(id))?;
+        if !matches!(instance.phase, Phase::Created) {
             let message = format!("exec {id} has already been started");
             return Err(Error::Refused { status: StatusCode::CONFLICT, message });
         }
-        made.phase = Phase::Runs(None);
-        Ok((made.container.clone(), made.wanted.clone(), made.keys.clone()))
+        instance.phase = Phase::Running(None);
+        Ok((instance.container.clone(), instance.wanted.clone(), instance.keys.clone()))
     }
 
     fn set(&self, id: &str, phase: Phase) {
-        if let Some(made) = self.all().get_mut(id) {
-            made.phase = phase;
+        if let Some(instance) = self.all().get_mut(id) {
+            instance.phase = phase;
         }
     }
 
     /// Records the exit code and returns the instance's container.
     fn end(&self, id: &str, code: i32) -> Option<Status> {
         let mut all = self.all();
-        let made = all.get_mut(id)?;
-        made.phase = Phase::Ended(code);
-        Some(made.container.clone())
+        let instance = all.get_mut(id)?;
+        instance.phase = Phase::Ended(code);
+        Some(instance.container.clone())
     }
 }
 
-fn absent(id: &str) -> Error {
+fn not_found(id: &str) -> Error {
     Error::Refused { status: StatusCode::NOT_FOUND, message: format!("No such exec instance: {id}") }
 }
 
@@ -162,10 +162,10 @@ pub(in crate::api) async fn start(
     publish_event(&api, &container, &format!("exec_start: {} ", wanted.command.join(" ")), &[("execID", id.clone())]);
     let session = api.runtime().exec(&container.id, wanted).await.map_err(|error| {
         api.execs.set(&id, Phase::Ended(NOT_STARTED));
-        rpc_error(&error)
+        runtime_error(&error)
     })?;
     let ExecSession { input, output, resize, exit } = session;
-    api.execs.set(&id, Phase::Runs(Some(resize)));
+    api.execs.set(&id, Phase::Running(Some(resize)));
     let chunks = output_stream(Arc::clone(&api), id, output, exit);
     if upgrade.is_none() && !how.detach {
         return Ok(framing::answer(chunks, version, tty));
@@ -235,9 +235,9 @@ pub(in crate::api) async fn resize(
     params: Params,
 ) -> Result<StatusCode, Error> {
     let size = size(&params)?;
-    let sender = match api.execs.all().get(&id).ok_or_else(|| absent(&id))?.phase {
-        Phase::Runs(Some(ref sender)) => sender.clone(),
-        Phase::Made | Phase::Runs(None) | Phase::Ended(_) => {
+    let sender = match api.execs.all().get(&id).ok_or_else(|| not_found(&id))?.phase {
+        Phase::Running(Some(ref sender)) => sender.clone(),
+        Phase::Created | Phase::Running(None) | Phase::Ended(_) => {
             return Err(Error::Refused { status: StatusCode::CONFLICT, message: format!("exec {id} is not running") });
         }
     };
@@ -251,25 +251,25 @@ pub(in crate::api) async fn inspect(
     Path(id): Path<String>,
 ) -> Result<Json<types::ExecDetails>, Error> {
     let all = api.execs.all();
-    let made = all.get(&id).ok_or_else(|| absent(&id))?;
-    let mut words = made.wanted.command.iter().cloned();
+    let instance = all.get(&id).ok_or_else(|| not_found(&id))?;
+    let mut words = instance.wanted.command.iter().cloned();
     Ok(Json(types::ExecDetails {
         id,
-        running: matches!(made.phase, Phase::Runs(_)),
-        exit_code: match made.phase {
+        running: matches!(instance.phase, Phase::Running(_)),
+        exit_code: match instance.phase {
             Phase::Ended(code) => Some(code),
-            Phase::Made | Phase::Runs(_) => None,
+            Phase::Created | Phase::Running(_) => None,
         },
         process_config: types::ExecProcess {
-            tty: made.wanted.tty.is_some(),
+            tty: instance.wanted.tty.is_some(),
             entrypoint: words.next().unwrap_or_default(),
             arguments: words.collect(),
             ..types::ExecProcess::default()
         },
-        open_stdin: made.wanted.stdin,
+        open_stdin: instance.wanted.stdin,
         open_stderr: true,
         open_stdout: true,
-        container_id: made.container.id.to_string(),
+        container_id: instance.container.id.to_string(),
         ..types::ExecDetails::default()
     }))
 }

@@ -119,7 +119,7 @@ mod tests {
 
     /// The output has already ended when the connection is closed.
     #[tokio::test(start_paused = true)]
-    async fn a_client_hears_the_end_of_a_program_once() {
+    async fn a_client_receives_the_last_output_and_eof() {
         let (here, mut there) = tokio::io::duplex(1 << 10);
         let last = futures_util::stream::iter([Ok((framing::Output::Stdout, Bytes::from_static(b"bye")))]);
         copy_streams(here, None, &mut framing::framed(last, false), None).await;
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_types_at_a_terminal_leaves_by_keys_or_by_the_end_of_input() {
+    async fn a_tty_client_detaches_by_keys_or_by_eof() {
         for keys in [&b"ls\x10\x11"[..], b"ls"] {
             let (here, mut there) = tokio::io::duplex(1 << 10);
             let (program, mut typed) = tokio::io::duplex(1 << 10);

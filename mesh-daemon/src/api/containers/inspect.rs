@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::{Api, find, summary};
 use crate::api::error::Error;
-use crate::api::{Shared, convert, rpc_error, types};
+use crate::api::{Shared, convert, runtime_error, types};
 use crate::model::task::Task;
 use crate::runtime::{Health, Probe, Probes, State, Status};
 
@@ -25,7 +25,7 @@ pub(in crate::api) async fn inspect(
     let one = find(&api, &name).await?;
     let task = one.task.and_then(|task| api.cluster.local_task(task));
     let facts = api.cluster.runtime();
-    let probes = api.runtime().probes(&one.id).await.map_err(|error| rpc_error(&error))?;
+    let probes = api.runtime().probes(&one.id).await.map_err(|error| runtime_error(&error))?;
     let mut words = one.command.iter().cloned();
     let exec_ids = api.execs.of(&one.id);
     Ok(Json(types::ContainerDetails {
@@ -64,7 +64,7 @@ fn state(one: &Status, probes: Probes) -> types::ContainerState {
         log: probes.last.into_iter().map(probe).collect(),
         ..types::ContainerHealth::default()
     });
-    let told = types::ContainerState {
+    let base = types::ContainerState {
         status: summary::state(&one.state).to_owned(),
         started_at: NEVER.to_owned(),
         finished_at: NEVER.to_owned(),
@@ -72,16 +72,16 @@ fn state(one: &Status, probes: Probes) -> types::ContainerState {
         ..types::ContainerState::default()
     };
     match &one.state {
-        State::Created => told,
+        State::Created => base,
         State::Running { pid, since } => {
-            types::ContainerState { running: true, pid: *pid, started_at: convert::time(*since), ..told }
+            types::ContainerState { running: true, pid: *pid, started_at: convert::time(*since), ..base }
         }
         State::Exited(exit) => types::ContainerState {
             exit_code: exit.code,
             oom_killed: exit.oom_killed,
             error: exit.error.clone().unwrap_or_default(),
             finished_at: convert::time(exit.at),
-            ..told
+            ..base
         },
     }
 }

@@ -12,7 +12,7 @@ use crate::api::error::Error;
 use crate::api::query::Params;
 use crate::api::stdcopy::{self as framing, Output};
 use crate::api::version::Version;
-use crate::api::{LogOptions, logs as swarm_logs, rpc_error};
+use crate::api::{LogOptions, logs as swarm_logs, runtime_error};
 use crate::runtime::{LogLine, LogQuery, Stream};
 
 pub(in crate::api) async fn logs(
@@ -24,7 +24,7 @@ pub(in crate::api) async fn logs(
     let LogOptions { stdout, stderr, follow, since, until, tail } = swarm_logs::options(&params, api.cluster.now())?;
     let one = find(&api, &name).await?;
     let query = LogQuery { follow, tail, since, until, stdout, stderr };
-    let lines = api.runtime().logs(&one.id, query).await.map_err(|error| rpc_error(&error))?;
+    let lines = api.runtime().logs(&one.id, query).await.map_err(|error| runtime_error(&error))?;
     let timestamps = params.flag("timestamps");
     let lines = lines.map(move |line| match line {
         Ok(line) => Ok(format_line(line, timestamps)),

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use super::error::Error;
 use super::filters::Filters;
 use super::query::Params;
-use super::{Shared, rpc_error, types};
+use super::{Shared, runtime_error, types};
 use crate::runtime::{ContainerId, State, Status};
 
 pub(super) use archive::{read as read_files, stat as stat_files, write as write_files};
@@ -102,7 +102,7 @@ pub(super) async fn is_standalone(api: &Shared, name: &str) -> bool {
 
 /// Names of this node's standalone containers, running or not.
 pub(super) async fn standalone_names(api: &Shared) -> Result<Vec<String>, Error> {
-    let all = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
+    let all = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
     Ok(all.into_iter().filter(|one| one.task.is_some() && !is_service(one)).map(|one| one.name).collect())
 }
 
@@ -118,7 +118,7 @@ async fn find(api: &Shared, name: &str) -> Result<Status, Error> {
     if let Ok(one) = api.runtime().inspect(&ContainerId(plain.to_owned())).await {
         return Ok(one);
     }
-    let all = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
+    let all = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
     if let Some(one) = all.iter().find(|one| one.id.0 == plain || one.name == plain) {
         return Ok(one.clone());
     }
@@ -144,7 +144,7 @@ async fn find_running(api: &Shared, name: &str) -> Result<Status, Error> {
 
 /// All containers, newest first.
 pub(super) async fn all(api: &Shared) -> Result<Vec<types::ContainerSummary>, Error> {
-    let mut found = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
+    let mut found = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
     found.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
     Ok(summaries(api, &found))
 }
@@ -166,7 +166,7 @@ pub(super) async fn list(AxumState(api): Api, params: Params) -> Result<Json<Vec
     let limit = params.get("limit").and_then(|limit| limit.parse::<usize>().ok()).filter(|limit| *limit > 0);
     // A limit or a filter on the state implies `all`.
     let all = params.flag("all") || limit.is_some() || filters.has("status") || filters.has("exited");
-    let mut found = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
+    let mut found = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
     found.retain(|one| {
         (all || matches!(one.state, State::Running { .. }))
             && is_task.is_none_or(|is_task| is_task == is_service(one))

@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use super::{Api, find, is_service, unsupported};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::{LocalNodeState, Shared, body, convert, images, rpc_error, services, types};
+use crate::api::{LocalNodeState, Shared, body, convert, images, runtime_error, services, types};
 use crate::model::id::TaskId;
 use crate::model::standalone::ContainerRequest;
 use crate::model::state::TaskState;
@@ -42,7 +42,7 @@ pub(in crate::api) async fn create(
         Error::Refused { status: StatusCode::NOT_FOUND, message } => Error::bad(message),
         other => other,
     })?;
-    match until(&api, id, TaskState::Ready).await {
+    match wait_for_state(&api, id, TaskState::Ready).await {
         Ok(status) if status.state == TaskState::Ready => {
             let id = status.container.map(|container| container.container_id).unwrap_or_default();
             Ok((StatusCode::CREATED, Json(types::ContainerCreated { id, ..types::ContainerCreated::default() })))
@@ -66,7 +66,7 @@ async fn name(api: &Shared, params: &Params) -> Result<String, Error> {
         let message = format!("Invalid container name ({name}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed");
         return Err(Error::bad(message));
     }
-    let all = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
+    let all = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
     if let Some(other) = all.iter().find(|one| one.name == name) {
         let message = format!(
             "Conflict. The container name \"/{name}\" is already in use by container \"{}\". You have to remove (or rename) \
@@ -79,7 +79,7 @@ async fn name(api: &Shared, params: &Params) -> Result<String, Error> {
 }
 
 /// Waits until the task reaches the state `least` or reports an error.
-async fn until(api: &Shared, task: TaskId, least: TaskState) -> Result<TaskStatus, Error> {
+async fn wait_for_state(api: &Shared, task: TaskId, least: TaskState) -> Result<TaskStatus, Error> {
     loop {
         let status = api.cluster.standalone(ContainerRequest::Watch(task, least)).await?;
         if status.state >= least || !status.err.is_empty() {
@@ -102,16 +102,16 @@ pub(in crate::api) async fn start(AxumState(api): Api, Path(name): Path<String>)
             return Err(Error::Refused { status: StatusCode::CONFLICT, message });
         }
     }
-    let mut steps = api.cluster.runtime_events();
+    let mut events = api.cluster.runtime_events();
     api.cluster.standalone(ContainerRequest::Start(task)).await?;
     // A failure before the process exists shows only in the task status.
-    let over = until(&api, task, TaskState::Complete);
+    let over = wait_for_state(&api, task, TaskState::Complete);
     tokio::pin!(over);
     loop {
         tokio::select! {
             // Prefer the start event: a short-lived container may have exited already.
             biased;
-            step = steps.recv() => match step {
+            event = events.recv() => match event {
                 Ok(RuntimeEvent::Container(of, ContainerAction::Started)) if of.id == one.id => return Ok(StatusCode::NO_CONTENT),
                 Ok(_) => {}
                 // The start may be among the missed events.

@@ -15,7 +15,7 @@ use futures_util::{StreamExt as _, stream};
 use super::{Api, find_running};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::{Shared, convert, rpc_error, types};
+use crate::api::{Shared, convert, runtime_error, types};
 use crate::runtime::{Stats, Status};
 
 /// The same as dockerd's.
@@ -58,7 +58,7 @@ async fn sample(
     one: &Status,
     before: Option<types::StatsResponse>,
 ) -> Result<types::StatsResponse, Error> {
-    let stats = api.runtime().stats(&one.id).await.map_err(|error| rpc_error(&error))?;
+    let stats = api.runtime().stats(&one.id).await.map_err(|error| runtime_error(&error))?;
     let before = before.unwrap_or_default();
     Ok(types::StatsResponse {
         read: convert::time(api.cluster.now()),

@@ -8,28 +8,28 @@ use crate::model::payload::{Config, Payload, PayloadSpec, Secret, Templating};
 
 /// Converts a secret spec to the model.
 pub(in crate::api) fn payload_of_secret(spec: &types::SecretSpec) -> Result<PayloadSpec, Error> {
-    let mut words = spec.clone();
+    let mut original = spec.clone();
     // Only the model holds the data, because it keeps the data secret.
-    words.data.clear();
+    original.data.clear();
     Ok(PayloadSpec {
         annotations: Annotations { name: spec.name.clone(), labels: spec.labels.clone() },
         data: data(&spec.data)?,
         templating: spec.templating.as_ref().map(driver),
         driver: spec.driver.as_ref().map(driver),
-        docker: encode_original(&words)?,
+        docker: encode_original(&original)?,
     })
 }
 
 /// Converts a config spec to the model.
 pub(in crate::api) fn payload_of_config(spec: &types::ConfigSpec) -> Result<PayloadSpec, Error> {
-    let mut words = spec.clone();
-    words.data.clear();
+    let mut original = spec.clone();
+    original.data.clear();
     Ok(PayloadSpec {
         annotations: Annotations { name: spec.name.clone(), labels: spec.labels.clone() },
         data: data(&spec.data)?,
         templating: spec.templating.as_ref().map(driver),
         driver: None,
-        docker: encode_original(&words)?,
+        docker: encode_original(&original)?,
     })
 }
 

@@ -27,7 +27,7 @@ pub(in crate::api) fn service(service: &Service) -> types::Service {
 /// Returns the client's original spec. If there is none, fills in only the name, image, mode and ports.
 pub(in crate::api) fn service_spec(spec: &ServiceSpec) -> types::ServiceSpec {
     let sent: Option<types::ServiceSpec> = decode_original(spec.docker.as_ref());
-    let mut shown = sent.unwrap_or_else(|| types::ServiceSpec {
+    let mut converted = sent.unwrap_or_else(|| types::ServiceSpec {
         name: spec.annotations.name.clone(),
         labels: spec.annotations.labels.clone(),
         mode: mode(spec.mode),
@@ -35,15 +35,15 @@ pub(in crate::api) fn service_spec(spec: &ServiceSpec) -> types::ServiceSpec {
         ..types::ServiceSpec::default()
     });
     // Long port lists are omitted from the stored original.
-    if let Some(endpoint) = shown.endpoint_spec.as_mut().filter(|endpoint| endpoint.ports.is_empty()) {
+    if let Some(endpoint) = converted.endpoint_spec.as_mut().filter(|endpoint| endpoint.ports.is_empty()) {
         endpoint.ports = ports(&spec.endpoint.ports);
     }
-    shown.task_template = task_spec(&spec.task);
+    converted.task_template = task_spec(&spec.task);
     // dockerd sets this on the service, but not on a task's copy of the spec.
-    if shown.task_template.runtime.is_empty() {
-        shown.task_template.runtime = "container".to_owned();
+    if converted.task_template.runtime.is_empty() {
+        converted.task_template.runtime = "container".to_owned();
     }
-    shown
+    converted
 }
 
 fn mode(mode: ServiceMode) -> types::ServiceMode {

@@ -40,13 +40,13 @@ pub(in crate::api) fn standalone(
     request: types::ContainerCreateRequest,
 ) -> Result<Standalone, Error> {
     let host = request.host_config;
-    let mut unserved = set(&request.rest);
-    unserved.extend(set(&host.rest));
+    let mut unsupported = set(&request.rest);
+    unsupported.extend(set(&host.rest));
     if !matches!(host.restart_policy.name.as_str(), "" | "no") {
-        unserved.push("RestartPolicy");
+        unsupported.push("RestartPolicy");
     }
-    if !unserved.is_empty() {
-        let message = format!("not supported for standalone containers: {}", unserved.join(", "));
+    if !unsupported.is_empty() {
+        let message = format!("not supported for standalone containers: {}", unsupported.join(", "));
         return Err(Error::bad(message));
     }
     let mounts = mounts(&host, request.volumes.keys())?;
@@ -360,8 +360,8 @@ mod tests {
             ("PortBindings", serde_json::json!({"80/sctp": [{}]})),
         ] {
             let refused = read(|request| request["HostConfig"][member] = value.clone()).unwrap_err().to_string();
-            let said = [member, "volume", "host", "security", "port", "mode"];
-            assert!(said.iter().any(|word| refused.contains(word)), "{member}: {refused}");
+            let expected = [member, "volume", "host", "security", "port", "mode"];
+            assert!(expected.iter().any(|word| refused.contains(word)), "{member}: {refused}");
         }
         assert!(read(|request| request["MacAddress"] = "02::".into()).is_err());
     }

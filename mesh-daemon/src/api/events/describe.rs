@@ -40,8 +40,8 @@ pub(super) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
 }
 
 /// Converts an event of a local container or image.
-pub(super) fn runtime_event(step: RuntimeEvent, now: Timestamp) -> types::Event {
-    match step {
+pub(super) fn runtime_event(change: RuntimeEvent, now: Timestamp) -> types::Event {
+    match change {
         RuntimeEvent::Container(one, act) => container(&one, &action(&act), &more(&act), now),
         RuntimeEvent::Image(name, act) => {
             let action = match act {

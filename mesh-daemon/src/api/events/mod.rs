@@ -53,13 +53,13 @@ const FILTERS: &[&str] = &[
 /// The event history and its subscribers.
 #[derive(Clone)]
 pub(super) struct Journal {
-    kept: Arc<Mutex<VecDeque<Arc<types::Event>>>>,
+    history: Arc<Mutex<VecDeque<Arc<types::Event>>>>,
     live: broadcast::Sender<Arc<types::Event>>,
 }
 
 impl Default for Journal {
     fn default() -> Self {
-        Self { kept: Arc::default(), live: broadcast::Sender::new(EVENT_QUEUE) }
+        Self { history: Arc::default(), live: broadcast::Sender::new(EVENT_QUEUE) }
     }
 }
 
@@ -67,18 +67,18 @@ impl Journal {
     pub(super) fn add(&self, event: types::Event) {
         let event = Arc::new(event);
         // Send under the lock, so that a subscriber gets each event exactly once: from the history or live.
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        if kept.len() == MAX_HISTORY {
-            kept.pop_front();
+        let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+        if history.len() == MAX_HISTORY {
+            history.pop_front();
         }
-        kept.push_back(Arc::clone(&event));
+        history.push_back(Arc::clone(&event));
         // Fails only if there is no subscriber.
         let _ = self.live.send(event);
     }
 
-    fn listen(&self) -> (Vec<Arc<types::Event>>, broadcast::Receiver<Arc<types::Event>>) {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        (kept.iter().cloned().collect(), self.live.subscribe())
+    fn subscribe(&self) -> (Vec<Arc<types::Event>>, broadcast::Receiver<Arc<types::Event>>) {
+        let history = self.history.lock().unwrap_or_else(PoisonError::into_inner);
+        (history.iter().cloned().collect(), self.live.subscribe())
     }
 }
 
@@ -88,12 +88,12 @@ pub(super) async fn follow(api: &Shared) {
 }
 
 async fn follow_containers(api: &Shared) {
-    let mut steps = api.cluster.runtime_events();
+    let mut events = api.cluster.runtime_events();
     loop {
-        match steps.recv().await {
+        match events.recv().await {
             // The engine reports its own container events.
             Ok(_) if api.cluster.engine().is_some() => {}
-            Ok(step) => api.events.add(describe::runtime_event(step, api.cluster.now())),
+            Ok(event) => api.events.add(describe::runtime_event(event, api.cluster.now())),
             Err(broadcast::error::RecvError::Lagged(lost)) => {
                 tracing::debug!(lost, "event journal lagged and lost container events")
             }
@@ -163,7 +163,7 @@ fn local_events(
     until: Option<Timestamp>,
     now: Timestamp,
 ) -> BoxStream<'static, Result<Bytes, std::io::Error>> {
-    let (past, live) = journal.listen();
+    let (past, live) = journal.subscribe();
     let at = |event: &types::Event| Timestamp::from_nanosecond(event.time_nano.into()).unwrap_or(Timestamp::MAX);
     let past: Vec<_> = match since {
         Some(since) => past.into_iter().filter(|event| at(event) >= since).collect(),

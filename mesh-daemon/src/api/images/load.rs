@@ -16,7 +16,7 @@ use tokio::io::AsyncWriteExt as _;
 
 use super::{Api, familiar};
 use crate::api::error::Error;
-use crate::api::{rpc_error, types};
+use crate::api::{runtime_error, types};
 
 /// Maximum archive size: enough for images of many GB, but a bound on disk use.
 const MAX_BYTES: u64 = 32 << 30;
@@ -35,7 +35,7 @@ pub(in crate::api) async fn load(State(api): Api, body: Body) -> Result<Response
     // The file is unlinked, but /proc gives access while it is open.
     let path = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
     let loaded = api.runtime().load(&path).await;
-    let names = loaded.map_err(|error| renamed(rpc_error(&error), &path))?;
+    let names = loaded.map_err(|error| renamed(runtime_error(&error), &path))?;
     let lines = names.iter().map(|name| {
         let stream = format!("Loaded image: {}\n", familiar(name));
         line(&types::Progress { stream, ..types::Progress::default() })
@@ -51,8 +51,8 @@ pub(super) fn line(progress: &types::Progress) -> String {
     text
 }
 
-fn unnamed(folder: &Path, chance: u128) -> io::Result<File> {
-    let path = folder.join(format!(".load-{chance:032x}"));
+fn unnamed(folder: &Path, random: u128) -> io::Result<File> {
+    let path = folder.join(format!(".load-{random:032x}"));
     let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
     std::fs::remove_file(&path)?;
     Ok(file)

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::error::Error;
 use super::query::Params;
-use super::{Shared, rpc_error, types};
+use super::{Shared, runtime_error, types};
 use crate::runtime::images::{ARCHITECTURE, Digest, ImageSummary};
 
 pub(super) use load::load;
@@ -59,7 +59,7 @@ fn tags(image: &ImageSummary) -> Vec<String> {
 pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<types::ImageSummary>>, Error> {
     let filters = params.filters(&["reference", "dangling"])?;
     let dangling = filters.truth("dangling")?;
-    let images = api.runtime().images().await.map_err(|error| rpc_error(&error))?;
+    let images = api.runtime().images().await.map_err(|error| runtime_error(&error))?;
     let fits = |image: &ImageSummary| {
         let named = filters.any("reference", |wanted| {
             let of = |name: &str| name == wanted || name.rsplit_once(':').is_some_and(|(name, _)| name == wanted);
@@ -74,8 +74,8 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Vec<typ
 
 /// All images with their container counts, and their total size in bytes.
 pub(super) async fn used(api: &Shared) -> Result<(Vec<types::ImageSummary>, u64), Error> {
-    let images = api.runtime().images().await.map_err(|error| rpc_error(&error))?;
-    let containers = api.runtime().list().await.map_err(|error| rpc_error(&error))?;
+    let images = api.runtime().images().await.map_err(|error| runtime_error(&error))?;
+    let containers = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
     let parts = parts(&images);
     let used = |image: &ImageSummary| {
         let of = containers.iter().filter(|one| one.image_id == image.id.to_string()).count();
@@ -118,7 +118,7 @@ fn summary(image: &ImageSummary) -> types::ImageSummary {
 
 /// Finds an image by name, id or id prefix.
 async fn find(api: &Shared, name: &str) -> Result<ImageSummary, Error> {
-    let images = api.runtime().images().await.map_err(|error| rpc_error(&error))?;
+    let images = api.runtime().images().await.map_err(|error| runtime_error(&error))?;
     let whole = normalize(name);
     let by_name = |image: &&ImageSummary| {
         image.names.iter().any(|other| Some(other) == whole.as_ref())
@@ -188,7 +188,7 @@ pub(super) async fn remove(
     };
     let mut done = Vec::new();
     for name in &names {
-        api.runtime().remove_image(name).await.map_err(|error| rpc_error(&error))?;
+        api.runtime().remove_image(name).await.map_err(|error| runtime_error(&error))?;
         done.push(types::ImageRemoved { untagged: familiar(name), ..types::ImageRemoved::default() });
     }
     if names.len() == image.names.len() {
@@ -238,7 +238,7 @@ async fn tag(api: &Shared, name: &str, params: &Params) -> Result<StatusCode, Er
         None => repository.to_owned(),
     };
     let wanted = normalize(&wanted).ok_or_else(|| Error::bad("invalid reference format"))?;
-    api.runtime().tag(&known(api, name).await?, &wanted).await.map_err(|error| rpc_error(&error))?;
+    api.runtime().tag(&known(api, name).await?, &wanted).await.map_err(|error| runtime_error(&error))?;
     Ok(StatusCode::CREATED)
 }
 
@@ -248,13 +248,13 @@ mod tests {
 
     #[test]
     fn names_are_shown_as_people_write_them() {
-        for (whole_name, shown) in [
+        for (whole_name, short) in [
             ("docker.io/library/web:1", "web:1"),
             ("docker.io/me/web:1", "me/web:1"),
             ("10.0.0.1:5000/web:1", "10.0.0.1:5000/web:1"),
         ] {
-            assert_eq!(familiar(whole_name), shown);
-            assert_eq!(normalize(shown).as_deref(), Some(whole_name));
+            assert_eq!(familiar(whole_name), short);
+            assert_eq!(normalize(short).as_deref(), Some(whole_name));
         }
         assert_eq!(normalize("web").as_deref(), Some("docker.io/library/web:latest"));
         assert_eq!(normalize("UPPER"), None);

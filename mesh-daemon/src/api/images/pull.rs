@@ -13,7 +13,7 @@ use super::{Api, digests, familiar, find, normalize};
 use crate::api::error::Error;
 use crate::api::query::Params;
 use crate::api::types::{self, ErrorBody, Progress};
-use crate::api::{Shared, rpc_error};
+use crate::api::{Shared, runtime_error};
 use crate::runtime::images::Credentials;
 
 pub(in crate::api) async fn pull(State(api): Api, params: Params, headers: HeaderMap) -> Result<Response, Error> {
@@ -26,9 +26,9 @@ pub(in crate::api) async fn pull(State(api): Api, params: Params, headers: Heade
         Some(tag) => format!("{from}:{tag}"),
     };
     let whole = normalize(&name).ok_or_else(|| Error::bad("invalid reference format"))?;
-    let who = credentials(&headers)?;
+    let credentials = credentials(&headers)?;
     let first = status(format!("Pulling {}", familiar(&whole)));
-    let rest = stream::once(fetch(api, whole, who));
+    let rest = stream::once(fetch(api, whole, credentials));
     let lines = stream::iter([first]).chain(rest).map(Ok::<_, std::convert::Infallible>);
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response())
 }
@@ -37,11 +37,11 @@ fn status(status: String) -> String {
     line(&Progress { status, ..Progress::default() })
 }
 
-async fn fetch(api: Arc<Shared>, whole: String, who: Credentials) -> String {
+async fn fetch(api: Arc<Shared>, whole: String, credentials: Credentials) -> String {
     let before = find(&api, &whole).await.ok();
-    let pulled = match api.runtime().pull(&whole, &who).await {
+    let pulled = match api.runtime().pull(&whole, &credentials).await {
         Ok(()) => find(&api, &whole).await,
-        Err(error) => Err(rpc_error(&error)),
+        Err(error) => Err(runtime_error(&error)),
     };
     match pulled {
         Ok(image) => {
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_is_whom_its_header_says() {
+    fn credentials_come_from_the_registry_auth_header() {
         let mut headers = HeaderMap::new();
         assert!(credentials(&headers).unwrap() == Credentials::Anonymous);
         let json = br#"{"username":"u","password":"p"}"#;

@@ -12,8 +12,8 @@ use crate::runtime::images::Credentials;
 /// The credentials in a request; None if they are missing or anonymous.
 pub(super) fn from_headers(headers: &HeaderMap) -> Result<Option<Payload>, Error> {
     let Some(json) = registry_auth(headers)? else { return Ok(None) };
-    let who = Credentials::of_docker(&json).map_err(|error| Error::bad(error.to_string()))?;
-    Ok((who != Credentials::Anonymous).then_some(Payload(json)))
+    let credentials = Credentials::of_docker(&json).map_err(|error| Error::bad(error.to_string()))?;
+    Ok((credentials != Credentials::Anonymous).then_some(Payload(json)))
 }
 
 /// How a service update affects the stored credentials.

@@ -97,14 +97,14 @@ fn check_container_ports(
         of_another && task.desired_state <= TaskState::Running && !task.status.state.is_terminal()
     };
     for task in tables.tasks().iter().filter(has_ports) {
-        let by_hand = task.endpoint.iter().filter(|_| task.service_id.is_none());
-        let given = by_hand.flat_map(|endpoint| &endpoint.ports).chain(&task.status.ports);
+        let standalone = task.endpoint.iter().filter(|_| task.service_id.is_none());
+        let given = standalone.flat_map(|endpoint| &endpoint.ports).chain(&task.status.ports);
         let mut taken = given.filter_map(|port| published.get(&(port.protocol, port.published_port)));
         let Some(port) = taken.find(|port| port.publish_mode == PublishMode::Ingress) else { continue };
         let node = task.node_id.and_then(|node| tables.nodes().get(node));
-        let place = node.map_or(String::new(), |node| format!(" on node '{}'", node.name()));
+        let location = node.map_or(String::new(), |node| format!(" on node '{}'", node.name()));
         return Err(Error::invalid(format!(
-            "port '{}' is already in use by container '{}'{place}",
+            "port '{}' is already in use by container '{}'{location}",
             port.published_port,
             task.name()
         )));

@@ -46,15 +46,16 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<json_cache::
             && filters.any("mode", |wanted| wanted == mode)
             && filters.any("runtime", |wanted| wanted == "container")
     };
-    let show = |service: &Arc<Service>| api.shown.service(service, status.then(|| task_count::tasks(&view, service)));
-    json_cache::Json::list(view.services().iter().filter(|service| fits(service)).map(show))
+    let to_json =
+        |service: &Arc<Service>| api.json_cache.service(service, status.then(|| task_count::tasks(&view, service)));
+    json_cache::Json::list(view.services().iter().filter(|service| fits(service)).map(to_json))
 }
 
 pub(super) async fn inspect(State(api): Api, Path(name): Path<String>, params: Params) -> Result<Response, Error> {
     let view = api.view().await?;
     let service = find_object::find::<Service>(&view, &name)?;
     if !params.flag("insertDefaults") {
-        return Ok(json_cache::Json::of(api.shown.service(&service, None)?).into_response());
+        return Ok(json_cache::Json::of(api.json_cache.service(&service, None)?).into_response());
     }
     let mut service = convert::service(&service);
     defaults::insert(&mut service.spec);

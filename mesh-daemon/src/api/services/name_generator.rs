@@ -25,9 +25,9 @@ const BIRDS: [&str; 16] = [
 ];
 
 /// Two words and four digits: `quiet_heron4711`. A collision is rare, and fails like any other name conflict.
-pub(in crate::api) fn from(chance: u128) -> String {
-    let pick = |words: &[&'static str; 16], shift: u32| words[(chance >> shift) as usize % 16];
-    format!("{}_{}{:04}", pick(&QUALITIES, 0), pick(&BIRDS, 4), (chance >> 8) % 10_000)
+pub(in crate::api) fn from(random: u128) -> String {
+    let pick = |words: &[&'static str; 16], shift: u32| words[(random >> shift) as usize % 16];
+    format!("{}_{}{:04}", pick(&QUALITIES, 0), pick(&BIRDS, 4), (random >> 8) % 10_000)
 }
 
 #[cfg(test)]

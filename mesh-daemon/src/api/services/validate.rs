@@ -427,9 +427,9 @@ mod tests {
     fn what_no_node_carries_is_refused() {
         for kind in ["npipe", "cluster"] {
             let mounts = json!([{"Type": kind, "Source": "a", "Target": "/a"}]);
-            let said =
+            let message =
                 format!("ContainerSpec: mounts of type {kind} are not supported: use volume, bind or tmpfs at /a");
-            check(&[("/TaskTemplate/ContainerSpec/Mounts", mounts)], Err(&said));
+            check(&[("/TaskTemplate/ContainerSpec/Mounts", mounts)], Err(&message));
         }
         let container = |servers| json!({"Image": "nginx", "DNSConfig": {"Nameservers": servers}});
         check(&[("/TaskTemplate/ContainerSpec", container(json!(["10.0.0.53", "::1"])))], Ok(()));

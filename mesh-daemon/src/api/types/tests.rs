@@ -94,7 +94,7 @@ fn specs_are_written_as_docker_writes_them() {
 }
 
 #[test]
-fn members_that_nobody_knows_come_back() {
+fn unknown_fields_survive_a_round_trip() {
     let body = json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "a", "New": {"b": [1, null]}}}});
     let spec: ServiceSpec = serde_json::from_value(body.clone()).unwrap();
     assert_eq!(spec.task_template.container_spec.as_ref().unwrap().rest["New"], json!({"b": [1, null]}));

@@ -19,10 +19,10 @@ fn time(text: Option<&str>) -> Timestamp {
 }
 
 /// Converts a container's inspect response.
-pub(super) fn status(id: ContainerId, seen: ContainerInspectResponse) -> Status {
-    let config = seen.config.unwrap_or_default();
+pub(super) fn status(id: ContainerId, response: ContainerInspectResponse) -> Status {
+    let config = response.config.unwrap_or_default();
     let labels = config.labels.unwrap_or_default();
-    let state = seen.state.unwrap_or_default();
+    let state = response.state.unwrap_or_default();
     let health = match state.health.as_ref().and_then(|health| health.status) {
         None | Some(HealthStatusEnum::EMPTY | HealthStatusEnum::NONE) => Health::None,
         Some(HealthStatusEnum::STARTING) => Health::Starting,
@@ -41,7 +41,7 @@ pub(super) fn status(id: ContainerId, seen: ContainerInspectResponse) -> Status 
                     code: code(state.exit_code),
                     oom_killed: false,
                     error: Some(error.to_owned()),
-                    at: time(seen.created.as_deref()),
+                    at: time(response.created.as_deref()),
                 }),
             }
         }
@@ -66,14 +66,14 @@ pub(super) fn status(id: ContainerId, seen: ContainerInspectResponse) -> Status 
     Status {
         id,
         task: labels.get(TASK).and_then(|task| task.parse().ok()),
-        name: seen.name.unwrap_or_default().trim_start_matches('/').to_owned(),
+        name: response.name.unwrap_or_default().trim_start_matches('/').to_owned(),
         labels: labels.into_iter().collect(),
         image: config.image.unwrap_or_default(),
-        image_id: seen.image.unwrap_or_default(),
+        image_id: response.image.unwrap_or_default(),
         ports: config.exposed_ports.into_iter().flatten().collect(),
         tty: config.tty.unwrap_or_default(),
-        command: seen.path.into_iter().chain(seen.args.into_iter().flatten()).collect(),
-        created: time(seen.created.as_deref()),
+        command: response.path.into_iter().chain(response.args.into_iter().flatten()).collect(),
+        created: time(response.created.as_deref()),
         state: how,
         health,
     }
@@ -107,25 +107,25 @@ pub(super) fn line(frame: LogOutput) -> Option<LogLine> {
 }
 
 /// Converts a stats response.
-pub(super) fn stats(seen: &ContainerStatsResponse) -> Stats {
-    let memory = seen.memory_stats.clone().unwrap_or_default();
+pub(super) fn stats(response: &ContainerStatsResponse) -> Stats {
+    let memory = response.memory_stats.clone().unwrap_or_default();
     let idle = |stats: &std::collections::HashMap<String, u64>| {
         stats.get("total_inactive_file").or_else(|| stats.get("inactive_file")).copied()
     };
     let idle = memory.stats.as_ref().and_then(idle).unwrap_or_default();
-    let networks = seen.networks.iter().flatten().map(|(_, network)| network);
-    let blocks = seen.blkio_stats.as_ref().and_then(|blocks| blocks.io_service_bytes_recursive.clone());
+    let networks = response.networks.iter().flatten().map(|(_, network)| network);
+    let blocks = response.blkio_stats.as_ref().and_then(|blocks| blocks.io_service_bytes_recursive.clone());
     let blocks = blocks.unwrap_or_default();
     let moved = |op: &str| {
         let of = blocks.iter().filter(|entry| entry.op.as_deref().is_some_and(|of| of.eq_ignore_ascii_case(op)));
         of.filter_map(|entry| entry.value).sum()
     };
-    let cpu = seen.cpu_stats.as_ref().and_then(|cpu| cpu.cpu_usage.as_ref()?.total_usage);
+    let cpu = response.cpu_stats.as_ref().and_then(|cpu| cpu.cpu_usage.as_ref()?.total_usage);
     Stats {
         cpu_ns: cpu.unwrap_or_default(),
         memory_bytes: memory.usage.unwrap_or_default().saturating_sub(idle),
         memory_limit: memory.limit,
-        pids: seen.pids_stats.as_ref().and_then(|pids| pids.current).unwrap_or_default(),
+        pids: response.pids_stats.as_ref().and_then(|pids| pids.current).unwrap_or_default(),
         network_bytes: networks.fold((0, 0), |(came, went), network| {
             (came + network.rx_bytes.unwrap_or_default(), went + network.tx_bytes.unwrap_or_default())
         }),
@@ -134,15 +134,15 @@ pub(super) fn stats(seen: &ContainerStatsResponse) -> Stats {
 }
 
 /// Converts a distribution response.
-pub(super) fn described(seen: DistributionInspect) -> Result<Described, RuntimeError> {
-    let descriptor = seen.descriptor;
+pub(super) fn described(response: DistributionInspect) -> Result<Described, RuntimeError> {
+    let descriptor = response.descriptor;
     let digest = descriptor.digest.unwrap_or_default().parse()?;
     let platform = |of: bollard::models::OciPlatform| (of.os.unwrap_or_default(), of.architecture.unwrap_or_default());
     Ok(Described {
         digest,
         media_type: descriptor.media_type.unwrap_or_default(),
         size: descriptor.size.and_then(|size| u64::try_from(size).ok()).unwrap_or_default(),
-        platforms: seen.platforms.into_iter().map(platform).collect(),
+        platforms: response.platforms.into_iter().map(platform).collect(),
     })
 }
 
@@ -152,15 +152,15 @@ fn normalize(name: String) -> String {
 }
 
 /// Converts an image. The engine knows the manifest digest only for pulled images.
-pub(super) fn image(seen: EngineImage) -> Option<ImageSummary> {
-    let id: Digest = seen.id.parse().ok()?;
-    let from_registry = seen.repo_digests.iter().find_map(|name| name.split_once('@')?.1.parse::<Digest>().ok());
+pub(super) fn image(response: EngineImage) -> Option<ImageSummary> {
+    let id: Digest = response.id.parse().ok()?;
+    let from_registry = response.repo_digests.iter().find_map(|name| name.split_once('@')?.1.parse::<Digest>().ok());
     Some(ImageSummary {
-        names: seen.repo_tags.into_iter().filter(|name| name != "<none>:<none>").map(normalize).collect(),
+        names: response.repo_tags.into_iter().filter(|name| name != "<none>:<none>").map(normalize).collect(),
         manifest: from_registry.clone().unwrap_or_else(|| id.clone()),
         index: from_registry,
-        created: Timestamp::from_second(seen.created).ok().map(|created| created.to_string()),
-        parts: BTreeMap::from([(id.clone(), u64::try_from(seen.size).unwrap_or_default())]),
+        created: Timestamp::from_second(response.created).ok().map(|created| created.to_string()),
+        parts: BTreeMap::from([(id.clone(), u64::try_from(response.size).unwrap_or_default())]),
         id,
     })
 }

@@ -190,9 +190,9 @@ impl DockerRuntime {
     }
 
     async fn stop(&self, id: &ContainerId, grace: Option<Duration>) -> Result<Exit, RuntimeError> {
-        let seen = self.inspect_raw(id).await?;
-        let config = seen.config.clone().unwrap_or_default();
-        match from_engine::status(id.clone(), seen).state {
+        let response = self.inspect_raw(id).await?;
+        let config = response.config.clone().unwrap_or_default();
+        match from_engine::status(id.clone(), response).state {
             State::Exited(exit) => return Ok(exit),
             State::Created => {
                 let error = Some("it was stopped before it was started".to_owned());
@@ -263,9 +263,9 @@ impl DockerRuntime {
         let exit = Box::pin(async move {
             let mut open = true;
             loop {
-                let seen = docker.inspect_exec(&made).await.map_err(|error| of(&of_container, "exec", error))?;
-                if seen.running != Some(true)
-                    && let Some(code) = seen.exit_code
+                let response = docker.inspect_exec(&made).await.map_err(|error| of(&of_container, "exec", error))?;
+                if response.running != Some(true)
+                    && let Some(code) = response.exit_code
                 {
                     return Ok(i32::try_from(code).unwrap_or(255));
                 }
@@ -284,7 +284,7 @@ impl DockerRuntime {
 
     async fn watch(&self, id: &ContainerId) -> Result<watch::Receiver<Health>, RuntimeError> {
         let first = self.status(id).await?;
-        let (tell, told) = watch::channel(first.health);
+        let (sender, receiver) = watch::channel(first.health);
         let (docker, id) = (self.docker.clone(), id.clone());
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         while tasks.try_join_next().is_some() {}
@@ -295,11 +295,11 @@ impl DockerRuntime {
             loop {
                 tokio::select! {
                     _ = tokio::time::timeout(HEALTH_POLL_INTERVAL, events.next()) => {}
-                    () = tell.closed() => return,
+                    () = sender.closed() => return,
                 }
-                let Ok(seen) = docker.inspect_container(&id.0, None).await else { return };
-                let status = from_engine::status(id.clone(), seen);
-                tell.send_if_modified(|health| {
+                let Ok(response) = docker.inspect_container(&id.0, None).await else { return };
+                let status = from_engine::status(id.clone(), response);
+                sender.send_if_modified(|health| {
                     let changed = *health != status.health;
                     *health = status.health;
                     changed
@@ -309,7 +309,7 @@ impl DockerRuntime {
                 }
             }
         });
-        Ok(told)
+        Ok(receiver)
     }
 
     fn lines(&self, id: &ContainerId, query: LogQuery) -> LogStream {
@@ -349,9 +349,9 @@ impl DockerRuntime {
             let read = file.read_buf(&mut chunk).await?;
             Ok::<_, std::io::Error>((read > 0).then(|| (chunk.freeze(), file)))
         });
-        let mut said = Box::pin(self.docker.import_image_stream(ImportImageOptions::default(), chunks, None));
+        let mut progress = Box::pin(self.docker.import_image_stream(ImportImageOptions::default(), chunks, None));
         let mut names = Vec::new();
-        while let Some(step) = said.next().await {
+        while let Some(step) = progress.next().await {
             let step = step.map_err(failed(format!("load {}", archive.display())))?;
             let text = step.stream.unwrap_or_default();
             names.extend(text.lines().filter_map(|line| line.strip_prefix("Loaded image: ")).map(str::to_owned));

@@ -28,33 +28,33 @@ fn actions(events: &mut broadcast::Receiver<RuntimeEvent>) -> Vec<ContainerActio
 }
 
 #[tokio::test]
-async fn each_step_of_a_life_is_told_once_whoever_waits_for_it() {
-    let told = RuntimeWithEvents::new(fake(&Script::default()));
-    let mut events = told.subscribe();
-    let id = told.prepare(&container()).await.unwrap();
+async fn each_lifecycle_event_is_published_once() {
+    let runtime = RuntimeWithEvents::new(fake(&Script::default()));
+    let mut events = runtime.subscribe();
+    let id = runtime.prepare(&container()).await.unwrap();
     for _ in 0..2 {
-        told.start(&id).await.unwrap();
+        runtime.start(&id).await.unwrap();
     }
     assert_eq!(actions(&mut events), [ContainerAction::Created, ContainerAction::Started]);
-    let (one, other, stop) = tokio::join!(told.wait(&id), told.wait(&id), told.shutdown(&id, None));
+    let (one, other, stop) = tokio::join!(runtime.wait(&id), runtime.wait(&id), runtime.shutdown(&id, None));
     assert_eq!((one.unwrap().code, other.unwrap().code, stop.unwrap().code), (0, 0, 0));
     assert_eq!(actions(&mut events), [ContainerAction::Died(0), ContainerAction::Stopped]);
-    told.remove(&id).await.unwrap();
-    told.remove(&id).await.unwrap();
+    runtime.remove(&id).await.unwrap();
+    runtime.remove(&id).await.unwrap();
     assert_eq!(actions(&mut events), [ContainerAction::Removed]);
 }
 
 // Paused time, so that a busy machine cannot miss the first change.
 #[tokio::test(start_paused = true)]
-async fn a_signal_and_a_health_are_told() {
+async fn signals_and_health_changes_are_published() {
     let soon = Duration::from_millis(30);
-    let told =
+    let runtime =
         RuntimeWithEvents::new(fake(&Script { healthy: Some(soon), unhealthy: Some(2 * soon), ..Script::default() }));
-    let mut events = told.subscribe();
-    let id = told.prepare(&container()).await.unwrap();
-    told.start(&id).await.unwrap();
+    let mut events = runtime.subscribe();
+    let id = runtime.prepare(&container()).await.unwrap();
+    runtime.start(&id).await.unwrap();
     // A second watcher causes no duplicate events.
-    let _watched = [told.health(&id).await.unwrap(), told.health(&id).await.unwrap()];
+    let _watched = [runtime.health(&id).await.unwrap(), runtime.health(&id).await.unwrap()];
     let mut seen = Vec::new();
     while seen.len() < 4 {
         let event = tokio::time::timeout(Duration::from_secs(5), events.recv()).await.unwrap().unwrap();
@@ -63,37 +63,37 @@ async fn a_signal_and_a_health_are_told() {
     }
     assert_eq!(seen[2], ContainerAction::Health(Health::Healthy));
     assert!(matches!(seen[3], ContainerAction::Health(Health::Unhealthy { .. })), "{seen:?}");
-    told.kill(&id, "KILL").await.unwrap();
-    told.wait(&id).await.unwrap();
+    runtime.kill(&id, "KILL").await.unwrap();
+    runtime.wait(&id).await.unwrap();
     assert_eq!(actions(&mut events), [ContainerAction::Killed("KILL".to_owned()), ContainerAction::Died(137)]);
 }
 
 #[tokio::test]
-async fn what_an_earlier_daemon_saw_is_not_told_again() {
+async fn events_of_an_earlier_daemon_are_not_repeated() {
     let inner = fake(&Script::default());
     let id = inner.prepare(&container()).await.unwrap();
     inner.start(&id).await.unwrap();
-    let told = RuntimeWithEvents::new(Arc::clone(&inner) as Arc<dyn Runtime>);
-    let mut events = told.subscribe();
-    told.prepare(&container()).await.unwrap();
-    told.start(&id).await.unwrap();
+    let runtime = RuntimeWithEvents::new(Arc::clone(&inner) as Arc<dyn Runtime>);
+    let mut events = runtime.subscribe();
+    runtime.prepare(&container()).await.unwrap();
+    runtime.start(&id).await.unwrap();
     assert_eq!(actions(&mut events), []);
     // The exit is published only if the container was running when it was adopted.
     inner.end(&id, 3).unwrap();
     let again = RuntimeWithEvents::new(inner as Arc<dyn Runtime>);
     let mut later = again.subscribe();
-    told.wait(&id).await.unwrap();
+    runtime.wait(&id).await.unwrap();
     again.wait(&id).await.unwrap();
     assert_eq!((actions(&mut events), actions(&mut later)), (vec![ContainerAction::Died(3)], vec![]));
 }
 
 #[tokio::test]
-async fn one_that_is_removed_while_it_runs_is_told_to_have_ended_before() {
-    let told = RuntimeWithEvents::new(fake(&Script::default()));
-    let id = told.prepare(&container()).await.unwrap();
-    told.start(&id).await.unwrap();
-    let mut events = told.subscribe();
-    told.remove(&id).await.unwrap();
+async fn removing_a_running_container_publishes_its_exit_first() {
+    let runtime = RuntimeWithEvents::new(fake(&Script::default()));
+    let id = runtime.prepare(&container()).await.unwrap();
+    runtime.start(&id).await.unwrap();
+    let mut events = runtime.subscribe();
+    runtime.remove(&id).await.unwrap();
     assert_eq!(
         actions(&mut events),
         [ContainerAction::Killed("KILL".to_owned()), ContainerAction::Died(137), ContainerAction::Removed]
@@ -101,32 +101,32 @@ async fn one_that_is_removed_while_it_runs_is_told_to_have_ended_before() {
 }
 
 #[tokio::test]
-async fn a_stop_is_told_behind_the_end_that_another_saw() {
-    let told = RuntimeWithEvents::new(fake(&Script::default()));
-    let id = told.prepare(&container()).await.unwrap();
-    told.start(&id).await.unwrap();
-    let mut events = told.subscribe();
+async fn a_stop_event_follows_the_exit_event_of_a_concurrent_wait() {
+    let runtime = RuntimeWithEvents::new(fake(&Script::default()));
+    let id = runtime.prepare(&container()).await.unwrap();
+    runtime.start(&id).await.unwrap();
+    let mut events = runtime.subscribe();
     // Simulate a concurrent `wait` that has seen the exit but has not published it yet.
-    let guard = told.locker.lock(&id.0).await;
-    let stop = told.shutdown(&id, None);
+    let guard = runtime.locker.lock(&id.0).await;
+    let stop = runtime.shutdown(&id, None);
     tokio::pin!(stop);
     assert!(tokio::time::timeout(Duration::from_millis(20), &mut stop).await.is_err(), "it does not wait for its turn");
-    assert!(told.running().remove(&id));
+    assert!(runtime.running().remove(&id));
     assert_eq!(actions(&mut events), []);
-    told.publish_action(&id, ContainerAction::Died(0)).await;
+    runtime.publish_action(&id, ContainerAction::Died(0)).await;
     drop(guard);
     assert_eq!(stop.await.unwrap().code, 0);
     assert_eq!(actions(&mut events), [ContainerAction::Died(0), ContainerAction::Stopped]);
 }
 
 #[tokio::test]
-async fn a_removal_tells_the_end_that_nobody_has_told() {
+async fn a_removal_publishes_a_pending_exit() {
     let inner = fake(&Script::default());
-    let told = RuntimeWithEvents::new(Arc::clone(&inner) as Arc<dyn Runtime>);
-    let id = told.prepare(&container()).await.unwrap();
-    told.start(&id).await.unwrap();
-    let mut events = told.subscribe();
+    let runtime = RuntimeWithEvents::new(Arc::clone(&inner) as Arc<dyn Runtime>);
+    let id = runtime.prepare(&container()).await.unwrap();
+    runtime.start(&id).await.unwrap();
+    let mut events = runtime.subscribe();
     inner.end(&id, 3).unwrap();
-    told.remove(&id).await.unwrap();
+    runtime.remove(&id).await.unwrap();
     assert_eq!(actions(&mut events), [ContainerAction::Died(3), ContainerAction::Removed]);
 }

@@ -161,8 +161,8 @@ impl FakeRuntime {
         }
         let script = (self.scripts)(container);
         tokio::time::sleep(script.prepare).await;
-        if let Some(said) = script.prepare_fails {
-            return Err(RuntimeError::Refused { act: "prepare", id, said });
+        if let Some(reason) = script.prepare_fails {
+            return Err(RuntimeError::Refused { act: "prepare", id, reason });
         }
         let lifecycle = watch::channel(Lifecycle::default()).0;
         let created = self.at(Instant::now());
@@ -183,9 +183,9 @@ impl FakeRuntime {
             return Ok(started);
         }
         tokio::time::sleep(fake.script.start).await;
-        if let Some(said) = fake.script.start_fails.clone() {
+        if let Some(reason) = fake.script.start_fails.clone() {
             self.exit(&fake, 127, false);
-            return Err(RuntimeError::Refused { act: "start", id: id.clone(), said });
+            return Err(RuntimeError::Refused { act: "start", id: id.clone(), reason });
         }
         fake.lifecycle.send_modify(|lifecycle| {
             lifecycle.started.get_or_insert_with(Instant::now);
@@ -332,7 +332,7 @@ impl Runtime for FakeRuntime {
     fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>> {
         Box::pin(async move {
             let fake = self.get(id)?;
-            let (tell, told) = watch::channel(fake.health_at(Instant::now(), &self.lifecycle(&fake)));
+            let (sender, receiver) = watch::channel(fake.health_at(Instant::now(), &self.lifecycle(&fake)));
             let times = [fake.script.healthy, fake.script.unhealthy];
             // The script gives the times of the health changes; publish at each.
             let waking = async move {
@@ -349,13 +349,13 @@ impl Runtime for FakeRuntime {
                         tokio::time::sleep_until(started + time).await;
                     }
                     let now = fake.lifecycle.borrow().clone();
-                    tell.send_replace(fake.health_at(Instant::now(), &now));
+                    sender.send_replace(fake.health_at(Instant::now(), &now));
                 }
             };
             let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
             while tasks.try_join_next().is_some() {}
             tasks.spawn(waking);
-            Ok(told)
+            Ok(receiver)
         })
     }
 

@@ -83,7 +83,7 @@ async fn health_changes_at_its_times() {
 }
 
 #[tokio::test]
-async fn an_end_by_the_hand_of_somebody_is_seen_at_once() {
+async fn an_external_kill_is_seen_at_once() {
     let runtime = runtime(Script::default());
     let id = started(&runtime).await;
     let ending = async {

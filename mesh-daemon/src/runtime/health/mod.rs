@@ -98,7 +98,7 @@ impl<'a> HealthTracker<'a> {
 pub(super) async fn watch<F>(
     check: Check,
     age: Duration,
-    told: watch::Sender<Health>,
+    status: watch::Sender<Health>,
     log: watch::Sender<Probes>,
     mut probe: impl FnMut() -> F,
 ) where
@@ -106,15 +106,15 @@ pub(super) async fn watch<F>(
 {
     let begun = Instant::now();
     let since_start = || age + begun.elapsed();
-    let mut tracker = HealthTracker { check: &check, probes: log.borrow().clone(), health: told.borrow().clone() };
+    let mut tracker = HealthTracker { check: &check, probes: log.borrow().clone(), health: status.borrow().clone() };
     loop {
         tokio::select! {
             () = tokio::time::sleep(tracker.pause(since_start())) => {}
-            () = told.closed() => return,
+            () = status.closed() => return,
         }
         let asked = since_start();
         tracker.record(probe().await, asked);
-        told.send_if_modified(|health| {
+        status.send_if_modified(|health| {
             let changed = *health != tracker.health;
             health.clone_from(&tracker.health);
             changed

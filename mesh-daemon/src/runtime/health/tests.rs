@@ -46,7 +46,7 @@ fn tracker(check: &Check) -> HealthTracker<'_> {
 /// The status after each probe: `s`tarting, `h`ealthy or `u`nhealthy. Probes pass (`+`) or fail (`-`), ten seconds apart.
 fn evaluated(check: &Check, answers: &str) -> String {
     let mut tracker = tracker(check);
-    let hear = |(at, answer): (usize, char)| {
+    let record = |(at, answer): (usize, char)| {
         let since_start = seconds(10) * u32::try_from(at).unwrap();
         tracker.record(probe(i32::from(answer != '+'), ""), since_start);
         match tracker.health {
@@ -55,7 +55,7 @@ fn evaluated(check: &Check, answers: &str) -> String {
             Health::Starting | Health::None => 's',
         }
     };
-    answers.chars().enumerate().map(hear).collect()
+    answers.chars().enumerate().map(record).collect()
 }
 
 #[test]
@@ -87,17 +87,17 @@ fn the_last_five_probes_are_kept_and_how_many_failed_in_a_row() {
 }
 
 #[tokio::test]
-async fn probes_come_by_the_interval_and_changes_are_told() {
+async fn probes_run_at_the_interval_and_changes_are_published() {
     let interval = Duration::from_millis(20);
     let check = Check { interval, ..check(&["CMD", "a"]).unwrap() };
-    let (told, mut health) = watch::channel(Health::Starting);
+    let (sender, mut health) = watch::channel(Health::Starting);
     let begun = Instant::now();
     let mut answers = [0, 1, 1, 1].into_iter();
     let probe = move || {
         let code = answers.next().unwrap_or(0);
         async move { probe(code, "no") }
     };
-    let watching = watch(check, Duration::ZERO, told, watch::Sender::default(), probe);
+    let watching = watch(check, Duration::ZERO, sender, watch::Sender::default(), probe);
     let reading = async move {
         health.changed().await.unwrap();
         assert_eq!(health.borrow_and_update().clone(), Health::Healthy);

@@ -136,8 +136,8 @@ impl Ingest<'_> {
             return Err(ImageError::Mismatch { what: "a blob".to_owned(), expected: expected.clone(), found });
         }
         self.file.sync_all().map_err(ImageError::file("write", &self.path))?;
-        let place = self.content.path(&found);
-        atomic_file::put(&self.path, &place).map_err(ImageError::file("rename to", &place))?;
+        let target = self.content.path(&found);
+        atomic_file::put(&self.path, &target).map_err(ImageError::file("rename to", &target))?;
         Ok(found)
     }
 }

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_is_whom_it_says() {
+    fn dockers_auth_config_is_parsed() {
         let basic = Credentials::Basic { user: "u".to_owned(), password: "p".to_owned() };
         for (json, expected) in [
             ("{}", Ok(Credentials::Anonymous)),

@@ -182,12 +182,12 @@ pub enum ImageError {
         address: String,
     },
     /// The registry or its token server rejects the credentials. The text is Docker's.
-    #[error("Get \"{url}\": {said}")]
+    #[error("Get \"{url}\": {reason}")]
     Login {
         /// The request URL.
         url: String,
         /// The registry's message.
-        said: String,
+        reason: String,
     },
     /// A login got an unexpected HTTP status. The text is Docker's.
     #[error("login attempt to {url} failed with status: {status}")]

@@ -29,7 +29,7 @@ pub(super) struct Layers {
 }
 
 #[derive(Serialize, Deserialize)]
-struct LayerInUse {
+struct LayerMarker {
     chain: Digest,
     bytes: u64,
 }
@@ -57,7 +57,7 @@ impl Layers {
     }
 
     pub(super) fn has(&self, layer: &Layer) -> bool {
-        self.mark(layer).exists()
+        self.marker(layer).exists()
     }
 
     /// Unpacks a layer. The caller must hold the layer's lock.
@@ -71,17 +71,17 @@ impl Layers {
             file: content.path(&layer.blob),
         };
         let done = unpack(&packed, &new, limit).and_then(|bytes| {
-            let place = self.root.join(Self::name(layer));
-            if place.exists() {
-                fs::remove_dir_all(&place).map_err(ImageError::file("remove", &place))?;
+            let target = self.root.join(Self::name(layer));
+            if target.exists() {
+                fs::remove_dir_all(&target).map_err(ImageError::file("remove", &target))?;
             }
-            fs::rename(&new, &place).map_err(ImageError::file("rename to", &place))?;
-            let directory = fs::File::open(&place).map_err(ImageError::file("open", &place))?;
-            rustix::fs::syncfs(&directory).map_err(|errno| ImageError::file("write", &place)(errno.into()))?;
-            let mark = LayerInUse { chain: layer.chain.clone(), bytes };
-            let mark = serde_json::to_vec(&mark).map_err(|source| malformed("a layer marker", source))?;
-            let place = self.mark(layer);
-            atomic_file::write(&place, &mark, 0o600).map_err(ImageError::file("write", &place))
+            fs::rename(&new, &target).map_err(ImageError::file("rename to", &target))?;
+            let directory = fs::File::open(&target).map_err(ImageError::file("open", &target))?;
+            rustix::fs::syncfs(&directory).map_err(|errno| ImageError::file("write", &target)(errno.into()))?;
+            let marker = LayerMarker { chain: layer.chain.clone(), bytes };
+            let marker = serde_json::to_vec(&marker).map_err(|source| malformed("a layer marker", source))?;
+            let target = self.marker(layer);
+            atomic_file::write(&target, &marker, 0o600).map_err(ImageError::file("write", &target))
         });
         if done.is_err() {
             // Report the original error; leftovers are removed at the next start.
@@ -93,32 +93,32 @@ impl Layers {
     /// The chain id and size of each unpacked layer. Omits a layer with an unreadable marker, although it is complete and
     /// containers may use it.
     pub(super) fn list(&self) -> Result<Vec<(Digest, u64)>, ImageError> {
-        let marks = self.entries()?.into_iter().map(|entry| entry.path());
-        let marks = marks.filter(|path| path.extension().is_some_and(|extension| extension == "json"));
+        let markers = self.entries()?.into_iter().map(|entry| entry.path());
+        let markers = markers.filter(|path| path.extension().is_some_and(|extension| extension == "json"));
         let read = |path: PathBuf| {
-            atomic_file::read_json(&path).ok().flatten().map(|mark: LayerInUse| (mark.chain, mark.bytes))
+            atomic_file::read_json(&path).ok().flatten().map(|marker: LayerMarker| (marker.chain, marker.bytes))
         };
-        Ok(marks.filter_map(read).collect())
+        Ok(markers.filter_map(read).collect())
     }
 
     /// Removes every layer but these.
     pub(super) fn retain(&self, needed: &BTreeSet<Digest>) -> Result<(), ImageError> {
         let needed: BTreeSet<_> = needed.iter().map(|chain| &chain.hex()[..NAME_DIGITS]).collect();
-        let marks = self.entries()?.into_iter().map(|entry| entry.path());
+        let markers = self.entries()?.into_iter().map(|entry| entry.path());
         let is_idle = |path: &PathBuf| {
             path.extension().is_some_and(|extension| extension == "json")
                 && path.file_stem().and_then(|name| name.to_str()).is_some_and(|name| !needed.contains(name))
         };
-        marks.filter(is_idle).try_for_each(|mark| Self::remove(&mark))
+        markers.filter(is_idle).try_for_each(|marker| Self::remove(&marker))
     }
 
-    fn remove(mark: &Path) -> Result<(), ImageError> {
-        let directory = mark.with_extension("");
-        fs::remove_file(mark).map_err(ImageError::file("remove", mark))?;
+    fn remove(marker: &Path) -> Result<(), ImageError> {
+        let directory = marker.with_extension("");
+        fs::remove_file(marker).map_err(ImageError::file("remove", marker))?;
         fs::remove_dir_all(&directory).map_err(ImageError::file("remove", &directory))
     }
 
-    fn mark(&self, layer: &Layer) -> PathBuf {
+    fn marker(&self, layer: &Layer) -> PathBuf {
         self.root.join(Self::name(layer)).with_extension("json")
     }
 

@@ -27,7 +27,7 @@ pub(super) struct Login<'a> {
     client: Client,
     /// The `/v2/` endpoint, which returns the challenge.
     url: Url,
-    who: &'a Credentials,
+    credentials: &'a Credentials,
 }
 
 /// A `WWW-Authenticate` challenge.
@@ -52,13 +52,17 @@ struct Tokens {
 
 impl<'a> Login<'a> {
     /// `registry` is `HOST` or `HOST:PORT`.
-    pub(super) fn new(registry: &str, protocol: &ClientProtocol, who: &'a Credentials) -> Result<Self, ImageError> {
+    pub(super) fn new(
+        registry: &str,
+        protocol: &ClientProtocol,
+        credentials: &'a Credentials,
+    ) -> Result<Self, ImageError> {
         let scheme = if matches!(protocol, ClientProtocol::Http) { "http" } else { "https" };
         let url = address(&format!("{scheme}://{registry}/v2/"))?;
         let client =
             Client::builder().user_agent(concat!("meshd/", env!("CARGO_PKG_VERSION"))).timeout(REQUEST_TIMEOUT);
         let client = client.build().map_err(unreachable(&url))?;
-        Ok(Self { client, url, who })
+        Ok(Self { client, url, credentials })
     }
 
     /// Checks the credentials. Returns the identity token to store in place of the password, if there is one.
@@ -76,7 +80,7 @@ impl<'a> Login<'a> {
         if answer.status() != StatusCode::OK {
             return Err(refused(&self.url, answer).await);
         }
-        Ok(match self.who {
+        Ok(match self.credentials {
             _ if !identity.is_empty() => Some(identity),
             Credentials::Identity(token) => Some(token.clone()),
             Credentials::Anonymous | Credentials::Basic { .. } | Credentials::Bearer(_) => None,
@@ -95,7 +99,7 @@ impl<'a> Login<'a> {
         let mut url = address(realm)?;
         let mut asked = vec![("service", service), ("client_id", CLIENT)];
         asked.extend(scope.map(|scope| ("scope", scope)));
-        let request = if let Credentials::Identity(token) = self.who {
+        let request = if let Credentials::Identity(token) = self.credentials {
             // RFC 6749 section 6.
             asked.extend([("grant_type", "refresh_token"), ("refresh_token", token)]);
             let mut form = url.clone();
@@ -103,7 +107,7 @@ impl<'a> Login<'a> {
             let form = form.query().unwrap_or_default().to_owned();
             self.client.post(url.clone()).header(header::CONTENT_TYPE, "application/x-www-form-urlencoded").body(form)
         } else {
-            if let Credentials::Basic { user, .. } = self.who {
+            if let Credentials::Basic { user, .. } = self.credentials {
                 asked.extend([("account", user.as_str()), ("offline_token", "true")]);
             }
             url.query_pairs_mut().extend_pairs(asked);
@@ -118,14 +122,14 @@ impl<'a> Login<'a> {
             tokens.token = std::mem::take(&mut tokens.access_token);
         }
         if tokens.token.is_empty() {
-            let said = format!("the token server {} returned no token", url.host_str().unwrap_or_default());
-            return Err(ImageError::Login { url: self.url.to_string(), said });
+            let reason = format!("the token server {} returned no token", url.host_str().unwrap_or_default());
+            return Err(ImageError::Login { url: self.url.to_string(), reason });
         }
         Ok(tokens)
     }
 
     fn with_auth(&self, request: RequestBuilder) -> RequestBuilder {
-        match self.who {
+        match self.credentials {
             Credentials::Basic { user, password } => request.basic_auth(user, Some(password)),
             Credentials::Bearer(token) => request.bearer_auth(token),
             Credentials::Anonymous | Credentials::Identity(_) => request,
@@ -188,7 +192,7 @@ async fn refused(url: &Url, answer: Response) -> ImageError {
         return ImageError::LoginStatus { url: url.to_string(), status: status.to_string() };
     }
     let body = body(&url, answer).await.unwrap_or_default();
-    ImageError::Login { url: url.to_string(), said: error_message(status, &body) }
+    ImageError::Login { url: url.to_string(), reason: error_message(status, &body) }
 }
 
 /// Formats an authentication failure as Docker does: `unauthorized: incorrect username or password`.
@@ -203,8 +207,8 @@ fn error_message(status: StatusCode, body: &[u8]) -> String {
     let code = text(&first["code"]).map(|code| code.to_lowercase().replace('_', " "));
     // Docker Hub's token server uses `details`.
     let message = text(&first["message"]).or_else(|| text(&answer["details"]));
-    let said = format!("{}: {}", code.as_deref().unwrap_or(usual[0]), message.as_deref().unwrap_or(usual[1]));
-    said.chars().take(MAX_ERROR_LEN).collect()
+    let reason = format!("{}: {}", code.as_deref().unwrap_or(usual[0]), message.as_deref().unwrap_or(usual[1]));
+    reason.chars().take(MAX_ERROR_LEN).collect()
 }
 
 #[cfg(test)]
@@ -223,15 +227,16 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let challenge = format!(r#"Bearer realm="http://{address}/token?a=b",service="s""#);
-        let says = |headers: &HeaderMap, text: &str| headers.get("authorization").is_some_and(|said| said == text);
-        let enter = async move |headers: HeaderMap| match says(&headers, "Bearer t") {
+        let has_auth =
+            |headers: &HeaderMap, text: &str| headers.get("authorization").is_some_and(|reason| reason == text);
+        let enter = async move |headers: HeaderMap| match has_auth(&headers, "Bearer t") {
             true => StatusCode::OK.into_response(),
             false => (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, challenge)]).into_response(),
         };
         let by_password = async move |url: axum::http::Uri, headers: HeaderMap| {
             let asked = url.query().unwrap_or_default();
             assert!(asked.starts_with("a=b&service=s&client_id=docker"), "{asked}");
-            match says(&headers, "Basic dTpw") && asked.ends_with("offline_token=true") {
+            match has_auth(&headers, "Basic dTpw") && asked.ends_with("offline_token=true") {
                 true => (StatusCode::OK, r#"{"token":"t","refresh_token":"i"}"#),
                 false => (StatusCode::UNAUTHORIZED, r#"{"details":"incorrect username or password"}"#),
             }
@@ -254,23 +259,23 @@ mod tests {
         let (registry, _serving) = registry().await;
         let basic = |password: &str| Credentials::Basic { user: "u".to_owned(), password: password.to_owned() };
         let identity = |token: &str| Credentials::Identity(token.to_owned());
-        let refused = |said: &str| Err(format!("Get \"http://{registry}/v2/\": unauthorized: {said}"));
-        for (who, expected) in [
+        let refused = |reason: &str| Err(format!("Get \"http://{registry}/v2/\": unauthorized: {reason}"));
+        for (credentials, expected) in [
             (basic("p"), Ok(Some("i".to_owned()))),
             (basic("q"), refused("incorrect username or password")),
             (identity("i"), Ok(Some("i".to_owned()))),
             (identity("j"), refused("authentication required")),
         ] {
-            let login = Login::new(&registry, &ClientProtocol::Http, &who).unwrap();
-            assert_eq!(login.check().await.map_err(|error| error.to_string()), expected, "{who:?}");
+            let login = Login::new(&registry, &ClientProtocol::Http, &credentials).unwrap();
+            assert_eq!(login.check().await.map_err(|error| error.to_string()), expected, "{credentials:?}");
         }
-        let who = identity("i");
-        let login = Login::new(&registry, &ClientProtocol::Http, &who).unwrap();
+        let credentials = identity("i");
+        let login = Login::new(&registry, &ClientProtocol::Http, &credentials).unwrap();
         assert_eq!(login.token("team/web").await.unwrap().as_deref(), Some("w"));
     }
 
     #[test]
-    fn a_registry_says_what_it_wants_to_hear() {
+    fn challenges_are_parsed_and_bearer_is_preferred() {
         let bearer = |realm: &str, service: &str| {
             Some(Challenge::Bearer { realm: realm.to_owned(), service: service.to_owned() })
         };
@@ -287,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_told_in_dockers_words() {
+    fn login_errors_have_dockers_format() {
         for (status, body, expected) in [
             (401, r#"{"details":"incorrect username or password"}"#, "unauthorized: incorrect username or password"),
             (401, r#"{"errors":[{"code":"UNAUTHORIZED","message":"no such user"}]}"#, "unauthorized: no such user"),

@@ -34,7 +34,7 @@ pub(super) struct References {
     file: PathBuf,
     named: BTreeMap<String, Named>,
     /// Whether there are unsaved changes.
-    lags: bool,
+    is_dirty: bool,
     /// Entries of another daemon version that this one cannot parse. They are preserved.
     unknown: BTreeMap<String, Value>,
 }
@@ -61,14 +61,14 @@ impl References {
         if !found.is_empty() {
             tracing::error!("image store: references are lost; pull, load or tag the missing images again");
         }
-        let mut references = Self { file, lags: !found.is_empty(), named: found, unknown: BTreeMap::new() };
+        let mut references = Self { file, is_dirty: !found.is_empty(), named: found, unknown: BTreeMap::new() };
         for (name, value) in all.unwrap_or_default() {
             match Named::deserialize(&value) {
                 Ok(named) => drop(references.named.insert(name, named)),
                 Err(_) => drop(references.unknown.insert(name, value)),
             }
         }
-        references.catch_up();
+        references.flush();
         Ok(references)
     }
 
@@ -109,12 +109,12 @@ impl References {
         })
     }
 
-    /// Removes a reference. On a full disk the change stays unsaved: the caller must call [`References::catch_up`] after
+    /// Removes a reference. On a full disk the change stays unsaved: the caller must call [`References::flush`] after
     /// freeing the content.
     pub(super) fn remove(&mut self, name: &str) -> Result<(), ImageError> {
         let Some(before) = self.named.remove(name) else { return Ok(()) };
         match self.save() {
-            Err(ImageError::Full { .. }) => self.lags = true,
+            Err(ImageError::Full { .. }) => self.is_dirty = true,
             Err(error) => {
                 self.named.insert(name.to_owned(), before);
                 return Err(error);
@@ -125,12 +125,12 @@ impl References {
     }
 
     /// Retries saving the unsaved changes.
-    pub(super) fn catch_up(&mut self) {
-        if !self.lags {
+    pub(super) fn flush(&mut self) {
+        if !self.is_dirty {
             return;
         }
         match self.save() {
-            Ok(()) => self.lags = false,
+            Ok(()) => self.is_dirty = false,
             // The next change saves again. A leftover reference without content can still be removed.
             Err(error) => tracing::warn!(%error, "image store: failed to save the references file"),
         }

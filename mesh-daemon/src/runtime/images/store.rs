@@ -60,7 +60,7 @@ struct Inner {
     layers: Layers,
     references: Mutex<References>,
     /// The garbage collection lock. Leases share it, which protects unreferenced content; removals hold it exclusively.
-    gate: Arc<RwLock<()>>,
+    gc_lock: Arc<RwLock<()>>,
     /// Serialises pulls of the same image and unpacking of the same layer.
     busy: Locker,
     clients: Mutex<BTreeMap<(String, Credentials, ConnectTimeout), Registry>>,
@@ -126,20 +126,20 @@ impl ImageStore {
         let layers = Layers::open(options.root.join("layers"))?;
         let here = || recover::images(&content, clock());
         let references = Mutex::new(References::open(options.root.join("images.json"), here)?);
-        let (gate, busy, clients) = (Arc::default(), Locker::default(), Mutex::default());
-        Ok(Self(Arc::new(Inner { options, content, layers, references, gate, busy, clients, clock, used })))
+        let (gc_lock, busy, clients) = (Arc::default(), Locker::default(), Mutex::default());
+        Ok(Self(Arc::new(Inner { options, content, layers, references, gc_lock, busy, clients, clock, used })))
     }
 
     /// Takes a lease, which protects all images until it is dropped.
     pub async fn lease(&self) -> Lease {
-        Lease(self.0.gate.clone().read_owned().await)
+        Lease(self.0.gc_lock.clone().read_owned().await)
     }
 
     /// The image of a reference, if it is on this node.
     ///
     /// # Errors
     /// The reference is invalid, or the stored image is corrupt.
-    pub fn find(&self, _hold: &Lease, reference: &str) -> Result<Option<Image>, ImageError> {
+    pub fn find(&self, _lease: &Lease, reference: &str) -> Result<Option<Image>, ImageError> {
         let parsed = references::parse(reference)?;
         let found = self.references().find(&parsed).map(|(_, named)| named.manifest.clone());
         found.map(|manifest| manifest::read(&self.0.content, &manifest)).transpose()
@@ -149,18 +149,18 @@ impl ImageStore {
     ///
     /// # Errors
     /// The image is not local, and the pull fails.
-    pub async fn ensure(&self, hold: &Lease, reference: &str, who: &Credentials) -> Result<Image, ImageError> {
-        if let Some(image) = self.find_intact(hold, reference)? {
+    pub async fn ensure(&self, lease: &Lease, reference: &str, credentials: &Credentials) -> Result<Image, ImageError> {
+        if let Some(image) = self.find_intact(lease, reference)? {
             self.touch(reference);
             return Ok(image);
         }
-        self.pull(hold, reference, who).await
+        self.pull(lease, reference, credentials).await
     }
 
     /// Like [`ImageStore::find`], but treats a corrupt or incomplete image as missing.
-    fn find_intact(&self, hold: &Lease, reference: &str) -> Result<Option<Image>, ImageError> {
+    fn find_intact(&self, lease: &Lease, reference: &str) -> Result<Option<Image>, ImageError> {
         let has = |layer: &manifest::Layer| self.0.layers.has(layer) || self.0.content.has(&layer.blob);
-        match self.find(hold, reference) {
+        match self.find(lease, reference) {
             Ok(found) => Ok(found.filter(|image| image.layers.iter().all(has))),
             Err(error @ (ImageError::File { .. } | ImageError::Mismatch { .. } | ImageError::Malformed { .. })) => {
                 tracing::warn!(%error, reference, "image is corrupt; pulling it again");
@@ -174,16 +174,16 @@ impl ImageStore {
     ///
     /// # Errors
     /// The registry is unreachable, denies access or sends wrong content, or the disk is full. Partial blobs are discarded.
-    pub async fn pull(&self, hold: &Lease, reference: &str, who: &Credentials) -> Result<Image, ImageError> {
+    pub async fn pull(&self, lease: &Lease, reference: &str, credentials: &Credentials) -> Result<Image, ImageError> {
         let parsed = references::parse(reference)?;
         let _guard = self.0.busy.lock(format!("pull {}", parsed.whole())).await;
         // The previous holder of the lock may have pulled it.
         if parsed.digest().is_some()
-            && let Some(image) = self.find_intact(hold, reference)?
+            && let Some(image) = self.find_intact(lease, reference)?
         {
             return Ok(image);
         }
-        let registry = self.registry(&parsed, who, ConnectTimeout::Long)?;
+        let registry = self.registry(&parsed, credentials, ConnectTimeout::Long)?;
         let (manifest, index) = registry.pull(&self.0.content, &parsed).await?;
         let image = manifest::read(&self.0.content, &manifest)?;
         self.references().put(parsed.whole(), Named { manifest, index, used: (self.0.clock)() })?;
@@ -194,11 +194,11 @@ impl ImageStore {
     ///
     /// # Errors
     /// The registry cannot be reached, refuses, or does not have it.
-    pub async fn describe(&self, reference: &str, who: &Credentials) -> Result<Described, ImageError> {
+    pub async fn describe(&self, reference: &str, credentials: &Credentials) -> Result<Described, ImageError> {
         let parsed = references::parse(reference)?;
         let is_here = self.references().find(&parsed).is_some();
         let timeout = if is_here { ConnectTimeout::Least } else { ConnectTimeout::Short };
-        self.registry(&parsed, who, timeout)?.describe(&parsed).await
+        self.registry(&parsed, credentials, timeout)?.describe(&parsed).await
     }
 
     /// Checks credentials against a registry (`HOST` or `HOST:PORT`). Returns the identity token to store in place of the
@@ -206,8 +206,8 @@ impl ImageStore {
     ///
     /// # Errors
     /// The registry is unreachable or rejects the credentials.
-    pub async fn login(&self, registry: &str, who: &Credentials) -> Result<Option<String>, ImageError> {
-        Login::new(registry, &self.protocol(registry), who)?.check().await
+    pub async fn login(&self, registry: &str, credentials: &Credentials) -> Result<Option<String>, ImageError> {
+        Login::new(registry, &self.protocol(registry), credentials)?.check().await
     }
 
     /// Imports all images of an OCI layout or a `docker save` archive, and returns their names. `name` overrides the name of
@@ -224,7 +224,7 @@ impl ImageStore {
     }
 
     async fn import_leased(&self, path: &Path, name: Option<&str>) -> Result<Vec<String>, ImageError> {
-        let _hold = self.lease().await;
+        let _lease = self.lease().await;
         let (content, from) = (self.0.content.clone(), path.to_owned());
         let found = blocking(move || import::import(&content, &from)).await?;
         if name.is_some() && found.len() != 1 {
@@ -256,7 +256,7 @@ impl ImageStore {
     ///
     /// # Errors
     /// A layer is corrupt or escapes its root, or the disk is full.
-    pub async fn unpack(&self, _hold: &Lease, image: &Image) -> Result<(), ImageError> {
+    pub async fn unpack(&self, _lease: &Lease, image: &Image) -> Result<(), ImageError> {
         for layer in &image.layers {
             let _guard = self.0.busy.lock(format!("unpack {}", layer.chain)).await;
             if self.0.layers.has(layer) {
@@ -279,7 +279,7 @@ impl ImageStore {
     ///
     /// # Errors
     /// The store cannot be read.
-    pub fn list(&self, _hold: &Lease) -> Result<Vec<ImageSummary>, ImageError> {
+    pub fn list(&self, _lease: &Lease) -> Result<Vec<ImageSummary>, ImageError> {
         let mut by_manifest: BTreeMap<Digest, (Vec<String>, Option<Digest>)> = BTreeMap::new();
         for (name, named) in self.references().iter() {
             let (names, index) = by_manifest.entry(named.manifest.clone()).or_default();
@@ -305,7 +305,7 @@ impl ImageStore {
     /// # Errors
     /// The image does not exist, or `name` is invalid or has a digest.
     pub async fn tag(&self, reference: &str, name: &str) -> Result<(), ImageError> {
-        let _hold = self.lease().await;
+        let _lease = self.lease().await;
         let (from, to) = (references::parse(reference)?, references::parse(name)?);
         if to.digest().is_some() {
             return Err(ImageError::Unsupported { what: "a digest in the name of an image", found: name.to_owned() });
@@ -322,7 +322,8 @@ impl ImageStore {
     /// There is no such image, or a container needs it and this is its last name.
     pub async fn remove(&self, reference: &str) -> Result<(), ImageError> {
         let parsed = references::parse(reference)?;
-        let _alone = self.try_gc_lock().await.ok_or_else(|| ImageError::Busy { reference: reference.to_owned() })?;
+        let _exclusive =
+            self.try_gc_lock().await.ok_or_else(|| ImageError::Busy { reference: reference.to_owned() })?;
         let used = (self.0.used)();
         let unknown = || ImageError::Unknown { reference: reference.to_owned() };
         let (name, manifest) = {
@@ -347,7 +348,7 @@ impl ImageStore {
     /// A file cannot be read or removed.
     pub async fn collect(&self) -> Result<Vec<String>, ImageError> {
         // Do not wait for a slow pull; the next collection tries again.
-        let Some(_alone) = self.try_gc_lock().await else { return Ok(Vec::new()) };
+        let Some(_exclusive) = self.try_gc_lock().await else { return Ok(Vec::new()) };
         let used = (self.0.used)();
         let sizes = self.0.sizes()?;
         let mut removed = Vec::new();
@@ -370,7 +371,7 @@ impl ImageStore {
     /// Removes the content of a failed import. If a lease is held, leaves it to the next collection, because the holder's
     /// content is unreferenced too.
     async fn sweep_if_idle(&self) {
-        let Ok(_alone) = self.0.gate.try_write() else { return };
+        let Ok(_exclusive) = self.0.gc_lock.try_write() else { return };
         if let Err(error) = self.sweep((self.0.used)()).await {
             tracing::warn!(%error, "image store: failed to clean up after a failed import");
         }
@@ -379,7 +380,7 @@ impl ImageStore {
     /// Polls for the garbage collection lock. Queueing for it would make new leases wait for the slowest pull.
     async fn try_gc_lock(&self) -> Option<RwLockWriteGuard<'_, ()>> {
         for _ in 0..MAX_ATTEMPTS {
-            if let Ok(alone) = self.0.gate.try_write() {
+            if let Ok(alone) = self.0.gc_lock.try_write() {
                 return Some(alone);
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -390,7 +391,7 @@ impl ImageStore {
     async fn sweep(&self, used: InUse) -> Result<(), ImageError> {
         let inner = self.0.clone();
         let swept = blocking(move || inner.sweep(&used)).await;
-        self.references().catch_up();
+        self.references().flush();
         swept
     }
 
@@ -408,12 +409,12 @@ impl ImageStore {
     fn registry(
         &self,
         reference: &Reference,
-        who: &Credentials,
+        credentials: &Credentials,
         timeout: ConnectTimeout,
     ) -> Result<Registry, ImageError> {
         let address = reference.resolve_registry();
         let mut clients = self.0.clients.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (address.to_owned(), who.clone(), timeout);
+        let key = (address.to_owned(), credentials.clone(), timeout);
         if let Some(client) = clients.get(&key) {
             return Ok(client.clone());
         }
@@ -421,7 +422,7 @@ impl ImageStore {
             // Clients hold only connections and tokens, which are cheap to recreate.
             clients.clear();
         }
-        let client = Registry::new(reference, who, self.protocol(address), timeout)?;
+        let client = Registry::new(reference, credentials, self.protocol(address), timeout)?;
         clients.insert(key, client.clone());
         Ok(client)
     }

@@ -91,12 +91,12 @@ impl Fixture {
         }
         let files = tempfile::tempdir().unwrap();
         let used: Arc<Mutex<BTreeMap<Digest, String>>> = Arc::default();
-        let told = used.clone();
+        let in_use = used.clone();
         let options = ImageOptions { limit, ..ImageOptions::new(files.path().join("store")) };
         let store = ImageStore::open(
             options,
             clock,
-            Box::new(move || InUse { manifests: told.lock().unwrap().clone(), has_unknown: false }),
+            Box::new(move || InUse { manifests: in_use.lock().unwrap().clone(), has_unknown: false }),
         )
         .unwrap();
         Self { files, store, used }
@@ -107,8 +107,8 @@ impl Fixture {
     }
 
     async fn names(&self) -> Vec<String> {
-        let hold = self.store.lease().await;
-        self.store.list(&hold).unwrap().into_iter().flat_map(|image| image.names).collect()
+        let lease = self.store.lease().await;
+        self.store.list(&lease).unwrap().into_iter().flat_map(|image| image.names).collect()
     }
 
     async fn import(&self, layout: &BTreeMap<String, Vec<u8>>) -> Result<Vec<String>, ImageError> {
@@ -163,13 +163,13 @@ fn layout(name: &str, content: &str) -> BTreeMap<String, Vec<u8>> {
 async fn a_layout_is_imported_by_its_name_and_found_by_name_and_digest() {
     let bed = Fixture::new(u64::MAX);
     assert_eq!(bed.import(&layout("web:1", "a")).await.unwrap(), ["docker.io/library/web:1"]);
-    let hold = bed.store.lease().await;
-    let image = bed.store.find(&hold, "web:1").unwrap().unwrap();
+    let lease = bed.store.lease().await;
+    let image = bed.store.find(&lease, "web:1").unwrap().unwrap();
     assert_eq!((image.config.cmd.as_deref(), image.config.entrypoint), (Some(&["/file".to_owned()][..]), None));
     let by_digest = format!("web:other@{}", image.manifest);
-    assert_eq!(bed.store.find(&hold, &by_digest).unwrap().unwrap().manifest, image.manifest);
-    assert!(bed.store.find(&hold, "web:2").unwrap().is_none());
-    assert!(matches!(bed.store.find(&hold, "Web:1"), Err(ImageError::Reference { .. })));
+    assert_eq!(bed.store.find(&lease, &by_digest).unwrap().unwrap().manifest, image.manifest);
+    assert!(bed.store.find(&lease, "web:2").unwrap().is_none());
+    assert!(matches!(bed.store.find(&lease, "Web:1"), Err(ImageError::Reference { .. })));
 }
 
 #[tokio::test]
@@ -198,7 +198,7 @@ async fn what_is_damaged_is_refused_and_leaves_nothing() {
     let mut foreign = layout("web:1", "c");
     let config = foreign.values().find(|bytes| String::from_utf8_lossy(bytes).contains("diff_ids")).unwrap().clone();
     foreign.remove(&format!("blobs/sha256/{}", Digest::of(&config).hex()));
-    for (what, files, said) in [
+    for (what, files, expected) in [
         ("a blob that is not what its name says", bent, "expected sha256:"),
         ("a layer that is not there", lacking, "is missing"),
         ("a configuration that is not there", foreign, "open "),
@@ -212,7 +212,7 @@ async fn what_is_damaged_is_refused_and_leaves_nothing() {
     ] {
         let bed = Fixture::new(u64::MAX);
         let error = bed.import(&files).await.expect_err(what);
-        assert!(error.to_string().contains(said), "{what}: {error}");
+        assert!(error.to_string().contains(expected), "{what}: {error}");
         assert_eq!((bed.blobs(), bed.names().await.len()), (0, 0), "{what}");
     }
 }
@@ -223,11 +223,11 @@ async fn beyond_the_limit_what_was_used_longest_ago_goes_and_what_is_in_use_stay
     for (name, content) in [("a:1", "a"), ("b:1", "b"), ("c:1", "c")] {
         bed.import(&layout(name, content)).await.unwrap();
     }
-    let hold = bed.store.lease().await;
-    let b = bed.store.find(&hold, "b:1").unwrap().unwrap().manifest;
+    let lease = bed.store.lease().await;
+    let b = bed.store.find(&lease, "b:1").unwrap().unwrap().manifest;
     // A use makes `a` younger than `c`.
-    bed.store.ensure(&hold, "a:1", &Credentials::Anonymous).await.unwrap();
-    drop(hold);
+    bed.store.ensure(&lease, "a:1", &Credentials::Anonymous).await.unwrap();
+    drop(lease);
     bed.used.lock().unwrap().insert(b, "web.1".to_owned());
     let removed = bed.store.collect().await.unwrap();
     assert_eq!(removed, ["docker.io/library/c:1", "docker.io/library/a:1"]);
@@ -241,7 +241,7 @@ async fn beyond_the_limit_what_was_used_longest_ago_goes_and_what_is_in_use_stay
 }
 
 #[tokio::test]
-async fn whoever_removes_does_not_wait_in_line_before_those_who_hold() {
+async fn a_waiting_collection_does_not_block_new_leases() {
     let bed = Fixture::new(1);
     bed.import(&layout("a:1", "a")).await.unwrap();
     let _slow_pull = bed.store.lease().await;
@@ -262,8 +262,8 @@ async fn a_store_that_is_opened_again_knows_its_images_and_forgets_what_was_half
     fs::write(root.join("ingest/7"), "half").unwrap();
     fs::create_dir_all(root.join("layers/new-0/etc")).unwrap();
     let again = ImageStore::open(ImageOptions::new(root.clone()), Timestamp::now, Box::new(InUse::default)).unwrap();
-    let hold = again.lease().await;
-    assert!(again.find(&hold, "a:1").unwrap().is_some());
+    let lease = again.lease().await;
+    assert!(again.find(&lease, "a:1").unwrap().is_some());
     assert_eq!(fs::read_dir(root.join("ingest")).unwrap().count(), 0);
     assert_eq!(fs::read_dir(root.join("layers")).unwrap().count(), 0);
 }
@@ -276,12 +276,12 @@ async fn what_is_torn_costs_what_it_describes_and_no_other_image() {
     }
     let root = bed.files.path().join("store");
     let open = || ImageStore::open(ImageOptions::new(root.clone()), Timestamp::now, Box::new(InUse::default)).unwrap();
-    let hold = bed.store.lease().await;
-    let images = ["a:1", "b:1"].map(|name| bed.store.find(&hold, name).unwrap().unwrap());
+    let lease = bed.store.lease().await;
+    let images = ["a:1", "b:1"].map(|name| bed.store.find(&lease, name).unwrap().unwrap());
     for image in &images {
-        bed.store.unpack(&hold, image).await.unwrap();
+        bed.store.unpack(&lease, image).await.unwrap();
     }
-    drop(hold);
+    drop(lease);
     // A corrupt layer marker: the layer stays until its image is removed.
     let layer = |image: &Image| root.join("layers").join(&image.layers[0].chain.hex()[..32]);
     fs::write(layer(&images[0]).with_extension("json"), "").unwrap();
@@ -290,20 +290,20 @@ async fn what_is_torn_costs_what_it_describes_and_no_other_image() {
     // A corrupt manifest: the other image is unaffected, and this one can be removed.
     fs::write(root.join("blobs/sha256").join(images[0].manifest.hex()), "").unwrap();
     let store = open();
-    let shown = async || store.list(&store.lease().await).unwrap().into_iter().flat_map(|image| image.names).collect();
-    let names: Vec<String> = shown().await;
+    let listed = async || store.list(&store.lease().await).unwrap().into_iter().flat_map(|image| image.names).collect();
+    let names: Vec<String> = listed().await;
     assert_eq!(names.len(), 2);
     store.remove("a:1").await.unwrap();
-    assert_eq!((shown().await, layer(&images[0]).exists()), (vec!["docker.io/library/b:1".to_owned()], false));
+    assert_eq!((listed().await, layer(&images[0]).exists()), (vec!["docker.io/library/b:1".to_owned()], false));
     assert!(layer(&images[1]).join("file").exists());
     // A corrupt references file is moved aside. Images are still found by digest.
     fs::write(root.join("images.json"), "").unwrap();
     for store in [open(), open()] {
-        let hold = store.lease().await;
-        assert!(store.find(&hold, "b:1").unwrap().is_none());
-        let by_digest = store.find(&hold, &format!("b:1@{}", images[1].manifest)).unwrap();
+        let lease = store.lease().await;
+        assert!(store.find(&lease, "b:1").unwrap().is_none());
+        let by_digest = store.find(&lease, &format!("b:1@{}", images[1].manifest)).unwrap();
         assert_eq!(by_digest.unwrap().manifest, images[1].manifest);
-        store.unpack(&hold, &images[1]).await.unwrap();
+        store.unpack(&lease, &images[1]).await.unwrap();
     }
     open().collect().await.unwrap();
     assert!(root.join("images.unread").exists() && layer(&images[1]).join("file").exists());

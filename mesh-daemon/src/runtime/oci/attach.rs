@@ -68,9 +68,9 @@ impl Inner {
             return Err(over());
         }
         if !directory.shim().exists()
-            && let Entry::Vacant(place) = self.attach_sockets().entry(id.clone())
+            && let Entry::Vacant(slot) = self.attach_sockets().entry(id.clone())
         {
-            place.insert(bind(&directory)?);
+            slot.insert(bind(&directory)?);
         }
         let failed = |error: io::Error| match error.kind() {
             ErrorKind::ConnectionRefused => over(),

@@ -63,12 +63,12 @@ pub(super) enum Reply {
 ///
 /// # Errors
 /// The request is malformed, or the reply cannot be written.
-pub fn run(order: &str) -> io::Result<()> {
+pub fn run(request: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
-    let order: CopyRequest = serde_json::from_str(order)?;
-    let done = enter(&order).and_then(|()| match order.act {
-        CopyAction::Read => read(&order.path, &mut out),
-        CopyAction::Write(owner) => write(&order.path, owner, io::stdin().lock()),
+    let request: CopyRequest = serde_json::from_str(request)?;
+    let done = enter(&request).and_then(|()| match request.act {
+        CopyAction::Read => read(&request.path, &mut out),
+        CopyAction::Write(owner) => write(&request.path, owner, io::stdin().lock()),
     });
     match done {
         Ok(None) => Ok(()),
@@ -85,9 +85,9 @@ fn send_reply(out: &mut impl Write, reply: &Reply) -> io::Result<()> {
 }
 
 /// Switches this process to the container's root.
-fn enter(order: &CopyRequest) -> io::Result<()> {
-    let root = openat(CWD, &order.root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    let Some(pid) = order.pid else {
+fn enter(request: &CopyRequest) -> io::Result<()> {
+    let root = openat(CWD, &request.root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    let Some(pid) = request.pid else {
         fchdir(&root)?;
         chroot(".")?;
         return Ok(chdir("/")?);
@@ -254,12 +254,12 @@ mod tests {
             }
             let expected = ["", "file", "link", &long].map(|name| format!("{top}/{name}"));
             assert_eq!(names, expected);
-            let place = to.path().join(top).join("place");
-            fs::create_dir_all(&place).unwrap();
-            assert!(matches!(write(&place, None, archive).unwrap(), Some(Reply::Found(_))));
-            assert_eq!(fs::read_to_string(place.join(top).join("file")).unwrap(), "hello");
-            assert_eq!(fs::read_to_string(place.join(top).join(&long)).unwrap(), "long");
-            assert_eq!(fs::read_link(place.join(top).join("link")).unwrap(), Path::new(&format!("/{long}")));
+            let destination = to.path().join(top).join("place");
+            fs::create_dir_all(&destination).unwrap();
+            assert!(matches!(write(&destination, None, archive).unwrap(), Some(Reply::Found(_))));
+            assert_eq!(fs::read_to_string(destination.join(top).join("file")).unwrap(), "hello");
+            assert_eq!(fs::read_to_string(destination.join(top).join(&long)).unwrap(), "long");
+            assert_eq!(fs::read_link(destination.join(top).join("link")).unwrap(), Path::new(&format!("/{long}")));
         }
     }
 
@@ -276,15 +276,15 @@ mod tests {
             into.into_inner().unwrap()
         };
         for (name, why) in [(&b"there"[..], "cannot overwrite directory"), (b"../out", "escapes")] {
-            let Some(Reply::Refused(said)) = write(to.path(), None, &archive(name)[..]).unwrap() else {
+            let Some(Reply::Refused(reason)) = write(to.path(), None, &archive(name)[..]).unwrap() else {
                 panic!("{name:?} was taken");
             };
-            assert!(said.contains(why), "{said}");
+            assert!(reason.contains(why), "{reason}");
         }
         fs::write(to.path().join("file"), "").unwrap();
-        let Some(Reply::Refused(said)) = write(&to.path().join("file"), None, &archive(b"a")[..]).unwrap() else {
+        let Some(Reply::Refused(reason)) = write(&to.path().join("file"), None, &archive(b"a")[..]).unwrap() else {
             panic!("a file was taken for a directory");
         };
-        assert!(said.contains("not a directory"), "{said}");
+        assert!(reason.contains("not a directory"), "{reason}");
     }
 }

@@ -21,7 +21,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// A `meshd inside` process and its stdout.
 struct CopyProcess {
     child: Child,
-    said: BufReader<ChildStdout>,
+    stdout: BufReader<ChildStdout>,
 }
 
 impl Inner {
@@ -36,7 +36,7 @@ impl Inner {
         let found = inside.reply(id, path).await?;
         let next = |mut inside: CopyProcess| async move {
             let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
-            match inside.said.read_buf(&mut chunk).await {
+            match inside.stdout.read_buf(&mut chunk).await {
                 // The archive is complete only if the process succeeded.
                 Ok(0) => match inside.child.wait().await {
                     Ok(status) if status.success() => None,
@@ -78,36 +78,36 @@ impl Inner {
             Phase::Is(State::Running { pid, .. }) => Some(pid),
             Phase::Is(State::Created | State::Exited(_)) | Phase::Lost => None,
         };
-        let order = CopyRequest { root: directory.rootfs(), pid, path: path.to_owned(), act };
+        let request = CopyRequest { root: directory.rootfs(), pid, path: path.to_owned(), act };
         let json = |source| RuntimeError::Json { what: "the copy request".to_owned(), source };
         let program = &self.options.shim;
         let mut command = Command::new(program);
-        command.arg("inside").arg(serde_json::to_string(&order).map_err(json)?);
+        command.arg("inside").arg(serde_json::to_string(&request).map_err(json)?);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
         let failed = |source| RuntimeError::Program { program: program.clone(), source };
         let mut child = command.spawn().map_err(failed)?;
-        let said = child.stdout.take().ok_or_else(|| failed(io::ErrorKind::BrokenPipe.into()))?;
-        Ok(CopyProcess { child, said: BufReader::new(said) })
+        let stdout = child.stdout.take().ok_or_else(|| failed(io::ErrorKind::BrokenPipe.into()))?;
+        Ok(CopyProcess { child, stdout: BufReader::new(stdout) })
     }
 }
 
 impl CopyProcess {
     async fn reply(&mut self, id: &ContainerId, path: &Path) -> Result<PathStat, RuntimeError> {
         let mut line = Vec::new();
-        let read = (&mut self.said).take(MAX_REPLY_BYTES).read_until(b'\n', &mut line).await;
+        let read = (&mut self.stdout).take(MAX_REPLY_BYTES).read_until(b'\n', &mut line).await;
         read.map_err(|error| failed(id, error.to_string()))?;
         match serde_json::from_slice(&line) {
             Ok(Reply::Found(found)) => Ok(found),
             Ok(Reply::Nothing) => Err(RuntimeError::NoFile { id: id.clone(), path: path.to_owned() }),
             Ok(Reply::Refused(why)) => Err(RuntimeError::spec("path", why)),
-            Ok(Reply::Failed(said)) => Err(failed(id, said)),
+            Ok(Reply::Failed(reason)) => Err(failed(id, reason)),
             Err(_) => Err(failed(id, "the copy process exited unexpectedly".to_owned())),
         }
     }
 }
 
-fn failed(id: &ContainerId, said: String) -> RuntimeError {
-    RuntimeError::Refused { act: "copy files", id: id.clone(), said }
+fn failed(id: &ContainerId, reason: String) -> RuntimeError {
+    RuntimeError::Refused { act: "copy files", id: id.clone(), reason }
 }
 
 /// The uid and gid of a container's init process.

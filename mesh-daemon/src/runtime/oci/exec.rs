@@ -41,7 +41,7 @@ pub(super) struct Ready {
     pub(super) process: PathBuf,
     pub(super) pid_file: PathBuf,
     /// The OCI runtime's log file.
-    pub(super) words: PathBuf,
+    pub(super) runtime_log: PathBuf,
     /// The console socket. Its path is limited to 107 bytes.
     pub(super) socket: PathBuf,
     /// meshd itself.
@@ -52,7 +52,7 @@ impl Ready {
     /// The OCI runtime's arguments, without the container id.
     fn arguments(&self) -> Vec<OsString> {
         let [root, state] = self.control.prefix();
-        let files = [("--log", &self.words), ("--process", &self.process), ("--pid-file", &self.pid_file)];
+        let files = [("--log", &self.runtime_log), ("--process", &self.process), ("--pid-file", &self.pid_file)];
         let [log, process, pid_file] = files.map(|(name, file)| [name.into(), file.into()]);
         [&[root, state][..], &log, &["exec".into()], &process, &pid_file].concat()
     }
@@ -67,16 +67,16 @@ impl Ready {
         let status = child.wait().await.map_err(|source| self.failed(source))?;
         let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(255);
         let started = self.pid_file.exists();
-        let words = tokio::fs::read_to_string(&self.words).await.unwrap_or_default();
-        for file in [&self.process, &self.pid_file, &self.words] {
+        let runtime_log = tokio::fs::read_to_string(&self.runtime_log).await.unwrap_or_default();
+        for file in [&self.process, &self.pid_file, &self.runtime_log] {
             let _ = tokio::fs::remove_file(file).await;
         }
         if code == 0 {
             return Ok(code);
         }
-        match code_of(&error_message(&words)) {
+        match code_of(&error_message(&runtime_log)) {
             128 if started => Ok(code),
-            128 => Err(RuntimeError::Refused { act: "exec", id: self.id.clone(), said: error_message(&words) }),
+            128 => Err(RuntimeError::Refused { act: "exec", id: self.id.clone(), reason: error_message(&runtime_log) }),
             code => Ok(code),
         }
     }
@@ -136,7 +136,7 @@ impl Ready {
                 exit: self.end(child).boxed(),
             });
         };
-        let (screen, keys) = ends(&ours, size).map_err(|source| self.failed(source))?;
+        let (reader, writer) = ends(&ours, size).map_err(|source| self.failed(source))?;
         let exit = async move {
             let end = self.end(child);
             tokio::pin!(end);
@@ -150,8 +150,8 @@ impl Ready {
         };
         // Background processes may keep the terminal open indefinitely.
         let last = over.then(|()| tokio::time::sleep(LINGER_TIMEOUT));
-        let output = chunks(screen, Stream::Stdout).take_until(last).boxed();
-        Ok(ExecSession { input: Some(Box::pin(keys)), output, resize, exit: exit.boxed() })
+        let output = chunks(reader, Stream::Stdout).take_until(last).boxed();
+        Ok(ExecSession { input: Some(Box::pin(writer)), output, resize, exit: exit.boxed() })
     }
 
     /// Runs a health probe and returns its exit code and output. Kills it on timeout.
@@ -203,8 +203,8 @@ async fn receive(listener: &UnixListener) -> io::Result<OwnedFd> {
 fn ends(terminal: &OwnedFd, size: Size) -> io::Result<(pipe::Receiver, pipe::Sender)> {
     tcsetwinsize(terminal, window(size))?;
     fcntl_setfl(terminal, fcntl_getfl(terminal)? | OFlags::NONBLOCK)?;
-    let screen = pipe::Receiver::from_owned_fd_unchecked(terminal.try_clone()?)?;
-    Ok((screen, pipe::Sender::from_owned_fd_unchecked(terminal.try_clone()?)?))
+    let reader = pipe::Receiver::from_owned_fd_unchecked(terminal.try_clone()?)?;
+    Ok((reader, pipe::Sender::from_owned_fd_unchecked(terminal.try_clone()?)?))
 }
 
 /// Streams a process's output in chunks.

@@ -78,19 +78,19 @@ impl Inner {
         if directory.record().exists() {
             return Ok(id);
         }
-        let hold = self.images.lease().await;
-        let image = self.images.ensure(&hold, &container.spec.image, &container.credentials).await?;
-        self.images.unpack(&hold, &image).await?;
+        let lease = self.images.lease().await;
+        let image = self.images.ensure(&lease, &container.spec.image, &container.credentials).await?;
+        self.images.unpack(&lease, &image).await?;
         let (inner, container, of) = (self.clone(), container.clone(), id.clone());
         let make = move || {
             // Hold the lock and the lease until the work is done, even if the caller is cancelled.
-            let _needed = (guard, hold);
+            let _needed = (guard, lease);
             let mut mounted = Mounted::default();
             let made =
                 rootfs::remove(&directory).and_then(|()| inner.make(&directory, &of, &container, &image, &mut mounted));
             made.inspect_err(|_| {
                 // Report the original error; leftovers are removed at the next start.
-                let _ = inner.volumes.remove(&mounted.nameless);
+                let _ = inner.volumes.remove(&mounted.anonymous);
                 let _ = rootfs::remove(&directory);
             })
         };
@@ -150,7 +150,7 @@ impl Inner {
             grace_ms: u64::try_from(spec.stop_grace().as_millis()).unwrap_or(u64::MAX),
             check,
             netns: container.netns.clone(),
-            volumes: mounted.nameless.clone(),
+            volumes: mounted.anonymous.clone(),
             mounted: mounted.volumes.clone(),
         };
         state_dir::write(&directory.record(), &record)
@@ -189,9 +189,9 @@ impl Inner {
         let config = directory.path.join("order.json");
         // A durable rename: a started container must not look new after a power loss.
         atomic_file::put(&config, &directory.shim()).map_err(RuntimeError::file("rename to", &directory.shim()))?;
-        let said = self.spawn_shim(&directory, id).await?;
-        if said != STARTED {
-            return Err(RuntimeError::Refused { act: "start", id: id.clone(), said });
+        let reason = self.spawn_shim(&directory, id).await?;
+        if reason != STARTED {
+            return Err(RuntimeError::Refused { act: "start", id: id.clone(), reason });
         }
         let Phase::Is(State::Running { pid, .. }) = directory.phase()? else {
             // The container has already exited.
@@ -241,7 +241,7 @@ impl Inner {
             }
             match phase {
                 Phase::Is(State::Exited(exit)) => return Ok(exit),
-                Phase::Is(State::Created | State::Running { .. }) => gone(&directory).await?,
+                Phase::Is(State::Created | State::Running { .. }) => wait_for_shim(&directory).await?,
                 Phase::Lost => return self.record_exit(&directory, id).await,
             }
         }
@@ -273,8 +273,8 @@ impl Inner {
             return Ok(exit);
         }
         let asked = match self.control.kill(id, &record.stop_signal).await {
-            Err(RuntimeError::Refused { said, .. }) if !is_not_running(&said) => {
-                tracing::warn!(container = %record.name, signal = record.stop_signal, said, "failed to send the stop signal");
+            Err(RuntimeError::Refused { reason, .. }) if !is_not_running(&reason) => {
+                tracing::warn!(container = %record.name, signal = record.stop_signal, reason, "failed to send the stop signal");
                 false
             }
             Err(RuntimeError::Refused { .. }) | Ok(()) => true,
@@ -286,7 +286,7 @@ impl Inner {
             return exit;
         }
         match self.control.kill(id, "SIGKILL").await {
-            Err(RuntimeError::Refused { said, .. }) if is_not_running(&said) => {}
+            Err(RuntimeError::Refused { reason, .. }) if is_not_running(&reason) => {}
             other => other?,
         }
         let late = |_| RuntimeError::Timeout { act: "kill", id: id.clone(), seconds: KILL_TIMEOUT.as_secs() };
@@ -359,9 +359,9 @@ impl Inner {
     fn watch_health(self: &Arc<Self>, directory: &StateDir, record: &Record, age: Duration) {
         let Some(check) = record.check.clone() else { return };
         let (health_file, probes_file) = (health_file(directory), probes_file(directory));
-        let (tell, told) = watch::channel(state_dir::read_if_valid(&health_file).unwrap_or(Health::Starting));
+        let (sender, receiver) = watch::channel(state_dir::read_if_valid(&health_file).unwrap_or(Health::Starting));
         let (log, mut probes) = watch::channel(state_dir::read_if_valid(&probes_file).unwrap_or_default());
-        self.health_watches().insert(record.id.clone(), told.clone());
+        self.health_watches().insert(record.id.clone(), receiver.clone());
         // A weak reference, so that dropping the runtime aborts its tasks.
         let (weak, directory, id) = (Arc::downgrade(self), directory.clone(), record.id.clone());
         let ends = directory.clone();
@@ -383,23 +383,23 @@ impl Inner {
             // The status is published before the log, so it is current here.
             while probes.changed().await.is_ok() {
                 let kept = state_dir::write_volatile(&probes_file, &*probes.borrow_and_update());
-                if let Err(error) = kept.and_then(|()| state_dir::write_volatile(&health_file, &*told.borrow())) {
+                if let Err(error) = kept.and_then(|()| state_dir::write_volatile(&health_file, &*receiver.borrow())) {
                     tracing::warn!(%error, "failed to save the container's health");
                 }
             }
         };
         self.spawn(async move {
             tokio::select! {
-                () = health::watch(check, age, tell, log, probe) => {}
+                () = health::watch(check, age, sender, log, probe) => {}
                 () = keep => {}
-                _ = gone(&ends) => {}
+                _ = wait_for_shim(&ends) => {}
             }
         });
     }
 }
 
 /// Waits until a container's shim exits, even if it has not been spawned yet.
-async fn gone(directory: &StateDir) -> Result<(), RuntimeError> {
+async fn wait_for_shim(directory: &StateDir) -> Result<(), RuntimeError> {
     let alive = directory.alive();
     let mut fifo = match pipe::OpenOptions::new().open_receiver(&alive) {
         // The container has just been removed.

@@ -234,10 +234,10 @@ impl Inner {
             Phase::Is(state) => state,
             Phase::Lost => State::Exited(state_dir::lost((self.clock)())),
         };
-        let told = self.health_watches().get(&record.id).map(|told| told.borrow().clone());
+        let watched = self.health_watches().get(&record.id).map(|watched| watched.borrow().clone());
         let health = match (&state, &record.check) {
             (_, None) => Health::None,
-            (_, Some(_)) if told.is_some() => told.unwrap_or_default(),
+            (_, Some(_)) if watched.is_some() => watched.unwrap_or_default(),
             (State::Created, Some(_)) => Health::Starting,
             (State::Running { .. } | State::Exited(_), Some(_)) => {
                 state_dir::read_if_valid(&lifecycle::health_file(directory)).unwrap_or(Health::Starting)
@@ -284,7 +284,7 @@ impl Inner {
             id: id.clone(),
             process: file("json"),
             pid_file: file("pid"),
-            words: file("log"),
+            runtime_log: file("log"),
             socket: std::env::temp_dir().join(format!("mesh-exec-{}-{short}-{number}", std::process::id())),
             shim: self.options.shim.clone(),
         })
@@ -302,7 +302,7 @@ async fn blocking<T: Send + 'static>(
 struct Reader {
     directory: StateDir,
     query: LogQuery,
-    place: Option<LogPosition>,
+    position: Option<LogPosition>,
     /// The container has exited, so the log is complete.
     last: bool,
 }
@@ -311,13 +311,13 @@ impl Reader {
     /// The next lines; none at the end.
     async fn next(mut self) -> Result<Option<(Vec<super::LogLine>, Self)>, RuntimeError> {
         loop {
-            let (logs, query, place) = (self.directory.logs(), self.query.clone(), self.place);
+            let (logs, query, position) = (self.directory.logs(), self.query.clone(), self.position);
             let read = move || {
-                let at = place.map_or_else(|| logs::begin(&logs, &query), Ok)?;
+                let at = position.map_or_else(|| logs::begin(&logs, &query), Ok)?;
                 Ok((logs::read(&logs, &query, at)?, at))
             };
             let ((lines, next), at) = blocking(read).await?;
-            self.place = Some(next);
+            self.position = Some(next);
             if next != at {
                 return Ok(Some((lines, self)));
             }
@@ -408,8 +408,8 @@ impl Runtime for OciRuntime {
 
     fn health<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, watch::Receiver<Health>> {
         Box::pin(async move {
-            if let Some(told) = self.0.health_watches().get(id) {
-                return Ok(told.clone());
+            if let Some(watched) = self.0.health_watches().get(id) {
+                return Ok(watched.clone());
             }
             let (directory, record) = self.0.record(id)?;
             Ok(watch::channel(self.0.status(&directory, record)?.health).1)
@@ -424,7 +424,7 @@ impl Runtime for OciRuntime {
     fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream> {
         Box::pin(async move {
             let (directory, _) = self.0.record(id)?;
-            let reader = Reader { directory, query, place: None, last: false };
+            let reader = Reader { directory, query, position: None, last: false };
             let batches = stream::try_unfold(reader, Reader::next);
             let lines = batches.flat_map(|batch| match batch {
                 Ok(lines) => stream::iter(lines.into_iter().map(Ok).collect::<Vec<_>>()),
@@ -487,15 +487,15 @@ impl Runtime for OciRuntime {
 
     fn images(&self) -> RuntimeFuture<'_, Vec<ImageSummary>> {
         Box::pin(async move {
-            let hold = self.0.images.lease().await;
-            Ok(self.0.images.list(&hold)?)
+            let lease = self.0.images.lease().await;
+            Ok(self.0.images.list(&lease)?)
         })
     }
 
     fn pull<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, ()> {
         Box::pin(async move {
-            let hold = self.0.images.lease().await;
-            self.0.images.pull(&hold, reference, credentials).await?;
+            let lease = self.0.images.lease().await;
+            self.0.images.pull(&lease, reference, credentials).await?;
             Ok(())
         })
     }

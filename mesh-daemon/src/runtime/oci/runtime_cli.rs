@@ -41,7 +41,7 @@ impl RuntimeCli {
     /// Kills a container's processes and deletes its state in the OCI runtime.
     pub(super) async fn delete(&self, id: &ContainerId) -> Result<(), RuntimeError> {
         match self.invoke("delete", id, [OsStr::new("--force"), OsStr::new(&id.0)]).await {
-            Err(RuntimeError::Refused { said, .. }) if is_unknown(&said) => Ok(()),
+            Err(RuntimeError::Refused { reason, .. }) if is_unknown(&reason) => Ok(()),
             other => other,
         }
     }
@@ -69,19 +69,19 @@ impl RuntimeCli {
         Err(RuntimeError::Refused {
             act,
             id: id.clone(),
-            said: error_message(&String::from_utf8_lossy(&output.stderr)),
+            reason: error_message(&String::from_utf8_lossy(&output.stderr)),
         })
     }
 }
 
 /// Whether the message means that the container does not exist.
-pub(super) fn is_unknown(said: &str) -> bool {
-    said.contains("does not exist")
+pub(super) fn is_unknown(reason: &str) -> bool {
+    reason.contains("does not exist")
 }
 
 /// Whether the message means that the container has exited.
-pub(super) fn is_not_running(said: &str) -> bool {
-    is_unknown(said) || said.contains("not running") || said.contains("process already finished")
+pub(super) fn is_not_running(reason: &str) -> bool {
+    is_unknown(reason) || reason.contains("not running") || reason.contains("process already finished")
 }
 
 /// Extracts the error from the last line of a runtime's stderr, in plain or logrus format.
@@ -98,8 +98,8 @@ pub(super) fn error_message(stderr: &str) -> String {
 }
 
 /// The exit code that Docker gives a container which could not be started.
-pub(super) fn code_of(said: &str) -> i32 {
-    let lower = said.to_lowercase();
+pub(super) fn code_of(reason: &str) -> i32 {
+    let lower = reason.to_lowercase();
     match () {
         () if lower.contains("not found in $path") || lower.contains("no such file or directory") => 127,
         () if lower.contains("permission denied") || lower.contains("is a directory") => 126,

@@ -65,11 +65,11 @@ pub fn supervise(pid_file: &Path, command: &[OsString]) -> io::Result<u8> {
     nix::sys::prctl::set_child_subreaper(true)?;
     let (program, arguments) = command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let status = Command::new(program).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).status()?;
-    let code = if status.success() { reap(number_in(pid_file)?, None) } else { status.code() };
+    let code = if status.success() { reap(read_pid(pid_file)?, None) } else { status.code() };
     Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(255))
 }
 
-fn number_in(pid_file: &Path) -> io::Result<u32> {
+fn read_pid(pid_file: &Path) -> io::Result<u32> {
     fs::read_to_string(pid_file)?.trim().parse().map_err(io::Error::other)
 }
 
@@ -89,7 +89,7 @@ impl Shim {
         let held: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGCHLD].into_iter().collect();
         let system = |what| move |errno: nix::Error| RuntimeError::file(what, &self.directory.path)(errno.into());
         held.thread_block().map_err(system("block signals in the shim of"))?;
-        let life = self.liveness_guard()?;
+        let liveness = self.liveness_guard()?;
         let attach_socket =
             attach_socket().map_err(RuntimeError::file("take over the attach socket of", &self.directory.path))?;
         // The container's init process is reparented to the shim when the OCI runtime exits.
@@ -98,7 +98,7 @@ impl Shim {
         let config: ShimConfig = state_dir::read(&config_file)?
             .ok_or_else(|| RuntimeError::file("read", &config_file)(io::ErrorKind::NotFound.into()))?;
         match self.start(&config, attach_socket) {
-            Ok((pid, streams)) => self.supervise(&config, pid, streams, life),
+            Ok((pid, streams)) => self.supervise(&config, pid, streams, liveness),
             Err(error) => self.abort_start(&config, &error),
         }
     }
@@ -113,18 +113,18 @@ impl Shim {
     }
 
     fn start(&self, config: &ShimConfig, attach_socket: UnixListener) -> Result<(u32, Streams), String> {
-        let (well, mut ends) = self.spawn(config)?;
-        if !well {
+        let (succeeded, mut ends) = self.spawn(config)?;
+        if !succeeded {
             // The OCI runtime wrote its error to the container's stderr pipe.
-            let mut words = String::new();
+            let mut message = String::new();
             if let Some((_, reader)) = ends.outputs.last_mut() {
-                let _ = reader.take(64 << 10).read_to_string(&mut words);
+                let _ = reader.take(64 << 10).read_to_string(&mut message);
             }
-            return Err(error_message(&words));
+            return Err(error_message(&message));
         }
         let pid_file = self.directory.path.join("pid");
         let missing = |_| format!("the OCI runtime wrote no PID to {}", pid_file.display());
-        let pid = number_in(&pid_file).map_err(missing)?;
+        let pid = read_pid(&pid_file).map_err(missing)?;
         let writer = config.log.map(|limits| Writer::open(self.directory.logs(), limits)).transpose();
         // A log that cannot be written is no reason to stop a container.
         let log = Lines::new(writer.ok().flatten(), self.clock);
@@ -156,10 +156,10 @@ impl Shim {
         let mut child = spawn(&mut command).map_err(|error| format!("start {}: {error}", config.program.display()))?;
         // Closes the shim's copies of the container's pipe ends.
         drop(command);
-        let well = child.wait().map_err(text)?.success();
+        let succeeded = child.wait().map_err(text)?.success();
         let outputs = [(Stream::Stdout, stdout), (Stream::Stderr, stderr)];
         let outputs = outputs.map(|(stream, pipe)| (stream, OwnedFd::from(pipe).into())).into();
-        Ok((well, StdioFds { outputs, input, input_once: config.stdin_once }))
+        Ok((succeeded, StdioFds { outputs, input, input_once: config.stdin_once }))
     }
 
     /// The OCI runtime creates the PTY and sends its master over the console socket.
@@ -184,14 +184,14 @@ impl Shim {
             _ => Ok(None),
         };
         let _ = fs::remove_file(&socket);
-        let well = waited.map_err(|error| format!("start {}: {error}", config.program.display()))?;
+        let succeeded = waited.map_err(|error| format!("start {}: {error}", config.program.display()))?;
         let Some(terminal) = terminal.map_err(text)?.map(File::from) else {
             let outputs = vec![(Stream::Stderr, OwnedFd::from(stderr).into())];
-            return Ok((well, StdioFds { outputs, input: None, input_once: false }));
+            return Ok((succeeded, StdioFds { outputs, input: None, input_once: false }));
         };
         let input = config.stdin.then(|| terminal.try_clone()).transpose().map_err(text)?;
         // A TTY's input is never closed, so the next client can continue.
-        Ok((well, StdioFds { outputs: vec![(Stream::Stdout, terminal)], input, input_once: false }))
+        Ok((succeeded, StdioFds { outputs: vec![(Stream::Stdout, terminal)], input, input_once: false }))
     }
 
     /// Supervises a running container until it exits.
@@ -200,7 +200,7 @@ impl Shim {
         config: &ShimConfig,
         pid: u32,
         mut streams: Streams,
-        life: LivenessGuard,
+        liveness: LivenessGuard,
     ) -> Result<(), RuntimeError> {
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
         let children = SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), flags)
@@ -224,7 +224,7 @@ impl Shim {
         let exit = Exit { code, oom_killed, error: None, at: (self.clock)() };
         self.directory.put_exit(&exit)?;
         // Signal the exit now, so that slow attached clients do not delay it.
-        drop(life);
+        drop(liveness);
         streams.close_clients();
         Ok(())
     }

@@ -36,11 +36,11 @@ pub(super) struct Streams {
     attach_socket: Option<UnixListener>,
     clients: Vec<Client>,
     /// Client input not yet written to the container.
-    typed: Vec<u8>,
+    pending_input: Vec<u8>,
     /// The input has reached EOF.
-    all_typed: bool,
+    input_eof: bool,
     /// The container has exited, so its remaining output is read without backpressure.
-    over: bool,
+    has_exited: bool,
 }
 
 impl Streams {
@@ -49,8 +49,16 @@ impl Streams {
             ioctl_fionbio(file, true)?;
         }
         attach_socket.set_nonblocking(true)?;
-        let (clients, typed) = (Vec::new(), Vec::new());
-        Ok(Self { ends, log, attach_socket: Some(attach_socket), clients, typed, all_typed: false, over: false })
+        let (clients, pending_input) = (Vec::new(), Vec::new());
+        Ok(Self {
+            ends,
+            log,
+            attach_socket: Some(attach_socket),
+            clients,
+            pending_input,
+            input_eof: false,
+            has_exited: false,
+        })
     }
 
     /// Blocks until a stream is ready or `other` is readable.
@@ -62,12 +70,12 @@ impl Streams {
         if self.may_read() {
             all.extend(self.ends.outputs.iter().map(|(_, file)| reads(file.as_fd())));
         }
-        if self.typed.is_empty() {
+        if self.pending_input.is_empty() {
             all.extend(self.clients.iter().map(|client| reads(client.connection.as_fd())));
         } else {
             all.extend(self.ends.input.iter().map(|input| writes(input.as_fd())));
         }
-        let behind = self.clients.iter().filter(|client| !client.untold.is_empty());
+        let behind = self.clients.iter().filter(|client| !client.unsent.is_empty());
         all.extend(behind.map(|client| writes(client.connection.as_fd())));
         // The result does not matter, not even EINTR: `poll_once` tries every stream.
         let _ = poll(&mut all, PollTimeout::NONE);
@@ -84,9 +92,9 @@ impl Streams {
 
     /// Drains the output of an exited container, then stops accepting clients.
     pub(super) fn end(&mut self) {
-        self.over = true;
+        self.has_exited = true;
         self.ends.input = None;
-        self.typed.clear();
+        self.pending_input.clear();
         while !self.ends.outputs.is_empty() {
             self.wait(None);
             self.poll_once();
@@ -97,7 +105,7 @@ impl Streams {
     /// Disconnects each client once its output is flushed.
     pub(super) fn close_clients(mut self) {
         loop {
-            self.clients.retain(|client| !client.untold.is_empty());
+            self.clients.retain(|client| !client.unsent.is_empty());
             if self.clients.is_empty() {
                 return;
             }
@@ -107,7 +115,7 @@ impl Streams {
     }
 
     fn may_read(&self) -> bool {
-        self.over || self.clients.iter().all(|client| client.untold.is_empty())
+        self.has_exited || self.clients.iter().all(|client| client.unsent.is_empty())
     }
 
     /// Reads one chunk from each output.
@@ -120,7 +128,7 @@ impl Streams {
             }
             match file.read(&mut chunk) {
                 Ok(length @ 1..) => self.broadcast(*stream, &chunk[..length]),
-                Err(error) if is_early(&error) => {}
+                Err(error) if is_retryable(&error) => {}
                 // A PTY signals EOF with an error, a pipe with 0.
                 Ok(0) | Err(_) => {
                     self.log.end(*stream);
@@ -137,7 +145,7 @@ impl Streams {
         // Accept after reading, so that every client that connected before the write gets this chunk.
         self.accept();
         for client in &mut self.clients {
-            Frame::Output(stream, chunk).put(&mut client.untold);
+            Frame::Output(stream, chunk).put(&mut client.unsent);
             client.send();
         }
     }
@@ -157,27 +165,27 @@ impl Streams {
         if connection.set_nonblocking(true).is_err() {
             return;
         }
-        let mut client = Client { connection, heard: Vec::new(), untold: Vec::new(), listens: true };
+        let mut client = Client { connection, received: Vec::new(), unsent: Vec::new(), listens: true };
         if self.clients.len() < MAX_CLIENTS {
             self.clients.push(client);
             return;
         }
         let refusal = format!("{MAX_CLIENTS} clients are already attached to this container\n");
-        Frame::Output(Stream::Stderr, refusal.as_bytes()).put(&mut client.untold);
+        Frame::Output(Stream::Stderr, refusal.as_bytes()).put(&mut client.unsent);
         client.send();
     }
 
     /// Reads client frames, once the container has consumed the previous input.
     fn receive(&mut self) {
-        if !self.typed.is_empty() {
+        if !self.pending_input.is_empty() {
             return;
         }
-        let Self { ends, clients, typed, all_typed, .. } = self;
+        let Self { ends, clients, pending_input, input_eof, .. } = self;
         clients.retain_mut(|client| {
             let mut leaves = false;
             let is_there = client.receive(|frame| match frame {
-                Frame::Input(bytes) if ends.input.is_some() && !*all_typed => typed.extend_from_slice(bytes),
-                Frame::EndOfInput if ends.input_once => *all_typed = true,
+                Frame::Input(bytes) if ends.input.is_some() && !*input_eof => pending_input.extend_from_slice(bytes),
+                Frame::EndOfInput if ends.input_once => *input_eof = true,
                 // As with Docker: `echo line | docker attach NAME` does not wait for the container's end.
                 Frame::EndOfInput => leaves = ends.input.is_some(),
                 Frame::Resize(size) => {
@@ -194,19 +202,19 @@ impl Streams {
 
     fn feed(&mut self) {
         if let Some(input) = &mut self.ends.input
-            && !self.typed.is_empty()
+            && !self.pending_input.is_empty()
         {
-            match input.write(&self.typed) {
-                Ok(length) => drop(self.typed.drain(..length)),
-                Err(error) if is_early(&error) => {}
+            match input.write(&self.pending_input) {
+                Ok(length) => drop(self.pending_input.drain(..length)),
+                Err(error) if is_retryable(&error) => {}
                 // The container has closed its stdin.
                 Err(_) => {
-                    self.typed.clear();
+                    self.pending_input.clear();
                     self.ends.input = None;
                 }
             }
         }
-        if self.all_typed && self.typed.is_empty() {
+        if self.input_eof && self.pending_input.is_empty() {
             self.ends.input = None;
         }
     }
@@ -216,25 +224,25 @@ impl Streams {
 struct Client {
     connection: UnixStream,
     /// An incomplete received frame.
-    heard: Vec<u8>,
+    received: Vec<u8>,
     /// Frames not yet sent.
-    untold: Vec<u8>,
+    unsent: Vec<u8>,
     listens: bool,
 }
 
 impl Client {
     /// Sends until the socket would block.
     fn send(&mut self) {
-        while self.listens && !self.untold.is_empty() {
-            match self.connection.write(&self.untold) {
-                Ok(length) => drop(self.untold.drain(..length)),
-                Err(error) if is_early(&error) => return,
+        while self.listens && !self.unsent.is_empty() {
+            match self.connection.write(&self.unsent) {
+                Ok(length) => drop(self.unsent.drain(..length)),
+                Err(error) if is_retryable(&error) => return,
                 Err(_) => self.listens = false,
             }
         }
         // Keep the client: input that it sent before closing is still to be read.
         if !self.listens {
-            self.untold.clear();
+            self.unsent.clear();
         }
     }
 
@@ -243,18 +251,18 @@ impl Client {
         let mut chunk = [0; LINE_BYTES];
         match self.connection.read(&mut chunk) {
             Ok(0) => return false,
-            Ok(length) => self.heard.extend_from_slice(&chunk[..length]),
-            Err(error) => return is_early(&error),
+            Ok(length) => self.received.extend_from_slice(&chunk[..length]),
+            Err(error) => return is_retryable(&error),
         }
-        while let Some((frame, length)) = Frame::first(&self.heard) {
+        while let Some((frame, length)) = Frame::first(&self.received) {
             frame.into_iter().for_each(&mut act);
-            self.heard.drain(..length);
+            self.received.drain(..length);
         }
         true
     }
 }
 
 /// Whether the operation only needs to be retried.
-fn is_early(error: &io::Error) -> bool {
+fn is_retryable(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
 }

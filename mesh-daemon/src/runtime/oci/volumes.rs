@@ -47,7 +47,7 @@ pub(super) struct Mounted {
     /// The names of its volumes.
     pub(super) volumes: Vec<String>,
     /// Anonymous volumes, which are removed with the container.
-    pub(super) nameless: Vec<String>,
+    pub(super) anonymous: Vec<String>,
 }
 
 impl Volumes {
@@ -123,7 +123,7 @@ impl Volumes {
     ) -> Result<PathBuf, RuntimeError> {
         let name = if mount.source.is_empty() {
             let name = Digest::of(format!("{id}:{}", mount.target).as_bytes()).hex().to_owned();
-            mounted.nameless.push(name.clone());
+            mounted.anonymous.push(name.clone());
             name
         } else {
             named(&mount.source)?
@@ -225,8 +225,8 @@ fn mount_with_driver(
     if option("device").is_empty() {
         return Err(wrong("the device option is required".to_owned()));
     }
-    let place = directory.mounts().join(Digest::of(target.as_bytes()).hex());
-    fs::create_dir_all(&place).map_err(RuntimeError::file("create", &place))?;
+    let mount_point = directory.mounts().join(Digest::of(target.as_bytes()).hex());
+    fs::create_dir_all(&mount_point).map_err(RuntimeError::file("create", &mount_point))?;
     let (device, rest) = share(option("device"), option("o"));
     let mut mount = Command::new("mount");
     for (flag, value) in [("-t", option("type")), ("-o", &rest)] {
@@ -234,9 +234,9 @@ fn mount_with_driver(
             mount.args([flag, value]);
         }
     }
-    mount.arg("--").arg(device).arg(&place);
+    mount.arg("--").arg(device).arg(&mount_point);
     run(mount).map_err(|why| wrong(format!("{}: {why}", option("device"))))?;
-    Ok(place)
+    Ok(mount_point)
 }
 
 /// Converts Docker's device and options for mount(8). `addr=HOST` with `:/PATH` becomes `HOST:/PATH`; with `//HOST/PATH`,
@@ -358,16 +358,16 @@ fn mount_subpath(directory: &StateDir, mount: &Mount, data: &Path, subpath: &str
         }
         Err(errno) => return Err(RuntimeError::file("open", &data.join(subpath))(errno.into())),
     };
-    let shown = PathBuf::from(format!("/proc/self/fd/{}", found.as_raw_fd()));
-    let place = directory.mounts().join(Digest::of(format!("{}:{subpath}", mount.target).as_bytes()).hex());
+    let fd_path = PathBuf::from(format!("/proc/self/fd/{}", found.as_raw_fd()));
+    let mount_point = directory.mounts().join(Digest::of(format!("{}:{subpath}", mount.target).as_bytes()).hex());
     let make = || {
         fs::create_dir_all(directory.mounts())?;
-        if shown.is_dir() { fs::create_dir(&place) } else { File::create_new(&place).map(drop) }
+        if fd_path.is_dir() { fs::create_dir(&mount_point) } else { File::create_new(&mount_point).map(drop) }
     };
-    make().map_err(RuntimeError::file("create", &place))?;
-    mount_at(Some(&shown), &place, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)
-        .map_err(|errno| RuntimeError::file("mount a volume subpath on", &place)(errno.into()))?;
-    Ok(place)
+    make().map_err(RuntimeError::file("create", &mount_point))?;
+    mount_at(Some(&fd_path), &mount_point, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)
+        .map_err(|errno| RuntimeError::file("mount a volume subpath on", &mount_point)(errno.into()))?;
+    Ok(mount_point)
 }
 
 /// Populates a new volume atomically. `fill` returns whether it wrote any files.

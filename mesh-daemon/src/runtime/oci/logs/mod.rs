@@ -156,12 +156,12 @@ pub(super) fn begin(directory: &Path, query: &LogQuery) -> Result<LogPosition, R
         if next == at {
             break;
         }
-        for (place, _) in lines {
+        for (position, _) in lines {
             if last.len() == tail {
                 last.pop_front();
             }
             if tail > 0 {
-                last.push_back(place);
+                last.push_back(position);
             }
         }
         at = next;
@@ -195,12 +195,12 @@ fn read_from(
         return Ok((Vec::new(), at));
     };
     // If the reader's file was rotated away, continue with the oldest.
-    let mut place = if number == at.number { at } else { LogPosition { number, offset: 0 } };
+    let mut position = if number == at.number { at } else { LogPosition { number, offset: 0 } };
     let mut file = File::open(self::file_path(directory, number)).map_err(error)?;
-    file.seek(SeekFrom::Start(place.offset)).map_err(error)?;
-    let (mut reader, mut lines, begun) = (BufReader::new(file), Vec::new(), place.offset);
+    file.seek(SeekFrom::Start(position.offset)).map_err(error)?;
+    let (mut reader, mut lines, begun) = (BufReader::new(file), Vec::new(), position.offset);
     let mut text = Vec::new();
-    while place.offset - begun < BATCH_BYTES {
+    while position.offset - begun < BATCH_BYTES {
         text.clear();
         let length = reader.read_until(b'\n', &mut text).map_err(error)?;
         // A line without a line feed is still being written.
@@ -209,15 +209,15 @@ fn read_from(
         }
         // Skip a corrupt line, which a full disk may leave.
         if let Some(line) = parse(&text).filter(|line| matches_query(query, line)) {
-            lines.push((place, line));
+            lines.push((position, line));
         }
-        place.offset += length as u64;
+        position.offset += length as u64;
     }
-    let ended = place.offset == begun;
+    let ended = position.offset == begun;
     if ended && numbers.iter().any(|other| *other > number) {
-        place = LogPosition { number: number + 1, offset: 0 };
+        position = LogPosition { number: number + 1, offset: 0 };
     }
-    Ok((lines, place))
+    Ok((lines, position))
 }
 
 fn parse(text: &[u8]) -> Option<LogLine> {

@@ -14,15 +14,15 @@ fn written(directory: &Path, limits: Limits, lines: std::ops::Range<i64>) {
 }
 
 fn texts(directory: &Path, query: &LogQuery) -> Vec<String> {
-    let mut place = begin(directory, query).unwrap();
+    let mut position = begin(directory, query).unwrap();
     let mut all = Vec::new();
     loop {
-        let (lines, next) = read(directory, query, place).unwrap();
+        let (lines, next) = read(directory, query, position).unwrap();
         all.extend(lines.iter().map(|line| String::from_utf8_lossy(&line.text).trim_end().to_owned()));
-        if next == place {
+        if next == position {
             return all;
         }
-        place = next;
+        position = next;
     }
 }
 
@@ -66,7 +66,7 @@ fn a_reader_goes_on_over_a_change_of_files_and_over_damage() {
     let limits = Limits { bytes: 200, files: 50 };
     written(directory.path(), limits, 0..3);
     let all = LogQuery::default();
-    let (first, mut place) = read(directory.path(), &all, LogPosition::default()).unwrap();
+    let (first, mut position) = read(directory.path(), &all, LogPosition::default()).unwrap();
     assert!(!first.is_empty());
     fs::OpenOptions::new()
         .append(true)
@@ -77,12 +77,12 @@ fn a_reader_goes_on_over_a_change_of_files_and_over_damage() {
     written(directory.path(), limits, 3..9);
     let mut rest = Vec::new();
     loop {
-        let (lines, next) = read(directory.path(), &all, place).unwrap();
+        let (lines, next) = read(directory.path(), &all, position).unwrap();
         rest.extend(lines.iter().map(|line| line.at.as_second()));
-        if next == place {
+        if next == position {
             break;
         }
-        place = next;
+        position = next;
     }
     let seen: Vec<i64> = first.iter().map(|line| line.at.as_second()).chain(rest).collect();
     assert_eq!(seen, (0..9).collect::<Vec<_>>());
