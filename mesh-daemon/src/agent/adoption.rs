@@ -1,8 +1,8 @@
-//! After a restart of the daemon: when the packet path may be changed.
+//! Decides when the data path may be updated after a daemon restart.
 //!
-//! Containers run on, and packets reach them as before. Their links are found again one by one; without them the packet
-//! path would be worse than it is. So would one without the tasks of these containers: if the node does not know of all
-//! of them, its managers are waited for.
+//! Containers keep running and the pinned data path keeps serving them. Their links are rediscovered one by one, and an
+//! update before that would cut them off. For the same reason the agent waits for the managers if a running container
+//! is missing from the saved assignments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,23 +11,23 @@ use tokio::time::Instant;
 
 use crate::model::id::TaskId;
 
-/// Links are waited for so long.
+/// Maximum wait for links to be rediscovered.
 const LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Containers of an earlier daemon whose links are not found again yet.
+/// Containers of the previous daemon whose links are not rediscovered yet.
 pub(super) struct Adoption {
     unlinked: BTreeSet<TaskId>,
-    /// From when on their links are not waited for; None: it is not known yet whose they are.
+    /// Deadline for their links. None until their tasks are known.
     until: Option<Instant>,
 }
 
 impl Adoption {
-    /// `running` are tasks whose containers run from before.
+    /// `running` lists the tasks whose containers survived the restart.
     pub(super) fn new(running: BTreeSet<TaskId>) -> Self {
         Self { unlinked: running, until: None }
     }
 
-    /// Whether the packet path may follow these tasks, of which those that are linked are. `fresh`: a manager has said it.
+    /// Whether the data path may be updated. `fresh`: `tasks` comes from a manager, not from disk.
     pub(super) fn is_complete<T, U>(
         &mut self,
         tasks: &BTreeMap<TaskId, T>,
@@ -45,7 +45,7 @@ impl Adoption {
         self.unlinked.is_empty()
     }
 
-    /// Waits until links are no longer waited for; never returns if they are not.
+    /// Sleeps until the deadline; never returns if no link is awaited.
     pub(super) async fn wait_for_timeout(&self) {
         match self.until {
             Some(until) if !self.unlinked.is_empty() => tokio::time::sleep_until(until).await,

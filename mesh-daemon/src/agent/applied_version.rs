@@ -1,19 +1,19 @@
-//! Whether packets find what the node was told: before, no name should lead there.
+//! Tracks which assignments the data path has applied, so that DNS does not return addresses that are still unreachable.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// A packet path that is slow is waited for so long.
+/// Maximum wait for a slow data path.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Follows the version that the packet path has in force.
+/// Watches the version that the data path has applied.
 pub(super) struct AppliedVersion {
     applied: watch::Receiver<u64>,
     version: u64,
     until: Instant,
-    /// What was answered last. The packet path may be through before its change is waited for.
+    /// The last result of `has`. The data path may finish before `changed` is called.
     answered: bool,
 }
 
@@ -22,7 +22,7 @@ impl AppliedVersion {
         Self { applied, version: 0, until: Instant::now(), answered: true }
     }
 
-    /// Whether this version is, or has been waited for.
+    /// Whether `version` is applied, or the wait for it has timed out.
     pub(super) fn has(&mut self, version: u64) -> bool {
         if self.version != version {
             (self.version, self.until) = (version, Instant::now() + APPLY_TIMEOUT);
@@ -31,7 +31,7 @@ impl AppliedVersion {
         self.answered
     }
 
-    /// Waits until the version that was asked for is, if the answer was no; else it never returns.
+    /// Waits for the version last passed to `has` if that returned false; otherwise never returns.
     pub(super) async fn changed(&mut self) {
         if self.answered {
             return std::future::pending().await;

@@ -1,8 +1,7 @@
-//! The node's own network: of tasks that are in none of the cluster's. They reach the outside, and ports of
-//! the node lead to them; no other node knows of them.
+//! The node-local bridge network, for tasks without a cluster network. It provides egress and host-mode ports; other
+//! nodes do not know its tasks.
 //!
-//! Addresses are given by the node itself. The node's end of a link says in its alias which one it has, so
-//! that the next daemon knows.
+//! The node allocates the addresses and records each in the alias of the host-side veth, where a restarted daemon finds it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,22 +12,22 @@ use super::{Host, ipv6};
 use crate::datapath::desired::{Network, Subnet};
 use crate::model::cidr::Cidr;
 
-/// Its name in the packet path. No network of the cluster has such a short one.
+/// Its name in the data path. Too short to collide with a network id.
 pub(super) const NAME: &str = "own";
-/// Below the numbers of all others, and of the network of published ports.
+/// Below the ingress VNI and all allocated ones.
 const VNI: u32 = 4094;
-/// Docker's for the same purpose (docker_gwbridge).
+/// The subnet of Docker's docker_gwbridge.
 const SUBNET4: Cidr = Cidr { address: IpAddr::V4(Ipv4Addr::new(172, 18, 0, 0)), prefix: 16 };
-/// A unique local one (RFC 4193).
+/// A unique local prefix (RFC 4193).
 const SUBNET6: Cidr = Cidr { address: IpAddr::V6(Ipv6Addr::new(0xfd6d, 0x6573, 0x6800, 0, 0, 0, 0, 0)), prefix: 64 };
-/// The router.
+/// Host number of the gateway.
 const GATEWAY: u16 = 1;
-/// Numbers of tasks in the subnets.
+/// Host numbers available to tasks.
 const TASKS: std::ops::RangeInclusive<u16> = 2..=65_534;
-/// What an alias begins with; the number follows.
+/// Prefix of the interface alias; the host number follows.
 const ALIAS: &str = "mesh own ";
 
-/// Who has which address, by the name of the node's end of the link.
+/// Address allocations, by the name of the host-side veth.
 #[derive(Debug, Default)]
 pub(super) struct BridgeAddresses {
     given: Mutex<Allocated>,
@@ -37,12 +36,12 @@ pub(super) struct BridgeAddresses {
 #[derive(Debug, Default)]
 struct Allocated {
     numbers: BTreeMap<String, u16>,
-    /// The last number that was given: one that is free again is given as late as can be.
+    /// The last number allocated. Allocation continues from here, so that a released number is reused as late as possible.
     last: u16,
 }
 
 impl BridgeAddresses {
-    /// As the aliases of links say.
+    /// Restores allocations from pairs of link name and alias.
     pub(super) fn of(links: impl IntoIterator<Item = (String, String)>) -> Self {
         let number = |alias: &str| alias.strip_prefix(ALIAS)?.parse().ok();
         let numbers: BTreeMap<_, u16> =
@@ -51,7 +50,7 @@ impl BridgeAddresses {
         Self { given: Mutex::new(Allocated { numbers, last }) }
     }
 
-    /// The addresses that belong to a link: those it has, or some that none has. Nothing if none are left.
+    /// Returns the addresses of a link, allocating them if needed. Empty if the subnet is exhausted.
     pub(super) fn allocate(&self, link: &str) -> Vec<Cidr> {
         let mut given = self.given.lock().unwrap_or_else(PoisonError::into_inner);
         let number = given.numbers.get(link).copied().or_else(|| {
@@ -65,12 +64,12 @@ impl BridgeAddresses {
         addresses(number)
     }
 
-    /// The link is gone.
+    /// Releases the addresses of a link.
     pub(super) fn release(&self, link: &str) {
         self.given.lock().unwrap_or_else(PoisonError::into_inner).numbers.remove(link);
     }
 
-    /// What the link's alias is to say.
+    /// The alias that records the link's allocation.
     pub(super) fn alias(&self, link: &str) -> Option<String> {
         let given = self.given.lock().unwrap_or_else(PoisonError::into_inner);
         given.numbers.get(link).map(|number| format!("{ALIAS}{number}"))
@@ -92,13 +91,13 @@ fn gateways() -> Vec<IpAddr> {
     addresses(GATEWAY).into_iter().map(|cidr| cidr.address).collect()
 }
 
-/// The link of a task in it.
+/// The veth of a task in this network.
 pub(super) fn veth_spec(mac: [u8; 6], addresses: Vec<Cidr>, alias: Option<String>, host: &Host) -> VethSpec {
     let (mtu, takes) = (host.mtu, host.largest_mtu);
     VethSpec { mac, addresses, gateways: gateways(), mtu, outside_mtu: mtu.min(host.outside_mtu), takes, alias }
 }
 
-/// As the packet path sees it.
+/// This network in the desired state.
 pub(super) fn network(mtu: u32) -> Network {
     Network {
         name: NAME.to_owned(),

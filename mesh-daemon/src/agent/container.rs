@@ -1,4 +1,4 @@
-//! The container that a task is: everything filled in.
+//! Converts an assigned task into a container for the runtime, expanding templates.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -15,21 +15,21 @@ use crate::model::resources::GenericResource;
 use crate::runtime::images::Credentials;
 use crate::runtime::{Container, FileContent};
 
-/// Where a task asks for names, in its own namespace. Docker's address.
+/// Address of the embedded DNS resolver in a task's namespace, as in Docker.
 pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
-/// Why a task cannot be a container.
+/// Why a task cannot be converted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum SpecError {
-    #[error("secret {0} is not here")]
+    #[error("secret {0} not found on this node")]
     Secret(String),
-    #[error("config {0} is not here")]
+    #[error("config {0} not found on this node")]
     Config(String),
     #[error("template: {0}")]
     Template(String),
 }
 
-/// `own` are its addresses in the node's own network, if it is in that.
+/// `own` holds the task's addresses in the bridge network, if any.
 pub(super) fn container(
     assigned: &AssignedTask,
     contents: &Contents,
@@ -39,7 +39,7 @@ pub(super) fn container(
 ) -> Result<Container, SpecError> {
     let task = &assigned.task;
     let mut spec = task.spec.container.clone();
-    // A standalone container is as its user typed it.
+    // Templates are not expanded for standalone containers.
     let is_template = task.service_id.is_some();
     let filled = |text: &str| match is_template {
         true => fill(text, facts, NO_LOOKUP).map_err(SpecError::Template),
@@ -83,7 +83,7 @@ pub(super) fn container(
         .collect::<Result<_, _>>()?;
     let addresses: Vec<IpAddr> =
         task.networks.iter().flat_map(|network| &network.addresses).chain(own).map(|cidr| cidr.address).collect();
-    // In a network our resolver is asked, which asks those of the spec in turn.
+    // A task with a network uses the embedded resolver, which forwards to the servers of the spec.
     let nameservers = if addresses.is_empty() { custom_nameservers(&spec) } else { vec![RESOLVER.into()] };
     Ok(Container {
         task: task.id,
@@ -113,7 +113,7 @@ fn text_of(data: &Payload) -> Result<&str, String> {
     std::str::from_utf8(&data.0).map_err(|error| error.to_string())
 }
 
-/// What a payload's template asks for: a variable of the container, or one of its other files, by its target.
+/// Evaluates the template functions `env`, `secret` and `config`. Files are looked up by target name.
 fn named(contents: &Contents, spec: &ContainerSpec, function: &str, name: &str) -> Result<String, String> {
     let id = match function {
         "env" => {
@@ -135,7 +135,7 @@ fn named(contents: &Contents, spec: &ContainerSpec, function: &str, name: &str) 
     text_of(&content.data).map(str::to_owned)
 }
 
-/// The generic resources that a task got, as Docker tells it: of each kind the number or the names.
+/// Docker's `DOCKER_RESOURCE_*` variables: the count or the names of each kind of generic resource.
 fn generic_resource_env(resources: &[GenericResource]) -> Vec<String> {
     let mut kinds: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for resource in resources {
@@ -150,18 +150,18 @@ fn generic_resource_env(resources: &[GenericResource]) -> Vec<String> {
     kinds.into_iter().map(variable).collect()
 }
 
-/// The servers that a task's user wants to be asked for names that are not the cluster's.
+/// The upstream DNS servers set in the spec.
 pub(super) fn custom_nameservers(spec: &ContainerSpec) -> Vec<IpAddr> {
     spec.dns.nameservers.iter().filter_map(|server| server.parse().ok()).collect()
 }
 
-/// Who the task's image is fetched as. What is kept was read when it came.
+/// Registry credentials for the task's image. They were validated when they were stored.
 fn credentials(assigned: &AssignedTask) -> Credentials {
     let auth = assigned.task.spec.registry_auth.as_ref();
     auth.and_then(|auth| Credentials::of_docker(&auth.0).ok()).unwrap_or_default()
 }
 
-/// The labels by which people and tools know a task's container: Docker's. A standalone one has its user's.
+/// The user's labels, plus `com.docker.swarm.*` for the task of a service.
 fn labels(assigned: &AssignedTask) -> Labels {
     let task = &assigned.task;
     let mut labels = task.spec.container.labels.clone();

@@ -1,4 +1,4 @@
-//! Keeps the packet path as it should be, and says which version is in force.
+//! Reconciles the data path with the desired state and publishes the applied version.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -13,24 +13,24 @@ use crate::datapath::reconcile::Datapath;
 use crate::datapath::{Desired, Pins};
 use crate::report::chain;
 
-/// How often the kernel is looked at although nothing is to change: interfaces and neighbours may have.
+/// Reconcile interval without changes: interfaces and neighbours may have changed in the kernel.
 const RESYNC_INTERVAL: Duration = Duration::from_millis(500);
 
-/// So many passes in a row fail before the packet path counts as broken: one may meet a link that has just gone.
+/// Consecutive failures before the data path counts as broken. A single pass can race with the removal of a link.
 const MAX_FAILURES: u32 = 4;
 
-/// Where and how.
+/// Data path settings.
 #[derive(Debug, Clone)]
 pub struct DatapathConfig {
     /// Where maps and programs are pinned.
     pub pins: Pins,
-    /// How programs are put on tasks' links.
+    /// How programs are attached to task links.
     pub tc: TcMode,
-    /// Seconds since 1970: when drains end.
+    /// Unix time in seconds, for drain deadlines.
     pub clock: fn() -> u64,
 }
 
-/// The packet path of this node.
+/// Drives the data path of this node.
 pub struct DatapathDriver {
     config: DatapathConfig,
     snapshot: AgentSnapshot,
@@ -39,7 +39,7 @@ pub struct DatapathDriver {
 }
 
 impl DatapathDriver {
-    /// With it, the version in force, and the salt whose keys another program took away.
+    /// Also returns receivers for the applied version, and for the salt whose IPsec keys another program flushed.
     pub(super) fn new(
         config: DatapathConfig,
         snapshot: AgentSnapshot,
@@ -48,18 +48,16 @@ impl DatapathDriver {
         (Self { config, snapshot, applied, keys_flushed }, version, salt)
     }
 
-    /// Follows what is wanted until nobody wants anything any more.
+    /// Reconciles until the sender of the desired state is dropped.
     pub(super) async fn run(&self, mut wanted: watch::Receiver<Option<Desired>>) {
         let _permit = self.snapshot.packets.lock().await;
         let mut datapath: Option<Datapath> = None;
         let (mut said, mut failures) = (String::new(), 0_u32);
         loop {
             let now = wanted.borrow_and_update().clone();
-            // A node that leaves removes them itself, once nothing is wanted any more.
+            // A leaving node removes the pins itself, after dropping the sender.
             if datapath.is_some() && !self.config.pins.maps().exists() && wanted.has_changed().is_ok() {
-                tracing::error!(
-                    "packet path: its pins were removed, which has detached its programs; it is loaded anew"
-                );
+                tracing::error!("data path: pins were removed and programs detached; reloading");
                 datapath = None;
             }
             if let Some(desired) = now {
@@ -92,14 +90,14 @@ impl DatapathDriver {
                         });
                         self.snapshot.put_linked(links.collect());
                         self.snapshot.firewall.send_replace(Some([desired.node.ban, desired.node.admit]));
-                        // Also if it is the same: a new session has not heard it.
+                        // Notify even if unchanged: a new session has not reported this version yet.
                         self.applied.send_replace(desired.version);
                     }
                     Err(error) => {
-                        // Said once per distinct error, not twice a second.
+                        // Log each distinct error once, not twice a second.
                         let text = chain(&error);
                         if text != said {
-                            tracing::error!("packet path: {text}");
+                            tracing::error!("data path: {text}");
                             said = text;
                         }
                     }
@@ -112,8 +110,8 @@ impl DatapathDriver {
     }
 }
 
-/// Runs what makes long system calls on a thread of its own: the kernel takes seconds to take in programs and maps, and
-/// a node that says nothing meanwhile is held for dead. It ends by itself; nobody can abort it.
+/// Runs a future that makes long system calls on its own thread. Loading programs and maps takes seconds, and missed
+/// heartbeats would mark the node down. The future cannot be aborted.
 pub(super) fn run_blocking(tasks: &mut JoinSet<()>, work: impl Future<Output = ()> + Send + 'static) {
     let here = Handle::current();
     tasks.spawn_blocking(move || here.block_on(work));

@@ -1,5 +1,5 @@
-//! Names, for the tasks of this node: the zone follows what the node is told, and each task with links has
-//! a resolver in its own namespace.
+//! Service discovery for local tasks: keeps the DNS zone in sync with the assignments, and runs a resolver in the
+//! network namespace of each attached task.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -26,15 +26,15 @@ use crate::report::chain;
 use crate::runtime::netns;
 use crate::supervisor::Supervisor;
 
-/// The node's own resolvers are asked for everything else.
+/// Source of the upstream servers for external names.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// A packet path that begins is waited for so long.
+/// Maximum wait for the data path to load.
 const DATAPATH_TIMEOUT: Duration = Duration::from_secs(30);
-/// And looked for so often.
+/// Poll interval during that wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A name's owner in one network, and its record.
+/// The DNS record of a service or task in one network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Record {
     Service(Service),
@@ -44,7 +44,7 @@ enum Record {
 type Records = BTreeMap<(NetworkKey, u128), Record>;
 type Networks = BTreeMap<NetworkKey, (String, Vec<(IpAddr, u8)>)>;
 
-/// The names of this node's tasks.
+/// The DNS zone and the resolvers of local tasks.
 pub(super) struct TaskDns {
     zone: Arc<Zone>,
     resolver: Arc<Resolver>,
@@ -61,7 +61,10 @@ impl TaskDns {
     pub(super) fn new(supervisor: Supervisor, kept: SocketStore, pins: Pins) -> Self {
         let zone = Arc::new(Zone::default());
         let servers = dns::upstreams(RESOLV_CONF).unwrap_or_else(|error| {
-            tracing::warn!(error = chain(&error), "names outside of the cluster are not resolved");
+            tracing::warn!(
+                error = chain(&error),
+                "dns: failed to read upstream servers; external names will not resolve"
+            );
             Vec::new()
         });
         let chance = rand::rngs::StdRng::from_rng(&mut rand::rng());
@@ -79,7 +82,7 @@ impl TaskDns {
         }
     }
 
-    /// Makes names and resolvers as they should be now. Until packets find what is new (`in_force`), no name leads there.
+    /// Updates records and resolvers. New records are held back until the data path has applied them (`is_applied`).
     pub(super) fn follow(
         &mut self,
         assignments: &Assignments,
@@ -142,13 +145,13 @@ impl TaskDns {
                 Record::Host(host) => self.zone.put_host(*network, Owner(*owner), host),
             };
             if let Err(error) = put {
-                tracing::warn!(error = chain(&error), "a name is left out");
+                tracing::warn!(error = chain(&error), "dns: failed to add a record");
             }
         }
         self.records = now;
     }
 
-    /// The node's resolver, or one that asks a task's own servers for everything else.
+    /// The shared resolver, or a separate one if the task has its own upstream servers.
     fn resolver_of(&self, servers: &[IpAddr]) -> Arc<Resolver> {
         if servers.is_empty() {
             return Arc::clone(&self.resolver);
@@ -169,7 +172,7 @@ impl TaskDns {
         if !is_early {
             match open() {
                 Ok(sockets) => first = Some(sockets),
-                Err(error) => return tracing::warn!(%task, error, "this task has no resolver"),
+                Err(error) => return tracing::warn!(%task, error, "dns: failed to start the task's resolver"),
             }
         }
         let (stop, supervisor) = (CancellationToken::new(), self.supervisor.clone());
@@ -189,7 +192,7 @@ impl TaskDns {
     }
 }
 
-/// Waits for the packet path of a node that has just begun: without it nobody is reached, and the task could not have port 53.
+/// Waits for the data path to load. Without it no peer is reachable, and the resolver would occupy the task's port 53.
 async fn until_datapath_ready(pins: &Pins) {
     let there = async {
         while !datapath::names::is_pinned(pins) {
@@ -199,13 +202,16 @@ async fn until_datapath_ready(pins: &Pins) {
     let _late = tokio::time::timeout(DATAPATH_TIMEOUT, there).await;
 }
 
-/// The sockets of a task's resolver, in its network namespace.
+/// Binds a resolver's sockets in the task's network namespace.
 fn bind(netns: &Path, pins: &Pins) -> Result<Sockets, String> {
     let bound = netns::enter(netns, || -> std::io::Result<Sockets> {
         let port = match datapath::names::attach(pins) {
             Ok(()) => datapath::names::LISTENED,
             Err(error) => {
-                tracing::info!(error = chain(&error), "a task cannot listen on port 53, where its resolver is");
+                tracing::info!(
+                    error = chain(&error),
+                    "dns: failed to redirect port 53; the resolver binds it, so the task cannot"
+                );
                 dns::ADDRESS.port()
             }
         };
@@ -221,7 +227,7 @@ fn key(network: NetworkId) -> NetworkKey {
     NetworkKey(network.to_u128())
 }
 
-/// What was known before, as it is now: names go at once, and come later.
+/// Restricts `now` to known records: removals take effect at once, additions later.
 fn without_additions(now: Records, known: &Records) -> Records {
     let still = |(key, record)| {
         let record = match (record, known.get(&key)?) {
@@ -240,7 +246,7 @@ fn without_additions(now: Records, known: &Records) -> Records {
     now.into_iter().filter_map(still).collect()
 }
 
-/// All names of all networks. A task that drains, only speaks, or is known to be gone has none.
+/// The records of all networks. Draining, non-serving and removed tasks have none.
 fn records(assignments: &Assignments, gossip_state: &GossipState) -> Records {
     let mut records = Records::new();
     let mut of_service: BTreeMap<_, Vec<IpAddr>> = BTreeMap::new();
@@ -253,7 +259,7 @@ fn records(assignments: &Assignments, gossip_state: &GossipState) -> Records {
         {
             continue;
         }
-        // Names of a task in the network `host` are its node's affair.
+        // Tasks in the `host` network use the host's DNS.
         for attachment in backend.networks.iter().filter(|attachment| attachment.network_id != HOST_ID) {
             let addresses: Vec<_> = attachment.addresses.iter().map(|cidr| cidr.address).collect();
             if let Some(service) = backend.service {
@@ -261,7 +267,7 @@ fn records(assignments: &Assignments, gossip_state: &GossipState) -> Records {
                 called.entry((service, attachment.network_id)).or_default().extend(&attachment.aliases);
             }
             let mut names = vec![backend.name.clone()];
-            // What a service's tasks are called beside leads to the service, and so to its VIP.
+            // Aliases of a service's task belong to the service and resolve to its VIP.
             if backend.service.is_none() {
                 names.extend(attachment.aliases.iter().cloned());
             }
@@ -285,14 +291,14 @@ fn records(assignments: &Assignments, gossip_state: &GossipState) -> Records {
                 EndpointMode::Dnsrr => Vec::new(),
             };
             let tasks = of_service.remove(&(service.id, network)).unwrap_or_default();
-            // It was given this network just now: who shares another with its tasks is led there.
+            // The network was just added and has no tasks yet: let clients resolve the service in another shared network.
             if tasks.is_empty() && placed.contains(&service.id) {
                 continue;
             }
             records.insert((key(network), service.id.to_u128()), Record::Service(Service { names, vips, tasks }));
         }
     }
-    // An update takes tasks from one network to another: as long as there are some in the former, they are found there.
+    // While an update moves tasks between networks, the service still resolves in the old one.
     for ((id, network), tasks) in of_service {
         let is_ingress = assignments.networks.get(&network).is_some_and(|network| network.spec.ingress);
         let Some(service) = assignments.services.get(&id).filter(|_| !is_ingress) else { continue };

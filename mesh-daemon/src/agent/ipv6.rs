@@ -1,5 +1,6 @@
-//! Published ports answer over IPv6 also where a task's networks have none. Such a task gets an address that every node derives from
-//! its link-layer address: nothing is allocated or stored, and no name leads to it.
+//! Derived IPv6 addresses, which let published ports answer over IPv6 for tasks in IPv4-only networks.
+//!
+//! Every node derives the address from the task's MAC address. It is not allocated, stored or published in DNS.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -13,36 +14,36 @@ use crate::model::task::{NetworkAttachment, Task};
 const TASKS: u128 = 0xfd6d_6573_6801 << 80;
 const NODES: u128 = 0xfd6d_6573_6802 << 80;
 
-/// Has all of them.
+/// The subnet of all derived task addresses.
 pub(super) const SUBNET: Subnet = Subnet { address: address(TASKS), bits: 64 };
-/// Their router.
+/// The gateway of that subnet.
 pub(super) const GATEWAY: IpAddr = address(TASKS | 1);
 
 const fn address(bits: u128) -> IpAddr {
     IpAddr::V6(Ipv6Addr::from_bits(bits))
 }
 
-/// Of a task's link.
+/// The address derived from a task's MAC address.
 pub(super) fn of_link([a, b, c, d, e, f]: [u8; 6]) -> IpAddr {
     address(TASKS | u128::from(u64::from_be_bytes([0, 0, a, b, c, d, e, f])))
 }
 
-/// Stands for a node without any, whose processes dial `[::1]`.
+/// Substitute address of a node without IPv6, for local clients that connect to `[::1]`.
 pub(super) fn of_node(node: NodeId) -> IpAddr {
     address(NODES | node.to_u128() & u128::from(u64::MAX))
 }
 
-/// Whether a task in these networks has none of theirs.
+/// Whether these attachments are IPv4-only.
 pub(super) fn is_missing(networks: &[NetworkAttachment]) -> bool {
     !networks.is_empty() && networks.iter().flat_map(|network| &network.addresses).all(|cidr| cidr.address.is_ipv4())
 }
 
-/// A kernel that was started with `ipv6.disable=1` has not.
+/// False on a kernel booted with `ipv6.disable=1`.
 pub(super) fn is_supported() -> bool {
     std::path::Path::new("/proc/sys/net/ipv6").exists()
 }
 
-/// What is added to each link of a task; None if it gets nothing.
+/// The address and gateway to add to each link of a task. None if it gets no derived address.
 pub(super) fn additions(task: &Task, veth_specs: &[VethSpec]) -> Option<Vec<VethSpec>> {
     let declines =
         task.spec.container.sysctls.iter().any(|(name, value)| name.ends_with(".disable_ipv6") && value != "0");

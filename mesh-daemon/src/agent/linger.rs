@@ -1,5 +1,4 @@
-//! What a program had written when it ended, and its clients have not taken yet: the kernel goes on sending it, as long as the
-//! task's links are there.
+//! Keeps an exited task's links up while the kernel still sends data from its orphaned TCP sockets.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,24 +7,23 @@ use tokio::time::{Instant, sleep};
 
 use crate::runtime::netns;
 
-/// Clients have so long, if they take some of it all the time.
+/// Maximum wait while clients keep reading.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(10);
-/// One that takes nothing for so long is taken for gone.
+/// Maximum wait without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Between two looks.
+/// Interval between reads of the socket table.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// States of sockets that have no program any more and are not done: `FIN_WAIT1`, `LAST_ACK` and `CLOSING`
-/// (include/net/tcp_states.h).
+/// States of orphaned sockets with unacknowledged data: `FIN_WAIT1`, `LAST_ACK` and `CLOSING` (include/net/tcp_states.h).
 const SENDING: [&str; 3] = ["04", "09", "0B"];
 
-/// Waits until clients have all that was written to them in a network namespace.
+/// Waits until the orphaned sockets of a network namespace have empty send queues.
 pub(super) async fn until_sent(space: PathBuf) {
     let began = Instant::now();
     let (mut least, mut since) = (u64::MAX, began);
     while began.elapsed() < LINGER_TIMEOUT {
         let space = space.clone();
         let read = || ["tcp", "tcp6"].map(|file| std::fs::read_to_string(format!("/proc/thread-self/net/{file}")));
-        // A namespace that is gone holds nothing back.
+        // A removed namespace has nothing left to send.
         let Ok(Ok(sockets)) = tokio::task::spawn_blocking(move || netns::enter(&space, read)).await else { return };
         let left = sockets.iter().flatten().map(|sockets| unsent(sockets)).sum();
         if left < least {
@@ -38,7 +36,7 @@ pub(super) async fn until_sent(space: PathBuf) {
     }
 }
 
-/// How much of the kernel's list of sockets waits to be taken, in bytes; the end of a connection counts as one.
+/// Sums the send queues of orphaned sockets in `/proc/net/tcp`, in bytes. A FIN counts as one.
 fn unsent(sockets: &str) -> u64 {
     let left = sockets.lines().filter_map(|line| {
         let mut words = line.split_whitespace().skip(3);

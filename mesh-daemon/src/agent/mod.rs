@@ -1,9 +1,8 @@
-//! What a worker does: runs the tasks it is told, gives them links and names, and says what became of them.
+//! The agent: runs the tasks assigned to this node, sets up their networking and DNS, and reports their status.
 //!
-//! [`Agent::run`] keeps a session with the managers (`session`), holds what they say (the
-//! [`Assignments`], on disk too), has a life for each task (`worker`,
-//! `task`) and keeps the packet path as the picture says (`desired`). Without managers all of it goes on;
-//! after a restart containers and packet path are taken over as they are.
+//! [`Agent::run`] keeps a session with the leader (`session`), stores the [`Assignments`] (`storage`), drives each task
+//! (`worker`, `task`) and derives the data path's state (`desired`). All of this continues without managers. After a
+//! restart the agent adopts the running containers and the data path.
 
 mod adoption;
 mod applied_version;
@@ -75,81 +74,81 @@ pub use self::snapshot::{AgentSnapshot, MapUsage};
 pub use self::storage::load as load_assignments;
 pub use self::veth::{VethError, remove_links};
 
-/// So many things that the session says wait to be taken in.
+/// Capacity of the queues for session messages and agent events.
 const SESSION_QUEUE: usize = 256;
-/// How often images are looked through for those that can go.
+/// Interval of image garbage collection.
 const IMAGE_GC_INTERVAL: Duration = Duration::from_mins(10);
-/// Changes that follow each other so closely are put in force together.
+/// Link changes within this time are applied together.
 const DEBOUNCE: Duration = Duration::from_millis(10);
 
-/// Where a node is.
+/// A node's identity and network configuration.
 #[derive(Debug, Clone)]
 pub struct NodeAddresses {
-    /// Which node.
+    /// The node id.
     pub node: NodeId,
-    /// Where its tunnels end.
+    /// The tunnel endpoint.
     pub vtep: IpAddr,
-    /// Its machine.
+    /// The host's interfaces and addresses.
     pub host: watch::Receiver<Host>,
-    /// Who is kept from its published ports.
+    /// Firewall rules for published ports.
     pub firewall: watch::Receiver<Arc<Rules>>,
-    /// The UDP port of tunnels; None: managers have not said yet, so there are none.
+    /// The VXLAN port. None until the managers send it; there are no tunnels before that.
     pub port: Option<u16>,
-    /// Ports by which nodes speak to each other, beside that of tunnels: no service gets them.
+    /// Management and gossip ports, which services cannot publish.
     pub kept: Vec<(Protocol, u16)>,
 }
 
-/// What an agent is made of.
+/// Settings and dependencies of an agent.
 pub struct AgentConfig {
-    /// Where it is.
+    /// The node's identity and addresses.
     pub place: NodeAddresses,
-    /// What runs its tasks.
+    /// The container runtime.
     pub runtime: Arc<dyn Runtime>,
-    /// What time it is.
+    /// The wall clock.
     pub clock: Clock,
-    /// Ways to managers.
+    /// Manager addresses and connections.
     pub managers: Arc<dyn Managers>,
-    /// What the node says of itself.
+    /// The node description to send to the managers.
     pub announcement: watch::Receiver<Announcement>,
-    /// Membership.
+    /// Gossip membership.
     pub gossip: gossip::Handle,
-    /// The packet path.
+    /// Data path settings.
     pub packets: DatapathConfig,
-    /// Where it keeps what it was told.
+    /// The file for saved assignments.
     pub state: PathBuf,
     /// Where network namespaces are pinned.
     pub namespaces: PathBuf,
     /// Sockets of its tasks' resolvers.
     pub resolvers: SocketStore,
-    /// Where it shows how it does.
+    /// State shared with the rest of the node.
     pub snapshot: AgentSnapshot,
-    /// Keeps its parts running.
+    /// Restarts failed components.
     pub supervisor: Supervisor,
 }
 
-/// What the rest of the node hears from the agent.
+/// An event from the agent to the rest of the node.
 #[derive(Debug)]
 pub enum AgentEvent {
-    /// What the managers hold of the node.
+    /// The managers' record of this node.
     Own(NodeRecord),
-    /// Keys that nodes share.
+    /// Gossip and IPsec keys.
     Keys(Vec<SharedKey>),
     /// Roots to trust (PEM), and whether to renew the certificate at once.
     Renew(Bytes, bool),
-    /// A manager would like a stream: its number, what for, and where to.
+    /// A manager requests a stream: relay id, request, and the connection to use.
     Invitation(u64, Bytes, ManagerClient),
-    /// Another program took keys of encrypted networks away: the node should announce another salt.
+    /// Another program flushed the IPsec keys: the node should announce a new salt.
     KeysFlushed,
 }
 
 /// Why an agent cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// Links.
-    #[error("links of tasks")]
+    /// Netlink setup failed.
+    #[error("set up task interfaces")]
     Wire(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// Containers of before.
-    #[error("find the containers of this node")]
+    /// Existing containers could not be listed.
+    #[error("list the containers of this node")]
     Runtime(#[from] RuntimeError),
 }
 
@@ -159,39 +158,39 @@ pub struct Agent {
     events: mpsc::Sender<AgentEvent>,
 }
 
-/// What changes while the agent runs.
+/// Mutable state of a running agent.
 struct Running {
     assignments: Assignments,
-    /// Pieces of a picture that is not complete yet.
+    /// A complete set of assignments whose chunks are still arriving.
     coming: Option<Assignments>,
-    /// Whether the picture comes from managers of now, not from disk.
+    /// Whether the assignments come from a manager rather than from disk.
     fresh: bool,
-    /// Items that a newer manager has said, and that this version cannot read.
+    /// Items from a newer manager that this version cannot decode.
     unread: BTreeSet<ItemKey>,
     payloads: Arc<Payloads>,
-    /// Tells that the picture is to be kept.
+    /// Triggers saving the assignments.
     changed: watch::Sender<()>,
     version: u64,
-    /// The UDP port of tunnels, as managers say.
+    /// The VXLAN port, from the managers.
     port: Option<u16>,
-    /// What keys of encrypted networks are made of, the oldest first; none until managers have said it.
+    /// Key material for encrypted networks, oldest first. Empty until the managers send it.
     secrets: Vec<Secret>,
     snapshot: AgentSnapshot,
 }
 
 impl Agent {
-    /// An agent, and what it has to say to the rest of the node.
+    /// Creates an agent and the receiver of its events.
     #[must_use]
     pub fn new(parts: AgentConfig) -> (Self, mpsc::Receiver<AgentEvent>) {
         let (events, receiver) = mpsc::channel(SESSION_QUEUE);
         (Self { parts, events }, receiver)
     }
 
-    /// Works until `stop`; containers and packet path stay then, and nobody changes them any more.
+    /// Runs until `stop`, leaving containers and data path in place.
     ///
     /// # Errors
     ///
-    /// If it cannot begin.
+    /// If the agent cannot start.
     pub async fn run(self, stop: CancellationToken) -> Result<(), AgentError> {
         let Self { parts, events } = self;
         let reporter = StatusReporter::default();
@@ -225,7 +224,7 @@ impl Agent {
             if let (true, Some(port)) = (is_adopted, running.port) {
                 let salt = announcement.borrow_and_update().salt;
                 let facts = NodeFacts { port, secrets: running.secrets.clone(), ..facts(&parts.place, salt) };
-                // Others take nothing from a node that was removed: its ports would lead nowhere, in silence.
+                // Other nodes drop traffic from a removed node, so its published ports would be black holes.
                 let alone = removed.borrow_and_update().then(|| running.assignments.local_only());
                 let assignments = alone.as_ref().unwrap_or(&running.assignments);
                 let (now, omitted) = desired(assignments, &facts, &linked, &gossip_state, running.version);
@@ -238,7 +237,7 @@ impl Agent {
                     0 => break,
                     _ => running.handle_messages(&mut news, &events, &mut worker).await,
                 },
-                // One after the other follows: a look at all of them together is enough.
+                // Link changes come in bursts: handle them in one pass.
                 Ok(()) = links.changed() => tokio::time::sleep(DEBOUNCE).await,
                 Ok(()) = members.changed() => {}
                 Ok(()) = gone.changed() => {}
@@ -247,24 +246,24 @@ impl Agent {
                 Ok(()) = host.changed() => {}
                 Ok(()) = firewall.changed() => {}
                 () = in_force.changed() => {}
-                // The node is gone: the agent is dropped next.
+                // A send error means that the node is shutting down.
                 Ok(()) = keys_flushed.changed() => drop(events.send(AgentEvent::KeysFlushed).await),
                 () = worker.reap() => {}
                 () = adoption.wait_for_timeout() => {}
                 () = stop.cancelled() => break,
             }
         }
-        // What the packet path has begun it ends.
+        // The data path finishes its current pass.
         drop((worker, wanted, running, ending));
         parts_running.shutdown().await;
         if let Some(Err(error)) = keeping.join_next().await {
-            tracing::error!(%error, "what this node was told is not kept");
+            tracing::error!(%error, "failed to save assignments");
         }
         Ok(())
     }
 }
 
-/// Keeps the link to the managers, the packet path and the images going.
+/// Starts the session, the data path driver and image garbage collection under the supervisor.
 fn supervise(
     parts: &AgentConfig,
     session: Session,
@@ -275,20 +274,20 @@ fn supervise(
     let mut running = JoinSet::new();
     let (supervisor, stop) = (parts.supervisor.clone(), ending.clone());
     running.spawn(async move {
-        supervisor.supervise("the link to the managers", &stop, || done(session.clone().run())).await;
+        supervisor.supervise("the agent session", &stop, || done(session.clone().run())).await;
     });
     let (supervisor, stop) = (parts.supervisor.clone(), ending.clone());
     datapath::run_blocking(&mut running, async move {
-        supervisor.supervise("the packet path", &stop, || done(packets.run(wants.clone()))).await;
+        supervisor.supervise("the data path", &stop, || done(packets.run(wants.clone()))).await;
     });
     let (supervisor, stop, runtime) = (parts.supervisor.clone(), ending.clone(), Arc::clone(&parts.runtime));
     running.spawn(async move {
-        supervisor.supervise("the removal of images", &stop, || done(collect_images(Arc::clone(&runtime)))).await;
+        supervisor.supervise("the image garbage collector", &stop, || done(collect_images(Arc::clone(&runtime)))).await;
     });
     running
 }
 
-/// Of a part that ends when it is no longer needed.
+/// Adapts an infallible component for the supervisor.
 async fn done(part: impl Future<Output = ()>) -> Result<(), Infallible> {
     part.await;
     Ok(())
@@ -317,7 +316,7 @@ fn session(
     }
 }
 
-/// What all lives of tasks use.
+/// Builds the state shared by all task runners.
 async fn shared(
     parts: &AgentConfig,
     reporter: StatusReporter,
@@ -343,19 +342,21 @@ async fn shared(
     })
 }
 
-/// Removes images that no container uses, as far as the runtime's limit wants it, for ever.
+/// Periodically removes unused images that exceed the runtime's size limit.
 async fn collect_images(runtime: Arc<dyn Runtime>) {
     loop {
         tokio::time::sleep(IMAGE_GC_INTERVAL).await;
         match runtime.collect_images().await {
             Ok(removed) if removed.is_empty() => {}
-            Ok(removed) => tracing::info!(images = removed.join(", "), "removed, to keep within the limit"),
-            Err(error) => tracing::warn!(error = chain(&error), "images were not looked through"),
+            Ok(removed) => {
+                tracing::info!(images = removed.join(", "), "removed unused images to stay within the size limit")
+            }
+            Err(error) => tracing::warn!(error = chain(&error), "image garbage collection failed"),
         }
     }
 }
 
-/// Asks for a state of the packet path, if it is another.
+/// Publishes the desired state if it changed.
 fn set_desired(wanted: &watch::Sender<Option<crate::datapath::Desired>>, now: crate::datapath::Desired) {
     let now = Some(now);
     wanted.send_if_modified(|wanted| {
@@ -366,11 +367,11 @@ fn set_desired(wanted: &watch::Sender<Option<crate::datapath::Desired>>, now: cr
 }
 
 impl Running {
-    /// With what the node was told before the daemon's restart; if that is lost, its managers say it again. Changes are
-    /// kept until it is dropped.
+    /// Starts from the saved assignments; if they are lost, the managers send them again. Changes are saved until this
+    /// is dropped.
     fn begin(parts: &AgentConfig, payloads: Arc<Payloads>) -> (Self, JoinSet<()>) {
         let assignments = storage::load(&parts.state).unwrap_or_else(|error| {
-            tracing::warn!(error = chain(&error), "what this node was told is lost: its managers are asked anew");
+            tracing::warn!(error = chain(&error), "failed to load saved assignments; waiting for the managers");
             Assignments::default()
         });
         parts.snapshot.put_assignments(&assignments);
@@ -392,7 +393,7 @@ impl Running {
         (running, keeping)
     }
 
-    /// Tasks follow once, after the last change that is whole.
+    /// Updates tasks only once, after the last complete change.
     async fn handle_messages(
         &mut self,
         news: &mut Vec<SessionMessage>,
@@ -412,7 +413,7 @@ impl Running {
     }
 
     async fn handle_message(&mut self, told: SessionMessage, events: &mpsc::Sender<AgentEvent>) {
-        // The node is gone: the agent is dropped next.
+        // A send error means that the node is shutting down.
         let tell = async |what: AgentEvent| drop(events.send(what).await);
         match told {
             SessionMessage::Reset => {
@@ -438,18 +439,18 @@ impl Running {
             }
             SessionMessage::Own(body) => match serde_json::from_slice::<NodeRecord>(&body) {
                 Ok(own) => {
-                    // The same for the whole life of a swarm.
+                    // Constant for the lifetime of a swarm.
                     self.port = Some(own.data_path_port);
                     tell(AgentEvent::Own(own)).await;
                 }
-                Err(error) => tracing::warn!(%error, "what the managers hold of this node cannot be read"),
+                Err(error) => tracing::warn!(%error, "failed to decode the node record"),
             },
             SessionMessage::Keys(body) => match serde_json::from_slice::<Vec<SharedKey>>(&body) {
                 Ok(keys) => {
                     self.secrets = secrets(&keys);
                     tell(AgentEvent::Keys(keys)).await;
                 }
-                Err(error) => tracing::warn!(%error, "keys that nodes share cannot be read"),
+                Err(error) => tracing::warn!(%error, "failed to decode the network keys"),
             },
             SessionMessage::Renew(roots, now) => tell(AgentEvent::Renew(roots, now)).await,
             SessionMessage::Invitation(number, request, link) => {
@@ -462,12 +463,12 @@ impl Running {
 fn facts(place: &NodeAddresses, salt: Option<NonZeroU32>) -> NodeFacts {
     let NodeAddresses { node, vtep, host, firewall, port, kept } = place.clone();
     let (host, firewall) = (host.borrow().clone(), Arc::clone(&firewall.borrow()));
-    // Cables do not depend on it, and the packet path waits for it.
+    // The default is harmless: veths do not use the port, and the data path waits for the real one.
     let port = port.unwrap_or(DATA_PATH_PORT);
     NodeFacts { node, vtep, host, firewall, port, kept, salt, secrets: Vec::new() }
 }
 
-/// What keys of encrypted networks are made of, the oldest first.
+/// Key material for encrypted networks, oldest first.
 fn secrets(keys: &[SharedKey]) -> Vec<Secret> {
     let mut keys: Vec<_> = keys.iter().filter(|key| key.subsystem == SharedKey::ESP).collect();
     keys.sort_by_key(|key| key.generation);

@@ -1,5 +1,4 @@
-//! What secrets and configs hold: fetched from the managers once, when the first task needs it, kept in memory for the
-//! others, and forgotten with the last.
+//! In-memory cache of secret and config data. An entry is fetched when the first task needs it and dropped with the last.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,29 +12,29 @@ use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
 use crate::model::payload::{Payload, PayloadId, PayloadSpec};
 
-/// What is longer is not taken: managers let none come near it.
+/// Size limit of a payload; far above what managers accept.
 const MAX_BYTES: u64 = 16 << 20;
-/// For a piece.
+/// Timeout for one chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two attempts.
+/// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// A refusal is believed when it has come so often: a leader may only be about to learn of the task.
+/// Rejections before giving up: the leader may not know of the task yet.
 const MAX_REJECTIONS: usize = 5;
 
-/// What a secret or a config holds.
+/// The data of a secret or config.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Content {
     pub(super) data: Payload,
-    /// Whether it is to be filled in for each task.
+    /// Whether the data is a template to expand per task.
     pub(super) is_template: bool,
 }
 
-/// A payload of this node's tasks.
+/// A cache entry.
 #[derive(Default)]
 struct PayloadEntry {
-    /// What it holds, or why nobody gives it: all that wait for it have the same answer.
+    /// The result of the fetch, shared by all waiting tasks.
     content: OnceCell<Result<Arc<Content>, RpcError>>,
-    /// Why it is not here yet.
+    /// The last transient error.
     trouble: watch::Sender<String>,
 }
 
@@ -45,13 +44,13 @@ impl PayloadEntry {
     }
 }
 
-/// What one task needs.
+/// The payloads of one task.
 pub(super) type Contents = BTreeMap<PayloadId, Arc<Content>>;
 
-/// Who has payloads.
+/// A source of payloads.
 #[async_trait]
 pub(super) trait Source: Send + Sync {
-    /// What a payload holds, from this byte on.
+    /// Reads a chunk starting at `offset`.
     async fn chunk(&self, id: PayloadId, offset: u64) -> Result<PayloadChunk, RpcError>;
 }
 
@@ -62,14 +61,14 @@ impl Source for ManagerClient {
     }
 }
 
-/// The manager with which the node has its session.
+/// The manager of the current session.
 pub(super) type Leader = Option<Arc<dyn Source>>;
 
 /// The payloads of this node's tasks.
 pub(super) struct Payloads {
     kept: Mutex<BTreeMap<PayloadId, Arc<PayloadEntry>>>,
     leader: watch::Receiver<Leader>,
-    /// One is fetched at a time, so that the way to the managers is free for other things.
+    /// Serialises fetches, so that they do not saturate the connection to the manager.
     permit: tokio::sync::Mutex<()>,
 }
 
@@ -82,8 +81,7 @@ impl Payloads {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// These are the node's tasks now: what none of them uses is forgotten. Managers of older versions tell payloads
-    /// with each task: they are taken from there.
+    /// Evicts entries that none of `tasks` uses. Older managers send payloads inline with each task; those move into the cache.
     pub(super) fn follow(&self, tasks: &mut BTreeMap<TaskId, AssignedTask>) {
         let mut kept = self.entries();
         let mut used = BTreeSet::new();
@@ -104,8 +102,7 @@ impl Payloads {
         kept.retain(|id, _| used.contains(id));
     }
 
-    /// What a container needs, once all of it is here; the error says for people what cannot be had. Meanwhile `tell` is
-    /// told what it waits for.
+    /// Fetches all payloads of a container, passing transient errors to `report`. The error text is for users.
     pub(super) async fn of(&self, container: &ContainerSpec, tell: impl Fn(&str)) -> Result<Contents, String> {
         let mut contents = Contents::new();
         for (id, name) in named(container) {
@@ -137,7 +134,7 @@ impl Payloads {
         Ok(contents)
     }
 
-    /// A task that comes later asks anew.
+    /// Drops a failed entry, so that a later task retries.
     fn forget(&self, id: PayloadId, refused: &Arc<PayloadEntry>) {
         let mut kept = self.entries();
         if kept.get(&id).is_some_and(|entry| Arc::ptr_eq(entry, refused)) {
@@ -145,19 +142,19 @@ impl Payloads {
         }
     }
 
-    /// Asks until there is an answer: without managers it waits for them.
+    /// Retries until it succeeds or is finally rejected. Waits while there is no session.
     async fn fetch(&self, id: PayloadId, trouble: &watch::Sender<String>) -> Result<Arc<Content>, RpcError> {
         let mut leader = self.leader.clone();
         let (mut content, mut rejections) = (Content::default(), 0);
         loop {
-            // A manager of an older version may lead by now, and have told it.
+            // An older manager may have become leader and sent it inline.
             if let Some(told) = self.entries().get(&id).and_then(|entry| entry.content().cloned()) {
                 return Ok(told);
             }
             let source = leader.borrow_and_update().clone();
             let Some(source) = source else {
                 if leader.changed().await.is_err() {
-                    // The agent is gone: this future is dropped next.
+                    // The agent is shutting down and will drop this future.
                     std::future::pending::<()>().await;
                 }
                 continue;
@@ -170,12 +167,12 @@ impl Payloads {
             if rejections == MAX_REJECTIONS {
                 return Err(rpc_error);
             }
-            // Said once per distinct reason.
+            // Log each distinct reason once.
             trouble.send_if_modified(|said| {
                 let reason = rpc_error.to_string();
                 let is_new = *said != reason;
                 if is_new {
-                    tracing::info!(%id, reason, "not fetched yet");
+                    tracing::info!(%id, reason, "failed to fetch a secret or config; retrying");
                     *said = reason;
                 }
                 is_new
@@ -185,7 +182,7 @@ impl Payloads {
     }
 }
 
-/// Whether another attempt would be refused as well.
+/// Whether a retry would fail the same way.
 fn is_final(code: Code) -> bool {
     matches!(
         code,
@@ -194,24 +191,24 @@ fn is_final(code: Code) -> bool {
             | Code::PermissionDenied
             | Code::ResourceExhausted
             | Code::OutOfRange
-            // A manager of format 1 tells what there is with each task.
+            // A manager of format 1 only sends payloads inline.
             | Code::Unimplemented
     )
 }
 
-/// The pieces of a payload that are not here yet.
+/// Fetches the remaining chunks of a payload.
 async fn fetch_rest(source: &dyn Source, id: PayloadId, content: &mut Content) -> Result<(), RpcError> {
     loop {
         let had = content.data.0.len() as u64;
         let PayloadChunk { data, size, is_template } = source.chunk(id, had).await?;
         if size > MAX_BYTES {
-            let text = format!("{size} bytes: a node takes {MAX_BYTES} at most");
+            let text = format!("{size} bytes exceed the limit of {MAX_BYTES}");
             return Err(RpcError::new(Code::ResourceExhausted, text));
         }
         let has = had + data.0.len() as u64;
         if has > size || (has == had && has < size) {
             *content = Content::default();
-            return Err(RpcError::new(Code::DataLoss, format!("{has} of {size} bytes came")));
+            return Err(RpcError::new(Code::DataLoss, format!("received {has} of {size} bytes")));
         }
         content.data.0.extend(data.0);
         content.is_template = is_template;

@@ -1,4 +1,4 @@
-//! Ports of this node that lead to one task alone: mode `host` of a published port.
+//! Allocates host-mode ports: ports of this node that forward to a single task.
 
 use std::collections::BTreeSet;
 
@@ -6,38 +6,37 @@ use crate::datapath::sockets::{self, Listening};
 use crate::model::service::{Port, Protocol, PublishMode};
 use crate::model::task::Task;
 
-/// Ports for tasks that leave the number to the node: neither of those that managers give, nor of those that
-/// Linux gives to sockets unless it is told otherwise.
+/// Range for dynamic host ports. It overlaps neither the managers' dynamic range nor Linux's default ephemeral range.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 20_000..=29_999;
 
-/// Ports that others have.
+/// Ports already in use.
 #[derive(Default)]
 pub(super) struct UsedPorts {
     tasks: BTreeSet<(Protocol, u16)>,
-    /// They lead to services on all nodes: managers see to it that no task asks for one.
+    /// Ingress ports. The managers ensure that no task requests one explicitly.
     services: BTreeSet<(Protocol, u16)>,
     sockets: Vec<Listening>,
 }
 
 impl UsedPorts {
-    /// Those of processes of the node, as its kernel says: it takes a moment, and a thread that may wait.
+    /// Reads the ports of host processes from the kernel. Blocks.
     pub(super) fn by_processes() -> Self {
         Self { sockets: sockets::listening(), ..Self::default() }
     }
 
-    /// These, and those that lead to services on all nodes.
+    /// Adds the ingress ports of services.
     pub(super) fn and_by_services(mut self, published: BTreeSet<(Protocol, u16)>) -> Self {
         self.services = published;
         self
     }
 
-    /// These, and those of tasks.
+    /// Adds the host ports of other tasks.
     pub(super) fn and_by_tasks<'a>(mut self, others: impl Iterator<Item = &'a Port>) -> Self {
         self.tasks.extend(others.map(|port| (port.protocol, port.published_port)));
         self
     }
 
-    /// Who has the port, if somebody has.
+    /// The owner of a port, if it is in use.
     fn by(&self, protocol: Protocol, number: u16) -> Option<Owner> {
         if self.tasks.contains(&(protocol, number)) {
             return Some(Owner::Task);
@@ -48,31 +47,31 @@ impl UsedPorts {
     }
 }
 
-/// Who has a port.
+/// The owner of a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Owner {
     /// Another task.
     Task,
-    /// The process that has the socket of this number.
+    /// The process that holds the socket with this inode.
     Socket(u64),
 }
 
-/// Why a task does not get its ports.
+/// Why host ports could not be allocated.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum HostPortError {
-    /// Somebody has the one it names.
+    /// The requested port is in use.
     Taken(Protocol, u16, Owner),
-    /// None is left to choose from.
+    /// The dynamic range is exhausted.
     NoneLeft,
 }
 
 impl HostPortError {
-    /// In words. A process is looked for by its socket: that takes a moment, and a thread that may wait.
+    /// The error message. Blocks while it looks up the process that owns a socket.
     pub(super) fn describe(&self) -> String {
         let (protocol, number, owner) = match self {
             Self::Taken(protocol, number, owner) => (protocol.as_str(), number, owner),
             Self::NoneLeft => {
-                return format!("no port of {} to {} is free", DYNAMIC_PORTS.start(), DYNAMIC_PORTS.end());
+                return format!("no free port in the range {}-{}", DYNAMIC_PORTS.start(), DYNAMIC_PORTS.end());
             }
         };
         let owner = match owner {
@@ -83,17 +82,17 @@ impl HostPortError {
     }
 }
 
-/// The ports that a task asks for. SCTP is not carried.
+/// The host-mode ports that a task requests. SCTP is not supported.
 pub(super) fn requested(task: &Task) -> impl Iterator<Item = &Port> {
     let all = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     all.filter(|port| port.publish_mode == PublishMode::Host && port.protocol != Protocol::Sctp)
 }
 
-/// The ports that a task gets: those it names, and for those it leaves open some that nobody has.
+/// Allocates a task's host ports, choosing free ones where the number is 0.
 ///
 /// # Errors
 ///
-/// Somebody has one of them.
+/// If a port is in use, or none is free.
 pub(super) fn allocate(task: &Task, taken: &UsedPorts) -> Result<Vec<Port>, HostPortError> {
     let mut given: Vec<Port> = Vec::new();
     for port in requested(task) {
@@ -108,7 +107,7 @@ pub(super) fn allocate(task: &Task, taken: &UsedPorts) -> Result<Vec<Port>, Host
     Ok(given)
 }
 
-/// The number it had before this daemon, or the first free one from a place that its id says.
+/// The port from before a daemon restart, or the first free one from an offset derived from the task id.
 fn choose(task: &Task, port: &Port, taken: &UsedPorts, given: &[Port]) -> Option<u16> {
     let is_free = |number: &u16| {
         let is_given = given.iter().any(|other| (other.protocol, other.published_port) == (port.protocol, *number));

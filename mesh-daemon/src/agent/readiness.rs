@@ -1,8 +1,7 @@
-//! Waits until a task's program listens where its service's published ports lead.
+//! Readiness check: waits until a task listens on the target ports of its service.
 //!
-//! A task without a health check runs from the moment its process does; but a program needs a moment until it
-//! listens, and whoever is sent to it before is refused. So it counts as started when it listens, or when it had
-//! time enough: a port that leads nowhere is its user's affair.
+//! Without a health check a task would be running as soon as its process is, and early clients would be refused. So it
+//! counts as started once it listens, or after a timeout, since a task need not listen on every target port.
 
 use std::time::Duration;
 
@@ -12,12 +11,12 @@ use crate::datapath::sockets;
 use crate::model::assignment::{AssignedTask, Assignments};
 use crate::model::service::{Protocol, PublishMode};
 
-/// A program has so long.
+/// Maximum wait for the listeners.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two looks, at first and at most.
+/// Initial and maximum poll interval.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
 
-/// The TCP ports of a task that others are led to.
+/// The TCP target ports of the service's ingress ports.
 pub(super) fn targets(assigned: &AssignedTask, assignments: &Assignments) -> Vec<u16> {
     let service = assigned.task.service_id.and_then(|service| assignments.services.get(&service));
     let ports = service.into_iter().flat_map(|service| &service.endpoint.ports);

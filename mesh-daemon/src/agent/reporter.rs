@@ -1,4 +1,4 @@
-//! What is still to be reported: of each task the newest status, until the managers have it.
+//! Queues the latest status of each task until the managers acknowledge it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,13 +10,13 @@ use crate::model::id::TaskId;
 use crate::model::state::TaskState;
 use crate::model::task::TaskStatus;
 
-/// A report aims at so many bytes. As JSON a text may have six times as many, and a manager takes 4 MiB.
+/// Target size of a report. JSON escaping can grow text sixfold, and a manager accepts 4 MiB.
 const REPORT_BYTES: usize = 512 << 10;
-/// A status has about so many without its text and its ports, and a port so many.
+/// Estimated sizes of a status without its text and ports, and of a port.
 const STATUS_BYTES: usize = 512;
 const PORT_BYTES: usize = 256;
 
-/// Statuses on their way. Of one task only the newest is kept, so that it is bounded by the node's tasks.
+/// Unacknowledged statuses. Only the latest of each task is kept, which bounds the queue.
 #[derive(Clone, Default)]
 pub(super) struct StatusReporter {
     inner: Arc<Inner>,
@@ -31,9 +31,9 @@ struct Inner {
 #[derive(Default)]
 struct PendingStatus {
     statuses: BTreeMap<TaskId, (u64, TaskStatus)>,
-    /// What was said last of each task that has a life here.
+    /// The latest status of each task that has a runner.
     said: BTreeMap<TaskId, TaskStatus>,
-    /// Grows with every status.
+    /// Sequence number of the latest status.
     last: u64,
 }
 
@@ -58,8 +58,7 @@ impl StatusReporter {
         self.inner.news.notify_one();
     }
 
-    /// The managers hold a task for being so far. If they were told more, they have begun anew from an older state: they are
-    /// told again.
+    /// Queues the latest status again if the managers have an earlier state, as after a restore from a backup.
     pub(super) fn compare(&self, task: TaskId, held: TaskState) {
         let mut waiting = self.pending();
         if waiting.statuses.contains_key(&task) {
@@ -71,18 +70,17 @@ impl StatusReporter {
         self.inner.news.notify_one();
     }
 
-    /// The task has no life here any more.
+    /// Drops the state of a task whose runner has ended.
     pub(super) fn forget(&self, task: TaskId) {
         self.pending().said.remove(&task);
     }
 
-    /// Waits until something is to be reported.
+    /// Waits until a status is queued.
     pub(super) async fn wait_for_pending(&self) {
         self.inner.news.notified().await;
     }
 
-    /// At most so many statuses of what waits, and what fits a message, oldest first; and the number of the newest of
-    /// them.
+    /// Returns up to `most` pending statuses that fit into one message, oldest first, with the highest sequence number.
     pub(super) fn report(&self, most: usize) -> Option<(u64, Report)> {
         let waiting = self.pending();
         let mut all: Vec<_> =
@@ -100,7 +98,7 @@ impl StatusReporter {
         Some((number, Report { statuses }))
     }
 
-    /// The managers have everything up to this number.
+    /// Drops all statuses up to this sequence number.
     pub(super) fn acknowledge(&self, number: u64) {
         self.pending().statuses.retain(|_, (of, _)| *of > number);
     }

@@ -1,4 +1,4 @@
-//! The link to the managers: one session at a time, with the leader, for as long as the node lives.
+//! The agent's session with the leader's dispatcher. Reconnects for as long as the node runs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,30 +14,30 @@ use crate::cluster::rpc::{AgentMessage, Code, Hello, ManagerAddr, ManagerClient,
 use crate::model::assignment::{Announcement, Batch, ItemKey, UnknownItem};
 use crate::report::chain;
 
-/// So many statuses go in one report.
+/// Maximum number of statuses per report.
 const MAX_STATUSES: usize = 1000;
-/// Between attempts, at first and at most.
+/// Initial and maximum reconnect delay.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
-/// A node that managers took so often for a stranger, with no session in between, is none of the swarm's. While a root changes,
-/// a manager may for a moment not know what another has signed.
+/// "Unknown CA" failures since the last session after which the node counts as removed. During a root rotation a
+/// manager may briefly reject a certificate that another one signed.
 const MAX_UNKNOWN_CA_FAILURES: u32 = 10;
-/// A manager is given so long to take a session.
+/// Timeout for opening a session.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
-/// So much waits to go up.
+/// Capacity of the outgoing queue.
 const SEND_QUEUE: usize = 64;
 
-/// Finds ways to managers.
+/// Manager addresses and connections (SwarmKit's remotes).
 pub trait Managers: Send + Sync {
-    /// Where managers are (host and port), the likeliest leader first.
+    /// Manager addresses as host and port, the likeliest leader first.
     fn known(&self) -> Vec<String>;
 
-    /// These are the managers now: the leader says so.
+    /// Replaces the list by the leader's.
     fn learn(&self, managers: Vec<ManagerAddr>);
 
-    /// There are these too, says a manager that does not lead, and may be behind.
+    /// Adds addresses from a follower, whose list may be stale.
     fn add_candidates(&self, managers: Vec<ManagerAddr>);
 
-    /// Whether this machine still has the address at which others look for the node.
+    /// Whether the host still has the address that the node advertises.
     fn has_advertise_addr(&self) -> bool;
 
     /// The connection to the manager at an address.
@@ -48,23 +48,23 @@ pub trait Managers: Send + Sync {
     fn link(&self, address: &str) -> Result<ManagerClient, RpcError>;
 }
 
-/// Nodes that are asked in one round beside the managers that are known: each may keep those waiting.
+/// Other nodes tried per round besides the known managers. Each can delay the next round.
 const MAX_CANDIDATES: usize = 2;
 
-/// What the session tells the rest of the agent.
+/// A message from the session to the agent.
 #[derive(Debug)]
 pub(super) enum SessionMessage {
-    /// Forget the picture: a complete one follows.
+    /// A complete set of assignments follows.
     Reset,
-    /// A change of the picture that leads to this version, and items that stay as they are: they cannot be read.
+    /// The new version, the changes, and the items that keep their old value because they cannot be decoded.
     Change(u64, Batch, Vec<ItemKey>),
-    /// What the managers hold of the node itself (JSON).
+    /// The managers' record of this node (JSON).
     Own(Bytes),
-    /// Keys that nodes share (JSON).
+    /// Gossip and IPsec keys (JSON).
     Keys(Bytes),
     /// Roots to trust (PEM), and whether to renew at once.
     Renew(Bytes, bool),
-    /// A manager would like a stream.
+    /// A manager requests a stream.
     Invitation(u64, Bytes, ManagerClient),
 }
 
@@ -74,26 +74,26 @@ pub(super) struct Session {
     pub(super) managers: Arc<dyn Managers>,
     pub(super) announcement: watch::Receiver<Announcement>,
     pub(super) reporter: StatusReporter,
-    /// The version in force on this node.
+    /// The version that the data path has applied.
     pub(super) applied: watch::Receiver<u64>,
     pub(super) told: mpsc::Sender<SessionMessage>,
     /// The manager of the session, while there is one.
     pub(super) leader: watch::Sender<Leader>,
     pub(super) snapshot: AgentSnapshot,
-    /// How often managers took this node for a stranger since its last session.
+    /// "Unknown CA" failures since the last session.
     pub(super) strange: u32,
-    /// The session to go on from.
+    /// The session to resume.
     pub(super) name: String,
     pub(super) version: u64,
 }
 
 impl Session {
-    /// Tries manager after manager, for ever.
+    /// Tries the managers in turn until the agent stops.
     pub(super) async fn run(mut self) {
         let mut wait = BACKOFF.0;
         let mut said = String::new();
         loop {
-            // Managers would give it tasks that nobody reaches.
+            // Without its address the node would get tasks that are unreachable.
             let managers = if self.managers.has_advertise_addr() { self.managers.known() } else { Vec::new() };
             let guesses =
                 if self.snapshot.disconnected_warning().is_some() { self.candidates(&managers) } else { Vec::new() };
@@ -118,7 +118,7 @@ impl Session {
                 if began.elapsed() > BACKOFF.1 {
                     wait = BACKOFF.0;
                 }
-                // Said once per distinct reason.
+                // Log each distinct reason once.
                 if rpc_error != said {
                     tracing::info!(%manager, reason = rpc_error, "no session with the manager");
                     said = rpc_error;
@@ -129,7 +129,7 @@ impl Session {
         }
     }
 
-    /// Some other nodes: all managers may have been replaced while this one was away.
+    /// A random sample of other nodes: all managers may have been replaced while this node was down.
     fn candidates(&self, known: &[String]) -> Vec<String> {
         let Some(port) = known.iter().find_map(|address| address.rsplit(':').next()?.parse().ok()) else {
             return Vec::new();
@@ -149,13 +149,13 @@ impl Session {
         let description = json(&*self.announcement.borrow_and_update());
         let (session, version) = (self.name.clone(), self.version);
         let hello = Hello { description, session, version, fetches_payloads: true };
-        // There is room: nothing has been sent yet.
+        // Cannot fail: the queue is empty.
         let _queued = up.try_send(AgentMessage::Hello(hello));
         let sent = futures_util::stream::unfold(sent, |mut sent| async move { Some((sent.recv().await?, sent)) });
         let mut down = link.session(sent, REGISTER_TIMEOUT).await?;
         let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
         heartbeat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // What was sent before may be lost.
+        // Statuses sent in the previous session may be lost.
         let (mut reported, mut said) = (0, 0);
         self.report(&up, &mut reported).await;
         loop {
@@ -164,20 +164,20 @@ impl Session {
                     None => return Ok(()),
                     Some(next) => {
                         self.receive(next?, &link, &mut heartbeat).await?;
-                        // What did not fit into the report before.
+                        // Send the statuses that did not fit into the previous report.
                         self.report(&up, &mut reported).await;
                     }
                 },
                 _ = heartbeat.tick() => {
                     if !self.managers.has_advertise_addr() {
-                        return Err(RpcError::new(Code::Unavailable, "others look for this node at an address that it has lost"));
+                        return Err(RpcError::new(Code::Unavailable, "this node has lost its advertised address"));
                     }
                     send(&up, AgentMessage::Heartbeat).await;
                 }
                 () = self.reporter.wait_for_pending() => self.report(&up, &mut reported).await,
                 changed = self.applied.changed() => if changed.is_ok() {
                     let version = *self.applied.borrow_and_update();
-                    // Versions are counted anew by another leader: one that is ahead is of the one before.
+                    // Each leader has its own versions: a version ahead of the session's belongs to the previous leader.
                     if version > said && version <= self.version {
                         said = version;
                         send(&up, AgentMessage::Applied(version)).await;
@@ -213,12 +213,12 @@ impl Session {
                 let (batch, unread) = Batch::read(&body)
                     .map_err(|error| RpcError::new(Code::Internal, format!("assignments: {error}")))?;
                 for UnknownItem { key, error } in &unread {
-                    tracing::warn!(item = ?key, %error, "passed over: a newer manager says what this version cannot read");
+                    tracing::warn!(item = ?key, %error, "skipping an assignment from a newer manager that this version cannot decode");
                 }
                 if since == 0 && self.told.send(SessionMessage::Reset).await.is_err() {
                     return Ok(());
                 }
-                // A complete picture that breaks off halfway is no base for changes.
+                // A session cannot resume from a partly received set.
                 if since == 0 {
                     self.version = 0;
                 }
@@ -243,12 +243,12 @@ impl Session {
             ManagerMessage::Node(body) => SessionMessage::Own(body),
             ManagerMessage::Renew { roots, now } => SessionMessage::Renew(roots, now),
             ManagerMessage::Unknown => {
-                tracing::info!("passed over: a newer manager says what this version does not know");
+                tracing::info!("skipping an unknown message from a newer manager");
                 return Ok(());
             }
             ManagerMessage::Invitation { relay, request } => SessionMessage::Invitation(relay, request, link.clone()),
         };
-        // The agent is gone: this future is dropped next.
+        // A send error means that the agent is shutting down.
         let _gone = self.told.send(told).await;
         Ok(())
     }
@@ -264,7 +264,7 @@ impl Session {
     }
 }
 
-/// A session that ends is noticed by what comes down.
+/// Ignores errors: the receiving side detects a closed session.
 async fn send(up: &mpsc::Sender<AgentMessage>, what: AgentMessage) {
     let _ended = up.send(what).await;
 }

@@ -1,4 +1,4 @@
-//! An agent for simulations: the real session with the managers, and tasks that are as they are wanted at once.
+//! An agent for simulations: the session is real, and tasks reach their desired state at once.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::model::assignment::{Announcement, Assignments, NodeRecord};
 use crate::model::state::TaskState;
 use crate::model::task::TaskStatus;
 
-/// Runs until it is dropped, and passes on what the leader says of the node's role.
+/// Runs until dropped, forwarding the node records that the leader sends.
 pub(crate) async fn run(managers: Arc<dyn Managers>, announcement: Announcement, own: mpsc::Sender<NodeRecord>) {
     let (reporter, announcement, applied) =
         (StatusReporter::default(), watch::Sender::new(announcement), watch::Sender::new(0));

@@ -1,4 +1,4 @@
-//! What the rest of the node may look at while the agent works.
+//! Agent state that the rest of the node can read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,36 +14,36 @@ use crate::model::id::{NetworkId, ServiceId, TaskId};
 use crate::model::service::{Protocol, PublishMode};
 use crate::model::task::Task;
 
-/// A change of leaders takes less.
+/// Time without a session before a warning; longer than a leader election.
 const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Places in a map of the packet path: its name, how many are taken, how many there are.
+/// Usage of a BPF map: name, entries, capacity.
 pub type MapUsage = (&'static str, usize, u32);
 
-/// What an agent shows of itself; copies show the same.
+/// A shared handle to the agent's state.
 #[derive(Clone, Default)]
 pub struct AgentSnapshot {
-    /// What managers told last.
+    /// The latest assignments.
     pub(super) assignments: Arc<Mutex<Assignments>>,
     map_usage: Arc<Mutex<Vec<MapUsage>>>,
     path_mtu: Arc<Mutex<Option<u32>>>,
     omitted: Arc<Mutex<Omitted>>,
     datapath_failure: Arc<Mutex<Option<String>>>,
     removed: Arc<watch::Sender<bool>>,
-    /// Links of tasks that packets find, and whether those to a service do; None until the packet path follows this daemon.
+    /// Task links in the data path, and whether each is a service backend. None until the first reconcile.
     linked: Arc<watch::Sender<Option<BTreeMap<String, bool>>>>,
-    /// Since when the node has no session with the leader.
+    /// When the node lost its session with the leader.
     cut_off: Arc<Mutex<Option<Instant>>>,
-    /// Services that have ports.
+    /// Services with published ports.
     pub(super) publishing: Arc<watch::Sender<BTreeSet<ServiceId>>>,
-    /// Who is banned and who is admitted, as packets find it; None until the packet path follows this agent.
+    /// The banned and admitted subnets in the data path. None until this agent's first reconcile.
     pub(super) firewall: Arc<watch::Sender<Option<[Vec<Subnet>; 2]>>>,
-    /// Who works on the packet path: a thread in a long system call outlives its agent.
+    /// Held by the data path driver, whose thread can outlive its agent in a long system call.
     pub(super) packets: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl AgentSnapshot {
-    /// What people call the services of the swarm.
+    /// Service names by id.
     #[must_use]
     pub fn service_names(&self) -> BTreeMap<ServiceId, String> {
         let assignments = lock(&self.assignments);
@@ -56,7 +56,7 @@ impl AgentSnapshot {
         lock(&self.assignments).members.values().cloned().collect()
     }
 
-    /// Why the packet path does not follow what the node is told, if that lasts.
+    /// The error, if reconciling the data path keeps failing.
     #[must_use]
     pub fn datapath_failure(&self) -> Option<String> {
         lock(&self.datapath_failure).clone()
@@ -87,7 +87,7 @@ impl AgentSnapshot {
         lock(&self.assignments).tasks.get(&task).map(|assigned| assigned.task.clone())
     }
 
-    /// What people call a network.
+    /// The name of a network.
     #[must_use]
     pub fn network_name(&self, network: NetworkId) -> Option<String> {
         lock(&self.assignments).networks.get(&network).map(|network| network.spec.annotations.name.clone())
@@ -102,20 +102,20 @@ impl AgentSnapshot {
         ports.map(|port| (port.protocol, port.published_port)).collect()
     }
 
-    /// How full the maps of the packet path are, but for that of flows.
+    /// Usage of the BPF maps, except the flow table.
     #[must_use]
     pub fn map_usage(&self) -> Vec<MapUsage> {
         lock(&self.map_usage).clone()
     }
 
-    /// What should be in the packet path of this node and cannot, a line for each reason.
+    /// One line per reason why entries are omitted from the data path.
     #[must_use]
     pub fn omitted(&self) -> Vec<String> {
-        let line = |(why, count): (&String, &usize)| format!("{count} left out of the packet path: {why}");
+        let line = |(why, count): (&String, &usize)| format!("{count} omitted from the data path: {why}");
         lock(&self.omitted).iter().map(line).collect()
     }
 
-    /// Whether managers say that this node is no longer in the swarm.
+    /// Whether the managers have removed this node from the swarm.
     #[must_use]
     pub fn is_removed(&self) -> bool {
         *self.removed.borrow()
@@ -125,32 +125,32 @@ impl AgentSnapshot {
         self.removed.send_if_modified(|was| std::mem::replace(was, is_removed) != is_removed);
     }
 
-    /// Tells when that changes.
+    /// Subscribes to `is_removed`.
     pub(super) fn watch_removed(&self) -> watch::Receiver<bool> {
         self.removed.subscribe()
     }
 
-    /// The agent has ended: nothing is to be in the packet path.
+    /// Resets the state after the agent has stopped.
     pub fn end(&self) {
         self.put_removed(false);
         self.firewall.send_replace(None);
         self.gain_session();
         self.put_datapath_failure(None);
-        // The next agent may be of another swarm.
+        // The next agent may belong to another swarm.
         lock(&self.assignments).members.clear();
         lock(&self.omitted).clear();
     }
 
-    /// Says what is new of it.
+    /// Stores the omissions and logs new ones.
     pub(super) fn put_omitted(&self, now: Omitted) {
         let mut before = lock(&self.omitted);
         for (why, count) in now.iter().filter(|(why, _)| !before.contains_key(*why)) {
-            tracing::error!(count, why, "left out of the packet path");
+            tracing::error!(count, why, "omitted from the data path");
         }
         *before = now;
     }
 
-    /// Packets find these links of tasks now.
+    /// Records the task links that the data path has applied.
     pub(super) fn put_linked(&self, links: BTreeMap<String, bool>) {
         let links = Some(links);
         self.linked.send_if_modified(|now| {
@@ -160,9 +160,9 @@ impl AgentSnapshot {
         });
     }
 
-    /// Waits until packets find all of these links; with `serve`, until those to a service do.
+    /// Waits until the data path has all these links; with `serve`, as service backends.
     pub(super) async fn until_linked(&self, links: &[String], serve: bool) {
-        // The sender lives as long as this does.
+        // Cannot fail: `self` owns the sender.
         let mut linked = self.linked.subscribe();
         let is_found = |now: &Option<BTreeMap<String, bool>>, link| {
             now.as_ref().and_then(|now| now.get(link)).is_some_and(|serves| *serves || !serve)
@@ -170,21 +170,21 @@ impl AgentSnapshot {
         let _linked = linked.wait_for(|now| links.iter().all(|link| is_found(now, link))).await;
     }
 
-    /// Waits until the packet path follows this daemon: before, it leads clients to the tasks that the one before it had.
+    /// Waits for the first reconcile. Until then the data path has the backends of the previous daemon.
     pub async fn until_followed(&self) {
-        // The sender lives as long as this does.
+        // Cannot fail: `self` owns the sender.
         let mut linked = self.linked.subscribe();
         let _followed = linked.wait_for(Option::is_some).await;
     }
 
-    /// Waits until packets go by the newest of these rules, or by no packet path.
+    /// Waits until the data path has applied the latest rules. Returns at once if there is no data path.
     pub async fn until_enforced(&self, rules: &watch::Sender<Arc<Rules>>) {
         let is_so = |now: &[Vec<Subnet>; 2]| *now == desired::firewall(&rules.borrow());
-        // The sender lives as long as this does.
+        // Cannot fail: `self` owns the sender.
         let _enforced = self.firewall.subscribe().wait_for(|now| now.as_ref().is_none_or(is_so)).await.is_ok();
     }
 
-    /// The size of packets that reach every node.
+    /// The smallest path MTU to any node.
     #[must_use]
     pub fn path_mtu(&self) -> Option<u32> {
         *lock(&self.path_mtu)

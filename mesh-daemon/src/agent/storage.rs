@@ -1,7 +1,6 @@
-//! What the node was told, on disk: with it tasks and packet path go on after a restart, managers or not.
+//! Saves the assignments, so that tasks and the data path survive a restart without managers.
 //!
-//! Neither what secrets and configs hold nor logins to registries are in it: tasks that run need none of it, and others
-//! wait for a manager.
+//! Secrets, configs and registry credentials are not saved: running tasks do not need them, and new tasks wait for a manager.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,13 +12,13 @@ use super::snapshot::AgentSnapshot;
 use crate::atomic_file::{self, ReadError};
 use crate::model::assignment::Assignments;
 
-/// Between two changes of the file: what follows more closely is kept together.
+/// Minimum time between writes.
 const SAVE_INTERVAL: Duration = Duration::from_millis(200);
-/// What the disk did not take is tried again after this.
+/// Delay after a failed write.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// How long to wait after a pass over the whole picture: some times what the pass costs, so that in a burst many changes share
-/// one. A change that comes alone does not wait.
+/// Pause after a pass over all assignments: a multiple of its cost, so that a burst of changes shares one pass. An
+/// isolated change is not delayed.
 pub(super) fn throttle_delay(assignments: &Assignments) -> Duration {
     const DELAY_PER_ITEM: Duration = Duration::from_micros(150);
     const MAX_DELAY: Duration = Duration::from_millis(300);
@@ -28,7 +27,7 @@ pub(super) fn throttle_delay(assignments: &Assignments) -> Duration {
     DELAY_PER_ITEM.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX)).min(MAX_DELAY)
 }
 
-/// What was kept; nothing if nothing was.
+/// Loads the saved assignments; empty if there is no file.
 ///
 /// # Errors
 ///
@@ -37,7 +36,7 @@ pub fn load(path: &Path) -> Result<Assignments, ReadError> {
     Ok(atomic_file::read_json(path)?.map(plain).unwrap_or_default())
 }
 
-/// The same without anything secret.
+/// Strips secrets, configs and credentials.
 fn plain(mut assignments: Assignments) -> Assignments {
     for assigned in assignments.tasks.values_mut() {
         assigned.secrets.clear();
@@ -51,15 +50,15 @@ fn save(path: &Path, assignments: Assignments) -> io::Result<()> {
     atomic_file::write(path, &serde_json::to_vec(&plain(assignments))?, 0o600)
 }
 
-/// Keeps what is shown, now and each time that it has changed, until nobody can change it any more.
+/// Saves the assignments now and on every change, until the sender is dropped.
 pub(super) async fn save_on_change(path: PathBuf, snapshot: AgentSnapshot, mut changed: watch::Receiver<()>) {
-    // The file may be one of an older version, with secrets in it.
+    // A file written by an older version may contain secrets.
     changed.mark_changed();
     let mut said = None;
     while changed.changed().await.is_ok() {
         let (path, assignments) = (path.clone(), snapshot.assignments());
         let pause = SAVE_INTERVAL.max(4 * throttle_delay(&assignments));
-        // A disk may take its time, and tasks do not wait for it.
+        // A slow disk must not block tasks.
         let kept = tokio::task::spawn_blocking(move || save(&path, assignments)).await;
         let Err(error) = kept.map_err(io::Error::other).flatten() else {
             said = None;
@@ -67,7 +66,7 @@ pub(super) async fn save_on_change(path: PathBuf, snapshot: AgentSnapshot, mut c
             continue;
         };
         if said.replace(error.kind()) != Some(error.kind()) {
-            tracing::warn!(%error, "what this node was told is not kept yet");
+            tracing::warn!(%error, "failed to save assignments; retrying");
         }
         if changed.has_changed().is_err() {
             return;

@@ -1,14 +1,13 @@
-//! `{{.Service.Name}}` and its like, in host names, environments, mounts and payloads.
+//! Expands templates such as `{{.Service.Name}}` in host names, environment variables, mounts and payloads.
 //!
-//! Of Go's templates fields, functions and `if`. Anything else is refused by name, so that nothing is put in silently
-//! wrong.
+//! Supports a subset of Go's `text/template`: fields, functions and `if`. Anything else is an error, never a wrong expansion.
 
 use std::collections::BTreeMap;
 
 use crate::model::node::NodeDescription;
 use crate::model::task::Task;
 
-/// What templates may name.
+/// The fields available to templates.
 #[derive(Debug, Clone, Default)]
 pub(super) struct TemplateContext {
     fields: BTreeMap<&'static str, String>,
@@ -34,17 +33,18 @@ impl TemplateContext {
     }
 }
 
-/// Answers for `secret "db"`, `config "a"` and `env "B"`, by the function and the name.
+/// Evaluates `secret "db"`, `config "a"` and `env "B"`, given the function and its argument.
 pub(super) type Lookup<'a> = &'a dyn Fn(&str, &str) -> Result<String, String>;
 
-/// Where none of these is: they are for what configs and secrets hold.
-pub(super) const NO_LOOKUP: Lookup<'static> = &|function, _| Err(format!("\"{function}\" is for configs and secrets"));
+/// Rejects these functions, which only configs and secrets may use.
+pub(super) const NO_LOOKUP: Lookup<'static> =
+    &|function, _| Err(format!("\"{function}\" is only available in configs and secrets"));
 
-/// Fills a text in.
+/// Expands a template.
 pub(super) fn fill(text: &str, facts: &TemplateContext, lookup: Lookup<'_>) -> Result<String, String> {
     let value = |expression: &str| Expression { tokens: tokens(expression)?, facts, lookup }.evaluate();
     let mut filled = String::with_capacity(text.len());
-    // Of each `if` around: whether the part that we are in holds, and whether one has held.
+    // Per enclosing `if`: whether the current branch is active, and whether any branch was taken.
     let mut around: Vec<(bool, bool)> = Vec::new();
     let mut rest = text;
     while let Some(action) = Action::next(rest)? {
@@ -60,26 +60,26 @@ pub(super) fn fill(text: &str, facts: &TemplateContext, lookup: Lookup<'_>) -> R
                 around.push((holds, holds));
             }
             "else" => {
-                let (_, has_held) = around.pop().ok_or("there is no if before an else")?;
+                let (_, has_held) = around.pop().ok_or("unexpected else without if")?;
                 let mut holds = !has_held && around.iter().all(|(holds, _)| *holds);
                 if let Some(condition) = condition.trim_start().strip_prefix("if ") {
                     holds = holds && value(condition)?.is_true();
                 }
                 around.push((holds, has_held || holds));
             }
-            "end" => drop(around.pop().ok_or("there is no if before an end")?),
+            "end" => drop(around.pop().ok_or("unexpected end without if")?),
             _ if holds && !action.inside.starts_with("/*") => filled.push_str(&value(action.inside)?.text()?),
             _ => {}
         }
     }
     if !around.is_empty() {
-        return Err("an if has no end".to_owned());
+        return Err("if without end".to_owned());
     }
     filled.push_str(rest);
     Ok(filled)
 }
 
-/// What stands in braces, and the text on both sides.
+/// A `{{ }}` action and the text around it.
 struct Action<'a> {
     before: &'a str,
     inside: &'a str,
@@ -89,9 +89,9 @@ struct Action<'a> {
 impl<'a> Action<'a> {
     fn next(text: &'a str) -> Result<Option<Self>, String> {
         let Some((mut before, behind)) = text.split_once("{{") else { return Ok(None) };
-        let end = end(behind).ok_or_else(|| format!("\"{{{{{behind}\" has no end"))?;
+        let end = end(behind).ok_or_else(|| format!("\"{{{{{behind}\" is not terminated"))?;
         let (mut inside, mut after) = (&behind[..end], &behind[end + 2..]);
-        // `{{- ` and ` -}}` take white space off the text.
+        // `{{- ` and ` -}}` trim adjacent white space.
         if let Some(trimmed) = inside.strip_prefix('-').filter(|rest| rest.starts_with(char::is_whitespace)) {
             (before, inside) = (before.trim_end(), trimmed);
         }
@@ -102,7 +102,7 @@ impl<'a> Action<'a> {
     }
 }
 
-/// Where an action ends: braces in quotes and comments are its own.
+/// Finds the closing braces of an action, skipping strings and comments.
 fn end(text: &str) -> Option<usize> {
     let is_comment = text.trim_start_matches(['-', ' ', '\n']).starts_with("/*");
     let mut at = if is_comment { text.find("*/")? } else { 0 };
@@ -116,7 +116,7 @@ fn end(text: &str) -> Option<usize> {
     }
 }
 
-/// How long a text in quotes is, with them.
+/// Length of a quoted string, including the quotes.
 fn quoted(text: &str) -> Option<usize> {
     let quote = text.chars().next()?;
     let mut is_escaped = false;
@@ -138,10 +138,10 @@ enum Token {
     Pipe,
 }
 
-/// Parentheses in one expression: each is one more step down for who reads it.
+/// Maximum number of parentheses in an expression, which bounds the parser's recursion.
 const MAX_OPEN: usize = 32;
 
-/// The tokens of an expression, the last one first.
+/// The tokens of an expression, in reverse order.
 fn tokens(expression: &str) -> Result<Vec<Token>, String> {
     let mut tokens = Vec::new();
     let mut rest = expression.trim_start();
@@ -151,7 +151,7 @@ fn tokens(expression: &str) -> Result<Vec<Token>, String> {
             ')' => (Token::Close, 1),
             '|' => (Token::Pipe, 1),
             '"' | '`' => {
-                let length = quoted(rest).ok_or_else(|| format!("{rest} has no end"))?;
+                let length = quoted(rest).ok_or_else(|| format!("{rest} is not terminated"))?;
                 let text = match first {
                     '"' => serde_json::from_str(&rest[..length]).map_err(|error| format!("{rest}: {error}"))?,
                     _ => rest[1..length - 1].to_owned(),
@@ -168,7 +168,7 @@ fn tokens(expression: &str) -> Result<Vec<Token>, String> {
         rest = rest[length..].trim_start();
     }
     if tokens.iter().filter(|token| **token == Token::Open).count() > MAX_OPEN {
-        return Err(format!("a template has at most {MAX_OPEN} parentheses in one place"));
+        return Err(format!("an expression may have at most {MAX_OPEN} parentheses"));
     }
     tokens.reverse();
     Ok(tokens)
@@ -178,12 +178,12 @@ fn tokens(expression: &str) -> Result<Vec<Token>, String> {
 enum Value {
     Text(String),
     Truth(bool),
-    /// The service's.
+    /// The service's labels.
     Labels,
 }
 
 impl Value {
-    /// Whether an `if` of it holds: as in Go, an empty text is false.
+    /// The truth value: as in Go, an empty string is false.
     fn is_true(&self) -> bool {
         match self {
             Self::Text(text) => !text.is_empty(),
@@ -196,7 +196,7 @@ impl Value {
         match self {
             Self::Text(text) => Ok(text),
             Self::Truth(truth) => Ok(truth.to_string()),
-            Self::Labels => Err("labels are no text: name one, as index .Service.Labels \"tier\"".to_owned()),
+            Self::Labels => Err("labels are a map: select one, e.g. index .Service.Labels \"tier\"".to_owned()),
         }
     }
 }
@@ -212,15 +212,15 @@ struct Expression<'a> {
 impl Expression<'_> {
     fn evaluate(mut self) -> Result<Value, String> {
         let value = self.pipeline()?;
-        if self.tokens.is_empty() { Ok(value) } else { Err("there is a ) without a (".to_owned()) }
+        if self.tokens.is_empty() { Ok(value) } else { Err("unexpected right parenthesis".to_owned()) }
     }
 
-    /// The next token, if it is such a one.
+    /// Consumes the next token if it matches.
     fn next_if(&mut self, fits: impl Fn(&Token) -> bool) -> Option<Token> {
         self.tokens.pop_if(|token| fits(token))
     }
 
-    /// Commands with `|` between: each has the value before it as its last operand.
+    /// Evaluates commands joined by `|`; each result becomes the last argument of the next.
     fn pipeline(&mut self) -> Result<Value, String> {
         let mut value = self.command(None)?;
         while self.next_if(|token| *token == Token::Pipe).is_some() {
@@ -239,7 +239,7 @@ impl Expression<'_> {
         match (function, operands.as_slice()) {
             (Some(Token::Word(name)), _) => self.call(&name, operands),
             (_, [value]) => Ok(value.clone()),
-            _ => Err("there is not one value where one should be".to_owned()),
+            _ => Err("expected exactly one value".to_owned()),
         }
     }
 
@@ -249,7 +249,9 @@ impl Expression<'_> {
             Token::Word(word) => self.field(&word),
             Token::Open => {
                 let value = self.pipeline()?;
-                self.next_if(|token| *token == Token::Close).map(|_| value).ok_or_else(|| "a ( has no end".to_owned())
+                self.next_if(|token| *token == Token::Close)
+                    .map(|_| value)
+                    .ok_or_else(|| "unclosed left parenthesis".to_owned())
             }
             Token::Close | Token::Pipe => Err("a value is missing".to_owned()),
         }
@@ -261,7 +263,7 @@ impl Expression<'_> {
         }
         let label = name.strip_prefix(".Service.Labels.").map(|label| self.label(label));
         let found = label.or_else(|| self.facts.fields.get(name).cloned());
-        found.map(Value::Text).ok_or_else(|| format!("\"{name}\" names nothing that a task has"))
+        found.map(Value::Text).ok_or_else(|| format!("\"{name}\" is not a known field or function"))
     }
 
     fn label(&self, name: &str) -> String {
@@ -276,7 +278,7 @@ impl Expression<'_> {
             ("eq", [value, others @ ..]) if !others.is_empty() => truth(others.contains(value)),
             ("ne", [one, other]) => truth(one != other),
             ("not", [value]) => truth(!value.is_true()),
-            // The first that decides, else the last.
+            // As in Go: the first decisive argument, else the last.
             ("and" | "or", [first, ..]) => {
                 let decides = |value: &&Value| value.is_true() == (function == "or");
                 Ok(operands.iter().find(decides).or(operands.last()).unwrap_or(first).clone())
@@ -286,7 +288,7 @@ impl Expression<'_> {
                 let between = texts.remove(0);
                 Ok(Value::Text(texts.join(&between)))
             }
-            _ => Err(format!("\"{function}\" has not the operands that it needs")),
+            _ => Err(format!("\"{function}\" has invalid arguments")),
         }
     }
 }
@@ -328,14 +330,14 @@ mod tests {
     #[test]
     fn what_is_no_template_of_ours_is_refused_by_name() {
         for (text, why) in [
-            ("{{ .Task.Slot", "has no end"),
-            ("{{ .Task.Nose }}", "\".Task.Nose\" names nothing"),
-            ("{{ range .Service.Labels }}{{ end }}", "\"range\" names nothing"),
+            ("{{ .Task.Slot", "is not terminated"),
+            ("{{ .Task.Nose }}", "\".Task.Nose\" is not a known field"),
+            ("{{ range .Service.Labels }}{{ end }}", "\"range\" is not a known field"),
             (r#"{{ secret "none" }}"#, "there is no secret none"),
-            ("{{ secret }}", "\"secret\" has not the operands"),
-            ("{{ if .Task.Slot }}", "an if has no end"),
-            ("{{ end }}", "no if before an end"),
-            ("{{ .Service.Labels }}", "labels are no text"),
+            ("{{ secret }}", "\"secret\" has invalid arguments"),
+            ("{{ if .Task.Slot }}", "if without end"),
+            ("{{ end }}", "end without if"),
+            ("{{ .Service.Labels }}", "labels are a map"),
             (&format!("{{{{ {} }}}}", "(".repeat(9999)), "parentheses"),
         ] {
             let refused = filled(text).unwrap_err();

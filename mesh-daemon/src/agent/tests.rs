@@ -1,4 +1,4 @@
-//! What an agent keeps and fetches; tests with real nodes are in the layers above.
+//! Tests of the agent's storage, payload cache and reporting. Tests with real nodes are in the higher layers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -32,7 +32,7 @@ fn task(number: u128) -> AssignedTask {
     AssignedTask { task, secrets: Vec::new(), configs: Vec::new(), drained: false }
 }
 
-/// Has ten bytes of each config, gives four at a time, and counts.
+/// Serves ten bytes per config in chunks of four, and counts requests.
 #[derive(Default)]
 struct Manager {
     asked: AtomicUsize,
@@ -98,7 +98,7 @@ async fn what_cannot_be_had_is_said_by_name_and_managers_that_are_away_are_waite
     assert_eq!(*said.lock().unwrap(), ["config \"settings\": rpc error: code = Unavailable desc = no"]);
     leads.send_replace(None);
     assert!(tokio::time::timeout(minute, payloads.of(&container, |_| {})).await.is_err(), "it waits");
-    // A manager of an older version leads: it tells configs with tasks.
+    // An older leader sends configs inline.
     let mut told = task(1);
     let spec = PayloadSpec { data: Payload(b"told".to_vec()), ..PayloadSpec::default() };
     told.configs.push(Config::new(CONFIG, spec));
@@ -113,7 +113,7 @@ async fn what_a_node_was_told_is_kept_without_secrets_and_a_torn_file_is_only_lo
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("assignments.json");
     assert_eq!(storage::load(&path).unwrap(), Assignments::default());
-    // As versions wrote it that were told secrets and configs with their tasks.
+    // A file from a version that received secrets and configs inline.
     let stored = include_str!("stored/assignments.json");
     assert!(stored.contains("dG9wIHNlY3JldA=="));
     fs::write(&path, stored).unwrap();

@@ -1,7 +1,7 @@
-//! Bounds how many containers a node makes or removes at a time.
+//! Limits how many containers a node creates or removes concurrently.
 //!
-//! Each takes several processes: hundreds at once leave no processor for heartbeats. A service has at most half of the turns, so
-//! a task of another one does not queue behind its replicas.
+//! Each operation spawns several processes, and hundreds at once would starve heartbeats. A service gets at most half
+//! of the permits, so that other services do not queue behind its replicas.
 
 use std::collections::HashMap;
 use std::num::NonZero;
@@ -13,19 +13,19 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::model::id::ServiceId;
 
-/// Turns of one service for each processor: a start mostly waits, for the disk and the packet path.
+/// Permits per service and CPU. A start mostly waits for the disk and the data path.
 const PERMITS_PER_CPU: usize = 3;
-/// A turn ends after this time though its work goes on: a slow pull or mount holds up nobody else.
+/// A permit expires after this time, so that a slow pull or mount does not block other tasks.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The turns of a node.
+/// The permits of a node.
 pub(super) struct Throttle {
     per_service: usize,
     node: Arc<Semaphore>,
     services: Mutex<HashMap<Option<ServiceId>, Arc<Semaphore>>>,
 }
 
-/// Dropping it lets the next one in.
+/// Released on drop.
 pub(super) struct Permit {
     permits: Option<(OwnedSemaphorePermit, OwnedSemaphorePermit)>,
     end: Instant,
@@ -37,21 +37,21 @@ impl Throttle {
         Self { per_service, node: Arc::new(Semaphore::new(2 * per_service)), services: Mutex::default() }
     }
 
-    /// Waits for a turn, in the order of arrival.
+    /// Waits for a permit, in FIFO order.
     pub(super) async fn acquire(&self, service: Option<ServiceId>) -> Permit {
         let own = {
             let mut services = self.services.lock().unwrap_or_else(PoisonError::into_inner);
             services.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
             Arc::clone(services.entry(service).or_insert_with(|| Arc::new(Semaphore::new(self.per_service))))
         };
-        // Neither is ever closed.
+        // Neither semaphore is ever closed.
         let permits = own.acquire_owned().await.ok().zip(Arc::clone(&self.node).acquire_owned().await.ok());
         Permit { permits, end: Instant::now() + PERMIT_TIMEOUT }
     }
 }
 
 impl Permit {
-    /// Does the work to its end.
+    /// Runs `work` to completion, releasing the permit if it expires first.
     pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = Box::pin(work);
         if let Ok(done) = timeout_at(self.end, &mut work).await {
@@ -68,7 +68,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_task_waits_neither_for_the_replicas_of_another_service_nor_for_what_hangs() {
-        // Tasks before it: of how many services, how many, seconds each; when the last of them begins, and when it does.
+        // Columns: services, tasks and seconds per task in the queue; start time of the last of them, and of the new task.
         for (services, tasks, takes, last, begins) in [(1, 300, 1, 99, 0), (2, 300, 1, 50, 1), (6, 6, 3600, 0, 5)] {
             let (throttle, begun) = (&Throttle::new(NonZero::<usize>::MIN), Instant::now());
             let start = |service| async move {

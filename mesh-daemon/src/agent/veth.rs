@@ -1,8 +1,7 @@
-//! The links of a task: one end in its network namespace, the other on the node.
+//! Creates a task's veth pairs, addresses and routes.
 //!
-//! The node's end has no address and is in no bridge: the packet path's programs take what comes out of
-//! it. Receive offload (GRO) is switched on at the task's end when both are up, for without it the kernel
-//! drops what a program delivers there, uncounted.
+//! The host side has no address and no bridge: the data path's programs handle its packets. GRO is enabled on the task
+//! side once both ends are up; without it the kernel drops redirected packets and does not count them.
 
 use std::net::IpAddr;
 use std::os::fd::AsRawFd as _;
@@ -22,40 +21,40 @@ use crate::model::id::TaskId;
 use crate::report::chain;
 use crate::runtime::{RuntimeError, netns};
 
-/// A link to make.
+/// A veth pair to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct VethSpec {
-    /// Link-layer address of the task's end.
+    /// MAC address of the task side.
     pub(super) mac: [u8; 6],
     pub(super) addresses: Vec<Cidr>,
-    /// Routers to everywhere else, one a family: see [`egress_link`].
+    /// Default gateways, one per family: see [`egress_link`].
     pub(super) gateways: Vec<IpAddr>,
-    /// The longest packets that the task sends: they fit into tunnels.
+    /// Route MTU within the network, which leaves room for encapsulation.
     pub(super) mtu: u32,
-    /// Those that leave its network: they fit the node's way out too.
+    /// MTU of the default route, also limited by the host's default route.
     pub(super) outside_mtu: u32,
-    /// The longest packets that it takes. Those of clients at its own node go through no tunnel.
+    /// Interface MTU. It can be larger, because packets of clients at this node are not tunnelled.
     pub(super) takes: u32,
-    /// What the node's end says of itself.
+    /// Interface alias of the host side.
     pub(super) alias: Option<String>,
 }
 
-/// Why a link was not made.
+/// Why a veth operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum VethError {
-    /// The kernel cannot be asked.
+    /// The netlink socket could not be opened.
     #[error("open a netlink socket")]
     Socket(#[source] std::io::Error),
-    /// The kernel refused.
+    /// A netlink request failed.
     #[error("{what}")]
     Netlink {
-        /// What was asked.
+        /// The operation.
         what: String,
-        /// Its answer.
+        /// The cause.
         #[source]
         source: rtnetlink::Error,
     },
-    /// The task's namespace.
+    /// The task's namespace could not be entered.
     #[error(transparent)]
     Namespace(#[from] RuntimeError),
     /// The task's namespace cannot be opened.
@@ -63,25 +62,25 @@ pub enum VethError {
     Open {
         /// Where it is pinned.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         #[source]
         source: std::io::Error,
     },
-    /// A link that would drop what is delivered into it.
-    #[error("switch on receive offload of {link}")]
+    /// GRO could not be enabled, so the link would drop redirected packets.
+    #[error("enable GRO on {link}")]
     Gro {
-        /// Which.
+        /// The interface.
         link: String,
-        /// Why not.
+        /// The cause.
         #[source]
         source: std::io::Error,
     },
 }
 
-/// Routing tables from this one on have the ways of answers, one for each link of a task.
+/// First routing table for source-based reply routes; each link of a task has its own.
 const FIRST_REPLY_TABLE: u32 = 1000;
 
-/// A task's own tunnels are cut into packets before they enter ours: the kernel segments one tunnel, not two.
+/// Disabled, so that a task's own tunnel traffic is segmented before encapsulation: GSO handles only one tunnel level.
 const TUNNEL_OFFLOADS: [&str; 6] = [
     "tx-udp_tnl-segmentation",
     "tx-udp_tnl-csum-segmentation",
@@ -91,13 +90,13 @@ const TUNNEL_OFFLOADS: [&str; 6] = [
     "tx-ipxip6-segmentation",
 ];
 
-/// Makes links.
+/// Creates and removes veth pairs.
 pub(super) struct VethManager {
     handle: Handle,
     _driver: JoinSet<()>,
 }
 
-/// The name of a link's end on the node: of the task's id as much as fits, and the number of the link.
+/// Name of the host side: a prefix of the task id, and the link's index.
 pub(super) fn host_name(task: TaskId, number: usize) -> String {
     let (id, number) = (task.to_string(), number.to_string());
     // IFNAMSIZ leaves 15 characters. 11 digits of base 36 are 56 of the id's 128 random bits.
@@ -105,7 +104,7 @@ pub(super) fn host_name(task: TaskId, number: usize) -> String {
     format!("m{}-{number}", id.get(..digits).unwrap_or(&id))
 }
 
-/// What the task's end is called until it is in the task's namespace.
+/// Temporary name of the task side until it moves into the namespace.
 fn peer_name(host: &str) -> String {
     host.replacen('m', "p", 1)
 }
@@ -116,7 +115,7 @@ impl VethManager {
         Ok(Self { handle, _driver: driver })
     }
 
-    /// The links of this node that say something of themselves, with what they say.
+    /// Name and alias of every host interface that has an alias.
     pub(super) async fn aliases(&self) -> Result<Vec<(String, String)>, VethError> {
         use futures_util::TryStreamExt as _;
         let links: Result<Vec<_>, _> = self.handle.link().get().execute().try_collect().await;
@@ -135,7 +134,7 @@ impl VethManager {
         Ok(said.collect())
     }
 
-    /// Makes the links of a task, or finds them made. Returns the names of the node's ends.
+    /// Creates the missing links of a task. Returns the names of the host sides.
     pub(super) async fn connect(
         &self,
         task: TaskId,
@@ -170,12 +169,12 @@ impl VethManager {
         number: usize,
         veth_spec: &VethSpec,
     ) -> Result<(), VethError> {
-        // One that an earlier attempt left half made.
+        // An earlier attempt may have left a partly configured link.
         self.remove(name).await?;
         let peer = peer_name(name);
         let netlink = |what: String| move |source| VethError::Netlink { what, source };
         let pair = LinkVeth::new(name, &peer).mtu(veth_spec.takes).build();
-        self.handle.link().add(pair).execute().await.map_err(netlink(format!("make link {name}")))?;
+        self.handle.link().add(pair).execute().await.map_err(netlink(format!("create veth {name}")))?;
         // The node's end needs no address and no route. A host without IPv6 has no such file.
         let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
         let target = std::fs::File::open(netns).map_err(|source| VethError::Open { path: netns.to_owned(), source })?;
@@ -208,7 +207,7 @@ impl VethManager {
         Ok(())
     }
 
-    /// Removes whatever links a task has.
+    /// Removes all links of a task.
     async fn disconnect_all(&self, task: TaskId) -> Result<(), VethError> {
         let mut number = 0;
         while index(&self.handle, &host_name(task, number)).await?.is_some() {
@@ -225,12 +224,11 @@ impl VethManager {
     }
 }
 
-/// Removes the links of these tasks, when no agent runs: the kernel would take its time after their
-/// namespaces are gone.
+/// Removes the links of these tasks when no agent runs. The kernel would only do so some time after their namespaces are gone.
 ///
 /// # Errors
 ///
-/// If a link stays.
+/// If a link cannot be removed.
 pub async fn remove_links(tasks: &[TaskId]) -> Result<(), VethError> {
     let veths = VethManager::open()?;
     for task in tasks {
@@ -239,7 +237,7 @@ pub async fn remove_links(tasks: &[TaskId]) -> Result<(), VethError> {
     Ok(())
 }
 
-/// Gives links that are there these addresses and routers too, or finds that they have them.
+/// Adds IPv6 addresses and gateways to existing links. Idempotent.
 pub(super) async fn add_ipv6(netns: &Path, additions: &[VethSpec]) -> Result<(), VethError> {
     let (inside, _driver) = connect_in(netns)?;
     netns::enter(netns, allow_ipv6)?;
@@ -258,12 +256,12 @@ pub(super) async fn add_ipv6(netns: &Path, additions: &[VethSpec]) -> Result<(),
 
 async fn add_address(inside: &Handle, link: u32, cidr: Cidr) -> Result<(), rtnetlink::Error> {
     let mut add = inside.address().add(link, cidr.address, cidr.prefix);
-    // Nobody else has it: the cluster gives each address once. RFC 4862 would have it wait a second.
+    // The cluster allocates unique addresses, so skip duplicate address detection (RFC 4862), which takes a second.
     add.message_mut().attributes.push(AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute));
     add.execute().await
 }
 
-/// Adds the routes that lead to the routers of one link.
+/// Adds the default and reply routes of one link.
 async fn add_gateway_routes(inside: &Handle, veth_specs: &[VethSpec], number: usize) -> Result<(), VethError> {
     let veth_spec = &veth_specs[number];
     for gateway in &veth_spec.gateways {
@@ -274,7 +272,10 @@ async fn add_gateway_routes(inside: &Handle, veth_specs: &[VethSpec], number: us
     if veth_specs.len() > 1
         && let Err(error) = answer(inside, number, veth_spec).await
     {
-        tracing::warn!(error = chain(&error), "who comes to a task by one of its networks gets no answers");
+        tracing::warn!(
+            error = chain(&error),
+            "failed to add reply routes; clients in one of the task's networks will get no replies"
+        );
     }
     Ok(())
 }
@@ -287,19 +288,18 @@ fn connect_in(netns: &Path) -> Result<(Handle, JoinSet<()>), VethError> {
     })?
 }
 
-/// An engine switches IPv6 off in containers that it gives no network. Where it cannot be had, the kernel says so of the
-/// address.
+/// Docker Engine disables IPv6 in containers without a network. If this fails, adding the address reports the error.
 fn allow_ipv6() {
     let _ = std::fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "0");
 }
 
-/// The name of a link's end in the task.
+/// The interface name inside the task.
 fn task_name(number: usize) -> String {
     format!("eth{number}")
 }
 
 fn connect() -> Result<(Handle, JoinSet<()>), VethError> {
-    // On the thread of the namespace, which is none of the daemon's: the reactor must be named.
+    // A namespace thread is outside the tokio runtime: the caller must enter the runtime first.
     let (connection, handle, _) = rtnetlink::new_connection().map_err(VethError::Socket)?;
     let mut driver = JoinSet::new();
     driver.spawn(connection);
@@ -317,11 +317,11 @@ async fn index(handle: &Handle, name: &str) -> Result<Option<u32>, VethError> {
     match links.try_next().await {
         Ok(link) => Ok(link.map(|link| link.header.index)),
         Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -nix::libc::ENODEV => Ok(None),
-        Err(source) => Err(VethError::Netlink { what: format!("look for link {name}"), source }),
+        Err(source) => Err(VethError::Netlink { what: format!("look up link {name}"), source }),
     }
 }
 
-/// The way to who shares a subnet with the task.
+/// The on-link route to the task's subnet.
 fn to_subnet(own: Cidr, link: u32, mtu: u32) -> RouteMessage {
     let route = match (own.address, own.network().address) {
         (IpAddr::V4(own4), IpAddr::V4(subnet)) => RouteMessageBuilder::<std::net::Ipv4Addr>::new()
@@ -342,9 +342,9 @@ fn to_subnet(own: Cidr, link: u32, mtu: u32) -> RouteMessage {
     sending(route, mtu)
 }
 
-/// A route for packets of this length at most.
+/// Sets the MTU of a route.
 fn sending(mut route: RouteMessage, mtu: u32) -> RouteMessage {
-    // IPv6 takes 1280 bytes for granted, which tunnels in a VPN may not have: then TCP is told what its headers leave.
+    // IPv6 assumes an MTU of at least 1280, which a tunnel over a VPN may not have: limit the TCP MSS instead.
     let is_narrow = mtu < 1280 && route.header.address_family == AddressFamily::Inet6;
     let segment = is_narrow.then(|| RouteMetric::Advmss(mtu.saturating_sub(60)));
     route.attributes.push(RouteAttribute::Metrics(segment.into_iter().chain([RouteMetric::Mtu(mtu)]).collect()));
@@ -354,19 +354,18 @@ fn sending(mut route: RouteMessage, mtu: u32) -> RouteMessage {
 async fn route(inside: &Handle, gateway: IpAddr, number: usize, mtu: u32) -> Result<(), VethError> {
     let Some(link) = index(inside, &task_name(number)).await? else { return Ok(()) };
     let done = inside.route().add(default_route(gateway, link, mtu)).execute().await;
-    done.map_err(|source| VethError::Netlink { what: format!("route everything else to {gateway}"), source })
+    done.map_err(|source| VethError::Netlink { what: format!("add default route via {gateway}"), source })
 }
 
-/// The link by which a task leaves for everywhere else, of those with a router of this family: the first one with both families,
-/// if there is one. Published ports lead there too, so a server that answers datagrams from whatever address its kernel takes is
-/// understood.
+/// The link for the default route of a family: the first dual-stack link with a gateway, else the first with a gateway.
+/// Published ports use the same link, so that a UDP server bound to the wildcard address replies from the right source.
 fn egress_link(veth_specs: &[VethSpec], v4: bool) -> Option<usize> {
     let has = |veth_spec: &VethSpec, v4: bool| veth_spec.gateways.iter().any(|gateway| gateway.is_ipv4() == v4);
     let leading = veth_specs.iter().enumerate().filter(|(_, veth_spec)| has(veth_spec, v4));
     leading.min_by_key(|(number, veth_spec)| (!has(veth_spec, false), *number)).map(|(number, _)| number)
 }
 
-/// The way to everywhere.
+/// A default route through `gateway`.
 fn default_route(gateway: IpAddr, link: u32, mtu: u32) -> RouteMessage {
     let route = match gateway {
         IpAddr::V4(v4) => {
@@ -379,12 +378,12 @@ fn default_route(gateway: IpAddr, link: u32, mtu: u32) -> RouteMessage {
     sending(route, mtu)
 }
 
-/// Has the task answer by this link whoever came by it: all else leaves by one of them. So published ports may lead to any
-/// network of a task, as they do for a while when a service changes its networks.
+/// Adds source-based routing, so that replies leave by the link on which the request arrived. Published ports can then
+/// use any of the task's networks, as they do while a service changes its networks.
 async fn answer(inside: &Handle, number: usize, veth_spec: &VethSpec) -> Result<(), VethError> {
     let Some(link) = index(inside, &task_name(number)).await? else { return Ok(()) };
     let table = FIRST_REPLY_TABLE.saturating_add(u32::try_from(number).unwrap_or(0));
-    let refused = |source| VethError::Netlink { what: format!("route answers by {}", task_name(number)), source };
+    let refused = |source| VethError::Netlink { what: format!("add reply routes for {}", task_name(number)), source };
     for cidr in &veth_spec.addresses {
         let Some(gateway) = veth_spec.gateways.iter().find(|it| it.is_ipv4() == cidr.address.is_ipv4()) else {
             continue;

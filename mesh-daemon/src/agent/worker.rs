@@ -1,4 +1,4 @@
-//! The tasks of this node: begins a life for each that is told of, and gives each its orders.
+//! Starts a runner for each assigned task and forwards assignment changes to it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::model::id::TaskId;
 use crate::runtime::{ContainerId, RuntimeError, State};
 use crate::supervisor::Supervisor;
 
-/// The lives of this node's tasks.
+/// The task runners of this node.
 pub(super) struct Worker {
     shared: Arc<Shared>,
     supervisor: Supervisor,
@@ -24,21 +24,21 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    /// Looks which containers are there already.
+    /// Lists the existing containers for adoption.
     pub(super) async fn new(shared: Arc<Shared>, supervisor: Supervisor) -> Result<Self, RuntimeError> {
         let found = shared.runtime.list().await?;
         let found = found.into_iter().filter_map(|status| Some((status.task?, (status.id, status.state)))).collect();
         Ok(Self { shared, supervisor, runners: BTreeMap::new(), running: JoinSet::new(), found })
     }
 
-    /// Tasks whose containers run from before: their links are there, and will be found.
+    /// Tasks whose containers and links survived a daemon restart.
     pub(super) fn running_before(&self) -> BTreeSet<TaskId> {
         let running = self.found.iter().filter(|(_, (_, state))| matches!(state, State::Running { .. }));
         running.map(|(task, _)| *task).collect()
     }
 
-    /// Follows what the node is told. `complete` says that this is all: containers without a task go. Before, only
-    /// tasks with a container are taken up: for a new one there is not all that it needs.
+    /// Applies the assignments. If they are `complete`, containers without a task are removed. Otherwise only tasks
+    /// with a container are adopted, since saved assignments lack what a new task needs.
     pub(super) fn follow(&mut self, tasks: &BTreeMap<TaskId, AssignedTask>, complete: bool) {
         for (id, assigned) in tasks {
             match self.runners.get(id) {
@@ -64,7 +64,7 @@ impl Worker {
         if complete {
             let strays: Vec<_> = self.found.keys().filter(|id| !tasks.contains_key(id)).copied().collect();
             for id in strays {
-                tracing::info!(task = %id, "a container whose task is gone");
+                tracing::info!(task = %id, "removing a container whose task no longer exists");
                 self.begin(id, TaskCommand::Gone);
             }
         }
@@ -78,7 +78,7 @@ impl Worker {
             let begin = || {
                 let (shared, receiver, first) = (Arc::clone(&shared), receiver.clone(), first.take());
                 async move {
-                    // A life that broke off has left its container as it was.
+                    // A failed runner may have left a container.
                     let found = match first {
                         Some(found) => found,
                         None => container_of(id, &shared).await?,
@@ -87,20 +87,20 @@ impl Worker {
                     Ok::<_, RuntimeError>(())
                 }
             };
-            supervisor.supervise(&format!("the life of task {id}"), &CancellationToken::new(), begin).await;
+            supervisor.supervise(&format!("the runner of task {id}"), &CancellationToken::new(), begin).await;
             id
         });
         self.runners.insert(id, commands);
     }
 
-    /// Waits until a life has ended, and forgets it; never returns while there is none.
+    /// Waits for a runner to end and drops its state. Never returns while there are no runners.
     pub(super) async fn reap(&mut self) {
         match self.running.join_next().await {
             Some(Ok(id)) => {
                 self.runners.remove(&id);
                 self.shared.reporter.forget(id);
             }
-            Some(Err(error)) if error.is_panic() => tracing::error!(%error, "the life of a task broke off"),
+            Some(Err(error)) if error.is_panic() => tracing::error!(%error, "task runner panicked"),
             Some(Err(_)) => {}
             None => std::future::pending().await,
         }

@@ -1,7 +1,7 @@
-//! What controllers decide, one thing at a time, and how it is written.
+//! Actions: the store changes that controllers plan.
 //!
-//! Every step is carried out on what is there then: one that no longer fits is left out, and its
-//! controller, which looks again after every change, decides anew.
+//! Each action is checked against the state at the time of the write. A stale action is skipped; its controller plans
+//! again after every change.
 
 use crate::model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::model::network::Network;
@@ -13,72 +13,72 @@ use crate::store::{Error, MAX_BYTES, Tx};
 
 use jiff::Timestamp;
 
-/// One thing to change.
+/// One planned change of the store.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// A new task.
+    /// Creates a task.
     Create(Box<Task>),
-    /// A task is to come to this state.
+    /// Sets a task's desired state.
     SetDesiredState {
-        /// Which.
+        /// The task.
         task: TaskId,
         /// The state.
         state: TaskState,
     },
-    /// A task is to end, another takes its place.
+    /// Shuts a task down and creates its replacement.
     Replace {
-        /// The one that ends.
+        /// The task to shut down.
         old: TaskId,
-        /// The other.
+        /// The replacement.
         new: Box<Task>,
     },
-    /// A task's record goes.
+    /// Deletes a task.
     Remove(TaskId),
-    /// How far a change of a service is.
+    /// Sets a service's update status.
     Update {
         /// The service.
         service: ServiceId,
-        /// How far.
+        /// The new status.
         status: UpdateStatus,
     },
-    /// A service goes back to the spec before.
+    /// Rolls a service back to its previous spec.
     RollBack {
         /// The service.
         service: ServiceId,
-        /// Why.
+        /// The reason.
         message: String,
     },
-    /// A job begins a run.
+    /// Starts a job iteration.
     Job {
         /// The service.
         service: ServiceId,
-        /// The run.
+        /// The iteration.
         status: JobStatus,
     },
-    /// What a network got.
+    /// Stores a network's VNI and subnets.
     Network(Box<Network>),
-    /// A network cannot have what it asks for.
+    /// Records a network's allocation error.
     NetworkRefused {
         /// The network.
         network: NetworkId,
-        /// Why.
+        /// The reason.
         reason: String,
     },
-    /// What a service got.
+    /// Stores a service's allocated endpoint.
     Endpoint {
         /// The service.
         service: ServiceId,
         /// Its ports and addresses.
         endpoint: Endpoint,
     },
-    /// A service cannot have what it asks for.
+    /// Records a service's allocation error.
     ServiceRefused {
         /// The service.
         service: ServiceId,
-        /// Why.
+        /// The reason.
         reason: String,
     },
-    /// What a task got: it waits for a node from now on.
+    /// Stores a task's addresses and moves it to `Pending`.
     Addresses {
         /// The task.
         task: TaskId,
@@ -87,39 +87,39 @@ pub enum Action {
         /// Its service's ports and addresses.
         endpoint: Option<Endpoint>,
     },
-    /// A task gets a node.
+    /// Assigns a task to a node.
     Assign {
         /// The task.
         task: TaskId,
         /// The node.
         node: NodeId,
-        /// What it got of what the node counts or names.
+        /// The generic resources that it claims.
         resources: Vec<GenericResource>,
     },
-    /// Why a task waits, or why no other takes its place.
+    /// Records why a task is pending or is not restarted.
     SetMessage {
         /// The task.
         task: TaskId,
-        /// Why.
+        /// The reason.
         reason: String,
     },
-    /// A task's node no longer fits it.
+    /// Rejects a task that no longer fits its node.
     Evict {
         /// The task.
         task: TaskId,
-        /// Why.
+        /// The reason.
         reason: String,
     },
-    /// Nobody waits any longer for a task whose node has been away for so long.
+    /// Orphans a task whose node is removed or has been down for too long.
     Orphan(TaskId),
 }
 
 impl Action {
-    /// Writes it, if it still fits.
+    /// Applies the action, unless it is stale.
     ///
     /// # Errors
     ///
-    /// At the bounds of a transaction.
+    /// If the transaction exceeds its limits.
     pub fn apply(&self, tx: &mut Tx, now: Timestamp) -> Result<(), Error> {
         match self {
             Self::Create(task) => create(tx, task),
@@ -145,7 +145,7 @@ impl Action {
                     Ok(())
                 }
             }
-            // What is said already is no change: each would have controllers look, and say it again.
+            // Skip an unchanged error: each write would trigger another pass, which would write it again.
             Self::NetworkRefused { network, reason } => match tx.networks().get(*network) {
                 Some(there) if there.allocation_error != *reason => {
                     tx.modify::<Network>(*network, |network| network.allocation_error.clone_from(reason))
@@ -189,14 +189,14 @@ impl Action {
                 "task rejected by constraint enforcer".clone_into(&mut task.status.message);
             }),
             Self::Orphan(task) => move_task(tx, *task, Actor::Dispatcher, TaskState::Orphaned, now, |task| {
-                "node is away".clone_into(&mut task.status.message);
+                "node is down or was removed".clone_into(&mut task.status.message);
             }),
         }
     }
 }
 
 impl Action {
-    /// What says to its user why it cannot be written; the same words each time.
+    /// The action that reports this one's failure to the user. Its text is the same on every retry.
     #[must_use]
     pub fn refused(&self, why: &Error) -> Option<Self> {
         let reason = match (self, why) {
@@ -233,7 +233,7 @@ impl Action {
 
 fn create(tx: &mut Tx, task: &Task) -> Result<(), Error> {
     let service = task.service_id.filter(|service| tx.services().get(*service).is_some());
-    // Made for a spec that is no longer the service's: another is made for the new one.
+    // Skip a task planned for an outdated spec: the next pass creates a current one.
     let current = service
         .is_some_and(|id| tx.services().get(id).is_some_and(|service| service.spec_version == task.spec_version));
     if current { tx.create(task.clone()) } else { Ok(()) }
@@ -269,7 +269,7 @@ fn on_service(tx: &mut Tx, service: ServiceId, change: impl FnOnce(&mut Service)
     ignore_not_found(tx.modify(service, change))
 }
 
-/// As a user's own rollback, but for the words.
+/// The same as a manual rollback, except for the message.
 fn roll_back(service: &mut Service, message: &str, now: Timestamp) {
     let Some(previous) = service.previous_spec.take() else { return };
     service.spec = *previous;
@@ -289,7 +289,7 @@ fn copy_allocation(there: &mut Network, network: &Network) {
     there.allocation_error.clear();
 }
 
-/// What is gone needs no change any more.
+/// A deleted object needs no change.
 fn ignore_not_found(result: Result<(), Error>) -> Result<(), Error> {
     match result {
         Err(Error::NotFound { .. }) => Ok(()),

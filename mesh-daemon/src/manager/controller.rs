@@ -1,4 +1,4 @@
-//! One pass over what has changed: what each controller decides, in order.
+//! One reconciliation pass: runs the controllers in order over the objects that changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{AnyObject, Event, Key, Tables};
 
-/// Tasks of a node that is down are given up after so long.
+/// Tasks are orphaned after their node has been down for this long.
 const ORPHAN_TIMEOUT: Duration = Duration::from_hours(24);
-/// What could not be written is tried again after so long, if nothing has changed until then.
+/// Delay before a full resync after a failed write.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// What has changed since the controllers looked.
+/// Changes since the last pass.
 #[derive(Debug, Default)]
 struct Dirty {
     services: BTreeSet<ServiceId>,
@@ -33,34 +33,34 @@ struct Dirty {
     standalone: BTreeSet<TaskId>,
     networks: bool,
     tasks: bool,
-    /// Something was given back that others may wait for.
+    /// Ports or addresses were released, which other objects may be waiting for.
     freed: bool,
 }
 
-/// All controllers of a leader, and what they remember.
+/// The leader's controllers and their in-memory state.
 pub struct Controllers {
     allocator: Option<Allocator>,
     orchestrator: Orchestrator,
     failures: Failures,
     dirty: Dirty,
     wakes: std::collections::BTreeMap<ServiceId, Timestamp>,
-    /// When everything is to be looked at anew.
+    /// Time of the next full resync.
     again: Option<Timestamp>,
-    /// When the last pass was.
+    /// Time of the last pass.
     last: Timestamp,
 }
 
-/// What a pass decided.
+/// The result of a pass.
 #[derive(Debug, Default)]
 pub struct Pass {
-    /// What to write, in order.
+    /// The actions to apply, in order.
     pub actions: Vec<Action>,
-    /// When to make a pass although nothing has changed.
+    /// When to run the next pass if nothing changes.
     pub wake: Option<Timestamp>,
 }
 
 impl Controllers {
-    /// Controllers that know nothing: [`Controllers::resync`] comes first.
+    /// Creates empty controllers. Call [`Controllers::resync`] first.
     #[must_use]
     pub fn new(ids: Ids) -> Self {
         Self {
@@ -74,20 +74,20 @@ impl Controllers {
         }
     }
 
-    /// Everything may have changed.
+    /// Reloads the allocator and marks everything dirty.
     pub fn resync(&mut self, view: &Tables) {
         self.allocator = view.cluster().map(|cluster| load(cluster, view));
         self.dirty.services = view.services().iter().map(|service| service.id).collect();
-        // Tasks of services that are gone are theirs to remove.
+        // Include deleted services, whose tasks must be removed.
         self.dirty.services.extend(view.tasks().iter().filter_map(|task| task.service_id));
         self.dirty.standalone = standalone::among(view.tasks().iter()).collect();
         self.dirty.nodes = view.nodes().iter().map(|node| node.id).collect();
-        // Those of nodes that are gone are given up.
+        // Include deleted nodes, whose tasks must be orphaned.
         self.dirty.nodes.extend(view.tasks().iter().filter_map(|task| task.node_id));
         (self.dirty.networks, self.dirty.tasks) = (true, true);
     }
 
-    /// This happened.
+    /// Marks the objects affected by a store event.
     pub fn handle_event(&mut self, view: &Tables, event: &Event, now: Timestamp) {
         match event.object() {
             AnyObject::Cluster(_) if self.allocator.is_none() => self.resync(view),
@@ -142,11 +142,11 @@ impl Controllers {
         }
     }
 
-    /// What to do now.
+    /// Plans the actions for all dirty objects.
     pub fn pass(&mut self, view: &Tables, now: Timestamp) -> Pass {
         let mut pass = Pass::default();
         if now < self.last {
-            // The clock was set back: what was to happen soon may be far away.
+            // The clock was set back, so timers may now lie far in the future.
             self.wakes.clear();
             self.dirty.services.extend(view.services().iter().map(|service| service.id));
         }
@@ -167,7 +167,7 @@ impl Controllers {
         for node in &dirty.nodes {
             pass.actions.extend(enforcer::plan(view, *node));
             if view.nodes().get(*node).is_none() {
-                // Nobody will say any more how its tasks are.
+                // A deleted node never reports its tasks again.
                 let tasks = view.tasks().by_key(Key::Node(*node)).filter(|task| task.status.state.is_on_node());
                 pass.actions.extend(tasks.map(|task| Action::Orphan(task.id)));
             }
@@ -232,7 +232,7 @@ impl Controllers {
         let Some(allocator) = &mut self.allocator else { return };
         for task in tasks.filter(|task| task.status.state == TaskState::New && is_desired(task)) {
             let service = task.service_id.and_then(|service| view.services().get(service));
-            // A standalone container brings its own.
+            // A standalone container has its own endpoint.
             let endpoint = service.map_or(&task.endpoint, |service| &service.endpoint);
             let Some(endpoint) = endpoint.as_ref().map(Endpoint::of_task) else {
                 let reason = service.map(|service| service.allocation_error.clone()).unwrap_or_default();
@@ -281,8 +281,7 @@ impl Controllers {
         }
     }
 
-    /// Some steps could not be written: what they would have given is free again. What changes is looked at as ever, and
-    /// all is once more after a while.
+    /// Releases the allocations of actions that could not be written, and schedules a full resync.
     pub fn refused(&mut self, view: &Tables, now: Timestamp) {
         self.allocator = view.cluster().map(|cluster| load(cluster, view));
         self.again = Some(later(now, RETRY_DELAY));
@@ -302,21 +301,21 @@ fn is_desired(task: &Task) -> bool {
     task.desired_state <= TaskState::Complete
 }
 
-/// Says why a task waits, once.
+/// Records why a task is waiting, if the reason changed.
 fn wait(task: &Task, reason: String, pass: &mut Pass) {
     if task.status.err != reason {
         pass.actions.push(Action::SetMessage { task: task.id, reason });
     }
 }
 
-/// Services that could not have what they asked for, or whose tasks could not.
+/// Services that wait for an allocation, for themselves or their tasks.
 fn waiting_services(view: &Tables) -> impl Iterator<Item = ServiceId> + '_ {
     let refused = view.services().iter().filter(|service| !service.allocation_error.is_empty()).map(|it| it.id);
     let tasks = view.tasks().iter().filter(|task| task.status.state == TaskState::New);
     refused.chain(tasks.filter_map(|task| task.service_id))
 }
 
-/// Gives up the tasks of nodes that have been down for too long; says when the next one will have been.
+/// Orphans the tasks of nodes that have been down for too long. Returns the next deadline.
 fn orphan_tasks(view: &Tables, now: Timestamp, pass: &mut Pass) -> Option<Timestamp> {
     let mut next: Option<Timestamp> = None;
     for node in view.nodes().iter().filter(|node| node.status.state == NodeState::Down) {

@@ -1,5 +1,4 @@
-//! Takes tasks away from nodes that no longer have what they reserve. Whom constraints rule out leaves in order, by the
-//! orchestrator.
+//! Evicts tasks whose node no longer has their reserved resources. The orchestrator handles violated constraints gracefully.
 
 use crate::model::id::NodeId;
 use crate::model::node::Availability;
@@ -11,7 +10,7 @@ use super::action::Action;
 /// The tasks that must leave a node.
 pub(super) fn plan(view: &Tables, node: NodeId) -> Vec<Action> {
     let Some(node) = view.nodes().get(node) else { return Vec::new() };
-    // A drained node is emptied by the orchestrator, in order.
+    // The orchestrator empties a drained node gracefully.
     if node.availability() == Availability::Drain {
         return Vec::new();
     }

@@ -1,18 +1,17 @@
-//! What the leader decides: which tasks there are, what they get, and where they run.
+//! The leader's controllers, which create, allocate and schedule tasks.
 //!
-//! [`lead`] runs while this manager leads. It follows the store, has [`Controllers`] look at what
-//! changed, and writes what they decide, fenced by the term: once another leads, nothing more of this
-//! one is carried out. Controllers never call each other; they meet in the store:
+//! [`lead`] watches the store, runs the [`Controllers`] on each change and writes their actions. Writes are fenced by
+//! the Raft term, so a deposed leader changes nothing. Controllers communicate only through the store:
 //!
-//! - [`allocator`] gives networks, services and tasks what the cluster has once (`New` to `Pending`)
-//! - [`orchestrator`] makes tasks, replaces those that ended, changes services, removes records
-//! - [`scheduler`] gives tasks their nodes (`Pending` to `Assigned`)
-//! - `enforcer` takes tasks from nodes that no longer fit
-//! - [`standalone`] does what nodes ask for their users' own containers, and removes their records
+//! - [`allocator`] allocates subnets, ports and addresses (`New` to `Pending`)
+//! - [`orchestrator`] creates, restarts, updates and deletes tasks
+//! - [`scheduler`] assigns tasks to nodes (`Pending` to `Assigned`)
+//! - `enforcer` evicts tasks from nodes that no longer fit
+//! - [`standalone`] handles standalone containers
 //!
-//! [`dispatcher`] carries it to the nodes.
+//! [`dispatcher`] sends the result to the nodes.
 //!
-//! They begin with a pass over everything, so that whatever the leader before left half done is mended.
+//! A new leader starts with a full pass, which completes its predecessor's unfinished work.
 
 pub mod action;
 pub mod allocator;
@@ -36,20 +35,20 @@ use self::action::Action;
 pub use self::controller::{Controllers, Pass};
 pub use self::orchestrator::Ids;
 
-/// Changes that follow each other so closely are looked at together.
+/// Changes within this time are handled in one pass.
 const DEBOUNCE: Duration = Duration::from_millis(5);
-/// A pass that is to come is waited for so long at a time: the clock may be set.
+/// Maximum sleep before a timed pass, because the wall clock may jump.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// After managers did not agree, until they are asked again.
+/// Delay after a failed proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Runs the controllers until the store is gone or another manager leads; drop it to stop at once.
+/// Runs the controllers until the store closes or leadership is lost. Drop the future to stop at once.
 ///
 /// # Errors
 ///
-/// If another leads now.
+/// If leadership is lost.
 pub async fn lead(store: &Store, term: u64, clock: &Clock, ids: Ids) -> Result<(), Error> {
-    // An earlier run in this term may have ended while it wrote.
+    // An earlier run in this term may have a write in flight.
     let (mut view, mut watch) = settled(store, term).await?;
     let mut controllers = Controllers::new(ids);
     controllers.resync(&view);
@@ -62,7 +61,7 @@ pub async fn lead(store: &Store, term: u64, clock: &Clock, ids: Ids) -> Result<(
             Ok(WriteOutcome::Some) => controllers.refused(&store.view(), now),
             Err(error) if has_ended(&error) => return Err(error),
             Err(error) => {
-                tracing::warn!(%error, "whether decisions were written is not known yet");
+                tracing::warn!(%error, "outcome of a store write is unknown; resyncing");
                 tokio::time::sleep(RETRY_DELAY).await;
                 (view, watch) = settled(store, term).await?;
                 controllers.resync(&view);
@@ -77,15 +76,16 @@ pub async fn lead(store: &Store, term: u64, clock: &Clock, ids: Ids) -> Result<(
     }
 }
 
-/// The store once nothing of this term is on its way any more. Whoever plans on a view that lacks what is written a
-/// moment later makes everything twice.
+/// Returns a view once no proposal of this term is in flight. Planning on a view that misses one would create tasks twice.
 async fn settled(store: &Store, term: u64) -> Result<(View, Watch), Error> {
     let mut was_told = false;
     loop {
         match store.commit_noop(term).await {
             Ok(()) => return Ok(store.watch()),
             Err(error) if has_ended(&error) => return Err(error),
-            Err(error) if !was_told => tracing::warn!(%error, "nothing is decided until the managers agree again"),
+            Err(error) if !was_told => {
+                tracing::warn!(%error, "controllers are paused until the managers have a quorum")
+            }
             Err(_) => {}
         }
         was_told = true;
@@ -97,7 +97,7 @@ fn has_ended(error: &Error) -> bool {
     matches!(error, Error::Rejected(Rejection::TermEnded { .. }))
 }
 
-/// Whether the managers do not agree now, whatever is written: how it ends may be unknown.
+/// Whether the error comes from Raft rather than from the action. The outcome of the write may be unknown.
 fn is_of_managers(error: &Error) -> bool {
     matches!(error, Error::Propose(_)) || has_ended(error)
 }
@@ -106,15 +106,15 @@ fn is_of_managers(error: &Error) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WriteOutcome {
     All,
-    /// All but what can never be, or not now.
+    /// Some actions were rejected.
     Some,
 }
 
-/// Writes steps in order. One that cannot be written costs itself alone, and its user is told why.
+/// Writes actions in order. A failing action is skipped and reported to the user.
 ///
 /// # Errors
 ///
-/// If another leads now, or the managers do not agree: what was written is not known then.
+/// If leadership or the quorum is lost. It is then unknown what was written.
 async fn write(store: &Store, term: u64, actions: &[Action], now: Timestamp) -> Result<WriteOutcome, Error> {
     let (mut written, mut at) = (WriteOutcome::All, 0);
     while let Err((done, error)) = store.batch(Some(term), &actions[at..], |tx, action| action.apply(tx, now)).await {
@@ -123,16 +123,16 @@ async fn write(store: &Store, term: u64, actions: &[Action], now: Timestamp) -> 
             return Err(error);
         }
         let Some(action) = actions.get(at) else { break };
-        // Managers refuse a whole transaction, perhaps for what another step of it does.
+        // A rejection covers the whole transaction, so retry this action alone.
         let is_known = !matches!(error, Error::Rejected(_));
         let outcome = if is_known { Err(error) } else { write_one(store, term, action, now).await? };
         if let Err(error) = outcome {
             written = WriteOutcome::Some;
-            tracing::warn!(%error, "a decision cannot be written");
+            tracing::warn!(%error, "failed to apply a controller action");
             if let Some(says) = action.refused(&error)
                 && let Err(error) = write_one(store, term, &says, now).await?
             {
-                tracing::warn!(%error, "nor can its reason");
+                tracing::warn!(%error, "failed to record why the action failed");
             }
         }
         at += 1;
@@ -140,7 +140,7 @@ async fn write(store: &Store, term: u64, actions: &[Action], now: Timestamp) -> 
     Ok(written)
 }
 
-/// Writes one step; the inner error is why that cannot be.
+/// Writes one action. The inner error is specific to the action.
 async fn write_one(store: &Store, term: u64, action: &Action, now: Timestamp) -> Result<Result<(), Error>, Error> {
     match store.update_fenced(Some(term), |tx| action.apply(tx, now)).await {
         Err(error) if is_of_managers(&error) => Err(error),
@@ -148,7 +148,7 @@ async fn write_one(store: &Store, term: u64, action: &Action, now: Timestamp) ->
     }
 }
 
-/// Takes in what happened, and all that has happened since.
+/// Handles `first` and all other pending watch events.
 fn follow(
     store: &Store,
     controllers: &mut Controllers,
@@ -177,7 +177,7 @@ fn wait_time(wake: Option<Timestamp>, now: Timestamp) -> Option<Duration> {
     wake.map(|wake| Duration::try_from(wake.duration_since(now)).unwrap_or(Duration::ZERO).min(POLL_INTERVAL))
 }
 
-/// The next notice; `Some(None)` if there was none for so long, None when the store is gone.
+/// The next event: `Some(None)` on timeout, None when the store is closed.
 async fn next(watch: &mut Watch, timeout: Option<Duration>) -> Option<Option<WatchEvent>> {
     match timeout {
         None => watch.next().await.map(Some),

@@ -1,4 +1,4 @@
-//! Standalone containers: tasks without a service, made and ended by the user of their node.
+//! Standalone containers: tasks without a service, which a node creates and removes for its user.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,12 +17,12 @@ use crate::model::state::TaskState;
 use crate::model::task::{NetworkAttachmentSpec, RestartCondition, RestartPolicy, Task, TaskSpec, TaskStatus};
 use crate::store::{Error, Key, Object as _, Store, Tables, Tx, WatchEvent};
 
-/// Who watches a container is answered after this at the latest, with what is known by then.
+/// A watch returns the current status after this time.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A node has at most so many: whoever has its certificate could fill the store otherwise.
+/// Maximum number per node, so that a compromised node cannot fill the store.
 const MAX_OF_NODE: usize = 1000;
-/// Together they have at most so many bytes, as JSON.
+/// Maximum total size per node, as JSON.
 const MAX_BYTES_OF_NODE: usize = 16 << 20;
 
 /// The standalone containers among tasks.
@@ -30,22 +30,22 @@ pub(super) fn among<'a>(tasks: impl IntoIterator<Item = &'a Arc<Task>>) -> impl 
     tasks.into_iter().filter(|task| task.service_id.is_none()).map(|task| task.id)
 }
 
-/// Whether its record goes: its user or its end wants so, or nobody has it any more.
+/// Deletes a finished task that was removed or has `--rm`, and any task whose node is gone.
 pub(super) fn plan(view: &Tables, task: TaskId) -> Option<Action> {
     let task = view.tasks().get(task)?;
     let is_unwanted = task.auto_remove || task.desired_state == TaskState::Remove;
-    // One that no node was told of will not be reported by any.
+    // An unassigned task never gets a final status.
     let is_over = task.status.state.is_terminal()
         || (task.desired_state == TaskState::Remove && task.status.state < TaskState::Assigned);
     let node_is_gone = task.node_id.is_none_or(|node| view.nodes().get(node).is_none());
     (node_is_gone || (is_unwanted && is_over)).then_some(Action::Remove(task.id))
 }
 
-/// Does what a node asks for its user; returns how the container is then.
+/// Executes a node's request and returns the task's status.
 ///
 /// # Errors
 ///
-/// It cannot be made, or is not that node's.
+/// If the container cannot be created, or belongs to another node.
 pub async fn execute(
     store: &Store,
     node: NodeId,
@@ -70,11 +70,11 @@ fn refused(error: Error) -> RpcError {
     RpcError::new(code, error.to_string())
 }
 
-/// The task that a standalone container is.
+/// Validates a standalone container and converts it into a task.
 fn task(view: &Tables, node: NodeId, wanted: Standalone, now: Timestamp) -> Result<Task, RpcError> {
-    // A node is given only the payloads that services have there.
+    // A node may read only the payloads of its service tasks.
     if !wanted.container.secrets.is_empty() || !wanted.container.configs.is_empty() {
-        let text = "standalone containers get no secrets and configs: services do";
+        let text = "secrets and configs are only available to services, not to standalone containers";
         return Err(RpcError::new(Code::PermissionDenied, text));
     }
     ports_are_free(view, &wanted.ports)?;
@@ -99,7 +99,7 @@ fn task(view: &Tables, node: NodeId, wanted: Standalone, now: Timestamp) -> Resu
     Ok(task)
 }
 
-/// A port that a service publishes on all nodes leads to that service, on each of them.
+/// Rejects ports that conflict with an ingress port, which every node serves.
 fn ports_are_free(view: &Tables, wanted: &[Port]) -> Result<(), RpcError> {
     let named = wanted.iter().filter(|port| port.published_port != 0);
     let wanted: BTreeSet<_> = named.map(|port| (port.protocol, port.published_port)).collect();
@@ -137,7 +137,7 @@ fn attachment(view: &Tables, wanted: &Attachment) -> Result<NetworkAttachmentSpe
     })
 }
 
-/// Whether a node's share of the store has room for one more.
+/// Checks the node's limits on count and size.
 fn check_quota(view: &Tables, node: NodeId, new: &Task) -> Result<(), Error> {
     let there = || view.tasks().by_key(Key::Node(node)).map(AsRef::as_ref).filter(|task| task.service_id.is_none());
     if there().count() >= MAX_OF_NODE {
@@ -152,7 +152,7 @@ fn check_quota(view: &Tables, node: NodeId, new: &Task) -> Result<(), Error> {
     Ok(())
 }
 
-/// One that was asked for twice is made once.
+/// Creates the task. Idempotent.
 fn make(tx: &mut Tx, node: NodeId, task: &Task) -> Result<(), Error> {
     if tx.tasks().get(task.id).is_some() {
         return Ok(());
@@ -168,7 +168,7 @@ fn make(tx: &mut Tx, node: NodeId, task: &Task) -> Result<(), Error> {
 
 fn owned_task(view: &Tables, node: NodeId, id: TaskId) -> Result<&Arc<Task>, RpcError> {
     let task = view.tasks().get(id).filter(|task| task.service_id.is_none() && task.node_id == Some(node));
-    task.ok_or_else(|| RpcError::new(Code::NotFound, format!("task {id} is no standalone container of this node")))
+    task.ok_or_else(|| RpcError::new(Code::NotFound, format!("task {id} is not a standalone container of this node")))
 }
 
 async fn set_desired_state(
@@ -190,7 +190,7 @@ async fn watch(store: &Store, node: NodeId, task: TaskId, least: TaskState) -> R
     tokio::pin!(until);
     loop {
         let status = &owned_task(&view, node, task)?.status;
-        // What waits for addresses says why it has none.
+        // Return an allocation error instead of waiting.
         if status.state >= least || !status.err.is_empty() {
             return Ok(status.clone());
         }
@@ -201,7 +201,7 @@ async fn watch(store: &Store, node: NodeId, task: TaskId, least: TaskState) -> R
         match watch_event {
             Some(WatchEvent::Transaction(transaction)) => view = Arc::clone(&transaction.view),
             Some(WatchEvent::Resync) => (view, watch) = store.watch(),
-            None => return Err(RpcError::new(Code::Unavailable, "this manager stops")),
+            None => return Err(RpcError::new(Code::Unavailable, "this manager is shutting down")),
         }
     }
 }

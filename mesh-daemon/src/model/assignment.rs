@@ -1,8 +1,7 @@
-//! What a node is told: the tasks it is to run, and of the others what its packet path and its names
-//! need.
+//! Assignments: a node's own tasks, and the cluster state that its data path and DNS need.
 //!
-//! A node holds a [`Assignments`]; managers send [`Batch`]es that change it. What is in it of the tasks of
-//! other nodes is only how to reach them.
+//! A node holds [`Assignments`], and the leader updates them with [`Batch`]es. For tasks of other nodes they contain
+//! only addressing.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -33,60 +32,60 @@ pub struct AssignedTask {
     /// The configs that its spec names; likewise.
     #[serde(default)]
     pub configs: Vec<Config>,
-    /// Of a task that is to stop: no node sends new connections to it any more.
+    /// For a stopping task: whether all nodes have stopped sending it new connections.
     pub drained: bool,
 }
 
 impl AssignedTask {
-    /// What a node is told that has the task already.
+    /// The incremental item for a node that already has the task.
     #[must_use]
     pub fn progress(&self) -> Item {
         Item::Progress { id: self.task.id, progress: Box::new(self.task.progress()), drained: self.drained }
     }
 }
 
-/// A node as others reach it.
+/// The addresses of a cluster node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerNode {
     /// The node.
     pub id: NodeId,
     /// Its host name.
     pub hostname: String,
-    /// Where its tunnels end: one address a family.
+    /// Its tunnel endpoints, one per address family.
     pub vteps: Vec<IpAddr>,
     /// Addresses at which published ports answer.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
-    /// Where its membership agent is.
+    /// Its gossip address.
     pub gossip: Option<SocketAddr>,
-    /// What it adds to the keys of encrypted networks; None: it cannot encrypt.
+    /// Its salt for IPsec key derivation. None if it cannot encrypt.
     #[serde(default)]
     pub salt: Option<NonZeroU32>,
 }
 
-/// A service as it is reached.
+/// The parts of a service that load balancing and DNS need.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceEndpoint {
     /// The service.
     pub id: ServiceId,
     /// Its name.
     pub name: String,
-    /// Its labels: some say how its connections are balanced.
+    /// Its labels, some of which configure load balancing.
     pub labels: Labels,
-    /// What its name leads to.
+    /// VIP or DNS round robin.
     pub mode: EndpointMode,
     /// Its ports and virtual addresses.
     pub endpoint: Endpoint,
-    /// Its networks, with the names it has there.
+    /// Its networks and aliases.
     pub networks: Vec<NetworkAttachmentSpec>,
 }
 
-/// A task as it is reached, from the moment that it has a node.
+/// The addresses of an assigned task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backend {
     /// The task.
     pub id: TaskId,
-    /// As people call it.
+    /// Its name.
     pub name: String,
     /// Its service.
     pub service: Option<ServiceId>,
@@ -94,62 +93,62 @@ pub struct Backend {
     pub node: NodeId,
     /// Its addresses.
     pub networks: Vec<NetworkAttachment>,
-    /// Whether it only finishes what it has begun.
+    /// Whether it keeps its connections but gets no new ones.
     pub draining: bool,
-    /// Whether it serves nobody: it starts, or its node is down. It may speak all the same, and is answered by those who know where it is.
+    /// Whether it is non-serving, because it is starting or its node is down. It can still open connections and receive replies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub only_speaks: bool,
 }
 
-/// What a node says of itself when its session begins, and when it changes.
+/// A node's description, sent at the start of a session and on every change.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Announcement {
     /// Host, resources, engine.
     pub description: NodeDescription,
-    /// Where it is reached, without a port.
+    /// Its advertised address, without a port.
     pub addr: String,
-    /// Where its tunnels end.
+    /// Its tunnel endpoints.
     pub vteps: Vec<IpAddr>,
     /// Addresses at which published ports answer.
     pub addresses: Vec<IpAddr>,
-    /// Subnets to which it has a way of its own.
+    /// Subnets that it has routes to.
     pub subnets: Vec<Cidr>,
-    /// Where its membership agent is.
+    /// Its gossip address.
     pub gossip: Option<SocketAddr>,
-    /// Where it listens for other managers, should it be one.
+    /// Its management address, used if it becomes a manager.
     pub listens: Option<SocketAddr>,
-    /// What it adds to the keys of encrypted networks; None: it cannot encrypt.
+    /// Its salt for IPsec key derivation. None if it cannot encrypt.
     pub salt: Option<NonZeroU32>,
 }
 
-/// What became of tasks.
+/// A batch of task status updates.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
-    /// The newest of each.
+    /// The latest status of each task.
     pub statuses: Vec<(TaskId, TaskStatus)>,
 }
 
-/// What the managers hold of a node itself.
+/// The managers' settings for one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeRecord {
-    /// What it should be.
+    /// Its role.
     pub role: Role,
-    /// The UDP port of tunnels.
+    /// The VXLAN port.
     pub data_path_port: u16,
-    /// Its number among managers, once it is to be one.
+    /// Its Raft id, once it is promoted.
     pub raft_id: Option<u64>,
-    /// Where ports answer, if a user has said it for the swarm.
+    /// Where ports are published, if set for the swarm.
     pub published_at: Option<PublishedAt>,
-    /// Else, on a node that joins.
+    /// The default for a joining node.
     pub first_published_at: PublishedAt,
-    /// Who is kept from the published ports of all nodes.
+    /// The swarm-wide firewall rules.
     pub firewall: Rules,
 }
 
-/// Names an item of a picture.
+/// Identifies an assignment item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ItemKey {
@@ -159,13 +158,13 @@ pub enum ItemKey {
     Member(NodeId),
     /// A service.
     Service(ServiceId),
-    /// A task of any node, as it is reached.
+    /// The addresses of a task on any node.
     Backend(TaskId),
     /// A task of this node.
     Task(TaskId),
 }
 
-/// An item of a picture.
+/// An assignment item.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Item {
@@ -175,15 +174,15 @@ pub enum Item {
     Member(PeerNode),
     /// A service.
     Service(Box<ServiceEndpoint>),
-    /// A task of any node, as it is reached.
+    /// The addresses of a task on any node.
     Backend(Backend),
     /// A task of this node.
     Task(Box<AssignedTask>),
-    /// A task that this node has already has moved on.
+    /// An update of a task that this node already has.
     Progress {
-        /// Which.
+        /// The task.
         id: TaskId,
-        /// How far.
+        /// Its new state.
         progress: Box<Progress>,
         /// As [`AssignedTask::drained`].
         drained: bool,
@@ -191,7 +190,7 @@ pub enum Item {
 }
 
 impl Item {
-    /// Its name.
+    /// The item's key.
     #[must_use]
     pub fn key(&self) -> ItemKey {
         match self {
@@ -205,28 +204,28 @@ impl Item {
     }
 }
 
-/// A change of a picture.
+/// A change of assignments.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Batch {
-    /// Items that are new or other than before.
+    /// New and changed items.
     pub set: Vec<Item>,
-    /// Items that are gone.
+    /// Removed items.
     pub gone: Vec<ItemKey>,
-    /// Whether another piece follows: nothing is done before the last.
+    /// Whether more chunks follow. The agent acts only after the last.
     pub more: bool,
 }
 
-/// An item that a node cannot read: managers of a newer version have said it.
+/// An item from a newer manager that this version cannot decode.
 #[derive(Debug)]
 pub struct UnknownItem {
-    /// Its name, if at least that can be read.
+    /// Its key, if that can be decoded.
     pub key: Option<ItemKey>,
-    /// What is not known.
+    /// The decoding error.
     pub error: serde_json::Error,
 }
 
-/// A [`Batch`] whose items are still text.
+/// A [`Batch`] with undecoded items.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct RawBatch<'a> {
@@ -238,11 +237,11 @@ struct RawBatch<'a> {
 }
 
 impl Batch {
-    /// Reads a change item by item: one that this version does not know costs nothing but itself.
+    /// Decodes item by item, so that an unknown item does not fail the batch.
     ///
     /// # Errors
     ///
-    /// If it is no change at all.
+    /// If the JSON is not a batch.
     pub fn read(json: &[u8]) -> Result<(Self, Vec<UnknownItem>), serde_json::Error> {
         let RawBatch { set, gone, more } = serde_json::from_slice(json)?;
         let (mut batch, mut unread) = (Self { more, ..Self::default() }, Vec::new());
@@ -255,7 +254,7 @@ impl Batch {
         for key in gone {
             match serde_json::from_str(key.get()) {
                 Ok(key) => batch.gone.push(key),
-                // What is not known need not be forgotten.
+                // An item of an unknown kind was never stored.
                 Err(error) => unread.push(UnknownItem { key: None, error }),
             }
         }
@@ -263,7 +262,7 @@ impl Batch {
     }
 }
 
-/// The name of an item of which the rest cannot be read.
+/// Decodes only the key of an item.
 fn key_of(item: &RawValue) -> Option<ItemKey> {
     #[derive(Deserialize)]
     struct Named<Id> {
@@ -291,7 +290,7 @@ fn key_of(item: &RawValue) -> Option<ItemKey> {
     }
 }
 
-/// What a node knows.
+/// A node's current assignments.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Assignments {
@@ -301,20 +300,20 @@ pub struct Assignments {
     pub members: BTreeMap<NodeId, PeerNode>,
     /// Services that are published, or in a network of this node's tasks.
     pub services: BTreeMap<ServiceId, ServiceEndpoint>,
-    /// Their tasks, and what else runs in these networks.
+    /// Their tasks, and all other tasks in these networks.
     pub backends: BTreeMap<TaskId, Backend>,
     /// The tasks of this node.
     pub tasks: BTreeMap<TaskId, AssignedTask>,
 }
 
 impl Assignments {
-    /// The same with nobody else in it: what is left is reached at this node alone.
+    /// A copy with only the networks and the local tasks.
     #[must_use]
     pub fn local_only(&self) -> Self {
         Self { networks: self.networks.clone(), tasks: self.tasks.clone(), ..Self::default() }
     }
 
-    /// Takes a change in.
+    /// Applies a batch.
     pub fn apply(&mut self, batch: Batch) {
         for key in batch.gone {
             match key {
@@ -341,7 +340,7 @@ impl Assignments {
         }
     }
 
-    /// Has of this item what was known before.
+    /// Copies one item from the previous assignments.
     pub fn keep_previous(&mut self, before: &Self, key: ItemKey) {
         fn copy<Id: Ord + Copy, T: Clone>(from: &BTreeMap<Id, T>, to: &mut BTreeMap<Id, T>, id: Id) {
             if let Some(item) = from.get(&id) {

@@ -1,4 +1,4 @@
-//! An address with the length of its network, as `10.0.9.3/24`.
+//! Addresses in CIDR notation, such as `10.0.9.3/24`.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -6,21 +6,21 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// An address and how many of its leading bits name the network. Host bits may be set: the same
-/// type says `10.0.9.0/24`, a subnet, and `10.0.9.3/24`, an address in it.
+/// An address with a prefix length. Host bits may be set, so it can be a subnet (`10.0.9.0/24`) or an address in one
+/// (`10.0.9.3/24`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cidr {
     /// The address.
     pub address: IpAddr,
-    /// How many leading bits name the network: at most 32 or 128.
+    /// The prefix length: at most 32 or 128.
     pub prefix: u8,
 }
 
-/// Why a text is not an address with a length.
+/// A string that is not valid CIDR notation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("\"{text}\" is not a network as 10.0.9.0/24 or fd00::/64 is")]
+#[error("\"{text}\" is not a network: expected CIDR notation, e.g. 10.0.9.0/24 or fd00::/64")]
 pub struct InvalidCidr {
-    /// What was read.
+    /// The input.
     pub text: String,
 }
 
@@ -31,7 +31,7 @@ impl Cidr {
         (prefix <= bits(address)).then_some(Self { address, prefix })
     }
 
-    /// What a text names: a network, or one address.
+    /// Parses a subnet or a single address.
     #[must_use]
     pub fn or_host(text: &str) -> Option<Self> {
         let host = |address: IpAddr| Self { address, prefix: bits(address) };
@@ -49,7 +49,7 @@ impl Cidr {
         Self { address, prefix: self.prefix }
     }
 
-    /// Whether the network of this prefix has the address in it.
+    /// Whether the subnet contains the address.
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
         let same_family = self.address.is_ipv4() == address.is_ipv4();

@@ -1,27 +1,27 @@
-//! What time it is, from whoever started the node.
+//! The injectable wall clock.
 
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use jiff::Timestamp;
 
-/// The one wall clock that a node was given. It may jump: what must not is measured by tokio's.
+/// A node's wall clock. It may jump; tokio's clock is the monotonic one.
 #[derive(Clone)]
 pub struct Clock(Arc<dyn Fn() -> Timestamp + Send + Sync>);
 
 impl Clock {
-    /// A clock that asks this. A time that no record can have is 1970.
+    /// Wraps a time source. An out-of-range time becomes the Unix epoch.
     pub fn new<T: TryInto<Timestamp>>(now: impl Fn() -> T + Send + Sync + 'static) -> Self {
         Self(Arc::new(move || now().try_into().unwrap_or(Timestamp::UNIX_EPOCH)))
     }
 
-    /// What time it is, as records have it.
+    /// The current time.
     #[must_use]
     pub fn now(&self) -> Timestamp {
         (self.0)()
     }
 
-    /// What time it is, as certificates have it.
+    /// The current time as a `SystemTime`, for certificates.
     #[must_use]
     pub fn system_time(&self) -> SystemTime {
         SystemTime::try_from(self.now()).unwrap_or(SystemTime::UNIX_EPOCH)

@@ -1,4 +1,4 @@
-//! The cluster itself: its settings, its trust, its keys. There is one object of this kind.
+//! The cluster object: settings, CA and keys. A swarm has exactly one.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use super::node::Node;
 use super::payload::Payload;
 use super::task::LogDriver;
 
-/// The TCP port at which managers listen, unless a node was told otherwise.
+/// The default management port (TCP).
 pub const MANAGEMENT_PORT: u16 = 2377;
-/// The port of membership, TCP and UDP.
+/// The default gossip port (TCP and UDP).
 pub const MEMBERSHIP_PORT: u16 = 7946;
-/// The UDP port of tunnels, unless the cluster was made with another.
+/// The default VXLAN port (UDP).
 pub const DATA_PATH_PORT: u16 = 4789;
-/// The length of the prefix of a network's subnet from the pools.
+/// The default prefix length of subnets from the address pools.
 pub const SUBNET_SIZE: u8 = 24;
 
-/// The label of the cluster that says where ports answer that no label binds.
+/// Cluster label that selects the addresses of ports without a `bind` label.
 pub const PUBLISHED_AT_LABEL: &str = "mesh.published-at";
 
 /// Where published ports answer.
@@ -40,40 +40,40 @@ pub enum PublishedAt {
 }
 
 impl PublishedAt {
-    /// What the labels of a cluster say, if anything.
+    /// Parses the cluster label, if it is set.
     ///
     /// # Errors
     ///
-    /// The label has another value.
+    /// If its value is invalid.
     pub fn of(labels: &super::meta::Labels) -> Result<Option<Self>, String> {
         let read = |text: &String| {
             let at = <Self as clap::ValueEnum>::from_str(text, true);
-            at.map_err(|_| format!("label {PUBLISHED_AT_LABEL} is all or data-path, not {text:?}"))
+            at.map_err(|_| format!("label {PUBLISHED_AT_LABEL} must be all or data-path, not {text:?}"))
         };
         labels.get(PUBLISHED_AT_LABEL).map(read).transpose()
     }
 }
 
-/// What users set for the whole cluster.
+/// Cluster settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterSpec {
     /// The name is `default`.
     pub annotations: Annotations,
-    /// Of orchestrators.
+    /// Orchestration settings.
     pub orchestration: OrchestrationSpec,
-    /// Of the managers' log.
+    /// Raft settings.
     pub raft: RaftSpec,
-    /// Of the stream between nodes and managers.
+    /// Dispatcher settings.
     pub dispatcher: DispatcherSpec,
-    /// Of certificates.
+    /// CA settings.
     pub ca: CaSpec,
-    /// Of what managers keep on disk.
+    /// Encryption at rest.
     pub encryption: EncryptionSpec,
-    /// Of tasks that do not say otherwise.
+    /// Defaults for tasks.
     pub task_defaults: TaskDefaults,
-    /// What the client of the Docker API sent, so that what we do not know comes back to it.
-    /// `api` alone reads it.
+    /// The spec as the Docker API client sent it, so that unknown fields round-trip.
+    /// Only `api` reads it.
     pub docker: Option<serde_json::Value>,
 }
 
@@ -96,7 +96,7 @@ impl Default for ClusterSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OrchestrationSpec {
-    /// How many tasks that ended are kept, a slot or a node. Negative: all.
+    /// Terminal tasks kept per slot or node. Negative: all.
     pub task_history_retention_limit: i64,
 }
 
@@ -106,12 +106,11 @@ impl Default for OrchestrationSpec {
     }
 }
 
-/// Settings of the managers' log. The ticks are what Docker's API shows and takes; the log has times
-/// of its own (docs/design/control-plane.md).
+/// Raft settings. The ticks exist for the Docker API only; Raft has its own timing (docs/design/control-plane.md).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RaftSpec {
-    /// A snapshot is made after so many entries.
+    /// Log entries between snapshots.
     pub snapshot_interval: u64,
     /// How many snapshots are kept beside the newest.
     pub keep_old_snapshots: u64,
@@ -135,11 +134,11 @@ impl Default for RaftSpec {
     }
 }
 
-/// Settings of the stream between nodes and managers.
+/// Dispatcher settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DispatcherSpec {
-    /// Between two heartbeats of a node.
+    /// The heartbeat period of nodes.
     pub heartbeat_period: Duration,
 }
 
@@ -149,19 +148,19 @@ impl Default for DispatcherSpec {
     }
 }
 
-/// Settings of certificates.
+/// CA settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CaSpec {
-    /// How long a node's certificate lasts.
+    /// Validity period of node certificates.
     pub node_cert_expiry: Duration,
-    /// Who signs instead of the managers.
+    /// External CAs that sign instead of the managers.
     pub external_cas: Vec<ExternalCa>,
-    /// The root that a user wants to be signed with, PEM. Empty: the cluster makes one.
+    /// The desired root certificate, PEM. Empty: the cluster generates one.
     pub signing_ca_cert: String,
     /// Its key, PEM.
     pub signing_ca_key: Payload,
-    /// A number that a user raises to have the root rotated.
+    /// A counter that forces a root rotation when raised.
     pub force_rotate: u64,
 }
 
@@ -183,7 +182,7 @@ impl Default for CaSpec {
 pub struct ExternalCa {
     /// `cfssl`.
     pub protocol: String,
-    /// Where.
+    /// The signing endpoint.
     pub url: String,
     /// Options to the protocol.
     pub options: std::collections::BTreeMap<String, String>,
@@ -191,7 +190,7 @@ pub struct ExternalCa {
     pub ca_cert: String,
 }
 
-/// Settings of what managers keep on disk.
+/// Settings for encryption at rest.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct EncryptionSpec {
@@ -199,15 +198,15 @@ pub struct EncryptionSpec {
     pub auto_lock_managers: bool,
 }
 
-/// Settings of tasks that do not say otherwise.
+/// Defaults for tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TaskDefaults {
-    /// Where their output goes.
+    /// The default log driver.
     pub log_driver: Option<LogDriver>,
 }
 
-/// What lets a machine join.
+/// The tokens for joining the swarm.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct JoinTokens {
@@ -223,25 +222,25 @@ impl fmt::Debug for JoinTokens {
     }
 }
 
-/// The cluster's trust.
+/// The cluster's root CA.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RootCa {
-    /// The root certificate in force, PEM.
+    /// The current root certificate, PEM.
     pub certificate: String,
     /// Its key, PEM. Empty: an external CA signs.
     pub key: Payload,
     /// SHA-256 of the certificate, as `sha256:<hex>`.
     pub digest: String,
-    /// What lets a machine join.
+    /// The join tokens.
     pub join_tokens: JoinTokens,
-    /// The root that takes its place, while it does.
+    /// The rotation in progress, if any.
     pub rotation: Option<RootRotation>,
     /// The `force_rotate` that was carried out last.
     pub last_forced_rotation: u64,
 }
 
-/// A root that takes the place of another.
+/// A root CA rotation in progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RootRotation {
@@ -249,7 +248,7 @@ pub struct RootRotation {
     pub certificate: String,
     /// Its key, PEM.
     pub key: Payload,
-    /// The new root signed by the old one, PEM: those who trust the old one trust it.
+    /// The new root cross-signed by the old one, PEM, for nodes that trust only the old one.
     pub cross_signed: String,
     /// When it began.
     pub started_at: Option<Timestamp>,
@@ -259,9 +258,9 @@ pub struct RootRotation {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SharedKey {
-    /// Which use: [`Self::GOSSIP`] or [`Self::ESP`].
+    /// [`Self::GOSSIP`] or [`Self::ESP`].
     pub subsystem: String,
-    /// Counts the keys of a use.
+    /// Sequence number within the subsystem.
     pub generation: u64,
     /// The key.
     pub key: Payload,
@@ -270,21 +269,21 @@ pub struct SharedKey {
 }
 
 impl SharedKey {
-    /// Membership's use. Senders use the newest.
+    /// Gossip encryption. Senders use the newest key.
     pub const GOSSIP: &str = "gossip";
-    /// The use of encrypted networks. Senders use the newest but one, which all nodes have.
+    /// Encrypted networks. Senders use the second newest key, which all nodes have.
     pub const ESP: &str = "esp";
 }
 
-/// So many removed nodes are remembered. Who is forgotten is still refused: as one that nobody knows.
+/// Maximum number of removed nodes to remember. A forgotten node is still rejected, as unknown.
 const MAX_REMOVED: usize = 4096;
 
-/// A node that was removed and whose certificate has not ended yet.
+/// A removed node whose certificate has not expired yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedNode {
-    /// Which.
+    /// The node.
     pub node_id: NodeId,
-    /// When its certificate ends by itself; from then on nobody need remember it.
+    /// Expiry of its certificate, after which the entry can be dropped.
     pub until: Timestamp,
 }
 
@@ -293,48 +292,49 @@ pub struct RemovedNode {
 pub struct Cluster {
     /// Its id.
     pub id: ClusterId,
-    /// Version and times.
+    /// Version and timestamps.
     #[serde(default)]
     pub meta: Meta,
-    /// What users set.
+    /// The user's settings.
     pub spec: ClusterSpec,
-    /// Its trust.
+    /// The root CA.
     #[serde(default)]
     pub root_ca: RootCa,
-    /// What unlocks managers that restart, where `spec.encryption` wants it. Empty: none.
+    /// The autolock key. Empty if `spec.encryption` does not ask for one.
     #[serde(default)]
     pub unlock_key: Payload,
-    /// Keys that nodes share.
+    /// Gossip and IPsec keys.
     #[serde(default)]
     pub shared_keys: Vec<SharedKey>,
-    /// Nodes whose certificates are no longer good.
+    /// Nodes whose certificates are revoked.
     #[serde(default)]
     pub removed_nodes: Vec<RemovedNode>,
-    /// Whence networks get their subnets.
+    /// Address pools for network subnets.
     #[serde(default)]
     pub default_address_pools: Vec<Cidr>,
-    /// How long the prefix of such a subnet is.
+    /// Prefix length of subnets from the pools.
     #[serde(default)]
     pub subnet_size: u8,
-    /// The UDP port of tunnels.
+    /// The VXLAN port.
     #[serde(default)]
     pub data_path_port: u16,
-    /// How many managers there have ever been: the last number given to one.
+    /// The last Raft id allocated.
     #[serde(default)]
     pub last_raft_id: u64,
-    /// What all nodes can read: see [`super::format`].
+    /// The format that all nodes read: see [`super::format`].
     #[serde(default = "super::format::first")]
     pub format: u32,
-    /// It had the first format, whose ports answered at one interface: so they do on nodes that join it.
+    /// Whether the cluster was upgraded from format 1, which publishes ports on one interface only. Joining nodes keep
+    /// that default.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub had_first_format: bool,
-    /// Who is kept from the published ports of all nodes.
+    /// The swarm-wide firewall rules.
     #[serde(default, skip_serializing_if = "Rules::is_empty")]
     pub firewall: Rules,
 }
 
 impl Cluster {
-    /// A new cluster, with the addresses and ports of Swarm.
+    /// A new cluster with Swarm's default pools and ports.
     #[must_use]
     pub fn new(id: ClusterId) -> Self {
         let pool = Cidr { address: std::net::Ipv4Addr::new(10, 0, 0, 0).into(), prefix: 8 };
@@ -356,10 +356,10 @@ impl Cluster {
         }
     }
 
-    /// Remembers that a node was removed, as long as its certificate may be good: nobody comes back with it.
+    /// Blocks a removed node's certificate until it expires.
     pub fn remember_removed(&mut self, node: &Node, now: Timestamp) {
         self.removed_nodes.retain(|removed| removed.until > now);
-        // Where nothing is recorded, nobody knows when it ends.
+        // Without a recorded expiry, block it indefinitely.
         let until = node.certificate.not_after.unwrap_or(Timestamp::MAX);
         if until > now {
             self.removed_nodes.push(RemovedNode { node_id: node.id, until });

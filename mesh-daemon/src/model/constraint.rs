@@ -1,6 +1,6 @@
-//! `node.labels.zone==a`: what a task asks of its node.
+//! Placement constraints, such as `node.labels.zone==a`.
 //!
-//! Words, keys and comparisons are SwarmKit's: keys and values compare without regard to case.
+//! Syntax, keys and messages are SwarmKit's. Keys and values are compared case-insensitively.
 
 use std::net::IpAddr;
 
@@ -21,10 +21,10 @@ pub enum InvalidConstraint {
     /// It has neither `==` nor `!=`.
     #[error("constraint expected one operator from ==, !=")]
     Operator,
-    /// What stands before the operator cannot be a key.
+    /// The key is invalid.
     #[error("key '{0}' is invalid")]
     Key(String),
-    /// What stands behind the operator cannot be a value.
+    /// The value is invalid.
     #[error("value '{0}' is invalid")]
     Value(String),
 }
@@ -50,7 +50,7 @@ impl Constraint {
         Ok(Self { key: key.to_owned(), equal, value: value.to_owned() })
     }
 
-    /// Whether the node meets it. A key that is none is met by no node.
+    /// Whether the node meets the constraint. An unknown key matches no node.
     #[must_use]
     pub fn matches(&self, node: &Node) -> bool {
         let key = self.key.to_lowercase();
@@ -85,7 +85,7 @@ impl Constraint {
         wanted.eq_ignore_ascii_case(seen) == self.equal
     }
 
-    /// An address, or a network that has it. An address that cannot be read is in no network.
+    /// Compares with an address or subnet. An invalid node address is in no subnet.
     fn compare_address(&self, seen: &str) -> bool {
         let seen: Option<IpAddr> = seen.parse().ok();
         let within = match (self.value.parse::<IpAddr>(), self.value.parse::<Cidr>()) {
@@ -97,7 +97,7 @@ impl Constraint {
     }
 }
 
-/// One word for each processor: nodes say it as `uname -m`, images as Go does.
+/// Normalises an architecture: nodes report `uname -m`, images use Go's names.
 #[must_use]
 pub fn architecture(word: &str) -> &str {
     match word {

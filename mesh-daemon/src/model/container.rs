@@ -1,4 +1,4 @@
-//! What a task runs: a container, as its user describes it.
+//! The container spec of a task.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::id::{ConfigId, SecretId};
 use super::meta::Labels;
 
-/// How long a task has between the request to stop and its end by force, unless it says otherwise.
+/// Default time between the stop signal and SIGKILL.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// A container to run.
@@ -30,11 +30,11 @@ pub struct ContainerSpec {
     pub dir: String,
     /// `user[:group]`, names or numbers. Empty: the image's.
     pub user: String,
-    /// Further groups.
+    /// Supplementary groups.
     pub groups: Vec<String>,
     /// Labels of the container, not of the service.
     pub labels: Labels,
-    /// What is mounted into it.
+    /// Its mounts.
     pub mounts: Vec<Mount>,
     /// Secrets it gets as files.
     pub secrets: Vec<SecretReference>,
@@ -48,23 +48,23 @@ pub struct ContainerSpec {
     pub stop_grace: Option<Duration>,
     /// Lines of its hosts file, as `address name [alias..]`.
     pub hosts: Vec<String>,
-    /// How it resolves names.
+    /// Its DNS settings.
     pub dns: DnsConfig,
     /// Whether it has a terminal.
     pub tty: bool,
     /// Whether its standard input is held open.
     pub open_stdin: bool,
-    /// Whether its standard input ends when that of a client does who is attached.
+    /// Whether its stdin closes when an attached client's does.
     pub stdin_once: bool,
     /// Whether its root file system is read-only.
     pub read_only: bool,
     /// Whether an init process reaps its orphans. None: what the runtime is set to.
     pub init: Option<bool>,
-    /// What it may do beyond, or less than, an ordinary container.
+    /// Its security options.
     pub privileges: Privileges,
     /// Capabilities added to the runtime's default.
     pub cap_add: Vec<String>,
-    /// Capabilities taken from it.
+    /// Capabilities dropped from the default.
     pub cap_drop: Vec<String>,
     /// Limits of its processes.
     pub ulimits: Vec<Ulimit>,
@@ -72,7 +72,7 @@ pub struct ContainerSpec {
     pub sysctls: BTreeMap<String, String>,
     /// How the host isolates it; Linux knows only the default. Empty: the default.
     pub isolation: String,
-    /// Points the kernel adds to its badness when memory runs out.
+    /// Adjustment of its OOM score.
     pub oom_score_adj: i64,
 }
 
@@ -88,9 +88,9 @@ impl ContainerSpec {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DnsConfig {
-    /// Servers for names that are not the cluster's.
+    /// Upstream servers for external names.
     pub nameservers: Vec<String>,
-    /// Domains to try.
+    /// Search domains.
     pub search: Vec<String>,
     /// Options of resolv.conf.
     pub options: Vec<String>,
@@ -102,7 +102,7 @@ pub struct DnsConfig {
 pub struct Healthcheck {
     /// `[]`: the image's; `["NONE"]`: none; `["CMD", ..]` or `["CMD-SHELL", line]`.
     pub test: Vec<String>,
-    /// Between two probes.
+    /// Time between probes.
     pub interval: Option<Duration>,
     /// After this a probe counts as failed.
     pub timeout: Option<Duration>,
@@ -110,30 +110,30 @@ pub struct Healthcheck {
     pub retries: Option<u32>,
     /// Failures in this time after the start do not count.
     pub start_period: Option<Duration>,
-    /// Between two probes in the start period.
+    /// Time between probes in the start period.
     pub start_interval: Option<Duration>,
 }
 
 impl Healthcheck {
-    /// Between two probes, unless it says otherwise.
+    /// The default interval.
     pub const INTERVAL: Duration = Duration::from_secs(30);
-    /// For one probe, unless it says otherwise.
+    /// The default timeout.
     pub const TIMEOUT: Duration = Duration::from_secs(30);
-    /// Failures until a container is unhealthy, unless it says otherwise.
+    /// The default number of retries.
     pub const RETRIES: u32 = 3;
-    /// Between two probes in the start period, unless it says otherwise.
+    /// The default interval in the start period.
     pub const START_INTERVAL: Duration = Duration::from_secs(5);
 }
 
-/// Something mounted into a container.
+/// A mount of a container.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mount {
-    /// What it is.
+    /// The mount type.
     pub kind: MountKind,
     /// A host path, a volume's name, or an image. May be a template.
     pub source: String,
-    /// Where in the container.
+    /// The path in the container.
     pub target: String,
     /// Whether the container may only read it.
     pub read_only: bool,
@@ -146,45 +146,45 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Whether this is its place, however the two are written: `/in/` is `/in`.
+    /// Whether the target is this path, ignoring spelling: `/in/` equals `/in`.
     #[must_use]
     pub fn is_at(&self, path: &str) -> bool {
         Path::new(&self.target) == Path::new(path)
     }
 }
 
-/// What is mounted.
+/// The type of a mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MountKind {
-    /// A named or nameless volume of the node.
+    /// A named or anonymous local volume.
     #[default]
     Volume,
     /// A path of the host.
     Bind,
-    /// Memory.
+    /// A tmpfs.
     Tmpfs,
-    /// A named pipe of Windows: no node of ours has one, so the task is rejected.
+    /// A Windows named pipe. Unsupported: the task is rejected.
     Npipe,
-    /// A cluster volume: no node of ours has one, so the task is rejected.
+    /// A cluster volume. Unsupported: the task is rejected.
     Cluster,
     /// The files of an image.
     Image,
 }
 
-/// How a host path is mounted.
+/// Options of a bind mount.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BindOptions {
     /// `rprivate`, `private`, `rshared`, `shared`, `rslave` or `slave`. Empty: `rprivate`.
     pub propagation: String,
-    /// Whether mounts below the path stay out.
+    /// Whether submounts are excluded.
     pub non_recursive: bool,
     /// Whether a source that is missing is made as a directory.
     pub create_mountpoint: bool,
 }
 
-/// How a volume is made and mounted.
+/// Options of a volume mount.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeOptions {
@@ -194,13 +194,13 @@ pub struct VolumeOptions {
     pub labels: Labels,
     /// A path inside the volume.
     pub subpath: String,
-    /// Who makes it. Empty: `local`.
+    /// The volume driver. Empty: `local`.
     pub driver: String,
     /// Options to the driver.
     pub driver_options: BTreeMap<String, String>,
 }
 
-/// How memory is mounted.
+/// Options of a tmpfs mount.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TmpfsOptions {
@@ -212,7 +212,7 @@ pub struct TmpfsOptions {
     pub options: Vec<Vec<String>>,
 }
 
-/// A file that a secret or a config becomes.
+/// The file in which a secret or config is mounted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FileTarget {
@@ -235,36 +235,36 @@ impl Default for FileTarget {
 /// A secret that a container gets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretReference {
-    /// Which.
+    /// The secret.
     pub secret_id: SecretId,
-    /// Its name, for people.
+    /// Its name, for display.
     pub secret_name: String,
-    /// Where.
+    /// The target file.
     pub file: FileTarget,
 }
 
 /// A config that a container gets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigReference {
-    /// Which.
+    /// The config.
     pub config_id: ConfigId,
-    /// Its name, for people.
+    /// Its name, for display.
     pub config_name: String,
-    /// Where; None if it is read by the runtime (as a credential) and is no file.
+    /// The target file. None if the runtime reads the config, as for a credential spec.
     pub file: Option<FileTarget>,
 }
 
-/// What a container may do beyond, or less than, an ordinary one.
+/// Security options of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Privileges {
     /// The SELinux context. None: the runtime's.
     pub selinux: Option<SelinuxContext>,
-    /// Which system calls it has.
+    /// The seccomp profile.
     pub seccomp: Seccomp,
     /// Whether AppArmor is off for it.
     pub apparmor_disabled: bool,
-    /// Whether it may not gain privileges by executing.
+    /// Whether `no_new_privs` is set.
     pub no_new_privileges: bool,
 }
 
@@ -272,7 +272,7 @@ pub struct Privileges {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SelinuxContext {
-    /// Whether it has none.
+    /// Whether labelling is disabled.
     pub disable: bool,
     /// User.
     pub user: String,
@@ -284,26 +284,26 @@ pub struct SelinuxContext {
     pub level: String,
 }
 
-/// Which system calls a container has.
+/// The seccomp profile of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Seccomp {
-    /// The runtime's list.
+    /// The runtime's default profile.
     #[default]
     Default,
-    /// All.
+    /// No filtering.
     Unconfined,
-    /// A profile of its own, as JSON.
+    /// A custom profile, as JSON.
     Custom(String),
 }
 
-/// A limit of processes.
+/// A resource limit (setrlimit(2)).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ulimit {
     /// As `ulimit` names it: `nofile`, ...
     pub name: String,
-    /// -1: none.
+    /// The soft limit; -1 is unlimited.
     pub soft: i64,
-    /// -1: none.
+    /// The hard limit; -1 is unlimited.
     pub hard: i64,
 }

@@ -1,4 +1,4 @@
-//! Who is kept from all published ports.
+//! Firewall rules by source subnet, for all published ports.
 
 use std::collections::BTreeMap;
 
@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use super::cidr::Cidr;
 
-/// Rules of one node.
+/// Maximum number of rules of one node.
 pub const MAX_NODE_RULES: usize = 16_384;
-/// Rules of the swarm: each change sends all of them to every node.
+/// Maximum number of swarm-wide rules. Each change sends all of them to every node.
 pub const MAX_SWARM_RULES: usize = 4096;
 
-/// What becomes of a client.
+/// The action for a matching client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
@@ -21,24 +21,24 @@ pub enum Action {
     Admit,
 }
 
-/// By subnet. The longest prefix decides; who is in none is admitted.
+/// Rules by subnet. The longest prefix wins; the default is to admit.
 pub type Rules = BTreeMap<Cidr, Action>;
 
-/// One command.
+/// A change of the rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuleChange {
-    /// Without host bits.
+    /// The subnets, without host bits.
     pub subnets: Vec<Cidr>,
     /// None removes their rules.
     pub action: Option<Action>,
 }
 
 impl RuleChange {
-    /// The rules after it.
+    /// Returns the rules with this change applied.
     ///
     /// # Errors
     ///
-    /// They would be more than `max`.
+    /// If there would be more than `max`.
     pub fn applied_to(&self, rules: &Rules, max: usize) -> Result<Rules, String> {
         let mut rules = rules.clone();
         for subnet in &self.subnets {

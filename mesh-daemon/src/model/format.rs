@@ -1,13 +1,13 @@
-//! The format of what the nodes of a cluster keep together and say to each other.
+//! The cluster's format version, which covers the Raft log and the messages between nodes.
 //!
-//! | format | what came with it |
+//! | format | adds |
 //! |---|---|
 //! | 1 | f8e7b47 |
-//! | 2 | a long list of ports is written as [ranges](super::ports); nodes are told of tasks that only speak ([`NON_SERVING_TASKS`]) |
-//! | 3 | a task that only moves on is written and told without its spec ([`PROGRESS`]) |
+//! | 2 | long port lists as [ranges](super::ports); non-serving tasks in assignments ([`NON_SERVING_TASKS`]) |
+//! | 3 | task state changes without the spec ([`PROGRESS`]) |
 //!
-//! A cluster has the highest format that all its nodes read. The leader raises it, never lowers it, and nothing of a format is
-//! written before. Members that are new in an object need no format: older managers [keep](super::unknown) them.
+//! A cluster has the highest format that all its nodes read. The leader raises it and never lowers it, and no feature
+//! is used before its format. New fields need no new format: older managers [preserve](super::unknown) them.
 
 use super::cluster::{Cluster, PublishedAt};
 use super::node::{Node, NodeState};
@@ -15,21 +15,20 @@ use super::node::{Node, NodeState};
 /// The newest format that this version reads.
 pub const FORMAT: u32 = 3;
 
-/// From this one on the [progress](super::task::Progress) of a task stands for the task, in the log and in sessions. Older managers
-/// do not keep what they do not know of it: a new member of a task's status needs a format.
+/// From this format on, the log and sessions carry a task's [progress](super::task::Progress) instead of the whole
+/// task. Unknown fields in it are not preserved, so a new field of the task status needs a new format.
 pub const PROGRESS: u32 = 3;
 
-/// From this one on nodes are told of tasks that serve nobody ([`Backend::only_speaks`](super::assignment::Backend::only_speaks)): older ones
+/// From this format on, assignments include [non-serving](super::assignment::Backend::only_speaks) tasks. Older nodes
 /// would send them connections.
 pub const NON_SERVING_TASKS: u32 = 2;
 
-/// What clusters and nodes have that say nothing of formats.
+/// The format of clusters and nodes that declare none.
 pub(super) const fn first() -> u32 {
     1
 }
 
-/// The format that a cluster could have, going by what its nodes say of themselves. One that is down has no say: who comes
-/// back with an older version reads what it can.
+/// The highest format that all nodes read. Workers that are down do not count: an older one that returns decodes what it can.
 #[must_use]
 pub fn of_all<'a>(nodes: impl Iterator<Item = &'a Node>) -> u32 {
     let there = nodes.filter(|node| node.manager.is_some() || node.status.state != NodeState::Down);
@@ -37,19 +36,19 @@ pub fn of_all<'a>(nodes: impl Iterator<Item = &'a Node>) -> u32 {
 }
 
 impl Cluster {
-    /// Has this format from now on, unless it has a later one.
+    /// Raises the format; never lowers it.
     pub fn raise(&mut self, format: u32) {
         self.had_first_format |= self.format == first();
         self.format = self.format.max(format);
     }
 
-    /// Where ports answer on a new node while nobody has said it: an upgrade opens none.
+    /// The default for new nodes. An upgrade must not expose ports on more addresses.
     #[must_use]
     pub fn first_published_at(&self) -> PublishedAt {
         if self.had_first_format || self.format == first() { PublishedAt::DataPath } else { PublishedAt::All }
     }
 
-    /// Looks whether a node can read what the cluster keeps.
+    /// Checks that a node with this format can read the cluster's state.
     ///
     /// # Errors
     ///
@@ -64,11 +63,11 @@ impl Cluster {
         ))
     }
 
-    /// Looks whether something of a later format may be written already.
+    /// Checks that a feature of this format may be used.
     ///
     /// # Errors
     ///
-    /// Some nodes could not read it. They are named.
+    /// If some nodes are too old; the message names them.
     pub fn may_write<'a>(&self, format: u32, nodes: impl Iterator<Item = &'a Node>) -> Result<(), String> {
         if self.format >= format {
             return Ok(());

@@ -1,7 +1,6 @@
-//! The names that objects have for machines: 128 random bits, written as Docker writes them, as 25
-//! digits of base 36.
+//! Object ids: 128 random bits, written as 25 base-36 digits, as in Docker.
 //!
-//! Each kind of object has a type of its own, so that a node's id is never taken for a task's.
+//! Each kind of object has its own id type, so that they cannot be mixed up.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,9 +14,9 @@ pub const DIGITS: usize = 25;
 
 /// Why a text is not an id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("\"{text}\" is not an id: {DIGITS} characters of 0-9 and a-z are")]
+#[error("\"{text}\" is not an id: expected {DIGITS} characters of 0-9 and a-z")]
 pub struct InvalidId {
-    /// What was read.
+    /// The input.
     pub text: String,
 }
 
@@ -28,18 +27,18 @@ macro_rules! ids {
         pub struct $name(u128);
 
         impl $name {
-            /// A new id from a source of chance.
+            /// Generates a random id.
             pub fn random(source: &mut (impl rand::Rng + ?Sized)) -> Self {
                 Self(u128::from(source.next_u64()) << 64 | u128::from(source.next_u64()))
             }
 
-            /// The id of this number: for tests, and for ids that another number decides.
+            /// Builds an id from a number, for tests and derived ids.
             #[must_use]
             pub const fn from_u128(bits: u128) -> Self {
                 Self(bits)
             }
 
-            /// The number behind the digits.
+            /// The id as a number.
             #[must_use]
             pub const fn to_u128(self) -> u128 {
                 self.0
@@ -82,19 +81,19 @@ macro_rules! ids {
 }
 
 ids! {
-    /// Names a service.
+    /// The id of a service.
     ServiceId;
-    /// Names a task.
+    /// The id of a task.
     TaskId;
-    /// Names a node.
+    /// The id of a node.
     NodeId;
-    /// Names a network.
+    /// The id of a network.
     NetworkId;
-    /// Names a secret.
+    /// The id of a secret.
     SecretId;
-    /// Names a config.
+    /// The id of a config.
     ConfigId;
-    /// Names a cluster.
+    /// The id of a cluster.
     ClusterId;
 }
 

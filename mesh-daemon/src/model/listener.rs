@@ -1,4 +1,4 @@
-//! Programs of nodes whose ports a service takes away: the packet path sees a packet before any socket does.
+//! Detects host processes shadowed by a published port: the data path sees a packet before any socket does.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use super::node::{Node, NodeState};
 use super::service::{Protocol, PublishMode, ServiceSpec, port_label};
 
-/// Warnings of one answer.
+/// Maximum number of warnings per response.
 const MAX_WARNINGS: usize = 10;
 
-/// A socket of a node that others can reach.
+/// A listening socket on a node's non-loopback address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Listener {
@@ -18,11 +18,11 @@ pub struct Listener {
     pub protocol: Protocol,
     /// Its port.
     pub port: u16,
-    /// Who has it, for people.
+    /// The owning process, for display.
     pub program: String,
 }
 
-/// A line for each port that one of these services takes from a program. Who binds a port has seen to it.
+/// One warning per published port that shadows a host process. Ports with a `bind` label are exempt.
 pub fn shadowed<'a>(
     services: impl Iterator<Item = &'a ServiceSpec>,
     nodes: impl Iterator<Item = &'a Node>,

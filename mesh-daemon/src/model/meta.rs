@@ -1,4 +1,4 @@
-//! What every object has: a version, times, a name and labels.
+//! Metadata of all objects: version, timestamps, name and labels.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use super::unknown::Unknown;
 
-/// Counts the changes of the cluster's state. An object carries the number of the change that
-/// wrote it last; whoever writes it must have seen that one.
+/// A store version. An object carries the version of its last write, and an update must present it (optimistic locking).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Version(pub u64);
 
-/// When an object was made and changed. The store writes it, nobody else does.
+/// Version and timestamps of an object. Only the store writes them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
     /// The change that wrote the object last.
@@ -22,21 +21,21 @@ pub struct Meta {
     pub created_at: Timestamp,
     /// When it was written last.
     pub updated_at: Timestamp,
-    /// What a newer version of meshd has written into the object.
+    /// Fields written by a newer meshd.
     #[serde(skip)]
     pub unknown: Unknown,
 }
 
-/// Labels: what users hang on objects.
+/// User-defined labels.
 pub type Labels = BTreeMap<String, String>;
 
 /// The name and the labels that a user gives an object.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Annotations {
-    /// Unique among objects of its kind, whatever the case of its letters.
+    /// Unique among objects of its kind, ignoring case.
     pub name: String,
-    /// For users and their tools; some of ours are read too, see docs/reference/labels.md.
+    /// User-defined labels. mesh interprets some: see docs/reference/labels.md.
     pub labels: Labels,
 }
 

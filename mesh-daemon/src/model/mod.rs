@@ -1,18 +1,16 @@
-//! What the system is: services, tasks, nodes, networks, secrets, configs and the cluster, as plain
-//! data.
+//! The object model: services, tasks, nodes, networks, secrets, configs and the cluster, as plain data.
 //!
-//! No I/O, no clock, no chance: times are written by the store, ids are made from a source that the
-//! caller brings. An object has a spec (what its user wants), what controllers decided, a status
-//! (what was seen) and a [`meta::Meta`]. Defaults are those of Docker Swarm
-//! (docs/design/swarm-compatibility.md). Objects are kept and sent as JSON: members may be added with a
-//! default, and none changes its meaning.
+//! No I/O, clock or randomness: the store sets timestamps, and the caller supplies the source for ids. An object has a
+//! spec, fields set by controllers, an observed status and a [`meta::Meta`]. Defaults are Docker Swarm's
+//! (docs/design/swarm-compatibility.md). Objects are stored and sent as JSON: a field may be added with a default, and
+//! never changes its meaning.
 //!
-//! - [`id`] names; [`meta`] versions, times, labels; [`cidr`] addresses with a prefix
-//! - [`service`], [`task`], [`container`], [`resources`]: what runs, and [`state`]: how far it is; [`ports`]: their lists
-//! - [`constraint`]: where it may run
-//! - [`standalone`]: containers that users run by hand
+//! - [`id`], [`meta`], [`cidr`]: ids, metadata, addresses
+//! - [`service`], [`task`], [`container`], [`resources`]: workloads; [`state`]: task states; [`ports`]: port list encoding
+//! - [`constraint`]: placement constraints
+//! - [`standalone`]: containers from `docker run`
 //! - [`node`], [`network`], [`payload`] (secrets and configs), [`cluster`]
-//! - [`assignment`]: what nodes are told of all this
+//! - [`assignment`]: the state sent to nodes
 
 pub mod assignment;
 pub(crate) mod base36;

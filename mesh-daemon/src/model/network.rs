@@ -1,4 +1,4 @@
-//! A network: tasks in it reach each other, and nobody else does.
+//! Networks, which connect their tasks and isolate them from all others.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,13 +9,13 @@ use super::cidr::Cidr;
 use super::id::NetworkId;
 use super::meta::{Annotations, Meta};
 
-/// What a user wants of a network.
+/// The user's settings for a network.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkSpec {
     /// Name and labels.
     pub annotations: Annotations,
-    /// Who carries its packets; `overlay`. `bridge` and `host` are each node's own.
+    /// The driver: `overlay`, or the node-local `bridge` and `host`.
     pub driver: String,
     /// Options to the driver.
     pub options: BTreeMap<String, String>,
@@ -23,25 +23,25 @@ pub struct NetworkSpec {
     pub ipv4: bool,
     /// Whether it has IPv6.
     pub ipv6: bool,
-    /// Whether there is no way out of it.
+    /// Whether external access is blocked.
     pub internal: bool,
-    /// Whether containers that are no service's may join it.
+    /// Whether standalone containers may attach.
     pub attachable: bool,
-    /// Whether packets to published ports travel on it: true of one network.
+    /// Whether this is the cluster's one ingress network.
     pub ingress: bool,
-    /// Who gives addresses. Empty: `default`.
+    /// The IPAM driver. Empty: `default`.
     pub ipam_driver: String,
-    /// Options to it.
+    /// Driver options.
     pub ipam_options: BTreeMap<String, String>,
     /// Subnets asked for; empty: from the cluster's pools.
     pub ipam: Vec<IpamConfig>,
-    /// What the client of the Docker API sent, so that what we do not know comes back to it.
-    /// `api` alone reads it.
+    /// The spec as the Docker API client sent it, so that unknown fields round-trip.
+    /// Only `api` reads it.
     pub docker: Option<serde_json::Value>,
 }
 
 impl NetworkSpec {
-    /// Whether what travels between nodes is encrypted. The option is Docker's: there or not, whatever its value.
+    /// Whether traffic between nodes is encrypted. As in Docker, the option's value is ignored.
     #[must_use]
     pub fn is_encrypted(&self) -> bool {
         self.options.contains_key("encrypted")
@@ -67,51 +67,51 @@ impl Default for NetworkSpec {
     }
 }
 
-/// Name and driver of the network whose tasks have their nodes' own interfaces.
+/// Name and driver of the network whose tasks share the host's network namespace.
 pub const HOST: &str = "host";
 /// Its id, the same in every cluster.
 pub const HOST_ID: NetworkId = NetworkId::from_u128(1);
 
-/// A subnet that a user asks for, or that was given.
+/// A requested or allocated subnet.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct IpamConfig {
     /// The subnet. None: from the cluster's pools.
     pub subnet: Option<Cidr>,
-    /// Addresses are given from this part of it only.
+    /// Restricts allocation to this range.
     pub range: Option<Cidr>,
-    /// Its router. None: the first address.
+    /// The gateway. None: the first address.
     pub gateway: Option<IpAddr>,
-    /// Addresses set aside, by the name of what has them.
+    /// Reserved (auxiliary) addresses, by name.
     pub reserved: BTreeMap<String, IpAddr>,
 }
 
-/// A subnet of a network, decided.
+/// An allocated subnet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subnet {
     /// The subnet.
     pub subnet: Cidr,
-    /// Addresses are given from this part of it only.
+    /// Restricts allocation to this range.
     #[serde(default)]
     pub range: Option<Cidr>,
-    /// Its router.
+    /// The gateway.
     pub gateway: IpAddr,
-    /// Addresses set aside, by the name of what has them.
+    /// Reserved (auxiliary) addresses, by name.
     #[serde(default)]
     pub reserved: BTreeMap<String, IpAddr>,
 }
 
-/// Tells a network's packets from another's on the wire.
+/// A VXLAN network identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Vni(pub u32);
 
 impl Vni {
-    /// The first that the allocator gives.
+    /// The first automatically allocated VNI.
     pub const FIRST: Self = Self(4096);
-    /// The first of encrypted networks: the number says that they are.
+    /// VNIs from here on mark encrypted networks.
     pub const FIRST_ENCRYPTED: Self = Self(1 << 23);
-    /// The last there is: 24 bits.
+    /// The highest VNI (24 bits).
     pub const LAST: Self = Self((1 << 24) - 1);
 }
 
@@ -120,27 +120,27 @@ impl Vni {
 pub struct Network {
     /// Its id.
     pub id: NetworkId,
-    /// Version and times.
+    /// Version and timestamps.
     #[serde(default)]
     pub meta: Meta,
-    /// What the user wants.
+    /// The user's spec.
     pub spec: NetworkSpec,
-    /// Its number on the wire; None until the allocator has decided, and for a node's own networks.
+    /// The VNI. None until allocated, and for node-local networks.
     #[serde(default)]
     pub vni: Option<Vni>,
-    /// Its subnets, decided.
+    /// The allocated subnets.
     #[serde(default)]
     pub subnets: Vec<Subnet>,
-    /// Options as they are in force, defaults filled in.
+    /// The effective driver options, including defaults.
     #[serde(default)]
     pub driver_options: BTreeMap<String, String>,
-    /// Why the allocator cannot give what it needs. Empty: nothing is wrong.
+    /// The allocation error; empty if there is none.
     #[serde(default)]
     pub allocation_error: String,
 }
 
 impl Network {
-    /// The network `host`. It is in the store once a service is in it; nodes know it without being told.
+    /// The predefined `host` network. It is stored on first use, and nodes know it without an assignment.
     #[must_use]
     pub fn host() -> Self {
         let annotations = Annotations { name: HOST.to_owned(), ..Annotations::default() };
@@ -154,13 +154,13 @@ impl Network {
         self.spec.driver == HOST
     }
 
-    /// Whether it has a number that says truly whether it is encrypted.
+    /// Whether it has a VNI in the range for its encryption setting.
     #[must_use]
     pub fn is_numbered(&self) -> bool {
         self.vni.is_some_and(|vni| (vni >= Vni::FIRST_ENCRYPTED) == self.spec.is_encrypted())
     }
 
-    /// A new network with nothing decided.
+    /// A new, unallocated network.
     #[must_use]
     pub fn new(id: NetworkId, spec: NetworkSpec) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! A node: a machine of the cluster, what its user wants of it, and what was seen of it.
+//! Nodes: spec, description and status.
 
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
@@ -13,22 +13,22 @@ use super::meta::{Annotations, Labels, Meta, Version};
 use super::problem::Problem;
 use super::resources::{Platform, Resources};
 
-/// What a user wants of a node.
+/// The user's settings for a node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeSpec {
-    /// Name (mostly empty: the host name is what people see) and labels.
+    /// Name (usually empty, so that the host name is shown) and labels.
     pub annotations: Annotations,
-    /// What it should be.
+    /// The desired role.
     pub role: Role,
     /// Whether it takes tasks.
     pub availability: Availability,
-    /// What the client of the Docker API sent, so that what we do not know comes back to it.
-    /// `api` alone reads it.
+    /// The spec as the Docker API client sent it, so that unknown fields round-trip.
+    /// Only `api` reads it.
     pub docker: Option<serde_json::Value>,
 }
 
-/// What a node is.
+/// A node's role.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
@@ -43,38 +43,38 @@ pub enum Role {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Availability {
-    /// Yes.
+    /// Accepts new tasks.
     #[default]
     Active,
-    /// It keeps those it has.
+    /// Keeps its tasks but gets no new ones.
     Pause,
-    /// Those it has move away.
+    /// Its tasks are moved to other nodes.
     Drain,
 }
 
-/// What a node says of itself.
+/// The properties that a node reports.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeDescription {
     /// Host name.
     pub hostname: String,
-    /// Processor and system.
+    /// Architecture and operating system.
     pub platform: Platform,
-    /// What tasks may reserve in all.
+    /// Its total resources.
     pub resources: Resources,
     /// Its runtime.
     pub engine: Engine,
-    /// What it trusts and who it is.
+    /// Its trusted roots and certificate issuer.
     pub tls: TlsDescription,
     /// The newest [format](mod@format) of the cluster that it reads.
     pub format: u32,
-    /// Its machine is about to go down: until its daemon has begun anew, the tasks it has move away.
+    /// The host is shutting down: the node is drained until its daemon restarts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub leaving: bool,
-    /// What it finds wrong with itself, one of each kind.
+    /// Self-reported problems, one per kind.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
-    /// Ports at which its own programs listen.
+    /// Listening ports of host processes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub listeners: Vec<super::listener::Listener>,
 }
@@ -107,7 +107,7 @@ pub struct Engine {
     pub plugins: Vec<Plugin>,
 }
 
-/// Something that a runtime can do.
+/// An engine plugin.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Plugin {
     /// `Volume`, `Network`, `Log`, ...
@@ -116,53 +116,53 @@ pub struct Plugin {
     pub name: String,
 }
 
-/// What a node trusts, and who it says it is.
+/// A node's trusted roots and certificate issuer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TlsDescription {
     /// The root certificates it trusts, PEM.
     pub trust_root: String,
-    /// The subject of who issued its certificate, DER, in base 64.
+    /// The issuer's subject, DER in base64.
     pub cert_issuer_subject: String,
-    /// The public key of who issued its certificate, DER, in base 64.
+    /// The issuer's public key, DER in base64.
     pub cert_issuer_public_key: String,
 }
 
-/// What was seen of a node.
+/// The observed status of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeStatus {
-    /// Whether it is there.
+    /// Its liveness.
     pub state: NodeState,
-    /// Why.
+    /// The reason.
     pub message: String,
-    /// Whence it speaks.
+    /// Its advertised address.
     pub addr: String,
     /// When the state changed last.
     pub since: Option<Timestamp>,
 }
 
-/// Whether a node is there.
+/// A node's liveness.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeState {
-    /// Nobody has asked it yet, or a new leader has not heard it yet.
+    /// It has not registered yet, or not with the new leader.
     #[default]
     Unknown,
-    /// It is not.
+    /// It has failed.
     Down,
-    /// It is.
+    /// It is up.
     Ready,
-    /// Its daemon is not, and will be back: its tasks run on.
+    /// Its daemon is temporarily unavailable; its tasks keep running.
     Disconnected,
 }
 
-/// Of a manager.
+/// The Raft status of a manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManagerStatus {
-    /// Its number among the managers that agree; never given twice.
+    /// Its Raft id; never reused.
     pub raft_id: u64,
-    /// Where other managers find it.
+    /// Its management address.
     pub addr: SocketAddr,
     /// Whether it leads.
     #[serde(default)]
@@ -170,7 +170,7 @@ pub struct ManagerStatus {
     /// Whether the leader reaches it.
     #[serde(default)]
     pub reachability: Reachability,
-    /// Why it is not reachable, or could not take over.
+    /// Why it is unreachable or could not become leader.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
 }
@@ -179,12 +179,12 @@ pub struct ManagerStatus {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reachability {
-    /// Nobody has asked.
+    /// Not known yet.
     #[default]
     Unknown,
-    /// No.
+    /// It does not respond.
     Unreachable,
-    /// Yes.
+    /// It responds.
     Reachable,
 }
 
@@ -192,11 +192,11 @@ pub enum Reachability {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Certificate {
-    /// What it is issued for.
+    /// The role that it certifies.
     pub role: Role,
     /// The request, PEM. Empty: none yet.
     pub csr: String,
-    /// Where the request stands.
+    /// The issuance state.
     pub state: CertificateState,
     /// Why it failed.
     pub err: String,
@@ -204,15 +204,15 @@ pub struct Certificate {
     pub certificate: String,
     /// Its serial number, hexadecimal.
     pub serial: String,
-    /// When it ends.
+    /// Its expiry.
     pub not_after: Option<Timestamp>,
 }
 
-/// Where a request for a certificate stands.
+/// The issuance state of a certificate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CertificateState {
-    /// None was made.
+    /// Not requested.
     #[default]
     Unknown,
     /// Waits to be signed.
@@ -230,51 +230,51 @@ pub enum CertificateState {
 pub struct Node {
     /// Its id.
     pub id: NodeId,
-    /// Version and times.
+    /// Version and timestamps.
     #[serde(default)]
     pub meta: Meta,
-    /// What the user wants.
+    /// The user's spec.
     pub spec: NodeSpec,
-    /// The last version with the spec before this one; zero: there was none.
+    /// The last version that had the previous spec; zero if there was none.
     #[serde(default)]
     pub former_spec: Version,
-    /// What it is; follows `spec.role`.
+    /// The current role, which follows `spec.role`.
     #[serde(default)]
     pub role: Role,
-    /// What it says of itself; None until it has spoken.
+    /// Its description; None until it has registered.
     #[serde(default)]
     pub description: Option<NodeDescription>,
-    /// What was seen of it.
+    /// The observed status.
     #[serde(default)]
     pub status: NodeStatus,
-    /// Of a manager.
+    /// Its Raft status, if it is a manager.
     #[serde(default)]
     pub manager: Option<ManagerStatus>,
     /// Its certificate.
     #[serde(default)]
     pub certificate: Certificate,
-    /// Where its tunnels end: one address a family of the underlay.
+    /// Its tunnel endpoints, one per underlay address family.
     #[serde(default)]
     pub vteps: Vec<IpAddr>,
     /// Addresses at which published ports answer.
     #[serde(default)]
     pub addresses: Vec<IpAddr>,
-    /// Subnets to which it has a way of its own: networks of tasks keep away from them.
+    /// Subnets that it has routes to, which the allocator avoids.
     #[serde(default)]
     pub subnets: Vec<Cidr>,
-    /// What its membership agent is reached at.
+    /// Its gossip address.
     #[serde(default)]
     pub gossip_addr: Option<SocketAddr>,
-    /// Where other managers will find it, should it be one.
+    /// Its management address, used if it becomes a manager.
     #[serde(default)]
     pub listens: Option<SocketAddr>,
-    /// What it adds to the keys of encrypted networks; None: it cannot encrypt.
+    /// Its salt for IPsec key derivation. None if it cannot encrypt.
     #[serde(default)]
     pub salt: Option<NonZeroU32>,
 }
 
 impl Node {
-    /// A new node of which nothing is known.
+    /// A new node without a description.
     #[must_use]
     pub fn new(id: NodeId, role: Role) -> Self {
         Self {
@@ -296,12 +296,12 @@ impl Node {
         }
     }
 
-    /// Looks whether the tunnels of a node lead to the others: a packet leaves by the family of addresses that it came
-    /// by, so that those of a swarm are all of one.
+    /// Checks that a node's VTEPs share an address family with the others. A packet is forwarded in the family in which
+    /// it arrived, so a swarm must use a single one.
     ///
     /// # Errors
     ///
-    /// Others have tunnels, and none of the family of these ends. Those that are down or drained have no say.
+    /// If other nodes have VTEPs, but none of the same family. Down and drained nodes are ignored.
     pub fn check_tunnels<'a>(vteps: &[IpAddr], others: impl Iterator<Item = &'a Self>) -> Result<(), String> {
         let others = others.filter(|node| node.status.state != NodeState::Down);
         let others = others.filter(|node| node.spec.availability != Availability::Drain);
@@ -318,7 +318,7 @@ impl Node {
         ))
     }
 
-    /// What people call it: its name, else its host name, else nothing.
+    /// The display name: its name, else its host name, else empty.
     #[must_use]
     pub fn name(&self) -> &str {
         let hostname = self.description.as_ref().map_or("", |description| &description.hostname);
@@ -331,7 +331,7 @@ impl Node {
         self.description.as_ref().map_or_else(format::first, |description| description.format)
     }
 
-    /// Whether it takes tasks: as its user wants, but for a machine that is about to go down.
+    /// The effective availability: that of the spec, or `Drain` while the host shuts down.
     #[must_use]
     pub fn availability(&self) -> Availability {
         let is_leaving = self.description.as_ref().is_some_and(|description| description.leaving);

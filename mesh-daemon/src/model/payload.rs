@@ -14,7 +14,7 @@ pub const SECRET_BYTES: usize = 500 * 1024;
 /// A config has fewer bytes than this.
 pub const CONFIG_BYTES: usize = 1000 * 1024;
 
-/// Bytes that are written as base 64, and never printed.
+/// Bytes that serialise as base64 and are redacted in debug output.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Payload(pub Vec<u8>);
 
@@ -37,13 +37,13 @@ impl<'de> Deserialize<'de> for Payload {
     }
 }
 
-/// Fills in a template when the file is made.
+/// A templating or secret driver.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Templating {
     /// Its language: `golang`.
     pub name: String,
-    /// Options to it.
+    /// Driver options.
     pub options: std::collections::BTreeMap<String, String>,
 }
 
@@ -65,7 +65,7 @@ impl fmt::Display for PayloadId {
     }
 }
 
-/// What a user gives as a secret or a config.
+/// The spec of a secret or config.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PayloadSpec {
@@ -75,22 +75,21 @@ pub struct PayloadSpec {
     pub data: Payload,
     /// Whether the bytes are a template.
     pub templating: Option<Templating>,
-    /// Who gives the bytes instead, and its options: an external driver.
+    /// An external driver that provides the data instead.
     pub driver: Option<Templating>,
-    /// What the client of the Docker API sent beside the bytes, so that what we do not know comes back
-    /// to it. `api` alone reads it.
+    /// The spec as the Docker API client sent it, without the data, so that unknown fields round-trip. Only `api` reads it.
     pub docker: Option<serde_json::Value>,
 }
 
-/// A secret: encrypted wherever it rests, sent only to nodes that run a task with it.
+/// A secret: encrypted at rest, and sent only to nodes whose tasks use it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Secret {
     /// Its id.
     pub id: SecretId,
-    /// Version and times.
+    /// Version and timestamps.
     #[serde(default)]
     pub meta: Meta,
-    /// What the user gave.
+    /// The user's spec.
     pub spec: PayloadSpec,
     /// Whether the cluster made it for itself and hides it.
     #[serde(default)]
@@ -105,15 +104,15 @@ impl Secret {
     }
 }
 
-/// A config: as a secret, but shown to whoever may ask.
+/// A config: like a secret, but readable through the API.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Config {
     /// Its id.
     pub id: ConfigId,
-    /// Version and times.
+    /// Version and timestamps.
     #[serde(default)]
     pub meta: Meta,
-    /// What the user gave.
+    /// The user's spec.
     pub spec: PayloadSpec,
 }
 

@@ -1,20 +1,19 @@
-//! How a list of ports is written: a long one as ranges.
+//! Serialises long port lists as ranges.
 //!
-//! A service holds its ports three times over (as asked for, as answered, as given), and ten thousand of them, each
-//! written alone, would be more than a transaction takes. A range is a port with the last number of its row beside
-//! the first. Short lists are written port by port: versions that know no ranges read them as they always did, and
-//! could never hold a longer one.
+//! A service stores its ports three times (spec, endpoint spec, endpoint), and ten thousand single entries would exceed
+//! the transaction limit. A range is a port with an end number. Short lists are written port by port for older
+//! versions, which could not store longer ones anyway.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::service::{Port, Protocol, PublishMode};
 
-/// The [format](super::format) of the cluster that knows ranges.
+/// The cluster [format](super::format) that introduces ranges.
 pub const RANGES: u32 = 2;
-/// Lists of up to so many ports are written port by port.
+/// The longest list that is written port by port.
 const MAX_UNCOMPRESSED: usize = 2048;
-/// A list has at most so many ports: every number of every protocol.
+/// Maximum length of a list: every port of every protocol.
 const MAX_PORTS: usize = 3 << 16;
 
 /// Whether a list is so long that it is written as ranges.
@@ -23,7 +22,7 @@ pub const fn are_many<T>(ports: &[T]) -> bool {
     ports.len() > MAX_UNCOMPRESSED
 }
 
-/// Ports with the same words, and with numbers in a row.
+/// Consecutive ports with the same name, protocol and mode.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Range {
@@ -31,11 +30,11 @@ struct Range {
     name: String,
     protocol: Protocol,
     target_port: u16,
-    /// The last, if the target grows from port to port.
+    /// The last target port, if it increments.
     #[serde(skip_serializing_if = "Option::is_none")]
     target_end: Option<u16>,
     published_port: u16,
-    /// The last, if the published port grows.
+    /// The last published port, if it increments.
     #[serde(skip_serializing_if = "Option::is_none")]
     published_end: Option<u16>,
     publish_mode: PublishMode,
@@ -54,10 +53,10 @@ impl Range {
         }
     }
 
-    /// This range with a port more, if that is the next one.
+    /// Extends the range by `port`, if that is the next one.
     fn with(&self, port: &Port) -> Option<Self> {
         let more = self.more()?.checked_add(1)?;
-        // The second port says which numbers grow. One does: nothing else would say how many ports there are.
+        // The second port decides which numbers increment. At least one must, to encode the length.
         let grows = match (self.target_end.is_some(), self.published_end.is_some()) {
             (false, false) => [(true, true), (true, false), (false, true)],
             both => [both; 3],
@@ -75,7 +74,7 @@ impl Range {
         grows.into_iter().filter_map(longer).find(|longer| longer.port(more) == *port)
     }
 
-    /// How many ports follow the first; None: its two rows are not of one length.
+    /// The number of ports after the first; None if the bounds are inconsistent.
     fn more(&self) -> Option<u16> {
         let target = self.target_end.map(|end| end.checked_sub(self.target_port));
         let published = self.published_end.map(|end| end.checked_sub(self.published_port));
@@ -119,7 +118,7 @@ pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<
     let mut ports = Vec::with_capacity(ranges.len());
     for range in ranges {
         let Some(more) = range.more() else {
-            return Err(D::Error::custom("the ends of a range of ports do not fit each other"));
+            return Err(D::Error::custom("invalid port range: the bounds do not match"));
         };
         if ports.len() + usize::from(more) >= MAX_PORTS {
             return Err(D::Error::custom(format_args!("a list has more than {MAX_PORTS} ports")));

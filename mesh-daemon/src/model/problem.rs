@@ -1,4 +1,4 @@
-//! What is wrong with a node: the one list for `docker info`, `meshctl doctor` and `/metrics`.
+//! Node problems, as reported by `docker info`, `meshctl doctor` and `/metrics`.
 
 use std::time::Duration;
 
@@ -7,30 +7,30 @@ use serde::{Deserialize, Serialize};
 
 use super::node::{Node, NodeState, Reachability, Role};
 
-/// Managers hear nothing of it.
+/// The node is down or disconnected.
 pub const SILENT: &str = "silent";
 /// A manager that does not answer the leader.
 pub const UNREACHABLE: &str = "unreachable";
-/// A manager that lacks much of the log.
+/// A manager that lags behind the Raft log.
 pub const BEHIND: &str = "behind";
-/// It is to be a manager, and has no vote.
+/// A promoted node that is not a voter.
 pub const NO_VOTE: &str = "no_vote";
 /// Its certificate should have been renewed by now.
 pub const CERTIFICATE: &str = "certificate";
 /// Its disk is full.
 pub const DISK_FULL: &str = "disk_full";
-/// Its packet path does not follow what it is told.
+/// Its data path fails to reconcile.
 pub const DATAPATH: &str = "datapath";
-/// A part of its daemon has failed.
+/// A component of its daemon has failed.
 pub const DAEMON: &str = "daemon";
 
-/// One thing that is wrong.
+/// A problem of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Problem {
-    /// One of the words of this module. Text, so that managers pass on what only newer nodes know.
+    /// One of this module's constants. A string, so that managers pass on kinds that only newer nodes know.
     pub kind: String,
-    /// For people.
+    /// The message for users.
     pub message: String,
 }
 
@@ -43,13 +43,13 @@ impl Problem {
 }
 
 impl Node {
-    /// What it says is wrong with it, as long as it is heard.
+    /// The node's self-reported problems, while it is ready.
     pub fn reported_problems(&self) -> impl Iterator<Item = &Problem> {
         let heard = self.description.iter().filter(|_| self.status.state == NodeState::Ready);
         heard.flat_map(|description| &description.problems)
     }
 
-    /// What keeps it from being the manager that it is to be; `has_vote` says who is a voter.
+    /// Why a node with the manager role is not a healthy voter.
     pub fn manager_problem(&self, has_vote: impl Fn(&Self) -> bool) -> Option<Problem> {
         if self.spec.role != Role::Manager {
             return None;
@@ -67,14 +67,15 @@ impl Node {
         }
     }
 
-    /// What managers see of it beside that, where certificates last for `life`.
+    /// Problems that the managers observe. `life` is the validity period of certificates.
     pub fn observed_problems(&self, now: Timestamp, life: Duration) -> impl Iterator<Item = Problem> {
         let is_silent = matches!(self.status.state, NodeState::Down | NodeState::Disconnected);
         let silent = is_silent.then(|| Problem::new(SILENT, format!("does not answer: {}", self.status.message)));
-        // Renewal is due at four fifths. A life that was raised since says nothing of this certificate, hence the week.
+        // Renewal is due at four fifths. Cap at a week, because the period may have been raised since this certificate
+        // was issued.
         let soon = (life / 6).min(Duration::from_hours(7 * 24));
         let end = self.certificate.not_after.filter(|end| end.duration_since(now).as_secs_f64() < soon.as_secs_f64());
-        silent.into_iter().chain(end.map(|end| Problem::new(CERTIFICATE, format!("its certificate ends {end:.0}"))))
+        silent.into_iter().chain(end.map(|end| Problem::new(CERTIFICATE, format!("its certificate expires {end:.0}"))))
     }
 }
 

@@ -1,8 +1,8 @@
-//! What a node has, what a task wants of it, and where tasks may go.
+//! Resources, limits and placement.
 
 use serde::{Deserialize, Serialize};
 
-/// An amount of what nodes have.
+/// An amount of node resources.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Resources {
@@ -10,39 +10,39 @@ pub struct Resources {
     pub nano_cpus: i64,
     /// Bytes of memory.
     pub memory_bytes: i64,
-    /// Anything else that is counted or named.
+    /// Generic resources.
     pub generic: Vec<GenericResource>,
 }
 
-/// Something that nodes declare and tasks reserve.
+/// A user-defined resource that nodes offer and tasks reserve.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum GenericResource {
-    /// So many of a kind, alike.
+    /// A number of interchangeable units.
     Discrete {
-        /// What is counted.
+        /// The kind of resource.
         kind: String,
-        /// How many.
+        /// The count.
         value: i64,
     },
-    /// One of a kind, by name.
+    /// A single named unit.
     Named {
-        /// What it is.
+        /// The kind of resource.
         kind: String,
-        /// Which one.
+        /// The name.
         value: String,
     },
 }
 
-/// Why a text is no generic resource.
+/// A string that is not a generic resource.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("\"{0}\" is no generic resource: KIND=NUMBER or KIND=NAME is one")]
+#[error("\"{0}\" is not a generic resource: expected KIND=NUMBER or KIND=NAME")]
 pub struct NotAResource(String);
 
 impl std::str::FromStr for GenericResource {
     type Err = NotAResource;
 
-    /// `gpu=2`: two alike; `gpu=uuid1`: one by its name.
+    /// Parses `gpu=2` as discrete and `gpu=uuid1` as named.
     fn from_str(text: &str) -> Result<Self, NotAResource> {
         let wrong = || NotAResource(text.to_owned());
         let (kind, value) = text.split_once('=').ok_or_else(wrong)?;
@@ -60,7 +60,7 @@ impl std::str::FromStr for GenericResource {
     }
 }
 
-/// What a task may use at most. 0 is no limit.
+/// Resource limits of a task. 0 is unlimited.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Limits {
@@ -76,9 +76,9 @@ pub struct Limits {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ResourceRequirements {
-    /// At most.
+    /// The limits.
     pub limits: Limits,
-    /// The scheduler sets so much aside.
+    /// The resources that the scheduler reserves.
     pub reservations: Resources,
     /// Bytes of swap beside the memory. None: the runtime's default; -1: no limit.
     pub swap_bytes: Option<i64>,
@@ -86,7 +86,7 @@ pub struct ResourceRequirements {
     pub swappiness: Option<i64>,
 }
 
-/// Where tasks may go, and where they go first.
+/// Placement constraints and preferences.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Placement {
@@ -94,13 +94,13 @@ pub struct Placement {
     pub constraints: Vec<String>,
     /// In order: tasks are spread over the values of the first, within each over those of the next.
     pub preferences: Vec<Preference>,
-    /// At most so many tasks of the service on a node. 0: no limit.
+    /// Maximum number of the service's tasks per node. 0: no limit.
     pub max_replicas: u64,
-    /// Any of these; empty: any at all.
+    /// The supported platforms. Empty: all.
     pub platforms: Vec<Platform>,
 }
 
-/// A wish of placement.
+/// A placement preference.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Preference {
@@ -108,7 +108,7 @@ pub enum Preference {
     Spread(String),
 }
 
-/// A processor and an operating system. An empty word fits any.
+/// An architecture and operating system. An empty field matches any.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Platform {

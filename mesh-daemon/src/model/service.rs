@@ -1,4 +1,4 @@
-//! A service: what should run, how often, how it changes, and how it is reached.
+//! Services: task template, mode, update policy and endpoint.
 
 use std::ops::Bound;
 use std::time::Duration;
@@ -11,61 +11,60 @@ use super::id::{NetworkId, ServiceId};
 use super::meta::{Annotations, Labels, Meta, Version};
 use super::task::{NetworkAttachmentSpec, TaskSpec};
 
-/// The label by which a service asks for its tasks to be moved to nodes that have fewer: seconds between two
-/// moves.
+/// Service label that enables rebalancing: the seconds between moves.
 pub const REBALANCE_LABEL: &str = "mesh.rebalance-seconds";
 
-/// The label by which a service says who gets a new flow.
+/// Service label that selects the load balancing algorithm.
 pub const BALANCING_LABEL: &str = "mesh.balancing";
 
-/// What that label may say.
+/// The values of [`BALANCING_LABEL`].
 pub const BALANCINGS: &[&str] = &["maglev", "round-robin", "least-connections", "client", "client-ip", "prefer-local"];
 
-/// The label by which a service says for how many seconds a client keeps its task.
+/// Service label for the session affinity timeout, in seconds.
 pub const AFFINITY_LABEL: &str = "mesh.affinity-seconds";
 
-/// The label by which a service says how replies go to clients.
+/// Service label that selects the return path of replies.
 pub const RETURN_LABEL: &str = "mesh.return-path";
 
-/// What that label may say.
+/// The values of [`RETURN_LABEL`].
 pub const RETURN_PATHS: &[&str] = &["tunnel", "direct", "dsr"];
 
-/// How labels about one published port begin: `mesh.port.8080.allow`.
+/// Prefix of per-port labels, such as `mesh.port.8080.allow`.
 pub const PORT_LABEL: &str = "mesh.port.";
 
-/// The label that says `what` of a published port: `allow`, `deny` or `bind`. Its value is a list with commas.
+/// The name of a per-port label; `what` is `allow`, `deny` or `bind`. Its value is a comma-separated list.
 #[must_use]
 pub fn port_label(published: u16, what: &str) -> String {
     format!("{PORT_LABEL}{published}.{what}")
 }
 
-/// Is a label about any published port?
+/// Whether there is any per-port label.
 #[must_use]
 pub fn has_port_labels(labels: &Labels) -> bool {
     let mut from = labels.range::<str, _>((Bound::Included(PORT_LABEL), Bound::Unbounded));
     from.next().is_some_and(|(label, _)| label.starts_with(PORT_LABEL))
 }
 
-/// What a user wants of a service.
+/// The user's settings for a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceSpec {
     /// Name and labels.
     pub annotations: Annotations,
-    /// What its tasks are made from.
+    /// The task template.
     pub task: TaskSpec,
-    /// How many.
+    /// The service mode.
     pub mode: ServiceMode,
-    /// How a change goes. None: the defaults.
+    /// The update policy. None: the defaults.
     pub update: Option<UpdateConfig>,
-    /// How the way back goes. None: the defaults.
+    /// The rollback policy. None: the defaults.
     pub rollback: Option<UpdateConfig>,
     /// Networks of the service, where those of the template are not given (old clients).
     pub networks: Vec<NetworkAttachmentSpec>,
-    /// How it is reached.
+    /// Endpoint mode and published ports.
     pub endpoint: EndpointSpec,
-    /// What the client of the Docker API sent, so that what we do not know comes back to it.
-    /// `api` alone reads it.
+    /// The spec as the Docker API client sent it, so that unknown fields round-trip.
+    /// Only `api` reads it.
     pub docker: Option<serde_json::Value>,
 }
 
@@ -76,13 +75,13 @@ impl ServiceSpec {
         if self.task.networks.is_empty() { &self.networks } else { &self.task.networks }
     }
 
-    /// How a change goes.
+    /// The effective update policy.
     #[must_use]
     pub fn update(&self) -> UpdateConfig {
         self.update.clone().unwrap_or_default()
     }
 
-    /// How the way back goes.
+    /// The effective rollback policy.
     #[must_use]
     pub fn rollback(&self) -> UpdateConfig {
         self.rollback.clone().unwrap_or_default()
@@ -93,21 +92,21 @@ impl ServiceSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ServiceMode {
-    /// So many.
+    /// A fixed number of tasks.
     Replicated {
-        /// How many.
+        /// The number of tasks.
         replicas: u64,
     },
-    /// One on each node that fits.
+    /// One task on each eligible node.
     Global,
-    /// So many runs to their end.
+    /// A number of tasks that run to completion.
     ReplicatedJob {
-        /// At most so many at once.
+        /// Maximum number of concurrent tasks.
         max_concurrent: u64,
-        /// How many in all.
+        /// The number of tasks that must complete.
         total_completions: u64,
     },
-    /// One run to its end on each node that fits.
+    /// One task on each eligible node that runs to completion.
     GlobalJob,
 }
 
@@ -118,7 +117,7 @@ impl Default for ServiceMode {
 }
 
 impl ServiceMode {
-    /// Whether its tasks run to their end.
+    /// Whether tasks run to completion.
     #[must_use]
     pub const fn is_job(self) -> bool {
         match self {
@@ -127,7 +126,7 @@ impl ServiceMode {
         }
     }
 
-    /// Whether each node that fits has a task.
+    /// Whether each eligible node has a task.
     #[must_use]
     pub const fn is_global(self) -> bool {
         match self {
@@ -137,21 +136,21 @@ impl ServiceMode {
     }
 }
 
-/// How tasks are replaced.
+/// The policy of an update or rollback.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpdateConfig {
-    /// So many slots at once. 0: all.
+    /// Slots updated at a time. 0: all.
     pub parallelism: u64,
-    /// Between one batch and the next.
+    /// Delay between batches.
     pub delay: Duration,
     /// What to do when too many fail.
     pub failure_action: FailureAction,
-    /// So long after its start a new task's failure counts.
+    /// How long a new task is monitored for failure.
     pub monitor: Duration,
-    /// Which share of the tasks may fail.
+    /// The tolerated fraction of failed tasks.
     pub max_failure_ratio: f32,
-    /// Which of the two tasks of a slot comes first.
+    /// Stop-first or start-first.
     pub order: UpdateOrder,
 }
 
@@ -175,13 +174,13 @@ pub enum FailureAction {
     /// Stop, until the user changes the service again.
     #[default]
     Pause,
-    /// Go on.
+    /// Continue the update.
     Continue,
-    /// Go back to the spec before. In a way back, the same as `Pause`.
+    /// Roll back to the previous spec. During a rollback, the same as `Pause`.
     Rollback,
 }
 
-/// Which of the two tasks of a slot comes first.
+/// The order of operations when a task is replaced.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UpdateOrder {
@@ -214,23 +213,23 @@ pub enum EndpointMode {
     Dnsrr,
 }
 
-/// A port that leads to a service.
+/// A published port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Port {
-    /// For people.
+    /// An optional name.
     pub name: String,
     /// Protocol.
     pub protocol: Protocol,
-    /// What the tasks listen on.
+    /// The port in the container.
     pub target_port: u16,
-    /// What clients dial. 0: to be given by the allocator, or for mode `Host` by the node.
+    /// The port that clients connect to. 0: chosen by the allocator, or in `Host` mode by the node.
     pub published_port: u16,
-    /// Who answers.
+    /// Ingress or host mode.
     pub publish_mode: PublishMode,
 }
 
-/// A protocol with ports.
+/// A transport protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
@@ -244,7 +243,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// The word for it.
+    /// The lower-case name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -259,31 +258,30 @@ impl Protocol {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PublishMode {
-    /// All.
+    /// All nodes, through the routing mesh.
     #[default]
     Ingress,
-    /// The node of each task, for this task.
+    /// Only the node of each task.
     Host,
 }
 
-/// How a service is reached, as the allocator has decided.
+/// The allocated ports and VIPs of a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Endpoint {
-    /// The spec that this answers.
+    /// The spec that they were allocated for.
     pub spec: EndpointSpec,
     /// Its ports, none of them 0 in mode `Ingress`.
     #[serde(with = "super::ports")]
     pub ports: Vec<Port>,
-    /// Its virtual addresses: one a network and family.
+    /// Its VIPs, one per network and address family.
     pub vips: Vec<Vip>,
-    /// The most replicas that it was ever to have: its tables keep the room that they had, for connections find
-    /// their tasks by their place in them.
+    /// The highest replica count so far. Maglev tables never shrink, because that would remap connections.
     pub most_tasks: u64,
 }
 
 impl Endpoint {
-    /// What a task needs of it: ports of its own node. Those of all nodes are its service's, and may be thousands.
+    /// A copy for a task, with host-mode ports only. Ingress ports belong to the service and may number thousands.
     #[must_use]
     pub fn of_task(&self) -> Self {
         let host =
@@ -296,49 +294,49 @@ impl Endpoint {
 /// A virtual address of a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vip {
-    /// In which network.
+    /// The network.
     pub network_id: NetworkId,
     /// The address, with the prefix of its subnet.
     pub address: Cidr,
 }
 
-/// How far a change of a service is.
+/// The status of a service update.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UpdateStatus {
-    /// Where it stands.
+    /// The state.
     pub state: UpdateState,
     /// When it began.
     pub started_at: Option<Timestamp>,
     /// When it ended.
     pub completed_at: Option<Timestamp>,
-    /// A sentence for people: `update in progress`.
+    /// A message for users, such as `update in progress`.
     pub message: String,
 }
 
-/// Where a change of a service stands.
+/// The state of a service update.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UpdateState {
-    /// It goes on.
+    /// In progress.
     #[default]
     Updating,
-    /// Too many tasks failed: it stopped.
+    /// Paused after too many failures.
     Paused,
-    /// It is done.
+    /// Completed.
     Completed,
-    /// The way back goes on.
+    /// A rollback is in progress.
     RollbackStarted,
-    /// The way back failed too.
+    /// The rollback is paused after failures.
     RollbackPaused,
-    /// The way back is done.
+    /// The rollback is completed.
     RollbackCompleted,
 }
 
-/// How often a job was started.
+/// The current iteration of a job.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobStatus {
-    /// Names the execution: the version of the service that began it.
+    /// The service version that started the iteration.
     pub iteration: Version,
     /// When it began.
     pub last_execution: Option<Timestamp>,
@@ -349,36 +347,36 @@ pub struct JobStatus {
 pub struct Service {
     /// Its id.
     pub id: ServiceId,
-    /// Version and times.
+    /// Version and timestamps.
     #[serde(default)]
     pub meta: Meta,
-    /// What the user wants.
+    /// The user's spec.
     pub spec: ServiceSpec,
-    /// Which version of the service brought this spec.
+    /// The service version that introduced this spec.
     #[serde(default)]
     pub spec_version: Version,
-    /// What the user wanted before.
+    /// The previous spec, for rollbacks.
     #[serde(default)]
     pub previous_spec: Option<Box<ServiceSpec>>,
     /// The version of `previous_spec`.
     #[serde(default)]
     pub previous_spec_version: Option<Version>,
-    /// How it is reached; None until the allocator has decided.
+    /// Its ports and VIPs; None until allocated.
     #[serde(default)]
     pub endpoint: Option<Endpoint>,
-    /// How far its last change is.
+    /// The status of the last update.
     #[serde(default)]
     pub update_status: Option<UpdateStatus>,
-    /// Of a job.
+    /// The current iteration, if it is a job.
     #[serde(default)]
     pub job_status: Option<JobStatus>,
-    /// Why the allocator cannot give what it needs. Empty: nothing is wrong.
+    /// The allocation error; empty if there is none.
     #[serde(default)]
     pub allocation_error: String,
 }
 
 impl Service {
-    /// A new service with nothing decided.
+    /// A new, unallocated service.
     #[must_use]
     pub fn new(id: ServiceId, spec: ServiceSpec) -> Self {
         Self {
@@ -395,7 +393,7 @@ impl Service {
         }
     }
 
-    /// Whether it has ports that all nodes lead to its tasks.
+    /// Whether it has ingress-mode ports.
     #[must_use]
     pub fn publishes(&self) -> bool {
         self.spec.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Ingress)

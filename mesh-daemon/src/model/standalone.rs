@@ -1,5 +1,5 @@
-//! Standalone containers: those that a user of a node runs by hand, as `docker run` does. Each is a task without a
-//! service, since its addresses and names are the cluster's; its node asks managers for it.
+//! Standalone containers, as from `docker run`. Their addresses and names are cluster-wide, so each is a task without a
+//! service that its node requests from the managers.
 
 use std::net::IpAddr;
 
@@ -12,47 +12,47 @@ use super::service::Port;
 use super::state::TaskState;
 use super::task::LogDriver;
 
-/// What a node asks of managers.
+/// A node's request to the managers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ContainerRequest {
-    /// A container is to be made on the node that asks. It does not run yet.
+    /// Creates a container on the requesting node, without starting it.
     Make(Box<Standalone>),
-    /// One that was made is to run.
+    /// Starts a created container.
     Start(TaskId),
-    /// One is to go, whatever it does.
+    /// Removes a container in any state.
     Remove(TaskId),
-    /// How one is, once it has come so far, or cannot.
+    /// Waits until a container reaches this state or has an error.
     Watch(TaskId, TaskState),
 }
 
-/// A standalone container, as its user wants it.
+/// The spec of a standalone container.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Standalone {
     /// Its task.
     pub id: TaskId,
-    /// What people call it, and find it by in its networks.
+    /// Its name, which is also its DNS name.
     pub name: String,
-    /// What runs.
+    /// The container spec.
     pub container: ContainerSpec,
-    /// What it may use.
+    /// Its resource limits.
     pub resources: ResourceRequirements,
-    /// Where its output goes. None: the runtime's default.
+    /// The log driver. None: the runtime's default.
     pub log_driver: Option<LogDriver>,
-    /// The cluster's networks that it is to be in.
+    /// The cluster networks to attach to.
     pub networks: Vec<Attachment>,
-    /// Ports of its node that lead to it.
+    /// Its host-mode ports.
     pub ports: Vec<Port>,
-    /// Whether nothing of it stays when it has ended.
+    /// Whether it is removed on exit (`--rm`).
     pub auto_remove: bool,
 }
 
-/// A network that a standalone container is to be in.
+/// A network attachment of a standalone container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
     /// Its name or id.
     pub network: String,
-    /// Names that the container has in it beside its own.
+    /// Additional DNS names in this network.
     pub aliases: Vec<String>,
     /// Addresses asked for; empty: any.
     pub addresses: Vec<IpAddr>,

@@ -1,14 +1,12 @@
-//! The states of a task, and who may move it from one to another.
+//! Task states and the transitions that each component may make.
 //!
-//! A state only grows. [`Actor::may_move`] is the one table of transitions; a controller that wants
-//! another step than it grants has a fault.
+//! States only advance. [`Actor::may_move`] is the only transition table; any other transition is a bug.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Where a task stands, in the order in which a task goes through them. The numbers are those of
-/// SwarmKit.
+/// The state of a task, in lifecycle order. The numbers are SwarmKit's.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[repr(u16)]
@@ -16,31 +14,31 @@ pub enum TaskState {
     /// Made by an orchestrator; has no addresses yet.
     #[default]
     New = 0,
-    /// Has all that the cluster must give it; waits for a node.
+    /// Allocated; waits for the scheduler.
     Pending = 64,
-    /// Given to a node, which does not know yet.
+    /// Assigned to a node, which has not accepted it yet.
     Assigned = 192,
-    /// The node has taken it.
+    /// Accepted by the agent.
     Accepted = 256,
-    /// The node fetches the image and makes the container.
+    /// The agent pulls the image and creates the container.
     Preparing = 320,
-    /// Made; waits to be wanted running.
+    /// Created; waits for the desired state `Running`.
     Ready = 384,
     /// Started, not yet healthy.
     Starting = 448,
     /// Runs and is healthy.
     Running = 512,
-    /// Ended by itself with success.
+    /// Exited successfully.
     Complete = 576,
-    /// Ended because the cluster wanted so.
+    /// Stopped at the orchestrator's request.
     Shutdown = 640,
     /// Ended with an error.
     Failed = 704,
     /// Could not be started on its node.
     Rejected = 768,
-    /// Only wanted, never reached: to be removed with its slot.
+    /// A desired state only: stop the task and delete it with its slot.
     Remove = 800,
-    /// Its node has been away for so long that nobody waits for it.
+    /// Its node has been down for too long.
     Orphaned = 832,
 }
 
@@ -90,7 +88,7 @@ impl TaskState {
         self > Self::Running
     }
 
-    /// Whether the node has the task or should: from here its agent moves it.
+    /// Whether the task is assigned and not terminal, so that its agent advances it.
     #[must_use]
     pub fn is_on_node(self) -> bool {
         (Self::Assigned..=Self::Running).contains(&self)
@@ -103,20 +101,20 @@ impl fmt::Display for TaskState {
     }
 }
 
-/// Who moves tasks.
+/// A component that changes task states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Actor {
-    /// Makes tasks, wants them running, stopped or removed.
+    /// Creates tasks and sets their desired state.
     Orchestrator,
-    /// Gives a task its addresses and ports.
+    /// Allocates addresses and ports.
     Allocator,
-    /// Gives a task its node.
+    /// Assigns tasks to nodes.
     Scheduler,
-    /// The task's node: carries it out and reports.
+    /// Runs tasks and reports their status.
     Agent,
-    /// Takes a task from a node that no longer fits it.
+    /// Evicts tasks from nodes that no longer fit.
     Enforcer,
-    /// Gives up the tasks of a node that is gone.
+    /// Orphans the tasks of lost nodes.
     Dispatcher,
 }
 
@@ -125,13 +123,13 @@ impl Actor {
     pub const ALL: [Self; 6] =
         [Self::Orchestrator, Self::Allocator, Self::Scheduler, Self::Agent, Self::Enforcer, Self::Dispatcher];
 
-    /// Whether this actor may move the observed state of a task so. An agent may report several
-    /// steps as one, since reports are batched. To stay is no move.
+    /// Whether this actor may make this change of the observed state. An agent may skip states, since reports are
+    /// batched. False if the states are equal.
     #[must_use]
     pub fn may_move(self, from: TaskState, to: TaskState) -> bool {
         use TaskState::{Assigned, New, Orphaned, Pending, Rejected};
         match self {
-            Self::Orchestrator => false, // it makes tasks in `New`, and from then on only wants
+            Self::Orchestrator => false, // it creates tasks in `New`, then only sets the desired state
             Self::Allocator => (from, to) == (New, Pending),
             Self::Scheduler => (from, to) == (Pending, Assigned),
             Self::Agent => from.is_on_node() && from < to && to <= Rejected,
@@ -140,7 +138,7 @@ impl Actor {
         }
     }
 
-    /// Whether this actor may change what is wanted of a task so.
+    /// Whether this actor may make this change of the desired state.
     #[must_use]
     pub fn may_set_desired(self, from: TaskState, to: TaskState) -> bool {
         use TaskState::{Complete, Ready, Remove, Running, Shutdown};

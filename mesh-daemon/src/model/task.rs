@@ -1,5 +1,4 @@
-//! A task: one run of a service's container on one node, from its making to its end. A task is never
-//! restarted; another takes its slot.
+//! Tasks. A task is one run of a container on one node. It is never restarted; a new task takes its slot.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,45 +15,45 @@ use super::resources::{GenericResource, Placement, ResourceRequirements};
 use super::service::{Endpoint, Port};
 use super::state::TaskState;
 
-/// What went wrong with a task is told in so many bytes at most.
+/// Length limit of a status error, in bytes.
 const MAX_ERROR: usize = 4096;
-/// Each other text of its status has so many.
+/// Length limit of the other strings in a status.
 const MAX_WORD: usize = 256;
 
-/// What a task is made from: a service's template.
+/// The task template of a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TaskSpec {
-    /// What runs.
+    /// The container spec.
     pub container: ContainerSpec,
-    /// What it may use, and reserves.
+    /// Limits and reservations.
     pub resources: ResourceRequirements,
-    /// Whether and when another takes its place.
+    /// The restart policy.
     pub restart: RestartPolicy,
-    /// Where it may run.
+    /// Placement constraints and preferences.
     pub placement: Placement,
-    /// Where its output goes. None: the runtime's default.
+    /// The log driver. None: the runtime's default.
     pub log_driver: Option<LogDriver>,
     /// The networks it is in.
     pub networks: Vec<NetworkAttachmentSpec>,
-    /// A number that a user raises to have the tasks replaced although nothing else changed.
+    /// A counter that forces an update when raised.
     pub force_update: u64,
     /// The runtime asked for by name. Empty: containers.
     pub runtime: String,
-    /// Who asks the image's registry, as docker clients say it: for the node that runs the task, and never
-    /// shown. No part of what a task is: others do not replace it.
+    /// Registry credentials as Docker clients encode them. Sent to the task's node and never shown. Changing them
+    /// replaces no task.
     pub registry_auth: Option<Payload>,
-    /// What the client of the Docker API sent, so that what we do not know comes back to it.
-    /// `api` alone reads it.
+    /// The spec as the Docker API client sent it, so that unknown fields round-trip.
+    /// Only `api` reads it.
     pub docker: Option<serde_json::Value>,
 }
 
-/// A network that tasks are to be in.
+/// A requested network attachment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkAttachmentSpec {
-    /// Which.
+    /// The network.
     pub network_id: NetworkId,
-    /// Names that the service has in it beside its own.
+    /// Additional DNS names of the service in this network.
     #[serde(default)]
     pub aliases: Vec<String>,
     /// Options to the network's driver.
@@ -65,17 +64,17 @@ pub struct NetworkAttachmentSpec {
     pub addresses: Vec<std::net::IpAddr>,
 }
 
-/// Whether another task takes the place of one that ended.
+/// Whether and when a terminal task is replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RestartPolicy {
-    /// After which ends.
+    /// Which exits cause a restart.
     pub condition: RestartCondition,
-    /// Between the end and the start of the next.
+    /// Delay before the replacement starts.
     pub delay: Duration,
-    /// How often within the window. 0: no limit.
+    /// Maximum number of restarts within the window. 0: no limit.
     pub max_attempts: u64,
-    /// 0: since the slot was made.
+    /// The window for `max_attempts`. 0: the lifetime of the slot.
     pub window: Duration,
 }
 
@@ -90,26 +89,26 @@ impl Default for RestartPolicy {
     }
 }
 
-/// After which ends of a task another takes its place.
+/// Which exits cause a restart.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RestartCondition {
-    /// After none.
+    /// Never restart.
     None,
     /// Only if the task failed.
     OnFailure,
-    /// After any; of a job, only if the task failed.
+    /// Always; for a job, only if the task failed.
     #[default]
     Any,
 }
 
-/// Where output goes.
+/// A log driver and its options.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogDriver {
     /// `json-file`, `local`, `none`, ...
     pub name: String,
-    /// Options to it.
+    /// Driver options.
     pub options: BTreeMap<String, String>,
 }
 
@@ -118,7 +117,7 @@ pub struct LogDriver {
 pub struct Task {
     /// Its id.
     pub id: TaskId,
-    /// Version and times.
+    /// Version and timestamps.
     #[serde(default)]
     pub meta: Meta,
     /// Its own name and labels. An empty name: `SERVICE.SLOT.ID`, see [`Task::name`].
@@ -137,36 +136,36 @@ pub struct Task {
     /// The labels of the service when the task was made.
     #[serde(default)]
     pub service_labels: super::meta::Labels,
-    /// Its place among the replicas, from 1; 0 for a task of a global service, whose place is its node.
+    /// The slot number, from 1. It is 0 for a global service, where the node identifies the slot.
     #[serde(default)]
     pub slot: u64,
     /// Where it runs: chosen by the scheduler, or by the orchestrator of a global service.
     #[serde(default)]
     pub node_id: Option<NodeId>,
-    /// What the cluster wants of it.
+    /// The desired state.
     pub desired_state: TaskState,
-    /// What was seen of it.
+    /// The observed status.
     #[serde(default)]
     pub status: TaskStatus,
     /// The networks it is in, once it has its addresses.
     #[serde(default)]
     pub networks: Vec<NetworkAttachment>,
-    /// The service's endpoint when its addresses were given.
+    /// The service's endpoint when the task was allocated.
     #[serde(default)]
     pub endpoint: Option<Endpoint>,
-    /// Generic resources it got.
+    /// The generic resources assigned to it.
     #[serde(default)]
     pub generic_resources: Vec<GenericResource>,
-    /// Of a job: in which execution it was made.
+    /// For a job: the iteration that created it.
     #[serde(default)]
     pub job_iteration: Option<Version>,
-    /// Of a standalone container: whether its record goes when it has ended.
+    /// For a standalone container: whether it is deleted on exit.
     #[serde(default)]
     pub auto_remove: bool,
 }
 
 impl Task {
-    /// A new task with nothing decided.
+    /// A new, unallocated task.
     #[must_use]
     pub fn new(id: TaskId, service_id: Option<ServiceId>, spec: TaskSpec) -> Self {
         Self {
@@ -190,26 +189,26 @@ impl Task {
         }
     }
 
-    /// How far it is.
+    /// Its node, desired state and status.
     #[must_use]
     pub fn progress(&self) -> Progress {
         Progress { node_id: self.node_id, desired_state: self.desired_state, status: self.status.clone() }
     }
 
-    /// The same task, so far.
+    /// A copy with this progress.
     #[must_use]
     pub fn with_progress(&self, progress: Progress) -> Self {
         let Progress { node_id, desired_state, status } = progress;
         Self { node_id, desired_state, status, ..self.clone() }
     }
 
-    /// Whether it differs from what it was in nothing but its progress, version and times.
+    /// Whether it differs from `before` only in progress and metadata.
     #[must_use]
     pub fn is_progress_of(&self, before: &Self) -> bool {
         *self == Self { meta: self.meta.clone(), ..before.with_progress(self.progress()) }
     }
 
-    /// How people call it: `web.1.<id>`, or `web.<node id>.<id>` for a task of a global service.
+    /// The display name: `web.1.<id>`, or `web.<node id>.<id>` for a global service.
     #[must_use]
     pub fn name(&self) -> String {
         if !self.annotations.name.is_empty() {
@@ -222,39 +221,39 @@ impl Task {
     }
 }
 
-/// What changes of a task from step to step: some hundred bytes, whatever its spec has.
+/// The fields that change as a task advances: a few hundred bytes, regardless of the spec's size.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// Where it runs.
     pub node_id: Option<NodeId>,
-    /// What the cluster wants of it.
+    /// The desired state.
     pub desired_state: TaskState,
-    /// What was seen of it.
+    /// The observed status.
     pub status: TaskStatus,
 }
 
-/// What was seen of a task.
+/// The observed status of a task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TaskStatus {
-    /// When.
+    /// When the state was reached.
     pub timestamp: Timestamp,
     /// The state.
     pub state: TaskState,
-    /// A word about it: `started`.
+    /// A short message, such as `started`.
     pub message: String,
-    /// Why it is not what it should be. Empty: nothing is wrong.
+    /// The error; empty if there is none.
     pub err: String,
-    /// Of its container, once there is one.
+    /// The container's status, once it exists.
     pub container: Option<ContainerStatus>,
-    /// Ports of its node that lead to it.
+    /// Its host-mode ports.
     pub ports: Vec<Port>,
-    /// Who applied this state, when a node did.
+    /// The node that reported this status, if any.
     pub applied_by: Option<NodeId>,
 }
 
 impl TaskStatus {
-    /// Cuts its texts to what managers keep.
+    /// Truncates all strings to their limits.
     pub fn cut_texts(&mut self) {
         let cut = |text: &mut String, bytes| text.truncate(text.floor_char_boundary(bytes));
         cut(&mut self.err, MAX_ERROR);
@@ -264,26 +263,26 @@ impl TaskStatus {
     }
 }
 
-/// What was seen of a container.
+/// The observed status of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerStatus {
-    /// As its runtime names it.
+    /// The runtime's id.
     pub container_id: String,
-    /// Its first process, 0 if it has none.
+    /// PID of the main process; 0 if there is none.
     pub pid: u32,
-    /// How its first process ended.
+    /// Exit code of the main process.
     pub exit_code: i32,
 }
 
-/// A network that a task is in.
+/// An allocated network attachment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkAttachment {
-    /// Which.
+    /// The network.
     pub network_id: NetworkId,
-    /// Its addresses there, with the prefix of their subnets: one a family.
+    /// The task's addresses with prefix length, one per family.
     pub addresses: Vec<Cidr>,
-    /// Names that it has there beside its service's.
+    /// DNS names in addition to the service name.
     #[serde(default)]
     pub aliases: Vec<String>,
     /// Options to the network's driver.

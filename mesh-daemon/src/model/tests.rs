@@ -97,7 +97,7 @@ fn what_is_no_id_is_named() {
         ["", "abc", "0123456789ABCDEFGHIJKLMNO", "0123456789abcdefghijklmno1", too_large, "é123456789abcdefghijklmn"]
     {
         let error = text.parse::<ServiceId>().unwrap_err();
-        assert_eq!(error.to_string(), format!("\"{text}\" is not an id: 25 characters of 0-9 and a-z are"));
+        assert_eq!(error.to_string(), format!("\"{text}\" is not an id: expected 25 characters of 0-9 and a-z"));
     }
 }
 
@@ -139,7 +139,7 @@ fn objects_survive_json() {
     survives_json(&Cluster::new(ClusterId::from_u128(6)));
 }
 
-/// A cluster that was upgraded reads what an older one wrote, where members were fewer.
+/// An upgraded cluster reads objects that were written with fewer fields.
 #[test]
 fn members_that_are_missing_get_their_defaults() {
     let spec: ServiceSpec = serde_json::from_str(r#"{"annotations": {"name": "web"}}"#).unwrap();

@@ -1,5 +1,4 @@
-//! Members of an object that this version does not know. A newer one wrote them: they are kept, and go with the object wherever
-//! this version writes it, so that nothing is lost while both run side by side.
+//! Preserves JSON fields written by a newer version, so that nothing is lost in a mixed-version cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,27 +8,27 @@ use serde::de::DeserializeOwned;
 use serde_ignored::Path;
 use serde_json::Value;
 
-/// What an object holds beside what this version knows; as a rule nothing.
+/// The unknown fields of an object; usually empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Unknown(Option<Arc<Rest>>);
 
-/// What is left of a JSON value without what is known of it.
+/// The unknown part of a JSON value.
 #[derive(Debug, PartialEq, Eq)]
 enum Rest {
-    /// All of it.
+    /// The whole value.
     Whole(Value),
-    /// Something of some members.
+    /// Parts of an object's fields.
     Members(BTreeMap<String, Self>),
-    /// Something of some items: where each was, and what is known of it, for it may have moved since.
+    /// Parts of array items, each with its index and its known part, which identifies it if it moves.
     Items(Vec<(usize, Value, Self)>),
 }
 
 impl Unknown {
-    /// Reads an object from its JSON, and what that holds beside.
+    /// Decodes an object and collects its unknown fields.
     ///
     /// # Errors
     ///
-    /// If it is no such object.
+    /// If the JSON is not a valid `T`.
     pub fn read<T: Serialize + DeserializeOwned>(json: &str) -> Result<(T, Self), serde_json::Error> {
         let mut names = BTreeSet::new();
         let mut reader = serde_json::Deserializer::from_str(json);
@@ -45,13 +44,13 @@ impl Unknown {
         Ok((object, Self(Rest::of(whole, &known, &names).map(Arc::new))))
     }
 
-    /// Whether there is nothing.
+    /// Whether there are no unknown fields.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
-    /// The JSON of an object together with what it holds beside.
+    /// Encodes an object with its unknown fields merged in.
     ///
     /// # Errors
     ///
@@ -64,7 +63,7 @@ impl Unknown {
         Ok(json)
     }
 
-    /// What a member of the object holds beside.
+    /// The unknown fields within one top-level field.
     #[must_use]
     pub fn of(&self, member: &str) -> Option<impl PartialEq + '_> {
         match self.0.as_deref() {
@@ -75,8 +74,8 @@ impl Unknown {
 }
 
 impl Rest {
-    /// What `known` lacks of `whole`. Members of these names were not read; others may be missing since they hold what is taken
-    /// for granted.
+    /// The part of `whole` that `known` lacks. `names` are the fields that decoding ignored; others may be absent
+    /// because they have their default value.
     fn of(whole: Value, known: &Value, names: &BTreeSet<String>) -> Option<Self> {
         match (whole, known) {
             (Value::Object(whole), Value::Object(known)) => {
@@ -101,7 +100,7 @@ impl Rest {
         }
     }
 
-    /// What this version writes wins; what it took away takes with it what was in there.
+    /// Merges into `json`. Known values win, and the unknown fields of a removed value are dropped.
     fn put_into(&self, json: &mut Value) {
         match (self, json) {
             (Self::Members(members), Value::Object(json)) => {
@@ -127,7 +126,7 @@ impl Rest {
     }
 }
 
-/// Whether a member of one of these names is somewhere in a value.
+/// Whether a field with one of these names occurs anywhere in a value.
 fn mentions(value: &Value, names: &BTreeSet<String>) -> bool {
     match value {
         Value::Object(members) => members.iter().any(|(name, value)| names.contains(name) || mentions(value, names)),

@@ -1,4 +1,4 @@
-//! The node, as the Docker API sees it.
+//! The backend of the Docker API: implements its operations on this node.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use crate::runtime::images::{Credentials, Described};
 use crate::runtime::{Runtime, RuntimeEvent, RuntimeWithEvents, State};
 use crate::store::Store;
 
-/// What the API asks the node to do.
+/// A request from the API to the node's main loop.
 pub(super) enum Command {
     Init(Box<Init>, oneshot::Sender<Result<NodeId, Error>>),
     Join(Join, oneshot::Sender<Result<(), Error>>),
@@ -39,7 +39,7 @@ pub(super) enum Command {
     Unlock(String, oneshot::Sender<Result<(), Error>>),
 }
 
-/// What the API holds.
+/// The API's handle to the node.
 pub(super) struct ApiBackend {
     pub(super) context: Arc<NodeContext>,
     pub(super) commands: mpsc::Sender<Command>,
@@ -48,16 +48,16 @@ pub(super) struct ApiBackend {
     pub(super) registries: Registries,
 }
 
-/// What every container of a service has.
+/// The label on every container of a service.
 const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
-/// After so long managers know that a node is to be emptied.
+/// Time for the managers to learn that the node is draining.
 const DRAIN_PROPAGATION_DELAY: Duration = Duration::from_secs(1);
-/// Who waits for it to be empty looks so often.
+/// Poll interval while waiting for a drain.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The packet path is given so long to take a rule.
+/// Maximum wait for the data path to apply firewall rules.
 const FIREWALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A node is given so long to do as it is told.
+/// Timeout of a command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl ApiBackend {
@@ -72,11 +72,11 @@ impl ApiBackend {
         let (answer, answered) = oneshot::channel();
         let command = command(answer);
         Box::pin(async move {
-            let stopping = || Error::internal("this node stops");
+            let stopping = || Error::internal("this node is shutting down");
             self.commands.send(command).await.map_err(|_| stopping())?;
             let answer = tokio::time::timeout(COMMAND_TIMEOUT, answered).await;
             answer
-                .map_err(|_| Error::internal(format!("not done within {COMMAND_TIMEOUT:?}")))?
+                .map_err(|_| Error::internal(format!("timed out after {COMMAND_TIMEOUT:?}")))?
                 .map_err(|_| stopping())?
         })
     }
@@ -196,13 +196,13 @@ impl Cluster for ApiBackend {
         Box::pin(async move {
             self.context.leaving.send_replace(timeout.is_some());
             let Some(timeout) = timeout else { return Ok(Vec::new()) };
-            tracing::info!("the tasks of this node move elsewhere, until its daemon begins anew");
+            tracing::info!("draining this node until the daemon restarts");
             let end = tokio::time::Instant::now() + timeout;
-            // Until managers know, they may send it another one.
+            // The managers may assign more tasks until they know.
             tokio::time::sleep(DRAIN_PROPAGATION_DELAY.min(timeout)).await;
             loop {
                 let here = self.context.runtime.list().await.map_err(|error| Error::internal(chain(&error)))?;
-                // What was run by hand belongs to this node.
+                // Standalone containers do not move.
                 let of_services = here.into_iter().filter(|container| container.labels.contains_key(SERVICE_LABEL));
                 let running = of_services.filter(|container| matches!(container.state, State::Running { .. }));
                 let running: Vec<_> = running.map(|container| container.name).collect();
@@ -227,7 +227,7 @@ impl Cluster for ApiBackend {
             );
             enforced
                 .await
-                .map_err(|_| Error::unavailable("the rules are stored, but not in force yet: see `meshctl doctor`"))
+                .map_err(|_| Error::unavailable("the rules are stored, but not applied yet: see `meshctl doctor`"))
         })
     }
 
@@ -251,15 +251,15 @@ impl Cluster for ApiBackend {
             let local = self.local();
             if local.node_state == LocalNodeState::Error {
                 let fix = if local.passes {
-                    "it goes on by itself once that has passed"
+                    "the node recovers automatically once the cause is gone"
                 } else {
                     "`docker swarm leave --force` and join again; if no other manager is left, `meshctl swarm restore`"
                 };
                 findings.push(Finding { node: host_name(&findings), ..Finding::broken("swarm", local.error, fix) });
             }
             if local.node_state == LocalNodeState::Locked {
-                let found = "this manager is locked, and takes no part in its swarm";
-                findings.push(Finding::broken("swarm", found, "`docker swarm unlock`, with the key of the swarm"));
+                let found = "this manager is locked and cannot take part in its swarm";
+                findings.push(Finding::broken("swarm", found, "`docker swarm unlock`, with the swarm's unlock key"));
             }
             Ok(findings)
         })
@@ -292,8 +292,7 @@ impl Cluster for ApiBackend {
         let (pins, snapshot) = (self.context.packets.pins.clone(), self.context.snapshot.clone());
         Box::pin(async move {
             let counted = tokio::task::spawn_blocking(move || usage::all(&pins, &snapshot)).await;
-            let failed =
-                |error: &dyn std::error::Error| Error::internal(format!("read the packet path's counts: {error}"));
+            let failed = |error: &dyn std::error::Error| Error::internal(format!("read data path counters: {error}"));
             counted.map_err(|error| failed(&error))?.map_err(|error| failed(&error))
         })
     }
@@ -303,7 +302,7 @@ impl Cluster for ApiBackend {
     }
 }
 
-/// What findings of this node alone say that it is called.
+/// The host name recorded in local findings.
 fn host_name(findings: &[Finding]) -> String {
     findings.first().map(|finding| finding.node.clone()).unwrap_or_default()
 }

@@ -1,6 +1,7 @@
-//! Backups that a manager makes of the swarm by itself: every hour, of which the last of each day stays, and when another meshd has
-//! been installed, before that has changed anything. `meshctl swarm restore` takes them. They outlive `docker swarm leave`, which a
-//! restore begins with.
+//! Automatic backups on managers, for `meshctl swarm restore`.
+//!
+//! A backup is made every hour, and the last of each day is kept. Another is made after an upgrade, before the new
+//! meshd changes anything. Backups survive `docker swarm leave`, which precedes a restore.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -16,22 +17,22 @@ use crate::model::format::FORMAT;
 use crate::model::id::ClusterId;
 use crate::store::{Store, View};
 
-/// Between two looks at whether one is due.
+/// Interval between checks for a due backup.
 const POLL_INTERVAL: Duration = Duration::from_mins(10);
-/// After a look without a quorum, or before the swarm has begun.
+/// Delay when there is no quorum or no cluster object yet.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// How old the newest becomes before the next is made.
+/// Time between backups.
 const BACKUP_INTERVAL: Duration = Duration::from_hours(1);
 /// How many of each kind are kept.
 const MAX_BACKUPS: usize = 7;
-/// How their names end: of a day, and from before an upgrade.
+/// File name suffixes of daily and of pre-upgrade backups.
 const KINDS: [&str; 2] = [".day.backup", ".upgrade.backup"];
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
     #[error(transparent)]
     Backup(#[from] BackupError),
-    #[error("write into {}", folder.display())]
+    #[error("write to {}", folder.display())]
     Folder {
         folder: PathBuf,
         #[source]
@@ -39,10 +40,10 @@ enum Error {
     },
 }
 
-/// Makes them, for as long as this node is a manager.
+/// Makes backups while this node is a manager.
 pub(super) async fn run(store: Store, folder: PathBuf, clock: Clock) {
     loop {
-        // One that has yet to take in the log would keep a swarm of the past, or none.
+        // A manager that is still catching up would back up stale or empty state.
         let Some(view) = store.fresh_view().await.ok().filter(|view| view.cluster().is_some()) else {
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
@@ -50,13 +51,13 @@ pub(super) async fn run(store: Store, folder: PathBuf, clock: Clock) {
         let (folder, now) = (folder.clone(), clock.now());
         let kept = tokio::task::spawn_blocking(move || back_up_if_due(&view, &folder, now, &program())).await;
         if let Ok(Err(error)) = kept {
-            tracing::warn!(error = &error as &dyn std::error::Error, "no backup of the swarm");
+            tracing::warn!(error = &error as &dyn std::error::Error, "automatic backup failed");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Removes those of a swarm.
+/// Removes the backups of a swarm.
 pub(super) fn remove(folder: &Path, cluster: ClusterId) -> io::Result<()> {
     match fs::remove_dir_all(folder.join(cluster.to_string())) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -64,13 +65,13 @@ pub(super) fn remove(folder: &Path, cluster: ClusterId) -> io::Result<()> {
     }
 }
 
-/// Tells the program that runs from the one that was installed before.
+/// Identifies the running binary, to detect an upgrade.
 fn program() -> String {
     use std::os::unix::fs::MetadataExt as _;
     fs::metadata("/proc/self/exe").map(|file| format!("{} {}", file.len(), file.mtime())).unwrap_or_default()
 }
 
-/// Makes one if it is due, in the folder of its swarm, and removes those that it replaces.
+/// Writes a backup into the swarm's folder if one is due, and prunes old ones.
 fn back_up_if_due(view: &View, folder: &Path, now: Timestamp, program: &str) -> Result<(), Error> {
     let Some(cluster) = view.cluster() else { return Ok(()) };
     let folder = &folder.join(cluster.id.to_string());
@@ -80,10 +81,10 @@ fn back_up_if_due(view: &View, folder: &Path, now: Timestamp, program: &str) -> 
         remove_open(folder).map_err(failed)?;
     }
     let mark = folder.join(".meshd");
-    // f8e7b47 left no mark.
+    // Version f8e7b47 writes no marker.
     let is_upgraded = fs::read_to_string(&mark).map_or(cluster.format < FORMAT, |before| before != program);
     let days = names(folder, KINDS[0]).map_err(failed)?;
-    // One of the future was made by a clock that has been set back since.
+    // Ignore backups dated in the future: the clock was set back.
     let newest = days.iter().filter_map(|name| made_at(name)).filter(|made| *made <= now).max();
     let is_recent = |made: Timestamp| now.duration_since(made).unsigned_abs() < BACKUP_INTERVAL;
     let [day, upgrade] = KINDS;
@@ -99,7 +100,7 @@ fn back_up_if_due(view: &View, folder: &Path, now: Timestamp, program: &str) -> 
     replaced(&names, kind == day).into_iter().try_for_each(|name| fs::remove_file(folder.join(name))).map_err(failed)
 }
 
-/// Those of these names, the oldest first, that later ones replace: all but the last of each day, and all but the newest.
+/// The backups to prune, given `names` oldest first: all but the last of each day, and all beyond `MAX_BACKUPS`.
 fn replaced(names: &[String], by_day: bool) -> Vec<&String> {
     let of_day = |name: &str| name.split('T').next().map(str::to_owned);
     let is_last = |at: usize| !by_day || names.get(at + 1).is_none_or(|next| of_day(next) != of_day(&names[at]));
@@ -122,7 +123,7 @@ fn made_at(name: &str) -> Option<Timestamp> {
     Timestamp::strptime("%Y-%m-%dT%H%M%S%z", format!("{text}+0000")).ok()
 }
 
-/// Since the managers are locked, nothing that lies on a disk may open the swarm without the key.
+/// Removes unencrypted backups: with autolock, no file may expose the swarm without the unlock key.
 fn remove_open(folder: &Path) -> io::Result<()> {
     for kind in KINDS {
         for name in names(folder, kind)? {

@@ -1,4 +1,4 @@
-//! Why a node does not run, or does not do as it is told.
+//! Errors of node startup and swarm commands.
 
 use std::path::PathBuf;
 
@@ -14,146 +14,143 @@ use crate::cluster::trust::{JoinError, KeyStoreError};
 use crate::runtime::RuntimeError;
 use crate::store;
 
-/// Why a node does not run.
+/// Why a node cannot start or carry out a command.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
-    /// A folder of its own.
-    #[error("make {}", path.display())]
+    /// A state directory is unusable.
+    #[error("create {}", path.display())]
     Folder {
-        /// Which.
+        /// The directory.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         #[source]
         source: std::io::Error,
     },
     /// Two daemons would write the same files.
     #[error("{} is in use by another meshd: stop that one, or choose another --root", .0.display())]
     RootInUse(PathBuf),
-    /// What it has kept.
+    /// The stored state is from a newer version.
     #[error(transparent)]
     Format(#[from] NewerError),
-    /// The management port.
-    #[error("listen on {address} (beside Docker's Swarm, init or join with --listen-addr 0.0.0.0:2378)")]
+    /// The management port could not be bound.
+    #[error("listen on {address} (if Docker Swarm runs here too, init or join with --listen-addr 0.0.0.0:2378)")]
     Listen {
-        /// Where.
+        /// The listen address.
         address: std::net::SocketAddr,
-        /// Why not.
+        /// The cause.
         #[source]
         source: std::io::Error,
     },
-    /// The socket of the Docker API.
+    /// The API socket could not be opened.
     #[error(transparent)]
     Serve(#[from] ServeError),
-    /// The port of the Docker API.
+    /// The API's TCP port could not be opened.
     #[error(transparent)]
     Remote(#[from] RemoteError),
-    /// Keys.
+    /// The key store failed.
     #[error(transparent)]
     KeyStore(#[from] KeyStoreError),
-    /// The place in the swarm.
+    /// The swarm settings could not be loaded or saved.
     #[error(transparent)]
     Settings(#[from] SettingsError),
-    /// Addresses.
+    /// No usable address was found.
     #[error(transparent)]
     Address(Box<dyn std::error::Error + Send + Sync>),
-    /// It has another address than the one that others know, or none yet.
+    /// The host does not have the node's address.
     #[error(
-        "this node joined its swarm at {0}, which is none of its addresses now, and has no other of its kind at that \
-         interface: give it back, or run `docker swarm leave --force` and join again"
+        "this node joined its swarm at {0}, but no longer has that address or a similar one on the same \
+         interface: restore it, or run `docker swarm leave --force` and join again"
     )]
     Moved(std::net::IpAddr),
-    /// The log's file.
+    /// Raft storage failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The log.
+    /// Raft could not start.
     #[error(transparent)]
     Raft(#[from] StartError),
-    /// A log that was to begin anew.
+    /// Disaster recovery failed.
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
-    /// Membership.
+    /// Gossip failed.
     #[error(transparent)]
     Gossip(#[from] GossipError),
-    /// Its keys.
+    /// The gossip keys are invalid.
     #[error(transparent)]
     KeyRing(#[from] KeyRingError),
-    /// The agent.
+    /// The agent could not start.
     #[error(transparent)]
     Agent(#[from] AgentError),
-    /// Containers.
+    /// The container runtime failed.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// The engine's address.
+    /// `--docker-host` is invalid.
     #[error("the Docker Engine at \"{0}\" cannot be reached: --docker-host must be unix://PATH")]
     DockerHost(String),
-    /// Joining.
+    /// Joining failed.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The founding of a swarm.
+    /// The CA could not be bootstrapped.
     #[error(transparent)]
     Found(#[from] cluster::trust::BootstrapError),
-    /// The store.
+    /// A store operation failed.
     #[error(transparent)]
     Store(#[from] store::Error),
-    /// Its settings are missing.
+    /// The settings file is missing.
     #[error("this node has keys of a swarm, but {} is missing: leave the swarm and join again", .0.display())]
     NoSettings(PathBuf),
-    /// A part of it panicked.
-    #[error("a part of this node broke off: {0}")]
+    /// A component panicked.
+    #[error("a component of this node failed: {0}")]
     Broken(String),
-    /// Other managers do not reach it. Docker's words.
+    /// Other managers cannot reach the joining manager. The message starts with Docker's text.
     #[error(
         "could not connect to prospective new cluster member using its advertised address: no manager of the swarm \
-         reached {advertise} within {} s. Open this port, or name another address by --advertise-addr; then remove the \
-         node that was begun with `docker node rm --force`, and join again",
+         reached {advertise} within {} s. Open this port, or set another address with --advertise-addr; then remove the \
+         half-joined node with `docker node rm --force`, and join again",
         within.as_secs()
     )]
     NotReached {
-        /// Where they looked for it.
+        /// The advertised address.
         advertise: std::net::SocketAddr,
-        /// How long.
+        /// The timeout.
         within: std::time::Duration,
     },
-    /// All managers left while it joined.
+    /// All managers left during the join.
     #[error(
-        "no manager of the swarm answers any more: the last have not taken this node in within {} s, and it is in no swarm. Join \
-         again once one runs",
+        "no manager of the swarm answers any more: this node was not admitted within {} s and is not in a swarm. Join \
+         again once a manager is running",
         within.as_secs()
     )]
     Forsaken {
-        /// How long it waited for one.
+        /// The timeout.
         within: std::time::Duration,
     },
-    /// A restored swarm would be a second one, and workers would go over to it.
+    /// Another manager is running: a restore would create a second swarm and draw workers to it.
     #[error(
         "manager {0} of this swarm answers: the node can leave (`docker swarm leave --force`) and join again. To restore the \
-         backup all the same, end the daemons of the other managers first"
+         backup anyway, stop the daemons of the other managers first"
     )]
     OthersAnswer(String),
-    /// It is in one already.
+    /// The node is already in a swarm.
     #[error(
         "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one."
     )]
     InSwarm,
-    /// The log, whose key changes.
-    #[error("seal the log with another key")]
+    /// The Raft log could not be re-encrypted.
+    #[error("re-encrypt the Raft log")]
     Seal(#[source] std::io::Error),
-    /// A backup.
+    /// A backup could not be read.
     #[error(transparent)]
     Backup(#[from] cluster::backup::BackupError),
-    /// Only a manager has what this needs.
-    #[error(
-        "this node is not a swarm manager: a swarm is begun anew on one that was, with `docker swarm init --force-new-cluster`"
-    )]
+    /// The command needs a manager.
+    #[error("this node is not a swarm manager: run `docker swarm init --force-new-cluster` on a node that was one")]
     NotManager,
-    /// It is about to end.
-    #[error("this node stops")]
+    /// The node is shutting down.
+    #[error("this node is shutting down")]
     Stopping,
 }
 
 impl NodeError {
-    /// Whether the node is to run without its part in the swarm: a start would fail as long as nobody does something about it,
-    /// for which the API is needed.
+    /// Whether the daemon should keep running in the error state: a restart would fail again, and the repair needs the API.
     pub(super) fn is_permanent(&self) -> bool {
         match self {
             Self::KeyStore(_)

@@ -1,5 +1,5 @@
-//! The certificate of a manager that was off, or apart from the others, until it ended. No manager speaks with it by then, and
-//! it has what signs another.
+//! Renews the certificate of a manager that was stopped or partitioned until it expired. Other managers reject it by
+//! then, but it has the CA key and can sign its own.
 
 use std::sync::Arc;
 
@@ -9,12 +9,12 @@ use crate::model::clock::Clock;
 use crate::model::node::Role;
 use crate::store::Store;
 
-/// Gives this manager another certificate if its own has ended; answers whether it did. One that knows that it was removed or
-/// demoted gets none.
+/// Issues a new certificate if this manager's has expired, and returns whether it did. A manager that knows that it was
+/// removed or demoted gets none.
 ///
 /// # Errors
 ///
-/// If it cannot be signed or kept.
+/// If the certificate cannot be signed or saved.
 pub(super) async fn renew(key_store: &Arc<KeyStore>, store: &Store, clock: &Clock) -> Result<bool, NodeError> {
     let own = key_store.credentials().identity();
     if own.not_after > clock.system_time() {
@@ -30,6 +30,6 @@ pub(super) async fn renew(key_store: &Arc<KeyStore>, store: &Store, clock: &Cloc
     let key_store = Arc::clone(key_store);
     let kept = move || key_store.renewed(&joined.keys.key, &joined.keys.chain, &joined.roots);
     tokio::task::spawn_blocking(kept).await.map_err(|_| NodeError::Stopping)??;
-    tracing::warn!("the certificate of this manager had ended, and it has signed another");
+    tracing::warn!("this manager's certificate had expired; issued a new one locally");
     Ok(true)
 }

@@ -1,4 +1,4 @@
-//! The rules of `meshctl firewall` that hold on this node. They are on disk, so that no start opens ports before managers are heard.
+//! This node's `meshctl firewall` rules. They are saved, so that they apply after a restart before any manager is reached.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,48 +18,48 @@ struct Stored {
 }
 
 impl Stored {
-    /// Of two rules for one subnet the node's own counts.
+    /// The node's rule overrides the swarm's for the same subnet.
     fn merged(&self) -> Arc<Rules> {
         Arc::new(self.swarm.clone().into_iter().chain(self.node.clone()).collect())
     }
 }
 
 pub(super) struct Firewall {
-    /// Held during a change.
+    /// Locked during a change.
     path: Mutex<PathBuf>,
     stored: watch::Sender<Stored>,
-    /// For the packet path.
+    /// The effective rules, for the data path.
     pub(super) merged: watch::Sender<Arc<Rules>>,
 }
 
 impl Firewall {
     pub(super) fn open(path: PathBuf) -> Self {
         let read = atomic_file::read_json::<Stored>(&path);
-        let read =
-            read.inspect_err(|error| tracing::error!(error = chain(error), "this node's firewall rules are lost"));
+        let read = read
+            .inspect_err(|error| tracing::error!(error = chain(error), "failed to load this node's firewall rules"));
         let stored = read.ok().flatten().unwrap_or_default();
         Self { path: Mutex::new(path), merged: watch::Sender::new(stored.merged()), stored: watch::Sender::new(stored) }
     }
 
-    /// The node's own, and the swarm's as last heard.
+    /// The node's rules, and the last known rules of the swarm.
     pub(super) fn rules(&self) -> [Rules; 2] {
         let Stored { node, swarm } = self.stored.borrow().clone();
         [node, swarm]
     }
 
-    /// Changes the node's own.
+    /// Changes the node's rules.
     pub(super) async fn change(&self, change: &RuleChange) -> Result<(), String> {
         self.update(|now| Ok(Stored { node: change.applied_to(&now.node, MAX_NODE_RULES)?, ..now })).await
     }
 
-    /// Takes the swarm's.
+    /// Replaces the swarm's rules.
     pub(super) async fn follow(&self, swarm: Rules) {
         if let Err(error) = self.update(|now| Ok(Stored { swarm, ..now })).await {
-            tracing::warn!(error, "firewall of the swarm");
+            tracing::warn!(error, "failed to save the swarm's firewall rules");
         }
     }
 
-    /// In force before it is on disk: the flood that is to be banned may have filled that.
+    /// Applies before saving: the flood being banned may have filled the disk.
     async fn update(&self, change: impl FnOnce(Stored) -> Result<Stored, String>) -> Result<(), String> {
         let turn = self.path.lock().await;
         let now = change(self.stored.borrow().clone())?;
@@ -70,6 +70,8 @@ impl Firewall {
         let path = turn.clone();
         let written = tokio::task::spawn_blocking(move || atomic_file::write(&path, &serde_json::to_vec(&now)?, 0o600));
         let written = written.await.unwrap_or_else(|error| Err(error.into()));
-        written.map_err(|error| format!("the rules hold until the daemon restarts: write {}: {error}", turn.display()))
+        written.map_err(|error| {
+            format!("the rules apply only until the daemon restarts: write {}: {error}", turn.display())
+        })
     }
 }

@@ -1,7 +1,7 @@
-//! The format of what a node keeps below its root: a number in a file that is read before all others.
+//! The on-disk format version of the root directory, read before any other file.
 //!
-//! A version that writes what an older one would misread, or lose when it writes it back, raises the number, and brings what
-//! an older one has written up to it here. Without the file it is 1: f8e7b47 wrote none.
+//! A release raises it when older ones would misread or lose its data, and migrates older data here. A missing file
+//! means 1, as for version f8e7b47.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use crate::atomic_file;
 /// What this version writes, and the newest that it reads.
 const FORMAT: u32 = 1;
 
-/// A newer version has written what is there.
+/// The root directory was written by a newer version.
 #[derive(Debug, thiserror::Error)]
 #[error("{} was written by a newer meshd (format {format}, this one reads up to {FORMAT}): start that version", root.display())]
 pub struct NewerError {
@@ -19,7 +19,7 @@ pub struct NewerError {
     format: u32,
 }
 
-/// The format of what is below `root`. What a loss of power has torn says nothing: other files say themselves what they are.
+/// Reads the format of `root`. A torn file counts as missing: the other files are validated separately.
 pub(super) fn read(root: &Path) -> Result<Option<u32>, NewerError> {
     match fs::read_to_string(root.join("format")).unwrap_or_default().trim().parse() {
         Ok(format) if format > FORMAT => Err(NewerError { root: root.to_owned(), format }),
@@ -27,19 +27,19 @@ pub(super) fn read(root: &Path) -> Result<Option<u32>, NewerError> {
     }
 }
 
-/// Begins to use what is below `root`: says which format it has from now on.
+/// Marks `root` with the current format.
 ///
 /// # Errors
 ///
-/// If it has one that this version does not know. Then nothing has been touched.
+/// If it has a newer format. Nothing is modified then.
 pub(super) fn claim(root: &Path) -> Result<(), NewerError> {
     let file = root.join("format");
     if read(root)? == Some(FORMAT) {
         return Ok(());
     }
-    // On a full disk a daemon starts all the same, so that room can be made through it.
+    // Start even on a full disk, so that space can be freed through the API.
     if let Err(error) = atomic_file::write(&file, format!("{FORMAT}\n").as_bytes(), 0o644) {
-        tracing::warn!("cannot write {}: {error}; an older meshd would not know what it must not read", file.display());
+        tracing::warn!("cannot write {}: {error}; an older meshd will not detect the newer format", file.display());
     }
     Ok(())
 }

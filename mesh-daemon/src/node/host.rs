@@ -1,4 +1,4 @@
-//! Follows the machine while the node is a member: its addresses, its MTUs and the ports of its programs.
+//! Monitors the host's addresses, MTUs and listening sockets while the node is in a swarm.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,23 +18,23 @@ use crate::model::assignment::Announcement;
 use crate::model::listener::Listener;
 use crate::model::service::Protocol;
 
-/// Between two looks for announcements of addresses.
+/// Poll interval for netlink address notifications.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Between two looks at everything, while none comes.
+/// Interval of a full refresh without notifications.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// Between two looks at sockets.
+/// Interval between socket scans.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
-/// Published ports answer for so long at an address that the node has lost: a card that was down for a moment has it again, and the
-/// kernel would reset its connections.
+/// How long ports stay published on a lost address. If it returns after a link flap, the kernel would otherwise reset
+/// its connections.
 const LOST_ADDRESS_GRACE: Duration = Duration::from_secs(10);
-/// A node moves to another address when it has had reason to for so long.
+/// How long an address change must last before the node moves.
 const MOVE_DELAY: Duration = Duration::from_millis(1500);
-/// The lowest ports are told of.
+/// Maximum number of listeners to report, lowest ports first.
 const MAX_LISTENERS: usize = 64;
-/// From this port on a socket may be a client's, or live for a moment: it counts when it is seen again.
+/// Start of the ephemeral range. A socket in it may be a client's or short-lived, so it counts only if two scans see it.
 const EPHEMERAL: u16 = 32_768;
 
-/// The machine now. `flag` is `meshd node --published-at`.
+/// Reads the host's current configuration. `flag` is `meshd node --published-at`.
 pub(super) async fn read(
     settings: &Settings,
     flag: Option<PublishedAt>,
@@ -62,7 +62,7 @@ pub(super) async fn read(
     }
 }
 
-/// Keeps what the agent and the managers know of addresses true, until the node has to move.
+/// Publishes address changes to the agent and the managers. Returns when the node must move to another address.
 pub(super) async fn follow(
     remotes: Arc<Remotes>,
     flag: Option<PublishedAt>,
@@ -83,12 +83,12 @@ pub(super) async fn follow(
         let moved = settings.clone().relocated(&own);
         if (moved.advertise, moved.data_path) == (settings.advertise, settings.data_path) {
             moves_at = None;
-            // The interface may have another name now.
+            // The interface may have been renamed.
             remotes.update(|settings| *settings = settings.clone().relocated(&own));
         } else if *moves_at.get_or_insert(now + MOVE_DELAY) <= now {
             return NodeError::Moved(settings.data_path);
         }
-        // While the card is down, what was known of it counts.
+        // Keep the last known uplink while it is down.
         let uplink = own.iter().find(|own| own.address == settings.data_path);
         let uplink = uplink.map_or_else(|| host.borrow().uplink.clone(), |own| own.interface.clone());
         let mut found = read(&settings, flag, &own, &uplink).await;
@@ -106,12 +106,12 @@ pub(super) async fn follow(
     }
 }
 
-/// The sockets of the last scan by inode, with their programs as far as those were looked for.
+/// The sockets of the last scan by inode, with cached process names.
 #[derive(Default)]
 pub(super) struct Scanner(BTreeMap<u64, Option<String>>);
 
 impl Scanner {
-    /// Who listens at other ports than those that the swarm has.
+    /// Lists the host's listeners, except on the swarm's own ports.
     pub(super) async fn scan(&mut self, kept: Vec<(Protocol, u16)>) -> Vec<Listener> {
         let before = std::mem::take(self);
         let found;
@@ -140,7 +140,7 @@ impl Scanner {
         (next, found)
     }
 
-    /// Keeps what managers know of them true.
+    /// Keeps the listeners in the node description up to date.
     pub(super) async fn follow(
         mut self,
         kept: impl Fn() -> Vec<(Protocol, u16)>,

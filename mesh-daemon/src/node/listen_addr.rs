@@ -1,4 +1,4 @@
-//! Where this node is: the addresses of its interfaces, and which of them others should use.
+//! Resolves the listen, advertise and data path addresses, and reads the host's interfaces and routes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -11,18 +11,18 @@ use crate::datapath::facts;
 use crate::model::cidr::Cidr;
 use crate::model::cluster::MEMBERSHIP_PORT;
 
-/// How many bytes of the table of routes are read, at most.
+/// Read limit for the routing table.
 const MAX_ROUTES_BYTES: u64 = 64 << 10;
-/// How many subnets a node tells of, at most.
+/// Maximum number of subnets that a node reports.
 const MAX_SUBNETS: usize = 64;
-/// What a link is taken to carry that does not say it.
+/// Fallback for an unknown MTU.
 pub(super) const ETHERNET_MTU: u32 = 1500;
-/// What every host takes (RFC 791), and a tunnel around it.
+/// The datagram size that every host accepts (RFC 791), plus tunnel overhead.
 const MIN_MTU: u32 = 576 + 70;
-/// How the names of links begin that this daemon makes.
+/// Name prefix of the daemon's own interfaces.
 const OWN_LINKS: &str = "mesh";
 
-/// Why no address was chosen. Docker's words, where it has some: its CLI knows them, and adds what to do.
+/// Why no address was chosen. Uses Docker's texts where they exist, because its CLI matches them and adds advice.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AddressError {
     #[error("list the interfaces of this node")]
@@ -37,12 +37,12 @@ pub(super) enum AddressError {
     #[error("interface {0} has no address")]
     Interface(String),
     #[error(
-        "{0} is no address of this node: if others reach it there all the same, as by a 1:1 NAT, name one that is by --data-path-addr"
+        "{0} is not an address of this node: if it is reachable there, e.g. through 1:1 NAT, set a local address with --data-path-addr"
     )]
     Foreign(IpAddr),
     #[error("{0} is neither an address nor an interface of this node, with or without a port")]
     Unreadable(String),
-    #[error("interface {0} cannot carry tunnels: {1}. Name another by --data-path-addr")]
+    #[error("interface {0} cannot carry tunnels: {1}. Choose another with --data-path-addr")]
     Unfit(String, String),
 }
 
@@ -66,19 +66,19 @@ pub(super) struct InterfaceAddr {
     pub(super) interface: String,
     pub(super) address: IpAddr,
     pub(super) is_on_loopback: bool,
-    /// Its prefix is the whole address.
+    /// Whether it is a /32 or /128.
     pub(super) is_alone: bool,
 }
 
-/// The addresses that others can reach by the interface which has them.
+/// As [`all_addresses`], without the loopback interface.
 fn addresses() -> Result<Vec<InterfaceAddr>, AddressError> {
     let mut own = all_addresses()?;
     own.retain(|own| !own.is_on_loopback);
     Ok(own)
 }
 
-/// The addresses of interfaces that are up, but for those of this host or of one link only. Others reach what is on the loopback
-/// interface by a route.
+/// Addresses of interfaces that are up, except loopback and link-local addresses. Other addresses on `lo` can be
+/// routed, so they count.
 pub(super) fn all_addresses() -> Result<Vec<InterfaceAddr>, AddressError> {
     let all = getifaddrs().map_err(AddressError::List)?;
     let reachable = all.filter_map(|interface| {
@@ -96,14 +96,14 @@ pub(super) fn all_addresses() -> Result<Vec<InterfaceAddr>, AddressError> {
             mask.as_sockaddr_in().is_some_and(|v4| v4.ip().is_broadcast())
                 || mask.as_sockaddr_in6().is_some_and(|v6| v6.ip().to_bits() == u128::MAX)
         });
-        // An address may have a label, as eth0:1.
+        // Strip the address label, as in eth0:1.
         let name = interface.interface_name.split(':').next()?;
         is_reachable.then(|| InterfaceAddr { interface: name.to_owned(), address, is_on_loopback, is_alone })
     });
     Ok(reachable.collect())
 }
 
-/// What a user gave (address or interface, with or without a port; or nothing), as one address.
+/// Resolves an address or interface name with an optional port. If it is empty, picks the host's only address.
 pub(super) fn choose(given: &str, port: u16) -> Result<SocketAddr, AddressError> {
     let own = addresses()?;
     if given.is_empty() {
@@ -137,15 +137,14 @@ pub(super) fn choose(given: &str, port: u16) -> Result<SocketAddr, AddressError>
     }
 }
 
-/// The port at which others find a node whose advertised address has none: the one where it listens.
+/// The port of the listen address, which is the default for the advertised one.
 pub(super) fn port(listen: &str, otherwise: u16) -> u16 {
     let port = listen.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-    // Of an IPv6 address without a port, the last part is no port.
+    // The last group of a bare IPv6 address is not a port.
     port.filter(|port| *port != 0 && listen.parse::<IpAddr>().is_err()).unwrap_or(otherwise)
 }
 
-/// Where to listen: as given, or all addresses. All of IPv4, which clients say where their user says nothing, are all
-/// of both families where others use IPv6.
+/// Resolves the listen address. `0.0.0.0`, the clients' default, means dual-stack if the advertised address is IPv6.
 pub(super) fn listen(given: &str, advertise: SocketAddr) -> Result<SocketAddr, AddressError> {
     let all = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), advertise.port());
     let chosen = if given.is_empty() { all } else { choose(given, advertise.port())? };
@@ -158,27 +157,27 @@ pub(super) fn listen(given: &str, advertise: SocketAddr) -> Result<SocketAddr, A
     Ok(chosen)
 }
 
-/// Where tunnels end: as given, or where others find this node.
+/// Resolves the data path address; the default is the advertised address.
 pub(super) async fn data_path(given: &str, advertise: SocketAddr) -> Result<IpAddr, AddressError> {
     let address = if given.is_empty() { advertise.ip() } else { choose(given, 0)?.ip() };
     let name = interface_of(address)?.ok_or(AddressError::Foreign(address))?;
     let why = match facts::interface_named(&name).await {
         Some(link) if !link.carries_frames() && name != LOOPBACK => {
-            "it speaks neither Ethernet nor plain IP".to_owned()
+            "it is neither an Ethernet nor a plain IP interface".to_owned()
         }
-        Some(link) if link.mtu < MIN_MTU => format!("its MTU is {}, and they need {MIN_MTU}", link.mtu),
+        Some(link) if link.mtu < MIN_MTU => format!("its MTU is {}, below the minimum of {MIN_MTU}", link.mtu),
         _ => return Ok(address),
     };
     Err(AddressError::Unfit(name, why))
 }
 
-/// The next free port, if another program has the usual one of membership, as Docker's Swarm does.
+/// The next free port if the default gossip port is in use, e.g. by Docker Swarm.
 pub(super) fn other_gossip_port() -> Option<u16> {
     let is_free = |port: &u16| std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, *port)).is_ok();
     (MEMBERSHIP_PORT..MEMBERSHIP_PORT + 10).find(is_free).filter(|port| *port != MEMBERSHIP_PORT)
 }
 
-/// The same address, if the node has it.
+/// Checks that the address is local.
 fn check_local(address: IpAddr) -> Result<IpAddr, AddressError> {
     if interface_of(address)?.is_some() { Ok(address) } else { Err(AddressError::Foreign(address)) }
 }
@@ -189,7 +188,7 @@ pub(super) fn interface_of(address: IpAddr) -> Result<Option<String>, AddressErr
     Ok(own.map(|own| own.interface))
 }
 
-/// The address from which this node speaks to one of these managers: others of its network reach it there. Nothing is sent.
+/// The local source address of the route to one of these managers. Sends no packet.
 pub(super) async fn towards(managers: &[String]) -> Option<IpAddr> {
     let own = all_addresses().ok()?;
     for manager in managers {
@@ -202,12 +201,12 @@ pub(super) async fn towards(managers: &[String]) -> Option<IpAddr> {
     None
 }
 
-/// The address that the kernel would speak from.
+/// The source address that the kernel selects for `to`.
 fn source(to: SocketAddr) -> Option<IpAddr> {
     Some(routed(to)?.local_addr().ok()?.ip())
 }
 
-/// What the default route carries: no other leads to an address of documentation (RFC 5737).
+/// MTU of the default route: no other route matches a documentation address (RFC 5737).
 pub(super) fn outside_mtu() -> Option<u32> {
     rustix::net::sockopt::ip_mtu(routed(([203, 0, 113, 254], 9).into())?).ok()
 }
@@ -220,31 +219,30 @@ fn routed(to: SocketAddr) -> Option<std::net::UdpSocket> {
     Some(socket)
 }
 
-/// The addresses at which published ports answer: first those of the interface that tunnels take, from which others see what this
-/// node sends.
+/// The addresses on which ports are published. The uplink's come first, since other nodes see this node's traffic from them.
 pub(super) fn published(own: &[InterfaceAddr], uplink: &str, at: PublishedAt) -> Vec<IpAddr> {
     let (first, others): (Vec<_>, Vec<_>) = own.iter().partition(|own| own.interface == uplink);
     let others = others.into_iter().filter(|own| at == PublishedAt::All && !own.interface.starts_with(OWN_LINKS));
     first.into_iter().chain(others).map(|own| own.address).collect()
 }
 
-/// Subnets to which this node has a way of its own, its own ones among them; of many the widest. A network of tasks that has
-/// addresses in common with one takes whoever is there for one of its own.
+/// Subnets with a specific route on this host, connected ones included; the widest if there are many. An overlapping
+/// overlay network would hide their hosts from its tasks.
 pub(super) fn subnets() -> Vec<Cidr> {
     use std::io::Read as _;
     let mut table = String::new();
-    // A router's whole table is of no use here, and this is read often.
+    // This is read often, and a router's full table is not needed.
     let read =
         std::fs::File::open("/proc/net/route").and_then(|file| file.take(MAX_ROUTES_BYTES).read_to_string(&mut table));
     if read.is_err() { Vec::new() } else { widest(&table) }
 }
 
-/// Of the kernel's table of IPv4 routes (proc_pid_net(5)).
+/// Parses the kernel's IPv4 routing table (proc_pid_net(5)).
 fn widest(table: &str) -> Vec<Cidr> {
     let route = |line: &str| {
         let fields: Vec<_> = line.split_whitespace().collect();
         let (interface, to, mask) = (fields.first()?, fields.get(1)?, fields.get(7)?);
-        // Numbers of the machine's own order, whose bytes are in that of the network.
+        // Addresses in network byte order, printed as native integers.
         let address = |text: &str| Some(Ipv4Addr::from(u32::from_str_radix(text, 16).ok()?.to_ne_bytes()));
         let prefix = u8::try_from(address(mask)?.to_bits().leading_ones()).ok()?;
         let is_theirs = prefix > 0 && !interface.starts_with(OWN_LINKS);
@@ -257,9 +255,9 @@ fn widest(table: &str) -> Vec<Cidr> {
     subnets
 }
 
-/// The size of packets on an interface.
+/// The MTU of an interface.
 pub(super) async fn mtu(interface: &str) -> Option<u32> {
-    // Its packets leave by others.
+    // Traffic from an address on `lo` leaves by other interfaces.
     if interface == LOOPBACK { Some(ETHERNET_MTU) } else { Some(facts::interface_named(interface).await?.mtu) }
 }
 
@@ -278,7 +276,7 @@ mod tests {
             wg0\t0000420A\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0\n\
             mesh0\t000012AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0\n\
             eth0\t0001\n";
-        // As a machine writes it whose numbers begin with their lowest byte.
+        // The table is from a little-endian machine.
         if cfg!(target_endian = "little") {
             let subnets: Vec<_> = super::widest(table).iter().map(ToString::to_string).collect();
             assert_eq!(subnets, ["10.66.0.0/16", "10.0.1.0/24"]);

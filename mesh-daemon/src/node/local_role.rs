@@ -1,4 +1,4 @@
-//! Makes this node the manager or worker that the leader says it is. `roles` is the leader's side;
+//! Starts or stops the local manager as the leader promotes or demotes this node. `roles` is the leader's side;
 //! docs/design/managers.md has the rules of both.
 
 use std::sync::Arc;
@@ -19,18 +19,18 @@ use crate::store::Store;
 pub(super) struct LocalRole {
     pub(super) manager: Option<Manager>,
     pub(super) fault: Option<StorageFault>,
-    /// What the managers hold of the node, as last heard.
+    /// The latest node record from the leader.
     held: Option<NodeRecord>,
     parts: ManagerConfig,
     paths: Paths,
-    /// Gets the certificate of another role too; its owner runs it.
+    /// Also obtains the certificate for a new role. The owner of this struct runs it.
     pub(super) renewal: Arc<Renewal>,
-    /// Where the API finds the store.
+    /// Publishes the store to the API.
     stores: watch::Sender<Option<Store>>,
 }
 
 impl LocalRole {
-    /// A worker, until it is told otherwise.
+    /// Starts as a worker.
     pub(super) fn new(parts: ManagerConfig, paths: Paths, stores: watch::Sender<Option<Store>>) -> Self {
         let ManagerConfig { key_store, peers, remotes, clock, .. } = parts.clone();
         let managers = move || {
@@ -44,7 +44,7 @@ impl LocalRole {
         Self { manager: None, fault: None, held: None, parts, paths, renewal, stores }
     }
 
-    /// The leader has said what the node is.
+    /// Applies a node record from the leader.
     pub(super) async fn set_desired(&mut self, own: NodeRecord) -> Result<(), NodeError> {
         let steps_down = (own.role, own.raft_id) == (Role::Worker, None);
         self.held = Some(own);
@@ -54,7 +54,7 @@ impl LocalRole {
         self.follow().await
     }
 
-    /// Looks again: the certificate may have come, or room on the disk.
+    /// Retries a role change: the certificate may have arrived, or disk space been freed.
     pub(super) async fn tick(&mut self) -> Result<(), NodeError> {
         if self.fault.is_some()
             && let Some(raft_id) = self.parts.remotes.settings().raft_id
@@ -64,7 +64,7 @@ impl LocalRole {
         self.follow().await
     }
 
-    /// Waits until a part of the manager fails, and says how.
+    /// Waits until a manager component fails, and returns the cause.
     pub(super) async fn wait_for_failure(&mut self) -> String {
         match &mut self.manager {
             Some(manager) => manager.wait_for_failure().await,
@@ -72,7 +72,7 @@ impl LocalRole {
         }
     }
 
-    /// Ends the manager; its log stays.
+    /// Stops the manager and keeps its Raft log.
     pub(super) async fn stop(&mut self) {
         self.stores.send_replace(None);
         if let Some(manager) = self.manager.take() {
@@ -80,12 +80,12 @@ impl LocalRole {
         }
     }
 
-    /// Whether the leader has said what it holds of this node.
+    /// Whether a node record has arrived.
     pub(super) fn is_known(&self) -> bool {
         self.held.is_some()
     }
 
-    /// Becomes a manager of this number, if it is not one.
+    /// Starts the manager with this Raft id, unless it is running.
     pub(super) async fn manage(&mut self, raft_id: u64) -> Result<&Manager, NodeError> {
         if self.was_another(raft_id) {
             self.step_down().await;
@@ -99,17 +99,17 @@ impl LocalRole {
         self.manager.as_ref().ok_or(NodeError::Stopping)
     }
 
-    /// Whether it was demoted and promoted while it was away: its log is that of a manager that is no more. Numbers grow,
-    /// and none is given twice; a lower one is old news.
+    /// Whether the node was demoted and promoted while it was down, which makes its log obsolete. Raft ids only grow,
+    /// so a lower one is a stale message.
     fn was_another(&self, raft_id: u64) -> bool {
         self.parts.remotes.settings().raft_id.is_some_and(|former| former < raft_id)
     }
 
-    /// As [`LocalRole::manage`]. Where files do not let it, the rest of the node goes on, and says why.
+    /// As [`LocalRole::manage`], but records a storage fault and lets the rest of the node run.
     ///
     /// # Errors
     ///
-    /// For any other reason.
+    /// On any other failure.
     pub(super) async fn try_to_manage(&mut self, raft_id: u64) -> Result<(), NodeError> {
         let is_one = self.manager.is_some() || !self.fault.as_ref().is_none_or(StorageFault::is_due);
         if is_one && !self.was_another(raft_id) {
@@ -120,7 +120,7 @@ impl LocalRole {
             Err(error) if error.is_permanent() => {
                 let now = StorageFault::of(&error);
                 if self.fault.as_ref().is_none_or(|fault| fault.why != now.why) {
-                    tracing::error!(why = now.why, "this manager takes no part; the tasks of the node go on");
+                    tracing::error!(why = now.why, "failed to start the manager; the node's tasks keep running");
                 }
                 self.fault = Some(now);
             }
@@ -129,7 +129,7 @@ impl LocalRole {
         Ok(())
     }
 
-    /// Is a manager no longer: its log goes.
+    /// Stops the manager and removes its Raft log.
     async fn step_down(&mut self) {
         let fault = self.fault.take();
         if self.manager.is_none() && fault.is_none() && self.parts.remotes.settings().raft_id.is_none() {
@@ -139,21 +139,21 @@ impl LocalRole {
         self.parts.remotes.update(|settings| settings.raft_id = None);
         let key_store = Arc::clone(&self.parts.key_store);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || key_store.lock(None)).await {
-            // It would wait for a key at its next start, and workers are not asked for one.
-            tracing::error!(error = &error as &dyn std::error::Error, "the keys of the former manager stay locked");
+            // The next start would wait for an unlock key, which workers do not use.
+            tracing::error!(error = &error as &dyn std::error::Error, "failed to unlock the keys after demotion");
         }
         if let Err(error) = raft::remove_log(&self.paths.log()) {
-            tracing::warn!(%error, "the log of the former manager stays behind");
+            tracing::warn!(%error, "failed to remove the Raft log after demotion");
         }
-        // No worker's disk has the secrets of its swarm. The managers have backups of their own.
+        // A worker must not store the swarm's secrets. The managers have their own backups.
         let cluster = self.parts.key_store.credentials().identity().cluster;
         if let Err(error) = backups::remove(&self.paths.backups(), cluster) {
-            tracing::warn!(%error, "backups of the former manager stay behind");
+            tracing::warn!(%error, "failed to remove backups after demotion");
         }
     }
 
-    /// Becomes the manager that it is to be, once its certificate says so too; asks for one that does. The
-    /// manager that was asked before may not have known of the change yet.
+    /// Starts the manager once the certificate has that role, and requests renewal until the roles match: the manager
+    /// that signed last may not have known of the change.
     async fn follow(&mut self) -> Result<(), NodeError> {
         let Some(held) = &self.held else { return Ok(()) };
         if held.role != self.parts.key_store.credentials().identity().role {
@@ -162,7 +162,7 @@ impl LocalRole {
         }
         match (held.role, held.raft_id) {
             (Role::Manager, Some(raft_id)) => self.try_to_manage(raft_id).await,
-            // A worker, or on its way from one to the other: the next word says more.
+            // A worker, or in transition: wait for the next node record.
             (Role::Manager, None) | (Role::Worker, _) => Ok(()),
         }
     }

@@ -1,5 +1,4 @@
-//! The output of tasks, from the node that has it to the manager that was asked: a line of JSON for each line
-//! of output.
+//! Streams task logs from a node to the requesting manager, as one JSON record per line.
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -13,7 +12,7 @@ use crate::cluster::rpc::{Code, RpcError, Stream};
 use crate::model::id::TaskId;
 use crate::runtime::{self, LogQuery, Runtime};
 
-/// What a manager would like of a node.
+/// A manager's request for task logs.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct LogRequest {
     task: TaskId,
@@ -40,7 +39,7 @@ impl LogRequest {
     }
 }
 
-/// Finds the task's container, and what it wrote.
+/// Streams the logs of the task's container.
 pub(super) async fn written(runtime: &dyn Runtime, wanted: LogRequest) -> Stream<Bytes> {
     match lines(runtime, wanted).await {
         Ok(lines) => lines.map(|line| Ok(encode(&line.map_err(|error| rpc_error(&error))?))).boxed(),
@@ -76,16 +75,16 @@ fn encode(line: &runtime::LogLine) -> Bytes {
     json.into()
 }
 
-/// Somebody reads what a node sends, as long as this lives.
-pub(super) struct Reader(#[expect(dead_code, reason = "its life is its meaning")] oneshot::Sender<()>);
+/// Keeps the log stream open until it is dropped.
+pub(super) struct Reader(#[expect(dead_code, reason = "only its drop matters")] oneshot::Sender<()>);
 
-/// A reader, and what is sent to the node: nothing, until the reader has gone. By that the node knows.
+/// Returns a guard and an empty stream to the node. The stream ends with the guard, which tells the node to stop.
 pub(super) fn reader() -> (Reader, Stream<Bytes>) {
     let (reader, gone) = oneshot::channel();
     (Reader(reader), futures_util::stream::once(gone).filter_map(|_| async { None }).boxed())
 }
 
-/// Reads what a node sends: pieces may end within a line.
+/// Decodes a node's log stream. A record may span chunks.
 pub(super) fn decode(chunks: Stream<Bytes>, reader: Reader) -> BoxStream<'static, LogLine> {
     let state = (chunks, Vec::new(), reader);
     let lines = futures_util::stream::unfold(state, |(mut chunks, mut rest, reader)| async move {

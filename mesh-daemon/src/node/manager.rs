@@ -1,4 +1,4 @@
-//! A node as a manager: its log and store, the management port, and, while it leads, the controllers.
+//! Runs a manager: Raft, the store, the management port and, on the leader, the controllers.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -27,27 +27,27 @@ use crate::model::payload::Payload;
 use crate::store::{Store, View};
 use crate::supervisor::Supervisor;
 
-/// Keys that nodes share are changed so often.
+/// Rotation interval of gossip and IPsec keys.
 const KEY_ROTATION_INTERVAL: Duration = Duration::from_hours(12);
-/// How many of each use are kept.
+/// Keys kept per subsystem.
 const KEYRING_SIZE: usize = 3;
-/// Between attempts to do a leader's upkeep.
+/// Interval between checks for a due key rotation.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
-/// Between two attempts to do a leader's duties.
+/// Delay before the leader components restart.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A running manager.
 pub(super) struct Manager {
     pub(super) raft: Raft,
     pub(super) store: Store,
-    /// To nodes, by whoever leads.
+    /// Opens streams to nodes through the leader.
     pub(super) node_streams: NodeStreams,
     disk: Storage,
     stop: CancellationToken,
     tasks: JoinSet<()>,
 }
 
-/// What a manager is made of.
+/// Dependencies of a manager.
 #[derive(Clone)]
 pub(super) struct ManagerConfig {
     pub(super) key_store: Arc<KeyStore>,
@@ -59,7 +59,7 @@ pub(super) struct ManagerConfig {
 }
 
 impl Manager {
-    /// Opens the log and the port.
+    /// Opens the Raft log and the management port.
     pub(super) async fn start(parts: ManagerConfig, paths: &Paths, raft_id: u64) -> Result<Self, NodeError> {
         let settings = parts.remotes.settings();
         let (path, key_store) = (paths.log(), Arc::clone(&parts.key_store));
@@ -113,18 +113,18 @@ impl Manager {
         tasks.spawn(leader.run());
         let locking = store.clone();
         tasks.spawn(async move {
-            // Its user must hear of a failure: the former key is still needed then.
+            // Supervised so that the user sees a failure: the previous key is still needed then.
             let begin = || follow_autolock(locking.clone(), Arc::clone(&parts.key_store), file.clone());
             parts
                 .supervisor
-                .supervise("the change of the unlock key (keep the former one)", &CancellationToken::new(), begin)
+                .supervise("the unlock key rotation (keep the previous key)", &CancellationToken::new(), begin)
                 .await;
         });
         let node_streams = NodeStreams::new(dispatcher, raft.clone(), parts.peers);
         Ok(Self { raft, store, node_streams, disk: ending, stop, tasks })
     }
 
-    /// Begins the log of a new cluster, with this manager alone.
+    /// Bootstraps Raft with this manager as the only voter.
     pub(super) async fn bootstrap(&self, own: NodeId, addr: std::net::SocketAddr, epoch: u64) -> Result<(), NodeError> {
         let mut status = self.raft.watch();
         let leads = async {
@@ -136,19 +136,19 @@ impl Manager {
         };
         tokio::select! {
             leads = leads => leads,
-            // The disk is full, say: nobody waits for that.
+            // Fail at once if Raft stops, e.g. on a full disk.
             Some(Status { stopped: Some(why), .. }) = status.until(|status| status.stopped.is_some()) => {
                 Err(StartError::Engine(why).into())
             }
         }
     }
 
-    /// Waits until a part of it ends, which none does while the manager runs, and says how.
+    /// Waits until a component ends, which is always a failure, and returns the cause.
     pub(super) async fn wait_for_failure(&mut self) -> String {
         match self.tasks.join_next().await {
             Some(Err(error)) => error.to_string(),
-            // They follow the log.
-            Some(Ok(())) => "its log has ended".to_owned(),
+            // Components only return when Raft stops.
+            Some(Ok(())) => "Raft has stopped".to_owned(),
             None => std::future::pending().await,
         }
     }
@@ -161,31 +161,31 @@ impl Manager {
     }
 }
 
-/// A log that is lost is not begun anew in silence: others count on what this manager has promised in it.
+/// A lost log must not be silently recreated: Raft relies on the votes and entries that it held.
 pub(super) fn check_log_exists(path: &Path) -> Result<(), StorageError> {
     let what = match std::fs::metadata(path) {
         Ok(file) if file.len() == 0 => "it is empty",
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => "it is missing",
-        // What else is wrong is seen when it is opened.
+        // Opening the log reports other problems.
         Ok(_) | Err(_) => return Ok(()),
     };
     Err(StorageError::Damaged { path: path.to_owned(), what: what.to_owned() })
 }
 
-/// What runs while this manager leads.
+/// The components that run only on the leader.
 struct Leader {
     raft: Raft,
     store: Store,
     dispatcher: Dispatcher,
     members: watch::Receiver<Arc<gossip::Members>>,
     clock: Clock,
-    /// The term in which nodes are told what to do.
+    /// The term in which the dispatcher accepts sessions.
     leads: watch::Sender<Option<u64>>,
     supervisor: Supervisor,
 }
 
 impl Leader {
-    /// Follows who leads, for as long as the manager runs.
+    /// Starts and stops the components as leadership changes.
     async fn run(self) {
         let mut status = self.raft.watch();
         let mut term = None;
@@ -195,17 +195,17 @@ impl Leader {
             if now.leads() == term {
                 continue;
             }
-            // What the last term began is dropped before this one begins.
+            // Stop the previous term's components first.
             duties.shutdown().await;
             term = now.leads();
             if term.is_none() {
                 this.leads.send_replace(None);
             }
             if let Some(term) = term {
-                tracing::info!(term, "this manager leads");
+                tracing::info!(term, "this manager is now the leader");
                 let duty = Arc::clone(&this);
                 duties.spawn(async move {
-                    // Ends when the term does; a duty that failed before that is begun again.
+                    // Restarts failed components until the term ends.
                     let lead = || async {
                         duty.lead(term).await;
                         Ok::<_, Infallible>(())
@@ -220,10 +220,10 @@ impl Leader {
     }
 
     async fn lead(&self, term: u64) {
-        // Until everything of the terms before is here, decisions would rest on what is no longer so, and a manager
-        // would be told that it is none yet.
+        // Apply all entries of earlier terms first. Otherwise decisions would use stale state, and a new manager could
+        // be told that it is a worker.
         if let Err(error) = self.store.fresh_view().await {
-            return tracing::warn!(%error, "no lead before the log is read");
+            return tracing::warn!(%error, "leader failed to catch up with the Raft log");
         }
         self.leads.send_replace(Some(term));
         let ids = Box::new(|| TaskId::random(&mut rand::rng()));
@@ -238,23 +238,23 @@ impl Leader {
             () = presence::watch(members, &self.store, &presence) => Ok(()),
         };
         if let Err(error) = ended {
-            tracing::info!(%error, term, "a leader's duties ended");
+            tracing::info!(%error, term, "leader components stopped");
         }
     }
 }
 
-/// Without a quorum it is asked again after this which key is in force.
+/// Delay before reading the unlock key again when there is no quorum.
 const AUTOLOCK_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Locks this manager's keys as the cluster wants it, whenever that changes.
+/// Applies the cluster's autolock setting to the local keys whenever it changes.
 async fn follow_autolock(store: Store, key_store: Arc<KeyStore>, disk: Storage) -> Result<(), NodeError> {
     let (mut view, mut watch) = store.watch();
     let mut locked = None;
     loop {
         let differs = |view: &View| view.cluster().is_some_and(|cluster| locked.as_ref() != Some(&cluster.unlock_key));
         if differs(&view) {
-            // A new manager carries out the log from its start. Keys of the past are none of its business: it would be locked
-            // by one that nobody has any more, should it die then.
+            // A new manager replays the log from the start. Skip old unlock keys: a crash would leave it locked with a
+            // key that the user no longer has.
             let Ok(now) = store.fresh_view().await else {
                 tokio::time::sleep(AUTOLOCK_RETRY_DELAY).await;
                 continue;
@@ -275,8 +275,7 @@ async fn follow_autolock(store: Store, key_store: Arc<KeyStore>, disk: Storage) 
     }
 }
 
-/// Each new lock changes the key of the data too; what the one before sealed is sealed anew, so that it can be
-/// forgotten.
+/// Sets the unlock key. This also rotates the data encryption key, so the log is re-encrypted before the old key is dropped.
 async fn lock(key_store: &Arc<KeyStore>, disk: &Storage, key: Option<UnlockKey>) -> Result<(), NodeError> {
     let locks = Arc::clone(key_store);
     tokio::task::spawn_blocking(move || locks.lock(key)).await.map_err(|_| NodeError::Stopping)??;
@@ -288,7 +287,7 @@ async fn lock(key_store: &Arc<KeyStore>, disk: &Storage, key: Option<UnlockKey>)
     Ok(())
 }
 
-/// Keys that nodes share, changed in time.
+/// Rotates gossip and IPsec keys when they are due.
 async fn maintain(store: &Store, term: u64, clock: &Clock) -> Result<(), crate::store::Error> {
     loop {
         let now = clock.now();
@@ -299,14 +298,14 @@ async fn maintain(store: &Store, term: u64, clock: &Clock) -> Result<(), crate::
         });
         match done.await {
             Err(error @ crate::store::Error::Rejected(crate::store::Rejection::TermEnded { .. })) => return Err(error),
-            Err(error) => tracing::warn!(%error, "keys that nodes share were not changed"),
+            Err(error) => tracing::warn!(%error, "failed to rotate the network keys"),
             Ok(()) => {}
         }
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;
     }
 }
 
-/// The keys with a new one for each use whose newest is old or missing.
+/// Adds a key for each subsystem whose newest is old or missing. None if nothing is due.
 pub(super) fn renewed(keys: &[SharedKey], now: Timestamp) -> Option<Vec<SharedKey>> {
     let mut all = Vec::new();
     let mut is_new = false;

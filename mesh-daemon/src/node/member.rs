@@ -1,4 +1,4 @@
-//! A node in a swarm: its keys, its agent, its part in membership, and whatever its role brings.
+//! Runs a swarm member: certificates, agent, gossip and, depending on its role, the manager.
 
 use std::net::IpAddr;
 use std::num::NonZeroU32;
@@ -27,24 +27,23 @@ use crate::model::assignment::Announcement;
 use crate::model::cluster::{DATA_PATH_PORT, SharedKey};
 use crate::model::service::Protocol;
 
-/// Streams to managers at once.
+/// Maximum number of concurrent streams to managers.
 const MAX_STREAMS: usize = 256;
-/// Until membership has a key of the cluster's, it listens with one that nobody else has.
+/// Number of the random placeholder key that gossip uses until the cluster's keys arrive.
 const NO_KEY: u32 = 0;
-/// How often the members that managers name are passed on, and the certificate is looked at.
+/// Interval for updating gossip peers and checking the certificate.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
-/// A certificate that is to be renewed is asked for again after this: the manager that gave one may not have known of
-/// the rotation of the root yet.
+/// Delay before renewing again: the signing manager may not have known of the root rotation yet.
 const RENEW_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Its parts have so long to end by themselves: the kernel may be taking in the packet path.
+/// Time for a graceful shutdown: the kernel may still be loading the data path.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What happens to a member.
+/// An event for the member to handle.
 pub(super) enum Event {
-    /// The agent has something to say.
+    /// An event from the agent.
     Agent(AgentEvent),
-    /// It is time to look again: which members managers know, and what its certificate says.
+    /// Periodic maintenance is due.
     Tick,
 }
 
@@ -53,15 +52,15 @@ pub(super) struct Member {
     pub(super) key_store: Arc<KeyStore>,
     pub(super) remotes: Arc<Remotes>,
     pub(super) role: LocalRole,
-    /// When to ask for another certificate again, as long as the managers say that it should be renewed.
+    /// The next renewal attempt, while the managers request one.
     renew_again: Option<tokio::time::Instant>,
-    /// When to look again whether a manager must sign its own.
+    /// The next check for an expired manager certificate.
     signs_at: tokio::time::Instant,
     context: Arc<NodeContext>,
     gossip: gossip::Handle,
     holder: Option<PortHolder>,
     heard: mpsc::Receiver<AgentEvent>,
-    /// What this node says of itself.
+    /// The node description sent to the managers.
     announcement: watch::Sender<Announcement>,
     stop: CancellationToken,
     tasks: JoinSet<Result<(), NodeError>>,
@@ -73,13 +72,13 @@ fn gossip_port(context: &NodeContext, settings: &Settings) -> u16 {
     context.gossip_port.or(settings.gossip_port).unwrap_or(gossip::PORT)
 }
 
-/// The ports by which nodes speak to each other.
+/// The management and gossip ports.
 fn reserved_ports(context: &NodeContext, settings: &Settings) -> Vec<(Protocol, u16)> {
     let gossip = gossip_port(context, settings);
     vec![(Protocol::Tcp, settings.listen.port()), (Protocol::Tcp, gossip), (Protocol::Udp, gossip)]
 }
 
-/// Where this node is, and what it says of itself. Both are kept true by `tasks`.
+/// Builds the node's addresses and announcement, and spawns the tasks that keep them current.
 async fn local_node(
     context: &NodeContext,
     key_store: &Arc<KeyStore>,
@@ -93,7 +92,7 @@ async fn local_node(
     let (kept, told) = (reserved_ports(context, &settings), Arc::clone(remotes));
     let kept =
         move || [&kept[..], &[(Protocol::Udp, told.settings().data_path_port.unwrap_or(DATA_PATH_PORT))]].concat();
-    // From before the announcement is made: what comes meanwhile is announced then.
+    // Subscribe before building the announcement, so that no change is missed.
     let changes = key_store.credentials().changes();
     let (mut scanner, mut said) =
         (host::Scanner::default(), announcement(context, key_store, &settings, &machine).await);
@@ -118,18 +117,18 @@ async fn until(stop: CancellationToken, part: impl Future<Output = NodeError>) -
     stop.run_until_cancelled(part).await.map_or(Ok(()), Err)
 }
 
-/// What this node adds to the keys of encrypted networks.
+/// This node's salt for IPsec key derivation. None if it cannot encrypt.
 async fn salt(vtep: IpAddr) -> Option<NonZeroU32> {
     match esp::salt(vtep, rand::random()).await {
         Ok(salt) => Some(salt),
         Err(error) => {
-            tracing::info!(error = &error as &dyn std::error::Error, "no part in encrypted networks");
+            tracing::info!(error = &error as &dyn std::error::Error, "encrypted networks are unavailable on this node");
             None
         }
     }
 }
 
-/// What this node says of itself.
+/// Builds the initial announcement.
 async fn announcement(
     context: &NodeContext,
     key_store: &KeyStore,
@@ -151,7 +150,7 @@ async fn announcement(
 }
 
 impl Member {
-    /// Starts everything but the manager's part.
+    /// Starts everything except the manager.
     pub(super) async fn start(
         context: Arc<NodeContext>,
         key_store: Arc<KeyStore>,
@@ -160,9 +159,9 @@ impl Member {
         let mut settings = before.clone().relocated(&listen_addr::all_addresses()?);
         let Settings { advertise, data_path, .. } = settings;
         if (advertise, data_path) != (before.advertise, before.data_path) {
-            tracing::warn!(%advertise, %data_path, "this node's address has changed: it goes on there");
+            tracing::warn!(%advertise, %data_path, "this node's address has changed; using the new one");
         }
-        // Peers take a life that is not later than one before for a replay.
+        // Peers treat a boot id that does not increase as a replay.
         let now = context.clock.now().as_millisecond();
         settings.life = u64::try_from(now).unwrap_or(0).max(settings.life + 1);
         let own = key_store.credentials().identity();
@@ -225,11 +224,11 @@ impl Member {
         })
     }
 
-    /// Waits for the next thing that happens. Nothing is lost if it is dropped.
+    /// Waits for the next event. Cancel-safe.
     ///
     /// # Errors
     ///
-    /// If a part that must run has ended.
+    /// If a required component has stopped.
     pub(super) async fn next(&mut self) -> Result<Event, NodeError> {
         loop {
             tokio::select! {
@@ -251,11 +250,11 @@ impl Member {
         }
     }
 
-    /// Does what has happened asks for. Must not be dropped: a role would be left half changed.
+    /// Handles an event. Not cancel-safe: a role change could be left incomplete.
     ///
     /// # Errors
     ///
-    /// The node cannot become what it is to be.
+    /// If a role change fails.
     pub(super) async fn handle_event(&mut self, event: Event) -> Result<(), NodeError> {
         match event {
             Event::Agent(heard) => self.handle_agent_event(heard).await,
@@ -272,7 +271,7 @@ impl Member {
                 if let Some(holder) = &mut self.holder {
                     holder.ensure_running();
                 }
-                // What there was no room for.
+                // Retry a failed save of the settings.
                 self.remotes.update(|_| {});
                 self.role.tick().await
             }
@@ -282,17 +281,20 @@ impl Member {
     async fn renew_expired(&mut self, now: tokio::time::Instant) {
         let Some(manager) = self.role.manager.as_ref().filter(|_| self.signs_at <= now) else { return };
         match expired_cert::renew(&self.key_store, &manager.store, &self.context.clock).await {
-            // It is to be recorded too.
+            // A regular renewal records the certificate in the store.
             Ok(true) => self.role.renewal.renew_now(),
             Ok(false) => {}
             Err(error) => {
                 self.signs_at = now + RENEW_RETRY_DELAY;
-                tracing::warn!(error = &error as &dyn std::error::Error, "this manager's certificate has ended");
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "failed to renew this manager's expired certificate"
+                );
             }
         }
     }
 
-    /// Each is announced when it comes and when it goes. Its words may change each second, and would be written as often.
+    /// Announces only when the kinds of problem change: messages may change every second, and each announcement is a store write.
     fn announce_problems(&self) {
         let mut problems = self.context.problems();
         problems.dedup_by(|one, other| one.kind == other.kind);
@@ -306,7 +308,7 @@ impl Member {
         });
     }
 
-    /// The only manager can tell of its new address in no session, but it does in membership.
+    /// Learns new manager addresses from gossip: a sole manager that moved has no session in which to send its address.
     fn find_moved_managers(&self) {
         let members = Arc::clone(&self.gossip.members().borrow());
         let moved = self.remotes.manager_addrs().into_iter().filter_map(|reach| {
@@ -332,7 +334,7 @@ impl Member {
             AgentEvent::Own(own) => {
                 self.context.firewall.follow(own.firewall.clone()).await;
                 self.remotes.update(|settings| {
-                    // It hears of its swarm for the first time.
+                    // The first record after joining.
                     if settings.data_path_port.replace(own.data_path_port).is_none() {
                         settings.published_at = own.first_published_at;
                     }
@@ -345,7 +347,9 @@ impl Member {
             AgentEvent::Invitation(number, request, link) if self.streams.len() < MAX_STREAMS => {
                 self.streams.spawn(relay::answer(Arc::clone(&self.context), number, request, link));
             }
-            AgentEvent::Invitation(..) => tracing::warn!("{MAX_STREAMS} streams to managers are open: no more"),
+            AgentEvent::Invitation(..) => {
+                tracing::warn!("refusing a stream to a manager: limit of {MAX_STREAMS} reached")
+            }
             AgentEvent::KeysFlushed => self.announcement.send_modify(|said| said.salt = Some(rand::random())),
         }
         Ok(())
@@ -354,7 +358,7 @@ impl Member {
     fn rotate(&self, keys: &[SharedKey]) {
         match ring(keys) {
             Some(ring) => self.gossip.rotate(ring),
-            None => tracing::warn!("no key of membership can be used"),
+            None => tracing::warn!("no usable gossip key"),
         }
     }
 
@@ -363,7 +367,10 @@ impl Member {
             let key_store = Arc::clone(&self.key_store);
             let trusted = tokio::task::spawn_blocking(move || key_store.trust(&roots)).await;
             if let Ok(Err(error)) = trusted {
-                tracing::warn!(error = &error as &dyn std::error::Error, "the roots are not taken into use");
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "failed to update the trusted root certificates"
+                );
             }
         }
         self.renew_again = now.then(|| tokio::time::Instant::now() + RENEW_RETRY_DELAY);
@@ -372,7 +379,7 @@ impl Member {
         }
     }
 
-    /// Passes on the members that managers know, so that nobody has to be found.
+    /// Adds the assigned members to gossip, which then needs no discovery.
     fn add_peers(&self) {
         let own = self.key_store.credentials().identity().node;
         let others = self.context.snapshot.members().into_iter().filter(|member| member.id != own);
@@ -384,12 +391,12 @@ impl Member {
         self.gossip.add_peers(&peers);
     }
 
-    /// Ends its part, for a time; containers and packets go on, and its place is held.
+    /// Stops for a restart. Containers, the data path and the port holder keep running.
     pub(super) async fn stop(mut self) {
         self.end().await;
     }
 
-    /// Ends its part for good: the others need not wait for it.
+    /// Leaves the swarm, so that peers do not wait for a restart.
     pub(super) async fn leave(mut self) {
         if let Some(holder) = self.holder.take() {
             holder.end();
@@ -403,7 +410,7 @@ impl Member {
         self.context.remotes.send_replace(None);
         self.role.stop().await;
         self.stop.cancel();
-        // What it has to say yet is said.
+        // Let the components send their last messages.
         let ended = async { while self.tasks.join_next().await.is_some() {} };
         let _in_time = tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await;
         self.tasks.shutdown().await;
@@ -411,7 +418,7 @@ impl Member {
     }
 }
 
-/// What the node says of its certificate and its roots follows what it has of them.
+/// Keeps the TLS information in the announcement up to date.
 async fn announce_trust(
     key_store: Arc<KeyStore>,
     mut changes: watch::Receiver<u64>,
@@ -430,7 +437,7 @@ async fn announce_trust(
     Ok(())
 }
 
-/// What the node says of its machine follows what it was told of it.
+/// Keeps the `leaving` flag in the announcement up to date.
 async fn announce_leaving(
     mut leaving: watch::Receiver<bool>,
     announcement: watch::Sender<Announcement>,
@@ -444,7 +451,7 @@ async fn announce_leaving(
     }
 }
 
-/// What looks at this node when a user asks for it.
+/// Builds the state for `meshctl doctor`.
 fn doctor(context: &NodeContext, parts: ManagerConfig) -> doctor::Doctor {
     doctor::Doctor {
         pins: context.packets.pins.clone(),
@@ -461,7 +468,7 @@ fn doctor(context: &NodeContext, parts: ManagerConfig) -> doctor::Doctor {
     }
 }
 
-/// Takes the node's place over from the daemon before this one, and has it held, with the sockets of resolvers.
+/// Takes the DNS sockets from the previous port holder and starts a new one.
 async fn start_port_holder(context: &NodeContext, endpoint: &Endpoint) -> (Option<PortHolder>, SocketStore) {
     let socket = context.paths.port_holder();
     let earlier = socket.clone();
@@ -475,7 +482,7 @@ async fn start_port_holder(context: &NodeContext, endpoint: &Endpoint) -> (Optio
             Some(PortHolder::start(place, resolvers.clone(), socket, &context.paths.assignments(), context.absence))
         }
         Err(error) => {
-            tracing::warn!(%error, "a restart of this daemon will be taken for the node's end");
+            tracing::warn!(%error, "no port holder: other nodes will treat a daemon restart as a node failure");
             None
         }
     };

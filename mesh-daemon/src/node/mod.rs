@@ -1,8 +1,8 @@
-//! All of it together: the one module that names every other.
+//! The node: wires all other modules together.
 //!
-//! [`run`] serves the Docker API from the start. A node that is in no swarm waits to be told; one that is
-//! goes on where it was: `member` holds its keys, its agent and its part in membership, and as a
-//! manager its log, its port and the controllers.
+//! [`run`] always serves the Docker API. A node outside a swarm waits for `init` or `join`. A swarm member resumes from
+//! its stored state: `member` runs the agent and gossip, and on a manager also Raft, the management port and the
+//! controllers.
 
 mod api_backend;
 mod backups;
@@ -79,45 +79,45 @@ pub use crate::api::Remote;
 
 /// The group whose members may use the socket.
 const GROUP: &str = "mesh";
-/// A service manager hears after this time that the node is ready, whatever its packet path does.
+/// Readiness is reported to the service manager after this time, even without a data path.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The longest absence that others wait for: [`Config::absence`] is not longer.
+/// Upper limit of [`Config::absence`]: peers wait no longer.
 pub const MAX_RESTART_GRACE_SECONDS: u64 = cluster::gossip::MAX_RESTART_GRACE.as_secs();
-/// What a node says whose swarm goes on without it.
-const REMOVED: &str = "this node was removed from the swarm: run `docker swarm leave`, then join anew";
-/// Commands that wait.
+/// The error shown on a removed node.
+const REMOVED: &str = "this node was removed from the swarm: run `docker swarm leave`, then join again";
+/// Capacity of the command queue.
 const COMMAND_QUEUE: usize = 16;
 
-/// How a node runs.
+/// Node settings.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Where it keeps everything that must outlive it.
+    /// Directory for persistent state.
     pub root: PathBuf,
-    /// Where it keeps what goes with a restart of the machine.
+    /// Directory for state that a reboot clears.
     pub run: PathBuf,
     /// The socket of the Docker API.
     pub socket: PathBuf,
-    /// The Docker API over TCP too.
+    /// Optional TCP listener of the Docker API.
     pub remote: Option<Remote>,
     /// Where metrics are served.
     pub metrics: Option<SocketAddr>,
-    /// The packet path.
+    /// Data path settings.
     pub packets: DatapathConfig,
-    /// What runs containers.
+    /// The container runtime.
     pub runtime: RuntimeChoice,
-    /// How long its tasks are left alone while its daemon is away; zero: not at all.
+    /// Restart grace period: how long tasks stay assigned while the daemon is stopped. Zero disables it.
     pub absence: Duration,
-    /// The port of membership; None: as the node began.
+    /// The gossip port. None: the port chosen at init or join.
     pub gossip_port: Option<u16>,
-    /// Where published ports answer; None: as the swarm says.
+    /// Where ports are published. None: the swarm's setting.
     pub published_at: Option<PublishedAt>,
-    /// What tasks may reserve of this node beside processors and memory.
+    /// Generic resources that the node offers.
     pub generic_resources: Vec<GenericResource>,
-    /// What time it is.
+    /// The wall clock.
     pub clock: fn() -> SystemTime,
 }
 
-/// Where things lie.
+/// Locations of the node's files.
 #[derive(Clone)]
 struct Paths {
     root: PathBuf,
@@ -153,7 +153,7 @@ impl Paths {
         self.swarm().join("assignments.json")
     }
 
-    /// Where the holder of the node's place is found.
+    /// The port holder's socket.
     fn port_holder(&self) -> PathBuf {
         self.run.join("hold.sock")
     }
@@ -163,7 +163,7 @@ impl Paths {
     }
 }
 
-/// What every part of a node shares.
+/// State shared by all components of a node.
 struct NodeContext {
     paths: Paths,
     gossip_port: Option<u16>,
@@ -174,29 +174,29 @@ struct NodeContext {
     published_at: Option<PublishedAt>,
     runtime: Arc<dyn Runtime>,
     engine: Option<PathBuf>,
-    /// The same runtime, telling what it does.
+    /// The same runtime, wrapped to publish events.
     told: Arc<RuntimeWithEvents>,
     description: NodeDescription,
     stores: watch::Sender<Option<Store>>,
     /// Whether the machine is about to go down.
     leaving: watch::Sender<bool>,
     doctor: watch::Sender<Option<Arc<doctor::Doctor>>>,
-    /// How the agent does.
+    /// The agent's state.
     snapshot: agent::AgentSnapshot,
-    /// Keeps parts running.
+    /// Restarts failed components.
     supervisor: Supervisor,
     /// The managers that this node knows, while it is in a swarm.
     remotes: watch::Sender<Option<Arc<remotes::Remotes>>>,
-    /// The API of this node, which managers ask of its containers. It holds this in turn.
+    /// The local API, for container requests relayed by managers. Weak, because the API owns this context.
     api: OnceLock<Weak<Api>>,
 }
 
-/// What the node is at the moment.
+/// The node's swarm state.
 enum State {
     Outside,
     Locked(Box<LockedNode>),
     Member(Box<Member>),
-    /// In a swarm, by files that say no more how. This is why.
+    /// In a swarm, but unable to resume from its files.
     Broken(StorageFault),
 }
 
@@ -204,7 +204,7 @@ enum State {
 ///
 /// # Errors
 ///
-/// If it cannot start, or a part that must run has ended.
+/// If it cannot start, or a required component has stopped.
 pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeError> {
     let paths = Paths::make(&config)?;
     let _lock = preflight::lock(&config.root).await?;
@@ -237,11 +237,11 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
     let backend = ApiBackend { context: Arc::clone(&context), commands, local: node_state, node_streams, registries };
     let api = Api::new(Arc::new(backend));
     context.api.get_or_init(|| Arc::downgrade(&api));
-    // Who dials before the node is back in its swarm waits: it would be told of none.
+    // Bind now and serve after `resume`, so that early clients wait instead of seeing a node without a swarm.
     let listeners = listen(&config.socket, config.remote.as_ref(), config.metrics).await?;
     let mut serving = JoinSet::new();
     serving.spawn(follow(context.supervisor.clone(), Arc::clone(&api)));
-    let mut part = context.supervisor.component("this node's part in the swarm");
+    let mut part = context.supervisor.component("the swarm node");
     let mut node = Node { context, state: State::Outside };
     node.resume().await?;
     local.send_replace(node.local());
@@ -262,7 +262,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
             },
             event = node.next() => match event {
                 Err(cause @ (NodeError::Broken(_) | NodeError::Moved(_))) => {
-                    // Whoever holds it holds the log's file open.
+                    // This handle keeps the Raft log open.
                     sends.send_replace(None);
                     node.restart(cause, &mut part, &stop).await?;
                 }
@@ -277,7 +277,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
     Ok(())
 }
 
-/// The sockets of the API.
+/// Binds the API and metrics listeners.
 async fn listen(
     socket: &Path,
     remote: Option<&Remote>,
@@ -286,7 +286,7 @@ async fn listen(
     let mut listeners = vec![api::listen(socket, GROUP)?];
     if let Some(remote) = remote {
         let listener = api::listen_remote(remote).await?;
-        tracing::info!(address = ?listener.address(), "the Docker API is served to who shows a certificate");
+        tracing::info!(address = ?listener.address(), "serving the Docker API over mutual TLS");
         listeners.push(listener);
     }
     if let Some(address) = metrics {
@@ -295,24 +295,24 @@ async fn listen(
     Ok(listeners)
 }
 
-/// Tells a service manager that waits for it: what needs the socket starts, and an administrator goes on to the next node. So the
-/// packet path of a member leads clients to the tasks that there are by then, if it ever does.
+/// Reports readiness to the service manager. A member first waits for its data path, because dependent units start
+/// then, and a rolling upgrade moves on to the next node.
 async fn notify_ready(member: Option<agent::AgentSnapshot>) {
     if let Some(snapshot) = member {
         let _followed = tokio::time::timeout(READY_TIMEOUT, snapshot.until_followed()).await;
     }
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::warn!(%error, "the service manager is not told");
+        tracing::warn!(%error, "failed to notify the service manager");
     }
 }
 
-/// Writes down what happens, for `docker events`.
+/// Records events for `docker events`.
 async fn follow(supervisor: Supervisor, api: Arc<Api>) {
     let begin = || async {
         api.follow().await;
         Ok::<_, Infallible>(())
     };
-    supervisor.supervise("the list of events", &CancellationToken::new(), begin).await;
+    supervisor.supervise("the event log", &CancellationToken::new(), begin).await;
 }
 
 async fn serve(supervisor: Supervisor, api: Arc<Api>, listener: api::Listener, stop: CancellationToken) {
@@ -325,20 +325,20 @@ async fn serve(supervisor: Supervisor, api: Arc<Api>, listener: api::Listener, s
     supervisor.supervise(&name, &stop, begin).await;
 }
 
-/// The runtime stamps what it writes with the machine's own time.
+/// The system time, for the runtime's timestamps.
 #[expect(clippy::disallowed_methods, reason = "the one clock of the process, which it hands to its parts")]
 fn now() -> Timestamp {
     Timestamp::try_from(SystemTime::now()).unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
-/// A node, and what it is at the moment.
+/// A node and its swarm state.
 struct Node {
     context: Arc<NodeContext>,
     state: State,
 }
 
 impl Node {
-    /// Goes on where it was before the daemon stopped.
+    /// Resumes from the stored state.
     async fn resume(&mut self) -> Result<(), NodeError> {
         let folder = self.context.paths.swarm();
         self.quarantine().restore().map_err(|source| NodeError::Folder { path: folder.clone(), source })?;
@@ -368,7 +368,7 @@ impl Node {
         Ok(())
     }
 
-    /// Goes on after a part of it panicked, or at another address, as after a restart of the daemon; a manager stays unlocked.
+    /// Restarts the member after a panic or an address change. Unlike a daemon restart, this keeps a manager unlocked.
     async fn restart(
         &mut self,
         cause: NodeError,
@@ -412,14 +412,14 @@ impl Node {
         local: &watch::Sender<LocalNode>,
         node_streams: &watch::Sender<Option<NodeStreams>>,
     ) {
-        // Whoever asked sees the node as it is by then.
+        // Publish the new state before replying, so that the caller sees it.
         let tell = |node: &Self| {
             local.send_replace(node.local());
             node_streams.send_replace(node.node_streams());
         };
         match command {
             Command::Init(init, to) => {
-                // Whoever holds it holds the log's file open, which may have to begin anew.
+                // This handle keeps the Raft log open, which `--force-new-cluster` rewrites.
                 node_streams.send_replace(None);
                 let done = self.init(*init).await;
                 tell(self);
@@ -493,7 +493,7 @@ impl Node {
     }
 }
 
-/// Whoever asked may have given up.
+/// Replies to a command. The caller may have timed out.
 fn answer<T>(to: oneshot::Sender<Result<T, Error>>, done: Result<T, NodeError>) {
     let _gone = to.send(done.map_err(|error| Error::internal(chain(&error))));
 }

@@ -1,11 +1,11 @@
-//! Keeps the node's place while its daemon is away: `meshd hold`.
+//! The port holder (`meshd hold`), which keeps the node alive to its peers during a daemon restart.
 //!
-//! The holder is a small process beside the daemon that has its listening socket of membership too, and takes
-//! nothing from it. As long as it lives, the kernel takes connections there, by which other nodes know that
-//! this machine and its processes are there ([`crate::cluster::gossip`]). When the daemon has ended, the holder
-//! waits for the next one, gives it the sockets of the tasks' resolvers ([`dns::SocketStore`]), and ends. It ends too when the
-//! time is over: then nobody has the socket, and all others know at once that the node is given up. What ends all processes
-//! of the node ends it as well, and so does the end of the node's last task: there is nothing left to wait for.
+//! This small process shares the daemon's gossip TCP listener and never accepts from it. While it lives, the kernel
+//! completes handshakes, which shows peers that the host and its processes are up ([`crate::cluster::gossip`]). It
+//! passes the DNS sockets of tasks ([`dns::SocketStore`]) to the next daemon and exits.
+//!
+//! It also exits when the grace period ends, when the node's last task exits, or when all the node's processes are
+//! killed. The port then closes, and peers mark the node down at once.
 
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -20,32 +20,33 @@ use crate::agent;
 use crate::dns::{self, SocketStore, TaskSockets};
 use crate::model::state::TaskState;
 
-/// How often it looks whether a task still runs, while the daemon is away.
+/// Interval between checks for running tasks while the daemon is stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Why a place is not held.
+/// Why the port holder failed.
 #[derive(Debug, thiserror::Error)]
 pub enum PortHolderError {
-    /// The socket by which the next daemon finds the holder.
+    /// The handover socket could not be bound.
     #[error("listen on {}", path.display())]
     Listen {
-        /// Where.
+        /// The socket path.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// The process.
-    #[error("start the holder of this node's place")]
+    /// The process could not be spawned.
+    #[error("start the port holder")]
     Start(#[source] io::Error),
 }
 
-/// Is the holder: its input ends with the daemon, its output is the socket that it holds.
+/// Runs the holder. Its stdin closes when the daemon exits; its stdout is the held listener.
 ///
 /// # Errors
-/// The next daemon would not find it.
+///
+/// If the handover socket cannot be bound.
 pub fn run(socket: &Path, assignments: &Path, absence: Duration) -> Result<(), PortHolderError> {
-    // Whoever stops the daemon's process group does not mean us. Ours alone already: fine.
+    // Leave the daemon's process group to escape its signals. Fails harmlessly for a group leader.
     let _ = nix::unistd::setsid();
     let failed = |source| PortHolderError::Listen { path: socket.to_owned(), source };
     let _earlier = std::fs::remove_file(socket);
@@ -78,40 +79,40 @@ pub fn run(socket: &Path, assignments: &Path, absence: Duration) -> Result<(), P
     Ok(())
 }
 
-/// The first processes of the node's tasks; None if one may run whose process is not recorded yet, or none is meant to last.
+/// The PIDs of the node's tasks. None if a live task has no recorded PID yet, or no service task is meant to keep running.
 fn processes(assignments: &Path) -> Option<Vec<u32>> {
     let assignments = agent::load_assignments(assignments).ok()?;
     let tasks = assignments.tasks.values().map(|assigned| &assigned.task);
-    // One that is only to be ready has no process.
+    // A task with desired state `Ready` has no process.
     let live = tasks.filter(|task| task.status.state.is_on_node() && task.desired_state >= TaskState::Running);
     live.clone().find(|task| task.service_id.is_some() && task.desired_state == TaskState::Running)?;
     live.map(|task| task.status.container.as_ref().map(|container| container.pid).filter(|pid| *pid != 0)).collect()
 }
 
-/// A zombie is not, unless its other threads run on (proc_pid_status(5)).
+/// A zombie counts as dead unless it has other threads (proc_pid_status(5)).
 fn is_alive(pid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
     status.is_ok_and(|status| !(status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n")))
 }
 
-/// Has the holder of the daemon before this one go, if there is one, and takes what it kept. May block, for a moment.
+/// Takes the sockets of the previous holder, if any, which then exits. May block briefly.
 pub(super) fn take_over(socket: &Path) -> TaskSockets {
     UnixStream::connect(socket).map(|holder| dns::inherit(&holder)).unwrap_or_default()
 }
 
-/// The holder of this daemon's place.
+/// The daemon's handle to its port holder.
 pub(super) struct PortHolder {
     listener: OwnedFd,
     resolvers: SocketStore,
     assignments: PathBuf,
     socket: PathBuf,
     absence: Duration,
-    /// It lives as long as `resolvers` has the other end of its input.
+    /// Runs at least as long as `resolvers` holds the other end of its stdin.
     running: Option<Child>,
 }
 
 impl PortHolder {
-    /// Starts it. A node without one works; but its daemon's end is taken for the node's.
+    /// Spawns the holder. Without one the node works, but peers treat a daemon restart as a node failure.
     pub(super) fn start(
         listener: OwnedFd,
         resolvers: SocketStore,
@@ -119,14 +120,14 @@ impl PortHolder {
         assignments: &Path,
         absence: Duration,
     ) -> Self {
-        // It works in another folder.
+        // The holder has another working directory.
         let assignments = std::path::absolute(assignments).unwrap_or_default();
         let mut holder = Self { listener, resolvers, assignments, socket, absence, running: None };
         holder.ensure_running();
         holder
     }
 
-    /// Starts it again, if it has ended.
+    /// Respawns the holder if it has exited.
     pub(super) fn ensure_running(&mut self) {
         if let Some(child) = &mut self.running
             && matches!(child.try_wait(), Ok(None))
@@ -138,7 +139,7 @@ impl PortHolder {
             Err(error) => {
                 tracing::warn!(
                     error = &error as &dyn std::error::Error,
-                    "a restart of this daemon will be taken for the node's end"
+                    "no port holder: other nodes will treat a daemon restart as a node failure"
                 );
             }
         }
@@ -147,7 +148,7 @@ impl PortHolder {
     fn begin(&self) -> Result<Child, PortHolderError> {
         let (theirs, ours) = UnixStream::pair().map_err(PortHolderError::Start)?;
         let listener = self.listener.try_clone().map_err(PortHolderError::Start)?;
-        // The file of this program may have been replaced.
+        // An upgrade may have replaced the binary on disk.
         let mut command = Command::new("/proc/self/exe");
         command.arg0("meshd").arg("hold").arg("--socket").arg(&self.socket);
         command.arg("--assignments").arg(&self.assignments);
@@ -158,10 +159,10 @@ impl PortHolder {
         Ok(child)
     }
 
-    /// Gives the place up: the node leaves.
+    /// Kills the holder when the node leaves the swarm.
     pub(super) fn end(mut self) {
         if let Some(mut child) = self.running.take() {
-            // It fails only for one that has ended already.
+            // Fails only if it has already exited.
             let _ = child.kill();
             let _ = child.wait();
         }

@@ -1,4 +1,4 @@
-//! What keeps a daemon from its start, found out before anything is touched.
+//! Startup checks that run before anything is modified.
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
@@ -10,14 +10,15 @@ use tokio::time::{Instant, sleep};
 use super::{Config, NodeError, RuntimeKind, format};
 use crate::runtime::RuntimeError;
 
-/// A daemon that was killed has let go of its files within this time.
+/// Time for a killed daemon to release its lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Looks at what the options name, beside a daemon that runs: a package does not stop that for one that would not start.
+/// Validates the options while another daemon may be running, so that a package upgrade does not stop it for one that
+/// cannot start.
 ///
 /// # Errors
 ///
-/// The root is no folder or of a newer version, or the OCI runtime or a file of TLS cannot be used.
+/// If the root is not a directory or has a newer format, or the OCI runtime or a TLS file is unusable.
 pub fn validate(config: &Config) -> Result<(), NodeError> {
     if let Some(file) = [&config.root, &config.run].into_iter().find(|path| path.is_file()) {
         return Err(NodeError::Folder { path: file.clone(), source: std::io::ErrorKind::NotADirectory.into() });
@@ -30,11 +31,11 @@ pub fn validate(config: &Config) -> Result<(), NodeError> {
     Ok(config.remote.iter().try_for_each(super::Remote::check)?)
 }
 
-/// Keeps other daemons out of the root, for as long as what is returned lives.
+/// Locks the root directory until the returned file is dropped.
 pub(super) async fn lock(root: &Path) -> Result<File, NodeError> {
     let folder = File::open(root).map_err(|source| NodeError::Folder { path: root.to_owned(), source })?;
     let begun = Instant::now();
-    // A file system without locks is no reason not to start.
+    // Start anyway if the file system does not support locks.
     while matches!(folder.try_lock(), Err(TryLockError::WouldBlock)) {
         if begun.elapsed() > LOCK_TIMEOUT {
             return Err(NodeError::RootInUse(root.to_owned()));

@@ -1,4 +1,4 @@
-//! Which nodes are dead, and whose daemons are away, for a manager that leads.
+//! Tells the leader which nodes are alive, dead or restarting.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,15 +15,15 @@ use crate::model::id::NodeId;
 use crate::model::node::Node;
 use crate::store::Store;
 
-/// A place is held for so long (`--absence`, unless it is set).
+/// The default restart grace period (`--absence`).
 const RESTART_GRACE: Duration = Duration::from_secs(60);
-/// Between two looks at places, and for how long an answer is waited for.
+/// Interval and timeout of TCP probes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// So many places are looked at at a time.
+/// Maximum number of concurrent probes.
 const MAX_IN_FLIGHT: usize = 64;
 
-/// Tells how nodes are, as membership has it. It knows nothing of one whose daemon is away since before this manager's began:
-/// while such a node would keep its place, it is looked for there.
+/// Publishes liveness from gossip. Gossip does not know a node whose daemon stopped before this one started, so such
+/// nodes are probed directly for one grace period.
 pub(super) async fn watch(
     mut members: watch::Receiver<Arc<gossip::Members>>,
     store: &Store,
@@ -51,7 +51,7 @@ pub(super) async fn watch(
     }
 }
 
-/// Of the nodes that membership does not know, those at whose place the kernel takes connections.
+/// Nodes unknown to gossip whose gossip port accepts connections.
 async fn restarting_nodes(members: &gossip::Members, store: &Store) -> BTreeSet<NodeId> {
     sleep(POLL_INTERVAL).await;
     let view = store.view();

@@ -1,4 +1,4 @@
-//! What this node finds wrong with itself, for its own API and for the managers.
+//! Collects the node's own problems, for the local API and the managers.
 
 use std::os::unix::fs::MetadataExt as _;
 
@@ -6,19 +6,19 @@ use super::NodeContext;
 use crate::doctor::{self, Level};
 use crate::model::problem::{DAEMON, DATAPATH, DISK_FULL, Problem};
 
-/// A message is cut to so many bytes: the verifier's log has megabytes.
+/// Length limit of a message: a verifier log can have megabytes.
 const MAX_MESSAGE: usize = 512;
 
 impl NodeContext {
-    /// What is wrong now.
+    /// The current problems.
     pub(super) fn problems(&self) -> Vec<Problem> {
         let broken = self.supervisor.broken().into_iter();
         let broken =
-            broken.map(|(part, cause)| Problem::new(DAEMON, format!("{part} broke off and is begun anew: {cause}")));
+            broken.map(|(part, cause)| Problem::new(DAEMON, format!("{part} failed and is restarting: {cause}")));
         let datapath = self.snapshot.datapath_failure();
-        let datapath = datapath.map(|why| Problem::new(DATAPATH, format!("the packet path does not work: {why}")));
+        let datapath = datapath.map(|why| Problem::new(DATAPATH, format!("the data path is not working: {why}")));
         let mut folders = vec![self.paths.root.clone(), self.paths.swarm()];
-        // What is kept of the swarm may have a file system of its own.
+        // The swarm directory may be a separate file system.
         folders.dedup_by_key(|folder| folder.metadata().map(|of| of.dev()).ok());
         let full = folders.iter().map(|folder| doctor::disk(folder)).filter(|finding| finding.level == Level::Broken);
         let full = full.map(|finding| Problem::new(DISK_FULL, format!("{}: {}", finding.found, finding.fix)));

@@ -1,5 +1,4 @@
-//! Files of a node that cannot use them, while a backup takes their place. A daemon that ends meanwhile finds them again:
-//! what there was before comes back unless the backup was whole in its place.
+//! Sets damaged swarm files aside during a restore. Crash-safe: the files come back unless the restore completed.
 
 use std::ffi::OsString;
 use std::fs;
@@ -8,14 +7,14 @@ use std::path::{Path, PathBuf};
 
 use crate::atomic_file;
 
-/// The folders beside the files, and which one there is says what has happened.
+/// The quarantine directories. Which of them exists records the progress.
 pub(super) struct Quarantine {
     folder: PathBuf,
-    /// They are on their way there or back: nothing new has come into their place.
+    /// Files are moving in or out; no restored file exists.
     moving: PathBuf,
-    /// All are there: what is in their place is a backup, or a part of one.
+    /// All files are quarantined; the swarm directory holds a possibly partial restore.
     kept: PathBuf,
-    /// The backup has taken their place for good.
+    /// The restore is committed.
     replaced: PathBuf,
 }
 
@@ -25,14 +24,14 @@ impl Quarantine {
         Self { moving: beside("moving"), kept: beside("broken"), replaced: beside("replaced"), folder }
     }
 
-    /// Moves all files away.
+    /// Moves all files into quarantine.
     pub(super) fn stash(&self) -> io::Result<()> {
         atomic_file::private_folder(&self.moving)?;
         move_files(&self.folder, &self.moving)?;
         atomic_file::put(&self.moving, &self.kept)
     }
 
-    /// Brings them back in place of what has come since. Does nothing where none are away.
+    /// Rolls back to the quarantined files, if there are any.
     pub(super) fn restore(&self) -> io::Result<()> {
         if self.kept.exists() {
             files(&self.folder)?.into_iter().try_for_each(|(path, _)| fs::remove_file(path))?;
@@ -45,19 +44,19 @@ impl Quarantine {
         remove(&self.replaced)
     }
 
-    /// What has come in their place stays.
+    /// Commits the restore and deletes the quarantined files.
     pub(super) fn replace(&self) -> io::Result<()> {
         atomic_file::put(&self.kept, &self.replaced)?;
         remove(&self.replaced)
     }
 
-    /// Nothing of them is needed any more.
+    /// Deletes all quarantine directories.
     pub(super) fn remove(&self) -> io::Result<()> {
         [&self.kept, &self.moving, &self.replaced].into_iter().try_for_each(|folder| remove(folder))
     }
 }
 
-/// The folder itself may be a file system of its own: its files move.
+/// Moves files one by one, because the directory may be a mount point.
 fn move_files(from: &Path, to: &Path) -> io::Result<()> {
     files(from)?.into_iter().try_for_each(|(path, name)| atomic_file::put(&path, &to.join(name)))
 }
@@ -100,7 +99,7 @@ mod tests {
         fs::rename(at("node.pem"), at("moving/node.pem")).unwrap();
         quarantine.restore().unwrap();
         is_old();
-        // Half of the backup has come; then half of what was there is back.
+        // A partial restore, then a partial rollback.
         quarantine.stash().unwrap();
         assert!(files(folder.path()).unwrap().is_empty());
         fs::write(at("node.pem"), "new key").unwrap();
@@ -108,7 +107,7 @@ mod tests {
         fs::remove_file(at("node.pem")).unwrap();
         quarantine.restore().unwrap();
         is_old();
-        // All of it has, and what was there is half removed.
+        // A committed restore with a partial cleanup.
         quarantine.stash().unwrap();
         fs::write(at("node.pem"), "new key").unwrap();
         fs::rename(at("broken"), at("replaced")).unwrap();

@@ -1,4 +1,4 @@
-//! Begins a swarm anew: from what one manager has, after the others are lost, or from a backup.
+//! Disaster recovery: `--force-new-cluster` and restore from a backup.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,14 +16,13 @@ use crate::model::id::NodeId;
 use crate::model::node::{Certificate, ManagerStatus, Node as Object, Reachability, Role};
 use crate::store::{Local, Store, Tx};
 
-/// Whoever still reads the old log lets go of it within this time.
+/// Maximum wait for the old Raft log to be closed.
 const LOG_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two attempts to open it.
+/// Delay between attempts to open it.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl Node {
-    /// Goes on alone with what this manager has: the others are no nodes of the swarm any more. Whatever comes of it,
-    /// the node goes on: as it was, if it cannot be.
+    /// Continues as the only manager with the local state, removing the other managers. On failure the node resumes as it was.
     pub(super) async fn force_new_cluster(&mut self, advertise: &str) -> Result<NodeId, NodeError> {
         let member = match std::mem::replace(&mut self.state, State::Outside) {
             State::Member(member) if member.role.manager.is_some() => member,
@@ -52,8 +51,8 @@ impl Node {
         Ok(own)
     }
 
-    /// Begins the swarm of a backup again, with this node as its only manager. A machine at the address of a manager of
-    /// the backup is that manager again, so that workers find and believe it. Nothing stays if it fails.
+    /// Restores a backup with this node as the only manager. A host at the address of a manager in the backup takes its
+    /// identity, so that workers find and trust it. A failure leaves nothing behind.
     pub(super) async fn restore(&mut self, restore: Restore) -> Result<NodeId, NodeError> {
         if self.broken().is_some() {
             return self.restore_over(restore).await;
@@ -87,7 +86,7 @@ impl Node {
             published_at: cluster.first_published_at(),
             ..Settings::chosen(&restore.listen_addr, advertise, &restore.data_path_addr).await?
         };
-        // First: a node with keys and without a place would be a broken one.
+        // Save settings first: keys without settings are an error state.
         settings.save(&self.context.paths.settings())?;
         let key_store = KeyStore::adopt(NodeFiles::new(self.context.paths.swarm()), joined, clock)?;
         let (epoch, key_store) = (rand::random(), Arc::new(key_store));
@@ -101,7 +100,7 @@ impl Node {
         Ok(own)
     }
 
-    /// Changes the objects before the swarm begins: a leader would look for the managers that are lost.
+    /// Edits the state before Raft starts; otherwise the leader would try to reach the lost managers.
     async fn amend(&self, recovered: &RecoveredState, own: &Object) -> Result<(), NodeError> {
         let replica = recovered.replica.clone();
         let store = Store::new(replica.clone(), Arc::new(Local::new(replica)), self.context.clock.clone());
@@ -121,7 +120,7 @@ impl Node {
         Ok(settings.save(&self.context.paths.settings())?)
     }
 
-    /// Opens the log once nobody has it any more.
+    /// Opens the Raft log, waiting for its lock.
     async fn open_log(&self, key_store: &Arc<KeyStore>) -> Result<Storage, NodeError> {
         let deadline = tokio::time::Instant::now() + LOG_RELEASE_TIMEOUT;
         loop {
@@ -136,38 +135,37 @@ impl Node {
         }
     }
 
-    /// So that whoever asked can go on with it.
+    /// Waits for leadership, so that the caller's next request succeeds.
     async fn until_it_leads(&self) {
         let State::Member(member) = &self.state else { return };
         if let Some(manager) = &member.role.manager {
             let leads = async { manager.raft.watch().until(|status| status.leads().is_some()).await };
-            // If it takes longer, that is for who goes on to see.
+            // After a timeout, that request reports the problem.
             let _late = tokio::time::timeout(LOG_RELEASE_TIMEOUT, leads).await;
         }
     }
 }
 
-/// Waits for the disk.
+/// Runs disk I/O on a blocking thread.
 pub(super) async fn blocking<T: Send + 'static>(
     what: impl FnOnce() -> Result<T, NodeError> + Send + 'static,
 ) -> Result<T, NodeError> {
     tokio::task::spawn_blocking(what).await.map_err(|_| NodeError::Stopping)?
 }
 
-/// A node that leads a swarm alone.
+/// The node object of a sole manager.
 pub(super) fn only_manager(id: NodeId, raft_id: u64, addr: SocketAddr, certificate: Certificate) -> Object {
     let reachability = Reachability::Reachable;
     let manager = ManagerStatus { raft_id, addr, leader: true, reachability, message: String::new() };
     Object { manager: Some(manager), certificate, ..Object::new(id, Role::Manager) }
 }
 
-/// One manager is left: the node of this id, if the swarm knows it, else a new one. The other managers are removed, as by
-/// `docker node rm --force`.
+/// Makes `own` the only manager, creating the node if needed. The other managers are removed, as by `docker node rm --force`.
 fn keep_only_self(tx: &mut Tx, own: &Object, now: jiff::Timestamp) -> Result<(), crate::store::Error> {
     let others: Vec<_> =
         tx.nodes().iter().filter(|node| node.id != own.id && node.manager.is_some()).map(Arc::clone).collect();
     let Some(cluster) = tx.cluster().map(|cluster| cluster.id) else {
-        let why = "this manager has not heard yet of what its swarm holds: there is nothing to begin anew from";
+        let why = "this manager has not received the swarm's state yet: there is nothing to recover from";
         return Err(crate::store::Error::Refused(why.to_owned()));
     };
     let raft_id = own.manager.as_ref().map_or(0, |manager| manager.raft_id);
@@ -176,7 +174,7 @@ fn keep_only_self(tx: &mut Tx, own: &Object, now: jiff::Timestamp) -> Result<(),
         others.iter().for_each(|node| cluster.remember_removed(node, now));
     })?;
     others.iter().try_for_each(|node| tx.remove::<Object>(node.id))?;
-    // One that joined a moment ago may not have heard of itself yet.
+    // A manager that just joined may not have replicated its own node yet.
     if tx.nodes().get(own.id).is_none() {
         return tx.create(own.clone());
     }
@@ -204,7 +202,7 @@ mod tests {
             let store = Store::local(Clock::new(|| Timestamp::UNIX_EPOCH));
             let stand = async || store.update(|tx| keep_only_self(tx, &own, Timestamp::UNIX_EPOCH)).await;
             let refused = stand().await.unwrap_err().to_string();
-            assert!(refused.contains("nothing to begin anew from"), "{refused}");
+            assert!(refused.contains("nothing to recover from"), "{refused}");
             let former = only_manager(id(1), 6, addr, Certificate::default());
             let made = store.update(|tx| {
                 tx.create(Cluster::new(ClusterId::from_u128(1)))?;

@@ -1,5 +1,5 @@
-//! What the name of an image stands for, as its registry says. Whoever makes a service waits for the answer, and can do
-//! without: so a registry that is silent holds up one of them, and no other for a while.
+//! Resolves image references at their registry. Creating a service waits for the result but does not need it, so an
+//! unreachable registry is skipped for a while.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -11,23 +11,23 @@ use tokio::time::{Instant, timeout};
 use crate::runtime::RuntimeError;
 use crate::runtime::images::Described;
 
-/// An answer is waited for so long in all.
+/// Overall timeout of one resolution.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A failure that comes sooner holds up nobody: the registry is asked again.
+/// Faster failures delay no caller and cause no backoff.
 const FAST_FAILURE_THRESHOLD: Duration = Duration::from_millis(200);
-/// A silent registry is left alone for so long.
+/// How long an unreachable registry is skipped.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(30);
-/// So many silent registries are remembered.
+/// Maximum number of registries in backoff.
 const MAX_UNREACHABLE: usize = 64;
 
-/// Registries, and which of them were silent of late.
+/// Backoff state of registries.
 #[derive(Default)]
 pub(super) struct Registries {
     silent: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Registries {
-    /// What the image is, if its registry says so in time; `asked` asks it.
+    /// Awaits the registry request `asked`. None on failure, timeout or backoff.
     pub(super) async fn describe(
         &self,
         image: &str,
@@ -35,18 +35,18 @@ impl Registries {
     ) -> Option<Described> {
         let registry = image.parse::<Reference>().ok()?.resolve_registry().to_owned();
         if self.is_backing_off(&registry) {
-            tracing::debug!(image, registry, "not asked what this image is: the registry was silent a moment ago");
+            tracing::debug!(image, registry, "skipping image resolution: the registry was recently unreachable");
             return None;
         }
         let begun = Instant::now();
         let is_silent = match timeout(RESOLVE_TIMEOUT, asked).await {
             Ok(Ok(described)) => return Some(described),
             Ok(Err(error)) => {
-                tracing::info!(image, error = &error as &dyn std::error::Error, "no registry says what this image is");
+                tracing::info!(image, error = &error as &dyn std::error::Error, "failed to resolve the image");
                 error.is_registry_unreachable() && begun.elapsed() > FAST_FAILURE_THRESHOLD
             }
             Err(_) => {
-                tracing::info!(image, "its registry does not say in time what this image is");
+                tracing::info!(image, "timed out resolving the image");
                 true
             }
         };
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
     use crate::runtime::images::ImageError;
 
-    /// Asks for an image of a registry that fails so after so long; how long that took.
+    /// Resolves at a registry that fails after `after_ms`; returns the elapsed milliseconds.
     async fn ask(registries: &Registries, image: &str, after_ms: u64, error: ImageError) -> u128 {
         let begun = Instant::now();
         let asked = async {

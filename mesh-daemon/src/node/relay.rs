@@ -1,8 +1,8 @@
-//! Streams between the manager that a user asks and the node that has the task.
+//! Streams from any manager to any node, relayed by the leader.
 //!
-//! Nodes listen on nothing, and each has its one session with the leader: so a manager has the leader invite the
-//! node, and what they say to each other goes through the leader. A stream carries the output of a task, or a
-//! connection to the node's Docker API, of which only containers can be asked there.
+//! Workers have no management port, only a session with the leader. So the leader invites the node to open a stream and
+//! relays it. A stream carries task logs, a report, or a connection to the container endpoints of the node's Docker
+//! API.
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -23,28 +23,28 @@ use crate::cluster::rpc::{Code, ManagerClient, Peers, RpcError, Stream};
 use crate::manager::dispatcher::Dispatcher;
 use crate::model::id::NodeId;
 
-/// A node opens a stream, and a leader joins one to it, within this time.
+/// Timeout for opening a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(6);
-/// A manager that is there answers within this time, on a busy machine too.
+/// Ping timeout for a manager; long enough for a busy host.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pieces of a connection that wait to be sent.
+/// Capacity of a connection's send queue.
 const CHUNK_QUEUE: usize = 16;
 
-/// What a manager would like of a node.
+/// What a manager requests from a node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum StreamRequest {
-    /// What a task wrote.
+    /// Task logs.
     Logs(logs::LogRequest),
-    /// Its report on itself and on its ways to others.
+    /// A doctor report.
     Doctor,
-    /// What its packet path counted.
+    /// Traffic counters.
     Usage,
     /// A connection to the Docker API.
     Containers,
 }
 
-/// From a manager to every node.
+/// Opens streams from this manager to nodes.
 #[derive(Clone)]
 pub(super) struct NodeStreams {
     dispatcher: Dispatcher,
@@ -57,16 +57,16 @@ impl NodeStreams {
         Self { dispatcher, raft, peers }
     }
 
-    /// The number under which a node has a vote.
+    /// The node's Raft id, if it is a voter.
     pub(super) fn vote(&self, node: NodeId) -> Option<RaftId> {
         self.raft.status().voters.iter().find(|(_, member)| member.node_id == node).map(|(id, _)| *id)
     }
 
-    /// Looks whether most of the managers that stay answer if this one loses its vote.
+    /// Checks that a quorum of the remaining managers responds if this node is demoted.
     ///
     /// # Errors
     ///
-    /// If they do not.
+    /// If the demotion would lose the quorum.
     pub(super) async fn check_demotion(&self, node: NodeId) -> Result<(), raft::MemberChangeError> {
         match self.vote(node) {
             Some(id) => self.raft.keeps_quorum_without(id, PING_TIMEOUT).await,
@@ -74,11 +74,11 @@ impl NodeStreams {
         }
     }
 
-    /// Has a node open a stream: `down` is sent to it, what it sends is returned.
+    /// Opens a stream to a node: sends `down` and returns the node's output.
     ///
     /// # Errors
     ///
-    /// Nobody leads, or the node does not come.
+    /// If there is no leader, or the node does not respond.
     pub(super) async fn stream(
         &self,
         node: NodeId,
@@ -92,7 +92,7 @@ impl NodeStreams {
         }
         let leader = status.leader.and_then(|leader| status.voters.get(&leader));
         let leader = leader.ok_or_else(|| {
-            RpcError::new(Code::Unavailable, format!("node {node} is reached by the leader, and no manager leads now"))
+            RpcError::new(Code::Unavailable, format!("cannot reach node {node}: the swarm has no leader"))
         })?;
         self.peers
             .to(&leader.addr.to_string(), Some(leader.node_id))?
@@ -112,7 +112,7 @@ pub(super) async fn to_containers(node_streams: &NodeStreams, node: NodeId) -> R
     Ok(Box::new(connection(up, outgoing)))
 }
 
-/// Comes to an invitation, and gives what it asks for.
+/// Accepts an invitation and serves its request.
 pub(super) async fn answer(context: Arc<NodeContext>, number: u64, request: Bytes, link: ManagerClient) {
     let answered = match serde_json::from_slice(&request) {
         Ok(StreamRequest::Logs(wanted)) => {
@@ -133,13 +133,13 @@ pub(super) async fn answer(context: Arc<NodeContext>, number: u64, request: Byte
             link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, Some(outgoing)))
         }
         Err(error) => {
-            let text = format!("the request is not understood: {error}");
+            let text = format!("failed to decode the request: {error}");
             let up = futures_util::stream::iter([Err(RpcError::new(Code::InvalidArgument, text))]).boxed();
             link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
         }
     };
     match answered {
-        // Lasts until the manager has enough.
+        // Runs until the manager closes the stream.
         Ok((mut down, None)) => while down.next().await.is_some() {},
         Ok((down, Some(outgoing))) => {
             if let Some(api) = context.api.get().and_then(Weak::upgrade) {
@@ -150,13 +150,13 @@ pub(super) async fn answer(context: Arc<NodeContext>, number: u64, request: Byte
     }
 }
 
-/// What is written to the one comes out of the other.
+/// A channel whose receiver is an RPC stream.
 fn channel() -> (mpsc::Sender<Bytes>, Stream<Bytes>) {
     let (outgoing, chunks) = mpsc::channel(CHUNK_QUEUE);
     (outgoing, ReceiverStream::new(chunks).map(Ok).boxed())
 }
 
-/// Two streams as one connection: its end of input is the end of `from`, its shutdown that of `to`.
+/// Joins two streams into a connection that reads `from` and writes `to`. Each direction closes separately.
 fn connection(from: Stream<Bytes>, to: mpsc::Sender<Bytes>) -> impl Connection {
     let reader = StreamReader::new(from.map(|chunk| chunk.map_err(io::Error::other)));
     let sink = PollSender::new(to).sink_map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe));

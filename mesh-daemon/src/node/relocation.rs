@@ -1,4 +1,4 @@
-//! A node whose address changes, by a new lease or a start in a cloud, goes on at the one that its interface has then.
+//! Follows the node's interface to a new address, as after a new DHCP lease or the restart of a cloud instance.
 
 use std::net::IpAddr;
 
@@ -12,13 +12,13 @@ use super::settings::Settings;
 pub(super) struct Origin {
     interface: String,
     pub(super) address: IpAddr,
-    /// It has no subnet, as on some clouds and VPNs.
+    /// Whether it is a /32 or /128, as on some clouds and VPNs.
     #[serde(default)]
     is_alone: bool,
 }
 
 impl Settings {
-    /// As they are for a node that has these addresses.
+    /// The settings adjusted to the host's current addresses.
     pub(super) fn relocated(mut self, own: &[InterfaceAddr]) -> Self {
         let (advertise, data_path) = (self.advertise, self.data_path);
         self.advertise.set_ip(follow(advertise.ip(), &mut self.advertise_origin, own));
@@ -35,8 +35,8 @@ impl Settings {
     }
 }
 
-/// The address that takes the place of `current`. Traffic of a private network never moves to a public address, and no node to
-/// one that floats or that others have too: those have no subnet, or are on the loopback interface.
+/// The replacement for `current`. Never moves from a private to a public address, nor to a floating or shared one,
+/// which is recognised by its host prefix or by being on the loopback interface.
 fn follow(current: IpAddr, origin: &mut Option<Origin>, own: &[InterfaceAddr]) -> IpAddr {
     let has = |address| own.iter().find(|own| own.address == address);
     let chosen = origin.as_ref().map_or(current, |origin| origin.address);
@@ -44,7 +44,7 @@ fn follow(current: IpAddr, origin: &mut Option<Origin>, own: &[InterfaceAddr]) -
         let is_there = origin.as_ref().is_some_and(|it| (&it.interface, it.is_alone) == (&own.interface, own.is_alone));
         is_there && !own.is_on_loopback && class(own.address) == class(chosen)
     };
-    // The one of the same subnet, if there is one.
+    // Prefer an address in the same subnet.
     let distance = |own: &&InterfaceAddr| match (own.address, chosen) {
         (IpAddr::V4(one), IpAddr::V4(other)) => u128::from((one.to_bits() ^ other.to_bits()) >> 8),
         (IpAddr::V6(one), IpAddr::V6(other)) => (one.to_bits() ^ other.to_bits()) >> 64,
@@ -59,7 +59,7 @@ fn follow(current: IpAddr, origin: &mut Option<Origin>, own: &[InterfaceAddr]) -
     found.address
 }
 
-/// Whether it is of IPv4, and whether it is private.
+/// Whether the address is IPv4, and whether it is private.
 fn class(address: IpAddr) -> (bool, bool) {
     match address {
         IpAddr::V4(v4) => (true, v4.is_private()),

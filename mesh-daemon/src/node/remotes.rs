@@ -1,4 +1,4 @@
-//! Ways to managers, and whether this one can be worked with.
+//! The known managers (SwarmKit's remotes), and the health service of the local one.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -15,12 +15,12 @@ use crate::cluster::rpc::{self, Code, ManagerAddr, ManagerClient, Peers, RpcErro
 use crate::model::standalone::ContainerRequest;
 use crate::model::task::TaskStatus;
 
-/// What is heard of more managers than these is forgotten until the leader names them.
+/// Limit on candidate addresses. The leader's list is not limited.
 const MAX_MANAGERS: usize = 64;
-/// A manager may watch a container for a while before it answers.
+/// Long enough for a manager to watch a container before it responds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Says whether this manager can be worked with.
+/// Reports whether this manager is serving.
 pub(super) struct Serving {
     pub(super) raft: Raft,
 }
@@ -33,14 +33,14 @@ impl rpc::Health for Serving {
     }
 }
 
-/// The managers that are known, on disk too.
+/// The known managers, saved with the node's settings.
 pub(super) struct Remotes {
     peers: Arc<Peers>,
     path: PathBuf,
     settings: Mutex<RemotesState>,
 }
 
-/// What is known, whether the disk has it, and whether it was said that it has not.
+/// The settings, whether they are saved, and whether a failure to save was logged.
 struct RemotesState {
     settings: Settings,
     is_written: bool,
@@ -48,7 +48,7 @@ struct RemotesState {
 }
 
 impl Remotes {
-    /// Writes them at once. Where that fails, for want of room say, the node goes on, and it is tried again.
+    /// Saves the settings at once. A failure, e.g. on a full disk, is retried later.
     pub(super) fn new(peers: Arc<Peers>, path: PathBuf, settings: Settings) -> Self {
         let remotes =
             Self { peers, path, settings: Mutex::new(RemotesState { settings, is_written: false, is_told: false }) };
@@ -60,7 +60,7 @@ impl Remotes {
         self.settings.lock().unwrap_or_else(PoisonError::into_inner).settings.clone()
     }
 
-    /// Changes what is kept, and writes what could not be written before.
+    /// Changes and saves the settings; also retries a failed save.
     pub(super) fn update(&self, change: impl FnOnce(&mut Settings)) {
         let mut kept = self.settings.lock().unwrap_or_else(PoisonError::into_inner);
         let before = kept.settings.clone();
@@ -69,20 +69,20 @@ impl Remotes {
             return;
         }
         let written = kept.settings.save(&self.path);
-        // Once, not at each attempt.
+        // Log once, not on every retry.
         if let Err(error) = &written
             && !kept.is_told
         {
-            tracing::warn!(error = error as &dyn std::error::Error, "the place in the swarm is not kept");
+            tracing::warn!(error = error as &dyn std::error::Error, "failed to save the node's swarm settings");
         }
         (kept.is_written, kept.is_told) = (written.is_ok(), written.is_err());
     }
 
-    /// Asks the managers, one after the other, for one of this node's standalone containers.
+    /// Sends a standalone container request to the managers in turn.
     ///
     /// # Errors
     ///
-    /// As the first one says that can be reached.
+    /// The error of the first reachable manager.
     pub(super) async fn standalone(&self, container_request: &ContainerRequest) -> Result<TaskStatus, RpcError> {
         let text = |error: serde_json::Error| RpcError::new(Code::Internal, error.to_string());
         let body = Bytes::from(serde_json::to_vec(container_request).map_err(text)?);
@@ -97,7 +97,7 @@ impl Remotes {
         Err(rpc_error)
     }
 
-    /// Where a manager is dialled. This node dials itself inside: not every NAT leads back.
+    /// The address to connect to. The node reaches itself by a local address, since not every NAT supports hairpinning.
     pub(super) fn dial_addr(&self, address: &str) -> String {
         let Settings { mut listen, advertise, data_path, advertise_origin, .. } = self.settings();
         if listen.ip().is_unspecified() {
@@ -110,7 +110,7 @@ impl Remotes {
         }
     }
 
-    /// For log and API: where managers are.
+    /// The managers whose node id is known.
     pub(super) fn manager_addrs(&self) -> Vec<ManagerAddr> {
         let known = self.settings().managers;
         known
@@ -150,17 +150,17 @@ impl Managers for Remotes {
 
     fn has_advertise_addr(&self) -> bool {
         let address = self.settings().data_path;
-        // A machine that cannot say so has it.
+        // If the interfaces cannot be listed, assume that it does.
         address.is_loopback() || !matches!(listen_addr::interface_of(address), Ok(None))
     }
 
-    /// Whichever node it is: the manager that was there may have been replaced while this node was away.
+    /// Accepts any node id: the manager at this address may have been replaced.
     fn link(&self, address: &str) -> Result<ManagerClient, RpcError> {
         self.peers.to(&self.dial_addr(address), None)
     }
 }
 
-/// As it is dialled: the port of managers, unless the user gave one.
+/// Appends `port` unless the address has one.
 pub(super) fn with_port(remote: &str, port: u16) -> String {
     if remote.parse::<SocketAddr>().is_ok() {
         return remote.to_owned();

@@ -1,5 +1,5 @@
-//! A node whose files do not let it take its part: what can be told from others is, and a backup takes the place of what
-//! is broken. Nothing is thrown away before its user says so.
+//! Handles damaged swarm files: reconstructs lost settings, or restores a backup over them. Nothing is deleted unless
+//! the user asks.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -22,13 +22,13 @@ use crate::model::cluster::MANAGEMENT_PORT;
 use crate::model::id::NodeId;
 use crate::model::node::Role;
 
-/// A manager that is there takes a connection within this time.
+/// Timeout for connecting to another manager.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Members that may be managers, to be asked where those are.
+/// Maximum number of members to try as managers.
 const MAX_PROBED: usize = 64;
 
 impl Node {
-    /// Why the node takes no part in its swarm, if its files are the reason.
+    /// The storage fault that keeps the node out of its swarm, if any.
     pub(super) fn broken(&self) -> Option<&str> {
         match &self.state {
             State::Broken(fault) => Some(&fault.why),
@@ -37,20 +37,20 @@ impl Node {
         }
     }
 
-    /// Goes on without a part in the swarm if what this node has is the reason; other reasons may pass, and a start tries again.
+    /// Enters the error state if a restart would not help. Other errors are returned.
     pub(super) fn enter_error_state(&mut self, error: NodeError) -> Result<(), NodeError> {
         if !error.is_permanent() {
             return Err(error);
         }
         let fault = StorageFault::of(&error);
         if self.broken() != Some(&fault.why) {
-            tracing::error!(why = fault.why, "this node takes no part in its swarm");
+            tracing::error!(why = fault.why, "failed to rejoin the swarm");
         }
         self.state = State::Broken(fault);
         Ok(())
     }
 
-    /// The node's place in the swarm. Where it is lost, a manager's log has it, or what a worker was told last.
+    /// Loads the settings. If they are lost, rebuilds them from the Raft log, or on a worker from the saved assignments.
     pub(super) async fn settings(&self, key_store: &Arc<KeyStore>) -> Result<Settings, NodeError> {
         let path = self.context.paths.settings();
         let lost = match Settings::load(&path) {
@@ -69,11 +69,11 @@ impl Node {
         };
         let settings = found.ok_or(lost)?;
         let advertise = settings.advertise;
-        tracing::warn!(%advertise, "the node's place in the swarm was lost, and is found again; it listens as by default");
+        tracing::warn!(%advertise, "reconstructed the node's lost swarm settings; using the default listen address");
         Ok(settings)
     }
 
-    /// As managers told it last.
+    /// Rebuilds the settings from the saved assignments.
     fn of_assignments(&self, own: &Peer) -> Option<Settings> {
         let members = agent::load_assignments(&self.context.paths.assignments()).ok()?.members;
         let port = MANAGEMENT_PORT;
@@ -91,7 +91,7 @@ impl Node {
         Some(Settings { managers, gossip_port, ..Settings::new(listen, advertise, data_path) })
     }
 
-    /// Begins the swarm of a backup in the place of what is broken. That comes back if it fails.
+    /// Restores a backup over damaged files, which come back on failure.
     pub(super) async fn restore_over(&mut self, restore: Restore) -> Result<NodeId, NodeError> {
         let known = match &self.state {
             State::Member(member) => Some(member.remotes.settings()),
@@ -112,7 +112,7 @@ impl Node {
         match &restored {
             Ok(_) => {
                 if let Err(error) = quarantine.replace() {
-                    tracing::warn!(%error, "what the backup has replaced stays behind");
+                    tracing::warn!(%error, "failed to remove the files that the backup replaced");
                 }
             }
             Err(_) => {
@@ -123,7 +123,7 @@ impl Node {
         restored
     }
 
-    /// Ends the node's part, and leaves what it has.
+    /// Stops the member and keeps its files.
     async fn pause(&mut self) {
         if let State::Member(member) = std::mem::replace(&mut self.state, State::Outside) {
             member.stop().await;
@@ -135,7 +135,7 @@ impl Node {
     }
 }
 
-/// The address of another manager that a node knows, if one takes connections.
+/// The address of another known manager that accepts connections.
 pub(super) async fn other_manager(settings: Settings) -> Option<String> {
     let own = settings.advertise.to_string();
     let others = settings.managers.into_iter().map(|manager| manager.address).filter(|address| *address != own);
@@ -146,7 +146,7 @@ pub(super) async fn other_manager(settings: Settings) -> Option<String> {
     futures_util::future::join_all(answers).await.into_iter().flatten().next()
 }
 
-/// As the swarm has agreed on it.
+/// Rebuilds the settings from the Raft log.
 fn of_log(path: &Path, key_store: &KeyStore, own: NodeId) -> Result<Option<Settings>, NodeError> {
     check_log_exists(path)?;
     let recovered = RecoveredState::of_log(&Storage::open(path, key_store.cipher()?)?)?;

@@ -1,9 +1,8 @@
-//! Makes managers of nodes that should be, and workers of managers that should not: the leader's affair.
+//! The leader's side of promotion and demotion (SwarmKit's role manager).
 //!
-//! A node that should be a manager is given a number first, which it is told in its session. It then gets a manager's
-//! certificate and opens its log. Once it answers the leader it gets the log, and once it has the log, a vote: a
-//! vote that is given earlier can stop the swarm, for writes may need its answer, and its certificate needs a write.
-//! The way back is the same, from its end.
+//! A promoted node first receives a Raft id in its session, obtains a manager certificate and opens its log. It
+//! replicates as a learner and becomes a voter once it has caught up. An earlier vote could deadlock the swarm: writes
+//! might need the new voter, whose certificate needs a write. Demotion takes the same steps in reverse.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,50 +16,50 @@ use crate::model::id::NodeId;
 use crate::model::node::{ManagerStatus, Node, Reachability, Role};
 use crate::store::{Error, Rejection, Store, Tables};
 
-/// How often it looks although nothing happened: a manager that was added may need time.
+/// Poll interval without store changes, to notice a learner catching up.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// A manager that has not answered for this long is shown as unreachable.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// One that answers has done so within this time.
+/// A follower counts as responding if it did so within this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// One that lacks more entries of the log is shown as behind; one that has no vote yet and fewer gets one.
+/// Lag in log entries above which a manager is shown as behind and a learner is not promoted.
 const MAX_LAG: u64 = 500;
 
-/// How a manager follows, as it is shown and as votes are given.
+/// A manager's replication state, which decides its reachability and its promotion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReplicationState {
-    /// It was silent for a moment: nothing new is shown.
+    /// Briefly unresponsive: its status stays unchanged.
     Unclear,
-    /// It does not answer.
+    /// Unresponsive.
     Silent,
-    /// It gets the log, and lacks much of it.
+    /// Catching up.
     Behind,
-    /// It has the log.
+    /// Up to date.
     Current,
 }
 
-/// What is to be done with a node.
+/// One step of a role change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RoleAction {
-    /// A change of votes that broke off halfway is ended.
+    /// Completes an interrupted joint consensus.
     Settle,
-    /// It gets this number.
+    /// Allocates a Raft id.
     Number(NodeId, RaftMember),
-    /// It gets the log.
+    /// Adds a learner.
     Add(u64, RaftMember),
-    /// It has another address.
+    /// Updates a member's address.
     Relocate(u64, RaftMember),
-    /// It gets a vote.
+    /// Promotes a learner to voter.
     Promote(u64),
-    /// It is to be a manager no longer.
+    /// Removes a manager from Raft and makes it a worker.
     Drop(NodeId, u64),
-    /// It need not become one any more.
+    /// Demotes a node that has no Raft id yet.
     Demote(NodeId),
-    /// A number whose node is gone leaves the log.
+    /// Removes a Raft member whose node is gone.
     Forget(u64),
-    /// What is shown of it changes.
+    /// Updates the manager status.
     Show(NodeId, ManagerStatus),
-    /// All nodes read this format: the cluster has it from now on.
+    /// Raises the cluster's format to one that all nodes read.
     Raise(u32),
 }
 
@@ -68,7 +67,7 @@ pub(super) enum RoleAction {
 ///
 /// # Errors
 ///
-/// If another leads now.
+/// If leadership is lost.
 pub(super) async fn lead(raft: &Raft, store: &Store, term: u64) -> Result<(), Error> {
     let (_, mut watch) = store.watch();
     let mut silent = BTreeMap::new();
@@ -80,16 +79,16 @@ pub(super) async fn lead(raft: &Raft, store: &Store, term: u64) -> Result<(), Er
                 if matches!(error, Error::Rejected(Rejection::TermEnded { .. })) {
                     return Err(error);
                 }
-                tracing::debug!(%error, ?step, "not yet");
+                tracing::debug!(%error, ?step, "role change failed; retrying");
             }
         }
-        // Either way it looks again.
+        // Plan again on a change or a timeout.
         let _noticed = tokio::time::timeout(POLL_INTERVAL, watch.next()).await;
         while watch.try_next().is_some() {}
     }
 }
 
-/// How each manager follows. `silent` remembers since when those do not answer that do not.
+/// The replication state of each manager. `silent` records since when each unresponsive one has been so.
 fn follow(
     view: &Tables,
     status: &Status,
@@ -117,7 +116,7 @@ fn follow(
     following
 }
 
-/// What is to be done, from what is wanted and what the log knows.
+/// Compares the desired roles with the Raft membership.
 pub(super) fn plan(view: &Tables, status: &Status, following: &BTreeMap<RaftId, ReplicationState>) -> Vec<RoleAction> {
     let mut moves = Vec::from_iter(status.is_changing.then_some(RoleAction::Settle));
     for node in view.nodes().iter() {
@@ -147,7 +146,7 @@ pub(super) fn plan(view: &Tables, status: &Status, following: &BTreeMap<RaftId, 
                 }
             }
             (Role::Worker, Some(manager)) => moves.push(RoleAction::Drop(node.id, manager.raft_id)),
-            // It was to be one and has never begun.
+            // Its promotion never started.
             (Role::Worker, None) if node.role == Role::Manager => moves.push(RoleAction::Demote(node.id)),
             (Role::Worker, None) => {}
         }
@@ -162,7 +161,7 @@ pub(super) fn plan(view: &Tables, status: &Status, following: &BTreeMap<RaftId, 
     moves
 }
 
-/// A manager as users see it: reachable is one that could take over.
+/// The status shown to users. Reachable means that the manager could become leader.
 fn manager_status(manager: &ManagerStatus, leader: bool, has_vote: bool, how: ReplicationState) -> ManagerStatus {
     let silent = |hint: &str| format!("manager does not answer the leader at {}{hint}", manager.addr);
     let (reachability, message) = match how {
@@ -226,7 +225,7 @@ async fn execute(raft: &Raft, store: &Store, term: u64, step: &RoleAction) -> Re
         RoleAction::Raise(format) => {
             tracing::info!(
                 format,
-                "all nodes are upgraded: the swarm's format is raised, and older versions cannot read it"
+                "all nodes are upgraded: raising the swarm's format, which older versions cannot read"
             );
             let done = store.update_fenced(Some(term), |tx| {
                 let Some(cluster) = tx.cluster().map(|cluster| cluster.id) else { return Ok(()) };
@@ -264,7 +263,7 @@ mod tests {
         RaftMember { node_id: NodeId::from_u128(id.into()), addr: ([192, 0, 2, last], 2377).into() }
     }
 
-    /// Manager 1 leads with a log of a thousand entries; manager 2 was given its number.
+    /// Manager 1 leads with a log of a thousand entries; manager 2 has a Raft id.
     async fn two_managers() -> View {
         let store = Store::local(Clock::new(|| Timestamp::UNIX_EPOCH));
         let manager = |id: u64| {
@@ -296,7 +295,7 @@ mod tests {
         }
     }
 
-    /// What the leader does about manager 2, which it has looked at for ten seconds; and what is shown of it.
+    /// The actions for manager 2 and its status, after ten seconds of observation.
     fn decided(view: &Tables, status: &Status, follower: Option<Follower>) -> (Vec<RoleAction>, Option<ManagerStatus>) {
         let followers: BTreeMap<_, _> = follower.map(|follower| (2, follower)).into_iter().collect();
         let (begin, mut silent) = (Instant::now(), BTreeMap::new());

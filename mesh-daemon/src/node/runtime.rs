@@ -1,4 +1,4 @@
-//! Which runtime runs this node's tasks.
+//! Selects and opens the container runtime.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,31 +20,31 @@ pub enum RuntimeKind {
     Docker,
 }
 
-/// What the user asked for.
+/// Runtime settings.
 #[derive(Debug, Clone, Default)]
 pub struct RuntimeChoice {
-    /// Who runs containers.
+    /// The kind of runtime.
     pub kind: RuntimeKind,
     /// The engine, as `unix://PATH`.
     pub docker_host: String,
     /// The OCI runtime's program. None: runc, crun or youki, the first that is installed.
     pub program: Option<PathBuf>,
-    /// What the OCI runtime knows of containers that run.
+    /// The OCI runtime's state directory.
     pub state: Option<PathBuf>,
-    /// Bytes of images on disk beyond which those that no container uses are removed. None: the default.
+    /// Total image size in bytes above which unused images are removed. None: the default.
     pub image_limit: Option<u64>,
     /// Registries that speak HTTP, as `host:port`.
     pub insecure_registries: Vec<String>,
 }
 
-/// What runs containers.
+/// An open runtime.
 pub(super) struct Opened {
     pub(super) runtime: Arc<dyn Runtime>,
-    /// The engine's socket, if one does.
+    /// The Docker Engine's socket, if that is the runtime.
     pub(super) engine: Option<PathBuf>,
 }
 
-/// Opens what was asked for.
+/// Opens the configured runtime.
 pub(super) async fn open(
     root: &Path,
     api: &Path,
@@ -75,7 +75,7 @@ pub(super) async fn open(
     }
 }
 
-/// What runs containers here, for `docker info`.
+/// Runtime details for `docker info`.
 pub(super) fn facts(runtime: &dyn Runtime, root: &Path) -> crate::api::RuntimeFacts {
     let description = runtime.description();
     crate::api::RuntimeFacts {
@@ -84,7 +84,7 @@ pub(super) fn facts(runtime: &dyn Runtime, root: &Path) -> crate::api::RuntimeFa
         storage_driver: "overlay2".to_owned(),
         root: root.display().to_string(),
         cgroup_driver: "cgroupfs".to_owned(),
-        // Only the root of the second version has this file (kernel, cgroup-v2.rst).
+        // Only cgroup v2 has this file at its root (kernel, cgroup-v2.rst).
         cgroup_version: if Path::new("/sys/fs/cgroup/cgroup.controllers").exists() { "2" } else { "1" }.to_owned(),
         log_driver: "json-file".to_owned(),
     }

@@ -1,4 +1,4 @@
-//! What a node must know of its swarm before anybody tells it: where it listens, and whom to ask.
+//! The settings that a node needs to rejoin its swarm (`node.json`): its addresses and the known managers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -12,46 +12,46 @@ use crate::cluster::rpc::ManagerAddr;
 pub use crate::model::cluster::PublishedAt;
 use crate::model::id::NodeId;
 
-/// Why they cannot be read or kept.
+/// Why the settings could not be loaded or saved.
 #[derive(Debug, thiserror::Error)]
 pub enum SettingsError {
-    /// What is there.
+    /// Reading failed.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// What is to be there.
+    /// Writing failed.
     #[error("write {}", path.display())]
     Write {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         #[source]
         source: std::io::Error,
     },
 }
 
-/// A node's place in a swarm, as it is kept on disk.
+/// A node's saved swarm settings.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Settings {
-    /// Where this node listens for others, should it be a manager.
+    /// The listen address, used if the node is a manager.
     pub(super) listen: SocketAddr,
-    /// Where others find it.
+    /// The advertised address.
     pub(super) advertise: SocketAddr,
-    /// Where its tunnels end.
+    /// The tunnel endpoint.
     pub(super) data_path: IpAddr,
-    /// The UDP port of tunnels, once it is known: who joins is told it.
+    /// The VXLAN port. A joining node learns it from the managers.
     pub(super) data_path_port: Option<u16>,
-    /// Its number among managers, if it is one.
+    /// The Raft id, if the node is a manager.
     pub(super) raft_id: Option<u64>,
-    /// Counts the starts of this node, for membership.
+    /// The gossip boot id, which grows with every start.
     pub(super) life: u64,
-    /// Managers that were seen last.
+    /// The last known managers.
     pub(super) managers: Vec<KnownManager>,
-    /// Where published ports answer, unless the swarm or the daemon is told otherwise.
+    /// Where ports are published, unless the swarm or a daemon flag overrides it.
     #[serde(default)]
     pub(super) published_at: PublishedAt,
-    /// What the swarm is told.
+    /// The swarm's override.
     pub(super) swarm_published_at: Option<PublishedAt>,
-    /// The port of membership, where the usual one was taken when the node joined.
+    /// The gossip port, if the default was in use when the node joined.
     pub(super) gossip_port: Option<u16>,
     /// Where `advertise` comes from; None behind a NAT.
     pub(super) advertise_origin: Option<Origin>,
@@ -59,7 +59,7 @@ pub(super) struct Settings {
     pub(super) data_path_origin: Option<Origin>,
 }
 
-/// A manager that was seen.
+/// A known manager.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct KnownManager {
     pub(super) node: Option<NodeId>,
@@ -68,7 +68,7 @@ pub(super) struct KnownManager {
 }
 
 impl KnownManager {
-    /// A manager as its node and its address are known.
+    /// `node` is None until the manager's id is known.
     pub(super) fn new(node: Option<NodeId>, address: String, leader: bool) -> Self {
         Self { node, address, leader }
     }
@@ -81,7 +81,7 @@ impl From<&ManagerAddr> for KnownManager {
 }
 
 impl Settings {
-    /// Of a node that has heard nothing of its swarm yet.
+    /// Settings of a node that has not contacted its swarm yet.
     pub(super) fn new(listen: SocketAddr, advertise: SocketAddr, data_path: IpAddr) -> Self {
         Self {
             listen,
@@ -99,7 +99,7 @@ impl Settings {
         }
     }
 
-    /// As a user names them, if this machine can be a node there.
+    /// Resolves and validates the addresses that the user gave.
     pub(super) async fn chosen(listen: &str, advertise: SocketAddr, data_path: &str) -> Result<Self, AddressError> {
         let (listen, data_path) =
             (listen_addr::listen(listen, advertise)?, listen_addr::data_path(data_path, advertise).await?);
@@ -110,7 +110,7 @@ impl Settings {
         Ok(atomic_file::read_json(path)?)
     }
 
-    /// Keeps them, whole or not at all.
+    /// Saves the settings atomically.
     pub(super) fn save(&self, path: &Path) -> Result<(), SettingsError> {
         let json = serde_json::to_vec_pretty(self).map_err(std::io::Error::other);
         let written = json.and_then(|json| atomic_file::write(path, &json, 0o600));

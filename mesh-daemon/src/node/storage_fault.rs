@@ -1,4 +1,4 @@
-//! Why files do not let a node take its part, and whether that passes.
+//! Faults that keep a node out of its swarm, and when to retry.
 
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 use std::time::Duration;
@@ -9,13 +9,13 @@ use super::NodeError;
 use crate::cluster::raft::{StartError, StorageError};
 use crate::report::chain;
 
-/// What may pass is tried again after this.
+/// Retry delay for transient faults.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Why a node takes no part in its swarm, or is no manager though it is to be one.
+/// Why a node cannot rejoin its swarm or start its manager.
 pub(super) struct StorageFault {
     pub(super) why: String,
-    /// When to try again, if it may pass.
+    /// The next retry, if the fault is transient.
     again: Option<Instant>,
 }
 
@@ -24,7 +24,7 @@ impl StorageFault {
         Self { why: chain(error), again: is_transient(error).then(|| Instant::now() + RETRY_DELAY) }
     }
 
-    /// Whether it may pass by itself.
+    /// Whether the fault may clear without intervention.
     pub(super) fn is_transient(&self) -> bool {
         self.again.is_some()
     }
@@ -34,7 +34,7 @@ impl StorageFault {
         self.again.is_some_and(|again| again <= Instant::now())
     }
 
-    /// Waits until it is time to try again; never returns if that is of no use.
+    /// Sleeps until the next retry; never returns for a permanent fault.
     pub(super) async fn until_due(&self) {
         match self.again {
             Some(again) => tokio::time::sleep_until(again).await,
@@ -43,8 +43,7 @@ impl StorageFault {
     }
 }
 
-/// Whether it passes by itself: once there is room on the disk, the node has its address and port, or nobody reads the log any more that this manager had
-/// before a part of it broke off.
+/// Transient faults: a full disk, a missing address, a port in use, or a Raft log still locked by the failed manager.
 fn is_transient(error: &NodeError) -> bool {
     if matches!(error, NodeError::Moved(_) | NodeError::Listen { .. }) {
         return true;

@@ -1,4 +1,4 @@
-//! Makes, joins, unlocks and leaves a swarm.
+//! Swarm commands: init, join, unlock and leave.
 
 use std::time::Duration;
 
@@ -22,11 +22,11 @@ use crate::model::resources::{GenericResource, Platform, Resources};
 use crate::runtime::Runtime;
 use crate::store::Tx;
 
-/// Each of the two calls of joining has so long.
+/// Timeout for each of the two join calls.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Who joins as a manager is one within this time. One that no other has reached by then does not join.
+/// Time for a joining manager to become a voter. The join fails if no other manager has reached it by then.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(20);
-/// The first number of a manager.
+/// Raft id of the first manager.
 const FIRST_RAFT_ID: u64 = 1;
 
 impl Node {
@@ -46,7 +46,7 @@ impl Node {
         let (cluster_id, node_id) = (ClusterId::random(&mut rand::rng()), NodeId::random(&mut rand::rng()));
         let life = init.spec.ca.node_cert_expiry;
         let (root_ca, joined) = trust::bootstrap(cluster_id, node_id, life, &context.clock)?;
-        // First: a node with keys and without a place would be a broken one.
+        // Save settings first: keys without settings are an error state.
         settings.save(&context.paths.settings())?;
         let key_store = KeyStore::adopt(NodeFiles::new(context.paths.swarm()), joined, context.clock.clone())?;
         let mut cluster = Cluster::new(cluster_id);
@@ -61,11 +61,11 @@ impl Node {
         cluster.spec = init.spec;
         let mut own = recovery::only_manager(node_id, FIRST_RAFT_ID, advertise, key_store.to_record());
         own.spec.availability = init.availability;
-        // The first network is made before the node has said anything.
+        // The ingress network is allocated before the node's first announcement.
         own.subnets = listen_addr::subnets();
         let made = self.bootstrap(key_store, settings, cluster, own).await;
         if made.is_err() {
-            // Nothing of it stays: the next attempt is a first one.
+            // Clean up, so that the next attempt starts from scratch.
             self.reset().await;
         }
         made.map(|()| node_id)
@@ -92,7 +92,7 @@ impl Node {
         Ok(())
     }
 
-    /// Who asked may have done so before another's command was done.
+    /// Checked again here: another command may have run since the API's check.
     pub(super) fn is_outside(&self) -> Result<(), NodeError> {
         if matches!(self.state, State::Outside) { Ok(()) } else { Err(NodeError::InSwarm) }
     }
@@ -112,7 +112,7 @@ impl Node {
             crate::model::node::Availability::Pause => "pause",
             crate::model::node::Availability::Drain => "drain",
         };
-        // First: a node that cannot be one would stay in the list.
+        // Validate before joining; otherwise an unusable node would stay in the node list.
         let mut settings = Settings::chosen(&join.listen_addr, advertise, &join.data_path_addr).await?;
         let data_path = settings.data_path;
         let joined = trust::join(
@@ -138,7 +138,7 @@ impl Node {
             };
             match is_in {
                 Ok(()) => Ok(member),
-                // It was given tasks already: others must not wait for it, nor send clients there.
+                // The node may have tasks already: leave, so that peers neither wait for it nor send clients to it.
                 Err(error) => {
                     member.leave().await;
                     Err(error)
@@ -164,7 +164,7 @@ impl Node {
         self.enter(std::sync::Arc::new(key_store)).await.or_else(|error| self.enter_error_state(error))
     }
 
-    /// Leaves: the node's tasks, its packet path and everything it kept of the swarm go.
+    /// Leaves the swarm, removing the node's tasks, data path and swarm state.
     pub(super) async fn leave(&mut self) -> Result<(), NodeError> {
         if let State::Member(member) = std::mem::replace(&mut self.state, State::Outside) {
             member.leave().await;
@@ -181,28 +181,28 @@ impl Node {
         clean::machine(&context.paths, &context.told, &context.packets.pins).await;
         context.firewall.follow(Default::default()).await;
         if let Err(error) = self.quarantine().remove() {
-            tracing::warn!(%error, "files that a backup was to replace stay behind");
+            tracing::warn!(%error, "failed to remove quarantined files");
         }
         if let Err(error) = remove_log(&context.paths.log()) {
-            tracing::warn!(%error, "the manager's log stays behind");
+            tracing::warn!(%error, "failed to remove the Raft log");
         }
         for path in [context.paths.settings(), context.paths.assignments()] {
             match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    tracing::warn!(path = %path.display(), %error, "stays behind");
+                    tracing::warn!(path = %path.display(), %error, "failed to remove a file");
                 }
                 _ => {}
             }
         }
-        // Last: without them a start would take what is left for that of a node in no swarm.
+        // Keys go last: without them a restart would assume no swarm and keep the leftover files.
         if let Err(error) = NodeFiles::new(context.paths.swarm()).remove() {
-            tracing::warn!(error = &error as &dyn std::error::Error, "keys stay behind");
+            tracing::warn!(error = &error as &dyn std::error::Error, "failed to remove the node's keys");
         }
     }
 }
 
-/// Waits until the leader has heard from the node: from then on it has its name, and is given tasks. One that is slow goes
-/// on becoming known.
+/// Waits until the node has registered with the leader, and so has a host name and can get tasks. A slow registration
+/// continues in the background.
 async fn until_registered(member: &mut Member) -> Result<(), NodeError> {
     let deadline = tokio::time::Instant::now() + PROMOTION_TIMEOUT;
     while !member.role.is_known() {
@@ -214,14 +214,13 @@ async fn until_registered(member: &mut Member) -> Result<(), NodeError> {
     Ok(())
 }
 
-/// Whether a manager still takes connections, of those that the node joined. If all have left meanwhile, nobody will tell it
-/// anything.
+/// Fails unless a known manager still accepts connections: the join could never complete.
 async fn is_awaited(member: &Member) -> Result<(), NodeError> {
     let answers = repair::other_manager(member.remotes.settings()).await.is_some();
     if answers { Ok(()) } else { Err(NodeError::Forsaken { within: PROMOTION_TIMEOUT }) }
 }
 
-/// Waits until the leader has given a vote to who joins as a manager. One that is slow goes on becoming one.
+/// Waits until a joining manager is a voter. A slow promotion continues in the background.
 async fn become_manager(member: &mut Member, advertise: std::net::SocketAddr) -> Result<(), NodeError> {
     let deadline = tokio::time::Instant::now() + PROMOTION_TIMEOUT;
     loop {
@@ -245,13 +244,13 @@ async fn become_manager(member: &mut Member, advertise: std::net::SocketAddr) ->
     }
 }
 
-/// The first status in which this manager has a vote.
+/// Waits until this manager is a voter.
 async fn gets_vote(raft: Option<Raft>) -> Option<Status> {
     let raft = raft?;
     raft.watch().until(|status| status.voters.contains_key(&raft.id())).await
 }
 
-/// The first objects of a swarm.
+/// Creates the initial objects of a swarm.
 fn begin(tx: &mut Tx, cluster: &Cluster, own: &Object) -> Result<(), crate::store::Error> {
     tx.create(cluster.clone())?;
     tx.create(own.clone())?;
@@ -260,7 +259,7 @@ fn begin(tx: &mut Tx, cluster: &Cluster, own: &Object) -> Result<(), crate::stor
     tx.create(Network::new(NetworkId::from_u128(own.id.to_u128().rotate_left(64)), spec))
 }
 
-/// What this node says of itself.
+/// Builds the node description.
 pub(super) fn description(runtime: &dyn Runtime, generic: Vec<GenericResource>) -> NodeDescription {
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let kibibytes = meminfo

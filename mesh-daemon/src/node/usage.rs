@@ -1,5 +1,4 @@
-//! How much services are used at each node, from the nodes that count it to the manager that was asked: what
-//! the packet path counted since its maps were made, by service.
+//! Collects per-service traffic counters from nodes. They count from the creation of the BPF maps.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,18 +20,18 @@ use crate::datapath::Pins;
 use crate::datapath::maps::{Maps, MapsError};
 use crate::model::id::NodeId;
 
-/// A node has so long to answer: the others' counts are shown without it.
+/// Timeout per node; a slower node is left out of the result.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Nodes that are asked at a time.
+/// Maximum number of concurrent requests.
 const MAX_IN_FLIGHT: usize = 64;
-/// An answer that is longer is none.
+/// Size limit of a response.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
-/// What a node counted, by service id.
+/// A node's counters, by service id.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Usage(BTreeMap<String, ServiceCounts>);
 
-/// What a node that is asked sends: one piece.
+/// Streams this node's counters as a single chunk.
 pub(super) fn counted(pins: Pins) -> Stream<Bytes> {
     let chunk = async move {
         match tokio::task::spawn_blocking(move || by_service(&Maps::open(&pins)?)).await {
@@ -45,14 +44,14 @@ pub(super) fn counted(pins: Pins) -> Stream<Bytes> {
 }
 
 fn failed(error: &dyn std::error::Error) -> RpcError {
-    RpcError::new(Code::Internal, format!("the counts of the packet path: {error}"))
+    RpcError::new(Code::Internal, format!("read data path counters: {error}"))
 }
 
-/// By service id.
+/// Sums the counters by service id.
 fn by_service(maps: &Maps) -> Result<BTreeMap<String, ServiceCounts>, MapsError> {
     let mut services = BTreeMap::<_, ServiceCounts>::new();
     for row in maps.traffic_stats()?.into_iter().filter(|row| row.number != 0) {
-        // The packet path knows a service once in each of its networks.
+        // The data path has one service per network, named `SERVICE@NETWORK`.
         let service = row.label.service.as_str().split('@').next().unwrap_or_default();
         let sum = services.entry(service.to_owned()).or_default();
         if row.label.task == Mac::ZERO {
@@ -67,7 +66,7 @@ fn by_service(maps: &Maps) -> Result<BTreeMap<String, ServiceCounts>, MapsError>
     Ok(services)
 }
 
-/// Everything that the packet path of this node counted; nothing before it has one.
+/// All counters of the local data path; empty until it is loaded.
 pub(super) fn all(pins: &Pins, snapshot: &AgentSnapshot) -> Result<Counts, MapsError> {
     if !pins.root().exists() {
         return Ok(Counts::default());

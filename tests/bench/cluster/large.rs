@@ -93,7 +93,7 @@ fn measure(case: &Case, size: usize) -> Result<Cost> {
     deploy(&nodes, &everywhere, count)?;
     let resident = |nodes: &Nodes| nodes.nodes.iter().map(Node::resident).collect::<Result<Vec<_>>>();
     let leaders = |nodes: &Nodes| -> Result<usize> {
-        nodes.nodes.iter().map(|node| Ok(node.log()?.matches("this manager leads").count())).sum()
+        nodes.nodes.iter().map(|node| Ok(node.log()?.matches("this manager is now the leader").count())).sum()
     };
     let (before, led) = (resident(&nodes)?, leaders(&nodes)?);
     let seconds = (case.run)(&mut nodes, size)?.elapsed().as_secs_f64();

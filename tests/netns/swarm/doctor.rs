@@ -46,7 +46,7 @@ fn each_thing_that_is_broken_between_nodes_is_named_with_what_to_do() {
         })
         .unwrap();
     let table = nodes.nodes[0].meshctl(&["doctor"]).unwrap();
-    assert!(table.starts_with("NODE") && table.contains("come from all 2 other nodes, in full size"), "{table}");
+    assert!(table.starts_with("NODE") && table.contains("probes received from all 2 other nodes"), "{table}");
     // A worker looks at itself, and says so.
     let (own, good) = doctor(&nodes, 1);
     assert!(good && of_level(&own, "warning").iter().any(|it| it.1 == "scope"), "{own:#?}");
@@ -65,7 +65,7 @@ fn each_thing_that_is_broken_between_nodes_is_named_with_what_to_do() {
     assert!(!good);
     assert_found(&findings, "node3", "node", "down");
     assert_found(&findings, "node1", "7946/tcp", &format!("{}:7946", nodes.nodes[2].host.ip4));
-    assert_found(&findings, "node1", "path mtu", "packets of 1500 bytes do not come from node2");
+    assert_found(&findings, "node1", "path mtu", "packets of 1500 bytes do not arrive from node2");
 
     let (findings, good) = doctor(&nodes, 2);
     assert!(!good, "without a daemon");

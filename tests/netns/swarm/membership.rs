@@ -118,7 +118,7 @@ fn who_joins_a_swarm_that_ends_is_in_none_and_says_so() {
 fn check_join_elsewhere(nodes: &Nodes, token: &str, manager: &str) {
     for flag in ["--advertise-addr", "--listen-addr"] {
         let elsewhere = ["swarm", "join", "--token", token, flag, "192.0.2.99:2377", manager];
-        assert_refused(nodes, 1, &elsewhere, "192.0.2.99 is no address of this node");
+        assert_refused(nodes, 1, &elsewhere, "192.0.2.99 is not an address of this node");
     }
     assert_eq!(nodes.docker(0, &["node", "ls", "-q"]).unwrap().lines().count(), 1);
 }

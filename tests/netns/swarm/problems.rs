@@ -28,7 +28,7 @@ fn a_node_whose_tasks_die_with_its_daemon_is_not_waited_for() {
     agree(&nodes, 0);
     nodes.nodes[3].kill().unwrap();
     nodes
-        .until("it is missed", |nodes| Ok(warnings(nodes)?.contains("node4: does not answer: its daemon is away")))
+        .until("it is missed", |nodes| Ok(warnings(nodes)?.contains("node4: does not answer: its daemon is stopped")))
         .unwrap();
     assert_eq!(nodes.nodes[3].holders().unwrap().len(), 1, "its task runs");
     nodes.nodes[3].kill_tasks().unwrap();
@@ -71,12 +71,12 @@ fn a_node_without_a_packet_path_is_named_and_gets_no_task_that_needs_one() {
     std::os::unix::fs::symlink(nodes.bed.folder("no-bpffs").unwrap(), &nodes.nodes[1].pins).unwrap();
     let nodes = super::formed(nodes, 1);
     nodes
-        .until("it is named", |nodes| Ok(warnings(nodes)?.contains("node node2: the packet path does not work")))
+        .until("it is named", |nodes| Ok(warnings(nodes)?.contains("node node2: the data path is not working")))
         .unwrap();
     nodes.docker(0, &["service", "create", "-d", "--name", "web", "--mode", "global", "-p", "80:7000", IMAGE]).unwrap();
     let errors = ["service", "ps", "--no-trunc", "--format", "{{.Error}}", "web"];
     nodes
-        .until("its task waits", |nodes| Ok(nodes.docker(0, &errors)?.contains("packet path not working on 1 node")))
+        .until("its task waits", |nodes| Ok(nodes.docker(0, &errors)?.contains("data path not working on 1 node")))
         .unwrap();
     std::fs::remove_file(&nodes.nodes[1].pins).unwrap();
     nodes.until_running(0, "web", 2).unwrap();

@@ -1,4 +1,4 @@
-//! What the machine and its settings make of the packet path.
+//! The parts of the desired state that depend on the host and its settings.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,37 +9,38 @@ use crate::datapath::desired::{Bind, LocalNode, PortRange, Subnet};
 use crate::datapath::{Desired, MAX_SERVICES};
 use crate::model::firewall::{Action, Rules};
 
-/// A node's machine at one moment.
+/// A snapshot of the host's network configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Host {
-    /// The interface at which tunnels end.
+    /// The interface with the tunnel endpoint (VTEP).
     pub uplink: String,
-    /// The size of its packets.
+    /// MTU of the uplink.
     pub mtu: u32,
-    /// Of the longest that any interface brings.
+    /// The largest MTU of any interface.
     pub largest_mtu: u32,
-    /// Of those that the default route carries.
+    /// MTU of the default route.
     pub outside_mtu: u32,
     /// Addresses at which published ports may answer.
     pub addresses: Vec<IpAddr>,
-    /// At which of them they do.
+    /// Which of these addresses are used.
     pub publishing: Publishing,
 }
 
-/// Where a port answers.
+/// The addresses on which ports are published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Publishing {
-    /// At all addresses, unless a label binds it.
+    /// All addresses, unless a label binds the port.
     Everywhere,
-    /// At those of the uplink, unless a label binds it.
+    /// The uplink's addresses, unless a label binds the port.
     AtUplink,
-    /// At no others, whatever a label says.
+    /// Only the uplink's addresses, regardless of labels.
     OnlyAtUplink,
-    /// The same, and over IPv6 only if its network has that: a card with a private IPv4 address may have a public IPv6 one.
+    /// As `OnlyAtUplink`, and over IPv6 only if the port's network has IPv6: a NIC with a private IPv4 address may have
+    /// a public IPv6 one.
     AsBeforeUpgrade,
 }
 
-/// Who is banned, and who is admitted.
+/// Splits the rules into banned and admitted subnets.
 pub(in crate::agent) fn firewall(rules: &Rules) -> [Vec<Subnet>; 2] {
     [Action::Ban, Action::Admit].map(|wanted| {
         let subnets = rules.iter().filter(|(_, action)| **action == wanted);
@@ -64,7 +65,7 @@ pub(super) fn local_node(facts: &NodeFacts) -> LocalNode {
     }
 }
 
-/// Narrows all ports as the settings say, and has them answer at `[::1]` on a node without IPv6.
+/// Restricts all ports as the settings require, and makes them reachable at `[::1]` on a node without IPv6.
 pub(super) fn publish(desired: &mut Desired, facts: &NodeFacts) {
     let Desired { node, networks, services, endpoints, .. } = desired;
     let (vips, mut count) = (services.iter().map(|service| service.vips.len()).sum::<usize>(), 0);
@@ -83,7 +84,7 @@ pub(super) fn publish(desired: &mut Desired, facts: &NodeFacts) {
             }
         }
     }
-    // As `fit_ports` counts.
+    // Counts entries as `fit_ports` does.
     let has_room = vips + count * (node.addresses.len() + 3) <= MAX_SERVICES as usize;
     if has_room && !node.addresses.is_empty() && node.own_address(false).is_none() {
         node.addresses.push(stand_in);

@@ -1,6 +1,6 @@
-//! What the packet path of this node should be, from what the node is told.
+//! Computes the desired state of the data path from the node's assignments.
 //!
-//! Pure: the same picture and facts give the same state, on every node the same of what all nodes share.
+//! Pure: the same assignments and facts give the same state, and the shared parts are identical on all nodes.
 
 mod host;
 
@@ -28,40 +28,40 @@ use crate::model::network::{self, HOST_ID, Vni};
 use crate::model::service::{self, AFFINITY_LABEL, BALANCING_LABEL, PublishMode, RETURN_LABEL};
 use crate::model::state::TaskState;
 
-/// The network that packets to published ports travel on between nodes: below the numbers of all others.
+/// VNI of published-port traffic between nodes; below all allocated VNIs.
 pub(super) const INGRESS_VNI: u32 = 4095;
-/// What VXLAN adds to a packet over IPv4 and over IPv6.
+/// VXLAN overhead over IPv4 and over IPv6.
 const OVERHEAD: [u32; 2] = [50, 70];
-/// The managers' numbers say to the packet path which networks are encrypted.
+/// The data path recognises encrypted networks by the VNI that the allocator chose.
 const _: () = assert!(Vni::FIRST_ENCRYPTED.0 == esp::FIRST_VNI);
-/// Sets the size of a network's packets. Docker's name.
+/// Docker's driver option for a network's MTU.
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
-/// How a reason ends why a published port leads nowhere.
-pub const REASON_RESERVED: &str = "is the swarm's own";
+/// Suffix of the reason for omitting a port that the swarm itself uses.
+pub const REASON_RESERVED: &str = "is reserved by the swarm";
 
-/// How a reason ends why some of many ports do.
-pub const REASON_MAP_FULL: &str = "do not fit the map SERVICES";
+/// Suffix of the reason for omitting ports that exceed the map's capacity.
+pub const REASON_MAP_FULL: &str = "do not fit into the SERVICES map";
 
-/// What the node itself knows.
+/// Local inputs to the desired state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NodeFacts {
     pub(super) node: NodeId,
-    /// Where its tunnels end.
+    /// The tunnel endpoint.
     pub(super) vtep: IpAddr,
     pub(super) host: Host,
     pub(super) firewall: Arc<Rules>,
-    /// The UDP port of tunnels.
+    /// The VXLAN port.
     pub(super) port: u16,
-    /// Ports by which nodes speak to each other, beside that of tunnels.
+    /// Management and gossip ports.
     pub(super) kept: Vec<(service::Protocol, u16)>,
-    /// What it adds to the keys of encrypted networks; None: it cannot encrypt.
+    /// This node's salt for IPsec key derivation. None if it cannot encrypt.
     pub(super) salt: Option<NonZeroU32>,
-    /// What those keys are made of, the oldest first.
+    /// Key material for encrypted networks, oldest first.
     pub(super) secrets: Vec<Secret>,
 }
 
-/// What is known at once, before the managers say it.
+/// Failures that gossip reports ahead of the managers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct GossipState {
     /// Nodes that are dead.
@@ -70,10 +70,10 @@ pub(super) struct GossipState {
     pub(super) gone: BTreeSet<TaskId>,
 }
 
-/// Why something is not in the packet path, and how many tasks or services that is so of.
+/// The number of tasks or services omitted from the data path, by reason.
 pub(super) type Omitted = BTreeMap<String, usize>;
 
-/// The packet path of this node, and what cannot be in it.
+/// Returns the desired state and what had to be omitted from it.
 pub(super) fn desired(
     assignments: &Assignments,
     facts: &NodeFacts,
@@ -105,13 +105,13 @@ pub(super) fn desired(
             continue;
         }
         let linked = links.get(&backend.id);
-        // A task of this node whose links are not there yet, or no more, cannot be delivered to. What starts here is below.
+        // A local task without links cannot receive packets. Local tasks that are starting are added below.
         if local && (linked.is_none() || backend.only_speaks) {
             continue;
         }
         let of_none = backend.only_speaks.then(|| Backend { service: None, ..backend.clone() });
         let backend = of_none.as_ref().unwrap_or(backend);
-        // A link that fails for a second must not cut connections: they wait until the managers give the node up.
+        // Drain instead of removing: a short link failure must not cut connections before the managers mark the node down.
         let draining = backend.draining || gossip_state.dead.contains(&backend.node);
         endpoints(backend, draining, linked.filter(|_| local), assignments, &made, &mut desired.endpoints);
     }
@@ -122,8 +122,8 @@ pub(super) fn desired(
     desired.endpoints.extend(
         links.iter().filter(|(_, linked)| is_own(linked)).map(|(task, linked)| bridge_endpoint(*task, linked, facts)),
     );
-    // Tasks that are not reached by others yet (starting, or waiting to be healthy) may speak already. Their node sends
-    // them connections first: others do as soon as they hear that they run.
+    // Tasks that are starting or not yet healthy may already open connections. Their own node must balance to them
+    // first, because other nodes do so as soon as the task is reported running.
     let is_known = |task: TaskId| assignments.backends.get(&task).is_some_and(|backend| !backend.only_speaks);
     for assigned in assignments.tasks.values().filter(|assigned| !is_known(assigned.task.id)) {
         if let Some(linked) = links.get(&assigned.task.id) {
@@ -149,14 +149,14 @@ pub(super) fn desired(
     (desired, omitted)
 }
 
-/// Adds all services, in each of these networks that they have; which those are, and whether they publish ports.
+/// Adds each service once per network. Returns the pairs added, and whether the service publishes ports.
 fn services(
     assignments: &Assignments,
     networks: &BTreeSet<NetworkId>,
     into: &mut Vec<Service>,
 ) -> BTreeMap<(ServiceId, NetworkId), bool> {
     let mut made = BTreeMap::new();
-    // As all nodes are told, whatever each knows beyond that: their tables must be of one size.
+    // Count from assignments only, not from local knowledge: Maglev tables must have the same size on all nodes.
     let mut tasks: BTreeMap<ServiceId, (usize, Attached)> = BTreeMap::new();
     for backend in assignments.backends.values().filter(|backend| !backend.only_speaks) {
         let Some(service) = backend.service else { continue };
@@ -168,11 +168,11 @@ fn services(
     }
     for service in assignments.services.values() {
         let (tasks, attached) = tasks.remove(&service.id).unwrap_or_default();
-        // An update takes tasks from one network to another: who is still in the former is reached there.
+        // While an update moves tasks between networks, the service stays reachable in the old one.
         let mut all = service_networks(service, assignments);
         all.extend(attached.keys().filter(|network| !all.contains(network)).copied().collect::<Vec<_>>());
         all.retain(|network| networks.contains(network));
-        // A task that has IPv6 in one network has it there alone; and from an internal one no answer comes back.
+        // Prefer networks with IPv6, since the task then has none elsewhere. Replies cannot leave an internal network.
         all.sort_by_key(|network| (is_internal(assignments, *network), !has_ipv6(assignments, *network)));
         let out =
             all.iter().copied().filter(|network| !is_internal(assignments, *network) && attached.contains_key(network));
@@ -180,7 +180,7 @@ fn services(
         for network in all {
             made.insert((service.id, network), publishes(service));
             let mut balanced = balanced(service, network, Some(network) == ports_in, tasks);
-            // Nodes hear at different moments that the ports lead to another network now: its tasks are reached there before.
+            // Nodes switch the ports to another network at different times, so every network must accept the traffic.
             balanced.published = publishes(service);
             into.push(balanced);
         }
@@ -197,7 +197,7 @@ fn has_ipv6(assignments: &Assignments, network: NetworkId) -> bool {
     network.is_some_and(|network| network.subnets.iter().any(|subnet| subnet.subnet.address.is_ipv6()))
 }
 
-/// Takes from services the ports by which nodes speak to each other: without those nobody would hear that a service is gone.
+/// Removes the swarm's own ports from services. A node that lost them could not even learn that the service was removed.
 fn exclude_reserved_ports(services: &mut [Service], facts: &NodeFacts) -> Omitted {
     let mut omitted = Omitted::new();
     let kept = facts.kept.iter().filter_map(|(protocol, number)| Some((carried(*protocol)?, *number)));
@@ -214,11 +214,11 @@ fn exclude_reserved_ports(services: &mut [Service], facts: &NodeFacts) -> Omitte
     omitted
 }
 
-/// Where a node has too many addresses for all ports, whoever has the most loses the last ones, and nobody else anything.
+/// Truncates port lists that overflow the SERVICES map on a node with many addresses. The longest list loses its last ports.
 fn fit_ports(desired: &mut Desired, omitted: &mut Omitted) {
     let addresses = desired.node.addresses.len();
     let vips: usize = desired.services.iter().map(|service| service.vips.len()).sum();
-    // One entry an address, and one a family for what other nodes send on.
+    // One entry per address, plus one per family for packets that other nodes forward.
     let mut room = (MAX_SERVICES as usize).saturating_sub(vips) / (addresses + 2);
     let of_services = desired.services.iter_mut().map(|service| &mut service.ports);
     let mut all: Vec<_> = of_services.chain(desired.endpoints.iter_mut().map(|endpoint| &mut endpoint.ports)).collect();
@@ -234,17 +234,17 @@ fn fit_ports(desired: &mut Desired, omitted: &mut Omitted) {
     }
 }
 
-/// How many tasks of a service are in a network, without those that drain.
+/// A service's task count per network, excluding draining tasks.
 type Attached = BTreeMap<NetworkId, usize>;
 
-/// The first of the networks in which most tasks are.
+/// The network with the most tasks; the first one on a tie.
 fn most_attached(networks: &[NetworkId], attached: &Attached) -> Option<NetworkId> {
     let map_usage = networks.iter().enumerate();
     let most = map_usage.max_by_key(|(place, network)| (attached.get(network).copied(), std::cmp::Reverse(*place)));
     most.map(|(_, network)| *network)
 }
 
-/// A task in the node's own network.
+/// The endpoint of a task in the bridge network.
 fn bridge_endpoint(task: TaskId, linked: &TaskNetwork, facts: &NodeFacts) -> Endpoint {
     Endpoint {
         network: bridge_network::NAME.to_owned(),
@@ -260,8 +260,7 @@ fn bridge_endpoint(task: TaskId, linked: &TaskNetwork, facts: &NodeFacts) -> End
     }
 }
 
-/// Leads ports of this node to the tasks that have them, by the networks by which those leave (`veth`). A port of all nodes goes
-/// before, should the managers not have seen the conflict.
+/// Adds host-mode ports to each task's egress endpoint (see `veth`). An ingress port wins a conflict that the managers missed.
 fn add_host_ports(desired: &mut Desired, links: &BTreeMap<TaskId, TaskNetwork>, assignments: &Assignments) {
     let of_services = desired.services.iter().flat_map(|service| &service.ports);
     let mut taken: BTreeSet<_> = of_services.map(|port| (port.protocol, port.published)).collect();
@@ -284,12 +283,12 @@ fn add_host_ports(desired: &mut Desired, links: &BTreeMap<TaskId, TaskNetwork>, 
     }
 }
 
-/// Where tunnels to a member end: of the family that this node's own use.
+/// A member's VTEP in the address family of the local one.
 fn vtep(member: &Reached, facts: &NodeFacts) -> Option<IpAddr> {
     member.vteps.iter().copied().find(|vtep| vtep.is_ipv4() == facts.vtep.is_ipv4())
 }
 
-/// Members to which no tunnel leads from here, and why.
+/// Members without a usable VTEP, with the reason.
 fn unreachable_members(assignments: &Assignments, facts: &NodeFacts) -> BTreeMap<NodeId, String> {
     let family = if facts.vtep.is_ipv4() { "IPv4" } else { "IPv6" };
     let others = assignments.members.values().filter(|member| member.id != facts.node && vtep(member, facts).is_none());
@@ -328,12 +327,12 @@ fn mtu(network: &network::Network, facts: &NodeFacts) -> u32 {
     set.unwrap_or_else(|| path.saturating_sub(overhead))
 }
 
-/// Has the service ports at which every node answers?
+/// Whether the service has ingress-mode ports.
 fn publishes(service: &ServiceEndpoint) -> bool {
     service.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Ingress)
 }
 
-/// The networks in which a service is balanced: its own, and the one of published ports if none of them leads out.
+/// The networks in which a service is balanced: its own, plus ingress if none of them has egress.
 fn service_networks(service: &ServiceEndpoint, assignments: &Assignments) -> Vec<NetworkId> {
     let mut networks: Vec<_> = service.networks.iter().map(|network| network.network_id).collect();
     if networks.is_empty() || publishes(service) && networks.iter().all(|network| is_internal(assignments, *network)) {
@@ -346,7 +345,7 @@ fn service_name(service: ServiceId, network: NetworkId) -> String {
     format!("{service}@{network}")
 }
 
-/// A service in one of its networks; its published ports lead to one of them.
+/// A service in one of its networks. Only one network carries the published ports.
 fn balanced(service: &ServiceEndpoint, network: NetworkId, has_ports: bool, tasks: usize) -> Service {
     let vips = service.endpoint.vips.iter().filter(|vip| vip.network_id == network).map(|vip| vip.address.address);
     let ports = service.endpoint.ports.iter().filter(|port| has_ports && port.publish_mode == PublishMode::Ingress);
@@ -363,21 +362,20 @@ fn balanced(service: &ServiceEndpoint, network: NetworkId, has_ports: bool, task
     }
 }
 
-/// What a label names, in the words of a desired state; the API lets no other in.
+/// Parses a label value as an enum of the desired state. The API rejects unknown values.
 fn named<T: Default + DeserializeOwned>(word: Option<&String>) -> T {
     let read = |word: &String| T::deserialize(StrDeserializer::<serde::de::value::Error>::new(word)).ok();
     word.and_then(read).unwrap_or_default()
 }
 
-/// How many slots the tables of a service have: room for all its tasks twice over, as an update that starts the
-/// new ones first has them, and never less than before. So no update and no scaling down halves a table, which
-/// would cut connections of tasks that stay.
+/// Size of a service's Maglev table: room for twice its highest replica count, as a start-first update needs. The table
+/// never shrinks, because that would cut connections of the remaining tasks.
 fn slots(service: &ServiceEndpoint, tasks: usize) -> u32 {
     let most = usize::try_from(service.endpoint.most_tasks).unwrap_or(usize::MAX).saturating_mul(2);
     maglev::size(most.max(tasks), 0)
 }
 
-/// SCTP is not carried; the API refuses such ports.
+/// SCTP is not supported; the API rejects such ports.
 const fn carried(protocol: service::Protocol) -> Option<Protocol> {
     match protocol {
         service::Protocol::Tcp => Some(Protocol::Tcp),
@@ -388,13 +386,13 @@ const fn carried(protocol: service::Protocol) -> Option<Protocol> {
 
 fn port(port: &service::Port, labels: Option<&Labels>) -> Option<Port> {
     let protocol = carried(port.protocol)?;
-    // Most services say nothing of their ports, and some have ten thousand.
+    // Fast path: most services have no port labels, and some have ten thousand ports.
     let labels = labels.filter(|labels| service::has_port_labels(labels));
     let label = |what| labels?.get(&service::port_label(port.published_port, what));
     let parts = |what| label(what).into_iter().flat_map(|text| text.split(',')).map(str::trim);
     let subnets = |what| parts(what).filter_map(Subnet::or_host).collect::<Vec<_>>();
     let (mut allow, deny) = (subnets("allow"), subnets("deny"));
-    // The API lets no such labels in. What is both would be wrong in a desired state, and stop all of it.
+    // The API rejects a prefix that is both allowed and denied. Here it would invalidate the whole desired state.
     allow.retain(|allowed| deny.iter().all(|denied| denied.prefix() != allowed.prefix()));
     let bind = parts("bind").map(|part| Bind::from(part.to_owned())).collect();
     Some(Port { allow, deny, bind, ..Port::new(protocol, port.published_port, port.target_port) })
@@ -430,17 +428,16 @@ fn endpoints(
     }
 }
 
-/// The link-layer address of a task in the network of this place: 40 bits of its id, which are random, so
-/// that no two tasks that are published share one.
+/// MAC address of a task's interface with this index. It holds 40 random bits of the task id, so that published tasks
+/// do not collide.
 pub(super) fn mac(task: TaskId, place: usize) -> [u8; 6] {
     let [a, b, c, d, e, ..] = task.to_u128().to_be_bytes();
-    // Locally administered, not a group (IEEE 802, section 8.2.2); the place of the network in the rest of
-    // the first octet.
+    // Locally administered unicast (IEEE 802, section 8.2.2); the rest of the first octet holds the index.
     let place = u8::try_from(place % 64).unwrap_or(0);
     [place << 2 | 0x02, a, b, c, d, e]
 }
 
-/// The links that a task of this node needs: none in the network `host`.
+/// The veths that a local task needs; none in the `host` network.
 pub(super) fn veth_specs(
     assigned: &AssignedTask,
     assignments: &Assignments,

@@ -135,7 +135,7 @@ fn a_port_by_which_nodes_speak_is_no_services() {
         desired(&assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
     let published: Vec<_> = desired.services[0].ports.iter().map(|port| port.published).collect();
     assert_eq!(published, [8080]);
-    assert_eq!(omitted, [("port 2377 is the swarm's own".to_owned(), 1)].into());
+    assert_eq!(omitted, [("port 2377 is reserved by the swarm".to_owned(), 1)].into());
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn published_ports_lead_to_a_network_from_which_answers_come_back() {
     }
 }
 
-/// Nodes hear at different moments to which of its networks the ports of a service lead.
+/// Nodes switch a service's ports to another network at different times.
 #[test]
 fn published_ports_reach_tasks_in_every_network_of_theirs() {
     let mut assignments = assignments(&[member(1, &["192.0.2.1"])]);
@@ -298,6 +298,6 @@ fn ports_that_do_not_fit_a_node_of_many_addresses_cost_the_largest_service_alone
     assert_eq!(desired.services.iter().map(|service| service.ports.len()).collect::<Vec<_>>(), [8191, 1]);
     assert_eq!(
         omitted,
-        [("ports from 18191 on, at 14 addresses, do not fit the map SERVICES".to_owned(), 1809)].into()
+        [("ports from 18191 on, at 14 addresses, do not fit into the SERVICES map".to_owned(), 1809)].into()
     );
 }

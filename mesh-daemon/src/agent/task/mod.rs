@@ -1,7 +1,7 @@
-//! The life of one task on its node, from the moment it is told of to the moment its record goes.
+//! Drives one task from its assignment to its removal (SwarmKit's `taskManager`).
 //!
-//! One task, one future: it makes one step after another, reports each, and looks at its orders in
-//! between. A container that an earlier daemon started is taken over where it is.
+//! Each task is one future that advances through the states, reports each, and checks for commands in between. A
+//! container started by a previous daemon is adopted in its current state.
 
 mod network;
 
@@ -31,31 +31,30 @@ use crate::model::task::{ContainerStatus, RestartCondition, TaskStatus};
 use crate::report::chain;
 use crate::runtime::{ContainerId, Exit, Health, NODE_NETNS, NetworkOrder, Runtime, State};
 
-/// A task that is to stop waits so long for the managers to say that it is drained, should they be away: longer than
-/// they themselves wait for slow nodes.
+/// Maximum wait for the managers to report a stopping task as drained. Longer than their own wait for slow nodes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
-/// A packet path that takes longer than this to know of a task is broken, which is told elsewhere.
+/// Maximum wait for a task to appear in the data path. A broken data path is reported elsewhere.
 const LINK_TIMEOUT: Duration = Duration::from_secs(60);
-/// A task starts after this although no packet finds it yet: it may not need any.
+/// After this a task starts even if it is not in the data path: it may not need the network.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
-/// The packet path of this node is waited for so long to know that the task serves.
+/// Maximum wait for a task to become a backend in the local data path.
 const SERVICE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Between two attempts to remove what a task has left.
+/// Delay between attempts to remove a container.
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// What is wanted of a task now.
+/// A command to a task runner.
 #[derive(Debug, Clone)]
 pub(super) enum TaskCommand {
-    /// As this says.
+    /// The current assignment.
     SetDesired(Arc<AssignedTask>),
-    /// Its record is gone: nothing of it stays.
+    /// The task was deleted: remove all its resources.
     Gone,
 }
 
-/// What the lives of all tasks share.
+/// State shared by all task runners.
 pub(super) struct Shared {
     pub(super) runtime: Arc<dyn Runtime>,
-    /// What secrets and configs hold.
+    /// Cache of secrets and configs.
     pub(super) payloads: Arc<Payloads>,
     pub(super) veths: VethManager,
     pub(super) throttle: Throttle,
@@ -65,47 +64,47 @@ pub(super) struct Shared {
     pub(super) announcement: watch::Receiver<Announcement>,
     /// Where network namespaces are pinned.
     pub(super) namespaces: PathBuf,
-    /// Links that are there, by task: what the packet path is made from.
+    /// The attached tasks; an input to the desired state.
     pub(super) links: watch::Sender<std::collections::BTreeMap<TaskId, TaskNetwork>>,
-    /// Cables of a task, as the picture has them now.
+    /// Computes a task's veths from the current assignments.
     pub(super) veth_specs: VethSpecs,
-    /// Addresses of tasks that are in none of the cluster's networks.
+    /// Address allocator of the bridge network.
     pub(super) own: Arc<bridge_network::BridgeAddresses>,
-    /// Ports of a task that others are led to.
+    /// Computes the ports for the readiness check.
     pub(super) targets: Targets,
 }
 
-/// Says on which ports a task is awaited.
+/// Returns the ports on which a task should listen.
 pub(super) type Targets = Box<dyn Fn(&AssignedTask) -> Vec<u16> + Send + Sync>;
 
-/// Says which links a task needs; one with addresses in the node's own network, one there.
+/// Returns the veths that a task needs; a single one if it has bridge network addresses.
 pub(super) type VethSpecs = Box<dyn Fn(&AssignedTask, &[Cidr]) -> Result<Vec<VethSpec>, String> + Send + Sync>;
 
-/// A task's links, and where its names are asked for.
+/// The network state of an attached task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TaskNetwork {
-    /// The node's ends, in the order of the task's networks.
+    /// Host-side veth names, in the order of the task's networks.
     pub(super) names: Vec<String>,
     /// Its network namespace.
     pub(super) netns: PathBuf,
-    /// Its addresses in the node's own network, if it is in that.
+    /// Its addresses in the bridge network, if any.
     pub(super) own: Vec<Cidr>,
-    /// Ports of the node that lead to it alone.
+    /// Its host-mode ports.
     pub(super) ports: Vec<Port>,
-    /// Its links that lead out have the addresses of [`super::ipv6`].
+    /// Whether its egress links have the addresses of [`super::ipv6`].
     pub(super) has_derived_ipv6: bool,
-    /// Its program takes connections.
+    /// Whether it accepts connections.
     pub(super) ready: bool,
 }
 
 impl TaskNetwork {
-    /// Says whether that is new.
+    /// Returns whether the flag changed.
     const fn set_ready(&mut self) -> bool {
         !std::mem::replace(&mut self.ready, true)
     }
 }
 
-/// One task.
+/// Drives one task.
 pub(super) struct TaskRunner {
     shared: Arc<Shared>,
     id: TaskId,
@@ -113,15 +112,15 @@ pub(super) struct TaskRunner {
     veth_specs: usize,
     container: Option<ContainerId>,
     pid: u32,
-    /// Ports of the node that lead to it alone.
+    /// The task's host-mode ports.
     ports: Vec<Port>,
 }
 
-/// How a stretch of a task's life ended.
+/// How a task ended.
 enum TaskOutcome {
-    /// It is to be reported so.
+    /// The state, error and exit code to report.
     State(TaskState, String, i32),
-    /// Its record is gone.
+    /// The task was deleted.
     Gone,
 }
 
@@ -130,7 +129,7 @@ impl TaskRunner {
         Self { shared, id, commands, veth_specs: 0, container: None, pid: 0, ports: Vec::new() }
     }
 
-    /// Lives. `found` is the container that is there already.
+    /// Runs the task until it is deleted. `found` is an existing container to adopt.
     pub(super) async fn run(mut self, found: Option<(ContainerId, State)>) {
         if let Some((container, _)) = &found {
             self.container = Some(container.clone());
@@ -142,7 +141,7 @@ impl TaskRunner {
         };
         if let TaskOutcome::State(state, text, code) = end {
             self.detach_networks().await;
-            // The container stays for those who ask what it said; its network is of no use to anyone.
+            // Keep the container for its logs; the namespace is no longer needed.
             self.remove_namespace();
             self.report_end(state, &text, code);
             self.until_gone().await;
@@ -155,7 +154,7 @@ impl TaskRunner {
         let ran_before = matches!(found, Some(State::Running { .. }));
         if assigned.task.status.state.is_terminal() {
             let end = TaskOutcome::State(assigned.task.status.state, assigned.task.status.err.clone(), 0);
-            // Nobody counts on one that runs on all the same.
+            // The task is terminal for the managers, so its container must not keep running.
             return Err(if ran_before { self.stop(end).await } else { end });
         }
         if let Some(State::Exited(exit)) = found {
@@ -167,7 +166,7 @@ impl TaskRunner {
             if runs_once && assigned.task.status.state == TaskState::Running {
                 return Err(TaskOutcome::State(
                     TaskState::Failed,
-                    "its container was removed while the daemon was away".to_owned(),
+                    "container was removed while the daemon was stopped".to_owned(),
                     0,
                 ));
             }
@@ -178,7 +177,7 @@ impl TaskRunner {
             self.report(TaskState::Ready, "prepared");
         }
         if !ran_before {
-            // One that waits for its restart delay, or for another to stop, keeps no turn.
+            // Release the permit while waiting for a restart delay or for the previous task to stop.
             let is_due = self.assigned()?.task.desired_state >= TaskState::Running;
             let kept = permit.take().filter(|_| is_due);
             self.until_desired(|command| command >= TaskState::Running).await?;
@@ -190,7 +189,7 @@ impl TaskRunner {
             self.reattach_networks(&assigned, None).await?;
         }
         self.until_healthy().await?;
-        // The daemon before this one may have ended between the start and its report.
+        // The previous daemon may have stopped between starting the container and reporting it.
         let is_new = !ran_before || assigned.task.status.state < TaskState::Running;
         if is_new {
             self.until_listening(&assigned).await?;
@@ -207,7 +206,7 @@ impl TaskRunner {
         }
     }
 
-    /// What is wanted now; an end if nothing is any more.
+    /// The current assignment, or `Gone` if the task was deleted.
     fn assigned(&self) -> Result<Arc<AssignedTask>, TaskOutcome> {
         match &*self.commands.borrow() {
             TaskCommand::SetDesired(assigned) => Ok(Arc::clone(assigned)),
@@ -215,7 +214,7 @@ impl TaskRunner {
         }
     }
 
-    /// Waits until the task is wanted in such a state; ends if it is to stop before.
+    /// Waits until the desired state satisfies `enough`. Fails if the task is shut down first.
     async fn until_desired(&mut self, enough: impl Fn(TaskState) -> bool) -> Result<(), TaskOutcome> {
         loop {
             let desired = self.assigned()?.task.desired_state;
@@ -284,7 +283,7 @@ impl TaskRunner {
             self.attach_networks(assigned, Some(path)).await?;
             self.until_reachable().await?;
         }
-        // To the end: of a start that is called off nobody knows whether the container runs.
+        // Never cancelled: it would be unknown whether the container runs.
         let started = shared.runtime.start(&container).await;
         let started = started.map_err(|error| TaskOutcome::State(TaskState::Failed, chain(&error), 0))?;
         self.pid = started.pid;
@@ -294,19 +293,19 @@ impl TaskRunner {
         Ok(())
     }
 
-    /// Waits until packets find the task's links. What a task sends before is lost, and comes a second later.
+    /// Waits until the data path has the task's links. Earlier packets would be lost and retransmitted a second later.
     async fn until_reachable(&mut self) -> Result<(), TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let names = shared.links.borrow().get(&self.id).map(|linked| linked.names.clone()).unwrap_or_default();
         let found = tokio::time::timeout(START_TIMEOUT, shared.snapshot.until_linked(&names, false));
         tokio::select! {
-            // If not, it is told when the task runs.
+            // `until_linked` logs it if they stay missing.
             _found = found => Ok(()),
             end = self.until_shutdown_desired() => Err(end),
         }
     }
 
-    /// Whom clients are led to stays until they are led elsewhere, as far as that can be waited for.
+    /// Waits, with a timeout, for the first reconcile: until then the data path may still send clients to this task.
     async fn until_followed(&self) {
         let _followed = tokio::time::timeout(START_TIMEOUT, self.shared.snapshot.until_followed()).await;
     }
@@ -324,7 +323,7 @@ impl TaskRunner {
                 Health::Starting => {}
             }
             let exit = tokio::select! {
-                // Closed: it is no longer watched, since it ended.
+                // The channel closes when the container exits.
                 changed = health.changed() => match changed {
                     Ok(()) => continue,
                     Err(_) => shared.runtime.wait(&container).await,
@@ -336,7 +335,7 @@ impl TaskRunner {
         }
     }
 
-    /// Waits until the program is ready for others, where no health check has said so.
+    /// Runs the readiness check, unless the task has a health check.
     async fn until_listening(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
@@ -347,13 +346,13 @@ impl TaskRunner {
         let targets = (shared.targets)(assigned);
         tokio::select! {
             () = until_listening(self.pid, &targets) => Ok(()),
-            // Its end is told by whoever waits for it next.
+            // The next `wait` reports the exit.
             _ = shared.runtime.wait(&container) => Ok(()),
             end = self.until_shutdown_desired() => Err(self.stop(end).await),
         }
     }
 
-    /// Waits until packets find the task, those to its service too: the other nodes send to whatever runs.
+    /// Waits until the task is a backend in the local data path, because other nodes send to every running task.
     async fn until_linked(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let Some(container) = self.container.clone() else { return Err(TaskOutcome::Gone) };
@@ -363,15 +362,15 @@ impl TaskRunner {
         let id = self.id;
         let found = async {
             if tokio::time::timeout(LINK_TIMEOUT, shared.snapshot.until_linked(&names, false)).await.is_err() {
-                tracing::warn!(task = %id, "it runs, and no packet finds it yet");
+                tracing::warn!(task = %id, "task is running, but is not in the data path yet");
             } else if serves {
-                // Managers may not have told of the service yet.
+                // The service may not be in the assignments yet.
                 let _told = tokio::time::timeout(SERVICE_TIMEOUT, shared.snapshot.until_linked(&names, true)).await;
             }
         };
         tokio::select! {
             () = found => Ok(()),
-            // Its end is told by whoever waits for it next.
+            // The next `wait` reports the exit.
             _ = shared.runtime.wait(&container) => Ok(()),
             end = self.until_shutdown_desired() => Err(self.stop(end).await),
         }
@@ -415,7 +414,7 @@ impl TaskRunner {
         }
     }
 
-    /// Stops the container; the end is the one that was wanted.
+    /// Stops the container and returns `end` with its exit code.
     async fn stop(&mut self, end: TaskOutcome) -> TaskOutcome {
         let Some(container) = self.container.clone() else { return end };
         self.until_followed().await;
@@ -423,7 +422,7 @@ impl TaskRunner {
             (Ok(exit), TaskOutcome::State(state, text, _)) => TaskOutcome::State(state, text, exit.code),
             (Ok(_), TaskOutcome::Gone) => TaskOutcome::Gone,
             (Err(error), end) => {
-                tracing::warn!(task = %self.id, error = chain(&error), "not stopped in order");
+                tracing::warn!(task = %self.id, error = chain(&error), "failed to stop the container");
                 end
             }
         }
@@ -484,7 +483,7 @@ impl TaskRunner {
         }
     }
 
-    /// Removes the container and the namespace, as often as it takes.
+    /// Removes the container and the namespace, retrying until the container is gone.
     async fn clean(&mut self, service: Option<ServiceId>) {
         self.until_followed().await;
         self.detach_networks().await;
@@ -496,14 +495,14 @@ impl TaskRunner {
         loop {
             let removed = self.shared.throttle.acquire(service).await.during(remove()).await;
             let Err(error) = removed else { break };
-            tracing::warn!(task = %self.id, error = chain(&error), "the container is not removed yet");
+            tracing::warn!(task = %self.id, error = chain(&error), "failed to remove the container; retrying");
             tokio::time::sleep(CLEANUP_RETRY_DELAY).await;
         }
         self.remove_namespace();
     }
 
-    /// Waits for other orders. Where nobody can give any, the daemon stops: the container is left to the next
-    /// one as it is, and this future is dropped.
+    /// Waits for the next command. A closed channel means that the daemon is stopping: this future will be dropped, and
+    /// the container is left for the next daemon.
     async fn next_command(&mut self) {
         if self.commands.changed().await.is_err() {
             std::future::pending().await
@@ -511,7 +510,7 @@ impl TaskRunner {
     }
 }
 
-/// How a container's end reads, in Swarm's words.
+/// Maps a container's exit to a task state with SwarmKit's message.
 fn ended(exit: &Exit) -> TaskOutcome {
     match (exit.code, &exit.error) {
         (0, None) => TaskOutcome::State(TaskState::Complete, String::new(), 0),

@@ -1,4 +1,4 @@
-//! A task's network namespace, its links and the ports of the node that lead to it.
+//! Sets up a task's network namespace, veths and host-mode ports.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -20,31 +20,31 @@ impl TaskRunner {
         self.shared.namespaces.join(self.id.to_string())
     }
 
-    /// Whether the task has its node's own interfaces: it is in the network `host`, and needs no link.
+    /// Whether the task is in the `host` network and needs no veth.
     pub(super) fn is_on_node(&self, assigned: &AssignedTask) -> Result<bool, String> {
         Ok(!assigned.task.networks.is_empty() && (self.shared.veth_specs)(assigned, &[])?.is_empty())
     }
 
-    /// The task's own namespace.
+    /// Creates the task's network namespace if it does not exist.
     pub(super) fn namespace(&self) -> Result<PathBuf, String> {
         let path = self.path();
         if !netns::exists(&path) {
-            // The file of one that a reboot took away.
+            // A reboot can leave a stale mount point.
             netns::remove(&path).and_then(|()| netns::create(&path)).map_err(|error| chain(&error))?;
         }
         Ok(path)
     }
 
-    /// The task's addresses in the node's own network, if it is in no other.
+    /// Allocates bridge network addresses if the task has no other network.
     pub(super) fn bridge_addresses(&self, assigned: &AssignedTask) -> Result<Vec<Cidr>, String> {
         if !assigned.task.networks.is_empty() {
             return Ok(Vec::new());
         }
         let given = self.shared.own.allocate(&host_name(self.id, 0));
-        if given.is_empty() { Err("the node's own network has no address left".to_owned()) } else { Ok(given) }
+        if given.is_empty() { Err("no free address in the node's bridge network".to_owned()) } else { Ok(given) }
     }
 
-    /// Of a container that runs: one that gets no links must not run on, beside the task that replaces it.
+    /// Attaches a running container. Stops it on failure, so that it does not run beside its replacement.
     pub(super) async fn reattach_networks(
         &mut self,
         assigned: &AssignedTask,
@@ -56,7 +56,7 @@ impl TaskRunner {
         }
     }
 
-    /// Makes the task's links, and tells the packet path.
+    /// Creates the task's veths and publishes them to the data path.
     pub(super) async fn attach_networks(
         &mut self,
         assigned: &AssignedTask,
@@ -85,8 +85,8 @@ impl TaskRunner {
         Ok(())
     }
 
-    /// Tells of the task's links, and of the ports of the node that lead to it alone: who has one has it from here on.
-    /// Of other tasks, or of processes, they cannot be.
+    /// Allocates the task's host ports and publishes its links in one step, so that two tasks cannot get the same port.
+    /// Fails if a task or host process uses one of them.
     async fn link(&self, assigned: &AssignedTask, linked: TaskNetwork) -> Result<Vec<Port>, String> {
         let lost = |_| "a thread of the daemon panicked".to_owned();
         let taken = match ports::requested(&assigned.task).next() {
@@ -118,19 +118,19 @@ impl TaskRunner {
         self.shared.links.send_if_modified(|links| links.remove(&self.id).is_some());
         self.ports.clear();
         if let Err(error) = self.shared.veths.disconnect(self.id, self.veth_specs).await {
-            tracing::warn!(task = %self.id, link = host_name(self.id, 0), error = chain(&error), "links stay behind");
+            tracing::warn!(task = %self.id, link = host_name(self.id, 0), error = chain(&error), "failed to remove task interfaces");
         }
         self.shared.own.release(&host_name(self.id, 0));
     }
 
     pub(super) fn remove_namespace(&self) {
         if let Err(error) = netns::remove(&self.path()) {
-            tracing::warn!(task = %self.id, error = chain(&error), "the network namespace stays behind");
+            tracing::warn!(task = %self.id, error = chain(&error), "failed to remove the network namespace");
         }
     }
 }
 
-/// Whether the task has the addresses of [`ipv6`] then.
+/// Adds the addresses of [`ipv6`]; returns whether the task has them.
 async fn derive_ipv6(shared: &Shared, assigned: &AssignedTask, space: &Path) -> bool {
     let veth_specs = (shared.veth_specs)(assigned, &[]).ok();
     let Some(additions) = veth_specs.and_then(|veth_specs| ipv6::additions(&assigned.task, &veth_specs)) else {
@@ -138,11 +138,11 @@ async fn derive_ipv6(shared: &Shared, assigned: &AssignedTask, space: &Path) -> 
     };
     let added = add_ipv6(space, &additions).await;
     added
-        .inspect_err(|error| tracing::warn!(task = %assigned.task.id, error = chain(error), "no IPv6 for its ports"))
+        .inspect_err(|error| tracing::warn!(task = %assigned.task.id, error = chain(error), "failed to add the IPv6 address for published ports"))
         .is_ok()
 }
 
-/// A service may get its first port while its tasks run.
+/// Adds derived IPv6 addresses if the service publishes its first port while the task runs.
 pub(super) async fn follow_ports(shared: &Shared, assigned: &AssignedTask) -> Infallible {
     let task = &assigned.task;
     let lacking = shared.links.borrow().get(&task.id).filter(|it| !it.has_derived_ipv6).map(|it| it.netns.clone());

@@ -1,4 +1,4 @@
-//! Addresses of one subnet.
+//! Allocates addresses within one subnet.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -6,10 +6,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use crate::model::cidr::Cidr;
 use crate::model::network::Subnet;
 
-/// Which addresses of a subnet are given.
+/// The allocated addresses of a subnet.
 ///
-/// The next one given is the next free one behind the last: an address that was given back rests for
-/// as long as it can, so that nobody who remembers it meets another.
+/// Allocation continues after the last address, so that a released one is reused as late as possible: peers may have cached it.
 #[derive(Debug, Clone)]
 pub(super) struct Addresses {
     subnet: Cidr,
@@ -28,7 +27,7 @@ impl Addresses {
         addresses
     }
 
-    /// Gives the next free address, with the prefix of the subnet.
+    /// Allocates the next free address, with the subnet's prefix length.
     pub(super) fn allocate(&mut self) -> Option<Cidr> {
         let free = self.free_from(self.cursor, self.last).or_else(|| self.free_from(self.first, self.cursor))?;
         self.used.insert(free);
@@ -36,12 +35,12 @@ impl Addresses {
         Some(Cidr { address: address(free, self.subnet.address.is_ipv4()), prefix: self.subnet.prefix })
     }
 
-    /// Gives this very address; false if it is not of the subnet or not free.
+    /// Allocates a specific address; false if it is in use or outside the subnet.
     pub(super) fn allocate_exact(&mut self, wanted: IpAddr) -> bool {
         self.contains(wanted) && self.used.insert(number(wanted))
     }
 
-    /// Notes that an address is in use. One outside the subnet is none of ours.
+    /// Marks an address as used. Ignores addresses outside the subnet.
     pub(super) fn mark(&mut self, address: IpAddr) {
         if self.contains(address) {
             self.used.insert(number(address));
@@ -68,7 +67,7 @@ impl Addresses {
         self.subnet.prefix
     }
 
-    /// The first free number within; used ones that follow each other are stepped over one by one.
+    /// The first free number in the range. Linear in the run of used numbers.
     fn free_from(&self, from: u128, to: u128) -> Option<u128> {
         let mut candidate = from;
         for used in self.used.range(from..=to) {
@@ -81,9 +80,8 @@ impl Addresses {
     }
 }
 
-/// The first and the last address that an interface can have. Of IPv4 neither the network's own nor the
-/// broadcast address, unless the subnet is so small that it has none (RFC 3021); of IPv6 not the first,
-/// which is every router's (RFC 4291, section 2.6.1).
+/// The first and last assignable address. IPv4 excludes the network and broadcast addresses, unless the subnet is too
+/// small to have them (RFC 3021). IPv6 excludes the subnet-router anycast address (RFC 4291, section 2.6.1).
 fn usable(subnet: Cidr, range: Cidr) -> (u128, u128) {
     let (low, high) = bounds(subnet);
     let (first, last) = match (subnet.address, high - low) {
@@ -120,7 +118,7 @@ pub(super) fn address(number: u128, is_v4: bool) -> IpAddr {
     }
 }
 
-/// The first address of a subnet that an interface can have: its router's, unless the user says otherwise.
+/// The first assignable address, which is the default gateway.
 pub(super) fn first_usable(subnet: Cidr) -> IpAddr {
     address(usable(subnet, subnet).0, subnet.address.is_ipv4())
 }

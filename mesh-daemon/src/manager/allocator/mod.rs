@@ -1,11 +1,8 @@
-//! What the cluster gives out once: subnets and numbers of networks, published ports, addresses of
-//! services and tasks.
+//! The allocator: subnets, VNIs, published ports, VIPs and task addresses.
 //!
-//! [`Allocator`] remembers what is given, and to whom. It is loaded from the objects when a manager
-//! begins to lead, and learns of every object that goes. Each `allocate_*` gives all that an object asks
-//! for, or nothing and the reason; it never takes back what an object has. The caller writes the answer
-//! into the store; where that does not happen, an object that goes or asks again gives back what it was
-//! given all the same.
+//! A new leader rebuilds the [`Allocator`] from the store and notifies it of deletions. Each `allocate_*` is all or
+//! nothing and never revokes what an object has. The caller stores the result. If that write fails, the allocation is
+//! still released when the object is deleted or allocated again.
 
 mod address;
 mod port;
@@ -29,59 +26,59 @@ use crate::model::task::{NetworkAttachment, NetworkAttachmentSpec, Task};
 
 pub use self::port::{DYNAMIC, PortError};
 
-/// The driver of networks that span nodes; others are each node's own affair.
+/// The driver of cluster-wide networks; other drivers are node-local.
 const OVERLAY: &str = "overlay";
-/// Chooses a network's number on the wire, and says which it got. Docker's name.
+/// Docker's driver option that requests and reports the VNI.
 const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_list";
 
-/// Why an object does not get what it asks for.
+/// Why an allocation failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AllocateError {
-    /// Every subnet of the pools is given.
+    /// The address pools are exhausted.
     #[error("could not find an available, non-overlapping address pool among the defaults to assign to the network")]
     PoolsExhausted,
-    /// The subnet has addresses in common with another.
+    /// The subnet overlaps another.
     #[error("invalid pool request: Pool overlaps with other one on this address space: {0}")]
     Overlap(Cidr),
-    /// The router is not in the subnet.
+    /// The gateway is outside the subnet.
     #[error("gateway {gateway} is not in subnet {subnet}")]
     Gateway {
-        /// What was asked for.
+        /// The requested gateway.
         gateway: std::net::IpAddr,
-        /// Where it should be.
+        /// The subnet.
         subnet: Cidr,
     },
-    /// The number asked for cannot be had.
-    #[error("VXLAN network identifier {wanted} is not free, or not in {}..{} as for such a network", among.0.0, among.1.0)]
+    /// The requested VNI is unavailable.
+    #[error("VXLAN network identifier {wanted} is in use, or outside {}..{}, the range for this kind of network", among.0.0, among.1.0)]
     Vni {
-        /// What was asked for.
+        /// The requested VNI.
         wanted: String,
-        /// The first and the last of networks like that: encrypted or not.
+        /// The valid range, which depends on whether the network is encrypted.
         among: (Vni, Vni),
     },
-    /// Every number is given.
+    /// All VNIs are in use.
     #[error("all VXLAN network identifiers are in use")]
     VnisExhausted,
-    /// A port cannot be had.
+    /// A port is unavailable.
     #[error(transparent)]
     Port(#[from] PortError),
     /// A network has no address left.
     #[error("could not find an available IP address in network {0}")]
     AddressesExhausted(String),
-    /// The address asked for cannot be had.
-    #[error("address {address} is not free in network {network}")]
+    /// The requested address is unavailable.
+    #[error("address {address} is not available in network {network}")]
     Address {
-        /// What was asked for.
+        /// The requested address.
         address: std::net::IpAddr,
-        /// Where.
+        /// The network's name.
         network: String,
     },
-    /// A network is missing or has nothing allocated itself.
+    /// The network is missing or not allocated yet.
     #[error("network {0} is not ready")]
     NetworkNotReady(NetworkId),
 }
 
-/// What is given of one network, and to it.
+/// The allocation state of one network.
 #[derive(Debug, Clone)]
 struct Allocated {
     name: String,
@@ -90,14 +87,14 @@ struct Allocated {
     subnets: Vec<Addresses>,
 }
 
-/// Who has addresses.
+/// The owner of addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Holder {
     Service(ServiceId),
     Task(TaskId),
 }
 
-/// What is given.
+/// The allocation state of the cluster.
 #[derive(Debug, Clone)]
 pub struct Allocator {
     networks: BTreeMap<NetworkId, Allocated>,
@@ -109,7 +106,7 @@ pub struct Allocator {
 }
 
 impl Allocator {
-    /// Learns what is given from what there is.
+    /// Rebuilds the state from stored objects.
     pub fn load<'a>(
         cluster: &Cluster,
         networks: impl IntoIterator<Item = &'a Network>,
@@ -137,7 +134,7 @@ impl Allocator {
         allocator
     }
 
-    /// Networks that ask for no subnet get none to which nodes have a way of their own.
+    /// Sets the nodes' routed subnets, which automatic subnets avoid.
     pub fn avoid(&mut self, nodes: impl Iterator<Item = Cidr>) {
         let foreign: BTreeSet<_> = nodes.collect();
         self.subnets.avoid(foreign.into_iter().collect());
@@ -159,7 +156,7 @@ impl Allocator {
             .insert(network.id, Allocated { name, vni: network.vni, internal: network.spec.internal, subnets });
     }
 
-    /// Notes that somebody has addresses, and no others.
+    /// Records exactly these addresses for `holder`.
     fn hold(&mut self, holder: Holder, addresses: impl IntoIterator<Item = (NetworkId, Cidr)>) {
         let addresses: Vec<_> = addresses.into_iter().collect();
         for (network, cidr) in &addresses {
@@ -172,7 +169,7 @@ impl Allocator {
         }
     }
 
-    /// Takes back what somebody has, but for what is to stay.
+    /// Releases the addresses of `holder`, except those in `stays`.
     fn release(&mut self, holder: Holder, stays: &[(NetworkId, Cidr)]) {
         let has = self.addresses.remove(&holder).unwrap_or_default();
         let (stay, go): (Vec<_>, Vec<_>) = has.into_iter().partition(|address| stays.contains(address));
@@ -191,7 +188,7 @@ impl Allocator {
         subnets.filter(move |subnet| subnet.contains(cidr.address))
     }
 
-    /// Gives a network its subnets and its number; returns it changed, or None if it has all it needs.
+    /// Allocates subnets and a VNI. Returns the updated network, or None if nothing changes.
     pub fn allocate_network(&mut self, network: &Network) -> Result<Option<Network>, AllocateError> {
         if !needs_network(network) {
             if !self.networks.contains_key(&network.id) {
@@ -214,8 +211,7 @@ impl Allocator {
         Ok(Some(changed))
     }
 
-    /// Gives a network another number if its own says of encryption what is not so: it is of a time when none said
-    /// anything.
+    /// Replaces a VNI whose range contradicts the network's encryption setting, as older versions could allocate.
     fn renumber(&mut self, network: &Network) -> Result<Option<Network>, AllocateError> {
         let Some(old) = network.vni.filter(|_| !network.is_numbered()) else { return Ok(None) };
         let vni = self.free_vni(network)?;
@@ -250,8 +246,8 @@ impl Allocator {
         if next <= last { Ok(next) } else { Err(AllocateError::VnisExhausted) }
     }
 
-    /// Gives a service its ports and virtual addresses; returns them, or None if it has what it needs. In a network that it
-    /// leaves it keeps its address as long as it `has_tasks` there.
+    /// Allocates ports and VIPs. Returns the endpoint, or None if nothing changes. A service keeps its VIP in a network
+    /// that it leaves while it `has_tasks` there.
     pub fn allocate_service(
         &mut self,
         service: &Service,
@@ -270,7 +266,7 @@ impl Allocator {
         });
         let tasks = match service.spec.mode {
             ServiceMode::Replicated { replicas } => replicas,
-            // One a node; jobs are not dialled for long.
+            // Global services have one task per node, and jobs are short-lived.
             ServiceMode::Global | ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => 0,
         };
         let fits = |endpoint: &Endpoint| endpoint.spec == service.spec.endpoint && endpoint.most_tasks >= tasks;
@@ -309,7 +305,7 @@ impl Allocator {
         Ok(Some(Endpoint { spec: service.spec.endpoint.clone(), ports, vips, most_tasks }))
     }
 
-    /// The networks in which the service has a virtual address: its own, and the one of published ports.
+    /// The networks in which the service needs a VIP: its own, plus ingress if it publishes ports.
     fn networks_with_vip(&self, service: &Service) -> Vec<NetworkId> {
         if service.spec.endpoint.mode == EndpointMode::Dnsrr {
             return Vec::new();
@@ -322,8 +318,8 @@ impl Allocator {
         networks
     }
 
-    /// Gives a task its addresses: in the networks of its spec, and in the one that published ports travel on, if its service
-    /// has some and no other network leads out.
+    /// Allocates a task's addresses in the networks of its spec, plus ingress if its service publishes ports and no
+    /// other network has egress.
     pub fn allocate_task(
         &mut self,
         task: &Task,
@@ -363,7 +359,7 @@ impl Allocator {
         Ok(attachments)
     }
 
-    /// One address of each subnet family; those asked for, where they are.
+    /// Allocates the requested addresses, and one for each remaining address family.
     fn allocate_addresses(
         &mut self,
         network: NetworkId,
@@ -384,18 +380,18 @@ impl Allocator {
         result.map(|()| addresses)
     }
 
-    /// The task is gone or has ended: its addresses are free.
+    /// Releases the addresses of a terminal or deleted task.
     pub fn free_task(&mut self, task: TaskId) {
         self.release(Holder::Task(task), &[]);
     }
 
-    /// The service is gone: its ports and virtual addresses are free.
+    /// Releases the ports and VIPs of a deleted service.
     pub fn free_service(&mut self, service: ServiceId) {
         self.ports.release(service);
         self.release(Holder::Service(service), &[]);
     }
 
-    /// The network is gone: its subnets and its number are free.
+    /// Releases the subnets and VNI of a deleted network.
     pub fn free_network(&mut self, network: NetworkId) {
         if let Some(given) = self.networks.remove(&network) {
             given.subnets.iter().for_each(|subnet| self.subnets.release(subnet.subnet()));
@@ -441,12 +437,12 @@ fn addresses(networks: &[NetworkAttachment]) -> Vec<(NetworkId, Cidr)> {
     networks.iter().flat_map(of).collect()
 }
 
-/// Whether the cluster has to give the network something.
+/// Whether the network still needs allocation.
 fn needs_network(network: &Network) -> bool {
     network.spec.driver == OVERLAY && network.vni.is_none()
 }
 
-/// The numbers that a network may have.
+/// The valid VNI range for a network.
 fn numbers(network: &Network) -> RangeInclusive<Vni> {
     match network.spec.is_encrypted() {
         true => Vni::FIRST_ENCRYPTED..=Vni::LAST,
@@ -459,7 +455,7 @@ fn holds_addresses(task: &Task) -> bool {
     task.status.state <= TaskState::Running
 }
 
-/// Whether the service has a port on every node.
+/// Allocates the requested subnets, and one from the pools for each enabled family that has none.
 fn allocate_subnets(subnets: &mut Subnets, network: &Network) -> Result<Vec<Subnet>, AllocateError> {
     let mut given = Vec::new();
     for config in &network.spec.ipam {

@@ -1,33 +1,33 @@
-//! Published ports: each is one service's, on all nodes.
+//! Allocates ingress ports, which are unique across the cluster.
 
 use std::collections::BTreeMap;
 
 use crate::model::id::ServiceId;
 use crate::model::service::{Port, Protocol, PublishMode};
 
-/// Ports for services that name none.
+/// The range of dynamically published ports.
 pub const DYNAMIC: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 
-/// Why a service does not get its ports.
+/// Why ports could not be allocated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PortError {
-    /// Another service has it.
+    /// The port is in use.
     #[error("port '{port}' is already in use by service {service} as an ingress port")]
     InUse {
         /// The port.
         port: u16,
-        /// Who has it.
+        /// Its owner.
         service: ServiceId,
     },
-    /// All of [`DYNAMIC`] are given.
-    #[error("no port of {} to {} is free for {protocol:?}", DYNAMIC.start(), DYNAMIC.end())]
+    /// [`DYNAMIC`] is exhausted.
+    #[error("no free port in the range {}-{} for {protocol:?}", DYNAMIC.start(), DYNAMIC.end())]
     Exhausted {
-        /// Of which protocol.
+        /// The protocol.
         protocol: Protocol,
     },
 }
 
-/// Which ports are given, and to whom.
+/// Allocated ports and their owners.
 #[derive(Debug, Clone)]
 pub(super) struct Ports {
     given: BTreeMap<(Protocol, u16), ServiceId>,
@@ -39,7 +39,7 @@ impl Ports {
         Self { given: BTreeMap::new(), cursor: *DYNAMIC.start() }
     }
 
-    /// Gives a service what it asks for, all or nothing; what it has of it already stays as it is.
+    /// Allocates all requested ports or none. Ports that the service already has keep their numbers.
     pub(super) fn allocate(
         &mut self,
         service: ServiceId,
@@ -58,7 +58,7 @@ impl Ports {
     fn allocate_all(&mut self, service: ServiceId, wanted: &[Port], has: &[Port]) -> Result<Vec<Port>, PortError> {
         let mut ports = wanted.to_vec();
         let ingress = |port: &&mut Port| port.publish_mode == PublishMode::Ingress;
-        // Those that are named first, so that no chosen one is in their way.
+        // Explicit ports first, so that dynamic ones cannot take their numbers.
         for port in ports.iter_mut().filter(ingress).filter(|port| port.published_port != 0) {
             self.reserve(service, port.protocol, port.published_port)?;
         }
@@ -83,7 +83,7 @@ impl Ports {
         }
     }
 
-    /// Takes back all that a service was given, whether it ever learnt of it or not.
+    /// Releases all ports of a service, including those never written to the store.
     pub(super) fn release(&mut self, service: ServiceId) {
         self.given.retain(|_, owner| *owner != service);
     }

@@ -1,4 +1,4 @@
-//! Subnets for networks that ask for none, and the check of those that do.
+//! Allocates subnets from the address pools, and checks requested ones for overlap.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -10,14 +10,14 @@ use super::address::{address, bounds, number};
 /// The length of the prefix of an IPv6 subnet.
 const V6_PREFIX: u8 = 64;
 
-/// Which subnets are given.
+/// The allocated subnets.
 #[derive(Debug, Clone)]
 pub(super) struct Subnets {
     pools: Vec<Cidr>,
     size: u8,
     v6: Cidr,
     given: Vec<Cidr>,
-    /// To these nodes have a way of their own.
+    /// Subnets that nodes have routes to.
     foreign: Vec<Cidr>,
 }
 
@@ -26,7 +26,7 @@ impl Subnets {
         Self { pools, size, v6: unique_local(cluster), given: Vec::new(), foreign: Vec::new() }
     }
 
-    /// These are given only where nothing else is left.
+    /// Sets the subnets to use only as a last resort.
     pub(super) fn avoid(&mut self, foreign: Vec<Cidr>) {
         self.foreign = foreign;
     }
@@ -37,7 +37,7 @@ impl Subnets {
         pools.into_iter().find_map(|pool| self.allocate_from(pool, self.size.max(pool.prefix)))
     }
 
-    /// The first free subnet of the IPv6 pools; of the cluster's own, if it was given none.
+    /// The first free subnet of the IPv6 pools, or of the cluster's unique local prefix if there are none.
     pub(super) fn allocate_v6(&mut self) -> Option<Cidr> {
         let own = [self.v6];
         let pools: Vec<_> = self.pools.iter().copied().filter(|pool| pool.address.is_ipv6()).collect();
@@ -45,7 +45,7 @@ impl Subnets {
         pools.into_iter().find_map(|pool| self.allocate_from(pool, V6_PREFIX.max(pool.prefix)))
     }
 
-    /// Gives a subnet that a user asked for; false if it has addresses in common with another.
+    /// Allocates a specific subnet; false if it overlaps another.
     pub(super) fn allocate_exact(&mut self, wanted: Cidr) -> bool {
         let free = !self.given.iter().any(|given| given.overlaps(wanted));
         if free {
@@ -65,7 +65,7 @@ impl Subnets {
     }
 
     fn allocate_from(&mut self, pool: Cidr, prefix: u8) -> Option<Cidr> {
-        // One that covers the pool, as the route of a VPN, leaves nothing to choose.
+        // A route that covers the whole pool, as a VPN's does, cannot be avoided.
         let foreign = self.foreign.iter().copied().filter(|foreign| foreign.prefix > pool.prefix);
         let taken: Vec<_> = self.given.iter().copied().chain(foreign).collect();
         let subnet = free(pool, prefix, &taken).or_else(|| free(pool, prefix, &self.given))?;
@@ -74,7 +74,7 @@ impl Subnets {
     }
 }
 
-/// The first subnet of a pool that has no address in common with these.
+/// The first subnet of a pool that does not overlap `taken`.
 fn free(pool: Cidr, prefix: u8, taken: &[Cidr]) -> Option<Cidr> {
     let (low, high) = bounds(pool);
     let is_v4 = pool.address.is_ipv4();
@@ -88,7 +88,7 @@ fn free(pool: Cidr, prefix: u8, taken: &[Cidr]) -> Option<Cidr> {
         if from >= start.checked_add(step)? {
             break;
         }
-        // The next multiple of the step behind what is taken.
+        // The next aligned start after the taken range.
         start = start.max(to.checked_add(1)?.checked_next_multiple_of(step)?);
     }
     if start.checked_add(step - 1)? > high {
@@ -97,7 +97,7 @@ fn free(pool: Cidr, prefix: u8, taken: &[Cidr]) -> Option<Cidr> {
     Some(Cidr { address: address(start, is_v4), prefix })
 }
 
-/// A /48 of unique local addresses of the cluster's own (RFC 4193): fd and 40 bits of its id.
+/// The cluster's unique local /48 (RFC 4193): fd and 40 bits of its id.
 fn unique_local(cluster: ClusterId) -> Cidr {
     let global = cluster.to_u128() >> 88;
     let bits = number(IpAddr::V6(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 0))) | global << 80;

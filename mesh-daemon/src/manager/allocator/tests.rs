@@ -120,7 +120,7 @@ fn what_a_network_cannot_have_is_named() {
             Err(AllocateError::Vni { wanted: wanted.into(), among })
         );
     }
-    // Nothing was given to those who were refused.
+    // Failed requests allocated nothing.
     assert_eq!(allocated(&mut allocator, &with_subnet(5, "10.8.0.0/24")).vni, Some(Vni(4097)));
 }
 
@@ -307,7 +307,7 @@ fn a_network_that_is_missing_is_named() {
     assert_eq!(error, Err(AllocateError::NetworkNotReady(missing.id)));
 }
 
-/// What a new leader learns from the objects is what the old one knew.
+/// A new leader rebuilds the same state from the store.
 #[test]
 fn a_new_leader_gives_nothing_twice() {
     let mut old = allocator();
@@ -329,7 +329,7 @@ fn a_new_leader_gives_nothing_twice() {
     assert_eq!(new.allocate_service(&web, |_| false), Ok(None));
 }
 
-/// What was given may never have been written: the object goes without ever having had it, or asks again.
+/// An allocation may never reach the store before its object is deleted or allocated again.
 #[test]
 fn what_was_never_written_is_free_when_its_owner_goes_or_asks_again() {
     let mut allocator = allocator();

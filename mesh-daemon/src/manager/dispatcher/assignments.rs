@@ -1,8 +1,8 @@
-//! What nodes are told, item by item, each with the version of the store that brought it.
+//! Derives versioned assignments from the store (SwarmKit's `assignmentSet`).
 //!
-//! One board serves all sessions: what several nodes get is made and written as JSON once. Every node is told of all nodes and
-//! networks, and of services with ports in the routing mesh; of other services and their tasks only where it has a task of theirs
-//! or in one of their networks.
+//! One set serves all sessions, so an item is built and encoded once. Every node receives all nodes, all networks and
+//! the services in the routing mesh. It receives other services and their tasks only if it runs a task of the service
+//! or in one of its networks.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,24 +18,24 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{AnyObject, Event, Key, Tables};
 
-/// A leader's versions begin at its term, so far to the left.
+/// A leader's versions start at its term shifted left by this many bits.
 const TERM_SHIFT: u32 = 32;
 
-/// All items.
+/// The assignments of all nodes.
 #[derive(Debug, Default)]
 pub(super) struct AssignmentSet {
     feed: Feed,
-    /// Tasks that are to stop, and the version from which on no node sends to them.
+    /// Draining tasks, with the version that marked them so.
     draining: HashMap<TaskId, u64>,
 }
 
-/// Whether a node has the address of one that is down: of several that are, the last by id counts.
+/// Whether `node` has taken over the VTEP of `down`. Among nodes that are down, the highest id wins.
 fn follows(node: &Node, down: &Node) -> bool {
     let is_later = node.status.state != NodeState::Down || node.id > down.id;
     node.id != down.id && is_later && node.vteps.iter().any(|vtep| down.vteps.contains(vtep))
 }
 
-/// Who is told of a service. Its previous spec counts too: tasks of that run on during an update.
+/// The topics of a service. The previous spec counts too, because its tasks run during an update.
 fn service_topics(service: &Service) -> Vec<Topic> {
     let specs = || std::iter::once(&service.spec).chain(service.previous_spec.as_deref());
     if specs().flat_map(|spec| &spec.endpoint.ports).any(|port| port.publish_mode == PublishMode::Ingress) {
@@ -45,10 +45,10 @@ fn service_topics(service: &Service) -> Vec<Topic> {
     distinct(networks.chain([Topic::Service(service.id)]).collect())
 }
 
-/// Who is told how to reach a task. A node that knows a service knows all its tasks: Maglev tables must be the same everywhere.
+/// The topics of a backend. A node that knows a service must know all its tasks, so that Maglev tables are identical.
 fn backend_topics(view: &Tables, task: &Task) -> Vec<Topic> {
     let service = task.service_id.and_then(|service| view.services().get(service));
-    // Connections through the ports of a service that was removed end in order, at whichever node.
+    // Connections to the ports of a removed service must drain on every node.
     let mut ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     let without = || Vec::from_iter(ports.any(|port| port.publish_mode == PublishMode::Ingress).then_some(Topic::All));
     let mut topics = service.map_or_else(without, |service| service_topics(service));
@@ -65,7 +65,7 @@ fn distinct(mut topics: Vec<Topic>) -> Vec<Topic> {
 }
 
 impl AssignmentSet {
-    /// Everything anew.
+    /// Rebuilds all items.
     pub(super) fn rebuild(&mut self, view: &Tables) {
         let feed = Feed::starting_at(self.feed.version.max(view.version().0) + 1);
         *self = Self { feed, draining: HashMap::new() };
@@ -75,8 +75,7 @@ impl AssignmentSet {
         view.tasks().iter().for_each(|task| self.task(view, task));
     }
 
-    /// This manager leads now. From here on its versions are above all that leaders before it gave: what a node
-    /// has put in force for one of them must not count as an answer to this one.
+    /// Raises the version above those of all previous leaders, so that an acknowledgement to one of them does not count here.
     pub(super) fn start_term(&mut self, term: u64) {
         let first = term << TERM_SHIFT;
         if self.feed.version < first {
@@ -85,7 +84,7 @@ impl AssignmentSet {
         }
     }
 
-    /// This happened.
+    /// Updates the items affected by a transaction.
     pub(super) fn handle_event(&mut self, view: &Tables, events: &[Event]) {
         self.feed.version = (self.feed.version + 1).max(view.version().0);
         for event in events {
@@ -103,7 +102,7 @@ impl AssignmentSet {
                     self.node(view, node);
                     let is_down = |other: &&Arc<Node>| other.status.state == NodeState::Down && other.id != node.id;
                     view.nodes().iter().filter(is_down).for_each(|other| self.node(view, other));
-                    // Whether its tasks are reached depends on whether it is there.
+                    // The node's state decides whether its tasks serve.
                     view.tasks().by_key(Key::Node(node.id)).for_each(|task| self.task(view, task));
                 }
                 (_, AnyObject::Service(service)) => self.service(view, service),
@@ -127,8 +126,8 @@ impl AssignmentSet {
             gossip: node.gossip_addr,
             salt: node.salt,
         };
-        // The packet path of one that is down may run on, and lead clients to tasks elsewhere: others go on taking what it sends.
-        // But its machine may have joined as another node.
+        // A down node's data path may still forward clients, so peers keep accepting its traffic, unless its host has
+        // rejoined as another node.
         let is_there = node.status.state != NodeState::Down || !view.nodes().iter().any(|other| follows(other, node));
         let item = is_there.then_some(Item::Member(member));
         self.feed.put(ItemKey::Member(node.id), &[Topic::All], item);
@@ -159,7 +158,7 @@ impl AssignmentSet {
         let speaks =
             (TaskState::Assigned..=TaskState::Running).contains(&task.status.state) && !task.networks.is_empty();
         let node = task.node_id.and_then(|node| view.nodes().get(node)).filter(|_| speaks);
-        // It may run on where only the daemon is gone.
+        // The task may still be running if only the daemon is gone.
         let is_lost = node.is_some_and(|node| node.status.state == NodeState::Down);
         let only_speaks = is_lost || task.status.state < TaskState::Running;
         let is_known = || view.cluster().is_some_and(|cluster| cluster.format >= format::NON_SERVING_TASKS);
@@ -179,12 +178,12 @@ impl AssignmentSet {
         let drained = match (on_node, wanted) {
             (true, false) => self.drained(task),
             _ => {
-                // Nobody is led to one that managers gave up, and it may run on.
+                // A task that the managers gave up gets no traffic, so it needs no drain even if it still runs.
                 self.draining.remove(&task.id);
                 !wanted
             }
         };
-        // One that has ended stays with its node until its record goes: the node keeps its output so long.
+        // A terminal task stays assigned until it is deleted, so that the node keeps its logs.
         let has_node = task.status.state >= TaskState::Assigned;
         let assigned = task.node_id.filter(|_| has_node).map(|_| {
             Item::Task(Box::new(AssignedTask { task: task.clone(), secrets: Vec::new(), configs: Vec::new(), drained }))
@@ -192,7 +191,7 @@ impl AssignmentSet {
         self.feed.put(ItemKey::Task(task.id), task.node_id.map(Topic::Node).as_slice(), assigned);
     }
 
-    /// Whether a task that is to stop is drained; one that nobody was told of is at once.
+    /// Whether a stopping task is drained; starts its drain otherwise. A task that never served needs none.
     fn drained(&mut self, task: &Task) -> bool {
         let was = matches!(self.feed.item(ItemKey::Task(task.id)), Some(Item::Task(assigned)) if assigned.drained);
         if was || task.status.state < TaskState::Running || task.networks.is_empty() {
@@ -202,7 +201,7 @@ impl AssignmentSet {
         false
     }
 
-    /// Every node that is there has applied this version: tasks whose drain is older may stop.
+    /// Completes the drains up to a version that all ready nodes have applied. Returns whether there were any.
     pub(super) fn applied_everywhere(&mut self, version: u64) -> bool {
         let ready: Vec<_> =
             self.draining.iter().filter(|(_, since)| **since <= version).map(|(task, _)| *task).collect();
@@ -212,12 +211,12 @@ impl AssignmentSet {
         !ready.is_empty()
     }
 
-    /// The tasks that have been draining since this version or before.
+    /// The draining tasks, with the version at which each drain started.
     pub(super) fn draining(&self) -> impl Iterator<Item = (TaskId, u64)> + '_ {
         self.draining.iter().map(|(task, since)| (*task, *since))
     }
 
-    /// The node of this task need not wait any longer.
+    /// Marks a task as drained, so that its node stops it.
     pub(super) fn let_stop(&mut self, task: TaskId) {
         self.draining.remove(&task);
         let key = ItemKey::Task(task);
@@ -231,7 +230,7 @@ impl AssignmentSet {
         self.feed.version
     }
 
-    /// What a node that knows everything up to `since` has not been told; 0: it knows nothing.
+    /// The changes for a node after version `since`; everything if it is 0.
     pub(super) fn changes_since(&self, node: NodeId, since: u64) -> AssignmentChanges {
         self.feed.changes_since(node, since)
     }

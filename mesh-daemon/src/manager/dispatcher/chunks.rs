@@ -1,4 +1,4 @@
-//! Cuts what a node is to be told into messages that it can read.
+//! Splits assignment changes into messages within the RPC size limit.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -12,23 +12,23 @@ use super::session::write;
 use crate::cluster::rpc::MAX_MESSAGE;
 use crate::model::assignment::ItemKey;
 
-/// A message aims at so many bytes.
+/// Target size of a message.
 const CHUNK_BYTES: usize = 1 << 20;
-/// The name of an item takes so many bytes at most.
+/// Upper bound on the size of an encoded key.
 const KEY_BYTES: usize = 64;
-/// An item has so many bytes at most: the rest of a message is for what is around it.
+/// Size limit of an item, which leaves room for the envelope.
 pub(super) const MAX_ITEM: usize = MAX_MESSAGE - 4096;
 
-/// News, cut.
+/// The result of a split.
 #[derive(Default)]
 pub(super) struct Chunks {
     /// At least one; each a [`Batch`](crate::model::assignment::Batch) as JSON.
     pub(super) bodies: Vec<Bytes>,
-    /// What fits no message, and how many bytes it has.
+    /// Oversized items, with their sizes.
     pub(super) unfit: Vec<(Arc<EncodedItem>, usize)>,
 }
 
-/// A [`Batch`](crate::model::assignment::Batch), of items that are written already.
+/// A [`Batch`](crate::model::assignment::Batch) of already encoded items.
 #[derive(Default, Serialize)]
 struct Chunk<'a> {
     set: Vec<Cow<'a, RawValue>>,
@@ -36,7 +36,7 @@ struct Chunk<'a> {
     more: bool,
 }
 
-/// Cuts news; `json` has an item as this node reads it.
+/// Splits changes into messages. `json` encodes an item for the receiving node.
 pub(super) fn split<'a>(changes: &'a AssignmentChanges, json: impl Fn(&'a EncodedItem) -> Cow<'a, RawValue>) -> Chunks {
     let mut cut = Chunks::default();
     let (mut chunk, mut bytes) = (Chunk::default(), 0);

@@ -1,7 +1,6 @@
-//! Items by topic and version, and the topics that each node subscribes to.
+//! A change feed: items indexed by topic and version, and each node's subscriptions.
 //!
-//! What is new to a node is found without a look at what is old, or of other topics. Knows nothing of the store: that is
-//! `assignments`'s part.
+//! Finding a node's changes never scans old items or other topics. Only `assignments` reads the store.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
@@ -11,12 +10,12 @@ use serde_json::value::RawValue;
 use crate::model::assignment::{Item, ItemKey};
 use crate::model::id::{NetworkId, NodeId, ServiceId};
 
-/// So many removals are remembered; a node that was away for longer gets everything.
+/// Tombstones kept before compaction. A node that is further behind gets a complete set.
 const MAX_TOMBSTONES: usize = 65_536;
 /// Sorts before every other key.
 const FIRST: ItemKey = ItemKey::Network(NetworkId::from_u128(0));
 
-/// Who is told of an item.
+/// The audience of an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Topic {
     /// Every node.
@@ -29,23 +28,23 @@ pub(super) enum Topic {
     Service(ServiceId),
 }
 
-/// An item, and how it is sent.
+/// An item with its cached encoding.
 #[derive(Debug)]
 pub(super) struct EncodedItem {
     item: Item,
-    /// Of a task: since this version nothing but its progress has changed.
+    /// For a task: the version since which only its progress has changed.
     pub(super) base: u64,
     json: OnceLock<Box<RawValue>>,
 }
 
 impl EncodedItem {
-    /// The item as JSON, made when the first node is told.
+    /// The item as JSON, encoded on first use.
     pub(super) fn json(&self) -> &RawValue {
         self.json.get_or_init(|| json(&self.item))
     }
 }
 
-/// Plain data always has a JSON form; `null` is what its reader refuses.
+/// Encoding plain data cannot fail; the receiver would reject the fallback `null`.
 pub(super) fn json(item: &Item) -> Box<RawValue> {
     serde_json::value::to_raw_value(item).unwrap_or_default()
 }
@@ -58,31 +57,31 @@ impl std::ops::Deref for EncodedItem {
     }
 }
 
-/// What a node has not been told yet.
+/// The changes to send to a node.
 #[derive(Debug, Default)]
 pub(super) struct AssignmentChanges {
     pub(super) set: Vec<Arc<EncodedItem>>,
     pub(super) gone: Vec<ItemKey>,
-    /// Whether this is all there is, in the place of what the node had.
+    /// Whether this is a complete set that replaces the node's assignments.
     pub(super) complete: bool,
     pub(super) version: u64,
 }
 
-/// An item, or that it is gone.
+/// An item or a tombstone.
 #[derive(Debug, Default)]
 struct FeedEntry {
     item: Option<Arc<EncodedItem>>,
     topics: Vec<Topic>,
-    /// When it changed last in each topic that it has, and when it left those that it had.
+    /// Per topic, the version at which the item last changed or left it.
     versions: Vec<(Topic, u64)>,
 }
 
-/// A node's interest in a network or a service.
+/// A node's subscription to a network or service.
 #[derive(Debug, Default)]
 struct Subscription {
-    /// Its tasks there. Those that have ended count until their records go: a crash loop does not subscribe again and again.
+    /// The node's tasks in the topic. Terminal tasks count until deleted, so that a crash loop does not keep resubscribing.
     tasks: usize,
-    /// When the first one came, or the last one went.
+    /// The version at which the subscription started or ended.
     version: u64,
 }
 
@@ -93,12 +92,12 @@ struct Subscriber {
     version: u64,
 }
 
-/// All items.
+/// All items and subscriptions.
 #[derive(Debug, Default)]
 pub(super) struct Feed {
-    /// What is put has this version.
+    /// The version given to new changes.
     pub(super) version: u64,
-    /// Who is further behind gets everything.
+    /// Nodes behind this version get a complete set.
     oldest: u64,
     entries: BTreeMap<ItemKey, FeedEntry>,
     order: BTreeSet<(Topic, u64, ItemKey)>,
@@ -109,7 +108,7 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    /// An empty one: nodes that know an earlier version get everything.
+    /// An empty feed. Nodes at an earlier version get a complete set.
     pub(super) fn starting_at(version: u64) -> Self {
         Self { version, oldest: version, ..Self::default() }
     }
@@ -134,7 +133,7 @@ impl Feed {
         }
         let mut entry = self.entries.remove(&key).unwrap_or_default();
         let before = entry.item.take();
-        // In this order: a subscription that stays never falls to zero.
+        // Add before subtracting, so that a continuing subscription never drops to zero.
         item.iter().for_each(|item| self.subscribe(item, 1));
         before.iter().for_each(|told| self.subscribe(told, -1));
         for topic in entry.topics.iter().chain(topics).copied().collect::<BTreeSet<_>>() {
@@ -157,7 +156,7 @@ impl Feed {
         }
     }
 
-    /// A topic is about to change.
+    /// Moves a topic to the current version in `changed`. Call it before changing the topic.
     fn touch(&mut self, topic: Topic) {
         if matches!(topic, Topic::Network(_) | Topic::Service(_)) {
             let last = self.after(topic, 0).next_back().map_or(0, |(version, _)| version);
@@ -196,13 +195,13 @@ impl Feed {
         (self.tombstones, self.oldest) = (0, self.version);
     }
 
-    /// What has changed in a topic after a version, the oldest first.
+    /// A topic's changes after a version, oldest first.
     fn after(&self, topic: Topic, since: u64) -> impl DoubleEndedIterator<Item = (u64, ItemKey)> {
         let range = (topic, since.saturating_add(1), FIRST)..(topic, u64::MAX, FIRST);
         self.order.range(range).map(|(_, version, key)| (*version, *key))
     }
 
-    /// What a node that knows everything up to `since` has not been told; 0: it knows nothing.
+    /// The changes for a node after version `since`; everything if it is 0.
     pub(super) fn changes_since(&self, node: NodeId, since: u64) -> AssignmentChanges {
         let complete = since == 0 || since < self.oldest;
         let since = if complete { 0 } else { since };
@@ -213,7 +212,7 @@ impl Feed {
         let changed = self.changed.range((since.saturating_add(1), Topic::All)..).map(|(_, topic)| *topic);
         let changed = always.into_iter().chain(changed.filter(follows));
         let mut keys: BTreeSet<_> = changed.flat_map(|topic| self.after(topic, since)).map(|(_, key)| key).collect();
-        // Of a topic that the node has entered or left, everything is news.
+        // When a subscription starts or ends, all items of the topic change for the node.
         let subscriptions = subscriber.filter(|it| it.version > since).into_iter().flat_map(|it| &it.topics);
         for (topic, _) in subscriptions.filter(|(_, subscription)| subscription.version > since) {
             let counts = |(version, key): &(u64, ItemKey)| *version > since || self.topics(*key).contains(topic);

@@ -1,12 +1,10 @@
-//! Tells nodes what to do, and hears what became of it.
+//! The dispatcher: sends assignments to nodes and receives task statuses.
 //!
-//! Each node has one session, with the leader. Down go the items of the board that the node does
-//! not know; up come statuses of tasks, and the version that the node has put in force. A session that breaks
-//! goes on where it was. After a change of leader everything is sent again; nothing is restarted by that, for
-//! a node compares what it is told with what it has.
+//! Each node has one session with the leader. The leader sends incremental changes; the node reports statuses and the
+//! version that it has applied. An interrupted session resumes. A new leader sends a complete set, which restarts
+//! nothing because the agent compares it with its own state.
 //!
-//! A task that is to stop is first drained: its node is told to stop it when every node with a session has
-//! said that it sends it nothing new, or after `MAX_DRAIN` at most.
+//! A task is drained before it stops: its node stops it once all nodes have taken it out of load balancing, or after `MAX_DRAIN`.
 
 mod assignments;
 mod chunks;
@@ -43,41 +41,41 @@ use crate::model::node::{Node, NodeState};
 use crate::model::payload::PayloadId;
 use crate::store::{Error, Store, Tables, WatchEvent};
 
-/// A task that is to stop waits so long for nodes of which nothing is heard, or that have put nothing in force yet.
+/// How long a drain waits for nodes that are silent or have not applied any version.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// It waits so long for nodes that are there and slow: to stop sooner would refuse what they still send.
+/// How long a drain waits for slow but live nodes, whose connections would be refused after the stop.
 const MAX_DRAIN: Duration = Duration::from_secs(10);
-/// A session says that it is alive so often, unless the cluster's setting is shorter.
+/// Heartbeat interval, unless the cluster's period is shorter.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// How often nodes and drains are looked at although nothing has happened.
+/// Interval between checks of node liveness and drains.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A manager that wakes up so much later than it wanted to did not run, and could hear nobody.
+/// A timer this late means that the manager was stalled and could not receive heartbeats.
 const STALL_THRESHOLD: Duration = Duration::from_millis(500);
-/// The other managers answer within this time, or this one was cut off.
+/// A slower quorum read suggests that this manager was partitioned.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Nodes find back to a manager that was cut off within this time, and the time that they have anyway.
+/// Extra time for nodes to reconnect after this manager was partitioned.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// So many invitations wait for a session to send them.
+/// Capacity of a session's invitation queue.
 const MAX_INVITATIONS: usize = 64;
-/// A node comes to an invitation within this time.
+/// Time for a node to accept an invitation.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
-/// A report has at most so many statuses.
+/// Maximum number of statuses per report.
 pub const MAX_STATUSES: usize = 10_000;
 
-/// Which nodes are there, as membership has it.
+/// Node liveness according to gossip.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Presence {
-    /// Their daemons run.
+    /// Nodes whose daemon is running.
     pub alive: BTreeSet<NodeId>,
-    /// They are dead.
+    /// Dead nodes.
     pub dead: BTreeSet<NodeId>,
-    /// Their daemons are away, and will be back.
+    /// Nodes whose daemon is restarting.
     pub away: BTreeSet<NodeId>,
 }
 
-/// A session as the dispatcher knows it.
+/// The dispatcher's record of a session.
 struct SessionState {
-    /// Tells a session from the one before of the same node.
+    /// Distinguishes successive sessions of a node.
     number: u64,
     connected: bool,
     heard: Instant,
@@ -89,10 +87,10 @@ struct Inner {
     store: Store,
     /// The term in which this manager leads.
     leading: watch::Receiver<Option<u64>>,
-    /// Who leads, for those who come to the wrong manager.
+    /// The leader's address, for redirects.
     leader: Box<dyn Fn() -> Option<String> + Send + Sync>,
     clock: Clock,
-    /// Tells this run of the manager from all others.
+    /// Unique id of this run of the manager.
     run: u64,
     assignment_set: Mutex<AssignmentSet>,
     common: Mutex<(Version, Arc<Common>)>,
@@ -101,8 +99,8 @@ struct Inner {
     drains: Mutex<HashMap<TaskId, Instant>>,
 }
 
-/// What all nodes are told beside assignments. A thousand sessions look at each change: it is made once, and stays
-/// the same as long as it says the same.
+/// Cluster state sent to all nodes besides assignments. It is built once per change and keeps its `Arc` while equal, so
+/// that a thousand sessions can compare it cheaply.
 #[derive(Default)]
 struct Common {
     cluster: Option<Arc<Cluster>>,
@@ -113,11 +111,11 @@ struct Common {
 struct Sessions {
     last: u64,
     of: HashMap<NodeId, SessionState>,
-    /// Since when nodes have been known here.
+    /// When this manager first saw each node.
     known: HashMap<NodeId, Instant>,
     /// When this leader last had no session but its own.
     unreached_at: Option<Instant>,
-    /// When the next description of each may be written.
+    /// Rate limit: the earliest time for each node's next description write.
     describes_at: HashMap<NodeId, Instant>,
 }
 
@@ -140,7 +138,7 @@ impl Sessions {
             .any(|(node, live)| Some(*node) != leader && live.connected && live.heard.elapsed() < RECENT_HEARTBEAT)
     }
 
-    /// What the slowest node has in force, of those that are there and have ever put anything in force.
+    /// The lowest applied version among live sessions that have applied any.
     fn slowest(&self) -> Option<u64> {
         let there = self.of.values().filter(|live| live.connected && live.heard.elapsed() < RECENT_HEARTBEAT);
         there.map(|live| live.applied).filter(|applied| *applied > 0).min()
@@ -160,7 +158,7 @@ pub struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// A dispatcher of this store; `run` is a number that no other run of a manager has. Its [`Dispatcher::run`] must run for it to know anything.
+    /// Creates a dispatcher. `run` must be unique to this run of the manager. The caller must drive [`Dispatcher::run`].
     #[must_use]
     pub fn new(
         store: Store,
@@ -185,7 +183,7 @@ impl Dispatcher {
         Self { inner: Arc::new(inner), relays }
     }
 
-    /// Follows the store and lets drained tasks stop, until the store is gone.
+    /// Watches the store and completes drains, until the store closes.
     pub async fn run(&self) {
         let inner = &self.inner;
         let (view, mut watch) = inner.store.watch();
@@ -211,11 +209,11 @@ impl Dispatcher {
         }
     }
 
-    /// Writes whether nodes are there, while this manager leads. `presence` is what membership says.
+    /// Updates node states while this manager is leader. `presence` comes from gossip.
     ///
     /// # Errors
     ///
-    /// If another leads now.
+    /// If leadership is lost.
     pub async fn supervise(&self, term: u64, presence: watch::Receiver<Presence>) -> Result<(), Error> {
         let mut since = Instant::now();
         loop {
@@ -224,11 +222,11 @@ impl Dispatcher {
             let late = slept.elapsed().saturating_sub(POLL_INTERVAL);
             if late > STALL_THRESHOLD {
                 self.inner.extend_deadline(late);
-                // Nobody could come either.
+                // Nodes could not register during the stall either.
                 since += late;
             }
             if self.inner.leading.borrow().is_none() {
-                // It takes no sessions now.
+                // Sessions are being refused, so silence means nothing.
                 since = Instant::now() + RECONNECT_TIMEOUT;
                 continue;
             }
@@ -236,13 +234,12 @@ impl Dispatcher {
             if changes.is_empty() {
                 continue;
             }
-            // Who is cut off hears nobody. What it wrote of that would be taken when the others are back, and cost them their tasks.
+            // A partitioned leader gets no heartbeats. Confirm the quorum first, or the write would commit after the
+            // partition heals and reschedule healthy tasks.
             let asked = Instant::now();
             let is_verdict = changes.iter().any(|(_, state, _)| *state == NodeState::Down);
             if is_verdict && (self.inner.store.fresh_view().await.is_err() || asked.elapsed() > RESPONSE_TIMEOUT) {
-                tracing::info!(
-                    "other managers answer late or not at all: nodes are not judged by their silence for a while"
-                );
+                tracing::info!("other managers are slow or unreachable; suspending heartbeat timeouts");
                 since = Instant::now() + RECONNECT_TIMEOUT;
                 self.inner.release_leader();
                 continue;
@@ -261,7 +258,7 @@ impl Dispatcher {
             });
             match written.await {
                 Err((_, error @ Error::Rejected(crate::store::Rejection::TermEnded { .. }))) => return Err(error),
-                Err((_, error)) => tracing::warn!(%error, "states of nodes were not written"),
+                Err((_, error)) => tracing::warn!(%error, "failed to update node states"),
                 Ok(()) => {}
             }
         }
@@ -273,11 +270,11 @@ impl Dispatcher {
         self.inner.sessions().has_others(self.inner.leader_node())
     }
 
-    /// Has a node open a stream to this manager: `down` is sent to it, what it sends is returned.
+    /// Invites a node to open a stream: sends `down` and returns the node's output.
     ///
     /// # Errors
     ///
-    /// If it has no session here, or does not come.
+    /// If the node has no session here, or does not respond.
     pub async fn stream(
         &self,
         node: NodeId,
@@ -301,12 +298,12 @@ impl rpc::Dispatcher for Dispatcher {
         let Some(term) = leading else { return Ok(inner.redirect()) };
         let first = up.next().await.transpose()?;
         let Some(AgentMessage::Hello(hello)) = first else {
-            return Err(RpcError::new(Code::InvalidArgument, "a session begins with Hello"));
+            return Err(RpcError::new(Code::InvalidArgument, "the first message of a session must be Hello"));
         };
         let announcement = status_updates::description(&hello.description)?;
         let format = announcement.description.format;
         if inner.leader_node() == Some(from.node) {
-            // One that was demoted while it was cut off is told nothing: its own node looks for who leads now.
+            // A leader deposed during a partition must refuse its own agent, which then finds the new leader.
             inner.store.fresh_view().await.map_err(|_| inner.not_leading())?;
         }
         inner.announce(from.node, announcement).await?;
@@ -316,7 +313,7 @@ impl rpc::Dispatcher for Dispatcher {
             let mut sessions = inner.sessions();
             sessions.last += 1;
             let number = sessions.last;
-            // What it was told it need not have put in force: it says so itself.
+            // Received does not mean applied: wait for the node's acknowledgement.
             let live = SessionState { number, connected: true, heard: Instant::now(), applied: 0, invite };
             sessions.of.insert(from.node, live);
             number
@@ -352,8 +349,8 @@ impl rpc::Relay for Dispatcher {
 }
 
 impl Inner {
-    /// What a manager that does not lead says to a node: who else there is, and no. The node may know no other manager: it
-    /// has joined by this one, or those that it knew are gone.
+    /// A follower's response: the manager list, then an error. The node may know no other manager, because it joined
+    /// through this one or the others are gone.
     fn redirect(&self) -> Stream<ManagerMessage> {
         let said = [Ok(ManagerMessage::Managers(managers(&self.store.view()))), Err(self.not_leading())];
         futures_util::stream::iter(said).boxed()
@@ -396,8 +393,7 @@ impl Inner {
         self.assignment_set().changes_since(node, since)
     }
 
-    /// What a session goes on in: the same leader's same term. Terms are counted anew where a cluster is begun again
-    /// from a backup, so the run is named too.
+    /// The session id, valid for one term of one leader. It includes the run, because terms restart after a restore.
     fn name(&self) -> String {
         self.leading.borrow().map_or_else(String::new, |term| format!("{term}-{:016x}", self.run))
     }
@@ -408,7 +404,10 @@ impl Inner {
 
     fn not_leading(&self) -> RpcError {
         let leader = (self.leader)().unwrap_or_default();
-        RpcError::new(Code::FailedPrecondition, format!("this manager does not lead; the leader is at \"{leader}\""))
+        RpcError::new(
+            Code::FailedPrecondition,
+            format!("this manager is not the leader; the leader is at \"{leader}\""),
+        )
     }
 
     fn record_heartbeat(&self, node: NodeId, number: u64) {
@@ -417,21 +416,21 @@ impl Inner {
         }
     }
 
-    /// The node that leads, as it is recorded.
+    /// The leader according to the store.
     fn leader_node(&self) -> Option<NodeId> {
         let view = self.store.view();
         let leads = |node: &&Arc<Node>| node.manager.as_ref().is_some_and(|manager| manager.leader);
         view.nodes().iter().find(leads).map(|node| node.id)
     }
 
-    /// Ends the session of this manager's own node: others may know better.
+    /// Closes the session of the local agent, so that it looks for a newer leader.
     fn release_leader(&self) {
         if let Some(node) = self.leader_node() {
             self.sessions().of.remove(&node);
         }
     }
 
-    /// This manager did not run for so long: that is no silence of the nodes.
+    /// Extends all heartbeat deadlines by the time that this manager was stalled.
     fn extend_deadline(&self, late: Duration) {
         let now = Instant::now();
         self.sessions().of.values_mut().for_each(|live| live.heard = (live.heard + late).min(now));
@@ -449,7 +448,7 @@ impl Inner {
             if let Some(live) = sessions.of.get_mut(&node).filter(|live| live.number == number) {
                 live.applied = live.applied.max(version);
             }
-            // Each of all nodes says it of each change.
+            // Fast path: every node acknowledges every change.
             if self.assignment_set().draining().next().is_none() {
                 return;
             }
@@ -460,7 +459,7 @@ impl Inner {
         }
     }
 
-    /// What every node that is there has in force. One that is there and has no session is waited for.
+    /// The version that all ready nodes have applied. A ready node without a session counts as 0.
     fn applied_everywhere(&self, sessions: &Sessions) -> u64 {
         let view = self.store.view();
         let there = view.nodes().iter().filter(|node| node.status.state == NodeState::Ready);
@@ -469,7 +468,7 @@ impl Inner {
         applied.min().unwrap_or(u64::MAX)
     }
 
-    /// Tasks that have waited for too long may stop; a node that went away no longer holds up others.
+    /// Completes drains that timed out, or that only waited for a node that is no longer ready.
     fn end_drains(&self) {
         if self.assignment_set().draining().next().is_none() {
             return self.drains.lock().unwrap_or_else(PoisonError::into_inner).clear();
@@ -504,7 +503,7 @@ impl Inner {
         let addresses: BTreeSet<_> = there.filter_map(|node| node.gossip_addr).collect();
         let judged = view.nodes().iter().filter_map(|node| {
             let live = sessions.of.get(&node.id);
-            // A manager may lead again: what it heard when it led before, or did not hear since, says nothing of now.
+            // Ignore heartbeats from an earlier term of this manager: the silence since then means nothing.
             let heard = live.map(|live| live.heard).filter(|heard| *heard >= since);
             let known = sessions.known.get(&node.id).copied().unwrap_or(since).max(since);
             let heartbeats = Heartbeats {
@@ -515,9 +514,9 @@ impl Inner {
                 known: known.elapsed(),
                 period,
             };
-            // Who judges is there, however late its own agent's words come.
+            // The leader is up, however late its own agent's heartbeats are.
             let leads = node.manager.as_ref().is_some_and(|manager| manager.leader);
-            // A machine that has lost its files comes as another node, and answers for the former one too.
+            // A host that lost its state rejoins under a new id, and answers probes for the old one too.
             let is_replaced =
                 !heartbeats.connected && node.gossip_addr.is_some_and(|address| addresses.contains(&address));
             let judged = if is_replaced {
@@ -541,7 +540,7 @@ fn period(view: &Tables) -> Duration {
     view.cluster().map_or(default, |cluster| cluster.spec.dispatcher.heartbeat_period)
 }
 
-/// The managers, where nodes find them.
+/// The addresses of all managers.
 fn managers(view: &Tables) -> Vec<ManagerAddr> {
     let managers = view.nodes().iter().filter_map(|node| {
         let manager = node.manager.as_ref()?;

@@ -1,6 +1,6 @@
-//! What secrets and configs hold, for the nodes whose tasks use them.
+//! Serves secret and config data to the nodes whose tasks use it.
 //!
-//! A node fetches each once, piece by piece, beside its session. Nodes of older versions are told it with each task.
+//! Nodes fetch each payload once, in chunks, outside the session. Older nodes receive it inline with each task.
 
 use crate::cluster::rpc::{Code, PayloadChunk, RpcError};
 use crate::model::assignment::AssignedTask;
@@ -9,10 +9,10 @@ use crate::model::payload::{Payload, PayloadId};
 use crate::model::state::TaskState;
 use crate::store::{Key, Tables};
 
-/// A piece has so many bytes at most: on a slow way, what else is said does not wait long for it.
+/// Chunk size; small enough not to delay other messages on a slow link.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// A piece from `offset` on, if a task of this node uses the payload.
+/// The chunk at `offset`, if a task on this node uses the payload.
 pub(super) fn chunk(view: &Tables, node: NodeId, id: PayloadId, offset: u64) -> Result<PayloadChunk, RpcError> {
     let (key, spec) = match id {
         PayloadId::Secret(id) => (Key::Secret(id), view.secrets().get(id).map(|secret| &secret.spec)),
@@ -32,7 +32,7 @@ pub(super) fn chunk(view: &Tables, node: NodeId, id: PayloadId, offset: u64) -> 
     })
 }
 
-/// The task as a node needs it that fetches nothing. Once it runs, it has what it uses.
+/// Inlines payloads for a node that does not fetch them. A running task no longer needs them.
 pub(super) fn with_payloads(view: &Tables, assigned: &AssignedTask) -> AssignedTask {
     let mut assigned = assigned.clone();
     if assigned.task.status.state < TaskState::Running {

@@ -1,4 +1,4 @@
-//! One node's session: what it says is taken in, what it should know is sent.
+//! One node's session: handles its messages and sends it updates.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
@@ -21,15 +21,14 @@ use crate::model::node::{Node, TlsDescription};
 use crate::model::state::TaskState;
 use crate::model::task::TaskStatus;
 
-/// What a node was told of its trust, and what it had announced by then: certificates are looked into only when one
-/// of them changes.
+/// The roots last sent and the TLS information announced by then. Certificates are parsed only when one of them changes.
 struct Trust {
     roots: Bytes,
     tls: TlsDescription,
     renew: bool,
 }
 
-/// A session, as its own stream of what goes down.
+/// A session, driven as the stream of messages to the node.
 pub(super) struct Session {
     inner: Arc<Inner>,
     node: NodeId,
@@ -38,19 +37,19 @@ pub(super) struct Session {
     changed: watch::Receiver<u64>,
     invitations: mpsc::Receiver<ManagerMessage>,
     outbox: VecDeque<ManagerMessage>,
-    /// Whether the node fetches what secrets and configs hold.
+    /// Whether the node fetches secrets and configs itself.
     fetches_payloads: bool,
     /// The newest format that it reads.
     format: u32,
-    /// Tasks that it cannot be told of: still to be written.
+    /// Rejections of oversized tasks, not yet written to the store.
     rejected: Report,
-    /// The version that the node was told last.
+    /// The last version sent.
     sent: u64,
-    /// There is nothing more for it up to this version.
+    /// The last version checked for changes.
     looked: u64,
-    /// The version that it has put in force last.
+    /// The last version that the node applied.
     applied: u64,
-    /// What was looked at last: as long as both are the same, there is nothing new to say.
+    /// The cluster state and node last seen. Nothing needs sending while both are unchanged.
     seen: Option<(Arc<Common>, Option<Arc<Node>>)>,
     managers: Vec<ManagerAddr>,
     own: Option<Bytes>,
@@ -95,12 +94,12 @@ impl Session {
         session
     }
 
-    /// As a stream that ends with the session.
+    /// Converts the session into its outgoing stream.
     pub(super) fn into_stream(self) -> Stream<ManagerMessage> {
         futures_util::stream::unfold(Some(self), |session| async move {
             let mut session = session?;
             let mut leading = session.inner.leading.clone();
-            // Also in the middle of a write, which may hang for the same reason.
+            // Losing leadership also interrupts a write, which may hang for the same reason.
             let next = tokio::select! {
                 biased;
                 () = async { drop(leading.wait_for(Option::is_none).await) } => None,
@@ -129,13 +128,13 @@ impl Session {
                     Some(said) => self.handle_message(said?).await?,
                 },
                 changed = self.changed.changed() => {
-                    changed.map_err(|_| RpcError::new(Code::Unavailable, "this manager stops"))?;
+                    changed.map_err(|_| RpcError::new(Code::Unavailable, "this manager is shutting down"))?;
                     self.send_updates();
                 }
                 invitation = self.invitations.recv() => match invitation {
                     Some(invitation) => self.outbox.push_back(invitation),
-                    // The node has begun another session.
-                    None => return Err(RpcError::new(Code::Aborted, "another session of this node has begun")),
+                    // A newer session has replaced this one.
+                    None => return Err(RpcError::new(Code::Aborted, "replaced by a newer session of this node")),
                 },
             }
         }
@@ -157,13 +156,13 @@ impl Session {
             AgentMessage::Description(body) => {
                 self.inner.announce(self.node, status_updates::description(&body)?).await?
             }
-            AgentMessage::Unknown => tracing::debug!(node = %self.node, "it says what this version does not know"),
-            AgentMessage::Hello(_) => return Err(RpcError::new(Code::InvalidArgument, "a session begins once")),
+            AgentMessage::Unknown => tracing::debug!(node = %self.node, "skipping an unknown message from a node"),
+            AgentMessage::Hello(_) => return Err(RpcError::new(Code::InvalidArgument, "duplicate Hello in a session")),
         }
         Ok(())
     }
 
-    /// Puts what the node does not know yet into the outbox.
+    /// Queues all pending updates for the node.
     fn send_updates(&mut self) {
         self.send_assignments();
         let view = self.inner.store.view();
@@ -202,7 +201,7 @@ impl Session {
         }
     }
 
-    /// The roots to trust, and whether the node's certificate, as it was announced, is of one that goes.
+    /// Sends the trusted roots, and requests renewal if the node's certificate is from an outgoing root.
     fn send_trust(&mut self, node: Option<&Node>, cluster: &Cluster) {
         let Some(description) = node.and_then(|node| node.description.as_ref()) else { return };
         let roots = Bytes::from(ca::roots(&cluster.root_ca));
@@ -211,7 +210,7 @@ impl Session {
         }
         let told = self.trust.take().map(|told| (told.roots, told.renew));
         let renew = !ca::has_renewed(&cluster.root_ca, &description.tls);
-        // A renewal that was under way may have brought it older roots than it was told.
+        // A concurrent renewal may have given the node older roots than those sent here.
         let is_astray = description.tls.trust_root.as_bytes() != &roots[..];
         if is_astray || told.as_ref() != Some(&(roots.clone(), renew)) {
             self.outbox.push_back(ManagerMessage::Renew { roots: roots.clone(), now: renew });
@@ -249,10 +248,10 @@ impl Session {
         (self.sent, self.looked) = (version, version);
     }
 
-    /// An item that fits no message costs nothing but itself; of a task people are told why.
+    /// Skips an item that exceeds the message size. A task is rejected with the reason.
     fn skip_oversized(&mut self, item: &Item, bytes: usize) {
-        let text = format!("{bytes} bytes are to be told to its node, which takes {MAX_ITEM} at once");
-        tracing::warn!(node = %self.node, item = ?item.key(), text, "not told");
+        let text = format!("the assignment has {bytes} bytes; the limit is {MAX_ITEM}");
+        tracing::warn!(node = %self.node, item = ?item.key(), text, "skipping an oversized assignment");
         let Item::Task(assigned) = item else { return };
         if assigned.task.status.state.is_on_node() {
             let hint =
@@ -268,8 +267,8 @@ impl Session {
         }
     }
 
-    /// Nothing up to this version is for this node. If it has all that it was told in force, it has this too, without
-    /// a word: a change of one task is no message to a thousand nodes. Else it is asked to say how far it is.
+    /// Handles a version without changes for this node. An up-to-date node acknowledges it implicitly, so that one task
+    /// change does not cause a thousand messages. Any other node gets an empty batch to acknowledge.
     fn advance_version(&mut self, version: u64) {
         if version <= self.looked {
             return;
@@ -295,7 +294,7 @@ pub(super) fn read<T: serde::de::DeserializeOwned>(body: &[u8], what: &str) -> R
     serde_json::from_slice(body).map_err(|error| RpcError::new(Code::InvalidArgument, format!("{what}: {error}")))
 }
 
-/// Plain data always has a JSON form; an empty body is what its reader refuses.
+/// Encoding plain data cannot fail; the receiver would reject the empty fallback.
 pub(super) fn write(value: &impl Serialize) -> Bytes {
     serde_json::to_vec(value).unwrap_or_default().into()
 }

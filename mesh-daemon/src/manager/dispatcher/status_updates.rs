@@ -1,4 +1,4 @@
-//! Writes what a node says of itself and of its tasks, and bounds what one node can make managers keep.
+//! Stores node descriptions and task statuses, limiting their size and rate per node.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use crate::model::state::Actor;
 use crate::model::task::{Task, TaskStatus};
 use crate::store::{Error, Tx};
 
-/// A node describes itself in so many bytes at most: enough for thousands of addresses.
+/// Size limit of a description; enough for thousands of addresses.
 pub(super) const MAX_DESCRIPTION: usize = 256 << 10;
-/// Descriptions of one node are written so far apart at least.
+/// Minimum time between description writes of one node.
 pub(super) const DESCRIPTION_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Reads what a node says of itself.
+/// Decodes a node's announcement.
 pub(super) fn description(body: &[u8]) -> Result<Announcement, RpcError> {
     if body.len() > MAX_DESCRIPTION {
         let text = format!("the node's description has {} bytes; the limit is {MAX_DESCRIPTION}", body.len());
@@ -37,7 +37,7 @@ impl Inner {
                 format!("node {node} is not known to this manager, or not yet"),
             ));
         };
-        // Who was let in before is left alone: other nodes leave out what they cannot reach.
+        // Only new nodes are checked. Peers omit an existing node that they cannot reach.
         if there.vteps.is_empty() {
             let others = view.nodes().iter().map(AsRef::as_ref);
             Node::check_tunnels(&announcement.vteps, others)
@@ -83,8 +83,8 @@ impl Inner {
     }
 }
 
-/// Takes what a node says of a task of its own, as far as it may move it. A daemon that starts anew says it all again: since
-/// when it has been so stays.
+/// Applies a status if the task is on this node and the transition is allowed. An unchanged state keeps its timestamp,
+/// because a restarted daemon reports everything again.
 fn update_status(tx: &mut Tx, node: NodeId, id: TaskId, status: &TaskStatus) -> Result<(), Error> {
     let taken = |task: &Task| {
         let is_same = task.status.state == status.state;

@@ -1,4 +1,4 @@
-//! A task on every node that fits.
+//! Global services: one task on every eligible node.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::super::action::Action;
 use super::slot::{Slot, SlotId};
 use super::{Context, Plan};
 
-/// Adds a task where one is missing, stops those that are where none should be; returns the places that stay.
+/// Creates missing tasks and stops those on ineligible nodes. Returns the remaining slots.
 pub(super) fn plan<'a>(
     context: &mut Context<'_>,
     service: &Service,
@@ -50,9 +50,9 @@ fn stop(slot: &Slot, plan: &mut Plan) {
 enum NodeEligibility {
     /// The node should have a task.
     Wanted,
-    /// It keeps the one it has.
+    /// The node keeps its task but gets no new one.
     Kept,
-    /// It should have none. A node that is down is among these, so that an update need not wait for it.
+    /// The node should have no task. Includes nodes that are down, so that updates do not wait for them.
     Ineligible,
 }
 

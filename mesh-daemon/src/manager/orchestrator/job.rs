@@ -1,6 +1,6 @@
-//! Tasks that run to their end: a number of them, or one on each node that fits.
+//! Replicated and global jobs, whose tasks run to completion.
 //!
-//! A job runs anew when its spec changes; tasks of the run before are removed.
+//! A spec change starts a new iteration and removes the tasks of the previous one.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use super::super::action::Action;
 use super::slot::{Slot, SlotId, is_live};
 use super::{Context, Plan};
 
-/// Removes what is left of the run before, and notes that this one began.
+/// Records the current iteration and removes the tasks of earlier ones.
 pub(super) fn begin(context: &Context<'_>, service: &Service, slots: &BTreeMap<SlotId, Slot>, plan: &mut Plan) {
     let iteration = service.spec_version;
     if service.job_status.map(|status| status.iteration) != Some(iteration) {
@@ -26,7 +26,7 @@ pub(super) fn begin(context: &Context<'_>, service: &Service, slots: &BTreeMap<S
     plan.actions.extend(old.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));
 }
 
-/// So many runs to their end, at most so many at once.
+/// Runs `total` tasks to completion, at most `max_concurrent` at a time.
 pub(super) fn replicated(
     context: &mut Context<'_>,
     service: &Service,
@@ -46,7 +46,7 @@ pub(super) fn replicated(
         match slots.get(&slot_id).map(states) {
             Some((true, ..)) => {}
             Some((_, true, _)) => busy += 1,
-            // A place whose task failed for good is not tried again.
+            // A slot whose task failed permanently is not retried.
             Some((.., true)) => {}
             Some(_) | None => free.push(slot_id),
         }
@@ -60,9 +60,9 @@ pub(super) fn replicated(
     }
 }
 
-/// One run to its end on each node that fits. Returns the places whose tasks go on: from a node that is drained or no longer meets
-/// the constraints they go, and the job runs there when it does again; those of one that is down are left as they are, and nobody else
-/// can do their part.
+/// Runs one task to completion on each eligible node, and returns the slots that continue. Unfinished tasks are removed
+/// from drained or ineligible nodes and run again when the node is eligible. Tasks on a down node stay, since no other
+/// node can run them.
 pub(super) fn global<'a>(
     context: &mut Context<'_>,
     service: &Service,

@@ -1,12 +1,9 @@
-//! Which tasks there should be.
+//! The orchestrator: reconciles a service's tasks with its spec.
 //!
-//! [`Orchestrator::plan`] looks at one service, its tasks and its nodes, and says what to change. It is
-//! pure but for a memory of what a task's own record does not hold (how often a place was restarted,
-//! how a change goes), which a new leader does without. It looks at how things stand, not at what
-//! happened: called twice it says the same, and after any loss it finds its way.
+//! [`Orchestrator::plan`] is level-triggered and idempotent, so it recovers from lost events and writes. It is pure
+//! except for restart history and update progress, which a new leader does without.
 //!
-//! First what is in a place twice (`surplus`), then places (`replicated`, `global`, `job`), then what ended
-//! (`restart`), then changes (`update`), then what could stand better (`rebalance`).
+//! Order: duplicate tasks (`surplus`), slots (`replicated`, `global`, `job`), `restart`, `update`, `rebalance`.
 
 mod global;
 mod job;
@@ -32,10 +29,10 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Tables, template};
 
-/// Makes ids.
+/// Generates task ids.
 pub type Ids = Box<dyn FnMut() -> TaskId + Send>;
 
-/// What is remembered while a manager leads.
+/// In-memory state, lost on a change of leader.
 #[derive(Debug, Default)]
 struct LeaderState {
     restarts: Restarts,
@@ -49,12 +46,12 @@ pub struct Orchestrator {
     ids: Ids,
 }
 
-/// What to do, and when to look again although nothing has changed.
+/// The result of planning one service.
 #[derive(Debug, Default)]
 pub struct Plan {
-    /// What to change.
+    /// The actions to apply.
     pub actions: Vec<Action>,
-    /// When to look again.
+    /// When to plan again if nothing changes.
     pub wake: Option<Timestamp>,
 }
 
@@ -64,7 +61,7 @@ impl Plan {
     }
 }
 
-/// What the rules look at.
+/// Inputs shared by all planning steps.
 struct Context<'a> {
     view: &'a Tables,
     memory: &'a mut LeaderState,
@@ -73,7 +70,7 @@ struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// A new task for a place.
+    /// Builds a new task for a slot.
     fn task(&mut self, service: &Service, slot_id: SlotId, desired: TaskState) -> Box<Task> {
         let mut task = Task::new((self.ids)(), Some(service.id), template(service));
         task.spec_version = service.spec_version;
@@ -90,7 +87,7 @@ impl Context<'_> {
         Box::new(task)
     }
 
-    /// Whether a place has a task that is wanted, or one that ended and is not to be replaced.
+    /// Whether a slot has a live task, or a terminal one that must not be restarted.
     fn is_filled(&self, service: &Service, slot: &Slot) -> bool {
         let ended = slot.newest().is_some_and(|task| {
             task.desired_state == TaskState::Shutdown
@@ -103,13 +100,13 @@ impl Context<'_> {
 }
 
 impl Orchestrator {
-    /// One that remembers nothing.
+    /// Creates an orchestrator without history.
     #[must_use]
     pub fn new(ids: Ids) -> Self {
         Self { memory: LeaderState::default(), ids }
     }
 
-    /// What to change in a service.
+    /// Plans the actions for one service.
     pub fn plan(&mut self, view: &Tables, id: ServiceId, now: Timestamp) -> Plan {
         let mut plan = Plan::default();
         let Some(service) = view.services().get(id) else {
@@ -121,7 +118,7 @@ impl Orchestrator {
             reaper::plan(view, id, 0, &mut plan);
             return plan;
         };
-        // Until the allocator has decided, its tasks could not be given anything; where it refuses, they say why.
+        // Wait for the allocator. If it fails, tasks are still created, to show the error.
         if service.endpoint.is_none() && service.allocation_error.is_empty() {
             return plan;
         }
@@ -163,12 +160,12 @@ impl Orchestrator {
     }
 }
 
-/// What the tasks of a service are to come to.
+/// The desired state of a service's started tasks.
 fn goal(service: &Service) -> TaskState {
     if service.spec.mode.is_job() { TaskState::Complete } else { TaskState::Running }
 }
 
-/// Gives the place of a task that ended, or whose node is lost or to be emptied, to another one.
+/// Replaces tasks that are terminal, or whose node is lost or drained.
 fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan: &mut Plan) {
     let view = context.view;
     for task in slot.live() {
@@ -188,7 +185,7 @@ fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan
 }
 
 fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task, plan: &mut Plan) {
-    // Another of the place may have come already: of a change that starts the new one first.
+    // A start-first update may have created the replacement already.
     let has_other = slot.live().any(|other| other.id != task.id);
     if has_other || !context.memory.restarts.should_restart(service, slot.slot_id, task, context.now) {
         plan.actions.push(Action::SetDesiredState { task: task.id, state: TaskState::Shutdown });
@@ -199,7 +196,7 @@ fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Tas
         }
         return;
     }
-    // It ended before it was to start (its image is not to be had, say): the next one comes when it would have.
+    // The task failed before its start, e.g. on a missing image: still honour the restart delay.
     let early = task.status.state.is_terminal() && task.desired_state == TaskState::Ready;
     if early && let Start::At(time) = restart::start(context.view, slot, task, context.now) {
         plan.wake_at(time);
@@ -209,8 +206,8 @@ fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Tas
     plan.actions.push(Action::Replace { old: task.id, new: context.task(service, slot.slot_id, TaskState::Ready) });
 }
 
-/// A task leaves a node where it is not to be in the order in which its service changes: with `start-first` it
-/// stays until another runs, or has found no node.
+/// Moves a task off an ineligible node in the service's update order. With `start-first` it stays until its replacement
+/// runs or proves unschedulable.
 fn leave(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task, plan: &mut Plan) {
     let others = || slot.live().filter(|other| other.id != task.id);
     let starts_first = service.spec.update().order == UpdateOrder::StartFirst && !service.spec.mode.is_job();
@@ -229,7 +226,7 @@ fn leave(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task,
     }
 }
 
-/// A task of which no more is heard.
+/// Whether the task's node is down or removed.
 fn is_lost(view: &Tables, task: &Task) -> bool {
     node_fit(view, task) == NodeFit::Lost
 }

@@ -1,4 +1,4 @@
-//! Which records of tasks go.
+//! The task reaper: deletes finished tasks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,8 +12,8 @@ use super::super::action::Action;
 use super::slot::{is_finished, is_live, tasks};
 use super::{Plan, is_lost};
 
-/// Removes tasks that are wanted away and have ended or never began, and of those that ended all but so
-/// many in each place, oldest first. Below 0 all are kept.
+/// Deletes finished tasks with desired state `Remove`, and trims each slot's history to `limit`, oldest first. A
+/// negative limit keeps all.
 pub(super) fn plan(view: &Tables, service: ServiceId, limit: i64, plan: &mut Plan) {
     let mut ended: BTreeMap<(u64, Option<NodeId>), Vec<&Arc<Task>>> = BTreeMap::new();
     for task in tasks(view, service) {
@@ -35,7 +35,7 @@ pub(super) fn plan(view: &Tables, service: ServiceId, limit: i64, plan: &mut Pla
     }
 }
 
-/// Its node is no longer of the cluster: nobody will report its end.
+/// Whether the task's node was removed, so that no final status will arrive.
 fn is_forgotten(view: &Tables, task: &Task) -> bool {
     is_lost(view, task) && task.node_id.is_some_and(|node| view.nodes().get(node).is_none())
 }

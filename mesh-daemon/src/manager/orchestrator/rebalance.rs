@@ -1,8 +1,7 @@
-//! Moves tasks of a service to nodes that have fewer of them, if the service asks for it by the label
-//! `mesh.rebalance-seconds`: one at a time, the new one first, and not before so long after the last.
+//! Rebalances services with the label `mesh.rebalance-seconds`: moves one task per interval, start-first.
 //!
-//! Where a task would go is the scheduler's to say: a move is begun only if that is a node with at least two
-//! tasks of the service fewer, so that none ever goes back.
+//! A move starts only if the scheduler would choose a node with at least two fewer tasks of the service, so tasks never
+//! oscillate.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,10 +21,10 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Tables, is_current};
 
-/// After moves that failed, the wait is doubled so often at most.
+/// Limit of the exponential backoff after failed moves.
 const MAX_BACKOFF_DOUBLINGS: u32 = 6;
 
-/// Moves that were begun, as long as this manager leads.
+/// The last move of each service under this leader.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
     services: HashMap<ServiceId, Move>,
@@ -35,7 +34,7 @@ pub(super) struct Moves {
 struct Move {
     new: TaskId,
     begun: Timestamp,
-    /// How many before it failed, one after the other.
+    /// Consecutive failures before this move.
     failures: u32,
 }
 
@@ -44,19 +43,19 @@ impl Moves {
         self.services.remove(&service);
     }
 
-    /// Whether this task was made to take over from another.
+    /// Whether this task was created by the last move.
     pub(super) fn is_in_progress(&self, service: ServiceId, new: TaskId) -> bool {
         self.services.get(&service).is_some_and(|last| last.new == new)
     }
 }
 
-/// How long a service wants between two moves; None: it is not to be moved.
+/// The interval between moves; None if rebalancing is off.
 pub(super) fn wait(labels: &Labels) -> Option<Duration> {
     let seconds = labels.get(REBALANCE_LABEL)?.parse().ok()?;
     (seconds > 0).then(|| Duration::from_secs(seconds))
 }
 
-/// Begins a move. It ends when the new task runs: then the old one is `surplus`.
+/// Starts a move. Once the new task runs, `surplus` stops the old one.
 pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot], plan: &mut Plan) {
     let asked = wait(&service.spec.annotations.labels);
     let (Some(wait), ServiceMode::Replicated { .. }) = (asked, service.spec.mode) else { return };
@@ -72,7 +71,7 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
         plan.wake_at(due);
         return;
     }
-    // Nodes come back without a word to this service.
+    // Poll, because a returning node does not mark this service dirty.
     plan.wake_at(later(context.now, wait));
     let Some(moving) = candidate(context.view, service, slots, context.now) else { return };
     let new = context.task(service, moving.slot_id, TaskState::Running);
@@ -80,7 +79,7 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
     plan.actions.push(Action::Create(new));
 }
 
-/// Nothing else is going on: every place has one task, which runs where it may and is what is wanted.
+/// Whether the service is stable: each slot has one running, current task on an eligible node.
 fn is_quiet(view: &Tables, service: &Service, slots: &[&Slot]) -> bool {
     let changes = service
         .update_status
@@ -98,7 +97,7 @@ fn is_quiet(view: &Tables, service: &Service, slots: &[&Slot]) -> bool {
     !changes && slots.iter().all(is_still)
 }
 
-/// How many moves failed in a row, the last one counted.
+/// Consecutive failed moves, including the last one.
 fn count_failures(context: &mut Context<'_>, service: &Service, slots: &[&Slot]) -> u32 {
     let Some(last) = context.memory.moves.services.get_mut(&service.id) else { return 0 };
     let runs = slots.iter().any(|slot| slot.live().any(|task| task.id == last.new));
@@ -106,7 +105,7 @@ fn count_failures(context: &mut Context<'_>, service: &Service, slots: &[&Slot])
         last.failures = 0;
         return 0;
     }
-    // Counted once: from now on it is one of those before.
+    // Clear the id, so that this failure counts once.
     if slots.iter().any(|slot| slot.tasks.iter().any(|task| task.id == last.new)) {
         last.failures += 1;
         last.new = TaskId::from_u128(0);
@@ -114,8 +113,7 @@ fn count_failures(context: &mut Context<'_>, service: &Service, slots: &[&Slot])
     last.failures
 }
 
-/// The place to move: of the fullest node the last, if the scheduler would now put it on a node with at least
-/// two tasks of the service fewer.
+/// The last slot on the fullest node, if the scheduler would move it to a node with at least two fewer tasks of the service.
 fn candidate<'a>(view: &Tables, service: &Service, slots: &[&'a Slot], now: Timestamp) -> Option<&'a Slot> {
     let mut on_node: BTreeMap<NodeId, Vec<&'a Slot>> = BTreeMap::new();
     for slot in slots {
@@ -131,7 +129,7 @@ fn candidate<'a>(view: &Tables, service: &Service, slots: &[&'a Slot], now: Time
     (to != *from && there + 2 <= fullest.len()).then_some(*slot)
 }
 
-/// Where the scheduler would put a task, were it not there yet.
+/// The node that the scheduler would choose if the task were new.
 fn target(view: &Tables, service: &Service, moving: &Task, now: Timestamp) -> Option<NodeId> {
     let mut nodes: Vec<_> = view.nodes().iter().map(|node| Candidate::new(Arc::clone(node))).collect();
     let slot_ids: BTreeMap<_, _> = view.nodes().iter().enumerate().map(|(slot_id, node)| (node.id, slot_id)).collect();

@@ -1,4 +1,4 @@
-//! As many tasks as the service says.
+//! Replicated services: scales to the number of replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use super::super::action::Action;
 use super::slot::{Slot, SlotId};
 use super::{Context, Plan};
 
-/// Adds or removes places until there are as many as wanted; returns those that stay.
+/// Adds or removes slots to match `replicas`. Returns the remaining slots.
 pub(super) fn plan<'a>(
     context: &mut Context<'_>,
     service: &Service,
@@ -36,7 +36,7 @@ pub(super) fn plan<'a>(
     filled
 }
 
-/// Those to keep first: one a node before a second one anywhere, running ones before others.
+/// Sorts the slots to keep to the front: running ones first, spread evenly over nodes.
 fn rank<'a>(slots: &mut Vec<&'a Slot>) -> Vec<&'a Slot> {
     slots.sort_by_key(|slot| (!slot.runs(), slot.slot_id));
     let mut on_node: BTreeMap<Option<NodeId>, usize> = BTreeMap::new();

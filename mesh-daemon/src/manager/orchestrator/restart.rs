@@ -1,4 +1,4 @@
-//! Whether and when another task takes the place of one that ended.
+//! Restart policy: whether and when a terminal task is replaced.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -14,29 +14,29 @@ use crate::store::Tables;
 
 use super::slot::{NodeFit, Slot, SlotId, is_finished, node_fit};
 
-/// A successor waits so long for a task to end that does not.
+/// Maximum time that a replacement waits for the old task to stop.
 const OLD_TASK_TIMEOUT: Duration = Duration::from_mins(1);
-/// So many restarts of a place are remembered: more than anyone sets as a limit.
+/// Restart times kept per slot; above any practical `max_attempts`.
 const MAX_HISTORY: usize = 1024;
 
-/// Restarts of one place, of one version of the service.
+/// Restart history of one slot and spec version.
 #[derive(Debug, Default)]
 struct History {
     version: Version,
     count: u64,
     times: VecDeque<Timestamp>,
-    /// The task that was replaced last. If that could not be written, it is replaced again, and counts once.
+    /// The task last replaced, so that a retry after a failed write counts once.
     last: Option<TaskId>,
 }
 
-/// What was restarted, as long as this manager leads.
+/// Restart history under this leader.
 #[derive(Debug, Default)]
 pub(super) struct Restarts {
     slot_ids: HashMap<(ServiceId, SlotId), History>,
 }
 
 impl Restarts {
-    /// A task of this place is replaced because it ended.
+    /// Records a restart.
     pub(super) fn add(&mut self, service: &Service, slot_id: SlotId, task: TaskId, now: Timestamp) {
         let history = self.slot_ids.entry((service.id, slot_id)).or_default();
         if history.version != service.spec_version {
@@ -89,7 +89,7 @@ impl Restarts {
     }
 }
 
-/// Why no other takes the place of a task that ended: people look for it in `service ps`.
+/// Why a task is not restarted, for `service ps`.
 pub(super) fn why_not(task: &Task) -> String {
     let ended_well = task.status.state == TaskState::Complete;
     match task.spec.restart.condition {
@@ -98,25 +98,25 @@ pub(super) fn why_not(task: &Task) -> String {
             "not restarted: it did not fail, and the restart condition is on-failure".to_owned()
         }
         RestartCondition::OnFailure | RestartCondition::Any => {
-            format!("not restarted: {} restarts were allowed", task.spec.restart.max_attempts)
+            format!("not restarted: the limit of {} attempts is reached", task.spec.restart.max_attempts)
         }
     }
 }
 
-/// When a task that waits in `Ready` may run: now, at a time, or when something else happens.
+/// When a task that waits in `Ready` may start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Start {
     /// Now.
     Now,
-    /// Then, if nothing happens before.
+    /// At this time, unless its slot changes first.
     At(Timestamp),
 }
 
-/// When a successor may start: when those before it have ended, and after the delay of its policy if
-/// they ended by themselves. A lost node is not the task's failure: there is no delay then.
+/// A replacement starts once its predecessors have stopped, and after the restart delay if the last one exited by
+/// itself. There is no delay after the loss of a node.
 pub(super) fn start(view: &Tables, slot: &Slot, task: &Task, now: Timestamp) -> Start {
     let created = task.meta.created_at;
-    // A clock that was set back: how long it has waited already cannot be told, so it does not wait on.
+    // If the clock was set back, the elapsed time is unknown: skip the delay.
     let delay = if created > now { Duration::ZERO } else { task.spec.restart.delay };
     let mut start = created.min(now);
     for before in slot.before(task) {
@@ -133,7 +133,7 @@ pub(super) fn start(view: &Tables, slot: &Slot, task: &Task, now: Timestamp) -> 
     if start <= now { Start::Now } else { Start::At(start) }
 }
 
-/// A time so much later; the end of time, if there is none.
+/// Saturating addition.
 pub(in crate::manager) fn later(time: Timestamp, by: Duration) -> Timestamp {
     jiff::SignedDuration::try_from(by).ok().and_then(|by| time.checked_add(by).ok()).unwrap_or(Timestamp::MAX)
 }

@@ -1,4 +1,4 @@
-//! Places of a service: what is in each, and the tasks made for it.
+//! Groups a service's tasks by slot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Key, Tables, node_matches};
 
-/// A place that one task of a service at a time is to fill: a number, or a node of a global service.
+/// Identifies a slot, which one task fills at a time: a replica number, or a node for a global service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum SlotId {
     /// A replica.
@@ -19,7 +19,7 @@ pub(super) enum SlotId {
     Node(NodeId),
 }
 
-/// A place with its tasks, oldest first.
+/// A slot with its tasks, oldest first.
 #[derive(Debug, Clone)]
 pub(super) struct Slot {
     pub(super) slot_id: SlotId,
@@ -27,7 +27,7 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    /// Tasks that the cluster wants running, or run to their end.
+    /// Tasks whose desired state is before `Shutdown`.
     pub(super) fn live(&self) -> impl Iterator<Item = &Arc<Task>> {
         self.tasks.iter().filter(|task| is_live(task))
     }
@@ -44,7 +44,7 @@ impl Slot {
         self.live().any(|task| task.status.state == TaskState::Running)
     }
 
-    /// The tasks that came before this one and may still hold what it needs.
+    /// The task's predecessors, which may still hold resources that it needs.
     pub(super) fn before<'a>(&'a self, task: &'a Task) -> impl Iterator<Item = &'a Arc<Task>> {
         self.tasks.iter().filter(|other| order(other) < order(task))
     }
@@ -54,8 +54,7 @@ pub(super) fn is_live(task: &Task) -> bool {
     task.desired_state <= TaskState::Complete
 }
 
-/// Whether nothing of the task holds anything any more: it has ended, or was called off before it had a
-/// node, which nobody will report.
+/// Whether the task holds no resources: it is terminal, or was cancelled before assignment and will never get a status.
 pub(super) fn is_finished(task: &Task) -> bool {
     task.status.state.is_terminal() || (!is_live(task) && task.status.state < TaskState::Assigned)
 }
@@ -64,7 +63,7 @@ fn order(task: &Task) -> (crate::model::meta::Version, jiff::Timestamp, crate::m
     (task.spec_version, task.meta.created_at, task.id)
 }
 
-/// The places of a service that have tasks.
+/// The slots of a service that have tasks.
 pub(super) fn slots(view: &Tables, service: &Service) -> BTreeMap<SlotId, Slot> {
     let is_global = service.spec.mode.is_global();
     let mut slots = BTreeMap::new();
@@ -86,14 +85,14 @@ pub(super) fn tasks(view: &Tables, service: ServiceId) -> impl Iterator<Item = &
     view.tasks().by_key(Key::Service(service))
 }
 
-/// How things stand with the node of a task.
+/// Whether a task can stay on its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NodeFit {
-    /// The task has none yet, or it is fine.
+    /// The node is eligible, or the task is unassigned.
     Fine,
-    /// It is down, or no longer of the cluster.
+    /// The node is down or removed.
     Lost,
-    /// It is to be emptied, or no longer meets the constraints of the task.
+    /// The node is drained or no longer meets the task's constraints.
     Left,
 }
 

@@ -1,9 +1,8 @@
-//! One task in each place: of several the best stays.
+//! Stops duplicate tasks in a slot, keeping the best one.
 //!
-//! Two live tasks are in one place on purpose while one takes over from the other: in a change that starts the new
-//! one first, on the way from a node that is emptied, and in a move to a node with fewer. Until the new one runs, the
-//! old one differs from it there, by its spec or its node, or the move is remembered. Whatever else has two (a
-//! write that came late, the state of an older version) has one too many.
+//! A slot has two live tasks on purpose during a start-first update, a drain or a rebalance. Then they differ in spec
+//! or node eligibility, or the move is recorded. Any other duplicate, from a late write or an older version, is
+//! surplus.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -18,7 +17,7 @@ use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Tables, is_current};
 
-/// Stops what is too many; from here on slots show it as stopped.
+/// Stops surplus tasks, and updates `slots` for the later planning steps.
 pub(super) fn plan(
     view: &Tables,
     service: &Service,
@@ -28,7 +27,7 @@ pub(super) fn plan(
 ) {
     for slot in slots.values_mut().filter(|slot| slot.live().nth(1).is_some()) {
         let is_of_before = |task: &Task| service.spec.mode.is_job() && !is_of_run(service, task);
-        // Who has ended is replaced, or not, by its own rules.
+        // The restart policy handles terminal tasks.
         let counts = |task: &Task| is_live(task) && !task.status.state.is_terminal() && !is_of_before(task);
         let tasks: Vec<_> = slot.tasks.iter().filter(|task| counts(task)).cloned().collect();
         let claims: Vec<_> = tasks.iter().enumerate().map(|(age, task)| Claim::new(view, service, task, age)).collect();
@@ -46,13 +45,13 @@ pub(super) fn plan(
     }
 }
 
-/// What speaks for a task of a place that has several.
+/// The rank of a task within its slot.
 struct Claim {
-    /// It is what the service wants now; its node is there, and not to be emptied.
+    /// Whether its spec is current, and whether its node is eligible.
     fits: (bool, bool),
     runs: bool,
     state: TaskState,
-    /// Its place among the others, the oldest first.
+    /// Its index in the slot, oldest first.
     age: usize,
 }
 
@@ -63,13 +62,12 @@ impl Claim {
         Self { fits, runs: state == TaskState::Running, state, age }
     }
 
-    /// Whether this one has the place, and the other has nothing to do there any more. A task that runs gives way
-    /// only to another that does.
+    /// Whether this task makes `other` surplus. A running task yields only to another running task.
     fn supersedes(&self, other: &Self, moves_tasks: bool) -> bool {
         match self.fits.cmp(&other.fits) {
             Ordering::Less => false,
             Ordering::Greater => self.runs,
-            // Connections and volumes are with the one that has been there for longer, unless it was to be moved.
+            // The older task has the connections and volumes, so it wins unless the service is rebalanced.
             Ordering::Equal if self.runs && other.runs && moves_tasks => self.age > other.age,
             Ordering::Equal => (self.state, other.age) > (other.state, self.age),
         }

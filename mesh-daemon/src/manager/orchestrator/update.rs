@@ -1,9 +1,9 @@
-//! A change of a service: place by place, as many at once as it says, watched for failures.
+//! Rolling updates and rollbacks: replaces tasks slot by slot and monitors them for failures.
 //!
-//! All that must outlive this manager's leadership is in the service's update status and in its tasks;
-//! what is remembered beside is how many places there were and which tasks failed.
+//! State that must survive a change of leader is in the update status and the tasks. The slot count and the failures
+//! are in memory.
 //!
-//! Times are those at which the managers heard of something: clocks of workers may be wrong.
+//! All times come from the managers, because worker clocks may be wrong.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -21,7 +21,7 @@ use super::restart::later;
 use super::slot::{Slot, is_finished, is_live};
 use super::{Context, Plan};
 
-/// One change of one service.
+/// Progress of one update.
 #[derive(Debug, Default)]
 struct Progress {
     version: Version,
@@ -29,12 +29,12 @@ struct Progress {
     /// When a new task was first seen running.
     running: BTreeMap<TaskId, Timestamp>,
     failed: BTreeSet<TaskId>,
-    /// Tasks that had ended before it began: a paused change goes on when the same spec is given again.
+    /// Tasks that ended before this update, ignored so that submitting the same spec resumes a paused update.
     earlier: BTreeSet<TaskId>,
     last_done: Option<Timestamp>,
 }
 
-/// The changes under way, as long as this manager leads.
+/// The updates in progress under this leader.
 #[derive(Debug, Default)]
 pub(super) struct Updates {
     services: HashMap<ServiceId, Progress>,
@@ -46,13 +46,13 @@ impl Updates {
     }
 }
 
-/// Moves the change of a service on, if there is one.
+/// Advances the service's update, if there is one.
 pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot], plan: &mut Plan) {
     let view = context.view;
     let state = service.update_status.as_ref().map(|status| status.state);
     let dirty: Vec<_> = slots.iter().copied().filter(|slot| is_dirty(view, service, slot)).collect();
     match state {
-        // Only the user goes on from here.
+        // Only the user resumes a paused update.
         Some(UpdateState::Paused | UpdateState::RollbackPaused) => return,
         Some(UpdateState::Updating | UpdateState::RollbackStarted) => {}
         None | Some(UpdateState::Completed | UpdateState::RollbackCompleted) => {
@@ -112,7 +112,7 @@ impl Progress {
                     }
                 }
                 TaskState::Failed | TaskState::Rejected | TaskState::Complete => {
-                    // One that ended well was not to end, unless it is a job's.
+                    // Outside jobs, a successful exit is a failure too.
                     let early = self.running.get(&task.id).is_none_or(|since| heard <= later(*since, config.monitor));
                     if early && task.desired_state <= TaskState::Shutdown && !self.earlier.contains(&task.id) {
                         self.failed.insert(task.id);
@@ -123,15 +123,15 @@ impl Progress {
         }
     }
 
-    /// The task whose failure is one too many.
-    #[expect(clippy::cast_precision_loss, reason = "SwarmKit compares as floating-point numbers, and places are few")]
+    /// A failed task, if the failure ratio is exceeded.
+    #[expect(clippy::cast_precision_loss, reason = "SwarmKit compares as floating-point numbers, and slots are few")]
     fn too_many(&self, config: &UpdateConfig) -> Option<TaskId> {
         let share = self.failed.len() as f32 / self.slot_ids.max(1) as f32;
         self.failed.last().copied().filter(|_| share > config.max_failure_ratio)
     }
 }
 
-/// Returns whether the change stops here.
+/// Applies the failure action. Returns whether the update stops.
 fn act_on_failure(
     service: &Service,
     config: &UpdateConfig,
@@ -191,7 +191,7 @@ fn complete(
     plan.actions.push(Action::Update { service: service.id, status });
 }
 
-/// Begins as many places as may be under way at once.
+/// Starts updating as many slots as the parallelism allows.
 fn begin(
     context: &mut Context<'_>,
     service: &Service,
@@ -224,7 +224,7 @@ fn begin(
     }
 }
 
-/// What is left to do in a place whose new task is there: when it runs, the old ones stop.
+/// Stops a slot's old tasks once the new one runs.
 fn finish(view: &Tables, service: &Service, slot: &Slot, plan: &mut Plan) {
     let new_runs = slot.live().any(|task| is_current(view, service, task) && task.status.state == TaskState::Running);
     let old = slot.live().filter(|task| !is_current(view, service, task));
@@ -233,7 +233,7 @@ fn finish(view: &Tables, service: &Service, slot: &Slot, plan: &mut Plan) {
     }
 }
 
-/// A place of which no task that is wanted, or that ended last, is what the service wants now.
+/// Whether all live tasks of a slot are outdated, or its newest task if none is live.
 fn is_dirty(view: &Tables, service: &Service, slot: &Slot) -> bool {
     let mut live = slot.live().peekable();
     if live.peek().is_some() {
@@ -243,7 +243,7 @@ fn is_dirty(view: &Tables, service: &Service, slot: &Slot) -> bool {
     }
 }
 
-/// A place whose new task does not run yet, or whose old one has not ended yet.
+/// Whether a slot's new task is still starting, or its old one still stopping.
 fn is_in_progress(view: &Tables, service: &Service, slot: &Slot) -> bool {
     if is_dirty(view, service, slot) {
         return false;

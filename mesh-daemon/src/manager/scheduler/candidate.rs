@@ -1,4 +1,4 @@
-//! A node as the scheduler sees it: what is left of it, and what runs there.
+//! The scheduler's view of a node: free resources and task counts (SwarmKit's `NodeInfo`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ impl Candidate {
         Self { node, available, tasks: 0, by_service: BTreeMap::new(), host_ports: BTreeSet::new() }
     }
 
-    /// Counts a task that is on the node or on its way there; one that has ended counts for nothing.
+    /// Accounts for an assigned task. Terminal tasks are ignored.
     pub fn count(&mut self, task: &Task) {
         if task.status.state.is_terminal() {
             return;
@@ -39,7 +39,7 @@ impl Candidate {
         self.settle(task);
     }
 
-    /// Counts a task that is placed here now, and returns the generic resources it gets.
+    /// Accounts for a newly placed task and returns the generic resources that it claims.
     pub(super) fn place(&mut self, task: &Task) -> Vec<crate::model::resources::GenericResource> {
         let got = self.available.claim(&task.spec.resources.reservations);
         self.settle(task);
@@ -48,7 +48,7 @@ impl Candidate {
 
     fn settle(&mut self, task: &Task) {
         self.host_ports.extend(host_ports(task));
-        // A task that is to stop makes place for its successor.
+        // A stopping task does not count against its replacement.
         if task.desired_state <= TaskState::Complete {
             self.tasks += 1;
             if let Some(service) = task.service_id {
@@ -62,7 +62,7 @@ impl Candidate {
     }
 }
 
-/// The ports of its node that a task wants for itself. A port that the node chooses is never in the way.
+/// The fixed host-mode ports of a task. Dynamic ports never conflict.
 pub(super) fn host_ports(task: &Task) -> impl Iterator<Item = (Protocol, u16)> + '_ {
     let ports = task.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
     ports

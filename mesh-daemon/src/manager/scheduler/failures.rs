@@ -1,4 +1,4 @@
-//! Where a service failed of late.
+//! Tracks recent task failures per node and service.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -8,16 +8,16 @@ use jiff::Timestamp;
 use crate::model::id::{NodeId, ServiceId};
 use crate::model::meta::Version;
 
-/// So many failures of a service within [`WINDOW`] put a node behind all others.
+/// This many failures of a service within [`WINDOW`] rank a node last.
 const MAX_FAILURES: usize = 5;
 const WINDOW: Duration = Duration::from_mins(5);
-/// At most so many pairs of node and service are remembered; the oldest is forgotten.
+/// Maximum number of entries; the oldest is evicted.
 const CAPACITY: usize = 65_536;
 
-/// What failed where: one version of a service on one node.
+/// Node, service and spec version.
 type Key = (NodeId, ServiceId, Version);
 
-/// The memory of failures.
+/// Recent task failures.
 #[derive(Debug, Default)]
 pub struct Failures {
     times: HashMap<Key, VecDeque<Timestamp>>,
@@ -25,7 +25,7 @@ pub struct Failures {
 }
 
 impl Failures {
-    /// A task of the service failed on the node.
+    /// Records a failure.
     pub fn add(&mut self, node: NodeId, service: ServiceId, version: Version, now: Timestamp) {
         let key = (node, service, version);
         if !self.times.contains_key(&key) {
@@ -43,7 +43,7 @@ impl Failures {
         times.push_back(now);
     }
 
-    /// Whether the node comes behind others for this version of the service.
+    /// Whether the node ranks last for this spec version.
     pub(super) fn too_many(&self, node: NodeId, service: Option<ServiceId>, version: Version, now: Timestamp) -> bool {
         let times = service.and_then(|service| self.times.get(&(node, service, version)));
         let recent = |time: &&Timestamp| now.duration_since(**time).unsigned_abs() <= WINDOW;

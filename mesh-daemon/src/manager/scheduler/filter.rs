@@ -1,4 +1,4 @@
-//! The conditions a node must meet to get a task, and how a refusal reads.
+//! Scheduler filters: the conditions that a node must meet, and their messages.
 
 use crate::model::constraint::{Constraint, architecture};
 use crate::model::id::ServiceId;
@@ -10,22 +10,22 @@ use crate::model::task::Task;
 
 use super::candidate::{Candidate, host_ports};
 
-/// A condition. A new one is a variant, an arm of [`Filters::rejects`] and its words.
+/// A filter. Each needs a variant, an arm in [`Filters::rejects`] and a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Filter {
-    /// The node is there and takes tasks.
+    /// The node is ready and active.
     Ready,
-    /// Its packet path works, or the task needs none.
+    /// Its data path works, or the task needs none.
     Datapath,
-    /// What the task reserves is left.
+    /// The node has the resources that the task reserves.
     Resources,
     /// The node meets the constraints.
     Constraints,
     /// The image runs on the node's platform.
     Platform,
-    /// Ports of the node that the task wants are free.
+    /// The task's host-mode ports are free.
     HostPorts,
-    /// The service has not reached its number of tasks on a node.
+    /// The service is below its limit of replicas per node.
     MaxReplicas,
 }
 
@@ -40,7 +40,7 @@ impl Filter {
         Self::MaxReplicas,
     ];
 
-    /// How so many refusals read, in SwarmKit's words.
+    /// SwarmKit's message for this filter rejecting `nodes` nodes.
     fn explain(self, nodes: usize) -> String {
         let on_nodes = |what: &str| match nodes {
             1 => format!("{what} on 1 node"),
@@ -49,7 +49,7 @@ impl Filter {
         match self {
             Self::Ready if nodes == 1 => "1 node not available for new tasks".to_owned(),
             Self::Ready => format!("{nodes} nodes not available for new tasks"),
-            Self::Datapath => on_nodes("packet path not working"),
+            Self::Datapath => on_nodes("data path not working"),
             Self::Resources => on_nodes("insufficient resources"),
             Self::Constraints => on_nodes("scheduling constraints not satisfied"),
             Self::Platform => on_nodes("unsupported platform"),
@@ -59,10 +59,10 @@ impl Filter {
     }
 }
 
-/// The conditions of a task, read once for all nodes.
+/// The filters of a task, parsed once for all nodes.
 pub(super) struct Filters<'a> {
     task: &'a Task,
-    /// None if one of them cannot be read: then no node meets them.
+    /// None if a constraint is invalid, which rejects every node.
     constraints: Option<Vec<Constraint>>,
     service: Option<ServiceId>,
 }
@@ -107,7 +107,7 @@ fn runs(wanted: &Platform, own: &Platform) -> bool {
     same(architecture(&wanted.architecture), architecture(&own.architecture)) && same(&wanted.os, &own.os)
 }
 
-/// How often each condition refused a node.
+/// The number of nodes that each filter rejected.
 #[derive(Debug, Default)]
 pub(super) struct FilterFailures([usize; Filter::ALL.len()]);
 
@@ -118,7 +118,7 @@ impl FilterFailures {
         }
     }
 
-    /// The sentence for people, the most frequent reason first.
+    /// The message for users, most frequent reason first.
     pub(super) fn explain(&self) -> String {
         let mut reasons: Vec<_> = Filter::ALL.into_iter().zip(self.0).filter(|(_, nodes)| *nodes > 0).collect();
         reasons.sort_by_key(|(_, nodes)| std::cmp::Reverse(*nodes));

@@ -1,10 +1,9 @@
-//! Where tasks run.
+//! The scheduler: assigns pending tasks to nodes.
 //!
-//! [`schedule`] is pure: nodes with their tasks and the tasks that wait in, decisions out. A task is
-//! placed once and never moved; who no longer fits is taken away by `enforcer`.
+//! [`schedule`] is pure. A task is assigned once and never moves; `enforcer` evicts tasks that no longer fit.
 //!
-//! Like tasks (of one service and version) are placed together: conditions that hold for one hold
-//! for all, and only what placing changes (resources, ports, number on the node) is asked again.
+//! Tasks of the same service and spec version are scheduled as a group. Nodes are filtered once, and only the chosen
+//! node is checked again, since each placement changes its resources, ports and replica count.
 
 mod candidate;
 mod failures;
@@ -29,28 +28,28 @@ use crate::model::task::Task;
 pub use self::candidate::Candidate;
 pub use self::failures::Failures;
 
-/// What is decided about a task.
+/// The scheduling decision for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
-    /// It runs there, with these generic resources.
+    /// The task is assigned to a node.
     Assign {
         /// The task.
         task: TaskId,
         /// Its node.
         node: NodeId,
-        /// What it got of what its node counts or names.
+        /// The generic resources that it claims.
         resources: Vec<GenericResource>,
     },
-    /// No node takes it, for this reason; it goes on waiting.
+    /// No node is suitable; the task stays pending.
     Wait {
         /// The task.
         task: TaskId,
-        /// A sentence for people.
+        /// The message for users.
         reason: String,
     },
 }
 
-/// Decides about every task that waits. Nodes are counted on as tasks are placed.
+/// Schedules all pending tasks, updating `nodes` with each placement.
 pub fn schedule(nodes: &mut [Candidate], waiting: &[Arc<Task>], failures: &Failures, now: Timestamp) -> Vec<Decision> {
     let mut decisions = Vec::with_capacity(waiting.len());
     let places: BTreeMap<NodeId, usize> =
@@ -69,8 +68,7 @@ pub fn schedule(nodes: &mut [Candidate], waiting: &[Arc<Task>], failures: &Failu
     decisions
 }
 
-/// A task of a global service has its node already: only whether that takes it is asked. A standalone container was
-/// put there by its user, whatever services may do there.
+/// Checks the preassigned node of a global task. Standalone containers bypass the filters: the user chose the node.
 fn confirm(nodes: &mut [Candidate], place: Option<usize>, task: &Task) -> Decision {
     let mut refusals = FilterFailures::default();
     if let Some(candidate) = place.and_then(|place| nodes.get_mut(place)) {
@@ -128,7 +126,7 @@ fn place(
             }
         }
     }
-    // What no node takes is refused to all that follow for the same reasons.
+    // The rest of the group fails for the same reasons.
     let Some(first) = rest else { return };
     let mut refusals = FilterFailures::default();
     nodes.iter().filter_map(|candidate| filters.failed_filter(candidate)).for_each(|filter| refusals.add(filter));

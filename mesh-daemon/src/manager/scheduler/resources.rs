@@ -1,10 +1,10 @@
-//! Arithmetic on what nodes have and tasks reserve.
+//! Resource accounting for the scheduler.
 
 use std::collections::BTreeMap;
 
 use crate::model::resources::{GenericResource, Resources};
 
-/// What a node still has.
+/// A node's unreserved resources.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Available {
     nano_cpus: i64,
@@ -14,7 +14,7 @@ pub(super) struct Available {
 }
 
 impl Available {
-    /// All that a node says it has.
+    /// Starts with all resources of a node.
     pub(super) fn new(all: &Resources) -> Self {
         let mut available = Self { nano_cpus: all.nano_cpus, memory_bytes: all.memory_bytes, ..Self::default() };
         for generic in &all.generic {
@@ -23,7 +23,7 @@ impl Available {
         available
     }
 
-    /// Whether so much is there.
+    /// Whether the reservation fits.
     pub(super) fn has(&self, wanted: &Resources) -> bool {
         wanted.nano_cpus <= self.nano_cpus.max(0)
             && wanted.memory_bytes <= self.memory_bytes.max(0)
@@ -41,7 +41,7 @@ impl Available {
         }
     }
 
-    /// Takes what is reserved, and says which generic resources that were: of named ones, which.
+    /// Reserves resources and returns the generic ones that were chosen.
     pub(super) fn claim(&mut self, wanted: &Resources) -> Vec<GenericResource> {
         self.nano_cpus -= wanted.nano_cpus;
         self.memory_bytes -= wanted.memory_bytes;
@@ -68,7 +68,7 @@ impl Available {
         got
     }
 
-    /// Takes what a task that is there has: reserved amounts, and the generic resources it was given.
+    /// Subtracts the reservations and generic resources of an assigned task.
     pub(super) fn occupy(&mut self, reserved: &Resources, given: &[GenericResource]) {
         self.nano_cpus -= reserved.nano_cpus;
         self.memory_bytes -= reserved.memory_bytes;

@@ -1,7 +1,6 @@
-//! The best node for each of a group of like tasks.
+//! The spread strategy: picks the best node for each task of a group.
 //!
-//! Nodes are kept in a tree by the labels that the preferences name, and in a heap within each
-//! branch, so that a task is placed in a time that grows with the logarithm of the nodes.
+//! Nodes form a tree by placement preference, with a heap in each leaf, so a placement takes logarithmic time.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -9,8 +8,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use crate::model::node::Node;
 use crate::model::resources::Preference;
 
-/// The order of nodes: those where the service failed or the disk is full last, then few tasks of the service, then few
-/// tasks, then by place in the list, so that the same input gives the same spread.
+/// Sort key, lowest first: recent failures or a full disk, tasks of the service, all tasks, and the node's index for determinism.
 pub(super) type Rank = (bool, u64, u64, usize);
 
 /// Nodes by preference.
@@ -26,7 +24,7 @@ impl Spread {
         Self { tasks: 0, branches: BTreeMap::new(), nodes: BinaryHeap::new() }
     }
 
-    /// Adds a node that has so many tasks of the service.
+    /// Adds a node to the branch for its label values.
     pub(super) fn add(&mut self, preferences: &[Preference], node: &Node, rank: Rank) {
         self.tasks += rank.1;
         match preferences.split_first() {
@@ -38,8 +36,8 @@ impl Spread {
         }
     }
 
-    /// Lets `try_place` have the best node; it answers with the node's new rank, or None if the node
-    /// takes no more, which removes it. Returns whether a node took the task.
+    /// Offers nodes to `try_place`, best first. It returns the node's new rank, or None to remove a full node. Returns
+    /// whether the task was placed.
     pub(super) fn place(&mut self, try_place: &mut impl FnMut(usize) -> Option<Rank>) -> bool {
         let placed = if self.branches.is_empty() { self.place_here(try_place) } else { self.place_below(try_place) };
         self.tasks += u64::from(placed);
@@ -68,7 +66,7 @@ impl Spread {
     }
 }
 
-/// What a node has for `node.labels.X` or `engine.labels.X`; nodes without are alike.
+/// The node's value of `node.labels.X` or `engine.labels.X`; empty if it has none.
 fn value(node: &Node, label: &str) -> String {
     let lower = label.to_lowercase();
     let labels = if lower.starts_with("node.labels.") {

@@ -1,4 +1,4 @@
-//! A leader whose writes end late, or not at all.
+//! Tests of a leader whose writes commit late or never.
 
 use std::sync::atomic::AtomicBool;
 
@@ -6,8 +6,7 @@ use super::*;
 use crate::model::service::Port;
 use crate::store::{Change, Key, Local, Pending, Proposal, ProposeError, Proposer, Replica};
 
-/// Managers that answer the first writer of tasks too late: what it proposed lies in their log, and happens with the
-/// next proposal.
+/// Times out the first proposal that creates tasks, then commits it with the next one.
 struct Late {
     replica: Replica,
     log: Mutex<Vec<Proposal>>,
@@ -29,7 +28,7 @@ impl Proposer for Late {
         })
     }
 
-    /// What is not agreed on yet is not waited for.
+    /// Does not wait for uncommitted entries.
     fn barrier(&self) -> Pending<'_, Result<(), ProposeError>> {
         Box::pin(async { Ok(()) })
     }
@@ -79,7 +78,7 @@ fn tasks_whose_making_ended_late_are_not_made_twice() {
 
 #[test]
 fn a_service_that_cannot_be_written_costs_only_itself() {
-    // Written three times over they are too many.
+    // The service stores its ports three times, which exceeds the limit.
     let port = |number| Port { name: "x".repeat(1000), target_port: number, published_port: number, ..Port::default() };
     let huge = service(1, "huge", |spec| spec.endpoint.ports = (10_000..10_600).map(port).collect());
     let view = lead(|replica| Arc::new(Local::new(replica)), &[huge, service(2, "web", replicas(2))]);

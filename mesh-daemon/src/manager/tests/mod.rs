@@ -1,4 +1,4 @@
-//! The controllers together, on a store of their own, with nodes that do as they are told.
+//! Tests of all controllers together, with a local store and simulated agents.
 
 mod leadership;
 mod properties;
@@ -27,7 +27,7 @@ use crate::model::task::Task;
 use crate::store::{AnyObject, Error, Event, Store, Tx, View, Watch, WatchEvent};
 
 const SERVICE: ServiceId = ServiceId::from_u128(1);
-/// An image that no node can have.
+/// An image that cannot be pulled.
 const MISSING: &str = "missing";
 
 /// A cluster in one thread, with a clock that only the test moves.
@@ -38,7 +38,7 @@ struct Fixture {
     watch: Watch,
     view: View,
     controllers: Controllers,
-    /// Tasks whose container is to end so when it is started.
+    /// Images whose containers fail on start.
     fails: Arc<Mutex<BTreeSet<String>>>,
     /// Every state that a task was in, in order.
     log: Vec<(TaskId, TaskState)>,
@@ -108,7 +108,7 @@ impl Fixture {
         self.settle();
     }
 
-    /// What happened so far reaches the controllers.
+    /// Passes pending store events to the controllers.
     fn handle_events(&mut self) {
         while let Some(watch_event) = self.watch.try_next() {
             match watch_event {
@@ -147,7 +147,7 @@ impl Fixture {
         panic!("the controllers do not come to rest: {:#?}", self.states());
     }
 
-    /// Every node that is there moves its tasks one step; whether any moved.
+    /// Advances each task on a ready node by one state. Returns whether any changed.
     fn agents(&mut self) -> bool {
         let view = self.store.view();
         let now = self.now() - self.behind;
@@ -223,7 +223,7 @@ impl Fixture {
         self.store.view().services().get(SERVICE)?.update_status.as_ref().map(|status| status.state)
     }
 
-    /// Another manager leads: what was only remembered is gone.
+    /// Simulates a change of leader, which loses the in-memory state.
     fn new_leader(&mut self) {
         self.handle_events();
         self.leaders += 1;

@@ -1,4 +1,4 @@
-//! Whatever happens, in whatever order.
+//! Property tests over random sequences of cluster events.
 
 use crate::model::id::TaskId;
 use crate::model::node::{Availability, NodeState};
@@ -39,7 +39,7 @@ fn cluster_event() -> impl Strategy<Value = ClusterEvent> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-    /// Whatever happens, when it ends and a node is there the service is as its user wants it.
+    /// After any sequence of events the service converges to its spec.
     #[test]
     fn after_everything_the_service_is_as_wanted(steps in proptest::collection::vec(cluster_event(), 1..25)) {
         let mut world = Fixture::new(3);

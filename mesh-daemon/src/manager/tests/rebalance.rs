@@ -1,4 +1,4 @@
-//! Tasks that move to nodes with fewer of them, where a service asks for it.
+//! Tests of rebalancing.
 
 use std::collections::BTreeMap;
 

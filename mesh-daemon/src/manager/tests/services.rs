@@ -1,4 +1,4 @@
-//! What becomes of services, story by story.
+//! Scenario tests of service orchestration.
 
 use crate::model::cidr::Cidr;
 use crate::model::id::{NetworkId, NodeId, ServiceId};
@@ -333,7 +333,7 @@ fn what_the_packet_path_changes_alone_replaces_no_task() {
     let mut world = Fixture::new(2);
     world.with_service(replicas(2));
     let port = |published_port| Port { target_port: 80, published_port, ..Port::default() };
-    // Its tasks are in no network by which packets to ports could come.
+    // The first published port replaces the tasks, which need the ingress network.
     world.change(|spec| spec.endpoint.ports = vec![port(8081)]);
     world.pass_time(40.0);
     assert!(world.running().iter().all(|task| !task.networks.is_empty()));
@@ -368,7 +368,7 @@ fn a_global_job_runs_once_on_each_node() {
     assert_eq!(done, [(1, TaskState::Complete), (2, TaskState::Complete), (3, TaskState::Complete)]);
 }
 
-/// The leader made tasks for such nodes for ever, a hundred a second.
+/// The orchestrator must not create tasks in a loop for ineligible nodes.
 #[test]
 fn a_global_job_comes_to_rest_whatever_becomes_of_its_nodes_and_runs_where_it_was_called_off() {
     let mut world = Fixture::new(4);
@@ -377,7 +377,7 @@ fn a_global_job_comes_to_rest_whatever_becomes_of_its_nodes_and_runs_where_it_wa
         spec.task.placement.constraints = vec!["node.labels.zone!=away".to_owned()];
         tx.create(Service::new(SERVICE, spec))
     });
-    // The tasks are on their nodes, which have not begun with them.
+    // Run until the tasks are assigned but not started.
     while world.tasks().iter().filter(|task| task.status.state == TaskState::Assigned).count() < 4 {
         world.handle_events();
         let (now, pass) = (world.now(), world.controllers.pass(&world.view, world.now()));
@@ -436,7 +436,7 @@ fn a_conflict_over_a_port_is_shown_and_ends_with_it() {
     assert_eq!(of_service(&world, other), [(TaskState::Running, String::new())]);
 }
 
-/// What `service ps` shows of a service: the state of each task, and why it is none better.
+/// The state and error of each task, as `service ps` shows them.
 fn of_service(world: &Fixture, service: ServiceId) -> Vec<(TaskState, String)> {
     let view = world.store.view();
     let tasks = view.tasks().by_key(Key::Service(service));
@@ -463,7 +463,7 @@ fn tasks_wait_for_an_address_and_get_one_that_another_service_gives_back() {
         tx.create(Network::new(network, NetworkSpec { annotations, ipam, ..NetworkSpec::default() }))
     });
     world.settle();
-    // Of eight addresses one is the subnet's, one the router's, one of all, and one the service's.
+    // Four of the eight addresses are the network, gateway, broadcast and VIP.
     world.with_service(|spec| in_network(spec, 4));
     world.write(|tx| {
         let mut spec = ServiceSpec { annotations: Annotations::named("other"), ..ServiceSpec::default() };
@@ -492,7 +492,7 @@ fn a_new_leader_goes_on_where_the_old_one_stopped() {
     assert_eq!((running, all), (4, 8), "each place was changed once");
 }
 
-/// Nobody waits for ever for a machine that does not come back.
+/// Tasks of a node that never returns are orphaned.
 #[test]
 fn tasks_of_a_node_that_is_away_for_a_day_are_given_up() {
     let mut world = Fixture::new(2);

@@ -1,4 +1,4 @@
-//! Containers that users run by hand.
+//! Tests of standalone containers.
 
 use super::*;
 use crate::cluster::rpc::{Code, RpcError};
@@ -45,7 +45,7 @@ fn ask(world: &mut Fixture, node: u128, container_request: ContainerRequest) -> 
 #[test]
 fn one_is_made_on_its_node_waits_for_its_start_and_goes_when_it_is_removed() {
     let mut world = with_networks();
-    // Whether services may run there is another matter.
+    // Availability applies only to services.
     world.on_node(2, |node| node.spec.availability = crate::model::node::Availability::Drain);
     ask(&mut world, 2, ContainerRequest::Make(Box::new(wanted("front", false)))).unwrap();
     let [task] = &world.tasks()[..] else { panic!("{:?}", world.states()) };
@@ -53,7 +53,7 @@ fn one_is_made_on_its_node_waits_for_its_start_and_goes_when_it_is_removed() {
     assert_eq!(task.networks[0].addresses.len(), 1);
     ask(&mut world, 2, ContainerRequest::Start(ID)).unwrap();
     assert_eq!(ask(&mut world, 2, ContainerRequest::Watch(ID, TaskState::Running)).unwrap().state, TaskState::Running);
-    // It is not restarted, and stays for who asks what it said.
+    // It is not restarted, and is kept for its logs.
     world.end(ID, TaskState::Failed);
     world.pass_time(20.0);
     assert_eq!(world.states().len(), 1);
@@ -79,7 +79,7 @@ fn nothing_stays_of_one_that_removes_itself_or_whose_node_is_gone() {
     }
 }
 
-/// A node may have been broken into.
+/// A node may be compromised.
 #[test]
 fn a_node_gets_no_more_than_its_users_may_have() {
     let mut world = with_networks();
@@ -97,7 +97,7 @@ fn a_node_gets_no_more_than_its_users_may_have() {
         assert_eq!(ask(&mut world, 1, ContainerRequest::Make(Box::new(wanted))).unwrap_err().code, code);
     }
     ask(&mut world, 1, ContainerRequest::Make(Box::new(wanted("front", false)))).unwrap();
-    // Nor those of others, or a service's.
+    // A node cannot remove another node's container or a service's task.
     assert_eq!(ask(&mut world, 2, ContainerRequest::Remove(ID)).unwrap_err().code, Code::NotFound);
     world.with_service(replicas(1));
     let of_service = world.running()[0].id;
@@ -122,7 +122,7 @@ fn a_port_that_a_service_has_on_all_nodes_is_no_containers() {
         (refused.code, refused.text.as_str()),
         (Code::AlreadyExists, "Bind for :::8080 failed: port is already allocated to service web on all nodes")
     );
-    // Both leave the number open.
+    // Dynamic ports do not conflict.
     ask(&mut world, 2, container_request(0)).unwrap();
 }
 

@@ -1,9 +1,9 @@
-//! Places with more tasks than one.
+//! Tests of slots with duplicate tasks.
 
 use super::*;
 use crate::model::service::{UpdateConfig, UpdateOrder};
 
-/// Gives a task's place another one, as if it had been made twice.
+/// Adds a duplicate task to a slot.
 fn double(world: &mut Fixture, task: &Task, id: u128, change: impl Fn(&mut Task)) -> TaskId {
     let mut twin = Task { id: TaskId::from_u128(id), ..task.clone() };
     change(&mut twin);
@@ -27,7 +27,7 @@ fn a_place_with_two_tasks_keeps_the_better_one() {
         double(&mut world, &twins[0], 100, |_| ());
         double(&mut world, &twins[1], 101, |twin| twin.status.state = TaskState::Pending);
         double(&mut world, &twins[2], 102, |twin| twin.status.state = TaskState::Starting);
-        // Found by who leads next, too: an older version may have left it so.
+        // A new leader finds them too: an older version may have left them.
         world.new_leader();
         world.pass_time(10.0);
         assert_eq!(ids(&world), before, "{mode:?}: who has been there for longer stays");

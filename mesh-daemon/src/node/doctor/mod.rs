@@ -1,8 +1,8 @@
-//! `meshctl doctor` on a node, and on all of them.
+//! The daemon's side of `meshctl doctor`.
 //!
-//! A manager looks at itself, and has the leader ask every other node in its session. All listen at the same time for
-//! what the others send to the port of tunnels, so that each pair is seen from both ends. A worker looks at itself, and
-//! at its ways to managers and members.
+//! A manager checks itself and requests a report from every other node through the leader. All nodes probe the VXLAN
+//! port at the same time, so each pair is tested in both directions. A worker checks itself and its connectivity to
+//! managers and members.
 
 mod probe;
 mod swarm;
@@ -38,15 +38,15 @@ use crate::model::node::{Node, NodeState};
 use crate::store::{self, Tables};
 use crate::supervisor::Supervisor;
 
-/// A node is waited for so long: it listens for a while.
+/// Timeout for a node's report, including the time that it listens for probes.
 const NODE_TIMEOUT: Duration = Duration::from_secs(8);
-/// A manager or a member is given so long to answer.
+/// Timeout for a call to a manager or member.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Members that are spoken with; beyond, a fleet has other means.
+/// Maximum number of members to probe; larger clusters need other monitoring.
 const MAX_MEMBERS: usize = 64;
-/// A report is not longer.
+/// Size limit of a report.
 const MAX_REPORT: usize = 1 << 20;
-/// Clocks may differ by so much before somebody should know. Certificates bear an hour.
+/// Clock skew above which a warning is given. Certificates tolerate an hour.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(2);
 
 /// Examines this node.
@@ -57,36 +57,36 @@ pub(super) struct Doctor {
     pub(super) peers: Arc<Peers>,
     pub(super) members: watch::Receiver<Arc<Members>>,
     pub(super) clock: Clock,
-    /// What managers said last, on disk.
+    /// Path of the saved assignments.
     pub(super) assignments: PathBuf,
     pub(super) hostname: String,
     pub(super) supervisor: Supervisor,
     pub(super) snapshot: agent::AgentSnapshot,
-    /// Where its user wants published ports to answer.
+    /// The value of `--published-at`.
     pub(super) published_at: Option<PublishedAt>,
 }
 
-/// What came of it.
+/// The results of one node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Report {
     hostname: String,
     findings: Vec<Finding>,
     vtep: IpAddr,
-    /// The size of packets that its tunnels may have to every node.
+    /// Its smallest path MTU to any node.
     mtu: u32,
-    /// To which ends of tunnels it sent: in a large swarm not to all.
+    /// The VTEPs that it probed; a subset in a large swarm.
     #[serde(default)]
     sent_to: Vec<IpAddr>,
-    /// From whom something came to the port of tunnels, and how long the longest was; None: nobody could listen.
+    /// The longest VXLAN probe received from each sender. None if the node could not listen.
     heard: Option<BTreeMap<IpAddr, u32>>,
-    /// From whom ESP came.
+    /// The senders of received ESP probes.
     #[serde(default)]
     esp: Option<BTreeSet<IpAddr>>,
-    /// What its clock said at the end.
+    /// Its clock when the report was finished.
     now: Timestamp,
 }
 
-/// What a node that is asked sends: its report, once it has it.
+/// Runs the checks and streams the report to the requesting manager.
 pub(super) fn reported(doctor: Arc<Doctor>) -> Stream<Bytes> {
     let report = async move {
         let report = doctor.examine(true).await;
@@ -95,7 +95,7 @@ pub(super) fn reported(doctor: Arc<Doctor>) -> Stream<Bytes> {
     futures_util::stream::once(report).boxed()
 }
 
-/// The machine, and nothing of a swarm. `folder` is where the node keeps what it has of one.
+/// Host checks that need no swarm. `folder` is the swarm state directory.
 pub(super) async fn check_local(pins: Pins, folder: PathBuf) -> Vec<Finding> {
     let look = move || {
         let mut findings = doctor::machine(&pins);
@@ -103,15 +103,15 @@ pub(super) async fn check_local(pins: Pins, folder: PathBuf) -> Vec<Finding> {
         findings
     };
     tokio::task::spawn_blocking(look).await.unwrap_or_else(|error| {
-        vec![Finding::broken("machine", format!("it could not be looked at: {error}"), "tell the makers of mesh")]
+        vec![Finding::broken("machine", format!("the check failed: {error}"), "report this as a bug in mesh")]
     })
 }
 
-/// Parts of the daemon that are broken, and what cannot be in the packet path.
+/// Reports failed daemon components and omissions from the data path.
 pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) -> Vec<Finding> {
     let broken = supervisor.broken().into_iter().map(|(part, cause)| {
-        let fix = "it is begun anew by itself; if this stays, the daemon's log says more";
-        Finding::broken("daemon", format!("{part} broke off: {cause}"), fix)
+        let fix = "it restarts automatically; if this persists, see the daemon's log";
+        Finding::broken("daemon", format!("{part} failed: {cause}"), fix)
     });
     let left_out = snapshot.omitted().into_iter().map(|line| {
         let fix = if line.ends_with(agent::REASON_RESERVED) {
@@ -119,48 +119,47 @@ pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) ->
         } else if line.ends_with(agent::REASON_MAP_FULL) {
             "publish fewer ports, or at fewer addresses (`meshd node --published-at data-path`)"
         } else {
-            "let that node leave and join with a `--data-path-addr` of the family that the others have"
+            "make that node leave and rejoin with a `--data-path-addr` of the same address family as the others"
         };
         Finding::broken("packet path", line, fix)
     });
-    let fix = "it is tried again twice a second; until it works, this node gets no new task that is in a network";
+    let fix = "the daemon retries twice a second; until it succeeds, this node gets no new tasks that use a network";
     let failure = snapshot.datapath_failure().map(|why| Finding::broken("packet path", why, fix));
     broken.chain(failure).chain(left_out).collect()
 }
 
 impl Doctor {
-    /// This node, and its ways to managers and members.
+    /// Checks this node and its connectivity to managers and members.
     pub(super) async fn check_local(&self) -> Vec<Finding> {
         let mut findings = named(self.examine(false).await.findings, &self.hostname);
         findings.push(Finding::warning(
             "scope",
-            "only this node was looked at",
-            "run this on a manager to look at all nodes, and at tunnels between them",
+            "only this node was checked",
+            "run this on a manager to check all nodes and the tunnels between them",
         ));
         findings
     }
 
-    /// This node, and its ways to managers and members, where those do not agree: the others are asked by who leads.
+    /// Local checks on a manager without a quorum: other nodes are only reachable through the leader.
     pub(super) async fn without_quorum(&self, why: &store::Error) -> Vec<Finding> {
         let mut findings = self.examine(false).await.findings;
         let fix = if self.snapshot.is_removed() {
             "this node was removed from its swarm: `docker swarm leave`, and join again"
         } else {
-            "start the managers that are missing, or give them their links back; only if most of them are lost for good: `docker swarm init --force-new-cluster`"
+            "start the missing managers or restore their network; only if a majority is permanently lost: `docker swarm init --force-new-cluster`"
         };
-        findings.push(Finding::broken("quorum", format!("only this node was looked at: {why}"), fix));
+        findings.push(Finding::broken("quorum", format!("only this node was checked: {why}"), fix));
         named(findings, &self.hostname)
     }
 
-    /// All nodes: this one by itself, so that it says what it lacks while nobody leads; the others by their sessions with
-    /// the leader.
+    /// Checks all nodes: this one directly, which works without a leader, and the others through their sessions.
     pub(super) async fn all(&self, view: &Tables, node_streams: &NodeStreams) -> Vec<Finding> {
         let (findings, is_lost) = self.check_cluster(view, node_streams).await;
-        // What is lost once may be chance, or meant for a node that is just taking up its part: a fault is there twice.
+        // Retry once: probes can be lost by chance, or on a node that is just starting.
         if is_lost { self.check_cluster(view, node_streams).await.0 } else { findings }
     }
 
-    /// Also says whether nodes that can be asked do not get what others send them.
+    /// Also returns whether probes between responding nodes were lost.
     async fn check_cluster(&self, view: &Tables, node_streams: &NodeStreams) -> (Vec<Finding>, bool) {
         let own = self.key_store.credentials().identity().node;
         let asked = view.nodes().iter().map(|node| async move {
@@ -172,7 +171,8 @@ impl Doctor {
         let (mut findings, mut reports, mut silent) = (Vec::new(), Vec::new(), Vec::new());
         for (node, answer, now) in answers {
             if let Some(problem) = node.manager_problem(|node| node_streams.vote(node.id).is_some()) {
-                let fix = "it could not take over now; if this stays, see its daemon's log, or `docker node demote` it";
+                let fix =
+                    "it cannot become leader now; if this persists, see its daemon's log or `docker node demote` it";
                 findings.extend(named(vec![Finding::warning("manager", problem.message, fix)], node.name()));
             }
             match answer {
@@ -185,7 +185,7 @@ impl Doctor {
                 }
                 Err(why) => {
                     findings.push(unreachable_node(&node, &why));
-                    // Its report may be lost for the very reason that is looked for.
+                    // The fault being probed for may be what lost its report.
                     let is_there = node.status.state == NodeState::Ready;
                     silent.extend(node.vteps.iter().filter(|_| is_there).map(|vtep| (node.name().to_owned(), *vtep)));
                 }
@@ -229,7 +229,7 @@ impl Doctor {
         Report { hostname: self.hostname.clone(), findings, vtep: own, mtu, sent_to, heard, esp, now }
     }
 
-    /// Where the tunnels of the other nodes end, as managers said last.
+    /// The VTEPs of the other nodes, from the assignments.
     fn others(&self) -> Vec<IpAddr> {
         let own = self.key_store.credentials().identity().node;
         let family = self.remotes.settings().data_path.is_ipv4();
@@ -237,11 +237,11 @@ impl Doctor {
         others.filter_map(|it| it.vteps.into_iter().find(|vtep| vtep.is_ipv4() == family)).take(MAX_MEMBERS).collect()
     }
 
-    /// What carries tunnels to the others.
+    /// Checks XDP and GRO on the uplink.
     async fn uplink(&self, uplink: &str, mtu: u32) -> Vec<Finding> {
         if uplink.is_empty() {
-            let fix = "give the node its address back, or let it leave and join with another `--data-path-addr`";
-            return vec![Finding::broken("uplink", "no interface has the address of this node's tunnels", fix)];
+            let fix = "restore the address, or leave and rejoin with another `--data-path-addr`";
+            return vec![Finding::broken("uplink", "no interface has this node's data path address", fix)];
         }
         let mut findings = Vec::new();
         findings.push(match facts::interface_named(uplink).await {
@@ -249,28 +249,28 @@ impl Doctor {
                 Finding::ok("xdp", format!("native on {uplink} (MTU {mtu})"))
             }
             Some(interface) if interface.is_l3 => {
-                Finding::ok("xdp", format!("{uplink} is no Ethernet: TC takes its traffic"))
+                Finding::ok("xdp", format!("{uplink} is not Ethernet: TC handles its traffic"))
             }
             Some(_) => Finding::warning(
                 "xdp",
-                format!("{uplink} runs no XDP program: TC takes its traffic, which costs more"),
-                "the daemon's log says why; bridges, VLANs and lo have none, on a card a smaller MTU or fewer offloads may help",
+                format!("{uplink} runs no XDP program: TC handles its traffic, which is slower"),
+                "see the daemon's log; bridges, VLANs and lo have no native XDP; on a NIC, a smaller MTU or fewer offloads may help",
             ),
-            None => Finding::broken("xdp", format!("{uplink} cannot be looked at"), "is it up?"),
+            None => Finding::broken("xdp", format!("failed to query {uplink}"), "is it up?"),
         });
         findings.push(match ethtool::is_on(uplink, ethtool::GRO) {
             Ok(true) => Finding::ok("gro", format!("on at {uplink}")),
             Ok(false) => Finding::warning(
                 "gro",
-                format!("off at {uplink}: every segment of a tunnelled stream is handled alone"),
+                format!("off at {uplink}: every segment of a tunnelled stream is processed separately"),
                 format!("run `ethtool -K {uplink} gro on`"),
             ),
-            Err(error) => Finding::warning("gro", format!("{uplink} does not say: {error}"), ""),
+            Err(error) => Finding::warning("gro", format!("failed to query {uplink}: {error}"), ""),
         });
         findings
     }
 
-    /// Addresses at which published ports do not answer, though nobody has said that they should not.
+    /// Warns about addresses without published ports, unless the user chose that.
     fn unserved_addresses(&self, uplink: &str) -> Option<Finding> {
         let settings = self.remotes.settings();
         let at = self.published_at.or(settings.swarm_published_at).is_none().then_some(settings.published_at)?;
@@ -279,11 +279,11 @@ impl Doctor {
         let silent: Vec<_> = all.iter().filter(|ip| !now.contains(ip)).map(ToString::to_string).collect();
         let silent = if silent.is_empty() { String::new() } else { format!("at {}, nor ", silent.join(", ")) };
         let found = format!("as before the upgrade, they do not answer {silent}over IPv6 for networks without it");
-        let fix = "say where they should: `meshctl swarm update --published-at all`, or data-path";
+        let fix = "choose the addresses: `meshctl swarm update --published-at all`, or data-path";
         (at == PublishedAt::DataPath).then(|| Finding::warning("published ports", found, fix))
     }
 
-    /// Of a manager that has another address than others may know.
+    /// Warns if this manager's address changed and some nodes have not found it.
     fn moved(&self) -> Option<Finding> {
         let settings = self.remotes.settings();
         let (was, now) = (settings.raft_id.and(settings.advertise_origin)?.address, settings.advertise.ip());
@@ -292,7 +292,7 @@ impl Doctor {
         let is_missed = self.snapshot.members().iter().any(|member| member.id != own && !is_heard(member.id));
         let found = format!("this manager has moved from {was} to {now}, and not all nodes have found it");
         let fix = format!(
-            "give it {was} back; or `docker swarm init --force-new-cluster` here if no manager leads, then leave and join on nodes that stay down"
+            "restore {was}; or, if there is no leader, run `docker swarm init --force-new-cluster` here, then leave and rejoin on nodes that stay down"
         );
         (was != now && is_missed).then(|| Finding::warning("address", found, fix))
     }
@@ -308,7 +308,7 @@ impl Doctor {
             .collect()
     }
 
-    /// Whether managers are reached and serve, and what they think of this node's certificate.
+    /// Checks that the managers are reachable, are serving and accept this node's certificate.
     async fn managers(&self) -> Vec<Finding> {
         let own = self.key_store.credentials().identity().node;
         let advertised = self.remotes.settings().advertise.ip();
@@ -322,9 +322,9 @@ impl Doctor {
                 let checked = match link.check(CALL_TIMEOUT).await {
                     Ok(checked) => checked,
                     Err(rpc_error) => {
-                        // Who gives this node its tasks has not removed it.
+                        // The node's own leader has not removed it, so this manager has split off.
                         let fix = if rpc_error.is_node_removed() && !self.snapshot.is_removed() {
-                            "that manager has begun a swarm of its own: `docker swarm leave --force` there, and join again"
+                            "that manager has started a swarm of its own: `docker swarm leave --force` there, and join again"
                         } else if rpc_error.is_node_removed() {
                             "`docker swarm leave --force`, and join again"
                         } else {
@@ -336,13 +336,13 @@ impl Doctor {
                 let mut findings = vec![match checked.seen_from {
                     _ if !checked.serving => Finding::broken(
                         "2377/tcp",
-                        format!("manager at {address} is reached and knows no leader"),
-                        "`meshctl doctor` there says why, as a full disk; if no manager knows a leader, start those that are missing, and only if most of them are lost for good: `docker swarm init --force-new-cluster`",
+                        format!("manager at {address} is reachable but knows no leader"),
+                        "run `meshctl doctor` there for the cause, e.g. a full disk; if no manager knows a leader, start the missing ones; only if a majority is permanently lost: `docker swarm init --force-new-cluster`",
                     ),
                     Some(seen) if seen != advertised && matches!(listen_addr::interface_of(seen), Ok(None)) => Finding::warning(
                         "2377/tcp",
                         format!("manager at {address} sees this node at {seen}, not at {advertised}"),
-                        "addresses are translated between them: others cannot answer this node's tunnels",
+                        "there is NAT between them: other nodes cannot reply to this node's tunnel traffic",
                     ),
                     Some(_) | None => Finding::ok("2377/tcp", format!("manager at {address}")),
                 }];
@@ -350,7 +350,7 @@ impl Doctor {
                     && node_state.renew
                 {
                     let found = format!("manager at {address} wants this node's certificate renewed");
-                    let fix = "it is done by itself; if this stays, the daemon's log says why it fails";
+                    let fix = "renewal is automatic; if this persists, see the daemon's log";
                     findings.push(Finding::warning("certificate", found, fix));
                 }
                 findings
@@ -359,10 +359,10 @@ impl Doctor {
         futures_util::future::join_all(checks).await.concat()
     }
 
-    /// Whether the other nodes are heard by membership, and take connections for it.
+    /// Checks gossip with the other nodes, over UDP and TCP.
     async fn members(&self) -> Vec<Finding> {
         let members = Arc::clone(&*self.members.borrow());
-        // Gossip remembers nodes that were removed, or have joined again as others.
+        // Gossip also remembers nodes that were removed or rejoined under a new id.
         let listed = self.snapshot.members();
         let members: Vec<_> = listed
             .iter()
@@ -373,10 +373,12 @@ impl Doctor {
         let checks = members.into_iter().map(|(address, liveness)| async move {
             let udp = match liveness {
                 Liveness::Alive => Finding::ok("7946/udp", address.to_string()),
-                Liveness::Suspect => Finding::warning("7946/udp", format!("{address} did not answer lately"), ""),
+                Liveness::Suspect => Finding::warning("7946/udp", format!("{address} missed recent probes"), ""),
                 Liveness::Away => Finding::warning(
                     "7946/udp",
-                    format!("the daemon of {address} is away: its tasks run, and its place is held"),
+                    format!(
+                        "the daemon of {address} is stopped: its tasks keep running during the restart grace period"
+                    ),
                     "start its daemon again",
                 ),
                 Liveness::Down => Finding::broken(
@@ -390,18 +392,18 @@ impl Doctor {
         futures_util::future::join_all(checks).await.concat()
     }
 
-    /// Whether this node's certificate is good for a while.
+    /// Checks the expiry of this node's certificate.
     fn certificate(&self) -> Finding {
         let own = self.key_store.credentials().identity();
         let left = own.not_after.duration_since(self.clock.system_time()).unwrap_or_default();
         let validity = own.not_after.duration_since(own.not_before).unwrap_or_default();
         let until = Timestamp::try_from(own.not_after).map_or_else(|_| String::new(), |time| format!("{time:.0}"));
-        // It should have been renewed at four fifths of its life.
+        // Renewal is due after four fifths of the validity period.
         if left < validity / 5 {
-            let fix = "the daemon's log says why it is not renewed; is a manager reached?";
-            return Finding::broken("certificate", format!("ends {until}"), fix);
+            let fix = "see the daemon's log for why renewal fails; is a manager reachable?";
+            return Finding::broken("certificate", format!("expires {until}"), fix);
         }
-        Finding::ok("certificate", format!("good until {until}"))
+        Finding::ok("certificate", format!("valid until {until}"))
     }
 }
 
@@ -413,7 +415,7 @@ async fn bridged_card(uplink: &str) -> Option<String> {
     bridges.find(|(name, it)| *name == uplink || leads_out(it.ifindex)).map(|(name, _)| name.clone())
 }
 
-/// A port that other nodes may send here, but that no client can dial here.
+/// Warns about a published port that is bound to no address of this node.
 async fn unbound(pins: Pins) -> Option<Finding> {
     let tables = tokio::task::spawn_blocking(move || Maps::open(&pins)?.tables());
     let tables = tokio::time::timeout(CALL_TIMEOUT, tables).await.ok()?.ok()?.ok()?;
@@ -452,9 +454,9 @@ async fn request_report(node: NodeId, node_streams: &NodeStreams) -> Result<Repo
     let body =
         tokio::time::timeout(NODE_TIMEOUT, asked).await.map_err(|_| format!("no report within {NODE_TIMEOUT:?}"))??;
     if body.is_empty() {
-        return Err("the connection to it broke off before its report came: ask once more".to_owned());
+        return Err("the connection closed before its report arrived: try again".to_owned());
     }
-    serde_json::from_slice(&body).map_err(|error| format!("its report is not understood: {error}"))
+    serde_json::from_slice(&body).map_err(|error| format!("failed to decode its report: {error}"))
 }
 
 fn named(mut findings: Vec<Finding>, node: &str) -> Vec<Finding> {
@@ -467,7 +469,7 @@ fn unreachable_node(node: &Node, why: &str) -> Finding {
         NodeState::Down => Finding::broken(
             "node",
             format!("down: {}", node.status.message),
-            "start its daemon, or see by `meshctl doctor` there whether it reaches the leader; if it is lost, `docker node rm`",
+            "start its daemon, or run `meshctl doctor` there to check that it reaches the leader; if it is lost, `docker node rm`",
         ),
         NodeState::Disconnected => Finding::broken("node", &node.status.message, "see its daemon's log"),
         NodeState::Ready | NodeState::Unknown => Finding::broken("node", why, "see its daemon's log"),
@@ -479,10 +481,10 @@ fn unreachable_node(node: &Node, why: &str) -> Finding {
 fn clock(leader: Timestamp, theirs: Timestamp) -> Finding {
     let skew = leader.duration_since(theirs).unsigned_abs();
     if skew <= MAX_CLOCK_SKEW {
-        return Finding::ok("clock", "as the leader's");
+        return Finding::ok("clock", "in sync with the leader");
     }
     let found = format!("{:.1} s off the leader's", skew.as_secs_f64());
-    Finding::warning("clock", found, "keep time by NTP on all nodes (chrony, systemd-timesyncd)")
+    Finding::warning("clock", found, "run NTP on all nodes (chrony, systemd-timesyncd)")
 }
 
 #[cfg(test)]

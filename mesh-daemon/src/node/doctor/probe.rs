@@ -1,6 +1,7 @@
-//! Packets on the port of tunnels, of a network that no swarm has: the packet path drops them by that reason and tells
-//! whoever watches, so nothing need listen on the port. And packets as those of encrypted networks, with a key that
-//! nobody has.
+//! Connectivity probes for VXLAN and ESP.
+//!
+//! VXLAN probes carry an unused VNI. The data path drops them and emits a drop event, so no socket needs to listen on
+//! the port. ESP probes carry an SPI that has no key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -12,18 +13,18 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, ipproto, socket_
 use crate::datapath::Pins;
 use crate::datapath::observability::event_reader::EventReader;
 
-/// Below the numbers that networks get.
+/// Below the allocated VNIs.
 const VNI: u32 = 7;
-/// All nodes listen by then: they are asked at the same time.
+/// Time for all nodes to start listening; they are asked concurrently.
 const START_DELAY: Duration = Duration::from_millis(700);
-/// What was sent has come by then.
+/// Time for probes to arrive.
 const RECEIVE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Each is sent so often: UDP may be lost.
+/// Repetitions of each probe, against packet loss.
 const ROUNDS: usize = 3;
-/// A short packet's payload.
+/// Payload size of the short probe.
 const SHORT: usize = 64;
 
-/// Sends to the others, and hears what they send; None: nobody can listen here.
+/// Probes the other nodes and returns the longest probe received from each. None if events cannot be read.
 pub(super) async fn exchange(
     pins: Pins,
     own: IpAddr,
@@ -32,10 +33,11 @@ pub(super) async fn exchange(
     others: Vec<IpAddr>,
 ) -> Option<BTreeMap<IpAddr, u32>> {
     let opened = tokio::task::spawn_blocking(move || EventReader::drops(&pins)).await.ok()?;
-    let mut listener = opened.inspect_err(|error| tracing::debug!(%error, "no look at tunnels")).ok()?;
+    let mut listener =
+        opened.inspect_err(|error| tracing::debug!(%error, "failed to listen for tunnel probes")).ok()?;
     tokio::time::sleep(START_DELAY).await;
     if let Err(error) = send(own, port, mtu, &others) {
-        tracing::info!(%error, %own, "probes of tunnels were not sent");
+        tracing::info!(%error, %own, "failed to send tunnel probes");
     }
     tokio::time::sleep(RECEIVE_TIMEOUT).await;
     let mut heard = BTreeMap::new();
@@ -52,20 +54,20 @@ pub(super) async fn exchange(
 fn send(own: IpAddr, port: u16, mtu: u32, others: &[IpAddr]) -> std::io::Result<()> {
     let socket = UdpSocket::bind(SocketAddr::new(own, 0))?;
     socket.set_nonblocking(true)?;
-    // What the kernel remembers of a path may be of other packets: of those of a process here, too long for a tunnel.
+    // Ignore the cached path MTU: it may stem from local packets that were too long for a tunnel.
     if own.is_ipv4() {
         sockopt::set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?;
     } else {
         sockopt::set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE)?;
     }
-    // An IP header and one of UDP.
+    // IP and UDP headers.
     let headers = if own.is_ipv4() { 28 } else { 48 };
     let full = usize::try_from(mtu).unwrap_or(0).saturating_sub(headers);
     let mut last = Ok(());
     for _ in 0..ROUNDS {
         for other in others {
             for size in [SHORT, full] {
-                // What one is refused the others may get; a path that bears less says so by this.
+                // Continue after an error: it may concern only one peer, or only the full size.
                 let sent = socket.send_to(&packet(size.max(SHORT)), SocketAddr::new(*other, port));
                 last = last.and(sent.map(drop));
             }
@@ -74,19 +76,20 @@ fn send(own: IpAddr, port: u16, mtu: u32, others: &[IpAddr]) -> std::io::Result<
     last
 }
 
-/// Sends ESP to the others, and hears from whom it comes; None: nobody can listen here.
+/// Sends ESP probes and returns the senders of those received. None if the socket cannot be opened.
 pub(super) async fn exchange_esp(own: IpAddr, others: Vec<IpAddr>) -> Option<BTreeSet<IpAddr>> {
-    let socket = esp_socket(own).inspect_err(|error| tracing::debug!(%error, "no look at ESP")).ok()?;
+    let socket =
+        esp_socket(own).inspect_err(|error| tracing::debug!(%error, "failed to listen for ESP probes")).ok()?;
     let say = async {
         tokio::time::sleep(START_DELAY).await;
         for to in std::iter::repeat_n(&others, ROUNDS).flatten() {
-            // What one is refused the others may get.
+            // An error may concern only one peer.
             let _ = socket.send_to(ESP, SocketAddr::new(*to, 0)).await;
         }
     };
     let mut heard = BTreeSet::new();
     let hear = async {
-        // The rest of each is cut off.
+        // Only the source address matters.
         while let Ok((_, from)) = socket.recv_from(&mut [0]).await {
             heard.insert(from.ip());
         }
@@ -98,7 +101,7 @@ pub(super) async fn exchange_esp(own: IpAddr, others: Vec<IpAddr>) -> Option<BTr
 /// RFC 4303 section 2: a reserved SPI, a sequence number, and nothing that could be decrypted.
 const ESP: &[u8] = &[0, 0, 0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// Behind the node's own firewall: it gets a copy of what the kernel would decrypt.
+/// A raw socket gets a copy of each ESP packet that passes the host firewall.
 fn esp_socket(own: IpAddr) -> std::io::Result<tokio::net::UdpSocket> {
     let family = if own.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;

@@ -1,4 +1,4 @@
-//! Findings that come of comparing nodes with each other, and with what the swarm holds.
+//! Cluster-wide checks, which compare node reports with each other and with the store.
 
 use std::net::IpAddr;
 
@@ -8,23 +8,23 @@ use crate::model::cidr::Cidr;
 use crate::model::listener;
 use crate::store::Tables;
 
-/// Ports that services take from programs.
+/// Published ports that shadow host processes.
 pub(super) fn ports(view: &Tables) -> impl Iterator<Item = Finding> {
     let lines = listener::shadowed(view.services().iter().map(|it| &it.spec), view.nodes().iter().map(AsRef::as_ref));
     let fix = "publish another port, or only at other addresses: label mesh.port.N.bind";
     lines.into_iter().map(move |line| Finding::warning("published ports", line, fix))
 }
 
-/// Networks that have addresses in common with a subnet to which a node has a way of its own. Routes that cover all that networks
-/// can have, as those of a VPN, say nothing of who is there.
+/// Networks that overlap a route of some node. A route that covers a whole address pool, as a VPN's does, does not show
+/// which addresses are in use and gets a separate warning.
 pub(super) fn subnets(view: &Tables) -> Vec<Finding> {
     let pools = view.cluster().map(|cluster| cluster.default_address_pools.clone()).unwrap_or_default();
     let covers = |way: Cidr| pools.iter().any(|pool| way.prefix <= pool.prefix && way.overlaps(*pool));
     let mut findings = Vec::new();
     let covering = view.nodes().iter().find_map(|node| Some((node, node.subnets.iter().find(|way| covers(**way))?)));
     findings.extend(covering.map(|(node, way)| {
-        let found = format!("the route to {way} covers the address pool: networks take parts without a more specific route");
-        let fix = "tasks reach no host in those parts: give networks a `--subnet` elsewhere, or the swarm a `--default-addr-pool`";
+        let found = format!("the route to {way} covers the address pool: networks use the ranges without a more specific route");
+        let fix = "tasks cannot reach hosts in those ranges: give networks a `--subnet` elsewhere, or the swarm a `--default-addr-pool`";
         Finding { node: node.name().to_owned(), ..Finding::warning("address pool", found, fix) }
     }));
     for network in view.networks().iter() {
@@ -36,10 +36,10 @@ pub(super) fn subnets(view: &Tables) -> Vec<Finding> {
                 ..Finding::warning(
                     "networks",
                     format!(
-                        "{} has {}: tasks reach no host of {way} that has an address of it",
+                        "{} has {}, which overlaps {way}: tasks cannot reach hosts in the overlap",
                         network.spec.annotations.name, subnet.subnet
                     ),
-                    "make it anew with another `--subnet`; the ingress network too can be removed and made again",
+                    "recreate it with another `--subnet`; the ingress network can be recreated too",
                 )
             }));
         }
@@ -47,20 +47,19 @@ pub(super) fn subnets(view: &Tables) -> Vec<Finding> {
     findings
 }
 
-/// What went from each node to each other by the port of tunnels; of those that are there and silent (name, where their
-/// tunnels end), what they sent.
+/// Evaluates the VXLAN probes between all pairs. `silent` has the name and VTEP of ready nodes that sent no report.
 pub(super) fn tunnels(reports: &[Report], silent: &[(String, IpAddr)]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for to in reports {
         let finding = |finding: Finding| Finding { node: to.hostname.clone(), ..finding };
         let Some(heard) = &to.heard else {
-            let fix = "another `meshctl datapath trace` may run there; or no packet path is in force yet";
-            findings.push(finding(Finding::warning("tunnels", "nobody could listen for them", fix)));
+            let fix = "`meshctl datapath trace` may be running there, or the data path is not loaded yet";
+            findings.push(finding(Finding::warning("tunnels", "could not listen for probes", fix)));
             continue;
         };
         let known = reports.iter().filter(|from| from.sent_to.contains(&to.vtep));
         let known = known.map(|from| (&from.hostname, from.vtep, from.mtu));
-        // Nobody knows what they would send: as much as this one, most likely, and to all if those are few enough.
+        // Without a report, assume the receiver's MTU, and that a node in a small swarm probed all others.
         let silent = silent
             .iter()
             .filter(|(_, vtep)| reports.len() + silent.len() <= MAX_MEMBERS && vtep.is_ipv4() == to.vtep.is_ipv4());
@@ -68,18 +67,18 @@ pub(super) fn tunnels(reports: &[Report], silent: &[(String, IpAddr)]) -> Vec<Fi
         let others: Vec<_> = all.filter(|(_, vtep, _)| *vtep != to.vtep).collect();
         let mut good = 0;
         for (name, vtep, mtu) in &others {
-            // An Ethernet header before the packet.
+            // Plus the Ethernet header.
             let full = mtu + 14;
             findings.extend(match heard.get(vtep) {
                 None => Some(finding(Finding::broken(
                     "tunnels",
-                    format!("nothing comes from {name} ({vtep})"),
-                    "open the UDP port of tunnels (4789, or as the swarm was made) between the nodes",
+                    format!("no probe received from {name} ({vtep})"),
+                    "open the VXLAN port between the nodes (4789/udp, or the swarm's --data-path-port)",
                 ))),
                 Some(longest) if *longest < full => Some(finding(Finding::broken(
                     "path mtu",
-                    format!("packets of {mtu} bytes do not come from {name} ({vtep})"),
-                    format!("set the MTU of its uplink to what the path carries, or have the path carry {mtu}"),
+                    format!("packets of {mtu} bytes do not arrive from {name} ({vtep})"),
+                    format!("lower the MTU of its uplink to the path MTU, or raise the path MTU to {mtu}"),
                 ))),
                 Some(_) => {
                     good += 1;
@@ -88,14 +87,14 @@ pub(super) fn tunnels(reports: &[Report], silent: &[(String, IpAddr)]) -> Vec<Fi
             });
         }
         if good == others.len() && good > 0 {
-            let found = format!("come from all {good} other nodes, in full size");
+            let found = format!("full-size probes received from all {good} other nodes");
             findings.push(finding(Finding::ok("tunnels", found)));
         }
     }
     findings
 }
 
-/// Whether each node gets what the others would send it on encrypted networks. Those matter more where there are some.
+/// Evaluates the ESP probes. Loss is an error if an encrypted network exists, else a warning.
 pub(super) fn esp(reports: &[Report], is_used: bool) -> Vec<Finding> {
     const CHECK: &str = "protocol 50";
     let of_one = |to: &Report| {
@@ -103,11 +102,11 @@ pub(super) fn esp(reports: &[Report], is_used: bool) -> Vec<Finding> {
         let sends = |from: &&Report| from.esp.is_some() && from.vtep != to.vtep && from.sent_to.contains(&to.vtep);
         let (good, lost): (Vec<_>, Vec<_>) = reports.iter().filter(sends).partition(|from| heard.contains(&from.vtep));
         let lost: Vec<_> = lost.iter().map(|from| format!("{} ({})", from.hostname, from.vtep)).collect();
-        let found = format!("does not come from {}", lost.join(", "));
-        let fix = "networks with `--opt encrypted` need it: let IP protocol 50 (ESP) in between the nodes";
+        let found = format!("not received from {}", lost.join(", "));
+        let fix = "networks with `--opt encrypted` need it: allow IP protocol 50 (ESP) between the nodes";
         let finding = match (good.len(), lost.is_empty()) {
             (0, true) => return None,
-            (good, true) => Finding::ok(CHECK, format!("comes from all {good} other nodes")),
+            (good, true) => Finding::ok(CHECK, format!("received from all {good} other nodes")),
             (_, false) if is_used => Finding::broken(CHECK, found, fix),
             (_, false) => Finding::warning(CHECK, found, fix),
         };

@@ -3,7 +3,7 @@ use std::collections::BTreeMap;
 use super::{Report, clock, esp, subnets, tunnels};
 use crate::doctor::Level;
 
-/// A node that heard packets of these lengths from nodes of these numbers.
+/// The report of a node that received these probes, as (sender, length).
 fn report(number: u8, heard: Option<&[(u8, u32)]>) -> Report {
     let vtep = |number: u8| std::net::IpAddr::from([192, 0, 2, number]);
     Report {
@@ -33,18 +33,18 @@ fn every_pair_of_nodes_is_seen_in_both_directions() {
     let row =
         |node: &str, check: &str, level, found: &str| (node.to_owned(), check.to_owned(), level, found.to_owned());
     let expected = vec![
-        row("node1", "tunnels", Level::Broken, "nothing comes from node4 (192.0.2.4)"),
-        row("node2", "path mtu", Level::Broken, "packets of 1500 bytes do not come from node3 (192.0.2.3)"),
-        row("node2", "tunnels", Level::Broken, "nothing comes from node4 (192.0.2.4)"),
-        row("node3", "tunnels", Level::Broken, "nothing comes from node1 (192.0.2.1)"),
-        row("node3", "tunnels", Level::Broken, "nothing comes from node4 (192.0.2.4)"),
-        row("node4", "tunnels", Level::Warning, "nobody could listen for them"),
+        row("node1", "tunnels", Level::Broken, "no probe received from node4 (192.0.2.4)"),
+        row("node2", "path mtu", Level::Broken, "packets of 1500 bytes do not arrive from node3 (192.0.2.3)"),
+        row("node2", "tunnels", Level::Broken, "no probe received from node4 (192.0.2.4)"),
+        row("node3", "tunnels", Level::Broken, "no probe received from node1 (192.0.2.1)"),
+        row("node3", "tunnels", Level::Broken, "no probe received from node4 (192.0.2.4)"),
+        row("node4", "tunnels", Level::Warning, "could not listen for probes"),
     ];
     assert_eq!(found, expected);
     let good = tunnels(&[report(1, Some(&[(2, 1514)])), report(2, Some(&[(1, 1518)]))], &[]);
     assert!(good.len() == 2 && good.iter().all(|finding| finding.level == Level::Ok), "{good:?}");
     assert!(tunnels(&[report(1, Some(&[]))], &[]).is_empty(), "one node has nobody to hear");
-    // A path that bears too little loses the report as well; what came of the probes says why.
+    // A small path MTU loses the report too; the probes show why.
     let silent = [("node2".to_owned(), std::net::IpAddr::from([192, 0, 2, 2]))];
     let lost = tunnels(&[report(1, Some(&[(2, 106)]))], &silent);
     assert_eq!((lost.len(), lost[0].check.as_str()), (1, "path mtu"));
@@ -57,9 +57,9 @@ fn who_does_not_get_esp_is_named_and_more_so_where_a_network_needs_it() {
     for (is_used, level) in [(false, Level::Warning), (true, Level::Broken)] {
         let found: Vec<_> = esp(&reports, is_used).into_iter().map(|finding| (finding.level, finding.found)).collect();
         let expected = [
-            (Level::Ok, "comes from all 2 other nodes"),
-            (level, "does not come from node1 (192.0.2.1)"),
-            (level, "does not come from node1 (192.0.2.1), node2 (192.0.2.2)"),
+            (Level::Ok, "received from all 2 other nodes"),
+            (level, "not received from node1 (192.0.2.1)"),
+            (level, "not received from node1 (192.0.2.1), node2 (192.0.2.2)"),
         ];
         assert_eq!(found, expected.map(|(level, found)| (level, found.to_owned())));
     }

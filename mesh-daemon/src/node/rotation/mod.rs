@@ -1,8 +1,8 @@
-//! Ends a rotation of the root: the leader's affair.
+//! Completes a root CA rotation on the leader.
 //!
-//! It begins with the user's word (`api`); the dispatcher tells nodes to renew, and they announce what they got. When
-//! every node that can still come has a certificate of the new root, that root stands alone, with new join tokens.
-//! All of it rests on what the store has, so that another leader goes on where this one was.
+//! The API starts the rotation, the dispatcher asks nodes to renew, and they announce their new issuer. When every node
+//! with a valid certificate has renewed, the new root replaces the old one and the join tokens change. All state is in
+//! the store, so a new leader continues the rotation.
 
 use jiff::Timestamp;
 
@@ -12,25 +12,25 @@ use crate::model::cluster::Cluster;
 use crate::model::node::Node;
 use crate::store::{Error, Rejection, Store, Tables, WatchEvent};
 
-/// After a change was not written, until the next try.
+/// Delay after a failed write.
 const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(1);
-/// How often it looks although nothing has changed: certificates end by themselves.
+/// Poll interval without store changes, to notice expired certificates.
 const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Runs while this manager leads.
 ///
 /// # Errors
 ///
-/// If another leads now.
+/// If leadership is lost.
 pub(super) async fn lead(store: &Store, term: u64, clock: &Clock) -> Result<(), Error> {
     let (mut view, mut watch) = store.watch();
     loop {
         if is_done(&view, clock.now()) {
             match finish(store, term, clock).await {
-                Ok(()) => tracing::info!("the root is rotated: the new one stands alone"),
+                Ok(()) => tracing::info!("root CA rotation completed"),
                 Err(error @ Error::Rejected(Rejection::TermEnded { .. })) => return Err(error),
                 Err(error) => {
-                    tracing::warn!(error = &error as &dyn std::error::Error, "the rotation of the root was not ended");
+                    tracing::warn!(error = &error as &dyn std::error::Error, "failed to complete the root CA rotation");
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
@@ -43,13 +43,13 @@ pub(super) async fn lead(store: &Store, term: u64, clock: &Clock) -> Result<(), 
     }
 }
 
-/// Whether a root is being rotated, and nobody is waited for any more.
+/// Whether a rotation is in progress and all nodes have renewed.
 pub(super) fn is_done(view: &Tables, now: Timestamp) -> bool {
     let Some(cluster) = view.cluster().filter(|cluster| cluster.root_ca.rotation.is_some()) else { return false };
     !view.nodes().iter().any(|node| is_awaited(cluster, node, now))
 }
 
-/// Whether a node has yet to renew. One whose certificate has ended cannot come back with it.
+/// Whether a node has yet to renew. A node with an expired certificate cannot return, so it is not awaited.
 fn is_awaited(cluster: &Cluster, node: &Node, now: Timestamp) -> bool {
     let has_ended = node.certificate.not_after.is_some_and(|end| end < now);
     let tls = node.description.as_ref().map(|description| &description.tls);
@@ -58,7 +58,7 @@ fn is_awaited(cluster: &Cluster, node: &Node, now: Timestamp) -> bool {
 
 async fn finish(store: &Store, term: u64, clock: &Clock) -> Result<(), Error> {
     let done = store.update_fenced(Some(term), |tx| {
-        // Another may have begun in the place of the one that was done.
+        // Check again: another rotation may have started meanwhile.
         let Some(cluster) = tx.cluster().filter(|_| is_done(tx, clock.now())) else { return Ok(()) };
         let mut cluster = Cluster::clone(cluster);
         ca::finish_rotation(&mut cluster.root_ca).map_err(|error| Error::Refused(error.to_string()))?;

@@ -21,7 +21,7 @@ fn now() -> Timestamp {
     Timestamp::try_from(clock()).unwrap()
 }
 
-/// A cluster of so many nodes that have certificates of its root.
+/// A cluster whose nodes have certificates from its root.
 struct Fixture {
     store: Store,
 }
@@ -53,7 +53,7 @@ impl Fixture {
             .await;
     }
 
-    /// The node gets another certificate and says so.
+    /// Renews a node's certificate and announces it.
     async fn renew(&self, number: u128) {
         let (root, id) = (self.root(), NodeId::from_u128(number));
         let (_, csr) = Keys::request().unwrap();
@@ -83,7 +83,7 @@ async fn a_rotation_is_done_when_every_node_that_can_come_has_renewed() {
         assert!(!world.is_done());
         world.renew(number).await;
     }
-    // One that has joined and said nothing of itself yet is waited for; one whose certificate has ended is not.
+    // A node without a description is awaited; one with an expired certificate is not.
     world.write(|tx| tx.create(Node::new(NodeId::from_u128(9), Role::Worker))).await;
     let ends =
         |by: i64| move |node: &mut Node| node.certificate.not_after = Some(now() + jiff::SignedDuration::from_secs(by));

@@ -1,4 +1,4 @@
-//! What must hold under a fault, and after it. Numbers are those of docs/design/managers.md.
+//! Invariants during and after a fault, numbered as in docs/design/managers.md.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use crate::model::state::TaskState;
 use crate::store::{Key, Tables, View};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A swarm without a fault is at rest within this time.
+/// Time for a swarm without faults to converge.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// It is at rest when it has looked so for so many looks in a row.
+/// Consecutive polls that must find it converged.
 const STABLE_POLLS: usize = 6;
 
 impl Simulation {
@@ -26,7 +26,7 @@ impl Simulation {
         }
     }
 
-    /// The fault alone has left a quorum: the command must have too.
+    /// If the fault alone leaves a quorum, the command must not lose it.
     pub(super) async fn check_quorum(&mut self) {
         let begun = Instant::now();
         while begun.elapsed() < FAULT_DURATION {
@@ -40,7 +40,7 @@ impl Simulation {
         panic!("rule 5: a command has cost the quorum\n{}", self.statuses());
     }
 
-    /// Waits until everybody is what the store says, and looks what that has cost.
+    /// Waits for convergence, then checks that no task or acknowledged write was lost.
     pub(super) async fn settle(&mut self) {
         let (begun, mut looks) = (Instant::now(), 0);
         let view = loop {
@@ -66,7 +66,7 @@ impl Simulation {
 
     fn check_tasks(view: &Tables) {
         let mut slots = BTreeSet::new();
-        // Tasks of a node that was removed are replaced for a reason.
+        // Tasks of a removed node are rightly replaced.
         for task in view.tasks().iter().filter(|task| task.node_id.is_none_or(|node| view.nodes().get(node).is_some()))
         {
             let is_killed = task.desired_state > TaskState::Running;

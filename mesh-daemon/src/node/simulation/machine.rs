@@ -1,4 +1,4 @@
-//! One machine: its files, and a daemon that has everything of a node but containers, packets and gossip.
+//! A simulated machine: its files, and a daemon without containers, data path or gossip.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::node::{Paths, recovery};
 use crate::store::Store;
 use crate::supervisor::Supervisor;
 
-/// What an operator has of a manager.
+/// An operator's access to a manager.
 #[derive(Clone)]
 pub(super) struct Console {
     pub(super) raft: Raft,
@@ -45,7 +45,7 @@ struct Daemon {
 
 pub(super) struct Machine {
     pub(super) address: SocketAddr,
-    /// The node that it is; None: it is in no swarm.
+    /// Its node id; None outside a swarm.
     pub(super) node: Option<NodeId>,
     network: Arc<dyn Network>,
     clock: Clock,
@@ -101,7 +101,7 @@ impl Machine {
         self.node = Some(key_store.credentials().identity().node);
         let settings = Settings {
             managers: vec![KnownManager::new(None, manager.to_string(), false)],
-            // The session looks whether the host has the last.
+            // The session checks that the host has the data path address.
             ..Settings::new(self.address, self.address, [127, 0, 0, 1].into())
         };
         settings.save(&self.paths().settings()).unwrap();
@@ -152,7 +152,7 @@ impl Machine {
         self.daemon = Some(Daemon { renewal, console, stop, running });
     }
 
-    /// Ends the daemon, without a word to anybody.
+    /// Stops the daemon without notifying its peers.
     pub(super) async fn stop(&mut self) {
         if let Some(daemon) = self.daemon.take() {
             daemon.stop.cancel();
@@ -160,7 +160,7 @@ impl Machine {
         }
     }
 
-    /// It is installed anew.
+    /// Reinstalls the machine.
     pub(super) async fn wipe(&mut self) {
         self.stop().await;
         (self.node, self.disk) = (None, tempfile::tempdir().unwrap());

@@ -1,7 +1,7 @@
 //! A swarm's control plane in one process, on a virtual clock: the proof of docs/design/managers.md.
 //!
 //! Certificates, TLS, RPC, Raft, roles, sessions and controllers are the daemon's own. A seed draws steps, each a command of an
-//! operator under a fault; `invariants` says what must hold. `MESH_SEED=N` plays one seed, `MESH_SEEDS=N` so many.
+//! operator under a fault; `invariants` says what must hold. `MESH_SEED=N` plays one seed, `MESH_SEEDS=N` N seeds.
 //! `cargo xtask test mutants` takes each rule out of the code, and expects this to fail.
 
 mod invariants;
@@ -30,7 +30,7 @@ use crate::model::service::{Service, ServiceMode, ServiceSpec};
 const MACHINES: u8 = 4;
 const STEPS: usize = 20;
 const REPLICAS: u64 = 3;
-/// A fault lasts so long at least, and a command at most: too short for a node to be given up.
+/// Minimum duration of a fault, and the timeout of a command. Too short for a node to be marked down.
 const FAULT_DURATION: Duration = Duration::from_secs(5);
 
 /// What goes wrong while a command is carried out.
@@ -39,13 +39,13 @@ enum Fault {
     None,
     /// The port of the machine that is to become a manager is closed.
     ClosedPort,
-    /// This machine's daemon is away.
+    /// This machine's daemon is stopped.
     Dead(usize),
-    /// The leader is cut off.
+    /// The leader is partitioned.
     CutLeader,
-    /// The leader's daemon dies so many milliseconds after the command was given.
+    /// The leader's daemon dies this many milliseconds after the command.
     LeaderDies(u64),
-    /// All others answer the leader so late that it cannot tell how its writes end.
+    /// Followers respond so late that the leader's writes have an unknown outcome.
     SlowFollowers,
 }
 
@@ -58,7 +58,7 @@ enum Command {
     Remove(usize),
     Renew(usize),
     Deploy,
-    /// More than one message of the log holds.
+    /// More data than fits into one Raft message.
     LargeConfigs,
 }
 
@@ -67,7 +67,7 @@ struct Simulation {
     net: Arc<Net>,
     clock: Clock,
     machines: Vec<Machine>,
-    /// What managers said they have.
+    /// Writes that a manager acknowledged.
     acknowledged: Vec<ConfigId>,
 }
 
@@ -84,7 +84,7 @@ impl Simulation {
         self.machines.iter().enumerate().filter_map(|(at, machine)| Some((at, machine.console()?)))
     }
 
-    /// The one of the highest term, if several think that they lead.
+    /// The leader with the highest term.
     fn leader(&self) -> Option<(usize, Console)> {
         let term = |(_, console): &(usize, Console)| console.raft.status().leads();
         self.consoles().filter(|it| term(it).is_some()).max_by_key(term)
@@ -135,7 +135,7 @@ impl Simulation {
         let has_quorum = 2 * self.consoles().count() > managers;
         let asked = self.consoles().collect::<Vec<_>>().choose(&mut self.chance).cloned();
         if let Some((at, console)) = asked {
-            // Whether it has happened shows once the swarm is at rest.
+            // The outcome is checked after convergence.
             let _unknown = timeout(FAULT_DURATION, self.command(command, at, &console)).await;
         }
         if let Fault::LeaderDies(after_ms) = fault {
@@ -212,7 +212,7 @@ impl Simulation {
 async fn play(seed: u64) {
     let mut world = Simulation::new(seed).await;
     world.settle().await;
-    // Odd seeds have a history and three managers, so that the lead can move; even ones begin young.
+    // Odd seeds start with a long log and three managers, so that leadership can move; even seeds with a new swarm.
     let opening =
         [Command::Deploy, Command::LargeConfigs, Command::Join(1, Role::Manager), Command::Join(2, Role::Manager)];
     let mut opening = opening.into_iter().take(if seed % 2 == 1 { 4 } else { 1 });

@@ -1,4 +1,4 @@
-//! Wires in memory that behave as TCP does: bytes come late, in order, or once a cut has healed.
+//! An in-memory network with TCP semantics: bytes arrive in order, after a delay or once a partition heals.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -25,13 +25,13 @@ pub(super) enum Link {
     CutBut(IpAddr),
     /// A firewall refuses connections to it, and resets those that it has; its own go out.
     Closed,
-    /// What it sends is so late.
+    /// Outgoing data has this delay.
     Slow(Duration),
 }
 
 type Accepted = (DuplexStream, SocketAddr);
 
-/// All wires.
+/// The simulated network.
 #[derive(Debug, Default)]
 pub(super) struct Net {
     pub(super) faults: Mutex<BTreeMap<IpAddr, Link>>,
@@ -39,7 +39,7 @@ pub(super) struct Net {
     connections: Mutex<JoinSet<()>>,
 }
 
-/// One host's end of them.
+/// One host's access to the network.
 #[derive(Debug)]
 pub(super) struct Host(pub(super) Arc<Net>, pub(super) IpAddr);
 
@@ -52,7 +52,7 @@ impl Net {
         from == to || self.fault(to) != Some(Link::Closed)
     }
 
-    /// Waits for as long as a segment takes.
+    /// Sleeps for the transit time of a segment.
     async fn cross(&self, from: IpAddr, to: IpAddr) {
         if from == to {
             return;

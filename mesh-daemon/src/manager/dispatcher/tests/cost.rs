@@ -1,4 +1,4 @@
-//! What a node is told and what it may say follow the change, not the size of the cluster.
+//! Session traffic scales with the change, not with the size of the cluster.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ impl Fixture {
         });
     }
 
-    /// A running task of a service, in its network of now.
+    /// Creates a running task in the service's current network.
     fn replica(&mut self, number: u128, service: u128, node: u128) {
         let (view, service) = (self.store.view(), ServiceId::from_u128(service));
         let mut task = attached(number, node, TaskState::Running);

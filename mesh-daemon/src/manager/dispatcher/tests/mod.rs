@@ -44,7 +44,7 @@ fn attached(number: u128, node: u128, state: TaskState) -> Task {
     task
 }
 
-/// A store, a board that follows it, and what two nodes know.
+/// A store, its assignment set, and the assignments of two nodes.
 struct Fixture {
     runtime: tokio::runtime::Runtime,
     store: Store,
@@ -78,7 +78,7 @@ impl Fixture {
         }
     }
 
-    /// The node takes in what is new.
+    /// Applies pending changes to the node's assignments.
     fn send_changes(&mut self, node: NodeId) {
         let (since, assignments) = self.known.get_mut(&node).unwrap();
         let changes = self.assignment_set.changes_since(node, *since);
@@ -95,7 +95,7 @@ impl Fixture {
         self.known[&node_id(number)].1.clone()
     }
 
-    /// With a published port: all nodes are told of it.
+    /// Creates a task with a published port, which all nodes receive.
     fn task(&mut self, number: u128, node: u128, state: TaskState) {
         let endpoint = Some(Endpoint { ports: vec![Port::default()], ..Endpoint::default() });
         let task = Task { endpoint, ..attached(number, node, state) };
@@ -153,7 +153,7 @@ fn worker(number: u128) -> Peer {
     }
 }
 
-/// What a node says that comes and is silent then.
+/// A node that sends Hello and then stays silent.
 fn connect() -> rpc::Stream<AgentMessage> {
     connect_with(&Announcement::default())
 }
@@ -176,7 +176,7 @@ async fn what_a_manager_did_not_hear_while_it_did_not_run_is_no_silence() {
     let half = Duration::from_millis(500);
     let story = async {
         tokio::time::sleep(half).await;
-        // All at once: whatever was to happen meanwhile happens late.
+        // Jump ahead, so that all timers fire late.
         tokio::time::advance(half * 40).await;
         tokio::time::sleep(half).await;
         assert_eq!(state(), NodeState::Ready);
@@ -289,7 +289,7 @@ async fn who_has_all_in_force_hears_nothing_of_what_is_for_others_and_holds_up_n
     assert_eq!(dispatcher.inner.sessions().of[&node_id(2)].applied, version);
 }
 
-/// Two tasks of node 1: one uses so many configs of 999,000 bytes, the other none.
+/// Two tasks on node 1: one uses `configs` configs of 999,000 bytes, the other none.
 async fn reader(configs: u128) -> Store {
     let store = Store::local(Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
     store.update(|tx| tx.create(Node::new(node_id(1), Role::Worker))).await.unwrap();
@@ -310,7 +310,7 @@ async fn reader(configs: u128) -> Store {
     store
 }
 
-/// What a node is told within a second, as it reads it, and the bytes of it.
+/// The assignments that a node receives within a second, and their size.
 async fn received(dispatcher: &Dispatcher, fetches_payloads: bool) -> (Assignments, usize) {
     let description = serde_json::to_vec(&Announcement::default()).unwrap().into();
     let hello = AgentMessage::Hello(Hello { description, fetches_payloads, ..Hello::default() });
@@ -395,7 +395,7 @@ fn who_joined_by_a_manager_that_follows_is_told_where_the_others_are() {
     };
     let Ok(Some(ManagerMessage::Managers(managers))) = comes(&world) else { panic!("it is not told") };
     assert_eq!(managers.iter().map(|manager| manager.address.as_str()).collect::<Vec<_>>(), ["10.0.0.1:2377"]);
-    // Who had a session too: all managers that it knew may be gone.
+    // Also for a node that had a session: all managers that it knew may be gone.
     world.write(|tx| tx.modify::<Node>(node_id(2), |node| node.description = Some(NodeDescription::default())));
     assert!(matches!(comes(&world), Ok(Some(ManagerMessage::Managers(_)))));
 }
@@ -453,7 +453,7 @@ fn tasks_of_a_node_that_is_down_are_reached_by_nobody_and_what_it_sends_is_taken
         tx.modify::<Node>(node_id(1), |node| (node.status.state, node.vteps) = (NodeState::Down, vtep.clone()))
     });
     assert_eq!((world.assignments(2).backends.len(), world.assignments(2).members.len()), (0, 2));
-    // Its machine joins anew.
+    // Its host rejoins as another node.
     world.write(|tx| tx.modify::<Node>(node_id(2), |node| node.vteps = vtep.clone()));
     assert_eq!(world.assignments(2).members.into_keys().collect::<Vec<_>>(), [node_id(2)]);
     world.write(|tx| tx.modify::<Node>(node_id(2), |node| node.vteps = Vec::new()));
@@ -461,7 +461,7 @@ fn tasks_of_a_node_that_is_down_are_reached_by_nobody_and_what_it_sends_is_taken
     assert_eq!((world.assignments(2).backends.len(), world.assignments(2).members.len()), (1, 2));
 }
 
-/// It dials others as soon as it starts, and their answers must find it. Older nodes would send to it.
+/// A starting task opens connections, and replies must reach it. Older nodes would balance to it.
 #[test]
 fn a_task_that_only_speaks_is_told_of_once_all_nodes_know_what_that_means() {
     let mut world = Fixture::new();
@@ -553,7 +553,7 @@ fn nodes_are_judged_by_every_sign() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-    /// However often a node looks, it ends with what one knows that looks once at the end.
+    /// Incremental updates give the same result as one complete set.
     #[test]
     fn pieces_add_up_to_the_whole(steps in proptest::collection::vec((0_u128..6, 0_u8..5, any::<bool>()), 1..60)) {
         let mut world = Fixture::new();
