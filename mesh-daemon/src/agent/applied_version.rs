@@ -14,12 +14,12 @@ pub(super) struct AppliedVersion {
     version: u64,
     until: Instant,
     /// The last result of `has`. The data path may finish before `changed` is called.
-    answered: bool,
+    was_applied: bool,
 }
 
 impl AppliedVersion {
     pub(super) fn new(applied: watch::Receiver<u64>) -> Self {
-        Self { applied, version: 0, until: Instant::now(), answered: true }
+        Self { applied, version: 0, until: Instant::now(), was_applied: true }
     }
 
     /// Whether `version` is applied, or the wait for it has timed out.
@@ -27,13 +27,13 @@ impl AppliedVersion {
         if self.version != version {
             (self.version, self.until) = (version, Instant::now() + APPLY_TIMEOUT);
         }
-        self.answered = *self.applied.borrow() >= version || Instant::now() >= self.until;
-        self.answered
+        self.was_applied = *self.applied.borrow() >= version || Instant::now() >= self.until;
+        self.was_applied
     }
 
     /// Waits for the version last passed to `has` if that returned false; otherwise never returns.
     pub(super) async fn changed(&mut self) {
-        if self.answered {
+        if self.was_applied {
             return std::future::pending().await;
         }
         let version = self.version;
@@ -48,14 +48,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn who_was_told_no_hears_of_the_change_however_soon_it_came() {
         let (applies, applied) = watch::channel(1);
-        let mut in_force = AppliedVersion::new(applied);
-        assert!(!in_force.has(2));
+        let mut applied_version = AppliedVersion::new(applied);
+        assert!(!applied_version.has(2));
         applies.send_replace(2);
         let asked = Instant::now();
-        in_force.changed().await;
+        applied_version.changed().await;
         assert_eq!(asked.elapsed(), Duration::ZERO);
-        assert!(in_force.has(2));
-        let more = tokio::time::timeout(2 * APPLY_TIMEOUT, in_force.changed()).await;
+        assert!(applied_version.has(2));
+        let more = tokio::time::timeout(2 * APPLY_TIMEOUT, applied_version.changed()).await;
         assert!(more.is_err(), "there is nothing more to hear");
     }
 }

@@ -30,7 +30,7 @@ const ALIAS: &str = "mesh own ";
 /// Address allocations, by the name of the host-side veth.
 #[derive(Debug, Default)]
 pub(super) struct BridgeAddresses {
-    given: Mutex<Allocated>,
+    allocated: Mutex<Allocated>,
 }
 
 #[derive(Debug, Default)]
@@ -47,32 +47,32 @@ impl BridgeAddresses {
         let numbers: BTreeMap<_, u16> =
             links.into_iter().filter_map(|(link, alias)| Some((link, number(&alias)?))).collect();
         let last = numbers.values().max().copied().unwrap_or(0);
-        Self { given: Mutex::new(Allocated { numbers, last }) }
+        Self { allocated: Mutex::new(Allocated { numbers, last }) }
     }
 
     /// Returns the addresses of a link, allocating them if needed. Empty if the subnet is exhausted.
     pub(super) fn allocate(&self, link: &str) -> Vec<Cidr> {
-        let mut given = self.given.lock().unwrap_or_else(PoisonError::into_inner);
-        let number = given.numbers.get(link).copied().or_else(|| {
-            let from = (given.last.saturating_add(1)).clamp(*TASKS.start(), *TASKS.end());
-            let taken: BTreeSet<u16> = given.numbers.values().copied().collect();
+        let mut allocated = self.allocated.lock().unwrap_or_else(PoisonError::into_inner);
+        let number = allocated.numbers.get(link).copied().or_else(|| {
+            let from = (allocated.last.saturating_add(1)).clamp(*TASKS.start(), *TASKS.end());
+            let taken: BTreeSet<u16> = allocated.numbers.values().copied().collect();
             (from..=*TASKS.end()).chain(*TASKS.start()..from).find(|number| !taken.contains(number))
         });
         let Some(number) = number else { return Vec::new() };
-        given.last = number;
-        given.numbers.insert(link.to_owned(), number);
+        allocated.last = number;
+        allocated.numbers.insert(link.to_owned(), number);
         addresses(number)
     }
 
     /// Releases the addresses of a link.
     pub(super) fn release(&self, link: &str) {
-        self.given.lock().unwrap_or_else(PoisonError::into_inner).numbers.remove(link);
+        self.allocated.lock().unwrap_or_else(PoisonError::into_inner).numbers.remove(link);
     }
 
     /// The alias that records the link's allocation.
     pub(super) fn alias(&self, link: &str) -> Option<String> {
-        let given = self.given.lock().unwrap_or_else(PoisonError::into_inner);
-        given.numbers.get(link).map(|number| format!("{ALIAS}{number}"))
+        let allocated = self.allocated.lock().unwrap_or_else(PoisonError::into_inner);
+        allocated.numbers.get(link).map(|number| format!("{ALIAS}{number}"))
     }
 }
 
@@ -93,8 +93,8 @@ fn gateways() -> Vec<IpAddr> {
 
 /// The veth of a task in this network.
 pub(super) fn veth_spec(mac: [u8; 6], addresses: Vec<Cidr>, alias: Option<String>, host: &Host) -> VethSpec {
-    let (mtu, takes) = (host.mtu, host.largest_mtu);
-    VethSpec { mac, addresses, gateways: gateways(), mtu, outside_mtu: mtu.min(host.outside_mtu), takes, alias }
+    let (mtu, link_mtu) = (host.mtu, host.largest_mtu);
+    VethSpec { mac, addresses, gateways: gateways(), mtu, outside_mtu: mtu.min(host.outside_mtu), link_mtu, alias }
 }
 
 /// This network in the desired state.

@@ -52,7 +52,7 @@ impl DatapathDriver {
     pub(super) async fn run(&self, mut wanted: watch::Receiver<Option<Desired>>) {
         let _permit = self.snapshot.packets.lock().await;
         let mut datapath: Option<Datapath> = None;
-        let (mut said, mut failures) = (String::new(), 0_u32);
+        let (mut last_error, mut failures) = (String::new(), 0_u32);
         loop {
             let now = wanted.borrow_and_update().clone();
             // A leaving node removes the pins itself, after dropping the sender.
@@ -80,11 +80,11 @@ impl DatapathDriver {
                 self.snapshot.put_map_usage(datapath.as_ref().map(Datapath::fill).unwrap_or_default());
                 self.snapshot.put_path_mtu(datapath.as_ref().and_then(Datapath::path_mtu));
                 failures = if done.is_ok() { 0 } else { failures.saturating_add(1) };
-                let lasting = done.as_ref().err().filter(|_| failures >= MAX_FAILURES);
-                self.snapshot.put_datapath_failure(lasting.map(|error| chain(error)));
+                let persistent = done.as_ref().err().filter(|_| failures >= MAX_FAILURES);
+                self.snapshot.put_datapath_failure(persistent.map(|error| chain(error)));
                 match done {
                     Ok(()) => {
-                        said.clear();
+                        last_error.clear();
                         let links = desired.endpoints.iter().filter_map(|endpoint| {
                             endpoint.link.clone().map(|link| (link, endpoint.service.is_some()))
                         });
@@ -96,9 +96,9 @@ impl DatapathDriver {
                     Err(error) => {
                         // Log each distinct error once, not twice a second.
                         let text = chain(&error);
-                        if text != said {
+                        if text != last_error {
                             tracing::error!("data path: {text}");
-                            said = text;
+                            last_error = text;
                         }
                     }
                 }

@@ -52,13 +52,13 @@ pub(super) struct TaskDns {
     networks: Networks,
     served: BTreeMap<TaskId, CancellationToken>,
     servers: JoinSet<()>,
-    kept: SocketStore,
+    socket_store: SocketStore,
     pins: Pins,
     supervisor: Supervisor,
 }
 
 impl TaskDns {
-    pub(super) fn new(supervisor: Supervisor, kept: SocketStore, pins: Pins) -> Self {
+    pub(super) fn new(supervisor: Supervisor, socket_store: SocketStore, pins: Pins) -> Self {
         let zone = Arc::new(Zone::default());
         let servers = dns::upstreams(RESOLV_CONF).unwrap_or_else(|error| {
             tracing::warn!(
@@ -67,8 +67,8 @@ impl TaskDns {
             );
             Vec::new()
         });
-        let chance = rand::rngs::StdRng::from_rng(&mut rand::rng());
-        let resolver = Arc::new(Resolver::new(Arc::clone(&zone), Forwarder::new(servers), chance));
+        let rng = rand::rngs::StdRng::from_rng(&mut rand::rng());
+        let resolver = Arc::new(Resolver::new(Arc::clone(&zone), Forwarder::new(servers), rng));
         Self {
             zone,
             resolver,
@@ -76,7 +76,7 @@ impl TaskDns {
             networks: Networks::new(),
             served: BTreeMap::new(),
             servers: JoinSet::new(),
-            kept,
+            socket_store,
             pins,
             supervisor,
         }
@@ -88,13 +88,13 @@ impl TaskDns {
         assignments: &Assignments,
         gossip_state: &GossipState,
         links: &BTreeMap<TaskId, TaskNetwork>,
-        in_force: bool,
+        is_applied: bool,
     ) {
         self.follow_networks(assignments);
         let now = records(assignments, gossip_state);
         let is_first = self.records.is_empty();
-        self.follow_records(if in_force || is_first { now } else { without_additions(now, &self.records) });
-        self.kept.retain(|task| assignments.tasks.contains_key(&TaskId::from_u128(task)));
+        self.follow_records(if is_applied || is_first { now } else { without_additions(now, &self.records) });
+        self.socket_store.retain(|task| assignments.tasks.contains_key(&TaskId::from_u128(task)));
         for (task, linked) in links {
             if !self.served.contains_key(task)
                 && let Some(assigned) = assignments.tasks.get(task)
@@ -109,7 +109,7 @@ impl TaskDns {
             if let Some(stop) = self.served.remove(&task) {
                 stop.cancel();
             }
-            self.kept.forget(task.to_u128());
+            self.socket_store.forget(task.to_u128());
         }
         while self.servers.try_join_next().is_some() {}
     }
@@ -157,16 +157,16 @@ impl TaskDns {
             return Arc::clone(&self.resolver);
         }
         let servers = servers.iter().map(|server| SocketAddr::new(*server, dns::ADDRESS.port()));
-        let chance = rand::rngs::StdRng::from_rng(&mut rand::rng());
-        Arc::new(Resolver::new(Arc::clone(&self.zone), Forwarder::new(servers.collect()), chance))
+        let rng = rand::rngs::StdRng::from_rng(&mut rand::rng());
+        Arc::new(Resolver::new(Arc::clone(&self.zone), Forwarder::new(servers.collect()), rng))
     }
 
     fn serve(&mut self, task: TaskId, linked: &TaskNetwork, networks: Vec<NetworkKey>, resolver: Arc<Resolver>) {
-        let (kept, netns, pins) = (self.kept.clone(), linked.netns.clone(), self.pins.clone());
-        let is_early = !self.kept.has(task.to_u128()) && !datapath::names::is_pinned(&pins);
+        let (socket_store, netns, pins) = (self.socket_store.clone(), linked.netns.clone(), self.pins.clone());
+        let is_early = !self.socket_store.has(task.to_u128()) && !datapath::names::is_pinned(&pins);
         let open = {
             let pins = pins.clone();
-            move || kept.open(task.to_u128(), || bind(&netns, &pins))
+            move || socket_store.open(task.to_u128(), || bind(&netns, &pins))
         };
         let mut first = None;
         if !is_early {

@@ -95,13 +95,13 @@ pub struct NodeAddresses {
     /// The VXLAN port. None until the managers send it; there are no tunnels before that.
     pub port: Option<u16>,
     /// Management and gossip ports, which services cannot publish.
-    pub kept: Vec<(Protocol, u16)>,
+    pub reserved_ports: Vec<(Protocol, u16)>,
 }
 
 /// Settings and dependencies of an agent.
 pub struct AgentConfig {
     /// The node's identity and addresses.
-    pub place: NodeAddresses,
+    pub node_addresses: NodeAddresses,
     /// The container runtime.
     pub runtime: Arc<dyn Runtime>,
     /// The wall clock.
@@ -146,7 +146,7 @@ pub enum AgentEvent {
 pub enum AgentError {
     /// Netlink setup failed.
     #[error("set up task interfaces")]
-    Wire(#[source] Box<dyn std::error::Error + Send + Sync>),
+    Veth(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// Existing containers could not be listed.
     #[error("list the containers of this node")]
     Runtime(#[from] RuntimeError),
@@ -154,7 +154,7 @@ pub enum AgentError {
 
 /// A node's agent.
 pub struct Agent {
-    parts: AgentConfig,
+    config: AgentConfig,
     events: mpsc::Sender<AgentEvent>,
 }
 
@@ -181,9 +181,9 @@ struct Running {
 impl Agent {
     /// Creates an agent and the receiver of its events.
     #[must_use]
-    pub fn new(parts: AgentConfig) -> (Self, mpsc::Receiver<AgentEvent>) {
+    pub fn new(config: AgentConfig) -> (Self, mpsc::Receiver<AgentEvent>) {
         let (events, receiver) = mpsc::channel(SESSION_QUEUE);
-        (Self { parts, events }, receiver)
+        (Self { config, events }, receiver)
     }
 
     /// Runs until `stop`, leaving containers and data path in place.
@@ -192,50 +192,50 @@ impl Agent {
     ///
     /// If the agent cannot start.
     pub async fn run(self, stop: CancellationToken) -> Result<(), AgentError> {
-        let Self { parts, events } = self;
+        let Self { config, events } = self;
         let reporter = StatusReporter::default();
-        let mut announcement = parts.announcement.clone();
-        let NodeAddresses { mut host, mut firewall, .. } = parts.place.clone();
+        let mut announcement = config.announcement.clone();
+        let NodeAddresses { mut host, mut firewall, .. } = config.node_addresses.clone();
         let (leader, leads) = watch::channel(None);
         let payloads = Arc::new(Payloads::new(leads));
         let links = watch::Sender::new(std::collections::BTreeMap::new());
-        let shared = Arc::new(shared(&parts, reporter.clone(), Arc::clone(&payloads), links.clone()).await?);
-        let mut worker = Worker::new(shared, parts.supervisor.clone()).await?;
-        let (packets, applied, mut keys_flushed) = DatapathDriver::new(parts.packets.clone(), parts.snapshot.clone());
-        let (told, mut telling) = mpsc::channel(SESSION_QUEUE);
-        let mut in_force = AppliedVersion::new(applied.clone());
-        let session = session(&parts, reporter, applied, told, leader);
+        let shared = Arc::new(shared(&config, reporter.clone(), Arc::clone(&payloads), links.clone()).await?);
+        let mut worker = Worker::new(shared, config.supervisor.clone()).await?;
+        let (packets, applied, mut keys_flushed) = DatapathDriver::new(config.packets.clone(), config.snapshot.clone());
+        let (messages, mut incoming) = mpsc::channel(SESSION_QUEUE);
+        let mut applied_version = AppliedVersion::new(applied.clone());
+        let session = session(&config, reporter, applied, messages, leader);
         let (wanted, wants) = watch::channel(None);
         let ending = CancellationToken::new();
-        let mut parts_running = supervise(&parts, session, packets, wants, &ending);
+        let mut components = supervise(&config, session, packets, wants, &ending);
         let ending = ending.drop_guard();
-        let (mut running, mut keeping) = Running::begin(&parts, payloads);
+        let (mut running, mut saver) = Running::begin(&config, payloads);
         let mut adoption = Adoption::new(worker.running_before());
         worker.follow(&running.assignments.tasks, false);
         let mut links = links.subscribe();
-        let mut names = TaskDns::new(parts.supervisor.clone(), parts.resolvers.clone(), parts.packets.pins.clone());
-        let (mut members, mut gone) = (parts.gossip.members(), parts.gossip.removed_tasks());
-        let (mut removed, mut news) = (parts.snapshot.watch_removed(), Vec::new());
+        let mut names = TaskDns::new(config.supervisor.clone(), config.resolvers.clone(), config.packets.pins.clone());
+        let (mut members, mut gone) = (config.gossip.members(), config.gossip.removed_tasks());
+        let (mut removed, mut inbox) = (config.snapshot.watch_removed(), Vec::new());
         loop {
             let gossip_state = gossip_state(&members.borrow_and_update(), &gone.borrow_and_update());
             let linked = links.borrow_and_update().clone();
-            names.follow(&running.assignments, &gossip_state, &linked, in_force.has(running.version));
+            names.follow(&running.assignments, &gossip_state, &linked, applied_version.has(running.version));
             let is_adopted = adoption.is_complete(&running.assignments.tasks, running.fresh, &linked);
             if let (true, Some(port)) = (is_adopted, running.port) {
                 let salt = announcement.borrow_and_update().salt;
-                let facts = NodeFacts { port, secrets: running.secrets.clone(), ..facts(&parts.place, salt) };
+                let facts = NodeFacts { port, secrets: running.secrets.clone(), ..facts(&config.node_addresses, salt) };
                 // Other nodes drop traffic from a removed node, so its published ports would be black holes.
                 let alone = removed.borrow_and_update().then(|| running.assignments.local_only());
                 let assignments = alone.as_ref().unwrap_or(&running.assignments);
                 let (now, omitted) = desired(assignments, &facts, &linked, &gossip_state, running.version);
-                parts.snapshot.put_omitted(omitted);
+                config.snapshot.put_omitted(omitted);
                 set_desired(&wanted, now);
             }
             stop.run_until_cancelled(tokio::time::sleep(storage::throttle_delay(&running.assignments))).await;
             tokio::select! {
-                count = telling.recv_many(&mut news, SESSION_QUEUE) => match count {
+                count = incoming.recv_many(&mut inbox, SESSION_QUEUE) => match count {
                     0 => break,
-                    _ => running.handle_messages(&mut news, &events, &mut worker).await,
+                    _ => running.handle_messages(&mut inbox, &events, &mut worker).await,
                 },
                 // Link changes come in bursts: handle them in one pass.
                 Ok(()) = links.changed() => tokio::time::sleep(DEBOUNCE).await,
@@ -245,7 +245,7 @@ impl Agent {
                 Ok(()) = announcement.changed() => {}
                 Ok(()) = host.changed() => {}
                 Ok(()) = firewall.changed() => {}
-                () = in_force.changed() => {}
+                () = applied_version.changed() => {}
                 // A send error means that the node is shutting down.
                 Ok(()) = keys_flushed.changed() => drop(events.send(AgentEvent::KeysFlushed).await),
                 () = worker.reap() => {}
@@ -255,8 +255,8 @@ impl Agent {
         }
         // The data path finishes its current pass.
         drop((worker, wanted, running, ending));
-        parts_running.shutdown().await;
-        if let Some(Err(error)) = keeping.join_next().await {
+        components.shutdown().await;
+        if let Some(Err(error)) = saver.join_next().await {
             tracing::error!(%error, "failed to save assignments");
         }
         Ok(())
@@ -265,22 +265,22 @@ impl Agent {
 
 /// Starts the session, the data path driver and image garbage collection under the supervisor.
 fn supervise(
-    parts: &AgentConfig,
+    config: &AgentConfig,
     session: Session,
     packets: DatapathDriver,
     wants: watch::Receiver<Option<crate::datapath::Desired>>,
     ending: &CancellationToken,
 ) -> JoinSet<()> {
     let mut running = JoinSet::new();
-    let (supervisor, stop) = (parts.supervisor.clone(), ending.clone());
+    let (supervisor, stop) = (config.supervisor.clone(), ending.clone());
     running.spawn(async move {
         supervisor.supervise("the agent session", &stop, || done(session.clone().run())).await;
     });
-    let (supervisor, stop) = (parts.supervisor.clone(), ending.clone());
+    let (supervisor, stop) = (config.supervisor.clone(), ending.clone());
     datapath::run_blocking(&mut running, async move {
         supervisor.supervise("the data path", &stop, || done(packets.run(wants.clone()))).await;
     });
-    let (supervisor, stop, runtime) = (parts.supervisor.clone(), ending.clone(), Arc::clone(&parts.runtime));
+    let (supervisor, stop, runtime) = (config.supervisor.clone(), ending.clone(), Arc::clone(&config.runtime));
     running.spawn(async move {
         supervisor.supervise("the image garbage collector", &stop, || done(collect_images(Arc::clone(&runtime)))).await;
     });
@@ -294,31 +294,31 @@ async fn done(part: impl Future<Output = ()>) -> Result<(), Infallible> {
 }
 
 fn session(
-    parts: &AgentConfig,
+    config: &AgentConfig,
     reporter: StatusReporter,
     applied: watch::Receiver<u64>,
-    told: mpsc::Sender<SessionMessage>,
+    messages: mpsc::Sender<SessionMessage>,
     leader: watch::Sender<Leader>,
 ) -> Session {
-    let (managers, announcement) = (Arc::clone(&parts.managers), parts.announcement.clone());
-    let snapshot = parts.snapshot.clone();
+    let (managers, announcement) = (Arc::clone(&config.managers), config.announcement.clone());
+    let snapshot = config.snapshot.clone();
     Session {
         managers,
         announcement,
         reporter,
         applied,
-        told,
+        messages,
         leader,
         snapshot,
         name: String::new(),
         version: 0,
-        strange: 0,
+        unknown_ca_failures: 0,
     }
 }
 
 /// Builds the state shared by all task runners.
 async fn shared(
-    parts: &AgentConfig,
+    config: &AgentConfig,
     reporter: StatusReporter,
     payloads: Arc<Payloads>,
     links: watch::Sender<std::collections::BTreeMap<TaskId, task::TaskNetwork>>,
@@ -326,19 +326,19 @@ async fn shared(
     let veths = VethManager::open().map_err(veth_error)?;
     let own = Arc::new(bridge_network::BridgeAddresses::of(veths.aliases().await.map_err(veth_error)?));
     Ok(Shared {
-        runtime: Arc::clone(&parts.runtime),
+        runtime: Arc::clone(&config.runtime),
         payloads,
         veths,
         throttle: throttle::Throttle::new(std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN)),
-        snapshot: parts.snapshot.clone(),
+        snapshot: config.snapshot.clone(),
         reporter,
-        clock: parts.clock.clone(),
-        announcement: parts.announcement.clone(),
-        namespaces: parts.namespaces.clone(),
+        clock: config.clock.clone(),
+        announcement: config.announcement.clone(),
+        namespaces: config.namespaces.clone(),
         links,
-        veth_specs: veth_specs(parts, Arc::clone(&own)),
+        veth_specs: veth_specs(config, Arc::clone(&own)),
         own,
-        targets: targets(Arc::clone(&parts.snapshot.assignments)),
+        targets: targets(Arc::clone(&config.snapshot.assignments)),
     })
 }
 
@@ -369,15 +369,15 @@ fn set_desired(wanted: &watch::Sender<Option<crate::datapath::Desired>>, now: cr
 impl Running {
     /// Starts from the saved assignments; if they are lost, the managers send them again. Changes are saved until this
     /// is dropped.
-    fn begin(parts: &AgentConfig, payloads: Arc<Payloads>) -> (Self, JoinSet<()>) {
-        let assignments = storage::load(&parts.state).unwrap_or_else(|error| {
+    fn begin(config: &AgentConfig, payloads: Arc<Payloads>) -> (Self, JoinSet<()>) {
+        let assignments = storage::load(&config.state).unwrap_or_else(|error| {
             tracing::warn!(error = chain(&error), "failed to load saved assignments; waiting for the managers");
             Assignments::default()
         });
-        parts.snapshot.put_assignments(&assignments);
+        config.snapshot.put_assignments(&assignments);
         let (changed, changes) = watch::channel(());
-        let mut keeping = JoinSet::new();
-        keeping.spawn(storage::save_on_change(parts.state.clone(), parts.snapshot.clone(), changes));
+        let mut saver = JoinSet::new();
+        saver.spawn(storage::save_on_change(config.state.clone(), config.snapshot.clone(), changes));
         let running = Self {
             assignments,
             coming: None,
@@ -386,23 +386,24 @@ impl Running {
             payloads,
             changed,
             version: 0,
-            port: parts.place.port,
+            port: config.node_addresses.port,
             secrets: Vec::new(),
-            snapshot: parts.snapshot.clone(),
+            snapshot: config.snapshot.clone(),
         };
-        (running, keeping)
+        (running, saver)
     }
 
     /// Updates tasks only once, after the last complete change.
     async fn handle_messages(
         &mut self,
-        news: &mut Vec<SessionMessage>,
+        inbox: &mut Vec<SessionMessage>,
         events: &mpsc::Sender<AgentEvent>,
         worker: &mut Worker,
     ) {
-        let last = news.iter().rposition(|told| matches!(told, SessionMessage::Change(_, batch, _) if !batch.more));
-        for (at, told) in news.drain(..).enumerate() {
-            self.handle_message(told, events).await;
+        let last =
+            inbox.iter().rposition(|message| matches!(message, SessionMessage::Change(_, batch, _) if !batch.more));
+        for (at, message) in inbox.drain(..).enumerate() {
+            self.handle_message(message, events).await;
             if last == Some(at) {
                 self.payloads.follow(&mut self.assignments.tasks);
                 self.snapshot.put_assignments(&self.assignments);
@@ -412,10 +413,10 @@ impl Running {
         }
     }
 
-    async fn handle_message(&mut self, told: SessionMessage, events: &mpsc::Sender<AgentEvent>) {
+    async fn handle_message(&mut self, message: SessionMessage, events: &mpsc::Sender<AgentEvent>) {
         // A send error means that the node is shutting down.
-        let tell = async |what: AgentEvent| drop(events.send(what).await);
-        match told {
+        let emit = async |what: AgentEvent| drop(events.send(what).await);
+        match message {
             SessionMessage::Reset => {
                 self.coming = Some(Assignments::default());
                 self.unread.clear();
@@ -441,31 +442,31 @@ impl Running {
                 Ok(own) => {
                     // Constant for the lifetime of a swarm.
                     self.port = Some(own.data_path_port);
-                    tell(AgentEvent::Own(own)).await;
+                    emit(AgentEvent::Own(own)).await;
                 }
                 Err(error) => tracing::warn!(%error, "failed to decode the node record"),
             },
             SessionMessage::Keys(body) => match serde_json::from_slice::<Vec<SharedKey>>(&body) {
                 Ok(keys) => {
                     self.secrets = secrets(&keys);
-                    tell(AgentEvent::Keys(keys)).await;
+                    emit(AgentEvent::Keys(keys)).await;
                 }
                 Err(error) => tracing::warn!(%error, "failed to decode the network keys"),
             },
-            SessionMessage::Renew(roots, now) => tell(AgentEvent::Renew(roots, now)).await,
+            SessionMessage::Renew(roots, now) => emit(AgentEvent::Renew(roots, now)).await,
             SessionMessage::Invitation(number, request, link) => {
-                tell(AgentEvent::Invitation(number, request, link)).await
+                emit(AgentEvent::Invitation(number, request, link)).await
             }
         }
     }
 }
 
-fn facts(place: &NodeAddresses, salt: Option<NonZeroU32>) -> NodeFacts {
-    let NodeAddresses { node, vtep, host, firewall, port, kept } = place.clone();
+fn facts(node_addresses: &NodeAddresses, salt: Option<NonZeroU32>) -> NodeFacts {
+    let NodeAddresses { node, vtep, host, firewall, port, reserved_ports } = node_addresses.clone();
     let (host, firewall) = (host.borrow().clone(), Arc::clone(&firewall.borrow()));
     // The default is harmless: veths do not use the port, and the data path waits for the real one.
     let port = port.unwrap_or(DATA_PATH_PORT);
-    NodeFacts { node, vtep, host, firewall, port, kept, salt, secrets: Vec::new() }
+    NodeFacts { node, vtep, host, firewall, port, reserved_ports, salt, secrets: Vec::new() }
 }
 
 /// Key material for encrypted networks, oldest first.
@@ -476,14 +477,14 @@ fn secrets(keys: &[SharedKey]) -> Vec<Secret> {
 }
 
 fn veth_error(error: VethError) -> AgentError {
-    AgentError::Wire(Box::new(error))
+    AgentError::Veth(Box::new(error))
 }
 
-fn veth_specs(parts: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -> VethSpecs {
-    let (assignments, place, salt) =
-        (Arc::clone(&parts.snapshot.assignments), parts.place.clone(), parts.announcement.borrow().salt);
+fn veth_specs(config: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -> VethSpecs {
+    let (assignments, node_addresses, salt) =
+        (Arc::clone(&config.snapshot.assignments), config.node_addresses.clone(), config.announcement.borrow().salt);
     Box::new(move |assigned, addresses| {
-        let facts = facts(&place, salt);
+        let facts = facts(&node_addresses, salt);
         if !addresses.is_empty() {
             let task = assigned.task.id;
             let alias = own.alias(&veth::host_name(task, 0));

@@ -35,7 +35,7 @@ struct PayloadEntry {
     /// The result of the fetch, shared by all waiting tasks.
     content: OnceCell<Result<Arc<Content>, RpcError>>,
     /// The last transient error.
-    trouble: watch::Sender<String>,
+    last_error: watch::Sender<String>,
 }
 
 impl PayloadEntry {
@@ -66,7 +66,7 @@ pub(super) type Leader = Option<Arc<dyn Source>>;
 
 /// The payloads of this node's tasks.
 pub(super) struct Payloads {
-    kept: Mutex<BTreeMap<PayloadId, Arc<PayloadEntry>>>,
+    cache: Mutex<BTreeMap<PayloadId, Arc<PayloadEntry>>>,
     leader: watch::Receiver<Leader>,
     /// Serialises fetches, so that they do not saturate the connection to the manager.
     permit: tokio::sync::Mutex<()>,
@@ -74,60 +74,60 @@ pub(super) struct Payloads {
 
 impl Payloads {
     pub(super) fn new(leader: watch::Receiver<Leader>) -> Self {
-        Self { kept: Mutex::default(), leader, permit: tokio::sync::Mutex::default() }
+        Self { cache: Mutex::default(), leader, permit: tokio::sync::Mutex::default() }
     }
 
     fn entries(&self) -> MutexGuard<'_, BTreeMap<PayloadId, Arc<PayloadEntry>>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Evicts entries that none of `tasks` uses. Older managers send payloads inline with each task; those move into the cache.
     pub(super) fn follow(&self, tasks: &mut BTreeMap<TaskId, AssignedTask>) {
-        let mut kept = self.entries();
+        let mut cache = self.entries();
         let mut used = BTreeSet::new();
         for assigned in tasks.values_mut() {
             let secrets = assigned.secrets.drain(..).map(|secret| (PayloadId::Secret(secret.id), secret.spec));
             let configs = assigned.configs.drain(..).map(|config| (PayloadId::Config(config.id), config.spec));
             for (id, PayloadSpec { data, templating, .. }) in secrets.chain(configs) {
                 let content = Content { data, is_template: templating.is_some() };
-                if kept.get(&id).is_none_or(|entry| entry.content().is_none()) {
+                if cache.get(&id).is_none_or(|entry| entry.content().is_none()) {
                     let content = OnceCell::new_with(Some(Ok(Arc::new(content))));
-                    kept.insert(id, Arc::new(PayloadEntry { content, ..PayloadEntry::default() }));
+                    cache.insert(id, Arc::new(PayloadEntry { content, ..PayloadEntry::default() }));
                 }
             }
             if !assigned.task.status.state.is_terminal() {
                 used.extend(named(&assigned.task.spec.container).map(|(id, _)| id));
             }
         }
-        kept.retain(|id, _| used.contains(id));
+        cache.retain(|id, _| used.contains(id));
     }
 
     /// Fetches all payloads of a container, passing transient errors to `report`. The error text is for users.
-    pub(super) async fn of(&self, container: &ContainerSpec, tell: impl Fn(&str)) -> Result<Contents, String> {
+    pub(super) async fn of(&self, container: &ContainerSpec, report: impl Fn(&str)) -> Result<Contents, String> {
         let mut contents = Contents::new();
         for (id, name) in named(container) {
-            let told = |text: &dyn std::fmt::Display| match id {
+            let with_name = |text: &dyn std::fmt::Display| match id {
                 PayloadId::Secret(_) => format!("secret \"{name}\": {text}"),
                 PayloadId::Config(_) => format!("config \"{name}\": {text}"),
             };
             let entry = Arc::clone(self.entries().entry(id).or_default());
-            let mut trouble = entry.trouble.subscribe();
-            if !trouble.borrow().is_empty() {
-                trouble.mark_changed();
+            let mut last_error = entry.last_error.subscribe();
+            if !last_error.borrow().is_empty() {
+                last_error.mark_changed();
             }
-            let mut fetched = std::pin::pin!(entry.content.get_or_init(|| self.fetch(id, &entry.trouble)));
+            let mut fetched = std::pin::pin!(entry.content.get_or_init(|| self.fetch(id, &entry.last_error)));
             let content = loop {
                 tokio::select! {
                     biased;
                     content = &mut fetched => break content,
-                    Ok(()) = trouble.changed() => tell(&told(&*trouble.borrow_and_update())),
+                    Ok(()) = last_error.changed() => report(&with_name(&*last_error.borrow_and_update())),
                 }
             };
             match content {
                 Ok(content) => contents.insert(id, Arc::clone(content)),
                 Err(rpc_error) => {
                     self.forget(id, &entry);
-                    return Err(told(rpc_error));
+                    return Err(with_name(rpc_error));
                 }
             };
         }
@@ -136,20 +136,20 @@ impl Payloads {
 
     /// Drops a failed entry, so that a later task retries.
     fn forget(&self, id: PayloadId, refused: &Arc<PayloadEntry>) {
-        let mut kept = self.entries();
-        if kept.get(&id).is_some_and(|entry| Arc::ptr_eq(entry, refused)) {
-            kept.remove(&id);
+        let mut cache = self.entries();
+        if cache.get(&id).is_some_and(|entry| Arc::ptr_eq(entry, refused)) {
+            cache.remove(&id);
         }
     }
 
     /// Retries until it succeeds or is finally rejected. Waits while there is no session.
-    async fn fetch(&self, id: PayloadId, trouble: &watch::Sender<String>) -> Result<Arc<Content>, RpcError> {
+    async fn fetch(&self, id: PayloadId, last_error: &watch::Sender<String>) -> Result<Arc<Content>, RpcError> {
         let mut leader = self.leader.clone();
         let (mut content, mut rejections) = (Content::default(), 0);
         loop {
             // An older manager may have become leader and sent it inline.
-            if let Some(told) = self.entries().get(&id).and_then(|entry| entry.content().cloned()) {
-                return Ok(told);
+            if let Some(inline) = self.entries().get(&id).and_then(|entry| entry.content().cloned()) {
+                return Ok(inline);
             }
             let source = leader.borrow_and_update().clone();
             let Some(source) = source else {
@@ -168,12 +168,12 @@ impl Payloads {
                 return Err(rpc_error);
             }
             // Log each distinct reason once.
-            trouble.send_if_modified(|said| {
+            last_error.send_if_modified(|last_reason| {
                 let reason = rpc_error.to_string();
-                let is_new = *said != reason;
+                let is_new = *last_reason != reason;
                 if is_new {
                     tracing::info!(%id, reason, "failed to fetch a secret or config; retrying");
-                    *said = reason;
+                    *last_reason = reason;
                 }
                 is_new
             });

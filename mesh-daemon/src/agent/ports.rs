@@ -94,31 +94,31 @@ pub(super) fn requested(task: &Task) -> impl Iterator<Item = &Port> {
 ///
 /// If a port is in use, or none is free.
 pub(super) fn allocate(task: &Task, taken: &UsedPorts) -> Result<Vec<Port>, HostPortError> {
-    let mut given: Vec<Port> = Vec::new();
+    let mut allocated: Vec<Port> = Vec::new();
     for port in requested(task) {
         let mut port = port.clone();
         if port.published_port == 0 {
-            port.published_port = choose(task, &port, taken, &given).ok_or(HostPortError::NoneLeft)?;
+            port.published_port = choose(task, &port, taken, &allocated).ok_or(HostPortError::NoneLeft)?;
         } else if let Some(owner) = taken.by(port.protocol, port.published_port) {
             return Err(HostPortError::Taken(port.protocol, port.published_port, owner));
         }
-        given.push(port);
+        allocated.push(port);
     }
-    Ok(given)
+    Ok(allocated)
 }
 
 /// The port from before a daemon restart, or the first free one from an offset derived from the task id.
-fn choose(task: &Task, port: &Port, taken: &UsedPorts, given: &[Port]) -> Option<u16> {
+fn choose(task: &Task, port: &Port, taken: &UsedPorts, allocated: &[Port]) -> Option<u16> {
     let is_free = |number: &u16| {
-        let is_given = given.iter().any(|other| (other.protocol, other.published_port) == (port.protocol, *number));
+        let is_given = allocated.iter().any(|other| (other.protocol, other.published_port) == (port.protocol, *number));
         let is_services = taken.services.contains(&(port.protocol, *number));
         !is_given && !is_services && taken.by(port.protocol, *number).is_none()
     };
     let same =
         |old: &&Port| (old.protocol, old.target_port, &old.name) == (port.protocol, port.target_port, &port.name);
     let before = task.status.ports.iter().find(same).map(|old| old.published_port).filter(is_free);
-    let place = u16::try_from(task.id.to_u128() % 10_000).unwrap_or(0);
-    let from = DYNAMIC_PORTS.start().saturating_add(place);
+    let offset = u16::try_from(task.id.to_u128() % 10_000).unwrap_or(0);
+    let from = DYNAMIC_PORTS.start().saturating_add(offset);
     before.or_else(|| (from..=*DYNAMIC_PORTS.end()).chain(*DYNAMIC_PORTS.start()..from).find(is_free))
 }
 

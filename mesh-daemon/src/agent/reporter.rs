@@ -25,14 +25,14 @@ pub(super) struct StatusReporter {
 #[derive(Default)]
 struct Inner {
     waiting: Mutex<PendingStatus>,
-    news: Notify,
+    queued: Notify,
 }
 
 #[derive(Default)]
 struct PendingStatus {
     statuses: BTreeMap<TaskId, (u64, TaskStatus)>,
     /// The latest status of each task that has a runner.
-    said: BTreeMap<TaskId, TaskStatus>,
+    latest: BTreeMap<TaskId, TaskStatus>,
     /// Sequence number of the latest status.
     last: u64,
 }
@@ -52,10 +52,10 @@ impl StatusReporter {
     pub(super) fn put(&self, task: TaskId, mut status: TaskStatus) {
         status.cut_texts();
         let mut waiting = self.pending();
-        waiting.said.insert(task, status.clone());
+        waiting.latest.insert(task, status.clone());
         waiting.put(task, status);
         drop(waiting);
-        self.inner.news.notify_one();
+        self.inner.queued.notify_one();
     }
 
     /// Queues the latest status again if the managers have an earlier state, as after a restore from a backup.
@@ -64,20 +64,20 @@ impl StatusReporter {
         if waiting.statuses.contains_key(&task) {
             return;
         }
-        let Some(said) = waiting.said.get(&task).filter(|said| said.state > held).cloned() else { return };
-        waiting.put(task, said);
+        let Some(latest) = waiting.latest.get(&task).filter(|latest| latest.state > held).cloned() else { return };
+        waiting.put(task, latest);
         drop(waiting);
-        self.inner.news.notify_one();
+        self.inner.queued.notify_one();
     }
 
     /// Drops the state of a task whose runner has ended.
     pub(super) fn forget(&self, task: TaskId) {
-        self.pending().said.remove(&task);
+        self.pending().latest.remove(&task);
     }
 
     /// Waits until a status is queued.
     pub(super) async fn wait_for_pending(&self) {
-        self.inner.news.notified().await;
+        self.inner.queued.notified().await;
     }
 
     /// Returns up to `most` pending statuses that fit into one message, oldest first, with the highest sequence number.

@@ -76,12 +76,12 @@ pub(super) struct Session {
     pub(super) reporter: StatusReporter,
     /// The version that the data path has applied.
     pub(super) applied: watch::Receiver<u64>,
-    pub(super) told: mpsc::Sender<SessionMessage>,
+    pub(super) messages: mpsc::Sender<SessionMessage>,
     /// The manager of the session, while there is one.
     pub(super) leader: watch::Sender<Leader>,
     pub(super) snapshot: AgentSnapshot,
     /// "Unknown CA" failures since the last session.
-    pub(super) strange: u32,
+    pub(super) unknown_ca_failures: u32,
     /// The session to resume.
     pub(super) name: String,
     pub(super) version: u64,
@@ -91,7 +91,7 @@ impl Session {
     /// Tries the managers in turn until the agent stops.
     pub(super) async fn run(mut self) {
         let mut wait = BACKOFF.0;
-        let mut said = String::new();
+        let mut last_error = String::new();
         loop {
             // Without its address the node would get tasks that are unreachable.
             let managers = if self.managers.has_advertise_addr() { self.managers.known() } else { Vec::new() };
@@ -101,10 +101,12 @@ impl Session {
                 let began = tokio::time::Instant::now();
                 let rpc_error = match self.run_once(manager).await {
                     Ok(()) => "the session ended".to_owned(),
-                    Err(_) if !self.managers.known().contains(manager) && guesses.contains(manager) => said.clone(),
+                    Err(_) if !self.managers.known().contains(manager) && guesses.contains(manager) => {
+                        last_error.clone()
+                    }
                     Err(rpc_error) => {
-                        self.strange += u32::from(rpc_error.is_unknown_ca());
-                        if rpc_error.is_node_removed() || self.strange >= MAX_UNKNOWN_CA_FAILURES {
+                        self.unknown_ca_failures += u32::from(rpc_error.is_unknown_ca());
+                        if rpc_error.is_node_removed() || self.unknown_ca_failures >= MAX_UNKNOWN_CA_FAILURES {
                             self.snapshot.put_removed(true);
                         }
                         chain(&rpc_error)
@@ -112,16 +114,16 @@ impl Session {
                 };
                 self.leader.send_replace(None);
                 self.snapshot.lose_session();
-                if self.told.is_closed() {
+                if self.messages.is_closed() {
                     return;
                 }
                 if began.elapsed() > BACKOFF.1 {
                     wait = BACKOFF.0;
                 }
                 // Log each distinct reason once.
-                if rpc_error != said {
+                if rpc_error != last_error {
                     tracing::info!(%manager, reason = rpc_error, "no session with the manager");
-                    said = rpc_error;
+                    last_error = rpc_error;
                 }
             }
             tokio::time::sleep(wait).await;
@@ -156,7 +158,7 @@ impl Session {
         let mut heartbeat = tokio::time::interval(Duration::from_secs(1));
         heartbeat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         // Statuses sent in the previous session may be lost.
-        let (mut reported, mut said) = (0, 0);
+        let (mut reported, mut acknowledged) = (0, 0);
         self.report(&up, &mut reported).await;
         loop {
             tokio::select! {
@@ -178,8 +180,8 @@ impl Session {
                 changed = self.applied.changed() => if changed.is_ok() {
                     let version = *self.applied.borrow_and_update();
                     // Each leader has its own versions: a version ahead of the session's belongs to the previous leader.
-                    if version > said && version <= self.version {
-                        said = version;
+                    if version > acknowledged && version <= self.version {
+                        acknowledged = version;
                         send(&up, AgentMessage::Applied(version)).await;
                     }
                 },
@@ -193,11 +195,11 @@ impl Session {
 
     async fn receive(
         &mut self,
-        said: ManagerMessage,
+        received: ManagerMessage,
         link: &ManagerClient,
         heartbeat: &mut tokio::time::Interval,
     ) -> Result<(), RpcError> {
-        let told = match said {
+        let message = match received {
             ManagerMessage::Welcome { session, heartbeat_ms } => {
                 if session != self.name {
                     (self.name, self.version) = (session, 0);
@@ -206,7 +208,7 @@ impl Session {
                 self.leader.send_replace(Some(Arc::new(link.clone())));
                 self.snapshot.put_removed(false);
                 self.snapshot.gain_session();
-                self.strange = 0;
+                self.unknown_ca_failures = 0;
                 return Ok(());
             }
             ManagerMessage::Assignments { version, since, body } => {
@@ -215,7 +217,7 @@ impl Session {
                 for UnknownItem { key, error } in &unread {
                     tracing::warn!(item = ?key, %error, "skipping an assignment from a newer manager that this version cannot decode");
                 }
-                if since == 0 && self.told.send(SessionMessage::Reset).await.is_err() {
+                if since == 0 && self.messages.send(SessionMessage::Reset).await.is_err() {
                     return Ok(());
                 }
                 // A session cannot resume from a partly received set.
@@ -249,7 +251,7 @@ impl Session {
             ManagerMessage::Invitation { relay, request } => SessionMessage::Invitation(relay, request, link.clone()),
         };
         // A send error means that the agent is shutting down.
-        let _gone = self.told.send(told).await;
+        let _gone = self.messages.send(message).await;
         Ok(())
     }
 

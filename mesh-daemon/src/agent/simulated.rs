@@ -15,23 +15,23 @@ use crate::model::task::TaskStatus;
 pub(crate) async fn run(managers: Arc<dyn Managers>, announcement: Announcement, own: mpsc::Sender<NodeRecord>) {
     let (reporter, announcement, applied) =
         (StatusReporter::default(), watch::Sender::new(announcement), watch::Sender::new(0));
-    let (told, mut telling) = mpsc::channel(SESSION_QUEUE);
+    let (messages, mut incoming) = mpsc::channel(SESSION_QUEUE);
     let session = Session {
         managers,
         announcement: announcement.subscribe(),
         reporter: reporter.clone(),
         applied: applied.subscribe(),
-        told,
+        messages,
         leader: watch::Sender::new(None),
         snapshot: AgentSnapshot::default(),
-        strange: 0,
+        unknown_ca_failures: 0,
         name: String::new(),
         version: 0,
     };
-    let obey = async {
+    let apply = async {
         let mut assignments = Assignments::default();
-        while let Some(told) = telling.recv().await {
-            match told {
+        while let Some(message) = incoming.recv().await {
+            match message {
                 SessionMessage::Reset => assignments = Assignments::default(),
                 SessionMessage::Change(version, batch, _) => {
                     assignments.apply(batch);
@@ -48,5 +48,5 @@ pub(crate) async fn run(managers: Arc<dyn Managers>, announcement: Announcement,
             }
         }
     };
-    tokio::join!(session.run(), obey);
+    tokio::join!(session.run(), apply);
 }

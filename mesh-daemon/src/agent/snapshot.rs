@@ -33,7 +33,7 @@ pub struct AgentSnapshot {
     /// Task links in the data path, and whether each is a service backend. None until the first reconcile.
     linked: Arc<watch::Sender<Option<BTreeMap<String, bool>>>>,
     /// When the node lost its session with the leader.
-    cut_off: Arc<Mutex<Option<Instant>>>,
+    disconnected_at: Arc<Mutex<Option<Instant>>>,
     /// Services with published ports.
     pub(super) publishing: Arc<watch::Sender<BTreeSet<ServiceId>>>,
     /// The banned and admitted subnets in the data path. None until this agent's first reconcile.
@@ -69,16 +69,17 @@ impl AgentSnapshot {
     /// A warning, if the node has had no session with the leader for a while.
     #[must_use]
     pub fn disconnected_warning(&self) -> Option<String> {
-        let since = lock(&self.cut_off).filter(|since| since.elapsed() > DISCONNECTED_TIMEOUT)?.elapsed().as_secs();
+        let since =
+            lock(&self.disconnected_at).filter(|since| since.elapsed() > DISCONNECTED_TIMEOUT)?.elapsed().as_secs();
         Some(format!("this node has not reached the leader of its swarm for {since} s: see `meshctl doctor`"))
     }
 
     pub(super) fn lose_session(&self) {
-        lock(&self.cut_off).get_or_insert_with(Instant::now);
+        lock(&self.disconnected_at).get_or_insert_with(Instant::now);
     }
 
     pub(super) fn gain_session(&self) {
-        *lock(&self.cut_off) = None;
+        *lock(&self.disconnected_at) = None;
     }
 
     /// A task of this node.

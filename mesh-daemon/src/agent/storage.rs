@@ -33,11 +33,11 @@ pub(super) fn throttle_delay(assignments: &Assignments) -> Duration {
 ///
 /// If the file cannot be read, or is damaged.
 pub fn load(path: &Path) -> Result<Assignments, ReadError> {
-    Ok(atomic_file::read_json(path)?.map(plain).unwrap_or_default())
+    Ok(atomic_file::read_json(path)?.map(without_secrets).unwrap_or_default())
 }
 
 /// Strips secrets, configs and credentials.
-fn plain(mut assignments: Assignments) -> Assignments {
+fn without_secrets(mut assignments: Assignments) -> Assignments {
     for assigned in assignments.tasks.values_mut() {
         assigned.secrets.clear();
         assigned.configs.clear();
@@ -47,25 +47,25 @@ fn plain(mut assignments: Assignments) -> Assignments {
 }
 
 fn save(path: &Path, assignments: Assignments) -> io::Result<()> {
-    atomic_file::write(path, &serde_json::to_vec(&plain(assignments))?, 0o600)
+    atomic_file::write(path, &serde_json::to_vec(&without_secrets(assignments))?, 0o600)
 }
 
 /// Saves the assignments now and on every change, until the sender is dropped.
 pub(super) async fn save_on_change(path: PathBuf, snapshot: AgentSnapshot, mut changed: watch::Receiver<()>) {
     // A file written by an older version may contain secrets.
     changed.mark_changed();
-    let mut said = None;
+    let mut last_error = None;
     while changed.changed().await.is_ok() {
         let (path, assignments) = (path.clone(), snapshot.assignments());
         let pause = SAVE_INTERVAL.max(4 * throttle_delay(&assignments));
         // A slow disk must not block tasks.
-        let kept = tokio::task::spawn_blocking(move || save(&path, assignments)).await;
-        let Err(error) = kept.map_err(io::Error::other).flatten() else {
-            said = None;
+        let saved = tokio::task::spawn_blocking(move || save(&path, assignments)).await;
+        let Err(error) = saved.map_err(io::Error::other).flatten() else {
+            last_error = None;
             tokio::time::sleep(pause).await;
             continue;
         };
-        if said.replace(error.kind()) != Some(error.kind()) {
+        if last_error.replace(error.kind()) != Some(error.kind()) {
             tracing::warn!(%error, "failed to save assignments; retrying");
         }
         if changed.has_changed().is_err() {

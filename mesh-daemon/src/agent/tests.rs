@@ -92,17 +92,17 @@ async fn what_cannot_be_had_is_said_by_name_and_managers_that_are_away_are_waite
     assert!(begun.elapsed() < Duration::from_secs(5), "they wait together");
     let (payloads, leads, _) = self::payloads(Manager { refuses: Some(Code::Unavailable), ..Manager::default() });
     let minute = Duration::from_mins(1);
-    let said = Mutex::new(Vec::new());
-    let tell = |trouble: &str| said.lock().unwrap().push(trouble.to_owned());
-    assert!(tokio::time::timeout(minute, payloads.of(&container, tell)).await.is_err(), "it waits");
-    assert_eq!(*said.lock().unwrap(), ["config \"settings\": rpc error: code = Unavailable desc = no"]);
+    let reports = Mutex::new(Vec::new());
+    let report = |trouble: &str| reports.lock().unwrap().push(trouble.to_owned());
+    assert!(tokio::time::timeout(minute, payloads.of(&container, report)).await.is_err(), "it waits");
+    assert_eq!(*reports.lock().unwrap(), ["config \"settings\": rpc error: code = Unavailable desc = no"]);
     leads.send_replace(None);
     assert!(tokio::time::timeout(minute, payloads.of(&container, |_| {})).await.is_err(), "it waits");
     // An older leader sends configs inline.
-    let mut told = task(1);
+    let mut sent = task(1);
     let spec = PayloadSpec { data: Payload(b"told".to_vec()), ..PayloadSpec::default() };
-    told.configs.push(Config::new(CONFIG, spec));
-    let mut tasks = BTreeMap::from([(TaskId::from_u128(1), told)]);
+    sent.configs.push(Config::new(CONFIG, spec));
+    let mut tasks = BTreeMap::from([(TaskId::from_u128(1), sent)]);
     payloads.follow(&mut tasks);
     assert_eq!(payloads.of(&container, |_| {}).await.unwrap()[&PayloadId::Config(CONFIG)].data.0, b"told");
     assert!(tasks.values().all(|assigned| assigned.configs.is_empty()), "kept once");
@@ -120,10 +120,10 @@ async fn what_a_node_was_told_is_kept_without_secrets_and_a_torn_file_is_only_lo
     let assignments = storage::load(&path).unwrap();
     assert_eq!((assignments.networks.len(), assignments.members.len(), assignments.tasks.len()), (3, 2, 2));
     let snapshot = AgentSnapshot::default();
-    let mut told = assignments.clone();
+    let mut sent = assignments.clone();
     let login = Some(Payload(b"{\"password\":\"hunter2\"}".to_vec()));
-    told.tasks.values_mut().for_each(|assigned| assigned.task.spec.registry_auth.clone_from(&login));
-    snapshot.put_assignments(&told);
+    sent.tasks.values_mut().for_each(|assigned| assigned.task.spec.registry_auth.clone_from(&login));
+    snapshot.put_assignments(&sent);
     let (changed, changes) = watch::channel(());
     drop(changed);
     storage::save_on_change(path.clone(), snapshot, changes).await;

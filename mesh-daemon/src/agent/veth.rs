@@ -34,7 +34,7 @@ pub(super) struct VethSpec {
     /// MTU of the default route, also limited by the host's default route.
     pub(super) outside_mtu: u32,
     /// Interface MTU. It can be larger, because packets of clients at this node are not tunnelled.
-    pub(super) takes: u32,
+    pub(super) link_mtu: u32,
     /// Interface alias of the host side.
     pub(super) alias: Option<String>,
 }
@@ -120,7 +120,7 @@ impl VethManager {
         use futures_util::TryStreamExt as _;
         let links: Result<Vec<_>, _> = self.handle.link().get().execute().try_collect().await;
         let links = links.map_err(|source| VethError::Netlink { what: "list the links".to_owned(), source })?;
-        let said = links.iter().filter_map(|link| {
+        let aliases = links.iter().filter_map(|link| {
             let (mut name, mut alias) = (None, None);
             for attribute in &link.attributes {
                 match attribute {
@@ -131,7 +131,7 @@ impl VethManager {
             }
             Some((name?, alias?))
         });
-        Ok(said.collect())
+        Ok(aliases.collect())
     }
 
     /// Creates the missing links of a task. Returns the names of the host sides.
@@ -173,7 +173,7 @@ impl VethManager {
         self.remove(name).await?;
         let peer = peer_name(name);
         let netlink = |what: String| move |source| VethError::Netlink { what, source };
-        let pair = LinkVeth::new(name, &peer).mtu(veth_spec.takes).build();
+        let pair = LinkVeth::new(name, &peer).mtu(veth_spec.link_mtu).build();
         self.handle.link().add(pair).execute().await.map_err(netlink(format!("create veth {name}")))?;
         // The node's end needs no address and no route. A host without IPv6 has no such file.
         let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
@@ -184,8 +184,12 @@ impl VethManager {
             return Err(netlink(format!("find {peer} in the namespace"))(rtnetlink::Error::RequestFailed));
         };
         let own = task_name(number);
-        let end =
-            LinkUnspec::new_with_index(at).name(&own).address(veth_spec.mac.to_vec()).mtu(veth_spec.takes).up().build();
+        let end = LinkUnspec::new_with_index(at)
+            .name(&own)
+            .address(veth_spec.mac.to_vec())
+            .mtu(veth_spec.link_mtu)
+            .up()
+            .build();
         set(inside, end, "bring up the task's end").await?;
         let mut end = LinkUnspec::new_with_name(name).up().build();
         end.attributes.extend(veth_spec.alias.clone().map(LinkAttribute::IfAlias));
@@ -270,7 +274,7 @@ async fn add_gateway_routes(inside: &Handle, veth_specs: &[VethSpec], number: us
         }
     }
     if veth_specs.len() > 1
-        && let Err(error) = answer(inside, number, veth_spec).await
+        && let Err(error) = add_reply_routes(inside, number, veth_spec).await
     {
         tracing::warn!(
             error = chain(&error),
@@ -339,11 +343,11 @@ fn to_subnet(own: Cidr, link: u32, mtu: u32) -> RouteMessage {
             route.output_interface(link).build()
         }
     };
-    sending(route, mtu)
+    with_mtu(route, mtu)
 }
 
 /// Sets the MTU of a route.
-fn sending(mut route: RouteMessage, mtu: u32) -> RouteMessage {
+fn with_mtu(mut route: RouteMessage, mtu: u32) -> RouteMessage {
     // IPv6 assumes an MTU of at least 1280, which a tunnel over a VPN may not have: limit the TCP MSS instead.
     let is_narrow = mtu < 1280 && route.header.address_family == AddressFamily::Inet6;
     let segment = is_narrow.then(|| RouteMetric::Advmss(mtu.saturating_sub(60)));
@@ -375,12 +379,12 @@ fn default_route(gateway: IpAddr, link: u32, mtu: u32) -> RouteMessage {
             RouteMessageBuilder::<std::net::Ipv6Addr>::new().gateway(v6).output_interface(link).onlink().build()
         }
     };
-    sending(route, mtu)
+    with_mtu(route, mtu)
 }
 
 /// Adds source-based routing, so that replies leave by the link on which the request arrived. Published ports can then
 /// use any of the task's networks, as they do while a service changes its networks.
-async fn answer(inside: &Handle, number: usize, veth_spec: &VethSpec) -> Result<(), VethError> {
+async fn add_reply_routes(inside: &Handle, number: usize, veth_spec: &VethSpec) -> Result<(), VethError> {
     let Some(link) = index(inside, &task_name(number)).await? else { return Ok(()) };
     let table = FIRST_REPLY_TABLE.saturating_add(u32::try_from(number).unwrap_or(0));
     let refused = |source| VethError::Netlink { what: format!("add reply routes for {}", task_name(number)), source };
@@ -388,9 +392,11 @@ async fn answer(inside: &Handle, number: usize, veth_spec: &VethSpec) -> Result<
         let Some(gateway) = veth_spec.gateways.iter().find(|it| it.is_ipv4() == cidr.address.is_ipv4()) else {
             continue;
         };
-        for mut way in [to_subnet(*cidr, link, veth_spec.mtu), default_route(*gateway, link, veth_spec.outside_mtu)] {
-            way.attributes.push(RouteAttribute::Table(table));
-            inside.route().add(way).execute().await.map_err(refused)?;
+        for mut reply_route in
+            [to_subnet(*cidr, link, veth_spec.mtu), default_route(*gateway, link, veth_spec.outside_mtu)]
+        {
+            reply_route.attributes.push(RouteAttribute::Table(table));
+            inside.route().add(reply_route).execute().await.map_err(refused)?;
         }
         let rule = inside.rule().add().table_id(table).action(RuleAction::ToTable);
         match cidr.address {

@@ -78,17 +78,17 @@ pub async fn lead(store: &Store, term: u64, clock: &Clock, ids: Ids) -> Result<(
 
 /// Returns a view once no proposal of this term is in flight. Planning on a view that misses one would create tasks twice.
 async fn settled(store: &Store, term: u64) -> Result<(View, Watch), Error> {
-    let mut was_told = false;
+    let mut is_logged = false;
     loop {
         match store.commit_noop(term).await {
             Ok(()) => return Ok(store.watch()),
             Err(error) if has_ended(&error) => return Err(error),
-            Err(error) if !was_told => {
+            Err(error) if !is_logged => {
                 tracing::warn!(%error, "controllers are paused until the managers have a quorum")
             }
             Err(_) => {}
         }
-        was_told = true;
+        is_logged = true;
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
@@ -98,7 +98,7 @@ fn has_ended(error: &Error) -> bool {
 }
 
 /// Whether the error comes from Raft rather than from the action. The outcome of the write may be unknown.
-fn is_of_managers(error: &Error) -> bool {
+fn is_raft_error(error: &Error) -> bool {
     matches!(error, Error::Propose(_)) || has_ended(error)
 }
 
@@ -119,7 +119,7 @@ async fn write(store: &Store, term: u64, actions: &[Action], now: Timestamp) -> 
     let (mut written, mut at) = (WriteOutcome::All, 0);
     while let Err((done, error)) = store.batch(Some(term), &actions[at..], |tx, action| action.apply(tx, now)).await {
         at += done;
-        if is_of_managers(&error) {
+        if is_raft_error(&error) {
             return Err(error);
         }
         let Some(action) = actions.get(at) else { break };
@@ -129,8 +129,8 @@ async fn write(store: &Store, term: u64, actions: &[Action], now: Timestamp) -> 
         if let Err(error) = outcome {
             written = WriteOutcome::Some;
             tracing::warn!(%error, "failed to apply a controller action");
-            if let Some(says) = action.refused(&error)
-                && let Err(error) = write_one(store, term, &says, now).await?
+            if let Some(report) = action.refused(&error)
+                && let Err(error) = write_one(store, term, &report, now).await?
             {
                 tracing::warn!(%error, "failed to record why the action failed");
             }
@@ -143,7 +143,7 @@ async fn write(store: &Store, term: u64, actions: &[Action], now: Timestamp) -> 
 /// Writes one action. The inner error is specific to the action.
 async fn write_one(store: &Store, term: u64, action: &Action, now: Timestamp) -> Result<Result<(), Error>, Error> {
     match store.update_fenced(Some(term), |tx| action.apply(tx, now)).await {
-        Err(error) if is_of_managers(&error) => Err(error),
+        Err(error) if is_raft_error(&error) => Err(error),
         outcome => Ok(outcome),
     }
 }

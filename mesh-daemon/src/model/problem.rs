@@ -45,8 +45,8 @@ impl Problem {
 impl Node {
     /// The node's self-reported problems, while it is ready.
     pub fn reported_problems(&self) -> impl Iterator<Item = &Problem> {
-        let heard = self.description.iter().filter(|_| self.status.state == NodeState::Ready);
-        heard.flat_map(|description| &description.problems)
+        let current = self.description.iter().filter(|_| self.status.state == NodeState::Ready);
+        current.flat_map(|description| &description.problems)
     }
 
     /// Why a node with the manager role is not a healthy voter.

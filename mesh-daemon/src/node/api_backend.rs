@@ -185,9 +185,9 @@ impl Cluster for ApiBackend {
         })
     }
 
-    fn image(&self, reference: String, who: Credentials) -> ApiFuture<'_, Option<types::Distribution>> {
+    fn image(&self, reference: String, credentials: Credentials) -> ApiFuture<'_, Option<types::Distribution>> {
         Box::pin(async move {
-            let asked = self.context.runtime.describe(&reference, &who);
+            let asked = self.context.runtime.describe(&reference, &credentials);
             Ok(self.registries.describe(&reference, asked).await.map(distribution))
         })
     }
@@ -271,11 +271,11 @@ impl Cluster for ApiBackend {
     }
 
     fn containers(&self) -> Arc<dyn Runtime> {
-        Arc::<RuntimeWithEvents>::clone(&self.context.told)
+        Arc::<RuntimeWithEvents>::clone(&self.context.runtime_with_events)
     }
 
     fn runtime_events(&self) -> broadcast::Receiver<RuntimeEvent> {
-        self.context.told.subscribe()
+        self.context.runtime_with_events.subscribe()
     }
 
     fn usage(&self) -> ApiFuture<'_, Vec<types::NodeUsage>> {

@@ -23,8 +23,8 @@ pub async fn clean(config: Config) -> Result<(), NodeError> {
 }
 
 /// Removes containers, task links, namespaces and the data path. Failures are logged.
-pub(super) async fn machine(paths: &Paths, told: &RuntimeWithEvents, pins: &Pins) {
-    if let Err(error) = told.leave().await {
+pub(super) async fn machine(paths: &Paths, with_events: &RuntimeWithEvents, pins: &Pins) {
+    if let Err(error) = with_events.leave().await {
         tracing::warn!(error = &error as &dyn std::error::Error, "failed to remove containers");
     }
     let spaces = std::fs::read_dir(paths.namespaces()).into_iter().flatten().flatten();

@@ -91,7 +91,7 @@ pub enum NodeError {
     Join(#[from] JoinError),
     /// The CA could not be bootstrapped.
     #[error(transparent)]
-    Found(#[from] cluster::trust::BootstrapError),
+    Bootstrap(#[from] cluster::trust::BootstrapError),
     /// A store operation failed.
     #[error(transparent)]
     Store(#[from] store::Error),
@@ -120,7 +120,7 @@ pub enum NodeError {
          again once a manager is running",
         within.as_secs()
     )]
-    Forsaken {
+    NoManagerLeft {
         /// The timeout.
         within: std::time::Duration,
     },
@@ -173,13 +173,13 @@ impl NodeError {
             | Self::Runtime(_)
             | Self::DockerHost(_)
             | Self::Join(_)
-            | Self::Found(_)
+            | Self::Bootstrap(_)
             | Self::Store(_)
             | Self::Broken(_)
             | Self::InSwarm
             | Self::OthersAnswer(_)
             | Self::NotReached { .. }
-            | Self::Forsaken { .. }
+            | Self::NoManagerLeft { .. }
             | Self::Seal(_)
             | Self::Backup(_)
             | Self::NotManager

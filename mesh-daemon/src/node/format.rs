@@ -60,8 +60,8 @@ mod tests {
             assert_eq!(fs::read_to_string(&file).unwrap(), after, "{there:?}");
         }
         fs::write(&file, "2\n").unwrap();
-        let said = claim(folder.path()).unwrap_err().to_string();
-        assert!(said.contains("written by a newer meshd (format 2"), "{said}");
+        let message = claim(folder.path()).unwrap_err().to_string();
+        assert!(message.contains("written by a newer meshd (format 2"), "{message}");
         assert_eq!(fs::read_to_string(&file).unwrap(), "2\n");
     }
 

@@ -75,8 +75,8 @@ pub(super) async fn follow(
     loop {
         sleep(POLL_INTERVAL).await;
         let (now, settings) = (Instant::now(), remotes.settings());
-        let is_news = changes.as_ref().is_some_and(Changes::take) || before.as_ref() != Some(&settings);
-        if !is_news && now < due && moves_at.is_none() {
+        let has_changed = changes.as_ref().is_some_and(Changes::take) || before.as_ref() != Some(&settings);
+        if !has_changed && now < due && moves_at.is_none() {
             continue;
         }
         let Ok(own) = listen_addr::all_addresses() else { continue };
@@ -95,10 +95,10 @@ pub(super) async fn follow(
         seen.extend(found.addresses.iter().chain([&settings.data_path]).map(|ip| (*ip, now)));
         seen.retain(|_, at| now.duration_since(*at) < LOST_ADDRESS_GRACE);
         found.addresses.extend(seen.keys().filter(|ip| own.iter().all(|own| own.address != **ip)));
-        let told = (found.addresses.clone(), listen_addr::subnets());
-        announcement.send_if_modified(|said| {
-            let is_new = (&said.addresses, &said.subnets) != (&told.0, &told.1);
-            (said.addresses, said.subnets) = told;
+        let current = (found.addresses.clone(), listen_addr::subnets());
+        announcement.send_if_modified(|announced| {
+            let is_new = (&announced.addresses, &announced.subnets) != (&current.0, &current.1);
+            (announced.addresses, announced.subnets) = current;
             is_new
         });
         host.send_if_modified(|host| std::mem::replace(host, found) != *host);
@@ -112,19 +112,19 @@ pub(super) struct Scanner(BTreeMap<u64, Option<String>>);
 
 impl Scanner {
     /// Lists the host's listeners, except on the swarm's own ports.
-    pub(super) async fn scan(&mut self, kept: Vec<(Protocol, u16)>) -> Vec<Listener> {
+    pub(super) async fn scan(&mut self, reserved: Vec<(Protocol, u16)>) -> Vec<Listener> {
         let before = std::mem::take(self);
         let found;
-        (*self, found) = tokio::task::spawn_blocking(move || before.next(&kept)).await.unwrap_or_default();
+        (*self, found) = tokio::task::spawn_blocking(move || before.next(&reserved)).await.unwrap_or_default();
         found
     }
 
-    fn next(mut self, kept: &[(Protocol, u16)]) -> (Self, Vec<Listener>) {
+    fn next(mut self, reserved: &[(Protocol, u16)]) -> (Self, Vec<Listener>) {
         let (mut next, mut ports) = (Self::default(), BTreeMap::new());
         for socket in sockets::listening().into_iter().filter(|socket| !socket.address.is_loopback()) {
             let protocol = if socket.table.starts_with("tcp") { Protocol::Tcp } else { Protocol::Udp };
             next.0.insert(socket.inode, None);
-            if !kept.contains(&(protocol, socket.port))
+            if !reserved.contains(&(protocol, socket.port))
                 && (socket.port < EPHEMERAL || self.0.contains_key(&socket.inode))
             {
                 ports.insert((socket.port, protocol), socket.inode);
@@ -143,14 +143,14 @@ impl Scanner {
     /// Keeps the listeners in the node description up to date.
     pub(super) async fn follow(
         mut self,
-        kept: impl Fn() -> Vec<(Protocol, u16)>,
+        reserved: impl Fn() -> Vec<(Protocol, u16)>,
         announcement: watch::Sender<Announcement>,
     ) -> NodeError {
         loop {
             sleep(SCAN_INTERVAL).await;
-            let found = self.scan(kept()).await;
-            announcement.send_if_modified(|said| {
-                std::mem::replace(&mut said.description.listeners, found) != said.description.listeners
+            let found = self.scan(reserved()).await;
+            announcement.send_if_modified(|announced| {
+                std::mem::replace(&mut announced.description.listeners, found) != announced.description.listeners
             });
         }
     }

@@ -59,7 +59,7 @@ pub(super) struct Member {
     context: Arc<NodeContext>,
     gossip: gossip::Handle,
     holder: Option<PortHolder>,
-    heard: mpsc::Receiver<AgentEvent>,
+    agent_events: mpsc::Receiver<AgentEvent>,
     /// The node description sent to the managers.
     announcement: watch::Sender<Announcement>,
     stop: CancellationToken,
@@ -89,28 +89,31 @@ async fn local_node(
     let settings = remotes.settings();
     let uplink = listen_addr::interface_of(settings.data_path)?.ok_or(NodeError::Moved(settings.data_path))?;
     let machine = host::read(&settings, context.published_at, &listen_addr::all_addresses()?, &uplink).await;
-    let (kept, told) = (reserved_ports(context, &settings), Arc::clone(remotes));
-    let kept =
-        move || [&kept[..], &[(Protocol::Udp, told.settings().data_path_port.unwrap_or(DATA_PATH_PORT))]].concat();
+    let (reserved, known) = (reserved_ports(context, &settings), Arc::clone(remotes));
+    let reserved =
+        move || [&reserved[..], &[(Protocol::Udp, known.settings().data_path_port.unwrap_or(DATA_PATH_PORT))]].concat();
     // Subscribe before building the announcement, so that no change is missed.
     let changes = key_store.credentials().changes();
-    let (mut scanner, mut said) =
+    let (mut scanner, mut announced) =
         (host::Scanner::default(), announcement(context, key_store, &settings, &machine).await);
-    said.description.listeners = scanner.scan(kept()).await;
-    let (said, (machine, host)) = (watch::Sender::new(said), watch::channel(machine));
-    tasks.spawn(until(stop.clone(), host::follow(Arc::clone(remotes), context.published_at, machine, said.clone())));
-    tasks.spawn(until(stop.clone(), scanner.follow(kept, said.clone())));
-    tasks.spawn(announce_trust(Arc::clone(key_store), changes, said.clone(), stop.clone()));
-    tasks.spawn(announce_leaving(context.leaving.subscribe(), said.clone(), stop.clone()));
-    let place = agent::NodeAddresses {
+    announced.description.listeners = scanner.scan(reserved()).await;
+    let (announced, (machine, host)) = (watch::Sender::new(announced), watch::channel(machine));
+    tasks.spawn(until(
+        stop.clone(),
+        host::follow(Arc::clone(remotes), context.published_at, machine, announced.clone()),
+    ));
+    tasks.spawn(until(stop.clone(), scanner.follow(reserved, announced.clone())));
+    tasks.spawn(announce_trust(Arc::clone(key_store), changes, announced.clone(), stop.clone()));
+    tasks.spawn(announce_leaving(context.leaving.subscribe(), announced.clone(), stop.clone()));
+    let node_addresses = agent::NodeAddresses {
         node: key_store.credentials().identity().node,
         vtep: settings.data_path,
         host,
         firewall: context.firewall.merged.subscribe(),
         port: settings.data_path_port,
-        kept: reserved_ports(context, &settings),
+        reserved_ports: reserved_ports(context, &settings),
     };
-    Ok((place, said))
+    Ok((node_addresses, announced))
 }
 
 async fn until(stop: CancellationToken, part: impl Future<Output = NodeError>) -> Result<(), NodeError> {
@@ -173,9 +176,9 @@ impl Member {
         let (holder, resolvers) = start_port_holder(&context, &endpoint).await;
         let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
         let (here, announcement) = local_node(&context, &key_store, &remotes, &mut tasks, &stop).await?;
-        let (agent, heard) = Agent::new(agent::AgentConfig {
-            place: here,
-            runtime: Arc::clone(&context.told) as _,
+        let (agent, agent_events) = Agent::new(agent::AgentConfig {
+            node_addresses: here,
+            runtime: Arc::clone(&context.runtime_with_events) as _,
             clock: context.clock.clone(),
             managers: Arc::clone(&remotes) as _,
             announcement: announcement.subscribe(),
@@ -215,7 +218,7 @@ impl Member {
             context,
             gossip,
             holder,
-            heard,
+            agent_events,
             announcement,
             stop,
             tasks,
@@ -232,8 +235,8 @@ impl Member {
     pub(super) async fn next(&mut self) -> Result<Event, NodeError> {
         loop {
             tokio::select! {
-                heard = self.heard.recv() => return match heard {
-                    Some(heard) => Ok(Event::Agent(heard)),
+                event = self.agent_events.recv() => return match event {
+                    Some(event) => Ok(Event::Agent(event)),
                     None => self.ended().await,
                 },
                 Some(ended) = self.tasks.join_next() => {
@@ -257,7 +260,7 @@ impl Member {
     /// If a role change fails.
     pub(super) async fn handle_event(&mut self, event: Event) -> Result<(), NodeError> {
         match event {
-            Event::Agent(heard) => self.handle_agent_event(heard).await,
+            Event::Agent(event) => self.handle_agent_event(event).await,
             Event::Tick => {
                 self.add_peers();
                 self.find_moved_managers();
@@ -298,11 +301,11 @@ impl Member {
     fn announce_problems(&self) {
         let mut problems = self.context.problems();
         problems.dedup_by(|one, other| one.kind == other.kind);
-        self.announcement.send_if_modified(|said| {
-            let said = &mut said.description.problems;
-            let is_new = !said.iter().map(|it| &it.kind).eq(problems.iter().map(|it| &it.kind));
+        self.announcement.send_if_modified(|announced| {
+            let announced = &mut announced.description.problems;
+            let is_new = !announced.iter().map(|it| &it.kind).eq(problems.iter().map(|it| &it.kind));
             if is_new {
-                *said = problems;
+                *announced = problems;
             }
             is_new
         });
@@ -329,8 +332,8 @@ impl Member {
         }
     }
 
-    async fn handle_agent_event(&mut self, heard: AgentEvent) -> Result<(), NodeError> {
-        match heard {
+    async fn handle_agent_event(&mut self, event: AgentEvent) -> Result<(), NodeError> {
+        match event {
             AgentEvent::Own(own) => {
                 self.context.firewall.follow(own.firewall.clone()).await;
                 self.remotes.update(|settings| {
@@ -350,7 +353,7 @@ impl Member {
             AgentEvent::Invitation(..) => {
                 tracing::warn!("refusing a stream to a manager: limit of {MAX_STREAMS} reached")
             }
-            AgentEvent::KeysFlushed => self.announcement.send_modify(|said| said.salt = Some(rand::random())),
+            AgentEvent::KeysFlushed => self.announcement.send_modify(|announced| announced.salt = Some(rand::random())),
         }
         Ok(())
     }
@@ -428,9 +431,9 @@ async fn announce_trust(
     let credentials = key_store.credentials();
     while let Some(Ok(())) = stop.run_until_cancelled(changes.changed()).await {
         let tls = ca::issuer_of(&key_store.chain(), &credentials.roots()).unwrap_or_default();
-        announcement.send_if_modified(|said| {
-            let is_other = said.description.tls != tls;
-            said.description.tls = tls;
+        announcement.send_if_modified(|announced| {
+            let is_other = announced.description.tls != tls;
+            announced.description.tls = tls;
             is_other
         });
     }
@@ -445,8 +448,9 @@ async fn announce_leaving(
 ) -> Result<(), NodeError> {
     loop {
         let is_leaving = *leaving.borrow_and_update();
-        announcement
-            .send_if_modified(|said| std::mem::replace(&mut said.description.leaving, is_leaving) != is_leaving);
+        announcement.send_if_modified(|announced| {
+            std::mem::replace(&mut announced.description.leaving, is_leaving) != is_leaving
+        });
         let Some(Ok(())) = stop.run_until_cancelled(leaving.changed()).await else { return Ok(()) };
     }
 }
@@ -478,8 +482,8 @@ async fn start_port_holder(context: &NodeContext, endpoint: &Endpoint) -> (Optio
         return (None, resolvers);
     }
     let holder = match endpoint.clone_listener() {
-        Ok(place) => {
-            Some(PortHolder::start(place, resolvers.clone(), socket, &context.paths.assignments(), context.absence))
+        Ok(listener) => {
+            Some(PortHolder::start(listener, resolvers.clone(), socket, &context.paths.assignments(), context.absence))
         }
         Err(error) => {
             tracing::warn!(%error, "no port holder: other nodes will treat a daemon restart as a node failure");
@@ -500,11 +504,11 @@ fn ring(keys: &[SharedKey]) -> Option<KeyRing> {
 
 async fn bind_gossip(context: &NodeContext, settings: &Settings, node: u128) -> Result<Endpoint, NodeError> {
     use rand::SeedableRng as _;
-    let mut chance = rand::rngs::StdRng::from_rng(&mut rand::rng());
+    let mut rng = rand::rngs::StdRng::from_rng(&mut rand::rng());
     let me = LocalIdentity { node: NodeKey(node), boot_id: settings.life };
     let ring = KeyRing::new(vec![RingKey { number: NO_KEY, secret: rand::random() }])?;
     let address = std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(context, settings));
-    let detector = Detector::new(me, address, Timing::default(), ring, rand::rngs::StdRng::from_rng(&mut chance))?;
+    let detector = Detector::new(me, address, Timing::default(), ring, rand::rngs::StdRng::from_rng(&mut rng))?;
     let unspecified: std::net::IpAddr = if settings.advertise.is_ipv4() {
         std::net::Ipv4Addr::UNSPECIFIED.into()
     } else {

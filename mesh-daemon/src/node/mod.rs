@@ -175,7 +175,7 @@ struct NodeContext {
     runtime: Arc<dyn Runtime>,
     engine: Option<PathBuf>,
     /// The same runtime, wrapped to publish events.
-    told: Arc<RuntimeWithEvents>,
+    runtime_with_events: Arc<RuntimeWithEvents>,
     description: NodeDescription,
     stores: watch::Sender<Option<Store>>,
     /// Whether the machine is about to go down.
@@ -217,7 +217,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
         firewall: firewall::Firewall::open(config.root.join("firewall.json")),
         clock: Clock::new(config.clock),
         packets: config.packets,
-        told: Arc::new(RuntimeWithEvents::new(Arc::clone(&runtime))),
+        runtime_with_events: Arc::new(RuntimeWithEvents::new(Arc::clone(&runtime))),
         absence: config.absence,
         published_at: config.published_at,
         runtime,
@@ -413,7 +413,7 @@ impl Node {
         node_streams: &watch::Sender<Option<NodeStreams>>,
     ) {
         // Publish the new state before replying, so that the caller sees it.
-        let tell = |node: &Self| {
+        let publish = |node: &Self| {
             local.send_replace(node.local());
             node_streams.send_replace(node.node_streams());
         };
@@ -422,27 +422,27 @@ impl Node {
                 // This handle keeps the Raft log open, which `--force-new-cluster` rewrites.
                 node_streams.send_replace(None);
                 let done = self.init(*init).await;
-                tell(self);
+                publish(self);
                 answer(to, done);
             }
             Command::Join(join, to) => {
                 let done = self.join(join).await;
-                tell(self);
+                publish(self);
                 answer(to, done);
             }
             Command::Leave(to) => {
                 let done = self.leave().await;
-                tell(self);
+                publish(self);
                 answer(to, done);
             }
             Command::Restore(restore, to) => {
                 let done = self.restore(*restore).await;
-                tell(self);
+                publish(self);
                 answer(to, done);
             }
             Command::Unlock(key, to) => {
                 let done = self.unlock(&key).await;
-                tell(self);
+                publish(self);
                 answer(to, done);
             }
         }

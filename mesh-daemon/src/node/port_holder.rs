@@ -51,8 +51,8 @@ pub fn run(socket: &Path, assignments: &Path, absence: Duration) -> Result<(), P
     let failed = |source| PortHolderError::Listen { path: socket.to_owned(), source };
     let _earlier = std::fs::remove_file(socket);
     let listener = UnixListener::bind(socket).map_err(failed)?;
-    let (tell, told) = mpsc::channel();
-    let by_time = tell.clone();
+    let (sender, receiver) = mpsc::channel();
+    let by_time = sender.clone();
     let held = Arc::new(Mutex::new(TaskSockets::new()));
     let (holds, assignments) = (Arc::clone(&held), assignments.to_owned());
     std::thread::spawn(move || {
@@ -63,14 +63,14 @@ pub fn run(socket: &Path, assignments: &Path, absence: Duration) -> Result<(), P
         while since.elapsed() < absence && (tasks.is_empty() || tasks.iter().any(|pid| is_alive(*pid))) {
             std::thread::sleep(POLL_INTERVAL);
         }
-        let _told = by_time.send(None);
+        let _sent = by_time.send(None);
     });
     // The next daemon's connection ends with this process.
     std::thread::spawn(move || {
         let next = listener.accept().ok();
-        let _told = tell.send(next.map(|(stream, _)| stream));
+        let _sent = sender.send(next.map(|(stream, _)| stream));
     });
-    let next: Option<UnixStream> = told.recv().ok().flatten();
+    let next: Option<UnixStream> = receiver.recv().ok().flatten();
     if let Some(next) = &next {
         // An older daemon does not ask for them.
         let _given = dns::send_all(next, &held);

@@ -56,11 +56,10 @@ async fn restarting_nodes(members: &gossip::Members, store: &Store) -> BTreeSet<
     sleep(POLL_INTERVAL).await;
     let view = store.view();
     let leads = |node: &Node| node.manager.as_ref().is_some_and(|manager| manager.leader);
-    let strangers =
-        view.nodes().iter().filter(|node| !leads(node) && !members.contains_key(&NodeKey(node.id.to_u128())));
-    let places: Vec<_> = strangers.filter_map(|node| Some((node.id, node.gossip_addr?))).collect();
+    let unknown = view.nodes().iter().filter(|node| !leads(node) && !members.contains_key(&NodeKey(node.id.to_u128())));
+    let targets: Vec<_> = unknown.filter_map(|node| Some((node.id, node.gossip_addr?))).collect();
     // No async closure: rustc 1.95 crashes on one here in incremental builds.
-    let looks = places.into_iter().map(|(node, address)| async move {
+    let looks = targets.into_iter().map(|(node, address)| async move {
         let taken = timeout(POLL_INTERVAL, TcpStream::connect(address)).await;
         matches!(taken, Ok(Ok(_))).then_some(node)
     });

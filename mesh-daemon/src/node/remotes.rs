@@ -44,14 +44,14 @@ pub(super) struct Remotes {
 struct RemotesState {
     settings: Settings,
     is_written: bool,
-    is_told: bool,
+    is_logged: bool,
 }
 
 impl Remotes {
     /// Saves the settings at once. A failure, e.g. on a full disk, is retried later.
     pub(super) fn new(peers: Arc<Peers>, path: PathBuf, settings: Settings) -> Self {
         let remotes =
-            Self { peers, path, settings: Mutex::new(RemotesState { settings, is_written: false, is_told: false }) };
+            Self { peers, path, settings: Mutex::new(RemotesState { settings, is_written: false, is_logged: false }) };
         remotes.update(|_| {});
         remotes
     }
@@ -62,20 +62,20 @@ impl Remotes {
 
     /// Changes and saves the settings; also retries a failed save.
     pub(super) fn update(&self, change: impl FnOnce(&mut Settings)) {
-        let mut kept = self.settings.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = kept.settings.clone();
-        change(&mut kept.settings);
-        if kept.is_written && kept.settings == before {
+        let mut state = self.settings.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = state.settings.clone();
+        change(&mut state.settings);
+        if state.is_written && state.settings == before {
             return;
         }
-        let written = kept.settings.save(&self.path);
+        let written = state.settings.save(&self.path);
         // Log once, not on every retry.
         if let Err(error) = &written
-            && !kept.is_told
+            && !state.is_logged
         {
             tracing::warn!(error = error as &dyn std::error::Error, "failed to save the node's swarm settings");
         }
-        (kept.is_written, kept.is_told) = (written.is_ok(), written.is_err());
+        (state.is_written, state.is_logged) = (written.is_ok(), written.is_err());
     }
 
     /// Sends a standalone container request to the managers in turn.

@@ -42,9 +42,9 @@ pub(super) enum ReplicationState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RoleAction {
     /// Completes an interrupted joint consensus.
-    Settle,
+    FinishJointConsensus,
     /// Allocates a Raft id.
-    Number(NodeId, RaftMember),
+    AllocateId(NodeId, RaftMember),
     /// Adds a learner.
     Add(u64, RaftMember),
     /// Updates a member's address.
@@ -58,7 +58,7 @@ pub(super) enum RoleAction {
     /// Removes a Raft member whose node is gone.
     Forget(u64),
     /// Updates the manager status.
-    Show(NodeId, ManagerStatus),
+    SetStatus(NodeId, ManagerStatus),
     /// Raises the cluster's format to one that all nodes read.
     Raise(u32),
 }
@@ -118,12 +118,12 @@ fn follow(
 
 /// Compares the desired roles with the Raft membership.
 pub(super) fn plan(view: &Tables, status: &Status, following: &BTreeMap<RaftId, ReplicationState>) -> Vec<RoleAction> {
-    let mut moves = Vec::from_iter(status.is_changing.then_some(RoleAction::Settle));
+    let mut actions = Vec::from_iter(status.is_changing.then_some(RoleAction::FinishJointConsensus));
     for node in view.nodes().iter() {
         match (node.spec.role, &node.manager) {
             (Role::Manager, None) => {
                 if let Some(addr) = node.listens {
-                    moves.push(RoleAction::Number(node.id, RaftMember { node_id: node.id, addr }));
+                    actions.push(RoleAction::AllocateId(node.id, RaftMember { node_id: node.id, addr }));
                 }
             }
             (Role::Manager, Some(manager)) => {
@@ -133,21 +133,21 @@ pub(super) fn plan(view: &Tables, status: &Status, following: &BTreeMap<RaftId, 
                 let member = RaftMember { node_id: node.id, addr: node.listens.unwrap_or(manager.addr) };
                 let known = status.voters.get(&raft_id).or_else(|| status.learners.get(&raft_id));
                 if known.is_none() {
-                    moves.push(RoleAction::Add(raft_id, member));
+                    actions.push(RoleAction::Add(raft_id, member));
                 } else if known != Some(&member) {
-                    moves.push(RoleAction::Relocate(raft_id, member));
+                    actions.push(RoleAction::Relocate(raft_id, member));
                 } else if !has_vote && how == ReplicationState::Current {
-                    moves.push(RoleAction::Promote(raft_id));
+                    actions.push(RoleAction::Promote(raft_id));
                 }
-                let shown = manager_status(manager, status.leader == Some(raft_id), has_vote, how);
-                let shown = ManagerStatus { addr: member.addr, ..shown };
-                if shown != *manager {
-                    moves.push(RoleAction::Show(node.id, shown));
+                let updated = manager_status(manager, status.leader == Some(raft_id), has_vote, how);
+                let updated = ManagerStatus { addr: member.addr, ..updated };
+                if updated != *manager {
+                    actions.push(RoleAction::SetStatus(node.id, updated));
                 }
             }
-            (Role::Worker, Some(manager)) => moves.push(RoleAction::Drop(node.id, manager.raft_id)),
+            (Role::Worker, Some(manager)) => actions.push(RoleAction::Drop(node.id, manager.raft_id)),
             // Its promotion never started.
-            (Role::Worker, None) if node.role == Role::Manager => moves.push(RoleAction::Demote(node.id)),
+            (Role::Worker, None) if node.role == Role::Manager => actions.push(RoleAction::Demote(node.id)),
             (Role::Worker, None) => {}
         }
     }
@@ -155,10 +155,10 @@ pub(super) fn plan(view: &Tables, status: &Status, following: &BTreeMap<RaftId, 
         view.nodes().iter().any(|node| node.manager.as_ref().is_some_and(|manager| manager.raft_id == raft_id))
     };
     let members = status.voters.keys().chain(status.learners.keys());
-    moves.extend(members.filter(|raft_id| !known(**raft_id)).map(|raft_id| RoleAction::Forget(*raft_id)));
+    actions.extend(members.filter(|raft_id| !known(**raft_id)).map(|raft_id| RoleAction::Forget(*raft_id)));
     let format = format::of_all(view.nodes().iter().map(AsRef::as_ref));
-    moves.extend(view.cluster().filter(|cluster| cluster.format < format).map(|_| RoleAction::Raise(format)));
-    moves
+    actions.extend(view.cluster().filter(|cluster| cluster.format < format).map(|_| RoleAction::Raise(format)));
+    actions
 }
 
 /// The status shown to users. Reachable means that the manager could become leader.
@@ -177,8 +177,10 @@ fn manager_status(manager: &ManagerStatus, leader: bool, has_vote: bool, how: Re
 
 async fn execute(raft: &Raft, store: &Store, term: u64, step: &RoleAction) -> Result<(), Error> {
     match step {
-        RoleAction::Settle => raft.finish_joint_consensus().await.map_err(|error| Error::Refused(error.to_string())),
-        RoleAction::Number(id, member) => {
+        RoleAction::FinishJointConsensus => {
+            raft.finish_joint_consensus().await.map_err(|error| Error::Refused(error.to_string()))
+        }
+        RoleAction::AllocateId(id, member) => {
             let done = store.update_fenced(Some(term), |tx| {
                 let Some(cluster) = tx.cluster().map(|cluster| cluster.id) else { return Ok(()) };
                 let mut raft_id = 0;
@@ -217,7 +219,7 @@ async fn execute(raft: &Raft, store: &Store, term: u64, step: &RoleAction) -> Re
             store.update_fenced(Some(term), |tx| tx.modify::<Node>(*id, |node| node.role = Role::Worker)).await
         }
         RoleAction::Forget(raft_id) => leave(raft, *raft_id).await,
-        RoleAction::Show(id, status) => {
+        RoleAction::SetStatus(id, status) => {
             store
                 .update_fenced(Some(term), |tx| tx.modify::<Node>(*id, |node| node.manager = Some(status.clone())))
                 .await
@@ -301,13 +303,13 @@ mod tests {
         let (begin, mut silent) = (Instant::now(), BTreeMap::new());
         follow(view, status, &followers, &mut silent, begin);
         let following = follow(view, status, &followers, &mut silent, begin + Duration::from_secs(10));
-        let (shown, moves): (Vec<_>, Vec<_>) =
-            plan(view, status, &following).into_iter().partition(|it| matches!(it, RoleAction::Show(..)));
-        let shown = shown.into_iter().find_map(|it| match it {
-            RoleAction::Show(id, status) if id == member(2).node_id => Some(status),
+        let (updated, actions): (Vec<_>, Vec<_>) =
+            plan(view, status, &following).into_iter().partition(|it| matches!(it, RoleAction::SetStatus(..)));
+        let updated = updated.into_iter().find_map(|it| match it {
+            RoleAction::SetStatus(id, status) if id == member(2).node_id => Some(status),
             _ => None,
         });
-        (moves, shown)
+        (actions, updated)
     }
 
     #[tokio::test]
@@ -326,11 +328,11 @@ mod tests {
             (&status(&[1, 2], &[]), answers(Some(20)), vec![], Reachability::Unknown),
             (&status(&[1, 2], &[]), silent, vec![], Reachability::Unreachable),
         ];
-        for (status, follower, moves, reachability) in rows {
-            let (done, shown) = decided(&view, status, follower);
-            assert_eq!(done, moves, "{follower:?}");
-            let shown = shown.map_or(Reachability::Unknown, |shown| shown.reachability);
-            assert_eq!(shown, reachability, "{follower:?} {status:?}");
+        for (status, follower, actions, reachability) in rows {
+            let (done, updated) = decided(&view, status, follower);
+            assert_eq!(done, actions, "{follower:?}");
+            let updated = updated.map_or(Reachability::Unknown, |updated| updated.reachability);
+            assert_eq!(updated, reachability, "{follower:?} {status:?}");
         }
     }
 

@@ -178,7 +178,7 @@ impl Node {
         if let State::Member(member) = std::mem::replace(&mut self.state, State::Outside) {
             member.leave().await;
         }
-        clean::machine(&context.paths, &context.told, &context.packets.pins).await;
+        clean::machine(&context.paths, &context.runtime_with_events, &context.packets.pins).await;
         context.firewall.follow(Default::default()).await;
         if let Err(error) = self.quarantine().remove() {
             tracing::warn!(%error, "failed to remove quarantined files");
@@ -217,7 +217,7 @@ async fn until_registered(member: &mut Member) -> Result<(), NodeError> {
 /// Fails unless a known manager still accepts connections: the join could never complete.
 async fn is_awaited(member: &Member) -> Result<(), NodeError> {
     let answers = repair::other_manager(member.remotes.settings()).await.is_some();
-    if answers { Ok(()) } else { Err(NodeError::Forsaken { within: PROMOTION_TIMEOUT }) }
+    if answers { Ok(()) } else { Err(NodeError::NoManagerLeft { within: PROMOTION_TIMEOUT }) }
 }
 
 /// Waits until a joining manager is a voter. A slow promotion continues in the background.

@@ -22,7 +22,7 @@ const MUTANTS: [&[Edit]; 5] = [
         ("cluster/raft/members.rs", "matched.is_some_and(|matched| matched >= target)", "true"),
         ("cluster/raft/members.rs", "Ok(true) if self.missing(", "Ok(true) if false && self.missing("),
     ],
-    &[("manager/dispatcher/mod.rs", ".filter(|heard| *heard >= since)", "")],
+    &[("manager/dispatcher/mod.rs", ".filter(|last_seen| *last_seen >= since)", "")],
     &[("cluster/trust/authority.rs", "if self.is_ahead_of_records(peer)", "if self.registry.trusted().is_err()")],
     &[("manager/mod.rs", "match store.commit_noop(term).await", "match Ok::<_, Error>(())")],
     &[("cluster/raft/members.rs", "total - missing.len() < needed", "false")],

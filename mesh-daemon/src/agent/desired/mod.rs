@@ -54,7 +54,7 @@ pub(super) struct NodeFacts {
     /// The VXLAN port.
     pub(super) port: u16,
     /// Management and gossip ports.
-    pub(super) kept: Vec<(service::Protocol, u16)>,
+    pub(super) reserved_ports: Vec<(service::Protocol, u16)>,
     /// This node's salt for IPsec key derivation. None if it cannot encrypt.
     pub(super) salt: Option<NonZeroU32>,
     /// Key material for encrypted networks, oldest first.
@@ -92,7 +92,7 @@ pub(super) fn desired(
     let networks: BTreeSet<NetworkId> =
         assignments.networks.values().filter(|network| network.vni.is_some()).map(|network| network.id).collect();
     let made = services(assignments, &networks, &mut desired.services);
-    let (apart, mut omitted) =
+    let (unreachable, mut omitted) =
         (unreachable_members(assignments, facts), exclude_reserved_ports(&mut desired.services, facts));
     for backend in assignments.backends.values() {
         let local = backend.node == facts.node;
@@ -100,7 +100,7 @@ pub(super) fn desired(
         if !reached || gossip_state.gone.contains(&backend.id) {
             continue;
         }
-        if let Some(why) = apart.get(&backend.node) {
+        if let Some(why) = unreachable.get(&backend.node) {
             *omitted.entry(why.clone()).or_default() += 1;
             continue;
         }
@@ -200,15 +200,16 @@ fn has_ipv6(assignments: &Assignments, network: NetworkId) -> bool {
 /// Removes the swarm's own ports from services. A node that lost them could not even learn that the service was removed.
 fn exclude_reserved_ports(services: &mut [Service], facts: &NodeFacts) -> Omitted {
     let mut omitted = Omitted::new();
-    let kept = facts.kept.iter().filter_map(|(protocol, number)| Some((carried(*protocol)?, *number)));
-    let kept: Vec<_> = kept.chain([(Protocol::Udp, facts.port)]).collect();
+    let reserved_ports =
+        facts.reserved_ports.iter().filter_map(|(protocol, number)| Some((carried(*protocol)?, *number)));
+    let reserved_ports: Vec<_> = reserved_ports.chain([(Protocol::Udp, facts.port)]).collect();
     for service in services {
         service.ports.retain(|port| {
-            let is_kept = kept.contains(&(port.protocol, port.published));
-            if is_kept {
+            let is_reserved = reserved_ports.contains(&(port.protocol, port.published));
+            if is_reserved {
                 *omitted.entry(format!("port {} {REASON_RESERVED}", port.published)).or_default() += 1;
             }
-            !is_kept
+            !is_reserved
         });
     }
     omitted
@@ -239,8 +240,8 @@ type Attached = BTreeMap<NetworkId, usize>;
 
 /// The network with the most tasks; the first one on a tie.
 fn most_attached(networks: &[NetworkId], attached: &Attached) -> Option<NetworkId> {
-    let map_usage = networks.iter().enumerate();
-    let most = map_usage.max_by_key(|(place, network)| (attached.get(network).copied(), std::cmp::Reverse(*place)));
+    let indexed = networks.iter().enumerate();
+    let most = indexed.max_by_key(|(index, network)| (attached.get(network).copied(), std::cmp::Reverse(*index)));
     most.map(|(_, network)| *network)
 }
 
@@ -272,11 +273,11 @@ fn add_host_ports(desired: &mut Desired, links: &BTreeMap<TaskId, TaskNetwork>, 
         let own: Vec<_> = own.collect();
         let internal =
             |endpoint: &Endpoint| desired.networks.iter().any(|it| it.name == endpoint.network && it.internal);
-        let place = |endpoint: &Endpoint| linked.names.iter().position(|name| endpoint.link.as_ref() == Some(name));
+        let index = |endpoint: &Endpoint| linked.names.iter().position(|name| endpoint.link.as_ref() == Some(name));
         let ends = desired.endpoints.iter().enumerate();
         let has_ipv6 = |endpoint: &Endpoint| endpoint.addresses.iter().any(IpAddr::is_ipv6);
         let ends =
-            ends.filter_map(|(at, endpoint)| Some(((internal(endpoint), !has_ipv6(endpoint), place(endpoint)?), at)));
+            ends.filter_map(|(at, endpoint)| Some(((internal(endpoint), !has_ipv6(endpoint), index(endpoint)?), at)));
         if let Some((_, at)) = ends.min() {
             desired.endpoints[at].ports = own;
         }
@@ -406,18 +407,18 @@ fn endpoints(
     services: &BTreeMap<(ServiceId, NetworkId), bool>,
     into: &mut Vec<Endpoint>,
 ) {
-    for (place, attachment) in backend.networks.iter().enumerate() {
+    for (index, attachment) in backend.networks.iter().enumerate() {
         let network = attachment.network_id;
         let Some(known) = assignments.networks.get(&network).filter(|network| network.vni.is_some()) else { continue };
         let service = backend.service.filter(|service| services.contains_key(&(*service, network)));
         let publishes = service.is_some_and(|service| services.get(&(service, network)) == Some(&true));
         let derives = linked.map_or(publishes && ipv6::is_missing(&backend.networks), |linked| linked.has_derived_ipv6);
-        let derived = (derives && !known.spec.internal).then(|| ipv6::of_link(mac(backend.id, place)));
+        let derived = (derives && !known.spec.internal).then(|| ipv6::of_link(mac(backend.id, index)));
         into.push(Endpoint {
             network: network.to_string(),
             node: backend.node.to_string(),
-            link: linked.and_then(|linked| linked.names.get(place).cloned()),
-            mac: Mac { bytes: mac(backend.id, place) },
+            link: linked.and_then(|linked| linked.names.get(index).cloned()),
+            mac: Mac { bytes: mac(backend.id, index) },
             addresses: attachment.addresses.iter().map(|cidr| cidr.address).chain(derived).collect(),
             service: service.map(|service| service_name(service, network)),
             draining,
@@ -430,11 +431,11 @@ fn endpoints(
 
 /// MAC address of a task's interface with this index. It holds 40 random bits of the task id, so that published tasks
 /// do not collide.
-pub(super) fn mac(task: TaskId, place: usize) -> [u8; 6] {
+pub(super) fn mac(task: TaskId, index: usize) -> [u8; 6] {
     let [a, b, c, d, e, ..] = task.to_u128().to_be_bytes();
     // Locally administered unicast (IEEE 802, section 8.2.2); the rest of the first octet holds the index.
-    let place = u8::try_from(place % 64).unwrap_or(0);
-    [place << 2 | 0x02, a, b, c, d, e]
+    let index = u8::try_from(index % 64).unwrap_or(0);
+    [index << 2 | 0x02, a, b, c, d, e]
 }
 
 /// The veths that a local task needs; none in the `host` network.
@@ -444,7 +445,7 @@ pub(super) fn veth_specs(
     facts: &NodeFacts,
 ) -> Result<Vec<VethSpec>, String> {
     let attachments = assigned.task.networks.iter().enumerate();
-    let veth_spec = attachments.map(|(place, attachment)| {
+    let veth_spec = attachments.map(|(index, attachment)| {
         let id = attachment.network_id;
         if id == HOST_ID {
             return Ok(None);
@@ -460,9 +461,9 @@ pub(super) fn veth_specs(
             network.subnets.iter().map(|subnet| subnet.gateway).collect()
         };
         let addresses = attachment.addresses.clone();
-        let (mac, mtu) = (mac(assigned.task.id, place), mtu(network, facts));
-        let (outside_mtu, takes) = (mtu.min(facts.host.outside_mtu), mtu.max(facts.host.largest_mtu));
-        Ok(Some(VethSpec { mac, addresses, gateways, mtu, outside_mtu, takes, alias: None }))
+        let (mac, mtu) = (mac(assigned.task.id, index), mtu(network, facts));
+        let (outside_mtu, link_mtu) = (mtu.min(facts.host.outside_mtu), mtu.max(facts.host.largest_mtu));
+        Ok(Some(VethSpec { mac, addresses, gateways, mtu, outside_mtu, link_mtu, alias: None }))
     });
     veth_spec.filter_map(Result::transpose).collect()
 }

@@ -17,7 +17,7 @@ fn facts(vtep: &str, salt: u32) -> NodeFacts {
         },
         firewall: Arc::default(),
         port: 4789,
-        kept: vec![(service::Protocol::Tcp, 2377)],
+        reserved_ports: vec![(service::Protocol::Tcp, 2377)],
         salt: NonZeroU32::new(salt),
         secrets: Vec::new(),
     }
@@ -266,7 +266,7 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
     for (vtep, sizes) in [("192.0.2.1", [1450, 1396]), ("2001:db8::1", [1430, 1356])] {
         let veth_specs = veth_specs(&assigned, &assignments, &facts(vtep, 1)).unwrap();
         assert_eq!(veth_specs.iter().map(|veth_spec| veth_spec.mtu).collect::<Vec<_>>(), sizes);
-        assert!(veth_specs.iter().all(|veth_spec| veth_spec.takes == 1500), "as clients at this node send");
+        assert!(veth_specs.iter().all(|veth_spec| veth_spec.link_mtu == 1500), "as clients at this node send");
     }
     let refused = veth_specs(&assigned, &assignments, &facts("192.0.2.1", 0)).unwrap_err();
     assert!(refused.contains("the kernel of this node cannot encrypt"), "{refused}");

@@ -255,12 +255,12 @@ impl TaskRunner {
         };
         let own = self.bridge_addresses(assigned).map_err(rejected)?;
         let id = self.id;
-        let tell = |trouble: &str| {
+        let report = |trouble: &str| {
             let (timestamp, state) = (shared.clock.now(), TaskState::Preparing);
             let (message, err) = ("preparing".to_owned(), trouble.to_owned());
             shared.reporter.put(id, TaskStatus { timestamp, state, message, err, ..TaskStatus::default() });
         };
-        let fetched = shared.payloads.of(&assigned.task.spec.container, tell);
+        let fetched = shared.payloads.of(&assigned.task.spec.container, report);
         let contents = tokio::select! {
             contents = fetched => contents.map_err(rejected)?,
             end = self.until_shutdown_desired() => return Err(end),
@@ -365,7 +365,8 @@ impl TaskRunner {
                 tracing::warn!(task = %id, "task is running, but is not in the data path yet");
             } else if serves {
                 // The service may not be in the assignments yet.
-                let _told = tokio::time::timeout(SERVICE_TIMEOUT, shared.snapshot.until_linked(&names, true)).await;
+                let _timed_out =
+                    tokio::time::timeout(SERVICE_TIMEOUT, shared.snapshot.until_linked(&names, true)).await;
             }
         };
         tokio::select! {

@@ -25,7 +25,7 @@ pub(super) struct Chunks {
     /// At least one; each a [`Batch`](crate::model::assignment::Batch) as JSON.
     pub(super) bodies: Vec<Bytes>,
     /// Oversized items, with their sizes.
-    pub(super) unfit: Vec<(Arc<EncodedItem>, usize)>,
+    pub(super) oversized: Vec<(Arc<EncodedItem>, usize)>,
 }
 
 /// A [`Batch`](crate::model::assignment::Batch) of already encoded items.
@@ -46,11 +46,11 @@ pub(super) fn split<'a>(changes: &'a AssignmentChanges, json: impl Fn(&'a Encode
         }
         (chunk.gone, bytes) = (gone, gone.len() * KEY_BYTES);
     }
-    for told in &changes.set {
-        let json = json(told);
+    for encoded in &changes.set {
+        let json = json(encoded);
         let size = json.get().len();
         if size > MAX_ITEM {
-            cut.unfit.push((Arc::clone(told), size));
+            cut.oversized.push((Arc::clone(encoded), size));
             continue;
         }
         if bytes > 0 && bytes + size > CHUNK_BYTES {

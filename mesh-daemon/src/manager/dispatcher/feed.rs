@@ -114,7 +114,7 @@ impl Feed {
     }
 
     pub(super) fn item(&self, key: ItemKey) -> Option<&Item> {
-        self.entries.get(&key)?.item.as_deref().map(|told| &told.item)
+        self.entries.get(&key)?.item.as_deref().map(|encoded| &encoded.item)
     }
 
     pub(super) fn topics(&self, key: ItemKey) -> &[Topic] {
@@ -135,7 +135,7 @@ impl Feed {
         let before = entry.item.take();
         // Add before subtracting, so that a continuing subscription never drops to zero.
         item.iter().for_each(|item| self.subscribe(item, 1));
-        before.iter().for_each(|told| self.subscribe(told, -1));
+        before.iter().for_each(|encoded| self.subscribe(encoded, -1));
         for topic in entry.topics.iter().chain(topics).copied().collect::<BTreeSet<_>>() {
             self.touch(topic);
             if let Some(at) = entry.versions.iter().position(|(of, _)| *of == topic) {
@@ -147,7 +147,8 @@ impl Feed {
         self.tombstones += usize::from(entry.topics.iter().any(|topic| !topics.contains(topic)));
         entry.topics = topics.to_vec();
         entry.item = item.map(|item| {
-            let base = before.filter(|before| only_progressed(before, &item)).map_or(self.version, |told| told.base);
+            let base =
+                before.filter(|before| only_progressed(before, &item)).map_or(self.version, |encoded| encoded.base);
             Arc::new(EncodedItem { item, base, json: OnceLock::new() })
         });
         self.entries.insert(key, entry);

@@ -18,7 +18,7 @@ pub(super) struct Heartbeats {
     /// Whether it has a session.
     pub(super) connected: bool,
     /// Time since its last message or the end of its session. None if it had no session with this leader.
-    pub(super) heard: Option<Duration>,
+    pub(super) silence: Option<Duration>,
     /// Whether gossip reports it dead.
     pub(super) dead: bool,
     /// Whether gossip reports its daemon as restarting.
@@ -37,17 +37,17 @@ pub(super) fn evaluate(node: &Node, heartbeats: Heartbeats) -> Option<(NodeState
     // With the default of 5 s the tasks of a dead machine run elsewhere within 5 s.
     let timeout = if heartbeats.dead { heartbeats.period * 4 / 5 } else { heartbeats.period * MAX_MISSED_HEARTBEATS }
         .max(RECENT_HEARTBEAT);
-    let now = match heartbeats.heard {
-        Some(heard) if heartbeats.connected && heard < RECENT_HEARTBEAT => (NodeState::Ready, ""),
+    let now = match heartbeats.silence {
+        Some(silence) if heartbeats.connected && silence < RECENT_HEARTBEAT => (NodeState::Ready, ""),
         // Tasks and data path still work: during the grace period the node keeps its tasks but gets no new ones.
-        heard if heartbeats.away => {
-            let is_short = heard.unwrap_or(heartbeats.known) < heartbeats.period;
+        silence if heartbeats.away => {
+            let is_short = silence.unwrap_or(heartbeats.known) < heartbeats.period;
             if is_short || node.status.state == NodeState::Down {
                 return None;
             }
             (NodeState::Disconnected, "its daemon is stopped; its tasks keep running")
         }
-        Some(heard) if heartbeats.connected && heard < timeout => (NodeState::Ready, ""),
+        Some(silence) if heartbeats.connected && silence < timeout => (NodeState::Ready, ""),
         // The previous leader saw it restarting. Gossip forgets that if all daemons have restarted since.
         None if node.status.state == NodeState::Disconnected
             && !heartbeats.dead
@@ -55,7 +55,7 @@ pub(super) fn evaluate(node: &Node, heartbeats: Heartbeats) -> Option<(NodeState
         {
             return None;
         }
-        heard if heard.unwrap_or(heartbeats.known) < timeout => return None,
+        silence if silence.unwrap_or(heartbeats.known) < timeout => return None,
         _ if heartbeats.dead => (NodeState::Down, "gossip reports the node dead"),
         Some(_) if heartbeats.connected => (NodeState::Down, "heartbeat failure"),
         Some(_) => (NodeState::Down, "heartbeat failure: the session ended"),
@@ -65,7 +65,7 @@ pub(super) fn evaluate(node: &Node, heartbeats: Heartbeats) -> Option<(NodeState
 }
 
 /// Softens `Down` for a live node when no node reaches the leader: the fault is probably the leader's.
-pub(super) fn evaluate_isolated(judged: (NodeState, &'static str)) -> (NodeState, &'static str) {
+pub(super) fn evaluate_isolated(verdict: (NodeState, &'static str)) -> (NodeState, &'static str) {
     let unreached = (NodeState::Disconnected, "no node reaches the leader: is its port (2377/tcp) open?");
-    if judged.0 == NodeState::Down { unreached } else { judged }
+    if verdict.0 == NodeState::Down { unreached } else { verdict }
 }

@@ -78,7 +78,7 @@ struct SessionState {
     /// Distinguishes successive sessions of a node.
     number: u64,
     connected: bool,
-    heard: Instant,
+    last_seen: Instant,
     applied: u64,
     invite: mpsc::Sender<ManagerMessage>,
 }
@@ -135,12 +135,12 @@ impl Sessions {
     fn has_others(&self, leader: Option<NodeId>) -> bool {
         self.of
             .iter()
-            .any(|(node, live)| Some(*node) != leader && live.connected && live.heard.elapsed() < RECENT_HEARTBEAT)
+            .any(|(node, live)| Some(*node) != leader && live.connected && live.last_seen.elapsed() < RECENT_HEARTBEAT)
     }
 
     /// The lowest applied version among live sessions that have applied any.
     fn slowest(&self) -> Option<u64> {
-        let there = self.of.values().filter(|live| live.connected && live.heard.elapsed() < RECENT_HEARTBEAT);
+        let there = self.of.values().filter(|live| live.connected && live.last_seen.elapsed() < RECENT_HEARTBEAT);
         there.map(|live| live.applied).filter(|applied| *applied > 0).min()
     }
 }
@@ -189,7 +189,7 @@ impl Dispatcher {
         let (view, mut watch) = inner.store.watch();
         inner.assignment_set().rebuild(&view);
         inner.publish();
-        let mut look = tokio::time::interval(POLL_INTERVAL);
+        let mut poll = tokio::time::interval(POLL_INTERVAL);
         loop {
             tokio::select! {
                 watch_event = watch.next() => match watch_event {
@@ -203,7 +203,7 @@ impl Dispatcher {
                         inner.assignment_set().rebuild(&view);
                     }
                 },
-                _ = look.tick() => inner.end_drains(),
+                _ = poll.tick() => inner.end_drains(),
             }
             inner.publish();
         }
@@ -314,7 +314,7 @@ impl rpc::Dispatcher for Dispatcher {
             sessions.last += 1;
             let number = sessions.last;
             // Received does not mean applied: wait for the node's acknowledgement.
-            let live = SessionState { number, connected: true, heard: Instant::now(), applied: 0, invite };
+            let live = SessionState { number, connected: true, last_seen: Instant::now(), applied: 0, invite };
             sessions.of.insert(from.node, live);
             number
         };
@@ -352,8 +352,8 @@ impl Inner {
     /// A follower's response: the manager list, then an error. The node may know no other manager, because it joined
     /// through this one or the others are gone.
     fn redirect(&self) -> Stream<ManagerMessage> {
-        let said = [Ok(ManagerMessage::Managers(managers(&self.store.view()))), Err(self.not_leading())];
-        futures_util::stream::iter(said).boxed()
+        let messages = [Ok(ManagerMessage::Managers(managers(&self.store.view()))), Err(self.not_leading())];
+        futures_util::stream::iter(messages).boxed()
     }
 
     fn assignment_set(&self) -> MutexGuard<'_, AssignmentSet> {
@@ -412,7 +412,7 @@ impl Inner {
 
     fn record_heartbeat(&self, node: NodeId, number: u64) {
         if let Some(live) = self.sessions().of.get_mut(&node).filter(|live| live.number == number) {
-            live.heard = Instant::now();
+            live.last_seen = Instant::now();
         }
     }
 
@@ -433,12 +433,12 @@ impl Inner {
     /// Extends all heartbeat deadlines by the time that this manager was stalled.
     fn extend_deadline(&self, late: Duration) {
         let now = Instant::now();
-        self.sessions().of.values_mut().for_each(|live| live.heard = (live.heard + late).min(now));
+        self.sessions().of.values_mut().for_each(|live| live.last_seen = (live.last_seen + late).min(now));
     }
 
     fn ended(&self, node: NodeId, number: u64) {
         if let Some(live) = self.sessions().of.get_mut(&node).filter(|live| live.number == number) {
-            (live.connected, live.heard) = (false, Instant::now());
+            (live.connected, live.last_seen) = (false, Instant::now());
         }
     }
 
@@ -501,14 +501,14 @@ impl Inner {
         let is_unreached = sessions.unreached_at.is_some_and(|at| at.elapsed() < RECONNECT_TIMEOUT);
         let there = view.nodes().iter().filter(|node| sessions.of.get(&node.id).is_some_and(|live| live.connected));
         let addresses: BTreeSet<_> = there.filter_map(|node| node.gossip_addr).collect();
-        let judged = view.nodes().iter().filter_map(|node| {
+        let verdict = view.nodes().iter().filter_map(|node| {
             let live = sessions.of.get(&node.id);
             // Ignore heartbeats from an earlier term of this manager: the silence since then means nothing.
-            let heard = live.map(|live| live.heard).filter(|heard| *heard >= since);
+            let last_seen = live.map(|live| live.last_seen).filter(|last_seen| *last_seen >= since);
             let known = sessions.known.get(&node.id).copied().unwrap_or(since).max(since);
             let heartbeats = Heartbeats {
                 connected: live.is_some_and(|live| live.connected),
-                heard: heard.map(|heard| heard.elapsed()),
+                silence: last_seen.map(|last_seen| last_seen.elapsed()),
                 dead: presence.dead.contains(&node.id),
                 away: presence.away.contains(&node.id),
                 known: known.elapsed(),
@@ -519,7 +519,7 @@ impl Inner {
             // A host that lost its state rejoins under a new id, and answers probes for the old one too.
             let is_replaced =
                 !heartbeats.connected && node.gossip_addr.is_some_and(|address| addresses.contains(&address));
-            let judged = if is_replaced {
+            let verdict = if is_replaced {
                 let replaced = (NodeState::Down, "another node has joined at its address");
                 (node.status.state != NodeState::Down).then_some(replaced)
             } else if is_unreached && presence.alive.contains(&node.id) {
@@ -527,10 +527,10 @@ impl Inner {
             } else {
                 evaluate(node, heartbeats)
             };
-            let judged = judged.filter(|(state, _)| *state != NodeState::Down || !leads);
-            judged.map(|(state, message)| (node.id, state, message))
+            let verdict = verdict.filter(|(state, _)| *state != NodeState::Down || !leads);
+            verdict.map(|(state, message)| (node.id, state, message))
         });
-        judged.collect()
+        verdict.collect()
     }
 }
 

@@ -46,7 +46,7 @@ pub(super) struct Session {
     /// The last version sent.
     sent: u64,
     /// The last version checked for changes.
-    looked: u64,
+    checked: u64,
     /// The last version that the node applied.
     applied: u64,
     /// The cluster state and node last seen. Nothing needs sending while both are unchanged.
@@ -82,7 +82,7 @@ impl Session {
             format,
             rejected: Report::default(),
             sent: since,
-            looked: since,
+            checked: since,
             applied: 0,
             seen: None,
             managers: Vec::new(),
@@ -123,9 +123,9 @@ impl Session {
                 return Ok(Some(down));
             }
             tokio::select! {
-                said = self.up.next() => match said {
+                incoming = self.up.next() => match incoming {
                     None => return Ok(None),
-                    Some(said) => self.handle_message(said?).await?,
+                    Some(incoming) => self.handle_message(incoming?).await?,
                 },
                 changed = self.changed.changed() => {
                     changed.map_err(|_| RpcError::new(Code::Unavailable, "this manager is shutting down"))?;
@@ -140,9 +140,9 @@ impl Session {
         }
     }
 
-    async fn handle_message(&mut self, said: AgentMessage) -> Result<(), RpcError> {
+    async fn handle_message(&mut self, incoming: AgentMessage) -> Result<(), RpcError> {
         self.inner.record_heartbeat(self.node, self.number);
-        match said {
+        match incoming {
             AgentMessage::Heartbeat => {}
             AgentMessage::Applied(version) => {
                 self.applied = self.applied.max(version);
@@ -205,47 +205,47 @@ impl Session {
     fn send_trust(&mut self, node: Option<&Node>, cluster: &Cluster) {
         let Some(description) = node.and_then(|node| node.description.as_ref()) else { return };
         let roots = Bytes::from(ca::roots(&cluster.root_ca));
-        if self.trust.as_ref().is_some_and(|told| told.roots == roots && told.tls == description.tls) {
+        if self.trust.as_ref().is_some_and(|entry| entry.roots == roots && entry.tls == description.tls) {
             return;
         }
-        let told = self.trust.take().map(|told| (told.roots, told.renew));
+        let entry = self.trust.take().map(|entry| (entry.roots, entry.renew));
         let renew = !ca::has_renewed(&cluster.root_ca, &description.tls);
         // A concurrent renewal may have given the node older roots than those sent here.
-        let is_astray = description.tls.trust_root.as_bytes() != &roots[..];
-        if is_astray || told.as_ref() != Some(&(roots.clone(), renew)) {
+        let has_stale_roots = description.tls.trust_root.as_bytes() != &roots[..];
+        if has_stale_roots || entry.as_ref() != Some(&(roots.clone(), renew)) {
             self.outbox.push_back(ManagerMessage::Renew { roots: roots.clone(), now: renew });
         }
         self.trust = Some(Trust { roots, tls: description.tls.clone(), renew });
     }
 
     fn send_assignments(&mut self) {
-        let changes = self.inner.changes_since(self.node, self.looked);
+        let changes = self.inner.changes_since(self.node, self.checked);
         let version = changes.version;
         if !changes.complete && changes.set.is_empty() && changes.gone.is_empty() {
             self.advance_version(version);
             return;
         }
         let view = self.inner.store.view();
-        let cut = chunks::split(&changes, |told| match &**told {
+        let cut = chunks::split(&changes, |entry| match &**entry {
             Item::Task(assigned) if !self.fetches_payloads => {
                 Cow::Owned(feed::json(&Item::Task(Box::new(payloads::with_payloads(&view, assigned)))))
             }
             Item::Task(assigned)
-                if self.format >= format::PROGRESS && !changes.complete && told.base <= self.looked =>
+                if self.format >= format::PROGRESS && !changes.complete && entry.base <= self.checked =>
             {
                 Cow::Owned(feed::json(&assigned.progress()))
             }
-            _ => Cow::Borrowed(told.json()),
+            _ => Cow::Borrowed(entry.json()),
         });
         let mut since = if changes.complete { 0 } else { self.sent };
         for body in cut.bodies {
             self.outbox.push_back(ManagerMessage::Assignments { version, since, body });
             since = version;
         }
-        for (told, bytes) in cut.unfit {
-            self.skip_oversized(&told, bytes);
+        for (entry, bytes) in cut.oversized {
+            self.skip_oversized(&entry, bytes);
         }
-        (self.sent, self.looked) = (version, version);
+        (self.sent, self.checked) = (version, version);
     }
 
     /// Skips an item that exceeds the message size. A task is rejected with the reason.
@@ -270,10 +270,10 @@ impl Session {
     /// Handles a version without changes for this node. An up-to-date node acknowledges it implicitly, so that one task
     /// change does not cause a thousand messages. Any other node gets an empty batch to acknowledge.
     fn advance_version(&mut self, version: u64) {
-        if version <= self.looked {
+        if version <= self.checked {
             return;
         }
-        self.looked = version;
+        self.checked = version;
         if self.applied > 0 && self.applied >= self.sent {
             self.inner.applied(self.node, self.number, version);
             return;

@@ -32,13 +32,13 @@ struct History {
 /// Restart history under this leader.
 #[derive(Debug, Default)]
 pub(super) struct Restarts {
-    slot_ids: HashMap<(ServiceId, SlotId), History>,
+    by_slot: HashMap<(ServiceId, SlotId), History>,
 }
 
 impl Restarts {
     /// Records a restart.
     pub(super) fn add(&mut self, service: &Service, slot_id: SlotId, task: TaskId, now: Timestamp) {
-        let history = self.slot_ids.entry((service.id, slot_id)).or_default();
+        let history = self.by_slot.entry((service.id, slot_id)).or_default();
         if history.version != service.spec_version {
             *history = History { version: service.spec_version, ..History::default() };
         }
@@ -53,7 +53,7 @@ impl Restarts {
     }
 
     pub(super) fn forget(&mut self, service: ServiceId) {
-        self.slot_ids.retain(|(of, _), _| *of != service);
+        self.by_slot.retain(|(of, _), _| *of != service);
     }
 
     /// Whether a task that ended, or whose node is lost, is replaced.
@@ -72,12 +72,12 @@ impl Restarts {
     }
 
     fn is_decided(&self, service: &Service, slot_id: SlotId, task: TaskId) -> bool {
-        let history = self.slot_ids.get(&(service.id, slot_id));
+        let history = self.by_slot.get(&(service.id, slot_id));
         history.is_some_and(|history| history.version == service.spec_version && history.last == Some(task))
     }
 
     fn attempts(&self, service: &Service, slot_id: SlotId, window: Duration, now: Timestamp) -> u64 {
-        let Some(history) = self.slot_ids.get(&(service.id, slot_id)) else { return 0 };
+        let Some(history) = self.by_slot.get(&(service.id, slot_id)) else { return 0 };
         if history.version != service.spec_version {
             return 0;
         }

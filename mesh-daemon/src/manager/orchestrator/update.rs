@@ -25,7 +25,7 @@ use super::{Context, Plan};
 #[derive(Debug, Default)]
 struct Progress {
     version: Version,
-    slot_ids: usize,
+    slot_count: usize,
     /// When a new task was first seen running.
     running: BTreeMap<TaskId, Timestamp>,
     failed: BTreeSet<TaskId>,
@@ -70,7 +70,7 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
         let begun = service.update_status.as_ref().and_then(|status| status.started_at);
         let ended = slots.iter().flat_map(|slot| &slot.tasks).filter(|task| task.status.state.is_terminal());
         let earlier = ended.filter(|task| Some(task.meta.created_at) < begun).map(|task| task.id).collect();
-        *progress = Progress { version: service.spec_version, slot_ids: dirty.len(), earlier, ..Progress::default() };
+        *progress = Progress { version: service.spec_version, slot_count: dirty.len(), earlier, ..Progress::default() };
     }
     progress.observe(service, slots, &config, context.now);
     if let Some(failed) = progress.too_many(&config) {
@@ -103,17 +103,18 @@ impl Progress {
     fn observe(&mut self, service: &Service, slots: &[&Slot], config: &UpdateConfig, now: Timestamp) {
         let new = |task: &&std::sync::Arc<Task>| task.spec_version == service.spec_version;
         for task in slots.iter().flat_map(|slot| &slot.tasks).filter(new) {
-            let heard = task.meta.updated_at.min(now);
+            let observed_at = task.meta.updated_at.min(now);
             match task.status.state {
                 TaskState::Running => {
                     if let std::collections::btree_map::Entry::Vacant(entry) = self.running.entry(task.id) {
-                        entry.insert(heard);
-                        self.last_done = self.last_done.max(Some(heard));
+                        entry.insert(observed_at);
+                        self.last_done = self.last_done.max(Some(observed_at));
                     }
                 }
                 TaskState::Failed | TaskState::Rejected | TaskState::Complete => {
                     // Outside jobs, a successful exit is a failure too.
-                    let early = self.running.get(&task.id).is_none_or(|since| heard <= later(*since, config.monitor));
+                    let early =
+                        self.running.get(&task.id).is_none_or(|since| observed_at <= later(*since, config.monitor));
                     if early && task.desired_state <= TaskState::Shutdown && !self.earlier.contains(&task.id) {
                         self.failed.insert(task.id);
                     }
@@ -126,7 +127,7 @@ impl Progress {
     /// A failed task, if the failure ratio is exceeded.
     #[expect(clippy::cast_precision_loss, reason = "SwarmKit compares as floating-point numbers, and slots are few")]
     fn too_many(&self, config: &UpdateConfig) -> Option<TaskId> {
-        let share = self.failed.len() as f32 / self.slot_ids.max(1) as f32;
+        let share = self.failed.len() as f32 / self.slot_count.max(1) as f32;
         self.failed.last().copied().filter(|_| share > config.max_failure_ratio)
     }
 }

@@ -52,12 +52,12 @@ pub enum Decision {
 /// Schedules all pending tasks, updating `nodes` with each placement.
 pub fn schedule(nodes: &mut [Candidate], waiting: &[Arc<Task>], failures: &Failures, now: Timestamp) -> Vec<Decision> {
     let mut decisions = Vec::with_capacity(waiting.len());
-    let places: BTreeMap<NodeId, usize> =
-        nodes.iter().enumerate().map(|(place, candidate)| (candidate.node.id, place)).collect();
+    let indices: BTreeMap<NodeId, usize> =
+        nodes.iter().enumerate().map(|(index, candidate)| (candidate.node.id, index)).collect();
     let mut groups: BTreeMap<(Option<ServiceId>, Version), Vec<&Arc<Task>>> = BTreeMap::new();
     for task in waiting {
         match task.node_id {
-            Some(node) => decisions.push(confirm(nodes, places.get(&node).copied(), task)),
+            Some(node) => decisions.push(confirm(nodes, indices.get(&node).copied(), task)),
             None => groups.entry((task.service_id, task.spec_version)).or_default().push(task),
         }
     }
@@ -69,9 +69,9 @@ pub fn schedule(nodes: &mut [Candidate], waiting: &[Arc<Task>], failures: &Failu
 }
 
 /// Checks the preassigned node of a global task. Standalone containers bypass the filters: the user chose the node.
-fn confirm(nodes: &mut [Candidate], place: Option<usize>, task: &Task) -> Decision {
+fn confirm(nodes: &mut [Candidate], index: Option<usize>, task: &Task) -> Decision {
     let mut refusals = FilterFailures::default();
-    if let Some(candidate) = place.and_then(|place| nodes.get_mut(place)) {
+    if let Some(candidate) = index.and_then(|index| nodes.get_mut(index)) {
         match task.service_id.and_then(|_| Filters::new(task).failed_filter(candidate)) {
             None => {
                 let resources = candidate.place(task);
@@ -92,31 +92,31 @@ fn place(
 ) {
     let Some(first) = group.first() else { return };
     let preferences = &first.spec.placement.preferences;
-    let rank = |place: usize, candidate: &Candidate| -> Rank {
+    let rank = |index: usize, candidate: &Candidate| -> Rank {
         let failed = failures.too_many(candidate.node.id, first.service_id, first.spec_version, now);
         let is_full =
             candidate.node.reported_problems().any(|problem| problem.kind == crate::model::problem::DISK_FULL);
-        (failed || is_full, candidate.tasks_of(first.service_id), candidate.tasks, place)
+        (failed || is_full, candidate.tasks_of(first.service_id), candidate.tasks, index)
     };
     let filters = Filters::new(first);
     let mut spread = Spread::new();
-    for (place, candidate) in nodes.iter().enumerate() {
+    for (index, candidate) in nodes.iter().enumerate() {
         if filters.failed_filter(candidate).is_none() {
-            spread.add(preferences, &candidate.node, rank(place, candidate));
+            spread.add(preferences, &candidate.node, rank(index, candidate));
         }
     }
     let mut left = group.iter();
     let mut rest = None;
     for task in left.by_ref() {
         let mut placed = None;
-        spread.place(&mut |place| {
-            let candidate = nodes.get_mut(place)?;
+        spread.place(&mut |index| {
+            let candidate = nodes.get_mut(index)?;
             if filters.failed_filter(candidate).is_some() {
                 return None;
             }
             let resources = candidate.place(task);
             placed = Some(Decision::Assign { task: task.id, node: candidate.node.id, resources });
-            Some(rank(place, candidate))
+            Some(rank(index, candidate))
         });
         match placed {
             Some(decision) => decisions.push(decision),

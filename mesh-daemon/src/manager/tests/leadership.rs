@@ -85,7 +85,7 @@ fn a_service_that_cannot_be_written_costs_only_itself() {
     let of = |service: u128| view.tasks().by_key(Key::Service(ServiceId::from_u128(service)));
     let states: Vec<_> = of(2).map(|task| task.status.state).collect();
     assert_eq!(states, [TaskState::Assigned; 2]);
-    let said: Vec<_> = of(1).map(|task| (task.status.state, task.status.err.as_str())).collect();
+    let reported: Vec<_> = of(1).map(|task| (task.status.state, task.status.err.as_str())).collect();
     let why = "its 600 published ports do not fit into the 1572864 bytes of a service";
-    assert_eq!(said, [(TaskState::New, why)]);
+    assert_eq!(reported, [(TaskState::New, why)]);
 }

@@ -429,8 +429,8 @@ fn a_conflict_over_a_port_is_shown_and_ends_with_it() {
         tx.create(Service::new(other, spec))
     });
     world.settle();
-    let said = format!("port '8080' is already in use by service {SERVICE} as an ingress port");
-    assert_eq!(of_service(&world, other), [(TaskState::New, said)]);
+    let reported = format!("port '8080' is already in use by service {SERVICE} as an ingress port");
+    assert_eq!(of_service(&world, other), [(TaskState::New, reported)]);
     world.write(|tx| tx.remove::<Service>(SERVICE));
     world.settle();
     assert_eq!(of_service(&world, other), [(TaskState::Running, String::new())]);
@@ -471,8 +471,8 @@ fn tasks_wait_for_an_address_and_get_one_that_another_service_gives_back() {
         tx.create(Service::new(other, spec))
     });
     world.settle();
-    let said = "could not find an available IP address in network small".to_owned();
-    assert_eq!(of_service(&world, other), [(TaskState::New, said)]);
+    let reported = "could not find an available IP address in network small".to_owned();
+    assert_eq!(of_service(&world, other), [(TaskState::New, reported)]);
     world.change(replicas(1));
     assert_eq!(of_service(&world, other), [(TaskState::Running, String::new())]);
 }

@@ -40,15 +40,15 @@ pub(super) async fn exchange(
         tracing::info!(%error, %own, "failed to send tunnel probes");
     }
     tokio::time::sleep(RECEIVE_TIMEOUT).await;
-    let mut heard = BTreeMap::new();
+    let mut received = BTreeMap::new();
     for report in listener.take().events {
         let frame = report.frame(port);
         if let (Some(VNI), Some((from, _))) = (frame.vni, frame.tunnel) {
-            let longest = heard.entry(from).or_insert(0);
+            let longest = received.entry(from).or_insert(0);
             *longest = report.event.len.max(*longest);
         }
     }
-    Some(heard)
+    Some(received)
 }
 
 fn send(own: IpAddr, port: u16, mtu: u32, others: &[IpAddr]) -> std::io::Result<()> {
@@ -80,22 +80,22 @@ fn send(own: IpAddr, port: u16, mtu: u32, others: &[IpAddr]) -> std::io::Result<
 pub(super) async fn exchange_esp(own: IpAddr, others: Vec<IpAddr>) -> Option<BTreeSet<IpAddr>> {
     let socket =
         esp_socket(own).inspect_err(|error| tracing::debug!(%error, "failed to listen for ESP probes")).ok()?;
-    let say = async {
+    let transmit = async {
         tokio::time::sleep(START_DELAY).await;
         for to in std::iter::repeat_n(&others, ROUNDS).flatten() {
             // An error may concern only one peer.
             let _ = socket.send_to(ESP, SocketAddr::new(*to, 0)).await;
         }
     };
-    let mut heard = BTreeSet::new();
-    let hear = async {
+    let mut received = BTreeSet::new();
+    let receive = async {
         // Only the source address matters.
         while let Ok((_, from)) = socket.recv_from(&mut [0]).await {
-            heard.insert(from.ip());
+            received.insert(from.ip());
         }
     };
-    let _ = tokio::join!(say, tokio::time::timeout(START_DELAY + RECEIVE_TIMEOUT, hear));
-    Some(heard)
+    let _ = tokio::join!(transmit, tokio::time::timeout(START_DELAY + RECEIVE_TIMEOUT, receive));
+    Some(received)
 }
 
 /// RFC 4303 section 2: a reserved SPI, a sequence number, and nothing that could be decrypted.

@@ -19,24 +19,25 @@ pub(super) fn ports(view: &Tables) -> impl Iterator<Item = Finding> {
 /// which addresses are in use and gets a separate warning.
 pub(super) fn subnets(view: &Tables) -> Vec<Finding> {
     let pools = view.cluster().map(|cluster| cluster.default_address_pools.clone()).unwrap_or_default();
-    let covers = |way: Cidr| pools.iter().any(|pool| way.prefix <= pool.prefix && way.overlaps(*pool));
+    let covers = |route: Cidr| pools.iter().any(|pool| route.prefix <= pool.prefix && route.overlaps(*pool));
     let mut findings = Vec::new();
-    let covering = view.nodes().iter().find_map(|node| Some((node, node.subnets.iter().find(|way| covers(**way))?)));
-    findings.extend(covering.map(|(node, way)| {
-        let found = format!("the route to {way} covers the address pool: networks use the ranges without a more specific route");
+    let covering =
+        view.nodes().iter().find_map(|node| Some((node, node.subnets.iter().find(|route| covers(**route))?)));
+    findings.extend(covering.map(|(node, route)| {
+        let found = format!("the route to {route} covers the address pool: networks use the ranges without a more specific route");
         let fix = "tasks cannot reach hosts in those ranges: give networks a `--subnet` elsewhere, or the swarm a `--default-addr-pool`";
         Finding { node: node.name().to_owned(), ..Finding::warning("address pool", found, fix) }
     }));
     for network in view.networks().iter() {
         for subnet in &network.subnets {
-            let meets = |way: &&Cidr| way.overlaps(subnet.subnet) && !covers(**way);
+            let meets = |route: &&Cidr| route.overlaps(subnet.subnet) && !covers(**route);
             let met = view.nodes().iter().find_map(|node| Some((node, node.subnets.iter().find(meets)?)));
-            findings.extend(met.map(|(node, way)| Finding {
+            findings.extend(met.map(|(node, route)| Finding {
                 node: node.name().to_owned(),
                 ..Finding::warning(
                     "networks",
                     format!(
-                        "{} has {}, which overlaps {way}: tasks cannot reach hosts in the overlap",
+                        "{} has {}, which overlaps {route}: tasks cannot reach hosts in the overlap",
                         network.spec.annotations.name, subnet.subnet
                     ),
                     "recreate it with another `--subnet`; the ingress network can be recreated too",

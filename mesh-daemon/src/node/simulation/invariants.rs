@@ -85,8 +85,8 @@ impl Simulation {
         for (at, machine) in self.machines.iter().enumerate() {
             let Some(node) = machine.node.and_then(|node| view.nodes().get(node)) else { continue };
             let applied = machine.console().map(|console| console.raft.status().applied);
-            let snapshot = node.manager.as_ref().map(|manager| manager.reachability);
-            match (node.spec.role, applied, snapshot) {
+            let reachability = node.manager.as_ref().map(|manager| manager.reachability);
+            match (node.spec.role, applied, reachability) {
                 _ if node.status.state != NodeState::Ready => return Err(format!("machine {at} is {:?}", node.status)),
                 (role, ..) if node.certificate.role != role => return Err(format!("machine {at} has not renewed")),
                 (Role::Manager, Some(applied), _) if applied < status.last => {

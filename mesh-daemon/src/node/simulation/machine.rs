@@ -139,14 +139,14 @@ impl Machine {
         first(&mut role).await;
         let mut announcement = Announcement { listens: Some(self.address), ..Announcement::default() };
         announcement.description.format = FORMAT;
-        let ((tell, told), (show, console)) = (mpsc::channel(16), watch::channel(None));
+        let ((record_sender, records), (show, console)) = (mpsc::channel(16), watch::channel(None));
         let (renewal, stop, mut running) = (Arc::clone(&role.renewal), CancellationToken::new(), JoinSet::new());
         let (renewing, stopping) = (Arc::clone(&renewal), stop.clone());
         running.spawn(async move {
             tokio::select! {
-                () = follow(role, told, show, stopping) => drop(gossip),
+                () = follow(role, records, show, stopping) => drop(gossip),
                 () = renewing.run(CancellationToken::new()) => {}
-                () = agent::simulated::run(remotes, announcement, tell) => {}
+                () = agent::simulated::run(remotes, announcement, record_sender) => {}
             }
         });
         self.daemon = Some(Daemon { renewal, console, stop, running });
@@ -169,7 +169,7 @@ impl Machine {
 
 async fn follow(
     mut role: LocalRole,
-    mut told: mpsc::Receiver<NodeRecord>,
+    mut records: mpsc::Receiver<NodeRecord>,
     show: watch::Sender<Option<Console>>,
     stop: CancellationToken,
 ) {
@@ -183,7 +183,7 @@ async fn follow(
         }));
         tokio::select! {
             () = stop.cancelled() => return role.stop().await,
-            Some(own) = told.recv() => role.set_desired(own).await.unwrap(),
+            Some(own) = records.recv() => role.set_desired(own).await.unwrap(),
             _ = tick.tick() => role.tick().await.unwrap(),
             cause = role.wait_for_failure() => panic!("a manager has failed: {cause}"),
         }

@@ -63,7 +63,7 @@ enum Command {
 }
 
 struct Simulation {
-    chance: StdRng,
+    rng: StdRng,
     net: Arc<Net>,
     clock: Clock,
     machines: Vec<Machine>,
@@ -77,7 +77,7 @@ impl Simulation {
         let clock = Clock::new(move || Timestamp::constant(1_800_000_000, 0) + born.elapsed());
         let mut machines: Vec<_> = (0..MACHINES).map(|number| Machine::new(number + 10, &net, &clock)).collect();
         machines[0].init().await;
-        Self { chance: StdRng::seed_from_u64(seed), net, clock, machines, acknowledged: Vec::new() }
+        Self { rng: StdRng::seed_from_u64(seed), net, clock, machines, acknowledged: Vec::new() }
     }
 
     fn consoles(&self) -> impl Iterator<Item = (usize, Console)> {
@@ -91,7 +91,7 @@ impl Simulation {
     }
 
     fn draw(&mut self) -> (Command, Fault) {
-        let [one, other] = [(); 2].map(|()| self.chance.random_range(0..self.machines.len()));
+        let [one, other] = [(); 2].map(|()| self.rng.random_range(0..self.machines.len()));
         let of_one = match (self.machines[one].node, self.machines[one].console()) {
             (None, _) => {
                 [Role::Worker, Role::Worker, Role::Manager, Role::Manager].map(|role| Command::Join(one, role))
@@ -101,20 +101,18 @@ impl Simulation {
             }
             (Some(_), Some(_)) => [Command::Demote(one), Command::Renew(one), Command::Renew(one), Command::Deploy],
         };
-        let command = *[&of_one[..], &of_one, &[Command::Deploy, Command::LargeConfigs]]
-            .concat()
-            .choose(&mut self.chance)
-            .unwrap();
-        let telling = match command {
+        let command =
+            *[&of_one[..], &of_one, &[Command::Deploy, Command::LargeConfigs]].concat().choose(&mut self.rng).unwrap();
+        let targeted = match command {
             Command::Join(..) | Command::Promote(_) => Fault::ClosedPort,
             Command::Demote(_) => Fault::Dead(other),
             Command::Remove(_) | Command::Renew(_) => Fault::CutLeader,
             Command::Deploy => Fault::SlowFollowers,
             Command::LargeConfigs => Fault::None,
         };
-        let dies = Fault::LeaderDies(1 << self.chance.random_range(0..12));
+        let dies = Fault::LeaderDies(1 << self.rng.random_range(0..12));
         let faults = [Fault::None, Fault::Dead(other), Fault::CutLeader, dies, Fault::SlowFollowers];
-        (command, if self.chance.random_bool(0.5) { telling } else { *faults.choose(&mut self.chance).unwrap() })
+        (command, if self.rng.random_bool(0.5) { targeted } else { *faults.choose(&mut self.rng).unwrap() })
     }
 
     fn impair(&self, machine: usize, link: Link) {
@@ -133,7 +131,7 @@ impl Simulation {
             _ => {}
         }
         let has_quorum = 2 * self.consoles().count() > managers;
-        let asked = self.consoles().collect::<Vec<_>>().choose(&mut self.chance).cloned();
+        let asked = self.consoles().collect::<Vec<_>>().choose(&mut self.rng).cloned();
         if let Some((at, console)) = asked {
             // The outcome is checked after convergence.
             let _unknown = timeout(FAULT_DURATION, self.command(command, at, &console)).await;
@@ -143,7 +141,7 @@ impl Simulation {
             self.machines[leader].stop().await;
         }
         if fault == Fault::SlowFollowers {
-            let late = Link::Slow(Duration::from_millis(self.chance.random_range(400..1500)));
+            let late = Link::Slow(Duration::from_millis(self.rng.random_range(400..1500)));
             (0..self.machines.len()).filter(|at| *at != leader).for_each(|at| self.impair(at, late));
         }
         sleep_until(end).await;
@@ -185,7 +183,7 @@ impl Simulation {
             }
             Command::Renew(machine) => self.machines[machine].renew(),
             Command::Deploy => {
-                let id = ServiceId::random(&mut self.chance);
+                let id = ServiceId::random(&mut self.rng);
                 let (annotations, mode) =
                     (Annotations::named(id.to_string()), ServiceMode::Replicated { replicas: REPLICAS });
                 let service = Service::new(id, ServiceSpec { annotations, mode, ..ServiceSpec::default() });

@@ -115,8 +115,8 @@ async fn a_step_of_a_task_is_told_without_its_spec_to_nodes_that_read_that() {
                 (rpc::Dispatcher::session(&dispatcher, worker(2), up).await.unwrap(), Assignments::default());
             let mut listen = async || {
                 let mut bytes = 0;
-                while let Ok(said) = tokio::time::timeout(Duration::from_secs(1), down.next()).await {
-                    if let ManagerMessage::Assignments { body, .. } = said.unwrap().unwrap() {
+                while let Ok(incoming) = tokio::time::timeout(Duration::from_secs(1), down.next()).await {
+                    if let ManagerMessage::Assignments { body, .. } = incoming.unwrap().unwrap() {
                         assignments.apply(Batch::read(&body).unwrap().0);
                         bytes += body.len();
                     }
@@ -125,8 +125,8 @@ async fn a_step_of_a_task_is_told_without_its_spec_to_nodes_that_read_that() {
             };
             listen().await;
             store.update(|tx| tx.modify::<Task>(id, |task| task.desired_state = TaskState::Shutdown)).await.unwrap();
-            let told = listen().await;
-            assert!(bytes.contains(&told), "format {format}: {told} bytes");
+            let sent = listen().await;
+            assert!(bytes.contains(&sent), "format {format}: {sent} bytes");
             let AssignedTask { task, drained, .. } = &assignments.tasks[&id];
             assert_eq!(
                 (task.desired_state, *drained, task.spec.container.env[0].len()),

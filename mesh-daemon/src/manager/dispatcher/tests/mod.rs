@@ -267,25 +267,25 @@ async fn who_has_all_in_force_hears_nothing_of_what_is_for_others_and_holds_up_n
     let mut follows = tokio::task::JoinSet::new();
     follows.spawn(async move { following.run().await });
     let description = serde_json::to_vec(&Announcement::default()).unwrap().into();
-    let (up, mut said) = tokio::sync::mpsc::channel(8);
+    let (up, mut incoming) = tokio::sync::mpsc::channel(8);
     up.send(AgentMessage::Hello(Hello { description, ..Hello::default() })).await.unwrap();
-    let said = futures_util::stream::poll_fn(move |cx| said.poll_recv(cx)).map(Ok).boxed();
-    let mut session = rpc::Dispatcher::session(&dispatcher, worker(2), said).await.unwrap();
+    let incoming = futures_util::stream::poll_fn(move |cx| incoming.poll_recv(cx)).map(Ok).boxed();
+    let mut session = rpc::Dispatcher::session(&dispatcher, worker(2), incoming).await.unwrap();
     let silence = Duration::from_secs(1);
-    let mut told = 0;
+    let mut sent = 0;
     while let Ok(Some(Ok(down))) = tokio::time::timeout(silence, session.next()).await {
         if let ManagerMessage::Assignments { version, .. } = down {
-            told = version;
+            sent = version;
             up.send(AgentMessage::Applied(version)).await.unwrap();
         }
     }
-    assert!(told > 0, "it was told of the nodes");
+    assert!(sent > 0, "it was told of the nodes");
     let mut task = Task::new(TaskId::from_u128(1), None, TaskSpec::default());
     (task.node_id, task.status.state) = (Some(node_id(1)), TaskState::Assigned);
     store.update(|tx| tx.create(task.clone())).await.unwrap();
     assert!(tokio::time::timeout(silence, session.next()).await.is_err(), "the task is another node's");
     let version = dispatcher.inner.assignment_set().version();
-    assert!(version > told);
+    assert!(version > sent);
     assert_eq!(dispatcher.inner.sessions().of[&node_id(2)].applied, version);
 }
 
@@ -317,8 +317,8 @@ async fn received(dispatcher: &Dispatcher, fetches_payloads: bool) -> (Assignmen
     let up = futures_util::stream::iter([Ok(hello)]).chain(futures_util::stream::pending()).boxed();
     let mut session = rpc::Dispatcher::session(dispatcher, worker(1), up).await.unwrap();
     let (mut assignments, mut bytes) = (Assignments::default(), 0);
-    while let Ok(Some(said)) = tokio::time::timeout(Duration::from_secs(1), session.next()).await {
-        if let ManagerMessage::Assignments { body, .. } = said.unwrap() {
+    while let Ok(Some(incoming)) = tokio::time::timeout(Duration::from_secs(1), session.next()).await {
+        if let ManagerMessage::Assignments { body, .. } = incoming.unwrap() {
             assert!(body.len() < MAX_MESSAGE, "{} bytes in one message", body.len());
             bytes += body.len();
             assignments.apply(serde_json::from_slice(&body).unwrap());
@@ -408,10 +408,10 @@ fn a_task_stops_when_no_node_sends_to_it_any_more() {
     world.change(1, |task| task.desired_state = TaskState::Shutdown);
     assert!(!world.assignments(1).tasks[&task].drained);
     assert!(world.assignments(2).backends[&task].draining);
-    let told = world.assignment_set.version();
-    assert!(!world.assignment_set.applied_everywhere(told - 1));
+    let sent = world.assignment_set.version();
+    assert!(!world.assignment_set.applied_everywhere(sent - 1));
     assert!(!world.assignments(1).tasks[&task].drained);
-    assert!(world.assignment_set.applied_everywhere(told));
+    assert!(world.assignment_set.applied_everywhere(sent));
     assert!(world.assignments(1).tasks[&task].drained);
 }
 
@@ -422,12 +422,12 @@ fn what_was_in_force_for_another_leader_does_not_end_a_drain() {
     let task = TaskId::from_u128(1);
     world.assignment_set.start_term(3);
     world.change(1, |task| task.desired_state = TaskState::Shutdown);
-    let told = world.assignment_set.version();
+    let sent = world.assignment_set.version();
     // Another manager, which has followed the same store, leads.
     let mut next = AssignmentSet::default();
     next.rebuild(&world.store.view());
     next.start_term(4);
-    assert!(!next.applied_everywhere(told), "told by the leader before");
+    assert!(!next.applied_everywhere(sent), "told by the leader before");
     assert!(next.applied_everywhere(next.version()));
     assert!(
         matches!(next.changes_since(node_id(1), 0).set.iter().find(|item| item.key() == ItemKey::Task(task)).map(|item| &***item),
@@ -492,7 +492,7 @@ fn nodes_are_judged_by_every_sign() {
     let second = Duration::from_secs(1);
     let heartbeats = Heartbeats {
         connected: true,
-        heard: Some(second / 10),
+        silence: Some(second / 10),
         dead: false,
         away: false,
         known: 60 * second,
@@ -500,8 +500,8 @@ fn nodes_are_judged_by_every_sign() {
     };
     let dead = Heartbeats { dead: true, ..heartbeats };
     let gone = Heartbeats { connected: false, ..heartbeats };
-    let (never, silent) = (Heartbeats { heard: None, ..gone }, |heartbeats, seconds| Heartbeats {
-        heard: Some(seconds * second),
+    let (never, silent) = (Heartbeats { silence: None, ..gone }, |heartbeats, seconds| Heartbeats {
+        silence: Some(seconds * second),
         ..heartbeats
     });
     use NodeState::{Disconnected, Down, Ready, Unknown};
