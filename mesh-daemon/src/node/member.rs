@@ -15,7 +15,7 @@ use super::manager::ManagerConfig;
 use super::port_holder::{self, PortHolder};
 use super::remotes::Remotes;
 use super::settings::Settings;
-use super::{NodeContext, NodeError, doctor, expired_cert, host, listen_addr, relay};
+use super::{NodeContext, NodeError, doctor, expired_cert, host, invitation, listen_addr};
 use crate::agent::{self, Agent, AgentEvent, Managers as _};
 use crate::cluster::ca;
 use crate::cluster::gossip::{self, Detector, Endpoint, KeyRing, LocalIdentity, NodeKey, RingKey, Timing};
@@ -348,7 +348,7 @@ impl Member {
             AgentEvent::Keys(keys) => self.rotate(&keys),
             AgentEvent::Renew(roots, now) => self.trust(roots, now).await,
             AgentEvent::Invitation(number, request, link) if self.streams.len() < MAX_STREAMS => {
-                self.streams.spawn(relay::answer(Arc::clone(&self.context), number, request, link));
+                self.streams.spawn(invitation::accept(Arc::clone(&self.context), number, request, link));
             }
             AgentEvent::Invitation(..) => {
                 tracing::warn!("refusing a stream to a manager: limit of {MAX_STREAMS} reached")

@@ -14,6 +14,7 @@ mod firewall;
 mod format;
 mod handover;
 mod host;
+mod invitation;
 mod listen_addr;
 mod local_role;
 mod logs;

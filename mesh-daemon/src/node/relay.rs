@@ -5,7 +5,7 @@
 //! API.
 
 use std::io;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,15 +16,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::io::{CopyToBytes, SinkWriter, StreamReader};
 use tokio_util::sync::PollSender;
 
-use super::{NodeContext, doctor, logs, usage};
+use super::logs;
 use crate::api::Connection;
 use crate::cluster::raft::{self, Raft, RaftId};
-use crate::cluster::rpc::{Code, ManagerClient, Peers, RpcError, Stream};
+use crate::cluster::rpc::{Code, Peers, RpcError, Stream};
 use crate::manager::dispatcher::Dispatcher;
 use crate::model::id::NodeId;
 
 /// Timeout for opening a stream.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(6);
+pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(6);
 /// Ping timeout for a manager; long enough for a busy host.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Capacity of a connection's send queue.
@@ -112,52 +112,14 @@ pub(super) async fn to_containers(node_streams: &NodeStreams, node: NodeId) -> R
     Ok(Box::new(connection(up, outgoing)))
 }
 
-/// Accepts an invitation and serves its request.
-pub(super) async fn answer(context: Arc<NodeContext>, number: u64, request: Bytes, link: ManagerClient) {
-    let answered = match serde_json::from_slice(&request) {
-        Ok(StreamRequest::Logs(wanted)) => {
-            let up = logs::written(context.runtime.as_ref(), wanted).await;
-            link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
-        }
-        Ok(StreamRequest::Doctor) => {
-            let doctor = context.doctor.borrow().clone();
-            let up = doctor.map_or_else(|| futures_util::stream::empty().boxed(), doctor::reported);
-            link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
-        }
-        Ok(StreamRequest::Usage) => link
-            .relay(number, usage::counted(context.packets.pins.clone()), OPEN_TIMEOUT)
-            .await
-            .map(|down| (down, None)),
-        Ok(StreamRequest::Containers) => {
-            let (outgoing, up) = channel();
-            link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, Some(outgoing)))
-        }
-        Err(error) => {
-            let text = format!("failed to decode the request: {error}");
-            let up = futures_util::stream::iter([Err(RpcError::new(Code::InvalidArgument, text))]).boxed();
-            link.relay(number, up, OPEN_TIMEOUT).await.map(|down| (down, None))
-        }
-    };
-    match answered {
-        // Runs until the manager closes the stream.
-        Ok((mut down, None)) => while down.next().await.is_some() {},
-        Ok((down, Some(outgoing))) => {
-            if let Some(api) = context.api.get().and_then(Weak::upgrade) {
-                api.serve_manager(connection(down, outgoing)).await;
-            }
-        }
-        Err(error) => tracing::debug!(error = &error as &dyn std::error::Error, "a stream to a manager ended"),
-    }
-}
-
 /// A channel whose receiver is an RPC stream.
-fn channel() -> (mpsc::Sender<Bytes>, Stream<Bytes>) {
+pub(super) fn channel() -> (mpsc::Sender<Bytes>, Stream<Bytes>) {
     let (outgoing, chunks) = mpsc::channel(CHUNK_QUEUE);
     (outgoing, ReceiverStream::new(chunks).map(Ok).boxed())
 }
 
 /// Joins two streams into a connection that reads `from` and writes `to`. Each direction closes separately.
-fn connection(from: Stream<Bytes>, to: mpsc::Sender<Bytes>) -> impl Connection {
+pub(super) fn connection(from: Stream<Bytes>, to: mpsc::Sender<Bytes>) -> impl Connection {
     let reader = StreamReader::new(from.map(|chunk| chunk.map_err(io::Error::other)));
     let sink = PollSender::new(to).sink_map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe));
     tokio::io::join(reader, SinkWriter::new(CopyToBytes::new(sink)))
