@@ -258,15 +258,7 @@ impl Controllers {
         if waiting.is_empty() {
             return;
         }
-        let mut nodes: Vec<_> = view.nodes().iter().map(|node| Candidate::new(Arc::clone(node))).collect();
-        let places: std::collections::BTreeMap<_, _> =
-            view.nodes().iter().enumerate().map(|(place, node)| (node.id, place)).collect();
-        for task in view.tasks().iter().filter(|task| task.status.state >= TaskState::Assigned) {
-            let place = task.node_id.and_then(|node| places.get(&node));
-            if let Some(candidate) = place.and_then(|place| nodes.get_mut(*place)) {
-                candidate.count(task);
-            }
-        }
+        let mut nodes = Candidate::all(view.nodes().iter(), view.tasks().iter());
         for decision in schedule(&mut nodes, &waiting, &self.failures, now) {
             match decision {
                 Decision::Assign { task, node, resources } => {

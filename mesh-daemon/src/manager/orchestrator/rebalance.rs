@@ -131,15 +131,8 @@ fn candidate<'a>(view: &Tables, service: &Service, slots: &[&'a Slot], now: Time
 
 /// The node that the scheduler would choose if the task were new.
 fn target(view: &Tables, service: &Service, moving: &Task, now: Timestamp) -> Option<NodeId> {
-    let mut nodes: Vec<_> = view.nodes().iter().map(|node| Candidate::new(Arc::clone(node))).collect();
-    let slot_ids: BTreeMap<_, _> = view.nodes().iter().enumerate().map(|(slot_id, node)| (node.id, slot_id)).collect();
-    let others = view.tasks().iter().filter(|task| task.id != moving.id && task.status.state >= TaskState::Assigned);
-    for task in others {
-        let slot_id = task.node_id.and_then(|node| slot_ids.get(&node));
-        if let Some(candidate) = slot_id.and_then(|slot_id| nodes.get_mut(*slot_id)) {
-            candidate.count(task);
-        }
-    }
+    let others = view.tasks().iter().filter(|task| task.id != moving.id);
+    let mut nodes = Candidate::all(view.nodes().iter(), others);
     let mut task = moving.clone();
     task.node_id = None;
     task.service_id = Some(service.id);

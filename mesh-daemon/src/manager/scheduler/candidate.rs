@@ -30,6 +30,22 @@ impl Candidate {
         Self { node, available, tasks: 0, by_service: BTreeMap::new(), host_ports: BTreeSet::new() }
     }
 
+    /// One candidate per node, in order, with the assigned ones among `tasks` counted.
+    #[must_use]
+    pub fn all<'a>(
+        nodes: impl Iterator<Item = &'a Arc<Node>>,
+        tasks: impl Iterator<Item = &'a Arc<Task>>,
+    ) -> Vec<Self> {
+        let mut candidates: Vec<_> = nodes.cloned().map(Self::new).collect();
+        let mut by_id: BTreeMap<_, _> = candidates.iter_mut().map(|it| (it.node.id, it)).collect();
+        for task in tasks.filter(|task| task.status.state >= TaskState::Assigned) {
+            if let Some(candidate) = task.node_id.and_then(|node| by_id.get_mut(&node)) {
+                candidate.count(task);
+            }
+        }
+        candidates
+    }
+
     /// Accounts for an assigned task. Terminal tasks are ignored.
     pub fn count(&mut self, task: &Task) {
         if task.status.state.is_terminal() {
