@@ -14,6 +14,7 @@ use tracing::info;
 use super::desired::{Desired, Endpoint, mac};
 use super::facts::Facts;
 use super::maps;
+use crate::atomic_file;
 
 /// The applied state of this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -127,8 +128,5 @@ pub enum StatusError {
 pub fn write(status: &Status, path: &Path) -> Result<(), StatusError> {
     let text = serde_json::to_string_pretty(status).map_err(StatusError::Json)?;
     let failed = |source| StatusError::Write { path: path.to_owned(), source };
-    let mut new = path.as_os_str().to_owned();
-    new.push(".new");
-    std::fs::write(&new, text + "\n").map_err(failed)?;
-    std::fs::rename(&new, path).map_err(failed)
+    atomic_file::write_volatile(path, format!("{text}\n").as_bytes(), 0o666).map_err(failed)
 }

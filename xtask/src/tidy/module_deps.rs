@@ -34,7 +34,7 @@ const TABLE: &[Edges] = &[
     edges("cluster", &["atomic_file", "store", "model", "report"]),
     edges("runtime", &["atomic_file", "model", "report"]),
     edges("dns", &[]),
-    edges("datapath", &["mesh_common", "aya", "aya_log", "malloc", "report"]),
+    edges("datapath", &["atomic_file", "mesh_common", "aya", "aya_log", "malloc", "report"]),
     edges("store", &["model"]),
     edges("config", &[]),
     edges("model", &[]),
