@@ -15,10 +15,9 @@ use super::container::custom_nameservers;
 use super::desired::GossipState;
 use super::task::TaskNetwork;
 use crate::datapath::{self, Pins};
-use crate::dns::{
-    self, Forwarder, Host, NetworkKey, Owner, Resolver, Service, SocketStore, Sockets, Subnet, View, Zone,
-};
+use crate::dns::{self, Forwarder, Host, NetworkKey, Owner, Resolver, Service, SocketStore, Sockets, View, Zone};
 use crate::model::assignment::Assignments;
+use crate::model::cidr::Cidr;
 use crate::model::id::{NetworkId, TaskId};
 use crate::model::network::HOST_ID;
 use crate::model::service::EndpointMode;
@@ -42,7 +41,7 @@ enum Record {
 }
 
 type Records = BTreeMap<(NetworkKey, u128), Record>;
-type Networks = BTreeMap<NetworkKey, (String, Vec<(IpAddr, u8)>)>;
+type Networks = BTreeMap<NetworkKey, (String, Vec<Cidr>)>;
 
 /// The DNS zone and the resolvers of local tasks.
 pub(super) struct TaskDns {
@@ -117,7 +116,7 @@ impl TaskDns {
     fn follow_networks(&mut self, assignments: &Assignments) {
         let mut now = Networks::new();
         for network in assignments.networks.values() {
-            let subnets = network.subnets.iter().map(|subnet| (subnet.subnet.address, subnet.subnet.prefix));
+            let subnets = network.subnets.iter().map(|subnet| subnet.subnet);
             now.insert(key(network.id), (network.spec.annotations.name.clone(), subnets.collect()));
         }
         for gone in self.networks.keys().filter(|network| !now.contains_key(network)) {
@@ -125,8 +124,7 @@ impl TaskDns {
         }
         for (network, (name, subnets)) in &now {
             if self.networks.get(network) != now.get(network) {
-                let subnets = subnets.iter().map(|(address, prefix)| Subnet { address: *address, prefix: *prefix });
-                self.zone.put_network(*network, name, subnets.collect());
+                self.zone.put_network(*network, name, subnets.clone());
             }
         }
         self.networks = now;

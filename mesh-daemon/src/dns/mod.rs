@@ -31,7 +31,7 @@ pub use forwarder::{Forwarder, UpstreamError, upstreams};
 pub use resolver::{Counters, Resolver, View};
 pub use server::{DnsError, Sockets, serve};
 pub use socket_store::{SocketStore, TaskSockets, follow, inherit, send_all};
-pub use zone::{Host, NetworkKey, Owner, Service, Subnet, Zone, ZoneError};
+pub use zone::{Host, NetworkKey, Owner, Service, Zone, ZoneError};
 
 /// The resolver's address in each task's namespace, as in Docker.
 pub const ADDRESS: std::net::SocketAddr =

@@ -32,8 +32,8 @@ fn names(texts: &[&str]) -> Vec<String> {
 
 fn zone() -> Arc<Zone> {
     let zone = Zone::default();
-    zone.put_network(FRONT, "Front", vec![Subnet { address: ip("10.0.1.0"), prefix: 24 }]);
-    zone.put_network(BACK, "stack_back", vec![Subnet { address: ip("fd00:2::"), prefix: 64 }]);
+    zone.put_network(FRONT, "Front", vec!["10.0.1.0/24".parse().unwrap()]);
+    zone.put_network(BACK, "stack_back", vec!["fd00:2::/64".parse().unwrap()]);
     let web = Service {
         names: names(&["web", "www"]),
         vips: ips(&["10.0.1.2", "fd00:1::2"]),

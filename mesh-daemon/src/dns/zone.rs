@@ -6,6 +6,8 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use crate::model::cidr::Cidr;
+
 /// Maximum names per network: enough for ten thousand services with their aliases and tasks.
 pub(super) const MAX_NAMES: usize = 1 << 20;
 /// Maximum length of a name (RFC 1035 section 2.3.4).
@@ -18,29 +20,6 @@ pub struct NetworkKey(pub u128);
 /// The ID of the service or task that owns a record. Several owners may share a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Owner(pub u128);
-
-/// A subnet of a network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Subnet {
-    /// Network address.
-    pub address: IpAddr,
-    /// Prefix length.
-    pub prefix: u8,
-}
-
-impl Subnet {
-    fn contains(self, address: IpAddr) -> bool {
-        let differ = |a: u128, b: u128, bits: u32| {
-            let host = bits.saturating_sub(u32::from(self.prefix));
-            (a ^ b).checked_shr(host).unwrap_or(0) != 0
-        };
-        match (self.address, address) {
-            (IpAddr::V4(a), IpAddr::V4(b)) => !differ(a.to_bits().into(), b.to_bits().into(), 32),
-            (IpAddr::V6(a), IpAddr::V6(b)) => !differ(a.to_bits(), b.to_bits(), 128),
-            (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => false,
-        }
-    }
-}
 
 /// A service in a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -119,7 +98,7 @@ impl LookupResult {
 #[derive(Debug, Default)]
 struct Network {
     name: String,
-    subnets: Vec<Subnet>,
+    subnets: Vec<Cidr>,
     /// Keyed by lower-case name. A name rarely has more than one owner.
     names: HashMap<Box<str>, Vec<DnsEntry>>,
     owned: HashMap<Owner, Owned>,
@@ -141,7 +120,7 @@ pub struct Zone {
 
 impl Zone {
     /// Adds a network, or updates its name and subnets and keeps its records.
-    pub fn put_network(&self, key: NetworkKey, name: &str, subnets: Vec<Subnet>) {
+    pub fn put_network(&self, key: NetworkKey, name: &str, subnets: Vec<Cidr>) {
         let mut networks = self.write();
         let network = networks.entry(key).or_default();
         name.to_ascii_lowercase().clone_into(&mut network.name);

@@ -33,7 +33,7 @@ const TABLE: &[Edges] = &[
     edges("agent", &["atomic_file", "cluster", "runtime", "dns", "datapath", "model", "report", "supervisor"]),
     edges("cluster", &["atomic_file", "store", "model", "report"]),
     edges("runtime", &["atomic_file", "model", "report"]),
-    edges("dns", &[]),
+    edges("dns", &["model::cidr"]),
     edges("datapath", &["atomic_file", "mesh_common", "aya", "aya_log", "malloc", "report"]),
     edges("store", &["model"]),
     edges("config", &[]),
