@@ -1,4 +1,4 @@
-//! mesh-bench: measures the packet path, the API and the cluster beside references, in one run on one machine.
+//! mesh-bench: measures the data path, the API and the cluster beside references, in one run on one machine.
 //!
 //! `mesh-bench [datapath|live|net|api|cluster|scale]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "it talks to the person who started it")]

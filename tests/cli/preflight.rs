@@ -1,4 +1,4 @@
-//! Hosts that the packet path cannot run on: the message names the cause and the fix.
+//! Hosts that the data path cannot run on: the message names the cause and the fix.
 
 use harness::meshd::{attach, pass_all};
 

@@ -1,4 +1,4 @@
-//! The packet path alone: three nodes and a client, each daemon following a file.
+//! The data path alone: three nodes and a client, each daemon following a file.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use mesh_daemon::datapath::observability::dissect::Frame;
 
 use crate::heading;
 
-/// What the service is published as, and what its tasks listen on.
+/// The service's published port and target port.
 const PUBLISHED: u16 = 80;
 const TARGET: u16 = 8080;
 /// RFC 7348.
@@ -50,7 +50,7 @@ fn state(draining: bool) -> State {
 }
 
 fn build() -> Result<Cluster> {
-    heading("What stands here");
+    heading("Topology");
     let cluster = Cluster::start(&Plan { nodes: 3, clients: 1, ..Plan::default() }, state(false), &[])?;
     for (host, runs) in cluster.bed.nodes.iter().zip(["no task", "task web1, 10.0.9.2", "task web2, 10.0.9.3"]) {
         println!("{:8} {:12} meshd; {runs}", host.name, host.ip4.to_string());
@@ -68,14 +68,14 @@ fn client(cluster: &Cluster) -> Result<&Host> {
 }
 
 fn connectivity(cluster: &Cluster) -> Result<()> {
-    heading("A packet's way through both programs: web1 pings web2");
+    heading("A packet's path through both programs: web1 pings web2");
     let pinged = ping(&cluster.task("web1")?.ns, IpAddr::from([10, 0, 9, 3]), &Ping { count: 3, ..Ping::default() })?;
     ensure!(pinged.is_whole(), "the tasks do not reach each other: {}", pinged.said);
     println!("{} requests, {} replies.", pinged.sent, pinged.received);
     for (node, counter, what) in [
         (1, "NeighbourAnswered", "ARP answered in the kernel, from the endpoint table"),
-        (1, "Encap", "TC `container`: put into VXLAN, straight to node3"),
-        (2, "DecapXdp", "XDP `underlay`: taken out, straight into web2's link"),
+        (1, "Encap", "TC `container`: encapsulated in VXLAN, sent to node3"),
+        (2, "DecapXdp", "XDP `underlay`: decapsulated, redirected to web2"),
         (2, "Encap", "TC `container`: the replies, back"),
     ] {
         let count = cluster.meshd[node].counter(counter)?;
@@ -122,9 +122,9 @@ fn on_the_wire(cluster: &Cluster) -> Result<()> {
     explained(cluster, &src, &dst)
 }
 
-/// The packet captured, explained at both nodes: sent by nobody, and nothing is counted.
+/// Explains the captured packet on both nodes. This dry run sends and counts nothing.
 fn explained(cluster: &Cluster, src: &str, dst: &str) -> Result<()> {
-    heading("Why that packet took its way (meshctl datapath explain)");
+    heading("How that packet was forwarded (meshctl datapath explain)");
     let run = |node: usize, more: &[&str]| -> Result<String> {
         let argv = [&["explain", src, dst], more].concat();
         println!("node{}$ meshctl datapath {}", node + 1, argv.join(" "));
@@ -144,7 +144,7 @@ fn explained(cluster: &Cluster, src: &str, dst: &str) -> Result<()> {
 }
 
 fn in_the_maps(cluster: &Cluster) -> Result<()> {
-    heading("What the kernel knows (meshctl maps dump)");
+    heading("The BPF maps (meshctl maps dump)");
     let meshd = &cluster.meshd[1];
     let meshctl = harness::program("meshctl")?;
     for map in ["SERVICES", "ENDPOINTS", "FLOWS"] {
@@ -152,7 +152,7 @@ fn in_the_maps(cluster: &Cluster) -> Result<()> {
         let output = meshd.ns.command(argv).env("MESH_PIN_DIR", &meshd.pins).run()?;
         println!("{}", output.stdout);
     }
-    println!("Only the task's node remembers a flow: node1, the ingress node, has none:");
+    println!("Only the task's node tracks the flow; node1, the ingress node, has no entry:");
     let flows = cluster.meshd[0].dump("FLOWS")?.len();
     ensure!(flows == 0, "node1 tracks {flows} flows");
     println!("node1 FLOWS: {flows} elements");
@@ -172,12 +172,12 @@ fn without_daemons(cluster: &mut Cluster) -> Result<()> {
     for meshd in &mut cluster.meshd {
         meshd.start()?;
     }
-    println!("Started again, they adopt what they find.");
+    println!("After a restart, the daemons adopt the pinned programs and maps.");
     Ok(())
 }
 
 fn drain(cluster: &mut Cluster) -> Result<()> {
-    heading("web1 drains: it finishes what it has begun");
+    heading("web1 drains: it gets no new connections");
     cluster.apply(state(true))?;
     let client = client(cluster)?;
     let mut seen = std::collections::BTreeMap::<_, u32>::new();

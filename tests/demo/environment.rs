@@ -9,16 +9,16 @@ use harness::nodes::{Node, Nodes};
 use harness::process::Cmd;
 use harness::{Host, Plan, image};
 
-/// What the service is published as.
+/// The service's published port.
 pub(crate) const PUBLISHED: u16 = 80;
 /// The stack's one service.
 pub(crate) const SERVICE: &str = "test_web";
-/// What its tasks are made of.
+/// The service's image.
 pub(crate) const IMAGE: &str = "whoami:demo";
-/// For what a busy machine may take its time.
+/// Generous, to allow for a busy machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Who types the commands: both understand the same words.
+/// The CLI that runs the commands; both accept the same arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Speaker {
     /// The project's own command line.
@@ -63,7 +63,7 @@ impl Environment {
         self.nodes.nodes.get(at).context("no such node")
     }
 
-    /// Runs a command at a node, shown as it is typed and answered; what it printed.
+    /// Runs a command on a node, echoes it with its output, and returns the output.
     pub(crate) fn run(&self, at: usize, arguments: &[&str]) -> Result<String> {
         let node = self.node(at)?;
         println!("{}$ {} {}", node.host.name, self.speaker.name(), arguments.join(" "));
@@ -82,16 +82,16 @@ impl Environment {
         println!("{}$ {} {}", node.host.name, self.speaker.name(), arguments.join(" "));
         let output = self.speaker.command(node, arguments)?.attempt()?;
         println!("    {}", output.stderr.trim_end());
-        ensure!(!output.status.success() && output.stderr.contains(why), "it was to be refused: {output}");
+        ensure!(!output.status.success() && output.stderr.contains(why), "the command should have failed: {output}");
         Ok(())
     }
 
-    /// One request of the client outside to a node.
+    /// Sends one request from the external client to a node.
     pub(crate) fn ask(&self, at: usize) -> Result<Seen> {
         ask_http(&self.client()?.ns, self.node(at)?.host.ip4, PUBLISHED)
     }
 
-    /// The same, as soon as the node's packet path knows the service.
+    /// The same, as soon as the node's data path knows the service.
     pub(crate) fn until_answered(&self, at: usize) -> Result<Seen> {
         let begun = Instant::now();
         loop {
@@ -102,7 +102,7 @@ impl Environment {
         }
     }
 
-    /// Asks node 1 without a pause until something is so; how often, and how often nobody answered.
+    /// Sends requests to node 1 until a condition holds, and counts failures.
     pub(crate) fn ask_until(&self, what: &str, mut so: impl FnMut(&Self) -> Result<bool>) -> Result<Asked> {
         let mut asked = Asked { begun: Instant::now(), requests: 0, failed: 0, last_failed: Duration::ZERO };
         loop {
@@ -120,21 +120,21 @@ impl Environment {
         }
     }
 
-    /// Checks that maps, names and store of all nodes that run say the same.
+    /// Checks that maps, DNS and store are consistent on all running nodes.
     pub(crate) fn agree(&self) -> Result<()> {
         self.nodes.agree(0, WAIT_TIMEOUT)?;
-        println!("Maps of all kernels, names of all tasks and the managers' store say the same.");
+        println!("BPF maps, DNS records and the managers' store are consistent.");
         Ok(())
     }
 
-    /// The tasks that are wanted now, by their ids.
+    /// The ids of the tasks that should be running.
     pub(crate) fn tasks(&self) -> Result<BTreeSet<String>> {
         let wanted = harness::api::filters(&[("service", SERVICE), ("desired-state", "running")]);
         let tasks = self.nodes.ask(0, &format!("/tasks?{wanted}"))?;
         Ok(tasks.as_array().into_iter().flatten().filter_map(|task| Some(task["ID"].as_str()?.to_owned())).collect())
     }
 
-    /// What `node ls` says of a node.
+    /// A node's status in `node ls`.
     pub(crate) fn state(&self, hostname: &str) -> Result<String> {
         let nodes = self.nodes.ask(0, "/nodes")?;
         let node = nodes.as_array().into_iter().flatten().find(|node| node["Description"]["Hostname"] == hostname);
@@ -142,7 +142,7 @@ impl Environment {
     }
 }
 
-/// Requests while something else happened.
+/// Request counts during one step.
 pub(crate) struct Asked {
     begun: Instant,
     pub(crate) requests: u32,
@@ -155,7 +155,7 @@ impl Asked {
         self.begun.elapsed().as_secs_f64()
     }
 
-    /// How many nobody answered, and until when.
+    /// Formats the number of failures and the time of the last.
     pub(crate) fn lost(&self) -> String {
         match self.failed {
             0 => "0 failed".to_owned(),

@@ -1,10 +1,10 @@
 //! The demo: nodes and a client on one machine, each in a network namespace of its own, real daemons, real packets. It
 //! prints each step and its result, and fails on an unexpected one.
 //!
-//! `demo` plays the life of a swarm, by `meshctl`, or with `docker` by the docker CLI; `demo path` the packet path
+//! `demo` plays the life of a swarm, by `meshctl`, or with `docker` by the docker CLI; `demo path` the data path
 //! alone; `keep` leaves a swarm to play with until it is interrupted.
 
-#![expect(clippy::print_stdout, reason = "a demo talks to the person who started it")]
+#![expect(clippy::print_stdout, reason = "the demo prints to the terminal")]
 
 mod datapath;
 mod environment;
@@ -22,7 +22,7 @@ fn main() -> Result<()> {
             "path" => return datapath::play(),
             "docker" => speaker = Speaker::Docker,
             "keep" => end = End::Keep,
-            other => bail!("there is no demo {other:?}: docker, keep, path, or nothing"),
+            other => bail!("unknown argument {other:?}: expected docker, keep or path"),
         }
     }
     tutorial::play(speaker, end)

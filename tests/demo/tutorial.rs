@@ -28,7 +28,7 @@ networks:
   webnet:
 ";
 
-/// What becomes of the swarm.
+/// What happens to the swarm after the demo.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
     /// Taken down, step by step.
@@ -38,20 +38,20 @@ pub(crate) enum End {
 }
 
 pub(crate) fn play(speaker: Speaker, end: End) -> Result<()> {
-    heading("What stands here");
+    heading("Topology");
     let begun = Instant::now();
     let mut demo = Environment::new(speaker)?;
     for node in &demo.nodes.nodes {
         let (host, [public, _]) = (&node.host, node.host.public());
         println!(
-            "{:8} {:12} and {public} on a public card; meshd node, in no swarm; image {IMAGE}",
+            "{:8} {:12} and {public} on a public NIC; meshd node, in no swarm; image {IMAGE}",
             host.name,
             host.ip4.to_string()
         );
     }
     println!("{:8} {:12} on the public side, behind the nodes' default route", "outside", PUBLIC_CLIENT[0].to_string());
     println!("{:8} {:12} outside the cluster", demo.client()?.name, demo.client()?.ip4.to_string());
-    println!("Each is a network namespace. Commands are typed at the node in front.");
+    println!("Each is a network namespace. The prompt shows on which node a command runs.");
     swarm(&demo)?;
     stack(&demo)?;
     connect(&demo)?;
@@ -71,7 +71,7 @@ pub(crate) fn play(speaker: Speaker, end: End) -> Result<()> {
 }
 
 fn swarm(demo: &Environment) -> Result<()> {
-    heading("A swarm is made, and joined");
+    heading("Create a swarm and join it");
     let first = demo.node(0)?.host.ip4.to_string();
     let said = demo.run(0, &["swarm", "init", "--advertise-addr", &first])?;
     let token = said.split_whitespace().find(|word| word.starts_with("SWMTKN-1-")).context("no join token")?;
@@ -132,7 +132,7 @@ fn connect(demo: &Environment) -> Result<()> {
     let node = &demo.node(without)?.host;
     let seen = ask_http(&node.ns, Ipv4Addr::LOCALHOST, PUBLISHED)?;
     println!("On {} itself, where no task is: curl http://localhost/ -> {} answers", node.name, seen.name);
-    println!("From the public side, at that node's other card:");
+    println!("From the public network, through that node's second NIC:");
     for (public, client) in node.public().into_iter().zip(PUBLIC_CLIENT) {
         let seen = ask_http(&demo.nodes.bed.outside, public, PUBLISHED)?;
         ensure!(seen.peer.ip() == client, "{} saw {}, not the client", seen.name, seen.peer);
@@ -156,23 +156,23 @@ fn on_the_wire(demo: &Environment) -> Result<()> {
 }
 
 fn scale(demo: &Environment) -> Result<()> {
-    heading("Two tasks become four");
+    heading("Scale from two tasks to four");
     let said = demo.run(0, &["service", "scale", &format!("{SERVICE}=4")])?;
-    ensure!(said.contains("converged"), "it was not waited for: {said}");
-    ensure!(demo.nodes.running(0, SERVICE)?.len() == 4, "not four tasks run");
+    ensure!(said.contains("converged"), "the command did not wait for convergence: {said}");
+    ensure!(demo.nodes.running(0, SERVICE)?.len() == 4, "expected four running tasks");
     demo.run(0, &["service", "ps", SERVICE])?;
     demo.agree()
 }
 
 fn stop_container(demo: &Environment) -> Result<()> {
-    heading("A container is stopped by hand, while the client asks");
+    heading("Stop a container under load");
     let node = 1;
     let before = demo.tasks()?;
     demo.run(node, &["ps"])?;
     let ids = demo.run(node, &["ps", "-q"])?;
     let one = ids.lines().next().context("node2 has no container")?;
     demo.run(node, &["stop", one])?;
-    let asked = demo.ask_until("another task takes its place", |demo| {
+    let asked = demo.ask_until("the task is replaced", |demo| {
         Ok(demo.tasks()? != before && demo.nodes.running(0, SERVICE)?.len() == 4)
     })?;
     println!("Four run again after {:.1} s; {} requests, {}.", asked.seconds(), asked.requests, asked.lost());
@@ -180,7 +180,7 @@ fn stop_container(demo: &Environment) -> Result<()> {
 }
 
 fn power_off(demo: &mut Environment) -> Result<()> {
-    heading("node3 loses its power");
+    heading("node3 loses power");
     let harness::nodes::Nodes { nodes: machines, bed, .. } = &mut demo.nodes;
     machines[2].power_off(bed)?;
     let asked = demo.ask_until("its tasks run elsewhere", |demo| {
@@ -209,7 +209,7 @@ fn power_on(demo: &mut Environment) -> Result<()> {
 }
 
 fn update(demo: &Environment) -> Result<()> {
-    heading("All tasks are replaced, two by two, while the client asks; node3 gets its share again");
+    heading("Rolling update under load, two tasks at a time; node3 gets tasks again");
     let before = demo.tasks()?;
     demo.run(0, &["service", "update", "-d", "--force", SERVICE])?;
     let asked = demo.ask_until("the tasks are replaced", |demo| {
@@ -255,7 +255,7 @@ fn keep(demo: &Environment) -> Result<()> {
     println!("Then {} or the docker CLI.", harness::program("meshctl")?.display());
     let entry = demo.node(0)?.host.ip4;
     println!("A client: nsenter --net={} curl http://{entry}/", demo.client()?.ns.path().display());
-    println!("Press Enter, and all of it goes.");
+    println!("Press Enter to remove everything.");
     let mut line = String::new();
     std::io::stdin().read_line(&mut line)?;
     Ok(())

@@ -11,20 +11,20 @@ use harness::nodes::{Node, Nodes};
 use crate::cluster::{Cluster, NODES, PORT};
 use crate::steps::Step;
 
-/// The packet paths of a busy machine agree within this time.
+/// Time for the data paths to converge on a busy machine.
 pub(crate) const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is looked for, and how.
+/// The name of a fault, and the function that checks for it.
 type Check = (&'static str, fn(&mut Cluster, &Step) -> Result<()>);
 
-/// In the order in which a swarm comes to rest.
+/// In the order in which a swarm converges.
 pub(crate) const CHECKS: [Check; 6] = [
-    ("nodes that stay away, managers that are behind", nodes_are_ready),
+    ("missing nodes, lagging managers", nodes_are_ready),
     ("slots with no task or two", slots_have_one_task),
-    ("tables that disagree", tables_agree),
+    ("inconsistent maps", tables_agree),
     ("writes lost", writes_stay),
-    ("tasks killed for no reason", tasks_stay),
-    ("things left over", nothing_is_left),
+    ("tasks killed unexpectedly", tasks_stay),
+    ("leaked resources", nothing_is_left),
 ];
 
 fn nodes_are_ready(cluster: &mut Cluster, _: &Step) -> Result<()> {

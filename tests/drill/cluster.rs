@@ -17,33 +17,33 @@ use crate::steps::{Kind, Step};
 
 /// Machines.
 pub(crate) const NODES: usize = 5;
-/// Where the service is asked.
+/// The service's published port.
 pub(crate) const PORT: u16 = 8080;
 const IMAGE: &str = "whoami:drill";
 /// The disk of each node, in MiB.
 const DISK: u32 = 256;
-/// Requests may fail for so long after something died that answered them.
+/// How long requests may fail after a node failure.
 const NODE_FAILURE_GRACE: Duration = Duration::from_secs(8);
-/// And for so long after tasks were killed on a machine that lives.
+/// How long requests may fail after tasks are killed on a healthy node.
 const TASK_FAILURE_GRACE: Duration = Duration::from_secs(3);
 const DAY: i64 = 24 * 3600;
 
 /// The swarm.
 pub(crate) struct Cluster {
     pub(crate) nodes: Nodes,
-    /// Who they are.
+    /// The indices of the managers.
     pub(crate) managers: BTreeSet<usize>,
     pub(crate) requests: Requests,
     pub(crate) replicas: usize,
     /// The service's tasks, each with its node.
     pub(crate) tasks: BTreeSet<(String, String)>,
-    /// Configs that managers said they have.
+    /// Configs whose creation a manager acknowledged.
     pub(crate) written: Vec<String>,
     folder: tempfile::TempDir,
 }
 
 impl Cluster {
-    /// `meshd` is the daemon that it begins with, if that is of an earlier version.
+    /// Creates the swarm; `meshd` is an earlier version to start with.
     pub(crate) fn new(meshd: Option<&PathBuf>) -> Result<Self> {
         let plan = Plan { nodes: u8::try_from(NODES)?, clients: 1, ..Plan::default() };
         let runs = |_| Runs { own_clock: true, disk: Some(DISK), meshd: meshd.cloned(), ..Runs::default() };
@@ -66,7 +66,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// A manager that nothing happens to.
+    /// A manager that the step does not affect.
     pub(crate) fn at(&self, but: usize) -> usize {
         self.managers.iter().copied().find(|manager| *manager != but).unwrap_or_default()
     }
@@ -79,14 +79,14 @@ impl Cluster {
         format!("node{}", at + 1)
     }
 
-    /// As a manager says that is not this node.
+    /// Queries a manager other than this node.
     pub(crate) fn identities(&self, but: usize) -> Result<BTreeSet<(String, String)>> {
         let wanted = ["service", "ps", "web", "--format", "{{.ID}} {{.Node}}", "--filter", "desired-state=running"];
         let tasks = self.nodes.docker(self.at(but), &wanted)?;
         Ok(tasks.lines().filter_map(|line| line.split_once(' ')).map(|(id, node)| (id.into(), node.into())).collect())
     }
 
-    /// Does it, to its end: every machine runs again.
+    /// Runs a step to completion: every machine is up afterwards.
     pub(crate) fn play(&mut self, step: &Step) -> Result<()> {
         let (node, other) = (step.node, self.at(step.node));
         let pause = Duration::from_secs(step.much);
@@ -172,7 +172,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Machines and links that fail.
+    /// Injects a machine or link failure.
     fn fail(&mut self, step: &Step) -> Result<()> {
         let (node, other) = (step.node, self.at(step.node));
         self.requests.excuse_all(NODE_FAILURE_GRACE);
@@ -197,7 +197,7 @@ impl Cluster {
         }
     }
 
-    /// What operators do to nodes.
+    /// Runs an operator's command on a node.
     fn command(&mut self, step: &Step) -> Result<()> {
         let (node, other, name) = (step.node, self.at(step.node), self.name(step.node));
         let docker = |arguments: &[&str]| self.nodes.docker(other, arguments);
@@ -237,7 +237,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A service that comes and goes while the others run. What it asks for may be refused.
+    /// Creates and removes an extra service, whose spec may be rejected.
     fn visit(&mut self, step: &Step) -> Result<()> {
         let other = self.at(NODES);
         let fixed = ["service", "create", "-d", "-q", "--name", "guest"];
@@ -277,7 +277,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Writes at a manager for as long as something lasts. What is acknowledged must stay.
+    /// Writes to a manager during an action. Acknowledged writes must survive.
     fn write_during(&mut self, at: usize, lasts: Duration) -> Result<()> {
         let until = std::time::Instant::now() + lasts;
         let file = self.folder.path().join("small");
@@ -297,7 +297,7 @@ impl Cluster {
         }
     }
 
-    /// Puts what the daemons said where it stays.
+    /// Saves the daemons' logs.
     pub(crate) fn keep_logs(&self, seed: u64) -> Result<PathBuf> {
         let folder = std::env::temp_dir().join(format!("mesh-drill-{seed}"));
         std::fs::create_dir_all(&folder)?;

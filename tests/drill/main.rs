@@ -1,11 +1,11 @@
 //! The drill, a chaos test: real daemons under load go through a year's faults and operations in minutes.
 //!
 //! `drill SEED SECONDS` draws one step after the other from the seed. After each step the swarm must be healthy: every
-//! node ready, each task once, no acknowledged write lost, the packet paths of all nodes as the managers say. No
+//! node ready, each task once, no acknowledged write lost, the data paths of all nodes as the managers say. No
 //! request may fail but for a reason that the step names. With `MESH_RELEASED`, the swarm is made by that daemon and
 //! upgraded first.
 
-#![expect(clippy::print_stdout, reason = "a drill talks to the person who started it")]
+#![expect(clippy::print_stdout, reason = "the drill prints to the terminal")]
 
 mod checks;
 mod cluster;
@@ -62,6 +62,6 @@ fn main() -> Result<()> {
     }
     println!("  logs: {}", logs.display());
     outcome.with_context(|| format!("seed {seed}, step {played}"))?;
-    ensure!(asked.failed.is_empty(), "seed {seed}: requests failed for no reason that a step gives");
+    ensure!(asked.failed.is_empty(), "seed {seed}: requests failed that no injected fault explains");
     Ok(())
 }

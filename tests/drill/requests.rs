@@ -11,13 +11,13 @@ use harness::{Netns, Transport};
 
 /// Between two requests to a node.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
-/// Failures that are told.
+/// The number of failures reported in detail.
 const MAX_REPORTED: usize = 20;
 
-/// A reason why requests fail, from one moment to another.
+/// A period in which requests are allowed to fail.
 #[derive(Clone, Copy, Debug)]
 struct Excuse {
-    /// At which node they are made; None: at any.
+    /// The affected node; `None` means all.
     at: Option<usize>,
     from: Instant,
     until: Option<Instant>,
@@ -42,18 +42,18 @@ pub(crate) struct Requests {
     clients: Vec<JoinHandle<()>>,
 }
 
-/// What came of them.
+/// The outcome of all requests.
 pub(crate) struct Asked {
     /// How many were made.
     pub(crate) asked: u64,
     /// How many failed at a node, or in a task, that a step had killed or cut off.
     pub(crate) excused: usize,
-    /// Those without an excuse; of many the first.
+    /// The first unexpected failures.
     pub(crate) failed: Vec<String>,
 }
 
 impl Requests {
-    /// Begins to ask these nodes at a port.
+    /// Starts sending requests to a port of these nodes.
     pub(crate) fn begin(from: &Netns, nodes: &[Ipv4Addr], port: u16) -> Self {
         let (stop, asked, failed) = (Arc::new(AtomicBool::new(false)), Arc::default(), Arc::default());
         let client = |(at, node): (usize, &Ipv4Addr)| {
@@ -84,7 +84,7 @@ impl Requests {
         });
     }
 
-    /// Ends, and tells.
+    /// Stops the clients and returns the outcome.
     pub(crate) fn end(&mut self) -> Asked {
         self.stop.store(true, Ordering::Relaxed);
         let panicked = self.clients.drain(..).filter_map(|client| client.join().err()).count();

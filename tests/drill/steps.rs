@@ -11,14 +11,14 @@ use crate::cluster::{Cluster, NODES};
 /// How many kinds there are.
 pub(crate) const STEPS: usize = KINDS.len();
 
-/// What happens.
+/// The fault or operation of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A daemon crashes and begins again.
+    /// A daemon crashes and restarts.
     Crash,
     /// A daemon is stopped and started.
     Restart,
-    /// A daemon stands still for a while.
+    /// A daemon is suspended for a while.
     Hang,
     /// Everything on a machine is killed, and its daemon begins again.
     Machine,
@@ -32,11 +32,11 @@ pub(crate) enum Kind {
     Rotate,
     /// Commands that must be refused.
     Wrong,
-    /// A cable is out for less time than a node is given.
+    /// A link is down for less than the failure timeout.
     Flap,
-    /// A cable is out until the node is given up.
+    /// A link is down until the node is declared down.
     Cut,
-    /// A machine is heard by nobody until it is given up.
+    /// A machine's outgoing frames are dropped until it is declared down.
     OneWay,
     /// A clock jumps, and back.
     Clock,
@@ -97,7 +97,7 @@ pub(crate) struct Step {
     pub(crate) kind: Kind,
     /// The node that it happens to.
     pub(crate) node: usize,
-    /// Seconds, a number of tasks, or whatever the kind makes of it: 0 to 9.
+    /// The magnitude, 0 to 9: seconds or tasks, depending on the kind.
     pub(crate) much: u64,
 }
 

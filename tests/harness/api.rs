@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
 
-/// A node that hangs is told, not waited for.
+/// Turns a hung node into an error.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reads an object or a list at a node's socket.
@@ -30,7 +30,7 @@ pub fn get(socket: &Path, path: &str) -> Result<Value> {
     serde_json::from_str(body).with_context(failed)
 }
 
-/// The `filters` of a list, as they stand in its path.
+/// Encodes the `filters` query parameter.
 #[must_use]
 pub fn filters(wanted: &[(&str, &str)]) -> String {
     let mut filters = serde_json::Map::new();

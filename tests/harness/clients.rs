@@ -24,7 +24,7 @@ pub struct Ping {
     pub interval_ms: u32,
     /// For the last reply, milliseconds.
     pub wait_ms: u32,
-    /// So many are under way at once, as fast as replies come; the interval is not looked at then.
+    /// Flood mode: the number of requests in flight. The interval is ignored.
     pub flood: Option<u32>,
 }
 
@@ -34,14 +34,14 @@ impl Default for Ping {
     }
 }
 
-/// What came of a ping.
+/// The result of a ping.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pinged {
     /// Requests sent.
     pub sent: u32,
     /// Replies received.
     pub received: u32,
-    /// Everything ping said, for the errors it names.
+    /// ping's full output, including errors.
     pub said: String,
 }
 
@@ -193,7 +193,7 @@ pub fn nc(ns: &Netns, transport: Transport, target: impl Into<IpAddr>, port: u16
     Ok(ns.command(argv).input(bytes).run()?.stdout)
 }
 
-/// How a client looks from the server: the answer of `whoami`.
+/// A reply of `whoami`: the server's view of the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
     /// The server's name.
@@ -204,11 +204,11 @@ pub struct Seen {
     pub sent_from: Option<SocketAddr>,
     /// Which answer of this server it was, counted from 1.
     pub seq: u64,
-    /// What the server heard: the line, or the path of the URL.
+    /// The request that the server received: the line, or the URL's path.
     pub said: String,
 }
 
-/// Ports of clients: below those that the kernel chooses from.
+/// Client ports, below the kernel's ephemeral range.
 const OWN_PORTS: std::ops::Range<u16> = 12_000..32_000;
 
 /// Binds a socket to a port that no other of this process has had for a while.
@@ -236,14 +236,14 @@ fn bound_to(port: u16, target: SocketAddr, kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// A connection from where the caller is, from a port of its own.
+/// Connects from the caller's namespace, with a unique source port.
 pub fn connect(target: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
     let socket = bound(target, Type::STREAM)?;
     socket.connect_timeout(&target.into(), limit)?;
     Ok(socket.into())
 }
 
-/// A connection from this port, which another may have to another address.
+/// Connects from this port, which connections to other addresses may share.
 pub fn connect_from(port: u16, target: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
     let socket = bound_to(port, target, Type::STREAM)?;
     socket.connect_timeout(&target.into(), limit)?;
@@ -292,7 +292,7 @@ pub fn ask_http(ns: &Netns, target: impl Into<IpAddr>, port: u16) -> Result<Seen
     seen(&response.body)
 }
 
-/// Reads a line of `whoami`.
+/// Parses a reply of `whoami`.
 pub fn seen(line: &str) -> Result<Seen> {
     let json: Value = serde_json::from_str(line).with_context(|| format!("reading whoami's answer {line:?}"))?;
     let text = |field: &str| json[field].as_str().map(str::to_owned).with_context(|| format!("no {field} in {line:?}"));

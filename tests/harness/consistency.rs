@@ -15,36 +15,34 @@ use serde_json::Value;
 use crate::api;
 use crate::nodes::{Node, Nodes};
 
-/// Between two looks.
+/// The interval between comparisons.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The number of each node's own network: of its tasks that are in none of the cluster's.
+/// The VNI of each node's bridge network, for tasks without a cluster network.
 const OWN: u32 = 4094;
-/// The number of the network on which published ports are reached from other nodes: tasks have an address there that
-/// they have in another network too.
+/// The VNI of the ingress network, in which tasks reuse an address from another network.
 const INGRESS: u32 = 4095;
 
-/// What one node's packet path does with services and tasks, without what is the node's own: numbers, places
-/// and interfaces. By network and the frontend or name looked up there, what comes of it.
+/// A node's lookup results by network and frontend or name, without node-local ids, slots and interfaces.
 type Path = BTreeMap<(u32, String), String>;
 
 /// A protocol's number and a port.
 type Port = (u8, u16);
 
-/// What a node's packet path holds.
+/// The content of a node's maps.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct MapView {
-    /// Where the tunnels end to endpoints that are nobody's backend.
+    /// The tunnel destinations of endpoints that are not backends.
     speakers: BTreeMap<(u32, IpAddr), String>,
-    /// What all nodes share.
+    /// Cluster-wide state.
     path: Path,
     /// Addresses of tasks, each in its network.
     endpoints: BTreeSet<(u32, IpAddr)>,
-    /// What is the node's own.
+    /// Node-local state.
     own: LocalView,
 }
 
-/// What concerns one node alone.
+/// Node-local state.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct LocalView {
     /// How many tasks are in no network of the cluster.
@@ -53,7 +51,7 @@ struct LocalView {
     ports: BTreeSet<Port>,
 }
 
-/// What the managers say.
+/// The expected state, according to the managers.
 #[derive(Debug, Default)]
 struct ManagerView {
     /// Addresses of each task that should run and does, each in its network.
@@ -68,15 +66,15 @@ struct ManagerView {
     networks: BTreeMap<String, BTreeSet<String>>,
     /// Ports that every node answers at.
     published: BTreeSet<Port>,
-    /// What is a node's own, by its name.
+    /// Node-local state, by node name.
     own: BTreeMap<String, LocalView>,
-    /// What contradicts itself.
+    /// Inconsistencies within the managers' state.
     wrong: Vec<String>,
 }
 
 impl Nodes {
-    /// Waits until all nodes that run agree with each other and with the managers, of which node `at` is asked;
-    /// how long that took. At the limit the differences are told.
+    /// Waits until all running nodes are consistent with each other and with manager `at`, and returns the time taken. A timeout
+    /// reports the differences.
     ///
     /// # Errors
     /// They do not agree, or cannot be asked.
@@ -133,7 +131,7 @@ fn text(addr: Addr) -> String {
     ip(addr).to_string()
 }
 
-/// The packet path of a node in words that are the same on all nodes; `published` are the ports of all nodes.
+/// Reads a node's maps into a node-independent form; `published` are the cluster-wide ports.
 fn held(tables: &Tables, published: &BTreeSet<Port>) -> MapView {
     let this = tables.config.get(&0).copied().unwrap_or_default();
     let vtep = |node: u32| match tables.nodes.get(&node) {
@@ -192,7 +190,7 @@ fn is_derived(address: Addr) -> bool {
     text(address).starts_with("fd6d:6573:6801:")
 }
 
-/// What two nodes hold is the same. What one holds, all do that have a task in its network, and all of published ports.
+/// Checks that nodes agree on shared entries, and that each has the entries of its networks and of published ports.
 fn path_differences(paths: &[(&str, Path)], manager_view: &ManagerView) -> Vec<String> {
     let all = paths.iter().flat_map(|(node, path)| path.iter().map(move |(key, value)| (key, (node, value))));
     let mut differences = Vec::new();
@@ -208,7 +206,7 @@ fn path_differences(paths: &[(&str, Path)], manager_view: &ManagerView) -> Vec<S
     differences
 }
 
-/// Each running task that the node must know is an endpoint, by each of its addresses, and none that does not run; what is the node's own is there.
+/// Checks that a node's endpoints are the addresses of the running tasks it must know, and that its local state is complete.
 fn task_differences(node: &str, held: &MapView, manager_view: &ManagerView) -> Vec<String> {
     let missing = manager_view.endpoints.difference(&held.endpoints);
     let missing = missing.filter(|it| manager_view.everywhere.contains(it) || manager_view.is_attached(node, it.0));
@@ -273,7 +271,7 @@ fn port(port: &Value, mode: &str) -> Option<Port> {
     (port["PublishMode"] == mode).then_some((protocol, number))
 }
 
-/// What the managers say.
+/// Reads the expected state from a manager.
 fn manager_view(nodes: &Nodes, at: usize) -> Result<ManagerView> {
     let mut networks = BTreeMap::new();
     for network in list(&nodes.ask(at, "/networks")?).filter(|network| network["Driver"] == "overlay") {

@@ -50,12 +50,12 @@ impl Dockerd {
         self.process.as_ref().map(Proc::id)
     }
 
-    /// Where it is asked.
+    /// Its API socket.
     pub fn socket(&self) -> std::path::PathBuf {
         self.folder.path().join("docker.sock")
     }
 
-    /// Takes an image.
+    /// Loads an image.
     ///
     /// # Errors
     /// It refuses it.

@@ -1,4 +1,4 @@
-//! The test bed: network namespaces that stand for machines, real programs in them, and packets
+//! The test testbed: network namespaces that stand for machines, real programs in them, and packets
 //! built, captured and described byte by byte.
 //!
 //! It owns everything it makes: names begin with `mesh-t-`, all of it goes when the [`Testbed`] is

@@ -20,19 +20,19 @@ use crate::netns::Netns;
 
 /// A request that takes longer has failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Between two requests of a client: the machine has other things to do.
+/// The delay between a client's requests, which limits CPU load.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(8);
 /// The ports of clients, which are dealt out to pairs of a client and a node.
 const PORTS: std::ops::Range<u16> = 10_000..60_000;
-/// Failures that are remembered in words.
+/// The number of failure messages kept.
 const MAX_RECORDED_FAILURES: usize = 20;
 
 /// How a client connects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Connection {
-    /// Anew for each request.
+    /// A new connection per request.
     Short,
-    /// Once, and again when the server says that it closes.
+    /// Keep-alive; reconnects when the server announces a close.
     Kept,
 }
 
@@ -43,17 +43,17 @@ pub struct Load {
     clients: Vec<JoinHandle<Vec<String>>>,
 }
 
-/// What came of it.
+/// The result of a load run.
 #[derive(Debug)]
 pub struct Loaded {
     /// Requests made.
     pub asked: u64,
-    /// Those that failed, in words; of many the first.
+    /// The first failure messages.
     pub failed: Vec<String>,
 }
 
 impl Load {
-    /// Begins, with so many clients of each kind, who ask these addresses.
+    /// Starts this many clients of each kind against these addresses.
     ///
     /// # Errors
     /// The namespace cannot be entered.
@@ -83,7 +83,7 @@ impl Load {
         self.asked.load(Ordering::Relaxed)
     }
 
-    /// Ends, and tells.
+    /// Stops the clients and returns the result.
     pub fn end(mut self) -> Loaded {
         self.stop.store(true, Ordering::Relaxed);
         let panicked = |_| vec!["a client panicked".to_owned()];
@@ -99,7 +99,7 @@ impl Drop for Load {
 }
 
 impl Loaded {
-    /// An error that names what failed, if anything did or too little was asked.
+    /// Fails if a request failed or too few were sent.
     ///
     /// # Errors
     /// See there.
@@ -110,10 +110,10 @@ impl Loaded {
     }
 }
 
-/// A node as one client asks it.
+/// A node, as the target of one client.
 struct Target {
     address: SocketAddrV4,
-    /// The client's own, towards this node.
+    /// The client's source ports for this node.
     ports: std::ops::Range<u16>,
     next: u16,
     kept: Option<BufReader<TcpStream>>,

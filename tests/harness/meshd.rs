@@ -23,13 +23,13 @@ use crate::process::{Output, POLL_INTERVAL, Proc};
 use crate::topology::{Host, Plan, Task, TaskPlan, Testbed};
 use crate::{Netns, program};
 
-/// Time for a daemon to start, to take over a file, and to end: much for a kernel that is a program on a busy machine.
+/// Time for a daemon to start, apply a file or exit; allows for an emulated kernel on a busy host.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(180);
 /// Network identifier of the tasks' network.
 pub const VNI: u32 = 77;
 /// Its identifier if it is encrypted.
 const ENCRYPTED_VNI: u32 = esp::FIRST_VNI + VNI;
-/// Network identifier of what travels between nodes for published ports.
+/// Network identifier of the ingress network.
 pub const INGRESS_VNI: u32 = 4096;
 
 /// Cluster-wide desired state, from which each node gets its file.
@@ -43,7 +43,7 @@ pub struct State {
     pub services: String,
     /// The tasks, all in the network "net".
     pub tasks: Vec<TaskSpec>,
-    /// What the daemons say when it is in force.
+    /// The version that daemons report once they have applied it.
     pub version: u64,
     /// Secrets of the network's keys, the oldest first; without any it is not encrypted.
     pub secrets: &'static [&'static str],
@@ -60,7 +60,7 @@ pub struct TaskSpec {
     pub last: u8,
     /// The service it is a task of.
     pub service: Option<&'static str>,
-    /// Does it only finish what it has begun?
+    /// Whether the task is draining.
     pub draining: bool,
     /// Until when, in seconds since 1970.
     pub drain_until: Option<u64>,
@@ -158,7 +158,7 @@ pub struct Meshd {
     /// Further arguments, e.g. `--tc clsact`.
     pub arguments: Vec<String>,
     process: Option<Proc>,
-    /// What the daemons before this one said.
+    /// The logs of earlier runs.
     past: String,
 }
 
@@ -168,7 +168,7 @@ impl Meshd {
         Self { ns: ns.clone(), pins, file, arguments: Vec::new(), process: None, past: String::new() }
     }
 
-    /// Writes the file it follows, whole or not at all.
+    /// Replaces its desired-state file atomically.
     pub fn write(&self, text: &str) -> Result<()> {
         let new = self.file.with_extension("new");
         std::fs::write(&new, text).with_context(|| format!("writing {}", new.display()))?;
@@ -198,7 +198,7 @@ impl Meshd {
         self.file.with_extension("status")
     }
 
-    /// What it says is in force.
+    /// Reads its status.
     pub fn status(&self) -> Result<Value> {
         let file = self.status_file();
         let text = std::fs::read_to_string(&file).with_context(|| format!("reading {}", file.display()))?;
@@ -223,7 +223,7 @@ impl Meshd {
         Ok(output)
     }
 
-    /// `meshd datapath --remove` to its end.
+    /// Runs `meshd datapath --remove`.
     pub fn remove(&self) -> Result<Output> {
         let meshd = program("meshd")?;
         self.ns.run([
@@ -235,7 +235,7 @@ impl Meshd {
         ])
     }
 
-    /// Everything it and the daemons before it said.
+    /// The logs of this run and earlier ones.
     pub fn log(&self) -> Result<String> {
         let now = self.process.as_ref().map(Proc::stderr).transpose()?;
         Ok(format!("{}{}", self.past, now.unwrap_or_default()))
@@ -246,10 +246,8 @@ impl Meshd {
         self.process.as_mut().context("this meshd is not running")?.wait_line(needle, DAEMON_TIMEOUT)
     }
 
-    /// Gives it another file and waits until that is in force.
-    ///
-    /// The daemon reads a file, makes the kernel so, and only then looks at the file again: when it
-    /// has read the same text with a comment behind it, the text is in force.
+    /// Writes a desired state and waits until it is applied. The daemon rereads the file only after applying it, so the state is
+    /// applied once the daemon has read a second copy with a comment appended.
     pub fn apply(&mut self, text: &str) -> Result<()> {
         for version in [text.to_owned(), format!("{text}\n# in force\n")] {
             let before = self.log()?.matches("read again").count();
@@ -259,7 +257,7 @@ impl Meshd {
         Ok(())
     }
 
-    /// Waits until something holds of it.
+    /// Waits until a condition holds.
     pub fn wait_until(&self, what: &str, condition: impl Fn(&Self) -> Result<bool>) -> Result<()> {
         let deadline = Instant::now() + DAEMON_TIMEOUT;
         while !condition(self)? {
@@ -298,12 +296,12 @@ impl Meshd {
         row["count"].as_u64().context("a count is no number")
     }
 
-    /// A counter of the packet path.
+    /// A counter of the data path.
     pub fn counter(&self, name: &str) -> Result<u64> {
         self.count("COUNTERS", name)
     }
 
-    /// The drops that were counted, by reason; those never met are left out.
+    /// The non-zero drop counts, by reason.
     pub fn drops(&self) -> Result<Vec<(String, u64)>> {
         let count = |row: &Value| Some((row["name"].as_str()?.to_owned(), row["count"].as_u64()?));
         Ok(self.dump("DROPS")?.iter().filter_map(count).filter(|(_, count)| *count > 0).collect())
@@ -318,7 +316,7 @@ impl Meshd {
     }
 }
 
-/// A bed with a meshd on each node and the tasks of a [`State`].
+/// A testbed with a meshd on each node and the tasks of a [`State`].
 pub struct Cluster {
     /// Node by node.
     pub meshd: Vec<Meshd>,
@@ -333,7 +331,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Makes the bed, the tasks and the daemons, and waits until they know each other.
+    /// Makes the testbed, the tasks and the daemons, and waits until they know each other.
     pub fn start(plan: &Plan, state: State, arguments: &[&str]) -> Result<Self> {
         let mut cluster = Self::prepare(plan, state, arguments)?;
         cluster.resolve_neighbours()?;
@@ -397,7 +395,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until every node says that it has this version in force.
+    /// Waits until every node reports this version as applied.
     pub fn wait_for_version(&self, version: u64) -> Result<()> {
         for meshd in &self.meshd {
             // A busy daemon has yet to write its first word.
@@ -407,7 +405,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Does something with all daemons at the same time.
+    /// Runs a function on all daemons concurrently.
     fn on_each(&mut self, act: impl Fn(usize, &mut Meshd) -> Result<()> + Sync) -> Result<()> {
         std::thread::scope(|scope| {
             let act = &act;
@@ -451,9 +449,9 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Puts it on all ports of a bed.
+    /// Puts it on all ports of a testbed.
     pub fn open(bed: &Testbed) -> Result<Self> {
-        // One for all beds: the verifier takes its time.
+        // One for all testbeds: the verifier takes its time.
         static LOADED: Mutex<Option<Ebpf>> = Mutex::new(None);
         let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
         let program = match &mut *loaded {

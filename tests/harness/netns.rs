@@ -24,7 +24,7 @@ pub enum Transport {
     Udp,
 }
 
-/// A named network namespace. Only a name: the bed that made it removes it.
+/// A named network namespace. Only a name: the testbed that made it removes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Netns {
     name: String,
@@ -72,7 +72,7 @@ impl Netns {
         entered.with_context(|| format!("entering namespace {}", self.name))
     }
 
-    /// A command to be run inside, with room for an environment, input and a time limit.
+    /// Builds a command to run in the namespace.
     pub fn command(&self, argv: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Cmd {
         Cmd::new(Some(self.clone()), argv)
     }

@@ -23,14 +23,14 @@ use crate::{Netns, api, program};
 
 /// Time for a daemon to start and to end.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(30);
-/// What a cluster agrees on is seen by a docker command within this time on a busy machine.
+/// Time for a change to become visible to the docker CLI on a busy machine.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two docker commands that look for something.
+/// The interval between polls with the docker CLI.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// What the recorded docker CLI spoke.
+/// The API version of the recorded docker CLI.
 const API: &str = "1.41";
 
-/// A bed with a node on each of its machines.
+/// A testbed with a node on each of its machines.
 pub struct Nodes {
     /// Node by node.
     pub nodes: Vec<Node>,
@@ -45,23 +45,23 @@ pub struct Node {
     pub host: Host,
     /// Its pins.
     pub pins: PathBuf,
-    /// How long its daemons are waited for, from the next start on; None: as long as users' are.
+    /// The restart grace period, from the next start on; `None` uses the default.
     pub absence: Option<Duration>,
     folder: PathBuf,
     process: Option<Proc>,
-    /// What the daemons before this one said.
+    /// The logs of earlier runs.
     past: String,
     runs: Runs,
 }
 
-/// What is special about a node.
+/// Per-node options.
 #[derive(Clone, Debug, Default)]
 pub struct Runs {
     /// The Docker Engine that runs its containers, by its socket; it has the image already.
     pub engine: Option<PathBuf>,
     /// Further arguments of its daemon.
     pub arguments: Vec<String>,
-    /// MiB of the disk that what it keeps of a swarm lies on, if that is a disk of its own.
+    /// The size in MiB of a separate disk for its swarm state.
     pub disk: Option<u32>,
     /// Whether it has a wall clock of its own, which [`Node::set_clock`] moves.
     pub own_clock: bool,
@@ -69,12 +69,12 @@ pub struct Runs {
     pub meshd: Option<PathBuf>,
 }
 
-/// Which way of a link fails.
+/// The direction in which a link fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// Nobody hears the machine.
+    /// Outgoing frames are dropped.
     Out,
-    /// It hears nobody.
+    /// Incoming frames are dropped.
     In,
 }
 
@@ -87,7 +87,7 @@ impl Nodes {
         Self::start_on(Testbed::new(plan)?, image, |_| Runs::default())
     }
 
-    /// The same on machines that are there; `runs` says what is special about each node, by its number.
+    /// Starts nodes on an existing testbed; `runs` gives each node's options by index.
     pub fn start_on(bed: Testbed, image: &Image, runs: impl Fn(usize) -> Runs) -> Result<Self> {
         let ports = Ports::open(&bed)?;
         let (pins, folder) = (bed.pin_dir("nodes")?, bed.folder("nodes")?);
@@ -131,7 +131,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Which node leads, as node `at` has it.
+    /// The leader, according to node `at`.
     pub fn leader(&self, at: usize) -> Result<usize> {
         let nodes = self.ask(at, "/nodes")?;
         let mut nodes = nodes.as_array().into_iter().flatten();
@@ -140,17 +140,17 @@ impl Nodes {
         self.nodes.iter().position(|node| *name == node.host.name).with_context(|| format!("no node {name}"))
     }
 
-    /// What a node's API says of the swarm.
+    /// Queries a node's API.
     pub fn ask(&self, at: usize, path: &str) -> Result<Value> {
         api::get(&self.nodes.get(at).context("no such node")?.socket(), path)
     }
 
-    /// The docker CLI at a node; what it printed.
+    /// Runs the docker CLI on a node and returns its output.
     pub fn docker(&self, node: usize, arguments: &[&str]) -> Result<String> {
         self.nodes.get(node).context("no such node")?.docker(arguments)
     }
 
-    /// Waits until a condition of the cluster holds; at the limit everything that daemons said is told.
+    /// Waits until a condition holds; a timeout reports all daemon logs.
     pub fn until(&self, what: &str, mut so: impl FnMut(&Self) -> Result<bool>) -> Result<Duration> {
         let begun = Instant::now();
         let mut last = None;
@@ -171,12 +171,12 @@ impl Nodes {
         bail!(told + &self.logs()?)
     }
 
-    /// Everything that the daemons said.
+    /// The logs of all daemons.
     pub(crate) fn logs(&self) -> Result<String> {
         self.nodes.iter().map(|node| Ok(format!("\n--- {}\n{}", node.host.name, node.log()?))).collect()
     }
 
-    /// The tasks of a service that are wanted and run: name and node.
+    /// The name and node of each task of a service that should run and does.
     pub fn running(&self, at: usize, service: &str) -> Result<Vec<(String, String)>> {
         let nodes = self.ask(at, "/nodes")?;
         let hostname = |id: &Value| {
@@ -205,12 +205,12 @@ impl Nodes {
 }
 
 impl Node {
-    /// Where the docker CLI finds it.
+    /// Its API socket.
     pub fn socket(&self) -> PathBuf {
         self.run_dir().join("docker.sock")
     }
 
-    /// Where it keeps what it has of a swarm.
+    /// The directory of its swarm state.
     pub fn state_dir(&self) -> PathBuf {
         self.root().join("swarm")
     }
@@ -307,7 +307,7 @@ impl Node {
         self.folder.join("clock")
     }
 
-    /// Sets its wall clock to so many seconds after (or before) the time that it is.
+    /// Offsets its wall clock by this many seconds.
     pub fn set_clock(&self, seconds: i64) -> Result<()> {
         // Written beside and moved: a daemon may read it at any moment.
         let (file, new) = (self.clock_file(), self.folder.join("clock.new"));
@@ -333,7 +333,7 @@ impl Node {
         Ok(output)
     }
 
-    /// Stops its daemon where it is, or has it go on.
+    /// Signals its daemon, to suspend or resume it.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         self.process.as_ref().with_context(|| format!("{} is not running", self.host.name))?.signal(signal)
     }
@@ -352,17 +352,17 @@ impl Node {
         registry::kill_inside(&self.spaces()?)
     }
 
-    /// Pulls the machine's cable.
+    /// Takes the machine's link down.
     pub fn unplug(&self, bed: &Testbed) -> Result<()> {
         bed.wire.ip(&[format!("link set {} down", self.host.port)])
     }
 
-    /// Puts the cable in again.
+    /// Brings the link up again.
     pub fn plug(&self, bed: &Testbed) -> Result<()> {
         bed.wire.ip(&[format!("link set {} up", self.host.port)])
     }
 
-    /// Has its cable carry frames one way only.
+    /// Drops the link's frames in one direction.
     pub fn cut(&self, bed: &Testbed, way: Direction) -> Result<()> {
         let side = if way == Direction::Out { "iifname" } else { "oifname" };
         let chain = "chain bridge cut frames { type filter hook forward priority 0; }";
@@ -371,12 +371,12 @@ impl Node {
         bed.wire.run(["nft", &rule]).map(drop)
     }
 
-    /// All cables carry frames both ways again.
+    /// Restores both directions on all links.
     pub fn heal(bed: &Testbed) -> Result<()> {
         bed.wire.run(["nft", "delete table bridge cut"]).map(drop)
     }
 
-    /// Switches the machine off: first its cable, so that nobody hears of it, then everything that runs.
+    /// Simulates a power cut. The link goes down before the processes are killed, so peers get no notice.
     pub fn power_off(&mut self, bed: &Testbed) -> Result<()> {
         self.unplug(bed)?;
         self.kill_all()
@@ -410,8 +410,7 @@ impl Node {
         self.process.is_some()
     }
 
-    /// Processes in its namespaces beside its daemon and the holder of its place: shims and containers. Those of an
-    /// engine are its own affair.
+    /// The shims and containers in its namespaces. Excludes the daemon, the port holder and a Docker Engine's processes.
     pub fn processes(&self) -> Result<Vec<i32>> {
         if self.runs.engine.is_some() {
             return Ok(Vec::new());
@@ -422,13 +421,13 @@ impl Node {
         Ok(all.filter(|pid| Some(*pid) != own && !is_holder(*pid)).collect())
     }
 
-    /// The holders of its place: there is one while it is in a swarm.
+    /// Its port holders: there is one while it is in a swarm.
     pub fn holders(&self) -> Result<Vec<i32>> {
         let all = registry::inside(&[self.host.ns.path()])?;
         Ok(all.into_iter().filter(|pid| is_holder(*pid)).collect())
     }
 
-    /// Everything that daemons on it said.
+    /// The logs of all runs of its daemon.
     pub fn log(&self) -> Result<String> {
         let now = self.process.as_ref().map(Proc::stderr).transpose()?;
         Ok(format!("{}{}", self.past, now.unwrap_or_default()))
@@ -447,12 +446,12 @@ impl Node {
         Ok(line.trim().trim_end_matches(" kB").parse()?)
     }
 
-    /// The docker CLI at this node, to be run.
+    /// Builds a docker command for this node.
     pub fn command(&self, arguments: &[&str]) -> Cmd {
         self.for_docker([&["docker"], arguments].concat())
     }
 
-    /// A line of a shell at this node, to be run on a terminal.
+    /// Builds a shell command that runs on a terminal on this node.
     pub fn typed(&self, line: &str) -> Cmd {
         self.for_docker(vec!["script", "--quiet", "--return", "--command", line, "/dev/null"])
     }
@@ -466,26 +465,26 @@ impl Node {
             .env("DOCKER_CONFIG", self.folder.join("docker"))
     }
 
-    /// The docker CLI at this node; what it printed.
+    /// Runs the docker CLI on this node and returns its output.
     pub fn docker(&self, arguments: &[&str]) -> Result<String> {
         let output = self.command(arguments).run().with_context(|| format!("at {}", self.host.name))?;
         Ok(output.stdout.trim_end().to_owned())
     }
 
-    /// meshctl at this node, to be run.
+    /// Builds a meshctl command for this node.
     pub fn meshctl_command(&self, arguments: &[&str]) -> Result<Cmd> {
         let argv = std::iter::once(program("meshctl")?.into_os_string()).chain(arguments.iter().map(Into::into));
         let command = self.host.ns.command(argv).env("DOCKER_HOST", format!("unix://{}", self.socket().display()));
         Ok(command.env("MESH_PIN_DIR", &self.pins).env("DOCKER_CONFIG", self.folder.join("docker")))
     }
 
-    /// meshctl at this node; what it printed.
+    /// Runs meshctl on this node and returns its output.
     pub fn meshctl(&self, arguments: &[&str]) -> Result<String> {
         let output = self.meshctl_command(arguments)?.run().with_context(|| format!("at {}", self.host.name))?;
         Ok(output.stdout.trim_end().to_owned())
     }
 
-    /// A docker command that must be refused; what it said.
+    /// Runs a docker command that must fail, and returns its message.
     pub fn refused(&self, arguments: &[&str]) -> Result<String> {
         let output = self.command(arguments).attempt()?;
         ensure!(!output.status.success(), "docker {} was not refused: {output}", arguments.join(" "));

@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 
 use crate::netns::{Netns, Transport};
 
-/// How often a condition of the outside world is looked at again.
+/// The interval for polling external conditions.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Time limit of a command that sets none.
@@ -32,10 +32,10 @@ pub struct Cmd {
     limit: Duration,
 }
 
-/// What a finished command said.
+/// The output of a finished command.
 #[derive(Clone, Debug)]
 pub struct Output {
-    /// How it ended.
+    /// Its exit status.
     pub status: ExitStatus,
     /// Its standard output.
     pub stdout: String,
@@ -64,7 +64,7 @@ impl Cmd {
         self
     }
 
-    /// Gives it something to read; without, its standard input is empty.
+    /// Sets its standard input, which is empty by default.
     #[must_use]
     pub fn input(mut self, input: &[u8]) -> Self {
         self.input = Some(input.to_owned());
@@ -86,7 +86,7 @@ impl Cmd {
         Ok(output)
     }
 
-    /// Runs it to its end, however it ends.
+    /// Runs it to completion, accepting any exit status.
     pub fn attempt(self) -> Result<Output> {
         let limit = self.limit;
         self.spawn()?.wait(limit)

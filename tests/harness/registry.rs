@@ -23,10 +23,10 @@ use crate::netns::NETNS_DIR;
 use crate::process::POLL_INTERVAL;
 
 const LOCK_DIR: &str = "/run/mesh-test";
-/// Held while the list of beds changes; no bed has this name.
+/// Held while the list of testbeds changes; no testbed has this name.
 const REGISTRY_LOCK: &str = "/run/mesh-test/registry";
 const BPFFS: &str = "/sys/fs/bpf";
-/// Where beds keep the files of their nodes: containers' layers lie there, which a tmpfs may not hold.
+/// Where testbeds keep the files of their nodes: containers' layers lie there, which a tmpfs may not hold.
 const FILES: &str = "/var/tmp";
 const PREFIX: &str = "mesh-t-";
 /// Time for killed processes to be gone.
@@ -34,7 +34,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
-/// The right to an id and to everything named after it. Dropping it removes all of that.
+/// Owns an id and all resources named after it, and removes them on drop.
 #[derive(Debug)]
 pub(crate) struct Lease {
     id: String,
@@ -58,12 +58,12 @@ impl Lease {
         &self.id
     }
 
-    /// The full name of a namespace of this bed.
+    /// The full name of a namespace of this testbed.
     pub(crate) fn name(&self, short: &str) -> String {
         format!("{}-{short}", self.id)
     }
 
-    /// A directory for pinned maps and links of this bed, made now; mounts bpffs if nobody has.
+    /// Creates a pin directory for this testbed, mounting bpffs if necessary.
     pub(crate) fn pin_dir(&self, short: &str) -> Result<PathBuf> {
         if statfs(BPFFS).context("looking at /sys/fs/bpf")?.filesystem_type() != BPF_FS_MAGIC {
             mount(Some("bpf"), BPFFS, Some("bpf"), MsFlags::empty(), None::<&str>).context("mounting bpffs")?;
@@ -73,14 +73,14 @@ impl Lease {
         Ok(dir)
     }
 
-    /// A new folder for files that goes with the bed, and with whatever is mounted and pinned below it.
+    /// Creates a directory that is removed with the testbed, including mounts and pins below it.
     pub(crate) fn folder(&self, short: &str) -> Result<PathBuf> {
         let dir = Path::new(FILES).join(self.name(short));
         fs::create_dir_all(&dir).with_context(|| format!("making {}", dir.display()))?;
         Ok(dir)
     }
 
-    /// Removes everything of the bed but the lock; the bed may go on.
+    /// Removes everything of the testbed but the lock; the testbed may go on.
     pub(crate) fn clean(&self) -> Result<()> {
         remove_all_of(&self.id)
     }
@@ -98,7 +98,7 @@ impl Drop for Lease {
     }
 }
 
-/// Removes what beds of dead processes left behind; returns their ids.
+/// Removes what testbeds of dead processes left behind; returns their ids.
 pub fn sweep() -> Result<Vec<String>> {
     crate::require_root()?;
     sweep_locked(&lock_registry()?)
@@ -111,7 +111,7 @@ fn lock_registry() -> Result<File> {
     Ok(file)
 }
 
-/// The argument is the proof that no bed comes or goes meanwhile.
+/// The argument proves that the registry is locked.
 fn sweep_locked(_registry: &File) -> Result<Vec<String>> {
     let mut swept = Vec::new();
     for id in known_ids()? {

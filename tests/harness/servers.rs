@@ -12,10 +12,10 @@ use crate::process::Proc;
 /// Time for a server to be ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A client that is silent for so long is gone: on a busy machine tests have other things to do for a while.
+/// The idle timeout of clients; generous, because tests stall on a busy machine.
 const IDLE_MS: &str = "120000";
 
-/// `whoami`, which tells every client how it looks from there; see [`crate::clients::ask`].
+/// Starts `whoami`, which replies with each client's address; see [`crate::clients::ask`].
 pub fn whoami(ns: &Netns, name: &str, port: u16) -> Result<Proc> {
     let program = crate::program("whoami")?;
     let mut server = ns.spawn([
@@ -38,7 +38,7 @@ pub fn iperf3(ns: &Netns, port: u16) -> Result<Proc> {
     Ok(server)
 }
 
-/// `nc -l`, which keeps what it hears on its standard output; over TCP it stays for more clients.
+/// Starts `nc -l`, which writes received data to its standard output; over TCP it accepts further clients.
 pub fn nc(ns: &Netns, transport: Transport, port: u16) -> Result<Proc> {
     let port_text = port.to_string();
     let flags = match transport {

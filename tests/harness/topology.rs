@@ -30,7 +30,7 @@ pub enum Wire {
     Bulk,
 }
 
-/// What a bed is made of.
+/// The configuration of a testbed.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// Machines named node1, node2, ... with 192.0.2.1 and fd00:2::1, and so on.
@@ -44,9 +44,9 @@ pub struct Plan {
     pub vlan: Option<u16>,
     /// What the wire carries.
     pub wire: Wire,
-    /// Has each machine's eth0 GRO, as a NIC has?
+    /// Whether each machine's eth0 has GRO, like a NIC.
     pub gro: bool,
-    /// Has each node a public card?
+    /// Whether each node has a public NIC.
     pub public: bool,
 }
 
@@ -56,7 +56,7 @@ impl Default for Plan {
     }
 }
 
-/// Machines on a wire. Everything goes when the last of the bed and its hosts is dropped.
+/// Machines on a wire. Everything goes when the last of the testbed and its hosts is dropped.
 #[derive(Debug)]
 pub struct Testbed {
     /// The cluster.
@@ -65,7 +65,7 @@ pub struct Testbed {
     pub clients: Vec<Host>,
     /// Where the bridge `wire` and its ports are.
     pub wire: Netns,
-    /// What the public cards lead to, if there are any. It speaks from [`PUBLIC_CLIENT`].
+    /// The network behind the public NICs, if any. It sends from [`PUBLIC_CLIENT`].
     pub outside: Netns,
     lease: Arc<Lease>,
 }
@@ -141,7 +141,7 @@ pub struct KernelVxlan<'a> {
 pub const PUBLIC_CLIENT: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(198, 19, 0, 7)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0x19, 0, 0, 0, 0, 7))];
 
-/// Addresses on the link of the public cards (RFC 2544, RFC 3849).
+/// Addresses on the link of the public NICs (RFC 2544, RFC 3849).
 fn public(last: u8) -> [IpAddr; 2] {
     [[198, 18, 0, last].into(), [0x2001, 0xdb8, 0x18, 0, 0, 0, 0, u16::from(last)].into()]
 }
@@ -150,7 +150,7 @@ fn public(last: u8) -> [IpAddr; 2] {
 const BRIDGE: &str = "wire";
 /// Longest interface name of Linux (IFNAMSIZ without the final zero).
 const IFNAME_MAX: usize = 15;
-/// No machine waits for duplicate address detection, listens to routers or asks for them.
+/// Disables duplicate address detection, router advertisements and router solicitations.
 const QUIET_IPV6: [(&str, &str); 4] = [
     ("net/ipv6/conf/default/accept_dad", "0"),
     ("net/ipv6/conf/default/accept_ra", "0"),
@@ -159,7 +159,7 @@ const QUIET_IPV6: [(&str, &str); 4] = [
 ];
 
 impl Testbed {
-    /// Makes what is planned, after removing what killed runs left behind.
+    /// Creates the testbed, after cleaning up after killed runs.
     pub fn new(plan: &Plan) -> Result<Self> {
         crate::require_root()?;
         ensure!((1280..=9000).contains(&plan.mtu), "MTU {} is not in 1280..=9000", plan.mtu);
@@ -179,12 +179,12 @@ impl Testbed {
         self.lease.id()
     }
 
-    /// A new directory on bpffs that goes with the bed.
+    /// A new directory on bpffs that goes with the testbed.
     pub fn pin_dir(&self, name: &str) -> Result<PathBuf> {
         self.lease.pin_dir(name)
     }
 
-    /// A new folder for files that goes with the bed.
+    /// A new folder for files that goes with the testbed.
     pub fn folder(&self, name: &str) -> Result<PathBuf> {
         self.lease.folder(name)
     }
@@ -280,7 +280,7 @@ impl Host {
         }
     }
 
-    /// The addresses of a node's public card.
+    /// The addresses of a node's public NIC.
     pub fn public(&self) -> [IpAddr; 2] {
         public(self.mac[5])
     }
@@ -402,7 +402,7 @@ impl TaskPlan {
 }
 
 impl Task {
-    /// Removes it, its processes and both ends of its link before the bed goes.
+    /// Removes it, its processes and both ends of its link before the testbed goes.
     pub fn remove(self) -> Result<()> {
         registry::remove_one(&self.path)
     }
@@ -421,7 +421,7 @@ fn make_namespaces(namespaces: &[&Netns]) -> Result<()> {
     Ok(())
 }
 
-/// Everything a sender may leave undone, off.
+/// Disables all transmit offloads.
 const FRAMES: [&str; 16] = [
     "tx",
     "off",

@@ -42,7 +42,7 @@ pub(crate) fn put_on(ns: &Netns, device: &str, id: u16, pins: &Path) -> Result<(
     ns.run(["tc", "qdisc", "replace", "dev", device, "clsact"])?;
     for (direction, program) in [("egress", push(id)), ("ingress", pop(id))] {
         let pin = pins.join(direction);
-        // The first machine of the bed makes the programs, the others use them too.
+        // The first machine of the testbed makes the programs, the others use them too.
         if !pin.exists() {
             load(&program, &pin).with_context(|| format!("loading the VLAN program for {direction}"))?;
         }

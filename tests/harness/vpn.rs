@@ -18,7 +18,7 @@ use crate::Netns;
 pub const DEVICE: &str = "vpn0";
 /// WireGuard's over Ethernet.
 const MTU: u16 = 1420;
-/// How often a relay looks whether it is to end.
+/// How often a relay checks for shutdown.
 const POLL_INTERVAL: u16 = 100;
 
 /// `struct ifreq`, as far as `TUNSETIFF` reads it.

@@ -10,9 +10,9 @@ use clap::{Args, ValueEnum};
 /// Arguments of `cargo xtask bench`.
 #[derive(Args)]
 pub(crate) struct Bench {
-    /// Only these parts; all of them if none is named.
+    /// Parts to run (default: all).
     parts: Vec<Part>,
-    /// Fewer rounds, one number of services; the page is left as it is.
+    /// Run fewer rounds with one service count, and do not update the page.
     #[arg(long)]
     quick: bool,
 }
@@ -20,17 +20,17 @@ pub(crate) struct Bench {
 /// A part of the benchmark.
 #[derive(Clone, Copy, ValueEnum)]
 enum Part {
-    /// Nanoseconds a packet of each path of the kernel programs.
+    /// Nanoseconds per packet for each path through the eBPF programs.
     Datapath,
-    /// Millions of packets a second from veth to veth.
+    /// Packet rate from veth to veth.
     Live,
-    /// Throughput, round trips and connections a second, with real sockets.
+    /// Throughput, round trips and connections per second, with real sockets.
     Net,
-    /// How long the Docker API takes to answer, beside Debian's dockerd.
+    /// Docker API latency, compared with Debian's dockerd.
     Api,
-    /// How long a swarm takes to notice and to mend, and what a node costs.
+    /// Failure detection and recovery times, and a node's resource usage.
     Cluster,
-    /// Ten times what people bring, on real daemons; a leader of a thousand simulated nodes.
+    /// Ten times a typical workload on real daemons; a leader with a thousand simulated nodes.
     Scale,
 }
 

@@ -16,7 +16,7 @@ pub(crate) struct Bpffs {
 pub(crate) fn ensure() -> Result<Bpffs> {
     let there = statfs(PATH).is_ok_and(|fs| fs.filesystem_type() == BPF_FS_MAGIC);
     if !there {
-        println!("mounts a bpffs at {PATH} until the end");
+        println!("mounting a temporary bpffs at {PATH}");
         mount(Some("bpf"), PATH, Some("bpf"), MsFlags::empty(), None::<&str>)
             .with_context(|| format!("mounting a bpffs at {PATH}"))?;
     }

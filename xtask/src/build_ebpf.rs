@@ -1,4 +1,4 @@
-//! Builds the kernel programs alone, by mesh-ebpf/recipe.rs, and looks into the
+//! Builds the eBPF programs alone, by mesh-ebpf/recipe.rs, and looks into the
 //! object: a reachable panic does not load, so it must not link.
 
 use crate::{command, workspace};
@@ -12,7 +12,7 @@ use std::process::Command;
 /// Where Debian puts the tools of the LLVM that rustc 1.95 was built with.
 pub(crate) const LLVM: &str = "/usr/lib/llvm-22";
 const TARGET: &str = "bpfel-unknown-none";
-/// How the kernel programs are compiled: `NAME=VALUE`, for cargo.
+/// How the eBPF programs are compiled: `NAME=VALUE`, for cargo.
 const CODEGEN: &str = include_str!("../../mesh-ebpf/codegen.env");
 
 /// Arguments of `cargo xtask build-ebpf`.
@@ -28,7 +28,7 @@ impl BuildEbpf {
 /// Builds the object, checks it, prints its programs; returns its path.
 pub(crate) fn build() -> Result<PathBuf> {
     command::run(&mut cargo_for_bpf("build", &["--bins"]))
-        .context("the kernel programs do not build; what the compiler and bpf-linker said stands above")?;
+        .context("failed to build the eBPF programs; see the output of rustc and bpf-linker above")?;
     let object = folder().join(TARGET).join("release/mesh-ebpf");
     let symbols = command::read(llvm("llvm-nm").arg(&object))?;
     let panics = panic_symbols(&symbols);

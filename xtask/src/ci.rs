@@ -14,12 +14,12 @@ use std::time::Instant;
 /// Arguments of `cargo xtask ci`.
 #[derive(Args)]
 pub(crate) struct Ci {
-    /// Only the checks that run nothing: format, lints, rules, licences, documentation, kernel programs.
+    /// Run only the static checks: format, lints, tidy, licences, documentation, eBPF build.
     #[arg(long = "static")]
     static_only: bool,
 }
 
-/// A check, by the word that names it in the summary.
+/// A check and its name in the summary.
 type Check = (&'static str, fn() -> Result<()>);
 
 const STATIC: &[Check] = &[
@@ -31,12 +31,12 @@ const STATIC: &[Check] = &[
     ("dependencies", dependencies),
     ("compiler, clippy, rustdoc", || host::build_without_warnings(&["--all-targets"])),
     // The benchmark stands behind a feature, since nothing but it needs the reference programs.
-    ("the same of the benchmark", || {
+    ("the same for the benchmark", || {
         host::build_without_warnings(&["--features", "mesh-tests/bench", "--bin", "mesh-bench"])
     }),
 ];
 
-/// Lints of the kernel programs that the style guide has and the compiler leaves at warning or below.
+/// Lints that the style guide requires for the eBPF programs and that are not errors by default.
 const DENIED: [&str; 4] = ["-D", "warnings", "-D", "clippy::too_many_lines"];
 
 impl Ci {
@@ -82,8 +82,8 @@ fn clippy_bpf() -> Result<()> {
     command::run(cargo.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver"))
 }
 
-/// Licences, bans and sources need only Cargo.lock; known defects need a database that a closed
-/// network does not reach. Then this says so, and is no pass for that part.
+/// Runs cargo-deny. Licences, bans and sources need only Cargo.lock. Advisories need an online database, and are reported as not
+/// checked if it is unreachable.
 fn dependencies() -> Result<()> {
     let deny = |args: &[&str]| {
         let mut deny: Command = command::cargo();

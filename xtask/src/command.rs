@@ -14,8 +14,7 @@ pub(crate) fn program(name: impl AsRef<Path>) -> Command {
     command
 }
 
-/// cargo, without the variables that `cargo xtask` itself was started with: build scripts of
-/// others must not take them for their own.
+/// cargo, without the variables inherited from `cargo xtask`, which would mislead build scripts.
 pub(crate) fn cargo() -> Command {
     let mut command = program("cargo");
     for (name, _) in env::vars_os() {
@@ -34,14 +33,14 @@ pub(crate) fn run(command: &mut Command) -> Result<()> {
     expect_success(command, status)
 }
 
-/// Runs the command in silence and returns what it prints; a failure carries its error output.
+/// Runs the command and returns its stdout; an error includes its stderr.
 pub(crate) fn read(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| cannot_start(command))?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         bail!("`{}` failed ({}): {}", shown(command), output.status, stderr.trim());
     }
-    String::from_utf8(output.stdout).with_context(|| format!("`{}` printed something that is not text", shown(command)))
+    String::from_utf8(output.stdout).with_context(|| format!("the output of `{}` is not UTF-8", shown(command)))
 }
 
 /// Turns an exit status into a result that names the command.
@@ -52,13 +51,13 @@ pub(crate) fn expect_success(command: &Command, status: ExitStatus) -> Result<()
     Ok(())
 }
 
-/// The command as a person would type it.
+/// Formats the command as a shell line.
 pub(crate) fn shown(command: &Command) -> String {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     words.map(|word| quoted(&word.to_string_lossy())).collect::<Vec<_>>().join(" ")
 }
 
-/// Where a program lies on the search path, if it does.
+/// Looks a program up in `PATH`.
 pub(crate) fn find(name: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH")?;
     env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file())

@@ -8,13 +8,13 @@ use nix::unistd::Uid;
 /// Arguments of `cargo xtask demo`.
 #[derive(Args)]
 pub(crate) struct Demo {
-    /// The packet path alone, without a swarm.
+    /// Show only the data path, without a swarm.
     #[arg(long, conflicts_with_all = ["keep", "docker"])]
     path: bool,
-    /// By the stock docker CLI, which must be there, in place of meshctl.
+    /// Use the installed docker CLI instead of meshctl.
     #[arg(long)]
     docker: bool,
-    /// Leave the swarm to play with, until Enter is pressed.
+    /// Keep the swarm running until Enter is pressed.
     #[arg(long)]
     keep: bool,
 }
@@ -25,7 +25,7 @@ impl Demo {
             bail!("the demo makes network namespaces: `sudo -E env PATH=\"$PATH\" cargo xtask demo`");
         }
         setup::ensure(setup::Purpose::Demo)?;
-        println!("programs of the demo, which take minutes the first time");
+        println!("building the demo (takes minutes the first time)");
         let mut build = command::cargo();
         build.args(["build", "-p", "mesh-daemon", "-p", "mesh-tests"]);
         build.args(["meshd", "meshctl", "whoami", "demo"].iter().flat_map(|program| ["--bin", program]));

@@ -9,16 +9,16 @@ use nix::unistd::Uid;
 /// Arguments of `cargo xtask drill`.
 #[derive(Args)]
 pub(crate) struct Drill {
-    /// The same seed draws the same steps.
+    /// Random seed; the same seed gives the same steps.
     #[arg(default_value_t = 1)]
     seed: u64,
-    /// How long.
+    /// Duration in minutes.
     #[arg(long, default_value_t = 10)]
     minutes: u64,
-    /// Have the daemon of this commit make the swarm, and upgrade it first.
+    /// Create the swarm with the daemon of this commit, and upgrade it first.
     #[arg(long, value_name = "COMMIT")]
     from: Option<String>,
-    /// Run the daemons of `cargo build --release`: several drills fit on two cores then.
+    /// Use release builds, so that several drills fit on two cores.
     #[arg(long)]
     release: bool,
 }

@@ -4,7 +4,7 @@
 //! A command is a `clap` argument struct with `run`; its file is the only place that knows how it is done, and the list
 //! below the only place that knows which there are.
 
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "commands talk to the person who started them")]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "xtask prints to the terminal")]
 
 mod bench;
 mod bpffs;
@@ -27,31 +27,31 @@ mod workspace;
 use clap::Parser;
 use std::process::ExitCode;
 
-/// The commands of mesh.
+/// Development commands for mesh.
 #[derive(Parser)]
 #[command(name = "cargo xtask", max_term_width = 100)]
 enum Command {
-    /// Install what building and testing need, and nothing that is already there.
+    /// Install missing build and test dependencies.
     Setup(setup::Setup),
-    /// Build the kernel programs alone and check that no panic is reachable in them.
+    /// Build the eBPF programs alone and check that no panic is reachable in them.
     BuildEbpf(build_ebpf::BuildEbpf),
-    /// Show a cluster's packet path at work: three nodes, a client, a service.
+    /// Run a demo cluster: three nodes, a client, a service.
     Demo(demo::Demo),
-    /// Do to a swarm under requests what happens to one in a year, and check that it survives.
+    /// Inject random faults and operations into a swarm under load, and check that it recovers.
     Drill(drill::Drill),
-    /// Make what is installed on machines without a compiler: packages, tarballs and their checksums.
+    /// Build packages, tarballs and their checksums.
     Dist(dist::Dist),
     /// Run the tests: all layers, or the ones named.
     Test(test::Test),
-    /// Run a command under another kernel than this machine's.
+    /// Run a command under another kernel.
     Kernel(kernel::Kernel),
-    /// Compare the docker CLI's words on real nodes with those before Docker Swarm.
+    /// Compare the docker CLI's output on real nodes with its output on Docker Swarm.
     Conformance(conformance::Conformance),
-    /// Measure the packet path beside references, and write docs/bench.
+    /// Run the benchmarks and write docs/bench.
     Bench(bench::Bench),
-    /// Everything continuous integration runs: the static checks, then all tests.
+    /// Run the static checks, then all tests, as CI does.
     Ci(ci::Ci),
-    /// Check the rules of the house that neither rustc nor clippy knows.
+    /// Check the project rules that rustc and clippy do not cover.
     Tidy(tidy::Tidy),
     /// Write docs/reference from the code, or check that it is up to date.
     Gen(reference::Gen),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 /// How many are shown.
 const SHOWN: usize = 10;
 
-/// A part, or a test.
+/// A timed step or test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
     pub(crate) name: String,

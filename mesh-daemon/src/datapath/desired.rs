@@ -16,7 +16,7 @@ use super::maglev;
 pub use super::port::{Bind, Port, Protocol};
 pub use super::subnet::Subnet;
 
-/// The desired state of a node's packet path.
+/// The desired state of a node's data path.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Desired {

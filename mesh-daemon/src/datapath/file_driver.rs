@@ -1,4 +1,4 @@
-//! Drives the packet path from a TOML file, without a cluster.
+//! Drives the data path from a TOML file, without a cluster.
 //!
 //! An invalid file changes nothing: the applied state stays until the file is valid again.
 
@@ -27,7 +27,7 @@ pub enum FileDriverError {
     /// The first read of the file.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The packet path.
+    /// The data path.
     #[error(transparent)]
     Datapath(#[from] DatapathError),
     /// Signals.
@@ -35,11 +35,11 @@ pub enum FileDriverError {
     Signal(#[source] std::io::Error),
 }
 
-/// Makes the kernel follow `path` until SIGTERM or SIGINT. The packet path stays in place then:
+/// Makes the kernel follow `path` until SIGTERM or SIGINT. The data path stays in place then:
 /// packets flow on, and the next start adopts it.
 ///
 /// # Errors
-/// The file is wrong at the start, or the packet path cannot be made.
+/// The file is wrong at the start, or the data path cannot be made.
 pub async fn run(
     path: PathBuf,
     pins: Pins,

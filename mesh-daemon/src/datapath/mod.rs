@@ -1,4 +1,4 @@
-//! The packet path: reconciles the kernel's programs, maps and attachments with a desired state.
+//! The data path: reconciles the kernel's programs, maps and attachments with a desired state.
 //!
 //! [`Desired`] (plain data) and [`facts::Facts`] (the host's network) are rendered into [`tables::Tables`], compared
 //! with the applied tables, and only the differences are applied. Everything is pinned below one bpffs directory, so

@@ -1,7 +1,7 @@
 //! DNS redirection: a program on a task's loopback interface moves queries for the embedded server to another port,
 //! which leaves port 53 free for the task.
 //!
-//! The packet path pins the program. The caller that starts a resolver attaches it in the task's network namespace,
+//! The data path pins the program. The caller that starts a resolver attaches it in the task's network namespace,
 //! with which it is removed.
 
 use std::fs;

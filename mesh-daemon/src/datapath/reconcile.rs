@@ -66,7 +66,7 @@ pub enum DatapathError {
     Pins(#[source] std::io::Error),
 }
 
-/// A running packet path.
+/// A running data path.
 pub struct Datapath {
     pins: Pins,
     tc: TcMode,

@@ -15,7 +15,7 @@ use super::tables::Tables;
 
 const SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
 
-/// The ports that this packet path has reserved.
+/// The ports that this data path has reserved.
 #[derive(Debug, Default)]
 pub(super) struct Reserved {
     ports: BTreeSet<u16>,

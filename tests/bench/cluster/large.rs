@@ -149,7 +149,7 @@ fn deploy(nodes: &Nodes, spec: &Value, tasks: usize) -> Result<()> {
     until_tasks(nodes, &create(nodes, "services", spec)?, "running", tasks)
 }
 
-/// Waits until every node has so many entries for services in its packet path.
+/// Waits until every node has so many entries for services in its data path.
 fn until_in_maps(nodes: &Nodes, count: usize) -> Result<()> {
     nodes.nodes.iter().try_for_each(|node| {
         until("the maps have all services", || {

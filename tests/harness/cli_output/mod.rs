@@ -14,13 +14,13 @@ pub use normalise::normalise;
 pub struct Case {
     /// The command, without `docker`.
     pub argv: Vec<String>,
-    /// What it was given to read.
+    /// Its standard input.
     pub stdin: Option<String>,
-    /// What it left.
+    /// The recorded result.
     pub outcome: Outcome,
 }
 
-/// What a command left.
+/// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// Its exit code.
@@ -56,7 +56,7 @@ pub fn recorded() -> Result<BTreeMap<String, Case>> {
     cases.iter().map(read).collect()
 }
 
-/// An outcome as it is compared. `name` is the recording's: `stack-..`, `..-ps..`.
+/// Normalises an outcome for comparison. `name` is the recording's: `stack-..`, `..-ps..`.
 pub fn comparable(name: &str, outcome: &Outcome) -> Outcome {
     let mut lines: Vec<_> = outcome.out.lines().map(str::to_owned).collect();
     // The CLI takes networks and services from a Go map, in any order.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-/// What stands in the place of each kind of thing that differs from run to run.
+/// Replaces values that vary between runs by placeholders.
 pub fn normalise(text: &str) -> String {
     let kept: Vec<_> = text.lines().filter(|line| !depends_on_time(line)).collect();
     let mut ids = BTreeMap::new();
@@ -33,7 +33,7 @@ fn depends_on_time(line: &str) -> bool {
         || line.split_once(": ").is_some_and(|(word, _)| counts(word) || (word.len() == 12 && is_id(word)))
 }
 
-/// Two spaces for more: widths of columns follow what is in them.
+/// Collapses runs of spaces to two, because column widths depend on the content.
 fn collapse(line: &str) -> String {
     let mut out = String::new();
     let mut spaces = 0;
@@ -65,7 +65,7 @@ fn name_things(text: &str, ids: &mut BTreeMap<String, usize>) -> String {
     out
 }
 
-/// What begins here: its length, and what stands for it.
+/// The length and placeholder of the variable value that starts here.
 fn thing(text: &str, ids: &mut BTreeMap<String, usize>) -> Option<(usize, String)> {
     let named = |length: Option<usize>, name: &str| Some((length?, name.to_owned()));
     named(after(text, "SWMTKN-1-", |c| c.is_ascii_alphanumeric() || c == '-'), "<TOKEN>")

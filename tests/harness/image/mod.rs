@@ -16,7 +16,7 @@ const MEDIA_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 const MEDIA_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const MEDIA_LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 const MEDIA_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-/// When everything was made, so that nothing depends on the day.
+/// A fixed creation time, for reproducible images.
 const CREATED: &str = "1970-01-01T00:00:00Z";
 /// RFC 1952: "unknown", in place of the system the image was packed on.
 const GZIP_OS_UNKNOWN: u8 = 255;
@@ -129,7 +129,7 @@ impl Image {
     }
 }
 
-/// Packs busybox, as what scripts of tests need of it.
+/// Packs a busybox image for test scripts.
 pub fn shell(reference: &str) -> Result<Image> {
     let busybox = std::fs::read("/bin/busybox").context("busybox-static is installed")?;
     let file = |name: &str| (name.to_owned(), busybox.clone(), 0o755);

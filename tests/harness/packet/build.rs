@@ -13,7 +13,7 @@ use super::{Body, Checksum, Edit, Ip, Packet, Upper, mistake};
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 const IPV6_FRAGMENT: u8 = 44;
-/// Where the checksum stands in each header.
+/// The checksum's offset in each header.
 const TCP_CHECKSUM_AT: usize = 16;
 const UDP_CHECKSUM_AT: usize = 6;
 const ICMP_CHECKSUM_AT: usize = 2;
@@ -209,7 +209,7 @@ fn pseudo_header(ip: &Ip, length: usize) -> Sum16BitWords {
     }
 }
 
-/// Neither the right one nor zero.
+/// An invalid, non-zero checksum.
 fn wrong(right: u16) -> u16 {
     match right ^ 0x5555 {
         0 => 0x1234,

@@ -250,7 +250,7 @@ impl Text {
         }
     }
 
-    /// The packet an ICMP error is about.
+    /// The packet embedded in an ICMP error.
     fn quoted(&mut self, bytes: &[u8]) -> Option<()> {
         self.depth += 1;
         let quoted = match bytes.first().map(|byte| byte >> 4) {

@@ -96,13 +96,13 @@ pub fn ethernet(ether_type: u16, payload: impl Into<Vec<u8>>) -> Packet {
     Packet::new(Body::Other { ether_type, bytes: payload.into() })
 }
 
-/// Asks the wire who has `target`.
+/// An ARP request for `target`.
 #[track_caller]
 pub fn arp_request(sender_mac: [u8; 6], sender: &str, target: &str) -> Packet {
     arp(1, sender_mac, sender, [0; 6], target).macs(sender_mac, [0xff; 6])
 }
 
-/// Tells `target` that `sender` is at `sender_mac`.
+/// An ARP reply to `target`: `sender` is at `sender_mac`.
 #[track_caller]
 pub fn arp_reply(sender_mac: [u8; 6], sender: &str, target_mac: [u8; 6], target: &str) -> Packet {
     arp(2, sender_mac, sender, target_mac, target).macs(sender_mac, target_mac)
@@ -119,7 +119,7 @@ fn arp(operation: u8, sender_mac: [u8; 6], sender: &str, target_mac: [u8; 6], ta
     ethernet(0x0806, bytes)
 }
 
-/// Asks, by multicast, who has the IPv6 address `target` (RFC 4861).
+/// A multicast neighbour solicitation for `target` (RFC 4861).
 #[track_caller]
 pub fn neighbour_solicitation(sender_mac: [u8; 6], sender: &str, target: &str) -> Packet {
     let asked = parse::<Ipv6Addr>(target).octets();
@@ -132,7 +132,7 @@ pub fn neighbour_solicitation(sender_mac: [u8; 6], sender: &str, target: &str) -
     packet.macs(sender_mac, [0x33, 0x33, 0xff, x, y, z])
 }
 
-/// Tells `to` that `target` is at `target_mac` (RFC 4861), solicited and overriding.
+/// A solicited, overriding neighbour advertisement to `to`: `target` is at `target_mac` (RFC 4861).
 #[track_caller]
 pub fn neighbour_advertisement(target_mac: [u8; 6], target: &str, to_mac: [u8; 6], to: &str) -> Packet {
     let mut body = parse::<Ipv6Addr>(target).octets().to_vec();

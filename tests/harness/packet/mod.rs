@@ -72,7 +72,7 @@ enum Upper {
     Other { proto: u8 },
 }
 
-/// What stands in the checksum field of TCP, UDP or ICMP.
+/// The value of the TCP, UDP or ICMP checksum field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Checksum {
     /// The right one.
@@ -200,7 +200,7 @@ impl Packet {
         self.with_ip(|ip| ip.length = Some(length))
     }
 
-    /// Chooses what stands in the checksum field of TCP, UDP or ICMP.
+    /// Sets the TCP, UDP or ICMP checksum field.
     #[must_use]
     #[track_caller]
     pub fn checksum(self, checksum: Checksum) -> Self {
@@ -357,7 +357,7 @@ fn parse<T: FromStr>(text: &str) -> T {
     text.parse().unwrap_or_else(|_| mistake(&format!("{text:?} is not a {}", std::any::type_name::<T>())))
 }
 
-/// The test asks for a packet that cannot be.
+/// Fails a test that describes an impossible packet.
 #[track_caller]
 #[expect(clippy::panic, reason = "the builder reads like a sentence; a wrong sentence fails where it stands")]
 fn mistake(what: &str) -> ! {

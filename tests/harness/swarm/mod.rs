@@ -39,11 +39,11 @@ use tokio_util::sync::CancellationToken;
 
 pub use orchestrate::settle;
 
-/// A swarm whose nodes are only said to be.
+/// A swarm of fake nodes.
 pub struct FakeCluster {
     stores: watch::Sender<Option<Store>>,
     local: Mutex<LocalNode>,
-    /// What registries know: reference, digest.
+    /// The images in fake registries: reference, digest.
     pub images: Mutex<Vec<(String, String)>>,
     /// What each task has written.
     pub output: Mutex<Vec<LogLine>>,
@@ -51,13 +51,13 @@ pub struct FakeCluster {
     pub followed: Arc<()>,
     /// A task whose node does not answer.
     pub lost: Mutex<Option<TaskId>>,
-    /// Its containers: none but those that a test makes, for its tasks are only said to run.
+    /// Its runtime. It has only the containers that a test creates, because tasks do not really run.
     pub told: Arc<RuntimeWithEvents>,
-    /// An engine's socket, if one is played.
+    /// The socket of a fake Docker Engine.
     pub engine: Mutex<Option<PathBuf>>,
-    /// The sockets of other nodes, where those are played.
+    /// The sockets of fake peer nodes.
     pub peers: Mutex<BTreeMap<NodeId, PathBuf>>,
-    /// What its packet path is said to have counted.
+    /// Fake data path counters.
     pub counts: Mutex<api::metrics::Counts>,
 }
 
@@ -79,7 +79,7 @@ impl Default for FakeCluster {
     }
 }
 
-/// By chance, but a short id of it has a digit: what compares outputs tells ids from words by that.
+/// A random value whose short id contains a digit, by which output normalisation distinguishes ids from words.
 fn random() -> u128 {
     loop {
         let mut bytes = [0; 16];
@@ -152,7 +152,7 @@ fn description(hostname: &str) -> NodeDescription {
     }
 }
 
-/// What the nodes say they trust.
+/// The trust root that nodes report.
 pub const ROOT: &str = "a root of the test";
 
 /// `KEY` in base64, which clients must be able to read.
@@ -380,9 +380,9 @@ impl Cluster for FakeCluster {
 
 /// A node in memory that serves the Docker API on a socket, in a thread of its own.
 pub struct Served {
-    /// What it stands on.
+    /// The API's backend.
     pub cluster: Arc<FakeCluster>,
-    /// Where it serves.
+    /// The API socket.
     pub socket: PathBuf,
     api: Arc<Api>,
     runtime: Option<tokio::runtime::Runtime>,
@@ -410,7 +410,7 @@ impl Served {
         Ok(Self { cluster, socket, api, runtime: Some(runtime), stop })
     }
 
-    /// Serves at a port of the loopback too, for who has a certificate; which port.
+    /// Also serves with mutual TLS on a loopback port, and returns the port.
     ///
     /// # Errors
     /// The certificates are no good, or there is no port.
@@ -418,7 +418,7 @@ impl Served {
         self.serve_also(api::listen_remote(remote))
     }
 
-    /// Serves metrics at a port of the loopback; which port.
+    /// Serves metrics on a loopback port, and returns the port.
     ///
     /// # Errors
     /// There is no port.
@@ -437,7 +437,7 @@ impl Served {
         Ok(address)
     }
 
-    /// Runs something that takes time.
+    /// Runs a future to completion.
     pub fn block_on<T>(&self, what: impl Future<Output = T>) -> Option<T> {
         self.runtime.as_ref().map(|runtime| runtime.block_on(what))
     }

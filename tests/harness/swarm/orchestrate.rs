@@ -17,7 +17,7 @@ use mesh_daemon::store::{Error, Key, Store, Tx};
 
 use super::FakeCluster;
 
-/// Settles each store that the cluster gets, after each change.
+/// Reconciles the cluster's current store after each change.
 pub(super) async fn run(cluster: Arc<FakeCluster>) {
     let mut stores = cluster.stores.subscribe();
     loop {
@@ -42,13 +42,13 @@ pub(super) async fn run(cluster: Arc<FakeCluster>) {
     }
 }
 
-/// How often what only time changes is looked at.
+/// The interval for time-driven changes.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long an update takes: as long as the real one's monitor, and then some.
 const UPDATE: SignedDuration = SignedDuration::from_secs(7);
 
-/// Does all that is to be done now.
+/// Applies all pending changes.
 ///
 /// # Errors
 /// The store's.
@@ -82,7 +82,7 @@ fn networks(tx: &mut Tx) -> Result<(), Error> {
     Ok(())
 }
 
-/// Nodes become what they should be.
+/// Gives nodes their desired roles.
 fn roles(tx: &mut Tx) -> Result<(), Error> {
     let wrong: Vec<_> = tx.nodes().iter().filter(|node| node.role != node.spec.role).map(|node| node.id).collect();
     wrong.into_iter().try_for_each(|id| {
@@ -133,7 +133,7 @@ fn advance_update(service: &mut Service, replaced: bool) -> bool {
     true
 }
 
-/// Ports as asked for, a VIP in each network; whether anything was given.
+/// Allocates the requested ports and a VIP per network; returns whether anything was allocated.
 fn allocate(tx: &Tx, service: &mut Service) -> bool {
     if service.endpoint.as_ref().is_some_and(|endpoint| endpoint.spec == service.spec.endpoint) {
         return false;
@@ -157,7 +157,7 @@ fn allocate(tx: &Tx, service: &mut Service) -> bool {
     true
 }
 
-/// Makes tasks as the mode wants; whether an old one was replaced.
+/// Creates the tasks that the mode requires; returns whether one was replaced.
 fn tasks(tx: &mut Tx, service: &Service) -> Result<bool, Error> {
     let nodes: Vec<_> = tx.nodes().iter().filter(|node| takes(node, service)).map(|node| node.id).collect();
     let places: Vec<(u64, Option<NodeId>)> = match service.spec.mode {
@@ -259,7 +259,7 @@ fn run_task(tx: &Tx, service: &Service, slot: u64, node: Option<NodeId>) -> Task
     task
 }
 
-/// Tasks of services that are gone go too.
+/// Removes the tasks of deleted services.
 fn orphans(tx: &mut Tx) -> Result<(), Error> {
     let gone = |task: &Task| task.service_id.is_some_and(|id| tx.services().get(id).is_none());
     let gone: Vec<_> = tx.tasks().iter().filter(|task| gone(task)).map(|task| task.id).collect();

@@ -1,4 +1,4 @@
-//! The packet path as tasks, clients and hosts see it: a meshd on every node.
+//! The data path as tasks, clients and hosts see it: a meshd on every node.
 
 mod applications;
 mod balancing;

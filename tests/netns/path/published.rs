@@ -135,7 +135,7 @@ fn a_port_without_anyone_behind_it_is_refused_at_once() {
             assert_tcp_refused(client, address, 9999);
             assert_udp_refused(client, address, 9999);
             assert_eq!(meshd.count("DROPS", "NoBackend").unwrap(), 2 * index as u64);
-            // Published, but the service has no task: the packet path refuses.
+            // Published, but the service has no task: the data path refuses.
             assert_tcp_refused(client, address, EMPTY);
             assert_udp_refused(client, address, EMPTY);
         }

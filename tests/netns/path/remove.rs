@@ -1,4 +1,4 @@
-//! `--remove`, and what the host notices of a packet path: nothing.
+//! `--remove`, and what the host notices of a data path: nothing.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

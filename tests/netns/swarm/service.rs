@@ -184,7 +184,7 @@ fn left(nodes: &Nodes) -> anyhow::Result<Vec<String>> {
         for map in ["SERVICES", "BACKENDS", "ENDPOINTS"] {
             left.extend(node.dump(map)?.iter().map(|row| format!("{map} of {}: {row}", node.host.name)));
         }
-        // The packet path's own, which stays as long as the node is in the swarm.
+        // The data path's own, which stays as long as the node is in the swarm.
         left.extend(node.links()?.into_iter().filter(|link| link != "mesh-gro"));
         left.extend(node.spaces()?.iter().map(|space| space.display().to_string()));
         left.extend(node.docker(&["ps", "-aq"])?.lines().map(|id| format!("container {id}")));

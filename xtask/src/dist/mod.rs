@@ -17,12 +17,12 @@ use crate::{command, setup, workspace};
 /// Arguments of `cargo xtask dist`.
 #[derive(Args)]
 pub(crate) struct Dist {
-    /// For which machines; for all, if none is named.
+    /// Architectures to build for (default: all).
     #[arg(value_enum)]
     machines: Vec<Machine>,
 }
 
-/// A kind of machine, by the name that its kernel gives it.
+/// A CPU architecture, named as by `uname -m`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Machine {
     #[value(name = "x86_64", alias = "amd64", alias = "x86-64")]
@@ -47,7 +47,7 @@ impl Machine {
         }
     }
 
-    /// The one that this program runs on.
+    /// The host's architecture.
     fn here() -> Result<Self> {
         let all = Self::value_variants();
         let here = all.iter().find(|machine| machine.name() == std::env::consts::ARCH);
@@ -61,7 +61,7 @@ impl Machine {
 }
 
 impl Dist {
-    /// Makes the packages of this kind of machine, and answers where its `.deb` is.
+    /// Builds the packages for the host's architecture and returns the path of the `.deb`.
     pub(crate) fn for_this_machine() -> Result<PathBuf> {
         Self { machines: vec![Machine::here()?] }.run()?;
         let made =
@@ -88,22 +88,24 @@ impl Dist {
     }
 }
 
-/// Where packages are made. The manifest of mesh-daemon has it too.
+/// The output directory, which mesh-daemon's manifest also names.
 fn folder() -> PathBuf {
     workspace::root().join("target/dist")
 }
 
-/// Where cargo puts the programs of a kind of machine.
+/// cargo's output directory for an architecture.
 fn programs(machine: Machine) -> PathBuf {
     workspace::target().join(machine.target()).join("release")
 }
 
-/// Compiles both programs, without the names and lines that only a debugger reads.
+/// Compiles both programs without symbols and debug information.
 fn build(machines: impl Iterator<Item = Machine>) -> Result<()> {
     let zig = setup::ZIG.folder().join("lib");
     let zig = fs::read_dir(&zig).with_context(|| format!("look into {}", zig.display()))?;
     let mut zig = zig.flatten().map(|python| python.path().join("site-packages/ziglang/zig"));
-    let zig = zig.find(|program| program.exists()).context("there is no zig in its environment: remove target/zig")?;
+    let zig = zig
+        .find(|program| program.exists())
+        .context("zig is missing from its virtual environment: remove target/zig")?;
     let mut cargo = command::cargo();
     cargo.args(["zigbuild", "--release", "--locked", "--package", "mesh-daemon", "--bins"]);
     machines.for_each(|machine| {
@@ -112,7 +114,7 @@ fn build(machines: impl Iterator<Item = Machine>) -> Result<()> {
     command::run(cargo.env("CARGO_ZIGBUILD_ZIG_PATH", zig).env("CARGO_PROFILE_RELEASE_STRIP", "symbols"))
 }
 
-/// The three forms in which a kind of machine gets the programs.
+/// Builds the `.deb`, the `.rpm` and the tarball for an architecture.
 fn package(machine: Machine, dist: &Path) -> Result<()> {
     let made = dist.join("made");
     let mut deb = command::cargo();
@@ -137,7 +139,7 @@ fn package(machine: Machine, dist: &Path) -> Result<()> {
     remove(&tree)
 }
 
-/// Writes the checksums, and tells what there is.
+/// Writes the checksums and lists the artefacts.
 fn sum(dist: &Path) -> Result<()> {
     let packages = files(dist)?;
     let names = packages.iter().filter_map(|file| file.file_name());
@@ -151,7 +153,7 @@ fn sum(dist: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What lies in a folder, by name.
+/// The entries of a directory, by name.
 fn files(folder: &Path) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(folder).with_context(|| format!("look into {}", folder.display()))?;
     let mut files: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();

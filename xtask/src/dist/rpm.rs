@@ -25,7 +25,7 @@ pub(super) fn make(target: &str, tree: &Path, into: &Path) -> Result<()> {
     fs::remove_file(&metadata).with_context(|| format!("remove {}", metadata.display()))
 }
 
-/// Adds what lies in `folder`, as cargo-generate-rpm wants to be told.
+/// Adds the files in `folder` as cargo-generate-rpm assets.
 fn list(tree: &Path, folder: &Path, assets: &mut String) -> Result<()> {
     let entries = fs::read_dir(folder).with_context(|| format!("look into {}", folder.display()))?;
     let mut entries: Vec<_> = entries.flatten().collect();

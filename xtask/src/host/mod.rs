@@ -7,8 +7,7 @@ use serde_json::Value;
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
-/// Lints that the style guide has and the compiler leaves out. None ends a compilation: a test runs while its author has
-/// yet to tidy up.
+/// Extra lints of the style guide. They only warn, so that unfinished code can be tested.
 const LINTS: [&str; 2] = ["-Wclippy::too_many_lines", "--cap-lints=warn"];
 
 /// `cargo VERB`, for every crate of the host.
@@ -21,7 +20,7 @@ pub(crate) fn cargo(verb: &str) -> Command {
     cargo
 }
 
-/// Compiles these targets; a warning is an error, also one of a time before.
+/// Compiles these targets and fails on any warning, including cached ones.
 pub(crate) fn build_without_warnings(targets: &[&str]) -> Result<()> {
     let mut cargo = cargo("build");
     cargo.args(targets).args(["--keep-going", "--quiet", "--message-format=json-diagnostic-rendered-ansi"]);
@@ -30,7 +29,7 @@ pub(crate) fn build_without_warnings(targets: &[&str]) -> Result<()> {
     let output = child.stdout.take().context("cargo has no output")?;
     let mut warnings = 0;
     for line in BufReader::new(output).lines() {
-        if let Some(printed) = diagnostic(&line.context("read what cargo says")?) {
+        if let Some(printed) = diagnostic(&line.context("read cargo's output")?) {
             eprint!("{printed}");
             warnings += 1;
         }
@@ -42,7 +41,7 @@ pub(crate) fn build_without_warnings(targets: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// What a compiler has to say, of a line in which cargo tells something.
+/// Extracts the compiler diagnostic from a line of cargo's JSON output.
 fn diagnostic(line: &str) -> Option<String> {
     let told: Value = serde_json::from_str(line).ok()?;
     (told["reason"] == "compiler-message").then(|| told["message"]["rendered"].as_str().map(str::to_owned))?

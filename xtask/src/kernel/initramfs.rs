@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result};
 use std::fs;
 use std::path::Path;
 
-/// What it takes to see the files of this machine, in the order of loading; some kernels have it built in.
+/// The modules needed to mount the host's files, in load order; some kernels have them built in.
 const MODULES: &[&str] = &[
     "drivers/virtio/virtio_ring.ko",
     "drivers/virtio/virtio.ko",
@@ -16,10 +16,10 @@ const MODULES: &[&str] = &[
     "fs/overlayfs/overlay.ko",
 ];
 
-/// The archive by which a kernel with these modules runs a line of shell.
+/// Builds an initramfs that loads these modules and runs a shell command.
 pub(super) fn running(command: &str, modules: &Path) -> Result<Vec<u8>> {
     let mut archive = Vec::new();
-    let busybox = fs::read("/bin/busybox").context("read the shell to start with")?;
+    let busybox = fs::read("/bin/busybox").context("read the shell for the initramfs")?;
     add(&mut archive, "busybox", &busybox);
     add(&mut archive, "init", include_bytes!("init.sh"));
     add(&mut archive, "command", command.as_bytes());

@@ -30,21 +30,21 @@ const NEWEST: &str = "newest";
 /// How a kernel ended.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
-    /// It told the exit status of its command.
+    /// The command finished with this exit status.
     Status(String),
-    /// By the emulator's fault: one processor ran code that the other had just written anew. A kernel patches itself while it
-    /// runs, by a breakpoint that is there for a moment (`Oops: int3`), and on a busy machine qemu runs that too late.
+    /// An emulator fault: one CPU ran stale code that the other had just patched. The kernel patches itself through a temporary
+    /// breakpoint (`Oops: int3`), which qemu executes too late on a busy host.
     Emulator,
-    /// Otherwise.
+    /// The kernel stopped for another reason.
     Kernel,
 }
 
 /// Arguments of `cargo xtask kernel`.
 #[derive(Args)]
 pub(crate) struct Kernel {
-    /// 6.1, 6.12, newest, or the name of a folder in target/kernels where a package of another is unpacked.
+    /// 6.1, 6.12, newest, or a directory in target/kernels that holds an unpacked kernel package.
     version: String,
-    /// The command and its arguments. It has this folder and environment, is root, and sees no network.
+    /// Command and arguments. Runs as root, with the current directory and environment, without a network.
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
 }
@@ -59,7 +59,7 @@ impl Kernel {
         let image = folder.join(format!("boot/vmlinuz-{release}"));
         let mut end = boot(&image, &modules, &initramfs)?;
         if end == End::Emulator {
-            println!("the emulator ran code that was no longer there; once more");
+            println!("qemu executed stale code; retrying");
             end = boot(&image, &modules, &initramfs)?;
         }
         match end {
@@ -79,7 +79,7 @@ impl Kernel {
     }
 }
 
-/// Where the kernel lies; fetches it the first time.
+/// Returns the kernel's directory, downloading the kernel on first use.
 fn unpacked(version: &str) -> Result<PathBuf> {
     let kernels = workspace::target().join("kernels");
     let folder = kernels.join(version);
@@ -103,12 +103,12 @@ fn unpacked(version: &str) -> Result<PathBuf> {
         // As they come, busybox would load packed modules, but only after a complaint of the kernel about each.
         let script = "find lib -name '*.ko.xz' -exec xz --decompress {} + && busybox depmod -b . $(ls lib/modules)";
         command::run(command::program("sh").args(["-c", script]).current_dir(&part))?;
-        fs::rename(&part, &folder).context("name the unpacked kernel")?;
+        fs::rename(&part, &folder).context("rename the unpacked kernel")?;
     }
     Ok(folder)
 }
 
-/// Of the kernel. It looks whether timer interrupts come as fast as it counts, which an emulated machine on a busy one fails.
+/// The kernel command line. The timer check is off because it fails under emulation on a busy host.
 const PARAMETERS: &str = "console=ttyS0 quiet panic=-1 mitigations=off no_timer_check";
 
 /// Runs a kernel until it ends.
@@ -143,12 +143,12 @@ fn boot(image: &Path, modules: &Path, initramfs: &[u8]) -> Result<End> {
     status
 }
 
-/// Shows what the command prints. Its end is a control character, by init.sh, with the exit status behind it.
+/// Forwards the command's output, which init.sh ends with a control character and the exit status.
 fn follow(qemu: &mut Child) -> Result<End> {
     let output = qemu.stdout.take().context("qemu has no output")?;
     let mut end = End::Kernel;
     for line in BufReader::new(output).split(b'\n') {
-        let line = line.context("read what the kernel prints")?;
+        let line = line.context("read the kernel's console")?;
         let line = String::from_utf8_lossy(&line);
         if let Some((rest, status)) = line.split_once('\u{4}') {
             if !rest.is_empty() {
@@ -165,7 +165,7 @@ fn follow(qemu: &mut Child) -> Result<End> {
 }
 
 fn end(mut child: Child) -> Result<()> {
-    child.kill().and_then(|()| child.wait()).context("end what ran the kernel")?;
+    child.kill().and_then(|()| child.wait()).context("stop the emulator")?;
     Ok(())
 }
 

@@ -19,7 +19,7 @@ const FOLDER: &str = "docs/reference";
 /// Arguments of `cargo xtask gen`.
 #[derive(Args)]
 pub(crate) struct Gen {
-    /// Write nothing; fail if a page is not what the code says.
+    /// Write nothing; fail if a page is out of date.
     #[arg(long)]
     pub(crate) check: bool,
 }
@@ -41,7 +41,7 @@ impl Gen {
         let stale: Vec<_> = pages.iter().filter(differs).collect();
         if self.check && !stale.is_empty() {
             let names: Vec<_> = stale.iter().map(|page| format!("{FOLDER}/{}", page.name)).collect();
-            bail!("not what the code says: {}; `cargo xtask gen` writes them anew", names.join(", "));
+            bail!("out of date: {}; run `cargo xtask gen`", names.join(", "));
         }
         fs::create_dir_all(&folder).with_context(|| format!("make {}", folder.display()))?;
         for page in &stale {
@@ -50,14 +50,13 @@ impl Gen {
             println!("gen: wrote {FOLDER}/{}", page.name);
         }
         if stale.is_empty() {
-            println!("gen: {} pages are what the code says", pages.len());
+            println!("gen: {} pages are up to date", pages.len());
         }
         Ok(())
     }
 }
 
-/// Fails if the page as it was last committed with another text promised another contract under
-/// the same ABI version.
+/// Fails if the ABI differs from the page's previous committed text while the ABI version is the same.
 fn refuse_a_silent_change(page: &Page) -> Result<()> {
     let now = Contract::read(&page.text);
     let Some((commit, text)) = last_other_version(page)? else {

@@ -90,7 +90,7 @@ fn one_type(layout: &Layout, sources: &[Source]) -> Result<String> {
     Ok(text)
 }
 
-/// Type and text of a field, if the source has it at this place.
+/// A field's type and doc comment, if the source declares it at this position.
 fn field_words<'a>(docs: &'a StructDocs, index: usize, name: &str) -> Option<(&'a str, &'a str)> {
     docs.fields.get(index).filter(|field| field.name == name).map(|field| (field.ty.as_str(), field.text.as_str()))
 }
@@ -109,7 +109,7 @@ fn none_is_missing(sources: &[Source]) -> Result<()> {
 struct Source {
     name: String,
     docs: SourceDocs,
-    /// Does it declare types that lie in maps? (Headers lie in packets.)
+    /// Whether it declares map types, as opposed to packet headers.
     shares_types: bool,
 }
 
@@ -129,7 +129,7 @@ fn source_docs() -> Result<Vec<Source>> {
     Ok(sources)
 }
 
-/// Text that keeps to its cell of a table; what rustdoc would make a link is only a name here.
+/// Escapes text for a table cell and reduces rustdoc links to names.
 fn in_cell(text: &str) -> String {
     text.trim().replace('|', "\\|").replace("[`", "`").replace("`]", "`")
 }

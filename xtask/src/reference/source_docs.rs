@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-/// The words on one source file of mesh-common.
+/// The doc comments of one source file of mesh-common.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct SourceDocs {
     /// `pub struct` declarations by name.
@@ -12,7 +12,7 @@ pub(super) struct SourceDocs {
     pub(super) constants: Vec<(String, String)>,
 }
 
-/// The words on one type.
+/// The doc comments of one type.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct StructDocs {
     pub(super) text: String,
@@ -20,7 +20,7 @@ pub(super) struct StructDocs {
     pub(super) fields: Vec<FieldDocs>,
 }
 
-/// The words on one field.
+/// The doc comment of one field.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct FieldDocs {
     pub(super) name: String,
@@ -29,9 +29,8 @@ pub(super) struct FieldDocs {
 }
 
 impl SourceDocs {
-    /// Reads a file in the form that the house writes it: one item or field a line, its
-    /// documentation above it. Structs count inside a macro only, where they are indented: others are
-    /// not shared.
+    /// Parses a file with one item or field per line, each below its doc comment. Only indented structs count: shared types are
+    /// declared inside a macro.
     pub(super) fn read(source: &str) -> Self {
         let mut docs = Self::default();
         let mut text: Vec<&str> = Vec::new();

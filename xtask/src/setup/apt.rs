@@ -8,7 +8,7 @@ use nix::unistd::Uid;
 use std::fs;
 use std::path::Path;
 
-/// What of the list this machine does not have.
+/// The listed packages that are not installed.
 pub(super) fn missing(purpose: Purpose) -> Vec<Package> {
     let needed = packages::needed(purpose);
     if command::find("dpkg-query").is_none() {
@@ -27,10 +27,7 @@ pub(super) fn missing(purpose: Purpose) -> Vec<Package> {
 pub(super) fn install(missing: &[Package]) -> Result<()> {
     let names: Vec<&str> = missing.iter().map(|package| package.name).collect();
     if command::find("apt-get").is_none() {
-        bail!(
-            "this is not a Debian (no apt-get): install by hand what these Debian 12 packages hold: {}",
-            names.join(" ")
-        );
+        bail!("apt-get not found: install the equivalents of these Debian 12 packages manually: {}", names.join(" "));
     }
     if !Uid::effective().is_root() {
         bail!("packages are missing and only root can install them; run as root: apt-get install {}", names.join(" "));
@@ -38,19 +35,18 @@ pub(super) fn install(missing: &[Package]) -> Result<()> {
     update()?;
     check_candidates(&names)?;
     let services = StartsNothing::begin()?;
-    let installed = command::run(apt_get().args(["install", "--yes", "--no-install-recommends"]).args(&names)).context(
-        "apt-get could not install the packages (its words stand above; with no network it cannot fetch them)",
-    );
+    let installed = command::run(apt_get().args(["install", "--yes", "--no-install-recommends"]).args(&names))
+        .context("apt-get failed to install the packages (see its output above; it needs a network)");
     services.end(missing)?;
     installed
 }
 
-/// Unpacks into `folder` the package that another one stands for; installs nothing.
+/// Unpacks the target of a metapackage into `folder`, without installing it.
 pub(crate) fn unpack(name: &str, folder: &Path) -> Result<()> {
     update()?;
     let depends = command::read(command::program("apt-cache").args(["depends", name]))?;
     let package = depends.lines().find_map(|line| line.trim().strip_prefix("Depends: "));
-    let package = package.with_context(|| format!("apt knows no package that {name} stands for"))?;
+    let package = package.with_context(|| format!("apt cannot resolve the metapackage {name}"))?;
     fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
     command::run(apt_get().args(["--option=APT::Sandbox::User=root", "download", package]).current_dir(folder))?;
     let script = "dpkg-deb --extract *.deb . && rm *.deb";

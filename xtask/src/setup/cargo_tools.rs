@@ -12,12 +12,12 @@ pub(super) struct CargoTool {
     pub(super) name: &'static str,
     pub(super) version: &'static str,
     pub(super) why: &'static str,
-    /// Who needs it first.
+    /// The first purpose that needs it.
     pub(super) purpose: Purpose,
     features: &'static [&'static str],
     /// Built against the LLVM of Debian.
     llvm: bool,
-    /// As cargo takes it. Most run for seconds, and would be optimised for minutes.
+    /// cargo's `opt-level`. Most tools run for seconds and would take minutes to optimise.
     opt_level: &'static str,
 }
 
@@ -34,7 +34,7 @@ pub(super) const CARGO_TOOLS: &[CargoTool] = &[
     CargoTool {
         name: "cargo-deny",
         version: "0.20.2",
-        why: "checks licences, sources and known defects of dependencies",
+        why: "checks licences, sources and advisories of dependencies",
         purpose: Purpose::All,
         features: &[],
         llvm: false,
@@ -43,7 +43,7 @@ pub(super) const CARGO_TOOLS: &[CargoTool] = &[
     CargoTool {
         name: "cargo-zigbuild",
         version: "0.25.0",
-        why: "compiles and links for machines of other kinds",
+        why: "cross-compiles and links",
         purpose: Purpose::Dist,
         features: &[],
         llvm: false,
@@ -110,7 +110,7 @@ impl CargoTool {
     }
 }
 
-/// Is this version one of the words a program prints of itself?
+/// Whether a program's version output contains this version.
 fn names_version(printed: &str, version: &str) -> bool {
     printed.split_whitespace().any(|word| word == version)
 }

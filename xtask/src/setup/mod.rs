@@ -23,10 +23,10 @@ use python::{ENVIRONMENTS, Environment};
 /// Arguments of `cargo xtask setup`.
 #[derive(Args)]
 pub(crate) struct Setup {
-    /// What the machine is made ready for.
+    /// What to install dependencies for.
     #[arg(default_value = "all")]
     purpose: Purpose,
-    /// Only say what is missing; fail if anything is.
+    /// Only list missing dependencies; fail if there are any.
     #[arg(long)]
     check: bool,
 }
@@ -40,7 +40,7 @@ struct Missing {
     environments: Vec<&'static Environment>,
 }
 
-/// What the pinned toolchain must have, the path by which one sees that it does, and who needs it first.
+/// Required toolchain components, each with a path that proves its presence and the first purpose that needs it.
 const COMPONENTS: &[(&str, &str, Purpose)] = &[
     ("rust-src", "lib/rustlib/src/rust/library/core/Cargo.toml", Purpose::Build),
     ("clippy", "bin/cargo-clippy", Purpose::Build),
@@ -59,14 +59,14 @@ impl Setup {
         }
         missing.announce(&toolchain);
         if self.check {
-            bail!("something is missing; `cargo xtask setup` installs it");
+            bail!("dependencies are missing; run `cargo xtask setup`");
         }
         missing.install(&toolchain)?;
         let mut still = Missing::detect(&toolchain, self.purpose)?;
         still.environments.retain(|environment| environment.must);
         if !still.nothing() {
             still.announce(&toolchain);
-            bail!("the installation went through, but this is still missing (see above)");
+            bail!("dependencies are still missing after the installation (see above)");
         }
         println!("setup: done");
         Ok(())

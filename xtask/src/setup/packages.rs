@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 
-/// What a machine is made ready for. Each but `Dist` has all that those before it have.
+/// A set of dependencies. Each except `Dist` includes the preceding ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Purpose {
     /// Building meshd and meshctl.
@@ -13,12 +13,12 @@ pub(crate) enum Purpose {
     Test,
     /// All checks of continuous integration, and benchmarks.
     All,
-    /// Building, and making packages for machines of other kinds.
+    /// Building and packaging, also for other architectures.
     Dist,
 }
 
 impl Purpose {
-    /// Does it need what `first` is the first to need?
+    /// Whether it includes the dependencies of `first`.
     pub(super) fn needs(self, first: Self) -> bool {
         match self {
             Self::Dist => matches!(first, Self::Build | Self::Dist),
@@ -32,7 +32,7 @@ impl Purpose {
 pub(super) struct Package {
     /// Its name for apt.
     pub(super) name: &'static str,
-    /// A path that it brings, for systems that have it from elsewhere than a Debian package.
+    /// A file that it installs, to detect installations that bypass dpkg.
     pub(super) file: &'static str,
     /// What mesh does with it.
     pub(super) why: &'static str,
@@ -48,7 +48,7 @@ const fn with_service(package: Package, service: &'static str) -> Package {
     Package { service: Some(service), ..package }
 }
 
-/// Every package, by who needs it first.
+/// All packages, by the first purpose that needs them.
 const PACKAGES: &[(Purpose, &[Package])] = &[
     (
         Purpose::Build,
@@ -73,34 +73,26 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
             package("curl", "/usr/bin/curl", "tests and the demo speak HTTP through the overlay"),
             package("netcat-openbsd", "/usr/bin/nc", "tests and the demo open plain connections"),
             package("tcpdump", "/usr/bin/tcpdump", "tests and the demo look at the frames on the wire"),
-            package("runc", "/usr/sbin/runc", "the embedded runtime starts containers by it"),
+            package("runc", "/usr/sbin/runc", "the embedded runtime's OCI runtime"),
         ],
     ),
     (
         Purpose::Test,
         &[
-            package(
-                "git",
-                "/usr/bin/git",
-                "tidy asks it which files are part of the repository, gen what was committed",
-            ),
-            package(
-                "bpftool",
-                "/usr/sbin/bpftool",
-                "tests look for programs and links left behind; people look into maps",
-            ),
-            package("procps", "/usr/bin/pgrep", "people and scripts look for daemons"),
+            package("git", "/usr/bin/git", "tidy lists tracked files; gen reads earlier commits"),
+            package("bpftool", "/usr/sbin/bpftool", "tests detect leaked programs and links; inspects maps"),
+            package("procps", "/usr/bin/pgrep", "finds running daemons"),
             package(
                 "libfaketime",
                 "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
-                "tests set the wall clocks of daemons, each on its own",
+                "tests shift the wall clock of single daemons",
             ),
             package("nftables", "/usr/sbin/nft", "tests cut links one way; the baseline that benchmarks compare with"),
-            package("iperf3", "/usr/bin/iperf3", "tests and benchmarks send much"),
-            package("crun", "/usr/bin/crun", "tests have the embedded runtime start containers by it too"),
-            package("busybox-static", "/bin/busybox", "tests make images with a shell of it, and need no registry"),
+            package("iperf3", "/usr/bin/iperf3", "tests and benchmarks generate bulk traffic"),
+            package("crun", "/usr/bin/crun", "a second OCI runtime for tests"),
+            package("busybox-static", "/bin/busybox", "tests build shell images without a registry"),
             package("skopeo", "/usr/bin/skopeo", "tests push images to a registry of their own"),
-            package("tini", "/usr/bin/tini-static", "the first process of containers that ask for one"),
+            package("tini", "/usr/bin/tini-static", "the init process of containers run with --init"),
             with_service(
                 package("docker.io", "/usr/sbin/dockerd", "tests start an engine for the docker runtime"),
                 "docker",
@@ -124,10 +116,7 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
                 "/usr/bin/python3",
                 "tests drive a manager by docker-py, in an environment of its own",
             ),
-            with_service(
-                package("prometheus", "/usr/bin/prometheus", "tests have it discover the services of a swarm"),
-                "prometheus",
-            ),
+            with_service(package("prometheus", "/usr/bin/prometheus", "tests check service discovery"), "prometheus"),
         ],
     ),
     (
@@ -144,7 +133,7 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
         Purpose::Dist,
         &[
             package("dpkg", "/usr/bin/dpkg-deb", "the tarball and the .rpm have the files of the .deb"),
-            package("python3-venv", "/usr/bin/python3", "PyPI has the compiler of C for machines of other kinds"),
+            package("python3-venv", "/usr/bin/python3", "installs the C cross-compiler from PyPI"),
             package(
                 "mmdebstrap",
                 "/usr/bin/mmdebstrap",
@@ -159,7 +148,7 @@ pub(super) fn needed(purpose: Purpose) -> Vec<Package> {
     PACKAGES.iter().filter(|(first, _)| purpose.needs(*first)).flat_map(|(_, packages)| *packages).copied().collect()
 }
 
-/// Of the packages, those that dpkg's answer (status, tab, name a line) does not call installed.
+/// The packages that are not installed according to dpkg's output (status, tab, name on each line).
 pub(super) fn missing(packages: &[Package], dpkg: &str) -> Vec<Package> {
     let installed: Vec<&str> = dpkg
         .lines()

@@ -19,9 +19,9 @@ pub(crate) struct Environment {
     requirements: &'static str,
     pub(super) name: &'static str,
     pub(super) why: &'static str,
-    /// Who needs it first.
+    /// The first purpose that needs it.
     pub(super) purpose: Purpose,
-    /// Whether nothing of its purpose works without it.
+    /// Whether it is mandatory for its purpose.
     pub(super) must: bool,
 }
 
@@ -30,7 +30,7 @@ pub(crate) const ZIG: Environment = Environment {
     folder: "zig",
     requirements: "xtask/src/dist/requirements.txt",
     name: "ziglang",
-    why: "compiles C for machines of other kinds",
+    why: "cross-compiles C",
     purpose: Purpose::Dist,
     must: true,
 };
@@ -72,11 +72,8 @@ impl Environment {
         let mut pip = command::program(folder.join("bin/pip"));
         pip.args(["install", "--quiet", "--disable-pip-version-check", "--requirement"]);
         command::run(pip.arg(workspace::root().join(self.requirements))).with_context(|| {
-            format!(
-                "pip could not install {} (its words stand above): is there a network, and does PyPI answer?",
-                self.name
-            )
+            format!("pip failed to install {} (see its output above): check that PyPI is reachable", self.name)
         })?;
-        fs::write(folder.join("requirements.txt"), self.wanted()?).context("note what was installed")
+        fs::write(folder.join("requirements.txt"), self.wanted()?).context("record the installed versions")
     }
 }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 const POLICY: &str = "/usr/sbin/policy-rc.d";
 const MARK: &str = "# written by `cargo xtask setup` of mesh, for the time of one installation";
 
-/// While it lives, no service starts. Undone on drop, and by the next set-up after a kill.
+/// A guard that keeps services from starting. Undone on drop, or by the next setup after a kill.
 pub(super) struct StartsNothing {
     policy: PathBuf,
 }
@@ -24,7 +24,7 @@ impl StartsNothing {
 
     fn begin_at(policy: &Path) -> Result<Self> {
         let guard = Self { policy: policy.to_owned() };
-        guard.restore().context("remove what an interrupted set-up left")?;
+        guard.restore().context("clean up after an interrupted setup")?;
         if policy.exists() {
             fs::rename(policy, guard.saved()).with_context(|| format!("move {} aside", policy.display()))?;
         }

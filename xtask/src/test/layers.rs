@@ -9,25 +9,24 @@ use std::process::Command;
 /// A test layer; CONTRIBUTING.md says what each covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Layer {
-    /// Beside the code, and the examples in its documentation.
+    /// Unit tests and doctests.
     Unit,
-    /// Kernel programs, packet in and packet out.
+    /// eBPF programs, packet in and packet out.
     Datapath,
     /// Nodes in network namespaces, with real sockets.
     Netns,
     /// Several managers in memory.
     Cluster,
-    /// What a user types and reads.
+    /// The command lines and their output.
     Cli,
-    /// The packet path under other kernels than this machine's.
+    /// The data path under other kernels than this machine's.
     Kernels,
 }
 
-/// Tests of other layers that tell kernels apart, by target.
+/// Kernel-dependent tests of other layers, by target.
 type SmokeTests = (&'static str, &'static [&'static str]);
 
-/// All programs accepted, each helper that moves bytes or tells of them used. All packets would take ten minutes under each
-/// kernel.
+/// Loads every program and uses each helper that moves bytes or emits events. The full suite would take ten minutes per kernel.
 const SMOKE_TESTS: SmokeTests = (
     "datapath",
     &[
@@ -44,8 +43,8 @@ const SMOKE_TESTS: SmokeTests = (
     ],
 );
 
-/// What takes minutes there: daemons that attach the programs, and what needs ESP or control groups of version 2 alone, which
-/// this machine's kernel may lack.
+/// Tests that take minutes under emulation: daemons that attach the programs, and tests that need ESP or pure cgroup v2, which the
+/// host's kernel may lack.
 const LONG: SmokeTests = (
     "netns",
     &[
@@ -137,14 +136,14 @@ impl Layer {
     }
 }
 
-/// Those that change the machine, which take turns, and those that can run beside them.
+/// Splits layers into those that change the machine and run serially, and those that can run alongside.
 pub(super) fn lanes(layers: &[Layer]) -> (Vec<Layer>, Vec<Layer>) {
     let (here, beside): (Vec<Layer>, Vec<Layer>) = layers.iter().partition(|layer| layer.changes_machine());
     // What has nothing beside it is shown as it comes.
     if here.is_empty() { (beside, here) } else { (here, beside) }
 }
 
-/// Tests that wait for packets go first where both want a processor.
+/// Gives CPU priority to tests that wait for packets.
 const NICE: &str = "nice";
 
 /// The tests of some targets; `runner` starts each program.
@@ -158,14 +157,14 @@ fn test(runner: &[&str], what: &[&str], passed: &[impl AsRef<OsStr>]) -> Command
     cargo
 }
 
-/// The examples in documentation.
+/// The doctests.
 fn documented(passed: &[String]) -> Command {
     let mut cargo = host::cargo("test");
     cargo.args(["--doc", "--no-fail-fast", "--"]).args(passed);
     cargo
 }
 
-/// The telling tests under another kernel, or those that the user names.
+/// Runs the smoke tests, or the tests that the user names, under another kernel.
 fn under(kernel: &str, telling: &[SmokeTests], passed: &[String]) -> Vec<Command> {
     let xtask = workspace::target().join("debug/xtask");
     let xtask = xtask.to_string_lossy().into_owned();

@@ -15,14 +15,13 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// How long the kernel gets to free what tests let go of: namespaces, links and programs die
-/// after the system call that drops them has returned.
+/// Time for the kernel to free namespaces, links and programs, which it does asynchronously.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// One thing on the machine, as a line for people: `namespace a`, `bpf program 12 xdp underlay`.
+/// One line per resource: `namespace a`, `bpf program 12 xdp underlay`.
 type Resources = BTreeSet<String>;
 
-/// What was there at one moment.
+/// The machine's resources at one moment.
 #[derive(Debug)]
 pub(super) struct Snapshot(Resources);
 
@@ -35,7 +34,7 @@ impl Snapshot {
         pins(Path::new("/sys/fs/bpf"), &mut resources);
         for kind in ["prog", "map", "link"] {
             let listed = listed(kind)?;
-            resources.extend(bpf_objects(kind, &listed).with_context(|| format!("what bpftool says of each {kind}"))?);
+            resources.extend(bpf_objects(kind, &listed).with_context(|| format!("parse bpftool's {kind} list"))?);
         }
         let tables = command::read(command::program("nft").args(["list", "tables"]))?;
         resources.extend(tables.lines().map(|line| format!("nftables {}", line.trim())));
@@ -43,8 +42,7 @@ impl Snapshot {
         Ok(Self(resources))
     }
 
-    /// What is there now and was not then, and what is gone that tests had no right to; empty if
-    /// all is as it was. Waits a little for the kernel, then ends the processes left behind.
+    /// Lists resources leaked or wrongly removed since the snapshot. Waits briefly for the kernel, then kills leaked processes.
     pub(super) fn differences(&self) -> Result<Vec<String>> {
         let deadline = Instant::now() + RELEASE_TIMEOUT;
         loop {
@@ -58,7 +56,7 @@ impl Snapshot {
     }
 }
 
-/// What bpftool lists. It fails if the kernel frees something at that moment, as it does when tests have ended.
+/// Lists objects with bpftool, which fails if the kernel frees one concurrently, as happens after tests.
 fn listed(kind: &str) -> Result<String> {
     let list = || command::read(command::program("bpftool").args(["--json", kind, "show"]));
     for _ in 0..20 {
@@ -131,9 +129,8 @@ fn bpf_objects(kind: &str, json: &str) -> Result<Resources> {
     Ok(ours.map(|o| format!("bpf {kind} {} {} {}", o["id"], text(o, "type"), text(o, "name"))).collect())
 }
 
-/// The live children of this process. It is the reaper of what its tests orphan
-/// ([`become_reaper`]), so a daemon that a test forgot is among them. cargo is none that was left behind: it runs the tests of a
-/// layer beside this one.
+/// The live children of this process, which include leaked daemons ([`become_reaper`]). cargo is excluded: it runs a concurrent
+/// layer.
 fn children() -> Vec<(i32, String)> {
     let live = all_children().into_iter().filter(|child| !child.is_zombie && child.name != "cargo");
     live.map(|child| (child.pid, child.name)).collect()
@@ -143,7 +140,7 @@ fn children() -> Vec<(i32, String)> {
 struct Child {
     pid: i32,
     name: String,
-    /// It has ended, and its parent has not asked how.
+    /// Whether it has exited and is not yet reaped.
     is_zombie: bool,
 }
 
@@ -165,8 +162,7 @@ fn child_of(stat: &str, parent: &str) -> Option<Child> {
         .then(|| Some(Child { pid: pid.parse().ok()?, name: name.to_owned(), is_zombie: state == "Z" }))?
 }
 
-/// Makes this process the parent of every orphan among its descendants. A container does not end before somebody has asked
-/// how each of its processes ended, so this asks.
+/// Makes this process a subreaper and reaps orphans: a container does not exit until all its processes are reaped.
 pub(super) fn become_reaper() -> Result<()> {
     nix::sys::prctl::set_child_subreaper(true).context("become the parent of orphaned test processes")?;
     thread::spawn(|| {

@@ -35,12 +35,12 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(40 * 60);
 #[derive(Args, Default)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Test {
-    /// The layers to run; all, if none is named.
+    /// Layers to run (default: all).
     layers: Vec<Layer>,
-    /// Someone else uses this machine too: show what changed on it, but do not fail for it.
+    /// Report changes to the machine without failing; for machines that others use too.
     #[arg(long)]
     shared_machine: bool,
-    /// Also run the tests that take minutes each. Run them when you change what they are about.
+    /// Also run the tests that take minutes each. Use it after changing the code they cover.
     #[arg(long)]
     long: bool,
     /// The daemon of an earlier version, for the tests that upgrade it.
@@ -53,18 +53,18 @@ pub(crate) struct Test {
     passed: Vec<String>,
 }
 
-/// Tests that are of no layer.
+/// Tests outside the layers.
 #[derive(Subcommand)]
 enum Apart {
-    /// Upgrade a swarm of an earlier version to this one, node by node, under requests.
+    /// Upgrade a swarm from an earlier version, node by node, under load.
     Upgrade {
         /// A commit of this repository; its daemon is built first.
         #[arg(default_value = "f8e7b47")]
         revision: String,
     },
-    /// Install, upgrade and purge the package on a Debian of its own, through a power cut and a reboot.
+    /// Install, upgrade and purge the package in a Debian VM, with a power cut and a reboot.
     Boot,
-    /// Take each rule of the managers' membership out of a copy of the code: the simulation must find it.
+    /// Remove each manager membership rule from a copy of the code, and check that the simulation fails.
     Mutants {
         /// Only these rules, by their numbers.
         #[arg(value_parser = clap::value_parser!(u8).range(1..=5))]
@@ -72,13 +72,13 @@ enum Apart {
     },
 }
 
-/// What came of one layer.
+/// The result of one layer.
 #[derive(Clone)]
 struct Outcome {
     layer: Layer,
     took: Duration,
     summary: Summary,
-    /// Why it counts as failed, beside tests that did.
+    /// Failures other than failed tests.
     failures: Vec<String>,
 }
 
@@ -94,7 +94,7 @@ impl Outcome {
     }
 }
 
-/// All layers, as continuous integration runs them; what took how long before them is told with their times.
+/// Runs all layers for CI, and reports the durations of earlier steps with theirs.
 pub(crate) fn all(steps: Vec<Step>) -> Result<()> {
     Test::default().run_after(steps)
 }
@@ -126,7 +126,7 @@ impl Test {
         setup::ensure(if privileged { Purpose::Test } else { Purpose::Build })?;
         leftovers::become_reaper()?;
         let _bpffs = if privileged { Some(bpffs::ensure()?) } else { None };
-        println!("programs for the tests, and the tests");
+        println!("building the tests and their programs");
         let start = Instant::now();
         let [mut programs, mut tests] = layers::build(layers);
         command::run(&mut programs)?;
@@ -145,7 +145,7 @@ impl Test {
         bail!("failed: {}\n{}", names.join(", "), why.join("\n"))
     }
 
-    /// Layers that change this machine take turns; the others run beside them, with what they leave of its processors.
+    /// Runs the layers that change this machine serially, and the others alongside at lower priority.
     fn run_layers(&self, layers: &[Layer]) -> Result<Vec<Outcome>> {
         let (here, beside) = layers::lanes(layers);
         let before = layers.iter().any(|layer| layer.is_privileged()).then(Snapshot::take).transpose()?;
@@ -154,13 +154,13 @@ impl Test {
                 let whole = |layer: &Layer| {
                     let mut shown = Vec::new();
                     let outcome = self.run_layer(*layer, &mut shown);
-                    io::stdout().write_all(&shown).context("show what a layer printed")?;
+                    io::stdout().write_all(&shown).context("print a layer's output")?;
                     outcome
                 };
                 beside.iter().map(whole).collect::<Result<Vec<_>>>()
             });
             let here = here.iter().map(|layer| self.run_layer(*layer, &mut io::stdout())).collect::<Result<Vec<_>>>();
-            let beside = beside.join().map_err(|_| anyhow!("what ran the layers beside others panicked"))?;
+            let beside = beside.join().map_err(|_| anyhow!("the thread of the concurrent layers panicked"))?;
             Ok::<_, anyhow::Error>([here?, beside?].concat())
         })?;
         outcomes.sort_by_key(|outcome| layers.iter().position(|layer| *layer == outcome.layer));
@@ -199,10 +199,10 @@ impl Test {
         Ok(outcome)
     }
 
-    /// The machine must be as it was.
+    /// Checks that the tests left the machine unchanged.
     fn compare(&self, before: &Snapshot, outcome: &mut Outcome) -> Result<()> {
         let found = before.differences()?;
-        let shown = format!("the machine is not as it was, + left behind, - removed:\n  {}", found.join("\n  "));
+        let shown = format!("the tests changed the machine (+ leaked, - removed):\n  {}", found.join("\n  "));
         match (found.is_empty(), self.shared_machine) {
             (true, _) => {}
             (false, true) => println!("note: {shown}"),

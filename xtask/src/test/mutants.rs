@@ -8,10 +8,10 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::{command, setup, workspace};
 
-/// A mutant that so many seeds do not find has survived.
+/// A mutant survives if this many seeds pass.
 const SEEDS: &str = "20";
 
-/// A file below `mesh-daemon/src`, a text that it has once, and what takes its place.
+/// A file below `mesh-daemon/src`, a text that occurs once in it, and the replacement.
 type Edit = (&'static str, &'static str, &'static str);
 
 /// By the number of the rule, from 1.
@@ -58,7 +58,7 @@ pub(super) fn run(rules: &[u8]) -> Result<()> {
             survivors.push(rule);
         }
     }
-    ensure!(survivors.is_empty(), "the simulation does not miss the rules {survivors:?}");
+    ensure!(survivors.is_empty(), "the mutants of rules {survivors:?} survived the simulation");
     Ok(())
 }
 

@@ -26,6 +26,6 @@ pub(crate) fn meshd(revision: &str) -> Result<PathBuf> {
     cargo.current_dir(&source).env_remove("RUSTUP_TOOLCHAIN").env("CARGO_TARGET_DIR", folder.join("target"));
     command::run(cargo.args(["build", "--locked", "--package", "mesh-daemon", "--bin", "meshd"]))?;
     // Last, so that what is there is whole.
-    fs::rename(folder.join("target/debug/meshd"), &program).context("keep the program")?;
+    fs::rename(folder.join("target/debug/meshd"), &program).context("save the binary")?;
     Ok(program)
 }

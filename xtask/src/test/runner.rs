@@ -14,9 +14,9 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-const SHOW: &str = "show what the tests print";
+const SHOW: &str = "print the test output";
 
-/// How many tests did what, the runner's own lines that say so, how long each test took, and what those said that failed.
+/// Test counts, summary lines, durations and failure output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Summary {
     pub(super) passed: u64,
@@ -37,7 +37,7 @@ impl Summary {
         self.failures.add(other.failures);
     }
 
-    /// Takes in a line of output if it is one that sums up, or tells how long a test took.
+    /// Parses an output line if it is a summary or a test's duration.
     fn read(&mut self, line: &str) {
         self.tests.extend(timed(line));
         self.failures.read(line);
@@ -106,14 +106,14 @@ fn follow(
             }
         }
         if Instant::now() > deadline {
-            kill_group(child).context("end a test command that hangs")?;
+            kill_group(child).context("kill a hung test command")?;
             return Ok(None);
         }
     }
 }
 
 fn kill_group(child: &mut Child) -> Result<()> {
-    let group = i32::try_from(child.id()).context("a process number that is none")?;
+    let group = i32::try_from(child.id()).context("invalid process id")?;
     killpg(Pid::from_raw(group), Signal::SIGKILL)?;
     child.wait()?;
     Ok(())

@@ -6,10 +6,10 @@ use super::source::SourceFile;
 /// 150 lines are usual, 400 want a reason, this many fail.
 const MAX_LINES: usize = 600;
 
-/// Names that say nothing of what is inside.
+/// Names that do not describe a file's content.
 const EMPTY_NAMES: &[&str] = &["util", "utils", "helper", "helpers", "common", "misc"];
 
-/// What released versions have stored, as they wrote it: nothing can make it anew.
+/// State written by released versions, which cannot be regenerated.
 const STORED: &str = "tests/cluster/released/";
 
 pub(super) fn check(files: &[SourceFile]) -> Vec<Finding> {
@@ -25,7 +25,7 @@ fn check_file(file: &SourceFile) -> Vec<Finding> {
     if file.is_rust() {
         let lines = file.lines().count();
         if lines > MAX_LINES && !file.path.ends_with("/tests.rs") {
-            find(format!("has {lines} lines, more than {MAX_LINES}: cut it by what it holds"));
+            find(format!("has {lines} lines, more than {MAX_LINES}: split it by topic"));
         }
         let parts = file.path.trim_end_matches(".rs").split('/');
         for part in parts.filter(|part| EMPTY_NAMES.contains(part)) {

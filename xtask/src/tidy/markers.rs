@@ -3,12 +3,12 @@
 use super::Finding;
 use super::source::{SourceFile, Token};
 
-/// Macros that compile and then do nothing but panic.
+/// Placeholder macros that panic.
 const UNDONE: &[&str] = &["todo", "unimplemented"];
 
-/// Marks of what is known to be wrong.
+/// Markers of known defects.
 const MARKS: &[&str] = &[concat!("FIX", "ME"), concat!("XX", "X")];
-/// The mark of what is still to be done, which may stand if it carries the number of an issue.
+/// The marker of open work, allowed only with an issue number.
 const OPEN: &str = concat!("TO", "DO");
 
 pub(super) fn check(files: &[SourceFile]) -> Vec<Finding> {
@@ -24,11 +24,7 @@ fn macros(file: &SourceFile) -> Vec<Finding> {
     let calls = tokens.windows(2).filter(|pair| UNDONE.contains(&pair[0].text) && pair[1].text == "!");
     calls
         .map(|pair| {
-            finding(
-                file,
-                pair[0].line,
-                format!("`{}!` is code that is not there: write it or leave it out", pair[0].text),
-            )
+            finding(file, pair[0].line, format!("`{}!` is a placeholder: implement or remove it", pair[0].text))
         })
         .collect()
 }

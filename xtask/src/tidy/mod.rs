@@ -20,7 +20,7 @@ use std::path::Path;
 #[derive(Args)]
 pub(crate) struct Tidy {}
 
-/// A place where a rule is broken, and what to do about it.
+/// A rule violation and its fix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Finding {
     path: String,
@@ -41,12 +41,12 @@ impl fmt::Display for Finding {
 /// A rule: all files in, findings out.
 type Rule = fn(&[SourceFile]) -> Vec<Finding>;
 
-/// Every rule, by the words that name it.
+/// All rules, with their descriptions.
 const RULES: &[(&str, Rule)] = &[
     ("modules depend downward only", module_deps::check),
-    ("files are short, text, and named by what they hold", files::check),
-    ("nothing is left undone or waved through", markers::check),
-    ("unsafe code stays where it is expected", unsafe_code::check),
+    ("files are short, text, and named by their content", files::check),
+    ("no placeholders or unexplained lint exceptions", markers::check),
+    ("unsafe code is only in the listed files", unsafe_code::check),
     ("decisions are numbered and linked", decisions::check),
 ];
 
@@ -58,7 +58,7 @@ impl Tidy {
             println!("{finding}");
         }
         if !findings.is_empty() {
-            bail!("{} findings; the rules stand in xtask/src/tidy", findings.len());
+            bail!("{} findings; the rules are in xtask/src/tidy", findings.len());
         }
         println!("tidy: {} rules over {} files", RULES.len(), files.len());
         Ok(())
@@ -71,7 +71,7 @@ fn findings(files: &[SourceFile]) -> Vec<Finding> {
     findings
 }
 
-/// What git tracks and what it would: a file that is ignored is no part of the house.
+/// Loads the tracked and untracked files, except those that git ignores.
 fn load(root: &Path) -> Result<Vec<SourceFile>> {
     let mut git = command::program("git");
     git.args(["ls-files", "--cached", "--others", "--exclude-standard", "-z"]).current_dir(root);

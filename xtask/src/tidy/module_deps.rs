@@ -4,8 +4,7 @@
 use super::Finding;
 use super::source::{SourceFile, Token};
 
-/// What one module may name: modules, `module::part` for a part only, and the crates of
-/// [`GUARDED`].
+/// A module's allowed dependencies: modules, `module::part` for a part only, and the crates of [`GUARDED`].
 struct Edges {
     from: &'static str,
     to: &'static [&'static str],
@@ -18,9 +17,9 @@ const fn edges(from: &'static str, to: &'static [&'static str]) -> Edges {
 /// Means every module and crate.
 const ALL: &str = "*";
 
-/// The table, from the top stratum down. Programs are named by their file.
+/// Allowed dependencies, from the top layer down. Binaries are named by their file.
 const TABLE: &[Edges] = &[
-    // `meshd datapath` runs the packet path alone, without a node around it; `meshd shim` stands beside a
+    // `meshd datapath` runs the data path alone, without a node around it; `meshd shim` stands beside a
     // container; errors are shown as meshctl shows them.
     edges("bin/meshd", &["node", "config", "datapath", "cli", "runtime", "malloc"]),
     edges("bin/meshctl", &["cli"]),
@@ -44,7 +43,7 @@ const TABLE: &[Edges] = &[
     edges("atomic_file", &[]),
 ];
 
-/// Crates that only some modules may name: nobody but `datapath` speaks to the kernel's maps.
+/// Crates restricted to some modules: only `datapath` accesses BPF maps.
 const GUARDED: &[&str] = &["mesh_common", "aya", "aya_log"];
 
 const SOURCE: &str = "mesh-daemon/src/";
@@ -190,7 +189,7 @@ fn above_root(tokens: &[Token<'_>], at: usize, depth: usize) -> Option<usize> {
     (left == 0).then_some(at)
 }
 
-/// The `mod name { .. }` blocks around a place: each is one `super` more.
+/// The enclosing `mod name { .. }` blocks; each adds one `super`.
 #[derive(Default)]
 struct InlineModules {
     braces: usize,

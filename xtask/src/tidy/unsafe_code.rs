@@ -3,27 +3,27 @@
 use super::Finding;
 use super::source::SourceFile;
 
-/// The files that may, and what for.
+/// The files that may contain unsafe code, with the reason.
 const ALLOWED: &[(&str, &str)] = &[
     ("mesh-common/src/abi.rs", "promises that shared types are plain bytes"),
     ("mesh-common/src/header.rs", "promises that headers have alignment 1"),
     ("mesh-common/src/parse.rs", "reads headers out of a slice, bounds checked before"),
-    ("mesh-daemon/src/datapath/ethtool.rs", "an ioctl for which no library has a message"),
+    ("mesh-daemon/src/datapath/ethtool.rs", "an ioctl that no library wraps"),
     (
         "mesh-daemon/src/datapath/legacy/elements.rs",
         "maps whose types are known at run time only, by the raw system call",
     ),
     ("mesh-daemon/src/datapath/sys.rs", "commands of the raw system call that aya does not have"),
-    ("mesh-daemon/src/malloc.rs", "the C library's allocator is told when to take and give"),
+    ("mesh-daemon/src/malloc.rs", "tunes and trims the C library's allocator"),
     ("mesh-ebpf/recipe.rs", "sets a variable of its own environment, which edition 2024 calls unsafe"),
     ("mesh-ebpf/src/maps.rs", "lookups give raw pointers into maps"),
     ("mesh-ebpf/src/packet.rs", "packet memory is raw pointers; helpers of the kernel are foreign functions"),
     ("mesh-ebpf/src/places.rs", "a set of flows is a raw pointer that other processors write through too"),
-    ("mesh-ebpf/src/sockets.rs", "helpers of the kernel lend a socket"),
+    ("mesh-ebpf/src/sockets.rs", "kernel helpers return a socket reference"),
     ("tests/bench-ebpf/src/balancer.rs", "as mesh-ebpf/src/maps.rs and packet.rs"),
     ("tests/bench-ebpf/src/main.rs", "as mesh-ebpf/src/maps.rs and packet.rs"),
     ("tests/harness/vlan.rs", "loads two tiny TC programs by the raw system call"),
-    ("tests/harness/vpn.rs", "an ioctl for which no library has a message"),
+    ("tests/harness/vpn.rs", "an ioctl that no library wraps"),
     ("tests/whoami/shutdown.rs", "a signal handler without a library, so that whoami links statically"),
 ];
 

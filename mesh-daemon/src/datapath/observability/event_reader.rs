@@ -158,7 +158,7 @@ impl EventReader {
     /// Subscribes as a [`consumer`]; `pages` is the size of each CPU's buffer, a power of two.
     ///
     /// # Errors
-    /// There is no packet path, or somebody else watches.
+    /// There is no data path, or somebody else watches.
     pub fn start(pins: &Pins, number: u32, config: EventConfig, pages: usize) -> Result<Self, EventReaderError> {
         let maps = EventMaps::open(pins, number)?;
         let lock = lock(pins, number)?;
@@ -168,7 +168,7 @@ impl EventReader {
     /// Subscribes to drop events, with the headers of each frame.
     ///
     /// # Errors
-    /// There is no packet path, or somebody else watches.
+    /// There is no data path, or somebody else watches.
     pub fn drops(pins: &Pins) -> Result<Self, EventReaderError> {
         let config =
             EventConfig { mask: event_mask::DROPS, sample_every: 1, rate_limit: DROPS_LIMIT, snaplen: DROPS_BYTES };

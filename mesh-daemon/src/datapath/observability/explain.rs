@@ -113,7 +113,7 @@ pub struct Explanation {
 /// interfaces of this network namespace.
 ///
 /// # Errors
-/// There is no packet path here, or the question makes no sense on this node.
+/// There is no data path here, or the question makes no sense on this node.
 pub fn explain(
     pins: &Pins,
     request: &ExplainRequest,

@@ -15,15 +15,15 @@ use crate::dist::Dist;
 use crate::setup::{self, Purpose};
 use crate::{command, workspace};
 
-/// What the Debian has, beside what each has.
+/// Packages installed on top of the Debian base system.
 const PACKAGES: &str = "systemd-sysv,dbus,udev,linux-image-cloud-amd64,runc,iproute2,busybox-static,procps";
 
-/// How a start of the machine ended.
+/// The outcome of one boot.
 #[derive(Debug, PartialEq, Eq)]
 enum End {
     /// All steps are done.
     Passed,
-    /// It has shut down, or is to lose its power: the next start goes on.
+    /// The machine shut down or is due for a power cut; the next boot continues.
     GoesOn,
 }
 
@@ -44,13 +44,13 @@ pub(super) fn run() -> Result<()> {
                 return Ok(());
             }
         }
-        bail!("the machine was started three times, and its steps were not done")
+        bail!("the steps did not finish within three boots")
     })();
     fs::remove_file(&disk).context("remove the disk")?;
     ended
 }
 
-/// A Debian in a folder, made the first time.
+/// Returns a Debian root directory, creating it on first use.
 fn system(folder: &Path) -> Result<PathBuf> {
     let system = folder.join("system");
     if !system.exists() {
@@ -73,7 +73,7 @@ fn system(folder: &Path) -> Result<PathBuf> {
             "bookworm",
         ]);
         command::run(debian.arg(&part).arg(mirror))?;
-        fs::rename(&part, &system).context("name the new system")?;
+        fs::rename(&part, &system).context("rename the new root directory")?;
     }
     Ok(system)
 }
@@ -101,7 +101,7 @@ fn write(system: &Path, package: &Path, disk: &Path) -> Result<()> {
     command::run(make.args(["-q", "-F", "-d"]).arg(system).arg(disk).arg("4G"))
 }
 
-/// Starts the machine and shows what its steps print, until they say how it goes on.
+/// Boots the machine and forwards the steps' output until they report an outcome.
 fn boot(system: &Path, disk: &Path) -> Result<End> {
     let mut qemu = command::program("qemu-system-x86_64");
     qemu.args(["-machine", "pc", "-accel", "tcg", "-cpu", "Westmere", "-smp", "2", "-m", "2G", "-no-reboot"])
@@ -124,7 +124,7 @@ fn boot(system: &Path, disk: &Path) -> Result<End> {
 fn follow(output: impl BufRead) -> Result<End> {
     let mut end = None;
     for line in output.split(b'\n') {
-        let line = line.context("read what the machine prints")?;
+        let line = line.context("read the machine's console")?;
         let line = String::from_utf8_lossy(&line);
         match line.trim_end().rsplit_once('\u{4}') {
             None => println!("{line}"),
