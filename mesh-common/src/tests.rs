@@ -12,7 +12,7 @@ use crate::{checksum, maglev, parse};
 proptest! {
     /// RFC 1624: updating a checksum gives what computing it anew would.
     #[test]
-    fn an_updated_checksum_is_the_one_computed_anew(
+    fn an_updated_checksum_is_the_recomputed_one(
         mut packet in proptest::collection::vec(any::<u8>(), 40..64),
         new in any::<[u8; 4]>(),
         port in any::<[u8; 2]>(),
@@ -36,7 +36,7 @@ proptest! {
     }
 
     #[test]
-    fn a_tag_is_found_in_the_first_place_that_has_it(tags in any::<[u8; 8]>(), tag in 0x80u8..) {
+    fn a_tag_is_found_in_the_first_way_that_has_it(tags in any::<[u8; 8]>(), tag in 0x80u8..) {
         let found = tagged(u64::from_le_bytes(tags), tag);
         let first = tags.iter().position(|other| *other == tag);
         prop_assert_eq!((found != 0).then(|| way_of_match(found)), first);
@@ -44,7 +44,7 @@ proptest! {
     }
 
     #[test]
-    fn a_free_place_is_found_and_the_first_byte_is_none(mut tags in any::<[u8; 8]>(), free in 0u8..) {
+    fn a_free_way_is_found_and_the_first_byte_is_none(mut tags in any::<[u8; 8]>(), free in 0u8..) {
         tags[0] = 0;
         for (place, tag) in tags.iter_mut().enumerate().skip(1) {
             *tag = if free >> place & 1 == 1 { 0 } else { *tag | 0x80 };
@@ -54,12 +54,12 @@ proptest! {
     }
 
     #[test]
-    fn every_hash_has_a_place(hash in any::<u32>()) {
+    fn every_hash_has_a_preferred_way(hash in any::<u32>()) {
         prop_assert!((1..=WAYS).contains(&preferred_way(hash)));
     }
 
     #[test]
-    fn zero_is_told_without_a_branch(word in any::<u64>()) {
+    fn zero_is_detected_without_a_branch(word in any::<u64>()) {
         prop_assert_eq!(is_zero(word), u64::from(word == 0));
         prop_assert_eq!(is_zero(0), 1);
     }

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_breaks_off_is_begun_anew_and_said_to_be_broken_until_it_runs() {
+    async fn a_failed_job_is_restarted_and_reported_as_broken_until_it_runs() {
         let (supervisor, stop, started) = (Supervisor::default(), CancellationToken::new(), AtomicU32::new(0));
         let kept = supervisor.supervise("packets", &stop, || async {
             match started.fetch_add(1, Ordering::Relaxed) {

@@ -1,4 +1,4 @@
-//! Draws columns of a part's first table as bars, one picture a chart, beside the page that shows them.
+//! Draws columns of a part's first table as bars, one image a chart, beside the page that shows them.
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -9,7 +9,7 @@ use plotters::prelude::*;
 /// Columns of the same unit, next to each other.
 pub(crate) struct Chart {
     part: &'static str,
-    /// Of the picture's file.
+    /// Of the image's file.
     name: &'static str,
     title: &'static str,
     columns: &'static [&'static str],
@@ -57,7 +57,7 @@ pub(crate) fn draw(folder: &Path, part: &str, section: &str) -> Result<String> {
     for chart in CHARTS.iter().filter(|chart| chart.part == part) {
         let rows = rows(section, chart.columns).with_context(|| format!("no columns {:?}", chart.columns))?;
         let file = format!("{}.svg", chart.name);
-        picture(&folder.join(&file), chart, &rows).with_context(|| format!("draw {file}"))?;
+        image(&folder.join(&file), chart, &rows).with_context(|| format!("draw {file}"))?;
         let _ = write!(shown, "\n![{}]({file})\n", chart.title);
     }
     Ok(shown)
@@ -77,7 +77,7 @@ fn rows<'a>(section: &'a str, columns: &[&str]) -> Option<Vec<Row<'a>>> {
     Some(table.map(|row| (row[0], at.iter().map(|&at| number(row.get(at)?)).collect())).collect())
 }
 
-fn picture(file: &Path, chart: &Chart, rows: &[(&str, Vec<Option<f64>>)]) -> Result<()> {
+fn image(file: &Path, chart: &Chart, rows: &[(&str, Vec<Option<f64>>)]) -> Result<()> {
     let most = rows.iter().flat_map(|(_, figures)| figures).flatten().copied().fold(f64::MIN_POSITIVE, f64::max);
     let step = BAR * i32::try_from(chart.columns.len())? + 10;
     let height = TOP + step * i32::try_from(rows.len())? + 10;

@@ -29,7 +29,7 @@ const UNFIT: &[(&[&str], &str)] = &[
 ];
 
 #[test]
-fn a_host_that_lacks_something_is_told_what() {
+fn a_missing_host_requirement_is_named() {
     let node = Node::new();
     node.meshd(RIGHT);
     // Everyone may read it, so that who is not root gets as far as the check.

@@ -156,7 +156,7 @@ fn a_reset_from_either_side_closes_a_flow() {
 }
 
 #[test]
-fn a_port_that_is_used_again_is_a_new_flow_in_the_same_place() {
+fn a_port_that_is_used_again_is_a_new_flow_in_the_same_entry() {
     let site = site();
     let node = &site.nodes[0];
     let client = Client { host: 7, port: 40000 };

@@ -46,7 +46,7 @@ fn quote(family: Family, packet: Packet, before: &Packet) -> Vec<u8> {
 }
 
 #[test]
-fn a_router_tells_the_task_behind_a_published_port() {
+fn an_icmp_error_of_a_router_reaches_the_task_behind_a_published_port() {
     for underlay in BOTH {
         let site = Site::new(World::new(underlay, &[web(1, TASK)]).with_web(), 2);
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
@@ -84,7 +84,7 @@ fn a_router_tells_the_task_behind_a_published_port() {
 }
 
 #[test]
-fn a_task_tells_the_client_of_a_published_port() {
+fn an_icmp_error_of_a_task_reaches_the_client_of_a_published_port() {
     for nodes in [1, 2] {
         let site = Site::new(World::new(V4, &[web(nodes - 1, TASK)]).with_web(), nodes);
         let (entry, home) = (&site.nodes[0], &site.nodes[nodes - 1]);

@@ -112,7 +112,7 @@ fn refusals() -> Vec<(&'static str, usize, Family, String, DropReason)> {
 }
 
 #[test]
-fn what_may_not_leave_is_refused_and_told_why() {
+fn what_may_not_leave_is_rejected_with_the_reason() {
     let mut world = World::new(V4, &[red(0, 11), blue(0, 12), web(0, TASK)]).with_web();
     // Networks that the task has no part in: of one the subnets are known, of the other the VIPs.
     world.more_networks = vec![("green", 0x1003, &["10.7.0.0/16", "fd07::/64"]), ("grey", 0x1004, &[])];

@@ -50,7 +50,7 @@ fn clamped(family: Family, underlay: Family, sent: &[u8], place: Option<usize>) 
 }
 
 #[test]
-fn both_ends_of_a_connection_through_a_tunnel_are_told_what_fits() {
+fn both_ends_of_a_connection_through_a_tunnel_get_a_clamped_mss() {
     for underlay in BOTH {
         let site = Site::new(World::new(underlay, &[red(0, CLIENT), web(1, TASK)]).with_web(), 2);
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };

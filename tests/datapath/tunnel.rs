@@ -150,7 +150,7 @@ fn inner_tcp_is_left_to_be_coalesced_and_taken_by_tc() {
 }
 
 #[test]
-fn overlapping_subnets_are_told_apart_by_their_network() {
+fn overlapping_subnets_are_distinguished_by_their_network() {
     let site = Site::new(world(V4), 2);
     for family in BOTH {
         let datagram = datagram(family);

@@ -176,7 +176,7 @@ fn a_wrong_checksum_stays_wrong() {
 }
 
 #[test]
-fn a_task_that_connects_to_its_own_service_hears_itself_as_the_vip() {
+fn a_task_that_connects_to_its_own_service_sees_itself_as_the_vip() {
     let site = Site::new(World::new(V4, &[web(0, TASK)]).with_web(), 1);
     for family in BOTH {
         let [_, task, vip] = hosts(family);

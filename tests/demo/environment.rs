@@ -20,7 +20,7 @@ pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The CLI that runs the commands; both accept the same arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Speaker {
+pub(crate) enum Cli {
     /// The project's own command line.
     Meshctl,
     /// The stock docker CLI.
@@ -30,10 +30,10 @@ pub(crate) enum Speaker {
 /// Machines with daemons, and a client outside.
 pub(crate) struct Environment {
     pub(crate) nodes: Nodes,
-    speaker: Speaker,
+    cli: Cli,
 }
 
-impl Speaker {
+impl Cli {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Meshctl => "meshctl",
@@ -50,9 +50,9 @@ impl Speaker {
 }
 
 impl Environment {
-    pub(crate) fn new(speaker: Speaker) -> Result<Self> {
+    pub(crate) fn new(cli: Cli) -> Result<Self> {
         let nodes = Nodes::start(&Plan { nodes: 3, clients: 1, ..Plan::default() }, &image::whoami(IMAGE)?)?;
-        Ok(Self { nodes, speaker })
+        Ok(Self { nodes, cli })
     }
 
     pub(crate) fn client(&self) -> Result<&Host> {
@@ -66,8 +66,8 @@ impl Environment {
     /// Runs a command on a node, echoes it with its output, and returns the output.
     pub(crate) fn run(&self, at: usize, arguments: &[&str]) -> Result<String> {
         let node = self.node(at)?;
-        println!("{}$ {} {}", node.host.name, self.speaker.name(), arguments.join(" "));
-        let output = self.speaker.command(node, arguments)?.run()?;
+        println!("{}$ {} {}", node.host.name, self.cli.name(), arguments.join(" "));
+        let output = self.cli.command(node, arguments)?.run()?;
         // Without a terminal, progress is told again and again.
         let mut told = BTreeSet::new();
         for line in output.stdout.lines().filter(|line| told.insert(*line)) {
@@ -79,8 +79,8 @@ impl Environment {
     /// A command that must be refused.
     pub(crate) fn refused(&self, at: usize, arguments: &[&str], why: &str) -> Result<()> {
         let node = self.node(at)?;
-        println!("{}$ {} {}", node.host.name, self.speaker.name(), arguments.join(" "));
-        let output = self.speaker.command(node, arguments)?.attempt()?;
+        println!("{}$ {} {}", node.host.name, self.cli.name(), arguments.join(" "));
+        let output = self.cli.command(node, arguments)?.attempt()?;
         println!("    {}", output.stderr.trim_end());
         ensure!(!output.status.success() && output.stderr.contains(why), "the command should have failed: {output}");
         Ok(())
@@ -103,8 +103,8 @@ impl Environment {
     }
 
     /// Sends requests to node 1 until a condition holds, and counts failures.
-    pub(crate) fn ask_until(&self, what: &str, mut so: impl FnMut(&Self) -> Result<bool>) -> Result<Asked> {
-        let mut asked = Asked { begun: Instant::now(), requests: 0, failed: 0, last_failed: Duration::ZERO };
+    pub(crate) fn ask_until(&self, what: &str, mut so: impl FnMut(&Self) -> Result<bool>) -> Result<RequestStats> {
+        let mut asked = RequestStats { begun: Instant::now(), requests: 0, failed: 0, last_failed: Duration::ZERO };
         loop {
             asked.requests += 1;
             if self.ask(0).is_err() {
@@ -143,14 +143,14 @@ impl Environment {
 }
 
 /// Request counts during one step.
-pub(crate) struct Asked {
+pub(crate) struct RequestStats {
     begun: Instant,
     pub(crate) requests: u32,
     pub(crate) failed: u32,
     last_failed: Duration,
 }
 
-impl Asked {
+impl RequestStats {
     pub(crate) fn seconds(&self) -> f64 {
         self.begun.elapsed().as_secs_f64()
     }

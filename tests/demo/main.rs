@@ -11,21 +11,21 @@ mod environment;
 mod tutorial;
 
 use anyhow::{Result, bail};
-use environment::Speaker;
+use environment::Cli;
 use tutorial::End;
 
 fn main() -> Result<()> {
     harness::require_root()?;
-    let (mut speaker, mut end) = (Speaker::Meshctl, End::Clean);
+    let (mut cli, mut end) = (Cli::Meshctl, End::Clean);
     for word in std::env::args().skip(1) {
         match word.as_str() {
             "path" => return datapath::play(),
-            "docker" => speaker = Speaker::Docker,
+            "docker" => cli = Cli::Docker,
             "keep" => end = End::Keep,
             other => bail!("unknown argument {other:?}: expected docker, keep or path"),
         }
     }
-    tutorial::play(speaker, end)
+    tutorial::play(cli, end)
 }
 
 fn heading(text: &str) {

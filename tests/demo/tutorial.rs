@@ -10,7 +10,7 @@ use harness::clients::{ask_http, url};
 use harness::topology::PUBLIC_CLIENT;
 use harness::{Capture, describe};
 
-use crate::environment::{Environment, IMAGE, PUBLISHED, SERVICE, Speaker};
+use crate::environment::{Cli, Environment, IMAGE, PUBLISHED, SERVICE};
 use crate::heading;
 
 const STACK: &str = "version: \"3.7\"
@@ -37,10 +37,10 @@ pub(crate) enum End {
     Keep,
 }
 
-pub(crate) fn play(speaker: Speaker, end: End) -> Result<()> {
+pub(crate) fn play(cli: Cli, end: End) -> Result<()> {
     heading("Topology");
     let begun = Instant::now();
-    let mut demo = Environment::new(speaker)?;
+    let mut demo = Environment::new(cli)?;
     for node in &demo.nodes.nodes {
         let (host, [public, _]) = (&node.host, node.host.public());
         println!(

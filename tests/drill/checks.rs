@@ -54,7 +54,7 @@ fn tables_agree(cluster: &mut Cluster, _: &Step) -> Result<()> {
         is_ready && ask(&cluster.nodes.bed.clients[0].ns, Transport::Tcp, node.host.ip4, PORT).is_ok()
     };
     cluster.nodes.until("all nodes answer", |nodes| Ok(nodes.nodes.iter().all(answers)))?;
-    cluster.requests.end_excuses();
+    cluster.requests.end_outages();
     Ok(())
 }
 

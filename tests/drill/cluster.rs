@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use harness::nodes::{Direction, Node, Nodes, Runs};
+use harness::nodes::{Direction, Node, NodeOptions, Nodes};
 use harness::process::Cmd;
 use harness::{Plan, Testbed, image};
 use nix::sys::signal::Signal;
@@ -46,7 +46,8 @@ impl Cluster {
     /// Creates the swarm; `meshd` is an earlier version to start with.
     pub(crate) fn new(meshd: Option<&PathBuf>) -> Result<Self> {
         let plan = Plan { nodes: u8::try_from(NODES)?, clients: 1, ..Plan::default() };
-        let runs = |_| Runs { own_clock: true, disk: Some(DISK), meshd: meshd.cloned(), ..Runs::default() };
+        let runs =
+            |_| NodeOptions { own_clock: true, disk: Some(DISK), meshd: meshd.cloned(), ..NodeOptions::default() };
         let nodes = Nodes::start_on(Testbed::new(&plan)?, &image::whoami(IMAGE)?, runs)?;
         nodes.form(3)?;
         let publish = format!("{PORT}:7000");
@@ -138,9 +139,9 @@ impl Cluster {
     /// The programs of a node's tasks are killed, with its daemon or without.
     fn kill_tasks(&mut self, step: &Step) -> Result<()> {
         let (node, other, name) = (step.node, self.at(step.node), self.name(step.node));
-        self.requests.excuse_all(TASK_FAILURE_GRACE);
+        self.requests.allow_failures(TASK_FAILURE_GRACE);
         if step.kind == Kind::OutOfMemory {
-            self.requests.excuse(node);
+            self.requests.allow_failures_at(node);
             self.node(node)?.kill()?;
         }
         self.node(node)?.kill_tasks()?;
@@ -175,8 +176,8 @@ impl Cluster {
     /// Injects a machine or link failure.
     fn fail(&mut self, step: &Step) -> Result<()> {
         let (node, other) = (step.node, self.at(step.node));
-        self.requests.excuse_all(NODE_FAILURE_GRACE);
-        self.requests.excuse(node);
+        self.requests.allow_failures(NODE_FAILURE_GRACE);
+        self.requests.allow_failures_at(node);
         let bed = &self.nodes.bed;
         let failing = self.nodes.nodes.get_mut(node).context("no such node")?;
         match step.kind {
@@ -225,7 +226,7 @@ impl Cluster {
                 let is_empty = |nodes: &Nodes| Ok(!nodes.running(other, "web")?.iter().any(|(_, at)| *at == name));
                 self.nodes.until("it is empty", is_empty)?;
                 // From then on nobody answers at its ports.
-                self.requests.excuse(node);
+                self.requests.allow_failures_at(node);
                 self.nodes.docker(node, &["swarm", "leave"])?;
                 self.nodes.docker(other, &["node", "rm", "--force", &name])?;
                 let token = self.nodes.docker(other, &["swarm", "join-token", "-q", "worker"])?;

@@ -53,7 +53,7 @@ fn main() -> Result<()> {
     let (logs, asked) = (cluster.keep_logs(seed)?, cluster.requests.end());
     println!("seed {seed}: {played} steps in {} s, {} of {STEPS} kinds", begun.elapsed().as_secs(), kinds.len());
     println!("  writes acknowledged: {}\n  requests: {}", cluster.written.len(), asked.asked);
-    println!("  requests failed at a node or in a task that was killed or cut off: {}", asked.excused);
+    println!("  requests failed at a node or in a task that was killed or cut off: {}", asked.expected);
     println!("  requests failed otherwise: {}", asked.failed.len());
     asked.failed.iter().for_each(|failed| println!("    {failed}"));
     for (what, _) in CHECKS {

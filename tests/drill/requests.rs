@@ -16,7 +16,7 @@ const MAX_REPORTED: usize = 20;
 
 /// A period in which requests are allowed to fail.
 #[derive(Clone, Copy, Debug)]
-struct Excuse {
+struct Outage {
     /// The affected node; `None` means all.
     at: Option<usize>,
     from: Instant,
@@ -38,16 +38,16 @@ pub(crate) struct Requests {
     stop: Arc<AtomicBool>,
     asked: Arc<AtomicU64>,
     failed: Arc<Mutex<Vec<Failed>>>,
-    excuses: Vec<Excuse>,
+    outages: Vec<Outage>,
     clients: Vec<JoinHandle<()>>,
 }
 
 /// The outcome of all requests.
-pub(crate) struct Asked {
+pub(crate) struct RequestStats {
     /// How many were made.
     pub(crate) asked: u64,
     /// How many failed at a node, or in a task, that a step had killed or cut off.
-    pub(crate) excused: usize,
+    pub(crate) expected: usize,
     /// The first unexpected failures.
     pub(crate) failed: Vec<String>,
 }
@@ -62,48 +62,48 @@ impl Requests {
             std::thread::spawn(move || follow(&from, (at, node, port), &stop, &asked, &failed))
         };
         let clients = nodes.iter().enumerate().map(client).collect();
-        Self { begun: Instant::now(), stop, asked, failed, excuses: Vec::new(), clients }
+        Self { begun: Instant::now(), stop, asked, failed, outages: Vec::new(), clients }
     }
 
     /// From now on requests may fail at any node, for a while.
-    pub(crate) fn excuse_all(&mut self, lasts: Duration) {
+    pub(crate) fn allow_failures(&mut self, lasts: Duration) {
         let from = Instant::now();
-        self.excuses.push(Excuse { at: None, from, until: Some(from + lasts) });
+        self.outages.push(Outage { at: None, from, until: Some(from + lasts) });
     }
 
     /// From now on requests may fail at this node.
-    pub(crate) fn excuse(&mut self, at: usize) {
-        self.excuses.push(Excuse { at: Some(at), from: Instant::now(), until: None });
+    pub(crate) fn allow_failures_at(&mut self, at: usize) {
+        self.outages.push(Outage { at: Some(at), from: Instant::now(), until: None });
     }
 
     /// All nodes answer again.
-    pub(crate) fn end_excuses(&mut self) {
+    pub(crate) fn end_outages(&mut self) {
         let now = Instant::now();
-        self.excuses.iter_mut().for_each(|excuse| {
-            excuse.until.get_or_insert(now);
+        self.outages.iter_mut().for_each(|outage| {
+            outage.until.get_or_insert(now);
         });
     }
 
     /// Stops the clients and returns the outcome.
-    pub(crate) fn end(&mut self) -> Asked {
+    pub(crate) fn end(&mut self) -> RequestStats {
         self.stop.store(true, Ordering::Relaxed);
         let panicked = self.clients.drain(..).filter_map(|client| client.join().err()).count();
         let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
-        let has_no_excuse = |failed: &&Failed| {
-            let covers = |excuse: &Excuse| {
-                let is_there = excuse.at.is_none_or(|at| at == failed.at);
-                is_there && excuse.from <= failed.until && excuse.until.is_none_or(|until| failed.from <= until)
+        let is_unexpected = |failed: &&Failed| {
+            let covers = |outage: &Outage| {
+                let is_there = outage.at.is_none_or(|at| at == failed.at);
+                is_there && outage.from <= failed.until && outage.until.is_none_or(|until| failed.from <= until)
             };
-            !self.excuses.iter().any(covers)
+            !self.outages.iter().any(covers)
         };
         let say = |failed: &Failed| {
             let since = failed.from.duration_since(self.begun).as_secs_f64();
             format!("at {since:.1} s, node{}: {}", failed.at + 1, failed.why)
         };
-        let excused = failed.len() - failed.iter().filter(has_no_excuse).count();
-        let mut told: Vec<_> = failed.iter().filter(has_no_excuse).map(say).take(MAX_REPORTED).collect();
-        told.extend((panicked > 0).then(|| "a client panicked".to_owned()));
-        Asked { asked: self.asked.load(Ordering::Relaxed), excused, failed: told }
+        let expected = failed.len() - failed.iter().filter(is_unexpected).count();
+        let mut reported: Vec<_> = failed.iter().filter(is_unexpected).map(say).take(MAX_REPORTED).collect();
+        reported.extend((panicked > 0).then(|| "a client panicked".to_owned()));
+        RequestStats { asked: self.asked.load(Ordering::Relaxed), expected, failed: reported }
     }
 }
 

@@ -36,7 +36,7 @@ impl Default for Ping {
 
 /// The result of a ping.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pinged {
+pub struct PingResult {
     /// Requests sent.
     pub sent: u32,
     /// Replies received.
@@ -45,7 +45,7 @@ pub struct Pinged {
     pub said: String,
 }
 
-impl Pinged {
+impl PingResult {
     /// Did every request get its reply?
     pub fn is_whole(&self) -> bool {
         self.sent > 0 && self.received == self.sent
@@ -53,7 +53,7 @@ impl Pinged {
 }
 
 /// Pings an address. Nothing else may ping from that namespace meanwhile, in the same family: replies are counted there.
-pub fn ping(ns: &Netns, target: impl Into<IpAddr>, ping: &Ping) -> Result<Pinged> {
+pub fn ping(ns: &Netns, target: impl Into<IpAddr>, ping: &Ping) -> Result<PingResult> {
     let target = target.into();
     let seconds = |ms: u32| format!("{}.{:03}", ms / 1000, ms % 1000);
     let (count, size, address) = (ping.count.to_string(), ping.size.to_string(), target.to_string());
@@ -86,7 +86,7 @@ pub fn ping(ns: &Netns, target: impl Into<IpAddr>, ping: &Ping) -> Result<Pinged
         }
         std::thread::sleep(Duration::from_millis(10));
     }
-    Ok(Pinged { sent, received, said })
+    Ok(PingResult { sent, received, said })
 }
 
 /// Echo replies that came to a namespace, of one family.

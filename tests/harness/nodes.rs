@@ -51,12 +51,12 @@ pub struct Node {
     process: Option<Proc>,
     /// The logs of earlier runs.
     past: String,
-    runs: Runs,
+    runs: NodeOptions,
 }
 
 /// Per-node options.
 #[derive(Clone, Debug, Default)]
-pub struct Runs {
+pub struct NodeOptions {
     /// The Docker Engine that runs its containers, by its socket; it has the image already.
     pub engine: Option<PathBuf>,
     /// Further arguments of its daemon.
@@ -84,11 +84,11 @@ const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1";
 impl Nodes {
     /// Makes the machines, puts an image in each store, and starts the daemons. They are in no swarm.
     pub fn start(plan: &Plan, image: &Image) -> Result<Self> {
-        Self::start_on(Testbed::new(plan)?, image, |_| Runs::default())
+        Self::start_on(Testbed::new(plan)?, image, |_| NodeOptions::default())
     }
 
     /// Starts nodes on an existing testbed; `runs` gives each node's options by index.
-    pub fn start_on(bed: Testbed, image: &Image, runs: impl Fn(usize) -> Runs) -> Result<Self> {
+    pub fn start_on(bed: Testbed, image: &Image, runs: impl Fn(usize) -> NodeOptions) -> Result<Self> {
         let ports = Ports::open(&bed)?;
         let (pins, folder) = (bed.pin_dir("nodes")?, bed.folder("nodes")?);
         let archive = folder.join("image.tar");

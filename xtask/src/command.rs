@@ -28,7 +28,7 @@ pub(crate) fn cargo() -> Command {
 
 /// Shows the command, runs it, and fails when it does.
 pub(crate) fn run(command: &mut Command) -> Result<()> {
-    println!("  $ {}", shown(command));
+    println!("  $ {}", shell_line(command));
     let status = command.status().with_context(|| cannot_start(command))?;
     expect_success(command, status)
 }
@@ -38,21 +38,21 @@ pub(crate) fn read(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| cannot_start(command))?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        bail!("`{}` failed ({}): {}", shown(command), output.status, stderr.trim());
+        bail!("`{}` failed ({}): {}", shell_line(command), output.status, stderr.trim());
     }
-    String::from_utf8(output.stdout).with_context(|| format!("the output of `{}` is not UTF-8", shown(command)))
+    String::from_utf8(output.stdout).with_context(|| format!("the output of `{}` is not UTF-8", shell_line(command)))
 }
 
 /// Turns an exit status into a result that names the command.
 pub(crate) fn expect_success(command: &Command, status: ExitStatus) -> Result<()> {
     if !status.success() {
-        bail!("`{}` failed ({status})", shown(command));
+        bail!("`{}` failed ({status})", shell_line(command));
     }
     Ok(())
 }
 
 /// Formats the command as a shell line.
-pub(crate) fn shown(command: &Command) -> String {
+pub(crate) fn shell_line(command: &Command) -> String {
     let words = std::iter::once(command.get_program()).chain(command.get_args());
     words.map(|word| quoted(&word.to_string_lossy())).collect::<Vec<_>>().join(" ")
 }
@@ -64,7 +64,7 @@ pub(crate) fn find(name: &str) -> Option<PathBuf> {
 }
 
 fn cannot_start(command: &Command) -> String {
-    format!("cannot start `{}` (`cargo xtask setup` installs what is missing)", shown(command))
+    format!("cannot start `{}` (`cargo xtask setup` installs what is missing)", shell_line(command))
 }
 
 fn quoted(word: &str) -> String {
@@ -97,6 +97,6 @@ mod tests {
     fn words_are_quoted_only_where_a_shell_needs_it() {
         let mut command = Command::new("ip");
         command.args(["link", "set", "it's", "a b", ""]);
-        assert_eq!(shown(&command), r"ip link set 'it'\''s' 'a b' ''");
+        assert_eq!(shell_line(&command), r"ip link set 'it'\''s' 'a b' ''");
     }
 }

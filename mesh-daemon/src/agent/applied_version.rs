@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_was_told_no_hears_of_the_change_however_soon_it_came() {
+    async fn a_refused_caller_is_notified_of_the_change_however_soon_it_came() {
         let (applies, applied) = watch::channel(1);
         let mut applied_version = AppliedVersion::new(applied);
         assert!(!applied_version.has(2));

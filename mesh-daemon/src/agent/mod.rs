@@ -130,7 +130,7 @@ pub struct AgentConfig {
 #[derive(Debug)]
 pub enum AgentEvent {
     /// The managers' record of this node.
-    Own(NodeRecord),
+    NodeRecord(NodeRecord),
     /// Gossip and IPsec keys.
     Keys(Vec<SharedKey>),
     /// Roots to trust (PEM), and whether to renew the certificate at once.
@@ -438,11 +438,11 @@ impl Running {
                 }
                 self.version = version;
             }
-            SessionMessage::Own(body) => match serde_json::from_slice::<NodeRecord>(&body) {
+            SessionMessage::NodeRecord(body) => match serde_json::from_slice::<NodeRecord>(&body) {
                 Ok(own) => {
                     // Constant for the lifetime of a swarm.
                     self.port = Some(own.data_path_port);
-                    emit(AgentEvent::Own(own)).await;
+                    emit(AgentEvent::NodeRecord(own)).await;
                 }
                 Err(error) => tracing::warn!(%error, "failed to decode the node record"),
             },

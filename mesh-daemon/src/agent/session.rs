@@ -59,7 +59,7 @@ pub(super) enum SessionMessage {
     /// The new version, the changes, and the items that keep their old value because they cannot be decoded.
     Change(u64, Batch, Vec<ItemKey>),
     /// The managers' record of this node (JSON).
-    Own(Bytes),
+    NodeRecord(Bytes),
     /// Gossip and IPsec keys (JSON).
     Keys(Bytes),
     /// Roots to trust (PEM), and whether to renew at once.
@@ -242,7 +242,7 @@ impl Session {
                 return Ok(());
             }
             ManagerMessage::NetworkKeys(body) => SessionMessage::Keys(body),
-            ManagerMessage::Node(body) => SessionMessage::Own(body),
+            ManagerMessage::Node(body) => SessionMessage::NodeRecord(body),
             ManagerMessage::Renew { roots, now } => SessionMessage::Renew(roots, now),
             ManagerMessage::Unknown => {
                 tracing::info!("skipping an unknown message from a newer manager");

@@ -43,7 +43,7 @@ pub(crate) async fn run(managers: Arc<dyn Managers>, announcement: Announcement,
                     }
                     applied.send_replace(version);
                 }
-                SessionMessage::Own(body) => drop(own.send(serde_json::from_slice(&body).unwrap()).await),
+                SessionMessage::NodeRecord(body) => drop(own.send(serde_json::from_slice(&body).unwrap()).await),
                 SessionMessage::Keys(_) | SessionMessage::Renew(..) | SessionMessage::Invitation(..) => {}
             }
         }

@@ -81,7 +81,7 @@ async fn a_config_is_fetched_once_for_all_tasks_and_forgotten_with_the_last() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_be_had_is_said_by_name_and_managers_that_are_away_are_waited_for() {
+async fn an_unavailable_payload_is_named_and_unreachable_managers_are_waited_for() {
     let container = task(1).task.spec.container;
     let (payloads, ..) = payloads(Manager { refuses: Some(Code::NotFound), ..Manager::default() });
     let begun = tokio::time::Instant::now();
@@ -109,7 +109,7 @@ async fn what_cannot_be_had_is_said_by_name_and_managers_that_are_away_are_waite
 }
 
 #[tokio::test]
-async fn what_a_node_was_told_is_kept_without_secrets_and_a_torn_file_is_only_lost() {
+async fn assignments_are_saved_without_secrets_and_a_torn_file_is_only_lost() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("assignments.json");
     assert_eq!(storage::load(&path).unwrap(), Assignments::default());

@@ -274,7 +274,7 @@ pub(super) async fn update(State(api): Api, params: Params, body: Body) -> Resul
 fn root_refused(error: &TrustError) -> Error {
     let text = chain(error);
     match error {
-        TrustError::Wanted(_) => Error::invalid(text),
+        TrustError::InvalidRotation(_) => Error::invalid(text),
         TrustError::NoKey | TrustError::NoRotation => Error::precondition(text),
         TrustError::Root(_) | TrustError::NewRoot(_) | TrustError::Token(_) | TrustError::Time => Error::internal(text),
     }

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failure_nothing_more_is_begun_and_all_that_failed_is_told() {
+    fn after_a_failure_nothing_more_starts_and_all_failures_are_reported() {
         let all = std::sync::Barrier::new(MAX_IN_FLIGHT);
         let fail = |number: usize| {
             if number < MAX_IN_FLIGHT {

@@ -25,7 +25,7 @@ impl Frames {
 }
 
 #[test]
-fn frames_are_cut_wherever_pieces_end() {
+fn frames_are_cut_wherever_chunks_end() {
     let stream = b"\x01\0\0\0\0\0\0\x03hi\n\x02\0\0\0\0\0\0\x02e\n";
     for size in 1..stream.len() {
         let (mut frames, mut seen) = (Frames::default(), Vec::new());

@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_of_nodes_that_were_heard_twice() {
+    fn rates_are_of_nodes_that_were_sampled_twice() {
         let usage = |node: &str, packets| types::NodeUsage {
             node_id: node.to_owned(),
             services: vec![types::ServiceUsage {

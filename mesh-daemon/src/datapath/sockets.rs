@@ -86,7 +86,7 @@ mod tests {
 ";
 
     #[test]
-    fn who_waits_for_others_is_told_from_who_has_a_peer() {
+    fn a_listening_socket_is_distinguished_from_a_connected_one() {
         for (table, text, address, port, inode) in
             [("tcp", TCP, "127.0.0.1", 62_000, 4711), ("udp6", UDP6, "::", 65_535, 4713)]
         {

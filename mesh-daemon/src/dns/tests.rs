@@ -129,7 +129,7 @@ fn a_name_that_exists_without_an_address_is_not_a_name_that_does_not_exist() {
 }
 
 #[test]
-fn names_of_a_network_are_invisible_from_another_and_not_told_to_others() {
+fn names_of_a_network_are_invisible_from_another_and_not_disclosed() {
     for name in ["db.", "tasks.db.", "web.stack_back.", "nobody.front.", "tasks.nobody."] {
         let networks: &[NetworkKey] = if name.contains("stack") { &[BACK] } else { &[FRONT] };
         check(networks, name, RecordType::A, Err("NXDomain"));

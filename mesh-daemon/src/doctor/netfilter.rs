@@ -86,7 +86,7 @@ fn of_iptables(saved: &str) -> Option<String> {
 }
 
 #[test]
-fn rules_that_guard_ports_are_told_from_those_of_dockers_engine() {
+fn rules_that_guard_ports_are_distinguished_from_those_of_dockers_engine() {
     for (saved, chain) in [
         (":INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n-A DOCKER-ISOLATION-STAGE-2 -o docker0 -j DROP", None),
         (":INPUT DROP [0:0]", Some("INPUT")),
@@ -102,7 +102,7 @@ fn rules_that_guard_ports_are_told_from_those_of_dockers_engine() {
 }
 
 #[test]
-fn a_gateway_is_warned_until_it_keeps_below_the_ports_that_are_lent() {
+fn a_gateway_is_warned_until_it_keeps_below_the_snat_ports() {
     for (rule, warns) in
         [("oifname eth1 masquerade", true), ("masquerade to :1024-60999", false), ("! -o docker0 -j MASQUERADE", false)]
     {

@@ -86,7 +86,7 @@ mod tests {
     use crate::model::node::ManagerStatus;
 
     #[test]
-    fn a_manager_that_could_not_take_over_is_told_by_its_reason() {
+    fn a_manager_that_could_not_take_over_is_recognised_by_its_reason() {
         for (reachability, message, has_vote, kind) in [
             (Reachability::Reachable, "", true, None),
             (Reachability::Unknown, "", true, None),

@@ -43,7 +43,7 @@ pub(super) enum AddressError {
     #[error("{0} is neither an address nor an interface of this node, with or without a port")]
     Unreadable(String),
     #[error("interface {0} cannot carry tunnels: {1}. Choose another with --data-path-addr")]
-    Unfit(String, String),
+    UnsuitableInterface(String, String),
 }
 
 fn listed(addresses: &[(String, IpAddr)]) -> String {
@@ -168,7 +168,7 @@ pub(super) async fn data_path(given: &str, advertise: SocketAddr) -> Result<IpAd
         Some(link) if link.mtu < MIN_MTU => format!("its MTU is {}, below the minimum of {MIN_MTU}", link.mtu),
         _ => return Ok(address),
     };
-    Err(AddressError::Unfit(name, why))
+    Err(AddressError::UnsuitableInterface(name, why))
 }
 
 /// The next free port if the default gossip port is in use, e.g. by Docker Swarm.
@@ -269,7 +269,7 @@ pub(super) fn hostname() -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn subnets_with_a_way_of_their_own_are_told_the_widest_first() {
+    fn subnets_with_their_own_route_are_reported_widest_first() {
         let table = "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n\
             eth0\t00000000\t0101000A\t0003\t0\t0\t0\t00000000\t0\t0\t0\n\
             eth0\t0001000A\t00000000\t0001\t0\t0\t0\t00FFFFFF\t0\t0\t0\n\

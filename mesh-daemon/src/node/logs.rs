@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_node_is_told_when_nobody_reads_any_more() {
+    async fn a_node_is_notified_when_the_reader_is_gone() {
         let (reader, mut silence) = reader();
         let lines = decode(futures_util::stream::pending().boxed(), reader);
         assert!(futures_util::poll!(silence.next()).is_pending());

@@ -334,7 +334,7 @@ impl Member {
 
     async fn handle_agent_event(&mut self, event: AgentEvent) -> Result<(), NodeError> {
         match event {
-            AgentEvent::Own(own) => {
+            AgentEvent::NodeRecord(own) => {
                 self.context.firewall.follow(own.firewall.clone()).await;
                 self.remotes.update(|settings| {
                     // The first record after joining.

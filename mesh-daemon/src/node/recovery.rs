@@ -195,7 +195,7 @@ mod tests {
     use crate::model::id::ClusterId;
 
     #[tokio::test]
-    async fn a_manager_stands_alone_whether_it_has_heard_of_itself_or_not() {
+    async fn a_manager_stands_alone_whether_it_has_received_its_own_record_or_not() {
         let (id, addr) = (NodeId::from_u128, SocketAddr::from(([192, 0, 2, 3], 2377)));
         let own = only_manager(id(3), 7, addr, Certificate::default());
         for as_what in [None, Some(Role::Worker), Some(Role::Manager)] {

@@ -236,7 +236,7 @@ async fn a_decision_that_rests_on_what_changed_is_refused() {
 }
 
 #[tokio::test]
-async fn a_watch_tells_everything_after_its_view_in_order() {
+async fn a_watch_delivers_everything_after_its_view_in_order() {
     let store = store();
     store.update(|tx| tx.create(service(1, "web"))).await.unwrap();
     let (view, mut watch) = store.watch();
@@ -257,7 +257,7 @@ async fn a_watch_tells_everything_after_its_view_in_order() {
 }
 
 #[tokio::test]
-async fn a_watch_that_lags_is_told_to_look_anew_and_misses_nothing_after() {
+async fn a_watch_that_lags_must_resync_and_misses_nothing_after() {
     let store = store();
     let (_, mut watch) = store.watch();
     for number in 0..=WATCH_BATCHES as u128 {

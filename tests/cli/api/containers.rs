@@ -79,7 +79,7 @@ fn the_life_of_a_container_is_reported_and_filtered() {
 
 /// As `docker run` does: it starts only when it is answered that somebody waits.
 #[test]
-fn an_end_is_waited_for_before_the_start_and_told_when_it_is_there() {
+fn an_exit_is_awaited_before_the_start_and_reported_when_it_happens() {
     let manager = Manager::new();
     let told = std::sync::Arc::clone(&manager.served.cluster.told);
     let id = manager.served.block_on(async { told.prepare(&container(7)).await.unwrap() }).unwrap();

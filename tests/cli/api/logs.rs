@@ -69,7 +69,7 @@ fn until(what: &str, so: impl Fn() -> bool) {
 }
 
 #[test]
-fn who_follows_a_service_hears_tasks_that_come_later() {
+fn following_a_service_includes_tasks_that_start_later() {
     let (manager, _) = talking();
     let followed = || Arc::strong_count(&manager.served.cluster.followed) - 1;
     let mut stream = follow(&manager);

@@ -45,7 +45,7 @@ fn a_killed_node_is_known_dead_by_all_within_a_second() {
 }
 
 #[test]
-fn a_daemon_that_is_away_is_waited_for_as_long_as_its_place_is_held() {
+fn a_daemon_that_is_away_is_waited_for_as_long_as_its_port_is_held() {
     for nodes in [2, 3, 5, 20] {
         let mut net = Net::joined(nodes, 59);
         net.go_away(0);
@@ -183,7 +183,7 @@ fn nodes_that_know_one_address_each_become_a_cluster_despite_loss() {
 }
 
 #[test]
-fn what_a_node_tells_reaches_all_even_when_rumours_are_lost() {
+fn a_broadcast_reaches_all_nodes_even_when_gossip_is_lost() {
     let mut net = Net::joined(30, 23);
     net.loss = 0.4;
     for task in 0..200 {
@@ -214,7 +214,7 @@ fn that_a_task_is_gone_is_known_by_all_at_once_where_they_are_few() {
 }
 
 #[test]
-fn who_has_another_key_is_not_heard_and_is_counted() {
+fn packets_under_another_key_are_rejected_and_counted() {
     let mut net = Net::joined(3, 31);
     net.nodes[2].rotate(ring(&[9]));
     // It runs, as its kernel shows: it is waited for.
@@ -253,7 +253,7 @@ fn who_leaves_is_gone_for_the_others_at_once() {
 }
 
 #[test]
-fn a_node_that_starts_anew_is_a_member_at_once_and_old_packets_are_not_heard() {
+fn a_restarted_node_is_a_member_at_once_and_old_packets_are_rejected() {
     let mut net = Net::joined(5, 43);
     net.restart(0, 2);
     let all: Vec<_> = (0..5).map(|node| peer(node, Some(1))).collect();

@@ -19,7 +19,7 @@ enum Event {
     Packet { to: usize, packet: Vec<u8> },
     Tick(usize),
     Exchange { from: usize, with: usize },
-    Knock { from: usize, at: usize, generation: u64 },
+    TcpProbe { from: usize, at: usize, generation: u64 },
 }
 
 /// Which packets get through, from node to node.
@@ -42,7 +42,7 @@ pub(crate) struct Net {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Run {
-    Runs,
+    NodeOptions,
     Stopped,
     /// Its daemon has ended, and its place is held.
     Away,
@@ -87,7 +87,7 @@ impl Net {
         let detectors: Vec<_> = (0..nodes).map(detector).collect();
         let mut net = Self {
             nodes: detectors,
-            runs: vec![Run::Runs; nodes],
+            runs: vec![Run::NodeOptions; nodes],
             queue: BinaryHeap::new(),
             ticks: vec![None; nodes],
             held: vec![Vec::new(); nodes],
@@ -140,7 +140,7 @@ impl Net {
     }
 
     pub(crate) fn resume(&mut self, node: usize) {
-        self.runs[node] = Run::Runs;
+        self.runs[node] = Run::NodeOptions;
         // As the transport does: the socket first, then the timers.
         for packet in std::mem::take(&mut self.held[node]) {
             self.nodes[node].receive(&packet, self.now);
@@ -175,7 +175,7 @@ impl Net {
     }
 
     pub(crate) fn running(&self) -> Vec<usize> {
-        (0..self.nodes.len()).filter(|node| self.runs[*node] == Run::Runs).collect()
+        (0..self.nodes.len()).filter(|node| self.runs[*node] == Run::NodeOptions).collect()
     }
 
     /// Every running node believes this of that one.
@@ -226,7 +226,7 @@ impl Net {
         let timing = Timing::default();
         self.nodes[node] = Detector::new(me, address_of(node), timing, ring(&[1]), fork).unwrap();
         self.ticks[node] = None;
-        self.runs[node] = Run::Runs;
+        self.runs[node] = Run::NodeOptions;
         self.settle(node);
     }
 
@@ -242,21 +242,21 @@ impl Net {
         self.now = at;
         match event {
             Event::Packet { to, packet } => match self.runs[to] {
-                Run::Runs => {
+                Run::NodeOptions => {
                     self.nodes[to].receive(&packet, at);
                     self.settle(to);
                 }
                 Run::Stopped => self.held[to].push(packet),
                 Run::Away | Run::Ended | Run::Killed => {}
             },
-            Event::Tick(node) if self.runs[node] == Run::Runs && self.ticks[node] == Some(at) => {
+            Event::Tick(node) if self.runs[node] == Run::NodeOptions && self.ticks[node] == Some(at) => {
                 self.ticks[node] = None;
                 self.nodes[node].tick(at);
                 self.settle(node);
             }
             Event::Tick(_) => {}
             Event::Exchange { from, with } => self.exchange(from, with),
-            Event::Knock { from, at, generation } => self.knock(from, at, generation),
+            Event::TcpProbe { from, at, generation } => self.probe(from, at, generation),
         }
         true
     }
@@ -271,7 +271,7 @@ impl Net {
                     self.add(self.now + MS, event);
                 }
                 Transmit::TcpProbe { generation, at, .. } => {
-                    let event = Event::Knock { from: node, at: node_at(at), generation };
+                    let event = Event::TcpProbe { from: node, at: node_at(at), generation };
                     self.add(self.now + MS, event);
                 }
             }
@@ -294,7 +294,7 @@ impl Net {
     /// TCP: all three steps, or nothing.
     fn exchange(&mut self, from: usize, with: usize) {
         let open = (self.passes)(from, with) && (self.passes)(with, from);
-        let there = self.runs.get(with) == Some(&Run::Runs) && self.runs[from] == Run::Runs;
+        let there = self.runs.get(with) == Some(&Run::NodeOptions) && self.runs[from] == Run::NodeOptions;
         if !open || !there {
             return;
         }
@@ -310,23 +310,23 @@ impl Net {
     }
 
     /// As a connection that stays, and says every 100 ms whether it is still there.
-    fn knock(&mut self, from: usize, at: usize, generation: u64) {
-        if self.runs[from] != Run::Runs || !self.nodes[from].is_missed(key_of(at), generation) {
+    fn probe(&mut self, from: usize, at: usize, generation: u64) {
+        if self.runs[from] != Run::NodeOptions || !self.nodes[from].is_missed(key_of(at), generation) {
             return;
         }
         let open = (self.passes)(from, at) && (self.passes)(at, from);
         match self.runs[at] {
-            Run::Runs | Run::Stopped | Run::Away if open => {
+            Run::NodeOptions | Run::Stopped | Run::Away if open => {
                 self.nodes[from].probed(key_of(at), generation, PortState::Held);
             }
             Run::Ended if open => self.nodes[from].probed(key_of(at), generation, PortState::Empty),
-            // Silence: the first knock is given up by the detector, a later one after its connection broke.
+            // Silence: the first probe is given up by the detector, a later one after its connection broke.
             _ if self.nodes[from].members()[&key_of(at)].liveness == Liveness::Away => {
                 self.nodes[from].probed(key_of(at), generation, PortState::Empty);
             }
             _ => {}
         }
-        self.add(self.now + 100 * MS, Event::Knock { from, at, generation });
+        self.add(self.now + 100 * MS, Event::TcpProbe { from, at, generation });
         self.settle(from);
     }
 

@@ -224,7 +224,7 @@ fn raft_who_has_lost_the_lead_writes_nothing_more_in_its_term() {
 }
 
 #[test]
-fn raft_a_cluster_forced_anew_has_all_its_writes_and_the_others_cannot_disturb_it() {
+fn raft_a_forced_new_cluster_has_all_its_writes_and_the_others_cannot_disturb_it() {
     simulate(10, |chance| async {
         let mut world = World::with_voters(chance, 3).await;
         for number in 0..100 {

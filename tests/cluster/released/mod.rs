@@ -65,7 +65,7 @@ fn a_managers_folder_and_a_backup_of_format_1_open_whole() {
     let folder = unpacked(FORMAT_1);
     assert_whole(&open_log(&folder.path().join("swarm")));
     assert_whole(&backup::read(&std::fs::read(folder.path().join("backup")).unwrap(), None).unwrap());
-    let picture = agent::load_assignments(&folder.path().join("swarm/assignments.json")).unwrap();
-    assert_eq!((picture.services.len(), picture.members.len()), (3, 2));
-    assert!(!picture.tasks.is_empty() && picture.backends.len() >= picture.tasks.len());
+    let assignments = agent::load_assignments(&folder.path().join("swarm/assignments.json")).unwrap();
+    assert_eq!((assignments.services.len(), assignments.members.len()), (3, 2));
+    assert!(!assignments.tasks.is_empty() && assignments.backends.len() >= assignments.tasks.len());
 }

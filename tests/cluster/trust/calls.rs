@@ -8,8 +8,8 @@ use mesh_daemon::model::node::Role;
 
 use super::fixtures::{WAIT_TIMEOUT, World};
 
-fn pieces(pieces: impl IntoIterator<Item = Result<&'static str, RpcError>>) -> Stream<Bytes> {
-    let all: Vec<_> = pieces.into_iter().map(|piece| piece.map(Bytes::from)).collect();
+fn chunks(chunks: impl IntoIterator<Item = Result<&'static str, RpcError>>) -> Stream<Bytes> {
+    let all: Vec<_> = chunks.into_iter().map(|chunk| chunk.map(Bytes::from)).collect();
     stream::iter(all).boxed()
 }
 
@@ -38,19 +38,19 @@ async fn a_node_comes_to_its_invitation_and_to_no_others() {
     let number = invited.number();
     let gone = RpcError::new(Code::NotFound, "the stream invitation is unknown or has expired");
     for (who, number) in [(&other, number), (&member, number + 1)] {
-        let refused = world.link(who).relay(number, pieces([]), WAIT_TIMEOUT).await.err().unwrap();
+        let refused = world.link(who).relay(number, chunks([]), WAIT_TIMEOUT).await.err().unwrap();
         assert_eq!(refused, gone);
     }
-    let manager = invited.accept(pieces([Ok("down")]), WAIT_TIMEOUT);
+    let manager = invited.accept(chunks([Ok("down")]), WAIT_TIMEOUT);
     let node = async {
-        let mut down = world.link(&member).relay(number, pieces([Ok("up"), Err(broke())]), WAIT_TIMEOUT).await.unwrap();
+        let mut down = world.link(&member).relay(number, chunks([Ok("up"), Err(broke())]), WAIT_TIMEOUT).await.unwrap();
         assert_eq!(down.next().await.unwrap().unwrap(), "down");
         assert!(down.next().await.is_none());
     };
     let (up, ()) = tokio::join!(manager, node);
     let all: Vec<_> = up.unwrap().collect().await;
     assert_eq!(all, [Ok(Bytes::from_static(b"up")), Err(RpcError::new(Code::Aborted, "the disk broke"))]);
-    let again = world.link(&member).relay(number, pieces([]), WAIT_TIMEOUT).await.err().unwrap();
+    let again = world.link(&member).relay(number, chunks([]), WAIT_TIMEOUT).await.err().unwrap();
     assert_eq!(again, gone);
 }
 
@@ -61,7 +61,7 @@ async fn an_invitation_that_nobody_comes_to_ends_and_there_are_only_so_many() {
     let waiting: Vec<_> = (0..1024).map(|_| world.relays.invite(node).unwrap()).collect();
     assert_eq!(world.relays.invite(node).err().unwrap().code, Code::ResourceExhausted);
     drop(waiting);
-    let late = world.relays.invite(node).unwrap().accept(pieces([]), Duration::from_millis(50)).await;
+    let late = world.relays.invite(node).unwrap().accept(chunks([]), Duration::from_millis(50)).await;
     assert_eq!(late.err().unwrap().code, Code::Unavailable);
 }
 
@@ -70,9 +70,9 @@ async fn a_manager_is_joined_to_a_node_by_another_and_a_worker_is_not() {
     let world = World::new().await;
     let (worker, manager) = (world.join(Role::Worker).await, world.join(Role::Manager).await);
     let (node, request) = (worker.node, Bytes::from_static(b"what for"));
-    let refused = world.link(&worker).reach(node, request.clone(), pieces([]), WAIT_TIMEOUT).await.err().unwrap();
+    let refused = world.link(&worker).reach(node, request.clone(), chunks([]), WAIT_TIMEOUT).await.err().unwrap();
     assert_eq!(refused.code, Code::PermissionDenied, "{refused}");
-    let up = world.link(&manager).reach(node, request, pieces([Ok("down"), Err(broke())]), WAIT_TIMEOUT).await.unwrap();
+    let up = world.link(&manager).reach(node, request, chunks([Ok("down"), Err(broke())]), WAIT_TIMEOUT).await.unwrap();
     let all: Vec<_> = up.collect().await;
     let said = |text: String| Ok(Bytes::from(text));
     let broken = Err(RpcError::new(Code::Aborted, "the disk broke"));

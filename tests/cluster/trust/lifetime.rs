@@ -112,7 +112,7 @@ async fn a_certificate_that_has_ended_opens_nothing() {
 }
 
 #[tokio::test]
-async fn a_node_renews_by_itself_when_it_is_time_or_when_it_is_told() {
+async fn a_node_renews_by_itself_when_it_is_time_or_on_request() {
     let world = World::new().await;
     let member = world.join(Role::Worker).await;
     let renewal = Arc::new(world.renewal(&member.keeper, &member.peers));

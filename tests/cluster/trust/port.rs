@@ -68,7 +68,7 @@ async fn nobody_else_is_spoken_with_where_a_node_is_expected() {
 }
 
 #[tokio::test]
-async fn handshakes_that_stall_take_places_only_from_their_own_address_and_only_for_a_while() {
+async fn handshakes_that_stall_take_permits_only_from_their_own_address_and_only_for_a_while() {
     let world = World::new().await;
     let mut stalled = Vec::new();
     for n in 0..60 {

@@ -51,7 +51,7 @@ fn name_things(text: &str, ids: &mut BTreeMap<String, usize>) -> String {
     let mut rest = text;
     let mut inside_word = false;
     while let Some(letter) = rest.chars().next() {
-        let found = if inside_word { None } else { thing(rest, ids) };
+        let found = if inside_word { None } else { placeholder(rest, ids) };
         if let Some((length, name)) = found {
             out.push_str(&name);
             rest = &rest[length..];
@@ -66,7 +66,7 @@ fn name_things(text: &str, ids: &mut BTreeMap<String, usize>) -> String {
 }
 
 /// The length and placeholder of the variable value that starts here.
-fn thing(text: &str, ids: &mut BTreeMap<String, usize>) -> Option<(usize, String)> {
+fn placeholder(text: &str, ids: &mut BTreeMap<String, usize>) -> Option<(usize, String)> {
     let named = |length: Option<usize>, name: &str| Some((length?, name.to_owned()));
     named(after(text, "SWMTKN-1-", |c| c.is_ascii_alphanumeric() || c == '-'), "<TOKEN>")
         .or_else(|| named(after(text, "SWMKEY-1-", |c| c.is_ascii_alphanumeric() || "+/=".contains(c)), "<UNLOCKKEY>"))

@@ -61,7 +61,7 @@ fn nor_over_an_ipv6_underlay() {
 
 #[test]
 #[ignore = "takes minutes, and ESP: `cargo xtask test kernels --long`"]
-fn no_packet_is_lost_while_keys_change_and_daemons_start_anew() {
+fn no_packet_is_lost_while_keys_change_and_daemons_restart() {
     let mut cluster = cluster(&Plan::default(), state(false), &[]);
     assert_pings(&cluster.tasks[0].ns, cluster.state.tasks[1].addresses()[0], &Ping::default());
     // An emulated processor encrypts some hundred packets a second.

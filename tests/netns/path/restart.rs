@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use harness::clients::{Ping, Pinged, ping};
+use harness::clients::{Ping, PingResult, ping};
 use harness::meshd::{Cluster, Meshd, State, TaskSpec, put_task};
 use harness::{Netns, Plan, servers};
 
@@ -213,7 +213,7 @@ fn a_broken_file_changes_nothing_until_it_is_right_again() {
     state.tasks.pop();
     let text = state.file(&cluster.bed.nodes, 0);
     cluster.meshd[0].apply(&text).unwrap();
-    let lost: Pinged = ping(&from, there, &Ping { count: 3, wait_ms: 100, ..Ping::default() }).unwrap();
+    let lost: PingResult = ping(&from, there, &Ping { count: 3, wait_ms: 100, ..Ping::default() }).unwrap();
     assert_eq!(lost.received, 0, "{}", lost.said);
     cluster.meshd[0].apply(&right).unwrap();
     // The task may have learnt in the meantime that nobody has the address.

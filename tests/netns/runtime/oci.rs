@@ -51,7 +51,7 @@ fn shim_of(bed: &Testbed, status: &Status) -> Vec<Pid> {
 }
 
 #[test]
-fn a_container_whose_shim_is_killed_is_ended_and_said_to_be_lost() {
+fn a_container_whose_shim_is_killed_is_ended_and_reported_as_lost() {
     let bed = Testbed::oci();
     bed.block_on(async {
         let id = bed.start(&container("sleep 1000")).await;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use harness::nodes::{Nodes, Runs};
+use harness::nodes::{NodeOptions, Nodes};
 use harness::process::{Output, Proc};
 use harness::{Host, Plan, Testbed};
 use nix::sys::signal::Signal;
@@ -91,7 +91,10 @@ fn a_stack_lives_on_docker_engines_which_take_part_as_any_node() {
         .map(|host| Engine::start(host, &bed.folder(&format!("engine-{}", host.name)).unwrap()))
         .collect();
     let sockets: Vec<_> = engines.iter().map(|engine| engine.socket.clone()).collect();
-    let runs = |number: usize| Runs { engine: number.checked_sub(1).map(|at| sockets[at].clone()), ..Runs::default() };
+    let runs = |number: usize| NodeOptions {
+        engine: number.checked_sub(1).map(|at| sockets[at].clone()),
+        ..NodeOptions::default()
+    };
     let mut nodes = swarm_on(bed, 1, runs);
     // The node that runs its own containers is drained in it: then all are the engines'.
     check_lifecycle(&nodes);

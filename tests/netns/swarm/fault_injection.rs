@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use harness::Testbed;
-use harness::nodes::{Direction, Node, Nodes, Runs};
+use harness::nodes::{Direction, Node, NodeOptions, Nodes};
 
 use super::failure::{spread, with_service};
 use super::{agree, identities, plan, swarm_on, turn};
@@ -16,7 +16,7 @@ const DAY: i64 = 24 * 3600;
 /// Three managers and a worker, each with a wall clock of its own, and a service of four tasks.
 fn cluster() -> Nodes {
     let bed = Testbed::new(&plan(4)).unwrap_or_else(|error| panic!("{error:#}"));
-    let nodes = with_service(swarm_on(bed, 3, |_| Runs { own_clock: true, ..Runs::default() }));
+    let nodes = with_service(swarm_on(bed, 3, |_| NodeOptions { own_clock: true, ..NodeOptions::default() }));
     spread(&nodes);
     nodes
 }
@@ -57,7 +57,7 @@ fn check_replaced(nodes: &Nodes, on: usize, what: &str, meanwhile: impl FnOnce()
 
 #[test]
 #[ignore = "takes minutes: `cargo xtask test netns --long`"]
-fn clocks_jump_and_a_node_is_not_heard() {
+fn clocks_jump_and_a_node_cannot_send() {
     let _turn = turn();
     let nodes = cluster();
     let before = identities(&nodes, 0, "web");
@@ -81,7 +81,7 @@ fn clocks_jump_and_a_node_is_not_heard() {
 
 #[test]
 #[ignore = "takes minutes: `cargo xtask test netns --long`"]
-fn a_node_hears_nobody_and_a_leader_dies_in_a_drain() {
+fn a_node_receives_nothing_and_a_leader_dies_in_a_drain() {
     let _turn = turn();
     let mut nodes = cluster();
     check_one_way(&nodes, Direction::In);

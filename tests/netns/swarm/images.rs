@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use harness::nodes::{Nodes, Runs};
+use harness::nodes::{NodeOptions, Nodes};
 use harness::{Plan, Testbed};
 
 use super::{TARGET, agree, assert_served, image, image_with, is_served, plan, swarm_on, turn};
@@ -48,7 +48,7 @@ fn an_image_is_pinned_and_every_node_fetches_it_as_its_user() {
     let registry = Registry::start_on(&bed.clients[0], &folder);
     push(&registry, &folder, "team/whoami:1");
     let plain = vec!["--insecure-registry".to_owned(), registry.address.clone()];
-    let nodes = swarm_on(bed, 1, |_| Runs { arguments: plain.clone(), ..Runs::default() });
+    let nodes = swarm_on(bed, 1, |_| NodeOptions { arguments: plain.clone(), ..NodeOptions::default() });
     let name = format!("{}/team/whoami:1", registry.address);
     let publish = format!("{PORT}:{TARGET}");
     let fixed = ["service", "create", "-d", "-q", "--mode", "global", "--hostname", "{{.Node.Hostname}}"];
@@ -109,7 +109,7 @@ fn a_pull_that_breaks_off_is_reported_and_tried_again_and_outlives_its_daemon() 
     image.write_dir(&layout).unwrap();
     let registry = Faulty::start_on(&bed.clients[0], layout, image.digest(), Fault::Breaks(usize::MAX));
     let plain = vec!["--insecure-registry".to_owned(), registry.address.clone()];
-    let mut nodes = swarm_on(bed, 1, |_| Runs { arguments: plain.clone(), ..Runs::default() });
+    let mut nodes = swarm_on(bed, 1, |_| NodeOptions { arguments: plain.clone(), ..NodeOptions::default() });
     let (name, publish) = (format!("{}/whoami:2", registry.address), format!("{PORT}:{TARGET}"));
     let fixed = ["service", "create", "-d", "-q", "--no-resolve-image", "--name", "web", "--restart-delay", "100ms"];
     nodes.docker(0, &[&fixed[..], &["--hostname", "web", "-p", &publish, &name]].concat()).unwrap();

@@ -1,7 +1,7 @@
 //! What meshctl shows of a swarm that runs: containers, output, programs in them, rates.
 
 use harness::clients::ask;
-use harness::nodes::{Nodes, Runs};
+use harness::nodes::{NodeOptions, Nodes};
 use harness::{Testbed, Transport};
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ fn meshctl_shows_containers_output_programs_and_rates() {
     let _turn = turn();
     let bed = Testbed::new(&plan(2)).unwrap_or_else(|error| panic!("{error:#}"));
     let arguments = vec!["--metrics-addr".to_owned(), METRICS.to_owned()];
-    let nodes = swarm_on(bed, 1, |_| Runs { arguments: arguments.clone(), ..Runs::default() });
+    let nodes = swarm_on(bed, 1, |_| NodeOptions { arguments: arguments.clone(), ..NodeOptions::default() });
     let file = nodes.bed.folder("stack").unwrap().join("stack.yml");
     std::fs::write(
         &file,

@@ -33,7 +33,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use harness::clients::{Seen, ask};
 use harness::image::{Image, ImagePlan};
-use harness::nodes::{Nodes, Runs};
+use harness::nodes::{NodeOptions, Nodes};
 use harness::{Plan, Testbed, Transport, image};
 
 /// The image that all tasks are made of; it is in each node's store.
@@ -114,7 +114,7 @@ fn swarm(count: u8, managers: usize) -> Nodes {
 #[track_caller]
 fn swarm_on_small_disks(count: u8, managers: usize, mib: u32) -> Nodes {
     let bed = Testbed::new(&plan(count)).unwrap_or_else(|error| panic!("{error:#}"));
-    swarm_on(bed, managers, |_| Runs { disk: Some(mib), ..Runs::default() })
+    swarm_on(bed, managers, |_| NodeOptions { disk: Some(mib), ..NodeOptions::default() })
 }
 
 #[track_caller]
@@ -127,7 +127,7 @@ fn formed(nodes: Nodes, managers: usize) -> Nodes {
 
 /// A swarm on machines that are there, of which so many are managers.
 #[track_caller]
-fn swarm_on(bed: Testbed, managers: usize, runs: impl Fn(usize) -> Runs) -> Nodes {
+fn swarm_on(bed: Testbed, managers: usize, runs: impl Fn(usize) -> NodeOptions) -> Nodes {
     let started = image().and_then(|image| Nodes::start_on(bed, &image, runs));
     formed(started.unwrap_or_else(|error| panic!("{error:#}")), managers)
 }

@@ -1,7 +1,7 @@
 //! Root CA rotation and autolock.
 
 use harness::Testbed;
-use harness::nodes::{Nodes, Runs};
+use harness::nodes::{NodeOptions, Nodes};
 
 use super::{IMAGE, NAMED, TARGET, Traffic, agree, identities, is_served, names, nodes, plan, swarm, swarm_on, turn};
 
@@ -59,7 +59,7 @@ fn the_root_is_rotated_under_traffic_past_a_lost_leader_and_nodes_that_were_away
 fn a_swarm_that_was_off_until_all_its_certificates_had_ended_comes_back_by_itself() {
     let _turn = turn();
     let bed = Testbed::new(&plan(3)).unwrap_or_else(|error| panic!("{error:#}"));
-    let mut nodes = swarm_on(bed, 2, |_| Runs { own_clock: true, ..Runs::default() });
+    let mut nodes = swarm_on(bed, 2, |_| NodeOptions { own_clock: true, ..NodeOptions::default() });
     create(&nodes, 3);
     nodes.until_running(0, "web", 3).unwrap();
     let ids = nodes.docker(0, &["node", "ls", "-q"]).unwrap();

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use harness::Testbed;
 use harness::load_generator::Load;
-use harness::nodes::{Node, Runs};
+use harness::nodes::{Node, NodeOptions};
 
 use super::{IMAGE, NAMED, TARGET, agree, identities, is_served, names, plan, swarm_on, turn, until_ready};
 
@@ -33,7 +33,7 @@ fn check_upgrade(order: [usize; NODES]) {
     assert!(released.is_some(), "cargo xtask test upgrade says which version");
     let _turn = turn();
     let bed = Testbed::new(&plan(4)).unwrap();
-    let mut nodes = swarm_on(bed, MANAGERS, |_| Runs { meshd: released.clone(), ..Runs::default() });
+    let mut nodes = swarm_on(bed, MANAGERS, |_| NodeOptions { meshd: released.clone(), ..NodeOptions::default() });
     nodes.docker(0, &["network", "create", "-d", "overlay", "net"]).unwrap();
     let (publish, replicas) = (format!("{PORT}:{TARGET}"), REPLICAS.to_string());
     let create = ["service", "create", "-d", "-q", "--name", "web", "--network", "net", "--replicas", &replicas];

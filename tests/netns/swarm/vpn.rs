@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 
 use harness::clients::ask;
-use harness::nodes::{Nodes, Runs};
+use harness::nodes::{NodeOptions, Nodes};
 use harness::vpn::Vpn;
 use harness::{Testbed, Transport};
 
@@ -16,7 +16,7 @@ fn nodes_that_a_vpn_joins_serve_and_talk() {
     let _turn = turn();
     // Programs hang on TCX at one node, and on clsact at the other.
     let tc = |at| if at == 0 { Vec::new() } else { ["--tc", "clsact"].map(str::to_owned).to_vec() };
-    let runs = |at| Runs { arguments: tc(at), ..Runs::default() };
+    let runs = |at| NodeOptions { arguments: tc(at), ..NodeOptions::default() };
     let nodes = Nodes::start_on(Testbed::new(&plan(2)).unwrap(), &image().unwrap(), runs).unwrap();
     let [one, two] = [1, 2].map(|last| Ipv4Addr::new(10, 62, 0, last));
     let vpn = Vpn::between([(&nodes.nodes[0].host.ns, one), (&nodes.nodes[1].host.ns, two)]).unwrap();

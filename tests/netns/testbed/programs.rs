@@ -12,7 +12,7 @@ use super::{addresses, testbed};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
-fn whoami_tells_each_client_its_address() {
+fn whoami_replies_with_each_clients_address() {
     let bed = testbed(&Plan { nodes: 1, clients: 2, ..Plan::default() });
     let node = &bed.nodes[0];
     let _server = servers::whoami(&node.ns, "one", 7000).unwrap();
@@ -79,7 +79,7 @@ fn whoami_refuses_what_is_too_much() {
 }
 
 #[test]
-fn whoami_ends_cleanly_when_told() {
+fn whoami_ends_cleanly_on_a_signal() {
     let bed = testbed(&Plan { nodes: 1, clients: 0, ..Plan::default() });
     let server = servers::whoami(&bed.nodes[0].ns, "one", 7000).unwrap();
     let output = server.terminate(WAIT_TIMEOUT).unwrap();

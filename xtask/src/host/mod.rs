@@ -24,7 +24,7 @@ pub(crate) fn cargo(verb: &str) -> Command {
 pub(crate) fn build_without_warnings(targets: &[&str]) -> Result<()> {
     let mut cargo = cargo("build");
     cargo.args(targets).args(["--keep-going", "--quiet", "--message-format=json-diagnostic-rendered-ansi"]);
-    println!("  $ {}", command::shown(&cargo));
+    println!("  $ {}", command::shell_line(&cargo));
     let mut child = cargo.stdout(Stdio::piped()).spawn().context("start cargo")?;
     let output = child.stdout.take().context("cargo has no output")?;
     let mut warnings = 0;
@@ -52,7 +52,7 @@ mod tests {
     use super::diagnostic;
 
     #[test]
-    fn a_diagnostic_is_told_from_what_else_cargo_says() {
+    fn a_diagnostic_is_distinguished_from_other_cargo_output() {
         let warning = r#"{"reason":"compiler-message","message":{"level":"warning","rendered":"warning: unused\n"}}"#;
         assert_eq!(diagnostic(warning).as_deref(), Some("warning: unused\n"));
         assert_eq!(diagnostic(r#"{"reason":"compiler-artifact","fresh":true}"#), None);

@@ -75,7 +75,7 @@ impl Kernel {
         let variables = env::vars_os().map(|(name, value)| [name, value].join("=".as_ref()));
         let mut line = Command::new("env");
         line.arg("--ignore-environment").arg("--chdir").arg(folder).args(variables).args(&self.command);
-        Ok(command::shown(&line))
+        Ok(command::shell_line(&line))
     }
 }
 
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_kernel_prints_tells_how_it_ended() {
+    fn the_console_output_shows_how_a_kernel_ended() {
         let patched = "[   39.876310] Oops: int3: 0000 [#1] PREEMPT SMP NOPTI";
         let status = |status: &str| End::Status(status.to_owned());
         for (printed, end) in [

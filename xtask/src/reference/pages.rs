@@ -82,7 +82,7 @@ fn one_type(layout: &Layout, sources: &[Source]) -> Result<String> {
     let mut text = format!("\n{TYPE_HEADING}`{}` ({} bytes)\n\n{}\n\n", layout.name, layout.size, docs.text);
     text.push_str("| offset | size | field | type | meaning |\n|---:|---:|---|---|---|\n");
     for (index, field) in layout.fields.iter().enumerate() {
-        let words = field_words(docs, index, field.name)
+        let words = field_docs(docs, index, field.name)
             .with_context(|| format!("field {} of {} is not found in its source", field.name, layout.name))?;
         let (at, size, name) = (field.offset, field.size, field.name);
         writeln!(text, "| {at} | {size} | `{name}` | `{}` | {} |", words.0, in_cell(words.1))?;
@@ -91,7 +91,7 @@ fn one_type(layout: &Layout, sources: &[Source]) -> Result<String> {
 }
 
 /// A field's type and doc comment, if the source declares it at this position.
-fn field_words<'a>(docs: &'a StructDocs, index: usize, name: &str) -> Option<(&'a str, &'a str)> {
+fn field_docs<'a>(docs: &'a StructDocs, index: usize, name: &str) -> Option<(&'a str, &'a str)> {
     docs.fields.get(index).filter(|field| field.name == name).map(|field| (field.ty.as_str(), field.text.as_str()))
 }
 

@@ -1,7 +1,7 @@
 //! Asks dpkg what is installed and has apt-get install what is missing.
 
 use super::packages::{self, Package, Purpose};
-use super::services::StartsNothing;
+use super::services::NoStartGuard;
 use crate::command;
 use anyhow::{Context as _, Result, bail};
 use nix::unistd::Uid;
@@ -34,7 +34,7 @@ pub(super) fn install(missing: &[Package]) -> Result<()> {
     }
     update()?;
     check_candidates(&names)?;
-    let services = StartsNothing::begin()?;
+    let services = NoStartGuard::begin()?;
     let installed = command::run(apt_get().args(["install", "--yes", "--no-install-recommends"]).args(&names))
         .context("apt-get failed to install the packages (see its output above; it needs a network)");
     services.end(missing)?;

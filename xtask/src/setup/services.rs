@@ -13,11 +13,11 @@ const POLICY: &str = "/usr/sbin/policy-rc.d";
 const MARK: &str = "# written by `cargo xtask setup` of mesh, for the time of one installation";
 
 /// A guard that keeps services from starting. Undone on drop, or by the next setup after a kill.
-pub(super) struct StartsNothing {
+pub(super) struct NoStartGuard {
     policy: PathBuf,
 }
 
-impl StartsNothing {
+impl NoStartGuard {
     pub(super) fn begin() -> Result<Self> {
         Self::begin_at(Path::new(POLICY))
     }
@@ -65,7 +65,7 @@ impl StartsNothing {
     }
 }
 
-impl Drop for StartsNothing {
+impl Drop for NoStartGuard {
     fn drop(&mut self) {
         if let Err(error) = self.restore() {
             eprintln!("warning: {error:#}");
@@ -88,7 +88,7 @@ mod tests {
         let dir = empty_dir("policy-kept");
         let policy = dir.join("policy-rc.d");
         fs::write(&policy, "theirs").unwrap();
-        let guard = StartsNothing::begin_at(&policy).unwrap();
+        let guard = NoStartGuard::begin_at(&policy).unwrap();
         assert!(fs::read_to_string(&policy).unwrap().contains("exit 101"));
         drop(guard);
         assert_eq!(fs::read_to_string(&policy).unwrap(), "theirs");
@@ -101,8 +101,8 @@ mod tests {
         let dir = empty_dir("policy-killed");
         let policy = dir.join("policy-rc.d");
         fs::write(&policy, "theirs").unwrap();
-        std::mem::forget(StartsNothing::begin_at(&policy).unwrap());
-        drop(StartsNothing::begin_at(&policy).unwrap());
+        std::mem::forget(NoStartGuard::begin_at(&policy).unwrap());
+        drop(NoStartGuard::begin_at(&policy).unwrap());
         assert_eq!(fs::read_to_string(&policy).unwrap(), "theirs");
         fs::remove_dir_all(dir).unwrap();
     }
@@ -111,7 +111,7 @@ mod tests {
     fn without_a_policy_before_there_is_none_after() {
         let dir = empty_dir("policy-none");
         let policy = dir.join("policy-rc.d");
-        drop(StartsNothing::begin_at(&policy).unwrap());
+        drop(NoStartGuard::begin_at(&policy).unwrap());
         assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
         fs::remove_dir_all(dir).unwrap();
     }

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_told_from_its_panic_on_and_not_at_length() {
+    fn a_failure_is_reported_from_its_panic_on_and_not_at_length() {
         let mut output = vec!["test a ... ok", "test b::c ... FAILED", "", "failures:", "", "---- b::c stdout ----"];
         output.extend(["it took 3 s", "", "thread 'b::c' (7) panicked at b.rs:3:5:", "not within 10 s"]);
         output.extend(["a log"; 40]);

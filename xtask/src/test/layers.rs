@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn an_integration_layer_is_one_test_target_of_its_name() {
         let commands = Layer::Netns.commands(&["decap".to_owned()], false);
-        let shown: Vec<_> = commands.iter().map(command::shown).collect();
+        let shown: Vec<_> = commands.iter().map(command::shell_line).collect();
         let [shown] = &shown[..] else { panic!("{shown:?}") };
         assert!(shown.starts_with("cargo test --workspace --exclude mesh-ebpf --config "), "{shown}");
         assert!(shown.ends_with(" --test netns --no-fail-fast -- -Zunstable-options --report-time decap"), "{shown}");
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn every_telling_test_exists() {
+    fn every_smoke_test_exists() {
         for (target, names) in [SMOKE_TESTS, LONG] {
             for name in names.iter().filter(|name| ![ENCRYPTED, MODULES].contains(name)) {
                 let folder = format!("tests/{target}");

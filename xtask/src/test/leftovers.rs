@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_child_is_told_from_zombies_and_strangers() {
+    fn a_child_is_distinguished_from_zombies_and_strangers() {
         let child = |name: &str, is_zombie| Some(Child { pid: 12, name: name.to_owned(), is_zombie });
         assert_eq!(child_of("12 (a) b) S 7 12 0", "7"), child("a) b", false));
         assert_eq!(child_of("12 (meshd) Z 7 12 0", "7"), child("meshd", true));

@@ -47,7 +47,7 @@ pub(crate) struct Test {
     #[arg(skip)]
     released: Option<PathBuf>,
     #[command(subcommand)]
-    apart: Option<Apart>,
+    apart: Option<ExtraSuite>,
     /// Passed to each test program: a filter, `--nocapture`, ...
     #[arg(last = true)]
     passed: Vec<String>,
@@ -55,7 +55,7 @@ pub(crate) struct Test {
 
 /// Tests outside the layers.
 #[derive(Subcommand)]
-enum Apart {
+enum ExtraSuite {
     /// Upgrade a swarm from an earlier version, node by node, under load.
     Upgrade {
         /// A commit of this repository; its daemon is built first.
@@ -102,14 +102,14 @@ pub(crate) fn all(steps: Vec<Step>) -> Result<()> {
 impl Test {
     pub(crate) fn run(mut self) -> Result<()> {
         match &self.apart {
-            Some(Apart::Upgrade { revision }) => {
+            Some(ExtraSuite::Upgrade { revision }) => {
                 setup::ensure(Purpose::Test)?;
                 self.released = Some(released::meshd(revision)?);
                 self.layers = vec![Layer::Netns];
                 self.passed.splice(..0, ["--ignored", layers::UPGRADE].map(str::to_owned));
             }
-            Some(Apart::Boot) => return boot::run(),
-            Some(Apart::Mutants { rules }) => return mutants::run(rules),
+            Some(ExtraSuite::Boot) => return boot::run(),
+            Some(ExtraSuite::Mutants { rules }) => return mutants::run(rules),
             None => {}
         }
         self.run_after(Vec::new())

@@ -64,18 +64,18 @@ fn timed(line: &str) -> Option<Step> {
 
 /// Runs the command to its end or for `limit`; an error if it failed or ran out of time.
 pub(super) fn run(mut command: Command, limit: Duration, out: &mut impl Write, summary: &mut Summary) -> Result<()> {
-    writeln!(out, "  $ {}", command::shown(&command)).context(SHOW)?;
+    writeln!(out, "  $ {}", command::shell_line(&command)).context(SHOW)?;
     // A group of its own: a test that hangs is ended together with the daemons it started.
     let mut child = command
         .stdout(Stdio::piped())
         .process_group(0)
         .spawn()
-        .with_context(|| format!("start `{}`", command::shown(&command)))?;
+        .with_context(|| format!("start `{}`", command::shell_line(&command)))?;
     let lines = child.stdout.take().map(lines_of).context("the test command has no output")?;
     let status = follow(&mut child, &lines, limit, out, summary)?;
     match status {
         Some(status) => command::expect_success(&command, status),
-        None => bail!("`{}` did not end within {} s and was killed", command::shown(&command), limit.as_secs()),
+        None => bail!("`{}` did not end within {} s and was killed", command::shell_line(&command), limit.as_secs()),
     }
 }
 

@@ -4,7 +4,7 @@ use super::Finding;
 use super::source::{SourceFile, Token};
 
 /// Placeholder macros that panic.
-const UNDONE: &[&str] = &["todo", "unimplemented"];
+const PLACEHOLDERS: &[&str] = &["todo", "unimplemented"];
 
 /// Markers of known defects.
 const MARKS: &[&str] = &[concat!("FIX", "ME"), concat!("XX", "X")];
@@ -21,7 +21,7 @@ pub(super) fn check(files: &[SourceFile]) -> Vec<Finding> {
 
 fn macros(file: &SourceFile) -> Vec<Finding> {
     let tokens = file.tokens();
-    let calls = tokens.windows(2).filter(|pair| UNDONE.contains(&pair[0].text) && pair[1].text == "!");
+    let calls = tokens.windows(2).filter(|pair| PLACEHOLDERS.contains(&pair[0].text) && pair[1].text == "!");
     calls
         .map(|pair| {
             finding(file, pair[0].line, format!("`{}!` is a placeholder: implement or remove it", pair[0].text))

@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_and_swap_are_told_apart() {
+    fn memory_and_swap_are_distinguished() {
         for (memory, both, swap) in
             [(100, 150, Some(50)), (100, -1, Some(-1)), (100, 0, None), (i64::MIN, 150, Some(150))]
         {

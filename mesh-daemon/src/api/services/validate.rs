@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_has_no_more_tasks_than_there_are_places_for() {
+    fn a_service_has_no_more_tasks_than_there_are_slots_for() {
         let with =
             |mode: Value| json!({"Name": "web", "Mode": mode, "TaskTemplate": {"ContainerSpec": {"Image": "a"}}});
         check(&[("", with(json!({"Replicated": {"Replicas": 131_072}})))], Ok(()));

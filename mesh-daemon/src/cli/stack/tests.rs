@@ -21,7 +21,7 @@ fn services(texts: &[&str]) -> Result<Vec<ServiceSpec>, String> {
 }
 
 #[test]
-fn what_is_wrong_is_said_with_file_line_and_field() {
+fn errors_name_file_line_and_field() {
     for (text, message) in [
         ("services:\n  web:\n    build: .\n", "0.yml:2:3: invalid image reference for service web: no image specified"),
         ("services:\n  a: {image: x}\n  a: {image: y}\n", "0.yml:3:3: duplicate key \"a\""),
@@ -86,7 +86,7 @@ fn what_is_wrong_is_said_with_file_line_and_field() {
 }
 
 #[test]
-fn text_that_is_no_yaml_is_said_with_its_line() {
+fn invalid_yaml_is_reported_with_its_line() {
     for text in ["services:\n  web: [\n", "services:\n  a: 1\n  a: 2\n", "services:\n\tweb: {}\n", "a: &a [*a]\n"] {
         let message = services(&[text]).unwrap_err();
         assert!(message.starts_with("0.yml"), "{message}");
@@ -123,7 +123,7 @@ fn a_later_file_is_put_over_an_earlier_one() {
 }
 
 #[test]
-fn what_is_left_out_is_told() {
+fn what_is_left_out_is_reported() {
     let text = "services:\n  web:\n    image: a:$NONE\n    build: .\n    privileged: true\n    container_name: x\n";
     let stack = compose::load(&sources(&[text]), Path::new("/here"), &Environment::new()).unwrap();
     assert_eq!(

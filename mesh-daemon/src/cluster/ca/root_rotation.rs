@@ -58,7 +58,7 @@ pub enum TrustError {
     Token(#[source] CipherError),
     /// The requested rotation is invalid.
     #[error(transparent)]
-    Wanted(#[from] RotationError),
+    InvalidRotation(#[from] RotationError),
     /// The root's private key is missing.
     #[error("the cluster does not have the key of its root CA")]
     NoKey,

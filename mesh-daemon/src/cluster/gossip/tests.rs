@@ -60,7 +60,7 @@ fn packets_may_overtake_each_other_but_not_come_twice() {
 }
 
 #[test]
-fn an_earlier_life_is_not_heard_after_a_later_one() {
+fn an_earlier_boot_id_is_rejected_after_a_later_one() {
     let mut two = seal(2, 1, &[1]);
     let (old, new) = (seal(1, 5, &[1]).seal(b"old").unwrap(), seal(1, 6, &[1]).seal(b"new").unwrap());
     assert!(two.open(&new, NOW).is_ok());
@@ -68,7 +68,7 @@ fn an_earlier_life_is_not_heard_after_a_later_one() {
 }
 
 #[test]
-fn a_retired_key_is_not_heard_any_more() {
+fn a_retired_key_is_rejected() {
     let (mut one, mut two) = (seal(1, 1, &[1]), seal(2, 1, &[1]));
     assert!(two.open(&one.seal(b"x").unwrap(), NOW).is_ok());
     two.rotate(ring(&[2, 1]));
@@ -97,7 +97,7 @@ fn timing_that_cannot_work_is_named() {
 }
 
 #[test]
-fn suspicion_grows_with_the_rounds_a_rumour_takes() {
+fn suspicion_grows_with_the_rounds_a_broadcast_takes() {
     let among = |members| Timing::default().suspicion_among(members).as_millis();
     assert_eq!([1, 63, 64, 128, 1000].map(among), [500, 500, 625, 750, 1000]);
 }
@@ -172,7 +172,7 @@ fn too_much_metadata_is_refused_by_name() {
 
 proptest! {
     #[test]
-    fn no_packet_from_a_stranger_is_heard(packet in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn no_packet_from_a_stranger_is_accepted(packet in prop::collection::vec(any::<u8>(), 0..200)) {
         let mut detector = detector(1);
         detector.receive(&packet, NOW);
         prop_assert_eq!(detector.counters().received, 0);
@@ -254,7 +254,7 @@ mod on_sockets {
     }
 
     #[tokio::test]
-    async fn nodes_find_each_other_tell_each_other_and_say_good_bye() {
+    async fn nodes_find_each_other_exchange_broadcasts_and_leave() {
         let mut running = JoinSet::new();
         let nodes = start(78, 5, &mut running).await;
         let first = Peer { node: nodes[0].key, address: nodes[0].address, generation: None };

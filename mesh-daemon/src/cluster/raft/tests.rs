@@ -115,7 +115,7 @@ fn damage(bytes: &[u8], how: Damage) -> Vec<u8> {
 /// Opens damaged copies of a file that was closed. What is read must be all that was written, or the error
 /// must name the file; and the file must not be changed into another that looks whole.
 #[tokio::test]
-async fn a_damaged_file_is_named_and_never_begun_anew() {
+async fn a_damaged_file_is_named_and_never_recreated() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("raft.redb");
     written(&path, 30).await;
@@ -146,7 +146,7 @@ async fn a_damaged_file_is_named_and_never_begun_anew() {
 }
 
 #[tokio::test]
-async fn a_full_disk_is_said_in_plain_words() {
+async fn a_full_disk_is_reported_in_plain_words() {
     let dir = tempfile::tempdir().unwrap();
     let small = FullDisk::of(2 * 1024 * 1024);
     let name = dir.path().join("raft.redb");
@@ -260,7 +260,7 @@ async fn whoever_writes_beside_others_waits_for_room_too() {
 }
 
 #[tokio::test]
-async fn a_cluster_is_begun_anew_with_all_that_one_manager_had() {
+async fn a_cluster_is_recovered_with_all_that_one_manager_had() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("raft.redb");
     written(&path, 12).await;
@@ -275,7 +275,7 @@ async fn a_cluster_is_begun_anew_with_all_that_one_manager_had() {
 }
 
 #[tokio::test]
-async fn a_backup_is_put_into_an_empty_place_only() {
+async fn a_backup_is_restored_only_to_an_empty_destination() {
     let dir = tempfile::tempdir().unwrap();
     let place = |name: &str| -> PathBuf { dir.path().join(name) };
     written(&place("old"), 3).await;
@@ -294,7 +294,7 @@ async fn a_backup_is_put_into_an_empty_place_only() {
 
 /// The encoding is stored on disk and exchanged between managers of different versions, so it must not change.
 #[test]
-fn what_is_stored_and_said_of_the_log_is_spelled_as_in_format_1() {
+fn stored_and_sent_log_entries_are_encoded_as_in_format_1() {
     fn spelled<T: Encode>(text: &str) {
         let read = T::from_encoded(serde_json::from_str(text).unwrap()).unwrap();
         assert_eq!(serde_json::to_string(&read.to_encoded()).unwrap(), text);

@@ -69,7 +69,7 @@ async fn no_session_is_resumed_even_if_the_other_side_would_like_to() {
 /// An operator who lost the last manager may start a new swarm at its address. The old workers must not take that for
 /// their removal.
 #[tokio::test]
-async fn a_manager_of_another_swarm_is_told_from_one_whose_root_has_changed() {
+async fn a_manager_of_another_swarm_is_distinguished_from_one_whose_root_has_changed() {
     let ours = credentials().live();
     for (id, wanted) in [(1, "certificate signed by unknown authority"), (2, "this is a manager of another swarm")] {
         let theirs = of_swarm(id).live();
@@ -85,7 +85,7 @@ async fn a_manager_of_another_swarm_is_told_from_one_whose_root_has_changed() {
 }
 
 #[test]
-fn what_is_wrong_with_credentials_is_said_and_the_old_ones_stay() {
+fn invalid_credentials_are_reported_and_the_old_ones_stay() {
     let credentials = credentials();
     let before = credentials.identity();
     let (key, _) = Keys::request().unwrap();

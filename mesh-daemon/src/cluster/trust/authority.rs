@@ -285,7 +285,7 @@ fn refuse(error: TrustError) -> RpcError {
         TrustError::Root(source) | TrustError::NewRoot(source) => {
             RpcError::new(Code::Internal, format!("the cluster's root CA: {source}"))
         }
-        TrustError::Token(_) | TrustError::NoRotation | TrustError::Time | TrustError::Wanted(_) => {
+        TrustError::Token(_) | TrustError::NoRotation | TrustError::Time | TrustError::InvalidRotation(_) => {
             RpcError::new(Code::Internal, error.to_string())
         }
     }

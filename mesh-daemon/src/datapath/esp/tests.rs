@@ -55,7 +55,7 @@ impl Kernel {
 }
 
 #[test]
-fn a_change_of_secrets_loses_no_packet_whoever_hears_of_it_first() {
+fn a_change_of_secrets_loses_no_packet_whichever_node_receives_it_first() {
     let rings: [&[u8]; 5] = [&[1], &[1, 2], &[1, 2, 3], &[2, 3, 4], &[3, 4, 5]];
     let (mut one, mut two) = (Kernel::default(), Kernel::default());
     let node = |number, ring| Node(number, Some(u32::from(number)), ring);
@@ -71,7 +71,7 @@ fn a_change_of_secrets_loses_no_packet_whoever_hears_of_it_first() {
 }
 
 #[test]
-fn who_starts_anew_gets_other_keys_and_who_is_away_keeps_his() {
+fn a_restarted_node_gets_new_keys_and_an_absent_one_keeps_its_keys() {
     let (own, other) = (Node(1, Some(7), &[1, 2]), Node(2, Some(8), &[]));
     let mut kernel = Kernel::default();
     assert_eq!(kernel.follow(&[own, other]), ["+receive", "+receive", "+send"]);

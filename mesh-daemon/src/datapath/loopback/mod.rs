@@ -25,7 +25,7 @@ pub(super) fn close(memory: &Path) {
 
 fn open_in(sysctl: &Path, memory: &Path) {
     for setting in SETTINGS {
-        if let Err(error) = remember(sysctl, memory, setting).and_then(|()| fs::write(sysctl.join(setting), "1")) {
+        if let Err(error) = save_sysctl(sysctl, memory, setting).and_then(|()| fs::write(sysctl.join(setting), "1")) {
             warn!("failed to set {setting} of lo to 1: {error}; host processes cannot reach published ports");
         }
     }
@@ -41,20 +41,20 @@ fn close_in(sysctl: &Path, memory: &Path) {
 }
 
 /// Saves a sysctl's value, unless one is saved: then the current value is ours.
-fn remember(sysctl: &Path, memory: &Path, setting: &str) -> io::Result<()> {
+fn save_sysctl(sysctl: &Path, memory: &Path, setting: &str) -> io::Result<()> {
     if remembered(memory, setting).is_some() {
         return Ok(());
     }
     let value = fs::read_to_string(sysctl.join(setting))?;
-    fs::create_dir_all(note(memory, setting, value.trim()))
+    fs::create_dir_all(saved_path(memory, setting, value.trim()))
 }
 
 fn remembered(memory: &Path, setting: &str) -> Option<String> {
     let values = ["0", "1"].into_iter();
-    values.map(str::to_owned).find(|value| note(memory, setting, value).exists())
+    values.map(str::to_owned).find(|value| saved_path(memory, setting, value).exists())
 }
 
-fn note(memory: &Path, setting: &str, value: &str) -> PathBuf {
+fn saved_path(memory: &Path, setting: &str, value: &str) -> PathBuf {
     memory.join(format!("{setting}-{value}"))
 }
 

@@ -51,11 +51,11 @@ impl Rule {
         (header.action == RuleAction::ToTable && matches != is_inverted).then_some(rule)
     }
 
-    fn way(&self, tables: &RouteTables, to: Prefix) -> Option<EgressRoute> {
+    fn egress(&self, tables: &RouteTables, to: Prefix) -> Option<EgressRoute> {
         let table = tables.get(&self.table).filter(|_| self.to.is_none_or(|only| only.prefix().covers(&to)))?;
-        let (subnet, _, way) =
+        let (subnet, _, egress) =
             (0..=to.bits).rev().find_map(|bits| table.get(&Prefix::of_bits(to.addr.addr(), bits)))?;
-        way.filter(|_| u32::from(subnet.bits) >= self.shortest)
+        egress.filter(|_| u32::from(subnet.bits) >= self.shortest)
     }
 }
 
@@ -63,6 +63,6 @@ impl Rule {
 pub(super) fn flatten(rules: &[Rule], tables: &RouteTables) -> BTreeMap<Subnet, EgressRoute> {
     let routes = rules.iter().filter_map(|rule| tables.get(&rule.table)).flat_map(BTreeMap::values);
     let subnets = routes.map(|(subnet, ..)| *subnet).chain(rules.iter().filter_map(|rule| rule.to));
-    let way = |subnet: Subnet| rules.iter().find_map(|rule| rule.way(tables, subnet.prefix()));
-    subnets.map(|subnet| (subnet, way(subnet).unwrap_or(EgressRoute::NONE))).collect()
+    let egress = |subnet: Subnet| rules.iter().find_map(|rule| rule.egress(tables, subnet.prefix()));
+    subnets.map(|subnet| (subnet, egress(subnet).unwrap_or(EgressRoute::NONE))).collect()
 }

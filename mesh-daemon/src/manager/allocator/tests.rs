@@ -140,7 +140,7 @@ fn the_number_of_an_encrypted_network_says_so() {
 }
 
 #[test]
-fn a_network_of_a_time_when_numbers_said_nothing_gets_another() {
+fn a_network_with_a_legacy_number_gets_another() {
     let mut allocator = allocator();
     let mut old = allocated(&mut allocator, &with_subnet(1, "10.8.0.0/24"));
     old.vni = Some(Vni(9_000_000));

@@ -22,7 +22,7 @@ fn gone_and_back(world: &mut Fixture) {
 }
 
 #[test]
-fn a_node_that_comes_back_gets_tasks_one_by_one_and_no_place_is_ever_empty() {
+fn a_node_that_comes_back_gets_tasks_one_by_one_and_no_slot_is_ever_empty() {
     let mut world = Fixture::new(3);
     world.with_service(moving(6, "10"));
     gone_and_back(&mut world);

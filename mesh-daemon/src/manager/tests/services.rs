@@ -81,7 +81,7 @@ fn a_task_that_ends_before_its_start_is_replaced_once_in_a_delay() {
 }
 
 #[test]
-fn who_is_not_to_be_restarted_keeps_its_place() {
+fn a_task_that_is_not_to_be_restarted_keeps_its_slot() {
     for (condition, ends, replaced) in [
         (RestartCondition::Any, TaskState::Complete, true),
         (RestartCondition::OnFailure, TaskState::Complete, false),
@@ -228,7 +228,7 @@ fn a_global_service_is_updated_node_by_node() {
 }
 
 #[test]
-fn a_change_goes_place_by_place() {
+fn a_change_goes_slot_by_slot() {
     for (order, parallelism) in [
         (UpdateOrder::StopFirst, 1),
         (UpdateOrder::StopFirst, 2),

@@ -17,7 +17,7 @@ fn ids(world: &Fixture) -> Vec<TaskId> {
 }
 
 #[test]
-fn a_place_with_two_tasks_keeps_the_better_one() {
+fn a_slot_with_two_tasks_keeps_the_better_one() {
     for mode in [ServiceMode::Replicated { replicas: 3 }, ServiceMode::Global] {
         let mut world = Fixture::new(3);
         world.with_service(|spec| spec.mode = mode);

@@ -66,7 +66,7 @@ fn who_does_not_get_esp_is_named_and_more_so_where_a_network_needs_it() {
 }
 
 #[test]
-fn clocks_that_differ_are_told_whichever_is_ahead() {
+fn clocks_that_differ_are_reported_whichever_is_ahead() {
     let at = |seconds: i64| jiff::Timestamp::from_second(seconds).unwrap();
     for (leader, theirs, level) in
         [(100, 100, Level::Ok), (101, 100, Level::Ok), (100, 90, Level::Warning), (90, 100, Level::Warning)]

@@ -96,7 +96,7 @@ async fn a_rotation_is_done_when_every_node_that_can_come_has_renewed() {
 }
 
 #[tokio::test]
-async fn another_leader_goes_on_with_a_rotation_and_a_second_one_begins_it_anew() {
+async fn another_leader_goes_on_with_a_rotation_and_a_second_one_restarts_it() {
     let world = Fixture::new(2).await;
     let before = world.root();
     world.begin().await;

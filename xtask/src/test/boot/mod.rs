@@ -24,7 +24,7 @@ enum End {
     /// All steps are done.
     Passed,
     /// The machine shut down or is due for a power cut; the next boot continues.
-    GoesOn,
+    Continue,
 }
 
 pub(super) fn run() -> Result<()> {
@@ -112,7 +112,7 @@ fn boot(system: &Path, disk: &Path) -> Result<End> {
         .arg(system.join("vmlinuz"))
         .arg("-initrd")
         .arg(system.join("initrd.img"));
-    println!("  $ {}", command::shown(&qemu));
+    println!("  $ {}", command::shell_line(&qemu));
     let mut qemu = qemu.stdout(Stdio::piped()).spawn().context("start qemu")?;
     let output = qemu.stdout.take().context("qemu has no output")?;
     let end = follow(BufReader::new(output));
@@ -129,9 +129,9 @@ fn follow(output: impl BufRead) -> Result<End> {
         match line.trim_end().rsplit_once('\u{4}') {
             None => println!("{line}"),
             Some((_, "passed")) => return Ok(End::Passed),
-            Some((_, "power-cut")) => return Ok(End::GoesOn),
+            Some((_, "power-cut")) => return Ok(End::Continue),
             // It shuts down by itself, which may take its time.
-            Some((_, "reboot")) => end = Some(End::GoesOn),
+            Some((_, "reboot")) => end = Some(End::Continue),
             Some((_, word)) => bail!("the steps ended: {word}"),
         }
     }

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_without_a_value_is_told() {
+    fn a_variable_without_a_value_is_reported() {
         let mut missing = BTreeSet::new();
         assert_eq!(substitute("$A ${B:-b} ${C}", &Environment::new(), &mut missing).unwrap(), " b ");
         assert_eq!(missing.into_iter().collect::<Vec<_>>(), ["A", "C"]);

@@ -8,7 +8,7 @@ fn cipher() -> Cipher {
 
 proptest! {
     #[test]
-    fn what_is_sealed_opens_at_its_place_and_nowhere_else(value: Vec<u8>, context: Vec<u8>, other: Vec<u8>) {
+    fn sealed_data_opens_only_in_its_own_context(value: Vec<u8>, context: Vec<u8>, other: Vec<u8>) {
         let cipher = cipher();
         let sealed = cipher.seal(&context, &value).unwrap();
         prop_assert_eq!(cipher.open(&context, &sealed).unwrap(), value);

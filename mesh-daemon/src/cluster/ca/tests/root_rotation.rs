@@ -60,7 +60,7 @@ fn a_rotation_of_the_root_goes_through_both_roots_to_the_new_one() {
 }
 
 #[test]
-fn a_given_root_takes_the_place_as_well_and_a_second_rotation_replaces_the_first() {
+fn a_given_root_is_installed_as_well_and_a_second_rotation_replaces_the_first() {
     let mut ca = bootstrap(now()).unwrap();
     begin_rotation(&mut ca, None, now()).unwrap();
     let given_up = chain(&ca);

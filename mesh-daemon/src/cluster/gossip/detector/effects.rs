@@ -20,7 +20,7 @@ const SUSPECT_NOTIFIERS: u32 = 8;
 /// Whether merged updates are gossiped further.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rebroadcast {
-    AsRumour,
+    Gossip,
     Silently,
 }
 
@@ -116,7 +116,7 @@ impl Detector {
         };
         let entries: Vec<_> = entries.into_iter().filter(is_news).collect();
         let updates = entries.into_iter().map(foca::Member::from);
-        let done = self.protocol.apply_many(updates, spread == Rebroadcast::AsRumour, &mut self.effects);
+        let done = self.protocol.apply_many(updates, spread == Rebroadcast::Gossip, &mut self.effects);
         self.count(done);
     }
 

@@ -24,7 +24,7 @@ const MAX_PROBES: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortState {
     /// Not answered yet.
-    Asked,
+    Probing,
     /// A process holds the listening socket.
     Held,
     /// The connection was refused or timed out.
@@ -71,7 +71,7 @@ impl Detector {
                     self.out.push(Transmit::TcpProbe { node, generation, at: id.address });
                     self.timers.add(now + PROBE_TIMEOUT, Event::Unanswered(node, generation));
                 }
-                let port_state = if over { PortState::Empty } else { PortState::Asked };
+                let port_state = if over { PortState::Empty } else { PortState::Probing };
                 GracefulRestart { generation, port_state, down: false, over }
             });
             if state == State::Down && !restart.down {
@@ -107,7 +107,7 @@ impl Detector {
 
     pub(super) fn unanswered(&mut self, node: NodeKey, generation: u64) {
         let asked =
-            |restart: &GracefulRestart| restart.generation == generation && restart.port_state == PortState::Asked;
+            |restart: &GracefulRestart| restart.generation == generation && restart.port_state == PortState::Probing;
         if self.restarts.get(&node).is_some_and(asked) {
             self.probed(node, generation, PortState::Empty);
         }
@@ -126,7 +126,7 @@ impl Detector {
         let restart = self.restarts.get(&id.node).filter(|restart| restart.generation == id.generation);
         match (member.state(), restart.map(|restart| restart.port_state)) {
             (State::Down, Some(PortState::Held)) => Liveness::Away,
-            (State::Down, Some(PortState::Asked)) => Liveness::Suspect,
+            (State::Down, Some(PortState::Probing)) => Liveness::Suspect,
             (State::Down, Some(PortState::Empty) | None) => Liveness::Down,
             (State::Suspect, _) => Liveness::Suspect,
             (State::Alive, _) => Liveness::Alive,

@@ -386,12 +386,12 @@ impl Detector {
                 if entry.id == *self.protocol.identity() && entry.state == MemberState::Suspect {
                     self.counters.accused += 1;
                     self.health.suspected();
-                    self.merge_members(vec![entry], Rebroadcast::AsRumour);
+                    self.merge_members(vec![entry], Rebroadcast::Gossip);
                     self.refute(from, entry);
                 }
             }
             Frame::MemberUpdate(entry) => {
-                self.merge_members(vec![entry], Rebroadcast::AsRumour);
+                self.merge_members(vec![entry], Rebroadcast::Gossip);
                 if entry.id.node == from && entry.state == MemberState::Down {
                     self.has_left(entry.id);
                 }

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_manager_is_dialled_from_the_same_address_again_as_long_as_it_is_ours() {
+    async fn connections_to_a_manager_reuse_the_source_address_while_it_is_local() {
         let manager = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let to = manager.local_addr().unwrap().to_string();
         for (source, seen) in [("127.0.0.7", "127.0.0.7"), ("192.0.2.77", "127.0.0.1"), ("::1", "127.0.0.1")] {

@@ -45,7 +45,7 @@ impl Fixture {
 }
 
 #[test]
-fn a_node_is_told_of_its_own_networks_and_of_what_is_published() {
+fn a_node_receives_its_own_networks_and_the_published_services() {
     let mut world = Fixture::new();
     for (service, network, ports) in [(1, 7, 0), (2, 7, 0), (3, 8, 1)] {
         world.service(service, network, ports);
@@ -66,7 +66,7 @@ fn a_node_is_told_of_its_own_networks_and_of_what_is_published() {
 
 proptest! {
     #[test]
-    fn a_node_that_enters_and_leaves_networks_knows_what_a_new_leader_would_tell_it(
+    fn a_node_that_enters_and_leaves_networks_knows_what_a_new_leader_would_send_it(
         steps in prop::collection::vec((0..4_u8, 1..4_u128, 1..7_u128, 1..3_u128), 0..40),
     ) {
         let (mut world, mut tasks) = (Fixture::new(), BTreeSet::new());
@@ -102,7 +102,7 @@ async fn leader() -> (Store, Dispatcher, watch::Sender<Option<u64>>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_step_of_a_task_is_told_without_its_spec_to_nodes_that_read_that() {
+async fn a_task_change_is_sent_without_its_spec_to_nodes_that_read_that() {
     for (format, bytes) in [(format::PROGRESS, 100..500), (format::PROGRESS - 1, 100_000..110_000)] {
         let ((store, dispatcher, _leads), id) = (leader().await, TaskId::from_u128(1));
         let mut announcement = Announcement::default();

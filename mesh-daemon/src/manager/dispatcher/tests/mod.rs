@@ -165,7 +165,7 @@ fn connect_with(announcement: &Announcement) -> rpc::Stream<AgentMessage> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_manager_did_not_hear_while_it_did_not_run_is_no_silence() {
+async fn heartbeats_missed_while_a_manager_was_suspended_do_not_count() {
     let store = Store::local(Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
     store.update(|tx| tx.create(Node::new(node_id(2), Role::Worker))).await.unwrap();
     let (_leads, leading) = watch::channel(Some(1));
@@ -256,7 +256,7 @@ async fn a_node_is_down_once_another_has_joined_at_its_address() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_has_all_in_force_hears_nothing_of_what_is_for_others_and_holds_up_no_drain() {
+async fn an_up_to_date_node_receives_no_unrelated_changes_and_delays_no_drain() {
     let store = Store::local(Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
     for number in [1, 2] {
         store.update(|tx| tx.create(Node::new(node_id(number), Role::Worker))).await.unwrap();
@@ -328,7 +328,7 @@ async fn received(dispatcher: &Dispatcher, fetches_payloads: bool) -> (Assignmen
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_configs_hold_is_told_with_a_task_only_to_nodes_that_do_not_fetch_it() {
+async fn config_data_is_sent_with_a_task_only_to_nodes_that_do_not_fetch_it() {
     let (_leads, leading) = watch::channel(Some(1));
     let dispatcher = dispatcher(&reader(2).await, leading);
     dispatcher.inner.assignment_set().rebuild(&dispatcher.inner.store.view());
@@ -346,7 +346,7 @@ async fn what_configs_hold_is_told_with_a_task_only_to_nodes_that_do_not_fetch_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_task_that_fits_no_message_is_rejected_with_the_reason_and_others_are_told() {
+async fn a_task_that_fits_no_message_is_rejected_with_the_reason_and_others_are_sent() {
     let (_leads, leading) = watch::channel(Some(1));
     let dispatcher = dispatcher(&reader(5).await, leading);
     dispatcher.inner.assignment_set().rebuild(&dispatcher.inner.store.view());
@@ -359,7 +359,7 @@ async fn a_task_that_fits_no_message_is_rejected_with_the_reason_and_others_are_
 }
 
 #[tokio::test]
-async fn a_payload_is_given_piece_by_piece_to_nodes_whose_tasks_use_it() {
+async fn a_payload_is_sent_in_chunks_to_nodes_whose_tasks_use_it() {
     let store = reader(1).await;
     let fetch = |node, config, offset| {
         payloads::chunk(&store.view(), node_id(node), PayloadId::Config(ConfigId::from_u128(config)), offset)
@@ -381,7 +381,7 @@ async fn a_payload_is_given_piece_by_piece_to_nodes_whose_tasks_use_it() {
 }
 
 #[test]
-fn who_joined_by_a_manager_that_follows_is_told_where_the_others_are() {
+fn a_node_that_joined_through_a_follower_learns_the_other_managers() {
     let mut world = Fixture::new();
     let addr = ([10, 0, 0, 1], 2377).into();
     let leads =
@@ -436,7 +436,7 @@ fn what_was_in_force_for_another_leader_does_not_end_a_drain() {
 }
 
 #[test]
-fn a_task_that_nobody_was_told_of_need_not_be_drained() {
+fn a_task_that_was_never_announced_need_not_be_drained() {
     let mut world = Fixture::new();
     world.task(1, 1, TaskState::Preparing);
     world.change(1, |task| task.desired_state = TaskState::Shutdown);
@@ -463,7 +463,7 @@ fn tasks_of_a_node_that_is_down_are_reached_by_nobody_and_what_it_sends_is_taken
 
 /// A starting task opens connections, and replies must reach it. Older nodes would balance to it.
 #[test]
-fn a_task_that_only_speaks_is_told_of_once_all_nodes_know_what_that_means() {
+fn a_client_only_task_is_announced_once_all_nodes_support_that() {
     let mut world = Fixture::new();
     let cluster = |format| {
         let mut cluster = crate::model::cluster::Cluster::new(crate::model::id::ClusterId::from_u128(1));
@@ -555,7 +555,7 @@ proptest! {
 
     /// Incremental updates give the same result as one complete set.
     #[test]
-    fn pieces_add_up_to_the_whole(steps in proptest::collection::vec((0_u128..6, 0_u8..5, any::<bool>()), 1..60)) {
+    fn chunks_add_up_to_the_whole(steps in proptest::collection::vec((0_u128..6, 0_u8..5, any::<bool>()), 1..60)) {
         let mut world = Fixture::new();
         for (number, what, looks) in steps {
             let id = TaskId::from_u128(number);
