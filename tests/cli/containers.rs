@@ -374,20 +374,20 @@ fn check_health(nodes: &Nodes, node: &Node) {
     let health = ["--health-cmd", "echo why; exit 3", "--health-interval", "100ms", "--health-retries", "1000"];
     let create = ["service", "create", "-d", "--no-resolve-image", "--name", "ill"];
     node.docker(&[&create[..], &health, &["shell:1", "/bin/sh", "-c", TALKS]].concat()).unwrap();
-    let mut told = Value::Null;
+    let mut health = Value::Null;
     let told_six = |_: &Nodes| {
         let id = docker(node, "ps -q --no-trunc --filter name=ill");
         if id.is_empty() {
             return Ok(false);
         }
         super::schema::check_container(&node.socket(), &id, "shell:1");
-        told = serde_json::from_str(&node.docker(&["inspect", &id, "--format", "{{json .State.Health}}"])?)?;
-        Ok(told["FailingStreak"].as_u64() > Some(5))
+        health = serde_json::from_str(&node.docker(&["inspect", &id, "--format", "{{json .State.Health}}"])?)?;
+        Ok(health["FailingStreak"].as_u64() > Some(5))
     };
     nodes.until("it was looked at six times", told_six).unwrap();
-    let log = told["Log"].as_array().unwrap();
-    assert!(told["Status"] == "starting" && log.len() == 5, "{told}");
-    assert!(log.iter().all(|probe| probe["ExitCode"] == 3 && probe["Output"] == "why\n"), "{told}");
+    let log = health["Log"].as_array().unwrap();
+    assert!(health["Status"] == "starting" && log.len() == 5, "{health}");
+    assert!(log.iter().all(|probe| probe["ExitCode"] == 3 && probe["Output"] == "why\n"), "{health}");
     assert!(log.is_sorted_by_key(|probe| probe["Start"].as_str()) && log[0]["End"].as_str() < log[1]["Start"].as_str());
     docker(node, "service rm ill");
 }

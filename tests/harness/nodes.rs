@@ -164,11 +164,11 @@ impl Nodes {
             // To start a docker command takes a processor about as long as that.
             std::thread::sleep(POLL_INTERVAL.max(2 * look.elapsed()));
         }
-        let mut told = format!("not within {CONVERGE_TIMEOUT:?}: {what}");
+        let mut message = format!("not within {CONVERGE_TIMEOUT:?}: {what}");
         if let Some(error) = last {
-            told += &format!("\nlast error: {error:#}");
+            message += &format!("\nlast error: {error:#}");
         }
-        bail!(told + &self.logs()?)
+        bail!(message + &self.logs()?)
     }
 
     /// The logs of all daemons.

@@ -23,13 +23,13 @@ fn container(task: u128) -> Container {
 
 /// A life, by the runtime's own hands.
 fn live(manager: &Manager) -> ContainerId {
-    let told = std::sync::Arc::clone(&manager.served.cluster.told);
+    let runtime = std::sync::Arc::clone(&manager.served.cluster.runtime);
     let life = async {
-        let id = told.prepare(&container(7)).await.unwrap();
-        told.start(&id).await.unwrap();
-        told.kill(&id, "TERM").await.unwrap();
-        told.wait(&id).await.unwrap();
-        told.remove(&id).await.unwrap();
+        let id = runtime.prepare(&container(7)).await.unwrap();
+        runtime.start(&id).await.unwrap();
+        runtime.kill(&id, "TERM").await.unwrap();
+        runtime.wait(&id).await.unwrap();
+        runtime.remove(&id).await.unwrap();
         id
     };
     manager.served.block_on(life).unwrap()
@@ -81,8 +81,8 @@ fn the_life_of_a_container_is_reported_and_filtered() {
 #[test]
 fn an_exit_is_awaited_before_the_start_and_reported_when_it_happens() {
     let manager = Manager::new();
-    let told = std::sync::Arc::clone(&manager.served.cluster.told);
-    let id = manager.served.block_on(async { told.prepare(&container(7)).await.unwrap() }).unwrap();
+    let runtime = std::sync::Arc::clone(&manager.served.cluster.runtime);
+    let id = manager.served.block_on(async { runtime.prepare(&container(7)).await.unwrap() }).unwrap();
     let path = format!("/containers/{id}/wait");
     let refused = manager.post(&format!("{path}?condition=soon"), &json!({}));
     assert_eq!((refused.status, refused.message()), (400, "invalid condition: \"soon\"".to_owned()));
@@ -107,12 +107,12 @@ fn an_exit_is_awaited_before_the_start_and_reported_when_it_happens() {
     assert_eq!(code(ask("")), json!(0), "it does not run");
     let (end, removal) = (ask("?condition=next-exit"), ask("?condition=removed"));
     let run = async {
-        told.start(&id).await.unwrap();
-        told.kill(&id, "TERM").await.unwrap();
+        runtime.start(&id).await.unwrap();
+        runtime.kill(&id, "TERM").await.unwrap();
     };
     manager.served.block_on(run).unwrap();
     assert_eq!(code(end), json!(0));
-    manager.served.block_on(async { told.remove(&id).await.unwrap() }).unwrap();
+    manager.served.block_on(async { runtime.remove(&id).await.unwrap() }).unwrap();
     assert_eq!(code(removal), json!(0));
 }
 

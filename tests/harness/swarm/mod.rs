@@ -52,7 +52,7 @@ pub struct FakeCluster {
     /// A task whose node does not answer.
     pub lost: Mutex<Option<TaskId>>,
     /// Its runtime. It has only the containers that a test creates, because tasks do not really run.
-    pub told: Arc<RuntimeWithEvents>,
+    pub runtime: Arc<RuntimeWithEvents>,
     /// The socket of a fake Docker Engine.
     pub engine: Mutex<Option<PathBuf>>,
     /// The sockets of fake peer nodes.
@@ -71,7 +71,7 @@ impl Default for FakeCluster {
             output: Mutex::default(),
             followed: Arc::default(),
             lost: Mutex::default(),
-            told: Arc::new(RuntimeWithEvents::new(Arc::new(fake))),
+            runtime: Arc::new(RuntimeWithEvents::new(Arc::new(fake))),
             engine: Mutex::default(),
             peers: Mutex::default(),
             counts: Mutex::default(),
@@ -271,7 +271,7 @@ impl Cluster for FakeCluster {
     }
 
     fn restore(&self, _restore: api::Restore) -> ApiFuture<'_, NodeId> {
-        async { Err(api::Error::internal("this swarm is only said to be")) }.boxed()
+        async { Err(api::Error::internal("not supported by the fake cluster")) }.boxed()
     }
 
     fn unlock(&self, _key: String) -> ApiFuture<'_, ()> {
@@ -327,7 +327,7 @@ impl Cluster for FakeCluster {
     }
 
     fn standalone(&self, _wish: ContainerRequest) -> ApiFuture<'_, TaskStatus> {
-        async { Err(api::Error::internal("this swarm is only said to be")) }.boxed()
+        async { Err(api::Error::internal("not supported by the fake cluster")) }.boxed()
     }
 
     fn image(&self, reference: String, _who: Credentials) -> ApiFuture<'_, Option<types::Distribution>> {
@@ -366,11 +366,11 @@ impl Cluster for FakeCluster {
     }
 
     fn containers(&self) -> Arc<dyn Runtime> {
-        Arc::<RuntimeWithEvents>::clone(&self.told)
+        Arc::<RuntimeWithEvents>::clone(&self.runtime)
     }
 
     fn runtime_events(&self) -> broadcast::Receiver<RuntimeEvent> {
-        self.told.subscribe()
+        self.runtime.subscribe()
     }
 
     fn engine(&self) -> Option<PathBuf> {

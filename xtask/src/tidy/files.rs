@@ -46,7 +46,7 @@ mod tests {
     #[test]
     fn a_file_of_more_than_600_lines_is_a_finding_but_for_tests() {
         assert!(whats("a/src/b.rs", b"x\n".repeat(600)).is_empty());
-        assert_eq!(whats("a/src/b.rs", b"x\n".repeat(601)), ["has 601 lines, more than 600: cut it by what it holds"]);
+        assert_eq!(whats("a/src/b.rs", b"x\n".repeat(601)), ["has 601 lines, more than 600: split it by topic"]);
         assert!(whats("a/src/tests.rs", b"x\n".repeat(601)).is_empty());
         assert!(whats("docs/long.md", b"x\n".repeat(601)).is_empty());
     }
