@@ -91,10 +91,7 @@ fn a_stack_lives_on_docker_engines_which_take_part_as_any_node() {
         .map(|host| Engine::start(host, &bed.folder(&format!("engine-{}", host.name)).unwrap()))
         .collect();
     let sockets: Vec<_> = engines.iter().map(|engine| engine.socket.clone()).collect();
-    let runs = |number: usize| NodeOptions {
-        engine: number.checked_sub(1).map(|at| sockets[at].clone()),
-        ..NodeOptions::default()
-    };
+    let runs = |n: usize| NodeOptions { engine: n.checked_sub(1).map(|at| sockets[at].clone()), ..Default::default() };
     let mut nodes = swarm_on(bed, 1, runs);
     // The node that runs its own containers is drained in it: then all are the engines'.
     check_lifecycle(&nodes);
