@@ -1,13 +1,12 @@
 //! The Internet checksum: full computation and incremental update (RFC 1624).
 
 /// Folds a running sum of 16-bit words to 16 bits.
+///
+/// The sum must be below 2^48. The factor is (2^64 - 1) / 65535, so the top of the product is the sum modulo 65535, with all ones
+/// for a multiple but zero: one's complement addition, in three instructions.
 #[inline(always)]
 pub const fn fold(sum: u64) -> u16 {
-    let sum = (sum & 0xffff_ffff) + (sum >> 32);
-    let sum = (sum & 0xffff) + (sum >> 16);
-    let sum = (sum & 0xffff) + (sum >> 16);
-    let sum = (sum & 0xffff) + (sum >> 16);
-    sum as u16
+    (sum.wrapping_mul(0x0001_0001_0001_0001) >> 48) as u16
 }
 
 /// Two bytes of a packet as a term of a sum.

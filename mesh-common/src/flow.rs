@@ -1,10 +1,4 @@
-//! A tracked connection, on the node of its backend only: which address was dialled, so that
-//! replies can be given it as their source, and where the reply has to go.
-//!
-//! `FLOWS` is an array of sets of seven. A flow lives in the one set its key hashes to, and there in the place that
-//! the hash names as long as that is free. The array is meant to be at most a quarter full, and when a set is full
-//! anyhow the flow that is missed least makes room: a closed one, then one that never got an answer, then the one idle
-//! longest.
+//! The conntrack table `FLOWS`: entries, keys, and the order of eviction. See docs/design/flow-table.md.
 
 use core::hint::black_box;
 
@@ -46,18 +40,31 @@ shared! {
         pub sequence: u64,
     }
 
-    /// Element of `FLOWS`. What most looks need is one line: that of the flow, if it has the place that its hash
-    /// names ([`preferred_way`]), or else the first, which says where it is and which flow is missed least.
+    /// Element of `FLOWS`. Its first cache line tells whether and where it has a flow, and which one to evict.
     pub struct FlowSet {
         /// A byte for each place: what [`FlowKey::tag`] says of the flow there, or 0 for none. The first is of no
         /// place, and 0.
         pub tags: u64,
         /// How little each flow would be missed ([`eviction_rank`]); the first is of none.
         pub eviction_rank: [u32; WAYS + 1],
+        /// Byte n is the tag of a flow that overflowed into sibling n, the set whose index differs by XOR n.
+        pub overflow: u64,
+        /// The tick at which no sibling had room.
+        pub group_full_at: u32,
         /// Zero.
-        pub pad: [u8; 24],
-        /// The places, from 1 on.
+        pub pad: [u8; 12],
+        /// The ways, numbered from 1.
         pub flows: [Flow; WAYS],
+    }
+
+    /// The element of the per-CPU array `NEW_FLOW_RATE`, which is not pinned.
+    pub struct NewFlowRate {
+        /// New flows in this second.
+        pub flows: u64,
+        /// Seconds since boot.
+        pub second: u32,
+        /// When the clock was last read.
+        pub jiffies: u32,
     }
 }
 
@@ -106,14 +113,13 @@ impl FlowSet {
         if self.flows.iter().any(|other| other.key() == key) {
             return true;
         }
-        let preferred_way = preferred_way(key.hash());
-        let way = if self.tags >> (8 * preferred_way) & 0xff == 0 { preferred_way } else { free_way(self.tags) };
+        let way = free_way(self.tags);
         if way == 0 {
             return false;
         }
         self.flows[way - 1] = Flow { sequence: 0, ..*flow };
         self.tags |= (FlowKey::tag(key.hash()) as u64) << (8 * way);
-        self.eviction_rank[way] = eviction_rank(flow.state, flow.last_seen);
+        self.eviction_rank[way] = eviction_rank(flow.proto, flow.state, flow.last_seen);
         true
     }
 }
@@ -241,7 +247,7 @@ impl FlowKey {
     }
 }
 
-/// The place that a flow of this hash gets if it is free. So most are found at once, by one line of memory.
+/// The way that a flow gets if it is free, so that most lookups wait for memory once.
 #[inline(always)]
 pub const fn preferred_way(hash: u32) -> usize {
     1 + (((hash as usize >> 16 & 0xff) * WAYS) >> 8)
@@ -273,28 +279,35 @@ pub const fn free_way(tags: u64) -> usize {
     way_of_match(tagged(tags | 0xff, 0))
 }
 
-/// What there is to say of a flow when another wants its place: is it over, was it never answered, and when was it
-/// seen?
-#[inline(always)]
-pub const fn eviction_rank(bits: u8, last_seen: u32) -> u32 {
-    const { assert!(state::SEEN_REPLY == 1 && state::CLIENT_FIN == 2 && state::BACKEND_FIN == 4 && state::RESET == 8) };
-    let bits = bits as u32;
-    let over = ((bits >> 1) & (bits >> 2) | bits >> 3) & 1;
-    let unanswered = ((over | bits) & 1) ^ 1;
-    over << 31 | unanswered << 30 | last_seen & AGES
+/// The eviction score of a flow that was just seen. It grows by one per idle tick, from 0 for an established connection.
+pub mod score {
+    /// An answered UDP or ICMP flow. These never close, and must not displace idle connections.
+    pub const DATAGRAM: u32 = super::ESTABLISHED_TIMEOUT;
+    /// A flow without a reply, or a half-open connection. A flood displaces no active flow, and idle datagrams no handshake.
+    pub const UNANSWERED: u32 = DATAGRAM + 8;
+    /// A closed connection.
+    pub const CLOSED: u32 = 1 << 31;
 }
 
-/// How little a flow would be missed at `now`. From [`CLOSED`] on it is over. Never 0.
-///
-/// Arithmetic instead of branches: the verifier would follow every way through a set.
+/// The tick from which a flow's eviction score counts.
 #[inline(always)]
-pub const fn eviction_score(eviction_rank: u32, now: u32) -> u64 {
-    let age = now.wrapping_sub(eviction_rank) & AGES;
-    ((eviction_rank >> 30) as u64) << 31 | (age + 1) as u64
+pub const fn eviction_rank(proto: u8, bits: u8, last_seen: u32) -> u32 {
+    last_seen.wrapping_sub(if is_over(bits) {
+        score::CLOSED
+    } else if bits & state::SEEN_REPLY == 0 {
+        score::UNANSWERED
+    } else if proto == self::proto::TCP {
+        0
+    } else {
+        score::DATAGRAM
+    })
 }
 
-/// Ticks are counted up to here, which are four years at least.
-const AGES: u32 = 0x1fff_ffff;
+/// The flow with the highest score is evicted first. One is added because another CPU may be a tick ahead.
+#[inline(always)]
+pub const fn eviction_score(eviction_rank: u32, now: u32) -> u32 {
+    now.wrapping_add(1).wrapping_sub(eviction_rank)
+}
 
 /// For so many ticks after its last packet a connection keeps its client's port for itself: minutes.
 /// Longer, and a client that died without a word would lose the port for good.
@@ -327,28 +340,17 @@ pub const fn is_over(bits: u8) -> bool {
     bits & state::RESET != 0 || bits & done == done
 }
 
-/// Scores of [`eviction_score`] from here on are of flows that are over.
-pub const CLOSED: u64 = 1 << 32;
-
-/// 1 if a port that a flow got is free for another: the flow is over, or silent for so long that its
-/// ends have given it up. TCP that was answered has 2 hours 4 minutes at least, and 4 minutes until then
-/// (RFC 5382 REQ-5); all else has 4 minutes at least, of which RFC 4787 REQ-5 asks for two. Without a branch,
-/// as [`eviction_score`].
+/// Whether a SNAT port is free again: its flow is closed or has timed out (RFC 5382 REQ-5, RFC 4787 REQ-5).
 #[inline(always)]
-pub const fn is_port_reusable(proto: u8, bits: u8, last_seen: u32, now: u32) -> u64 {
-    const { assert!(state::SEEN_REPLY == 1) };
-    let established = is_zero((proto ^ self::proto::TCP) as u64) & bits as u64;
-    let timeout = TRANSITORY_TIMEOUT + established * (ESTABLISHED_TIMEOUT - TRANSITORY_TIMEOUT);
-    let score = eviction_score(eviction_rank(bits, last_seen), now);
-    let age = (score & 0x3fff_ffff) - 1;
-    // The sign of the difference: is the age above?
-    (score >> 32 & 1) | (timeout.wrapping_sub(age) >> 63)
+pub const fn is_port_reusable(proto: u8, bits: u8, last_seen: u32, now: u32) -> bool {
+    let is_established = proto == self::proto::TCP && bits & state::SEEN_REPLY != 0;
+    is_over(bits) || now.wrapping_sub(last_seen) > if is_established { ESTABLISHED_TIMEOUT } else { TRANSITORY_TIMEOUT }
 }
 
 /// Ticks in four minutes where a tick is shortest.
-const TRANSITORY_TIMEOUT: u64 = 940;
+const TRANSITORY_TIMEOUT: u32 = 940;
 /// Ticks in 2 hours 4 minutes, likewise. Linux has an idle connection asked after 2 hours.
-const ESTABLISHED_TIMEOUT: u64 = 29_063;
+const ESTABLISHED_TIMEOUT: u32 = 29_063;
 
 /// 1 for zero, else 0, without a branch.
 ///

@@ -35,7 +35,20 @@ macro_rules! whole {
         }
     )* };
 }
-whole!([] u8, [const N: usize] [u8; N], [] Mac);
+whole!([] u8, [const N: usize] [u8; N]);
+
+impl Part for Mac {
+    #[inline(always)]
+    #[expect(unsafe_code, reason = "see the trait")]
+    unsafe fn put(self, to: *mut Self) {
+        let [a, b, c, d, e, f] = self.bytes;
+        // SAFETY: the caller's promise. Six bytes in one would be copied through the stack.
+        unsafe {
+            to.cast::<u32>().write_unaligned(u32::from_ne_bytes([a, b, c, d]));
+            to.cast::<u16>().add(2).write_unaligned(u16::from_ne_bytes([e, f]));
+        }
+    }
+}
 
 macro_rules! headers {
     ($( $(#[$doc:meta])* pub struct $name:ident ($size:literal) { $( $(#[$field_doc:meta])* pub $field:ident : $ty:ty ),* $(,)? } )*) => {

@@ -31,6 +31,7 @@ pub const LAYOUTS: &[Layout] = &[
     service::SchedulerState::LAYOUT,
     flow::Flow::LAYOUT,
     flow::FlowSet::LAYOUT,
+    flow::NewFlowRate::LAYOUT,
     stats::Name::LAYOUT,
     stats::TrafficStats::LAYOUT,
     stats::StatsLabel::LAYOUT,
@@ -53,6 +54,23 @@ macro_rules! limits {
 
 /// Every limit, in the order of its source.
 pub const LIMITS: &[Limit] = limits![
-    ENDPOINTS, NEIGHBOURS, NODES, NETWORKS, LINKS, LOCALS, ROUTES, COUNTED, SERVICES, GUESTS, SLOTS, PACES, BACKENDS,
-    FLOW_SETS, TALLIES
+    ENDPOINTS,
+    NEIGHBOURS,
+    NODES,
+    NETWORKS,
+    LINKS,
+    LOCALS,
+    ROUTES,
+    COUNTED,
+    SERVICES,
+    GUESTS,
+    SLOTS,
+    PACES,
+    BACKENDS,
+    FLOW_SETS,
+    FLOW_CACHE4,
+    FLOW_CACHE6,
+    FLOW_ACTIONS,
+    NEW_FLOWS_PER_SECOND,
+    TALLIES
 ];

@@ -10,6 +10,7 @@
 pub mod abi;
 pub mod addr;
 pub mod aliases;
+pub mod cache;
 pub mod checksum;
 pub mod counter;
 pub mod drop;

@@ -31,6 +31,14 @@ pub const BACKENDS: u32 = 131_072;
 /// Sets of [`crate::flow::WAYS`] flows each; a power of two. At the bound a new flow takes the place of
 /// the least missed one of its set, and that is counted.
 pub const FLOW_SETS: u32 = 32_768;
+/// Entries of the IPv4 flow cache, 16 bytes each; a power of two. At the limit further flows take the slow path (`CacheFull`).
+pub const FLOW_CACHE4: u32 = 262_144;
+/// The same for IPv6, 40 bytes each.
+pub const FLOW_CACHE6: u32 = 131_072;
+/// Distinct actions of cached flows, 64 bytes each: one per backend and frontend, and two per egress flow. Also `CacheFull`.
+pub const FLOW_ACTIONS: u32 = 65_536;
+/// New flows per second and CPU whose backend the ingress node records. Further ones are balanced by hash (`FlowUnrecorded`).
+pub const NEW_FLOWS_PER_SECOND: u32 = 125_000;
 
 /// Services, and local tasks of services, that are counted one by one; 40 bytes each on every CPU. At
 /// the bound the rest share the tally of number 0.

@@ -68,6 +68,14 @@ pub struct Ip {
     pub dst: Addr,
 }
 
+impl Ip {
+    /// Length of the frame according to the header, without padding.
+    #[inline(always)]
+    pub const fn frame_len(&self) -> u32 {
+        (self.payload_at as u32).wrapping_add(self.payload_len as u32)
+    }
+}
+
 /// The network layer behind the Ethernet header at `at`; `None` if it is neither IPv4 nor IPv6.
 ///
 /// A VLAN tag is such a "neither": tagged frames belong to another interface.
@@ -208,7 +216,7 @@ const fn is_echo(protocol: u8, kind: u8) -> bool {
 /// RFC 791: the smallest header is five words.
 const MIN_IHL: u8 = 5;
 /// RFC 791: the "more fragments" bit and the offset; "don't fragment" is neither.
-const FRAGMENT_BITS: u16 = 0x3fff;
+pub const FRAGMENT_BITS: u16 = 0x3fff;
 /// RFC 791: the offset alone.
 const FRAGMENT_OFFSET: u16 = 0x1fff;
 

@@ -3,9 +3,7 @@
 use proptest::prelude::*;
 
 use crate::addr::{Addr, Mac};
-use crate::flow::{
-    CLOSED, WAYS, eviction_rank, eviction_score, free_way, is_zero, preferred_way, state, tagged, way_of_match,
-};
+use crate::flow::{eviction_rank, eviction_score, free_way, is_zero, score, state, tagged, way_of_match};
 use crate::header::{EthHeader, ether_type};
 use crate::{checksum, maglev, parse};
 
@@ -54,8 +52,11 @@ proptest! {
     }
 
     #[test]
-    fn every_hash_has_a_preferred_way(hash in any::<u32>()) {
-        prop_assert!((1..=WAYS).contains(&preferred_way(hash)));
+    fn folding_is_ones_complement_addition(random in 0..1_u64 << 48) {
+        for sum in [random, random / 0xffff * 0xffff, random >> 30, 0, (1 << 48) - 1] {
+            let folded = (0..4).fold(sum, |sum, _| (sum & 0xffff) + (sum >> 16));
+            prop_assert_eq!(u64::from(crate::checksum::fold(sum)), folded);
+        }
     }
 
     #[test]
@@ -78,22 +79,28 @@ proptest! {
 }
 
 #[test]
-fn the_least_missed_flow_is_closed_then_unanswered_then_oldest() {
-    let now = 1000;
-    let both = state::SEEN_REPLY | state::CLIENT_FIN | state::BACKEND_FIN;
-    let in_order = [
-        (state::RESET, 0),
-        (both, 990),
-        (0, 0),
-        (0, 999),
-        (state::SEEN_REPLY, 0),
-        (state::SEEN_REPLY | state::CLIENT_FIN, 500),
-        (state::SEEN_REPLY, now),
-    ]
-    .map(|(bits, last_seen)| eviction_score(eviction_rank(bits, last_seen), now));
-    assert!(in_order.windows(2).all(|pair| pair[0] > pair[1]), "{in_order:?}");
-    assert_eq!(in_order.iter().filter(|score| **score >= CLOSED).count(), 2);
-    assert!(in_order.iter().all(|score| *score > 0));
+fn established_connections_are_evicted_last() {
+    use crate::header::proto::{TCP, UDP};
+    let closed = state::SEEN_REPLY | state::CLIENT_FIN | state::BACKEND_FIN;
+    for now in [5_u32, 1 << 24, u32::MAX] {
+        let in_order = [
+            (TCP, state::RESET, 1000),
+            (TCP, closed, 0),
+            (TCP, state::SEEN_REPLY, 100_000),
+            (UDP, state::SEEN_REPLY, 30),
+            (TCP, 0, 1),
+            (UDP, 0, 0),
+            (UDP, state::SEEN_REPLY, 1),
+            (TCP, state::SEEN_REPLY, 7200),
+            (TCP, state::SEEN_REPLY | state::CLIENT_FIN, 500),
+            (TCP, state::SEEN_REPLY, 0),
+            // Refreshed by a CPU that is a tick ahead.
+            (TCP, state::SEEN_REPLY, u32::MAX),
+        ]
+        .map(|(proto, bits, idle)| eviction_score(eviction_rank(proto, bits, now.wrapping_sub(idle)), now));
+        assert!(in_order.windows(2).all(|pair| pair[0] > pair[1]), "{in_order:?}");
+        assert_eq!(in_order.iter().filter(|found| **found >= score::CLOSED).count(), 2);
+    }
 }
 
 #[test]

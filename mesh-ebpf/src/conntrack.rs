@@ -1,154 +1,209 @@
-//! Remembers flows, finds them, and lets the least missed one go. Owns `FLOWS`.
-//!
-//! Several CPUs may look at a set while one writes into it. A writer claims a place by making its
-//! sequence odd, writes, and makes it even again; a reader that saw the sequence move did not find
-//! the flow. State and time of an established flow are written without a claim: the worst a lost
-//! write does is that a flow looks a little older or less answered than it is.
+//! Connection tracking: creates, refreshes and evicts the entries of `FLOWS`, and keeps the flow cache consistent with them.
 
 use mesh_common::counter::Counter;
-use mesh_common::flow::{self, CLOSED, Flow, FlowKey, TICK_SHIFT, state};
-use mesh_common::header::tcp_flag;
+use mesh_common::flow::{self, Flow, FlowKey, SERVICE_ENTRY, WAYS, score, state};
+use mesh_common::header::{Ports, proto, tcp_flag};
 
-use crate::dial::Dial;
-use crate::places::{FlowPlaces, Found};
-use crate::{maps, packet};
+use crate::bpf::{opaque, tick};
+use crate::flow_set::{FlowEntry, FlowSetRef};
+use crate::{flow_cache, maps};
 
-/// Which end of a flow a packet comes from.
+/// Ticks for which idle and unanswered flows are evicted without another look at siblings that were full: a flood must stay cheap.
+const GROUP_FULL_BACKOFF: u32 = 16;
+/// Such a flow is spared if a sibling has one whose score is higher by this much.
+const OVERFLOW_GAIN: u32 = 64;
+
+/// Direction of a packet within its flow.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Side {
-    /// The one that dialled.
-    Client,
-    /// The task.
-    Task,
+pub(crate) enum Direction {
+    /// From the client.
+    Original,
+    /// From the backend.
+    Reply,
 }
 
-/// Now, in units of [`Flow::last_seen`].
+/// The state bits that a packet adds to its flow.
 #[inline(always)]
-pub(crate) fn now() -> u32 {
-    (packet::jiffies() >> TICK_SHIFT) as u32
-}
-
-/// The flow of this key, told that a packet of that side with these TCP flags passed.
-#[inline(always)]
-pub(crate) fn find(key: &FlowKey, mask: u32, side: Side, tcp_flags: u8) -> Option<Found> {
-    let (places, way, flow) = look(key, mask)?;
-    pass(&places, way, &flow, flow.state | passed(side, tcp_flags));
-    Some(flow)
-}
-
-/// What a client's packet is to the flow that has its key's place, if there is one (else 0). One that belongs to the
-/// flow is noted there.
-///
-/// A task sees a client by address and port alone, whatever it dialled. A flow to another address is not that of the packet.
-#[inline(always)]
-pub(crate) fn of_client(places: &FlowPlaces, way: usize, dial: &Dial, opens: bool) -> Client {
-    if way == 0 {
-        return Client::Unknown;
-    }
-    let Some(flow) = places.read(way) else { return Client::Unknown };
-    if !flow.is_dialled_as(dial) || flow.state & state::PORT_TRANSLATED == state::PORT_TRANSLATED {
-        let is_taken = if dial.reply_to.bits & state::PUBLISHED != 0 {
-            flow::is_live(flow.state, flow.last_seen, now())
-        } else {
-            opens && flow::blocks_port_reuse(flow.state, flow.last_seen, now())
-        };
-        return if is_taken { Client::Another } else { Client::Unknown };
-    }
-    if opens {
-        return Client::Unknown;
-    }
-    go_on(places, way, &flow, dial);
-    Client::Known
-}
-
-/// Notes a client's packet of a flow.
-#[inline(always)]
-pub(crate) fn go_on(places: &FlowPlaces, way: usize, flow: &Found, dial: &Dial) {
-    // Another node may have the address by now that was dialled. Replies go there within a tick.
-    let bits = flow.state & !state::EGRESS | dial.reply_to.bits | passed(Side::Client, dial.transport.tcp_flags);
-    let time = now();
-    if bits != flow.state || time != flow.last_seen {
-        places.follow(way, dial.reply_to.number);
-        places.touch(way, bits, time);
-    }
-}
-
-/// See [`of_client`].
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Client {
-    /// Of a flow.
-    Known,
-    /// Of none.
-    Unknown,
-    /// Its port has a live flow to the task, by another address.
-    Another,
-}
-
-/// The flow of a key, and its place.
-#[inline(always)]
-pub(crate) fn look(key: &FlowKey, mask: u32) -> Option<(FlowPlaces, usize, Found)> {
-    let places = maps::flow_set(key.hash(), mask)?;
-    let way = places.way_of(key);
-    if way == 0 {
-        return None;
-    }
-    let flow = places.read(way)?;
-    Some((places, way, flow))
-}
-
-/// Notes a packet of a flow, whose state becomes `bits`.
-#[inline(always)]
-pub(crate) fn pass(places: &FlowPlaces, way: usize, flow: &Found, bits: u8) {
-    let time = now();
-    if bits != flow.state || time != flow.last_seen {
-        places.touch(way, bits, time);
-    }
-}
-
-/// Remembers a flow of this key.
-#[inline(always)]
-pub(crate) fn remember(key: &FlowKey, mask: u32, flow: &Flow) {
-    let Some(places) = maps::flow_set(key.hash(), mask) else { return };
-    if put(&places, places.way_of(key), flow) {
-        maps::count(Counter::FlowNew);
-    }
-}
-
-/// Writes a flow into the place that its key has, or else (0) into that of the flow that is missed least. Was it
-/// written?
-///
-/// If another CPU is writing there it is not remembered: this packet still reaches the task, and the client's next one
-/// tries again.
-#[inline(always)]
-pub(crate) fn put(places: &FlowPlaces, mut way: usize, flow: &Flow) -> bool {
-    // The place of the same key is that of an old connection from the client's port.
-    let (tags, mut score) = (places.tags(), CLOSED);
-    if way == 0 {
-        way = places.free_way(tags);
-    }
-    if way == 0 {
-        (way, score) = places.least_missed(flow.last_seen);
-    }
-    let written = places.replace(way, tags, flow);
-    if written && score < CLOSED {
-        maps::count(Counter::FlowEvicted);
-    }
-    written
-}
-
-/// What a packet of that side with these TCP flags tells of its flow.
-#[inline(always)]
-pub(crate) fn passed(side: Side, tcp_flags: u8) -> u8 {
-    let done = match side {
-        Side::Client => state::CLIENT_FIN,
-        Side::Task => state::BACKEND_FIN,
+pub(crate) fn state_bits(direction: Direction, tcp_flags: u8) -> u8 {
+    let (mut bits, fin) = match direction {
+        Direction::Original => (0, state::CLIENT_FIN),
+        Direction::Reply => (state::SEEN_REPLY, state::BACKEND_FIN),
     };
-    let mut bits = if side == Side::Task { state::SEEN_REPLY } else { 0 };
     if tcp_flags & tcp_flag::FIN != 0 {
-        bits |= done;
+        bits |= fin;
     }
     if tcp_flags & tcp_flag::RST != 0 {
         bits |= state::RESET;
     }
     bits
+}
+
+/// The set of a key, and the way of its flow or 0.
+#[inline(always)]
+pub(crate) fn locate(key: &FlowKey) -> Option<(FlowSetRef, usize)> {
+    let mut set = FlowSetRef::of(key.hash())?;
+    let way = set.find(key);
+    Some((set, way))
+}
+
+#[inline(always)]
+pub(crate) fn lookup(key: &FlowKey) -> Option<FlowEntry> {
+    let (set, way) = locate(key)?;
+    set.read(way)
+}
+
+/// Records a packet in the flow of a key; returns the flow as it was before.
+#[inline(always)]
+pub(crate) fn update(key: &FlowKey, direction: Direction, tcp_flags: u8) -> Option<FlowEntry> {
+    let (set, way) = locate(key)?;
+    let flow = set.read(way)?;
+    let bits = flow.state | state_bits(direction, tcp_flags);
+    if tcp_flags & tcp_flag::SYN == 0 || flow.is(state::EGRESS) {
+        refresh(&set, way, &flow, bits);
+    } else if bits != flow.state {
+        // A backend answers a SYN flood too, so a half-open connection keeps its low rank. Dated back, it is ranked anew by its
+        // next packet.
+        set.set_state(way, bits, tick().wrapping_sub(2));
+    }
+    Some(flow)
+}
+
+/// Records a packet that leaves its flow in the state `bits`.
+#[inline(always)]
+pub(crate) fn refresh(set: &FlowSetRef, way: usize, flow: &FlowEntry, bits: u8) {
+    let now = tick();
+    if bits != flow.state || now != flow.last_seen {
+        set.touch(way, bits, now);
+    }
+}
+
+/// Invalidates the cached actions that were derived from a flow.
+#[inline(never)]
+pub(crate) fn invalidate(flow: &Flow) {
+    // A cached action lasts one tick from a packet that refreshed the flow.
+    if tick().wrapping_sub(flow.last_seen) > 1 {
+        return;
+    }
+    let original = Ports { src: flow.client_port, dst: flow.orig_port };
+    flow_cache::invalidate(&flow.client, original);
+    flow_cache::invalidate(&flow.orig_dst, original);
+    invalidate_key(flow);
+}
+
+/// Invalidates the cached actions of packets that look the flow up by its key.
+#[inline(always)]
+fn invalidate_key(flow: &Flow) {
+    let (src, dst) = (flow.backend_port, flow.client_port);
+    // The external half of a masqueraded flow is looked up by packets from the peer.
+    flow_cache::invalidate(
+        &flow.client,
+        if flow.ifindex == 0 { Ports { src: dst, dst: src } } else { Ports { src, dst } },
+    );
+}
+
+#[inline(always)]
+pub(crate) fn remove(set: &FlowSetRef, way: usize) {
+    set.clear(way);
+    invalidate(set.peek(way));
+}
+
+/// An entry for a key, seen now and otherwise zero.
+#[inline(always)]
+pub(crate) fn new_flow(key: &FlowKey) -> Flow {
+    let FlowKey { client, ifindex, client_port, backend_port, proto } = *key;
+    Flow { client, ifindex, client_port, backend_port, proto, last_seen: tick(), ..Flow::ZERO }
+}
+
+/// Creates or replaces the flow of a key.
+#[inline(always)]
+pub(crate) fn create(key: &FlowKey, flow: impl FnOnce() -> Flow) -> bool {
+    let Some((set, way)) = locate(key) else { return false };
+    insert(set, way, flow)
+}
+
+/// Writes a flow over the old one with its key in `way`, or (0) into the best way available.
+///
+/// False if another CPU is writing there. The packet is still delivered, and the client's retransmission tries again.
+#[inline(always)]
+pub(crate) fn insert(mut set: FlowSetRef, mut way: usize, flow: impl FnOnce() -> Flow) -> bool {
+    let mut tags = set.tags();
+    let mut may_be_cached = way != 0;
+    if way == 0 {
+        way = set.free_way(tags);
+    }
+    if way == 0 {
+        let position = evict(set.hash());
+        way = position & WAYS;
+        if position > WAYS {
+            way = set.move_to(position);
+            tags = set.tags();
+        }
+        // By the rank, since reading the entry would wait for memory.
+        let score = flow::eviction_score(set.rank(way), tick());
+        may_be_cached = score < score::UNANSWERED || score.wrapping_sub(score::CLOSED) <= 2;
+    }
+    if may_be_cached {
+        invalidate(set.peek(way));
+    }
+    if way == 0 || !set.replace(way, tags, flow) {
+        return false;
+    }
+    // Packets with this key may be cached as needing no translation. For TCP, the SYN-ACK sees to that.
+    let new = set.peek(way);
+    if new.proto == proto::UDP && new.ifindex & SERVICE_ENTRY == 0 {
+        invalidate_key(new);
+    }
+    true
+}
+
+/// The position for a new flow whose set is full.
+#[inline(never)]
+#[unsafe(no_mangle)]
+#[expect(unsafe_code, reason = "a global function, which the verifier checks once and not at each call")]
+extern "C" fn evict(hash: u32) -> usize {
+    let Some(mut set) = FlowSetRef::of(hash) else { return 0 };
+    let now = tick();
+    let (way, score) = set.victim(now);
+    if score >= score::CLOSED {
+        return way;
+    }
+    let is_active = score < score::UNANSWERED;
+    if is_active || now.wrapping_sub(*set.group_full_at()) >= GROUP_FULL_BACKOFF {
+        let at_least = if is_active { score::UNANSWERED } else { score + OVERFLOW_GAIN };
+        for sibling in 1..opaque(WAYS + 1) {
+            let way = overflow(set, sibling, at_least);
+            if way != 0 {
+                return sibling << 3 | way;
+            }
+        }
+        *set.group_full_at() = now;
+    }
+    maps::count(Counter::FlowEvicted);
+    way
+}
+
+/// Takes a way of a sibling that is empty or has an eviction score of `at_least`; 0 if there is none.
+#[inline(never)]
+fn overflow(set: FlowSetRef, number: usize, at_least: u32) -> usize {
+    let Some(sibling) = set.sibling(number) else { return 0 };
+    // A tag points to one sibling, and a sibling is pointed to by one tag for as long as such a flow is there.
+    let is_available = match set.overflow_sibling() {
+        0 => !sibling.has_tag(set.overflow_tag(number)),
+        assigned => assigned == number,
+    };
+    if !is_available {
+        return 0;
+    }
+    let (way, score) = match sibling.free_way(sibling.tags()) {
+        0 => sibling.victim(tick()),
+        way => (way, score::CLOSED),
+    };
+    if score < at_least {
+        return 0;
+    }
+    if score < score::CLOSED {
+        maps::count(Counter::FlowEvicted);
+    }
+    set.set_overflow(number);
+    way
 }

@@ -7,8 +7,8 @@ use mesh_common::drop::DropReason;
 use mesh_common::header::Ipv4Header;
 use mesh_common::parse::ETH_LEN;
 
-use crate::packet::{Packet, opaque};
-use crate::verdict::{Packed, Verdict};
+use crate::bpf::opaque;
+use crate::packet::Packet;
 
 /// RFC 3168 section 5: the field, and two of its values.
 const FIELD: u8 = 0b11;
@@ -32,25 +32,21 @@ pub(crate) fn class<P: Packet>(packet: &P) -> Result<u8, DropReason> {
     packet.read_or_truncated(ETH_LEN).map(class_of)
 }
 
+/// Whether the outer header has CE or ECT(1). Not-ECT and ECT(0) change nothing in the inner one.
+#[inline(always)]
+pub(crate) fn is_marked<P: Packet>(packet: &P) -> bool {
+    class(packet).is_ok_and(|class| class & 1 != 0)
+}
+
 /// Passes a mark of the outer header on to the IP packet behind `outer` bytes of tunnel (RFC 6040 section 4.2).
 #[inline(always)]
 pub(crate) fn decapsulate<P: Packet>(packet: &mut P, outer: usize) -> Result<(), DropReason> {
-    let mark = class(packet)? & FIELD;
-    // Not-ECT and ECT(0) change nothing.
-    if mark & 1 != 0 {
-        combine(packet, outer + ETH_LEN, mark).outcome()?;
-    }
-    Ok(())
+    if is_marked(packet) { copy_mark(packet, outer + ETH_LEN) } else { Ok(()) }
 }
 
-/// A function of its own in the kernel too: see `verdict`.
 #[inline(never)]
-fn combine<P: Packet>(packet: &mut P, at: usize, mark: u8) -> Packed {
-    Packed::new(put_mark(packet, opaque(at), mark).map(|()| Verdict::Pass))
-}
-
-#[inline(always)]
-fn put_mark<P: Packet>(packet: &mut P, at: usize, mark: u8) -> Result<(), DropReason> {
+fn copy_mark<P: Packet>(packet: &mut P, at: usize) -> Result<(), DropReason> {
+    let (at, mark) = (opaque(at), class(packet)? & FIELD);
     let old: [u8; 2] = packet.read_or_truncated(at)?;
     let inner = class_of(old) & FIELD;
     if inner == NOT_ECT && mark == CE {

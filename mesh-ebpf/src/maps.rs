@@ -1,33 +1,28 @@
-//! Every map, and one safe lookup for each.
+//! The maps that several modules use, each with a safe lookup.
 //!
-//! Names and capacities are the contract with `mesh-daemon/src/datapath/maps.rs`; a test compares
-//! the two. Lookups hand out copies or shared references: nothing here writes to a map but the
-//! counters and the flows.
+//! Names and capacities are the contract with `mesh-daemon/src/datapath/maps.rs`; a test compares the two.
 #![expect(unsafe_code, reason = "map elements are raw pointers; the faces below are safe")]
 
-use core::ffi::c_void;
 use core::intrinsics::AtomicOrdering::SeqCst;
 use core::intrinsics::{atomic_cxchg, atomic_xadd};
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
-use aya_ebpf::btf_maps::{Array, HashMap, LpmTrie, PerCpuArray, PerfEventByteArray};
+use aya_ebpf::btf_maps::{Array, HashMap, LpmTrie, PerCpuArray};
 use aya_ebpf::macros::btf_map;
 use mesh_common::ABI_VERSION;
 use mesh_common::addr::{Addr, Mac, PackedAddr};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
-use mesh_common::event::{EventConfig, consumer};
-use mesh_common::flow::{Flow, FlowSet};
+use mesh_common::flow::FlowSet;
 use mesh_common::limits;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey, network_flag};
 use mesh_common::route::{Prefix, Route};
 use mesh_common::service::{AclAddr, AclKey, Backend, MIN_SLOT_RANGE, SchedulerState, Service, ServiceKey, Slot};
 use mesh_common::stats::{StatsLabel, TrafficStats};
 
-use crate::dial::Dial;
-use crate::places::FlowPlaces;
-use crate::watch::{Desk, Watcher};
+/// The elements of an array start on a page only if it can be mapped. Otherwise a 64-byte element straddles two cache lines.
+pub(crate) const PAGE_ALIGNED: usize = aya_ebpf::bindings::BPF_F_MMAPABLE as usize;
 
 /// Entries are allocated when they are made: an empty node pays for none of them.
 const NO_PREALLOC: usize = aya_ebpf::bindings::BPF_F_NO_PREALLOC as usize;
@@ -65,7 +60,7 @@ static LOCALS: HashMap<Addr, u32, { limits::LOCALS as usize }, NO_PREALLOC> = Ha
 #[btf_map]
 static ROUTES: LpmTrie<PackedAddr, Route, { limits::ROUTES as usize }> = LpmTrie::new();
 #[btf_map]
-static FLOWS: Array<FlowSet, { limits::FLOW_SETS as usize }> = Array::new();
+static FLOWS: Array<FlowSet, { limits::FLOW_SETS as usize }, PAGE_ALIGNED> = Array::new();
 #[btf_map]
 static PATH_MTUS: HashMap<Addr, u32, { limits::NODES as usize }, NO_PREALLOC> = HashMap::new();
 /// The second, and how many ICMP errors were sent in it: "unreachable", and "too big".
@@ -76,18 +71,6 @@ static TALLIES: PerCpuArray<TrafficStats, { limits::TALLIES as usize }> = PerCpu
 /// For people; the daemon writes it.
 #[btf_map]
 static LABELS: Array<StatsLabel, { limits::TALLIES as usize }> = Array::new();
-#[btf_map]
-static WATCH: Array<EventConfig, { consumer::COUNT as usize }> = Array::new();
-#[btf_map]
-static EVENTS: PerfEventByteArray = PerfEventByteArray::new();
-#[btf_map]
-static CAPTURED: PerfEventByteArray = PerfEventByteArray::new();
-#[btf_map]
-static DESK: PerCpuArray<Desk, { consumer::COUNT as usize }> = PerCpuArray::new();
-#[btf_map]
-static DIAL: PerCpuArray<Dial, 1> = PerCpuArray::new();
-#[btf_map]
-static FLOW: PerCpuArray<Flow, 1> = PerCpuArray::new();
 #[btf_map]
 static COUNTERS: PerCpuArray<u64, { limits::COUNTED as usize }> = PerCpuArray::new();
 #[btf_map]
@@ -163,9 +146,9 @@ pub(crate) fn service(key: &ServiceKey) -> Option<&'static Service> {
 }
 
 /// May this address dial what has this list?
-#[inline(always)]
-pub(crate) fn is_admitted(list: u32, addr: Addr) -> bool {
-    GUESTS.get(&Key::new(AclKey::WHOLE, AclAddr { list, addr: PackedAddr::new(addr) })).is_some_and(|may| *may != 0)
+#[inline(never)]
+pub(crate) fn acl_allows(list: u32, addr: &Addr) -> bool {
+    GUESTS.get(&Key::new(AclKey::WHOLE, AclAddr { list, addr: PackedAddr::new(*addr) })).is_some_and(|may| *may != 0)
 }
 
 /// A slot of a service.
@@ -180,11 +163,14 @@ pub(crate) fn is_local(addr: Addr) -> bool {
     LOCALS.get_ptr(addr).is_some()
 }
 
-/// The interface by which what is sent from an address of this node leaves, whoever it is for; 0 if its routes say that.
-#[inline(always)]
-pub(crate) fn leaves_by(own: Addr) -> u32 {
+/// The interface for a reply from a local address to a client; 0 if there is no route.
+#[inline(never)]
+pub(crate) fn reply_interface(local: &Addr, client: &Addr) -> u32 {
     // SAFETY: as in `vtep`.
-    unsafe { LOCALS.get(own) }.copied().unwrap_or(0)
+    match unsafe { LOCALS.get(local) }.copied().unwrap_or(0) {
+        0 => route(*client).map_or(0, |route| route.ifindex),
+        ifindex => ifindex,
+    }
 }
 
 /// How this node reaches an address that is none of its own.
@@ -220,7 +206,7 @@ pub(crate) fn next_round_robin(slots_at: u32) -> u64 {
     // SAFETY: an aligned word of a map element.
     let (word, rr_next) = unsafe { (&raw mut (*pace).rr_next, (&raw const (*pace).rr_next).read_volatile()) };
     // If two CPUs are at it at once, both flows get the same turn: that is no harm.
-    swap_if(word, rr_next, rr_next.wrapping_add(1));
+    compare_exchange(word, rr_next, rr_next.wrapping_add(1));
     rr_next
 }
 
@@ -228,7 +214,7 @@ pub(crate) fn next_round_robin(slots_at: u32) -> u64 {
 ///
 /// Two CPUs that begin a second at once may lose a few counts: a budget is no exact number.
 #[inline(always)]
-pub(crate) fn is_over_budget(slots_at: u32, new_flow_limit: u32, second: u32) -> bool {
+pub(crate) fn is_rate_limited(slots_at: u32, new_flow_limit: u32, second: u32) -> bool {
     let Some(pace) = PACE.get_ptr_mut(slots_at / MIN_SLOT_RANGE) else { return false };
     // SAFETY: an aligned word of a map element, which other CPUs count in by the same instruction.
     unsafe {
@@ -259,30 +245,30 @@ pub(crate) fn count_error(kind: u32, second: u32) -> u32 {
 
 /// Tells the daemon how much a router says that the way to a node carries.
 #[inline(always)]
-pub(crate) fn note_path_mtu(vtep: &Addr, mtu: u32) {
+pub(crate) fn report_path_mtu(vtep: &Addr, mtu: u32) {
     // The next error says it again.
     let _ = PATH_MTUS.insert(vtep, mtu, 0);
 }
 
 /// How many connections this node sends to a backend now.
 #[inline(always)]
-pub(crate) fn chosen(number: u32) -> i64 {
+pub(crate) fn connections(number: u32) -> i64 {
     LIVE.get(number).map_or(0, |count| count.cast_signed())
 }
 
 /// Counts connections that this node sends to a backend.
 #[inline(always)]
-pub(crate) fn add_chosen(number: u32, more: i64) {
+pub(crate) fn add_connections(number: u32, more: i64) {
     if let Some(count) = LIVE.get_ptr_mut(number) {
-        // SAFETY: as in `is_over_budget`.
+        // SAFETY: as in `is_rate_limited`.
         unsafe { atomic_xadd::<u64, u64, { SeqCst }>(count, more.cast_unsigned()) };
     }
 }
 
-/// The places of the one set that a flow of this hash can be in, in a table of `mask + 1` sets.
+/// The conntrack set of a hash.
 #[inline(always)]
-pub(crate) fn flow_set(hash: u32, mask: u32) -> Option<FlowPlaces> {
-    FLOWS.get_ptr_mut(hash & mask).map(|set| FlowPlaces::new(set, hash))
+pub(crate) fn flow_set(hash: u32) -> Option<*mut FlowSet> {
+    FLOWS.get_ptr_mut(hash % limits::FLOW_SETS)
 }
 
 /// The generation of the tables; odd while the daemon writes to them, 0 before it did.
@@ -291,104 +277,82 @@ pub(crate) fn generation() -> u64 {
     GENERATION.get(0).copied().unwrap_or(0)
 }
 
-/// Room for a packet to a service beside the 512 bytes of stack; this CPU's own.
+/// This CPU's element of an array.
 #[inline(always)]
-pub(crate) fn dial_room() -> Result<&'static mut Dial, DropReason> {
-    let room = DIAL.get_ptr_mut(0).ok_or(DropReason::NotConfigured)?;
-    // SAFETY: programs run one after the other on a CPU, with soft interrupts off, and each asks
-    // once.
-    let dial = unsafe { &mut *room };
-    dial.recent.open();
-    Ok(dial)
-}
-
-/// Room for a flow to be remembered; this CPU's own.
-#[inline(always)]
-pub(crate) fn flow_room() -> Result<&'static mut Flow, DropReason> {
-    let room = FLOW.get_ptr_mut(0).ok_or(DropReason::NotConfigured)?;
-    // SAFETY: as in `dial_room`; a program that asks twice has let go of the first.
-    Ok(unsafe { &mut *room })
+#[expect(clippy::mut_from_ref, reason = "the static only names the map")]
+pub(crate) fn scratch<T, const LEN: usize>(array: &'static PerCpuArray<T, LEN>, index: u32) -> Option<&'static mut T> {
+    // SAFETY: programs run one at a time on a CPU, with soft interrupts off, and none holds an element twice.
+    array.get_ptr_mut(index).map(|element| unsafe { &mut *element })
 }
 
 /// Writes `new` if the word of a map element still is `old`. Fully ordered, as every BPF atomic that
 /// fetches.
 #[inline(always)]
-pub(crate) fn swap_if(word: *mut u64, old: u64, new: u64) -> bool {
+pub(crate) fn compare_exchange(word: *mut u64, old: u64, new: u64) -> bool {
     // SAFETY: callers pass an aligned word of a map element. The intrinsic stands in for
     // `AtomicU64::compare_exchange`, which core leaves out on a target that had no such instruction
     // before kernel 5.12.
     unsafe { atomic_cxchg::<u64, { SeqCst }, { SeqCst }>(word, old, new).1 }
 }
 
+/// Writes a word of a map element after all earlier stores and before all later ones.
+#[expect(unexpected_cfgs, reason = "aya-build names the architecture of the host; x86 keeps stores in order by itself")]
+#[inline(always)]
+pub(crate) fn store_ordered(word: *mut u64, value: u64) {
+    // SAFETY: as in `compare_exchange`. The empty assembly keeps the compiler from moving stores.
+    unsafe {
+        if cfg!(bpf_target_arch = "x86_64") {
+            core::arch::asm!("", options(nostack, preserves_flags));
+            word.write_volatile(value);
+            core::arch::asm!("", options(nostack, preserves_flags));
+        } else {
+            compare_exchange(word, word.read_volatile(), value);
+        }
+    }
+}
+
 /// Counts a frame towards a service or a task.
 #[inline(always)]
-pub(crate) fn tally_packet(number: u16, bytes: u32) {
-    if let Some(tally) = TALLIES.get_ptr_mut(u32::from(number)) {
+pub(crate) fn count_request(number: u16, bytes: u32) {
+    if let Some(stats) = TALLIES.get_ptr_mut(u32::from(number)) {
         // SAFETY: as in `count`.
         unsafe {
-            (*tally).packets += 1;
-            (*tally).bytes += u64::from(bytes);
+            (*stats).packets += 1;
+            (*stats).bytes += u64::from(bytes);
         }
     }
 }
 
 /// Counts a frame of a task to a client of its service.
 #[inline(always)]
-pub(crate) fn tally_reply(number: u16, bytes: u32) {
-    if let Some(tally) = TALLIES.get_ptr_mut(u32::from(number)) {
+pub(crate) fn count_reply(number: u16, bytes: u32) {
+    if let Some(stats) = TALLIES.get_ptr_mut(u32::from(number)) {
         // SAFETY: as in `count`.
         unsafe {
-            (*tally).replies += 1;
-            (*tally).reply_bytes += u64::from(bytes);
+            (*stats).replies += 1;
+            (*stats).reply_bytes += u64::from(bytes);
         }
     }
 }
 
 /// Counts a new flow towards a service or a task.
 #[inline(always)]
-pub(crate) fn tally_flow(number: u16) {
-    if let Some(tally) = TALLIES.get_ptr_mut(u32::from(number)) {
+pub(crate) fn count_new_flow(number: u16) {
+    if let Some(stats) = TALLIES.get_ptr_mut(u32::from(number)) {
         // SAFETY: as in `count`.
-        unsafe { (*tally).flows += 1 }
+        unsafe { (*stats).flows += 1 }
     }
 }
 
-/// What a watcher wants to be told.
-#[inline(always)]
-pub(crate) fn watch(consumer: Watcher) -> Option<&'static EventConfig> {
-    WATCH.get(consumer as u32)
-}
-
-/// Nobody watches any more.
-#[inline(always)]
-pub(crate) fn unwatch(consumer: Watcher) {
-    if let Some(watch) = WATCH.get_ptr_mut(consumer as u32) {
-        // SAFETY: an aligned word of a map element.
-        unsafe { (&raw mut (*watch).mask).write_volatile(0) }
-    }
-}
-
-/// Room for an event; this CPU's own.
-#[inline(always)]
-pub(crate) fn desk(consumer: Watcher) -> Option<&'static mut Desk> {
-    let desk = DESK.get_ptr_mut(consumer as u32)?;
-    // SAFETY: as in `dial_room`.
-    Some(unsafe { &mut *desk })
-}
-
-/// Where the events of a watcher go, as the helper takes it.
-#[inline(always)]
-pub(crate) fn events(consumer: Watcher) -> *mut c_void {
-    match consumer {
-        Watcher::Trace => (&raw const EVENTS).cast_mut().cast(),
-        Watcher::Capture => (&raw const CAPTURED).cast_mut().cast(),
-    }
-}
-
-/// Counts one. A failed lookup is no reason to lose a packet.
 #[inline(always)]
 pub(crate) fn count(counter: Counter) {
-    if let Some(value) = COUNTERS.get_ptr_mut(counter as u32) {
+    count_by_index(counter as u32);
+}
+
+/// Increments a [`Counter`]. A failed lookup is no reason to lose a packet.
+#[inline(always)]
+pub(crate) fn count_by_index(index: u32) {
+    if let Some(value) = COUNTERS.get_ptr_mut(index) {
         // SAFETY: this CPU's own element; programs are not preempted by one another here.
         unsafe { *value += 1 }
     }
@@ -396,8 +360,8 @@ pub(crate) fn count(counter: Counter) {
 
 /// Counts one lost packet.
 #[inline(always)]
-pub(crate) fn count_drop(reason: DropReason) {
-    if let Some(value) = DROPS.get_ptr_mut(reason as u32) {
+pub(crate) fn count_drop(reason: u32) {
+    if let Some(value) = DROPS.get_ptr_mut(reason) {
         // SAFETY: as in `count`.
         unsafe { *value += 1 }
     }

@@ -9,8 +9,8 @@ use mesh_common::drop::DropReason;
 use mesh_common::flow::is_zero;
 use mesh_common::header::{Ipv4Header, Ipv6Header, TcpHeader, TcpOption, proto, tcp_flag};
 
-use crate::dial::Dial;
-use crate::packet::{Change, Packet};
+use crate::headers::Headers;
+use crate::packet::{ChecksumDiff, Packet};
 use crate::vxlan;
 
 /// How many options are looked at. Those who send it put the segment size first or nearly so.
@@ -22,28 +22,28 @@ const NOTHING: u8 = 1;
 
 /// Has a packet that opens a connection name no larger segments than fit into a tunnel to `node`.
 #[inline(always)]
-pub(crate) fn clamp<P: Packet>(packet: &mut P, dial: &Dial, node: u32) -> Result<(), DropReason> {
-    let opens = dial.ip.proto == proto::TCP && dial.transport.tcp_flags & tcp_flag::SYN != 0;
-    if P::LEAVES_BULK_TO_GRO || !opens {
+pub(crate) fn clamp<P: Packet>(packet: &mut P, headers: &Headers, node: u32) -> Result<(), DropReason> {
+    let opens = headers.ip.proto == proto::TCP && headers.transport.tcp_flags & tcp_flag::SYN != 0;
+    if P::IS_XDP || !opens {
         return Ok(());
     }
     // What cannot be written has no end behind it that could be told of it.
-    if lower(packet, dial, node) { Ok(()) } else { Err(DropReason::Truncated) }
+    if lower(packet, headers, node) { Ok(()) } else { Err(DropReason::Truncated) }
 }
 
-/// A function of its own in the kernel too: see `verdict`.
 #[inline(never)]
-fn lower<P: Packet>(packet: &mut P, dial: &Dial, node: u32) -> bool {
-    let Some(tcp) = packet.read::<TcpHeader>(dial.ip.payload_at) else { return false };
-    let end = dial.ip.payload_at + usize::from(tcp.offset >> 4) * 4;
-    let headers = if dial.ip.dst.is_v4() { size_of::<Ipv4Header>() } else { size_of::<Ipv6Header>() };
-    let fits = vxlan::room(node, dial.vni).saturating_sub((headers + size_of::<TcpHeader>()) as u32);
-    let mut at = dial.ip.payload_at + size_of::<TcpHeader>();
+fn lower<P: Packet>(packet: &mut P, headers: &Headers, node: u32) -> bool {
+    let Some(tcp) = packet.read::<TcpHeader>(headers.ip.payload_at) else { return false };
+    let end = headers.ip.payload_at + usize::from(tcp.offset >> 4) * 4;
+    let ip_len = if headers.ip.dst.is_v4() { size_of::<Ipv4Header>() } else { size_of::<Ipv6Header>() };
+    let fits = vxlan::max_inner_len(node, headers.vni).saturating_sub((ip_len + size_of::<TcpHeader>()) as u32);
+    let mut at = headers.ip.payload_at + size_of::<TcpHeader>();
     let mut looked_at = 0;
     while looked_at < OPTIONS && at + size_of::<TcpOption>() <= end {
         let Some(option) = packet.read::<TcpOption>(at) else { return true };
         if [option.kind, option.len] == SEGMENT_SIZE {
-            return u32::from(u16::from_be_bytes(option.value)) <= fits || write(packet, dial, at, fits as u16).is_ok();
+            return u32::from(u16::from_be_bytes(option.value)) <= fits
+                || write(packet, headers, at, fits as u16).is_ok();
         }
         // Without a branch: the verifier would follow each way through the loop.
         let one = is_zero(u64::from(option.kind ^ NOTHING));
@@ -54,18 +54,18 @@ fn lower<P: Packet>(packet: &mut P, dial: &Dial, node: u32) -> bool {
 }
 
 #[inline(always)]
-fn write<P: Packet>(packet: &mut P, dial: &Dial, at: usize, size: u16) -> Result<(), DropReason> {
+fn write<P: Packet>(packet: &mut P, headers: &Headers, at: usize, size: u16) -> Result<(), DropReason> {
     let mut option: TcpOption = packet.read_or_truncated(at)?;
     let (old, new) = (option.value, size.to_be_bytes());
     option.value = new;
     packet.write(at, &option)?;
     // At an odd place the two bytes belong to two words of the sum, each to the other half.
-    let odd = (at - dial.ip.payload_at) & 1 == 1;
+    let odd = (at - headers.ip.payload_at) & 1 == 1;
     let segment = if odd {
         checksum::port_difference([old[1], old[0]], [new[1], new[0]])
     } else {
         checksum::port_difference(old, new)
     };
-    let sum = dial.ip.payload_at + core::mem::offset_of!(TcpHeader, checksum);
-    packet.fix_checksum(sum, &Change { pseudo: 0, segment, zero_is_none: false })
+    let sum = headers.ip.payload_at + core::mem::offset_of!(TcpHeader, checksum);
+    packet.fix_checksum(sum, &ChecksumDiff { pseudo: 0, segment, zero_is_none: false })
 }

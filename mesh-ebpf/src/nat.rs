@@ -11,11 +11,11 @@ use mesh_common::header::{Checksum, IcmpHeader, Ipv4Header, Ipv6Header, Ports, T
 use mesh_common::parse::{ETH_LEN, Ip};
 
 use crate::maps;
-use crate::packet::{Change, Packet};
-use crate::verdict::{Packed, Verdict};
+use crate::packet::{ChecksumDiff, Packet};
 
 /// Which end of a packet.
 #[derive(Clone, Copy, PartialEq, Eq)]
+#[repr(u32)]
 pub(crate) enum End {
     /// Where it comes from.
     Source,
@@ -36,7 +36,7 @@ pub(crate) fn rewrite<P: Packet>(
     let old = if end == End::Source { ip.src } else { ip.dst };
     let pseudo = checksum::address_difference(&old, addr);
     readdress(packet, ETH_LEN, end, addr, pseudo)?;
-    if !P::LEAVES_BULK_TO_GRO && ip.fragment {
+    if !P::IS_XDP && ip.fragment {
         return Ok(()); // a later piece: ports and checksum are in the first one
     }
     let mut segment = 0;
@@ -49,32 +49,26 @@ pub(crate) fn rewrite<P: Packet>(
         proto::ICMPV6 => offset_of!(IcmpHeader, checksum),
         // ICMP for IPv4 has no pseudo-header.
         proto::ICMP => {
-            let change = Change { pseudo: 0, segment, zero_is_none: false };
+            let change = ChecksumDiff { pseudo: 0, segment, zero_is_none: false };
             return packet.fix_checksum(ip.payload_at + offset_of!(IcmpHeader, checksum), &change);
         }
         _ => return Ok(()),
     };
     // RFC 768, RFC 8200 section 8.1: a UDP sum that comes to zero is sent as all ones.
     let zero_is_none = ip.proto == proto::UDP;
-    packet.fix_checksum(ip.payload_at + at, &Change { pseudo, segment, zero_is_none })
+    packet.fix_checksum(ip.payload_at + at, &ChecksumDiff { pseudo, segment, zero_is_none })
 }
 
-/// Gives one end of a packet another port, or the same end of what an ICMP error quotes: its destination, or with 0 its source.
-///
-/// A function of its own in the kernel too: see `verdict`.
+/// Translates the port of one end, or of the same end of the packet in an ICMP error.
 #[inline(never)]
-pub(crate) fn translate_port<P: Packet>(packet: &mut P, ip: &Ip, to_it: u32, port: u32) -> Packed {
-    Packed::new(rewrite_end(packet, ip, to_it != 0, (port as u16).to_be_bytes()).map(|()| Verdict::Pass))
-}
-
-#[inline(always)]
-fn rewrite_end<P: Packet>(packet: &mut P, ip: &Ip, to_it: bool, port: [u8; 2]) -> Result<(), DropReason> {
-    if !P::LEAVES_BULK_TO_GRO && ip.fragment {
+pub(crate) fn translate_port<P: Packet>(packet: &mut P, ip: &Ip, end: End, port: u16) -> Result<(), DropReason> {
+    let port = port.to_be_bytes();
+    if !P::IS_XDP && ip.fragment {
         return Ok(()); // a later piece has no ports
     }
     // In what an error quotes the ends are the other way round.
-    let is_error = !P::LEAVES_BULK_TO_GRO && ip.embedded_at != 0;
-    let end = if to_it == is_error { End::Source } else { End::Destination };
+    let is_error = !P::IS_XDP && ip.embedded_at != 0;
+    let end = if (end == End::Destination) == is_error { End::Source } else { End::Destination };
     let segment = rewrite_port(packet, ip, end, port)?;
     let zero_is_none = !is_error && ip.proto == proto::UDP;
     let at = match (is_error, zero_is_none) {
@@ -82,7 +76,7 @@ fn rewrite_end<P: Packet>(packet: &mut P, ip: &Ip, to_it: bool, port: [u8; 2]) -
         (false, true) => ip.payload_at + offset_of!(UdpHeader, checksum),
         (false, false) => ip.payload_at + offset_of!(TcpHeader, checksum),
     };
-    packet.fix_checksum(at, &Change { pseudo: 0, segment, zero_is_none })
+    packet.fix_checksum(at, &ChecksumDiff { pseudo: 0, segment, zero_is_none })
 }
 
 /// The difference that this makes to the checksum.
@@ -151,5 +145,5 @@ pub(crate) fn rewrite_error<P: Packet>(
     }
     maps::count(Counter::ErrorReturned);
     let at = ip.embedded_at - size_of::<IcmpHeader>() + offset_of!(IcmpHeader, checksum);
-    packet.fix_checksum(at, &Change { pseudo, segment, zero_is_none: false })
+    packet.fix_checksum(at, &ChecksumDiff { pseudo, segment, zero_is_none: false })
 }

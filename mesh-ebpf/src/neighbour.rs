@@ -13,7 +13,6 @@ use mesh_common::parse::{Bytes as _, ETH_LEN};
 
 use crate::maps;
 use crate::packet::{Packet as _, TcPacket};
-use crate::verdict::{Packed, Verdict};
 
 const ARP_REQUEST: [u8; 2] = [0, 1];
 const ARP_REPLY: [u8; 2] = [0, 2];
@@ -30,34 +29,28 @@ const ND_HOP_LIMIT: u8 = 255;
 /// A solicitation with the one option that gives the asker's link-layer address.
 const SOLICITATION_LEN: u16 = (size_of::<IcmpHeader>() + size_of::<NeighbourBody>()) as u16;
 
-/// The answer, sent back where the question came from; `Pass` if the frame is no such question.
+/// Whether the frame is ARP or neighbour discovery.
 #[inline(always)]
-pub(crate) fn answer(packet: &mut TcPacket<'_>, link: &Link) -> Result<Verdict, DropReason> {
-    let may_ask = match packet.at::<EthHeader>(0)?.ether_type {
-        ether_type::ARP => true,
-        ether_type::IPV6 => packet.at::<Ipv6Header>(ETH_LEN)?.proto == proto::ICMPV6,
-        _ => false,
-    };
-    if may_ask { examine(packet, link).outcome() } else { Ok(Verdict::Pass) }
+pub(crate) fn is_discovery(packet: &TcPacket) -> Result<bool, DropReason> {
+    let ether_type = packet.at::<EthHeader>(0)?.ether_type;
+    Ok(ether_type == ether_type::ARP
+        || ether_type == ether_type::IPV6
+            && packet.at::<Ipv6Header>(ETH_LEN)?.proto == proto::ICMPV6
+            && NEIGHBOUR_DISCOVERY.contains(&packet.at::<IcmpHeader>(ETH_LEN + size_of::<Ipv6Header>())?.kind))
 }
 
-/// A function of its own in the kernel too: see `verdict`.
+/// Replaces such a frame by its reply.
 #[inline(never)]
-fn examine(packet: &mut TcPacket<'_>, link: &Link) -> Packed {
-    Packed::new(answer_to(packet, link))
-}
-
-#[inline(always)]
-fn answer_to(packet: &mut TcPacket<'_>, link: &Link) -> Result<Verdict, DropReason> {
-    match packet.at::<EthHeader>(0)?.ether_type {
-        ether_type::ARP => arp(packet, link),
-        ether_type::IPV6 => solicitation(packet, link),
-        _ => Ok(Verdict::Pass),
+pub(crate) fn reply(packet: &mut TcPacket, link: &Link) -> Result<(), DropReason> {
+    if packet.at::<EthHeader>(0)?.ether_type == ether_type::ARP {
+        arp(packet, link)
+    } else {
+        solicitation(packet, link)
     }
 }
 
 #[inline(always)]
-fn arp(packet: &mut TcPacket<'_>, link: &Link) -> Result<Verdict, DropReason> {
+fn arp(packet: &mut TcPacket, link: &Link) -> Result<(), DropReason> {
     // Part by part, in both directions: see `mesh_common::header::Part`.
     let sender_mac: Mac = packet.read_or_truncated(ETH_LEN + offset_of!(ArpPacket, sender_mac))?;
     let sender_ip: [u8; 4] = packet.read_or_truncated(ETH_LEN + offset_of!(ArpPacket, sender_ip))?;
@@ -81,17 +74,14 @@ fn arp(packet: &mut TcPacket<'_>, link: &Link) -> Result<Verdict, DropReason> {
     packet.write(ETH_LEN + offset_of!(ArpPacket, sender_ip), &target_ip)?;
     packet.write(ETH_LEN + offset_of!(ArpPacket, target_mac), &sender_mac)?;
     packet.write(ETH_LEN + offset_of!(ArpPacket, target_ip), &sender_ip)?;
-    back(packet, link, mac)
+    send_back(packet, link, mac)
 }
 
 #[inline(always)]
-fn solicitation(packet: &mut TcPacket<'_>, link: &Link) -> Result<Verdict, DropReason> {
+fn solicitation(packet: &mut TcPacket, link: &Link) -> Result<(), DropReason> {
     let ip: &Ipv6Header = packet.at(ETH_LEN)?;
     let icmp_at = ETH_LEN + size_of::<Ipv6Header>();
     let icmp: IcmpHeader = packet.read_or_truncated(icmp_at)?;
-    if !NEIGHBOUR_DISCOVERY.contains(&icmp.kind) {
-        return Ok(Verdict::Pass);
-    }
     // Nobody else asks a task, so nobody waits for what it advertises: a claim to another's address.
     if icmp.kind != NEIGHBOUR_SOLICITATION || ip.hop_limit != ND_HOP_LIMIT {
         return Err(DropReason::UnknownNeighbour);
@@ -102,17 +92,22 @@ fn solicitation(packet: &mut TcPacket<'_>, link: &Link) -> Result<Verdict, DropR
     if ip.payload_len != SOLICITATION_LEN.to_be_bytes() {
         return Err(DropReason::UnknownNeighbour);
     }
-    let target: [u8; 16] = packet.read_or_truncated(body_at + offset_of!(NeighbourBody, target))?;
-    let mac = lookup(link, Addr::v6(target))?;
-    let asker: [u8; 16] = packet.read_or_truncated(ETH_LEN + offset_of!(Ipv6Header, src))?;
-    let checksum = advertisement_checksum(&asker, &target, &mac);
-    packet.write(ETH_LEN + offset_of!(Ipv6Header, src), &target)?;
-    packet.write(ETH_LEN + offset_of!(Ipv6Header, dst), &asker)?;
+    let target = read_addr(packet, body_at + offset_of!(NeighbourBody, target))?;
+    let mac = lookup(link, target)?;
+    let solicitor = read_addr(packet, ETH_LEN + offset_of!(Ipv6Header, src))?;
+    let checksum = advertisement_checksum(&solicitor, &target, &mac);
+    packet.write(ETH_LEN + offset_of!(Ipv6Header, src), &target.bytes())?;
+    packet.write(ETH_LEN + offset_of!(Ipv6Header, dst), &solicitor.bytes())?;
     packet
         .write(icmp_at, &IcmpHeader { kind: NEIGHBOUR_ADVERTISEMENT, code: 0, checksum, rest: SOLICITED_OVERRIDE })?;
     packet.write(body_at + offset_of!(NeighbourBody, option), &TARGET_LINK_LAYER)?;
     packet.write(body_at + offset_of!(NeighbourBody, mac), &mac)?;
-    back(packet, link, mac)
+    send_back(packet, link, mac)
+}
+
+#[inline(always)]
+fn read_addr(packet: &TcPacket, at: usize) -> Result<Addr, DropReason> {
+    Ok(Addr { halves: [u64::from_ne_bytes(*packet.at(at)?), u64::from_ne_bytes(*packet.at(at + 8)?)] })
 }
 
 #[inline(always)]
@@ -123,30 +118,30 @@ fn lookup(link: &Link, addr: Addr) -> Result<Mac, DropReason> {
     let mac = match Mac::of_link_local(&addr) {
         Some(mac) => maps::endpoint(link.vni, mac).map(|_| mac),
         // A client outside may have an address of the task's subnet, and is behind the router all the same (RFC 1027).
-        None => maps::neighbour(link.vni, addr).or_else(|| is_dialled(link).then_some(Mac::ROUTER)),
+        None => maps::neighbour(link.vni, addr).or_else(|| is_backend(link).then_some(Mac::ROUTER)),
     };
     mac.ok_or(DropReason::UnknownNeighbour)
 }
 
 /// Is the task a backend?
 #[inline(always)]
-fn is_dialled(link: &Link) -> bool {
+fn is_backend(link: &Link) -> bool {
     maps::endpoint(link.vni, link.mac).is_some_and(|endpoint| endpoint.backend != 0)
 }
 
 /// Turns the frame around.
 #[inline(always)]
-fn back(packet: &mut TcPacket<'_>, link: &Link, mac: Mac) -> Result<Verdict, DropReason> {
+fn send_back(packet: &mut TcPacket, link: &Link, mac: Mac) -> Result<(), DropReason> {
     packet.write(0, &EthAddrs { dst: link.mac, src: mac })?;
     maps::count(Counter::NeighbourAnswered);
-    Ok(Verdict::Redirect(packet.ifindex()))
+    Ok(())
 }
 
 /// RFC 4443 section 2.3: over the pseudo-header and the message.
 #[inline(always)]
-fn advertisement_checksum(asker: &[u8; 16], target: &[u8; 16], mac: &Mac) -> [u8; 2] {
-    let sum = address(&Addr::v6(*asker))
-        + 2 * address(&Addr::v6(*target)) // who sends it, and what it is about
+fn advertisement_checksum(solicitor: &Addr, target: &Addr, mac: &Mac) -> [u8; 2] {
+    let sum = address(solicitor)
+        + 2 * address(target) // source address and target
         + word(SOLICITATION_LEN.to_be_bytes())
         + word([0, proto::ICMPV6])
         + word([NEIGHBOUR_ADVERTISEMENT, 0])

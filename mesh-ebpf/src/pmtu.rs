@@ -4,16 +4,15 @@
 use mesh_common::header::{IcmpHeader, proto};
 use mesh_common::node::NodeConfig;
 
-use crate::dial::Dial;
+use crate::bpf::opaque;
+use crate::headers::Headers;
 use crate::maps;
-use crate::packet::{Packet, opaque};
+use crate::packet::Packet;
 
-/// Notes the size that the ICMP error in `dial` names, if it is about a tunnel of this node.
-///
-/// A function of its own in the kernel too: see `verdict`.
+/// Notes the size that the ICMP error in `headers` names, if it is about a tunnel of this node.
 #[inline(never)]
-pub(crate) fn learn<P: Packet>(packet: &P, config: &NodeConfig, dial: &Dial) {
-    let (ip, ports) = (&dial.ip, dial.transport.ports);
+pub(crate) fn learn<P: Packet>(packet: &P, config: &NodeConfig, headers: &Headers) {
+    let (ip, ports) = (&headers.ip, headers.transport.ports);
     if ip.proto != proto::UDP || ports.src != config.vxlan_port || ip.dst != config.vtep {
         return;
     }
@@ -21,6 +20,6 @@ pub(crate) fn learn<P: Packet>(packet: &P, config: &NodeConfig, dial: &Dial) {
     let is_too_big = if ip.dst.is_v4() { icmp.kind == 3 && icmp.code == 4 } else { icmp.kind == 2 };
     let mtu = u32::from(u16::from_be_bytes([icmp.rest[2], icmp.rest[3]]));
     if is_too_big && maps::vtep(ip.src).is_some() {
-        maps::note_path_mtu(&ip.src, mtu);
+        maps::report_path_mtu(&ip.src, mtu);
     }
 }

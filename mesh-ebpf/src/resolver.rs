@@ -1,14 +1,12 @@
 //! Leads what a task asks its resolver to the port where that listens, and answers back. Touches only the packet.
 
-use core::hint::black_box;
-
 use mesh_common::addr::Addr;
 use mesh_common::drop::DropReason;
 use mesh_common::header::{Ports, proto};
 use mesh_common::parse::{self, Bytes as _, ETH_LEN};
 use mesh_common::resolver::{ADDRESS, ASKED, LISTENED};
 
-use crate::nat;
+use crate::nat::{self, End};
 use crate::packet::{Packet as _, TcPacket};
 use crate::sockets::is_bound;
 
@@ -17,7 +15,7 @@ const PULL: usize = ETH_LEN + 20 + 20;
 
 /// Gives the packet the port that its receiver knows. What is no question and no answer stays as it is.
 #[inline(always)]
-pub(crate) fn lead(packet: &mut TcPacket<'_>) -> Result<(), DropReason> {
+pub(crate) fn translate_port(packet: &mut TcPacket) -> Result<(), DropReason> {
     packet.pull(PULL);
     let eth = *packet.at(0)?;
     let Some(ip) = parse::ip(packet, &eth, 0)? else { return Ok(()) };
@@ -25,19 +23,17 @@ pub(crate) fn lead(packet: &mut TcPacket<'_>) -> Result<(), DropReason> {
         return Ok(());
     }
     let (resolver, ports): (_, Ports) = (Addr::v4(ADDRESS), packet.read_or_truncated(ip.payload_at)?);
-    let (is_question, port) = if ip.dst == resolver && ports.dst == ASKED.to_be_bytes() {
+    let (end, port) = if ip.dst == resolver && ports.dst == ASKED.to_be_bytes() {
         // A daemon of an earlier version listens where it is asked.
         let ports = Ports { dst: LISTENED.to_be_bytes(), ..ports };
-        // An address that the compiler knows it would write in one, where the stack is aligned for half of it.
-        let own = Addr { halves: resolver.halves.map(black_box) };
-        if !is_bound(packet.context(), own, ports, ip.proto) {
+        if !is_bound(packet.context(), resolver, ports, ip.proto) {
             return Ok(());
         }
-        (1, LISTENED)
+        (End::Destination, LISTENED)
     } else if ip.src == resolver && ports.src == LISTENED.to_be_bytes() {
-        (0, ASKED)
+        (End::Source, ASKED)
     } else {
         return Ok(());
     };
-    nat::translate_port(packet, &ip, is_question, port.into()).outcome().map(|_| ())
+    nat::translate_port(packet, &ip, end, port)
 }

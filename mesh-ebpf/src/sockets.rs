@@ -8,7 +8,7 @@ use mesh_common::addr::Addr;
 use mesh_common::flow::FlowKey;
 use mesh_common::header::{Ports, proto};
 
-use crate::dial::Dial;
+use crate::headers::Headers;
 
 /// `BPF_F_CURRENT_NETNS`.
 const CURRENT_NETNS: u64 = u64::MAX;
@@ -25,20 +25,17 @@ struct Ends {
 impl Ends {
     /// As `struct bpf_sock_tuple` has them, and how many bytes of it count: 12 or 36.
     #[inline(always)]
-    fn tuple(&self) -> ([u32; 9], u32) {
-        let ([a, b, c, d], [e, f, g, h]) = (self.src.words(), self.dst.words());
-        let ([i, j], [k, l]) = (self.ports.src, self.ports.dst);
-        let ports = u32::from_ne_bytes([i, j, k, l]);
-        if self.dst.is_v4() { ([d, h, ports, 0, 0, 0, 0, 0, 0], 12) } else { ([a, b, c, d, e, f, g, h, ports], 36) }
+    fn tuple(&self) -> ([u64; 5], u32) {
+        let ports = u64::from(u16::from_ne_bytes(self.ports.src)) | u64::from(u16::from_ne_bytes(self.ports.dst)) << 16;
+        let ([a, b], [c, d]) = (self.src.halves, self.dst.halves);
+        if self.dst.is_v4() { ([b >> 32 | d >> 32 << 32, ports, 0, 0, 0], 12) } else { ([a, b, c, d, ports], 36) }
     }
 }
 
-/// Has a process of this node a TCP connection that the packet of `dial` belongs to? `packet` is the program's context.
-///
-/// A function of its own in the kernel too: see `verdict`.
+/// Has a process of this node a TCP connection that the packet of `headers` belongs to? `packet` is the program's context.
 #[inline(never)]
-pub(crate) fn has_connection(packet: *mut c_void, dial: &Dial) -> bool {
-    let (mut tuple, size) = Ends { src: dial.ip.src, dst: dial.ip.dst, ports: dial.transport.ports }.tuple();
+pub(crate) fn has_connection(packet: *mut c_void, headers: &Headers) -> bool {
+    let (mut tuple, size) = Ends { src: headers.ip.src, dst: headers.ip.dst, ports: headers.transport.ports }.tuple();
     // SAFETY: the context and the tuple are valid, and the tuple is as long as `size` says. A socket that is found is
     // let go of.
     unsafe {
@@ -52,13 +49,11 @@ pub(crate) fn has_connection(packet: *mut c_void, dial: &Dial) -> bool {
     }
 }
 
-/// Would a socket of this node take what answers the flow in `dial`, if that had this key outside?
-///
-/// A function of its own in the kernel too: see `verdict`.
+/// Would a socket of this node take what answers the flow in `headers`, if that had this key outside?
 #[inline(never)]
-pub(crate) fn would_take(packet: *mut c_void, dial: &Dial, key: &FlowKey) -> bool {
+pub(crate) fn would_receive(packet: *mut c_void, local: &Addr, key: &FlowKey) -> bool {
     let ports = Ports { src: key.client_port, dst: key.backend_port };
-    let (mut tuple, size) = Ends { src: key.client, dst: dial.flow.orig_dst, ports }.tuple();
+    let (mut tuple, size) = Ends { src: key.client, dst: *local, ports }.tuple();
     let tuple = (&raw mut tuple).cast();
     // SAFETY: as in `has_connection`.
     unsafe {
@@ -78,12 +73,12 @@ pub(crate) fn would_take(packet: *mut c_void, dial: &Dial, key: &FlowKey) -> boo
 /// Has a process of this node a socket for a packet between these ports of the loopback address, bound
 /// to that address and not to all? `packet` is the program's context.
 #[inline(always)]
-pub(crate) fn is_awaited(packet: *mut c_void, is_v4: bool, ports: Ports, protocol: u8) -> bool {
-    let own = if is_v4 { Addr::v4([127, 0, 0, 1]) } else { Addr { halves: [0, 1u64.to_be()] } };
-    is_bound(packet, own, ports, protocol)
+pub(crate) fn has_loopback_listener(packet: *mut c_void, headers: &Headers) -> bool {
+    let own = if headers.ip.dst.is_v4() { Addr::v4([127, 0, 0, 1]) } else { Addr { halves: [0, 1u64.to_be()] } };
+    is_bound(packet, own, headers.transport.ports, headers.ip.proto)
 }
 
-/// As [`is_awaited`], for any address of this network namespace.
+/// As [`has_loopback_listener`], for any address of this network namespace.
 #[inline(always)]
 pub(crate) fn is_bound(packet: *mut c_void, own: Addr, ports: Ports, protocol: u8) -> bool {
     let (mut tuple, size) = Ends { src: own, dst: own, ports }.tuple();

@@ -1,164 +1,122 @@
-//! VXLAN (RFC 7348): recognises what other nodes send us, and wraps what goes to them.
-//!
-//! Reads `NODE`, `VTEPS`, `NETWORKS` and `NODES`. Where a frame goes is `deliver`'s and `send`'s part.
+//! VXLAN encapsulation (RFC 7348). The route is read from `NODES` for each packet, so cached actions follow its changes.
 
-use mesh_common::addr::{Addr, Mac};
-use mesh_common::checksum;
 use mesh_common::drop::DropReason;
-use mesh_common::esp;
 use mesh_common::header::{
     EthHeader, Ipv4Header, Ipv6Header, OuterV4, OuterV6, UdpHeader, VxlanHeader, ether_type, proto,
 };
-use mesh_common::node::{Node, NodeConfig, node_flag};
+use mesh_common::node::Node;
 use mesh_common::parse::ETH_LEN;
+use mesh_common::{checksum, esp};
 
-use crate::dial::Dial;
-use crate::packet::{Packet, opaque};
-use crate::verdict::{Packed, Verdict};
+use crate::decision::{Action, output};
+use crate::packet::Packet;
 use crate::{ecn, maps};
 
-/// Where a frame that another node sent us comes from.
-#[derive(Clone, Copy)]
-pub(crate) struct Tunnel {
-    /// Its network.
-    pub(crate) vni: u32,
-    /// Number of the node.
-    pub(crate) node: u32,
-    /// Bytes in front of the inner frame.
-    pub(crate) outer: usize,
-}
+/// TTL of generated packets (RFC 1700).
+pub(crate) const TTL: u8 = 64;
 
-/// The tunnel a frame with this outer network header came through; `None` if it came through none of
-/// ours.
+/// More than VXLAN and ESP add over IPv6.
+const MAX_OVERHEAD: u32 = 160;
+
+/// Decides to send a frame of `len` bytes in VXLAN, and checks that the tunnel is usable and wide enough.
 #[inline(always)]
-pub(crate) fn recognise<P: Packet>(
+pub(crate) fn decide<P: Packet>(
     packet: &P,
-    config: &NodeConfig,
-    dial: &mut Dial,
-) -> Result<Option<Tunnel>, DropReason> {
-    let Dial { ip: outer, recent, .. } = dial;
-    if outer.proto != proto::UDP || outer.fragment || outer.dst != config.vtep {
-        return Ok(None);
-    }
-    let Some(udp) = packet.view::<UdpHeader>(outer.payload_at) else { return Ok(None) };
-    if udp.dst != config.vxlan_port {
-        return Ok(None);
-    }
-    let at = outer.payload_at + size_of::<UdpHeader>();
-    let header: &VxlanHeader = packet.at(at)?;
-    // RFC 7348 section 5: a VXLAN packet with the I flag unset is not valid.
-    let vni = header.network().ok_or(DropReason::Malformed)?;
-    let inner = at + size_of::<VxlanHeader>();
-    if config.flags & node_flag::SHARED_PORT != 0 && is_foreign(packet, config, &outer.src, vni, inner) {
-        return Ok(None);
-    }
-    if !recent.is_network(vni) {
-        return Err(DropReason::UnknownVni);
-    }
-    if esp::is_encrypted(vni) && !packet.is_decrypted() {
-        return Err(DropReason::NotEncrypted);
-    }
-    let node = recent.vtep(outer.src).ok_or(DropReason::UnknownVtep)?;
-    Ok(Some(Tunnel { vni, node, outer: inner }))
+    len: u32,
+    action: &mut Action,
+    node: u32,
+    vni: u32,
+) -> Result<(), DropReason> {
+    (action.output, action.node, action.target) = (output::TUNNEL, node as u16, vni);
+    action.tunnel_port = maps::node_config()?.vxlan_port;
+    if TunnelRoute::of(action)?.fits(packet, action, packet.len_hinted(len)) { Ok(()) } else { Err(DropReason::TooBig) }
 }
 
-/// Is a frame for another VXLAN device on this port? Docker's Swarm on the same hosts gives its networks the same numbers, so the
-/// inner destination decides.
-///
-/// A function of its own in the kernel too: see `verdict`.
-#[inline(never)]
-fn is_foreign<P: Packet>(packet: &P, config: &NodeConfig, sender: &Addr, vni: u32, inner: usize) -> bool {
-    let Some(to) = packet.view::<Mac>(opaque(inner)) else { return true };
-    if vni == config.ingress_vni {
-        return maps::vtep(*sender).is_none();
-    }
-    // A probe of `meshctl doctor` is for nobody.
-    *to != Mac::ZERO && maps::endpoint(vni, *to).is_none()
-}
-
-/// RFC 9293, RFC 7348 section 5: an ephemeral source port that differs by inner flow, so that
-/// routers and receive queues spread flows and keep each in order.
+/// The largest IP packet that fits into a tunnel; unlimited while the route is unknown.
 #[inline(always)]
-fn source_port(hash: u32) -> [u8; 2] {
-    (((hash ^ (hash >> 16)) as u16) | 0xc000).to_be_bytes()
+pub(crate) fn max_inner_len(node: u32, vni: u32) -> u32 {
+    maps::node(node).filter(|node| node.ifindex != 0).map_or(u32::MAX, |node| inner_mtu(node, vni))
 }
 
-/// Does the frame fit into a tunnel to a node, on a network? What stands for several segments does if they do, and
-/// those are as long as their sender's link allows.
 #[inline(always)]
-pub(crate) fn check_fit<P: Packet>(packet: &P, len: u32, node: u32, vni: u32) -> Result<(), DropReason> {
-    if len.wrapping_sub(ETH_LEN as u32) > room(node, vni) && !packet.is_segmented() {
-        return Err(DropReason::TooBig);
-    }
-    Ok(())
-}
-
-/// The largest IP packet that fits into a tunnel to a node, on a network.
-#[inline(always)]
-pub(crate) fn room(node: u32, vni: u32) -> u32 {
-    let Some(node) = maps::node(node) else { return u32::MAX };
-    if node.ifindex == 0 {
-        return u32::MAX; // not known yet: `wrap` says so
-    }
+fn inner_mtu(node: &Node, vni: u32) -> u32 {
     let is_v4 = node.vtep.is_v4();
     let outer = if is_v4 { size_of::<OuterV4>() } else { size_of::<OuterV6>() };
     let mtu = if esp::is_encrypted(vni) { esp::max_inner_len(node.mtu, is_v4) } else { node.mtu };
     mtu.saturating_sub(outer as u32)
 }
 
-/// Hops a packet of ours may take (RFC 1700).
-pub(crate) const TTL: u8 = 64;
-
-/// Puts the frame into a tunnel to a node, on a network; `hash` is of its flow.
-///
-/// A function of its own in the kernel too: see `verdict`.
-#[inline(never)]
-pub(crate) fn wrap<P: Packet>(packet: &mut P, len: u32, node: u32, vni: u32, hash: u32) -> Packed {
-    Packed::new(put_outer(packet, len, node, vni, hash))
+/// A usable route to another node.
+pub(crate) struct TunnelRoute {
+    ifindex: u32,
+    node: &'static Node,
 }
 
-/// As [`wrap`], in the place of the call.
-#[inline(always)]
-pub(crate) fn put_outer<P: Packet>(
-    packet: &mut P,
-    len: u32,
-    node: u32,
-    vni: u32,
-    hash: u32,
-) -> Result<Verdict, DropReason> {
-    let config = maps::node_config()?;
-    let port = config.vxlan_port;
-    let node = maps::node(node).ok_or(DropReason::NoNeighbour)?;
-    if node.ifindex == 0 {
-        return Err(DropReason::NoNeighbour);
+impl TunnelRoute {
+    #[inline(always)]
+    pub(crate) fn of(action: &Action) -> Result<Self, DropReason> {
+        let node = maps::node(action.node.into()).filter(|node| node.ifindex != 0).ok_or(DropReason::NoNeighbour)?;
+        if !esp::is_encrypted(action.target) {
+            return Ok(Self { ifindex: node.ifindex, node });
+        }
+        // The XFRM interface drops what it has no key for.
+        match maps::node_config()?.esp {
+            0 => Err(DropReason::NotEncrypted),
+            ifindex => Ok(Self { ifindex, node }),
+        }
     }
-    // The kernel's own routes lead on from there: what it has no key for ends there.
-    let out = if esp::is_encrypted(vni) { config.esp } else { node.ifindex };
-    if out == 0 {
-        return Err(DropReason::NotEncrypted);
+
+    /// Whether a frame of `len` bytes fits. The segments of a GSO frame are bounded by their sender's MTU.
+    #[inline(always)]
+    pub(crate) fn fits<P: Packet>(&self, packet: &P, action: &Action, len: u32) -> bool {
+        // Most frames fit whatever the tunnel adds.
+        len + MAX_OVERHEAD <= self.node.mtu
+            || len.wrapping_sub(ETH_LEN as u32) <= inner_mtu(self.node, action.target)
+            || packet.is_segmented()
     }
-    let (inner_len, class) = (len as usize, ecn::class(packet)?);
-    if node.vtep.is_v4() {
-        let len = (inner_len + size_of::<OuterV4>() - ETH_LEN) as u16;
-        packet.wrap(&outer_v4(node, port, vni, hash, len, class))?;
-    } else {
-        let len = (inner_len + size_of::<OuterV6>() - ETH_LEN - size_of::<Ipv6Header>()) as u16;
-        packet.wrap(&outer_v6(node, port, vni, hash, len, class))?;
+
+    /// Encapsulates a frame of `len` bytes; returns the interface to send it from. The source port follows the flow's `hash`, so
+    /// that routers and receive queues spread flows and keep each in order (RFC 7348 section 5).
+    #[inline(always)]
+    pub(crate) fn encap<P: Packet>(
+        &self,
+        packet: &mut P,
+        action: &Action,
+        len: u32,
+        hash: u32,
+    ) -> Result<u32, DropReason> {
+        let (node, class) = (self.node, ecn::class(packet)?);
+        let len = len as u16 + (size_of::<UdpHeader>() + size_of::<VxlanHeader>()) as u16;
+        let eth = |ether_type| EthHeader { dst: node.next_hop, src: node.source_mac, ether_type };
+        // The checksum is zero: RFC 7348 section 5, and RFC 6935 section 5 for IPv6.
+        let udp = || UdpHeader {
+            src: ((hash >> 16) as u16 | 0xc000).to_be_bytes(),
+            dst: action.tunnel_port,
+            len: len.to_be_bytes(),
+            checksum: [0; 2],
+        };
+        let vxlan = || VxlanHeader::new(action.target);
+        if node.vtep.is_v4() {
+            packet.encap(
+                #[inline(always)]
+                || OuterV4 { eth: eth(ether_type::IPV4), ip: ipv4(node, len, class), udp: udp(), vxlan: vxlan() },
+            )?;
+        } else {
+            packet.encap(
+                #[inline(always)]
+                || OuterV6 { eth: eth(ether_type::IPV6), ip: ipv6(node, len, class), udp: udp(), vxlan: vxlan() },
+            )?;
+        }
+        Ok(self.ifindex)
     }
-    Ok(Verdict::Redirect(out))
 }
 
 #[inline(always)]
-fn eth(dst: Mac, src: Mac, ether_type: [u8; 2]) -> EthHeader {
-    EthHeader { dst, src, ether_type }
-}
-
-#[inline(always)]
-fn outer_v4(node: &Node, port: [u8; 2], vni: u32, hash: u32, total_len: u16, tos: u8) -> OuterV4 {
+fn ipv4(node: &Node, payload_len: u16, tos: u8) -> Ipv4Header {
     let mut ip = Ipv4Header {
         version_ihl: 0x45,
         tos,
-        total_len: total_len.to_be_bytes(),
+        total_len: (payload_len + size_of::<Ipv4Header>() as u16).to_be_bytes(),
         id: [0; 2],
         fragment: [0x40, 0], // don't fragment: see `pmtu`
         ttl: TTL,
@@ -168,39 +126,17 @@ fn outer_v4(node: &Node, port: [u8; 2], vni: u32, hash: u32, total_len: u16, tos
         dst: node.vtep.low4(),
     };
     ip.checksum = checksum::finish(checksum::ipv4(&ip));
-    OuterV4 {
-        eth: eth(node.next_hop, node.source_mac, ether_type::IPV4),
-        ip,
-        udp: UdpHeader {
-            src: source_port(hash),
-            dst: port,
-            len: (total_len - size_of::<Ipv4Header>() as u16).to_be_bytes(),
-            // RFC 7348 section 5: SHOULD be transmitted as zero.
-            checksum: [0; 2],
-        },
-        vxlan: VxlanHeader::new(vni),
-    }
+    ip
 }
 
 #[inline(always)]
-fn outer_v6(node: &Node, port: [u8; 2], vni: u32, hash: u32, payload_len: u16, class: u8) -> OuterV6 {
-    OuterV6 {
-        eth: eth(node.next_hop, node.source_mac, ether_type::IPV6),
-        ip: Ipv6Header {
-            version_flow: (6 << 28 | u32::from(class) << 20).to_be_bytes(),
-            payload_len: payload_len.to_be_bytes(),
-            proto: proto::UDP,
-            hop_limit: TTL,
-            src: node.source.bytes(),
-            dst: node.vtep.bytes(),
-        },
-        udp: UdpHeader {
-            src: source_port(hash),
-            dst: port,
-            len: payload_len.to_be_bytes(),
-            // RFC 6935 section 5: a tunnel may send zero checksums over IPv6.
-            checksum: [0; 2],
-        },
-        vxlan: VxlanHeader::new(vni),
+fn ipv6(node: &Node, payload_len: u16, class: u8) -> Ipv6Header {
+    Ipv6Header {
+        version_flow: (6 << 28 | u32::from(class) << 20).to_be_bytes(),
+        payload_len: payload_len.to_be_bytes(),
+        proto: proto::UDP,
+        hop_limit: TTL,
+        src: node.source.bytes(),
+        dst: node.vtep.bytes(),
     }
 }

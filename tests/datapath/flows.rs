@@ -9,8 +9,9 @@ use harness::prog_test_run::Node;
 use mesh_common::counter::Counter;
 use mesh_common::counter::Counter::{FlowEvicted, FlowNew, Local, Reply};
 use mesh_common::drop::DropReason::{PortTaken, UnknownFlow};
-use mesh_common::flow::{Flow, FlowKey, WAYS, state};
+use mesh_common::flow::{Flow, FlowKey, NewFlowRate, WAYS, state};
 use mesh_common::header::proto;
+use mesh_common::limits;
 use mesh_daemon::datapath::balancing::Balancing;
 use mesh_daemon::datapath::desired::addr;
 
@@ -73,6 +74,18 @@ impl Client {
         check(node, from_task(0), &format!("{self:?} hears"), answer("10.0.0.21:80"), &expect);
     }
 
+    #[track_caller]
+    fn connects(self, node: &Node, counters: &[Counter]) {
+        self.opens(node, counters);
+        self.completes(node);
+    }
+
+    #[track_caller]
+    fn completes(self, node: &Node) {
+        self.receives(node, |packet| packet.syn().ack(2));
+        self.sends(node, |packet| packet.ack(2));
+    }
+
     fn flow(self, node: &Node) -> Option<Flow> {
         let key = self.key();
         let flows = node.flows().unwrap();
@@ -87,16 +100,85 @@ fn site() -> Site {
 const NEW: &[Counter] = &[FlowNew, Local];
 const EVICTS: &[Counter] = &[FlowNew, FlowEvicted, Local];
 
-/// Clients whose flows share one set.
+/// Clients whose flows hash to this set.
+fn clients_of(node: &Node, set: usize, key: impl Fn(Client) -> FlowKey) -> impl Iterator<Item = Client> {
+    let sets = node.flow_sets();
+    (1..=250).flat_map(move |host| {
+        let key = key(Client { host, port: 0 });
+        let is_in =
+            move |port: &u16| (FlowKey { client_port: port.to_be_bytes(), ..key }.hash() % sets) as usize == set;
+        (1024..60000).filter(is_in).map(move |port| Client { host, port })
+    })
+}
+
+/// Clients of one set, whose siblings are full of established connections.
 fn rivals(node: &Node, count: usize) -> Vec<Client> {
-    let mask = node.flow_sets() - 1;
-    let clients = (1..=250).flat_map(|host| (1024..60000).map(move |port| Client { host, port }));
-    let set = Client { host: 1, port: 1024 }.key().hash() & mask;
-    clients.filter(|client| client.key().hash() & mask == set).take(count).collect()
+    for sibling in 1..=WAYS {
+        clients_of(node, sibling, Client::key).take(WAYS).for_each(|client| client.connects(node, NEW));
+    }
+    clients_of(node, 0, Client::key).take(count).collect()
 }
 
 #[test]
-fn a_full_set_lets_go_of_the_flow_that_is_missed_least() {
+fn a_full_set_overflows_into_its_siblings() {
+    let site = site();
+    let node = &site.nodes[0];
+    let clients: Vec<_> = clients_of(node, 0, Client::key).take(2 * WAYS).collect();
+    clients.iter().for_each(|client| client.opens(node, NEW));
+    clients.iter().for_each(|client| client.completes(node));
+    for client in &clients {
+        client.sends(node, Packet::rst);
+        client.connects(node, NEW);
+    }
+    assert_eq!(node.flows().unwrap().len(), clients.len());
+}
+
+#[test]
+fn answered_floods_of_syns_and_datagrams_evict_no_connection() {
+    let site = site();
+    let node = &site.nodes[0];
+    let clients = rivals(node, 4 * WAYS);
+    let (established, flood) = clients.split_at(WAYS - 1);
+    established.iter().for_each(|client| client.connects(node, NEW));
+    for client in flood {
+        node.once(XDP, &client.request().syn().build()).unwrap();
+        client.receives(node, |packet| packet.syn().ack(2));
+    }
+    let key = |client: Client| FlowKey { proto: proto::UDP, backend_port: 53_u16.to_be_bytes(), ..client.key() };
+    for client in clients_of(node, 0, key).take(3 * WAYS) {
+        node.once(XDP, &udp(&*client.end(), "192.0.2.1:5353").macs(CLIENT_MAC, uplink_mac(0)).build()).unwrap();
+        let reply = udp("10.0.0.21:53", &*client.end()).macs(mac(TASK), ROUTER).build();
+        assert!(node.run(from_task(0), &reply).unwrap().counters.contains_key(&Reply));
+    }
+    node.invalidate_cache().unwrap();
+    established.iter().for_each(|client| client.sends(node, |packet| packet.ack(2)));
+}
+
+#[test]
+fn above_the_flood_limit_new_connections_are_balanced_by_hash_and_not_recorded() {
+    for balancing in [Balancing::Maglev, Balancing::RoundRobin, Balancing::LeastConnections, Balancing::Client] {
+        let mut world = World::new(V4, &[web(1, 21), web(1, 22), web(2, 23)]).with_web();
+        world.services[0].balancing = balancing;
+        let site = Site::new(world, 1);
+        let node = &site.nodes[0];
+        let unrecorded = |host| {
+            let request = Client { host, port: 40000 }.request();
+            let [syn, ack] =
+                [request.clone().syn(), request.ack(1)].map(|packet| node.run(XDP, &packet.build()).unwrap());
+            assert_eq!(syn.frame[50..56], ack.frame[50..56], "one backend under {balancing:?}");
+            syn.counters.get(&Counter::FlowUnrecorded).copied().unwrap_or(0)
+        };
+        let flood = NewFlowRate { flows: limits::NEW_FLOWS_PER_SECOND.into(), second: u32::MAX, jiffies: 0 };
+        node.set_new_flow_rate(flood).unwrap();
+        assert_eq!((1..=20).map(unrecorded).sum::<u64>(), 20);
+        assert_eq!((1..=20).map(unrecorded).sum::<u64>(), 20, "they are new again");
+        node.set_new_flow_rate(NewFlowRate { second: 0, ..flood }).unwrap();
+        assert_eq!((1..=20).map(unrecorded).sum::<u64>(), 0, "in the next second");
+    }
+}
+
+#[test]
+fn a_full_group_evicts_closed_then_unanswered_then_idle_flows() {
     let site = site();
     let node = &site.nodes[0];
     let clients = rivals(node, WAYS + 3);
@@ -107,17 +189,17 @@ fn a_full_set_lets_go_of_the_flow_that_is_missed_least() {
     // One never gets an answer, one is half closed, one is closed.
     let (unanswered, half, closed) = (first[5], first[4], first[3]);
     for client in first.iter().filter(|client| **client != unanswered) {
-        client.receives(node, |packet| packet.syn().ack(2));
+        client.completes(node);
     }
     half.sends(node, |packet| packet.fin().ack(2));
     closed.sends(node, |packet| packet.fin().ack(2));
     closed.receives(node, |packet| packet.fin().ack(3));
 
     late[0].opens(node, NEW);
-    late[0].receives(node, |packet| packet.syn().ack(2));
+    late[0].completes(node);
     assert_eq!(closed.flow(node), None, "the closed one goes first, and is not missed");
     late[1].opens(node, EVICTS);
-    late[1].receives(node, |packet| packet.syn().ack(2));
+    late[1].completes(node);
     assert_eq!(unanswered.flow(node), None, "then the one that never got an answer");
 
     let idle = first[2];

@@ -12,6 +12,7 @@ mod encap;
 mod encrypted;
 mod events;
 mod fixtures;
+mod flow_cache;
 mod flows;
 mod fragments;
 mod hosts;

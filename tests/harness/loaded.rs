@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use anyhow::{Context as _, Result};
 use aya::maps::{Array, Map, MapData, PerCpuArray, PerCpuValues};
 use aya::{Ebpf, Pod};
-use mesh_common::flow::FlowSet;
+use mesh_common::flow::{FlowSet, NewFlowRate};
 use mesh_common::service::{MIN_SLOT_RANGE, SchedulerState};
 use mesh_common::stats::TrafficStats;
 use mesh_daemon::datapath::maps::{self, Maps};
@@ -46,7 +46,9 @@ impl Loaded {
         attach::load(&mut ebpf).context("loading the programs")?;
         let maps = Maps::take(&mut ebpf).context("taking the maps")?;
         // The pins are new, so nothing is in force.
-        Ok(Self { ebpf, maps, tables: Tables::default(), used: (0, 0) })
+        let loaded = Self { ebpf, maps, tables: Tables::default(), used: (0, 0) };
+        loaded.pin(pins)?;
+        Ok(loaded)
     }
 
     pub(crate) fn write(&mut self, changes: Vec<Change>) -> Result<()> {
@@ -57,31 +59,44 @@ impl Loaded {
         Ok(written?)
     }
 
-    /// Makes the maps as new, and pins them.
-    fn renew(&mut self, pins: &Pins) -> Result<()> {
-        self.write(plan(&self.tables, &Tables::default()))?;
+    /// Pins all maps, the private ones too.
+    fn pin(&self, pins: &Pins) -> Result<()> {
         pins.create()?;
         for (_, program) in self.ebpf.programs() {
             for id in program.info()?.map_ids()?.context("the kernel does not tell the maps of a program")? {
                 let map = MapData::from_id(id)?;
-                let path = pins.map(map.info()?.name_as_str().context("a map without a name")?);
+                let info = map.info()?;
+                let name = info.name_as_str().context("a map without a name")?;
+                let path = pins.map(if name == maps::CACHE_VERSIONS_SECTION { maps::CACHE_VERSIONS } else { name });
                 // A bpffs takes no name with a dot, as that of constants.
                 if !path.exists() && !path.to_string_lossy().contains("/.") {
                     map.pin(path)?;
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Makes the maps as new, and pins them.
+    fn renew(&mut self, pins: &Pins) -> Result<()> {
+        self.write(plan(&self.tables, &Tables::default()))?;
+        self.pin(pins)?;
         let (backends, paces) = self.used;
         forget(pins)?;
         clear::<u64>(pins, maps::LIVE, backends)?;
         clear::<SchedulerState>(pins, maps::PACE, paces)?;
-        // The others are cleared when somebody gets their numbers.
-        let mut traffic_stats: PerCpuArray<MapData, TrafficStats> = opened(pins, maps::TALLIES)?.try_into()?;
-        let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
-        let mut errors: PerCpuArray<MapData, u64> = opened(pins, "ERRORS")?.try_into()?;
-        errors.set(0, PerCpuValues::try_from(vec![0; cpus])?, 0)?;
-        Ok(traffic_stats.set(0, PerCpuValues::try_from(vec![TrafficStats::ZERO; cpus])?, 0)?)
+        set_per_cpu(pins, "ERRORS", 0_u64)?;
+        set_per_cpu(pins, maps::NEW_FLOW_RATE, NewFlowRate::ZERO)?;
+        // The others are cleared when their numbers are allocated.
+        set_per_cpu(pins, maps::TALLIES, TrafficStats::ZERO)
     }
+}
+
+/// Writes the first element of a per-CPU array.
+pub(crate) fn set_per_cpu<V: Pod>(pins: &Pins, name: &str, value: V) -> Result<()> {
+    let mut array: PerCpuArray<MapData, V> = opened(pins, name)?.try_into()?;
+    let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
+    Ok(array.set(0, PerCpuValues::try_from(vec![value; cpus])?, 0)?)
 }
 
 /// Forgets all flows.

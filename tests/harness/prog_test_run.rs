@@ -18,14 +18,14 @@ use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::esp;
 use mesh_common::event::EventConfig;
-use mesh_common::flow::{Flow, SERVICE_ENTRY};
+use mesh_common::flow::{Flow, NewFlowRate, SERVICE_ENTRY};
 use mesh_common::node::LOOPBACK;
 use mesh_daemon::datapath::facts::Facts;
 use mesh_daemon::datapath::observability::event_reader::EventReader;
 use mesh_daemon::datapath::observability::stats::LabelledStats;
 use mesh_daemon::datapath::render::{Unresolved, render};
 use mesh_daemon::datapath::tables::{Tables, plan};
-use mesh_daemon::datapath::{Desired, Pins, attach};
+use mesh_daemon::datapath::{Desired, Pins, attach, maps};
 use nix::sched::{CloneFlags, setns, unshare};
 
 use crate::loaded::{self, Loaded};
@@ -115,6 +115,31 @@ pub struct Outcome {
     pub counters: BTreeMap<Counter, u64>,
     /// As `counters`, of what was dropped.
     pub drops: BTreeMap<DropReason, u64>,
+    /// See [`Counts::cache_misses`].
+    pub cache_misses: u64,
+}
+
+/// The counters of a node.
+#[derive(Clone, Debug)]
+pub struct Counts {
+    /// All but those of the flow cache.
+    pub counters: BTreeMap<Counter, u64>,
+    /// Drops by reason.
+    pub drops: BTreeMap<DropReason, u64>,
+    /// Lookups in the flow cache that failed. Kept apart, because they depend on the clock.
+    pub cache_misses: u64,
+}
+
+impl Counts {
+    /// The increase since an earlier reading.
+    #[must_use]
+    pub fn since(&self, before: &Self) -> Self {
+        Self {
+            counters: increase(&before.counters, &self.counters),
+            drops: increase(&before.drops, &self.drops),
+            cache_misses: self.cache_misses - before.cache_misses,
+        }
+    }
 }
 
 /// A node's programs and maps.
@@ -172,7 +197,35 @@ impl Node {
     /// # Errors
     /// The map cannot be opened or written.
     pub fn forget(&self) -> Result<()> {
-        loaded::forget(&self.pins)
+        loaded::forget(&self.pins)?;
+        self.invalidate_cache()
+    }
+
+    /// Invalidates all cached actions.
+    ///
+    /// # Errors
+    /// The map cannot be opened or written.
+    pub fn invalidate_cache(&self) -> Result<()> {
+        Ok(maps::invalidate_cache(&self.pins)?)
+    }
+
+    /// Sets the count of new flows on every CPU.
+    ///
+    /// # Errors
+    /// The map cannot be opened or written.
+    pub fn set_new_flow_rate(&self, rate: NewFlowRate) -> Result<()> {
+        loaded::set_per_cpu(&self.pins, maps::NEW_FLOW_RATE, rate)
+    }
+
+    /// Reads the counters.
+    ///
+    /// # Errors
+    /// A map cannot be read.
+    pub fn counts(&self) -> Result<Counts> {
+        let mut counters = BTreeMap::from_iter(self.loaded.maps.counters()?);
+        let cache_misses =
+            [Counter::CacheMiss, Counter::CacheFull].iter().filter_map(|counter| counters.remove(counter)).sum();
+        Ok(Counts { counters, drops: BTreeMap::from_iter(self.loaded.maps.drops()?), cache_misses })
     }
 
     /// What was counted for each service and task of this node.
@@ -217,15 +270,18 @@ impl Node {
     /// # Errors
     /// As [`Self::run`].
     pub fn flood(&self, hook: Hook, frame: &[u8], times: usize) -> Result<Outcome> {
-        let (counters, drops) = (self.loaded.maps.counters()?, self.loaded.maps.drops()?);
+        let before = self.counts()?;
         (1..times).try_for_each(|_| self.once(hook, frame).map(drop))?;
         let (action, frame) = self.once(hook, frame)?;
-        let (counters, drops) =
-            (moved(&counters, &self.loaded.maps.counters()?), moved(&drops, &self.loaded.maps.drops()?));
-        Ok(Outcome { action, frame, counters, drops })
+        let Counts { counters, drops, cache_misses } = self.counts()?.since(&before);
+        Ok(Outcome { action, frame, counters, drops, cache_misses })
     }
 
-    fn once(&self, hook: Hook, frame: &[u8]) -> Result<(Action, Vec<u8>)> {
+    /// [`Self::run`] without the counters.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn once(&self, hook: Hook, frame: &[u8]) -> Result<(Action, Vec<u8>)> {
         let mut out = vec![0; frame.len() + MAX_GROWTH];
         let (action, len) = match hook {
             Hook::Underlay(ifindex) => {
@@ -298,7 +354,7 @@ fn tc_action(code: i32) -> Result<Action> {
     }
 }
 
-fn moved<K: Copy + Ord>(before: &[(K, u64)], after: &[(K, u64)]) -> BTreeMap<K, u64> {
+fn increase<K: Copy + Ord>(before: &BTreeMap<K, u64>, after: &BTreeMap<K, u64>) -> BTreeMap<K, u64> {
     let steps = before.iter().zip(after).map(|((key, old), (_, new))| (*key, new - old));
     steps.filter(|(_, step)| *step != 0).collect()
 }

@@ -9,6 +9,7 @@ use aya::{Ebpf, Pod};
 use mesh_common::abi::{Record, Value};
 use mesh_common::addr::Addr;
 use mesh_common::aliases;
+use mesh_common::cache::{CacheVersions, Dependency};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
@@ -21,6 +22,7 @@ use mesh_common::service::{AclKey, Backend, MIN_SLOT_RANGE, SchedulerState, Serv
 use mesh_common::stats::{StatsLabel, TrafficStats};
 
 use super::Pins;
+use super::flow_cache;
 use super::map_types::{LpmKey, MapValue, SlotRanges, Table, Visit};
 use super::observability::stats::LabelledStats;
 use super::tables::{Change, Edit, Tables, for_each_table};
@@ -47,6 +49,12 @@ pub const CAPTURED: &str = "CAPTURED";
 pub const GENERATION: &str = "GENERATION";
 /// The map of what routers say of the ways to nodes. Not pinned: only the daemon that loaded the programs reads it.
 pub const PATH_MTUS: &str = "PATH_MTUS";
+/// Versions of what cached actions depend on. Like the flow cache it is new with each load, and replaces the former pin.
+pub const CACHE_VERSIONS: &str = "CACHE_VERSIONS";
+/// Its name in the object.
+pub const CACHE_VERSIONS_SECTION: &str = ".data.versions";
+/// The rate of new flows per CPU. Not pinned.
+pub const NEW_FLOW_RATE: &str = "NEW_FLOW_RATE";
 /// Maps with nothing in them to print.
 const SILENT: [&str; 4] = [GENERATION, WATCH, EVENTS, CAPTURED];
 
@@ -126,6 +134,8 @@ macro_rules! define {
         pub struct Maps {
             $( $field: handle!($kind<$key, $value>), )*
             generation: Array<MapData, u64>,
+            /// Only the process that loaded the programs writes the configuration.
+            cache_versions: Option<Array<MapData, CacheVersions>>,
             flows: Array<MapData, FlowSet>,
             live: Array<MapData, u64>,
             pace: Array<MapData, SchedulerState>,
@@ -145,6 +155,7 @@ macro_rules! define {
                 Ok(Self {
                     $( $field: typed(take($name)?, $name)?, )*
                     generation: typed(take(GENERATION)?, GENERATION)?,
+                    cache_versions: None,
                     flows: typed(take(FLOWS)?, FLOWS)?,
                     live: typed(take(LIVE)?, LIVE)?,
                     pace: typed(take(PACE)?, PACE)?,
@@ -231,7 +242,9 @@ impl Maps {
     /// # Errors
     /// One is missing or of another type.
     pub fn take(ebpf: &mut Ebpf) -> Result<Self, MapsError> {
-        Self::build(|name| ebpf.take_map(name).ok_or(MapsError::Missing(name)))
+        let mut take = |name| ebpf.take_map(name).ok_or(MapsError::Missing(name));
+        let versions = typed(take(CACHE_VERSIONS_SECTION)?, CACHE_VERSIONS)?;
+        Ok(Self { cache_versions: Some(versions), ..Self::build(take)? })
     }
 
     /// Opens the maps that a daemon pinned.
@@ -242,8 +255,8 @@ impl Maps {
         Self::build(|name| open(pins, name))
     }
 
-    /// Makes these changes in order, and `tables` follow each that is made. The programs look everything up while this
-    /// goes on, and believe nothing that they found before.
+    /// Applies changes in order, to the maps and to `tables`. Meanwhile the programs cache nothing; afterwards the cached actions that
+    /// the changes affect are invalid.
     ///
     /// # Errors
     /// The kernel refused one; the maps are as `tables` say.
@@ -255,11 +268,16 @@ impl Maps {
         }
         let writing = generation | 1;
         self.set_generation(writing)?;
+        let mut outdated = BTreeSet::new();
         let outcome = changes.into_iter().try_for_each(|change| {
+            outdated.extend(flow_cache::outdated(&change, tables));
             self.apply(change.clone())?;
             tables.apply(change);
             Ok(())
         });
+        if let Some(versions) = &mut self.cache_versions {
+            flow_cache::raise(versions, outdated).map_err(versions_error)?;
+        }
         self.set_generation(writing.wrapping_add(1))?;
         outcome
     }
@@ -402,6 +420,22 @@ impl Maps {
     pub fn drops(&self) -> Result<Vec<(DropReason, u64)>, MapsError> {
         DropReason::ALL.iter().map(|reason| Ok((*reason, sum(&self.drops, DROPS, *reason as u32)?))).collect()
     }
+}
+
+/// Invalidates all cached actions of the running programs. Those of earlier versions have no cache.
+///
+/// # Errors
+/// The map cannot be opened or written.
+pub fn invalidate_cache(pins: &Pins) -> Result<(), MapsError> {
+    if !pins.map(CACHE_VERSIONS).exists() {
+        return Ok(());
+    }
+    flow_cache::raise(&mut typed(open(pins, CACHE_VERSIONS)?, CACHE_VERSIONS)?, [Dependency::NODE])
+        .map_err(versions_error)
+}
+
+fn versions_error(source: MapError) -> MapsError {
+    MapsError::Write { name: CACHE_VERSIONS, capacity: 1, source }
 }
 
 /// Writes elements of one array into another of the same shape, but for those that nobody wrote.

@@ -15,6 +15,7 @@ pub mod ethtool;
 pub mod facts;
 pub mod features;
 pub mod file_driver;
+mod flow_cache;
 mod gro_device;
 mod legacy;
 pub mod loader;

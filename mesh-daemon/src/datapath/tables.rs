@@ -47,6 +47,14 @@ pub enum Edit<K, V> {
     Remove(K),
 }
 
+impl<K, V> Edit<K, V> {
+    /// The element that is edited.
+    pub fn key(&self) -> &K {
+        let (Self::Put(key, _) | Self::Remove(key)) = self;
+        key
+    }
+}
+
 /// Calls `$then!` with the list of configuration maps: variant, field, kind, key, value, kernel
 /// name, capacity.
 ///

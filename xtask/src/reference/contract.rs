@@ -41,6 +41,7 @@ impl Contract {
             } else if let Some([first, second, third]) = cells(line) {
                 let is_number = |cell: &str| cell.parse::<u32>().is_ok();
                 match &layout {
+                    Some(_) if third == "pad" => {}
                     Some(name) if is_number(first) => {
                         let field = former_name(third);
                         contract.layouts.entry(name.clone()).or_default().push(format!("{first} {second} {field}"));
@@ -72,7 +73,8 @@ impl Contract {
             None => Some(format!("number {number}, {name}, is gone")),
         });
         let layouts = old.layouts.iter().filter_map(|(name, layout)| match self.layouts.get(name) {
-            Some(now) if now == layout => None,
+            // New fields may take the place of padding, which is zero.
+            Some(now) if layout.iter().all(|row| now.contains(row)) => None,
             Some(_) => Some(format!("type {name} has another layout")),
             None => Some(format!("type {name} is gone")),
         });
@@ -126,6 +128,13 @@ mod tests {
         assert_eq!(layout(1, 8, &[(0, 4, "b"), (4, 4, "a")]).breaks(&old), changed);
         assert_eq!(layout(1, 12, &[(0, 4, "a"), (4, 4, "b"), (8, 4, "c")]).breaks(&old), changed);
         assert_eq!(numbers(1, &[]).breaks(&old), ["type Node is gone"]);
+    }
+
+    #[test]
+    fn padding_may_become_a_field() {
+        let (old, new) = (layout(1, 8, &[(0, 4, "a"), (4, 4, "pad")]), layout(1, 8, &[(0, 4, "a"), (4, 4, "b")]));
+        assert!(new.breaks(&old).is_empty());
+        assert!(!old.breaks(&new).is_empty());
     }
 
     #[test]

@@ -21,6 +21,9 @@ pub enum LoadError {
     /// The object or its maps.
     #[error("load the eBPF object")]
     Object(#[source] Box<aya::EbpfError>),
+    /// `CACHE_VERSIONS` cannot be pinned.
+    #[error("failed to pin the versions of the flow cache")]
+    Pin(#[source] aya::pin::PinError),
 }
 
 /// Loads the object. Maps that are pinned already are used as they are.
@@ -29,7 +32,11 @@ pub enum LoadError {
 /// The pin directory cannot be made, or the kernel refuses the maps.
 pub fn load(pins: &Pins) -> Result<Ebpf, LoadError> {
     pins.create().map_err(|source| LoadError::Pins { pins: pins.clone(), source })?;
-    load_with(pins, maps::pinned())
+    let ebpf = load_with(pins, maps::pinned())?;
+    let path = pins.map(maps::CACHE_VERSIONS);
+    let _absent = std::fs::remove_file(&path);
+    ebpf.map(maps::CACHE_VERSIONS_SECTION).map(|map| map.pin(&path)).transpose().map_err(LoadError::Pin)?;
+    Ok(ebpf)
 }
 
 /// Loads the object beside what runs: it reads the same configuration, and counts and remembers for

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use aya_obj::Object;
+use mesh_common::cache::CacheVersions;
 use mesh_common::event::{EventConfig, consumer};
 use mesh_common::flow::FlowSet;
 use mesh_common::limits;
@@ -11,12 +12,14 @@ use mesh_common::stats::TrafficStats;
 
 use super::OBJECT;
 use crate::datapath::maps::{
-    CAPTURED, COUNTERS, DROPS, EVENTS, FLOWS, GENERATION, LIVE, PACE, PATH_MTUS, TALLIES, WATCH,
+    CACHE_VERSIONS_SECTION, CAPTURED, COUNTERS, DROPS, EVENTS, FLOWS, GENERATION, LIVE, NEW_FLOW_RATE, PACE, PATH_MTUS,
+    TALLIES, WATCH,
 };
 use crate::datapath::tables::{CONTRACT, Shape};
 
 /// Maps that only the programs use: never pinned, never opened by the daemon.
-const PRIVATE: [&str; 4] = ["DESK", "DIAL", "ERRORS", "FLOW"];
+const PRIVATE: [&str; 7] =
+    ["ERRORS", "EVENT_SCRATCH", "FLOW_ACTIONS", "FLOW_CACHE4", "FLOW_CACHE6", NEW_FLOW_RATE, "PACKET_CTX"];
 
 fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     let counted = Shape { key: 4, value: 8, capacity: limits::COUNTED };
@@ -30,6 +33,7 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     // The kernel makes them as long as it has CPUs.
     let buffers = Shape { key: 4, value: 4, capacity: 0 };
     shapes.insert(PATH_MTUS, Shape { key: 16, value: 4, capacity: limits::NODES });
+    shapes.insert(CACHE_VERSIONS_SECTION, Shape { key: 4, value: size_of::<CacheVersions>() as u32, capacity: 1 });
     shapes.insert(GENERATION, Shape { key: 4, value: 8, capacity: 1 });
     shapes.extend([(TALLIES, traffic_stats), (WATCH, watch), (EVENTS, buffers), (CAPTURED, buffers)]);
     shapes
@@ -41,8 +45,7 @@ fn the_maps_of_the_programs_are_those_the_daemon_knows() {
     let of_the_programs: BTreeMap<_, _> = object
         .maps
         .iter()
-        // A dot marks what the compiler makes of constants.
-        .filter(|(name, _)| !name.starts_with('.') && !PRIVATE.contains(&name.as_str()))
+        .filter(|(name, _)| !name.starts_with(".rodata") && !PRIVATE.contains(&name.as_str()))
         .map(|(name, map)| {
             let shape = Shape { key: map.key_size(), value: map.value_size(), capacity: map.max_entries() };
             (name.as_str(), shape)

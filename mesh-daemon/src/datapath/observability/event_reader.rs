@@ -162,7 +162,10 @@ impl EventReader {
     pub fn start(pins: &Pins, number: u32, config: EventConfig, pages: usize) -> Result<Self, EventReaderError> {
         let maps = EventMaps::open(pins, number)?;
         let lock = lock(pins, number)?;
-        Self::on(maps, number, config, pages, Some(lock))
+        let reader = Self::on(maps, number, config, pages, Some(lock))?;
+        // The fast path reports only drops, and nothing is cached while more is wanted.
+        super::super::maps::invalidate_cache(pins)?;
+        Ok(reader)
     }
 
     /// Subscribes to drop events, with the headers of each frame.

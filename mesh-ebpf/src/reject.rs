@@ -3,65 +3,88 @@
 
 use core::mem::offset_of;
 
-use mesh_common::addr::{Addr, Mac};
+use mesh_common::addr::Mac;
 use mesh_common::checksum::{self, address, dword, finish, word};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::header::{EthHeader, IcmpHeader, Ipv4Header, Ipv6Header, TcpHeader, UdpHeader, proto, tcp_flag};
 use mesh_common::parse::ETH_LEN;
 
-use crate::dial::Dial;
-use crate::maps;
-use crate::packet::{self, Change, MARK, Packet};
-use crate::verdict::Verdict;
+use crate::decision::{Decision, RejectVia, output};
+use crate::headers::Headers;
+use crate::packet::{ChecksumDiff, MARK, Packet};
 use crate::vxlan::{self, TTL};
+use crate::{bpf, events, maps};
 
-/// Where a refusal goes.
-#[derive(Clone, Copy)]
-pub(crate) enum Back {
-    /// Out of this interface, to who sent the frame.
-    Interface(u32),
-    /// To a process of this node.
-    Home,
-    /// To this node, on the packet's network.
-    Node(u32),
-}
-
-/// Turns the packet into its refusal and sends that back.
+/// Replaces the packet by its rejection, and the decision's output by the way back.
 ///
 /// # Errors
-/// The packet is one that must not be answered, or too short to be.
+/// The packet is dropped silently.
+#[inline(never)]
+pub(crate) fn reply<P: Packet>(
+    packet: &mut P,
+    headers: &mut Headers,
+    decision: &mut Decision,
+    reason: DropReason,
+    hook: u8,
+) -> Result<(), DropReason> {
+    use DropReason::{Internal, NoBackend, NoRoute, OtherNetwork, PortTaken, PortsExhausted, TooBig, UnknownFlow};
+    let is_answered = matches!(
+        reason,
+        NoBackend | UnknownFlow | PortTaken | TooBig | NoRoute | Internal | OtherNetwork | PortsExhausted
+    );
+    if !is_answered || decision.reject_via == RejectVia::Nowhere {
+        return Err(reason);
+    }
+    if reason == TooBig {
+        headers.vni = decision.action.target;
+    }
+    match replace(packet, headers, reason, decision.action.node.into()) {
+        // A short frame has no tailroom for an ICMP error at XDP. At TC it has.
+        Err(DropReason::NoRoom) if P::IS_XDP && decision.reject_via == RejectVia::Ingress => {
+            decision.send(output::PASS, 0);
+            return Ok(());
+        }
+        replaced => replaced?,
+    }
+    match decision.reject_via {
+        RejectVia::Host | RejectVia::Nowhere => decision.send(output::TO_HOST, MARK),
+        RejectVia::Ingress => {
+            set_eth_addrs(packet, &headers.eth.src, &headers.eth.dst)?;
+            decision.send(output::REDIRECT, packet.ifindex());
+        }
+        RejectVia::Tunnel => {
+            set_eth_addrs(packet, &headers.eth.src, &Mac::ROUTER)?;
+            vxlan::decide(packet, 0, &mut decision.action, decision.reject_node.into(), headers.vni)?;
+        }
+    }
+    maps::count_drop(reason as u32);
+    events::rejection(packet, hook, headers, reason);
+    Ok(())
+}
+
+/// Writes the reset or ICMP error. `mtu_node` is the node whose tunnel was too small.
 #[inline(always)]
-pub(crate) fn answer<P: Packet>(packet: &mut P, dial: &Dial, reason: DropReason) -> Result<Verdict, DropReason> {
+fn replace<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason, mtu_node: u32) -> Result<(), DropReason> {
     // RFC 1122 section 3.2.2: neither an error is answered nor a later piece.
-    if dial.ip.embedded_at != 0 || dial.ip.fragment {
+    if headers.ip.embedded_at != 0 || headers.ip.fragment {
         return Err(reason);
     }
     let too_big = reason == DropReason::TooBig;
-    match (dial.ip.proto, dial.ip.dst.is_v4()) {
+    match (headers.ip.proto, headers.ip.dst.is_v4()) {
         // RFC 9293 section 3.10.7.1: a reset is never answered.
-        (proto::TCP, _) if !too_big && dial.transport.tcp_flags & tcp_flag::RST != 0 => return Err(reason),
-        (proto::TCP, _) if !too_big => reset(packet, dial)?,
+        (proto::TCP, _) if !too_big && headers.transport.tcp_flags & tcp_flag::RST != 0 => return Err(reason),
+        (proto::TCP, _) if !too_big => reset(packet, headers)?,
         // No backend is a reason for silence to an echo: a VIP answers while one lives.
         (protocol, _) if reason == DropReason::NoBackend && protocol != proto::UDP => return Err(reason),
         _ if is_suppressed(u32::from(too_big)) => return Err(reason),
-        (_, true) => error_v4(packet, dial, reason)?,
+        (_, true) => error_v4(packet, headers, reason, mtu_node)?,
         (_, false) => {
-            let quoted = quote_v6(packet, dial);
-            error_v6(packet, dial, quoted, reason)?;
+            let embedded_sum = quote_v6(packet, headers);
+            error_v6(packet, headers, embedded_sum, reason, mtu_node)?;
         }
     }
-    match dial.back {
-        Back::Interface(ifindex) => {
-            turn(packet, &dial.eth.src, &dial.eth.dst)?;
-            Ok(Verdict::Redirect(ifindex))
-        }
-        Back::Home => Ok(Verdict::Home(MARK)),
-        Back::Node(number) => {
-            turn(packet, &dial.eth.src, &Mac::ROUTER)?;
-            vxlan::wrap(packet, packet.len(), number, dial.vni, 0).outcome()
-        }
-    }
+    Ok(())
 }
 
 /// ICMP errors of one kind, a second and CPU: Linux's `icmp_msgs_per_sec`.
@@ -70,7 +93,7 @@ const MAX_ERRORS: u32 = 1000;
 /// RFC 4443 section 2.4 (f), RFC 1812 section 4.3.2.8. A flood at a closed port leaves path MTU discovery its own share.
 #[inline(never)]
 fn is_suppressed(kind: u32) -> bool {
-    let is_beyond = maps::count_error(kind, packet::second()) > MAX_ERRORS;
+    let is_beyond = maps::count_error(kind, bpf::second()) > MAX_ERRORS;
     if is_beyond {
         maps::count(Counter::ErrorSuppressed);
     }
@@ -79,14 +102,14 @@ fn is_suppressed(kind: u32) -> bool {
 
 /// Gives the frame, whose EtherType stays, another way.
 #[inline(always)]
-fn turn<P: Packet>(packet: &mut P, dst: &Mac, src: &Mac) -> Result<(), DropReason> {
+fn set_eth_addrs<P: Packet>(packet: &mut P, dst: &Mac, src: &Mac) -> Result<(), DropReason> {
     packet.write(offset_of!(EthHeader, dst), dst)?;
     packet.write(offset_of!(EthHeader, src), src)
 }
 
 #[inline(never)]
-fn reset<P: Packet>(packet: &mut P, dial: &Dial) -> Result<(), DropReason> {
-    let tcp: TcpHeader = packet.read_or_truncated(dial.ip.payload_at)?;
+fn reset<P: Packet>(packet: &mut P, headers: &Headers) -> Result<(), DropReason> {
+    let tcp: TcpHeader = packet.read_or_truncated(headers.ip.payload_at)?;
     let mut answer = TcpHeader { src: tcp.dst, dst: tcp.src, offset: 5 << 4, flags: tcp_flag::RST, ..TcpHeader::ZERO };
     if tcp.flags & tcp_flag::ACK != 0 {
         answer.seq = tcp.ack;
@@ -94,7 +117,7 @@ fn reset<P: Packet>(packet: &mut P, dial: &Dial) -> Result<(), DropReason> {
         let syn = u32::from(tcp.flags & tcp_flag::SYN != 0);
         let fin = u32::from(tcp.flags & tcp_flag::FIN != 0);
         let header = u32::from(tcp.offset >> 4) * 4;
-        let data = u32::from(dial.ip.payload_len).wrapping_sub(header);
+        let data = u32::from(headers.ip.payload_len).wrapping_sub(header);
         let next = u32::from_be_bytes(tcp.seq).wrapping_add(data).wrapping_add(syn + fin);
         answer.ack = next.to_be_bytes();
         answer.flags |= tcp_flag::ACK;
@@ -105,10 +128,10 @@ fn reset<P: Packet>(packet: &mut P, dial: &Dial) -> Result<(), DropReason> {
         + dword(answer.seq)
         + dword(answer.ack)
         + word([answer.offset, answer.flags]);
-    let at = network(packet, dial, proto::TCP, len)?;
+    let at = network(packet, headers, proto::TCP, len)?;
     packet.write(at, &answer)?;
     // As a change from zero: merged segments have left their checksum to the card, and so has what takes their place.
-    let change = Change { pseudo: pseudo_sum(dial, proto::TCP, len), segment, zero_is_none: false };
+    let change = ChecksumDiff { pseudo: pseudo_sum(headers, proto::TCP, len), segment, zero_is_none: false };
     packet.fix_checksum(at + offset_of!(TcpHeader, checksum), &change)
 }
 
@@ -118,8 +141,8 @@ const QUOTED: usize = size_of::<UdpHeader>();
 
 /// "Unreachable", or "fragmentation needed" with the size that fits (RFC 1191 section 4).
 #[inline(never)]
-fn error_v4<P: Packet>(packet: &mut P, dial: &Dial, reason: DropReason) -> Result<(), DropReason> {
-    let udp: UdpHeader = packet.read_or_truncated(dial.ip.payload_at)?;
+fn error_v4<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason, mtu_node: u32) -> Result<(), DropReason> {
+    let udp: UdpHeader = packet.read_or_truncated(headers.ip.payload_at)?;
     // The header in words, each in a register: on the stack the verifier would want it aligned.
     let word_of = |index: usize| packet.read_or_truncated::<[u8; 4]>(ETH_LEN + 4 * index);
     let (mut first, second, mut third, src, dst) = (word_of(0)?, word_of(1)?, word_of(2)?, word_of(3)?, word_of(4)?);
@@ -141,13 +164,13 @@ fn error_v4<P: Packet>(packet: &mut P, dial: &Dial, reason: DropReason) -> Resul
         // Also to who allows fragments, though a router would make them (RFC 792): hosts listen all the same, and
         // send smaller ones next time.
         icmp.code = 4;
-        icmp.rest = vxlan::room(dial.far, dial.vni).to_be_bytes();
+        icmp.rest = vxlan::max_inner_len(mtu_node, headers.vni).to_be_bytes();
     }
     let head = word([icmp.kind, icmp.code]) + dword(icmp.rest);
     let quoted = dword(first) + dword(second) + dword(third) + dword(src) + dword(dst);
     icmp.checksum = finish(head + quoted + udp_sum(&udp));
     let len = size_of::<IcmpHeader>() + size_of::<Ipv4Header>() + QUOTED;
-    let at = network(packet, dial, proto::ICMP, len as u16)?;
+    let at = network(packet, headers, proto::ICMP, len as u16)?;
     packet.write(at, &icmp)?;
     let at = at + size_of::<IcmpHeader>();
     packet.write(at, &first)?;
@@ -165,7 +188,13 @@ fn udp_sum(udp: &UdpHeader) -> u64 {
 
 /// "Unreachable", or "packet too big" with the size that fits (RFC 4443 section 3.2).
 #[inline(never)]
-fn error_v6<P: Packet>(packet: &mut P, dial: &Dial, quoted: u64, reason: DropReason) -> Result<(), DropReason> {
+fn error_v6<P: Packet>(
+    packet: &mut P,
+    headers: &Headers,
+    quoted: u64,
+    reason: DropReason,
+    mtu_node: u32,
+) -> Result<(), DropReason> {
     let len = ICMPV6_ERROR_LEN;
     if quoted == NOT_QUOTED {
         return Err(DropReason::NoRoom);
@@ -178,11 +207,16 @@ fn error_v6<P: Packet>(packet: &mut P, dial: &Dial, quoted: u64, reason: DropRea
     };
     let mut icmp = IcmpHeader { kind: 1, code, ..IcmpHeader::ZERO };
     if reason == DropReason::TooBig {
-        icmp = IcmpHeader { kind: 2, code: 0, rest: vxlan::room(dial.far, dial.vni).to_be_bytes(), ..IcmpHeader::ZERO };
+        icmp = IcmpHeader {
+            kind: 2,
+            code: 0,
+            rest: vxlan::max_inner_len(mtu_node, headers.vni).to_be_bytes(),
+            ..IcmpHeader::ZERO
+        };
     }
     let head = word([icmp.kind, icmp.code]) + dword(icmp.rest);
-    icmp.checksum = finish(pseudo_sum(dial, proto::ICMPV6, len) + head + quoted);
-    let at = network(packet, dial, proto::ICMPV6, len)?;
+    icmp.checksum = finish(pseudo_sum(headers, proto::ICMPV6, len) + head + quoted);
+    let at = network(packet, headers, proto::ICMPV6, len)?;
     packet.write(at, &icmp)
 }
 
@@ -194,32 +228,30 @@ const NOT_QUOTED: u64 = u64::MAX;
 
 /// Copies the packet's headers to where the error quotes them; their sum.
 #[inline(never)]
-fn quote_v6<P: Packet>(packet: &mut P, dial: &Dial) -> u64 {
+fn quote_v6<P: Packet>(packet: &mut P, headers: &Headers) -> u64 {
     const AT: usize = ETH_LEN + size_of::<Ipv6Header>() + size_of::<IcmpHeader>();
     if packet.resize(u32::from(ICMPV6_ERROR_LEN) + (ETH_LEN + size_of::<Ipv6Header>()) as u32).is_err() {
         return NOT_QUOTED;
     }
-    let (Some(udp), Some(ip)) = (packet.read::<UdpHeader>(dial.ip.payload_at), packet.read::<Ipv6Header>(ETH_LEN))
-    else {
-        return NOT_QUOTED;
-    };
-    // Of a first piece the header between the two is left out.
-    let ip = Ipv6Header { proto: dial.ip.proto, ..ip };
-    if packet.write(AT, &ip).is_err() || packet.write(AT + size_of::<Ipv6Header>(), &udp).is_err() {
-        return NOT_QUOTED;
+    let Some(ports) = packet.read::<[u8; QUOTED]>(headers.ip.payload_at) else { return NOT_QUOTED };
+    let Some(head) = packet.read::<[u8; 8]>(ETH_LEN) else { return NOT_QUOTED };
+    // The fragment header of a first fragment is left out.
+    let head = u64::from_ne_bytes(head) & !(0xff << 48) | u64::from(headers.ip.proto) << 48;
+    let (src, dst) = (headers.ip.src.halves, headers.ip.dst.halves);
+    let mut sum = 0;
+    for (index, word) in [head, src[0], src[1], dst[0], dst[1], u64::from_ne_bytes(ports)].into_iter().enumerate() {
+        if packet.write(AT + 8 * index, &word.to_ne_bytes()).is_err() {
+            return NOT_QUOTED;
+        }
+        sum += (word >> 32) + (word & 0xffff_ffff);
     }
-    dword(ip.version_flow)
-        + word(ip.payload_len)
-        + word([ip.proto, ip.hop_limit])
-        + address(&Addr::v6(ip.src))
-        + address(&Addr::v6(ip.dst))
-        + udp_sum(&udp)
+    sum
 }
 
 /// Gives the frame its new length and network header; says where the transport goes.
 #[inline(always)]
-fn network<P: Packet>(packet: &mut P, dial: &Dial, protocol: u8, payload: u16) -> Result<usize, DropReason> {
-    let (src, dst) = (dial.ip.dst, dial.ip.src);
+fn network<P: Packet>(packet: &mut P, headers: &Headers, protocol: u8, payload: u16) -> Result<usize, DropReason> {
+    let (src, dst) = (headers.ip.dst, headers.ip.src);
     if dst.is_v4() {
         let total = payload + size_of::<Ipv4Header>() as u16;
         packet.resize(u32::from(total) + ETH_LEN as u32)?;
@@ -253,11 +285,11 @@ fn network<P: Packet>(packet: &mut P, dial: &Dial, protocol: u8, payload: u16) -
 /// Addresses, protocol and length (RFC 9293 section 3.1, RFC 8200 section 8.1). The mapped form's
 /// constant bytes are no part of an IPv4 pseudo-header, so only the low four count there.
 #[inline(always)]
-fn pseudo_sum(dial: &Dial, protocol: u8, len: u16) -> u64 {
+fn pseudo_sum(headers: &Headers, protocol: u8, len: u16) -> u64 {
     let head = word([0, protocol]) + word(len.to_be_bytes());
-    if dial.ip.dst.is_v4() {
-        head + dword(dial.ip.src.low4()) + dword(dial.ip.dst.low4())
+    if headers.ip.dst.is_v4() {
+        head + dword(headers.ip.src.low4()) + dword(headers.ip.dst.low4())
     } else {
-        head + address(&dial.ip.src) + address(&dial.ip.dst)
+        head + address(&headers.ip.src) + address(&headers.ip.dst)
     }
 }

@@ -1,0 +1,85 @@
+//! How a change of the configuration reaches the flow cache. A cached action names what it was derived from, and the daemon raises the
+//! version of whatever it changes. Things that share a version only invalidate each other's actions too early.
+
+use crate::addr::Mac;
+use crate::maglev::finish;
+use crate::service::ServiceKey;
+
+const VERSIONS: usize = 4096;
+
+/// The one element of `CACHE_VERSIONS`, by [`Dependency::index`].
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub struct CacheVersions(pub [u16; VERSIONS]);
+
+#[cfg(feature = "user")]
+#[expect(unsafe_code, reason = "a promise about layout")]
+// SAFETY: integers without padding.
+unsafe impl aya::Pod for CacheVersions {}
+
+impl CacheVersions {
+    /// Those of new programs.
+    pub const ZERO: Self = Self([0; VERSIONS]);
+
+    /// Invalidates the actions that depend on this.
+    pub fn raise(&mut self, dependency: Dependency) {
+        let at = dependency.index();
+        let raised = if dependency == Dependency::NODE { &mut self.0[..] } else { &mut self.0[at..=at] };
+        raised.iter_mut().for_each(|version| *version = version.wrapping_add(1));
+    }
+}
+
+/// A part of the configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(transparent)]
+pub struct Dependency(u16);
+
+impl Dependency {
+    /// The node's settings, addresses and ACLs. Every action depends on them, whether it says so or not.
+    pub const NODE: Self = Self(0);
+    /// `ROUTES`.
+    pub const ROUTES: Self = Self(1);
+
+    /// The place of its version.
+    #[inline(always)]
+    pub const fn index(self) -> usize {
+        self.0 as usize % VERSIONS
+    }
+
+    /// An element of `NETWORKS`.
+    #[inline(always)]
+    pub const fn network(vni: u32) -> Self {
+        Self::among(128, vni)
+    }
+
+    /// An element of `LINKS`.
+    #[inline(always)]
+    pub const fn link(ifindex: u32) -> Self {
+        Self::among(256, ifindex)
+    }
+
+    /// The range of `SLOTS` that starts here, and the services that use it.
+    #[inline(always)]
+    pub const fn slots(at: u32) -> Self {
+        Self::among(512, finish(at as u64) >> 23)
+    }
+
+    /// An element of `SERVICES`, or its absence.
+    #[inline(always)]
+    pub const fn service(key: &ServiceKey) -> Self {
+        Self::among(1024, finish(key.addr.halves[1] ^ u16::from_ne_bytes(key.port) as u64) >> 22)
+    }
+
+    /// A task in `ENDPOINTS` and `BACKENDS`.
+    #[inline(always)]
+    pub const fn task(mac: Mac) -> Self {
+        let [_, _, low @ ..] = mac.bytes;
+        Self::among(2048, finish(u32::from_ne_bytes(low) as u64) >> 21)
+    }
+
+    /// A kind with `count` versions has those from `count` on.
+    #[inline(always)]
+    const fn among(count: u32, number: u32) -> Self {
+        Self((count + number % count) as u16)
+    }
+}

@@ -1,0 +1,76 @@
+//! Safe wrappers of the BPF helpers that touch neither a packet nor a map.
+#![expect(unsafe_code, reason = "helpers are foreign functions")]
+
+use core::arch::asm;
+
+use aya_ebpf::helpers::generated::{
+    bpf_get_prandom_u32, bpf_jiffies64, bpf_ktime_get_coarse_ns, bpf_ktime_get_ns, bpf_redirect, bpf_redirect_neigh,
+};
+use mesh_common::flow::TICK_SHIFT;
+
+/// Hides a value from the optimiser, which would remove or move checks that the verifier needs. Unlike `black_box`, it stays in a
+/// register.
+#[inline(always)]
+pub(crate) fn opaque(mut number: usize) -> usize {
+    // SAFETY: a register is written to itself.
+    unsafe { asm!("{0} = {0}", inout(reg) number, options(pure, nomem, nostack, preserves_flags)) };
+    number
+}
+
+/// Makes the compiler read the fields again. With four registers that survive a call, it would keep earlier reads on the stack.
+#[inline(always)]
+pub(crate) fn reload<T>(value: &T) -> &T {
+    let mut address = (&raw const *value).expose_provenance();
+    // SAFETY: a register is written to itself, so the reference is the same.
+    unsafe {
+        asm!("{0} = {0}", inout(reg) address, options(nomem, nostack, preserves_flags));
+        &*core::ptr::with_exposed_provenance(address)
+    }
+}
+
+/// Nanoseconds since boot.
+#[inline(always)]
+pub(crate) fn nanoseconds() -> u64 {
+    // SAFETY: the helper has no precondition.
+    unsafe { bpf_ktime_get_ns() }
+}
+
+/// Jiffies since boot. The verifier inlines this helper.
+#[inline(always)]
+pub(crate) fn jiffies() -> u64 {
+    // SAFETY: the helper has no precondition.
+    unsafe { bpf_jiffies64() }
+}
+
+/// The clock of conntrack and the flow cache.
+#[inline(always)]
+pub(crate) fn tick() -> u32 {
+    (jiffies() >> TICK_SHIFT) as u32
+}
+
+/// Seconds since boot.
+#[inline(always)]
+pub(crate) fn second() -> u32 {
+    // SAFETY: the helper has no precondition.
+    (unsafe { bpf_ktime_get_coarse_ns() } / 1_000_000_000) as u32
+}
+
+#[inline(always)]
+pub(crate) fn random() -> u32 {
+    // SAFETY: the helper has no precondition.
+    unsafe { bpf_get_prandom_u32() }
+}
+
+/// Sends the frame out of an interface; returns the program's code.
+#[inline(always)]
+pub(crate) fn redirect(ifindex: u32) -> u32 {
+    // SAFETY: the helper has no precondition.
+    unsafe { bpf_redirect(ifindex, 0) as u32 }
+}
+
+/// As [`redirect`], with the Ethernet header of the next hop that the kernel's routes name. TC only.
+#[inline(always)]
+pub(crate) fn redirect_neigh(ifindex: u32) -> u32 {
+    // SAFETY: a null next hop of length 0 asks for a route lookup.
+    unsafe { bpf_redirect_neigh(ifindex, core::ptr::null_mut(), 0, 0) as u32 }
+}

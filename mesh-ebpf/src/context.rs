@@ -1,0 +1,112 @@
+//! Per-CPU scratch space of the slow path, whose values exceed the 512 bytes of stack. Data only.
+//!
+//! Only the `from_*` modules and `lb` see the whole context. Everything below them takes the parts that it needs.
+//!
+//! | part | written by | read by |
+//! |---|---|---|
+//! | `headers` | `headers`, `l4_ports` | all |
+//! | `link` | `from_container` | the same |
+//! | `frontend` | `from_*` | `lb` and below |
+//! | `task` | `lb`, `from_overlay` | `local_delivery` |
+//! | `flow` | `from_container`, `from_host`, `masquerade` | the same |
+//! | `decision` | `from_*`, `lb`, `local_delivery`, `masquerade` | `apply`, `reject`, `flow_cache` |
+
+use aya_ebpf::btf_maps::PerCpuArray;
+use aya_ebpf::macros::btf_map;
+use mesh_common::addr::{Addr, Mac};
+use mesh_common::cache::Dependency;
+use mesh_common::endpoint::Link;
+use mesh_common::flow::state;
+use mesh_common::service::Service;
+
+use crate::decision::Decision;
+use crate::flow_cache::Miss;
+use crate::flow_set::FlowEntry;
+use crate::headers::Headers;
+use crate::lookup_cache::LookupCache;
+use crate::maps;
+
+#[btf_map]
+static PACKET_CTX: PerCpuArray<PacketContext, 1> = PerCpuArray::new();
+
+/// See the module.
+#[repr(C)]
+pub(crate) struct PacketContext {
+    pub(crate) headers: Headers,
+    pub(crate) decision: Decision,
+    pub(crate) frontend: Frontend,
+    pub(crate) task: Task,
+    /// The task that sent the packet.
+    pub(crate) link: Link,
+    /// The flow that translates a reply or an egress packet.
+    pub(crate) flow: FlowEntry,
+    pub(crate) next: Next,
+    /// Where the decision is cached.
+    pub(crate) miss: Miss,
+    /// The only part that outlives a packet.
+    pub(crate) lookups: LookupCache,
+}
+
+impl PacketContext {
+    /// This CPU's context, for a new packet.
+    #[inline(always)]
+    pub(crate) fn get() -> Option<&'static mut Self> {
+        let ctx = maps::scratch(&PACKET_CTX, 0)?;
+        (ctx.headers.vni, ctx.next) = (0, Next::Apply);
+        ctx.decision.reset();
+        ctx.lookups.refresh();
+        Some(ctx)
+    }
+}
+
+/// The step that a packet needs next.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Next {
+    /// Select a backend of `frontend`.
+    Balance,
+    /// Track its flow to the local `task`.
+    Track,
+    /// The decision is complete.
+    Apply,
+}
+
+/// The service that a packet is addressed to, and where the packet entered the cluster.
+pub(crate) struct Frontend {
+    pub(crate) service: Service,
+    pub(crate) dependency: Dependency,
+    /// [`state::PUBLISHED`], [`state::LOCAL_INGRESS`] and [`state::DSR`] of the flow.
+    pub(crate) ingress: u8,
+    /// The ingress node. With `LOCAL_INGRESS`: the client's interface, or the network of a VIP.
+    pub(crate) reply_to: u32,
+}
+
+impl Frontend {
+    #[inline(always)]
+    pub(crate) fn is_published(&self) -> bool {
+        self.ingress & state::PUBLISHED != 0
+    }
+
+    /// Whether the service has one of these flags.
+    #[inline(always)]
+    pub(crate) fn has(&self, flags: u16) -> bool {
+        self.service.flags & flags != 0
+    }
+
+    /// Whether `backend` is its own client (RFC 4787 section 6). An external client may have a task's address by chance.
+    #[inline(always)]
+    pub(crate) fn is_hairpin(&self, headers: &Headers, backend: &Addr) -> bool {
+        !self.is_published() && headers.ip.src == *backend
+    }
+}
+
+/// The selected backend, if it runs on this node.
+pub(crate) struct Task {
+    /// Host side of its veth.
+    pub(crate) ifindex: u32,
+    pub(crate) mac: Mac,
+    /// In the family of the packet; zero if the task is gone.
+    pub(crate) addr: Addr,
+    /// Index into `BACKENDS`.
+    pub(crate) backend: u32,
+    pub(crate) stats_id: u16,
+}

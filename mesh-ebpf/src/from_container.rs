@@ -1,0 +1,218 @@
+//! Decides about frames from a task: checks their source, then sends them to a client, a service, another task or the outside.
+
+use core::mem::offset_of;
+
+use mesh_common::addr::Mac;
+use mesh_common::cache::Dependency;
+use mesh_common::counter::Counter;
+use mesh_common::drop::DropReason;
+use mesh_common::endpoint::Endpoint;
+use mesh_common::event::hook;
+use mesh_common::flow::{self, state};
+use mesh_common::header::{EthHeader, proto};
+use mesh_common::node::LOOPBACK;
+use mesh_common::parse::Bytes as _;
+use mesh_common::service::ServiceKey;
+
+use crate::conntrack::{self, Direction};
+use crate::context::{Next, PacketContext};
+use crate::decision::{RejectVia, op, output};
+use crate::packet::{HEADERS_LEN, MARK, Packet as _, TcPacket};
+use crate::slow_path::Hook;
+use crate::{l4_ports, lb, maps, masquerade, neighbour, vxlan};
+
+/// The program `container`.
+pub(crate) struct Container;
+
+/// The program `outward`, which gets the packets that `container` passes: those that need a SNAT port.
+pub(crate) struct Outward;
+
+/// Whom a task's packet is for.
+#[derive(Clone, Copy)]
+#[repr(u32)]
+enum Destination {
+    /// The other end of `ctx.flow`: a client of the task's service, or an external peer.
+    Flow,
+    /// The VIP in `ctx.frontend`.
+    Service,
+    /// Another task of the network.
+    Endpoint,
+    /// An external peer, without a flow yet.
+    Outside,
+}
+
+impl Hook<TcPacket> for Container {
+    const ID: u8 = hook::CONTAINER;
+
+    #[inline(always)]
+    fn decide(packet: &mut TcPacket, ctx: &mut PacketContext) -> Result<(), DropReason> {
+        load_link(packet, ctx)?;
+        if neighbour::is_discovery(packet)? {
+            ctx.decision.send(output::REDIRECT, packet.ifindex());
+            return neighbour::reply(packet, &ctx.link);
+        }
+        match classify(packet, ctx)? {
+            Destination::Service => {
+                ctx.next = Next::Balance;
+                Ok(())
+            }
+            Destination::Endpoint => to_endpoint(packet, ctx),
+            destination => {
+                let needs_port = matches!(destination, Destination::Outside)
+                    || ctx.flow.is(state::EGRESS)
+                        && !masquerade::owns_port(&ctx.headers, &ctx.flow, &ctx.headers.ip.dst);
+                if needs_port { Ok(()) } else { along_flow(packet, ctx) }
+            }
+        }
+    }
+}
+
+impl Hook<TcPacket> for Outward {
+    const ID: u8 = hook::OUTWARD;
+    const BALANCES: bool = false;
+
+    #[inline(always)]
+    fn decide(packet: &mut TcPacket, ctx: &mut PacketContext) -> Result<(), DropReason> {
+        packet.pull(HEADERS_LEN);
+        load_link(packet, ctx)?;
+        let (Destination::Outside | Destination::Flow) = classify(packet, ctx)? else { return Ok(()) };
+        let PacketContext { headers, flow, decision, .. } = ctx;
+        // RFC 1122 section 3.2.2: no errors about multicast and similar destinations.
+        if !headers.ip.dst.is_of_one_host() {
+            decision.reject_via = RejectVia::Nowhere;
+        }
+        masquerade::egress_route(headers, flow)?;
+        masquerade::allocate_port(packet.context(), headers, flow, &headers.ip.dst, packet.ifindex())?;
+        along_flow(packet, ctx)
+    }
+}
+
+/// Looks up the sending task, and checks the frame's source MAC.
+#[inline(always)]
+fn load_link(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReason> {
+    ctx.link = *ctx.lookups.link(packet.ifindex()).ok_or(DropReason::UnknownLink)?;
+    ctx.headers.vni = ctx.link.vni;
+    ctx.decision.reject_via = RejectVia::Ingress;
+    if *packet.at::<Mac>(offset_of!(EthHeader, src))? != ctx.link.mac {
+        return Err(DropReason::SpoofedMac);
+    }
+    // A VLAN tag would end up on the tunnel.
+    if packet.is_tagged() { Err(DropReason::UnknownProtocol) } else { Ok(()) }
+}
+
+#[inline(always)]
+fn classify(packet: &mut TcPacket, ctx: &mut PacketContext) -> Result<Destination, DropReason> {
+    ctx.headers.parse(packet, 0)?;
+    let resolved = l4_ports::resolve(packet, &mut ctx.headers);
+    let (headers, link) = (&ctx.headers, &ctx.link);
+    if headers.eth.dst.is_group() {
+        return Err(DropReason::GroupTraffic);
+    }
+    let src = &headers.ip.src;
+    if *src != link.addr4 && *src != link.addr6 && *src != link.mac.link_local() || headers.is_third_party_error() {
+        return Err(DropReason::SpoofedAddress);
+    }
+    let config = maps::node_config()?;
+    let to_router = headers.eth.dst == Mac::ROUTER;
+    if let Err(reason) = resolved {
+        return if to_router || reason == DropReason::Truncated { Err(reason) } else { Ok(Destination::Endpoint) };
+    }
+    let key = headers.key_towards(headers.ip.dst, packet.ifindex());
+    if let Some(flow) = conntrack::update(&key, Direction::Reply, headers.transport.tcp_flags) {
+        ctx.flow = flow;
+        return Ok(Destination::Flow);
+    }
+    if !to_router {
+        return Ok(Destination::Endpoint);
+    }
+    // Masqueraded, a task's VXLAN would look like that of a node.
+    if headers.ip.proto == proto::UDP && headers.transport.ports.dst == config.vxlan_port {
+        return Err(DropReason::Nested);
+    }
+    if !lb::lookup_service(ctx, &ServiceKey::vip(link.vni, headers.ip.dst)) {
+        // The router may have answered ARP for the address before a task got it.
+        let is_task = maps::neighbour(ctx.link.vni, ctx.headers.ip.dst).is_some_and(|mac| mac != Mac::ROUTER);
+        return Ok(if is_task { Destination::Endpoint } else { Destination::Outside });
+    }
+    ctx.decision.count_arrival(Counter::Vip);
+    (ctx.frontend.ingress, ctx.frontend.reply_to) = (state::LOCAL_INGRESS, ctx.link.vni);
+    Ok(Destination::Service)
+}
+
+/// Translates the source as `ctx.flow` says, and sends the packet to the flow's other end.
+#[inline(always)]
+fn along_flow(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReason> {
+    let PacketContext { headers, flow, link, decision, .. } = ctx;
+    let is_hairpin = flow.state & state::PORT_TRANSLATED == state::HAIRPIN;
+    if is_hairpin && headers.is_icmp_error() {
+        return Err(DropReason::UnsupportedTransport);
+    }
+    decision.translate(op::SNAT, flow.orig_dst, flow.orig_port);
+    decision.count_arrival(Counter::Reply);
+    if !flow.is(state::EGRESS) {
+        decision.action.ops |= op::COUNT_REPLY;
+        decision.action.task_stats = link.stats_id;
+    }
+    if is_hairpin {
+        decision.translate_peer_addr(if headers.ip.src.is_v4() { link.addr4 } else { link.addr6 });
+        decision.route_to_task(packet.ifindex(), link.mac);
+        return Ok(());
+    }
+    if flow.is(state::PORT_TRANSLATED) {
+        decision.translate_peer_port(flow::translated_port(headers.transport.ports.dst));
+    }
+    if flow.is(state::PUBLISHED) { to_external(packet, ctx) } else { to_endpoint(packet, ctx) }
+}
+
+/// Sends a translated packet to a client of a published port, or to the peer of an egress flow.
+#[inline(always)]
+fn to_external(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReason> {
+    let PacketContext { headers, flow, decision, .. } = ctx;
+    decision.depends_on(Dependency::NODE, Dependency::NODE);
+    if flow.is(state::LOCAL_INGRESS) {
+        if flow.reply_to == LOOPBACK {
+            // Egress to this node may be for a published port, so it is not marked as final.
+            decision.send(output::TO_HOST, if flow.is(state::EGRESS) { 0 } else { MARK });
+        } else {
+            decision.send(output::ROUTE, flow.reply_to);
+        }
+        return Ok(());
+    }
+    // The client's packets come through a tunnel, also with DSR.
+    decision.mss_node = flow.reply_to;
+    let config = maps::node_config()?;
+    if flow.is(state::DSR) {
+        let ifindex = maps::reply_interface(&flow.orig_dst, &headers.ip.dst);
+        decision.send(output::ROUTE, if ifindex == 0 { config.uplink } else { ifindex });
+        decision.depends_on(Dependency::ROUTES, Dependency::NODE);
+        return Ok(());
+    }
+    decision.set_mac(Mac::ROUTER);
+    vxlan::decide(packet, headers.ip.frame_len(), &mut decision.action, flow.reply_to, config.ingress_vni)
+}
+
+/// Sends the frame to the task that has its destination MAC.
+#[inline(never)]
+fn to_endpoint(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReason> {
+    let PacketContext { headers, decision, lookups, .. } = ctx;
+    let (node, ifindex);
+    if let Some(endpoint) = lookups.endpoint(headers.vni, headers.eth.dst) {
+        (node, ifindex) = (endpoint.node, endpoint.ifindex);
+        decision.depends_on(Dependency::task(headers.eth.dst), Dependency::NODE);
+    } else {
+        // Addresses are reused, and the sender's neighbour cache keeps the MAC of the former owner for half a minute.
+        let mac = maps::neighbour(headers.vni, headers.ip.dst).ok_or(DropReason::UnknownEndpoint)?;
+        let endpoint = maps::endpoint(headers.vni, mac).ok_or(DropReason::UnknownEndpoint)?;
+        (node, ifindex) = (endpoint.node, endpoint.ifindex);
+        decision.set_mac(mac);
+    }
+    if node == Endpoint::LOCAL {
+        decision.send(output::REDIRECT, ifindex);
+        decision.count_departure(Counter::Local);
+        return Ok(());
+    }
+    decision.mss_node = node;
+    vxlan::decide(packet, headers.ip.frame_len(), &mut decision.action, node, headers.vni)?;
+    decision.count_departure(Counter::Encap);
+    Ok(())
+}

@@ -1,0 +1,190 @@
+//! Load balancing: decides which backend gets a packet to a service.
+//!
+//! A packet to a remote backend travels in VXLAN with its original destination; the inner destination MAC names the task. Only the
+//! backend's node translates it.
+
+use mesh_common::addr::Addr;
+use mesh_common::cache::Dependency;
+use mesh_common::counter::Counter;
+use mesh_common::drop::DropReason;
+use mesh_common::endpoint::Endpoint;
+use mesh_common::flow::state;
+use mesh_common::maglev;
+use mesh_common::service::{ServiceKey, Slot, SlotRange, service_flag};
+
+use crate::backend_selector::{self, Basis, Scope, Selection};
+use crate::context::{Frontend, Next, PacketContext, Task};
+use crate::decision::op;
+use crate::headers::Headers;
+use crate::packet::Packet;
+use crate::{local_delivery, maps, persistence, sockets, vxlan};
+
+/// Looks up a service into `ctx.frontend`.
+#[inline(always)]
+pub(crate) fn lookup_service(ctx: &mut PacketContext, key: &ServiceKey) -> bool {
+    ctx.frontend.dependency = Dependency::service(key);
+    let Some(service) = ctx.lookups.service(key) else { return false };
+    ctx.frontend.service = *service;
+    true
+}
+
+/// Looks up the packet's destination port among those published on `addr`.
+#[inline(always)]
+pub(crate) fn lookup_published(ctx: &mut PacketContext, addr: Addr) -> bool {
+    let headers = &ctx.headers;
+    headers.has_ports()
+        && lookup_service(ctx, &ServiceKey::published(addr, headers.ip.proto, headers.transport.ports.dst))
+}
+
+/// Checks the client against the ACL of a published port.
+#[inline(always)]
+pub(crate) fn check_acl(ctx: &PacketContext) -> Result<(), DropReason> {
+    let acl = ctx.frontend.service.acl;
+    if acl == 0 || maps::acl_allows(acl.into(), &ctx.headers.ip.src) { Ok(()) } else { Err(DropReason::NotAdmitted) }
+}
+
+/// Whether the packet belongs to a connection of a host process. Publishing a port does not cut these.
+#[inline(always)]
+pub(crate) fn is_host_connection<P: Packet>(packet: &P, ctx: &PacketContext) -> bool {
+    let headers = &ctx.headers;
+    ctx.frontend.is_published()
+        && headers.is_tcp()
+        && !headers.is_syn()
+        && sockets::has_connection(packet.context(), headers)
+}
+
+/// Selects the backend of a packet that enters the cluster at this node.
+#[inline(never)]
+pub(crate) fn balance<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<(), DropReason> {
+    ctx.decision.action.ops |= op::COUNT_SERVICE;
+    ctx.decision.action.service_stats = ctx.frontend.service.stats_id;
+    let Some(slot) = slot(ctx, ctx.frontend.service.ingress_slots()) else {
+        return if is_host_connection(packet, ctx) { Ok(()) } else { Err(DropReason::NoBackend) };
+    };
+    let selection = select(&ctx.headers, &ctx.frontend, slot.current);
+    if selection.is(Basis::Slot) {
+        if is_host_connection(packet, ctx) {
+            return Ok(());
+        }
+        ctx.frontend.dependency = Dependency::slots(ctx.frontend.service.ingress_slots().at);
+    }
+    if selection.is(Basis::New) || selection.is(Basis::Slot) && ctx.frontend.has(service_flag::STATEFUL) {
+        ctx.decision.set_transient();
+    }
+    let is_current = selection.backend() == slot.current;
+    match send_to(packet, ctx, selection) {
+        // The service has other backends, but that of this connection is gone.
+        Err(DropReason::NoBackend) if !is_current => Err(DropReason::UnknownFlow),
+        other => other,
+    }
+}
+
+/// Delivers a packet to `ctx.task`, which the ingress node selected.
+#[inline(always)]
+pub(crate) fn accept(ctx: &mut PacketContext) -> Result<(), DropReason> {
+    if ctx.frontend.ingress & state::DSR == 0 {
+        ctx.decision.mss_node = ctx.frontend.reply_to;
+    }
+    deliver(ctx, Selection::new(ctx.task.backend, Basis::Slot))
+}
+
+/// Tracks the packet's flow to `ctx.task`, and decides its delivery.
+#[inline(never)]
+pub(crate) fn track(ctx: &mut PacketContext) -> Result<(), DropReason> {
+    let PacketContext { headers, frontend, task, decision, .. } = ctx;
+    local_delivery::track(headers, frontend, task, decision)?;
+    local_delivery::deliver(headers, frontend, task, decision)
+}
+
+/// The same with the client's port translated.
+#[inline(always)]
+pub(crate) fn track_translated(ctx: &mut PacketContext) -> Result<(), DropReason> {
+    let PacketContext { headers, frontend, task, decision, .. } = ctx;
+    local_delivery::deliver_translated(headers, frontend, task, decision)?;
+    persistence::record_translated(headers, frontend, task.backend);
+    Ok(())
+}
+
+/// The flow's Maglev slot, which is the same on every node.
+#[inline(always)]
+fn slot(ctx: &PacketContext, slots: SlotRange) -> Option<Slot> {
+    if slots.len == 0 {
+        return None;
+    }
+    let tuple = ctx.headers.tuple();
+    let hash = if ctx.frontend.has(service_flag::CLIENT_AFFINITY) { tuple.client_hash() } else { tuple.hash() };
+    maps::slot(slots.at + maglev::slot(hash, slots.len))
+}
+
+/// The backend that the connection got under the policy of its time, or else one by the current policy.
+#[inline(always)]
+fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selection {
+    let is_per_flow = frontend.has(service_flag::ROUND_ROBIN | service_flag::LEAST_CONNECTIONS);
+    let mut selection = Selection::new(slot, Basis::Slot);
+    if frontend.has(service_flag::STATEFUL) {
+        selection =
+            backend_selector::select(headers, frontend, slot, if is_per_flow { Scope::Flow } else { Scope::Client });
+    }
+    if !headers.is_tcp() || is_per_flow && !selection.is(Basis::Slot) {
+        return selection;
+    }
+    selection = persistence::select(headers, frontend, selection.backend());
+    if is_per_flow || !selection.is(Basis::Slot) {
+        return selection;
+    }
+    backend_selector::select(headers, frontend, selection.backend(), Scope::Flow)
+}
+
+/// A connection that the slot's current backend does not know may belong to the previous one.
+#[inline(never)]
+pub(crate) fn try_previous_backend<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<(), DropReason> {
+    let Frontend { service, ingress, .. } = &ctx.frontend;
+    let slots = if ingress & state::LOCAL_INGRESS != 0 { service.ingress_slots() } else { service.cluster_slots() };
+    let slot = slot(ctx, slots).ok_or(DropReason::NoBackend)?;
+    // Only the current backend passes a packet on, so there is no loop.
+    if slot.current != ctx.task.backend || slot.previous == 0 {
+        return Err(DropReason::UnknownFlow);
+    }
+    maps::count(Counter::HandedOn);
+    ctx.decision.set_transient();
+    send_to(packet, ctx, Selection::new(slot.previous, Basis::Slot))
+}
+
+#[inline(always)]
+fn send_to<P: Packet>(packet: &P, ctx: &mut PacketContext, selection: Selection) -> Result<(), DropReason> {
+    ctx.next = Next::Apply;
+    let backend = maps::backend(selection.backend()).ok_or(DropReason::NoBackend)?;
+    if backend.node == Endpoint::LOCAL {
+        ctx.task = Task {
+            ifindex: backend.ifindex,
+            mac: backend.mac,
+            addr: backend.addr_of_family(&ctx.headers.ip.dst),
+            backend: selection.backend(),
+            stats_id: backend.stats_id,
+        };
+        return deliver(ctx, selection);
+    }
+    let PacketContext { headers, frontend, decision, .. } = ctx;
+    decision.set_mac(backend.mac);
+    decision.depends_on(frontend.dependency, Dependency::task(backend.mac));
+    // A client of a VIP stays the source, so that a rejection finds its way back.
+    if frontend.is_published() {
+        decision.action.ops |= op::FROM_ROUTER;
+    }
+    vxlan::decide(packet, headers.ip.frame_len(), &mut decision.action, backend.node, headers.vni)?;
+    decision.count_departure(Counter::Forwarded);
+    Ok(())
+}
+
+#[inline(always)]
+fn deliver(ctx: &mut PacketContext, selection: Selection) -> Result<(), DropReason> {
+    let PacketContext { headers, frontend, task, decision, .. } = ctx;
+    if task.addr == Addr::ZERO {
+        return Err(DropReason::NoBackend);
+    }
+    if !selection.is(Basis::Tracked) {
+        ctx.next = Next::Track;
+        return Ok(());
+    }
+    local_delivery::deliver(headers, frontend, task, decision)
+}

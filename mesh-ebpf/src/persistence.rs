@@ -1,0 +1,113 @@
+//! Keeps a TCP connection on the backend of its SYN when the slots change. The ingress node finds it by its original destination.
+//!
+//! A SYN writes one entry: the flow of a local backend, which also translates its replies, or else a service entry.
+
+use mesh_common::counter::Counter;
+use mesh_common::endpoint::Endpoint;
+use mesh_common::flow::{Flow, FlowKey, SERVICE_ENTRY, state};
+use mesh_common::header::proto;
+
+use crate::backend_selector::{self, Basis, Scope, Selection};
+use crate::bpf::reload;
+use crate::conntrack::{self, Direction};
+use crate::context::Frontend;
+use crate::flow_set::{ByOrigDst, FlowSetRef};
+use crate::headers::Headers;
+use crate::{flood, maps};
+
+/// The backend of a TCP segment; `slot` is the one that a new connection gets.
+#[inline(never)]
+pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selection {
+    let by_slot = Selection::new(slot, Basis::Slot);
+    let records = headers.is_syn() && needs_service_entry(headers, frontend, slot);
+    // A flood does not touch the table, not even to find an old entry of the port: the recorded SYNs evict those first.
+    if records && !flood::may_record() {
+        maps::count(Counter::FlowUnrecorded);
+        return Selection::new(slot, Basis::New);
+    }
+    // Next to the lookup, so that both wait for memory at once.
+    if headers.is_syn() {
+        backend_selector::invalidate_cached(headers, frontend);
+    }
+    let Some((set, way)) = locate(reload(headers), frontend) else { return by_slot };
+    let (headers, frontend) = (reload(headers), reload(frontend));
+    let is_midstream = !headers.is_syn();
+    if let Some(flow) = set.read(way) {
+        let ifindex = set.peek(way).ifindex;
+        let is_service_entry = ifindex & SERVICE_ENTRY != 0;
+        if is_midstream || backend_selector::is_sticky(headers, frontend, &flow, Scope::Flow) {
+            let bits = if is_service_entry {
+                backend_selector::state_bits(headers)
+            } else {
+                conntrack::state_bits(Direction::Original, headers.transport.tcp_flags)
+            };
+            conntrack::refresh(&set, way, &flow, flow.state | bits);
+            // The task may be gone or have another interface by now.
+            let is_tracked =
+                is_midstream && maps::backend(flow.backend).is_some_and(|backend| backend.ifindex == ifindex);
+            return Selection::new(flow.backend, if is_tracked { Basis::Tracked } else { Basis::Recorded });
+        }
+        // The client reuses its port. The old entry could be found before the new one.
+        if is_service_entry || flow.backend != slot {
+            conntrack::remove(&set, way);
+        }
+    }
+    if is_midstream {
+        return by_slot;
+    }
+    if records {
+        insert(reload(headers), frontend, slot, set, way);
+    }
+    Selection::new(slot, Basis::New)
+}
+
+/// Records the backend of a SYN whose client port is translated: its flow cannot be found by the original ports.
+#[inline(never)]
+pub(crate) fn record_translated(headers: &Headers, frontend: &Frontend, backend: u32) {
+    if frontend.ingress & state::LOCAL_INGRESS != 0
+        && headers.is_syn()
+        && let Some((set, 0)) = locate(headers, frontend)
+    {
+        insert(headers, frontend, backend, set, 0);
+    }
+}
+
+#[inline(always)]
+fn key(headers: &Headers, frontend: &Frontend) -> FlowKey {
+    let (ip, ports) = (&headers.ip, &headers.transport.ports);
+    let backend_port = frontend.service.port_for(ports.dst);
+    FlowKey::service_entry(ip.src, ports.src, &ip.dst, [ports.dst, backend_port], proto::TCP, headers.vni)
+}
+
+#[inline(always)]
+fn locate(headers: &Headers, frontend: &Frontend) -> Option<(FlowSetRef, usize)> {
+    let mut set = FlowSetRef::of(key(headers, frontend).connection())?;
+    let headers = reload(headers);
+    let backend_port = key(headers, frontend).backend_port;
+    let way = set.find(&ByOrigDst { headers, backend_port, ingress: frontend.ingress });
+    Some((set, way))
+}
+
+#[inline(always)]
+fn insert(headers: &Headers, frontend: &Frontend, backend: u32, set: FlowSetRef, way: usize) {
+    conntrack::insert(
+        set,
+        way,
+        #[inline(always)]
+        || Flow {
+            orig_dst: headers.ip.dst,
+            orig_port: headers.transport.ports.dst,
+            state: frontend.ingress & (state::PUBLISHED | state::LOCAL_INGRESS),
+            reply_to: frontend.reply_to,
+            backend,
+            ..conntrack::new_flow(&key(headers, frontend))
+        },
+    );
+}
+
+/// Whether the backend is remote, or will not see the client's own address.
+#[inline(always)]
+fn needs_service_entry(headers: &Headers, frontend: &Frontend, number: u32) -> bool {
+    let Some(backend) = maps::backend(number) else { return false };
+    backend.node != Endpoint::LOCAL || frontend.is_hairpin(headers, &backend.addr_of_family(&headers.ip.dst))
+}

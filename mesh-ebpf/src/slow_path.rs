@@ -1,0 +1,112 @@
+//! The order of steps for a packet that is not in the flow cache. Each step is a BPF function, so that their stacks do not add up.
+
+use mesh_common::counter::Counter;
+use mesh_common::drop::DropReason;
+use mesh_common::event::hook;
+
+use crate::context::{Next, PacketContext};
+use crate::decision::{flag, op};
+use crate::flow_cache::{Miss, flow_hash};
+use crate::packet::Packet;
+use crate::verdict::{Finish, Verdict};
+use crate::{apply, events, l4_ports, lb, maps, reject};
+
+/// The deciding part of a program.
+pub(crate) trait Hook<P: Packet> {
+    /// One of [`mesh_common::event::hook`].
+    const ID: u8;
+    /// Whether it hands packets to `lb`.
+    const BALANCES: bool = true;
+
+    /// Parses the packet, decapsulates it, and fills `ctx.decision` or names the next step.
+    fn decide(packet: &mut P, ctx: &mut PacketContext) -> Result<(), DropReason>;
+}
+
+/// Processes a packet; returns the program's code.
+#[inline(always)]
+pub(crate) fn run<H: Hook<P>, P: Finish>(packet: P, miss: Miss) -> u32 {
+    let Some(ctx) = PacketContext::get() else { return packet.finish(Verdict::drop(DropReason::NotConfigured)) };
+    ctx.miss = miss;
+    if let Err(reason) = decide::<H, P>(packet, ctx) {
+        core::hint::cold_path();
+        return reject_or_drop::<H, P>(packet, ctx, reason);
+    }
+    if ctx.miss != Miss::NONE {
+        cache(packet, ctx);
+    }
+    carry_out::<H, P>(packet, ctx)
+}
+
+#[inline(always)]
+fn decide<H: Hook<P>, P: Packet>(packet: P, ctx: &mut PacketContext) -> Result<(), DropReason> {
+    let classified = classify::<H, P>(packet, ctx);
+    if !P::IS_XDP && (ctx.next != Next::Apply || ctx.decision.action.ops & (op::DNAT | op::SNAT) != 0) {
+        l4_ports::record_first_fragment(&ctx.headers);
+    }
+    classified?;
+    if !H::BALANCES {
+        return Ok(());
+    }
+    if ctx.next == Next::Balance {
+        lb::balance(&packet, ctx)?;
+    }
+    if ctx.next != Next::Track {
+        return Ok(());
+    }
+    match lb::track(ctx) {
+        Err(DropReason::PortTaken | DropReason::UnknownFlow) => core::hint::cold_path(),
+        tracked => return tracked,
+    }
+    match lb::track_translated(ctx) {
+        Err(DropReason::UnknownFlow) => lb::try_previous_backend(&packet, ctx)?,
+        tracked => return tracked,
+    }
+    if ctx.next == Next::Track { lb::track(ctx) } else { Ok(()) }
+}
+
+#[inline(never)]
+fn classify<H: Hook<P>, P: Packet>(mut packet: P, ctx: &mut PacketContext) -> Result<(), DropReason> {
+    events::arrival(&packet, H::ID);
+    H::decide(&mut packet, ctx)
+}
+
+#[inline(never)]
+fn cache<P: Packet>(packet: P, ctx: &PacketContext) {
+    // The fast path reports only drops.
+    if events::is_enabled() {
+        return;
+    }
+    let is_full = ctx.decision.flags == flag::CACHEABLE
+        && !ctx.miss.fill(&packet, ctx.headers.ip.payload_at, &ctx.decision, ctx.lookups.valid_generation());
+    maps::count(if is_full { Counter::CacheFull } else { Counter::CacheMiss });
+}
+
+#[inline(never)]
+fn carry_out<H: Hook<P>, P: Finish>(mut packet: P, ctx: &PacketContext) -> u32 {
+    let PacketContext { headers, decision, .. } = ctx;
+    apply::count(&decision.action, packet.counted_len(headers.ip.frame_len()));
+    let remote = if H::ID == hook::CONTAINER { &headers.ip.dst } else { &headers.ip.src };
+    let hash = || flow_hash(remote, &headers.transport.ports);
+    let verdict = match apply::rewrite(&mut packet, headers, decision) {
+        Ok(()) => apply::output(&mut packet, &decision.action, headers.ip.frame_len(), hash),
+        Err(reason) => Verdict::drop(reason),
+    };
+    finish::<H, P>(packet, ctx, verdict)
+}
+
+#[inline(never)]
+fn reject_or_drop<H: Hook<P>, P: Finish>(mut packet: P, ctx: &mut PacketContext, reason: DropReason) -> u32 {
+    let PacketContext { headers, decision, .. } = ctx;
+    apply::count(&decision.action, packet.counted_len(headers.ip.frame_len()));
+    let verdict = match reject::reply(&mut packet, headers, decision, reason, H::ID) {
+        Ok(()) => apply::output(&mut packet, &decision.action, u32::MAX, || 0),
+        Err(reason) => Verdict::drop(reason),
+    };
+    finish::<H, P>(packet, ctx, verdict)
+}
+
+#[inline(always)]
+fn finish<H: Hook<P>, P: Finish>(packet: P, ctx: &PacketContext, verdict: Verdict) -> u32 {
+    events::departure(&packet, H::ID, ctx.headers.vni, verdict);
+    packet.finish(verdict)
+}

@@ -1,0 +1,242 @@
+//! The flow cache changes no result, serves known flows at every hook, and survives unrelated changes.
+
+use harness::packet::{Checksum, tcp, udp};
+use harness::prog_test_run::{Action, Hook, Node};
+use harness::{Packet, describe};
+use mesh_common::event::{EventConfig, consumer, event_mask};
+use mesh_daemon::datapath::balancing::Balancing;
+use mesh_daemon::datapath::desired::{PortRange, ReturnPath, Subnet};
+use rand::prelude::*;
+
+use crate::fixtures::{
+    BOTH, BULK, CLIENT_MAC, Family, INGRESS, RED, ROUTER, Site, Task, VIP, World, XDP, at, blue, from_task, link, mac,
+    red, uplink_mac, web,
+};
+
+const TASKS: [Task; 6] = [web(0, 21), red(0, 11), red(1, 12), web(1, 22), web(0, 23), blue(0, 11)];
+const SNAT_PORT: u16 = 61000;
+
+fn world(underlay: Family, tasks: &[Task]) -> World {
+    let masquerade_ports = PortRange { first: SNAT_PORT, last: SNAT_PORT };
+    World { masquerade_ports, ..World::new(underlay, tasks).with_web() }
+}
+
+/// One direction of a flow at node 0.
+#[derive(Clone, Debug)]
+struct Stream {
+    hook: Hook,
+    /// The VNI, if node 1 sends it in VXLAN.
+    vni: Option<u32>,
+    packet: Packet,
+}
+
+impl Stream {
+    fn frame(&self, world: &World, with: impl FnOnce(Packet) -> Packet) -> Vec<u8> {
+        let packet = with(self.packet.clone());
+        match self.vni {
+            Some(vni) => world.tunnel((1, 0), vni, packet).build(),
+            None => packet.build(),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Protocol {
+    Tcp,
+    Udp,
+}
+
+/// Conversations of every kind from one client port, the opening direction first. Many compete for the same conntrack key.
+fn conversations(family: Family, protocol: Protocol, uplink: Hook, port: u16) -> Vec<Vec<Stream>> {
+    let (published, target) = if protocol == Protocol::Tcp { (8080, 80) } else { (5353, 53) };
+    let stream = |hook, vni, (from, to), src: &str, dst: &str| {
+        let packet = if protocol == Protocol::Tcp { tcp(src, dst) } else { udp(src, dst) };
+        Stream { hook, vni, packet: packet.macs(from, to) }
+    };
+    let (client, server) = (at(&family.client(7), port), at(&family.client(9), 443));
+    let node = |number, port| at(&family.node(number), port);
+    let task = |host, port| at(&family.host(host), port);
+    let outside = |src: &str, dst: &str| stream(uplink, None, (CLIENT_MAC, uplink_mac(0)), src, dst);
+    let reply = |to, dst: &str| stream(from_task(0), None, (mac(21), to), &task(21, target), dst);
+    let local = |index, to, dst: &str| stream(from_task(index), None, (mac(11), to), &task(11, port), dst);
+    let remote = |host| stream(uplink, Some(RED), (mac(12), mac(21)), &task(12, port), &task(host, target));
+    vec![
+        vec![outside(&client, &node(0, published)), reply(ROUTER, &client)],
+        vec![stream(uplink, Some(INGRESS), (ROUTER, mac(21)), &client, &node(1, published)), reply(ROUTER, &client)],
+        vec![stream(uplink, Some(INGRESS), (mac(22), ROUTER), &node(0, published), &client)],
+        vec![outside(&client, &node(0, 22))],
+        vec![local(1, mac(21), &task(21, target)), reply(mac(11), &task(11, port))],
+        vec![local(1, ROUTER, &task(VIP, target)), reply(mac(11), &task(11, port))],
+        vec![remote(21), reply(mac(12), &task(12, port))],
+        vec![remote(VIP), reply(mac(12), &task(12, port))],
+        vec![local(1, ROUTER, &server), outside(&server, &node(0, SNAT_PORT))],
+    ]
+}
+
+/// Runs a frame through the programs of its interface, in their order.
+fn send(node: &Node, hook: Hook, frame: &[u8]) -> (Action, Vec<u8>) {
+    match (node.once(hook, frame).unwrap(), hook) {
+        ((Action::Pass, _), Hook::Container(link)) => node.once(Hook::Outward(link), frame).unwrap(),
+        ((Action::Pass, _), XDP) => node.once(BULK, frame).unwrap(),
+        (result, _) => result,
+    }
+}
+
+/// Whether a frame is served from the cache after `between`. A tick may end during one attempt, but not during all.
+fn is_cached(site: &mut Site, hook: Hook, frame: &[u8], mut between: impl FnMut(&mut Site)) -> bool {
+    (0..5).any(|_| {
+        site.nodes[0].invalidate_cache().unwrap();
+        let first = site.nodes[0].run(hook, frame).unwrap();
+        between(site);
+        let second = site.nodes[0].run(hook, frame).unwrap();
+        assert_eq!((first.action, &first.frame, &first.counters), (second.action, &second.frame, &second.counters));
+        (first.cache_misses, second.cache_misses) == (1, 0)
+    })
+}
+
+#[test]
+fn known_flows_are_cached_at_every_hook_while_other_tasks_come_and_go() {
+    let churn = |site: &mut Site| {
+        site.world.tasks.extend([red(0, 40), red(2, 41)]);
+        site.apply();
+        site.world.tasks.truncate(3);
+        site.apply();
+    };
+    for (underlay, uplink) in BOTH.into_iter().zip([XDP, BULK]) {
+        let mut site = Site::new(world(underlay, &TASKS[..3]), 1);
+        for (family, protocol) in BOTH.into_iter().flat_map(|family| [(family, Protocol::Tcp), (family, Protocol::Udp)])
+        {
+            let count = conversations(family, protocol, uplink, 0).len();
+            for (index, port) in (0..count).zip(40000..) {
+                let streams = conversations(family, protocol, uplink, port).remove(index);
+                let is_tcp = protocol == Protocol::Tcp;
+                let opening = streams[0].frame(&site.world, |packet| if is_tcp { packet.syn() } else { packet });
+                send(&site.nodes[0], streams[0].hook, &opening);
+                for stream in streams {
+                    let frame = stream.frame(&site.world, |packet| if is_tcp { packet.ack(1) } else { packet });
+                    assert!(
+                        is_cached(&mut site, stream.hook, &frame, churn),
+                        "{:?}: {}",
+                        stream.hook,
+                        describe(&frame)
+                    );
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_connection_stays_cached_while_its_service_scales() {
+    for backend in [web(0, 21), web(1, 22)] {
+        let mut site = Site::new(world(BOTH[0], &[backend]), 1);
+        let stream = conversations(BOTH[0], Protocol::Tcp, XDP, 40000).remove(0).remove(0);
+        send(&site.nodes[0], XDP, &stream.frame(&site.world, Packet::syn));
+        let frame = stream.frame(&site.world, |packet| packet.ack(1));
+        assert!(is_cached(&mut site, XDP, &frame, |site| {
+            site.world.tasks = if site.world.tasks.len() == 1 { vec![backend, web(2, 24)] } else { vec![backend] };
+            site.apply();
+        }));
+    }
+}
+
+/// The initial world with one difference.
+fn changed(underlay: Family, rng: &mut StdRng) -> World {
+    let mut world = world(underlay, &TASKS);
+    let task = rng.random_range(0..TASKS.len());
+    match rng.random_range(0..16) {
+        0 => world.tasks[task].host = 99,
+        1 => world.tasks[task].node = 2,
+        2 => world.tasks[task].draining = true,
+        3 => world.tasks[task].service = None,
+        4 => world.tasks.push(web(2, 24)),
+        5 => world.services[0].ports.clear(),
+        6 => world.services[0].ports.iter_mut().for_each(|port| port.published = 22),
+        7 => world.services[0].vips.clear(),
+        8 => world.services[0].return_path = ReturnPath::Direct,
+        9 => world.services[0].balancing = Balancing::PreferLocal,
+        10 => world.services[0].balancing = *[Balancing::RoundRobin, Balancing::Client].choose(rng).unwrap(),
+        11 => world.ban = BOTH.map(|family| Subnet::host(family.client(7).parse().unwrap())).to_vec(),
+        12 => world.unresolved = vec![1],
+        13 => world.mtu = 1400,
+        _ => {}
+    }
+    world
+}
+
+/// A frame of the stream, now and then with something that the cache must notice.
+fn random_frame(stream: &Stream, protocol: Protocol, world: &World, rng: &mut StdRng) -> (Hook, Vec<u8>) {
+    let mut frame = stream.frame(world, |packet| {
+        let packet = match (protocol, rng.random_range(0..24)) {
+            (Protocol::Udp, 0) => packet.checksum(Checksum::Zero),
+            (Protocol::Udp, _) => packet,
+            (Protocol::Tcp, 0) => packet.rst(),
+            (Protocol::Tcp, 1) => packet.fin().ack(1),
+            (Protocol::Tcp, _) => packet.ack(rng.random()),
+        };
+        packet.tos(rng.random()).payload(vec![rng.random(); *[0, 1, 9, 64, 1380].choose(rng).unwrap()])
+    });
+    match (rng.random_range(0..12), stream.hook) {
+        (0, _) => {
+            // Not the EtherType, of which the kernel's test run is suspicious, nor the TCP flags.
+            let at = rng.random_range(0..if stream.vni.is_some() { 88 } else { 38 });
+            frame[if at == 12 || at == 13 { 15 } else { at }] ^= 1 << rng.random_range(0..8);
+        }
+        (1, Hook::Container(_)) => return (Hook::Container(link(5)), frame),
+        _ => {}
+    }
+    (stream.hook, frame)
+}
+
+#[test]
+fn random_traffic_and_changes_have_the_same_results_with_and_without_the_cache() {
+    let mut site = Site::new(world(BOTH[0], &[]), 2);
+    let [cached, uncached] = &mut site.nodes[..] else { panic!("two nodes") };
+    // Tracing of verdicts bypasses the cache.
+    let config = EventConfig { mask: event_mask::VERDICTS, sample_every: 1, rate_limit: 0, snaplen: 0 };
+    let _trace = uncached.listen(consumer::TRACE, config).unwrap();
+    let mut nodes = [cached, uncached];
+    let seeds = std::env::var("MESH_CACHE_SEEDS").map_or(32, |count| count.parse().unwrap());
+    for seed in 0..seeds {
+        let rng = &mut StdRng::seed_from_u64(seed);
+        let bit = |number: u64| usize::from(seed >> number & 1 == 1);
+        let protocol = [Protocol::Tcp, Protocol::Udp][bit(0)];
+        let all = conversations(BOTH[bit(1)], protocol, [XDP, BULK][bit(2)], rng.random_range(20000..60000));
+        for _ in 0..12 {
+            let world = changed(BOTH[bit(3)], rng);
+            for node in &mut nodes {
+                node.apply(&world.desired(0), &world.facts(0)).unwrap();
+            }
+            let mut frames = Vec::new();
+            for _ in 0..24 {
+                let streams = all.choose(rng).unwrap();
+                if protocol == Protocol::Tcp && rng.random_ratio(1, 5) {
+                    frames.push((streams[0].hook, streams[0].frame(&world, Packet::syn)));
+                    frames.extend(
+                        streams.get(1).map(|back| (back.hook, back.frame(&world, |packet| packet.syn().ack(1)))),
+                    );
+                }
+                frames.extend(streams.iter().map(|stream| random_frame(stream, protocol, &world, rng)));
+            }
+            compare(&nodes, &frames, seed);
+        }
+    }
+}
+
+fn compare([cached, uncached]: &[&mut Node; 2], frames: &[(Hook, Vec<u8>)], seed: u64) {
+    let before = [cached, uncached].map(|node| node.counts().unwrap());
+    for (hook, frame) in frames {
+        let [with, without] = [cached, uncached].map(|node| send(node, *hook, frame));
+        let show = |(action, frame): &(Action, Vec<u8>)| format!("{action:?} {}", describe(frame));
+        assert!(
+            with == without,
+            "seed {seed}, {hook:?}: {}\ncached: {}\nuncached: {}",
+            describe(frame),
+            show(&with),
+            show(&without)
+        );
+    }
+    let [with, without] = [cached.counts().unwrap().since(&before[0]), uncached.counts().unwrap().since(&before[1])];
+    assert_eq!((with.counters, with.drops, without.cache_misses), (without.counters, without.drops, 0), "seed {seed}");
+    assert_eq!(cached.traffic_stats().unwrap(), uncached.traffic_stats().unwrap(), "seed {seed}");
+}
