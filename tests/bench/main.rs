@@ -90,7 +90,12 @@ fn run() -> Result<()> {
         if let Some(file) = &file {
             let folder = file.parent().context("a page lies in a folder")?;
             let pictures = plot::draw(folder, name, &section)?;
-            page::put(file, name, &(section + &pictures))?;
+            let is_control_plane = ["api", "cluster", "scale"].contains(&name);
+            page::put(
+                &if is_control_plane { folder.join("control-plane.md") } else { file.clone() },
+                name,
+                &(section + &pictures),
+            )?;
         }
     }
     ensure!(failed.is_empty(), "not measured: {}", failed.join(", "));

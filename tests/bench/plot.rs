@@ -19,8 +19,8 @@ const CHARTS: &[Chart] = &[
     Chart {
         part: "datapath",
         name: "packets",
-        title: "ns a packet: less is better",
-        columns: &["1 service", "10,000"],
+        title: "Time per packet, the reference balancer's being 1: less is better",
+        columns: &["ratio"],
     },
     Chart { part: "live", name: "rates", title: "Mpps on one processor: more is better", columns: &["Mpps"] },
     Chart {

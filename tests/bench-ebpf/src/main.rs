@@ -31,10 +31,12 @@ const VARIES_BELOW: usize = FRAME - 8;
 struct Script {
     /// The packet.
     frame: [u64; FRAME / 8],
-    /// Packets made so far.
-    made: u32,
-    /// Packet `n` is of flow `n & flows`.
+    /// Packet `n` belongs to flow `first + n % flows`; `next` is the remainder.
+    first: u32,
     flows: u32,
+    next: u32,
+    /// The flow's number, masked by this, is added to the destination port.
+    service_mask: u32,
     /// Where the client's port is: the low half of the flow's number goes there.
     port_at: u32,
     /// Where the middle bytes of the client's address are: the high half goes there.
@@ -50,9 +52,6 @@ static TC_UNDER_TEST: ProgramArray<1> = ProgramArray::new();
 /// Frames that `sink` took.
 #[btf_map]
 static SUNK: PerCpuArray<u64, 1> = PerCpuArray::new();
-/// All zero: see `array_lookups`.
-#[btf_map]
-static ZEROES: Array<u32, 64> = Array::new();
 
 #[xdp(frags)]
 fn drive_xdp(ctx: XdpContext) -> u32 {
@@ -88,8 +87,8 @@ fn make(data: usize, end: usize) -> Option<()> {
         unsafe { frame.add(word).write_volatile(script.frame[word]) };
         word += 1;
     }
-    script.made = script.made.wrapping_add(1);
-    let flow = script.made & script.flows;
+    let flow = script.first.wrapping_add(script.next);
+    script.next = if script.next + 1 < script.flows { script.next + 1 } else { 0 };
     let (port_at, addr_at) = (script.port_at as usize, script.addr_at as usize);
     if port_at >= VARIES_BELOW || addr_at >= VARIES_BELOW {
         return None;
@@ -98,7 +97,9 @@ fn make(data: usize, end: usize) -> Option<()> {
     let end = black_box(end);
     // SAFETY: `at` checks the bounds.
     unsafe {
-        at::<[u8; 2]>(data, end, port_at)?.write((flow as u16).to_be_bytes());
+        let ports = at::<[u16; 2]>(data, end, port_at)?;
+        (*ports)[0] = (flow as u16).to_be();
+        (*ports)[1] = (u16::from_be((*ports)[1]) + (flow & script.service_mask) as u16).to_be();
         at::<[u8; 2]>(data, end, addr_at)?.write(((flow >> 16) as u16).to_be_bytes());
     }
     Some(())
@@ -125,20 +126,6 @@ fn mac_swap(ctx: XdpContext) -> u32 {
         *macs = [d, e, f, a, b, c];
     }
     xdp_action::XDP_TX
-}
-
-/// The unit of docs/design/packet-path.md, sixteen times: each index comes from the lookup before.
-#[xdp(frags)]
-fn array_lookups(_: XdpContext) -> u32 {
-    let mut index = 0;
-    let mut turn = 0;
-    while turn < 16 {
-        let Some(value) = ZEROES.get_ptr(index & 63) else { return xdp_action::XDP_DROP };
-        // SAFETY: a map element; volatile, since the compiler knows that it is never written.
-        index = unsafe { value.read_volatile() };
-        turn += 1;
-    }
-    xdp_action::XDP_PASS + (index & 1)
 }
 
 /// Takes frames and counts them.

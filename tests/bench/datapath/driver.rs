@@ -11,7 +11,7 @@ use std::sync::Barrier;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use aya::maps::{Array, MapData, PerCpuArray, ProgramArray};
 use aya::programs::{Program, ProgramFd, SchedClassifier, TestRun as _, TestRunOptions, Xdp};
-use aya::{Ebpf, EbpfLoader};
+use aya::{Ebpf, EbpfLoader, Pod};
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
 
@@ -20,11 +20,11 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/be
 
 /// Bytes of every packet of the benchmark.
 pub(crate) const FRAME: usize = 128;
-const XDP_PROGRAMS: [&str; 6] = ["drive_xdp", "empty_xdp", "mac_swap", "array_lookups", "reference_balancer", "sink"];
+const XDP_PROGRAMS: [&str; 5] = ["drive_xdp", "empty_xdp", "mac_swap", "reference_balancer", "sink"];
 const TC_PROGRAMS: [&str; 2] = ["drive_tc", "empty_tc"];
 
-/// `Script` of bench-ebpf: the packet, then four numbers.
-type Words = [u32; FRAME / 4 + 4];
+/// `Script` of bench-ebpf: the packet, then six numbers.
+type Words = [u32; FRAME / 4 + 6];
 
 /// Where a program is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,10 +40,11 @@ pub(crate) enum Hook {
 pub(crate) struct Script {
     /// The packet, [`FRAME`] bytes.
     pub(crate) frame: Vec<u8>,
-    /// Packet `n` is of flow `n & flows`.
+    /// Packet `n` belongs to flow `first + n % flows`.
     pub(crate) flows: u32,
-    /// Number of the first packet.
     pub(crate) first: u32,
+    /// Flows take turns among this many destination ports; a power of two.
+    pub(crate) services: u32,
     /// Offset of the client's port.
     pub(crate) port_at: usize,
     /// Offset of the client's address; its second and third byte vary.
@@ -53,11 +54,18 @@ pub(crate) struct Script {
 impl Script {
     fn words(&self) -> Result<Words> {
         ensure!(self.frame.len() == FRAME, "a packet of {} bytes, not {FRAME}", self.frame.len());
-        let mut words: Words = [0; FRAME / 4 + 4];
+        let mut words: Words = [0; _];
         for (word, bytes) in words.iter_mut().zip(self.frame.chunks_exact(4)) {
             *word = u32::from_ne_bytes(bytes.try_into()?);
         }
-        let rest = [self.first, self.flows, u32::try_from(self.port_at)?, u32::try_from(self.addr_at + 1)?];
+        let rest = [
+            self.first,
+            self.flows,
+            0,
+            self.services - 1,
+            u32::try_from(self.port_at)?,
+            u32::try_from(self.addr_at + 1)?,
+        ];
         words[FRAME / 4..].copy_from_slice(&rest);
         Ok(words)
     }
@@ -110,11 +118,6 @@ impl Driver {
         self.ebpf.program(name).with_context(|| format!("no program {name}"))
     }
 
-    /// A handle of it.
-    pub(crate) fn program(&self, name: &str) -> Result<ProgramFd> {
-        fd_of(self.loaded(name)?)
-    }
-
     /// Frames that the sink took.
     pub(crate) fn sunk(&self) -> Result<u64> {
         Ok(self.sunk.get(&0, 0)?.iter().sum())
@@ -132,18 +135,6 @@ impl Driver {
         options.data_in = Some(&script.frame);
         options.repeat = packets;
         test_run(self.ebpf.program(driver).context(driver)?, options)
-    }
-
-    /// The same, with nothing behind the driver.
-    pub(crate) fn drive_empty(&mut self, hook: Hook, script: &Script, packets: u32) -> Result<Run> {
-        let empty = self.program(empty(hook))?;
-        self.drive(hook, &empty, script, packets)
-    }
-
-    /// Runs an empty program, one system call a packet.
-    pub(crate) fn single_empty(&self, hook: Hook, script: &Script, packets: u32) -> Result<Run> {
-        let name = empty(hook);
-        single(self.ebpf.program(name).context(name)?, script, packets)
     }
 }
 
@@ -206,6 +197,13 @@ pub(crate) fn single(program: &Program, script: &Script, packets: u32) -> Result
         action = run.action;
     }
     Ok(Run { ns: crate::stats::median(&times), action })
+}
+
+/// Writes the first element of a per-CPU array.
+pub(crate) fn set_per_cpu<V: Pod>(ebpf: &mut Ebpf, name: &'static str, value: V) -> Result<()> {
+    let mut array: PerCpuArray<_, V> = ebpf.map_mut(name).context(name)?.try_into()?;
+    let cpus = aya::util::nr_cpus().map_err(|(_, error)| error)?;
+    Ok(array.set(0, vec![value; cpus].try_into()?, 0)?)
 }
 
 /// A second handle of a loaded program.

@@ -5,20 +5,20 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use aya::Ebpf;
-use aya::maps::{Array, Map, MapData};
-use aya::programs::{Program, ProgramFd};
+use aya::programs::Program;
 use mesh_common::addr::Mac;
 use mesh_common::counter::Counter;
-use mesh_common::flow::FlowSet;
+use mesh_common::flow::NewFlowRate;
 use mesh_daemon::datapath::desired::{
     Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Service,
 };
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
 use mesh_daemon::datapath::maps::Maps;
-use mesh_daemon::datapath::tables::{Tables, plan};
+use mesh_daemon::datapath::tables::{Change, Tables, plan};
 use mesh_daemon::datapath::{Desired, Pins, attach, loader, maps, render};
 
 use super::driver;
@@ -41,8 +41,8 @@ pub(crate) const VIP_B: &str = "10.255.0.2";
 pub(crate) const PORT_A: u16 = 81;
 /// See above.
 pub(crate) const PORT_B: u16 = 82;
-/// See above.
-pub(crate) const PORT_FAR: u16 = 83;
+/// The first of consecutive ports, one for each service on the other nodes.
+pub(crate) const PORT_FAR: u16 = 10_000;
 /// What the tasks listen on.
 pub(crate) const TARGET: u16 = 8080;
 
@@ -77,9 +77,9 @@ impl Links {
 /// How much there is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Size {
-    /// Services, beside the three that are used.
+    /// Services on the other nodes.
     pub(crate) services: u32,
-    /// Backends of the service on other nodes.
+    /// Backends of each.
     pub(crate) backends: u32,
 }
 
@@ -87,7 +87,10 @@ pub(crate) struct Size {
 pub(crate) struct World {
     ebpf: Ebpf,
     maps: Maps,
-    flows: Array<MapData, FlowSet>,
+    changed_at: Instant,
+    tables: Tables,
+    /// Changes that add a task to the first remote service, and those that remove it; the next come first.
+    churn: [Vec<Change>; 2],
 }
 
 impl World {
@@ -97,29 +100,45 @@ impl World {
         let mut ebpf = loader::load(&pins)?;
         attach::load(&mut ebpf)?;
         let mut maps = Maps::take(&mut ebpf)?;
-        let desired = desired(size)?;
+        // The maps go with the world.
+        pins.remove()?;
+        let mut desired = desired(size)?;
         desired.check()?;
         let (tables, waiting) = render::render(&desired, &facts(&desired, links), maps.flow_sets(), &Tables::default());
         ensure!(waiting.is_empty(), "the benchmark's world waits for {waiting:?}");
         let mut written = Tables::default();
         maps.write(plan(&written, &tables), &mut written)?;
-        let flows = Map::from_map_data(MapData::from_pin(pins.map(maps::FLOWS))?)?.try_into()?;
-        Ok(Self { ebpf, maps, flows })
+        desired.endpoints.push(far(size.services * size.backends, "far0".to_owned()));
+        let (scaled, _) = render::render(&desired, &facts(&desired, links), maps.flow_sets(), &tables);
+        Ok(Self {
+            ebpf,
+            maps,
+            changed_at: Instant::now(),
+            churn: [plan(&tables, &scaled), plan(&scaled, &tables)],
+            tables,
+        })
+    }
+
+    /// Scales a service up or down if a tenth of a second has passed.
+    pub(crate) fn churn(&mut self) -> Result<()> {
+        const INTERVAL: Duration = Duration::from_millis(100);
+        if self.changed_at.elapsed() >= INTERVAL {
+            self.changed_at =
+                if self.changed_at.elapsed() < 2 * INTERVAL { self.changed_at + INTERVAL } else { Instant::now() };
+            self.maps.write(self.churn[0].clone(), &mut self.tables)?;
+            self.churn.reverse();
+        }
+        Ok(())
+    }
+
+    /// Sets the count of new flows, and keeps the clock from resetting it.
+    pub(crate) fn set_new_flows(&mut self, flows: u64) -> Result<()> {
+        driver::set_per_cpu(&mut self.ebpf, maps::NEW_FLOW_RATE, NewFlowRate { flows, second: u32::MAX, jiffies: 0 })
     }
 
     /// A program of the packet path.
     pub(crate) fn program(&self, name: &str) -> Result<&Program> {
         self.ebpf.program(name).with_context(|| format!("no program {name}"))
-    }
-
-    /// A handle of it.
-    pub(crate) fn program_fd(&self, name: &str) -> Result<ProgramFd> {
-        driver::fd_of(self.program(name)?)
-    }
-
-    /// Forgets all flows.
-    pub(crate) fn forget_flows(&mut self) -> Result<()> {
-        (0..self.flows.len()).try_for_each(|set| Ok(self.flows.set(set, FlowSet::ZERO, 0)?))
     }
 
     /// What was counted.
@@ -137,15 +156,13 @@ impl World {
 }
 
 fn desired(size: Size) -> Result<Desired> {
-    let mut services =
-        vec![service("a", PORT_A, "10.255.0.1"), service("b", PORT_B, VIP_B), service("far", PORT_FAR, "10.255.0.3")];
+    let mut services = vec![service("a", PORT_A, "10.255.0.1"), service("b", PORT_B, VIP_B)];
     let mut endpoints = vec![local(&A, UPLINK, "a")?, local(&B, LINK_B, "b")?];
-    endpoints.extend((0..size.backends).map(|number| far(number, "far".to_owned())));
-    for number in 1..size.services {
-        let name = format!("other{number}");
-        let vip = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 254, 0, 0)) + number).to_string();
-        endpoints.push(far(size.backends + number, name.clone()));
-        services.push(service(&name, 10_000 + u16::try_from(number)?, &vip));
+    for number in 0..size.services {
+        let name = format!("far{number}");
+        let vip = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 254, 0, 1)) + number).to_string();
+        endpoints.extend((0..size.backends).map(|task| far(number * size.backends + task, name.clone())));
+        services.push(service(&name, PORT_FAR + u16::try_from(number)?, &vip));
     }
     let nodes = (0..OTHER_NODES)
         .map(|number| Member { name: node(number), vtep: vtep(number), addresses: Vec::new(), salt: None })

@@ -1,154 +1,182 @@
-//! Nanoseconds a packet of the kernel programs, beside references, as docs/bench/README.md shows them.
+//! Time per packet of the eBPF programs, as a ratio to a reference balancer: the first table of docs/bench/README.md.
 
 mod cases;
 pub(crate) mod driver;
 pub(crate) mod fixtures;
 mod reference;
-mod table;
+
+use std::fmt::Write as _;
 
 use anyhow::{Context as _, Result, ensure};
+use aya::programs::ProgramFd;
 use harness::{Plan, Testbed};
 use mesh_common::counter::Counter;
+use mesh_common::limits::NEW_FLOWS_PER_SECOND;
 
+use self::cases::{Case, ENDLESS, Mode, ONE_SERVICE};
+use self::driver::{Driver, Drivers, Hook, Run, Script};
+use self::fixtures::{Links, World};
 use crate::Effort;
-use cases::{Before, Case, Way};
-use driver::{Driver, Drivers, Hook, Run, Script};
-use fixtures::{Links, Size, World};
+use crate::stats::{median, spread};
 
-/// Rounds: in each, every row is measured once in every world, one after the other.
-const ROUNDS: usize = 7;
-const QUICK_ROUNDS: usize = 3;
-/// Packets a driven row has in a round, unless it walks through more flows.
-const PACKETS: u32 = 1 << 16;
-/// Packets a single row has in a round.
-const SINGLE_PACKETS: u32 = 1_000;
-/// New flows that leave no place of the table empty.
-const FILL: u32 = 1 << 19;
-
-/// One packet of this many may be treated otherwise than its row says: where 65,536 flows are remembered,
-/// some sets of the table get a ninth one.
-const STRAYS: u64 = 2_000;
-
-/// What is measured in: services and backends.
-const WORLDS: [Size; 4] = [
-    Size { services: 1, backends: 2 },
-    Size { services: 100, backends: 2 },
-    Size { services: 10_000, backends: 2 },
-    Size { services: 1, backends: 60_000 },
-];
-
-/// The rounds of one row, in each world.
-struct Row {
-    case: Case,
-    /// Nanoseconds, by world, by round.
-    ns: Vec<Vec<f64>>,
-    /// Of the last round in the first world: packets that were the first of their flow.
-    new: f64,
-}
+/// Packets per system call: fewer new flows than a CPU records in a second.
+const SLICE: u32 = 100_000;
+/// Packets of [`Mode::Single`] in a round.
+const SINGLE_PACKETS: u32 = 5_000;
+/// New flows that fill the tables.
+const FILL: u32 = 7 * SLICE;
 
 /// The table, in Markdown.
 pub(crate) fn run(effort: Effort) -> Result<String> {
-    let bed = Testbed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })?;
+    let testbed = Testbed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })?;
     // In a namespace of its own the loopback is interface 1, and nothing else of the machine is there.
-    bed.nodes[0].ns.enter(|| measure(&bed, effort))?
+    testbed.nodes[0].ns.enter(|| table(&testbed, effort))?
 }
 
-fn measure(bed: &Testbed, effort: Effort) -> Result<String> {
-    let mut drivers = [Driver::load()?, Driver::load()?];
-    reference::configure(drivers[0].object())?;
-    let mut worlds = Vec::new();
-    for size in &WORLDS[..effort.of(WORLDS.len(), 1)] {
-        let pins = bed.pin_dir(&format!("s{}b{}", size.services, size.backends))?;
-        worlds.push(World::new(pins, *size, Links::NOWHERE).with_context(|| format!("{size:?}"))?);
+fn table(testbed: &Testbed, effort: Effort) -> Result<String> {
+    let rounds = effort.of(9, 3);
+    let filter = std::env::var("MESH_CASE").unwrap_or_default();
+    let is_wanted = |case: &Case| {
+        filter.split('|').any(|part| case.name.ends_with(part)) && (effort == Effort::Full || case.size == ONE_SERVICE)
+    };
+    let mut text =
+        String::from("| packet | ratio | mesh, ns | reference, ns | cache misses |\n|---|---|---|---|---|\n");
+    for (number, case) in cases::all().into_iter().filter(is_wanted).enumerate() {
+        let world = World::new(testbed.pin_dir(&format!("case{number}"))?, case.size, Links::NOWHERE)?;
+        let mut bench = Bench { drivers: [Driver::load()?, Driver::load()?], world, fresh: 0 };
+        reference::configure(bench.drivers[0].object())?;
+        let _ = writeln!(text, "{}", bench.row(&case, rounds).context(case.name)?);
     }
-    let empty = |case| Row { case, ns: vec![Vec::new(); WORLDS.len()], new: 0.0 };
-    let mut rows: Vec<_> = cases::all().into_iter().map(empty).collect();
-    let mut references = reference::all()?;
-    for _ in 0..effort.of(ROUNDS, QUICK_ROUNDS) {
-        for reference in &mut references {
-            reference.measure(&mut drivers[0])?;
-        }
-        for row in &mut rows {
-            let worlds = if row.case.everywhere() { &mut worlds[..] } else { &mut worlds[..1] };
-            for (world, ns) in worlds.iter_mut().zip(&mut row.ns) {
-                let measured = measure_case(&mut drivers, world, &row.case).with_context(|| row.case.name)?;
-                ns.push(measured.0);
-                row.new = measured.1;
+    let _ = write!(text, "\nMedians of {rounds} rounds; ± is half the distance between the quartiles.\n");
+    Ok(text)
+}
+
+/// The programs of one row, with tables that start empty.
+struct Bench {
+    drivers: Drivers,
+    world: World,
+    /// The first flow that has not been used.
+    fresh: u32,
+}
+
+/// What runs the packets of a case.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Subject {
+    Mesh,
+    Reference,
+    Empty,
+}
+
+impl Bench {
+    fn row(&mut self, case: &Case, rounds: usize) -> Result<String> {
+        let other = case.for_reference();
+        for (subject, case) in [(Subject::Reference, &other), (Subject::Mesh, case)] {
+            if let Some(script) = case.opening.clone() {
+                let flows = if script.flows == ENDLESS { FILL } else { script.flows };
+                let opening = Case { program: "underlay", mode: Mode::Driven, script, ..case.clone() };
+                self.drive(subject, &opening, flows.div_ceil(SLICE))?;
             }
         }
+        let (mut mesh, mut reference, mut misses) = (Vec::new(), Vec::new(), 0);
+        for _ in 0..rounds {
+            self.warm_up(Subject::Mesh, case)?;
+            let before = self.counts(case)?;
+            mesh.push(self.round(Subject::Mesh, case)? - self.round(Subject::Empty, case)?);
+            let after = self.counts(case)?;
+            let is_complete = case.counter.is_none() || after.0 - before.0 == u64::from(packets(case));
+            ensure!(is_complete, "not all packets were counted; drops: {}", self.world.drops()?);
+            misses += after.1 - before.1;
+            self.warm_up(Subject::Reference, &other)?;
+            reference.push(self.round(Subject::Reference, &other)? - self.round(Subject::Empty, &other)?);
+        }
+        let ratios: Vec<_> = mesh.iter().zip(&reference).map(|(mesh, reference)| mesh / reference).collect();
+        let misses = 100.0 * misses as f64 / f64::from(packets(case)) / rounds as f64;
+        let misses = if case.script.flows == ENDLESS { "-".to_owned() } else { format!("{misses:.0} %") };
+        let (ratio, spread, mesh, reference) =
+            (median(&ratios), spread(&ratios) * 100.0, median(&mesh), median(&reference));
+        Ok(format!("| {} | {ratio:.2} ± {spread:.0} % | {mesh:.0} | {reference:.0} | {misses} |", case.name))
     }
-    Ok(table::markdown(&rows, &references, effort.of(ROUNDS, QUICK_ROUNDS)))
+
+    /// The case's counter, and the misses of the flow cache.
+    fn counts(&self, case: &Case) -> Result<(u64, u64)> {
+        let misses = self.world.count(Counter::CacheMiss)? + self.world.count(Counter::CacheFull)?;
+        Ok((case.counter.map_or(Ok(0), |counter| self.world.count(counter))?, misses))
+    }
+
+    /// Sends one packet of each known flow: the subject has been idle while the other ran.
+    fn warm_up(&mut self, subject: Subject, case: &Case) -> Result<()> {
+        if (SLICE..=2 * SLICE).contains(&case.script.flows) {
+            self.drive(subject, case, case.script.flows / SLICE)?;
+        }
+        Ok(())
+    }
+
+    /// Nanoseconds per packet, the driver's included.
+    fn round(&mut self, subject: Subject, case: &Case) -> Result<f64> {
+        let run = match case.mode {
+            Mode::Single => driver::single(self.program(subject, case)?, &case.script, SINGLE_PACKETS)?,
+            _ => self.drive(subject, case, if subject == Subject::Empty { 3 } else { slices(case) })?,
+        };
+        ensure!(
+            subject == Subject::Empty || run.action == case.action,
+            "return code {}, not {}",
+            run.action,
+            case.action
+        );
+        Ok(run.ns)
+    }
+
+    fn program(&self, subject: Subject, case: &Case) -> Result<&aya::programs::Program> {
+        match subject {
+            Subject::Mesh => self.world.program(case.program),
+            Subject::Reference => self.drivers[0].loaded(reference::PROGRAM),
+            Subject::Empty => self.drivers[0].loaded(driver::empty(hook(case))),
+        }
+    }
+
+    fn drive(&mut self, subject: Subject, case: &Case, slices: u32) -> Result<Run> {
+        let program: ProgramFd = driver::fd_of(self.program(subject, case)?)?;
+        let mut mean = Run { ns: 0.0, action: 0 };
+        for slice in 0..slices {
+            if case.mode == Mode::Churn && subject == Subject::Mesh {
+                self.world.churn()?;
+            }
+            let new_flows = if case.mode == Mode::Flood { NEW_FLOWS_PER_SECOND.into() } else { 0 };
+            self.world.set_new_flows(new_flows)?;
+            reference::set_new_flows(self.drivers[0].object(), new_flows)?;
+            self.fresh += SLICE;
+            let first = if case.script.flows == ENDLESS { self.fresh } else { slice * SLICE % case.script.flows };
+            let script = Script { first, ..case.script.clone() };
+            let run = if case.mode == Mode::Parallel {
+                driver::at_once(&mut self.drivers, hook(case), &program, &script, SLICE)?
+            } else {
+                self.drivers[0].drive(hook(case), &program, &script, SLICE)?
+            };
+            mean = Run { ns: mean.ns + run.ns / f64::from(slices), ..run };
+        }
+        Ok(mean)
+    }
 }
 
-/// Nanoseconds a packet, net; and the share of packets that made a flow.
-fn measure_case(drivers: &mut Drivers, world: &mut World, case: &Case) -> Result<(f64, f64)> {
-    prepare(&mut drivers[0], world, case)?;
-    let packets = packets(case);
-    let idle = idle(drivers, case, packets)?;
-    let counts = |world: &World| case.counter.map_or(Ok(0), |counter| world.count(counter));
-    let (counted, made) = (counts(world)?, world.count(Counter::FlowNew)?);
-    let run = run_case(drivers, world, case, packets)?;
-    let counted = counts(world)? - counted;
-    let packets = if case.way == Way::Both { 2 * packets } else { packets };
-    let expected = if case.counter.is_some() { u64::from(packets) } else { 0 };
-    ensure!(
-        run.action == case.action && counted.abs_diff(expected) <= expected / STRAYS,
-        "{counted} of {packets} packets were counted as {:?}, and the last was answered with {} instead of {}; drops: {}",
-        case.counter,
-        run.action,
-        case.action,
-        world.drops()?
-    );
-    let made = world.count(Counter::FlowNew)? - made;
-    Ok((run.ns - idle.ns, made as f64 / f64::from(packets)))
+fn hook(case: &Case) -> Hook {
+    if case.program == "underlay" { Hook::Xdp } else { Hook::Tc }
 }
 
+/// Slices of one subject in a round: enough for ticks and changes to occur at their natural rate.
+fn slices(case: &Case) -> u32 {
+    match case.script.flows {
+        ENDLESS => 2,
+        1 if case.mode != Mode::Churn => 4,
+        ..=SLICE => 30,
+        _ => 10,
+    }
+}
+
+/// Packets of a round.
 fn packets(case: &Case) -> u32 {
-    match case.way {
-        Way::Single => SINGLE_PACKETS,
-        Way::Driven | Way::Both if case.script.flows == u32::MAX => PACKETS,
-        Way::Driven | Way::Both => PACKETS.max(case.script.flows + 1),
+    match case.mode {
+        Mode::Single => SINGLE_PACKETS,
+        Mode::Parallel => 2 * slices(case) * SLICE,
+        Mode::Driven | Mode::Churn | Mode::Flood => slices(case) * SLICE,
     }
-}
-
-fn idle(drivers: &mut Drivers, case: &Case, packets: u32) -> Result<Run> {
-    let [driver, _] = drivers;
-    match case.way {
-        Way::Driven => driver.drive_empty(case.hook, &case.script, packets),
-        Way::Single => driver.single_empty(case.hook, &case.script, packets),
-        Way::Both => {
-            let empty = driver.program(driver::empty(case.hook))?;
-            driver::at_once(drivers, case.hook, &empty, &case.script, packets)
-        }
-    }
-}
-
-fn run_case(drivers: &mut Drivers, world: &World, case: &Case, packets: u32) -> Result<Run> {
-    match case.way {
-        Way::Driven => drivers[0].drive(case.hook, &world.program_fd(case.program)?, &case.script, packets),
-        Way::Single => driver::single(world.program(case.program)?, &case.script, packets),
-        Way::Both => driver::at_once(drivers, case.hook, &world.program_fd(case.program)?, &case.script, packets),
-    }
-}
-
-/// Puts the flow table into the state that the row asks for.
-fn prepare(driver: &mut Driver, world: &mut World, case: &Case) -> Result<()> {
-    match &case.before {
-        Before::Any => {}
-        Before::NoFlows => world.forget_flows()?,
-        Before::Full => {
-            world.forget_flows()?;
-            let script = Script { first: 1 << 30, ..case.script.clone() };
-            driver.drive(case.hook, &world.program_fd(case.program)?, &script, FILL)?;
-        }
-        Before::Made(program, script) => {
-            if script.flows != 0 {
-                world.forget_flows()?;
-            }
-            let hook = if *program == "underlay" { Hook::Xdp } else { Hook::Tc };
-            let packets = script.flows.saturating_add(1);
-            driver.drive(hook, &world.program_fd(program)?, script, packets)?;
-        }
-    }
-    Ok(())
 }
