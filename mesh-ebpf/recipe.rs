@@ -1,4 +1,4 @@
-//! How build scripts compile programs for the kernel; each takes this file in as a module.
+//! Compiles eBPF programs. Build scripts include this file as a module.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -7,13 +7,13 @@ use std::{env, fs, io};
 use anyhow::Context as _;
 use aya_build::{Package, Toolchain, build_ebpf};
 
-/// The pin of rust-toolchain.toml: aya-build asks rustup for it by name.
+/// Names the pinned toolchain, which aya-build requests from rustup.
 const TOOLCHAIN: &str = include_str!("../rust-toolchain.toml");
-/// How the linker of the kernel programs is installed, and what it links itself.
+/// The command that installs bpf-linker, and the packages that it needs.
 const LINKER: &str = "LLVM_PREFIX=/usr/lib/llvm-22 cargo install bpf-linker --version 0.13.0 --locked \
     --no-default-features --features llvm-22";
 const LLVM: &str = "llvm-22-dev libpolly-22-dev libzstd-dev";
-/// What is set for the compiler: `NAME=VALUE`, for the cargo that aya-build starts.
+/// `NAME=VALUE` lines for the environment of the cargo that aya-build starts.
 const CODEGEN: &str = include_str!("codegen.env");
 
 /// Compiles the programs of a package in this folder, and puts the object into `OUT_DIR`.
@@ -24,24 +24,24 @@ pub(crate) fn build(name: &str, root_dir: &str) -> anyhow::Result<()> {
         .context("rust-toolchain.toml names no channel")?
         .trim_matches('"');
     if let Some(missing) = missing(channel) {
-        // cargo shows it as an error, and fails: one line, and no trace of this program.
+        // cargo fails with this one line, without the build script's output.
         println!("cargo::error={missing}");
         return Ok(());
     }
     let codegen = CODEGEN.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
     for (name, value) in codegen.chain([("RUSTC_BOOTSTRAP", "1")]) {
-        #[expect(unsafe_code, reason = "aya-build hands its environment on, and looks there for leave to build core")]
+        #[expect(unsafe_code, reason = "aya-build takes its settings from the environment")]
         // SAFETY: a build script has one thread here.
         unsafe {
             env::set_var(name, value)
         };
     }
-    share_folder(name).context("sharing what is compiled for BPF")?;
+    share_folder(name).context("failed to share target/ebpf")?;
     build_ebpf([Package { name, root_dir, ..Default::default() }], Toolchain::Custom(channel))
         .context("building the eBPF programs failed")
 }
 
-/// What the programs cannot be built without and is not there, with the command that helps outside a checkout too.
+/// The first missing build tool, with an install command that also works outside a checkout.
 fn missing(channel: &str) -> Option<String> {
     let said = |program: &str, arguments: &[&str]| {
         let mut command = Command::new(program);
@@ -63,8 +63,7 @@ fn missing(channel: &str) -> Option<String> {
     None
 }
 
-/// Has aya-build compile in `target/ebpf`, where `cargo xtask build-ebpf` does too: `core`, which takes longest, is
-/// compiled once for debug and release builds, for the product and its benchmark.
+/// Makes aya-build share `target/ebpf` with `cargo xtask build-ebpf`, so that `core` is compiled once for all profiles and packages.
 fn share_folder(package: &str) -> anyhow::Result<()> {
     let out = PathBuf::from(env::var_os("OUT_DIR").context("cargo names no OUT_DIR")?);
     // cargo marks the root of its target directory.

@@ -1,9 +1,9 @@
-//! What is counted on every node, by which program saw it.
+//! The event counters of the data path.
 
 numbered_enum! {
     /// Index into the per-CPU array `COUNTERS`.
     pub enum Counter {
-        /// Frames of the uplink that are not ours and went to the host's stack untouched.
+        /// Frames from an uplink that were passed unchanged to the host's stack.
         UnderlayPassed = 0,
         /// VXLAN frames whose inner frame went to a local task, by XDP.
         DecapXdp = 1,
@@ -11,36 +11,35 @@ numbered_enum! {
         DecapTc = 2,
         /// Frames of a task that went to another node inside VXLAN.
         Encap = 3,
-        /// Packets that went to a task on this node: of its neighbours, and of clients of its service.
+        /// Packets delivered to a local task, from other local tasks or from clients of its service.
         Local = 4,
         /// ARP requests and neighbour solicitations of a task answered from the endpoint table.
         NeighbourAnswered = 5,
         /// Packets of tasks to a VIP.
         Vip = 6,
-        /// Packets of tasks that were given their flow's source: the address dialled, or, of flows to the outside, this node's.
+        /// Packets of tasks whose source was translated: replies of a service, and egress.
         Reply = 7,
-        /// Replies of other nodes' tasks that this node, which was dialled, sent to the client.
+        /// Replies of remote backends that this ingress node forwarded to the client.
         ReplyForwarded = 8,
-        /// Flows that were new.
+        /// Flows created in conntrack.
         FlowNew = 9,
-        /// Flows that lost their place to a new one before they ended.
+        /// Flows evicted from conntrack before they were closed.
         FlowEvicted = 10,
-        /// Packets of flows that the present backend does not know, handed to the one before.
+        /// Packets of flows unknown to the current backend, redirected to the previous one.
         HandedOn = 11,
         /// Packets to a service that went to a backend on another node.
         Forwarded = 12,
-        /// Packets of this node's own processes to a published port.
+        /// Packets of host processes to a published port.
         FromHost = 32,
-        /// Flows that got a port of this node: of tasks to the outside, and of the node's own processes.
+        /// Flows that were allocated a SNAT port: egress of tasks, and flows of host processes.
         Masqueraded = 33,
-        /// Packets that came to such a port, and were given back their own address.
+        /// Replies to masqueraded flows that were translated back.
         Unmasqueraded = 34,
-        /// ICMP errors about a packet that a program had given other addresses, which got the same.
+        /// ICMP errors that were translated along with their embedded packet.
         ErrorReturned = 35,
-        /// Later pieces of fragmented packets from outside that went to the host's stack: the first one was not
-        /// for a service, or has not come yet.
+        /// Non-first fragments from outside that were passed to the host: the first was not for a service, or has not arrived.
         PiecePassed = 36,
-        /// ICMP errors that were not sent: a processor sends 1,000 "unreachable" and 1,000 "too big" a second at most.
+        /// ICMP errors suppressed by the rate limit: 1,000 "unreachable" and 1,000 "too big" per second and CPU.
         ErrorSuppressed = 37,
         /// Packets that were looked up in the flow cache and took the slow path. An active flow has one per tick and hook.
         CacheMiss = 38,

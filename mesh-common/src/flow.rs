@@ -6,7 +6,7 @@ use crate::addr::Addr;
 use crate::header::proto;
 use crate::maglev::{address, finish, mix};
 
-/// Flows in a set. With the line that says what is where, a set is eight cache lines.
+/// Flows per set. With its header, a set is eight cache lines.
 pub const WAYS: usize = 7;
 
 shared! {
@@ -14,38 +14,35 @@ shared! {
     pub struct Flow {
         /// The other end, as the task sees it.
         pub client: Addr,
-        /// What the client dialled.
+        /// Original destination address.
         pub orig_dst: Addr,
-        /// Host side of the task's link: the task's identity on this node.
+        /// Host side of the task's veth, which identifies the task on this node.
         pub ifindex: u32,
         /// The client's port; the identifier of an ICMP echo.
         pub client_port: [u8; 2],
         /// The task's port; the identifier of an ICMP echo.
         pub backend_port: [u8; 2],
-        /// Port dialled.
+        /// Original destination port.
         pub orig_port: [u8; 2],
-        /// Protocol; 0 marks an empty place.
+        /// Protocol; 0 marks an empty way.
         pub proto: u8,
         /// Bits of [`state`].
         pub state: u8,
-        /// Where replies go: the number of the node that was dialled, or the interface the client
-        /// is behind if [`state::LOCAL_INGRESS`].
+        /// Return path: the ingress node. With [`state::LOCAL_INGRESS`], the client's interface or the network of a VIP.
         pub reply_to: u32,
-        /// When it was last seen, in [`TICK_SHIFT`]s.
+        /// Tick of the last packet; see [`TICK_SHIFT`].
         pub last_seen: u32,
-        /// The backend, for the count of live flows.
+        /// Index into `BACKENDS`.
         pub backend: u32,
-        /// Odd while somebody writes; moves with every new owner of the place. 64 bits: BPF has no
-        /// narrower atomics.
+        /// Sequence counter: odd during a write, and changed by it.
         pub sequence: u64,
     }
 
     /// Element of `FLOWS`. Its first cache line tells whether and where it has a flow, and which one to evict.
     pub struct FlowSet {
-        /// A byte for each place: what [`FlowKey::tag`] says of the flow there, or 0 for none. The first is of no
-        /// place, and 0.
+        /// One byte per way: its [`FlowKey::tag`], 0 if empty, or 1 if locked. Byte 0 is unused and zero.
         pub tags: u64,
-        /// How little each flow would be missed ([`eviction_rank`]); the first is of none.
+        /// The [`eviction_rank`] of each way. Element 0 is unused.
         pub eviction_rank: [u32; WAYS + 1],
         /// Byte n is the tag of a flow that overflowed into sibling n, the set whose index differs by XOR n.
         pub overflow: u64,
@@ -69,20 +66,20 @@ shared! {
 }
 
 const _: () = assert!(size_of::<Flow>() == 64);
-// `FlowKey::words` is compared with these as they lie.
+// `FlowKey::words` relies on these offsets.
 const _: () = assert!(core::mem::offset_of!(Flow, client) == 0);
 const _: () = assert!(core::mem::offset_of!(Flow, ifindex) == 8 * IFINDEX_AND_PORTS);
 const _: () = assert!(core::mem::offset_of!(Flow, client_port) == 8 * IFINDEX_AND_PORTS + 4);
 const _: () = assert!(core::mem::offset_of!(Flow, backend_port) == 8 * IFINDEX_AND_PORTS + 6);
 const _: () = assert!(size_of::<FlowSet>() == 512);
 const _: () = assert!(core::mem::offset_of!(FlowSet, flows) == size_of::<Flow>());
-// So that it bounds a number of a place as a mask.
+// `WAYS` is also used as a mask.
 const _: () = assert!((WAYS + 1).is_power_of_two());
 
 /// Which word of a [`Flow`] holds the interface and both ports.
 pub const IFINDEX_AND_PORTS: usize = 4;
 
-/// A set shows how many of its places are taken.
+/// A dump shows the number of occupied ways.
 impl crate::abi::Field for [Flow; WAYS] {
     fn value(&self) -> crate::abi::Value<'_> {
         crate::abi::Value::Number(self.iter().filter(|flow| flow.proto != 0).count() as u64)
@@ -97,7 +94,7 @@ impl crate::abi::Field for [u32; WAYS + 1] {
 
 #[cfg(feature = "user")]
 impl Flow {
-    /// What finds it.
+    /// The flow's key.
     pub const fn key(&self) -> FlowKey {
         let Self { client, ifindex, client_port, backend_port, proto, .. } = *self;
         FlowKey { client, ifindex, client_port, backend_port, proto }
@@ -106,8 +103,7 @@ impl Flow {
 
 #[cfg(feature = "user")]
 impl FlowSet {
-    /// Gives a flow that hashes to this set the place where the programs look for it, unless its key has one. False, if
-    /// there is none left.
+    /// Inserts a flow that hashes to this set, unless its key is present. False if the set is full.
     pub fn keep(&mut self, flow: &Flow) -> bool {
         let key = flow.key();
         if self.flows.iter().any(|other| other.key() == key) {
@@ -127,48 +123,45 @@ impl FlowSet {
 /// Jiffies per unit of [`Flow::last_seen`], as a shift: between 0.26 s and 2.6 s, by the kernel's HZ.
 pub const TICK_SHIFT: u32 = 8;
 
-/// In [`Flow::ifindex`]: it is no flow of a task here, but what this node, which was dialled, chose for a
-/// client: the backend, in [`Flow::backend`]. The other bits tell dialled addresses apart; `reply_to` is the
-/// second of the kernel's clock in which a packet passed.
+/// Bit of [`Flow::ifindex`]: the entry records the backend that this ingress node selected. The other bits are a hash of the frontend.
+/// With client affinity, `reply_to` is the time of the last packet in seconds since boot.
 pub const SERVICE_ENTRY: u32 = 1 << 31;
 
-/// Tells what is known of a fragmented packet from a choice.
+/// Distinguishes the key of a fragment entry from that of a service entry.
 const FRAGMENT_ENTRY: u32 = 1 << 31;
 
 /// Bits of [`Flow::state`].
 pub mod state {
     /// The task has answered.
     pub const SEEN_REPLY: u8 = 1;
-    /// The client said it is done (TCP FIN).
+    /// The client sent a FIN.
     pub const CLIENT_FIN: u8 = 2;
-    /// The task said it is done (TCP FIN).
+    /// The task sent a FIN.
     pub const BACKEND_FIN: u8 = 4;
     /// Either end reset it.
     pub const RESET: u8 = 8;
     /// It came through a published port.
     pub const PUBLISHED: u8 = 16;
-    /// This node was dialled.
+    /// This node is the ingress node.
     pub const LOCAL_INGRESS: u8 = 32;
-    /// Replies leave by this node's own uplink.
+    /// Direct server return: replies leave by this node's uplink.
     pub const DSR: u8 = 64;
-    /// The task dialled itself.
+    /// The task is its own client.
     pub const HAIRPIN: u8 = 128;
-    /// The task knows the client by another port ([`super::translated_port`]). Who dials itself dials no published port, so
-    /// the pair of bits is free for this.
+    /// The client's port is translated ([`super::translated_port`]). Published flows are never hairpins, so this pair is free.
     pub const PORT_TRANSLATED: u8 = PUBLISHED | HAIRPIN;
-    /// Of a choice ([`super::SERVICE_ENTRY`]): its connection is counted in `LIVE`.
+    /// In a [`super::SERVICE_ENTRY`]: the connection is counted in `LIVE`.
     pub const COUNTED: u8 = HAIRPIN;
-    /// The task dialled, not the client: what leaves has the node's address. A reply that this node was
-    /// dialled for is never direct, so the pair of bits is free for this.
+    /// A masqueraded flow. The ingress node itself never uses DSR, so this pair is free.
     pub const EGRESS: u8 = LOCAL_INGRESS | DSR;
 }
 
-/// What finds a flow.
+/// The key of a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlowKey {
     /// The other end.
     pub client: Addr,
-    /// Host side of the task's link.
+    /// Host side of the task's veth.
     pub ifindex: u32,
     /// The client's port.
     pub client_port: [u8; 2],
@@ -179,8 +172,7 @@ pub struct FlowKey {
 }
 
 impl FlowKey {
-    /// Of what was chosen for a client of `orig_dst`, in the network `vni`; without `client_port`, for all
-    /// that the client sends there. `ports` are the one dialled and the one that the task listens on.
+    /// The key of a service entry; `client_port` is zero for client affinity. `ports` are those of frontend and backend.
     #[inline(always)]
     pub const fn service_entry(
         client: Addr,
@@ -195,18 +187,18 @@ impl FlowKey {
         Self { client, ifindex: SERVICE_ENTRY | hash, client_port, backend_port: ports[1], proto }
     }
 
-    /// Of the ports that the pieces of a fragmented packet share, in the network `vni`.
+    /// The key under which the ports of a fragmented packet are recorded.
     #[inline(always)]
     pub const fn fragment(ip: &crate::parse::Ip, id: u32, vni: u32) -> Self {
         let id = id.to_ne_bytes();
-        // A VNI has 24 bits: no choice has this one.
+        // A VNI has 24 bits, so no service entry uses this value.
         Self::service_entry(ip.src, [id[0], id[1]], &ip.dst, [[0; 2], [id[2], id[3]]], ip.proto, FRAGMENT_ENTRY | vni)
     }
 
-    /// Of the port that a UDP socket behind `ifindex` has outside, whoever it sends to.
+    /// The key of a UDP socket's endpoint-independent SNAT mapping.
     #[inline(always)]
     pub const fn mapping(own: Addr, port: [u8; 2], ifindex: u32) -> Self {
-        // No choice is for port 0.
+        // No service entry has port 0.
         Self {
             client: own,
             ifindex: SERVICE_ENTRY | ifindex,
@@ -216,8 +208,7 @@ impl FlowKey {
         }
     }
 
-    /// Of which the lowest bits are the number of the set that the flow lives in: a hash of all of it. But a TCP
-    /// connection is looked for by what was dialled too, which says nothing of the interface.
+    /// The low bits select the set. A TCP flow omits its interface, which a lookup by original destination does not know.
     #[inline(always)]
     pub const fn hash(&self) -> u32 {
         let is_connection = self.proto == proto::TCP && self.ifindex & SERVICE_ENTRY == 0;
@@ -226,13 +217,13 @@ impl FlowKey {
         finish(mix(mix(mix(0x666c_6f77 ^ self.proto as u64, first), second), third))
     }
 
-    /// The hash of a flow between the same ends, whichever interface its task is behind.
+    /// The hash without the interface.
     #[inline(always)]
     pub const fn connection(&self) -> u32 {
         Self { ifindex: 0, ..*self }.hash()
     }
 
-    /// What tells keys of one set apart at a glance: of 127 others, one has the same. Never 0.
+    /// A 7-bit fingerprint of the key, with the high bit set.
     #[inline(always)]
     pub const fn tag(hash: u32) -> u8 {
         (hash >> 25) as u8 | 0x80
@@ -253,7 +244,7 @@ pub const fn preferred_way(hash: u32) -> usize {
     1 + (((hash as usize >> 16 & 0xff) * WAYS) >> 8)
 }
 
-/// The first place in `tags` with this tag, as the lowest bit set of a byte for each place; 0 if none has it.
+/// The high bit of the first byte of `tags` that equals `tag`; 0 if there is none.
 ///
 /// All bytes are compared at once. Taking 1 from each sets the highest bit of those that were zero; a borrow may set
 /// bits above the first of them, never below.
@@ -265,17 +256,17 @@ pub const fn tagged(tags: u64, tag: u8) -> u64 {
     found & found.wrapping_neg()
 }
 
-/// The place that a bit of [`tagged`] stands for; 0 for none.
+/// The way of a result of [`tagged`]; 0 for none.
 #[inline(always)]
 pub const fn way_of_match(bit: u64) -> usize {
     // The bit shifts a list of numbers until that of its byte is on top.
     ((bit >> 7).wrapping_mul(0x0001_0203_0405_0607) >> 56) as usize
 }
 
-/// The first place in `tags` that nobody has; 0 for none.
+/// The first empty way; 0 for none.
 #[inline(always)]
 pub const fn free_way(tags: u64) -> usize {
-    // The first byte is of no place.
+    // Byte 0 is not a way.
     way_of_match(tagged(tags | 0xff, 0))
 }
 
@@ -309,31 +300,29 @@ pub const fn eviction_score(eviction_rank: u32, now: u32) -> u32 {
     now.wrapping_add(1).wrapping_sub(eviction_rank)
 }
 
-/// For so many ticks after its last packet a connection keeps its client's port for itself: minutes.
-/// Longer, and a client that died without a word would lose the port for good.
+/// Idle ticks for which a flow reserves its client's port. Bounded, because a client may vanish without closing.
 const HOLDS: u32 = 256;
 
-/// Does a flow keep a new connection of its client from its port? It does while it is alive: answered,
-/// not over, and not idle for long.
+/// Whether a flow is answered and live, so that a new connection cannot use its client port.
 #[inline(always)]
 pub const fn blocks_port_reuse(bits: u8, last_seen: u32, now: u32) -> bool {
     bits & state::SEEN_REPLY != 0 && is_live(bits, last_seen, now)
 }
 
-/// May the flow's client still use its port for it?
+/// Whether a flow is neither closed nor long idle.
 #[inline(always)]
 pub const fn is_live(bits: u8, last_seen: u32, now: u32) -> bool {
     !is_over(bits) && now.wrapping_sub(last_seen) < HOLDS
 }
 
-/// The port by which a task knows a client whose own port it knows from another address that the client dialled; and from that
-/// the client's own. Linux gives neither to sockets that are not privileged and the other to those that are.
+/// The substitute for a client port that already reaches the task through another frontend. The function is its own inverse, and keeps
+/// Linux's ephemeral ports unprivileged.
 #[inline(always)]
 pub const fn translated_port(port: [u8; 2]) -> [u8; 2] {
     [port[0] ^ 0x40, port[1]]
 }
 
-/// Is the flow of this state at its end?
+/// Whether the flow was reset or closed by both ends.
 #[inline(always)]
 pub const fn is_over(bits: u8) -> bool {
     let done = state::CLIENT_FIN | state::BACKEND_FIN;
@@ -347,15 +336,14 @@ pub const fn is_port_reusable(proto: u8, bits: u8, last_seen: u32, now: u32) -> 
     is_over(bits) || now.wrapping_sub(last_seen) > if is_established { ESTABLISHED_TIMEOUT } else { TRANSITORY_TIMEOUT }
 }
 
-/// Ticks in four minutes where a tick is shortest.
+/// Four minutes in ticks at `HZ=1000`, where they are shortest.
 const TRANSITORY_TIMEOUT: u32 = 940;
-/// Ticks in 2 hours 4 minutes, likewise. Linux has an idle connection asked after 2 hours.
+/// 2 hours 4 minutes, likewise. Linux sends the first keepalive after 2 hours.
 const ESTABLISHED_TIMEOUT: u32 = 29_063;
 
 /// 1 for zero, else 0, without a branch.
 ///
-/// The compiler knows this for a comparison, and BPF compares by a jump alone: of eight in a row the
-/// verifier would follow 256 ways. So it is kept from seeing through.
+/// `black_box` keeps the compiler from restoring a comparison. That is a jump in BPF, and eight give the verifier 256 paths.
 #[inline(always)]
 pub const fn is_zero(word: u64) -> u64 {
     // The sign is set for all but zero.

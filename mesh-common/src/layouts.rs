@@ -1,12 +1,11 @@
-//! The list of what lies in maps, for the page docs/reference/maps-abi.md: every type declared by
-//! [`shared!`], and every bound. `cargo xtask gen` fails when one is missing here.
+//! All [`shared!`] types and limits, for docs/reference/maps-abi.md. `cargo xtask gen` fails if one is missing.
 //!
-//! The headers of [`crate::header`] are not in it: their shape is that of their RFC.
+//! The types of [`crate::header`] are not listed: RFCs define them.
 
 use crate::abi::Layout;
 use crate::{addr, endpoint, event, flow, limits, node, route, service, stats};
 
-/// Every shared type, parts before wholes.
+/// Every shared type.
 pub const LAYOUTS: &[Layout] = &[
     addr::Addr::LAYOUT,
     addr::PackedAddr::LAYOUT,
@@ -44,7 +43,7 @@ pub const LAYOUTS: &[Layout] = &[
 pub struct Limit {
     /// Name in the source.
     pub name: &'static str,
-    /// How many.
+    /// Its value.
     pub value: u32,
 }
 

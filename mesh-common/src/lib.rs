@@ -1,9 +1,6 @@
-//! The contract between the kernel programs of mesh and its daemon.
+//! The ABI between mesh's eBPF programs and its daemon: map types, packet headers and hashes.
 //!
-//! Everything here is needed on both sides of the system-call boundary: the types that lie in
-//! BPF maps, the byte layouts of packets, and the arithmetic both must agree on. It allocates
-//! nothing, does no I/O and depends on nothing (`aya` only, behind the feature `user`, to let the
-//! daemon copy the types in and out of maps).
+//! The crate allocates nothing and does no I/O. Its only dependency is `aya`, behind the feature `user`, for map access by the daemon.
 #![no_std]
 
 #[macro_use]
@@ -29,9 +26,8 @@ pub mod route;
 pub mod service;
 pub mod stats;
 
-/// Version of every layout in this crate. Pinned maps carry it in their path, so that an upgrade
-/// never reads bytes of another shape. It moves whenever a layout moves; `cargo xtask gen`
-/// refuses the one without the other.
+/// Version of the layouts in this crate. It is part of the pin path, so that an upgrade never misreads a map. `cargo xtask gen` refuses
+/// a layout change without a new version.
 pub const ABI_VERSION: u32 = 11;
 
 #[cfg(test)]

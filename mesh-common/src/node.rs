@@ -15,7 +15,7 @@ shared! {
         pub version: u32,
         /// The network that published ports travel on between nodes; 0 is none.
         pub ingress_vni: u32,
-        /// Number of sets in `FLOWS` less one.
+        /// Number of sets in `FLOWS` minus one. Only programs of earlier versions read it, during an upgrade or rollback.
         pub flow_mask: u32,
         /// The interface for direct server return.
         pub uplink: u32,

@@ -29,7 +29,7 @@ use crate::maps;
 #[btf_map]
 static PACKET_CTX: PerCpuArray<PacketContext, 1> = PerCpuArray::new();
 
-/// See the module.
+/// The state of one packet on the slow path.
 #[repr(C)]
 pub(crate) struct PacketContext {
     pub(crate) headers: Headers,

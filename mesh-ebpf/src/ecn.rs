@@ -15,7 +15,7 @@ const FIELD: u8 = 0b11;
 const NOT_ECT: u8 = 0b00;
 const CE: u8 = 0b11;
 
-/// How far from the right the traffic class lies in the first two bytes of an IP header: 0 for version 4, 4 for version 6.
+/// Bit offset of the traffic class in the first two bytes of an IP header: 0 for IPv4, 4 for IPv6.
 #[inline(always)]
 fn shift(head: [u8; 2]) -> u8 {
     (head[0] >> 3) & 4

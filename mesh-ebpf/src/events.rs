@@ -23,24 +23,24 @@ static CAPTURED: PerfEventByteArray = PerfEventByteArray::new();
 #[btf_map]
 static EVENT_SCRATCH: PerCpuArray<EventScratch, { consumer::COUNT as usize }> = PerCpuArray::new();
 
-/// Who watches.
+/// A reader of events.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 enum Consumer {
-    /// Follows drops and verdicts.
+    /// Receives drops and verdicts.
     Trace = consumer::TRACE,
-    /// Keeps whole frames.
+    /// Receives whole frames.
     Capture = consumer::CAPTURE,
 }
 
-/// Where an event is written, and how many went out lately.
+/// Per-CPU event buffer and rate limiter.
 struct EventScratch {
     event: Event,
     /// The window that `sent` counts.
     window: u32,
     sent: u32,
     suppressed: u32,
-    /// Is the packet of the moment one that is captured?
+    /// Whether the current packet was sampled for capture.
     captured: u32,
 }
 
@@ -109,7 +109,7 @@ fn report_departure<P: Packet>(packet: &P, hook: u8, vni: u32, outcome: Verdict)
 /// One in [`EventConfig::sample_every`].
 #[inline(always)]
 fn is_sampled(config: &EventConfig) -> bool {
-    // The product's upper half is below `every`, each number as likely as the next.
+    // The upper half of the product is uniform in `0..sample_every`.
     (u64::from(bpf::random()) * u64::from(config.sample_every)) >> 32 == 0
 }
 
@@ -151,7 +151,7 @@ pub(crate) fn rejection<P: Packet>(packet: &P, hook: u8, headers: &Headers, reas
 }
 
 impl EventScratch {
-    /// Is there room for one more in this window?
+    /// Counts an event; false if it exceeds the rate limit.
     #[inline(always)]
     fn may_send(&mut self, config: &EventConfig) -> bool {
         let window = (bpf::jiffies() >> WINDOW) as u32;

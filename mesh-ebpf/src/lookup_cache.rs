@@ -10,10 +10,10 @@ use mesh_common::service::{Service, ServiceKey};
 use crate::bpf::opaque;
 use crate::maps;
 
-/// Places for each kind, 15 KiB in all. A power of two. Whoever shares a place with another takes turns with it.
+/// Direct-mapped entries per map, 15 KiB in all. A power of two.
 const CACHE_SIZE: usize = 64;
 
-/// One answer: the key as words, and the value.
+/// One cached element.
 struct CacheLine<const WORDS: usize, V> {
     generation: u64,
     key: [u64; WORDS],
@@ -22,11 +22,11 @@ struct CacheLine<const WORDS: usize, V> {
 
 type CacheLines<const WORDS: usize, V> = [CacheLine<WORDS, V>; CACHE_SIZE];
 
-/// The answers of this processor.
+/// The cached elements of one CPU.
 pub(crate) struct LookupCache {
-    /// That of the tables when the packet came, which new answers get; 0 while they are written.
+    /// The generation that new entries get; 0 while the daemon writes.
     generation: u64,
-    /// That of answers which are believed: the same, or one that none has.
+    /// The generation that a hit must have; `u64::MAX` while the daemon writes.
     valid_generation: u64,
     links: CacheLines<1, Link>,
     services: CacheLines<3, Service>,
@@ -36,7 +36,7 @@ pub(crate) struct LookupCache {
 }
 
 impl LookupCache {
-    /// Believes what was found in this generation of the tables.
+    /// Reads the generation for a new packet.
     #[inline(always)]
     pub(crate) fn refresh(&mut self) {
         let generation = maps::generation();
@@ -57,14 +57,14 @@ impl LookupCache {
         lookup_or_insert(links, *generation, *valid_generation, [u64::from(ifindex)], || maps::link(ifindex))
     }
 
-    /// What is dialled by this key.
+    /// The service of a frontend.
     #[inline(always)]
     pub(crate) fn service(&mut self, key: &ServiceKey) -> Option<&Service> {
         let Self { generation, valid_generation, services, .. } = self;
         lookup_or_insert(services, *generation, *valid_generation, key.words(), || maps::service(key))
     }
 
-    /// The way to a link-layer address of a network.
+    /// The endpoint with this MAC in a network.
     #[inline(always)]
     pub(crate) fn endpoint(&mut self, vni: u32, mac: Mac) -> Option<&Endpoint> {
         let Self { generation, valid_generation, endpoints, .. } = self;
@@ -78,14 +78,14 @@ impl LookupCache {
         )
     }
 
-    /// Which member sends from this address?
+    /// The number of the node with this address.
     #[inline(always)]
     pub(crate) fn vtep(&mut self, addr: Addr) -> Option<u32> {
         let Self { generation, valid_generation, vteps, .. } = self;
         lookup_or_insert(vteps, *generation, *valid_generation, addr.halves, || maps::vtep(addr)).copied()
     }
 
-    /// Has this node a part in the network?
+    /// Whether the network is present on this node.
     #[inline(always)]
     pub(crate) fn is_network(&mut self, vni: u32) -> bool {
         let Self { generation, valid_generation, networks, .. } = self;
@@ -93,7 +93,7 @@ impl LookupCache {
     }
 }
 
-/// The answer for a key: the one remembered, or else the one found, which is remembered then.
+/// The cached value of a key. A miss calls `find`; absence is not cached.
 #[inline(always)]
 fn lookup_or_insert<const WORDS: usize, V: Copy + 'static>(
     entries: &mut CacheLines<WORDS, V>,
@@ -108,7 +108,7 @@ fn lookup_or_insert<const WORDS: usize, V: Copy + 'static>(
     }
     // The highest bits depend on all others.
     let index = hash >> (u64::BITS - CACHE_SIZE.trailing_zeros());
-    let entry = &mut entries[opaque(index as usize) & (CACHE_SIZE - 1)]; // where the verifier sees the bound
+    let entry = &mut entries[opaque(index as usize) & (CACHE_SIZE - 1)]; // a bound for the verifier
     let mut differs = entry.generation ^ valid_generation;
     for (old, new) in entry.key.iter().zip(&key) {
         differs |= old ^ new;

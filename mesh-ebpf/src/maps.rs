@@ -1,7 +1,7 @@
 //! The maps that several modules use, each with a safe lookup.
 //!
 //! Names and capacities are the contract with `mesh-daemon/src/datapath/maps.rs`; a test compares the two.
-#![expect(unsafe_code, reason = "map elements are raw pointers; the faces below are safe")]
+#![expect(unsafe_code, reason = "map elements are raw pointers; the wrappers below are safe")]
 
 use core::intrinsics::AtomicOrdering::SeqCst;
 use core::intrinsics::{atomic_cxchg, atomic_xadd};
@@ -24,7 +24,7 @@ use mesh_common::stats::{StatsLabel, TrafficStats};
 /// The elements of an array start on a page only if it can be mapped. Otherwise a 64-byte element straddles two cache lines.
 pub(crate) const PAGE_ALIGNED: usize = aya_ebpf::bindings::BPF_F_MMAPABLE as usize;
 
-/// Entries are allocated when they are made: an empty node pays for none of them.
+/// Allocates elements on insertion, which keeps an idle node small.
 const NO_PREALLOC: usize = aya_ebpf::bindings::BPF_F_NO_PREALLOC as usize;
 
 #[btf_map]
@@ -63,12 +63,12 @@ static ROUTES: LpmTrie<PackedAddr, Route, { limits::ROUTES as usize }> = LpmTrie
 static FLOWS: Array<FlowSet, { limits::FLOW_SETS as usize }, PAGE_ALIGNED> = Array::new();
 #[btf_map]
 static PATH_MTUS: HashMap<Addr, u32, { limits::NODES as usize }, NO_PREALLOC> = HashMap::new();
-/// The second, and how many ICMP errors were sent in it: "unreachable", and "too big".
+/// ICMP rate limiters for "unreachable" and "too big": the second in the high half, the count in the low half.
 #[btf_map]
 static ERRORS: PerCpuArray<u64, 2> = PerCpuArray::new();
 #[btf_map]
 static TALLIES: PerCpuArray<TrafficStats, { limits::TALLIES as usize }> = PerCpuArray::new();
-/// For people; the daemon writes it.
+/// Names for `TALLIES`. Only user space reads them.
 #[btf_map]
 static LABELS: Array<StatsLabel, { limits::TALLIES as usize }> = Array::new();
 #[btf_map]
@@ -76,7 +76,7 @@ static COUNTERS: PerCpuArray<u64, { limits::COUNTED as usize }> = PerCpuArray::n
 #[btf_map]
 static DROPS: PerCpuArray<u64, { limits::COUNTED as usize }> = PerCpuArray::new();
 
-/// This node, once the daemon wrote it.
+/// The node's settings; `NotConfigured` until the daemon has written them.
 #[inline(always)]
 pub(crate) fn node_config() -> Result<&'static NodeConfig, DropReason> {
     let config = NODE.get(0).ok_or(DropReason::NotConfigured)?;
@@ -92,22 +92,22 @@ pub(crate) fn node(number: u32) -> Option<&'static Node> {
     NODES.get(number)
 }
 
-/// Which member sends from this address?
+/// The number of the node with this address.
 #[inline(always)]
 pub(crate) fn vtep(addr: Addr) -> Option<&'static u32> {
-    // SAFETY: plain bytes that stay mapped for the program run. An element that is removed meanwhile may be
-    // given to another key: the worst is one packet judged by that key's entry.
+    // SAFETY: plain bytes that stay mapped for the program run. A concurrently removed element may be reused for another key; at worst
+    // one packet sees that key's value.
     unsafe { VTEPS.get(VtepKey { addr }) }
 }
 
-/// Has this node a part in the network?
+/// A network that is present on this node.
 #[inline(always)]
 pub(crate) fn network(vni: u32) -> Option<&'static Network> {
     // SAFETY: as in `vtep`.
     unsafe { NETWORKS.get(vni) }
 }
 
-/// The way to a link-layer address of a network.
+/// The endpoint with this MAC in a network.
 #[inline(always)]
 pub(crate) fn endpoint(vni: u32, mac: Mac) -> Option<&'static Endpoint> {
     let words = EndpointKey::new(vni, mac).words();
@@ -118,7 +118,7 @@ pub(crate) fn endpoint(vni: u32, mac: Mac) -> Option<&'static Endpoint> {
     }
 }
 
-/// The link-layer address of an address of a network.
+/// The MAC of an IP address in a network.
 #[inline(always)]
 pub(crate) fn neighbour(vni: u32, addr: Addr) -> Option<Mac> {
     // SAFETY: as in `vtep`.
@@ -129,12 +129,11 @@ pub(crate) fn neighbour(vni: u32, addr: Addr) -> Option<Mac> {
 /// The task behind a host-side interface.
 #[inline(always)]
 pub(crate) fn link(ifindex: u32) -> Option<&'static Link> {
-    // SAFETY: plain bytes that stay mapped for the program run. As in `vtep`, they may become those of
-    // another link when this one is removed meanwhile.
+    // SAFETY: as in `vtep`.
     unsafe { LINKS.get(ifindex) }
 }
 
-/// What is dialled by this key.
+/// The service of a frontend.
 #[inline(always)]
 pub(crate) fn service(key: &ServiceKey) -> Option<&'static Service> {
     let words = key.words();
@@ -145,7 +144,7 @@ pub(crate) fn service(key: &ServiceKey) -> Option<&'static Service> {
     }
 }
 
-/// May this address dial what has this list?
+/// Whether an ACL allows the address.
 #[inline(never)]
 pub(crate) fn acl_allows(list: u32, addr: &Addr) -> bool {
     GUESTS.get(&Key::new(AclKey::WHOLE, AclAddr { list, addr: PackedAddr::new(*addr) })).is_some_and(|may| *may != 0)
@@ -157,7 +156,7 @@ pub(crate) fn slot(index: u32) -> Option<Slot> {
     SLOTS.get(index).copied()
 }
 
-/// Is this an address of this node?
+/// Whether the address belongs to this node.
 #[inline(always)]
 pub(crate) fn is_local(addr: Addr) -> bool {
     LOCALS.get_ptr(addr).is_some()
@@ -173,7 +172,7 @@ pub(crate) fn reply_interface(local: &Addr, client: &Addr) -> u32 {
     }
 }
 
-/// How this node reaches an address that is none of its own.
+/// The route to a remote address.
 #[inline(always)]
 pub(crate) fn route(addr: Addr) -> Option<Route> {
     /// The compiler writes the address by eight bytes at a time, which the verifier wants aligned on the stack.
@@ -183,7 +182,7 @@ pub(crate) fn route(addr: Addr) -> Option<Route> {
     ROUTES.get(&key.1).copied()
 }
 
-/// Have the tasks of the network no way out?
+/// Whether the network has no egress.
 #[inline(always)]
 pub(crate) fn is_internal(vni: u32) -> bool {
     network(vni).is_none_or(|network| network.flags & network_flag::INTERNAL != 0)
@@ -198,32 +197,31 @@ pub(crate) fn backend(number: u32) -> Option<&'static Backend> {
     BACKENDS.get(number)
 }
 
-/// Counts one more flow that is dealt out in turn, of the service whose slots begin at `slots_at`; how many
-/// there were before.
+/// Advances the round-robin position of the slot range at `slots_at`; returns the previous one.
 #[inline(always)]
 pub(crate) fn next_round_robin(slots_at: u32) -> u64 {
     let Some(pace) = PACE.get_ptr_mut(slots_at / MIN_SLOT_RANGE) else { return 0 };
     // SAFETY: an aligned word of a map element.
     let (word, rr_next) = unsafe { (&raw mut (*pace).rr_next, (&raw const (*pace).rr_next).read_volatile()) };
-    // If two CPUs are at it at once, both flows get the same turn: that is no harm.
+    // Two racing CPUs select the same backend, which is harmless.
     compare_exchange(word, rr_next, rr_next.wrapping_add(1));
     rr_next
 }
 
-/// Counts one more new flow in this second; is it beyond `new_flow_limit`?
+/// Counts a new flow; true if it exceeds `new_flow_limit` for this second.
 ///
-/// Two CPUs that begin a second at once may lose a few counts: a budget is no exact number.
+/// The limit is approximate: CPUs that start a second at once may lose a few counts.
 #[inline(always)]
 pub(crate) fn is_rate_limited(slots_at: u32, new_flow_limit: u32, second: u32) -> bool {
     let Some(pace) = PACE.get_ptr_mut(slots_at / MIN_SLOT_RANGE) else { return false };
-    // SAFETY: an aligned word of a map element, which other CPUs count in by the same instruction.
+    // SAFETY: an aligned word of a map element, which all CPUs increment atomically.
     unsafe {
         let word = &raw mut (*pace).new_flow_limit;
         if (word.read_volatile() >> 32) as u32 != second {
             word.write_volatile(u64::from(second) << 32 | 1);
             return false;
         }
-        // The count stops at the budget, so it cannot run over into the second.
+        // The count stops at the limit, so it cannot overflow into the high half.
         if word.read_volatile() as u32 >= new_flow_limit {
             return true;
         }
@@ -232,31 +230,31 @@ pub(crate) fn is_rate_limited(slots_at: u32, new_flow_limit: u32, second: u32) -
     }
 }
 
-/// Counts one more ICMP error of a kind on this CPU; which one of this second it is.
+/// Counts an ICMP error; returns this CPU's count of that kind in this second.
 #[inline(always)]
 pub(crate) fn count_error(kind: u32, second: u32) -> u32 {
     let Some(word) = ERRORS.get_ptr_mut(kind) else { return 0 };
-    // SAFETY: as in `count`.
+    // SAFETY: as in `count_by_index`.
     unsafe {
         *word = (*word).max(u64::from(second) << 32) + 1;
         *word as u32
     }
 }
 
-/// Tells the daemon how much a router says that the way to a node carries.
+/// Reports the path MTU to a node to the daemon.
 #[inline(always)]
 pub(crate) fn report_path_mtu(vtep: &Addr, mtu: u32) {
-    // The next error says it again.
+    // After a failure, the next ICMP error repeats the report.
     let _ = PATH_MTUS.insert(vtep, mtu, 0);
 }
 
-/// How many connections this node sends to a backend now.
+/// Open connections from this ingress node to a backend.
 #[inline(always)]
 pub(crate) fn connections(number: u32) -> i64 {
     LIVE.get(number).map_or(0, |count| count.cast_signed())
 }
 
-/// Counts connections that this node sends to a backend.
+/// Adjusts [`connections`].
 #[inline(always)]
 pub(crate) fn add_connections(number: u32, more: i64) {
     if let Some(count) = LIVE.get_ptr_mut(number) {
@@ -315,7 +313,7 @@ pub(crate) fn store_ordered(word: *mut u64, value: u64) {
 #[inline(always)]
 pub(crate) fn count_request(number: u16, bytes: u32) {
     if let Some(stats) = TALLIES.get_ptr_mut(u32::from(number)) {
-        // SAFETY: as in `count`.
+        // SAFETY: as in `count_by_index`.
         unsafe {
             (*stats).packets += 1;
             (*stats).bytes += u64::from(bytes);
@@ -327,7 +325,7 @@ pub(crate) fn count_request(number: u16, bytes: u32) {
 #[inline(always)]
 pub(crate) fn count_reply(number: u16, bytes: u32) {
     if let Some(stats) = TALLIES.get_ptr_mut(u32::from(number)) {
-        // SAFETY: as in `count`.
+        // SAFETY: as in `count_by_index`.
         unsafe {
             (*stats).replies += 1;
             (*stats).reply_bytes += u64::from(bytes);
@@ -339,7 +337,7 @@ pub(crate) fn count_reply(number: u16, bytes: u32) {
 #[inline(always)]
 pub(crate) fn count_new_flow(number: u16) {
     if let Some(stats) = TALLIES.get_ptr_mut(u32::from(number)) {
-        // SAFETY: as in `count`.
+        // SAFETY: as in `count_by_index`.
         unsafe { (*stats).flows += 1 }
     }
 }
@@ -358,11 +356,11 @@ pub(crate) fn count_by_index(index: u32) {
     }
 }
 
-/// Counts one lost packet.
+/// Counts a dropped packet.
 #[inline(always)]
 pub(crate) fn count_drop(reason: u32) {
     if let Some(value) = DROPS.get_ptr_mut(reason) {
-        // SAFETY: as in `count`.
+        // SAFETY: as in `count_by_index`.
         unsafe { *value += 1 }
     }
 }

@@ -1,8 +1,6 @@
-//! Keeps TCP from sending what does not fit into a tunnel: whoever opens a connection through one is told a segment
-//! size that fits (RFC 9293 section 3.7.1), instead of finding out by errors. Touches only the packet.
+//! MSS clamping for tunnelled TCP (RFC 9293 section 3.7.1), so that connections do not depend on path MTU discovery.
 //!
-//! Each end is told of the tunnel that its own packets will take. Only at TC: XDP leaves to it what a tunnel brings,
-//! and to a task nearby there is no tunnel.
+//! Each end gets the MSS of the tunnel that its own packets take. TC only: XDP leaves tunnelled TCP to TC.
 
 use mesh_common::checksum;
 use mesh_common::drop::DropReason;
@@ -13,21 +11,21 @@ use crate::headers::Headers;
 use crate::packet::{ChecksumDiff, Packet};
 use crate::vxlan;
 
-/// How many options are looked at. Those who send it put the segment size first or nearly so.
+/// Options that are examined. TCP stacks put the MSS first or nearly so.
 const OPTIONS: u32 = 6;
-/// Kind and length of the option.
+/// Kind and length of the MSS option.
 const SEGMENT_SIZE: [u8; 2] = [2, 4];
-/// The option that is one byte long, to fill up.
+/// The one-byte NOP option.
 const NOTHING: u8 = 1;
 
-/// Has a packet that opens a connection name no larger segments than fit into a tunnel to `node`.
+/// Clamps the MSS of a SYN or SYN-ACK to the tunnel to `node`.
 #[inline(always)]
 pub(crate) fn clamp<P: Packet>(packet: &mut P, headers: &Headers, node: u32) -> Result<(), DropReason> {
     let opens = headers.ip.proto == proto::TCP && headers.transport.tcp_flags & tcp_flag::SYN != 0;
     if P::IS_XDP || !opens {
         return Ok(());
     }
-    // What cannot be written has no end behind it that could be told of it.
+    // Only a truncated header cannot be rewritten.
     if lower(packet, headers, node) { Ok(()) } else { Err(DropReason::Truncated) }
 }
 
@@ -45,7 +43,7 @@ fn lower<P: Packet>(packet: &mut P, headers: &Headers, node: u32) -> bool {
             return u32::from(u16::from_be_bytes(option.value)) <= fits
                 || write(packet, headers, at, fits as u16).is_ok();
         }
-        // Without a branch: the verifier would follow each way through the loop.
+        // Branchless: the verifier would follow every path through the loop.
         let one = is_zero(u64::from(option.kind ^ NOTHING));
         at += (one | u64::from(option.len) & one.wrapping_sub(1)) as usize;
         looked_at += 1;
@@ -59,7 +57,7 @@ fn write<P: Packet>(packet: &mut P, headers: &Headers, at: usize, size: u16) -> 
     let (old, new) = (option.value, size.to_be_bytes());
     option.value = new;
     packet.write(at, &option)?;
-    // At an odd place the two bytes belong to two words of the sum, each to the other half.
+    // At an odd offset the bytes straddle two checksum words, so they count swapped.
     let odd = (at - headers.ip.payload_at) & 1 == 1;
     let segment = if odd {
         checksum::port_difference([old[1], old[0]], [new[1], new[0]])

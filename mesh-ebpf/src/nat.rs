@@ -1,4 +1,4 @@
-//! Rewrites one end of a packet and keeps its checksums right. Touches only the packet.
+//! Address and port translation with incremental checksum updates, for the slow path.
 
 use core::hint::black_box;
 use core::mem::offset_of;
@@ -17,14 +17,13 @@ use crate::packet::{ChecksumDiff, Packet};
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub(crate) enum End {
-    /// Where it comes from.
+    /// Source address and port.
     Source,
-    /// Where it goes.
+    /// Destination address and port.
     Destination,
 }
 
-/// Gives one end of the packet another address and port; a port of `None` stays. The port of an echo
-/// is its identifier, which both ends share. The network header is the one behind the frame's first Ethernet header.
+/// Translates one end of a decapsulated packet; `None` keeps the port. The port of an ICMP echo is its identifier.
 #[inline(always)]
 pub(crate) fn rewrite<P: Packet>(
     packet: &mut P,
@@ -37,7 +36,7 @@ pub(crate) fn rewrite<P: Packet>(
     let pseudo = checksum::address_difference(&old, addr);
     readdress(packet, ETH_LEN, end, addr, pseudo)?;
     if !P::IS_XDP && ip.fragment {
-        return Ok(()); // a later piece: ports and checksum are in the first one
+        return Ok(()); // only the first fragment has ports and a checksum
     }
     let mut segment = 0;
     if let Some(port) = port {
@@ -64,9 +63,9 @@ pub(crate) fn rewrite<P: Packet>(
 pub(crate) fn translate_port<P: Packet>(packet: &mut P, ip: &Ip, end: End, port: u16) -> Result<(), DropReason> {
     let port = port.to_be_bytes();
     if !P::IS_XDP && ip.fragment {
-        return Ok(()); // a later piece has no ports
+        return Ok(()); // only the first fragment has ports
     }
-    // In what an error quotes the ends are the other way round.
+    // The ends of an embedded packet are swapped.
     let is_error = !P::IS_XDP && ip.embedded_at != 0;
     let end = if (end == End::Destination) == is_error { End::Source } else { End::Destination };
     let segment = rewrite_port(packet, ip, end, port)?;
@@ -79,7 +78,7 @@ pub(crate) fn translate_port<P: Packet>(packet: &mut P, ip: &Ip, end: End, port:
     packet.fix_checksum(at, &ChecksumDiff { pseudo: 0, segment, zero_is_none })
 }
 
-/// The difference that this makes to the checksum.
+/// Writes the port; returns the checksum difference.
 #[inline(always)]
 fn rewrite_port<P: Packet>(packet: &mut P, ip: &Ip, end: End, port: [u8; 2]) -> Result<u64, DropReason> {
     let is_echo = ip.proto == proto::ICMP || ip.proto == proto::ICMPV6;
@@ -93,18 +92,16 @@ fn rewrite_port<P: Packet>(packet: &mut P, ip: &Ip, end: End, port: [u8; 2]) -> 
     };
     let old: [u8; 2] = packet.read_or_truncated(ip.payload_at + field)?;
     if old == port {
-        return Ok(0); // as a difference it would be all ones, and be added by a call
+        return Ok(0); // the difference would be all ones, and cost a helper call
     }
     packet.write(ip.payload_at + field, &port)?;
     Ok(checksum::port_difference(old, port))
 }
 
-/// Gives the network header at `at` another address, of the family that it has; `difference` is what that makes to
-/// the checksum of an IPv4 header.
+/// Replaces an address of the IP header at `at`, and adds `difference` to the checksum of an IPv4 header.
 #[inline(always)]
 fn readdress<P: Packet>(packet: &mut P, at: usize, end: End, addr: &Addr, difference: u64) -> Result<(), DropReason> {
-    // Of an offset that varies the sum is kept whole: the compiler would check one part of it and add the other
-    // behind the check.
+    // Hides a variable offset: the compiler would add `field` after the bounds check, which the verifier refuses.
     let at = |field| if at == ETH_LEN { ETH_LEN + field } else { black_box(at + field) };
     let is_source = end == End::Source;
     if !addr.is_v4() {
@@ -119,9 +116,8 @@ fn readdress<P: Packet>(packet: &mut P, at: usize, end: End, addr: &Addr, differ
     packet.write(at(field), &addr.low4())
 }
 
-/// As [`rewrite`], of an ICMP error that is read as an answer to the packet it quotes: there the ends are the other
-/// way round. The checksum of the quoted transport stays as it was: what is quoted need not have it whole, and
-/// nobody checks it there (RFC 5508 section 4.2).
+/// [`rewrite`] for an ICMP error and the opposite end of its embedded packet. The embedded transport checksum is unchanged: it may be
+/// cut off, and is not validated (RFC 5508 section 4.2).
 #[inline(always)]
 pub(crate) fn rewrite_error<P: Packet>(
     packet: &mut P,
@@ -138,7 +134,7 @@ pub(crate) fn rewrite_error<P: Packet>(
     let (mut pseudo, mut segment) = (0, rewrite_port(packet, ip, other, port)?);
     readdress(packet, ETH_LEN, end, addr, addresses)?;
     readdress(packet, ip.embedded_at, other, addr, addresses)?;
-    // A quoted IPv4 header makes up for what changes in it by its own checksum, and ICMP has no pseudo-header.
+    // The checksum of an embedded IPv4 header cancels the change, and ICMPv4 has no pseudo-header.
     if !addr.is_v4() {
         pseudo = addresses;
         segment += addresses;

@@ -26,7 +26,7 @@ const SOLICITED_OVERRIDE: [u8; 4] = [0x60, 0, 0, 0];
 const TARGET_LINK_LAYER: [u8; 2] = [2, 1];
 /// RFC 4861 section 7.1: anything less came from outside the link.
 const ND_HOP_LIMIT: u8 = 255;
-/// A solicitation with the one option that gives the asker's link-layer address.
+/// Length of a solicitation with only the source link-layer address option.
 const SOLICITATION_LEN: u16 = (size_of::<IcmpHeader>() + size_of::<NeighbourBody>()) as u16;
 
 /// Whether the frame is ARP or neighbour discovery.
@@ -63,11 +63,11 @@ fn arp(packet: &mut TcPacket, link: &Link) -> Result<(), DropReason> {
         return Err(DropReason::SpoofedAddress);
     }
     if packet.read_or_truncated::<[u8; 2]>(ETH_LEN + offset_of!(ArpPacket, operation))? != ARP_REQUEST {
-        return Err(DropReason::UnknownNeighbour); // announcements: the table is not learned
+        return Err(DropReason::UnknownNeighbour); // gratuitous ARP: the table does not learn
     }
     let mac = lookup(link, Addr::v4(target_ip))?;
     if sender_ip == [0; 4] && mac == Mac::ROUTER {
-        return Err(DropReason::UnknownNeighbour); // no host has it
+        return Err(DropReason::UnknownNeighbour); // no address conflict
     }
     packet.write(ETH_LEN + offset_of!(ArpPacket, operation), &ARP_REPLY)?;
     packet.write(ETH_LEN + offset_of!(ArpPacket, sender_mac), &mac)?;
@@ -82,13 +82,12 @@ fn solicitation(packet: &mut TcPacket, link: &Link) -> Result<(), DropReason> {
     let ip: &Ipv6Header = packet.at(ETH_LEN)?;
     let icmp_at = ETH_LEN + size_of::<Ipv6Header>();
     let icmp: IcmpHeader = packet.read_or_truncated(icmp_at)?;
-    // Nobody else asks a task, so nobody waits for what it advertises: a claim to another's address.
+    // Tasks are never solicited, so an advertisement could only claim another task's address.
     if icmp.kind != NEIGHBOUR_SOLICITATION || ip.hop_limit != ND_HOP_LIMIT {
         return Err(DropReason::UnknownNeighbour);
     }
     let body_at = icmp_at + size_of::<IcmpHeader>();
-    // Without the one option this is duplicate address detection (RFC 4862): nobody else has the
-    // address, and silence says so.
+    // Without the option this is duplicate address detection (RFC 4862), which succeeds if it gets no reply.
     if ip.payload_len != SOLICITATION_LEN.to_be_bytes() {
         return Err(DropReason::UnknownNeighbour);
     }
@@ -113,23 +112,23 @@ fn read_addr(packet: &TcPacket, at: usize) -> Result<Addr, DropReason> {
 #[inline(always)]
 fn lookup(link: &Link, addr: Addr) -> Result<Mac, DropReason> {
     if addr == link.addr4 || addr == link.addr6 || addr == link.mac.link_local() {
-        return Err(DropReason::UnknownNeighbour); // asks whether anybody else has its address
+        return Err(DropReason::UnknownNeighbour); // a probe for the task's own address
     }
     let mac = match Mac::of_link_local(&addr) {
         Some(mac) => maps::endpoint(link.vni, mac).map(|_| mac),
-        // A client outside may have an address of the task's subnet, and is behind the router all the same (RFC 1027).
+        // Proxy ARP (RFC 1027): an external client may have an address in the task's subnet.
         None => maps::neighbour(link.vni, addr).or_else(|| is_backend(link).then_some(Mac::ROUTER)),
     };
     mac.ok_or(DropReason::UnknownNeighbour)
 }
 
-/// Is the task a backend?
+/// Whether the task is a backend of a service.
 #[inline(always)]
 fn is_backend(link: &Link) -> bool {
     maps::endpoint(link.vni, link.mac).is_some_and(|endpoint| endpoint.backend != 0)
 }
 
-/// Turns the frame around.
+/// Addresses the reply to the task.
 #[inline(always)]
 fn send_back(packet: &mut TcPacket, link: &Link, mac: Mac) -> Result<(), DropReason> {
     packet.write(0, &EthAddrs { dst: link.mac, src: mac })?;

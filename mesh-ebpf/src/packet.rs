@@ -1,8 +1,6 @@
-//! One bounds-checked view of packet memory for XDP and TC: the home of raw pointers and of the
-//! helpers that move packet memory.
+//! Bounds-checked packet access for XDP and TC, and the helpers that resize a packet.
 //!
-//! It knows nothing of what the bytes mean. Every access checks the end of the packet, because the
-//! verifier asks for it and because helpers move the packet between two accesses.
+//! Every access checks the end of the packet: the verifier requires it, and helpers may move the data between two accesses.
 #![expect(unsafe_code, reason = "packet memory is a pair of raw addresses in the context")]
 
 use core::arch::asm;
@@ -51,22 +49,20 @@ pub(crate) fn load<N: Into<u64>, T>(value: &T, at: usize) -> N {
     unsafe { (&raw const *value).byte_add(at).cast::<N>().read_unaligned() }
 }
 
-/// Highest offset that is ever looked at. The verifier needs a bound on variable offsets, and no
-/// header chain we follow is longer.
+/// The verifier needs a bound on variable offsets. No supported header chain is longer.
 const MAX_OFFSET: usize = 512;
 
 /// Where `bpf_skb_adjust_room` takes the inner layer-2 length (`BPF_F_ADJ_ROOM_ENCAP_L2`).
 const ENCAP_L2_SHIFT: u32 = 56;
 
-/// Tells the program on the loopback interface that a packet is for a process of this node. No packet
-/// bears it elsewhere.
+/// Marks a packet on `lo` for delivery to a host process, without balancing. Used on no other interface.
 pub(crate) const MARK: u32 = 0x6d65_7368;
 
 /// Bits of [`helper`].
 #[unsafe(no_mangle)]
 static HELPERS: Global<u32> = Global::new(0);
 
-/// A flag, if this kernel's helper takes it; else none.
+/// `flag` if the kernel has the feature, otherwise 0.
 #[inline(always)]
 fn if_known(feature: u32, flag: u32) -> u64 {
     if HELPERS.load() & feature != 0 { u64::from(flag) } else { 0 }
@@ -103,10 +99,10 @@ pub(crate) trait Packet: Bytes + Copy {
         Ok(())
     }
 
-    /// Overwrites two bytes for which no other change makes up: the sum that a card took of the whole frame follows.
+    /// Overwrites two bytes whose change no checksum cancels, and updates the `CHECKSUM_COMPLETE` sum of the skb.
     fn store(&mut self, at: usize, bytes: [u8; 2]) -> Result<(), DropReason>;
 
-    /// Makes the first `len` bytes of the frame readable in place, as far as it has them.
+    /// Makes up to `len` bytes of the frame linear.
     fn pull(&mut self, len: usize);
 
     /// Removes `outer` bytes of tunnel headers.
@@ -115,11 +111,10 @@ pub(crate) trait Packet: Bytes + Copy {
     /// Prepends tunnel headers. They are built after the helper call, so that they need no stack.
     fn encap<H: Outer>(&mut self, outer: impl FnOnce() -> H) -> Result<(), DropReason>;
 
-    /// Cuts the frame to `len` bytes or makes it that long.
+    /// Trims or extends the frame to `len` bytes.
     fn resize(&mut self, len: u32) -> Result<(), DropReason>;
 
-    /// Updates the transport checksum at `at` for words that changed in the pseudo-header and in
-    /// the segment. A frame whose checksum the hardware will fill in is understood.
+    /// Updates the transport checksum at `at`. Handles checksum offload.
     fn fix_checksum(&mut self, at: usize, change: &ChecksumDiff) -> Result<(), DropReason>;
 
     /// Bytes of the whole frame, paged parts included.
@@ -141,19 +136,19 @@ pub(crate) trait Packet: Bytes + Copy {
         if Self::IS_XDP { frame_len } else { self.len() }
     }
 
-    /// Index of the interface the frame came in by.
+    /// Index of the ingress interface.
     fn ifindex(&self) -> u32;
 
-    /// Does the frame carry a VLAN tag that is not among its bytes?
+    /// Whether the frame has a VLAN tag in its metadata.
     fn is_tagged(&self) -> bool;
 
-    /// Does the frame stand for several segments, each of which fits the link?
+    /// Whether this is a GSO frame.
     fn is_segmented(&self) -> bool;
 
-    /// Did the kernel decrypt the frame, with a key of the cluster's?
+    /// Whether the kernel decrypted the frame with one of the cluster's IPsec keys.
     fn is_decrypted(&self) -> bool;
 
-    /// The context of the program, for helpers that take it whole.
+    /// The program's context, for helper calls.
     fn context(&self) -> *mut c_void;
 
     /// Sends an event and the first `caplen` bytes of the frame. False if this CPU has no open buffer.
@@ -167,13 +162,13 @@ pub(crate) trait Packet: Bytes + Copy {
     }
 }
 
-/// What changed under a transport checksum, as differences of RFC 1624.
+/// Differences to a transport checksum (RFC 1624).
 pub(crate) struct ChecksumDiff {
     /// In the pseudo-header: addresses.
     pub(crate) pseudo: u64,
     /// In the segment itself: ports.
     pub(crate) segment: u64,
-    /// Is a checksum of zero none at all (UDP)?
+    /// Whether zero means no checksum (UDP).
     pub(crate) zero_is_none: bool,
 }
 
@@ -208,10 +203,9 @@ impl TcPacket {
     }
 }
 
-/// A 32-bit field of a program's context, which the kernel makes a pointer of.
+/// Reads a 32-bit context field that the kernel turns into a pointer.
 ///
-/// By one instruction: the compiler would widen the field, or add its offset to the context first, and the verifier
-/// refuses both.
+/// In assembly: the compiler would widen the field or precompute its address, and the verifier refuses both.
 #[inline(always)]
 fn context_word<const AT: usize>(ctx: *const c_void) -> usize {
     let word;
@@ -228,9 +222,9 @@ fn context_word<const AT: usize>(ctx: *const c_void) -> usize {
     word
 }
 
-/// What a tunnel puts in front of a frame.
+/// The outer headers of a tunnel.
 pub(crate) trait Outer: Header {
-    /// How `bpf_skb_adjust_room` calls its network layer.
+    /// The `bpf_skb_adjust_room` flag for its IP version.
     const ROOM_FLAGS: u32;
 }
 
@@ -291,7 +285,7 @@ impl Packet for XdpPacket {
     }
 
     #[inline(always)]
-    fn pull(&mut self, _len: usize) {} // always in place
+    fn pull(&mut self, _len: usize) {} // the headers are always linear
 
     #[inline(always)]
     fn decap(&mut self, outer: usize) -> Result<(), DropReason> {
@@ -330,7 +324,7 @@ impl Packet for XdpPacket {
 
     #[inline(always)]
     fn len(&self) -> u32 {
-        // Of a long frame there is more than lies between `data` and `data_end`.
+        // A multi-buffer frame extends beyond `data_end`.
         // SAFETY: the helper takes the valid context.
         unsafe { bpf_xdp_get_buff_len(self.ctx) as u32 }
     }
@@ -343,7 +337,7 @@ impl Packet for XdpPacket {
 
     #[inline(always)]
     fn is_tagged(&self) -> bool {
-        false // a tag is among the bytes, and no EtherType we know
+        false // the tag is in the frame, and reads as an unknown EtherType
     }
 
     #[inline(always)]
@@ -353,7 +347,7 @@ impl Packet for XdpPacket {
 
     #[inline(always)]
     fn is_decrypted(&self) -> bool {
-        false // what was comes by TC's hook alone
+        false // decrypted packets arrive only at TC
     }
 
     #[inline(always)]
@@ -374,12 +368,12 @@ impl XdpPacket {
 }
 
 impl TcPacket {
-    /// Puts an Ethernet header in front of a packet that has none. The kernel takes it off again behind the last program.
+    /// Prepends an Ethernet header to a layer-3 packet. The kernel removes it after the last program.
     #[inline(always)]
     pub(crate) fn push_eth_header(&mut self) {
-        // SAFETY: a field of the valid context; its lower half is the EtherType as it is on a wire.
+        // SAFETY: a field of the valid context; its low half is the EtherType in network byte order.
         let ether_type = (unsafe { (*self.skb).protocol } as u16).to_ne_bytes();
-        // SAFETY: the helper takes the valid context. Without room the packet stays as it is, and is nobody's.
+        // SAFETY: the helper takes the valid context. Without headroom the packet is unchanged.
         if unsafe { bpf_skb_change_head(self.skb, size_of::<EthHeader>() as u32, 0) } == 0 {
             let _there_is_room = self.write(0, &EthHeader { ether_type, ..EthHeader::ZERO });
         }
@@ -394,21 +388,20 @@ impl TcPacket {
         Ok(())
     }
 
-    /// Marks the packet.
+    /// Sets the mark, and makes the host accept the packet.
     #[inline(always)]
     pub(crate) fn mark(&mut self, mark: u32) {
         // SAFETY: a field of the valid context, writable at TC.
         unsafe { (*self.skb).mark = mark };
-        // It came in for the router's link-layer address, so the kernel took it for another's.
+        // A frame to the router's MAC was classified as `PACKET_OTHERHOST`.
         // SAFETY: the helper takes the valid context; 0 is `PACKET_HOST`.
         unsafe { bpf_skb_change_type(self.skb, 0) };
     }
 
-    /// Makes room for a network header of this family where one of the other is, and tells the kernel of it. Returns
-    /// by how much the frame grew.
+    /// Converts the skb to the other IP version; returns the change in length.
     #[inline(always)]
     fn change_proto(&mut self, family: [u8; 2]) -> i32 {
-        // SAFETY: the helper takes the valid context; it refuses the family that the frame has, and what is none.
+        // SAFETY: the helper takes the valid context; it fails for the current version and for other EtherTypes.
         let is_done = unsafe { bpf_skb_change_proto(self.skb, u16::from_ne_bytes(family), 0) } == 0;
         let difference = size_of::<Ipv6Header>() as i32 - size_of::<Ipv4Header>() as i32;
         match (is_done, family) {
@@ -418,14 +411,14 @@ impl TcPacket {
         }
     }
 
-    /// Is it marked by us?
+    /// Whether the packet has [`MARK`].
     #[inline(always)]
     pub(crate) fn is_marked(&self) -> bool {
         // SAFETY: as above.
         unsafe { (*self.skb).mark == MARK }
     }
 
-    /// Was it marked by us? It is no longer: the host's own rules see no mark of ours.
+    /// Clears [`MARK`], which the host's rules must not see; returns whether it was set.
     #[inline(always)]
     pub(crate) fn take_mark(&mut self) -> bool {
         let is_marked = self.is_marked();
@@ -456,7 +449,7 @@ impl Packet for TcPacket {
     fn pull(&mut self, len: usize) {
         let wanted = self.len().min(len as u32);
         if linear_len(self.bounds()) < wanted {
-            // A failure leaves the frame as it was: the next read says `Truncated`.
+            // After a failure the next read returns `Truncated`.
             let _ = self.tc().pull_data(wanted);
         }
     }
@@ -467,7 +460,7 @@ impl Packet for TcPacket {
         // The helper keeps the outer link-layer header; it is overwritten with the inner one.
         let mut flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO) | if_known(helper::DECAP_L4, helper::DECAP_L4_UDP_FLAG);
         let mut room = -(outer as i32);
-        // Told of the inner family, the kernel can route what is left.
+        // The kernel needs the inner IP version to route the packet.
         if HELPERS.load() & helper::DECAP_L3 == 0 {
             room -= self.change_proto(inner.ether_type);
         } else if inner.ether_type == ether_type::IPV6 {
@@ -481,15 +474,14 @@ impl Packet for TcPacket {
 
     #[inline(always)]
     fn encap<H: Outer>(&mut self, outer: impl FnOnce() -> H) -> Result<(), DropReason> {
-        // The room opens behind the link-layer header and the kernel takes the present one for the
-        // outer one; the 14 bytes of `ENCAP_L2` become the inner one. A longer inner layer-2
-        // length breaks segmentation of what we send.
+        // The room opens after the Ethernet header, which becomes the outer one; the 14 bytes of `ENCAP_L2` become the inner one. A
+        // longer inner layer-2 length breaks GSO.
         let flags = u64::from(H::ROOM_FLAGS | BPF_F_ADJ_ROOM_FIXED_GSO)
             | u64::from(BPF_F_ADJ_ROOM_ENCAP_L4_UDP | BPF_F_ADJ_ROOM_ENCAP_L2_ETH)
             | ((size_of::<EthHeader>() as u64) << ENCAP_L2_SHIFT);
         let room = size_of::<H>() as i32;
         if self.tc().adjust_room(room, BPF_ADJ_ROOM_MAC, flags).is_err() {
-            // It is in a tunnel of its task's own, or was in one of ours and the kernel could not be told that it is off.
+            // The skb is already flagged as encapsulated: by a tunnel of the task, or after decapsulation without `DECAP_L4`.
             let flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO);
             let is_whole = !self.is_segmented() && self.tc().adjust_room(room, BPF_ADJ_ROOM_MAC, flags).is_ok();
             if !is_whole {
@@ -504,16 +496,14 @@ impl Packet for TcPacket {
     fn resize(&mut self, len: u32) -> Result<(), DropReason> {
         // SAFETY: the helper takes the valid context and checks the length itself.
         let is_done = unsafe { bpf_skb_change_tail(self.skb, len, 0) } == 0;
-        // It cuts no frame that a node on this machine has put into a tunnel. The IP header says how long the packet is: what
-        // follows is padding.
+        // The helper refuses to trim an skb that was encapsulated on this machine. Bytes beyond the IP length are only padding.
         if is_done || len <= self.len() { Ok(()) } else { Err(DropReason::NoRoom) }
     }
 
     #[inline(always)]
     fn fix_checksum(&mut self, at: usize, change: &ChecksumDiff) -> Result<(), DropReason> {
         let mangled = if change.zero_is_none { u64::from(BPF_F_MARK_MANGLED_0) } else { 0 };
-        // With size 0 the helper adds a difference. The pseudo-header's share is told apart, since
-        // a checksum that the hardware will complete covers only that.
+        // With size 0 the helper adds a difference. That of the pseudo-header is separate, because `CHECKSUM_PARTIAL` covers only it.
         // SAFETY: a field of the valid context. Of the EtherTypes of IP only that of version 6 has this bit, in its first byte.
         let ipv6 = u64::from(unsafe { (*self.skb).protocol }) & if_known(helper::CSUM_IPV6, helper::IPV6_FLAG);
         const { assert!(ether_type::IPV6[0] as u32 & !(ether_type::IPV4[0] as u32) & helper::IPV6_FLAG != 0) };

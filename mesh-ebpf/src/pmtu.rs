@@ -1,5 +1,5 @@
-//! Path MTU discovery for tunnels (RFC 1191, RFC 8201). The kernel has no socket for what the programs send, so it learns nothing from
-//! errors about it. Writes `PATH_MTUS`, from where the daemon takes it into `NODES`.
+//! Path MTU discovery for tunnels (RFC 1191, RFC 8201). The kernel has no socket for them and ignores their ICMP errors. The daemon
+//! copies `PATH_MTUS` into `NODES`.
 
 use mesh_common::header::{IcmpHeader, proto};
 use mesh_common::node::NodeConfig;
@@ -9,7 +9,7 @@ use crate::headers::Headers;
 use crate::maps;
 use crate::packet::Packet;
 
-/// Notes the size that the ICMP error in `headers` names, if it is about a tunnel of this node.
+/// Records the MTU of an ICMP error about one of this node's tunnels.
 #[inline(never)]
 pub(crate) fn learn<P: Packet>(packet: &P, config: &NodeConfig, headers: &Headers) {
     let (ip, ports) = (&headers.ip, headers.transport.ports);

@@ -1,5 +1,5 @@
-//! Tells a sender that nobody takes its packet: a TCP reset (RFC 9293 section 3.10.7.1) or an ICMP
-//! error (RFC 792, RFC 4443), in the place of the packet. Silence would make it wait.
+//! Rewrites an undeliverable packet into a TCP reset (RFC 9293 section 3.10.7.1) or an ICMP error (RFC 792, RFC 4443), so that its
+//! sender need not time out.
 
 use core::mem::offset_of;
 
@@ -66,7 +66,7 @@ pub(crate) fn reply<P: Packet>(
 /// Writes the reset or ICMP error. `mtu_node` is the node whose tunnel was too small.
 #[inline(always)]
 fn replace<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason, mtu_node: u32) -> Result<(), DropReason> {
-    // RFC 1122 section 3.2.2: neither an error is answered nor a later piece.
+    // RFC 1122 section 3.2.2: ICMP errors and non-first fragments are not answered.
     if headers.ip.embedded_at != 0 || headers.ip.fragment {
         return Err(reason);
     }
@@ -75,7 +75,7 @@ fn replace<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason, mtu
         // RFC 9293 section 3.10.7.1: a reset is never answered.
         (proto::TCP, _) if !too_big && headers.transport.tcp_flags & tcp_flag::RST != 0 => return Err(reason),
         (proto::TCP, _) if !too_big => reset(packet, headers)?,
-        // No backend is a reason for silence to an echo: a VIP answers while one lives.
+        // An echo request to a VIP without backends gets no reply.
         (protocol, _) if reason == DropReason::NoBackend && protocol != proto::UDP => return Err(reason),
         _ if is_suppressed(u32::from(too_big)) => return Err(reason),
         (_, true) => error_v4(packet, headers, reason, mtu_node)?,
@@ -87,10 +87,10 @@ fn replace<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason, mtu
     Ok(())
 }
 
-/// ICMP errors of one kind, a second and CPU: Linux's `icmp_msgs_per_sec`.
+/// ICMP errors per kind, second and CPU: Linux's `icmp_msgs_per_sec`.
 const MAX_ERRORS: u32 = 1000;
 
-/// RFC 4443 section 2.4 (f), RFC 1812 section 4.3.2.8. A flood at a closed port leaves path MTU discovery its own share.
+/// Rate limit (RFC 4443 section 2.4 (f), RFC 1812 section 4.3.2.8). Per kind, so that a flood cannot starve path MTU discovery.
 #[inline(never)]
 fn is_suppressed(kind: u32) -> bool {
     let is_beyond = maps::count_error(kind, bpf::second()) > MAX_ERRORS;
@@ -100,7 +100,7 @@ fn is_suppressed(kind: u32) -> bool {
     is_beyond
 }
 
-/// Gives the frame, whose EtherType stays, another way.
+/// Replaces both MACs.
 #[inline(always)]
 fn set_eth_addrs<P: Packet>(packet: &mut P, dst: &Mac, src: &Mac) -> Result<(), DropReason> {
     packet.write(offset_of!(EthHeader, dst), dst)?;
@@ -130,13 +130,12 @@ fn reset<P: Packet>(packet: &mut P, headers: &Headers) -> Result<(), DropReason>
         + word([answer.offset, answer.flags]);
     let at = network(packet, headers, proto::TCP, len)?;
     packet.write(at, &answer)?;
-    // As a change from zero: merged segments have left their checksum to the card, and so has what takes their place.
+    // As an update from zero: the reset inherits checksum offload from a packet that GRO coalesced.
     let change = ChecksumDiff { pseudo: pseudo_sum(headers, proto::TCP, len), segment, zero_is_none: false };
     packet.fix_checksum(at + offset_of!(TcpHeader, checksum), &change)
 }
 
-/// How much of the packet an ICMP error quotes behind its network header: 64 bits (RFC 792), which
-/// are the ports.
+/// Transport bytes that an ICMP error embeds: 64 bits (RFC 792), which include the ports.
 const QUOTED: usize = size_of::<UdpHeader>();
 
 /// "Unreachable", or "fragmentation needed" with the size that fits (RFC 1191 section 4).
@@ -161,8 +160,7 @@ fn error_v4<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason, mt
     };
     let mut icmp = IcmpHeader { kind: 3, code, ..IcmpHeader::ZERO };
     if reason == DropReason::TooBig {
-        // Also to who allows fragments, though a router would make them (RFC 792): hosts listen all the same, and
-        // send smaller ones next time.
+        // Also without DF, where a router would fragment (RFC 792): hosts lower their path MTU all the same.
         icmp.code = 4;
         icmp.rest = vxlan::max_inner_len(mtu_node, headers.vni).to_be_bytes();
     }
@@ -223,10 +221,10 @@ fn error_v6<P: Packet>(
 /// An ICMPv6 error with the headers it quotes.
 const ICMPV6_ERROR_LEN: u16 = (size_of::<IcmpHeader>() + size_of::<Ipv6Header>() + QUOTED) as u16;
 
-/// No sum: a sum of 24 words is far below it.
+/// Failure of [`quote_v6`]; no sum is this large.
 const NOT_QUOTED: u64 = u64::MAX;
 
-/// Copies the packet's headers to where the error quotes them; their sum.
+/// Copies the packet's headers into the body of the error; returns their sum.
 #[inline(never)]
 fn quote_v6<P: Packet>(packet: &mut P, headers: &Headers) -> u64 {
     const AT: usize = ETH_LEN + size_of::<Ipv6Header>() + size_of::<IcmpHeader>();
@@ -248,7 +246,7 @@ fn quote_v6<P: Packet>(packet: &mut P, headers: &Headers) -> u64 {
     sum
 }
 
-/// Gives the frame its new length and network header; says where the transport goes.
+/// Resizes the frame and writes the reply's IP header; returns the transport offset.
 #[inline(always)]
 fn network<P: Packet>(packet: &mut P, headers: &Headers, protocol: u8, payload: u16) -> Result<usize, DropReason> {
     let (src, dst) = (headers.ip.dst, headers.ip.src);
@@ -282,8 +280,7 @@ fn network<P: Packet>(packet: &mut P, headers: &Headers, protocol: u8, payload: 
     Ok(ETH_LEN + size_of::<Ipv6Header>())
 }
 
-/// Addresses, protocol and length (RFC 9293 section 3.1, RFC 8200 section 8.1). The mapped form's
-/// constant bytes are no part of an IPv4 pseudo-header, so only the low four count there.
+/// Sum of the pseudo-header (RFC 9293 section 3.1, RFC 8200 section 8.1), without the prefix of IPv4-mapped addresses.
 #[inline(always)]
 fn pseudo_sum(headers: &Headers, protocol: u8, len: u16) -> u64 {
     let head = word([0, protocol]) + word(len.to_be_bytes());

@@ -1,4 +1,4 @@
-//! Leads what a task asks its resolver to the port where that listens, and answers back. Touches only the packet.
+//! Translates between port 53 of the embedded DNS server and the port that it listens on.
 
 use mesh_common::addr::Addr;
 use mesh_common::drop::DropReason;
@@ -13,7 +13,7 @@ use crate::sockets::is_bound;
 /// Headers up to the ports.
 const PULL: usize = ETH_LEN + 20 + 20;
 
-/// Gives the packet the port that its receiver knows. What is no question and no answer stays as it is.
+/// Translates a query or a response. Other packets are unchanged.
 #[inline(always)]
 pub(crate) fn translate_port(packet: &mut TcPacket) -> Result<(), DropReason> {
     packet.pull(PULL);
@@ -24,7 +24,7 @@ pub(crate) fn translate_port(packet: &mut TcPacket) -> Result<(), DropReason> {
     }
     let (resolver, ports): (_, Ports) = (Addr::v4(ADDRESS), packet.read_or_truncated(ip.payload_at)?);
     let (end, port) = if ip.dst == resolver && ports.dst == ASKED.to_be_bytes() {
-        // A daemon of an earlier version listens where it is asked.
+        // A daemon of an earlier version listens on port 53 itself.
         let ports = Ports { dst: LISTENED.to_be_bytes(), ..ports };
         if !is_bound(packet.context(), resolver, ports, ip.proto) {
             return Ok(());

@@ -1,5 +1,5 @@
-//! Asks the kernel whose a packet is among the processes of this node.
-#![expect(unsafe_code, reason = "the helpers take a raw context, and lend a socket that must be let go of")]
+//! Socket lookups in the current network namespace.
+#![expect(unsafe_code, reason = "the helpers take a raw context, and return a socket that must be released")]
 
 use core::ffi::c_void;
 
@@ -12,10 +12,10 @@ use crate::headers::Headers;
 
 /// `BPF_F_CURRENT_NETNS`.
 const CURRENT_NETNS: u64 = u64::MAX;
-/// `TCP_LISTEN`: a socket that waits for connections, and has none itself.
+/// The state of a listening socket.
 const TCP_LISTEN: u32 = 10;
 
-/// Who sends a packet to whom.
+/// Addresses and ports of a packet.
 struct Ends {
     src: Addr,
     dst: Addr,
@@ -23,7 +23,7 @@ struct Ends {
 }
 
 impl Ends {
-    /// As `struct bpf_sock_tuple` has them, and how many bytes of it count: 12 or 36.
+    /// A `struct bpf_sock_tuple` and its length: 12 or 36 bytes.
     #[inline(always)]
     fn tuple(&self) -> ([u64; 5], u32) {
         let ports = u64::from(u16::from_ne_bytes(self.ports.src)) | u64::from(u16::from_ne_bytes(self.ports.dst)) << 16;
@@ -32,12 +32,11 @@ impl Ends {
     }
 }
 
-/// Has a process of this node a TCP connection that the packet of `headers` belongs to? `packet` is the program's context.
+/// Whether the packet belongs to a TCP connection of the host. `packet` is the program's context.
 #[inline(never)]
 pub(crate) fn has_connection(packet: *mut c_void, headers: &Headers) -> bool {
     let (mut tuple, size) = Ends { src: headers.ip.src, dst: headers.ip.dst, ports: headers.transport.ports }.tuple();
-    // SAFETY: the context and the tuple are valid, and the tuple is as long as `size` says. A socket that is found is
-    // let go of.
+    // SAFETY: the context is valid, the tuple has `size` bytes, and the socket is released.
     unsafe {
         let socket = bpf_sk_lookup_tcp(packet, (&raw mut tuple).cast(), size, CURRENT_NETNS, 0);
         if socket.is_null() {
@@ -49,7 +48,7 @@ pub(crate) fn has_connection(packet: *mut c_void, headers: &Headers) -> bool {
     }
 }
 
-/// Would a socket of this node take what answers the flow in `headers`, if that had this key outside?
+/// Whether a host socket would receive the replies to a masqueraded flow with this external key.
 #[inline(never)]
 pub(crate) fn would_receive(packet: *mut c_void, local: &Addr, key: &FlowKey) -> bool {
     let ports = Ports { src: key.client_port, dst: key.backend_port };
@@ -70,8 +69,7 @@ pub(crate) fn would_receive(packet: *mut c_void, local: &Addr, key: &FlowKey) ->
     }
 }
 
-/// Has a process of this node a socket for a packet between these ports of the loopback address, bound
-/// to that address and not to all? `packet` is the program's context.
+/// Whether a socket on the destination port is bound to the loopback address, not the wildcard. `packet` is the program's context.
 #[inline(always)]
 pub(crate) fn has_loopback_listener(packet: *mut c_void, headers: &Headers) -> bool {
     let own = if headers.ip.dst.is_v4() { Addr::v4([127, 0, 0, 1]) } else { Addr { halves: [0, 1u64.to_be()] } };

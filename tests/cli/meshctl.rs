@@ -56,7 +56,10 @@ fn a_pin_directory_of_no_daemon_is_named() {
     let says = "is meshd running with this pin directory?";
     assert_eq!((output.status.code(), output.stdout.as_str()), (Some(1), ""), "{output}");
     assert_eq!(output.stderr.lines().count(), 1, "{output}");
-    assert!(output.stderr.starts_with(&format!("meshctl: open the pinned map {}", pins.display())), "{output}");
+    assert!(
+        output.stderr.starts_with(&format!("meshctl: failed to open the pinned map {}", pins.display())),
+        "{output}"
+    );
     assert!(output.stderr.contains(says), "{output}");
 }
 

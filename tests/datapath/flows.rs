@@ -270,12 +270,12 @@ fn a_syn_that_is_sent_again_reaches_the_same_task_and_is_one_flow() {
     assert_eq!(node.flows().unwrap().len(), 32);
 }
 
-/// Another address of node 0, behind which is the same service.
+/// A second address of node 0 with the same published port.
 const SECOND: &str = "192.0.2.77";
 
-/// One more.
+/// A third.
 const THIRD: &str = "192.0.2.78";
-/// What the task takes for the port 40000 where that is another flow's.
+/// The translation of client port 40000.
 const TRANSLATED: u16 = 56384;
 
 /// The ingress node at three addresses, and one task.
@@ -286,8 +286,7 @@ fn site_of_many_addresses() -> Site {
     site
 }
 
-/// A client connects to the same service at several addresses from one port, as kernels do now and then: to the task both would
-/// look the same.
+/// Kernels may use one source port for several addresses of a service. After DNAT the connections would have the same 4-tuple.
 #[test]
 fn connections_from_one_port_to_two_addresses_do_not_meet() {
     let site = site_of_many_addresses();
@@ -323,7 +322,7 @@ fn connections_from_one_port_to_two_addresses_do_not_meet() {
     goes_on("the first is over");
     client.opens(node, NEW);
     goes_on("the first begins anew");
-    // To the task its own port is the second's, and the other one the first's.
+    // Its port is taken by the second flow, and its translated port by the first.
     let reset = tcp("192.0.2.1:8080", &*translated.end()).seq(0).ack(1).rst().window(0).id(0).ttl(64);
     let refused = turns_back(reset.macs(uplink_mac(0), CLIENT_MAC)).refused(PortTaken);
     check(node, XDP, "one from the translated port", translated.request().seq(0).syn(), &refused);
@@ -340,7 +339,7 @@ fn datagrams_from_one_port_to_two_addresses_are_answered_from_there() {
         check(node, XDP, orig_dst, asks, &redirects(arrives).counting(counters));
     };
     let both = [("192.0.2.1:5353".to_owned(), &client), (at(SECOND, 5353), &translated)];
-    // Both ask before one is answered.
+    // Both requests arrive before any reply.
     for counters in [NEW, &[Local]] {
         for (orig_dst, seen) in &both {
             asks(orig_dst, seen, counters);
@@ -351,7 +350,7 @@ fn datagrams_from_one_port_to_two_addresses_are_answered_from_there() {
             check(node, from_task(0), orig_dst, answer("10.0.0.21:53", seen), &expect);
         }
     }
-    // A third takes the place of the second.
+    // A third flow replaces the second.
     asks(&at(THIRD, 5353), &translated, NEW);
 }
 

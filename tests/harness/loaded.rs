@@ -1,5 +1,4 @@
-//! Programs and maps in the kernel, lent from test to test: the verifier takes longer to accept the programs than most
-//! tests take to run them. Who borrows them finds the maps as new.
+//! A pool of loaded programs and maps, because verification takes longer than most tests. Maps are reset between tests.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -13,21 +12,20 @@ use mesh_daemon::datapath::maps::{self, Maps};
 use mesh_daemon::datapath::tables::{Change, Tables, plan};
 use mesh_daemon::datapath::{Pins, attach, loader};
 
-/// All that this process has loaded. A test that fails poisons what it had, one that leaves a trace in it forgets its
-/// nodes ([`std::mem::forget`]): nobody gets those again.
+/// All instances of this process. One is not reused if a failed test poisoned it, or a test leaked it with [`std::mem::forget`].
 static LOADED: Mutex<Vec<&'static Mutex<Loaded>>> = Mutex::new(Vec::new());
 
-/// The programs of one node, and what its maps hold.
+/// The programs and maps of one node.
 pub(crate) struct Loaded {
     pub(crate) ebpf: Ebpf,
     pub(crate) maps: Maps,
     pub(crate) tables: Tables,
-    /// One more than the highest numbers that backends and paces have had: the programs count in arrays of these.
+    /// High-water marks of `LIVE` and `PACE`: the elements to clear.
     used: (u32, u32),
 }
 
 impl Loaded {
-    /// Programs that nobody uses, with empty maps, which are pinned.
+    /// An unused instance with empty, pinned maps.
     pub(crate) fn borrow(pins: &Pins) -> Result<MutexGuard<'static, Self>> {
         let idle =
             LOADED.lock().unwrap_or_else(PoisonError::into_inner).iter().find_map(|loaded| loaded.try_lock().ok());
@@ -45,7 +43,7 @@ impl Loaded {
         let mut ebpf = loader::load(pins).context("loading the object")?;
         attach::load(&mut ebpf).context("loading the programs")?;
         let maps = Maps::take(&mut ebpf).context("taking the maps")?;
-        // The pins are new, so nothing is in force.
+        // New maps are empty.
         let loaded = Self { ebpf, maps, tables: Tables::default(), used: (0, 0) };
         loaded.pin(pins)?;
         Ok(loaded)
@@ -68,7 +66,7 @@ impl Loaded {
                 let info = map.info()?;
                 let name = info.name_as_str().context("a map without a name")?;
                 let path = pins.map(if name == maps::CACHE_VERSIONS_SECTION { maps::CACHE_VERSIONS } else { name });
-                // A bpffs takes no name with a dot, as that of constants.
+                // bpffs refuses names with a dot, such as `.rodata`.
                 if !path.exists() && !path.to_string_lossy().contains("/.") {
                     map.pin(path)?;
                 }
@@ -77,7 +75,7 @@ impl Loaded {
         Ok(())
     }
 
-    /// Makes the maps as new, and pins them.
+    /// Resets and pins the maps.
     fn renew(&mut self, pins: &Pins) -> Result<()> {
         self.write(plan(&self.tables, &Tables::default()))?;
         self.pin(pins)?;
@@ -99,7 +97,7 @@ pub(crate) fn set_per_cpu<V: Pod>(pins: &Pins, name: &str, value: V) -> Result<(
     Ok(array.set(0, PerCpuValues::try_from(vec![value; cpus])?, 0)?)
 }
 
-/// Forgets all flows.
+/// Flushes conntrack.
 pub(crate) fn forget(pins: &Pins) -> Result<()> {
     clear::<FlowSet>(pins, maps::FLOWS, u32::MAX)
 }

@@ -1,11 +1,9 @@
-//! The programs without a wire: packets run through them by `BPF_PROG_TEST_RUN`.
+//! Runs packets through the programs with `BPF_PROG_TEST_RUN`.
 //!
-//! A [`TestNamespace`] puts the calling thread into an empty network namespace with numbered interfaces, since
-//! the kernel wants those named by a run to exist. A [`Node`] is what the daemon makes of a desired
-//! state: loaded, rendered and written by its own code, attached to nothing.
+//! A [`TestNamespace`] moves the calling thread into a new network namespace, because the interfaces of a run must exist. A [`Node`] is
+//! loaded and configured by the daemon's own code, but not attached.
 //!
-//! A run does not carry the packet out, so the interface of a redirect is not seen here: the tests
-//! on namespaces see it.
+//! A run transmits nothing, so only the namespace tests see the target of a redirect.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -32,7 +30,7 @@ use crate::loaded::{self, Loaded};
 use crate::process::Cmd;
 use crate::registry::Lease;
 
-/// The calling thread's own namespace, and the right to pins. Everything goes when it is dropped.
+/// The calling thread's network namespace and pin directory; removed on drop.
 #[derive(Debug)]
 pub struct TestNamespace {
     lease: Lease,
@@ -40,7 +38,7 @@ pub struct TestNamespace {
 }
 
 impl TestNamespace {
-    /// Makes interfaces of these numbers, named `if` and the number.
+    /// Creates the interfaces `ifN` with these indices.
     ///
     /// # Errors
     /// This process may not make namespaces, or `ip` fails.
@@ -58,45 +56,45 @@ impl TestNamespace {
 
 impl Drop for TestNamespace {
     fn drop(&mut self) {
-        // Where it fails the thread stays in a namespace that dies with it.
+        // After a failure the namespace ends with the thread.
         let _ = setns(&self.home, CloneFlags::CLONE_NEWNET);
     }
 }
 
-/// What the kernel's verifier did with a program.
+/// Verifier statistics of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Verified {
-    /// Instructions that it walked.
+    /// Instructions processed.
     pub walked: u32,
-    /// Instructions of the program that it left: it takes away what it believes that nothing comes to.
+    /// Instructions left after dead code elimination.
     pub left: u32,
 }
 
-/// A program, and the interface its packet comes in by.
+/// A program and its ingress interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
     /// `underlay`, at this uplink.
     Underlay(u32),
     /// `underlay_bulk`, at this uplink.
     Bulk(u32),
-    /// The same, for what the kernel has decrypted.
+    /// The same, for a decrypted packet.
     Decrypted(u32),
-    /// `container`, at the host side of a task's link.
+    /// `container`, at the host side of a task's veth.
     Container(u32),
-    /// `outward`, at the same place, behind it.
+    /// `outward`, after `container`.
     Outward(u32),
     /// `host_lend`, at the loopback interface.
     HostLend,
-    /// `host`, behind it.
+    /// `host`, after `host_lend`.
     Host,
 }
 
-/// What a program did with a packet.
+/// The verdict of a program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// The next in line gets it.
+    /// Passed to the next program or the stack.
     Pass,
-    /// Nobody gets it.
+    /// Dropped.
     Drop,
     /// Out of another interface; from TC, out of any.
     Redirect,
@@ -104,16 +102,16 @@ pub enum Action {
     Tx,
 }
 
-/// All that can be seen of a run.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// What becomes of the packet.
+    /// The verdict.
     pub action: Action,
     /// The packet afterwards.
     pub frame: Vec<u8>,
-    /// What was counted, by how much; what was not is absent.
+    /// The counters that increased, and by how much.
     pub counters: BTreeMap<Counter, u64>,
-    /// As `counters`, of what was dropped.
+    /// The same for drops.
     pub drops: BTreeMap<DropReason, u64>,
     /// See [`Counts::cache_misses`].
     pub cache_misses: u64,
@@ -149,7 +147,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Programs whose maps are empty; `name` is unique in the lab.
+    /// A node with empty maps; `name` must be unique in the namespace.
     ///
     /// # Errors
     /// The kernel refuses programs or maps.
@@ -158,7 +156,7 @@ impl Node {
         Ok(Self { loaded: Loaded::borrow(&pins)?, pins })
     }
 
-    /// Makes the maps equal a desired state, as the daemon does; what is missing in it.
+    /// Applies a desired state as the daemon does; returns what it is still waiting for.
     ///
     /// # Errors
     /// The state contradicts itself, or the kernel refuses a write.
@@ -170,20 +168,20 @@ impl Node {
         Ok(waiting)
     }
 
-    /// Turns a watch on, until the listener is dropped.
+    /// Enables events until the listener is dropped.
     ///
     /// # Errors
-    /// The kernel refuses a buffer, or somebody watches already.
+    /// The kernel refuses a buffer, or the consumer is in use.
     pub fn listen(&self, consumer: u32, config: EventConfig) -> Result<EventReader> {
         Ok(EventReader::start(&self.pins, consumer, config, 16)?)
     }
 
-    /// What the maps hold.
+    /// The content of the configuration maps.
     pub fn tables(&self) -> &Tables {
         &self.loaded.tables
     }
 
-    /// The flows that it remembers of its tasks, by place; not what it chose as the node that was dialled.
+    /// The conntrack entries in table order, without service entries.
     ///
     /// # Errors
     /// The map cannot be read.
@@ -192,7 +190,7 @@ impl Node {
         Ok(flows.filter(|flow| flow.ifindex & SERVICE_ENTRY == 0).collect())
     }
 
-    /// Forgets all flows, as a node does whose maps are new.
+    /// Flushes conntrack and the flow cache.
     ///
     /// # Errors
     /// The map cannot be opened or written.
@@ -228,7 +226,7 @@ impl Node {
         Ok(Counts { counters, drops: BTreeMap::from_iter(self.loaded.maps.drops()?), cache_misses })
     }
 
-    /// What was counted for each service and task of this node.
+    /// Statistics per service and local task.
     ///
     /// # Errors
     /// A map cannot be read.
@@ -236,10 +234,10 @@ impl Node {
         Ok(self.loaded.maps.traffic_stats()?)
     }
 
-    /// What the verifier did with each program.
+    /// Verifier statistics per program.
     ///
     /// # Errors
-    /// The kernel does not say.
+    /// The kernel does not report them.
     pub fn verified(&self) -> Result<BTreeMap<String, Verified>> {
         let programs = self.loaded.ebpf.programs();
         programs
@@ -260,12 +258,12 @@ impl Node {
     /// Runs a frame through a program.
     ///
     /// # Errors
-    /// The kernel refuses the run, or the program ends with an action it should not know.
+    /// The kernel refuses the run, or the return code is unexpected.
     pub fn run(&self, hook: Hook, frame: &[u8]) -> Result<Outcome> {
         self.flood(hook, frame, 1)
     }
 
-    /// Runs it so many times: what became of the last, and what all have counted.
+    /// Runs a frame repeatedly; returns the last verdict and the total counts.
     ///
     /// # Errors
     /// As [`Self::run`].
@@ -280,7 +278,7 @@ impl Node {
     /// [`Self::run`] without the counters.
     ///
     /// # Errors
-    /// As there.
+    /// As [`Self::run`].
     pub fn once(&self, hook: Hook, frame: &[u8]) -> Result<(Action, Vec<u8>)> {
         let mut out = vec![0; frame.len() + MAX_GROWTH];
         let (action, len) = match hook {
@@ -313,7 +311,7 @@ impl Node {
     }
 }
 
-/// Bytes that a program may add to a frame, at most: an outer IPv6 header and some.
+/// Upper bound of the bytes that a program adds to a frame.
 const MAX_GROWTH: usize = 256;
 /// Fields of `struct __sk_buff` and `struct xdp_md` (linux/bpf.h), as numbers of 32-bit words.
 const SKB_MARK: usize = 2;

@@ -27,27 +27,27 @@ use super::map_types::{LpmKey, MapValue, SlotRanges, Table, Visit};
 use super::observability::stats::LabelledStats;
 use super::tables::{Change, Edit, Tables, for_each_table};
 
-/// The maps of what is counted.
+/// Event counters.
 pub const COUNTERS: &str = "COUNTERS";
-/// The map of tracked connections.
+/// The conntrack table.
 pub const FLOWS: &str = "FLOWS";
-/// The map of how busy backends are.
+/// Open connections per backend.
 pub const LIVE: &str = "LIVE";
-/// The map of how services are doing.
+/// Round-robin positions and new-flow counts.
 pub const PACE: &str = "PACE";
-/// The map of what is dropped.
+/// Drop counters.
 pub const DROPS: &str = "DROPS";
-/// The map of what is counted by service and task.
+/// Traffic statistics per service and task.
 pub const TALLIES: &str = "TALLIES";
-/// The map of what watchers want.
+/// Settings of `trace` and `capture`.
 pub const WATCH: &str = "WATCH";
-/// The buffers of events for those who follow drops and verdicts.
+/// Perf buffers of `trace`.
 pub const EVENTS: &str = "EVENTS";
-/// The buffers of frames that are captured.
+/// Perf buffers of `capture`.
 pub const CAPTURED: &str = "CAPTURED";
-/// The map that says whether what was looked up before still holds.
+/// The generation of the configuration maps; odd during a write.
 pub const GENERATION: &str = "GENERATION";
-/// The map of what routers say of the ways to nodes. Not pinned: only the daemon that loaded the programs reads it.
+/// Path MTUs from ICMP errors. Not pinned: only the daemon that loaded the programs reads it.
 pub const PATH_MTUS: &str = "PATH_MTUS";
 /// Versions of what cached actions depend on. Like the flow cache it is new with each load, and replaces the former pin.
 pub const CACHE_VERSIONS: &str = "CACHE_VERSIONS";
@@ -55,64 +55,64 @@ pub const CACHE_VERSIONS: &str = "CACHE_VERSIONS";
 pub const CACHE_VERSIONS_SECTION: &str = ".data.versions";
 /// The rate of new flows per CPU. Not pinned.
 pub const NEW_FLOW_RATE: &str = "NEW_FLOW_RATE";
-/// Maps with nothing in them to print.
+/// Pinned maps that cannot be dumped.
 const SILENT: [&str; 4] = [GENERATION, WATCH, EVENTS, CAPTURED];
 
 /// A map that could not be used.
 #[derive(Debug, thiserror::Error)]
 pub enum MapsError {
-    /// The program file has no such map.
+    /// The eBPF object has no such map.
     #[error("the eBPF object has no map {0}")]
     Missing(&'static str),
     /// It is not pinned.
-    #[error("open the pinned map {}; is meshd running with this pin directory?", path.display())]
+    #[error("failed to open the pinned map {}; is meshd running with this pin directory?", path.display())]
     Open {
         /// The pin.
         path: PathBuf,
-        /// Why not.
+        /// The cause.
         #[source]
         source: MapError,
     },
-    /// It has another type than the daemon knows.
-    #[error("map {name} is not what this version knows")]
+    /// Its type or element size is unexpected.
+    #[error("map {name} has an unexpected type or size")]
     Type {
         /// The map.
         name: &'static str,
-        /// Why not.
+        /// The cause.
         #[source]
         source: MapError,
     },
     /// It cannot be read.
-    #[error("read map {name}")]
+    #[error("failed to read map {name}")]
     Read {
         /// The map.
         name: &'static str,
-        /// Why not.
+        /// The cause.
         #[source]
         source: MapError,
     },
     /// It cannot be written.
-    #[error("write to map {name}{}", full(source, *capacity))]
+    #[error("failed to write to map {name}{}", full(source, *capacity))]
     Write {
         /// The map.
         name: &'static str,
-        /// How many elements it takes.
+        /// Its capacity.
         capacity: u32,
-        /// Why not.
+        /// The cause.
         #[source]
         source: MapError,
     },
     /// There is no such map.
     #[error("there is no map {name:?}; the maps are {}", NAMES.join(", "))]
     Unknown {
-        /// What was asked for.
+        /// The requested name.
         name: String,
     },
 }
 
 fn full(source: &MapError, capacity: u32) -> String {
     let MapError::SyscallError(error) = source else { return String::new() };
-    // E2BIG: a hash map that has all its elements.
+    // E2BIG: the hash map is full.
     if error.io_error.kind() == std::io::ErrorKind::ArgumentListTooLong {
         format!(": it is full with {capacity} elements")
     } else {
@@ -120,7 +120,7 @@ fn full(source: &MapError, capacity: u32) -> String {
     }
 }
 
-/// The element type of a table of this kind.
+/// The handle type for a kind of table.
 macro_rules! handle {
     (Array<$key:ty, $value:ty>) => { Array<MapData, $value> };
     (SlotRanges<$key:ty, $value:ty>) => { SlotRanges };
@@ -130,7 +130,7 @@ macro_rules! handle {
 
 macro_rules! define {
     ($( ($variant:ident, $field:ident, $kind:ident<$key:ty, $value:ty>, $name:literal, $capacity:expr) ),* $(,)?) => {
-        /// Every map, open.
+        /// Handles to the configuration, conntrack and counter maps.
         pub struct Maps {
             $( $field: handle!($kind<$key, $value>), )*
             generation: Array<MapData, u64>,
@@ -165,7 +165,7 @@ macro_rules! define {
                 })
             }
 
-            /// What the configuration maps hold.
+            /// Reads the configuration maps.
             ///
             /// # Errors
             /// One of them cannot be read.
@@ -173,14 +173,14 @@ macro_rules! define {
                 let mut tables = Tables {
                     $( $field: Table::read(&self.$field).map_err(|source| MapsError::Read { name: $name, source })?, )*
                 };
-                // Thousands of ports may share one.
+                // Thousands of ports may share one slot range.
                 let runs: BTreeSet<_> = tables
                     .services
                     .values()
                     .flat_map(|service| [service.cluster_slots(), service.ingress_slots()])
                     .map(|run| (run.at, run.len))
                     .collect();
-                // A service without slots names no run.
+                // A service without slots has an empty range.
                 for run in runs.into_iter().filter(|(_, len)| *len != 0).map(|(at, len)| SlotRange { at, len }) {
                     let slots = self.slots.run(run).map_err(|source| MapsError::Read { name: "SLOTS", source })?;
                     tables.slots.insert(run.at, slots);
@@ -194,7 +194,7 @@ macro_rules! define {
             /// The kernel refused it; the map is as it was.
             fn apply(&mut self, change: Change) -> Result<(), MapsError> {
                 if let Change::Labels(Edit::Put(number, _)) = &change {
-                    self.clear_stats(*number)?; // what is there was counted for somebody else
+                    self.clear_stats(*number)?; // left by the number's previous owner
                 }
                 match change {
                     $(
@@ -259,10 +259,10 @@ impl Maps {
     /// the changes affect are invalid.
     ///
     /// # Errors
-    /// The kernel refused one; the maps are as `tables` say.
+    /// The kernel refused a change; `tables` still matches the maps.
     pub fn write(&mut self, changes: Vec<Change>, tables: &mut Tables) -> Result<(), MapsError> {
         let generation = self.generation.get(&0, 0).map_err(|source| MapsError::Read { name: GENERATION, source })?;
-        // Odd without changes: who wrote before died of it.
+        // An odd generation means that the previous writer was interrupted.
         if changes.is_empty() && generation & 1 == 0 {
             return Ok(());
         }
@@ -294,7 +294,7 @@ impl Maps {
         Ok(())
     }
 
-    /// Remembers what `from` remembers: flows, and what services and backends of these tables are at.
+    /// Copies conntrack, and the scheduler state and connection counts of the services and backends in `tables`.
     ///
     /// # Errors
     /// A map cannot be read or written.
@@ -305,7 +305,7 @@ impl Maps {
         copy(&from.flows, &mut self.flows, FLOWS, 0..from.flows.len())
     }
 
-    /// Remembers flows that the programs do not know yet, each where they look for it. How many had no room.
+    /// Inserts the flows that are missing from conntrack; returns how many found their set full.
     ///
     /// # Errors
     /// The map cannot be read or written.
@@ -328,8 +328,7 @@ impl Maps {
         Ok(lost)
     }
 
-    /// How busy each backend is: what this node remembers as the node of its task, and what it sends there
-    /// as the node that was dialled.
+    /// Dumps the load of each backend: its local flows, and the connections that this ingress node sent to it.
     fn dump_live(&self, visit: Visit<'_>) -> Result<(), MapsError> {
         let mut busy = BTreeMap::<u32, Busy>::new();
         for (backend, sent) in Table::read(&self.live).map_err(|source| MapsError::Read { name: LIVE, source })? {
@@ -346,7 +345,7 @@ impl Maps {
         Ok(())
     }
 
-    /// This node, as the daemon described it; zeros before it did.
+    /// The node's settings; zero until the daemon has written them.
     ///
     /// # Errors
     /// The map cannot be read.
@@ -368,7 +367,7 @@ impl Maps {
         self.flows.len()
     }
 
-    /// The flows tracked, with the number of their place.
+    /// The conntrack entries with their indices.
     ///
     /// # Errors
     /// The map cannot be read.
@@ -389,8 +388,7 @@ impl Maps {
         self.traffic_stats.set(number, values, 0).map_err(|source| MapsError::Write { name: TALLIES, capacity, source })
     }
 
-    /// What was counted for each service and each task of this node, over all CPUs; number 0 is of
-    /// those that found none of their own.
+    /// Statistics per service and local task, summed over all CPUs. Those beyond the limit share number 0.
     ///
     /// # Errors
     /// A map cannot be read.
@@ -405,7 +403,7 @@ impl Maps {
         rows.collect()
     }
 
-    /// What was counted since the maps were made, over all CPUs.
+    /// The event counters, summed over all CPUs.
     ///
     /// # Errors
     /// The map cannot be read.
@@ -413,7 +411,7 @@ impl Maps {
         Counter::ALL.iter().map(|counter| Ok((*counter, sum(&self.counters, COUNTERS, *counter as u32)?))).collect()
     }
 
-    /// What was dropped since the maps were made, over all CPUs.
+    /// The drop counters, summed over all CPUs.
     ///
     /// # Errors
     /// The map cannot be read.
@@ -438,7 +436,7 @@ fn versions_error(source: MapError) -> MapsError {
     MapsError::Write { name: CACHE_VERSIONS, capacity: 1, source }
 }
 
-/// Writes elements of one array into another of the same shape, but for those that nobody wrote.
+/// Copies the non-zero elements at `indices`.
 fn copy<V: Pod + Default + PartialEq>(
     from: &Array<MapData, V>,
     to: &mut Array<MapData, V>,
@@ -455,16 +453,16 @@ fn copy<V: Pod + Default + PartialEq>(
     Ok(())
 }
 
-/// What a watcher needs: its switch, and its buffers.
+/// The maps of one event consumer.
 pub struct EventMaps {
-    /// The switches of all watchers.
+    /// The settings of all consumers.
     pub switches: Array<MapData, EventConfig>,
-    /// The buffers of this one.
+    /// This consumer's perf buffers.
     pub buffers: PerfEventArray<MapData>,
 }
 
 impl EventMaps {
-    /// Opens what a daemon pinned, for one of [`consumer`].
+    /// Opens the pinned maps for one of [`consumer`].
     ///
     /// # Errors
     /// One is not there or of another type.
@@ -486,7 +484,7 @@ impl EventMaps {
     }
 }
 
-/// Takes all that is in `PATH_MTUS` out of it.
+/// Drains `PATH_MTUS`.
 pub(super) fn take_path_mtus(ebpf: &mut Ebpf) -> Result<BTreeMap<Addr, u32>, MapsError> {
     let map = ebpf.map_mut(PATH_MTUS).ok_or(MapsError::Missing(PATH_MTUS))?;
     let taken = HashMap::<_, Addr, u32>::try_from(map).and_then(|mut map| {
@@ -526,12 +524,12 @@ fn typed<T: TryFrom<Map, Error = MapError>>(map: Map, name: &'static str) -> Res
     T::try_from(map).map_err(|source| MapsError::Type { name, source })
 }
 
-/// Is it a connection that goes on? Of datagrams nobody can tell.
+/// Whether the flow is an open TCP connection.
 pub fn is_live(flow: &Flow) -> bool {
     flow.proto == proto::TCP && !is_over(flow.state)
 }
 
-/// How busy a backend is.
+/// The load of a backend.
 #[derive(Default)]
 struct Busy {
     connections: u64,

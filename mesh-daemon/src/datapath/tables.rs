@@ -17,18 +17,18 @@ use mesh_common::route::{Prefix, Route};
 use mesh_common::service::{AclKey, Backend, Service, ServiceKey, Slot};
 use mesh_common::stats::StatsLabel;
 
-/// What the kernel checks when it meets a map.
+/// The dimensions of a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shape {
     /// Bytes of a key.
     pub key: u32,
     /// Bytes of a value.
     pub value: u32,
-    /// Most elements.
+    /// Maximum number of elements.
     pub capacity: u32,
 }
 
-/// What of a table's value lies in one element of the map.
+/// The type of one map element of a table.
 macro_rules! element {
     (SlotRanges<$key:ty, $value:ty>) => {
         Slot
@@ -38,10 +38,10 @@ macro_rules! element {
     };
 }
 
-/// One step from a table to the next.
+/// A change to one element.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Edit<K, V> {
-    /// Write the element, new or not.
+    /// Insert or replace the element.
     Put(K, V),
     /// Remove it.
     Remove(K),
@@ -58,10 +58,9 @@ impl<K, V> Edit<K, V> {
 /// Calls `$then!` with the list of configuration maps: variant, field, kind, key, value, kernel
 /// name, capacity.
 ///
-/// `SlotRanges` is an array of which runs of elements, one a service, are written as one; `Trie` finds the longest
-/// prefix.
+/// `SlotRanges` is an array that is written one Maglev table at a time; `Trie` is an LPM trie.
 ///
-/// The order is the order of writing: what others refer to comes first. Removal goes backwards.
+/// Referenced maps come first. Removal uses the reverse order.
 macro_rules! for_each_table {
     ($then:ident) => {
         $then! {
@@ -111,9 +110,8 @@ macro_rules! define {
             capacity: $capacity,
         }) ),* ];
 
-        /// The writes that turn `from` into `to`: first everything that is put, in an order in
-        /// which nothing refers to what is not there yet; then everything that goes, backwards. Of a map
-        /// that has no room for both, what goes goes first.
+        /// The changes that turn `from` into `to`: insertions in dependency order, then removals in reverse. If a map cannot hold old
+        /// and new elements together, its removals come first.
         pub fn plan(from: &Tables, to: &Tables) -> Vec<Change> {
             let mut puts = Vec::new();
             let mut removals = Vec::new();
@@ -129,7 +127,7 @@ macro_rules! define {
         }
 
         impl Tables {
-            /// How many elements of each map are in use, and how many there may be.
+            /// Name, usage and capacity of each map.
             pub fn fill(&self) -> Vec<(&'static str, usize, u32)> {
                 let slots = self.slots.values().map(Vec::len).sum();
                 let fill = [ $( ($name, self.$field.len(), $capacity) ),* ];
@@ -137,7 +135,7 @@ macro_rules! define {
                 fill.into_iter().map(runs_by_slot).collect()
             }
 
-            /// The tables after one change.
+            /// Applies one change.
             pub fn apply(&mut self, change: Change) {
                 match change {
                     $( Change::$variant(edit) => step(&mut self.$field, edit), )*

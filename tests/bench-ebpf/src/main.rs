@@ -1,9 +1,7 @@
-//! Kernel programs of the benchmark: the two drivers, and the references.
+//! eBPF programs of the benchmark: the two drivers, and the references.
 //!
-//! A driver gives each round of `BPF_PROG_TEST_RUN` a fresh packet and calls the program under test.
-//! The kernel itself does not: with `repeat`, a program gets the packet as its last run left it,
-//! with the head where that run moved it. All XDP programs take frames in parts, as those under test do: a map of
-//! programs holds one kind.
+//! With `repeat`, `BPF_PROG_TEST_RUN` does not restore the packet between runs. A driver rewrites it and tail-calls the program under
+//! test. All XDP programs are multi-buffer like mesh's, because a program array cannot mix both kinds.
 #![no_std]
 #![no_main]
 
@@ -25,7 +23,7 @@ const FRAME: usize = 128;
 /// Fields that vary begin below this.
 const VARIES_BELOW: usize = FRAME - 8;
 
-/// What a driver does; the same type stands in tests/bench/datapath/driver.rs.
+/// The packets that a driver generates. Mirrored in tests/bench/datapath/driver.rs.
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct Script {
@@ -37,9 +35,9 @@ struct Script {
     next: u32,
     /// The flow's number, masked by this, is added to the destination port.
     service_mask: u32,
-    /// Where the client's port is: the low half of the flow's number goes there.
+    /// Offset of the client's port, which gets the low half of the flow number.
     port_at: u32,
-    /// Where the middle bytes of the client's address are: the high half goes there.
+    /// Offset of the middle bytes of the client's address, which get the high half.
     addr_at: u32,
 }
 
@@ -49,14 +47,14 @@ static SCRIPT: Array<Script, 1> = Array::new();
 static XDP_UNDER_TEST: ProgramArray<1> = ProgramArray::new();
 #[btf_map]
 static TC_UNDER_TEST: ProgramArray<1> = ProgramArray::new();
-/// Frames that `sink` took.
+/// Frames that `sink` received.
 #[btf_map]
 static SUNK: PerCpuArray<u64, 1> = PerCpuArray::new();
 
 #[xdp(frags)]
 fn drive_xdp(ctx: XdpContext) -> u32 {
     let moved = (ctx.data_end() - ctx.data()) as i32 - FRAME as i32;
-    // Always, even by nothing: it costs the same, so that it can be subtracted.
+    // Called even for 0, so that the driver's cost is constant and can be subtracted.
     // SAFETY: the helper takes the valid context and checks the length itself.
     if unsafe { bpf_xdp_adjust_head(ctx.ctx, moved) } == 0 && make(ctx.data(), ctx.data_end()).is_some() {
         // SAFETY: a tail call has no precondition.
@@ -115,20 +113,20 @@ fn empty_tc(_: TcContext) -> i32 {
     -1
 }
 
-/// The least that sends anything: addresses swapped, out where it came in.
+/// The minimal forwarder: swaps the MACs and returns `XDP_TX`.
 #[xdp(frags)]
 fn mac_swap(ctx: XdpContext) -> u32 {
     let Some(macs) = at::<[u16; 6]>(ctx.data(), ctx.data_end(), 0) else { return xdp_action::XDP_DROP };
     // SAFETY: `at` checked the bounds.
     unsafe {
-        // In registers: the verifier refuses a copy of six bytes that lies askew on the stack.
+        // In registers: the verifier refuses a misaligned six-byte copy on the stack.
         let [a, b, c, d, e, f] = *macs;
         *macs = [d, e, f, a, b, c];
     }
     xdp_action::XDP_TX
 }
 
-/// Takes frames and counts them.
+/// Counts and drops frames.
 #[xdp(frags)]
 fn sink(_: XdpContext) -> u32 {
     if let Some(count) = SUNK.get_ptr_mut(0) {

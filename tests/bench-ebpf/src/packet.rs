@@ -9,7 +9,7 @@ pub(crate) fn at<T>(data: usize, end: usize, offset: usize) -> Option<*mut T> {
     Some((data + offset) as *mut T)
 }
 
-/// The same for words that lie one behind the other.
+/// The same for consecutive words.
 #[inline(always)]
 pub(crate) fn words_at<const N: usize>(data: usize, end: usize, offset: usize) -> Option<*mut u64> {
     at::<[u64; N]>(data, end, offset).map(|words| words.cast())

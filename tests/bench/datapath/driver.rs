@@ -1,10 +1,8 @@
-//! Runs a program over fresh packets and says how long each took.
+//! Measures the time per packet of a program, in one of two modes.
 //!
-//! Two ways. *Driven*: `BPF_PROG_TEST_RUN` with `repeat` runs a driver of bench-ebpf, which writes
-//! the packet anew and calls the program under test; the time of the same driver with an empty
-//! program is subtracted. *Single*: a system call per packet, for programs that change a socket
-//! buffer in a way that a program cannot take back (the tunnel at TC hooks); an empty program run
-//! the same way is subtracted. Caches are colder there, as far as a system call leaves them.
+//! *Driven*: `BPF_PROG_TEST_RUN` repeats a driver of bench-ebpf, which rewrites the packet and calls the program. *Single*: one system
+//! call per packet, with colder caches, for changes to an skb that a driver cannot undo (tunnels at TC). In both, the time of an empty
+//! program is subtracted.
 
 use std::sync::Barrier;
 
@@ -15,7 +13,7 @@ use aya::{Ebpf, EbpfLoader, Pod};
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
 
-/// The kernel programs of the benchmark.
+/// The eBPF object of the benchmark.
 static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/bench-ebpf"));
 
 /// Bytes of every packet of the benchmark.
@@ -29,13 +27,13 @@ type Words = [u32; FRAME / 4 + 6];
 /// Where a program is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hook {
-    /// The driver of a network card.
+    /// XDP.
     Xdp,
     /// TC ingress.
     Tc,
 }
 
-/// Packets to be made.
+/// The packets to generate.
 #[derive(Clone, Debug)]
 pub(crate) struct Script {
     /// The packet, [`FRAME`] bytes.
@@ -71,12 +69,12 @@ impl Script {
     }
 }
 
-/// What came out of a run.
+/// The result of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Run {
-    /// Nanoseconds a packet, of driver and program.
+    /// Nanoseconds per packet, including the driver.
     pub(crate) ns: f64,
-    /// What the program answered to the last packet.
+    /// The return code for the last packet.
     pub(crate) action: u32,
 }
 
@@ -118,7 +116,7 @@ impl Driver {
         self.ebpf.program(name).with_context(|| format!("no program {name}"))
     }
 
-    /// Frames that the sink took.
+    /// Frames that the sink received.
     pub(crate) fn sunk(&self) -> Result<u64> {
         Ok(self.sunk.get(&0, 0)?.iter().sum())
     }
@@ -138,13 +136,13 @@ impl Driver {
     }
 }
 
-/// Two of them: each keeps count of its own packets.
+/// One driver per CPU, each with its own position in the script.
 pub(crate) type Drivers = [Driver; 2];
 
-/// How far the flows of the two are apart.
+/// Distance between the flow numbers of the two drivers.
 const APART: u32 = 1 << 28;
 
-/// Runs a program over `packets` packets on each of two processors at once; the mean of both.
+/// Runs a program over `packets` packets on each of two CPUs at once; returns the mean.
 pub(crate) fn at_once(
     drivers: &mut Drivers,
     hook: Hook,

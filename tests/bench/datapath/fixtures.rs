@@ -1,6 +1,6 @@
 //! A node as the daemon would configure it, with as many services and backends as asked for.
 //!
-//! Nothing is attached: programs are run by the kernel's test run.
+//! Nothing is attached: programs run through `BPF_PROG_TEST_RUN`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -25,7 +25,7 @@ use super::driver;
 
 /// This node.
 pub(crate) const VTEP: &str = "192.0.2.1";
-/// The first of the others.
+/// The first remote node.
 pub(crate) const OTHER_VTEP: &str = "192.0.2.11";
 /// The network of all tasks.
 pub(crate) const VNI: u32 = 7;
@@ -43,7 +43,7 @@ pub(crate) const PORT_A: u16 = 81;
 pub(crate) const PORT_B: u16 = 82;
 /// The first of consecutive ports, one for each service on the other nodes.
 pub(crate) const PORT_FAR: u16 = 10_000;
-/// What the tasks listen on.
+/// The target port.
 pub(crate) const TARGET: u16 = 8080;
 
 const OTHER_NODES: u32 = 100;
@@ -60,21 +60,21 @@ pub(crate) struct Task {
     pub(crate) mac: [u8; 6],
 }
 
-/// Interface numbers.
+/// Interface indices.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Links {
-    /// The uplink, and the link of task A at once.
+    /// The uplink, which is also the veth of task A.
     pub(crate) uplink: u32,
-    /// The link of task B.
+    /// The veth of task B.
     pub(crate) b: u32,
 }
 
 impl Links {
-    /// For test runs that send nothing anywhere: they come from interface 1, and there need be no other.
+    /// For test runs that transmit nothing: only interface 1 must exist.
     pub(crate) const NOWHERE: Self = Self { uplink: 1, b: 2 };
 }
 
-/// How much there is.
+/// The size of the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Size {
     /// Services on the other nodes.
@@ -83,7 +83,7 @@ pub(crate) struct Size {
     pub(crate) backends: u32,
 }
 
-/// A loaded packet path.
+/// A loaded data path.
 pub(crate) struct World {
     ebpf: Ebpf,
     maps: Maps,
@@ -100,7 +100,7 @@ impl World {
         let mut ebpf = loader::load(&pins)?;
         attach::load(&mut ebpf)?;
         let mut maps = Maps::take(&mut ebpf)?;
-        // The maps go with the world.
+        // Unpinned, the maps are freed on drop.
         pins.remove()?;
         let mut desired = desired(size)?;
         desired.check()?;
@@ -136,18 +136,18 @@ impl World {
         driver::set_per_cpu(&mut self.ebpf, maps::NEW_FLOW_RATE, NewFlowRate { flows, second: u32::MAX, jiffies: 0 })
     }
 
-    /// A program of the packet path.
+    /// A program of the data path.
     pub(crate) fn program(&self, name: &str) -> Result<&Program> {
         self.ebpf.program(name).with_context(|| format!("no program {name}"))
     }
 
-    /// What was counted.
+    /// The value of a counter.
     pub(crate) fn count(&self, counter: Counter) -> Result<u64> {
         let counters = self.maps.counters()?;
         counters.iter().find(|(known, _)| *known == counter).map(|(_, count)| *count).context("no such counter")
     }
 
-    /// What was dropped, by reason, for a message.
+    /// Drops by reason, for an error message.
     pub(crate) fn drops(&self) -> Result<String> {
         let drops = self.maps.drops()?;
         let seen = drops.iter().filter(|(_, count)| *count != 0);

@@ -1,4 +1,4 @@
-//! The loads that every candidate carries, and what they cost the machine.
+//! The workloads, and their CPU cost.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
@@ -14,21 +14,21 @@ use harness::clients::iperf3;
 use super::topologies::{Candidate, ECHO, HTTP, IPERF};
 use crate::Effort;
 
-/// Time for an answer on a busy machine.
+/// Generous, for a busy machine.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes of a request and of its answer.
+/// Bytes of a request and of its response.
 const MESSAGE: usize = 64;
 
 /// One round of one candidate. Rates are in Gbit/s, times in µs.
 pub(super) struct Figures {
     pub(super) one_flow: f64,
     pub(super) eight_flows: f64,
-    /// ns of processor time, of all processors, for each KiB of the eight flows.
+    /// Total CPU time in ns per KiB, with eight flows.
     pub(super) cpu_per_kib: f64,
     pub(super) rr_p50: f64,
     pub(super) rr_p99: f64,
     pub(super) connections: f64,
-    /// µs of processor time for each.
+    /// CPU time in µs per connection.
     pub(super) cpu_per_connection: f64,
 }
 
@@ -79,7 +79,7 @@ fn round_trips(candidate: &Candidate, count: usize) -> Result<Vec<Duration>> {
     })?
 }
 
-/// Requests on a connection each, eight at a time: how many, and in how many seconds.
+/// One request per connection, eight at a time; returns their number and the seconds taken.
 fn short_requests(candidate: &Candidate, seconds: &str) -> Result<(f64, f64)> {
     let url = format!("http://{}/", candidate.at(HTTP));
     let duration = format!("{seconds}s");
@@ -94,7 +94,7 @@ fn short_requests(candidate: &Candidate, seconds: &str) -> Result<(f64, f64)> {
     Ok((done, done / rate))
 }
 
-/// Time that the processors have worked since the machine started.
+/// Busy time of all CPUs since boot.
 ///
 /// proc_stat(5): user, nice, system, idle, iowait, irq, softirq, steal, in units of USER_HZ (100 a second).
 fn busy() -> Result<Duration> {
@@ -105,7 +105,7 @@ fn busy() -> Result<Duration> {
     Ok(Duration::from_millis(ticks * 10))
 }
 
-/// A server that sends back what it gets; ends when dropped.
+/// An echo server; stops when dropped.
 pub(super) struct Echo {
     address: SocketAddr,
     ns: Netns,
@@ -143,7 +143,7 @@ fn echo(mut stream: &TcpStream) -> std::io::Result<()> {
 impl Drop for Echo {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        // A connection wakes it. Where none can be made it is left asleep, till the process ends.
+        // A connection unblocks `accept`. If that fails, the thread stays until the process exits.
         let woken = self.ns.enter(|| TcpStream::connect_timeout(&self.address, RESPONSE_TIMEOUT));
         if let (Ok(Ok(_)), Some(thread)) = (woken, self.thread.take()) {
             let _joined = thread.join();

@@ -1,8 +1,7 @@
-//! What a user gets, with real sockets between namespaces: throughput, round trips, connections a
-//! second, and the processor time of each, for mesh beside the host's own network, beside a routing
-//! mesh made of the kernel's parts as Docker Swarm shapes it, and beside HAProxy.
+//! End-to-end benchmark with real sockets between namespaces: throughput, latency, connection rate and CPU time. Compares mesh with
+//! host networking, a Swarm-like routing mesh of kernel devices, and HAProxy.
 //!
-//! All candidates stand side by side and take turns within a round.
+//! All candidates exist at once and alternate within a round.
 
 mod load;
 mod topologies;
@@ -16,7 +15,7 @@ use crate::stats::{median, spread};
 
 const ROUNDS: usize = 5;
 
-/// What is measured of a candidate, one value a round.
+/// The results of a candidate, one per round.
 struct Measured {
     candidate: Candidate,
     rounds: Vec<Figures>,
@@ -82,7 +81,7 @@ fn markdown(measured: &[Measured]) -> String {
     text + &format!("\nMedians of {rounds} rounds; ± is half the distance between the quartiles.\n")
 }
 
-/// Three figures that count.
+/// Three significant digits.
 fn short(value: f64) -> String {
     if value >= 100.0 { format!("{value:.0}") } else { format!("{value:.3}").chars().take(4).collect() }
 }

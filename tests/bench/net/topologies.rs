@@ -1,11 +1,9 @@
-//! The beds: nodes with meshd, nodes with what the kernel has, each with a backend on its second
-//! node and clients beside them, and two bare hosts.
+//! The testbeds: nodes with meshd, nodes with the kernel's overlay, and two bare hosts. Backends run on the second node.
 //!
-//! A veth copies most frames for an XDP program, which network cards do not. So that all pay alike,
-//! nodes and wires of the kernel's bed have one that passes everything; the bare hosts have none.
+//! Unlike a NIC, a veth copies most frames for XDP. For a fair comparison the kernel's testbed has a pass-all XDP program on both ends
+//! of its links; the bare hosts have none.
 //!
-//! Rows that lead to one task have callers of their own: Linux would dial from the same ports by
-//! both ways, and the task's end remembers each for a minute after it was closed (TIME-WAIT).
+//! Rows that reach the same task use separate clients. Otherwise their source ports would collide with the task's TIME-WAIT sockets.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -24,10 +22,10 @@ pub(super) const IPERF: u16 = 5201;
 pub(super) const HTTP: u16 = 8080;
 pub(super) const ECHO: u16 = 7001;
 const PORTS: [u16; 3] = [IPERF, HTTP, ECHO];
-/// What HAProxy listens on is so much higher.
+/// Offset of HAProxy's ports.
 const HAPROXY: u16 = 10_000;
 
-/// A way from a client to the servers.
+/// A path from a client to the servers.
 pub(super) struct Candidate {
     pub(super) name: &'static str,
     pub(super) from: Netns,
@@ -44,7 +42,7 @@ impl Candidate {
     }
 }
 
-/// The servers of a backend, as long as it lives.
+/// The servers of a backend; stopped on drop.
 struct Servers {
     _iperf: Proc,
     _http: Nginx,
@@ -63,14 +61,14 @@ impl Servers {
 
 const BARE: &str = "host to host, no XDP on the veth";
 const HOST: &str = "host to host, no overlay";
-/// What a container costs without any overlay: its own namespace behind a veth.
+/// The baseline without an overlay: a namespace behind a veth.
 const ROUTED: &str = "host to task, by the kernel's routing alone";
 const KERNEL: &str = "kernel's parts: port of the node without the task";
 const HAPROXY_NAME: &str = "HAProxy (TCP) on the node without the task";
 
-/// Two hosts with nothing but their wire.
+/// Two directly connected hosts.
 pub(super) struct Bare {
-    // Before the bed: servers are ended through their namespaces.
+    // Dropped before the testbed: servers are stopped through their namespaces.
     _servers: Servers,
     bed: Testbed,
 }
@@ -87,9 +85,9 @@ impl Bare {
     }
 }
 
-/// Three nodes with meshd; two callers on the first, "backend" on the second.
+/// Three nodes with meshd; two clients on the first, "backend" on the second.
 pub(super) struct Mesh {
-    // Before the cluster: servers are ended through their namespaces.
+    // Dropped before the cluster, as above.
     _servers: Servers,
     cluster: Cluster,
 }
@@ -140,11 +138,10 @@ const VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 9, 200);
 /// Network of the kernel's overlay.
 const OVERLAY: &str = "10.1.9";
 
-/// Two nodes with a vxlan device in a bridge, nftables and connection tracking: the port of a node is
-/// translated to the backend, the client's address to the node's, as Swarm's routing mesh does it;
-/// HAProxy on the first node; servers on the second node itself.
+/// Two nodes with a bridged VXLAN device, and DNAT and SNAT in nftables like Swarm's routing mesh. The first also runs HAProxy, the
+/// second also runs servers on the host.
 pub(super) struct Kernel {
-    // Before the bed, as above.
+    // Dropped before the testbed, as above.
     _servers: Vec<Servers>,
     _haproxy: Proc,
     bed: Testbed,
@@ -194,7 +191,7 @@ fn backend() -> IpAddr {
     [10, 1, 9, 3].into()
 }
 
-/// A node of the kernel's bed, with its task.
+/// A node of the kernel's testbed, with its task.
 fn node(own: &Host, other: &Host, index: usize, name: &str) -> Result<Task> {
     let gateway = format!("{OVERLAY}.{}", 250 + index);
     let plan = TaskPlan::new(name).ip4(&format!("{OVERLAY}.{}/24", 2 + index)).gateway(gateway.parse::<IpAddr>()?);
@@ -216,7 +213,7 @@ fn node(own: &Host, other: &Host, index: usize, name: &str) -> Result<Task> {
         "link set br0 up".to_owned(),
     ])?;
     own.ns.sysctl("net/ipv4/ip_forward", "1")?;
-    // The servers of the second node stand on the same ports: only the first translates.
+    // Only the first node translates: the second has servers on the same ports.
     if index == 0 {
         own.ns.command(["nft", "-f", "-"]).input(ruleset().as_bytes()).run()?;
     }

@@ -1,25 +1,25 @@
-//! Puts the embedded programs into the kernel, with their maps pinned (or adopted from the pins).
+//! Loads the embedded eBPF object, and pins its maps or adopts pinned ones.
 
 use aya::{Ebpf, EbpfLoader};
 
 use super::{Pins, features, maps};
 
-/// The programs, as mesh-daemon's build script left them.
+/// The eBPF object, compiled by the build script.
 pub static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/mesh-ebpf"));
 
 /// The programs could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// The pin directories.
-    #[error("make the pin directory {}", pins.root().display())]
+    /// The pin directories cannot be created.
+    #[error("failed to create the pin directory {}", pins.root().display())]
     Pins {
-        /// Which.
+        /// Their location.
         pins: Pins,
-        /// Why not.
+        /// The cause.
         source: std::io::Error,
     },
-    /// The object or its maps.
-    #[error("load the eBPF object")]
+    /// The object or one of its maps was refused.
+    #[error("failed to load the eBPF object")]
     Object(#[source] Box<aya::EbpfError>),
     /// `CACHE_VERSIONS` cannot be pinned.
     #[error("failed to pin the versions of the flow cache")]
@@ -39,8 +39,7 @@ pub fn load(pins: &Pins) -> Result<Ebpf, LoadError> {
     Ok(ebpf)
 }
 
-/// Loads the object beside what runs: it reads the same configuration, and counts and remembers for
-/// itself. The maps must be pinned.
+/// Loads a second instance that shares the pinned configuration maps, but has its own conntrack, cache and counters.
 ///
 /// # Errors
 /// The kernel refuses the maps.

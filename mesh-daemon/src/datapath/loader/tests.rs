@@ -1,4 +1,4 @@
-//! The contract of the two sides, read out of the embedded ELF: no root, no kernel.
+//! Compares the maps of the embedded ELF with those that the daemon expects. Needs no root.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     shapes.extend([(FLOWS, flows), (LIVE, live), (PACE, pace), (COUNTERS, counted), (DROPS, counted)]);
     let traffic_stats = Shape { key: 4, value: size_of::<TrafficStats>() as u32, capacity: limits::TALLIES };
     let watch = Shape { key: 4, value: size_of::<EventConfig>() as u32, capacity: consumer::COUNT };
-    // The kernel makes them as long as it has CPUs.
+    // Sized by the number of CPUs at load time.
     let buffers = Shape { key: 4, value: 4, capacity: 0 };
     shapes.insert(PATH_MTUS, Shape { key: 16, value: 4, capacity: limits::NODES });
     shapes.insert(CACHE_VERSIONS_SECTION, Shape { key: 4, value: size_of::<CacheVersions>() as u32, capacity: 1 });
