@@ -31,10 +31,10 @@ const CLEAR: &str = "\x1b[H\x1b[J";
 
 pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let live = !args.once && args.output == Output::Table && std::io::stdout().is_terminal();
-    let mut before = Sample::sample(client)?;
+    let mut before = Sample::take(client)?;
     loop {
         std::thread::sleep(Duration::from_millis(args.interval_ms));
-        let now = Sample::sample(client)?;
+        let now = Sample::take(client)?;
         let rows = rows(client, &now.since(&before))?;
         before = now;
         match args.output {
@@ -70,7 +70,7 @@ struct Sample {
 }
 
 impl Sample {
-    fn sample(client: &Client) -> Result<Self> {
+    fn take(client: &Client) -> Result<Self> {
         Ok(Self { nodes: client.get("/mesh/usage")?, at: Instant::now() })
     }
 
