@@ -33,10 +33,10 @@ pub(super) struct Figures {
 }
 
 pub(super) fn measure(candidate: &Candidate, effort: Effort) -> Result<Figures> {
-    let seconds = effort.of(2, 1).to_string();
+    let seconds = "1";
     let tcp = |flows: &str| {
         let target = candidate.at(IPERF);
-        iperf3(&candidate.from, target.ip(), target.port(), &["-t", &seconds, "-P", flows])
+        iperf3(&candidate.from, target.ip(), target.port(), &["-t", seconds, "-P", flows])
     };
     let one_flow = tcp("1").context("iperf3, one flow")?.bits_per_second / 1e9;
     let before = busy()?;
@@ -47,7 +47,7 @@ pub(super) fn measure(candidate: &Candidate, effort: Effort) -> Result<Figures> 
     let at =
         |share: usize| round_trips.get(round_trips.len() * share / 100).map_or(0.0, |time| time.as_secs_f64() * 1e6);
     let before = busy()?;
-    let (done, took) = short_requests(candidate, &seconds).context("wrk")?;
+    let (done, took) = short_requests(candidate, seconds).context("wrk")?;
     let cpu = busy()? - before;
     Ok(Figures {
         one_flow,

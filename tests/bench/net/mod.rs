@@ -13,7 +13,7 @@ use self::topologies::{Bare, Candidate, Kernel, Mesh};
 use crate::Effort;
 use crate::stats::{median, spread};
 
-const ROUNDS: usize = 5;
+const ROUNDS: usize = 9;
 
 /// The results of a candidate, one per round.
 struct Measured {
@@ -71,7 +71,7 @@ fn markdown(measured: &[Measured]) -> String {
             let cells = COLUMNS.iter().map(|column| {
                 let rounds = row.rounds.iter().zip(&base.rounds);
                 let ratios: Vec<_> = rounds.map(|(own, other)| (column.figure)(own) / (column.figure)(other)).collect();
-                format!("{:.2}", median(&ratios))
+                format!("{:.2} ± {:.0} %", median(&ratios), spread(&ratios) * 100.0)
             });
             let cells = cells.collect::<Vec<_>>().join(" | ");
             text += &format!("| {} | {} | {cells} |\n", row.candidate.name, base.candidate.name);
