@@ -103,6 +103,17 @@ impl Flow {
 
 #[cfg(feature = "user")]
 impl FlowSet {
+    /// Ranks the UDP and ICMP flows that earlier versions ranked like connections. False if there are none, or a way is being written.
+    pub fn rerank(&mut self) -> bool {
+        let before = self.eviction_rank;
+        for (flow, rank) in self.flows.iter().zip(&mut self.eviction_rank[1..]) {
+            if flow.proto != 0 && *rank == flow.last_seen {
+                *rank = eviction_rank(flow.proto, flow.state, flow.last_seen);
+            }
+        }
+        self.eviction_rank != before && self.tags.to_ne_bytes().iter().all(|tag| *tag == 0 || tag & 0x80 != 0)
+    }
+
     /// Inserts a flow that hashes to this set, unless its key is present. False if the set is full.
     pub fn keep(&mut self, flow: &Flow) -> bool {
         let key = flow.key();
@@ -283,7 +294,7 @@ pub mod score {
 /// The tick from which a flow's eviction score counts.
 #[inline(always)]
 pub const fn eviction_rank(proto: u8, bits: u8, last_seen: u32) -> u32 {
-    last_seen.wrapping_sub(if is_over(bits) {
+    last_seen.wrapping_sub(if is_closed(bits) {
         score::CLOSED
     } else if bits & state::SEEN_REPLY == 0 {
         score::UNANSWERED
@@ -301,7 +312,7 @@ pub const fn eviction_score(eviction_rank: u32, now: u32) -> u32 {
 }
 
 /// Idle ticks for which a flow reserves its client's port. Bounded, because a client may vanish without closing.
-const HOLDS: u32 = 256;
+const CLIENT_PORT_TIMEOUT: u32 = 256;
 
 /// Whether a flow is answered and live, so that a new connection cannot use its client port.
 #[inline(always)]
@@ -312,7 +323,7 @@ pub const fn blocks_port_reuse(bits: u8, last_seen: u32, now: u32) -> bool {
 /// Whether a flow is neither closed nor long idle.
 #[inline(always)]
 pub const fn is_live(bits: u8, last_seen: u32, now: u32) -> bool {
-    !is_over(bits) && now.wrapping_sub(last_seen) < HOLDS
+    !is_closed(bits) && now.wrapping_sub(last_seen) < CLIENT_PORT_TIMEOUT
 }
 
 /// The substitute for a client port that already reaches the task through another frontend. The function is its own inverse, and keeps
@@ -324,7 +335,7 @@ pub const fn translated_port(port: [u8; 2]) -> [u8; 2] {
 
 /// Whether the flow was reset or closed by both ends.
 #[inline(always)]
-pub const fn is_over(bits: u8) -> bool {
+pub const fn is_closed(bits: u8) -> bool {
     let done = state::CLIENT_FIN | state::BACKEND_FIN;
     bits & state::RESET != 0 || bits & done == done
 }
@@ -333,7 +344,8 @@ pub const fn is_over(bits: u8) -> bool {
 #[inline(always)]
 pub const fn is_port_reusable(proto: u8, bits: u8, last_seen: u32, now: u32) -> bool {
     let is_established = proto == self::proto::TCP && bits & state::SEEN_REPLY != 0;
-    is_over(bits) || now.wrapping_sub(last_seen) > if is_established { ESTABLISHED_TIMEOUT } else { TRANSITORY_TIMEOUT }
+    is_closed(bits)
+        || now.wrapping_sub(last_seen) > if is_established { ESTABLISHED_TIMEOUT } else { TRANSITORY_TIMEOUT }
 }
 
 /// Four minutes in ticks at `HZ=1000`, where they are shortest.

@@ -242,7 +242,8 @@ fn ipv4<P: Bytes + ?Sized>(packet: &P, at: usize) -> Result<Ip, DropReason> {
 #[inline(always)]
 fn ipv6<P: Bytes + ?Sized>(packet: &P, at: usize) -> Result<Ip, DropReason> {
     let ip: &Ipv6Header = packet.at(at)?;
-    if ip.version_flow[0] >> 4 != 6 {
+    // An IPv4-mapped address would pass for the IPv4 address in every key.
+    if ip.version_flow[0] >> 4 != 6 || Addr::v6(ip.src).is_v4() || Addr::v6(ip.dst).is_v4() {
         return Err(DropReason::Malformed);
     }
     Ok(Ip {

@@ -8,6 +8,8 @@
 //! An entry lasts until the end of its tick. Readers write nothing, and read the head before and after the addresses.
 #![expect(unsafe_code, reason = "sets are map elements that other CPUs write")]
 
+use core::hint::black_box;
+
 use aya_ebpf::btf_maps::Array;
 use aya_ebpf::macros::btf_map;
 use mesh_common::addr::Addr;
@@ -164,6 +166,8 @@ impl Miss {
             },
         )?;
         let number = action_table::intern(decision, &key.frame.eth, origin, generation, now as u16)?;
+        // The verifier of Linux 6.1 forgets the bound on the way through the stack.
+        let way = black_box(way) % WAYS;
         if compare_exchange(set.word(way), head, LOCKED) {
             for at in 0..I::WORDS {
                 // SAFETY: a word of an entry whose lock is held.

@@ -80,7 +80,7 @@ impl IpHeader for Ipv6Header {
 
     #[inline(always)]
     fn is_plain(&self) -> bool {
-        self.version_flow[0] >> 4 == 6
+        self.version_flow[0] >> 4 == 6 && !Addr::v6(self.dst).is_v4()
     }
 
     #[inline(always)]

@@ -170,7 +170,7 @@ fn needs_refresh(headers: &Headers, flow: &FlowEntry) -> bool {
 /// A SYN on a closed flow needs a new port: the flow would stay closed, and its port free for others.
 #[inline(always)]
 pub(crate) fn owns_port(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
-    let is_reopened = headers.is_syn() && flow::is_over(flow.state);
+    let is_reopened = headers.is_syn() && flow::is_closed(flow.state);
     !is_reopened && (!needs_refresh(headers, flow) || refresh_external(headers, flow, peer))
 }
 

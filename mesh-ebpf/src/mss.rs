@@ -14,9 +14,9 @@ use crate::vxlan;
 /// Options that are examined. TCP stacks put the MSS first or nearly so.
 const OPTIONS: u32 = 6;
 /// Kind and length of the MSS option.
-const SEGMENT_SIZE: [u8; 2] = [2, 4];
+const MSS_OPTION: [u8; 2] = [2, 4];
 /// The one-byte NOP option.
-const NOTHING: u8 = 1;
+const NOP: u8 = 1;
 
 /// Clamps the MSS of a SYN or SYN-ACK to the tunnel to `node`.
 #[inline(always)]
@@ -39,12 +39,12 @@ fn lower<P: Packet>(packet: &mut P, headers: &Headers, node: u32) -> bool {
     let mut looked_at = 0;
     while looked_at < OPTIONS && at + size_of::<TcpOption>() <= end {
         let Some(option) = packet.read::<TcpOption>(at) else { return true };
-        if [option.kind, option.len] == SEGMENT_SIZE {
+        if [option.kind, option.len] == MSS_OPTION {
             return u32::from(u16::from_be_bytes(option.value)) <= fits
                 || write(packet, headers, at, fits as u16).is_ok();
         }
         // Branchless: the verifier would follow every path through the loop.
-        let one = is_zero(u64::from(option.kind ^ NOTHING));
+        let one = is_zero(u64::from(option.kind ^ NOP));
         at += (one | u64::from(option.len) & one.wrapping_sub(1)) as usize;
         looked_at += 1;
     }

@@ -34,7 +34,7 @@ pub(crate) fn rewrite<P: Packet>(
 ) -> Result<(), DropReason> {
     let old = if end == End::Source { ip.src } else { ip.dst };
     let pseudo = checksum::address_difference(&old, addr);
-    readdress(packet, ETH_LEN, end, addr, pseudo)?;
+    set_ip_addr(packet, ETH_LEN, end, addr, pseudo)?;
     if !P::IS_XDP && ip.fragment {
         return Ok(()); // only the first fragment has ports and a checksum
     }
@@ -100,7 +100,7 @@ fn rewrite_port<P: Packet>(packet: &mut P, ip: &Ip, end: End, port: [u8; 2]) -> 
 
 /// Replaces an address of the IP header at `at`, and adds `difference` to the checksum of an IPv4 header.
 #[inline(always)]
-fn readdress<P: Packet>(packet: &mut P, at: usize, end: End, addr: &Addr, difference: u64) -> Result<(), DropReason> {
+fn set_ip_addr<P: Packet>(packet: &mut P, at: usize, end: End, addr: &Addr, difference: u64) -> Result<(), DropReason> {
     // Hides a variable offset: the compiler would add `field` after the bounds check, which the verifier refuses.
     let at = |field| if at == ETH_LEN { ETH_LEN + field } else { black_box(at + field) };
     let is_source = end == End::Source;
@@ -132,8 +132,8 @@ pub(crate) fn rewrite_error<P: Packet>(
     };
     let addresses = checksum::address_difference(old, addr);
     let (mut pseudo, mut segment) = (0, rewrite_port(packet, ip, other, port)?);
-    readdress(packet, ETH_LEN, end, addr, addresses)?;
-    readdress(packet, ip.embedded_at, other, addr, addresses)?;
+    set_ip_addr(packet, ETH_LEN, end, addr, addresses)?;
+    set_ip_addr(packet, ip.embedded_at, other, addr, addresses)?;
     // The checksum of an embedded IPv4 header cancels the change, and ICMPv4 has no pseudo-header.
     if !addr.is_v4() {
         pseudo = addresses;

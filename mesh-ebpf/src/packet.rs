@@ -64,7 +64,7 @@ static HELPERS: Global<u32> = Global::new(0);
 
 /// `flag` if the kernel has the feature, otherwise 0.
 #[inline(always)]
-fn if_known(feature: u32, flag: u32) -> u64 {
+fn if_supported(feature: u32, flag: u32) -> u64 {
     if HELPERS.load() & feature != 0 { u64::from(flag) } else { 0 }
 }
 
@@ -458,7 +458,7 @@ impl Packet for TcPacket {
     fn decap(&mut self, outer: usize) -> Result<(), DropReason> {
         let inner: EthHeader = *self.at(outer)?;
         // The helper keeps the outer link-layer header; it is overwritten with the inner one.
-        let mut flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO) | if_known(helper::DECAP_L4, helper::DECAP_L4_UDP_FLAG);
+        let mut flags = u64::from(BPF_F_ADJ_ROOM_FIXED_GSO) | if_supported(helper::DECAP_L4, helper::DECAP_L4_UDP_FLAG);
         let mut room = -(outer as i32);
         // The kernel needs the inner IP version to route the packet.
         if HELPERS.load() & helper::DECAP_L3 == 0 {
@@ -505,7 +505,7 @@ impl Packet for TcPacket {
         let mangled = if change.zero_is_none { u64::from(BPF_F_MARK_MANGLED_0) } else { 0 };
         // With size 0 the helper adds a difference. That of the pseudo-header is separate, because `CHECKSUM_PARTIAL` covers only it.
         // SAFETY: a field of the valid context. Of the EtherTypes of IP only that of version 6 has this bit, in its first byte.
-        let ipv6 = u64::from(unsafe { (*self.skb).protocol }) & if_known(helper::CSUM_IPV6, helper::IPV6_FLAG);
+        let ipv6 = u64::from(unsafe { (*self.skb).protocol }) & if_supported(helper::CSUM_IPV6, helper::IPV6_FLAG);
         const { assert!(ether_type::IPV6[0] as u32 & !(ether_type::IPV4[0] as u32) & helper::IPV6_FLAG != 0) };
         for (difference, flags) in [(change.pseudo, u64::from(BPF_F_PSEUDO_HDR) | ipv6), (change.segment, 0)] {
             let difference = u64::from(checksum::fold(difference));

@@ -80,7 +80,7 @@ fn replace<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason, mtu
         _ if is_suppressed(u32::from(too_big)) => return Err(reason),
         (_, true) => error_v4(packet, headers, reason, mtu_node)?,
         (_, false) => {
-            let embedded_sum = quote_v6(packet, headers);
+            let embedded_sum = embed_v6(packet, headers);
             error_v6(packet, headers, embedded_sum, reason, mtu_node)?;
         }
     }
@@ -136,7 +136,7 @@ fn reset<P: Packet>(packet: &mut P, headers: &Headers) -> Result<(), DropReason>
 }
 
 /// Transport bytes that an ICMP error embeds: 64 bits (RFC 792), which include the ports.
-const QUOTED: usize = size_of::<UdpHeader>();
+const EMBEDDED_L4_LEN: usize = size_of::<UdpHeader>();
 
 /// "Unreachable", or "fragmentation needed" with the size that fits (RFC 1191 section 4).
 #[inline(never)]
@@ -167,7 +167,7 @@ fn error_v4<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason, mt
     let head = word([icmp.kind, icmp.code]) + dword(icmp.rest);
     let quoted = dword(first) + dword(second) + dword(third) + dword(src) + dword(dst);
     icmp.checksum = finish(head + quoted + udp_sum(&udp));
-    let len = size_of::<IcmpHeader>() + size_of::<Ipv4Header>() + QUOTED;
+    let len = size_of::<IcmpHeader>() + size_of::<Ipv4Header>() + EMBEDDED_L4_LEN;
     let at = network(packet, headers, proto::ICMP, len as u16)?;
     packet.write(at, &icmp)?;
     let at = at + size_of::<IcmpHeader>();
@@ -194,7 +194,7 @@ fn error_v6<P: Packet>(
     mtu_node: u32,
 ) -> Result<(), DropReason> {
     let len = ICMPV6_ERROR_LEN;
-    if quoted == NOT_QUOTED {
+    if quoted == NOT_EMBEDDED {
         return Err(DropReason::NoRoom);
     }
     // RFC 4443 section 3.1.
@@ -219,27 +219,27 @@ fn error_v6<P: Packet>(
 }
 
 /// An ICMPv6 error with the headers it quotes.
-const ICMPV6_ERROR_LEN: u16 = (size_of::<IcmpHeader>() + size_of::<Ipv6Header>() + QUOTED) as u16;
+const ICMPV6_ERROR_LEN: u16 = (size_of::<IcmpHeader>() + size_of::<Ipv6Header>() + EMBEDDED_L4_LEN) as u16;
 
-/// Failure of [`quote_v6`]; no sum is this large.
-const NOT_QUOTED: u64 = u64::MAX;
+/// Failure of [`embed_v6`]; no sum is this large.
+const NOT_EMBEDDED: u64 = u64::MAX;
 
 /// Copies the packet's headers into the body of the error; returns their sum.
 #[inline(never)]
-fn quote_v6<P: Packet>(packet: &mut P, headers: &Headers) -> u64 {
+fn embed_v6<P: Packet>(packet: &mut P, headers: &Headers) -> u64 {
     const AT: usize = ETH_LEN + size_of::<Ipv6Header>() + size_of::<IcmpHeader>();
     if packet.resize(u32::from(ICMPV6_ERROR_LEN) + (ETH_LEN + size_of::<Ipv6Header>()) as u32).is_err() {
-        return NOT_QUOTED;
+        return NOT_EMBEDDED;
     }
-    let Some(ports) = packet.read::<[u8; QUOTED]>(headers.ip.payload_at) else { return NOT_QUOTED };
-    let Some(head) = packet.read::<[u8; 8]>(ETH_LEN) else { return NOT_QUOTED };
+    let Some(ports) = packet.read::<[u8; EMBEDDED_L4_LEN]>(headers.ip.payload_at) else { return NOT_EMBEDDED };
+    let Some(head) = packet.read::<[u8; 8]>(ETH_LEN) else { return NOT_EMBEDDED };
     // The fragment header of a first fragment is left out.
     let head = u64::from_ne_bytes(head) & !(0xff << 48) | u64::from(headers.ip.proto) << 48;
     let (src, dst) = (headers.ip.src.halves, headers.ip.dst.halves);
     let mut sum = 0;
     for (index, word) in [head, src[0], src[1], dst[0], dst[1], u64::from_ne_bytes(ports)].into_iter().enumerate() {
         if packet.write(AT + 8 * index, &word.to_ne_bytes()).is_err() {
-            return NOT_QUOTED;
+            return NOT_EMBEDDED;
         }
         sum += (word >> 32) + (word & 0xffff_ffff);
     }

@@ -16,13 +16,13 @@ const CURRENT_NETNS: u64 = u64::MAX;
 const TCP_LISTEN: u32 = 10;
 
 /// Addresses and ports of a packet.
-struct Ends {
+struct SocketTuple {
     src: Addr,
     dst: Addr,
     ports: Ports,
 }
 
-impl Ends {
+impl SocketTuple {
     /// A `struct bpf_sock_tuple` and its length: 12 or 36 bytes.
     #[inline(always)]
     fn tuple(&self) -> ([u64; 5], u32) {
@@ -35,7 +35,8 @@ impl Ends {
 /// Whether the packet belongs to a TCP connection of the host. `packet` is the program's context.
 #[inline(never)]
 pub(crate) fn has_connection(packet: *mut c_void, headers: &Headers) -> bool {
-    let (mut tuple, size) = Ends { src: headers.ip.src, dst: headers.ip.dst, ports: headers.transport.ports }.tuple();
+    let (mut tuple, size) =
+        SocketTuple { src: headers.ip.src, dst: headers.ip.dst, ports: headers.transport.ports }.tuple();
     // SAFETY: the context is valid, the tuple has `size` bytes, and the socket is released.
     unsafe {
         let socket = bpf_sk_lookup_tcp(packet, (&raw mut tuple).cast(), size, CURRENT_NETNS, 0);
@@ -52,7 +53,7 @@ pub(crate) fn has_connection(packet: *mut c_void, headers: &Headers) -> bool {
 #[inline(never)]
 pub(crate) fn would_receive(packet: *mut c_void, local: &Addr, key: &FlowKey) -> bool {
     let ports = Ports { src: key.client_port, dst: key.backend_port };
-    let (mut tuple, size) = Ends { src: key.client, dst: *local, ports }.tuple();
+    let (mut tuple, size) = SocketTuple { src: key.client, dst: *local, ports }.tuple();
     let tuple = (&raw mut tuple).cast();
     // SAFETY: as in `has_connection`.
     unsafe {
@@ -79,7 +80,7 @@ pub(crate) fn has_loopback_listener(packet: *mut c_void, headers: &Headers) -> b
 /// As [`has_loopback_listener`], for any address of this network namespace.
 #[inline(always)]
 pub(crate) fn is_bound(packet: *mut c_void, own: Addr, ports: Ports, protocol: u8) -> bool {
-    let (mut tuple, size) = Ends { src: own, dst: own, ports }.tuple();
+    let (mut tuple, size) = SocketTuple { src: own, dst: own, ports }.tuple();
     let tuple = (&raw mut tuple).cast();
     // SAFETY: as in `has_connection`.
     unsafe {

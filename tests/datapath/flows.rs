@@ -9,13 +9,13 @@ use harness::prog_test_run::Node;
 use mesh_common::counter::Counter;
 use mesh_common::counter::Counter::{FlowEvicted, FlowNew, Local, Reply};
 use mesh_common::drop::DropReason::{PortTaken, UnknownFlow};
-use mesh_common::flow::{Flow, FlowKey, NewFlowRate, WAYS, state};
+use mesh_common::flow::{Flow, FlowKey, FlowSet, NewFlowRate, WAYS, score, state};
 use mesh_common::header::proto;
 use mesh_common::limits;
 use mesh_daemon::datapath::balancing::Balancing;
 use mesh_daemon::datapath::desired::addr;
 
-use crate::check::{check, redirects, turns_back};
+use crate::check::{check, passes, redirects, turns_back};
 use crate::fixtures::{CLIENT_MAC, ROUTER, Site, V4, World, XDP, at, from_task, link, mac, uplink_mac, web};
 
 const TASK: u8 = 21;
@@ -117,6 +117,25 @@ fn rivals(node: &Node, count: usize) -> Vec<Client> {
         clients_of(node, sibling, Client::key).take(WAYS).for_each(|client| client.connects(node, NEW));
     }
     clients_of(node, 0, Client::key).take(count).collect()
+}
+
+#[test]
+fn datagram_flows_of_earlier_versions_are_ranked_below_connections() {
+    let mut set = FlowSet::ZERO;
+    for (way, proto) in [(1, proto::TCP), (2, proto::UDP)] {
+        set.flows[way - 1] = Flow { proto, state: state::SEEN_REPLY, last_seen: 1 << 24, ..Flow::ZERO };
+        set.eviction_rank[way] = 1 << 24;
+    }
+    assert!(set.rerank() && !set.rerank());
+    assert_eq!(set.eviction_rank[1..4], [1 << 24, (1 << 24) - score::DATAGRAM, 0]);
+}
+
+#[test]
+fn an_ipv4_mapped_address_in_an_ipv6_header_reaches_no_frontend() {
+    let site = site();
+    let mapped = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 192, 0, 2, 1];
+    let packet = udp("[2001:db8:c::7]:40000", "[2001:db8::1]:5353").macs(CLIENT_MAC, uplink_mac(0)).set(38, &mapped);
+    check(&site.nodes[0], XDP, "to ::ffff:192.0.2.1", packet, &passes());
 }
 
 #[test]

@@ -117,6 +117,13 @@ fn resident_kib() -> u64 {
 /// what it takes alone.
 #[test]
 fn a_hundred_tasks_and_ten_thousand_services_take_little_memory() {
+    // Resident memory is per process, so the test runs in one of its own.
+    if !std::env::args().any(|argument| argument == "--exact") {
+        let name = "names::a_hundred_tasks_and_ten_thousand_services_take_little_memory";
+        let alone = std::process::Command::new(std::env::current_exe().unwrap()).args(["--exact", name]).output();
+        let output = String::from_utf8(alone.unwrap().stdout).unwrap();
+        return assert!(output.contains("ok. 1 passed"), "{output}");
+    }
     let bed = Testbed::new(&Plan { nodes: 1, clients: 0, ..Plan::default() }).unwrap();
     let ns = &bed.nodes[0].ns;
     let before = resident_kib();

@@ -14,7 +14,7 @@ use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
 use mesh_common::event::{EventConfig, consumer};
-use mesh_common::flow::{Flow, FlowSet, SERVICE_ENTRY, is_over};
+use mesh_common::flow::{Flow, FlowSet, SERVICE_ENTRY, is_closed};
 use mesh_common::header::proto;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey};
 use mesh_common::route::{Prefix, Route};
@@ -328,6 +328,21 @@ impl Maps {
         Ok(lost)
     }
 
+    /// Applies [`FlowSet::rerank`] to an adopted table. Finished DNS flows would otherwise outrank new flows for hours.
+    ///
+    /// # Errors
+    /// The map cannot be read or written.
+    pub fn rerank_flows(&mut self) -> Result<(), MapsError> {
+        let capacity = self.flows.len();
+        for index in 0..capacity {
+            let mut set = self.flows.get(&index, 0).map_err(|source| MapsError::Read { name: FLOWS, source })?;
+            if set.tags != 0 && set.rerank() {
+                self.flows.set(index, set, 0).map_err(|source| MapsError::Write { name: FLOWS, capacity, source })?;
+            }
+        }
+        Ok(())
+    }
+
     /// Dumps the load of each backend: its local flows, and the connections that this ingress node sent to it.
     fn dump_live(&self, visit: Visit<'_>) -> Result<(), MapsError> {
         let mut busy = BTreeMap::<u32, Busy>::new();
@@ -526,7 +541,7 @@ fn typed<T: TryFrom<Map, Error = MapError>>(map: Map, name: &'static str) -> Res
 
 /// Whether the flow is an open TCP connection.
 pub fn is_live(flow: &Flow) -> bool {
-    flow.proto == proto::TCP && !is_over(flow.state)
+    flow.proto == proto::TCP && !is_closed(flow.state)
 }
 
 /// The load of a backend.

@@ -171,6 +171,7 @@ impl Datapath {
         loopback::open(&datapath.pins.memory());
         datapath.apply(desired, facts).await?;
         datapath.legacy = None;
+        datapath.maps.rerank_flows()?;
         datapath.pins.remove_other_versions().map_err(DatapathError::Pins)?;
         malloc::trim();
         Ok(datapath)

@@ -226,7 +226,7 @@ fn one_follows_at_a_time_and_one_that_is_killed_leaves_nothing_on() {
         let pin = pin.unwrap().to_string_lossy().into_owned();
         let dump = cluster.bed.nodes[0].ns.run(["bpftool", "-j", "map", "dump", "pinned", &pin]).unwrap();
         let rows: Value = serde_json::from_str(&dump.stdout).unwrap();
-        rows[0]["formatted"]["value"]["on"].as_u64().unwrap() != 0
+        rows[0]["formatted"]["value"]["mask"].as_u64().unwrap() != 0
     };
     assert!(is_on(), "nobody has noticed yet");
     // The next event notices.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use mesh_common::addr::Mac;
-use mesh_common::flow::{Flow, SERVICE_ENTRY, WAYS, is_over};
+use mesh_common::flow::{Flow, SERVICE_ENTRY, WAYS, is_closed};
 use mesh_common::stats::TrafficStats;
 use mesh_common::{ABI_VERSION, limits};
 use serde_json::{Map, Value, json};
@@ -136,7 +136,7 @@ fn drops(maps: &Maps) -> Result<Vec<Row>> {
 fn live_flows(flows: &[(u32, Flow)]) -> BTreeMap<u32, u64> {
     let mut live = BTreeMap::new();
     let of_tasks = flows.iter().map(|(_, flow)| flow).filter(|flow| flow.ifindex & SERVICE_ENTRY == 0);
-    for flow in of_tasks.filter(|flow| !is_over(flow.state)) {
+    for flow in of_tasks.filter(|flow| !is_closed(flow.state)) {
         *live.entry(flow.backend).or_default() += 1;
     }
     live

@@ -43,7 +43,7 @@ pub fn load(pins: &Pins) -> Result<Ebpf, LoadError> {
 ///
 /// # Errors
 /// The kernel refuses the maps.
-pub fn load_apart(pins: &Pins) -> Result<Ebpf, LoadError> {
+pub fn load_sandbox(pins: &Pins) -> Result<Ebpf, LoadError> {
     load_with(pins, maps::CAPACITIES.iter().map(|(name, _)| *name))
 }
 

@@ -101,7 +101,7 @@ impl Sandbox {
     /// # Errors
     /// The kernel refuses them.
     pub fn load(pins: &Pins, live: &Maps, tables: &Tables) -> Result<Self, SandboxError> {
-        let mut ebpf = loader::load_apart(pins)?;
+        let mut ebpf = loader::load_sandbox(pins)?;
         let watch = EventMaps::take(&mut ebpf, consumer::TRACE)?;
         let mut maps = Maps::take(&mut ebpf)?;
         maps.copy_state(live, tables)?;

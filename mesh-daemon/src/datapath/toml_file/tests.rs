@@ -92,7 +92,7 @@ fn fields_on_balancing_are_checked() {
     service("slots = 131072", &["services[0].slots"]);
     service("affinity_seconds = 60", &["line 19", "services[0].affinity_seconds", "balancing = \"client\""]);
     service("balancing = \"client\"\naffinity_seconds = 0", &["line 20", "0 is not in 1..604800"]);
-    service("new_flows_per_second = 0", &["line 19", "services[0].new_flows_per_second", "nobody"]);
+    service("new_flows_per_second = 0", &["line 19", "services[0].new_flows_per_second", "would block all"]);
     let task = |more: &str, said: &[&str]| refused("service = \"web\"", &format!("service = \"web\"\n{more}"), said);
     task("weight = 0", &["line 28", "endpoints[0].weight", "0 is not in 1..256", "drain"]);
     task("weight = 257", &["line 28", "endpoints[0].weight"]);
