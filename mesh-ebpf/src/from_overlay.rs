@@ -1,5 +1,7 @@
 //! Decides about VXLAN frames from other nodes: to a local task, to a local backend of a service, or to an external client.
 
+use core::hint::black_box;
+
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::cache::Dependency;
 use mesh_common::counter::Counter;
@@ -74,7 +76,7 @@ pub(crate) fn decide<P: Packet>(
         Err(DropReason::UnknownProtocol) => {
             return lookup_task::<P>(ctx).and_then(
                 #[inline(always)]
-                |()| packet.decap(outer_len),
+                |()| packet.decap(black_box(outer_len)),
             );
         }
         parsed => parsed?,
@@ -89,7 +91,8 @@ pub(crate) fn decide<P: Packet>(
     if ctx.headers.eth.dst.is_group() {
         return Err(DropReason::GroupTraffic);
     }
-    packet.decap(outer_len)?;
+    // Checked anew: the verifier of Linux 6.1 forgets the bound on the way through the stack.
+    packet.decap(black_box(outer_len))?;
     ctx.headers.ip.payload_at -= outer_len;
     if is_reply {
         return to_client(packet, ctx);
