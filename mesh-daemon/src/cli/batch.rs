@@ -106,7 +106,7 @@ pub(super) fn in_parallel<T, W, D: Send>(
 /// Options shared by all `inspect` commands.
 #[derive(clap::Args)]
 pub(super) struct InspectOpts {
-    /// Names or IDs (`self` for the current node).
+    /// Names or IDs.
     #[arg(required = true)]
     pub(super) names: Vec<String>,
     /// Output format.

@@ -25,7 +25,7 @@ pub(super) enum Command {
         #[command(flatten)]
         style: task::PsStyle,
     },
-    /// Display detailed information on one or more nodes.
+    /// Display detailed information on one or more nodes (`self` is the current node).
     Inspect {
         #[command(flatten)]
         nodes: batch::InspectOpts,

@@ -25,7 +25,7 @@ pub enum Feature {
     DecapL3,
     /// Decapsulation clears the tunnel's offloads.
     DecapL4,
-    /// Updates of checksums know IPv6 (6.16).
+    /// IPv6 flag of the checksum helper (6.16).
     CsumIpv6,
 }
 
