@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use harness::clients::{Ping, ask, curl, iperf3, url};
 use harness::meshd::{Cluster, Meshd, State, TaskSpec};
 use harness::process::Proc;
-use harness::{Plan, TaskPlan, Transport, servers};
+use harness::{Plan, Transport, servers};
 
 use super::clients::{assert_tcp_refused, failed_requests};
 use super::{addresses, assert_no_drops, assert_pings, cluster, drops};
@@ -134,35 +134,10 @@ fn a_task_reaches_published_ports_of_nodes() {
     assert_no_drops(&cluster);
 }
 
-/// A machine behind the client, on a wire that carries 1300 bytes towards it: the client routes, and tells who
-/// sends too much.
 #[test]
 fn a_task_learns_how_much_the_path_to_the_outside_carries() {
     let cluster = cluster(&Plan::default(), state(), &[]);
-    let (task, node, client) = (&cluster.tasks[0].ns, &cluster.bed.nodes[0], &cluster.bed.clients[0]);
-    let [router4, router6]: [IpAddr; 2] = [[10, 99, 0, 1].into(), "fd00:99::1".parse::<Ipv6Addr>().unwrap().into()];
-    // Its own end carries more: it does not say in the handshake what the path carries.
-    let plan = TaskPlan::new("behind").ip4("10.99.0.2/24").ip6("fd00:99::2/64");
-    let behind = client.task(&plan.gateway(router4).gateway(router6)).unwrap();
-    let link = &behind.host_link;
-    client
-        .ns
-        .ip(&[
-            format!("link set {link} mtu 1300"),
-            format!("addr add {router4}/24 dev {link}"),
-            format!("addr add {router6}/64 dev {link} nodad"),
-            // The kernel asks for the neighbour of what it forwards by no other address (`ndisc_send_ns`).
-            format!("addr add fe80::1/64 dev {link} nodad"),
-        ])
-        .unwrap();
-    client.ns.sysctl("net/ipv4/ip_forward", "1").unwrap();
-    client.ns.sysctl("net/ipv6/conf/all/forwarding", "1").unwrap();
-    node.ns
-        .ip(&[
-            format!("route add 10.99.0.0/24 via {}", client.ip4),
-            format!("route add fd00:99::/64 via {}", client.ip6),
-        ])
-        .unwrap();
+    let (task, behind) = (&cluster.tasks[0].ns, super::mtu::host_behind_narrow_link(&cluster));
     let is_known = |meshd: &Meshd| Ok(meshd.dump("ROUTES")?.iter().any(|row| row["addr"] == "fd00:99::"));
     cluster.meshd[0].wait_until("know the route", is_known).unwrap();
     let _server = servers::iperf3(&behind.ns, 5201).unwrap();

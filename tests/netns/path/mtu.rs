@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use harness::clients::{Ping, ask, iperf3};
 use harness::meshd::{Cluster, State, TaskSpec};
 use harness::process::Proc;
-use harness::{Plan, TaskPlan, Transport, servers};
+use harness::{Plan, Task, TaskPlan, Transport, servers};
 
 use super::{addresses, assert_no_drops, assert_pings, cluster};
 
@@ -26,11 +26,8 @@ fn start() -> (Cluster, Proc) {
     (cluster, server)
 }
 
-/// A machine behind the client, on a wire that carries 1300 bytes towards it: the client routes, and tells who
-/// sends too much. Here that is the task, by either node.
-#[test]
-fn a_task_learns_how_much_the_path_to_its_client_carries() {
-    let (cluster, _server) = start();
+/// A host behind the client, which routes to it over a link of MTU 1300. Its own MTU is larger, so its MSS does not reveal that.
+pub(super) fn host_behind_narrow_link(cluster: &Cluster) -> Task {
     let client = &cluster.bed.clients[0];
     let [router4, router6]: [IpAddr; 2] = [[10, 99, 0, 1].into(), "fd00:99::1".parse::<Ipv6Addr>().unwrap().into()];
     let plan = TaskPlan::new("behind").ip4("10.99.0.2/24").ip6("fd00:99::2/64");
@@ -54,6 +51,15 @@ fn a_task_learns_how_much_the_path_to_its_client_carries() {
             format!("route add fd00:99::/64 via {}", client.ip6),
         ];
         node.ns.ip(&routes).unwrap();
+    }
+    behind
+}
+
+#[test]
+fn a_task_learns_how_much_the_path_to_its_client_carries() {
+    let (cluster, _server) = start();
+    let behind = host_behind_narrow_link(&cluster);
+    for node in &cluster.bed.nodes {
         for address in addresses(node) {
             let received = iperf3(&behind.ns, address, PORT, &["-R", "-n", "1M"]).unwrap();
             assert!(received.sent >= 1 << 20, "{address}: {received:?}");
