@@ -88,6 +88,8 @@ impl Detector {
         let restart =
             GracefulRestart { generation: id.generation, port_state: PortState::Empty, down: true, over: true };
         self.restarts.insert(id.node, restart);
+        // Another member may have passed the news on first, while the node's port was still open.
+        self.stale = true;
     }
 
     /// Whether this member should still be probed over TCP.
@@ -131,5 +133,32 @@ impl Detector {
             (State::Suspect, _) => Liveness::Suspect,
             (State::Alive, _) => Liveness::Alive,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng as _;
+    use rand::rngs::StdRng;
+
+    use super::super::super::encryption::RingKey;
+    use super::super::{KeyRing, LocalIdentity, MemberEntry, MemberState, Rebroadcast, Timing};
+    use super::*;
+
+    #[test]
+    fn a_node_that_has_left_is_down_even_if_a_probe_found_its_port_open() {
+        let me = LocalIdentity { node: NodeKey(1), boot_id: 1 };
+        let ring = KeyRing::new(vec![RingKey { number: 1, secret: [1; _] }]).unwrap();
+        let mut detector =
+            Detector::new(me, ([10, 0, 0, 1], 7946).into(), Timing::default(), ring, StdRng::seed_from_u64(1)).unwrap();
+        let id = Identity { node: NodeKey(2), address: ([10, 0, 0, 2], 7946).into(), generation: 1 };
+        for state in [MemberState::Alive, MemberState::Down] {
+            detector.merge_members(vec![MemberEntry { id, incarnation: 0, state }], Rebroadcast::Silently);
+            detector.apply_effects(Duration::ZERO);
+        }
+        detector.probed(id.node, id.generation, PortState::Held);
+        assert_eq!(detector.members()[&id.node].liveness, Liveness::Away);
+        detector.has_left(id);
+        assert_eq!(detector.members()[&id.node].liveness, Liveness::Down);
     }
 }
