@@ -43,7 +43,7 @@ numbered_enum! {
         ErrorSuppressed = 37,
         /// Packets that were looked up in the flow cache and took the slow path. An active flow has one per tick and hook.
         CacheMiss = 38,
-        /// The same for packets whose flow could not be cached: there was no room, or the daemon was writing the maps.
+        /// Packets that took the slow path and whose flow could not be cached: there was no room, or the daemon was writing the maps.
         CacheFull = 39,
         /// New flows that were balanced by hash and not recorded: a CPU records 125,000 a second at most.
         FlowUnrecorded = 40,
