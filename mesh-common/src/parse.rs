@@ -243,8 +243,11 @@ fn ipv4<P: Bytes + ?Sized>(packet: &P, at: usize) -> Result<Ip, DropReason> {
 fn ipv6<P: Bytes + ?Sized>(packet: &P, at: usize) -> Result<Ip, DropReason> {
     let ip: &Ipv6Header = packet.at(at)?;
     // An IPv4-mapped address would pass for the IPv4 address in every key.
-    if ip.version_flow[0] >> 4 != 6 || Addr::v6(ip.src).is_v4() || Addr::v6(ip.dst).is_v4() {
+    if ip.version_flow[0] >> 4 != 6 || Addr::v6(ip.dst).is_v4() {
         return Err(DropReason::Malformed);
+    }
+    if Addr::v6(ip.src).is_v4() {
+        return Err(DropReason::SpoofedAddress);
     }
     Ok(Ip {
         src: Addr::v6(ip.src),
