@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
 use serde_json::Value;
 
 use super::error::Error;
+use super::logs::instant;
 
 /// Parsed filters. An object must match at least one value of every key.
 #[derive(Debug, Default, PartialEq)]
@@ -14,6 +16,9 @@ pub(super) struct Filters {
 
 /// Maximum number of values in a request, because each is compared with every object.
 const MAX_VALUES: usize = 4096;
+
+/// The filters of a prune, which [`Filters::prunes`] and [`Filters::until`] evaluate.
+pub(super) const PRUNE: &[&str] = &["label", "label!", "until"];
 
 impl Filters {
     /// Reads the query's value; the keys must be among those `known`.
@@ -66,6 +71,24 @@ impl Filters {
             Some((name, value)) => labels.get(name).is_some_and(|have| have == value),
             None => labels.contains_key(wanted),
         })
+    }
+
+    /// Whether a prune may remove an object with these labels. As in dockerd, `label!` spares only an object that matches
+    /// all its values.
+    pub(super) fn prunes(&self, labels: &BTreeMap<String, String>) -> bool {
+        self.labels("label", labels) && (self.values("label!").is_empty() || !self.labels("label!", labels))
+    }
+
+    /// The latest creation time that the `until` filter admits; [`Timestamp::MAX`] without that filter.
+    ///
+    /// # Errors
+    /// The filter has several values, or one that is neither a time nor a duration.
+    pub(super) fn until(&self, now: Timestamp) -> Result<Timestamp, Error> {
+        match self.values("until") {
+            [] => Ok(Timestamp::MAX),
+            [text] => instant(text, now),
+            _ => Err(Error::bad("more than one until filter specified")),
+        }
     }
 
     /// The boolean value of a key, if present.
@@ -127,6 +150,28 @@ mod tests {
         assert!(filters.labels("label", &labels(&[("a", "x"), ("b", "1")])));
         assert!(!filters.labels("label", &labels(&[("a", "x"), ("b", "2")])));
         assert!(!filters.labels("label", &labels(&[("b", "1")])));
+    }
+
+    #[test]
+    fn a_prune_selects_by_labels_and_age() {
+        let parse = |text: &str| Filters::parse(Some(text), PRUNE).unwrap();
+        let labels = BTreeMap::from([("keep".to_owned(), "yes".to_owned())]);
+        for (text, prunes) in [
+            ("{}", true),
+            (r#"{"label":["keep"]}"#, true),
+            (r#"{"label":["other"]}"#, false),
+            (r#"{"label!":["keep"]}"#, false),
+            (r#"{"label!":["keep=no"]}"#, true),
+            (r#"{"label!":["keep","other"]}"#, true),
+            (r#"{"label!":[]}"#, true),
+        ] {
+            assert_eq!(parse(text).prunes(&labels), prunes, "{text}");
+        }
+        let now = "2026-11-24T04:00:00Z".parse().unwrap();
+        assert_eq!(parse("{}").until(now), Ok(Timestamp::MAX));
+        assert_eq!(parse(r#"{"until":["24h"]}"#).until(now).unwrap().to_string(), "2026-11-23T04:00:00Z");
+        assert_eq!(parse(r#"{"until":["2026-01-04"]}"#).until(now).unwrap().to_string(), "2026-01-04T00:00:00Z");
+        assert!(parse(r#"{"until":["1h","2h"]}"#).until(now).is_err());
     }
 
     #[test]

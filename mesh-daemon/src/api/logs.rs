@@ -239,6 +239,9 @@ pub(super) fn instant(text: &str, now: Timestamp) -> Result<Timestamp, Error> {
     if let Ok(time) = text.parse() {
         return Ok(time);
     }
+    if let Ok(time) = text.parse::<jiff::civil::DateTime>() {
+        return jiff::tz::Offset::UTC.to_timestamp(time).map_err(|_| invalid());
+    }
     let ago: SignedDuration = text.parse().map_err(|_| invalid())?;
     now.checked_sub(ago).map_err(|_| invalid())
 }

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::containers::unsupported;
 use super::error::{Code, Error};
-use super::logs::instant;
+use super::filters::PRUNE;
 use super::query::Params;
 use super::version::{NETWORKS_REPORT_IPV4, Version};
 use super::{LocalNodeState, Shared, body, convert, engine, find_object, types};
@@ -292,17 +292,16 @@ fn remove_unused(tx: &mut Tx, network: &Network) -> Result<(), Error> {
 
 /// Removes unused networks, except the ingress network, which must be removed by name.
 pub(super) async fn prune(State(api): Api, params: Params) -> Result<Json<serde_json::Value>, Error> {
-    let filters = params.filters(&["label", "until"])?;
-    let until = filters.values("until").first().map(|text| instant(text, api.cluster.now())).transpose()?;
+    let filters = params.filters(PRUNE)?;
+    let until = filters.until(api.cluster.now())?;
     let mut removed = Vec::new();
     if api.store().is_ok() {
         let view = api.view().await?;
         let is_meant = |network: &&Arc<Network>| {
-            let is_old = until.is_none_or(|until| network.meta.created_at <= until);
             !network.spec.ingress
                 && !network.is_host()
-                && is_old
-                && filters.labels("label", &network.spec.annotations.labels)
+                && network.meta.created_at <= until
+                && filters.prunes(&network.spec.annotations.labels)
         };
         for network in view.networks().iter().filter(is_meant) {
             // The removal fails for a network in use.

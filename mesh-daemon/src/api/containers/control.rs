@@ -60,12 +60,15 @@ pub(in crate::api) async fn kill(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Removes exited containers. Their tasks stay in `service ps`, but lose their logs.
+/// Removes stopped containers. Their tasks stay in `service ps`, but lose their logs.
 pub(in crate::api) async fn prune(AxumState(api): Api, params: Params) -> Result<Json<Value>, Error> {
-    params.filters(&[])?;
+    let filters = params.filters(crate::api::filters::PRUNE)?;
+    let until = filters.until(api.cluster.now())?;
     let mut removed = Vec::new();
     for one in api.runtime().list().await.map_err(|error| runtime_error(&error))? {
-        if matches!(one.state, State::Exited(_)) {
+        // A created container of a service is about to start.
+        let is_stopped = matches!(one.state, State::Exited(_)) || (one.state == State::Created && !is_service(&one));
+        if is_stopped && one.created <= until && filters.prunes(&one.labels) {
             remove_container(&api, &one).await?;
             removed.push(one.id.to_string());
         }
