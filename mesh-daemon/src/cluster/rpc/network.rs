@@ -6,10 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tonic::async_trait;
-
-use super::client::connect_from;
 
 /// One end of a connection.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
@@ -62,5 +60,42 @@ impl Listener for TcpListener {
         // `TCP_NODELAY` only lowers latency, so a failure is harmless.
         let _ = tcp.set_nodelay(true);
         Ok((Box::new(tcp), from))
+    }
+}
+
+/// Connects from `source`, if the node still has that address.
+async fn connect_from(source: Option<IpAddr>, to: &str) -> io::Result<TcpStream> {
+    let Some(source) = source else { return TcpStream::connect(to).await };
+    let mut last = None;
+    for address in lookup_host(to).await?.filter(|address| address.is_ipv4() == source.is_ipv4()) {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        if socket.bind((source, 0).into()).is_err() {
+            break;
+        }
+        match socket.connect(address).await {
+            Ok(connected) => return Ok(connected),
+            Err(error) => last = Some(error),
+        }
+    }
+    match last {
+        Some(error) => Err(error),
+        None => TcpStream::connect(to).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn connections_to_a_manager_reuse_the_source_address_while_it_is_local() {
+        let manager = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let to = manager.local_addr().unwrap().to_string();
+        for (source, seen) in [("127.0.0.7", "127.0.0.7"), ("192.0.2.77", "127.0.0.1"), ("::1", "127.0.0.1")] {
+            let _connected = connect_from(Some(source.parse().unwrap()), &to).await.unwrap();
+            assert_eq!(manager.accept().await.unwrap().1.ip().to_string(), seen, "from {source}");
+        }
+        drop(manager);
+        connect_from(Some("127.0.0.7".parse().unwrap()), &to).await.unwrap_err();
     }
 }

@@ -15,7 +15,6 @@ pub use self::calls::Checked;
 pub(super) use self::dial::explain;
 use self::dial::{Dialler, ExpectedPeer};
 use self::source::Sources;
-pub(super) use self::source::connect_from;
 use super::limits::{DIAL_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_HEADERS, MAX_PEERS};
 use super::network::{Network, tcp};
 use super::status::{Code, RpcError};
