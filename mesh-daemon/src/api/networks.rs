@@ -224,7 +224,7 @@ fn check_encrypted(spec: &NetworkSpec, tx: &Tx) -> Result<(), Error> {
     unable.sort_unstable();
     Err(Error::bad(format!(
         "the network cannot be encrypted: the kernels of these nodes have no ESP (CONFIG_INET_ESP, CONFIG_INET6_ESP, \
-         CONFIG_XFRM_INTERFACE): {}",
+         CONFIG_XFRM_INTERFACE), or their tunnels cross a NAT: {}",
         unable.join(", ")
     )))
 }

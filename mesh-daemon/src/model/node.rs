@@ -301,12 +301,22 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// If other nodes have VTEPs, but none of the same family. Down and drained nodes are ignored.
+    /// If other nodes have VTEPs, but none of the same family, or only one side is on a loopback address.
+    /// Down and drained nodes are ignored.
     pub fn check_tunnels<'a>(vteps: &[IpAddr], others: impl Iterator<Item = &'a Self>) -> Result<(), String> {
         let others = others.filter(|node| node.status.state != NodeState::Down);
         let others = others.filter(|node| node.spec.availability != Availability::Drain);
         let mut theirs = others.flat_map(|node| &node.vteps).peekable();
         let Some(first) = theirs.peek().copied() else { return Ok(()) };
+        if !vteps.is_empty() && vteps.iter().all(|own| own.is_loopback() != first.is_loopback()) {
+            return Err(if first.is_loopback() {
+                format!(
+                    "this swarm was created on {first}, which no other node can reach: run `docker swarm init --force-new-cluster --advertise-addr ADDRESS` on its manager"
+                )
+            } else {
+                "other nodes cannot reach a loopback address: set another with --advertise-addr".to_owned()
+            });
+        }
         if theirs.any(|theirs| vteps.iter().any(|own| own.is_ipv4() == theirs.is_ipv4())) {
             return Ok(());
         }
@@ -314,7 +324,7 @@ impl Node {
         let own: Vec<_> = vteps.iter().map(IpAddr::to_string).collect();
         let own = if own.is_empty() { "nowhere".to_owned() } else { format!("at {}", own.join(" and ")) };
         Err(format!(
-            "the tunnels of this swarm end at {family} addresses, and those of this node would end {own}: give it an {family} address with --data-path-addr"
+            "the tunnels of this swarm end at {family} addresses, and those of this node would end {own}: give it an {family} address with --data-path-addr, and advertise one too"
         ))
     }
 

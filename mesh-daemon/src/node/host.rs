@@ -92,7 +92,9 @@ pub(super) async fn follow(
         let uplink = own.iter().find(|own| own.address == settings.data_path);
         let uplink = uplink.map_or_else(|| host.borrow().uplink.clone(), |own| own.interface.clone());
         let mut found = read(&settings, flag, &own, &uplink).await;
-        seen.extend(found.addresses.iter().chain([&settings.data_path]).map(|ip| (*ip, now)));
+        seen.extend(
+            found.addresses.iter().chain([&settings.data_path]).filter(|ip| !ip.is_loopback()).map(|ip| (*ip, now)),
+        );
         seen.retain(|_, at| now.duration_since(*at) < LOST_ADDRESS_GRACE);
         found.addresses.extend(seen.keys().filter(|ip| own.iter().all(|own| own.address != **ip)));
         let current = (found.addresses.clone(), listen_addr::subnets());

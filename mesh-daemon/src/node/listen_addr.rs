@@ -9,7 +9,7 @@ use super::settings::PublishedAt;
 use crate::datapath::attach::LOOPBACK;
 use crate::datapath::facts;
 use crate::model::cidr::Cidr;
-use crate::model::cluster::MEMBERSHIP_PORT;
+use crate::model::cluster::{MANAGEMENT_PORT, MEMBERSHIP_PORT};
 
 /// Read limit for the routing table.
 const MAX_ROUTES_BYTES: u64 = 64 << 10;
@@ -36,10 +36,12 @@ pub(super) enum AddressError {
     Several(Vec<(String, IpAddr)>),
     #[error("interface {0} has no address")]
     Interface(String),
-    #[error(
-        "{0} is not an address of this node: if it is reachable there, e.g. through 1:1 NAT, set a local address with --data-path-addr"
-    )]
+    #[error("{0} is not an address of this node: --listen-addr must be a local address")]
     Foreign(IpAddr),
+    #[error(
+        "{0} is not an address of this node, and the local address behind it is unknown: set it with --listen-addr or --data-path-addr"
+    )]
+    NoLocalAddress(IpAddr),
     #[error("{0} is neither an address nor an interface of this node, with or without a port")]
     Unreadable(String),
     #[error("interface {0} cannot carry tunnels: {1}. Choose another with --data-path-addr")]
@@ -132,35 +134,59 @@ pub(super) fn choose(given: &str, port: u16) -> Result<SocketAddr, AddressError>
     let chosen = of_interface.iter().find(|own| own.address.is_ipv4()).or_else(|| of_interface.first());
     match chosen {
         Some(own) => Ok(SocketAddr::new(own.address, port)),
+        None if name == LOOPBACK => Ok(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port)),
         None if nix::net::if_::if_nametoindex(name).is_ok() => Err(AddressError::Interface(name.to_owned())),
         None => Err(AddressError::Unreadable(given.to_owned())),
     }
 }
 
-/// The port of the listen address, which is the default for the advertised one.
-pub(super) fn port(listen: &str, otherwise: u16) -> u16 {
-    let port = listen.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-    // The last group of a bare IPv6 address is not a port.
-    port.filter(|port| *port != 0 && listen.parse::<IpAddr>().is_err()).unwrap_or(otherwise)
+/// Resolves the advertised address. Without one it is the listen address if that is specific, else `route_source`, else
+/// the host's only address.
+pub(super) fn advertise(given: &str, listen: &str, route_source: Option<IpAddr>) -> Result<SocketAddr, AddressError> {
+    let listen = self::listen(listen, MANAGEMENT_PORT)?;
+    match specific(listen.ip()).or(route_source).filter(|_| given.is_empty()) {
+        Some(address) => Ok(SocketAddr::new(address, listen.port())),
+        None => choose(given, listen.port()),
+    }
 }
 
-/// Resolves the listen address. `0.0.0.0`, the clients' default, means dual-stack if the advertised address is IPv6.
-pub(super) fn listen(given: &str, advertise: SocketAddr) -> Result<SocketAddr, AddressError> {
-    let all = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), advertise.port());
-    let chosen = if given.is_empty() { all } else { choose(given, advertise.port())? };
-    if !chosen.ip().is_unspecified() && !chosen.ip().is_loopback() {
-        check_local(chosen.ip())?;
-    }
-    if chosen.ip() == Ipv4Addr::UNSPECIFIED && advertise.is_ipv6() {
-        return Ok(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), chosen.port()));
-    }
-    Ok(chosen)
+/// The address, unless it is a wildcard or loopback address.
+fn specific(address: IpAddr) -> Option<IpAddr> {
+    Some(address).filter(|address| !address.is_unspecified() && !address.is_loopback())
 }
 
-/// Resolves the data path address; the default is the advertised address.
-pub(super) async fn data_path(given: &str, advertise: SocketAddr) -> Result<IpAddr, AddressError> {
-    let address = if given.is_empty() { advertise.ip() } else { choose(given, 0)?.ip() };
-    let name = interface_of(address)?.ok_or(AddressError::Foreign(address))?;
+/// Resolves the listen address. As in Docker, `0.0.0.0` (the clients' default) and a missing host mean dual-stack.
+pub(super) fn listen(given: &str, default_port: u16) -> Result<SocketAddr, AddressError> {
+    let given = given.strip_prefix("tcp://").unwrap_or(given);
+    let all = |port| SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port);
+    let mut chosen = match given.strip_prefix(':').and_then(|port| port.parse().ok()) {
+        Some(port) => all(port),
+        None if given.is_empty() => all(default_port),
+        None => choose(given, default_port)?,
+    };
+    if chosen.port() == 0 {
+        chosen.set_port(default_port);
+    }
+    if chosen.ip().is_unspecified() {
+        return Ok(all(chosen.port()));
+    }
+    interface_of(chosen.ip())?.map(|_| chosen).ok_or(AddressError::Foreign(chosen.ip()))
+}
+
+/// The local address that a 1:1 NAT maps `public` to: the listen address, else the source of the route to `public`, else
+/// the host's only address of that family.
+fn behind_nat(public: IpAddr, listen: IpAddr) -> Result<IpAddr, AddressError> {
+    let own = all_addresses()?.into_iter().map(|own| own.address);
+    let own: Vec<_> = own.filter(|own| own.is_ipv4() == public.is_ipv4()).collect();
+    let only = own.first().copied().filter(|_| own.len() == 1);
+    let candidates = [Some(listen), source(SocketAddr::new(public, MANAGEMENT_PORT)), only];
+    candidates.into_iter().flatten().find(|address| own.contains(address)).ok_or(AddressError::NoLocalAddress(public))
+}
+
+/// The local end of the tunnels that other nodes send to `vtep`.
+pub(super) async fn data_path(vtep: IpAddr, listen: IpAddr) -> Result<IpAddr, AddressError> {
+    let address = if interface_of(vtep)?.is_some() { vtep } else { behind_nat(vtep, listen)? };
+    let name = interface_of(address)?.ok_or(AddressError::NoLocalAddress(vtep))?;
     let why = match facts::interface_named(&name).await {
         Some(link) if !link.carries_frames() && name != LOOPBACK => {
             "it is neither an Ethernet nor a plain IP interface".to_owned()
@@ -177,13 +203,11 @@ pub(super) fn other_gossip_port() -> Option<u16> {
     (MEMBERSHIP_PORT..MEMBERSHIP_PORT + 10).find(is_free).filter(|port| *port != MEMBERSHIP_PORT)
 }
 
-/// Checks that the address is local.
-fn check_local(address: IpAddr) -> Result<IpAddr, AddressError> {
-    if interface_of(address)?.is_some() { Ok(address) } else { Err(AddressError::Foreign(address)) }
-}
-
 /// The interface that has this address, if one does.
 pub(super) fn interface_of(address: IpAddr) -> Result<Option<String>, AddressError> {
+    if address.is_loopback() {
+        return Ok(Some(LOOPBACK.to_owned()));
+    }
     let own = all_addresses()?.into_iter().find(|own| own.address == address);
     Ok(own.map(|own| own.interface))
 }
@@ -285,18 +309,19 @@ mod tests {
 
     #[test]
     fn the_port_of_the_listening_address_is_the_advertised_one() {
-        let rows = [
-            ("", 2377),
-            ("0.0.0.0:4577", 4577),
-            ("[::]:4577", 4577),
-            ("eth0:4577", 4577),
-            ("0.0.0.0", 2377),
-            ("::1", 2377),
-            ("fd00::2:80", 2377),
-            ("0.0.0.0:0", 2377),
-        ];
-        for (listen, port) in rows {
-            assert_eq!(super::port(listen, 2377), port, "{listen}");
+        for (given, listen, advertised) in [
+            ("", "[::]:2377", "203.0.113.5:2377"),
+            ("0.0.0.0", "[::]:2377", "203.0.113.5:2377"),
+            ("0.0.0.0:0", "[::]:2377", "203.0.113.5:2377"),
+            ("0.0.0.0:4577", "[::]:4577", "203.0.113.5:4577"),
+            ("[::]:4577", "[::]:4577", "203.0.113.5:4577"),
+            (":4577", "[::]:4577", "203.0.113.5:4577"),
+            ("tcp://127.0.0.1:4577", "127.0.0.1:4577", "203.0.113.5:4577"),
+            ("::1", "[::1]:2377", "203.0.113.5:2377"),
+        ] {
+            assert_eq!(super::listen(given, 2377).unwrap().to_string(), listen, "{given}");
+            assert_eq!(super::advertise("203.0.113.5", given, None).unwrap().to_string(), advertised, "{given}");
+            assert_eq!(super::advertise("203.0.113.5:80", given, None).unwrap().port(), 80, "{given}");
         }
     }
 }

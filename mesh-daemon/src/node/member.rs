@@ -1,6 +1,5 @@
 //! Runs a swarm member: certificates, agent, gossip and, depending on its role, the manager.
 
-use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,8 +120,13 @@ async fn until(stop: CancellationToken, part: impl Future<Output = NodeError>) -
 }
 
 /// This node's salt for IPsec key derivation. None if it cannot encrypt.
-async fn salt(vtep: IpAddr) -> Option<NonZeroU32> {
-    match esp::salt(vtep, rand::random()).await {
+async fn salt(settings: &Settings) -> Option<NonZeroU32> {
+    // Both ends derive their keys from the tunnel's addresses, which a NAT changes.
+    if settings.public_data_path.is_some() {
+        tracing::warn!("encrypted networks are unavailable on this node: its tunnels cross a NAT");
+        return None;
+    }
+    match esp::salt(settings.data_path, rand::random()).await {
         Ok(salt) => Some(salt),
         Err(error) => {
             tracing::info!(error = &error as &dyn std::error::Error, "encrypted networks are unavailable on this node");
@@ -143,12 +147,12 @@ async fn announcement(
     Announcement {
         description,
         addr: settings.advertise.ip().to_string(),
-        vteps: vec![settings.data_path],
+        vteps: vec![settings.vtep()],
         addresses: here.addresses.clone(),
         subnets: listen_addr::subnets(),
         gossip: Some(std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(context, settings))),
         listens: Some(settings.advertise),
-        salt: salt(settings.data_path).await,
+        salt: salt(settings).await,
     }
 }
 
@@ -502,7 +506,8 @@ fn ring(keys: &[SharedKey]) -> Option<KeyRing> {
     KeyRing::new(keys.collect()).ok()
 }
 
-async fn bind_gossip(context: &NodeContext, settings: &Settings, node: u128) -> Result<Endpoint, NodeError> {
+/// Opens the gossip port.
+pub(super) async fn bind_gossip(context: &NodeContext, settings: &Settings, node: u128) -> Result<Endpoint, NodeError> {
     use rand::SeedableRng as _;
     let mut rng = rand::rngs::StdRng::from_rng(&mut rand::rng());
     let me = LocalIdentity { node: NodeKey(node), boot_id: settings.life };

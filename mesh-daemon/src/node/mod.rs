@@ -39,6 +39,7 @@ mod settings;
 mod simulation;
 mod storage_fault;
 mod swarm;
+mod unregistered;
 mod usage;
 
 use std::convert::Infallible;

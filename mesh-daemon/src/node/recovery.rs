@@ -11,7 +11,7 @@ use crate::cluster::backup::{self, BackupError};
 use crate::cluster::ca::{NodeFiles, UnlockKey};
 use crate::cluster::raft::{RaftMember, RecoveredState, Storage, StorageError};
 use crate::cluster::trust::{self, KeyStore};
-use crate::model::cluster::{Cluster, MANAGEMENT_PORT};
+use crate::model::cluster::Cluster;
 use crate::model::id::NodeId;
 use crate::model::node::{Certificate, ManagerStatus, Node as Object, Reachability, Role};
 use crate::store::{Local, Store, Tx};
@@ -33,16 +33,9 @@ impl Node {
         };
         let (key_store, mut settings) = (Arc::clone(&member.key_store), member.remotes.settings());
         let own = key_store.credentials().identity().node;
-        let advertise = match advertise {
-            "" => Ok(settings.advertise),
-            given => listen_addr::choose(given, MANAGEMENT_PORT),
-        };
         member.stop().await;
-        let begun = match advertise {
-            Ok(advertise) => {
-                (settings.advertise, settings.advertise_origin) = (advertise, None);
-                self.recover(&key_store, own, settings).await
-            }
+        let begun = match settings.set_advertise(advertise).await {
+            Ok(()) => self.recover(&key_store, own, settings).await,
             Err(error) => Err(error.into()),
         };
         self.enter(key_store).await.or_else(|error| self.enter_error_state(error))?;
@@ -67,8 +60,7 @@ impl Node {
 
     pub(super) async fn restored(&mut self, restore: Restore) -> Result<NodeId, NodeError> {
         let clock = self.context.clock.clone();
-        let port = listen_addr::port(&restore.listen_addr, MANAGEMENT_PORT);
-        let advertise = listen_addr::choose(&restore.advertise_addr, port)?;
+        let advertise = listen_addr::advertise(&restore.advertise_addr, &restore.listen_addr, None)?;
         let key = restore.unlock_key.as_deref().map(str::parse::<UnlockKey>).transpose();
         let key = key.map_err(BackupError::from)?;
         let recovered = blocking(move || Ok(backup::read(&restore.backup, key.as_ref())?)).await?;

@@ -97,17 +97,13 @@ impl Remotes {
         Err(rpc_error)
     }
 
-    /// The address to connect to. The node reaches itself by a local address, since not every NAT supports hairpinning.
+    /// The address to connect to. The node reaches itself where it listens, since not every NAT supports hairpinning.
     pub(super) fn dial_addr(&self, address: &str) -> String {
         let Settings { mut listen, advertise, data_path, advertise_origin, .. } = self.settings();
         if listen.ip().is_unspecified() {
-            listen.set_ip(data_path);
+            listen.set_ip(if advertise_origin.is_some() { advertise.ip() } else { data_path });
         }
-        if advertise_origin.is_none() && address == advertise.to_string() {
-            listen.to_string()
-        } else {
-            address.to_owned()
-        }
+        if address == advertise.to_string() { listen.to_string() } else { address.to_owned() }
     }
 
     /// The managers whose node id is known.
@@ -151,7 +147,7 @@ impl Managers for Remotes {
     fn has_advertise_addr(&self) -> bool {
         let address = self.settings().data_path;
         // If the interfaces cannot be listed, assume that it does.
-        address.is_loopback() || !matches!(listen_addr::interface_of(address), Ok(None))
+        !matches!(listen_addr::interface_of(address), Ok(None))
     }
 
     /// Accepts any node id: the manager at this address may have been replaced.
@@ -165,7 +161,7 @@ pub(super) fn with_port(remote: &str, port: u16) -> String {
     if remote.parse::<SocketAddr>().is_ok() {
         return remote.to_owned();
     }
-    match remote.parse::<std::net::IpAddr>() {
+    match remote.trim_matches(['[', ']']).parse::<std::net::IpAddr>() {
         Ok(address) => SocketAddr::new(address, port).to_string(),
         Err(_) if remote.contains(':') => remote.to_owned(),
         Err(_) => format!("{remote}:{port}"),

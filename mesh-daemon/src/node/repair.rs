@@ -86,7 +86,7 @@ impl Node {
         });
         let data_path = here.vteps.first().copied().unwrap_or(advertise.ip());
         let managers = managers.take(MAX_PROBED).collect();
-        let listen = listen_addr::listen("", advertise).ok()?;
+        let listen = listen_addr::listen("", port).ok()?;
         let gossip_port = here.gossip.map(|at| at.port());
         Some(Settings { managers, gossip_port, ..Settings::new(listen, advertise, data_path) })
     }
@@ -163,6 +163,6 @@ fn of_log(path: &Path, key_store: &KeyStore, own: NodeId) -> Result<Option<Setti
         raft_id: Some(manager.raft_id),
         managers: known.collect(),
         gossip_port: node.gossip_addr.map(|at| at.port()),
-        ..Settings::new(listen_addr::listen("", manager.addr)?, manager.addr, data_path)
+        ..Settings::new(listen_addr::listen("", manager.addr.port())?, manager.addr, data_path)
     }))
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::unregistered::Unregistered;
 use crate::cluster::raft::{Follower, Raft, RaftId, RaftMember, Status};
 use crate::model::cluster::Cluster;
 use crate::model::format;
@@ -70,7 +71,7 @@ pub(super) enum RoleAction {
 /// If leadership is lost.
 pub(super) async fn lead(raft: &Raft, store: &Store, term: u64) -> Result<(), Error> {
     let (_, mut watch) = store.watch();
-    let mut silent = BTreeMap::new();
+    let (mut silent, mut unregistered) = (BTreeMap::new(), Unregistered::default());
     loop {
         let (view, status) = (store.view(), raft.status());
         let following = follow(&view, &status, &raft.followers(), &mut silent, Instant::now());
@@ -82,6 +83,7 @@ pub(super) async fn lead(raft: &Raft, store: &Store, term: u64) -> Result<(), Er
                 tracing::debug!(%error, ?step, "role change failed; retrying");
             }
         }
+        unregistered.reap(store, Some(term), Instant::now()).await;
         // Plan again on a change or a timeout.
         let _noticed = tokio::time::timeout(POLL_INTERVAL, watch.next()).await;
         while watch.try_next().is_some() {}

@@ -36,8 +36,11 @@ pub(super) struct Settings {
     pub(super) listen: SocketAddr,
     /// The advertised address.
     pub(super) advertise: SocketAddr,
-    /// The tunnel endpoint.
+    /// The local tunnel endpoint.
     pub(super) data_path: IpAddr,
+    /// The address that a 1:1 NAT maps to `data_path`, if tunnels cross it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) public_data_path: Option<IpAddr>,
     /// The VXLAN port. A joining node learns it from the managers.
     pub(super) data_path_port: Option<u16>,
     /// The Raft id, if the node is a manager.
@@ -87,6 +90,7 @@ impl Settings {
             listen,
             advertise,
             data_path,
+            public_data_path: None,
             data_path_port: None,
             raft_id: None,
             life: 0,
@@ -101,9 +105,37 @@ impl Settings {
 
     /// Resolves and validates the addresses that the user gave.
     pub(super) async fn chosen(listen: &str, advertise: SocketAddr, data_path: &str) -> Result<Self, AddressError> {
-        let (listen, data_path) =
-            (listen_addr::listen(listen, advertise)?, listen_addr::data_path(data_path, advertise).await?);
-        Ok(Self { gossip_port: listen_addr::other_gossip_port(), ..Self::new(listen, advertise, data_path) })
+        let listen = listen_addr::listen(listen, advertise.port())?;
+        let vtep = if data_path.is_empty() { advertise.ip() } else { listen_addr::choose(data_path, 0)?.ip() };
+        let mut settings = Self { gossip_port: listen_addr::other_gossip_port(), ..Self::new(listen, advertise, vtep) };
+        settings.set_vtep(vtep).await?;
+        Ok(settings)
+    }
+
+    /// The tunnel endpoint as other nodes see it.
+    pub(super) fn vtep(&self) -> IpAddr {
+        self.public_data_path.unwrap_or(self.data_path)
+    }
+
+    async fn set_vtep(&mut self, vtep: IpAddr) -> Result<(), AddressError> {
+        let local = listen_addr::data_path(vtep, self.listen.ip()).await?;
+        if local != vtep {
+            tracing::warn!(public = %vtep, %local, "the data path address is not local; assuming 1:1 NAT");
+        }
+        self.public_data_path = (local != vtep).then_some(vtep);
+        (self.data_path, self.data_path_origin) = (local, None);
+        Ok(())
+    }
+
+    /// Replaces the advertised address unless `given` is empty. A loopback or NAT tunnel endpoint at the old address moves
+    /// with it, because it has no interface to follow.
+    pub(super) async fn set_advertise(&mut self, given: &str) -> Result<(), AddressError> {
+        let advertise = if given.is_empty() { self.advertise } else { listen_addr::choose(given, self.listen.port())? };
+        if self.vtep() == self.advertise.ip() && (self.data_path.is_loopback() || self.public_data_path.is_some()) {
+            self.set_vtep(advertise.ip()).await?;
+        }
+        (self.advertise, self.advertise_origin) = (advertise, None);
+        Ok(())
     }
 
     pub(super) fn load(path: &Path) -> Result<Option<Self>, SettingsError> {

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use super::manager::renewed;
-use super::member::Member;
+use super::member::{Member, bind_gossip};
 use super::remotes::with_port;
-use super::settings::{KnownManager, PublishedAt, Settings};
+use super::settings::{KnownManager, PublishedAt, Settings, SettingsError};
 use super::{Node, NodeError, State, clean, listen_addr, recovery, repair};
 use crate::api::{Init, Join};
 use crate::cluster::ca::NodeFiles;
@@ -36,8 +36,7 @@ impl Node {
         }
         self.is_outside()?;
         let context = std::sync::Arc::clone(&self.context);
-        let port = listen_addr::port(&init.listen_addr, MANAGEMENT_PORT);
-        let advertise = listen_addr::choose(&init.advertise_addr, port)?;
+        let advertise = listen_addr::advertise(&init.advertise_addr, &init.listen_addr, None)?;
         let settings = Settings {
             data_path_port: Some(init.data_path_port),
             published_at: PublishedAt::All,
@@ -46,9 +45,7 @@ impl Node {
         let (cluster_id, node_id) = (ClusterId::random(&mut rand::rng()), NodeId::random(&mut rand::rng()));
         let life = init.spec.ca.node_cert_expiry;
         let (root_ca, joined) = trust::bootstrap(cluster_id, node_id, life, &context.clock)?;
-        // Save settings first: keys without settings are an error state.
-        settings.save(&context.paths.settings())?;
-        let key_store = KeyStore::adopt(NodeFiles::new(context.paths.swarm()), joined, context.clock.clone())?;
+        let key_store = self.save_identity(&settings, joined).await?;
         let mut cluster = Cluster::new(cluster_id);
         cluster.root_ca = RootCa { last_forced_rotation: init.spec.ca.force_rotate, ..root_ca };
         cluster.data_path_port = init.data_path_port;
@@ -82,14 +79,41 @@ impl Node {
         let node_id = own.id;
         let mut member =
             Member::start(std::sync::Arc::clone(&self.context), std::sync::Arc::new(key_store), settings).await?;
-        let manager = member.role.manage(FIRST_RAFT_ID).await?;
-        manager.bootstrap(node_id, advertise, rand::random()).await?;
-        manager.store.update(|tx| begin(tx, &cluster, &own)).await?;
+        let bootstrapped = async {
+            let manager = member.role.manage(FIRST_RAFT_ID).await?;
+            manager.bootstrap(node_id, advertise, rand::random()).await?;
+            Ok::<_, NodeError>(manager.store.update(|tx| begin(tx, &cluster, &own)).await?)
+        };
+        if let Err(error) = bootstrapped.await {
+            // Otherwise its tasks and its port holder would outlive the clean-up.
+            member.leave().await;
+            return Err(error);
+        }
         member.remotes.update(|settings| {
             settings.managers = vec![KnownManager::new(Some(node_id), advertise.to_string(), true)];
         });
         self.state = State::Member(Box::new(member));
         Ok(())
+    }
+
+    /// Saves the settings and keys of a new member. A failure leaves neither behind.
+    async fn save_identity(&mut self, settings: &Settings, joined: trust::Joined) -> Result<KeyStore, NodeError> {
+        let (paths, clock) = (&self.context.paths, self.context.clock.clone());
+        // Settings go first: keys without settings are an error state.
+        let saved = settings.save(&paths.settings()).map_err(NodeError::from);
+        let saved = saved.and_then(|()| Ok(KeyStore::adopt(NodeFiles::new(paths.swarm()), joined, clock)?));
+        if saved.is_err() {
+            self.reset().await;
+        }
+        saved
+    }
+
+    /// Checks that the gossip port is free and the state directory writable.
+    async fn check_can_start(&mut self, settings: &Settings) -> Result<(), NodeError> {
+        drop(bind_gossip(&self.context, settings, 0).await?);
+        let path = self.context.paths.settings();
+        settings.save(&path)?;
+        Ok(std::fs::remove_file(&path).map_err(|source| SettingsError::Write { path, source })?)
     }
 
     /// Checked again here: another command may have run since the API's check.
@@ -100,13 +124,9 @@ impl Node {
     pub(super) async fn join(&mut self, join: Join) -> Result<(), NodeError> {
         self.is_outside()?;
         let context = std::sync::Arc::clone(&self.context);
-        let port = listen_addr::port(&join.listen_addr, MANAGEMENT_PORT);
         let remotes: Vec<_> = join.remotes.iter().map(|remote| with_port(remote, MANAGEMENT_PORT)).collect();
         let found = if join.advertise_addr.is_empty() { listen_addr::towards(&remotes).await } else { None };
-        let advertise = match found {
-            Some(address) => std::net::SocketAddr::new(address, port),
-            None => listen_addr::choose(&join.advertise_addr, port)?,
-        };
+        let advertise = listen_addr::advertise(&join.advertise_addr, &join.listen_addr, found)?;
         let availability = match join.availability {
             crate::model::node::Availability::Active => "active",
             crate::model::node::Availability::Pause => "pause",
@@ -114,20 +134,19 @@ impl Node {
         };
         // Validate before joining; otherwise an unusable node would stay in the node list.
         let mut settings = Settings::chosen(&join.listen_addr, advertise, &join.data_path_addr).await?;
-        let data_path = settings.data_path;
+        self.check_can_start(&settings).await?;
         let joined = trust::join(
             &rpc::tcp(),
             &remotes,
             &join.token,
             availability,
-            Some(data_path),
+            Some(settings.vtep()),
             &context.clock,
             JOIN_TIMEOUT,
         )
         .await?;
         settings.managers = remotes.into_iter().map(|address| KnownManager::new(None, address, false)).collect();
-        settings.save(&context.paths.settings())?;
-        let key_store = KeyStore::adopt(NodeFiles::new(context.paths.swarm()), joined, context.clock.clone())?;
+        let key_store = self.save_identity(&settings, joined).await?;
         let role = key_store.credentials().identity().role;
         let started = async {
             let mut member =

@@ -116,10 +116,8 @@ fn who_joins_a_swarm_that_ends_is_in_none_and_says_so() {
 /// A node that names an address of another joins nothing, and nothing of it stays in the list.
 #[track_caller]
 fn check_join_elsewhere(nodes: &Nodes, token: &str, manager: &str) {
-    for flag in ["--advertise-addr", "--listen-addr"] {
-        let elsewhere = ["swarm", "join", "--token", token, flag, "192.0.2.99:2377", manager];
-        assert_refused(nodes, 1, &elsewhere, "192.0.2.99 is not an address of this node");
-    }
+    let elsewhere = ["swarm", "join", "--token", token, "--listen-addr", "192.0.2.99:2377", manager];
+    assert_refused(nodes, 1, &elsewhere, "192.0.2.99 is not an address of this node");
     assert_eq!(nodes.docker(0, &["node", "ls", "-q"]).unwrap().lines().count(), 1);
 }
 

@@ -1,13 +1,16 @@
 //! The parts of the desired state that depend on the host and its settings.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use super::{INGRESS_VNI, NodeFacts};
 use crate::agent::ipv6;
 use crate::datapath::desired::{Bind, LocalNode, PortRange, Subnet};
 use crate::datapath::{Desired, MAX_SERVICES};
 use crate::model::firewall::{Action, Rules};
+
+/// The source that tasks see for local clients if the node has no IPv4 address: the dummy address of RFC 7600.
+const DUMMY_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 0, 8));
 
 /// A snapshot of the host's network configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,13 +53,18 @@ pub(in crate::agent) fn firewall(rules: &Rules) -> [Vec<Subnet>; 2] {
 
 pub(super) fn local_node(facts: &NodeFacts) -> LocalNode {
     let [ban, admit] = firewall(&facts.firewall);
+    let mut addresses = facts.host.addresses.clone();
+    // A task cannot reply to 127.0.0.1.
+    if facts.vtep.is_loopback() && !addresses.iter().any(IpAddr::is_ipv4) {
+        addresses.push(DUMMY_ADDRESS);
+    }
     LocalNode {
         name: facts.node.to_string(),
         uplinks: vec![facts.host.uplink.clone()],
         vtep: facts.vtep,
         vxlan_port: facts.port,
         ingress_vni: Some(INGRESS_VNI),
-        addresses: facts.host.addresses.clone(),
+        addresses,
         masquerade_ports: PortRange::default(),
         ban,
         admit,

@@ -453,7 +453,7 @@ pub(super) fn veth_specs(
         let network = assignments.networks.get(&id).ok_or_else(|| format!("network {id} is not known on this node"))?;
         if network.spec.is_encrypted() && facts.salt.is_none() {
             let name = &network.spec.annotations.name;
-            return Err(format!("network {name} is encrypted, and the kernel of this node cannot encrypt (ESP)"));
+            return Err(format!("network {name} is encrypted, and the kernel of this node cannot encrypt (ESP), or its tunnels cross a NAT"));
         }
         let gateways = if network.spec.internal {
             Vec::new()

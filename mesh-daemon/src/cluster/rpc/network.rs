@@ -2,12 +2,15 @@
 
 use std::fmt::Debug;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
 use tonic::async_trait;
+
+/// Length of the accept queue; the kernel caps it at `net.core.somaxconn`.
+const BACKLOG: u32 = 1024;
 
 /// One end of a connection.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
@@ -20,7 +23,7 @@ pub trait Network: Debug + Send + Sync {
     /// Connects to `host:port`, from `source` if the node still has it; returns the source address too.
     async fn connect(&self, source: Option<IpAddr>, to: &str) -> io::Result<(Box<dyn Socket>, IpAddr)>;
 
-    /// Listens on an address.
+    /// Listens on an address. `[::]` stands for all addresses of both families.
     async fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>>;
 }
 
@@ -49,7 +52,21 @@ impl Network for Tcp {
     }
 
     async fn listen(&self, address: SocketAddr) -> io::Result<Box<dyn Listener>> {
-        Ok(Box::new(TcpListener::bind(address).await?))
+        if address.ip() != Ipv6Addr::UNSPECIFIED {
+            return Ok(Box::new(TcpListener::bind(address).await?));
+        }
+        let socket = match TcpSocket::new_v6() {
+            // The kernel was booted with `ipv6.disable=1`.
+            Err(error) if error.raw_os_error() == Some(nix::libc::EAFNOSUPPORT) => {
+                return Ok(Box::new(TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await?));
+            }
+            socket => socket?,
+        };
+        // Overrides `net.ipv6.bindv6only`.
+        rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        Ok(Box::new(socket.listen(BACKLOG)?))
     }
 }
 
@@ -59,7 +76,7 @@ impl Listener for TcpListener {
         let (tcp, from) = self.accept().await?;
         // `TCP_NODELAY` only lowers latency, so a failure is harmless.
         let _ = tcp.set_nodelay(true);
-        Ok((Box::new(tcp), from))
+        Ok((Box::new(tcp), SocketAddr::new(from.ip().to_canonical(), from.port())))
     }
 }
 

@@ -226,7 +226,7 @@ impl Doctor {
         let warnings = [self.unserved_addresses(&uplink), unbound, self.moved()];
         let findings = findings.into_iter().chain(warnings.into_iter().flatten()).chain(netfilter).collect();
         let now = self.clock.now();
-        Report { hostname: self.hostname.clone(), findings, vtep: own, mtu, sent_to, heard, esp, now }
+        Report { hostname: self.hostname.clone(), findings, vtep: settings.vtep(), mtu, sent_to, heard, esp, now }
     }
 
     /// The VTEPs of the other nodes, from the assignments.
