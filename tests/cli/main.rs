@@ -11,6 +11,8 @@ mod config;
 mod containers;
 mod desired;
 mod docker;
+#[cfg(test)]
+mod embedded_runtime;
 mod meshctl;
 mod observability;
 mod preflight;

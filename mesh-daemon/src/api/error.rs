@@ -198,7 +198,7 @@ pub(super) fn runtime_error(error: &RuntimeError) -> Error {
         RuntimeError::NoFile { .. } | RuntimeError::NoVolume { .. } => StatusCode::NOT_FOUND,
         RuntimeError::State { .. } | RuntimeError::VolumeInUse { .. } => StatusCode::CONFLICT,
         RuntimeError::Spec { .. } => StatusCode::BAD_REQUEST,
-        RuntimeError::Unsupported { .. } => StatusCode::NOT_IMPLEMENTED,
+        RuntimeError::Unsupported { .. } | RuntimeError::NeedsEngine { .. } => StatusCode::NOT_IMPLEMENTED,
         RuntimeError::Image(error) => status_of_image(error),
         RuntimeError::File { .. }
         | RuntimeError::Program { .. }

@@ -47,6 +47,7 @@ mod tasks;
 mod tls;
 #[expect(missing_docs, reason = "the fields are Docker's, and the Engine API's reference describes them")]
 pub mod types;
+mod unsupported;
 mod usage;
 mod version;
 mod volumes;

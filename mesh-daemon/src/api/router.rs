@@ -115,7 +115,7 @@ fn node_routes() -> Router<Arc<Shared>> {
             "/containers/{id}/archive",
             get(containers::read_files).head(containers::stat_files).put(containers::write_files),
         )
-        .route("/containers/{id}/{act}", post(containers::unsupported_action).get(containers::no_files))
+        .route("/containers/{id}/{act}", post(containers::unsupported_action))
         .route("/exec/{id}/start", post(containers::start_exec))
         .route("/exec/{id}/resize", post(containers::resize_exec))
         .route("/exec/{id}/json", get(containers::inspect_exec))
@@ -178,6 +178,9 @@ async fn handle_locally(api: &Api, mut request: Request<Body>) -> Response<Body>
             }
             Err(error) => return error.into_response(),
         };
+    }
+    if let Some(error) = super::unsupported::endpoint(request.method(), request.uri().path()) {
+        return error.into_response();
     }
     let answer = async {
         let response = api.router.clone().oneshot(request).await.unwrap_or_else(|never| match never {});

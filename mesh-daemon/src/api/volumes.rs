@@ -56,8 +56,7 @@ pub(super) async fn create(
 ) -> Result<(StatusCode, Json<types::Volume>), Error> {
     let wanted: types::VolumeCreateRequest = body::parse(&body::read(sent).await?)?;
     if !matches!(wanted.driver.as_str(), "" | "local") || !wanted.driver_opts.is_empty() {
-        let message = "creating volumes with a driver or driver options is not supported".to_owned();
-        return Err(Error::Refused { status: StatusCode::NOT_IMPLEMENTED, message });
+        return Err(super::unsupported::needs_engine("create volumes with a driver or driver options"));
     }
     api.runtime().make_volume(&wanted.name).await.map_err(|error| runtime_error(&error))?;
     Ok((StatusCode::CREATED, inspect(State(api), Path(wanted.name)).await?))

@@ -7,7 +7,7 @@
 //!
 //! - [`id`], [`meta`], [`cidr`]: ids, metadata, addresses
 //! - [`service`], [`task`], [`container`], [`resources`]: workloads; [`state`]: task states; [`ports`]: port list encoding
-//! - [`constraint`]: placement constraints
+//! - [`constraint`]: placement constraints; [`signal`]: signal names
 //! - [`standalone`]: containers from `docker run`
 //! - [`node`], [`network`], [`payload`] (secrets and configs), [`cluster`]
 //! - [`assignment`]: the state sent to nodes
@@ -31,6 +31,7 @@ pub mod ports;
 pub mod problem;
 pub mod resources;
 pub mod service;
+pub mod signal;
 pub mod standalone;
 pub mod state;
 pub mod task;

@@ -7,6 +7,9 @@ use super::ContainerId;
 use super::images::ImageError;
 use crate::atomic_file::ReadError;
 
+/// The advice in a refusal of a feature that only a Docker Engine has.
+pub const ENGINE_HINT: &str = "that needs a node with `--runtime docker`";
+
 /// An error of a container runtime.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
@@ -125,6 +128,12 @@ pub enum RuntimeError {
         what: &'static str,
         /// The runtime's name.
         runtime: &'static str,
+    },
+    /// The embedded runtime lacks a feature that a Docker Engine has.
+    #[error("{what} is not supported by the embedded runtime: {ENGINE_HINT}")]
+    NeedsEngine {
+        /// The feature.
+        what: &'static str,
     },
     /// A worker thread panicked or was cancelled.
     #[error("a container worker thread ended unexpectedly")]

@@ -28,7 +28,7 @@ pub use container::{
     Attached, Container, ContainerId, Exec, ExecSession, Exit, FileContent, FileStream, Health, Input, LogLine,
     LogQuery, LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, Size, State, Stats, Status, Stream, Volume,
 };
-pub use error::RuntimeError;
+pub use error::{ENGINE_HINT, RuntimeError};
 pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
 use images::{Credentials, Described, ImageSummary};
 

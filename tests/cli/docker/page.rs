@@ -36,7 +36,7 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ),
     ("GET /images/json, /images/{name}/json; POST /images/load, create (pull), prune; DELETE", "engine; else served"),
     ("POST /images/{name}/tag", "engine; else served"),
-    ("POST /images/{name}/push", "engine; else 501"),
+    ("POST /images/{name}/push, /build, /commit; GET /images/search", "engine; else 501"),
     (
         "GET /volumes, /volumes/{name}; POST /volumes/create, prune; DELETE",
         "engine; else served, of this node: without drivers, labels and options",

@@ -53,9 +53,7 @@ pub(in crate::api) async fn kill(
 ) -> Result<StatusCode, Error> {
     let one = find_running(&api, &name).await?;
     let signal = params.get("signal").unwrap_or("KILL");
-    if !signal.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'+' || byte == b'-') {
-        return Err(Error::bad(format!("Invalid signal: {signal}")));
-    }
+    crate::model::signal::parse(signal).map_err(|error| Error::bad(error.to_string()))?;
     api.runtime().kill(&one.id, signal).await.map_err(|error| runtime_error(&error))?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -122,7 +122,7 @@ pub(in crate::api) async fn create(
         return Err(Error::bad("No exec command specified"));
     }
     if wanted.privileged {
-        return Err(Error::bad("--privileged is not supported: an exec has the privileges of its container"));
+        return Err(crate::api::unsupported::needs_engine("run an exec with --privileged"));
     }
     let one = find_running(&api, &name).await?;
     let keys = Keys::parse(Some(&wanted.detach_keys))?;
@@ -157,8 +157,12 @@ pub(in crate::api) async fn start(
         None
     };
     let how: types::ExecStartRequest = body::parse(&body::read(request.into_body()).await?)?;
-    let (container, wanted, keys) = api.execs.begin(&id)?;
-    let tty = wanted.tty.is_some();
+    let (container, mut wanted, keys) = api.execs.begin(&id)?;
+    // The client decodes the output as its start request says, whether or not the process has a terminal.
+    let tty = how.tty;
+    if let (Some(size), Some([rows @ 1..=u16::MAX, columns])) = (&mut wanted.tty, how.console_size) {
+        *size = Size { rows, columns };
+    }
     publish_event(&api, &container, &format!("exec_start: {} ", wanted.command.join(" ")), &[("execID", id.clone())]);
     let session = api.runtime().exec(&container.id, wanted).await.map_err(|error| {
         api.execs.set(&id, Phase::Ended(NOT_STARTED));

@@ -83,16 +83,10 @@ pub(super) async fn unsupported_action(
     Path((name, act)): Path<(String, String)>,
 ) -> Result<(), Error> {
     let container = find(&api, &name).await?;
-    Err(unsupported(&match is_service(&container) {
-        true => format!("{act} containers directly: {} belongs to a service", container.name),
+    Err(super::unsupported::needs_engine(&match is_service(&container) {
+        true => format!("{act} containers ({} belongs to a service)", container.name),
         false => format!("{act} containers"),
     }))
-}
-
-/// `GET /containers/ID/changes` and `export`.
-pub(super) async fn no_files(AxumState(api): Api, Path((name, _)): Path<(String, String)>) -> Result<(), Error> {
-    let container = find(&api, &name).await?;
-    Err(unsupported(&format!("compare or export containers: use docker cp to copy files from {}", container.name)))
 }
 
 /// Whether `name` refers to a standalone container.

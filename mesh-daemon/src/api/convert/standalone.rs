@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::container::{healthcheck, mount, ulimit};
 use crate::api::error::Error;
 use crate::api::types;
+use crate::api::unsupported::OPTION_HINT;
 use crate::model::container::{
     BindOptions, ContainerSpec, DnsConfig, Mount, MountKind, Privileges, Seccomp, SelinuxContext, TmpfsOptions,
     VolumeOptions,
@@ -46,9 +47,10 @@ pub(in crate::api) fn standalone(
         unsupported.push("RestartPolicy");
     }
     if !unsupported.is_empty() {
-        let message = format!("not supported for standalone containers: {}", unsupported.join(", "));
+        let message = format!("not supported for standalone containers: {}; {OPTION_HINT}", unsupported.join(", "));
         return Err(Error::bad(message));
     }
+    crate::model::signal::check_optional(&request.stop_signal).map_err(|error| Error::bad(error.to_string()))?;
     let mounts = mounts(&host, request.volumes.keys())?;
     let container = ContainerSpec {
         image: request.image,
@@ -220,7 +222,7 @@ fn privileges(options: &[String]) -> Result<Privileges, Error> {
             other => match other.strip_prefix("seccomp=") {
                 // The client sends the profile itself.
                 Some(profile) if profile.starts_with('{') => privileges.seccomp = Seccomp::Custom(profile.to_owned()),
-                _ => return Err(Error::bad(format!("security option \"{other}\" is not supported"))),
+                _ => return Err(Error::bad(format!("security option \"{other}\" is not supported; {OPTION_HINT}"))),
             },
         }
     }
@@ -234,7 +236,7 @@ fn port(target: &str, binding: &types::PortBinding) -> Result<Port, Error> {
     let protocol = match protocol {
         "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
-        _ => return Err(Error::bad(format!("port {target}: only TCP and UDP are supported"))),
+        _ => return Err(Error::bad(format!("port {target}: only TCP and UDP are supported; {OPTION_HINT}"))),
     };
     if !matches!(binding.host_ip.as_str(), "" | "0.0.0.0" | "::") {
         let message = format!(
@@ -257,7 +259,9 @@ fn port(target: &str, binding: &types::PortBinding) -> Result<Port, Error> {
 /// The requested swarm networks: one from `NetworkMode`, and further ones and all details from `EndpointsConfig`.
 fn networks(mode: &str, config: &types::NetworkingConfig) -> Result<Vec<Attachment>, Error> {
     if mode == "none" || mode.starts_with("container:") {
-        return Err(Error::bad(format!("the network mode \"{mode}\" is not supported for standalone containers")));
+        return Err(Error::bad(format!(
+            "the network mode \"{mode}\" is not supported for standalone containers; {OPTION_HINT}"
+        )));
     }
     let endpoints = &config.endpoints_config;
     let listed = endpoints.keys().map(String::as_str).filter(|name| *name != mode);

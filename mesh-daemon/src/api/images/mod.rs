@@ -223,9 +223,6 @@ pub(super) async fn post_action(
 ) -> Result<StatusCode, Error> {
     match rest.rsplit_once('/') {
         Some((name, "tag")) => tag(&api, name, &params).await,
-        Some((_, "push")) => {
-            Err(super::containers::unsupported("push images: push them from the host that builds them"))
-        }
         _ => Err(Error::NoPage),
     }
 }

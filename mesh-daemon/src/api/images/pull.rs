@@ -18,7 +18,7 @@ use crate::runtime::images::Credentials;
 
 pub(in crate::api) async fn pull(State(api): Api, params: Params, headers: HeaderMap) -> Result<Response, Error> {
     let Some(from) = params.get("fromImage") else {
-        return Err(Error::bad("importing images is not supported: fromImage must name an image in a registry"));
+        return Err(crate::api::unsupported::needs_engine("import images"));
     };
     let name = match params.get("tag") {
         None => from.to_owned(),

@@ -201,6 +201,8 @@ fn container(container: &ContainerSpec) -> Result<(), Error> {
         return Err(Error::invalid(format!("ContainerSpec: \"{image}\" is not a valid repository/tag")));
     }
     mounts(&container.mounts)?;
+    crate::model::signal::check_optional(&container.stop_signal)
+        .map_err(|error| Error::invalid(format!("ContainerSpec: {error}")))?;
     for server in container.dns_config.iter().flat_map(|dns| &dns.nameservers) {
         if server.parse::<std::net::IpAddr>().is_err() {
             return Err(Error::invalid(format!("ContainerSpec: {server} is not an ip address")));

@@ -28,7 +28,7 @@ pub(super) enum Action {
     HardLink(PathBuf, PathBuf),
     /// A FIFO.
     Fifo(PathBuf),
-    /// A device node. It is harmless because the root file system is mounted `nodev`.
+    /// A device node. The device cgroup decides whether a container may open it.
     Device(PathBuf, DeviceKind, u32, u32),
     /// A whiteout, which hides this path in lower layers.
     Whiteout(PathBuf),

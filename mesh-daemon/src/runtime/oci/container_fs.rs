@@ -6,17 +6,19 @@
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Write};
+use std::mem::ManuallyDrop;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, lchown};
 use std::path::{Component, Path, PathBuf};
 
 use nix::sched::{CloneFlags, setns};
-use nix::unistd::{chdir, chroot, fchdir};
 use rustix::fs::{CWD, Mode, OFlags, fstat, openat, stat};
 use serde::{Deserialize, Serialize};
 use tar::{Builder, EntryType, Header};
 
+use super::copy_mounts;
+use crate::report::chain;
 use crate::runtime::PathStat;
 
 /// The name of GNU tar's pseudo-entry for long names.
@@ -29,7 +31,7 @@ const SHORT: usize = 100;
 pub struct CopyRequest {
     /// The host path of the container's root.
     pub root: PathBuf,
-    /// The init PID. None if the container is not running; then its root is accessible, but its volumes are not.
+    /// The init PID. None if the container is not running.
     pub pid: Option<u32>,
     /// The path inside the container.
     pub path: PathBuf,
@@ -62,19 +64,22 @@ pub(super) enum Reply {
 /// Executes a JSON-encoded [`CopyRequest`] and writes the reply to stdout.
 ///
 /// # Errors
-/// The request is malformed, or the reply cannot be written.
+/// The request is malformed, the reply cannot be written, or the archive after it is incomplete.
 pub fn run(request: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     let request: CopyRequest = serde_json::from_str(request)?;
-    let done = enter(&request).and_then(|()| match request.act {
-        CopyAction::Read => read(&request.path, &mut out),
-        CopyAction::Write(owner) => write(&request.path, owner, io::stdin().lock()),
-    });
-    match done {
-        Ok(None) => Ok(()),
-        Ok(Some(reply)) => send_reply(&mut out, &reply),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => send_reply(&mut out, &Reply::Nothing),
-        Err(error) => send_reply(&mut out, &Reply::Failed(error.to_string())),
+    match (enter(&request), request.act) {
+        (Err(error), _) => send_reply(&mut out, &error.into()),
+        (Ok(()), CopyAction::Read) => read(&request.path, &mut out),
+        (Ok(()), CopyAction::Write(owner)) => {
+            send_reply(&mut out, &write(&request.path, owner, io::stdin().lock()).unwrap_or_else(Reply::from))
+        }
+    }
+}
+
+impl From<io::Error> for Reply {
+    fn from(error: io::Error) -> Self {
+        if error.kind() == io::ErrorKind::NotFound { Self::Nothing } else { Self::Failed(chain(&error)) }
     }
 }
 
@@ -86,12 +91,8 @@ fn send_reply(out: &mut impl Write, reply: &Reply) -> io::Result<()> {
 
 /// Switches this process to the container's root.
 fn enter(request: &CopyRequest) -> io::Result<()> {
+    let Some(pid) = request.pid else { return copy_mounts::enter(&request.root, &request.act) };
     let root = openat(CWD, &request.root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    let Some(pid) = request.pid else {
-        fchdir(&root)?;
-        chroot(".")?;
-        return Ok(chdir("/")?);
-    };
     let space = OwnedFd::from(File::open(format!("/proc/{pid}/ns/mnt"))?);
     setns(space.as_fd(), CloneFlags::CLONE_NEWNS)?;
     // The container may have exited and its PID been reused.
@@ -103,9 +104,12 @@ fn enter(request: &CopyRequest) -> io::Result<()> {
 }
 
 /// Sends the metadata of a path, then an archive of it.
-fn read(path: &Path, out: &mut impl Write) -> io::Result<Option<Reply>> {
+fn read(path: &Path, out: &mut impl Write) -> io::Result<()> {
     let path = Path::new("/").join(path);
-    let found = fs::symlink_metadata(&path)?;
+    let found = match fs::symlink_metadata(&path) {
+        Ok(found) => found,
+        Err(error) => return send_reply(out, &error.into()),
+    };
     // `DIR/.` means the directory's content.
     let is_content = path.as_os_str().as_bytes().ends_with(b"/.");
     let name = match path.components().next_back() {
@@ -113,8 +117,11 @@ fn read(path: &Path, out: &mut impl Write) -> io::Result<Option<Reply>> {
         _ => b".".to_vec(),
     };
     send_reply(out, &Reply::Found(describe(&path, &name, &found)))?;
-    // The reply is already sent, so an error can only show as a truncated archive.
-    pack(path, name, &mut Builder::new(out)).map(|()| None)
+    // The reply is already sent, so an error can only show as a truncated archive. Dropping the builder would append the
+    // end-of-archive marker, at which clients stop reading and report success.
+    let mut archive = ManuallyDrop::new(Builder::new(out));
+    pack(path, name, &mut *archive)?;
+    archive.get_mut().flush()
 }
 
 fn describe(path: &Path, name: &[u8], found: &Metadata) -> PathStat {
@@ -156,7 +163,7 @@ fn pack(path: PathBuf, name: Vec<u8>, into: &mut Builder<impl Write>) -> io::Res
         } else if kind.is_file() {
             header.set_size(found.size());
             // Pad or truncate to the size in the header, in case the file changes.
-            put(into, header, &name, None, File::open(&path)?.chain(io::repeat(0)).take(found.size()))?;
+            put(into, header, &name, None, open_regular(&path)?.chain(io::repeat(0)).take(found.size()))?;
         } else {
             if kind.is_char_device() || kind.is_block_device() {
                 header.set_device_major(rustix::fs::major(found.rdev()))?;
@@ -166,6 +173,13 @@ fn pack(path: PathBuf, name: Vec<u8>, into: &mut Builder<impl Write>) -> io::Res
         }
     }
     into.finish()
+}
+
+/// Opens a regular file. The container may have replaced it with a device node, which this process must not read.
+fn open_regular(path: &Path) -> io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let file = File::from(openat(CWD, path, flags, Mode::empty())?);
+    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("a file changed its type during the copy")) }
 }
 
 /// Appends an entry under exactly this name. The tar crate would normalise it, but docker needs the `.` of `./file`.
@@ -198,11 +212,11 @@ fn put(
 }
 
 /// Extracts an archive into an existing directory.
-fn write(path: &Path, owner: Option<(u32, u32)>, from: impl Read) -> io::Result<Option<Reply>> {
+fn write(path: &Path, owner: Option<(u32, u32)>, from: impl Read) -> io::Result<Reply> {
     let path = fs::canonicalize(Path::new("/").join(path))?;
     let found = fs::metadata(&path)?;
     if !found.is_dir() {
-        return Ok(Some(Reply::Refused("extraction point is not a directory".to_owned())));
+        return Ok(Reply::Refused("extraction point is not a directory".to_owned()));
     }
     let mut archive = tar::Archive::new(from);
     archive.set_preserve_permissions(true);
@@ -217,17 +231,17 @@ fn write(path: &Path, owner: Option<(u32, u32)>, from: impl Read) -> io::Result<
         {
             let (a, b) = if is_dir { ("non-directory", "directory") } else { ("directory", "non-directory") };
             let why = format!("cannot overwrite {a} \"{}\" with {b}", target.display());
-            return Ok(Some(Reply::Refused(why)));
+            return Ok(Reply::Refused(why));
         }
         // The tar crate skips an entry that escapes the directory; report it instead.
         if !entry.unpack_in(&path)? {
-            return Ok(Some(Reply::Refused(format!("\"{}\" escapes {}", target.display(), path.display()))));
+            return Ok(Reply::Refused(format!("\"{}\" escapes {}", target.display(), path.display())));
         }
         if let Some((user, group)) = owner {
             lchown(&target, Some(user), Some(group))?;
         }
     }
-    Ok(Some(Reply::Found(describe(&path, b".", &found))))
+    Ok(Reply::Found(describe(&path, b".", &found)))
 }
 
 #[cfg(test)]
@@ -244,7 +258,7 @@ mod tests {
         std::os::unix::fs::symlink(format!("/{long}"), from.path().join("dir/link")).unwrap();
         for (path, top) in [("dir", "dir"), ("dir/.", ".")] {
             let mut out = Vec::new();
-            assert!(read(&from.path().join(path), &mut out).unwrap().is_none());
+            read(&from.path().join(path), &mut out).unwrap();
             let line = out.iter().position(|byte| *byte == b'\n').unwrap();
             assert!(matches!(serde_json::from_slice(&out[..line]).unwrap(), Reply::Found(_)));
             let archive = &out[line + 1..];
@@ -256,10 +270,21 @@ mod tests {
             assert_eq!(names, expected);
             let destination = to.path().join(top).join("place");
             fs::create_dir_all(&destination).unwrap();
-            assert!(matches!(write(&destination, None, archive).unwrap(), Some(Reply::Found(_))));
+            assert!(matches!(write(&destination, None, archive).unwrap(), Reply::Found(_)));
             assert_eq!(fs::read_to_string(destination.join(top).join("file")).unwrap(), "hello");
             assert_eq!(fs::read_to_string(destination.join(top).join(&long)).unwrap(), "long");
             assert_eq!(fs::read_link(destination.join(top).join("link")).unwrap(), Path::new(&format!("/{long}")));
+        }
+    }
+
+    #[test]
+    fn an_archive_that_is_cut_inside_an_entry_is_not_extracted_as_complete() {
+        let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        fs::write(from.path().join("file"), [7; 2000]).unwrap();
+        let mut archive = Builder::new(Vec::new());
+        pack(from.path().join("file"), b"file".to_vec(), &mut archive).unwrap();
+        for length in [100, 512, 1024, 2511] {
+            write(to.path(), None, &archive.get_ref()[..length]).unwrap_err();
         }
     }
 
@@ -276,13 +301,13 @@ mod tests {
             into.into_inner().unwrap()
         };
         for (name, why) in [(&b"there"[..], "cannot overwrite directory"), (b"../out", "escapes")] {
-            let Some(Reply::Refused(reason)) = write(to.path(), None, &archive(name)[..]).unwrap() else {
+            let Reply::Refused(reason) = write(to.path(), None, &archive(name)[..]).unwrap() else {
                 panic!("{name:?} was taken");
             };
             assert!(reason.contains(why), "{reason}");
         }
         fs::write(to.path().join("file"), "").unwrap();
-        let Some(Reply::Refused(reason)) = write(&to.path().join("file"), None, &archive(b"a")[..]).unwrap() else {
+        let Reply::Refused(reason) = write(&to.path().join("file"), None, &archive(b"a")[..]).unwrap() else {
             panic!("a file was taken for a directory");
         };
         assert!(reason.contains("not a directory"), "{reason}");

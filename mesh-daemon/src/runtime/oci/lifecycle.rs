@@ -25,6 +25,7 @@ use super::volumes::Mounted;
 use super::{Inner, blocking, rootfs};
 use crate::atomic_file;
 use crate::model::id::TaskId;
+use crate::model::signal;
 use crate::report::chain;
 use crate::runtime::health::{self, Check};
 use crate::runtime::images::{Digest, Image};
@@ -43,6 +44,7 @@ pub(super) fn host(hierarchies: &Hierarchies, version: &str, cgroup_parent: &str
     let bounding = status.lines().find_map(|line| line.strip_prefix("CapBnd:")).unwrap_or_default();
     Host {
         unified: hierarchies.is_unified(),
+        masked_paths: rootfs::thermal_throttle_paths(),
         counts_swap: hierarchies.counts_swap(),
         // runc and youki name the library they are built with, crun the feature.
         filters_calls: version.contains("libseccomp") || version.contains("+SECCOMP"),
@@ -146,7 +148,7 @@ impl Inner {
             ports: image.config.exposed_ports.iter().flat_map(|ports| ports.keys().cloned()).collect(),
             tty: spec.tty,
             created: (self.clock)(),
-            stop_signal: signals.iter().find(|signal| !signal.is_empty()).copied().unwrap_or_default().to_owned(),
+            stop_signal: signals.into_iter().find(|name| signal::parse(name).is_ok()).unwrap_or_default().to_owned(),
             grace_ms: u64::try_from(spec.stop_grace().as_millis()).unwrap_or(u64::MAX),
             check,
             netns: container.netns.clone(),
@@ -424,7 +426,7 @@ fn check(container: &Container) -> Result<(), RuntimeError> {
     Limits::of(container.log.as_ref())?;
     let privileges = &container.spec.privileges;
     if privileges.selinux.as_ref().is_some_and(|context| !context.disable) {
-        return Err(RuntimeError::Unsupported { what: "an SELinux context", runtime: "oci" });
+        return Err(RuntimeError::NeedsEngine { what: "an SELinux context" });
     }
     if !matches!(container.spec.isolation.as_str(), "" | "default") {
         let why = format!("\"{}\" is not supported on Linux", container.spec.isolation);

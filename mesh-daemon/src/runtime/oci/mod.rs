@@ -10,6 +10,7 @@ mod bundle;
 mod cgroup;
 pub mod container_fs;
 mod copy;
+mod copy_mounts;
 mod exec;
 mod exit_cache;
 mod lifecycle;

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read as _};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
@@ -46,8 +46,8 @@ pub(super) fn mount_root(
     let stack = || {
         unshare(CloneFlags::CLONE_FS)?;
         nix::unistd::chdir(root)?;
-        // Disable the image's device nodes.
-        mount(Some("overlay"), &target, Some("overlay"), MsFlags::MS_NODEV, Some(options.as_str()))
+        // Not `nodev`: the device cgroup decides which device nodes the container may open.
+        mount(Some("overlay"), &target, Some("overlay"), MsFlags::empty(), Some(options.as_str()))
     };
     let stacked = std::thread::scope(|scope| scope.spawn(stack).join()).map_err(|_| RuntimeError::Thread)?;
     stacked.map_err(|errno| RuntimeError::file("mount the layers of the image on", &target)(errno.into()))?;
@@ -70,9 +70,25 @@ pub(super) fn accounts(directory: &StateDir) -> Result<Accounts, RuntimeError> {
     Ok(Accounts::parse(&read("etc/passwd")?, &read("etc/group")?))
 }
 
-/// Opens a path as the container would see it.
+/// Opens a file or directory as the container would see it. Anything else counts as missing: no device cgroup confines the
+/// daemon, so it must not open a container's device nodes.
 pub(super) fn open_inside(directory: &StateDir, path: &str) -> Result<OwnedFd, Errno> {
-    open_below(&directory.rootfs(), Path::new(path.trim_start_matches('/')), OFlags::RDONLY | OFlags::NONBLOCK)
+    let found = File::from(open_below(&directory.rootfs(), Path::new(path.trim_start_matches('/')), OFlags::PATH)?);
+    let errno = |error: io::Error| error.raw_os_error().map_or(Errno::EIO, Errno::from_raw);
+    let kind = found.metadata().map_err(errno)?.file_type();
+    if !kind.is_file() && !kind.is_dir() {
+        return Err(Errno::ENOENT);
+    }
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    rustix::fs::open(format!("/proc/self/fd/{}", found.as_raw_fd()), flags, Mode::empty())
+        .map_err(|error| errno(error.into()))
+}
+
+/// The CPUs' throttling counters, a side channel that containers must not read (GHSA-6fw5-f8r9-fgfm).
+pub(super) fn thermal_throttle_paths() -> Vec<String> {
+    let cpus = fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
+    let paths = cpus.map(|cpu| cpu.path().join("thermal_throttle")).filter(|path| path.exists());
+    paths.map(|path| path.display().to_string()).collect()
 }
 
 /// Opens a path under `root`. Symlinks cannot escape, even with concurrent renames.

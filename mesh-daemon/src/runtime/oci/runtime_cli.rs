@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
+use crate::model::signal::{self, InvalidSignal};
 use crate::runtime::{ContainerId, RuntimeError};
 
 /// No command takes this long on a healthy node.
@@ -33,9 +34,12 @@ impl RuntimeCli {
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
-    /// Sends a signal.
+    /// Sends a signal. OCI runtimes differ in the names that they know, so they get the number.
     pub(super) async fn kill(&self, id: &ContainerId, signal: &str) -> Result<(), RuntimeError> {
-        self.invoke("kill", id, [OsStr::new(&id.0), OsStr::new(signal)]).await
+        let invalid =
+            |error: InvalidSignal| RuntimeError::Refused { act: "kill", id: id.clone(), reason: error.to_string() };
+        let number = signal::parse(signal).map_err(invalid)?.to_string();
+        self.invoke("kill", id, [OsStr::new(&id.0), OsStr::new(&number)]).await
     }
 
     /// Kills a container's processes and deletes its state in the OCI runtime.

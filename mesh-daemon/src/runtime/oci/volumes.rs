@@ -101,7 +101,7 @@ impl Volumes {
     ) -> Result<Bind, RuntimeError> {
         let options = mount.volume.clone().unwrap_or_default();
         if !matches!(options.driver.as_str(), "" | "local") {
-            return Err(unsupported("a volume driver other than local"));
+            return Err(RuntimeError::NeedsEngine { what: "a volume driver other than local" });
         }
         let data = if options.driver_options.is_empty() {
             self.data(directory, id, mount, mounted)?

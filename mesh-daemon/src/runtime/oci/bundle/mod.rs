@@ -22,6 +22,7 @@ use crate::runtime::{Container, RuntimeError};
 const MASKED: &[&str] = &[
     "/proc/asound",
     "/proc/acpi",
+    "/proc/interrupts",
     "/proc/kcore",
     "/proc/keys",
     "/proc/latency_stats",
@@ -102,11 +103,12 @@ pub(super) fn configuration(parts: &SpecInputs<'_>) -> Result<Value, RuntimeErro
     if spec.privileges.no_new_privileges {
         process["noNewPrivileges"] = json!(true);
     }
+    let masked: Vec<_> = MASKED.iter().copied().chain(parts.host.masked_paths.iter().map(String::as_str)).collect();
     let mut linux = json!({
         "cgroupsPath": format!("{}/{}", parts.host.cgroup_parent, parts.id),
         "resources": resources::limits(&parts.container.resources, parts.host),
         "namespaces": namespaces,
-        "maskedPaths": MASKED,
+        "maskedPaths": masked,
         "readonlyPaths": READ_ONLY,
         "sysctl": sysctls(parts),
     });

@@ -73,7 +73,10 @@ pub(in crate::runtime::oci) struct Identity {
 
 impl Identity {
     pub(super) fn json(&self) -> Value {
-        json!({ "uid": self.uid, "gid": self.gid, "additionalGids": self.groups })
+        // With the primary group among them, a set-group-ID program cannot drop it (CVE-2022-36109).
+        let others = self.groups.iter().filter(|group| **group != self.gid);
+        let groups: Vec<_> = std::iter::once(&self.gid).chain(others).collect();
+        json!({ "uid": self.uid, "gid": self.gid, "additionalGids": groups })
     }
 }
 

@@ -34,6 +34,8 @@ const ULIMITS: &[&str] = &[
 pub(in crate::runtime::oci) struct Host {
     /// Whether the host uses only cgroup v2.
     pub(in crate::runtime::oci) unified: bool,
+    /// Paths to mask that depend on the hardware.
+    pub(in crate::runtime::oci) masked_paths: Vec<String>,
     /// Whether swap accounting is enabled.
     pub(in crate::runtime::oci) counts_swap: bool,
     /// Whether the OCI runtime supports seccomp.

@@ -15,6 +15,7 @@ fn container(spec: ContainerSpec) -> Container {
 
 fn host() -> Host {
     Host {
+        masked_paths: vec!["/sys/devices/system/cpu/cpu0/thermal_throttle".to_owned()],
         unified: false,
         counts_swap: true,
         filters_calls: true,
@@ -124,7 +125,9 @@ fn an_ordinary_container_is_one_that_the_specification_knows() {
     assert_eq!(made["hostname"], "0123456789ab");
     assert_eq!(made["process"]["cwd"], "/");
     assert_eq!(made["linux"]["cgroupsPath"], "/mesh/0123456789abcdef");
-    assert!(made["linux"]["maskedPaths"].as_array().unwrap().contains(&json!("/proc/kcore")));
+    for path in ["/proc/kcore", "/proc/interrupts", "/sys/devices/system/cpu/cpu0/thermal_throttle"] {
+        assert!(made["linux"]["maskedPaths"].as_array().unwrap().contains(&json!(path)), "{path}");
+    }
     assert!(made["linux"]["namespaces"].as_array().unwrap().contains(&json!({ "type": "network" })));
     assert_eq!(made["linux"]["resources"]["devices"], json!([{ "allow": false, "access": "rwm" }]));
 }

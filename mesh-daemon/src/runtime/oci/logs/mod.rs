@@ -46,7 +46,9 @@ impl Limits {
             "none" => return Ok(None),
             "" | "json-file" | "local" => {}
             other => {
-                let why = format!("\"{other}\" is not supported: use json-file, local or none");
+                let why = format!(
+                    "\"{other}\" is not supported: use json-file, local or none, or a node with `--runtime docker`"
+                );
                 return Err(RuntimeError::spec("LogDriver", why));
             }
         }
