@@ -3,17 +3,17 @@
 use super::{Node, RIGHT, assert_says};
 
 /// A file that is [`RIGHT`] but for one text, and what meshd says of it behind the file's name.
-struct Wrong {
+struct InvalidCase {
     replace: &'static str,
     by: &'static str,
     says: &'static str,
 }
 
-const fn wrong(replace: &'static str, by: &'static str, says: &'static str) -> Wrong {
-    Wrong { replace, by, says }
+const fn wrong(replace: &'static str, by: &'static str, says: &'static str) -> InvalidCase {
+    InvalidCase { replace, by, says }
 }
 
-const CONTRADICTIONS: &[Wrong] = &[
+const CONTRADICTIONS: &[InvalidCase] = &[
     wrong("uplinks = [\"eth0\"]", "uplinks = []", ", line 3: node.uplinks: names no interface"),
     wrong("ingress_vni = 4096", "vxlan_port = 0", ", line 5: node.vxlan_port: must not be 0"),
     wrong("ingress_vni = 4096\n", "", ", line 18: services[0].ports: published ports need node.ingress_vni"),
@@ -116,7 +116,7 @@ const CONTRADICTIONS: &[Wrong] = &[
 #[test]
 fn a_contradiction_is_named_with_file_line_and_field() {
     let node = Node::new();
-    for Wrong { replace, by, says } in CONTRADICTIONS {
+    for InvalidCase { replace, by, says } in CONTRADICTIONS {
         assert_eq!(RIGHT.matches(replace).count(), 1, "{replace:?}");
         node.meshd(&RIGHT.replace(replace, by));
         assert_says(&node.run_behind(&[]), &format!("meshd: {}{says}", node.file().display()));

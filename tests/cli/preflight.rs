@@ -5,7 +5,7 @@ use harness::meshd::{attach, pass_all};
 use super::{Node, RIGHT, assert_says};
 
 /// What stands in front of meshd, and what it says then. `PINS` is the pin directory.
-const UNFIT: &[(&[&str], &str)] = &[
+const PREFLIGHT_FAILURES: &[(&[&str], &str)] = &[
     (
         &["setpriv", "--reuid", "65534", "--clear-groups"],
         "meshd: missing CAP_NET_ADMIN, CAP_PERFMON, CAP_BPF: run meshd as root, or give it these capabilities",
@@ -34,7 +34,7 @@ fn a_missing_host_requirement_is_named() {
     node.meshd(RIGHT);
     // Everyone may read it, so that who is not root gets as far as the check.
     node.host().ns.run(["chmod", "-R", "a+rX", &node.files.path().to_string_lossy()]).unwrap();
-    for (prefix, says) in UNFIT {
+    for (prefix, says) in PREFLIGHT_FAILURES {
         let says = says.replace("PINS", &node.pins().to_string_lossy());
         assert_says(&node.run_behind(prefix), &says);
         node.assert_untouched();

@@ -14,7 +14,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between reads of the socket table.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// States of orphaned sockets with unacknowledged data: `FIN_WAIT1`, `LAST_ACK` and `CLOSING` (include/net/tcp_states.h).
-const SENDING: [&str; 3] = ["04", "09", "0B"];
+const UNACKED_STATES: [&str; 3] = ["04", "09", "0B"];
 
 /// Waits until the orphaned sockets of a network namespace have empty send queues.
 pub(super) async fn until_sent(space: PathBuf) {
@@ -42,7 +42,7 @@ fn unsent(sockets: &str) -> u64 {
         let mut words = line.split_whitespace().skip(3);
         let (state, queues) = (words.next()?, words.next()?);
         let (sending, _) = queues.split_once(':')?;
-        SENDING.contains(&state).then(|| u64::from_str_radix(sending, 16).ok())?
+        UNACKED_STATES.contains(&state).then(|| u64::from_str_radix(sending, 16).ok())?
     });
     left.sum()
 }

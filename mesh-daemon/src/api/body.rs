@@ -13,7 +13,7 @@ use super::error::Error;
 const MAX_BYTES: usize = 4 << 20;
 
 /// How long a client may take to send a body.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads a body whole.
 ///
@@ -29,9 +29,11 @@ pub(super) async fn read(body: Body) -> Result<Bytes, Error> {
 /// The body is too large, times out, or is truncated.
 pub(super) async fn read_up_to(body: Body, max_bytes: usize) -> Result<Bytes, Error> {
     let refused = |status, message: String| Error::Refused { status, message };
-    let whole = tokio::time::timeout(TIMEOUT, Limited::new(body, max_bytes).collect()).await;
+    let whole = tokio::time::timeout(READ_TIMEOUT, Limited::new(body, max_bytes).collect()).await;
     match whole {
-        Err(_) => Err(refused(StatusCode::REQUEST_TIMEOUT, format!("the request body took more than {TIMEOUT:?}"))),
+        Err(_) => {
+            Err(refused(StatusCode::REQUEST_TIMEOUT, format!("the request body took more than {READ_TIMEOUT:?}")))
+        }
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
             Err(refused(StatusCode::PAYLOAD_TOO_LARGE, format!("the request body is larger than {max_bytes} bytes")))
         }

@@ -35,7 +35,7 @@ pub struct Counts {
     /// Traffic by service name.
     pub services: BTreeMap<String, ServiceCounts>,
     /// Name, used entries and capacity of each map.
-    pub places: Vec<(&'static str, usize, u32)>,
+    pub map_usage: Vec<(&'static str, usize, u32)>,
 }
 
 /// Traffic of one service on this node. Nodes report it to managers, which may run another version.
@@ -139,10 +139,10 @@ const METRICS: &[Metric] = &[
         of_services(values, |counts| counts.flows)
     }),
     gauge("mesh_map_entries", &["map"], "Entries in use in an eBPF map (maps-abi.md)", |values| {
-        values.packets.places.iter().map(|(map, used, _)| (vec![*map], *used as u64)).collect()
+        values.packets.map_usage.iter().map(|(map, used, _)| (vec![*map], *used as u64)).collect()
     }),
     gauge("mesh_map_limit", &["map"], "Maximum number of entries in an eBPF map", |values| {
-        values.packets.places.iter().map(|(map, _, limit)| (vec![*map], u64::from(*limit))).collect()
+        values.packets.map_usage.iter().map(|(map, _, limit)| (vec![*map], u64::from(*limit))).collect()
     }),
     gauge("mesh_containers", &["state"], "Containers on this node, by `docker ps` state", |values| {
         values.containers.iter().map(|(state, count)| (vec![*state], *count)).collect()

@@ -28,7 +28,7 @@ const MAX_UNAUTHENTICATED_PER_ADDRESS: usize = 128;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// TCP keepalive idle time in seconds. Without it, a dead peer would keep a hijacked stream open for ever.
-const KEEPALIVE: u32 = 60;
+const KEEPALIVE_IDLE_SECONDS: u32 = 60;
 
 /// Settings of the TLS listener: Docker's `--host`, `--tlscacert`, `--tlscert` and `--tlskey`.
 #[derive(Clone, Debug)]
@@ -149,7 +149,7 @@ impl PendingHandshake {
         // Best effort: the connection works without these options.
         let _ = stream.set_nodelay(true);
         let _ = setsockopt(&stream, sockopt::KeepAlive, &true);
-        let _ = setsockopt(&stream, sockopt::TcpKeepIdle, &KEEPALIVE);
+        let _ = setsockopt(&stream, sockopt::TcpKeepIdle, &KEEPALIVE_IDLE_SECONDS);
         match permit.run(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
             Some(Ok(stream)) => Some(stream),
             Some(Err(error)) => {

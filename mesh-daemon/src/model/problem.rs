@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use super::node::{Node, NodeState, Reachability, Role};
 
 /// The node is down or disconnected.
-pub const SILENT: &str = "silent";
+pub const UNRESPONSIVE: &str = "silent";
 /// A manager that does not answer the leader.
 pub const UNREACHABLE: &str = "unreachable";
 /// A manager that lags behind the Raft log.
-pub const BEHIND: &str = "behind";
+pub const LAGGING: &str = "behind";
 /// A promoted node that is not a voter.
 pub const NO_VOTE: &str = "no_vote";
 /// Its certificate should have been renewed by now.
@@ -63,14 +63,14 @@ impl Node {
             (Some(Reachability::Unreachable), _) => {
                 Some(Problem::new(UNREACHABLE, why.unwrap_or("manager does not answer the leader")))
             }
-            (Some(Reachability::Unknown) | None, why) => why.map(|why| Problem::new(BEHIND, why)),
+            (Some(Reachability::Unknown) | None, why) => why.map(|why| Problem::new(LAGGING, why)),
         }
     }
 
     /// Problems that the managers observe. `life` is the validity period of certificates.
     pub fn observed_problems(&self, now: Timestamp, life: Duration) -> impl Iterator<Item = Problem> {
         let is_silent = matches!(self.status.state, NodeState::Down | NodeState::Disconnected);
-        let silent = is_silent.then(|| Problem::new(SILENT, format!("does not answer: {}", self.status.message)));
+        let silent = is_silent.then(|| Problem::new(UNRESPONSIVE, format!("does not answer: {}", self.status.message)));
         // Renewal is due at four fifths. Cap at a week, because the period may have been raised since this certificate
         // was issued.
         let soon = (life / 6).min(Duration::from_hours(7 * 24));
@@ -90,7 +90,7 @@ mod tests {
         for (reachability, message, has_vote, kind) in [
             (Reachability::Reachable, "", true, None),
             (Reachability::Unknown, "", true, None),
-            (Reachability::Unknown, "catching up", true, Some(BEHIND)),
+            (Reachability::Unknown, "catching up", true, Some(LAGGING)),
             (Reachability::Unknown, "catching up", false, Some(NO_VOTE)),
             (Reachability::Unreachable, "port closed", false, Some(NO_VOTE)),
             (Reachability::Unreachable, "", true, Some(UNREACHABLE)),

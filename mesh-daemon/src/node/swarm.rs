@@ -256,7 +256,7 @@ async fn become_manager(member: &mut Member, advertise: std::net::SocketAddr) ->
     }
     is_awaited(member).await?;
     match &member.role.manager {
-        Some(manager) if !manager.raft.was_asked() => {
+        Some(manager) if !manager.raft.was_contacted() => {
             Err(NodeError::NotReached { advertise, within: PROMOTION_TIMEOUT })
         }
         _ => Ok(()),

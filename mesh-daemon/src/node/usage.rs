@@ -79,7 +79,7 @@ pub(super) fn all(pins: &Pins, snapshot: &AgentSnapshot) -> Result<Counts, MapsE
         drops: maps.drops()?.into_iter().map(|(reason, count)| (reason.name(), count)).collect(),
         counters: maps.counters()?.into_iter().map(|(counter, count)| (counter.name(), count)).collect(),
         services: by_service(&maps)?.into_iter().filter_map(named).collect(),
-        places: snapshot.map_usage().into_iter().chain([flows]).collect(),
+        map_usage: snapshot.map_usage().into_iter().chain([flows]).collect(),
     })
 }
 

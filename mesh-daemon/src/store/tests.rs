@@ -457,13 +457,13 @@ fn unstamped(objects: Vec<AnyObject>) -> Vec<AnyObject> {
 }
 
 /// A proposer that loses the replies to the first transactions, some of which commit.
-struct Losing {
+struct LossyProposer {
     local: Local,
     /// Whether each of them commits.
     lost: std::sync::Mutex<Vec<bool>>,
 }
 
-impl Proposer for Losing {
+impl Proposer for LossyProposer {
     fn propose(&self, proposal: Proposal) -> Pending<'_, Result<Version, ProposeError>> {
         Box::pin(async move {
             let lost = self.lost.lock().unwrap().pop();
@@ -499,7 +499,7 @@ async fn a_write_whose_leader_is_lost_happens_once() {
         let seconds = AtomicI64::new(0);
         let tick = move || Timestamp::from_second(seconds.fetch_add(1, Ordering::Relaxed)).unwrap();
         let lost = std::sync::Mutex::new(lost.iter().rev().copied().collect());
-        let proposer = Arc::new(Losing { local: Local::new(replica.clone()), lost });
+        let proposer = Arc::new(LossyProposer { local: Local::new(replica.clone()), lost });
         let store = Store::new(replica, Arc::clone(&proposer) as _, Clock::new(tick));
         let id = ServiceId::from_u128(1);
         let made = store.update(|tx| tx.create(service(1, "web"))).await;

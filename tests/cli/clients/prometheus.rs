@@ -163,7 +163,7 @@ fn prometheus_reads_the_metrics_and_nothing_else_is_served_there() {
         drops: vec![("NoBackend", 7)],
         counters: vec![("Forwarded", 8)],
         services: [("web".to_owned(), metrics::ServiceCounts { packets: 9, ..Default::default() })].into(),
-        places: vec![("FLOWS", 10, 1000)],
+        map_usage: vec![("FLOWS", 10, 1000)],
     };
     *served.cluster.counts.lock().unwrap() = counts;
     let address = served.listen_metrics().unwrap();

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::api::{Answer, Manager, ask};
 
 /// What became of a member.
-enum Fate {
+enum FieldOutcome {
     Served,
     Kept,
     Refused(String),
@@ -132,9 +132,9 @@ fn base(manager: &Manager, of: &str) -> Value {
 }
 
 /// The requests' members, and what became of each.
-fn sent() -> BTreeMap<String, Vec<(String, Fate)>> {
+fn sent() -> BTreeMap<String, Vec<(String, FieldOutcome)>> {
     let (manager, ids) = manager();
-    let mut fates: BTreeMap<String, Vec<(String, Fate)>> = BTreeMap::new();
+    let mut fates: BTreeMap<String, Vec<(String, FieldOutcome)>> = BTreeMap::new();
     for row in read("members").as_array().unwrap() {
         let (of, member) = (row["of"].as_str().unwrap(), row["member"].as_str().unwrap());
         let beside = ids.iter().fold(row["beside"].to_string(), |text, (name, id)| text.replace(name, id));
@@ -146,11 +146,11 @@ fn sent() -> BTreeMap<String, Vec<(String, Fate)>> {
             send(&manager, of, &base);
         }
         let fate = if answer.status >= 400 {
-            Fate::Refused(answer.message())
+            FieldOutcome::Refused(answer.message())
         } else if with == without {
-            Fate::Kept
+            FieldOutcome::Kept
         } else {
-            Fate::Served
+            FieldOutcome::Served
         };
         fates.entry(of.to_owned()).or_default().push((member.to_owned(), fate));
     }
@@ -259,15 +259,15 @@ pub(super) fn page() -> String {
          sent and does nothing; *refused* with the text below.\n",
     );
     for (of, members) in sent() {
-        let names = |fits: fn(&Fate) -> bool| {
+        let names = |fits: fn(&FieldOutcome) -> bool| {
             let names = members.iter().filter(|(_, fate)| fits(fate)).map(|(name, _)| name.as_str());
             list(&names.collect::<Vec<_>>())
         };
         let _ = write!(page, "\n### `{of}`\n\n");
-        let _ = writeln!(page, "- served: {}", names(|fate| matches!(fate, Fate::Served)));
-        let _ = writeln!(page, "- kept: {}", names(|fate| matches!(fate, Fate::Kept)));
+        let _ = writeln!(page, "- served: {}", names(|fate| matches!(fate, FieldOutcome::Served)));
+        let _ = writeln!(page, "- kept: {}", names(|fate| matches!(fate, FieldOutcome::Kept)));
         for (name, fate) in &members {
-            if let Fate::Refused(text) = fate {
+            if let FieldOutcome::Refused(text) = fate {
                 let _ = writeln!(page, "- refused: `{name}`: {}", text.replace('\n', " "));
             }
         }

@@ -15,7 +15,7 @@ use super::SeededRng;
 const SECTOR: usize = 512;
 
 #[derive(Default)]
-struct Platter {
+struct DiskState {
     synced: Vec<u8>,
     seen: Vec<u8>,
     /// Since the last sync: where, and what; None for a change of the length.
@@ -27,7 +27,7 @@ struct Platter {
 /// A disk. It outlives its manager.
 #[derive(Clone)]
 pub(super) struct SimDisk {
-    platter: Arc<Mutex<Platter>>,
+    platter: Arc<Mutex<DiskState>>,
     chance: SeededRng,
     slow_ms: Arc<AtomicU64>,
 }
@@ -86,7 +86,7 @@ impl fmt::Debug for Handle {
 }
 
 impl Handle {
-    fn with<T>(&self, what: impl FnOnce(&mut Platter) -> T) -> Result<T, io::Error> {
+    fn with<T>(&self, what: impl FnOnce(&mut DiskState) -> T) -> Result<T, io::Error> {
         let mut platter = self.disk.platter.lock().unwrap();
         if platter.life != self.life {
             return Err(io::Error::other("this manager has crashed"));

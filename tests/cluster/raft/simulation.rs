@@ -30,17 +30,17 @@ const FAULT_DURATION: Duration = Duration::from_secs(6);
 pub(super) const REGISTER: ServiceId = ServiceId::from_u128(1);
 
 /// A manager that is up.
-pub(super) struct Up {
+pub(super) struct RunningManager {
     pub(super) raft: Raft,
     pub(super) store: Store,
 }
 
 /// The whole of it.
-pub(super) struct World {
+pub(super) struct Simulation {
     pub(super) chance: SeededRng,
     pub(super) net: Net,
     pub(super) disks: BTreeMap<RaftId, SimDisk>,
-    pub(super) up: BTreeMap<RaftId, Up>,
+    pub(super) up: BTreeMap<RaftId, RunningManager>,
     pub(super) timing: Timing,
     born: Instant,
     lives: u64,
@@ -60,7 +60,7 @@ pub(super) fn cipher() -> Arc<Cipher> {
     Arc::new(Cipher::new(vec![DataKey::from_bytes([7; 32])]).unwrap())
 }
 
-impl World {
+impl Simulation {
     pub(super) fn new(chance: SeededRng) -> Self {
         let deadline = Duration::from_secs(5);
         let timing = Timing { snapshot_entries: 60, kept_entries: 20, deadline, ..Timing::default() };
@@ -71,18 +71,18 @@ impl World {
 
     /// A cluster of so many managers that all have a vote, and the register.
     pub(super) async fn with_voters(chance: SeededRng, count: u64) -> Self {
-        let mut world = Self::new(chance);
+        let mut sim = Self::new(chance);
         for id in 1..=count {
-            world.start(id).await;
+            sim.start(id).await;
         }
-        world.up[&1].raft.bootstrap(member(1), EPOCH).await.unwrap();
+        sim.up[&1].raft.bootstrap(member(1), EPOCH).await.unwrap();
         for id in 2..=count {
-            world.up[&1].raft.add(id, member(id)).await.unwrap();
-            world.up[&1].raft.promote(id).await.unwrap();
+            sim.up[&1].raft.add(id, member(id)).await.unwrap();
+            sim.up[&1].raft.promote(id).await.unwrap();
         }
         let spec = ServiceSpec { annotations: Annotations::named("register"), ..ServiceSpec::default() };
-        world.up[&1].store.update(|tx| tx.create(Service::new(REGISTER, spec.clone()))).await.unwrap();
-        world
+        sim.up[&1].store.update(|tx| tx.create(Service::new(REGISTER, spec.clone()))).await.unwrap();
+        sim
     }
 
     /// Starts a manager on its disk.
@@ -95,7 +95,7 @@ impl World {
         let raft = Raft::start(id, disk, wire, self.timing.clone()).await.unwrap();
         self.net.plug(raft.clone(), self.lives);
         let store = raft.store(Clock::new(|| Timestamp::UNIX_EPOCH));
-        self.up.insert(id, Up { raft, store });
+        self.up.insert(id, RunningManager { raft, store });
     }
 
     /// Takes a manager's power.
@@ -117,7 +117,7 @@ impl World {
     }
 
     pub(super) async fn wait_for_leader(&self) -> RaftId {
-        self.wait("a leader", |world| world.leader().is_some()).await;
+        self.wait("a leader", |sim| sim.leader().is_some()).await;
         self.leader().unwrap()
     }
 
@@ -152,8 +152,8 @@ impl World {
 
     /// Waits until all managers have the same, and agree who leads; returns it.
     pub(super) async fn converge(&self) -> View {
-        self.wait("agreement", |world| {
-            let statuses: Vec<_> = world.statuses().collect();
+        self.wait("agreement", |sim| {
+            let statuses: Vec<_> = sim.statuses().collect();
             let first = &statuses[0];
             first.leader.is_some()
                 && statuses.iter().all(|it| {
@@ -196,17 +196,17 @@ fn value(view: &View) -> String {
 }
 
 /// One client: writes and reads at whichever manager, until the time is over.
-async fn client(world: Arc<tokio::sync::Mutex<World>>, history: Arc<Mutex<History>>, number: u128, until: Instant) {
-    let start = world.lock().await.born;
-    let chance = world.lock().await.chance.clone();
+async fn client(sim: Arc<tokio::sync::Mutex<Simulation>>, history: Arc<Mutex<History>>, number: u128, until: Instant) {
+    let start = sim.lock().await.born;
+    let chance = sim.lock().await.chance.clone();
     let mut count = 0;
     while Instant::now() < until {
         sleep(Duration::from_millis(chance.of(1..200))).await;
         let store = {
-            let world = world.lock().await;
-            let ids: Vec<_> = world.up.keys().copied().collect();
+            let sim = sim.lock().await;
+            let ids: Vec<_> = sim.up.keys().copied().collect();
             let id = chance.pick(&ids);
-            id.map(|id| (id, world.up[&id].store.clone()))
+            id.map(|id| (id, sim.up[&id].store.clone()))
         };
         let Some((at, store)) = store else { continue };
         let began = start.elapsed();
@@ -231,10 +231,10 @@ async fn client(world: Arc<tokio::sync::Mutex<World>>, history: Arc<Mutex<Histor
 }
 
 /// Does one thing to the cluster.
-async fn disturb(world: &mut World) {
-    let chance = world.chance.clone();
+async fn disturb(sim: &mut Simulation) {
+    let chance = sim.chance.clone();
     let roll = chance.of(0..14);
-    let all: Vec<RaftId> = world.disks.keys().copied().collect();
+    let all: Vec<RaftId> = sim.disks.keys().copied().collect();
     let one = chance.pick(&all).unwrap();
     let other = chance.pick(&all).unwrap();
     match roll {
@@ -243,41 +243,41 @@ async fn disturb(world: &mut World) {
             chance.shuffle(&mut side);
             let (left, right) = side.split_at(all.len() / 2);
             for (a, b) in left.iter().flat_map(|a| right.iter().map(move |b| (*a, *b))) {
-                world.net.cut(a, b);
-                world.net.cut(b, a);
+                sim.net.cut(a, b);
+                sim.net.cut(b, a);
             }
         }
-        1 => world.net.cut(one, other),
+        1 => sim.net.cut(one, other),
         2 => {
-            world.net.cut(one, other);
-            world.net.cut(other, one);
+            sim.net.cut(one, other);
+            sim.net.cut(other, one);
         }
-        3 => all.iter().for_each(|id| world.net.cut(one, *id)),
-        4 | 5 => world.net.heal(),
-        6 => world.crash(one),
+        3 => all.iter().for_each(|id| sim.net.cut(one, *id)),
+        4 | 5 => sim.net.heal(),
+        6 => sim.crash(one),
         7 => {
-            let leader = world.leader().unwrap_or(one);
-            world.crash(leader);
+            let leader = sim.leader().unwrap_or(one);
+            sim.crash(leader);
         }
-        8 => world.net.set_conditions(10, 10, 60),
-        9 => world.net.set_conditions(0, 0, 2),
-        10 => world.disks[&one].slow(80),
+        8 => sim.net.set_conditions(10, 10, 60),
+        9 => sim.net.set_conditions(0, 0, 2),
+        10 => sim.disks[&one].slow(80),
         11 | 12 => {
             // Who asks, or who leads, may fail before it is done.
-            let Some(asked) = world.up.get(&other).map(|up| up.raft.clone()) else { return };
+            let Some(asked) = sim.up.get(&other).map(|up| up.raft.clone()) else { return };
             let gets_vote = chance.percent(60);
-            world.ending.spawn(async move {
+            sim.ending.spawn(async move {
                 let change = async { if gets_vote { asked.promote(one).await } else { asked.demote(one).await } };
                 let _broken_off = timeout(Duration::from_secs(2), change).await;
             });
         }
-        _ => world.disks.values().for_each(|disk| disk.slow(0)),
+        _ => sim.disks.values().for_each(|disk| disk.slow(0)),
     }
     // Who is down comes back, sooner or later.
-    let down: Vec<RaftId> = all.into_iter().filter(|id| !world.up.contains_key(id)).collect();
+    let down: Vec<RaftId> = all.into_iter().filter(|id| !sim.up.contains_key(id)).collect();
     for id in down {
         if chance.percent(50) {
-            world.start(id).await;
+            sim.start(id).await;
         }
     }
 }
@@ -285,38 +285,38 @@ async fn disturb(world: &mut World) {
 /// Plays one seed to its end.
 async fn play(chance: SeededRng) -> (usize, usize) {
     let voters = chance.of(1..3) * 2 + 1;
-    let world = World::with_voters(chance.clone(), voters).await;
-    let world = Arc::new(tokio::sync::Mutex::new(world));
+    let sim = Simulation::with_voters(chance.clone(), voters).await;
+    let sim = Arc::new(tokio::sync::Mutex::new(sim));
     let history = Arc::new(Mutex::new(History::default()));
     let until = Instant::now() + FAULT_DURATION;
     let mut clients = JoinSet::new();
     for number in 1..=4 {
-        clients.spawn(client(Arc::clone(&world), Arc::clone(&history), number, until));
+        clients.spawn(client(Arc::clone(&sim), Arc::clone(&history), number, until));
     }
     while Instant::now() < until {
         sleep(Duration::from_millis(chance.of(50..800))).await;
-        let mut world = world.lock().await;
-        disturb(&mut world).await;
-        for (term, id) in world.statuses().filter_map(|it| it.leads().map(|term| (term, it.id))) {
+        let mut sim = sim.lock().await;
+        disturb(&mut sim).await;
+        for (term, id) in sim.statuses().filter_map(|it| it.leads().map(|term| (term, it.id))) {
             history.lock().unwrap().leads(term, id);
         }
     }
     {
-        let mut world = world.lock().await;
-        world.net.heal();
-        world.net.set_conditions(0, 0, 2);
-        world.disks.values().for_each(|disk| disk.slow(0));
-        let all: Vec<RaftId> = world.disks.keys().copied().collect();
-        for id in all.into_iter().filter(|id| !world.up.contains_key(id)).collect::<Vec<_>>() {
-            world.start(id).await;
+        let mut sim = sim.lock().await;
+        sim.net.heal();
+        sim.net.set_conditions(0, 0, 2);
+        sim.disks.values().for_each(|disk| disk.slow(0));
+        let all: Vec<RaftId> = sim.disks.keys().copied().collect();
+        for id in all.into_iter().filter(|id| !sim.up.contains_key(id)).collect::<Vec<_>>() {
+            sim.start(id).await;
         }
     }
     while let Some(ended) = clients.join_next().await {
         ended.unwrap();
     }
-    let world = world.lock().await;
-    world.have_all_vote().await;
-    let view = world.converge().await;
+    let sim = sim.lock().await;
+    sim.have_all_vote().await;
+    let view = sim.converge().await;
     let history = history.lock().unwrap();
     let values: BTreeMap<u64, String> =
         view.configs().iter().map(|it| (it.meta.version.0, it.spec.annotations.name.clone())).collect();

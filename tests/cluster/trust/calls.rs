@@ -6,7 +6,7 @@ use mesh_daemon::cluster::rpc::{AgentMessage, Code, Hello, ManagerMessage, RpcEr
 use mesh_daemon::model::id::NodeId;
 use mesh_daemon::model::node::Role;
 
-use super::fixtures::{WAIT_TIMEOUT, World};
+use super::fixtures::{TestManager, WAIT_TIMEOUT};
 
 fn chunks(chunks: impl IntoIterator<Item = Result<&'static str, RpcError>>) -> Stream<Bytes> {
     let all: Vec<_> = chunks.into_iter().map(|chunk| chunk.map(Bytes::from)).collect();
@@ -19,60 +19,63 @@ fn broke() -> RpcError {
 
 #[tokio::test]
 async fn a_session_begins_with_a_hello_and_goes_both_ways() {
-    let world = World::new().await;
-    let member = world.join(Role::Worker).await;
+    let fixture = TestManager::new().await;
+    let member = fixture.join(Role::Worker).await;
     let statuses = AgentMessage::Statuses { batch: 9, body: Bytes::from_static(b"s") };
     let up = [AgentMessage::Hello(Hello::default()), AgentMessage::Heartbeat, statuses.clone()];
-    let mut down = world.link(&member).session(stream::iter(up).chain(stream::pending()), WAIT_TIMEOUT).await.unwrap();
+    let mut down =
+        fixture.link(&member).session(stream::iter(up).chain(stream::pending()), WAIT_TIMEOUT).await.unwrap();
     assert!(matches!(down.next().await, Some(Ok(ManagerMessage::Welcome { .. }))));
     assert_eq!(down.next().await, Some(Ok(ManagerMessage::StatusesTaken(9))));
-    let without = world.link(&member).session(stream::iter([statuses]), WAIT_TIMEOUT).await.err().unwrap();
+    let without = fixture.link(&member).session(stream::iter([statuses]), WAIT_TIMEOUT).await.err().unwrap();
     assert_eq!(without, RpcError::new(Code::InvalidArgument, "the first message of a session must be Hello"));
 }
 
 #[tokio::test]
 async fn a_node_comes_to_its_invitation_and_to_no_others() {
-    let world = World::new().await;
-    let (member, other) = (world.join(Role::Worker).await, world.join(Role::Worker).await);
-    let invited = world.relays.invite(member.node).unwrap();
+    let fixture = TestManager::new().await;
+    let (member, other) = (fixture.join(Role::Worker).await, fixture.join(Role::Worker).await);
+    let invited = fixture.relays.invite(member.node).unwrap();
     let number = invited.number();
     let gone = RpcError::new(Code::NotFound, "the stream invitation is unknown or has expired");
     for (who, number) in [(&other, number), (&member, number + 1)] {
-        let refused = world.link(who).relay(number, chunks([]), WAIT_TIMEOUT).await.err().unwrap();
+        let refused = fixture.link(who).relay(number, chunks([]), WAIT_TIMEOUT).await.err().unwrap();
         assert_eq!(refused, gone);
     }
     let manager = invited.accept(chunks([Ok("down")]), WAIT_TIMEOUT);
     let node = async {
-        let mut down = world.link(&member).relay(number, chunks([Ok("up"), Err(broke())]), WAIT_TIMEOUT).await.unwrap();
+        let mut down =
+            fixture.link(&member).relay(number, chunks([Ok("up"), Err(broke())]), WAIT_TIMEOUT).await.unwrap();
         assert_eq!(down.next().await.unwrap().unwrap(), "down");
         assert!(down.next().await.is_none());
     };
     let (up, ()) = tokio::join!(manager, node);
     let all: Vec<_> = up.unwrap().collect().await;
     assert_eq!(all, [Ok(Bytes::from_static(b"up")), Err(RpcError::new(Code::Aborted, "the disk broke"))]);
-    let again = world.link(&member).relay(number, chunks([]), WAIT_TIMEOUT).await.err().unwrap();
+    let again = fixture.link(&member).relay(number, chunks([]), WAIT_TIMEOUT).await.err().unwrap();
     assert_eq!(again, gone);
 }
 
 #[tokio::test]
 async fn an_invitation_that_nobody_comes_to_ends_and_there_are_only_so_many() {
-    let world = World::new().await;
+    let fixture = TestManager::new().await;
     let node = NodeId::from_u128(5);
-    let waiting: Vec<_> = (0..1024).map(|_| world.relays.invite(node).unwrap()).collect();
-    assert_eq!(world.relays.invite(node).err().unwrap().code, Code::ResourceExhausted);
+    let waiting: Vec<_> = (0..1024).map(|_| fixture.relays.invite(node).unwrap()).collect();
+    assert_eq!(fixture.relays.invite(node).err().unwrap().code, Code::ResourceExhausted);
     drop(waiting);
-    let late = world.relays.invite(node).unwrap().accept(chunks([]), Duration::from_millis(50)).await;
+    let late = fixture.relays.invite(node).unwrap().accept(chunks([]), Duration::from_millis(50)).await;
     assert_eq!(late.err().unwrap().code, Code::Unavailable);
 }
 
 #[tokio::test]
 async fn a_manager_is_joined_to_a_node_by_another_and_a_worker_is_not() {
-    let world = World::new().await;
-    let (worker, manager) = (world.join(Role::Worker).await, world.join(Role::Manager).await);
+    let fixture = TestManager::new().await;
+    let (worker, manager) = (fixture.join(Role::Worker).await, fixture.join(Role::Manager).await);
     let (node, request) = (worker.node, Bytes::from_static(b"what for"));
-    let refused = world.link(&worker).reach(node, request.clone(), chunks([]), WAIT_TIMEOUT).await.err().unwrap();
+    let refused = fixture.link(&worker).reach(node, request.clone(), chunks([]), WAIT_TIMEOUT).await.err().unwrap();
     assert_eq!(refused.code, Code::PermissionDenied, "{refused}");
-    let up = world.link(&manager).reach(node, request, chunks([Ok("down"), Err(broke())]), WAIT_TIMEOUT).await.unwrap();
+    let up =
+        fixture.link(&manager).reach(node, request, chunks([Ok("down"), Err(broke())]), WAIT_TIMEOUT).await.unwrap();
     let all: Vec<_> = up.collect().await;
     let said = |text: String| Ok(Bytes::from(text));
     let broken = Err(RpcError::new(Code::Aborted, "the disk broke"));

@@ -128,12 +128,12 @@ impl Health for Echo {
 }
 
 /// Of every node it says what it was asked, and what it was sent.
-struct Far {
+struct EchoService {
     relays: Relays,
 }
 
 #[async_trait]
-impl rpc::Relay for Far {
+impl rpc::Relay for EchoService {
     async fn open(&self, from: Peer, relay: u64, up: Stream<Bytes>) -> Result<Stream<Bytes>, RpcError> {
         self.relays.open(from, relay, up).await
     }
@@ -145,7 +145,7 @@ impl rpc::Relay for Far {
 }
 
 /// A manager that serves.
-pub(super) struct World {
+pub(super) struct TestManager {
     pub(super) hands: TestClock,
     pub(super) records: Arc<Records>,
     pub(super) echo: Arc<Echo>,
@@ -166,7 +166,7 @@ pub(super) struct Member {
     pub(super) peers: Arc<Peers>,
 }
 
-impl World {
+impl TestManager {
     pub(super) async fn new() -> Self {
         let hands = TestClock::new();
         let (cluster, manager) = (ClusterId::from_u128(42), NodeId::from_u128(1));
@@ -190,7 +190,7 @@ impl World {
             trust: authority.clone(),
             raft: echo.clone(),
             dispatcher: echo.clone(),
-            relay: Arc::new(Far { relays: relays.clone() }),
+            relay: Arc::new(EchoService { relays: relays.clone() }),
             health: echo.clone(),
         };
         let server = Arc::new(Server::new(own.credentials(), authority, services));
@@ -198,9 +198,9 @@ impl World {
         let address = listener.local_addr().unwrap().to_string();
         let stop = Mutex::new(CancellationToken::new());
         let serving = Mutex::default();
-        let world = Self { hands, records, echo, relays, address, manager, own, server, stop, serving, disk };
-        world.serve(listener);
-        world
+        let fixture = Self { hands, records, echo, relays, address, manager, own, server, stop, serving, disk };
+        fixture.serve(listener);
+        fixture
     }
 
     #[expect(clippy::disallowed_methods, reason = "the test is the parent: it aborts or awaits the handle")]

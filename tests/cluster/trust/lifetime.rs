@@ -9,91 +9,91 @@ use mesh_daemon::model::id::{ClusterId, NodeId};
 use mesh_daemon::model::node::Role;
 use tokio_util::sync::CancellationToken;
 
-use super::fixtures::{DAY, TestClock, WAIT_TIMEOUT, World, known};
+use super::fixtures::{DAY, TestClock, TestManager, WAIT_TIMEOUT, known};
 
 #[tokio::test]
 async fn a_node_that_is_removed_loses_its_connections_and_gets_no_others() {
-    let world = World::new().await;
-    let (gone, stays) = (world.join(Role::Worker).await, world.join(Role::Worker).await);
-    let (session, _other) = (world.session(&gone).await, world.session(&stays).await);
-    world.record(gone.node, RegisteredNode::Removed);
+    let fixture = TestManager::new().await;
+    let (gone, stays) = (fixture.join(Role::Worker).await, fixture.join(Role::Worker).await);
+    let (session, _other) = (fixture.session(&gone).await, fixture.session(&stays).await);
+    fixture.record(gone.node, RegisteredNode::Removed);
     let says = format!("Permission denied: node {} was removed from the swarm", gone.node);
     // On the old connection or a new one.
     for _ in 0..2 {
-        let refusal = world.link(&gone).check(WAIT_TIMEOUT).await.unwrap_err();
+        let refusal = fixture.link(&gone).check(WAIT_TIMEOUT).await.unwrap_err();
         assert!(matches!(refusal.code, Code::PermissionDenied | Code::Unavailable | Code::Cancelled), "{refusal}");
     }
-    World::ends(session).await;
+    TestManager::ends(session).await;
     gone.peers.forget();
-    let refusal = world.link(&gone).check(WAIT_TIMEOUT).await.unwrap_err();
+    let refusal = fixture.link(&gone).check(WAIT_TIMEOUT).await.unwrap_err();
     assert_eq!((refusal.code, refusal.text), (Code::PermissionDenied, says));
-    let error = world.renewal(&gone.keeper, &gone.peers).renew().await.unwrap_err();
+    let error = fixture.renewal(&gone.keeper, &gone.peers).renew().await.unwrap_err();
     assert!(error.to_string().starts_with("renew the certificate at"), "{error}");
-    world.link(&stays).check(WAIT_TIMEOUT).await.unwrap();
+    fixture.link(&stays).check(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_manager_that_is_demoted_stops_being_one_at_once_and_renews_as_a_worker() {
-    let world = World::new().await;
-    let member = world.join(Role::Manager).await;
-    let raft = async || world.link(&member).raft(1, Bytes::new(), WAIT_TIMEOUT).await;
+    let fixture = TestManager::new().await;
+    let member = fixture.join(Role::Manager).await;
+    let raft = async || fixture.link(&member).raft(1, Bytes::new(), WAIT_TIMEOUT).await;
     raft().await.unwrap();
-    let session = world.session(&member).await;
-    world.record(member.node, known(Role::Worker));
+    let session = fixture.session(&member).await;
+    fixture.record(member.node, known(Role::Worker));
     let refusal = raft().await.unwrap_err();
     assert_eq!(refusal.code, Code::PermissionDenied, "{refusal}");
-    World::ends(session).await;
+    TestManager::ends(session).await;
     member.peers.forget();
-    let standing = world.link(&member).status(WAIT_TIMEOUT).await.unwrap();
+    let standing = fixture.link(&member).status(WAIT_TIMEOUT).await.unwrap();
     assert_eq!((standing.role, standing.renew), (Role::Worker, true));
-    world.renew(&member).await;
+    fixture.renew(&member).await;
     assert_eq!(member.keeper.credentials().identity().role, Role::Worker);
     assert_eq!(raft().await.unwrap_err().code, Code::PermissionDenied);
-    assert!(!world.link(&member).status(WAIT_TIMEOUT).await.unwrap().renew);
+    assert!(!fixture.link(&member).status(WAIT_TIMEOUT).await.unwrap().renew);
     // And back: it acts as a worker until it has the other certificate.
-    world.record(member.node, known(Role::Manager));
+    fixture.record(member.node, known(Role::Manager));
     assert_eq!(raft().await.unwrap_err().code, Code::PermissionDenied);
-    world.renew(&member).await;
+    fixture.renew(&member).await;
     raft().await.unwrap();
 }
 
 #[tokio::test]
 async fn after_a_renewal_connections_show_the_new_certificate_and_never_the_old_one() {
-    let world = World::new().await;
-    let member = world.join(Role::Manager).await;
+    let fixture = TestManager::new().await;
+    let member = fixture.join(Role::Manager).await;
     for _ in 0..3 {
-        world.renew(&member).await;
-        world.link(&member).raft(1, Bytes::new(), WAIT_TIMEOUT).await.unwrap();
-        let seen = world.echo.callers.lock().unwrap().last().unwrap().serial.clone();
+        fixture.renew(&member).await;
+        fixture.link(&member).raft(1, Bytes::new(), WAIT_TIMEOUT).await.unwrap();
+        let seen = fixture.echo.callers.lock().unwrap().last().unwrap().serial.clone();
         assert_eq!(seen, member.keeper.credentials().identity().serial);
-        let (node, recorded) = world.records.certificates.lock().unwrap().last().unwrap().clone();
+        let (node, recorded) = fixture.records.certificates.lock().unwrap().last().unwrap().clone();
         assert_eq!((node, recorded.serial), (member.node, seen));
     }
 }
 
 #[tokio::test]
 async fn a_certificate_that_has_ended_opens_nothing() {
-    let world = World::new().await;
-    let member = world.join(Role::Worker).await;
-    world.link(&member).check(WAIT_TIMEOUT).await.unwrap();
-    world.hands.forward(91 * DAY);
+    let fixture = TestManager::new().await;
+    let member = fixture.join(Role::Worker).await;
+    fixture.link(&member).check(WAIT_TIMEOUT).await.unwrap();
+    fixture.hands.forward(91 * DAY);
     member.peers.forget();
     // The manager's own has ended as well: it is seen first.
-    let refusal = world.link(&member).check(WAIT_TIMEOUT).await.unwrap_err();
+    let refusal = fixture.link(&member).check(WAIT_TIMEOUT).await.unwrap_err();
     assert!(refusal.text.contains("x509: certificate has expired or is not yet valid"), "{refusal}");
     // A manager that had renewed in time does not take the node's.
-    let ca = world.records.trusted.lock().unwrap().ca.clone();
+    let ca = fixture.records.trusted.lock().unwrap().ca.clone();
     let (key, csr) = Keys::request().unwrap();
-    let own = world.own.credentials().identity();
+    let own = fixture.own.credentials().identity();
     let to = Subject { node: own.node, role: Role::Manager, cluster: own.cluster };
-    let chain = issue(&ca, &csr, &to, world.hands.clock().system_time(), DAY).unwrap();
-    world.own.renewed(&key, &chain, &world.own.credentials().roots()).unwrap();
+    let chain = issue(&ca, &csr, &to, fixture.hands.clock().system_time(), DAY).unwrap();
+    fixture.own.renewed(&key, &chain, &fixture.own.credentials().roots()).unwrap();
     member.peers.forget();
-    let refusal = world.link(&member).check(WAIT_TIMEOUT).await.unwrap_err();
+    let refusal = fixture.link(&member).check(WAIT_TIMEOUT).await.unwrap_err();
     assert_eq!(refusal.code, Code::Unauthenticated, "{refusal}");
     assert!(refusal.text.contains("certificate has expired"), "{refusal}");
     // With a token one can always join.
-    world.join(Role::Worker).await;
+    fixture.join(Role::Worker).await;
 
     // It opens another certificate, if it was the node's last.
     let own = member.keeper.credentials().identity();
@@ -103,19 +103,19 @@ async fn a_certificate_that_has_ended_opens_nothing() {
     };
     for (record, renews) in [(recorded(DAY), false), (RegisteredNode::Removed, false), (recorded(Duration::ZERO), true)]
     {
-        world.record(member.node, record);
+        fixture.record(member.node, record);
         member.peers.forget();
-        let renewed = world.renewal(&member.keeper, &member.peers).renew().await;
+        let renewed = fixture.renewal(&member.keeper, &member.peers).renew().await;
         assert_eq!(renewed.is_ok(), renews, "{record:?}: {renewed:?}");
     }
-    world.link(&member).check(WAIT_TIMEOUT).await.unwrap();
+    fixture.link(&member).check(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_node_renews_by_itself_when_it_is_time_or_on_request() {
-    let world = World::new().await;
-    let member = world.join(Role::Worker).await;
-    let renewal = Arc::new(world.renewal(&member.keeper, &member.peers));
+    let fixture = TestManager::new().await;
+    let member = fixture.join(Role::Worker).await;
+    let renewal = Arc::new(fixture.renewal(&member.keeper, &member.peers));
     let serial = || member.keeper.credentials().identity().serial;
     let mut changes = member.keeper.credentials().changes();
     let stop = CancellationToken::new();
@@ -130,7 +130,7 @@ async fn a_node_renews_by_itself_when_it_is_time_or_on_request() {
 
     // At 65 % of its life, by the chance that the test drew.
     let second = serial();
-    world.hands.forward(70 * DAY);
+    fixture.hands.forward(70 * DAY);
     let stop = CancellationToken::new();
     let due = async {
         tokio::time::timeout(WAIT_TIMEOUT, changes.changed()).await.unwrap().unwrap();

@@ -3,18 +3,18 @@ use mesh_daemon::cluster::rpc::{Peers, Stream};
 use mesh_daemon::model::node::Role;
 use std::sync::Arc;
 
-use super::fixtures::{Member, WAIT_TIMEOUT, World};
+use super::fixtures::{Member, TestManager, WAIT_TIMEOUT};
 
 /// Whether what the cluster holds of a member says that it is done.
-fn done(world: &World, keeper: &mesh_daemon::cluster::trust::KeyStore) -> bool {
-    let ca = world.records.trusted.lock().unwrap().ca.clone();
+fn done(fixture: &TestManager, keeper: &mesh_daemon::cluster::trust::KeyStore) -> bool {
+    let ca = fixture.records.trusted.lock().unwrap().ca.clone();
     has_renewed(&ca, &issuer_of(&keeper.chain(), &keeper.credentials().roots()).unwrap())
 }
 
-async fn all_reach_the_manager(world: &World, members: &[&Member]) {
+async fn all_reach_the_manager(fixture: &TestManager, members: &[&Member]) {
     for member in members {
         member.peers.forget();
-        world.link(member).check(WAIT_TIMEOUT).await.unwrap();
+        fixture.link(member).check(WAIT_TIMEOUT).await.unwrap();
     }
 }
 
@@ -27,56 +27,56 @@ async fn is_quiet<T>(session: &mut Stream<T>) -> bool {
 
 #[tokio::test]
 async fn the_root_is_rotated_under_open_connections_and_everybody_reaches_everybody_all_the_time() {
-    let world = World::new().await;
-    let (early, late) = (world.join(Role::Worker).await, world.join(Role::Manager).await);
-    let removed = world.join(Role::Worker).await;
-    let (mut one, mut two) = (world.session(&early).await, world.session(&late).await);
+    let fixture = TestManager::new().await;
+    let (early, late) = (fixture.join(Role::Worker).await, fixture.join(Role::Manager).await);
+    let removed = fixture.join(Role::Worker).await;
+    let (mut one, mut two) = (fixture.session(&early).await, fixture.session(&late).await);
     let change = |change: &dyn Fn(&mut mesh_daemon::model::cluster::RootCa)| {
-        change(&mut world.records.trusted.lock().unwrap().ca);
+        change(&mut fixture.records.trusted.lock().unwrap().ca);
     };
-    let now = world.hands.clock().system_time();
+    let now = fixture.hands.clock().system_time();
     change(&|ca| begin_rotation(ca, None, now).unwrap());
-    all_reach_the_manager(&world, &[&early, &late]).await;
-    assert!(world.link(&late).status(WAIT_TIMEOUT).await.unwrap().renew);
+    all_reach_the_manager(&fixture, &[&early, &late]).await;
+    assert!(fixture.link(&late).status(WAIT_TIMEOUT).await.unwrap().renew);
 
     // One node first, then the manager itself: a node of the old root and one of the new speak with a manager of
     // either.
-    world.renew(&early).await;
-    assert!(done(&world, &early.keeper) && !done(&world, &late.keeper));
-    all_reach_the_manager(&world, &[&early, &late]).await;
-    let own = Arc::new(Peers::new(world.own.credentials()));
-    world.renewal(&world.own, &own).renew().await.unwrap();
-    assert!(done(&world, &world.own));
-    all_reach_the_manager(&world, &[&early, &late]).await;
-    world.renew(&late).await;
-    all_reach_the_manager(&world, &[&early, &late]).await;
-    assert!(done(&world, &late.keeper));
+    fixture.renew(&early).await;
+    assert!(done(&fixture, &early.keeper) && !done(&fixture, &late.keeper));
+    all_reach_the_manager(&fixture, &[&early, &late]).await;
+    let own = Arc::new(Peers::new(fixture.own.credentials()));
+    fixture.renewal(&fixture.own, &own).renew().await.unwrap();
+    assert!(done(&fixture, &fixture.own));
+    all_reach_the_manager(&fixture, &[&early, &late]).await;
+    fixture.renew(&late).await;
+    all_reach_the_manager(&fixture, &[&early, &late]).await;
+    assert!(done(&fixture, &late.keeper));
 
     assert!(is_quiet(&mut one).await && is_quiet(&mut two).await, "sessions were disturbed");
 
     change(&|ca| finish_rotation(ca).unwrap());
-    let alone = roots(&world.records.trusted.lock().unwrap().ca);
+    let alone = roots(&fixture.records.trusted.lock().unwrap().ca);
     // The manager is told first: those who still trust both reach it as well.
-    world.own.trust(&alone).unwrap();
-    all_reach_the_manager(&world, &[&early, &late]).await;
+    fixture.own.trust(&alone).unwrap();
+    all_reach_the_manager(&fixture, &[&early, &late]).await;
     for member in [&early, &late] {
         member.keeper.trust(&alone).unwrap();
         assert_eq!(member.keeper.credentials().roots(), alone);
     }
-    all_reach_the_manager(&world, &[&early, &late]).await;
+    all_reach_the_manager(&fixture, &[&early, &late]).await;
     // What began with a certificate of the old root ends; what begins now goes on.
-    let mut again = world.session(&early).await;
-    World::ends(one).await;
-    World::ends(two).await;
+    let mut again = fixture.session(&early).await;
+    TestManager::ends(one).await;
+    TestManager::ends(two).await;
     assert!(is_quiet(&mut again).await);
 
-    let newcomer = world.join(Role::Worker).await;
+    let newcomer = fixture.join(Role::Worker).await;
     assert_eq!(newcomer.keeper.credentials().roots(), alone);
     // One for whom nobody waited, since it was removed while it was away.
     let mut strange = 0;
     for _ in 0..20 {
         // The connection may be gone before its alert is read.
-        strange += u32::from(world.link(&removed).status(WAIT_TIMEOUT).await.unwrap_err().is_unknown_ca());
+        strange += u32::from(fixture.link(&removed).status(WAIT_TIMEOUT).await.unwrap_err().is_unknown_ca());
         tokio::time::sleep(WAIT_TIMEOUT / 20).await;
     }
     assert!(strange > 0);

@@ -23,7 +23,7 @@ struct Text {
 }
 
 /// What an upper layer needs to know of the IP header.
-struct Below {
+struct IpContext {
     src: IpAddr,
     dst: IpAddr,
     proto: u8,
@@ -105,7 +105,7 @@ impl Text {
             let _ = write!(line, " options {}", hex(&header[20..]));
         }
         self.line(format!("{line} len {total_len} checksum {}", verdict_text(of(header) == 0)));
-        let below = Below { src: src.into(), dst: dst.into(), proto, whole: complete && !fragment };
+        let below = IpContext { src: src.into(), dst: dst.into(), proto, whole: complete && !fragment };
         let payload = self.bounded(bytes, header_len, usize::from(total_len), complete)?;
         if offset == 0 { self.upper(payload, &below) } else { self.data(payload) }
     }
@@ -138,7 +138,7 @@ impl Text {
             self.line(format!("fragment of proto {proto} at {offset}, {more}, id {id}"));
             payload = payload.get(8..)?;
         }
-        let below = Below { src: src.into(), dst: dst.into(), proto, whole };
+        let below = IpContext { src: src.into(), dst: dst.into(), proto, whole };
         if offset == 0 { self.upper(payload, &below) } else { self.data(payload) }
     }
 
@@ -156,7 +156,7 @@ impl Text {
         Some(payload)
     }
 
-    fn upper(&mut self, bytes: &[u8], below: &Below) -> Option<()> {
+    fn upper(&mut self, bytes: &[u8], below: &IpContext) -> Option<()> {
         match (below.proto, below.src) {
             (6, _) => self.tcp(bytes, below),
             (17, _) => self.udp(bytes, below),
@@ -165,7 +165,7 @@ impl Text {
         }
     }
 
-    fn tcp(&mut self, bytes: &[u8], below: &Below) -> Option<()> {
+    fn tcp(&mut self, bytes: &[u8], below: &IpContext) -> Option<()> {
         self.line("tcp".to_owned());
         let (src, dst) = (be16(bytes, 0)?, be16(bytes, 2)?);
         self.lines.pop();
@@ -191,7 +191,7 @@ impl Text {
         self.data(bytes.get(header_len..)?)
     }
 
-    fn udp(&mut self, bytes: &[u8], below: &Below) -> Option<()> {
+    fn udp(&mut self, bytes: &[u8], below: &IpContext) -> Option<()> {
         self.line("udp".to_owned());
         let (src, dst, length, checksum) = (be16(bytes, 0)?, be16(bytes, 2)?, be16(bytes, 4)?, be16(bytes, 6)?);
         self.lines.pop();
@@ -224,7 +224,7 @@ impl Text {
         Some(())
     }
 
-    fn icmp(&mut self, bytes: &[u8], below: &Below) -> Option<()> {
+    fn icmp(&mut self, bytes: &[u8], below: &IpContext) -> Option<()> {
         let name = if below.src.is_ipv4() { "icmp" } else { "icmpv6" };
         self.line(name.to_owned());
         let (kind, code, rest) = (*bytes.first()?, *bytes.get(1)?, array::<4>(bytes, 4)?);
@@ -284,7 +284,7 @@ impl Text {
     }
 }
 
-impl Below {
+impl IpContext {
     /// The verdict on a checksum over the upper layer, pseudo-header included (RFC 8200 section 8.1).
     fn evaluate(&self, bytes: &[u8]) -> String {
         if !self.whole {

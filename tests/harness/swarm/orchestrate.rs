@@ -160,7 +160,7 @@ fn allocate(tx: &Tx, service: &mut Service) -> bool {
 /// Creates the tasks that the mode requires; returns whether one was replaced.
 fn tasks(tx: &mut Tx, service: &Service) -> Result<bool, Error> {
     let nodes: Vec<_> = tx.nodes().iter().filter(|node| takes(node, service)).map(|node| node.id).collect();
-    let places: Vec<(u64, Option<NodeId>)> = match service.spec.mode {
+    let slots: Vec<(u64, Option<NodeId>)> = match service.spec.mode {
         ServiceMode::Replicated { replicas } => (1..=replicas)
             .map(|slot| (slot, nodes.get(usize::try_from(slot).unwrap_or(0) % nodes.len().max(1)).copied()))
             .collect(),
@@ -172,7 +172,7 @@ fn tasks(tx: &mut Tx, service: &Service) -> Result<bool, Error> {
     let there: Vec<_> = tx.tasks().by_key(Key::Service(service.id)).cloned().collect();
     let is_live = |task: &Task| task.desired_state <= TaskState::Complete && task.desired_state != TaskState::Shutdown;
     let mut replaced = false;
-    for (slot, node) in &places {
+    for (slot, node) in &slots {
         let of_place = |task: &&Arc<Task>| is_live(task) && task.slot == *slot && (*slot > 0 || task.node_id == *node);
         let old: Vec<_> = there.iter().filter(of_place).collect();
         if old.iter().any(|task| task.spec == service.spec.task) {
@@ -185,7 +185,7 @@ fn tasks(tx: &mut Tx, service: &Service) -> Result<bool, Error> {
         tx.create(run_task(tx, service, *slot, *node))?;
     }
     for task in there.iter().filter(|task| is_live(task)) {
-        if !places.iter().any(|(slot, node)| *slot == task.slot && (*slot > 0 || *node == task.node_id)) {
+        if !slots.iter().any(|(slot, node)| *slot == task.slot && (*slot > 0 || *node == task.node_id)) {
             tx.remove::<Task>(task.id)?;
         }
     }

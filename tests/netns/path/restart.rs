@@ -15,7 +15,7 @@ const ROUND: u32 = 1000;
 /// How many of them are under way at once: as many as a queue of the kernel holds many times over.
 const UNDER_WAY: u32 = 32;
 /// Packets of each family that must have been on their way while the daemons came and went.
-const LEAST: u32 = 50_000;
+const MIN_PACKETS: u32 = 50_000;
 
 fn two_tasks() -> State {
     State { tasks: vec![TaskSpec::new("one", 0, 2), TaskSpec::new("two", 1, 3)], ..State::default() }
@@ -79,7 +79,7 @@ fn check_restart(arguments: &[&str], pinned_links: usize) {
     let before = programs(&cluster, 0);
     assert_eq!(before.len(), pinned_links);
     let mut changes = Vec::new();
-    without_loss(&mut cluster, LEAST, |cluster| {
+    without_loss(&mut cluster, MIN_PACKETS, |cluster| {
         for meshd in &mut cluster.meshd {
             changes.push(meshd.log().unwrap().matches("updating maps").count());
             meshd.kill().unwrap();
@@ -117,7 +117,7 @@ fn versions(meshd: &Meshd) -> Vec<String> {
 fn no_packet_is_lost_when_another_version_takes_over() {
     let mut cluster = cluster(&Plan::default(), two_tasks(), &[]);
     let before = programs(&cluster, 0);
-    without_loss(&mut cluster, LEAST, |cluster| {
+    without_loss(&mut cluster, MIN_PACKETS, |cluster| {
         for meshd in &mut cluster.meshd {
             let ours = versions(meshd);
             meshd.kill().unwrap();

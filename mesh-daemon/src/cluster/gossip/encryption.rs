@@ -112,7 +112,7 @@ pub enum Rejected {
     /// The sender would exceed the member limit.
     TooManyMembers,
     /// The sender was removed from the cluster.
-    Outcast,
+    RemovedSender,
 }
 
 /// This node's identity as a sender.

@@ -173,7 +173,7 @@ impl Raft {
 
     /// Whether any other manager has reached this one, ever.
     #[must_use]
-    pub fn was_asked(&self) -> bool {
+    pub fn was_contacted(&self) -> bool {
         self.inner.client.epoch.is_begun()
     }
 

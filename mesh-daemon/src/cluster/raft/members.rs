@@ -278,7 +278,7 @@ fn refused(error: WriteError) -> Reply {
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => Reply::Interrupted,
         RaftError::APIError(ClientWriteError::ChangeMembershipError(
             ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
-        )) => Reply::Refused(MemberChangeError::Busy),
+        )) => Reply::Refused(MemberChangeError::InProgress),
         RaftError::APIError(error) => Reply::Refused(MemberChangeError::Impossible(error.to_string())),
         RaftError::Fatal(error) => Reply::Failed(error.to_string()),
     }

@@ -131,7 +131,8 @@ pub enum MemberChangeError {
     Lags(RaftId),
     /// Another change is in progress.
     #[error("another Raft membership change is in progress")]
-    Busy,
+    #[serde(rename = "Busy")]
+    InProgress,
     /// openraft refused the change.
     #[error("invalid Raft membership change: {0}")]
     Impossible(String),

@@ -110,7 +110,7 @@ impl Raft {
             };
             match reply {
                 Reply::NotLeader(Some(other)) if Some(other) != leader && other != self.id() => leader = Some(other),
-                Reply::NotLeader(_) | Reply::Refused(MemberChangeError::Busy) => {
+                Reply::NotLeader(_) | Reply::Refused(MemberChangeError::InProgress) => {
                     sleep(RETRY_DELAY).await;
                     leader = self.status().leader;
                 }

@@ -13,7 +13,7 @@ use super::storage::Storage;
 use crate::store::{Replica, Tables};
 
 /// A log of this size is compacted if it is also twice the size of the snapshot and of the live payloads.
-const LARGE: u64 = 32 << 20;
+const COMPACTION_THRESHOLD_BYTES: u64 = 32 << 20;
 /// Interval between size checks.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Time to wait for a snapshot before checking again.
@@ -29,8 +29,8 @@ pub(super) async fn compact_when_large(engine: Engine, storage: Storage, replica
         sleep(POLL_INTERVAL).await;
         let payloads = payload_bytes(&replica.view());
         most = payloads.max(most);
-        if most < LARGE + 2 * payloads {
-            if storage.log_bytes() < LARGE {
+        if most < COMPACTION_THRESHOLD_BYTES + 2 * payloads {
+            if storage.log_bytes() < COMPACTION_THRESHOLD_BYTES {
                 continue;
             }
             let Ok(snapshot) = storage.snapshot_bytes().await else { return };

@@ -122,8 +122,8 @@ async fn a_damaged_file_is_named_and_never_recreated() {
     let whole = std::fs::read(&path).unwrap();
     let all: Vec<u64> = (1..=30).collect();
     let step = whole.len() / 97;
-    let places = (0..whole.len()).step_by(step);
-    let damages = places.flat_map(|at| [Damage::Cut(at), Damage::Flip(at), Damage::Zero(at)]);
+    let offsets = (0..whole.len()).step_by(step);
+    let damages = offsets.flat_map(|at| [Damage::Cut(at), Damage::Flip(at), Damage::Zero(at)]);
     let header = (0..512).step_by(16).flat_map(|at| [Damage::Flip(at)]);
     let (mut named, mut harmless) = (0, 0);
     for how in damages.chain(header) {
@@ -341,9 +341,9 @@ fn stored_and_sent_log_entries_are_encoded_as_in_format_1() {
 }
 
 /// A disk with 50 ms latency, on a manager that reaches no peer.
-struct Slow;
+struct SlowDisk;
 
-impl Executor for Slow {
+impl Executor for SlowDisk {
     fn run(&self, job: Box<dyn FnOnce() + Send>) -> Pending<'_, ()> {
         Box::pin(async {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -352,7 +352,7 @@ impl Executor for Slow {
     }
 }
 
-impl Transport for Slow {
+impl Transport for SlowDisk {
     fn call(&self, _: RaftId, _: &RaftMember, _: Bytes) -> Pending<'_, Result<Bytes, TransportError>> {
         Box::pin(std::future::pending())
     }
@@ -377,8 +377,8 @@ async fn a_slow_follower_takes_a_snapshot_before_it_has_applied_its_log() {
     let purged = vec![snapshot(1, 20), append(1, Some(20), 21..26), probe(22), probe(25), snapshot(2, 40)];
     for (requests, applied) in [(purged, 40), (vec![snapshot(1, 4)], 4)] {
         let backend = redb::backends::InMemoryBackend::new();
-        let disk = Storage::simulated(backend, Path::new("raft.redb"), cipher(1), Arc::new(Slow)).unwrap();
-        let follower = Raft::start(2, disk, Arc::new(Slow), Timing::default()).await.unwrap();
+        let disk = Storage::simulated(backend, Path::new("raft.redb"), cipher(1), Arc::new(SlowDisk)).unwrap();
+        let follower = Raft::start(2, disk, Arc::new(SlowDisk), Timing::default()).await.unwrap();
         let ask = async |(after_ms, request)| {
             tokio::time::sleep(Duration::from_millis(after_ms)).await;
             follower.handle(&serde_json::to_vec(&Envelope { epoch: 1, from: 1, request }).unwrap()).await

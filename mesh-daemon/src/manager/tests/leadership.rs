@@ -7,13 +7,13 @@ use crate::model::service::Port;
 use crate::store::{Change, Key, Local, Pending, Proposal, ProposeError, Proposer, Replica};
 
 /// Times out the first proposal that creates tasks, then commits it with the next one.
-struct Late {
+struct LateProposer {
     replica: Replica,
     log: Mutex<Vec<Proposal>>,
     has_been: AtomicBool,
 }
 
-impl Proposer for Late {
+impl Proposer for LateProposer {
     fn propose(&self, proposal: Proposal) -> Pending<'_, Result<crate::model::meta::Version, ProposeError>> {
         let makes_tasks = |change: &Change| matches!(change, Change::Put { object: AnyObject::Task(_), seen: None });
         Box::pin(async move {
@@ -68,7 +68,7 @@ fn lead(proposer: impl FnOnce(Replica) -> Arc<dyn Proposer>, services: &[Service
 #[test]
 fn tasks_whose_making_ended_late_are_not_made_twice() {
     let late = |replica| -> Arc<dyn Proposer> {
-        Arc::new(Late { replica, log: Mutex::default(), has_been: AtomicBool::new(false) })
+        Arc::new(LateProposer { replica, log: Mutex::default(), has_been: AtomicBool::new(false) })
     };
     let view = lead(late, &[service(1, "web", replicas(6))]);
     let mut slots: Vec<_> = view.tasks().iter().map(|task| task.slot).collect();

@@ -99,6 +99,6 @@ fn a_change_of_the_service_comes_first_and_another_leader_goes_on() {
     world.pass_time(120.0);
     assert_eq!(world.on_nodes(), BTreeMap::from([(1, 2), (2, 2), (3, 2)]));
     assert!(world.running().iter().all(|task| task.spec.container.image == "other"));
-    let places: Vec<_> = world.running().iter().map(|task| task.slot).collect();
-    assert_eq!(places, [1, 2, 3, 4, 5, 6]);
+    let slots: Vec<_> = world.running().iter().map(|task| task.slot).collect();
+    assert_eq!(slots, [1, 2, 3, 4, 5, 6]);
 }

@@ -22,7 +22,7 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Repetitions of each probe, against packet loss.
 const ROUNDS: usize = 3;
 /// Payload size of the short probe.
-const SHORT: usize = 64;
+const SHORT_PROBE_BYTES: usize = 64;
 
 /// Probes the other nodes and returns the longest probe received from each. None if events cannot be read.
 pub(super) async fn exchange(
@@ -66,9 +66,9 @@ fn send(own: IpAddr, port: u16, mtu: u32, others: &[IpAddr]) -> std::io::Result<
     let mut last = Ok(());
     for _ in 0..ROUNDS {
         for other in others {
-            for size in [SHORT, full] {
+            for size in [SHORT_PROBE_BYTES, full] {
                 // Continue after an error: it may concern only one peer, or only the full size.
-                let sent = socket.send_to(&packet(size.max(SHORT)), SocketAddr::new(*other, port));
+                let sent = socket.send_to(&packet(size.max(SHORT_PROBE_BYTES)), SocketAddr::new(*other, port));
                 last = last.and(sent.map(drop));
             }
         }

@@ -22,9 +22,9 @@ use crate::report::chain;
 use crate::runtime::PathStat;
 
 /// The name of GNU tar's pseudo-entry for long names.
-const LONG: &[u8] = b"././@LongLink";
+const LONG_NAME_ENTRY: &[u8] = b"././@LongLink";
 /// Size of the name field in a tar header.
-const SHORT: usize = 100;
+const NAME_FIELD_BYTES: usize = 100;
 
 /// The request to the copy process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -192,9 +192,9 @@ fn put(
 ) -> io::Result<()> {
     let link = link.unwrap_or_default();
     for (text, kind) in [(name, EntryType::GNULongName), (link, EntryType::GNULongLink)] {
-        if text.len() > SHORT {
+        if text.len() > NAME_FIELD_BYTES {
             let mut long = Header::new_gnu();
-            long.as_old_mut().name[..LONG.len()].copy_from_slice(LONG);
+            long.as_old_mut().name[..LONG_NAME_ENTRY.len()].copy_from_slice(LONG_NAME_ENTRY);
             long.set_entry_type(kind);
             long.set_mode(0o644);
             long.set_size(text.len() as u64 + 1);
@@ -204,7 +204,7 @@ fn put(
     }
     let old = header.as_old_mut();
     for (text, field) in [(name, &mut old.name), (link, &mut old.linkname)] {
-        let length = text.len().min(SHORT);
+        let length = text.len().min(NAME_FIELD_BYTES);
         field[..length].copy_from_slice(&text[..length]);
     }
     header.set_cksum();

@@ -52,9 +52,9 @@ fn a_file_cut_or_changed_anywhere_is_named_and_left_alone() {
         };
         // Every byte of the checksum line, and every seventh byte of the rest.
         let tail = whole.len() - 80;
-        let places = || (0..whole.len()).filter(|at| *at > tail || at % 7 == 0);
-        let mut bad: Vec<_> = places().map(|at| whole[..at].to_vec()).collect();
-        bad.extend(places().map(|at| {
+        let offsets = || (0..whole.len()).filter(|at| *at > tail || at % 7 == 0);
+        let mut bad: Vec<_> = offsets().map(|at| whole[..at].to_vec()).collect();
+        bad.extend(offsets().map(|at| {
             let mut changed = whole.clone();
             changed[at] ^= 1;
             changed

@@ -268,7 +268,7 @@ impl Detector {
     /// announcements until they answer.
     pub fn add_peers(&mut self, peers: &[Peer], now: Duration) {
         for peer in peers.iter().filter(|peer| peer.node != self.me.node) {
-            self.removed.retain(|outcast| *outcast != peer.node);
+            self.removed.retain(|removed_node| *removed_node != peer.node);
             if self.known.len() < MAX_MEMBERS || self.known.contains_key(&peer.node) {
                 self.known.insert(peer.node, peer.address);
             }
@@ -374,7 +374,7 @@ impl Detector {
     fn handle_packet(&mut self, packet: &[u8], now: Duration) -> Result<(), Rejected> {
         let (from, text) = self.cipher.open(packet, now)?;
         if self.removed.contains(&from) {
-            return Err(Rejected::Outcast);
+            return Err(Rejected::RemovedSender);
         }
         let frame = Frame::from_bytes(&text).ok_or(Rejected::NotUnderstood)?;
         self.counters.received += 1;

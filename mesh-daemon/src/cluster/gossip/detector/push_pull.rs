@@ -46,7 +46,7 @@ impl Detector {
     fn handle_exchange(&mut self, message: &[u8], step: Exchange, now: Duration) -> Result<Option<Sync>, Rejected> {
         let (from, text) = self.cipher.open(message, now)?;
         if self.removed.contains(&from) {
-            return Err(Rejected::Outcast);
+            return Err(Rejected::RemovedSender);
         }
         let Some(Frame::Sync(sync)) = Frame::from_bytes(&text) else {
             return Err(Rejected::NotUnderstood);

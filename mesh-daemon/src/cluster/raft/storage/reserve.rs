@@ -18,8 +18,8 @@ use super::is_full;
 
 /// Enough for some ten thousand task updates.
 const RESERVE_BYTES: u64 = 64 << 20;
-/// The reserve takes at most 1/`SHARE` of the file system.
-const SHARE: u64 = 8;
+/// The reserve takes at most 1/`MAX_SHARE_DIVISOR` of the file system.
+const MAX_SHARE_DIVISOR: u64 = 8;
 /// File system overhead of a write.
 const SLACK_BYTES: u64 = 16 << 10;
 /// Interval between attempts to refill the ballast.
@@ -70,7 +70,7 @@ impl Reserved {
     fn refill(&self) -> io::Result<()> {
         let ballast = open(&self.ballast)?;
         let storage = fstatvfs(&ballast)?;
-        let wanted = RESERVE_BYTES.min(storage.f_blocks.saturating_mul(storage.f_frsize) / SHARE);
+        let wanted = RESERVE_BYTES.min(storage.f_blocks.saturating_mul(storage.f_frsize) / MAX_SHARE_DIVISOR);
         if ballast.metadata()?.len() < wanted && storage.f_bfree.saturating_mul(storage.f_frsize) >= 2 * wanted {
             fallocate(&ballast, FallocateFlags::empty(), 0, wanted)?;
         }
