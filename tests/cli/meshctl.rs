@@ -1,32 +1,10 @@
 //! Output and errors of `meshctl maps dump`.
 
 use harness::Output;
+use harness::meshd::LARGE_MAPS;
 use serde_json::Value;
 
 use super::{Node, RIGHT};
-
-const NAMES: [&str; 20] = [
-    "GUESTS",
-    "LOCALS",
-    "ROUTES",
-    "NODE",
-    "NODES",
-    "VTEPS",
-    "NETWORKS",
-    "ENDPOINTS",
-    "NEIGHBOURS",
-    "LINKS",
-    "SERVICES",
-    "SLOTS",
-    "BACKENDS",
-    "FLOWS",
-    "COUNTERS",
-    "DROPS",
-    "LABELS",
-    "LIVE",
-    "PACE",
-    "TALLIES",
-];
 
 fn meshctl(node: &Node, arguments: &[&str]) -> Output {
     let program = harness::program("meshctl").unwrap();
@@ -42,7 +20,7 @@ fn a_map_that_is_none_is_answered_with_those_that_are() {
     let (said, names) = output.stderr.trim_end().split_once("; the maps are ").unwrap();
     assert_eq!(said, "meshctl: there is no map \"nosuch\"");
     let mut names: Vec<_> = names.split(", ").collect();
-    let mut known = NAMES.to_vec();
+    let mut known = [&LARGE_MAPS[..], &["GUESTS", "NODE", "COUNTERS", "DROPS"]].concat();
     names.sort_unstable();
     known.sort_unstable();
     assert_eq!(names, known);

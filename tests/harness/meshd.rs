@@ -466,28 +466,31 @@ impl Ports {
     }
 }
 
+/// The large maps, which [`pass_all`] shrinks.
+pub const LARGE_MAPS: [&str; 16] = [
+    "NODES",
+    "VTEPS",
+    "NETWORKS",
+    "ENDPOINTS",
+    "NEIGHBOURS",
+    "LINKS",
+    "SERVICES",
+    "SLOTS",
+    "BACKENDS",
+    "FLOWS",
+    "LABELS",
+    "TALLIES",
+    "PACE",
+    "LIVE",
+    "LOCALS",
+    "ROUTES",
+];
+
 /// The program for uplinks without any configuration: it passes what it sees. Its maps are made as
 /// small as the kernel takes them, and are pinned nowhere.
 pub fn pass_all() -> Result<Ebpf> {
     let mut loader = EbpfLoader::new();
-    for map in [
-        "NODES",
-        "VTEPS",
-        "NETWORKS",
-        "ENDPOINTS",
-        "NEIGHBOURS",
-        "LINKS",
-        "SERVICES",
-        "SLOTS",
-        "BACKENDS",
-        "FLOWS",
-        "LABELS",
-        "TALLIES",
-        "PACE",
-        "LIVE",
-        "LOCALS",
-        "ROUTES",
-    ] {
+    for map in LARGE_MAPS {
         loader.map_max_entries(map, 1);
     }
     let mut program = loader.load(mesh_daemon::datapath::loader::OBJECT).context("loading the object")?;
