@@ -67,6 +67,8 @@ pub struct NodeOptions {
     pub own_clock: bool,
     /// The program of its daemon, where that is of an earlier version.
     pub meshd: Option<PathBuf>,
+    /// The file that its daemon sees as /etc/resolv.conf. The daemon then has its own mount namespace.
+    pub resolv_conf: Option<PathBuf>,
 }
 
 /// The direction in which a link fails.
@@ -259,6 +261,11 @@ impl Node {
         let script = format!("hostname {hostname} && exec \"$@\"");
         let mut argv: Vec<std::ffi::OsString> =
             ["unshare", "--uts", "sh", "-c", &script, "sh"].into_iter().map(Into::into).collect();
+        if let Some(file) = &self.runs.resolv_conf {
+            let script = "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
+            argv.extend(["unshare", "--mount", "--propagation", "slave", "sh", "-c", script].map(Into::into));
+            argv.push(file.into());
+        }
         argv.push(self.runs.meshd.clone().map_or_else(|| program("meshd"), Ok)?.into());
         argv.extend(["--pin-dir".into(), self.pins.clone().into(), "node".into()]);
         argv.extend(["--root".into(), self.root().into(), "--run".into(), self.run_dir().into()]);

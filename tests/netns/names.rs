@@ -16,13 +16,13 @@ const FRONT: NetworkKey = NetworkKey(1);
 const BACK: NetworkKey = NetworkKey(2);
 
 /// Resolvers on a thread of their own, outside of any namespace of the test.
-struct Running {
+pub(crate) struct Running {
     stop: CancellationToken,
     thread: JoinHandle<Result<(), DnsError>>,
 }
 
 impl Running {
-    fn start(resolver: Arc<Resolver>, tasks: Vec<(Sockets, Arc<View>)>) -> Self {
+    pub(crate) fn start(resolver: Arc<Resolver>, tasks: Vec<(Sockets, Arc<View>)>) -> Self {
         let stop = CancellationToken::new();
         let until = stop.clone();
         let thread = std::thread::spawn(move || {
@@ -41,18 +41,18 @@ impl Running {
         Self { stop, thread }
     }
 
-    fn end(self) {
+    pub(crate) fn end(self) {
         self.stop.cancel();
         self.thread.join().unwrap().unwrap();
     }
 }
 
-fn sockets(ns: &Netns, address: SocketAddr) -> Sockets {
+pub(crate) fn sockets(ns: &Netns, address: SocketAddr) -> Sockets {
     let bind = || Sockets { udp: UdpSocket::bind(address).unwrap(), tcp: TcpListener::bind(address).unwrap() };
     ns.enter(bind).unwrap()
 }
 
-fn names(texts: &[&str]) -> Vec<String> {
+pub(crate) fn names(texts: &[&str]) -> Vec<String> {
     texts.iter().map(|text| (*text).to_owned()).collect()
 }
 
@@ -60,7 +60,7 @@ fn task(last: u8) -> IpAddr {
     Ipv4Addr::new(10, 0, 1, last).into()
 }
 
-fn resolver(zone: &Arc<Zone>) -> Arc<Resolver> {
+pub(crate) fn resolver(zone: &Arc<Zone>) -> Arc<Resolver> {
     Arc::new(Resolver::new(Arc::clone(zone), Forwarder::new(vec![]), StdRng::seed_from_u64(1)))
 }
 

@@ -13,7 +13,7 @@ use crate::model::meta::Labels;
 use crate::model::payload::{Payload, PayloadId};
 use crate::model::resources::GenericResource;
 use crate::runtime::images::Credentials;
-use crate::runtime::{Container, FileContent};
+use crate::runtime::{Container, FileContent, HostNames};
 
 /// Address of the embedded DNS resolver in a task's namespace, as in Docker.
 pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -36,6 +36,7 @@ pub(super) fn container(
     facts: &TemplateContext,
     own: &[Cidr],
     netns: Option<PathBuf>,
+    host_names: HostNames,
 ) -> Result<Container, SpecError> {
     let task = &assigned.task;
     let mut spec = task.spec.container.clone();
@@ -97,6 +98,7 @@ pub(super) fn container(
         netns,
         addresses,
         nameservers,
+        host_names,
         credentials: credentials(assigned),
     })
 }

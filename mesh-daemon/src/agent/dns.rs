@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,11 +12,14 @@ use rand::SeedableRng as _;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::AgentConfig;
 use super::container::custom_nameservers;
 use super::desired::GossipState;
 use super::task::TaskNetwork;
 use crate::datapath::{self, Pins};
-use crate::dns::{self, Forwarder, Host, NetworkKey, Owner, Resolver, Service, SocketStore, Sockets, View, Zone};
+use crate::dns::{
+    self, Forwarder, Host, NetworkKey, Owner, Resolver, Service, SocketStore, Sockets, TaskServers, View, Zone,
+};
 use crate::model::assignment::Assignments;
 use crate::model::cidr::Cidr;
 use crate::model::id::{NetworkId, TaskId};
@@ -24,9 +28,6 @@ use crate::model::service::EndpointMode;
 use crate::report::chain;
 use crate::runtime::netns;
 use crate::supervisor::Supervisor;
-
-/// Source of the upstream servers for external names.
-const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// Maximum wait for the data path to load.
 const DATAPATH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,7 +50,7 @@ pub(super) struct TaskDns {
     resolver: Arc<Resolver>,
     records: Records,
     networks: Networks,
-    served: BTreeMap<TaskId, CancellationToken>,
+    served: BTreeMap<TaskId, (CancellationToken, Arc<View>)>,
     servers: JoinSet<()>,
     socket_store: SocketStore,
     pins: Pins,
@@ -57,17 +58,11 @@ pub(super) struct TaskDns {
 }
 
 impl TaskDns {
-    pub(super) fn new(supervisor: Supervisor, socket_store: SocketStore, pins: Pins) -> Self {
+    pub(super) fn new(config: &AgentConfig) -> Self {
         let zone = Arc::new(Zone::default());
-        let servers = dns::upstreams(RESOLV_CONF).unwrap_or_else(|error| {
-            tracing::warn!(
-                error = chain(&error),
-                "dns: failed to read upstream servers; external names will not resolve"
-            );
-            Vec::new()
-        });
         let rng = rand::rngs::StdRng::from_rng(&mut rand::rng());
-        let resolver = Arc::new(Resolver::new(Arc::clone(&zone), Forwarder::new(servers), rng));
+        let resolver = Arc::new(Resolver::new(Arc::clone(&zone), Forwarder::following(dns::RESOLV_CONF.into()), rng));
+        config.snapshot.put_resolver(&resolver);
         Self {
             zone,
             resolver,
@@ -75,9 +70,9 @@ impl TaskDns {
             networks: Networks::new(),
             served: BTreeMap::new(),
             servers: JoinSet::new(),
-            socket_store,
-            pins,
-            supervisor,
+            socket_store: config.resolvers.clone(),
+            pins: config.packets.pins.clone(),
+            supervisor: config.supervisor.clone(),
         }
     }
 
@@ -95,17 +90,18 @@ impl TaskDns {
         self.follow_records(if is_applied || is_first { now } else { without_additions(now, &self.records) });
         self.socket_store.retain(|task| assignments.tasks.contains_key(&TaskId::from_u128(task)));
         for (task, linked) in links {
-            if !self.served.contains_key(task)
-                && let Some(assigned) = assignments.tasks.get(task)
-            {
-                let networks = assigned.task.networks.iter().map(|attachment| key(attachment.network_id));
-                let resolver = self.resolver_of(&custom_nameservers(&assigned.task.spec.container));
-                self.serve(*task, linked, networks.collect(), resolver);
+            let Some(assigned) = assignments.tasks.get(task) else { continue };
+            let networks = assigned.task.networks.iter().map(|attachment| key(attachment.network_id)).collect();
+            if let Some((_, view)) = self.served.get(task) {
+                view.set(networks);
+            } else {
+                let servers = task_servers(&custom_nameservers(&assigned.task.spec.container), linked);
+                self.serve(*task, linked, Arc::new(View::new(networks).with_servers(servers)));
             }
         }
         let gone: Vec<_> = self.served.keys().filter(|task| !links.contains_key(task)).copied().collect();
         for task in gone {
-            if let Some(stop) = self.served.remove(&task) {
+            if let Some((stop, _)) = self.served.remove(&task) {
                 stop.cancel();
             }
             self.socket_store.forget(task.to_u128());
@@ -149,17 +145,7 @@ impl TaskDns {
         self.records = now;
     }
 
-    /// The shared resolver, or a separate one if the task has its own upstream servers.
-    fn resolver_of(&self, servers: &[IpAddr]) -> Arc<Resolver> {
-        if servers.is_empty() {
-            return Arc::clone(&self.resolver);
-        }
-        let servers = servers.iter().map(|server| SocketAddr::new(*server, dns::ADDRESS.port()));
-        let rng = rand::rngs::StdRng::from_rng(&mut rand::rng());
-        Arc::new(Resolver::new(Arc::clone(&self.zone), Forwarder::new(servers.collect()), rng))
-    }
-
-    fn serve(&mut self, task: TaskId, linked: &TaskNetwork, networks: Vec<NetworkKey>, resolver: Arc<Resolver>) {
+    fn serve(&mut self, task: TaskId, linked: &TaskNetwork, view: Arc<View>) {
         let (socket_store, netns, pins) = (self.socket_store.clone(), linked.netns.clone(), self.pins.clone());
         let is_early = !self.socket_store.has(task.to_u128()) && !datapath::names::is_pinned(&pins);
         let open = {
@@ -174,7 +160,8 @@ impl TaskDns {
             }
         }
         let (stop, supervisor) = (CancellationToken::new(), self.supervisor.clone());
-        let (until, view) = (stop.clone(), Arc::new(View::new(networks)));
+        let (until, resolver) = (stop.clone(), Arc::clone(&self.resolver));
+        self.served.insert(task, (stop, Arc::clone(&view)));
         self.servers.spawn(async move {
             if is_early {
                 until_datapath_ready(&pins).await;
@@ -186,7 +173,24 @@ impl TaskDns {
             };
             supervisor.supervise(&format!("the resolver of task {task}"), &until, begin).await;
         });
-        self.served.insert(task, stop);
+    }
+}
+
+/// The path of a task's network namespace.
+#[derive(Debug)]
+struct TaskNamespace(PathBuf);
+
+impl dns::Namespace for TaskNamespace {
+    fn socket(&self, open: &(dyn Fn() -> std::io::Result<OwnedFd> + Sync)) -> std::io::Result<OwnedFd> {
+        netns::enter(&self.0, open).map_err(|error| std::io::Error::other(chain(&error)))?
+    }
+}
+
+fn task_servers(servers: &[IpAddr], linked: &TaskNetwork) -> TaskServers {
+    TaskServers {
+        addresses: servers.iter().map(|server| SocketAddr::new(*server, dns::ADDRESS.port())).collect(),
+        local_subnets: linked.own.clone(),
+        namespace: Arc::new(TaskNamespace(linked.netns.clone())),
     }
 }
 

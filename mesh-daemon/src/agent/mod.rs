@@ -11,6 +11,7 @@ mod container;
 mod datapath;
 mod desired;
 mod dns;
+mod host_names;
 mod ipv6;
 mod linger;
 mod payloads;
@@ -213,7 +214,7 @@ impl Agent {
         let mut adoption = Adoption::new(worker.running_before());
         worker.follow(&running.assignments.tasks, false);
         let mut links = links.subscribe();
-        let mut names = TaskDns::new(config.supervisor.clone(), config.resolvers.clone(), config.packets.pins.clone());
+        let mut names = TaskDns::new(&config);
         let (mut members, mut gone) = (config.gossip.members(), config.gossip.removed_tasks());
         let (mut removed, mut inbox) = (config.snapshot.watch_removed(), Vec::new());
         loop {
@@ -334,6 +335,7 @@ async fn shared(
         reporter,
         clock: config.clock.clone(),
         announcement: config.announcement.clone(),
+        node_addresses: config.node_addresses.clone(),
         namespaces: config.namespaces.clone(),
         links,
         veth_specs: veth_specs(config, Arc::clone(&own)),

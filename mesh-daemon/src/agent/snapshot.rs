@@ -1,13 +1,14 @@
 //! Agent state that the rest of the node can read.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use tokio::sync::watch;
 use tokio::time::{Duration, Instant};
 
 use super::desired::{self, Omitted};
 use crate::datapath::desired::Subnet;
+use crate::dns::{Counters, Resolver};
 use crate::model::assignment::{Assignments, PeerNode};
 use crate::model::firewall::Rules;
 use crate::model::id::{NetworkId, ServiceId, TaskId};
@@ -26,6 +27,7 @@ pub struct AgentSnapshot {
     /// The latest assignments.
     pub(super) assignments: Arc<Mutex<Assignments>>,
     map_usage: Arc<Mutex<Vec<MapUsage>>>,
+    resolver: Arc<Mutex<Weak<Resolver>>>,
     path_mtu: Arc<Mutex<Option<u32>>>,
     omitted: Arc<Mutex<Omitted>>,
     datapath_failure: Arc<Mutex<Option<String>>>,
@@ -107,6 +109,16 @@ impl AgentSnapshot {
     #[must_use]
     pub fn map_usage(&self) -> Vec<MapUsage> {
         lock(&self.map_usage).clone()
+    }
+
+    /// The DNS queries of local tasks since the agent started.
+    #[must_use]
+    pub fn dns_queries(&self) -> Counters {
+        lock(&self.resolver).upgrade().map(|resolver| resolver.counters()).unwrap_or_default()
+    }
+
+    pub(super) fn put_resolver(&self, resolver: &Arc<Resolver>) {
+        *lock(&self.resolver) = Arc::downgrade(resolver);
     }
 
     /// One line per reason why entries are omitted from the data path.

@@ -36,6 +36,8 @@ pub struct Counts {
     pub services: BTreeMap<String, ServiceCounts>,
     /// Name, used entries and capacity of each map.
     pub map_usage: Vec<(&'static str, usize, u32)>,
+    /// DNS queries by outcome, since the daemon started.
+    pub dns_queries: Vec<(&'static str, u64)>,
 }
 
 /// Traffic of one service on this node. Nodes report it to managers, which may run another version.
@@ -138,6 +140,13 @@ const METRICS: &[Metric] = &[
     counter("mesh_service_flows", &["service"], "TCP connections and UDP flows to this node's tasks", |values| {
         of_services(values, |counts| counts.flows)
     }),
+    counter(
+        "mesh_dns_queries",
+        &["outcome"],
+        "DNS queries of this node's tasks since the daemon started: \
+         answered, forwarded, failed (upstream), refused (over a limit), malformed",
+        |values| values.packets.dns_queries.iter().map(|(outcome, count)| (vec![*outcome], *count)).collect(),
+    ),
     gauge("mesh_map_entries", &["map"], "Entries in use in an eBPF map (maps-abi.md)", |values| {
         values.packets.map_usage.iter().map(|(map, used, _)| (vec![*map], *used as u64)).collect()
     }),

@@ -1,153 +1,166 @@
-//! Forwards external queries to the node's upstream servers. Messages pass unmodified and are not cached.
+//! Forwards external queries to a task's own servers or the host's. Messages pass unmodified and are not cached.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
 
-/// Maximum concurrent upstream queries per node, as in Docker.
-const MAX_IN_FLIGHT: usize = 1024;
+use super::ADDRESS;
+use super::exchange::{ID_BYTES, Namespace, Transport, exchange};
+use super::resolv_conf::HostServers;
+use crate::model::cidr::Cidr;
+
+/// Concurrent upstream queries that the tasks of a node share, as in Docker. Further queries get SERVFAIL.
+const MAX_SHARED: usize = 1024;
+/// Concurrent upstream queries that each task has for itself, so that other tasks cannot starve it.
+pub(super) const MAX_RESERVED: usize = 8;
 /// Maximum number of upstream servers, tried in order (`MAXNS` in resolv.conf(5)).
 const MAX_SERVERS: usize = 3;
 /// Timeout per server. The C library's resolver retries after five seconds.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_millis(1500);
-const PORT: u16 = 53;
-/// Maximum size of a UDP response.
-const DATAGRAM: usize = 4096;
-const ID: usize = 2;
-
-/// The transport of a query, which is also used to forward it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Transport {
-    Udp,
-    Tcp,
-}
-
-/// Failure to load the upstream servers.
-#[derive(Debug, thiserror::Error)]
-pub enum UpstreamError {
-    /// The file cannot be read.
-    #[error("dns: read {path}")]
-    Read {
-        /// Path of the file.
-        path: String,
-        /// The I/O error.
-        #[source]
-        source: io::Error,
-    },
-    /// The file has no `nameserver` line.
-    #[error("dns: {path} names no server: add a line `nameserver ADDRESS`")]
-    NoServer {
-        /// Path of the file.
-        path: String,
-    },
-}
 
 /// Failure to forward a query.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum ForwardError {
     #[error("no upstream server is configured")]
     NoServer,
-    #[error("limit of {MAX_IN_FLIGHT} concurrent queries reached")]
+    #[error("limit of {MAX_SHARED} concurrent queries reached")]
     Busy,
     #[error("all upstream servers failed; last tried {server}: {why}")]
     Unanswered { server: SocketAddr, why: String },
 }
 
-/// Reads the name servers from a file in resolv.conf format.
-///
-/// # Errors
-///
-/// The file cannot be read or lists no server.
-pub fn upstreams(path: &str) -> Result<Vec<SocketAddr>, UpstreamError> {
-    let text = std::fs::read(path).map_err(|source| UpstreamError::Read { path: path.to_owned(), source })?;
-    // Skip unknown lines, as the C library does.
-    let (config, _) = resolv_conf::Config::parse_with_errors(&text);
-    let servers: Vec<_> = config.nameservers.iter().map(|server| SocketAddr::new(server.into(), PORT)).collect();
-    if servers.is_empty() {
-        return Err(UpstreamError::NoServer { path: path.to_owned() });
+/// The servers that replace the host's for one task (`--dns`).
+#[derive(Debug)]
+pub struct TaskServers {
+    /// The servers, in order.
+    pub addresses: Vec<SocketAddr>,
+    /// The task's subnets that are not in the zone.
+    pub local_subnets: Vec<Cidr>,
+    /// The task's network namespace.
+    pub namespace: Arc<dyn Namespace>,
+}
+
+/// The forwarding state of one task.
+#[derive(Debug)]
+pub(super) struct TaskQueries {
+    servers: Option<TaskServers>,
+    reserved: Semaphore,
+    /// Bounded by the server's limit of queries per task.
+    pending: Mutex<Vec<Weak<PendingQuery>>>,
+}
+
+/// A query in flight, without its ID.
+#[derive(Debug)]
+struct PendingQuery {
+    transport: Transport,
+    body: Vec<u8>,
+    response: OnceCell<Result<Vec<u8>, ForwardError>>,
+}
+
+impl TaskQueries {
+    pub(super) fn new(mut servers: Option<TaskServers>) -> Self {
+        if let Some(servers) = &mut servers {
+            // The resolver is not its own upstream server.
+            servers.addresses.retain(|server| server.ip().to_canonical() != ADDRESS.ip());
+        }
+        let servers = servers.filter(|servers| !servers.addresses.is_empty());
+        Self { servers, reserved: Semaphore::new(MAX_RESERVED), pending: Mutex::default() }
     }
-    Ok(servers)
+
+    /// Equal queries share one exchange. This also ends the loop through a server that forwards back to this resolver.
+    fn join(&self, body: &[u8], transport: Transport) -> Arc<PendingQuery> {
+        let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        pending.retain(|query| query.upgrade().is_some_and(|query| !query.response.initialized()));
+        let equal = pending.iter().filter_map(Weak::upgrade).find(|it| it.transport == transport && it.body == body);
+        equal.unwrap_or_else(|| {
+            let query = Arc::new(PendingQuery { transport, body: body.to_vec(), response: OnceCell::new() });
+            pending.push(Arc::downgrade(&query));
+            query
+        })
+    }
+
+    /// The task's namespace, if only the task reaches `server`. The node asks other servers itself, because a query
+    /// from the task would occupy an egress port.
+    fn namespace_for(&self, server: IpAddr, is_overlay: impl Fn(IpAddr) -> bool) -> Option<Arc<dyn Namespace>> {
+        let own = self.servers.as_ref()?;
+        let is_local = server.is_loopback() || own.local_subnets.iter().any(|subnet| subnet.contains(server));
+        (is_local || is_overlay(server)).then(|| Arc::clone(&own.namespace))
+    }
+}
+
+impl Default for TaskQueries {
+    fn default() -> Self {
+        Self::new(None)
+    }
+}
+
+enum Upstreams {
+    Fixed(Vec<SocketAddr>),
+    File(HostServers),
 }
 
 /// Client for the upstream servers.
 pub struct Forwarder {
-    servers: Vec<SocketAddr>,
-    timeout: Duration,
-    in_flight: Semaphore,
+    upstreams: Upstreams,
+    pub(super) timeout: Duration,
+    pub(super) shared: Semaphore,
 }
 
 impl Forwarder {
     /// Creates a forwarder that tries the first three `servers` in order.
     pub fn new(servers: Vec<SocketAddr>) -> Self {
-        Self::with_timeout(servers, UPSTREAM_TIMEOUT)
+        Self { upstreams: Upstreams::Fixed(servers), timeout: UPSTREAM_TIMEOUT, shared: Semaphore::new(MAX_SHARED) }
     }
 
-    pub(super) fn with_timeout(mut servers: Vec<SocketAddr>, timeout: Duration) -> Self {
-        servers.truncate(MAX_SERVERS);
-        Self { servers, timeout, in_flight: Semaphore::new(MAX_IN_FLIGHT) }
+    /// Creates a forwarder that follows the servers of a resolv.conf.
+    pub fn following(path: PathBuf) -> Self {
+        Self { upstreams: Upstreams::File(HostServers::new(path)), ..Self::new(Vec::new()) }
     }
 
-    pub(super) async fn query(&self, query: &[u8], transport: Transport) -> Result<Vec<u8>, ForwardError> {
-        let _permit = self.in_flight.try_acquire().map_err(|_| ForwardError::Busy)?;
+    /// Forwards a valid query. `is_overlay` tells whether an address is in one of the task's networks.
+    pub(super) async fn query(
+        &self,
+        query: &[u8],
+        transport: Transport,
+        task: &TaskQueries,
+        is_overlay: impl Fn(IpAddr) -> bool,
+    ) -> Result<Vec<u8>, ForwardError> {
+        let (id, body) = query.split_at(ID_BYTES);
+        let pending = task.join(body, transport);
+        let ask = || self.try_servers(query, transport, task, is_overlay);
+        let mut response = pending.response.get_or_init(ask).await.clone()?;
+        response[..ID_BYTES].copy_from_slice(id);
+        Ok(response)
+    }
+
+    async fn try_servers(
+        &self,
+        query: &[u8],
+        transport: Transport,
+        task: &TaskQueries,
+        is_overlay: impl Fn(IpAddr) -> bool,
+    ) -> Result<Vec<u8>, ForwardError> {
+        let permit = task.reserved.try_acquire().or_else(|_| self.shared.try_acquire());
+        let _permit = permit.map_err(|_| ForwardError::Busy)?;
+        let servers = match (&task.servers, &self.upstreams) {
+            (Some(own), _) => own.addresses.clone(),
+            (None, Upstreams::Fixed(servers)) => servers.clone(),
+            (None, Upstreams::File(file)) => file.current().await,
+        };
         let mut last = ForwardError::NoServer;
-        for server in &self.servers {
-            let exchange = async {
-                match transport {
-                    Transport::Udp => by_udp(*server, query).await,
-                    Transport::Tcp => by_tcp(*server, query).await,
-                }
-            };
-            match timeout(self.timeout, exchange).await {
-                Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(error)) => last = ForwardError::Unanswered { server: *server, why: error.to_string() },
-                Err(_) => last = ForwardError::Unanswered { server: *server, why: "timed out".to_owned() },
+        for server in servers.into_iter().take(MAX_SERVERS) {
+            let namespace = task.namespace_for(server.ip(), &is_overlay);
+            let exchanged = timeout(self.timeout, exchange(server, query, transport, namespace)).await;
+            match exchanged.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+                Ok(response) => return Ok(response),
+                Err(error) => last = ForwardError::Unanswered { server, why: error.to_string() },
             }
         }
         Err(last)
     }
-}
-
-/// Sends each query from a new ephemeral port, to reject stray and off-path spoofed responses (RFC 5452 section 9.2).
-async fn by_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let any = match server.ip() {
-        IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
-        IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
-    };
-    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
-    socket.connect(server).await?;
-    socket.send(query).await?;
-    let mut answer = vec![0; DATAGRAM];
-    loop {
-        let length = socket.recv(&mut answer).await?;
-        if is_answer(query, &answer[..length]) {
-            answer.truncate(length);
-            return Ok(answer);
-        }
-    }
-}
-
-async fn by_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect(server).await?;
-    let length = u16::try_from(query.len()).map_err(io::Error::other)?;
-    let mut message = length.to_be_bytes().to_vec();
-    message.extend(query);
-    stream.write_all(&message).await?;
-    let length = stream.read_u16().await?;
-    let mut answer = vec![0; usize::from(length)];
-    stream.read_exact(&mut answer).await?;
-    if !is_answer(query, &answer) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "response does not match the query"));
-    }
-    Ok(answer)
-}
-
-fn is_answer(query: &[u8], answer: &[u8]) -> bool {
-    const HEADER: usize = 12;
-    const QR_BIT: u8 = 0x80;
-    answer.len() >= HEADER && answer[..ID] == query[..ID] && answer[2] & QR_BIT != 0
 }

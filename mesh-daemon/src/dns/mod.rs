@@ -10,15 +10,16 @@
 //! | any of these, and `.NETWORK` | the same, in that network alone |
 //! | an address, in reverse | `NAME.NETWORK` |
 //!
-//! An unknown single-label name gets NXDOMAIN, so that cluster names do not leak upstream. Other unknown names are
-//! forwarded unmodified.
+//! A service's name hides a container's. Unknown names are forwarded unmodified.
 //!
 //! - [`Zone`] holds the records of all networks, once per node. The agent updates it incrementally.
 //! - [`Resolver`] answers one message. Its only I/O goes through [`Forwarder`].
 //! - [`serve`] drives the sockets of one task, which the caller binds in the task's namespace.
 //! - [`SocketStore`] keeps the sockets open across daemon restarts.
 
+mod exchange;
 mod forwarder;
+mod resolv_conf;
 mod resolver;
 mod server;
 mod socket_store;
@@ -27,7 +28,9 @@ mod zone;
 #[cfg(test)]
 mod tests;
 
-pub use forwarder::{Forwarder, UpstreamError, upstreams};
+pub use exchange::Namespace;
+pub use forwarder::{Forwarder, TaskServers};
+pub use resolv_conf::{RESOLV_CONF, ResolvConf};
 pub use resolver::{Counters, Resolver, View};
 pub use server::{DnsError, Sockets, serve};
 pub use socket_store::{SocketStore, TaskSockets, follow, inherit, send_all};

@@ -12,7 +12,8 @@ use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
-use super::forwarder::{Forwarder, Transport};
+use super::exchange::Transport;
+use super::forwarder::{ForwardError, Forwarder, TaskQueries, TaskServers};
 use super::zone::{Kind, LookupResult, NetworkKey, Zone};
 
 /// TTL of task addresses, in seconds. Load balancing drops a task much sooner.
@@ -25,16 +26,23 @@ const DEFAULT_UDP_BYTES: u16 = 512;
 const MAX_UDP_BYTES: u16 = 4096;
 const HEADER: usize = 12;
 
-/// The networks visible to one task, in lookup order.
+/// The networks visible to one task, in lookup order, and its upstream servers.
 #[derive(Debug, Default)]
 pub struct View {
     networks: ArcSwap<Vec<NetworkKey>>,
+    queries: TaskQueries,
 }
 
 impl View {
     /// A view of these networks.
     pub fn new(networks: Vec<NetworkKey>) -> Self {
-        Self { networks: ArcSwap::from_pointee(networks) }
+        Self { networks: ArcSwap::from_pointee(networks), queries: TaskQueries::default() }
+    }
+
+    /// Forwards to these servers, if there are any, instead of the host's.
+    #[must_use]
+    pub fn with_servers(self, servers: TaskServers) -> Self {
+        Self { queries: TaskQueries::new(Some(servers)), ..self }
     }
 
     /// Replaces the visible networks.
@@ -50,12 +58,26 @@ pub struct Counters {
     pub answered: u64,
     /// Answered by an upstream server.
     pub forwarded: u64,
-    /// SERVFAIL because no upstream server responded in time.
+    /// Every upstream server failed, refused or timed out.
     pub failed: u64,
     /// SERVFAIL because too many queries were in flight.
     pub refused: u64,
     /// Not a valid query: dropped, or answered with FORMERR.
     pub malformed: u64,
+}
+
+impl Counters {
+    /// Each count with the name of its outcome.
+    pub fn by_outcome(self) -> [(&'static str, u64); 5] {
+        let Self { answered, forwarded, failed, refused, malformed } = self;
+        [
+            ("answered", answered),
+            ("forwarded", forwarded),
+            ("failed", failed),
+            ("refused", refused),
+            ("malformed", malformed),
+        ]
+    }
 }
 
 #[derive(Debug, Default)]
@@ -145,17 +167,19 @@ impl Resolver {
         encode(&request, code, Vec::new(), transport)
     }
 
-    /// Forwards a query upstream. Returns SERVFAIL if that fails.
-    pub(super) async fn forward(&self, message: &[u8], transport: Transport) -> Option<Vec<u8>> {
-        match self.forwarder.query(message, transport).await {
+    /// Forwards a query upstream. Returns an error response if that fails.
+    pub(super) async fn forward(&self, message: &[u8], view: &View, transport: Transport) -> Option<Vec<u8>> {
+        let is_overlay = |server| self.zone.has_address(&view.networks.load(), server);
+        match self.forwarder.query(message, transport, &view.queries, is_overlay).await {
             Ok(answer) => {
                 add(&self.counters.forwarded);
                 Some(answer)
             }
-            Err(error) => {
+            Err(ForwardError::Busy) => self.refuse(message),
+            Err(error @ (ForwardError::NoServer | ForwardError::Unanswered { .. })) => {
                 tracing::debug!(%error, "dns: failed to forward query");
                 add(&self.counters.failed);
-                failure(message)
+                failure(message, unanswered_code)
             }
         }
     }
@@ -163,7 +187,7 @@ impl Resolver {
     /// Builds the SERVFAIL response for a query over the in-flight limit.
     pub(super) fn refuse(&self, message: &[u8]) -> Option<Vec<u8>> {
         add(&self.counters.refused);
-        failure(message)
+        failure(message, |_| ResponseCode::ServFail)
     }
 
     fn lookup(&self, query: &Query, view: &View) -> Verdict {
@@ -187,7 +211,6 @@ impl Resolver {
         };
         match self.zone.find(&networks, name, is_queried).or_else(localhost) {
             Some(found) => Verdict::Records(self.records(query, found)),
-            None if is_single(name) || self.zone.is_authoritative(&networks, name) => Verdict::NoSuchName,
             None => Verdict::External,
         }
     }
@@ -232,10 +255,15 @@ fn add(count: &AtomicU64) {
     count.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Whether a name is a single label or `tasks.LABEL`, and so can only be a cluster name. The root is not.
-fn is_single(name: &str) -> bool {
-    let service = name.strip_prefix("tasks.").unwrap_or(name);
-    !service.is_empty() && !service.contains('.')
+/// `LABEL` and `tasks.LABEL` most likely name a missing service, and servers such as systemd-resolved refuse single
+/// labels. NXDOMAIN lets the client go on to its search domains without retries.
+fn unanswered_code(request: &Message) -> ResponseCode {
+    let labels: Vec<_> = request.queries.iter().flat_map(|query| query.name.iter()).collect();
+    match labels[..] {
+        [_] => ResponseCode::NXDomain,
+        [first, _] if first.eq_ignore_ascii_case(b"tasks") => ResponseCode::NXDomain,
+        _ => ResponseCode::ServFail,
+    }
 }
 
 fn encode(request: &Message, code: ResponseCode, records: Vec<Record>, transport: Transport) -> Reply {
@@ -276,12 +304,12 @@ fn format_error(message: &[u8]) -> Option<Vec<u8>> {
     header_only(message, ResponseCode::FormErr)
 }
 
-/// Builds a SERVFAIL response.
-fn failure(message: &[u8]) -> Option<Vec<u8>> {
+/// Builds an error response.
+fn failure(message: &[u8], code: fn(&Message) -> ResponseCode) -> Option<Vec<u8>> {
     let Ok(request) = Message::from_vec(message) else {
         return header_only(message, ResponseCode::ServFail);
     };
-    match encode(&request, ResponseCode::ServFail, Vec::new(), Transport::Udp) {
+    match encode(&request, code(&request), Vec::new(), Transport::Udp) {
         Reply::Now(answer) => Some(answer),
         Reply::Forward | Reply::Nothing => None,
     }

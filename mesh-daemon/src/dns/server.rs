@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::forwarder::Transport;
+use super::exchange::Transport;
 use super::resolver::{Reply, Resolver, View};
 
 /// Maximum forwarded queries plus TCP connections per task. Further queries get SERVFAIL; further connections wait.
@@ -104,7 +104,7 @@ impl Task {
             Reply::Forward if work.len() < MAX_IN_FLIGHT => {
                 let (task, socket, query) = (self.clone(), Arc::clone(socket), query.to_vec());
                 work.spawn(async move {
-                    if let Some(answer) = task.resolver.forward(&query, Transport::Udp).await {
+                    if let Some(answer) = task.resolver.forward(&query, &task.view, Transport::Udp).await {
                         send(&socket, &answer, from);
                     }
                 });
@@ -141,7 +141,7 @@ impl Task {
             let answer = match self.resolver.reply(&query, &self.view, Transport::Tcp) {
                 Reply::Now(answer) => Some(answer),
                 Reply::Nothing => None,
-                Reply::Forward => self.resolver.forward(&query, Transport::Tcp).await,
+                Reply::Forward => self.resolver.forward(&query, &self.view, Transport::Tcp).await,
             };
             let Some(answer) = answer else {
                 return Ok(()); // not a DNS query: close the connection

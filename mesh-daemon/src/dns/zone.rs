@@ -73,10 +73,18 @@ pub(super) enum Kind {
     Task,
 }
 
+/// The kind of an owner, in order of precedence. Any node can name a container, but only a manager a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Service,
+    Container,
+}
+
 /// One owner's addresses for a name.
 #[derive(Debug, Clone)]
 struct DnsEntry {
     owner: Owner,
+    rank: Rank,
     kind: Kind,
     addresses: Box<[IpAddr]>,
 }
@@ -99,7 +107,7 @@ impl LookupResult {
 struct Network {
     name: String,
     subnets: Vec<Cidr>,
-    /// Keyed by lower-case name. A name rarely has more than one owner.
+    /// Keyed by lower-case name. A name rarely has more than one owner; they are sorted by rank.
     names: HashMap<Box<str>, Vec<DnsEntry>>,
     owned: HashMap<Owner, Owned>,
     reverse: HashMap<IpAddr, (Owner, Box<str>)>,
@@ -142,7 +150,13 @@ impl Zone {
             if service.vips.is_empty() { (Kind::Task, &service.tasks) } else { (Kind::Vip, &service.vips) };
         let named = service.names.iter().map(|name| (name.clone(), kind, addresses));
         let tasks = service.names.iter().map(|name| (format!("tasks.{name}"), Kind::Task, &service.tasks));
-        self.put(key, owner, named.chain(tasks).collect(), service.names.first().map(|name| (name, &service.vips)))
+        self.put(
+            key,
+            owner,
+            Rank::Service,
+            named.chain(tasks).collect(),
+            service.names.first().map(|name| (name, &service.vips)),
+        )
     }
 
     /// Replaces the records of a task.
@@ -152,7 +166,7 @@ impl Zone {
     /// A name is invalid, or the network is unknown or full. The zone is then unchanged.
     pub fn put_host(&self, key: NetworkKey, owner: Owner, host: &Host) -> Result<(), ZoneError> {
         let named = host.names.iter().map(|name| (name.clone(), Kind::Task, &host.addresses));
-        self.put(key, owner, named.collect(), host.names.first().map(|name| (name, &host.addresses)))
+        self.put(key, owner, Rank::Container, named.collect(), host.names.first().map(|name| (name, &host.addresses)))
     }
 
     /// Removes the records of an owner.
@@ -166,6 +180,7 @@ impl Zone {
         &self,
         key: NetworkKey,
         owner: Owner,
+        rank: Rank,
         named: Vec<(String, Kind, &Vec<IpAddr>)>,
         reverse: Option<(&String, &Vec<IpAddr>)>,
     ) -> Result<(), ZoneError> {
@@ -184,7 +199,8 @@ impl Zone {
             let name: Box<str> = name.to_ascii_lowercase().into();
             let entries = network.names.entry(name.clone()).or_default();
             if entries.iter().all(|entry| entry.owner != owner) {
-                entries.push(DnsEntry { owner, kind, addresses: addresses.as_slice().into() });
+                entries.push(DnsEntry { owner, rank, kind, addresses: addresses.as_slice().into() });
+                entries.sort_by_key(|entry| entry.rank);
                 entries.shrink_to_fit();
                 owned.names.push(name);
             }
@@ -200,7 +216,8 @@ impl Zone {
     }
 
     /// Resolves a name (lower case, no trailing dot) in the first network of `view` that has it. If its owner has no
-    /// address of the queried family there, uses the first network in which that owner has one.
+    /// address of the queried family there, uses the first network in which that owner has one. A service in
+    /// any of the networks hides containers.
     pub(super) fn find(
         &self,
         view: &[NetworkKey],
@@ -211,19 +228,14 @@ impl Zone {
         let seen = || view.iter().filter_map(|key| networks.get(key));
         let plain = seen().filter_map(|network| network.entries(name));
         let qualified = seen().filter_map(|network| network.entries(network.unqualified(name)?));
-        let known: Vec<_> = plain.chain(qualified).collect();
+        let mut known: Vec<_> = plain.chain(qualified).collect();
+        known.sort_by_key(|entries| entries.first().map(|entry| entry.rank));
         let first = *known.first()?;
         let has_family = |entries: &&&[DnsEntry]| {
             let is_same = entries.iter().all(|entry| first.iter().any(|other| other.owner == entry.owner));
             is_same && entries.iter().flat_map(|entry| &entry.addresses).any(&is_queried)
         };
         Some(LookupResult::of(known.iter().find(has_family).copied().unwrap_or(first)))
-    }
-
-    /// Whether a name is in the domain of one of these networks, and so must not be forwarded.
-    pub(super) fn is_authoritative(&self, view: &[NetworkKey], name: &str) -> bool {
-        let networks = self.read();
-        view.iter().filter_map(|key| networks.get(key)).any(|network| network.unqualified(name).is_some())
     }
 
     /// Reverse lookup: returns `NAME.NETWORK`.
@@ -253,8 +265,9 @@ impl Zone {
 }
 
 impl Network {
+    /// The entries of the first rank.
     fn entries(&self, name: &str) -> Option<&[DnsEntry]> {
-        self.names.get(name).map(Vec::as_slice)
+        self.names.get(name)?.chunk_by(|one, next| one.rank == next.rank).next()
     }
 
     fn unqualified<'a>(&self, name: &'a str) -> Option<&'a str> {

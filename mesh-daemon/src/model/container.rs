@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use super::id::{ConfigId, SecretId};
 use super::meta::Labels;
 
+/// Stands for the address of the task's node in [`ContainerSpec::hosts`].
+pub const HOST_GATEWAY: &str = "host-gateway";
+
 /// Default time between the stop signal and SIGKILL.
 pub const STOP_GRACE: Duration = Duration::from_secs(10);
 

@@ -80,6 +80,7 @@ pub(super) fn all(pins: &Pins, snapshot: &AgentSnapshot) -> Result<Counts, MapsE
         counters: maps.counters()?.into_iter().map(|(counter, count)| (counter.name(), count)).collect(),
         services: by_service(&maps)?.into_iter().filter_map(named).collect(),
         map_usage: snapshot.map_usage().into_iter().chain([flows]).collect(),
+        dns_queries: snapshot.dns_queries().by_outcome().into(),
     })
 }
 

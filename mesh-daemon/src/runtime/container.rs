@@ -80,6 +80,8 @@ pub struct Container {
     pub addresses: Vec<IpAddr>,
     /// DNS servers. Defaults to the host's.
     pub nameservers: Vec<IpAddr>,
+    /// The host's settings for /etc/hosts and /etc/resolv.conf.
+    pub host_names: super::HostNames,
     /// Registry credentials for the image.
     pub credentials: Credentials,
 }
@@ -104,6 +106,7 @@ impl Container {
             netns: None,
             addresses: Vec::new(),
             nameservers: Vec::new(),
+            host_names: super::HostNames::default(),
             credentials: Credentials::Anonymous,
         }
     }

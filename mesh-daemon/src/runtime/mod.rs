@@ -12,6 +12,7 @@ pub mod fake;
 mod health;
 pub mod images;
 mod locker;
+mod name_files;
 pub mod netns;
 pub mod oci;
 mod secret_files;
@@ -31,6 +32,7 @@ pub use container::{
 pub use error::{ENGINE_HINT, RuntimeError};
 pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
 use images::{Credentials, Described, ImageSummary};
+pub use name_files::HostNames;
 
 /// The boxed future of a runtime operation.
 pub type RuntimeFuture<'a, T> = BoxFuture<'a, Result<T, RuntimeError>>;

@@ -242,6 +242,7 @@ async fn apply_desired_state(runtime: &FakeRuntime, assigned: &AssignedTask) -> 
         secrets: Vec::new(),
         configs: Vec::new(),
         netns: None,
+        host_names: mesh_daemon::runtime::HostNames::default(),
         addresses: Vec::new(),
         nameservers: Vec::new(),
         credentials: Credentials::default(),

@@ -1,6 +1,7 @@
 //! The cluster as its user sees it: real nodes, the real docker CLI, real containers, a client outside.
 
 mod disk;
+mod dns;
 mod docker_runtime;
 mod doctor;
 mod drill;

@@ -62,6 +62,7 @@ pub(super) struct Shared {
     pub(super) reporter: StatusReporter,
     pub(super) clock: Clock,
     pub(super) announcement: watch::Receiver<Announcement>,
+    pub(super) node_addresses: super::NodeAddresses,
     /// Where network namespaces are pinned.
     pub(super) namespaces: PathBuf,
     /// The attached tasks; an input to the desired state.
@@ -265,8 +266,10 @@ impl TaskRunner {
             contents = fetched => contents.map_err(rejected)?,
             end = self.until_shutdown_desired() => return Err(end),
         };
-        let container =
-            container(assigned, &contents, &facts, &own, space).map_err(|unfit| rejected(unfit.to_string()))?;
+        let host_names =
+            super::host_names::read(&shared.node_addresses, &assigned.task.spec.container).await.map_err(rejected)?;
+        let container = container(assigned, &contents, &facts, &own, space, host_names)
+            .map_err(|unfit| rejected(unfit.to_string()))?;
         let prepared = tokio::select! {
             prepared = shared.runtime.prepare(&container) => prepared,
             end = self.until_shutdown_desired() => return Err(end),

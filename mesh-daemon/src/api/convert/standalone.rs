@@ -10,8 +10,8 @@ use crate::api::error::Error;
 use crate::api::types;
 use crate::api::unsupported::OPTION_HINT;
 use crate::model::container::{
-    BindOptions, ContainerSpec, DnsConfig, Mount, MountKind, Privileges, Seccomp, SelinuxContext, TmpfsOptions,
-    VolumeOptions,
+    BindOptions, ContainerSpec, DnsConfig, HOST_GATEWAY, Mount, MountKind, Privileges, Seccomp, SelinuxContext,
+    TmpfsOptions, VolumeOptions,
 };
 use crate::model::id::TaskId;
 use crate::model::network::HOST;
@@ -201,6 +201,9 @@ fn tmpfs(target: &str, options: &str) -> Mount {
 fn host(text: &str) -> Result<String, Error> {
     let parts = text.split_once([':', '=']);
     let line = parts.and_then(|(name, address)| {
+        if address == HOST_GATEWAY {
+            return Some(format!("{address} {name}"));
+        }
         let address: IpAddr = address.trim_matches(['[', ']']).parse().ok()?;
         Some(format!("{address} {name}"))
     });

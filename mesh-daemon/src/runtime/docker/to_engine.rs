@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::model::container::{Healthcheck, Mount, MountKind, Seccomp};
 use crate::runtime::secret_files::MountedFile;
-use crate::runtime::{Container, RuntimeError};
+use crate::runtime::{Container, RuntimeError, name_files};
 
 /// The label that marks mesh's containers on the engine.
 pub(super) const TASK: &str = "mesh.task";
@@ -60,14 +60,8 @@ fn host_config(container: &Container, files: &[MountedFile]) -> Result<Value, Ru
         .map(|limit| json!({ "Name": limit.name, "Soft": limit.soft, "Hard": limit.hard }))
         .collect();
     // The engine writes `name:address`.
-    let hosts: Vec<String> = spec
-        .hosts
-        .iter()
-        .flat_map(|line| {
-            let mut words = line.split_ascii_whitespace();
-            let address = words.next().unwrap_or_default().to_owned();
-            words.map(move |name| format!("{name}:{address}")).collect::<Vec<_>>()
-        })
+    let hosts: Vec<String> = name_files::extra_hosts(container)
+        .flat_map(|(address, names)| names.split_whitespace().map(move |name| format!("{name}:{address}")))
         .collect();
     let mut host = json!({
         // The caller adds the interfaces to the namespace.
@@ -82,7 +76,7 @@ fn host_config(container: &Container, files: &[MountedFile]) -> Result<Value, Ru
         "ExtraHosts": hosts,
         "Dns": container.nameservers,
         "DnsSearch": spec.dns.search,
-        "DnsOptions": if spec.dns.options.is_empty() { vec!["ndots:0".to_owned()] } else { spec.dns.options.clone() },
+        "DnsOptions": name_files::options(container),
         "OomScoreAdj": spec.oom_score_adj,
         "SecurityOpt": security(container),
     });

@@ -14,7 +14,7 @@ use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use super::bundle::{Accounts, Bind};
 use super::state_dir::StateDir;
 use crate::runtime::images::ImageStore;
-use crate::runtime::{Container, RuntimeError, secret_files};
+use crate::runtime::{Container, RuntimeError, name_files, secret_files};
 
 /// Maximum size read from /etc/passwd and /etc/group.
 const ACCOUNT_BYTES: u64 = 1 << 20;
@@ -121,9 +121,9 @@ pub(super) fn mount_files(
     secret_files::mount(&memory, container)?;
     let mut binds = Vec::new();
     for (name, text) in [
-        ("hosts", hosts(container, hostname)),
+        ("hosts", name_files::hosts(container, hostname)),
         ("hostname", format!("{hostname}\n")),
-        ("resolv.conf", resolv_conf(container)),
+        ("resolv.conf", name_files::resolv_conf(container)),
     ] {
         let source = memory.join(name);
         secret_files::put(&source, text.as_bytes(), (0, 0), 0o644)?;
@@ -138,35 +138,6 @@ pub(super) fn mount_files(
 
 fn options_of(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
-}
-
-fn hosts(container: &Container, hostname: &str) -> String {
-    let mut text = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
-        ff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n"
-        .to_owned();
-    for line in &container.spec.hosts {
-        text.push_str(line.trim());
-        text.push('\n');
-    }
-    for address in &container.addresses {
-        text.push_str(&format!("{address}\t{hostname}\n"));
-    }
-    text
-}
-
-fn resolv_conf(container: &Container) -> String {
-    let dns = &container.spec.dns;
-    if container.nameservers.is_empty() {
-        // Use the host's resolvers.
-        return fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
-    }
-    let mut text: String = container.nameservers.iter().map(|server| format!("nameserver {server}\n")).collect();
-    if !dns.search.is_empty() {
-        text.push_str(&format!("search {}\n", dns.search.join(" ")));
-    }
-    let options = if dns.options.is_empty() { "ndots:0".to_owned() } else { dns.options.join(" ") };
-    text.push_str(&format!("options {options}\n"));
-    text
 }
 
 /// Unmounts and removes everything of a container.

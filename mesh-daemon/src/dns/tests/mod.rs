@@ -1,5 +1,7 @@
 //! Tests of the resolver, from query to response.
 
+mod on_sockets;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::str::FromStr as _;
 use std::sync::Arc;
@@ -11,7 +13,7 @@ use proptest::prelude::*;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use super::forwarder::Transport;
+use super::exchange::Transport;
 use super::resolver::Reply;
 use super::*;
 
@@ -52,7 +54,9 @@ fn zone() -> Arc<Zone> {
 }
 
 fn resolver(zone: Arc<Zone>, servers: Vec<SocketAddr>) -> Resolver {
-    Resolver::new(zone, Forwarder::with_timeout(servers, Duration::from_millis(100)), StdRng::seed_from_u64(1))
+    let mut forwarder = Forwarder::new(servers);
+    forwarder.timeout = Duration::from_millis(300);
+    Resolver::new(zone, forwarder, StdRng::seed_from_u64(1))
 }
 
 fn question(name: &str, kind: RecordType) -> Message {
@@ -125,17 +129,17 @@ fn names_of_a_tasks_networks_are_answered() {
 fn a_name_that_exists_without_an_address_is_not_a_name_that_does_not_exist() {
     check(&[BACK], "none.", RecordType::A, Ok(&[]));
     check(&[BACK], "db.", RecordType::AAAA, Ok(&[]));
-    check(&[BACK], "nine.", RecordType::A, Err("NXDomain"));
+    check(&[BACK], "nine.", RecordType::A, Err("forwarded"));
 }
 
 #[test]
-fn names_of_a_network_are_invisible_from_another_and_not_disclosed() {
+fn names_of_a_network_are_invisible_from_another_and_hide_no_domain() {
     for name in ["db.", "tasks.db.", "web.stack_back.", "nobody.front.", "tasks.nobody."] {
         let networks: &[NetworkKey] = if name.contains("stack") { &[BACK] } else { &[FRONT] };
-        check(networks, name, RecordType::A, Err("NXDomain"));
+        check(networks, name, RecordType::A, Err("forwarded"));
     }
     check(&[FRONT], "db.stack_back.", RecordType::A, Err("forwarded"));
-    check(&[], "web.", RecordType::A, Err("NXDomain"));
+    check(&[], "web.", RecordType::A, Err("forwarded"));
     check(&[FRONT], "example.org.", RecordType::A, Err("forwarded"));
     check(&[FRONT], ".", RecordType::NS, Err("forwarded"));
 }
@@ -154,7 +158,8 @@ fn addresses_have_names() {
 #[test]
 fn the_first_network_that_knows_a_name_answers() {
     let zone = zone();
-    zone.put_host(BACK, Owner(9), &Host { names: names(&["web"]), addresses: ips(&["10.0.2.9"]) }).unwrap();
+    zone.put_service(BACK, Owner(9), &Service { names: names(&["web"]), vips: ips(&["10.0.2.9"]), tasks: vec![] })
+        .unwrap();
     let resolver = resolver(zone, vec![]);
     let first = |view: &[NetworkKey]| {
         data(&ask_for(&resolver, view, &question("web.", RecordType::A), Transport::Udp).unwrap())
@@ -177,10 +182,28 @@ fn two_owners_of_a_name_share_it_and_each_goes_alone() {
     zone.put_host(FRONT, Owner(8), &host("10.0.1.81")).unwrap();
     assert_eq!(data(&pair()), ["10.0.1.81"]);
     zone.remove(FRONT, Owner(8));
-    assert_eq!(pair().metadata.response_code, ResponseCode::NXDomain);
+    let is_forwarded = |name| ask_for(&resolver, &[FRONT], &question(name, RecordType::A), Transport::Udp).is_none();
+    assert!(is_forwarded("pair."));
     zone.remove_network(FRONT);
-    let web = ask_for(&resolver, &[FRONT], &question("web.", RecordType::A), Transport::Udp).unwrap();
-    assert_eq!(web.metadata.response_code, ResponseCode::NXDomain);
+    assert!(is_forwarded("web."));
+}
+
+#[test]
+fn a_service_hides_containers_of_its_name_until_it_is_removed() {
+    for network in [FRONT, BACK] {
+        let zone = zone();
+        let host = Host { names: names(&["db", "tasks.db", "db.stack_back"]), addresses: ips(&["10.0.9.9"]) };
+        zone.put_host(network, Owner(9), &host).unwrap();
+        let resolver = resolver(Arc::clone(&zone), vec![]);
+        let ask = |name: &String| ask_for(&resolver, &[FRONT, BACK], &question(name, RecordType::A), Transport::Udp);
+        let found = || host.names.iter().flat_map(|name| data(&ask(name).unwrap())).collect::<Vec<_>>();
+        assert_eq!(found(), ["10.0.2.2", "10.0.2.10", "10.0.2.2"]);
+        zone.remove(BACK, Owner(4));
+        assert_eq!(found(), ["10.0.9.9"; 3]);
+        let db = Service { names: names(&["db"]), vips: vec![], tasks: ips(&["10.0.2.11"]) };
+        zone.put_service(BACK, Owner(4), &db).unwrap();
+        assert_eq!(found(), ["10.0.2.11"; 3]);
+    }
 }
 
 #[test]
@@ -277,19 +300,30 @@ fn each_family_comes_from_a_network_in_which_the_service_has_it() {
 }
 
 #[test]
-fn servers_are_read_from_a_file_and_a_wrong_one_is_named() {
+fn odd_lines_of_resolv_conf_do_not_spoil_the_others() {
+    let conf = ResolvConf::parse(
+        "# nameserver 192.0.2.9\ndomain old.test\nsearch corp.test lan ; office\r\nlookup file bind\nnameserver\n\
+         nameserver\t192.0.2.1 surplus\nnameserver wrong\nnameserver fe80::1%lo\nnameserver fe80::2%7\n\
+         nameserver fe80::3%no-such\noptions timeout:1 anything\noptions edns0",
+    );
+    let servers: Vec<_> = conf.servers().iter().map(ToString::to_string).collect();
+    assert_eq!(servers, ["192.0.2.1:53", "[fe80::1%1]:53", "[fe80::2%7]:53"]);
+    assert_eq!(conf.search, ["corp.test", "lan"]);
+    assert_eq!(conf.options, ["timeout:1", "anything", "edns0"]);
+    assert_eq!(ResolvConf::parse("search a b\ndomain c").search, ["c"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_servers_follow_a_file_that_is_missing_at_first() {
     let folder = tempfile::tempdir().unwrap();
-    let write = |name: &str, text: &str| {
-        let path = folder.path().join(name).display().to_string();
-        std::fs::write(&path, text).unwrap();
-        path
-    };
-    let good = write("good", "# a comment\nsearch corp.example\nnameserver 192.0.2.1\nnameserver 2001:db8::1\n");
-    let servers: Vec<_> = upstreams(&good).unwrap().iter().map(ToString::to_string).collect();
-    assert_eq!(servers, ["192.0.2.1:53", "[2001:db8::1]:53"]);
-    let empty = write("empty", "search corp.example\n");
-    assert!(upstreams(&empty).unwrap_err().to_string().ends_with("names no server: add a line `nameserver ADDRESS`"));
-    assert!(upstreams("/nonexistent/resolv.conf").unwrap_err().to_string().contains("/nonexistent/resolv.conf"));
+    let path = folder.path().join("resolv.conf");
+    let servers = super::resolv_conf::HostServers::new(path.clone());
+    assert!(servers.current().await.is_empty());
+    for server in ["192.0.2.1", "2001:db8::1"] {
+        std::fs::write(&path, format!("nameserver {server}\n")).unwrap();
+        tokio::time::advance(super::resolv_conf::RELOAD_INTERVAL).await;
+        assert_eq!(servers.current().await, [SocketAddr::new(ip(server), 53)]);
+    }
 }
 
 proptest! {
@@ -321,118 +355,5 @@ proptest! {
         }
         bytes.truncate(cut.index(bytes.len() * 2) + 1);
         let _ = resolver.reply(&bytes, &View::new(vec![FRONT]), Transport::Udp);
-    }
-}
-
-mod on_sockets {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::{TcpListener, TcpStream, UdpSocket};
-    use tokio::task::JoinSet;
-    use tokio_util::sync::CancellationToken;
-
-    use super::*;
-
-    const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
-
-    fn sockets() -> (Sockets, SocketAddr) {
-        // A free UDP port may be in use for TCP.
-        loop {
-            let udp = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-            let address = udp.local_addr().unwrap();
-            if let Ok(tcp) = std::net::TcpListener::bind(address) {
-                return (Sockets { udp, tcp }, address);
-            }
-        }
-    }
-
-    async fn ask(server: SocketAddr, name: &str) -> Message {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        socket.send_to(&question(name, RecordType::A).to_vec().unwrap(), server).await.unwrap();
-        let mut buffer = [0; 4096];
-        let received = tokio::time::timeout(SHORT_TIMEOUT, socket.recv(&mut buffer)).await.expect("an answer").unwrap();
-        Message::from_vec(&buffer[..received]).unwrap()
-    }
-
-    async fn ask_by_tcp(stream: &mut TcpStream, name: &str) -> Message {
-        let bytes = question(name, RecordType::A).to_vec().unwrap();
-        stream.write_u16(bytes.len() as u16).await.unwrap();
-        stream.write_all(&bytes).await.unwrap();
-        let length = tokio::time::timeout(SHORT_TIMEOUT, stream.read_u16()).await.expect("an answer").unwrap();
-        let mut answer = vec![0; length.into()];
-        stream.read_exact(&mut answer).await.unwrap();
-        Message::from_vec(&answer).unwrap()
-    }
-
-    /// Starts an upstream server that knows one external name.
-    fn world(running: &mut JoinSet<Result<(), DnsError>>) -> SocketAddr {
-        let zone = Zone::default();
-        zone.put_network(FRONT, "example", vec![]);
-        zone.put_host(FRONT, Owner(1), &Host { names: names(&["www.example.org"]), addresses: ips(&["192.0.2.80"]) })
-            .unwrap();
-        let (sockets, address) = sockets();
-        let resolver = Arc::new(resolver(Arc::new(zone), vec![]));
-        running.spawn(serve(sockets, resolver, Arc::new(View::new(vec![FRONT])), CancellationToken::new()));
-        address
-    }
-
-    #[tokio::test]
-    async fn what_is_not_ours_is_asked_elsewhere_in_order_and_changes_are_seen_at_once() {
-        let mut running = JoinSet::new();
-        let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let _deaf = TcpListener::from_std({
-            let listener = std::net::TcpListener::bind(silent.local_addr().unwrap()).unwrap();
-            listener.set_nonblocking(true).unwrap();
-            listener
-        })
-        .unwrap();
-        let servers = vec![silent.local_addr().unwrap(), world(&mut running)];
-        let zone = zone();
-        let resolver = Arc::new(resolver(Arc::clone(&zone), servers));
-        let (sockets, address) = sockets();
-        let stop = CancellationToken::new();
-        let view = Arc::new(View::new(vec![FRONT]));
-        running.spawn(serve(sockets, Arc::clone(&resolver), Arc::clone(&view), stop.clone()));
-
-        assert_eq!(data(&ask(address, "web.").await), ["10.0.1.2"]);
-        assert_eq!(data(&ask(address, "www.example.org.").await), ["192.0.2.80"]);
-        let mut stream = TcpStream::connect(address).await.unwrap();
-        assert_eq!(data(&ask_by_tcp(&mut stream, "web.").await), ["10.0.1.2"]);
-        assert_eq!(data(&ask_by_tcp(&mut stream, "www.example.org.").await), ["192.0.2.80"]);
-
-        assert_eq!(ask(address, "db.").await.metadata.response_code, ResponseCode::NXDomain);
-        view.set(vec![FRONT, BACK]);
-        assert_eq!(data(&ask(address, "db.").await), ["10.0.2.2"]);
-        zone.remove(FRONT, Owner(1));
-        assert_eq!(ask(address, "web.").await.metadata.response_code, ResponseCode::NXDomain);
-        let counters = resolver.counters();
-        assert_eq!((counters.forwarded, counters.failed), (2, 0));
-        stop.cancel();
-        running.shutdown().await;
-    }
-
-    #[tokio::test]
-    async fn a_world_that_is_silent_gives_an_error_in_time_and_not_without_bound() {
-        let mut running = JoinSet::new();
-        let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let resolver = Arc::new(resolver(zone(), vec![silent.local_addr().unwrap()]));
-        let (sockets, address) = sockets();
-        let stop = CancellationToken::new();
-        running.spawn(serve(sockets, Arc::clone(&resolver), Arc::default(), stop.clone()));
-        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        for _ in 0..100 {
-            socket.send_to(&question("a.example.", RecordType::A).to_vec().unwrap(), address).await.unwrap();
-        }
-        for _ in 0..100 {
-            let mut buffer = [0; 512];
-            let length =
-                tokio::time::timeout(SHORT_TIMEOUT, socket.recv(&mut buffer)).await.expect("an answer").unwrap();
-            let answer = Message::from_vec(&buffer[..length]).unwrap();
-            assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
-        }
-        let counters = resolver.counters();
-        assert!(counters.refused > 0 && counters.failed >= 64, "{counters:?}");
-        assert_eq!(counters.refused + counters.failed, 100);
-        stop.cancel();
-        running.shutdown().await;
     }
 }

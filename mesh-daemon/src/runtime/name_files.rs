@@ -1,0 +1,103 @@
+//! The contents of a container's /etc/hosts and /etc/resolv.conf: its spec, completed by the host's settings.
+
+use std::net::IpAddr;
+
+use super::Container;
+use crate::model::container::{DnsConfig, HOST_GATEWAY};
+
+const LOCALHOST_LINES: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\n\
+    ff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
+
+/// The host's settings for name resolution in a container.
+#[derive(Clone, Debug, Default)]
+pub struct HostNames {
+    /// The host's resolv.conf. Each list applies unless the container has its own.
+    pub dns: DnsConfig,
+    /// The address that replaces `host-gateway`.
+    pub gateway: Option<IpAddr>,
+}
+
+/// The text of /etc/hosts.
+pub(super) fn hosts(container: &Container, hostname: &str) -> String {
+    let extra = extra_hosts(container).map(|(address, names)| format!("{address}\t{names}\n"));
+    let own = container.addresses.iter().map(|address| format!("{address}\t{hostname}\n"));
+    [LOCALHOST_LINES.to_owned()].into_iter().chain(extra).chain(own).collect()
+}
+
+/// The address and the names of each hosts line of the spec.
+pub(super) fn extra_hosts(container: &Container) -> impl Iterator<Item = (String, &str)> {
+    container.spec.hosts.iter().filter_map(|line| match line.trim().split_once(char::is_whitespace)? {
+        (HOST_GATEWAY, names) => Some((container.host_names.gateway?.to_string(), names)),
+        (address, names) => Some((address.to_owned(), names)),
+    })
+}
+
+/// The text of /etc/resolv.conf.
+pub(super) fn resolv_conf(container: &Container) -> String {
+    let host = &container.host_names.dns;
+    let servers: Vec<_> = container.nameservers.iter().map(ToString::to_string).collect();
+    let mut lines: Vec<_> = own_or(&servers, &host.nameservers).iter().map(|it| format!("nameserver {it}\n")).collect();
+    // `--dns-search .` asks for no search domain.
+    let search = own_or(&container.spec.dns.search, &host.search).iter().filter(|domain| *domain != ".");
+    for (directive, words) in [("search", search.cloned().collect()), ("options", options(container))] {
+        if !words.is_empty() {
+            lines.push(format!("{directive} {}\n", words.join(" ")));
+        }
+    }
+    lines.concat()
+}
+
+/// The resolver options. With `ndots:0` a service's name is tried before the search domains.
+pub(super) fn options(container: &Container) -> Vec<String> {
+    let mut options = own_or(&container.spec.dns.options, &container.host_names.dns.options).to_vec();
+    if !container.is_on_node() && !options.iter().any(|option| option.starts_with("ndots:")) {
+        options.push("ndots:0".to_owned());
+    }
+    options
+}
+
+fn own_or<'a>(own: &'a [String], of_host: &'a [String]) -> &'a [String] {
+    if own.is_empty() { of_host } else { own }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::container::ContainerSpec;
+    use crate::model::id::TaskId;
+    use crate::runtime::NODE_NETNS;
+
+    fn dns(lists: [&str; 3]) -> DnsConfig {
+        let [nameservers, search, options] = lists.map(|list| list.split_whitespace().map(str::to_owned).collect());
+        DnsConfig { nameservers, search, options }
+    }
+
+    fn container(search: &str, options: &str) -> Container {
+        let spec = ContainerSpec { dns: dns(["", search, options]), ..ContainerSpec::default() };
+        let host_names =
+            HostNames { dns: dns(["fe80::1%eth0", "corp.test lan", "edns0"]), gateway: Some([192, 0, 2, 1].into()) };
+        Container { host_names, ..Container::new(TaskId::from_u128(1), "web".to_owned(), spec) }
+    }
+
+    #[test]
+    fn each_list_of_the_spec_replaces_the_hosts() {
+        for (search, options, expected) in [
+            ("", "", "search corp.test lan\noptions edns0 ndots:0\n"),
+            ("a.test", "", "search a.test\noptions edns0 ndots:0\n"),
+            (".", "rotate", "options rotate ndots:0\n"),
+            ("", "ndots:2", "search corp.test lan\noptions ndots:2\n"),
+        ] {
+            let container = Container { nameservers: vec![[127, 0, 0, 11].into()], ..container(search, options) };
+            assert_eq!(resolv_conf(&container), format!("nameserver 127.0.0.11\n{expected}"));
+        }
+        let on_node = Container { netns: Some(NODE_NETNS.into()), ..container("a.test", "") };
+        assert_eq!(resolv_conf(&on_node), "nameserver fe80::1%eth0\nsearch a.test\noptions edns0\n");
+    }
+
+    #[test]
+    fn host_gateway_is_replaced_only_as_an_address() {
+        let mut container = container("", "");
+        container.spec.hosts = vec!["host-gateway a b".to_owned(), "10.0.0.9 host-gateway".to_owned()];
+        assert_eq!(hosts(&container, "web"), format!("{LOCALHOST_LINES}192.0.2.1\ta b\n10.0.0.9\thost-gateway\n"));
+    }
+}
