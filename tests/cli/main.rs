@@ -13,6 +13,8 @@ mod desired;
 mod docker;
 #[cfg(test)]
 mod embedded_runtime;
+#[cfg(test)]
+mod inspect;
 mod meshctl;
 mod observability;
 mod preflight;

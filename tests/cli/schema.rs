@@ -21,6 +21,11 @@ const UNKNOWN: &[&str] = &[
     ".BridgeNfIp6tables",
     "Commit.Expected",
     ".Parent",
+    ".NetworkSettings.IPAddress",
+    ".NetworkSettings.IPPrefixLen",
+    ".NetworkSettings.GlobalIPv6Address",
+    ".NetworkSettings.Gateway",
+    ".NetworkSettings.MacAddress",
     ".PreviousSpec",
     ".NetworksAttachments",
     // It says HealthCheck.

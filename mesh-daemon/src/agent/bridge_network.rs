@@ -21,7 +21,7 @@ const SUBNET4: Cidr = Cidr { address: IpAddr::V4(Ipv4Addr::new(172, 18, 0, 0)), 
 /// A unique local prefix (RFC 4193).
 const SUBNET6: Cidr = Cidr { address: IpAddr::V6(Ipv6Addr::new(0xfd6d, 0x6573, 0x6800, 0, 0, 0, 0, 0)), prefix: 64 };
 /// Host number of the gateway.
-const GATEWAY: u16 = 1;
+pub(super) const GATEWAY: u16 = 1;
 /// Host numbers available to tasks.
 const TASKS: std::ops::RangeInclusive<u16> = 2..=65_534;
 /// Prefix of the interface alias; the host number follows.
@@ -76,7 +76,8 @@ impl BridgeAddresses {
     }
 }
 
-fn addresses(number: u16) -> Vec<Cidr> {
+/// The addresses with this host number.
+pub(super) fn addresses(number: u16) -> Vec<Cidr> {
     let of = |subnet: Cidr| {
         let address = match subnet.address {
             IpAddr::V4(v4) => IpAddr::V4((u32::from(v4) | u32::from(number)).into()),

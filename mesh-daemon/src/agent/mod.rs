@@ -14,6 +14,7 @@ mod dns;
 mod host_names;
 mod ipv6;
 mod linger;
+mod local_networks;
 mod payloads;
 mod ports;
 mod readiness;
@@ -324,6 +325,7 @@ async fn shared(
     payloads: Arc<Payloads>,
     links: watch::Sender<std::collections::BTreeMap<TaskId, task::TaskNetwork>>,
 ) -> Result<Shared, AgentError> {
+    *snapshot::lock(&config.snapshot.task_links) = Some(links.subscribe());
     let veths = VethManager::open().map_err(veth_error)?;
     let own = Arc::new(bridge_network::BridgeAddresses::of(veths.aliases().await.map_err(veth_error)?));
     Ok(Shared {

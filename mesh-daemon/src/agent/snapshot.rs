@@ -21,6 +21,8 @@ const DISCONNECTED_TIMEOUT: Duration = Duration::from_secs(10);
 /// Usage of a BPF map: name, entries, capacity.
 pub type MapUsage = (&'static str, usize, u32);
 
+type TaskLinks = watch::Receiver<BTreeMap<TaskId, super::task::TaskNetwork>>;
+
 /// A shared handle to the agent's state.
 #[derive(Clone, Default)]
 pub struct AgentSnapshot {
@@ -28,6 +30,8 @@ pub struct AgentSnapshot {
     pub(super) assignments: Arc<Mutex<Assignments>>,
     map_usage: Arc<Mutex<Vec<MapUsage>>>,
     resolver: Arc<Mutex<Weak<Resolver>>>,
+    /// The links that the task runners have set up. None while no agent runs.
+    pub(super) task_links: Arc<Mutex<Option<TaskLinks>>>,
     path_mtu: Arc<Mutex<Option<u32>>>,
     omitted: Arc<Mutex<Omitted>>,
     datapath_failure: Arc<Mutex<Option<String>>>,
@@ -152,6 +156,7 @@ impl AgentSnapshot {
         // The next agent may belong to another swarm.
         lock(&self.assignments).members.clear();
         lock(&self.omitted).clear();
+        *lock(&self.task_links) = None;
     }
 
     /// Stores the omissions and logs new ones.
@@ -222,6 +227,6 @@ impl AgentSnapshot {
     }
 }
 
-fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
     value.lock().unwrap_or_else(PoisonError::into_inner)
 }

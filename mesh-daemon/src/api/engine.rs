@@ -68,7 +68,10 @@ async fn is_in_swarm(api: &Shared, wanted: &types::ContainerCreateRequest) -> bo
 pub(super) async fn forward(api: &Shared, socket: &Path, mut request: Request<Body>) -> Result<Response<Body>, Error> {
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("docker"));
     let stream = UnixStream::connect(socket).await.map_err(|error| unreachable(socket, &error))?;
-    proxy::forward(api, stream, request, |error| unreachable(socket, &error)).await
+    let path = request.uri().path();
+    let has_networks = path.starts_with("/containers/") && path.ends_with("/json");
+    let response = proxy::forward(api, stream, request, |error| unreachable(socket, &error)).await?;
+    if has_networks { super::containers::complete(api, response).await } else { Ok(response) }
 }
 
 async fn send_request(api: &Shared, socket: &Path, request: Request<Body>) -> Result<Response<Body>, Error> {
@@ -89,19 +92,21 @@ fn get(path: &str) -> Result<Request<Body>, Error> {
 /// The engine's local networks: `bridge`, `host`, `none` and user-defined ones. Empty if the engine is unreachable, so that
 /// swarm networks are still listed.
 pub(super) async fn networks(api: &Shared) -> Vec<types::Network> {
-    let Some(socket) = api.cluster.engine() else { return Vec::new() };
-    let listed = async {
-        let answer = send_request(api, &socket, get("/networks")?).await?;
-        let body = super::body::read(answer.into_body()).await?;
-        super::body::parse::<Vec<types::Network>>(&body)
-    };
-    match listed.await {
-        Ok(networks) => networks.into_iter().filter(|network| network.scope == "local").collect(),
-        Err(error) => {
-            debug!(%error, "failed to list the engine's networks");
-            Vec::new()
+    let all: Vec<types::Network> = read(api, "/networks").await.unwrap_or_default();
+    all.into_iter().filter(|network| network.scope == "local").collect()
+}
+
+/// Reads a JSON document from the engine. None if there is no engine or the request fails.
+pub(super) async fn read<T: serde::de::DeserializeOwned>(api: &Shared, path: &str) -> Option<T> {
+    let socket = api.cluster.engine()?;
+    let read = async {
+        let answer = send_request(api, &socket, get(path)?).await?;
+        if !answer.status().is_success() {
+            return Err(Error::internal(answer.status().to_string()));
         }
-    }
+        super::body::parse::<T>(&super::body::read(answer.into_body()).await?)
+    };
+    read.await.inspect_err(|error| debug!(%error, path, "failed to query the container engine")).ok()
 }
 
 /// The engine's events, for the same query.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use regex::bytes::{RegexBuilder, RegexSetBuilder};
 use serde_json::Value;
 
 use super::error::Error;
@@ -16,6 +17,8 @@ pub(super) struct Filters {
 
 /// Maximum number of values in a request, because each is compared with every object.
 const MAX_VALUES: usize = 4096;
+/// Size limit of the compiled regular expressions of one key. Larger ones are refused.
+const MAX_PATTERN_BYTES: usize = 4 << 20;
 
 /// The filters of a prune, which [`Filters::prunes`] and [`Filters::until`] evaluate.
 pub(super) const PRUNE: &[&str] = &["label", "label!", "until"];
@@ -47,7 +50,7 @@ impl Filters {
 
     /// Whether there is a filter on `key`.
     pub(super) fn has(&self, key: &str) -> bool {
-        self.by_key.contains_key(key)
+        !self.values(key).is_empty()
     }
 
     /// The values of a key.
@@ -63,6 +66,30 @@ impl Filters {
     /// Like [`Filters::any`], with prefix matching for names and ids.
     pub(super) fn prefix(&self, key: &str, text: &str) -> bool {
         self.any(key, |value| text.starts_with(value))
+    }
+
+    /// Like [`Filters::any`], with each value as a regular expression. As in dockerd, an invalid one matches only itself.
+    ///
+    /// # Errors
+    /// The expressions exceed [`MAX_PATTERN_BYTES`].
+    pub(super) fn pattern(&self, key: &str) -> Result<impl Fn(&str) -> bool + use<>, Error> {
+        let values = self.values(key).to_vec();
+        let is_valid = |value: &&String| {
+            !matches!(RegexBuilder::new(value).unicode(false).size_limit(0).build(), Err(regex::Error::Syntax(_)))
+        };
+        let set =
+            RegexSetBuilder::new(values.iter().filter(is_valid)).unicode(false).size_limit(MAX_PATTERN_BYTES).build();
+        let set = set.map_err(|error| Error::bad(format!("invalid filter '{key}': {error}")))?;
+        Ok(move |text: &str| values.is_empty() || set.is_match(text.as_bytes()) || values.iter().any(|it| it == text))
+    }
+
+    /// Validates the values of a key.
+    ///
+    /// # Errors
+    /// `is_valid` rejects one.
+    pub(super) fn check(&self, key: &str, is_valid: impl Fn(&str) -> bool) -> Result<(), Error> {
+        let invalid = self.values(key).iter().find(|value| !is_valid(value));
+        invalid.map_or(Ok(()), |value| Err(Error::bad(format!("invalid filter '{key}={value}'"))))
     }
 
     /// Whether all label filters (`key` or `key=value`) match.
@@ -150,6 +177,17 @@ mod tests {
         assert!(filters.labels("label", &labels(&[("a", "x"), ("b", "1")])));
         assert!(!filters.labels("label", &labels(&[("a", "x"), ("b", "2")])));
         assert!(!filters.labels("label", &labels(&[("b", "1")])));
+    }
+
+    #[test]
+    fn patterns_are_regular_expressions_of_bounded_size() {
+        let pattern = |value: &str| parse(&serde_json::json!({"name": [value]}).to_string()).pattern("name");
+        for (value, fits) in [("b.1", true), ("^web$", false), (r"^(db|web)\.\d", true), ("^1", false), ("*web", false)]
+        {
+            assert_eq!(pattern(value).unwrap()("web.1.n7k"), fits, "{value}");
+        }
+        assert!(Filters::default().pattern("name").unwrap()("any"));
+        assert!(pattern("(a{1000}){1000}").is_err());
     }
 
     #[test]

@@ -74,10 +74,12 @@ pub use tls::{Remote, RemoteError};
 pub use version::{Version, VersionError};
 
 use crate::doctor::Finding;
+use crate::model::assignment::PeerNode;
 use crate::model::cidr::Cidr;
 use crate::model::cluster::ClusterSpec;
 use crate::model::firewall::{RuleChange, Rules};
 use crate::model::id::{NetworkId, NodeId, TaskId};
+use crate::model::local_network::LocalNetworks;
 use crate::model::node::Availability;
 use crate::model::standalone::ContainerRequest;
 use crate::model::task::{Task, TaskStatus};
@@ -174,6 +176,16 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// The name of a network in this node's assignments.
     fn network_name(&self, network: NetworkId) -> Option<String>;
+
+    /// The networks and task links that exist on this node.
+    fn local_networks(&self) -> LocalNetworks {
+        LocalNetworks::default()
+    }
+
+    /// The nodes that take part in one of this node's networks.
+    fn network_peers(&self, _: NetworkId) -> Vec<PeerNode> {
+        Vec::new()
+    }
 
     /// The container runtime.
     fn containers(&self) -> Arc<dyn Runtime>;

@@ -109,7 +109,7 @@ fn in_slot(view: &View, service: &str, slot: &str) -> Option<Arc<Task>> {
     let service = Service::table(view).by_name(service).next()?;
     let slot: u64 = slot.parse().ok()?;
     let tasks = view.tasks().by_key(Key::Service(service.id));
-    let mut running = tasks.filter(|task| task.slot == slot && task.status.state == TaskState::Running);
+    let mut running = tasks.filter(|task| task.public_slot() == slot && task.status.state == TaskState::Running);
     running.next().map(Arc::clone)
 }
 

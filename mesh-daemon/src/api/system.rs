@@ -13,12 +13,15 @@ use oci_client::{ParseError, Reference};
 use super::convert::{self, Tokens};
 use super::error::Error;
 use super::router::is_stale;
-use super::{LocalNodeState, Shared, containers, images, types, version};
+use super::{LocalNodeState, RuntimeFacts, Shared, containers, images, types, version};
 use crate::runtime::images::ARCHITECTURE;
 
 type Api = State<Arc<Shared>>;
 
 const MESH: &str = env!("CARGO_PKG_VERSION");
+/// The last Docker Engine with API [`version::MAX`], because clients infer features from this number. cAdvisor refuses a
+/// text with two versions in it, so mesh's own is a separate component.
+const ENGINE: &str = "27.5.1+mesh";
 
 pub(super) async fn ping() -> Response {
     let headers = [
@@ -75,7 +78,7 @@ pub(super) async fn version(State(api): Api) -> Json<types::VersionResponse> {
     // The CLI prints the component with this name.
     let engine = component(
         "Engine",
-        MESH,
+        ENGINE,
         &[
             ("ApiVersion", &api_version),
             ("MinAPIVersion", &min),
@@ -88,14 +91,14 @@ pub(super) async fn version(State(api): Api) -> Json<types::VersionResponse> {
             ("BuildTime", ""),
         ],
     );
-    let mut components = vec![engine];
+    let mut components = vec![engine, component("mesh", MESH, &[])];
     if !runtime.name.is_empty() {
         components.push(component(&runtime.name, &runtime.version, &[]));
     }
     Json(types::VersionResponse {
         platform: types::PlatformName { name: "mesh".to_owned(), ..types::PlatformName::default() },
         components,
-        version: MESH.to_owned(),
+        version: ENGINE.to_owned(),
         api_version,
         min_api_version: min,
         os: "linux".to_owned(),
@@ -115,9 +118,16 @@ async fn counted(api: &Shared) -> (u64, u64, u64) {
     (count(running), count(all.len() - running), count(images.len()))
 }
 
+/// With an engine, storage and cgroups are the engine's: monitoring tools find the containers by them.
+async fn runtime_facts(api: &Shared) -> RuntimeFacts {
+    let facts = api.cluster.runtime();
+    let Some(of) = super::engine::read::<types::SystemInfo>(api, "/info").await else { return facts };
+    RuntimeFacts { storage_driver: of.driver, root: of.docker_root_dir, cgroup_driver: of.cgroup_driver, ..facts }
+}
+
 pub(super) async fn info(State(api): Api) -> Json<types::SystemInfo> {
     let host = Host::read();
-    let runtime = api.cluster.runtime();
+    let runtime = runtime_facts(&api).await;
     let (running, stopped, images) = counted(&api).await;
     // Marks the response as stale if there is no leader.
     let _known = api.view().await;
@@ -167,7 +177,7 @@ pub(super) async fn info(State(api): Api) -> Json<types::SystemInfo> {
         mem_total: host.memory_bytes,
         docker_root_dir: runtime.root,
         name: host.name,
-        server_version: MESH.to_owned(),
+        server_version: ENGINE.to_owned(),
         runtimes: BTreeMap::from([(runtime.name.clone(), path)]),
         default_runtime: runtime.name,
         swarm,

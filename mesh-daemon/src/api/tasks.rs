@@ -1,5 +1,6 @@
 //! `/tasks`: list and inspect.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::extract::{Path, State};
@@ -30,8 +31,8 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json, Error>
     let up_to_date = filters.truth("_up-to-date")?;
     let view = api.view().await?;
     // Resolve services and nodes by name or id; an unknown value matches nothing.
-    let services: Vec<_> =
-        filters.values("service").iter().map(|name| find_object::find::<Service>(&view, name).ok()).collect();
+    let services = filters.values("service").iter().filter_map(|name| find_object::find::<Service>(&view, name).ok());
+    let services: BTreeSet<_> = services.map(|service| service.id).collect();
     let nodes: Vec<_> = filters.values("node").iter().map(|name| find_object::find::<Node>(&view, name).ok()).collect();
     let fits = |task: &Task| {
         // "attachment" is Docker's runtime name for standalone containers. They are listed only on request.
@@ -47,8 +48,7 @@ pub(super) async fn list(State(api): Api, params: Params) -> Result<Json, Error>
             && (up_to_date != Some(true) || is_up_to_date(&view, task))
     };
     let found: Vec<_> = if filters.has("service") {
-        let of = |service: &Arc<Service>| view.tasks().by_key(Key::Service(service.id));
-        services.iter().flatten().flat_map(of).filter(|task| fits(task)).collect()
+        services.iter().flat_map(|id| view.tasks().by_key(Key::Service(*id))).filter(|task| fits(task)).collect()
     } else {
         view.tasks().iter().filter(|task| fits(task)).collect()
     };

@@ -10,10 +10,13 @@ use serde_json::{Value, json};
 use super::error::Error;
 use super::query::Params;
 use super::version::{PRUNE_SPARES_NAMED, Version};
-use super::{Shared, body, runtime_error, types};
-use crate::runtime::Volume;
+use super::{Shared, body, events, runtime_error, types};
+use crate::runtime::{RuntimeError, Volume, VolumeSpec};
 
 type Api = State<Arc<Shared>>;
+
+/// Docker's label of a volume that was created without a name.
+const ANONYMOUS: &str = "com.docker.volume.anonymous";
 
 fn to_api(volume: &Volume) -> types::Volume {
     types::Volume {
@@ -21,6 +24,8 @@ fn to_api(volume: &Volume) -> types::Volume {
         driver: "local".to_owned(),
         mountpoint: volume.path.display().to_string(),
         created_at: volume.made.to_string(),
+        labels: volume.spec.labels.clone(),
+        options: volume.spec.options.clone(),
         scope: "local".to_owned(),
         ..types::Volume::default()
     }
@@ -32,11 +37,11 @@ async fn all(api: &Shared) -> Result<Vec<Volume>, Error> {
 
 pub(super) async fn list(State(api): Api, params: Params) -> Result<Json<Value>, Error> {
     let filters = params.filters(&["name", "dangling", "driver", "label"])?;
-    let dangling = filters.truth("dangling")?;
+    let (dangling, is_named) = (filters.truth("dangling")?, filters.pattern("name")?);
     let fits = |volume: &&Volume| {
-        filters.any("name", |part| volume.name.contains(part))
+        is_named(&volume.name)
             && filters.any("driver", |driver| driver == "local")
-            && !filters.has("label")
+            && filters.labels("label", &volume.spec.labels)
             && dangling.is_none_or(|dangling| dangling == volume.containers.is_empty())
     };
     let volumes: Vec<_> = all(&api).await?.iter().filter(fits).map(to_api).collect();
@@ -55,29 +60,51 @@ pub(super) async fn create(
     sent: axum::body::Body,
 ) -> Result<(StatusCode, Json<types::Volume>), Error> {
     let wanted: types::VolumeCreateRequest = body::parse(&body::read(sent).await?)?;
-    if !matches!(wanted.driver.as_str(), "" | "local") || !wanted.driver_opts.is_empty() {
-        return Err(super::unsupported::needs_engine("create volumes with a driver or driver options"));
+    if !matches!(wanted.driver.as_str(), "" | "local") {
+        return Err(super::unsupported::needs_engine("create volumes with a driver other than local"));
     }
-    api.runtime().make_volume(&wanted.name).await.map_err(|error| runtime_error(&error))?;
-    Ok((StatusCode::CREATED, inspect(State(api), Path(wanted.name)).await?))
+    let (mut name, mut spec) = (wanted.name, VolumeSpec { labels: wanted.labels, options: wanted.driver_opts });
+    if name.is_empty() {
+        name = format!("{:032x}{:032x}", api.cluster.random(), api.cluster.random());
+        spec.labels.insert(ANONYMOUS.to_owned(), String::new());
+    }
+    api.runtime().make_volume(&name, spec).await.map_err(|error| runtime_error(&error))?;
+    api.events.add(events::volume(&name, "create", api.cluster.now()));
+    Ok((StatusCode::CREATED, inspect(State(api), Path(name)).await?))
 }
 
-pub(super) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
-    api.runtime().remove_volume(&name).await.map_err(|error| runtime_error(&error))?;
-    Ok(StatusCode::NO_CONTENT)
+pub(super) async fn remove(State(api): Api, Path(name): Path<String>, params: Params) -> Result<StatusCode, Error> {
+    match destroy(&api, &name).await {
+        Ok(_) => Ok(StatusCode::NO_CONTENT),
+        Err(RuntimeError::NoVolume { .. }) if params.flag("force") => Ok(StatusCode::NO_CONTENT),
+        Err(error) => Err(runtime_error(&error)),
+    }
 }
 
-/// Removes unused volumes. Anonymous volumes are already removed with their containers.
+/// Removes a volume and returns the bytes freed.
+async fn destroy(api: &Shared, name: &str) -> Result<u64, RuntimeError> {
+    let bytes = api.runtime().remove_volume(name).await?;
+    api.events.add(events::volume(name, "destroy", api.cluster.now()));
+    Ok(bytes)
+}
+
+/// Removes unused volumes; named ones only on request.
 pub(super) async fn prune(
     State(api): Api,
     Extension(version): Extension<Version>,
     params: Params,
 ) -> Result<Json<Value>, Error> {
     let (mut removed, mut bytes) = (Vec::new(), 0);
-    if params.filters(&["all"])?.truth("all")?.unwrap_or(version < PRUNE_SPARES_NAMED) {
-        for volume in all(&api).await?.into_iter().filter(|volume| volume.containers.is_empty()) {
-            bytes += api.runtime().remove_volume(&volume.name).await.map_err(|error| runtime_error(&error))?;
-            removed.push(volume.name);
+    let filters = params.filters(&["all", "label", "label!"])?;
+    let named_too = filters.truth("all")?.unwrap_or(version < PRUNE_SPARES_NAMED);
+    for Volume { name, containers, spec, .. } in all(&api).await? {
+        if containers.is_empty() && (named_too || spec.labels.contains_key(ANONYMOUS)) && filters.prunes(&spec.labels) {
+            bytes += match destroy(&api, &name).await {
+                // Another request came first.
+                Err(RuntimeError::NoVolume { .. } | RuntimeError::VolumeInUse { .. }) => continue,
+                freed => freed.map_err(|error| runtime_error(&error))?,
+            };
+            removed.push(name);
         }
     }
     Ok(Json(json!({"VolumesDeleted": removed, "SpaceReclaimed": bytes})))

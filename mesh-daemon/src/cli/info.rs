@@ -20,9 +20,11 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     if args.output == Output::Json {
         return json(&info);
     }
+    let version: types::VersionResponse = client.get("/version")?;
+    let mesh = version.components.iter().find(|component| component.name == "mesh");
     let swarm = &info.swarm;
     let mut text = vec![
-        format!("Version: {}", info.server_version),
+        format!("Version: {}", mesh.map_or(&info.server_version, |mesh| &mesh.version)),
         format!("Runtime: {}", info.default_runtime),
         format!("Containers: {} ({} running)", info.containers, info.containers_running),
         format!("Swarm: {}", swarm.local_node_state),

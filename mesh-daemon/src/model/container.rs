@@ -77,6 +77,9 @@ pub struct ContainerSpec {
     pub isolation: String,
     /// Adjustment of its OOM score.
     pub oom_score_adj: i64,
+    /// For a standalone container: the options as the Docker API client spelt them. Only `api` reads it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub docker: Option<serde_json::Value>,
 }
 
 impl ContainerSpec {

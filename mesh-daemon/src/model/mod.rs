@@ -23,6 +23,7 @@ pub mod firewall;
 pub mod format;
 pub mod id;
 pub mod listener;
+pub mod local_network;
 pub mod meta;
 pub mod network;
 pub mod node;

@@ -214,10 +214,16 @@ impl Task {
         if !self.annotations.name.is_empty() {
             return self.annotations.name.clone();
         }
-        match self.node_id {
-            Some(node) if self.slot == 0 => format!("{}.{node}.{}", self.service_name, self.id),
-            _ => format!("{}.{}.{}", self.service_name, self.slot, self.id),
+        match (self.node_id, self.public_slot()) {
+            (Some(node), 0) => format!("{}.{node}.{}", self.service_name, self.id),
+            (_, slot) => format!("{}.{slot}.{}", self.service_name, self.id),
         }
+    }
+
+    /// The slot that users see. Docker counts the slots of jobs from 0, and its CLI relies on it.
+    #[must_use]
+    pub const fn public_slot(&self) -> u64 {
+        if self.job_iteration.is_some() { self.slot.saturating_sub(1) } else { self.slot }
     }
 }
 

@@ -20,8 +20,10 @@ use crate::api::{
 use crate::cluster::rpc::Code;
 use crate::doctor::Finding;
 use crate::manager::standalone;
+use crate::model::assignment::PeerNode;
 use crate::model::firewall::{RuleChange, Rules};
 use crate::model::id::{NetworkId, NodeId, TaskId};
+use crate::model::local_network::LocalNetworks;
 use crate::model::node::{Node, NodeState};
 use crate::model::standalone::ContainerRequest;
 use crate::model::task::{Task, TaskStatus};
@@ -125,6 +127,14 @@ impl Cluster for ApiBackend {
 
     fn network_name(&self, network: NetworkId) -> Option<String> {
         self.context.snapshot.network_name(network)
+    }
+
+    fn local_networks(&self) -> LocalNetworks {
+        self.context.snapshot.local_networks()
+    }
+
+    fn network_peers(&self, network: NetworkId) -> Vec<PeerNode> {
+        self.context.snapshot.network_peers(network)
     }
 
     fn has_vote(&self, node: NodeId) -> bool {

@@ -82,7 +82,7 @@ pub(super) fn facts(runtime: &dyn Runtime, root: &Path) -> crate::api::RuntimeFa
         name: description.name.to_owned(),
         version: description.engine,
         storage_driver: "overlay2".to_owned(),
-        root: root.display().to_string(),
+        root: root.join("containers").display().to_string(),
         cgroup_driver: "cgroupfs".to_owned(),
         // Only cgroup v2 has this file at its root (kernel, cgroup-v2.rst).
         cgroup_version: if Path::new("/sys/fs/cgroup/cgroup.controllers").exists() { "2" } else { "1" }.to_owned(),

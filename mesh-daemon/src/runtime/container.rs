@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use super::RuntimeError;
 use super::images::Credentials;
-use crate::model::container::{ContainerSpec, FileTarget};
+use crate::model::container::{ContainerSpec, FileTarget, Mount};
 use crate::model::id::TaskId;
 use crate::model::meta::Labels;
 use crate::model::payload::Payload;
@@ -53,6 +53,50 @@ pub struct Volume {
     pub made: Timestamp,
     /// The containers that use the volume, including exited ones.
     pub containers: Vec<ContainerId>,
+    /// Its labels and options.
+    pub spec: VolumeSpec,
+}
+
+/// The settings of a volume, fixed at its creation.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VolumeSpec {
+    /// The user's labels.
+    pub labels: Labels,
+    /// Options of the `local` driver: `type`, `o` and `device`.
+    pub options: Labels,
+}
+
+/// The effective configuration of a container.
+#[derive(Clone, Debug, Default)]
+pub struct Details {
+    /// The spec, with templates expanded and the image's defaults applied.
+    pub spec: ContainerSpec,
+    /// The mount points that the image declares.
+    pub image_volumes: Vec<String>,
+    /// The mounts of spec and image, each with its path on the host. Anonymous volumes have their generated names.
+    pub mounts: Vec<(Mount, PathBuf)>,
+    /// The time of the latest start.
+    pub started: Option<Timestamp>,
+    /// The container's files on the host.
+    pub paths: HostPaths,
+}
+
+/// The files of a container on the host. A path is empty if there is no such file.
+#[derive(Clone, Debug, Default)]
+pub struct HostPaths {
+    /// The mounted root file system.
+    pub rootfs: PathBuf,
+    /// The writable layer.
+    pub upper: PathBuf,
+    /// The log file that is being written.
+    pub log: PathBuf,
+    /// The source of /etc/hosts.
+    pub hosts: PathBuf,
+    /// The source of /etc/hostname.
+    pub hostname: PathBuf,
+    /// The source of /etc/resolv.conf.
+    pub resolv_conf: PathBuf,
 }
 
 /// A container to create, with all templates expanded.

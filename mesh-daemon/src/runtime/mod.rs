@@ -23,11 +23,13 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 
+use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
 
 pub use container::{
-    Attached, Container, ContainerId, Exec, ExecSession, Exit, FileContent, FileStream, Health, Input, LogLine,
-    LogQuery, LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, Size, State, Stats, Status, Stream, Volume,
+    Attached, Container, ContainerId, Details, Exec, ExecSession, Exit, FileContent, FileStream, Health, HostPaths,
+    Input, LogLine, LogQuery, LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, Size, State, Stats, Status,
+    Stream, Volume, VolumeSpec,
 };
 pub use error::{ENGINE_HINT, RuntimeError};
 pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
@@ -130,6 +132,12 @@ pub trait Runtime: Send + Sync {
         Box::pin(std::future::ready(Ok(Probes::default())))
     }
 
+    /// Returns a container's effective configuration. `assigned` stands in if the runtime has not recorded the spec. With an
+    /// engine, the API proxies the request instead.
+    fn details<'a>(&'a self, _: &'a ContainerId, assigned: ContainerSpec) -> RuntimeFuture<'a, Details> {
+        Box::pin(std::future::ready(Ok(Details { spec: assigned, ..Details::default() })))
+    }
+
     /// Streams a container's logs.
     fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream>;
 
@@ -196,7 +204,7 @@ pub trait Runtime: Send + Sync {
     }
 
     /// Creates an empty volume, unless it exists.
-    fn make_volume<'a>(&'a self, _: &'a str) -> RuntimeFuture<'a, ()> {
+    fn make_volume<'a>(&'a self, _: &'a str, _: VolumeSpec) -> RuntimeFuture<'a, ()> {
         unsupported(self, "creating volumes")
     }
 

@@ -74,7 +74,7 @@ fn a_volume_is_shown_and_goes_when_no_container_has_it() {
     let mut wanted = container("echo 12345 >/data/file; sleep 1000");
     wanted.spec.mounts = vec![Mount { source: "kept".to_owned(), target: "/data".to_owned(), ..Mount::default() }];
     bed.block_on(async {
-        bed.runtime.make_volume("made").await.unwrap();
+        bed.runtime.make_volume("made", Default::default()).await.unwrap();
         let id = bed.start(&wanted).await;
         let volumes = bed.runtime.volumes().await.unwrap();
         let shown: Vec<_> = volumes.iter().map(|volume| (volume.name.as_str(), volume.containers.len())).collect();

@@ -113,6 +113,9 @@ fn a_stack_lives_on_docker_engines_which_take_part_as_any_node() {
     assert!(names.len() == 1 && names[0].starts_with("web."), "{names:?}");
     assert_eq!(nodes.docker(1, &["ps", "--format", "{{.Names}}"]).unwrap(), names[0]);
     assert_eq!(nodes.docker(1, &["logs", &names[0]]).unwrap(), engine.docker(&["logs", &names[0]]));
+    assert_eq!(nodes.docker(1, &["ps", "--format", "{{.Networks}}"]).unwrap(), "net");
+    let address = nodes.docker(1, &["inspect", "-f", "{{.NetworkSettings.Networks.net.IPAddress}}", &names[0]]);
+    assert!(address.unwrap().starts_with("10.0."));
     // Without a network of the cluster it has addresses of both families in the node's own.
     let alone = ["service", "create", "-d", "-q", "--name", "alone", "--mode", "global", "--restart-condition", "none"];
     nodes.docker(0, &[&alone[..], &[IMAGE]].concat()).unwrap();

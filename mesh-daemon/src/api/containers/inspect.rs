@@ -1,12 +1,10 @@
-//! `/containers/ID/json`: container details. Fields of the service spec come from this node's assignments.
-
-use std::net::IpAddr;
+//! `/containers/ID/json`: container details, from the runtime and this node's agent.
 
 use axum::Json;
 use axum::extract::{Path, State as AxumState};
-use serde_json::{Map, Value, json};
+use jiff::Timestamp;
 
-use super::{Api, find, summary};
+use super::{Api, endpoints, find, summary, task_and_details};
 use crate::api::error::Error;
 use crate::api::{Shared, convert, runtime_error, types};
 use crate::model::task::Task;
@@ -15,15 +13,15 @@ use crate::runtime::{Health, Probe, Probes, State, Status};
 /// Go's zero `time.Time`.
 pub(super) const NEVER: &str = "0001-01-01T00:00:00Z";
 
-/// Length of the id prefix that is the default hostname.
-const HOSTNAME: usize = 12;
-
 pub(in crate::api) async fn inspect(
     AxumState(api): Api,
     Path(name): Path<String>,
 ) -> Result<Json<types::ContainerDetails>, Error> {
     let one = find(&api, &name).await?;
-    let task = one.task.and_then(|task| api.cluster.local_task(task));
+    let (task, details) = task_and_details(&api, &one).await?;
+    let config = convert::details::config(&one, &details, task.as_ref());
+    let host = convert::details::host_config(&details.spec, task.as_ref());
+    let (paths, text) = (&details.paths, |path: &std::path::Path| path.display().to_string());
     let facts = api.cluster.runtime();
     let probes = api.runtime().probes(&one.id).await.map_err(|error| runtime_error(&error))?;
     let mut words = one.command.iter().cloned();
@@ -33,24 +31,30 @@ pub(in crate::api) async fn inspect(
         created: convert::time(one.created),
         path: words.next().unwrap_or_default(),
         args: words.collect(),
-        state: state(&one, probes),
+        state: state(&one, details.started, probes),
         image: one.image_id.clone(),
         name: format!("/{}", one.name),
-        driver: facts.storage_driver,
+        driver: facts.storage_driver.clone(),
         platform: "linux".to_owned(),
         exec_ids: (!exec_ids.is_empty()).then_some(exec_ids),
-        host_config: types::DetailsHostConfig {
-            network_mode: "default".to_owned(),
-            log_config: types::LogConfig { kind: facts.log_driver, ..types::LogConfig::default() },
-            ..types::DetailsHostConfig::default()
+        resolv_conf_path: text(&paths.resolv_conf),
+        hostname_path: text(&paths.hostname),
+        hosts_path: text(&paths.hosts),
+        log_path: text(&paths.log),
+        graph_driver: types::ContainerStorage {
+            name: facts.storage_driver.clone(),
+            data: [("MergedDir".to_owned(), text(&paths.rootfs)), ("UpperDir".to_owned(), text(&paths.upper))].into(),
+            ..types::ContainerStorage::default()
         },
-        config: config(&one, task.as_ref()),
-        network_settings: networks(&api, &one, task.as_ref()),
+        mounts: convert::details::mounts(&details, &host),
+        host_config: convert::details::with_defaults(host, &facts),
+        network_settings: network_settings(&api, &one, task.as_ref(), &config),
+        config,
         ..types::ContainerDetails::default()
     }))
 }
 
-fn state(one: &Status, probes: Probes) -> types::ContainerState {
+fn state(one: &Status, started: Option<Timestamp>, probes: Probes) -> types::ContainerState {
     let probe = |probe: Probe| types::HealthProbe {
         start: convert::time(probe.begun),
         end: convert::time(probe.ended),
@@ -66,7 +70,7 @@ fn state(one: &Status, probes: Probes) -> types::ContainerState {
     });
     let base = types::ContainerState {
         status: summary::state(&one.state).to_owned(),
-        started_at: NEVER.to_owned(),
+        started_at: started.map_or_else(|| NEVER.to_owned(), convert::time),
         finished_at: NEVER.to_owned(),
         health,
         ..types::ContainerState::default()
@@ -86,50 +90,28 @@ fn state(one: &Status, probes: Probes) -> types::ContainerState {
     }
 }
 
-fn config(one: &Status, task: Option<&Task>) -> types::ContainerConfig {
-    let spec = task.map(|task| task.spec.container.clone()).unwrap_or_default();
-    let id: String = one.id.0.chars().take(HOSTNAME).collect();
-    types::ContainerConfig {
-        hostname: if spec.hostname.is_empty() { id } else { spec.hostname },
-        user: spec.user,
-        exposed_ports: one.ports.iter().map(|port| (port.clone(), json!({}))).collect(),
-        tty: one.tty,
-        open_stdin: spec.open_stdin,
-        env: spec.env,
-        cmd: one.command.clone(),
-        image: one.image.clone(),
-        working_dir: spec.dir,
-        labels: one.labels.clone(),
-        ..types::ContainerConfig::default()
+fn network_settings(
+    api: &Shared,
+    one: &Status,
+    task: Option<&Task>,
+    config: &types::ContainerConfig,
+) -> types::DetailsNetworks {
+    let local = api.cluster.local_networks();
+    let networks = task.map(|task| endpoints::networks(api, &local, task)).unwrap_or_default();
+    let State::Running { pid, .. } = one.state else {
+        return types::DetailsNetworks { networks, ..Default::default() };
+    };
+    // The top-level addresses are those in the bridge network.
+    let bridge = networks.get("bridge").cloned().unwrap_or_default();
+    types::DetailsNetworks {
+        sandbox_key: format!("/proc/{pid}/ns/net"),
+        ip_address: bridge.ip_address,
+        ip_prefix_len: bridge.ip_prefix_len,
+        global_ipv6_address: bridge.global_ipv6_address,
+        gateway: bridge.gateway,
+        mac_address: bridge.mac_address,
+        ports: endpoints::port_map(&config.exposed_ports, endpoints::published(&local, task)),
+        networks,
+        ..types::DetailsNetworks::default()
     }
-}
-
-fn networks(api: &Shared, one: &Status, task: Option<&Task>) -> types::DetailsNetworks {
-    let mut networks = Map::new();
-    for attached in task.iter().flat_map(|task| &task.networks) {
-        let mut network = types::ContainerNetwork {
-            network_id: attached.network_id.to_string(),
-            ..types::ContainerNetwork::default()
-        };
-        for cidr in &attached.addresses {
-            match cidr.address {
-                IpAddr::V4(v4) => (network.ip_address, network.ip_prefix_len) = (v4.to_string(), cidr.prefix),
-                IpAddr::V6(v6) => {
-                    (network.global_ipv6_address, network.global_ipv6_prefix_len) = (v6.to_string(), cidr.prefix);
-                }
-            }
-        }
-        let id = attached.network_id;
-        let name = api.cluster.network_name(id);
-        networks.insert(name.unwrap_or_else(|| id.to_string()), serde_json::to_value(network).unwrap_or_default());
-    }
-    let mut ports: Map<String, Value> = one.ports.iter().map(|port| (port.clone(), Value::Null)).collect();
-    for port in task.iter().flat_map(|task| &task.status.ports) {
-        let binding = json!({"HostIp": "0.0.0.0", "HostPort": port.published_port.to_string()});
-        match ports.entry(format!("{}/{}", port.target_port, port.protocol.as_str())).or_insert(Value::Null) {
-            Value::Array(bindings) => bindings.push(binding),
-            none => *none = json!([binding]),
-        }
-    }
-    types::DetailsNetworks { ports, networks, ..types::DetailsNetworks::default() }
 }

@@ -5,9 +5,11 @@ mod archive;
 mod attach;
 mod control;
 mod detach;
+mod endpoints;
 mod exec;
 mod hijacked;
 mod inspect;
+mod list;
 mod logs;
 mod standalone;
 mod stats;
@@ -23,18 +25,19 @@ use axum::response::{IntoResponse as _, Response};
 use serde_json::{Value, json};
 
 use super::error::Error;
-use super::filters::Filters;
-use super::query::Params;
-use super::{Shared, runtime_error, types};
-use crate::runtime::{ContainerId, State, Status};
+use super::{Shared, runtime_error};
+use crate::model::task::Task;
+use crate::runtime::{ContainerId, Details, State, Status};
 
 pub(super) use archive::{read as read_files, stat as stat_files, write as write_files};
 pub(super) use attach::{attach, resize};
 pub(super) use control::{kill, prune, remove, stop, wait};
+pub(super) use endpoints::complete;
 pub(super) use exec::{
     Execs, create as create_exec, inspect as inspect_exec, resize as resize_exec, start as start_exec,
 };
 pub(super) use inspect::inspect;
+pub(super) use list::{all, list};
 pub(super) use logs::logs;
 pub(super) use standalone::{create, start};
 pub(super) use stats::stats;
@@ -136,51 +139,9 @@ async fn find_running(api: &Shared, name: &str) -> Result<Status, Error> {
     }
 }
 
-/// All containers, newest first.
-pub(super) async fn all(api: &Shared) -> Result<Vec<types::ContainerSummary>, Error> {
-    let mut found = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
-    found.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
-    Ok(summaries(api, &found))
-}
-
-fn summaries(api: &Shared, all: &[Status]) -> Vec<types::ContainerSummary> {
-    let now = api.cluster.now();
-    let summary = |one: &Status| {
-        let runs = matches!(one.state, State::Running { .. });
-        let task = one.task.filter(|_| runs).and_then(|task| api.cluster.local_task(task));
-        summary::summary(one, task.as_ref().map_or(&[], |task| &task.status.ports), now)
-    };
-    all.iter().map(summary).collect()
-}
-
-pub(super) async fn list(AxumState(api): Api, params: Params) -> Result<Json<Vec<types::ContainerSummary>>, Error> {
-    let known = ["ancestor", "exited", "health", "id", "is-task", "label", "name", "status"];
-    let filters = params.filters(&known)?;
-    let is_task = filters.truth("is-task")?;
-    let limit = params.get("limit").and_then(|limit| limit.parse::<usize>().ok()).filter(|limit| *limit > 0);
-    // A limit or a filter on the state implies `all`.
-    let all = params.flag("all") || limit.is_some() || filters.has("status") || filters.has("exited");
-    let mut found = api.runtime().list().await.map_err(|error| runtime_error(&error))?;
-    found.retain(|one| {
-        (all || matches!(one.state, State::Running { .. }))
-            && is_task.is_none_or(|is_task| is_task == is_service(one))
-            && matches_filters(one, &filters)
-    });
-    // Newest first.
-    found.sort_by(|a, b| b.created.cmp(&a.created).then_with(|| a.id.cmp(&b.id)));
-    found.truncate(limit.unwrap_or(usize::MAX));
-    Ok(Json(summaries(&api, &found)))
-}
-
-fn matches_filters(one: &Status, filters: &Filters) -> bool {
-    let exited = |wanted: &str| matches!(&one.state, State::Exited(exit) if exit.code.to_string() == wanted);
-    filters.prefix("id", &one.id.0)
-        && filters.any("name", |wanted| summary::is_named(&one.name, wanted))
-        && filters.any("status", |wanted| wanted == summary::state(&one.state))
-        && filters.any("health", |wanted| wanted == summary::health(&one.health))
-        && filters.any("ancestor", |wanted| {
-            one.image == wanted || one.image.split(':').next() == Some(wanted) || one.image_id == wanted
-        })
-        && (!filters.has("exited") || filters.any("exited", exited))
-        && filters.labels("label", &one.labels)
+/// A container's task, while it is assigned to this node, and its effective configuration.
+async fn task_and_details(api: &Shared, one: &Status) -> Result<(Option<Task>, Details), Error> {
+    let task = one.task.and_then(|task| api.cluster.local_task(task));
+    let assigned = task.as_ref().map(|task| task.spec.container.clone()).unwrap_or_default();
+    Ok((task, api.runtime().details(&one.id, assigned).await.map_err(|error| runtime_error(&error))?))
 }

@@ -1,6 +1,7 @@
 //! Container summaries as Docker formats them: state, age and command line.
 
 use jiff::Timestamp;
+use serde_json::{Map, Value};
 
 use crate::api::types::{ContainerPort, ContainerSummary, human_duration};
 use crate::model::service::Port;
@@ -25,24 +26,9 @@ pub(super) fn health(health: &Health) -> &'static str {
     }
 }
 
-/// Matches the `name` filter: a substring, optionally anchored with `^` and `$`.
-pub(super) fn is_named(name: &str, wanted: &str) -> bool {
-    let (wanted, from_start) = match wanted.strip_prefix('^') {
-        Some(rest) => (rest, true),
-        None => (wanted, wanted.starts_with('/')),
-    };
-    let wanted = wanted.strip_prefix('/').unwrap_or(wanted);
-    match (wanted.strip_suffix('$'), from_start) {
-        (Some(whole), true) => name == whole,
-        (Some(end), false) => name.ends_with(end),
-        (None, true) => name.starts_with(wanted),
-        (None, false) => name.contains(wanted),
-    }
-}
-
-/// Builds a list entry. `published` are the container's host-mode ports.
-pub(super) fn summary(one: &Status, published: &[Port], now: Timestamp) -> ContainerSummary {
-    let exposed = |port: &String| {
+/// The ports of a running container. `published` are its host-mode ports; ingress ports belong to the service.
+pub(super) fn ports(exposed: &Map<String, Value>, published: &[Port]) -> Vec<ContainerPort> {
+    let unbound = |port: &String| {
         let (number, kind) = port.split_once('/').unwrap_or((port, "tcp"));
         let private_port = number.parse().ok()?;
         let is_it = |port: &Port| port.target_port == private_port && port.protocol.as_str() == kind;
@@ -56,6 +42,11 @@ pub(super) fn summary(one: &Status, published: &[Port], now: Timestamp) -> Conta
         kind: port.protocol.as_str().to_owned(),
         ..ContainerPort::default()
     });
+    exposed.keys().filter_map(unbound).chain(bound).collect()
+}
+
+/// The part of a list entry that the container's status holds.
+pub(super) fn summary(one: &Status, now: Timestamp) -> ContainerSummary {
     ContainerSummary {
         id: one.id.to_string(),
         names: vec![format!("/{}", one.name)],
@@ -63,8 +54,6 @@ pub(super) fn summary(one: &Status, published: &[Port], now: Timestamp) -> Conta
         image_id: one.image_id.clone(),
         command: one.command.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" "),
         created: one.created.as_second(),
-        // Ingress ports belong to the service, not to a task.
-        ports: one.ports.iter().filter_map(exposed).chain(bound).collect(),
         labels: one.labels.clone(),
         state: state(&one.state).to_owned(),
         status: status(one, now),
@@ -140,38 +129,23 @@ mod tests {
     }
 
     #[test]
-    fn a_summary_has_the_command_line_and_the_ports_that_can_be_read() {
-        let summary = summary(&one(State::Created, Health::None), &[], Timestamp::UNIX_EPOCH);
+    fn a_summary_has_the_command_line_and_the_name() {
+        let summary = summary(&one(State::Created, Health::None), Timestamp::UNIX_EPOCH);
         assert_eq!(summary.command, "sh -c 'echo hi'");
         assert_eq!(summary.names, ["/web.1.n7k0mqpysnp0m1io9y8hs1f7l"]);
-        assert_eq!(summary.ports.iter().map(|port| port.private_port).collect::<Vec<_>>(), [80]);
     }
 
     #[test]
     fn a_port_that_is_published_is_listed_once() {
         let port = |target_port, protocol| Port { published_port: 8080, target_port, protocol, ..Port::default() };
         let listed = |port: &Port| -> Vec<_> {
-            let one = one(State::Created, Health::None);
-            let summary = summary(&one, std::slice::from_ref(port), Timestamp::UNIX_EPOCH);
-            summary.ports.iter().map(|port| (port.public_port, port.private_port, port.kind.clone())).collect()
+            let exposed = ["80/tcp", "x"].into_iter().map(|port| (port.to_owned(), Value::Null)).collect();
+            ports(&exposed, std::slice::from_ref(port))
+                .iter()
+                .map(|port| (port.public_port, port.private_port, port.kind.clone()))
+                .collect()
         };
         assert_eq!(listed(&port(80, Protocol::Tcp)), [(8080, 80, "tcp".to_owned())]);
         assert_eq!(listed(&port(80, Protocol::Udp)), [(0, 80, "tcp".to_owned()), (8080, 80, "udp".to_owned())]);
-    }
-
-    #[test]
-    fn names_are_asked_for_by_a_part_and_by_their_ends() {
-        for (wanted, fits) in [
-            ("web", true),
-            ("1.n7", true),
-            ("^web", true),
-            ("/web", true),
-            ("^/web.1", true),
-            ("^1", false),
-            ("f7l$", true),
-            ("^web$", false),
-        ] {
-            assert_eq!(is_named("web.1.n7k0mqpysnp0m1io9y8hs1f7l", wanted), fits, "{wanted}");
-        }
     }
 }

@@ -157,7 +157,7 @@ pub(in crate::api) fn cluster(cluster: &Cluster, tokens: Tokens) -> types::Swarm
         spec: swarm_spec(&cluster.spec),
         tls_info: tls_info(root),
         root_rotation_in_progress: root.rotation.is_some(),
-        default_addr_pool: (pools != ["10.0.0.0/8"]).then_some(pools),
+        default_addr_pool: Some(pools),
         subnet_size: cluster.subnet_size.into(),
         data_path_port: cluster.data_path_port.into(),
         join_tokens: match tokens {

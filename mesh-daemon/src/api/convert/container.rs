@@ -44,6 +44,7 @@ pub(super) fn container_spec(spec: &types::ContainerSpec) -> Result<ContainerSpe
         ulimits: spec.ulimits.iter().map(ulimit).collect(),
         sysctls: spec.sysctls.clone(),
         isolation: if spec.isolation == "default" { String::new() } else { spec.isolation.clone() },
+        docker: None,
         oom_score_adj: spec.oom_score_adj,
     })
 }

@@ -5,6 +5,7 @@
 
 mod cluster;
 mod container;
+pub(super) mod details;
 mod network;
 mod node;
 mod payload;

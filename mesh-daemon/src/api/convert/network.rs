@@ -18,7 +18,7 @@ pub(in crate::api) fn network_spec(request: &types::NetworkCreateRequest) -> Res
     let ipam = request.ipam.clone().unwrap_or_default();
     Ok(NetworkSpec {
         annotations: Annotations { name: request.name.clone(), labels: request.labels.clone().unwrap_or_default() },
-        driver: request.driver.clone(),
+        driver: "overlay".to_owned(),
         options: request.options.clone().unwrap_or_default(),
         ipv4: request.enable_ipv4.unwrap_or(true),
         ipv6: request.enable_ipv6.unwrap_or(false),
@@ -38,6 +38,11 @@ fn ipam_config(config: &types::IpamConfig) -> Result<IpamConfig, Error> {
         && subnet.network() != subnet
     {
         return Err(Error::bad(format!("invalid subnet {subnet}: it should be {}", subnet.network())));
+    }
+    if subnet.is_none()
+        && !(config.ip_range.is_empty() && config.gateway.is_empty() && config.auxiliary_addresses.is_empty())
+    {
+        return Err(Error::bad("invalid network config: an ip-range, gateway or auxiliary address needs a subnet"));
     }
     let inside = |what: &str, text: &str, address: IpAddr| match subnet {
         Some(subnet) if !subnet.contains(address) => {
@@ -87,7 +92,8 @@ pub(in crate::api) fn network(network: &Network) -> types::Network {
         id: network.id.to_string(),
         created: time(network.meta.created_at),
         scope: "swarm".to_owned(),
-        driver: spec.driver.clone(),
+        // Ansible and Compose recreate a network whose driver is not the one that they asked for.
+        driver: if sent.driver.is_empty() { spec.driver.clone() } else { sent.driver },
         enable_ipv4: spec.ipv4,
         enable_ipv6: spec.ipv6,
         ipam: types::Ipam {

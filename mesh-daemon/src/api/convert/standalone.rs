@@ -40,6 +40,7 @@ pub(in crate::api) fn standalone(
     name: String,
     request: types::ContainerCreateRequest,
 ) -> Result<Standalone, Error> {
+    let docker = super::details::encode_request(&request)?;
     let host = request.host_config;
     let mut unsupported = set(&request.rest);
     unsupported.extend(set(&host.rest));
@@ -79,6 +80,7 @@ pub(in crate::api) fn standalone(
         ulimits: host.ulimits.iter().map(ulimit).collect(),
         sysctls: host.sysctls,
         oom_score_adj: host.oom_score_adj,
+        docker,
         ..ContainerSpec::default()
     };
     let resources = ResourceRequirements {
@@ -101,7 +103,8 @@ pub(in crate::api) fn standalone(
         name,
         container,
         resources,
-        log_driver: (!log.kind.is_empty()).then_some(LogDriver { name: log.kind, options: log.config }),
+        log_driver: (!log.kind.is_empty() || !log.config.is_empty())
+            .then_some(LogDriver { name: log.kind, options: log.config }),
         networks: networks(&host.network_mode, &request.networking_config)?,
         ports: ports.collect::<Result<_, _>>()?,
         auto_remove: host.auto_remove,

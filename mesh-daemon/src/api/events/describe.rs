@@ -24,6 +24,9 @@ pub(super) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
             changed_attributes(&mut attributes, &of_node(before), &of_node(after));
         }
         Event::Changed { before: AnyObject::Service(before), after: AnyObject::Service(after) } => {
+            if is_bookkeeping(before, after) {
+                return None;
+            }
             changed_attributes(&mut attributes, &of_service(before), &of_service(after));
         }
         Event::Created(_) | Event::Changed { .. } | Event::Removed(_) => {}
@@ -37,6 +40,20 @@ pub(super) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
         time_nano: i64::try_from(at.as_nanosecond()).unwrap_or(i64::MAX),
         ..types::Event::default()
     })
+}
+
+/// Whether the leader only recorded an empty endpoint or the start of a job. SwarmKit writes neither.
+fn is_bookkeeping(before: &Service, after: &Service) -> bool {
+    let is_empty = after.endpoint.as_ref().is_some_and(|it| it.ports.is_empty() && it.vips.is_empty());
+    (before.spec_version, before.previous_spec_version) == (after.spec_version, after.previous_spec_version)
+        && ((before.endpoint.is_none() && is_empty) || before.job_status != after.job_status)
+}
+
+/// Builds a volume event.
+pub(in crate::api) fn volume(name: &str, action: &str, now: Timestamp) -> types::Event {
+    let attributes = Labels::from([("driver".to_owned(), "local".to_owned())]);
+    let event = local("volume", action, name.to_owned(), String::new(), attributes, now);
+    types::Event { status: String::new(), id: String::new(), ..event }
 }
 
 /// Converts an event of a local container or image.

@@ -5,7 +5,7 @@
 
 mod describe;
 
-pub(super) use describe::container;
+pub(super) use describe::{container, volume};
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -165,10 +165,9 @@ fn local_events(
 ) -> BoxStream<'static, Result<Bytes, std::io::Error>> {
     let (past, live) = journal.subscribe();
     let at = |event: &types::Event| Timestamp::from_nanosecond(event.time_nano.into()).unwrap_or(Timestamp::MAX);
-    let past: Vec<_> = match since {
-        Some(since) => past.into_iter().filter(|event| at(event) >= since).collect(),
-        None => Vec::new(),
-    };
+    let period = since.unwrap_or(Timestamp::MIN)..=until.unwrap_or(Timestamp::MAX);
+    let past: Vec<_> =
+        past.into_iter().filter(|event| since.or(until).is_some() && period.contains(&at(event))).collect();
     // A lagging stream skips the lost events and continues.
     let live = BroadcastStream::new(live).filter_map(|event| async { event.ok() });
     let all = stream::iter(past).chain(live);
@@ -217,7 +216,7 @@ fn matches_filters(filters: &Filters, event: &types::Event) -> bool {
 }
 
 /// Matches an image reference, with or without its tag.
-fn is_image(image: &str, wanted: &str) -> bool {
+pub(super) fn is_image(image: &str, wanted: &str) -> bool {
     let plain = image.split('@').next().unwrap_or_default();
     !image.is_empty()
         && (image == wanted || plain == wanted || plain.rsplit_once(':').is_some_and(|(of, _)| of == wanted))

@@ -117,7 +117,7 @@ fn summary(image: &ImageSummary) -> types::ImageSummary {
 }
 
 /// Finds an image by name, id or id prefix.
-async fn find(api: &Shared, name: &str) -> Result<ImageSummary, Error> {
+pub(super) async fn find(api: &Shared, name: &str) -> Result<ImageSummary, Error> {
     let images = api.runtime().images().await.map_err(|error| runtime_error(&error))?;
     let whole = normalize(name);
     let by_name = |image: &&ImageSummary| {

@@ -31,6 +31,7 @@ const FILTERS: &[&str] = &["id", "name", "label", "mode", "runtime"];
 
 pub(super) async fn list(State(api): Api, params: Params) -> Result<json_cache::Json, Error> {
     let filters = params.filters(FILTERS)?;
+    filters.check("mode", |mode| ["replicated", "global", "replicated-job", "global-job"].contains(&mode))?;
     let status = params.flag("status");
     let view = api.view().await?;
     let fits = |service: &Service| {

@@ -18,13 +18,13 @@ wire! {
         status "Status": String,
         host_config "HostConfig": SummaryHostConfig,
         network_settings "NetworkSettings": SummaryNetworks,
-        mounts "Mounts": Vec<serde_json::Value>,
+        mounts "Mounts": Vec<MountPoint>,
     }
     SummaryHostConfig {
         network_mode "NetworkMode"?: String,
     }
     SummaryNetworks {
-        networks "Networks": serde_json::Map<String, serde_json::Value>,
+        networks "Networks": std::collections::BTreeMap<String, ContainerNetwork>,
     }
     ContainerPort {
         ip "IP"?: String,
@@ -134,8 +134,16 @@ wire! {
         driver "Driver": String,
         platform "Platform": String,
         exec_ids "ExecIDs": Option<Vec<String>>,
-        host_config "HostConfig": DetailsHostConfig,
-        mounts "Mounts": Vec<serde_json::Value>,
+        resolv_conf_path "ResolvConfPath": String,
+        hostname_path "HostnamePath": String,
+        hosts_path "HostsPath": String,
+        log_path "LogPath": String,
+        mount_label "MountLabel": String,
+        process_label "ProcessLabel": String,
+        app_armor_profile "AppArmorProfile": String,
+        graph_driver "GraphDriver": ContainerStorage,
+        host_config "HostConfig": HostConfig,
+        mounts "Mounts": Vec<MountPoint>,
         config "Config": ContainerConfig,
         network_settings "NetworkSettings": DetailsNetworks,
     }
@@ -164,9 +172,19 @@ wire! {
         exit_code "ExitCode": i32,
         output "Output": String,
     }
-    DetailsHostConfig {
-        network_mode "NetworkMode": String,
-        log_config "LogConfig": LogConfig,
+    ContainerStorage {
+        name "Name": String,
+        data "Data": Labels,
+    }
+    MountPoint {
+        kind "Type": String,
+        name "Name"?: String,
+        source "Source": String,
+        destination "Destination": String,
+        driver "Driver"?: String,
+        mode "Mode": String,
+        rw "RW": bool,
+        propagation "Propagation": String,
     }
     LogConfig {
         kind "Type": String,
@@ -179,17 +197,40 @@ wire! {
         tty "Tty": bool,
         open_stdin "OpenStdin": bool,
         env "Env": Vec<String>,
-        cmd "Cmd": Vec<String>,
+        domainname "Domainname": String,
+        attach_stdin "AttachStdin": bool,
+        attach_stdout "AttachStdout": bool,
+        attach_stderr "AttachStderr": bool,
+        stdin_once "StdinOnce": bool,
+        cmd "Cmd": Option<Vec<String>>,
+        healthcheck "Healthcheck"?: Option<Healthcheck>,
         image "Image": String,
+        volumes "Volumes": Option<serde_json::Map<String, serde_json::Value>>,
+        on_build "OnBuild": Option<Vec<String>>,
+        stop_signal "StopSignal"?: String,
+        stop_timeout "StopTimeout"?: Option<i64>,
         working_dir "WorkingDir": String,
         entrypoint "Entrypoint": Option<Vec<String>>,
         labels "Labels": Labels,
     }
     DetailsNetworks {
+        sandbox_key "SandboxKey": String,
+        ip_address "IPAddress": String,
+        ip_prefix_len "IPPrefixLen": u8,
+        global_ipv6_address "GlobalIPv6Address": String,
+        gateway "Gateway": String,
+        mac_address "MacAddress": String,
         ports "Ports": serde_json::Map<String, serde_json::Value>,
-        networks "Networks": serde_json::Map<String, serde_json::Value>,
+        networks "Networks": std::collections::BTreeMap<String, ContainerNetwork>,
     }
     ContainerNetwork {
+        ipam_config "IPAMConfig": Option<EndpointIpam>,
+        links "Links": Option<Vec<String>>,
+        aliases "Aliases": Option<Vec<String>>,
+        driver_opts "DriverOpts": Option<Labels>,
+        dns_names "DNSNames"?: Option<Vec<String>>,
+        endpoint_id "EndpointID": String,
+        ipv6_gateway "IPv6Gateway": String,
         network_id "NetworkID": String,
         ip_address "IPAddress": String,
         ip_prefix_len "IPPrefixLen": u8,

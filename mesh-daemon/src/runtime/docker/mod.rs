@@ -4,7 +4,7 @@
 //! listed. Images belong to the engine's operator and are never garbage-collected, only removed by name.
 
 mod from_engine;
-mod to_engine;
+pub(crate) mod to_engine;
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};

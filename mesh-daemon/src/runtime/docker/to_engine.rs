@@ -1,16 +1,16 @@
-//! Converts a container to a Docker Engine create request.
+//! Converts a container to a Docker Engine create request. The API reports containers in the same format.
 
 use std::time::Duration;
 
 use bollard::models::ContainerCreateBody;
 use serde_json::{Value, json};
 
-use crate::model::container::{Healthcheck, Mount, MountKind, Seccomp};
+use crate::model::container::{Healthcheck, Mount, MountKind, Privileges, Seccomp};
 use crate::runtime::secret_files::MountedFile;
 use crate::runtime::{Container, RuntimeError, name_files};
 
 /// The label that marks mesh's containers on the engine.
-pub(super) const TASK: &str = "mesh.task";
+pub(crate) const TASK: &str = "mesh.task";
 
 /// Builds the body of a create request.
 pub(super) fn create(container: &Container, files: &[MountedFile]) -> Result<ContainerCreateBody, RuntimeError> {
@@ -78,7 +78,7 @@ fn host_config(container: &Container, files: &[MountedFile]) -> Result<Value, Ru
         "DnsSearch": spec.dns.search,
         "DnsOptions": name_files::options(container),
         "OomScoreAdj": spec.oom_score_adj,
-        "SecurityOpt": security(container),
+        "SecurityOpt": security(&spec.privileges),
     });
     if let Some(init) = spec.init {
         host["Init"] = json!(init);
@@ -110,8 +110,8 @@ fn host_config(container: &Container, files: &[MountedFile]) -> Result<Value, Ru
     Ok(host)
 }
 
-fn security(container: &Container) -> Vec<String> {
-    let privileges = &container.spec.privileges;
+/// The values of `SecurityOpt`.
+pub(crate) fn security(privileges: &Privileges) -> Vec<String> {
     let mut options = Vec::new();
     match &privileges.seccomp {
         Seccomp::Default => {}
@@ -136,7 +136,8 @@ fn security(container: &Container) -> Vec<String> {
     options
 }
 
-fn mount(mount: &Mount) -> Result<Value, RuntimeError> {
+/// An entry of `HostConfig.Mounts`.
+pub(crate) fn mount(mount: &Mount) -> Result<Value, RuntimeError> {
     let kind = match mount.kind {
         MountKind::Volume => "volume",
         MountKind::Bind => "bind",
@@ -179,7 +180,7 @@ fn mount(mount: &Mount) -> Result<Value, RuntimeError> {
 }
 
 /// A value of 0 inherits the image's setting.
-fn healthcheck(check: &Healthcheck) -> Value {
+pub(crate) fn healthcheck(check: &Healthcheck) -> Value {
     let nanos = |time: Option<Duration>| time.map_or(0, |time| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX));
     json!({
         "Test": check.test,

@@ -16,9 +16,11 @@ use tokio::task::JoinSet;
 use super::images::{Credentials, Described, ImageSummary};
 use super::locker::Locker;
 use super::{
-    Attached, Container, ContainerId, Description, Exec, ExecSession, Exit, FileStream, Health, LogQuery, LogStream,
-    NetworkOrder, PathStat, Probes, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats, Status, Volume,
+    Attached, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, FileStream, Health, LogQuery,
+    LogStream, NetworkOrder, PathStat, Probes, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats,
+    Status, Volume, VolumeSpec,
 };
+use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
 
 /// How far a subscriber may lag before it loses events.
@@ -296,6 +298,10 @@ impl Runtime for RuntimeWithEvents {
         self.inner.probes(id)
     }
 
+    fn details<'a>(&'a self, id: &'a ContainerId, assigned: ContainerSpec) -> RuntimeFuture<'a, Details> {
+        self.inner.details(id, assigned)
+    }
+
     fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream> {
         self.inner.logs(id, query)
     }
@@ -346,8 +352,8 @@ impl Runtime for RuntimeWithEvents {
         self.inner.volumes()
     }
 
-    fn make_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, ()> {
-        self.inner.make_volume(name)
+    fn make_volume<'a>(&'a self, name: &'a str, spec: VolumeSpec) -> RuntimeFuture<'a, ()> {
+        self.inner.make_volume(name, spec)
     }
 
     fn remove_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, u64> {

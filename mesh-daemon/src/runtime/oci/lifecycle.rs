@@ -22,7 +22,7 @@ use super::runtime_cli::{find, is_not_running};
 use super::shim::{STARTED, ShimConfig};
 use super::state_dir::{self, Phase, Record, StateDir};
 use super::volumes::Mounted;
-use super::{Inner, blocking, rootfs};
+use super::{Inner, blocking, details, docker_layout, rootfs};
 use crate::atomic_file;
 use crate::model::id::TaskId;
 use crate::model::signal;
@@ -136,11 +136,13 @@ impl Inner {
         let signals = [spec.stop_signal.as_str(), image.config.stop_signal.as_deref().unwrap_or_default(), "SIGTERM"];
         let config = self.shim_config(id, container)?;
         state_dir::write(&directory.path.join("order.json"), &config)?;
+        details::write(directory, spec, &image.config)?;
+        docker_layout::link(directory);
         let record = Record {
             id: id.clone(),
             task: container.task,
             name: container.name.clone(),
-            labels: container.labels.clone(),
+            labels: details::labels(container, &image.config),
             image: spec.image.clone(),
             image_id: image.id.clone(),
             manifest: image.manifest.clone(),

@@ -11,6 +11,8 @@ mod cgroup;
 pub mod container_fs;
 mod copy;
 mod copy_mounts;
+mod details;
+mod docker_layout;
 mod exec;
 mod exit_cache;
 mod lifecycle;
@@ -46,9 +48,11 @@ use self::volumes::Volumes;
 use super::images::{Credentials, Described, ImageOptions, ImageStore, ImageSummary, InUse};
 use super::locker::Locker;
 use super::{
-    Attached, Container, ContainerId, Description, Exec, ExecSession, Exit, FileStream, Health, LogQuery, LogStream,
-    NetworkOrder, PathStat, Probes, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats, Status, Volume,
+    Attached, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, FileStream, Health, LogQuery,
+    LogStream, NetworkOrder, PathStat, Probes, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats,
+    Status, Volume, VolumeSpec,
 };
+use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
 use crate::model::meta::Labels;
 use crate::report::chain;
@@ -155,6 +159,7 @@ impl OciRuntime {
             options,
         }));
         runtime.0.adopt().await?;
+        docker_layout::link_all(&runtime.0.options.root, &runtime.0.directories()?);
         Ok(runtime)
     }
 
@@ -422,6 +427,11 @@ impl Runtime for OciRuntime {
         Box::pin(std::future::ready(Ok(kept.unwrap_or_default())))
     }
 
+    fn details<'a>(&'a self, id: &'a ContainerId, assigned: ContainerSpec) -> RuntimeFuture<'a, Details> {
+        let (directory, volumes) = (self.0.directory(id), self.0.volumes.clone());
+        Box::pin(blocking(move || Ok(details::read(&directory, &volumes, assigned))))
+    }
+
     fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream> {
         Box::pin(async move {
             let (directory, _) = self.0.record(id)?;
@@ -526,8 +536,9 @@ impl Runtime for OciRuntime {
         Box::pin(blocking(move || inner.volumes.list(&inner.directories()?)))
     }
 
-    fn make_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, ()> {
-        Box::pin(async move { self.0.volumes.make(name) })
+    fn make_volume<'a>(&'a self, name: &'a str, spec: VolumeSpec) -> RuntimeFuture<'a, ()> {
+        let (volumes, name) = (self.0.volumes.clone(), name.to_owned());
+        Box::pin(blocking(move || volumes.make(&name, &spec)))
     }
 
     fn remove_volume<'a>(&'a self, name: &'a str) -> RuntimeFuture<'a, u64> {

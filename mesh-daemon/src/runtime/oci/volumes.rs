@@ -20,7 +20,7 @@ use super::state_dir::{self, Record, StateDir};
 use crate::atomic_file;
 use crate::model::container::{Mount, MountKind};
 use crate::runtime::images::{Digest, ImageConfig};
-use crate::runtime::{Container, ContainerId, RuntimeError, Volume};
+use crate::runtime::{Container, ContainerId, RuntimeError, Volume, VolumeSpec};
 
 /// The volumes of a node.
 #[derive(Clone, Debug)]
@@ -36,6 +36,10 @@ pub(super) struct Volumes {
 const DATA: &str = "_data";
 /// The staging directory while a volume is populated.
 const NEW: &str = "_new";
+/// The file with a volume's [`VolumeSpec`], unless that is empty.
+const SPEC: &str = "spec.json";
+/// Marks a data directory that no container has mounted yet, so that populating may still replace it.
+const UNUSED: &str = "_unused";
 
 /// The usual paths of Docker's socket.
 const DOCKER: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
@@ -103,10 +107,23 @@ impl Volumes {
         if !matches!(options.driver.as_str(), "" | "local") {
             return Err(RuntimeError::NeedsEngine { what: "a volume driver other than local" });
         }
-        let data = if options.driver_options.is_empty() {
-            self.data(directory, id, mount, mounted)?
+        let name = named(&name_of(id, mount))?;
+        let volume = self.root.join(&name);
+        mounted.anonymous.extend(mount.source.is_empty().then(|| name.clone()));
+        mounted.volumes.push(name);
+        let mut spec = VolumeSpec { labels: options.labels, options: options.driver_options };
+        // The mount's own options win, so that a service update can change them.
+        if spec.options.is_empty() {
+            spec.options = state_dir::read::<VolumeSpec>(&volume.join(SPEC))?.unwrap_or_default().options;
+        }
+        let data = if spec.options.is_empty() {
+            self.register(&volume, &spec)?;
+            self.data(directory, &volume, mount)?
         } else {
-            mount_with_driver(directory, &mount.target, &options.driver_options)?
+            // Options that fail to mount are not stored.
+            let data = mount_with_driver(directory, &mount.target, &spec.options)?;
+            self.register(&volume, &spec)?;
+            data
         };
         let source =
             if options.subpath.is_empty() { data } else { mount_subpath(directory, mount, &data, &options.subpath)? };
@@ -114,29 +131,42 @@ impl Volumes {
     }
 
     /// Returns a volume's data directory. A new volume is populated from the image, unless `nocopy` is set.
-    fn data(
-        &self,
-        directory: &StateDir,
-        id: &str,
-        mount: &Mount,
-        mounted: &mut Mounted,
-    ) -> Result<PathBuf, RuntimeError> {
-        let name = if mount.source.is_empty() {
-            let name = Digest::of(format!("{id}:{}", mount.target).as_bytes()).hex().to_owned();
-            mounted.anonymous.push(name.clone());
-            name
-        } else {
-            named(&mount.source)?
-        };
-        let volume = self.root.join(&name);
-        mounted.volumes.push(name);
-        let data = volume.join(DATA);
+    fn data(&self, directory: &StateDir, volume: &Path, mount: &Mount) -> Result<PathBuf, RuntimeError> {
+        let (data, unused) = (volume.join(DATA), volume.join(UNUSED));
         let _alone = self.making.lock().unwrap_or_else(PoisonError::into_inner);
-        if !data.exists() {
-            let copies = !mount.volume.as_ref().is_some_and(|options| options.no_copy);
-            begin(&volume, |new| if copies { fill(directory, &mount.target, new) } else { Ok(false) })?;
+        let copies = !mount.volume.as_ref().is_some_and(|options| options.no_copy);
+        let is_blank = unused.exists() && fs::read_dir(&data).is_ok_and(|mut entries| entries.next().is_none());
+        if !data.exists() || (is_blank && copies && open_inside(directory, &mount.target).is_ok()) {
+            begin(volume, |new| if copies { fill(directory, &mount.target, new) } else { Ok(false) })?;
+        }
+        if unused.exists() {
+            fs::remove_file(&unused).map_err(RuntimeError::file("remove", &unused))?;
         }
         Ok(data)
+    }
+
+    /// Creates a volume's directory and stores its spec. An existing volume keeps its own.
+    fn register(&self, volume: &Path, spec: &VolumeSpec) -> Result<(), RuntimeError> {
+        let _alone = self.making.lock().unwrap_or_else(PoisonError::into_inner);
+        fs::create_dir_all(volume).map_err(RuntimeError::file("create", volume))?;
+        if *spec == VolumeSpec::default() || volume.join(DATA).exists() || volume.join(SPEC).exists() {
+            return Ok(());
+        }
+        state_dir::write(&volume.join(SPEC), spec)
+    }
+
+    /// Returns a mount with the name of its volume, and its path on the host.
+    pub(super) fn locate(&self, directory: &StateDir, mount: Mount) -> (Mount, PathBuf) {
+        if mount.kind != MountKind::Volume {
+            let path = PathBuf::from(&mount.source);
+            return (mount, path);
+        }
+        let (source, of_driver) = (name_of(&directory.id().0, &mount), driver_mount_point(directory, &mount.target));
+        // Lists the parent, because a stat of the mount point blocks while a share's server is away.
+        let has_driver =
+            fs::read_dir(directory.mounts()).into_iter().flatten().flatten().any(|it| it.path() == of_driver);
+        let path = if has_driver { of_driver } else { self.root.join(&source).join(DATA) };
+        (Mount { source, ..mount }, path)
     }
 
     /// Lists all volumes. A container with an unreadable record counts as a user of each.
@@ -156,7 +186,7 @@ impl Volumes {
         }
         let entries = fs::read_dir(&self.root).map_err(RuntimeError::file("list", &self.root))?;
         let volume = |entry: fs::DirEntry| {
-            let made = entry.metadata().and_then(|of| of.modified()).ok();
+            let made = entry.metadata().and_then(|of| of.created().or_else(|_| of.modified())).ok();
             let has = |(source, id): &(PathBuf, ContainerId)| source.starts_with(entry.path()).then(|| id.clone());
             let containers: BTreeSet<_> = mounts.iter().filter_map(has).chain(unknown.iter().cloned()).collect();
             Volume {
@@ -164,6 +194,7 @@ impl Volumes {
                 path: entry.path().join(DATA),
                 made: made.and_then(|made| made.try_into().ok()).unwrap_or_default(),
                 containers: containers.into_iter().collect(),
+                spec: state_dir::read_if_valid(&entry.path().join(SPEC)).unwrap_or_default(),
             }
         };
         let mut all: Vec<_> = entries.flatten().map(volume).collect();
@@ -172,9 +203,19 @@ impl Volumes {
     }
 
     /// Creates a volume, which its first container populates.
-    pub(super) fn make(&self, name: &str) -> Result<(), RuntimeError> {
-        let path = self.root.join(named(name)?);
-        fs::create_dir_all(&path).map_err(RuntimeError::file("create", &path))
+    pub(super) fn make(&self, name: &str, spec: &VolumeSpec) -> Result<(), RuntimeError> {
+        let volume = self.root.join(named(name)?);
+        if !spec.options.is_empty() {
+            check_options(&spec.options).map_err(|why| RuntimeError::spec("DriverOpts", why))?;
+        }
+        self.register(&volume, spec)?;
+        let _alone = self.making.lock().unwrap_or_else(PoisonError::into_inner);
+        let data = volume.join(DATA);
+        if data.exists() {
+            return Ok(());
+        }
+        let made = File::create(volume.join(UNUSED)).and_then(|_| fs::create_dir(&data));
+        made.map_err(RuntimeError::file("create", &data))
     }
 
     /// Removes an unused volume and returns the bytes freed.
@@ -199,6 +240,30 @@ impl Volumes {
     }
 }
 
+/// The name of a mount's volume. That of an anonymous one derives from the container id.
+fn name_of(id: &str, mount: &Mount) -> String {
+    if mount.source.is_empty() {
+        Digest::of(format!("{id}:{}", mount.target).as_bytes()).hex().to_owned()
+    } else {
+        mount.source.clone()
+    }
+}
+
+fn driver_mount_point(directory: &StateDir, target: &str) -> PathBuf {
+    directory.mounts().join(Digest::of(target.as_bytes()).hex())
+}
+
+/// Validates the options of the `local` driver.
+fn check_options(options: &BTreeMap<String, String>) -> Result<(), String> {
+    if let Some(name) = options.keys().find(|name| !["type", "o", "device"].contains(&name.as_str())) {
+        return Err(format!("unknown option \"{name}\": valid options are type, o and device"));
+    }
+    if options.get("device").is_none_or(String::is_empty) {
+        return Err("the device option is required".to_owned());
+    }
+    Ok(())
+}
+
 /// The total size of the files under a directory.
 fn bytes(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
@@ -218,14 +283,9 @@ fn mount_with_driver(
     options: &BTreeMap<String, String>,
 ) -> Result<PathBuf, RuntimeError> {
     let wrong = |why: String| RuntimeError::spec("Mounts.VolumeOptions.DriverConfig.Options", why);
-    if let Some(name) = options.keys().find(|name| !["type", "o", "device"].contains(&name.as_str())) {
-        return Err(wrong(format!("unknown option \"{name}\": valid options are type, o and device")));
-    }
+    check_options(options).map_err(wrong)?;
     let option = |name: &str| options.get(name).map_or("", String::as_str);
-    if option("device").is_empty() {
-        return Err(wrong("the device option is required".to_owned()));
-    }
-    let mount_point = directory.mounts().join(Digest::of(target.as_bytes()).hex());
+    let mount_point = driver_mount_point(directory, target);
     fs::create_dir_all(&mount_point).map_err(RuntimeError::file("create", &mount_point))?;
     let (device, rest) = share(option("device"), option("o"));
     let mut mount = Command::new("mount");

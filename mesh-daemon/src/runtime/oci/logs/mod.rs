@@ -132,6 +132,11 @@ fn file_path(directory: &Path, number: u64) -> PathBuf {
     directory.join(number.to_string())
 }
 
+/// The file that is being written, if any.
+pub(super) fn newest(directory: &Path) -> Option<PathBuf> {
+    numbers(directory).ok()?.pop().map(|number| file_path(directory, number))
+}
+
 /// The log file numbers, oldest first.
 fn numbers(directory: &Path) -> io::Result<Vec<u64>> {
     let names = fs::read_dir(directory)?.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());

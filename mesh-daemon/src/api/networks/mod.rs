@@ -1,13 +1,15 @@
 //! `/networks`: the swarm's overlay networks, in dockerd's format.
 
+pub(super) mod local;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{Extension, Path, State};
+use axum::extract::{Extension, Path, Request, State};
 use axum::http::StatusCode;
-use jiff::Timestamp;
+use axum::response::{IntoResponse as _, Response};
 use serde_json::json;
 
 use super::containers::unsupported;
@@ -17,16 +19,19 @@ use super::query::Params;
 use super::version::{NETWORKS_REPORT_IPV4, Version};
 use super::{LocalNodeState, Shared, body, convert, engine, find_object, types};
 use crate::model::id::NetworkId;
+use crate::model::local_network::LocalNetworks;
 use crate::model::network::{HOST, HOST_ID, Network, NetworkSpec};
 use crate::model::node::{Node, NodeState};
 use crate::model::service::Service;
 use crate::model::task::Task;
-use crate::runtime::images::Digest;
 use crate::store::{Key, Store, Tables, Tx, WatchEvent};
 
 type Api = State<Arc<Shared>>;
 
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
+
+/// The request for an engine's networks with the filter `{"dangling":["true"]}`.
+const DANGLING_OF_ENGINE: &str = "/networks?filters=%7B%22dangling%22:%5B%22true%22%5D%7D";
 
 /// Docker's predefined networks.
 const BUILT_IN: &[&str] = &["bridge", "host", "none"];
@@ -40,27 +45,34 @@ pub(super) async fn list(
     params: Params,
 ) -> Result<Json<Vec<types::Network>>, Error> {
     let filters = params.filters(FILTERS)?;
-    let dangling = filters.truth("dangling")?;
-    let swarms = match api.store() {
-        Ok(_) => {
-            let view = api.view().await?;
-            // The node-local `host` network is listed in place of the swarm's.
-            view.networks().iter().filter(|network| !network.is_host()).map(|one| convert::network(one)).collect()
-        }
-        // Without a store only local networks are listed.
-        Err(_) => Vec::new(),
+    filters.check("type", |kind| ["builtin", "custom"].contains(&kind))?;
+    let (dangling, is_named, has_id) = (filters.truth("dangling")?, filters.pattern("name")?, filters.pattern("id")?);
+    let here = api.cluster.local_networks();
+    let view = if api.store().is_ok() { Some(api.view().await?) } else { None };
+    let mut networks: Vec<_> = match &view {
+        // The node-local `host` network is listed in place of the swarm's.
+        Some(view) => view.networks().iter().filter(|it| !it.is_host()).map(|it| local::overlay(&here, it)).collect(),
+        None => here.overlays.iter().map(|network| local::overlay(&here, network)).collect(),
     };
-    let mut networks: Vec<types::Network> = swarms;
-    networks.extend(of_this_node(&api).await);
+    networks.extend(local::node_scoped(&api, &here).await);
+    let mut unused = Vec::new();
+    if dangling.is_some() {
+        let of_engine: Option<Vec<types::Network>> = engine::read(&api, DANGLING_OF_ENGINE).await;
+        unused.extend(of_engine.into_iter().flatten().map(|network| network.id));
+        if let Some(view) = &view {
+            let of_swarm = view.networks().iter().filter(|it| !it.spec.ingress && check_unused(view, it).is_ok());
+            unused.extend(of_swarm.map(|network| network.id.to_string()));
+        }
+    }
     networks.retain(|network| {
         let kind = if BUILT_IN.contains(&network.name.as_str()) { "builtin" } else { "custom" };
-        filters.prefix("id", &network.id)
-            && filters.any("name", |wanted| network.name.contains(wanted))
+        has_id(&network.id)
+            && is_named(&network.name)
             && filters.any("driver", |driver| network.driver == driver)
             && filters.any("scope", |scope| network.scope == scope)
             && filters.any("type", |wanted| wanted == kind)
             && filters.labels("label", network.labels.as_ref().unwrap_or(&types::Labels::new()))
-            && dangling.is_none_or(|wanted| wanted == network.containers.as_ref().is_none_or(serde_json::Map::is_empty))
+            && dangling.is_none_or(|wanted| wanted == unused.contains(&network.id))
     });
     networks.iter_mut().for_each(|network| for_version(network, version));
     Ok(Json(networks))
@@ -77,38 +89,20 @@ pub(super) async fn inspect(
     Extension(version): Extension<Version>,
     params: Params,
 ) -> Result<Json<types::Network>, Error> {
-    let mut network = find(&api, name, &params).await?;
+    let here = api.cluster.local_networks();
+    let mut network = find(&api, &here, name, &params).await?;
+    local::add_members(&api, &here, &mut network).await;
     for_version(&mut network, version);
     Ok(Json(network))
 }
 
-/// Local networks: the engine's or, without an engine, the predefined ones.
-async fn of_this_node(api: &Shared) -> Vec<types::Network> {
-    if api.cluster.engine().is_some() {
-        return engine::networks(api).await;
-    }
-    let network = |(name, driver): (&str, &str)| types::Network {
-        name: name.to_owned(),
-        id: Digest::of(name.as_bytes()).to_string().trim_start_matches("sha256:").to_owned(),
-        created: convert::time(Timestamp::UNIX_EPOCH),
-        scope: "local".to_owned(),
-        driver: driver.to_owned(),
-        enable_ipv4: true,
-        ipam: types::Ipam { driver: "default".to_owned(), config: Some(Vec::new()), ..types::Ipam::default() },
-        containers: Some(serde_json::Map::new()),
-        options: Some(types::Labels::new()),
-        labels: Some(types::Labels::new()),
-        ..types::Network::default()
-    };
-    [("bridge", "bridge"), (HOST, HOST), ("none", "null")].map(network).to_vec()
-}
-
-async fn find(api: &Shared, name: String, params: &Params) -> Result<types::Network, Error> {
+async fn find(api: &Shared, here: &LocalNetworks, name: String, params: &Params) -> Result<types::Network, Error> {
     if params.get("scope") != Some("local") && api.store().is_ok() {
         let view = api.view().await?;
         match find_object::find::<Network>(&view, &name) {
-            Ok(network) if params.flag("verbose") => return Ok(verbose(&view, &network)),
-            Ok(network) => return Ok(convert::network(&network)),
+            Ok(network) if network.is_host() && name == HOST && params.get("scope").is_none() => {}
+            Ok(network) if params.flag("verbose") => return Ok(verbose(&view, here, &network)),
+            Ok(network) => return Ok(local::overlay(here, &network)),
             Err(error @ Error::Ambiguous { .. }) => return Err(error),
             // The store has no `host` network until the first service uses it.
             Err(_) if params.get("scope") == Some("swarm") && is_host(&name) => {
@@ -117,7 +111,10 @@ async fn find(api: &Shared, name: String, params: &Params) -> Result<types::Netw
             Err(_) => {}
         }
     }
-    let local = if params.get("scope") == Some("swarm") { Vec::new() } else { of_this_node(api).await };
+    let mut local = if params.get("scope") == Some("swarm") { Vec::new() } else { local::node_scoped(api, here).await };
+    if params.get("scope") != Some("local") && api.store().is_err() {
+        local.extend(here.overlays.iter().map(|network| local::overlay(here, network)));
+    }
     let named = local.iter().find(|network| network.name == name || network.id == name);
     let found = named.or_else(|| local.iter().find(|network| !name.is_empty() && network.id.starts_with(&name)));
     found.cloned().ok_or_else(|| Error::not_found("network", name))
@@ -129,8 +126,8 @@ pub(super) fn is_host(name: &str) -> bool {
 }
 
 /// Converts a network, including its services and their tasks.
-fn verbose(tables: &Tables, network: &Network) -> types::Network {
-    let mut converted = convert::network(network);
+fn verbose(tables: &Tables, here: &LocalNetworks, network: &Network) -> types::Network {
+    let mut converted = local::overlay(here, network);
     for service in tables.services().by_key(Key::Network(network.id)) {
         let vips = service.endpoint.iter().flat_map(|endpoint| &endpoint.vips);
         let vip = vips.filter(|vip| vip.network_id == network.id).map(|vip| vip.address.address.to_string()).next();
@@ -155,8 +152,13 @@ fn verbose(tables: &Tables, network: &Network) -> types::Network {
     converted
 }
 
-pub(super) async fn create(State(api): Api, body: Body) -> Result<(StatusCode, Json<types::NetworkCreated>), Error> {
-    let mut request: types::NetworkCreateRequest = body::parse(&body::read(body).await?)?;
+pub(super) async fn create(State(api): Api, sent: Request) -> Result<Response, Error> {
+    let (head, bytes) = sent.into_parts();
+    let bytes = body::read(bytes).await?;
+    let mut request: types::NetworkCreateRequest = body::parse(&bytes)?;
+    if let Some(socket) = api.cluster.engine().filter(|_| !["", "overlay"].contains(&request.driver.as_str())) {
+        return engine::forward(&api, &socket, Request::from_parts(head, Body::from(bytes))).await;
+    }
     if request.name.is_empty() {
         return Err(Error::bad("network name cannot be empty"));
     }
@@ -164,13 +166,7 @@ pub(super) async fn create(State(api): Api, body: Body) -> Result<(StatusCode, J
         let message = format!("operation is not permitted on predefined {} network ", request.name);
         return Err(Error::Refused { status: StatusCode::FORBIDDEN, message });
     }
-    if request.driver != "overlay" && !request.driver.is_empty() {
-        return Err(Error::bad(format!(
-            "could not find plugin {} in v1 plugin registry: only the overlay driver is supported",
-            request.driver
-        )));
-    }
-    request.driver = "overlay".to_owned();
+    let warning = choose_driver(&mut request)?;
     if request.config_only || request.config_from.as_ref().is_some_and(|from| !from.network.is_empty()) {
         return Err(Error::bad(
             "configuration-only networks are not supported: set subnets and options on each network (no --config-only, no --config-from)",
@@ -199,8 +195,31 @@ pub(super) async fn create(State(api): Api, body: Body) -> Result<(StatusCode, J
         api.update(|tx| Ok(tx.remove::<Network>(id)?)).await?;
         return Err(Error::Refused { status: StatusCode::FORBIDDEN, message });
     }
-    let created = types::NetworkCreated { id: id.to_string(), ..types::NetworkCreated::default() };
-    Ok((StatusCode::CREATED, Json(created)))
+    let created = types::NetworkCreated { id: id.to_string(), warning, ..types::NetworkCreated::default() };
+    Ok((StatusCode::CREATED, Json(created)).into_response())
+}
+
+/// Turns a request for Docker's default driver into one for an attachable overlay network. Returns the warning about that.
+fn choose_driver(request: &mut types::NetworkCreateRequest) -> Result<String, Error> {
+    let needs_engine = "needs a node with `--runtime docker`";
+    match request.driver.as_str() {
+        "overlay" => Ok(String::new()),
+        "" if request.ingress || request.scope == "swarm" => Ok(String::new()),
+        "" | "bridge" => {
+            let mut options = request.options.iter().flat_map(types::Labels::keys);
+            if let Some(option) = options.find(|name| name.starts_with("com.docker.network.bridge.")) {
+                return Err(Error::bad(format!("the option {option} {needs_engine}")));
+            }
+            if request.ingress {
+                return Err(Error::bad("the ingress network must use the overlay driver"));
+            }
+            request.attachable = true;
+            Ok(format!("network {} is an attachable overlay network, which spans all nodes", request.name))
+        }
+        other => Err(Error::bad(format!(
+            "could not find plugin {other} in v1 plugin registry: a driver other than overlay or bridge {needs_engine}"
+        ))),
+    }
 }
 
 /// Rejects an encrypted network unless every node supports ESP, so that its traffic is never sent in plaintext.
@@ -250,44 +269,52 @@ async fn wait_for_allocation(store: Store, id: NetworkId) -> Option<String> {
     tokio::time::timeout(ALLOCATION_TIMEOUT, decided).await.ok().flatten()
 }
 
-pub(super) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
+pub(super) async fn remove(State(api): Api, Path(name): Path<String>, sent: Request) -> Result<Response, Error> {
     if BUILT_IN.contains(&name.as_str()) {
         let message = format!("{name} is a pre-defined network and cannot be removed");
         return Err(Error::Refused { status: StatusCode::FORBIDDEN, message });
     }
-    if api.store().is_err() {
-        return Err(Error::not_found("network", name));
+    let found = find(&api, &api.cluster.local_networks(), name.clone(), &Params(Default::default())).await;
+    match (found, api.cluster.engine()) {
+        (Ok(network), Some(socket)) if network.scope == "local" => return engine::forward(&api, &socket, sent).await,
+        (Err(error), _) if api.store().is_err() => return Err(error),
+        _ => {}
     }
     api.update(|tx| {
         let network = find_object::find::<Network>(tx, &name)?;
         remove_unused(tx, &network)
     })
     .await?;
-    Ok(StatusCode::NO_CONTENT)
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+fn remove_unused(tx: &mut Tx, network: &Network) -> Result<(), Error> {
+    check_unused(tx, network)?;
+    Ok(tx.remove::<Network>(network.id)?)
 }
 
 /// As in SwarmKit, services block the removal but their terminating tasks do not.
-fn remove_unused(tx: &mut Tx, network: &Network) -> Result<(), Error> {
+fn check_unused(tables: &Tables, network: &Network) -> Result<(), Error> {
     let id = network.id;
-    if let Some(service) = tx.services().by_key(Key::Network(id)).next() {
+    if let Some(service) = tables.services().by_key(Key::Network(id)).next() {
         return Err(Error::precondition(format!("network {id} is in use by service {}", service.id)));
     }
     let is_attached = |task: &&Arc<Task>| task.service_id.is_none() && !task.status.state.is_terminal();
-    if let Some(task) = tx.tasks().by_key(Key::Network(id)).find(is_attached) {
+    if let Some(task) = tables.tasks().by_key(Key::Network(id)).find(is_attached) {
         return Err(Error::precondition(format!("network {id} is in use by container {}", task.name())));
     }
     let publishes = |service: &Service| {
         service.spec.endpoint.ports.iter().any(|port| port.publish_mode == crate::model::service::PublishMode::Ingress)
     };
     if network.spec.ingress
-        && let Some(service) = tx.services().iter().find(|service| publishes(service))
+        && let Some(service) = tables.services().iter().find(|service| publishes(service))
     {
         return Err(Error::precondition(format!(
             "ingress network cannot be removed because service {} depends on it",
             service.id
         )));
     }
-    Ok(tx.remove::<Network>(id)?)
+    Ok(())
 }
 
 /// Removes unused networks, except the ingress network, which must be removed by name.

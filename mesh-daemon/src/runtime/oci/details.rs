@@ -1,0 +1,115 @@
+//! Records the effective configuration of a container, for `docker inspect`. Running it does not depend on this file.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::logs;
+use super::state_dir::{self, Running, StateDir};
+use super::volumes::Volumes;
+use crate::model::container::{ContainerSpec, Healthcheck, Mount};
+use crate::model::meta::Labels;
+use crate::runtime::images::{ImageConfig, ImageHealthcheck};
+use crate::runtime::{Container, Details, HostPaths, RuntimeError};
+
+const FILE: &str = "details.json";
+
+/// The content of [`FILE`].
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct StoredDetails {
+    spec: ContainerSpec,
+    image_volumes: Vec<String>,
+}
+
+/// Records the spec without syncing, because [`read`] has a fallback.
+pub(super) fn write(directory: &StateDir, spec: &ContainerSpec, image: &ImageConfig) -> Result<(), RuntimeError> {
+    let image_volumes = image.volumes.iter().flatten().map(|(path, _)| path.clone()).collect();
+    let stored = StoredDetails { spec: merge(spec.clone(), image.clone()), image_volumes };
+    state_dir::write_volatile(&directory.path.join(FILE), &stored)
+}
+
+/// Reads the details. `assigned` stands in for a missing or damaged file.
+pub(super) fn read(directory: &StateDir, volumes: &Volumes, assigned: ContainerSpec) -> Details {
+    let stored = state_dir::read_if_valid(&directory.path.join(FILE));
+    let StoredDetails { spec, image_volumes } =
+        stored.unwrap_or(StoredDetails { spec: assigned, image_volumes: Vec::new() });
+    let of_image = image_volumes.iter().filter(|path| !spec.mounts.iter().any(|mount| mount.is_at(path)));
+    let of_image = of_image.map(|path| Mount { target: path.clone(), ..Mount::default() });
+    let mounts = spec.mounts.iter().cloned().chain(of_image).map(|mount| volumes.locate(directory, mount)).collect();
+    let paths = HostPaths {
+        rootfs: directory.rootfs(),
+        upper: directory.upper(),
+        log: logs::newest(&directory.logs()).unwrap_or_default(),
+        hosts: directory.files().join("hosts"),
+        hostname: directory.files().join("hostname"),
+        resolv_conf: directory.files().join("resolv.conf"),
+    };
+    let started = state_dir::read_if_valid::<Running>(&directory.running()).map(|running| running.since);
+    Details { spec, image_volumes, mounts, started, paths }
+}
+
+/// The container's labels over those of its image. An image that was committed from a task has Swarm's labels, which
+/// would make a standalone container look like part of a service.
+pub(super) fn labels(container: &Container, image: &ImageConfig) -> Labels {
+    let of_image = image.labels.iter().flatten().filter(|(name, _)| !name.starts_with("com.docker.swarm."));
+    of_image.chain(&container.labels).map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
+/// Fills the unset fields of a spec from its image.
+fn merge(mut spec: ContainerSpec, image: ImageConfig) -> ContainerSpec {
+    if spec.command.is_empty() {
+        spec.command = image.entrypoint.unwrap_or_default();
+        if spec.args.is_empty() {
+            spec.args = image.cmd.unwrap_or_default();
+        }
+    }
+    for variable in image.env.unwrap_or_default() {
+        if !spec.env.iter().any(|own| own.split('=').next() == variable.split('=').next()) {
+            spec.env.push(variable);
+        }
+    }
+    for (own, default) in
+        [(&mut spec.user, image.user), (&mut spec.dir, image.working_dir), (&mut spec.stop_signal, image.stop_signal)]
+    {
+        if own.is_empty() {
+            *own = default.unwrap_or_default();
+        }
+    }
+    if let Some(of_image) = image.healthcheck {
+        spec.healthcheck = Some(merge_check(spec.healthcheck.unwrap_or_default(), of_image));
+    }
+    spec
+}
+
+fn merge_check(own: Healthcheck, image: ImageHealthcheck) -> Healthcheck {
+    let time =
+        |own: Option<Duration>, nanos| own.into_iter().chain([Duration::from_nanos(nanos)]).find(|it| !it.is_zero());
+    Healthcheck {
+        test: if own.test.is_empty() { image.test.unwrap_or_default() } else { own.test },
+        interval: time(own.interval, image.interval),
+        timeout: time(own.timeout, image.timeout),
+        retries: own.retries.into_iter().chain([image.retries]).find(|retries| *retries > 0),
+        start_period: time(own.start_period, image.start_period),
+        start_interval: time(own.start_interval, image.start_interval),
+    }
+}
+
+#[test]
+fn the_image_fills_what_the_spec_leaves_unset() {
+    use serde_json::{from_value, json};
+    let image: ImageConfig = from_value(json!({
+        "Entrypoint": ["run"], "Cmd": ["fast"], "Env": ["A=image", "B=image"], "User": "web", "WorkingDir": "/srv",
+        "Healthcheck": {"Test": ["CMD", "ok"], "Retries": 5}, "Labels": {"a": "b", "com.docker.swarm.task": ""},
+    }))
+    .unwrap();
+    let own = json!({"env": ["A=own"], "user": "7", "healthcheck": {"retries": 2}});
+    let expected = json!({
+        "command": ["run"], "args": ["fast"], "env": ["A=own", "B=image"], "user": "7", "dir": "/srv",
+        "healthcheck": {"test": ["CMD", "ok"], "retries": 2},
+    });
+    assert_eq!(merge(from_value(own).unwrap(), image.clone()), from_value::<ContainerSpec>(expected).unwrap());
+    assert!(merge(from_value(json!({"command": ["sh"]})).unwrap(), image.clone()).args.is_empty());
+    let container = Container::new(crate::model::id::TaskId::from_u128(1), String::new(), ContainerSpec::default());
+    assert_eq!(json!(labels(&container, &image)), json!({"a": "b"}));
+}
