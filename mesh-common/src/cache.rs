@@ -5,6 +5,10 @@ use crate::addr::Mac;
 use crate::maglev::finish;
 use crate::service::ServiceKey;
 
+/// Ticks for which the entry of a TCP connection outlasts the tick that made it. Entries of UDP flows do not: conntrack evicts those
+/// after few idle ticks, so it must see them in each.
+pub const MAX_AGE: u32 = 3;
+
 const VERSIONS: usize = 4096;
 
 /// The one element of `CACHE_VERSIONS`, by [`Dependency::index`].
@@ -40,7 +44,13 @@ impl Dependency {
     /// `ROUTES`.
     pub const ROUTES: Self = Self(1);
 
-    /// The place of its version.
+    /// The two dependencies in the low half of a word.
+    #[inline(always)]
+    pub const fn unpack(word: u64) -> [Self; 2] {
+        [Self(word as u16), Self((word >> 16) as u16)]
+    }
+
+    /// The index of its version.
     #[inline(always)]
     pub const fn index(self) -> usize {
         self.0 as usize % VERSIONS

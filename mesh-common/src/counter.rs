@@ -41,7 +41,7 @@ numbered_enum! {
         PiecePassed = 36,
         /// ICMP errors suppressed by the rate limit: 1,000 "unreachable" and 1,000 "too big" per second and CPU.
         ErrorSuppressed = 37,
-        /// Packets that were looked up in the flow cache and took the slow path. An active flow has one per tick and hook.
+        /// Packets that were looked up in the flow cache and took the slow path. An active flow has one per hook every tick (UDP) or four (TCP).
         CacheMiss = 38,
         /// Packets that took the slow path and whose flow could not be cached: there was no room, or the daemon was writing the maps.
         CacheFull = 39,

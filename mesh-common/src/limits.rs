@@ -29,11 +29,11 @@ pub const PACES: u32 = SLOTS / crate::service::MIN_SLOT_RANGE;
 pub const BACKENDS: u32 = 131_072;
 /// Conntrack sets of [`crate::flow::WAYS`] flows; a power of two. A full set overflows into a sibling or evicts a flow (`FlowEvicted`).
 pub const FLOW_SETS: u32 = 32_768;
-/// Entries of the IPv4 flow cache, 16 bytes each; a power of two. At the limit further flows take the slow path (`CacheFull`).
+/// Entries of the IPv4 flow cache, 32 bytes each; a power of two. At the limit further flows take the slow path (`CacheFull`).
 pub const FLOW_CACHE4: u32 = 262_144;
 /// The same for IPv6, 40 bytes each.
 pub const FLOW_CACHE6: u32 = 131_072;
-/// Distinct actions of cached flows, 64 bytes each: one per backend and frontend, and two per egress flow. Also `CacheFull`.
+/// Distinct actions of cached flows, 64 bytes each: about one per service, local task, and pair of communicating tasks. Also `CacheFull`.
 pub const FLOW_ACTIONS: u32 = 65_536;
 /// New flows per second and CPU whose backend the ingress node records. Further ones are balanced by hash (`FlowUnrecorded`).
 pub const NEW_FLOWS_PER_SECOND: u32 = 125_000;

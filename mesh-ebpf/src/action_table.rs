@@ -1,30 +1,27 @@
-//! The actions of cached flows. Flows with the same action share it, so that the flow cache stays small.
+//! The actions of cached flows. Flows with the same action share it, so that few are in use and those stay in the CPU's caches.
 //!
-//! An action is immutable for as long as a flow may refer to it: until the tick after the last one in which a flow got it.
+//! An action is immutable for as long as an entry of the flow cache may refer to it.
 #![expect(unsafe_code, reason = "actions are map elements that other CPUs write")]
 
 use aya_ebpf::btf_maps::Array;
 use aya_ebpf::macros::btf_map;
-use mesh_common::cache::{CacheVersions, Dependency};
+use mesh_common::cache::MAX_AGE;
 use mesh_common::header::EthAddrs;
 use mesh_common::{limits, maglev};
 
 use crate::bpf::{opaque, reload};
-use crate::decision::{Action, Decision};
+use crate::decision::Action;
 use crate::maps::{self, PAGE_ALIGNED, compare_exchange};
 use crate::packet::load;
 
 #[btf_map]
 static FLOW_ACTIONS: Array<CachedAction, { limits::FLOW_ACTIONS as usize }, PAGE_ALIGNED> = Array::new();
 
-/// A global variable, because reading one takes no lookup. The daemon writes the map of its section.
-#[unsafe(no_mangle)]
-#[unsafe(link_section = ".data.versions")]
-static mut CACHE_VERSIONS: CacheVersions = CacheVersions::ZERO;
-
 /// Neighbouring elements that an action may use.
 const WAYS: usize = 4;
-/// The last word of an element that is being written.
+/// The words that identify an element: all before `used`.
+const WORDS: usize = core::mem::offset_of!(CachedAction, used) / 8;
+/// `used` of an element that is being written.
 const LOCKED: u64 = u64::MAX;
 
 /// Where a packet comes from: these bits, and an interface index or VNI.
@@ -48,61 +45,47 @@ struct CachedAction {
     macs: u64,
     macs_tail: u32,
     origin: u32,
-    dependencies: [Dependency; 2],
-    /// The sum of their versions.
-    version: u16,
-    /// When a flow last got it.
-    tick: u16,
+    /// The tick in which a flow last got it, plus one; 0 for never.
+    used: u64,
+    pad: u64,
 }
 
 const _: () = assert!(size_of::<CachedAction>() == 64 && limits::FLOW_ACTIONS == 1 << u16::BITS);
 
-#[inline(always)]
-fn current_version(dependencies: &[Dependency; 2], origin: u32) -> u16 {
-    // SAFETY: an aligned integer of a map element.
-    let version = |of: Dependency| unsafe { (&raw const CACHE_VERSIONS.0[of.index()]).read_volatile() };
-    let sum = version(dependencies[0]).wrapping_add(version(dependencies[1]));
-    if origin & origin::TASK == 0 { sum } else { sum.wrapping_add(version(Dependency::link(origin))) }
-}
-
-/// An action by its number, if it is for such frames and its configuration still holds.
+/// An action by its number, if it is for such frames.
 #[inline(always)]
 pub(crate) fn get(number: u16, eth: &EthAddrs, origin: u32) -> Option<&'static Action> {
     let cached = FLOW_ACTIONS.get(number.into())?;
     let applies = cached.origin == origin && cached.macs == load(eth, 0) && cached.macs_tail == load(eth, 8);
-    (applies && cached.version == current_version(&cached.dependencies, origin)).then_some(&cached.action)
+    applies.then_some(&cached.action)
 }
 
-/// The number of a decision's action for the tick `now`. `None` if there is no room, or the tables have left `generation`.
+/// The number of an action for an entry of the tick `now`; `None` if there is no room.
 #[inline(always)]
-pub(crate) fn intern(decision: &Decision, eth: &EthAddrs, origin: u32, generation: u64, now: u16) -> Option<u16> {
-    let validity = u64::from(load::<u32, _>(&decision.dependencies, 0))
-        | u64::from(current_version(&decision.dependencies, origin)) << 32;
-    // After the versions were read: they must not be newer than the tables.
-    if maps::generation() != generation {
-        return None;
-    }
+pub(crate) fn intern(action: &Action, eth: &EthAddrs, origin: u32, now: u32) -> Option<u16> {
     let word = |action: &Action, at: usize| match at {
-        0..5 => load(action, 8 * at),
-        5 => load(eth, 0),
+        0..4 => load(action, 8 * at),
+        4 => load(eth, 0),
         _ => u64::from(load::<u32, _>(eth, 8)) | u64::from(origin) << 32,
     };
-    let first = (0..7).fold(validity, |hash, at| maglev::mix(hash, word(&decision.action, at))) as u16;
-    let last = validity | u64::from(now) << 48;
+    let first = (0..WORDS).fold(0, |hash, at| maglev::mix(hash, word(action, at))) as u16;
+    let used = u64::from(now) + 1;
     for way in 0..opaque(WAYS) {
         let number = first ^ way as u16;
-        let (words, action) = (FLOW_ACTIONS.get_ptr_mut(number.into())?.cast::<u64>(), reload(&decision.action));
-        // SAFETY: the eight words of a map element, of which the last is the writers' lock.
+        let (words, action) = (FLOW_ACTIONS.get_ptr_mut(number.into())?.cast::<u64>(), reload(action));
+        // SAFETY: the words of a map element, of which `used` is the writers' lock.
         unsafe {
-            let (lock, before) = (words.add(7), words.add(7).read_volatile());
-            if (before ^ last) << 16 == 0 && (0..7).all(|at| words.add(at).read_volatile() == word(action, at)) {
-                return (before == last || compare_exchange(lock, before, last)).then_some(number);
+            let (lock, before) = (words.add(WORDS), words.add(WORDS).read_volatile());
+            if before == LOCKED {
+                continue;
             }
-            // Another CPU may be a tick ahead or behind.
-            let is_vacant = before == 0 || now.wrapping_add(1).wrapping_sub((before >> 48) as u16) > 2;
-            if is_vacant && before != LOCKED && compare_exchange(lock, before, LOCKED) {
-                (0..7).for_each(|at| words.add(at).write(word(action, at)));
-                maps::store_ordered(lock, last);
+            if (0..WORDS).all(|at| words.add(at).read_volatile() == word(action, at)) {
+                return (before >= used || compare_exchange(lock, before, used)).then_some(number);
+            }
+            // Another CPU may be a tick behind.
+            if before + u64::from(MAX_AGE) + 1 < used && compare_exchange(lock, before, LOCKED) {
+                (0..WORDS).for_each(|at| words.add(at).write(word(action, at)));
+                maps::store_ordered(lock, used);
                 return Some(number);
             }
         }

@@ -6,7 +6,7 @@ use mesh_common::endpoint::Endpoint;
 use mesh_common::event;
 use mesh_common::header::EthAddrs;
 
-use crate::decision::{Action, Decision, flag, op, output};
+use crate::decision::{Action, Decision, Operands, flag, op, output};
 use crate::headers::Headers;
 use crate::nat::{self, End};
 use crate::packet::Packet;
@@ -34,9 +34,9 @@ pub(crate) fn count(action: &Action, len: u32) {
 
 /// Rewrites the Ethernet addresses.
 #[inline(always)]
-pub(crate) fn set_macs(eth: &mut EthAddrs, action: &Action) {
+pub(crate) fn set_macs(eth: &mut EthAddrs, action: &Action, operands: &Operands) {
     if action.ops & op::SET_MAC != 0 {
-        eth.dst = action.mac;
+        eth.dst = operands.mac;
     }
     if action.ops & op::FROM_ROUTER != 0 {
         eth.src = Mac::ROUTER;
@@ -51,7 +51,7 @@ pub(crate) fn rewrite<P: Packet>(packet: &mut P, headers: &Headers, decision: &D
         mss::clamp(packet, headers, decision.mss_node)?;
     }
     if let Some(eth) = packet.view_mut(0) {
-        set_macs(eth, action);
+        set_macs(eth, action, &decision.operands);
     }
     // XDP sees neither replies nor ICMP errors.
     if action.ops & op::DNAT != 0 {
@@ -83,7 +83,7 @@ fn translate<P: Packet, const DNAT: bool>(
     if decision.flags & flag::PEER_ADDR != 0 {
         translate_peer_addr::<P, DNAT>(packet, headers, decision)?;
     }
-    nat::rewrite(packet, &headers.ip, end(DNAT), &decision.action.addr, Some(decision.action.port))
+    nat::rewrite(packet, &headers.ip, end(DNAT), &decision.action.addr, Some(decision.operands.port))
 }
 
 #[inline(never)]
@@ -92,7 +92,7 @@ fn translate_icmp_error<P: Packet, const DNAT: bool>(
     headers: &Headers,
     decision: &Decision,
 ) -> Result<(), DropReason> {
-    nat::rewrite_error(packet, &headers.ip, end(DNAT), &decision.action.addr, decision.action.port)
+    nat::rewrite_error(packet, &headers.ip, end(DNAT), &decision.action.addr, decision.operands.port)
 }
 
 #[inline(never)]
@@ -106,11 +106,12 @@ fn translate_peer_addr<P: Packet, const DNAT: bool>(
 
 /// Sends a frame whose IP header announces `len` bytes.
 #[inline(always)]
-pub(crate) fn output<P: Packet>(packet: &mut P, action: &Action, len: u32, hash: impl FnOnce() -> u32) -> Verdict {
+pub(crate) fn output<P: Packet>(packet: &mut P, decision: &Decision, len: u32, hash: impl FnOnce() -> u32) -> Verdict {
+    let action = &decision.action;
     if action.output != output::TUNNEL {
         return verdict::<P>(action);
     }
-    match TunnelRoute::of(action) {
+    match TunnelRoute::of(action, decision.operands.node) {
         Ok(route) => {
             route.encap(packet, action, packet.len_hinted(len), hash()).map_or_else(Verdict::drop, Verdict::redirect)
         }

@@ -1,5 +1,6 @@
 //! Connection tracking: creates, refreshes and evicts the entries of `FLOWS`, and keeps the flow cache consistent with them.
 
+use mesh_common::cache::MAX_AGE;
 use mesh_common::counter::Counter;
 use mesh_common::flow::{self, Flow, FlowKey, SERVICE_ENTRY, WAYS, score, state};
 use mesh_common::header::{Ports, proto, tcp_flag};
@@ -80,8 +81,8 @@ pub(crate) fn refresh(set: &FlowSetRef, way: usize, flow: &FlowEntry, bits: u8) 
 /// Invalidates the cached actions that were derived from a flow.
 #[inline(never)]
 pub(crate) fn invalidate(flow: &Flow) {
-    // A cached action lasts one tick from a packet that refreshed the flow.
-    if tick().wrapping_sub(flow.last_seen) > 1 {
+    // The packet that cached an action refreshed the flow, in that tick or at the end of the one before.
+    if tick().wrapping_sub(flow.last_seen) > MAX_AGE + 1 {
         return;
     }
     let original = Ports { src: flow.client_port, dst: flow.orig_port };
@@ -140,7 +141,7 @@ pub(crate) fn insert(mut set: FlowSetRef, mut way: usize, flow: impl FnOnce() ->
         }
         // By the rank, since reading the entry would wait for memory.
         let score = flow::eviction_score(set.rank(way), tick());
-        may_be_cached = score < score::UNANSWERED || score.wrapping_sub(score::CLOSED) <= 2;
+        may_be_cached = score < score::UNANSWERED || score.wrapping_sub(score::CLOSED) <= MAX_AGE + 2;
     }
     if may_be_cached {
         invalidate(set.peek(way));

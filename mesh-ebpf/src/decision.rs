@@ -9,20 +9,14 @@ use mesh_common::endpoint::Endpoint;
 #[derive(Clone, Copy, Default)]
 #[repr(C)]
 pub(crate) struct Action {
-    /// New destination MAC.
-    pub(crate) mac: Mac,
-    /// Bits of [`op`].
-    pub(crate) ops: u8,
-    /// One of [`output`].
-    pub(crate) output: u8,
     /// New address of the translated end.
     pub(crate) addr: Addr,
     /// Argument of the output.
     pub(crate) target: u32,
-    /// New port of the translated end.
-    pub(crate) port: [u8; 2],
-    /// The node at the other end of the tunnel that the packet arrived or leaves by.
-    pub(crate) node: u16,
+    /// Bits of [`op`].
+    pub(crate) ops: u8,
+    /// One of [`output`].
+    pub(crate) output: u8,
     /// Counters of how the packet arrived and how it leaves, each plus one; 0 is none.
     pub(crate) counters: [u8; 2],
     /// Statistics of the service.
@@ -31,6 +25,21 @@ pub(crate) struct Action {
     pub(crate) task_stats: u16,
     /// UDP port of VXLAN.
     pub(crate) tunnel_port: [u8; 2],
+    /// Zero.
+    pad: [u8; 2],
+}
+
+/// The arguments of an action that differ from flow to flow. Without them, all remote backends of a service share one action, as do
+/// all egress flows of a task.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub(crate) struct Operands {
+    /// New destination MAC.
+    pub(crate) mac: Mac,
+    /// The node at the other end of the tunnel that the packet arrived or leaves by.
+    pub(crate) node: u16,
+    /// New port of the translated end.
+    pub(crate) port: [u8; 2],
 }
 
 /// Bits of [`Action::ops`].
@@ -65,7 +74,7 @@ pub(crate) mod output {
     pub(crate) const TO_HOST: u8 = 4;
 }
 
-/// Bits of [`Decision::flags`]. A decision is cached if only the first is set.
+/// Bits of [`Decision::flags`]. A decision is cached if only the first is set, with or without the last.
 pub(crate) mod flag {
     /// [`super::Decision::dependencies`] is complete.
     pub(crate) const CACHEABLE: u8 = 1;
@@ -75,6 +84,8 @@ pub(crate) mod flag {
     pub(crate) const PEER_ADDR: u8 = 4;
     /// Translate the port of the other end too.
     pub(crate) const PEER_PORT: u8 = 8;
+    /// The flow must take the slow path in every tick.
+    pub(crate) const EVERY_TICK: u8 = 16;
 }
 
 /// Where a reset or ICMP error goes if the packet is rejected.
@@ -93,6 +104,7 @@ pub(crate) enum RejectVia {
 /// An action, and what only the slow path does besides.
 pub(crate) struct Decision {
     pub(crate) action: Action,
+    pub(crate) operands: Operands,
     /// Bits of [`flag`].
     pub(crate) flags: u8,
     pub(crate) reject_via: RejectVia,
@@ -111,7 +123,7 @@ impl Decision {
     /// Starts over: pass the packet on unchanged.
     #[inline(always)]
     pub(crate) fn reset(&mut self) {
-        self.action = Action::default();
+        (self.action, self.operands.node) = (Action::default(), 0);
         (self.flags, self.reject_via, self.mss_node) = (0, RejectVia::Nowhere, Endpoint::LOCAL);
     }
 
@@ -119,7 +131,7 @@ impl Decision {
     #[inline(always)]
     pub(crate) fn translate(&mut self, end: u8, addr: Addr, port: [u8; 2]) {
         self.action.ops |= end;
-        (self.action.addr, self.action.port) = (addr, port);
+        (self.action.addr, self.operands.port) = (addr, port);
     }
 
     #[inline(always)]
@@ -137,7 +149,7 @@ impl Decision {
     #[inline(always)]
     pub(crate) fn set_mac(&mut self, mac: Mac) {
         self.action.ops |= op::SET_MAC;
-        self.action.mac = mac;
+        self.operands.mac = mac;
     }
 
     /// Chooses one of [`output`].

@@ -13,7 +13,7 @@ use mesh_common::node::NodeConfig;
 use mesh_common::{checksum, esp};
 
 use crate::action_table::origin;
-use crate::decision::{Action, op, output};
+use crate::decision::{Action, Operands, op, output};
 use crate::flow_cache::{self, Miss, Table, flow_hash};
 use crate::frame::{Frame, IpHeader};
 use crate::nat::End;
@@ -145,18 +145,18 @@ fn native<P: Finish, I: Table>(mut packet: P, frame: &Frame<I>, source: u32, rem
         return Outcome::BYPASS;
     };
     let hash = flow_hash(&frame.ip.addr(remote), &frame.ports);
-    let Some(action) = flow_cache::lookup(frame, origin, hash) else {
+    let Some((action, operands)) = flow_cache::lookup(frame, origin, hash) else {
         return Outcome::miss(Miss::new::<I>(origin, hash));
     };
     if action.output != output::TUNNEL {
-        return deliver::<P, I>(packet, action, source);
+        return deliver::<P, I>(packet, action, &operands, source);
     }
     let len = packet.len_hinted(frame.ip.frame_len());
-    let Ok(route) = TunnelRoute::of(action) else { return Outcome::BYPASS };
+    let Ok(route) = TunnelRoute::of(action, operands.node) else { return Outcome::BYPASS };
     if !route.fits(&packet, action, len) {
         return Outcome::BYPASS;
     }
-    if let Err(reason) = rewrite::<P, I>(&mut packet, action) {
+    if let Err(reason) = rewrite::<P, I>(&mut packet, action, &operands) {
         return Outcome::dropped(packet, source, reason);
     }
     match route.encap(&mut packet, action, len, hash) {
@@ -194,11 +194,11 @@ fn decap<P: Finish, O: IpHeader, I: Table>(mut packet: P, inner: &Frame<I>, vni:
         return Outcome::BYPASS;
     };
     let hash = flow_hash(&inner.ip.addr(remote), &inner.ports);
-    let Some(action) = flow_cache::lookup(inner, origin, hash) else {
+    let Some((action, operands)) = flow_cache::lookup(inner, origin, hash) else {
         return Outcome::miss(Miss::new::<I>(origin, hash));
     };
     // The outer source completes the key.
-    let Some(node) = maps::node(action.node.into()) else { return Outcome::BYPASS };
+    let Some(node) = maps::node(operands.node.into()) else { return Outcome::BYPASS };
     if packet.view_plain::<Frame<O>>(0).is_none_or(|outer| outer.ip.addr(End::Source) != node.vtep) {
         return Outcome::BYPASS;
     }
@@ -206,15 +206,15 @@ fn decap<P: Finish, O: IpHeader, I: Table>(mut packet: P, inner: &Frame<I>, vni:
         return Outcome::done(packet, Verdict::PASS);
     }
     match packet.decap(outer_len::<O>()) {
-        Ok(()) => deliver::<P, I>(packet, action, origin::TUNNEL),
+        Ok(()) => deliver::<P, I>(packet, action, &operands, origin::TUNNEL),
         Err(reason) => Outcome::dropped(packet, origin::TUNNEL, reason),
     }
 }
 
 /// Applies an action whose output is not a tunnel.
 #[inline(always)]
-fn deliver<P: Finish, I: IpHeader>(mut packet: P, action: &Action, source: u32) -> Outcome {
-    match rewrite::<P, I>(&mut packet, action) {
+fn deliver<P: Finish, I: IpHeader>(mut packet: P, action: &Action, operands: &Operands, source: u32) -> Outcome {
+    match rewrite::<P, I>(&mut packet, action, operands) {
         Ok(()) => Outcome::done(packet, apply::verdict::<P>(action)),
         Err(reason) => Outcome::dropped(packet, source, reason),
     }
@@ -222,21 +222,21 @@ fn deliver<P: Finish, I: IpHeader>(mut packet: P, action: &Action, source: u32) 
 
 /// Counts the frame and rewrites its headers: `apply::rewrite` for fixed offsets.
 #[inline(always)]
-fn rewrite<P: Packet, I: IpHeader>(packet: &mut P, action: &Action) -> Result<(), DropReason> {
+fn rewrite<P: Packet, I: IpHeader>(packet: &mut P, action: &Action, operands: &Operands) -> Result<(), DropReason> {
     let whole = *packet;
     let frame: &mut Frame<I> = packet.view_mut(0).ok_or(DropReason::Truncated)?;
     apply::count(action, whole.counted_len(frame.ip.frame_len()));
-    apply::set_macs(&mut frame.eth, action);
+    apply::set_macs(&mut frame.eth, action, operands);
     let (pseudo, old_port) = if action.ops & op::DNAT != 0 {
-        (frame.ip.set_addr(End::Destination, &action.addr), core::mem::replace(&mut frame.ports.dst, action.port))
+        (frame.ip.set_addr(End::Destination, &action.addr), core::mem::replace(&mut frame.ports.dst, operands.port))
     } else if !P::IS_XDP && action.ops & op::SNAT != 0 {
-        (frame.ip.set_addr(End::Source, &action.addr), core::mem::replace(&mut frame.ports.src, action.port))
+        (frame.ip.set_addr(End::Source, &action.addr), core::mem::replace(&mut frame.ports.src, operands.port))
     } else {
         return Ok(());
     };
     // At TC each difference costs a helper call.
     let segment =
-        if !P::IS_XDP && old_port == action.port { 0 } else { checksum::port_difference(old_port, action.port) };
+        if !P::IS_XDP && old_port == operands.port { 0 } else { checksum::port_difference(old_port, operands.port) };
     if frame.ip.proto() == proto::TCP {
         packet.fix_checksum(
             I::L4 + offset_of!(TcpHeader, checksum),

@@ -188,7 +188,7 @@ fn to_external(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropRea
         return Ok(());
     }
     decision.set_mac(Mac::ROUTER);
-    vxlan::decide(packet, headers.ip.frame_len(), &mut decision.action, flow.reply_to, config.ingress_vni)
+    vxlan::decide(packet, headers.ip.frame_len(), decision, flow.reply_to, config.ingress_vni)
 }
 
 /// Sends the frame to the task that has its destination MAC.
@@ -212,7 +212,7 @@ fn to_endpoint(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropRea
         return Ok(());
     }
     decision.mss_node = node;
-    vxlan::decide(packet, headers.ip.frame_len(), &mut decision.action, node, headers.vni)?;
+    vxlan::decide(packet, headers.ip.frame_len(), decision, node, headers.vni)?;
     decision.count_departure(Counter::Encap);
     Ok(())
 }

@@ -70,7 +70,7 @@ pub(crate) fn decide<P: Packet>(
     if esp::is_encrypted(vni) && !packet.is_decrypted() {
         return Err(DropReason::NotEncrypted);
     }
-    ctx.decision.action.node = ctx.lookups.vtep(ctx.headers.ip.src).ok_or(DropReason::UnknownVtep)? as u16;
+    ctx.decision.operands.node = ctx.lookups.vtep(ctx.headers.ip.src).ok_or(DropReason::UnknownVtep)? as u16;
     ctx.headers.vni = vni;
     match ctx.headers.parse(packet, outer_len) {
         Err(DropReason::UnknownProtocol) => {
@@ -143,7 +143,7 @@ fn to_service<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCo
         let is_gone = ctx.task.addr == Addr::ZERO && reason != DropReason::Truncated;
         return Err(if is_gone { DropReason::UnknownEndpoint } else { reason });
     }
-    let (mut ingress, mut node) = (0, ctx.decision.action.node.into());
+    let (mut ingress, mut node) = (0, ctx.decision.operands.node.into());
     if is_published {
         let is_dsr = ctx.frontend.has(service_flag::DSR) && !is_from_node(config, ctx);
         ingress = state::PUBLISHED | if is_dsr { state::DSR } else { 0 };

@@ -14,7 +14,7 @@ use mesh_common::service::{ServiceKey, Slot, SlotRange, service_flag};
 
 use crate::backend_selector::{self, Basis, Scope, Selection};
 use crate::context::{Frontend, Next, PacketContext, Task};
-use crate::decision::op;
+use crate::decision::{flag, op};
 use crate::headers::Headers;
 use crate::packet::Packet;
 use crate::{local_delivery, maps, persistence, sockets, vxlan};
@@ -70,6 +70,10 @@ pub(crate) fn balance<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<
     }
     if selection.is(Basis::New) || selection.is(Basis::Slot) && ctx.frontend.has(service_flag::STATEFUL) {
         ctx.decision.set_transient();
+    }
+    // An affinity lasts from the client's last packet.
+    if ctx.frontend.has(service_flag::CLIENT_AFFINITY) {
+        ctx.decision.flags |= flag::EVERY_TICK;
     }
     let is_current = selection.backend() == slot.current;
     match send_to(packet, ctx, selection) {
@@ -132,7 +136,9 @@ fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selection {
     if is_per_flow || !selection.is(Basis::Slot) {
         return selection;
     }
-    backend_selector::select(headers, frontend, selection.backend(), Scope::Flow)
+    // A connection from the time of another policy is not cached, because a SYN that reuses its port would not invalidate it.
+    selection = backend_selector::select(headers, frontend, selection.backend(), Scope::Flow);
+    if selection.is(Basis::Slot) { selection } else { Selection::new(selection.backend(), Basis::New) }
 }
 
 /// A connection that the slot's current backend does not know may belong to the previous one.
@@ -171,7 +177,7 @@ fn send_to<P: Packet>(packet: &P, ctx: &mut PacketContext, selection: Selection)
     if frontend.is_published() {
         decision.action.ops |= op::FROM_ROUTER;
     }
-    vxlan::decide(packet, headers.ip.frame_len(), &mut decision.action, backend.node, headers.vni)?;
+    vxlan::decide(packet, headers.ip.frame_len(), decision, backend.node, headers.vni)?;
     decision.count_departure(Counter::Forwarded);
     Ok(())
 }

@@ -25,10 +25,6 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selec
         maps::count(Counter::FlowUnrecorded);
         return Selection::new(slot, Basis::New);
     }
-    // Next to the lookup, so that both wait for memory at once.
-    if headers.is_syn() {
-        backend_selector::invalidate_cached(headers, frontend);
-    }
     let Some((set, way)) = locate(reload(headers), frontend) else { return by_slot };
     let (headers, frontend) = (reload(headers), reload(frontend));
     let is_midstream = !headers.is_syn();

@@ -39,7 +39,7 @@ pub(crate) fn reply<P: Packet>(
     if reason == TooBig {
         headers.vni = decision.action.target;
     }
-    match replace(packet, headers, reason, decision.action.node.into()) {
+    match replace(packet, headers, reason, decision.operands.node.into()) {
         // A short frame has no tailroom for an ICMP error at XDP. At TC it has.
         Err(DropReason::NoRoom) if P::IS_XDP && decision.reject_via == RejectVia::Ingress => {
             decision.send(output::PASS, 0);
@@ -55,7 +55,7 @@ pub(crate) fn reply<P: Packet>(
         }
         RejectVia::Tunnel => {
             set_eth_addrs(packet, &headers.eth.src, &Mac::ROUTER)?;
-            vxlan::decide(packet, 0, &mut decision.action, decision.reject_node.into(), headers.vni)?;
+            vxlan::decide(packet, 0, decision, decision.reject_node.into(), headers.vni)?;
         }
     }
     maps::count_drop(reason as u32);

@@ -76,7 +76,7 @@ fn cache<P: Packet>(packet: P, ctx: &PacketContext) {
     if events::is_enabled() {
         return;
     }
-    let is_full = ctx.decision.flags == flag::CACHEABLE
+    let is_full = ctx.decision.flags & !flag::EVERY_TICK == flag::CACHEABLE
         && !ctx.miss.fill(&packet, ctx.headers.ip.payload_at, &ctx.decision, ctx.lookups.valid_generation());
     maps::count(if is_full { Counter::CacheFull } else { Counter::CacheMiss });
 }
@@ -88,7 +88,7 @@ fn carry_out<H: Hook<P>, P: Finish>(mut packet: P, ctx: &PacketContext) -> u32 {
     let remote = if H::ID == hook::CONTAINER { &headers.ip.dst } else { &headers.ip.src };
     let hash = || flow_hash(remote, &headers.transport.ports);
     let verdict = match apply::rewrite(&mut packet, headers, decision) {
-        Ok(()) => apply::output(&mut packet, &decision.action, headers.ip.frame_len(), hash),
+        Ok(()) => apply::output(&mut packet, decision, headers.ip.frame_len(), hash),
         Err(reason) => Verdict::drop(reason),
     };
     finish::<H, P>(packet, ctx, verdict)
@@ -99,7 +99,7 @@ fn reject_or_drop<H: Hook<P>, P: Finish>(mut packet: P, ctx: &mut PacketContext,
     let PacketContext { headers, decision, .. } = ctx;
     apply::count(&decision.action, packet.counted_len(headers.ip.frame_len()));
     let verdict = match reject::reply(&mut packet, headers, decision, reason, H::ID) {
-        Ok(()) => apply::output(&mut packet, &decision.action, u32::MAX, || 0),
+        Ok(()) => apply::output(&mut packet, decision, u32::MAX, || 0),
         Err(reason) => Verdict::drop(reason),
     };
     finish::<H, P>(packet, ctx, verdict)

@@ -8,7 +8,7 @@ use mesh_common::node::Node;
 use mesh_common::parse::ETH_LEN;
 use mesh_common::{checksum, esp};
 
-use crate::decision::{Action, output};
+use crate::decision::{Action, Decision, output};
 use crate::packet::Packet;
 use crate::{ecn, maps};
 
@@ -23,13 +23,18 @@ const MAX_OVERHEAD: u32 = 160;
 pub(crate) fn decide<P: Packet>(
     packet: &P,
     len: u32,
-    action: &mut Action,
+    decision: &mut Decision,
     node: u32,
     vni: u32,
 ) -> Result<(), DropReason> {
-    (action.output, action.node, action.target) = (output::TUNNEL, node as u16, vni);
+    let Decision { action, operands, .. } = decision;
+    (action.output, operands.node, action.target) = (output::TUNNEL, node as u16, vni);
     action.tunnel_port = maps::node_config()?.vxlan_port;
-    if TunnelRoute::of(action)?.fits(packet, action, packet.len_hinted(len)) { Ok(()) } else { Err(DropReason::TooBig) }
+    if TunnelRoute::of(action, operands.node)?.fits(packet, action, packet.len_hinted(len)) {
+        Ok(())
+    } else {
+        Err(DropReason::TooBig)
+    }
 }
 
 /// The largest IP packet that fits into a tunnel; unlimited while the route is unknown.
@@ -54,8 +59,8 @@ pub(crate) struct TunnelRoute {
 
 impl TunnelRoute {
     #[inline(always)]
-    pub(crate) fn of(action: &Action) -> Result<Self, DropReason> {
-        let node = maps::node(action.node.into()).filter(|node| node.ifindex != 0).ok_or(DropReason::NoNeighbour)?;
+    pub(crate) fn of(action: &Action, node: u16) -> Result<Self, DropReason> {
+        let node = maps::node(node.into()).filter(|node| node.ifindex != 0).ok_or(DropReason::NoNeighbour)?;
         if !esp::is_encrypted(action.target) {
             return Ok(Self { ifindex: node.ifindex, node });
         }

@@ -140,6 +140,33 @@ fn a_connection_stays_cached_while_its_service_scales() {
     }
 }
 
+#[test]
+fn a_connection_outlasts_a_tick_in_the_cache_unless_its_idle_time_matters() {
+    let mut site = Site::new(world(BOTH[0], &[web(1, 22)]), 1);
+    for (port, balancing, misses) in [(40000, Balancing::default(), 0), (40001, Balancing::Client, 1)] {
+        site.world.services[0].balancing = balancing;
+        site.apply();
+        let stream = |protocol| conversations(BOTH[0], protocol, XDP, port).remove(0).remove(0);
+        let segment = stream(Protocol::Tcp).frame(&site.world, |packet| packet.ack(1));
+        let datagram = stream(Protocol::Udp).frame(&site.world, |packet| packet);
+        let node = &mut site.nodes[0];
+        send(node, XDP, &stream(Protocol::Tcp).frame(&site.world, Packet::syn));
+        send(node, XDP, &datagram);
+        // A busy machine may let more than one tick pass, but not during all attempts.
+        let is_seen = (0..3).any(|_| {
+            node.invalidate_cache().unwrap();
+            let run = |frame| node.run(XDP, frame).unwrap().cache_misses;
+            assert_eq!([run(&segment), run(&datagram)], [1, 1]);
+            let has_expired = (0..100).any(|_| {
+                std::thread::sleep(std::time::Duration::from_millis(50));
+                run(&datagram) == 1
+            });
+            has_expired && run(&segment) == misses
+        });
+        assert!(is_seen, "{balancing:?}");
+    }
+}
+
 /// The initial world with one difference.
 fn changed(underlay: Family, rng: &mut StdRng) -> World {
     let mut world = world(underlay, &TASKS);
