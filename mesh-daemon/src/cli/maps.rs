@@ -1,6 +1,6 @@
 //! `meshctl maps`: the kernel's maps, decoded.
 
-use std::io::Write as _;
+use std::io::{self, BufWriter, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
@@ -9,9 +9,9 @@ use clap::Subcommand;
 use mesh_common::abi::{Record, Value};
 use mesh_common::addr::Addr;
 use mesh_common::aliases;
-use serde_json::{Map, json};
+use serde_json::json;
 
-use super::table::{self, Output, Row};
+use super::table::{self, Output, Row, Table};
 use crate::datapath::desired::mac;
 use crate::datapath::maps::{self, Maps};
 use crate::datapath::{Pins, pins};
@@ -44,27 +44,50 @@ pub(super) fn run(args: Args) -> Result<()> {
         None => maps::NAMES.to_vec(),
     };
     let maps = Maps::open(&Pins::new(pin_dir))?;
-    let mut dumps = Vec::new();
-    for name in names {
-        let mut rows = Vec::new();
-        maps.dump(name, &mut |key, value| rows.push(row(key, value, output)))?;
-        dumps.push((name, rows));
-    }
-    table::to_stdout(|out| match output {
-        Output::Json => {
-            let document: Map<_, _> = dumps.into_iter().map(|(name, rows)| (name.to_owned(), json!(rows))).collect();
-            writeln!(out, "{:#}", serde_json::Value::Object(document))?;
-            Ok(())
+    table::to_stdout(|out| {
+        let mut out = BufWriter::new(out);
+        match output {
+            Output::Json => write_json(&mut out, &maps, &names)?,
+            Output::Table => write_tables(&mut out, &maps, &names)?,
         }
-        Output::Table => {
-            for (index, (map, rows)) in dumps.iter().enumerate() {
-                let gap = if index == 0 { "" } else { "\n" };
-                writeln!(out, "{gap}{map}: {}", count(rows.len()))?;
-                table::write(out, rows)?;
-            }
-            Ok(())
-        }
+        Ok(out.flush()?)
     })
+}
+
+/// Passes each row of a map to `write`, and returns their number. Collected, the rows of a full conntrack table would take a gigabyte.
+fn each_row(maps: &Maps, name: &str, output: Output, mut write: impl FnMut(Row) -> io::Result<()>) -> Result<usize> {
+    let mut written = Ok(0);
+    maps.dump(name, &mut |key, value| {
+        if let Ok(rows) = written {
+            written = write(row(key, value, output)).map(|()| rows + 1);
+        }
+    })?;
+    Ok(written?)
+}
+
+fn write_json(out: &mut impl Write, maps: &Maps, names: &[&str]) -> Result<()> {
+    for (index, name) in names.iter().enumerate() {
+        write!(out, "{}\n  \"{name}\": [", if index == 0 { "{" } else { "," })?;
+        let mut separator = "";
+        let rows = each_row(maps, name, Output::Json, |row| {
+            let text = format!("{}\n{:#}", std::mem::replace(&mut separator, ","), serde_json::Value::Object(row));
+            out.write_all(text.replace('\n', "\n    ").as_bytes())
+        })?;
+        write!(out, "{}]", if rows == 0 { "" } else { "\n  " })?;
+    }
+    Ok(writeln!(out, "\n}}")?)
+}
+
+fn write_tables(out: &mut impl Write, maps: &Maps, names: &[&str]) -> Result<()> {
+    for (index, name) in names.iter().enumerate() {
+        let mut text = Vec::new();
+        let mut table = Table::new(&mut text);
+        let rows = each_row(maps, name, Output::Table, |row| table.push(&row))?;
+        table.finish()?;
+        writeln!(out, "{}{name}: {}", if index == 0 { "" } else { "\n" }, count(rows))?;
+        out.write_all(&text)?;
+    }
+    Ok(())
 }
 
 fn count(rows: usize) -> String {

@@ -56,8 +56,8 @@ const HOST_COMMANDS: [(&str, &[&str]); 12] = [
 ];
 /// Timeout per command. Dumping all flows of a busy node takes several seconds.
 const COMMAND_TIMEOUT_SECONDS: &str = "60";
-/// Command output is truncated to this size.
-const MAX_RESPONSE_BYTES: u64 = 64 << 20;
+/// Command output is truncated to this size. A full conntrack table takes half of it.
+const MAX_OUTPUT_BYTES: usize = 192 << 20;
 
 /// Free-form fields, in which users may store secrets.
 const USER_FIELDS: [&str; 12] = [
@@ -131,10 +131,14 @@ struct Dump<W: Write> {
 
 impl<W: Write> Dump<W> {
     fn add(&mut self, name: &'static str, output: Result<Vec<u8>>) -> Result<()> {
-        let output = output.unwrap_or_else(|error| {
+        let mut output = output.unwrap_or_else(|error| {
             self.missing.push(name);
             format!("{error:#}\n").into_bytes()
         });
+        if output.len() == MAX_OUTPUT_BYTES {
+            self.missing.push(name);
+            output.extend(format!("\noutput truncated at {} MiB\n", MAX_OUTPUT_BYTES >> 20).bytes());
+        }
         let mut header = tar::Header::new_gnu();
         header.set_size(output.len() as u64);
         header.set_mode(0o600);
@@ -159,10 +163,13 @@ fn output(command: &mut Command) -> Result<Vec<u8>> {
     // Close this process's write ends, or the pipe never reaches EOF.
     command.stdout(Stdio::null()).stderr(Stdio::null());
     let mut output = Vec::new();
-    reader.take(MAX_RESPONSE_BYTES).read_to_end(&mut output).with_context(|| format!("read the output of {what}"))?;
+    reader
+        .take(MAX_OUTPUT_BYTES as u64)
+        .read_to_end(&mut output)
+        .with_context(|| format!("read the output of {what}"))?;
     let end = child.wait().with_context(|| format!("wait for {what}"))?;
     // A command whose output is truncated fails on the closed pipe.
-    let is_cut = output.len() as u64 == MAX_RESPONSE_BYTES;
+    let is_cut = output.len() == MAX_OUTPUT_BYTES;
     anyhow::ensure!(end.success() || is_cut, "{what}: {end}: {}", String::from_utf8_lossy(&output).trim_end());
     Ok(output)
 }

@@ -19,17 +19,35 @@ pub(super) type Row = Map<String, Value>;
 
 /// Writes rows that all have the same columns.
 pub(super) fn write(out: &mut impl Write, rows: &[Row]) -> Result<()> {
-    let Some(first) = rows.first() else { return Ok(()) };
-    // Three spaces between columns, as in the docker CLI.
-    let mut table = TabWriter::new(out).minwidth(0).padding(3);
-    let header: Vec<_> = first.keys().map(|name| name.to_uppercase().replace('_', " ")).collect();
-    writeln!(table, "{}", header.join("\t"))?;
-    for row in rows {
-        let cells: Vec<_> = row.values().map(cell).collect();
-        writeln!(table, "{}", cells.join("\t"))?;
+    let mut table = Table::new(out);
+    rows.iter().try_for_each(|row| table.push(row))?;
+    Ok(table.finish()?)
+}
+
+/// A table that is written row by row, and keeps only their text.
+pub(super) struct Table<W> {
+    writer: TabWriter<W>,
+    has_header: bool,
+}
+
+impl<W: Write> Table<W> {
+    pub(super) fn new(out: W) -> Self {
+        // Three spaces between columns, as in the docker CLI.
+        Self { writer: TabWriter::new(out).minwidth(0).padding(3), has_header: false }
     }
-    table.flush()?;
-    Ok(())
+
+    pub(super) fn push(&mut self, row: &Row) -> io::Result<()> {
+        if !std::mem::replace(&mut self.has_header, true) {
+            let header: Vec<_> = row.keys().map(|name| name.to_uppercase().replace('_', " ")).collect();
+            writeln!(self.writer, "{}", header.join("\t"))?;
+        }
+        let cells: Vec<_> = row.values().map(cell).collect();
+        writeln!(self.writer, "{}", cells.join("\t"))
+    }
+
+    pub(super) fn finish(mut self) -> io::Result<()> {
+        self.writer.flush()
+    }
 }
 
 fn cell(value: &Value) -> String {
