@@ -31,7 +31,7 @@ pub const BACKENDS: u32 = 131_072;
 pub const FLOW_SETS: u32 = 32_768;
 /// Entries of the IPv4 flow cache, 32 bytes each; a power of two. At the limit further flows take the slow path (`CacheFull`).
 pub const FLOW_CACHE4: u32 = 262_144;
-/// The same for IPv6, 40 bytes each.
+/// The same for IPv6, 56 bytes each.
 pub const FLOW_CACHE6: u32 = 131_072;
 /// Distinct actions of cached flows, 64 bytes each: about one per service, local task, and pair of communicating tasks. Also `CacheFull`.
 pub const FLOW_ACTIONS: u32 = 65_536;

@@ -14,7 +14,7 @@ use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
 use mesh_common::event::{EventConfig, consumer};
-use mesh_common::flow::{Flow, FlowSet, SERVICE_ENTRY, is_closed};
+use mesh_common::flow::{Flow, FlowSet, SERVICE_ENTRY, WAYS, is_closed};
 use mesh_common::header::proto;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey};
 use mesh_common::route::{Prefix, Route};
@@ -305,24 +305,26 @@ impl Maps {
         copy(&from.flows, &mut self.flows, FLOWS, 0..from.flows.len())
     }
 
-    /// Inserts the flows that are missing from conntrack; returns how many found their set full.
+    /// Inserts the flows that are missing from conntrack; returns how many found no room.
     ///
     /// # Errors
     /// The map cannot be read or written.
     pub fn insert_flows(&mut self, flows: Vec<Flow>) -> Result<usize, MapsError> {
         let capacity = self.flows.len();
-        let mut by_set = BTreeMap::<u32, Vec<Flow>>::new();
+        let mut by_group = BTreeMap::<u32, Vec<Flow>>::new();
         for flow in flows {
-            by_set.entry(flow.key().hash() & (capacity - 1)).or_default().push(flow);
+            by_group.entry(flow.hash() & (capacity - 1) & !(WAYS as u32)).or_default().push(flow);
         }
         let mut lost = 0;
-        for (index, flows) in by_set {
-            let before = self.flows.get(&index, 0).map_err(|source| MapsError::Read { name: FLOWS, source })?;
-            let mut set = before;
-            lost += flows.iter().filter(|flow| !set.keep(flow)).count();
-            if set != before {
-                let write = |source| MapsError::Write { name: FLOWS, capacity, source };
-                self.flows.set(index, set, 0).map_err(write)?;
+        for (first, flows) in by_group {
+            let mut group = [FlowSet::ZERO; WAYS + 1];
+            for (index, set) in (first..).zip(&mut group) {
+                *set = self.flows.get(&index, 0).map_err(|source| MapsError::Read { name: FLOWS, source })?;
+            }
+            let before = group;
+            lost += FlowSet::import(&mut group, &flows);
+            for ((index, set), _) in (first..).zip(group).zip(before).filter(|((_, set), before)| set != before) {
+                self.flows.set(index, set, 0).map_err(|source| MapsError::Write { name: FLOWS, capacity, source })?;
             }
         }
         Ok(lost)
