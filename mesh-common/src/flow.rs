@@ -103,7 +103,7 @@ impl Flow {
     /// The hash under which the programs look for it. An ingress node finds a TCP connection by its original destination.
     pub const fn hash(&self) -> u32 {
         let is_connection = self.proto == proto::TCP && self.state & state::LOCAL_INGRESS != 0;
-        if is_connection { self.key().connection() } else { self.key().hash() }
+        if is_connection { self.key().connection_hash() } else { self.key().hash() }
     }
 }
 
@@ -258,7 +258,7 @@ impl FlowKey {
 
     /// The hash without the interface.
     #[inline(always)]
-    pub const fn connection(&self) -> u32 {
+    pub const fn connection_hash(&self) -> u32 {
         Self { ifindex: 0, ..*self }.hash()
     }
 

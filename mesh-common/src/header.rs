@@ -339,7 +339,7 @@ impl VxlanHeader {
 
     /// The VNI, if the I flag is set.
     #[inline(always)]
-    pub const fn network(&self) -> Option<u32> {
+    pub const fn valid_vni(&self) -> Option<u32> {
         if self.flags & Self::FLAG_VNI == 0 {
             return None;
         }

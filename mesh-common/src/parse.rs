@@ -186,7 +186,7 @@ pub fn embedded_packet<P: Bytes + ?Sized>(packet: &P, eth: &EthHeader, ip: &Ip) 
 
 /// Whether a packet is related to others: a TCP segment, a fragment, or an ICMP error.
 #[inline(always)]
-pub fn is_part<P: Bytes + ?Sized>(packet: &P, ip: &Ip) -> bool {
+pub fn needs_tc<P: Bytes + ?Sized>(packet: &P, ip: &Ip) -> bool {
     let is_icmp = ip.proto == proto::ICMP || ip.proto == proto::ICMPV6;
     let is_about = |icmp: IcmpHeader| is_error(ip.proto, icmp.kind);
     ip.proto == proto::TCP || ip.fragment || is_icmp && packet.read(ip.payload_at).is_some_and(is_about)

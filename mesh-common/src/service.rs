@@ -140,16 +140,16 @@ pub struct SlotRange {
 
 impl AclKey {
     /// Bits of the ACL number.
-    pub const OF_LIST: u32 = 32;
+    pub const ACL_ID_BITS: u32 = 32;
     /// Bits of a full key.
-    pub const WHOLE: u32 = Self::OF_LIST + Prefix::WHOLE;
+    pub const WHOLE: u32 = Self::ACL_ID_BITS + Prefix::WHOLE;
 
     /// Or'ed with an interface index: the ACL of that interface's addresses. See [`service_flag::STRONG_HOST`].
     pub const INTERFACE: u32 = 1 << 31;
 
     /// The key of a prefix in an ACL.
     pub const fn new(list: u32, prefix: Prefix) -> Self {
-        Self { bits: Self::OF_LIST + prefix.bits, acl_addr: AclAddr { list, addr: prefix.addr } }
+        Self { bits: Self::ACL_ID_BITS + prefix.bits, acl_addr: AclAddr { list, addr: prefix.addr } }
     }
 }
 

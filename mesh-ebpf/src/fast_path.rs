@@ -168,7 +168,7 @@ fn native<P: Finish, I: Table>(mut packet: P, frame: &Frame<I>, source: u32, rem
 /// A VXLAN frame to this node, with the outer header `O`.
 #[inline(never)]
 fn tunnelled<P: Finish, O: IpHeader>(packet: P) -> Outcome {
-    let Some(vni) = packet.view(size_of::<Frame<O>>()).and_then(VxlanHeader::network) else { return Outcome::BYPASS };
+    let Some(vni) = packet.view(size_of::<Frame<O>>()).and_then(VxlanHeader::valid_vni) else { return Outcome::BYPASS };
     if ecn::is_marked(&packet) || esp::is_encrypted(vni) && !packet.is_decrypted() {
         return Outcome::BYPASS;
     }

@@ -35,7 +35,7 @@ fn vni<P: Packet>(packet: &P, outer: &Headers) -> Result<u32, DropReason> {
     // RFC 7348 section 5: the I flag must be set.
     packet
         .at::<VxlanHeader>(opaque(outer.ip.payload_at + size_of::<UdpHeader>()))?
-        .network()
+        .valid_vni()
         .ok_or(DropReason::Malformed)
 }
 
@@ -82,7 +82,7 @@ pub(crate) fn decide<P: Packet>(
         parsed => parsed?,
     }
     let is_reply = vni == config.ingress_vni && ctx.headers.eth.dst == Mac::ROUTER;
-    if P::IS_XDP && (is_reply || parse::is_part(packet, &ctx.headers.ip)) {
+    if P::IS_XDP && (is_reply || parse::needs_tc(packet, &ctx.headers.ip)) {
         // To GRO and `underlay_bulk`.
         ctx.decision.depends_on(Dependency::network(vni), Dependency::NODE);
         return Ok(());

@@ -26,11 +26,11 @@ pub(crate) fn clamp<P: Packet>(packet: &mut P, headers: &Headers, node: u32) -> 
         return Ok(());
     }
     // Only a truncated header cannot be rewritten.
-    if lower(packet, headers, node) { Ok(()) } else { Err(DropReason::Truncated) }
+    if clamp_option(packet, headers, node) { Ok(()) } else { Err(DropReason::Truncated) }
 }
 
 #[inline(never)]
-fn lower<P: Packet>(packet: &mut P, headers: &Headers, node: u32) -> bool {
+fn clamp_option<P: Packet>(packet: &mut P, headers: &Headers, node: u32) -> bool {
     let Some(tcp) = packet.read::<TcpHeader>(headers.ip.payload_at) else { return false };
     let end = headers.ip.payload_at + usize::from(tcp.offset >> 4) * 4;
     let ip_len = if headers.ip.dst.is_v4() { size_of::<Ipv4Header>() } else { size_of::<Ipv6Header>() };

@@ -77,7 +77,7 @@ fn key(headers: &Headers, frontend: &Frontend) -> FlowKey {
 
 #[inline(always)]
 fn locate(headers: &Headers, frontend: &Frontend) -> Option<(FlowSetRef, usize)> {
-    let mut set = FlowSetRef::of(key(headers, frontend).connection())?;
+    let mut set = FlowSetRef::of(key(headers, frontend).connection_hash())?;
     let headers = reload(headers);
     let backend_port = key(headers, frontend).backend_port;
     let way = set.find(&ByOrigDst { headers, backend_port, ingress: frontend.ingress });

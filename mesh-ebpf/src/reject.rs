@@ -128,7 +128,7 @@ fn reset<P: Packet>(packet: &mut P, headers: &Headers) -> Result<(), DropReason>
         + dword(answer.seq)
         + dword(answer.ack)
         + word([answer.offset, answer.flags]);
-    let at = network(packet, headers, proto::TCP, len)?;
+    let at = write_ip_header(packet, headers, proto::TCP, len)?;
     packet.write(at, &answer)?;
     // As an update from zero: the reset inherits checksum offload from a packet that GRO coalesced.
     let change = ChecksumDiff { pseudo: pseudo_sum(headers, proto::TCP, len), segment, zero_is_none: false };
@@ -168,7 +168,7 @@ fn error_v4<P: Packet>(packet: &mut P, headers: &Headers, reason: DropReason, mt
     let quoted = dword(first) + dword(second) + dword(third) + dword(src) + dword(dst);
     icmp.checksum = finish(head + quoted + udp_sum(&udp));
     let len = size_of::<IcmpHeader>() + size_of::<Ipv4Header>() + EMBEDDED_L4_LEN;
-    let at = network(packet, headers, proto::ICMP, len as u16)?;
+    let at = write_ip_header(packet, headers, proto::ICMP, len as u16)?;
     packet.write(at, &icmp)?;
     let at = at + size_of::<IcmpHeader>();
     packet.write(at, &first)?;
@@ -214,7 +214,7 @@ fn error_v6<P: Packet>(
     }
     let head = word([icmp.kind, icmp.code]) + dword(icmp.rest);
     icmp.checksum = finish(pseudo_sum(headers, proto::ICMPV6, len) + head + quoted);
-    let at = network(packet, headers, proto::ICMPV6, len)?;
+    let at = write_ip_header(packet, headers, proto::ICMPV6, len)?;
     packet.write(at, &icmp)
 }
 
@@ -248,7 +248,12 @@ fn embed_v6<P: Packet>(packet: &mut P, headers: &Headers) -> u64 {
 
 /// Resizes the frame and writes the reply's IP header; returns the transport offset.
 #[inline(always)]
-fn network<P: Packet>(packet: &mut P, headers: &Headers, protocol: u8, payload: u16) -> Result<usize, DropReason> {
+fn write_ip_header<P: Packet>(
+    packet: &mut P,
+    headers: &Headers,
+    protocol: u8,
+    payload: u16,
+) -> Result<usize, DropReason> {
     let (src, dst) = (headers.ip.dst, headers.ip.src);
     if dst.is_v4() {
         let total = payload + size_of::<Ipv4Header>() as u16;

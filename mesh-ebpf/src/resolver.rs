@@ -4,7 +4,7 @@ use mesh_common::addr::Addr;
 use mesh_common::drop::DropReason;
 use mesh_common::header::{Ports, proto};
 use mesh_common::parse::{self, Bytes as _, ETH_LEN};
-use mesh_common::resolver::{ADDRESS, ASKED, LISTENED};
+use mesh_common::resolver::{ADDRESS, DNS_PORT, LISTEN_PORT};
 
 use crate::nat::{self, End};
 use crate::packet::{Packet as _, TcPacket};
@@ -23,15 +23,15 @@ pub(crate) fn translate_port(packet: &mut TcPacket) -> Result<(), DropReason> {
         return Ok(());
     }
     let (resolver, ports): (_, Ports) = (Addr::v4(ADDRESS), packet.read_or_truncated(ip.payload_at)?);
-    let (end, port) = if ip.dst == resolver && ports.dst == ASKED.to_be_bytes() {
+    let (end, port) = if ip.dst == resolver && ports.dst == DNS_PORT.to_be_bytes() {
         // A daemon of an earlier version listens on port 53 itself.
-        let ports = Ports { dst: LISTENED.to_be_bytes(), ..ports };
+        let ports = Ports { dst: LISTEN_PORT.to_be_bytes(), ..ports };
         if !is_bound(packet.context(), resolver, ports, ip.proto) {
             return Ok(());
         }
-        (End::Destination, LISTENED)
-    } else if ip.src == resolver && ports.src == LISTENED.to_be_bytes() {
-        (End::Source, ASKED)
+        (End::Destination, LISTEN_PORT)
+    } else if ip.src == resolver && ports.src == LISTEN_PORT.to_be_bytes() {
+        (End::Source, DNS_PORT)
     } else {
         return Ok(());
     };

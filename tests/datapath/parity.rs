@@ -199,7 +199,7 @@ fn ports(frame: &[u8], eth: &EthHeader, ip: &mut parse::Ip) -> Option<parse::Tra
 fn predict_tunnel(tables: &Tables, frame: &[u8], hook: Hook, outer: &parse::Ip) -> Result<Predicted, DropReason> {
     let at = outer.payload_at + size_of::<UdpHeader>();
     let header: VxlanHeader = frame.read_or_truncated(at)?;
-    let vni = header.network().ok_or(DropReason::Malformed)?;
+    let vni = header.valid_vni().ok_or(DropReason::Malformed)?;
     if !tables.networks.contains_key(&vni) {
         return Err(DropReason::UnknownVni);
     }
@@ -209,7 +209,7 @@ fn predict_tunnel(tables: &Tables, frame: &[u8], hook: Hook, outer: &parse::Ip) 
     let at = at + size_of::<VxlanHeader>();
     let eth: EthHeader = frame.read_or_truncated(at)?;
     let inner = parse::ip(frame, &eth, at)?;
-    let left = inner.is_some_and(|ip| parse::is_part(frame, &ip) || (vni == INGRESS && eth.dst == Mac::ROUTER));
+    let left = inner.is_some_and(|ip| parse::needs_tc(frame, &ip) || (vni == INGRESS && eth.dst == Mac::ROUTER));
     Ok(if left && hook == XDP { Predicted::Pass } else { Predicted::Ours })
 }
 

@@ -77,7 +77,7 @@ impl DatapathDriver {
                 };
                 let keys_flushed = datapath.as_ref().and_then(Datapath::keys_flushed);
                 self.keys_flushed.send_if_modified(|was| std::mem::replace(was, keys_flushed) != keys_flushed);
-                self.snapshot.put_map_usage(datapath.as_ref().map(Datapath::fill).unwrap_or_default());
+                self.snapshot.put_map_usage(datapath.as_ref().map(Datapath::usage).unwrap_or_default());
                 self.snapshot.put_path_mtu(datapath.as_ref().and_then(Datapath::path_mtu));
                 failures = if done.is_ok() { 0 } else { failures.saturating_add(1) };
                 let persistent = done.as_ref().err().filter(|_| failures >= MAX_FAILURES);

@@ -208,7 +208,7 @@ async fn until_datapath_ready(pins: &Pins) {
 fn bind(netns: &Path, pins: &Pins) -> Result<Sockets, String> {
     let bound = netns::enter(netns, || -> std::io::Result<Sockets> {
         let port = match datapath::names::attach(pins) {
-            Ok(()) => datapath::names::LISTENED,
+            Ok(()) => datapath::names::LISTEN_PORT,
             Err(error) => {
                 tracing::info!(
                     error = chain(&error),

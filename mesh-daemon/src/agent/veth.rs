@@ -199,7 +199,7 @@ impl VethManager {
             let route = inside.route().add(to_subnet(*cidr, at, veth_spec.mtu)).execute().await;
             route.map_err(netlink(format!("route {}", cidr.network())))?;
         }
-        netns::enter(netns, || ethtool::switch(&own, &[ethtool::GRO], &TUNNEL_OFFLOADS))?
+        netns::enter(netns, || ethtool::set_features(&own, &[ethtool::GRO], &TUNNEL_OFFLOADS))?
             .map_err(|source| VethError::Gro { link: own.clone(), source })
     }
 

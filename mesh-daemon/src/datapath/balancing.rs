@@ -67,9 +67,10 @@ type Problem = (&'static str, String);
 /// Validates the balancing fields of a service.
 pub(super) fn check_service(service: &Service) -> Result<(), Problem> {
     if let Some(slots) = service.slots
-        && !(slots.is_power_of_two() && (maglev::SMALLEST..=maglev::LARGEST).contains(&slots))
+        && !(slots.is_power_of_two() && (maglev::MIN_TABLE_SIZE..=maglev::MAX_TABLE_SIZE).contains(&slots))
     {
-        let problem = format!("{slots} is not a power of two in {}..{}", maglev::SMALLEST, maglev::LARGEST);
+        let problem =
+            format!("{slots} is not a power of two in {}..{}", maglev::MIN_TABLE_SIZE, maglev::MAX_TABLE_SIZE);
         return Err(("slots", problem));
     }
     match (service.affinity_seconds, service.balancing) {

@@ -1,5 +1,5 @@
 //! The desired state of one node, as plain data. It is validated before use: the file driver calls [`Desired::check`],
-//! which fails on an error; the agent calls [`Desired::sift`], which drops invalid entries and keeps the rest.
+//! which fails on an error; the agent calls [`Desired::remove_invalid`], which drops invalid entries and keeps the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -280,7 +280,7 @@ impl Desired {
     }
 
     /// Removes entries with dangling references, so that they do not block the rest. Returns an error for each.
-    pub fn sift(&mut self) -> Vec<InvalidDesired> {
+    pub fn remove_invalid(&mut self) -> Vec<InvalidDesired> {
         let Self { node, nodes, networks, services, endpoints, .. } = self;
         let mut gone = Vec::new();
         let mut stays = |section, checked: Result<(), (&'static str, String)>| match checked {
@@ -290,9 +290,9 @@ impl Desired {
                 false
             }
         };
-        let known = Known::of(node, nodes, networks, &[]);
+        let known = DeclaredNames::of(node, nodes, networks, &[]);
         services.retain(|service| stays("services", known.check_network(&service.network)));
-        let known = Known::of(node, nodes, networks, services);
+        let known = DeclaredNames::of(node, nodes, networks, services);
         endpoints.retain(|endpoint| stays("endpoints", known.check(endpoint)));
         gone
     }
@@ -358,7 +358,7 @@ impl Desired {
     }
 
     fn check_services(&self) -> Result<(), InvalidDesired> {
-        let known = Known::of(&self.node, &self.nodes, &self.networks, &[]);
+        let known = DeclaredNames::of(&self.node, &self.nodes, &self.networks, &[]);
         let (mut names, mut vips, mut ports) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for (index, service) in self.services.iter().enumerate() {
             let wrong = |field, problem| InvalidDesired { section: "services", index: Some(index), field, problem };
@@ -406,7 +406,7 @@ impl Desired {
 
     fn check_endpoints(&self) -> Result<(), InvalidDesired> {
         limit("endpoints", self.endpoints.len(), limits::ENDPOINTS)?;
-        let known = Known::of(&self.node, &self.nodes, &self.networks, &self.services);
+        let known = DeclaredNames::of(&self.node, &self.nodes, &self.networks, &self.services);
         let (mut published, mut of_service) = (BTreeSet::new(), BTreeMap::new());
         let (mut macs, mut addresses, mut links) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for (index, endpoint) in self.endpoints.iter().enumerate() {
@@ -429,7 +429,7 @@ impl Desired {
             {
                 let tasks = of_service.entry(*name).or_insert(0);
                 *tasks += 1;
-                limit("endpoints of a service", *tasks, service.slots.unwrap_or(maglev::LARGEST))?;
+                limit("endpoints of a service", *tasks, service.slots.unwrap_or(maglev::MAX_TABLE_SIZE))?;
                 if service.is_published() && !published.insert(endpoint.mac) {
                     return Err(wrong("mac", "is that of another task with published ports too".to_owned()));
                 }
@@ -447,13 +447,13 @@ impl Desired {
 }
 
 /// The names that services and endpoints may refer to.
-struct Known<'a> {
+struct DeclaredNames<'a> {
     nodes: BTreeSet<&'a str>,
     networks: BTreeSet<&'a str>,
     services: BTreeMap<&'a str, &'a Service>,
 }
 
-impl<'a> Known<'a> {
+impl<'a> DeclaredNames<'a> {
     fn of(node: &'a LocalNode, nodes: &'a [Member], networks: &'a [Network], services: &'a [Service]) -> Self {
         Self {
             nodes: nodes.iter().map(|member| member.name.as_str()).chain([node.name.as_str()]).collect(),

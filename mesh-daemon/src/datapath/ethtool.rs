@@ -27,7 +27,7 @@ const SIOCETHTOOL: u16 = 0x8946;
 ///
 /// # Errors
 /// There is no such link, or it refuses.
-pub fn switch(link: &str, on: &[&str], off: &[&str]) -> io::Result<()> {
+pub fn set_features(link: &str, on: &[&str], off: &[&str]) -> io::Result<()> {
     let names = names(link)?;
     let mut words = vec![SFEATURES, names.len().div_ceil(32) as u32];
     for block in names.chunks(32) {

@@ -85,7 +85,7 @@ impl Feature {
     }
 
     fn probe(self) -> io::Result<bool> {
-        let shrinks_with = |flag: u32| helper_takes(SKB_ADJUST_ROOM, [-50, ADJ_ROOM_MAC, flag.cast_signed(), 0]);
+        let shrinks_with = |flag: u32| probe_helper(SKB_ADJUST_ROOM, [-50, ADJ_ROOM_MAC, flag.cast_signed(), 0]);
         match self {
             Self::Atomics => {
                 let program = [set(0, 0), set(1, 1), STORE_ON_STACK, CMPXCHG_ON_STACK, EXIT];
@@ -96,13 +96,13 @@ impl Feature {
             Self::Tcx => sys::query_tcx().map(|()| true),
             Self::DecapL3 => shrinks_with(DECAP_L3_IPV4),
             Self::DecapL4 => shrinks_with(helper::DECAP_L4_UDP_FLAG),
-            Self::CsumIpv6 => helper_takes(L4_CSUM_REPLACE, [40, 0, 0, helper::IPV6_FLAG.cast_signed()]),
+            Self::CsumIpv6 => probe_helper(L4_CSUM_REPLACE, [40, 0, 0, helper::IPV6_FLAG.cast_signed()]),
         }
     }
 }
 
 /// Calls a helper on an IPv4 frame. It refuses flags that it does not know.
-fn helper_takes(helper: i32, [a, b, c, d]: [i32; 4]) -> io::Result<bool> {
+fn probe_helper(helper: i32, [a, b, c, d]: [i32; 4]) -> io::Result<bool> {
     let program = [set(2, a), set(3, b), set(4, c), set(5, d), (0x85, 0, 0, helper), EXIT];
     let mut frame = [0; 128];
     frame[12..15].copy_from_slice(&[0x08, 0x00, 0x45]);

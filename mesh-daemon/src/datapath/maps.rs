@@ -56,7 +56,7 @@ pub const CACHE_VERSIONS_SECTION: &str = ".data.versions";
 /// The rate of new flows per CPU. Not pinned.
 pub const NEW_FLOW_RATE: &str = "NEW_FLOW_RATE";
 /// Pinned maps that cannot be dumped.
-const SILENT: [&str; 4] = [GENERATION, WATCH, EVENTS, CAPTURED];
+const NOT_DUMPED: [&str; 4] = [GENERATION, WATCH, EVENTS, CAPTURED];
 
 /// A map that could not be used.
 #[derive(Debug, thiserror::Error)]
@@ -347,17 +347,17 @@ impl Maps {
 
     /// Dumps the load of each backend: its local flows, and the connections that this ingress node sent to it.
     fn dump_live(&self, visit: Visit<'_>) -> Result<(), MapsError> {
-        let mut busy = BTreeMap::<u32, Busy>::new();
+        let mut load = BTreeMap::<u32, BackendLoad>::new();
         for (backend, sent) in Table::read(&self.live).map_err(|source| MapsError::Read { name: LIVE, source })? {
-            busy.entry(backend).or_default().sent = sent;
+            load.entry(backend).or_default().sent = sent;
         }
         for (_, flow) in self.flows()?.iter().filter(|(_, flow)| flow.ifindex & SERVICE_ENTRY == 0) {
-            let of_backend = busy.entry(flow.backend).or_default();
+            let of_backend = load.entry(flow.backend).or_default();
             of_backend.flows += 1;
             of_backend.connections += u64::from(is_live(flow));
         }
-        for (backend, busy) in &busy {
-            visit(&MapValue("backend", backend), busy);
+        for (backend, load) in &load {
+            visit(&MapValue("backend", backend), load);
         }
         Ok(())
     }
@@ -473,7 +473,7 @@ fn copy<V: Pod + Default + PartialEq>(
 /// The maps of one event consumer.
 pub struct EventMaps {
     /// The settings of all consumers.
-    pub switches: Array<MapData, EventConfig>,
+    pub config: Array<MapData, EventConfig>,
     /// This consumer's perf buffers.
     pub buffers: PerfEventArray<MapData>,
 }
@@ -497,7 +497,7 @@ impl EventMaps {
 
     fn build(number: u32, mut take: impl FnMut(&'static str) -> Result<Map, MapsError>) -> Result<Self, MapsError> {
         let buffers = if number == consumer::TRACE { EVENTS } else { CAPTURED };
-        Ok(Self { switches: typed(take(WATCH)?, WATCH)?, buffers: typed(take(buffers)?, buffers)? })
+        Ok(Self { config: typed(take(WATCH)?, WATCH)?, buffers: typed(take(buffers)?, buffers)? })
     }
 }
 
@@ -513,7 +513,7 @@ pub(super) fn take_path_mtus(ebpf: &mut Ebpf) -> Result<BTreeMap<Addr, u32>, Map
 
 /// Every map that is pinned.
 pub fn pinned() -> impl Iterator<Item = &'static str> {
-    NAMES.iter().copied().chain(SILENT)
+    NAMES.iter().copied().chain(NOT_DUMPED)
 }
 
 fn open(pins: &Pins, name: &'static str) -> Result<Map, MapsError> {
@@ -548,13 +548,13 @@ pub fn is_live(flow: &Flow) -> bool {
 
 /// The load of a backend.
 #[derive(Default)]
-struct Busy {
+struct BackendLoad {
     connections: u64,
     flows: u64,
     sent: u64,
 }
 
-impl Record for Busy {
+impl Record for BackendLoad {
     fn visit<'a>(&'a self, visit: &mut dyn FnMut(&'static str, Value<'a>)) {
         visit("connections", Value::Number(self.connections));
         visit("flows", Value::Number(self.flows));

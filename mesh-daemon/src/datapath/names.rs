@@ -14,7 +14,7 @@ use aya::programs::{ProgramError, SchedClassifier, TcAttachType};
 use super::attach::{self, AttachError, HANDLE, LOOPBACK, NAMES, PRIORITY};
 use super::{Pins, attach::netlink_errno};
 
-pub use mesh_common::resolver::LISTENED;
+pub use mesh_common::resolver::LISTEN_PORT;
 
 /// Pins the program of this version in the place of the one before.
 ///

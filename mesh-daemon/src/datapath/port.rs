@@ -68,11 +68,11 @@ impl From<String> for Bind {
 
 pub(super) fn subnets<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Subnet>, D::Error> {
     let texts = Vec::<String>::deserialize(from)?;
-    let read = |text: &String| Subnet::or_host(text).ok_or_else(|| de::Error::custom(not_hosts(text)));
+    let read = |text: &String| Subnet::or_host(text).ok_or_else(|| de::Error::custom(invalid_hosts(text)));
     texts.iter().map(read).collect()
 }
 
-fn not_hosts(text: &str) -> String {
+fn invalid_hosts(text: &str) -> String {
     format!("{text:?} is neither an address nor a subnet like 10.0.9.0/24")
 }
 
@@ -117,7 +117,7 @@ impl Port {
             Bind::Subnet(subnet) => subnet.contains(address),
             Bind::Interface(name) => {
                 let interface = facts.interfaces.get(name).map(|interface| interface.ifindex);
-                facts.holders_of(address).any(|holder| Some(holder) == interface)
+                facts.interfaces_with(address).any(|holder| Some(holder) == interface)
             }
         };
         (address.is_ipv4() || !self.is_ipv4_only) && (self.bind.is_empty() || self.bind.iter().any(has))

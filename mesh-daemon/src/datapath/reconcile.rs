@@ -206,7 +206,7 @@ impl Datapath {
         waiting.extend(self.esp.follow(self.observer.handle(), desired, facts).await);
         self.report(waiting);
         self.gro_device.follow(self.observer.handle(), facts, &desired.node).await;
-        self.reserved.keep(&self.tables);
+        self.reserved.reconcile(&self.tables);
         // Programs of another version go on making flows until they are replaced.
         self.inherit()?;
         self.attach(desired, facts).await?;
@@ -280,9 +280,9 @@ impl Datapath {
         // Tunnels that end at an address of the loopback interface come in by the devices.
         let uplinks: Vec<_> =
             existing(&desired.node.uplinks, facts).filter(|(name, _)| *name != attach::LOOPBACK).collect();
-        let ruled_out = xdp::ruled_out(&uplinks, facts, &self.xdp_refused);
+        let skip_reasons = xdp::skip_reasons(&uplinks, facts, &self.xdp_refused);
         for (name, interface) in uplinks {
-            let cause = ruled_out.get(&interface.ifindex);
+            let cause = skip_reasons.get(&interface.ifindex);
             if cause.is_some() && cause != self.xdp_ruled_out.get(&interface.ifindex) {
                 warn!(uplink = name, cause, "no native XDP; TC takes all its traffic");
             }
@@ -292,7 +292,7 @@ impl Datapath {
                 self.attach_one(program, target(name, interface))?;
             }
         }
-        self.xdp_ruled_out = ruled_out;
+        self.xdp_ruled_out = skip_reasons;
         // By TC alone: what comes in here may have to leave by another interface, which XDP cannot do with all drivers.
         for (name, interface) in facts.devices(&desired.node) {
             for program in tc_programs(interface).iter().copied() {
@@ -414,8 +414,8 @@ impl Datapath {
     }
 
     /// Usage of the configuration maps: name, entries, capacity.
-    pub fn fill(&self) -> Vec<(&'static str, usize, u32)> {
-        self.tables.fill()
+    pub fn usage(&self) -> Vec<(&'static str, usize, u32)> {
+        self.tables.usage()
     }
 
     /// The open maps.

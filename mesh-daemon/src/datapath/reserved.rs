@@ -26,21 +26,21 @@ pub(super) struct Reserved {
 impl Reserved {
     /// What an earlier daemon reserved.
     pub(super) fn of(tables: &Tables) -> Self {
-        Self { ports: wanted(tables), left: None }
+        Self { ports: desired_ports(tables), left: None }
     }
 
     /// Reserves what the tables need now, and releases the rest.
     pub(super) fn follow(&mut self, tables: &Tables) {
-        let ports = wanted(tables);
+        let ports = desired_ports(tables);
         if ports != self.ports {
             self.replace_with(ports);
         }
     }
 
     /// Reserves again if the sysctls were changed externally.
-    pub(super) fn keep(&mut self, tables: &Tables) {
+    pub(super) fn reconcile(&mut self, tables: &Tables) {
         if self.left != Some((read(SYSCTL), ephemeral())) {
-            self.replace_with(wanted(tables));
+            self.replace_with(desired_ports(tables));
         }
     }
 
@@ -61,7 +61,7 @@ impl Reserved {
     }
 }
 
-fn wanted(tables: &Tables) -> BTreeSet<u16> {
+fn desired_ports(tables: &Tables) -> BTreeSet<u16> {
     let published = tables.services.keys().map(|key| u16::from_be_bytes(key.port)).filter(|port| *port != 0);
     let snat = tables.config.get(&0).map(|config| PortRange {
         first: config.snat_port_first,

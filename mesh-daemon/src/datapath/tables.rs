@@ -104,7 +104,7 @@ macro_rules! define {
         }
 
         /// Name and shape of every configuration map.
-        pub const CONTRACT: &[(&str, Shape)] = &[ $( ($name, Shape {
+        pub const SHAPES: &[(&str, Shape)] = &[ $( ($name, Shape {
             key: size_of::<$key>() as u32,
             value: size_of::<element!($kind<$key, $value>)>() as u32,
             capacity: $capacity,
@@ -128,7 +128,7 @@ macro_rules! define {
 
         impl Tables {
             /// Name, usage and capacity of each map.
-            pub fn fill(&self) -> Vec<(&'static str, usize, u32)> {
+            pub fn usage(&self) -> Vec<(&'static str, usize, u32)> {
                 let slots = self.slots.values().map(Vec::len).sum();
                 let fill = [ $( ($name, self.$field.len(), $capacity) ),* ];
                 let runs_by_slot = |(name, used, limit)| (name, if name == "SLOTS" { slots } else { used }, limit);

@@ -10,7 +10,7 @@ use super::features::Feature;
 const SINGLE_BUFFER_MTU: u32 = 1500;
 
 /// The reason to skip XDP, by uplink index. `refused` holds the uplinks whose driver rejected it.
-pub(super) fn ruled_out(
+pub(super) fn skip_reasons(
     uplinks: &[(&str, &Interface)],
     facts: &Facts,
     refused: &BTreeSet<u32>,

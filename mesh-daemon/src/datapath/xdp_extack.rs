@@ -21,10 +21,10 @@ const NONE: i32 = -1;
 
 /// The driver's extended ACK message for this program, if any.
 pub(super) fn of_xdp(ifindex: u32, program: BorrowedFd<'_>) -> Option<String> {
-    let answer = ask(ifindex, program.as_raw_fd()).ok()?;
+    let answer = request(ifindex, program.as_raw_fd()).ok()?;
     if answer.code.is_none() {
         // The driver accepted it this time. The next MTU change or start picks that up.
-        let _ = ask(ifindex, NONE);
+        let _ = request(ifindex, NONE);
         return None;
     }
     extack_message(&answer.header)
@@ -38,7 +38,7 @@ fn extack_message(quoted: &[u8]) -> Option<String> {
     Some(CStr::from_bytes_until_nul(extack_message.value()).ok()?.to_string_lossy().into_owned())
 }
 
-fn ask(ifindex: u32, program: i32) -> io::Result<ErrorMessage> {
+fn request(ifindex: u32, program: i32) -> io::Result<ErrorMessage> {
     let mut socket = Socket::new(NETLINK_ROUTE)?;
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;

@@ -143,7 +143,7 @@ pub(super) fn desired(
     add_host_ports(&mut desired, links, assignments);
     fit_ports(&mut desired, &mut omitted);
     host::publish(&mut desired, facts);
-    for wrong in desired.sift() {
+    for wrong in desired.remove_invalid() {
         *omitted.entry(wrong.to_string()).or_default() += 1;
     }
     (desired, omitted)

@@ -113,7 +113,7 @@ fn attachments(pins: &Pins) -> Result<Vec<Row>> {
 
 fn fill(tables: &Tables, flows: usize) -> Vec<Row> {
     let of_flows = ("FLOWS", flows, limits::FLOW_SETS * WAYS as u32);
-    let rows = tables.fill().into_iter().chain([of_flows]).map(|(name, used, limit)| {
+    let rows = tables.usage().into_iter().chain([of_flows]).map(|(name, used, limit)| {
         row([
             ("map", json!(name)),
             ("used", json!(used)),

@@ -50,7 +50,7 @@ pub(super) fn run(args: &Args, pins: &Pins) -> Result<()> {
             for report in &batch.events {
                 let frame = report.frame(vxlan_port);
                 let interface = interface_name(report.event.ifindex);
-                if !args.bounds.filters.iter().all(|filter| filter.holds(report, &frame, &interface)) {
+                if !args.bounds.filters.iter().all(|filter| filter.matches(report, &frame, &interface)) {
                     continue;
                 }
                 if args.bounds.count.is_some_and(|count| seen >= count) {

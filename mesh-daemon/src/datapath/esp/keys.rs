@@ -61,7 +61,7 @@ impl Association {
 }
 
 /// The desired SAs with all nodes that can encrypt.
-fn wanted(desired: &Desired) -> BTreeMap<Association, Key> {
+fn desired_associations(desired: &Desired) -> BTreeMap<Association, Key> {
     let node = &desired.node;
     let Some(salt) = node.salt else { return BTreeMap::new() };
     let secrets: Vec<_> = node.secrets.iter().map(Secret::extract).collect();
@@ -85,7 +85,7 @@ pub(super) fn plan(desired: &Desired, held: &BTreeSet<Association>) -> Vec<Chang
     if secrets.is_empty() {
         return Vec::new();
     }
-    let wanted = wanted(desired);
+    let wanted = desired_associations(desired);
     let present: BTreeSet<_> = wanted.keys().map(Association::peer).collect();
     let missing = wanted.iter().filter(|(association, _)| !held.contains(association));
     let is_old = |association: &&Association| {

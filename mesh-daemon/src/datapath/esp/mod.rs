@@ -57,7 +57,7 @@ pub async fn salt(vtep: IpAddr, fresh: NonZeroU32) -> Result<NonZeroU32, EspErro
     let trial = Association { interface: None, from: vtep, to: vtep, spi: fresh.get().max(256), secret: 0 };
     xfrm.add(&trial, &Key::default())?;
     xfrm.remove(&trial)?;
-    make(observer.handle(), &facts, fresh).await?;
+    create_device(observer.handle(), &facts, fresh).await?;
     remove_device(observer.handle(), &observer.read_interfaces().await?).await?;
     Ok(fresh)
 }
@@ -78,11 +78,11 @@ impl Esp {
         let is_used = desired.networks.iter().any(|network| is_encrypted(network.vni));
         let (Some(salt), true) = (desired.node.salt, is_used) else { return Vec::new() };
         if facts.esp.is_none_or(|device| device.salt != salt)
-            && let Err(error) = make(handle, facts, salt).await
+            && let Err(error) = create_device(handle, facts, salt).await
         {
             return vec![refused(desired.node.vtep, &error)];
         }
-        if self.lacks_keys() {
+        if self.is_incomplete() {
             // Reinstalling the same SAs would restart their sequence numbers, which peers reject as replays.
             self.keys_flushed = Some(salt);
             if let Some((xfrm, held)) = &mut self.kernel
@@ -107,7 +107,7 @@ impl Esp {
     }
 
     /// Has the kernel fewer keys than it was given, or fewer policies than there are nodes to send to?
-    fn lacks_keys(&mut self) -> bool {
+    fn is_incomplete(&mut self) -> bool {
         let Some((xfrm, held)) = &mut self.kernel else { return false };
         let sends = held.iter().filter(|association| association.interface.is_some());
         let peers: BTreeSet<_> = sends.map(Association::peer).collect();
@@ -168,7 +168,7 @@ fn take_all(xfrm: &mut Xfrm, held: &mut BTreeSet<Association>) -> io::Result<()>
 }
 
 /// Recreates the XFRM interface. Its MTU is the maximum, since the programs check the size.
-async fn make(handle: &Handle, facts: &Facts, salt: NonZeroU32) -> Result<(), NetlinkError> {
+async fn create_device(handle: &Handle, facts: &Facts, salt: NonZeroU32) -> Result<(), NetlinkError> {
     remove_device(handle, facts).await?;
     let device = LinkMessageBuilder::<LinkXfrm>::new(NAME).if_id(salt.get()).mtu(u16::MAX.into()).up().build();
     handle.link().add(device).execute().await.map_err(request("create the XFRM interface"))

@@ -43,13 +43,13 @@ impl Xfrm {
     /// Our SAs.
     pub(super) fn associations(&mut self) -> io::Result<BTreeSet<Association>> {
         let all = XfrmMessage::GetDumpSa(state::GetDumpMessage { nlas: vec![XfrmAttrs::Proto(IPPROTO_ESP)] });
-        Ok(self.ask(all, NLM_F_DUMP)?.iter().filter_map(ours).collect())
+        Ok(self.request(all, NLM_F_DUMP)?.iter().filter_map(own_association).collect())
     }
 
     /// The number of SAs, including those of other programs.
     pub(super) fn count(&mut self) -> io::Result<usize> {
         let asked = XfrmMessage::GetSadInfo(state::GetSadInfoMessage { flags: u32::MAX });
-        let answers = self.ask(asked, NLM_F_ACK)?;
+        let answers = self.request(asked, NLM_F_ACK)?;
         let count = answers.iter().find_map(|answer| match answer {
             XfrmMessage::NewSadInfo(info) => info.nlas.iter().find_map(|attribute| match attribute {
                 state::SadInfoAttrs::SadCount(count) => usize::try_from(*count).ok(),
@@ -63,7 +63,7 @@ impl Xfrm {
     /// The number of outbound policies, including those of other programs.
     pub(super) fn policies(&mut self) -> io::Result<usize> {
         let asked = XfrmMessage::GetSpdInfo(policy::GetSpdInfoMessage { flags: u32::MAX });
-        let answers = self.ask(asked, NLM_F_ACK)?;
+        let answers = self.request(asked, NLM_F_ACK)?;
         let count = answers.iter().find_map(|answer| match answer {
             XfrmMessage::NewSpdInfo(info) => info.nlas.iter().find_map(|attribute| match attribute {
                 policy::SpdInfoAttrs::SpdInfo(info) => usize::try_from(info.outcnt).ok(),
@@ -78,7 +78,7 @@ impl Xfrm {
     pub(super) fn add(&mut self, association: &Association, key: &Key) -> io::Result<()> {
         let Association { interface, from, to, spi, secret } = *association;
         if let Some(interface) = interface {
-            self.ask(XfrmMessage::UpdatePolicy(policy_of(association, interface)), NLM_F_ACK)?;
+            self.request(XfrmMessage::UpdatePolicy(policy_of(association, interface)), NLM_F_ACK)?;
         }
         let mut name = [0; XFRM_ALG_AEAD_NAME_LEN];
         name[..ALGORITHM.len()].copy_from_slice(ALGORITHM);
@@ -108,14 +108,14 @@ impl Xfrm {
             ..UserSaInfo::default()
         };
         let nlas = vec![XfrmAttrs::EncryptionAlgAead(algorithm), XfrmAttrs::ReplayStateEsn(window), place];
-        self.ask(XfrmMessage::AddSa(state::ModifyMessage { user_sa_info, nlas }), NLM_F_ACK).map(drop)
+        self.request(XfrmMessage::AddSa(state::ModifyMessage { user_sa_info, nlas }), NLM_F_ACK).map(drop)
     }
 
     pub(super) fn remove(&mut self, association: &Association) -> io::Result<()> {
         let Association { to, spi, .. } = *association;
         let user_sa_id = UserSaId { daddr: Address::from_ip(&to), spi, family: family(to), proto: IPPROTO_ESP };
         let gone = XfrmMessage::DeleteSa(state::DelGetMessage { user_sa_id, nlas: Vec::new() });
-        gone_already(self.ask(gone, NLM_F_ACK), Errno::ESRCH)
+        ignore_missing(self.request(gone, NLM_F_ACK), Errno::ESRCH)
     }
 
     /// Takes the policy for a node away.
@@ -123,11 +123,11 @@ impl Xfrm {
         let user_policy_id = UserPolicyId { selector: selector(association), index: 0, direction: XFRM_POLICY_OUT };
         let nlas = vec![XfrmAttrs::IfId(interface.get())];
         let gone = XfrmMessage::DeletePolicy(policy::DelGetMessage { user_policy_id, nlas });
-        gone_already(self.ask(gone, NLM_F_ACK), Errno::ENOENT)
+        ignore_missing(self.request(gone, NLM_F_ACK), Errno::ENOENT)
     }
 
     /// Sends a request; all that the kernel answers.
-    fn ask(&mut self, message: XfrmMessage, flags: u16) -> io::Result<Vec<XfrmMessage>> {
+    fn request(&mut self, message: XfrmMessage, flags: u16) -> io::Result<Vec<XfrmMessage>> {
         self.sequence = self.sequence.wrapping_add(1);
         let mut header = NetlinkHeader::default();
         (header.flags, header.sequence_number) = (NLM_F_REQUEST | flags, self.sequence);
@@ -158,7 +158,7 @@ impl Xfrm {
 }
 
 /// Treats an entry that is already removed as success.
-fn gone_already(answer: io::Result<Vec<XfrmMessage>>, missing: Errno) -> io::Result<()> {
+fn ignore_missing(answer: io::Result<Vec<XfrmMessage>>, missing: Errno) -> io::Result<()> {
     match answer {
         Err(error) if error.raw_os_error() != Some(missing as i32) => Err(error),
         _ => Ok(()),
@@ -193,7 +193,7 @@ fn selector(association: &Association) -> Selector {
     selector
 }
 
-fn ours(message: &XfrmMessage) -> Option<Association> {
+fn own_association(message: &XfrmMessage) -> Option<Association> {
     let XfrmMessage::AddSa(state::ModifyMessage { user_sa_info: info, nlas }) = message else { return None };
     let ip =
         |address: &Address| if info.family == AF_INET { address.to_ipv4().into() } else { address.to_ipv6().into() };

@@ -109,7 +109,7 @@ pub struct Facts {
 
 impl Facts {
     /// The interfaces that have an address.
-    pub(super) fn holders_of(&self, ip: IpAddr) -> impl Iterator<Item = u32> {
+    pub(super) fn interfaces_with(&self, ip: IpAddr) -> impl Iterator<Item = u32> {
         self.holders
             .range((ip, 0)..=(ip, u32::MAX))
             .map(|(_, ifindex)| *ifindex)
@@ -266,7 +266,7 @@ impl Observer {
     async fn addresses(&self) -> Result<Vec<InterfaceAddr>, NetlinkError> {
         let all: Vec<_> =
             self.handle().address().get().execute().try_collect().await.map_err(request("list addresses"))?;
-        Ok(all.iter().filter_map(own).collect())
+        Ok(all.iter().filter_map(interface_addr).collect())
     }
 
     async fn neighbours(&self) -> Result<BTreeMap<(u32, IpAddr), Neighbour>, NetlinkError> {
@@ -389,7 +389,7 @@ fn has_no_header(kind: LinkLayerType) -> bool {
 }
 
 /// An address of this node.
-fn own(message: &AddressMessage) -> Option<InterfaceAddr> {
+fn interface_addr(message: &AddressMessage) -> Option<InterfaceAddr> {
     let (mut address, mut local, mut flags) = (None, None, AddressFlags::empty());
     for attribute in &message.attributes {
         match attribute {

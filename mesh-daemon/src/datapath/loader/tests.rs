@@ -15,7 +15,7 @@ use crate::datapath::maps::{
     CACHE_VERSIONS_SECTION, CAPTURED, COUNTERS, DROPS, EVENTS, FLOWS, GENERATION, LIVE, NEW_FLOW_RATE, PACE, PATH_MTUS,
     TALLIES, WATCH,
 };
-use crate::datapath::tables::{CONTRACT, Shape};
+use crate::datapath::tables::{SHAPES, Shape};
 
 /// Maps that only the programs use: never pinned, never opened by the daemon.
 const PRIVATE: [&str; 7] =
@@ -24,7 +24,7 @@ const PRIVATE: [&str; 7] =
 fn of_the_daemon() -> BTreeMap<&'static str, Shape> {
     let counted = Shape { key: 4, value: 8, capacity: limits::COUNTED };
     let flows = Shape { key: 4, value: size_of::<FlowSet>() as u32, capacity: limits::FLOW_SETS };
-    let mut shapes: BTreeMap<_, _> = CONTRACT.iter().copied().collect();
+    let mut shapes: BTreeMap<_, _> = SHAPES.iter().copied().collect();
     let live = Shape { key: 4, value: 8, capacity: limits::BACKENDS };
     let pace = Shape { key: 4, value: size_of::<SchedulerState>() as u32, capacity: limits::PACES };
     shapes.extend([(FLOWS, flows), (LIVE, live), (PACE, pace), (COUNTERS, counted), (DROPS, counted)]);

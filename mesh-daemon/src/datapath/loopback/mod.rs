@@ -33,7 +33,7 @@ fn open_in(sysctl: &Path, memory: &Path) {
 
 fn close_in(sysctl: &Path, memory: &Path) {
     for setting in SETTINGS {
-        let Some(value) = remembered(memory, setting) else { continue };
+        let Some(value) = saved_value(memory, setting) else { continue };
         if let Err(error) = fs::write(sysctl.join(setting), &value) {
             warn!("failed to restore {setting} of lo to {value}: {error}");
         }
@@ -42,14 +42,14 @@ fn close_in(sysctl: &Path, memory: &Path) {
 
 /// Saves a sysctl's value, unless one is saved: then the current value is ours.
 fn save_sysctl(sysctl: &Path, memory: &Path, setting: &str) -> io::Result<()> {
-    if remembered(memory, setting).is_some() {
+    if saved_value(memory, setting).is_some() {
         return Ok(());
     }
     let value = fs::read_to_string(sysctl.join(setting))?;
     fs::create_dir_all(saved_path(memory, setting, value.trim()))
 }
 
-fn remembered(memory: &Path, setting: &str) -> Option<String> {
+fn saved_value(memory: &Path, setting: &str) -> Option<String> {
     let values = ["0", "1"].into_iter();
     values.map(str::to_owned).find(|value| saved_path(memory, setting, value).exists())
 }

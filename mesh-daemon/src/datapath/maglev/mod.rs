@@ -20,19 +20,22 @@ pub struct Candidate {
 }
 
 /// The smallest table.
-pub const SMALLEST: u32 = MIN_SLOT_RANGE;
+pub const MIN_TABLE_SIZE: u32 = MIN_SLOT_RANGE;
 
 /// The largest table: no more candidates than that get a slot.
-pub const LARGEST: u32 = 65_536;
+pub const MAX_TABLE_SIZE: u32 = 65_536;
 
 /// Slots a candidate should have at least: the shares of two then differ by three percent at most.
-const SHARE: usize = 32;
+const MIN_SLOTS_PER_BACKEND: usize = 32;
 
 /// The table size for this many candidates, given the previous size `before`. A power of two: on doubling, each slot
 /// splits in two, so every flow finds its old entry. It never shrinks, which would merge slots. The component that
 /// decides for all nodes keeps `before`.
 pub fn size(candidates: usize, before: usize) -> u32 {
-    let wanted = candidates.saturating_mul(SHARE).max(before).clamp(SMALLEST as usize, LARGEST as usize);
+    let wanted = candidates
+        .saturating_mul(MIN_SLOTS_PER_BACKEND)
+        .max(before)
+        .clamp(MIN_TABLE_SIZE as usize, MAX_TABLE_SIZE as usize);
     (wanted as u32).next_power_of_two()
 }
 
@@ -43,11 +46,11 @@ pub fn table(candidates: &[Candidate], size: u32) -> Vec<u32> {
     }
     let mut ordered = candidates.to_vec();
     ordered.sort_by_key(|candidate| candidate.identity);
-    let mut walks: Vec<_> = ordered.iter().map(|candidate| Walk::new(candidate.identity, size)).collect();
+    let mut walks: Vec<_> = ordered.iter().map(|candidate| Permutation::new(candidate.identity, size)).collect();
     let mut slots = vec![0; size as usize];
     let mut left = size;
     // Each in turn takes the next free slot of its own walk.
-    for turn in turns(&ordered) {
+    for turn in weighted_order(&ordered) {
         if left == 0 {
             break;
         }
@@ -62,15 +65,15 @@ pub fn table(candidates: &[Candidate], size: u32) -> Vec<u32> {
 
 /// A table for weighted round robin: from any starting slot, each candidate gets its share, spread as evenly as
 /// possible.
-pub fn rounds(candidates: &[Candidate], size: u32) -> Vec<u32> {
+pub fn round_robin_table(candidates: &[Candidate], size: u32) -> Vec<u32> {
     let mut ordered = candidates.to_vec();
     ordered.sort_by_key(|candidate| candidate.identity);
-    turns(&ordered).map(|turn| ordered[turn].number).take(size as usize).collect()
+    weighted_order(&ordered).map(|turn| ordered[turn].number).take(size as usize).collect()
 }
 
 /// The endless weighted order: the heaviest in every round, another in as many rounds as its weight is of the
 /// heaviest's. Empty without candidates.
-fn turns(ordered: &[Candidate]) -> impl Iterator<Item = usize> {
+fn weighted_order(ordered: &[Candidate]) -> impl Iterator<Item = usize> {
     let heaviest = ordered.iter().map(|candidate| candidate.weight.max(1)).max().unwrap_or(1);
     let weights: Vec<_> = ordered.iter().map(|candidate| candidate.weight.max(1)).collect();
     let mut credit = vec![0; weights.len()];
@@ -86,14 +89,14 @@ fn turns(ordered: &[Candidate]) -> impl Iterator<Item = usize> {
 
 /// A candidate's order of preference: all slots, each once, since an odd step and a power of two have
 /// no common divisor.
-struct Walk {
+struct Permutation {
     next: u32,
     step: u32,
     size: u32,
     left: u32,
 }
 
-impl Walk {
+impl Permutation {
     fn new(identity: Mac, size: u32) -> Self {
         let m = identity.bytes;
         let word = u64::from_le_bytes([m[0], m[1], m[2], m[3], m[4], m[5], 0, 0]);
@@ -102,7 +105,7 @@ impl Walk {
     }
 }
 
-impl Iterator for Walk {
+impl Iterator for Permutation {
     type Item = u32;
 
     fn next(&mut self) -> Option<u32> {

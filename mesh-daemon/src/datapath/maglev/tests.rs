@@ -52,7 +52,7 @@ fn weighted(weights: &[u32]) -> Vec<Candidate> {
 fn shares_follow_weights() {
     for weights in [&[1, 3][..], &[2, 6], &[1, 1, 2], &[5, 1, 1, 1], &[256, 256], &[7]] {
         let all: u32 = weights.iter().sum();
-        for table in [super::table(&weighted(weights), 2048), super::rounds(&weighted(weights), 2048)] {
+        for table in [super::table(&weighted(weights), 2048), super::round_robin_table(&weighted(weights), 2048)] {
             let shares = shares(&table);
             for (number, weight) in (1..).zip(weights) {
                 let due = 2048 * *weight as usize / all as usize;
@@ -65,9 +65,9 @@ fn shares_follow_weights() {
 
 #[test]
 fn rounds_serve_one_after_the_other() {
-    assert_eq!(super::rounds(&weighted(&[1, 1, 1]), 8), [1, 2, 3, 1, 2, 3, 1, 2]);
-    assert_eq!(super::rounds(&weighted(&[1, 3]), 8), [2, 2, 1, 2, 2, 2, 1, 2]);
-    assert_eq!(super::rounds(&[], 8), Vec::<u32>::new());
+    assert_eq!(super::round_robin_table(&weighted(&[1, 1, 1]), 8), [1, 2, 3, 1, 2, 3, 1, 2]);
+    assert_eq!(super::round_robin_table(&weighted(&[1, 3]), 8), [2, 2, 1, 2, 2, 2, 1, 2]);
+    assert_eq!(super::round_robin_table(&[], 8), Vec::<u32>::new());
 }
 
 #[test]

@@ -48,7 +48,7 @@ fn line(about: &'static str, text: impl Into<String>) -> ExplainLine {
 }
 
 /// Packet, service, slot, backend and path, as the maps have them.
-pub(super) fn before(context: &ExplainContext<'_>) -> Vec<ExplainLine> {
+pub(super) fn lookups(context: &ExplainContext<'_>) -> Vec<ExplainLine> {
     let mut lines = vec![line("packet", format!("{}, {}", context.packet, arrival(context)))];
     let Some(key) = frontend(context) else {
         lines.push(line("service", "none: neither a VIP nor a port that is published at this address"));
@@ -227,13 +227,13 @@ pub(super) fn program(
         ),
         (verdict::REDIRECTED, None) => format!("out of {}", (context.name_of)(event.to)),
         (verdict::ROUTED, None) => format!("routed out of {}", (context.name_of)(event.to)),
-        (verdict::PASSED, _) => passed(program).to_owned(),
+        (verdict::PASSED, _) => describe_pass(program).to_owned(),
         (other, _) => verdict_text(other).to_owned(),
     };
     lines.push(line("verdict", verdict));
     if matches!(event.verdict, verdict::REDIRECTED | verdict::ROUTED | verdict::TO_HOST) {
-        lines.push(line("leaves as", leaves(context, ran)));
-        lines.extend(agreement(context, ran, reason.is_some()));
+        lines.push(line("leaves as", describe_egress(context, ran)));
+        lines.extend(cross_check(context, ran, reason.is_some()));
     }
     if !ran.counters.is_empty() {
         let counted: Vec<_> =
@@ -243,7 +243,7 @@ pub(super) fn program(
     lines
 }
 
-fn passed(program: &str) -> &'static str {
+fn describe_pass(program: &str) -> &'static str {
     if program == attach::UNDERLAY {
         "passed on: not for XDP; TC sees it next, tunnelled TCP after the kernel coalesced it"
     } else if program == attach::CONTAINER {
@@ -259,7 +259,7 @@ fn vxlan_port(context: &ExplainContext<'_>) -> u16 {
     context.tables.config.get(&0).map_or(0, |config| u16::from_be_bytes(config.vxlan_port))
 }
 
-fn leaves(context: &ExplainContext<'_>, ran: &TestRunResult) -> String {
+fn describe_egress(context: &ExplainContext<'_>, ran: &TestRunResult) -> String {
     let frame = Frame::read(&ran.frame, vxlan_port(context));
     let to = frame.macs.map(|(_, to)| format!(", to {}", mac::format(to)));
     format!("{frame}{}", to.unwrap_or_default())
@@ -267,7 +267,7 @@ fn leaves(context: &ExplainContext<'_>, ran: &TestRunResult) -> String {
 
 /// Reports a frame that went to another task than the hash selects: a tracked flow keeps its backend, or the versions
 /// differ.
-fn agreement(context: &ExplainContext<'_>, ran: &TestRunResult, refused: bool) -> Option<ExplainLine> {
+fn cross_check(context: &ExplainContext<'_>, ran: &TestRunResult, refused: bool) -> Option<ExplainLine> {
     let selection = selection(context, &frontend(context)?).filter(|_| !refused)?;
     let (_, to) = Frame::read(&ran.frame, vxlan_port(context)).macs?;
     if to == selection.backend.mac {

@@ -81,7 +81,7 @@ fn tunnel(bytes: &[u8], ip: &Ip, packet: &Packet, vxlan_port: u16) -> Option<Tun
         return None;
     }
     let at = ip.payload_at + size_of::<UdpHeader>();
-    let vni = bytes.read::<VxlanHeader>(at)?.network()?;
+    let vni = bytes.read::<VxlanHeader>(at)?.valid_vni()?;
     Some(Tunnel { vni, inner_at: at + size_of::<VxlanHeader>() })
 }
 
@@ -206,14 +206,14 @@ fn network(packet: &Packet, payload: &[u8], (from, to): (Mac, Mac)) -> Vec<u8> {
             let len = len.to_be_bytes();
             frame.extend(ether_type::IPV6);
             frame.extend([0x60, 0, 0, 0, len[0], len[1], packet.proto, TTL]);
-            frame.extend([wide(src), wide(dst)].concat());
+            frame.extend([octets(src), octets(dst)].concat());
         }
     }
     frame.extend(payload);
     frame
 }
 
-fn wide(ip: IpAddr) -> [u8; 16] {
+fn octets(ip: IpAddr) -> [u8; 16] {
     match ip {
         IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
         IpAddr::V6(v6) => v6.octets(),
@@ -224,7 +224,7 @@ fn wide(ip: IpAddr) -> [u8; 16] {
 fn pseudo(packet: &Packet, len: u16) -> Vec<u8> {
     let mut bytes = match (packet.src, packet.dst) {
         (IpAddr::V4(src), IpAddr::V4(dst)) => [src.octets(), dst.octets()].concat(),
-        (src, dst) => [wide(src), wide(dst)].concat(),
+        (src, dst) => [octets(src), octets(dst)].concat(),
     };
     bytes.extend([0, packet.proto]);
     bytes.extend(len.to_be_bytes());

@@ -182,7 +182,7 @@ impl EventReader {
     ///
     /// # Errors
     /// The kernel refuses a buffer.
-    pub fn on_own(maps: EventMaps, number: u32, config: EventConfig) -> Result<Self, EventReaderError> {
+    pub fn with_maps(maps: EventMaps, number: u32, config: EventConfig) -> Result<Self, EventReaderError> {
         Self::on(maps, number, config, 2, None)
     }
 
@@ -199,7 +199,7 @@ impl EventReader {
             .map(|cpu| maps.buffers.open(cpu, Some(pages)).map_err(|source| EventReaderError::Buffer { cpu, source }))
             .collect();
         let buffers = buffers?;
-        maps.switches.set(number, config, 0).map_err(EventReaderError::Switch)?;
+        maps.config.set(number, config, 0).map_err(EventReaderError::Switch)?;
         Ok(Self { maps, number, buffers, _lock: lock })
     }
 
@@ -225,7 +225,7 @@ impl EventReader {
 impl Drop for EventReader {
     fn drop(&mut self) {
         // If this fails, the next event disables the subscription.
-        let _ = self.maps.switches.set(self.number, EventConfig::ZERO, 0);
+        let _ = self.maps.config.set(self.number, EventConfig::ZERO, 0);
     }
 }
 

@@ -139,7 +139,7 @@ pub fn explain(
     let entry = entry(request, &tables, config.uplink, name_of, number_of)?;
     let mut context = ExplainContext { tables: &tables, packet, entry, name_of };
     let mut bytes = context.frame()?;
-    let mut lines = decision::before(&context);
+    let mut lines = decision::lookups(&context);
     let mut sandbox = Sandbox::load(pins, &live, &tables)?;
     let attached = programs::attached(pins)?;
     let ifindex = match entry {
@@ -168,7 +168,7 @@ pub fn explain(
             // It goes on as another packet.
             bytes.clone_from(&ran.frame);
             context.packet = dissect::Frame::read(&bytes, 0).packet.unwrap_or(packet);
-            lines.extend(decision::before(&context));
+            lines.extend(decision::lookups(&context));
         }
         last = Some(ran);
     }

@@ -87,7 +87,7 @@ impl Filter {
     }
 
     /// Whether an event matches, given its dissected frame and ingress interface.
-    pub fn holds(&self, report: &PacketEvent, frame: &Frame, interface: &str) -> bool {
+    pub fn matches(&self, report: &PacketEvent, frame: &Frame, interface: &str) -> bool {
         let packet = frame.packet.as_ref();
         match self {
             Self::Host(host) => {

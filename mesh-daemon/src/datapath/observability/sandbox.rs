@@ -111,7 +111,7 @@ impl Sandbox {
             rate_limit: u32::MAX,
             snaplen: u32::MAX,
         };
-        let reader = EventReader::on_own(watch, consumer::TRACE, all)?;
+        let reader = EventReader::with_maps(watch, consumer::TRACE, all)?;
         Ok(Self { ebpf, maps, reader })
     }
 
@@ -152,7 +152,7 @@ impl Sandbox {
         };
         out.truncate(done.data_size_out as usize);
         let report = self.reader.take().events.pop().ok_or(SandboxError::Silent(program))?;
-        let (counters, drops) = (moved(&counters, &self.maps.counters()?), moved(&drops, &self.maps.drops()?));
+        let (counters, drops) = (deltas(&counters, &self.maps.counters()?), deltas(&drops, &self.maps.drops()?));
         Ok(TestRunResult { report, frame: out, counters, drops })
     }
 }
@@ -169,7 +169,7 @@ fn options<'a>(frame: &'a [u8], out: &'a mut [u8], context: &'a [u8]) -> TestRun
     TestRunOptions { data_in: Some(frame), data_out: Some(out), ctx_in: Some(context), ..TestRunOptions::default() }
 }
 
-fn moved<K: Copy>(before: &[(K, u64)], after: &[(K, u64)]) -> Vec<(K, u64)> {
+fn deltas<K: Copy>(before: &[(K, u64)], after: &[(K, u64)]) -> Vec<(K, u64)> {
     let steps = before.iter().zip(after).map(|((key, old), (_, new))| (*key, new - old));
     steps.filter(|(_, step)| *step != 0).collect()
 }

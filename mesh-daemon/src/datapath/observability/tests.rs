@@ -80,7 +80,7 @@ fn a_filter_holds_for_what_it_names() {
         ("interface=eth0", true),
         ("interface=eth1", false),
     ] {
-        assert_eq!(Filter::parse(text).unwrap().holds(&report, &frame, "eth0"), holds, "{text}");
+        assert_eq!(Filter::parse(text).unwrap().matches(&report, &frame, "eth0"), holds, "{text}");
     }
 }
 
@@ -90,7 +90,7 @@ fn a_packet_that_is_not_dropped_has_no_reason() {
     let event = Event { verdict: verdict::REDIRECTED, ..Event::ZERO };
     let (report, frame) = report(event, &packet("10.0.0.1", "10.0.0.2", proto::UDP));
     assert_eq!(report.reason(), None);
-    assert!(!Filter::Reason(DropReason::Truncated).holds(&report, &frame, "eth0"));
+    assert!(!Filter::Reason(DropReason::Truncated).matches(&report, &frame, "eth0"));
 }
 
 #[test]

@@ -40,11 +40,11 @@ pub(super) fn strong_host(port: &Port, orig_dst: Addr, facts: &Facts, tables: &m
     let Some(ip) = facts.addresses.keys().find(|ip| addr(**ip) == orig_dst) else { return 0 };
     let is_named = port.bind.iter().any(|bind| matches!(bind, Bind::Subnet(subnet) if subnet.contains(*ip)));
     let takes_nothing = |ifindex| ifindex == LOOPBACK || facts.dummies.contains(&ifindex);
-    if is_named && !port.is_strong_host || facts.holders_of(*ip).any(takes_nothing) {
+    if is_named && !port.is_strong_host || facts.interfaces_with(*ip).any(takes_nothing) {
         return 0;
     }
     let key = |ifindex| AclKey::new(AclKey::INTERFACE | ifindex, Subnet::host(*ip).prefix());
-    tables.acl.extend(facts.holders_of(*ip).map(|ifindex| (key(ifindex), 1)));
+    tables.acl.extend(facts.interfaces_with(*ip).map(|ifindex| (key(ifindex), 1)));
     service_flag::STRONG_HOST
 }
 
@@ -61,7 +61,7 @@ impl AclIds {
         for (AclKey { bits, acl_addr }, may) in &before.acl {
             let Ok(number) = u16::try_from(acl_addr.list) else { continue };
             let list = acls.entry(number).or_default();
-            list.insert(Prefix { bits: bits.saturating_sub(AclKey::OF_LIST), addr: acl_addr.addr }, *may);
+            list.insert(Prefix { bits: bits.saturating_sub(AclKey::ACL_ID_BITS), addr: acl_addr.addr }, *may);
         }
         acls.remove(&FIREWALL);
         let taken = acls.keys().copied().collect();

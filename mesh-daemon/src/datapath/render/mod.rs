@@ -60,7 +60,7 @@ pub enum Unresolved {
     },
 }
 
-/// The tables for a desired state that passed [`Desired::check`] or [`Desired::sift`], and what is missing in them.
+/// The tables for a desired state that passed [`Desired::check`] or [`Desired::remove_invalid`], and what is missing in them.
 /// Entries with dangling references are omitted.
 ///
 /// `before` are the applied tables: nodes keep the numbers they have there, so that an entry that names one never means

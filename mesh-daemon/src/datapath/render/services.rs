@@ -224,15 +224,17 @@ impl Table<'_> {
     ) -> Option<Service> {
         let members: Vec<_> = self.members.iter().filter(|member| member.has_family(self.v4)).collect();
         let slots = |run: SlotRange| before.slots.get(&run.at).filter(|_| run.len != 0).map_or(&[][..], Vec::as_slice);
-        let all_before = Before { at: Some(old.slots_at), slots: slots(old.cluster_slots()) };
+        let all_before = PreviousSlots { at: Some(old.slots_at), slots: slots(old.cluster_slots()) };
         let all = self.run(&members, &members, all_before, allocator, tables)?;
         let mut value = Service { slots_at: all.at, slots: all.len, ..Service::ZERO };
         let local: Vec<_> = members.iter().copied().filter(|member| member.backend.node == Endpoint::LOCAL).collect();
         // One that drains counts: its flows are found here only.
         if self.service.balancing == Balancing::PreferLocal && !local.is_empty() {
             let fit = if local.iter().all(|member| member.draining) { &members } else { &local };
-            let local_before =
-                Before { at: (old.local_slots != 0).then_some(old.local_slots_at), slots: slots(old.ingress_slots()) };
+            let local_before = PreviousSlots {
+                at: (old.local_slots != 0).then_some(old.local_slots_at),
+                slots: slots(old.ingress_slots()),
+            };
             let local = self.run(fit, &members, local_before, allocator, tables)?;
             (value.local_slots_at, value.local_slots) = (local.at, local.len);
         }
@@ -244,7 +246,7 @@ impl Table<'_> {
         &self,
         fit: &[&Member],
         all: &[&Member],
-        old: Before<'_>,
+        old: PreviousSlots<'_>,
         allocator: &mut SlotAllocator,
         tables: &mut Tables,
     ) -> Option<SlotRange> {
@@ -255,7 +257,7 @@ impl Table<'_> {
         let candidates =
             Some(candidates(false)).filter(|active| !active.is_empty()).unwrap_or_else(|| candidates(true));
         let table = match self.service.balancing {
-            Balancing::RoundRobin => maglev::rounds(&candidates, self.size),
+            Balancing::RoundRobin => maglev::round_robin_table(&candidates, self.size),
             Balancing::Maglev | Balancing::LeastConnections | Balancing::Client | Balancing::PreferLocal => {
                 maglev::table(&candidates, self.size)
             }
@@ -278,7 +280,7 @@ impl Table<'_> {
 }
 
 /// The previous slot table.
-struct Before<'a> {
+struct PreviousSlots<'a> {
     /// Its offset, if the range may be overwritten.
     at: Option<u32>,
     slots: &'a [Slot],

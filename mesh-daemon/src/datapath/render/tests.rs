@@ -87,7 +87,7 @@ fn what_names_something_that_is_not_there_costs_only_itself() {
     assert_eq!((tables.endpoints.len(), tables.services.len()), (1, 0));
 
     wrong.services = whole.services.clone();
-    let gone: Vec<_> = wrong.sift().iter().map(ToString::to_string).collect();
+    let gone: Vec<_> = wrong.remove_invalid().iter().map(ToString::to_string).collect();
     assert_eq!(gone, [r#"endpoints.node: there is no node "c""#, r#"endpoints.network: there is no network "other""#]);
     assert_eq!((wrong.check(), wrong.endpoints.len()), (Ok(()), 1));
 }
