@@ -48,8 +48,10 @@ shared! {
         pub overflow: u64,
         /// The tick at which no sibling had room.
         pub group_full_at: u32,
+        /// The tick at which a connection without an entry last came by. The flow cache may still have its action.
+        pub untracked_at: u32,
         /// Zero.
-        pub pad: [u8; 12],
+        pub pad: [u8; 8],
         /// The ways, numbered from 1.
         pub flows: [Flow; WAYS],
     }

@@ -28,7 +28,7 @@ pub(crate) struct Selection(u32);
 pub(crate) enum Basis {
     /// The flow's Maglev slot names it, and conntrack knows nothing else.
     Slot,
-    /// It was selected for this packet alone.
+    /// It was selected for this packet.
     New,
     /// Conntrack names it.
     Recorded,
@@ -127,7 +127,7 @@ fn key(headers: &Headers, scope: Scope) -> FlowKey {
 
 /// Removes the cached action of an earlier flow with the same tuple, which may have had no conntrack entry or one of another policy.
 #[inline(always)]
-fn invalidate_cached(headers: &Headers, frontend: &Frontend) {
+pub(crate) fn invalidate_cached(headers: &Headers, frontend: &Frontend) {
     flow_cache::invalidate(
         if frontend.is_published() { &headers.ip.src } else { &headers.ip.dst },
         headers.transport.ports,

@@ -78,11 +78,16 @@ pub(crate) fn refresh(set: &FlowSetRef, way: usize, flow: &FlowEntry, bits: u8) 
     }
 }
 
+/// Whether the action of a packet from this tick may still be cached. The tick may have ended while it was on the slow path.
+#[inline(always)]
+pub(crate) fn may_be_cached(seen: u32) -> bool {
+    tick().wrapping_sub(seen) <= MAX_AGE + 1
+}
+
 /// Invalidates the cached actions that were derived from a flow.
 #[inline(never)]
 pub(crate) fn invalidate(flow: &Flow) {
-    // The packet that cached an action refreshed the flow, in that tick or at the end of the one before.
-    if tick().wrapping_sub(flow.last_seen) > MAX_AGE + 1 {
+    if !may_be_cached(flow.last_seen) {
         return;
     }
     let original = Ports { src: flow.client_port, dst: flow.orig_port };

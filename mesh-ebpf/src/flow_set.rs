@@ -226,6 +226,13 @@ impl FlowSetRef {
         unsafe { &mut (*self.set).group_full_at }
     }
 
+    /// See [`FlowSet::untracked_at`].
+    #[inline(always)]
+    pub(crate) fn untracked_at(&mut self) -> &mut u32 {
+        // SAFETY: an aligned word of a map element.
+        unsafe { &mut (*self.set).untracked_at }
+    }
+
     /// The way of a flow. If it has overflowed, `self` becomes the sibling that holds it.
     #[inline(always)]
     pub(crate) fn find<M: Matcher>(&mut self, key: &M) -> usize {

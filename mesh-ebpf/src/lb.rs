@@ -136,9 +136,7 @@ fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selection {
     if is_per_flow || !selection.is(Basis::Slot) {
         return selection;
     }
-    // A connection from the time of another policy is not cached, because a SYN that reuses its port would not invalidate it.
-    selection = backend_selector::select(headers, frontend, selection.backend(), Scope::Flow);
-    if selection.is(Basis::Slot) { selection } else { Selection::new(selection.backend(), Basis::New) }
+    backend_selector::select(headers, frontend, selection.backend(), Scope::Flow)
 }
 
 /// A connection that the slot's current backend does not know may belong to the previous one.

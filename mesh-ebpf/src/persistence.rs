@@ -8,7 +8,7 @@ use mesh_common::flow::{Flow, FlowKey, SERVICE_ENTRY, state};
 use mesh_common::header::proto;
 
 use crate::backend_selector::{self, Basis, Scope, Selection};
-use crate::bpf::reload;
+use crate::bpf::{reload, tick};
 use crate::conntrack::{self, Direction};
 use crate::context::Frontend;
 use crate::flow_set::{ByOrigDst, FlowSetRef};
@@ -25,7 +25,7 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selec
         maps::count(Counter::FlowUnrecorded);
         return Selection::new(slot, Basis::New);
     }
-    let Some((set, way)) = locate(reload(headers), frontend) else { return by_slot };
+    let Some((mut set, way)) = locate(reload(headers), frontend) else { return by_slot };
     let (headers, frontend) = (reload(headers), reload(frontend));
     let is_midstream = !headers.is_syn();
     if let Some(flow) = set.read(way) {
@@ -49,7 +49,12 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selec
         }
     }
     if is_midstream {
+        *set.untracked_at() = tick();
         return by_slot;
+    }
+    // Only then, because the flow cache is another access to memory.
+    if conntrack::may_be_cached(*set.untracked_at()) {
+        backend_selector::invalidate_cached(reload(headers), frontend);
     }
     if records {
         insert(reload(headers), frontend, slot, set, way);

@@ -167,6 +167,16 @@ fn a_connection_outlasts_a_tick_in_the_cache_unless_its_idle_time_matters() {
     }
 }
 
+#[test]
+fn a_syn_invalidates_the_action_of_an_untracked_connection_from_its_port() {
+    let site = Site::new(world(BOTH[0], &[web(1, 22)]), 1);
+    let stream = conversations(BOTH[0], Protocol::Tcp, XDP, 40000).remove(0).remove(0);
+    let segment = stream.frame(&site.world, |packet| packet.ack(1));
+    send(&site.nodes[0], XDP, &segment);
+    send(&site.nodes[0], XDP, &stream.frame(&site.world, Packet::syn));
+    assert_eq!(site.nodes[0].run(XDP, &segment).unwrap().cache_misses, 1);
+}
+
 /// The initial world with one difference.
 fn changed(underlay: Family, rng: &mut StdRng) -> World {
     let mut world = world(underlay, &TASKS);
