@@ -13,6 +13,8 @@ use crate::{flow_cache, maps};
 const GROUP_FULL_BACKOFF: u32 = 16;
 /// Such a flow is spared if a sibling has one whose score is higher by this much.
 const OVERFLOW_GAIN: u32 = 64;
+/// Ticks after which a closed connection expects no retransmission, so that it does not matter which one is evicted first.
+const CLOSE_TIMEOUT: u32 = 8;
 
 /// Direction of a packet within its flow.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -138,7 +140,7 @@ pub(crate) fn insert(mut set: FlowSetRef, mut way: usize, flow: impl FnOnce() ->
         way = set.free_way(tags);
     }
     if way == 0 {
-        let position = evict(set.hash());
+        let position = if evicts_preferred(&mut set) { set.preferred_way() } else { evict(set.hash()) };
         way = position & WAYS;
         if position > WAYS {
             way = set.move_to(position);
@@ -160,6 +162,22 @@ pub(crate) fn insert(mut set: FlowSetRef, mut way: usize, flow: impl FnOnce() ->
         invalidate_key(new);
     }
     true
+}
+
+/// Whether the preferred way of a full set is as good a victim as any. Its line has been fetched, so writing it waits for nothing.
+#[inline(always)]
+fn evicts_preferred(set: &mut FlowSetRef) -> bool {
+    let (now, rank) = (tick(), set.rank(set.preferred_way()));
+    let score = flow::eviction_score(rank, now);
+    if score >= score::CLOSED {
+        return score > score::CLOSED + CLOSE_TIMEOUT;
+    }
+    let is_flooded = score >= score::UNANSWERED && now.wrapping_sub(*set.group_full_at()) < GROUP_FULL_BACKOFF;
+    let is_victim = is_flooded && !set.has_score_above(score, now);
+    if is_victim {
+        maps::count(Counter::FlowEvicted);
+    }
+    is_victim
 }
 
 /// The position for a new flow whose set is full.

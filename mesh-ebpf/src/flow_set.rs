@@ -158,7 +158,7 @@ impl FlowSetRef {
     }
 
     #[inline(always)]
-    fn preferred_way(&self) -> usize {
+    pub(crate) fn preferred_way(&self) -> usize {
         bounded(flow::preferred_way(self.hash))
     }
 
@@ -285,6 +285,13 @@ impl FlowSetRef {
     pub(crate) fn rank(&self, way: usize) -> u32 {
         // SAFETY: an aligned word of a map element.
         unsafe { (&raw const (*self.set).eviction_rank).cast::<u32>().add(way).read_volatile() }
+    }
+
+    /// Whether a way has a higher eviction score than this.
+    #[inline(always)]
+    pub(crate) fn has_score_above(&self, score: u32, now: u32) -> bool {
+        let margin = |way| opaque((score as usize).wrapping_sub(flow::eviction_score(self.rank(way), now) as usize));
+        (1..WAYS + 1).fold(0, |signs, way| signs | margin(way)).cast_signed() < 0
     }
 
     /// The way with the highest eviction score, and that score. The preferred way wins a tie.
