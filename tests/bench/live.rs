@@ -13,7 +13,7 @@ use harness::{Host, Plan, Testbed};
 
 use crate::Effort;
 use crate::datapath::driver::{self, Driver};
-use crate::datapath::fixtures::{self, Links, Size, World};
+use crate::datapath::fixtures::{self, Fixture, Links, Size};
 use crate::stats::{median, spread};
 
 const ROUNDS: usize = 7;
@@ -62,14 +62,14 @@ fn measure(bed: &Testbed, node: &Host, effort: Effort) -> Result<String> {
     for name in [UPLINK[0], UPLINK[1], LINK[1]] {
         sink.attach(name, XdpMode::Driver).with_context(|| format!("attach the sink to {name}"))?;
     }
-    let world = World::new(bed.pin_dir("live")?, Size { services: 1, backends: 2 }, links)?;
+    let fixture = Fixture::new(bed.pin_dir("live")?, Size { services: 1, backends: 2 }, links)?;
     let mut rows = rows();
     for _ in 0..effort.of(ROUNDS, 3) {
         for row in &mut rows {
-            let before = driver.sunk()?;
-            let seconds = generate(&driver, &world, row, links.uplink).context(row.name)?;
+            let before = driver.received()?;
+            let seconds = generate(&driver, &fixture, row, links.uplink).context(row.name)?;
             row.mpps.push(f64::from(PACKETS) / seconds / 1e6);
-            row.arrived = (driver.sunk()? - before) as f64 / f64::from(PACKETS);
+            row.arrived = (driver.received()? - before) as f64 / f64::from(PACKETS);
             ensure!(row.arrived > 0.99, "{}: only {:.1} % arrived", row.name, row.arrived * 100.0);
         }
     }
@@ -84,9 +84,9 @@ fn rows() -> Vec<Row> {
         mpps: Vec::new(),
         arrived: 0.0,
     };
-    let frontend = format!("{}:{}", fixtures::VTEP, fixtures::PORT_FAR);
+    let frontend = format!("{}:{}", fixtures::VTEP, fixtures::PORT_REMOTE);
     let inner = udp("10.1.0.0:40000", format!("{}:{}", fixtures::B.ip4, fixtures::TARGET).as_str())
-        .macs(fixtures::FAR.mac, fixtures::B.mac);
+        .macs(fixtures::REMOTE.mac, fixtures::B.mac);
     let out = tcp("203.0.113.9:40000", frontend.as_str());
     vec![
         row("addresses swapped, sent back (XDP_TX)", Program::Reference("mac_swap"), out.clone()),
@@ -106,10 +106,10 @@ fn padded(packet: harness::Packet) -> Vec<u8> {
 }
 
 /// Seconds that all packets of a round took.
-fn generate(driver: &Driver, world: &World, row: &Row, uplink: u32) -> Result<f64> {
+fn generate(driver: &Driver, fixture: &Fixture, row: &Row, uplink: u32) -> Result<f64> {
     let program = match row.program {
         Program::Reference(name) => driver.loaded(name)?,
-        Program::Mesh(name) => world.program(name)?,
+        Program::Mesh(name) => fixture.program(name)?,
     };
     let aya::programs::Program::Xdp(xdp) = program else { anyhow::bail!("not XDP") };
     // struct xdp_md: data, data_end, data_meta, ingress_ifindex, rx_queue_index, egress_ifindex.

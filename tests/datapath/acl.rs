@@ -7,21 +7,21 @@ use mesh_common::drop::DropReason::{Banned, NotAdmitted};
 use mesh_daemon::datapath::desired::{Bind, Port};
 
 use crate::check::{check, drops, left_to_the_host, redirects};
-use crate::fixtures::{BOTH, BULK, CLIENT_MAC, Family, ROUTER, Site, V4, V6, World, XDP, at, mac, uplink_mac, web};
+use crate::fixtures::{BOTH, BULK, CLIENT_MAC, Family, ROUTER, Site, Topology, V4, V6, XDP, at, mac, uplink_mac, web};
 
 const TASK: u8 = 21;
 
 /// One node with the one task, whose port 5353 has these conditions.
 fn site(change: impl Fn(&mut Port)) -> Site {
-    let mut world = World::new(V4, &[web(0, TASK)]).with_web();
-    change(&mut world.services[0].ports[1]);
-    Site::new(world, 1)
+    let mut topology = Topology::new(V4, &[web(0, TASK)]).with_web();
+    change(&mut topology.services[0].ports[1]);
+    Site::new(topology, 1)
 }
 
 /// Each client connects to the port, from a port of its own that no other row has: who gets in?
 #[track_caller]
 fn check_clients(site: &Site, rows: &[(Family, u8, bool)]) {
-    let reason = if site.world.ban.is_empty() { NotAdmitted } else { Banned };
+    let reason = if site.topology.ban.is_empty() { NotAdmitted } else { Banned };
     for (hook, port) in [(XDP, 40000), (BULK, 40001)] {
         for (family, client, gets_in) in rows {
             let client = at(&family.client(*client), port);
@@ -45,11 +45,11 @@ fn the_smallest_subnet_that_has_a_client_says_whether_it_gets_in() {
         &[(V4, 7, true), (V4, 16, false), (V4, 17, true), (V4, 32, true), (V6, 7, true), (V6, 8, false)],
     );
     // Where nobody is allowed by name, all are who are not denied.
-    let port = &mut site.world.services[0].ports[1];
+    let port = &mut site.topology.services[0].ports[1];
     (port.allow, port.deny) = (Vec::new(), subnets(&["198.51.100.7/32"]));
     site.apply();
     check_clients(&site, &[(V4, 7, false), (V4, 8, true), (V6, 8, true)]);
-    site.world.services[0].ports[1].deny.clear();
+    site.topology.services[0].ports[1].deny.clear();
     site.apply();
     assert!(site.nodes[0].tables().acl.is_empty());
     check_clients(&site, &[(V4, 9, true)]);
@@ -59,8 +59,8 @@ fn the_smallest_subnet_that_has_a_client_says_whether_it_gets_in() {
 fn a_ban_holds_for_flows_that_are_there_and_for_its_own_family() {
     let mut site = site(|_| {});
     check_clients(&site, &[(V4, 16, true)]);
-    site.world.ban = ["198.51.100.16/28", "::/0"].map(|subnet| subnet.parse().unwrap()).to_vec();
-    site.world.admit = vec!["198.51.100.17/32".parse().unwrap()];
+    site.topology.ban = ["198.51.100.16/28", "::/0"].map(|subnet| subnet.parse().unwrap()).to_vec();
+    site.topology.admit = vec!["198.51.100.17/32".parse().unwrap()];
     site.apply();
     check_clients(&site, &[(V4, 16, false), (V4, 17, true), (V4, 32, true), (V6, 7, false)]);
 }
@@ -122,9 +122,9 @@ fn a_port_that_is_bound_to_an_interface_takes_nobody_who_comes_by_another() {
 #[test]
 fn a_bound_port_answers_when_another_interface_repeats_its_address() {
     let mut site = site(|port| port.bind = vec![Bind::from("uplink".to_owned())]);
-    let mut facts = site.world.facts(0);
+    let mut facts = site.topology.facts(0);
     facts.holders.extend(facts.addresses.clone());
     facts.addresses.values_mut().for_each(|ifindex| *ifindex += 2);
-    site.nodes[0].apply(&site.world.desired(0), &facts).unwrap();
+    site.nodes[0].apply(&site.topology.desired(0), &facts).unwrap();
     check_clients(&site, &[(V4, 7, true), (V6, 7, true)]);
 }

@@ -12,7 +12,7 @@ use mesh_daemon::datapath::balancing::Balancing;
 
 use crate::check::{check, redirects};
 use crate::fixtures::{
-    BOTH, CLIENT_MAC, Family, RED, ROUTER, Site, Task, V4, VIP, World, XDP, at, from_task, mac, red, uplink_mac, web,
+    BOTH, CLIENT_MAC, Family, RED, ROUTER, Site, Task, Topology, V4, VIP, XDP, at, from_task, mac, red, uplink_mac, web,
 };
 
 const A: u8 = 21;
@@ -21,9 +21,9 @@ const C: u8 = 23;
 
 /// Node 0 with these tasks, as the ingress node.
 fn site(balancing: Balancing, tasks: &[Task]) -> Site {
-    let mut world = World::new(V4, tasks).with_web();
-    world.services[0].balancing = balancing;
-    Site::new(world, 1)
+    let mut topology = Topology::new(V4, tasks).with_web();
+    topology.services[0].balancing = balancing;
+    Site::new(topology, 1)
 }
 
 fn request(client: u8, port: u16) -> Packet {
@@ -93,9 +93,9 @@ fn round_robin_takes_one_after_the_other_and_stays() {
 #[test]
 fn a_vip_is_dealt_out_in_turn_too() {
     for family in BOTH {
-        let mut world = World::new(V4, &[red(0, 11), web(0, A), web(0, B)]).with_web();
-        world.services[0].balancing = Balancing::RoundRobin;
-        let site = Site::new(world, 1);
+        let mut topology = Topology::new(V4, &[red(0, 11), web(0, A), web(0, B)]).with_web();
+        topology.services[0].balancing = Balancing::RoundRobin;
+        let site = Site::new(topology, 1);
         let of = |family: Family, port: u16| {
             let ask = tcp(&*at(&family.host(11), port), &*at(&family.host(VIP), 80)).macs(mac(11), ROUTER);
             site.nodes[0].run(from_task(0), &ask.syn().build()).unwrap().frame[5]
@@ -135,14 +135,14 @@ fn the_less_busy_of_two_gets_the_next_connection() {
 #[test]
 fn a_client_stays_with_its_task_when_others_come_until_it_was_silent_for_long() {
     let mut site = site(Balancing::Client, &[web(0, A)]);
-    site.world.services[0].affinity_seconds = Some(2);
-    site.world.services[0].slots = Some(1024);
+    site.topology.services[0].affinity_seconds = Some(2);
+    site.topology.services[0].slots = Some(1024);
     site.apply();
     let clients = 1..=60;
     for client in clients.clone() {
         assert_eq!(task(&site.nodes[0], &request(client, 40000).syn()), Some(A));
     }
-    site.world.tasks.extend([web(0, B), web(0, C)]);
+    site.topology.tasks.extend([web(0, B), web(0, C)]);
     site.apply();
     let node = &site.nodes[0];
     let start = Instant::now();
@@ -164,8 +164,8 @@ fn a_client_stays_with_its_task_when_others_come_until_it_was_silent_for_long() 
 fn a_client_of_a_task_that_drains_opens_elsewhere_and_keeps_what_it_has() {
     let mut site = site(Balancing::Client, &[web(0, A)]);
     assert_eq!(task(&site.nodes[0], &request(7, 40000).syn()), Some(A));
-    site.world.tasks[0].draining = true;
-    site.world.tasks.push(web(0, B));
+    site.topology.tasks[0].draining = true;
+    site.topology.tasks.push(web(0, B));
     site.apply();
     let node = &site.nodes[0];
     assert_eq!(task(node, &request(7, 40000).ack(2)), Some(A));
@@ -181,13 +181,13 @@ fn what_was_dealt_to_a_task_that_drains_stays_and_is_reset_when_it_goes() {
         let ports = 40000..40016;
         let first: Vec<_> = ports.clone().map(|port| task(&site.nodes[0], &request(7, port).syn()).unwrap()).collect();
         assert!(first.contains(&A) && first.contains(&B));
-        site.world.tasks[0].draining = true;
+        site.topology.tasks[0].draining = true;
         site.apply();
         for (port, seen) in ports.clone().zip(&first) {
             assert_eq!(task(&site.nodes[0], &request(7, port).ack(2)), Some(*seen), "{balancing:?} {port}");
             assert_eq!(task(&site.nodes[0], &request(7, port + 100).syn()), Some(B));
         }
-        site.world.tasks[0].service = None;
+        site.topology.tasks[0].service = None;
         site.apply();
         for (port, seen) in ports.zip(&first) {
             let still = task(&site.nodes[0], &request(7, port).ack(2));
@@ -211,7 +211,7 @@ fn connections_outlive_every_change_of_the_policy() {
         let ports = 40000..40024;
         let first: Vec<_> = ports.clone().map(|port| task(&site.nodes[0], &request(7, port).syn())).collect();
         for to in POLICIES.into_iter().cycle().skip_while(|policy| *policy != from).skip(1).take(POLICIES.len()) {
-            site.world.services[0].balancing = to;
+            site.topology.services[0].balancing = to;
             site.apply();
             // Its client opens another one, which may go elsewhere.
             task(&site.nodes[0], &request(7, 50000).syn()).unwrap();
@@ -226,9 +226,9 @@ fn connections_outlive_every_change_of_the_policy() {
 fn the_number_of_a_task_that_went_is_not_given_to_the_next() {
     let mut site = site(Balancing::RoundRobin, &[web(0, A)]);
     assert_eq!(task(&site.nodes[0], &request(7, 40000).syn()), Some(A));
-    site.world.tasks[0].service = None;
+    site.topology.tasks[0].service = None;
     site.apply();
-    site.world.tasks.push(web(0, B));
+    site.topology.tasks.push(web(0, B));
     site.apply();
     assert_eq!(task(&site.nodes[0], &request(7, 40000).ack(2)), None);
     assert_eq!(task(&site.nodes[0], &asks(7, 40000)), Some(B));
@@ -236,9 +236,9 @@ fn the_number_of_a_task_that_went_is_not_given_to_the_next() {
 
 #[test]
 fn the_ingress_node_prefers_its_own_tasks() {
-    let mut world = World::new(V4, &[web(0, A), web(1, B), web(1, C)]).with_web();
-    world.services[0].balancing = Balancing::PreferLocal;
-    let mut site = Site::new(world, 3);
+    let mut topology = Topology::new(V4, &[web(0, A), web(1, B), web(1, C)]).with_web();
+    topology.services[0].balancing = Balancing::PreferLocal;
+    let mut site = Site::new(topology, 3);
     let reached = |node: &Node, to: usize| -> Vec<u8> {
         let seen = |port| {
             let ask = tcp(&*at(&V4.client(7), port), &*at(&V4.node(to), 8080)).macs(CLIENT_MAC, uplink_mac(to));
@@ -253,7 +253,7 @@ fn the_ingress_node_prefers_its_own_tasks() {
     assert_eq!(reached(&site.nodes[1], 1), [B, C]);
     assert_eq!(reached(&site.nodes[2], 2), [A, B, C], "a node without one takes all");
     // Its own drains: old flows stay, new ones go to the others.
-    site.world.tasks[0].draining = true;
+    site.topology.tasks[0].draining = true;
     site.apply();
     for port in 40000..40100 {
         assert_eq!(task(&site.nodes[0], &request(7, port).ack(2)), Some(A), "from {port}");
@@ -265,7 +265,7 @@ fn the_ingress_node_prefers_its_own_tasks() {
 #[test]
 fn new_flows_beyond_the_rate_limit_are_dropped_and_known_ones_are_not() {
     let mut site = site(Balancing::Maglev, &[web(0, A)]);
-    site.world.services[0].new_flows_per_second = Some(50);
+    site.topology.services[0].new_flows_per_second = Some(50);
     site.apply();
     let node = &site.nodes[0];
     let opens = |port| node.run(XDP, &request(7, port).syn().build()).unwrap();
@@ -286,7 +286,7 @@ fn new_flows_beyond_the_rate_limit_are_dropped_and_known_ones_are_not() {
 #[test]
 fn a_datagram_beyond_the_rate_limit_is_dropped_without_an_answer() {
     let mut site = site(Balancing::Maglev, &[web(0, A)]);
-    site.world.services[0].new_flows_per_second = Some(1);
+    site.topology.services[0].new_flows_per_second = Some(1);
     site.apply();
     let node = &site.nodes[0];
     let deadline = Instant::now() + Duration::from_secs(5);

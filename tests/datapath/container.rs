@@ -14,14 +14,15 @@ use mesh_common::drop::DropReason::{
 
 use crate::check::{Expect, check, drops, passes, redirects, turns_back};
 use crate::fixtures::{
-    BOTH, Family, GATEWAY, RED, ROUTER, Site, V4, V6, VIP, World, at, blue, from_task, lab, link_local, mac, red, web,
+    BOTH, Family, GATEWAY, RED, ROUTER, Site, Topology, V4, V6, VIP, at, blue, from_task, lab, link_local, mac, red,
+    web,
 };
 
 /// Task 0 and its neighbour 1 on node 0, task 2 on node 1, tasks 3 and 4 of the other network on
 /// node 0, and a task of the service "web".
 fn site() -> Site {
     let tasks = [red(0, 11), red(0, 12), red(1, 13), blue(0, 11), blue(0, 14), web(0, 21)];
-    Site::new(World::new(V4, &tasks).with_web(), 1)
+    Site::new(Topology::new(V4, &tasks).with_web(), 1)
 }
 
 fn datagram(family: Family, src: u8, dst: u8) -> Packet {

@@ -8,7 +8,7 @@ use mesh_common::drop::DropReason::UnknownFlow;
 
 use crate::check::{check, redirects, turns_back};
 use crate::fixtures::{
-    BOTH, BULK, CLIENT_MAC, Family, INGRESS, RED, ROUTER, Site, V4, V6, VIP, World, XDP, at, from_task, mac, red,
+    BOTH, BULK, CLIENT_MAC, Family, INGRESS, RED, ROUTER, Site, Topology, V4, V6, VIP, XDP, at, from_task, mac, red,
     uplink_mac, web,
 };
 
@@ -44,10 +44,10 @@ fn to_task(family: Family, port: u16, task: u8) -> Packet {
 #[test]
 fn on_one_node_old_flows_stay_and_new_ones_move() {
     for family in BOTH {
-        let mut site = Site::new(World::new(V4, &[web(0, OLD), web(0, NEW)]).with_web(), 1);
+        let mut site = Site::new(Topology::new(V4, &[web(0, OLD), web(0, NEW)]).with_web(), 1);
         let ask = from_outside(family);
         let old = port_to(&site.nodes[0], &ask, 0, OLD);
-        site.world.tasks[0].draining = true;
+        site.topology.tasks[0].draining = true;
         site.apply();
         let node = &site.nodes[0];
         for hook in [XDP, BULK] {
@@ -75,12 +75,12 @@ fn on_one_node_old_flows_stay_and_new_ones_move() {
 
 #[test]
 fn when_the_drain_ends_its_slots_forget_it() {
-    let mut site = Site::new(World::new(V4, &[web(0, OLD), web(0, NEW)]).with_web(), 1);
+    let mut site = Site::new(Topology::new(V4, &[web(0, OLD), web(0, NEW)]).with_web(), 1);
     let ask = from_outside(V4);
     let old = port_to(&site.nodes[0], &ask, 0, OLD);
-    site.world.tasks[0].draining = true;
+    site.topology.tasks[0].draining = true;
     site.apply();
-    site.world.tasks[0].service = None;
+    site.topology.tasks[0].service = None;
     site.apply();
     let reset = tcp("192.0.2.1:8080", &*at("198.51.100.7", old)).rst().seq(1).window(0);
     let reset = reset.id(0).ttl(64).macs(uplink_mac(0), CLIENT_MAC);
@@ -89,8 +89,8 @@ fn when_the_drain_ends_its_slots_forget_it() {
 
 #[test]
 fn where_all_backends_drain_they_go_on_serving() {
-    let mut site = Site::new(World::new(V4, &[web(0, OLD)]).with_web(), 1);
-    site.world.tasks[0].draining = true;
+    let mut site = Site::new(Topology::new(V4, &[web(0, OLD)]).with_web(), 1);
+    site.topology.tasks[0].draining = true;
     site.apply();
     let expect = redirects(to_task(V4, 50000, OLD).syn()).counting(&[FlowNew, Local]);
     check(&site.nodes[0], XDP, "a new flow", from_outside(V4)(50000).syn(), &expect);
@@ -100,13 +100,13 @@ fn where_all_backends_drain_they_go_on_serving() {
 #[test]
 fn across_nodes_the_new_backend_hands_old_flows_back_to_the_old_one() {
     for family in BOTH {
-        let mut site = Site::new(World::new(V4, &[web(1, OLD), web(2, NEW)]).with_web(), 3);
+        let mut site = Site::new(Topology::new(V4, &[web(1, OLD), web(2, NEW)]).with_web(), 3);
         let ask = from_outside(family);
         let old = port_to(&site.nodes[0], &ask, 50, OLD);
         let open = site.nodes[0].run(XDP, &ask(old).syn().build()).unwrap().frame;
         let opened = redirects(to_task(family, old, OLD).syn()).counting(&[DecapTc, FlowNew, Local]);
         check(&site.nodes[1], BULK, "opened at the old one", open, &opened);
-        site.world.tasks[0].draining = true;
+        site.topology.tasks[0].draining = true;
         site.apply();
         let [entry, home, fresh] = &site.nodes[..] else { panic!("three nodes") };
 
@@ -114,10 +114,10 @@ fn across_nodes_the_new_backend_hands_old_flows_back_to_the_old_one() {
         let packet = ask(old).ack(1);
         let inner = |to: u8| packet.clone().macs(ROUTER, mac(to));
         let seen = entry.run(XDP, &packet.build()).unwrap().frame;
-        let first = site.world.our_tunnel((0, 2), INGRESS, inner(NEW), &seen);
+        let first = site.topology.our_tunnel((0, 2), INGRESS, inner(NEW), &seen);
         check(entry, XDP, "to the new one", &packet, &turns_back(&*first).counting(&[Forwarded]));
         let seen = fresh.run(BULK, &first).unwrap().frame;
-        let second = site.world.our_tunnel((2, 1), INGRESS, inner(OLD), &seen);
+        let second = site.topology.our_tunnel((2, 1), INGRESS, inner(OLD), &seen);
         let expect = turns_back(&*second).counting(&[DecapTc, HandedOn, Forwarded]);
         check(fresh, BULK, "handed on", first, &expect);
         let arrives = redirects(to_task(family, old, OLD).ack(1)).counting(&[DecapTc, Local]);
@@ -130,7 +130,7 @@ fn across_nodes_the_new_backend_hands_old_flows_back_to_the_old_one() {
 fn a_connection_stays_with_its_backend_however_often_its_slot_changes() {
     const NEXT: u8 = 23;
     for family in BOTH {
-        let mut site = Site::new(World::new(V4, &[web(1, OLD), web(2, NEW), web(2, NEXT)]).with_web(), 3);
+        let mut site = Site::new(Topology::new(V4, &[web(1, OLD), web(2, NEW), web(2, NEXT)]).with_web(), 3);
         let ask = from_outside(family);
         let old = port_to(&site.nodes[0], &ask, 50, OLD);
         let open = site.nodes[0].run(XDP, &ask(old).syn().build()).unwrap().frame;
@@ -139,13 +139,13 @@ fn a_connection_stays_with_its_backend_however_often_its_slot_changes() {
         for changes in 0..3 {
             let packet = ask(old).ack(1);
             let seen = site.nodes[0].run(XDP, &packet.build()).unwrap().frame;
-            let outer = site.world.our_tunnel((0, 1), INGRESS, packet.clone().macs(ROUTER, mac(OLD)), &seen);
+            let outer = site.topology.our_tunnel((0, 1), INGRESS, packet.clone().macs(ROUTER, mac(OLD)), &seen);
             check(&site.nodes[0], XDP, "still to the old one", &packet, &turns_back(&*outer).counting(&[Forwarded]));
             let arrives = redirects(to_task(family, old, OLD).ack(1)).counting(&[DecapTc, Local]);
             check(&site.nodes[1], BULK, "which knows it", outer, &arrives);
-            site.world.tasks[changes].draining = true;
+            site.topology.tasks[changes].draining = true;
             if changes == 2 {
-                site.world.tasks[1].draining = false;
+                site.topology.tasks[1].draining = false;
             }
             site.apply();
         }
@@ -156,10 +156,10 @@ fn a_connection_stays_with_its_backend_however_often_its_slot_changes() {
 fn a_flow_that_neither_backend_knows_is_refused_after_one_hand_on() {
     // By the address that its tunnels end at, and by another.
     for (underlay, family) in [(V4, V4), (V4, V6), (V6, V6), (V6, V4)] {
-        let mut site = Site::new(World::new(underlay, &[web(1, OLD), web(2, NEW)]).with_web(), 3);
+        let mut site = Site::new(Topology::new(underlay, &[web(1, OLD), web(2, NEW)]).with_web(), 3);
         let ask = from_outside(family);
-        let old = port_to(&site.nodes[0], &ask, 14 + site.world.header() + 16, OLD);
-        site.world.tasks[0].draining = true;
+        let old = port_to(&site.nodes[0], &ask, 14 + site.topology.header() + 16, OLD);
+        site.topology.tasks[0].draining = true;
         site.apply();
         let [entry, home, fresh] = &site.nodes[..] else { panic!("three nodes") };
         entry.forget().unwrap();
@@ -168,7 +168,7 @@ fn a_flow_that_neither_backend_knows_is_refused_after_one_hand_on() {
         let reset = tcp(&*at(&family.node(0), 8080), &*at(&family.client(7), old)).rst().seq(9).window(0);
         let reset = reset.id(0).ttl(64).macs(ROUTER, ROUTER);
         let seen = home.run(BULK, &second).unwrap().frame;
-        let back = site.world.our_tunnel((1, 0), INGRESS, &reset, &seen);
+        let back = site.topology.our_tunnel((1, 0), INGRESS, &reset, &seen);
         let expect = turns_back(&*back).counting(&[DecapTc]).refused(UnknownFlow);
         check(home, BULK, "refused", second, &expect);
         check(entry, BULK, "back at the ingress node", back, &redirects(reset).counting(&[ReplyForwarded]));
@@ -178,18 +178,18 @@ fn a_flow_that_neither_backend_knows_is_refused_after_one_hand_on() {
 #[test]
 fn a_vip_hands_on_too() {
     for family in BOTH {
-        let mut site = Site::new(World::new(V4, &[red(0, CLIENT), web(1, OLD), web(0, NEW)]).with_web(), 2);
+        let mut site = Site::new(Topology::new(V4, &[red(0, CLIENT), web(1, OLD), web(0, NEW)]).with_web(), 2);
         let (client, vip) = (family.host(CLIENT), family.host(VIP));
         let ask = |port: u16| tcp(&*at(&client, port), &*at(&vip, 80)).macs(mac(CLIENT), ROUTER);
         let old = port_to(&site.nodes[0], ask, 50, OLD);
         let open = site.nodes[0].run(from_task(0), &ask(old).syn().build()).unwrap().frame;
         site.nodes[1].run(BULK, &open).unwrap();
-        site.world.tasks[1].draining = true;
+        site.topology.tasks[1].draining = true;
         site.apply();
         site.nodes[0].forget().unwrap();
         let packet = ask(old).ack(1);
         let seen = site.nodes[0].run(from_task(0), &packet.build()).unwrap().frame;
-        let outer = site.world.our_tunnel((0, 1), RED, packet.clone().macs(mac(CLIENT), mac(OLD)), &seen);
+        let outer = site.topology.our_tunnel((0, 1), RED, packet.clone().macs(mac(CLIENT), mac(OLD)), &seen);
         let expect = redirects(&*outer).counting(&[Vip, HandedOn, Forwarded]);
         check(&site.nodes[0], from_task(0), "from here to there", packet, &expect);
         let arrives = tcp(&*at(&client, old), &*at(&family.host(OLD), 80)).ack(1).macs(ROUTER, mac(OLD));

@@ -6,14 +6,15 @@ use mesh_common::drop::DropReason::{Fragment, Malformed, Nested, Truncated, Unkn
 
 use crate::check::{check, drops, left_to_the_host, passes, redirects};
 use crate::fixtures::{
-    BOTH, BULK, CLIENT_MAC, INGRESS, RED, ROUTER, Site, V4, VIP, World, XDP, at, from_task, mac, red, uplink_mac, web,
+    BOTH, BULK, CLIENT_MAC, INGRESS, RED, ROUTER, Site, Topology, V4, VIP, XDP, at, from_task, mac, red, uplink_mac,
+    web,
 };
 
 const TASK: u8 = 21;
 
 /// A client in "red", and the one task of "web", both on node 0.
 fn site() -> Site {
-    Site::new(World::new(V4, &[red(0, 11), web(0, TASK)]).with_web(), 1)
+    Site::new(Topology::new(V4, &[red(0, 11), web(0, TASK)]).with_web(), 1)
 }
 
 #[test]
@@ -50,11 +51,11 @@ fn vxlan_in_vxlan_is_taken_off_once_and_from_a_task_never_sent() {
         // A tunnel of the tasks' own, by another port: a datagram like any other.
         let other = |src: &str, dst: &str| vxlan(RED, src, &at(dst, 8472), deep.clone());
         let inner = other(&family.host(13), &family.host(11)).macs(mac(13), mac(11));
-        let outer = site.world.tunnel((1, 0), RED, &inner);
+        let outer = site.topology.tunnel((1, 0), RED, &inner);
         check(&site.nodes[0], XDP, "by another port", outer, &redirects(inner).counting(&[DecapXdp]));
         // By the overlay's port: from a member it is the task's affair, from a task it is forged.
         let inner = vxlan(RED, &family.host(13), &family.host(11), deep.clone()).macs(mac(13), mac(11));
-        let outer = site.world.tunnel((1, 0), RED, &inner);
+        let outer = site.topology.tunnel((1, 0), RED, &inner);
         check(&site.nodes[0], XDP, "by our port", outer, &redirects(inner).counting(&[DecapXdp]));
         for to in [family.host(VIP), family.node(1), family.client(7)] {
             let forged = vxlan(RED, &family.host(11), &to, deep.clone()).macs(mac(11), ROUTER);
@@ -72,7 +73,7 @@ fn a_fragment_that_another_node_sent_before_the_first_one_is_dropped_as_one() {
             ("to a port", INGRESS, fragment(&family.client(7), &family.node(1))),
             ("to a VIP", RED, fragment(&family.host(13), &family.host(VIP))),
         ] {
-            let (row, outer) = (format!("{row} {family:?}"), site.world.tunnel((1, 0), vni, inner));
+            let (row, outer) = (format!("{row} {family:?}"), site.topology.tunnel((1, 0), vni, inner));
             check(&site.nodes[0], XDP, &row, &outer, &passes());
             check(&site.nodes[0], BULK, &row, &outer, &drops(Fragment).counting(&[DecapTc]));
         }

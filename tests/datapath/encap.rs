@@ -8,11 +8,11 @@ use mesh_common::counter::Counter::{DecapTc, Encap};
 use mesh_common::drop::DropReason::NoNeighbour;
 
 use crate::check::{check, drops, redirects};
-use crate::fixtures::{BLUE, BOTH, BULK, Family, RED, Site, V4, World, at, blue, from_task, mac, red};
+use crate::fixtures::{BLUE, BOTH, BULK, Family, RED, Site, Topology, V4, at, blue, from_task, mac, red};
 
 /// Task 0 on node 0, task 1 on node 1, and the same two in the other network.
-fn world(underlay: Family) -> World {
-    World::new(underlay, &[red(0, 11), red(1, 13), blue(0, 11), blue(1, 13)])
+fn topology(underlay: Family) -> Topology {
+    Topology::new(underlay, &[red(0, 11), red(1, 13), blue(0, 11), blue(1, 13)])
 }
 
 fn datagram(family: Family, port: u16) -> Packet {
@@ -22,7 +22,7 @@ fn datagram(family: Family, port: u16) -> Packet {
 #[test]
 fn a_frame_for_a_task_elsewhere_gets_a_tunnel_and_loses_it_there() {
     for underlay in BOTH {
-        let site = Site::new(world(underlay), 2);
+        let site = Site::new(topology(underlay), 2);
         for family in BOTH {
             let (src, dst) = (family.host(11), family.host(13));
             let plain = datagram(family, 4000);
@@ -43,7 +43,7 @@ fn a_frame_for_a_task_elsewhere_gets_a_tunnel_and_loses_it_there() {
                 for (task, vni) in [(0, RED), (2, BLUE)] {
                     let row = format!("{row} {family:?} over {underlay:?}");
                     let seen = site.nodes[0].run(from_task(task), &packet).unwrap().frame;
-                    let outer = site.world.our_tunnel((0, 1), vni, &*packet, &seen);
+                    let outer = site.topology.our_tunnel((0, 1), vni, &*packet, &seen);
                     let expect = redirects(outer.clone()).counting(&[Encap]);
                     check(&site.nodes[0], from_task(task), &row, &*packet, &expect);
                     check(&site.nodes[1], BULK, &row, outer, &redirects(&*packet).counting(&[DecapTc]));
@@ -55,11 +55,11 @@ fn a_frame_for_a_task_elsewhere_gets_a_tunnel_and_loses_it_there() {
 
 #[test]
 fn the_outer_source_port_stands_for_the_flow() {
-    let site = Site::new(world(V4), 1);
+    let site = Site::new(topology(V4), 1);
     for family in BOTH {
         let port_of = |packet: &Packet| {
             let outcome = site.nodes[0].run(from_task(0), &packet.build()).unwrap();
-            site.world.source_port(&outcome.frame)
+            site.topology.source_port(&outcome.frame)
         };
         let ports: BTreeSet<u16> = (1000..1064)
             .map(|port| {
@@ -78,11 +78,11 @@ fn the_outer_source_port_stands_for_the_flow() {
 #[test]
 fn without_a_next_hop_nothing_leaves() {
     for underlay in BOTH {
-        let mut site = Site::new(World { unresolved: vec![1], ..world(underlay) }, 1);
+        let mut site = Site::new(Topology { unresolved: vec![1], ..topology(underlay) }, 1);
         for family in BOTH {
             check(&site.nodes[0], from_task(0), "unresolved", datagram(family, 1), &drops(NoNeighbour));
         }
-        site.world.unresolved.clear();
+        site.topology.unresolved.clear();
         site.apply();
         let outcome = site.nodes[0].run(from_task(0), &datagram(V4, 1).build()).unwrap();
         assert!(outcome.drops.is_empty(), "{outcome:?}");

@@ -8,18 +8,18 @@ use mesh_common::drop::DropReason::{NotEncrypted, TooBig};
 use mesh_common::esp;
 
 use crate::check::{check, drops, redirects};
-use crate::fixtures::{BOTH, BULK, Family, Site, Task, UPLINK, V4, World, XDP, at, from_task, mac, red};
+use crate::fixtures::{BOTH, BULK, Family, Site, Task, Topology, UPLINK, V4, XDP, at, from_task, mac, red};
 
 const ENCRYPTED_VNI: u32 = esp::FIRST_VNI + 3;
 /// What the kernel has decrypted comes by TC's hook again.
 const DECRYPTED: Hook = Hook::Decrypted(UPLINK);
 
 /// Task 0 on node 0, task 1 on node 1.
-fn world(underlay: Family) -> World {
+fn topology(underlay: Family) -> Topology {
     let dark = |node, host| Task { network: "dark", ..red(node, host) };
-    let mut world = World::new(underlay, &[dark(0, 11), dark(1, 13)]);
-    world.more_networks.push(("dark", ENCRYPTED_VNI, &["10.0.0.0/24", "fd00::/64"]));
-    world
+    let mut topology = Topology::new(underlay, &[dark(0, 11), dark(1, 13)]);
+    topology.more_networks.push(("dark", ENCRYPTED_VNI, &["10.0.0.0/24", "fd00::/64"]));
+    topology
 }
 
 /// From task 0 to task 1.
@@ -33,12 +33,12 @@ fn packets(family: Family) -> [Packet; 3] {
 #[test]
 fn a_frame_of_an_encrypted_network_is_taken_only_if_it_was_encrypted() {
     for underlay in BOTH {
-        let site = Site::new(world(underlay), 2);
+        let site = Site::new(topology(underlay), 2);
         for packet in BOTH.into_iter().flat_map(packets) {
             let packet = packet.build();
             let row = format!("over {underlay:?}");
             let seen = site.nodes[0].run(from_task(0), &packet).unwrap().frame;
-            let outer = site.world.our_tunnel((0, 1), ENCRYPTED_VNI, &*packet, &seen);
+            let outer = site.topology.our_tunnel((0, 1), ENCRYPTED_VNI, &*packet, &seen);
             check(&site.nodes[0], from_task(0), &row, &*packet, &redirects(outer.clone()).counting(&[Encap]));
             for hook in [XDP, BULK] {
                 check(&site.nodes[1], hook, &row, outer.clone(), &drops(NotEncrypted));
@@ -50,7 +50,7 @@ fn a_frame_of_an_encrypted_network_is_taken_only_if_it_was_encrypted() {
 
 #[test]
 fn a_node_that_cannot_encrypt_sends_nothing() {
-    let site = Site::new(World { salt: None, ..world(V4) }, 1);
+    let site = Site::new(Topology { salt: None, ..topology(V4) }, 1);
     for packet in BOTH.into_iter().flat_map(packets) {
         check(&site.nodes[0], from_task(0), "without keys", packet, &drops(NotEncrypted));
     }
@@ -60,7 +60,7 @@ fn a_node_that_cannot_encrypt_sends_nothing() {
 fn what_fits_leaves_room_for_encryption() {
     // 1500 bytes less the outer header, 32 of ESP, its two last bytes in a word, and the tunnel.
     for (underlay, fits) in [(V4, 1396), (crate::fixtures::V6, 1356)] {
-        let site = Site::new(world(underlay), 1);
+        let site = Site::new(topology(underlay), 1);
         let datagram = |size: usize| {
             let [datagram, ..] = packets(V4);
             datagram.payload(vec![7; size - 28]).build()

@@ -9,22 +9,23 @@ use mesh_common::node::LOOPBACK;
 use mesh_daemon::datapath::observability::event_reader::PacketEvent;
 
 use crate::fixtures::{
-    BOTH, BULK, CLIENT_MAC, Family, RED, ROUTER, Site, V4, World, XDP, at, from_task, link, mac, red, uplink_mac, web,
+    BOTH, BULK, CLIENT_MAC, Family, RED, ROUTER, Site, Topology, V4, XDP, at, from_task, link, mac, red, uplink_mac,
+    web,
 };
 
 const TASK: u8 = 21;
 const DROPS: EventConfig = EventConfig { mask: event_mask::DROPS, sample_every: 1, rate_limit: u32::MAX, snaplen: 192 };
 
 fn site(underlay: Family) -> Site {
-    let mut world = World::new(underlay, &[red(0, 11), web(0, TASK)]).with_web();
+    let mut topology = Topology::new(underlay, &[red(0, 11), web(0, TASK)]).with_web();
     let empty = mesh_daemon::datapath::desired::Service {
         name: "empty".to_owned(),
         vips: vec!["10.0.0.90".parse().unwrap(), "fd00::5a".parse().unwrap()],
         ports: Vec::new(),
-        ..world.services[0].clone()
+        ..topology.services[0].clone()
     };
-    world.services.push(empty);
-    Site::new(world, 1)
+    topology.services.push(empty);
+    Site::new(topology, 1)
 }
 
 /// Runs a packet and hands on the one thing that is told of it.
@@ -46,7 +47,7 @@ fn a_packet_that_is_lost_is_reported_with_reason_network_interface_and_ends() {
             let (own, client, here) = (family.host(11), at(&family.client(7), 4000), family.node(0));
             let inner = |dst: &str| udp(&*at(&family.host(13), 1), &*at(dst, 2)).macs(mac(13), mac(11));
             let stranger = vxlan(RED, &underlay.node(7), &underlay.node(0), inner(&own));
-            let unknown = site.world.tunnel((1, 0), RED, inner(&family.host(77)));
+            let unknown = site.topology.tunnel((1, 0), RED, inner(&family.host(77)));
             let from = |to: &str| udp(&*at(&own, 1), &*at(to, 2)).macs(mac(11), ROUTER);
             let lost = tcp(&*client, &*at(&here, 8080)).ack(1).macs(CLIENT_MAC, uplink_mac(0));
             let empty = if family == V4 { "10.0.0.90" } else { "fd00::5a" };
@@ -132,7 +133,7 @@ fn a_frame_is_captured_as_it_comes_and_as_it_leaves() {
         let site = site(underlay);
         let node = &site.nodes[0];
         let inner = udp("10.0.0.13:1", "10.0.0.11:2").payload(vec![7; 500]).macs(mac(13), mac(11));
-        let outer = site.world.tunnel((1, 0), RED, &inner).build();
+        let outer = site.topology.tunnel((1, 0), RED, &inner).build();
         for (hook, bytes) in [(XDP, 2000), (BULK, 2000), (XDP, 100)] {
             let config =
                 EventConfig { mask: event_mask::ARRIVALS, sample_every: 1, rate_limit: u32::MAX, snaplen: bytes };

@@ -135,7 +135,7 @@ pub(crate) const fn web(node: usize, host: u8) -> Task {
 
 /// What the cluster's agents would be told.
 #[derive(Clone, Debug)]
-pub(crate) struct World {
+pub(crate) struct Topology {
     pub(crate) underlay: Family,
     pub(crate) tasks: Vec<Task>,
     pub(crate) services: Vec<Service>,
@@ -157,7 +157,7 @@ pub(crate) struct World {
     pub(crate) salt: Option<NonZeroU32>,
 }
 
-impl World {
+impl Topology {
     pub(crate) fn new(underlay: Family, tasks: &[Task]) -> Self {
         Self {
             underlay,
@@ -306,35 +306,35 @@ impl World {
     }
 }
 
-/// Loaded nodes of a world.
+/// Loaded nodes of a topology.
 pub(crate) struct Site {
-    pub(crate) world: World,
+    pub(crate) topology: Topology,
     pub(crate) nodes: Vec<Node>,
     /// Goes last: it removes the pins.
     _lab: TestNamespace,
 }
 
 impl Site {
-    /// The first `count` nodes of the world, running.
+    /// The first `count` nodes of the topology, running.
     #[track_caller]
-    pub(crate) fn new(world: World, count: usize) -> Self {
+    pub(crate) fn new(topology: Topology, count: usize) -> Self {
         let lab = lab();
         let nodes = (0..count).map(|node| Node::load(&lab, &name(node)).unwrap()).collect();
-        let mut site = Self { world, nodes, _lab: lab };
+        let mut site = Self { topology, nodes, _lab: lab };
         site.apply();
         site
     }
 
-    /// Tells every node the world as it is now.
+    /// Tells every node the topology as it is now.
     #[track_caller]
     pub(crate) fn apply(&mut self) {
         for (me, node) in self.nodes.iter_mut().enumerate() {
-            node.apply(&self.world.desired(me), &self.world.facts(me)).unwrap();
+            node.apply(&self.topology.desired(me), &self.topology.facts(me)).unwrap();
         }
     }
 }
 
-/// Interfaces for every world.
+/// Interfaces for every topology.
 #[track_caller]
 pub(crate) fn lab() -> TestNamespace {
     TestNamespace::new(UPLINK..=LAST_LINK).unwrap()

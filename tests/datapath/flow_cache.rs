@@ -9,16 +9,16 @@ use mesh_daemon::datapath::desired::{PortRange, ReturnPath, Subnet};
 use rand::prelude::*;
 
 use crate::fixtures::{
-    BOTH, BULK, CLIENT_MAC, Family, INGRESS, RED, ROUTER, Site, Task, VIP, World, XDP, at, blue, from_task, link, mac,
-    red, uplink_mac, web,
+    BOTH, BULK, CLIENT_MAC, Family, INGRESS, RED, ROUTER, Site, Task, Topology, VIP, XDP, at, blue, from_task, link,
+    mac, red, uplink_mac, web,
 };
 
 const TASKS: [Task; 6] = [web(0, 21), red(0, 11), red(1, 12), web(1, 22), web(0, 23), blue(0, 11)];
 const SNAT_PORT: u16 = 61000;
 
-fn world(underlay: Family, tasks: &[Task]) -> World {
+fn topology(underlay: Family, tasks: &[Task]) -> Topology {
     let masquerade_ports = PortRange { first: SNAT_PORT, last: SNAT_PORT };
-    World { masquerade_ports, ..World::new(underlay, tasks).with_web() }
+    Topology { masquerade_ports, ..Topology::new(underlay, tasks).with_web() }
 }
 
 /// One direction of a flow at node 0.
@@ -31,10 +31,10 @@ struct Stream {
 }
 
 impl Stream {
-    fn frame(&self, world: &World, with: impl FnOnce(Packet) -> Packet) -> Vec<u8> {
+    fn frame(&self, topology: &Topology, with: impl FnOnce(Packet) -> Packet) -> Vec<u8> {
         let packet = with(self.packet.clone());
         match self.vni {
-            Some(vni) => world.tunnel((1, 0), vni, packet).build(),
+            Some(vni) => topology.tunnel((1, 0), vni, packet).build(),
             None => packet.build(),
         }
     }
@@ -97,23 +97,23 @@ fn is_cached(site: &mut Site, hook: Hook, frame: &[u8], mut between: impl FnMut(
 #[test]
 fn known_flows_are_cached_at_every_hook_while_other_tasks_come_and_go() {
     let churn = |site: &mut Site| {
-        site.world.tasks.extend([red(0, 40), red(2, 41)]);
+        site.topology.tasks.extend([red(0, 40), red(2, 41)]);
         site.apply();
-        site.world.tasks.truncate(3);
+        site.topology.tasks.truncate(3);
         site.apply();
     };
     for (underlay, uplink) in BOTH.into_iter().zip([XDP, BULK]) {
-        let mut site = Site::new(world(underlay, &TASKS[..3]), 1);
+        let mut site = Site::new(topology(underlay, &TASKS[..3]), 1);
         for (family, protocol) in BOTH.into_iter().flat_map(|family| [(family, Protocol::Tcp), (family, Protocol::Udp)])
         {
             let count = conversations(family, protocol, uplink, 0).len();
             for (index, port) in (0..count).zip(40000..) {
                 let streams = conversations(family, protocol, uplink, port).remove(index);
                 let is_tcp = protocol == Protocol::Tcp;
-                let opening = streams[0].frame(&site.world, |packet| if is_tcp { packet.syn() } else { packet });
+                let opening = streams[0].frame(&site.topology, |packet| if is_tcp { packet.syn() } else { packet });
                 send(&site.nodes[0], streams[0].hook, &opening);
                 for stream in streams {
-                    let frame = stream.frame(&site.world, |packet| if is_tcp { packet.ack(1) } else { packet });
+                    let frame = stream.frame(&site.topology, |packet| if is_tcp { packet.ack(1) } else { packet });
                     assert!(
                         is_cached(&mut site, stream.hook, &frame, churn),
                         "{:?}: {}",
@@ -129,12 +129,13 @@ fn known_flows_are_cached_at_every_hook_while_other_tasks_come_and_go() {
 #[test]
 fn a_connection_stays_cached_while_its_service_scales() {
     for backend in [web(0, 21), web(1, 22)] {
-        let mut site = Site::new(world(BOTH[0], &[backend]), 1);
+        let mut site = Site::new(topology(BOTH[0], &[backend]), 1);
         let stream = conversations(BOTH[0], Protocol::Tcp, XDP, 40000).remove(0).remove(0);
-        send(&site.nodes[0], XDP, &stream.frame(&site.world, Packet::syn));
-        let frame = stream.frame(&site.world, |packet| packet.ack(1));
+        send(&site.nodes[0], XDP, &stream.frame(&site.topology, Packet::syn));
+        let frame = stream.frame(&site.topology, |packet| packet.ack(1));
         assert!(is_cached(&mut site, XDP, &frame, |site| {
-            site.world.tasks = if site.world.tasks.len() == 1 { vec![backend, web(2, 24)] } else { vec![backend] };
+            site.topology.tasks =
+                if site.topology.tasks.len() == 1 { vec![backend, web(2, 24)] } else { vec![backend] };
             site.apply();
         }));
     }
@@ -142,15 +143,15 @@ fn a_connection_stays_cached_while_its_service_scales() {
 
 #[test]
 fn a_connection_outlasts_a_tick_in_the_cache_unless_its_idle_time_matters() {
-    let mut site = Site::new(world(BOTH[0], &[web(1, 22)]), 1);
+    let mut site = Site::new(topology(BOTH[0], &[web(1, 22)]), 1);
     for (port, balancing, misses) in [(40000, Balancing::default(), 0), (40001, Balancing::Client, 1)] {
-        site.world.services[0].balancing = balancing;
+        site.topology.services[0].balancing = balancing;
         site.apply();
         let stream = |protocol| conversations(BOTH[0], protocol, XDP, port).remove(0).remove(0);
-        let segment = stream(Protocol::Tcp).frame(&site.world, |packet| packet.ack(1));
-        let datagram = stream(Protocol::Udp).frame(&site.world, |packet| packet);
+        let segment = stream(Protocol::Tcp).frame(&site.topology, |packet| packet.ack(1));
+        let datagram = stream(Protocol::Udp).frame(&site.topology, |packet| packet);
         let node = &mut site.nodes[0];
-        send(node, XDP, &stream(Protocol::Tcp).frame(&site.world, Packet::syn));
+        send(node, XDP, &stream(Protocol::Tcp).frame(&site.topology, Packet::syn));
         send(node, XDP, &datagram);
         // A busy machine may let more than one tick pass, but not during all attempts.
         let is_seen = (0..3).any(|_| {
@@ -169,41 +170,41 @@ fn a_connection_outlasts_a_tick_in_the_cache_unless_its_idle_time_matters() {
 
 #[test]
 fn a_syn_invalidates_the_action_of_an_untracked_connection_from_its_port() {
-    let site = Site::new(world(BOTH[0], &[web(1, 22)]), 1);
+    let site = Site::new(topology(BOTH[0], &[web(1, 22)]), 1);
     let stream = conversations(BOTH[0], Protocol::Tcp, XDP, 40000).remove(0).remove(0);
-    let segment = stream.frame(&site.world, |packet| packet.ack(1));
+    let segment = stream.frame(&site.topology, |packet| packet.ack(1));
     send(&site.nodes[0], XDP, &segment);
-    send(&site.nodes[0], XDP, &stream.frame(&site.world, Packet::syn));
+    send(&site.nodes[0], XDP, &stream.frame(&site.topology, Packet::syn));
     assert_eq!(site.nodes[0].run(XDP, &segment).unwrap().cache_misses, 1);
 }
 
-/// The initial world with one difference.
-fn changed(underlay: Family, rng: &mut StdRng) -> World {
-    let mut world = world(underlay, &TASKS);
+/// The initial topology with one difference.
+fn changed(underlay: Family, rng: &mut StdRng) -> Topology {
+    let mut topology = topology(underlay, &TASKS);
     let task = rng.random_range(0..TASKS.len());
     match rng.random_range(0..16) {
-        0 => world.tasks[task].host = 99,
-        1 => world.tasks[task].node = 2,
-        2 => world.tasks[task].draining = true,
-        3 => world.tasks[task].service = None,
-        4 => world.tasks.push(web(2, 24)),
-        5 => world.services[0].ports.clear(),
-        6 => world.services[0].ports.iter_mut().for_each(|port| port.published = 22),
-        7 => world.services[0].vips.clear(),
-        8 => world.services[0].return_path = ReturnPath::Direct,
-        9 => world.services[0].balancing = Balancing::PreferLocal,
-        10 => world.services[0].balancing = *[Balancing::RoundRobin, Balancing::Client].choose(rng).unwrap(),
-        11 => world.ban = BOTH.map(|family| Subnet::host(family.client(7).parse().unwrap())).to_vec(),
-        12 => world.unresolved = vec![1],
-        13 => world.mtu = 1400,
+        0 => topology.tasks[task].host = 99,
+        1 => topology.tasks[task].node = 2,
+        2 => topology.tasks[task].draining = true,
+        3 => topology.tasks[task].service = None,
+        4 => topology.tasks.push(web(2, 24)),
+        5 => topology.services[0].ports.clear(),
+        6 => topology.services[0].ports.iter_mut().for_each(|port| port.published = 22),
+        7 => topology.services[0].vips.clear(),
+        8 => topology.services[0].return_path = ReturnPath::Direct,
+        9 => topology.services[0].balancing = Balancing::PreferLocal,
+        10 => topology.services[0].balancing = *[Balancing::RoundRobin, Balancing::Client].choose(rng).unwrap(),
+        11 => topology.ban = BOTH.map(|family| Subnet::host(family.client(7).parse().unwrap())).to_vec(),
+        12 => topology.unresolved = vec![1],
+        13 => topology.mtu = 1400,
         _ => {}
     }
-    world
+    topology
 }
 
 /// A frame of the stream, now and then with something that the cache must notice.
-fn random_frame(stream: &Stream, protocol: Protocol, world: &World, rng: &mut StdRng) -> (Hook, Vec<u8>) {
-    let mut frame = stream.frame(world, |packet| {
+fn random_frame(stream: &Stream, protocol: Protocol, topology: &Topology, rng: &mut StdRng) -> (Hook, Vec<u8>) {
+    let mut frame = stream.frame(topology, |packet| {
         let packet = match (protocol, rng.random_range(0..24)) {
             (Protocol::Udp, 0) => packet.checksum(Checksum::Zero),
             (Protocol::Udp, _) => packet,
@@ -227,7 +228,7 @@ fn random_frame(stream: &Stream, protocol: Protocol, world: &World, rng: &mut St
 
 #[test]
 fn random_traffic_and_changes_have_the_same_results_with_and_without_the_cache() {
-    let mut site = Site::new(world(BOTH[0], &[]), 2);
+    let mut site = Site::new(topology(BOTH[0], &[]), 2);
     let [cached, uncached] = &mut site.nodes[..] else { panic!("two nodes") };
     // Tracing of verdicts bypasses the cache.
     let config = EventConfig { mask: event_mask::VERDICTS, sample_every: 1, rate_limit: 0, snaplen: 0 };
@@ -240,20 +241,20 @@ fn random_traffic_and_changes_have_the_same_results_with_and_without_the_cache()
         let protocol = [Protocol::Tcp, Protocol::Udp][bit(0)];
         let all = conversations(BOTH[bit(1)], protocol, [XDP, BULK][bit(2)], rng.random_range(20000..60000));
         for _ in 0..12 {
-            let world = changed(BOTH[bit(3)], rng);
+            let topology = changed(BOTH[bit(3)], rng);
             for node in &mut nodes {
-                node.apply(&world.desired(0), &world.facts(0)).unwrap();
+                node.apply(&topology.desired(0), &topology.facts(0)).unwrap();
             }
             let mut frames = Vec::new();
             for _ in 0..24 {
                 let streams = all.choose(rng).unwrap();
                 if protocol == Protocol::Tcp && rng.random_ratio(1, 5) {
-                    frames.push((streams[0].hook, streams[0].frame(&world, Packet::syn)));
+                    frames.push((streams[0].hook, streams[0].frame(&topology, Packet::syn)));
                     frames.extend(
-                        streams.get(1).map(|back| (back.hook, back.frame(&world, |packet| packet.syn().ack(1)))),
+                        streams.get(1).map(|back| (back.hook, back.frame(&topology, |packet| packet.syn().ack(1)))),
                     );
                 }
-                frames.extend(streams.iter().map(|stream| random_frame(stream, protocol, &world, rng)));
+                frames.extend(streams.iter().map(|stream| random_frame(stream, protocol, &topology, rng)));
             }
             compare(&nodes, &frames, seed);
         }

@@ -16,7 +16,7 @@ use mesh_daemon::datapath::balancing::Balancing;
 use mesh_daemon::datapath::desired::addr;
 
 use crate::check::{check, passes, redirects, turns_back};
-use crate::fixtures::{CLIENT_MAC, ROUTER, Site, V4, World, XDP, at, from_task, link, mac, uplink_mac, web};
+use crate::fixtures::{CLIENT_MAC, ROUTER, Site, Topology, V4, XDP, at, from_task, link, mac, uplink_mac, web};
 
 const TASK: u8 = 21;
 
@@ -94,7 +94,7 @@ impl Client {
 }
 
 fn site() -> Site {
-    Site::new(World::new(V4, &[web(0, TASK)]).with_web(), 1)
+    Site::new(Topology::new(V4, &[web(0, TASK)]).with_web(), 1)
 }
 
 const NEW: &[Counter] = &[FlowNew, Local];
@@ -112,7 +112,7 @@ fn clients_of(node: &Node, set: usize, key: impl Fn(Client) -> FlowKey) -> impl 
 }
 
 /// Clients of one set, whose siblings are full of established connections.
-fn rivals(node: &Node, count: usize) -> Vec<Client> {
+fn colliding_clients(node: &Node, count: usize) -> Vec<Client> {
     for sibling in 1..=WAYS {
         clients_of(node, sibling, Client::key).take(WAYS).for_each(|client| client.connects(node, NEW));
     }
@@ -140,10 +140,10 @@ fn an_ipv4_mapped_address_in_an_ipv6_header_reaches_no_frontend() {
 
 #[test]
 fn a_migration_keeps_the_backends_of_forwarded_connections() {
-    let mut site = Site::new(World::new(V4, &[web(1, 21)]).with_web(), 1);
+    let mut site = Site::new(Topology::new(V4, &[web(1, 21)]).with_web(), 1);
     let request = |host| Client { host, port: 40000 }.request();
     (1..20).for_each(|host| drop(site.nodes[0].once(XDP, &request(host).syn().build()).unwrap()));
-    site.world.tasks.extend([web(1, 22), web(2, 23)]);
+    site.topology.tasks.extend([web(1, 22), web(2, 23)]);
     site.apply();
     assert_eq!(site.nodes[0].migrate_flows().unwrap(), 0);
     for host in 1..20 {
@@ -171,7 +171,7 @@ fn a_full_set_overflows_into_its_siblings() {
 fn answered_floods_of_syns_and_datagrams_evict_no_connection() {
     let site = site();
     let node = &site.nodes[0];
-    let clients = rivals(node, 4 * WAYS);
+    let clients = colliding_clients(node, 4 * WAYS);
     let (established, flood) = clients.split_at(WAYS - 1);
     established.iter().for_each(|client| client.connects(node, NEW));
     for client in flood {
@@ -191,9 +191,9 @@ fn answered_floods_of_syns_and_datagrams_evict_no_connection() {
 #[test]
 fn above_the_flood_limit_new_connections_are_balanced_by_hash_and_not_recorded() {
     for balancing in [Balancing::Maglev, Balancing::RoundRobin, Balancing::LeastConnections, Balancing::Client] {
-        let mut world = World::new(V4, &[web(1, 21), web(1, 22), web(2, 23)]).with_web();
-        world.services[0].balancing = balancing;
-        let site = Site::new(world, 1);
+        let mut topology = Topology::new(V4, &[web(1, 21), web(1, 22), web(2, 23)]).with_web();
+        topology.services[0].balancing = balancing;
+        let site = Site::new(topology, 1);
         let node = &site.nodes[0];
         let unrecorded = |host| {
             let request = Client { host, port: 40000 }.request();
@@ -215,7 +215,7 @@ fn above_the_flood_limit_new_connections_are_balanced_by_hash_and_not_recorded()
 fn a_full_group_evicts_closed_then_unanswered_then_idle_flows() {
     let site = site();
     let node = &site.nodes[0];
-    let clients = rivals(node, WAYS + 3);
+    let clients = colliding_clients(node, WAYS + 3);
     let (first, late) = clients.split_at(WAYS);
     for client in first {
         client.opens(node, NEW);
@@ -258,7 +258,7 @@ fn a_full_group_evicts_closed_then_unanswered_then_idle_flows() {
 fn a_reset_from_either_side_closes_a_flow() {
     let site = site();
     let node = &site.nodes[0];
-    let clients = rivals(node, WAYS + 2);
+    let clients = colliding_clients(node, WAYS + 2);
     for client in &clients[..WAYS] {
         client.opens(node, NEW);
         client.receives(node, |packet| packet.syn().ack(2));
@@ -292,7 +292,7 @@ fn a_port_that_is_used_again_is_a_new_flow_in_the_same_entry() {
 
 #[test]
 fn a_syn_that_is_sent_again_reaches_the_same_task_and_is_one_flow() {
-    let site = Site::new(World::new(V4, &[web(0, 21), web(0, 22), web(0, 23)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[web(0, 21), web(0, 22), web(0, 23)]).with_web(), 1);
     let node = &site.nodes[0];
     for port in 40000..40032 {
         let syn = Client { host: 7, port }.request().syn().build();
@@ -315,7 +315,7 @@ const TRANSLATED: u16 = 56384;
 /// The ingress node at three addresses, and one task.
 fn site_of_many_addresses() -> Site {
     let mut site = site();
-    site.world.more_addresses = [SECOND, THIRD].map(|address| address.parse().unwrap()).to_vec();
+    site.topology.more_addresses = [SECOND, THIRD].map(|address| address.parse().unwrap()).to_vec();
     site.apply();
     site
 }
@@ -397,9 +397,9 @@ fn tasks_of(node: &Node, host: u8) -> BTreeSet<Vec<u8>> {
 #[test]
 fn affinity_keeps_all_flows_of_a_client_on_one_task() {
     for balancing in [Balancing::Client, Balancing::Maglev] {
-        let mut world = World::new(V4, &[web(0, 21), web(0, 22), web(0, 23)]).with_web();
-        world.services[0].balancing = balancing;
-        let site = Site::new(world, 1);
+        let mut topology = Topology::new(V4, &[web(0, 21), web(0, 22), web(0, 23)]).with_web();
+        topology.services[0].balancing = balancing;
+        let site = Site::new(topology, 1);
         let each: Vec<_> = (1..32).map(|host| tasks_of(&site.nodes[0], host)).collect();
         let all: BTreeSet<_> = each.iter().flatten().collect();
         assert_eq!(all.len(), 3, "all tasks serve somebody");

@@ -8,7 +8,8 @@ use mesh_common::drop::DropReason::Fragment;
 
 use crate::check::{check, drops, passes};
 use crate::fixtures::{
-    BOTH, BULK, CLIENT_MAC, Family, ROUTER, Site, V4, VIP, World, XDP, at, from_task, link, mac, red, uplink_mac, web,
+    BOTH, BULK, CLIENT_MAC, Family, ROUTER, Site, Topology, V4, VIP, XDP, at, from_task, link, mac, red, uplink_mac,
+    web,
 };
 
 const CLIENT: u8 = 11;
@@ -47,7 +48,7 @@ fn answer(is_echo: bool, client: &str, server: &str, port: u16) -> Packet {
 #[test]
 fn a_long_datagram_reaches_the_task_of_a_published_port_and_its_answer_the_client() {
     for nodes in [1, 2] {
-        let site = Site::new(World::new(V4, &[red(0, CLIENT), web(nodes - 1, TASK)]).with_web(), nodes);
+        let site = Site::new(Topology::new(V4, &[red(0, CLIENT), web(nodes - 1, TASK)]).with_web(), nodes);
         let (entry, home) = (&site.nodes[0], &site.nodes[nodes - 1]);
         for family in BOTH {
             let row = &format!("{family:?}, {nodes} nodes");
@@ -67,7 +68,7 @@ fn a_long_datagram_reaches_the_task_of_a_published_port_and_its_answer_the_clien
 #[test]
 fn a_long_datagram_and_a_long_echo_reach_a_task_by_its_vip() {
     for nodes in [1, 2] {
-        let site = Site::new(World::new(V4, &[red(0, CLIENT), web(nodes - 1, TASK)]).with_web(), nodes);
+        let site = Site::new(Topology::new(V4, &[red(0, CLIENT), web(nodes - 1, TASK)]).with_web(), nodes);
         let (near, far) = (&site.nodes[0], &site.nodes[nodes - 1]);
         for (family, is_echo) in BOTH.into_iter().flat_map(|family| [(family, false), (family, true)]) {
             let row = &format!("{family:?}, echo {is_echo}, {nodes} nodes");
@@ -86,7 +87,7 @@ fn a_long_datagram_and_a_long_echo_reach_a_task_by_its_vip() {
 
 #[test]
 fn a_task_sends_long_datagrams_to_the_outside() {
-    let site = Site::new(World::new(V4, &[red(0, CLIENT)]), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, CLIENT)]), 1);
     let node = &site.nodes[0];
     for family in BOTH {
         let [sent, _] = exchange(false, &family.host(CLIENT), &family.client(7), 53);
@@ -106,7 +107,7 @@ fn a_task_sends_long_datagrams_to_the_outside() {
 /// Nobody waits for the first one: a service's neighbour drops what comes before it, a node leaves it to its host.
 #[test]
 fn a_fragment_that_comes_before_the_first_is_counted() {
-    let site = Site::new(World::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
     let node = &site.nodes[0];
     let later = |family: Family, sent: Packet| fragments(&sent, 1000).remove(if family == V4 { 1 } else { 2 });
     for family in BOTH {

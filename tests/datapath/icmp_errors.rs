@@ -7,7 +7,7 @@ use mesh_common::drop::DropReason::{SpoofedAddress, SpoofedReply, UnknownFlow};
 
 use crate::check::{check, drops, left_to_the_host, passes, redirects, turns_back};
 use crate::fixtures::{
-    BOTH, BULK, CLIENT_MAC, Family, INGRESS, RED, ROUTER, Site, V4, VIP, World, XDP, at, from_task, mac, red,
+    BOTH, BULK, CLIENT_MAC, Family, INGRESS, RED, ROUTER, Site, Topology, V4, VIP, XDP, at, from_task, mac, red,
     uplink_mac, web,
 };
 
@@ -48,7 +48,7 @@ fn quote(family: Family, packet: Packet, before: &Packet) -> Vec<u8> {
 #[test]
 fn an_icmp_error_of_a_router_reaches_the_task_behind_a_published_port() {
     for underlay in BOTH {
-        let site = Site::new(World::new(underlay, &[web(1, TASK)]).with_web(), 2);
+        let site = Site::new(Topology::new(underlay, &[web(1, TASK)]).with_web(), 2);
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
         for family in BOTH {
             for (name, published, target, ask, answer) in EXCHANGES {
@@ -61,7 +61,7 @@ fn an_icmp_error_of_a_router_reaches_the_task_behind_a_published_port() {
                     let error = icmp_error(&*router, &*family.node(0), kind, code, rest, quoted.clone());
                     let comes = error.clone().macs(CLIENT_MAC, uplink_mac(0));
                     let seen = entry.run(BULK, &comes.build()).unwrap().frame;
-                    let outer = site.world.our_tunnel((0, 1), INGRESS, error.macs(ROUTER, mac(TASK)), &seen);
+                    let outer = site.topology.our_tunnel((0, 1), INGRESS, error.macs(ROUTER, mac(TASK)), &seen);
                     check(entry, XDP, row, comes.clone(), &passes());
                     check(entry, BULK, row, comes, &turns_back(&*outer).counting(&[Forwarded]));
 
@@ -86,7 +86,7 @@ fn an_icmp_error_of_a_router_reaches_the_task_behind_a_published_port() {
 #[test]
 fn an_icmp_error_of_a_task_reaches_the_client_of_a_published_port() {
     for nodes in [1, 2] {
-        let site = Site::new(World::new(V4, &[web(nodes - 1, TASK)]).with_web(), nodes);
+        let site = Site::new(Topology::new(V4, &[web(nodes - 1, TASK)]).with_web(), nodes);
         let (entry, home) = (&site.nodes[0], &site.nodes[nodes - 1]);
         for family in BOTH {
             let (_, published, target, ask, _) = EXCHANGES[1];
@@ -109,7 +109,7 @@ fn an_icmp_error_of_a_task_reaches_the_client_of_a_published_port() {
                 continue;
             }
             let seen = home.run(from_task(0), &error.clone().build()).unwrap().frame;
-            let outer = site.world.our_tunnel((1, 0), INGRESS, report.clone(), &seen);
+            let outer = site.topology.our_tunnel((1, 0), INGRESS, report.clone(), &seen);
             check(home, from_task(0), "there", error, &redirects(&*outer).counting(&[Reply, ErrorReturned]));
             check(entry, BULK, "back", outer, &redirects(report).counting(&[ReplyForwarded]));
         }
@@ -119,7 +119,7 @@ fn an_icmp_error_of_a_task_reaches_the_client_of_a_published_port() {
 #[test]
 fn icmp_errors_pass_between_a_vips_client_and_its_task() {
     for nodes in [1, 2] {
-        let site = Site::new(World::new(V4, &[red(0, CLIENT), web(nodes - 1, TASK)]).with_web(), nodes);
+        let site = Site::new(Topology::new(V4, &[red(0, CLIENT), web(nodes - 1, TASK)]).with_web(), nodes);
         let (near, far) = (&site.nodes[0], &site.nodes[nodes - 1]);
         for family in BOTH {
             let (_, _, _, ask, answer) = EXCHANGES[1];
@@ -165,7 +165,7 @@ fn icmp_errors_pass_between_a_vips_client_and_its_task() {
 
 #[test]
 fn an_error_about_nothing_of_ours_is_not_taken() {
-    let site = Site::new(World::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
     let node = &site.nodes[0];
     for family in BOTH {
         let (kind, code, rest) = kinds(family)[0];
@@ -187,11 +187,11 @@ fn an_error_about_nothing_of_ours_is_not_taken() {
         let other = error(&family.host(TASK), &family.client(7), udp(&*client, &*at(&family.host(CLIENT), 53)));
         check(node, from_task(1), "for another", other.macs(mac(TASK), ROUTER), &drops(SpoofedAddress));
         let lie = error(&router, &family.client(7), udp(&*client, &*at(&here, 5353))).macs(mac(TASK), ROUTER);
-        let lie = site.world.tunnel((1, 0), INGRESS, lie);
+        let lie = site.topology.tunnel((1, 0), INGRESS, lie);
         check(node, BULK, "not from where it went", lie, &drops(SpoofedReply));
         let (own, other) = (family.host(CLIENT), family.host(13));
         let direct = error(&other, &own, udp(&*at(&own, 1), &*at(&other, 1))).macs(mac(13), mac(CLIENT));
-        let comes = site.world.tunnel((1, 0), RED, &direct);
+        let comes = site.topology.tunnel((1, 0), RED, &direct);
         check(node, BULK, "between tasks", comes, &redirects(direct).counting(&[DecapTc]));
     }
 }

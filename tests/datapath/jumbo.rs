@@ -5,7 +5,7 @@ use mesh_common::counter::Counter::{DecapXdp, FlowNew, Forwarded, Local};
 use mesh_common::drop::DropReason::TooBig;
 
 use crate::check::{check, redirects, turns_back};
-use crate::fixtures::{BOTH, CLIENT_MAC, INGRESS, ROUTER, Site, V4, World, XDP, at, mac, uplink_mac, web};
+use crate::fixtures::{BOTH, CLIENT_MAC, INGRESS, ROUTER, Site, Topology, V4, XDP, at, mac, uplink_mac, web};
 
 const TASK: u8 = 21;
 /// Bytes of the largest packet that fits into a tunnel.
@@ -13,7 +13,7 @@ const MAX_INNER_LEN: usize = 9000 - 50;
 
 #[test]
 fn a_frame_of_nine_thousand_bytes_goes_its_way_whole() {
-    let site = Site::new(World { mtu: 9000, ..World::new(V4, &[web(1, TASK)]).with_web() }, 2);
+    let site = Site::new(Topology { mtu: 9000, ..Topology::new(V4, &[web(1, TASK)]).with_web() }, 2);
     let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
     for family in BOTH {
         let headers = if family == V4 { 28 } else { 48 };
@@ -26,7 +26,7 @@ fn a_frame_of_nine_thousand_bytes_goes_its_way_whole() {
         for size in [4000, MAX_INNER_LEN] {
             let row = format!("{size} {family:?}");
             let seen = entry.run(XDP, &from_outside(size).build()).unwrap().frame;
-            let outer = site.world.our_tunnel((0, 1), INGRESS, ask(size).macs(ROUTER, mac(TASK)), &seen);
+            let outer = site.topology.our_tunnel((0, 1), INGRESS, ask(size).macs(ROUTER, mac(TASK)), &seen);
             check(entry, XDP, &row, from_outside(size), &turns_back(&*outer).counting(&[Forwarded]));
             let arrives = udp(&*client, &*at(&family.host(TASK), 53))
                 .payload((0..=255).cycle().take(size - headers).collect::<Vec<u8>>())

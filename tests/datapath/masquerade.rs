@@ -10,7 +10,7 @@ use mesh_daemon::datapath::desired::{PortRange, Service};
 
 use crate::check::{check, drops, left_to_the_host, passes, redirects};
 use crate::fixtures::{
-    BOTH, BULK, CLIENT_MAC, Family, GATEWAY, ROUTER, Site, V4, V6, World, XDP, at, blue, from_task, link, mac, red,
+    BOTH, BULK, CLIENT_MAC, Family, GATEWAY, ROUTER, Site, Topology, V4, V6, XDP, at, blue, from_task, link, mac, red,
     uplink_mac, web,
 };
 
@@ -18,7 +18,7 @@ const TASK: u8 = 21;
 const CLIENT: u8 = 7;
 
 fn site() -> Site {
-    Site::new(World::new(V4, &[red(0, 11), blue(0, 12), web(0, TASK)]).with_web(), 1)
+    Site::new(Topology::new(V4, &[red(0, 11), blue(0, 12), web(0, TASK)]).with_web(), 1)
 }
 
 /// The source port of a frame without a tunnel.
@@ -113,16 +113,16 @@ fn refusals() -> Vec<(&'static str, usize, Family, String, DropReason)> {
 
 #[test]
 fn what_may_not_leave_is_rejected_with_the_reason() {
-    let mut world = World::new(V4, &[red(0, 11), blue(0, 12), web(0, TASK)]).with_web();
+    let mut topology = Topology::new(V4, &[red(0, 11), blue(0, 12), web(0, TASK)]).with_web();
     // Networks that the task has no part in: of one the subnets are known, of the other the VIPs.
-    world.more_networks = vec![("green", 0x1003, &["10.7.0.0/16", "fd07::/64"]), ("grey", 0x1004, &[])];
-    world.services.push(Service {
+    topology.more_networks = vec![("green", 0x1003, &["10.7.0.0/16", "fd07::/64"]), ("grey", 0x1004, &[])];
+    topology.services.push(Service {
         name: "grey".to_owned(),
         network: "grey".to_owned(),
         vips: ["10.8.0.80", "fd08::50"].map(|vip| vip.parse().unwrap()).to_vec(),
         ..Service::default()
     });
-    let site = Site::new(world, 1);
+    let site = Site::new(topology, 1);
     let node = &site.nodes[0];
     for (row, task, family, to, reason) in refusals() {
         let row = &format!("{row} {family:?}");
@@ -184,9 +184,9 @@ fn what_names_no_one_host_is_dropped_without_a_word() {
 
 #[test]
 fn a_node_without_an_address_of_the_family_says_that_there_is_no_way() {
-    let mut world = World::new(V4, &[red(0, 11)]);
-    world.without_source = vec![V6];
-    let site = Site::new(world, 1);
+    let mut topology = Topology::new(V4, &[red(0, 11)]);
+    topology.without_source = vec![V6];
+    let site = Site::new(topology, 1);
     let from = at(&V6.host(11), 4000);
     let syn = tcp(&*from, "[2001:db8:c::7]:443").seq(1000).syn().macs(mac(11), ROUTER);
     let reset = tcp("[2001:db8:c::7]:443", &*from).rst().window(0).seq(0).ack(1001).id(0).macs(ROUTER, mac(11));
@@ -251,9 +251,9 @@ fn errors_about_a_flow_reach_the_task_it_is_of() {
 /// As many flows to one end as the range has ports, no more.
 #[test]
 fn when_every_snat_port_is_in_use_the_next_flow_is_refused() {
-    let mut world = World::new(V4, &[red(0, 11)]);
-    world.masquerade_ports = PortRange { first: 61_000, last: 61_000 };
-    let site = Site::new(world, 1);
+    let mut topology = Topology::new(V4, &[red(0, 11)]);
+    topology.masquerade_ports = PortRange { first: 61_000, last: 61_000 };
+    let site = Site::new(topology, 1);
     let node = &site.nodes[0];
     let ask = |port: u16, to: &str| tcp(&*at("10.0.0.11", port), to).seq(1000).syn().macs(mac(11), ROUTER);
     let leaves = |port, to| {
@@ -323,10 +323,10 @@ fn segment(src: &str, dst: &str) -> Packet {
 
 #[test]
 fn a_service_that_publishes_the_snat_ports_gets_its_clients_and_nobodys_answers() {
-    let mut world = World::new(V4, &[red(0, 11), web(0, TASK)]).with_web();
+    let mut topology = Topology::new(V4, &[red(0, 11), web(0, TASK)]).with_web();
     let ports = |protocol| (61_000..=65_535).map(move |port| Port::new(protocol, port, 80));
-    world.services[0].ports = ports(Protocol::Tcp).chain(ports(Protocol::Udp)).collect();
-    let site = Site::new(world, 1);
+    topology.services[0].ports = ports(Protocol::Tcp).chain(ports(Protocol::Udp)).collect();
+    let site = Site::new(topology, 1);
     let talks: [(Ask, _); 2] = [(|src, dst| tcp(src, dst).syn(), BULK), (|src, dst| udp(src, dst), XDP)];
     for (say, hook) in talks {
         let (node, server) = (&site.nodes[0], at(&V4.client(CLIENT), 443));

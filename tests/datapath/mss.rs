@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
 use crate::fixtures::{
-    BOTH, BULK, CLIENT_MAC, Family, ROUTER, Site, V4, VIP, World, XDP, at, from_task, mac, red, uplink_mac, web,
+    BOTH, BULK, CLIENT_MAC, Family, ROUTER, Site, Topology, V4, VIP, XDP, at, from_task, mac, red, uplink_mac, web,
 };
 
 const CLIENT: u8 = 11;
@@ -52,9 +52,9 @@ fn clamped(family: Family, underlay: Family, sent: &[u8], place: Option<usize>) 
 #[test]
 fn both_ends_of_a_connection_through_a_tunnel_get_a_clamped_mss() {
     for underlay in BOTH {
-        let site = Site::new(World::new(underlay, &[red(0, CLIENT), web(1, TASK)]).with_web(), 2);
+        let site = Site::new(Topology::new(underlay, &[red(0, CLIENT), web(1, TASK)]).with_web(), 2);
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
-        let tunnel = 14 + site.world.header() + 16;
+        let tunnel = 14 + site.topology.header() + 16;
         for family in BOTH {
             for (row, sent, place) in SENT {
                 let row = &format!("{row} {family:?} over {underlay:?}");
@@ -81,7 +81,7 @@ fn both_ends_of_a_connection_through_a_tunnel_get_a_clamped_mss() {
 
 #[test]
 fn it_is_found_among_any_options() {
-    let site = Site::new(World::new(V4, &[red(0, CLIENT), red(1, 13)]), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, CLIENT), red(1, 13)]), 1);
     // Nothing, SACK, window scale, and an option that nobody knows.
     let others = [&[1][..], &[4, 2], &[3, 3, 7], &[253, 6, 1, 2, 3, 4]];
     let strategy = (proptest::collection::vec(0..others.len(), 0..5), 0..=5usize, 500u16..);
@@ -103,7 +103,7 @@ fn it_is_found_among_any_options() {
                 tcp(&*src, &*dst).syn().tcp_options_raw(&options(size)).macs(mac(CLIENT), mac(13)).build()
             };
             let sent = site.nodes[0].run(from_task(0), &segment(size)).unwrap().frame;
-            prop_assert_eq!(&sent[14 + site.world.header() + 16..], &segment(size.min(1410))[..]);
+            prop_assert_eq!(&sent[14 + site.topology.header() + 16..], &segment(size.min(1410))[..]);
             Ok(())
         })
         .unwrap();
@@ -111,7 +111,7 @@ fn it_is_found_among_any_options() {
 
 #[test]
 fn without_a_tunnel_it_stays() {
-    let site = Site::new(World::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
     let node = &site.nodes[0];
     for family in BOTH {
         let (client, orig_dst) = (at(&family.client(7), PORT), at(&family.node(0), 8080));

@@ -15,8 +15,8 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
 use crate::fixtures::{
-    BOTH, BULK, CLIENT_MAC, Family, INGRESS, RED, ROUTER, Site, V4, V6, VIP, World, XDP, at, from_task, link, mac, red,
-    uplink_mac, web,
+    BOTH, BULK, CLIENT_MAC, Family, INGRESS, RED, ROUTER, Site, Topology, V4, V6, VIP, XDP, at, from_task, link, mac,
+    red, uplink_mac, web,
 };
 
 fn runner(cases: u32) -> TestRunner {
@@ -41,7 +41,7 @@ fn ip(text: &str) -> Addr {
 
 /// The task that a frame which was balanced goes to, wherever that is.
 fn leads_to(site: &Site, outcome: &Outcome) -> Mac {
-    let outer = 14 + site.world.header() + 16;
+    let outer = 14 + site.topology.header() + 16;
     let is_tunnelled = outcome.frame[..6] == uplink_mac(1) || outcome.frame[..6] == uplink_mac(0);
     let at = if is_tunnelled { outer } else { 0 };
     Mac { bytes: outcome.frame[at..at + 6].try_into().unwrap() }
@@ -50,7 +50,7 @@ fn leads_to(site: &Site, outcome: &Outcome) -> Mac {
 #[test]
 fn both_programs_of_every_node_choose_the_backend_that_user_space_names() {
     let tasks = [red(0, 11), web(0, 21), web(0, 22), web(1, 23), web(1, 24), web(1, 25), red(1, 11 + 1)];
-    let site = Site::new(World::new(V4, &tasks).with_web(), 2);
+    let site = Site::new(Topology::new(V4, &tasks).with_web(), 2);
     let strategy = (family(), any::<u8>(), 1u16.., any::<bool>());
     runner(300)
         .run(&strategy, |(family, client, port, is_tcp)| {
@@ -82,7 +82,8 @@ fn both_programs_of_every_node_choose_the_backend_that_user_space_names() {
 
 #[test]
 fn a_task_reaches_the_backend_that_user_space_names() {
-    let site = Site::new(World::new(V4, &[red(0, 11), web(0, 21), web(0, 22), web(1, 23), web(1, 24)]).with_web(), 1);
+    let site =
+        Site::new(Topology::new(V4, &[red(0, 11), web(0, 21), web(0, 22), web(1, 23), web(1, 24)]).with_web(), 1);
     let strategy = (family(), 1u16.., 1u16.., 0..3u8);
     runner(300)
         .run(&strategy, |(family, client_port, port, kind)| {
@@ -116,7 +117,7 @@ fn a_task_reaches_the_backend_that_user_space_names() {
 /// Sums that are made from scratch, in user space, against those that programs change by what changed.
 #[test]
 fn what_a_program_translates_is_as_if_it_had_been_sent_so() {
-    let site = Site::new(World::new(V4, &[red(0, 11), web(0, 21)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, 11), web(0, 21)]).with_web(), 1);
     let node = &site.nodes[0];
     let payload = proptest::collection::vec(any::<u8>(), 0..120);
     let strategy = (family(), 1u16.., 1u16.., 0..3u8, payload, any::<u8>());
@@ -257,7 +258,7 @@ fn is_run_by_tc(frame: &[u8]) -> bool {
 }
 
 /// Frames to begin with: of every kind that an uplink may see.
-fn of_an_uplink(world: &World) -> Vec<Vec<u8>> {
+fn of_an_uplink(topology: &Topology) -> Vec<Vec<u8>> {
     let mut frames = vec![arp_request(CLIENT_MAC, "192.0.2.9", "192.0.2.1"), ethernet(0x88cc, vec![0; 46])];
     for family in BOTH {
         let (here, there, client) = (family.node(0), family.node(1), at(&family.client(7), 40000));
@@ -268,10 +269,10 @@ fn of_an_uplink(world: &World) -> Vec<Vec<u8>> {
             icmp_echo(&*src, &*dst),
             tcp(&*client, &*at(&here, 8080)).syn(),
         ];
-        let tunnel = |inner: &Packet| world.tunnel((1, 0), RED, inner.clone().macs(mac(13), mac(11)));
+        let tunnel = |inner: &Packet| topology.tunnel((1, 0), RED, inner.clone().macs(mac(13), mac(11)));
         frames.extend(inner.iter().map(tunnel));
         let reply = udp(&*at(&here, 5353), &*client).macs(mac(21), ROUTER);
-        frames.push(world.tunnel((1, 0), INGRESS, &reply));
+        frames.push(topology.tunnel((1, 0), INGRESS, &reply));
         frames.push(vxlan(RED, &there, &here, reply));
         frames.push(tcp(&*client, &*at(&here, 8080)).syn());
         frames.push(udp(&*client, &*at(&here, 5353)).payload("hello"));
@@ -285,9 +286,9 @@ fn of_an_uplink(world: &World) -> Vec<Vec<u8>> {
 fn an_uplink_passes_exactly_what_the_parser_says_is_not_ours() {
     for underlay in BOTH {
         let tasks = [red(0, 11), red(1, 13), web(0, 21), web(1, 22)];
-        let site = Site::new(World::new(underlay, &tasks).with_web(), 1);
+        let site = Site::new(Topology::new(underlay, &tasks).with_web(), 1);
         let node = &site.nodes[0];
-        let frames = of_an_uplink(&site.world);
+        let frames = of_an_uplink(&site.topology);
         let strategy = (0..frames.len(), mutations());
         runner(2000)
             .run(&strategy, |(at, mutations)| {
@@ -337,7 +338,7 @@ fn of_a_task() -> Vec<Vec<u8>> {
 
 #[test]
 fn nothing_leaves_a_task_that_does_not_speak_for_itself() {
-    let site = Site::new(World::new(V4, &[red(0, 11), red(0, 12), red(1, 13), web(0, 21)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, 11), red(0, 12), red(1, 13), web(0, 21)]).with_web(), 1);
     let own: [Addr; 2] = BOTH.map(|family| ip(&family.host(11)));
     let frames = of_a_task();
     let strategy = (0..frames.len(), mutations());

@@ -12,7 +12,7 @@ use mesh_daemon::datapath::desired::{ReturnPath, addr};
 
 use crate::check::{check, drops, left_to_the_host, passes, redirects, turns_back};
 use crate::fixtures::{
-    BOTH, BULK, CLIENT_MAC, Family, INGRESS, ROUTER, Site, V4, World, XDP, at, from_task, mac, uplink_mac, web,
+    BOTH, BULK, CLIENT_MAC, Family, INGRESS, ROUTER, Site, Topology, V4, XDP, at, from_task, mac, uplink_mac, web,
 };
 
 const TASK: u8 = 21;
@@ -69,7 +69,7 @@ fn from_outside(packet: Packet) -> Packet {
 #[test]
 fn a_backend_elsewhere_gets_the_packet_as_it_came_and_answers_through_the_ingress_node() {
     for underlay in BOTH {
-        let site = Site::new(World::new(underlay, &[web(1, TASK)]).with_web(), 2);
+        let site = Site::new(Topology::new(underlay, &[web(1, TASK)]).with_web(), 2);
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
         for family in BOTH {
             for exchange in &EXCHANGES {
@@ -77,7 +77,7 @@ fn a_backend_elsewhere_gets_the_packet_as_it_came_and_answers_through_the_ingres
                 let Ends { client, orig_dst, task } = ends(family, exchange);
                 let ask = (exchange.ask)(&client, &orig_dst);
                 let seen = entry.run(XDP, &from_outside(ask.clone()).build()).unwrap().frame;
-                let outer = site.world.our_tunnel((0, 1), INGRESS, ask.clone().macs(ROUTER, mac(TASK)), &seen);
+                let outer = site.topology.our_tunnel((0, 1), INGRESS, ask.clone().macs(ROUTER, mac(TASK)), &seen);
                 for hook in [XDP, BULK] {
                     let expect = turns_back(&*outer).counting(&[Forwarded]);
                     check(entry, hook, &row, from_outside(ask.clone()), &expect);
@@ -88,7 +88,7 @@ fn a_backend_elsewhere_gets_the_packet_as_it_came_and_answers_through_the_ingres
 
                 let answer = |from: &str| (exchange.answer)(from, &client).macs(mac(TASK), ROUTER);
                 let seen = home.run(from_task(0), &answer(&task).build()).unwrap().frame;
-                let outer = site.world.our_tunnel((1, 0), INGRESS, answer(&orig_dst), &seen);
+                let outer = site.topology.our_tunnel((1, 0), INGRESS, answer(&orig_dst), &seen);
                 check(home, from_task(0), &row, answer(&task), &redirects(&*outer).counting(&[Reply]));
                 check(entry, XDP, &row, &*outer, &passes());
                 check(entry, BULK, &row, outer, &redirects(answer(&orig_dst)).counting(&[ReplyForwarded]));
@@ -100,7 +100,7 @@ fn a_backend_elsewhere_gets_the_packet_as_it_came_and_answers_through_the_ingres
 #[test]
 fn a_flow_remembers_its_original_destination_and_ingress() {
     for underlay in BOTH {
-        let site = Site::new(World::new(underlay, &[web(1, TASK)]).with_web(), 2);
+        let site = Site::new(Topology::new(underlay, &[web(1, TASK)]).with_web(), 2);
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
         for family in BOTH {
             let exchange = &EXCHANGES[1];
@@ -125,7 +125,7 @@ fn a_flow_remembers_its_original_destination_and_ingress() {
 
 #[test]
 fn a_backend_on_the_ingress_node_is_reached_without_a_tunnel() {
-    let site = Site::new(World::new(V4, &[web(0, TASK)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[web(0, TASK)]).with_web(), 1);
     let node = &site.nodes[0];
     for family in BOTH {
         for exchange in &EXCHANGES {
@@ -147,7 +147,7 @@ fn a_backend_on_the_ingress_node_is_reached_without_a_tunnel() {
 
 #[test]
 fn header_options_travel_with_the_packet() {
-    let site = Site::new(World::new(V4, &[web(0, TASK)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[web(0, TASK)]).with_web(), 1);
     let Ends { client, orig_dst, task } = ends(V4, &EXCHANGES[0]);
     let ask = |dst: &str| tcp(&*client, dst).syn().ip_options(&[1; 8]);
     for hook in [XDP, BULK] {
@@ -158,9 +158,9 @@ fn header_options_travel_with_the_packet() {
 
 #[test]
 fn a_direct_return_leaves_with_the_original_destination_and_no_tunnel() {
-    let mut world = World::new(V4, &[web(1, TASK)]).with_web();
-    world.services[0].return_path = ReturnPath::Direct;
-    let site = Site::new(world, 2);
+    let mut topology = Topology::new(V4, &[web(1, TASK)]).with_web();
+    topology.services[0].return_path = ReturnPath::Direct;
+    let site = Site::new(topology, 2);
     let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
     for family in BOTH {
         for exchange in &EXCHANGES {
@@ -178,16 +178,16 @@ fn a_direct_return_leaves_with_the_original_destination_and_no_tunnel() {
 /// A process of a node has an address of the node, and its kernel takes no packet from there that comes from outside.
 #[test]
 fn a_node_that_is_the_client_is_answered_through_the_ingress_node_whatever_the_service_says() {
-    let mut world = World::new(V4, &[web(1, TASK)]).with_web();
-    world.services[0].return_path = ReturnPath::Direct;
-    let site = Site::new(world, 2);
+    let mut topology = Topology::new(V4, &[web(1, TASK)]).with_web();
+    topology.services[0].return_path = ReturnPath::Direct;
+    let site = Site::new(topology, 2);
     let home = &site.nodes[1];
     for family in BOTH {
         // The ingress node, and that of the task.
         for client in [0, 1] {
             let (client, orig_dst) = (at(&family.node(client), PORT), at(&family.node(0), 8080));
             let asks = tcp(&*client, &*orig_dst).syn().macs(ROUTER, mac(TASK));
-            home.run(BULK, &site.world.tunnel((0, 1), INGRESS, asks).build()).unwrap();
+            home.run(BULK, &site.topology.tunnel((0, 1), INGRESS, asks).build()).unwrap();
             check_answered_by(&site, 0, &client, &orig_dst, &at(&family.host(TASK), 80));
         }
     }
@@ -197,17 +197,17 @@ fn a_node_that_is_the_client_is_answered_through_the_ingress_node_whatever_the_s
 #[test]
 fn replies_follow_an_address_to_another_node() {
     const FLOATING: &str = "192.0.2.200";
-    let mut world = World::new(V4, &[web(1, TASK)]).with_web();
-    world.more_addresses = vec![FLOATING.parse().unwrap()];
-    let site = Site::new(world, 2);
+    let mut topology = Topology::new(V4, &[web(1, TASK)]).with_web();
+    topology.more_addresses = vec![FLOATING.parse().unwrap()];
+    let site = Site::new(topology, 2);
     let home = &site.nodes[1];
     let (client, orig_dst, task) = (at(&V4.client(7), PORT), at(FLOATING, 8080), at(&V4.host(TASK), 80));
     let opens = tcp(&*client, &*orig_dst).syn().macs(ROUTER, mac(TASK));
-    home.run(BULK, &site.world.tunnel((0, 1), INGRESS, opens).build()).unwrap();
+    home.run(BULK, &site.topology.tunnel((0, 1), INGRESS, opens).build()).unwrap();
     let goes_on = |src, dst| tcp(&*client, &*orig_dst).ack(2).macs(src, dst);
     // Flows are looked at once a tick, which is that long where a second has 100 jiffies.
     std::thread::sleep(Duration::from_millis(2_600));
-    home.run(BULK, &site.world.tunnel((2, 1), INGRESS, goes_on(ROUTER, mac(TASK))).build()).unwrap();
+    home.run(BULK, &site.topology.tunnel((2, 1), INGRESS, goes_on(ROUTER, mac(TASK))).build()).unwrap();
     check_answered_by(&site, 2, &client, &orig_dst, &task);
     home.run(XDP, &goes_on(CLIENT_MAC, uplink_mac(1)).build()).unwrap();
     let answer = |from: &str| tcp(from, &*client).ack(2).macs(mac(TASK), ROUTER);
@@ -219,13 +219,13 @@ fn replies_follow_an_address_to_another_node() {
 fn check_answered_by(site: &Site, entry: usize, client: &str, orig_dst: &str, task: &str) {
     let answer = |from: &str| tcp(from, client).ack(2).macs(mac(TASK), ROUTER);
     let seen = site.nodes[1].run(from_task(0), &answer(task).build()).unwrap().frame;
-    let outer = site.world.our_tunnel((1, entry), INGRESS, answer(orig_dst), &seen);
+    let outer = site.topology.our_tunnel((1, entry), INGRESS, answer(orig_dst), &seen);
     check(&site.nodes[1], from_task(0), client, answer(task), &redirects(outer).counting(&[Reply]));
 }
 
 #[test]
 fn what_is_not_published_is_left_to_the_host() {
-    let site = Site::new(World::new(V4, &[web(1, TASK)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[web(1, TASK)]).with_web(), 1);
     for family in BOTH {
         let (client, here, there) = (at(&family.client(7), PORT), family.node(0), family.node(1));
         let published = tcp(&*client, &*at(&here, 8080)).syn();
@@ -251,10 +251,10 @@ fn what_is_not_published_is_left_to_the_host() {
 
 #[test]
 fn a_node_forwards_only_replies_from_its_own_published_ports() {
-    let site = Site::new(World::new(V4, &[web(1, TASK)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[web(1, TASK)]).with_web(), 1);
     for family in BOTH {
         let (client, here) = (at(&family.client(7), PORT), family.node(0));
-        let reply = |packet: Packet| site.world.tunnel((1, 0), INGRESS, packet.macs(mac(TASK), ROUTER));
+        let reply = |packet: Packet| site.topology.tunnel((1, 0), INGRESS, packet.macs(mac(TASK), ROUTER));
         for (row, packet) in [
             ("another port of ours", tcp(&*at(&here, 22), &*client).syn().ack(1)),
             ("the port by the other protocol", udp(&*at(&here, 8080), &*client)),
@@ -271,7 +271,7 @@ fn a_node_forwards_only_replies_from_its_own_published_ports() {
 
 #[test]
 fn what_a_task_of_a_published_service_says_unasked_is_no_reply() {
-    let site = Site::new(World::new(V4, &[web(0, TASK)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[web(0, TASK)]).with_web(), 1);
     for family in BOTH {
         let client = at(&family.client(7), PORT);
         for packet in [
@@ -286,10 +286,10 @@ fn what_a_task_of_a_published_service_says_unasked_is_no_reply() {
 
 #[test]
 fn a_port_that_this_node_does_not_know_is_not_accepted_from_another() {
-    let site = Site::new(World::new(V4, &[web(0, TASK)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[web(0, TASK)]).with_web(), 1);
     for family in BOTH {
         let stranger = udp(&*at(&family.client(7), PORT), &*at(&family.node(1), 9)).macs(ROUTER, mac(TASK));
-        let outer = site.world.tunnel((1, 0), INGRESS, stranger);
+        let outer = site.topology.tunnel((1, 0), INGRESS, stranger);
         check(&site.nodes[0], XDP, "unknown", &outer, &drops(UnknownService).counting(&[DecapXdp]));
         check(&site.nodes[0], BULK, "unknown", &outer, &drops(UnknownService).counting(&[DecapTc]));
     }

@@ -8,7 +8,7 @@ use mesh_common::drop::DropReason::{NoBackend, TooBig, UnknownFlow};
 
 use crate::check::{check, redirects, turns_back};
 use crate::fixtures::{
-    BOTH, BULK, CLIENT_MAC, Family, INGRESS, ROUTER, Site, V4, V6, VIP, World, XDP, at, from_task, mac, red,
+    BOTH, BULK, CLIENT_MAC, Family, INGRESS, ROUTER, Site, Topology, V4, V6, VIP, XDP, at, from_task, mac, red,
     uplink_mac, web,
 };
 
@@ -76,7 +76,7 @@ fn resets(client: &str, orig_dst: &str) -> [(&'static str, Packet, Packet); 9] {
 
 #[test]
 fn a_segment_to_a_service_without_a_backend_is_reset() {
-    let site = Site::new(World::new(V4, &[red(0, CLIENT)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, CLIENT)]).with_web(), 1);
     for family in BOTH {
         for way in ways(family, 8080) {
             for (row, ask, reset) in resets(&way.client, &way.orig_dst) {
@@ -90,7 +90,7 @@ fn a_segment_to_a_service_without_a_backend_is_reset() {
 
 #[test]
 fn header_options_are_not_taken_for_data() {
-    let site = Site::new(World::new(V4, &[red(0, CLIENT)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, CLIENT)]).with_web(), 1);
     for way in ways(V4, 8080) {
         for (row, ask, reset) in resets(&way.client, &way.orig_dst) {
             let expect = turns_back(way.answer(reset)).refused(NoBackend);
@@ -102,7 +102,7 @@ fn header_options_are_not_taken_for_data() {
 
 #[test]
 fn a_segment_of_a_connection_that_nobody_knows_is_reset() {
-    let site = Site::new(World::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
     for family in BOTH {
         for way in ways(family, 8080) {
             let opens = |row: &str| row.contains("syn") && !row.contains("ack") || row.contains("sequence");
@@ -117,7 +117,7 @@ fn a_segment_of_a_connection_that_nobody_knows_is_reset() {
 
 #[test]
 fn a_datagram_to_a_service_without_a_backend_is_unreachable() {
-    let site = Site::new(World::new(V4, &[red(0, CLIENT)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, CLIENT)]).with_web(), 1);
     for family in BOTH {
         let quoted = 14 + if family == V4 { 28 } else { 48 };
         for way in ways(family, 5353) {
@@ -149,7 +149,7 @@ fn a_datagram_to_a_service_without_a_backend_is_unreachable() {
 #[test]
 fn what_does_not_fit_into_a_tunnel_is_answered_with_the_size_that_does() {
     for (underlay, room) in [(V4, 1450), (V6, 1430)] {
-        let site = Site::new(World::new(underlay, &[red(0, CLIENT), web(1, TASK)]).with_web(), 1);
+        let site = Site::new(Topology::new(underlay, &[red(0, CLIENT), web(1, TASK)]).with_web(), 1);
         for family in BOTH {
             let quoted = 14 + if family == V4 { 28 } else { 48 };
             for way in ways(family, 5353) {
@@ -185,18 +185,18 @@ fn family_addr(end: &str) -> std::net::IpAddr {
 #[test]
 fn a_backend_elsewhere_refuses_through_the_ingress_node() {
     for underlay in BOTH {
-        let site = Site::new(World::new(underlay, &[web(1, TASK)]).with_web(), 2);
+        let site = Site::new(Topology::new(underlay, &[web(1, TASK)]).with_web(), 2);
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
         for family in BOTH {
             let [way, _, _] = ways(family, 8080);
             let ask = tcp(&*way.client, &*way.orig_dst).seq(5).ack(77).payload("x");
             let seen = entry.run(XDP, &way.ask(ask.clone()).build()).unwrap().frame;
-            let outer = site.world.our_tunnel((0, 1), INGRESS, ask.clone().macs(ROUTER, mac(TASK)), &seen);
+            let outer = site.topology.our_tunnel((0, 1), INGRESS, ask.clone().macs(ROUTER, mac(TASK)), &seen);
             check(entry, XDP, "there", way.ask(ask), &turns_back(&*outer).counting(&[Forwarded]));
 
             let reset = tcp(&*way.orig_dst, &*way.client).rst().seq(77).window(0).id(0).ttl(64).macs(ROUTER, ROUTER);
             let seen = home.run(BULK, &outer).unwrap().frame;
-            let back = site.world.our_tunnel((1, 0), INGRESS, &reset, &seen);
+            let back = site.topology.our_tunnel((1, 0), INGRESS, &reset, &seen);
             let expect = turns_back(&*back).refused(UnknownFlow).counting(&[DecapTc]);
             check(home, BULK, "a connection that nobody knows", outer, &expect);
             check(entry, BULK, "back", back, &redirects(reset).counting(&[ReplyForwarded]));
@@ -208,9 +208,9 @@ fn a_backend_elsewhere_refuses_through_the_ingress_node() {
 #[test]
 fn who_is_sent_to_a_task_that_is_gone_is_refused_there() {
     for underlay in BOTH {
-        let mut site = Site::new(World::new(underlay, &[web(1, TASK)]).with_web(), 2);
-        site.world.tasks.clear();
-        let (desired, facts) = (site.world.desired(1), site.world.facts(1));
+        let mut site = Site::new(Topology::new(underlay, &[web(1, TASK)]).with_web(), 2);
+        site.topology.tasks.clear();
+        let (desired, facts) = (site.topology.desired(1), site.topology.facts(1));
         site.nodes[1].apply(&desired, &facts).unwrap();
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
         for family in BOTH {
@@ -220,7 +220,7 @@ fn who_is_sent_to_a_task_that_is_gone_is_refused_there() {
             let reset = tcp(&*way.orig_dst, &*way.client).rst().seq(0).ack(1001).window(0).id(0).ttl(64);
             let reset = reset.macs(ROUTER, ROUTER);
             let seen = home.run(BULK, &outer).unwrap().frame;
-            let back = site.world.our_tunnel((1, 0), INGRESS, &reset, &seen);
+            let back = site.topology.our_tunnel((1, 0), INGRESS, &reset, &seen);
             check(home, BULK, "a task that is gone", outer, &turns_back(&*back).refused(NoBackend));
             check(entry, BULK, "back", back, &redirects(reset).counting(&[ReplyForwarded]));
         }

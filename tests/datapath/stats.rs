@@ -5,7 +5,7 @@ use harness::prog_test_run::Node;
 use mesh_common::addr::Mac;
 use mesh_common::stats::TrafficStats;
 
-use crate::fixtures::{BOTH, BULK, CLIENT_MAC, Site, V4, World, XDP, at, from_task, mac, red, uplink_mac, web};
+use crate::fixtures::{BOTH, BULK, CLIENT_MAC, Site, Topology, V4, XDP, at, from_task, mac, red, uplink_mac, web};
 
 const ROUTER: [u8; 6] = crate::fixtures::ROUTER;
 
@@ -20,7 +20,7 @@ fn stats(node: &Node, task: Option<u8>) -> TrafficStats {
 
 #[test]
 fn a_packet_is_counted_for_its_service_at_the_ingress_node_and_for_its_task_where_that_runs() {
-    let site = Site::new(World::new(V4, &[web(1, 21)]).with_web(), 2);
+    let site = Site::new(Topology::new(V4, &[web(1, 21)]).with_web(), 2);
     let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
     let mut seen = 0;
     for family in BOTH {
@@ -50,7 +50,7 @@ fn a_packet_is_counted_for_its_service_at_the_ingress_node_and_for_its_task_wher
 
 #[test]
 fn tasks_that_connect_to_a_vip_count_as_clients_outside_do() {
-    let site = Site::new(World::new(V4, &[red(0, 11), web(0, 21)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, 11), web(0, 21)]).with_web(), 1);
     let node = &site.nodes[0];
     for (step, family) in (1..).zip(BOTH) {
         let ask = tcp(&*at(&family.host(11), 4000), &*at(&family.host(80), 99)).syn().macs(mac(11), ROUTER);
@@ -63,7 +63,7 @@ fn tasks_that_connect_to_a_vip_count_as_clients_outside_do() {
 
 #[test]
 fn what_is_refused_is_counted_for_the_service_alone() {
-    let site = Site::new(World::new(V4, &[web(0, 21)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[web(0, 21)]).with_web(), 1);
     let node = &site.nodes[0];
     // The middle of a connection that nobody knows.
     let lost = tcp(&*at(&V4.client(7), 4000), &*at(&V4.node(0), 8080)).ack(1).macs(CLIENT_MAC, uplink_mac(0));
@@ -74,7 +74,7 @@ fn what_is_refused_is_counted_for_the_service_alone() {
 
 #[test]
 fn a_number_that_is_given_away_starts_from_nothing() {
-    let mut site = Site::new(World::new(V4, &[web(0, 21), web(0, 22)]).with_web(), 1);
+    let mut site = Site::new(Topology::new(V4, &[web(0, 21), web(0, 22)]).with_web(), 1);
     let connect = |site: &Site, port| {
         let ask = udp(&*at(&V4.client(7), port), &*at(&V4.node(0), 5353)).macs(CLIENT_MAC, uplink_mac(0));
         site.nodes[0].run(XDP, &ask.build()).unwrap();
@@ -87,10 +87,10 @@ fn a_number_that_is_given_away_starts_from_nothing() {
     let (kept, freed) = (number(&site, 21), number(&site, 22));
     let counted = stats(&site.nodes[0], Some(21));
     assert!(counted.packets > 0 && stats(&site.nodes[0], Some(22)).packets > 0);
-    site.world.tasks.pop();
+    site.topology.tasks.pop();
     site.apply();
     assert_eq!((number(&site, 21), number(&site, 22)), (kept, None));
-    site.world.tasks.push(web(0, 23));
+    site.topology.tasks.push(web(0, 23));
     site.apply();
     assert_eq!(number(&site, 23), freed, "the lowest free number");
     assert_eq!(stats(&site.nodes[0], Some(23)), TrafficStats::ZERO);

@@ -11,13 +11,13 @@ use mesh_common::drop::DropReason::{
 
 use crate::check::{Expect, check, drops, left_to_the_host, passes, redirects};
 use crate::fixtures::{
-    BLUE, BOTH, BULK, CLIENT_MAC, Family, RED, Site, V4, World, XDP, at, blue, lab, link_local, mac, red, uplink_mac,
+    BLUE, BOTH, BULK, CLIENT_MAC, Family, RED, Site, Topology, V4, XDP, at, blue, lab, link_local, mac, red, uplink_mac,
 };
 
 /// Tasks 0 and 1 are on node 0, task 2 on node 1; task 3 has the address of task 0 in the other
 /// network, task 4 is on node 1 there.
-fn world(underlay: Family) -> World {
-    World::new(underlay, &[red(0, 11), red(0, 12), red(1, 13), blue(0, 11), blue(1, 14)])
+fn topology(underlay: Family) -> Topology {
+    Topology::new(underlay, &[red(0, 11), red(0, 12), red(1, 13), blue(0, 11), blue(1, 14)])
 }
 
 fn decap(hook: Hook) -> Counter {
@@ -40,7 +40,7 @@ fn segment(family: Family) -> Packet {
 #[test]
 fn a_frame_for_a_local_task_loses_its_tunnel() {
     for underlay in BOTH {
-        let site = Site::new(world(underlay), 1);
+        let site = Site::new(topology(underlay), 1);
         for family in BOTH {
             let rows: [(&str, Packet, bool); 7] = [
                 ("udp", datagram(family), false),
@@ -57,7 +57,7 @@ fn a_frame_for_a_local_task_loses_its_tunnel() {
             ];
             for hook in [XDP, BULK] {
                 for (row, inner, is_piece) in &rows {
-                    let outer = site.world.tunnel((1, 0), RED, inner);
+                    let outer = site.topology.tunnel((1, 0), RED, inner);
                     // XDP leaves pieces to TC, which sees all of a packet in their order.
                     let left = *is_piece && hook == XDP;
                     let expect = if left { passes() } else { redirects(inner).counting(&[decap(hook)]) };
@@ -70,18 +70,18 @@ fn a_frame_for_a_local_task_loses_its_tunnel() {
 
 #[test]
 fn a_processor_forgets_what_it_looked_up_when_the_tables_change() {
-    let mut site = Site::new(world(V4), 1);
+    let mut site = Site::new(topology(V4), 1);
     for hook in [XDP, BULK] {
         let inner = datagram(V4);
-        let outer = site.world.tunnel((1, 0), RED, &inner);
+        let outer = site.topology.tunnel((1, 0), RED, &inner);
         let arrives = redirects(&inner).counting(&[decap(hook)]);
         for row in ["looked up", "remembered"] {
             check(&site.nodes[0], hook, row, &outer, &arrives);
         }
-        let gone = site.world.tasks.remove(0);
+        let gone = site.topology.tasks.remove(0);
         site.apply();
         check(&site.nodes[0], hook, "gone", &outer, &drops(UnknownEndpoint));
-        site.world.tasks.insert(0, gone);
+        site.topology.tasks.insert(0, gone);
         site.apply();
         check(&site.nodes[0], hook, "back", &outer, &arrives);
     }
@@ -89,21 +89,21 @@ fn a_processor_forgets_what_it_looked_up_when_the_tables_change() {
 
 #[test]
 fn a_task_is_reached_from_elsewhere_by_the_address_that_it_gives_itself() {
-    let site = Site::new(world(V4), 1);
+    let site = Site::new(topology(V4), 1);
     let to = |dst: &str| udp(&*at(&link_local(13), 4000), &*at(dst, 7)).payload("hello").macs(mac(13), mac(11));
     for hook in [XDP, BULK] {
         let inner = to(&link_local(11));
         let expect = redirects(&inner).counting(&[decap(hook)]);
-        check(&site.nodes[0], hook, "its own", site.world.tunnel((1, 0), RED, &inner), &expect);
+        check(&site.nodes[0], hook, "its own", site.topology.tunnel((1, 0), RED, &inner), &expect);
         let expect = drops(UnknownService).counting(&[decap(hook)]);
-        check(&site.nodes[0], hook, "another's", site.world.tunnel((1, 0), RED, to(&link_local(12))), &expect);
+        check(&site.nodes[0], hook, "another's", site.topology.tunnel((1, 0), RED, to(&link_local(12))), &expect);
     }
 }
 
 #[test]
 fn odd_frames_for_a_local_task_lose_their_tunnel_too() {
     for underlay in BOTH {
-        let site = Site::new(world(underlay), 1);
+        let site = Site::new(topology(underlay), 1);
         let plain = datagram(V4);
         let rows: [(&str, Packet); 5] = [
             ("inner options", plain.clone().ip_options(&[1, 1, 1, 1])),
@@ -115,16 +115,16 @@ fn odd_frames_for_a_local_task_lose_their_tunnel_too() {
         for hook in [XDP, BULK] {
             let expect = |inner: &Packet| redirects(inner).counting(&[decap(hook)]);
             for (row, inner) in &rows {
-                check(&site.nodes[0], hook, row, site.world.tunnel((1, 0), RED, inner), &expect(inner));
+                check(&site.nodes[0], hook, row, site.topology.tunnel((1, 0), RED, inner), &expect(inner));
             }
-            let outer = site.world.tunnel((1, 0), RED, &plain);
+            let outer = site.topology.tunnel((1, 0), RED, &plain);
             for (row, outer) in [
                 ("a udp length that lies low", outer.clone().udp_length(8)),
                 ("a udp length that lies high", outer.clone().udp_length(1400)),
                 ("an ip length that lies high", outer.clone().ip_length(1400)),
                 ("an ip length that lies low", outer.clone().ip_length(21)),
-                ("reserved bits of the VXLAN header", outer.clone().set(14 + site.world.header() + 9, &[1, 2, 3])),
-                ("more VXLAN flags", outer.clone().set(14 + site.world.header() + 8, &[0x88])),
+                ("reserved bits of the VXLAN header", outer.clone().set(14 + site.topology.header() + 9, &[1, 2, 3])),
+                ("more VXLAN flags", outer.clone().set(14 + site.topology.header() + 8, &[0x88])),
                 ("a hop limit of 1", outer.clone().ttl(1)),
             ] {
                 check(&site.nodes[0], hook, row, outer, &expect(&plain));
@@ -140,9 +140,9 @@ fn odd_frames_for_a_local_task_lose_their_tunnel_too() {
 #[test]
 fn inner_tcp_is_left_to_be_coalesced_and_taken_by_tc() {
     for underlay in BOTH {
-        let site = Site::new(world(underlay), 1);
+        let site = Site::new(topology(underlay), 1);
         for family in BOTH {
-            let outer = site.world.tunnel((1, 0), RED, segment(family));
+            let outer = site.topology.tunnel((1, 0), RED, segment(family));
             check(&site.nodes[0], XDP, "tcp", &outer, &passes());
             check(&site.nodes[0], BULK, "tcp", &outer, &redirects(segment(family)).counting(&[DecapTc]));
         }
@@ -151,16 +151,16 @@ fn inner_tcp_is_left_to_be_coalesced_and_taken_by_tc() {
 
 #[test]
 fn overlapping_subnets_are_distinguished_by_their_network() {
-    let site = Site::new(world(V4), 2);
+    let site = Site::new(topology(V4), 2);
     for family in BOTH {
         let datagram = datagram(family);
         for vni in [RED, BLUE] {
-            let outer = site.world.tunnel((1, 0), vni, &datagram);
+            let outer = site.topology.tunnel((1, 0), vni, &datagram);
             check(&site.nodes[0], XDP, "the same address twice", outer, &redirects(&datagram).counting(&[DecapXdp]));
         }
         // Task 2's address exists on node 1 in one network only.
         let back = udp(&*at(&family.host(11), 7), &*at(&family.host(13), 4000)).macs(mac(11), mac(13));
-        let outer = |vni| site.world.tunnel((0, 1), vni, &back);
+        let outer = |vni| site.topology.tunnel((0, 1), vni, &back);
         check(&site.nodes[1], XDP, "its network", outer(RED), &redirects(&back).counting(&[DecapXdp]));
         check(&site.nodes[1], XDP, "the other network", outer(BLUE), &drops(UnknownEndpoint));
     }
@@ -169,9 +169,9 @@ fn overlapping_subnets_are_distinguished_by_their_network() {
 #[test]
 fn what_is_not_for_the_tunnel_passes_untouched() {
     for underlay in BOTH {
-        let site = Site::new(world(underlay), 1);
+        let site = Site::new(topology(underlay), 1);
         let (here, there) = (underlay.node(0), underlay.node(1));
-        let ours = site.world.tunnel((1, 0), RED, datagram(V4));
+        let ours = site.topology.tunnel((1, 0), RED, datagram(V4));
         let to = |port| vxlan(RED, &there, &at(&here, port), datagram(V4)).macs(uplink_mac(1), uplink_mac(0));
         let rows: [(&str, Packet, bool); 13] = [
             ("another port", to(4790), true),
@@ -200,17 +200,17 @@ fn what_is_not_for_the_tunnel_passes_untouched() {
 #[test]
 fn what_no_member_would_send_is_dropped_by_name() {
     for underlay in BOTH {
-        let site = Site::new(world(underlay), 1);
-        let good = site.world.tunnel((1, 0), RED, datagram(V4));
-        let flags_at = 14 + site.world.header() + 8;
+        let site = Site::new(topology(underlay), 1);
+        let good = site.topology.tunnel((1, 0), RED, datagram(V4));
+        let flags_at = 14 + site.topology.header() + 8;
         let stranger = vxlan(RED, &underlay.node(7), &underlay.node(0), datagram(V4));
-        let to = |mac: [u8; 6]| site.world.tunnel((1, 0), RED, datagram(V4).macs([2, 0x42, 10, 0, 0, 13], mac));
-        let carrying = |inner: Packet| site.world.tunnel((1, 0), RED, inner);
+        let to = |mac: [u8; 6]| site.topology.tunnel((1, 0), RED, datagram(V4).macs([2, 0x42, 10, 0, 0, 13], mac));
+        let carrying = |inner: Packet| site.topology.tunnel((1, 0), RED, inner);
         let rows: [(&str, Packet, Expect); 11] = [
             ("the I flag unset", good.clone().set(flags_at, &[0]), drops(Malformed)),
             ("all but the I flag", good.set(flags_at, &[0xf7]), drops(Malformed)),
-            ("an unknown network", site.world.tunnel((1, 0), 0x2001, datagram(V4)), drops(UnknownVni)),
-            ("network 0", site.world.tunnel((1, 0), 0, datagram(V4)), drops(UnknownVni)),
+            ("an unknown network", site.topology.tunnel((1, 0), 0x2001, datagram(V4)), drops(UnknownVni)),
+            ("network 0", site.topology.tunnel((1, 0), 0, datagram(V4)), drops(UnknownVni)),
             ("a stranger", stranger, drops(UnknownVtep)),
             ("nobody's address", to(mac(99)), drops(UnknownEndpoint)),
             ("a task of a third node", to(mac(13)), drops(UnknownEndpoint)),
@@ -242,11 +242,11 @@ const SHORTEST: usize = 14;
 #[test]
 fn a_frame_cut_at_any_byte_passes_or_is_dropped_as_truncated() {
     for underlay in BOTH {
-        let site = Site::new(world(underlay), 1);
+        let site = Site::new(topology(underlay), 1);
         for family in BOTH {
             let inner = datagram(family);
-            let whole = site.world.tunnel((1, 0), RED, &inner);
-            let (len, outer) = (whole.build().len(), 14 + site.world.header());
+            let whole = site.topology.tunnel((1, 0), RED, &inner);
+            let (len, outer) = (whole.build().len(), 14 + site.topology.header());
             let needed = outer + 16 + 14 + if family == V4 { 20 } else { 40 };
             for cut in SHORTEST..=len {
                 for hook in [XDP, BULK].into_iter().filter(|hook| *hook == XDP || cut >= outer) {
@@ -272,9 +272,11 @@ fn a_frame_cut_at_any_byte_passes_or_is_dropped_as_truncated() {
 fn a_node_that_is_not_configured_passes_everything() {
     let lab = lab();
     let node = Node::load(&lab, "fresh").unwrap();
-    let world = world(V4);
+    let topology = topology(V4);
     for hook in [XDP, BULK] {
-        for packet in [world.tunnel((1, 0), RED, datagram(V4)), world.tunnel((1, 0), RED, segment(V4)), datagram(V4)] {
+        for packet in
+            [topology.tunnel((1, 0), RED, datagram(V4)), topology.tunnel((1, 0), RED, segment(V4)), datagram(V4)]
+        {
             check(&node, hook, "a fresh node", packet, &passes());
         }
     }

@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, HashSet};
 use aya_obj::Object;
 use mesh_daemon::datapath::loader::OBJECT;
 
-use crate::fixtures::{Site, V4, World};
+use crate::fixtures::{Site, Topology, V4};
 
 /// Instructions walked, of one program.
 const MAX_INSTRUCTIONS: u32 = 300_000;
 
 #[test]
 fn every_program_is_far_from_what_the_verifier_gives_up_at_and_stays_whole() {
-    let site = Site::new(World::new(V4, &[]), 1);
+    let site = Site::new(Topology::new(V4, &[]), 1);
     let verified = site.nodes[0].verified().unwrap();
     assert!(
         !verified.is_empty() && verified.values().all(|of| (1..=MAX_INSTRUCTIONS).contains(&of.walked)),

@@ -8,7 +8,7 @@ use mesh_daemon::datapath::desired::Service;
 
 use crate::check::{check, redirects};
 use crate::fixtures::{
-    BOTH, BULK, Family, RED, ROUTER, Site, Task, V4, VIP, World, XDP, at, blue, from_task, mac, red, web,
+    BOTH, BULK, Family, RED, ROUTER, Site, Task, Topology, V4, VIP, XDP, at, blue, from_task, mac, red, web,
 };
 
 const CLIENT: u8 = 11;
@@ -64,7 +64,7 @@ fn hosts(family: Family) -> [String; 3] {
 
 #[test]
 fn a_vip_leads_to_a_task_of_the_same_node_and_back() {
-    let site = Site::new(World::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
     let node = &site.nodes[0];
     for family in BOTH {
         let [client, task, vip] = hosts(family);
@@ -88,7 +88,7 @@ fn a_vip_leads_to_a_task_of_the_same_node_and_back() {
 #[test]
 fn a_vip_leads_to_a_task_of_another_node_and_back() {
     for underlay in BOTH {
-        let site = Site::new(World::new(underlay, &[red(0, CLIENT), web(1, TASK)]).with_web(), 2);
+        let site = Site::new(Topology::new(underlay, &[red(0, CLIENT), web(1, TASK)]).with_web(), 2);
         let [entry, home] = &site.nodes[..] else { panic!("two nodes") };
         for family in BOTH {
             let [client, task, vip] = hosts(family);
@@ -98,7 +98,7 @@ fn a_vip_leads_to_a_task_of_another_node_and_back() {
                 let ask = |to: &str| (exchange.ask)(&client, to, 80);
                 let request = ask(&vip).macs(mac(CLIENT), ROUTER).build();
                 let seen = entry.run(from_task(0), &request).unwrap().frame;
-                let outer = site.world.our_tunnel((0, 1), RED, ask(&vip).macs(mac(CLIENT), mac(TASK)), &seen);
+                let outer = site.topology.our_tunnel((0, 1), RED, ask(&vip).macs(mac(CLIENT), mac(TASK)), &seen);
                 check(entry, from_task(0), &row, request, &redirects(&*outer).counting(&[Vip, Forwarded]));
 
                 let is_known = matches!(exchange.name, "a long udp of odd length" | "marked udp");
@@ -108,7 +108,7 @@ fn a_vip_leads_to_a_task_of_another_node_and_back() {
 
                 let answer = |from: &str| (exchange.answer)(from, &client, 80).macs(mac(TASK), mac(CLIENT));
                 let seen = home.run(from_task(1), &answer(&task).build()).unwrap().frame;
-                let outer = site.world.our_tunnel((1, 0), RED, answer(&vip), &seen);
+                let outer = site.topology.our_tunnel((1, 0), RED, answer(&vip), &seen);
                 check(home, from_task(1), &row, answer(&task), &redirects(&*outer).counting(&[Reply, Encap]));
                 check(entry, hook, &row, outer, &redirects(answer(&vip)).counting(&[decap]));
             }
@@ -118,7 +118,7 @@ fn a_vip_leads_to_a_task_of_another_node_and_back() {
 
 #[test]
 fn a_udp_checksum_of_zero_stays_zero() {
-    let site = Site::new(World::new(V4, &[red(0, CLIENT), web(0, TASK), red(1, 13)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, CLIENT), web(0, TASK), red(1, 13)]).with_web(), 1);
     let [client, task, vip] = hosts(V4);
     let ask = |src: &str, dst: &str| udp(&*at(src, PORT), &*at(dst, 53)).payload("?").checksum(Checksum::Zero);
     let request = ask(&client, &vip).macs(mac(CLIENT), ROUTER);
@@ -130,12 +130,12 @@ fn a_udp_checksum_of_zero_stays_zero() {
     // The same by XDP, from another node's task.
     let inner = ask(&V4.host(13), &vip).macs(ROUTER, mac(TASK));
     let arrives = redirects(ask(&V4.host(13), &task).macs(ROUTER, mac(TASK))).counting(&[DecapXdp, FlowNew, Local]);
-    check(&site.nodes[0], XDP, "from elsewhere", site.world.tunnel((1, 0), RED, inner), &arrives);
+    check(&site.nodes[0], XDP, "from elsewhere", site.topology.tunnel((1, 0), RED, inner), &arrives);
 }
 
 #[test]
 fn a_udp_checksum_that_becomes_zero_is_written_as_all_ones() {
-    let site = Site::new(World::new(V4, &[red(0, CLIENT), web(0, TASK), red(1, 13)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, CLIENT), web(0, TASK), red(1, 13)]).with_web(), 1);
     for (client, hook) in [(CLIENT, from_task(0)), (13, XDP)] {
         let ask = |dst: u8, fill: u16| {
             let packet = udp(&*at(&V4.host(client), PORT), &*at(&V4.host(dst), 53));
@@ -147,7 +147,7 @@ fn a_udp_checksum_that_becomes_zero_is_written_as_all_ones() {
         let arrives = redirects(ask(TASK, fill).macs(ROUTER, mac(TASK)));
         let (packet, counted) = if hook == XDP {
             let inner = ask(VIP, fill).macs(ROUTER, mac(TASK));
-            (site.world.tunnel((1, 0), RED, inner), [DecapXdp, FlowNew, Local])
+            (site.topology.tunnel((1, 0), RED, inner), [DecapXdp, FlowNew, Local])
         } else {
             (ask(VIP, fill).macs(mac(CLIENT), ROUTER), [Vip, FlowNew, Local])
         };
@@ -157,7 +157,7 @@ fn a_udp_checksum_that_becomes_zero_is_written_as_all_ones() {
 
 #[test]
 fn a_wrong_checksum_stays_wrong() {
-    let site = Site::new(World::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
     for family in BOTH {
         let [client, task, vip] = hosts(family);
         let ask = |dst: &str| tcp(&*at(&client, PORT), &*at(dst, 80)).syn();
@@ -177,7 +177,7 @@ fn a_wrong_checksum_stays_wrong() {
 
 #[test]
 fn a_task_that_connects_to_its_own_service_sees_itself_as_the_vip() {
-    let site = Site::new(World::new(V4, &[web(0, TASK)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[web(0, TASK)]).with_web(), 1);
     for family in BOTH {
         let [_, task, vip] = hosts(family);
         for exchange in
@@ -196,7 +196,7 @@ fn a_task_that_connects_to_its_own_service_sees_itself_as_the_vip() {
 
 #[test]
 fn a_task_that_connects_to_a_neighbour_directly_is_not_taken_for_a_reply() {
-    let site = Site::new(World::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
+    let site = Site::new(Topology::new(V4, &[red(0, CLIENT), web(0, TASK)]).with_web(), 1);
     for family in BOTH {
         let [client, task, _] = hosts(family);
         let plain = tcp(&*at(&client, PORT), &*at(&task, 80)).syn().macs(mac(CLIENT), mac(TASK));
@@ -209,11 +209,15 @@ fn a_task_that_connects_to_a_neighbour_directly_is_not_taken_for_a_reply() {
 #[test]
 fn the_same_vip_in_two_networks_is_two_services() {
     let other = Task { service: Some("shop"), ..blue(0, 31) };
-    let mut world = World::new(V4, &[red(0, CLIENT), web(0, TASK), blue(0, CLIENT), other]).with_web();
-    let shop =
-        Service { name: "shop".to_owned(), network: "blue".to_owned(), ports: Vec::new(), ..world.services[0].clone() };
-    world.services.push(shop);
-    let site = Site::new(world, 1);
+    let mut topology = Topology::new(V4, &[red(0, CLIENT), web(0, TASK), blue(0, CLIENT), other]).with_web();
+    let shop = Service {
+        name: "shop".to_owned(),
+        network: "blue".to_owned(),
+        ports: Vec::new(),
+        ..topology.services[0].clone()
+    };
+    topology.services.push(shop);
+    let site = Site::new(topology, 1);
     for family in BOTH {
         let [client, _, vip] = hosts(family);
         for exchange in EXCHANGES.iter().take(2) {

@@ -49,7 +49,7 @@ static XDP_UNDER_TEST: ProgramArray<1> = ProgramArray::new();
 static TC_UNDER_TEST: ProgramArray<1> = ProgramArray::new();
 /// Frames that `sink` received.
 #[btf_map]
-static SUNK: PerCpuArray<u64, 1> = PerCpuArray::new();
+static RECEIVED: PerCpuArray<u64, 1> = PerCpuArray::new();
 
 #[xdp(frags)]
 fn drive_xdp(ctx: XdpContext) -> u32 {
@@ -129,7 +129,7 @@ fn mac_swap(ctx: XdpContext) -> u32 {
 /// Counts and drops frames.
 #[xdp(frags)]
 fn sink(_: XdpContext) -> u32 {
-    if let Some(count) = SUNK.get_ptr_mut(0) {
+    if let Some(count) = RECEIVED.get_ptr_mut(0) {
         // SAFETY: this CPU's own element.
         unsafe { *count += 1 }
     }

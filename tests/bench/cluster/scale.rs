@@ -45,7 +45,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Row>> {
     threads.block_on(async {
         let store = Store::local(clock());
         let mut parts = JoinSet::new();
-        let world = World::start(&store, nodes, &mut parts).await?;
+        let fixture = Fixture::start(&store, nodes, &mut parts).await?;
         let begun = Instant::now();
         for number in 1..=SERVICES {
             let service = service(number, tasks / usize::try_from(SERVICES)?);
@@ -57,7 +57,7 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Row>> {
         let lost = NodeId::from_u128(1);
         ensure!(running(&store.view(), Some(lost)) > 0, "the node that is to be lost has no tasks");
         let begun = Instant::now();
-        world.lose(lost);
+        fixture.lose(lost);
         let anew = |view: &View| running(view, Some(lost)) == 0 && running(view, None) == tasks;
         until(&store, anew).await.context("the tasks of the lost node run elsewhere")?;
         let replaced = begun.elapsed();
@@ -108,12 +108,12 @@ async fn until(store: &Store, is: impl Fn(&View) -> bool) -> Result<()> {
 }
 
 /// Nodes, and what membership says of them.
-struct World {
+struct Fixture {
     nodes: BTreeMap<NodeId, AbortHandle>,
     presence: watch::Sender<Presence>,
 }
 
-impl World {
+impl Fixture {
     /// Starts the leader's parts and the nodes, and waits until all of them are ready.
     async fn start(store: &Store, count: usize, parts: &mut JoinSet<()>) -> Result<Self> {
         let ids: BTreeSet<_> = (1..=count as u128).map(NodeId::from_u128).collect();

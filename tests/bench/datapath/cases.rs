@@ -5,7 +5,7 @@ use harness::packet::{tcp, udp, vxlan};
 use mesh_common::counter::Counter;
 
 use super::driver::{FRAME, Script};
-use super::fixtures::{A, B, FAR, OTHER_VTEP, PORT_A, PORT_B, PORT_FAR, Size, TARGET, VIP_B, VNI, VTEP};
+use super::fixtures::{A, B, OTHER_VTEP, PORT_A, PORT_B, PORT_REMOTE, REMOTE, Size, TARGET, VIP_B, VNI, VTEP};
 
 const XDP_PASS: u32 = 2;
 const XDP_TX: u32 = 3;
@@ -82,7 +82,7 @@ impl Case {
 
     /// What the reference balancer gets instead: as many TCP flows to as many services.
     pub(super) fn for_reference(&self) -> Self {
-        published(self.name, PORT_FAR, self.script.flows).across(self.script.services, 0).with(self.mode)
+        published(self.name, PORT_REMOTE, self.script.flows).across(self.script.services, 0).with(self.mode)
     }
 }
 
@@ -104,7 +104,7 @@ fn from_client(packet: Packet, flows: u32) -> Script {
 /// TCP to a published port.
 fn published(name: &'static str, port: u16, flows: u32) -> Case {
     let (action, counter) =
-        if port == PORT_FAR { (XDP_TX, Counter::Forwarded) } else { (XDP_REDIRECT, Counter::Local) };
+        if port == PORT_REMOTE { (XDP_TX, Counter::Forwarded) } else { (XDP_REDIRECT, Counter::Local) };
     let packet = tcp(CLIENT, format!("{VTEP}:{port}").as_str());
     let opening = from_client(packet.clone().syn(), flows);
     let script = if flows == ENDLESS { opening.clone() } else { from_client(packet.ack(1), flows) };
@@ -113,24 +113,24 @@ fn published(name: &'static str, port: u16, flows: u32) -> Case {
 
 fn known_flows() -> Vec<Case> {
     let six = script(udp("[2001:db8:9::9]:40000", format!("[2001:db8::1]:{PORT_B}").as_str()), 1, 8, 40);
-    let datagrams = from_client(udp(CLIENT, format!("{VTEP}:{PORT_FAR}").as_str()), MANY);
+    let datagrams = from_client(udp(CLIENT, format!("{VTEP}:{PORT_REMOTE}").as_str()), MANY);
     let datagrams = |name| Case::new(name, "underlay", datagrams.clone(), XDP_TX, Counter::Forwarded);
     vec![
-        published("known flow, remote task", PORT_FAR, 1),
-        published("known flow, remote task, 10 changes/s", PORT_FAR, 1).with(Mode::Churn),
+        published("known flow, remote task", PORT_REMOTE, 1),
+        published("known flow, remote task, 10 changes/s", PORT_REMOTE, 1).with(Mode::Churn),
         published("known flow, local task", PORT_B, 1),
         Case::new("known flow, local task, UDP over IPv6", "underlay", six, XDP_REDIRECT, Counter::Local),
-        published("100,000 flows, remote task", PORT_FAR, MANY),
-        published("100,000 flows, remote task, 10 changes/s", PORT_FAR, MANY).with(Mode::Churn),
+        published("100,000 flows, remote task", PORT_REMOTE, MANY),
+        published("100,000 flows, remote task, 10 changes/s", PORT_REMOTE, MANY).with(Mode::Churn),
         published("100,000 flows, local task", PORT_B, MANY),
-        published("100,000 flows, 128 services", PORT_FAR, MANY).across(128, 100),
-        published("100,000 flows, 128 services, 10 changes/s", PORT_FAR, MANY).across(128, 100).with(Mode::Churn),
-        published("100,000 flows, 128 of 10,000 services", PORT_FAR, MANY).across(10_000, 2),
-        published("100,000 flows, 60,000 backends", PORT_FAR, MANY).across(1, 60_000),
+        published("100,000 flows, 128 services", PORT_REMOTE, MANY).across(128, 100),
+        published("100,000 flows, 128 services, 10 changes/s", PORT_REMOTE, MANY).across(128, 100).with(Mode::Churn),
+        published("100,000 flows, 128 of 10,000 services", PORT_REMOTE, MANY).across(10_000, 2),
+        published("100,000 flows, 60,000 backends", PORT_REMOTE, MANY).across(1, 60_000),
         datagrams("100,000 UDP flows"),
         datagrams("100,000 UDP flows, 10 changes/s of their service").with(Mode::Churn),
-        published("200,000 flows, remote task", PORT_FAR, 2 * MANY),
-        published("1,000,000 flows, remote task", PORT_FAR, 10 * MANY),
+        published("200,000 flows, remote task", PORT_REMOTE, 2 * MANY),
+        published("1,000,000 flows, remote task", PORT_REMOTE, 10 * MANY),
         Case::new(
             "flow of the host: passed",
             "underlay",
@@ -143,17 +143,17 @@ fn known_flows() -> Vec<Case> {
 
 fn new_flows() -> Vec<Case> {
     vec![
-        published("new flow, remote task", PORT_FAR, ENDLESS),
-        published("new flow, remote task, 10 changes/s", PORT_FAR, ENDLESS).with(Mode::Churn),
-        published("new flow, remote task, two CPUs", PORT_FAR, ENDLESS).with(Mode::Parallel),
+        published("new flow, remote task", PORT_REMOTE, ENDLESS),
+        published("new flow, remote task, 10 changes/s", PORT_REMOTE, ENDLESS).with(Mode::Churn),
+        published("new flow, remote task, two CPUs", PORT_REMOTE, ENDLESS).with(Mode::Parallel),
         published("new flow, local task", PORT_B, ENDLESS),
-        published("new flow above the flood limit, remote task", PORT_FAR, ENDLESS).with(Mode::Flood),
+        published("new flow above the flood limit, remote task", PORT_REMOTE, ENDLESS).with(Mode::Flood),
         published("new flow above the flood limit, local task", PORT_B, ENDLESS).with(Mode::Flood),
     ]
 }
 
 fn from_nodes() -> Vec<Case> {
-    let tunnelled = |packet: Packet| script(vxlan(VNI, OTHER_VTEP, VTEP, packet.macs(FAR.mac, B.mac)), 1, 62, 70);
+    let tunnelled = |packet: Packet| script(vxlan(VNI, OTHER_VTEP, VTEP, packet.macs(REMOTE.mac, B.mac)), 1, 62, 70);
     let (from, to) = ("10.1.0.0:40000", format!("{}:{TARGET}", B.ip4));
     vec![
         Case::new("tunnel to task, UDP", "underlay", tunnelled(udp(from, &*to)), XDP_REDIRECT, Counter::DecapXdp),
@@ -183,7 +183,7 @@ fn from_tasks() -> Vec<Case> {
     };
     vec![
         case("task to local task (TC)", to(B.ip4, B.mac), Counter::Local),
-        case("task to remote task (TC)", to(FAR.ip4, FAR.mac), Counter::Encap).with(Mode::Single),
+        case("task to remote task (TC)", to(REMOTE.ip4, REMOTE.mac), Counter::Encap).with(Mode::Single),
         case("task to VIP, local task (TC)", to(VIP_B, ROUTER), Counter::Vip),
         reply("reply to a client (TC)", 1),
         reply("reply to a client, 100,000 flows (TC)", MANY),

@@ -84,7 +84,7 @@ pub(crate) struct Driver {
     script: Array<MapData, Words>,
     xdp_under_test: ProgramArray<MapData>,
     tc_under_test: ProgramArray<MapData>,
-    sunk: PerCpuArray<MapData, u64>,
+    received: PerCpuArray<MapData, u64>,
 }
 
 impl Driver {
@@ -102,8 +102,8 @@ impl Driver {
         let script = take("SCRIPT")?.try_into()?;
         let xdp_under_test = take("XDP_UNDER_TEST")?.try_into()?;
         let tc_under_test = take("TC_UNDER_TEST")?.try_into()?;
-        let sunk = take("SUNK")?.try_into()?;
-        Ok(Self { ebpf, script, xdp_under_test, tc_under_test, sunk })
+        let received = take("RECEIVED")?.try_into()?;
+        Ok(Self { ebpf, script, xdp_under_test, tc_under_test, received })
     }
 
     /// The object, for the maps of the references.
@@ -117,8 +117,8 @@ impl Driver {
     }
 
     /// Frames that the sink received.
-    pub(crate) fn sunk(&self) -> Result<u64> {
-        Ok(self.sunk.get(&0, 0)?.iter().sum())
+    pub(crate) fn received(&self) -> Result<u64> {
+        Ok(self.received.get(&0, 0)?.iter().sum())
     }
 
     /// Runs a program over `packets` packets of the script.

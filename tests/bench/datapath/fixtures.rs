@@ -34,7 +34,7 @@ pub(crate) const A: Task = Task { ip4: "10.0.0.2", ip6: "fd00:a::2", mac: [2, 0x
 /// Task B: behind interface 2. Serves `b`.
 pub(crate) const B: Task = Task { ip4: "10.0.0.3", ip6: "fd00:a::3", mac: [2, 0x42, 10, 0, 0, 3] };
 /// The first task of `far`, on another node.
-pub(crate) const FAR: Task = Task { ip4: "10.1.0.0", ip6: "fd00:b::", mac: [2, 0x43, 0, 0, 0, 0] };
+pub(crate) const REMOTE: Task = Task { ip4: "10.1.0.0", ip6: "fd00:b::", mac: [2, 0x43, 0, 0, 0, 0] };
 /// VIP of `b`.
 pub(crate) const VIP_B: &str = "10.255.0.2";
 /// Published ports: of `a`, of `b`, of `far`; for TCP and UDP alike.
@@ -42,7 +42,7 @@ pub(crate) const PORT_A: u16 = 81;
 /// See above.
 pub(crate) const PORT_B: u16 = 82;
 /// The first of consecutive ports, one for each service on the other nodes.
-pub(crate) const PORT_FAR: u16 = 10_000;
+pub(crate) const PORT_REMOTE: u16 = 10_000;
 /// The target port.
 pub(crate) const TARGET: u16 = 8080;
 
@@ -84,7 +84,7 @@ pub(crate) struct Size {
 }
 
 /// A loaded data path.
-pub(crate) struct World {
+pub(crate) struct Fixture {
     ebpf: Ebpf,
     maps: Maps,
     changed_at: Instant,
@@ -93,7 +93,7 @@ pub(crate) struct World {
     churn: [Vec<Change>; 2],
 }
 
-impl World {
+impl Fixture {
     /// Loads the programs and writes their maps, by the daemon's own code.
     pub(crate) fn new(pin_dir: PathBuf, size: Size, links: Links) -> Result<Self> {
         let pins = Pins::new(pin_dir);
@@ -105,7 +105,7 @@ impl World {
         let mut desired = desired(size)?;
         desired.check()?;
         let (tables, waiting) = render::render(&desired, &facts(&desired, links), maps.flow_sets(), &Tables::default());
-        ensure!(waiting.is_empty(), "the benchmark's world waits for {waiting:?}");
+        ensure!(waiting.is_empty(), "the benchmark's fixture waits for {waiting:?}");
         let mut written = Tables::default();
         maps.write(plan(&written, &tables), &mut written)?;
         desired.endpoints.push(far(size.services * size.backends, "far0".to_owned()));
@@ -162,7 +162,7 @@ fn desired(size: Size) -> Result<Desired> {
         let name = format!("far{number}");
         let vip = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 254, 0, 1)) + number).to_string();
         endpoints.extend((0..size.backends).map(|task| far(number * size.backends + task, name.clone())));
-        services.push(service(&name, PORT_FAR + u16::try_from(number)?, &vip));
+        services.push(service(&name, PORT_REMOTE + u16::try_from(number)?, &vip));
     }
     let nodes = (0..OTHER_NODES)
         .map(|number| Member { name: node(number), vtep: vtep(number), addresses: Vec::new(), salt: None })
@@ -223,7 +223,7 @@ fn local(task: &Task, link: &str, service: &str) -> Result<Endpoint> {
     })
 }
 
-/// Task `number` on the other nodes; number 0 is [`FAR`].
+/// Task `number` on the other nodes; number 0 is [`REMOTE`].
 fn far(number: u32, service: String) -> Endpoint {
     let [_, b, c, d] = number.to_be_bytes();
     let ip4 = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 1, 0, 0)) + number);

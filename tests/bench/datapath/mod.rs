@@ -15,7 +15,7 @@ use mesh_common::limits::NEW_FLOWS_PER_SECOND;
 
 use self::cases::{Case, ENDLESS, Mode, ONE_SERVICE};
 use self::driver::{Driver, Drivers, Hook, Run, Script};
-use self::fixtures::{Links, World};
+use self::fixtures::{Fixture, Links};
 use crate::Effort;
 use crate::stats::{median, spread};
 
@@ -42,8 +42,8 @@ fn table(testbed: &Testbed, effort: Effort) -> Result<String> {
     let mut text =
         String::from("| packet | ratio | mesh, ns | reference, ns | cache misses |\n|---|---|---|---|---|\n");
     for (number, case) in cases::all().into_iter().filter(is_wanted).enumerate() {
-        let world = World::new(testbed.pin_dir(&format!("case{number}"))?, case.size, Links::NOWHERE)?;
-        let mut bench = Bench { drivers: [Driver::load()?, Driver::load()?], world, fresh: 0 };
+        let fixture = Fixture::new(testbed.pin_dir(&format!("case{number}"))?, case.size, Links::NOWHERE)?;
+        let mut bench = Bench { drivers: [Driver::load()?, Driver::load()?], fixture, fresh: 0 };
         reference::configure(bench.drivers[0].object())?;
         let _ = writeln!(text, "{}", bench.row(&case, rounds).context(case.name)?);
     }
@@ -54,7 +54,7 @@ fn table(testbed: &Testbed, effort: Effort) -> Result<String> {
 /// The programs of one row, with tables that start empty.
 struct Bench {
     drivers: Drivers,
-    world: World,
+    fixture: Fixture,
     /// The first flow that has not been used.
     fresh: u32,
 }
@@ -84,7 +84,7 @@ impl Bench {
             mesh.push(self.round(Subject::Mesh, case)? - self.round(Subject::Empty, case)?);
             let after = self.counts(case)?;
             let is_complete = case.counter.is_none() || after.0 - before.0 == u64::from(packets(case));
-            ensure!(is_complete, "not all packets were counted; drops: {}", self.world.drops()?);
+            ensure!(is_complete, "not all packets were counted; drops: {}", self.fixture.drops()?);
             misses += after.1 - before.1;
             self.warm_up(Subject::Reference, &other)?;
             reference.push(self.round(Subject::Reference, &other)? - self.round(Subject::Empty, &other)?);
@@ -99,8 +99,8 @@ impl Bench {
 
     /// The case's counter, and the misses of the flow cache.
     fn counts(&self, case: &Case) -> Result<(u64, u64)> {
-        let misses = self.world.count(Counter::CacheMiss)? + self.world.count(Counter::CacheFull)?;
-        Ok((case.counter.map_or(Ok(0), |counter| self.world.count(counter))?, misses))
+        let misses = self.fixture.count(Counter::CacheMiss)? + self.fixture.count(Counter::CacheFull)?;
+        Ok((case.counter.map_or(Ok(0), |counter| self.fixture.count(counter))?, misses))
     }
 
     /// Sends one packet of each known flow: the subject has been idle while the other ran.
@@ -128,7 +128,7 @@ impl Bench {
 
     fn program(&self, subject: Subject, case: &Case) -> Result<&aya::programs::Program> {
         match subject {
-            Subject::Mesh => self.world.program(case.program),
+            Subject::Mesh => self.fixture.program(case.program),
             Subject::Reference => self.drivers[0].loaded(reference::PROGRAM),
             Subject::Empty => self.drivers[0].loaded(driver::empty(hook(case))),
         }
@@ -139,10 +139,10 @@ impl Bench {
         let mut mean = Run { ns: 0.0, action: 0 };
         for slice in 0..slices {
             if case.mode == Mode::Churn && subject == Subject::Mesh {
-                self.world.churn()?;
+                self.fixture.churn()?;
             }
             let new_flows = if case.mode == Mode::Flood { NEW_FLOWS_PER_SECOND.into() } else { 0 };
-            self.world.set_new_flows(new_flows)?;
+            self.fixture.set_new_flows(new_flows)?;
             reference::set_new_flows(self.drivers[0].object(), new_flows)?;
             self.fresh += SLICE;
             let first = if case.script.flows == ENDLESS { self.fresh } else { slice * SLICE % case.script.flows };

@@ -8,7 +8,7 @@ use aya::maps::{Array, HashMap};
 use mesh_common::header::proto;
 
 use super::driver;
-use super::fixtures::{PORT_FAR, VTEP};
+use super::fixtures::{PORT_REMOTE, VTEP};
 
 pub(super) const PROGRAM: &str = "reference_balancer";
 const SERVICES: u16 = 128;
@@ -19,7 +19,7 @@ pub(super) fn configure(ebpf: &mut Ebpf) -> Result<()> {
     let addr = u32::from_ne_bytes(VTEP.parse::<Ipv4Addr>()?.octets());
     let mut services: HashMap<_, [u32; 5], u32> = ebpf.map_mut("REF_SERVICES").context("REF_SERVICES")?.try_into()?;
     for service in 0..SERVICES {
-        let port = u32::from((PORT_FAR + service).to_be()) | u32::from(proto::TCP) << 16;
+        let port = u32::from((PORT_REMOTE + service).to_be()) | u32::from(proto::TCP) << 16;
         services.insert([addr, 0, 0, 0, port], u32::from(service), 0)?;
     }
     let mut rings: Array<_, [u32; 65_537]> = ebpf.map_mut("REF_RINGS").context("REF_RINGS")?.try_into()?;
