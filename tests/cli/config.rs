@@ -21,12 +21,12 @@ fn a_configuration_file_is_checked_before_a_daemon_needs_it() {
     let validate = |file: &Path| meshd(&["node", "--config-file", file.to_str().unwrap(), "--validate"]);
     assert!(validate(&file).status.success());
     let text = std::fs::read_to_string(&file).unwrap();
-    assert!(text.contains("\n#absence = 60\n") && text.contains("\n#pin-dir = \"/sys/fs/bpf/mesh\"\n"), "{text}");
-    std::fs::write(&file, text.replace("#absence = 60", "absense = 30")).unwrap();
+    assert!(text.contains("\n#restart-grace = 60\n") && text.contains("\n#pin-dir = \"/sys/fs/bpf/mesh\"\n"), "{text}");
+    std::fs::write(&file, text.replace("#restart-grace = 60", "restart-grase = 30")).unwrap();
     let refused = validate(&file);
     let said = String::from_utf8(refused.stderr).unwrap();
-    let line = 1 + text.lines().position(|line| line == "#absence = 60").unwrap();
-    assert_eq!(said, format!("meshd: {}, line {line}: there is no absense; is it absence?\n", file.display()));
+    let line = 1 + text.lines().position(|line| line == "#restart-grace = 60").unwrap();
+    assert_eq!(said, format!("meshd: {}, line {line}: there is no restart-grase; is it restart-grace?\n", file.display()));
     assert_eq!(refused.status.code(), Some(1));
 }
 
@@ -47,10 +47,18 @@ fn options_with_which_no_daemon_would_start_are_not_valid() {
 }
 
 #[test]
-fn restart_grace_is_an_alias_of_absence() {
-    let run = |seconds| meshd(&["node", "--config-file", "/dev/null", "--print-socket", "--restart-grace", seconds]);
-    let (accepted, rejected) = (run("30"), run("soon"));
-    assert!(accepted.status.success(), "{accepted:?}");
-    let error = String::from_utf8_lossy(&rejected.stderr);
-    assert!(error.contains("invalid value 'soon' for '--absence <SECONDS>'"), "{rejected:?}");
+fn absence_is_an_alias_of_restart_grace() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let errors = |text: &str, flags: &[&str]| {
+        std::fs::write(&file, text).unwrap();
+        let command = ["node", "--config-file", file.path().to_str().unwrap(), "--print-socket"];
+        String::from_utf8(meshd(&[&command[..], flags].concat()).stderr).unwrap()
+    };
+    for name in ["absence", "restart-grace"] {
+        assert_eq!(errors(&format!("{name} = 30"), &["--absence=5"]), "");
+        for error in [errors(&format!("{name} = 999"), &[]), errors("", &[&format!("--{name}=999")])] {
+            assert!(error.contains("invalid value '999' for '--restart-grace <SECONDS>'"), "{error}");
+        }
+    }
+    assert!(errors("absence = 1\nrestart-grace = 2", &[]).contains("is also set under another name"));
 }

@@ -92,9 +92,9 @@ struct NodeArgs {
     gossip_port: Option<u16>,
     /// Seconds for which tasks stay in service after the daemon exits, so that it can restart (0 = the node is down at
     /// once).
-    #[arg(long, visible_alias = "restart-grace", env = "MESH_ABSENCE", value_name = "SECONDS", default_value_t = 60,
+    #[arg(long, visible_alias = "absence", env = "MESH_ABSENCE", value_name = "SECONDS", default_value_t = 60,
         value_parser = clap::value_parser!(u64).range(..=node::MAX_RESTART_GRACE_SECONDS))]
-    absence: u64,
+    restart_grace: u64,
 }
 
 #[derive(Subcommand)]
@@ -294,7 +294,7 @@ impl NodeArgs {
             generic_resources: self.node_generic_resource,
             root: self.root,
             run: self.run,
-            absence: Duration::from_secs(self.absence),
+            absence: Duration::from_secs(self.restart_grace),
             published_at: self.published_at,
             gossip_port: self.gossip_port,
             clock: wall,

@@ -224,7 +224,7 @@ impl Client {
         let unreachable =
             || format!("cannot connect to meshd at {}: is it running, and do you have access?", self.host);
         let mut request = Request::builder()
-            .method(method)
+            .method(&method)
             .uri(format!("/{VERSION}{path}"))
             .header("Host", "meshd")
             .header("User-Agent", concat!("meshctl/", env!("CARGO_PKG_VERSION")));
@@ -250,10 +250,17 @@ impl Client {
         }
         let status = response.status();
         let body = response.into_body().collect().await.context("read the error response")?.to_bytes();
-        let message = match serde_json::from_slice::<ErrorBody>(&body) {
+        let mut message = match serde_json::from_slice::<ErrorBody>(&body) {
             Ok(error) => error.message,
             Err(_) => String::from_utf8_lossy(&body).trim().to_owned(),
         };
+        if status == StatusCode::NOT_FOUND && message == "page not found" {
+            let (endpoint, host) = (path.split('?').next().unwrap_or(path), &self.host);
+            message += &format!(
+                ": the daemon at {host} does not support this command ({method} {endpoint}): \
+                 it is older than meshctl and needs an upgrade, or it is not meshd"
+            );
+        }
         Err(ApiError { status, message }.into())
     }
 }

@@ -15,6 +15,7 @@ mod env_file;
 mod exec;
 mod firewall;
 mod formatter;
+mod help;
 mod image;
 mod info;
 mod input;
@@ -40,7 +41,7 @@ mod units;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use clap::{Parser, Subcommand};
+use clap::{FromArgMatches as _, Parser, Subcommand};
 
 pub use batch::ProgramExit;
 use client::Client;
@@ -51,6 +52,7 @@ use client::Client;
 struct Args {
     /// Daemon socket to connect to (unix://PATH or tcp://ADDRESS:PORT).
     #[arg(short = 'H', long, env = "DOCKER_HOST", default_value = client::DEFAULT_HOST, global = true)]
+    #[arg(help_heading = "Global Options")]
     host: String,
     #[command(subcommand)]
     command: Command,
@@ -119,7 +121,7 @@ enum Command {
 /// The clap definition of meshctl.
 #[must_use]
 pub fn command() -> clap::Command {
-    <Args as clap::CommandFactory>::command()
+    help::adapt(<Args as clap::CommandFactory>::command(), "")
 }
 
 /// Converts a program's result to its exit code, and prints an error with its causes on one line.
@@ -147,7 +149,7 @@ pub fn exit(program: &str, result: Result<()>) -> ExitCode {
 /// # Errors
 /// The command fails.
 pub fn main() -> Result<()> {
-    let args = Args::parse();
+    let args = Args::from_arg_matches(&command().get_matches())?;
     let client = || Client::new(&args.host);
     match args.command {
         Command::Swarm(command) => swarm::run(&client()?, command),

@@ -98,12 +98,17 @@ fn parse<'a>(path: &Path, text: &str, command: &'a Command) -> Result<Vec<(&'a A
     };
     let document = DeTable::parse(text)
         .map_err(|error| wrong(error.span().map_or(0, |span| span.start), error.message().replace('\n', ", ")))?;
-    let mut found = Vec::new();
+    let mut found: Vec<(&Arg, _)> = Vec::new();
     for (key, value) in document.get_ref() {
         let at = key.span().start;
         let name = key.get_ref().replace('_', "-");
-        let argument = flags(command).find(|argument| argument.get_long() == Some(&name));
+        let is_alias = |argument: &Arg| argument.get_all_aliases().unwrap_or_default().contains(&name.as_str());
+        let argument = flags(command).find(|argument| argument.get_long() == Some(&name) || is_alias(argument));
         let argument = argument.ok_or_else(|| wrong(at, unknown(command, key.get_ref(), &name)))?;
+        let is_list = matches!(argument.get_action(), ArgAction::Append);
+        if !is_list && found.iter().any(|(other, _)| other.get_id() == argument.get_id()) {
+            return Err(wrong(at, format!("{name}: is also set under another name: remove one")));
+        }
         let words =
             to_args(argument, &name, value.get_ref()).map_err(|problem| wrong(at, format!("{name}: {problem}")))?;
         check(command, &words).map_err(|problem| wrong(at, format!("{name}: {problem}")))?;

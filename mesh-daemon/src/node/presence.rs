@@ -15,7 +15,7 @@ use crate::model::id::NodeId;
 use crate::model::node::Node;
 use crate::store::Store;
 
-/// The default restart grace period (`--absence`).
+/// The default restart grace period (`--restart-grace`).
 const RESTART_GRACE: Duration = Duration::from_secs(60);
 /// Interval and timeout of TCP probes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

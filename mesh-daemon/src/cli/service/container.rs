@@ -5,7 +5,7 @@ use anyhow::{Context as _, Result};
 use super::super::{container_spec, key_value, shlex};
 use crate::api::types::{ContainerSpec, DiscreteResource, GenericResource, TaskSpec, Ulimit};
 
-/// Options that add or set a value. List options have an `-add` alias, as in `docker service update`.
+/// Options that add or set a value. `update_flags` gives the list options their names in `service update`.
 #[derive(clap::Args)]
 pub(super) struct ContainerOpts {
     /// Overwrite the default ENTRYPOINT of the image.
@@ -15,16 +15,16 @@ pub(super) struct ContainerOpts {
     #[arg(long)]
     host_add: Vec<String>,
     /// Set custom DNS servers.
-    #[arg(long, visible_alias = "dns-add")]
+    #[arg(long, alias = "dns-add")]
     dns: Vec<String>,
     /// Set DNS options.
-    #[arg(long, visible_alias = "dns-option-add")]
+    #[arg(long, alias = "dns-option-add")]
     dns_option: Vec<String>,
     /// Set custom DNS search domains.
-    #[arg(long, visible_alias = "dns-search-add")]
+    #[arg(long, alias = "dns-search-add")]
     dns_search: Vec<String>,
     /// Set one or more supplementary user groups for the container.
-    #[arg(long, visible_alias = "group-add")]
+    #[arg(long, alias = "group-add")]
     group: Vec<String>,
     /// Add Linux capabilities.
     #[arg(long)]
@@ -33,10 +33,10 @@ pub(super) struct ContainerOpts {
     #[arg(long)]
     cap_drop: Vec<String>,
     /// Sysctl options (NAME=VALUE).
-    #[arg(long, visible_alias = "sysctl-add")]
+    #[arg(long, alias = "sysctl-add")]
     sysctl: Vec<String>,
     /// Ulimit options (`NAME=SOFT[:HARD]`, e.g. nofile=1024:2048).
-    #[arg(long, visible_alias = "ulimit-add")]
+    #[arg(long, alias = "ulimit-add")]
     ulimit: Vec<String>,
     /// Tune host's OOM preferences (-1000 to 1000).
     #[arg(long, allow_hyphen_values = true)]
@@ -48,7 +48,7 @@ pub(super) struct ContainerOpts {
     #[arg(long)]
     log_opt: Vec<String>,
     /// User defined resources (e.g. gpu=2).
-    #[arg(long, visible_alias = "generic-resource-add")]
+    #[arg(long, alias = "generic-resource-add")]
     generic_resource: Vec<String>,
 }
 

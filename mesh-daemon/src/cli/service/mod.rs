@@ -4,6 +4,7 @@ mod container;
 pub(super) mod logs;
 mod opts;
 pub(super) mod progress;
+pub(super) mod update_flags;
 mod update_rm;
 
 use anyhow::{Context as _, Result, bail};

@@ -11,45 +11,45 @@ use crate::api::types::{
     SecretReference, ServiceMode, ServiceSpec, SpreadOver, UpdateConfig,
 };
 
-/// Options that add or set a value. List options have an `-add` alias, as in `docker service update`.
+/// Options that add or set a value. `update_flags` gives the list options their names in `service update`.
 #[derive(clap::Args)]
 pub(super) struct ServiceOpts {
     /// Number of tasks.
     #[arg(long)]
     pub(super) replicas: Option<u64>,
     /// Set environment variables (NAME=VALUE).
-    #[arg(short, long, visible_alias = "env-add")]
+    #[arg(short, long, alias = "env-add")]
     env: Vec<String>,
     /// Read in a file of environment variables.
     #[arg(long)]
     env_file: Vec<String>,
     /// Service labels (KEY=VALUE).
-    #[arg(short, long, visible_alias = "label-add")]
+    #[arg(short, long, alias = "label-add")]
     label: Vec<String>,
     /// Container labels (KEY=VALUE).
-    #[arg(long, visible_alias = "container-label-add")]
+    #[arg(long, alias = "container-label-add")]
     container_label: Vec<String>,
     /// Placement constraints (e.g. node.role==worker, node.labels.zone!=a).
-    #[arg(long, visible_alias = "constraint-add")]
+    #[arg(long, alias = "constraint-add")]
     constraint: Vec<String>,
     /// Add a placement preference (e.g. spread=node.labels.zone).
-    #[arg(long, visible_alias = "placement-pref-add")]
+    #[arg(long, alias = "placement-pref-add")]
     placement_pref: Vec<String>,
     /// Publish a port or range as a node port (`PUBLISHED:TARGET[/PROTOCOL]`, or
     /// published=..,target=..,protocol=..,mode=host).
-    #[arg(short, long, visible_alias = "publish-add")]
+    #[arg(short, long, alias = "publish-add")]
     publish: Vec<String>,
     /// Network attachments (name, ID, or name=..,alias=..).
-    #[arg(long, visible_alias = "network-add")]
+    #[arg(long, alias = "network-add")]
     network: Vec<String>,
     /// Attach a filesystem mount to the service (`type=volume|bind|tmpfs,source=..,target=..[,readonly]`).
-    #[arg(long, visible_alias = "mount-add")]
+    #[arg(long, alias = "mount-add")]
     mount: Vec<String>,
     /// Specify secrets to expose to the service (name, or source=..,target=..,mode=0400).
-    #[arg(long, visible_alias = "secret-add")]
+    #[arg(long, alias = "secret-add")]
     secret: Vec<String>,
     /// Specify configurations to expose to the service (name, or source=..,target=..,mode=0400).
-    #[arg(long, visible_alias = "config-add")]
+    #[arg(long, alias = "config-add")]
     config: Vec<String>,
     /// Container hostname.
     #[arg(long)]

@@ -56,7 +56,7 @@ pub(super) enum Command {
         style: Style,
     },
     /// Remove one or more stacks.
-    #[command(visible_aliases = ["remove", "down"])]
+    #[command(visible_alias = "down")]
     Rm {
         /// Stack names.
         #[arg(required = true)]

@@ -9,7 +9,7 @@ pub(super) const RECENT_HEARTBEAT: Duration = Duration::from_millis(2500);
 /// Missed heartbeat periods before a node is down, as in SwarmKit.
 const MAX_MISSED_HEARTBEATS: u32 = 3;
 
-/// The default restart grace period (`--absence`).
+/// The default restart grace period (`--restart-grace`).
 const RESTART_GRACE: Duration = Duration::from_secs(60);
 
 /// The evidence about a node's liveness.
