@@ -24,7 +24,7 @@ const FILTERS: &[&str] = &["names", "name", "id", "label"];
 /// Maximum length of a name.
 const MAX_NAME: usize = 64;
 
-pub(super) async fn secrets(State(api): Api, params: Params) -> Result<Json<Vec<types::Secret>>, Error> {
+pub(super) async fn secrets(State(api): Api, params: Params) -> Result<Json<Vec<types::Payload>>, Error> {
     let filters = params.filters(FILTERS)?;
     let view = api.view().await?;
     let fits = |secret: &Secret| {
@@ -38,7 +38,7 @@ pub(super) async fn secrets(State(api): Api, params: Params) -> Result<Json<Vec<
     Ok(Json(view.secrets().iter().filter(|secret| fits(secret)).map(|secret| convert::secret(secret)).collect()))
 }
 
-pub(super) async fn configs(State(api): Api, params: Params) -> Result<Json<Vec<types::Config>>, Error> {
+pub(super) async fn configs(State(api): Api, params: Params) -> Result<Json<Vec<types::Payload>>, Error> {
     let filters = params.filters(FILTERS)?;
     let view = api.view().await?;
     let fits = |config: &Config| {
@@ -51,20 +51,20 @@ pub(super) async fn configs(State(api): Api, params: Params) -> Result<Json<Vec<
     Ok(Json(view.configs().iter().filter(|config| fits(config)).map(|config| convert::config(config)).collect()))
 }
 
-pub(super) async fn secret(State(api): Api, Path(name): Path<String>) -> Result<Json<types::Secret>, Error> {
+pub(super) async fn secret(State(api): Api, Path(name): Path<String>) -> Result<Json<types::Payload>, Error> {
     let view = api.view().await?;
     Ok(Json(convert::secret(&*find_object::find::<Secret>(&view, &name)?)))
 }
 
-pub(super) async fn config(State(api): Api, Path(name): Path<String>) -> Result<Json<types::Config>, Error> {
+pub(super) async fn config(State(api): Api, Path(name): Path<String>) -> Result<Json<types::Payload>, Error> {
     let view = api.view().await?;
     Ok(Json(convert::config(&*find_object::find::<Config>(&view, &name)?)))
 }
 
 pub(super) async fn create_secret(State(api): Api, body: Body) -> Result<(StatusCode, Json<types::Created>), Error> {
-    let spec: types::SecretSpec = body::parse(&body::read(body).await?)?;
+    let spec: types::PayloadSpec = body::parse(&body::read(body).await?)?;
     api.store()?;
-    let spec = convert::payload_of_secret(&spec)?;
+    let spec = convert::payload_spec(&spec)?;
     check_name("secret", &spec.annotations.name)?;
     if spec.driver.is_some() {
         if !spec.data.0.is_empty() {
@@ -80,9 +80,9 @@ pub(super) async fn create_secret(State(api): Api, body: Body) -> Result<(Status
 }
 
 pub(super) async fn create_config(State(api): Api, body: Body) -> Result<(StatusCode, Json<types::Created>), Error> {
-    let spec: types::ConfigSpec = body::parse(&body::read(body).await?)?;
+    let spec: types::PayloadSpec = body::parse(&body::read(body).await?)?;
     api.store()?;
-    let spec = convert::payload_of_config(&spec)?;
+    let spec = PayloadSpec { driver: None, ..convert::payload_spec(&spec)? };
     check_name("config", &spec.annotations.name)?;
     check_size("config", &spec, CONFIG_BYTES)?;
     check_disk_space("config", &spec, &api.store()?.view())?;
@@ -135,9 +135,9 @@ pub(super) async fn update_secret(
     params: Params,
     body: Body,
 ) -> Result<StatusCode, Error> {
-    let spec: types::SecretSpec = body::parse(&body::read(body).await?)?;
+    let spec: types::PayloadSpec = body::parse(&body::read(body).await?)?;
     let version = params.version("secret")?;
-    let spec = convert::payload_of_secret(&spec)?;
+    let spec = convert::payload_spec(&spec)?;
     api.update(|tx| {
         let mut secret = Secret::clone(&*find_object::find::<Secret>(tx, &name)?);
         tx.expect_version::<Secret>(secret.id, version)?;
@@ -159,9 +159,9 @@ pub(super) async fn update_config(
     params: Params,
     body: Body,
 ) -> Result<StatusCode, Error> {
-    let spec: types::ConfigSpec = body::parse(&body::read(body).await?)?;
+    let spec: types::PayloadSpec = body::parse(&body::read(body).await?)?;
     let version = params.version("config")?;
-    let spec = convert::payload_of_config(&spec)?;
+    let spec = convert::payload_spec(&spec)?;
     api.update(|tx| {
         let mut config = Config::clone(&*find_object::find::<Config>(tx, &name)?);
         tx.expect_version::<Config>(config.id, version)?;

@@ -2,6 +2,7 @@
 
 use clap::{Arg, Command};
 
+use super::payload;
 use super::service::update_flags;
 
 /// Command, argument ID and help, for arguments whose declaration several commands share.
@@ -22,6 +23,7 @@ pub(super) fn adapt(command: Command, parent: &str) -> Command {
             Some(("service", "update")) => update_flags::adapt(command),
             Some((_, "ls")) => command.visible_alias("list"),
             Some((_, "rm")) => command.visible_alias("remove"),
+            None if path == "config" => command.mut_subcommands(payload::config_help),
             _ => command,
         };
         adapt(sort_options(command.mut_args(|argument| reword(argument, path))), path)

@@ -6,7 +6,6 @@
 mod batch;
 mod client;
 mod columns;
-mod config;
 mod container;
 mod container_spec;
 mod datapath;
@@ -24,9 +23,9 @@ pub mod man_pages;
 mod maps;
 mod network;
 mod node;
+mod payload;
 mod ports;
 mod registry;
-mod secret;
 mod service;
 mod shlex;
 mod stack;
@@ -45,6 +44,7 @@ use clap::{FromArgMatches as _, Parser, Subcommand};
 
 pub use batch::ProgramExit;
 use client::Client;
+use payload::PayloadKind;
 
 /// The command line client for mesh.
 #[derive(Parser)]
@@ -77,10 +77,10 @@ enum Command {
     Network(network::Command),
     /// Manage Swarm secrets.
     #[command(subcommand)]
-    Secret(secret::Command),
+    Secret(payload::Command),
     /// Manage Swarm configs.
     #[command(subcommand)]
-    Config(config::Command),
+    Config(payload::Command),
     /// Manage images.
     #[command(subcommand)]
     Image(image::Command),
@@ -157,8 +157,8 @@ pub fn main() -> Result<()> {
         Command::Service(command) => service::run(&client()?, command),
         Command::Stack(command) => stack::run(client, command),
         Command::Network(command) => network::run(&client()?, command),
-        Command::Secret(command) => secret::run(&client()?, command),
-        Command::Config(command) => config::run(&client()?, command),
+        Command::Secret(command) => payload::run(&client()?, PayloadKind::Secret, command),
+        Command::Config(command) => payload::run(&client()?, PayloadKind::Config, command),
         Command::Image(command) => image::run(&client()?, command),
         Command::Firewall(command) => firewall::run(&client()?, command),
         Command::Ps(args) => container::run(&client()?, &args),

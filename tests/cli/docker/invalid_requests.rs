@@ -84,7 +84,7 @@ fn what_is_refused_is_named_and_leaves_nothing() {
         assert_eq!(swarm.objects(), before, "{line}");
     }
     // Bytes come back as they were, whatever they are.
-    let shown: Vec<mesh_daemon::api::types::Config> =
+    let shown: Vec<mesh_daemon::api::types::Payload> =
         serde_json::from_str(&swarm.run("meshctl", "config inspect binary").out).unwrap();
     let bytes = mesh_daemon::api::types::base64::decode(&shown[0].spec.data).unwrap();
     assert_eq!(bytes, std::fs::read(swarm.folder.path().join("binary")).unwrap());

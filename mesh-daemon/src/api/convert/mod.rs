@@ -17,7 +17,7 @@ mod task;
 pub(super) use cluster::{Tokens, cluster, cluster_spec};
 pub(super) use network::{network, network_spec};
 pub(super) use node::{availability, availability_name, node, node_spec, node_state, reachability, role_name};
-pub(super) use payload::{config, payload_of_config, payload_of_secret, secret};
+pub(super) use payload::{config, payload_spec, secret};
 pub(super) use service::{service, update_state};
 pub(super) use spec::service_spec;
 pub(super) use standalone::standalone;

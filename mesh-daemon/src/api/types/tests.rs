@@ -62,8 +62,8 @@ fn what_clients_send_is_kept_whole() {
     check::<InitRequest>("InitRequest");
     check::<JoinRequest>("JoinRequest");
     check::<NetworkCreateRequest>("NetworkCreateRequest");
-    check::<SecretSpec>("SecretSpec");
-    check::<ConfigSpec>("ConfigSpec");
+    check::<PayloadSpec>("SecretSpec");
+    check::<PayloadSpec>("ConfigSpec");
     check::<ExecCreateRequest>("ExecCreateRequest");
     check::<ExecStartRequest>("ExecStartRequest");
 }
@@ -75,8 +75,8 @@ fn what_the_real_swarm_answers_is_read_and_written_whole() {
     check::<Node>("Node");
     check::<Swarm>("Swarm");
     check::<Network>("Network");
-    check::<Secret>("Secret");
-    check::<Config>("Config");
+    check::<Payload>("Secret");
+    check::<Payload>("Config");
     check::<SystemInfo>("SystemInfo");
     check::<VersionResponse>("VersionAnswer");
     check::<ContainerSummary>("ContainerSummary");
@@ -115,7 +115,7 @@ fn the_case_of_a_members_letters_does_not_matter() {
     assert!(container.image == "a" && container.healthcheck.is_some() && container.rest.is_empty());
     assert_eq!(spec.task_template.rest["other"], json!(1));
     // Two spellings of a field are a duplicate.
-    let both = serde_json::from_value::<SecretSpec>(json!({"name": "a", "Name": "b"})).unwrap_err();
+    let both = serde_json::from_value::<PayloadSpec>(json!({"name": "a", "Name": "b"})).unwrap_err();
     assert_eq!(both.to_string(), "duplicate field `Name`");
 }
 

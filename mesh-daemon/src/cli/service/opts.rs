@@ -2,7 +2,8 @@
 
 use anyhow::{Context as _, Result, bail};
 
-use super::super::client::{Client, filters};
+use super::super::client::Client;
+use super::super::payload::{self, PayloadKind};
 use super::super::{env_file, key_value, ports, units};
 use super::container::ContainerOpts;
 use crate::api::types::{
@@ -482,7 +483,7 @@ fn mount(text: &str) -> Result<Mount> {
 }
 
 /// Parses `source=..,target=..,uid=..,gid=..,mode=..`, or a bare name.
-fn file(what: &str, text: &str) -> Result<(String, FileTarget)> {
+fn file(what: PayloadKind, text: &str) -> Result<(String, FileTarget)> {
     let mut target = FileTarget { uid: "0".to_owned(), gid: "0".to_owned(), mode: 0o444, ..FileTarget::default() };
     let mut name = text.to_owned();
     if text.contains('=') {
@@ -502,25 +503,21 @@ fn file(what: &str, text: &str) -> Result<(String, FileTarget)> {
         }
     }
     if target.name.is_empty() {
-        target.name = if what == "config" { format!("/{name}") } else { name.clone() };
+        target.name = if what == PayloadKind::Config { format!("/{name}") } else { name.clone() };
     }
     Ok((name, target))
 }
 
 fn secret(client: &Client, text: &str) -> Result<SecretReference> {
-    let (name, file) = file("secret", text)?;
-    let found: Vec<types::Secret> = client.get(&format!("/secrets{}", filters(&[("name", &name)])))?;
-    let found = found.into_iter().find(|secret| secret.spec.name == name);
-    let found = found.ok_or_else(|| super::batch::bare(format!("secret not found: {name}")))?;
-    Ok(SecretReference { file: Some(file), secret_id: found.id, secret_name: name, ..SecretReference::default() })
+    let (secret_name, file) = file(PayloadKind::Secret, text)?;
+    let secret_id = payload::id(client, PayloadKind::Secret, &secret_name)?;
+    Ok(SecretReference { file: Some(file), secret_id, secret_name, ..SecretReference::default() })
 }
 
 fn config(client: &Client, text: &str) -> Result<ConfigReference> {
-    let (name, file) = file("config", text)?;
-    let found: Vec<types::Config> = client.get(&format!("/configs{}", filters(&[("name", &name)])))?;
-    let found = found.into_iter().find(|config| config.spec.name == name);
-    let found = found.ok_or_else(|| super::batch::bare(format!("config not found: {name}")))?;
-    Ok(ConfigReference { file: Some(file), config_id: found.id, config_name: name, ..ConfigReference::default() })
+    let (config_name, file) = file(PayloadKind::Config, text)?;
+    let config_id = payload::id(client, PayloadKind::Config, &config_name)?;
+    Ok(ConfigReference { file: Some(file), config_id, config_name, ..ConfigReference::default() })
 }
 
 #[test]

@@ -15,7 +15,7 @@ use super::namespace::{IMAGE, Namespace};
 use super::objects::{self, Networks};
 use super::port_conflicts;
 use super::service_reader::Reader;
-use crate::api::types::{self, ConfigSpec, SecretSpec, ServiceSpec};
+use crate::api::types::{self, PayloadSpec, ServiceSpec};
 
 #[derive(clap::Args)]
 pub(in crate::cli) struct Args {
@@ -53,8 +53,8 @@ pub(in crate::cli) enum Resolve {
 /// The validated desired state of a stack.
 pub(super) struct DesiredStack<'a> {
     networks: Networks<'a>,
-    secrets: Vec<SecretSpec>,
-    configs: Vec<ConfigSpec>,
+    secrets: Vec<PayloadSpec>,
+    configs: Vec<PayloadSpec>,
     pub(super) services: Vec<ServiceSpec>,
 }
 
@@ -121,8 +121,8 @@ fn prune(client: &Client, desired: &DesiredStack<'_>, existing: &[types::Service
 /// IDs of the objects that services refer to by name.
 struct Ids {
     networks: BTreeMap<String, String>,
-    secrets: BTreeMap<String, types::Secret>,
-    configs: BTreeMap<String, types::Config>,
+    secrets: BTreeMap<String, types::Payload>,
+    configs: BTreeMap<String, types::Payload>,
 }
 
 impl Ids {
@@ -135,11 +135,11 @@ impl Ids {
         let mut ids = Self { networks, secrets: BTreeMap::new(), configs: BTreeMap::new() };
         let containers = || desired.services.iter().filter_map(|service| service.task_template.container_spec.as_ref());
         if containers().any(|container| !container.secrets.is_empty()) || !desired.secrets.is_empty() {
-            let all: Vec<types::Secret> = client.get("/secrets")?;
+            let all: Vec<types::Payload> = client.get("/secrets")?;
             ids.secrets = all.into_iter().map(|secret| (secret.spec.name.clone(), secret)).collect();
         }
         if containers().any(|container| !container.configs.is_empty()) || !desired.configs.is_empty() {
-            let all: Vec<types::Config> = client.get("/configs")?;
+            let all: Vec<types::Payload> = client.get("/configs")?;
             ids.configs = all.into_iter().map(|config| (config.spec.name.clone(), config)).collect();
         }
         for container in containers() {
@@ -177,7 +177,7 @@ impl Ids {
         Ok(())
     }
 
-    fn make_secrets(&mut self, client: &Client, desired: &[SecretSpec]) -> Result<()> {
+    fn make_secrets(&mut self, client: &Client, desired: &[PayloadSpec]) -> Result<()> {
         for spec in desired {
             if let Some(secret) = self.secrets.get(&spec.name) {
                 // The API never returns secret data, so only the managers can compare it.
@@ -191,12 +191,12 @@ impl Ids {
             let created: Result<types::Created> = client.post("/secrets/create", spec);
             let id =
                 created.map_err(|error| batch::bare(format!("failed to create secret {}: {error:#}", spec.name)))?.id;
-            self.secrets.insert(spec.name.clone(), types::Secret { id, ..types::Secret::default() });
+            self.secrets.insert(spec.name.clone(), types::Payload { id, ..types::Payload::default() });
         }
         Ok(())
     }
 
-    fn make_configs(&mut self, client: &Client, desired: &[ConfigSpec]) -> Result<()> {
+    fn make_configs(&mut self, client: &Client, desired: &[PayloadSpec]) -> Result<()> {
         for spec in desired {
             if let Some(config) = self.configs.get(&spec.name) {
                 if config.spec == *spec {
@@ -212,7 +212,7 @@ impl Ids {
             let created: Result<types::Created> = client.post("/configs/create", spec);
             let id =
                 created.map_err(|error| batch::bare(format!("failed to create config {}: {error:#}", spec.name)))?.id;
-            self.configs.insert(spec.name.clone(), types::Config { id, ..types::Config::default() });
+            self.configs.insert(spec.name.clone(), types::Payload { id, ..types::Payload::default() });
         }
         Ok(())
     }

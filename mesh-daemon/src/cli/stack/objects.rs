@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::compose::{ComposeError, Map, Node};
 use super::field_reader::Fields;
 use super::namespace::Namespace;
-use crate::api::types::{self, ConfigSpec, Driver, Ipam, IpamConfig, NetworkCreateRequest, SecretSpec};
+use crate::api::types::{self, Driver, Ipam, IpamConfig, NetworkCreateRequest, PayloadSpec};
 
 /// The network of services that name none.
 pub(super) const DEFAULT_NETWORK: &str = "default";
@@ -70,37 +70,37 @@ fn ipam(ipam: Fields<'_>) -> Option<Ipam> {
 }
 
 /// Specs of the secrets that are not external.
-pub(super) fn secrets(tree: &Node, name: &Namespace<'_>) -> Result<Vec<SecretSpec>, ComposeError> {
+pub(super) fn secrets(tree: &Node, name: &Namespace<'_>) -> Result<Vec<PayloadSpec>, ComposeError> {
     non_external(tree, "secrets")
         .map(|(key, node, map)| {
             let fields = Fields(Some(map));
             let driver = fields.text("driver");
-            let spec = SecretSpec {
+            let spec = PayloadSpec {
                 name: name.of_object(key, map),
                 labels: name.label(fields.labels("labels")),
                 templating: templating(fields),
-                ..SecretSpec::default()
+                ..PayloadSpec::default()
             };
             if driver.is_empty() {
-                return Ok(SecretSpec { data: data("secrets", key, node, fields)?, ..spec });
+                return Ok(PayloadSpec { data: data("secrets", key, node, fields)?, ..spec });
             }
             let driver = Driver { name: driver, options: fields.labels("driver_opts"), ..Driver::default() };
-            Ok(SecretSpec { driver: Some(driver), ..spec })
+            Ok(PayloadSpec { driver: Some(driver), ..spec })
         })
         .collect()
 }
 
 /// Specs of the configs that are not external.
-pub(super) fn configs(tree: &Node, name: &Namespace<'_>) -> Result<Vec<ConfigSpec>, ComposeError> {
+pub(super) fn configs(tree: &Node, name: &Namespace<'_>) -> Result<Vec<PayloadSpec>, ComposeError> {
     non_external(tree, "configs")
         .map(|(key, node, map)| {
             let fields = Fields(Some(map));
-            Ok(ConfigSpec {
+            Ok(PayloadSpec {
                 name: name.of_object(key, map),
                 labels: name.label(fields.labels("labels")),
                 data: data("configs", key, node, fields)?,
                 templating: templating(fields),
-                ..ConfigSpec::default()
+                ..PayloadSpec::default()
             })
         })
         .collect()

@@ -17,8 +17,8 @@ pub(super) fn run(client: &Client, name: &Namespace<'_>, detach: bool) -> Result
     let label = name.filter();
     let query = filters(&[("label", &label)]);
     let services: Vec<types::Service> = client.get(&format!("/services{query}"))?;
-    let secrets: Vec<types::Secret> = client.get(&format!("/secrets{query}"))?;
-    let configs: Vec<types::Config> = client.get(&format!("/configs{query}"))?;
+    let secrets: Vec<types::Payload> = client.get(&format!("/secrets{query}"))?;
+    let configs: Vec<types::Payload> = client.get(&format!("/configs{query}"))?;
     let networks: Vec<types::Network> = client.get(&format!("/networks{query}"))?;
     if services.is_empty() && secrets.is_empty() && configs.is_empty() && networks.is_empty() {
         warn(&format!("Nothing found in stack: {}", name.text()));

@@ -3,31 +3,19 @@
 use super::{Driver, Labels, Version, wire};
 
 wire! {
-    Secret {
+    /// A secret or a config. Only secrets use `Driver`.
+    Payload {
         id "ID": String,
         version "Version": Version,
         created_at "CreatedAt": String,
         updated_at "UpdatedAt": String,
-        spec "Spec": SecretSpec,
+        spec "Spec": PayloadSpec,
     }
-    SecretSpec {
+    PayloadSpec {
         name "Name": String,
         labels "Labels": Labels,
         data "Data"?: String,
         driver "Driver"?: Option<Driver>,
-        templating "Templating"?: Option<Driver>,
-    }
-    Config {
-        id "ID": String,
-        version "Version": Version,
-        created_at "CreatedAt": String,
-        updated_at "UpdatedAt": String,
-        spec "Spec": ConfigSpec,
-    }
-    ConfigSpec {
-        name "Name": String,
-        labels "Labels": Labels,
-        data "Data"?: String,
         templating "Templating"?: Option<Driver>,
     }
 }
