@@ -4,7 +4,7 @@ use std::io::{IsTerminal as _, Read as _, Write as _};
 
 use anyhow::{Context as _, Result};
 use hyper_util::rt::TokioIo;
-use rustix::termios::{self, OptionalActions, Termios};
+use rustix::termios;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
@@ -13,6 +13,7 @@ use super::batch::{ProgramExit, bare};
 use super::client::Client;
 use super::container;
 use super::stdcopy::Frames;
+use super::terminal::TerminalMode;
 use crate::api::types;
 
 #[derive(clap::Args)]
@@ -76,7 +77,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     if args.detach {
         return client.post_empty(&format!("{path}/start"), &start);
     }
-    let raw = if args.tty && args.interactive { Some(RawMode::begin()?) } else { None };
+    let raw = if args.tty && args.interactive { Some(TerminalMode::raw()?) } else { None };
     let copied =
         client.hijack(&format!("{path}/start"), &start, async |stream| copy_streams(client, &path, stream, args).await);
     drop(raw);
@@ -167,23 +168,4 @@ fn write(output: u8, bytes: &[u8]) -> Result<()> {
 fn window() -> Option<[u16; 2]> {
     let size = termios::tcgetwinsize(std::io::stdout()).ok()?;
     (size.ws_row > 0).then_some([size.ws_row, size.ws_col])
-}
-
-/// Guard that keeps the terminal in raw mode.
-struct RawMode(Termios);
-
-impl RawMode {
-    fn begin() -> Result<Self> {
-        let before = termios::tcgetattr(std::io::stdin()).context("read the settings of the terminal")?;
-        let mut raw = before.clone();
-        raw.make_raw();
-        termios::tcsetattr(std::io::stdin(), OptionalActions::Now, &raw).context("set the terminal to raw mode")?;
-        Ok(Self(before))
-    }
-}
-
-impl Drop for RawMode {
-    fn drop(&mut self) {
-        let _ = termios::tcsetattr(std::io::stdin(), OptionalActions::Now, &self.0);
-    }
 }

@@ -73,6 +73,15 @@ mod tests {
     }
 
     #[test]
+    fn a_rollback_takes_no_edits() {
+        parse("service update --rollback -d -q -H unix:///a web").unwrap();
+        for edit in ["--image=a", "--env-add=A", "--dns-rm=a", "--force"] {
+            let error = parse(&format!("service update --rollback {edit} web")).unwrap_err();
+            assert!(error.contains("'--rollback' cannot be used with"), "{error}");
+        }
+    }
+
+    #[test]
     fn list_options_take_the_names_of_create_and_update() {
         for verb in ["create", "update"] {
             let matches = parse(&format!("service {verb} -e A --env B --env-add C web")).unwrap();

@@ -1,6 +1,6 @@
 //! Parsers for `KEY=VALUE` options.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 
 use crate::api::types::Labels;
 
@@ -29,4 +29,13 @@ pub(super) fn fields(text: &str) -> Vec<(String, String)> {
         (key.trim().to_lowercase(), value.trim().to_owned())
     };
     text.split(',').map(part).collect()
+}
+
+/// Parses the value of a boolean field, in the spellings that the docker CLI takes.
+pub(super) fn boolean(key: &str, value: &str) -> Result<bool> {
+    match value.to_lowercase().as_str() {
+        "1" | "t" | "true" => Ok(true),
+        "0" | "f" | "false" => Ok(false),
+        _ => bail!("invalid value for {key}: \"{value}\": expected true, 1, false or 0"),
+    }
 }

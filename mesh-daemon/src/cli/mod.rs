@@ -34,6 +34,7 @@ mod swarm;
 mod sysdump;
 mod table;
 mod task;
+mod terminal;
 mod top;
 mod units;
 

@@ -9,6 +9,7 @@ use clap::{Subcommand, ValueEnum};
 use super::client::{Client, escape};
 use super::columns::{json, line, lines};
 use super::table::Output;
+use super::terminal::TerminalMode;
 use super::{batch, units};
 use crate::api::types;
 
@@ -438,7 +439,8 @@ fn unlock(client: &Client) -> Result<()> {
 
 fn prompt_key() -> Result<String> {
     let mut stdin = std::io::stdin().lock();
-    if stdin.is_terminal() {
+    let hidden = stdin.is_terminal().then(TerminalMode::no_echo).transpose()?;
+    if hidden.is_some() {
         super::table::to_stdout(|out| {
             write!(out, "Enter unlock key: ")?;
             Ok(out.flush()?)

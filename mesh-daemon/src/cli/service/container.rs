@@ -61,7 +61,10 @@ impl ContainerOpts {
         }
         for text in &self.generic_resource {
             let resources = task.resources.get_or_insert_default().reservations.get_or_insert_default();
-            resources.generic_resources.push(generic(text)?);
+            let new = generic(text)?;
+            let kind = |resource: &GenericResource| resource.discrete.as_ref().map(|discrete| discrete.kind.clone());
+            resources.generic_resources.retain(|old| kind(old) != kind(&new));
+            resources.generic_resources.push(new);
         }
         self.put_container(task.container_spec.get_or_insert_default())
     }
@@ -73,15 +76,15 @@ impl ContainerOpts {
         for host in &self.host_add {
             let host =
                 container_spec::address_first(host).with_context(|| format!("\"{host}\" is not NAME:ADDRESS"))?;
-            container.hosts.push(host);
+            add_missing(&mut container.hosts, &[host]);
         }
         if !(self.dns.is_empty() && self.dns_option.is_empty() && self.dns_search.is_empty()) {
             let dns = container.dns_config.get_or_insert_default();
-            dns.nameservers.extend_from_slice(&self.dns);
-            dns.options.extend_from_slice(&self.dns_option);
-            dns.search.extend_from_slice(&self.dns_search);
+            add_missing(&mut dns.nameservers, &self.dns);
+            add_missing(&mut dns.options, &self.dns_option);
+            add_missing(&mut dns.search, &self.dns_search);
         }
-        container.groups.extend_from_slice(&self.group);
+        add_missing(&mut container.groups, &self.group);
         container.sysctls.extend(key_value::labels(&self.sysctl));
         for text in &self.ulimit {
             let limit = ulimit(text)?;
@@ -98,6 +101,15 @@ impl ContainerOpts {
         let both = container_spec::capabilities(&container.capability_add, &container.capability_drop);
         (container.capability_add, container.capability_drop) = both;
         Ok(())
+    }
+}
+
+/// Appends the items that a list lacks, so that repeating an update changes nothing.
+pub(super) fn add_missing(list: &mut Vec<String>, added: &[String]) {
+    for item in added {
+        if !list.contains(item) {
+            list.push(item.clone());
+        }
     }
 }
 
@@ -132,6 +144,9 @@ fn what_is_given_is_put_where_it_belongs() {
     let mut task = TaskSpec::default();
     put("--cap-add net_admin --cap-drop CHOWN --ulimit nofile=10:20 --host-add db:10.0.0.9", &mut task).unwrap();
     put("--cap-drop NET_ADMIN --ulimit nofile=30 --generic-resource gpu=2 --log-opt max-size=1m", &mut task).unwrap();
+    let before = task.clone();
+    put("--host-add db:10.0.0.9 --generic-resource gpu=2", &mut task).unwrap();
+    assert_eq!(task, before);
     let container = task.container_spec.as_ref().unwrap();
     assert_eq!((container.capability_add.len(), container.capability_drop.len()), (0, 2));
     assert_eq!((container.ulimits.len(), container.ulimits[0].soft, container.ulimits[0].hard), (1, 30, 30));

@@ -1,11 +1,13 @@
 //! Applies the options of `service create` and `service update` to a service spec.
 
+use std::path::Path;
+
 use anyhow::{Context as _, Result, bail};
 
 use super::super::client::Client;
 use super::super::payload::{self, PayloadKind};
 use super::super::{env_file, key_value, ports, units};
-use super::container::ContainerOpts;
+use super::container::{ContainerOpts, add_missing};
 use crate::api::types::{
     self, ConfigReference, ContainerSpec, Driver, EndpointSpec, FileTarget, Healthcheck, Mount,
     NetworkAttachmentConfig, Placement, PlacementPreference, PortConfig, Ratio, Resources, RestartPolicy,
@@ -210,6 +212,12 @@ fn set<T: Clone>(field: &mut T, value: Option<&T>) {
     }
 }
 
+/// Adds items, which replace existing items with the same target.
+fn replace_by<T, K: PartialEq>(items: &mut Vec<T>, added: Vec<T>, target: impl Fn(&T) -> K) {
+    items.retain(|old| added.iter().all(|new| target(new) != target(old)));
+    items.extend(added);
+}
+
 impl ServiceOpts {
     /// Applies the options to a spec.
     pub(super) fn put(&self, client: &Client, spec: &mut ServiceSpec) -> Result<()> {
@@ -223,12 +231,11 @@ impl ServiceOpts {
         let container = spec.task_template.container_spec.get_or_insert_with(ContainerSpec::default);
         self.put_container(container)?;
         self.put_health(container);
-        for text in &self.secret {
-            container.secrets.push(secret(client, text)?);
-        }
-        for text in &self.config {
-            container.configs.push(config(client, text)?);
-        }
+        let path = |base: &str, file: Option<&FileTarget>| file.map(|file| Path::new(base).join(&file.name));
+        let secrets = self.secret.iter().map(|text| secret(client, text)).collect::<Result<_>>()?;
+        replace_by(&mut container.secrets, secrets, |secret| path("/run/secrets", secret.file.as_ref()));
+        let configs = self.config.iter().map(|text| config(client, text)).collect::<Result<_>>()?;
+        replace_by(&mut container.configs, configs, |config| path("/", config.file.as_ref()));
         Ok(())
     }
 
@@ -253,9 +260,7 @@ impl ServiceOpts {
         }
         container.labels.extend(key_value::labels(&self.container_label));
         let mounts = self.mount.iter().map(|text| mount(text)).collect::<Result<Vec<_>>>()?;
-        // A new mount replaces an existing mount with the same target.
-        container.mounts.retain(|old| mounts.iter().all(|new| new.target != old.target));
-        container.mounts.extend(mounts);
+        replace_by(&mut container.mounts, mounts, |mount| mount.target.clone());
         set(&mut container.hostname, self.hostname.as_ref());
         set(&mut container.user, self.user.as_ref());
         set(&mut container.dir, self.workdir.as_ref());
@@ -327,7 +332,7 @@ impl ServiceOpts {
 
     fn put_placement(&self, spec: &mut ServiceSpec) -> Result<()> {
         let placement = spec.task_template.placement.get_or_insert_with(Placement::default);
-        placement.constraints.extend(self.constraint.iter().cloned());
+        add_missing(&mut placement.constraints, &self.constraint);
         set(&mut placement.max_replicas, self.replicas_max_per_node.as_ref());
         for preference in &self.placement_pref {
             let Some(descriptor) = preference.strip_prefix("spread=") else {
@@ -453,7 +458,7 @@ fn mount(text: &str) -> Result<Mount> {
             "type" => mount.kind = value,
             "source" | "src" => mount.source = value,
             "target" | "dst" | "destination" => mount.target = value,
-            "readonly" | "ro" => mount.read_only = value == "true" || value == "1",
+            "readonly" | "ro" => mount.read_only = key_value::boolean(&key, &value)?,
             "consistency" => mount.consistency = value,
             "tmpfs-mode" => {
                 let mode = u32::from_str_radix(&value, 8);
@@ -461,7 +466,7 @@ fn mount(text: &str) -> Result<Mount> {
                     mode.with_context(|| format!("invalid tmpfs-mode \"{value}\" in mount \"{text}\""))?;
             }
             "tmpfs-size" => mount.tmpfs_options.get_or_insert_default().size_bytes = units::size(&value)?,
-            "volume-nocopy" => mount.volume_options.get_or_insert_default().no_copy = value == "true",
+            "volume-nocopy" => mount.volume_options.get_or_insert_default().no_copy = key_value::boolean(&key, &value)?,
             "volume-subpath" => mount.volume_options.get_or_insert_default().subpath = value,
             "volume-label" => {
                 mount.volume_options.get_or_insert_default().labels.extend(key_value::labels(&[value]));
@@ -471,7 +476,9 @@ fn mount(text: &str) -> Result<Mount> {
                 let (name, value) = value.split_once('=').unwrap_or((&value, ""));
                 driver(&mut mount).options.insert(name.to_owned(), value.to_owned());
             }
-            "bind-nonrecursive" => mount.bind_options.get_or_insert_default().non_recursive = value == "true",
+            "bind-nonrecursive" => {
+                mount.bind_options.get_or_insert_default().non_recursive = key_value::boolean(&key, &value)?
+            }
             "bind-propagation" => mount.bind_options.get_or_insert_default().propagation = value,
             other => bail!("invalid field \"{other}\" in mount \"{text}\""),
         }
@@ -540,4 +547,14 @@ fn ports_are_read_in_both_forms() {
     for text in ["", "x", "0:0", "99999:80", "127.0.0.1:80:80", "target=80,foo=1"] {
         assert!(parsed(text).is_err(), "{text}");
     }
+}
+
+#[test]
+fn mount_switches_take_every_spelling_of_a_boolean() {
+    for (value, expected) in [("", true), ("=1", true), ("=True", true), ("=0", false), ("=false", false)] {
+        let read = mount(&format!("dst=/a,ro{value},volume-nocopy{value},bind-nonrecursive{value}")).unwrap();
+        let switches = [read.read_only, read.volume_options.unwrap().no_copy, read.bind_options.unwrap().non_recursive];
+        assert_eq!(switches, [expected; 3], "{value}");
+    }
+    assert!(mount("dst=/a,readonly=yes").is_err());
 }

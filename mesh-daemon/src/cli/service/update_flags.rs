@@ -23,8 +23,13 @@ const LISTS: [(&str, &str); 17] = [
     ("ulimit-add", "Add or update a ulimit option"),
 ];
 
+/// The only arguments that have an effect on a rollback.
+const WITH_ROLLBACK: [&str; 4] = ["service", "rollback", "detach", "quiet"];
+
 pub(in crate::cli) fn adapt(update: Command) -> Command {
-    update.mut_args(rename)
+    let ids = update.get_arguments().map(Arg::get_id);
+    let edits: Vec<_> = ids.filter(|id| !WITH_ROLLBACK.contains(&id.as_str())).cloned().collect();
+    update.mut_args(rename).mut_arg("rollback", |rollback| rollback.conflicts_with_all(edits))
 }
 
 /// Shows `--env` as `--env-add`. The names of `service create` become hidden aliases.

@@ -23,6 +23,10 @@ fn published(service: &ServiceSpec) -> impl Iterator<Item = &PortConfig> {
     ports.filter(|port| port.published_port != 0)
 }
 
+fn protocol(port: &PortConfig) -> &str {
+    if port.protocol.is_empty() { "tcp" } else { &port.protocol }
+}
+
 /// The first port that two services would publish. Two host-mode ports do not conflict: the scheduler separates them.
 fn conflict(wanted: &[ServiceSpec], others: &[Service]) -> Option<String> {
     let mut taken: BTreeMap<(&str, u32), (&str, &str)> = BTreeMap::new();
@@ -30,15 +34,15 @@ fn conflict(wanted: &[ServiceSpec], others: &[Service]) -> Option<String> {
     for other in others.iter().filter(|other| wanted.iter().all(|service| service.name != other.spec.name)) {
         for port in published(&other.spec).chain(&other.endpoint.ports) {
             let by = (other.spec.name.as_str(), port.publish_mode.as_str());
-            taken.insert((port.protocol.as_str(), port.published_port), by);
+            taken.insert((protocol(port), port.published_port), by);
         }
     }
     for service in wanted {
         for port in published(service) {
             let new = (service.name.as_str(), port.publish_mode.as_str());
-            match taken.insert((port.protocol.as_str(), port.published_port), new) {
+            match taken.insert((protocol(port), port.published_port), new) {
                 Some((name, mode)) if name != service.name && (mode, new.1) != ("host", "host") => {
-                    let (port, protocol) = (port.published_port, &port.protocol);
+                    let (port, protocol) = (port.published_port, protocol(port));
                     return Some(format!("port {port}/{protocol} of service {} is taken by service {name}", new.0));
                 }
                 _ => {}
@@ -58,6 +62,9 @@ fn a_port_has_one_service_but_on_single_nodes() {
     let (web, api) = (spec("web", "ingress", 80), spec("api", "ingress", 80));
     let taken = Some("port 80/tcp of service web is taken by service api".to_owned());
     assert_eq!(conflict(std::slice::from_ref(&web), &there(api.clone())), taken);
+    let mut implied = web.clone();
+    implied.endpoint_spec.as_mut().unwrap().ports[0].protocol.clear();
+    assert_eq!(conflict(&[implied], &there(api.clone())), taken);
     assert_eq!(conflict(&[api, web.clone()], &[]), taken);
     assert_eq!(conflict(std::slice::from_ref(&web), &there(spec("api", "ingress", 81))), None);
     assert_eq!(conflict(std::slice::from_ref(&web), &there(web.clone())), None, "it is its own");
