@@ -21,9 +21,6 @@ type Api = State<Arc<Shared>>;
 
 const FILTERS: &[&str] = &["names", "name", "id", "label"];
 
-/// Maximum length of a name.
-const MAX_NAME: usize = 64;
-
 pub(super) async fn secrets(State(api): Api, params: Params) -> Result<Json<Vec<types::Payload>>, Error> {
     let filters = params.filters(FILTERS)?;
     let view = api.view().await?;
@@ -65,15 +62,7 @@ pub(super) async fn create_secret(State(api): Api, body: Body) -> Result<(Status
     let spec: types::PayloadSpec = body::parse(&body::read(body).await?)?;
     api.store()?;
     let spec = convert::payload_spec(&spec)?;
-    check_name("secret", &spec.annotations.name)?;
-    if spec.driver.is_some() {
-        if !spec.data.0.is_empty() {
-            return Err(Error::invalid("secret data must be empty when using an external driver"));
-        }
-        return Err(Error::invalid("secret drivers are not supported: give the secret its data"));
-    }
-    check_size("secret", &spec, SECRET_BYTES)?;
-    check_disk_space("secret", &spec, &api.store()?.view())?;
+    check_secret(&spec, &api.store()?.view())?;
     let id = SecretId::from_u128(api.cluster.random());
     api.update(|tx| Ok(tx.create(Secret::new(id, spec.clone()))?)).await?;
     Ok(created(id.to_string()))
@@ -83,12 +72,50 @@ pub(super) async fn create_config(State(api): Api, body: Body) -> Result<(Status
     let spec: types::PayloadSpec = body::parse(&body::read(body).await?)?;
     api.store()?;
     let spec = PayloadSpec { driver: None, ..convert::payload_spec(&spec)? };
-    check_name("config", &spec.annotations.name)?;
-    check_size("config", &spec, CONFIG_BYTES)?;
-    check_disk_space("config", &spec, &api.store()?.view())?;
+    check_config(&spec, &api.store()?.view())?;
     let id = ConfigId::from_u128(api.cluster.random());
     api.update(|tx| Ok(tx.create(Config::new(id, spec.clone()))?)).await?;
     Ok(created(id.to_string()))
+}
+
+/// Checks, without storing it, that a secret can be created or can update the secret of its name.
+pub(super) async fn dry_run_secret(State(api): Api, body: Body) -> Result<StatusCode, Error> {
+    let spec = convert::payload_spec(&body::parse(&body::read(body).await?)?)?;
+    let view = api.store()?.view();
+    match view.secrets().iter().find(|stored| stored.spec.annotations.name == spec.annotations.name) {
+        Some(stored) => drop(only_labels_change(&stored.spec, &spec)?),
+        None => check_secret(&spec, &view)?,
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn check_secret(spec: &PayloadSpec, view: &Tables) -> Result<(), Error> {
+    check_name("secret", &spec.annotations.name)?;
+    if spec.driver.is_some() {
+        if !spec.data.0.is_empty() {
+            return Err(Error::invalid("secret data must be empty when using an external driver"));
+        }
+        return Err(Error::invalid("secret drivers are not supported: give the secret its data"));
+    }
+    check_size("secret", spec, SECRET_BYTES)?;
+    check_disk_space("secret", spec, view)
+}
+
+/// Checks, without storing it, that a config can be created or can update the config of its name.
+pub(super) async fn dry_run_config(State(api): Api, body: Body) -> Result<StatusCode, Error> {
+    let spec = convert::payload_spec(&body::parse(&body::read(body).await?)?)?;
+    let view = api.store()?.view();
+    match view.configs().iter().find(|stored| stored.spec.annotations.name == spec.annotations.name) {
+        Some(stored) => drop(only_labels_change(&stored.spec, &spec)?),
+        None => check_config(&spec, &view)?,
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn check_config(spec: &PayloadSpec, view: &Tables) -> Result<(), Error> {
+    check_name("config", &spec.annotations.name)?;
+    check_size("config", spec, CONFIG_BYTES)?;
+    check_disk_space("config", spec, view)
 }
 
 fn created(id: String) -> (StatusCode, Json<types::Created>) {
@@ -96,15 +123,7 @@ fn created(id: String) -> (StatusCode, Json<types::Created>) {
 }
 
 fn check_name(what: &str, name: &str) -> Result<(), Error> {
-    let edge = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
-    let bytes = name.as_bytes();
-    let inner = bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'));
-    if bytes.len() > MAX_NAME || !(inner && edge(bytes.first()) && edge(bytes.last())) {
-        return Err(Error::invalid(format!(
-            "invalid name, only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be [a-zA-Z0-9]: {what} \"{name}\""
-        )));
-    }
-    Ok(())
+    types::rules::payload_name(name).map_err(|why| Error::invalid(format!("{why}: {what} \"{name}\"")))
 }
 
 /// Rejects large data while managers' disks are full: their reserve is for commands that free space.

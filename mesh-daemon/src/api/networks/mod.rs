@@ -152,13 +152,8 @@ fn verbose(tables: &Tables, here: &LocalNetworks, network: &Network) -> types::N
     converted
 }
 
-pub(super) async fn create(State(api): Api, sent: Request) -> Result<Response, Error> {
-    let (head, bytes) = sent.into_parts();
-    let bytes = body::read(bytes).await?;
-    let mut request: types::NetworkCreateRequest = body::parse(&bytes)?;
-    if let Some(socket) = api.cluster.engine().filter(|_| !["", "overlay"].contains(&request.driver.as_str())) {
-        return engine::forward(&api, &socket, Request::from_parts(head, Body::from(bytes))).await;
-    }
+/// Validates and converts a create request. Returns the spec and a warning, which may be empty.
+fn checked_spec(api: &Shared, mut request: types::NetworkCreateRequest) -> Result<(NetworkSpec, String), Error> {
     if request.name.is_empty() {
         return Err(Error::bad("network name cannot be empty"));
     }
@@ -176,7 +171,26 @@ pub(super) async fn create(State(api): Api, sent: Request) -> Result<Response, E
     if api.store().is_err() && api.cluster.local().node_state == LocalNodeState::Outside {
         return Err(Error::internal(Error::NotInSwarm.to_string()));
     }
-    let spec = convert::network_spec(&request)?;
+    Ok((convert::network_spec(&request)?, warning))
+}
+
+/// Checks a create request without storing it or allocating its subnets.
+pub(super) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, Error> {
+    let (spec, _) = checked_spec(&api, body::parse(&body::read(body).await?)?)?;
+    if spec.is_encrypted() {
+        check_encrypted(&spec, &api.store()?.view())?;
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(super) async fn create(State(api): Api, sent: Request) -> Result<Response, Error> {
+    let (head, bytes) = sent.into_parts();
+    let bytes = body::read(bytes).await?;
+    let request: types::NetworkCreateRequest = body::parse(&bytes)?;
+    if let Some(socket) = api.cluster.engine().filter(|_| !["", "overlay"].contains(&request.driver.as_str())) {
+        return engine::forward(&api, &socket, Request::from_parts(head, Body::from(bytes))).await;
+    }
+    let (spec, warning) = checked_spec(&api, request)?;
     let id = NetworkId::from_u128(api.cluster.random());
     api.update(|tx| {
         if spec.is_encrypted() {
@@ -223,14 +237,14 @@ fn choose_driver(request: &mut types::NetworkCreateRequest) -> Result<String, Er
 }
 
 /// Rejects an encrypted network unless every node supports ESP, so that its traffic is never sent in plaintext.
-fn check_encrypted(spec: &NetworkSpec, tx: &Tx) -> Result<(), Error> {
+fn check_encrypted(spec: &NetworkSpec, tables: &Tables) -> Result<(), Error> {
     if spec.ingress {
         return Err(Error::bad(
             "the ingress network cannot be encrypted: clients of published ports send unencrypted traffic",
         ));
     }
     let is_known = |node: &&Arc<Node>| node.description.is_some() && node.status.state != NodeState::Down;
-    let mut unable: Vec<_> = tx
+    let mut unable: Vec<_> = tables
         .nodes()
         .iter()
         .filter(is_known)

@@ -65,7 +65,7 @@ fn ports_are_free(published: &BTreeMap<(Protocol, u16), &Port>, service: &Servic
 }
 
 /// Rejects the swarm's own ports. Publishing one would partition the nodes, so that even the service's removal would not reach them.
-fn check_reserved_ports(published: &BTreeMap<(Protocol, u16), &Port>, tables: &Tables) -> Result<(), Error> {
+pub(super) fn check_reserved_ports(published: &BTreeMap<(Protocol, u16), &Port>, tables: &Tables) -> Result<(), Error> {
     let managers = tables.nodes().iter().filter_map(|node| Some(node.manager.as_ref()?.addr.port()));
     let members = tables.nodes().iter().filter_map(|node| Some(node.gossip_addr?.port()));
     let tunnels = tables.cluster().map_or(DATA_PATH_PORT, |cluster| cluster.data_path_port);

@@ -83,6 +83,7 @@ pub(super) async fn create(
     api.update(|tx| {
         let mut spec = resolve(tx, &spec)?;
         spec.task.registry_auth.clone_from(&auth);
+        validate::health_test(&spec, None)?;
         conflicts::check(tx, None, &spec)?;
         let mut service = Service::new(id, spec);
         if service.spec.mode.is_job() {
@@ -110,15 +111,34 @@ fn warnings(api: &Shared, name: &str) -> Vec<String> {
     idle.chain(problems::shadowed([&service].into_iter(), &view)).collect()
 }
 
+/// Checks a spec without storing it. The objects that it refers to need not exist, and other services may still hold its
+/// ports, because a client changes both before it submits the spec.
+pub(super) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, Error> {
+    let mut spec = body::parse::<types::ServiceSpec>(&body::read(body).await?)?.with_defaults();
+    let view = api.store()?.view();
+    validate::spec(&spec)?;
+    check_host(&spec)?;
+    spec.networks.clear();
+    spec.task_template.networks.clear();
+    if let Some(container) = &mut spec.task_template.container_spec {
+        container.secrets.clear();
+        container.configs.clear();
+    }
+    let spec = convert::service_spec(&spec)?;
+    validate::health_test(&spec, None)?;
+    let ports = spec.endpoint.ports.iter().map(|port| ((port.protocol, port.published_port), port));
+    conflicts::check_reserved_ports(&ports.collect(), &view)?;
+    conflicts::check_size(&Service::new(ServiceId::from_u128(1), spec))?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
 /// Resolves network names to ids and converts the spec.
 fn resolve(tx: &mut Tx, spec: &types::ServiceSpec) -> Result<ServiceSpec, Error> {
+    check_host(spec)?;
     let mut spec = spec.clone();
-    let count = spec.task_template.networks.len().max(spec.networks.len());
-    let publishes = spec.endpoint_spec.iter().flat_map(|of| &of.ports).any(|port| port.publish_mode != "host");
     let networks = spec.task_template.networks.iter_mut().chain(&mut spec.networks);
     for attachment in networks {
         if is_host(&attachment.target) {
-            check_host(count, publishes)?;
             let host = Network::host();
             attachment.target = host.id.to_string();
             if tx.networks().get(host.id).is_none() {
@@ -139,7 +159,12 @@ fn resolve(tx: &mut Tx, spec: &types::ServiceSpec) -> Result<ServiceSpec, Error>
 }
 
 /// Tasks in the `host` network have only the node's interfaces.
-fn check_host(networks: usize, publishes: bool) -> Result<(), Error> {
+fn check_host(spec: &types::ServiceSpec) -> Result<(), Error> {
+    if !spec.task_template.networks.iter().chain(&spec.networks).any(|attachment| is_host(&attachment.target)) {
+        return Ok(());
+    }
+    let networks = spec.task_template.networks.len().max(spec.networks.len());
+    let publishes = spec.endpoint_spec.iter().flat_map(|of| &of.ports).any(|port| port.publish_mode != "host");
     if networks > 1 {
         return Err(Error::invalid("a service in the host network cannot join other networks"));
     }
@@ -205,6 +230,7 @@ fn replace(
     if std::mem::discriminant(&service.spec.mode) != std::mem::discriminant(&spec.mode) {
         return refuse("service mode change is not allowed");
     }
+    validate::health_test(&spec, Some(&service))?;
     conflicts::check(tx, Some(service.id), &spec)?;
     let before = std::mem::replace(&mut service.spec, spec);
     restart_job(&mut service, now);

@@ -8,15 +8,12 @@ use oci_client::Reference;
 use crate::api::error::{Code, Error};
 use crate::api::types::{
     ContainerSpec, EndpointSpec, Labels, Mount, Placement, ResourceRequirements, Resources, ServiceMode, ServiceSpec,
-    TaskSpec,
+    TaskSpec, rules,
 };
 use crate::model::cidr::Cidr;
 use crate::model::service::{
     self, AFFINITY_LABEL, BALANCING_LABEL, BALANCINGS, PORT_LABEL, REBALANCE_LABEL, RETURN_LABEL, RETURN_PATHS,
 };
-
-/// Maximum length of a service name.
-const MAX_NAME: usize = 63;
 
 /// Maximum number of tasks per service: the capacity of a node's data path.
 const MAX_TASKS: u64 = 131_072;
@@ -108,21 +105,21 @@ fn port_label(labels: &Labels, label: &str, value: &str) -> Result<(), String> {
     }
 }
 
-/// A service name must be a valid DNS label.
 fn name(name: &str) -> Result<(), Error> {
     if name.is_empty() {
         return Err(Error::invalid("meta: name must be provided"));
     }
-    let edge = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
-    let bytes = name.as_bytes();
-    let inner = bytes.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
-    if !(inner && edge(bytes.first()) && edge(bytes.last())) {
-        return Err(Error::invalid("name must be valid as a DNS name component"));
+    rules::service_name(name).map_err(Error::invalid)
+}
+
+/// Checks a health test unless it is the `stored` service's own, so that every stored service can be scaled.
+pub(super) fn health_test(spec: &service::ServiceSpec, stored: Option<&service::Service>) -> Result<(), Error> {
+    let Some(check) = &spec.task.container.healthcheck else { return Ok(()) };
+    let before = stored.and_then(|service| service.spec.task.container.healthcheck.as_ref());
+    if before.is_some_and(|before| before.test == check.test) {
+        return Ok(());
     }
-    if name.len() > MAX_NAME {
-        return Err(Error::invalid("name must be 63 characters or fewer"));
-    }
-    Ok(())
+    rules::health_test(&check.test).map_err(|why| Error::invalid(format!("ContainerSpec: {why}")))
 }
 
 fn task(task: &TaskSpec) -> Result<(), Error> {

@@ -13,6 +13,7 @@ mod image;
 mod network;
 mod node;
 mod payload;
+pub(crate) mod rules;
 mod service;
 mod spec;
 mod swarm;
