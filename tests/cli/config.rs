@@ -26,7 +26,10 @@ fn a_configuration_file_is_checked_before_a_daemon_needs_it() {
     let refused = validate(&file);
     let said = String::from_utf8(refused.stderr).unwrap();
     let line = 1 + text.lines().position(|line| line == "#restart-grace = 60").unwrap();
-    assert_eq!(said, format!("meshd: {}, line {line}: there is no restart-grase; is it restart-grace?\n", file.display()));
+    assert_eq!(
+        said,
+        format!("meshd: {}, line {line}: there is no restart-grase; is it restart-grace?\n", file.display())
+    );
     assert_eq!(refused.status.code(), Some(1));
 }
 

@@ -22,6 +22,8 @@ mod preflight;
 mod remote_containers;
 #[cfg(test)]
 mod schema;
+#[cfg(test)]
+mod stack_order;
 
 use std::path::PathBuf;
 

@@ -1,8 +1,9 @@
 //! Conversions of container spec fields, shared by service options and Compose files.
 
-/// Converts `NAME:ADDRESS` to the /etc/hosts form `ADDRESS NAME`.
+/// Converts `NAME:ADDRESS` or `NAME=ADDRESS` to the /etc/hosts form `ADDRESS NAME`.
 pub(super) fn address_first(host: &str) -> Option<String> {
-    let (name, address) = host.split_once(':')?;
+    let (name, address) = host.split_once([':', '='])?;
+    let address = address.trim_matches(['[', ']']);
     Some(format!("{address} {name}"))
 }
 

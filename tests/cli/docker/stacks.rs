@@ -149,3 +149,47 @@ fn a_file_with_a_mistake_makes_nothing() {
         assert_eq!(made(&served, folder.path()), before, "{text}");
     }
 }
+
+#[test]
+fn all_that_the_daemon_would_refuse_is_reported_before_any_change() {
+    require_docker();
+    let folder = tempfile::tempdir().unwrap();
+    let served = swarm(folder.path());
+    let meshctl = harness::program("meshctl").unwrap();
+    let deploy = words("stack deploy --prune --resolve-image=never -c - s");
+    let say = |file: &str| run(&meshctl, &served, folder.path(), &deploy, Some(file));
+    must(&say("services: {a: {image: web}, old: {image: web}}\nsecrets: {key: {content: one}}"), "deploy");
+    let lines = [
+        ("  a: {image: web, deploy: {mode: global}}", "remove it first with `meshctl service rm s_a`"),
+        ("  b: {image: web, deploy: {placement: {constraints: [foo]}}}", "constraint expected one operator"),
+        ("  c: {image: web, ports: ['2377:80'], networks: [n]}", "in use by the swarm itself"),
+        ("networks: {n: {ipam: {config: [{subnet: 10.1.1.1/8}]}}}", "invalid subnet"),
+        ("secrets: {key: {content: two}}", "new content needs a new name"),
+        ("configs: {empty: {content: ''}}", "must be larger than 0"),
+    ];
+    let refused = say(&format!("services:\n{}", lines.map(|(line, _)| line).join("\n")));
+    assert_eq!((refused.code, refused.out.as_str(), refused.err.lines().count()), (1, "", 6), "{}", refused.err);
+    for ((number, line), (_, error)) in (2..).zip(refused.err.lines()).zip(lines) {
+        assert!(line.starts_with(&format!("stdin:{number}:")) && line.contains(error), "{line}");
+    }
+    for name in ["a", "new"] {
+        let file = format!("services: {{{name}: {{image: web, healthcheck: {{test: [ready]}}}}}}");
+        let refused = docker(&served, folder.path(), &words("stack deploy --resolve-image=never -c - s"), Some(&file));
+        assert!(refused.err.contains("must start with CMD, CMD-SHELL or NONE"), "{}", refused.err);
+    }
+}
+
+#[test]
+fn an_added_secret_replaces_the_one_at_its_target() {
+    require_docker();
+    let folder = tempfile::tempdir().unwrap();
+    let served = swarm(folder.path());
+    let meshctl = harness::program("meshctl").unwrap();
+    let say = |line: &str, stdin| must(&run(&meshctl, &served, folder.path(), &words(line), stdin), line);
+    say("secret create next -", Some("pw"));
+    say("service create -d --no-resolve-image --name a --secret given-secret web", None);
+    say("service update -d --secret-add src=next,target=/run/secrets/given-secret a", None);
+    let service: serde_json::Value = serde_json::from_str(&say("service inspect a", None)).unwrap();
+    let secrets = service[0]["Spec"]["TaskTemplate"]["ContainerSpec"]["Secrets"].as_array().unwrap();
+    assert!(secrets.len() == 1 && secrets[0]["SecretName"] == "next", "{secrets:?}");
+}

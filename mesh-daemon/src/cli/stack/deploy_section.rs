@@ -1,7 +1,7 @@
 //! Converts the `deploy:` section of a service: mode, resources, placement, restart and update policies.
 
 use super::super::units;
-use super::compose::{ComposeError, Node};
+use super::compose::{ComposeError, Diagnostics, Node};
 use super::field_reader::Fields;
 use crate::api::types::{
     DiscreteResource, GenericResource, GlobalMode, Placement, PlacementPreference, Ratio, Replicated, ReplicatedJob,
@@ -36,25 +36,23 @@ pub(super) fn mode(deploy: Fields<'_>, path: &str) -> Result<ServiceMode, Compos
     Ok(mode)
 }
 
-pub(super) fn resources(resources: Fields<'_>, path: &str) -> Result<ResourceRequirements, ComposeError> {
-    let read = |what: &str| -> Result<Option<Resources>, ComposeError> {
+pub(super) fn resources(resources: Fields<'_>, path: &str, diagnostics: &Diagnostics) -> ResourceRequirements {
+    let read = |what: &str| {
         let (of, path) = (resources.below(what), format!("{path}.{what}"));
-        if !of.exists() {
-            return Ok(None);
-        }
-        Ok(Some(Resources {
-            nano_cpus: of.read("cpus", &path, units::cpus)?,
-            memory_bytes: of.read("memory", &path, units::size)?,
-            pids: of.integer("pids"),
+        of.exists().then(|| Resources {
+            nano_cpus: diagnostics.recover(of.read("cpus", &path, units::cpus)),
+            memory_bytes: diagnostics.recover(of.read("memory", &path, units::size)),
+            // Compose writes "unlimited" as -1, the API as 0.
+            pids: of.some_integer("pids").filter(|pids| *pids != -1).unwrap_or_default(),
             generic_resources: of.items("generic_resources").iter().map(generic).collect(),
             ..Resources::default()
-        }))
+        })
     };
-    Ok(ResourceRequirements {
-        limits: read("limits")?,
-        reservations: read("reservations")?,
+    ResourceRequirements {
+        limits: read("limits"),
+        reservations: read("reservations"),
         ..ResourceRequirements::default()
-    })
+    }
 }
 
 fn generic(node: &Node) -> GenericResource {

@@ -3,13 +3,19 @@
 mod compose;
 mod deploy;
 mod deploy_section;
+mod desired;
 mod field_reader;
 mod mounts;
 mod namespace;
 mod objects;
 mod port_conflicts;
+mod preflight;
+mod readiness;
+mod references;
 mod remove;
+mod rollout;
 mod service;
+mod service_change;
 mod service_reader;
 #[cfg(test)]
 mod tests;
@@ -67,13 +73,23 @@ pub(super) enum Command {
     },
     /// Outputs the final config file, after doing merges and interpolations.
     Config {
-        /// Path to a Compose file, or "-" to read from stdin.
-        #[arg(short, long = "compose-file", required = true)]
-        compose_file: Vec<String>,
+        #[command(flatten)]
+        files: Files,
         /// Output format.
         #[arg(short, long, value_parser = ["yaml", "json"], default_value = "yaml")]
         output: String,
     },
+}
+
+/// Options that select what is loaded.
+#[derive(clap::Args)]
+pub(super) struct Files {
+    /// Path to a Compose file, or "-" to read from stdin; later files override earlier ones.
+    #[arg(short, long, required = true)]
+    compose_file: Vec<String>,
+    /// Specify a profile to enable ("*" for all).
+    #[arg(long, env = "COMPOSE_PROFILES", value_delimiter = ',')]
+    profile: Vec<String>,
 }
 
 pub(super) fn run(client: impl Fn() -> Result<Client>, command: Command) -> Result<()> {
@@ -86,8 +102,9 @@ pub(super) fn run(client: impl Fn() -> Result<Client>, command: Command) -> Resu
             let client = client()?;
             batch::for_each(&stacks, |stack| remove::run(&client, &Namespace::new(stack)?, detach))
         }
-        Command::Config { compose_file, output } => {
-            let stack = read(&compose_file)?;
+        Command::Config { files, output } => {
+            let stack = read(&files)?;
+            stack.diagnostics.check().map_err(batch::bare)?;
             if output == "json" {
                 return columns::json(&stack.tree);
             }
@@ -98,7 +115,8 @@ pub(super) fn run(client: impl Fn() -> Result<Client>, command: Command) -> Resu
 }
 
 /// Loads Compose files and prints their warnings.
-fn read(names: &[String]) -> Result<Stack> {
+fn read(files: &Files) -> Result<Stack> {
+    let names = &files.compose_file;
     let mut sources = Vec::new();
     for name in names {
         let bytes = input::read(name).map_err(|error| match error.downcast_ref::<std::io::Error>() {
@@ -107,7 +125,7 @@ fn read(names: &[String]) -> Result<Stack> {
             }
             _ => error,
         })?;
-        let text = String::from_utf8(bytes).map_err(|_| batch::bare(format!("{name}: not valid UTF-8")))?;
+        let text = input::decode(&bytes).map_err(|why| batch::bare(format!("{name}: {why}")))?;
         sources.push(Source { name: if name == "-" { "stdin".to_owned() } else { name.clone() }, text });
     }
     let folder = names.first().filter(|name| *name != "-").and_then(|name| Path::new(name).parent());
@@ -115,8 +133,9 @@ fn read(names: &[String]) -> Result<Stack> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    let stack = compose::load(&sources, folder, &environment).map_err(|wrong| batch::bare(wrong.to_string()))?;
-    stack.warnings.iter().for_each(|warning| warn(warning));
+    let stack =
+        compose::load(&sources, folder, environment, &files.profile).map_err(|wrong| batch::bare(wrong.to_string()))?;
+    stack.diagnostics.take_warnings().iter().for_each(|warning| warn(warning));
     Ok(stack)
 }
 

@@ -5,9 +5,13 @@ use super::field_reader::Fields;
 use super::service_reader::Reader;
 use crate::api::types::{BindOptions, Driver, Mount, TmpfsOptions, VolumeOptions};
 
-pub(super) fn all(reader: &Reader<'_>) -> Result<Vec<Mount>, ComposeError> {
+pub(super) fn all(reader: &Reader<'_>) -> Vec<Mount> {
     let volumes = reader.service.items("volumes").iter().enumerate();
-    volumes.map(|(index, node)| mount(reader, node, &format!("{}.volumes.{index}", reader.path()))).collect()
+    // The loader has reported the entries without a type.
+    let typed = volumes.filter(|(_, node)| node.get("type").and_then(Node::text).is_some());
+    typed
+        .map(|(index, node)| reader.recover(mount(reader, node, &format!("{}.volumes.{index}", reader.path()))))
+        .collect()
 }
 
 fn mount(reader: &Reader<'_>, node: &Node, path: &str) -> Result<Mount, ComposeError> {
@@ -24,12 +28,12 @@ fn mount(reader: &Reader<'_>, node: &Node, path: &str) -> Result<Mount, ComposeE
     }
     let source = volume.text("source");
     let empty = source.is_empty();
-    if (kind == "tmpfs") != empty && kind != "volume" {
+    if (kind == "tmpfs") != empty && kind != "volume" && kind != "bind" {
         let must = if kind == "tmpfs" { "must" } else { "cannot" };
         return Err(ComposeError::at(&node.at, format!("{path}: invalid {kind} source, source {must} be empty")));
     }
     if volume.text("target").is_empty() {
-        return Err(ComposeError::at(&node.at, format!("{path}: target is required")));
+        return Err(ComposeError::at(node.at_field("target"), format!("{path}: target is required")));
     }
     let mut mount = Mount {
         kind: kind.clone(),
@@ -42,12 +46,21 @@ fn mount(reader: &Reader<'_>, node: &Node, path: &str) -> Result<Mount, ComposeE
     match kind.as_str() {
         "volume" if !empty => named(reader, node, volume, &mut mount)?,
         "bind" | "npipe" if volume.below("bind").exists() => {
-            let propagation = volume.below("bind").text("propagation");
-            mount.bind_options = Some(BindOptions { propagation, ..BindOptions::default() });
+            let bind = volume.below("bind");
+            let propagation = bind.text("propagation");
+            mount.bind_options = Some(BindOptions {
+                // Compose prints `bind: {}` for its default, true. A propagation alone is `docker stack` syntax, which creates nothing.
+                create_mountpoint: bind.some_bool("create_host_path").unwrap_or(propagation.is_empty()),
+                non_recursive: bind.text("recursive") == "disabled",
+                propagation,
+                ..BindOptions::default()
+            });
         }
         "tmpfs" if volume.below("tmpfs").exists() => {
             let size_bytes = volume.below("tmpfs").integer("size");
-            mount.tmpfs_options = Some(TmpfsOptions { size_bytes, ..TmpfsOptions::default() });
+            let mode = volume.below("tmpfs").count("mode", &format!("{path}.tmpfs"), 0o7777)?;
+            let mode = mode.and_then(|mode| mode.try_into().ok()).unwrap_or_default();
+            mount.tmpfs_options = Some(TmpfsOptions { size_bytes, mode, ..TmpfsOptions::default() });
         }
         "cluster" => return Err(ComposeError::at(&node.at, format!("{path}: cluster volumes are not supported"))),
         _ => {}
@@ -58,10 +71,12 @@ fn mount(reader: &Reader<'_>, node: &Node, path: &str) -> Result<Mount, ComposeE
 /// Completes the mount of a named volume from its top-level declaration.
 fn named(reader: &Reader<'_>, node: &Node, volume: Fields<'_>, mount: &mut Mount) -> Result<(), ComposeError> {
     let declared = reader.object("volumes", &mount.source, node)?;
-    let mut options = VolumeOptions { no_copy: volume.below("volume").bool("nocopy"), ..VolumeOptions::default() };
+    let own = volume.below("volume");
+    let mut options =
+        VolumeOptions { no_copy: own.bool("nocopy"), subpath: own.text("subpath"), ..VolumeOptions::default() };
     mount.source = declared.some_text("name").unwrap_or_else(|| reader.name.of(&mount.source));
     if !declared.bool("external") {
-        options.labels = reader.name.label(declared.labels("labels"));
+        options.labels = reader.name.label(declared.labels("labels").into_iter().chain(own.labels("labels")).collect());
         let driver =
             Driver { name: declared.text("driver"), options: declared.labels("driver_opts"), ..Driver::default() };
         let has_driver = !driver.name.is_empty() || declared.node("driver_opts").is_some();

@@ -3,7 +3,6 @@
 use anyhow::Result;
 
 use super::super::batch;
-use super::compose::{Map, Node};
 use crate::api::types::Labels;
 
 /// Label with the stack name, set on every object of the stack.
@@ -31,11 +30,6 @@ impl<'a> Namespace<'a> {
     /// Prefixes a name with the stack name.
     pub(super) fn of(&self, name: &str) -> String {
         format!("{}_{name}", self.0)
-    }
-
-    /// The name of an object in the swarm: its explicit `name`, or else the prefixed key.
-    pub(super) fn of_object(&self, key: &str, object: &Map) -> String {
-        object.get("name").and_then(Node::plain).unwrap_or_else(|| self.of(key))
     }
 
     /// Adds the namespace label.

@@ -2,25 +2,35 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::compose::{ComposeError, Map, Node};
+use sha2::{Digest as _, Sha256};
+
+use super::super::input;
+use super::super::payload::PayloadKind;
+use super::compose::{ComposeError, Node, Span, Stack};
 use super::field_reader::Fields;
 use super::namespace::Namespace;
-use crate::api::types::{self, Driver, Ipam, IpamConfig, NetworkCreateRequest, PayloadSpec};
+use crate::api::types::{self, Driver, Ipam, IpamConfig, NetworkCreateRequest, PayloadSpec, rules};
 
 /// The network of services that name none.
 pub(super) const DEFAULT_NETWORK: &str = "default";
 
-/// Maximum file size, above the size limit of a config.
-const MAX_BYTES: u64 = 1 << 20;
+/// The predefined network of the node's own interfaces.
+pub(super) const HOST_NETWORK: &str = "host";
 
-/// Networks to create, and external networks that must exist, with their declarations for error positions.
-pub(super) struct Networks<'a> {
-    pub(super) own: BTreeMap<String, NetworkCreateRequest>,
-    pub(super) external: Vec<(String, &'a Node)>,
+/// A spec with the position of its declaration.
+pub(super) struct Declared<T> {
+    pub(super) at: Span,
+    pub(super) spec: T,
+}
+
+/// Networks to create, and external networks that must exist, by name.
+pub(super) struct Networks {
+    pub(super) own: BTreeMap<String, Declared<NetworkCreateRequest>>,
+    pub(super) external: Vec<(String, Span)>,
 }
 
 /// The networks that at least one service uses.
-pub(super) fn networks<'a>(tree: &'a Node, name: &Namespace<'_>) -> Networks<'a> {
+pub(super) fn networks(tree: &Node, name: &Namespace<'_>) -> Networks {
     let mut used = BTreeSet::new();
     for (_, service) in Fields::of(Some(tree)).entries("services") {
         let names: Vec<_> = Fields::of(Some(service)).entries("networks").map(|(name, _)| name.as_str()).collect();
@@ -35,11 +45,12 @@ pub(super) fn networks<'a>(tree: &'a Node, name: &Namespace<'_>) -> Networks<'a>
         let node = declared.node(key);
         let network = Fields::of(node);
         if let Some(node) = node.filter(|_| network.bool("external")) {
-            networks.external.push((network.text("name"), node));
+            networks.external.push((network.text("name"), node.at.clone()));
             continue;
         }
         let called = network.some_text("name").unwrap_or_else(|| name.of(key));
-        networks.own.insert(called.clone(), request(called, network, name));
+        let at = node.unwrap_or(tree).at.clone();
+        networks.own.insert(called.clone(), Declared { at, spec: request(called, network, name) });
     }
     networks
 }
@@ -50,6 +61,8 @@ fn request(called: String, network: Fields<'_>, name: &Namespace<'_>) -> Network
     NetworkCreateRequest {
         name: called,
         driver: if driver.is_empty() { "overlay".to_owned() } else { driver },
+        enable_ipv4: network.some_bool("enable_ipv4"),
+        enable_ipv6: network.some_bool("enable_ipv6"),
         internal: network.bool("internal"),
         attachable: network.bool("attachable"),
         labels: Some(name.label(network.labels("labels"))),
@@ -61,71 +74,88 @@ fn request(called: String, network: Fields<'_>, name: &Namespace<'_>) -> Network
 
 fn ipam(ipam: Fields<'_>) -> Option<Ipam> {
     let driver = ipam.text("driver");
-    let subnet = |node: &Node| IpamConfig { subnet: Fields::of(Some(node)).text("subnet"), ..IpamConfig::default() };
-    let config: Vec<_> = ipam.items("config").iter().map(subnet).collect();
-    if driver.is_empty() && config.is_empty() {
+    let subnet = |subnet: Fields<'_>| IpamConfig {
+        subnet: subnet.text("subnet"),
+        ip_range: subnet.text("ip_range"),
+        gateway: subnet.text("gateway"),
+        auxiliary_addresses: subnet.labels("aux_addresses"),
+        ..IpamConfig::default()
+    };
+    let config: Vec<_> = ipam.items("config").iter().map(|node| subnet(Fields::of(Some(node)))).collect();
+    let options = Some(ipam.labels("options")).filter(|options| !options.is_empty());
+    if driver.is_empty() && config.is_empty() && options.is_none() {
         return None;
     }
-    Some(Ipam { driver, config: Some(config), ..Ipam::default() })
+    Some(Ipam { driver, options, config: Some(config), ..Ipam::default() })
 }
 
-/// Specs of the secrets that are not external.
-pub(super) fn secrets(tree: &Node, name: &Namespace<'_>) -> Result<Vec<PayloadSpec>, ComposeError> {
-    non_external(tree, "secrets")
-        .map(|(key, node, map)| {
-            let fields = Fields(Some(map));
-            let driver = fields.text("driver");
-            let spec = PayloadSpec {
-                name: name.of_object(key, map),
+/// Specs of the secrets and configs that are not external.
+pub(super) fn payloads(stack: &Stack, name: &Namespace<'_>) -> Vec<(PayloadKind, Declared<PayloadSpec>)> {
+    let mut all = Vec::new();
+    for kind in [PayloadKind::Secret, PayloadKind::Config] {
+        for (key, node) in Fields::of(Some(&stack.tree)).entries(&format!("{kind}s")) {
+            let (fields, path) = (Fields::of(Some(node)), format!("{kind}s.{key}"));
+            if fields.bool("external") {
+                continue;
+            }
+            let mut spec = PayloadSpec {
+                name: payload_name(stack, name, kind, key),
                 labels: name.label(fields.labels("labels")),
-                templating: templating(fields),
+                templating: fields.some_text("template_driver").map(|name| Driver { name, ..Driver::default() }),
                 ..PayloadSpec::default()
             };
-            if driver.is_empty() {
-                return Ok(PayloadSpec { data: data("secrets", key, node, fields)?, ..spec });
+            if let Err(why) = rules::payload_name(&spec.name) {
+                let text =
+                    format!("{path}: {why}: \"{}\" ({} characters): set another `name`", spec.name, spec.name.len());
+                stack.diagnostics.error(node.at_field("name"), text);
             }
-            let driver = Driver { name: driver, options: fields.labels("driver_opts"), ..Driver::default() };
-            Ok(PayloadSpec { driver: Some(driver), ..spec })
-        })
-        .collect()
-}
-
-/// Specs of the configs that are not external.
-pub(super) fn configs(tree: &Node, name: &Namespace<'_>) -> Result<Vec<PayloadSpec>, ComposeError> {
-    non_external(tree, "configs")
-        .map(|(key, node, map)| {
-            let fields = Fields(Some(map));
-            Ok(PayloadSpec {
-                name: name.of_object(key, map),
-                labels: name.label(fields.labels("labels")),
-                data: data("configs", key, node, fields)?,
-                templating: templating(fields),
-                ..PayloadSpec::default()
-            })
-        })
-        .collect()
-}
-
-fn non_external<'a>(tree: &'a Node, section: &str) -> impl Iterator<Item = (&'a String, &'a Node, &'a Map)> {
-    let objects = Fields::of(Some(tree)).entries(section);
-    let mapped = objects.filter_map(|(key, node)| Some((key, node, node.map()?)));
-    mapped.filter(|(_, _, map)| !Fields(Some(map)).bool("external"))
-}
-
-fn templating(fields: Fields<'_>) -> Option<Driver> {
-    Some(Driver { name: fields.some_text("template_driver")?, ..Driver::default() })
-}
-
-/// The base64-encoded content of an object's `file`.
-fn data(section: &str, key: &str, node: &Node, fields: Fields<'_>) -> Result<String, ComposeError> {
-    let Some(path) = fields.some_text("file") else {
-        return Err(ComposeError::at(&node.at, format!("{section}.{key} needs a file, or external: true")));
-    };
-    let fail = |why: String| fields.error_at("file", format!("{section}.{key}.file: {path}: {why}"));
-    let length = std::fs::metadata(&path).map_err(|error| fail(error.to_string()))?.len();
-    if length > MAX_BYTES {
-        return Err(fail(format!("file is larger than {MAX_BYTES} bytes")));
+            let driver = fields.text("driver");
+            if kind == PayloadKind::Secret && !driver.is_empty() {
+                spec.driver = Some(Driver { name: driver, options: fields.labels("driver_opts"), ..Driver::default() });
+            } else {
+                spec.data = types::base64::encode(&stack.diagnostics.recover(data(stack, &path, node)));
+            }
+            all.push((kind, Declared { at: node.at.clone(), spec }));
+        }
     }
-    let bytes = std::fs::read(&path).map_err(|error| fail(error.to_string()))?;
-    Ok(types::base64::encode(&bytes))
+    all
+}
+
+/// The name of a secret or config in the swarm: its explicit `name`, or else the prefixed key.
+///
+/// Configs are immutable, so the default name of an inline config ends in a hash of its content, and an edit rolls out
+/// as a new config. A secret's does not, because the hash would allow guessing it.
+pub(super) fn payload_name(stack: &Stack, name: &Namespace<'_>, kind: PayloadKind, key: &str) -> String {
+    let file = Fields::of(Some(&stack.tree));
+    let object = file.below(&format!("{kind}s")).below(key);
+    let explicit = object.some_text("name");
+    // `docker compose config` spells out the default name.
+    let is_default = explicit.as_ref().is_none_or(|explicit| *explicit == format!("{}_{key}", file.text("name")));
+    let base = explicit.unwrap_or_else(|| name.of(key));
+    let content =
+        object.some_text("content").or_else(|| stack.environment.get(&object.some_text("environment")?).cloned());
+    match content.filter(|_| kind == PayloadKind::Config && is_default).map(Sha256::digest) {
+        Some(hash) => format!("{base}-{:08x}", u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]])),
+        None => base,
+    }
+}
+
+/// The content of a secret or config, from its one source.
+fn data(stack: &Stack, path: &str, node: &Node) -> Result<Vec<u8>, ComposeError> {
+    let mut sources = ["file", "content", "environment"].into_iter().filter_map(|key| Some((key, node.get(key)?)));
+    let (Some((key, source)), None) = (sources.next(), sources.next()) else {
+        let text = format!("{path} needs exactly one of file, content, environment and external: true");
+        return Err(ComposeError::at(&node.at, text));
+    };
+    let text = source.text().unwrap_or_default();
+    let read = match key {
+        "file" => input::read_file(text),
+        "content" => Ok(text.into()),
+        _ => stack
+            .environment
+            .get(text)
+            .map(|value| value.clone().into())
+            .ok_or_else(|| "variable is not set".to_owned()),
+    };
+    read.map_err(|why| ComposeError::at(&source.at, format!("{path}.{key}: {text}: {why}")))
 }

@@ -4,18 +4,17 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 
-use super::super::batch;
 use super::super::client::Client;
 use crate::api::types::{PortConfig, Service, ServiceSpec};
 
-/// Fails if a port is in use. Ignores `leaving`, the services that are pruned first.
-pub(super) fn check(client: &Client, wanted: &[ServiceSpec], leaving: &[Service]) -> Result<()> {
+/// Describes the first port that is in use. Ignores `leaving`, the services that are pruned first.
+pub(super) fn find(client: &Client, wanted: &[ServiceSpec], leaving: &[Service]) -> Result<Option<String>> {
     if wanted.iter().all(|service| published(service).next().is_none()) {
-        return Ok(());
+        return Ok(None);
     }
     let mut others: Vec<Service> = client.get("/services")?;
     others.retain(|other| !leaving.iter().any(|service| service.id == other.id));
-    conflict(wanted, &others).map_or(Ok(()), |conflict| Err(batch::bare(conflict)))
+    Ok(conflict(wanted, &others))
 }
 
 fn published(service: &ServiceSpec) -> impl Iterator<Item = &PortConfig> {

@@ -1,12 +1,12 @@
 //! The context for converting one Compose service: its fields, its stack and the top-level objects.
 
-use super::compose::{ComposeError, Node};
+use super::compose::{ComposeError, Node, Stack};
 use super::field_reader::Fields;
 use super::namespace::Namespace;
 
 /// Converter for one service of a stack.
 pub(super) struct Reader<'a> {
-    pub(super) tree: &'a Node,
+    pub(super) stack: &'a Stack,
     pub(super) name: &'a Namespace<'a>,
     pub(super) key: &'a str,
     pub(super) service: Fields<'a>,
@@ -20,13 +20,18 @@ impl<'a> Reader<'a> {
         ComposeError::at(&node.at, format!("service {}: {text}", self.key))
     }
 
+    /// Returns the value, or records the error and returns the zero value.
+    pub(super) fn recover<T: Default>(&self, result: Result<T, ComposeError>) -> T {
+        self.stack.diagnostics.recover(result)
+    }
+
     pub(super) fn path(&self) -> String {
         format!("services.{}", self.key)
     }
 
     /// Looks up a top-level object, and fails if it is undefined.
     pub(super) fn object(&self, section: &str, key: &str, from: &Node) -> Result<Fields<'a>, ComposeError> {
-        match Fields::of(Some(self.tree)).below(section).node(key) {
+        match Fields::of(Some(&self.stack.tree)).below(section).node(key) {
             Some(node) => Ok(Fields::of(Some(node))),
             None => Err(self.error_at(from, format!("undefined {} \"{key}\"", section.trim_end_matches('s')))),
         }

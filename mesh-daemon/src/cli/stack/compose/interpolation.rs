@@ -1,8 +1,12 @@
-//! Compose variable interpolation: `$NAME`, `${NAME:-default}`, `${NAME:?error}`, `$$`.
+//! Compose variable interpolation: `$NAME`, `${NAME:-default}`, `${NAME:+replacement}`, `${NAME:?error}`, `$$`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::spanned::{ComposeError, Node, Value};
+use super::diagnostics::Diagnostics;
+use super::spanned::{Node, Value};
+
+/// Maximum nesting of variables in defaults; deeper nesting is a format error.
+const MAX_DEPTH: usize = 16;
 
 /// The user's environment.
 pub(in crate::cli::stack) type Environment = BTreeMap<String, String>;
@@ -13,26 +17,29 @@ pub(super) fn put(
     path: &str,
     environment: &Environment,
     missing: &mut BTreeSet<String>,
-) -> Result<(), ComposeError> {
+    diagnostics: &Diagnostics,
+) {
     match &mut node.value {
         Value::Text(text) if text.contains('$') => match substitute(text, environment, missing) {
             Ok(put) => *text = put,
-            Err(why) => return Err(ComposeError::at(&node.at, why.error_message(path, text))),
+            Err(why) => {
+                let message = why.error_message(path, text);
+                diagnostics.reject(node, message);
+            }
         },
         Value::List(items) => {
             for (index, item) in items.iter_mut().enumerate() {
-                put(item, &format!("{path}.{index}"), environment, missing)?;
+                put(item, &format!("{path}.{index}"), environment, missing, diagnostics);
             }
         }
         Value::Map(map) => {
             for (name, item) in map {
                 let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
-                put(item, &path, environment, missing)?;
+                put(item, &path, environment, missing, diagnostics);
             }
         }
         Value::Null | Value::Bool(_) | Value::Integer(_) | Value::Number(_) | Value::Text(_) => {}
     }
-    Ok(())
 }
 
 #[derive(Debug, PartialEq)]
@@ -65,7 +72,7 @@ fn substitute(
             out.push('$');
             rest = after;
         } else if let Some(after) = after.strip_prefix('{') {
-            let (inside, after) = after.split_once('}').ok_or(InterpolationError::Format)?;
+            let (inside, after) = closing_brace(after).ok_or(InterpolationError::Format)?;
             out.push_str(&braced(inside, environment, missing)?);
             rest = after;
         } else {
@@ -76,6 +83,21 @@ fn substitute(
     }
     out.push_str(rest);
     Ok(out)
+}
+
+/// Splits at the brace that closes a variable, skipping nested variables.
+fn closing_brace(text: &str) -> Option<(&str, &str)> {
+    let mut depth = 0;
+    for (at, brace) in text.match_indices(['{', '}']) {
+        let (before, after) = (&text[..at], &text[at + 1..]);
+        match brace {
+            "}" if depth == 0 => return Some((before, after)),
+            "}" => depth -= 1,
+            _ if depth == MAX_DEPTH => return None,
+            _ => depth += usize::from(before.ends_with('$')),
+        }
+    }
+    None
 }
 
 /// Splits a leading variable name from the rest of the text.
@@ -108,8 +130,16 @@ fn braced(
     if inside.len() == name.len() {
         return Ok(value(name, environment, missing));
     }
+    if let Some(replacement) = how.strip_prefix('+') {
+        return set.map_or(Ok(String::new()), |_| substitute(replacement, environment, missing));
+    }
     if let Some(default) = how.strip_prefix('-') {
-        return Ok(set.cloned().unwrap_or_else(|| default.to_owned()));
+        return match set {
+            Some(value) => Ok(value.clone()),
+            None if default.contains("${") => substitute(default, environment, missing),
+            // As in the docker CLI, any other `$` in a default is literal.
+            None => Ok(default.to_owned()),
+        };
     }
     let why = how.strip_prefix('?').ok_or(InterpolationError::Format)?;
     set.cloned()
@@ -140,11 +170,14 @@ mod tests {
             ("${NONE-d}", "d"),
             ("${SET:?why}", "x"),
             ("${EMPTY?why}", ""),
+            ("${SET:+-v$SET}${EMPTY:+b}${EMPTY+c}${NONE+d}", "-vxc"),
+            ("${NONE:-${EMPTY:-${SET}}/a}", "x/a"),
+            ("${SET:-${NONE:?why}}", "x"),
             ("$SET-alpine", "x-alpine"),
         ] {
             check(text, Ok(put));
         }
-        for text in ["$", "$1", "${", "${}", "${1}", "${SET", "${SET+x}", "a $ b"] {
+        for text in ["$", "$1", "${", "${}", "${1}", "${SET", "${SET/x}", "a $ b"] {
             check(text, Err(InterpolationError::Format));
         }
         check(

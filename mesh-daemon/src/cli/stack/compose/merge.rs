@@ -31,6 +31,14 @@ pub(super) fn merge_into(base: &mut Node, later: Node) {
     }
 }
 
+/// Discards the value at a key path.
+pub(super) fn reset(base: &mut Node, path: &[String]) {
+    let Some((key, parents)) = path.split_last() else { return };
+    if let Some(parent) = parents.iter().try_fold(base, |node, key| node.get_mut(key)).and_then(Node::map_mut) {
+        parent.remove(key);
+    }
+}
+
 fn service(before: &mut Node, later: Node) {
     let Value::Map(later) = later.value else { return };
     let Some(before) = before.map_mut() else { return };
@@ -40,7 +48,7 @@ fn service(before: &mut Node, later: Node) {
             continue;
         };
         match field.as_str() {
-            "command" | "entrypoint" | "ulimits" => *old = node,
+            "command" | "entrypoint" => *old = node,
             "secrets" | "configs" => merge_by_key(old, node, |item| item.get("source").and_then(Node::plain)),
             "volumes" => merge_by_key(old, node, |item| item.get("target").and_then(Node::plain)),
             "ports" => merge_by_key(old, node, |item| Some(port(item))),
@@ -50,10 +58,12 @@ fn service(before: &mut Node, later: Node) {
     }
 }
 
-/// The merge key of a published port.
+/// The merge key of a port: its protocol and published port or, without one, its target.
 fn port(item: &Node) -> String {
     let field = |name: &str| item.get(name).and_then(Node::plain).unwrap_or_default();
-    format!("{:0>5} {} {} {}", field("published"), field("target"), field("protocol"), field("mode"))
+    let protocol = item.get("protocol").and_then(Node::text).unwrap_or("tcp");
+    let target = if field("published").is_empty() { field("target") } else { String::new() };
+    format!("{:0>5} {target} {protocol}", field("published"))
 }
 
 fn differ(one: &Node, other: &Node, field: &str) -> bool {
@@ -77,13 +87,15 @@ fn merge_deep(old: &mut Node, later: Node) {
         (Value::List(old), Value::List(later)) => old.extend(later),
         // Null does not override.
         (_, Value::Null) => {}
-        (_, value) => *old = Node { at: later.at, value },
+        (_, value) => *old = Node { at: later.at, value, literal: later.literal },
     }
 }
 
+/// Merges mappings. Network aliases and the health test are replaced instead of appended.
 fn merge_maps(old: &mut Map, later: Map) {
     for (name, node) in later {
         match old.get_mut(&name) {
+            Some(before) if ["aliases", "test"].contains(&name.as_str()) && !node.items().is_empty() => *before = node,
             Some(before) => merge_deep(before, node),
             None => drop(old.insert(name, node)),
         }

@@ -1,4 +1,4 @@
-//! Loader for version 3 Compose files: parses, validates, normalises and merges them into one tree in long syntax, with
+//! Loader for Compose files: parses, validates, normalises and merges them into one tree in long syntax, with
 //! the source position of every node.
 //!
 //! serde-saphyr parses the YAML. The only I/O here is reading files that the Compose files refer to.
@@ -7,18 +7,24 @@
 //! crates reject files that Docker accepts, and a JSON schema validator gives neither lines nor Docker's messages. The cost is a
 //! hand-maintained `schema`: a field of a later Compose version is an error until it is listed there.
 
+mod depends_on;
+mod diagnostics;
 mod interpolation;
 mod merge;
 mod normalize;
 mod ports;
+mod profiles;
 mod schema;
 mod spanned;
+mod validator;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+pub(super) use depends_on::Dependencies;
+pub(super) use diagnostics::{ComposeError, Diagnostics};
 pub(super) use interpolation::Environment;
-pub(super) use spanned::{ComposeError, Map, Node, Value};
+pub(super) use spanned::{Map, Node, Span, Value};
 
 /// An unparsed Compose file.
 pub(super) struct Source {
@@ -30,31 +36,13 @@ pub(super) struct Source {
 /// The merged Compose files.
 pub(super) struct Stack {
     pub(super) tree: Node,
-    /// Warnings about ignored options and unset variables.
-    pub(super) warnings: Vec<String>,
+    pub(super) dependencies: Dependencies,
+    /// Keys of the services that inactive profiles leave out.
+    pub(super) inactive: BTreeSet<String>,
+    pub(super) environment: Environment,
+    /// The tree is incomplete while this holds errors.
+    pub(super) diagnostics: Diagnostics,
 }
-
-/// Unsupported service options, ignored with a warning.
-const IGNORED: [&str; 18] = [
-    "build",
-    "cgroup_parent",
-    "cgroupns_mode",
-    "devices",
-    "domainname",
-    "external_links",
-    "group_add",
-    "ipc",
-    "links",
-    "mac_address",
-    "network_mode",
-    "pid",
-    "privileged",
-    "restart",
-    "security_opt",
-    "shm_size",
-    "tmpfs",
-    "userns_mode",
-];
 
 /// Deprecated options, each with its warning.
 const DEPRECATED: [(&str, &str); 2] = [
@@ -65,62 +53,62 @@ const DEPRECATED: [(&str, &str); 2] = [
     ),
 ];
 
-/// Options removed in version 3, each with its replacement.
-const FORBIDDEN: [(&str, &str); 8] = [
-    ("cpu_quota", "set resource limits using deploy.resources"),
-    ("cpu_shares", "set resource limits using deploy.resources"),
-    ("cpuset", "set resource limits using deploy.resources"),
-    ("extends", "`extends` is not implemented"),
-    ("mem_limit", "set resource limits using deploy.resources"),
-    ("memswap_limit", "set resource limits using deploy.resources"),
-    ("volume_driver", "define a volume using the top-level `volumes` option and specify the driver there"),
-    ("volumes_from", "define a volume using the top-level `volumes` option and reference it from each service"),
-];
-
-/// Loads and merges files. Relative paths are resolved against `folder`.
-pub(super) fn load(sources: &[Source], folder: &Path, environment: &Environment) -> Result<Stack, ComposeError> {
+/// Loads and merges files. Relative paths are resolved against `folder`. Fails only if a file is no YAML mapping; other
+/// errors are in the stack's diagnostics.
+pub(super) fn load(
+    sources: &[Source],
+    folder: &Path,
+    environment: Environment,
+    profiles: &[String],
+) -> Result<Stack, ComposeError> {
     let folder = absolute(folder)?;
-    let context = normalize::LoadContext { folder: &folder, environment };
+    let diagnostics = Diagnostics::default();
+    let context = normalize::LoadContext { folder: &folder, environment: &environment, diagnostics: &diagnostics };
+    let mut validator = validator::Validator { diagnostics: &diagnostics, ignored: BTreeSet::new() };
     let mut missing = BTreeSet::new();
-    let mut warnings = Vec::new();
     let mut merged: Option<Node> = None;
-    let mut ignored = BTreeSet::new();
-    let mut deprecated = BTreeSet::new();
     for source in sources {
-        let mut file = spanned::parse(&source.name, &source.text)?;
+        let spanned::Document { root: mut file, resets } = spanned::parse(&source.name, &source.text)?;
         if file.map().is_none() {
             return Err(ComposeError::at(&file.at, "top-level object must be a mapping"));
         }
-        check_version(&file)?;
-        check_forbidden(&file)?;
-        interpolation::put(&mut file, "", environment, &mut missing)?;
-        let mut errors = Vec::new();
-        schema::check(&mut file, &schema::FILE, "", &mut errors);
-        if let Some(first) = errors.into_iter().min_by_key(ComposeError::position) {
-            return Err(first);
-        }
-        let used = |name: &str| services(&file).any(|(_, service)| service.get(name).is_some());
-        ignored.extend(IGNORED.into_iter().filter(|name| used(name)));
-        deprecated.extend(DEPRECATED.into_iter().filter(|(name, _)| used(name)));
-        normalize::all(&mut file, &context)?;
+        interpolation::put(&mut file, "", &environment, &mut missing, &diagnostics);
+        validator.check(&mut file, &schema::FILE, "");
+        diagnostics.recover(remove_version(&mut file));
+        normalize::all(&mut file, &context);
         match &mut merged {
-            Some(merged) => merge::merge_into(merged, file),
+            Some(merged) => {
+                resets.iter().for_each(|path| merge::reset(merged, path));
+                merge::merge_into(merged, file);
+            }
             None => merged = Some(file),
         }
     }
-    let tree = merged.ok_or_else(|| ComposeError::anywhere("specify a Compose file (with --compose-file)"))?;
+    let mut tree = merged.ok_or_else(|| ComposeError::anywhere("specify a Compose file (with --compose-file)"))?;
     for name in missing {
-        warnings.push(format!("The \"{name}\" variable is not set. Defaulting to a blank string."));
+        diagnostics.warn(format!("The \"{name}\" variable is not set. Defaulting to a blank string."));
     }
+    warn_of_ignored(&tree, validator.ignored, &diagnostics);
+    // Jobs come first: the mode of a deployed service cannot change with the active profiles.
+    let jobs = depends_on::make_jobs(&mut tree);
+    let inactive = profiles::select(&mut tree, profiles, &diagnostics);
+    let dependencies = depends_on::graph(&tree, &jobs, &inactive, &diagnostics);
+    depends_on::shorten(&mut tree);
+    Ok(Stack { tree, dependencies, inactive, environment, diagnostics })
+}
+
+fn warn_of_ignored(tree: &Node, mut ignored: BTreeSet<&str>, diagnostics: &Diagnostics) {
+    let used = |name: &str| services(tree).any(|(_, service)| service.get(name).is_some());
+    // The docker CLI lists `restart` too, although it is the fallback of `deploy.restart_policy`.
+    ignored.extend(used("restart").then_some("restart"));
     if !ignored.is_empty() {
-        let names: Vec<_> = ignored.into_iter().collect();
-        warnings.push(format!("Ignoring unsupported options: {}\n", names.join(", ")));
+        diagnostics.warn(format!("Ignoring unsupported options: {}\n", Vec::from_iter(ignored).join(", ")));
     }
-    if !deprecated.is_empty() {
-        let lines: Vec<_> = deprecated.into_iter().map(|(name, why)| format!("{name}: {why}")).collect();
-        warnings.push(format!("Ignoring deprecated options:\n\n{}\n", lines.join("\n")));
+    let deprecated = DEPRECATED.into_iter().filter(|(name, _)| used(name));
+    let lines: Vec<_> = deprecated.map(|(name, why)| format!("{name}: {why}")).collect();
+    if !lines.is_empty() {
+        diagnostics.warn(format!("Ignoring deprecated options:\n\n{}\n", lines.join("\n")));
     }
-    Ok(Stack { tree, warnings })
 }
 
 fn absolute(folder: &Path) -> Result<PathBuf, ComposeError> {
@@ -132,29 +120,12 @@ fn services(file: &Node) -> impl Iterator<Item = (&String, &Node)> {
     file.get("services").and_then(Node::map).into_iter().flatten()
 }
 
-fn check_version(file: &Node) -> Result<(), ComposeError> {
-    let Some(version) = file.get("version") else { return Ok(()) };
-    let text = version.plain().unwrap_or_default();
-    let minor = match text.split_once('.') {
-        Some(("3", minor)) => minor.parse::<u32>().ok(),
-        _ => (text == "3").then_some(0),
-    };
-    if minor.is_some_and(|minor| minor <= 14) {
-        return Ok(());
+/// Checks and removes `version`: the normalised tree has keys that an old version does not allow.
+fn remove_version(file: &mut Node) -> Result<(), ComposeError> {
+    let Some(version) = file.map_mut().and_then(|file| file.remove("version")) else { return Ok(()) };
+    let text = version.text().unwrap_or_default();
+    match text.split('.').next() {
+        Some("2" | "3") => Ok(()),
+        _ => Err(ComposeError::at(&version.at, format!("unsupported Compose file version: {text}"))),
     }
-    Err(ComposeError::at(&version.at, format!("unsupported Compose file version: {text}")))
-}
-
-fn check_forbidden(file: &Node) -> Result<(), ComposeError> {
-    for (service, node) in services(file) {
-        for (name, instead) in FORBIDDEN {
-            if let Some(found) = node.get(name) {
-                return Err(ComposeError::at(
-                    &found.at,
-                    format!("services.{service}.{name} is not supported: {instead}"),
-                ));
-            }
-        }
-    }
-    Ok(())
 }

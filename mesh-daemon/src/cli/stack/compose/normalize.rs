@@ -4,14 +4,25 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::super::super::{env_file, shlex};
+use super::diagnostics::{ComposeError, Diagnostics};
 use super::interpolation::Environment;
 use super::ports;
-use super::spanned::{ComposeError, Map, Node, Span, Value};
+use super::spanned::{Map, Node, Span, Value};
 
-/// The project directory and the user's environment.
+/// Service keys that are short for a key below `deploy`: the key, the section, and the key there.
+const DEPLOY_KEYS: [(&str, &[&str], &str); 5] = [
+    ("cpus", &["deploy", "resources", "limits"], "cpus"),
+    ("mem_limit", &["deploy", "resources", "limits"], "memory"),
+    ("mem_reservation", &["deploy", "resources", "reservations"], "memory"),
+    ("pids_limit", &["deploy", "resources", "limits"], "pids"),
+    ("scale", &["deploy"], "replicas"),
+];
+
+/// The project directory, the user's environment, and where errors go.
 pub(super) struct LoadContext<'a> {
     pub(super) folder: &'a Path,
     pub(super) environment: &'a Environment,
+    pub(super) diagnostics: &'a Diagnostics,
 }
 
 impl LoadContext<'_> {
@@ -41,13 +52,14 @@ impl LoadContext<'_> {
 }
 
 /// Normalises a whole file.
-pub(super) fn all(file: &mut Node, context: &LoadContext<'_>) -> Result<(), ComposeError> {
-    let Some(file) = file.map_mut() else { return Ok(()) };
+pub(super) fn all(file: &mut Node, context: &LoadContext<'_>) {
+    let Some(file) = file.map_mut() else { return };
     for (section, service) in each(file, &["services"]) {
         let path = format!("{section}.{}", service.0);
         if let Some(map) = service.1.map_mut() {
-            self::service(map, &path, context)?;
+            self::service(map, &path, context);
         }
+        move_to_deploy(service.1, &path, context.diagnostics);
     }
     for (section, (name, object)) in each(file, &["networks", "volumes", "secrets", "configs"]) {
         if matches!(object.value, Value::Null) {
@@ -56,14 +68,31 @@ pub(super) fn all(file: &mut Node, context: &LoadContext<'_>) -> Result<(), Comp
         let Some(map) = object.map_mut() else { continue };
         pairs(map, "labels");
         texts(map, "driver_opts");
-        external(section, name, map)?;
+        context.diagnostics.recover(external(section, name, map));
+        if section == "networks"
+            && let Some(driver) = map.get_mut("driver").filter(|driver| driver.text() == Some("bridge"))
+        {
+            context
+                .diagnostics
+                .warn(format!("{}: networks.{name}: using the overlay driver instead of bridge", driver.at));
+            *driver = driver.with_text("overlay");
+        }
         let is_file = matches!(section, "secrets" | "configs");
         if is_file && let Some(file) = map.get_mut("file") {
             let path = context.path(file.text().unwrap_or_default());
             file.value = Value::Text(path);
         }
     }
-    Ok(())
+}
+
+fn move_to_deploy(service: &mut Node, path: &str, diagnostics: &Diagnostics) {
+    for (key, section, name) in DEPLOY_KEYS {
+        let Some(node) = service.map_mut().and_then(|service| service.remove(key)) else { continue };
+        let Some(map) = service.section(section) else { continue };
+        if map.entry(name.to_owned()).or_insert_with(|| node.clone()).value != node.value {
+            diagnostics.warn(format!("{}: {path}.{key} is overridden by {}.{name}", node.at, section.join(".")));
+        }
+    }
 }
 
 /// Iterates over the objects of the given top-level sections.
@@ -108,44 +137,46 @@ fn external(section: &str, name: &str, map: &mut Map) -> Result<(), ComposeError
     Ok(())
 }
 
-fn service(service: &mut Map, path: &str, context: &LoadContext<'_>) -> Result<(), ComposeError> {
+fn service(service: &mut Map, path: &str, context: &LoadContext<'_>) {
+    let diagnostics = context.diagnostics;
     for key in ["labels", "sysctls"] {
         pairs(service, key);
     }
     if let Some(deploy) = service.get_mut("deploy").and_then(Node::map_mut) {
         pairs(deploy, "labels");
     }
-    if service.get("deploy").is_some_and(|deploy| deploy.value == Value::Null) {
-        service.remove("deploy");
-    }
-    for key in ["dns", "dns_search", "env_file", "tmpfs"] {
-        listed(service, key, |text| Ok(vec![text.to_owned()]))?;
+    for key in ["dns", "dns_search", "env_file", "label_file", "tmpfs"] {
+        diagnostics.recover(listed(service, key, |text| Ok(vec![text.to_owned()])));
     }
     for key in ["command", "entrypoint"] {
-        listed(service, key, |text| shlex::split(text).map_err(|why| format!("{path}.{key}: {why}")))?;
+        diagnostics
+            .recover(listed(service, key, |text| shlex::split(text).map_err(|why| format!("{path}.{key}: {why}"))));
     }
     if let Some(check) = service.get_mut("healthcheck").and_then(Node::map_mut) {
-        listed(check, "test", |text| Ok(vec!["CMD-SHELL".to_owned(), text.to_owned()]))?;
+        diagnostics.recover(listed(check, "test", |text| Ok(vec!["CMD-SHELL".to_owned(), text.to_owned()])));
     }
     if let Some(logging) = service.get_mut("logging").and_then(Node::map_mut) {
         texts(logging, "options");
     }
     hosts(service);
-    networks(service);
+    for key in ["networks", "depends_on"] {
+        named(service, key);
+    }
     for key in ["secrets", "configs"] {
         sources(service, key);
     }
     if let Some(ports) = service.get_mut("ports") {
-        ports::expand(ports, &format!("{path}.ports"))?;
+        ports::expand(ports, &format!("{path}.ports"), diagnostics);
     }
     if let Some(volumes) = service.get_mut("volumes")
         && let Value::List(items) = &mut volumes.value
     {
         for (index, item) in items.iter_mut().enumerate() {
-            volume(item, &format!("{path}.volumes.{index}"), context)?;
+            diagnostics.recover(volume(item, &format!("{path}.volumes.{index}"), context));
         }
     }
-    environment(service, context)
+    label_files(service, context);
+    environment(service, context);
 }
 
 /// Converts a `KEY=VALUE` list or a mapping to a mapping of strings.
@@ -185,13 +216,18 @@ fn listed(map: &mut Map, key: &str, of: impl Fn(&str) -> Result<Vec<String>, Str
 fn hosts(service: &mut Map) {
     let Some(node) = service.get_mut("extra_hosts") else { return };
     if let Value::Map(map) = &node.value {
-        let host = |(name, address): (&String, &Node)| Some(address.with_text(format!("{name}:{}", address.plain()?)));
-        node.value = Value::List(map.iter().filter_map(host).collect());
+        let mut hosts = Vec::new();
+        for (name, value) in map {
+            let addresses = value.items().iter().chain([value]).filter_map(Node::plain);
+            hosts.extend(addresses.map(|address| value.with_text(format!("{name}:{address}"))));
+        }
+        node.value = Value::List(hosts);
     }
 }
 
-fn networks(service: &mut Map) {
-    let Some(node) = service.get_mut("networks") else { return };
+/// Converts a list of names to a mapping.
+fn named(service: &mut Map, key: &str) {
+    let Some(node) = service.get_mut(key) else { return };
     if let Value::List(items) = &node.value {
         let named = items.iter().filter_map(|item| Some((item.text()?.to_owned(), item.with_value(Value::Null))));
         node.value = Value::Map(named.collect());
@@ -216,7 +252,10 @@ fn volume(item: &mut Node, path: &str, context: &LoadContext<'_>) -> Result<(), 
                 .map_err(|why| ComposeError::at(&item.at, format!("{path}: invalid spec: {text}: {why}")))?,
         );
     }
-    let at = item.at.clone();
+    let (at, source_at) = (item.at_field("type").clone(), item.at_field("source").clone());
+    if let Some(options) = item.get_mut("volume").and_then(Node::map_mut) {
+        pairs(options, "labels");
+    }
     let Some(map) = item.map_mut() else { return Ok(()) };
     let Some(kind) = map.get("type").and_then(Node::text) else {
         return Err(ComposeError::at(&at, format!("{path} type is required")));
@@ -225,7 +264,10 @@ fn volume(item: &mut Node, path: &str, context: &LoadContext<'_>) -> Result<(), 
         return Ok(());
     }
     let Some(source) = map.get_mut("source").filter(|source| source.text().is_some_and(|text| !text.is_empty())) else {
-        return Err(ComposeError::at(&at, "invalid mount config for type \"bind\": field Source must not be empty"));
+        return Err(ComposeError::at(
+            &source_at,
+            "invalid mount config for type \"bind\": field Source must not be empty",
+        ));
     };
     source.value = Value::Text(context.path(source.text().unwrap_or_default()));
     Ok(())
@@ -269,7 +311,7 @@ fn short_volume(item: &Node, text: &str) -> Result<Map, &'static str> {
 }
 
 /// Merges `env_file` and then `environment`. A variable without a value inherits the user's.
-fn environment(service: &mut Map, context: &LoadContext<'_>) -> Result<(), ComposeError> {
+fn environment(service: &mut Map, context: &LoadContext<'_>) {
     let mut all: BTreeMap<String, (Span, Option<String>)> = BTreeMap::new();
     let mut add = |at: &Span, name: String, value: Option<String>| {
         let value = match (value, context.environment.get(&name)) {
@@ -280,7 +322,7 @@ fn environment(service: &mut Map, context: &LoadContext<'_>) -> Result<(), Compo
         all.insert(name, (at.clone(), value));
     };
     for file in service.remove("env_file").iter().flat_map(Node::items) {
-        for (name, value) in variables(file, context)? {
+        for (name, value) in context.diagnostics.recover(variables(file, context)) {
             add(&file.at, name, value);
         }
     }
@@ -297,20 +339,36 @@ fn environment(service: &mut Map, context: &LoadContext<'_>) -> Result<(), Compo
         }
     }
     let node = |(name, (at, value)): (String, (Span, Option<String>))| {
-        (name, Node { at, value: value.map_or(Value::Null, Value::Text) })
+        (name, Node { at, value: value.map_or(Value::Null, Value::Text), literal: None })
     };
     let all: Map = all.into_iter().map(node).collect();
     let Some(at) = all.values().next().map(|first| first.at.clone()) else {
         service.remove("environment");
-        return Ok(());
+        return;
     };
-    service.insert("environment".to_owned(), Node { at, value: Value::Map(all) });
-    Ok(())
+    service.insert("environment".to_owned(), Node { at, value: Value::Map(all), literal: None });
 }
 
-/// Reads one `env_file` entry.
+/// Adds the labels of `label_file`. Later files take precedence, and `labels` over all.
+fn label_files(service: &mut Map, context: &LoadContext<'_>) {
+    let Some(files) = service.remove("label_file") else { return };
+    let mut labels = Map::new();
+    for file in files.items() {
+        let read = context.diagnostics.recover(variables(file, context));
+        labels.extend(read.into_iter().map(|(name, value)| (name, file.with_text(value.unwrap_or_default()))));
+    }
+    labels.extend(service.get("labels").and_then(Node::map).cloned().unwrap_or_default());
+    service.insert("labels".to_owned(), files.with_value(Value::Map(labels)));
+}
+
+/// Reads one entry of `env_file` or `label_file`.
 fn variables(file: &Node, context: &LoadContext<'_>) -> Result<Vec<(String, Option<String>)>, ComposeError> {
-    let path = context.path(file.text().unwrap_or_default());
+    let is_optional = file.get("required").is_some_and(|required| required.value == Value::Bool(false));
+    let file = file.get("path").unwrap_or(file);
+    let path = context.path(file.text().ok_or_else(|| ComposeError::at(&file.at, "env_file needs a path"))?);
+    if is_optional && !Path::new(&path).exists() {
+        return Ok(Vec::new());
+    }
     let read = env_file::read(&path, |name| context.environment.contains_key(name));
     read.map_err(|why| ComposeError::at(&file.at, why))
 }

@@ -1,30 +1,39 @@
-//! Expands the short syntax of `ports`.
+//! Normalises `ports` to the long syntax, with one entry per published port.
 
 use super::super::super::ports::short;
-use super::spanned::{ComposeError, Map, Node, Value};
+use super::diagnostics::{ComposeError, Diagnostics};
+use super::spanned::{Map, Node, Value};
 
-/// Converts ports to the long syntax, with one entry per port of a range.
-pub(super) fn expand(ports: &mut Node, path: &str) -> Result<(), ComposeError> {
-    let Value::List(items) = &mut ports.value else { return Ok(()) };
-    let mut long = Vec::with_capacity(items.len());
-    for (index, item) in items.drain(..).enumerate() {
-        let Some(text) = item.plain() else {
-            long.push(item);
-            continue;
-        };
-        let ports = short(&text).map_err(|why| ComposeError::at(&item.at, format!("{path}.{index}: {why}")))?;
-        for (published, target, protocol) in ports {
-            let mut map = Map::from([
+pub(super) fn expand(ports: &mut Node, path: &str, diagnostics: &Diagnostics) {
+    let Value::List(items) = &mut ports.value else { return };
+    for (index, item) in std::mem::take(items).into_iter().enumerate() {
+        let entries =
+            entries(&item).map_err(|why| ComposeError::at(item.at_field("target"), format!("{path}.{index}: {why}")));
+        items.extend(diagnostics.recover(entries));
+    }
+}
+
+fn entries(item: &Node) -> Result<Vec<Node>, String> {
+    let text = item.plain().or_else(|| short_form(item)).ok_or("target is required")?;
+    let entry = |(published, target, protocol): (u16, u16, String)| {
+        let mut map = item.map().cloned().unwrap_or_else(|| {
+            Map::from([
                 ("mode".to_owned(), item.with_text("ingress")),
                 ("protocol".to_owned(), item.with_text(protocol)),
-                ("target".to_owned(), item.with_value(Value::Integer(target.into()))),
-            ]);
-            if published != 0 {
-                map.insert("published".to_owned(), item.with_value(Value::Integer(published.into())));
-            }
-            long.push(item.with_value(Value::Map(map)));
+            ])
+        });
+        map.retain(|key, _| key != "host_ip" && key != "published");
+        for (key, port) in [("published", published), ("target", target)].into_iter().filter(|(_, port)| *port != 0) {
+            map.insert(key.to_owned(), item.with_value(Value::Integer(port.into())));
         }
-    }
-    *items = long;
-    Ok(())
+        item.with_value(Value::Map(map))
+    };
+    Ok(short(&text)?.into_iter().map(entry).collect())
+}
+
+/// The address and ports of a long entry in short syntax, so that both follow the same rules.
+fn short_form(item: &Node) -> Option<String> {
+    let field = |name: &str| item.get(name).and_then(Node::plain).filter(|text| !text.is_empty() && text != "0");
+    let address = field("host_ip").filter(|address| address != "::").map(|address| address + ":").unwrap_or_default();
+    Some(format!("{address}{}:{}", field("published").unwrap_or_default(), field("target")?))
 }

@@ -1,9 +1,4 @@
-//! The schema of Compose file format 3.13, and its validator.
-//!
-//! Strings are cast where the schema expects a number or a boolean, because interpolation yields strings.
-
-use super::super::super::units;
-use super::spanned::{ComposeError, Node, Value};
+//! The schema: Compose file format 3.13 and the Compose Specification, and how each key is treated.
 
 /// The type that the schema allows for a node.
 pub(super) enum Shape {
@@ -14,6 +9,10 @@ pub(super) enum Shape {
     Number,
     /// A duration such as `1m30s`.
     Duration,
+    /// Bytes, such as `64m`.
+    Size,
+    /// File permissions: a number, or a string of octal digits.
+    Mode,
     /// A scalar or null.
     Plain,
     /// One of these strings.
@@ -28,18 +27,33 @@ pub(super) enum Shape {
     Null,
     /// The first alternative that matches.
     Either(&'static [Shape]),
+    /// A key without effect on a swarm: any value, and a warning.
+    Ignored,
+    /// A key that is unsafe to ignore, with advice.
+    Refused(&'static str),
 }
 
-use Shape::{Any, Bool, Duration, Either, Fields, Free, Integer, List, Named, Null, Number, Plain, Text, Word};
+use Shape::{
+    Any, Bool, Duration, Either, Fields, Free, Ignored, Integer, List, Mode, Named, Null, Number, Plain, Refused, Size,
+    Text, Word,
+};
 
 const TEXTS: Shape = List(&Text);
 const TEXT_OR_TEXTS: Shape = Either(&[Text, List(&Text)]);
 const PAIRS: Shape = Either(&[Free(&Plain), List(&Text)]);
 const OPTIONS: Shape = Free(&Plain);
+const USE_RESOURCES: Shape = Refused("set resource limits using deploy.resources");
+const USE_GENERIC: Shape = Refused("reserve devices using deploy.resources.reservations.generic_resources");
+const USE_COMPOSE: Shape = Refused("resolve it first: docker compose config | meshctl stack deploy -c - STACK");
+const USE_SERVICE: Shape = Refused("run it as a service with an image");
+const USE_ENTRYPOINT: Shape = Refused("run the command from the entrypoint");
 
 /// The whole file.
 pub(super) const FILE: Shape = Fields(&[
     ("version", Text),
+    ("name", Text),
+    ("include", USE_COMPOSE),
+    ("models", USE_SERVICE),
     ("services", Named(&SERVICE)),
     ("networks", Named(&NETWORK)),
     ("volumes", Named(&VOLUME)),
@@ -48,80 +62,154 @@ pub(super) const FILE: Shape = Fields(&[
 ]);
 
 const SERVICE: Shape = Fields(&[
-    ("build", Either(&[Text, Free(&Any)])),
+    ("annotations", Ignored),
+    ("attach", Ignored),
+    ("blkio_config", Ignored),
+    ("build", Ignored),
     ("cap_add", TEXTS),
     ("cap_drop", TEXTS),
-    ("cgroup_parent", Text),
-    ("cgroupns_mode", Text),
+    ("cgroup", Ignored),
+    ("cgroup_parent", Ignored),
+    ("cgroupns_mode", Ignored),
     ("command", TEXT_OR_TEXTS),
     ("configs", List(&FILE_USE)),
     ("container_name", Text),
+    ("cpu_count", Ignored),
+    ("cpu_percent", Ignored),
+    ("cpu_period", Ignored),
+    ("cpu_quota", USE_RESOURCES),
+    ("cpu_rt_period", Ignored),
+    ("cpu_rt_runtime", Ignored),
+    ("cpu_shares", USE_RESOURCES),
+    ("cpus", Text),
+    ("cpuset", USE_RESOURCES),
     ("credential_spec", Fields(&[("config", Text), ("file", Text), ("registry", Text)])),
-    ("depends_on", TEXTS),
-    ("deploy", Either(&[DEPLOY, Null])),
-    ("devices", TEXTS),
+    ("depends_on", Either(&[TEXTS, Named(&Either(&[DEPENDENCY, Null]))])),
+    ("deploy", DEPLOY),
+    ("develop", Ignored),
+    ("device_cgroup_rules", Ignored),
+    ("devices", Ignored),
     ("dns", TEXT_OR_TEXTS),
+    ("dns_opt", TEXTS),
     ("dns_search", TEXT_OR_TEXTS),
-    ("domainname", Text),
+    ("domainname", Ignored),
     ("entrypoint", TEXT_OR_TEXTS),
-    ("env_file", TEXT_OR_TEXTS),
+    ("env_file", Either(&[Text, List(&Either(&[Text, ENV_FILE]))])),
     ("environment", PAIRS),
-    ("expose", List(&Either(&[Text, Number]))),
-    ("external_links", TEXTS),
-    ("extra_hosts", PAIRS),
-    ("group_add", List(&Either(&[Text, Number]))),
+    ("expose", TEXTS),
+    ("extends", USE_COMPOSE),
+    ("external_links", Ignored),
+    ("extra_hosts", Either(&[Free(&Either(&[Plain, TEXTS])), TEXTS])),
+    ("gpus", USE_GENERIC),
+    ("group_add", Ignored),
     ("healthcheck", HEALTHCHECK),
     ("hostname", Text),
     ("image", Text),
     ("init", Bool),
-    ("ipc", Text),
+    ("ipc", Ignored),
     ("isolation", Text),
+    ("label_file", TEXT_OR_TEXTS),
     ("labels", PAIRS),
-    ("links", TEXTS),
+    ("links", Ignored),
     ("logging", Fields(&[("driver", Text), ("options", OPTIONS)])),
-    ("mac_address", Text),
-    ("network_mode", Text),
+    ("mac_address", Ignored),
+    ("mem_limit", Text),
+    ("mem_reservation", Text),
+    ("mem_swappiness", Ignored),
+    ("memswap_limit", USE_RESOURCES),
+    ("models", USE_SERVICE),
+    ("network_mode", Ignored),
     ("networks", Either(&[List(&Text), Named(&Either(&[NETWORK_USE, Null]))])),
+    ("oom_kill_disable", Ignored),
     ("oom_score_adj", Integer),
-    ("pid", Either(&[Text, Null])),
-    ("ports", List(&Either(&[Text, Integer, PORT]))),
-    ("privileged", Bool),
+    ("pid", Ignored),
+    ("pids_limit", Integer),
+    ("platform", Ignored),
+    ("ports", List(&Either(&[Text, PORT]))),
+    ("post_start", USE_ENTRYPOINT),
+    ("pre_start", Refused("make it a service, and depend on it with condition service_completed_successfully")),
+    ("pre_stop", USE_ENTRYPOINT),
+    ("privileged", Ignored),
+    ("profiles", TEXTS),
+    ("provider", USE_SERVICE),
+    ("pull_policy", Ignored),
+    ("pull_refresh_after", Ignored),
     ("read_only", Bool),
     ("restart", Text),
+    ("runtime", Ignored),
+    ("scale", Integer),
     ("secrets", List(&FILE_USE)),
-    ("security_opt", TEXTS),
-    ("shm_size", Either(&[Text, Number])),
+    ("security_opt", Ignored),
+    ("shm_size", Ignored),
     ("stdin_open", Bool),
     ("stop_grace_period", Duration),
     ("stop_signal", Text),
+    ("storage_opt", Ignored),
     ("sysctls", PAIRS),
-    ("tmpfs", TEXT_OR_TEXTS),
+    ("tmpfs", Ignored),
     ("tty", Bool),
     ("ulimits", Free(&Either(&[Integer, Fields(&[("hard", Integer), ("soft", Integer)])]))),
+    ("use_api_socket", Refused("mount /var/run/docker.sock")),
     ("user", Text),
-    ("userns_mode", Text),
+    ("userns_mode", Ignored),
+    ("uts", Ignored),
+    ("volume_driver", Refused("define a volume using the top-level `volumes` option and specify the driver there")),
     ("volumes", List(&Either(&[Text, VOLUME_USE]))),
+    ("volumes_from", Refused("define a top-level volume and reference it from each service")),
     ("working_dir", Text),
 ]);
 
-const PORT: Shape = Fields(&[("mode", Text), ("protocol", Text), ("published", Integer), ("target", Integer)]);
+const DEPENDENCY: Shape = Fields(&[
+    ("condition", Word(&["service_started", "service_healthy", "service_completed_successfully"])),
+    ("required", Bool),
+    ("restart", Ignored),
+]);
+
+const ENV_FILE: Shape = Fields(&[("format", Word(&["raw"])), ("path", Text), ("required", Bool)]);
+
+const PORT: Shape = Fields(&[
+    ("app_protocol", Ignored),
+    ("host_ip", Text),
+    ("mode", Text),
+    ("name", Text),
+    ("protocol", Text),
+    ("published", Either(&[Integer, Text])),
+    ("target", Integer),
+]);
 
 const FILE_USE: Shape =
-    Either(&[Text, Fields(&[("gid", Text), ("mode", Integer), ("source", Text), ("target", Text), ("uid", Text)])]);
+    Either(&[Text, Fields(&[("gid", Text), ("mode", Mode), ("source", Text), ("target", Text), ("uid", Text)])]);
 
-const NETWORK_USE: Shape =
-    Fields(&[("aliases", TEXTS), ("driver_opts", OPTIONS), ("ipv4_address", Text), ("ipv6_address", Text)]);
+const NETWORK_USE: Shape = Fields(&[
+    ("aliases", TEXTS),
+    ("driver_opts", OPTIONS),
+    ("ipv4_address", Text),
+    ("ipv6_address", Text),
+    ("gw_priority", Ignored),
+    ("interface_name", Ignored),
+    ("link_local_ips", Ignored),
+    ("mac_address", Ignored),
+    ("priority", Ignored),
+]);
 
 const VOLUME_USE: Shape = Fields(&[
-    ("bind", Fields(&[("propagation", Text)])),
+    (
+        "bind",
+        Fields(&[
+            ("create_host_path", Bool),
+            ("propagation", Text),
+            ("recursive", Word(&["enabled", "disabled"])),
+            ("selinux", Ignored),
+        ]),
+    ),
     ("cluster", Fields(&[])),
     ("consistency", Text),
     ("read_only", Bool),
     ("source", Text),
     ("target", Text),
-    ("tmpfs", Fields(&[("size", Integer)])),
+    ("tmpfs", Fields(&[("mode", Mode), ("size", Size)])),
     ("type", Word(&["volume", "bind", "tmpfs", "npipe", "cluster"])),
-    ("volume", Fields(&[("nocopy", Bool)])),
+    ("volume", Fields(&[("labels", PAIRS), ("nocopy", Bool), ("subpath", Text)])),
 ]);
 
 const HEALTHCHECK: Shape = Fields(&[
@@ -151,7 +239,15 @@ const DEPLOY: Shape = Fields(&[
         "resources",
         Fields(&[
             ("limits", Fields(&[("cpus", Text), ("memory", Text), ("pids", Integer)])),
-            ("reservations", Fields(&[("cpus", Text), ("generic_resources", List(&GENERIC)), ("memory", Text)])),
+            (
+                "reservations",
+                Fields(&[
+                    ("cpus", Text),
+                    ("devices", USE_GENERIC),
+                    ("generic_resources", List(&GENERIC)),
+                    ("memory", Text),
+                ]),
+            ),
         ]),
     ),
     (
@@ -186,13 +282,17 @@ const NETWORK: Shape = Either(&[
         ("attachable", Bool),
         ("driver", Text),
         ("driver_opts", OPTIONS),
+        ("enable_ipv4", Bool),
+        ("enable_ipv6", Bool),
         ("external", EXTERNAL),
         ("internal", Bool),
-        ("ipam", Fields(&[("config", List(&Fields(&[("subnet", Text)]))), ("driver", Text)])),
+        ("ipam", Fields(&[("config", List(&SUBNET)), ("driver", Text), ("options", OPTIONS)])),
         ("labels", PAIRS),
         ("name", Text),
     ]),
 ]);
+
+const SUBNET: Shape = Fields(&[("aux_addresses", OPTIONS), ("gateway", Text), ("ip_range", Text), ("subnet", Text)]);
 
 const VOLUME: Shape = Either(&[
     Null,
@@ -207,138 +307,13 @@ const VOLUME: Shape = Either(&[
 ]);
 
 const FILE_OBJECT: Shape = Fields(&[
+    ("content", Text),
     ("driver", Text),
     ("driver_opts", OPTIONS),
+    ("environment", Text),
     ("external", EXTERNAL),
     ("file", Text),
     ("labels", PAIRS),
     ("name", Text),
     ("template_driver", Text),
 ]);
-
-/// Validates a node recursively and casts strings to the expected types.
-pub(super) fn check(node: &mut Node, shape: &'static Shape, path: &str, errors: &mut Vec<ComposeError>) {
-    if let Either(shapes) = shape {
-        return match shapes.iter().find(|shape| matches_shape(node, shape)) {
-            Some(shape) => check(node, shape, path, errors),
-            None => errors.push(ComposeError::at(&node.at, format!("{path} must be {}", describe(shape)))),
-        };
-    }
-    if !matches_shape(node, shape) {
-        errors.push(ComposeError::at(&node.at, format!("{path} must be {}", describe(shape))));
-        return;
-    }
-    cast(node, shape);
-    let below = |name: &str| if path.is_empty() { name.to_owned() } else { format!("{path}.{name}") };
-    match (&mut node.value, shape) {
-        (Value::List(items), List(shape)) => {
-            for (index, item) in items.iter_mut().enumerate() {
-                check(item, shape, &below(&index.to_string()), errors);
-            }
-        }
-        (Value::Map(map), Named(shape) | Free(shape)) => {
-            for (name, item) in map {
-                check(item, shape, &below(name), errors);
-            }
-        }
-        (Value::Map(map), Fields(fields)) => {
-            for (name, item) in map {
-                match fields.iter().find(|(field, _)| field == name) {
-                    Some((_, shape)) => check(item, shape, &below(name), errors),
-                    None if name.starts_with("x-") => {}
-                    None => errors.push(ComposeError::at(&item.at, unknown(path, name, fields))),
-                }
-            }
-        }
-        _ => {}
-    }
-}
-
-fn unknown(path: &str, name: &str, fields: &[(&'static str, Shape)]) -> String {
-    let parent = if path.is_empty() { "(root)" } else { path };
-    let near = fields.iter().map(|(field, _)| *field).filter(|field| distance(field, name) <= 2);
-    let suggestion = near.min_by_key(|field| distance(field, name));
-    let suggestion = suggestion.map(|field| format!(": did you mean \"{field}\"?")).unwrap_or_default();
-    format!("{parent} Additional property {name} is not allowed{suggestion}")
-}
-
-/// Levenshtein distance.
-fn distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, one) in a.chars().enumerate() {
-        let mut corner = i;
-        row[0] = i + 1;
-        for (j, other) in b.iter().enumerate() {
-            let replaced = corner + usize::from(one != *other);
-            corner = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(corner + 1);
-        }
-    }
-    row[b.len()]
-}
-
-fn is_name(name: &str) -> bool {
-    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
-}
-
-/// Whether a node matches a shape, ignoring its children.
-fn matches_shape(node: &Node, shape: &Shape) -> bool {
-    match (&node.value, shape) {
-        (_, Any)
-        | (Value::Text(_), Text)
-        | (Value::Bool(_), Bool)
-        | (Value::Integer(_), Integer | Number)
-        | (Value::Number(_), Number)
-        | (Value::Null, Null)
-        | (Value::List(_), List(_))
-        | (Value::Map(_), Free(_) | Fields(_)) => true,
-        (value, Plain) => !matches!(value, Value::List(_) | Value::Map(_)),
-        (Value::Map(map), Named(_)) => map.keys().all(|name| is_name(name)),
-        (Value::Text(text), Word(words)) => words.contains(&text.as_str()),
-        (Value::Text(text), Duration) => units::duration(text).is_ok(),
-        (Value::Text(_), Bool | Integer | Number) => parse_as(node, shape).is_some(),
-        (_, Either(shapes)) => shapes.iter().any(|shape| matches_shape(node, shape)),
-        _ => false,
-    }
-}
-
-/// Parses a string as the boolean or number that `shape` expects.
-fn parse_as(node: &Node, shape: &Shape) -> Option<Value> {
-    let text = node.text()?;
-    match shape {
-        Integer => text.parse().ok().map(Value::Integer),
-        Number => text.parse().ok().map(Value::Number),
-        Bool => match text.to_lowercase().as_str() {
-            "y" | "yes" | "true" | "on" => Some(Value::Bool(true)),
-            "n" | "no" | "false" | "off" => Some(Value::Bool(false)),
-            _ => None,
-        },
-        _ => None,
-    }
-}
-
-fn cast(node: &mut Node, shape: &Shape) {
-    if let Some(value) = parse_as(node, shape) {
-        node.value = value;
-    }
-}
-
-fn describe(shape: &Shape) -> String {
-    let fixed = match shape {
-        Any => "a value",
-        Text => "a string",
-        Bool => "a boolean",
-        Integer => "an integer",
-        Number => "a number",
-        Duration => "a duration such as 1m30s",
-        Plain => "a string, a number or null",
-        List(_) => "a list",
-        Named(_) => "a mapping whose keys consist of letters, digits, \".\", \"_\" and \"-\"",
-        Free(_) | Fields(_) => "a mapping",
-        Null => "null",
-        Word(words) => return format!("one of {}", words.join(", ")),
-        Either(shapes) => return shapes.iter().map(describe).collect::<Vec<_>>().join(" or "),
-    };
-    fixed.to_owned()
-}

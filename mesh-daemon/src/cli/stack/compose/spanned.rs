@@ -7,13 +7,15 @@ use std::sync::Arc;
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use serde::ser::{Serialize, Serializer};
 use serde_saphyr::budget::BudgetBreach;
-use serde_saphyr::{Error, Location, Spanned};
+use serde_saphyr::{Error, Location, Spanned, Tagged};
+
+use super::diagnostics::ComposeError;
 
 /// Maximum number of keys and values in a file: ten thousand services with fifty each.
 const MAX_NODES: usize = 500_000;
 
 /// A source position.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::cli::stack) struct Span {
     file: Arc<str>,
     line: u64,
@@ -26,45 +28,13 @@ impl fmt::Display for Span {
     }
 }
 
-/// An error in a Compose file, with its position if known.
-#[derive(Debug)]
-pub(in crate::cli::stack) struct ComposeError {
-    at: Option<Span>,
-    text: String,
-}
-
-impl ComposeError {
-    pub(in crate::cli::stack) fn at(at: &Span, text: impl Into<String>) -> Self {
-        Self { at: Some(at.clone()), text: text.into() }
-    }
-
-    /// Creates an error without a position.
-    pub(in crate::cli::stack) fn anywhere(text: impl Into<String>) -> Self {
-        Self { at: None, text: text.into() }
-    }
-
-    /// Line and column, for sorting errors.
-    pub(super) fn position(&self) -> (u64, u64) {
-        self.at.as_ref().map_or((0, 0), |at| (at.line, at.column))
-    }
-}
-
-impl fmt::Display for ComposeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.at {
-            Some(at) => write!(f, "{at}: {}", self.text),
-            None => f.write_str(&self.text),
-        }
-    }
-}
-
-impl std::error::Error for ComposeError {}
-
 /// A value with its position. A mapping entry has the position of its key.
 #[derive(Clone, Debug, PartialEq)]
 pub(in crate::cli::stack) struct Node {
     pub(in crate::cli::stack) at: Span,
     pub(in crate::cli::stack) value: Value,
+    /// A number as it was typed, if that differs from its value, like `1.10` or `0755`.
+    pub(super) literal: Option<Box<str>>,
 }
 
 /// A mapping, sorted by key so that results are deterministic.
@@ -84,7 +54,7 @@ pub(in crate::cli::stack) enum Value {
 impl Node {
     /// Creates a derived node at this node's position.
     pub(super) fn with_value(&self, value: Value) -> Self {
-        Self { at: self.at.clone(), value }
+        Self { at: self.at.clone(), value, literal: None }
     }
 
     pub(super) fn with_text(&self, text: impl Into<String>) -> Self {
@@ -113,6 +83,22 @@ impl Node {
         self.map()?.get(name)
     }
 
+    pub(super) fn get_mut(&mut self, name: &str) -> Option<&mut Node> {
+        self.map_mut()?.get_mut(name)
+    }
+
+    /// The mapping at a path of keys, created if it is missing. `None` if another kind of value is in the way.
+    pub(super) fn section(&mut self, path: &[&str]) -> Option<&mut Map> {
+        let Some((key, rest)) = path.split_first() else { return self.map_mut() };
+        let empty = self.with_value(Value::Map(Map::new()));
+        self.map_mut()?.entry((*key).to_owned()).or_insert(empty).section(rest)
+    }
+
+    /// The position of a field, or of this node if it lacks the field.
+    pub(in crate::cli::stack) fn at_field(&self, name: &str) -> &Span {
+        &self.get(name).unwrap_or(self).at
+    }
+
     /// A scalar as text; `None` for null and collections.
     pub(in crate::cli::stack) fn plain(&self) -> Option<String> {
         match &self.value {
@@ -125,9 +111,16 @@ impl Node {
     }
 }
 
+/// A parsed file.
+pub(super) struct Document {
+    pub(super) root: Node,
+    /// Key paths tagged `!reset` or `!override`, whose values from earlier files are discarded.
+    pub(super) resets: Vec<Vec<String>>,
+}
+
 /// Parses YAML. `name` is the file name for error messages.
-pub(super) fn parse(name: &str, text: &str) -> Result<Node, ComposeError> {
-    let file: Arc<str> = name.into();
+pub(super) fn parse(name: &str, text: &str) -> Result<Document, ComposeError> {
+    let mut builder = TreeBuilder { file: name.into(), text, path: Vec::new(), resets: Vec::new() };
     // As in the docker CLI, 0440 is octal and `yes` is a string.
     let options = serde_saphyr::options! {
         budget: serde_saphyr::budget! { max_nodes: MAX_NODES, max_events: 4 * MAX_NODES },
@@ -135,9 +128,8 @@ pub(super) fn parse(name: &str, text: &str) -> Result<Node, ComposeError> {
         strict_booleans: true,
         with_snippet: false,
     };
-    let span_of = |location: Location| Span { file: file.clone(), line: location.line(), column: location.column() };
-    match serde_saphyr::from_str_with_options::<Spanned<Raw>>(text, options) {
-        Ok(raw) => Ok(raw.value.with_spans(span_of(raw.referenced), &span_of)),
+    match serde_saphyr::from_str_with_options::<RawNode>(text, options) {
+        Ok(raw) => Ok(Document { root: builder.node(raw.referenced, raw), resets: builder.resets }),
         Err(error) => {
             let text = match error.without_snippet() {
                 Error::Budget { breach: BudgetBreach::Nodes { .. }, .. } => {
@@ -147,36 +139,74 @@ pub(super) fn parse(name: &str, text: &str) -> Result<Node, ComposeError> {
                 other => other.to_string(),
             };
             Err(match error.location() {
-                Some(location) => ComposeError::at(&span_of(location), text),
+                Some(location) => {
+                    let repeated = format!(" at line {}, column {}", location.line(), location.column());
+                    ComposeError::at(&builder.span(location), text.replace(&repeated, ""))
+                }
                 None => ComposeError::anywhere(format!("{name}: {text}")),
             })
         }
     }
 }
 
+type RawNode = Spanned<Tagged<Raw>>;
+
 /// The parser's output.
 enum Raw {
     Scalar(Value),
-    List(Vec<Spanned<Raw>>),
-    Map(Vec<(Spanned<String>, Spanned<Raw>)>),
+    List(Vec<RawNode>),
+    Map(Vec<(Spanned<String>, RawNode)>),
 }
 
-impl Raw {
-    fn with_spans(self, at: Span, span_of: &impl Fn(Location) -> Span) -> Node {
-        let value = match self {
-            Self::Scalar(value) => value,
-            Self::List(items) => Value::List(
-                items.into_iter().map(|item| item.value.with_spans(span_of(item.referenced), span_of)).collect(),
-            ),
-            Self::Map(entries) => {
-                let entry = |(key, item): (Spanned<String>, Spanned<Raw>)| {
-                    let node = item.value.with_spans(span_of(key.referenced), span_of);
-                    (key.value, node)
-                };
-                Value::Map(entries.into_iter().map(entry).collect())
+/// Converts the parser's output to nodes.
+struct TreeBuilder<'a> {
+    file: Arc<str>,
+    text: &'a str,
+    /// The keys that lead to the current node.
+    path: Vec<String>,
+    resets: Vec<Vec<String>>,
+}
+
+impl TreeBuilder<'_> {
+    fn span(&self, location: Location) -> Span {
+        Span { file: self.file.clone(), line: location.line(), column: location.column() }
+    }
+
+    fn node(&mut self, at: Location, raw: RawNode) -> Node {
+        let value = match raw.value.0 {
+            Raw::Scalar(value) => value,
+            Raw::List(items) => Value::List(items.into_iter().map(|item| self.node(item.referenced, item)).collect()),
+            Raw::Map(entries) => {
+                Value::Map(entries.into_iter().filter_map(|(key, item)| self.entry(key, item)).collect())
             }
         };
-        Node { at, value }
+        let mut node = Node { at: self.span(at), value, literal: None };
+        match (&node.value, self.source(raw.defined)) {
+            // The parser rounds an integer that exceeds 64 bits.
+            (Value::Number(number), Some(typed)) if number.abs() > 9e18 && !typed.contains(['.', 'e', 'E']) => {
+                node.value = Value::Text(typed.to_owned());
+            }
+            (Value::Integer(_) | Value::Number(_), Some(typed)) if node.plain().as_deref() != Some(typed) => {
+                node.literal = Some(typed.into());
+            }
+            _ => {}
+        }
+        node
+    }
+
+    fn entry(&mut self, key: Spanned<String>, item: RawNode) -> Option<(String, Node)> {
+        self.path.push(key.value);
+        let tag = item.value.1.clone().unwrap_or_default();
+        if tag == "!reset" || tag == "!override" {
+            self.resets.push(self.path.clone());
+        }
+        let node = self.node(key.referenced, item);
+        self.path.pop().filter(|_| tag != "!reset").map(|key| (key, node))
+    }
+
+    fn source(&self, location: Location) -> Option<&str> {
+        let start = usize::try_from(location.span().byte_offset()?).ok()?;
+        self.text.get(start..)?.get(..usize::try_from(location.span().byte_len()?).ok()?)
     }
 }
 
@@ -215,9 +245,8 @@ impl<'de> Visitor<'de> for RawVisitor {
         Ok(Raw::Scalar(Value::Integer(number)))
     }
 
-    fn visit_u64<E: serde::de::Error>(self, number: u64) -> Result<Raw, E> {
-        let number = i64::try_from(number).map_err(|_| E::custom(format!("{number} is too large")))?;
-        Ok(Raw::Scalar(Value::Integer(number)))
+    fn visit_u64<E>(self, number: u64) -> Result<Raw, E> {
+        Ok(Raw::Scalar(i64::try_from(number).map_or_else(|_| Value::Text(number.to_string()), Value::Integer)))
     }
 
     fn visit_f64<E>(self, number: f64) -> Result<Raw, E> {
@@ -238,7 +267,7 @@ impl<'de> Visitor<'de> for RawVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, mut from: A) -> Result<Raw, A::Error> {
         let mut entries: Vec<(Spanned<String>, _)> = Vec::new();
-        while let Some(entry) = from.next_entry::<Spanned<String>, Spanned<Raw>>()? {
+        while let Some(entry) = from.next_entry::<Spanned<String>, RawNode>()? {
             if entries.len() >= MAX_NAMES {
                 return Err(A::Error::custom(format!("more than {MAX_NAMES} keys in one mapping")));
             }
