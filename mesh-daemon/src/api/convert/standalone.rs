@@ -53,6 +53,7 @@ pub(in crate::api) fn standalone(
     }
     crate::model::signal::check_optional(&request.stop_signal).map_err(|error| Error::bad(error.to_string()))?;
     let mounts = mounts(&host, request.volumes.keys())?;
+    request.healthcheck.iter().try_for_each(|check| types::rules::health_test(&check.test)).map_err(Error::bad)?;
     let container = ContainerSpec {
         image: request.image,
         command: request.entrypoint,
