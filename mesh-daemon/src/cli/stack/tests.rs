@@ -100,6 +100,10 @@ fn errors_name_file_line_and_field() {
             "services: {}\nsecrets:\n  key:\n    file: none\n",
             "0.yml:4:5: secrets.key.file: /here/none: no such file or directory",
         ),
+        (
+            "name:\u{a0}a\nservices: {}\n",
+            "0.yml:2:9: mapping values are not allowed in this context: the file has no-break spaces: use plain spaces",
+        ),
         ("- a\n", "0.yml:1:1: top-level object must be a mapping"),
     ] {
         assert_eq!(services(&[text]).unwrap_err(), message);

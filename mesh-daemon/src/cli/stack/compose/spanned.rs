@@ -136,6 +136,7 @@ pub(super) fn parse(name: &str, text: &str) -> Result<Document, ComposeError> {
                     format!("the file has more than {MAX_NODES} keys and values: split it into several stacks")
                 }
                 Error::DuplicateMappingKey { key: Some(key), .. } => format!("duplicate key \"{key}\""),
+                other if text.contains('\u{a0}') => format!("{other}: the file has no-break spaces: use plain spaces"),
                 other => other.to_string(),
             };
             Err(match error.location() {
