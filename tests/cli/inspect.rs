@@ -182,6 +182,7 @@ fn check_volumes(worker: &Node) {
     assert!(share.path().join("file").exists());
     assert_eq!(docker(worker, "volume ls -q -f label=keep"), "programs");
     assert_eq!(docker(worker, "events --until=-1s -f volume=share --format {{.Action}}"), "create\ndestroy");
+    assert_eq!(docker(worker, "events --until=-1s -f network=plain --format {{.Action}}"), "connect\ndisconnect");
     assert_eq!(docker(worker, "events --since 2h --until 1h"), "");
 }
 

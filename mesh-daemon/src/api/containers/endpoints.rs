@@ -23,7 +23,11 @@ use crate::runtime::docker::to_engine::TASK;
 const MAX_ENGINE_BYTES: usize = 64 << 20;
 
 /// `NetworkSettings.Networks`, by name. A stopped container has its networks, but no addresses.
-pub(super) fn networks(api: &Shared, local: &LocalNetworks, task: &Task) -> BTreeMap<String, types::ContainerNetwork> {
+pub(in crate::api) fn networks(
+    api: &Shared,
+    local: &LocalNetworks,
+    task: &Task,
+) -> BTreeMap<String, types::ContainerNetwork> {
     let predefined = |name: &str, endpoint| {
         (name.to_owned(), types::ContainerNetwork { network_id: predefined_id(name), ..endpoint })
     };

@@ -5,7 +5,7 @@ mod archive;
 mod attach;
 mod control;
 mod detach;
-mod endpoints;
+pub(super) mod endpoints;
 mod exec;
 mod hijacked;
 mod inspect;

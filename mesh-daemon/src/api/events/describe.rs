@@ -86,7 +86,14 @@ pub(in crate::api) fn container(one: &Status, action: &str, more: &[(&str, Strin
 }
 
 /// Builds a local-scope event, with the legacy fields that clients before API 1.22 read.
-fn local(kind: &str, action: &str, id: String, from: String, attributes: Labels, now: Timestamp) -> types::Event {
+pub(super) fn local(
+    kind: &str,
+    action: &str,
+    id: String,
+    from: String,
+    attributes: Labels,
+    now: Timestamp,
+) -> types::Event {
     types::Event {
         status: action.to_owned(),
         id: id.clone(),

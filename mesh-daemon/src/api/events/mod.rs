@@ -4,6 +4,7 @@
 //! then continues live. With a Docker Engine, container and image events are merged in from the engine.
 
 mod describe;
+mod links;
 
 pub(super) use describe::{container, volume};
 
@@ -93,7 +94,10 @@ async fn follow_containers(api: &Shared) {
         match events.recv().await {
             // The engine reports its own container events.
             Ok(_) if api.cluster.engine().is_some() => {}
-            Ok(event) => api.events.add(describe::runtime_event(event, api.cluster.now())),
+            Ok(event) => {
+                links::record(api, &event);
+                api.events.add(describe::runtime_event(event, api.cluster.now()));
+            }
             Err(broadcast::error::RecvError::Lagged(lost)) => {
                 tracing::debug!(lost, "event journal lagged and lost container events")
             }

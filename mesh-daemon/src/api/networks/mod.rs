@@ -161,7 +161,7 @@ fn checked_spec(api: &Shared, mut request: types::NetworkCreateRequest) -> Resul
         let message = format!("operation is not permitted on predefined {} network ", request.name);
         return Err(Error::Refused { status: StatusCode::FORBIDDEN, message });
     }
-    let warning = choose_driver(&mut request)?;
+    choose_driver(&mut request)?;
     if request.config_only || request.config_from.as_ref().is_some_and(|from| !from.network.is_empty()) {
         return Err(Error::bad(
             "configuration-only networks are not supported: set subnets and options on each network (no --config-only, no --config-from)",
@@ -209,16 +209,17 @@ pub(super) async fn create(State(api): Api, sent: Request) -> Result<Response, E
         api.update(|tx| Ok(tx.remove::<Network>(id)?)).await?;
         return Err(Error::Refused { status: StatusCode::FORBIDDEN, message });
     }
-    let created = types::NetworkCreated { id: id.to_string(), warning, ..types::NetworkCreated::default() };
+    let created = types::NetworkCreated { id: id.to_string(), ..types::NetworkCreated::default() };
     Ok((StatusCode::CREATED, Json(created)).into_response())
 }
 
-/// Turns a request for Docker's default driver into one for an attachable overlay network. Returns the warning about that.
-fn choose_driver(request: &mut types::NetworkCreateRequest) -> Result<String, Error> {
+/// Turns a request for Docker's default driver into one for an attachable overlay network.
+/// The response has no warning about that, because Ansible prints one letter by letter.
+fn choose_driver(request: &mut types::NetworkCreateRequest) -> Result<(), Error> {
     let needs_engine = "needs a node with `--runtime docker`";
     match request.driver.as_str() {
-        "overlay" => Ok(String::new()),
-        "" if request.ingress || request.scope == "swarm" => Ok(String::new()),
+        "overlay" => Ok(()),
+        "" if request.ingress || request.scope == "swarm" => Ok(()),
         "" | "bridge" => {
             let mut options = request.options.iter().flat_map(types::Labels::keys);
             if let Some(option) = options.find(|name| name.starts_with("com.docker.network.bridge.")) {
@@ -228,7 +229,7 @@ fn choose_driver(request: &mut types::NetworkCreateRequest) -> Result<String, Er
                 return Err(Error::bad("the ingress network must use the overlay driver"));
             }
             request.attachable = true;
-            Ok(format!("network {} is an attachable overlay network, which spans all nodes", request.name))
+            Ok(())
         }
         other => Err(Error::bad(format!(
             "could not find plugin {other} in v1 plugin registry: a driver other than overlay or bridge {needs_engine}"
