@@ -335,7 +335,7 @@ fn check_resize(nodes: &Nodes, node: &Node, id: &str) {
 fn check_refusals(node: &Node, id: &str) {
     assert_refused(node, &["rm", id], "container is running: stop the container before removing or force remove");
     assert_refused(node, &["rmi", "shell:1"], "is used by container");
-    assert_refused(node, &["run", "--restart", "always", "shell:1", "/bin/sh"], "RestartPolicy");
+    assert_refused(node, &["run", "--privileged", "shell:1", "/bin/sh"], "Privileged");
     assert_refused(node, &["restart", id], "belongs to a service");
     for act in ["stop", "kill", "logs", "rm", "top"] {
         assert_refused(node, &[act, "nosuch"], "No such container: nosuch");

@@ -93,9 +93,24 @@ fn gateways() -> Vec<IpAddr> {
 }
 
 /// The veth of a task in this network.
-pub(super) fn veth_spec(mac: [u8; 6], addresses: Vec<Cidr>, alias: Option<String>, host: &Host) -> VethSpec {
+pub(super) fn veth_spec(
+    number: usize,
+    mac: [u8; 6],
+    addresses: Vec<Cidr>,
+    alias: Option<String>,
+    host: &Host,
+) -> VethSpec {
     let (mtu, link_mtu) = (host.mtu, host.largest_mtu);
-    VethSpec { mac, addresses, gateways: gateways(), mtu, outside_mtu: mtu.min(host.outside_mtu), link_mtu, alias }
+    VethSpec {
+        number,
+        mac,
+        addresses,
+        gateways: gateways(),
+        mtu,
+        outside_mtu: mtu.min(host.outside_mtu),
+        link_mtu,
+        alias,
+    }
 }
 
 /// This network in the desired state.

@@ -12,6 +12,7 @@ use crate::model::container::{ContainerSpec, FileTarget};
 use crate::model::meta::Labels;
 use crate::model::payload::{Payload, PayloadId};
 use crate::model::resources::GenericResource;
+use crate::model::standalone::Bridge;
 use crate::runtime::images::Credentials;
 use crate::runtime::{Container, FileContent, HostNames};
 
@@ -85,7 +86,11 @@ pub(super) fn container(
     let addresses: Vec<IpAddr> =
         task.networks.iter().flat_map(|network| &network.addresses).chain(own).map(|cidr| cidr.address).collect();
     // A task with a network uses the embedded resolver, which forwards to the servers of the spec.
-    let nameservers = if addresses.is_empty() { custom_nameservers(&spec) } else { vec![RESOLVER.into()] };
+    let nameservers = if addresses.is_empty() && task.options.bridge == Bridge::Fallback {
+        custom_nameservers(&spec)
+    } else {
+        vec![RESOLVER.into()]
+    };
     Ok(Container {
         task: task.id,
         name: task.name(),

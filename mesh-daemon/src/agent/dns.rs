@@ -84,6 +84,9 @@ impl TaskDns {
         links: &BTreeMap<TaskId, TaskNetwork>,
         is_applied: bool,
     ) {
+        // A container without a network must not reach upstream servers through a resolver.
+        let links = links.iter().filter(|(_, linked)| !linked.names.is_empty());
+        let links = &links.map(|(task, linked)| (*task, linked)).collect::<BTreeMap<_, _>>();
         self.follow_networks(assignments);
         let now = records(assignments, gossip_state);
         let is_first = self.records.is_empty();
@@ -330,6 +333,7 @@ mod tests {
             let address = "10.0.1.3/24".parse().unwrap();
             let attachment = NetworkAttachment {
                 network_id,
+                link: None,
                 addresses: vec![address],
                 aliases: aliases.clone(),
                 driver_options: BTreeMap::new(),

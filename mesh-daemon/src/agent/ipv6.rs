@@ -52,5 +52,7 @@ pub(super) fn additions(task: &Task, veth_specs: &[VethSpec]) -> Option<Vec<Veth
         let addresses = Vec::from_iter(leads_out.then(|| Cidr { address: of_link(veth_spec.mac), prefix: 128 }));
         VethSpec { addresses, gateways: Vec::from_iter(leads_out.then_some(GATEWAY)), ..veth_spec.clone() }
     };
-    (!declines && is_missing(&task.networks) && is_supported()).then(|| veth_specs.iter().map(addition).collect())
+    // The bridge network has IPv6 of its own.
+    (!declines && task.bridge_link().is_none() && is_missing(&task.networks) && is_supported())
+        .then(|| veth_specs.iter().map(addition).collect())
 }

@@ -23,8 +23,8 @@ impl AgentSnapshot {
             }
             let Some(linked) = links.get(&task.id) else { continue };
             let overlays = task.networks.iter().enumerate();
-            let overlays = overlays.map(|(index, it)| (index, Some(it.network_id), &it.addresses));
-            let bridge = task.networks.is_empty().then_some((0, None, &linked.own));
+            let overlays = overlays.map(|(index, it)| (it.link.unwrap_or(index), Some(it.network_id), &it.addresses));
+            let bridge = task.bridge_link().map(|number| (number, None, &linked.own));
             for (number, network, addresses) in overlays.chain(bridge) {
                 let link = LocalLink { mac: desired::mac(task.id, number), addresses: addresses.clone() };
                 local.links.insert((task.id, network), link);

@@ -15,10 +15,13 @@ mod host_names;
 mod ipv6;
 mod linger;
 mod local_networks;
+mod loopback_proxy;
 mod payloads;
 mod ports;
 mod readiness;
 mod reporter;
+mod restart;
+mod runners;
 mod session;
 #[cfg(test)]
 pub(crate) mod simulated;
@@ -71,6 +74,7 @@ use crate::supervisor::Supervisor;
 
 pub use self::datapath::{DatapathConfig, DatapathDriver};
 pub use self::desired::{Host, Publishing, REASON_MAP_FULL, REASON_RESERVED};
+pub use self::runners::Runners;
 pub use self::session::Managers;
 pub use self::snapshot::{AgentSnapshot, MapUsage};
 pub use self::storage::load as load_assignments;
@@ -118,6 +122,8 @@ pub struct AgentConfig {
     pub packets: DatapathConfig,
     /// The file for saved assignments.
     pub state: PathBuf,
+    /// The directory for the restart state of standalone containers.
+    pub restarts: PathBuf,
     /// Where network namespaces are pinned.
     pub namespaces: PathBuf,
     /// Sockets of its tasks' resolvers.
@@ -339,6 +345,8 @@ async fn shared(
         announcement: config.announcement.clone(),
         node_addresses: config.node_addresses.clone(),
         namespaces: config.namespaces.clone(),
+        restarts: config.restarts.clone(),
+        resolvers: config.resolvers.clone(),
         links,
         veth_specs: veth_specs(config, Arc::clone(&own)),
         own,
@@ -489,13 +497,15 @@ fn veth_specs(config: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -
         (Arc::clone(&config.snapshot.assignments), config.node_addresses.clone(), config.announcement.borrow().salt);
     Box::new(move |assigned, addresses| {
         let facts = facts(&node_addresses, salt);
-        if !addresses.is_empty() {
-            let task = assigned.task.id;
-            let alias = own.alias(&veth::host_name(task, 0));
-            return Ok(vec![bridge_network::veth_spec(desired::mac(task, 0), addresses.to_vec(), alias, &facts.host)]);
-        }
         let assignments = assignments.lock().unwrap_or_else(PoisonError::into_inner);
-        desired::veth_specs(assigned, &assignments, &facts)
+        let mut all = desired::veth_specs(assigned, &assignments, &facts)?;
+        if let Some(number) = assigned.task.bridge_link().filter(|_| !addresses.is_empty()) {
+            let task = assigned.task.id;
+            let (mac, alias) = (desired::mac(task, number), own.alias(&veth::host_name(task, number)));
+            all.push(bridge_network::veth_spec(number, mac, addresses.to_vec(), alias, &facts.host));
+        }
+        all.sort_by_key(|veth_spec| veth_spec.number);
+        Ok(all)
     })
 }
 

@@ -1,9 +1,11 @@
 //! Allocates host-mode ports: ports of this node that forward to a single task.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, UdpSocket};
 
 use crate::datapath::sockets::{self, Listening};
 use crate::model::service::{Port, Protocol, PublishMode};
+use crate::model::state::TaskState;
 use crate::model::task::Task;
 
 /// Range for dynamic host ports. It overlaps neither the managers' dynamic range nor Linux's default ephemeral range.
@@ -30,19 +32,28 @@ impl UsedPorts {
         self
     }
 
-    /// Adds the host ports of other tasks.
+    /// Adds the host ports of other tasks. Those on a loopback address are among the sockets.
     pub(super) fn and_by_tasks<'a>(mut self, others: impl Iterator<Item = &'a Port>) -> Self {
-        self.tasks.extend(others.map(|port| (port.protocol, port.published_port)));
+        self.tasks
+            .extend(others.filter(|port| !port.is_on_loopback()).map(|port| (port.protocol, port.published_port)));
         self
     }
 
     /// The owner of a port, if it is in use.
-    fn by(&self, protocol: Protocol, number: u16) -> Option<Owner> {
+    fn by(&self, port: &Port, number: u16) -> Option<Owner> {
+        let protocol = port.protocol;
         if self.tasks.contains(&(protocol, number)) {
             return Some(Owner::Task);
         }
         let name = protocol.as_str();
-        let socket = self.sockets.iter().find(|socket| socket.port == number && socket.table.starts_with(name))?;
+        let overlaps = |socket: &&Listening| {
+            socket.address.is_unspecified() || port.host_ip.is_none_or(|own| own == socket.address)
+        };
+        let socket = self
+            .sockets
+            .iter()
+            .filter(overlaps)
+            .find(|socket| socket.port == number && socket.table.starts_with(name))?;
         Some(Owner::Socket(socket.inode))
     }
 }
@@ -63,6 +74,8 @@ pub(super) enum HostPortError {
     Taken(Protocol, u16, Owner),
     /// The dynamic range is exhausted.
     NoneLeft,
+    /// The node does not have the requested address.
+    Foreign(IpAddr),
 }
 
 impl HostPortError {
@@ -70,6 +83,9 @@ impl HostPortError {
     pub(super) fn describe(&self) -> String {
         let (protocol, number, owner) = match self {
             Self::Taken(protocol, number, owner) => (protocol.as_str(), number, owner),
+            Self::Foreign(address) => {
+                return format!("cannot publish a port at {address}: it is not an address of this node");
+            }
             Self::NoneLeft => {
                 return format!("no free port in the range {}-{}", DYNAMIC_PORTS.start(), DYNAMIC_PORTS.end());
             }
@@ -97,9 +113,14 @@ pub(super) fn allocate(task: &Task, taken: &UsedPorts) -> Result<Vec<Port>, Host
     let mut allocated: Vec<Port> = Vec::new();
     for port in requested(task) {
         let mut port = port.clone();
+        // A container that is adopted keeps running, and one that a reboot restarts may be ahead of its address.
+        let is_new = task.status.state < TaskState::Running;
+        if let Some(address) = port.host_ip.filter(|address| is_new && UdpSocket::bind((*address, 0)).is_err()) {
+            return Err(HostPortError::Foreign(address));
+        }
         if port.published_port == 0 {
             port.published_port = choose(task, &port, taken, &allocated).ok_or(HostPortError::NoneLeft)?;
-        } else if let Some(owner) = taken.by(port.protocol, port.published_port) {
+        } else if let Some(owner) = taken.by(&port, port.published_port) {
             return Err(HostPortError::Taken(port.protocol, port.published_port, owner));
         }
         allocated.push(port);
@@ -112,11 +133,11 @@ fn choose(task: &Task, port: &Port, taken: &UsedPorts, allocated: &[Port]) -> Op
     let is_free = |number: &u16| {
         let is_given = allocated.iter().any(|other| (other.protocol, other.published_port) == (port.protocol, *number));
         let is_services = taken.services.contains(&(port.protocol, *number));
-        !is_given && !is_services && taken.by(port.protocol, *number).is_none()
+        !is_given && !is_services && taken.by(port, *number).is_none()
     };
     let same =
         |old: &&Port| (old.protocol, old.target_port, &old.name) == (port.protocol, port.target_port, &port.name);
-    let before = task.status.ports.iter().find(same).map(|old| old.published_port).filter(is_free);
+    let before = task.status.ports.iter().filter(same).map(|old| old.published_port).find(is_free);
     let offset = u16::try_from(task.id.to_u128() % 10_000).unwrap_or(0);
     let from = DYNAMIC_PORTS.start().saturating_add(offset);
     before.or_else(|| (from..=*DYNAMIC_PORTS.end()).chain(*DYNAMIC_PORTS.start()..from).find(is_free))

@@ -7,7 +7,6 @@ use tokio::sync::Notify;
 
 use crate::model::assignment::Report;
 use crate::model::id::TaskId;
-use crate::model::state::TaskState;
 use crate::model::task::TaskStatus;
 
 /// Target size of a report. JSON escaping can grow text sixfold, and a manager accepts 4 MiB.
@@ -59,12 +58,16 @@ impl StatusReporter {
     }
 
     /// Queues the latest status again if the managers have an earlier state, as after a restore from a backup.
-    pub(super) fn compare(&self, task: TaskId, held: TaskState) {
+    pub(super) fn compare(&self, task: TaskId, held: &TaskStatus) {
         let mut waiting = self.pending();
         if waiting.statuses.contains_key(&task) {
             return;
         }
-        let Some(latest) = waiting.latest.get(&task).filter(|latest| latest.state > held).cloned() else { return };
+        let Some(latest) =
+            waiting.latest.get(&task).filter(|latest| latest.run == held.run && latest.state > held.state).cloned()
+        else {
+            return;
+        };
         waiting.put(task, latest);
         drop(waiting);
         self.inner.queued.notify_one();

@@ -26,6 +26,8 @@ type TaskLinks = watch::Receiver<BTreeMap<TaskId, super::task::TaskNetwork>>;
 /// A shared handle to the agent's state.
 #[derive(Clone, Default)]
 pub struct AgentSnapshot {
+    /// The runners of standalone containers.
+    pub runners: super::Runners,
     /// The latest assignments.
     pub(super) assignments: Arc<Mutex<Assignments>>,
     map_usage: Arc<Mutex<Vec<MapUsage>>>,
@@ -186,6 +188,13 @@ impl AgentSnapshot {
             now.as_ref().and_then(|now| now.get(link)).is_some_and(|serves| *serves || !serve)
         };
         let _linked = linked.wait_for(|now| links.iter().all(|link| is_found(now, link))).await;
+    }
+
+    /// Waits until the data path has none of these links.
+    pub(super) async fn until_unlinked(&self, links: &[String]) {
+        // Cannot fail: `self` owns the sender.
+        let mut linked = self.linked.subscribe();
+        let _gone = linked.wait_for(|now| now.iter().all(|now| !links.iter().any(|it| now.contains_key(it)))).await;
     }
 
     /// Waits for the first reconcile. Until then the data path has the backends of the previous daemon.

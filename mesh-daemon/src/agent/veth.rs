@@ -11,19 +11,22 @@ use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteScope};
-use rtnetlink::packet_route::rule::RuleAction;
-use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
+use rtnetlink::{Handle, IpVersion, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio::task::JoinSet;
 
 use crate::datapath::ethtool;
 use crate::model::cidr::Cidr;
 use crate::model::id::TaskId;
+use crate::model::standalone::MAX_LINKS;
 use crate::report::chain;
 use crate::runtime::{RuntimeError, netns};
 
 /// A veth pair to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct VethSpec {
+    /// The link number, which is part of both interface names.
+    pub(super) number: usize,
     /// MAC address of the task side.
     pub(super) mac: [u8; 6],
     pub(super) addresses: Vec<Cidr>,
@@ -150,11 +153,12 @@ impl VethManager {
             set(&inside, LinkUnspec::new_with_index(lo).up().build(), "bring up lo").await?;
         }
         let mut names = Vec::new();
-        for (number, veth_spec) in veth_specs.iter().enumerate() {
+        for veth_spec in veth_specs {
+            let number = veth_spec.number;
             let name = host_name(task, number);
             if index(&inside, &task_name(number)).await?.is_none() {
                 self.make(&inside, netns, &name, number, veth_spec).await?;
-                add_gateway_routes(&inside, veth_specs, number).await?;
+                add_gateway_routes(&inside, veth_specs, veth_spec).await?;
             }
             names.push(name);
         }
@@ -204,8 +208,8 @@ impl VethManager {
     }
 
     /// Removes the links of a task. Those that are gone already are no error.
-    pub(super) async fn disconnect(&self, task: TaskId, links: usize) -> Result<(), VethError> {
-        for number in 0..links {
+    pub(super) async fn disconnect(&self, task: TaskId, links: &[usize]) -> Result<(), VethError> {
+        for &number in links {
             self.remove(&host_name(task, number)).await?;
         }
         Ok(())
@@ -214,7 +218,8 @@ impl VethManager {
     /// Removes all links of a task.
     async fn disconnect_all(&self, task: TaskId) -> Result<(), VethError> {
         let mut number = 0;
-        while index(&self.handle, &host_name(task, number)).await?.is_some() {
+        // `network disconnect` leaves gaps in the numbers.
+        while number < MAX_LINKS || index(&self.handle, &host_name(task, number)).await?.is_some() {
             self.remove(&host_name(task, number)).await?;
             number += 1;
         }
@@ -245,14 +250,36 @@ pub async fn remove_links(tasks: &[TaskId]) -> Result<(), VethError> {
 pub(super) async fn add_ipv6(netns: &Path, additions: &[VethSpec]) -> Result<(), VethError> {
     let (inside, _driver) = connect_in(netns)?;
     netns::enter(netns, allow_ipv6)?;
-    for (number, veth_spec) in additions.iter().enumerate() {
+    for veth_spec in additions {
+        let number = veth_spec.number;
         let (Some(cidr), Some(link)) = (veth_spec.addresses.first(), index(&inside, &task_name(number)).await?) else {
             continue;
         };
         match add_address(&inside, link, *cidr).await {
-            Ok(()) => add_gateway_routes(&inside, additions, number).await?,
+            Ok(()) => add_gateway_routes(&inside, additions, veth_spec).await?,
             Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -nix::libc::EEXIST => {}
             Err(source) => return Err(VethError::Netlink { what: format!("add address {cidr}"), source }),
+        }
+    }
+    Ok(())
+}
+
+/// Renews the default and reply routes after links were added or removed. `additions` are those of [`add_ipv6`].
+pub(super) async fn reroute(netns: &Path, veth_specs: &[VethSpec], additions: &[VethSpec]) -> Result<(), VethError> {
+    use futures_util::TryStreamExt as _;
+    let (inside, _driver) = connect_in(netns)?;
+    let is_reply_table = |attribute: &RuleAttribute| matches!(attribute, RuleAttribute::Table(table) if (table.wrapping_sub(FIRST_REPLY_TABLE) as usize) < MAX_LINKS);
+    for family in [IpVersion::V4, IpVersion::V6] {
+        // A kernel without policy routing has no rules.
+        let rules: Vec<_> = inside.rule().get(family).execute().try_collect().await.unwrap_or_default();
+        for rule in rules.into_iter().filter(|rule| rule.attributes.iter().any(is_reply_table)) {
+            let removed = inside.rule().del(rule).execute().await;
+            removed.map_err(|source| VethError::Netlink { what: "remove a reply rule".to_owned(), source })?;
+        }
+    }
+    for all in [veth_specs, additions] {
+        for veth_spec in all {
+            add_gateway_routes(&inside, all, veth_spec).await?;
         }
     }
     Ok(())
@@ -266,8 +293,8 @@ async fn add_address(inside: &Handle, link: u32, cidr: Cidr) -> Result<(), rtnet
 }
 
 /// Adds the default and reply routes of one link.
-async fn add_gateway_routes(inside: &Handle, veth_specs: &[VethSpec], number: usize) -> Result<(), VethError> {
-    let veth_spec = &veth_specs[number];
+async fn add_gateway_routes(inside: &Handle, veth_specs: &[VethSpec], veth_spec: &VethSpec) -> Result<(), VethError> {
+    let number = veth_spec.number;
     for gateway in &veth_spec.gateways {
         if egress_link(veth_specs, gateway.is_ipv4()) == Some(number) {
             route(inside, *gateway, number, veth_spec.outside_mtu).await?;
@@ -357,7 +384,7 @@ fn with_mtu(mut route: RouteMessage, mtu: u32) -> RouteMessage {
 
 async fn route(inside: &Handle, gateway: IpAddr, number: usize, mtu: u32) -> Result<(), VethError> {
     let Some(link) = index(inside, &task_name(number)).await? else { return Ok(()) };
-    let done = inside.route().add(default_route(gateway, link, mtu)).execute().await;
+    let done = inside.route().add(default_route(gateway, link, mtu)).replace().execute().await;
     done.map_err(|source| VethError::Netlink { what: format!("add default route via {gateway}"), source })
 }
 
@@ -365,8 +392,8 @@ async fn route(inside: &Handle, gateway: IpAddr, number: usize, mtu: u32) -> Res
 /// Published ports use the same link, so that a UDP server bound to the wildcard address replies from the right source.
 fn egress_link(veth_specs: &[VethSpec], v4: bool) -> Option<usize> {
     let has = |veth_spec: &VethSpec, v4: bool| veth_spec.gateways.iter().any(|gateway| gateway.is_ipv4() == v4);
-    let leading = veth_specs.iter().enumerate().filter(|(_, veth_spec)| has(veth_spec, v4));
-    leading.min_by_key(|(number, veth_spec)| (!has(veth_spec, false), *number)).map(|(number, _)| number)
+    let leading = veth_specs.iter().filter(|veth_spec| has(veth_spec, v4));
+    leading.map(|veth_spec| (!has(veth_spec, false), veth_spec.number)).min().map(|(_, number)| number)
 }
 
 /// A default route through `gateway`.
@@ -396,7 +423,7 @@ async fn add_reply_routes(inside: &Handle, number: usize, veth_spec: &VethSpec) 
             [to_subnet(*cidr, link, veth_spec.mtu), default_route(*gateway, link, veth_spec.outside_mtu)]
         {
             reply_route.attributes.push(RouteAttribute::Table(table));
-            inside.route().add(reply_route).execute().await.map_err(refused)?;
+            inside.route().add(reply_route).replace().execute().await.map_err(refused)?;
         }
         let rule = inside.rule().add().table_id(table).action(RuleAction::ToTable);
         match cidr.address {

@@ -43,7 +43,7 @@ impl Worker {
         for (id, assigned) in tasks {
             match self.runners.get(id) {
                 Some(commands) => {
-                    self.shared.reporter.compare(*id, assigned.task.status.state);
+                    self.shared.reporter.compare(*id, &assigned.task.status);
                     commands.send_if_modified(|command| {
                         let same = matches!(command, TaskCommand::SetDesired(before) if **before == *assigned);
                         if !same {

@@ -7,9 +7,11 @@ use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, Method, Request, Response, header};
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
+use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tracing::debug;
 
+use super::containers::is_standalone;
 use super::error::Error;
 use super::{Shared, proxy, types};
 
@@ -31,24 +33,35 @@ pub(super) fn is_engine_path(method: &Method, path: &str) -> bool {
 /// Also returns the request, whose body may have been buffered.
 pub(super) async fn is_swarm_request(api: &Shared, request: Request<Body>) -> Result<(bool, Request<Body>), Error> {
     let path = request.uri().path().to_owned();
+    if path.starts_with("/networks/") {
+        let (wanted, request) = peek::<types::NetworkConnectRequest>(request).await?;
+        let name = wanted.unwrap_or_default().container;
+        return Ok((is_standalone(api, &name).await, request));
+    }
     let Some(path) = path.strip_prefix("/containers/") else { return Ok((false, request)) };
     let (name, act) = path.split_once('/').unwrap_or((path, ""));
     match (request.method(), name, act) {
-        (&Method::POST, "create", "") => {
-            let (head, body) = request.into_parts();
-            let body = super::body::read(body).await?;
-            let is_ours = match super::body::parse(&body) {
-                Ok(wanted) => is_in_swarm(api, &wanted).await,
-                // Let the engine report the error.
-                Err(_) => false,
-            };
-            Ok((is_ours, Request::from_parts(head, Body::from(body))))
+        (&Method::POST, "create", "") => match peek(request).await? {
+            (Some(wanted), request) => Ok((is_in_swarm(api, &wanted).await, request)),
+            (None, request) => Ok((false, request)),
+        },
+        (&Method::POST, _, "update") => {
+            let (wanted, request) = peek::<types::ContainerUpdateRequest>(request).await?;
+            let has_policy = wanted.is_some_and(|wanted| !wanted.restart_policy.name.is_empty());
+            Ok((has_policy && is_standalone(api, name).await, request))
         }
-        (&Method::POST, _, "start") | (&Method::DELETE, _, "") => {
-            Ok((super::containers::is_standalone(api, name).await, request))
+        (&Method::POST, _, "start" | "stop" | "restart" | "kill" | "rename") | (&Method::DELETE, _, "") => {
+            Ok((is_standalone(api, name).await, request))
         }
         _ => Ok((false, request)),
     }
+}
+
+/// Decodes the body and returns the request intact. An invalid body is left for the engine to report.
+async fn peek<T: DeserializeOwned>(request: Request<Body>) -> Result<(Option<T>, Request<Body>), Error> {
+    let (head, body) = request.into_parts();
+    let body = super::body::read(body).await?;
+    Ok((super::body::parse(&body).ok(), Request::from_parts(head, Body::from(body))))
 }
 
 /// Whether the container joins a network that the engine does not have.

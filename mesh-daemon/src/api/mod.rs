@@ -81,7 +81,7 @@ use crate::model::firewall::{RuleChange, Rules};
 use crate::model::id::{NetworkId, NodeId, TaskId};
 use crate::model::local_network::LocalNetworks;
 use crate::model::node::Availability;
-use crate::model::standalone::ContainerRequest;
+use crate::model::standalone::{ContainerRequest, Restarts, RunCommand, RunReply};
 use crate::model::task::{Task, TaskStatus};
 use crate::runtime::images::Credentials;
 use crate::runtime::{Runtime, RuntimeEvent};
@@ -148,6 +148,16 @@ pub trait Cluster: Send + Sync + 'static {
 
     /// Sends the managers a request about a local standalone container, and returns its task status.
     fn standalone(&self, container_request: ContainerRequest) -> ApiFuture<'_, TaskStatus>;
+
+    /// Sends this node's agent a command about a standalone container. None if no agent drives the container.
+    fn command(&self, _: TaskId, _: RunCommand) -> BoxFuture<'_, Option<RunReply>> {
+        Box::pin(std::future::ready(None))
+    }
+
+    /// What the restart policy of a local standalone container has done.
+    fn restarts(&self, _: TaskId) -> Restarts {
+        Restarts::default()
+    }
 
     /// Resolves an image in its registry; None if there is no prompt result. The CLI waits for this before each create, so
     /// it must be fast.
@@ -413,9 +423,10 @@ impl Api {
         self.shared.tasks.wait().await;
     }
 
-    /// Records swarm and container events for `docker events`. Must run as long as the node does.
+    /// Records swarm and container events for `docker events`, and starts the containers with `--restart always`.
+    /// Must run as long as the node does.
     pub async fn follow(&self) {
-        events::follow(&self.shared).await;
+        tokio::join!(events::follow(&self.shared), containers::start_with_daemon(&self.shared));
     }
 }
 

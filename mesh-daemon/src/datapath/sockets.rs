@@ -66,7 +66,8 @@ pub fn process_of(inode: u64) -> Option<String> {
         let mut links = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
         links.any(|target| target.as_os_str() == link.as_str())
     };
-    let process = fs::read_dir("/proc").ok()?.flatten().find(has)?;
+    // `self` and `thread-self` are links.
+    let process = fs::read_dir("/proc").ok()?.flatten().filter(|entry| !entry.path().is_symlink()).find(has)?;
     let name = fs::read_to_string(process.path().join("comm")).ok()?;
     Some(format!("{} (process {})", name.trim(), process.file_name().to_string_lossy()))
 }

@@ -4,6 +4,7 @@
 //! again after every change.
 
 use crate::model::id::{NetworkId, NodeId, ServiceId, TaskId};
+use crate::model::meta::Version;
 use crate::model::network::Network;
 use crate::model::resources::GenericResource;
 use crate::model::service::{Endpoint, JobStatus, Service, UpdateState, UpdateStatus};
@@ -86,6 +87,15 @@ pub enum Action {
         networks: Vec<NetworkAttachment>,
         /// Its service's ports and addresses.
         endpoint: Option<Endpoint>,
+    },
+    /// Stores the attachments of a standalone container whose networks have changed.
+    Reattach {
+        /// The task.
+        task: TaskId,
+        /// The version of the task that the allocator saw.
+        version: Version,
+        /// Its attachments, or the reason why its new networks are dropped.
+        networks: Result<Vec<NetworkAttachment>, String>,
     },
     /// Assigns a task to a node.
     Assign {
@@ -170,6 +180,7 @@ impl Action {
                     task.status.err.clear();
                 })
             }
+            Self::Reattach { task, version, networks } => reattach(tx, *task, *version, networks),
             Self::Assign { task, node, resources } => {
                 move_task(tx, *task, Actor::Scheduler, TaskState::Assigned, now, |task| {
                     task.node_id = Some(*node);
@@ -218,6 +229,9 @@ impl Action {
             }
             Self::Network(network) => Some(Self::NetworkRefused { network: network.id, reason }),
             Self::Addresses { task, .. } | Self::Assign { task, .. } => Some(Self::SetMessage { task: *task, reason }),
+            Self::Reattach { task, version, networks } => {
+                networks.is_ok().then_some(Self::Reattach { task: *task, version: *version, networks: Err(reason) })
+            }
             Self::SetDesiredState { .. }
             | Self::Remove(_)
             | Self::Update { .. }
@@ -245,6 +259,24 @@ fn set_desired_state(tx: &mut Tx, task: TaskId, state: TaskState) -> Result<(), 
         return tx.modify::<Task>(task, |task| task.desired_state = state);
     }
     Ok(())
+}
+
+fn reattach(
+    tx: &mut Tx,
+    task: TaskId,
+    version: Version,
+    networks: &Result<Vec<NetworkAttachment>, String>,
+) -> Result<(), Error> {
+    if tx.tasks().get(task).is_none_or(|task| task.meta.version != version) {
+        return Ok(());
+    }
+    tx.modify::<Task>(task, |task| match networks {
+        Ok(networks) => task.networks.clone_from(networks),
+        Err(reason) => {
+            task.spec.networks.retain(|spec| task.networks.iter().any(|has| has.network_id == spec.network_id));
+            task.options.allocation_error.clone_from(reason);
+        }
+    })
 }
 
 fn move_task(

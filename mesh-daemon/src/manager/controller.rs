@@ -16,6 +16,7 @@ use crate::model::cluster::Cluster;
 use crate::model::id::{NodeId, ServiceId, TaskId};
 use crate::model::node::NodeState;
 use crate::model::service::Endpoint;
+use crate::model::standalone::{Bridge, Restart};
 use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{AnyObject, Event, Key, Tables};
@@ -186,6 +187,7 @@ impl Controllers {
         if dirty.tasks || !services.is_empty() {
             let of_services = services.iter().flat_map(|service| view.tasks().by_key(Key::Service(*service)));
             let standalone = dirty.standalone.iter().filter_map(|task| view.tasks().get(*task));
+            self.reallocate_tasks(standalone.clone(), &mut pass);
             self.allocate_tasks(view, of_services.chain(standalone), &mut pass);
             self.schedule(view, now, &mut pass);
         }
@@ -244,6 +246,17 @@ impl Controllers {
                     pass.actions.push(Action::Addresses { task: task.id, networks, endpoint: Some(endpoint) });
                 }
                 Err(error) => wait(task, error.to_string(), pass),
+            }
+        }
+    }
+
+    /// Follows `network connect` and `disconnect` for standalone containers that hold addresses.
+    fn reallocate_tasks<'a>(&mut self, tasks: impl Iterator<Item = &'a Arc<Task>>, pass: &mut Pass) {
+        let Some(allocator) = &mut self.allocator else { return };
+        for task in tasks.filter(|task| task.options.bridge != Bridge::Fallback && task.status.state.is_on_node()) {
+            let networks = allocator.reallocate_task(task).map_err(|error| error.to_string());
+            if networks.as_ref() != Ok(&task.networks) {
+                pass.actions.push(Action::Reattach { task: task.id, version: task.meta.version, networks });
             }
         }
     }
@@ -311,8 +324,9 @@ fn waiting_services(view: &Tables) -> impl Iterator<Item = ServiceId> + '_ {
 fn orphan_tasks(view: &Tables, now: Timestamp, pass: &mut Pass) -> Option<Timestamp> {
     let mut next: Option<Timestamp> = None;
     for node in view.nodes().iter().filter(|node| node.status.state == NodeState::Down) {
-        let mut tasks =
-            view.tasks().by_key(Key::Node(node.id)).filter(|task| task.status.state.is_on_node()).peekable();
+        // A returning node applies restart policies without asking the managers, so those addresses stay reserved.
+        let expires = |task: &&Arc<Task>| task.status.state.is_on_node() && task.options.restart == Restart::No;
+        let mut tasks = view.tasks().by_key(Key::Node(node.id)).filter(expires).peekable();
         let (Some(since), Some(_)) = (node.status.since, tasks.peek()) else { continue };
         let due = later(since, ORPHAN_TIMEOUT);
         if due <= now {

@@ -38,6 +38,8 @@ struct Range {
     #[serde(skip_serializing_if = "Option::is_none")]
     published_end: Option<u16>,
     publish_mode: PublishMode,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    host_ip: Option<std::net::IpAddr>,
 }
 
 impl Range {
@@ -50,6 +52,7 @@ impl Range {
             published_port: port.published_port,
             published_end: None,
             publish_mode: port.publish_mode,
+            host_ip: port.host_ip,
         }
     }
 
@@ -93,6 +96,7 @@ impl Range {
             target_port: at(self.target_port, self.target_end),
             published_port: at(self.published_port, self.published_end),
             publish_mode: self.publish_mode,
+            host_ip: self.host_ip,
         }
     }
 }

@@ -227,6 +227,23 @@ pub struct Port {
     pub published_port: u16,
     /// Ingress or host mode.
     pub publish_mode: PublishMode,
+    /// For a standalone container: the only address of its node at which the port answers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host_ip: Option<std::net::IpAddr>,
+}
+
+impl Port {
+    /// The address that clients are told: its own, or the wildcard.
+    #[must_use]
+    pub fn host_address(&self) -> std::net::IpAddr {
+        self.host_ip.unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into())
+    }
+
+    /// Whether the port is bound to a loopback address.
+    #[must_use]
+    pub fn is_on_loopback(&self) -> bool {
+        self.host_ip.is_some_and(|address| address.is_loopback())
+    }
 }
 
 /// A transport protocol.

@@ -2,9 +2,12 @@
 //! service that its node requests from the managers.
 
 use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::assignment::AssignedTask;
 use super::container::ContainerSpec;
 use super::id::TaskId;
 use super::resources::ResourceRequirements;
@@ -12,12 +15,25 @@ use super::service::Port;
 use super::state::TaskState;
 use super::task::LogDriver;
 
+/// Maximum number of networks of a container. The MAC address has six bits for the link number.
+pub const MAX_LINKS: usize = 64;
+/// Minimum length of an abbreviated network id, so that a short name is not mistaken for one.
+pub const MIN_ID_PREFIX: usize = 4;
+/// The name of the node-local network.
+pub const BRIDGE: &str = "bridge";
+/// The network mode of a container without a network.
+pub const NO_NETWORK: &str = "none";
+
 /// A node's request to the managers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ContainerRequest {
     /// Creates a container on the requesting node, without starting it.
     Make(Box<Standalone>),
+    /// As `Make`. An older manager refuses this variant, whereas it would ignore new fields.
+    MakeWith(Box<Standalone>, ContainerOptions),
+    /// Changes a container.
+    Change(TaskId, ContainerChange),
     /// Starts a created container.
     Start(TaskId),
     /// Removes a container in any state.
@@ -56,4 +72,100 @@ pub struct Attachment {
     pub aliases: Vec<String>,
     /// Addresses asked for; empty: any.
     pub addresses: Vec<IpAddr>,
+}
+
+/// A change of an existing container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ContainerChange {
+    /// The [run](super::task::TaskStatus::run) with this number is over: the task begins the next one as a new task does.
+    Renew(u32),
+    /// Attaches it to a network.
+    Connect(Attachment),
+    /// Detaches it from the network with this name or id.
+    Disconnect(String),
+    /// Sets its name.
+    Rename(String),
+    /// Sets its restart policy.
+    Restart(Restart),
+}
+
+/// The part of a task that only standalone containers have.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ContainerOptions {
+    /// The restart policy, which the container's node applies.
+    pub restart: Restart,
+    /// Its attachment to the bridge network.
+    pub bridge: Bridge,
+    /// Why the allocator refused the latest [`ContainerChange::Connect`].
+    pub allocation_error: String,
+}
+
+/// Docker's restart policy of a container.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Restart {
+    /// Never.
+    #[default]
+    No,
+    /// After every exit. A container that a user stopped starts again with the daemon.
+    Always,
+    /// After every exit, until a user stops it.
+    UnlessStopped,
+    /// After a non-zero exit, at most this many times. 0: no limit.
+    OnFailure(u32),
+}
+
+/// Whether a task is in its node's bridge network.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Bridge {
+    /// Only if it has no other network. Its networks have never changed.
+    #[default]
+    Fallback,
+    /// By the link with this number.
+    Link(usize),
+    /// Not even without another network.
+    Detached,
+}
+
+/// A command from the API to the agent of the same node. It needs no manager.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RunCommand {
+    /// Changes nothing. The reply comes once the agent has acted on an earlier exit.
+    Query,
+    /// A user stops the container: the restart policy does not apply to the rest of this run.
+    CancelRestarts,
+    /// Stops an active container, optionally with another grace period, and starts it within the same run.
+    Restart(Option<Duration>),
+}
+
+/// The agent's reply to a [`RunCommand`].
+#[derive(Debug, Clone)]
+pub struct RunReply {
+    /// The phase of the current run.
+    pub phase: RunPhase,
+    /// The assignment that the agent has applied.
+    pub assigned: Arc<AssignedTask>,
+}
+
+/// The phase of a container's run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RunPhase {
+    /// It waits for its start.
+    Waiting,
+    /// It runs, or its policy is about to restart it.
+    Active,
+    /// It has ended, and has released its links and ports.
+    Ended,
+}
+
+/// What the restart policy has done since a user started the container.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Restarts {
+    /// The number of restarts.
+    pub count: u32,
+    /// Whether the container has exited and waits for the next one.
+    pub is_pending: bool,
 }

@@ -1,6 +1,6 @@
 //! Task states and the transitions that each component may make.
 //!
-//! States only advance. [`Actor::may_move`] is the only transition table; any other transition is a bug.
+//! States only advance within a run. [`Actor::may_move`] is the only transition table; any other transition is a bug.
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! Tasks. A task is one run of a container on one node. It is never restarted; a new task takes its slot.
+//! Tasks. A task is one run of a container on one node. It is never restarted; a new task takes its slot. Only the task
+//! of a standalone container can have [further runs](TaskStatus::run).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use super::meta::{Annotations, Meta, Version};
 use super::payload::Payload;
 use super::resources::{GenericResource, Placement, ResourceRequirements};
 use super::service::{Endpoint, Port};
+use super::standalone::{Bridge, ContainerOptions};
 use super::state::TaskState;
 
 /// Length limit of a status error, in bytes.
@@ -162,6 +164,13 @@ pub struct Task {
     /// For a standalone container: whether it is deleted on exit.
     #[serde(default)]
     pub auto_remove: bool,
+    /// For a standalone container: its further settings.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub options: ContainerOptions,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl Task {
@@ -186,7 +195,26 @@ impl Task {
             generic_resources: Vec::new(),
             job_iteration: None,
             auto_remove: false,
+            options: ContainerOptions::default(),
         }
+    }
+
+    /// The number of its link to the node's bridge network, if it is in that network.
+    #[must_use]
+    pub fn bridge_link(&self) -> Option<usize> {
+        match self.options.bridge {
+            Bridge::Fallback => self.networks.is_empty().then_some(0),
+            Bridge::Link(number) => Some(number),
+            Bridge::Detached => None,
+        }
+    }
+
+    /// The lowest link number that it does not use.
+    #[must_use]
+    pub fn free_link(&self) -> usize {
+        let links = self.networks.iter().enumerate().map(|(index, network)| network.link.unwrap_or(index));
+        let used: Vec<_> = links.chain(self.bridge_link()).collect();
+        (0..used.len()).find(|number| !used.contains(number)).unwrap_or(used.len())
     }
 
     /// Its node, desired state and status.
@@ -256,6 +284,9 @@ pub struct TaskStatus {
     pub ports: Vec<Port>,
     /// The node that reported this status, if any.
     pub applied_by: Option<NodeId>,
+    /// How often a user has started a standalone container after its end. States advance within one run.
+    #[serde(skip_serializing_if = "is_default")]
+    pub run: u32,
 }
 
 impl TaskStatus {
@@ -288,6 +319,9 @@ pub struct NetworkAttachment {
     pub network_id: NetworkId,
     /// The task's addresses with prefix length, one per family.
     pub addresses: Vec<Cidr>,
+    /// The number of its link, as in `eth0`. None: its position among the task's networks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub link: Option<usize>,
     /// DNS names in addition to the service name.
     #[serde(default)]
     pub aliases: Vec<String>,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use jiff::Timestamp;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -25,7 +26,7 @@ use crate::model::firewall::{RuleChange, Rules};
 use crate::model::id::{NetworkId, NodeId, TaskId};
 use crate::model::local_network::LocalNetworks;
 use crate::model::node::{Node, NodeState};
-use crate::model::standalone::ContainerRequest;
+use crate::model::standalone::{ContainerRequest, Restarts, RunCommand, RunReply};
 use crate::model::task::{Task, TaskStatus};
 use crate::report::chain;
 use crate::runtime::images::{Credentials, Described};
@@ -187,12 +188,21 @@ impl Cluster for ApiBackend {
                 let (status, message) = match rpc_error.code {
                     Code::NotFound => (StatusCode::NOT_FOUND, rpc_error.text),
                     Code::PermissionDenied => (StatusCode::FORBIDDEN, rpc_error.to_string()),
+                    Code::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, rpc_error.to_string()),
                     Code::AlreadyExists => (StatusCode::INTERNAL_SERVER_ERROR, rpc_error.text),
                     _ => return Error::internal(rpc_error.to_string()),
                 };
                 Error::Refused { status, message }
             })
         })
+    }
+
+    fn command(&self, task: TaskId, command: RunCommand) -> BoxFuture<'_, Option<RunReply>> {
+        Box::pin(self.context.snapshot.runners.command(task, command))
+    }
+
+    fn restarts(&self, task: TaskId) -> Restarts {
+        self.context.snapshot.runners.restarts(task)
     }
 
     fn image(&self, reference: String, credentials: Credentials) -> ApiFuture<'_, Option<types::Distribution>> {

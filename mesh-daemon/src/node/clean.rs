@@ -27,6 +27,11 @@ pub(super) async fn machine(paths: &Paths, with_events: &RuntimeWithEvents, pins
     if let Err(error) = with_events.leave().await {
         tracing::warn!(error = &error as &dyn std::error::Error, "failed to remove containers");
     }
+    if let Err(error) = tokio::fs::remove_dir_all(paths.restarts()).await
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, "failed to remove the restart state of containers");
+    }
     let spaces = std::fs::read_dir(paths.namespaces()).into_iter().flatten().flatten();
     let spaces: Vec<_> = spaces.collect();
     let tasks = spaces.iter().filter_map(|entry| entry.file_name().to_str()?.parse().ok());

@@ -189,6 +189,7 @@ impl Member {
             gossip: gossip.clone(),
             packets: context.packets.clone(),
             state: context.paths.assignments(),
+            restarts: context.paths.restarts(),
             namespaces: context.paths.namespaces(),
             resolvers,
             snapshot: context.snapshot.clone(),

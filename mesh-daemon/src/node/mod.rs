@@ -155,6 +155,10 @@ impl Paths {
         self.swarm().join("assignments.json")
     }
 
+    fn restarts(&self) -> PathBuf {
+        self.root.join("restarts")
+    }
+
     /// The port holder's socket.
     fn port_holder(&self) -> PathBuf {
         self.run.join("hold.sock")

@@ -85,8 +85,19 @@ pub trait Runtime: Send + Sync {
     /// Creates a container without starting it. Pulls the image if it is missing.
     fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId>;
 
-    /// Starts a container that was prepared. A container runs once.
+    /// Starts a container that was prepared. Fails if it has exited.
     fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started>;
+
+    /// Starts a container that may have exited, or been prepared before a reboot or with other addresses. It keeps its id,
+    /// image, writable layer, volumes and logs. By default a runtime starts a container only once.
+    fn relaunch<'a>(&'a self, id: &'a ContainerId, _: &'a Container) -> RuntimeFuture<'a, Started> {
+        self.start(id)
+    }
+
+    /// Renames a container. With an engine, the API proxies the request instead.
+    fn rename<'a>(&'a self, _: &'a ContainerId, _: &'a str) -> RuntimeFuture<'a, ()> {
+        unsupported(self, "renaming containers")
+    }
 
     /// Waits until a container exits. Also works before the start, except with an engine, to which the API proxies such requests.
     fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit>;
@@ -150,6 +161,11 @@ pub trait Runtime: Send + Sync {
     /// Attaches to a container's stdio, even before its start. With an engine, the API proxies the request instead.
     fn attach<'a>(&'a self, _: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
         unsupported(self, "attaching to containers")
+    }
+
+    /// As [`Runtime::attach`], but an exited container is attached from its [relaunch](Runtime::relaunch) on.
+    fn attach_ahead<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
+        self.attach(id)
     }
 
     /// Resizes a container's TTY.

@@ -151,8 +151,11 @@ impl Tables {
     }
 }
 
-/// A task's observed and desired states are monotonic.
+/// A task's observed and desired states are monotonic within a run.
 fn only_grows(before: &Task, after: &Task) -> Result<(), Rejection> {
+    if after.service_id.is_none() && after.status.run > before.status.run {
+        return Ok(());
+    }
     let observed = (before.status.state, after.status.state);
     let wanted = (before.desired_state, after.desired_state);
     match [observed, wanted].into_iter().find(|(from, to)| to < from) {

@@ -21,14 +21,17 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ("GET /tasks, /tasks/{id}, /tasks/{id}/logs", "served"),
     ("GET /networks, /networks/{id}; POST /networks/create; DELETE", "served: overlay; the engine's own are listed"),
     ("POST /networks/prune", "served"),
-    ("POST /networks/{id}/connect, disconnect", "engine; else 501"),
+    ("POST /networks/{id}/connect, disconnect", "served, for standalone containers; engine, for its own"),
     ("GET /secrets, /secrets/{id}; POST create, update; DELETE", "served; secret drivers are refused"),
     ("GET /configs, /configs/{id}; POST create, update; DELETE", "served"),
     (
         "GET /containers/json, /containers/{id}/json, logs, top, stats; POST stop, kill, wait, attach, resize, prune; DELETE",
         "engine; else served, of this node's tasks; all but the list, at managers, of every node's",
     ),
-    ("POST /containers/create, /containers/{id}/start", "served, of nodes in a swarm; engine, for its own networks"),
+    (
+        "POST /containers/create, /containers/{id}/start, restart, rename, update (restart policy)",
+        "served, of nodes in a swarm; engine, for its own networks",
+    ),
     ("other acts on containers", "engine; else 501"),
     (
         "POST /containers/{id}/exec, /exec/{id}/start, resize; GET /exec/{id}/json",

@@ -250,6 +250,7 @@ fn run_task(tx: &Tx, service: &Service, slot: u64, node: Option<NodeId>) -> Task
             let address = Cidr { address: host(subnet, number), prefix: subnet.prefix };
             Some(NetworkAttachment {
                 network_id: vip.network_id,
+                link: None,
                 addresses: vec![address],
                 aliases: Vec::new(),
                 driver_options: std::collections::BTreeMap::new(),

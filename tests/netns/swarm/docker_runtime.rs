@@ -135,6 +135,7 @@ fn a_stack_lives_on_docker_engines_which_take_part_as_any_node() {
     let run = ["run", "--rm", "--network", "front", "--entrypoint", "/bin/sh", IMAGE, "-c", ask];
     let answer = nodes.docker(1, &run).unwrap();
     assert!(answer.contains("\"peer\":\"10.0."), "{answer}");
+    a_standalone_container_starts_again(&nodes);
     let names = engine.names();
 
     // Another daemon takes over what runs.
@@ -169,4 +170,20 @@ fn a_stack_lives_on_docker_engines_which_take_part_as_any_node() {
     nodes.docker(0, &["service", "rm", "web"]).unwrap();
     nodes.until("the container goes", |_| Ok(engine.docker(&["ps", "-aq"]).is_empty())).unwrap();
     drop((engines, nodes));
+}
+
+fn a_standalone_container_starts_again(nodes: &Nodes) {
+    nodes.docker(1, &["run", "-d", "--name", "box", "--restart", "always", "--network", "front", IMAGE]).unwrap();
+    for line in [
+        "stop -t 0 box",
+        "rename box again",
+        "network disconnect front again",
+        "start again",
+        "network connect front again",
+    ] {
+        nodes.docker(1, &line.split(' ').collect::<Vec<_>>()).unwrap();
+    }
+    let ask = ["exec", "again", "/bin/sh", "-c", "echo | nc -w 1 web 7000"];
+    nodes.until("it reaches the service", |nodes| Ok(nodes.docker(1, &ask)?.contains("\"peer\":\"10.0."))).unwrap();
+    nodes.docker(1, &["rm", "-f", "again"]).unwrap();
 }

@@ -21,6 +21,7 @@ mod recovery;
 mod secrets_configs;
 mod service;
 mod standalone;
+mod standalone_lifecycle;
 mod trust;
 mod update;
 mod upgrade;

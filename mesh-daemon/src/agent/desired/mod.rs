@@ -15,7 +15,7 @@ use serde::de::value::StrDeserializer;
 pub(super) use self::host::firewall;
 pub use self::host::{Host, Publishing};
 use super::task::TaskNetwork;
-use super::veth::VethSpec;
+use super::veth::{VethSpec, host_name};
 use super::{bridge_network, ipv6};
 use crate::datapath::desired::{Bind, Endpoint, Member, Network, Port, Protocol, Service, Subnet};
 use crate::datapath::esp::{self, Secret};
@@ -120,7 +120,10 @@ pub(super) fn desired(
         desired.networks.push(bridge_network::network(facts.host.mtu));
     }
     desired.endpoints.extend(
-        links.iter().filter(|(_, linked)| is_own(linked)).map(|(task, linked)| bridge_endpoint(*task, linked, facts)),
+        links
+            .iter()
+            .filter(|(_, linked)| is_own(linked))
+            .filter_map(|(task, linked)| bridge_endpoint(*task, linked, assignments, facts)),
     );
     // Tasks that are starting or not yet healthy may already open connections. Their own node must balance to them
     // first, because other nodes do so as soon as the task is reported running.
@@ -246,19 +249,25 @@ fn most_attached(networks: &[NetworkId], attached: &Attached) -> Option<NetworkI
 }
 
 /// The endpoint of a task in the bridge network.
-fn bridge_endpoint(task: TaskId, linked: &TaskNetwork, facts: &NodeFacts) -> Endpoint {
-    Endpoint {
+fn bridge_endpoint(
+    task: TaskId,
+    linked: &TaskNetwork,
+    assignments: &Assignments,
+    facts: &NodeFacts,
+) -> Option<Endpoint> {
+    let number = assignments.tasks.get(&task).map_or(Some(0), |assigned| assigned.task.bridge_link())?;
+    Some(Endpoint {
         network: bridge_network::NAME.to_owned(),
         node: facts.node.to_string(),
-        link: linked.names.first().cloned(),
-        mac: Mac { bytes: mac(task, 0) },
+        link: Some(host_name(task, number)),
+        mac: Mac { bytes: mac(task, number) },
         addresses: linked.own.iter().map(|cidr| cidr.address).collect(),
         service: None,
         draining: false,
         drain_until: None,
         ports: Vec::new(),
         weight: 1,
-    }
+    })
 }
 
 /// Adds host-mode ports to each task's egress endpoint (see `veth`). An ingress port wins a conflict that the managers missed.
@@ -268,7 +277,7 @@ fn add_host_ports(desired: &mut Desired, links: &BTreeMap<TaskId, TaskNetwork>, 
     for (id, linked) in links.iter().filter(|(_, linked)| !linked.ports.is_empty()) {
         let service = assignments.tasks.get(id).and_then(|assigned| assigned.task.service_id);
         let labels = service.and_then(|id| assignments.services.get(&id)).map(|service| &service.labels);
-        let own = linked.ports.iter().filter_map(|published| port(published, labels));
+        let own = host_ports(&linked.ports, labels).into_iter();
         let own = own.filter(|port| taken.insert((port.protocol, port.published)));
         let own: Vec<_> = own.collect();
         let internal =
@@ -282,6 +291,17 @@ fn add_host_ports(desired: &mut Desired, links: &BTreeMap<TaskId, TaskNetwork>, 
             desired.endpoints[at].ports = own;
         }
     }
+}
+
+/// Merges the bindings of each port. Those to a loopback address are served by a proxy instead.
+fn host_ports(bindings: &[service::Port], labels: Option<&Labels>) -> Vec<Port> {
+    let mut merged: BTreeMap<_, Port> = BTreeMap::new();
+    for binding in bindings.iter().filter(|binding| !binding.is_on_loopback()) {
+        let Some(port) = port(binding, labels) else { continue };
+        let port = merged.entry((port.published, port.protocol)).or_insert(port);
+        port.bind.extend(binding.host_ip.map(|address| Bind::Subnet(Subnet::host(address))));
+    }
+    merged.into_values().collect()
 }
 
 /// A member's VTEP in the address family of the local one.
@@ -410,6 +430,14 @@ fn endpoints(
     for (index, attachment) in backend.networks.iter().enumerate() {
         let network = attachment.network_id;
         let Some(known) = assignments.networks.get(&network).filter(|network| network.vni.is_some()) else { continue };
+        let link = match (linked, attachment.link.map(|number| host_name(backend.id, number))) {
+            (None, _) => None,
+            (Some(linked), None) => linked.names.get(index).cloned(),
+            (Some(linked), Some(name)) if linked.names.contains(&name) => Some(name),
+            // A running container is being connected, and has no such link yet.
+            (Some(_), Some(_)) => continue,
+        };
+        let index = attachment.link.unwrap_or(index);
         let service = backend.service.filter(|service| services.contains_key(&(*service, network)));
         let publishes = service.is_some_and(|service| services.get(&(service, network)) == Some(&true));
         let derives = linked.map_or(publishes && ipv6::is_missing(&backend.networks), |linked| linked.has_derived_ipv6);
@@ -417,7 +445,7 @@ fn endpoints(
         into.push(Endpoint {
             network: network.to_string(),
             node: backend.node.to_string(),
-            link: linked.and_then(|linked| linked.names.get(index).cloned()),
+            link,
             mac: Mac { bytes: mac(backend.id, index) },
             addresses: attachment.addresses.iter().map(|cidr| cidr.address).chain(derived).collect(),
             service: service.map(|service| service_name(service, network)),
@@ -461,9 +489,10 @@ pub(super) fn veth_specs(
             network.subnets.iter().map(|subnet| subnet.gateway).collect()
         };
         let addresses = attachment.addresses.clone();
-        let (mac, mtu) = (mac(assigned.task.id, index), mtu(network, facts));
+        let number = attachment.link.unwrap_or(index);
+        let (mac, mtu) = (mac(assigned.task.id, number), mtu(network, facts));
         let (outside_mtu, link_mtu) = (mtu.min(facts.host.outside_mtu), mtu.max(facts.host.largest_mtu));
-        Ok(Some(VethSpec { mac, addresses, gateways, mtu, outside_mtu, link_mtu, alias: None }))
+        Ok(Some(VethSpec { number, mac, addresses, gateways, mtu, outside_mtu, link_mtu, alias: None }))
     });
     veth_spec.filter_map(Result::transpose).collect()
 }

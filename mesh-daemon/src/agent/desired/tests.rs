@@ -55,6 +55,7 @@ fn member(number: u128, vteps: &[&str]) -> Reached {
 fn attachment(number: u8) -> NetworkAttachment {
     NetworkAttachment {
         network_id: NETWORK,
+        link: None,
         addresses: vec![format!("10.0.1.{number}/24").parse().unwrap()],
         aliases: Vec::new(),
         driver_options: BTreeMap::new(),
@@ -257,6 +258,7 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
     let mut task = Task::new(TaskId::from_u128(1), None, TaskSpec::default());
     let attached = |id: &NetworkId| NetworkAttachment {
         network_id: *id,
+        link: None,
         addresses: Vec::new(),
         aliases: Vec::new(),
         driver_options: BTreeMap::new(),

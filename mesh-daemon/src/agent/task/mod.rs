@@ -4,6 +4,7 @@
 //! container started by a previous daemon is adopted in its current state.
 
 mod network;
+mod standalone;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use super::snapshot::AgentSnapshot;
 use super::template::TemplateContext;
 use super::throttle::{Permit, Throttle};
 use super::veth::{VethManager, VethSpec};
+use crate::dns::SocketStore;
 use crate::model::assignment::{Announcement, AssignedTask};
 use crate::model::cidr::Cidr;
 use crate::model::clock::Clock;
@@ -29,7 +31,7 @@ use crate::model::service::Port;
 use crate::model::state::TaskState;
 use crate::model::task::{ContainerStatus, RestartCondition, TaskStatus};
 use crate::report::chain;
-use crate::runtime::{ContainerId, Exit, Health, NODE_NETNS, NetworkOrder, Runtime, State};
+use crate::runtime::{Container, ContainerId, Exit, Health, NODE_NETNS, NetworkOrder, Runtime, State};
 
 /// Maximum wait for the managers to report a stopping task as drained. Longer than their own wait for slow nodes.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(12);
@@ -65,6 +67,9 @@ pub(super) struct Shared {
     pub(super) node_addresses: super::NodeAddresses,
     /// Where network namespaces are pinned.
     pub(super) namespaces: PathBuf,
+    /// The directory for the restart state of standalone containers.
+    pub(super) restarts: PathBuf,
+    pub(super) resolvers: SocketStore,
     /// The attached tasks; an input to the desired state.
     pub(super) links: watch::Sender<std::collections::BTreeMap<TaskId, TaskNetwork>>,
     /// Computes a task's veths from the current assignments.
@@ -78,13 +83,13 @@ pub(super) struct Shared {
 /// Returns the ports on which a task should listen.
 pub(super) type Targets = Box<dyn Fn(&AssignedTask) -> Vec<u16> + Send + Sync>;
 
-/// Returns the veths that a task needs; a single one if it has bridge network addresses.
+/// Returns the veths that a task needs, given its addresses in the bridge network.
 pub(super) type VethSpecs = Box<dyn Fn(&AssignedTask, &[Cidr]) -> Result<Vec<VethSpec>, String> + Send + Sync>;
 
 /// The network state of an attached task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct TaskNetwork {
-    /// Host-side veth names, in the order of the task's networks.
+    /// Host-side veth names, in the order of their numbers.
     pub(super) names: Vec<String>,
     /// Its network namespace.
     pub(super) netns: PathBuf,
@@ -110,7 +115,9 @@ pub(super) struct TaskRunner {
     shared: Arc<Shared>,
     id: TaskId,
     commands: watch::Receiver<TaskCommand>,
-    veth_specs: usize,
+    /// The [run](TaskStatus::run) that it reports on.
+    run: u32,
+    veth_specs: Vec<VethSpec>,
     container: Option<ContainerId>,
     pid: u32,
     /// The task's host-mode ports.
@@ -127,7 +134,7 @@ enum TaskOutcome {
 
 impl TaskRunner {
     pub(super) fn new(shared: Arc<Shared>, id: TaskId, commands: watch::Receiver<TaskCommand>) -> Self {
-        Self { shared, id, commands, veth_specs: 0, container: None, pid: 0, ports: Vec::new() }
+        Self { shared, id, commands, run: 0, veth_specs: Vec::new(), container: None, pid: 0, ports: Vec::new() }
     }
 
     /// Runs the task until it is deleted. `found` is an existing container to adopt.
@@ -136,6 +143,10 @@ impl TaskRunner {
             self.container = Some(container.clone());
         }
         let service = self.assigned().ok().and_then(|assigned| assigned.task.service_id);
+        if service.is_none() {
+            Box::pin(standalone::run(&mut self, found.map(|(_, state)| state))).await;
+            return self.clean(None).await;
+        }
         let end = match self.until_end(found.map(|(_, state)| state)).await {
             Ok(end) => end,
             Err(end) => end,
@@ -245,7 +256,8 @@ impl TaskRunner {
         }
     }
 
-    async fn prepare(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
+    /// Creates the namespace and gathers all that the runtime needs.
+    async fn describe(&mut self, assigned: &AssignedTask) -> Result<Container, TaskOutcome> {
         let shared = Arc::clone(&self.shared);
         let rejected = |text: String| TaskOutcome::State(TaskState::Rejected, text, 0);
         let facts = TemplateContext::new(&assigned.task, &shared.announcement.borrow().description.clone());
@@ -268,8 +280,13 @@ impl TaskRunner {
         };
         let host_names =
             super::host_names::read(&shared.node_addresses, &assigned.task.spec.container).await.map_err(rejected)?;
-        let container = container(assigned, &contents, &facts, &own, space, host_names)
-            .map_err(|unfit| rejected(unfit.to_string()))?;
+        container(assigned, &contents, &facts, &own, space, host_names).map_err(|unfit| rejected(unfit.to_string()))
+    }
+
+    async fn prepare(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
+        let shared = Arc::clone(&self.shared);
+        let rejected = |text: String| TaskOutcome::State(TaskState::Rejected, text, 0);
+        let container = self.describe(assigned).await?;
         let prepared = tokio::select! {
             prepared = shared.runtime.prepare(&container) => prepared,
             end = self.until_shutdown_desired() => return Err(end),
@@ -473,6 +490,7 @@ impl TaskRunner {
             container,
             ports: if state == TaskState::Running { self.ports.clone() } else { Vec::new() },
             applied_by: None,
+            run: self.run,
         };
         tracing::debug!(task = %self.id, %state, err, "task");
         self.shared.reporter.put(self.id, status);

@@ -7,7 +7,7 @@ use super::{Shared, TaskNetwork, TaskOutcome, TaskRunner};
 use crate::agent::ipv6;
 use crate::agent::linger::until_sent;
 use crate::agent::ports::{self, UsedPorts};
-use crate::agent::veth::{add_ipv6, host_name};
+use crate::agent::veth::{VethSpec, add_ipv6, host_name, reroute};
 use crate::model::assignment::AssignedTask;
 use crate::model::cidr::Cidr;
 use crate::model::service::Port;
@@ -35,12 +35,10 @@ impl TaskRunner {
         Ok(path)
     }
 
-    /// Allocates bridge network addresses if the task has no other network.
+    /// Allocates bridge network addresses if the task is in that network.
     pub(super) fn bridge_addresses(&self, assigned: &AssignedTask) -> Result<Vec<Cidr>, String> {
-        if !assigned.task.networks.is_empty() {
-            return Ok(Vec::new());
-        }
-        let given = self.shared.own.allocate(&host_name(self.id, 0));
+        let Some(number) = assigned.task.bridge_link() else { return Ok(Vec::new()) };
+        let given = self.shared.own.allocate(&host_name(self.id, number));
         if given.is_empty() { Err("no free address in the node's bridge network".to_owned()) } else { Ok(given) }
     }
 
@@ -68,12 +66,8 @@ impl TaskRunner {
         }
         let own = self.bridge_addresses(assigned).map_err(failed)?;
         let veth_specs = (self.shared.veth_specs)(assigned, &own).map_err(failed)?;
-        self.veth_specs = veth_specs.len();
-        let space = match space {
-            Some(space) => space,
-            None if netns::exists(&self.path()) => self.path(),
-            None => PathBuf::from(format!("/proc/{}/ns/net", self.pid)),
-        };
+        self.veth_specs.clone_from(&veth_specs);
+        let space = space.unwrap_or_else(|| self.current_namespace());
         let names =
             self.shared.veths.connect(self.id, &space, &veth_specs).await.map_err(|error| failed(chain(&error)))?;
         let publishes =
@@ -112,15 +106,46 @@ impl TaskRunner {
     }
 
     pub(super) async fn detach_networks(&mut self) {
-        if self.veth_specs > 0 {
+        if !self.veth_specs.is_empty() {
             until_sent(self.path()).await;
         }
         self.shared.links.send_if_modified(|links| links.remove(&self.id).is_some());
         self.ports.clear();
-        if let Err(error) = self.shared.veths.disconnect(self.id, self.veth_specs).await {
-            tracing::warn!(task = %self.id, link = host_name(self.id, 0), error = chain(&error), "failed to remove task interfaces");
-        }
+        let numbers: Vec<_> = self.veth_specs.drain(..).map(|veth_spec| veth_spec.number).collect();
+        self.remove_links(&numbers).await;
+        // A container that never started has an address but no link.
         self.shared.own.release(&host_name(self.id, 0));
+    }
+
+    async fn remove_links(&self, numbers: &[usize]) {
+        if let Err(error) = self.shared.veths.disconnect(self.id, numbers).await {
+            tracing::warn!(task = %self.id, error = chain(&error), "failed to remove task interfaces");
+        }
+        numbers.iter().for_each(|number| self.shared.own.release(&host_name(self.id, *number)));
+    }
+
+    /// The namespace of a started container.
+    pub(super) fn current_namespace(&self) -> PathBuf {
+        if netns::exists(&self.path()) { self.path() } else { format!("/proc/{}/ns/net", self.pid).into() }
+    }
+
+    /// Adds and removes links of a running container to match its assignment. Its other links and its ports stay.
+    pub(super) async fn change_networks(&mut self, assigned: &AssignedTask) -> Result<(), String> {
+        let own = self.bridge_addresses(assigned)?;
+        let wanted = (self.shared.veth_specs)(assigned, &own)?;
+        let stays =
+            |old: &VethSpec| wanted.iter().any(|new| (new.number, &new.addresses) == (old.number, &old.addresses));
+        let gone: Vec<_> = self.veth_specs.iter().filter(|old| !stays(old)).map(|old| old.number).collect();
+        self.remove_links(&gone).await;
+        self.veth_specs.clone_from(&wanted);
+        let netns = self.current_namespace();
+        let names = self.shared.veths.connect(self.id, &netns, &wanted).await.map_err(|error| chain(&error))?;
+        let has_derived_ipv6 = !self.ports.is_empty() && derive_ipv6(&self.shared, assigned, &netns).await;
+        let additions = ipv6::additions(&assigned.task, &wanted).filter(|_| has_derived_ipv6).unwrap_or_default();
+        let routed = reroute(&netns, &wanted, &additions).await;
+        let linked = TaskNetwork { names, netns, own, ports: self.ports.clone(), has_derived_ipv6, ready: false };
+        self.shared.links.send_modify(|links| drop(links.insert(self.id, linked)));
+        routed.map_err(|error| chain(&error))
     }
 
     pub(super) fn remove_namespace(&self) {

@@ -38,7 +38,11 @@ pub(in crate::api) async fn attach(
     let keys = Keys::parse(params.get("detachKeys"))?;
     let permit = request.headers().contains_key(header::UPGRADE).then(|| api.attach()).transpose()?;
     let (input, written) = if live && (stdin || !past) {
-        let attached = api.runtime().attach(&one.id).await.map_err(|error| runtime_error(&error))?;
+        let runtime = api.runtime();
+        // `docker start -a` attaches first.
+        let may_start = !past && super::runs::task_of(&one).is_some();
+        let attached = if may_start { runtime.attach_ahead(&one.id) } else { runtime.attach(&one.id) };
+        let attached = attached.await.map_err(|error| runtime_error(&error))?;
         (stdin.then_some(attached.input), attached.output)
     } else {
         (None, stream::empty().boxed())

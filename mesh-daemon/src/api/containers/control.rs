@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, State as AxumState};
+use axum::extract::{Path, Request, State as AxumState};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::stream;
@@ -13,48 +13,95 @@ use serde_json::{Value, json};
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
-use super::{Api, find, find_running, is_service};
+use super::{Api, find, find_running, is_service, runs};
 use crate::api::error::Error;
 use crate::api::query::Params;
-use crate::api::{LocalNodeState, Shared, runtime_error, types};
+use crate::api::{LocalNodeState, Shared, engine, runtime_error, types};
 use crate::model::id::TaskId;
-use crate::model::standalone::ContainerRequest;
+use crate::model::signal;
+use crate::model::standalone::{ContainerRequest, RunCommand, RunPhase};
 use crate::runtime::{ContainerAction, ContainerId, RuntimeError, RuntimeEvent, State, Status};
 
 /// Stands in for an unlimited grace period.
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
+/// How long a container may take to exit after SIGKILL.
+const KILL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval at which `wait` checks whether a pending restart was cancelled.
+const RESTART_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The exit code of a container that was removed before it ran.
+const REMOVED_CODE: i32 = 137;
 
 /// Sends the stop signal, then SIGKILL after the grace period. `t` overrides that period, in seconds; a negative value waits for ever.
 pub(in crate::api) async fn stop(
     AxumState(api): Api,
     Path(name): Path<String>,
     params: Params,
-) -> Result<StatusCode, Error> {
+    request: Request,
+) -> Result<Response, Error> {
     let one = find(&api, &name).await?;
-    if !matches!(one.state, State::Running { .. }) {
-        return Ok(StatusCode::NOT_MODIFIED);
-    }
     let grace = params.get("t").map(grace).transpose()?;
-    api.runtime().shutdown(&one.id, grace).await.map_err(|error| runtime_error(&error))?;
-    Ok(StatusCode::NO_CONTENT)
+    let was_active = cancel_restarts(&api, &one).await;
+    let mut response = if was_active { StatusCode::NO_CONTENT } else { StatusCode::NOT_MODIFIED }.into_response();
+    if is_running(&api, &one.id).await {
+        match api.cluster.engine() {
+            Some(socket) => response = engine::forward(&api, &socket, request).await?,
+            None => drop(api.runtime().shutdown(&one.id, grace).await.map_err(|error| runtime_error(&error))?),
+        }
+    }
+    until_released(&api, &one).await;
+    Ok(response)
 }
 
-fn grace(text: &str) -> Result<Duration, Error> {
+/// Keeps the restart policy from undoing a stop. Returns whether the container was running or about to restart.
+async fn cancel_restarts(api: &Shared, one: &Status) -> bool {
+    let reply = runs::command(api, one, RunCommand::CancelRestarts).await;
+    reply.map_or(matches!(one.state, State::Running { .. }), |reply| reply.phase == RunPhase::Active)
+}
+
+/// Waits until an exited standalone container has released its ports, for the user's next container.
+async fn until_released(api: &Shared, one: &Status) {
+    runs::command(api, one, RunCommand::Query).await;
+}
+
+/// Whether a standalone container runs or is about to restart.
+async fn is_active(api: &Shared, one: &Status) -> bool {
+    runs::command(api, one, RunCommand::Query).await.is_some_and(|reply| reply.phase == RunPhase::Active)
+}
+
+async fn is_running(api: &Shared, id: &ContainerId) -> bool {
+    matches!(api.runtime().inspect(id).await, Ok(Status { state: State::Running { .. }, .. }))
+}
+
+pub(super) fn grace(text: &str) -> Result<Duration, Error> {
     let seconds: i64 = text
         .parse()
         .map_err(|_| Error::bad(format!("invalid stop timeout \"{text}\": expected a number of seconds")))?;
     Ok(u64::try_from(seconds).map_or(MAX_TIMEOUT, |seconds| Duration::from_secs(seconds).min(MAX_TIMEOUT)))
 }
 
+/// Sends a signal. After SIGKILL the response waits for the exit.
 pub(in crate::api) async fn kill(
     AxumState(api): Api,
     Path(name): Path<String>,
     params: Params,
 ) -> Result<StatusCode, Error> {
-    let one = find_running(&api, &name).await?;
+    let one = find(&api, &name).await?;
     let signal = params.get("signal").unwrap_or("KILL");
-    crate::model::signal::parse(signal).map_err(|error| Error::bad(error.to_string()))?;
-    api.runtime().kill(&one.id, signal).await.map_err(|error| runtime_error(&error))?;
+    let number = signal::parse(signal).map_err(|error| Error::bad(error.to_string()))?;
+    let is = |name: &str| signal::parse(name).is_ok_and(|other| other == number);
+    let task = one.task.and_then(|task| api.cluster.local_task(task));
+    // Any other signal, such as one that reloads a configuration, leaves the restart policy in force.
+    let is_stop = is("KILL") || is("TERM") || task.is_some_and(|task| is(&task.spec.container.stop_signal));
+    let was_restarting = is_stop && cancel_restarts(&api, &one).await && !is_running(&api, &one.id).await;
+    if !was_restarting {
+        find_running(&api, &one.id.0).await?;
+        api.runtime().kill(&one.id, signal).await.map_err(|error| runtime_error(&error))?;
+    }
+    if is("KILL") {
+        let late = |_| Error::internal(format!("container {} has not exited {KILL_TIMEOUT:?} after SIGKILL", one.name));
+        tokio::time::timeout(KILL_TIMEOUT, code(&api, &one.id)).await.map_err(late)?;
+        until_released(&api, &one).await;
+    }
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -66,7 +113,7 @@ pub(in crate::api) async fn prune(AxumState(api): Api, params: Params) -> Result
     for one in api.runtime().list().await.map_err(|error| runtime_error(&error))? {
         // A created container of a service is about to start.
         let is_stopped = matches!(one.state, State::Exited(_)) || (one.state == State::Created && !is_service(&one));
-        if is_stopped && one.created <= until && filters.prunes(&one.labels) {
+        if is_stopped && one.created <= until && filters.prunes(&one.labels) && !is_active(&api, &one).await {
             remove_container(&api, &one).await?;
             removed.push(one.id.to_string());
         }
@@ -80,7 +127,7 @@ pub(in crate::api) async fn remove(
     params: Params,
 ) -> Result<StatusCode, Error> {
     let one = find(&api, &name).await?;
-    if matches!(one.state, State::Running { .. }) {
+    if matches!(one.state, State::Running { .. }) || runs::restarts(&api, &one).is_pending {
         if !params.flag("force") {
             let message = format!(
                 "cannot remove container \"/{}\": container is running: stop the container before removing or force remove",
@@ -88,6 +135,7 @@ pub(in crate::api) async fn remove(
             );
             return Err(Error::Refused { status: StatusCode::CONFLICT, message });
         }
+        cancel_restarts(&api, &one).await;
         // The container may have exited in the meantime.
         let _ended = api.runtime().kill(&one.id, "KILL").await;
     }
@@ -112,13 +160,27 @@ pub(in crate::api) async fn wait(
     if !matches!(condition, "not-running" | "next-exit" | "removed") {
         return Err(Error::bad(format!("invalid condition: \"{condition}\"")));
     }
-    // Subscribe before the lookup, so that a removal is not missed.
-    let subscription = (condition == "removed").then(|| api.cluster.runtime_events());
+    // Subscribe before the lookup, so that no exit or removal is missed.
+    let mut events = api.cluster.runtime_events();
     let one = find(&api, &name).await?;
-    let ended = condition == "not-running" && one.state == State::Created;
+    let is_restarting = runs::restarts(&api, &one).is_pending;
+    let ended = condition == "not-running" && one.state == State::Created && !is_restarting;
+    let is_stopped = runs::task_of(&one).is_some() && matches!(one.state, State::Exited(_));
+    let (awaits_start, awaits_removal) = (is_stopped && condition == "next-exit", condition == "removed");
     let line = stream::once(async move {
-        let code = if ended { 0 } else { code(&api, &one.id).await };
-        if let Some(events) = subscription {
+        let last_exit = async {
+            while runs::restarts(&api, &one).is_pending && !is_running(&api, &one.id).await {
+                tokio::time::sleep(RESTART_POLL_INTERVAL).await;
+            }
+            if ended { 0 } else { code(&api, &one.id).await }
+        };
+        // A restart replaces the exit status, but only after the event.
+        let code = tokio::select! {
+            biased;
+            code = next_exit(&one.id, &mut events) => code,
+            code = last_exit, if !awaits_start => code,
+        };
+        if awaits_removal {
             removed(&api, &one.id, events).await;
         }
         let answer = types::WaitResponse { status_code: code, ..types::WaitResponse::default() };
@@ -127,9 +189,21 @@ pub(in crate::api) async fn wait(
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(line)).into_response())
 }
 
+async fn next_exit(id: &ContainerId, events: &mut broadcast::Receiver<RuntimeEvent>) -> i32 {
+    loop {
+        match events.recv().await {
+            Ok(RuntimeEvent::Container(one, ContainerAction::Died(code))) if one.id == *id => return code,
+            Ok(RuntimeEvent::Container(one, ContainerAction::Removed)) if one.id == *id => {
+                return if let State::Exited(exit) = one.state { exit.code } else { REMOVED_CODE };
+            }
+            Ok(_) | Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => return REMOVED_CODE,
+        }
+    }
+}
+
 async fn code(api: &Shared, id: &ContainerId) -> i32 {
-    // Removed before it ran.
-    api.runtime().wait(id).await.map_or(137, |exit| exit.code)
+    api.runtime().wait(id).await.map_or(REMOVED_CODE, |exit| exit.code)
 }
 
 /// Waits until a container is removed. The caller must subscribe to `events` before it requests the removal.

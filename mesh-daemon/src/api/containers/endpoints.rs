@@ -39,7 +39,7 @@ pub(in crate::api) fn networks(
         (api.cluster.network_name(id).unwrap_or_else(|| id.to_string()), overlay(local, task, attachment))
     };
     let mut all: BTreeMap<_, _> = task.networks.iter().map(attached).collect();
-    if task.networks.is_empty() {
+    if task.bridge_link().is_some() {
         let gateways = local.bridge_gateways.iter().map(|gateway| gateway.address);
         all.extend([predefined("bridge", linked(local, task, None, gateways))]);
     }
@@ -105,7 +105,7 @@ pub(super) fn published<'a>(local: &'a LocalNetworks, task: Option<&'a Task>) ->
 pub(super) fn port_map(exposed: &Map<String, Value>, published: &[Port]) -> Map<String, Value> {
     let mut ports: Map<_, _> = exposed.keys().map(|port| (port.clone(), Value::Null)).collect();
     for port in published {
-        let binding = json!({"HostIp": "0.0.0.0", "HostPort": port.published_port.to_string()});
+        let binding = json!({"HostIp": port.host_address(), "HostPort": port.published_port.to_string()});
         match ports.entry(port_key(port)).or_insert(Value::Null) {
             Value::Array(bindings) => bindings.push(binding),
             none => *none = json!([binding]),

@@ -26,7 +26,7 @@ pub(in crate::api) async fn inspect(
     let probes = api.runtime().probes(&one.id).await.map_err(|error| runtime_error(&error))?;
     let mut words = one.command.iter().cloned();
     let exec_ids = api.execs.of(&one.id);
-    Ok(Json(types::ContainerDetails {
+    let mut details = types::ContainerDetails {
         id: one.id.to_string(),
         created: convert::time(one.created),
         path: words.next().unwrap_or_default(),
@@ -51,7 +51,9 @@ pub(in crate::api) async fn inspect(
         network_settings: network_settings(&api, &one, task.as_ref(), &config),
         config,
         ..types::ContainerDetails::default()
-    }))
+    };
+    super::restart_report::in_details(&api, &one, task.as_ref(), &mut details);
+    Ok(Json(details))
 }
 
 fn state(one: &Status, started: Option<Timestamp>, probes: Probes) -> types::ContainerState {

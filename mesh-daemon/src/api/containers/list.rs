@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use axum::Json;
 use axum::extract::State as AxumState;
 
-use super::{Api, endpoints, find, is_service, summary, task_and_details};
+use super::{Api, endpoints, find, is_service, restart_report, runs, summary, task_and_details};
 use crate::api::convert::details;
 use crate::api::error::Error;
 use crate::api::filters::Filters;
@@ -51,7 +51,7 @@ pub(in crate::api) async fn list(AxumState(api): Api, params: Params) -> Result<
     // A limit or a filter on the state implies `all`.
     let all = params.flag("all") || limit.is_some() || filters.has("status") || filters.has("exited");
     let mut found = select(&api, &filters).await?;
-    found.retain(|one| all || matches!(one.state, State::Running { .. }));
+    found.retain(|one| all || matches!(one.state, State::Running { .. }) || runs::restarts(&api, one).is_pending);
     let mut listed = summaries(&api, &found).await?;
     listed.retain(|one| matches_summary(one, &filters));
     listed.truncate(limit.unwrap_or(usize::MAX));
@@ -101,7 +101,7 @@ async fn summaries(api: &Shared, containers: &[Status]) -> Result<Vec<ContainerS
         entry.mounts = details::mounts(&details, &host);
         entry.host_config.network_mode = host.network_mode;
         entry.network_settings.networks = task.map(|task| endpoints::networks(api, &local, task)).unwrap_or_default();
-        listed.push(entry);
+        listed.push(restart_report::in_summary(api, one, entry));
     }
     Ok(listed)
 }

@@ -3,6 +3,7 @@
 
 mod archive;
 mod attach;
+mod change;
 mod control;
 mod detach;
 pub(super) mod endpoints;
@@ -11,6 +12,8 @@ mod hijacked;
 mod inspect;
 mod list;
 mod logs;
+mod restart_report;
+mod runs;
 mod standalone;
 mod stats;
 pub(super) mod summary;
@@ -31,6 +34,7 @@ use crate::runtime::{ContainerId, Details, State, Status};
 
 pub(super) use archive::{read as read_files, stat as stat_files, write as write_files};
 pub(super) use attach::{attach, resize};
+pub(super) use change::{connect, disconnect, rename, update};
 pub(super) use control::{kill, prune, remove, stop, wait};
 pub(super) use endpoints::complete;
 pub(super) use exec::{
@@ -39,7 +43,8 @@ pub(super) use exec::{
 pub(super) use inspect::inspect;
 pub(super) use list::{all, list};
 pub(super) use logs::logs;
-pub(super) use standalone::{create, start};
+pub(super) use runs::{restart, start, start_with_daemon};
+pub(super) use standalone::create;
 pub(super) use stats::stats;
 pub(super) use top::top;
 

@@ -1,20 +1,19 @@
-//! Standalone containers: `docker run`, `create` and `start`. Managers record each as a task of this node, which gives it
+//! Standalone containers: `docker run` and `create`. Managers record each as a task of this node, which gives it
 //! addresses and a DNS name in overlay networks.
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, State as AxumState};
+use axum::extract::State as AxumState;
 use axum::http::StatusCode;
 
-use super::{Api, find, is_service, unsupported};
+use super::Api;
 use crate::api::error::Error;
 use crate::api::query::Params;
 use crate::api::{LocalNodeState, Shared, body, convert, images, runtime_error, services, types};
 use crate::model::id::TaskId;
-use crate::model::standalone::ContainerRequest;
+use crate::model::standalone::{ContainerOptions, ContainerRequest};
 use crate::model::state::TaskState;
 use crate::model::task::TaskStatus;
-use crate::runtime::{ContainerAction, RuntimeEvent, State, Status};
 
 /// `POST /containers/create`.
 pub(in crate::api) async fn create(
@@ -36,7 +35,11 @@ pub(in crate::api) async fn create(
     request.image = images::known(&api, &request.image).await?;
     let name = name(&api, &params).await?;
     let id = TaskId::from_u128(api.cluster.random());
-    let container_request = ContainerRequest::Make(Box::new(convert::standalone(id, name, request)?));
+    let options = convert::container_options(&request.host_config)?;
+    let wanted = Box::new(convert::standalone(id, name, request)?);
+    let is_plain = options == ContainerOptions::default() && wanted.ports.iter().all(|port| port.host_ip.is_none());
+    let container_request =
+        if is_plain { ContainerRequest::Make(wanted) } else { ContainerRequest::MakeWith(wanted, options) };
     api.cluster.standalone(container_request).await.map_err(|error| match error {
         // The client would mistake a 404 for a missing image.
         Error::Refused { status: StatusCode::NOT_FOUND, message } => Error::bad(message),
@@ -55,7 +58,7 @@ pub(in crate::api) async fn create(
 }
 
 /// Validates the requested name, or generates one.
-async fn name(api: &Shared, params: &Params) -> Result<String, Error> {
+pub(super) async fn name(api: &Shared, params: &Params) -> Result<String, Error> {
     let Some(name) = params.get("name").filter(|name| !name.is_empty()) else {
         return Ok(services::name_generator::from(api.cluster.random()));
     };
@@ -79,48 +82,11 @@ async fn name(api: &Shared, params: &Params) -> Result<String, Error> {
 }
 
 /// Waits until the task reaches the state `least` or reports an error.
-async fn wait_for_state(api: &Shared, task: TaskId, least: TaskState) -> Result<TaskStatus, Error> {
+pub(super) async fn wait_for_state(api: &Shared, task: TaskId, least: TaskState) -> Result<TaskStatus, Error> {
     loop {
         let status = api.cluster.standalone(ContainerRequest::Watch(task, least)).await?;
         if status.state >= least || !status.err.is_empty() {
             return Ok(status);
-        }
-    }
-}
-
-/// `POST /containers/ID/start`: responds once the process is running or has failed to start.
-pub(in crate::api) async fn start(AxumState(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
-    let one = find(&api, &name).await?;
-    let Some(task) = one.task.filter(|_| !is_service(&one)) else {
-        return Err(unsupported(&format!("start service containers directly: {} belongs to a service", one.name)));
-    };
-    match one.state {
-        State::Created => {}
-        State::Running { .. } => return Ok(StatusCode::NOT_MODIFIED),
-        State::Exited(_) => {
-            let message = format!("container {} has exited and cannot be restarted: run a new one", one.name);
-            return Err(Error::Refused { status: StatusCode::CONFLICT, message });
-        }
-    }
-    let mut events = api.cluster.runtime_events();
-    api.cluster.standalone(ContainerRequest::Start(task)).await?;
-    // A failure before the process exists shows only in the task status.
-    let over = wait_for_state(&api, task, TaskState::Complete);
-    tokio::pin!(over);
-    loop {
-        tokio::select! {
-            // Prefer the start event: a short-lived container may have exited already.
-            biased;
-            event = events.recv() => match event {
-                Ok(RuntimeEvent::Container(of, ContainerAction::Started)) if of.id == one.id => return Ok(StatusCode::NO_CONTENT),
-                Ok(_) => {}
-                // The start may be among the missed events.
-                Err(_) => match api.runtime().inspect(&one.id).await {
-                    Ok(Status { state: State::Created, .. }) => {}
-                    _ => return Ok(StatusCode::NO_CONTENT),
-                },
-            },
-            status = &mut over => return Err(Error::bad(status?.err)),
         }
     }
 }

@@ -36,7 +36,7 @@ pub(super) fn ports(exposed: &Map<String, Value>, published: &[Port]) -> Vec<Con
         (!published.iter().any(is_it)).then_some(port)
     };
     let bound = published.iter().map(|port| ContainerPort {
-        ip: "0.0.0.0".to_owned(),
+        ip: port.host_address().to_string(),
         private_port: port.target_port,
         public_port: port.published_port,
         kind: port.protocol.as_str().to_owned(),

@@ -160,6 +160,7 @@ fn port(port: &types::PortConfig) -> Result<Port, Error> {
         target_port: number("target port", port.target_port)?,
         published_port: number("published port", port.published_port)?,
         publish_mode,
+        host_ip: None,
     })
 }
 

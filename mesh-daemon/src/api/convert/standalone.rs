@@ -17,7 +17,7 @@ use crate::model::id::TaskId;
 use crate::model::network::HOST;
 use crate::model::resources::{Limits, ResourceRequirements, Resources};
 use crate::model::service::{Port, Protocol, PublishMode};
-use crate::model::standalone::{Attachment, Standalone};
+use crate::model::standalone::{Attachment, Bridge, ContainerOptions, NO_NETWORK, Restart, Standalone};
 use crate::model::task::LogDriver;
 
 /// Fields that are safe to ignore: they concern only the client, or request the default behaviour.
@@ -44,9 +44,6 @@ pub(in crate::api) fn standalone(
     let host = request.host_config;
     let mut unsupported = set(&request.rest);
     unsupported.extend(set(&host.rest));
-    if !matches!(host.restart_policy.name.as_str(), "" | "no") {
-        unsupported.push("RestartPolicy");
-    }
     if !unsupported.is_empty() {
         let message = format!("not supported for standalone containers: {}; {OPTION_HINT}", unsupported.join(", "));
         return Err(Error::bad(message));
@@ -107,7 +104,7 @@ pub(in crate::api) fn standalone(
         log_driver: (!log.kind.is_empty() || !log.config.is_empty())
             .then_some(LogDriver { name: log.kind, options: log.config }),
         networks: networks(&host.network_mode, &request.networking_config)?,
-        ports: ports.collect::<Result<_, _>>()?,
+        ports: mergeable(ports.collect::<Result<_, _>>()?)?,
         auto_remove: host.auto_remove,
     })
 }
@@ -245,13 +242,9 @@ fn port(target: &str, binding: &types::PortBinding) -> Result<Port, Error> {
         "udp" => Protocol::Udp,
         _ => return Err(Error::bad(format!("port {target}: only TCP and UDP are supported; {OPTION_HINT}"))),
     };
-    if !matches!(binding.host_ip.as_str(), "" | "0.0.0.0" | "::") {
-        let message = format!(
-            "port {target}: cannot bind to {}: ports are published on all addresses of the node",
-            binding.host_ip
-        );
-        return Err(Error::bad(message));
-    }
+    let host_ip = (!binding.host_ip.is_empty()).then(|| binding.host_ip.parse::<IpAddr>()).transpose();
+    let host_ip =
+        host_ip.map_err(|_| Error::bad(format!("port {target}: \"{}\" is not an IP address", binding.host_ip)))?;
     // An empty port or 0 lets the node choose.
     let published = if binding.host_port.is_empty() { "0" } else { &binding.host_port };
     Ok(Port {
@@ -260,12 +253,13 @@ fn port(target: &str, binding: &types::PortBinding) -> Result<Port, Error> {
         target_port: number.parse().map_err(|_| wrong())?,
         published_port: published.parse().map_err(|_| wrong())?,
         publish_mode: PublishMode::Host,
+        host_ip: host_ip.map(|address| address.to_canonical()).filter(|address| !address.is_unspecified()),
     })
 }
 
 /// The requested swarm networks: one from `NetworkMode`, and further ones and all details from `EndpointsConfig`.
 fn networks(mode: &str, config: &types::NetworkingConfig) -> Result<Vec<Attachment>, Error> {
-    if mode == "none" || mode.starts_with("container:") {
+    if mode.starts_with("container:") {
         return Err(Error::bad(format!(
             "the network mode \"{mode}\" is not supported for standalone containers; {OPTION_HINT}"
         )));
@@ -276,20 +270,71 @@ fn networks(mode: &str, config: &types::NetworkingConfig) -> Result<Vec<Attachme
     if names.len() > 1 && names.contains(&HOST) {
         return Err(Error::bad("a container in the host network cannot join other networks"));
     }
-    let attachment = |name: &&str| {
-        let endpoint = endpoints.get(*name).cloned().flatten().unwrap_or_default();
-        let ipam = endpoint.ipam_config.unwrap_or_default();
-        let address = |text: &String| {
-            text.parse().map_err(|_| Error::bad(format!("network {name}: \"{text}\" is not an IP address")))
-        };
-        let asked = [&ipam.ipv4_address, &ipam.ipv6_address].into_iter().filter(|text| !text.is_empty());
-        Ok(Attachment {
-            network: (*name).to_owned(),
-            aliases: endpoint.aliases,
-            addresses: asked.map(address).collect::<Result<_, _>>()?,
-        })
+    if names.contains(&NO_NETWORK) {
+        let alone = (names == [mode]).then(Vec::new);
+        return alone.ok_or_else(|| Error::bad("the network mode \"none\" excludes other networks"));
+    }
+    names
+        .iter()
+        .map(|name| container_attachment(name, endpoints.get(*name).cloned().flatten().unwrap_or_default()))
+        .collect()
+}
+
+/// Converts the settings of a container in one network.
+pub(in crate::api) fn container_attachment(name: &str, endpoint: types::EndpointConfig) -> Result<Attachment, Error> {
+    let ipam = endpoint.ipam_config.unwrap_or_default();
+    let address = |text: &String| {
+        text.parse().map_err(|_| Error::bad(format!("network {name}: \"{text}\" is not an IP address")))
     };
-    names.iter().map(attachment).collect()
+    let asked = [&ipam.ipv4_address, &ipam.ipv6_address].into_iter().filter(|text| !text.is_empty());
+    let addresses = asked.map(address).collect::<Result<_, _>>()?;
+    Ok(Attachment { network: name.to_owned(), aliases: endpoint.aliases, addresses })
+}
+
+/// Converts the restart policy and the network mode `none`.
+pub(in crate::api) fn container_options(host: &types::HostConfig) -> Result<ContainerOptions, Error> {
+    let restart = restart(&host.restart_policy)?;
+    if host.auto_remove && restart != Restart::No {
+        return Err(Error::bad("a container with AutoRemove (--rm) cannot have a restart policy"));
+    }
+    let bridge = if host.network_mode == NO_NETWORK { Bridge::Detached } else { Bridge::Fallback };
+    Ok(ContainerOptions { restart, bridge, ..ContainerOptions::default() })
+}
+
+/// The restart policy that `docker update` sets, if any. Other changes are rejected by name.
+pub(in crate::api) fn container_update(request: &types::ContainerUpdateRequest) -> Result<Option<Restart>, Error> {
+    let unsupported = set(&request.rest).join(", ");
+    if !unsupported.is_empty() {
+        return Err(Error::bad(format!("cannot update {unsupported}: {OPTION_HINT}")));
+    }
+    (!request.restart_policy.name.is_empty()).then(|| restart(&request.restart_policy)).transpose()
+}
+
+fn restart(policy: &types::HostRestartPolicy) -> Result<Restart, Error> {
+    let invalid = |why: &str| Err(Error::bad(format!("invalid restart policy: {why}")));
+    match (policy.name.as_str(), policy.maximum_retry_count) {
+        ("", _) | ("no", 0) => Ok(Restart::No),
+        ("always", 0) => Ok(Restart::Always),
+        ("unless-stopped", 0) => Ok(Restart::UnlessStopped),
+        ("on-failure", ..0) => invalid("maximum retry count cannot be negative"),
+        ("on-failure", limit) => Ok(Restart::OnFailure(limit.try_into().unwrap_or(u32::MAX))),
+        ("no" | "always" | "unless-stopped", _) => invalid("only on-failure takes a maximum retry count"),
+        (other, _) => invalid(&format!("\"{other}\" is none of no, always, unless-stopped and on-failure")),
+    }
+}
+
+/// Checks that the bindings of each host port can be merged, because the data path has one target for it.
+fn mergeable(ports: Vec<Port>) -> Result<Vec<Port>, Error> {
+    let mut first = std::collections::BTreeMap::new();
+    for port in ports.iter().filter(|port| port.published_port != 0 && !port.is_on_loopback()) {
+        let (number, kind) = (port.published_port, (port.target_port, port.host_ip.is_some()));
+        if *first.entry((port.protocol, number)).or_insert(kind) != kind {
+            return Err(Error::bad(format!(
+                "host port {number} is bound twice: the bindings need different addresses and the same container port"
+            )));
+        }
+    }
+    Ok(ports)
 }
 
 #[cfg(test)]
@@ -366,8 +411,8 @@ mod tests {
             ("Binds", vec!["/srv:/data:often"].into()),
             ("ExtraHosts", vec!["host:gateway"].into()),
             ("SecurityOpt", vec!["label=user:me"].into()),
-            ("RestartPolicy", serde_json::json!({"Name": "always"})),
-            ("PortBindings", serde_json::json!({"80/tcp": [{"HostIp": "127.0.0.1", "HostPort": "80"}]})),
+            ("PortBindings", serde_json::json!({"80/tcp": [{"HostPort": "80"}], "81/tcp": [{"HostPort": "80"}]})),
+            ("PortBindings", serde_json::json!({"80/tcp": [{"HostIp": "localhost", "HostPort": "80"}]})),
             ("PortBindings", serde_json::json!({"80/sctp": [{}]})),
         ] {
             let refused = read(|request| request["HostConfig"][member] = value.clone()).unwrap_err().to_string();
@@ -375,6 +420,25 @@ mod tests {
             assert!(expected.iter().any(|word| refused.contains(word)), "{member}: {refused}");
         }
         assert!(read(|request| request["MacAddress"] = "02::".into()).is_err());
+    }
+
+    #[test]
+    fn a_restart_policy_is_one_of_dockers_four() {
+        for (name, count, auto_remove, expected) in [
+            ("", 0, true, Some(Restart::No)),
+            ("always", 0, false, Some(Restart::Always)),
+            ("unless-stopped", 0, false, Some(Restart::UnlessStopped)),
+            ("on-failure", 3, false, Some(Restart::OnFailure(3))),
+            ("on-failure", -1, false, None),
+            ("always", 3, false, None),
+            ("always", 0, true, None),
+            ("any", 0, false, None),
+        ] {
+            let policy = serde_json::json!({"Name": name, "MaximumRetryCount": count});
+            let host = serde_json::json!({"RestartPolicy": policy, "AutoRemove": auto_remove});
+            let options = container_options(&serde_json::from_value(host).unwrap());
+            assert_eq!(options.ok().map(|options| options.restart), expected, "{name}:{count}");
+        }
     }
 
     #[test]

@@ -85,15 +85,21 @@ pub(in crate::api) fn container(one: &Status, action: &str, more: &[(&str, Strin
     local("container", action, one.id.to_string(), one.image.clone(), attributes, now)
 }
 
+/// Builds the `connect` or `disconnect` event of the network with this id and name.
+pub(in crate::api) fn attachment(one: &Status, action: &str, id: String, name: &str, now: Timestamp) -> types::Event {
+    let driver = match name {
+        "bridge" | "host" => name,
+        "none" => "null",
+        _ => "overlay",
+    };
+    let attributes = [("container", one.id.0.as_str()), ("name", name), ("type", driver)];
+    let attributes = attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+    let event = local("network", action, id, String::new(), attributes, now);
+    types::Event { status: String::new(), id: String::new(), ..event }
+}
+
 /// Builds a local-scope event, with the legacy fields that clients before API 1.22 read.
-pub(super) fn local(
-    kind: &str,
-    action: &str,
-    id: String,
-    from: String,
-    attributes: Labels,
-    now: Timestamp,
-) -> types::Event {
+fn local(kind: &str, action: &str, id: String, from: String, attributes: Labels, now: Timestamp) -> types::Event {
     types::Event {
         status: action.to_owned(),
         id: id.clone(),

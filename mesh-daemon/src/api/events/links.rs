@@ -1,7 +1,7 @@
 //! The network events that accompany the start and the exit of a container.
 
+use crate::api::Shared;
 use crate::api::containers::endpoints;
-use crate::api::{Shared, types};
 use crate::model::local_network::LocalNetworks;
 use crate::runtime::{ContainerAction, RuntimeEvent};
 
@@ -14,21 +14,6 @@ pub(super) fn record(api: &Shared, event: &RuntimeEvent) {
     };
     let Some(task) = one.task.and_then(|task| api.cluster.local_task(task)) else { return };
     for (name, endpoint) in endpoints::networks(api, &LocalNetworks::default(), &task) {
-        let driver = match name.as_str() {
-            local @ ("bridge" | "host") => local,
-            "none" => "null",
-            _ => "overlay",
-        };
-        let attributes = [("container", one.id.0.as_str()), ("name", name.as_str()), ("type", driver)];
-        let attributes = attributes.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-        let event = super::describe::local(
-            "network",
-            action,
-            endpoint.network_id,
-            String::new(),
-            attributes,
-            api.cluster.now(),
-        );
-        api.events.add(types::Event { status: String::new(), id: String::new(), ..event });
+        api.events.add(super::attachment(one, action, endpoint.network_id, &name, api.cluster.now()));
     }
 }

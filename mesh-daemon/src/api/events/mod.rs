@@ -6,7 +6,7 @@
 mod describe;
 mod links;
 
-pub(super) use describe::{container, volume};
+pub(super) use describe::{attachment, container, volume};
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -12,7 +12,6 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use serde_json::json;
 
-use super::containers::unsupported;
 use super::error::{Code, Error};
 use super::filters::PRUNE;
 use super::query::Params;
@@ -353,9 +352,4 @@ pub(super) async fn prune(State(api): Api, params: Params) -> Result<Json<serde_
         }
     }
     Ok(Json(json!({"NetworksDeleted": Some(removed).filter(|removed| !removed.is_empty())})))
-}
-
-/// `/networks/ID/connect` and `/disconnect`.
-pub(super) async fn unsupported_action() -> Error {
-    unsupported("connect or disconnect existing containers: use `--network` when creating the container")
 }

@@ -95,6 +95,13 @@ wire! {
         ipam_config "IPAMConfig": Option<EndpointIpam>,
         aliases "Aliases": Vec<String>,
     }
+    NetworkConnectRequest {
+        container "Container": String,
+        endpoint_config "EndpointConfig": Option<EndpointConfig>,
+    }
+    ContainerUpdateRequest {
+        restart_policy "RestartPolicy": HostRestartPolicy,
+    }
     EndpointIpam {
         ipv4_address "IPv4Address"?: String,
         ipv6_address "IPv6Address"?: String,

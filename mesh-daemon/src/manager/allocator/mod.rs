@@ -21,6 +21,7 @@ use crate::model::cluster::Cluster;
 use crate::model::id::{NetworkId, ServiceId, TaskId};
 use crate::model::network::{IpamConfig, Network, Subnet, Vni};
 use crate::model::service::{Endpoint, EndpointMode, Service, ServiceMode, Vip};
+use crate::model::standalone::Bridge;
 use crate::model::state::TaskState;
 use crate::model::task::{NetworkAttachment, NetworkAttachmentSpec, Task};
 
@@ -325,6 +326,9 @@ impl Allocator {
         task: &Task,
         service: Option<&Service>,
     ) -> Result<Vec<NetworkAttachment>, AllocateError> {
+        if task.options.bridge != Bridge::Fallback {
+            return self.reallocate_task(task);
+        }
         let mut wanted: Vec<NetworkAttachmentSpec> = if task.spec.networks.is_empty() {
             service.map(|service| service.spec.networks().to_vec()).unwrap_or_default()
         } else {
@@ -345,6 +349,7 @@ impl Allocator {
             match self.allocate_addresses(spec.network_id, &spec.addresses) {
                 Ok(addresses) => attachments.push(NetworkAttachment {
                     network_id: spec.network_id,
+                    link: None,
                     addresses,
                     aliases: spec.aliases,
                     driver_options: spec.driver_options,
@@ -357,6 +362,27 @@ impl Allocator {
         }
         self.hold(Holder::Task(task.id), addresses(&attachments));
         Ok(attachments)
+    }
+
+    /// Follows the spec of a standalone container whose networks change. Its remaining attachments stay as they are.
+    pub fn reallocate_task(&mut self, task: &Task) -> Result<Vec<NetworkAttachment>, AllocateError> {
+        let (holder, stored) = (Holder::Task(task.id), addresses(&task.networks));
+        self.release(holder, &stored);
+        let (mut changed, mut given) = (task.clone(), Vec::new());
+        changed.networks.retain(|has| task.spec.networks.iter().any(|spec| spec.network_id == has.network_id));
+        for spec in &task.spec.networks {
+            let network_id = spec.network_id;
+            if task.networks.iter().any(|has| has.network_id == network_id) {
+                continue;
+            }
+            let addresses = self.allocate_addresses(network_id, &spec.addresses).inspect_err(|_| self.free(&given))?;
+            given.extend(addresses.iter().map(|cidr| (network_id, *cidr)));
+            let (aliases, driver_options) = (spec.aliases.clone(), spec.driver_options.clone());
+            let link = Some(changed.free_link());
+            changed.networks.push(NetworkAttachment { network_id, addresses, link, aliases, driver_options });
+        }
+        self.hold(holder, stored.into_iter().chain(given));
+        Ok(changed.networks)
     }
 
     /// Allocates the requested addresses, and one for each remaining address family.

@@ -183,8 +183,8 @@ impl AssignmentSet {
                 !wanted
             }
         };
-        // A terminal task stays assigned until it is deleted, so that the node keeps its logs.
-        let has_node = task.status.state >= TaskState::Assigned;
+        // A terminal task stays assigned until it is deleted, so that the node keeps its logs. So does a renewed one.
+        let has_node = task.status.state >= TaskState::Assigned || task.status.run > 0;
         let assigned = task.node_id.filter(|_| has_node).map(|_| {
             Item::Task(Box::new(AssignedTask { task: task.clone(), secrets: Vec::new(), configs: Vec::new(), drained }))
         });

@@ -93,7 +93,7 @@ fn update_status(tx: &mut Tx, node: NodeId, id: TaskId, status: &TaskStatus) -> 
         now.ports.truncate(task.endpoint.as_ref().map_or(0, |endpoint| endpoint.ports.len()));
         now.cut_texts();
         let may = if is_same { now != task.status } else { Actor::Agent.may_move(task.status.state, status.state) };
-        (task.node_id == Some(node) && may).then_some(now)
+        (task.node_id == Some(node) && task.status.run == status.run && may).then_some(now)
     };
     let Some(now) = tx.tasks().get(id).and_then(|task| taken(task)) else { return Ok(()) };
     tx.modify::<Task>(id, |task| task.status = now)

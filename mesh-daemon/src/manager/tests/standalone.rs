@@ -5,7 +5,7 @@ use crate::cluster::rpc::{Code, RpcError};
 use crate::manager::standalone::execute;
 use crate::model::network::NetworkSpec;
 use crate::model::service::{Port, PublishMode};
-use crate::model::standalone::{Attachment, ContainerRequest, Standalone};
+use crate::model::standalone::{Attachment, ContainerChange, ContainerRequest, Standalone};
 use crate::model::task::TaskStatus;
 
 const ID: TaskId = TaskId::from_u128(7);
@@ -137,4 +137,64 @@ fn those_of_one_node_have_a_share_of_the_store() {
     let refused = (0..20).find_map(|number| Some((number, ask(&mut world, 1, large(number)).err()?.code)));
     assert_eq!(refused, Some((11, Code::ResourceExhausted)));
     ask(&mut world, 2, large(20)).unwrap();
+}
+
+fn change(world: &mut Fixture, change: ContainerChange) -> Result<TaskStatus, RpcError> {
+    ask(world, 2, ContainerRequest::Change(ID, change))
+}
+
+fn front(addresses: &[std::net::IpAddr]) -> Attachment {
+    Attachment { network: "front".to_owned(), addresses: addresses.to_vec(), ..Attachment::default() }
+}
+
+#[test]
+fn a_stopped_container_gives_up_its_address_and_is_renewed_once() {
+    let mut world = with_networks();
+    ask(&mut world, 2, ContainerRequest::Make(Box::new(wanted("front", false)))).unwrap();
+    let address = world.tasks()[0].networks[0].addresses[0];
+    world.end(ID, TaskState::Complete);
+    let other = Standalone { id: TaskId::from_u128(8), networks: vec![front(&[address.address])], ..wanted("", false) };
+    ask(&mut world, 1, ContainerRequest::Make(Box::new(other))).unwrap();
+    for _ in 0..2 {
+        change(&mut world, ContainerChange::Renew(0)).unwrap();
+    }
+    let view = world.store.view();
+    let task = view.tasks().get(ID).unwrap();
+    assert_eq!((task.status.run, task.status.state), (1, TaskState::Ready));
+    assert_ne!(task.networks[0].addresses[0], address);
+    assert_eq!(view.tasks().get(TaskId::from_u128(8)).unwrap().networks[0].addresses, [address]);
+}
+
+#[test]
+fn links_keep_their_numbers_and_a_refused_network_leaves_no_trace() {
+    let mut world = with_networks();
+    let in_bridge = Standalone { networks: Vec::new(), ..wanted("", false) };
+    ask(&mut world, 2, ContainerRequest::Make(Box::new(in_bridge))).unwrap();
+    change(&mut world, ContainerChange::Connect(front(&[[192, 0, 2, 1].into()]))).unwrap();
+    assert_eq!(world.tasks()[0].options.allocation_error, "address 192.0.2.1 is not available in network front");
+    change(&mut world, ContainerChange::Connect(front(&[]))).unwrap();
+    let attached = world.tasks()[0].networks[0].clone();
+    assert_eq!((attached.link, world.tasks()[0].bridge_link()), (Some(1), Some(0)));
+    for network in ["front", "bridge", "closed", "host"] {
+        let refused =
+            change(&mut world, ContainerChange::Connect(Attachment { network: network.to_owned(), ..front(&[]) }));
+        assert_eq!(refused.unwrap_err().code, Code::PermissionDenied, "{network}");
+    }
+    world.new_leader();
+    change(&mut world, ContainerChange::Disconnect("bridge".to_owned())).unwrap();
+    assert_eq!((&world.tasks()[0].networks[0], world.tasks()[0].bridge_link()), (&attached, None));
+    change(&mut world, ContainerChange::Disconnect("front".to_owned())).unwrap();
+    change(&mut world, ContainerChange::Connect(front(&[attached.addresses[0].address]))).unwrap();
+    assert_eq!(world.tasks()[0].networks[0].addresses, attached.addresses, "the address was released");
+}
+
+#[test]
+fn a_swarm_with_older_nodes_takes_only_plain_containers() {
+    let mut world = with_networks();
+    let cluster = world.store.view().cluster().unwrap().id;
+    world.write(|tx| tx.modify::<crate::model::cluster::Cluster>(cluster, |cluster| cluster.format = 3));
+    let with_options = ContainerRequest::MakeWith(Box::new(wanted("front", false)), Default::default());
+    assert_eq!(ask(&mut world, 2, with_options).unwrap_err().code, Code::FailedPrecondition);
+    ask(&mut world, 2, ContainerRequest::Make(Box::new(wanted("front", false)))).unwrap();
+    assert_eq!(change(&mut world, ContainerChange::Renew(0)).unwrap_err().code, Code::FailedPrecondition);
 }

@@ -151,14 +151,16 @@ impl DockerRuntime {
     }
 
     async fn run(&self, id: &ContainerId) -> Result<Started, RuntimeError> {
-        let state = self.status(id).await?.state;
-        if let State::Exited(_) = state {
+        if let State::Exited(_) = self.status(id).await?.state {
             return Err(RuntimeError::State { id: id.clone(), why: "has exited and cannot be restarted" });
         }
-        if state == State::Created {
-            let started = self.docker.start_container(&id.0, None::<StartContainerOptions>).await;
-            started.map_err(|error| of(id, "start", error))?;
-        }
+        self.launch(id).await
+    }
+
+    async fn launch(&self, id: &ContainerId) -> Result<Started, RuntimeError> {
+        // The engine answers 304 for a running container, which is no error.
+        let started = self.docker.start_container(&id.0, None::<StartContainerOptions>).await;
+        started.map_err(|error| of(id, "start", error))?;
         let pid = match self.status(id).await?.state {
             State::Running { pid, .. } => pid,
             // The container has already exited.
@@ -375,6 +377,10 @@ impl Runtime for DockerRuntime {
 
     fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started> {
         Box::pin(self.run(id))
+    }
+
+    fn relaunch<'a>(&'a self, id: &'a ContainerId, _: &'a Container) -> RuntimeFuture<'a, Started> {
+        Box::pin(self.launch(id))
     }
 
     fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit> {

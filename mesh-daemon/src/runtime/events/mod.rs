@@ -127,6 +127,16 @@ impl RuntimeWithEvents {
         }
     }
 
+    async fn launch(&self, id: &ContainerId, start: RuntimeFuture<'_, Started>) -> Result<Started, RuntimeError> {
+        self.adopt(id).await;
+        let started = start.await?;
+        let first = self.running().insert(id.clone());
+        if first {
+            self.publish_action(id, ContainerAction::Started).await;
+        }
+        Ok(started)
+    }
+
     async fn died(&self, id: &ContainerId, exit: &Exit) {
         let _guard = self.locker.lock(&id.0).await;
         let first = self.running().remove(id);
@@ -213,15 +223,19 @@ impl Runtime for RuntimeWithEvents {
     }
 
     fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started> {
-        Box::pin(async move {
-            self.adopt(id).await;
-            let started = self.inner.start(id).await?;
-            let first = self.running().insert(id.clone());
-            if first {
-                self.publish_action(id, ContainerAction::Started).await;
-            }
-            Ok(started)
-        })
+        Box::pin(self.launch(id, self.inner.start(id)))
+    }
+
+    fn relaunch<'a>(&'a self, id: &'a ContainerId, container: &'a Container) -> RuntimeFuture<'a, Started> {
+        Box::pin(self.launch(id, self.inner.relaunch(id, container)))
+    }
+
+    fn rename<'a>(&'a self, id: &'a ContainerId, name: &'a str) -> RuntimeFuture<'a, ()> {
+        self.inner.rename(id, name)
+    }
+
+    fn attach_ahead<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
+        self.inner.attach_ahead(id)
     }
 
     fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit> {

@@ -157,6 +157,14 @@ impl ImageStore {
         self.pull(lease, reference, credentials).await
     }
 
+    /// The image of a container, whatever has become of its names.
+    ///
+    /// # Errors
+    /// The stored image is missing or corrupt.
+    pub fn by_manifest(&self, _lease: &Lease, manifest: &Digest) -> Result<Image, ImageError> {
+        manifest::read(&self.0.content, manifest)
+    }
+
     /// Like [`ImageStore::find`], but treats a corrupt or incomplete image as missing.
     fn find_intact(&self, lease: &Lease, reference: &str) -> Result<Option<Image>, ImageError> {
         let has = |layer: &manifest::Layer| self.0.layers.has(layer) || self.0.content.has(&layer.blob);

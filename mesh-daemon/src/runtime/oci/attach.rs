@@ -45,9 +45,22 @@ impl Inner {
     }
 
     pub(super) async fn attach(&self, id: &ContainerId) -> Result<Attached, RuntimeError> {
-        let (from, to) = tokio::io::split(self.connect(id).await?);
-        let input = Input { to, unsent: Vec::new(), ended: false };
-        Ok(Attached { input: Box::pin(input), output: output(from) })
+        self.connect(id).await.map(attached)
+    }
+
+    pub(super) async fn attach_ahead(&self, id: &ContainerId) -> Result<Attached, RuntimeError> {
+        let guard = self.locker.lock(&id.0).await;
+        let (directory, _) = self.record(id)?;
+        if !matches!(directory.phase()?, Phase::Is(State::Exited(_))) {
+            drop(guard);
+            return self.attach(id).await;
+        }
+        if let Entry::Vacant(slot) = self.attach_sockets().entry(id.clone()) {
+            slot.insert(bind(&directory)?);
+        }
+        let failed = |error| RuntimeError::file("attach to the container in", &directory.path)(error);
+        let (_open, path) = short(&directory).map_err(failed)?;
+        UnixStream::connect(path).await.map(attached).map_err(failed)
     }
 
     pub(super) async fn resize(&self, id: &ContainerId, size: Size) -> Result<(), RuntimeError> {
@@ -79,6 +92,12 @@ impl Inner {
         let (_open, path) = short(&directory).map_err(failed)?;
         UnixStream::connect(path).await.map_err(failed)
     }
+}
+
+fn attached(connection: UnixStream) -> Attached {
+    let (from, to) = tokio::io::split(connection);
+    let input = Input { to, unsent: Vec::new(), ended: false };
+    Attached { input: Box::pin(input), output: output(from) }
 }
 
 /// Binds the attach socket, replacing a stale one of an earlier daemon.

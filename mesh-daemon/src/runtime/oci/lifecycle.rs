@@ -100,7 +100,8 @@ impl Inner {
         Ok(id)
     }
 
-    fn make(
+    /// Mounts the file systems and writes the bundle and the record. Keeps what an existing container has written.
+    pub(super) fn make(
         &self,
         directory: &StateDir,
         id: &ContainerId,
@@ -112,7 +113,9 @@ impl Inner {
         check(container)?;
         let init = spec.init.unwrap_or(false).then(|| self.init()).transpose()?;
         make_private(&directory.path)?;
-        rootfs::mount_root(directory, &self.images, image)?;
+        if !rootfs::is_mounted(directory) {
+            rootfs::mount_root(directory, &self.images, image)?;
+        }
         let accounts = rootfs::accounts(directory)?;
         let hostname = bundle::hostname(&id.0, &spec.hostname);
         let mut binds = rootfs::mount_files(directory, container, &hostname, &accounts)?;
@@ -130,8 +133,10 @@ impl Inner {
             host: &self.host,
         };
         state_dir::write(&directory.configuration(), &bundle::configuration(&parts)?)?;
-        nix::unistd::mkfifo(&directory.alive(), Mode::from_bits_truncate(0o600))
-            .map_err(|errno| RuntimeError::file("create", &directory.alive())(errno.into()))?;
+        if !directory.alive().exists() {
+            nix::unistd::mkfifo(&directory.alive(), Mode::from_bits_truncate(0o600))
+                .map_err(|errno| RuntimeError::file("create", &directory.alive())(errno.into()))?;
+        }
         let check = Check::of(spec.healthcheck.as_ref(), image.config.healthcheck.as_ref());
         let signals = [spec.stop_signal.as_str(), image.config.stop_signal.as_deref().unwrap_or_default(), "SIGTERM"];
         let config = self.shim_config(id, container)?;
@@ -149,7 +154,7 @@ impl Inner {
             command: bundle::command(spec, &image.config)?,
             ports: image.config.exposed_ports.iter().flat_map(|ports| ports.keys().cloned()).collect(),
             tty: spec.tty,
-            created: (self.clock)(),
+            created: state_dir::read_if_valid::<Record>(&directory.record()).map_or_else(self.clock, |old| old.created),
             stop_signal: signals.into_iter().find(|name| signal::parse(name).is_ok()).unwrap_or_default().to_owned(),
             grace_ms: u64::try_from(spec.stop_grace().as_millis()).unwrap_or(u64::MAX),
             check,
@@ -182,6 +187,11 @@ impl Inner {
 
     pub(super) async fn start(self: &Arc<Self>, id: &ContainerId) -> Result<Started, RuntimeError> {
         let _guard = self.locker.lock(&id.0).await;
+        self.start_locked(id).await
+    }
+
+    /// The caller holds the container's lock.
+    pub(super) async fn start_locked(self: &Arc<Self>, id: &ContainerId) -> Result<Started, RuntimeError> {
         let (directory, record) = self.record(id)?;
         match directory.phase()? {
             Phase::Is(State::Created) => {}

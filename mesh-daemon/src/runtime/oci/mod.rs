@@ -17,6 +17,7 @@ mod exec;
 mod exit_cache;
 mod lifecycle;
 mod logs;
+mod relaunch;
 mod rootfs;
 mod runtime_cli;
 pub mod shim;
@@ -367,6 +368,18 @@ impl Runtime for OciRuntime {
 
     fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started> {
         Box::pin(self.0.start(id))
+    }
+
+    fn relaunch<'a>(&'a self, id: &'a ContainerId, container: &'a Container) -> RuntimeFuture<'a, Started> {
+        Box::pin(self.0.relaunch(id, container))
+    }
+
+    fn rename<'a>(&'a self, id: &'a ContainerId, name: &'a str) -> RuntimeFuture<'a, ()> {
+        Box::pin(self.0.rename(id, name))
+    }
+
+    fn attach_ahead<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
+        Box::pin(self.0.attach_ahead(id))
     }
 
     fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit> {

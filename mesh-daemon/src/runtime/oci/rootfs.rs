@@ -140,13 +140,29 @@ fn options_of(words: &[&str]) -> Vec<String> {
     words.iter().map(|word| (*word).to_owned()).collect()
 }
 
+/// Whether the overlay is mounted. It is not after a reboot.
+pub(super) fn is_mounted(directory: &StateDir) -> bool {
+    use std::os::unix::fs::MetadataExt as _;
+    let device = |path| fs::metadata(path).map(|of| of.dev());
+    matches!((device(directory.rootfs()), device(directory.bundle())), (Ok(root), Ok(parent)) if root != parent)
+}
+
+/// Unmounts the generated files and the volumes that have a mount of their own.
+pub(super) fn unmount_sources(directory: &StateDir) -> Result<(), RuntimeError> {
+    let of_volumes = fs::read_dir(directory.mounts()).into_iter().flatten().flatten().map(|entry| entry.path());
+    for mounted in of_volumes {
+        secret_files::unmount(&mounted)?;
+        // The next mount creates its mount point, and reports one that is left.
+        let _ = fs::remove_dir(&mounted).or_else(|_| fs::remove_file(&mounted));
+    }
+    secret_files::unmount(&directory.files())
+}
+
 /// Unmounts and removes everything of a container.
 pub(super) fn remove(directory: &StateDir) -> Result<(), RuntimeError> {
     // Unmount first: deleting through the mount of a network share would destroy shared data.
-    let of_volumes = fs::read_dir(directory.mounts()).into_iter().flatten().flatten().map(|entry| entry.path());
-    for mounted in [directory.rootfs(), directory.files()].into_iter().chain(of_volumes) {
-        secret_files::unmount(&mounted)?;
-    }
+    secret_files::unmount(&directory.rootfs())?;
+    unmount_sources(directory)?;
     match fs::remove_dir_all(&directory.path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(RuntimeError::file("remove", &directory.path)(error))

@@ -37,6 +37,7 @@ fn attached(number: u128, node: u128, state: TaskState) -> Task {
     let address = Cidr { address: [10, 0, 0, u8::try_from(number).unwrap()].into(), prefix: 24 };
     task.networks = vec![NetworkAttachment {
         network_id: NetworkId::from_u128(1),
+        link: None,
         addresses: vec![address],
         aliases: Vec::new(),
         driver_options: BTreeMap::new(),

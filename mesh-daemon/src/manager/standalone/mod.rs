@@ -1,5 +1,7 @@
 //! Standalone containers: tasks without a service, which a node creates and removes for its user.
 
+mod change;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,11 +10,12 @@ use jiff::Timestamp;
 
 use super::action::Action;
 use crate::cluster::rpc::{Code, RpcError};
+use crate::model::format;
 use crate::model::id::{NodeId, TaskId};
 use crate::model::meta::Annotations;
 use crate::model::network::{HOST, Network};
 use crate::model::service::{Endpoint, EndpointSpec, Port, PublishMode};
-use crate::model::standalone::{Attachment, ContainerRequest, Standalone};
+use crate::model::standalone::{Attachment, ContainerOptions, ContainerRequest, MIN_ID_PREFIX, Standalone};
 use crate::model::state::TaskState;
 use crate::model::task::{NetworkAttachmentSpec, RestartCondition, RestartPolicy, Task, TaskSpec, TaskStatus};
 use crate::store::{Error, Key, Object as _, Store, Tables, Tx, WatchEvent};
@@ -53,16 +56,44 @@ pub async fn execute(
     now: Timestamp,
 ) -> Result<TaskStatus, RpcError> {
     match container_request {
-        ContainerRequest::Make(wanted) => {
-            let view = store.fresh_view().await.map_err(refused)?;
-            let task = task(&view, node, *wanted, now)?;
-            let made = store.update(|tx| make(tx, node, &task)).await;
-            made.map_err(refused).map(|()| task.status)
+        ContainerRequest::Make(wanted) => create(store, node, *wanted, ContainerOptions::default(), now).await,
+        ContainerRequest::MakeWith(wanted, options) => {
+            check_format(store).await?;
+            create(store, node, *wanted, options, now).await
+        }
+        ContainerRequest::Change(task, change) => {
+            check_format(store).await?;
+            change::execute(store, node, task, &change, now).await
         }
         ContainerRequest::Start(task) => set_desired_state(store, node, task, TaskState::Running, now).await,
         ContainerRequest::Remove(task) => set_desired_state(store, node, task, TaskState::Remove, now).await,
-        ContainerRequest::Watch(task, least) => watch(store, node, task, least).await,
+        ContainerRequest::Watch(task, least) => {
+            // Return an allocation error instead of waiting.
+            let is_reached = |task: &Task| task.status.state >= least || !task.status.err.is_empty();
+            Ok(watch(store, node, task, is_reached).await?.status.clone())
+        }
     }
+}
+
+async fn create(
+    store: &Store,
+    node: NodeId,
+    wanted: Standalone,
+    options: ContainerOptions,
+    now: Timestamp,
+) -> Result<TaskStatus, RpcError> {
+    let view = store.fresh_view().await.map_err(refused)?;
+    let task = Task { options, ..task(&view, node, wanted, now)? };
+    let made = store.update(|tx| make(tx, node, &task)).await;
+    made.map_err(refused).map(|()| task.status)
+}
+
+/// Refuses options and changes while the swarm has nodes that would ignore them.
+async fn check_format(store: &Store) -> Result<(), RpcError> {
+    let view = store.fresh_view().await.map_err(refused)?;
+    let Some(cluster) = view.cluster() else { return Ok(()) };
+    let allowed = cluster.may_write(format::CONTAINER_CHANGES, view.nodes().iter().map(AsRef::as_ref));
+    allowed.map_err(|why| RpcError::new(Code::FailedPrecondition, format!("container request refused: {why}")))
 }
 
 fn refused(error: Error) -> RpcError {
@@ -117,7 +148,11 @@ fn ports_are_free(view: &Tables, wanted: &[Port]) -> Result<(), RpcError> {
 
 fn attachment(view: &Tables, wanted: &Attachment) -> Result<NetworkAttachmentSpec, RpcError> {
     let name = &wanted.network;
-    let by_id = || name.parse().ok().and_then(|id| view.networks().get(id));
+    let by_id = || {
+        let mut found =
+            view.networks().iter().filter(|it| name.len() >= MIN_ID_PREFIX && it.id.to_string().starts_with(name));
+        found.next().filter(|_| found.next().is_none())
+    };
     let network = if name == HOST {
         Network::host()
     } else {
@@ -139,7 +174,12 @@ fn attachment(view: &Tables, wanted: &Attachment) -> Result<NetworkAttachmentSpe
 
 /// Checks the node's limits on count and size.
 fn check_quota(view: &Tables, node: NodeId, new: &Task) -> Result<(), Error> {
-    let there = || view.tasks().by_key(Key::Node(node)).map(AsRef::as_ref).filter(|task| task.service_id.is_none());
+    let there = || {
+        view.tasks()
+            .by_key(Key::Node(node))
+            .map(AsRef::as_ref)
+            .filter(|task| task.service_id.is_none() && task.id != new.id)
+    };
     if there().count() >= MAX_OF_NODE {
         return Err(Error::Refused(format!("this node has {MAX_OF_NODE} standalone containers already: remove some")));
     }
@@ -184,19 +224,24 @@ async fn set_desired_state(
     Ok(status)
 }
 
-async fn watch(store: &Store, node: NodeId, task: TaskId, least: TaskState) -> Result<TaskStatus, RpcError> {
+/// Returns the task once it satisfies the condition, or after [`WATCH_TIMEOUT`].
+async fn watch(
+    store: &Store,
+    node: NodeId,
+    task: TaskId,
+    is_reached: impl Fn(&Task) -> bool,
+) -> Result<Arc<Task>, RpcError> {
     let (mut view, mut watch) = store.watch();
     let until = tokio::time::sleep(WATCH_TIMEOUT);
     tokio::pin!(until);
     loop {
-        let status = &owned_task(&view, node, task)?.status;
-        // Return an allocation error instead of waiting.
-        if status.state >= least || !status.err.is_empty() {
-            return Ok(status.clone());
+        let current = Arc::clone(owned_task(&view, node, task)?);
+        if is_reached(&current) {
+            return Ok(current);
         }
         let watch_event = tokio::select! {
             watch_event = watch.next() => watch_event,
-            () = &mut until => return Ok(status.clone()),
+            () = &mut until => return Ok(current),
         };
         match watch_event {
             Some(WatchEvent::Transaction(transaction)) => view = Arc::clone(&transaction.view),

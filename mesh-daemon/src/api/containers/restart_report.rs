@@ -1,0 +1,36 @@
+//! Restart policies and pending restarts in `docker ps` and `docker inspect`. To the runtime such a container has exited.
+
+use super::runs::restarts;
+use crate::api::{Shared, types};
+use crate::model::standalone::Restart;
+use crate::model::task::Task;
+use crate::runtime::Status;
+
+const RESTARTING: &str = "restarting";
+
+/// Completes a list entry.
+pub(super) fn in_summary(api: &Shared, one: &Status, mut summary: types::ContainerSummary) -> types::ContainerSummary {
+    if restarts(api, one).is_pending {
+        RESTARTING.clone_into(&mut summary.state);
+        summary.status = format!("Restarting{}", summary.status.strip_prefix("Exited").unwrap_or_default());
+    }
+    summary
+}
+
+/// Completes the details.
+pub(super) fn in_details(api: &Shared, one: &Status, task: Option<&Task>, details: &mut types::ContainerDetails) {
+    let (name, limit) = match task.map(|task| task.options.restart).unwrap_or_default() {
+        Restart::No => ("no", 0),
+        Restart::Always => ("always", 0),
+        Restart::UnlessStopped => ("unless-stopped", 0),
+        Restart::OnFailure(limit) => ("on-failure", limit),
+    };
+    let policy = &mut details.host_config.restart_policy;
+    (policy.name, policy.maximum_retry_count) = (name.to_owned(), limit.into());
+    let restarts = restarts(api, one);
+    details.restart_count = restarts.count.into();
+    if restarts.is_pending {
+        RESTARTING.clone_into(&mut details.state.status);
+        (details.state.running, details.state.restarting) = (true, true);
+    }
+}

@@ -1,0 +1,66 @@
+//! Changes of an existing container: another start with the same writable layer, and another name.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::sync::Arc;
+
+use super::lifecycle::{health_file, probes_file};
+use super::state_dir::{self, Phase, Record, StateDir};
+use super::volumes::Mounted;
+use super::{Inner, blocking, rootfs};
+use crate::runtime::{Container, ContainerId, RuntimeError, Started, State};
+
+impl Inner {
+    /// Rebuilds the bundle and the mounts, which a reboot or new addresses outdate, and starts the container.
+    pub(super) async fn relaunch(
+        self: &Arc<Self>,
+        id: &ContainerId,
+        container: &Container,
+    ) -> Result<Started, RuntimeError> {
+        let guard = self.locker.lock(&id.0).await;
+        let (directory, record) = self.record(id)?;
+        match directory.phase()? {
+            Phase::Is(State::Running { .. }) => return self.start_locked(id).await,
+            Phase::Is(State::Created | State::Exited(_)) => {}
+            Phase::Lost => self.control.delete(id).await?,
+        }
+        self.health_watches().remove(id);
+        let lease = self.images.lease().await;
+        let (inner, container) = (Arc::clone(self), container.clone());
+        let rebuild = move || {
+            let image = inner.images.by_manifest(&lease, &record.manifest)?;
+            rootfs::unmount_sources(&directory)?;
+            inner.make(&directory, &record.id, &container, &image, &mut Mounted::default())?;
+            forget_process(&directory)?;
+            // The lock is held until here even if the caller is cancelled.
+            Ok(guard)
+        };
+        let _guard = blocking(rebuild).await.inspect_err(|_| self.close_attach_socket(id))?;
+        self.start_locked(id).await
+    }
+
+    pub(super) async fn rename(&self, id: &ContainerId, name: &str) -> Result<(), RuntimeError> {
+        let guard = self.locker.lock(&id.0).await;
+        let (directory, record) = self.record(id)?;
+        let record = Record { name: name.to_owned(), ..record };
+        blocking(move || {
+            let _guard = guard;
+            state_dir::write(&directory.record(), &record)
+        })
+        .await
+    }
+}
+
+/// Returns a container to the created state. The exit goes last, so that it never looks lost in between.
+fn forget_process(directory: &StateDir) -> Result<(), RuntimeError> {
+    let of_shim = [directory.lock(), directory.shim(), directory.running(), directory.exit()];
+    for path in [health_file(directory), probes_file(directory)].into_iter().chain(of_shim) {
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                return Err(RuntimeError::file("remove", &path)(error));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,139 @@
+//! Standalone containers over time: further starts, restart policies, changing networks, and ports at one address.
+
+use std::net::Ipv4Addr;
+
+use harness::Transport;
+use harness::clients::ask;
+use harness::nodes::Nodes;
+
+use super::{IMAGE, swarm, turn};
+
+const MANAGER: usize = 0;
+const WORKER: usize = 1;
+const STATE: &str = "{{.State.Status}}/{{.RestartCount}}";
+
+/// Splits a command line at spaces. The rest after `-c` is one word.
+fn words(line: &str) -> Vec<&str> {
+    let (head, script) = line.split_once(" -c ").map_or((line, None), |(head, script)| (head, Some(["-c", script])));
+    head.split(' ').map(|word| if word == "IMAGE" { IMAGE } else { word }).chain(script.into_iter().flatten()).collect()
+}
+
+#[track_caller]
+fn docker(nodes: &Nodes, line: &str) -> String {
+    nodes.docker(WORKER, &words(line)).unwrap()
+}
+
+#[track_caller]
+fn assert_refused(nodes: &Nodes, line: &str, reason: &str) {
+    let refused = nodes.nodes[WORKER].refused(&words(line)).unwrap();
+    assert!(refused.contains(reason), "{line}: {refused}");
+}
+
+#[track_caller]
+fn until_printed(nodes: &Nodes, node: usize, line: &str, expected: &str) {
+    let has = |nodes: &Nodes| {
+        let printed = nodes.docker(node, &words(line))?;
+        anyhow::ensure!(printed.contains(expected), "{printed}");
+        Ok(true)
+    };
+    nodes.until(&format!("`{line}` prints {expected}"), has).unwrap();
+}
+
+#[track_caller]
+fn until_reached(nodes: &Nodes, node: usize, from: &str, to: &str) {
+    until_printed(nodes, node, &format!("exec {from} /bin/sh -c echo | nc -w 1 {to} 7000"), "\"peer\":\"10.0.");
+}
+
+#[track_caller]
+fn until_published(nodes: &Nodes) {
+    let host = &nodes.nodes[WORKER].host;
+    let answer = |nodes: &Nodes| {
+        ask(&host.ns, Transport::Tcp, Ipv4Addr::LOCALHOST, 8081)?;
+        ask(&host.ns, Transport::Udp, Ipv4Addr::LOCALHOST, 8081)?;
+        ask(&nodes.bed.clients[0].ns, Transport::Tcp, host.ip4, 8082).map(|_| true)
+    };
+    nodes.until("the ports answer", answer).unwrap();
+}
+
+#[test]
+fn containers_start_again_change_networks_and_return_after_a_reboot() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 1);
+    nodes.docker(MANAGER, &words("network create -d overlay --attachable front")).unwrap();
+    nodes.docker(MANAGER, &words("create --name peer --network none IMAGE")).unwrap();
+    nodes.docker(MANAGER, &words("network connect front peer")).unwrap();
+    nodes.docker(MANAGER, &words("start peer")).unwrap();
+    layer_and_logs_are_kept(&nodes);
+    ports_answer_only_at_their_address(&nodes);
+    networks_change(&nodes);
+    policies_outlast_a_reboot(&mut nodes);
+}
+
+fn layer_and_logs_are_kept(nodes: &Nodes) {
+    let count = "echo -n x >>/runs; read runs </runs; echo $runs; exit ${#runs}";
+    docker(nodes, &format!("run -d --name job --restart on-failure:2 --entrypoint /bin/sh IMAGE -c {count}"));
+    until_printed(nodes, WORKER, &format!("inspect -f {STATE}/{{{{.State.ExitCode}}}} job"), "exited/2/3");
+    let policy = "inspect -f {{.HostConfig.RestartPolicy.Name}}:{{.HostConfig.RestartPolicy.MaximumRetryCount}} job";
+    assert_eq!(docker(nodes, policy), "on-failure:2");
+    docker(nodes, "update --restart no job");
+    let again = nodes.nodes[WORKER].command(&words("start -a job")).attempt().unwrap();
+    assert_eq!((again.status.code(), again.stdout.as_str()), (Some(4), "xxxx\n"), "{}", again.stderr);
+    assert_eq!(docker(nodes, "logs job"), "x\nxx\nxxx\nxxxx");
+    docker(nodes, "update --restart unless-stopped job");
+    docker(nodes, "restart job");
+    until_printed(nodes, WORKER, "ps --filter status=restarting --format {{.Status}}", "Restarting (");
+    docker(nodes, "stop job");
+    assert_eq!(docker(nodes, "inspect -f {{.State.Status}} job"), "exited");
+}
+
+fn ports_answer_only_at_their_address(nodes: &Nodes) {
+    let (host, client) = (&nodes.nodes[WORKER].host, &nodes.bed.clients[0]);
+    let ports = format!("-p 127.0.0.1:8081:7000 -p 127.0.0.1:8081:7000/udp -p {}:8082:7000", host.ip4);
+    docker(nodes, &format!("run -d --name box --restart unless-stopped {ports} IMAGE"));
+    assert_eq!(docker(nodes, "port box 7000/udp"), "127.0.0.1:8081");
+    until_published(nodes);
+    assert!(ask(&client.ns, Transport::Tcp, host.ip4, 8081).is_err());
+    assert!(ask(&client.ns, Transport::Tcp, host.ip6, 8082).is_err());
+    assert_refused(nodes, "run --rm -p 127.0.0.1:8081:7000 IMAGE", "is in use");
+    assert_refused(nodes, &format!("run --rm -p {}:8083:7000 IMAGE", client.ip4), "not an address of this node");
+}
+
+fn networks_change(nodes: &Nodes) {
+    assert_refused(nodes, "network connect --ip 10.200.0.1 front box", "is not available in network front");
+    docker(nodes, "network connect --alias shop front box");
+    until_reached(nodes, MANAGER, "peer", "shop");
+    docker(nodes, "network disconnect bridge box");
+    assert_eq!(docker(nodes, "exec box /bin/sh -c cd /sys/class/net; echo eth*"), "eth1");
+    until_reached(nodes, WORKER, "box", "peer");
+    until_published(nodes);
+    let events = "events --since 1 --until 0s --filter type=network --format {{.Action}}:{{.Actor.Attributes.name}}";
+    until_printed(nodes, WORKER, events, "connect:front\ndisconnect:bridge");
+    let pid = docker(nodes, "inspect -f {{.State.Pid}} box");
+    docker(nodes, "restart -t 0 box");
+    assert_ne!(docker(nodes, "inspect -f {{.State.Pid}} box"), pid);
+    until_reached(nodes, WORKER, "box", "peer");
+    docker(nodes, "rename box store");
+    until_reached(nodes, MANAGER, "peer", "store");
+}
+
+fn policies_outlast_a_reboot(nodes: &mut Nodes) {
+    docker(nodes, "exec store /bin/sh -c echo kept >/note");
+    docker(nodes, "run -d --name ever --restart always IMAGE");
+    docker(nodes, "kill ever");
+    assert_eq!(docker(nodes, &format!("inspect -f {STATE} ever")), "exited/0");
+    docker(nodes, "network connect front ever");
+    let job = format!("inspect -f {STATE}/{{{{.State.FinishedAt}}}} job");
+    let stopped = docker(nodes, &job);
+    let worker = &mut nodes.nodes[WORKER];
+    worker.kill_all().unwrap();
+    for mounted in worker.mounts().unwrap() {
+        nix::mount::umount2(&mounted, nix::mount::MntFlags::MNT_DETACH).unwrap();
+    }
+    worker.start().unwrap();
+    until_reached(nodes, WORKER, "store", "ever");
+    until_published(nodes);
+    assert_eq!(docker(nodes, "exec store /bin/sh -c read note </note; echo $note"), "kept");
+    assert_eq!(docker(nodes, &job), stopped);
+    docker(nodes, "rm -f job store ever");
+    assert_eq!(docker(nodes, "ps -aq"), "");
+}
