@@ -64,7 +64,8 @@ pub(super) fn status(id: ContainerId, response: ContainerInspectResponse) -> Sta
         }),
     };
     Status {
-        id,
+        // The engine also finds a container by its name or an id prefix.
+        id: response.id.map_or(id, ContainerId),
         task: labels.get(TASK).and_then(|task| task.parse().ok()),
         name: response.name.unwrap_or_default().trim_start_matches('/').to_owned(),
         labels: labels.into_iter().collect(),
