@@ -152,7 +152,7 @@ fn verbose(tables: &Tables, here: &LocalNetworks, network: &Network) -> types::N
 }
 
 /// Validates and converts a create request. Returns the spec and a warning, which may be empty.
-fn checked_spec(api: &Shared, mut request: types::NetworkCreateRequest) -> Result<(NetworkSpec, String), Error> {
+fn checked_spec(api: &Shared, mut request: types::NetworkCreateRequest) -> Result<NetworkSpec, Error> {
     if request.name.is_empty() {
         return Err(Error::bad("network name cannot be empty"));
     }
@@ -170,12 +170,12 @@ fn checked_spec(api: &Shared, mut request: types::NetworkCreateRequest) -> Resul
     if api.store().is_err() && api.cluster.local().node_state == LocalNodeState::Outside {
         return Err(Error::internal(Error::NotInSwarm.to_string()));
     }
-    Ok((convert::network_spec(&request)?, warning))
+    convert::network_spec(&request)
 }
 
 /// Checks a create request without storing it or allocating its subnets.
 pub(super) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, Error> {
-    let (spec, _) = checked_spec(&api, body::parse(&body::read(body).await?)?)?;
+    let spec = checked_spec(&api, body::parse(&body::read(body).await?)?)?;
     if spec.is_encrypted() {
         check_encrypted(&spec, &api.store()?.view())?;
     }
@@ -189,7 +189,7 @@ pub(super) async fn create(State(api): Api, sent: Request) -> Result<Response, E
     if let Some(socket) = api.cluster.engine().filter(|_| !["", "overlay"].contains(&request.driver.as_str())) {
         return engine::forward(&api, &socket, Request::from_parts(head, Body::from(bytes))).await;
     }
-    let (spec, warning) = checked_spec(&api, request)?;
+    let spec = checked_spec(&api, request)?;
     let id = NetworkId::from_u128(api.cluster.random());
     api.update(|tx| {
         if spec.is_encrypted() {
