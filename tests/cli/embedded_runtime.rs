@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use super::api::ask;
 use super::containers::{attempt, docker, shell};
 
-/// Reports signal 35 and exits at signal 37.
-const TRAPS: &str = "trap 'echo got 35' 35; trap 'exit 7' 37; echo ready; while true; do sleep 0.1; done";
+/// Reports signal 35 and exits at signals 37 and 38.
+const TRAPS: &str = "trap 'echo got 35' 35; trap 'exit 7' 37; trap 'echo got 38; exit 8' 38; echo ready; while true; do sleep 0.1; done";
 
 #[track_caller]
 fn assert_refused(node: &Node, line: &str, expected: &str) {
@@ -44,6 +44,10 @@ fn signals_copies_execs_and_refusals_match_docker() {
     check_refusals(node, &dir);
     check_signals(&nodes, node);
 
+    // As after a reboot.
+    let root = node.mounts().unwrap().into_iter().find(|path| path.ends_with("rootfs")).unwrap();
+    nix::mount::umount2(&root, nix::mount::MntFlags::MNT_DETACH).unwrap();
+    docker(node, &format!("cp box:/bin/sh {dir}/sh"));
     docker(node, &format!("cp box:/data {dir}/out"));
     docker(node, &format!("cp box:/new/file {dir}/out/file"));
     assert_eq!(["out/in", "out/bound/in", "out/file"].map(read), ["hello"; 3]);
@@ -65,6 +69,20 @@ fn check_signals(nodes: &Nodes, node: &Node) {
     }
     docker(node, "stop box");
     assert_eq!(docker(node, "wait box"), "7");
+    let until_ready = |runs| {
+        nodes.until("its traps are set", |_| Ok(docker(node, "logs box").matches("ready").count() == runs)).unwrap()
+    };
+    docker(node, "start box");
+    until_ready(2);
+    // The CLI sends this parameter only with a newer API version than that of the harness.
+    let post = |request: &str| ask(&node.socket(), "POST", &format!("/containers/box/{request}"), "").status;
+    assert_eq!(post("stop?signal=NOSUCH"), 400);
+    assert_eq!(post("restart?signal=38"), 204);
+    until_logged("got 38");
+    until_ready(3);
+    check_device_as_group_file(node);
+    assert_eq!(post("stop?signal=SIGRTMIN%2B4"), 204);
+    assert_eq!(docker(node, "wait box"), "8");
 }
 
 /// Creates and starts an exec; returns the body of the response.
@@ -90,7 +108,10 @@ fn check_isolation(node: &Node) {
     let script = "mknod /null c 1 3 && echo >/null && mknod /other c 60 0 && echo made && cat /other";
     let devices = attempt(node, &["exec", "box", "sh", "-c", script]);
     assert!(devices.stdout == "made\n" && devices.stderr.contains("Operation not permitted"), "{devices}");
-    // The daemon reads this file for an exec, and would fail with ENXIO if it opened the device.
+}
+
+/// The daemon reads /etc/group for an exec, and would fail with ENXIO if it opened the device. No process starts after this.
+fn check_device_as_group_file(node: &Node) {
     node.docker(&["exec", "box", "sh", "-c", "mknod /etc/group c 60 0"]).unwrap();
     let body = exec(node, &json!({"User": "0:nosuch", "Cmd": ["sh"]}), &json!({}));
     assert!(body.contains("the image has no group"), "{body}");

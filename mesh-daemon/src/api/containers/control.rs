@@ -40,16 +40,45 @@ pub(in crate::api) async fn stop(
 ) -> Result<Response, Error> {
     let one = find(&api, &name).await?;
     let grace = params.get("t").map(grace).transpose()?;
+    let signal = stop_signal(&params)?;
     let was_active = cancel_restarts(&api, &one).await;
     let mut response = if was_active { StatusCode::NO_CONTENT } else { StatusCode::NOT_MODIFIED }.into_response();
     if is_running(&api, &one.id).await {
         match api.cluster.engine() {
             Some(socket) => response = engine::forward(&api, &socket, request).await?,
-            None => drop(api.runtime().shutdown(&one.id, grace).await.map_err(|error| runtime_error(&error))?),
+            None => shutdown(&api, &one, signal, grace).await?,
         }
     }
     until_released(&api, &one).await;
     Ok(response)
+}
+
+/// The parameter that overrides the container's stop signal.
+pub(super) fn stop_signal(params: &Params) -> Result<Option<&str>, Error> {
+    let name = params.get("signal").unwrap_or_default();
+    signal::check_optional(name).map_err(|error| Error::bad(error.to_string()))?;
+    Ok(Some(name).filter(|name| !name.is_empty()))
+}
+
+/// Stops a container. Signal and grace period default to its own.
+pub(super) async fn shutdown(
+    api: &Shared,
+    one: &Status,
+    signal: Option<&str>,
+    mut grace: Option<Duration>,
+) -> Result<(), Error> {
+    // If the signal cannot be sent, the container has exited or gets its own.
+    if let Some(signal) = signal
+        && api.runtime().kill(&one.id, signal).await.is_ok()
+    {
+        let spec = one.task.and_then(|task| api.cluster.local_task(task)).map(|task| task.spec.container.stop_grace());
+        let period = grace.or(spec).unwrap_or(crate::model::container::STOP_GRACE);
+        if tokio::time::timeout(period, code(api, &one.id)).await.is_ok() {
+            return Ok(());
+        }
+        grace = Some(Duration::ZERO);
+    }
+    api.runtime().shutdown(&one.id, grace).await.map(drop).map_err(|error| runtime_error(&error))
 }
 
 /// Keeps the restart policy from undoing a stop. Returns whether the container was running or about to restart.

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::control::grace;
+use super::control::{grace, shutdown, stop_signal};
 use super::standalone::wait_for_state;
 use super::{Api, find, is_service, unsupported};
 use crate::api::error::Error;
@@ -98,8 +98,16 @@ pub(in crate::api) async fn restart(
 ) -> Result<StatusCode, Error> {
     let (one, _) = find_standalone(&api, &name, "restart").await?;
     let grace = params.get("t").map(grace).transpose()?;
-    let was_active = current(&api, &one).await?.phase == RunPhase::Active;
-    if !was_active {
+    let signal = stop_signal(&params)?;
+    let RunReply { phase, assigned } = current(&api, &one).await?;
+    if phase != RunPhase::Active {
+        start_run(&api, &one).await?;
+    } else if signal.is_some() {
+        if assigned.task.auto_remove {
+            return Err(Error::bad("cannot restart a container that has --rm with --signal: use its own stop signal"));
+        }
+        command(&api, &one, RunCommand::CancelRestarts).await;
+        shutdown(&api, &one, signal, grace).await?;
         start_run(&api, &one).await?;
     } else if command(&api, &one, RunCommand::Restart(grace)).await.is_none_or(|it| it.phase != RunPhase::Active) {
         let ended = until_applied(&api, &one, |task| task.status.state.is_terminal()).await?;

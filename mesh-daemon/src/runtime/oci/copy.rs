@@ -3,15 +3,16 @@
 use std::io;
 use std::path::Path;
 use std::process::Stdio;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use futures_util::stream::{self, StreamExt as _};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 
-use super::Inner;
 use super::container_fs::{CopyAction, CopyRequest, Reply};
 use super::state_dir::{self, Phase, StateDir};
+use super::{Inner, blocking, rootfs};
 use crate::runtime::{ContainerId, FileStream, PathStat, RuntimeError, State};
 
 /// Maximum size of the reply, which holds up to two paths.
@@ -27,11 +28,11 @@ struct CopyProcess {
 impl Inner {
     /// Returns the metadata and a tar archive of a path in a container.
     pub(super) async fn read_files(
-        &self,
+        self: &Arc<Self>,
         id: &ContainerId,
         path: &Path,
     ) -> Result<(PathStat, FileStream), RuntimeError> {
-        let (directory, _) = self.record(id)?;
+        let directory = self.mounted(id).await?;
         let mut inside = self.enter(&directory, path, CopyAction::Read)?;
         let found = inside.reply(id, path).await?;
         let next = |mut inside: CopyProcess| async move {
@@ -52,13 +53,13 @@ impl Inner {
     /// Extracts an archive into a container directory. Files belong to the container's user if requested, otherwise to the
     /// owners in the archive.
     pub(super) async fn write_files(
-        &self,
+        self: &Arc<Self>,
         id: &ContainerId,
         path: &Path,
         mut archive: FileStream,
         as_user: bool,
     ) -> Result<(), RuntimeError> {
-        let (directory, _) = self.record(id)?;
+        let directory = self.mounted(id).await?;
         let owner = if as_user { Some(user(&directory)?) } else { None };
         let mut inside = self.enter(&directory, path, CopyAction::Write(owner))?;
         if let Some(mut input) = inside.child.stdin.take() {
@@ -71,6 +72,27 @@ impl Inner {
             }
         }
         inside.reply(id, path).await.map(drop)
+    }
+
+    /// The container's directory, with its root mounted again after a reboot.
+    async fn mounted(self: &Arc<Self>, id: &ContainerId) -> Result<StateDir, RuntimeError> {
+        let guard = self.locker.lock(&id.0).await;
+        let (directory, record) = self.record(id)?;
+        let (inner, lease) = (Arc::clone(self), self.images.lease().await);
+        blocking(move || {
+            let _guard = guard;
+            if !rootfs::is_mounted(&directory) {
+                // Only a start has the options of these volumes.
+                if std::fs::read_dir(directory.mounts()).is_ok_and(|mut mounts| mounts.next().is_some()) {
+                    let why =
+                        "has volumes with a subpath or driver options, which a reboot has unmounted: start it first";
+                    return Err(RuntimeError::State { id: record.id, why });
+                }
+                rootfs::mount_root(&directory, &inner.images, &inner.images.by_manifest(&lease, &record.manifest)?)?;
+            }
+            Ok(directory)
+        })
+        .await
     }
 
     fn enter(&self, directory: &StateDir, path: &Path, act: CopyAction) -> Result<CopyProcess, RuntimeError> {

@@ -4,7 +4,6 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MsFlags, mount};
@@ -35,9 +34,6 @@ struct BundleMount {
 pub(super) fn enter(root: &Path, action: &CopyAction) -> io::Result<()> {
     // The root is `bundle/rootfs` in the state directory.
     let directory = StateDir { path: root.ancestors().nth(2).unwrap_or(root).to_owned() };
-    if fs::metadata(root)?.dev() == fs::metadata(&directory.path)?.dev() {
-        return Err(io::Error::other("the container's file systems have not been mounted since the node rebooted"));
-    }
     let BundleMounts { mounts } = serde_json::from_slice(&fs::read(directory.configuration())?)?;
     unshare(CloneFlags::CLONE_NEWNS)?;
     set_flags(Path::new("/"), MsFlags::MS_SLAVE | MsFlags::MS_REC)?;
