@@ -17,10 +17,7 @@ pub(super) struct TemplateContext {
 impl TemplateContext {
     pub(super) fn new(task: &Task, description: &NodeDescription) -> Self {
         let id = |id: Option<String>| id.unwrap_or_default();
-        let slot = match task.public_slot() {
-            0 => id(task.node_id.map(|node| node.to_string())),
-            slot => slot.to_string(),
-        };
+        let slot = if task.slot == 0 { id(task.node_id.map(|node| node.to_string())) } else { task.slot.to_string() };
         let fields = BTreeMap::from([
             (".Service.ID", id(task.service_id.map(|service| service.to_string()))),
             (".Service.Name", task.service_name.clone()),
