@@ -142,6 +142,10 @@ impl Faulty {
 fn answer(mut stream: &TcpStream, layout: &Path, manifest: &str, fault: &Mutex<Fault>) {
     let mut request = vec![0; 8192];
     let length = stream.read(&mut request).unwrap_or(0);
+    // Clients try TLS first.
+    if !request[0].is_ascii_uppercase() {
+        return;
+    }
     let request = String::from_utf8_lossy(&request[..length]).to_lowercase();
     let path = request.split(' ').nth(1).unwrap_or_default().to_owned();
     let range = request.lines().find_map(|line| line.strip_prefix("range: bytes=")?.trim_end_matches('-').parse().ok());

@@ -14,7 +14,7 @@ use crate::model::payload::{Payload, PayloadId};
 use crate::model::resources::GenericResource;
 use crate::model::standalone::Bridge;
 use crate::runtime::images::Credentials;
-use crate::runtime::{Container, FileContent, HostNames};
+use crate::runtime::{Container, FileContent, HostNames, PullPolicy};
 
 /// Address of the embedded DNS resolver in a task's namespace, as in Docker.
 pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -105,6 +105,7 @@ pub(super) fn container(
         nameservers,
         host_names,
         credentials: credentials(assigned),
+        pull: if task.service_id.is_some() { PullPolicy::Newer } else { PullPolicy::Missing },
     })
 }
 

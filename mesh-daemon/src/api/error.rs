@@ -215,7 +215,7 @@ pub(super) fn runtime_error(error: &RuntimeError) -> Error {
 fn status_of_image(error: &ImageError) -> StatusCode {
     match error {
         ImageError::Unknown { .. } | ImageError::NotFound { .. } => StatusCode::NOT_FOUND,
-        ImageError::InUse { .. } | ImageError::Busy { .. } => StatusCode::CONFLICT,
+        ImageError::InUse { .. } | ImageError::Busy { .. } | ImageError::Incomplete { .. } => StatusCode::CONFLICT,
         ImageError::Unauthorised { .. } => StatusCode::FORBIDDEN,
         ImageError::Login { .. } => StatusCode::UNAUTHORIZED,
         ImageError::Reference { .. }
@@ -235,6 +235,9 @@ fn status_of_image(error: &ImageError) -> StatusCode {
         | ImageError::Registry { .. }
         | ImageError::LoginStatus { .. }
         | ImageError::Unreachable { .. }
+        | ImageError::Status { .. }
+        | ImageError::TokenServer { .. }
+        | ImageError::Certificate { .. }
         | ImageError::Thread => StatusCode::INTERNAL_SERVER_ERROR,
     }
 }

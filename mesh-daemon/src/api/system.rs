@@ -173,6 +173,7 @@ pub(super) async fn info(State(api): Api) -> Json<types::SystemInfo> {
         os_type: "linux".to_owned(),
         architecture: std::env::consts::ARCH.to_owned(),
         index_server_address: "https://index.docker.io/v1/".to_owned(),
+        registry_config: api.runtime().registry_options().map(super::images::registry_config).unwrap_or_default(),
         ncpu: host.cpus,
         mem_total: host.memory_bytes,
         docker_root_dir: runtime.root,

@@ -14,6 +14,7 @@ use mesh_daemon::datapath::attach::TcMode;
 use mesh_daemon::datapath::features::{self, Feature};
 use mesh_daemon::datapath::{Pins, file_driver, pins, reconcile};
 use mesh_daemon::node::{self, Remote};
+use mesh_daemon::runtime::images::{Mirror, RegistryOptions};
 use mesh_daemon::runtime::oci::{container_fs, shim};
 use mesh_daemon::{cli, config, malloc};
 use tokio::signal::unix::{SignalKind, signal};
@@ -68,9 +69,16 @@ struct NodeArgs {
     /// Docker Engine socket to connect to.
     #[arg(long, default_value = "unix:///var/run/docker.sock")]
     docker_host: String,
-    /// Enable insecure (HTTP) communication with a registry; always enabled for localhost (repeatable).
+    /// Enable insecure registry communication (unverified HTTPS, then HTTP) for a registry or a CIDR range; always enabled
+    /// for localhost (repeatable).
     #[arg(long, value_name = "HOST:PORT")]
     insecure_registry: Vec<String>,
+    /// Preferred registry mirror: URL for Docker Hub, REGISTRY=URL for another registry (repeatable).
+    #[arg(long, value_name = "URL")]
+    registry_mirror: Vec<Mirror>,
+    /// Directory with the CAs and client certificates of registries, in one subdirectory per HOST:PORT.
+    #[arg(long, value_name = "DIRECTORY", default_value = "/etc/docker/certs.d")]
+    registry_certs: PathBuf,
     /// Image disk usage above which unused images are removed, least recently used first (default: 50 GiB).
     #[arg(long, value_name = "BYTES")]
     image_limit: Option<u64>,
@@ -286,7 +294,11 @@ impl NodeArgs {
                 program: self.oci_runtime,
                 state: Some(self.run.join("oci")),
                 image_limit: self.image_limit,
-                insecure_registries: self.insecure_registry,
+                registries: RegistryOptions {
+                    insecure: self.insecure_registry,
+                    mirrors: self.registry_mirror,
+                    certs_dir: Some(self.registry_certs),
+                },
             },
             remote: self.remote.remote(),
             metrics: self.metrics_addr,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use oci_client::Reference;
+use oci_spec::distribution::Reference;
 use tokio::time::{Instant, timeout};
 
 use crate::runtime::RuntimeError;
@@ -72,8 +72,6 @@ impl Registries {
 
 #[cfg(test)]
 mod tests {
-    use oci_client::errors::OciDistributionError;
-
     use super::*;
     use crate::runtime::images::ImageError;
 
@@ -89,7 +87,7 @@ mod tests {
     }
 
     fn silence() -> ImageError {
-        let source = Box::new(OciDistributionError::GenericError(None));
+        let source = Box::new(ImageError::Thread);
         ImageError::Registry { registry: String::new(), reference: String::new(), source }
     }
 

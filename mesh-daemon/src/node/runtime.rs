@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use super::NodeError;
 use crate::runtime::Runtime;
 use crate::runtime::docker::DockerRuntime;
+use crate::runtime::images::RegistryOptions;
 use crate::runtime::oci::{OciOptions, OciRuntime};
 
 /// Who runs containers.
@@ -33,8 +34,8 @@ pub struct RuntimeChoice {
     pub state: Option<PathBuf>,
     /// Total image size in bytes above which unused images are removed. None: the default.
     pub image_limit: Option<u64>,
-    /// Registries that speak HTTP, as `host:port`.
-    pub insecure_registries: Vec<String>,
+    /// How the embedded runtime reaches registries.
+    pub registries: RegistryOptions,
 }
 
 /// An open runtime.
@@ -56,7 +57,7 @@ pub(super) async fn open(
             let mut options = OciOptions::new(root.join("containers"));
             options.api = Some(api.to_owned());
             options.program.clone_from(&choice.program);
-            options.images.plain_registries.clone_from(&choice.insecure_registries);
+            options.images.registries.clone_from(&choice.registries);
             if let Some(limit) = choice.image_limit {
                 options.images.limit = limit;
             }
@@ -66,6 +67,9 @@ pub(super) async fn open(
             Ok(Opened { runtime: Arc::new(OciRuntime::open(options, clock).await?), engine: None })
         }
         RuntimeKind::Docker => {
+            if !choice.registries.mirrors.is_empty() {
+                tracing::warn!("runtime: ignoring --registry-mirror: the engine pulls images, so set it there");
+            }
             let host = &choice.docker_host;
             let socket = host.strip_prefix("unix://").ok_or_else(|| NodeError::DockerHost(host.clone()))?;
             let socket = PathBuf::from(socket);

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWrite;
 use tokio::sync::mpsc;
 
+use super::PullPolicy;
 use super::RuntimeError;
 use super::images::Credentials;
 use crate::model::container::{ContainerSpec, FileTarget, Mount};
@@ -128,6 +129,8 @@ pub struct Container {
     pub host_names: super::HostNames,
     /// Registry credentials for the image.
     pub credentials: Credentials,
+    /// When the image is pulled.
+    pub pull: PullPolicy,
 }
 
 impl Container {
@@ -152,6 +155,7 @@ impl Container {
             nameservers: Vec::new(),
             host_names: super::HostNames::default(),
             credentials: Credentials::Anonymous,
+            pull: PullPolicy::Missing,
         }
     }
 }

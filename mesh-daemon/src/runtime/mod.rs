@@ -15,8 +15,10 @@ mod locker;
 mod name_files;
 pub mod netns;
 pub mod oci;
+mod pull_policy;
 mod secret_files;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -33,8 +35,9 @@ pub use container::{
 };
 pub use error::{ENGINE_HINT, RuntimeError};
 pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
-use images::{Credentials, Described, ImageSummary};
+use images::{Credentials, Described, Export, ImageDetails, ImageSummary, RegistryOptions};
 pub use name_files::HostNames;
+pub use pull_policy::PullPolicy;
 
 /// The boxed future of a runtime operation.
 pub type RuntimeFuture<'a, T> = BoxFuture<'a, Result<T, RuntimeError>>;
@@ -82,7 +85,7 @@ pub trait Runtime: Send + Sync {
     /// When a container's network namespace is created.
     fn network_order(&self) -> NetworkOrder;
 
-    /// Creates a container without starting it. Pulls the image if it is missing.
+    /// Creates a container without starting it. Pulls the image as [`Container::pull`] says.
     fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId>;
 
     /// Starts a container that was prepared. Fails if it has exited.
@@ -192,6 +195,21 @@ pub trait Runtime: Send + Sync {
 
     /// Lists the local images.
     fn images(&self) -> RuntimeFuture<'_, Vec<ImageSummary>>;
+
+    /// Returns the details of a local image. With an engine, the API proxies the request instead.
+    fn image_details<'a>(&'a self, _: &'a str) -> RuntimeFuture<'a, ImageDetails> {
+        unsupported(self, "inspecting images")
+    }
+
+    /// Streams an archive for [`Runtime::load`] or Docker. With an engine, the API proxies the request instead.
+    fn save(&self, _: BTreeSet<Export>) -> RuntimeFuture<'_, FileStream> {
+        unsupported(self, "saving images")
+    }
+
+    /// How registries are reached. None if that is an engine's configuration.
+    fn registry_options(&self) -> Option<&RegistryOptions> {
+        None
+    }
 
     /// Resolves a reference in its registry.
     fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Described>;

@@ -246,6 +246,7 @@ async fn apply_desired_state(runtime: &FakeRuntime, assigned: &AssignedTask) -> 
         addresses: Vec::new(),
         nameservers: Vec::new(),
         credentials: Credentials::default(),
+        pull: mesh_daemon::runtime::PullPolicy::Missing,
     };
     let id = runtime.prepare(&container).await?;
     runtime.start(&id).await?;

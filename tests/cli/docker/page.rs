@@ -38,6 +38,7 @@ const ENDPOINTS: &[(&str, &str)] = &[
         "engine; else served, with terminals and upgrades; at managers, of every node's tasks",
     ),
     ("GET /images/json, /images/{name}/json; POST /images/load, create (pull), prune; DELETE", "engine; else served"),
+    ("GET /images/{name}/history, /images/{name}/get, /images/get", "engine; else served"),
     ("POST /images/{name}/tag", "engine; else served"),
     ("POST /images/{name}/push, /build, /commit; GET /images/search", "engine; else 501"),
     (

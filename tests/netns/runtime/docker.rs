@@ -5,7 +5,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::TryStreamExt as _;
 use mesh_daemon::runtime::docker::DockerRuntime;
+use mesh_daemon::runtime::images::Export;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
@@ -88,7 +90,18 @@ fn a_docker_engine_behaves() {
     let (bed, engine) = bed();
     run_all(&bed, &[lifecycle::ALL, lifecycle::CHECKED, process::ALL].concat());
     what_its_client_sees_and_does(&bed, &engine);
+    it_loads_what_the_embedded_runtime_saves(&engine);
     drop((engine, bed));
+}
+
+fn it_loads_what_the_embedded_runtime_saves(engine: &Engine) {
+    let (embedded, image) = (Testbed::oci(), harness::image::whoami("saved:1").unwrap());
+    let names = embedded.load(&image).into_iter().map(Export::Named).collect();
+    let saved = embedded.block_on(embedded.runtime.save(names)).unwrap();
+    let archive = embedded.files.path().join("saved.tar");
+    std::fs::write(&archive, embedded.block_on(saved.try_collect::<Vec<_>>()).unwrap().concat()).unwrap();
+    engine.docker(&["load", "-i", archive.to_str().unwrap()]).unwrap();
+    assert_eq!(engine.docker(&["images", "-q", "--no-trunc", "saved:1"]).unwrap().trim(), image.id());
 }
 
 fn what_its_client_sees_and_does(bed: &Testbed, engine: &Engine) {

@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
-use mesh_daemon::runtime::images::{Credentials, Digest, ImageError, ImageOptions, ImageStore, InUse};
+use mesh_daemon::runtime::images::{Credentials, Digest, ImageError, ImageOptions, ImageStore, InUse, MAX_LAYERS};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use serde_json::json;
 use tar::EntryType;
@@ -153,6 +153,34 @@ fn a_layer_becomes_a_directory_that_overlayfs_reads() {
         (root, dir),
         (["dir", "fifo", "null"].map(Into::into).into(), ["file", "hard", "link"].map(Into::into).into())
     );
+}
+
+#[test]
+fn an_image_of_the_most_layers_runs_and_implied_directories_keep_their_mode() {
+    let bed = Testbed::oci();
+    let (mut base, busybox) = (tar::Builder::new(Vec::new()), fs::read("/bin/busybox").unwrap());
+    for (kind, name, mode, content) in
+        [(EntryType::Directory, "tmp", 0o1777, &[][..]), (EntryType::Regular, "bin/sh", 0o755, &busybox)]
+    {
+        let mut header = tar::Header::new_ustar();
+        header.set_entry_type(kind);
+        header.set_mode(mode);
+        header.set_uid(7);
+        header.set_size(content.len() as u64);
+        base.append_data(&mut header, name, content).unwrap();
+    }
+    let mut layers = vec![base.into_inner().unwrap()];
+    layers.extend((1..=MAX_LAYERS).map(|number| layer(&[(EntryType::Regular, &format!("tmp/implied/{number}"), "")])));
+    let archive = bed.files.path().join("deep.tar");
+    fs::write(&archive, layout(&layers)).unwrap();
+    let refused = text(&bed.block_on(bed.runtime.load(&archive)).unwrap_err());
+    assert_eq!(refused, "the number of layers 126 exceeds the limit of 125");
+    fs::write(&archive, layout(&layers[..MAX_LAYERS])).unwrap();
+    let id = bed.block_on(bed.runtime.load(&archive)).unwrap().remove(0);
+    let images = bed.block_on(bed.runtime.images()).unwrap();
+    let mut wanted = container("stat -c %a:%u /tmp /tmp/implied; ls /tmp/implied | wc -l");
+    wanted.spec.image.clone_from(&images.iter().find(|image| image.id.to_string() == id).unwrap().names[0]);
+    assert_eq!(bed.block_on(bed.run(&wanted)).1, "1777:7\n755:0\n124\n");
 }
 
 #[test]

@@ -99,6 +99,53 @@ fn an_image_is_pinned_and_every_node_fetches_it_as_its_user() {
     assert_eq!(pinned(&nodes, "again"), first);
     nodes.until_running(0, "again", 1).unwrap();
     agree(&nodes, 0);
+    check_moved_tag(&nodes, registry, &folder);
+    check_save_and_prune(&nodes, &folder, &first);
+}
+
+#[track_caller]
+fn docker(nodes: &Nodes, node: usize, line: &str) -> String {
+    nodes.docker(node, &line.split(' ').collect::<Vec<_>>()).unwrap()
+}
+
+/// A forced update fetches a tag that has moved, and uses the local image once the registry is gone.
+fn check_moved_tag(nodes: &Nodes, registry: Registry, folder: &Path) {
+    let (layout, moved) = (folder.join("moved"), image_with("whoami:2", &["more"]).unwrap());
+    moved.write_dir(&layout).unwrap();
+    registry.push(&layout, "team/whoami:2");
+    let running = || docker(nodes, 0, "ps -q -f label=com.docker.swarm.service.name=web");
+    let image_after_update = || {
+        let before = running();
+        docker(nodes, 0, "service update -d -q --force --no-resolve-image --update-parallelism 0 web");
+        let is_new = |now: String| !now.is_empty() && !now.contains(&before);
+        nodes.until("a new task runs", |_| Ok(is_new(running()))).unwrap();
+        docker(nodes, 0, &format!("inspect -f {{{{.Image}}}} {}", running()))
+    };
+    assert_eq!(image_after_update(), moved.id());
+    drop(registry);
+    assert_eq!(image_after_update(), moved.id());
+}
+
+/// A prune frees the images of removed services, and an archive brings one back under its pinned digest.
+fn check_save_and_prune(nodes: &Nodes, folder: &Path, pinned: &str) {
+    docker(nodes, 0, "service rm web again");
+    nodes.until("no container is left", |_| Ok(docker(nodes, 1, "ps -aq").is_empty())).unwrap();
+    for spared in ["until=1969-01-01T00:00:00Z", "label=absent"] {
+        assert_eq!(docker(nodes, 1, &format!("image prune -af --filter {spared}")), "Total reclaimed space: 0B");
+    }
+    let prune = || docker(nodes, 1, "system prune -af --filter until=24h --filter label!=keep");
+    let id = image().unwrap().id().to_owned();
+    assert!(prune().contains(&format!("deleted: {id}")));
+    let by_digest = pinned.replace(":1@", "@");
+    let archive = folder.join("saved.tar").display().to_string();
+    docker(nodes, 0, &format!("save -o {archive} {pinned}"));
+    assert_eq!(docker(nodes, 1, &format!("load -i {archive}")), format!("Loaded image: {by_digest}"));
+    let format = "{{.Id}} {{.Config.Entrypoint}} {{len .RootFS.Layers}} {{.RepoDigests}}";
+    let shown = nodes.docker(1, &["image", "inspect", "-f", format, pinned]).unwrap();
+    assert_eq!(shown, format!("{id} [/whoami] 1 [{by_digest}]"));
+    assert_eq!(docker(nodes, 1, &format!("history --format {{{{.CreatedBy}}}} {id}")), "mesh-tests");
+    prune();
+    assert_eq!(docker(nodes, 1, "images -aq"), "");
 }
 
 #[test]

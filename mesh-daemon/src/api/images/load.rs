@@ -17,6 +17,7 @@ use tokio::io::AsyncWriteExt as _;
 use super::{Api, familiar};
 use crate::api::error::Error;
 use crate::api::{runtime_error, types};
+use crate::runtime::images::Digest;
 
 /// Maximum archive size: enough for images of many GB, but a bound on disk use.
 const MAX_BYTES: u64 = 32 << 30;
@@ -37,7 +38,8 @@ pub(in crate::api) async fn load(State(api): Api, body: Body) -> Result<Response
     let loaded = api.runtime().load(&path).await;
     let names = loaded.map_err(|error| renamed(runtime_error(&error), &path))?;
     let lines = names.iter().map(|name| {
-        let stream = format!("Loaded image: {}\n", familiar(name));
+        let what = if name.parse::<Digest>().is_ok() { "image ID" } else { "image" };
+        let stream = format!("Loaded {what}: {}\n", familiar(name));
         line(&types::Progress { stream, ..types::Progress::default() })
     });
     let lines: String = lines.collect();

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse as _, Response};
 use futures_util::{StreamExt as _, stream};
 
 use super::load::line;
-use super::{Api, digests, familiar, find, normalize};
+use super::{Api, familiar, find, matching_names, normalize};
 use crate::api::error::Error;
 use crate::api::query::Params;
 use crate::api::types::{self, ErrorBody, Progress};
@@ -45,8 +45,10 @@ async fn fetch(api: Arc<Shared>, whole: String, credentials: Credentials) -> Str
     };
     match pulled {
         Ok(image) => {
-            let digest = digests(&image).into_iter().find_map(|name| Some(name.split_once('@')?.1.to_owned()));
-            let what = if before == Some(image) { "Image is up to date for" } else { "Downloaded newer image for" };
+            let digest =
+                matching_names(&image, &whole).iter().find_map(|name| image.digests.get(name)).map(ToString::to_string);
+            let is_same = before.is_some_and(|before| before.id == image.id);
+            let what = if is_same { "Image is up to date for" } else { "Downloaded newer image for" };
             status(format!("Digest: {}", digest.unwrap_or_default()))
                 + &status(format!("Status: {what} {}", familiar(&whole)))
         }

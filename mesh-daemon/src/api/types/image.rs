@@ -21,9 +21,32 @@ wire! {
         parent "Parent": String,
         comment "Comment": String,
         created "Created": String,
+        docker_version "DockerVersion": String,
+        author "Author": String,
+        config "Config": serde_json::Value,
         architecture "Architecture": String,
+        variant "Variant"?: String,
         os "Os": String,
         size "Size": u64,
+        graph_driver "GraphDriver": serde_json::Value,
+        root_fs "RootFS": ImageRootFs,
+        metadata "Metadata": ImageMetadata,
+    }
+    ImageRootFs {
+        kind "Type": String,
+        layers "Layers"?: Vec<String>,
+    }
+    ImageMetadata {
+        last_tag_time "LastTagTime": String,
+    }
+    /// One build step of an image.
+    ImageHistory {
+        id "Id": String,
+        created "Created": i64,
+        created_by "CreatedBy": String,
+        tags "Tags": Option<Vec<String>>,
+        size "Size": u64,
+        comment "Comment": String,
     }
     /// One entry of the response to an image removal.
     ImageRemoved {

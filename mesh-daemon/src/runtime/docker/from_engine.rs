@@ -158,10 +158,8 @@ pub(super) fn image(response: EngineImage) -> Option<ImageSummary> {
     let from_registry = response.repo_digests.iter().find_map(|name| name.split_once('@')?.1.parse::<Digest>().ok());
     Some(ImageSummary {
         names: response.repo_tags.into_iter().filter(|name| name != "<none>:<none>").map(normalize).collect(),
-        manifest: from_registry.clone().unwrap_or_else(|| id.clone()),
-        index: from_registry,
         created: Timestamp::from_second(response.created).ok().map(|created| created.to_string()),
         parts: BTreeMap::from([(id.clone(), u64::try_from(response.size).unwrap_or_default())]),
-        id,
+        ..ImageSummary::new(id.clone(), from_registry.unwrap_or(id))
     })
 }

@@ -4,6 +4,7 @@
 //! listed. Images belong to the engine's operator and are never garbage-collected, only removed by name.
 
 mod from_engine;
+mod pull;
 pub(crate) mod to_engine;
 
 use std::collections::HashMap;
@@ -17,9 +18,9 @@ use bollard::errors::Error as EngineError;
 use bollard::exec::{StartExecOptions, StartExecResults};
 use bollard::models::{ContainerInspectResponse, ExecConfig};
 use bollard::query_parameters::{
-    CreateContainerOptions, CreateImageOptions, EventsOptions, ImportImageOptions, KillContainerOptions,
-    ListContainersOptions, ListImagesOptions, LogsOptions, RemoveContainerOptions, RemoveImageOptions,
-    ResizeExecOptions, StartContainerOptions, StatsOptions, TagImageOptions, WaitContainerOptions,
+    CreateContainerOptions, EventsOptions, ImportImageOptions, KillContainerOptions, ListContainersOptions,
+    ListImagesOptions, LogsOptions, RemoveContainerOptions, RemoveImageOptions, ResizeExecOptions,
+    StartContainerOptions, StatsOptions, TagImageOptions, WaitContainerOptions,
 };
 use futures_util::stream::{self, StreamExt as _};
 use jiff::Timestamp;
@@ -28,6 +29,7 @@ use tokio::task::JoinSet;
 
 use self::to_engine::TASK;
 use super::images::{Credentials, Described, Digest, ImageSummary};
+use super::pull_policy::TagChecks;
 use super::secret_files;
 use super::{
     Container, ContainerId, Description, Exec, ExecSession, Exit, Health, LogQuery, LogStream, NetworkOrder, Output,
@@ -51,6 +53,7 @@ pub struct DockerRuntime {
     /// Parent directory of the tmpfs mounts for secrets and configs.
     files: PathBuf,
     tasks: Mutex<JoinSet<()>>,
+    tag_checks: TagChecks,
 }
 
 impl DockerRuntime {
@@ -65,7 +68,13 @@ impl DockerRuntime {
             Docker::connect_with_unix(&path, REQUEST_TIMEOUT_SECONDS, bollard::API_DEFAULT_VERSION).map_err(&failed)?;
         let docker = docker.negotiate_version().await.map_err(&failed)?;
         let version = docker.version().await.map_err(&failed)?.version.unwrap_or_default();
-        Ok(Self { docker, version, files: root.join("files"), tasks: Mutex::default() })
+        Ok(Self {
+            docker,
+            version,
+            files: root.join("files"),
+            tasks: Mutex::default(),
+            tag_checks: TagChecks::default(),
+        })
     }
 
     async fn inspect_raw(&self, id: &ContainerId) -> Result<ContainerInspectResponse, RuntimeError> {
@@ -85,35 +94,12 @@ impl DockerRuntime {
         Ok(found.into_iter().filter_map(|container| container.id.map(ContainerId)).collect())
     }
 
-    async fn ensure_image(&self, reference: &str, credentials: &Credentials) -> Result<(), RuntimeError> {
-        match self.docker.inspect_image(&by_digest(reference)).await {
-            Ok(_) => Ok(()),
-            Err(error) if is(&error, 404) => self.fetch(reference, credentials).await,
-            Err(error) => Err(failed(format!("inspect image {reference}"))(error)),
-        }
-    }
-
-    async fn fetch(&self, reference: &str, credentials: &Credentials) -> Result<(), RuntimeError> {
-        // Without a tag the engine would pull all tags.
-        let from = if reference.contains('@') || has_tag(reference) {
-            by_digest(reference)
-        } else {
-            format!("{reference}:latest")
-        };
-        let options = CreateImageOptions { from_image: Some(from), ..CreateImageOptions::default() };
-        let mut progress = self.docker.create_image(Some(options), None, for_engine(credentials));
-        while let Some(step) = progress.next().await {
-            step.map_err(failed(format!("pull image {reference}")))?;
-        }
-        Ok(())
-    }
-
     async fn make(&self, container: &Container) -> Result<ContainerId, RuntimeError> {
         let task = container.task.to_string();
         if let Some(id) = self.find(Some(&task)).await?.pop() {
             return Ok(id);
         }
-        self.ensure_image(&container.spec.image, &container.credentials).await?;
+        self.ensure_image(container).await?;
         let made = self.create(container, &self.files.join(&task)).await;
         if made.is_err()
             && let Err(error) = self.forget_files(&task)

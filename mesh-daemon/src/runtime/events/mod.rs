@@ -13,7 +13,7 @@ use oci_client::Reference;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
-use super::images::{Credentials, Described, ImageSummary};
+use super::images::{Credentials, Described, Digest, Export, ImageDetails, ImageSummary, RegistryOptions};
 use super::locker::Locker;
 use super::{
     Attached, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, FileStream, Health, LogQuery,
@@ -157,18 +157,18 @@ impl RuntimeWithEvents {
         }
     }
 
-    /// The references of all local images.
-    async fn names(&self) -> BTreeSet<String> {
+    /// The id of the local image with this reference.
+    async fn image_id(&self, reference: &str) -> Option<Digest> {
         let images = self.inner.images().await.unwrap_or_default();
-        images.into_iter().flat_map(|image| image.names).collect()
+        images.into_iter().find(|image| image.names.iter().any(|name| name == reference)).map(|image| image.id)
     }
 
     async fn make(&self, container: &Container) -> Result<ContainerId, RuntimeError> {
         let image = &container.spec.image;
         let whole = image.parse::<Reference>().map_or_else(|_| image.clone(), |reference| reference.whole());
-        let was_here = self.names().await.contains(&whole);
+        let before = self.image_id(&whole).await;
         let id = self.inner.prepare(container).await?;
-        if !was_here && self.names().await.contains(&whole) {
+        if self.image_id(&whole).await.is_some_and(|now| Some(now) != before) {
             self.publish(RuntimeEvent::Image(image.clone(), ImageAction::Pulled));
         }
         if let Ok(status) = self.inner.inspect(&id).await
@@ -352,6 +352,18 @@ impl Runtime for RuntimeWithEvents {
 
     fn images(&self) -> RuntimeFuture<'_, Vec<ImageSummary>> {
         self.inner.images()
+    }
+
+    fn image_details<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ImageDetails> {
+        self.inner.image_details(reference)
+    }
+
+    fn save(&self, images: BTreeSet<Export>) -> RuntimeFuture<'_, FileStream> {
+        self.inner.save(images)
+    }
+
+    fn registry_options(&self) -> Option<&RegistryOptions> {
+        self.inner.registry_options()
     }
 
     fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Described> {

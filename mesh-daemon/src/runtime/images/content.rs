@@ -47,6 +47,11 @@ impl Content {
         self.path(digest).is_file()
     }
 
+    pub(super) fn size(&self, digest: &Digest) -> Result<u64, ImageError> {
+        let path = self.path(digest);
+        fs::metadata(&path).map(|of| of.len()).map_err(ImageError::file("stat", &path))
+    }
+
     /// Starts writing a blob, with its expected length if known.
     pub(super) fn begin(&self, length: Option<u64>) -> Result<Ingest<'_>, ImageError> {
         let path = self.ingest.join(self.next.fetch_add(1, Ordering::Relaxed).to_string());

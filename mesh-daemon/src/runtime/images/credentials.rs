@@ -1,6 +1,5 @@
 //! Registry credentials, and their encoding by Docker clients.
 
-use oci_client::secrets::RegistryAuth;
 use serde::Deserialize;
 
 /// Credentials for a registry.
@@ -64,15 +63,6 @@ impl Credentials {
             (None, Some(user), None) => Self::Basic { user, password: docker.password.unwrap_or_default() },
             (None, None, None) => Self::Anonymous,
         })
-    }
-
-    /// Converts for `oci_client`, which does not support identity tokens: the caller exchanges those first.
-    pub(super) fn for_client(&self) -> RegistryAuth {
-        match self {
-            Self::Anonymous | Self::Identity(_) => RegistryAuth::Anonymous,
-            Self::Basic { user, password } => RegistryAuth::Basic(user.clone(), password.clone()),
-            Self::Bearer(token) => RegistryAuth::Bearer(token.clone()),
-        }
     }
 }
 

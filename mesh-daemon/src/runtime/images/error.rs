@@ -15,7 +15,7 @@ pub enum ImageError {
         reference: String,
         /// The underlying error.
         #[source]
-        source: oci_client::ParseError,
+        source: oci_spec::distribution::ParseError,
     },
     /// A digest of another form than `sha256:` and 64 digits.
     #[error("\"{text}\" is not a digest: expected sha256: and 64 lower-case hexadecimal digits")]
@@ -173,7 +173,7 @@ pub enum ImageError {
         reference: String,
         /// The underlying error.
         #[source]
-        source: Box<oci_client::errors::OciDistributionError>,
+        source: Box<ImageError>,
     },
     /// An invalid registry address.
     #[error("\"{address}\" is not a valid registry address")]
@@ -197,7 +197,7 @@ pub enum ImageError {
         /// The HTTP status.
         status: String,
     },
-    /// The registry is unreachable during a login.
+    /// A request got no complete response.
     #[error("Get \"{url}\"")]
     Unreachable {
         /// The request URL.
@@ -205,6 +205,39 @@ pub enum ImageError {
         /// The underlying error.
         #[source]
         source: reqwest::Error,
+    },
+    /// A request got an unexpected response.
+    #[error("{url} answered {status}{}", .detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default())]
+    Status {
+        /// The request URL.
+        url: String,
+        /// The HTTP status.
+        status: reqwest::StatusCode,
+        /// The server's message.
+        detail: Option<String>,
+    },
+    /// The token server has neither issued a token nor refused the credentials.
+    #[error("the registry's token server failed")]
+    TokenServer {
+        /// The underlying error.
+        #[source]
+        source: Box<ImageError>,
+    },
+    /// A file in a registry's certificate directory is unusable.
+    #[error("load the registry certificate {}: {why}", path.display())]
+    Certificate {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        why: String,
+    },
+    /// An image cannot be exported, because the store has lost one of its blobs.
+    #[error("image \"{reference}\" cannot be saved: blob {blob} is missing: pull or load the image again")]
+    Incomplete {
+        /// The image reference.
+        reference: String,
+        /// The missing blob.
+        blob: Digest,
     },
     /// A worker thread panicked or was cancelled.
     #[error("an image worker thread ended unexpectedly")]

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};
-use std::io::{BufReader, Read, Seek as _};
+use std::io::{BufReader, Read};
 use std::path::{Component, Path, PathBuf};
 
 use oci_spec::image::{Descriptor, ImageIndex};
@@ -11,12 +11,21 @@ use serde_json::json;
 use tar::EntryType;
 
 use super::ImageError;
+use super::archive::{Compression, TarReader, decompress};
 use super::content::{Content, DOCUMENT_BYTES};
 use super::digest::Digest;
 use super::manifest::{self, Document, malformed};
 
-const INDEX: &str = "index.json";
-const DOCKER_MANIFEST: &str = "manifest.json";
+pub(super) const INDEX: &str = "index.json";
+pub(super) const DOCKER_MANIFEST: &str = "manifest.json";
+/// The annotation with an image's full reference.
+pub(super) const NAME_ANNOTATION: &str = "io.containerd.image.name";
+/// The annotation with an image's tag or full reference.
+pub(super) const TAG_ANNOTATION: &str = "org.opencontainers.image.ref.name";
+/// An archive with more files and links is refused, because their names stay in memory.
+const MAX_FILES: u64 = 65_536;
+/// Files with longer paths are ignored. No archive format has them.
+const MAX_PATH_BYTES: usize = 255;
 const LEGACY_LINKS: usize = 8;
 
 /// An image in an archive, with its name if it has one.
@@ -98,38 +107,34 @@ fn directory(content: &Content, path: &Path) -> Result<Archive, ImageError> {
 }
 
 fn tar_file(content: &Content, path: &Path) -> Result<Archive, ImageError> {
-    let mut file = File::open(path).map_err(ImageError::file("open", path))?;
-    let mut magic = [0; 2];
-    let read = file.read(&mut magic).map_err(ImageError::file("read", path))?;
-    file.rewind().map_err(ImageError::file("read", path))?;
-    let plain: Box<dyn Read> = match (read, magic) {
-        (2, [0x1f, 0x8b]) => Box::new(flate2::bufread::MultiGzDecoder::new(BufReader::new(file))),
-        _ => Box::new(BufReader::new(file)),
-    };
+    let file = File::open(path).map_err(ImageError::file("open", path))?;
     let not_tar = |error: std::io::Error| ImageError::NotAnImage {
         path: path.to_owned(),
         why: format!("invalid tar file: {error}"),
     };
     let mut archive = Archive::default();
-    for entry in tar::Archive::new(plain).entries().map_err(not_tar)? {
-        let mut entry = entry.map_err(not_tar)?;
-        let Some(name) = entry.path().ok().and_then(|path| plain_name(&path)) else { continue };
-        match entry.header().entry_type() {
+    let mut reader = TarReader::new(decompress(BufReader::new(file)).map_err(not_tar)?);
+    while let Some(entry) = reader.next_entry().map_err(not_tar)? {
+        let found = (archive.files.len() + archive.links.len()) as u64;
+        if found > MAX_FILES {
+            return Err(ImageError::Limit { what: "the number of files of an archive", found, limit: MAX_FILES });
+        }
+        let Some(name) = plain_name(&entry.path) else { continue };
+        match entry.kind {
             EntryType::Regular | EntryType::Continuous if name == INDEX || name == DOCKER_MANIFEST => {
-                archive.documents.insert(name, document(entry, path)?);
+                archive.documents.insert(name, document(&mut reader, path)?);
             }
             EntryType::Regular | EntryType::Continuous => {
                 let expected = name.strip_prefix("blobs/sha256/").map(|hex| format!("sha256:{hex}").parse::<Digest>());
-                let digest = content.ingest(&mut entry, expected.transpose()?.as_ref())?;
+                let digest = content.ingest(&mut reader, expected.transpose()?.as_ref())?;
                 archive.files.insert(name, digest);
             }
             EntryType::Symlink | EntryType::Link => {
-                let target = entry.link_name().ok().flatten().map(|target| target.into_owned());
-                let base = match entry.header().entry_type() {
+                let base = match entry.kind {
                     EntryType::Symlink => Path::new(&name).parent().unwrap_or(Path::new("")).to_owned(),
                     _ => PathBuf::new(),
                 };
-                if let Some(target) = target.and_then(|target| plain_name(&base.join(target))) {
+                if let Some(target) = entry.link.and_then(|target| plain_name(&base.join(target))) {
                     archive.links.insert(name, target);
                 }
             }
@@ -139,7 +144,7 @@ fn tar_file(content: &Content, path: &Path) -> Result<Archive, ImageError> {
     Ok(archive)
 }
 
-/// Normalises a path for comparison. None if it escapes the root.
+/// Normalises a path for comparison. None if it escapes the root or is too long.
 fn plain_name(path: &Path) -> Option<String> {
     let mut parts: Vec<&str> = Vec::new();
     for part in path.components() {
@@ -150,7 +155,7 @@ fn plain_name(path: &Path) -> Option<String> {
             Component::Prefix(_) => return None,
         }
     }
-    Some(parts.join("/"))
+    Some(parts.join("/")).filter(|name| name.len() <= MAX_PATH_BYTES)
 }
 
 fn document(reader: impl Read, path: &Path) -> Result<Vec<u8>, ImageError> {
@@ -181,9 +186,7 @@ fn layout(content: &Content, index: &[u8]) -> Result<Vec<ImportedImage>, ImageEr
 
 fn name_of(entry: &Descriptor) -> Option<String> {
     let annotations = entry.annotations().as_ref()?;
-    // The first annotation is a full reference; the second may be only a tag.
-    let keys = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
-    keys.iter().find_map(|key| annotations.get(*key)).cloned()
+    [NAME_ANNOTATION, TAG_ANNOTATION].iter().find_map(|key| annotations.get(*key)).cloned()
 }
 
 /// Builds an OCI manifest for a `docker save` image, which has none.
@@ -192,23 +195,18 @@ fn docker(content: &Content, archive: &Archive, saved: &Saved, path: &Path) -> R
         let why = || ImageError::NotAnImage { path: path.to_owned(), why: format!("\"{name}\" is missing") };
         archive.find(name).cloned().ok_or_else(why)
     };
-    let size = |digest: &Digest| {
-        let path = content.path(digest);
-        fs::metadata(&path).map(|of| of.len()).map_err(ImageError::file("stat", &path))
-    };
     let described = |digest: &Digest, media: &str| {
-        Ok(json!({ "mediaType": media, "digest": digest.to_string(), "size": size(digest)? }))
+        Ok(json!({ "mediaType": media, "digest": digest.to_string(), "size": content.size(digest)? }))
     };
+    manifest::check_layer_count(saved.layers.len())?;
     let config = find(&saved.config)?;
     let layers = saved.layers.iter().map(|layer| {
         let digest = find(layer)?;
-        let packed = is_gzip(&content.path(&digest))?;
-        let suffix = if packed { "+gzip" } else { "" };
-        described(&digest, &format!("application/vnd.oci.image.layer.v1.tar{suffix}"))
+        described(&digest, compression(&content.path(&digest))?.media_type())
     });
     let manifest = json!({
         "schemaVersion": 2,
-        "mediaType": "application/vnd.oci.image.manifest.v1+json",
+        "mediaType": manifest::OCI_MANIFEST,
         "config": described(&config, "application/vnd.oci.image.config.v1+json")?,
         "layers": layers.collect::<Result<Vec<_>, ImageError>>()?,
     });
@@ -221,9 +219,7 @@ fn docker(content: &Content, archive: &Archive, saved: &Saved, path: &Path) -> R
     Ok(tags.into_iter().map(|tag| found(Some(tag))).collect())
 }
 
-fn is_gzip(path: &Path) -> Result<bool, ImageError> {
-    let mut magic = Vec::new();
+fn compression(path: &Path) -> Result<Compression, ImageError> {
     let file = File::open(path).map_err(ImageError::file("open", path))?;
-    file.take(2).read_to_end(&mut magic).map_err(ImageError::file("read", path))?;
-    Ok(magic == [0x1f, 0x8b])
+    Compression::detect(&mut BufReader::new(file)).map_err(ImageError::file("read", path))
 }

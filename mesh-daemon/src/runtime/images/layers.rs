@@ -60,17 +60,24 @@ impl Layers {
         self.marker(layer).exists()
     }
 
-    /// Unpacks a layer. The caller must hold the layer's lock.
-    pub(super) fn unpack(&self, content: &Content, layer: &Layer, limit: u64) -> Result<(), ImageError> {
+    /// The size of a layer's files, if it is unpacked.
+    pub(super) fn size(&self, layer: &Layer) -> Option<u64> {
+        atomic_file::read_json(&self.marker(layer)).ok().flatten().map(|marker: LayerMarker| marker.bytes)
+    }
+
+    /// Unpacks a layer. `below` are the unpacked layers under it, lowest first. The caller must hold the layer's lock.
+    pub(super) fn unpack(
+        &self,
+        content: &Content,
+        layer: &Layer,
+        below: &[Layer],
+        limit: u64,
+    ) -> Result<(), ImageError> {
         let new = self.root.join(format!("{UNFINISHED}{}", self.next.fetch_add(1, Ordering::Relaxed)));
         fs::create_dir(&new).map_err(ImageError::file("create", &new))?;
-        let packed = LayerBlob {
-            blob: layer.blob.clone(),
-            packing: layer.packing,
-            diff: layer.diff.clone(),
-            file: content.path(&layer.blob),
-        };
-        let done = unpack(&packed, &new, limit).and_then(|bytes| {
+        let packed = LayerBlob { blob: layer.blob.clone(), diff: layer.diff.clone(), file: content.path(&layer.blob) };
+        let lower: Vec<_> = below.iter().rev().map(|layer| self.root.join(Self::name(layer))).collect();
+        let done = unpack(&packed, &new, &lower, limit).and_then(|bytes| {
             let target = self.root.join(Self::name(layer));
             if target.exists() {
                 fs::remove_dir_all(&target).map_err(ImageError::file("remove", &target))?;

@@ -10,8 +10,13 @@ use super::ImageError;
 use super::content::Content;
 use super::digest::Digest;
 
-/// Maximum number of layers: the options of an overlay mount must fit in one page.
-pub const MAX_LAYERS: usize = 110;
+/// Maximum number of layers, the same as Docker's.
+pub const MAX_LAYERS: usize = 125;
+
+pub(super) const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+pub(super) const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
+/// Prefixes of the media types of layers, including foreign and non-distributable ones.
+const LAYER_TYPES: [&str; 2] = ["application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs."];
 
 /// This host's architecture, as the image specification and Go (`GOARCH`) name it.
 pub const ARCHITECTURE: &str = match () {
@@ -40,23 +45,10 @@ pub struct Image {
 pub struct Layer {
     /// The digest of the blob.
     pub blob: Digest,
-    /// The compression of the blob.
-    pub packing: Compression,
     /// The diff id: the digest of the uncompressed tar.
     pub diff: Digest,
     /// The chain id, which also covers all lower layers (image-spec, config.md).
     pub chain: Digest,
-}
-
-/// The compression of a layer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Compression {
-    /// Uncompressed.
-    Tar,
-    /// gzip.
-    Gzip,
-    /// Zstandard.
-    Zstd,
 }
 
 /// An image's defaults for its containers. Docker writes `null` for unset fields.
@@ -138,6 +130,15 @@ impl Document {
             None => Self::Manifest(serde_json::from_slice(bytes).map_err(malformed)?),
         })
     }
+
+    /// The media type, which OCI documents may omit.
+    pub(super) fn media_type(&self) -> String {
+        let (declared, default) = match self {
+            Self::Manifest(manifest) => (manifest.media_type(), OCI_MANIFEST),
+            Self::Index(index) => (index.media_type(), OCI_INDEX),
+        };
+        declared.as_ref().map_or_else(|| default.to_owned(), ToString::to_string)
+    }
 }
 
 /// Selects the index entry for this platform.
@@ -181,20 +182,6 @@ pub(super) fn platform(what: &str, config: &[u8]) -> Result<(String, String), Im
     Ok((read.os, read.architecture))
 }
 
-/// The media type of a document. OCI documents may omit it; then it follows from `is_index`.
-pub(super) fn media_type(document: &[u8], is_index: bool) -> String {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "camelCase")]
-    struct Kind {
-        media_type: Option<String>,
-    }
-    let kind: Option<Kind> = serde_json::from_slice(document).ok();
-    kind.and_then(|kind| kind.media_type).unwrap_or_else(|| {
-        let what = if is_index { "index" } else { "manifest" };
-        format!("application/vnd.oci.image.{what}.v1+json")
-    })
-}
-
 /// The digest that a descriptor names.
 pub(super) fn digest(descriptor: &Descriptor) -> Result<Digest, ImageError> {
     descriptor.digest().to_string().parse()
@@ -222,17 +209,22 @@ pub(super) fn read(content: &Content, manifest: &Digest) -> Result<Image, ImageE
         let why = format!("it has {} layers, and its configuration names {}", blobs.len(), diffs.len());
         return Err(malformed(&what, why));
     }
-    if blobs.len() > MAX_LAYERS {
-        let found = blobs.len() as u64;
-        return Err(ImageError::Limit { what: "the number of layers", found, limit: MAX_LAYERS as u64 });
-    }
+    check_layer_count(blobs.len())?;
     let chains = chains(&diffs);
     let layers = blobs.iter().zip(diffs).zip(chains).map(|((blob, diff), chain)| {
-        Ok(Layer { blob: digest(blob)?, packing: compression(blob.media_type())?, diff, chain })
+        check_layer_type(blob.media_type())?;
+        Ok(Layer { blob: digest(blob)?, diff, chain })
     });
     let layers = layers.collect::<Result<_, ImageError>>()?;
     let (config, created) = (config.config.unwrap_or_default(), config.created);
     Ok(Image { manifest: manifest.clone(), id, config, created, layers })
+}
+
+pub(super) fn check_layer_count(count: usize) -> Result<(), ImageError> {
+    if count > MAX_LAYERS {
+        return Err(ImageError::Limit { what: "the number of layers", found: count as u64, limit: MAX_LAYERS as u64 });
+    }
+    Ok(())
 }
 
 fn chains(diffs: &[Digest]) -> Vec<Digest> {
@@ -247,19 +239,13 @@ fn chains(diffs: &[Digest]) -> Vec<Digest> {
     diffs.iter().scan(None, next).collect()
 }
 
-fn compression(media: &MediaType) -> Result<Compression, ImageError> {
+/// Refuses artifacts and encrypted layers. The compression that the type names is ignored.
+fn check_layer_type(media: &MediaType) -> Result<(), ImageError> {
     let media = media.to_string();
-    match media.as_str() {
-        "application/vnd.oci.image.layer.v1.tar"
-        | "application/vnd.oci.image.layer.nondistributable.v1.tar"
-        | "application/vnd.docker.image.rootfs.diff.tar" => Ok(Compression::Tar),
-        "application/vnd.oci.image.layer.v1.tar+gzip"
-        | "application/vnd.oci.image.layer.nondistributable.v1.tar+gzip"
-        | "application/vnd.docker.image.rootfs.diff.tar.gzip" => Ok(Compression::Gzip),
-        "application/vnd.oci.image.layer.v1.tar+zstd"
-        | "application/vnd.oci.image.layer.nondistributable.v1.tar+zstd" => Ok(Compression::Zstd),
-        _ => Err(ImageError::Unsupported { what: "this layer media type", found: media }),
+    if LAYER_TYPES.iter().any(|prefix| media.starts_with(prefix)) && !media.ends_with("+encrypted") {
+        return Ok(());
     }
+    Err(ImageError::Unsupported { what: "this layer media type", found: media })
 }
 
 pub(super) fn malformed(what: &str, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> ImageError {

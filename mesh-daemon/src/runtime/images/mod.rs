@@ -4,6 +4,7 @@
 //! configurations and layers. Each layer is unpacked once into its own directory, for overlayfs to stack. Never runs
 //! anything.
 
+mod archive;
 mod content;
 mod credentials;
 mod digest;
@@ -11,11 +12,10 @@ mod error;
 mod import;
 mod layer_entry;
 mod layers;
-mod login;
 mod manifest;
-mod pull;
 mod recover;
 mod references;
+mod registry;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -25,5 +25,13 @@ pub use credentials::{Credentials, CredentialsError};
 pub use digest::Digest;
 pub use error::ImageError;
 pub use manifest::{ARCHITECTURE, Image, ImageConfig, ImageHealthcheck, MAX_LAYERS};
-pub use pull::Described;
-pub use store::{ImageOptions, ImageStore, ImageSummary, InUse, Lease, Used};
+pub(super) use references::Origin;
+pub use references::{familiar, is_placeholder, repository};
+pub use registry::{DOCKER_HUB, Described, Mirror, RegistryOptions};
+pub use store::{Export, ImageDetails, ImageOptions, ImageStore, ImageSummary, InUse, Lease, Used};
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
+) -> Result<T, ImageError> {
+    tokio::task::spawn_blocking(work).await.map_err(|_| ImageError::Thread)?
+}

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use super::content::{Content, DOCUMENT_BYTES};
 use super::digest::Digest;
 use super::manifest::{self, Document};
-use super::references::Named;
+use super::references::{Named, Origin};
 
 /// Finds every image in the content store, with its index if there is one.
 pub(super) fn images(content: &Content, now: Timestamp) -> Vec<Named> {
@@ -25,5 +25,5 @@ pub(super) fn images(content: &Content, now: Timestamp) -> Vec<Named> {
             }
         }
     }
-    found.into_iter().map(|(manifest, index)| Named { manifest, index, used: now }).collect()
+    found.into_iter().map(|(manifest, index)| Named::new(manifest, index, Origin::Local, now)).collect()
 }

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use jiff::Timestamp;
-use oci_client::Reference;
+use oci_spec::distribution::Reference;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -16,6 +16,8 @@ use crate::atomic_file::{self, ReadError};
 
 /// Maximum number of references on a node.
 const MAX_REFERENCES: usize = 10_000;
+/// The repository under which images without a name are stored. RFC 2606 reserves the domain.
+const PLACEHOLDER: &str = "none.invalid/none";
 
 /// The target of a reference.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +28,41 @@ pub(super) struct Named {
     pub(super) index: Option<Digest>,
     /// When the image was added or last used for a container.
     pub(super) used: Timestamp,
+    /// When the reference was set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) tagged: Option<Timestamp>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    origin: Option<Origin>,
+}
+
+/// How an image got a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Origin {
+    /// By a pull.
+    Registry,
+    /// By a load, a tag or a build.
+    Local,
+}
+
+impl Named {
+    pub(super) fn new(manifest: Digest, index: Option<Digest>, origin: Origin, now: Timestamp) -> Self {
+        Self { manifest, index, used: now, tagged: Some(now), origin: Some(origin) }
+    }
+
+    /// The digest by which a registry knows the image.
+    pub(super) fn digest(&self) -> &Digest {
+        self.index.as_ref().unwrap_or(&self.manifest)
+    }
+
+    /// An entry without an origin counts as pulled if it has an index, which archives rarely contain.
+    pub(super) fn origin(&self) -> Origin {
+        self.origin.unwrap_or(if self.index.is_some() { Origin::Registry } else { Origin::Local })
+    }
+
+    /// The name under which the image is stored while it has no other.
+    pub(super) fn placeholder(&self) -> String {
+        format!("{PLACEHOLDER}@{}", self.digest())
+    }
 }
 
 /// The references file. A change is written to disk before the call returns.
@@ -78,15 +115,12 @@ impl References {
         texts.iter().flat_map(|text| text.split('"')).filter_map(|word| word.parse().ok()).collect()
     }
 
-    /// Resolves a reference. A digest matches regardless of the name.
+    /// Resolves a reference. Without an exact match, a digest matches regardless of the name.
     pub(super) fn find(&self, reference: &Reference) -> Option<(&str, &Named)> {
-        let entry = match reference.digest() {
-            None => self.named.get_key_value(&reference.whole()),
-            Some(digest) => self.named.iter().find(|(_, named)| {
-                let is = |of: &Digest| of.to_string() == digest;
-                is(&named.manifest) || named.index.as_ref().is_some_and(is)
-            }),
-        };
+        let entry = self.named.get_key_value(&reference.whole()).or_else(|| {
+            let digest: Digest = reference.digest()?.parse().ok()?;
+            self.named.iter().find(|(_, named)| named.manifest == digest || *named.digest() == digest)
+        });
         entry.map(|(name, named)| (name.as_str(), named))
     }
 
@@ -94,19 +128,40 @@ impl References {
         self.named.iter().map(|(name, named)| (name.as_str(), named))
     }
 
+    /// Sets a reference. An image that thereby loses its last name stays as a dangling image.
     pub(super) fn put(&mut self, name: String, named: Named) -> Result<(), ImageError> {
         let found = self.named.len() as u64 + 1;
         if self.named.len() >= MAX_REFERENCES && !self.named.contains_key(&name) {
             return Err(ImageError::Limit { what: "the number of images", found, limit: MAX_REFERENCES as u64 });
         }
         self.unknown.remove(&name);
+        if is_placeholder(&name) && !self.named.contains_key(&name) && self.has_image(&named) {
+            return Ok(());
+        }
+        let placeholder = named.placeholder();
+        let unnamed = self.named.remove(&placeholder);
         let before = self.named.insert(name.clone(), named);
-        self.save().inspect_err(|_| {
-            match before {
-                Some(before) => self.named.insert(name, before),
-                None => self.named.remove(&name),
+        let mut undo = vec![(name.clone(), before.clone()), (placeholder, unnamed)];
+        // At the limit, the image is left to garbage collection.
+        if let Some(before) = before.filter(|before| !self.has_image(before) && self.named.len() < MAX_REFERENCES) {
+            let dangling = match before.origin() {
+                Origin::Registry => format!("{}@{}", repository(&name), before.digest()),
+                Origin::Local => before.placeholder(),
             };
+            undo.insert(0, (dangling.clone(), self.named.insert(dangling, before)));
+        }
+        self.save().inspect_err(|_| {
+            for (name, before) in undo {
+                match before {
+                    Some(before) => self.named.insert(name, before),
+                    None => self.named.remove(&name),
+                };
+            }
         })
+    }
+
+    fn has_image(&self, image: &Named) -> bool {
+        self.named.values().any(|other| other.digest() == image.digest())
     }
 
     /// Removes a reference. On a full disk the change stays unsaved: the caller must call [`References::flush`] after
@@ -152,7 +207,7 @@ impl References {
     }
 }
 
-/// The placeholder name of a recovered image.
+/// The name of a recovered image.
 fn nameless(manifest: &Digest) -> String {
     format!("docker.io/library/recovered@{manifest}")
 }
@@ -160,4 +215,24 @@ fn nameless(manifest: &Digest) -> String {
 /// Parses a reference. The default registry is Docker Hub.
 pub(super) fn parse(text: &str) -> Result<Reference, ImageError> {
     text.parse().map_err(|source| ImageError::Reference { reference: text.chars().take(300).collect(), source })
+}
+
+/// Whether a reference stands for an image without a name. Users do not see it.
+#[must_use]
+pub fn is_placeholder(reference: &str) -> bool {
+    repository(reference) == PLACEHOLDER
+}
+
+/// Strips the tag and the digest from a reference.
+#[must_use]
+pub fn repository(reference: &str) -> &str {
+    let name = reference.split_once('@').map_or(reference, |(name, _)| name);
+    // A colon before the last slash starts a port.
+    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(repository, _)| repository)
+}
+
+/// Shortens a fully qualified reference to its familiar form: `docker.io/library/web:1` to `web:1`.
+#[must_use]
+pub fn familiar(whole: &str) -> String {
+    whole.strip_prefix("docker.io/library/").or_else(|| whole.strip_prefix("docker.io/")).unwrap_or(whole).to_owned()
 }

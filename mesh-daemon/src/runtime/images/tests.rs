@@ -324,3 +324,69 @@ async fn names_that_another_version_wrote_stay_in_the_list() {
     assert_eq!(kept["later:1"], json!({"parts": ["x"]}));
     assert_eq!(kept.as_object().unwrap().len(), 2);
 }
+
+#[tokio::test]
+async fn an_export_outlives_the_removal_of_its_images_and_imports_with_the_same_digests() {
+    use futures_util::TryStreamExt as _;
+    let (from, to) = (Fixture::new(u64::MAX), Fixture::new(u64::MAX));
+    let digests = async |bed: &Fixture| -> Vec<_> {
+        bed.store.list(&bed.store.lease().await).unwrap().into_iter().map(|image| (image.id, image.manifest)).collect()
+    };
+    for name in ["a", "b"] {
+        from.import(&layout(name, name)).await.unwrap();
+    }
+    let before = digests(&from).await;
+    let stream = from.store.export([Export::Named("a".into()), Export::Unnamed("b".into())].into()).await.unwrap();
+    from.store.remove("a").await.unwrap();
+    let path = to.files.path().join("saved.tar");
+    fs::write(&path, stream.try_collect::<Vec<_>>().await.unwrap().concat()).unwrap();
+    let b = from.store.find(&from.store.lease().await, "b").unwrap().unwrap();
+    assert_eq!(
+        to.store.import(&path, None).await.unwrap(),
+        ["docker.io/library/a:latest".to_owned(), b.id.to_string()]
+    );
+    assert_eq!(digests(&to).await, before);
+    from.store.collect().await.unwrap();
+    assert_eq!(from.blobs(), 3);
+    fs::remove_file(from.files.path().join("store/blobs/sha256").join(b.layers[0].blob.hex())).unwrap();
+    assert!(matches!(from.store.export([Export::Named("b".into())].into()).await, Err(ImageError::Incomplete { .. })));
+}
+
+#[tokio::test]
+async fn an_image_whose_tag_moves_dangles_until_it_is_tagged_again() {
+    let bed = Fixture::new(u64::MAX);
+    for content in ["old", "new"] {
+        bed.import(&layout("a:1", content)).await.unwrap();
+    }
+    let dangling = bed.names().await.into_iter().find(|name| is_placeholder(name)).unwrap();
+    bed.store.tag(&dangling, "a:0").await.unwrap();
+    let mut names = bed.names().await;
+    names.sort();
+    assert_eq!(names, ["docker.io/library/a:0", "docker.io/library/a:1"]);
+}
+
+#[tokio::test]
+async fn variants_with_other_compression_are_one_image_whatever_their_media_type() {
+    let bed = Fixture::new(u64::MAX);
+    let mut files = layout("plain", "a");
+    bed.import(&files).await.unwrap();
+    let lease = bed.store.lease().await;
+    let plain = bed.store.find(&lease, "plain").unwrap().unwrap();
+    let path = |digest: &Digest| format!("blobs/sha256/{}", digest.hex());
+    let zstd = zstd::encode_all(files[&path(&plain.layers[0].blob)].as_slice(), 1).unwrap();
+    let mut manifest: Value = serde_json::from_slice(&files[&path(&plain.manifest)]).unwrap();
+    for kind in ["diff.tar.zstd", "foreign.diff.tar.gzip"] {
+        let mut add = |bytes: &[u8], media: &str| {
+            files.insert(path(&Digest::of(bytes)), bytes.to_vec());
+            json!({ "mediaType": media, "digest": Digest::of(bytes), "size": bytes.len() })
+        };
+        manifest["layers"][0] = add(&zstd, &format!("application/vnd.docker.image.rootfs.{kind}"));
+        let mut entry = add(manifest.to_string().as_bytes(), manifest::OCI_MANIFEST);
+        entry["annotations"] = json!({ import::NAME_ANNOTATION: format!("zstd:{kind}") });
+        files.insert("index.json".to_owned(), json!({ "schemaVersion": 2, "manifests": [entry] }).to_string().into());
+        let name = bed.import(&files).await.unwrap().remove(0);
+        bed.store.unpack(&lease, &bed.store.find(&lease, &name).unwrap().unwrap()).await.unwrap();
+    }
+    let [listed] = &bed.store.list(&lease).unwrap()[..] else { panic!("several images") };
+    assert_eq!((&listed.id, listed.names.len()), (&plain.id, 3));
+}

@@ -11,32 +11,37 @@ use std::path::{Path, PathBuf};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::unistd::{chroot, mkfifo};
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_OMIT, XattrFlags, lsetxattr, utimensat};
+use rustix::fs::{
+    AtFlags, CWD, OFlags, ResolveFlags, Stat, Timespec, Timestamps, UTIME_OMIT, XattrFlags, lsetxattr, utimensat,
+};
 
 use super::ImageError;
+use super::archive::{TarEntry, TarReader, decompress};
 use super::digest::Digest;
 use super::layer_entry::{Action, DeviceKind, LayerEntry, decide};
-use super::manifest::Compression;
 
 /// How many entries a layer may have.
 const MAX_ENTRIES: u64 = 4_000_000;
-/// Base-2 logarithm of the maximum zstd window, which bounds the decoder's memory.
-const ZSTD_WINDOW_LOG: u32 = 27;
+/// Memory for the paths of directories whose mtime is pending. At the limit they are set early, and later entries may change them.
+const MAX_PENDING_BYTES: usize = 16 << 20;
+/// The mode of a directory that no layer has an entry for, the same as in Docker.
+const IMPLIED_MODE: u32 = 0o755;
 /// The xattr that makes overlayfs hide a directory's content in lower layers.
 const OPAQUE: &str = "trusted.overlay.opaque";
 
-/// The digests, compression and file of a layer's blob.
+/// The digests and file of a layer's blob.
 #[derive(Debug, Clone)]
 pub(super) struct LayerBlob {
     pub(super) blob: Digest,
-    pub(super) packing: Compression,
     pub(super) diff: Digest,
     pub(super) file: PathBuf,
 }
 
-/// Unpacks into an empty directory; returns how many bytes its files have.
-pub(super) fn unpack(packed: &LayerBlob, directory: &Path, limit: u64) -> Result<u64, ImageError> {
+/// Unpacks into an empty directory; returns how many bytes its files have. `lower` are the layers below, topmost first.
+pub(super) fn unpack(packed: &LayerBlob, directory: &Path, lower: &[PathBuf], limit: u64) -> Result<u64, ImageError> {
     let file = File::open(&packed.file).map_err(ImageError::file("open", &packed.file))?;
+    let lower = lower.iter().map(|path| File::open(path).map_err(ImageError::file("open", path)));
+    let lower = lower.collect::<Result<_, _>>()?;
     let confined =
         |source: nix::Error| ImageError::File { what: "chroot to", path: directory.to_owned(), source: source.into() };
     let work = || {
@@ -45,35 +50,27 @@ pub(super) fn unpack(packed: &LayerBlob, directory: &Path, limit: u64) -> Result
         chroot(directory).map_err(confined)?;
         nix::unistd::chdir("/").map_err(confined)?;
         nix::sys::stat::umask(Mode::empty());
-        Layer { packed, left: limit, limit, directories: Vec::new() }.read(file)
+        Layer { packed, lower, left: limit, limit, directories: Vec::new(), pending_bytes: 0 }.read(file)
     };
     std::thread::scope(|scope| scope.spawn(work).join()).map_err(|_| ImageError::Thread)?
 }
 
 struct Layer<'a> {
     packed: &'a LayerBlob,
+    lower: Vec<File>,
     left: u64,
     limit: u64,
     /// Directory mtimes are set last, because creating entries changes them.
     directories: Vec<(PathBuf, u64)>,
+    pending_bytes: usize,
 }
 
 impl Layer<'_> {
     fn read(mut self, file: File) -> Result<u64, ImageError> {
-        let file = BufReader::new(file);
-        let plain: Box<dyn Read> = match self.packed.packing {
-            Compression::Tar => Box::new(file),
-            Compression::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(file)),
-            Compression::Zstd => {
-                let mut decoder = zstd::Decoder::with_buffer(file).map_err(|source| self.failed("", source))?;
-                decoder.window_log_max(ZSTD_WINDOW_LOG).map_err(|source| self.failed("", source))?;
-                Box::new(decoder)
-            }
-        };
-        let mut archive = tar::Archive::new(Hashing::new(plain));
+        let plain = decompress(BufReader::new(file)).map_err(|source| self.failed("", source))?;
+        let mut archive = TarReader::new(Hashing::new(plain));
         let mut count = 0;
-        for entry in archive.entries().map_err(|source| self.failed("", source))? {
-            let mut entry = entry.map_err(|source| self.failed("", source))?;
+        while let Some(entry) = archive.next_entry().map_err(|source| self.failed("", source))? {
             count += 1;
             if count > MAX_ENTRIES {
                 return Err(ImageError::Limit {
@@ -82,62 +79,68 @@ impl Layer<'_> {
                     limit: MAX_ENTRIES,
                 });
             }
-            self.entry(&mut entry)?;
+            self.entry(&entry, &mut archive)?;
+            if self.pending_bytes > MAX_PENDING_BYTES {
+                self.set_directory_times()?;
+            }
         }
         let found = archive.into_inner().finish().map_err(|source| self.failed("", source))?;
         if found != self.packed.diff {
             let what = format!("layer {} unpacked", self.packed.blob);
             return Err(ImageError::Mismatch { what, expected: self.packed.diff.clone(), found });
         }
-        for (path, mtime) in self.directories.iter().rev() {
-            set_time(path, *mtime).map_err(|source| self.failed(&path.to_string_lossy(), source))?;
-        }
+        self.set_directory_times()?;
         Ok(self.limit - self.left)
     }
 
-    fn entry(&mut self, entry: &mut tar::Entry<'_, impl Read>) -> Result<(), ImageError> {
-        let name = String::from_utf8_lossy(&entry.path_bytes()).chars().take(200).collect::<String>();
-        let failed = |source| self.failed(&name, source);
-        let path = entry.path().map_err(failed)?.into_owned();
-        let link = entry.link_name().map_err(failed)?.map(std::borrow::Cow::into_owned);
-        let header = entry.header();
-        let device = header.device_major().ok().flatten().zip(header.device_minor().ok().flatten());
-        let parts = LayerEntry { kind: header.entry_type(), path: &path, link: link.as_deref(), device };
+    fn set_directory_times(&mut self) -> Result<(), ImageError> {
+        self.pending_bytes = 0;
+        while let Some((path, mtime)) = self.directories.pop() {
+            set_time(&path, mtime).map_err(|source| self.failed(&path.to_string_lossy(), source))?;
+        }
+        Ok(())
+    }
+
+    fn entry(&mut self, entry: &TarEntry, content: &mut impl Read) -> Result<(), ImageError> {
+        let name = entry.path.to_string_lossy().chars().take(200).collect::<String>();
+        let parts =
+            LayerEntry { kind: entry.kind, path: &entry.path, link: entry.link.as_deref(), device: entry.device };
         let refused = |why| ImageError::Entry { layer: self.packed.blob.clone(), entry: name.clone(), why };
         let action = decide(&parts).map_err(refused)?;
         if let Action::File(_) = action {
-            let size = entry.size();
+            let size = entry.size;
             self.left = self.left.checked_sub(size).ok_or(ImageError::Limit {
                 what: "the unpacked size of a layer",
                 found: self.limit.saturating_add(size - self.left.min(size)),
                 limit: self.limit,
             })?;
         }
-        self.execute(&action, entry).map_err(|source| self.failed(&name, source))
+        self.execute(&action, entry, content).map_err(|source| self.failed(&name, source))
     }
 
-    fn execute(&mut self, action: &Action, entry: &mut tar::Entry<'_, impl Read>) -> io::Result<()> {
+    fn execute(&mut self, action: &Action, entry: &TarEntry, content: &mut impl Read) -> io::Result<()> {
         match action {
             Action::Skip => Ok(()),
             Action::Directory(path) => {
                 let path = rooted(path);
                 if !fs::symlink_metadata(&path).is_ok_and(|there| there.is_dir()) {
-                    prepare_path(&path)?;
+                    self.prepare_path(&path)?;
                     fs::create_dir(&path)?;
                 }
                 let mtime = set_attributes(&path, entry, FileKind::File)?;
+                self.pending_bytes += path.capacity() + size_of::<(PathBuf, u64)>();
                 self.directories.push((path, mtime));
                 Ok(())
             }
             Action::File(path) => {
                 let path = rooted(path);
-                prepare_path(&path)?;
-                io::copy(entry, &mut File::create_new(&path)?)?;
+                self.prepare_path(&path)?;
+                io::copy(content, &mut File::create_new(&path)?)?;
                 set_attributes(&path, entry, FileKind::File).and_then(|mtime| set_time(&path, mtime))
             }
             Action::Symlink(path, target) => {
                 let path = rooted(path);
-                prepare_path(&path)?;
+                self.prepare_path(&path)?;
                 std::os::unix::fs::symlink(target, &path)?;
                 set_attributes(&path, entry, FileKind::Link).and_then(|mtime| set_time(&path, mtime))
             }
@@ -146,18 +149,18 @@ impl Layer<'_> {
                 if path == target {
                     return Ok(());
                 }
-                prepare_path(&path)?;
+                self.prepare_path(&path)?;
                 fs::hard_link(target, path)
             }
             Action::Fifo(path) => {
                 let path = rooted(path);
-                prepare_path(&path)?;
+                self.prepare_path(&path)?;
                 mkfifo(&path, Mode::from_bits_truncate(0o600))?;
                 set_attributes(&path, entry, FileKind::File).and_then(|mtime| set_time(&path, mtime))
             }
             Action::Device(path, kind, major, minor) => {
                 let path = rooted(path);
-                prepare_path(&path)?;
+                self.prepare_path(&path)?;
                 let kind = match kind {
                     DeviceKind::Character => SFlag::S_IFCHR,
                     DeviceKind::Block => SFlag::S_IFBLK,
@@ -167,15 +170,52 @@ impl Layer<'_> {
             }
             Action::Whiteout(path) => {
                 let path = rooted(path);
-                prepare_path(&path)?;
+                self.prepare_path(&path)?;
                 Ok(mknod(&path, SFlag::S_IFCHR, Mode::empty(), 0)?)
             }
             Action::Opaque(path) => {
                 let path = rooted(path);
-                fs::create_dir_all(&path)?;
+                self.create_implied(&path)?;
                 Ok(lsetxattr(&path, OPAQUE, b"y", XattrFlags::empty())?)
             }
         }
+    }
+
+    /// Creates the parent directory, and removes an earlier entry at the same path.
+    fn prepare_path(&self, path: &Path) -> io::Result<()> {
+        if let Some(parent) = path.parent() {
+            self.create_implied(parent)?;
+        }
+        match fs::symlink_metadata(path) {
+            Ok(there) if there.is_dir() => fs::remove_dir_all(path),
+            Ok(_) => fs::remove_file(path),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Creates directories that have no entry of their own. overlayfs shows the mode and owner of the topmost directory, so they
+    /// are copied from the layers below, as in containerd.
+    fn create_implied(&self, path: &Path) -> io::Result<()> {
+        let missing: Vec<_> = path.ancestors().take_while(|ancestor| !ancestor.is_dir()).collect();
+        for path in missing.into_iter().rev() {
+            let below = self.lower_directory(path);
+            let (uid, gid, mode) = below.map_or((0, 0, IMPLIED_MODE), |of| (of.st_uid, of.st_gid, of.st_mode & 0o7777));
+            fs::create_dir(path)?;
+            std::os::unix::fs::lchown(path, Some(uid), Some(gid))?;
+            fs::set_permissions(path, Permissions::from_mode(mode))?;
+        }
+        Ok(())
+    }
+
+    /// Looks a path up in the topmost lower layer that has it. None unless it is a directory there.
+    fn lower_directory(&self, path: &Path) -> Option<Stat> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        // The lower layers are outside the chroot.
+        let confined = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
+        let open = |layer| rustix::fs::openat2(layer, path, flags, rustix::fs::Mode::empty(), confined);
+        let found = self.lower.iter().map(open).find(|opened| !matches!(opened, Err(rustix::io::Errno::NOENT)))?;
+        found.and_then(rustix::fs::fstat).ok()
     }
 
     fn failed(&self, entry: &str, source: io::Error) -> ImageError {
@@ -192,19 +232,6 @@ fn rooted(path: &Path) -> PathBuf {
     Path::new("/").join(path)
 }
 
-/// Creates the parent directory, and removes an earlier entry at the same path.
-fn prepare_path(path: &Path) -> io::Result<()> {
-    if let Some(parent) = path.parent() {
-        fs::create_dir_all(parent)?;
-    }
-    match fs::symlink_metadata(path) {
-        Ok(there) if there.is_dir() => fs::remove_dir_all(path),
-        Ok(_) => fs::remove_file(path),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
-    }
-}
-
 /// A symbolic link has no permissions of its own.
 #[derive(PartialEq, Eq)]
 enum FileKind {
@@ -213,22 +240,20 @@ enum FileKind {
 }
 
 /// Sets owner, mode and xattrs, in this order so that none clears another. Returns the mtime.
-fn set_attributes(path: &Path, entry: &mut tar::Entry<'_, impl Read>, whose: FileKind) -> io::Result<u64> {
+fn set_attributes(path: &Path, entry: &TarEntry, whose: FileKind) -> io::Result<u64> {
     let number = |number: u64| u32::try_from(number).map_err(|_| io::Error::other("uid or gid exceeds 32 bits"));
-    let (uid, gid) = (number(entry.header().uid()?)?, number(entry.header().gid()?)?);
+    let (uid, gid) = (number(entry.uid)?, number(entry.gid)?);
     std::os::unix::fs::lchown(path, Some(uid), Some(gid))?;
     if whose == FileKind::File {
-        fs::set_permissions(path, Permissions::from_mode(entry.header().mode()? & 0o7777))?;
+        fs::set_permissions(path, Permissions::from_mode(entry.mode & 0o7777))?;
     }
-    for extension in entry.pax_extensions()?.into_iter().flatten() {
-        let extension = extension?;
-        let name = extension.key().ok().and_then(|key| key.strip_prefix("SCHILY.xattr."));
+    for (name, value) in entry.xattrs() {
         // Allow only these: `trusted.overlay.*` would let a layer control overlayfs.
-        if let Some(name) = name.filter(|name| *name == "security.capability" || name.starts_with("user.")) {
-            lsetxattr(path, name, extension.value_bytes(), XattrFlags::empty())?;
+        if name == "security.capability" || name.starts_with("user.") {
+            lsetxattr(path, name, value, XattrFlags::empty())?;
         }
     }
-    entry.header().mtime()
+    Ok(entry.mtime)
 }
 
 fn set_time(path: &Path, mtime: u64) -> io::Result<()> {

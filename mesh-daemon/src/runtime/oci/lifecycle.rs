@@ -29,6 +29,7 @@ use crate::model::signal;
 use crate::report::chain;
 use crate::runtime::health::{self, Check};
 use crate::runtime::images::{Digest, Image};
+use crate::runtime::pull_policy::PullPolicy;
 use crate::runtime::{Container, ContainerId, Exec, Exit, Health, Probe, RuntimeError, Started, State};
 
 /// An OCI runtime starts a container in tens of milliseconds; a node may be busy.
@@ -79,6 +80,9 @@ impl Inner {
         let directory = self.directory(&id);
         if directory.record().exists() {
             return Ok(id);
+        }
+        if container.pull == PullPolicy::Newer {
+            self.images.refresh(&container.spec.image, &container.credentials).await;
         }
         let lease = self.images.lease().await;
         let image = self.images.ensure(&lease, &container.spec.image, &container.credentials).await?;

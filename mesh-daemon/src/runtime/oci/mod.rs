@@ -46,7 +46,9 @@ use self::logs::LogPosition;
 use self::runtime_cli::RuntimeCli;
 use self::state_dir::{Phase, Record, StateDir};
 use self::volumes::Volumes;
-use super::images::{Credentials, Described, ImageOptions, ImageStore, ImageSummary, InUse};
+use super::images::{
+    Credentials, Described, Export, ImageDetails, ImageOptions, ImageStore, ImageSummary, InUse, RegistryOptions,
+};
 use super::locker::Locker;
 use super::{
     Attached, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, FileStream, Health, LogQuery,
@@ -511,8 +513,8 @@ impl Runtime for OciRuntime {
 
     fn images(&self) -> RuntimeFuture<'_, Vec<ImageSummary>> {
         Box::pin(async move {
-            let lease = self.0.images.lease().await;
-            Ok(self.0.images.list(&lease)?)
+            let (images, lease) = (self.0.images.clone(), self.0.images.lease().await);
+            blocking(move || Ok(images.list(&lease)?)).await
         })
     }
 
@@ -534,6 +536,18 @@ impl Runtime for OciRuntime {
 
     fn remove_image<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(async move { Ok(self.0.images.remove(reference).await?) })
+    }
+
+    fn image_details<'a>(&'a self, reference: &'a str) -> RuntimeFuture<'a, ImageDetails> {
+        Box::pin(async move { Ok(self.0.images.details(reference).await?) })
+    }
+
+    fn save(&self, images: std::collections::BTreeSet<Export>) -> RuntimeFuture<'_, FileStream> {
+        Box::pin(async move { Ok(self.0.images.export(images).await?) })
+    }
+
+    fn registry_options(&self) -> Option<&RegistryOptions> {
+        Some(&self.0.options.images.registries)
     }
 
     fn describe<'a>(&'a self, reference: &'a str, credentials: &'a Credentials) -> RuntimeFuture<'a, Described> {

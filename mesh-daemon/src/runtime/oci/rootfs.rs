@@ -20,6 +20,8 @@ use crate::runtime::{Container, RuntimeError, name_files, secret_files};
 const ACCOUNT_BYTES: u64 = 1 << 20;
 /// Maximum number of attempts to resolve a path during concurrent renames.
 const MAX_OPEN_ATTEMPTS: u32 = 32;
+/// The options of a mount must fit in one page. More layers than this are named by file descriptor, which is shorter.
+const MAX_NAMED_LAYERS: usize = 64;
 
 /// Mounts the overlay of the image's layers and the container's writable layer.
 pub(super) fn mount_root(
@@ -27,7 +29,14 @@ pub(super) fn mount_root(
     images: &ImageStore,
     image: &crate::runtime::images::Image,
 ) -> Result<(), RuntimeError> {
-    let (root, layers) = images.lower(image);
+    let (mut root, mut layers) = images.lower(image);
+    let opened: Vec<File>;
+    if layers.len() > MAX_NAMED_LAYERS {
+        let files: io::Result<_> = layers.iter().map(|name| File::open(root.join(name))).collect();
+        opened = files.map_err(RuntimeError::file("open a layer in", root))?;
+        layers = opened.iter().map(|file| file.as_raw_fd().to_string()).collect();
+        root = Path::new("/proc/self/fd");
+    }
     for made in [directory.upper(), directory.work(), directory.rootfs()] {
         fs::create_dir_all(&made).map_err(RuntimeError::file("create", &made))?;
     }

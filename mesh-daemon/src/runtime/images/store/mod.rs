@@ -1,33 +1,35 @@
 //! A node's image store: blobs, references, unpacked layers, and their garbage collection.
 
+mod export;
+mod list;
+mod pull;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use oci_client::Reference;
-use oci_client::client::ClientProtocol;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, RwLockWriteGuard};
 
-use super::ImageError;
 use super::content::Content;
-use super::credentials::Credentials;
 use super::digest::Digest;
 use super::import::{self, ImportedImage};
 use super::layers::Layers;
-use super::login::Login;
 use super::manifest::{self, Image};
-use super::pull::{ConnectTimeout, Described, Registry, blocking};
 use super::recover;
-use super::references::{self, Named, References};
+use super::references::{self, Named, Origin, References};
+use super::registry::{RegistryClient, RegistryOptions};
+use super::{ImageError, blocking};
 use crate::runtime::locker::Locker;
+use crate::runtime::pull_policy::TagChecks;
+
+pub use export::Export;
+pub use list::{ImageDetails, ImageSummary};
 
 /// Number and spacing of the attempts to take the garbage collection lock.
 const MAX_ATTEMPTS: u32 = 100;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Maximum number of cached registry clients.
-const MAX_CLIENTS: usize = 64;
 
 /// Settings of the image store.
 #[derive(Clone, Debug)]
@@ -38,15 +40,15 @@ pub struct ImageOptions {
     pub limit: u64,
     /// Maximum unpacked size of a layer in bytes.
     pub layer_limit: u64,
-    /// Insecure (plain HTTP) registries, as `host:port`. Loopback registries always use HTTP.
-    pub plain_registries: Vec<String>,
+    /// How registries are reached.
+    pub registries: RegistryOptions,
 }
 
 impl ImageOptions {
     /// The defaults: 50 GB of images, 32 GB for a layer.
     #[must_use]
     pub fn new(root: PathBuf) -> Self {
-        Self { root, limit: 50 << 30, layer_limit: 32 << 30, plain_registries: Vec::new() }
+        Self { root, limit: 50 << 30, layer_limit: 32 << 30, registries: RegistryOptions::default() }
     }
 }
 
@@ -63,7 +65,10 @@ struct Inner {
     gc_lock: Arc<RwLock<()>>,
     /// Serialises pulls of the same image and unpacking of the same layer.
     busy: Locker,
-    clients: Mutex<BTreeMap<(String, Credentials, ConnectTimeout), Registry>>,
+    registries: RegistryClient,
+    tag_checks: TagChecks,
+    /// The blobs of running exports, which garbage collection keeps.
+    exports: Mutex<Vec<Weak<export::ExportedBlobs>>>,
     clock: fn() -> Timestamp,
     used: Used,
 }
@@ -91,31 +96,6 @@ struct Needed {
 /// Blocks image removal while it is held, like a containerd lease.
 pub struct Lease(#[expect(dead_code, reason = "held only to be dropped")] OwnedRwLockReadGuard<()>);
 
-/// One image, as a list shows it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ImageSummary {
-    /// The image's references; empty if only a container still uses it.
-    pub names: Vec<String>,
-    /// Digest of its manifest.
-    pub manifest: Digest,
-    /// Digest of the index through which it was pulled.
-    pub index: Option<Digest>,
-    /// Digest of its configuration.
-    pub id: Digest,
-    /// The creation time in the image configuration.
-    pub created: Option<String>,
-    /// The size of each blob and unpacked layer. Other images may share them.
-    pub parts: BTreeMap<Digest, u64>,
-}
-
-impl ImageSummary {
-    /// The total size, including shared content.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.parts.values().sum()
-    }
-}
-
 impl ImageStore {
     /// Opens the store and removes incomplete content left by a crash.
     ///
@@ -126,8 +106,21 @@ impl ImageStore {
         let layers = Layers::open(options.root.join("layers"))?;
         let here = || recover::images(&content, clock());
         let references = Mutex::new(References::open(options.root.join("images.json"), here)?);
-        let (gc_lock, busy, clients) = (Arc::default(), Locker::default(), Mutex::default());
-        Ok(Self(Arc::new(Inner { options, content, layers, references, gc_lock, busy, clients, clock, used })))
+        let registries = RegistryClient::new(options.registries.clone());
+        let (gc_lock, busy, tag_checks, exports) = Default::default();
+        Ok(Self(Arc::new(Inner {
+            options,
+            content,
+            layers,
+            references,
+            gc_lock,
+            busy,
+            registries,
+            tag_checks,
+            exports,
+            clock,
+            used,
+        })))
     }
 
     /// Takes a lease, which protects all images until it is dropped.
@@ -143,18 +136,6 @@ impl ImageStore {
         let parsed = references::parse(reference)?;
         let found = self.references().find(&parsed).map(|(_, named)| named.manifest.clone());
         found.map(|manifest| manifest::read(&self.0.content, &manifest)).transpose()
-    }
-
-    /// Returns the local image, and pulls it if it is missing.
-    ///
-    /// # Errors
-    /// The image is not local, and the pull fails.
-    pub async fn ensure(&self, lease: &Lease, reference: &str, credentials: &Credentials) -> Result<Image, ImageError> {
-        if let Some(image) = self.find_intact(lease, reference)? {
-            self.touch(reference);
-            return Ok(image);
-        }
-        self.pull(lease, reference, credentials).await
     }
 
     /// The image of a container, whatever has become of its names.
@@ -178,51 +159,11 @@ impl ImageStore {
         }
     }
 
-    /// Pulls an image, skipping blobs that are already stored.
-    ///
-    /// # Errors
-    /// The registry is unreachable, denies access or sends wrong content, or the disk is full. Partial blobs are discarded.
-    pub async fn pull(&self, lease: &Lease, reference: &str, credentials: &Credentials) -> Result<Image, ImageError> {
-        let parsed = references::parse(reference)?;
-        let _guard = self.0.busy.lock(format!("pull {}", parsed.whole())).await;
-        // The previous holder of the lock may have pulled it.
-        if parsed.digest().is_some()
-            && let Some(image) = self.find_intact(lease, reference)?
-        {
-            return Ok(image);
-        }
-        let registry = self.registry(&parsed, credentials, ConnectTimeout::Long)?;
-        let (manifest, index) = registry.pull(&self.0.content, &parsed).await?;
-        let image = manifest::read(&self.0.content, &manifest)?;
-        self.references().put(parsed.whole(), Named { manifest, index, used: (self.0.clock)() })?;
-        Ok(image)
-    }
-
-    /// Resolves a reference in its registry.
-    ///
-    /// # Errors
-    /// The registry cannot be reached, refuses, or does not have it.
-    pub async fn describe(&self, reference: &str, credentials: &Credentials) -> Result<Described, ImageError> {
-        let parsed = references::parse(reference)?;
-        let is_here = self.references().find(&parsed).is_some();
-        let timeout = if is_here { ConnectTimeout::Least } else { ConnectTimeout::Short };
-        self.registry(&parsed, credentials, timeout)?.describe(&parsed).await
-    }
-
-    /// Checks credentials against a registry (`HOST` or `HOST:PORT`). Returns the identity token to store in place of the
-    /// password, if there is one.
-    ///
-    /// # Errors
-    /// The registry is unreachable or rejects the credentials.
-    pub async fn login(&self, registry: &str, credentials: &Credentials) -> Result<Option<String>, ImageError> {
-        Login::new(registry, &self.protocol(registry), credentials)?.check().await
-    }
-
     /// Imports all images of an OCI layout or a `docker save` archive, and returns their names. `name` overrides the name of
-    /// a single image.
+    /// a single image. For an image without a name, its id is returned.
     ///
     /// # Errors
-    /// The archive is invalid or corrupt, an image has no name, or the disk is full.
+    /// The archive is invalid or corrupt, or the disk is full.
     pub async fn import(&self, path: &Path, name: Option<&str>) -> Result<Vec<String>, ImageError> {
         let result = self.import_leased(path, name).await;
         if result.is_err() {
@@ -240,24 +181,30 @@ impl ImageStore {
             return Err(ImageError::NotAnImage { path: path.to_owned(), why });
         }
         let named = found.into_iter().map(|found| self.name(path, name, found)).collect::<Result<Vec<_>, _>>()?;
-        for (name, named) in &named {
-            self.references().put(name.clone(), named.clone())?;
-        }
-        Ok(named.into_iter().map(|(name, _)| name).collect())
+        let put = |(name, named, id): (String, Named, Digest)| {
+            self.references().put(name.clone(), named)?;
+            Ok(if references::is_placeholder(&name) { id.to_string() } else { name })
+        };
+        named.into_iter().map(put).collect()
     }
 
-    /// Checks that an imported image is complete, and determines its name.
-    fn name(&self, path: &Path, given: Option<&str>, found: ImportedImage) -> Result<(String, Named), ImageError> {
+    /// Checks that an imported image is complete, and determines its name and id.
+    fn name(
+        &self,
+        path: &Path,
+        given: Option<&str>,
+        found: ImportedImage,
+    ) -> Result<(String, Named, Digest), ImageError> {
         let image = manifest::read(&self.0.content, &found.manifest)?;
-        let nameless =
-            || ImageError::NotAnImage { path: path.to_owned(), why: "it has no name: give it one".to_owned() };
-        let name = references::parse(&given.map(str::to_owned).or(found.name).ok_or_else(nameless)?)?;
+        let named = Named::new(found.manifest, found.index, Origin::Local, (self.0.clock)());
+        let name = references::parse(&given.map(str::to_owned).or(found.name).unwrap_or_else(|| named.placeholder()))?;
         if let Some(lacking) = image.layers.iter().find(|layer| !self.0.content.has(&layer.blob)) {
             let why = format!("layer {} is missing", lacking.blob);
             return Err(ImageError::NotAnImage { path: path.to_owned(), why });
         }
-        let named = Named { manifest: found.manifest, index: found.index, used: (self.0.clock)() };
-        Ok((name.whole(), named))
+        // A digest in the name is only the archive's claim.
+        let name = if name.digest().is_some() { name.clone_with_digest(named.digest().to_string()) } else { name };
+        Ok((name.whole(), named, image.id))
     }
 
     /// Unpacks the image's layers that are not unpacked yet.
@@ -265,13 +212,13 @@ impl ImageStore {
     /// # Errors
     /// A layer is corrupt or escapes its root, or the disk is full.
     pub async fn unpack(&self, _lease: &Lease, image: &Image) -> Result<(), ImageError> {
-        for layer in &image.layers {
+        for (position, layer) in image.layers.iter().enumerate() {
             let _guard = self.0.busy.lock(format!("unpack {}", layer.chain)).await;
             if self.0.layers.has(layer) {
                 continue;
             }
-            let (inner, layer) = (self.0.clone(), layer.clone());
-            blocking(move || inner.layers.unpack(&inner.content, &layer, inner.options.layer_limit)).await?;
+            let (inner, layer, below) = (self.0.clone(), layer.clone(), image.layers[..position].to_vec());
+            blocking(move || inner.layers.unpack(&inner.content, &layer, &below, inner.options.layer_limit)).await?;
         }
         Ok(())
     }
@@ -281,31 +228,6 @@ impl ImageStore {
     pub fn lower(&self, image: &Image) -> (&Path, Vec<String>) {
         let names = image.layers.iter().rev().map(|layer| Layers::name(layer).to_owned());
         (self.0.layers.root(), names.collect())
-    }
-
-    /// Lists the local images.
-    ///
-    /// # Errors
-    /// The store cannot be read.
-    pub fn list(&self, _lease: &Lease) -> Result<Vec<ImageSummary>, ImageError> {
-        let mut by_manifest: BTreeMap<Digest, (Vec<String>, Option<Digest>)> = BTreeMap::new();
-        for (name, named) in self.references().iter() {
-            let (names, index) = by_manifest.entry(named.manifest.clone()).or_default();
-            names.push(name.to_owned());
-            *index = index.take().or_else(|| named.index.clone());
-        }
-        let sizes = self.0.sizes()?;
-        let summary = |(manifest, (names, index)): (Digest, (Vec<String>, Option<Digest>))| {
-            let Ok(image) = manifest::read(&self.0.content, &manifest) else {
-                // List a corrupt image too, so that the user can remove it.
-                let (id, created, parts) = (manifest.clone(), None, BTreeMap::new());
-                return ImageSummary { names, manifest, index, id, created, parts };
-            };
-            let size = |part: Digest| sizes.get(&part).map(|bytes| (part, *bytes));
-            let parts = parts(&image).into_iter().filter_map(size).collect();
-            ImageSummary { names, manifest, index, id: image.id, created: image.created, parts }
-        };
-        Ok(by_manifest.into_iter().map(summary).collect())
     }
 
     /// Tags a local image. An existing tag moves to it.
@@ -321,7 +243,7 @@ impl ImageStore {
         let mut references = self.references();
         let unknown = || ImageError::Unknown { reference: reference.to_owned() };
         let named = references.find(&from).ok_or_else(unknown)?.1.clone();
-        references.put(to.whole(), Named { used: (self.0.clock)(), ..named })
+        references.put(to.whole(), Named::new(named.manifest, named.index, Origin::Local, (self.0.clock)()))
     }
 
     /// Removes a reference, and the content that becomes unreferenced.
@@ -408,36 +330,14 @@ impl ImageStore {
         let Ok(parsed) = references::parse(reference) else { return };
         let mut references = self.references();
         let found = references.find(&parsed).map(|(name, named)| (name.to_owned(), named.clone()));
-        let Some((name, named)) = found else { return };
-        if let Err(error) = references.put(name, Named { used: (self.0.clock)(), ..named }) {
+        let Some((name, mut named)) = found else { return };
+        // A digest also finds an image of another repository, which then needs this name too.
+        let whole = parsed.whole();
+        let name = if references::repository(&name) == references::repository(&whole) { name } else { whole };
+        named.used = (self.0.clock)();
+        if let Err(error) = references.put(name, named) {
             tracing::warn!(%error, reference, "image store: failed to record the last use of an image");
         }
-    }
-
-    fn registry(
-        &self,
-        reference: &Reference,
-        credentials: &Credentials,
-        timeout: ConnectTimeout,
-    ) -> Result<Registry, ImageError> {
-        let address = reference.resolve_registry();
-        let mut clients = self.0.clients.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (address.to_owned(), credentials.clone(), timeout);
-        if let Some(client) = clients.get(&key) {
-            return Ok(client.clone());
-        }
-        if clients.len() >= MAX_CLIENTS {
-            // Clients hold only connections and tokens, which are cheap to recreate.
-            clients.clear();
-        }
-        let client = Registry::new(reference, credentials, self.protocol(address), timeout)?;
-        clients.insert(key, client.clone());
-        Ok(client)
-    }
-
-    fn protocol(&self, address: &str) -> ClientProtocol {
-        let plain = self.0.options.plain_registries.iter().any(|plain| plain == address) || is_this_host(address);
-        if plain { ClientProtocol::Http } else { ClientProtocol::Https }
     }
 
     fn references(&self) -> MutexGuard<'_, References> {
@@ -480,11 +380,14 @@ impl Inner {
     }
 
     fn sweep(&self, used: &InUse) -> Result<(), ImageError> {
-        let needed = self.needed(used)?;
+        let mut needed = self.needed(used)?;
         if needed.has_unknown {
             tracing::warn!("image store: keeping all unpacked layers: an unreadable container or image may use them");
         } else {
             self.layers.retain(&needed.parts)?;
+        }
+        for export in self.exports.lock().unwrap_or_else(PoisonError::into_inner).iter().filter_map(Weak::upgrade) {
+            needed.parts.extend(export.keys().cloned());
         }
         let blobs = self.content.list()?;
         let mut idle = blobs.iter().filter(|(blob, _)| !needed.parts.contains(blob));
@@ -497,10 +400,4 @@ fn parts(image: &Image) -> Vec<Digest> {
     let documents = [image.manifest.clone(), image.id.clone()];
     let layers = image.layers.iter().flat_map(|layer| [layer.blob.clone(), layer.chain.clone()]);
     documents.into_iter().chain(layers).collect()
-}
-
-/// As in Docker, a loopback registry needs no TLS.
-fn is_this_host(address: &str) -> bool {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    host == "localhost" || host == "[::1]" || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
