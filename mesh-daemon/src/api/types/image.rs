@@ -21,7 +21,7 @@ wire! {
         parent "Parent": String,
         comment "Comment": String,
         created "Created": String,
-        docker_version "DockerVersion": String,
+        docker_version "DockerVersion"?: String,
         author "Author": String,
         config "Config": serde_json::Value,
         architecture "Architecture": String,
