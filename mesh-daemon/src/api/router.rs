@@ -188,6 +188,7 @@ async fn handle_locally(api: &Api, mut request: Request<Body>) -> Response<Body>
         };
     }
     if let Some(error) = super::unsupported::endpoint(request.method(), request.uri().path()) {
+        super::unsupported::discard(request.into_body()).await;
         return error.into_response();
     }
     let answer = async {

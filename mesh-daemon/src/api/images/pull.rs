@@ -16,8 +16,14 @@ use crate::api::types::{self, ErrorBody, Progress};
 use crate::api::{Shared, runtime_error};
 use crate::runtime::images::Credentials;
 
-pub(in crate::api) async fn pull(State(api): Api, params: Params, headers: HeaderMap) -> Result<Response, Error> {
+pub(in crate::api) async fn pull(
+    State(api): Api,
+    params: Params,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, Error> {
     let Some(from) = params.get("fromImage") else {
+        crate::api::unsupported::discard(body).await;
         return Err(crate::api::unsupported::needs_engine("import images"));
     };
     let name = match params.get("tag") {
