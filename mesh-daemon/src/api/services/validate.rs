@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use oci_client::Reference;
+use oci_spec::distribution::Reference;
 
 use crate::api::error::{Code, Error};
 use crate::api::types::{

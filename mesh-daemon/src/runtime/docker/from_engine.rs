@@ -9,7 +9,7 @@ use bollard::models::{
 };
 use bytes::Bytes;
 use jiff::Timestamp;
-use oci_client::Reference;
+use oci_spec::distribution::Reference;
 
 use super::{ContainerId, Described, Digest, Exit, Health, ImageSummary, Output, State, Stats, Status, Stream, TASK};
 use crate::runtime::{LogLine, RuntimeError};

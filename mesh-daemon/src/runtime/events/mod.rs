@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use oci_client::Reference;
+use oci_spec::distribution::Reference;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
