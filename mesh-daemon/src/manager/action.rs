@@ -147,14 +147,12 @@ impl Action {
             }
             Self::RollBack { service, message } => on_service(tx, *service, |service| roll_back(service, message, now)),
             Self::Job { service, status } => on_service(tx, *service, |service| service.job_status = Some(*status)),
-            Self::Network(network) => {
-                let fits = tx.networks().get(network.id).is_some_and(|there| !there.is_numbered());
-                if fits {
-                    ignore_not_found(tx.modify::<Network>(network.id, |there| copy_allocation(there, network)))
-                } else {
-                    Ok(())
+            Self::Network(network) => match tx.networks().get(network.id) {
+                Some(there) if !there.is_numbered() => {
+                    tx.modify::<Network>(network.id, |there| copy_allocation(there, network))
                 }
-            }
+                Some(_) | None => Ok(()),
+            },
             // Skip an unchanged error: each write would trigger another pass, which would write it again.
             Self::NetworkRefused { network, reason } => match tx.networks().get(*network) {
                 Some(there) if there.allocation_error != *reason => {
