@@ -116,7 +116,7 @@ pub(super) fn run(client: impl Fn() -> Result<Client>, args: &Args) -> Result<()
     if !missing.is_empty() {
         line(format!("Failed to collect (see the archive for the errors): {}", missing.join(", ")))?;
     }
-    line(format!("{}: look into it before you pass it on; logs and names are in it as they are", file.display()))
+    line(format!("{}: review it before sharing; logs, names and client addresses are not redacted", file.display()))
 }
 
 /// An archive that is being written.

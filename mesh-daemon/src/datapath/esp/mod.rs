@@ -35,7 +35,7 @@ pub enum EspError {
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
     /// Keys.
-    #[error("install an IPsec security association")]
+    #[error("failed to install an IPsec security association")]
     Key(#[from] io::Error),
 }
 

@@ -94,7 +94,7 @@ fn policy(service: &Service) -> &'static str {
 
 fn arrival(context: &ExplainContext<'_>) -> String {
     match context.entry {
-        Ingress::Uplink(ifindex) => format!("comes in by uplink {}", (context.name_of)(ifindex)),
+        Ingress::Uplink(ifindex) => format!("received on uplink {}", (context.name_of)(ifindex)),
         Ingress::Link(ifindex) => {
             let link = context.tables.links.get(&ifindex);
             let vni = link.map_or(0, |link| link.vni);
@@ -213,7 +213,7 @@ pub(super) fn program(
         }
         AttachedMatch::None => "no pinned attachment of it here".to_owned(),
     };
-    let mut lines = vec![line("program", format!("{program} ({hook}), run on the packet; {who}"))];
+    let mut lines = vec![line("program", format!("{program} ({hook}), test run; {who}"))];
     let event = &ran.report.event;
     let refused = ran.drops.first().filter(|_| event.verdict != verdict::DROPPED);
     let reason = ran.report.reason().or(refused.map(|(reason, _)| *reason));

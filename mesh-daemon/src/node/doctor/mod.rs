@@ -262,7 +262,7 @@ impl Doctor {
             Ok(true) => Finding::ok("gro", format!("on at {uplink}")),
             Ok(false) => Finding::warning(
                 "gro",
-                format!("off at {uplink}: every segment of a tunnelled stream is processed separately"),
+                format!("disabled on {uplink}: every segment of a tunnelled stream is processed separately"),
                 format!("run `ethtool -K {uplink} gro on`"),
             ),
             Err(error) => Finding::warning("gro", format!("failed to query {uplink}: {error}"), ""),
