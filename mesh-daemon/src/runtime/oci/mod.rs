@@ -466,16 +466,8 @@ impl Runtime for OciRuntime {
             let Phase::Is(State::Running { pid, .. }) = directory.phase()? else {
                 return Err(RuntimeError::State { id: id.clone(), why: "is not running" });
             };
-            let (group, of) = (self.0.group(id), &self.0.hierarchies);
-            let (memory_bytes, memory_limit) = of.memory(&group);
-            Ok(Stats {
-                cpu_ns: of.cpu_ns(&group),
-                memory_bytes,
-                memory_limit,
-                pids: of.pids(&group),
-                network_bytes: cgroup::network_bytes(pid),
-                disk_bytes: of.disk_bytes(&group),
-            })
+            let (group, inner) = (self.0.group(id), Arc::clone(&self.0));
+            blocking(move || Ok(Stats { links: cgroup::links(pid), ..inner.hierarchies.stats(&group) })).await
         })
     }
 
