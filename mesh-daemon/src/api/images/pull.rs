@@ -14,7 +14,7 @@ use crate::api::error::Error;
 use crate::api::query::Params;
 use crate::api::types::{self, ErrorBody, Progress};
 use crate::api::{Shared, runtime_error};
-use crate::runtime::images::Credentials;
+use crate::runtime::images::{ARCHITECTURE, Credentials};
 
 pub(in crate::api) async fn pull(
     State(api): Api,
@@ -32,11 +32,21 @@ pub(in crate::api) async fn pull(
         Some(tag) => format!("{from}:{tag}"),
     };
     let whole = normalize(&name).ok_or_else(|| Error::bad("invalid reference format"))?;
+    if let Some(platform) = params.get("platform").filter(|platform| !is_native(platform)) {
+        let why = format!("this node stores only linux/{ARCHITECTURE} images");
+        return Err(Error::bad(format!("cannot pull for platform \"{platform}\": {why}")));
+    }
     let credentials = credentials(&headers)?;
     let first = status(format!("Pulling {}", familiar(&whole)));
     let rest = stream::once(fetch(api, whole, credentials));
     let lines = stream::iter([first]).chain(rest).map(Ok::<_, std::convert::Infallible>);
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response())
+}
+
+/// Whether `OS[/ARCH[/VARIANT]]` or `ARCH` names this host. The variant is ignored.
+fn is_native(platform: &str) -> bool {
+    let names = ["linux", ARCHITECTURE, std::env::consts::ARCH];
+    platform.split('/').take(2).all(|part| names.iter().any(|name| name.eq_ignore_ascii_case(part)))
 }
 
 fn status(status: String) -> String {
@@ -81,6 +91,12 @@ pub(in crate::api) fn registry_auth(headers: &HeaderMap) -> Result<Option<Vec<u8
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_this_hosts_platform_is_pulled() {
+        assert!(is_native("linux") && is_native(ARCHITECTURE) && is_native(&format!("linux/{ARCHITECTURE}/v8")));
+        assert!(!is_native("linux/mips") && !is_native(&format!("windows/{ARCHITECTURE}")));
+    }
 
     #[test]
     fn credentials_come_from_the_registry_auth_header() {
