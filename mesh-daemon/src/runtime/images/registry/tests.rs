@@ -175,5 +175,8 @@ async fn certificate_files_take_effect_without_a_restart() {
         check(&verified, expected).await;
         fs::remove_file(path("ca.crt")).unwrap();
         check(&verified, "invalid peer certificate").await;
+        if expected == "connected" {
+            check(&verified, "/ca.crt, or set --insecure-registry").await;
+        }
     }
 }
