@@ -127,14 +127,7 @@ fn a_stack_lives_on_docker_engines_which_take_part_as_any_node() {
         engine.docker(&["exec", &names[0], "/bin/sh", "-c", "while read line; do echo $line; done < /etc/resolv.conf"]);
     assert!(tasks.contains("nameserver 127.0.0.11"), "{tasks}");
 
-    // One that a user runs by hand, in a network that the engine does not know.
-    nodes.docker(0, &["network", "create", "-d", "overlay", "--attachable", "front"]).unwrap();
-    nodes.docker(0, &["service", "update", "-q", "--network-add", "front", "web"]).unwrap();
-    nodes.until_running(0, "web", 3).unwrap();
-    let ask = "sleep 1; echo | nc -w 5 web 7000";
-    let run = ["run", "--rm", "--network", "front", "--entrypoint", "/bin/sh", IMAGE, "-c", ask];
-    let answer = nodes.docker(1, &run).unwrap();
-    assert!(answer.contains("\"peer\":\"10.0."), "{answer}");
+    a_standalone_container_reaches_the_service(&nodes);
     a_standalone_container_starts_again(&nodes);
     let names = engine.names();
 
@@ -186,4 +179,15 @@ fn a_standalone_container_starts_again(nodes: &Nodes) {
     let ask = ["exec", "again", "/bin/sh", "-c", "echo | nc -w 1 web 7000"];
     nodes.until("it reaches the service", |nodes| Ok(nodes.docker(1, &ask)?.contains("\"peer\":\"10.0."))).unwrap();
     nodes.docker(1, &["rm", "-f", "again"]).unwrap();
+}
+
+/// In a network that the engine does not know.
+fn a_standalone_container_reaches_the_service(nodes: &Nodes) {
+    nodes.docker(0, &["network", "create", "-d", "overlay", "--attachable", "front"]).unwrap();
+    nodes.docker(0, &["service", "update", "-q", "--network-add", "front", "web"]).unwrap();
+    nodes.until_running(0, "web", 3).unwrap();
+    let ask = "sleep 1; echo | nc -w 5 web 7000";
+    let run = ["run", "--rm", "--network", "front", "--entrypoint", "/bin/sh", IMAGE, "-c", ask];
+    let answer = nodes.docker(1, &run).unwrap();
+    assert!(answer.contains("\"peer\":\"10.0."), "{answer}");
 }
