@@ -54,6 +54,8 @@ pub(super) struct Submitted {
     pub(super) name: String,
     /// Its version before the change; 0 if it is new.
     pub(super) baseline: u64,
+    /// Its stored spec, if it needed no change.
+    pub(super) unchanged: Option<ServiceSpec>,
 }
 
 impl<'a> Planner<'a> {
@@ -70,7 +72,7 @@ impl<'a> Planner<'a> {
             change.keep_digest();
         }
         if let Some(before) = change.before.filter(|_| change.is_same_spec()) {
-            match readiness::query(self.client, &before.id, before.version.index)? {
+            match readiness::query(self.client, &before.id, before.version.index, &before.spec)? {
                 Readiness::Failed(_) => change.spec.task_template.force_update += 1,
                 // It is retrying, and may need the new credentials.
                 Readiness::Pending(error) if !error.is_empty() => {}
@@ -154,6 +156,7 @@ impl<'a> ServiceChange<'a> {
         }
         response.warnings.iter().for_each(|line| warn(line));
         let id = self.before.map_or(response.id, |before| before.id.clone());
-        Ok(Submitted { id, name: self.spec.name, baseline })
+        let unchanged = self.before.filter(|_| !self.is_needed()).map(|before| before.spec.clone());
+        Ok(Submitted { id, name: self.spec.name, baseline, unchanged })
     }
 }
