@@ -280,3 +280,27 @@ fn only_conditions_and_jobs_hold_services_back() {
         assert_eq!(Vec::from_iter(blocked).join(" "), expected);
     }
 }
+
+#[test]
+fn what_compose_reads_differently_gets_a_warning() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join(".env"), "A=\"x y\"\nB='z'\nC=1 # c\nD=${A}!\nE=a#5$\n").unwrap();
+    for (keys, expected) in [
+        ("env_file: .env", "stay in the values of A, B, C, D: remove"),
+        ("label_file: .env", "stay in the values of A, B, C, D: remove"),
+        ("env_file: [{path: .env, format: raw}]", ""),
+        ("user: '${A:-a}$$B${CC:-c}'", ".env is not read: export A, or"),
+        ("restart: 'no'", "service a: its tasks are restarted"),
+        ("restart: 'no', deploy: {restart_policy: {condition: none}}", ""),
+        ("restart: unless-stopped", ""),
+        ("depends_on: [zz]", "undefined service \"zz\""),
+        ("extra_hosts: [foo]", "\"foo\" has no effect"),
+        ("extra_hosts: ['foo:bar', 'a:::1', 'b=host-gateway']", "\"foo:bar\" has no effect"),
+    ] {
+        let text = format!("services:\n  a: {{{keys}}}\n");
+        let stack = compose::load(&sources(&[&text]), folder.path(), compose::Environment::new(), &[]).unwrap();
+        let warnings = stack.diagnostics.take_warnings();
+        assert_eq!(warnings.len(), usize::from(!expected.is_empty()), "{keys}: {warnings:?}");
+        assert!(warnings.concat().contains(expected), "{keys}: {warnings:?}");
+    }
+}

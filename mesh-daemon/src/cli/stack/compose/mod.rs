@@ -10,6 +10,7 @@
 mod depends_on;
 mod diagnostics;
 mod interpolation;
+mod lint;
 mod merge;
 mod normalize;
 mod ports;
@@ -85,6 +86,7 @@ pub(super) fn load(
         }
     }
     let mut tree = merged.ok_or_else(|| ComposeError::anywhere("specify a Compose file (with --compose-file)"))?;
+    lint::unread_dotenv(sources, &context);
     for name in missing {
         diagnostics.warn(format!("The \"{name}\" variable is not set. Defaulting to a blank string."));
     }
@@ -93,14 +95,13 @@ pub(super) fn load(
     let jobs = depends_on::make_jobs(&mut tree);
     let inactive = profiles::select(&mut tree, profiles, &diagnostics);
     let dependencies = depends_on::graph(&tree, &jobs, &inactive, &diagnostics);
+    lint::ineffective_keys(&tree, &diagnostics);
     depends_on::shorten(&mut tree);
     Ok(Stack { tree, dependencies, inactive, environment, diagnostics })
 }
 
-fn warn_of_ignored(tree: &Node, mut ignored: BTreeSet<&str>, diagnostics: &Diagnostics) {
+fn warn_of_ignored(tree: &Node, ignored: BTreeSet<&str>, diagnostics: &Diagnostics) {
     let used = |name: &str| services(tree).any(|(_, service)| service.get(name).is_some());
-    // The docker CLI lists `restart` too, although it is the fallback of `deploy.restart_policy`.
-    ignored.extend(used("restart").then_some("restart"));
     if !ignored.is_empty() {
         diagnostics.warn(format!("Ignoring unsupported options: {}\n", Vec::from_iter(ignored).join(", ")));
     }
