@@ -304,3 +304,12 @@ fn what_compose_reads_differently_gets_a_warning() {
         assert!(warnings.concat().contains(expected), "{keys}: {warnings:?}");
     }
 }
+
+#[test]
+fn names_are_unique_in_any_case() {
+    let configs = |second: &str| format!("configs:\n  a: {{name: c, content: x}}\n  b: {{name: c, content: {second}}}");
+    assert_eq!(desired(&[&configs("x")]).unwrap().payloads.len(), 1);
+    for text in [configs("z").as_str(), "services: {z: {image: a}, Z: {image: a}}"] {
+        assert!(services(&[text]).unwrap_err().contains("name conflicts with"), "{text}");
+    }
+}
