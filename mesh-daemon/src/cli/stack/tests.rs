@@ -233,7 +233,7 @@ fn all_errors_of_a_file_are_reported_once() {
         ("  v1.2:", "name must be valid as a DNS name component: \"s_v1.2\""),
         ("    imag: a", "did you mean \"image\"?"),
         ("    healthcheck: {test: [ready]}", "must start with CMD, CMD-SHELL or NONE"),
-        ("    ports: [{target: 80, published: 80, host_ip: 127.0.0.1}]", "mesh.port.80.bind"),
+        ("    ports: [{target: 80, published: 80, host_ip: 127.0.0.1}]", "mesh.port.80.allow"),
         ("    extends: b", "docker compose config"),
         ("    env_file: [{path: none, required: false}, {path: gone}]", "/here/gone: no such file"),
         ("    depends_on: {db: {condition: service_healthy}}", "\"db\", which is undefined"),
