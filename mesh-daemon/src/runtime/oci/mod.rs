@@ -21,6 +21,7 @@ mod relaunch;
 mod rootfs;
 mod runtime_cli;
 pub mod shim;
+pub(crate) mod spec_check;
 mod state_dir;
 mod stdio;
 mod terminal;
