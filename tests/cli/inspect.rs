@@ -31,6 +31,7 @@ fn tools_read_what_containers_networks_and_volumes_were_made_with() {
     check_filters(worker, &task);
     check_cadvisor(worker);
     check_volumes(worker);
+    check_anonymous_volumes(worker);
     check_job(manager);
 }
 
@@ -185,6 +186,20 @@ fn check_volumes(worker: &Node) {
     assert_eq!(docker(worker, "events --until=-1s -f volume=share --format {{.Action}}"), "create\ndestroy");
     assert_eq!(docker(worker, "events --until=-1s -f network=plain --format {{.Action}}"), "connect\ndisconnect");
     assert_eq!(docker(worker, "events --since 2h --until 1h"), "");
+}
+
+/// They outlive a plain `rm`, and `rm -v` while another container mounts them.
+fn check_anonymous_volumes(worker: &Node) {
+    let [kept, shared, gone] = ["kept", "shared", "gone"].map(|name| {
+        docker(worker, &format!("create --name {name} -v /anonymous shell:1 /bin/sleep 0"));
+        get(worker, &format!("/containers/{name}/json"))["Mounts"][0]["Name"].as_str().unwrap().to_owned()
+    });
+    docker(worker, &format!("create -v {shared}:/anonymous shell:1 /bin/sleep 0"));
+    docker(worker, "rm kept");
+    docker(worker, "rm -v shared gone");
+    let left = docker(worker, "volume ls -q");
+    assert_eq!([&kept, &shared, &gone].map(|name| left.contains(name)), [true, true, false]);
+    assert_eq!(ask(&worker.socket(), "POST", "/volumes/prune", "").json()["VolumesDeleted"], json!([kept]));
 }
 
 /// `service create` returns, and the containers have the names that `service ps` shows.

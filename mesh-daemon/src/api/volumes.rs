@@ -15,9 +15,6 @@ use crate::runtime::{RuntimeError, Volume, VolumeSpec};
 
 type Api = State<Arc<Shared>>;
 
-/// Docker's label of a volume that was created without a name.
-const ANONYMOUS: &str = "com.docker.volume.anonymous";
-
 fn to_api(volume: &Volume) -> types::Volume {
     types::Volume {
         name: volume.name.clone(),
@@ -66,7 +63,7 @@ pub(super) async fn create(
     let (mut name, mut spec) = (wanted.name, VolumeSpec { labels: wanted.labels, options: wanted.driver_opts });
     if name.is_empty() {
         name = format!("{:032x}{:032x}", api.cluster.random(), api.cluster.random());
-        spec.labels.insert(ANONYMOUS.to_owned(), String::new());
+        spec.labels.insert(VolumeSpec::ANONYMOUS.to_owned(), String::new());
     }
     api.runtime().make_volume(&name, spec).await.map_err(|error| runtime_error(&error))?;
     api.events.add(events::volume(&name, "create", api.cluster.now()));
@@ -98,7 +95,10 @@ pub(super) async fn prune(
     let filters = params.filters(&["all", "label", "label!"])?;
     let named_too = filters.truth("all")?.unwrap_or(version < PRUNE_SPARES_NAMED);
     for Volume { name, containers, spec, .. } in all(&api).await? {
-        if containers.is_empty() && (named_too || spec.labels.contains_key(ANONYMOUS)) && filters.prunes(&spec.labels) {
+        if containers.is_empty()
+            && (named_too || spec.labels.contains_key(VolumeSpec::ANONYMOUS))
+            && filters.prunes(&spec.labels)
+        {
             bytes += match destroy(&api, &name).await {
                 // Another request came first.
                 Err(RuntimeError::NoVolume { .. } | RuntimeError::VolumeInUse { .. }) => continue,

@@ -68,6 +68,11 @@ pub struct VolumeSpec {
     pub options: Labels,
 }
 
+impl VolumeSpec {
+    /// The label of a volume with a generated name, by which `volume prune` finds it.
+    pub const ANONYMOUS: &str = "com.docker.volume.anonymous";
+}
+
 /// The effective configuration of a container.
 #[derive(Clone, Debug, Default)]
 pub struct Details {

@@ -113,7 +113,12 @@ pub trait Runtime: Send + Sync {
     /// Sends a signal, by name or number, to a container's init process.
     fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> RuntimeFuture<'a, ()>;
 
-    /// Removes a container and its resources. Kills it if it is running.
+    /// Lets the anonymous volumes of a container outlive it.
+    fn keep_volumes<'a>(&'a self, _: &'a ContainerId) -> RuntimeFuture<'a, ()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Removes a container and its resources, with the anonymous volumes that no other one mounts. Kills it if it is running.
     fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()>;
 
     /// Returns the status of a container.

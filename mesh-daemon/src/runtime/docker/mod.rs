@@ -7,7 +7,7 @@ mod from_engine;
 mod pull;
 pub(crate) mod to_engine;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -54,6 +54,8 @@ pub struct DockerRuntime {
     files: PathBuf,
     tasks: Mutex<JoinSet<()>>,
     tag_checks: TagChecks,
+    /// Containers that are about to be removed without their anonymous volumes.
+    keeping_volumes: Mutex<BTreeSet<ContainerId>>,
 }
 
 impl DockerRuntime {
@@ -74,6 +76,7 @@ impl DockerRuntime {
             files: root.join("files"),
             tasks: Mutex::default(),
             tag_checks: TagChecks::default(),
+            keeping_volumes: Mutex::default(),
         })
     }
 
@@ -210,13 +213,15 @@ impl DockerRuntime {
             Err(RuntimeError::Unknown { .. }) => return Ok(()),
             Err(other) => return Err(other),
         };
-        let options = RemoveContainerOptions { v: true, force: true, ..RemoveContainerOptions::default() };
+        let v = !self.keeping_volumes.lock().unwrap_or_else(PoisonError::into_inner).contains(id);
+        let options = RemoveContainerOptions { v, force: true, ..RemoveContainerOptions::default() };
         match self.docker.remove_container(&id.0, Some(options)).await {
             Ok(()) => {}
             // Already removed, or another client is removing it.
             Err(error) if is(&error, 404) || is(&error, 409) => {}
             Err(error) => return Err(of(id, "remove", error)),
         }
+        self.keeping_volumes.lock().unwrap_or_else(PoisonError::into_inner).remove(id);
         task.map_or(Ok(()), |task| self.forget_files(&task.to_string()))
     }
 
@@ -379,6 +384,11 @@ impl Runtime for DockerRuntime {
 
     fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> RuntimeFuture<'a, ()> {
         Box::pin(self.signal(id, signal))
+    }
+
+    fn keep_volumes<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
+        self.keeping_volumes.lock().unwrap_or_else(PoisonError::into_inner).insert(id.clone());
+        Box::pin(std::future::ready(Ok(())))
     }
 
     fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {

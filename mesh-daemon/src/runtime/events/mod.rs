@@ -234,6 +234,10 @@ impl Runtime for RuntimeWithEvents {
         self.inner.rename(id, name)
     }
 
+    fn keep_volumes<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
+        self.inner.keep_volumes(id)
+    }
+
     fn attach_ahead<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Attached> {
         self.inner.attach_ahead(id)
     }

@@ -316,7 +316,7 @@ impl Inner {
     pub(super) async fn remove(self: &Arc<Self>, id: &ContainerId) -> Result<(), RuntimeError> {
         let _guard = self.locker.lock(&id.0).await;
         let directory = self.directory(id);
-        let own_volumes = match state_dir::read::<Record>(&directory.record()) {
+        let mut own_volumes = match state_dir::read::<Record>(&directory.record()) {
             Ok(Some(record)) => record.volumes,
             Ok(None) => return Ok(()),
             // A corrupt record must not prevent the removal.
@@ -335,9 +335,14 @@ impl Inner {
         }
         self.health_watches().remove(id);
         self.close_attach_socket(id);
-        let volumes = self.volumes.clone();
+        let (inner, id) = (Arc::clone(self), id.clone());
         blocking(move || {
-            volumes.remove(&own_volumes)?;
+            if own_volumes.iter().any(|name| inner.volumes.may_be_shared(name)) {
+                let mut shared = inner.volumes.list(&inner.directories()?)?;
+                shared.retain(|volume| volume.containers.iter().any(|user| *user != id));
+                own_volumes.retain(|name| shared.iter().all(|volume| volume.name != *name));
+            }
+            inner.volumes.remove(&own_volumes)?;
             // Delete the record first, so that leftovers of a crash are cleaned up at the next start.
             let path = directory.record();
             fs::remove_file(&path).map_err(RuntimeError::file("remove", &path))?;

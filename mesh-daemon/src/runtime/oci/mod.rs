@@ -378,7 +378,11 @@ impl Runtime for OciRuntime {
     }
 
     fn rename<'a>(&'a self, id: &'a ContainerId, name: &'a str) -> RuntimeFuture<'a, ()> {
-        Box::pin(self.0.rename(id, name))
+        Box::pin(self.0.edit_record(id, |record| name.clone_into(&mut record.name)))
+    }
+
+    fn keep_volumes<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
+        Box::pin(self.0.edit_record(id, |record| record.volumes.clear()))
     }
 
     fn attach_ahead<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Attached> {

@@ -34,6 +34,10 @@ pub(super) struct Volumes {
 
 /// A volume's data directory, as in Docker.
 const DATA: &str = "_data";
+/// Marks an anonymous volume that a container has mounted by name. Only then does a removal search all containers for its users.
+const SHARED: &str = "shared";
+/// Length of a generated volume name.
+const GENERATED_NAME_LEN: usize = 64;
 /// The staging directory while a volume is populated.
 const NEW: &str = "_new";
 /// The file with a volume's [`VolumeSpec`], unless that is empty.
@@ -110,6 +114,9 @@ impl Volumes {
         mounted.anonymous.extend(mount.source.is_empty().then(|| name.clone()));
         mounted.volumes.push(name);
         let mut spec = VolumeSpec { labels: options.labels, options: options.driver_options };
+        if mount.source.is_empty() {
+            spec.labels.insert(VolumeSpec::ANONYMOUS.to_owned(), String::new());
+        }
         // The mount's own options win, so that a service update can change them.
         if spec.options.is_empty() {
             spec.options = state_dir::read::<VolumeSpec>(&volume.join(SPEC))?.unwrap_or_default().options;
@@ -123,6 +130,9 @@ impl Volumes {
             self.register(&volume, &spec)?;
             data
         };
+        if mount.source.len() == GENERATED_NAME_LEN {
+            File::create(volume.join(SHARED)).map_err(RuntimeError::file("mark", &volume))?;
+        }
         let source =
             if options.subpath.is_empty() { data } else { mount_subpath(directory, mount, &data, &options.subpath)? };
         Ok(Bind { source, target: mount.target.clone(), options: access(mount, "rbind", "rprivate") })
@@ -227,6 +237,11 @@ impl Volumes {
         let bytes = bytes(&found.path);
         self.remove(&[found.name])?;
         Ok(bytes)
+    }
+
+    /// Whether another container may be using an anonymous volume.
+    pub(super) fn may_be_shared(&self, name: &str) -> bool {
+        self.root.join(name).join(SHARED).exists()
     }
 
     /// Deletes volumes without checking for users, such as a container's anonymous ones.
