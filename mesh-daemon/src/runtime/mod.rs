@@ -4,6 +4,7 @@
 //! Engine, and [`fake`] simulates. Containers outlive the daemon, which finds them again with [`Runtime::list`]. This module
 //! knows nothing of services, networks or the cluster: callers pass fully resolved containers.
 
+mod anonymous_volumes;
 mod container;
 pub mod docker;
 mod error;
@@ -29,6 +30,7 @@ use tokio::sync::watch;
 use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
 
+pub use self::anonymous_volumes::SERVICE_TASK_LABEL;
 pub use container::{
     Attached, Container, ContainerId, Details, Exec, ExecSession, Exit, FileContent, FileStream, Health, HostPaths,
     Input, LogLine, LogQuery, LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, Size, State, Status, Stream,
@@ -113,12 +115,10 @@ pub trait Runtime: Send + Sync {
     /// Sends a signal, by name or number, to a container's init process.
     fn kill<'a>(&'a self, id: &'a ContainerId, signal: &'a str) -> RuntimeFuture<'a, ()>;
 
-    /// Lets the anonymous volumes of a container outlive it.
-    fn keep_volumes<'a>(&'a self, _: &'a ContainerId) -> RuntimeFuture<'a, ()> {
-        Box::pin(std::future::ready(Ok(())))
-    }
+    /// Has the anonymous volumes of a standalone container removed with it, unless another container mounts them.
+    fn release_volumes(&self, _: &ContainerId) {}
 
-    /// Removes a container and its resources, with the anonymous volumes that no other one mounts. Kills it if it is running.
+    /// Removes a container and its resources. Kills it if it is running.
     fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()>;
 
     /// Returns the status of a container.

@@ -57,6 +57,11 @@ pub(super) async fn run(task: &mut TaskRunner, found: Option<State>) {
             proxy: LoopbackProxy::default(),
         };
         runner.until_deleted(found).await;
+        if runner.assigned.task.auto_remove
+            && let Some(id) = &runner.task.container
+        {
+            runner.task.shared.runtime.release_volumes(id);
+        }
     }
     // Most containers never have the file.
     let _absent = tokio::fs::remove_file(state_file).await;

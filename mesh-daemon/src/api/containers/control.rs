@@ -143,7 +143,6 @@ pub(in crate::api) async fn prune(AxumState(api): Api, params: Params) -> Result
         // A created container of a service is about to start.
         let is_stopped = matches!(one.state, State::Exited(_)) || (one.state == State::Created && !is_service(&one));
         if is_stopped && one.created <= until && filters.prunes(&one.labels) && !is_active(&api, &one).await {
-            keep_volumes(&api, &one).await?;
             remove_container(&api, &one).await?;
             removed.push(one.id.to_string());
         }
@@ -169,22 +168,11 @@ pub(in crate::api) async fn remove(
         // The container may have exited in the meantime.
         let _ended = api.runtime().kill(&one.id, "KILL").await;
     }
-    if !params.flag("v") {
-        keep_volumes(&api, &one).await?;
+    if params.flag("v") {
+        api.runtime().release_volumes(&one.id);
     }
     remove_container(&api, &one).await?;
     Ok(StatusCode::NO_CONTENT)
-}
-
-/// Anonymous volumes go with a container only if it is a service's or has `--rm`. Compose hands them on to the replacement.
-async fn keep_volumes(api: &Shared, one: &Status) -> Result<(), Error> {
-    if is_service(one) || one.task.and_then(|task| api.cluster.local_task(task)).is_some_and(|task| task.auto_remove) {
-        return Ok(());
-    }
-    match api.runtime().keep_volumes(&one.id).await {
-        Ok(()) | Err(RuntimeError::Unknown { .. } | RuntimeError::Stored(_)) => Ok(()),
-        Err(error) => Err(runtime_error(&error)),
-    }
 }
 
 async fn remove_container(api: &Shared, one: &Status) -> Result<(), Error> {

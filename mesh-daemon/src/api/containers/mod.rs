@@ -110,7 +110,7 @@ pub(super) async fn standalone_names(api: &Shared) -> Result<Vec<String>, Error>
 
 /// Whether the container belongs to a service.
 fn is_service(one: &Status) -> bool {
-    one.labels.contains_key("com.docker.swarm.task")
+    one.labels.contains_key(crate::runtime::SERVICE_TASK_LABEL)
 }
 
 /// Finds a container by id, name or id prefix.

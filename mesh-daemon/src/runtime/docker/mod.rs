@@ -7,7 +7,7 @@ mod from_engine;
 mod pull;
 pub(crate) mod to_engine;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -28,6 +28,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use self::to_engine::TASK;
+use super::anonymous_volumes::ReleasedVolumes;
 use super::images::{Credentials, Described, Digest, ImageSummary};
 use super::pull_policy::TagChecks;
 use super::secret_files;
@@ -54,8 +55,7 @@ pub struct DockerRuntime {
     files: PathBuf,
     tasks: Mutex<JoinSet<()>>,
     tag_checks: TagChecks,
-    /// Containers that are about to be removed without their anonymous volumes.
-    keeping_volumes: Mutex<BTreeSet<ContainerId>>,
+    released: ReleasedVolumes,
 }
 
 impl DockerRuntime {
@@ -76,7 +76,7 @@ impl DockerRuntime {
             files: root.join("files"),
             tasks: Mutex::default(),
             tag_checks: TagChecks::default(),
-            keeping_volumes: Mutex::default(),
+            released: ReleasedVolumes::default(),
         })
     }
 
@@ -208,12 +208,11 @@ impl DockerRuntime {
     }
 
     async fn remove_container(&self, id: &ContainerId) -> Result<(), RuntimeError> {
-        let task = match self.status(id).await {
-            Ok(status) => status.task,
+        let (task, v) = match self.status(id).await {
+            Ok(status) => (status.task, self.released.take(id, &status.labels)),
             Err(RuntimeError::Unknown { .. }) => return Ok(()),
             Err(other) => return Err(other),
         };
-        let v = !self.keeping_volumes.lock().unwrap_or_else(PoisonError::into_inner).contains(id);
         let options = RemoveContainerOptions { v, force: true, ..RemoveContainerOptions::default() };
         match self.docker.remove_container(&id.0, Some(options)).await {
             Ok(()) => {}
@@ -221,7 +220,6 @@ impl DockerRuntime {
             Err(error) if is(&error, 404) || is(&error, 409) => {}
             Err(error) => return Err(of(id, "remove", error)),
         }
-        self.keeping_volumes.lock().unwrap_or_else(PoisonError::into_inner).remove(id);
         task.map_or(Ok(()), |task| self.forget_files(&task.to_string()))
     }
 
@@ -386,9 +384,8 @@ impl Runtime for DockerRuntime {
         Box::pin(self.signal(id, signal))
     }
 
-    fn keep_volumes<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
-        self.keeping_volumes.lock().unwrap_or_else(PoisonError::into_inner).insert(id.clone());
-        Box::pin(std::future::ready(Ok(())))
+    fn release_volumes(&self, id: &ContainerId) {
+        self.released.insert(id);
     }
 
     fn remove<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {

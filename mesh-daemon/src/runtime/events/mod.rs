@@ -234,8 +234,8 @@ impl Runtime for RuntimeWithEvents {
         self.inner.rename(id, name)
     }
 
-    fn keep_volumes<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
-        self.inner.keep_volumes(id)
+    fn release_volumes(&self, id: &ContainerId) {
+        self.inner.release_volumes(id);
     }
 
     fn attach_ahead<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Attached> {

@@ -317,7 +317,8 @@ impl Inner {
         let _guard = self.locker.lock(&id.0).await;
         let directory = self.directory(id);
         let mut own_volumes = match state_dir::read::<Record>(&directory.record()) {
-            Ok(Some(record)) => record.volumes,
+            Ok(Some(record)) if self.released.take(id, &record.labels) => record.volumes,
+            Ok(Some(_)) => Vec::new(),
             Ok(None) => return Ok(()),
             // A corrupt record must not prevent the removal.
             Err(RuntimeError::Stored(_)) => Vec::new(),

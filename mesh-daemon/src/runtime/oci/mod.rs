@@ -47,6 +47,7 @@ use self::logs::LogPosition;
 use self::runtime_cli::RuntimeCli;
 use self::state_dir::{Phase, Record, StateDir};
 use self::volumes::Volumes;
+use super::anonymous_volumes::ReleasedVolumes;
 use super::images::{
     Credentials, Described, Export, ImageDetails, ImageOptions, ImageStore, ImageSummary, InUse, RegistryOptions,
 };
@@ -113,6 +114,7 @@ struct Inner {
     hierarchies: Hierarchies,
     images: ImageStore,
     volumes: Volumes,
+    released: ReleasedVolumes,
     locker: Locker,
     attach_sockets: AttachSockets,
     removed: ExitCache,
@@ -153,6 +155,7 @@ impl OciRuntime {
             hierarchies,
             images,
             volumes,
+            released: ReleasedVolumes::default(),
             locker: Locker::default(),
             attach_sockets: AttachSockets::default(),
             removed: ExitCache::default(),
@@ -378,11 +381,11 @@ impl Runtime for OciRuntime {
     }
 
     fn rename<'a>(&'a self, id: &'a ContainerId, name: &'a str) -> RuntimeFuture<'a, ()> {
-        Box::pin(self.0.edit_record(id, |record| name.clone_into(&mut record.name)))
+        Box::pin(self.0.rename(id, name))
     }
 
-    fn keep_volumes<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, ()> {
-        Box::pin(self.0.edit_record(id, |record| record.volumes.clear()))
+    fn release_volumes(&self, id: &ContainerId) {
+        self.0.released.insert(id);
     }
 
     fn attach_ahead<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Attached> {

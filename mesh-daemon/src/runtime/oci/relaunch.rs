@@ -39,19 +39,10 @@ impl Inner {
         self.start_locked(id).await
     }
 
-    /// Changes a container's record. An unchanged one is not written, so that a full disk does not fail it.
-    pub(super) async fn edit_record(
-        &self,
-        id: &ContainerId,
-        edit: impl FnOnce(&mut Record),
-    ) -> Result<(), RuntimeError> {
+    pub(super) async fn rename(&self, id: &ContainerId, name: &str) -> Result<(), RuntimeError> {
         let guard = self.locker.lock(&id.0).await;
-        let (directory, mut record) = self.record(id)?;
-        let before = serde_json::to_value(&record).ok();
-        edit(&mut record);
-        if serde_json::to_value(&record).ok() == before {
-            return Ok(());
-        }
+        let (directory, record) = self.record(id)?;
+        let record = Record { name: name.to_owned(), ..record };
         blocking(move || {
             let _guard = guard;
             state_dir::write(&directory.record(), &record)

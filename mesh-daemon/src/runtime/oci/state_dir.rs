@@ -44,7 +44,7 @@ pub(super) struct Record {
     pub(super) grace_ms: u64,
     pub(super) check: Option<Check>,
     pub(super) netns: Option<PathBuf>,
-    /// Anonymous volumes, which are removed with the container.
+    /// Its anonymous volumes.
     pub(super) volumes: Vec<String>,
     /// All mounted volumes.
     #[serde(default)]

@@ -54,7 +54,7 @@ pub(super) struct Mounted {
     pub(super) binds: Vec<Bind>,
     /// The names of its volumes.
     pub(super) volumes: Vec<String>,
-    /// Anonymous volumes, which are removed with the container.
+    /// Its anonymous volumes.
     pub(super) anonymous: Vec<String>,
 }
 
