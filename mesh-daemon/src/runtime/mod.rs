@@ -30,7 +30,7 @@ use tokio::sync::watch;
 use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
 
-pub use self::anonymous_volumes::SERVICE_TASK_LABEL;
+pub use anonymous_volumes::SERVICE_TASK_LABEL;
 pub use container::{
     Attached, Container, ContainerId, Details, Exec, ExecSession, Exit, FileContent, FileStream, Health, HostPaths,
     Input, LogLine, LogQuery, LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, Size, State, Status, Stream,
