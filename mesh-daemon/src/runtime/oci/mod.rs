@@ -43,7 +43,7 @@ use tokio::task::JoinSet;
 use self::attach::AttachSockets;
 use self::cgroup::Hierarchies;
 use self::exit_cache::ExitCache;
-use self::logs::LogPosition;
+use self::logs::{LogPosition, OpenFiles};
 use self::runtime_cli::RuntimeCli;
 use self::state_dir::{Phase, Record, StateDir};
 use self::volumes::Volumes;
@@ -315,7 +315,8 @@ async fn blocking<T: Send + 'static>(
 struct Reader {
     directory: StateDir,
     query: LogQuery,
-    position: Option<LogPosition>,
+    files: OpenFiles,
+    position: LogPosition,
     /// The container has exited, so the log is complete.
     last: bool,
 }
@@ -324,13 +325,13 @@ impl Reader {
     /// The next lines; none at the end.
     async fn next(mut self) -> Result<Option<(Vec<super::LogLine>, Self)>, RuntimeError> {
         loop {
-            let (logs, query, position) = (self.directory.logs(), self.query.clone(), self.position);
+            let at = self.position;
             let read = move || {
-                let at = position.map_or_else(|| logs::begin(&logs, &query), Ok)?;
-                Ok((logs::read(&logs, &query, at)?, at))
+                let mut reader = self;
+                Ok((logs::read(&mut reader.files, &reader.query, at)?, reader))
             };
-            let ((lines, next), at) = blocking(read).await?;
-            self.position = Some(next);
+            let ((lines, next), reader) = blocking(read).await?;
+            self = Self { position: next, ..reader };
             if next != at {
                 return Ok(Some((lines, self)));
             }
@@ -458,7 +459,11 @@ impl Runtime for OciRuntime {
     fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream> {
         Box::pin(async move {
             let (directory, _) = self.0.record(id)?;
-            let reader = Reader { directory, query, position: None, last: false };
+            let open = move || {
+                let (files, position) = logs::open(&directory.logs(), &query)?;
+                Ok(Reader { directory, query, files, position, last: false })
+            };
+            let reader = blocking(open).await?;
             let batches = stream::try_unfold(reader, Reader::next);
             let lines = batches.flat_map(|batch| match batch {
                 Ok(lines) => stream::iter(lines.into_iter().map(Ok).collect::<Vec<_>>()),
