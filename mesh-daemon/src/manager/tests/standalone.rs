@@ -201,9 +201,6 @@ fn a_swarm_with_older_nodes_takes_only_plain_containers() {
 
 #[test]
 fn a_stopped_container_follows_a_network_that_was_created_again() {
-    use crate::model::id::NetworkId;
-    use crate::model::network::Network;
-
     let mut world = with_networks();
     ask(&mut world, 2, ContainerRequest::Make(Box::new(wanted("front", false)))).unwrap();
     let old = world.tasks()[0].networks[0].network_id;
