@@ -120,11 +120,12 @@ pub(super) fn choose(given: &str, port: u16) -> Result<SocketAddr, AddressError>
             }
         };
     }
-    if let Ok(address) = given.parse::<SocketAddr>() {
+    if let Ok(mut address) = given.parse::<SocketAddr>() {
+        address.set_ip(address.ip().to_canonical());
         return Ok(address);
     }
     if let Ok(address) = given.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() {
-        return Ok(SocketAddr::new(address, port));
+        return Ok(SocketAddr::new(address.to_canonical(), port));
     }
     let (name, port) = match given.split_once(':') {
         Some((name, text)) => (name, text.parse().map_err(|_| AddressError::Unreadable(given.to_owned()))?),

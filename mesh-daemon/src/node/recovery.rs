@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::settings::{KnownManager, Settings};
 use super::{Node, NodeError, State, listen_addr};
-use crate::api::Restore;
+use crate::api::{Init, Restore};
 use crate::cluster::backup::{self, BackupError};
 use crate::cluster::ca::{NodeFiles, UnlockKey};
 use crate::cluster::raft::{RaftMember, RecoveredState, Storage, StorageError};
@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl Node {
     /// Continues as the only manager with the local state, removing the other managers. On failure the node resumes as it was.
-    pub(super) async fn force_new_cluster(&mut self, advertise: &str) -> Result<NodeId, NodeError> {
+    pub(super) async fn force_new_cluster(&mut self, init: &Init) -> Result<NodeId, NodeError> {
         let member = match std::mem::replace(&mut self.state, State::Outside) {
             State::Member(member) if member.role.manager.is_some() => member,
             other => {
@@ -34,7 +34,7 @@ impl Node {
         let (key_store, mut settings) = (Arc::clone(&member.key_store), member.remotes.settings());
         let own = key_store.credentials().identity().node;
         member.stop().await;
-        let begun = match settings.set_advertise(advertise).await {
+        let begun = match settings.set_addresses(&init.listen_addr, &init.advertise_addr, &init.data_path_addr).await {
             Ok(()) => self.recover(&key_store, own, settings).await,
             Err(error) => Err(error.into()),
         };

@@ -9,6 +9,7 @@ use super::listen_addr::{self, AddressError};
 use super::relocation::Origin;
 use crate::atomic_file::{self, ReadError};
 use crate::cluster::rpc::ManagerAddr;
+use crate::model::cluster::MANAGEMENT_PORT;
 pub use crate::model::cluster::PublishedAt;
 use crate::model::id::NodeId;
 
@@ -127,11 +128,31 @@ impl Settings {
         Ok(())
     }
 
-    /// Replaces the advertised address unless `given` is empty. A loopback or NAT tunnel endpoint at the old address moves
-    /// with it, because it has no interface to follow.
-    pub(super) async fn set_advertise(&mut self, given: &str) -> Result<(), AddressError> {
-        let advertise = if given.is_empty() { self.advertise } else { listen_addr::choose(given, self.listen.port())? };
-        if self.vtep() == self.advertise.ip() && (self.data_path.is_loopback() || self.public_data_path.is_some()) {
+    /// Replaces the addresses that are given. Clients send the default listen address unasked, so that one counts as not given. A
+    /// loopback or NAT address moves with the advertised one, because it has no interface to follow.
+    pub(super) async fn set_addresses(
+        &mut self,
+        listen: &str,
+        advertise: &str,
+        data_path: &str,
+    ) -> Result<(), AddressError> {
+        let listen = listen_addr::listen(listen, MANAGEMENT_PORT)?;
+        let is_default = listen.ip().is_unspecified() && listen.port() == MANAGEMENT_PORT;
+        if !is_default {
+            if self.advertise.port() == self.listen.port() {
+                self.advertise.set_port(listen.port());
+            }
+            self.listen = listen;
+        }
+        let advertise =
+            if advertise.is_empty() { self.advertise } else { listen_addr::choose(advertise, self.listen.port())? };
+        let leaves_loopback = self.advertise.ip().is_loopback() && !advertise.ip().is_loopback();
+        if is_default && leaves_loopback && self.listen.ip().is_loopback() {
+            self.listen.set_ip(listen.ip());
+        }
+        if !data_path.is_empty() {
+            self.set_vtep(listen_addr::choose(data_path, 0)?.ip()).await?;
+        } else if self.data_path.is_loopback() || self.public_data_path == Some(self.advertise.ip()) {
             self.set_vtep(advertise.ip()).await?;
         }
         (self.advertise, self.advertise_origin) = (advertise, None);
@@ -147,5 +168,19 @@ impl Settings {
         let json = serde_json::to_vec_pretty(self).map_err(std::io::Error::other);
         let written = json.and_then(|json| atomic_file::write(path, &json, 0o600));
         written.map_err(|source| SettingsError::Write { path: path.to_owned(), source })
+    }
+}
+
+#[tokio::test]
+async fn a_forced_new_cluster_takes_the_addresses_that_are_given() {
+    for (given, expected) in [
+        (["0.0.0.0:2377", "", ""], "127.0.0.1:3000 127.0.0.1:3000 127.0.0.1"),
+        (["0.0.0.0:4000", "", ""], "[::]:4000 127.0.0.1:4000 127.0.0.1"),
+        (["", "::ffff:192.0.2.1", "127.0.0.2"], "[::]:3000 192.0.2.1:3000 127.0.0.2"),
+    ] {
+        let old: SocketAddr = "127.0.0.1:3000".parse().unwrap();
+        let mut settings = Settings::new(old, old, old.ip());
+        settings.set_addresses(given[0], given[1], given[2]).await.unwrap();
+        assert_eq!(format!("{} {} {}", settings.listen, settings.advertise, settings.vtep()), expected);
     }
 }

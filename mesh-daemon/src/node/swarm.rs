@@ -32,7 +32,7 @@ const FIRST_RAFT_ID: u64 = 1;
 impl Node {
     pub(super) async fn init(&mut self, init: Init) -> Result<NodeId, NodeError> {
         if init.force_new_cluster && !matches!(self.state, State::Outside) {
-            return self.force_new_cluster(&init.advertise_addr).await;
+            return self.force_new_cluster(&init).await;
         }
         self.is_outside()?;
         let context = std::sync::Arc::clone(&self.context);
