@@ -152,6 +152,12 @@ impl Trust {
             rustls::Error::InvalidCertificate(CertificateError::Other(_)) if is_self_signed => {
                 "self-signed and not trusted: copy it"
             }
+            // rustls has no variant for this error of webpki.
+            rustls::Error::InvalidCertificate(CertificateError::Other(cause))
+                if format!("{cause:?}").contains("CaUsedAsEndEntity") =>
+            {
+                "marked as a CA: reissue it with CA:FALSE, append it"
+            }
             other => return other,
         };
         let path = self.directory.clone().unwrap_or_default().join("ca.crt");
