@@ -39,6 +39,8 @@ pub(super) struct Planner<'a> {
     /// The deployed services by name.
     pub(super) existing: &'a BTreeMap<String, Service>,
     pub(super) digests: Digests,
+    /// Whether some service waits for another, which no file of `docker stack` can ask for.
+    pub(super) is_ordered: bool,
 }
 
 /// A planned creation or update of a service.
@@ -67,10 +69,7 @@ impl<'a> Planner<'a> {
     /// As [`Planner::plan`], for a job that runs again only if it has changed or failed.
     pub(super) fn plan_once(&mut self, spec: ServiceSpec) -> Result<ServiceChange<'a>> {
         let mut change = self.resolve(spec)?;
-        // Any update runs a job again: neither an unreachable registry nor a new token is a reason.
-        if change.spec.task_template.container_spec.as_ref().is_some_and(|container| !container.image.contains('@')) {
-            change.keep_digest();
-        }
+        // Any update runs a job again: a new token is no reason.
         if let Some(before) = change.before.filter(|_| change.is_same_spec()) {
             match readiness::query(self.client, &before.id, before.version.index, &before.spec)? {
                 Readiness::Failed(_) => change.spec.task_template.force_update += 1,
@@ -103,6 +102,11 @@ impl<'a> Planner<'a> {
             self.digests.pin(self.client, &mut change.spec.task_template, change.auth.as_deref())
         {
             registry::warn_of_tag(&image);
+        }
+        // An unreachable registry must neither rerun a job nor let its dependents move to a newer image without it.
+        let container = change.spec.task_template.container_spec.as_ref();
+        if self.is_ordered && container.is_some_and(|container| !container.image.contains('@')) {
+            change.keep_digest();
         }
         Ok(change)
     }
