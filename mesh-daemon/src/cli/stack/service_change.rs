@@ -46,6 +46,8 @@ pub(super) struct Planner<'a> {
 /// A planned creation or update of a service.
 pub(super) struct ServiceChange<'a> {
     before: Option<&'a Service>,
+    /// The version that an update replaces; 0 for a new service.
+    version: u64,
     spec: ServiceSpec,
     auth: Option<String>,
 }
@@ -81,9 +83,20 @@ impl<'a> Planner<'a> {
         change.announce()
     }
 
+    /// The version to update. Scaling during a wait is no conflict, but another task template is.
+    fn version(&self, before: &Service) -> Result<u64> {
+        if !self.is_ordered {
+            return Ok(before.version.index);
+        }
+        let now: Service = self.client.get(&format!("/services/{}", before.id))?;
+        Ok(if now.spec.task_template == before.spec.task_template { now.version.index } else { before.version.index })
+    }
+
     /// Adds the credentials and the digest of the image.
     fn resolve(&mut self, spec: ServiceSpec) -> Result<ServiceChange<'a>> {
-        let mut change = ServiceChange { before: self.existing.get(&spec.name), spec, auth: None };
+        let before = self.existing.get(&spec.name);
+        let version = before.map_or(Ok(0), |before| self.version(before))?;
+        let mut change = ServiceChange { before, version, spec, auth: None };
         let task = &mut change.spec.task_template;
         task.force_update = change.before.map_or(0, |before| before.spec.task_template.force_update);
         let image = &mut task.container_spec.get_or_insert_default().image;
@@ -153,7 +166,7 @@ impl<'a> ServiceChange<'a> {
         if self.is_needed() {
             let (verb, path) = match self.before {
                 None => ("create", "/services/create".to_owned()),
-                Some(before) => ("update", format!("/services/{}/update?version={baseline}", before.id)),
+                Some(before) => ("update", format!("/services/{}/update?version={}", before.id, self.version)),
             };
             let failed = |error| batch::bare(format!("failed to {verb} service {}: {error:#}", self.spec.name));
             response = client.post_with(&path, &self.spec, &registry::headers(self.auth.as_deref())).map_err(failed)?;
