@@ -313,3 +313,10 @@ fn names_are_unique_in_any_case() {
         assert!(services(&[text]).unwrap_err().contains("name conflicts with"), "{text}");
     }
 }
+
+#[test]
+fn an_overridden_value_is_not_checked() {
+    let base = "services: {a: {image: a, ports: ['127.0.0.1:80:80'], env_file: gone}}";
+    let later = "services: {a: {ports: !override ['80:80'], env_file: !reset null}}";
+    assert_eq!(ports(&services(&[base, later]).unwrap()[0]), "80:80/tcp");
+}

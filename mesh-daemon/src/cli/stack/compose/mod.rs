@@ -68,8 +68,7 @@ pub(super) fn load(
     let mut validator = validator::Validator { diagnostics: &diagnostics, ignored: BTreeSet::new() };
     let mut missing = BTreeSet::new();
     let mut merged: Option<Node> = None;
-    for source in sources {
-        let spanned::Document { root: mut file, resets } = spanned::parse(&source.name, &source.text)?;
+    for spanned::Document { root: mut file, resets } in parse(sources)? {
         if file.map().is_none() {
             return Err(ComposeError::at(&file.at, "top-level object must be a mapping"));
         }
@@ -98,6 +97,19 @@ pub(super) fn load(
     lint::ineffective_keys(&tree, &diagnostics);
     depends_on::shorten(&mut tree);
     Ok(Stack { tree, dependencies, inactive, environment, diagnostics })
+}
+
+/// Parses the files. Values that a later file discards are dropped unchecked; those in short syntax go in the merge.
+fn parse(sources: &[Source]) -> Result<Vec<spanned::Document>, ComposeError> {
+    let mut documents: Vec<spanned::Document> = Vec::new();
+    for source in sources {
+        let document = spanned::parse(&source.name, &source.text)?;
+        for earlier in &mut documents {
+            document.resets.iter().for_each(|path| merge::reset(&mut earlier.root, path));
+        }
+        documents.push(document);
+    }
+    Ok(documents)
 }
 
 fn warn_of_ignored(tree: &Node, ignored: BTreeSet<&str>, diagnostics: &Diagnostics) {
