@@ -292,6 +292,7 @@ fn what_compose_reads_differently_gets_a_warning() {
         ("user: '${A:-a}$$B${CC:-c}'", ".env is not read: export A, or"),
         ("restart: 'no'", "service a: its tasks are restarted"),
         ("restart: 'no', deploy: {restart_policy: {condition: none}}", ""),
+        ("entrypoint: []", "an empty entrypoint keeps"),
         ("restart: unless-stopped", ""),
         ("depends_on: [zz]", "undefined service \"zz\""),
         ("extra_hosts: [foo]", "\"foo\" has no effect"),

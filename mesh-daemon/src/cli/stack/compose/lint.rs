@@ -24,6 +24,9 @@ pub(super) fn ineffective_keys(tree: &Node, diagnostics: &Diagnostics) {
                 "its tasks are restarted despite restart: \"no\": set deploy.restart_policy.condition to none",
             );
         }
+        if let Some(entrypoint) = service.get("entrypoint").filter(|entrypoint| entrypoint.items().is_empty()) {
+            warn(entrypoint, "an empty entrypoint keeps the image's: write [\"\"] to clear it");
+        }
         for host in service.get("extra_hosts").into_iter().flat_map(Node::items) {
             if let Some(text) = host.text().filter(|text| !is_host_entry(text)) {
                 warn(host, &format!("extra_hosts entry \"{text}\" has no effect: write NAME:IP-ADDRESS"));
