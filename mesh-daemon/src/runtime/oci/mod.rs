@@ -1,8 +1,7 @@
 //! The embedded runtime: runs containers through an OCI runtime's command line, without an engine.
 //!
-//! Each container is a directory. `state_dir` defines its files, `rootfs` and `volumes` set up the mounts, `bundle`
-//! generates `config.json`, and [`shim`] is the supervising process, which outlives the daemon. The daemon only spawns
-//! shims, reads files and waits. Networking is up to the caller: a container joins an existing namespace.
+//! Each container is a directory: `state_dir` defines its files, `rootfs` and `volumes` its mounts, `bundle` its `config.json`. A
+//! [`shim`] supervises it and outlives the daemon. Networking is up to the caller: a container joins an existing namespace.
 
 mod attach;
 mod attach_protocol;
