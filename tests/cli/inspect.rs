@@ -144,6 +144,7 @@ fn check_filters(worker: &Node, task: &str) {
         (since.as_str(), "box"),
         ("name=^/(box|other)$", "box"),
         ("ancestor=docker.io/library/shell:1", both.as_str()),
+        ("ancestor=shell", ""),
     ] {
         assert_eq!(docker(worker, &format!("ps --format {{{{.Names}}}} -f {filter}")), names, "{filter}");
     }

@@ -15,7 +15,7 @@ use crate::report::Report;
 
 /// What is typed, a line each. `!until SERVICE N` waits on both until so many tasks run; `# why` before a line
 /// explains that it differs.
-const SCRIPT: &str = include_str!("script.txt");
+const SCRIPT: &str = concat!(include_str!("script.txt"), include_str!("containers.txt"));
 
 /// What tasks are made of.
 const IMAGE: &str = "shell:1";

@@ -5,7 +5,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
 use super::payloads::{Content, Contents};
-use super::template::{Lookup, NO_LOOKUP, TemplateContext, fill};
 use crate::model::assignment::AssignedTask;
 use crate::model::cidr::Cidr;
 use crate::model::container::{ContainerSpec, FileTarget};
@@ -13,6 +12,7 @@ use crate::model::meta::Labels;
 use crate::model::payload::{Payload, PayloadId};
 use crate::model::resources::GenericResource;
 use crate::model::standalone::Bridge;
+use crate::model::template::{Lookup, NO_LOOKUP, TemplateContext, fill};
 use crate::runtime::images::Credentials;
 use crate::runtime::{Container, FileContent, HostNames, PullPolicy};
 

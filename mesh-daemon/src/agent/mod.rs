@@ -28,7 +28,6 @@ pub(crate) mod simulated;
 mod snapshot;
 mod storage;
 mod task;
-mod template;
 #[cfg(test)]
 mod tests;
 mod throttle;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use axum::body::{Body, Bytes, HttpBody as _};
 use axum::http::StatusCode;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use serde::de::DeserializeOwned;
@@ -14,6 +14,20 @@ const MAX_BYTES: usize = 4 << 20;
 
 /// How long a client may take to send a body.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Bodies up to this size are read before their handler runs.
+const MAX_BUFFERED_BYTES: u64 = 64 << 10;
+
+/// Reads a small body ahead. If a handler failed before reading it, the client could get a broken pipe instead of the error.
+///
+/// # Errors
+/// The body times out or is truncated.
+pub(super) async fn buffer(body: &mut Body) -> Result<(), Error> {
+    if body.size_hint().exact().is_some_and(|bytes| (1..=MAX_BUFFERED_BYTES).contains(&bytes)) {
+        *body = read(std::mem::take(body)).await?.into();
+    }
+    Ok(())
+}
 
 /// Reads a body whole.
 ///

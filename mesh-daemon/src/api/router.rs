@@ -191,6 +191,9 @@ async fn handle_locally(api: &Api, mut request: Request<Body>) -> Response<Body>
         super::unsupported::discard(request.into_body()).await;
         return error.into_response();
     }
+    if let Err(error) = super::body::buffer(request.body_mut()).await {
+        return error.into_response();
+    }
     let answer = async {
         let response = api.router.clone().oneshot(request).await.unwrap_or_else(|never| match never {});
         (response, is_stale())

@@ -158,6 +158,7 @@ enum Command {
     /// Generate man pages, shell completions and a configuration file template.
     Pages {
         /// Output directory.
+        #[arg(value_name = "DIRECTORY")]
         folder: PathBuf,
     },
     /// Run the shim of a container (internal).
@@ -327,6 +328,7 @@ async fn run_node(config: node::Config) -> Result<()> {
             _ = terminate.recv() => stop.cancel(),
             _ = interrupt.recv() => stop.cancel(),
         }
+        tracing::info!("received a signal; shutting down");
     }
 }
 

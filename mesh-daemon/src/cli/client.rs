@@ -222,7 +222,7 @@ impl Client {
         headers: &[(&str, String)],
     ) -> Result<Response<Incoming>> {
         let unreachable =
-            || format!("cannot connect to meshd at {}: is it running, and do you have access?", self.host);
+            || format!("cannot connect to meshd at {} (check that it is running and that you have access)", self.host);
         let mut request = Request::builder()
             .method(&method)
             .uri(format!("/{VERSION}{path}"))

@@ -31,10 +31,10 @@ pub(super) struct Args {
     #[arg(short, long)]
     env: Vec<String>,
     /// Username or UID (format: `<name|uid>[:<group|gid>]`).
-    #[arg(short, long, default_value = "")]
+    #[arg(short, long, default_value = "", hide_default_value = true)]
     user: String,
     /// Working directory inside the container.
-    #[arg(short, long, default_value = "")]
+    #[arg(short, long, default_value = "", hide_default_value = true)]
     workdir: String,
     /// Container name, ID or SERVICE.SLOT.
     container: String,

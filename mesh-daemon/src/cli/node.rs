@@ -114,7 +114,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
                 "tasks still on this node after {timeout} s: {}",
                 drained.left.join(", ")
             );
-            line("No task of the swarm is left here. This node gets none until its daemon starts anew.")
+            line("Node drained. It accepts no tasks until meshd restarts.")
         }
         Command::Rm { nodes, force } => {
             let query = if force { "?force=1" } else { "" };

@@ -21,8 +21,13 @@ pub(super) fn short(text: &str) -> Result<Vec<(u16, u16, String)>, String> {
             let port = before.rsplit_once(':').map_or(before, |(_, port)| port);
             let address = before.strip_suffix(port).unwrap_or_default();
             if !["", "0.0.0.0:", "[::]:", "::"].contains(&address) {
+                let advice = if address.starts_with("127.") || ["[::1]:", "::1:"].contains(&address) {
+                    format!("to admit only the nodes, list their addresses in the label mesh.port.{port}.allow")
+                } else {
+                    format!("select addresses with the label mesh.port.{port}.bind")
+                };
                 return Err(format!(
-                    "\"{text}\" has an address: a service publishes its ports on every node (select addresses with the label mesh.port.{port}.bind)"
+                    "\"{text}\" has an address: a service publishes its ports on every node ({advice})"
                 ));
             }
             if port.is_empty() { None } else { Some(range(port).map_err(|()| format!("invalid hostPort: {port}"))?) }

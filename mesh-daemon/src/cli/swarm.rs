@@ -136,13 +136,13 @@ impl Role {
 #[derive(clap::Args)]
 struct Addresses {
     /// Advertised address (format: `<ip|interface>[:port]`).
-    #[arg(long, default_value = "")]
+    #[arg(long, default_value = "", hide_default_value = true)]
     advertise_addr: String,
     /// Listen address (format: `<ip|interface>[:port]`).
     #[arg(long, default_value = "0.0.0.0:2377")]
     listen_addr: String,
     /// Address or interface to use for data path traffic (the advertised address if not set).
-    #[arg(long, default_value = "")]
+    #[arg(long, default_value = "", hide_default_value = true)]
     data_path_addr: String,
 }
 

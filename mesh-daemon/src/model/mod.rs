@@ -7,7 +7,7 @@
 //!
 //! - [`id`], [`meta`], [`cidr`]: ids, metadata, addresses
 //! - [`service`], [`task`], [`container`], [`resources`]: workloads; [`state`]: task states; [`ports`]: port list encoding
-//! - [`constraint`]: placement constraints; [`signal`]: signal names
+//! - [`constraint`]: placement constraints; [`signal`]: signal names; `template`: templates in specs
 //! - [`standalone`]: containers from `docker run`
 //! - [`node`], [`network`], [`payload`] (secrets and configs), [`cluster`]
 //! - [`assignment`]: the state sent to nodes
@@ -36,6 +36,7 @@ pub mod signal;
 pub mod standalone;
 pub mod state;
 pub mod task;
+pub(crate) mod template;
 #[cfg(test)]
 mod tests;
 pub mod unknown;

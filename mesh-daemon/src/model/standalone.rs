@@ -1,6 +1,7 @@
 //! Standalone containers, as from `docker run`. Their addresses and names are cluster-wide, so each is a task without a
 //! service that its node requests from the managers.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::assignment::AssignedTask;
 use super::container::ContainerSpec;
-use super::id::TaskId;
+use super::id::{NetworkId, TaskId};
 use super::resources::ResourceRequirements;
 use super::service::Port;
 use super::state::TaskState;
@@ -100,6 +101,8 @@ pub struct ContainerOptions {
     pub bridge: Bridge,
     /// Why the allocator refused the latest [`ContainerChange::Connect`].
     pub allocation_error: String,
+    /// The names of its networks, by which a stopped container finds one that was removed and created again.
+    pub network_names: BTreeMap<NetworkId, String>,
 }
 
 /// Docker's restart policy of a container.

@@ -337,23 +337,6 @@ impl Default for LogQuery {
     }
 }
 
-/// The resource usage of a container.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
-    /// CPU time since the start, in nanoseconds.
-    pub cpu_ns: u64,
-    /// Memory usage, excluding inactive page cache.
-    pub memory_bytes: u64,
-    /// The memory limit; None if unlimited.
-    pub memory_limit: Option<u64>,
-    /// Processes and threads.
-    pub pids: u64,
-    /// Bytes received and sent.
-    pub network_bytes: (u64, u64),
-    /// Bytes read from disks, and written.
-    pub disk_bytes: (u64, u64),
-}
-
 /// A program to run in a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Exec {

@@ -18,6 +18,7 @@ pub mod netns;
 pub mod oci;
 mod pull_policy;
 mod secret_files;
+mod stats;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -32,14 +33,15 @@ use crate::model::id::TaskId;
 pub use anonymous_volumes::SERVICE_TASK_LABEL;
 pub use container::{
     Attached, Container, ContainerId, Details, Exec, ExecSession, Exit, FileContent, FileStream, Health, HostPaths,
-    Input, LogLine, LogQuery, LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, Size, State, Stats, Status,
-    Stream, Volume, VolumeSpec,
+    Input, LogLine, LogQuery, LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, Size, State, Status, Stream,
+    Volume, VolumeSpec,
 };
 pub use error::{ENGINE_HINT, RuntimeError};
 pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
 use images::{Credentials, Described, Export, ImageDetails, ImageSummary, RegistryOptions};
 pub use name_files::HostNames;
 pub use pull_policy::PullPolicy;
+pub use stats::{CpuDetails, DiskCounter, LinkCounters, Stats};
 
 /// The boxed future of a runtime operation.
 pub type RuntimeFuture<'a, T> = BoxFuture<'a, Result<T, RuntimeError>>;

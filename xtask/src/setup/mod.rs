@@ -11,7 +11,7 @@ mod services;
 
 pub(crate) use apt::unpack;
 pub(crate) use packages::Purpose;
-pub(crate) use python::ZIG;
+pub(crate) use python::{ANSIBLE, ZIG};
 
 use crate::{command, workspace};
 use anyhow::{Context as _, Result, bail};

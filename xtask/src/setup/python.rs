@@ -35,6 +35,16 @@ pub(crate) const ZIG: Environment = Environment {
     must: true,
 };
 
+/// The clients of the long tests. Only `cargo xtask test --long` installs them, because they take 300 MiB.
+pub(crate) const ANSIBLE: Environment = Environment {
+    folder: "ansible",
+    requirements: "tests/netns/swarm/clients/requirements.txt",
+    name: "ansible",
+    why: "drives real nodes in the long tests",
+    purpose: Purpose::Test,
+    must: true,
+};
+
 pub(super) const ENVIRONMENTS: &[Environment] = &[
     Environment {
         folder: "clients",
@@ -51,6 +61,11 @@ pub(super) const ENVIRONMENTS: &[Environment] = &[
 impl Environment {
     pub(crate) fn folder(&self) -> PathBuf {
         workspace::target().join(self.folder)
+    }
+
+    /// Installs it if it is missing or outdated.
+    pub(crate) fn ensure(&self) -> Result<()> {
+        if self.is_installed()? { Ok(()) } else { self.install() }
     }
 
     fn wanted(&self) -> Result<String> {
@@ -70,7 +85,7 @@ impl Environment {
         command::run(command::program(PYTHON).args(["-m", "venv", "--clear"]).arg(&folder))
             .with_context(|| format!("make a Python environment in {}", folder.display()))?;
         let mut pip = command::program(folder.join("bin/pip"));
-        pip.args(["install", "--quiet", "--disable-pip-version-check", "--requirement"]);
+        pip.args(["install", "--quiet", "--no-compile", "--disable-pip-version-check", "--requirement"]);
         command::run(pip.arg(workspace::root().join(self.requirements))).with_context(|| {
             format!("pip failed to install {} (see its output above): check that PyPI is reachable", self.name)
         })?;

@@ -124,6 +124,9 @@ impl Test {
         }
         let privileged = layers.iter().any(|layer| layer.is_privileged());
         setup::ensure(if privileged { Purpose::Test } else { Purpose::Build })?;
+        if self.long && layers.contains(&Layer::Netns) {
+            setup::ANSIBLE.ensure()?;
+        }
         leftovers::become_reaper()?;
         let _bpffs = if privileged { Some(bpffs::ensure()?) } else { None };
         println!("building the tests and their programs");

@@ -19,7 +19,6 @@ use super::payloads::Payloads;
 use super::readiness::until_listening;
 use super::reporter::StatusReporter;
 use super::snapshot::AgentSnapshot;
-use super::template::TemplateContext;
 use super::throttle::{Permit, Throttle};
 use super::veth::{VethManager, VethSpec};
 use crate::dns::SocketStore;
@@ -30,6 +29,7 @@ use crate::model::id::{ServiceId, TaskId};
 use crate::model::service::Port;
 use crate::model::state::TaskState;
 use crate::model::task::{ContainerStatus, RestartCondition, TaskStatus};
+use crate::model::template::TemplateContext;
 use crate::report::chain;
 use crate::runtime::{Container, ContainerId, Exit, Health, NODE_NETNS, NetworkOrder, Runtime, State};
 

@@ -133,7 +133,8 @@ fn bridge_by_name(network: String) -> String {
 /// Finds one of the task's swarm networks by name, id or id prefix.
 fn attached(api: &Shared, task: &Task, network: &str) -> Option<NetworkId> {
     let ids = || task.spec.networks.iter().map(|spec| spec.network_id);
-    let named = ids().find(|id| api.cluster.network_name(*id).is_some_and(|name| name == network));
+    let name = |id: NetworkId| api.cluster.network_name(id).or_else(|| task.options.network_names.get(&id).cloned());
+    let named = ids().find(|id| name(*id).is_some_and(|name| name == network));
     named.or_else(|| ids().find(|id| network.len() >= MIN_ID_PREFIX && id.to_string().starts_with(network)))
 }
 

@@ -11,7 +11,7 @@ use crate::api::error::Error;
 use crate::api::filters::Filters;
 use crate::api::query::Params;
 use crate::api::types::{ContainerPort, ContainerSummary};
-use crate::api::{Shared, events, images, runtime_error};
+use crate::api::{Shared, images, runtime_error};
 use crate::runtime::{State, Status};
 
 /// `isolation` has no effect on Linux.
@@ -80,7 +80,7 @@ async fn select(api: &Shared, filters: &Filters) -> Result<Vec<Status>, Error> {
             && is_task.is_none_or(|is_task| is_task == is_service(one))
             && (is_named(&one.name) || is_named(&format!("/{}", one.name)))
             && filters.any("health", |wanted| wanted == summary::health(&one.health))
-            && (image_ids.contains(&one.image_id) || filters.any("ancestor", |it| events::is_image(&one.image, it)))
+            && (image_ids.contains(&one.image_id) || filters.values("ancestor").is_empty())
             && filters.any("exited", |code| matches!(&one.state, State::Exited(exit) if code.parse() == Ok(exit.code)))
             && filters.labels("label", &one.labels)
     });

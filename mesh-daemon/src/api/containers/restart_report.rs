@@ -3,10 +3,13 @@
 use super::runs::restarts;
 use crate::api::{Shared, types};
 use crate::model::standalone::Restart;
+use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::runtime::Status;
 
 const RESTARTING: &str = "restarting";
+/// Docker's exit code of a container that failed to start.
+const START_FAILED: i32 = 128;
 
 /// Completes a list entry.
 pub(super) fn in_summary(api: &Shared, one: &Status, mut summary: types::ContainerSummary) -> types::ContainerSummary {
@@ -27,6 +30,14 @@ pub(super) fn in_details(api: &Shared, one: &Status, task: Option<&Task>, detail
     };
     let policy = &mut details.host_config.restart_policy;
     (policy.name, policy.maximum_retry_count) = (name.to_owned(), limit.into());
+    // A failure without an exit code is that of a start, which the runtime has not recorded.
+    if let Some(status) =
+        task.filter(|task| task.service_id.is_none()).map(|task| &task.status).filter(|_| !details.state.running)
+        && matches!(status.state, TaskState::Failed | TaskState::Rejected)
+        && status.container.as_ref().is_none_or(|container| container.exit_code == 0)
+    {
+        (details.state.exit_code, details.state.error) = (START_FAILED, status.err.clone());
+    }
     let restarts = restarts(api, one);
     details.restart_count = restarts.count.into();
     if restarts.is_pending {

@@ -1,7 +1,6 @@
 //! `/containers/ID/stats`: resource usage, once or every second. Each response includes the previous sample, because clients
 //! show the difference.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +15,7 @@ use super::{Api, find_running};
 use crate::api::error::Error;
 use crate::api::query::Params;
 use crate::api::{Shared, convert, runtime_error, types};
-use crate::runtime::{Stats, Status};
+use crate::runtime::{DiskCounter, LinkCounters, Stats, Status};
 
 /// The same as dockerd's.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,29 +93,70 @@ impl HostStats {
 }
 
 fn answer(stats: &Stats, machine: &HostStats) -> types::StatsResponse {
-    let disk = |op: &str, value| types::DiskBytes { op: op.to_owned(), value, ..types::DiskBytes::default() };
-    let (rx_bytes, tx_bytes) = stats.network_bytes;
-    // The sum over all interfaces.
-    let links = types::LinkStats { rx_bytes, tx_bytes, ..types::LinkStats::default() };
     types::StatsResponse {
-        pids_stats: types::PidsStats { current: stats.pids, ..types::PidsStats::default() },
+        pids_stats: types::PidsStats {
+            current: stats.pids,
+            limit: stats.pids_limit.unwrap_or_default(),
+            ..types::PidsStats::default()
+        },
         cpu_stats: types::CpuStats {
-            cpu_usage: types::CpuUsage { total_usage: stats.cpu_ns, ..types::CpuUsage::default() },
+            cpu_usage: types::CpuUsage {
+                total_usage: stats.cpu_ns,
+                percpu_usage: stats.cpu.per_cpu_ns.clone(),
+                usage_in_kernelmode: stats.cpu.kernel_ns,
+                usage_in_usermode: stats.cpu.user_ns,
+                ..types::CpuUsage::default()
+            },
             system_cpu_usage: machine.cpu_ns,
             online_cpus: machine.cpus,
+            throttling_data: types::ThrottlingData {
+                periods: stats.cpu.periods,
+                throttled_periods: stats.cpu.throttled_periods,
+                throttled_time: stats.cpu.throttled_ns,
+                ..types::ThrottlingData::default()
+            },
             ..types::CpuStats::default()
         },
         memory_stats: types::MemoryStats {
+            // Clients subtract the inactive page cache, which they find in `stats`.
             usage: stats.memory_bytes,
+            max_usage: stats.memory_peak_bytes,
+            stats: stats.memory_stat.clone(),
+            failcnt: stats.memory_failures,
             limit: stats.memory_limit.unwrap_or(machine.memory_bytes).min(machine.memory_bytes),
             ..types::MemoryStats::default()
         },
         blkio_stats: types::DiskStats {
-            io_service_bytes_recursive: vec![disk("read", stats.disk_bytes.0), disk("write", stats.disk_bytes.1)],
+            io_service_bytes_recursive: stats.disks.iter().map(disk).collect(),
             ..types::DiskStats::default()
         },
-        networks: BTreeMap::from([("all".to_owned(), links)]),
+        networks: stats.links.iter().map(|(name, (rx, tx))| (name.clone(), link(rx, tx))).collect(),
         ..types::StatsResponse::default()
+    }
+}
+
+fn disk(counter: &DiskCounter) -> types::DiskBytes {
+    let (major, minor) = counter.device;
+    types::DiskBytes {
+        major,
+        minor,
+        op: counter.operation.clone(),
+        value: counter.bytes,
+        ..types::DiskBytes::default()
+    }
+}
+
+fn link(rx: &LinkCounters, tx: &LinkCounters) -> types::LinkStats {
+    types::LinkStats {
+        rx_bytes: rx.bytes,
+        rx_packets: rx.packets,
+        rx_errors: rx.errors,
+        rx_dropped: rx.dropped,
+        tx_bytes: tx.bytes,
+        tx_packets: tx.packets,
+        tx_errors: tx.errors,
+        tx_dropped: tx.dropped,
+        ..types::LinkStats::default()
     }
 }
 

@@ -220,7 +220,7 @@ fn matches_filters(filters: &Filters, event: &types::Event) -> bool {
 }
 
 /// Matches an image reference, with or without its tag.
-pub(super) fn is_image(image: &str, wanted: &str) -> bool {
+fn is_image(image: &str, wanted: &str) -> bool {
     let plain = image.split('@').next().unwrap_or_default();
     !image.is_empty()
         && (image == wanted || plain == wanted || plain.rsplit_once(':').is_some_and(|(of, _)| of == wanted))

@@ -18,7 +18,8 @@ pub(super) fn inspect(image: &ImageSummary, details: &ImageDetails) -> types::Im
         "Labels": null,
     });
     for (name, value) in file["config"].as_object().into_iter().flatten().filter(|(_, value)| !value.is_null()) {
-        config[name] = value.clone();
+        let is_word = value.is_string() && matches!(name.as_str(), "Cmd" | "Entrypoint");
+        config[name] = if is_word { json!([value]) } else { value.clone() };
     }
     let layers = file["rootfs"]["diff_ids"].as_array().into_iter().flatten().map(text).collect();
     let last_step = file["history"].as_array().and_then(|steps| steps.last()).unwrap_or(&Value::Null);

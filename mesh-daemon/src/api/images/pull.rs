@@ -1,11 +1,13 @@
 //! `POST /images/create`: pulls an image. The response is a progress stream; once it has started, an error is its last line.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 
 use super::load::line;
@@ -14,7 +16,11 @@ use crate::api::error::Error;
 use crate::api::query::Params;
 use crate::api::types::{self, ErrorBody, Progress};
 use crate::api::{Shared, runtime_error};
-use crate::runtime::images::Credentials;
+use crate::runtime::images::{ARCHITECTURE, Credentials};
+
+/// How long the headers wait for the outcome, because SDKs notice a failure only by its status code. Exceeds the timeout for
+/// connecting to a registry.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(12);
 
 pub(in crate::api) async fn pull(
     State(api): Api,
@@ -32,37 +38,53 @@ pub(in crate::api) async fn pull(
         Some(tag) => format!("{from}:{tag}"),
     };
     let whole = normalize(&name).ok_or_else(|| Error::bad("invalid reference format"))?;
+    if let Some(platform) = params.get("platform").filter(|platform| !is_native(platform)) {
+        let why = format!("this node stores only linux/{ARCHITECTURE} images");
+        return Err(Error::bad(format!("cannot pull for platform \"{platform}\": {why}")));
+    }
     let credentials = credentials(&headers)?;
     let first = status(format!("Pulling {}", familiar(&whole)));
-    let rest = stream::once(fetch(api, whole, credentials));
-    let lines = stream::iter([first]).chain(rest).map(Ok::<_, std::convert::Infallible>);
-    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response())
+    respond(first, Box::pin(fetch(api, whole, credentials))).await
+}
+
+/// An early failure becomes the response's status, a late one its last line.
+async fn respond(first: String, mut pulling: BoxFuture<'static, Result<String, Error>>) -> Result<Response, Error> {
+    let early = tokio::time::timeout(STATUS_TIMEOUT, &mut pulling).await;
+    let body = match early {
+        Ok(outcome) => Body::from([first, outcome?].concat()),
+        Err(_) => {
+            let rest = stream::once(pulling).map(|outcome| outcome.unwrap_or_else(|error| failure(&error)));
+            Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, std::convert::Infallible>))
+        }
+    };
+    Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+}
+
+/// Whether `OS[/ARCH[/VARIANT]]` or `ARCH` names this host. The variant is ignored.
+fn is_native(platform: &str) -> bool {
+    let names = ["linux", ARCHITECTURE, std::env::consts::ARCH];
+    platform.split('/').take(2).all(|part| names.iter().any(|name| name.eq_ignore_ascii_case(part)))
 }
 
 fn status(status: String) -> String {
     line(&Progress { status, ..Progress::default() })
 }
 
-async fn fetch(api: Arc<Shared>, whole: String, credentials: Credentials) -> String {
+fn failure(error: &Error) -> String {
+    let body = ErrorBody { message: error.to_string(), ..ErrorBody::default() };
+    line(&Progress { error: error.to_string(), error_detail: Some(body), ..Progress::default() })
+}
+
+async fn fetch(api: Arc<Shared>, whole: String, credentials: Credentials) -> Result<String, Error> {
     let before = find(&api, &whole).await.ok();
-    let pulled = match api.runtime().pull(&whole, &credentials).await {
-        Ok(()) => find(&api, &whole).await,
-        Err(error) => Err(runtime_error(&error)),
-    };
-    match pulled {
-        Ok(image) => {
-            let digest =
-                matching_names(&image, &whole).iter().find_map(|name| image.digests.get(name)).map(ToString::to_string);
-            let is_same = before.is_some_and(|before| before.id == image.id);
-            let what = if is_same { "Image is up to date for" } else { "Downloaded newer image for" };
-            status(format!("Digest: {}", digest.unwrap_or_default()))
-                + &status(format!("Status: {what} {}", familiar(&whole)))
-        }
-        Err(error) => {
-            let body = ErrorBody { message: error.to_string(), ..ErrorBody::default() };
-            line(&Progress { error: error.to_string(), error_detail: Some(body), ..Progress::default() })
-        }
-    }
+    api.runtime().pull(&whole, &credentials).await.map_err(|error| runtime_error(&error))?;
+    let image = find(&api, &whole).await?;
+    let digest =
+        matching_names(&image, &whole).iter().find_map(|name| image.digests.get(name)).map(ToString::to_string);
+    let is_same = before.is_some_and(|before| before.id == image.id);
+    let what = if is_same { "Image is up to date for" } else { "Downloaded newer image for" };
+    Ok(status(format!("Digest: {}", digest.unwrap_or_default()))
+        + &status(format!("Status: {what} {}", familiar(&whole))))
 }
 
 /// The client's registry credentials.
@@ -81,6 +103,25 @@ pub(in crate::api) fn registry_auth(headers: &HeaderMap) -> Result<Option<Vec<u8
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_early_failure_is_the_status_and_a_late_one_the_last_line() {
+        let fail_after = |delay: Duration| async move {
+            tokio::time::sleep(delay).await;
+            Err::<String, Error>(Error::not_found("image", "web"))
+        };
+        let early = respond(String::new(), Box::pin(fail_after(Duration::ZERO))).await;
+        assert_eq!(early.unwrap_err().status().as_u16(), 404);
+        let late = respond(String::new(), Box::pin(fail_after(STATUS_TIMEOUT * 2))).await.unwrap();
+        let body = axum::body::to_bytes(late.into_body(), 4096).await.unwrap();
+        assert!(String::from_utf8_lossy(&body).contains("errorDetail"));
+    }
+
+    #[test]
+    fn only_this_hosts_platform_is_pulled() {
+        assert!(is_native("linux") && is_native(ARCHITECTURE) && is_native(&format!("linux/{ARCHITECTURE}/v8")));
+        assert!(!is_native("linux/mips") && !is_native(&format!("windows/{ARCHITECTURE}")));
+    }
 
     #[test]
     fn credentials_come_from_the_registry_auth_header() {

@@ -4,6 +4,7 @@ mod auth;
 mod conflicts;
 mod defaults;
 pub(super) mod name_generator;
+mod rejection;
 pub(super) mod task_count;
 mod validate;
 
@@ -108,7 +109,7 @@ fn warnings(api: &Shared, name: &str) -> Vec<String> {
     let is_idle = |number| ports.iter().all(|port| ![0, number].contains(&port.published_port));
     let idle = labels.filter(|label| number(label).is_some_and(is_idle));
     let idle = idle.map(|label| format!("WARNING: label {label} has no effect: it must name a published port"));
-    idle.chain(problems::shadowed([&service].into_iter(), &view)).collect()
+    idle.chain(problems::shadowed([&service].into_iter(), &view)).chain(rejection::warning(&service, &view)).collect()
 }
 
 /// Checks a spec without storing it. The objects that it refers to need not exist, and other services may still hold its

@@ -289,28 +289,49 @@ wire! {
     }
     PidsStats {
         current "current": u64,
+        limit "limit"?: u64,
     }
     CpuStats {
         cpu_usage "cpu_usage": CpuUsage,
         system_cpu_usage "system_cpu_usage": u64,
         online_cpus "online_cpus": u64,
+        throttling_data "throttling_data": ThrottlingData,
+    }
+    ThrottlingData {
+        periods "periods": u64,
+        throttled_periods "throttled_periods": u64,
+        throttled_time "throttled_time": u64,
     }
     CpuUsage {
         total_usage "total_usage": u64,
+        percpu_usage "percpu_usage"?: Vec<u64>,
+        usage_in_kernelmode "usage_in_kernelmode": u64,
+        usage_in_usermode "usage_in_usermode": u64,
     }
     MemoryStats {
         usage "usage": u64,
+        max_usage "max_usage"?: u64,
+        stats "stats": std::collections::BTreeMap<String, u64>,
+        failcnt "failcnt": u64,
         limit "limit": u64,
     }
     DiskStats {
         io_service_bytes_recursive "io_service_bytes_recursive": Vec<DiskBytes>,
     }
     DiskBytes {
+        major "major": u64,
+        minor "minor": u64,
         op "op": String,
         value "value": u64,
     }
     LinkStats {
         rx_bytes "rx_bytes": u64,
+        rx_packets "rx_packets": u64,
+        rx_errors "rx_errors": u64,
+        rx_dropped "rx_dropped": u64,
         tx_bytes "tx_bytes": u64,
+        tx_packets "tx_packets": u64,
+        tx_errors "tx_errors": u64,
+        tx_dropped "tx_dropped": u64,
     }
 }

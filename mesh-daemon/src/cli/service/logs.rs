@@ -21,7 +21,7 @@ pub(in crate::cli) struct Args {
     #[arg(short, long)]
     follow: bool,
     /// Show logs since timestamp (e.g. "2013-01-02T13:23:37Z") or relative (e.g. "42m" for 42 minutes).
-    #[arg(long, default_value = "")]
+    #[arg(long, default_value = "", hide_default_value = true)]
     since: String,
     /// Number of lines to show from the end of the logs of each task.
     #[arg(short = 'n', long, default_value = "all")]

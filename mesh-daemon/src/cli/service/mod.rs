@@ -71,7 +71,7 @@ pub(super) struct Create {
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     args: Vec<String>,
     /// Service name.
-    #[arg(long, default_value = "")]
+    #[arg(long, default_value = "", hide_default_value = true)]
     name: String,
     /// Service mode ("replicated", "global", "replicated-job", "global-job").
     #[arg(long, default_value = "replicated")]

@@ -68,7 +68,9 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     }
     references.create(client, &desired)?;
     specs.iter_mut().try_for_each(|spec| references.resolve(spec))?;
-    let planner = Planner { client, options: &args.registry, existing: &existing, digests: Digests::default() };
+    let is_ordered = stack.dependencies.values().flatten().any(|dependency| dependency.is_awaited);
+    let planner =
+        Planner { client, options: &args.registry, existing: &existing, digests: Digests::default(), is_ordered };
     let specs = desired.services.into_keys().zip(specs).collect();
     let converging = rollout::run(planner, specs, &stack.dependencies, Duration::from_secs(args.wait_timeout))?;
     if !args.detach {

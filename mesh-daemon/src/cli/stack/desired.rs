@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::super::payload::PayloadKind;
-use super::compose::Stack;
+use super::compose::{Diagnostics, Stack};
 use super::field_reader::Fields;
 use super::namespace::Namespace;
 use super::objects::{self, Declared, Networks};
@@ -30,6 +30,21 @@ impl DesiredStack {
             networks: objects::networks(&stack.tree, name),
             payloads: objects::payloads(stack, name),
         };
+        desired.check_names(&stack.diagnostics);
         stack.diagnostics.check().map(|()| desired)
+    }
+
+    /// Reports objects of one kind whose names the swarm, which ignores case, cannot tell apart.
+    fn check_names(&self, diagnostics: &Diagnostics) {
+        let services = self.services.values().map(|it| ("service".to_owned(), &it.spec.name, &it.at));
+        let networks = self.networks.own.values().map(|it| ("network".to_owned(), &it.spec.name, &it.at));
+        let payloads = self.payloads.iter().map(|(kind, it)| (kind.to_string(), &it.spec.name, &it.at));
+        let mut seen = BTreeMap::new();
+        // An invalid name is empty here, and already reported.
+        for (kind, name, at) in services.chain(networks).chain(payloads).filter(|(_, name, _)| !name.is_empty()) {
+            if let Some(other) = seen.insert((kind.clone(), name.to_lowercase()), name) {
+                diagnostics.error(at, format!("{kind} {name}: name conflicts with {kind} {other}: rename one of them"));
+            }
+        }
     }
 }

@@ -91,7 +91,7 @@ fn ipam(ipam: Fields<'_>) -> Option<Ipam> {
 
 /// Specs of the secrets and configs that are not external.
 pub(super) fn payloads(stack: &Stack, name: &Namespace<'_>) -> Vec<(PayloadKind, Declared<PayloadSpec>)> {
-    let mut all = Vec::new();
+    let mut all: Vec<(PayloadKind, Declared<PayloadSpec>)> = Vec::new();
     for kind in [PayloadKind::Secret, PayloadKind::Config] {
         for (key, node) in Fields::of(Some(&stack.tree)).entries(&format!("{kind}s")) {
             let (fields, path) = (Fields::of(Some(node)), format!("{kind}s.{key}"));
@@ -115,6 +115,8 @@ pub(super) fn payloads(stack: &Stack, name: &Namespace<'_>) -> Vec<(PayloadKind,
             } else {
                 spec.data = types::base64::encode(&stack.diagnostics.recover(data(stack, &path, node)));
             }
+            // Several keys may declare the same object.
+            all.retain(|(of, other)| (*of, &other.spec.name, &other.spec.data) != (kind, &spec.name, &spec.data));
             all.push((kind, Declared { at: node.at.clone(), spec }));
         }
     }

@@ -35,7 +35,10 @@ pub(super) fn check(
         let Some(before) = existing.get(&spec.name) else { continue };
         let (from, to) = (mode_name(&before.spec.mode), mode_name(&spec.mode));
         if from != to {
-            let advice = format!("remove it first with `meshctl service rm {}`", spec.name);
+            let mut advice = format!("remove it first with `meshctl service rm {}`", spec.name);
+            if from.ends_with("-job") != to.ends_with("-job") {
+                advice += " (a service is also a job while another depends on its completion)";
+            }
             diagnostics
                 .error(at, format!("service {key}: service mode change is not allowed ({from} to {to}): {advice}"));
         }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 
 use super::super::client::{Client, filters};
 use crate::api::types::{Service, ServiceSpec, Task};
@@ -24,11 +24,24 @@ pub(super) fn is_job(spec: &ServiceSpec) -> bool {
     spec.mode.replicated_job.is_some() || spec.mode.global_job.is_some()
 }
 
-/// Queries a service. `baseline` is its version before this deployment; earlier failures do not count.
-pub(super) fn query(client: &Client, id: &str, baseline: u64) -> Result<Readiness> {
+/// Queries a service. `baseline` is its version before this deployment; earlier failures do not count. Fails if
+/// the service no longer runs the containers of `expected`.
+pub(super) fn query(client: &Client, id: &str, baseline: u64, expected: &ServiceSpec) -> Result<Readiness> {
     // Tasks first: a rollback makes the old tasks up to date, and must not go unseen.
     let tasks: Vec<Task> = client.get(&format!("/tasks{}", filters(&[("service", id), ("_up-to-date", "true")])))?;
-    Ok(decide(&client.get(&format!("/services/{id}"))?, &tasks, baseline))
+    let service: Service = client.get(&format!("/services/{id}"))?;
+    ensure!(
+        !is_superseded(&service, expected),
+        "service {} was changed by another client during this deployment",
+        expected.name
+    );
+    Ok(decide(&service, &tasks, baseline))
+}
+
+/// Whether another client has replaced the container spec. A rollback is a failure of the service instead.
+fn is_superseded(service: &Service, expected: &ServiceSpec) -> bool {
+    service.spec.task_template.container_spec != expected.task_template.container_spec
+        && service.update_status.as_ref().is_none_or(|update| !update.state.starts_with("rollback"))
 }
 
 fn decide(service: &Service, tasks: &[Task], baseline: u64) -> Readiness {
@@ -106,5 +119,16 @@ fn a_job_is_ready_when_complete_and_a_service_when_all_tasks_run() {
         };
         let found = decide(&from_value(service).unwrap(), &Vec::from_iter(tasks.split_terminator(',').map(task)), 5);
         assert!(format!("{found:?}").starts_with(expected), "{mode} {update} {tasks}: {found:?}");
+    }
+}
+
+#[test]
+fn the_job_of_another_deployment_is_not_the_awaited_one() {
+    let service = |image: &str, update: &str| -> Service {
+        let spec = serde_json::json!({"TaskTemplate": {"ContainerSpec": {"Image": image}}});
+        serde_json::from_value(serde_json::json!({"Spec": spec, "UpdateStatus": {"State": update}})).unwrap()
+    };
+    for (image, update, expected) in [("a:2", "", false), ("a:3", "", true), ("a:1", "rollback_started", false)] {
+        assert_eq!(is_superseded(&service(image, update), &service("a:2", "").spec), expected, "{image}");
     }
 }

@@ -11,7 +11,7 @@ use super::super::columns::{line, warn};
 use super::compose::Dependencies;
 use super::readiness::{self, Readiness};
 use super::service_change::{Planner, Submitted};
-use crate::api::types::ServiceSpec;
+use crate::api::types::{Service, ServiceSpec};
 
 /// Interval between polls of the awaited services.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -19,9 +19,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A submitted service that others wait for.
 struct Wait {
     service: Submitted,
+    /// Its spec as the daemon has stored it.
+    spec: ServiceSpec,
     since: Instant,
     /// The task error that was printed last.
     error: Option<String>,
+}
+
+impl Wait {
+    fn start(client: &Client, mut service: Submitted) -> Result<Self> {
+        let spec = match service.unchanged.take() {
+            Some(spec) => spec,
+            None => {
+                let stored: Service = client.get(&format!("/services/{}", service.id))?;
+                stored.spec
+            }
+        };
+        Ok(Self { service, spec, since: Instant::now(), error: None })
+    }
 }
 
 /// Submits `pending`, the specs by key. Returns the IDs of the services that it has not waited for.
@@ -45,7 +60,7 @@ pub(super) fn run(
         };
         for (key, service) in batch::in_parallel(next, plan, |(key, change)| Ok((key, change.submit(client)?)))? {
             if unready.contains(key.as_str()) {
-                waiting.insert(key, Wait { service, since: Instant::now(), error: None });
+                waiting.insert(key, Wait::start(client, service)?);
             } else {
                 others.push(service.id);
             }
@@ -53,17 +68,22 @@ pub(super) fn run(
         if waiting.is_empty() {
             return Ok(others);
         }
-        let (key, failure) = first_settled(client, &mut waiting, timeout)?;
+        let (key, failure) =
+            first_settled(client, &mut waiting, timeout).map_err(|error| aborted(&format!("{error:#}"), &pending))?;
         if let Some(failure) = failure {
             if waits().any(|dependency| dependency.service == key && dependency.is_required) {
-                let names: Vec<_> = pending.values().map(|spec| spec.name.as_str()).collect();
-                return Err(batch::bare(format!("{failure}\nNot deployed: {}", names.join(", "))));
+                return Err(aborted(&failure, &pending));
             }
             warn(&format!("optional {failure}"));
         }
         waiting.remove(&key);
         unready.remove(key.as_str());
     }
+}
+
+fn aborted(why: &str, pending: &BTreeMap<String, ServiceSpec>) -> anyhow::Error {
+    let names: Vec<_> = pending.values().map(|spec| spec.name.as_str()).collect();
+    batch::bare(format!("{why}\nNot deployed: {}", names.join(", ")))
 }
 
 /// The services that wait for one of `unready`, and those that depend on them.
@@ -91,8 +111,8 @@ fn first_settled(
 ) -> Result<(String, Option<String>)> {
     loop {
         for (key, wait) in &mut *waiting {
-            let Submitted { id, name, baseline } = &wait.service;
-            let why = match readiness::query(client, id, *baseline)? {
+            let Submitted { id, name, baseline, .. } = &wait.service;
+            let why = match readiness::query(client, id, *baseline, &wait.spec)? {
                 Readiness::Ready => return Ok((key.clone(), None)),
                 Readiness::Failed(why) => why,
                 Readiness::Pending(_) if !timeout.is_zero() && wait.since.elapsed() > timeout => {

@@ -39,11 +39,15 @@ pub(super) struct Planner<'a> {
     /// The deployed services by name.
     pub(super) existing: &'a BTreeMap<String, Service>,
     pub(super) digests: Digests,
+    /// Whether some service waits for another, which no file of `docker stack` can ask for.
+    pub(super) is_ordered: bool,
 }
 
 /// A planned creation or update of a service.
 pub(super) struct ServiceChange<'a> {
     before: Option<&'a Service>,
+    /// The version that an update replaces; 0 for a new service.
+    version: u64,
     spec: ServiceSpec,
     auth: Option<String>,
 }
@@ -54,6 +58,8 @@ pub(super) struct Submitted {
     pub(super) name: String,
     /// Its version before the change; 0 if it is new.
     pub(super) baseline: u64,
+    /// Its stored spec, if it needed no change.
+    pub(super) unchanged: Option<ServiceSpec>,
 }
 
 impl<'a> Planner<'a> {
@@ -65,12 +71,9 @@ impl<'a> Planner<'a> {
     /// As [`Planner::plan`], for a job that runs again only if it has changed or failed.
     pub(super) fn plan_once(&mut self, spec: ServiceSpec) -> Result<ServiceChange<'a>> {
         let mut change = self.resolve(spec)?;
-        // Any update runs a job again: neither an unreachable registry nor a new token is a reason.
-        if change.spec.task_template.container_spec.as_ref().is_some_and(|container| !container.image.contains('@')) {
-            change.keep_digest();
-        }
+        // Any update runs a job again: a new token is no reason.
         if let Some(before) = change.before.filter(|_| change.is_same_spec()) {
-            match readiness::query(self.client, &before.id, before.version.index)? {
+            match readiness::query(self.client, &before.id, before.version.index, &before.spec)? {
                 Readiness::Failed(_) => change.spec.task_template.force_update += 1,
                 // It is retrying, and may need the new credentials.
                 Readiness::Pending(error) if !error.is_empty() => {}
@@ -80,9 +83,20 @@ impl<'a> Planner<'a> {
         change.announce()
     }
 
+    /// The version to update. Scaling during a wait is no conflict, but another task template is.
+    fn version(&self, before: &Service) -> Result<u64> {
+        if !self.is_ordered {
+            return Ok(before.version.index);
+        }
+        let now: Service = self.client.get(&format!("/services/{}", before.id))?;
+        Ok(if now.spec.task_template == before.spec.task_template { now.version.index } else { before.version.index })
+    }
+
     /// Adds the credentials and the digest of the image.
     fn resolve(&mut self, spec: ServiceSpec) -> Result<ServiceChange<'a>> {
-        let mut change = ServiceChange { before: self.existing.get(&spec.name), spec, auth: None };
+        let before = self.existing.get(&spec.name);
+        let version = before.map_or(Ok(0), |before| self.version(before))?;
+        let mut change = ServiceChange { before, version, spec, auth: None };
         let task = &mut change.spec.task_template;
         task.force_update = change.before.map_or(0, |before| before.spec.task_template.force_update);
         let image = &mut task.container_spec.get_or_insert_default().image;
@@ -101,6 +115,11 @@ impl<'a> Planner<'a> {
             self.digests.pin(self.client, &mut change.spec.task_template, change.auth.as_deref())
         {
             registry::warn_of_tag(&image);
+        }
+        // An unreachable registry must neither rerun a job nor let its dependents move to a newer image without it.
+        let container = change.spec.task_template.container_spec.as_ref();
+        if self.is_ordered && container.is_some_and(|container| !container.image.contains('@')) {
+            change.keep_digest();
         }
         Ok(change)
     }
@@ -147,13 +166,14 @@ impl<'a> ServiceChange<'a> {
         if self.is_needed() {
             let (verb, path) = match self.before {
                 None => ("create", "/services/create".to_owned()),
-                Some(before) => ("update", format!("/services/{}/update?version={baseline}", before.id)),
+                Some(before) => ("update", format!("/services/{}/update?version={}", before.id, self.version)),
             };
             let failed = |error| batch::bare(format!("failed to {verb} service {}: {error:#}", self.spec.name));
             response = client.post_with(&path, &self.spec, &registry::headers(self.auth.as_deref())).map_err(failed)?;
         }
         response.warnings.iter().for_each(|line| warn(line));
         let id = self.before.map_or(response.id, |before| before.id.clone());
-        Ok(Submitted { id, name: self.spec.name, baseline })
+        let unchanged = self.before.filter(|_| !self.is_needed()).map(|before| before.spec.clone());
+        Ok(Submitted { id, name: self.spec.name, baseline, unchanged })
     }
 }

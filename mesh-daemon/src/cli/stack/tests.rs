@@ -233,7 +233,7 @@ fn all_errors_of_a_file_are_reported_once() {
         ("  v1.2:", "name must be valid as a DNS name component: \"s_v1.2\""),
         ("    imag: a", "did you mean \"image\"?"),
         ("    healthcheck: {test: [ready]}", "must start with CMD, CMD-SHELL or NONE"),
-        ("    ports: [{target: 80, published: 80, host_ip: 127.0.0.1}]", "mesh.port.80.bind"),
+        ("    ports: [{target: 80, published: 80, host_ip: 127.0.0.1}]", "mesh.port.80.allow"),
         ("    extends: b", "docker compose config"),
         ("    env_file: [{path: none, required: false}, {path: gone}]", "/here/gone: no such file"),
         ("    depends_on: {db: {condition: service_healthy}}", "\"db\", which is undefined"),
@@ -279,4 +279,45 @@ fn only_conditions_and_jobs_hold_services_back() {
         let blocked = super::rollout::blocked(&stack.dependencies, &unready.split(' ').collect());
         assert_eq!(Vec::from_iter(blocked).join(" "), expected);
     }
+}
+
+#[test]
+fn what_compose_reads_differently_gets_a_warning() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join(".env"), "A=\"x y\"\nB='z'\nC=1 # c\nD=${A}!\nE=a#5$\n").unwrap();
+    for (keys, expected) in [
+        ("env_file: .env", "stay in the values of A, B, C, D: remove"),
+        ("label_file: .env", "stay in the values of A, B, C, D: remove"),
+        ("env_file: [{path: .env, format: raw}]", ""),
+        ("user: '${A:-a}$$B${CC:-c}'", ".env is not read: export A, or"),
+        ("restart: 'no'", "service a: its tasks are restarted"),
+        ("restart: 'no', deploy: {restart_policy: {condition: none}}", ""),
+        ("entrypoint: []", "an empty entrypoint keeps"),
+        ("restart: unless-stopped", ""),
+        ("depends_on: [zz]", "undefined service \"zz\""),
+        ("extra_hosts: [foo]", "\"foo\" has no effect"),
+        ("extra_hosts: ['foo:bar', 'a:::1', 'b=host-gateway']", "\"foo:bar\" has no effect"),
+    ] {
+        let text = format!("services:\n  a: {{{keys}}}\n");
+        let stack = compose::load(&sources(&[&text]), folder.path(), compose::Environment::new(), &[]).unwrap();
+        let warnings = stack.diagnostics.take_warnings();
+        assert_eq!(warnings.len(), usize::from(!expected.is_empty()), "{keys}: {warnings:?}");
+        assert!(warnings.concat().contains(expected), "{keys}: {warnings:?}");
+    }
+}
+
+#[test]
+fn names_are_unique_in_any_case() {
+    let configs = |second: &str| format!("configs:\n  a: {{name: c, content: x}}\n  b: {{name: c, content: {second}}}");
+    assert_eq!(desired(&[&configs("x")]).unwrap().payloads.len(), 1);
+    for text in [configs("z").as_str(), "services: {z: {image: a}, Z: {image: a}}"] {
+        assert!(services(&[text]).unwrap_err().contains("name conflicts with"), "{text}");
+    }
+}
+
+#[test]
+fn an_overridden_value_is_not_checked() {
+    let base = "services: {a: {image: a, ports: ['127.0.0.1:80:80'], env_file: gone}}";
+    let later = "services: {a: {ports: !override ['80:80'], env_file: !reset null}}";
+    assert_eq!(ports(&services(&[base, later]).unwrap()[0]), "80:80/tcp");
 }

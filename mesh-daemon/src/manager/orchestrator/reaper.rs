@@ -1,6 +1,6 @@
 //! The task reaper: deletes finished tasks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::model::id::{NodeId, ServiceId};
@@ -13,22 +13,28 @@ use super::slot::{is_finished, is_live, tasks};
 use super::{Plan, is_lost};
 
 /// Deletes finished tasks with desired state `Remove`, and trims each slot's history to `limit`, oldest first. A
-/// negative limit keeps all.
+/// negative limit keeps all. Even with limit 0, a slot keeps its last task until a successor runs, because the restart
+/// condition and delay are derived from it.
 pub(super) fn plan(view: &Tables, service: ServiceId, limit: i64, plan: &mut Plan) {
     let mut ended: BTreeMap<(u64, Option<NodeId>), Vec<&Arc<Task>>> = BTreeMap::new();
+    let mut replaced = BTreeSet::new();
     for task in tasks(view, service) {
+        let slot = (task.slot, task.node_id.filter(|_| task.slot == 0));
         if task.desired_state == TaskState::Remove {
             let node_gone = task.node_id.is_some_and(|node| view.nodes().get(node).is_none());
             if is_finished(task) || node_gone {
                 plan.actions.push(Action::Remove(task.id));
             }
         } else if !is_live(task) && (is_finished(task) || is_forgotten(view, task)) {
-            let node = task.node_id.filter(|_| task.slot == 0);
-            ended.entry((task.slot, node)).or_default().push(task);
+            ended.entry(slot).or_default().push(task);
+        } else if is_live(task) && task.status.state == TaskState::Running {
+            replaced.insert(slot);
         }
     }
     let Ok(keep) = usize::try_from(limit) else { return };
-    for tasks in ended.values_mut() {
+    let is_removed = view.services().get(service).is_none();
+    for (slot, tasks) in &mut ended {
+        let keep = if is_removed || replaced.contains(slot) { keep } else { keep.max(1) };
         tasks.sort_by_key(|task| (task.meta.created_at, task.id));
         let surplus = tasks.len().saturating_sub(keep);
         plan.actions.extend(tasks.iter().take(surplus).map(|task| Action::Remove(task.id)));

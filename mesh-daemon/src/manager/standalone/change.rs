@@ -38,6 +38,10 @@ fn changed(view: &Tables, task: &Task, change: &ContainerChange, now: Timestamp)
         return Err(denied(format!("container {} is being removed", task.name())));
     }
     let mut task = task.clone();
+    // A disconnect may name the removed network by its id.
+    if !matches!(change, ContainerChange::Disconnect(_)) {
+        follow_recreated_networks(view, &mut task);
+    }
     match change {
         ContainerChange::Renew(ended) if *ended == task.status.run => renew(view, &mut task, now)?,
         // A repeated or concurrent request.
@@ -47,7 +51,28 @@ fn changed(view: &Tables, task: &Task, change: &ContainerChange, now: Timestamp)
         ContainerChange::Rename(name) => task.annotations.name.clone_from(name),
         ContainerChange::Restart(policy) => task.options.restart = *policy,
     }
+    record_network_names(view, &mut task);
     Ok(task)
+}
+
+pub(super) fn record_network_names(view: &Tables, task: &mut Task) {
+    let named = |id: NetworkId| {
+        let current = view.networks().get(id).map(|network| &network.spec.annotations.name);
+        Some((id, current.or(task.options.network_names.get(&id))?.clone()))
+    };
+    task.options.network_names = task.spec.networks.iter().filter_map(|spec| named(spec.network_id)).collect();
+}
+
+/// Replaces each removed network by the attachable one that has its name now, as after `stack rm` and `stack deploy`.
+fn follow_recreated_networks(view: &Tables, task: &mut Task) {
+    for (old, name) in task.options.network_names.iter().filter(|(id, _)| view.networks().get(**id).is_none()) {
+        let Ok(new) = attachment(view, &Attachment { network: name.clone(), ..Attachment::default() }) else {
+            continue;
+        };
+        let specs = task.spec.networks.iter_mut().map(|spec| &mut spec.network_id);
+        let ids = specs.chain(task.networks.iter_mut().map(|network| &mut network.network_id));
+        ids.filter(|id| **id == *old).for_each(|id| *id = new.network_id);
+    }
 }
 
 fn denied(text: String) -> RpcError {
@@ -57,7 +82,9 @@ fn denied(text: String) -> RpcError {
 /// A stopped container reserves nothing, so its networks and ports are checked again.
 fn renew(view: &Tables, task: &mut Task, now: Timestamp) -> Result<(), RpcError> {
     if let Some(gone) = task.spec.networks.iter().find(|it| view.networks().get(it.network_id).is_none()) {
-        return Err(RpcError::new(Code::NotFound, format!("network {} not found", gone.network_id)));
+        let name = task.options.network_names.get(&gone.network_id).cloned();
+        let name = name.unwrap_or_else(|| gone.network_id.to_string());
+        return Err(RpcError::new(Code::NotFound, format!("network {name} not found")));
     }
     task.endpoint.iter().try_for_each(|endpoint| ports_are_free(view, &endpoint.ports))?;
     task.networks.clear();
@@ -127,9 +154,10 @@ fn disconnect(view: &Tables, task: &mut Task, network: &str) -> Result<(), RpcEr
         task.options.bridge = Bridge::Detached;
         return Ok(());
     }
-    // The network of a stopped container may have been removed, which leaves only its id.
+    // The network of a stopped container may have been removed.
     let is_named = |id: &NetworkId| {
-        id.to_string() == network || view.networks().get(*id).is_some_and(|it| it.spec.annotations.name == network)
+        let current = view.networks().get(*id).map(|it| &it.spec.annotations.name);
+        id.to_string() == network || current.or(task.options.network_names.get(id)).is_some_and(|name| name == network)
     };
     let Some(id) = task.spec.networks.iter().map(|it| it.network_id).find(is_named) else {
         return Err(denied(format!("container {} is not connected to network {network}", task.name())));

@@ -83,7 +83,10 @@ async fn create(
     now: Timestamp,
 ) -> Result<TaskStatus, RpcError> {
     let view = store.fresh_view().await.map_err(refused)?;
-    let task = Task { options, ..task(&view, node, wanted, now)? };
+    let mut task = Task { options, ..task(&view, node, wanted, now)? };
+    if view.cluster().is_some_and(|cluster| cluster.format >= format::CONTAINER_CHANGES) {
+        change::record_network_names(&view, &mut task);
+    }
     let made = store.update(|tx| make(tx, node, &task)).await;
     made.map_err(refused).map(|()| task.status)
 }

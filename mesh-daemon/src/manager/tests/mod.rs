@@ -1,5 +1,6 @@
 //! Tests of all controllers together, with a local store and simulated agents.
 
+mod history;
 mod leadership;
 mod properties;
 mod rebalance;

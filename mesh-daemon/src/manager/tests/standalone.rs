@@ -198,3 +198,18 @@ fn a_swarm_with_older_nodes_takes_only_plain_containers() {
     ask(&mut world, 2, ContainerRequest::Make(Box::new(wanted("front", false)))).unwrap();
     assert_eq!(change(&mut world, ContainerChange::Renew(0)).unwrap_err().code, Code::FailedPrecondition);
 }
+
+#[test]
+fn a_stopped_container_follows_a_network_that_was_created_again() {
+    let mut world = with_networks();
+    ask(&mut world, 2, ContainerRequest::Make(Box::new(wanted("front", false)))).unwrap();
+    let old = world.tasks()[0].networks[0].network_id;
+    world.end(ID, TaskState::Complete);
+    let new =
+        Network { id: NetworkId::from_u128(99), ..Network::clone(world.store.view().networks().get(old).unwrap()) };
+    world.write(|tx| tx.remove::<Network>(old));
+    assert_eq!(change(&mut world, ContainerChange::Renew(0)).unwrap_err().text, "network front not found");
+    world.write(|tx| tx.create(new.clone()));
+    change(&mut world, ContainerChange::Renew(0)).unwrap();
+    assert_eq!(world.tasks()[0].spec.networks[0].network_id, new.id);
+}

@@ -107,30 +107,17 @@ pub(super) fn line(frame: LogOutput) -> Option<LogLine> {
     Some(LogLine { at, stream, text: bytes.slice(space + 1..) })
 }
 
-/// Converts a stats response.
+/// Converts the CPU, memory and process totals of a stats response. API clients get the engine's own response.
 pub(super) fn stats(response: &ContainerStatsResponse) -> Stats {
     let memory = response.memory_stats.clone().unwrap_or_default();
-    let idle = |stats: &std::collections::HashMap<String, u64>| {
-        stats.get("total_inactive_file").or_else(|| stats.get("inactive_file")).copied()
-    };
-    let idle = memory.stats.as_ref().and_then(idle).unwrap_or_default();
-    let networks = response.networks.iter().flatten().map(|(_, network)| network);
-    let blocks = response.blkio_stats.as_ref().and_then(|blocks| blocks.io_service_bytes_recursive.clone());
-    let blocks = blocks.unwrap_or_default();
-    let moved = |op: &str| {
-        let of = blocks.iter().filter(|entry| entry.op.as_deref().is_some_and(|of| of.eq_ignore_ascii_case(op)));
-        of.filter_map(|entry| entry.value).sum()
-    };
     let cpu = response.cpu_stats.as_ref().and_then(|cpu| cpu.cpu_usage.as_ref()?.total_usage);
     Stats {
         cpu_ns: cpu.unwrap_or_default(),
-        memory_bytes: memory.usage.unwrap_or_default().saturating_sub(idle),
+        memory_bytes: memory.usage.unwrap_or_default(),
         memory_limit: memory.limit,
+        memory_stat: memory.stats.into_iter().flatten().collect(),
         pids: response.pids_stats.as_ref().and_then(|pids| pids.current).unwrap_or_default(),
-        network_bytes: networks.fold((0, 0), |(came, went), network| {
-            (came + network.rx_bytes.unwrap_or_default(), went + network.tx_bytes.unwrap_or_default())
-        }),
-        disk_bytes: (moved("read"), moved("write")),
+        ..Stats::default()
     }
 }
 

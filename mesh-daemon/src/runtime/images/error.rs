@@ -147,7 +147,7 @@ pub enum ImageError {
         source: io::Error,
     },
     /// The registry denies access.
-    #[error("registry {registry} refuses access to \"{reference}\"{}", if *.anonymous { " without credentials" } else { " with the credentials given" })]
+    #[error("registry {registry} refuses access to \"{reference}\"{}: {reason}", if *.anonymous { " without credentials" } else { " with the credentials given" })]
     Unauthorised {
         /// The registry's address.
         registry: String,
@@ -155,6 +155,8 @@ pub enum ImageError {
         reference: String,
         /// Whether there were no credentials.
         anonymous: bool,
+        /// The registry's message.
+        reason: String,
     },
     /// The registry does not have the image.
     #[error("registry {registry} has no image \"{reference}\"")]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use oci_spec::image::{Descriptor, ImageIndex, ImageManifest, MediaType};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::ImageError;
@@ -60,8 +60,10 @@ pub struct ImageConfig {
     /// `NAME=value`.
     pub env: Option<Vec<String>>,
     /// The program and its first arguments.
+    #[serde(deserialize_with = "string_or_list")]
     pub entrypoint: Option<Vec<String>>,
     /// Arguments, or the program if there is no entrypoint.
+    #[serde(deserialize_with = "string_or_list")]
     pub cmd: Option<Vec<String>>,
     /// The working directory.
     pub working_dir: Option<String>,
@@ -70,6 +72,7 @@ pub struct ImageConfig {
     /// The stop signal.
     pub stop_signal: Option<String>,
     /// Mount points of anonymous volumes.
+    #[serde(deserialize_with = "absolute_volumes")]
     pub volumes: Option<BTreeMap<String, serde_json::Value>>,
     /// Exposed ports.
     pub exposed_ports: Option<BTreeMap<String, serde_json::Value>>,
@@ -250,4 +253,43 @@ fn check_layer_type(media: &MediaType) -> Result<(), ImageError> {
 
 pub(super) fn malformed(what: &str, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> ImageError {
     ImageError::Malformed { what: what.to_owned(), source: source.into() }
+}
+
+/// Docker reads a string as a list of one word.
+fn string_or_list<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
+    match serde_json::Value::deserialize(from)? {
+        serde_json::Value::String(word) => Ok(Some(vec![word])),
+        list => serde_json::from_value(list).map_err(serde::de::Error::custom),
+    }
+}
+
+fn absolute_volumes<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Option<BTreeMap<String, serde_json::Value>>, D::Error> {
+    let volumes = Option::<BTreeMap<String, serde_json::Value>>::deserialize(from)?;
+    Ok(volumes.map(|all| all.into_iter().map(|(path, value)| (absolute(&path), value)).collect()))
+}
+
+/// Resolves a `VOLUME` against the root. A valid mount target keeps its spelling, from which the volume's name derives.
+fn absolute(path: &str) -> String {
+    if path.starts_with('/') && path.split('/').all(|part| part != "..") {
+        return path.to_owned();
+    }
+    let mut parts: Vec<&str> = Vec::new();
+    for part in path.split('/').filter(|part| !matches!(*part, "" | ".")) {
+        if part == ".." {
+            parts.pop();
+        } else {
+            parts.push(part);
+        }
+    }
+    format!("/{}", parts.join("/"))
+}
+
+#[test]
+fn relative_volumes_and_string_commands_are_accepted() {
+    let text = r#"{"Cmd":"env","Entrypoint":null,"Volumes":{"./data":{},"[/x]":{},"/a/../../b":{},"/kept/":{}}}"#;
+    let config: ImageConfig = serde_json::from_str(text).unwrap();
+    assert_eq!((config.cmd, config.entrypoint), (Some(vec!["env".to_owned()]), None));
+    assert_eq!(config.volumes.unwrap().into_keys().collect::<Vec<_>>(), ["/[/x]", "/b", "/data", "/kept/"]);
 }

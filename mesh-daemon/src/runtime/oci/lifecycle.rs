@@ -205,9 +205,11 @@ impl Inner {
             }
         }
         let config = directory.path.join("order.json");
+        let starting = directory.lock_for_start()?;
         // A durable rename: a started container must not look new after a power loss.
         atomic_file::put(&config, &directory.shim()).map_err(RuntimeError::file("rename to", &directory.shim()))?;
         let reason = self.spawn_shim(&directory, id).await?;
+        drop(starting);
         if reason != STARTED {
             return Err(RuntimeError::Refused { act: "start", id: id.clone(), reason });
         }

@@ -20,6 +20,7 @@ mod relaunch;
 mod rootfs;
 mod runtime_cli;
 pub mod shim;
+pub(crate) mod spec_check;
 mod state_dir;
 mod stdio;
 mod terminal;
@@ -41,7 +42,7 @@ use tokio::task::JoinSet;
 use self::attach::AttachSockets;
 use self::cgroup::Hierarchies;
 use self::exit_cache::ExitCache;
-use self::logs::LogPosition;
+use self::logs::{LogPosition, OpenFiles};
 use self::runtime_cli::RuntimeCli;
 use self::state_dir::{Phase, Record, StateDir};
 use self::volumes::Volumes;
@@ -313,7 +314,8 @@ async fn blocking<T: Send + 'static>(
 struct Reader {
     directory: StateDir,
     query: LogQuery,
-    position: Option<LogPosition>,
+    files: OpenFiles,
+    position: LogPosition,
     /// The container has exited, so the log is complete.
     last: bool,
 }
@@ -322,13 +324,13 @@ impl Reader {
     /// The next lines; none at the end.
     async fn next(mut self) -> Result<Option<(Vec<super::LogLine>, Self)>, RuntimeError> {
         loop {
-            let (logs, query, position) = (self.directory.logs(), self.query.clone(), self.position);
+            let at = self.position;
             let read = move || {
-                let at = position.map_or_else(|| logs::begin(&logs, &query), Ok)?;
-                Ok((logs::read(&logs, &query, at)?, at))
+                let mut reader = self;
+                Ok((logs::read(&mut reader.files, &reader.query, at)?, reader))
             };
-            let ((lines, next), at) = blocking(read).await?;
-            self.position = Some(next);
+            let ((lines, next), reader) = blocking(read).await?;
+            self = Self { position: next, ..reader };
             if next != at {
                 return Ok(Some((lines, self)));
             }
@@ -456,7 +458,11 @@ impl Runtime for OciRuntime {
     fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream> {
         Box::pin(async move {
             let (directory, _) = self.0.record(id)?;
-            let reader = Reader { directory, query, position: None, last: false };
+            let open = move || {
+                let (files, position) = logs::open(&directory.logs(), &query)?;
+                Ok(Reader { directory, query, files, position, last: false })
+            };
+            let reader = blocking(open).await?;
             let batches = stream::try_unfold(reader, Reader::next);
             let lines = batches.flat_map(|batch| match batch {
                 Ok(lines) => stream::iter(lines.into_iter().map(Ok).collect::<Vec<_>>()),
@@ -472,16 +478,8 @@ impl Runtime for OciRuntime {
             let Phase::Is(State::Running { pid, .. }) = directory.phase()? else {
                 return Err(RuntimeError::State { id: id.clone(), why: "is not running" });
             };
-            let (group, of) = (self.0.group(id), &self.0.hierarchies);
-            let (memory_bytes, memory_limit) = of.memory(&group);
-            Ok(Stats {
-                cpu_ns: of.cpu_ns(&group),
-                memory_bytes,
-                memory_limit,
-                pids: of.pids(&group),
-                network_bytes: cgroup::network_bytes(pid),
-                disk_bytes: of.disk_bytes(&group),
-            })
+            let (group, inner) = (self.0.group(id), Arc::clone(&self.0));
+            blocking(move || Ok(Stats { links: cgroup::links(pid), ..inner.hierarchies.stats(&group) })).await
         })
     }
 

@@ -60,8 +60,26 @@ pub(super) fn mount_root(
     };
     let stacked = std::thread::scope(|scope| scope.spawn(stack).join()).map_err(|_| RuntimeError::Thread)?;
     stacked.map_err(|errno| RuntimeError::file("mount the layers of the image on", &target)(errno.into()))?;
+    if let Err(error) = add_docker_files(&target) {
+        // Most programs run without them.
+        tracing::warn!(container = %directory.id(), %error, "failed to create /.dockerenv or /etc/mtab");
+    }
     // The container's user must be able to enter the root, whatever the mode of the upper directory.
     fs::set_permissions(&target, Permissions::from_mode(0o755)).map_err(RuntimeError::file("set the mode of", &target))
+}
+
+/// Creates `/.dockerenv`, by which programs detect a container, and `/etc/mtab`. Existing ones stay.
+fn add_docker_files(root: &Path) -> io::Result<()> {
+    let unless_present = |made: io::Result<()>| match made {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        other => other,
+    };
+    let (etc, mode) = (root.join("etc"), || Permissions::from_mode(0o755));
+    // Neither O_EXCL nor mkdir follows a symlink of the image.
+    unless_present(File::create_new(root.join(".dockerenv")).and_then(|file| file.set_permissions(mode())))?;
+    unless_present(fs::create_dir(&etc).and_then(|()| fs::set_permissions(&etc, mode())))?;
+    let etc = open_below(root, Path::new("etc"), OFlags::PATH | OFlags::DIRECTORY)?;
+    unless_present(rustix::fs::symlinkat("/proc/mounts", &etc, "mtab").map_err(io::Error::from))
 }
 
 /// Reads the users and groups. Symlinks are resolved inside the container's root.
@@ -178,4 +196,18 @@ pub(super) fn remove(directory: &StateDir) -> Result<(), RuntimeError> {
         }
         _ => Ok(()),
     }
+}
+
+#[test]
+fn dockers_files_are_created_inside_the_root() {
+    let (root, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let inside = root.path().join(outside.path().strip_prefix("/").unwrap());
+    fs::create_dir_all(&inside).unwrap();
+    std::os::unix::fs::symlink(outside.path(), root.path().join("etc")).unwrap();
+    for _ in 0..2 {
+        add_docker_files(root.path()).unwrap();
+    }
+    assert!(root.path().join(".dockerenv").is_file());
+    assert_eq!(fs::read_link(inside.join("mtab")).unwrap(), Path::new("/proc/mounts"));
+    assert_eq!(fs::read_dir(outside.path()).unwrap().count(), 0);
 }

@@ -107,7 +107,8 @@ impl Shim {
     fn liveness_guard(&self) -> Result<LivenessGuard, RuntimeError> {
         let (lock_path, alive_path) = (self.directory.lock(), self.directory.alive());
         let lock = File::create(&lock_path).map_err(RuntimeError::file("create", &lock_path))?;
-        lock.try_lock().map_err(|error| RuntimeError::file("lock", &lock_path)(error.into()))?;
+        // Waits, because the daemon probes this lock by taking it for an instant.
+        lock.lock().map_err(RuntimeError::file("lock", &lock_path))?;
         let fifo = File::options().read(true).write(true).open(&alive_path);
         Ok((lock, fifo.map_err(RuntimeError::file("open", &alive_path))?))
     }

@@ -128,9 +128,27 @@ impl StateDir {
         let _ = File::options().read(true).write(true).open(self.alive());
     }
 
-    /// Derives the phase from the recorded exit or, without one, from the shim's lock and `running.json`.
+    /// Marks the container as starting until the file is closed. A new shim would look lost until it takes its own lock.
+    pub(super) fn lock_for_start(&self) -> Result<File, RuntimeError> {
+        let file = File::open(&self.path).map_err(RuntimeError::file("open", &self.path))?;
+        // Only `is_locked` competes, for an instant.
+        file.lock().map_err(RuntimeError::file("lock", &self.path))?;
+        Ok(file)
+    }
+
+    /// The current phase. A starting container counts as created.
     pub(super) fn phase(&self) -> Result<Phase, RuntimeError> {
-        let shim_lives = self.shim_lives()?;
+        match self.recorded_phase()? {
+            Phase::Lost if is_locked(&self.path)? => Ok(Phase::Is(State::Created)),
+            // A start may have finished since the first reading.
+            Phase::Lost => self.recorded_phase(),
+            known @ Phase::Is(_) => Ok(known),
+        }
+    }
+
+    /// Derives the phase from the recorded exit or, without one, from the shim's lock and `running.json`.
+    fn recorded_phase(&self) -> Result<Phase, RuntimeError> {
+        let shim_lives = is_locked(&self.lock())?;
         match read(&self.exit()) {
             Ok(Some(exit)) => return Ok(Phase::Is(State::Exited(exit))),
             Ok(None) => {
@@ -172,19 +190,19 @@ impl StateDir {
             Some(Running { pid, since })
         })
     }
+}
 
-    fn shim_lives(&self) -> Result<bool, RuntimeError> {
-        let path = self.lock();
-        let file = match File::open(&path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            Err(error) => return Err(RuntimeError::file("open", &path)(error)),
-        };
-        match file.try_lock_shared() {
-            Ok(()) => Ok(false),
-            Err(TryLockError::WouldBlock) => Ok(true),
-            Err(TryLockError::Error(error)) => Err(RuntimeError::file("lock", &path)(error)),
-        }
+/// Whether a file or directory is locked exclusively.
+fn is_locked(path: &Path) -> Result<bool, RuntimeError> {
+    let file = match File::open(path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+        Err(error) => return Err(RuntimeError::file("open", path)(error)),
+    };
+    match file.try_lock_shared() {
+        Ok(()) => Ok(false),
+        Err(TryLockError::WouldBlock) => Ok(true),
+        Err(TryLockError::Error(error)) => Err(RuntimeError::file("lock", path)(error)),
     }
 }
 
@@ -216,4 +234,15 @@ fn json(path: &Path, value: &impl Serialize) -> Result<Vec<u8>, RuntimeError> {
 pub(super) fn lost(at: Timestamp) -> Exit {
     let error = Some("container lost: its shim was killed, or the node was restarted".to_owned());
     Exit { code: 137, oom_killed: false, error, at }
+}
+
+#[test]
+fn a_container_is_not_lost_while_its_shim_is_spawned() {
+    let root = tempfile::tempdir().unwrap();
+    let directory = StateDir { path: root.path().to_owned() };
+    let starting = directory.lock_for_start().unwrap();
+    fs::write(directory.shim(), "{}").unwrap();
+    assert_eq!(directory.phase().unwrap(), Phase::Is(State::Created));
+    starting.unlock().unwrap();
+    assert_eq!(directory.phase().unwrap(), Phase::Lost);
 }

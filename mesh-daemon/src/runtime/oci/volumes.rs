@@ -108,9 +108,7 @@ impl Volumes {
         mounted: &mut Mounted,
     ) -> Result<Bind, RuntimeError> {
         let options = mount.volume.clone().unwrap_or_default();
-        if !matches!(options.driver.as_str(), "" | "local") {
-            return Err(RuntimeError::NeedsEngine { what: "a volume driver other than local" });
-        }
+        check_driver(&options.driver)?;
         let name = named(&name_of(id, mount))?;
         let volume = self.root.join(&name);
         mounted.anonymous.extend(mount.source.is_empty().then(|| name.clone()));
@@ -266,6 +264,22 @@ fn name_of(id: &str, mount: &Mount) -> String {
 
 fn driver_mount_point(directory: &StateDir, target: &str) -> PathBuf {
     directory.mounts().join(Digest::of(target.as_bytes()).hex())
+}
+
+/// Validates a mount without touching the file system.
+pub(super) fn check_mount(mount: &Mount) -> Result<(), RuntimeError> {
+    if mount.kind == MountKind::Volume {
+        mount.volume.iter().try_for_each(|options| check_driver(&options.driver))?;
+        named(&name_of("", mount))?;
+    }
+    target(&mount.target)
+}
+
+fn check_driver(driver: &str) -> Result<(), RuntimeError> {
+    match driver {
+        "" | "local" => Ok(()),
+        _ => Err(RuntimeError::NeedsEngine { what: "a volume driver other than local" }),
+    }
 }
 
 /// Validates the options of the `local` driver.

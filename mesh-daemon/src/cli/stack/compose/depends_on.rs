@@ -84,6 +84,9 @@ pub(super) fn graph(
             } else if is_awaited && is_required {
                 let why = if inactive.contains(other) { "is in no active profile" } else { "is undefined" };
                 diagnostics.error(&entry.at, format!("service {key} depends on service \"{other}\", which {why}"));
+            } else if is_required && !inactive.contains(other) {
+                let text = format!("ignoring the dependency on undefined service \"{other}\": define or remove it");
+                diagnostics.warn(format!("{}: service {key}: {text}", entry.at));
             }
         }
     }

@@ -10,6 +10,7 @@
 mod depends_on;
 mod diagnostics;
 mod interpolation;
+mod lint;
 mod merge;
 mod normalize;
 mod ports;
@@ -67,8 +68,7 @@ pub(super) fn load(
     let mut validator = validator::Validator { diagnostics: &diagnostics, ignored: BTreeSet::new() };
     let mut missing = BTreeSet::new();
     let mut merged: Option<Node> = None;
-    for source in sources {
-        let spanned::Document { root: mut file, resets } = spanned::parse(&source.name, &source.text)?;
+    for spanned::Document { root: mut file, resets } in parse(sources)? {
         if file.map().is_none() {
             return Err(ComposeError::at(&file.at, "top-level object must be a mapping"));
         }
@@ -85,6 +85,7 @@ pub(super) fn load(
         }
     }
     let mut tree = merged.ok_or_else(|| ComposeError::anywhere("specify a Compose file (with --compose-file)"))?;
+    lint::unread_dotenv(sources, &context);
     for name in missing {
         diagnostics.warn(format!("The \"{name}\" variable is not set. Defaulting to a blank string."));
     }
@@ -93,14 +94,26 @@ pub(super) fn load(
     let jobs = depends_on::make_jobs(&mut tree);
     let inactive = profiles::select(&mut tree, profiles, &diagnostics);
     let dependencies = depends_on::graph(&tree, &jobs, &inactive, &diagnostics);
+    lint::ineffective_keys(&tree, &diagnostics);
     depends_on::shorten(&mut tree);
     Ok(Stack { tree, dependencies, inactive, environment, diagnostics })
 }
 
-fn warn_of_ignored(tree: &Node, mut ignored: BTreeSet<&str>, diagnostics: &Diagnostics) {
+/// Parses the files. Values that a later file discards are dropped unchecked; those in short syntax go in the merge.
+fn parse(sources: &[Source]) -> Result<Vec<spanned::Document>, ComposeError> {
+    let mut documents: Vec<spanned::Document> = Vec::new();
+    for source in sources {
+        let document = spanned::parse(&source.name, &source.text)?;
+        for earlier in &mut documents {
+            document.resets.iter().for_each(|path| merge::reset(&mut earlier.root, path));
+        }
+        documents.push(document);
+    }
+    Ok(documents)
+}
+
+fn warn_of_ignored(tree: &Node, ignored: BTreeSet<&str>, diagnostics: &Diagnostics) {
     let used = |name: &str| services(tree).any(|(_, service)| service.get(name).is_some());
-    // The docker CLI lists `restart` too, although it is the fallback of `deploy.restart_policy`.
-    ignored.extend(used("restart").then_some("restart"));
     if !ignored.is_empty() {
         diagnostics.warn(format!("Ignoring unsupported options: {}\n", Vec::from_iter(ignored).join(", ")));
     }

@@ -6,6 +6,7 @@ use std::path::Path;
 use super::super::super::{env_file, shlex};
 use super::diagnostics::{ComposeError, Diagnostics};
 use super::interpolation::Environment;
+use super::lint::{USE_COMPOSE, has_dotenv_syntax};
 use super::ports;
 use super::spanned::{Map, Node, Span, Value};
 
@@ -175,8 +176,8 @@ fn service(service: &mut Map, path: &str, context: &LoadContext<'_>) {
             diagnostics.recover(volume(item, &format!("{path}.volumes.{index}"), context));
         }
     }
-    label_files(service, context);
-    environment(service, context);
+    label_files(service, path, context);
+    environment(service, path, context);
 }
 
 /// Converts a `KEY=VALUE` list or a mapping to a mapping of strings.
@@ -311,7 +312,7 @@ fn short_volume(item: &Node, text: &str) -> Result<Map, &'static str> {
 }
 
 /// Merges `env_file` and then `environment`. A variable without a value inherits the user's.
-fn environment(service: &mut Map, context: &LoadContext<'_>) {
+fn environment(service: &mut Map, path: &str, context: &LoadContext<'_>) {
     let mut all: BTreeMap<String, (Span, Option<String>)> = BTreeMap::new();
     let mut add = |at: &Span, name: String, value: Option<String>| {
         let value = match (value, context.environment.get(&name)) {
@@ -322,7 +323,7 @@ fn environment(service: &mut Map, context: &LoadContext<'_>) {
         all.insert(name, (at.clone(), value));
     };
     for file in service.remove("env_file").iter().flat_map(Node::items) {
-        for (name, value) in context.diagnostics.recover(variables(file, context)) {
+        for (name, value) in context.diagnostics.recover(variables(file, path, context)) {
             add(&file.at, name, value);
         }
     }
@@ -350,11 +351,11 @@ fn environment(service: &mut Map, context: &LoadContext<'_>) {
 }
 
 /// Adds the labels of `label_file`. Later files take precedence, and `labels` over all.
-fn label_files(service: &mut Map, context: &LoadContext<'_>) {
+fn label_files(service: &mut Map, path: &str, context: &LoadContext<'_>) {
     let Some(files) = service.remove("label_file") else { return };
     let mut labels = Map::new();
     for file in files.items() {
-        let read = context.diagnostics.recover(variables(file, context));
+        let read = context.diagnostics.recover(variables(file, path, context));
         labels.extend(read.into_iter().map(|(name, value)| (name, file.with_text(value.unwrap_or_default()))));
     }
     labels.extend(service.get("labels").and_then(Node::map).cloned().unwrap_or_default());
@@ -362,13 +363,25 @@ fn label_files(service: &mut Map, context: &LoadContext<'_>) {
 }
 
 /// Reads one entry of `env_file` or `label_file`.
-fn variables(file: &Node, context: &LoadContext<'_>) -> Result<Vec<(String, Option<String>)>, ComposeError> {
+fn variables(
+    file: &Node,
+    service: &str,
+    context: &LoadContext<'_>,
+) -> Result<Vec<(String, Option<String>)>, ComposeError> {
     let is_optional = file.get("required").is_some_and(|required| required.value == Value::Bool(false));
+    let is_raw = file.get("format").is_some();
     let file = file.get("path").unwrap_or(file);
     let path = context.path(file.text().ok_or_else(|| ComposeError::at(&file.at, "env_file needs a path"))?);
     if is_optional && !Path::new(&path).exists() {
         return Ok(Vec::new());
     }
     let read = env_file::read(&path, |name| context.environment.contains_key(name));
-    read.map_err(|why| ComposeError::at(&file.at, why))
+    let read = read.map_err(|why| ComposeError::at(&file.at, why))?;
+    let literal = read.iter().filter(|(_, value)| value.as_deref().is_some_and(has_dotenv_syntax));
+    let names = Vec::from_iter(literal.map(|(name, _)| name.as_str())).join(", ");
+    if !is_raw && !names.is_empty() {
+        let cause = format!("quotes, comments and variables stay in the values of {names}");
+        context.diagnostics.warn(format!("{}: {service}: {path}: {cause}: remove them, or {USE_COMPOSE}", file.at));
+    }
+    Ok(read)
 }

@@ -135,6 +135,9 @@ pub(super) fn parse(name: &str, text: &str) -> Result<Document, ComposeError> {
                 Error::Budget { breach: BudgetBreach::Nodes { .. }, .. } => {
                     format!("the file has more than {MAX_NODES} keys and values: split it into several stacks")
                 }
+                Error::MultipleDocuments { .. } => {
+                    "the file has several YAML documents: pass each as a file of its own".to_owned()
+                }
                 Error::DuplicateMappingKey { key: Some(key), .. } => format!("duplicate key \"{key}\""),
                 other if text.contains('\u{a0}') => format!("{other}: the file has no-break spaces: use plain spaces"),
                 other => other.to_string(),

@@ -184,8 +184,8 @@ async fn read_certs(endpoint: Endpoint) -> Result<Arc<CertFiles>, ImageError> {
 fn name_image(reference: &Reference, credentials: &Credentials, error: ImageError) -> ImageError {
     let (registry, reference) = (reference.resolve_registry().to_owned(), reference.whole());
     match error {
-        ImageError::Login { .. } => {
-            ImageError::Unauthorised { registry, reference, anonymous: *credentials == Credentials::Anonymous }
+        ImageError::Login { reason, .. } => {
+            ImageError::Unauthorised { registry, reference, anonymous: *credentials == Credentials::Anonymous, reason }
         }
         ImageError::Status { status: StatusCode::NOT_FOUND, .. } => ImageError::NotFound { registry, reference },
         ImageError::Status { .. } | ImageError::Unreachable { .. } | ImageError::TokenServer { .. } => {

@@ -49,6 +49,7 @@ async fn oversized_responses_and_failing_token_servers_are_named() {
         ("web:huge", ["the length of a manifest", "limit of 4194304"]),
         ("config:1", ["the size of the configuration", "limit of 4194304"]),
         ("config:9999999", ["the size of the configuration 9999999", "limit of 4194304"]),
+        ("web:403", ["refuses access", "denied: why"]),
         ("web:429", ["from registry", "429 Too Many Requests: why"]),
         ("token:huge", ["token server failed", "limit of 1048576"]),
         ("token:503", ["token server failed", "503 Service Unavailable"]),
@@ -174,5 +175,8 @@ async fn certificate_files_take_effect_without_a_restart() {
         check(&verified, expected).await;
         fs::remove_file(path("ca.crt")).unwrap();
         check(&verified, "invalid peer certificate").await;
+        if expected == "connected" {
+            check(&verified, "/ca.crt, or set --insecure-registry").await;
+        }
     }
 }

@@ -63,7 +63,12 @@ impl CertFiles {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(listed.iter().cloned());
         let provider = aws_lc_rs::default_provider();
-        let trust = (!endpoint.is_insecure).then(|| Trust { listed, roots, system: system_roots() });
+        let trust = (!endpoint.is_insecure).then(|| Trust {
+            listed,
+            roots,
+            system: system_roots(),
+            directory: endpoint.certs_dir.clone(),
+        });
         let verifier = Arc::new(RegistryVerifier { trust, algorithms: provider.signature_verification_algorithms });
         let builder = ClientConfig::builder_with_provider(Arc::new(provider)).with_safe_default_protocol_versions();
         let builder = builder.map_err(|error| ImageError::Unsupported { what: "TLS", found: error.to_string() })?;
@@ -131,6 +136,34 @@ struct Trust {
     /// The same as trust anchors.
     roots: RootCertStore,
     system: &'static RootCertStore,
+    /// Where the `*.crt` files belong.
+    directory: Option<PathBuf>,
+}
+
+impl Trust {
+    /// Replaces webpki's codes for an unknown CA and a self-signed certificate by a message with the fix.
+    fn explain(&self, certificate: &[u8], error: rustls::Error) -> rustls::Error {
+        let is_self_signed = parse_x509_certificate(certificate)
+            .is_ok_and(|(_, parsed)| parsed.issuer().as_raw() == parsed.subject().as_raw());
+        let fix = match error {
+            rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer) => {
+                "signed by an unknown authority: copy the CA certificate"
+            }
+            rustls::Error::InvalidCertificate(CertificateError::Other(_)) if is_self_signed => {
+                "self-signed and not trusted: copy it"
+            }
+            // rustls has no variant for this error of webpki.
+            rustls::Error::InvalidCertificate(CertificateError::Other(cause))
+                if format!("{cause:?}").contains("CaUsedAsEndEntity") =>
+            {
+                "marked as a CA: reissue it with CA:FALSE, append it"
+            }
+            other => return other,
+        };
+        let path = self.directory.clone().unwrap_or_default().join("ca.crt");
+        let text = format!("invalid peer certificate: {fix} to {}, or set --insecure-registry", path.display());
+        rustls::Error::Other(rustls::OtherError(Arc::new(std::io::Error::other(text))))
+    }
 }
 
 impl ServerCertVerifier for RegistryVerifier {
@@ -151,7 +184,8 @@ impl ServerCertVerifier for RegistryVerifier {
             verify_validity(end_entity, now)?;
         } else {
             verify(trust.system)
-                .or_else(|error| if trust.roots.is_empty() { Err(error) } else { verify(&trust.roots) })?;
+                .or_else(|error| if trust.roots.is_empty() { Err(error) } else { verify(&trust.roots) })
+                .map_err(|error| trust.explain(end_entity, error))?;
         }
         verify_server_name(&parsed, server_name).map(|()| ServerCertVerified::assertion())
     }

@@ -15,6 +15,7 @@ pub(in crate::runtime) use process::Accounts;
 pub(super) use process::{command, environment, exec_process};
 pub(super) use resources::Host;
 
+use crate::model::container::ContainerSpec;
 use crate::runtime::images::ImageConfig;
 use crate::runtime::{Container, RuntimeError};
 
@@ -183,4 +184,11 @@ fn mounts(parts: &SpecInputs<'_>) -> Result<Vec<Value>, RuntimeError> {
     let standard = 7;
     mounts[standard..].sort_by_key(depth);
     Ok(mounts)
+}
+
+/// Checks capabilities, ulimits and tmpfs options without generating a bundle.
+pub(super) fn check_spec(spec: &ContainerSpec) -> Result<(), RuntimeError> {
+    capabilities::of(&spec.cap_add, &spec.cap_drop, &[])?;
+    resources::rlimits(&spec.ulimits)?;
+    resources::tmpfs(&spec.mounts).map(drop)
 }

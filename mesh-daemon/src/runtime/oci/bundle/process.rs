@@ -13,6 +13,8 @@ pub(in crate::runtime::oci) fn command(spec: &ContainerSpec, image: &ImageConfig
     let entrypoint = image.entrypoint.as_deref().unwrap_or_default();
     let default = image.cmd.as_deref().unwrap_or_default();
     let (program, arguments) = match (spec.command.is_empty(), spec.args.is_empty()) {
+        // One empty word clears the entrypoint.
+        (false, _) if spec.command == [""] => (&spec.command[1..], spec.args.as_slice()),
         // Overriding the entrypoint also discards the image's `Cmd`.
         (false, _) => (spec.command.as_slice(), spec.args.as_slice()),
         (true, false) => (entrypoint, spec.args.as_slice()),

@@ -72,6 +72,8 @@ fn the_command_is_put_together_as_docker_does() {
         };
         assert_eq!(super::command(&spec, &image).ok().map(|command| command.join(" ")).as_deref(), expected);
     }
+    let cleared = ContainerSpec { command: words(&[""]), args: words(&["c"]), ..ContainerSpec::default() };
+    assert_eq!(super::command(&cleared, &image()).unwrap(), ["c"]);
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! are never renamed, so a reader's position (number and offset) stays valid.
 
 mod lines;
+mod open_files;
 
 use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
@@ -15,6 +16,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::lines::Lines;
+pub(super) use self::open_files::OpenFiles;
 use crate::model::task::LogDriver;
 use crate::runtime::{LogLine, LogQuery, RuntimeError, Stream};
 
@@ -152,14 +154,21 @@ pub(super) struct LogPosition {
     offset: u64,
 }
 
+/// Opens the log at the start position of a query.
+pub(super) fn open(directory: &Path, query: &LogQuery) -> Result<(OpenFiles, LogPosition), RuntimeError> {
+    let (mut files, at) = (OpenFiles::new(directory), begin(directory, query)?);
+    files.advance(at.number).map_err(RuntimeError::file("read", directory))?;
+    Ok((files, at))
+}
+
 /// The start position that yields at most `tail` lines.
-pub(super) fn begin(directory: &Path, query: &LogQuery) -> Result<LogPosition, RuntimeError> {
+fn begin(directory: &Path, query: &LogQuery) -> Result<LogPosition, RuntimeError> {
     let Some(tail) = query.tail else { return Ok(LogPosition::default()) };
     let tail = usize::try_from(tail).unwrap_or(usize::MAX);
     let mut last: VecDeque<LogPosition> = VecDeque::new();
-    let mut at = LogPosition::default();
+    let (mut files, mut at) = (OpenFiles::new(directory), LogPosition::default());
     loop {
-        let (lines, next) = read_from(directory, query, at)?;
+        let (lines, next) = read_from(&mut files, query, at)?;
         if next == at {
             break;
         }
@@ -178,32 +187,27 @@ pub(super) fn begin(directory: &Path, query: &LogQuery) -> Result<LogPosition, R
 
 /// Reads a batch of lines and returns the next position, which is unchanged if there is nothing new.
 pub(super) fn read(
-    directory: &Path,
+    files: &mut OpenFiles,
     query: &LogQuery,
     at: LogPosition,
 ) -> Result<(Vec<LogLine>, LogPosition), RuntimeError> {
-    let (lines, next) = read_from(directory, query, at)?;
+    let (lines, next) = read_from(files, query, at)?;
     Ok((lines.into_iter().map(|(_, line)| line).collect(), next))
 }
 
 fn read_from(
-    directory: &Path,
+    files: &mut OpenFiles,
     query: &LogQuery,
     at: LogPosition,
 ) -> Result<(Vec<(LogPosition, LogLine)>, LogPosition), RuntimeError> {
-    let error = |error| RuntimeError::file("read", directory)(error);
-    let numbers = match numbers(directory) {
-        Ok(numbers) => numbers,
-        // Nothing was written yet, or the container is gone.
-        Err(missing) if missing.kind() == io::ErrorKind::NotFound => return Ok((Vec::new(), at)),
-        Err(other) => return Err(error(other)),
-    };
-    let Some(number) = numbers.iter().copied().find(|number| *number >= at.number) else {
+    let advanced = files.advance(at.number);
+    let error = |error| RuntimeError::file("read", &files.directory)(error);
+    advanced.map_err(error)?;
+    let Some((&number, mut file)) = files.by_number.first_key_value() else {
         return Ok((Vec::new(), at));
     };
     // If the reader's file was rotated away, continue with the oldest.
     let mut position = if number == at.number { at } else { LogPosition { number, offset: 0 } };
-    let mut file = File::open(self::file_path(directory, number)).map_err(error)?;
     file.seek(SeekFrom::Start(position.offset)).map_err(error)?;
     let (mut reader, mut lines, begun) = (BufReader::new(file), Vec::new(), position.offset);
     let mut text = Vec::new();
@@ -221,7 +225,7 @@ fn read_from(
         position.offset += length as u64;
     }
     let ended = position.offset == begun;
-    if ended && numbers.iter().any(|other| *other > number) {
+    if ended && files.by_number.len() > 1 {
         position = LogPosition { number: number + 1, offset: 0 };
     }
     Ok((lines, position))

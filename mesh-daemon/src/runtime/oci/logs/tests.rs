@@ -14,10 +14,13 @@ fn written(directory: &Path, limits: Limits, lines: std::ops::Range<i64>) {
 }
 
 fn texts(directory: &Path, query: &LogQuery) -> Vec<String> {
-    let mut position = begin(directory, query).unwrap();
+    rest(open(directory, query).unwrap(), query)
+}
+
+fn rest((mut files, mut position): (OpenFiles, LogPosition), query: &LogQuery) -> Vec<String> {
     let mut all = Vec::new();
     loop {
-        let (lines, next) = read(directory, query, position).unwrap();
+        let (lines, next) = read(&mut files, query, position).unwrap();
         all.extend(lines.iter().map(|line| String::from_utf8_lossy(&line.text).trim_end().to_owned()));
         if next == position {
             return all;
@@ -66,7 +69,8 @@ fn a_reader_goes_on_over_a_change_of_files_and_over_damage() {
     let limits = Limits { bytes: 200, files: 50 };
     written(directory.path(), limits, 0..3);
     let all = LogQuery::default();
-    let (first, mut position) = read(directory.path(), &all, LogPosition::default()).unwrap();
+    let mut files = OpenFiles::new(directory.path());
+    let (first, mut position) = read(&mut files, &all, LogPosition::default()).unwrap();
     assert!(!first.is_empty());
     fs::OpenOptions::new()
         .append(true)
@@ -77,7 +81,7 @@ fn a_reader_goes_on_over_a_change_of_files_and_over_damage() {
     written(directory.path(), limits, 3..9);
     let mut rest = Vec::new();
     loop {
-        let (lines, next) = read(directory.path(), &all, position).unwrap();
+        let (lines, next) = read(&mut files, &all, position).unwrap();
         rest.extend(lines.iter().map(|line| line.at.as_second()));
         if next == position {
             break;
@@ -86,6 +90,17 @@ fn a_reader_goes_on_over_a_change_of_files_and_over_damage() {
     }
     let seen: Vec<i64> = first.iter().map(|line| line.at.as_second()).chain(rest).collect();
     assert_eq!(seen, (0..9).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_reader_gets_the_last_lines_of_a_removed_container() {
+    let directory = tempfile::tempdir().unwrap();
+    let (limits, all) = (Limits { bytes: 150, files: 3 }, LogQuery::default());
+    written(directory.path(), limits, 0..3);
+    let reader = open(directory.path(), &all).unwrap();
+    written(directory.path(), limits, 3..4);
+    directory.close().unwrap();
+    assert_eq!(rest(reader, &all), ["0", "1", "2", "3"]);
 }
 
 #[test]

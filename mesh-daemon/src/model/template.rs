@@ -9,13 +9,13 @@ use crate::model::task::Task;
 
 /// The fields available to templates.
 #[derive(Debug, Clone, Default)]
-pub(super) struct TemplateContext {
+pub(crate) struct TemplateContext {
     fields: BTreeMap<&'static str, String>,
     labels: BTreeMap<String, String>,
 }
 
 impl TemplateContext {
-    pub(super) fn new(task: &Task, description: &NodeDescription) -> Self {
+    pub(crate) fn new(task: &Task, description: &NodeDescription) -> Self {
         let id = |id: Option<String>| id.unwrap_or_default();
         let slot = if task.slot == 0 { id(task.node_id.map(|node| node.to_string())) } else { task.slot.to_string() };
         let fields = BTreeMap::from([
@@ -34,14 +34,14 @@ impl TemplateContext {
 }
 
 /// Evaluates `secret "db"`, `config "a"` and `env "B"`, given the function and its argument.
-pub(super) type Lookup<'a> = &'a dyn Fn(&str, &str) -> Result<String, String>;
+pub(crate) type Lookup<'a> = &'a dyn Fn(&str, &str) -> Result<String, String>;
 
 /// Rejects these functions, which only configs and secrets may use.
-pub(super) const NO_LOOKUP: Lookup<'static> =
+pub(crate) const NO_LOOKUP: Lookup<'static> =
     &|function, _| Err(format!("\"{function}\" is only available in configs and secrets"));
 
 /// Expands a template.
-pub(super) fn fill(text: &str, facts: &TemplateContext, lookup: Lookup<'_>) -> Result<String, String> {
+pub(crate) fn fill(text: &str, facts: &TemplateContext, lookup: Lookup<'_>) -> Result<String, String> {
     let value = |expression: &str| Expression { tokens: tokens(expression)?, facts, lookup }.evaluate();
     let mut filled = String::with_capacity(text.len());
     // Per enclosing `if`: whether the current branch is active, and whether any branch was taken.

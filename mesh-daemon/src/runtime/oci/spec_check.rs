@@ -1,0 +1,13 @@
+//! The rules of the embedded runtime that depend on neither the node nor the image. Pure.
+
+use super::logs::Limits;
+use super::{bundle, volumes};
+use crate::model::task::TaskSpec;
+use crate::runtime::RuntimeError;
+
+/// Checks a task whose templates are expanded.
+pub(crate) fn check(task: &TaskSpec) -> Result<(), RuntimeError> {
+    bundle::check_spec(&task.container)?;
+    task.container.mounts.iter().try_for_each(volumes::check_mount)?;
+    Limits::of(task.log_driver.as_ref()).map(drop)
+}
