@@ -16,11 +16,10 @@ fn ticks(number: u64) -> Duration {
     Duration::from_millis(10 * number)
 }
 
-/// Asserts that `at` is at `tick`, with slack for a busy machine.
 #[track_caller]
 fn assert_at(at: Timestamp, tick: u64) {
     let at = Duration::try_from(at.duration_since(Timestamp::UNIX_EPOCH)).unwrap();
-    assert!(at >= ticks(tick) && at < ticks(tick) + Duration::from_secs(5), "{at:?} is not at tick {tick}");
+    assert_eq!(at, ticks(tick));
 }
 
 async fn started(runtime: &FakeRuntime) -> ContainerId {
@@ -29,7 +28,7 @@ async fn started(runtime: &FakeRuntime) -> ContainerId {
     id
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_thing_happens_when_the_script_says_it() {
     let script = Script { prepare: ticks(3), start: ticks(2), ends: Some((ticks(10), 4)), ..Script::default() };
     let runtime = runtime(script);
@@ -39,7 +38,7 @@ async fn each_thing_happens_when_the_script_says_it() {
     assert_at(exit.at, 15);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn one_that_does_not_listen_is_killed_after_its_grace() {
     for (stops, code, after) in [(Some((ticks(3), 0)), 0, 3), (None, 137, 10), (Some((ticks(99), 0)), 137, 10)] {
         let runtime = runtime(Script { stops, ..Script::default() });
@@ -50,7 +49,7 @@ async fn one_that_does_not_listen_is_killed_after_its_grace() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn scripted_failures_say_what_the_script_says() {
     let fails = |script| async move {
         let runtime = runtime(script);
@@ -67,7 +66,7 @@ async fn scripted_failures_say_what_the_script_says() {
     assert!(fails(script).await.ends_with(": no program"));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn health_changes_at_its_times() {
     let script = Script { healthy: Some(ticks(5)), unhealthy: Some(ticks(8)), ..Script::default() };
     let runtime = runtime(script);
@@ -79,10 +78,10 @@ async fn health_changes_at_its_times() {
     assert_eq!(health.borrow_and_update().clone(), Health::Healthy);
     health.changed().await.unwrap();
     assert!(matches!(*health.borrow_and_update(), Health::Unhealthy { .. }));
-    assert!(begun.elapsed() >= ticks(7), "{:?}", begun.elapsed());
+    assert_eq!(begun.elapsed(), ticks(8));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_external_kill_is_seen_at_once() {
     let runtime = runtime(Script::default());
     let id = started(&runtime).await;
