@@ -9,7 +9,7 @@ numbered_enum! {
         Malformed = 1,
         /// VXLAN of one of our networks from an address that is not a member node.
         UnknownVtep = 2,
-        /// VXLAN for a network that is not present on this node.
+        /// VXLAN for a network that is not present on this node, or that no tunnel carries.
         UnknownVni = 3,
         /// No endpoint of the network has this link-layer address.
         UnknownEndpoint = 4,
@@ -27,8 +27,8 @@ numbered_enum! {
         NoNeighbour = 10,
         /// The kernel failed to grow or shrink the frame.
         NoRoom = 11,
-        /// A task sent its own tunnel packet to the overlay's VXLAN port outside its network. After source NAT it would
-        /// appear to come from the node.
+        /// A task sent to the overlay's VXLAN port outside its network, or a client of a published port has that port as
+        /// its source. After NAT the task's datagram would look like a tunnel of the node.
         Nested = 12,
         /// The target of an ARP request or neighbour solicitation is not in the network.
         UnknownNeighbour = 13,
@@ -64,6 +64,8 @@ numbered_enum! {
         Banned = 26,
         /// A router marked the tunnel as congested, and the packet in it does not use ECN (RFC 6040 section 4.2).
         Congested = 27,
+        /// A packet in the ingress network is not for a port that the addressed task's service publishes.
+        NotPublished = 28,
         /// The network is internal: its tasks have no egress. The packet was rejected.
         Internal = 32,
         /// No source NAT port is free for this destination address and port. The packet was rejected.

@@ -270,6 +270,13 @@ impl FlowKey {
         (hash >> 25) as u8 | 0x80
     }
 
+    /// The inverse of [`Self::words`].
+    #[inline(always)]
+    pub const fn from_words([high, low, rest]: [u64; 3], proto: u8) -> Self {
+        let (client_port, backend_port) = (((rest >> 32) as u16).to_ne_bytes(), ((rest >> 48) as u16).to_ne_bytes());
+        Self { client: Addr { halves: [high, low] }, ifindex: rest as u32, client_port, backend_port, proto }
+    }
+
     /// The key as three words of a [`Flow`]: the client, and the interface with both ports.
     #[inline(always)]
     pub const fn words(&self) -> [u64; 3] {

@@ -88,8 +88,8 @@ shared! {
         pub flags: u16,
         /// Index into `TALLIES` for a local task; else 0.
         pub stats_id: u16,
-        /// Zero.
-        pub pad: [u8; 2],
+        /// For a local task, the `stats_id` of the service whose published ports may be forwarded to it; 0 for any.
+        pub service: u16,
     }
 
     /// Element of `PACE`, one for each [`MIN_SLOT_RANGE`] slots: the scheduler state of a service, indexed by its first

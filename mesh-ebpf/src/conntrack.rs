@@ -203,7 +203,7 @@ extern "C" fn evict(hash: u32) -> usize {
         *set.group_full_at() = now;
     }
     maps::count(Counter::FlowEvicted);
-    way
+    if is_active { set.fair_victim(now) } else { way }
 }
 
 /// Takes a way of a sibling that is empty or has an eviction score of `at_least`; 0 if there is none.

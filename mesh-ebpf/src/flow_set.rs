@@ -10,7 +10,7 @@
 use core::mem::offset_of;
 
 use mesh_common::addr::Addr;
-use mesh_common::flow::{self, Flow, FlowKey, FlowSet, WAYS, state};
+use mesh_common::flow::{self, Flow, FlowKey, FlowSet, WAYS, score, state};
 
 use crate::bpf::{jiffies, opaque};
 use crate::headers::Headers;
@@ -64,14 +64,7 @@ fn word<T: Copy>(flow: &Flow, index: usize) -> T {
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn search_key(hash: u32, high: u64, low: u64, rest: u64, proto: u32) -> usize {
-    let (client_port, backend_port) = (((rest >> 32) as u16).to_ne_bytes(), ((rest >> 48) as u16).to_ne_bytes());
-    let key = FlowKey {
-        client: Addr { halves: [high, low] },
-        ifindex: rest as u32,
-        client_port,
-        backend_port,
-        proto: proto as u8,
-    };
+    let key = FlowKey::from_words([high, low, rest], proto as u8);
     FlowSetRef::of(hash).map_or(0, |set| search(set, &key))
 }
 
@@ -303,6 +296,33 @@ impl FlowSetRef {
             best = max(best, u64::from(flow::eviction_score(self.rank(way), now)) << 3 | (way ^ flip) as u64);
         }
         (bounded(best as usize ^ flip), (best >> 3) as u32)
+    }
+
+    /// The victim in a set of active flows: a datagram flow before a connection, then one of the owner with the most ways, then the
+    /// longest idle. A task that fills the table thus displaces its own flows.
+    #[inline(never)]
+    pub(crate) fn fair_victim(self, now: u32) -> usize {
+        let flip = self.preferred_way() ^ WAYS;
+        let mut best = 0;
+        for way in 1..opaque(WAYS + 1) {
+            let score = u64::from(flow::eviction_score(self.rank(way), now));
+            let is_datagram = opaque(u64::from(score::DATAGRAM - 1).wrapping_sub(score) as usize) as u64 >> 63;
+            let owner = self.owner(way);
+            let mut held = 0;
+            for other in 1..opaque(WAYS + 1) {
+                held += flow::is_zero(owner ^ self.owner(other));
+            }
+            best = max(best, is_datagram << 40 | held << 36 | score << 3 | (way ^ flip) as u64);
+        }
+        bounded(best as usize ^ flip)
+    }
+
+    /// The local task that a flow belongs to, or the frontend of a service entry.
+    #[inline(always)]
+    fn owner(&self, way: usize) -> u64 {
+        let flow = self.peek(way);
+        // The external entry of a masqueraded flow has interface 0.
+        u64::from(flow.ifindex) | u64::from(flow.reply_to) & flow::is_zero(flow.ifindex.into()).wrapping_neg()
     }
 
     /// The flow in a way; `None` for way 0 and while another CPU writes it.

@@ -9,8 +9,8 @@ use mesh_common::drop::DropReason;
 use mesh_common::endpoint::Endpoint;
 use mesh_common::event::hook;
 use mesh_common::flow::{self, state};
-use mesh_common::header::{EthHeader, proto};
-use mesh_common::node::LOOPBACK;
+use mesh_common::header::EthHeader;
+use mesh_common::node::{LOOPBACK, network_flag};
 use mesh_common::parse::Bytes as _;
 use mesh_common::service::ServiceKey;
 
@@ -52,6 +52,7 @@ impl Hook<TcPacket> for Container {
             return neighbour::reply(packet, &ctx.link);
         }
         match classify(packet, ctx)? {
+            Destination::Service | Destination::Endpoint if is_isolated(ctx) => Err(DropReason::NotPublished),
             Destination::Service => {
                 ctx.next = Next::Balance;
                 Ok(())
@@ -101,6 +102,11 @@ fn load_link(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReaso
 }
 
 #[inline(always)]
+fn is_isolated(ctx: &mut PacketContext) -> bool {
+    ctx.lookups.network_flags(ctx.link.vni).is_some_and(|flags| flags & network_flag::ISOLATED != 0)
+}
+
+#[inline(always)]
 fn classify(packet: &mut TcPacket, ctx: &mut PacketContext) -> Result<Destination, DropReason> {
     ctx.headers.parse(packet, 0)?;
     let resolved = l4_ports::resolve(packet, &mut ctx.headers);
@@ -126,7 +132,7 @@ fn classify(packet: &mut TcPacket, ctx: &mut PacketContext) -> Result<Destinatio
         return Ok(Destination::Endpoint);
     }
     // Masqueraded, a task's VXLAN would look like that of a node.
-    if headers.ip.proto == proto::UDP && headers.transport.ports.dst == config.vxlan_port {
+    if config.is_vxlan_port(headers.ip.proto, headers.transport.ports.dst) {
         return Err(DropReason::Nested);
     }
     if !lb::lookup_service(ctx, &ServiceKey::vip(link.vni, headers.ip.dst)) {
@@ -158,10 +164,19 @@ fn along_flow(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReas
         decision.route_to_task(packet.ifindex(), link.mac);
         return Ok(());
     }
+    let mut peer_port = headers.transport.ports.dst;
     if flow.is(state::PORT_TRANSLATED) {
-        decision.translate_peer_port(flow::translated_port(headers.transport.ports.dst));
+        peer_port = flow::translated_port(peer_port);
+        decision.translate_peer_port(peer_port);
     }
-    if flow.is(state::PUBLISHED) { to_external(packet, ctx) } else { to_endpoint(packet, ctx) }
+    if !flow.is(state::PUBLISHED) {
+        return to_endpoint(packet, ctx);
+    }
+    // The ingress node refuses such clients, but the flow may have come in a forged tunnel.
+    if maps::node_config()?.is_vxlan_port(headers.ip.proto, peer_port) {
+        return Err(DropReason::Nested);
+    }
+    to_external(packet, ctx)
 }
 
 /// Sends a translated packet to a client of a published port, or to the peer of an egress flow.

@@ -9,7 +9,7 @@ use mesh_common::drop::DropReason;
 use mesh_common::endpoint::Endpoint;
 use mesh_common::flow::state;
 use mesh_common::header::{UdpHeader, VxlanHeader, proto};
-use mesh_common::node::NodeConfig;
+use mesh_common::node::{NodeConfig, network_flag};
 use mesh_common::service::{ServiceKey, service_flag};
 use mesh_common::{esp, parse};
 
@@ -64,7 +64,7 @@ pub(crate) fn decide<P: Packet>(
     ctx: &mut PacketContext,
 ) -> Result<(), DropReason> {
     let (vni, outer_len) = (vni(packet, &ctx.headers)?, outer_len(&ctx.headers));
-    if !ctx.lookups.is_network(vni) {
+    if ctx.lookups.network_flags(vni).is_none_or(|flags| flags & network_flag::LOCAL != 0) {
         return Err(DropReason::UnknownVni);
     }
     if esp::is_encrypted(vni) && !packet.is_decrypted() {
@@ -72,16 +72,15 @@ pub(crate) fn decide<P: Packet>(
     }
     ctx.decision.operands.node = ctx.lookups.vtep(ctx.headers.ip.src).ok_or(DropReason::UnknownVtep)? as u16;
     ctx.headers.vni = vni;
+    let is_ingress = vni == config.ingress_vni;
     match ctx.headers.parse(packet, outer_len) {
         Err(DropReason::UnknownProtocol) => {
-            return lookup_task::<P>(ctx).and_then(
-                #[inline(always)]
-                |()| packet.decap(black_box(outer_len)),
-            );
+            lookup_task::<P>(ctx)?;
+            return if is_ingress { Err(DropReason::NotPublished) } else { packet.decap(black_box(outer_len)) };
         }
         parsed => parsed?,
     }
-    let is_reply = vni == config.ingress_vni && ctx.headers.eth.dst == Mac::ROUTER;
+    let is_reply = is_ingress && ctx.headers.eth.dst == Mac::ROUTER;
     if P::IS_XDP && (is_reply || parse::needs_tc(packet, &ctx.headers.ip)) {
         // To GRO and `underlay_bulk`.
         ctx.decision.depends_on(Dependency::network(vni), Dependency::NODE);
@@ -95,12 +94,12 @@ pub(crate) fn decide<P: Packet>(
     packet.decap(black_box(outer_len))?;
     ctx.headers.ip.payload_at -= outer_len;
     if is_reply {
-        return to_client(packet, ctx);
+        return to_client(packet, config, ctx);
     }
     // A frame for a task that is not here is never forwarded: two nodes with different views would loop it.
     if lookup_task::<P>(ctx).is_err() {
         (ctx.task.addr, ctx.task.backend) = (Addr::ZERO, 0);
-    } else if ctx.headers.ip.dst == ctx.task.addr || ctx.headers.ip.dst == ctx.task.mac.link_local() {
+    } else if !is_ingress && (ctx.headers.ip.dst == ctx.task.addr || ctx.headers.ip.dst == ctx.task.mac.link_local()) {
         ctx.decision.depends_on(Dependency::task(ctx.task.mac), Dependency::NODE);
         return Ok(());
     }
@@ -144,7 +143,14 @@ fn to_service<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCo
         return Err(if is_gone { DropReason::UnknownEndpoint } else { reason });
     }
     let (mut ingress, mut node) = (0, ctx.decision.operands.node.into());
+    let backend = maps::backend(ctx.task.backend);
+    ctx.task.stats_id = backend.map_or(0, |backend| backend.stats_id);
     if is_published {
+        // The ingress network is not authenticated, so the ingress node's checks are repeated.
+        if backend.is_some_and(|backend| backend.service != 0 && backend.service != ctx.frontend.service.stats_id) {
+            return Err(DropReason::NotPublished);
+        }
+        lb::check_acl(ctx)?;
         let is_dsr = ctx.frontend.has(service_flag::DSR) && !is_from_node(config, ctx);
         ingress = state::PUBLISHED | if is_dsr { state::DSR } else { 0 };
         // A packet for the previous backend comes from a third node. Its destination names the ingress node.
@@ -152,7 +158,6 @@ fn to_service<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCo
     }
     (ctx.frontend.ingress, ctx.frontend.reply_to) = (ingress, node);
     (ctx.decision.reject_via, ctx.decision.reject_node) = (RejectVia::Tunnel, node as u16);
-    ctx.task.stats_id = maps::backend(ctx.task.backend).map_or(0, |backend| backend.stats_id);
     lb::accept(ctx)
 }
 
@@ -165,7 +170,7 @@ fn is_from_node(config: &NodeConfig, ctx: &mut PacketContext) -> bool {
 
 /// A remote backend's reply to a client of this node. Its source must be a port that is published here.
 #[inline(always)]
-fn to_client<P: Packet>(packet: &mut P, ctx: &mut PacketContext) -> Result<(), DropReason> {
+fn to_client<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketContext) -> Result<(), DropReason> {
     let resolved = l4_ports::resolve(packet, &mut ctx.headers);
     let PacketContext { headers, decision, lookups, .. } = ctx;
     let ip = &headers.ip;
@@ -177,6 +182,9 @@ fn to_client<P: Packet>(packet: &mut P, ctx: &mut PacketContext) -> Result<(), D
         let key = ServiceKey::published(ip.src, ip.proto, headers.transport.ports.src);
         if resolved.is_err() || headers.is_third_party_error() || lookups.service(&key).is_none() {
             return Err(DropReason::SpoofedReply);
+        }
+        if config.is_vxlan_port(ip.proto, headers.transport.ports.dst) {
+            return Err(DropReason::Nested);
         }
         decision.depends_on(Dependency::service(&key), Dependency::ROUTES);
     }

@@ -106,5 +106,9 @@ fn check_client(ctx: &PacketContext, config: &NodeConfig) -> Result<(), DropReas
     if config.flags & node_flag::FIREWALL != 0 && !maps::acl_allows(0, &ctx.headers.ip.src) {
         return Err(DropReason::Banned);
     }
+    // The reply to a forged client would be a tunnel from this node, with a payload that the task or the client chooses.
+    if config.is_vxlan_port(ctx.headers.ip.proto, ctx.headers.transport.ports.src) {
+        return Err(DropReason::Nested);
+    }
     lb::check_acl(ctx)
 }

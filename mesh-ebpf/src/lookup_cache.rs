@@ -85,11 +85,13 @@ impl LookupCache {
         lookup_or_insert(vteps, *generation, *valid_generation, addr.halves, || maps::vtep(addr)).copied()
     }
 
-    /// Whether the network is present on this node.
+    /// The flags of a network that is present on this node.
     #[inline(always)]
-    pub(crate) fn is_network(&mut self, vni: u32) -> bool {
+    pub(crate) fn network_flags(&mut self, vni: u32) -> Option<u32> {
         let Self { generation, valid_generation, networks, .. } = self;
-        lookup_or_insert(networks, *generation, *valid_generation, [u64::from(vni)], || maps::network(vni)).is_some()
+        let network =
+            lookup_or_insert(networks, *generation, *valid_generation, [u64::from(vni)], || maps::network(vni));
+        network.map(|network| network.flags)
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A flow has two entries in `FLOWS`. The internal one maps the owner's packets to the SNAT port; the external one, with interface 0,
 //! maps replies to the owner. A port is allocated once per peer. A third entry gives a UDP socket the same port for all its peers
-//! (RFC 4787 REQ-1).
+//! (RFC 4787 REQ-1). Each task has reserved ports, so that another cannot use up all ports to a common peer.
 
 use core::ffi::c_void;
 
@@ -21,8 +21,10 @@ use crate::flow_set::FlowEntry;
 use crate::headers::Headers;
 use crate::{bpf, maps, sockets};
 
-/// Ports tried for one packet. If none is free the packet is rejected, and the next one tries others.
-const MAX_TRIES: usize = 8;
+/// Common ports tried for one packet.
+const COMMON_TRIES: usize = 32;
+/// Then the task's reserved ports are tried. If none is free the packet is rejected, and the next one tries others.
+const MAX_TRIES: usize = COMMON_TRIES + 8;
 
 /// Finds the source address and interface of a task's egress flow.
 #[inline(never)]
@@ -63,7 +65,7 @@ pub(crate) fn allocate_port(
         return Err(DropReason::UnknownFlow);
     }
     let is_mapped = prefer_port(headers, flow, ifindex);
-    if !find_port(skb, headers, flow, peer) {
+    if !find_port(skb, headers, flow, peer, ifindex) {
         return Err(DropReason::PortsExhausted);
     }
     if !is_mapped && headers.ip.proto == proto::UDP {
@@ -104,22 +106,31 @@ fn prefer_port(headers: &Headers, flow: &mut FlowEntry, ifindex: u32) -> bool {
 
 /// Sets a port that neither another flow to the peer nor a socket of the host uses; false if none is found.
 #[inline(never)]
-fn find_port(skb: *mut c_void, headers: &Headers, flow: &mut FlowEntry, peer: &Addr) -> bool {
+fn find_port(skb: *mut c_void, headers: &Headers, flow: &mut FlowEntry, peer: &Addr, ifindex: u32) -> bool {
     let Ok(config) = maps::node_config() else { return false };
-    for _ in 0..bpf::opaque(MAX_TRIES) {
+    for tried in 1..bpf::opaque(MAX_TRIES + 1) {
         let key = external_key(headers, flow, peer);
-        if is_port_free(&key) && !sockets::would_receive(skb, &flow.orig_dst, &key) {
+        let [high, low, rest] = key.words();
+        if is_port_free(high, low, rest, key.proto.into()) != 0 && !sockets::would_receive(skb, &flow.orig_dst, &key) {
             return true;
         }
-        flow.orig_port = config.snat_port(bpf::random());
+        let random = bpf::random();
+        flow.orig_port =
+            if tried < COMMON_TRIES { config.snat_port(random) } else { config.reserved_snat_port(random, ifindex) };
     }
     false
 }
 
+/// 1 if the external entry with these [`FlowKey::words`] is absent or has ended, else 0.
 #[inline(never)]
-fn is_port_free(key: &FlowKey) -> bool {
-    let Some((set, way)) = conntrack::locate(key) else { return false };
-    way == 0 || flow::is_port_reusable(key.proto, set.peek(way).state, set.peek(way).last_seen, bpf::tick())
+#[unsafe(no_mangle)]
+#[expect(unsafe_code, reason = "a global function, which the verifier checks once and not at each call")]
+extern "C" fn is_port_free(high: u64, low: u64, rest: u64, proto: u32) -> usize {
+    let key = FlowKey::from_words([high, low, rest], proto as u8);
+    let Some((set, way)) = conntrack::locate(&key) else { return 0 };
+    usize::from(
+        way == 0 || flow::is_port_reusable(key.proto, set.peek(way).state, set.peek(way).last_seen, bpf::tick()),
+    )
 }
 
 #[inline(never)]

@@ -10,7 +10,7 @@ use mesh_common::maglev;
 use mesh_common::service::{ServiceKey, Slot};
 use mesh_daemon::datapath::Desired;
 use mesh_daemon::datapath::desired::{
-    Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Service,
+    Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Scope, Service,
 };
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
 use mesh_daemon::datapath::render::render;
@@ -76,6 +76,7 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
             gateways: Vec::new(),
             subnets: Vec::new(),
             internal: false,
+            scope: Scope::Swarm,
         }],
         services: vec![Service {
             name: "web".to_owned(),

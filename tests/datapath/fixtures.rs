@@ -11,7 +11,7 @@ use harness::prog_test_run::{Hook, Node, TestNamespace};
 use mesh_common::addr::Mac;
 use mesh_daemon::datapath::Desired;
 use mesh_daemon::datapath::desired::{
-    Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Service, Subnet,
+    Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Scope, Service, Subnet,
 };
 use mesh_daemon::datapath::esp::Device;
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
@@ -155,6 +155,8 @@ pub(crate) struct Topology {
     pub(crate) mtu: u32,
     /// What nodes add to keys, if they can encrypt.
     pub(crate) salt: Option<NonZeroU32>,
+    /// Of all networks.
+    pub(crate) scope: Scope,
 }
 
 impl Topology {
@@ -172,6 +174,7 @@ impl Topology {
             admit: Vec::new(),
             mtu: 1500,
             salt: NonZeroU32::new(1),
+            scope: Scope::Swarm,
         }
     }
 
@@ -197,6 +200,7 @@ impl Topology {
             gateways: BOTH.iter().map(|family| ip(&family.host(GATEWAY))).collect(),
             subnets: SUBNETS.iter().map(|subnet| subnet.parse().unwrap()).collect(),
             internal: name == "blue",
+            scope: self.scope,
         };
         let vtep = |node| ip(&self.underlay.node(node));
         let published_on = |node| BOTH.iter().map(|family| ip(&family.node(node))).collect::<Vec<_>>();

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use harness::Packet;
 use harness::packet::{tcp, udp};
-use harness::prog_test_run::Node;
+use harness::prog_test_run::{Hook, Node};
 use mesh_common::counter::Counter;
 use mesh_common::counter::Counter::{FlowEvicted, FlowNew, Local, Reply};
 use mesh_common::drop::DropReason::{PortTaken, UnknownFlow};
@@ -16,7 +16,9 @@ use mesh_daemon::datapath::balancing::Balancing;
 use mesh_daemon::datapath::desired::addr;
 
 use crate::check::{check, passes, redirects, turns_back};
-use crate::fixtures::{CLIENT_MAC, ROUTER, Site, Topology, V4, XDP, at, from_task, link, mac, uplink_mac, web};
+use crate::fixtures::{
+    BULK, CLIENT_MAC, ROUTER, Site, Topology, V4, XDP, at, from_task, link, mac, red, uplink_mac, web,
+};
 
 const TASK: u8 = 21;
 
@@ -252,6 +254,28 @@ fn a_full_group_evicts_closed_then_unanswered_then_idle_flows() {
     let reset = tcp("192.0.2.1:8080", &*idle.end()).rst().seq(9).window(0).id(0).ttl(64);
     let reset = turns_back(reset.macs(uplink_mac(0), CLIENT_MAC)).refused(UnknownFlow);
     check(node, XDP, "what became of the idle one", idle.request().ack(9), &reset);
+}
+
+#[test]
+fn a_task_that_fills_a_set_evicts_its_own_connections() {
+    let site = Site::new(Topology::new(V4, &[web(0, TASK), red(0, 11)]).with_web(), 1);
+    let node = &site.nodes[0];
+    let clients = colliding_clients(node, 4 * WAYS);
+    // Egress connections of the other task, idle for longer than all that follow.
+    let key = |peer: Client| FlowKey { backend_port: 4000_u16.to_be_bytes(), ..peer.key() };
+    for peer in clients_of(node, 0, key).take(2) {
+        let syn = tcp("10.0.0.11:4000", &*peer.end()).syn().macs(mac(11), ROUTER).build();
+        let sent = node.once(Hook::Outward(link(1)), &syn).unwrap().1;
+        let snat = at(&V4.node(0), u16::from_be_bytes([sent[34], sent[35]]));
+        node.once(BULK, &tcp(&*peer.end(), &*snat).syn().ack(1).macs(CLIENT_MAC, uplink_mac(0)).build()).unwrap();
+        node.once(from_task(1), &tcp("10.0.0.11:4000", &*peer.end()).ack(1).macs(mac(11), ROUTER).build()).unwrap();
+    }
+    let of_other = || node.flows().unwrap().into_iter().filter(|flow| flow.ifindex == link(1)).collect::<Vec<_>>();
+    assert_eq!(of_other().len(), 2);
+    for (opened, client) in clients.iter().enumerate() {
+        client.connects(node, if opened < WAYS - 2 { NEW } else { EVICTS });
+    }
+    assert_eq!(of_other().len(), 2);
 }
 
 #[test]

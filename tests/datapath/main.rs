@@ -17,6 +17,7 @@ mod flows;
 mod fragments;
 mod hosts;
 mod icmp_errors;
+mod ingress;
 mod jumbo;
 mod masquerade;
 mod mss;

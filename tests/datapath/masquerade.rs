@@ -1,5 +1,7 @@
 //! Source NAT: egress of tasks, and host processes that connect to their own node.
 
+use std::collections::BTreeSet;
+
 use harness::Packet;
 use harness::packet::{icmp_echo, icmp_echo_reply, icmp_error, ip, tcp, udp};
 use harness::prog_test_run::Hook;
@@ -277,6 +279,29 @@ fn when_every_snat_port_is_in_use_the_next_flow_is_refused() {
     let reset = tcp("198.51.100.7:443", "10.0.0.11:4002").rst().window(0).seq(0).ack(1001).id(0);
     let refused = redirects(reset.macs(ROUTER, mac(11))).refused(PortsExhausted);
     check(node, Hook::Outward(link(0)), "one more", ask(4002, "198.51.100.7:443"), &refused);
+}
+
+#[test]
+fn a_task_that_takes_all_its_snat_ports_leaves_some_to_another() {
+    let mut topology = Topology::new(V4, &[red(0, 11), red(0, 12)]);
+    topology.masquerade_ports = PortRange { first: 61_000, last: 62_023 };
+    let site = Site::new(topology, 1);
+    let asks: [Ask; 2] = [|src, dst| tcp(src, dst).syn(), |src, dst| udp(src, dst)];
+    for ask in asks {
+        let ports_of = |task: usize, flows: u16| {
+            let host = [11, 12][task];
+            let open = |port| {
+                let sent = ask(&at(&V4.host(host), port), "198.51.100.7:3128").macs(mac(host), ROUTER).build();
+                source_port(V4, &site.nodes[0].once(Hook::Outward(link(task)), &sent).unwrap().1)
+            };
+            (4000..4000 + flows).map(open).filter(|port| *port >= 61_000).collect::<BTreeSet<_>>()
+        };
+        // 768 common ports, and one in each of 32 groups.
+        let greedy = ports_of(0, 2000);
+        assert_eq!(greedy.len(), 768 + 32);
+        let other = ports_of(1, 100);
+        assert!(other.len() >= 24 && other.is_disjoint(&greedy), "{other:?}");
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 
 use super::veth::VethSpec;
 use super::{Host, ipv6};
-use crate::datapath::desired::{Network, Subnet};
+use crate::datapath::desired::{Network, Scope, Subnet};
 use crate::model::cidr::Cidr;
 
 /// Its name in the data path. Too short to collide with a network id.
@@ -122,6 +122,7 @@ pub(super) fn network(mtu: u32) -> Network {
         gateways: gateways(),
         subnets: [SUBNET4, SUBNET6].map(|subnet| Subnet { address: subnet.address, bits: subnet.prefix }).to_vec(),
         internal: false,
+        scope: Scope::Local,
     }
 }
 

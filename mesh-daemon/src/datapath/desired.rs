@@ -159,6 +159,22 @@ pub struct Network {
     /// Whether egress is disabled.
     #[serde(default)]
     pub internal: bool,
+    /// Which of its tasks reach each other.
+    #[serde(default)]
+    pub scope: Scope,
+}
+
+/// Which tasks of a network reach each other. Published ports and egress do not depend on it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Scope {
+    /// All.
+    #[default]
+    Swarm,
+    /// Those on one node: its VNI is not accepted from a tunnel.
+    Local,
+    /// None.
+    Isolated,
 }
 
 /// A service: tasks behind one name, in one network.
@@ -178,6 +194,8 @@ pub struct Service {
     /// Accepts traffic of published ports even while `ports` is empty: other nodes may learn of a new port first.
     #[serde(default)]
     pub published: bool,
+    /// With `published`: the service that has these ports, in another network of the same tasks. Any service if omitted.
+    pub ports_of: Option<String>,
     /// How replies to clients outside leave.
     #[serde(default)]
     pub return_path: ReturnPath,

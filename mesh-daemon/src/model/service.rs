@@ -23,6 +23,9 @@ pub const BALANCINGS: &[&str] = &["maglev", "round-robin", "least-connections", 
 /// Service label for the session affinity timeout, in seconds.
 pub const AFFINITY_LABEL: &str = "mesh.affinity-seconds";
 
+/// Service label that limits the new flows per second and node.
+pub const NEW_FLOWS_LABEL: &str = "mesh.new-flows-per-second";
+
 /// Service label that selects the return path of replies.
 pub const RETURN_LABEL: &str = "mesh.return-path";
 

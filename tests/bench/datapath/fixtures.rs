@@ -14,7 +14,7 @@ use mesh_common::addr::Mac;
 use mesh_common::counter::Counter;
 use mesh_common::flow::NewFlowRate;
 use mesh_daemon::datapath::desired::{
-    Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Service,
+    Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Scope, Service,
 };
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
 use mesh_daemon::datapath::maps::Maps;
@@ -190,6 +190,7 @@ fn desired(size: Size) -> Result<Desired> {
             gateways: Vec::new(),
             subnets: Vec::new(),
             internal: false,
+            scope: Scope::Swarm,
         }],
         services,
         endpoints,

@@ -17,7 +17,7 @@ pub use self::host::{Host, Publishing};
 use super::task::TaskNetwork;
 use super::veth::{VethSpec, host_name};
 use super::{bridge_network, ipv6};
-use crate::datapath::desired::{Bind, Endpoint, Member, Network, Port, Protocol, Service, Subnet};
+use crate::datapath::desired::{Bind, Endpoint, Member, Network, Port, Protocol, Scope, Service, Subnet};
 use crate::datapath::esp::{self, Secret};
 use crate::datapath::{Desired, MAX_SERVICES, Mac, maglev};
 use crate::model::assignment::{AssignedTask, Assignments, Backend, PeerNode as Reached, ServiceEndpoint};
@@ -25,7 +25,7 @@ use crate::model::firewall::Rules;
 use crate::model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::model::meta::Labels;
 use crate::model::network::{self, HOST_ID, Vni};
-use crate::model::service::{self, AFFINITY_LABEL, BALANCING_LABEL, PublishMode, RETURN_LABEL};
+use crate::model::service::{self, AFFINITY_LABEL, BALANCING_LABEL, NEW_FLOWS_LABEL, PublishMode, RETURN_LABEL};
 use crate::model::state::TaskState;
 
 /// VNI of published-port traffic between nodes; below all allocated VNIs.
@@ -185,6 +185,8 @@ fn services(
             let mut balanced = balanced(service, network, Some(network) == ports_in, tasks);
             // Nodes switch the ports to another network at different times, so every network must accept the traffic.
             balanced.published = publishes(service);
+            balanced.ports_of =
+                ports_in.filter(|_| balanced.published).map(|network| service_name(service.id, network));
             into.push(balanced);
         }
     }
@@ -337,6 +339,8 @@ fn overlay(network: &network::Network, facts: &NodeFacts) -> Option<Network> {
         gateways,
         subnets,
         internal: network.spec.internal,
+        // As in Swarm, the tasks in the ingress network have nothing in common but published ports.
+        scope: if network.spec.ingress { Scope::Isolated } else { Scope::Swarm },
     })
 }
 
@@ -379,6 +383,12 @@ fn balanced(service: &ServiceEndpoint, network: NetworkId, has_ports: bool, task
         balancing: named(service.labels.get(BALANCING_LABEL)),
         affinity_seconds: service.labels.get(AFFINITY_LABEL).and_then(|text| text.parse().ok()),
         slots: Some(slots(service, tasks)),
+        // An older manager accepts any value.
+        new_flows_per_second: service
+            .labels
+            .get(NEW_FLOWS_LABEL)
+            .and_then(|text| text.parse().ok())
+            .map(NonZeroU32::get),
         ..Service::default()
     }
 }

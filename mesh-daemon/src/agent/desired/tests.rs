@@ -195,7 +195,12 @@ fn published_ports_reach_tasks_in_every_network_of_theirs() {
     web.endpoint.ports = vec![service::Port { published_port: 80, target_port: 80, ..service::Port::default() }];
     let published = |assignments: &Assignments| {
         let (desired, _) = desired(assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
-        desired.services.iter().map(|service| service.published).collect::<Vec<_>>()
+        let with_ports = desired.services.iter().find(|service| !service.ports.is_empty()).map(|service| &service.name);
+        desired
+            .services
+            .iter()
+            .map(|service| service.published && service.ports_of.as_ref() == with_ports)
+            .collect::<Vec<_>>()
     };
     let mut task = Backend { service: Some(SERVICE), ..backend(7) };
     let both = [NETWORK, to];

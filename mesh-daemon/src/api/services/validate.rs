@@ -12,7 +12,8 @@ use crate::api::types::{
 };
 use crate::model::cidr::Cidr;
 use crate::model::service::{
-    self, AFFINITY_LABEL, BALANCING_LABEL, BALANCINGS, PORT_LABEL, REBALANCE_LABEL, RETURN_LABEL, RETURN_PATHS,
+    self, AFFINITY_LABEL, BALANCING_LABEL, BALANCINGS, NEW_FLOWS_LABEL, PORT_LABEL, REBALANCE_LABEL, RETURN_LABEL,
+    RETURN_PATHS,
 };
 
 /// Maximum number of tasks per service: the capacity of a node's data path.
@@ -23,6 +24,9 @@ const MAX_REBALANCE: u32 = 86_400;
 
 /// Maximum idle timeout of session affinity in seconds: a week.
 const MAX_AFFINITY: u32 = 604_800;
+
+/// Maximum rate limit for new flows: more than a node can open in a second.
+const MAX_NEW_FLOWS: u32 = 100_000_000;
 
 /// Labels with a fixed set of values; see docs/reference/labels.md.
 const ENUM_LABELS: [(&str, &[&str]); 2] = [(BALANCING_LABEL, BALANCINGS), (RETURN_LABEL, RETURN_PATHS)];
@@ -62,10 +66,12 @@ fn labels(labels: &Labels) -> Result<(), Error> {
             return Err(Error::invalid(format!("label {label} must be one of {}, not {word:?}", words.join(", "))));
         }
     }
-    for (label, most) in [(REBALANCE_LABEL, MAX_REBALANCE), (AFFINITY_LABEL, MAX_AFFINITY)] {
+    for (label, most) in
+        [(REBALANCE_LABEL, MAX_REBALANCE), (AFFINITY_LABEL, MAX_AFFINITY), (NEW_FLOWS_LABEL, MAX_NEW_FLOWS)]
+    {
         match labels.get(label).map(|text| text.parse::<u32>()) {
             None => {}
-            Some(Ok(seconds)) if (1..=most).contains(&seconds) => {}
+            Some(Ok(number)) if (1..=most).contains(&number) => {}
             Some(_) => return Err(Error::invalid(format!("label {label} must be from 1 to {most}"))),
         }
     }
@@ -388,6 +394,7 @@ mod tests {
             ("mesh.return-path", "direct"),
             ("mesh.return-path", "dsr"),
             ("mesh.affinity-seconds", "604800"),
+            ("mesh.new-flows-per-second", "500"),
             ("mesh.port.8080.allow", "10.0.0.0/8, 192.0.2.7,fd00::/8"),
             ("mesh.port.8080.bind", "eth1"),
         ] {
@@ -400,6 +407,7 @@ mod tests {
                 "label mesh.balancing must be one of maglev, round-robin, least-connections, client, client-ip, prefer-local, not \"roundrobin\"",
             ),
             ("mesh.return-path", "", "label mesh.return-path must be one of tunnel, direct, dsr, not \"\""),
+            ("mesh.new-flows-per-second", "0", "label mesh.new-flows-per-second must be from 1 to 100000000"),
             ("mesh.affinity-seconds", "0", "label mesh.affinity-seconds must be from 1 to 604800"),
             (
                 "mesh.port.http.allow",

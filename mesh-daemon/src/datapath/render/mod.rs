@@ -9,7 +9,7 @@ use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey
 use mesh_common::limits;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey, network_flag, node_flag};
 
-use super::desired::{self, Desired, addr};
+use super::desired::{self, Desired, Scope, addr};
 use super::facts::Facts;
 use super::tables::Tables;
 
@@ -155,7 +155,12 @@ fn render_nodes(
         tables.networks.insert(vni, Network { mtu: INGRESS_MTU, flags: network_flag::INTERNAL });
     }
     for network in &desired.networks {
-        let flags = if network.internal { network_flag::INTERNAL } else { 0 };
+        let scope = match network.scope {
+            Scope::Swarm => 0,
+            Scope::Local => network_flag::LOCAL,
+            Scope::Isolated => network_flag::LOCAL | network_flag::ISOLATED,
+        };
+        let flags = scope | if network.internal { network_flag::INTERNAL } else { 0 };
         tables.networks.insert(network.vni, Network { mtu: network.mtu, flags });
         for gateway in &network.gateways {
             let key = NeighbourKey::new(network.vni, addr(*gateway));

@@ -113,9 +113,9 @@ pub(super) fn render(
             value.affinity = service.affinity();
             for (key, port) in keys {
                 let target_port = port.map_or([0; 2], |port| port.target.to_be_bytes());
-                // Only the ingress node checks the ACL.
-                let port = port.filter(|_| key.vni == 0);
                 let acl = port.map_or(0, |port| acls.number(port, tables));
+                // Only the ingress node knows the interface that a client came by.
+                let port = port.filter(|_| key.vni == 0);
                 let flags = value.flags | port.map_or(0, |port| strong_host(port, key.addr, facts, tables));
                 tables.services.insert(key, Service { target_port, acl, flags, ..value });
             }
@@ -124,6 +124,7 @@ pub(super) fn render(
             tables.neighbours.insert(NeighbourKey::new(vni, addr(*vip)), Neighbour { mac: Mac::ROUTER, pad: [0; 2] });
         }
     }
+    restrict_backends(desired, &tasks, &counted, tables);
     // After the services, which keep their slot ranges.
     for endpoint in desired.endpoints.iter().filter(|endpoint| !endpoint.ports.is_empty()) {
         let Some(vni) = vnis.get(endpoint.network.as_str()) else { continue };
@@ -133,6 +134,27 @@ pub(super) fn render(
         if ports.render(before, &mut allocator, &mut acls, tables).is_none() {
             let service = format!("of the task at {}", desired::mac::format(endpoint.mac));
             waiting.push(Unresolved::Slots { service });
+        }
+    }
+}
+
+/// Names in each local backend the service whose published ports it serves. A forged tunnel could otherwise lead the port of one
+/// service to a task of another.
+fn restrict_backends(
+    desired: &Desired,
+    tasks: &BTreeMap<&str, Vec<&desired::Endpoint>>,
+    stats_ids: &BTreeMap<&str, u16>,
+    tables: &mut Tables,
+) {
+    let Some(ingress) = desired.node.ingress_vni else { return };
+    for service in desired.services.iter().filter(|service| service.is_published()) {
+        let publisher = if service.ports.is_empty() { service.ports_of.as_ref() } else { Some(&service.name) };
+        let Some(stats_id) = publisher.and_then(|name| stats_ids.get(name.as_str())) else { continue };
+        for task in tasks.get(service.name.as_str()).into_iter().flatten().filter(|task| task.link.is_some()) {
+            let endpoint = tables.endpoints.get(&EndpointKey::new(ingress, task.mac));
+            if let Some(backend) = endpoint.and_then(|endpoint| tables.backends.get_mut(&endpoint.backend)) {
+                backend.service = *stats_id;
+            }
         }
     }
 }
@@ -176,7 +198,7 @@ pub(super) fn backend(value: &Endpoint, endpoint: &desired::Endpoint) -> Backend
         mac: endpoint.mac,
         flags: if endpoint.draining { backend_flag::DRAINING } else { 0 },
         stats_id: 0,
-        pad: [0; 2],
+        service: 0,
     }
 }
 
