@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use oci_spec::distribution::Reference;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::images::{Credentials, DOCKER_HUB, Origin};
 use super::locker::Locker;
@@ -20,6 +20,10 @@ use crate::report::chain;
 
 /// How long a task waits to learn whether its tag has moved. The pull that may follow has no such limit.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the registry's name may take to resolve. The C library asks the second DNS server after 5 s.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Name lookups of one check: the registry, its token server, and a mirror or the target of a redirect.
+const MAX_LOOKUPS: u32 = 3;
 /// Faster failures hardly delay a task and cause no backoff.
 const FAST_FAILURE_THRESHOLD: Duration = Duration::from_secs(1);
 /// How long checks are skipped after a slow failure.
@@ -42,8 +46,9 @@ pub(super) fn is_local_build(reference: &Reference, origin: Origin) -> bool {
 }
 
 /// The recent tag checks of a runtime.
-#[derive(Default)]
 pub(super) struct TagChecks {
+    /// Whether the host of `HOST[:PORT]` has an address.
+    resolves: fn(String) -> BoxFuture<'static, bool>,
     running: Locker,
     /// A task that arrives before this instant needs no check.
     covered_until: Mutex<BTreeMap<CheckScope, Instant>>,
@@ -53,6 +58,19 @@ pub(super) struct TagChecks {
 enum CheckScope {
     Registry(String),
     Tag(String, Credentials),
+}
+
+impl Default for TagChecks {
+    fn default() -> Self {
+        Self { resolves, running: Locker::default(), covered_until: Mutex::default() }
+    }
+}
+
+fn resolves(registry: String) -> BoxFuture<'static, bool> {
+    Box::pin(async move {
+        let host = registry.split(':').next().unwrap_or_default();
+        tokio::net::lookup_host((host, 0)).await.is_ok()
+    })
 }
 
 impl TagChecks {
@@ -75,10 +93,14 @@ impl TagChecks {
             return;
         }
         let started = Instant::now();
-        let result = match timeout(CHECK_TIMEOUT, has_moved).await {
-            Ok(Ok(true)) => pull.await,
-            Ok(unmoved) => unmoved.map(drop),
-            Err(_) => {
+        let answer = tokio::select! {
+            answer = has_moved => Some(answer),
+            () = self.until_deadline(reference) => None,
+        };
+        let result = match answer {
+            Some(Ok(true)) => pull.await,
+            Some(unmoved) => unmoved.map(drop),
+            None => {
                 tracing::warn!(%reference, "runtime: the registry did not answer in time; using the local image");
                 self.cover(registry, Instant::now() + FAILURE_BACKOFF);
                 return;
@@ -90,6 +112,16 @@ impl TagChecks {
         // A task that arrived during the check may follow a push that the check has missed.
         let is_slow_failure = result.is_err() && started.elapsed() > FAST_FAILURE_THRESHOLD;
         self.cover(tag, if is_slow_failure { Instant::now() + FAILURE_BACKOFF } else { started });
+    }
+
+    /// Waits for [`CHECK_TIMEOUT`] plus the time of name lookups, so that a silent DNS server does not pass for a silent
+    /// registry. It times a lookup of its own, because those of a Docker Engine cannot be observed.
+    async fn until_deadline(&self, reference: &Reference) {
+        let deadline = Instant::now() + CHECK_TIMEOUT;
+        sleep(FAST_FAILURE_THRESHOLD).await;
+        let (asked, lookup) = (Instant::now(), (self.resolves)(reference.resolve_registry().to_owned()));
+        let is_resolved = timeout(LOOKUP_TIMEOUT, lookup).await.unwrap_or(false);
+        sleep_until(if is_resolved { deadline + MAX_LOOKUPS * asked.elapsed() } else { deadline }).await;
     }
 
     fn is_covered(&self, scope: &CheckScope, arrived: Instant) -> bool {

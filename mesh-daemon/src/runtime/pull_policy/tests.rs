@@ -1,9 +1,23 @@
 use futures_util::future::join_all;
-use tokio::time::sleep;
 
 use super::*;
 
 const PULL_MS: u64 = 60_000;
+
+/// The name `slow.test` resolves at the second DNS server, `dead.test` never, and any other at once.
+fn checks() -> TagChecks {
+    fn resolves(registry: String) -> BoxFuture<'static, bool> {
+        Box::pin(async move {
+            match registry.as_str() {
+                "slow.test" => sleep(Duration::from_secs(5)).await,
+                "dead.test" => std::future::pending().await,
+                _ => {}
+            }
+            true
+        })
+    }
+    TagChecks { resolves, ..TagChecks::default() }
+}
 
 /// Starts tasks together at a registry that answers after `delay_ms`, or fails with None. Returns the simulated milliseconds.
 async fn start(checks: &TagChecks, tasks: usize, image: &str, delay_ms: u64, has_moved: Option<bool>) -> u64 {
@@ -25,7 +39,7 @@ async fn start(checks: &TagChecks, tasks: usize, image: &str, delay_ms: u64, has
 
 #[tokio::test(start_paused = true)]
 async fn concurrent_tasks_share_checks_and_a_later_task_sees_a_moved_tag() {
-    let checks = TagChecks::default();
+    let checks = checks();
     assert_eq!(start(&checks, 100, "a.test/web", 100, Some(false)).await, 200);
     assert_eq!(start(&checks, 1, "a.test/web", 100, None).await, 100);
     assert_eq!(start(&checks, 1, "a.test/web", 100, Some(true)).await, 100 + PULL_MS);
@@ -34,13 +48,21 @@ async fn concurrent_tasks_share_checks_and_a_later_task_sees_a_moved_tag() {
 
 #[tokio::test(start_paused = true)]
 async fn a_silent_registry_delays_tasks_once_per_backoff() {
-    let checks = TagChecks::default();
+    let checks = checks();
     assert_eq!(start(&checks, 100, "a.test/web", 99_000, None).await, 5000);
     assert_eq!(start(&checks, 100, "a.test/db", 99_000, None).await, 0);
     assert_eq!(start(&checks, 100, "b.test/web", 3000, None).await, 3000);
     assert_eq!(start(&checks, 1, "b.test/db", 100, Some(false)).await, 100);
     sleep(FAILURE_BACKOFF).await;
     assert_eq!(start(&checks, 1, "a.test/web", 100, Some(true)).await, 100 + PULL_MS);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_first_dns_server_does_not_hide_a_moved_tag() {
+    let checks = checks();
+    assert_eq!(start(&checks, 1, "slow.test/web", 10_100, Some(true)).await, 10_100 + PULL_MS);
+    assert_eq!(start(&checks, 1, "slow.test/web", 99_000, None).await, 20_000);
+    assert_eq!(start(&checks, 1, "dead.test/web", 99_000, None).await, 11_000);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 mod auth;
 mod options;
+mod proxy;
 mod pull;
 mod response;
 mod session;

@@ -59,6 +59,7 @@ impl Session {
         let client = Client::builder()
             .user_agent(concat!("meshd/", env!("CARGO_PKG_VERSION")))
             .tls_backend_preconfigured(tls)
+            .proxy(super::proxy::from_environment())
             .connect_timeout(key.timeout.time())
             .read_timeout(IDLE_TIMEOUT)
             .build()
