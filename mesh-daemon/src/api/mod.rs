@@ -35,6 +35,7 @@ mod nodes;
 mod problems;
 mod proxy;
 mod query;
+mod raw_query;
 mod remote_containers;
 mod router;
 mod secrets_configs;

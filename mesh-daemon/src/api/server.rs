@@ -31,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
 use super::error::Error;
+use super::raw_query::EscapedQueries;
 use super::tls::{PendingHandshake, Remote, RemoteError, TlsListener};
 use super::{Api, Connection};
 
@@ -321,7 +322,7 @@ async fn connection(
             Ok(api.answer(request.map(Body::new)).await)
         }
     });
-    let connection = http().serve_connection(TokioIo::new(stream), answer).with_upgrades();
+    let connection = http().serve_connection(TokioIo::new(EscapedQueries::new(stream)), answer).with_upgrades();
     tokio::pin!(connection);
     let ended = tokio::select! {
         ended = connection.as_mut() => ended,

@@ -105,3 +105,12 @@ fn a_node_says_what_it_is_in_every_answer() {
         assert!(answer.head.contains("api-version: 1.47"), "{}", answer.head);
     }
 }
+
+#[test]
+fn json_in_a_query_needs_no_escapes() {
+    let manager = Manager::new();
+    let web = manager.service("web");
+    manager.service("db");
+    let listed = manager.get(r#"/v1.43/services?filters={"name":["web"]}"#).json();
+    assert_eq!((listed.as_array().unwrap().len(), &listed[0]["ID"]), (1, &json!(web)));
+}
