@@ -163,15 +163,24 @@ fn all_that_the_daemon_would_refuse_is_reported_before_any_change() {
         ("  a: {image: web, deploy: {mode: global}}", "remove it first with `meshctl service rm s_a`"),
         ("  b: {image: web, deploy: {placement: {constraints: [foo]}}}", "constraint expected one operator"),
         ("  c: {image: web, ports: ['2377:80'], networks: [n]}", "in use by the swarm itself"),
+        ("  d: {image: web, cap_drop: [NETRAW]}", "unknown capability \"CAP_NETRAW\""),
+        ("  e: {image: web, ulimits: {nofiles: 9}}", "unknown ulimit \"nofiles\""),
         ("networks: {n: {ipam: {config: [{subnet: 10.1.1.1/8}]}}}", "invalid subnet"),
         ("secrets: {key: {content: two}}", "new content needs a new name"),
         ("configs: {empty: {content: ''}}", "must be larger than 0"),
     ];
     let refused = say(&format!("services:\n{}", lines.map(|(line, _)| line).join("\n")));
-    assert_eq!((refused.code, refused.out.as_str(), refused.err.lines().count()), (1, "", 6), "{}", refused.err);
+    assert_eq!(
+        (refused.code, refused.out.as_str(), refused.err.lines().count()),
+        (1, "", lines.len()),
+        "{}",
+        refused.err
+    );
     for ((number, line), (_, error)) in (2..).zip(refused.err.lines()).zip(lines) {
         assert!(line.starts_with(&format!("stdin:{number}:")) && line.contains(error), "{line}");
     }
+    let stored = docker(&served, folder.path(), &words("service create -d --no-resolve-image --cap-add NO web"), None);
+    assert!(stored.code == 0 && stored.err.contains("will be rejected"), "{}", stored.err);
     for name in ["a", "new"] {
         let file = format!("services: {{{name}: {{image: web, healthcheck: {{test: [ready]}}}}}}");
         let refused = docker(&served, folder.path(), &words("stack deploy --resolve-image=never -c - s"), Some(&file));

@@ -24,6 +24,7 @@ use crate::model::id::ServiceId;
 use crate::model::meta::Version;
 use crate::model::network::Network;
 use crate::model::service::{JobStatus, PORT_LABEL, Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus};
+use crate::runtime::oci::spec_check;
 use crate::store::{self, Tx};
 
 type Api = State<Arc<Shared>>;
@@ -113,7 +114,8 @@ fn warnings(api: &Shared, name: &str) -> Vec<String> {
 }
 
 /// Checks a spec without storing it. The objects that it refers to need not exist, and other services may still hold its
-/// ports, because a client changes both before it submits the spec.
+/// ports, because a client changes both before it submits the spec. Unknown capabilities and ulimits fail only here: Swarm
+/// stores them.
 pub(super) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, Error> {
     let mut spec = body::parse::<types::ServiceSpec>(&body::read(body).await?)?.with_defaults();
     let view = api.store()?.view();
@@ -127,6 +129,7 @@ pub(super) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, E
     }
     let spec = convert::service_spec(&spec)?;
     validate::health_test(&spec, None)?;
+    spec_check::check_process(&spec.task.container).map_err(|error| Error::invalid(error.to_string()))?;
     let ports = spec.endpoint.ports.iter().map(|port| ((port.protocol, port.published_port), port));
     conflicts::check_reserved_ports(&ports.collect(), &view)?;
     conflicts::check_size(&Service::new(ServiceId::from_u128(1), spec))?;

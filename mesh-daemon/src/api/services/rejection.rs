@@ -33,10 +33,8 @@ fn check(service: &Service, node: &NodeDescription) -> Result<(), String> {
     for text in paths.chain(&mut container.env).chain([&mut container.hostname]) {
         *text = fill(text, &context, NO_LOOKUP).map_err(|why| format!("template: {why}"))?;
     }
-    if has_engine(node) {
-        return Ok(());
-    }
-    spec_check::check(&task.spec).map_err(|error| error.to_string())
+    let checked = if has_engine(node) { spec_check::check_process(container) } else { spec_check::check(&task.spec) };
+    checked.map_err(|error| error.to_string())
 }
 
 #[test]

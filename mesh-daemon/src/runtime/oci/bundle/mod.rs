@@ -186,9 +186,13 @@ fn mounts(parts: &SpecInputs<'_>) -> Result<Vec<Value>, RuntimeError> {
     Ok(mounts)
 }
 
-/// Checks capabilities, ulimits and tmpfs options without generating a bundle.
-pub(super) fn check_spec(spec: &ContainerSpec) -> Result<(), RuntimeError> {
+/// Checks capabilities and ulimits without generating a bundle. A Docker Engine refuses the same values.
+pub(crate) fn check_process(spec: &ContainerSpec) -> Result<(), RuntimeError> {
     capabilities::of(&spec.cap_add, &spec.cap_drop, &[])?;
-    resources::rlimits(&spec.ulimits)?;
+    resources::rlimits(&spec.ulimits).map(drop)
+}
+
+/// Checks tmpfs options likewise.
+pub(super) fn check_tmpfs(spec: &ContainerSpec) -> Result<(), RuntimeError> {
     resources::tmpfs(&spec.mounts).map(drop)
 }
