@@ -110,6 +110,7 @@ pub(super) fn veth_spec(
         outside_mtu: mtu.min(host.outside_mtu),
         link_mtu,
         alias,
+        is_pinned: false,
     }
 }
 

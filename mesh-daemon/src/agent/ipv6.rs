@@ -48,11 +48,12 @@ pub(super) fn additions(task: &Task, veth_specs: &[VethSpec]) -> Option<Vec<Veth
     let declines =
         task.spec.container.sysctls.iter().any(|(name, value)| name.ends_with(".disable_ipv6") && value != "0");
     let addition = |veth_spec: &VethSpec| {
-        let leads_out = !veth_spec.gateways.is_empty();
+        let leads_out = !veth_spec.gateways.is_empty() && !veth_spec.has_ipv6();
         let addresses = Vec::from_iter(leads_out.then(|| Cidr { address: of_link(veth_spec.mac), prefix: 128 }));
         VethSpec { addresses, gateways: Vec::from_iter(leads_out.then_some(GATEWAY)), ..veth_spec.clone() }
     };
     // The bridge network has IPv6 of its own.
-    (!declines && task.bridge_link().is_none() && is_missing(&task.networks) && is_supported())
-        .then(|| veth_specs.iter().map(addition).collect())
+    let is_needed = (task.bridge_link().is_none() && is_missing(&task.networks))
+        || veth_specs.iter().any(|veth_spec| veth_spec.is_pinned && !veth_spec.has_ipv6());
+    (!declines && is_needed && is_supported()).then(|| veth_specs.iter().map(addition).collect())
 }

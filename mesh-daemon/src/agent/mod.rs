@@ -73,6 +73,7 @@ use crate::supervisor::Supervisor;
 
 pub use self::datapath::{DatapathConfig, DatapathDriver};
 pub use self::desired::{Host, Publishing, REASON_MAP_FULL, REASON_RESERVED};
+pub use self::restart::record_stop;
 pub use self::runners::Runners;
 pub use self::session::Managers;
 pub use self::snapshot::{AgentSnapshot, MapUsage};

@@ -1,12 +1,13 @@
 //! Decides whether and when a standalone container restarts, and saves what the next daemon needs to decide the same.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::atomic_file;
+use crate::model::id::TaskId;
 use crate::model::standalone::Restart;
 use crate::report::chain;
 
@@ -28,8 +29,21 @@ pub(super) struct RestartState {
     pub(super) is_pending: bool,
     /// Whether a user has stopped the container.
     pub(super) is_stopped: bool,
+    /// The link that keeps the ports of the running process.
+    pub(super) pinned_link: Option<usize>,
     #[serde(skip)]
     pub(super) backoff: Duration,
+}
+
+/// The file of a task's state.
+pub(super) fn state_file(directory: &Path, task: TaskId) -> PathBuf {
+    directory.join(format!("{task}.json"))
+}
+
+/// Records a user's stop while no agent runs, as on a locked manager, so that the next agent does not undo it.
+pub async fn record_stop(directory: &Path, task: TaskId) {
+    let path = state_file(directory, task);
+    RestartState { is_stopped: true, ..RestartState::load(path.clone()).await }.save(path).await;
 }
 
 impl RestartState {

@@ -40,6 +40,14 @@ pub(super) struct VethSpec {
     pub(super) link_mtu: u32,
     /// Interface alias of the host side.
     pub(super) alias: Option<String>,
+    /// Whether it keeps the default routes, whatever other links there are.
+    pub(super) is_pinned: bool,
+}
+
+impl VethSpec {
+    pub(super) fn has_ipv6(&self) -> bool {
+        self.addresses.iter().any(|cidr| cidr.address.is_ipv6())
+    }
 }
 
 /// Why a veth operation failed.
@@ -388,12 +396,15 @@ async fn route(inside: &Handle, gateway: IpAddr, number: usize, mtu: u32) -> Res
     done.map_err(|source| VethError::Netlink { what: format!("add default route via {gateway}"), source })
 }
 
-/// The link for the default route of a family: the first dual-stack link with a gateway, else the first with a gateway.
+/// The link for the default route of a family. Of those with a gateway: the pinned one, the first dual-stack one, or the first.
 /// Published ports use the same link, so that a UDP server bound to the wildcard address replies from the right source.
-fn egress_link(veth_specs: &[VethSpec], v4: bool) -> Option<usize> {
+pub(super) fn egress_link(veth_specs: &[VethSpec], v4: bool) -> Option<usize> {
     let has = |veth_spec: &VethSpec, v4: bool| veth_spec.gateways.iter().any(|gateway| gateway.is_ipv4() == v4);
     let leading = veth_specs.iter().filter(|veth_spec| has(veth_spec, v4));
-    leading.map(|veth_spec| (!has(veth_spec, false), veth_spec.number)).min().map(|(_, number)| number)
+    leading
+        .map(|veth_spec| (!veth_spec.is_pinned, !has(veth_spec, false), veth_spec.number))
+        .min()
+        .map(|(.., number)| number)
 }
 
 /// A default route through `gateway`.

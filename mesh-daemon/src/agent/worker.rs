@@ -37,7 +37,7 @@ impl Worker {
         running.map(|(task, _)| *task).collect()
     }
 
-    /// Applies the assignments. If they are `complete`, containers without a task are removed. Otherwise only tasks
+    /// Applies the assignments. If they are `complete`, containers without a task are given up. Otherwise only tasks
     /// with a container are adopted, since saved assignments lack what a new task needs.
     pub(super) fn follow(&mut self, tasks: &BTreeMap<TaskId, AssignedTask>, complete: bool) {
         for (id, assigned) in tasks {
@@ -64,7 +64,7 @@ impl Worker {
         if complete {
             let strays: Vec<_> = self.found.keys().filter(|id| !tasks.contains_key(id)).copied().collect();
             for id in strays {
-                tracing::info!(task = %id, "removing a container whose task no longer exists");
+                tracing::info!(task = %id, "found a container whose task no longer exists");
                 self.begin(id, TaskCommand::Gone);
             }
         }

@@ -170,7 +170,10 @@ pub(super) async fn leave(State(api): Api, params: Params) -> Result<StatusCode,
     match local.node_state {
         LocalNodeState::Outside => return Err(Error::unavailable("This node is not part of a swarm")),
         LocalNodeState::Error if !force && !local.is_removed => return Err(local.rpc_error()),
-        LocalNodeState::Manager if !force => return Err(manager_leaves(&api, local.node_id).await),
+        LocalNodeState::Manager if !force => {
+            let containers = keep_containers(&api).await.err().map(|error| error.to_string()).unwrap_or_default();
+            return Err(Error::unavailable(format!("{}{containers}", manager_leaves(&api, local.node_id).await)));
+        }
         LocalNodeState::Locked if !force => return Err(Error::Locked),
         LocalNodeState::Worker | LocalNodeState::Error if !force => keep_containers(&api).await?,
         LocalNodeState::Manager | LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Error => {}

@@ -75,6 +75,8 @@ pub(super) enum Command {
         undo: bool,
     },
     /// Remove one or more nodes from the swarm.
+    ///
+    /// Standalone containers on a removed node cannot start again. Their files stay until the node leaves the swarm.
     Rm {
         /// Node names or IDs.
         #[arg(required = true)]

@@ -50,8 +50,10 @@ pub(super) enum Command {
         /// Path of the backup file (must not exist).
         file: PathBuf,
     },
-    /// Restore a swarm from a backup, with this node as its only manager; workers reconnect if it has a former
-    /// manager's address.
+    /// Restore a swarm from a backup, with this node as its only manager.
+    ///
+    /// Workers reconnect if this node has the address of a former manager. Services that are newer than the backup are
+    /// removed. Newer standalone containers stop and cannot start again; their files stay until `docker rm`.
     Restore(Restore),
     /// Manage the unlock key.
     UnlockKey {
@@ -472,6 +474,9 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
         escape(&restore.at.data_path_addr)
     );
     let node: String = client.post_bytes(&path, backup, &key)?;
+    super::columns::warn(
+        "WARNING: standalone containers that are newer than the backup stop; their files stay until `docker rm`",
+    );
     line(format!("Swarm restored: current node ({node}) is now its only manager."))
 }
 

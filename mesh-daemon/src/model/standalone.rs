@@ -142,6 +142,8 @@ pub enum RunCommand {
     CancelRestarts,
     /// Stops an active container, optionally with another grace period, and starts it within the same run.
     Restart(Option<Duration>),
+    /// A user removes the container. Without this, it outlives its task as an orphan.
+    Release,
 }
 
 /// The agent's reply to a [`RunCommand`].
@@ -171,4 +173,6 @@ pub struct Restarts {
     pub count: u32,
     /// Whether the container has exited and waits for the next one.
     pub is_pending: bool,
+    /// Whether the swarm has lost its task, so that it cannot start again.
+    pub is_orphaned: bool,
 }

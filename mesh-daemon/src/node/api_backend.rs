@@ -202,7 +202,14 @@ impl Cluster for ApiBackend {
     }
 
     fn command(&self, task: TaskId, command: RunCommand) -> BoxFuture<'_, Option<RunReply>> {
-        Box::pin(self.context.snapshot.runners.command(task, command))
+        Box::pin(async move {
+            let has_agent = matches!(self.local().node_state, LocalNodeState::Worker | LocalNodeState::Manager);
+            // An agent that starts meanwhile either loads the record or gets the command.
+            if command == RunCommand::CancelRestarts && !has_agent {
+                crate::agent::record_stop(&self.context.paths.restarts(), task).await;
+            }
+            self.context.snapshot.runners.command(task, command).await
+        })
     }
 
     fn restarts(&self, task: TaskId) -> Restarts {

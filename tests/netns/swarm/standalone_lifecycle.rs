@@ -1,9 +1,11 @@
 //! Standalone containers over time: further starts, restart policies, changing networks, and ports at one address.
 
-use std::net::Ipv4Addr;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
+use std::time::Duration;
 
 use harness::Transport;
-use harness::clients::ask;
+use harness::clients::{ask, connect};
 use harness::nodes::Nodes;
 
 use super::{IMAGE, swarm, turn};
@@ -136,4 +138,126 @@ fn policies_outlast_a_reboot(nodes: &mut Nodes) {
     assert_eq!(docker(nodes, &job), stopped);
     docker(nodes, "rm -f job store ever");
     assert_eq!(docker(nodes, "ps -aq"), "");
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn connections_to_published_ports_outlast_network_changes() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 1);
+    nodes.docker(MANAGER, &words("network create -d overlay --attachable front")).unwrap();
+    nodes.docker(MANAGER, &words("network create -d overlay --attachable --ipv6 --subnet fd00:6::/64 six")).unwrap();
+    docker(&nodes, "run -d --name box --network front -p 8081:7000 -p 8081:7000/udp IMAGE");
+    let (host, client) = (nodes.nodes[WORKER].host.clone(), nodes.bed.clients[0].ns.clone());
+    let (addresses, limit) = ([IpAddr::from(host.ip4), host.ip6.into()], Duration::from_secs(20));
+    let is_open = |_: &Nodes| {
+        for (transport, address) in
+            [Transport::Tcp, Transport::Udp].into_iter().flat_map(|it| addresses.map(|to| (it, to)))
+        {
+            ask(&client, transport, address, 8081)?;
+        }
+        Ok(true)
+    };
+    nodes.until("the ports answer", is_open).unwrap();
+    let streams = addresses.map(|address| client.enter(|| connect((address, 8081).into(), limit)).unwrap().unwrap());
+    let check = |nodes: &Nodes, after: &str| {
+        nodes.until(after, is_open).unwrap();
+        for stream in &streams {
+            assert!(echo(stream, limit).is_ok_and(|length| length > 0), "{after}: {stream:?}");
+        }
+    };
+    for change in ["connect six", "disconnect six", "connect bridge", "connect six"] {
+        docker(&nodes, &format!("network {change} box"));
+        check(&nodes, change);
+    }
+    nodes.nodes[WORKER].terminate().unwrap();
+    nodes.nodes[WORKER].start().unwrap();
+    docker(&nodes, "network disconnect bridge box");
+    check(&nodes, "a daemon restart");
+    docker(&nodes, "network disconnect front box");
+    nodes.until("the ports have moved", is_open).unwrap();
+}
+
+fn echo(mut stream: &TcpStream, limit: Duration) -> std::io::Result<usize> {
+    stream.set_read_timeout(Some(limit))?;
+    stream.write_all(b"hello\n")?;
+    BufReader::new(stream).read_line(&mut String::new())
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn a_policy_outlasts_failed_starts_and_a_stop_outlasts_an_unlock() {
+    let _turn = turn();
+    let mut nodes = swarm(1, 1);
+    let run = |nodes: &Nodes, line: &str| nodes.docker(MANAGER, &words(line)).unwrap();
+    run(&nodes, "run -d --name stopped --restart unless-stopped IMAGE");
+    run(&nodes, "run -d --name retried --restart unless-stopped -p 8081:7000 IMAGE");
+    run(&nodes, "run -d --name limited --restart on-failure:2 -p 8082:7000 IMAGE");
+    run(&nodes, "swarm update --autolock");
+    let key = run(&nodes, "swarm unlock-key -q");
+    let identity = nodes.nodes[MANAGER].state_dir().join("node.pem");
+    nodes.until("the key is encrypted", |_| Ok(!std::fs::read_to_string(&identity)?.contains("PRIVATE KEY"))).unwrap();
+    nodes.nodes[MANAGER].terminate().unwrap();
+    nodes.nodes[MANAGER].start().unwrap();
+    run(&nodes, "stop -t 0 stopped");
+    for name in ["retried", "limited"] {
+        let pid =
+            nix::unistd::Pid::from_raw(run(&nodes, &format!("inspect -f {{{{.State.Pid}}}} {name}")).parse().unwrap());
+        nix::sys::signal::kill(pid, nix::sys::signal::SIGKILL).unwrap();
+        until_printed(&nodes, MANAGER, &format!("inspect -f {STATE} {name}"), "exited/0");
+    }
+    let manager = &nodes.nodes[MANAGER];
+    let taken = [8081, 8082].map(|port| manager.ns().enter(|| TcpListener::bind(("0.0.0.0", port))).unwrap().unwrap());
+    manager.command(&["swarm", "unlock"]).input(key.as_bytes()).run().unwrap();
+    until_printed(&nodes, MANAGER, "inspect -f {{.RestartCount}}/{{.State.Restarting}} limited", "2/false");
+    let count = |nodes: &Nodes| run(nodes, "inspect -f {{.RestartCount}} retried").parse::<u32>();
+    nodes.until("starts have failed", |nodes| Ok(count(nodes)? > 2)).unwrap();
+    drop(taken);
+    until_printed(&nodes, MANAGER, "inspect -f {{.State.Status}} retried", "running");
+    assert_eq!(run(&nodes, &format!("inspect -f {STATE} stopped limited")), "exited/0\nexited/2");
+    until_printed(&nodes, MANAGER, "inspect -f {{.State.ExitCode}}:{{.State.Error}} limited", "128:port 8082/tcp");
+    run(&nodes, "start stopped");
+    let refused = manager.refused(&words("create --cap-add NO IMAGE")).unwrap();
+    assert!(refused.contains("unknown capability"), "{refused}");
+}
+
+#[test]
+#[ignore = "restarts daemons: `cargo xtask test netns --long`"]
+fn a_container_that_the_swarm_has_lost_keeps_its_files() {
+    let _turn = turn();
+    let mut nodes = swarm(2, 1);
+    let folder = tempfile::tempdir().unwrap();
+    let [backup, note] = ["backup", "note"].map(|name| folder.path().join(name).display().to_string());
+    let assert_kept = |nodes: &Nodes, name: &str| {
+        docker(nodes, &format!("cp {name}:/note {note}"));
+        assert_eq!(std::fs::read_to_string(&note).unwrap(), format!("{name}\n"));
+    };
+    let start = |nodes: &Nodes, name: &str| {
+        docker(nodes, &format!("run -d --name {name} --restart always --stop-timeout 0 IMAGE"));
+        docker(nodes, &format!("exec {name} /bin/sh -c echo {name} >/note"));
+    };
+    start(&nodes, "old");
+    nodes.nodes[MANAGER].meshctl(&["swarm", "backup", &backup]).unwrap();
+    start(&nodes, "new");
+    nodes.docker(MANAGER, &words("create --name local IMAGE")).unwrap();
+    let refused = nodes.nodes[MANAGER].refused(&["swarm", "leave"]).unwrap();
+    assert!(refused.contains("last manager") && refused.contains("outside of volumes: local"), "{refused}");
+    nodes.docker(MANAGER, &words("swarm leave --force")).unwrap();
+    let address = nodes.nodes[MANAGER].host.ip4.to_string();
+    nodes.nodes[MANAGER].meshctl(&["swarm", "restore", &backup, "--advertise-addr", &address]).unwrap();
+    until_printed(&nodes, WORKER, "inspect -f {{.State.Status}} old new", "running\nexited");
+    assert_refused(&nodes, "start new", "no longer known to the swarm");
+    nodes.nodes[WORKER].terminate().unwrap();
+    nodes.nodes[WORKER].start().unwrap();
+    assert_refused(&nodes, "start new", "no longer known to the swarm");
+    assert_kept(&nodes, "new");
+    docker(&nodes, "rm new");
+    assert_eq!(docker(&nodes, "ps -a --format {{.Names}}"), "old");
+
+    nodes.docker(MANAGER, &words("node rm --force node2")).unwrap();
+    until_printed(&nodes, WORKER, "info -f {{.Swarm.LocalNodeState}}", "error");
+    assert_kept(&nodes, "old");
+    assert_refused(&nodes, "swarm leave", "removes the standalone containers");
+    docker(&nodes, "rm -f old");
+    docker(&nodes, "swarm leave");
 }

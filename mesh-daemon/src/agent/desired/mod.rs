@@ -287,8 +287,8 @@ fn add_host_ports(desired: &mut Desired, links: &BTreeMap<TaskId, TaskNetwork>, 
         let index = |endpoint: &Endpoint| linked.names.iter().position(|name| endpoint.link.as_ref() == Some(name));
         let ends = desired.endpoints.iter().enumerate();
         let has_ipv6 = |endpoint: &Endpoint| endpoint.addresses.iter().any(IpAddr::is_ipv6);
-        let ends =
-            ends.filter_map(|(at, endpoint)| Some(((internal(endpoint), !has_ipv6(endpoint), index(endpoint)?), at)));
+        let rank = |endpoint: &Endpoint| (endpoint.link != linked.pinned_link, internal(endpoint), !has_ipv6(endpoint));
+        let ends = ends.filter_map(|(at, endpoint)| Some(((rank(endpoint), index(endpoint)?), at)));
         if let Some((_, at)) = ends.min() {
             desired.endpoints[at].ports = own;
         }
@@ -451,7 +451,8 @@ fn endpoints(
         let service = backend.service.filter(|service| services.contains_key(&(*service, network)));
         let publishes = service.is_some_and(|service| services.get(&(service, network)) == Some(&true));
         let derives = linked.map_or(publishes && ipv6::is_missing(&backend.networks), |linked| linked.has_derived_ipv6);
-        let derived = (derives && !known.spec.internal).then(|| ipv6::of_link(mac(backend.id, index)));
+        let derived = (derives && !known.spec.internal && !has_ipv6(assignments, network))
+            .then(|| ipv6::of_link(mac(backend.id, index)));
         into.push(Endpoint {
             network: network.to_string(),
             node: backend.node.to_string(),
@@ -502,7 +503,7 @@ pub(super) fn veth_specs(
         let number = attachment.link.unwrap_or(index);
         let (mac, mtu) = (mac(assigned.task.id, number), mtu(network, facts));
         let (outside_mtu, link_mtu) = (mtu.min(facts.host.outside_mtu), mtu.max(facts.host.largest_mtu));
-        Ok(Some(VethSpec { number, mac, addresses, gateways, mtu, outside_mtu, link_mtu, alias: None }))
+        Ok(Some(VethSpec { number, mac, addresses, gateways, mtu, outside_mtu, link_mtu, alias: None, is_pinned: false }))
     });
     veth_spec.filter_map(Result::transpose).collect()
 }

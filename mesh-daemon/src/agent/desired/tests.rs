@@ -229,6 +229,7 @@ fn a_task_serves_on_its_own_node_before_the_managers_say_so() {
     task.networks = vec![attachment(7)];
     let id = task.id;
     let linked = TaskNetwork {
+        pinned_link: None,
         names: vec!["v1".to_owned()],
         netns: "/n".into(),
         own: Vec::new(),

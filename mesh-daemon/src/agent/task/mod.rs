@@ -4,6 +4,7 @@
 //! container started by a previous daemon is adopted in its current state.
 
 mod network;
+mod orphan;
 mod standalone;
 
 use std::path::PathBuf;
@@ -97,6 +98,8 @@ pub(super) struct TaskNetwork {
     pub(super) own: Vec<Cidr>,
     /// Its host-mode ports.
     pub(super) ports: Vec<Port>,
+    /// The link to which its ports are pinned, if any.
+    pub(super) pinned_link: Option<String>,
     /// Whether its egress links have the addresses of [`super::ipv6`].
     pub(super) has_derived_ipv6: bool,
     /// Whether it accepts connections.
@@ -122,6 +125,8 @@ pub(super) struct TaskRunner {
     pid: u32,
     /// The task's host-mode ports.
     ports: Vec<Port>,
+    /// The number of the link that keeps the ports and default routes while networks change.
+    pinned_link: Option<usize>,
 }
 
 /// How a task ended.
@@ -134,7 +139,17 @@ enum TaskOutcome {
 
 impl TaskRunner {
     pub(super) fn new(shared: Arc<Shared>, id: TaskId, commands: watch::Receiver<TaskCommand>) -> Self {
-        Self { shared, id, commands, run: 0, veth_specs: Vec::new(), container: None, pid: 0, ports: Vec::new() }
+        Self {
+            shared,
+            id,
+            commands,
+            run: 0,
+            veth_specs: Vec::new(),
+            container: None,
+            pid: 0,
+            ports: Vec::new(),
+            pinned_link: None,
+        }
     }
 
     /// Runs the task until it is deleted. `found` is an existing container to adopt.

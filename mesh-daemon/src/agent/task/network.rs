@@ -7,7 +7,7 @@ use super::{Shared, TaskNetwork, TaskOutcome, TaskRunner};
 use crate::agent::ipv6;
 use crate::agent::linger::until_sent;
 use crate::agent::ports::{self, UsedPorts};
-use crate::agent::veth::{VethSpec, add_ipv6, host_name, reroute};
+use crate::agent::veth::{VethSpec, add_ipv6, egress_link, host_name, reroute};
 use crate::model::assignment::AssignedTask;
 use crate::model::cidr::Cidr;
 use crate::model::service::Port;
@@ -65,7 +65,7 @@ impl TaskRunner {
             return Ok(());
         }
         let own = self.bridge_addresses(assigned).map_err(failed)?;
-        let veth_specs = (self.shared.veth_specs)(assigned, &own).map_err(failed)?;
+        let veth_specs = self.wanted_links(assigned, &own).map_err(failed)?;
         self.veth_specs.clone_from(&veth_specs);
         let space = space.unwrap_or_else(|| self.current_namespace());
         let names =
@@ -73,10 +73,18 @@ impl TaskRunner {
         let publishes =
             assigned.task.service_id.is_some_and(|id| self.shared.snapshot.publishing.borrow().contains(&id));
         let has_ports = publishes || ports::requested(&assigned.task).next().is_some();
-        let has_derived_ipv6 = has_ports && derive_ipv6(&self.shared, assigned, &space).await;
-        let linked = TaskNetwork { names, netns: space, own, ports: Vec::new(), has_derived_ipv6, ready: false };
+        let has_derived_ipv6 = has_ports && derive_ipv6(assigned, &veth_specs, &space).await;
+        let pinned_link = self.pinned_link.map(|number| host_name(self.id, number));
+        let linked =
+            TaskNetwork { names, netns: space, own, ports: Vec::new(), pinned_link, has_derived_ipv6, ready: false };
         self.ports = self.link(assigned, linked).await.map_err(failed)?;
         Ok(())
+    }
+
+    fn wanted_links(&self, assigned: &AssignedTask, own: &[Cidr]) -> Result<Vec<VethSpec>, String> {
+        let mut links = (self.shared.veth_specs)(assigned, own)?;
+        links.iter_mut().for_each(|link| link.is_pinned = self.pinned_link == Some(link.number));
+        Ok(links)
     }
 
     /// Allocates the task's host ports and publishes its links in one step, so that two tasks cannot get the same port.
@@ -111,6 +119,7 @@ impl TaskRunner {
         }
         self.shared.links.send_if_modified(|links| links.remove(&self.id).is_some());
         self.ports.clear();
+        self.pinned_link = None;
         let numbers: Vec<_> = self.veth_specs.drain(..).map(|veth_spec| veth_spec.number).collect();
         self.remove_links(&numbers).await;
         // A container that never started has an address but no link.
@@ -132,18 +141,25 @@ impl TaskRunner {
     /// Adds and removes links of a running container to match its assignment. Its other links and its ports stay.
     pub(super) async fn change_networks(&mut self, assigned: &AssignedTask) -> Result<(), String> {
         let own = self.bridge_addresses(assigned)?;
-        let wanted = (self.shared.veth_specs)(assigned, &own)?;
+        let wanted = self.wanted_links(assigned, &own)?;
         let stays =
             |old: &VethSpec| wanted.iter().any(|new| (new.number, &new.addresses) == (old.number, &old.addresses));
         let gone: Vec<_> = self.veth_specs.iter().filter(|old| !stays(old)).map(|old| old.number).collect();
+        // Moving the ports to another link would reset their connections.
+        let current =
+            self.pinned_link.or_else(|| egress_link(&self.veth_specs, false).or(egress_link(&self.veth_specs, true)));
+        self.pinned_link = current.filter(|number| !self.ports.is_empty() && !gone.contains(number));
+        let wanted = self.wanted_links(assigned, &own)?;
         self.remove_links(&gone).await;
         self.veth_specs.clone_from(&wanted);
         let netns = self.current_namespace();
         let names = self.shared.veths.connect(self.id, &netns, &wanted).await.map_err(|error| chain(&error))?;
-        let has_derived_ipv6 = !self.ports.is_empty() && derive_ipv6(&self.shared, assigned, &netns).await;
+        let has_derived_ipv6 = !self.ports.is_empty() && derive_ipv6(assigned, &wanted, &netns).await;
         let additions = ipv6::additions(&assigned.task, &wanted).filter(|_| has_derived_ipv6).unwrap_or_default();
         let routed = reroute(&netns, &wanted, &additions).await;
-        let linked = TaskNetwork { names, netns, own, ports: self.ports.clone(), has_derived_ipv6, ready: false };
+        let pinned_link = self.pinned_link.map(|number| host_name(self.id, number));
+        let linked =
+            TaskNetwork { names, netns, own, ports: self.ports.clone(), pinned_link, has_derived_ipv6, ready: false };
         self.shared.links.send_modify(|links| drop(links.insert(self.id, linked)));
         routed.map_err(|error| chain(&error))
     }
@@ -156,9 +172,8 @@ impl TaskRunner {
 }
 
 /// Adds the addresses of [`ipv6`]; returns whether the task has them.
-async fn derive_ipv6(shared: &Shared, assigned: &AssignedTask, space: &Path) -> bool {
-    let veth_specs = (shared.veth_specs)(assigned, &[]).ok();
-    let Some(additions) = veth_specs.and_then(|veth_specs| ipv6::additions(&assigned.task, &veth_specs)) else {
+async fn derive_ipv6(assigned: &AssignedTask, veth_specs: &[VethSpec], space: &Path) -> bool {
+    let Some(additions) = ipv6::additions(&assigned.task, veth_specs) else {
         return false;
     };
     let added = add_ipv6(space, &additions).await;
@@ -173,7 +188,8 @@ pub(super) async fn follow_ports(shared: &Shared, assigned: &AssignedTask) -> In
     let lacking = shared.links.borrow().get(&task.id).filter(|it| !it.has_derived_ipv6).map(|it| it.netns.clone());
     if let Some((service, space)) = task.service_id.zip(lacking)
         && shared.snapshot.publishing.subscribe().wait_for(|ids| ids.contains(&service)).await.is_ok()
-        && derive_ipv6(shared, assigned, &space).await
+        && let Ok(veth_specs) = (shared.veth_specs)(assigned, &[])
+        && derive_ipv6(assigned, &veth_specs, &space).await
     {
         shared.links.send_if_modified(|links| links.get_mut(&task.id).map(|it| it.has_derived_ipv6 = true).is_some());
     }

@@ -11,9 +11,9 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{START_TIMEOUT, TaskOutcome, TaskRunner, ended};
+use super::{START_TIMEOUT, TaskOutcome, TaskRunner, ended, orphan};
 use crate::agent::loopback_proxy::LoopbackProxy;
-use crate::agent::restart::RestartState;
+use crate::agent::restart::{RestartState, state_file};
 use crate::agent::runners::Request;
 use crate::agent::veth::host_name;
 use crate::model::assignment::AssignedTask;
@@ -24,44 +24,58 @@ use crate::runtime::{ContainerId, Exit, NetworkOrder, State};
 
 /// Maximum wait for the managers if the saved assignment is of an earlier run than the container.
 const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The exit code that a restart policy sees for a failed start.
+const START_FAILED: i32 = 128;
 
 struct ContainerRunner<'a> {
     task: &'a mut TaskRunner,
     /// The assignment that has been applied.
     assigned: Arc<AssignedTask>,
-    requests: mpsc::Receiver<Request>,
+    requests: &'a mut mpsc::Receiver<Request>,
+    /// Whether a user has asked to remove the container.
+    is_released: bool,
     /// A request that arrived after an exit and before its handling.
     deferred: Option<Request>,
     /// The callers of a `docker restart` in progress.
     restarters: Vec<oneshot::Sender<RunReply>>,
     state: RestartState,
     state_file: PathBuf,
-    published: watch::Sender<Restarts>,
+    published: &'a watch::Sender<Restarts>,
     proxy: LoopbackProxy,
 }
 
-/// Runs the container until its task is deleted. `found` is the state of an existing container.
-pub(super) async fn run(task: &mut TaskRunner, found: Option<State>) {
-    let state_file = task.shared.restarts.join(format!("{}.json", task.id));
-    if let Ok(assigned) = task.assigned() {
-        let (requests, published) = task.shared.snapshot.runners.register(task.id);
-        let mut runner = ContainerRunner {
-            task,
-            assigned,
-            requests,
-            deferred: None,
-            restarters: Vec::new(),
-            state: RestartState::load(state_file.clone()).await,
-            state_file: state_file.clone(),
-            published,
-            proxy: LoopbackProxy::default(),
-        };
-        runner.until_deleted(found).await;
-        if runner.assigned.task.auto_remove
-            && let Some(id) = &runner.task.container
-        {
-            runner.task.shared.runtime.release_volumes(id);
+/// Runs the container until it is to be removed. `found` is the state of an existing container.
+pub(super) async fn run(task: &mut TaskRunner, mut found: Option<State>) {
+    let state_file = state_file(&task.shared.restarts, task.id);
+    let (mut requests, published) = task.shared.snapshot.runners.register(task.id);
+    loop {
+        if let Ok(assigned) = task.assigned() {
+            let mut runner = ContainerRunner {
+                task,
+                assigned,
+                requests: &mut requests,
+                is_released: false,
+                deferred: None,
+                restarters: Vec::new(),
+                state: RestartState::load(state_file.clone()).await,
+                state_file: state_file.clone(),
+                published: &published,
+                proxy: LoopbackProxy::default(),
+            };
+            runner.until_deleted(found).await;
+            let last = &runner.assigned.task;
+            if let Some(id) = runner.task.container.as_ref().filter(|_| last.auto_remove) {
+                runner.task.shared.runtime.release_volumes(id);
+            }
+            if runner.is_released || last.auto_remove || last.desired_state == TaskState::Remove {
+                break;
+            }
         }
+        if !orphan::keep(task, &mut requests, &published).await {
+            break;
+        }
+        let Some(id) = &task.container else { break };
+        found = task.shared.runtime.inspect(id).await.ok().map(|status| status.state);
     }
     // Most containers never have the file.
     let _absent = tokio::fs::remove_file(state_file).await;
@@ -108,18 +122,50 @@ impl ContainerRunner<'_> {
         let mut exited = None;
         match found {
             Some(State::Running { pid, .. }) => {
-                self.task.pid = pid;
-                self.attach(None).await?;
+                (self.task.pid, self.task.pinned_link) = (pid, self.state.pinned_link);
+                let attached = self.attach(None).await;
+                exited = self.exit_of_failure(attached).await?;
             }
             Some(State::Exited(exit)) if was_started => exited = Some(exit),
+            // The previous daemon stopped during a restart, or after a failed one.
+            Some(State::Created) if was_started && self.state.is_pending => {
+                exited = Some(self.start_failure("container failed to restart".to_owned()));
+            }
             Some(State::Created | State::Exited(_)) | None => self.first_start().await?,
         }
         loop {
             let since = Instant::now();
             let exit = if let Some(exit) = exited.take() { exit } else { self.until_exit().await? };
             self.until_restart(&exit, since.elapsed()).await?;
-            self.launch().await?;
+            let launched = self.launch().await;
+            exited = self.exit_of_failure(launched).await?;
         }
+    }
+
+    /// Turns a failed start into an exit, so that the policy tries again: a port may be freed, or a mount may appear. The
+    /// failure of a user's `restart` ends the run instead.
+    async fn exit_of_failure(&mut self, started: Result<(), TaskOutcome>) -> Result<Option<Exit>, TaskOutcome> {
+        let error = match started {
+            Err(TaskOutcome::State(TaskState::Failed | TaskState::Rejected, error, _))
+                if self.restarters.is_empty() =>
+            {
+                error
+            }
+            other => return other.map(|()| None),
+        };
+        self.refresh()?;
+        tracing::warn!(task = %self.task.id, error, "failed to restart a container");
+        if self.is_running().await {
+            self.task.stop(TaskOutcome::Gone).await;
+        }
+        // This attempt counts towards the limit of `on-failure`.
+        self.set_state(RestartState { is_pending: false, ..self.state }).await;
+        Ok(Some(self.start_failure(error)))
+    }
+
+    /// Like the failure of a first start, it is reported without an exit code.
+    fn start_failure(&self, error: String) -> Exit {
+        Exit { code: 0, oom_killed: false, error: Some(error), at: self.task.shared.clock.now() }
     }
 
     /// Creates the container if this is its first run, and starts it when the user asks.
@@ -168,7 +214,7 @@ impl ContainerRunner<'_> {
     /// Follows commands and assignments while the process runs.
     async fn until_exit(&mut self) -> Result<Exit, TaskOutcome> {
         let (runtime, id) = (Arc::clone(&self.task.shared.runtime), self.container()?);
-        self.set_state(RestartState { is_pending: false, ..self.state }).await;
+        self.set_state(RestartState { is_pending: false, pinned_link: self.task.pinned_link, ..self.state }).await;
         // The runtime publishes health events only for containers that are watched.
         let _health = runtime.health(&id).await;
         self.task.report(TaskState::Running, "started");
@@ -202,8 +248,8 @@ impl ContainerRunner<'_> {
         let mut due = Instant::now();
         if self.restarters.is_empty() {
             let mut state = self.state;
-            due +=
-                state.after_exit(self.assigned.task.options.restart, exit.code, uptime).ok_or_else(|| ended(exit))?;
+            let code = if exit.error.is_some() { START_FAILED } else { exit.code };
+            due += state.after_exit(self.assigned.task.options.restart, code, uptime).ok_or_else(|| ended(exit))?;
             self.set_state(state).await;
         }
         let links = self.detach().await;
@@ -231,7 +277,7 @@ impl ContainerRunner<'_> {
     /// Executes a command for an active container.
     async fn obey(&mut self, (command, reply): Request) {
         match command {
-            RunCommand::Query => self.reply(reply, RunPhase::Active),
+            RunCommand::Query | RunCommand::Release => self.reply(reply, RunPhase::Active),
             RunCommand::CancelRestarts => {
                 self.set_state(RestartState { is_stopped: true, ..self.state }).await;
                 self.reply(reply, RunPhase::Active);
@@ -299,7 +345,10 @@ impl ContainerRunner<'_> {
         tokio::select! {
             biased;
             () = self.task.next_command() => None,
-            Some(request) = self.requests.recv() => Some(request),
+            Some(request) = self.requests.recv() => {
+                self.is_released |= request.0 == RunCommand::Release;
+                Some(request)
+            }
         }
     }
 
@@ -332,6 +381,7 @@ impl ContainerRunner<'_> {
         if let Err(error) = self.task.change_networks(&self.assigned).await {
             tracing::error!(task = %self.task.id, error, "failed to change the container's networks");
         }
+        self.set_state(RestartState { pinned_link: self.task.pinned_link, ..self.state }).await;
         self.proxy.aim(&self.task.veth_specs);
         let (links, snapshot) = (self.links(), &self.task.shared.snapshot);
         // A broken data path is reported elsewhere.
@@ -374,6 +424,10 @@ impl ContainerRunner<'_> {
     }
 
     fn publish(&self) {
-        self.published.send_replace(Restarts { count: self.state.count, is_pending: self.state.is_pending });
+        self.published.send_replace(Restarts {
+            count: self.state.count,
+            is_pending: self.state.is_pending,
+            is_orphaned: false,
+        });
     }
 }

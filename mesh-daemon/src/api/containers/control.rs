@@ -177,7 +177,10 @@ pub(in crate::api) async fn remove(
 
 async fn remove_container(api: &Shared, one: &Status) -> Result<(), Error> {
     match one.task.filter(|_| !is_service(one)) {
-        Some(task) => remove_standalone(api, task, &one.id).await,
+        Some(task) => {
+            runs::command(api, one, RunCommand::Release).await;
+            remove_standalone(api, task, &one.id).await
+        }
         None => api.runtime().remove(&one.id).await.map_err(|error| runtime_error(&error)),
     }
 }

@@ -53,7 +53,8 @@ pub(super) async fn command(api: &Shared, one: &Status, command: RunCommand) -> 
         let reply = api.cluster.command(task, command).await;
         // An agent that has just started may not have adopted the container yet.
         let has_agent = matches!(api.cluster.local().node_state, LocalNodeState::Worker | LocalNodeState::Manager);
-        if reply.is_some() || !has_agent || Instant::now() > deadline || api.runtime().inspect(&one.id).await.is_err() {
+        let is_final = reply.is_some() || !has_agent || api.cluster.restarts(task).is_orphaned;
+        if is_final || Instant::now() > deadline || api.runtime().inspect(&one.id).await.is_err() {
             return reply;
         }
         sleep(POLL_INTERVAL).await;
@@ -75,6 +76,11 @@ pub(super) async fn until_applied(
             break;
         }
         sleep(POLL_INTERVAL).await;
+    }
+    if restarts(api, one).is_orphaned {
+        let advice = "save its files with `docker cp`, remove it and run it again";
+        let message = format!("container {} is no longer known to the swarm: {advice}", one.name);
+        return Err(Error::Refused { status: StatusCode::CONFLICT, message });
     }
     Err(Error::unavailable(format!("container {} is being removed, or this node cannot reach its managers", one.name)))
 }

@@ -11,9 +11,10 @@ use crate::api::error::Error;
 use crate::api::query::Params;
 use crate::api::{LocalNodeState, Shared, body, convert, images, runtime_error, services, types};
 use crate::model::id::TaskId;
-use crate::model::standalone::{ContainerOptions, ContainerRequest};
+use crate::model::standalone::{ContainerOptions, ContainerRequest, RunCommand};
 use crate::model::state::TaskState;
 use crate::model::task::TaskStatus;
+use crate::runtime::oci::spec_check;
 
 /// `POST /containers/create`.
 pub(in crate::api) async fn create(
@@ -37,6 +38,7 @@ pub(in crate::api) async fn create(
     let id = TaskId::from_u128(api.cluster.random());
     let options = convert::container_options(&request.host_config)?;
     let wanted = Box::new(convert::standalone(id, name, request)?);
+    spec_check::check_process(&wanted.container).map_err(|error| Error::bad(error.to_string()))?;
     let is_plain = options == ContainerOptions::default() && wanted.ports.iter().all(|port| port.host_ip.is_none());
     let container_request =
         if is_plain { ContainerRequest::Make(wanted) } else { ContainerRequest::MakeWith(wanted, options) };
@@ -51,6 +53,7 @@ pub(in crate::api) async fn create(
             Ok((StatusCode::CREATED, Json(types::ContainerCreated { id, ..types::ContainerCreated::default() })))
         }
         other => {
+            api.cluster.command(id, RunCommand::Release).await;
             let _gone = api.cluster.standalone(ContainerRequest::Remove(id)).await;
             Err(Error::internal(other?.err))
         }
