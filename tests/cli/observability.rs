@@ -54,7 +54,7 @@ fn questions_without_sense_are_answered_with_the_reason() {
     let mut meshd = node.meshd(RIGHT);
     meshd.start().unwrap();
     let says = |arguments: &[&str], line: &str| assert_says(&meshctl(&node, arguments), line);
-    says(&["explain", "10.0.9.2:1", "[fd00::1]:80"], "meshctl: 10.0.9.2 and fd00::1 are of different families");
+    says(&["explain", "10.0.9.2:1", "[fd00::1]:80"], "meshctl: 10.0.9.2 and fd00::1 have different address families");
     says(
         &["explain", "198.51.100.1:1", "192.0.2.1:8080", "--from", "nobody"],
         "meshctl: --from \"nobody\" is neither `underlay`, an interface of this node, the address of a task of this \
@@ -62,11 +62,11 @@ fn questions_without_sense_are_answered_with_the_reason() {
     );
     says(
         &["explain", "198.51.100.1:1", "10.0.9.77:9999", "--from", "192.0.2.2"],
-        "meshctl: node 192.0.2.2 would not send this here: no task and no service has this address",
+        "meshctl: node 192.0.2.2 would not forward this packet to this node: the destination is neither a task nor a service",
     );
     says(
         &["explain", "198.51.100.1:1", "192.0.2.9:8080", "--from", "192.0.2.2"],
-        "meshctl: node 192.0.2.2 would not send this here: the task that its flow belongs to does not run here",
+        "meshctl: node 192.0.2.2 would not forward this packet to this node: the backend of this flow is on another node",
     );
     let output = meshctl(&node, &["status", "--interval-ms", "10"]);
     assert!(output.status.success(), "{output}");

@@ -133,7 +133,7 @@ fn explained(cluster: &Cluster, src: &str, dst: &str) -> Result<()> {
         Ok(said)
     };
     let at_entry = run(0, &[])?;
-    ensure!(!at_entry.contains("differs"), "the maps and the program disagree");
+    ensure!(!at_entry.contains("mismatch"), "the maps and the program disagree");
     // The task's node is the one whose VTEP address the tunnel goes to.
     let vtep = |node: usize| cluster.bed.nodes[node].ip4.to_string();
     let home =

@@ -31,7 +31,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
         // The host checks do not need the daemon.
         Err(error) => {
             let mut findings = doctor::machine(&Pins::new(&args.pin_dir));
-            let fix = "start it: `meshd node` (the remaining checks need the daemon)";
+            let fix = "start `meshd node` (the remaining checks need the daemon)";
             findings.push(Finding::broken("daemon", format!("{error:#}"), fix));
             findings
         }

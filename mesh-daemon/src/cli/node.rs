@@ -62,12 +62,12 @@ pub(super) enum Command {
         #[arg(required = true)]
         nodes: Vec<String>,
     },
-    /// Drain the current node before a shutdown, until its daemon restarts.
+    /// Drain the current node for a shutdown; the drain ends when its daemon restarts.
     ///
-    /// Also works on a worker. Tasks move in their service's update order: with `start-first` the replacement starts
-    /// first.
+    /// Also works on a worker. Service tasks are rescheduled in their update order (`stop-first` or `start-first`).
+    /// Standalone containers keep running.
     Drain {
-        /// Seconds to wait for all tasks to leave.
+        /// Seconds to wait for all service tasks to stop.
         #[arg(long, value_name = "SECONDS", default_value_t = 60)]
         timeout: u64,
         /// Cancel the drain and accept tasks again.
@@ -113,7 +113,7 @@ pub(super) fn run(client: &Client, command: Command) -> Result<()> {
             let drained: types::Drained = client.post(&format!("/mesh/drain?timeout={timeout}"), &())?;
             anyhow::ensure!(
                 drained.left.is_empty(),
-                "tasks still on this node after {timeout} s: {}",
+                "drain timed out after {timeout} s; tasks still on this node: {}",
                 drained.left.join(", ")
             );
             line("Node drained. It accepts no tasks until meshd restarts.")

@@ -461,7 +461,11 @@ fn backup(client: &Client, path: &Path) -> Result<()> {
         .open(path)
         .with_context(|| format!("create {}", path.display()))?;
     file.write_all(&backup).and_then(|()| file.sync_all()).with_context(|| format!("write {}", path.display()))?;
-    line(format!("Swarm saved to {} ({} bytes): keep it as you keep its secrets.", path.display(), backup.len()))
+    line(format!(
+        "Swarm saved to {} ({} bytes). The file contains all secrets and the CA key: store it securely.",
+        path.display(),
+        backup.len()
+    ))
 }
 
 fn restore(client: &Client, restore: &Restore) -> Result<()> {

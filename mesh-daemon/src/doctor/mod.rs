@@ -74,8 +74,8 @@ pub fn machine(pins: &Pins) -> Vec<Finding> {
     let mut findings = kernel(&host, pins);
     findings.push(tc());
     findings.push(match features::missing().join(", ").as_str() {
-        "" => Finding::ok("kernel features", "all"),
-        missing => Finding::ok("kernel features", format!("running without {missing}")),
+        "" => Finding::ok("kernel features", "all supported"),
+        missing => Finding::ok("kernel features", format!("using fallbacks for {missing}")),
     });
     findings.push(jit(std::fs::read_to_string("/proc/sys/net/core/bpf_jit_enable").ok().as_deref()));
     findings.push(overlay(&std::fs::read_to_string("/proc/filesystems").unwrap_or_default()));
@@ -99,7 +99,7 @@ pub fn disk(folder: &Path) -> Finding {
 
 fn free_space(folder: &Path, free: u64, no_files: bool) -> Finding {
     let (found, fix) =
-        (format!("{} has {} MiB left", folder.display(), free >> 20), "`docker system df` shows the disk usage");
+        (format!("{} has {} MiB free", folder.display(), free >> 20), "`docker system df` shows the disk usage");
     match free {
         _ if no_files => {
             let found = format!("{} has no free inodes (`df -i`)", folder.display());
@@ -160,7 +160,7 @@ fn overlay(filesystems: &str) -> Finding {
     }
     Finding::broken(
         "overlayfs",
-        "not in /proc/filesystems: containers get no root file system",
+        "not in /proc/filesystems: container root file systems cannot be mounted",
         "run `modprobe overlay`",
     )
 }

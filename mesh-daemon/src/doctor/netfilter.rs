@@ -27,8 +27,8 @@ impl Ruleset {
         let chain = of_nft(&self.nft).or_else(|| of_iptables(&self.iptables))?;
         Some(Finding::warning(
             "firewall",
-            format!("chain {chain} drops or rejects packets, but none to published ports: those never reach netfilter"),
-            "restrict them by `meshctl firewall`, or by the labels mesh.port.N.allow and mesh.port.N.bind",
+            format!("the rules of chain {chain} do not apply to published ports: their traffic bypasses netfilter"),
+            "restrict access with `meshctl firewall` or the labels mesh.port.N.allow and mesh.port.N.bind",
         ))
     }
 
@@ -38,11 +38,12 @@ impl Ruleset {
             |line: &str| ["to :", "--to-ports", "docker", "br-", "dport"].iter().any(|word| line.contains(word));
         let mut lines = self.nft.lines().chain(self.iptables.lines());
         lines.find(|line| line.to_lowercase().contains("masquerade") && !is_harmless(line))?;
-        let found = "this node masquerades: tasks of nodes behind it may collide with its own SNAT ports, which breaks connections";
+        let found =
+            "a masquerade rule may reuse the SNAT ports of tasks: connections of nodes behind this one can fail";
         Some(Finding::warning(
             "firewall",
             found,
-            "if nodes are behind it: `masquerade to :1024-60999`, or `--to-ports 1024-60999`",
+            "if it is a gateway for other nodes, limit the rule with `masquerade to :1024-60999` or `--to-ports 1024-60999`",
         ))
     }
 
@@ -53,8 +54,9 @@ impl Ruleset {
         let tracks = ["ct state", "type nat", "ctstate", "*nat"]
             .iter()
             .any(|word| self.nft.contains(word) || self.iptables.contains(word));
-        let found = format!("netfilter reassembles fragments on bridge {bridge}: such datagrams reach no task");
-        let fix = "`sysctl net.bridge.bridge-nf-call-iptables=0`, and the same for ip6tables";
+        let found =
+            format!("netfilter reassembles fragments on bridge {bridge}: fragmented datagrams to tasks are dropped");
+        let fix = "set the sysctls net.bridge.bridge-nf-call-iptables and bridge-nf-call-ip6tables to 0";
         (calls && tracks).then(|| Finding::warning("firewall", found, fix))
     }
 }

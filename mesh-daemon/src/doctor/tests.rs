@@ -40,9 +40,9 @@ fn settings_are_read_as_the_kernel_writes_them() {
 #[test]
 fn a_disk_without_room_is_named() {
     let rows = [
-        (0, false, Level::Broken, "/var/lib/mesh has 0 MiB left"),
-        (100 << 20, false, Level::Warning, "/var/lib/mesh has 100 MiB left"),
-        (9 << 30, false, Level::Ok, "/var/lib/mesh has 9216 MiB left"),
+        (0, false, Level::Broken, "/var/lib/mesh has 0 MiB free"),
+        (100 << 20, false, Level::Warning, "/var/lib/mesh has 100 MiB free"),
+        (9 << 30, false, Level::Ok, "/var/lib/mesh has 9216 MiB free"),
         (9 << 30, true, Level::Broken, "/var/lib/mesh has no free inodes (`df -i`)"),
     ];
     for (free, no_files, level, found) in rows {

@@ -38,8 +38,8 @@ pub fn shadowed<'a>(
     let lines = ports.filter(|(_, port)| port.publish_mode == PublishMode::Ingress).filter_map(|(service, port)| {
         let (name, number, protocol) = (&service.name, port.published_port, port.protocol.as_str());
         let (program, node, more) = taken.get(&(port.protocol, number))?;
-        let more = if *more == 0 { String::new() } else { format!(" and from programs on {more} more") };
-        let line = format!("service {name} takes port {number}/{protocol} from {program} on node {node}{more}");
+        let more = if *more == 0 { String::new() } else { format!(" and on {more} more") };
+        let line = format!("port {number}/{protocol} of service {name} shadows {program} on node {node}{more}");
         (!service.labels.contains_key(&port_label(number, "bind"))).then_some(line)
     });
     lines.take(MAX_WARNINGS).collect()

@@ -58,7 +58,7 @@ impl Node {
         match (self.manager.as_ref().map(|manager| manager.reachability), why) {
             (Some(Reachability::Reachable), _) => None,
             _ if !has_vote(self) => {
-                Some(Problem::new(NO_VOTE, format!("has no vote: {}", why.unwrap_or("its promotion is under way"))))
+                Some(Problem::new(NO_VOTE, format!("not a Raft voter: {}", why.unwrap_or("promotion in progress"))))
             }
             (Some(Reachability::Unreachable), _) => {
                 Some(Problem::new(UNREACHABLE, why.unwrap_or("manager does not answer the leader")))

@@ -284,13 +284,13 @@ impl Cluster for ApiBackend {
                 let fix = if local.passes {
                     "the node recovers automatically once the cause is gone"
                 } else {
-                    "`docker swarm leave --force` and join again; if no other manager is left, `meshctl swarm restore`"
+                    "run `docker swarm leave --force`, then join again; if no other manager is left, run `meshctl swarm restore`"
                 };
                 findings.push(Finding { node: host_name(&findings), ..Finding::broken("swarm", local.error, fix) });
             }
             if local.node_state == LocalNodeState::Locked {
-                let found = "this manager is locked and cannot take part in its swarm";
-                findings.push(Finding::broken("swarm", found, "`docker swarm unlock`, with the swarm's unlock key"));
+                let found = "this manager is locked: its keys are encrypted by autolock";
+                findings.push(Finding::broken("swarm", found, "run `docker swarm unlock` and enter the unlock key"));
             }
             Ok(findings)
         })

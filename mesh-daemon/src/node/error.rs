@@ -126,8 +126,8 @@ pub enum NodeError {
     },
     /// Another manager is running: a restore would create a second swarm and draw workers to it.
     #[error(
-        "manager {0} of this swarm answers: the node can leave (`docker swarm leave --force`) and join again. To restore the \
-         backup anyway, stop the daemons of the other managers first"
+        "cannot restore while manager {0} is running: run `docker swarm leave --force` and join again, or stop the \
+         daemons of the other managers first"
     )]
     OthersAnswer(String),
     /// The node is already in a swarm.

@@ -65,7 +65,7 @@ fn a_packet_is_explained_as_it_then_happens_and_leaves_no_trace() {
         );
         assert!(about(&answer, "backend").contains(&format!("task {task} ")), "{answer:#}");
         assert!(about(&answer, "backend").contains(&format!("on node {}", vteps[1])), "{answer:#}");
-        assert!(about(&answer, "program").contains("the program that is attached"), "{answer:#}");
+        assert!(about(&answer, "program").contains("same as the attached program"), "{answer:#}");
         assert!(about(&answer, "leaves as").contains(&format!("vni 4096: {src} > {dst} tcp syn")), "{answer:#}");
         assert_eq!(about(&answer, "counts"), "Forwarded 1", "{answer:#}");
         assert_eq!(about(&answer, "differs"), "", "{answer:#}");
@@ -74,8 +74,8 @@ fn a_packet_is_explained_as_it_then_happens_and_leaves_no_trace() {
         assert_eq!(answer["verdict"], "redirected", "{answer:#}");
         let target = SocketAddr::new(task, 7000);
         assert!(about(&answer, "leaves as").starts_with(&format!("{src} > {target} tcp syn")), "{answer:#}");
-        assert!(about(&answer, "verdict").contains("passed on: not for XDP"), "{answer:#}");
-        assert!(about(&answer, "verdict").ends_with("out of v-web"), "{answer:#}");
+        assert!(about(&answer, "verdict").contains("passed to TC"), "{answer:#}");
+        assert!(about(&answer, "verdict").ends_with("redirected to v-web"), "{answer:#}");
         if target_addr.is_ipv6() {
             continue; // each question loads the programs anew
         }
@@ -85,7 +85,7 @@ fn a_packet_is_explained_as_it_then_happens_and_leaves_no_trace() {
         assert!(about(&answer, "verdict").contains("refused, UnknownFlow"), "{answer:#}");
         // From a task to the VIP.
         let answer = explain(entry, &["10.0.9.2:4000", "10.0.9.100:99", "udp"]);
-        assert!(about(&answer, "packet").contains("sent by the task behind v-one, network 77"), "{answer:#}");
+        assert!(about(&answer, "packet").contains("sent by the task on v-one, VNI 77"), "{answer:#}");
         assert!(about(&answer, "service").starts_with("web: VIP "), "{answer:#}");
         assert!(about(&answer, "leaves as").contains("vni 77: "), "{answer:#}");
         // What has no backend, and what is not ours.
@@ -120,14 +120,14 @@ fn what_the_nodes_own_processes_send_is_explained_too() {
     let from = format!("{}:5000", cluster.bed.nodes[0].ip4);
     let answer = explain(meshd, &[&from, &own]);
     assert_eq!((&answer["verdict"], &answer["reason"]), (&"redirected".into(), &Value::Null), "{answer:#}");
-    assert!(about(&answer, "packet").ends_with("sent by a process of this node"), "{answer:#}");
+    assert!(about(&answer, "packet").ends_with("sent by a local process"), "{answer:#}");
     assert!(about(&answer, "leaves as").contains(&format!("vni 4096: {from} > {own} tcp syn")), "{answer:#}");
     assert_eq!(about(&answer, "differs"), "", "{answer:#}");
     // By the loopback address it is given the node's own, and then told as that packet.
     for (from, dst) in [("127.0.0.1:5000", "127.0.0.1:8080"), ("[::1]:5000", "[::1]:8080")] {
         let answer = explain(meshd, &[from, dst, "udp"]);
         assert_eq!((&answer["verdict"], &answer["reason"]), (&"redirected".into(), &Value::Null), "{answer:#}");
-        assert!(about(&answer, "slot").starts_with("by its source NAT port"), "{answer:#}");
+        assert!(about(&answer, "slot").starts_with("selected after source NAT"), "{answer:#}");
         assert!(about(&answer, "backend").contains("on node "), "{answer:#}");
         assert_eq!(about(&answer, "differs"), "", "{answer:#}");
     }

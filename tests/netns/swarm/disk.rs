@@ -117,9 +117,9 @@ fn a_daemon_starts_over_torn_files_and_on_a_full_disk() {
     let write = |nodes: &Nodes| nodes.nodes[0].command(&["node", "update", "--label-add", "x=1", "node1"]).attempt();
     let _refused = write(&nodes).unwrap();
     meanwhile(&mut nodes, |_| {});
-    assert!(info(&nodes, "{{.Warnings}}").contains("has 0 MiB left"), "{}", info(&nodes, "{{.Warnings}}"));
+    assert!(info(&nodes, "{{.Warnings}}").contains("has 0 MiB free"), "{}", info(&nodes, "{{.Warnings}}"));
     let seen = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
-    assert!(seen.stdout.contains("has 0 MiB left"), "{seen}");
+    assert!(seen.stdout.contains("has 0 MiB free"), "{seen}");
     std::fs::remove_file(nodes.nodes[0].state_dir().join("ballast")).unwrap();
     nodes.until("it leads again", |nodes| Ok(write(nodes)?.status.success())).unwrap();
     assert_eq!(identities(&nodes, 0, "web"), before, "tasks were touched");

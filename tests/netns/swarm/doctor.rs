@@ -46,7 +46,7 @@ fn each_thing_that_is_broken_between_nodes_is_named_with_what_to_do() {
         })
         .unwrap();
     let table = nodes.nodes[0].meshctl(&["doctor"]).unwrap();
-    assert!(table.starts_with("NODE") && table.contains("probes received from all 2 other nodes"), "{table}");
+    assert!(table.starts_with("NODE") && table.contains("full-size probes received from all 2 other nodes"), "{table}");
     // A worker looks at itself, and says so.
     let (own, good) = doctor(&nodes, 1);
     assert!(good && of_level(&own, "warning").iter().any(|it| it.1 == "scope"), "{own:#?}");

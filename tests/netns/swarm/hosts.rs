@@ -100,7 +100,7 @@ fn programs_of_nodes_keep_their_ports_or_are_named_and_tasks_have_tunnels_of_the
     let said = nodes.nodes[0].command(&words(&create)).run().unwrap().stderr;
     assert!(said.contains("label mesh.port.2222.allow has no effect"), "{said}");
     assert!(
-        said.contains("service git takes port 22/tcp from whoami (process ") && said.contains("on node node2"),
+        said.contains("port 22/tcp of service git shadows whoami (process ") && said.contains("on node node2"),
         "{said}"
     );
 

@@ -67,10 +67,21 @@ pub(super) fn run(args: Args, pins: &Pins) -> Result<()> {
         Output::Table => {
             let mut columns = TabWriter::new(out).minwidth(0).padding(3);
             for line in &answer.lines {
-                writeln!(columns, "{}\t{}", line.about, line.text)?;
+                writeln!(columns, "{}\t{}", heading(line.about), line.text)?;
             }
             columns.flush()?;
             Ok(())
         }
     })
+}
+
+/// The label of a line in the table. JSON has the key, which scripts match.
+fn heading(about: &str) -> &str {
+    match about {
+        "way out" => "egress",
+        "leaves as" => "output",
+        "counts" => "counters",
+        "differs" => "mismatch",
+        other => other,
+    }
 }

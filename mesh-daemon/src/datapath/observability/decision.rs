@@ -51,14 +51,14 @@ fn line(about: &'static str, text: impl Into<String>) -> ExplainLine {
 pub(super) fn lookups(context: &ExplainContext<'_>) -> Vec<ExplainLine> {
     let mut lines = vec![line("packet", format!("{}, {}", context.packet, arrival(context)))];
     let Some(key) = frontend(context) else {
-        lines.push(line("service", "none: neither a VIP nor a port that is published at this address"));
+        lines.push(line("service", "none: the destination is neither a VIP nor a published port"));
         lines.extend(endpoint(context));
         lines.extend(egress(context));
         return lines;
     };
     lines.push(line("service", service(context, &key)));
     if context.entry == Ingress::Loopback && addr(context.packet.src) != key.addr {
-        lines.push(line("slot", "by its source NAT port: see below"));
+        lines.push(line("slot", "selected after source NAT: see below"));
         return lines;
     }
     let Some(selection) = selection(context, &key) else {
@@ -68,7 +68,7 @@ pub(super) fn lookups(context: &ExplainContext<'_>) -> Vec<ExplainLine> {
     let Selection { service, index, slots, slot, backend } = &selection;
     let previous = match slot.previous {
         0 => String::new(),
-        number => format!(", previously backend {number}, which gets the flows that the current one does not know"),
+        number => format!(", with fallback to previous backend {number} for existing flows"),
     };
     lines.push(line("slot", format!("{index} of {slots}, by {}: backend {}{previous}", policy(service), slot.current)));
     lines.push(line(
@@ -82,13 +82,13 @@ pub(super) fn lookups(context: &ExplainContext<'_>) -> Vec<ExplainLine> {
 fn policy(service: &Service) -> &'static str {
     let has = |flag| service.flags & flag != 0;
     if has(service_flag::ROUND_ROBIN) {
-        "the flow's hash, unless the ingress node selects by round robin"
+        "flow hash, unless the ingress node selects by round robin"
     } else if has(service_flag::LEAST_CONNECTIONS) {
-        "the flow's hash, unless the ingress node finds a less busy backend"
+        "flow hash, unless the ingress node selects by least connections"
     } else if has(service_flag::CLIENT_AFFINITY) {
-        "the client's hash"
+        "source address hash"
     } else {
-        "the flow's hash"
+        "flow hash"
     }
 }
 
@@ -98,10 +98,12 @@ fn arrival(context: &ExplainContext<'_>) -> String {
         Ingress::Link(ifindex) => {
             let link = context.tables.links.get(&ifindex);
             let vni = link.map_or(0, |link| link.vni);
-            format!("sent by the task behind {}, network {vni}", (context.name_of)(ifindex))
+            format!("sent by the task on {}, VNI {vni}", (context.name_of)(ifindex))
         }
-        Ingress::Node(ifindex, vtep) => format!("in VXLAN from node {vtep}, by uplink {}", (context.name_of)(ifindex)),
-        Ingress::Loopback => "sent by a process of this node".to_owned(),
+        Ingress::Node(ifindex, vtep) => {
+            format!("received in VXLAN from node {vtep} on uplink {}", (context.name_of)(ifindex))
+        }
+        Ingress::Loopback => "sent by a local process".to_owned(),
     }
 }
 
@@ -128,13 +130,13 @@ fn service(context: &ExplainContext<'_>, key: &ServiceKey) -> String {
     let name = label.map_or("?", |label| label.service.as_str());
     let port = context.packet.ports.unwrap_or_default().1;
     let what = if key.proto == 0 {
-        format!("VIP {} of network {}", context.packet.dst, key.vni)
+        format!("VIP {} in VNI {}", context.packet.dst, key.vni)
     } else {
         format!("published port {port} at {}", context.packet.dst)
     };
     let target = match u16::from_be_bytes(service.target_port) {
         0 => String::new(),
-        target => format!(", port {target} of its tasks"),
+        target => format!(", target port {target}"),
     };
     let back = if key.proto != 0 && service.flags & service_flag::DSR != 0 { ", direct server return" } else { "" };
     format!("{name}: {what}{target}{back}")
@@ -147,7 +149,7 @@ fn endpoint(context: &ExplainContext<'_>) -> Option<ExplainLine> {
     let target = context.mac_of(vni, context.packet.dst);
     let text = match context.tables.endpoints.get(&EndpointKey::new(vni, target)) {
         Some(endpoint) => format!("task {} on {}", mac::format(target), node(context, endpoint.node)),
-        None => format!("no task of network {vni} has {}: to the router, {}", context.packet.dst, mac::format(target)),
+        None => format!("none for {} in VNI {vni}: sent to the gateway {}", context.packet.dst, mac::format(target)),
     };
     Some(line("endpoint", text))
 }
@@ -166,12 +168,14 @@ fn egress(context: &ExplainContext<'_>) -> Option<ExplainLine> {
     let covering = tables.routes.iter().filter(|(prefix, _)| prefix.covers(&whole));
     let text = match covering.max_by_key(|(prefix, _)| prefix.bits).map(|(_, route)| *route) {
         _ if is_internal => "none: the network is internal".to_owned(),
-        _ if tables.locals.contains_key(&to) => "to this node itself".to_owned(),
-        Some(route) if route.flags & route_flag::OVERLAY != 0 => "none: an address of an overlay network".to_owned(),
-        Some(route) if route.ifindex != 0 && route.source != Addr::ZERO => {
-            format!("out of {}, from {}", (context.name_of)(route.ifindex), ip(route.source))
+        _ if tables.locals.contains_key(&to) => "local delivery".to_owned(),
+        Some(route) if route.flags & route_flag::OVERLAY != 0 => {
+            "none: the destination is in an overlay network".to_owned()
         }
-        _ => "none: no uplink leads there with an address of the family".to_owned(),
+        Some(route) if route.ifindex != 0 && route.source != Addr::ZERO => {
+            format!("via {}, source NAT to {}", (context.name_of)(route.ifindex), ip(route.source))
+        }
+        _ => "none: no uplink has a route and a source address of this family".to_owned(),
     };
     Some(line("way out", text))
 }
@@ -187,13 +191,13 @@ fn node(context: &ExplainContext<'_>, number: u32) -> String {
     }
     match context.tables.nodes.get(&number) {
         Some(node) if node.ifindex != 0 => format!(
-            "node {} by {}, next hop {}, MTU {}",
+            "node {} via {}, next hop {}, MTU {}",
             ip(node.vtep),
             (context.name_of)(node.ifindex),
             mac::format(node.next_hop),
             node.mtu
         ),
-        Some(node) => format!("node {}, whose next hop is not resolved", ip(node.vtep)),
+        Some(node) => format!("node {}, next hop unresolved", ip(node.vtep)),
         None => format!("unknown node number {number}"),
     }
 }
@@ -207,11 +211,11 @@ pub(super) fn program(
 ) -> Vec<ExplainLine> {
     let hook = if program == attach::UNDERLAY { "XDP" } else { "TC" };
     let who = match attached_match {
-        AttachedMatch::Same(id) => format!("the program that is attached (id {id})"),
+        AttachedMatch::Same(id) => format!("same as the attached program (id {id})"),
         AttachedMatch::Other(id) => {
-            format!("ANOTHER program is attached (id {id}): meshd and meshctl differ in version")
+            format!("differs from the attached program (id {id}): meshd and meshctl differ in version")
         }
-        AttachedMatch::None => "no pinned attachment of it here".to_owned(),
+        AttachedMatch::None => "not attached to this interface".to_owned(),
     };
     let mut lines = vec![line("program", format!("{program} ({hook}), test run; {who}"))];
     let event = &ran.report.event;
@@ -220,13 +224,13 @@ pub(super) fn program(
     let verdict = match (event.verdict, reason) {
         (verdict::DROPPED, Some(reason)) => format!("dropped, {}: {}", reason.name(), reason.describe().trim()),
         (verdict::REDIRECTED | verdict::ROUTED | verdict::TO_HOST, Some(reason)) => format!(
-            "refused, {}: {} The answer leaves by {}",
+            "refused, {}: {} The reply is sent via {}",
             reason.name(),
             reason.describe().trim(),
             (context.name_of)(event.to)
         ),
-        (verdict::REDIRECTED, None) => format!("out of {}", (context.name_of)(event.to)),
-        (verdict::ROUTED, None) => format!("routed out of {}", (context.name_of)(event.to)),
+        (verdict::REDIRECTED, None) => format!("redirected to {}", (context.name_of)(event.to)),
+        (verdict::ROUTED, None) => format!("routed via {}", (context.name_of)(event.to)),
         (verdict::PASSED, _) => describe_pass(program).to_owned(),
         (other, _) => verdict_text(other).to_owned(),
     };
@@ -245,13 +249,13 @@ pub(super) fn program(
 
 fn describe_pass(program: &str) -> &'static str {
     if program == attach::UNDERLAY {
-        "passed on: not for XDP; TC sees it next, tunnelled TCP after the kernel coalesced it"
+        "passed to TC (tunnelled TCP after GRO)"
     } else if program == attach::CONTAINER {
-        "passed on: no endpoint or flow matches; `outward` sees it next"
+        "passed to program `outward`: no endpoint or flow matches"
     } else if program == attach::HOST_LEND {
-        "passed on: `host` sees it next"
+        "passed to program `host`"
     } else {
-        "passed on to the host's stack: not ours"
+        "passed to the host stack: not mesh traffic"
     }
 }
 
@@ -276,5 +280,5 @@ fn cross_check(context: &ExplainContext<'_>, ran: &TestRunResult, refused: bool)
     let others = context.tables.backends.values().find(|backend| backend.mac == to);
     let v4 = context.packet.dst.is_ipv4();
     let who = others.map_or_else(|| mac::format(to), |backend| task(backend, v4));
-    Some(line("differs", format!("the program chose {who}, not the current backend of the slot")))
+    Some(line("differs", format!("the program selected {who}, not the current backend of the slot")))
 }

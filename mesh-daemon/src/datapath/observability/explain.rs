@@ -36,7 +36,7 @@ pub enum ExplainError {
     #[error(transparent)]
     Programs(#[from] ProgramsError),
     /// Source and destination differ in family.
-    #[error("{src} and {dst} are of different families")]
+    #[error("{src} and {dst} have different address families")]
     Families {
         /// One end.
         src: IpAddr,
@@ -73,7 +73,7 @@ pub enum ExplainError {
         links: Vec<String>,
     },
     /// Another node would not send such a packet here.
-    #[error("node {node} would not send this here: {why}")]
+    #[error("node {node} would not forward this packet to this node: {why}")]
     Elsewhere {
         /// Its VTEP address.
         node: IpAddr,
@@ -258,14 +258,15 @@ impl ExplainContext<'_> {
                 let selection =
                     decision::selection(self, &key).ok_or_else(|| elsewhere("the service has no backend"))?;
                 if selection.backend.node != 0 {
-                    return Err(elsewhere("the task that its flow belongs to does not run here"));
+                    return Err(elsewhere("the backend of this flow is on another node"));
                 }
                 (vni, selection.backend.mac)
             }
             None => {
                 let to = addr(self.packet.dst);
                 let known = self.tables.neighbours.iter().find(|(key, _)| key.addr == to);
-                let (key, neighbour) = known.ok_or_else(|| elsewhere("no task and no service has this address"))?;
+                let (key, neighbour) =
+                    known.ok_or_else(|| elsewhere("the destination is neither a task nor a service"))?;
                 (key.vni, neighbour.mac)
             }
         };

@@ -110,14 +110,14 @@ pub(super) async fn check_local(pins: Pins, folder: PathBuf) -> Vec<Finding> {
 /// Reports failed daemon components and omissions from the data path.
 pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) -> Vec<Finding> {
     let broken = supervisor.broken().into_iter().map(|(part, cause)| {
-        let fix = "it restarts automatically; if this persists, see the daemon's log";
+        let fix = "the component restarts automatically; if this persists, see the daemon's log";
         Finding::broken("daemon", format!("{part} failed: {cause}"), fix)
     });
     let left_out = snapshot.omitted().into_iter().map(|line| {
         let fix = if line.ends_with(agent::REASON_RESERVED) {
             "publish another port: `docker service update --publish-rm`, `--publish-add`"
         } else if line.ends_with(agent::REASON_MAP_FULL) {
-            "publish fewer ports, or at fewer addresses (`meshd node --published-at data-path`)"
+            "publish fewer ports, or on fewer addresses (`meshd node --published-at data-path`)"
         } else {
             "make that node leave and rejoin with a `--data-path-addr` of the same address family as the others"
         };
@@ -144,9 +144,9 @@ impl Doctor {
     pub(super) async fn without_quorum(&self, why: &store::Error) -> Vec<Finding> {
         let mut findings = self.examine(false).await.findings;
         let fix = if self.snapshot.is_removed() {
-            "this node was removed from its swarm: `docker swarm leave`, and join again"
+            "this node was removed from the swarm: run `docker swarm leave`, then join again"
         } else {
-            "start the missing managers or restore their network; only if a majority is permanently lost: `docker swarm init --force-new-cluster`"
+            "start the missing managers or restore their network; if a majority is permanently lost, run `docker swarm init --force-new-cluster`"
         };
         findings.push(Finding::broken("quorum", format!("only this node was checked: {why}"), fix));
         named(findings, &self.hostname)
@@ -171,8 +171,7 @@ impl Doctor {
         let (mut findings, mut reports, mut silent) = (Vec::new(), Vec::new(), Vec::new());
         for (node, answer, now) in answers {
             if let Some(problem) = node.manager_problem(|node| node_streams.vote(node.id).is_some()) {
-                let fix =
-                    "it cannot become leader now; if this persists, see its daemon's log or `docker node demote` it";
+                let fix = "this manager cannot be elected leader; if this persists, see its daemon's log or run `docker node demote`";
                 findings.extend(named(vec![Finding::warning("manager", problem.message, fix)], node.name()));
             }
             match answer {
@@ -253,13 +252,13 @@ impl Doctor {
             }
             Some(_) => Finding::warning(
                 "xdp",
-                format!("{uplink} runs no XDP program: TC handles its traffic, which is slower"),
+                format!("no XDP program is attached to {uplink}: TC handles its traffic, which is slower"),
                 "see the daemon's log; bridges, VLANs and lo have no native XDP; on a NIC, a smaller MTU or fewer offloads may help",
             ),
-            None => Finding::broken("xdp", format!("failed to query {uplink}"), "is it up?"),
+            None => Finding::broken("xdp", format!("failed to query {uplink}"), "check that the interface is up"),
         });
         findings.push(match ethtool::is_on(uplink, ethtool::GRO) {
-            Ok(true) => Finding::ok("gro", format!("on at {uplink}")),
+            Ok(true) => Finding::ok("gro", format!("enabled on {uplink}")),
             Ok(false) => Finding::warning(
                 "gro",
                 format!("disabled on {uplink}: every segment of a tunnelled stream is processed separately"),
@@ -277,9 +276,11 @@ impl Doctor {
         let own = listen_addr::all_addresses().ok()?;
         let [now, all] = [at, PublishedAt::All].map(|at| listen_addr::published(&own, uplink, at));
         let silent: Vec<_> = all.iter().filter(|ip| !now.contains(ip)).map(ToString::to_string).collect();
-        let silent = if silent.is_empty() { String::new() } else { format!("at {}, nor ", silent.join(", ")) };
-        let found = format!("as before the upgrade, they do not answer {silent}over IPv6 for networks without it");
-        let fix = "choose the addresses: `meshctl swarm update --published-at all`, or data-path";
+        let silent = if silent.is_empty() { String::new() } else { format!("on {}, nor ", silent.join(", ")) };
+        let found = format!(
+            "the setting from before the upgrade applies: ports are not published {silent}over IPv6 for IPv4-only networks"
+        );
+        let fix = "run `meshctl swarm update --published-at all`, or `--published-at data-path` to keep it";
         (at == PublishedAt::DataPath).then(|| Finding::warning("published ports", found, fix))
     }
 
@@ -290,7 +291,7 @@ impl Doctor {
         let (own, heard) = (self.key_store.credentials().identity().node, self.members.borrow());
         let is_heard = |id: NodeId| heard.get(&NodeKey(id.to_u128())).is_some_and(|it| it.liveness == Liveness::Alive);
         let is_missed = self.snapshot.members().iter().any(|member| member.id != own && !is_heard(member.id));
-        let found = format!("this manager has moved from {was} to {now}, and not all nodes have found it");
+        let found = format!("this manager's address changed from {was} to {now}, and some nodes are unreachable");
         let fix = format!(
             "restore {was}; or, if there is no leader, run `docker swarm init --force-new-cluster` here, then leave and rejoin on nodes that stay down"
         );
@@ -324,11 +325,11 @@ impl Doctor {
                     Err(rpc_error) => {
                         // The node's own leader has not removed it, so this manager has split off.
                         let fix = if rpc_error.is_node_removed() && !self.snapshot.is_removed() {
-                            "that manager has started a swarm of its own: `docker swarm leave --force` there, and join again"
+                            "that manager has formed a separate swarm: run `docker swarm leave --force` on it, then join again"
                         } else if rpc_error.is_node_removed() {
-                            "`docker swarm leave --force`, and join again"
+                            "run `docker swarm leave --force`, then join again"
                         } else {
-                            "is its daemon running, and is the port open between the nodes?"
+                            "check that its daemon is running and the port is open between the nodes"
                         };
                         return vec![Finding::broken("2377/tcp", format!("manager at {address}: {}", rpc_error.text), fix)];
                     }
@@ -336,20 +337,20 @@ impl Doctor {
                 let mut findings = vec![match checked.seen_from {
                     _ if !checked.serving => Finding::broken(
                         "2377/tcp",
-                        format!("manager at {address} is reachable but knows no leader"),
-                        "run `meshctl doctor` there for the cause, e.g. a full disk; if no manager knows a leader, start the missing ones; only if a majority is permanently lost: `docker swarm init --force-new-cluster`",
+                        format!("manager at {address} is reachable but has no leader"),
+                        "run `meshctl doctor` on that manager; if no manager has a leader, start the missing ones; if a majority is permanently lost, run `docker swarm init --force-new-cluster`",
                     ),
                     Some(seen) if seen != advertised && matches!(listen_addr::interface_of(seen), Ok(None)) => Finding::warning(
                         "2377/tcp",
                         format!("manager at {address} sees this node at {seen}, not at {advertised}"),
-                        "there is NAT between them: other nodes cannot reply to this node's tunnel traffic",
+                        "remove the NAT between the nodes: replies to this node's VXLAN traffic cannot reach it",
                     ),
                     Some(_) | None => Finding::ok("2377/tcp", format!("manager at {address}")),
                 }];
                 if let Ok(node_state) = link.status(CALL_TIMEOUT).await
                     && node_state.renew
                 {
-                    let found = format!("manager at {address} wants this node's certificate renewed");
+                    let found = format!("manager at {address} requests renewal of this node's certificate");
                     let fix = "renewal is automatic; if this persists, see the daemon's log";
                     findings.push(Finding::warning("certificate", found, fix));
                 }
@@ -384,7 +385,7 @@ impl Doctor {
                 Liveness::Down => Finding::broken(
                     "7946/udp",
                     format!("{address} does not answer"),
-                    "is its daemon running, and is the port open between the nodes, in both directions?",
+                    "check that its daemon is running and the port is open in both directions",
                 ),
             };
             [udp, tcp(address).await]
@@ -400,7 +401,7 @@ impl Doctor {
         let until = Timestamp::try_from(own.not_after).map_or_else(|_| String::new(), |time| format!("{time:.0}"));
         // Renewal is due after four fifths of the validity period.
         if left < validity / 5 {
-            let fix = "see the daemon's log for why renewal fails; is a manager reachable?";
+            let fix = "renewal is overdue: check that a manager is reachable, and see the daemon's log";
             return Finding::broken("certificate", format!("expires {until}"), fix);
         }
         Finding::ok("certificate", format!("valid until {until}"))
@@ -422,8 +423,9 @@ async fn unbound(pins: Pins) -> Option<Finding> {
     let ports = || tables.services.keys().filter(|key| key.proto != 0);
     let dialled: BTreeSet<_> = ports().filter(|key| key.vni == 0).map(|key| key.port).collect();
     let port = u16::from_be_bytes(ports().find(|key| !dialled.contains(&key.port))?.port);
-    let fix = format!("label mesh.port.{port}.bind names no interface or address that this node publishes at");
-    Some(Finding::warning("published ports", format!("port {port} answers at no address of this node"), fix))
+    let fix =
+        format!("set the label mesh.port.{port}.bind to an interface or address on which this node publishes ports");
+    Some(Finding::warning("published ports", format!("port {port} is not bound to any address of this node"), fix))
 }
 
 async fn tcp(address: SocketAddr) -> Finding {
@@ -433,7 +435,7 @@ async fn tcp(address: SocketAddr) -> Finding {
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("no answer within {CALL_TIMEOUT:?}"),
     };
-    let fix = "is its daemon running, and is the port open between the nodes?";
+    let fix = "check that its daemon is running and the port is open between the nodes";
     Finding::broken("7946/tcp", format!("{address}: {why}"), fix)
 }
 
@@ -469,7 +471,7 @@ fn unreachable_node(node: &Node, why: &str) -> Finding {
         NodeState::Down => Finding::broken(
             "node",
             format!("down: {}", node.status.message),
-            "start its daemon, or run `meshctl doctor` there to check that it reaches the leader; if it is lost, `docker node rm`",
+            "start its daemon, or run `meshctl doctor` on it to check its connection to the leader; if it is permanently lost, run `docker node rm`",
         ),
         NodeState::Disconnected => Finding::broken("node", &node.status.message, "see its daemon's log"),
         NodeState::Ready | NodeState::Unknown => Finding::broken("node", why, "see its daemon's log"),
@@ -483,7 +485,7 @@ fn clock(leader: Timestamp, theirs: Timestamp) -> Finding {
     if skew <= MAX_CLOCK_SKEW {
         return Finding::ok("clock", "in sync with the leader");
     }
-    let found = format!("{:.1} s off the leader's", skew.as_secs_f64());
+    let found = format!("offset of {:.1} s from the leader", skew.as_secs_f64());
     Finding::warning("clock", found, "run NTP on all nodes (chrony, systemd-timesyncd)")
 }
 

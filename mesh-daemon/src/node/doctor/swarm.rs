@@ -11,7 +11,7 @@ use crate::store::Tables;
 /// Published ports that shadow host processes.
 pub(super) fn ports(view: &Tables) -> impl Iterator<Item = Finding> {
     let lines = listener::shadowed(view.services().iter().map(|it| &it.spec), view.nodes().iter().map(AsRef::as_ref));
-    let fix = "publish another port, or only at other addresses: label mesh.port.N.bind";
+    let fix = "publish another port, or bind it to other addresses with the label mesh.port.N.bind";
     lines.into_iter().map(move |line| Finding::warning("published ports", line, fix))
 }
 
@@ -24,8 +24,11 @@ pub(super) fn subnets(view: &Tables) -> Vec<Finding> {
     let covering =
         view.nodes().iter().find_map(|node| Some((node, node.subnets.iter().find(|route| covers(**route))?)));
     findings.extend(covering.map(|(node, route)| {
-        let found = format!("the route to {route} covers the address pool: networks use the ranges without a more specific route");
-        let fix = "tasks cannot reach hosts in those ranges: give networks a `--subnet` elsewhere, or the swarm a `--default-addr-pool`";
+        let found = format!(
+            "the route to {route} covers the address pool: networks use the ranges without a more specific route"
+        );
+        let fix =
+            "tasks cannot reach hosts in those ranges: choose other ranges with `--subnet` or `--default-addr-pool`";
         Finding { node: node.name().to_owned(), ..Finding::warning("address pool", found, fix) }
     }));
     for network in view.networks().iter() {
@@ -37,7 +40,7 @@ pub(super) fn subnets(view: &Tables) -> Vec<Finding> {
                 ..Finding::warning(
                     "networks",
                     format!(
-                        "{} has {}, which overlaps {route}: tasks cannot reach hosts in the overlap",
+                        "network {} ({}) overlaps the route to {route}: tasks cannot reach hosts in the overlap",
                         network.spec.annotations.name, subnet.subnet
                     ),
                     "recreate it with another `--subnet`; the ingress network can be recreated too",
@@ -54,8 +57,8 @@ pub(super) fn tunnels(reports: &[Report], silent: &[(String, IpAddr)]) -> Vec<Fi
     for to in reports {
         let finding = |finding: Finding| Finding { node: to.hostname.clone(), ..finding };
         let Some(heard) = &to.heard else {
-            let fix = "`meshctl datapath trace` may be running there, or the data path is not loaded yet";
-            findings.push(finding(Finding::warning("tunnels", "could not listen for probes", fix)));
+            let fix = "stop `meshctl datapath trace` on that node, or wait until its data path is loaded";
+            findings.push(finding(Finding::warning("tunnels", "failed to listen for VXLAN probes", fix)));
             continue;
         };
         let known = reports.iter().filter(|from| from.sent_to.contains(&to.vtep));
@@ -103,11 +106,11 @@ pub(super) fn esp(reports: &[Report], is_used: bool) -> Vec<Finding> {
         let sends = |from: &&Report| from.esp.is_some() && from.vtep != to.vtep && from.sent_to.contains(&to.vtep);
         let (good, lost): (Vec<_>, Vec<_>) = reports.iter().filter(sends).partition(|from| heard.contains(&from.vtep));
         let lost: Vec<_> = lost.iter().map(|from| format!("{} ({})", from.hostname, from.vtep)).collect();
-        let found = format!("not received from {}", lost.join(", "));
-        let fix = "networks with `--opt encrypted` need it: allow IP protocol 50 (ESP) between the nodes";
+        let found = format!("ESP probes not received from {}", lost.join(", "));
+        let fix = "allow IP protocol 50 (ESP) between the nodes; networks with `--opt encrypted` require it";
         let finding = match (good.len(), lost.is_empty()) {
             (0, true) => return None,
-            (good, true) => Finding::ok(CHECK, format!("received from all {good} other nodes")),
+            (good, true) => Finding::ok(CHECK, format!("ESP probes received from all {good} other nodes")),
             (_, false) if is_used => Finding::broken(CHECK, found, fix),
             (_, false) => Finding::warning(CHECK, found, fix),
         };

@@ -38,7 +38,7 @@ fn every_pair_of_nodes_is_seen_in_both_directions() {
         row("node2", "tunnels", Level::Broken, "no probe received from node4 (192.0.2.4)"),
         row("node3", "tunnels", Level::Broken, "no probe received from node1 (192.0.2.1)"),
         row("node3", "tunnels", Level::Broken, "no probe received from node4 (192.0.2.4)"),
-        row("node4", "tunnels", Level::Warning, "could not listen for probes"),
+        row("node4", "tunnels", Level::Warning, "failed to listen for VXLAN probes"),
     ];
     assert_eq!(found, expected);
     let good = tunnels(&[report(1, Some(&[(2, 1514)])), report(2, Some(&[(1, 1518)]))], &[]);
@@ -57,9 +57,9 @@ fn who_does_not_get_esp_is_named_and_more_so_where_a_network_needs_it() {
     for (is_used, level) in [(false, Level::Warning), (true, Level::Broken)] {
         let found: Vec<_> = esp(&reports, is_used).into_iter().map(|finding| (finding.level, finding.found)).collect();
         let expected = [
-            (Level::Ok, "received from all 2 other nodes"),
-            (level, "not received from node1 (192.0.2.1)"),
-            (level, "not received from node1 (192.0.2.1), node2 (192.0.2.2)"),
+            (Level::Ok, "ESP probes received from all 2 other nodes"),
+            (level, "ESP probes not received from node1 (192.0.2.1)"),
+            (level, "ESP probes not received from node1 (192.0.2.1), node2 (192.0.2.2)"),
         ];
         assert_eq!(found, expected.map(|(level, found)| (level, found.to_owned())));
     }
