@@ -141,3 +141,17 @@ fn senseless_bodies_break_nothing() {
     }
     assert_eq!(manager.get("/services").status, 200);
 }
+
+#[test]
+fn a_small_body_is_awaited_even_if_the_request_fails() {
+    let manager = Manager::new();
+    let mut stream = UnixStream::connect(&manager.served.socket).unwrap();
+    stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    stream.write_all(b"POST /containers/none/start HTTP/1.1\r\nHost: d\r\nContent-Length: 2\r\n\r\n").unwrap();
+    // By now a server that does not wait has responded and closed the connection.
+    assert_eq!(manager.post("/containers/none/start", &serde_json::json!({})).status, 404);
+    stream.write_all(b"{}GET /_ping HTTP/1.1\r\nHost: d\r\nConnection: close\r\n\r\n").unwrap();
+    let mut responses = String::new();
+    stream.read_to_string(&mut responses).unwrap();
+    assert!(responses.starts_with("HTTP/1.1 404") && responses.contains("HTTP/1.1 200"), "{responses}");
+}

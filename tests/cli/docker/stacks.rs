@@ -202,3 +202,22 @@ fn an_added_secret_replaces_the_one_at_its_target() {
     let secrets = service[0]["Spec"]["TaskTemplate"]["ContainerSpec"]["Secrets"].as_array().unwrap();
     assert!(secrets.len() == 1 && secrets[0]["SecretName"] == "next", "{secrets:?}");
 }
+
+#[test]
+fn an_ordered_stack_keeps_its_digests_while_the_registry_is_down() {
+    require_docker();
+    let folder = tempfile::tempdir().unwrap();
+    let served = swarm(folder.path());
+    let meshctl = harness::program("meshctl").unwrap();
+    let file = "services:\n  a: {image: 'app:1'}\n  b: {image: 'app:1', depends_on: {a: {condition: service_completed_successfully, required: false}}}";
+    let deploy = words("stack deploy --wait-timeout 1 -c - s");
+    let deploy = || must(&run(&meshctl, &served, folder.path(), &deploy, Some(file)), "deploy");
+    let digest = format!("sha256:{:064}", 1);
+    *served.cluster.images.lock().unwrap() =
+        ["app:1", "docker.io/library/app:1"].map(|name| (name.to_owned(), digest.clone())).into();
+    deploy();
+    served.cluster.images.lock().unwrap().clear();
+    deploy();
+    let images = words("service inspect -f {{.Spec.TaskTemplate.ContainerSpec.Image}} s_a s_b");
+    assert_eq!(must(&docker(&served, folder.path(), &images, None), "inspect"), format!("app:1@{digest}\n").repeat(2));
+}
