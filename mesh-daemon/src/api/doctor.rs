@@ -9,6 +9,6 @@ use super::Shared;
 use super::error::Error;
 use crate::doctor::Finding;
 
-pub(super) async fn examine(State(api): State<Arc<Shared>>) -> Result<Json<Vec<Finding>>, Error> {
+pub(super) async fn findings(State(api): State<Arc<Shared>>) -> Result<Json<Vec<Finding>>, Error> {
     Ok(Json(api.cluster.doctor().await?))
 }

@@ -53,7 +53,7 @@ fn swarm_routes() -> Router<Arc<Shared>> {
         .route("/swarm/update", post(swarm::update))
         .route("/swarm/unlockkey", get(swarm::unlock_key))
         .route("/swarm/unlock", post(swarm::unlock))
-        .route("/doctor", get(doctor::examine))
+        .route("/doctor", get(doctor::findings))
         .route("/swarm/backup", get(backup::save))
         .route("/swarm/restore", post(backup::restore))
         .route("/nodes", get(nodes::list))

@@ -227,14 +227,14 @@ async fn until_registered(member: &mut Member) -> Result<(), NodeError> {
     while !member.role.is_known() {
         match tokio::time::timeout_at(deadline, member.next()).await {
             Ok(event) => member.handle_event(event?).await?,
-            Err(_) => return is_awaited(member).await,
+            Err(_) => return check_manager_reachable(member).await,
         }
     }
     Ok(())
 }
 
 /// Fails unless a known manager still accepts connections: the join could never complete.
-async fn is_awaited(member: &Member) -> Result<(), NodeError> {
+async fn check_manager_reachable(member: &Member) -> Result<(), NodeError> {
     let answers = repair::other_manager(member.remotes.settings()).await.is_some();
     if answers { Ok(()) } else { Err(NodeError::NoManagerLeft { within: PROMOTION_TIMEOUT }) }
 }
@@ -254,7 +254,7 @@ async fn become_manager(member: &mut Member, advertise: std::net::SocketAddr) ->
             return Err(NodeError::Address(fault.why.clone().into()));
         }
     }
-    is_awaited(member).await?;
+    check_manager_reachable(member).await?;
     match &member.role.manager {
         Some(manager) if !manager.raft.was_contacted() => {
             Err(NodeError::NotReached { advertise, within: PROMOTION_TIMEOUT })

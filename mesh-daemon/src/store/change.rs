@@ -21,7 +21,7 @@ pub enum Change {
     /// Updates only a task's progress.
     Progress {
         /// The task's id.
-        id: Bits,
+        id: RawId,
         /// The expected version.
         seen: Version,
         /// The new progress.
@@ -32,7 +32,7 @@ pub enum Change {
         /// The object's kind.
         kind: Kind,
         /// The object's id.
-        id: Bits,
+        id: RawId,
         /// The expected version.
         seen: Version,
     },
@@ -41,7 +41,7 @@ pub enum Change {
         /// The object's kind.
         kind: Kind,
         /// The object's id.
-        id: Bits,
+        id: RawId,
         /// The expected version.
         seen: Version,
     },
@@ -49,15 +49,15 @@ pub enum Change {
 
 /// The 128 bits of any id. A hexadecimal string in JSON, whose numbers are limited to 64 bits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Bits(pub u128);
+pub struct RawId(pub u128);
 
-impl Serialize for Bits {
+impl Serialize for RawId {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&format_args!("{:x}", self.0))
     }
 }
 
-impl<'de> Deserialize<'de> for Bits {
+impl<'de> Deserialize<'de> for RawId {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = std::borrow::Cow::<'de, str>::deserialize(deserializer)?;
         u128::from_str_radix(&text, 16).map(Self).map_err(serde::de::Error::custom)

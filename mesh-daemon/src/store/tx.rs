@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::change::{Bits, Change};
+use super::change::{Change, RawId};
 use super::error::{Error, Rejection};
 use super::object::{AnyObject, Kind, Object};
 use super::state::Tables;
@@ -80,7 +80,7 @@ impl Tx {
         T::table_mut(&mut self.tables).take(id);
         let id = T::id_bits(id);
         match self.base_version(T::KIND, id) {
-            Some(seen) => self.record(Change::Remove { kind: T::KIND, id: Bits(id), seen }),
+            Some(seen) => self.record(Change::Remove { kind: T::KIND, id: RawId(id), seen }),
             None => {
                 self.changes.retain(|change| change.target() != (T::KIND, id));
                 Ok(())
@@ -100,7 +100,7 @@ impl Tx {
             return Ok(()); // written here, so its version is checked anyway
         }
         match self.base_version(T::KIND, id) {
-            Some(seen) => self.record(Change::Require { kind: T::KIND, id: Bits(id), seen }),
+            Some(seen) => self.record(Change::Require { kind: T::KIND, id: RawId(id), seen }),
             None => Ok(()),
         }
     }
@@ -141,7 +141,7 @@ impl Tx {
         let AnyObject::Task(task) = object else { return None };
         self.base.cluster().filter(|cluster| cluster.format >= format::PROGRESS)?;
         let before = self.base.tasks().get(task.id).filter(|before| task.is_progress_of(before))?;
-        let (id, progress) = (Bits(task.id.to_u128()), Box::new(task.progress()));
+        let (id, progress) = (RawId(task.id.to_u128()), Box::new(task.progress()));
         Some(Change::Progress { id, seen: before.meta.version, progress })
     }
 

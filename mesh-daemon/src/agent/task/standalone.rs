@@ -236,14 +236,14 @@ impl ContainerRunner<'_> {
             {
                 exit = runtime.shutdown(&id, grace);
             }
-            self.obey((command, reply)).await;
+            self.handle_request((command, reply)).await;
         }
     }
 
     /// Waits out the backoff after an exit. Fails with that exit if no restart is due.
     async fn until_restart(&mut self, exit: &Exit, uptime: Duration) -> Result<(), TaskOutcome> {
         if let Some(request) = self.deferred.take_if(|(command, _)| *command != RunCommand::Query) {
-            self.obey(request).await;
+            self.handle_request(request).await;
         }
         let mut due = Instant::now();
         if self.restarters.is_empty() {
@@ -269,13 +269,13 @@ impl ContainerRunner<'_> {
                 () = sleep_until(due) => return Ok(()),
             };
             if let Some(request) = request {
-                self.obey(request).await;
+                self.handle_request(request).await;
             }
         }
     }
 
     /// Executes a command for an active container.
-    async fn obey(&mut self, (command, reply): Request) {
+    async fn handle_request(&mut self, (command, reply): Request) {
         match command {
             RunCommand::Query | RunCommand::Release => self.reply(reply, RunPhase::Active),
             RunCommand::CancelRestarts => {

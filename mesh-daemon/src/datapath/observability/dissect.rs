@@ -172,7 +172,7 @@ pub fn build(packet: &Packet, (from, to): (Mac, Mac)) -> Vec<u8> {
 }
 
 /// Encapsulates a frame in VXLAN between two nodes.
-pub fn wrap(vni: u32, (from, to): (IpAddr, IpAddr), vxlan_port: u16, inner: &[u8]) -> Vec<u8> {
+pub fn encap(vni: u32, (from, to): (IpAddr, IpAddr), vxlan_port: u16, inner: &[u8]) -> Vec<u8> {
     let len = (size_of::<UdpHeader>() + size_of::<VxlanHeader>() + inner.len()) as u16;
     let vni = vni.to_be_bytes();
     let mut datagram = [0xc000u16.to_be_bytes(), vxlan_port.to_be_bytes(), len.to_be_bytes(), [0; 2]].concat();

@@ -272,6 +272,6 @@ impl ExplainContext<'_> {
         };
         let inner = dissect::build(&self.packet, (Mac::ROUTER, mac));
         let here = dissect::ip(config.vtep);
-        Ok(dissect::wrap(vni, (vtep, here), u16::from_be_bytes(config.vxlan_port), &inner))
+        Ok(dissect::encap(vni, (vtep, here), u16::from_be_bytes(config.vxlan_port), &inner))
     }
 }

@@ -28,7 +28,7 @@ fn a_frame_that_was_built_says_what_it_was_built_from() {
             assert_eq!((plain.packet, plain.macs, plain.vni), (Some(packet), Some((A, B)), None));
             for (from, to) in [("192.0.2.1", "192.0.2.2"), ("2001:db8::1", "2001:db8::2")] {
                 let ends = (from.parse().unwrap(), to.parse().unwrap());
-                let wrapped = Frame::read(&dissect::wrap(77, ends, 4789, &bytes), 4789);
+                let wrapped = Frame::read(&dissect::encap(77, ends, 4789, &bytes), 4789);
                 assert_eq!((wrapped.packet, wrapped.macs), (Some(packet), Some((A, B))));
                 assert_eq!((wrapped.tunnel, wrapped.vni), (Some(ends), Some(77)));
                 let flag = if proto == proto::TCP { "tcp syn" } else { "udp" };
@@ -43,7 +43,7 @@ fn a_frame_that_was_built_says_what_it_was_built_from() {
 fn a_frame_cut_off_anywhere_says_what_is_left() {
     let inner = dissect::build(&packet("10.0.0.1", "10.0.0.2", proto::TCP), (A, B));
     let ends = ("192.0.2.1".parse().unwrap(), "192.0.2.2".parse().unwrap());
-    let whole = dissect::wrap(77, ends, 4789, &inner);
+    let whole = dissect::encap(77, ends, 4789, &inner);
     for length in 0..whole.len() {
         let frame = Frame::read(&whole[..length], 4789);
         assert_eq!(frame.vni.is_some(), length >= 50, "{length}: {frame}");

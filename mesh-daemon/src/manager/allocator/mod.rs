@@ -90,7 +90,7 @@ struct Allocated {
 
 /// The owner of addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Holder {
+enum AddressOwner {
     Service(ServiceId),
     Task(TaskId),
 }
@@ -103,7 +103,7 @@ pub struct Allocator {
     subnets: Subnets,
     vnis: BTreeSet<Vni>,
     ports: Ports,
-    addresses: BTreeMap<Holder, Vec<(NetworkId, Cidr)>>,
+    addresses: BTreeMap<AddressOwner, Vec<(NetworkId, Cidr)>>,
 }
 
 impl Allocator {
@@ -127,10 +127,11 @@ impl Allocator {
         for service in services {
             let Some(endpoint) = &service.endpoint else { continue };
             allocator.ports.mark(service.id, &endpoint.ports);
-            allocator.hold(Holder::Service(service.id), endpoint.vips.iter().map(|vip| (vip.network_id, vip.address)));
+            allocator
+                .hold(AddressOwner::Service(service.id), endpoint.vips.iter().map(|vip| (vip.network_id, vip.address)));
         }
         for task in tasks.into_iter().filter(|task| holds_addresses(task)) {
-            allocator.hold(Holder::Task(task.id), addresses(&task.networks));
+            allocator.hold(AddressOwner::Task(task.id), addresses(&task.networks));
         }
         allocator
     }
@@ -158,7 +159,7 @@ impl Allocator {
     }
 
     /// Records exactly these addresses for `holder`.
-    fn hold(&mut self, holder: Holder, addresses: impl IntoIterator<Item = (NetworkId, Cidr)>) {
+    fn hold(&mut self, holder: AddressOwner, addresses: impl IntoIterator<Item = (NetworkId, Cidr)>) {
         let addresses: Vec<_> = addresses.into_iter().collect();
         for (network, cidr) in &addresses {
             self.subnets_with(*network, *cidr).for_each(|subnet| subnet.mark(cidr.address));
@@ -171,7 +172,7 @@ impl Allocator {
     }
 
     /// Releases the addresses of `holder`, except those in `stays`.
-    fn release(&mut self, holder: Holder, stays: &[(NetworkId, Cidr)]) {
+    fn release(&mut self, holder: AddressOwner, stays: &[(NetworkId, Cidr)]) {
         let has = self.addresses.remove(&holder).unwrap_or_default();
         let (stay, go): (Vec<_>, Vec<_>) = has.into_iter().partition(|address| stays.contains(address));
         self.free(&go);
@@ -277,7 +278,7 @@ impl Allocator {
         let old = has.cloned().unwrap_or_default();
         let most_tasks = old.most_tasks.max(tasks);
         let mut vips: Vec<_> = old.vips.iter().copied().filter(|vip| wanted.contains(&vip.network_id)).collect();
-        let holder = Holder::Service(service.id);
+        let holder = AddressOwner::Service(service.id);
         let stays: Vec<_> = old.vips.iter().map(|vip| (vip.network_id, vip.address)).collect();
         self.release(holder, &stays);
         let missing: Vec<_> =
@@ -343,7 +344,7 @@ impl Allocator {
                 addresses: Vec::new(),
             }));
         }
-        self.release(Holder::Task(task.id), &[]);
+        self.release(AddressOwner::Task(task.id), &[]);
         let mut attachments: Vec<NetworkAttachment> = Vec::new();
         for spec in wanted {
             match self.allocate_addresses(spec.network_id, &spec.addresses) {
@@ -360,13 +361,13 @@ impl Allocator {
                 }
             }
         }
-        self.hold(Holder::Task(task.id), addresses(&attachments));
+        self.hold(AddressOwner::Task(task.id), addresses(&attachments));
         Ok(attachments)
     }
 
     /// Follows the spec of a standalone container whose networks change. Its remaining attachments stay as they are.
     pub fn reallocate_task(&mut self, task: &Task) -> Result<Vec<NetworkAttachment>, AllocateError> {
-        let (holder, stored) = (Holder::Task(task.id), addresses(&task.networks));
+        let (holder, stored) = (AddressOwner::Task(task.id), addresses(&task.networks));
         self.release(holder, &stored);
         let (mut changed, mut given) = (task.clone(), Vec::new());
         changed.networks.retain(|has| task.spec.networks.iter().any(|spec| spec.network_id == has.network_id));
@@ -408,13 +409,13 @@ impl Allocator {
 
     /// Releases the addresses of a terminal or deleted task.
     pub fn free_task(&mut self, task: TaskId) {
-        self.release(Holder::Task(task), &[]);
+        self.release(AddressOwner::Task(task), &[]);
     }
 
     /// Releases the ports and VIPs of a deleted service.
     pub fn free_service(&mut self, service: ServiceId) {
         self.ports.release(service);
-        self.release(Holder::Service(service), &[]);
+        self.release(AddressOwner::Service(service), &[]);
     }
 
     /// Releases the subnets and VNI of a deleted network.

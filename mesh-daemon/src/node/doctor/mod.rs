@@ -89,7 +89,7 @@ struct Report {
 /// Runs the checks and streams the report to the requesting manager.
 pub(super) fn reported(doctor: Arc<Doctor>) -> Stream<Bytes> {
     let report = async move {
-        let report = doctor.examine(true).await;
+        let report = doctor.report(true).await;
         Ok(Bytes::from(serde_json::to_vec(&report).unwrap_or_default()))
     };
     futures_util::stream::once(report).boxed()
@@ -131,7 +131,7 @@ pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) ->
 impl Doctor {
     /// Checks this node and its connectivity to managers and members.
     pub(super) async fn check_local(&self) -> Vec<Finding> {
-        let mut findings = named(self.examine(false).await.findings, &self.hostname);
+        let mut findings = named(self.report(false).await.findings, &self.hostname);
         findings.push(Finding::warning(
             "scope",
             "only this node was checked",
@@ -142,7 +142,7 @@ impl Doctor {
 
     /// Local checks on a manager without a quorum: other nodes are only reachable through the leader.
     pub(super) async fn without_quorum(&self, why: &store::Error) -> Vec<Finding> {
-        let mut findings = self.examine(false).await.findings;
+        let mut findings = self.report(false).await.findings;
         let fix = if self.snapshot.is_removed() {
             "this node was removed from the swarm: run `docker swarm leave`, then join again"
         } else {
@@ -164,7 +164,7 @@ impl Doctor {
         let own = self.key_store.credentials().identity().node;
         let asked = view.nodes().iter().map(|node| async move {
             let asked =
-                if node.id == own { Ok(self.examine(true).await) } else { request_report(node.id, node_streams).await };
+                if node.id == own { Ok(self.report(true).await) } else { request_report(node.id, node_streams).await };
             (Arc::clone(node), asked, self.clock.now())
         });
         let answers = futures_util::future::join_all(asked).await;
@@ -199,7 +199,7 @@ impl Doctor {
         (findings, is_lost)
     }
 
-    async fn examine(&self, listens: bool) -> Report {
+    async fn report(&self, listens: bool) -> Report {
         let settings = self.remotes.settings();
         let port = settings.data_path_port.unwrap_or(DATA_PATH_PORT);
         let pins = self.pins.clone();

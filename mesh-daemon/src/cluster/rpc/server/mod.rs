@@ -119,7 +119,7 @@ impl Server {
             Some(Err(error)) => return tracing::debug!(%from, %error, "handshake failed"),
             None => return tracing::debug!(%from, "handshake timed out"),
         };
-        let Ok(peer) = self.identify(&tls) else {
+        let Ok(peer) = self.authenticate(&tls) else {
             return tracing::warn!(%from, "management connection refused: not a node certificate of this cluster");
         };
         let chain = tls.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
@@ -144,7 +144,7 @@ impl Server {
     }
 
     /// The peer's identity: Ok(None) without a certificate, an error if it is not a node of this cluster.
-    fn identify(&self, tls: &TlsStream<Box<dyn Socket>>) -> Result<Option<Peer>, ()> {
+    fn authenticate(&self, tls: &TlsStream<Box<dyn Socket>>) -> Result<Option<Peer>, ()> {
         let Some(leaf) = tls.get_ref().1.peer_certificates().and_then(<[_]>::first) else {
             return Ok(None);
         };
