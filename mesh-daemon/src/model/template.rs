@@ -2,16 +2,22 @@
 //!
 //! Supports a subset of Go's `text/template`: fields, functions and `if`. Anything else is an error, never a wrong expansion.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use crate::model::node::NodeDescription;
 use crate::model::task::Task;
 
-/// The fields available to templates.
+/// Maximum total size of the values in all templates of a task, including intermediate ones; beyond it the task is
+/// rejected. Nested `join`s grow exponentially.
+pub(super) const MAX_EXPANDED_BYTES: usize = 16 << 20;
+
+/// The fields available to the templates of one task.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TemplateContext {
     fields: BTreeMap<&'static str, String>,
     labels: BTreeMap<String, String>,
+    expanded_bytes: Cell<usize>,
 }
 
 impl TemplateContext {
@@ -29,7 +35,16 @@ impl TemplateContext {
             (".Task.Name", task.name()),
             (".Task.Slot", slot),
         ]);
-        Self { fields, labels: task.service_labels.clone() }
+        Self { fields, labels: task.service_labels.clone(), expanded_bytes: Cell::new(0) }
+    }
+
+    /// Counts bytes against [`MAX_EXPANDED_BYTES`].
+    fn charge(&self, bytes: usize) -> Result<(), String> {
+        self.expanded_bytes.set(self.expanded_bytes.get().saturating_add(bytes));
+        if self.expanded_bytes.get() > MAX_EXPANDED_BYTES {
+            return Err(format!("the templates of a task expand to more than {MAX_EXPANDED_BYTES} bytes"));
+        }
+        Ok(())
     }
 }
 
@@ -44,11 +59,11 @@ pub(crate) const NO_LOOKUP: Lookup<'static> =
 pub(crate) fn fill(text: &str, facts: &TemplateContext, lookup: Lookup<'_>) -> Result<String, String> {
     let value = |expression: &str| Expression { tokens: tokens(expression)?, facts, lookup }.evaluate();
     let mut filled = String::with_capacity(text.len());
-    // Per enclosing `if`: whether the current branch is active, and whether any branch was taken.
+    // Per enclosing `if`: whether the current branch and all around it are active, and whether any branch was taken.
     let mut around: Vec<(bool, bool)> = Vec::new();
     let mut rest = text;
     while let Some(action) = Action::next(rest)? {
-        let holds = around.iter().all(|(holds, _)| *holds);
+        let holds = around.last().is_none_or(|(holds, _)| *holds);
         if holds {
             filled.push_str(action.before);
         }
@@ -61,7 +76,7 @@ pub(crate) fn fill(text: &str, facts: &TemplateContext, lookup: Lookup<'_>) -> R
             }
             "else" => {
                 let (_, has_held) = around.pop().ok_or("unexpected else without if")?;
-                let mut holds = !has_held && around.iter().all(|(holds, _)| *holds);
+                let mut holds = !has_held && around.last().is_none_or(|(holds, _)| *holds);
                 if let Some(condition) = condition.trim_start().strip_prefix("if ") {
                     holds = holds && value(condition)?.is_true();
                 }
@@ -237,16 +252,23 @@ impl Expression<'_> {
         }
         operands.extend(before);
         match (function, operands.as_slice()) {
-            (Some(Token::Word(name)), _) => self.call(&name, operands),
-            (_, [value]) => Ok(value.clone()),
+            (Some(Token::Word(name)), _) => self.charged(self.call(&name, operands)?),
+            (_, [value]) => self.charged(value.clone()),
             _ => Err("expected exactly one value".to_owned()),
         }
+    }
+
+    fn charged(&self, value: Value) -> Result<Value, String> {
+        if let Value::Text(text) = &value {
+            self.facts.charge(text.len())?;
+        }
+        Ok(value)
     }
 
     fn operand(&mut self, token: Token) -> Result<Value, String> {
         match token {
             Token::Quoted(text) => Ok(Value::Text(text)),
-            Token::Word(word) => self.field(&word),
+            Token::Word(word) => self.charged(self.field(&word)?),
             Token::Open => {
                 let value = self.pipeline()?;
                 self.next_if(|token| *token == Token::Close)
@@ -286,6 +308,8 @@ impl Expression<'_> {
             ("join", [_, ..]) => {
                 let mut texts = operands.into_iter().map(Value::text).collect::<Result<Vec<_>, _>>()?;
                 let between = texts.remove(0);
+                // Before the allocation.
+                self.facts.charge(between.len().saturating_mul(texts.len()))?;
                 Ok(Value::Text(texts.join(&between)))
             }
             _ => Err(format!("\"{function}\" has invalid arguments")),
@@ -299,7 +323,8 @@ mod tests {
 
     fn filled(text: &str) -> Result<String, String> {
         let fields = BTreeMap::from([(".Task.Slot", "3".to_owned()), (".Service.Name", "web".to_owned())]);
-        let facts = TemplateContext { fields, labels: BTreeMap::from([("tier".to_owned(), "front".to_owned())]) };
+        let labels = BTreeMap::from([("tier".to_owned(), "front".to_owned())]);
+        let facts = TemplateContext { fields, labels, ..TemplateContext::default() };
         let lookup = |function: &str, name: &str| match (function, name) {
             ("secret", "db") => Ok("pa}}ss".to_owned()),
             ("env", "SET") => Ok("x".to_owned()),
@@ -321,10 +346,26 @@ mod tests {
             (r#"{{ if env "SET" }}on{{ else }}off{{ end }}"#, "on"),
             (r#"{{ if env "NONE" }}{{ secret "none" }}{{ else if eq .Task.Slot "2" "3" }}b{{ else }}c{{ end }}"#, "b"),
             (r#"{{ if not (env "NONE") }}{{ if ne "a" "a" }}1{{ else }}2{{ end }}{{ end }}"#, "2"),
+            (r#"{{ if "" }}{{ if "a" }}1{{ else }}2{{ end }}{{ else }}3{{ end }}"#, "3"),
             (r#"{{ "SET" | env | eq "x" }} {{ join "," "a" "b" }} {{ or (env "NONE") "d" }}"#, "true a,b d"),
         ] {
             assert_eq!(filled(text).as_deref(), Ok(expected), "{text}");
         }
+    }
+
+    #[test]
+    fn nested_joins_do_not_grow_without_limit() {
+        let nested =
+            |depth| (0..depth).fold("`x`".to_owned(), |inner, _| format!("(join {inner}{})", " ``".repeat(11)));
+        assert_eq!(filled(&format!("{{{{ {} }}}}", nested(3))), Ok("x".repeat(1000)));
+        assert!(filled(&format!("{{{{ {} }}}}", nested(30))).unwrap_err().contains("expand to more than"));
+    }
+
+    #[test]
+    fn the_templates_of_a_task_share_one_limit() {
+        let (facts, secret) = (TemplateContext::default(), |_: &str, _: &str| Ok("s".repeat(1 << 20)));
+        let filled = (0..20).take_while(|_| fill(r#"{{ secret "a" }}"#, &facts, &secret).is_ok());
+        assert_eq!(filled.count(), 16);
     }
 
     #[test]
