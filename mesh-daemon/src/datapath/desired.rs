@@ -324,6 +324,7 @@ impl Desired {
         if self.node.vxlan_port == 0 {
             return Err(node("vxlan_port", "must not be 0"));
         }
+        self.node.ingress_vni.map_or(Ok(()), check_vni).map_err(|problem| node("ingress_vni", &problem))?;
         if self.node.secrets.iter().any(Secret::is_short) {
             return Err(node("secrets", "has a secret shorter than 32 characters"));
         }
@@ -361,9 +362,7 @@ impl Desired {
             if !names.insert(&network.name) {
                 return Err(wrong("name", format!("{:?} is the name of another network too", network.name)));
             }
-            if network.vni == 0 || network.vni >= 1 << 24 {
-                return Err(wrong("vni", format!("{} is not in 1..16777215", network.vni)));
-            }
+            check_vni(network.vni).map_err(|problem| wrong("vni", problem))?;
             if !vnis.insert(network.vni) {
                 return Err(wrong("vni", format!("{} is the identifier of another network too", network.vni)));
             }
@@ -499,6 +498,10 @@ impl<'a> DeclaredNames<'a> {
             Some(_) => Ok(()),
         }
     }
+}
+
+fn check_vni(vni: u32) -> Result<(), String> {
+    if (1..1 << 24).contains(&vni) { Ok(()) } else { Err(format!("{vni} is not in 1..16777215")) }
 }
 
 fn check_addresses<'a>(endpoint: &'a Endpoint, seen: &mut BTreeSet<(&'a str, IpAddr)>) -> Result<(), String> {

@@ -36,7 +36,9 @@ impl Subnet {
 
     /// As `ROUTES` has it.
     pub fn prefix(self) -> Prefix {
-        Prefix::new(addr(self.address), u32::from(self.bits))
+        let (address, bits) = (addr(self.address), u32::from(self.bits));
+        // The length of `::ffff:10.0.0.0/104` already counts the bits before the IPv4 address.
+        if self.address.is_ipv4() { Prefix::new(address, bits) } else { Prefix::of_bits(address, bits) }
     }
 
     /// Is the address one of it?

@@ -30,3 +30,14 @@ fn what_is_no_subnet_is_refused() {
         assert!(text.parse::<Subnet>().is_err(), "{text}");
     }
 }
+
+/// The kernel refuses a prefix of more than 128 bits, and that would stop every pass.
+#[test]
+fn an_ipv4_mapped_subnet_has_the_prefix_of_its_ipv4_subnet() {
+    let prefix = |text| Subnet::or_host(text).unwrap().prefix();
+    for (mapped, plain) in
+        [("::ffff:10.0.9.1", "10.0.9.1"), ("::ffff:10.0.9.0/120", "10.0.9.0/24"), ("::ffff:0:0/64", "::/64")]
+    {
+        assert_eq!(prefix(mapped), prefix(plain), "{mapped}");
+    }
+}

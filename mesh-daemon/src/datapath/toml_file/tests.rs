@@ -60,6 +60,13 @@ fn a_wrong_shape_is_refused_with_its_line() {
 }
 
 #[test]
+fn the_ingress_vni_fits_a_vxlan_header() {
+    for vni in ["0", "16777216"] {
+        refused("4096", vni, &["line 5: node.ingress_vni", "1..16777215"]);
+    }
+}
+
+#[test]
 fn a_contradiction_is_refused_with_line_and_field() {
     refused("uplinks = [\"eth0\"]", "uplinks = []", &["line 3: node.uplinks", "no interface"]);
     refused("name = \"b\"", "name = \"a\"", &["line 8: nodes[0].name", "another node"]);
