@@ -1,15 +1,17 @@
 //! Validates a layer's tar entry and decides how to extract it. Pure: `unpack` performs the action.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use tar::EntryType;
 
 /// Marks a file of a lower layer as removed (image-spec, layer.md).
-const WHITEOUT: &str = ".wh.";
+const WHITEOUT: &[u8] = b".wh.";
 /// Marks a directory whose lower content is hidden.
-const OPAQUE: &str = ".wh..wh..opq";
+const OPAQUE: &[u8] = b".wh..wh..opq";
 /// Prefix of other AUFS metadata, which is ignored.
-const AUFS: &str = ".wh..wh.";
+const AUFS: &[u8] = b".wh..wh.";
 /// The kernel's `PATH_MAX`.
 const PATH_BYTES: usize = 4096;
 
@@ -68,8 +70,8 @@ pub(super) fn decide(entry: &LayerEntry<'_>) -> Result<Action, &'static str> {
             _ => Err("the root must be a directory"),
         };
     };
-    if let Some(name) = name.to_str().filter(|name| name.starts_with(WHITEOUT)) {
-        return whiteout(&path, name);
+    if name.as_bytes().starts_with(WHITEOUT) {
+        return whiteout(&path, name.as_bytes());
     }
     match entry.kind {
         EntryType::Directory => Ok(Action::Directory(path)),
@@ -100,7 +102,7 @@ pub(super) fn decide(entry: &LayerEntry<'_>) -> Result<Action, &'static str> {
     }
 }
 
-fn whiteout(path: &Path, name: &str) -> Result<Action, &'static str> {
+fn whiteout(path: &Path, name: &[u8]) -> Result<Action, &'static str> {
     let parent = path.parent().unwrap_or(Path::new(""));
     if name == OPAQUE {
         return Ok(Action::Opaque(parent.to_owned()));
@@ -109,8 +111,8 @@ fn whiteout(path: &Path, name: &str) -> Result<Action, &'static str> {
         return Ok(Action::Skip);
     }
     match &name[WHITEOUT.len()..] {
-        "" | "." | ".." => Err("it is a whiteout without a file name"),
-        hidden => Ok(Action::Whiteout(parent.join(hidden))),
+        b"" | b"." | b".." => Err("it is a whiteout without a file name"),
+        hidden => Ok(Action::Whiteout(parent.join(OsStr::from_bytes(hidden)))),
     }
 }
 
@@ -129,11 +131,17 @@ fn inside(path: &Path) -> Result<PathBuf, &'static str> {
 }
 
 fn bounded(path: &Path) -> Result<(), &'static str> {
-    use std::os::unix::ffi::OsStrExt as _;
     let bytes = path.as_os_str().as_bytes();
     match bytes {
         _ if bytes.len() >= PATH_BYTES => Err("its name is too long"),
         _ if bytes.contains(&0) => Err("its name has a zero byte"),
         _ => Ok(()),
     }
+}
+
+#[test]
+fn a_whiteout_hides_a_name_that_is_not_utf8() {
+    let path = |bytes| Path::new(OsStr::from_bytes(bytes));
+    let entry = LayerEntry { kind: EntryType::Regular, path: path(b"a/.wh.caf\xe9"), link: None, device: None };
+    assert_eq!(decide(&entry), Ok(Action::Whiteout(path(b"a/caf\xe9").to_owned())));
 }

@@ -54,7 +54,13 @@ impl Lines {
 fn first_line(bytes: &[u8]) -> Option<usize> {
     let line = &bytes[..bytes.len().min(LINE_BYTES)];
     let end = line.iter().position(|byte| *byte == b'\n').map(|at| at + 1);
-    end.or((line.len() == LINE_BYTES).then_some(LINE_BYTES))
+    end.or_else(|| (line.len() == LINE_BYTES).then(|| LINE_BYTES - incomplete_character(line)))
+}
+
+/// The number of trailing bytes that start a UTF-8 character. On their own they would be stored as U+FFFD.
+fn incomplete_character(line: &[u8]) -> usize {
+    let last = line.utf8_chunks().last().map_or(&[][..], |chunk| chunk.invalid());
+    if str::from_utf8(last).is_err_and(|error| error.error_len().is_none()) { last.len() } else { 0 }
 }
 
 #[cfg(test)]
@@ -76,5 +82,14 @@ mod tests {
         ] {
             assert_eq!(first_line(bytes), length, "{} bytes", bytes.len());
         }
+    }
+
+    #[test]
+    fn a_long_line_is_not_split_inside_a_character() {
+        for (inside, length) in [(1, LINE_BYTES - 1), (3, LINE_BYTES - 3), (4, LINE_BYTES)] {
+            let line = "x".repeat(LINE_BYTES - inside) + "🕸 and more";
+            assert_eq!(first_line(line.as_bytes()), Some(length));
+        }
+        assert_eq!(first_line(&[0x80; LINE_BYTES]), Some(LINE_BYTES));
     }
 }
