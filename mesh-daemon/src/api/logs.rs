@@ -231,7 +231,9 @@ pub(super) fn options(params: &Params, now: Timestamp) -> Result<LogOptions, Err
 pub(super) fn instant(text: &str, now: Timestamp) -> Result<Timestamp, Error> {
     let invalid = || Error::bad(format!("invalid timestamp \"{text}\": expected Unix seconds, RFC 3339 or a duration"));
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
-    if let Ok(seconds) = seconds.parse::<i64>() {
+    if let Ok(seconds) = seconds.parse::<i64>()
+        && fraction.bytes().all(|byte| byte.is_ascii_digit())
+    {
         let digits: String = fraction.chars().chain(std::iter::repeat('0')).take(9).collect();
         let nanos = digits.parse().map_err(|_| invalid())?;
         return Timestamp::new(seconds, nanos).map_err(|_| invalid());
@@ -292,6 +294,12 @@ mod tests {
         for text in ["x", "-", "1.x"] {
             assert!(instant(text, now).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_point_is_followed_by_the_digits_of_a_time_or_a_duration() {
+        assert_eq!(instant("1.5h", Timestamp::UNIX_EPOCH).unwrap().as_second(), -5400);
+        assert!(instant("1.-5", Timestamp::UNIX_EPOCH).is_err());
     }
 
     #[test]
