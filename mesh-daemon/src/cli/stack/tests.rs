@@ -321,3 +321,18 @@ fn an_overridden_value_is_not_checked() {
     let later = "services: {a: {ports: !override ['80:80'], env_file: !reset null}}";
     assert_eq!(ports(&services(&[base, later]).unwrap()[0]), "80:80/tcp");
 }
+
+#[test]
+fn port_ranges_expand_to_a_bounded_number_of_ports() {
+    let text = format!("services: {{a: {{image: a, ports: [{}]}}}}", "1-4096,".repeat(17));
+    let refused = load(&[&text], &[]).unwrap().diagnostics.check().unwrap_err();
+    assert!(refused.ends_with("services.a.ports.16: the files have more than 65536 ports"), "{refused}");
+}
+
+#[test]
+fn an_anchor_has_any_number_of_aliases_but_a_bounded_expansion() {
+    let shared = String::from_iter((0..120).map(|number| format!("  s{number}: *a\n")));
+    assert_eq!(services(&[&format!("x-a: &a {{image: a}}\nservices:\n{shared}")]).unwrap().len(), 120);
+    let doubled = String::from_iter((0..40).map(|n| format!("x-{n}: &a{} [*a{n}, *a{n}]\n", n + 1)));
+    assert!(load(&[&format!("x-a: &a0 {}\n{doubled}", "a".repeat(1 << 16))], &[]).is_err());
+}

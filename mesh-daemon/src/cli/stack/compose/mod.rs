@@ -64,7 +64,12 @@ pub(super) fn load(
 ) -> Result<Stack, ComposeError> {
     let folder = absolute(folder)?;
     let diagnostics = Diagnostics::default();
-    let context = normalize::LoadContext { folder: &folder, environment: &environment, diagnostics: &diagnostics };
+    let context = normalize::LoadContext {
+        folder: &folder,
+        environment: &environment,
+        diagnostics: &diagnostics,
+        ports: 0.into(),
+    };
     let mut validator = validator::Validator { diagnostics: &diagnostics, ignored: BTreeSet::new() };
     let mut missing = BTreeSet::new();
     let mut merged: Option<Node> = None;

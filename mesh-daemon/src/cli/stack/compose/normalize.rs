@@ -1,5 +1,6 @@
 //! Normalisation: expands short syntax, reads `env_file` and resolves paths, so that later stages handle one form only.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -24,6 +25,8 @@ pub(super) struct LoadContext<'a> {
     pub(super) folder: &'a Path,
     pub(super) environment: &'a Environment,
     pub(super) diagnostics: &'a Diagnostics,
+    /// The number of ports so far.
+    pub(super) ports: Cell<usize>,
 }
 
 impl LoadContext<'_> {
@@ -167,7 +170,7 @@ fn service(service: &mut Map, path: &str, context: &LoadContext<'_>) {
         sources(service, key);
     }
     if let Some(ports) = service.get_mut("ports") {
-        ports::expand(ports, &format!("{path}.ports"), diagnostics);
+        ports::expand(ports, &format!("{path}.ports"), context);
     }
     if let Some(volumes) = service.get_mut("volumes")
         && let Value::List(items) = &mut volumes.value

@@ -1,19 +1,25 @@
 //! Normalises `ports` to the long syntax, with one entry per published port.
 
+use std::cell::Cell;
+
 use super::super::super::ports::short;
-use super::diagnostics::{ComposeError, Diagnostics};
+use super::diagnostics::ComposeError;
+use super::normalize::LoadContext;
 use super::spanned::{Map, Node, Value};
 
-pub(super) fn expand(ports: &mut Node, path: &str, diagnostics: &Diagnostics) {
+/// Maximum number of ports in all files, more than a node can publish. A range of a few bytes expands to megabytes.
+const MAX_PORTS: usize = 1 << 16;
+
+pub(super) fn expand(ports: &mut Node, path: &str, context: &LoadContext<'_>) {
     let Value::List(items) = &mut ports.value else { return };
     for (index, item) in std::mem::take(items).into_iter().enumerate() {
-        let entries =
-            entries(&item).map_err(|why| ComposeError::at(item.at_field("target"), format!("{path}.{index}: {why}")));
-        items.extend(diagnostics.recover(entries));
+        let entries = entries(&item, &context.ports)
+            .map_err(|why| ComposeError::at(item.at_field("target"), format!("{path}.{index}: {why}")));
+        items.extend(context.diagnostics.recover(entries));
     }
 }
 
-fn entries(item: &Node) -> Result<Vec<Node>, String> {
+fn entries(item: &Node, count: &Cell<usize>) -> Result<Vec<Node>, String> {
     let text = item.plain().or_else(|| short_form(item)).ok_or("target is required")?;
     let entry = |(published, target, protocol): (u16, u16, String)| {
         let mut map = item.map().cloned().unwrap_or_else(|| {
@@ -28,7 +34,12 @@ fn entries(item: &Node) -> Result<Vec<Node>, String> {
         }
         item.with_value(Value::Map(map))
     };
-    Ok(short(&text)?.into_iter().map(entry).collect())
+    let ports = short(&text)?;
+    count.set(count.get() + ports.len());
+    if count.get() > MAX_PORTS {
+        return Err(format!("the files have more than {MAX_PORTS} ports"));
+    }
+    Ok(ports.into_iter().map(entry).collect())
 }
 
 /// The address and ports of a long entry in short syntax, so that both follow the same rules.

@@ -121,9 +121,10 @@ pub(super) struct Document {
 /// Parses YAML. `name` is the file name for error messages.
 pub(super) fn parse(name: &str, text: &str) -> Result<Document, ComposeError> {
     let mut builder = TreeBuilder { file: name.into(), text, path: Vec::new(), resets: Vec::new() };
-    // As in the docker CLI, 0440 is octal and `yes` is a string.
+    // As in the docker CLI, 0440 is octal and `yes` is a string. Many services may share one anchor: what aliases
+    // expand to counts against the limits.
     let options = serde_saphyr::options! {
-        budget: serde_saphyr::budget! { max_nodes: MAX_NODES, max_events: 4 * MAX_NODES },
+        budget: serde_saphyr::budget! { max_nodes: MAX_NODES, max_events: 4 * MAX_NODES, enforce_alias_anchor_ratio: false },
         legacy_octal_numbers: true,
         strict_booleans: true,
         with_snippet: false,
