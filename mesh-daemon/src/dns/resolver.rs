@@ -135,7 +135,7 @@ impl Resolver {
 
     /// Resolves a message against the networks of `view`.
     pub(super) fn reply(&self, message: &[u8], view: &View, transport: Transport) -> Reply {
-        let Ok(request) = Message::from_vec(message) else {
+        let Some(request) = decode(message) else {
             add(&self.counters.malformed);
             return format_error(message).map_or(Reply::Nothing, Reply::Now);
         };
@@ -266,6 +266,16 @@ fn unanswered_code(request: &Message) -> ResponseCode {
     }
 }
 
+/// Decodes a message. hickory reserves memory for as many entries as the header announces, 50 MB for twelve bytes, so
+/// the counts are compared with the length first.
+fn decode(message: &[u8]) -> Option<Message> {
+    // RFC 1035 section 4.1: the shortest question, and the shortest record of each section.
+    const MIN_ENTRY_BYTES: [usize; 4] = [5, 11, 11, 11];
+    let counts = message.get(4..HEADER)?.as_chunks().0.iter().map(|count| usize::from(u16::from_be_bytes(*count)));
+    let announced: usize = counts.zip(MIN_ENTRY_BYTES).map(|(count, bytes)| count * bytes).sum();
+    (HEADER + announced <= message.len()).then(|| Message::from_vec(message).ok()).flatten()
+}
+
 fn encode(request: &Message, code: ResponseCode, records: Vec<Record>, transport: Transport) -> Reply {
     let mut answer = Message::response(request.metadata.id, request.metadata.op_code);
     answer.metadata.recursion_desired = request.metadata.recursion_desired;
@@ -306,7 +316,7 @@ fn format_error(message: &[u8]) -> Option<Vec<u8>> {
 
 /// Builds an error response.
 fn failure(message: &[u8], code: fn(&Message) -> ResponseCode) -> Option<Vec<u8>> {
-    let Ok(request) = Message::from_vec(message) else {
+    let Some(request) = decode(message) else {
         return header_only(message, ResponseCode::ServFail);
     };
     match encode(&request, code(&request), Vec::new(), Transport::Udp) {
