@@ -15,6 +15,7 @@ mod fixtures;
 mod flow_cache;
 mod flows;
 mod fragments;
+mod fuzz;
 mod hosts;
 mod icmp_errors;
 mod ingress;

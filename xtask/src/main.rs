@@ -15,6 +15,7 @@ mod conformance;
 mod demo;
 mod dist;
 mod drill;
+mod fuzz;
 mod host;
 mod kernel;
 mod reference;
@@ -39,6 +40,8 @@ enum Command {
     Demo(demo::Demo),
     /// Inject random faults and operations into a swarm under load, and check that it recovers.
     Drill(drill::Drill),
+    /// Fuzz the parsers with libFuzzer.
+    Fuzz(fuzz::Fuzz),
     /// Build packages, tarballs and their checksums.
     Dist(dist::Dist),
     /// Run the tests: all layers, or the ones named.
@@ -64,6 +67,7 @@ impl Command {
             Self::BuildEbpf(command) => command.run(),
             Self::Demo(command) => command.run(),
             Self::Drill(command) => command.run(),
+            Self::Fuzz(command) => command.run(),
             Self::Dist(command) => command.run(),
             Self::Test(command) => command.run(),
             Self::Kernel(command) => command.run(),

@@ -26,6 +26,8 @@ mod events;
 mod filters;
 mod find_object;
 mod firewall;
+#[cfg(test)]
+mod fuzz;
 mod images;
 mod json_cache;
 mod logs;

@@ -14,6 +14,8 @@ mod env_file;
 mod exec;
 mod firewall;
 mod formatter;
+#[cfg(test)]
+mod fuzz;
 mod help;
 mod image;
 mod info;

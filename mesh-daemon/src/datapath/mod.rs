@@ -16,6 +16,8 @@ pub mod facts;
 pub mod features;
 pub mod file_driver;
 mod flow_cache;
+#[cfg(test)]
+mod fuzz;
 mod gro_device;
 mod legacy;
 pub mod loader;

@@ -21,6 +21,8 @@ pub mod constraint;
 pub mod container;
 pub mod firewall;
 pub mod format;
+#[cfg(test)]
+mod fuzz;
 pub mod id;
 pub mod listener;
 pub mod local_network;

@@ -47,6 +47,16 @@ pub(crate) fn unpack(name: &str, folder: &Path) -> Result<()> {
     let depends = command::read(command::program("apt-cache").args(["depends", name]))?;
     let package = depends.lines().find_map(|line| line.trim().strip_prefix("Depends: "));
     let package = package.with_context(|| format!("apt cannot resolve the metapackage {name}"))?;
+    download(package, folder)
+}
+
+/// Unpacks a package into `folder`, without installing it.
+pub(crate) fn extract(package: &str, folder: &Path) -> Result<()> {
+    update()?;
+    download(package, folder)
+}
+
+fn download(package: &str, folder: &Path) -> Result<()> {
     fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
     command::run(apt_get().args(["--option=APT::Sandbox::User=root", "download", package]).current_dir(folder))?;
     let script = "dpkg-deb --extract *.deb . && rm *.deb";

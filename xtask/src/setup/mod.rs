@@ -9,7 +9,7 @@ mod packages;
 mod python;
 mod services;
 
-pub(crate) use apt::unpack;
+pub(crate) use apt::{extract, unpack};
 pub(crate) use packages::Purpose;
 pub(crate) use python::{ANSIBLE, ZIG};
 

@@ -26,6 +26,8 @@ mod broadcasts;
 mod config;
 mod detector;
 mod encryption;
+#[cfg(test)]
+mod fuzz;
 mod member;
 mod message;
 mod shared;

@@ -1,5 +1,6 @@
 //! Tests of the resolver, from query to response.
 
+mod fuzz;
 mod on_sockets;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -323,6 +324,21 @@ async fn the_servers_follow_a_file_that_is_missing_at_first() {
         std::fs::write(&path, format!("nameserver {server}\n")).unwrap();
         tokio::time::advance(super::resolv_conf::RELOAD_INTERVAL).await;
         assert_eq!(servers.current().await, [SocketAddr::new(ip(server), 53)]);
+    }
+}
+
+#[test]
+fn counts_beyond_the_length_of_a_message_reserve_no_memory() {
+    let (resolver, view) = (resolver(zone(), vec![]), View::new(vec![FRONT]));
+    for count_at in [4, 6, 8, 10] {
+        let mut message = question("web.", RecordType::A).to_vec().unwrap();
+        message[count_at..count_at + 2].fill(0xff);
+        let peak = mesh_fuzz::peak_heap_bytes(|| {
+            let Reply::Now(response) = resolver.reply(&message, &view, Transport::Udp) else { panic!("no response") };
+            assert_eq!(Message::from_vec(&response).unwrap().metadata.response_code, ResponseCode::FormErr);
+            assert!(resolver.refuse(&message).is_some());
+        });
+        assert!(peak < 64 << 10, "{peak} bytes");
     }
 }
 

@@ -9,6 +9,8 @@ mod content;
 mod credentials;
 mod digest;
 mod error;
+#[cfg(test)]
+mod fuzz;
 mod import;
 mod layer_entry;
 mod layers;

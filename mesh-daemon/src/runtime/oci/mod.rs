@@ -14,6 +14,8 @@ mod details;
 mod docker_layout;
 mod exec;
 mod exit_cache;
+#[cfg(test)]
+mod fuzz;
 mod lifecycle;
 mod logs;
 mod relaunch;

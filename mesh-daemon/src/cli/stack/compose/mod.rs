@@ -9,6 +9,8 @@
 
 mod depends_on;
 mod diagnostics;
+#[cfg(test)]
+mod fuzz;
 mod interpolation;
 mod lint;
 mod merge;

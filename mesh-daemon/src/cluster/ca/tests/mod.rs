@@ -1,6 +1,7 @@
 //! Unit tests of the CA, key files and encryption at rest.
 
 mod cipher;
+mod fuzz;
 mod key_files;
 mod root;
 mod root_rotation;
