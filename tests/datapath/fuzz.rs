@@ -92,8 +92,7 @@ fn is_valid(frame: &[u8]) -> bool {
         }
         _ => true,
     };
-    let text = describe(frame);
-    inner && !text.contains("BAD") && !text.contains("ends inside")
+    inner && !describe(frame).contains("BAD")
 }
 
 fn report(hook: Hook, frame: &[u8], outcome: &Outcome) -> String {
