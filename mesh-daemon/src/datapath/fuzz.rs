@@ -132,7 +132,7 @@ fn frames() -> Vec<Vec<u8>> {
             _ => panic!("two families"),
         }
         frames.extend([build(proto::TCP), build(proto::UDP), build(proto::IPV6_FRAGMENT), error]);
-        frames.push(dissect::wrap(4096, (src, dst), 4789, &build(proto::TCP)));
+        frames.push(dissect::encap(4096, (src, dst), 4789, &build(proto::TCP)));
     }
     frames
 }
@@ -145,7 +145,7 @@ fn packet_headers() {
         assert!(!traced.to_string().is_empty());
         if traced.vni.is_none() && frame.len() >= ETH_LEN {
             let ends = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
-            let tunnelled = Frame::read(&dissect::wrap(7, ends, 4789, frame), 4789);
+            let tunnelled = Frame::read(&dissect::encap(7, ends, 4789, frame), 4789);
             assert_eq!(tunnelled, Frame { tunnel: Some(ends), vni: Some(7), ..traced });
         }
         let Some(eth) = frame.read::<EthHeader>(0) else { return };
