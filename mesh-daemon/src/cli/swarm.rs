@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::{Subcommand, ValueEnum};
 
 use super::client::{Client, escape};
-use super::columns::{json, line, lines};
+use super::columns::{Listing, json, line, lines};
 use super::table::Output;
 use super::terminal::TerminalMode;
 use super::{batch, units};
@@ -481,7 +481,20 @@ fn restore(client: &Client, restore: &Restore) -> Result<()> {
     super::columns::warn(
         "WARNING: standalone containers that are newer than the backup stop; their files stay until `docker rm`",
     );
-    line(format!("Swarm restored: current node ({node}) is now its only manager."))
+    line(format!("Swarm restored: current node ({node}) is now its only manager."))?;
+    line("The join tokens and the keys of gossip and encrypted networks are new.".to_owned())?;
+    let mut known: Vec<types::Node> = client.get("/nodes").context("list the nodes of the restored swarm")?;
+    known.retain(|other| other.id != node);
+    if known.is_empty() {
+        return Ok(());
+    }
+    line(
+        "\nThese nodes are members again. Remove any that was removed after the backup: meshctl node rm --force ID\n"
+            .to_owned(),
+    )?;
+    let mut listing = Listing::new(["ID", "HOSTNAME", "ADDRESS"]);
+    known.into_iter().for_each(|other| listing.push([other.id, other.description.hostname, other.status.addr]));
+    listing.print()
 }
 
 fn unlock_key_of(client: &Client) -> Result<types::UnlockRequest> {

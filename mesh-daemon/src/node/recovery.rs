@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::manager::renewed;
 use super::settings::{KnownManager, Settings};
 use super::{Node, NodeError, State, listen_addr};
 use crate::api::{Init, Restore};
 use crate::cluster::backup::{self, BackupError};
-use crate::cluster::ca::{NodeFiles, UnlockKey};
+use crate::cluster::ca::{self, NodeFiles, UnlockKey};
 use crate::cluster::raft::{RaftMember, RecoveredState, Storage, StorageError};
 use crate::cluster::trust::{self, KeyStore};
 use crate::model::cluster::Cluster;
@@ -83,7 +84,8 @@ impl Node {
         let key_store = KeyStore::adopt(NodeFiles::new(self.context.paths.swarm()), joined, clock)?;
         let (epoch, key_store) = (rand::random(), Arc::new(key_store));
         let node = only_manager(own, raft_id, advertise, key_store.to_record());
-        self.amend(&recovered, &node).await?;
+        let now = self.context.clock.now();
+        self.amend(&recovered, |tx| keep_only_self(tx, &node, now).and_then(|()| replace_credentials(tx, now))).await?;
         let disk = self.open_log(&key_store).await?;
         blocking(move || Ok(recovered.begin(&disk, raft_id, RaftMember { node_id: own, addr: advertise }, epoch)?))
             .await?;
@@ -93,11 +95,14 @@ impl Node {
     }
 
     /// Edits the state before Raft starts; otherwise the leader would try to reach the lost managers.
-    async fn amend(&self, recovered: &RecoveredState, own: &Object) -> Result<(), NodeError> {
+    async fn amend(
+        &self,
+        recovered: &RecoveredState,
+        edit: impl Fn(&mut Tx) -> Result<(), crate::store::Error>,
+    ) -> Result<(), NodeError> {
         let replica = recovered.replica.clone();
         let store = Store::new(replica.clone(), Arc::new(Local::new(replica)), self.context.clock.clone());
-        let now = self.context.clock.now();
-        Ok(store.update(|tx| keep_only_self(tx, own, now)).await?)
+        Ok(store.update(edit).await?)
     }
 
     async fn recover(&self, key_store: &Arc<KeyStore>, own: NodeId, mut settings: Settings) -> Result<(), NodeError> {
@@ -107,7 +112,8 @@ impl Node {
         let disk = self.open_log(key_store).await?;
         let log = disk.clone();
         let recovered = blocking(move || Ok(RecoveredState::of_log(&log)?)).await?;
-        self.amend(&recovered, &only_manager(own, raft_id, addr, key_store.to_record())).await?;
+        let (node, now) = (only_manager(own, raft_id, addr, key_store.to_record()), self.context.clock.now());
+        self.amend(&recovered, |tx| keep_only_self(tx, &node, now)).await?;
         blocking(move || Ok(recovered.begin(&disk, raft_id, RaftMember { node_id: own, addr }, epoch)?)).await?;
         Ok(settings.save(&self.context.paths.settings())?)
     }
@@ -178,6 +184,20 @@ fn keep_only_self(tx: &mut Tx, own: &Object, now: jiff::Timestamp) -> Result<(),
     })
 }
 
+/// Replaces the join tokens and the gossip and IPsec keys: those of a backup may have been revoked since. Nodes
+/// authenticate by certificate, and receive the new keys in their session.
+fn replace_credentials(tx: &mut Tx, now: jiff::Timestamp) -> Result<(), crate::store::Error> {
+    let Some((id, mut root_ca)) = tx.cluster().map(|cluster| (cluster.id, cluster.root_ca.clone())) else {
+        return Ok(());
+    };
+    for role in [Role::Worker, Role::Manager] {
+        let rotated = ca::rotate_token(&mut root_ca, role);
+        rotated.map_err(|error| crate::store::Error::Refused(crate::report::chain(&error)))?;
+    }
+    let keys = renewed(&[], now).unwrap_or_default();
+    tx.modify::<Cluster>(id, |cluster| (cluster.root_ca, cluster.shared_keys) = (root_ca, keys))
+}
+
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
@@ -185,6 +205,25 @@ mod tests {
     use super::*;
     use crate::model::clock::Clock;
     use crate::model::id::ClusterId;
+
+    #[tokio::test]
+    async fn no_token_or_shared_key_of_a_backup_survives() {
+        let (now, store) = (Timestamp::UNIX_EPOCH, Store::local(Clock::new(|| Timestamp::UNIX_EPOCH)));
+        let mut before = Cluster::new(ClusterId::from_u128(1));
+        ca::rotate_token(&mut before.root_ca, Role::Worker).unwrap();
+        ca::rotate_token(&mut before.root_ca, Role::Manager).unwrap();
+        before.shared_keys = renewed(&renewed(&[], now).unwrap(), now + Duration::from_hours(13)).unwrap();
+        store.update(|tx| tx.create(before.clone())).await.unwrap();
+        store.update(|tx| replace_credentials(tx, now)).await.unwrap();
+        let after = Arc::clone(store.view().cluster().unwrap());
+        let roles = |of: &Cluster| {
+            let tokens = &of.root_ca.join_tokens;
+            [&tokens.worker, &tokens.manager].map(|token| ca::role_of_token(&after.root_ca, &token.parse().unwrap()))
+        };
+        assert_eq!((roles(&before), roles(&after)), ([None, None], [Some(Role::Worker), Some(Role::Manager)]));
+        assert_eq!(renewed(&after.shared_keys, now), None, "every subsystem has a key");
+        assert!(after.shared_keys.iter().all(|new| before.shared_keys.iter().all(|old| old.key != new.key)));
+    }
 
     #[tokio::test]
     async fn a_manager_stands_alone_whether_it_has_received_its_own_record_or_not() {

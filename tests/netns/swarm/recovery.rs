@@ -87,6 +87,8 @@ fn a_swarm_is_begun_again_from_its_backup_and_its_workers_come_by_themselves() {
     nodes.docker(0, &["service", "create", "-d", "-q", "--name", "late", IMAGE]).unwrap();
     let worker = harness::nodes::inside(&nodes.nodes[1].spaces().unwrap()).unwrap();
     let (root, id) = (nodes.docker(0, &["swarm", "ca"]).unwrap(), node_id(&nodes, 0));
+    let tokens = || ["worker", "manager"].map(|role| nodes.docker(0, &["swarm", "join-token", "-q", role]).unwrap());
+    let old_tokens = tokens();
 
     nodes.docker(0, &["swarm", "leave", "--force"]).unwrap();
     let address = nodes.nodes[0].host.ip4.to_string();
@@ -101,6 +103,9 @@ fn a_swarm_is_begun_again_from_its_backup_and_its_workers_come_by_themselves() {
     assert!(nodes.nodes[0].refused(&["node", "ls"]).unwrap().contains("This node is not a swarm manager"));
     let said = restore(&["--unlock"], &key);
     assert!(said.status.success(), "{said}");
+    let known = said.stdout.split_once("HOSTNAME").unwrap().1;
+    assert!(known.contains(&node_id(&nodes, 1)) && known.contains("node2") && !known.contains("node1"), "{said}");
+    assert!(tokens().iter().all(|token| !old_tokens.contains(token)));
 
     nodes
         .until("the worker is there again", |nodes| Ok(listed(nodes, 0)? == ["node1 Ready Leader", "node2 Ready"]))
