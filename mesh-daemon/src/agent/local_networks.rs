@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use super::bridge_network;
 use super::snapshot::{AgentSnapshot, lock};
-use super::{bridge_network, desired};
 use crate::model::assignment::{Backend, PeerNode};
 use crate::model::id::NetworkId;
 use crate::model::local_network::{LocalLink, LocalNetworks};
@@ -26,7 +26,7 @@ impl AgentSnapshot {
             let overlays = overlays.map(|(index, it)| (it.link.unwrap_or(index), Some(it.network_id), &it.addresses));
             let bridge = task.bridge_link().map(|number| (number, None, &linked.own));
             for (number, network, addresses) in overlays.chain(bridge) {
-                let link = LocalLink { mac: desired::mac(task.id, number), addresses: addresses.clone() };
+                let link = LocalLink { mac: task.id.mac(number), addresses: addresses.clone() };
                 local.links.insert((task.id, network), link);
             }
             local.ports.insert(task.id, linked.ports.clone());

@@ -501,7 +501,7 @@ fn veth_specs(config: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -
         let mut all = desired::veth_specs(assigned, &assignments, &facts)?;
         if let Some(number) = assigned.task.bridge_link().filter(|_| !addresses.is_empty()) {
             let task = assigned.task.id;
-            let (mac, alias) = (desired::mac(task, number), own.alias(&veth::host_name(task, number)));
+            let (mac, alias) = (task.mac(number), own.alias(&veth::host_name(task, number)));
             all.push(bridge_network::veth_spec(number, mac, addresses.to_vec(), alias, &facts.host));
         }
         all.sort_by_key(|veth_spec| veth_spec.number);

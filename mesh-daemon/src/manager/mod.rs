@@ -21,6 +21,7 @@ mod enforcer;
 pub mod orchestrator;
 pub mod scheduler;
 pub mod standalone;
+mod task_ids;
 #[cfg(test)]
 mod tests;
 
@@ -33,7 +34,7 @@ use crate::store::{Error, Rejection, Store, View, Watch, WatchEvent};
 
 use self::action::Action;
 pub use self::controller::{Controllers, Pass};
-pub use self::orchestrator::Ids;
+pub use self::task_ids::Ids;
 
 /// Changes within this time are handled in one pass.
 const DEBOUNCE: Duration = Duration::from_millis(5);

@@ -26,6 +26,7 @@ mod fuzz;
 pub mod id;
 pub mod listener;
 pub mod local_network;
+pub mod mac;
 pub mod meta;
 pub mod network;
 pub mod node;

@@ -1,5 +1,6 @@
 //! A table: the objects of one kind, indexed by id, name and secondary keys.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
@@ -63,8 +64,12 @@ impl<T: Object> Table<T> {
     pub fn by_id_prefix(&self, prefix: &str) -> impl Iterator<Item = &Arc<T>> {
         ids_with_prefix(prefix)
             .into_iter()
-            .flat_map(|(first, last)| self.objects.range(T::id_from(first)..=T::id_from(last)))
-            .map(|(_, object)| object)
+            .flat_map(|(first, last)| self.by_id_range(T::id_from(first)..=T::id_from(last)))
+    }
+
+    /// Objects whose id is in this range.
+    pub fn by_id_range(&self, ids: RangeInclusive<T::Id>) -> impl Iterator<Item = &Arc<T>> {
+        self.objects.range(ids).map(|(_, object)| object)
     }
 
     /// Objects with this secondary key.

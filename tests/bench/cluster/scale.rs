@@ -133,7 +133,7 @@ impl Fixture {
             let mut last = 0;
             let ids = Box::new(move || {
                 last += 1;
-                TaskId::from_u128(last)
+                TaskId::from_u128(last << 88)
             });
             let _ended = mesh_daemon::manager::lead(&leader, TERM, &clock(), ids).await;
             // The term lasts as long as its leader.

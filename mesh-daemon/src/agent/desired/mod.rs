@@ -34,6 +34,8 @@ pub(super) const INGRESS_VNI: u32 = 4095;
 const OVERHEAD: [u32; 2] = [50, 70];
 /// The data path recognises encrypted networks by the VNI that the allocator chose.
 const _: () = assert!(Vni::FIRST_ENCRYPTED.0 == esp::FIRST_VNI);
+/// Managers keep the gateway's address from tasks.
+const _: () = assert!(matches!(Mac::ROUTER.bytes, crate::model::mac::ROUTER));
 /// Docker's driver option for a network's MTU.
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
@@ -262,7 +264,7 @@ fn bridge_endpoint(
         network: bridge_network::NAME.to_owned(),
         node: facts.node.to_string(),
         link: Some(host_name(task, number)),
-        mac: Mac { bytes: mac(task, number) },
+        mac: Mac { bytes: task.mac(number) },
         addresses: linked.own.iter().map(|cidr| cidr.address).collect(),
         service: None,
         draining: false,
@@ -452,12 +454,12 @@ fn endpoints(
         let publishes = service.is_some_and(|service| services.get(&(service, network)) == Some(&true));
         let derives = linked.map_or(publishes && ipv6::is_missing(&backend.networks), |linked| linked.has_derived_ipv6);
         let derived = (derives && !known.spec.internal && !has_ipv6(assignments, network))
-            .then(|| ipv6::of_link(mac(backend.id, index)));
+            .then(|| ipv6::of_link(backend.id.mac(index)));
         into.push(Endpoint {
             network: network.to_string(),
             node: backend.node.to_string(),
             link,
-            mac: Mac { bytes: mac(backend.id, index) },
+            mac: Mac { bytes: backend.id.mac(index) },
             addresses: attachment.addresses.iter().map(|cidr| cidr.address).chain(derived).collect(),
             service: service.map(|service| service_name(service, network)),
             draining,
@@ -466,15 +468,6 @@ fn endpoints(
             weight: 1,
         });
     }
-}
-
-/// MAC address of a task's interface with this index. It holds 40 random bits of the task id, so that published tasks
-/// do not collide.
-pub(super) fn mac(task: TaskId, index: usize) -> [u8; 6] {
-    let [a, b, c, d, e, ..] = task.to_u128().to_be_bytes();
-    // Locally administered unicast (IEEE 802, section 8.2.2); the rest of the first octet holds the index.
-    let index = u8::try_from(index % 64).unwrap_or(0);
-    [index << 2 | 0x02, a, b, c, d, e]
 }
 
 /// The veths that a local task needs; none in the `host` network.
@@ -501,7 +494,7 @@ pub(super) fn veth_specs(
         };
         let addresses = attachment.addresses.clone();
         let number = attachment.link.unwrap_or(index);
-        let (mac, mtu) = (mac(assigned.task.id, number), mtu(network, facts));
+        let (mac, mtu) = (assigned.task.id.mac(number), mtu(network, facts));
         let (outside_mtu, link_mtu) = (mtu.min(facts.host.outside_mtu), mtu.max(facts.host.largest_mtu));
         Ok(Some(VethSpec { number, mac, addresses, gateways, mtu, outside_mtu, link_mtu, alias: None, is_pinned: false }))
     });

@@ -23,14 +23,12 @@ use self::restart::{Restarts, Start};
 use self::slot::{NodeFit, Slot, SlotId, node_fit};
 use self::update::Updates;
 use super::action::Action;
-use crate::model::id::{ServiceId, TaskId};
+use super::task_ids::{Ids, TaskIds};
+use crate::model::id::ServiceId;
 use crate::model::service::{Service, ServiceMode, UpdateOrder};
 use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Tables, template};
-
-/// Generates task ids.
-pub type Ids = Box<dyn FnMut() -> TaskId + Send>;
 
 /// In-memory state, lost on a change of leader.
 #[derive(Debug, Default)]
@@ -43,7 +41,7 @@ struct LeaderState {
 /// Decides which tasks there should be.
 pub struct Orchestrator {
     memory: LeaderState,
-    ids: Ids,
+    ids: TaskIds,
 }
 
 /// The result of planning one service.
@@ -65,14 +63,14 @@ impl Plan {
 struct Context<'a> {
     view: &'a Tables,
     memory: &'a mut LeaderState,
-    ids: &'a mut Ids,
+    ids: &'a mut TaskIds,
     now: Timestamp,
 }
 
 impl Context<'_> {
     /// Builds a new task for a slot.
     fn task(&mut self, service: &Service, slot_id: SlotId, desired: TaskState) -> Box<Task> {
-        let mut task = Task::new((self.ids)(), Some(service.id), template(service));
+        let mut task = Task::new(self.ids.draw(self.view, self.now), Some(service.id), template(service));
         task.spec_version = service.spec_version;
         task.service_name.clone_from(&service.spec.annotations.name);
         task.service_labels.clone_from(&service.spec.annotations.labels);
@@ -103,7 +101,7 @@ impl Orchestrator {
     /// Creates an orchestrator without history.
     #[must_use]
     pub fn new(ids: Ids) -> Self {
-        Self { memory: LeaderState::default(), ids }
+        Self { memory: LeaderState::default(), ids: TaskIds::new(ids) }
     }
 
     /// Plans the actions for one service.

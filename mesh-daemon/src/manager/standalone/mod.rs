@@ -9,6 +9,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 
 use super::action::Action;
+use super::task_ids::is_mac_taken;
 use crate::cluster::rpc::{Code, RpcError};
 use crate::model::format;
 use crate::model::id::{NodeId, TaskId};
@@ -197,8 +198,15 @@ fn check_quota(view: &Tables, node: NodeId, new: &Task) -> Result<(), Error> {
 
 /// Creates the task. Idempotent.
 fn make(tx: &mut Tx, node: NodeId, task: &Task) -> Result<(), Error> {
-    if tx.tasks().get(task.id).is_some() {
+    if owned_task(tx, node, task.id).is_ok() {
         return Ok(());
+    }
+    // The node chooses the id, and with it the address by which packets find the task.
+    if is_mac_taken(tx, task.id) {
+        return Err(Error::Refused(format!(
+            "the MAC address of task {} is in use: create the container again",
+            task.id
+        )));
     }
     check_quota(tx, node, task)?;
     let host = Network::host();

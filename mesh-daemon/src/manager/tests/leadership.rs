@@ -57,7 +57,7 @@ fn lead(proposer: impl FnOnce(Replica) -> Arc<dyn Proposer>, services: &[Service
         let mut next = 0;
         let ids = Box::new(move || {
             next += 1;
-            TaskId::from_u128(next)
+            task_id(next)
         });
         let led = tokio::time::timeout(Duration::from_secs(5), crate::manager::lead(&store, 1, &clock, ids)).await;
         assert!(led.is_err(), "it leads on");

@@ -238,11 +238,16 @@ fn at(milliseconds: i64) -> Timestamp {
     Timestamp::from_millisecond(milliseconds).unwrap()
 }
 
+/// An id with a MAC address of its own.
+const fn task_id(number: u128) -> TaskId {
+    TaskId::from_u128(number << 88)
+}
+
 fn controllers(first: u128) -> Controllers {
-    let mut next = first << 64;
+    let mut next = first << 24;
     Controllers::new(Box::new(move || {
         next += 1;
-        TaskId::from_u128(next)
+        task_id(next)
     }))
 }
 

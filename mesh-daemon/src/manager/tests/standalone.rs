@@ -130,7 +130,7 @@ fn a_port_that_a_service_has_on_all_nodes_is_no_containers() {
 fn those_of_one_node_have_a_share_of_the_store() {
     let mut world = with_networks();
     let large = |number: u128| {
-        let mut large = Standalone { id: TaskId::from_u128(100 + number), ..wanted("front", false) };
+        let mut large = Standalone { id: task_id(100 + number), ..wanted("front", false) };
         large.container.env = vec!["x".repeat(1_450_000)];
         ContainerRequest::Make(Box::new(large))
     };
@@ -153,7 +153,7 @@ fn a_stopped_container_gives_up_its_address_and_is_renewed_once() {
     ask(&mut world, 2, ContainerRequest::Make(Box::new(wanted("front", false)))).unwrap();
     let address = world.tasks()[0].networks[0].addresses[0];
     world.end(ID, TaskState::Complete);
-    let other = Standalone { id: TaskId::from_u128(8), networks: vec![front(&[address.address])], ..wanted("", false) };
+    let other = Standalone { id: task_id(8), networks: vec![front(&[address.address])], ..wanted("", false) };
     ask(&mut world, 1, ContainerRequest::Make(Box::new(other))).unwrap();
     for _ in 0..2 {
         change(&mut world, ContainerChange::Renew(0)).unwrap();
@@ -162,7 +162,7 @@ fn a_stopped_container_gives_up_its_address_and_is_renewed_once() {
     let task = view.tasks().get(ID).unwrap();
     assert_eq!((task.status.run, task.status.state), (1, TaskState::Ready));
     assert_ne!(task.networks[0].addresses[0], address);
-    assert_eq!(view.tasks().get(TaskId::from_u128(8)).unwrap().networks[0].addresses, [address]);
+    assert_eq!(view.tasks().get(task_id(8)).unwrap().networks[0].addresses, [address]);
 }
 
 #[test]
@@ -212,4 +212,39 @@ fn a_stopped_container_follows_a_network_that_was_created_again() {
     world.write(|tx| tx.create(new.clone()));
     change(&mut world, ContainerChange::Renew(0)).unwrap();
     assert_eq!(world.tasks()[0].spec.networks[0].network_id, new.id);
+}
+
+#[test]
+fn a_container_cannot_have_the_mac_of_another_task_or_of_the_gateway() {
+    let mut world = with_networks();
+    world.with_service(replicas(1));
+    let make = |id| ContainerRequest::Make(Box::new(Standalone { id, ..wanted("front", false) }));
+    let of_service = world.running()[0].id;
+    // A repeated request succeeds.
+    for _ in 0..2 {
+        ask(&mut world, 1, make(ID)).unwrap();
+    }
+    let twin = |id: TaskId| TaskId::from_u128(id.to_u128() ^ 1 << 87);
+    for id in [of_service, twin(of_service), ID, twin(ID), task_id(0x42_6d65_7368)] {
+        let refused = ask(&mut world, 2, make(id)).unwrap_err().to_string();
+        assert!(refused.contains("MAC address"), "{refused}");
+    }
+    assert_eq!(world.tasks().len(), 2);
+}
+
+#[test]
+fn a_task_of_a_service_gets_another_id_if_its_mac_is_taken() {
+    let mut world = with_networks();
+    ask(&mut world, 1, ContainerRequest::Make(Box::new(wanted("front", false)))).unwrap();
+    // The container's address, the gateway's, and one address twice in the same pass.
+    let mut draws = [0, 0x42_6d65_7368, 5, 5, 6].into_iter().zip(100..);
+    world.controllers = Controllers::new(Box::new(move || {
+        let (mac, rest) = draws.next().unwrap();
+        TaskId::from_u128(task_id(mac).to_u128() | rest)
+    }));
+    world.controllers.resync(&world.store.view());
+    world.with_service(replicas(2));
+    let mut macs: Vec<_> = world.tasks().iter().map(|task| task.id.mac(0)[5]).collect();
+    macs.sort_unstable();
+    assert_eq!(macs, [0, 5, 6]);
 }
