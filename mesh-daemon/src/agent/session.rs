@@ -150,7 +150,7 @@ impl Session {
         let (up, sent) = mpsc::channel(SEND_QUEUE);
         let description = json(&*self.announcement.borrow_and_update());
         let (session, version) = (self.name.clone(), self.version);
-        let hello = Hello { description, session, version, fetches_payloads: true };
+        let hello = Hello { description, session, version, fetches_payloads: true, source: None };
         // Cannot fail: the queue is empty.
         let _queued = up.try_send(AgentMessage::Hello(hello));
         let sent = futures_util::stream::unfold(sent, |mut sent| async move { Some((sent.recv().await?, sent)) });

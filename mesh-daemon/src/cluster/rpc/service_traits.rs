@@ -143,6 +143,8 @@ pub struct Hello {
     pub version: u64,
     /// Whether the agent fetches secrets and configs itself. Otherwise their data is sent with each task.
     pub fetches_payloads: bool,
+    /// The address that the connection comes from. It is not transmitted: the server sets it.
+    pub source: Option<std::net::IpAddr>,
 }
 
 /// A session message from manager to agent.

@@ -8,6 +8,7 @@
 
 mod assignments;
 mod chunks;
+mod claims;
 mod feed;
 mod liveness;
 mod payloads;
@@ -17,11 +18,12 @@ mod status_updates;
 mod tests;
 
 use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{RwLock, mpsc, watch};
 use tokio::time::Instant;
 
 use self::assignments::AssignmentSet;
@@ -78,6 +80,8 @@ struct SessionState {
     /// Distinguishes successive sessions of a node.
     number: u64,
     connected: bool,
+    /// The address that it comes from.
+    source: Option<IpAddr>,
     last_seen: Instant,
     applied: u64,
     invite: mpsc::Sender<ManagerMessage>,
@@ -97,6 +101,8 @@ struct Inner {
     changed: watch::Sender<u64>,
     sessions: Mutex<Sessions>,
     drains: Mutex<HashMap<TaskId, Instant>>,
+    /// Held while an announcement is judged and stored; exclusively if it claims an address.
+    claims: RwLock<()>,
 }
 
 /// Cluster state sent to all nodes besides assignments. It is built once per change and keeps its `Arc` while equal, so
@@ -179,6 +185,7 @@ impl Dispatcher {
             changed: watch::Sender::new(0),
             sessions: Mutex::default(),
             drains: Mutex::default(),
+            claims: RwLock::default(),
         };
         Self { inner: Arc::new(inner), relays }
     }
@@ -306,7 +313,7 @@ impl rpc::Dispatcher for Dispatcher {
             // A leader deposed during a partition must refuse its own agent, which then finds the new leader.
             inner.store.fresh_view().await.map_err(|_| inner.not_leading())?;
         }
-        inner.announce(from.node, announcement).await?;
+        inner.announce(from.node, announcement, hello.source).await?;
         inner.assignment_set().start_term(term);
         let (invite, invitations) = mpsc::channel(MAX_INVITATIONS);
         let number = {
@@ -314,7 +321,14 @@ impl rpc::Dispatcher for Dispatcher {
             sessions.last += 1;
             let number = sessions.last;
             // Received does not mean applied: wait for the node's acknowledgement.
-            let live = SessionState { number, connected: true, last_seen: Instant::now(), applied: 0, invite };
+            let live = SessionState {
+                number,
+                connected: true,
+                source: hello.source,
+                last_seen: Instant::now(),
+                applied: 0,
+                invite,
+            };
             sessions.of.insert(from.node, live);
             number
         };
@@ -499,8 +513,6 @@ impl Inner {
             sessions.unreached_at = Some(Instant::now());
         }
         let is_unreached = sessions.unreached_at.is_some_and(|at| at.elapsed() < RECONNECT_TIMEOUT);
-        let there = view.nodes().iter().filter(|node| sessions.of.get(&node.id).is_some_and(|live| live.connected));
-        let addresses: BTreeSet<_> = there.filter_map(|node| node.gossip_addr).collect();
         let verdict = view.nodes().iter().filter_map(|node| {
             let live = sessions.of.get(&node.id);
             // Ignore heartbeats from an earlier term of this manager: the silence since then means nothing.
@@ -516,13 +528,7 @@ impl Inner {
             };
             // The leader is up, however late its own agent's heartbeats are.
             let leads = node.manager.as_ref().is_some_and(|manager| manager.leader);
-            // A host that lost its state rejoins under a new id, and answers probes for the old one too.
-            let is_replaced =
-                !heartbeats.connected && node.gossip_addr.is_some_and(|address| addresses.contains(&address));
-            let verdict = if is_replaced {
-                let replaced = (NodeState::Down, "another node has joined at its address");
-                (node.status.state != NodeState::Down).then_some(replaced)
-            } else if is_unreached && presence.alive.contains(&node.id) {
+            let verdict = if is_unreached && presence.alive.contains(&node.id) {
                 evaluate(node, heartbeats).map(evaluate_isolated).filter(|(state, _)| *state != node.status.state)
             } else {
                 evaluate(node, heartbeats)

@@ -154,7 +154,8 @@ impl Session {
                 self.outbox.push_back(ManagerMessage::StatusesTaken(batch));
             }
             AgentMessage::Description(body) => {
-                self.inner.announce(self.node, status_updates::description(&body)?).await?
+                let source = self.inner.sessions().of.get(&self.node).and_then(|live| live.source);
+                self.inner.announce(self.node, status_updates::description(&body)?, source).await?;
             }
             AgentMessage::Unknown => tracing::debug!(node = %self.node, "skipping an unknown message from a node"),
             AgentMessage::Hello(_) => return Err(RpcError::new(Code::InvalidArgument, "duplicate Hello in a session")),

@@ -1,9 +1,14 @@
 //! Stores node descriptions and task statuses, limiting their size and rate per node.
 
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use tokio::time::Instant;
 
+use super::claims::{self, Claim, Grant, LiveSession};
+use super::liveness::RECENT_HEARTBEAT;
 use super::{Inner, MAX_STATUSES, session};
 use crate::cluster::rpc::{Code, RpcError};
 use crate::model::assignment::{Announcement, Report};
@@ -18,6 +23,9 @@ pub(super) const MAX_DESCRIPTION: usize = 256 << 10;
 /// Minimum time between description writes of one node.
 pub(super) const DESCRIPTION_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The result of a claim; the error is the reason for its refusal.
+type Verdict = Result<Grant, String>;
+
 /// Decodes a node's announcement.
 pub(super) fn description(body: &[u8]) -> Result<Announcement, RpcError> {
     if body.len() > MAX_DESCRIPTION {
@@ -28,40 +36,24 @@ pub(super) fn description(body: &[u8]) -> Result<Announcement, RpcError> {
 }
 
 impl Inner {
-    pub(super) async fn announce(&self, node: NodeId, announcement: Announcement) -> Result<(), RpcError> {
-        let now = self.clock.now();
-        let view = self.store.view();
-        let Some(there) = view.nodes().get(node) else {
-            return Err(RpcError::new(
-                Code::Unavailable,
-                format!("node {node} is not known to this manager, or not yet"),
-            ));
-        };
+    /// Stores an announcement that arrives from `source`, or the reason why its addresses are refused.
+    pub(super) async fn announce(
+        &self,
+        node: NodeId,
+        announcement: Announcement,
+        source: Option<IpAddr>,
+    ) -> Result<(), RpcError> {
+        let (now, there) = (self.clock.now(), self.registered(node)?);
         // Only new nodes are checked. Peers omit an existing node that they cannot reach.
         if there.vteps.is_empty() {
-            let others = view.nodes().iter().map(AsRef::as_ref);
-            Node::check_tunnels(&announcement.vteps, others)
+            Node::check_tunnels(&announcement.vteps, self.store.view().nodes().iter().map(AsRef::as_ref))
                 .map_err(|why| RpcError::new(Code::FailedPrecondition, why))?;
         }
-        let take = |node: &mut Node| {
-            node.description = Some(announcement.description.clone());
-            node.status.addr.clone_from(&announcement.addr);
-            node.vteps.clone_from(&announcement.vteps);
-            node.addresses.clone_from(&announcement.addresses);
-            node.subnets.clone_from(&announcement.subnets);
-            node.gossip_addr = announcement.gossip;
-            node.listens = announcement.listens;
-            node.salt = announcement.salt;
-            if node.status.state != NodeState::Ready {
-                node.status.state = NodeState::Ready;
-                node.status.message.clear();
-                node.status.since = Some(now);
-            }
-        };
-        let mut same = Node::clone(there);
-        take(&mut same);
-        if same == **there {
-            return Ok(());
+        let verdict = self.judge(&Claim { node: &there, announcement: &announcement, source });
+        let mut same = Node::clone(&there);
+        record(&mut same, &announcement, &verdict, now);
+        if same == *there {
+            return outcome(&verdict);
         }
         let turn = {
             let (mut sessions, now) = (self.sessions(), Instant::now());
@@ -69,7 +61,41 @@ impl Inner {
             std::mem::replace(next, now.max(*next) + DESCRIPTION_INTERVAL)
         };
         tokio::time::sleep_until(turn).await;
-        self.store.update(|tx| tx.modify::<Node>(node, take)).await.map_err(refused)
+        // A transaction conflicts only on the objects that it changes, so two nodes could both find an address free.
+        let shared = self.claims.read().await;
+        let is_new = Claim { node: &*self.registered(node)?, announcement: &announcement, source }.is_new();
+        let shared = (!is_new).then_some(shared);
+        let _exclusive = if shared.is_none() { Some(self.claims.write().await) } else { None };
+        let verdict = self.judge(&Claim { node: &*self.registered(node)?, announcement: &announcement, source });
+        let displaced = verdict.as_ref().map_or(&[][..], |grant| &grant.displaced);
+        let written = self.store.update(|tx| {
+            displaced.iter().try_for_each(|other| displace(tx, *other, now))?;
+            tx.modify::<Node>(node, |node| record(node, &announcement, &verdict, now))
+        });
+        written.await.map_err(refused)?;
+        // A heartbeat would make them ready again.
+        for other in displaced {
+            self.sessions().of.remove(other);
+        }
+        let message = message(&verdict);
+        if !message.is_empty() && message != there.status.message {
+            tracing::warn!(%node, hostname = announcement.description.hostname, "{message}");
+        }
+        outcome(&verdict)
+    }
+
+    fn registered(&self, node: NodeId) -> Result<Arc<Node>, RpcError> {
+        let unknown = || format!("node {node} is not known to this manager, or not yet");
+        self.store.view().nodes().get(node).cloned().ok_or_else(|| RpcError::new(Code::Unavailable, unknown()))
+    }
+
+    fn judge(&self, claim: &Claim<'_>) -> Verdict {
+        let (view, sessions) = (self.store.view(), self.sessions());
+        claim.judge(&view, |node| {
+            let live = sessions.of.get(&node)?;
+            (live.connected && live.last_seen.elapsed() < RECENT_HEARTBEAT)
+                .then_some(LiveSession { source: live.source })
+        })
     }
 
     pub(super) async fn report(&self, node: NodeId, report: Report) -> Result<(), RpcError> {
@@ -81,6 +107,59 @@ impl Inner {
             self.store.batch(term, &report.statuses, |tx, (task, status)| update_status(tx, node, *task, status));
         written.await.map_err(|(_, error)| refused(error))
     }
+}
+
+/// Writes an announcement into a node's record, as far as the verdict allows.
+fn record(node: &mut Node, announcement: &Announcement, verdict: &Verdict, now: Timestamp) {
+    node.status.message = message(verdict);
+    let Ok(grant) = verdict else {
+        claims::release(node, announcement);
+        // A new node gets its name, and shows as a problem at once. Another keeps its tasks until its heartbeat times out.
+        if node.description.is_none() {
+            node.description = Some(announcement.description.clone());
+            set_state(node, NodeState::Down, now);
+        }
+        return;
+    };
+    let is_ignored = |ip: &IpAddr| grant.ignored.iter().any(|(ignored, _)| *ignored == ip.to_canonical());
+    node.description = Some(announcement.description.clone());
+    node.status.addr.clone_from(&announcement.addr);
+    node.vteps.clone_from(&announcement.vteps);
+    node.addresses = announcement.addresses.iter().copied().filter(|ip| !is_ignored(ip)).collect();
+    node.subnets.clone_from(&announcement.subnets);
+    node.gossip_addr = announcement.gossip;
+    node.listens = announcement.listens;
+    node.salt = announcement.salt;
+    set_state(node, NodeState::Ready, now);
+}
+
+fn displace(tx: &mut Tx, node: NodeId, now: Timestamp) -> Result<(), Error> {
+    if tx.nodes().get(node).is_none_or(|node| node.status.state == NodeState::Down) {
+        return Ok(());
+    }
+    tx.modify::<Node>(node, |node| {
+        "another node has joined at its address".clone_into(&mut node.status.message);
+        set_state(node, NodeState::Down, now);
+    })
+}
+
+fn set_state(node: &mut Node, state: NodeState, now: Timestamp) {
+    if node.status.state != state {
+        (node.status.state, node.status.since) = (state, Some(now));
+    }
+}
+
+/// The node's status message: why it is refused, or the first address that is ignored.
+fn message(verdict: &Verdict) -> String {
+    match verdict.as_ref().map(|grant| grant.ignored.first()) {
+        Ok(None) => String::new(),
+        Ok(Some((ip, holder))) => format!("its address {ip} is ignored: it belongs to node {holder}"),
+        Err(why) => format!("the node is refused: {why}"),
+    }
+}
+
+fn outcome(verdict: &Verdict) -> Result<(), RpcError> {
+    if verdict.is_ok() { Ok(()) } else { Err(RpcError::new(Code::FailedPrecondition, message(verdict))) }
 }
 
 /// Applies a status if the task is on this node and the transition is allowed. An unchanged state keeps its timestamp,

@@ -135,12 +135,13 @@ impl proto::dispatcher_server::Dispatcher for DispatcherService {
         request: Request<Streaming<proto::AgentMessage>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
         let peer = any_node(&request)?;
+        let source = caller(&request)?.from.ip().to_canonical();
         let mut up = convert::decode_stream::<_, AgentMessage>(request.into_inner());
-        let first = up.next().await.transpose()?;
-        if !matches!(first, Some(AgentMessage::Hello(_))) {
+        let Some(AgentMessage::Hello(mut hello)) = up.next().await.transpose()? else {
             return Err(RpcError::new(Code::InvalidArgument, "the first message of a session must be Hello").into());
-        }
-        let up = futures_util::stream::iter(first.map(Ok)).chain(up).boxed();
+        };
+        hello.source = Some(source);
+        let up = futures_util::stream::iter([Ok(AgentMessage::Hello(hello))]).chain(up).boxed();
         let down = self.0.session(peer, up).await?;
         Ok(Response::new(down.map(|message| message.map(Into::into).map_err(Into::into)).boxed()))
     }

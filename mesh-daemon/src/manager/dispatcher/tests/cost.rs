@@ -151,7 +151,7 @@ async fn what_one_node_makes_managers_keep_and_write_is_bounded() {
 
     let begun = tokio::time::Instant::now();
     for number in 0..=10 {
-        dispatcher.inner.announce(node_id(2), at(number.to_string())).await.unwrap();
+        dispatcher.inner.announce(node_id(2), at(number.to_string()), None).await.unwrap();
     }
     assert!(begun.elapsed() >= 10 * DESCRIPTION_INTERVAL);
 

@@ -1,3 +1,4 @@
+mod claims;
 mod cost;
 
 use std::collections::BTreeMap;
@@ -161,7 +162,8 @@ fn connect() -> rpc::Stream<AgentMessage> {
 
 fn connect_with(announcement: &Announcement) -> rpc::Stream<AgentMessage> {
     let description = serde_json::to_vec(announcement).unwrap().into();
-    let hello = AgentMessage::Hello(Hello { description, ..Hello::default() });
+    let source = announcement.gossip.map(|at| at.ip());
+    let hello = AgentMessage::Hello(Hello { description, source, ..Hello::default() });
     futures_util::stream::iter([Ok(hello)]).chain(futures_util::stream::pending()).boxed()
 }
 
