@@ -1,5 +1,6 @@
 # Members may use the API socket, like those of the docker group.
 getent group mesh >/dev/null || groupadd --system mesh
+getent group mesh-read >/dev/null || groupadd --system mesh-read
 if [ -d /run/systemd/system ]; then
     systemctl daemon-reload
 fi

@@ -19,6 +19,8 @@ mod meshctl;
 mod observability;
 mod preflight;
 #[cfg(test)]
+mod read_only;
+#[cfg(test)]
 mod remote_containers;
 #[cfg(test)]
 mod schema;

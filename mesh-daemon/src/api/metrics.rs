@@ -64,6 +64,8 @@ struct MetricsSnapshot {
     containers: BTreeMap<&'static str, u64>,
     /// Number of warnings on this node.
     warnings: u64,
+    /// Lost entries of the audit log, by log.
+    audit_lost: Vec<(&'static str, u64)>,
     /// Expiry of the node certificate in Unix seconds; None outside a swarm.
     certificate_end: Option<u64>,
     /// None unless this node is a manager.
@@ -157,6 +159,9 @@ const METRICS: &[Metric] = &[
         values.containers.iter().map(|(state, count)| (vec![*state], *count)).collect()
     }),
     gauge("mesh_warnings", &[], "Warnings about this node in `docker info`", |values| vec![(vec![], values.warnings)]),
+    counter("mesh_audit_entries_lost", &["log"], "Entries that the audit log could not write", |values| {
+        values.audit_lost.iter().map(|(log, count)| (vec![*log], *count)).collect()
+    }),
     gauge(
         "mesh_certificate_end_seconds",
         &[],
@@ -253,7 +258,15 @@ async fn collect(api: &Shared) -> Result<MetricsSnapshot, Error> {
     let warnings = u64::try_from(api.cluster.warnings().len()).unwrap_or(u64::MAX);
     let end = api.cluster.local().certificate_end;
     let certificate_end = end.and_then(|end| u64::try_from(end.as_second()).ok());
-    Ok(MetricsSnapshot { packets: api.cluster.counts().await?, containers, warnings, certificate_end, swarm })
+    let audit_lost = api.audit.as_ref().map(super::AuditLog::lost).unwrap_or_default();
+    Ok(MetricsSnapshot {
+        packets: api.cluster.counts().await?,
+        containers,
+        warnings,
+        audit_lost,
+        certificate_end,
+        swarm,
+    })
 }
 
 fn swarm(api: &Shared, view: &View) -> Swarm {

@@ -3,7 +3,7 @@
 //! # Usage
 //!
 //! 1. Implement [`Cluster`], which provides all that the API needs besides the store.
-//! 2. Call `Api::new(cluster)` once for the lifetime of the daemon, in a swarm or not.
+//! 2. Call `Api::new(cluster, audit)` once for the lifetime of the daemon, in a swarm or not.
 //! 3. Call `listen(path, "mesh")`, then run [`serve`] and [`Api::follow`] until the node stops.
 //!
 //! Every manager serves requests itself. It reads its replica after a read barrier ([`Store::fresh_view`]), and responds to
@@ -14,6 +14,8 @@
 //! `types` defines Docker's JSON, `convert` maps it to the model, and each resource has a module of handlers. If a Docker
 //! Engine runs the tasks, requests for containers, images and volumes are proxied to it.
 
+mod access;
+mod audit;
 mod auth;
 mod backup;
 mod body;
@@ -69,6 +71,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, broadcast, watch};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
+pub use access::Access;
+use access::Caller;
+pub use audit::AuditLog;
 use error::runtime_error;
 pub use error::{Code, Error};
 pub use server::{Listener, ServeError, check_unused, listen, listen_metrics, listen_remote, serve};
@@ -377,6 +382,8 @@ pub struct Api {
 /// State shared by all handlers.
 struct Shared {
     cluster: Arc<dyn Cluster>,
+    audit: Option<AuditLog>,
+    readers: access::ReaderLimits,
     events: events::Journal,
     execs: containers::Execs,
     remote_execs: remote_containers::Execs,
@@ -392,9 +399,11 @@ struct Shared {
 impl Api {
     /// Creates the API on top of a backend.
     #[must_use]
-    pub fn new(cluster: Arc<dyn Cluster>) -> Arc<Self> {
+    pub fn new(cluster: Arc<dyn Cluster>, audit: Option<AuditLog>) -> Arc<Self> {
         let shared = Arc::new(Shared {
             cluster,
+            audit,
+            readers: access::ReaderLimits::default(),
             events: events::Journal::default(),
             execs: containers::Execs::default(),
             remote_execs: remote_containers::Execs::default(),
@@ -407,15 +416,18 @@ impl Api {
     }
 
     /// Handles one request. Streams and upgrades continue after it returns.
-    pub async fn answer(&self, request: Request<Body>) -> Response<Body> {
-        router::answer(self, request).await
+    async fn answer(&self, caller: &Caller, request: Request<Body>) -> Response<Body> {
+        access::answer(&self.shared, caller, request, |request| router::answer(self, request)).await
     }
 
     /// Serves requests proxied by a manager until it disconnects. Only container and exec endpoints are allowed.
     pub async fn serve_manager(self: Arc<Self>, connection: impl Connection) {
         server::serve_http(connection, move |request| {
             let api = Arc::clone(&self);
-            async move { router::answer_manager(&api, request).await }
+            async move {
+                let next = |request| router::answer_manager(&api, request);
+                access::answer(&api.shared, &Caller::manager(), request, next).await
+            }
         })
         .await;
     }

@@ -14,8 +14,8 @@ use super::error::Error;
 use super::remote_containers::{self, ProxyTarget};
 use super::version::{self, Version};
 use super::{
-    Api, LocalNodeState, Shared, auth, backup, containers, doctor, engine, events, firewall, images, logs, metrics,
-    networks, nodes, secrets_configs, services, swarm, system, tasks, usage, volumes,
+    Api, LocalNodeState, Shared, audit, auth, backup, containers, doctor, engine, events, firewall, images, logs,
+    metrics, networks, nodes, secrets_configs, services, swarm, system, tasks, usage, volumes,
 };
 
 tokio::task_local! {
@@ -34,7 +34,7 @@ pub(super) fn is_stale() -> bool {
     STALE.try_with(Cell::get).unwrap_or(false)
 }
 
-/// All endpoints. The caller strips the version prefix, because axum runs middleware after routing.
+/// All endpoints; each needs a line in `access::routes`. The caller strips the version prefix, because axum runs middleware after routing.
 pub(super) fn routes(shared: Arc<Shared>) -> Router {
     Router::new()
         .merge(swarm_routes())
@@ -97,6 +97,7 @@ fn node_routes() -> Router<Arc<Shared>> {
         .route("/info", get(system::info))
         .route("/events", get(events::stream))
         .route("/metrics", get(metrics::text))
+        .route("/mesh/audit", get(audit::list))
         .route("/auth", post(auth::login))
         .route("/system/df", get(system::disk_usage))
         .route("/distribution/{*rest}", get(system::distribution))
@@ -226,7 +227,7 @@ fn set_path(request: &mut Request<Body>, path: &str) -> Result<(), Error> {
 }
 
 /// Sets the headers of every response, which clients use for version negotiation.
-fn set_common_headers(shared: &Shared, response: &mut Response<Body>) {
+pub(super) fn set_common_headers(shared: &Shared, response: &mut Response<Body>) {
     let mut put = |name: &'static str, value: &str| {
         if let Ok(value) = HeaderValue::from_str(value) {
             response.headers_mut().insert(HeaderName::from_static(name), value);

@@ -33,13 +33,16 @@ use tracing::{debug, warn};
 use super::error::Error;
 use super::raw_query::EscapedQueries;
 use super::tls::{PendingHandshake, Remote, RemoteError, TlsListener};
-use super::{Api, Connection};
+use super::{Access, Api, Caller, Connection, router};
 
 /// Maximum number of connections to the Unix socket; further ones wait in the backlog.
 const MAX_CONNECTIONS: usize = 2048;
 
 /// The limit for TCP, where peers are unauthenticated until the handshake completes.
 const MAX_REMOTE: usize = 512;
+
+/// The limit for each read-only listener. It leaves most file descriptors to clients with full access.
+const MAX_READERS: usize = 512;
 
 /// The limit for the metrics port. It is low because each scrape reads the eBPF maps.
 const MAX_SCRAPERS: usize = 16;
@@ -68,6 +71,12 @@ pub enum ServeError {
     /// Another process is listening on the socket.
     #[error("the socket {0} is in use by another process")]
     Taken(PathBuf),
+    /// Both sockets have one path.
+    #[error("--read-only-socket {0} is the socket with full access: choose another path")]
+    Shared(PathBuf),
+    /// The audit log's threads cannot be started.
+    #[error("start the audit log")]
+    Audit(#[source] io::Error),
     /// The socket cannot be bound.
     #[error("listen at {path}")]
     Listen {
@@ -100,7 +109,10 @@ pub enum ServeError {
 }
 
 /// A listening socket of the API.
-pub struct Listener(ListenerKind);
+pub struct Listener {
+    kind: ListenerKind,
+    access: Access,
+}
 
 enum ListenerKind {
     Unix(UnixListener),
@@ -117,10 +129,30 @@ enum Accepted {
 }
 
 impl Listener {
+    fn new(kind: ListenerKind) -> Self {
+        Self { kind, access: Access::Full }
+    }
+
+    /// Sets what its clients may do; by default everything.
+    #[must_use]
+    pub fn with_access(self, access: Access) -> Self {
+        Self { access, ..self }
+    }
+
+    /// Its name in log lines and warnings.
+    #[must_use]
+    pub fn name(&self) -> String {
+        match (self.address(), self.access) {
+            (Some(address), _) => format!("the API at {address}"),
+            (None, Access::Full) => "the Docker API".to_owned(),
+            (None, Access::Read | Access::ReadWithLogs) => "the read-only API".to_owned(),
+        }
+    }
+
     /// The bound address of a TCP listener, which shows the port that the kernel chose for port 0.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
-        match &self.0 {
+        match &self.kind {
             ListenerKind::Unix(_) => None,
             ListenerKind::Tcp(listener) => listener.address(),
             ListenerKind::Metrics(listener) => listener.local_addr().ok(),
@@ -128,7 +160,8 @@ impl Listener {
     }
 
     fn max_connections(&self) -> usize {
-        match self.0 {
+        match self.kind {
+            _ if self.access != Access::Full => MAX_READERS,
             ListenerKind::Unix(_) => MAX_CONNECTIONS,
             ListenerKind::Tcp(_) => MAX_REMOTE,
             ListenerKind::Metrics(_) => MAX_SCRAPERS,
@@ -136,7 +169,7 @@ impl Listener {
     }
 
     async fn accept(&self) -> io::Result<Accepted> {
-        match &self.0 {
+        match &self.kind {
             ListenerKind::Unix(listener) => Ok(Accepted::Unix(listener.accept().await?.0)),
             ListenerKind::Tcp(listener) => Ok(Accepted::Tcp(listener.accept().await?)),
             ListenerKind::Metrics(listener) => Ok(Accepted::Scraper(listener.accept().await?.0)),
@@ -149,7 +182,7 @@ impl Listener {
 /// # Errors
 /// The certificates or the key are invalid, or the port is in use.
 pub async fn listen_remote(remote: &Remote) -> Result<Listener, RemoteError> {
-    Ok(Listener(ListenerKind::Tcp(TlsListener::open(remote).await?)))
+    Ok(Listener::new(ListenerKind::Tcp(TlsListener::open(remote).await?)))
 }
 
 /// Listens on TCP for unauthenticated metrics scrapes.
@@ -158,7 +191,7 @@ pub async fn listen_remote(remote: &Remote) -> Result<Listener, RemoteError> {
 /// The port is in use, or the address is not local.
 pub async fn listen_metrics(address: SocketAddr) -> Result<Listener, ServeError> {
     let listener = TcpListener::bind(address).await;
-    Ok(Listener(ListenerKind::Metrics(listener.map_err(|source| ServeError::Metrics { address, source })?)))
+    Ok(Listener::new(ListenerKind::Metrics(listener.map_err(|source| ServeError::Metrics { address, source })?)))
 }
 
 /// Listens on `path`, accessible to root and, if it exists, `group`. Replaces a stale socket, but not one in use.
@@ -166,8 +199,11 @@ pub async fn listen_metrics(address: SocketAddr) -> Result<Listener, ServeError>
 /// # Errors
 /// The socket is in use, or cannot be created.
 pub fn listen(path: &Path, group: &str) -> Result<Listener, ServeError> {
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder).map_err(|source| ServeError::Folder { path: path.to_owned(), source })?;
+    if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty() && !folder.exists()) {
+        // The socket's own mode decides who may connect, whatever the umask.
+        let made =
+            fs::create_dir_all(folder).and_then(|()| fs::set_permissions(folder, fs::Permissions::from_mode(0o755)));
+        made.map_err(|source| ServeError::Folder { path: path.to_owned(), source })?;
     }
     let listen = |source| ServeError::Listen { path: path.to_owned(), source };
     check_unused(path)?;
@@ -182,7 +218,7 @@ pub fn listen(path: &Path, group: &str) -> Result<Listener, ServeError> {
     let listener = UnixListener::bind(&unnamed).map_err(listen)?;
     admit(&unnamed, group)?;
     fs::rename(&unnamed, path).map_err(listen)?;
-    Ok(Listener(ListenerKind::Unix(listener)))
+    Ok(Listener::new(ListenerKind::Unix(listener)))
 }
 
 /// Checks that no daemon is listening on `path`.
@@ -232,20 +268,20 @@ pub async fn serve(api: Arc<Api>, listener: impl Borrow<Listener>, stop: Cancell
     loop {
         while connections.try_join_next().is_some() {}
         let Some((accepted, permit)) = accept(listener, &permits, &stop).await else { break };
-        let (api, stop) = (Arc::clone(&api), stop.clone());
+        let (api, stop, access) = (Arc::clone(&api), stop.clone(), listener.access);
         connections.spawn(async move {
             match accepted {
                 Accepted::Unix(stream) => {
-                    let gone = hang_up(&stream);
-                    connection(api, stream, serve_full_api, gone, stop).await;
+                    let (caller, gone) = (Caller::of_socket(&stream, access), hang_up(&stream));
+                    connection(api, stream, Some(caller), gone, stop).await;
                 }
                 Accepted::Tcp(handshake) => {
-                    if let Some(stream) = handshake.admit().await {
-                        connection(api, stream, serve_full_api, std::future::pending(), stop).await;
+                    if let Some((stream, caller)) = handshake.admit(access).await {
+                        connection(api, stream, Some(caller), std::future::pending(), stop).await;
                     }
                 }
                 Accepted::Scraper(stream) => {
-                    connection(api, stream, |path| path == "/metrics", std::future::pending(), stop).await;
+                    connection(api, stream, None, std::future::pending(), stop).await;
                 }
             }
             drop(permit);
@@ -298,28 +334,25 @@ fn hang_up(stream: &UnixStream) -> impl Future<Output = ()> + use<> {
     }
 }
 
-/// Path filter that allows every endpoint.
-fn serve_full_api(_path: &str) -> bool {
-    true
-}
-
+/// Serves one connection. Without a caller it serves only the metrics.
 async fn connection(
     api: Arc<Api>,
     stream: impl Connection,
-    may_ask: fn(&str) -> bool,
+    caller: Option<Caller>,
     gone: impl Future<Output = ()>,
     stop: CancellationToken,
 ) {
     let only_reads = Arc::new(AtomicBool::new(false));
-    let asked = Arc::clone(&only_reads);
+    let (asked, caller) = (Arc::clone(&only_reads), caller.map(Arc::new));
     let answer = service_fn(move |request: Request<Incoming>| {
         asked.store(request.method() == Method::GET, Ordering::Relaxed);
-        let api = Arc::clone(&api);
+        let (api, caller, request) = (Arc::clone(&api), caller.clone(), request.map(Body::new));
         async move {
-            if !may_ask(request.uri().path()) {
-                return Ok::<_, Infallible>(Error::NoPage.into_response());
-            }
-            Ok(api.answer(request.map(Body::new)).await)
+            Ok::<_, Infallible>(match caller {
+                Some(caller) => api.answer(&caller, request).await,
+                None if request.uri().path() == "/metrics" => router::answer(&api, request).await,
+                None => Error::NoPage.into_response(),
+            })
         }
     });
     let connection = http().serve_connection(TokioIo::new(EscapedQueries::new(stream)), answer).with_upgrades();

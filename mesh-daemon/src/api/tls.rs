@@ -17,7 +17,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tracing::debug;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+use super::{Access, Caller};
 use crate::cluster::unauthenticated::{HandshakeLimit, HandshakePermit};
 
 /// Maximum number of pending handshakes, in total and per address. Half of the connections stay available to authenticated clients.
@@ -78,6 +80,9 @@ pub enum RemoteError {
         #[source]
         source: rustls::Error,
     },
+    /// The certificates of readers would open the API with full access.
+    #[error("the read-only API needs a client CA of its own, but --tlscacert also trusts the one in {}", .0.display())]
+    SharedCa(PathBuf),
     /// The port cannot be bound.
     #[error("listen at tcp://{address}")]
     Listen {
@@ -113,6 +118,22 @@ impl Remote {
     pub fn check(&self) -> Result<(), RemoteError> {
         config(self).map(drop)
     }
+
+    /// Checks that `full` trusts none of this listener's client CAs, directly or as their issuer.
+    ///
+    /// # Errors
+    ///
+    /// It does, or a file is missing or invalid.
+    pub fn check_apart_from(&self, full: &Self) -> Result<(), RemoteError> {
+        let (own, theirs) = (certificates("the client CA", &self.ca)?, certificates("the client CA", &full.ca)?);
+        let (own, theirs) = (parsed(&own), parsed(&theirs));
+        let is_trusted = |ca: &X509Certificate<'_>| {
+            let has_key = |root: &X509Certificate<'_>| root.public_key().raw == ca.public_key().raw;
+            let is_intermediate = ca.issuer() != ca.subject();
+            theirs.iter().any(|root| has_key(root) || (is_intermediate && root.subject() == ca.issuer()))
+        };
+        if own.iter().any(is_trusted) { Err(RemoteError::SharedCa(self.ca.clone())) } else { Ok(()) }
+    }
 }
 
 impl TlsListener {
@@ -144,14 +165,17 @@ impl TlsListener {
 
 impl PendingHandshake {
     /// Runs the TLS handshake. Returns None if it fails or times out.
-    pub(super) async fn admit(self) -> Option<TlsStream<TcpStream>> {
+    pub(super) async fn admit(self, access: Access) -> Option<(TlsStream<TcpStream>, Caller)> {
         let Self { stream, from, permit, acceptor } = self;
         // Best effort: the connection works without these options.
         let _ = stream.set_nodelay(true);
         let _ = setsockopt(&stream, sockopt::KeepAlive, &true);
         let _ = setsockopt(&stream, sockopt::TcpKeepIdle, &KEEPALIVE_IDLE_SECONDS);
         match permit.run(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-            Some(Ok(stream)) => Some(stream),
+            Some(Ok(stream)) => {
+                let caller = Caller::of_certificate(stream.get_ref().1.peer_certificates()?.first()?, from, access);
+                Some((stream, caller))
+            }
             Some(Err(error)) => {
                 debug!(%from, %error, "Docker API: TLS handshake failed");
                 None
@@ -168,6 +192,10 @@ fn certificates(what: &'static str, path: &Path) -> Result<Vec<CertificateDer<'s
     let pem = |source| RemoteError::Pem { what, path: path.to_owned(), source };
     let all: Vec<_> = CertificateDer::pem_file_iter(path).map_err(pem)?.collect::<Result<_, _>>().map_err(pem)?;
     if all.is_empty() { Err(RemoteError::Empty(path.to_owned())) } else { Ok(all) }
+}
+
+fn parsed<'a>(certificates: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a>> {
+    certificates.iter().filter_map(|der| Some(X509Certificate::from_der(der).ok()?.1)).collect()
 }
 
 fn config(remote: &Remote) -> Result<ServerConfig, RemoteError> {

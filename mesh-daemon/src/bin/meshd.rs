@@ -57,6 +57,18 @@ struct NodeArgs {
     socket: Option<PathBuf>,
     #[command(flatten)]
     remote: RemoteArgs,
+    /// Also serve a read-only Docker API on this socket; give it a directory of its own, for containers to mount.
+    #[arg(long, value_name = "PATH")]
+    read_only_socket: Option<PathBuf>,
+    /// Group for the read-only socket.
+    #[arg(long, value_name = "GROUP", default_value = "mesh-read")]
+    read_only_group: String,
+    /// Let clients of the read-only API fetch the logs of containers.
+    #[arg(long)]
+    read_only_logs: bool,
+    /// Size in MiB of the audit log, for changes and for refusals each (0 = no audit log).
+    #[arg(long, value_name = "MIB", default_value_t = 32)]
+    audit_log_size: u16,
     /// Address and port to serve /metrics on, without authentication (see docs/reference/metrics.md).
     #[arg(long, value_name = "ADDRESS:PORT")]
     metrics_addr: Option<SocketAddr>,
@@ -172,27 +184,37 @@ enum Command {
 
 /// Options for the Docker API over TCP, named as in dockerd.
 #[derive(clap::Args)]
+#[command(group(clap::ArgGroup::new("tcp").args(["api", "read_only_api"]).multiple(true)))]
 struct RemoteArgs {
     /// Also serve the Docker API on a TCP address (requires client certificates).
     #[arg(long, value_name = "tcp://ADDRESS:PORT", value_parser = tcp, requires_all = ["tlsverify", "tlscacert", "tlscert", "tlskey"])]
     api: Option<SocketAddr>,
+    /// Also serve a read-only Docker API on a TCP address (requires client certificates).
+    #[arg(long, value_name = "tcp://ADDRESS:PORT", value_parser = tcp, requires_all = ["read_only_tlscacert", "tlscert", "tlskey"])]
+    read_only_api: Option<SocketAddr>,
+    /// Trust certs of read-only clients signed only by this CA (PEM); it must differ from --tlscacert.
+    #[arg(long, value_name = "FILE", requires = "read_only_api")]
+    read_only_tlscacert: Option<PathBuf>,
     /// Use TLS and verify the remote (required with --api).
-    #[arg(long, requires = "api")]
+    #[arg(long, requires = "tcp")]
     tlsverify: bool,
     /// Trust certs signed only by this CA (PEM).
     #[arg(long, requires = "api")]
     tlscacert: Option<PathBuf>,
     /// Path to TLS certificate file (PEM).
-    #[arg(long, requires = "api")]
+    #[arg(long, requires = "tcp")]
     tlscert: Option<PathBuf>,
     /// Path to TLS key file (PEM).
-    #[arg(long, requires = "api")]
+    #[arg(long, requires = "tcp")]
     tlskey: Option<PathBuf>,
 }
 
 impl RemoteArgs {
-    fn remote(self) -> Option<Remote> {
-        Some(Remote { address: self.api?, ca: self.tlscacert?, cert: self.tlscert?, key: self.tlskey? })
+    /// The listener with full access, and the read-only one.
+    fn listeners(self) -> [Option<Remote>; 2] {
+        [(self.api, self.tlscacert), (self.read_only_api, self.read_only_tlscacert)].map(|(address, ca)| {
+            Some(Remote { address: address?, ca: ca?, cert: self.tlscert.clone()?, key: self.tlskey.clone()? })
+        })
     }
 }
 
@@ -270,7 +292,7 @@ async fn run(args: Args) -> Result<()> {
         Command::Datapath { desired: None, .. } => Ok(reconcile::remove(&pins).await?),
         Command::Node(args) if args.validate => Ok(node::validate(&args.config(pins))?),
         Command::Node(args) if args.print_socket => {
-            Ok(writeln!(std::io::stdout(), "{}", args.config(pins).socket.display())?)
+            Ok(writeln!(std::io::stdout(), "{}", args.config(pins).listeners.socket.display())?)
         }
         Command::Node(args) if args.clean => Ok(node::clean(args.config(pins)).await?),
         Command::Node(args) => {
@@ -287,8 +309,20 @@ async fn run(args: Args) -> Result<()> {
 
 impl NodeArgs {
     fn config(self, pins: Pins) -> node::Config {
+        let [remote, read_only_remote] = self.remote.listeners();
         node::Config {
-            socket: self.socket.unwrap_or_else(|| self.run.join("docker.sock")),
+            listeners: node::Listeners {
+                socket: self.socket.unwrap_or_else(|| self.run.join("docker.sock")),
+                remote,
+                read_only: node::ReadOnly {
+                    socket: self.read_only_socket,
+                    group: self.read_only_group,
+                    remote: read_only_remote,
+                    logs: self.read_only_logs,
+                },
+                metrics: self.metrics_addr,
+            },
+            audit_log_bytes: u64::from(self.audit_log_size) << 20,
             runtime: node::RuntimeChoice {
                 kind: self.runtime,
                 docker_host: self.docker_host,
@@ -301,8 +335,6 @@ impl NodeArgs {
                     certs_dir: Some(self.registry_certs),
                 },
             },
-            remote: self.remote.remote(),
-            metrics: self.metrics_addr,
             packets: node::DatapathConfig { pins, tc: self.tc, clock: seconds },
             generic_resources: self.node_generic_resource,
             root: self.root,

@@ -3,6 +3,7 @@
 //! Messages, columns and exit codes follow the docker CLI. Cluster commands use the Docker API at `DOCKER_HOST`; data
 //! path commands read this node's BPF maps through `datapath`.
 
+mod audit;
 mod batch;
 mod client;
 mod columns;
@@ -106,6 +107,8 @@ enum Command {
     Top(top::Args),
     /// Display system-wide information.
     Info(info::Args),
+    /// Show who changed what through this node's API.
+    Audit(audit::Args),
     /// Check this node or the whole swarm for problems and suggest fixes.
     Doctor(doctor::Args),
     /// Collect this node's state, versions and logs for a bug report, without secrets.
@@ -172,6 +175,7 @@ pub fn main() -> Result<()> {
         Command::Exec(args) => exec::run(&client()?, &args),
         Command::Top(args) => top::run(&client()?, &args),
         Command::Info(args) => info::run(&client()?, &args),
+        Command::Audit(args) => audit::run(&client()?, &args),
         Command::Doctor(args) => doctor::run(&client()?, &args),
         Command::Sysdump(args) => sysdump::run(client, &args),
         Command::Maps(args) => maps::run(args),

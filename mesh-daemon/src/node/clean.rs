@@ -13,11 +13,11 @@ use crate::runtime::{Runtime as _, RuntimeWithEvents, netns};
 ///
 /// If a daemon is running, or the container runtime is unavailable.
 pub async fn clean(config: Config) -> Result<(), NodeError> {
-    api::check_unused(&config.socket)?;
+    api::check_unused(&config.listeners.socket)?;
     let paths = Paths { root: config.root, run: config.run };
     // The DNS sockets that it hands over are no longer needed.
     drop(port_holder::take_over(&paths.port_holder()));
-    let Opened { runtime, .. } = runtime::open(&paths.root, &config.socket, &config.runtime, now).await?;
+    let Opened { runtime, .. } = runtime::open(&paths.root, &config.listeners.socket, &config.runtime, now).await?;
     machine(&paths, &RuntimeWithEvents::new(runtime), &config.packets.pins).await;
     Ok(())
 }

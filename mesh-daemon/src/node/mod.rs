@@ -16,6 +16,7 @@ mod handover;
 mod host;
 mod invitation;
 mod listen_addr;
+mod listeners;
 mod local_role;
 mod logs;
 mod manager;
@@ -43,7 +44,6 @@ mod unregistered;
 mod usage;
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
@@ -59,7 +59,7 @@ use self::registries::Registries;
 use self::relay::NodeStreams;
 use self::storage_fault::StorageFault;
 use crate::agent;
-use crate::api::{self, Api, Error, LocalNode, LocalNodeState};
+use crate::api::{self, Api, AuditLog, Error, LocalNode, LocalNodeState};
 use crate::cluster;
 use crate::cluster::ca::NodeFiles;
 use crate::cluster::trust::{KeyStore, LockedNode, Opened};
@@ -73,14 +73,13 @@ use crate::supervisor::{Component, Supervisor};
 
 pub use self::clean::clean;
 pub use self::error::NodeError;
+pub use self::listeners::{Listeners, ReadOnly};
 pub use self::preflight::validate;
 pub use self::runtime::{RuntimeChoice, RuntimeKind};
 pub use self::settings::PublishedAt;
 pub use crate::agent::DatapathConfig;
 pub use crate::api::Remote;
 
-/// The group whose members may use the socket.
-const GROUP: &str = "mesh";
 /// Readiness is reported to the service manager after this time, even without a data path.
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Upper limit of [`Config::absence`]: peers wait no longer.
@@ -97,12 +96,10 @@ pub struct Config {
     pub root: PathBuf,
     /// Directory for state that a reboot clears.
     pub run: PathBuf,
-    /// The socket of the Docker API.
-    pub socket: PathBuf,
-    /// Optional TCP listener of the Docker API.
-    pub remote: Option<Remote>,
-    /// Where metrics are served.
-    pub metrics: Option<SocketAddr>,
+    /// Where the Docker API and the metrics are served.
+    pub listeners: Listeners,
+    /// Size limit of each part of the audit log. Zero disables it.
+    pub audit_log_bytes: u64,
     /// Data path settings.
     pub packets: DatapathConfig,
     /// The container runtime.
@@ -215,7 +212,8 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
     let paths = Paths::make(&config)?;
     let _lock = preflight::lock(&config.root).await?;
     format::claim(&config.root)?;
-    let runtime::Opened { runtime, engine } = runtime::open(&config.root, &config.socket, &config.runtime, now).await?;
+    let runtime::Opened { runtime, engine } =
+        runtime::open(&config.root, &config.listeners.socket, &config.runtime, now).await?;
     let context = Arc::new(NodeContext {
         description: swarm::description(runtime.as_ref(), config.generic_resources),
         paths,
@@ -241,10 +239,10 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
     let (sends, node_streams) = watch::channel(None);
     let registries = Registries::default();
     let backend = ApiBackend { context: Arc::clone(&context), commands, local: node_state, node_streams, registries };
-    let api = Api::new(Arc::new(backend));
+    let api = Api::new(Arc::new(backend), audit_log(&config.root, config.audit_log_bytes)?);
     context.api.get_or_init(|| Arc::downgrade(&api));
     // Bind now and serve after `resume`, so that early clients wait instead of seeing a node without a swarm.
-    let listeners = listen(&config.socket, config.remote.as_ref(), config.metrics).await?;
+    let listeners = config.listeners.bind().await?;
     let mut serving = JoinSet::new();
     serving.spawn(follow(context.supervisor.clone(), Arc::clone(&api)));
     let mut part = context.supervisor.component("the swarm node");
@@ -254,7 +252,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
     for listener in listeners {
         serving.spawn(serve(node.context.supervisor.clone(), Arc::clone(&api), listener, stop.clone()));
     }
-    tracing::info!(socket = %config.socket.display(), "ready");
+    tracing::info!(socket = %config.listeners.socket.display(), "ready");
     let is_member = matches!(node.state, State::Member(_));
     serving.spawn(notify_ready(is_member.then(|| node.context.snapshot.clone())));
     loop {
@@ -283,22 +281,9 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
     Ok(())
 }
 
-/// Binds the API and metrics listeners.
-async fn listen(
-    socket: &Path,
-    remote: Option<&Remote>,
-    metrics: Option<SocketAddr>,
-) -> Result<Vec<api::Listener>, NodeError> {
-    let mut listeners = vec![api::listen(socket, GROUP)?];
-    if let Some(remote) = remote {
-        let listener = api::listen_remote(remote).await?;
-        tracing::info!(address = ?listener.address(), "serving the Docker API over mutual TLS");
-        listeners.push(listener);
-    }
-    if let Some(address) = metrics {
-        listeners.push(api::listen_metrics(address).await?);
-    }
-    Ok(listeners)
+/// Starts the audit log, unless its size is zero.
+fn audit_log(root: &Path, max_bytes: u64) -> Result<Option<AuditLog>, api::ServeError> {
+    (max_bytes > 0).then(|| AuditLog::start(&root.join("audit"), max_bytes)).transpose().map_err(api::ServeError::Audit)
 }
 
 /// Reports readiness to the service manager. A member first waits for its data path, because dependent units start
@@ -326,9 +311,7 @@ async fn serve(supervisor: Supervisor, api: Arc<Api>, listener: api::Listener, s
         api::serve(Arc::clone(&api), &listener, stop.clone()).await;
         Ok::<_, Infallible>(())
     };
-    let name =
-        listener.address().map_or_else(|| "the Docker API".to_owned(), |address| format!("the API at {address}"));
-    supervisor.supervise(&name, &stop, begin).await;
+    supervisor.supervise(&listener.name(), &stop, begin).await;
 }
 
 /// The system time, for the runtime's timestamps.

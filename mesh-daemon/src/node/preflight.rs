@@ -28,7 +28,7 @@ pub fn validate(config: &Config) -> Result<(), NodeError> {
         let asked = Command::new(program).arg("--version").stdin(Stdio::null()).output();
         asked.map_err(|source| RuntimeError::Program { program: program.clone(), source })?;
     }
-    Ok(config.remote.iter().try_for_each(super::Remote::check)?)
+    config.listeners.check()
 }
 
 /// Locks the root directory until the returned file is dropped.

@@ -117,7 +117,7 @@ fn an_exit_is_awaited_before_the_start_and_reported_when_it_happens() {
 }
 
 /// A task that runs on a node that is not this one.
-fn task_elsewhere(manager: &Manager, node: NodeId, container: &str) -> TaskId {
+pub(super) fn task_elsewhere(manager: &Manager, node: NodeId, container: &str) -> TaskId {
     let id = TaskId::from_u128(99);
     let mut task = Task { node_id: Some(node), slot: 4, ..Task::new(id, None, TaskSpec::default()) };
     task.status.state = TaskState::Running;

@@ -28,7 +28,7 @@ pub(super) fn play(listener: UnixListener) {
                 return;
             }
             let line = head.lines().next().unwrap_or_default();
-            let body = json!([{"asked": line}]).to_string();
+            let body = json!([{"asked": line, "Env": ["KEY=value"]}]).to_string();
             let answer = format!(
                 "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
                 body.len()

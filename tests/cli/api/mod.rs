@@ -1,5 +1,7 @@
 //! The Docker API at the HTTP level: details that the docker CLI does not exercise, and robustness.
 
+#[cfg(test)]
+mod access;
 mod containers;
 mod engine;
 mod fuzz;
@@ -63,7 +65,10 @@ pub(crate) struct Manager {
 impl Manager {
     pub(crate) fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let served = Served::new(folder.path()).unwrap();
+        Self::of(Served::new(folder.path()).unwrap(), folder)
+    }
+
+    fn of(served: Served, folder: TempDir) -> Self {
         let manager = Self { served, _folder: folder };
         let made = manager.post("/swarm/init", &json!({"AdvertiseAddr": "10.77.0.11", "ListenAddr": "0.0.0.0:2377"}));
         assert_eq!(made.status, 200, "{}", made.body);

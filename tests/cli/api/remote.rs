@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
-use mesh_daemon::api::Remote;
+use mesh_daemon::api::{Access, Remote};
 use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
 use tempfile::TempDir;
 
@@ -39,6 +39,7 @@ impl Authority {
         let key = KeyPair::generate().unwrap();
         let mut params =
             CertificateParams::new(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()).unwrap();
+        params.distinguished_name.push(DnType::CommonName, name);
         params.extended_key_usages = vec![purpose];
         let leaf = params.signed_by(&key, &self.issuer).unwrap();
         std::fs::write(self.file(&format!("{name}-cert.pem")), leaf.pem()).unwrap();
@@ -47,7 +48,13 @@ impl Authority {
 }
 
 fn served() -> (Manager, Authority, SocketAddr) {
-    let (manager, authority) = (Manager::new(), Authority::new());
+    let manager = Manager::new();
+    let (authority, address) = listen(&manager, Access::Full);
+    (manager, authority, address)
+}
+
+fn listen(manager: &Manager, access: Access) -> (Authority, SocketAddr) {
+    let authority = Authority::new();
     authority.issue("server", &["127.0.0.1"], ExtendedKeyUsagePurpose::ServerAuth);
     authority.issue("client", &[], ExtendedKeyUsagePurpose::ClientAuth);
     let remote = Remote {
@@ -56,8 +63,8 @@ fn served() -> (Manager, Authority, SocketAddr) {
         cert: authority.file("server-cert.pem"),
         key: authority.file("server-key.pem"),
     };
-    let address = manager.served.listen(&remote).unwrap();
-    (manager, authority, address)
+    let address = manager.served.listen(&remote, access).unwrap();
+    (authority, address)
 }
 
 /// The docker CLI, with options of TLS.
@@ -149,4 +156,46 @@ fn a_port_without_what_it_needs_is_refused_in_words() {
     let files = ["--tlsverify", "--tlscacert", missing, "--tlscert", missing, "--tlskey", missing];
     let absent = attempt(&[&["--api", "tcp://127.0.0.1:0"], &files[..]].concat());
     assert!(absent.contains(missing), "{absent}");
+}
+
+#[test]
+fn a_reader_over_tcp_lists_and_is_logged_by_its_certificate_when_it_tries_more() {
+    crate::docker::require_docker();
+    let (manager, _) = super::access::audited();
+    manager.service("web");
+    let (authority, address) = listen(&manager, Access::Read);
+    let [ca, cert, key] = ["ca.pem", "client-cert.pem", "client-key.pem"].map(|name| authority.file(name));
+    let files = [("--tlscacert", ca.as_path()), ("--tlscert", &cert), ("--tlskey", &key)];
+    let listed = docker(address, &files, &["--tlsverify", "service", "ls", "--format", "{{.Name}}"]);
+    assert_eq!(String::from_utf8_lossy(&listed.stdout), "web\n", "{listed:?}");
+    let removed = docker(address, &files, &["--tlsverify", "service", "rm", "web"]);
+    assert!(String::from_utf8_lossy(&removed.stderr).contains("this API is read-only"), "{removed:?}");
+    let [entry] = &super::access::entries(&manager, "?refused=1")[..] else { panic!("one refusal") };
+    assert_eq!([&entry["Listener"], &entry["Who"]["Subject"]], ["read-only-api", "CN=client"]);
+    assert!(entry["Who"]["Address"].as_str().unwrap().starts_with("127.0.0.1:"), "{entry}");
+}
+
+#[test]
+fn readers_need_a_ca_and_a_socket_of_their_own() {
+    let (full, readers) = (Authority::new(), Authority::new());
+    full.issue("server", &["127.0.0.1"], ExtendedKeyUsagePurpose::ServerAuth);
+    let key = |name: &str, file: PathBuf| format!("{name} = \"{}\"\n", file.display());
+    let common = key("root", full.file("root")) + &key("tlscert", full.file("server-cert.pem"));
+    let common = common + &key("tlskey", full.file("server-key.pem")) + "read-only-api = \"tcp://127.0.0.1:0\"\n";
+    let api = key("tlscacert", full.file("ca.pem")) + "api = \"tcp://127.0.0.1:0\"\ntlsverify = true\n";
+    let [own, shared] = [&readers, &full].map(|authority| key("read-only-tlscacert", authority.file("ca.pem")));
+    let one_socket = key("socket", full.file("a.sock")) + &key("read-only-socket", full.file("a.sock"));
+    for (more, error) in [
+        (own.clone(), ""),
+        (format!("{own}{api}"), ""),
+        (api.clone(), "--read-only-tlscacert"),
+        (format!("{shared}{api}"), "needs a client CA of its own"),
+        (format!("{own}{one_socket}"), "is the socket with full access"),
+    ] {
+        std::fs::write(full.file("meshd.toml"), format!("{common}{more}")).unwrap();
+        let mut meshd = Command::new(harness::program("meshd").unwrap());
+        let output = meshd.args(["node", "--validate", "--config-file"]).arg(full.file("meshd.toml")).output().unwrap();
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() == error.is_empty() && said.contains(error), "{more}: {said}");
+    }
 }

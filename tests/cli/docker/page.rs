@@ -47,6 +47,7 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ),
     ("/plugins", "engine; else none"),
     ("GET /metrics", "served: mesh's own, for Prometheus (metrics.md)"),
+    ("GET /mesh/audit", "served: this node's audit log, for meshctl audit"),
     ("GET /mesh/usage", "served: packets and flows by service and node, for meshctl top"),
     ("GET /doctor, /swarm/backup; POST /swarm/restore; POST, DELETE /mesh/drain", "served: mesh's own, for meshctl"),
     ("POST /auth", "engine; else served"),

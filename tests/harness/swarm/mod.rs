@@ -395,13 +395,21 @@ impl Served {
     /// # Errors
     /// The socket cannot be made.
     pub fn new(folder: &Path) -> Result<Self> {
+        Self::with_audit_log(folder, None)
+    }
+
+    /// As [`Served::new`], and records requests.
+    ///
+    /// # Errors
+    /// The socket cannot be made.
+    pub fn with_audit_log(folder: &Path, audit: Option<api::AuditLog>) -> Result<Self> {
         let cluster = Arc::new(FakeCluster::default());
         let socket = folder.join("docker.sock");
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
         let stop = CancellationToken::new();
         let _inside = runtime.enter();
         let listener = api::listen(&socket, "mesh")?;
-        let api = Api::new(Arc::clone(&cluster) as Arc<dyn Cluster>);
+        let api = Api::new(Arc::clone(&cluster) as Arc<dyn Cluster>, audit);
         runtime.spawn(api::serve(Arc::clone(&api), listener, stop.clone()));
         let following = Arc::clone(&api);
         runtime.spawn(async move { following.follow().await });
@@ -414,8 +422,20 @@ impl Served {
     ///
     /// # Errors
     /// The certificates are no good, or there is no port.
-    pub fn listen(&self, remote: &api::Remote) -> Result<SocketAddr> {
-        self.serve_also(api::listen_remote(remote))
+    pub fn listen(&self, remote: &api::Remote, access: api::Access) -> Result<SocketAddr> {
+        self.serve_also(async { api::listen_remote(remote).await.map(|listener| listener.with_access(access)) })
+    }
+
+    /// Also serves on a socket in a directory of this name, beside the first socket.
+    ///
+    /// # Errors
+    /// The socket cannot be made.
+    pub fn listen_at(&self, name: &str, access: api::Access) -> Result<PathBuf> {
+        let runtime = self.runtime.as_ref().context("it has stopped")?;
+        let (socket, _inside) = (self.socket.with_file_name(name).join("docker.sock"), runtime.enter());
+        let listener = api::listen(&socket, "mesh-read")?.with_access(access);
+        runtime.spawn(api::serve(Arc::clone(&self.api), listener, self.stop.clone()));
+        Ok(socket)
     }
 
     /// Serves metrics on a loopback port, and returns the port.

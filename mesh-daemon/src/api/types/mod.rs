@@ -4,6 +4,7 @@
 //! trip. As in Go, `null` and a missing field decode to the zero value, and names are case-insensitive. `?` marks
 //! `omitempty`.
 
+mod audit;
 mod case_insensitive;
 mod container;
 mod duration;
@@ -23,6 +24,7 @@ mod task;
 mod tests;
 mod usage;
 
+pub use audit::*;
 pub use container::*;
 pub(crate) use duration::human_duration;
 pub use event::*;
