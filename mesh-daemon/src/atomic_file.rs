@@ -3,7 +3,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use serde::de::DeserializeOwned;
@@ -78,12 +78,24 @@ pub fn put(from: &Path, to: &Path) -> io::Result<()> {
     sync_folder(to)
 }
 
-/// Creates a directory and its missing parents with mode 0700.
+/// Creates a directory and its missing parents with mode 0700. An existing directory gets that mode.
 ///
 /// # Errors
-/// A directory cannot be created.
+/// A directory cannot be created, or its mode cannot be changed.
 pub fn private_folder(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)
+    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
+    set_mode(path, 0o700)
+}
+
+/// Sets the mode of a file. Writes nothing if it is right already, so that this succeeds on a read-only file system.
+///
+/// # Errors
+/// The file does not exist, or its mode cannot be changed.
+pub fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
+    if fs::metadata(path)?.permissions().mode() & 0o7777 == mode {
+        return Ok(());
+    }
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
 /// Reads a JSON state file. Returns `None` if it does not exist.
@@ -143,7 +155,6 @@ fn sync_folder(path: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
 

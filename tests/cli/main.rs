@@ -15,6 +15,8 @@ mod docker;
 mod embedded_runtime;
 #[cfg(test)]
 mod inspect;
+#[cfg(test)]
+mod local_users;
 mod meshctl;
 mod observability;
 mod preflight;

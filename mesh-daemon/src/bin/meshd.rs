@@ -253,6 +253,13 @@ fn filter(wanted: Option<String>) -> EnvFilter {
 }
 
 fn start(args: Args) -> Result<()> {
+    // The daemon's memory holds keys, and that of its helpers the data of containers. Unlike RLIMIT_CORE, containers do not
+    // inherit this.
+    nix::sys::prctl::set_dumpable(false).context("disable core dumps")?;
+    if let Command::Node(_) = &args.command {
+        // Sockets must not be writable for others, and containers' users must be able to read new volumes and mount points.
+        nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
+    }
     // These subprocesses run without tokio's threads, since there may be one per container.
     if let Command::Shim { directory } = &args.command {
         return Ok(shim::run(directory, Timestamp::now)?);

@@ -21,6 +21,7 @@ mod local_role;
 mod logs;
 mod manager;
 mod member;
+mod permissions;
 pub mod port_holder;
 mod preflight;
 mod presence;
@@ -129,6 +130,7 @@ impl Paths {
         for folder in [paths.swarm(), paths.namespaces()] {
             std::fs::create_dir_all(&folder).map_err(|source| NodeError::Folder { path: folder, source })?;
         }
+        permissions::restrict(&paths);
         Ok(paths)
     }
 

@@ -179,10 +179,17 @@ fn the_driver_local_mounts_what_its_options_say_and_nothing_is_removed_through_i
     assert_eq!(fs::read_to_string(bed.files.path().join("written")).unwrap(), "there\n");
     let memory = run("stat -f -c %T /data", &[("type", "tmpfs"), ("o", "size=1m"), ("device", "tmpfs")]);
     assert_eq!(bed.block_on(bed.run(&memory)).1, "tmpfs\n");
+    // ramfs ignores the options that it does not know.
+    let with_password = [("type", "ramfs"), ("o", "ro,username=a,password=b"), ("device", "none")];
+    let share = run("stat -f -c %T /data; touch /data/x", &with_password);
+    let (_, out, err) = bed.block_on(bed.run(&share));
+    assert!(out == "ramfs\n" && err.contains("Read-only"), "{out}{err}");
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
     assert!(!mounts.contains(&path), "{mounts}");
     for (options, said) in [
         (&[("device", "/nowhere"), ("o", "bind")][..], "/nowhere: mount: "),
+        // The kernel's answer, not that of mount(8), whose arguments would show the password.
+        (&[("type", "tmpfs"), ("o", "password=b"), ("device", "share")], "share: Invalid argument"),
         (&[("size", "1m")], "unknown option \"size\": valid options are type, o and device"),
     ] {
         let refused = bed.block_on(bed.runtime.prepare(&run("true", options))).unwrap_err().to_string();

@@ -7,13 +7,13 @@
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Write};
 use std::mem::ManuallyDrop;
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, lchown};
 use std::path::{Component, Path, PathBuf};
 
 use nix::sched::{CloneFlags, setns};
-use rustix::fs::{CWD, Mode, OFlags, fstat, openat, stat};
+use rustix::fs::{CWD, Mode, OFlags, fstat, openat, readlinkat, stat};
 use serde::{Deserialize, Serialize};
 use tar::{Builder, EntryType, Header};
 
@@ -68,9 +68,11 @@ pub(super) enum Reply {
 pub fn run(request: &str) -> io::Result<()> {
     let mut out = io::stdout().lock();
     let request: CopyRequest = serde_json::from_str(request)?;
+    // The container's /proc does not show this process.
+    let descriptors = File::open("/proc/self/fd")?;
     match (enter(&request), request.act) {
         (Err(error), _) => send_reply(&mut out, &error.into()),
-        (Ok(()), CopyAction::Read) => read(&request.path, &mut out),
+        (Ok(()), CopyAction::Read) => read(&request.path, &descriptors, &mut out),
         (Ok(()), CopyAction::Write(owner)) => {
             send_reply(&mut out, &write(&request.path, owner, io::stdin().lock()).unwrap_or_else(Reply::from))
         }
@@ -103,8 +105,8 @@ fn enter(request: &CopyRequest) -> io::Result<()> {
     Ok(())
 }
 
-/// Sends the metadata of a path, then an archive of it.
-fn read(path: &Path, out: &mut impl Write) -> io::Result<()> {
+/// Sends the metadata of a path, then an archive of it. `descriptors` is /proc/self/fd.
+fn read(path: &Path, descriptors: &File, out: &mut impl Write) -> io::Result<()> {
     let path = Path::new("/").join(path);
     let found = match fs::symlink_metadata(&path) {
         Ok(found) => found,
@@ -120,7 +122,7 @@ fn read(path: &Path, out: &mut impl Write) -> io::Result<()> {
     // The reply is already sent, so an error can only show as a truncated archive. Dropping the builder would append the
     // end-of-archive marker, at which clients stop reading and report success.
     let mut archive = ManuallyDrop::new(Builder::new(out));
-    pack(path, name, &mut *archive)?;
+    pack(path, name, descriptors, &mut *archive)?;
     archive.get_mut().flush()
 }
 
@@ -135,15 +137,16 @@ fn describe(path: &Path, name: &[u8], found: &Metadata) -> PathStat {
     }
 }
 
-fn pack(path: PathBuf, name: Vec<u8>, into: &mut Builder<impl Write>) -> io::Result<()> {
+fn pack(path: PathBuf, name: Vec<u8>, descriptors: &File, into: &mut Builder<impl Write>) -> io::Result<()> {
     let mut left = vec![(path, name)];
     while let Some((path, name)) = left.pop() {
-        let found = match fs::symlink_metadata(&path) {
-            Ok(found) => found,
+        let handle = match open_handle(&path) {
+            Ok(handle) => handle,
             // Removed since its directory was read.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(error),
         };
+        let found = handle.metadata()?;
         let kind = found.file_type();
         // Sockets cannot be archived.
         if kind.is_socket() {
@@ -153,7 +156,7 @@ fn pack(path: PathBuf, name: Vec<u8>, into: &mut Builder<impl Write>) -> io::Res
         header.set_metadata(&found);
         header.set_size(0);
         if kind.is_symlink() {
-            put(into, header, &name, Some(fs::read_link(&path)?.as_os_str().as_bytes()), io::empty())?;
+            put(into, header, &name, Some(readlinkat(&handle, "", Vec::new())?.as_bytes()), io::empty())?;
         } else if kind.is_dir() {
             put(into, header, &[&name[..], b"/"].concat(), None, io::empty())?;
             let mut inside: Vec<_> = fs::read_dir(&path)?.collect::<Result<_, _>>()?;
@@ -163,7 +166,7 @@ fn pack(path: PathBuf, name: Vec<u8>, into: &mut Builder<impl Write>) -> io::Res
         } else if kind.is_file() {
             header.set_size(found.size());
             // Pad or truncate to the size in the header, in case the file changes.
-            put(into, header, &name, None, open_regular(&path)?.chain(io::repeat(0)).take(found.size()))?;
+            put(into, header, &name, None, reopen(&handle, descriptors)?.chain(io::repeat(0)).take(found.size()))?;
         } else {
             if kind.is_char_device() || kind.is_block_device() {
                 header.set_device_major(rustix::fs::major(found.rdev()))?;
@@ -175,11 +178,16 @@ fn pack(path: PathBuf, name: Vec<u8>, into: &mut Builder<impl Write>) -> io::Res
     into.finish()
 }
 
-/// Opens a regular file. The container may have replaced it with a device node, which this process must not read.
-fn open_regular(path: &Path) -> io::Result<File> {
-    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-    let file = File::from(openat(CWD, path, flags, Mode::empty())?);
-    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("a file changed its type during the copy")) }
+/// Opens a path without access to its content. The container may replace any file with a device node, whose driver acts
+/// when it is opened, and no device cgroup confines this process.
+fn open_handle(path: &Path) -> io::Result<File> {
+    Ok(openat(CWD, path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
+}
+
+/// Opens the file of a handle for reading, whatever has its name by now.
+fn reopen(handle: &File, descriptors: &File) -> io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    Ok(openat(descriptors, handle.as_raw_fd().to_string(), flags, Mode::empty())?.into())
 }
 
 /// Appends an entry under exactly this name. The tar crate would normalise it, but docker needs the `.` of `./file`.
@@ -248,6 +256,25 @@ fn write(path: &Path, owner: Option<(u32, u32)>, from: impl Read) -> io::Result<
 mod tests {
     use super::*;
 
+    fn descriptors() -> File {
+        File::open("/proc/self/fd").unwrap()
+    }
+
+    #[test]
+    fn the_file_that_was_examined_is_read_although_another_has_taken_its_name() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("file");
+        fs::write(&path, "hello").unwrap();
+        let handle = open_handle(&path).unwrap();
+        fs::remove_file(&path).unwrap();
+        nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
+        assert_eq!(io::read_to_string(reopen(&handle, &descriptors()).unwrap()).unwrap(), "hello");
+        // Opening the FIFO itself would block, and it would then have a reader.
+        let _fifo = open_handle(&path).unwrap();
+        let writer = openat(CWD, &path, OFlags::WRONLY | OFlags::NONBLOCK, Mode::empty());
+        assert_eq!(writer.unwrap_err(), rustix::io::Errno::NXIO);
+    }
+
     #[test]
     fn an_archive_has_files_as_they_are_named_and_comes_out_as_it_went_in() {
         let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -258,7 +285,7 @@ mod tests {
         std::os::unix::fs::symlink(format!("/{long}"), from.path().join("dir/link")).unwrap();
         for (path, top) in [("dir", "dir"), ("dir/.", ".")] {
             let mut out = Vec::new();
-            read(&from.path().join(path), &mut out).unwrap();
+            read(&from.path().join(path), &descriptors(), &mut out).unwrap();
             let line = out.iter().position(|byte| *byte == b'\n').unwrap();
             assert!(matches!(serde_json::from_slice(&out[..line]).unwrap(), Reply::Found(_)));
             let archive = &out[line + 1..];
@@ -282,7 +309,7 @@ mod tests {
         let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         fs::write(from.path().join("file"), [7; 2000]).unwrap();
         let mut archive = Builder::new(Vec::new());
-        pack(from.path().join("file"), b"file".to_vec(), &mut archive).unwrap();
+        pack(from.path().join("file"), b"file".to_vec(), &descriptors(), &mut archive).unwrap();
         for length in [100, 512, 1024, 2511] {
             write(to.path(), None, &archive.get_ref()[..length]).unwrap_err();
         }

@@ -23,7 +23,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::mpsc;
 
 use super::runtime_cli::{RuntimeCli, code_of, error_message};
-use super::terminal::{terminal_of, window};
+use super::terminal::{console_socket, terminal_of, window};
 use crate::runtime::health::{NOT_ENDED, OUTPUT_BYTES};
 use crate::runtime::{ContainerId, ExecSession, Input, Output, RuntimeError, Size, Stream};
 
@@ -42,8 +42,8 @@ pub(super) struct Ready {
     pub(super) pid_file: PathBuf,
     /// The OCI runtime's log file.
     pub(super) runtime_log: PathBuf,
-    /// The console socket. Its path is limited to 107 bytes.
-    pub(super) socket: PathBuf,
+    /// Unique among the execs of this daemon.
+    pub(super) number: u64,
     /// meshd itself.
     pub(super) shim: PathBuf,
 }
@@ -106,11 +106,11 @@ impl Ready {
     ///
     /// [`supervise`]: super::shim::supervise
     async fn on_terminal(self, size: Size) -> Result<ExecSession, RuntimeError> {
-        let _ = std::fs::remove_file(&self.socket);
-        let listener = UnixListener::bind(&self.socket).map_err(|source| self.failed(source))?;
+        let socket = console_socket(&self.control.state, self.number).map_err(|source| self.failed(source))?;
+        let listener = UnixListener::bind(&socket).map_err(|source| self.failed(source))?;
         let mut command = Command::new(&self.shim);
         command.arg("attend").arg(&self.pid_file).arg("--").arg(&self.control.program).args(self.arguments());
-        command.arg("--detach").arg("--console-socket").arg(&self.socket).arg(&self.id.0);
+        command.arg("--detach").arg("--console-socket").arg(&socket).arg(&self.id.0);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let spawned = command.spawn();
         let mut child = spawned.map_err(|source| RuntimeError::Program { program: self.shim.clone(), source })?;
@@ -125,7 +125,7 @@ impl Ready {
             received = receive(&listener) => received.ok(),
             () = &mut over => None,
         };
-        let _ = std::fs::remove_file(&self.socket);
+        let _ = std::fs::remove_file(&socket);
         let (resize, mut sizes) = mpsc::channel(RESIZE_QUEUE);
         let Some(ours) = received else {
             // The process failed to start.

@@ -466,6 +466,5 @@ fn started(pid: u32, record: &Record) -> Started {
 
 /// Creates a directory that only root may enter, to keep container data private.
 pub(super) fn make_private(path: &std::path::Path) -> Result<(), RuntimeError> {
-    use std::os::unix::fs::DirBuilderExt as _;
-    fs::DirBuilder::new().recursive(true).mode(0o710).create(path).map_err(RuntimeError::file("create", path))
+    atomic_file::private_folder(path).map_err(RuntimeError::file("create", path))
 }

@@ -17,6 +17,7 @@ mod exit_cache;
 #[cfg(test)]
 mod fuzz;
 mod lifecycle;
+mod local_driver;
 mod logs;
 mod relaunch;
 mod rootfs;
@@ -138,9 +139,8 @@ impl OciRuntime {
         };
         let containers = options.root.join("containers");
         // Images may contain set-user-ID binaries, which host users must not reach.
-        lifecycle::make_private(&options.root)?;
-        for made in [&containers, &options.root.join("volumes"), &options.state] {
-            fs::create_dir_all(made).map_err(RuntimeError::file("create", made))?;
+        for made in [&options.root, &containers, &options.root.join("volumes"), &options.state] {
+            lifecycle::make_private(made)?;
         }
         let control = RuntimeCli { program, state: options.state.clone() };
         let version = control.version()?;
@@ -292,14 +292,13 @@ impl Inner {
         let number = self.execs.fetch_add(1, Ordering::Relaxed);
         let file = |kind: &str| directory.path.join(format!("exec-{number}.{kind}"));
         state_dir::write_volatile(&file("json"), &process)?;
-        let short: String = id.0.chars().take(12).collect();
         Ok(exec::Ready {
             control: self.control.clone(),
             id: id.clone(),
             process: file("json"),
             pid_file: file("pid"),
             runtime_log: file("log"),
-            socket: std::env::temp_dir().join(format!("mesh-exec-{}-{short}-{number}", std::process::id())),
+            number,
             shim: self.options.shim.clone(),
         })
     }

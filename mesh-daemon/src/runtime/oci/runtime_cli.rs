@@ -118,3 +118,12 @@ pub(super) fn find(name: &str) -> Option<PathBuf> {
         .map(|directory| Path::new(directory).join(name))
         .find(|path| path.is_file())
 }
+
+/// Runs a program to its end. The error is its first line of stderr, or the reason why it did not start.
+pub(super) fn run(program: &mut std::process::Command) -> Result<(), String> {
+    let output = program.stdout(Stdio::null()).output().map_err(|error| error.to_string())?;
+    if output.status.success() {
+        return Ok(());
+    }
+    Err(String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned())
+}

@@ -24,7 +24,7 @@ use super::logs::{Limits, Lines, Writer};
 use super::runtime_cli::{code_of, error_message};
 use super::state_dir::{self, Running, StateDir};
 use super::stdio::{StdioFds, Streams};
-use super::terminal::terminal_of;
+use super::terminal::{console_socket, terminal_of};
 use crate::runtime::{Exit, RuntimeError, Stream};
 
 /// The shim's status line on success. Any other line is an error message.
@@ -171,9 +171,7 @@ impl Shim {
         stderr: PipeReader,
     ) -> Result<(bool, StdioFds), String> {
         let text = |error: io::Error| error.to_string();
-        // Use the temporary directory, because a socket path is limited to 107 bytes.
-        let socket = std::env::temp_dir().join(format!("mesh-shim-{}", std::process::id()));
-        let _ = fs::remove_file(&socket);
+        let socket = console_socket(&config.state, 0).map_err(text)?;
         let listener = UnixListener::bind(&socket).map_err(text)?;
         command.arg("--console-socket").arg(&socket).arg(&config.id).stdin(Stdio::null()).stdout(Stdio::null());
         let spawned = spawn(&mut command);

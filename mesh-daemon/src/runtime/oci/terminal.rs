@@ -2,10 +2,23 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
 
 use rustix::termios::Winsize;
 
+use crate::atomic_file;
 use crate::runtime::Size;
+
+/// A free path for a console socket in the OCI runtime's state directory, which only root may enter. The container's own
+/// directory would exceed the 107 bytes of a socket path.
+pub(super) fn console_socket(state: &Path, number: u64) -> io::Result<PathBuf> {
+    // Leaving a swarm removes the directory.
+    atomic_file::private_folder(state)?;
+    let path = state.join(format!("tty-{}-{number}", std::process::id()));
+    // A killed process with the same PID may have left one.
+    let _ = std::fs::remove_file(&path);
+    Ok(path)
+}
 
 /// Receives the PTY master over a console socket (`SCM_RIGHTS`).
 pub(super) fn terminal_of(connection: &impl AsFd) -> io::Result<OwnedFd> {

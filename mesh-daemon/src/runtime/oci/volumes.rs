@@ -1,12 +1,11 @@
 //! Volumes and bind mounts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::ErrorKind;
-use std::net::IpAddr;
 use std::os::fd::AsRawFd as _;
 use std::path::{Component, Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use nix::errno::Errno;
@@ -15,7 +14,9 @@ use rustix::fs::OFlags;
 use serde_json::Value;
 
 use super::bundle::Bind;
+use super::local_driver;
 use super::rootfs::{open_below, open_inside};
+use super::runtime_cli::run;
 use super::state_dir::{self, Record, StateDir};
 use crate::atomic_file;
 use crate::model::container::{Mount, MountKind};
@@ -126,7 +127,7 @@ impl Volumes {
             self.data(directory, &volume, mount)?
         } else {
             // Options that fail to mount are not stored.
-            let data = mount_with_driver(directory, &mount.target, &spec.options)?;
+            let data = local_driver::mount(directory, &mount.target, &spec.options)?;
             self.register(&volume, &spec)?;
             data
         };
@@ -169,7 +170,8 @@ impl Volumes {
             let path = PathBuf::from(&mount.source);
             return (mount, path);
         }
-        let (source, of_driver) = (name_of(&directory.id().0, &mount), driver_mount_point(directory, &mount.target));
+        let (source, of_driver) =
+            (name_of(&directory.id().0, &mount), local_driver::mount_point(directory, &mount.target));
         // Lists the parent, because a stat of the mount point blocks while a share's server is away.
         let has_driver =
             fs::read_dir(directory.mounts()).into_iter().flatten().flatten().any(|it| it.path() == of_driver);
@@ -214,7 +216,7 @@ impl Volumes {
     pub(super) fn make(&self, name: &str, spec: &VolumeSpec) -> Result<(), RuntimeError> {
         let volume = self.root.join(named(name)?);
         if !spec.options.is_empty() {
-            check_options(&spec.options).map_err(|why| RuntimeError::spec("DriverOpts", why))?;
+            local_driver::check_options(&spec.options).map_err(|why| RuntimeError::spec("DriverOpts", why))?;
         }
         self.register(&volume, spec)?;
         let _alone = self.making.lock().unwrap_or_else(PoisonError::into_inner);
@@ -262,10 +264,6 @@ fn name_of(id: &str, mount: &Mount) -> String {
     }
 }
 
-fn driver_mount_point(directory: &StateDir, target: &str) -> PathBuf {
-    directory.mounts().join(Digest::of(target.as_bytes()).hex())
-}
-
 /// Validates a mount without touching the file system.
 pub(super) fn check_mount(mount: &Mount) -> Result<(), RuntimeError> {
     if mount.kind == MountKind::Volume {
@@ -282,17 +280,6 @@ fn check_driver(driver: &str) -> Result<(), RuntimeError> {
     }
 }
 
-/// Validates the options of the `local` driver.
-fn check_options(options: &BTreeMap<String, String>) -> Result<(), String> {
-    if let Some(name) = options.keys().find(|name| !["type", "o", "device"].contains(&name.as_str())) {
-        return Err(format!("unknown option \"{name}\": valid options are type, o and device"));
-    }
-    if options.get("device").is_none_or(String::is_empty) {
-        return Err("the device option is required".to_owned());
-    }
-    Ok(())
-}
-
 /// The total size of the files under a directory.
 fn bytes(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
@@ -302,72 +289,6 @@ fn bytes(directory: &Path) -> u64 {
         Err(_) => 0,
     };
     entries.map(held).sum()
-}
-
-/// Mounts a share, device or path according to the `local` driver's options. Each container gets its own mount, so no
-/// reference counting is needed.
-fn mount_with_driver(
-    directory: &StateDir,
-    target: &str,
-    options: &BTreeMap<String, String>,
-) -> Result<PathBuf, RuntimeError> {
-    let wrong = |why: String| RuntimeError::spec("Mounts.VolumeOptions.DriverConfig.Options", why);
-    check_options(options).map_err(wrong)?;
-    let option = |name: &str| options.get(name).map_or("", String::as_str);
-    let mount_point = driver_mount_point(directory, target);
-    fs::create_dir_all(&mount_point).map_err(RuntimeError::file("create", &mount_point))?;
-    let (device, rest) = share(option("device"), option("o"));
-    let mut mount = Command::new("mount");
-    for (flag, value) in [("-t", option("type")), ("-o", &rest)] {
-        if !value.is_empty() {
-            mount.args([flag, value]);
-        }
-    }
-    mount.arg("--").arg(device).arg(&mount_point);
-    run(mount).map_err(|why| wrong(format!("{}: {why}", option("device"))))?;
-    Ok(mount_point)
-}
-
-/// Converts Docker's device and options for mount(8). `addr=HOST` with `:/PATH` becomes `HOST:/PATH`; with `//HOST/PATH`,
-/// `addr` is dropped unless it is an IP address.
-fn share(device: &str, options: &str) -> (String, String) {
-    let address = |option: &&str| option.starts_with("addr=");
-    let host = options.split(',').find(address).map_or("", |option| &option["addr=".len()..]);
-    let is_apart = device.starts_with(':') && !host.is_empty();
-    if !is_apart && host.parse::<IpAddr>().is_ok() {
-        return (device.to_owned(), options.to_owned());
-    }
-    let others: Vec<_> = options.split(',').filter(|option| !address(option)).collect();
-    let device = match host.contains(':') {
-        _ if !is_apart => device.to_owned(),
-        true => format!("[{host}]{device}"),
-        false => format!("{host}{device}"),
-    };
-    (device, others.join(","))
-}
-
-#[test]
-fn shares_are_mounted_as_docker_users_write_them() {
-    for (device, options, expected) in [
-        (":/data", "addr=10.0.0.9,rw,nfsvers=4", ("10.0.0.9:/data", "rw,nfsvers=4")),
-        (":/data", "rw,addr=fd00::9", ("[fd00::9]:/data", "rw")),
-        ("files:/data", "rw,soft", ("files:/data", "rw,soft")),
-        ("//files/a", "username=b,addr=files", ("//files/a", "username=b")),
-        ("//files/a", "addr=10.0.0.9,username=b", ("//files/a", "addr=10.0.0.9,username=b")),
-        ("/srv", "bind", ("/srv", "bind")),
-        ("tmpfs", "", ("tmpfs", "")),
-    ] {
-        assert_eq!(share(device, options), (expected.0.to_owned(), expected.1.to_owned()));
-    }
-}
-
-/// Runs a program. The error is its first line of stderr, or the reason why it did not start.
-fn run(mut program: Command) -> Result<(), String> {
-    let output = program.stdin(Stdio::null()).stdout(Stdio::null()).output().map_err(|error| error.to_string())?;
-    if output.status.success() {
-        return Ok(());
-    }
-    Err(String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned())
 }
 
 fn unsupported(what: &'static str) -> RuntimeError {
@@ -490,12 +411,12 @@ fn fill(directory: &StateDir, target: &str, data: &Path) -> Result<bool, Runtime
         Err(Errno::ENOENT | Errno::ENOTDIR) => return Ok(false),
         Err(errno) => return Err(RuntimeError::file("open in the image", Path::new(target))(errno.into())),
     };
-    let source = format!("/proc/{}/fd/{}/.", std::process::id(), from.as_raw_fd());
-    if !Path::new(&source).is_dir() {
+    let from = File::from(from);
+    if !from.metadata().is_ok_and(|of| of.is_dir()) {
         return Ok(false);
     }
-    let mut copy = Command::new("cp");
-    copy.arg("-a").arg("--").arg(&source).arg(data);
-    run(copy).map_err(|why| RuntimeError::file("populate the volume", data)(std::io::Error::other(why)))?;
+    // cp inherits the directory, because another process needs CAP_SYS_PTRACE for the descriptors of an undumpable daemon.
+    run(Command::new("cp").args(["-a", "--", "/proc/self/fd/0/."]).arg(data).stdin(from))
+        .map_err(|why| RuntimeError::file("populate the volume", data)(std::io::Error::other(why)))?;
     Ok(true)
 }
