@@ -1,5 +1,5 @@
-//! Allocator tuning that keeps the daemon's resident set small.
-#![expect(unsafe_code, reason = "mallopt, malloc_trim and madvise are functions of C")]
+//! Allocator tuning that keeps the daemon's resident set small, and a helper's memory limit.
+#![expect(unsafe_code, reason = "mallopt, malloc_trim, madvise and setrlimit are functions of C")]
 
 use std::ops::Range;
 use std::path::Path;
@@ -16,6 +16,17 @@ pub fn use_single_arena() {
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, 1);
     }
+}
+
+/// Limits the heap and the other private writable mappings of this process (`RLIMIT_DATA`). Allocations beyond it fail.
+///
+/// # Errors
+/// The limit is above the hard limit, and the process may not raise that.
+pub fn limit_heap(bytes: u64) -> std::io::Result<()> {
+    let limit = libc::rlimit { rlim_cur: bytes, rlim_max: bytes };
+    // SAFETY: the pointer is valid during the call, which only reads it.
+    let result = unsafe { libc::setrlimit(libc::RLIMIT_DATA, &raw const limit) };
+    Ok(nix::errno::Errno::result(result).map(drop)?)
 }
 
 /// Releases memory that only start-up needs. Parsing the eBPF object leaves 11 MiB of free heap, which glibc retains

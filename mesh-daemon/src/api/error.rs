@@ -228,10 +228,12 @@ fn status_of_image(error: &ImageError) -> StatusCode {
         | ImageError::Unsupported { .. }
         | ImageError::Platform { .. }
         | ImageError::NotAnImage { .. }
+        | ImageError::InvalidLayer { .. }
         | ImageError::Entry { .. } => StatusCode::BAD_REQUEST,
         ImageError::Full { .. }
         | ImageError::File { .. }
         | ImageError::Unpack { .. }
+        | ImageError::Unpacker { .. }
         | ImageError::Registry { .. }
         | ImageError::LoginStatus { .. }
         | ImageError::Unreachable { .. }

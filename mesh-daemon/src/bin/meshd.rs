@@ -14,7 +14,7 @@ use mesh_daemon::datapath::attach::TcMode;
 use mesh_daemon::datapath::features::{self, Feature};
 use mesh_daemon::datapath::{Pins, file_driver, pins, reconcile};
 use mesh_daemon::node::{self, Remote};
-use mesh_daemon::runtime::images::{Mirror, RegistryOptions};
+use mesh_daemon::runtime::images::{Mirror, RegistryOptions, unpacker};
 use mesh_daemon::runtime::oci::{container_fs, shim};
 use mesh_daemon::{cli, config, malloc};
 use tokio::signal::unix::{SignalKind, signal};
@@ -180,6 +180,15 @@ enum Command {
         #[arg(long)]
         directory: PathBuf,
     },
+    /// Unpack a layer of an image (internal).
+    #[command(hide = true)]
+    Unpack {
+        /// Memory limit in bytes.
+        #[arg(long)]
+        memory: u64,
+        /// Request in JSON format.
+        request: String,
+    },
 }
 
 /// Options for the Docker API over TCP, named as in dockerd.
@@ -270,6 +279,10 @@ fn start(args: Args) -> Result<()> {
     if let Command::Inside { order } = &args.command {
         return Ok(container_fs::run(order)?);
     }
+    if let Command::Unpack { memory, request } = &args.command {
+        malloc::limit_heap(*memory).context("limit the memory")?;
+        return Ok(unpacker::run(request)?);
+    }
     if let Command::Hold { socket, assignments, seconds } = &args.command {
         return Ok(node::port_holder::run(socket, assignments, Duration::from_secs(*seconds))?);
     }
@@ -310,7 +323,8 @@ async fn run(args: Args) -> Result<()> {
         | Command::Hold { .. }
         | Command::Inside { .. }
         | Command::Pages { .. }
-        | Command::Shim { .. } => Ok(()),
+        | Command::Shim { .. }
+        | Command::Unpack { .. } => Ok(()),
     }
 }
 

@@ -7,6 +7,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
+use mesh_daemon::runtime::images::unpacker::Unpacker;
 use mesh_daemon::runtime::images::{Credentials, Digest, ImageError, ImageOptions, ImageStore, InUse, MAX_LAYERS};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use serde_json::json;
@@ -62,7 +63,12 @@ impl Store {
     }
 
     fn open(root: &Path) -> ImageStore {
-        ImageStore::open(ImageOptions::new(root.to_owned()), Timestamp::now, Box::new(InUse::default)).unwrap()
+        Self::open_with(root, Unpacker::new(harness::program("meshd").unwrap()))
+    }
+
+    fn open_with(root: &Path, unpacker: Unpacker) -> ImageStore {
+        let options = ImageOptions { unpacker: Some(unpacker), ..ImageOptions::new(root.to_owned()) };
+        ImageStore::open(options, Timestamp::now, Box::new(InUse::default)).unwrap()
     }
 
     /// Imports and unpacks; the directories of its layers, the lowest first.
@@ -210,6 +216,28 @@ fn no_layer_reaches_outside_of_itself() {
     }
     let refused = store.unpack(&[layer(&[(EntryType::Regular, "../x", "x")])]).unwrap_err().to_string();
     assert!(refused.contains("\"../x\": it escapes the layer"), "{refused}");
+}
+
+#[test]
+fn a_layer_that_exceeds_the_helpers_memory_fails_alone() {
+    let mut store = Store::new();
+    let root = store.files.path().join("store");
+    let small = Unpacker { memory_bytes: 8 << 20, ..Unpacker::new(harness::program("meshd").unwrap()) };
+    store.store = Store::open_with(&root, small);
+    // The helper keeps the path of each directory entry until it sets the times: 10 MiB of them.
+    let (mut builder, path) = (tar::Builder::new(Vec::new()), vec!["d".repeat(250); 14].join("/"));
+    for _ in 0..3000 {
+        let mut header = tar::Header::new_gnu();
+        header.set_metadata(&fs::metadata(&root).unwrap());
+        builder.append_data(&mut header, &path, std::io::empty()).unwrap();
+    }
+    let hungry = [builder.into_inner().unwrap()];
+    let said = store.unpack(&hungry).unwrap_err().to_string();
+    assert!(said.contains("limited to 8 MiB of memory") && said.contains("memory allocation"), "{said}");
+    assert_eq!(fs::read_dir(root.join("layers")).unwrap().count(), 0);
+    store.unpack(&[layer(&[(EntryType::Regular, "file", "x")])]).unwrap();
+    store.store = Store::open(&root);
+    assert!(store.unpack(&hungry).unwrap()[0].join(path).is_dir());
 }
 
 #[test]

@@ -146,6 +146,18 @@ pub enum ImageError {
         #[source]
         source: io::Error,
     },
+    /// The helper process has refused a layer.
+    #[error("{reason}")]
+    InvalidLayer {
+        /// The helper's message.
+        reason: String,
+    },
+    /// The helper process has failed to unpack a layer, or has died.
+    #[error("{reason}")]
+    Unpacker {
+        /// The helper's message, or how it ended.
+        reason: String,
+    },
     /// The registry denies access.
     #[error("registry {registry} refuses access to \"{reference}\"{}: {reason}", if *.anonymous { " without credentials" } else { " with the credentials given" })]
     Unauthorised {

@@ -14,7 +14,8 @@ use super::ImageError;
 use super::content::Content;
 use super::digest::Digest;
 use super::manifest::{Layer, malformed};
-use super::unpack::{LayerBlob, unpack};
+use super::unpack::LayerBlob;
+use super::unpacker::{UnpackRequest, Unpacker};
 use crate::atomic_file;
 
 /// Names have only 128 bits of the digest, because many must fit in the overlay mount options.
@@ -26,6 +27,7 @@ const UNFINISHED: &str = "new-";
 pub(super) struct Layers {
     root: PathBuf,
     next: AtomicU64,
+    unpacker: Option<Unpacker>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -35,9 +37,9 @@ struct LayerMarker {
 }
 
 impl Layers {
-    pub(super) fn open(root: PathBuf) -> Result<Self, ImageError> {
+    pub(super) fn open(root: PathBuf, unpacker: Option<Unpacker>) -> Result<Self, ImageError> {
         fs::create_dir_all(&root).map_err(ImageError::file("create", &root))?;
-        let layers = Self { root, next: AtomicU64::default() };
+        let layers = Self { root, next: AtomicU64::default(), unpacker };
         for entry in layers.entries()? {
             let path = entry.path();
             if path.is_dir() && !path.with_extension("json").exists() {
@@ -77,7 +79,9 @@ impl Layers {
         fs::create_dir(&new).map_err(ImageError::file("create", &new))?;
         let packed = LayerBlob { blob: layer.blob.clone(), diff: layer.diff.clone(), file: content.path(&layer.blob) };
         let lower: Vec<_> = below.iter().rev().map(|layer| self.root.join(Self::name(layer))).collect();
-        let done = unpack(&packed, &new, &lower, limit).and_then(|bytes| {
+        let request = UnpackRequest { packed, directory: new.clone(), lower, limit };
+        let unpacked = self.unpacker.as_ref().map_or_else(|| request.execute(), |helper| helper.execute(&request));
+        let done = unpacked.and_then(|bytes| {
             let target = self.root.join(Self::name(layer));
             if target.exists() {
                 fs::remove_dir_all(&target).map_err(ImageError::file("remove", &target))?;

@@ -22,6 +22,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod unpack;
+pub mod unpacker;
 
 pub use credentials::{Credentials, CredentialsError};
 pub use digest::Digest;

@@ -14,6 +14,7 @@ use nix::unistd::{chroot, mkfifo};
 use rustix::fs::{
     AtFlags, CWD, OFlags, ResolveFlags, Stat, Timespec, Timestamps, UTIME_OMIT, XattrFlags, lsetxattr, utimensat,
 };
+use serde::{Deserialize, Serialize};
 
 use super::ImageError;
 use super::archive::{TarEntry, TarReader, decompress};
@@ -30,7 +31,7 @@ const IMPLIED_MODE: u32 = 0o755;
 const OPAQUE: &str = "trusted.overlay.opaque";
 
 /// The digests and file of a layer's blob.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct LayerBlob {
     pub(super) blob: Digest,
     pub(super) diff: Digest,

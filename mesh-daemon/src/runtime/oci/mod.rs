@@ -50,6 +50,7 @@ use self::runtime_cli::RuntimeCli;
 use self::state_dir::{Phase, Record, StateDir};
 use self::volumes::Volumes;
 use super::anonymous_volumes::ReleasedVolumes;
+use super::images::unpacker::Unpacker;
 use super::images::{
     Credentials, Described, Export, ImageDetails, ImageOptions, ImageStore, ImageSummary, InUse, RegistryOptions,
 };
@@ -82,7 +83,7 @@ pub struct OciOptions {
     pub cgroup_parent: String,
     /// The init binary for `--init`. Defaults to tini, if installed.
     pub init: Option<PathBuf>,
-    /// Settings of the image store.
+    /// Settings of the image store. Its unpacker defaults to `shim`.
     pub images: ImageOptions,
     /// This node's API socket. It is substituted when a container mounts Docker's socket and the host has none.
     pub api: Option<PathBuf>,
@@ -147,7 +148,9 @@ impl OciRuntime {
         let hierarchies = Hierarchies::detect();
         let host = lifecycle::host(&hierarchies, &version, &options.cgroup_parent);
         let used = Box::new(move || used(&containers));
-        let images = ImageStore::open(options.images.clone(), clock, used)?;
+        let unpacker = options.images.unpacker.clone().unwrap_or_else(|| Unpacker::new(options.shim.clone()));
+        let images =
+            ImageStore::open(ImageOptions { unpacker: Some(unpacker), ..options.images.clone() }, clock, used)?;
         let volumes = Volumes { root: options.root.join("volumes"), api: options.api.clone(), making: Arc::default() };
         let runtime = Self(Arc::new(Inner {
             control,

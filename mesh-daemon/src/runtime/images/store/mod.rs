@@ -20,6 +20,7 @@ use super::manifest::{self, Image};
 use super::recover;
 use super::references::{self, Named, Origin, References};
 use super::registry::{RegistryClient, RegistryOptions};
+use super::unpacker::Unpacker;
 use super::{ImageError, blocking};
 use crate::runtime::locker::Locker;
 use crate::runtime::pull_policy::TagChecks;
@@ -40,6 +41,8 @@ pub struct ImageOptions {
     pub limit: u64,
     /// Maximum unpacked size of a layer in bytes.
     pub layer_limit: u64,
+    /// The helper process that unpacks layers. None: a thread of this process, without a memory limit.
+    pub unpacker: Option<Unpacker>,
     /// How registries are reached.
     pub registries: RegistryOptions,
 }
@@ -48,7 +51,7 @@ impl ImageOptions {
     /// The defaults: 50 GB of images, 32 GB for a layer.
     #[must_use]
     pub fn new(root: PathBuf) -> Self {
-        Self { root, limit: 50 << 30, layer_limit: 32 << 30, registries: RegistryOptions::default() }
+        Self { root, limit: 50 << 30, layer_limit: 32 << 30, unpacker: None, registries: RegistryOptions::default() }
     }
 }
 
@@ -103,7 +106,7 @@ impl ImageStore {
     /// The directory cannot be created, or has unexpected content.
     pub fn open(options: ImageOptions, clock: fn() -> Timestamp, used: Used) -> Result<Self, ImageError> {
         let content = Arc::new(Content::open(&options.root)?);
-        let layers = Layers::open(options.root.join("layers"))?;
+        let layers = Layers::open(options.root.join("layers"), options.unpacker.clone())?;
         let here = || recover::images(&content, clock());
         let references = Mutex::new(References::open(options.root.join("images.json"), here)?);
         let registries = RegistryClient::new(options.registries.clone());
