@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use crate::api::{self, LogLine, LogOptions};
-use crate::cluster::rpc::{Code, RpcError, Stream};
+use crate::cluster::rpc::{Code, MAX_MESSAGE, RpcError, Stream};
 use crate::model::id::TaskId;
 use crate::runtime::{self, LogQuery, Runtime};
 
@@ -95,6 +95,11 @@ pub(super) fn decode(chunks: Stream<Bytes>, reader: Reader) -> BoxStream<'static
                 let output = if stderr { api::Output::Stderr } else { api::Output::Stdout };
                 return Some((LogLine { at, output, bytes: bytes.into() }, (chunks, rest, reader)));
             }
+            // A node sends each record as one message.
+            if rest.len() > MAX_MESSAGE {
+                tracing::warn!("logs: closing a node's stream: a record is longer than {MAX_MESSAGE} bytes");
+                return None;
+            }
             rest.extend_from_slice(&chunks.next().await?.ok()?);
         }
     });
@@ -104,6 +109,12 @@ pub(super) fn decode(chunks: Stream<Bytes>, reader: Reader) -> BoxStream<'static
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_record_without_an_end_closes_the_stream() {
+        let endless = futures_util::stream::repeat(Ok(Bytes::from(vec![b'x'; 1 << 20])));
+        assert!(decode(endless.boxed(), reader().0).next().await.is_none());
+    }
 
     #[tokio::test]
     async fn a_node_is_notified_when_the_reader_is_gone() {

@@ -57,6 +57,27 @@ async fn a_node_comes_to_its_invitation_and_to_no_others() {
 }
 
 #[tokio::test]
+async fn streams_that_nobody_reads_block_no_other_on_their_connection() {
+    let fixture = TestManager::new().await;
+    let member = fixture.join(Role::Worker).await;
+    let link = fixture.link(&member);
+    let output = |count| futures_util::stream::repeat(Ok(Bytes::from(vec![0; 64 << 10]))).take(count).boxed();
+    let open = async |count| {
+        let invited = fixture.relays.invite(member.node).unwrap();
+        let node = link.relay(invited.number(), output(count), WAIT_TIMEOUT);
+        let (up, down) = tokio::join!(invited.accept(output(count), WAIT_TIMEOUT), node);
+        (up.unwrap(), down.unwrap())
+    };
+    let mut unread = Vec::new();
+    for _ in 0..6 {
+        unread.push(open(64).await);
+    }
+    let (up, down) = open(64).await;
+    let counts = tokio::time::timeout(WAIT_TIMEOUT, async { tokio::join!(up.count(), down.count()) });
+    assert_eq!(counts.await.unwrap(), (64, 64));
+}
+
+#[tokio::test]
 async fn an_invitation_that_nobody_comes_to_ends_and_there_are_only_so_many() {
     let fixture = TestManager::new().await;
     let node = NodeId::from_u128(5);

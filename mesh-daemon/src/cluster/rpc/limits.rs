@@ -12,6 +12,9 @@ pub const MAX_TRUST_MESSAGE: usize = 64 * 1024;
 pub(super) const MAX_HEADERS: u32 = 16 * 1024;
 /// Maximum concurrent streams per connection; further calls wait in the client.
 pub(super) const MAX_STREAMS: u32 = 1024;
+/// The unread bytes of one stream. A connection's window is the sum for all of its streams (RFC 9113 section 5.2): otherwise a
+/// task's log that a client does not read would fill it, and block the node's session.
+pub(super) const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 /// The same for unauthenticated connections.
 pub(super) const MAX_UNAUTHENTICATED_STREAMS: u32 = 4;
 

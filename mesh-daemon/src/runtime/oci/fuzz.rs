@@ -3,11 +3,13 @@
 use std::fs;
 use std::path::Path;
 
+use futures_util::TryStreamExt as _;
 use jiff::Timestamp;
 use mesh_fuzz::Target;
 
 use super::attach_protocol::Frame;
-use super::logs::{self, LINE_BYTES, Limits, Lines, Writer};
+use super::logs::{LINE_BYTES, Limits, Lines, LogReaders, Writer};
+use super::state_dir::StateDir;
 use crate::runtime::{LogLine, LogQuery, Size, Stream};
 
 /// A frame is decoded only when it is whole, and encodes to the same frame.
@@ -37,17 +39,11 @@ fn attach_frames() {
     });
 }
 
-fn read(directory: &Path, tail: Option<u64>) -> Vec<LogLine> {
-    let query = LogQuery { tail, ..LogQuery::default() };
-    let ((mut files, mut at), mut all) = (logs::open(directory, &query).unwrap(), Vec::new());
-    loop {
-        let (lines, next) = logs::read(&mut files, &query, at).unwrap();
-        all.extend(lines);
-        if next == at {
-            return all;
-        }
-        at = next;
-    }
+/// Reads the log of the container in a directory.
+fn read(container: &Path, tail: Option<u64>) -> Vec<LogLine> {
+    let (directory, query) = (StateDir { path: container.to_owned() }, LogQuery { tail, ..LogQuery::default() });
+    let all = async { LogReaders::default().open(directory, query).await?.try_collect().await };
+    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(all).unwrap()
 }
 
 /// Output is read back as it was written, in bounded lines, also where the limit of a line falls into it.
@@ -64,7 +60,7 @@ fn container_output() {
         lines.add(Stream::Stdout, &start);
         input.chunks(7).for_each(|chunk| lines.add(Stream::Stdout, chunk));
         lines.end(Stream::Stdout);
-        let texts = Vec::from_iter(read(&log, None).into_iter().map(|line| line.text));
+        let texts = Vec::from_iter(read(directory.path(), None).into_iter().map(|line| line.text));
         fs::remove_dir_all(log).unwrap();
         assert!(texts.iter().all(|text| str::from_utf8(text).unwrap().chars().count() <= LINE_BYTES));
         let text = texts.concat();
@@ -79,10 +75,11 @@ fn log_file() {
         format!(r#"{{"log":"{text}\n","stream":"stdout","time":"2026-01-02T03:04:05.000000006Z"}}"#) + "\n"
     };
     let directory = tempfile::tempdir().unwrap();
-    fs::write(directory.path().join("2"), line("last")).unwrap();
+    fs::create_dir(directory.path().join("log")).unwrap();
+    fs::write(directory.path().join("log/2"), line("last")).unwrap();
     let seed = [line("one"), line(r"\u00e9\ud83d\udd78").replace("stdout", "stderr"), line("three")].concat();
     Target::new([seed]).mutations(500).run(move |file| {
-        fs::write(directory.path().join("1"), file).unwrap();
+        fs::write(directory.path().join("log/1"), file).unwrap();
         let all = read(directory.path(), None);
         assert_eq!(all.last().unwrap().text, "last\n");
         assert_eq!(read(directory.path(), Some(2)), all[all.len().saturating_sub(2)..]);

@@ -36,8 +36,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::stream;
 use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -45,7 +43,7 @@ use tokio::task::JoinSet;
 use self::attach::AttachSockets;
 use self::cgroup::Hierarchies;
 use self::exit_cache::ExitCache;
-use self::logs::{LogPosition, OpenFiles};
+use self::logs::LogReaders;
 use self::runtime_cli::RuntimeCli;
 use self::state_dir::{Phase, Record, StateDir};
 use self::volumes::Volumes;
@@ -64,9 +62,6 @@ use crate::model::container::ContainerSpec;
 use crate::model::id::TaskId;
 use crate::model::meta::Labels;
 use crate::report::chain;
-
-/// Interval for polling a followed log.
-const LOG_POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Settings of the embedded runtime.
 #[derive(Clone, Debug)]
@@ -120,6 +115,7 @@ struct Inner {
     released: ReleasedVolumes,
     locker: Locker,
     attach_sockets: AttachSockets,
+    log_readers: LogReaders,
     removed: ExitCache,
     health: Mutex<HashMap<ContainerId, watch::Receiver<Health>>>,
     /// Shims to reap and health checks; they end with the runtime.
@@ -162,6 +158,7 @@ impl OciRuntime {
             released: ReleasedVolumes::default(),
             locker: Locker::default(),
             attach_sockets: AttachSockets::default(),
+            log_readers: LogReaders::default(),
             removed: ExitCache::default(),
             health: Mutex::default(),
             tasks: Mutex::default(),
@@ -314,45 +311,6 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(|_| RuntimeError::Thread)?
 }
 
-/// A reader of logs.
-struct Reader {
-    directory: StateDir,
-    query: LogQuery,
-    files: OpenFiles,
-    position: LogPosition,
-    /// The container has exited, so the log is complete.
-    last: bool,
-}
-
-impl Reader {
-    /// The next lines; none at the end.
-    async fn next(mut self) -> Result<Option<(Vec<super::LogLine>, Self)>, RuntimeError> {
-        loop {
-            let at = self.position;
-            let read = move || {
-                let mut reader = self;
-                Ok((logs::read(&mut reader.files, &reader.query, at)?, reader))
-            };
-            let ((lines, next), reader) = blocking(read).await?;
-            self = Self { position: next, ..reader };
-            if next != at {
-                return Ok(Some((lines, self)));
-            }
-            if self.last || !self.query.follow {
-                return Ok(None);
-            }
-            match self.directory.phase()? {
-                // A starting container briefly looks lost. If it really is, `wait` records its exit.
-                Phase::Is(State::Created | State::Running { .. }) | Phase::Lost if self.directory.record().exists() => {
-                    tokio::time::sleep(LOG_POLL_INTERVAL).await;
-                }
-                // Read once more: the container may have written just before it exited.
-                _ => self.last = true,
-            }
-        }
-    }
-}
-
 impl Runtime for OciRuntime {
     fn description(&self) -> Description {
         let mut lacks = Vec::new();
@@ -462,17 +420,7 @@ impl Runtime for OciRuntime {
     fn logs<'a>(&'a self, id: &'a ContainerId, query: LogQuery) -> RuntimeFuture<'a, LogStream> {
         Box::pin(async move {
             let (directory, _) = self.0.record(id)?;
-            let open = move || {
-                let (files, position) = logs::open(&directory.logs(), &query)?;
-                Ok(Reader { directory, query, files, position, last: false })
-            };
-            let reader = blocking(open).await?;
-            let batches = stream::try_unfold(reader, Reader::next);
-            let lines = batches.flat_map(|batch| match batch {
-                Ok(lines) => stream::iter(lines.into_iter().map(Ok).collect::<Vec<_>>()),
-                Err(error) => stream::iter(vec![Err(error)]),
-            });
-            Ok(lines.boxed())
+            self.0.log_readers.open(directory, query).await
         })
     }
 

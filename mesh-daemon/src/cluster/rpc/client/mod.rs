@@ -15,7 +15,9 @@ pub use self::calls::Checked;
 pub(super) use self::dial::explain;
 use self::dial::{Dialler, ExpectedPeer};
 use self::source::Sources;
-use super::limits::{DIAL_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_HEADERS, MAX_PEERS};
+use super::limits::{
+    DIAL_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_HEADERS, MAX_PEERS, MAX_STREAMS, STREAM_WINDOW_BYTES,
+};
 use super::network::{Network, tcp};
 use super::status::{Code, RpcError};
 use super::tls::{self, Credentials};
@@ -144,6 +146,8 @@ impl ManagerClient {
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW_BYTES)
             .http2_max_header_list_size(MAX_HEADERS);
         Ok(Self { channel: endpoint.connect_with_connector_lazy(dialler.service()) })
     }

@@ -24,7 +24,7 @@ use tonic::service::Routes;
 use super::limits::{
     CERT_CHECK_INTERVAL, HANDSHAKE_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_CONNECTIONS, MAX_HEADERS,
     MAX_STREAMS, MAX_UNAUTHENTICATED, MAX_UNAUTHENTICATED_PER_ADDRESS, MAX_UNAUTHENTICATED_STREAMS,
-    UNAUTHENTICATED_TIMEOUT,
+    STREAM_WINDOW_BYTES, UNAUTHENTICATED_TIMEOUT,
 };
 use super::network::{Listener, Socket};
 use super::service_traits::{Dispatcher, Health, Raft, Relay, Trust};
@@ -170,6 +170,8 @@ impl Server {
             .keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .max_concurrent_streams(streams)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(streams * STREAM_WINDOW_BYTES)
             .max_header_list_size(MAX_HEADERS)
             .serve_connection(TokioIo::new(tls), TowerToHyperService::new(service));
         if let Err(error) = connection.await {

@@ -5,8 +5,9 @@
 
 mod lines;
 mod open_files;
+mod reader;
+mod tail;
 
-use std::collections::VecDeque;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
@@ -16,14 +17,15 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::lines::Lines;
-pub(super) use self::open_files::OpenFiles;
+use self::open_files::OpenFiles;
+pub(super) use self::reader::LogReaders;
 use crate::model::task::LogDriver;
 use crate::runtime::{LogLine, LogQuery, RuntimeError, Stream};
 
 /// Longer lines are split, as in Docker.
 pub(super) const LINE_BYTES: usize = 16 << 10;
-/// Bytes read per batch.
-const BATCH_BYTES: u64 = 1 << 20;
+/// Bytes read per batch, which bounds a reader's memory. More than the longest line: JSON escapes a byte in up to six.
+const BATCH_BYTES: u64 = 128 << 10;
 
 /// Log rotation limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,57 +151,21 @@ fn numbers(directory: &Path) -> io::Result<Vec<u64>> {
 
 /// A reader's position in the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct LogPosition {
+struct LogPosition {
     number: u64,
     offset: u64,
 }
 
-/// Opens the log at the start position of a query.
-pub(super) fn open(directory: &Path, query: &LogQuery) -> Result<(OpenFiles, LogPosition), RuntimeError> {
-    let (mut files, at) = (OpenFiles::new(directory), begin(directory, query)?);
-    files.advance(at.number).map_err(RuntimeError::file("read", directory))?;
-    Ok((files, at))
-}
-
-/// The start position that yields at most `tail` lines.
-fn begin(directory: &Path, query: &LogQuery) -> Result<LogPosition, RuntimeError> {
-    let Some(tail) = query.tail else { return Ok(LogPosition::default()) };
-    let tail = usize::try_from(tail).unwrap_or(usize::MAX);
-    let mut last: VecDeque<LogPosition> = VecDeque::new();
-    let (mut files, mut at) = (OpenFiles::new(directory), LogPosition::default());
-    loop {
-        let (lines, next) = read_from(&mut files, query, at)?;
-        if next == at {
-            break;
-        }
-        for (position, _) in lines {
-            if last.len() == tail {
-                last.pop_front();
-            }
-            if tail > 0 {
-                last.push_back(position);
-            }
-        }
-        at = next;
-    }
-    Ok(last.front().copied().unwrap_or(at))
+/// The position after the last byte that is written by now.
+fn end(directory: &Path) -> LogPosition {
+    let Some(number) = numbers(directory).ok().and_then(|mut all| all.pop()) else { return LogPosition::default() };
+    // A file that has just been rotated away is complete.
+    let offset = fs::metadata(file_path(directory, number)).map_or(u64::MAX, |of| of.len());
+    LogPosition { number, offset }
 }
 
 /// Reads a batch of lines and returns the next position, which is unchanged if there is nothing new.
-pub(super) fn read(
-    files: &mut OpenFiles,
-    query: &LogQuery,
-    at: LogPosition,
-) -> Result<(Vec<LogLine>, LogPosition), RuntimeError> {
-    let (lines, next) = read_from(files, query, at)?;
-    Ok((lines.into_iter().map(|(_, line)| line).collect(), next))
-}
-
-fn read_from(
-    files: &mut OpenFiles,
-    query: &LogQuery,
-    at: LogPosition,
-) -> Result<(Vec<(LogPosition, LogLine)>, LogPosition), RuntimeError> {
+fn read(files: &mut OpenFiles, query: &LogQuery, at: LogPosition) -> Result<(Vec<LogLine>, LogPosition), RuntimeError> {
     let advanced = files.advance(at.number);
     let error = |error| RuntimeError::file("read", &files.directory)(error);
     advanced.map_err(error)?;
@@ -219,9 +185,7 @@ fn read_from(
             break;
         }
         // Skip a corrupt line, which a full disk may leave.
-        if let Some(line) = parse(&text).filter(|line| matches_query(query, line)) {
-            lines.push((position, line));
-        }
+        lines.extend(parse(&text).filter(|line| matches_query(query, line)));
         position.offset += length as u64;
     }
     let ended = position.offset == begun;

@@ -11,7 +11,7 @@ use super::{file_path, numbers};
 const MAX_OPEN_FILES: usize = 4;
 
 /// The file at a reader's position and those after it.
-pub(in crate::runtime::oci) struct OpenFiles {
+pub(super) struct OpenFiles {
     pub(super) directory: PathBuf,
     pub(super) by_number: BTreeMap<u64, File>,
 }
@@ -36,7 +36,7 @@ impl OpenFiles {
 }
 
 /// Files are missing before the first start, after rotation and after removal.
-fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub(super) fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),
