@@ -1,6 +1,7 @@
 //! One behavioural suite for all runtimes, and the tests specific to each.
 
 mod attach;
+mod confinement;
 mod docker;
 mod fake;
 mod images;

@@ -1,4 +1,4 @@
-//! Records the effective configuration of a container, for `docker inspect`. Running it does not depend on this file.
+//! Records the effective configuration of a container, for `docker inspect` and `exec --user`. Running it does not depend on this file.
 
 use std::time::Duration;
 
@@ -47,6 +47,11 @@ pub(super) fn read(directory: &StateDir, volumes: &Volumes, assigned: ContainerS
     };
     let started = state_dir::read_if_valid::<Running>(&directory.running()).map(|running| running.since);
     Details { spec, image_volumes, mounts, started, paths }
+}
+
+/// The groups that the spec adds.
+pub(super) fn groups(directory: &StateDir) -> Vec<String> {
+    state_dir::read_if_valid::<StoredDetails>(&directory.path.join(FILE)).unwrap_or_default().spec.groups
 }
 
 /// The container's labels over those of its image. An image that was committed from a task has Swarm's labels, which

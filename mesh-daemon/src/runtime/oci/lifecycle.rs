@@ -49,6 +49,7 @@ pub(super) fn host(hierarchies: &Hierarchies, version: &str, cgroup_parent: &str
         counts_swap: hierarchies.counts_swap(),
         // runc and youki name the library they are built with, crun the feature.
         filters_calls: version.contains("libseccomp") || version.contains("+SECCOMP"),
+        kernel: fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default(),
         capabilities: bundle::capabilities_of(u64::from_str_radix(bounding.trim(), 16).unwrap_or_default()),
         cgroup_parent: cgroup_parent.to_owned(),
     }

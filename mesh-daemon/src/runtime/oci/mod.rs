@@ -288,7 +288,8 @@ impl Inner {
         let (directory, _) = self.record(id)?;
         let configuration: serde_json::Value = state_dir::read(&directory.configuration())?.unwrap_or_default();
         let accounts = rootfs::accounts(&directory)?;
-        let process = bundle::exec_process(exec::process_of(&configuration), exec, &accounts)?;
+        let process =
+            bundle::exec_process(exec::process_of(&configuration), exec, &accounts, &details::groups(&directory))?;
         let number = self.execs.fetch_add(1, Ordering::Relaxed);
         let file = |kind: &str| directory.path.join(format!("exec-{number}.{kind}"));
         state_dir::write_volatile(&file("json"), &process)?;

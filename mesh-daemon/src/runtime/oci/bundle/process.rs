@@ -171,11 +171,13 @@ impl Accounts {
     }
 }
 
-/// The process spec of an exec: the container's `process` with the exec's overrides.
+/// The process spec of an exec: the container's `process` with the exec's overrides. As in Docker, another user also gets the
+/// container's added `groups`.
 pub(in crate::runtime::oci) fn exec_process(
     process: &Value,
     exec: &Exec,
     accounts: &Accounts,
+    groups: &[String],
 ) -> Result<Value, RuntimeError> {
     if exec.command.first().is_none_or(String::is_empty) {
         return Err(RuntimeError::spec("Cmd", "no command specified"));
@@ -188,7 +190,7 @@ pub(in crate::runtime::oci) fn exec_process(
         set(&mut env, "TERM=xterm");
     }
     if !exec.user.is_empty() {
-        let identity = accounts.identity(&exec.user, &[])?;
+        let identity = accounts.identity(&exec.user, groups)?;
         set(&mut env, &format!("HOME={}", identity.home));
         process["user"] = identity.json();
         let bounding: Vec<String> =

@@ -40,6 +40,8 @@ pub(in crate::runtime::oci) struct Host {
     pub(in crate::runtime::oci) counts_swap: bool,
     /// Whether the OCI runtime supports seccomp.
     pub(in crate::runtime::oci) filters_calls: bool,
+    /// The kernel's release.
+    pub(in crate::runtime::oci) kernel: String,
     /// The daemon's bounding set of capabilities.
     pub(in crate::runtime::oci) capabilities: Vec<String>,
     /// The parent cgroup of all containers.

@@ -19,6 +19,7 @@ fn host() -> Host {
         unified: false,
         counts_swap: true,
         filters_calls: true,
+        kernel: "6.1.0".to_owned(),
         capabilities: words(&["CAP_CHOWN", "CAP_SYS_ADMIN"]),
         cgroup_parent: "/mesh".to_owned(),
     }
@@ -172,17 +173,28 @@ fn what_lies_deeper_is_mounted_later() {
 
 #[test]
 fn system_calls_are_filtered_unless_the_capability_is_there() {
-    let refused = |spec: ContainerSpec| {
-        let made = made(&container(spec), &image()).unwrap();
-        made["linux"].get("seccomp").map(|filter| filter.to_string()).unwrap_or_default()
+    let allowed = |added: &[&str], name: &str| {
+        let made =
+            made(&container(ContainerSpec { cap_add: words(added), ..ContainerSpec::default() }), &image()).unwrap();
+        assert_eq!(made["linux"]["seccomp"]["defaultAction"], "SCMP_ACT_ERRNO");
+        made["linux"]["seccomp"]["syscalls"][0]["names"].as_array().unwrap().contains(&json!(name))
     };
-    let default = refused(ContainerSpec::default());
-    assert!(default.contains("\"mount\"") && default.contains("\"clone3\"") && default.contains("SCMP_ARCH_X32"));
-    let admin = refused(ContainerSpec { cap_add: words(&["SYS_ADMIN"]), ..ContainerSpec::default() });
-    assert!(!admin.contains("\"mount\"") && !admin.contains("\"clone3\"") && admin.contains("\"keyctl\""));
+    for (name, by_default, for_admin) in [
+        ("read", true, true),
+        ("chroot", true, true),
+        ("mount", false, true),
+        ("clone3", false, true),
+        ("syslog", false, true),
+        ("socket", false, false),
+        ("keyctl", false, false),
+        ("io_uring_setup", false, false),
+        ("", false, false),
+    ] {
+        assert_eq!((allowed(&[], name), allowed(&["SYS_ADMIN"], name)), (by_default, for_admin), "{name}");
+    }
     let mut open = ContainerSpec::default();
     open.privileges.seccomp = Seccomp::Unconfined;
-    assert_eq!(refused(open.clone()), "");
+    assert_eq!(made(&container(open.clone()), &image()).unwrap()["linux"].get("seccomp"), None);
     open.privileges.seccomp = Seccomp::Custom("{".to_owned());
     assert!(made(&container(open), &image()).unwrap_err().starts_with("Seccomp: invalid profile"));
 }
@@ -197,11 +209,12 @@ fn an_exec_is_the_containers_process_with_changes() {
         dir: "/etc".to_owned(),
         ..Exec::default()
     };
-    let process = exec_process(&made["process"], &exec, &accounts()).unwrap();
+    let process = exec_process(&made["process"], &exec, &accounts(), &words(&["77"])).unwrap();
     assert_eq!((&process["args"], &process["cwd"]), (&json!(["/bin/sh"]), &json!("/etc")));
     assert_eq!(process["user"]["uid"], 1000);
+    assert_eq!(process["user"]["additionalGids"], json!([1001, 77, 1002]));
     assert_eq!(process["capabilities"]["effective"], json!([]));
     let env = process["env"].as_array().unwrap();
     assert!(env.contains(&json!("A=1")) && env.contains(&json!("HOME=/home/app")), "{env:?}");
-    assert!(exec_process(&made["process"], &Exec::default(), &accounts()).is_err());
+    assert!(exec_process(&made["process"], &Exec::default(), &accounts(), &[]).is_err());
 }
