@@ -101,6 +101,7 @@ fn check_exec_framing(node: &Node) {
 }
 
 fn check_isolation(node: &Node) {
+    assert!(docker(node, "info -f {{.SecurityOptions}}").contains("name=seccomp,profile=builtin"));
     let status = docker(node, "exec -u 1000:1001 box cat /proc/self/status");
     assert!(status.lines().any(|line| line.trim_end() == "Groups:\t1001"), "{status}");
     assert_eq!(docker(node, "exec box cat /proc/interrupts"), "");
@@ -130,7 +131,7 @@ fn check_refusals(node: &Node, dir: &str) {
     for line in [
         "create --privileged shell:1 sh",
         "create --device /dev/null shell:1 sh",
-        "create --security-opt label=user:me shell:1 sh",
+        "create --security-opt apparmor=mine shell:1 sh",
         "exec --privileged box sh",
         "commit box",
         "diff box",

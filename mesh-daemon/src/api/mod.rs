@@ -343,6 +343,10 @@ pub struct RuntimeFacts {
     pub cgroup_version: String,
     /// The default log driver.
     pub log_driver: String,
+    /// What confines containers, such as `name=apparmor`.
+    pub security_options: Vec<String>,
+    /// What the runtime cannot do on this host.
+    pub warnings: Vec<String>,
 }
 
 /// Selects log lines.

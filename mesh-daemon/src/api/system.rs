@@ -122,7 +122,13 @@ async fn counted(api: &Shared) -> (u64, u64, u64) {
 async fn runtime_facts(api: &Shared) -> RuntimeFacts {
     let facts = api.cluster.runtime();
     let Some(of) = super::engine::read::<types::SystemInfo>(api, "/info").await else { return facts };
-    RuntimeFacts { storage_driver: of.driver, root: of.docker_root_dir, cgroup_driver: of.cgroup_driver, ..facts }
+    RuntimeFacts {
+        storage_driver: of.driver,
+        root: of.docker_root_dir,
+        cgroup_driver: of.cgroup_driver,
+        security_options: of.security_options,
+        ..facts
+    }
 }
 
 pub(super) async fn info(State(api): Api) -> Json<types::SystemInfo> {
@@ -132,7 +138,8 @@ pub(super) async fn info(State(api): Api) -> Json<types::SystemInfo> {
     // Marks the response as stale if there is no leader.
     let _known = api.view().await;
     let swarm = swarm_info(&api);
-    let of_node = api.cluster.warnings().into_iter().map(|warning| format!("WARNING: {warning}"));
+    let of_node =
+        api.cluster.warnings().into_iter().chain(runtime.warnings).map(|warning| format!("WARNING: {warning}"));
     let warnings: Vec<_> = swarm.warnings.iter().cloned().chain(of_node).collect();
     let warnings = (!warnings.is_empty()).then_some(warnings);
     let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
@@ -181,6 +188,7 @@ pub(super) async fn info(State(api): Api) -> Json<types::SystemInfo> {
         server_version: ENGINE.to_owned(),
         runtimes: BTreeMap::from([(runtime.name.clone(), path)]),
         default_runtime: runtime.name,
+        security_options: runtime.security_options,
         swarm,
         warnings,
         ..types::SystemInfo::default()

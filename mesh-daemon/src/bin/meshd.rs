@@ -15,7 +15,7 @@ use mesh_daemon::datapath::features::{self, Feature};
 use mesh_daemon::datapath::{Pins, file_driver, pins, reconcile};
 use mesh_daemon::node::{self, Remote};
 use mesh_daemon::runtime::images::{Mirror, RegistryOptions, unpacker};
-use mesh_daemon::runtime::oci::{container_fs, shim};
+use mesh_daemon::runtime::oci::{SelinuxLabelling, container_fs, shim};
 use mesh_daemon::{cli, config, malloc};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
@@ -78,6 +78,9 @@ struct NodeArgs {
     /// Container runtime: oci (built in) or docker (a Docker Engine).
     #[arg(long, value_enum, default_value_t)]
     runtime: node::RuntimeKind,
+    /// Give containers of the built-in runtime SELinux labels.
+    #[arg(long, value_enum, value_name = "WHEN", default_value_t)]
+    selinux_labels: SelinuxLabelling,
     /// Docker Engine socket to connect to.
     #[arg(long, default_value = "unix:///var/run/docker.sock")]
     docker_host: String,
@@ -350,6 +353,7 @@ impl NodeArgs {
                 program: self.oci_runtime,
                 state: Some(self.run.join("oci")),
                 image_limit: self.image_limit,
+                selinux: self.selinux_labels,
                 registries: RegistryOptions {
                     insecure: self.insecure_registry,
                     mirrors: self.registry_mirror,

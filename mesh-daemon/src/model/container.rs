@@ -188,6 +188,19 @@ pub struct BindOptions {
     pub non_recursive: bool,
     /// Whether a source that is missing is made as a directory.
     pub create_mountpoint: bool,
+    /// The SELinux label that the source gets. None: it keeps its own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub relabel: Option<Relabel>,
+}
+
+/// Who may use a relabelled mount.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Relabel {
+    /// All containers: the option `z`.
+    Shared,
+    /// This container: the option `Z`.
+    Private,
 }
 
 /// Options of a volume mount.

@@ -9,7 +9,7 @@ use super::NodeError;
 use crate::runtime::Runtime;
 use crate::runtime::docker::DockerRuntime;
 use crate::runtime::images::RegistryOptions;
-use crate::runtime::oci::{OciOptions, OciRuntime};
+use crate::runtime::oci::{OciOptions, OciRuntime, SelinuxLabelling};
 
 /// Who runs containers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -36,6 +36,8 @@ pub struct RuntimeChoice {
     pub image_limit: Option<u64>,
     /// How the embedded runtime reaches registries.
     pub registries: RegistryOptions,
+    /// Whether the embedded runtime gives containers SELinux labels.
+    pub selinux: SelinuxLabelling,
 }
 
 /// An open runtime.
@@ -56,6 +58,7 @@ pub(super) async fn open(
         RuntimeKind::Oci => {
             let mut options = OciOptions::new(root.join("containers"));
             options.api = Some(api.to_owned());
+            options.selinux = choice.selinux;
             options.program.clone_from(&choice.program);
             options.images.registries.clone_from(&choice.registries);
             if let Some(limit) = choice.image_limit {
@@ -91,5 +94,7 @@ pub(super) fn facts(runtime: &dyn Runtime, root: &Path) -> crate::api::RuntimeFa
         // Only cgroup v2 has this file at its root (kernel, cgroup-v2.rst).
         cgroup_version: if Path::new("/sys/fs/cgroup/cgroup.controllers").exists() { "2" } else { "1" }.to_owned(),
         log_driver: "json-file".to_owned(),
+        security_options: description.security,
+        warnings: description.lacks,
     }
 }

@@ -86,6 +86,19 @@ pub struct Details {
     pub started: Option<Timestamp>,
     /// The container's files on the host.
     pub paths: HostPaths,
+    /// What confines it.
+    pub security: SecurityLabels,
+}
+
+/// The names by which security modules know a container. Each is empty if its module does not confine the container.
+#[derive(Clone, Debug, Default)]
+pub struct SecurityLabels {
+    /// The AppArmor profile.
+    pub apparmor: String,
+    /// The SELinux context of its processes.
+    pub process: String,
+    /// The SELinux context of its file systems.
+    pub mount: String,
 }
 
 /// The files of a container on the host. A path is empty if there is no such file.

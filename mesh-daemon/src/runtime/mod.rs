@@ -33,8 +33,8 @@ use crate::model::id::TaskId;
 pub use anonymous_volumes::SERVICE_TASK_LABEL;
 pub use container::{
     Attached, Container, ContainerId, Details, Exec, ExecSession, Exit, FileContent, FileStream, Health, HostPaths,
-    Input, LogLine, LogQuery, LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, Size, State, Status, Stream,
-    Volume, VolumeSpec,
+    Input, LogLine, LogQuery, LogStream, NODE_NETNS, Output, PathStat, Probe, Probes, SecurityLabels, Size, State,
+    Status, Stream, Volume, VolumeSpec,
 };
 pub use error::{ENGINE_HINT, RuntimeError};
 pub use events::{ContainerAction, ImageAction, RuntimeEvent, RuntimeWithEvents};
@@ -55,6 +55,8 @@ pub struct Description {
     pub engine: String,
     /// Features that are unavailable on this node, one sentence each.
     pub lacks: Vec<String>,
+    /// What confines containers, as in `SecurityOptions` of `docker info`. A Docker Engine reports its own.
+    pub security: Vec<String>,
 }
 
 /// When a container's network namespace is created.

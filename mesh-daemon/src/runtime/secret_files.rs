@@ -21,16 +21,21 @@ pub(super) struct MountedFile {
     pub(super) target: String,
 }
 
-/// Mounts the tmpfs for a container's files.
-pub(super) fn mount(memory: &Path, container: &Container) -> Result<(), RuntimeError> {
+/// Mounts the tmpfs for a container's files, with an SELinux context unless that is empty.
+pub(super) fn mount(memory: &Path, container: &Container, context: &str) -> Result<(), RuntimeError> {
     fs::create_dir_all(memory).map_err(RuntimeError::file("create", memory))?;
     let files = container.secrets.iter().chain(&container.configs);
     let bytes: usize = files.map(|file| file.data.0.len().next_multiple_of(PAGE)).sum();
-    let options = format!("size={},mode=700", bytes + SLACK_BYTES);
+    let options = format!("size={},mode=700{}", bytes + SLACK_BYTES, context_option(context));
     // No `noexec`: as in Docker, configs are often entrypoint scripts.
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     mount_at(Some("tmpfs"), memory, Some("tmpfs"), flags, Some(options.as_str()))
         .map_err(|errno| RuntimeError::file("mount a tmpfs on", memory)(errno.into()))
+}
+
+/// The mount option that gives all files an SELinux context, with a leading comma. Empty for an empty context.
+pub(super) fn context_option(context: &str) -> String {
+    if context.is_empty() { String::new() } else { format!(",context=\"{context}\"") }
 }
 
 /// Writes secrets and configs. `owner` resolves user and group names.

@@ -63,3 +63,31 @@ fn only_listed_system_calls_reach_the_kernel() {
     unconfined.spec.privileges.seccomp = Seccomp::Unconfined;
     assert_eq!(errnos(&unconfined), [0]);
 }
+
+#[test]
+#[ignore = "needs AppArmor: `cargo xtask test kernels --long`"]
+fn apparmor_denies_what_capabilities_allow() {
+    let bed = Testbed::oci();
+    let description = bed.runtime.description();
+    assert!(description.security.contains(&"name=apparmor".to_owned()), "{description:?}");
+    // These sysctls belong to the container's own namespaces. Unmounting /proc/sys makes them writable.
+    let line = "cat /proc/self/attr/current; try() { (eval \"$2\") 2>/dev/null && echo $1; }; \
+        try mount 'mount -t tmpfs none /data'; try umount 'umount /proc/sys'; \
+        try shm 'echo 4096 >/proc/sys/kernel/shmmni'; try msg 'echo 4096 >/proc/sys/kernel/msgmni'; \
+        try net 'echo 64 >/proc/sys/net/ipv4/ip_default_ttl'; try own 'echo 5 >/proc/self/oom_score_adj'; \
+        try file 'echo >/data/file'; try peers 'sleep 1000 & readlink /proc/$!/cwd >/dev/null && kill $!'";
+    let mut wanted = container(line);
+    wanted.spec.cap_add = words(&["SYS_ADMIN", "NET_ADMIN"]);
+    let allowed = |wanted: &Container| bed.block_on(bed.run(wanted)).1.replace('\n', " ");
+    assert_eq!(allowed(&wanted), "mesh-default (enforce) umount shm own file peers ");
+    wanted.spec.privileges.apparmor_disabled = true;
+    assert_eq!(allowed(&wanted), "unconfined mount umount shm msg net own file peers ");
+
+    std::fs::write("/sys/kernel/security/apparmor/.remove", "mesh-default").unwrap();
+    bed.block_on(async {
+        let id = bed.start(&container("sleep 1000")).await;
+        assert_eq!(bed.exec(&id, "cat /proc/self/attr/current").await.1, "mesh-default (enforce)\n");
+        assert_eq!(bed.runtime.details(&id, Default::default()).await.unwrap().security.apparmor, "mesh-default");
+        assert_eq!(bed.runtime.shutdown(&id, None).await.unwrap().code, 137);
+    });
+}

@@ -14,6 +14,7 @@ mount -t overlay -o lowerdir=/machine,upperdir=/layer/upper,workdir=/layer/work 
 cd /root
 mount -t proc proc proc
 mount -t sysfs sysfs sys
+mount -t securityfs securityfs sys/kernel/security
 mount -t devtmpfs devtmpfs dev
 mkdir -p dev/pts dev/shm
 mount -t devpts devpts dev/pts

@@ -111,6 +111,7 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
                 "/usr/bin/qemu-system-x86_64",
                 "tests run under other kernels than this machine's",
             ),
+            package("apparmor", "/sbin/apparmor_parser", "tests load the profile of containers under other kernels"),
             package(
                 "python3-venv",
                 "/usr/bin/python3",

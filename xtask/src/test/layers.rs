@@ -51,6 +51,7 @@ const LONG: SmokeTests = (
         "a_reply_takes_the_way_that_the_service_says",
         ENCRYPTED,
         MODULES,
+        APPARMOR,
         "tunnels_follow_the_mtu",
         "the_embedded_runtime_behaves",
         "nodes_that_a_vpn_joins",
@@ -62,6 +63,9 @@ const ENCRYPTED: &str = "path::encrypted";
 
 /// The tests of devices that this machine's kernel may lack.
 const MODULES: &str = "path::hosts::modules";
+
+/// The test of the AppArmor profile, which this machine's kernel may lack.
+const APPARMOR: &str = "apparmor_denies";
 
 /// The tests that need the daemon of an earlier version.
 pub(super) const UPGRADE: &str = "swarm::upgrade";
@@ -130,6 +134,7 @@ impl Layer {
         if long && self != Self::Unit {
             for command in &mut commands {
                 command.args(["--include-ignored", "--skip", ENCRYPTED, "--skip", MODULES, "--skip", UPGRADE]);
+                command.args(["--skip", APPARMOR]);
             }
         }
         commands

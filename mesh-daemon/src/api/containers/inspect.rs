@@ -41,6 +41,9 @@ pub(in crate::api) async fn inspect(
         hostname_path: text(&paths.hostname),
         hosts_path: text(&paths.hosts),
         log_path: text(&paths.log),
+        app_armor_profile: details.security.apparmor.clone(),
+        process_label: details.security.process.clone(),
+        mount_label: details.security.mount.clone(),
         graph_driver: types::ContainerStorage {
             name: facts.storage_driver.clone(),
             data: [("MergedDir".to_owned(), text(&paths.rootfs)), ("UpperDir".to_owned(), text(&paths.upper))].into(),

@@ -76,6 +76,7 @@ pub(super) fn mount(mount: &types::Mount) -> Result<Mount, Error> {
             propagation: bind.propagation.clone(),
             non_recursive: bind.non_recursive,
             create_mountpoint: bind.create_mountpoint,
+            relabel: None,
         }),
         volume: mount.volume_options.as_ref().map(volume),
         tmpfs: mount.tmpfs_options.as_ref().map(tmpfs).transpose()?,

@@ -10,8 +10,8 @@ use crate::api::error::Error;
 use crate::api::types;
 use crate::api::unsupported::OPTION_HINT;
 use crate::model::container::{
-    BindOptions, ContainerSpec, DnsConfig, HOST_GATEWAY, Mount, MountKind, Privileges, Seccomp, SelinuxContext,
-    TmpfsOptions, VolumeOptions,
+    BindOptions, ContainerSpec, DnsConfig, HOST_GATEWAY, Mount, MountKind, Privileges, Relabel, Seccomp,
+    SelinuxContext, TmpfsOptions, VolumeOptions,
 };
 use crate::model::id::TaskId;
 use crate::model::network::HOST;
@@ -182,7 +182,9 @@ fn bind(text: &str) -> Result<Mount, Error> {
             ("private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave", Some(bind), _) => {
                 option.clone_into(&mut bind.propagation);
             }
-            // SELinux relabelling and consistency options have no effect here.
+            ("z", Some(bind), _) => bind.relabel = Some(Relabel::Shared),
+            ("Z", Some(bind), _) => bind.relabel = Some(Relabel::Private),
+            // Volumes always get the shared label. Consistency options have no effect on Linux.
             ("rw" | "z" | "Z" | "consistent" | "cached" | "delegated", ..) => {}
             _ => return Err(wrong()),
         }
@@ -223,9 +225,15 @@ fn privileges(options: &[String]) -> Result<Privileges, Error> {
             "label=disable" | "label:disable" => {
                 privileges.selinux = Some(SelinuxContext { disable: true, ..SelinuxContext::default() });
             }
-            other => match other.strip_prefix("seccomp=") {
+            other => match other.splitn(3, ['=', ':']).collect::<Vec<_>>()[..] {
                 // The client sends the profile itself.
-                Some(profile) if profile.starts_with('{') => privileges.seccomp = Seccomp::Custom(profile.to_owned()),
+                ["seccomp", first, ..] if first.starts_with('{') => {
+                    privileges.seccomp = Seccomp::Custom(other["seccomp=".len()..].to_owned());
+                }
+                ["label", "user", user] => user.clone_into(&mut privileges.selinux.get_or_insert_default().user),
+                ["label", "role", role] => role.clone_into(&mut privileges.selinux.get_or_insert_default().role),
+                ["label", "type", kind] => kind.clone_into(&mut privileges.selinux.get_or_insert_default().kind),
+                ["label", "level", level] => level.clone_into(&mut privileges.selinux.get_or_insert_default().level),
                 _ => return Err(Error::bad(format!("security option \"{other}\" is not supported; {OPTION_HINT}"))),
             },
         }
@@ -401,6 +409,15 @@ mod tests {
     }
 
     #[test]
+    fn labels_and_profiles_are_taken_from_security_options() {
+        let options = ["label=type:spc_t", "label:level:s0:c1,c2", "seccomp={\"a\":1}"].map(str::to_owned);
+        let Privileges { selinux, seccomp, .. } = privileges(&options).unwrap();
+        let (kind, level) = ("spc_t".to_owned(), "s0:c1,c2".to_owned());
+        assert_eq!(selinux, Some(SelinuxContext { kind, level, ..SelinuxContext::default() }));
+        assert_eq!(seccomp, Seccomp::Custom("{\"a\":1}".to_owned()));
+    }
+
+    #[test]
     fn what_is_not_served_is_refused_by_name() {
         for (member, value) in [
             ("Privileged", Value::from(true)),
@@ -410,7 +427,7 @@ mod tests {
             ("Binds", vec!["/srv"].into()),
             ("Binds", vec!["/srv:/data:often"].into()),
             ("ExtraHosts", vec!["host:gateway"].into()),
-            ("SecurityOpt", vec!["label=user:me"].into()),
+            ("SecurityOpt", vec!["apparmor=mine"].into()),
             ("PortBindings", serde_json::json!({"80/tcp": [{"HostPort": "80"}], "81/tcp": [{"HostPort": "80"}]})),
             ("PortBindings", serde_json::json!({"80/tcp": [{"HostIp": "localhost", "HostPort": "80"}]})),
             ("PortBindings", serde_json::json!({"80/sctp": [{}]})),

@@ -117,7 +117,7 @@ impl DockerRuntime {
             Vec::new()
         } else {
             secret_files::unmount(memory)?;
-            secret_files::mount(memory, container)?;
+            secret_files::mount(memory, container, "")?;
             secret_files::write_all(memory, container, numbers)?
         };
         let mut body = to_engine::create(container, &placed)?;
@@ -353,7 +353,12 @@ impl DockerRuntime {
 
 impl Runtime for DockerRuntime {
     fn description(&self) -> Description {
-        Description { name: "docker", engine: format!("Docker Engine {}", self.version), lacks: Vec::new() }
+        Description {
+            name: "docker",
+            engine: format!("Docker Engine {}", self.version),
+            lacks: Vec::new(),
+            security: Vec::new(),
+        }
     }
 
     fn network_order(&self) -> NetworkOrder {

@@ -269,7 +269,7 @@ fn not_simulated<T: Send + 'static>(what: &'static str) -> RuntimeFuture<'static
 
 impl Runtime for FakeRuntime {
     fn description(&self) -> Description {
-        Description { name: "fake", engine: "nothing runs".to_owned(), lacks: Vec::new() }
+        Description { name: "fake", engine: "nothing runs".to_owned(), lacks: Vec::new(), security: Vec::new() }
     }
 
     fn network_order(&self) -> NetworkOrder {

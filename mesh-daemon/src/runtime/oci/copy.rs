@@ -88,7 +88,9 @@ impl Inner {
                         "has volumes with a subpath or driver options, which a reboot has unmounted: start it first";
                     return Err(RuntimeError::State { id: record.id, why });
                 }
-                rootfs::mount_root(&directory, &inner.images, &inner.images.by_manifest(&lease, &record.manifest)?)?;
+                let image = inner.images.by_manifest(&lease, &record.manifest)?;
+                let contexts = inner.selinux.as_ref().map_or(Ok(None), |selinux| selinux.stored(&directory))?;
+                rootfs::mount_root(&directory, &inner.images, &image, &contexts.map(|of| of.file).unwrap_or_default())?;
             }
             Ok(directory)
         })

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::logs;
 use super::state_dir::{self, Running, StateDir};
 use super::volumes::Volumes;
+use super::{bundle, logs};
 use crate::model::container::{ContainerSpec, Healthcheck, Mount};
 use crate::model::meta::Labels;
 use crate::runtime::images::{ImageConfig, ImageHealthcheck};
@@ -46,7 +46,8 @@ pub(super) fn read(directory: &StateDir, volumes: &Volumes, assigned: ContainerS
         resolv_conf: directory.files().join("resolv.conf"),
     };
     let started = state_dir::read_if_valid::<Running>(&directory.running()).map(|running| running.since);
-    Details { spec, image_volumes, mounts, started, paths }
+    let security = bundle::security(&state_dir::read_if_valid(&directory.configuration()).unwrap_or_default());
+    Details { spec, image_volumes, mounts, started, paths, security }
 }
 
 /// The groups that the spec adds.

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use super::bundle::{self, Host, SpecInputs};
 use super::cgroup::Hierarchies;
 use super::logs::Limits;
+use super::lsm::Contexts;
 use super::runtime_cli::{find, is_not_running};
 use super::shim::{STARTED, ShimConfig};
 use super::state_dir::{self, Phase, Record, StateDir};
@@ -30,7 +31,7 @@ use crate::report::chain;
 use crate::runtime::health::{self, Check};
 use crate::runtime::images::{Digest, Image};
 use crate::runtime::pull_policy::PullPolicy;
-use crate::runtime::{Container, ContainerId, Exec, Exit, Health, Probe, RuntimeError, Started, State};
+use crate::runtime::{Container, ContainerId, Exec, Exit, Health, Probe, RuntimeError, SecurityLabels, Started, State};
 
 /// An OCI runtime starts a container in tens of milliseconds; a node may be busy.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -118,13 +119,18 @@ impl Inner {
         check(container)?;
         let init = spec.init.unwrap_or(false).then(|| self.init()).transpose()?;
         make_private(&directory.path)?;
+        let contexts = self.selinux_contexts(directory, container)?;
+        let (process, mount) = contexts.clone().map(|of| (of.process, of.file)).unwrap_or_default();
+        let profile = self.apparmor.as_ref().and_then(|apparmor| apparmor.profile(&spec.privileges));
+        let security = SecurityLabels { apparmor: profile.unwrap_or_default().to_owned(), process, mount };
         if !rootfs::is_mounted(directory) {
-            rootfs::mount_root(directory, &self.images, image)?;
+            rootfs::mount_root(directory, &self.images, image, &security.mount)?;
         }
         let accounts = rootfs::accounts(directory)?;
         let hostname = bundle::hostname(&id.0, &spec.hostname);
-        let mut binds = rootfs::mount_files(directory, container, &hostname, &accounts)?;
+        let mut binds = rootfs::mount_files(directory, container, &hostname, &accounts, &security.mount)?;
         self.volumes.mount(directory, &id.0, container, &image.config, mounted)?;
+        contexts.map_or(Ok(()), |contexts| contexts.relabel(&mounted.to_label))?;
         // User mounts override generated files at the same target.
         binds.retain(|bind| mounted.binds.iter().all(|other| other.target != bind.target));
         binds.extend(mounted.binds.iter().cloned());
@@ -136,6 +142,7 @@ impl Inner {
             binds: &binds,
             init: init.as_deref(),
             host: &self.host,
+            security: &security,
         };
         state_dir::write(&directory.configuration(), &bundle::configuration(&parts)?)?;
         if !directory.alive().exists() {
@@ -168,6 +175,18 @@ impl Inner {
             mounted: mounted.volumes.clone(),
         };
         state_dir::write(&directory.record(), &record)
+    }
+
+    fn selinux_contexts(&self, directory: &StateDir, container: &Container) -> Result<Option<Contexts>, RuntimeError> {
+        let wanted = container.spec.privileges.selinux.as_ref();
+        // As in Docker, so that a service can run on nodes with and without SELinux.
+        if self.selinux.is_none() && wanted.is_some_and(|context| !context.disable) {
+            tracing::warn!(
+                container = container.name,
+                "ignoring the SELinux context: SELinux is disabled on this node"
+            );
+        }
+        self.selinux.as_ref().map_or(Ok(None), |selinux| selinux.allocate(directory, wanted))
     }
 
     fn shim_config(&self, id: &ContainerId, container: &Container) -> Result<ShimConfig, RuntimeError> {
@@ -449,10 +468,6 @@ async fn wait_for_shim(directory: &StateDir) -> Result<(), RuntimeError> {
 /// Rejects settings that would otherwise be silently ignored.
 fn check(container: &Container) -> Result<(), RuntimeError> {
     Limits::of(container.log.as_ref())?;
-    let privileges = &container.spec.privileges;
-    if privileges.selinux.as_ref().is_some_and(|context| !context.disable) {
-        return Err(RuntimeError::NeedsEngine { what: "an SELinux context" });
-    }
     if !matches!(container.spec.isolation.as_str(), "" | "default") {
         let why = format!("\"{}\" is not supported on Linux", container.spec.isolation);
         return Err(RuntimeError::spec("Isolation", why));

@@ -19,6 +19,7 @@ mod fuzz;
 mod lifecycle;
 mod local_driver;
 mod logs;
+mod lsm;
 mod relaunch;
 mod rootfs;
 mod runtime_cli;
@@ -44,6 +45,8 @@ use self::attach::AttachSockets;
 use self::cgroup::Hierarchies;
 use self::exit_cache::ExitCache;
 use self::logs::LogReaders;
+pub use self::lsm::SelinuxLabelling;
+use self::lsm::{AppArmor, Selinux};
 use self::runtime_cli::RuntimeCli;
 use self::state_dir::{Phase, Record, StateDir};
 use self::volumes::Volumes;
@@ -82,6 +85,8 @@ pub struct OciOptions {
     pub images: ImageOptions,
     /// This node's API socket. It is substituted when a container mounts Docker's socket and the host has none.
     pub api: Option<PathBuf>,
+    /// Whether containers get SELinux labels.
+    pub selinux: SelinuxLabelling,
 }
 
 impl OciOptions {
@@ -97,6 +102,7 @@ impl OciOptions {
             cgroup_parent: "/mesh".to_owned(),
             init: None,
             api: None,
+            selinux: SelinuxLabelling::default(),
         }
     }
 }
@@ -109,6 +115,8 @@ struct Inner {
     control: RuntimeCli,
     version: String,
     host: bundle::Host,
+    apparmor: Option<AppArmor>,
+    selinux: Option<Selinux>,
     hierarchies: Hierarchies,
     images: ImageStore,
     volumes: Volumes,
@@ -152,6 +160,8 @@ impl OciRuntime {
             control,
             version,
             host,
+            apparmor: AppArmor::detect(),
+            selinux: Selinux::detect(options.selinux),
             hierarchies,
             images,
             volumes,
@@ -314,17 +324,26 @@ async fn blocking<T: Send + 'static>(
 
 impl Runtime for OciRuntime {
     fn description(&self) -> Description {
-        let mut lacks = Vec::new();
-        if !self.0.host.filters_calls {
-            lacks.push(
-                "system calls of containers are not filtered: the OCI runtime is built without seccomp".to_owned(),
-            );
+        let unfiltered = "system calls of containers are not filtered: the OCI runtime is built without seccomp";
+        let (mut security, mut lacks) = (Vec::new(), Vec::new());
+        // For each mechanism that the host has, the warning if it is not in force.
+        for (option, state) in [
+            ("name=apparmor", self.0.apparmor.as_ref().map(AppArmor::warning)),
+            ("name=seccomp,profile=builtin", Some((!self.0.host.filters_calls).then(|| unfiltered.to_owned()))),
+            ("name=selinux", self.0.selinux.as_ref().map(Selinux::warning)),
+            ("name=cgroupns", self.0.host.unified.then_some(None)),
+        ] {
+            match state {
+                Some(Some(warning)) => lacks.push(warning),
+                Some(None) => security.push(option.to_owned()),
+                None => {}
+            }
         }
         if !self.0.host.counts_swap {
             lacks.push("swap of containers is not limited: swap accounting is disabled in the kernel".to_owned());
         }
         let engine = self.0.version.lines().next().unwrap_or_default().to_owned();
-        Description { name: "oci", engine, lacks }
+        Description { name: "oci", engine, lacks, security }
     }
 
     fn network_order(&self) -> NetworkOrder {

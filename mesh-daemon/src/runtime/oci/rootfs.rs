@@ -23,11 +23,12 @@ const MAX_OPEN_ATTEMPTS: u32 = 32;
 /// The options of a mount must fit in one page. More layers than this are named by file descriptor, which is shorter.
 const MAX_NAMED_LAYERS: usize = 64;
 
-/// Mounts the overlay of the image's layers and the container's writable layer.
+/// Mounts the overlay of the image's layers and the container's writable layer. `context` is its SELinux context, or empty.
 pub(super) fn mount_root(
     directory: &StateDir,
     images: &ImageStore,
     image: &crate::runtime::images::Image,
+    context: &str,
 ) -> Result<(), RuntimeError> {
     let (mut root, mut layers) = images.lower(image);
     let opened: Vec<File>;
@@ -50,6 +51,7 @@ pub(super) fn mount_root(
     };
     let options =
         format!("lowerdir={lower},upperdir={},workdir={}", directory.upper().display(), directory.work().display());
+    let options = options + &secret_files::context_option(context);
     let target = directory.rootfs();
     // Relative paths keep the options short; a dedicated thread can have its own working directory.
     let stack = || {
@@ -142,10 +144,11 @@ pub(super) fn mount_files(
     container: &Container,
     hostname: &str,
     accounts: &Accounts,
+    context: &str,
 ) -> Result<Vec<Bind>, RuntimeError> {
     let memory = directory.files();
     fs::create_dir_all(&memory).map_err(RuntimeError::file("create", &memory))?;
-    secret_files::mount(&memory, container)?;
+    secret_files::mount(&memory, container, context)?;
     let mut binds = Vec::new();
     for (name, text) in [
         ("hosts", name_files::hosts(container, hostname)),

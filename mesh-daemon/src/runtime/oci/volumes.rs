@@ -19,7 +19,7 @@ use super::rootfs::{open_below, open_inside};
 use super::runtime_cli::run;
 use super::state_dir::{self, Record, StateDir};
 use crate::atomic_file;
-use crate::model::container::{Mount, MountKind};
+use crate::model::container::{Mount, MountKind, Relabel};
 use crate::runtime::images::{Digest, ImageConfig};
 use crate::runtime::{Container, ContainerId, RuntimeError, Volume, VolumeSpec};
 
@@ -57,6 +57,8 @@ pub(super) struct Mounted {
     pub(super) volumes: Vec<String>,
     /// Its anonymous volumes.
     pub(super) anonymous: Vec<String>,
+    /// The sources that need an SELinux label for containers.
+    pub(super) to_label: Vec<(PathBuf, Relabel)>,
 }
 
 impl Volumes {
@@ -81,6 +83,8 @@ impl Volumes {
                 MountKind::Cluster => return Err(unsupported("a cluster volume")),
                 MountKind::Image => return Err(unsupported("an image mount")),
             };
+            let relabel = mount.bind.as_ref().and_then(|options| options.relabel);
+            mounted.to_label.extend(relabel.map(|how| (bind.source.clone(), how)));
             mounted.binds.push(bind);
         }
         let taken = |path: &str| mounts.iter().any(|mount| mount.is_at(path));
@@ -124,6 +128,7 @@ impl Volumes {
         }
         let data = if spec.options.is_empty() {
             self.register(&volume, &spec)?;
+            mounted.to_label.push((volume.join(DATA), Relabel::Shared));
             self.data(directory, &volume, mount)?
         } else {
             // Options that fail to mount are not stored.

@@ -17,7 +17,7 @@ pub(super) use resources::Host;
 
 use crate::model::container::ContainerSpec;
 use crate::runtime::images::ImageConfig;
-use crate::runtime::{Container, RuntimeError};
+use crate::runtime::{Container, RuntimeError, SecurityLabels};
 
 /// As Docker masks them.
 const MASKED: &[&str] = &[
@@ -56,6 +56,7 @@ pub(super) struct SpecInputs<'a> {
     /// The init binary, for `--init`.
     pub(super) init: Option<&'a Path>,
     pub(super) host: &'a Host,
+    pub(super) security: &'a SecurityLabels,
 }
 
 /// Converts a capability bit mask to names.
@@ -116,6 +117,9 @@ pub(super) fn configuration(parts: &SpecInputs<'_>) -> Result<Value, RuntimeErro
     if let Some(filter) = seccomp::filter(&spec.privileges.seccomp, &capabilities, parts.host)? {
         linux["seccomp"] = filter;
     }
+    set_label(&mut process, "apparmorProfile", &parts.security.apparmor);
+    set_label(&mut process, "selinuxLabel", &parts.security.process);
+    set_label(&mut linux, "mountLabel", &parts.security.mount);
     Ok(json!({
         "ociVersion": "1.0.2",
         "process": process,
@@ -125,6 +129,22 @@ pub(super) fn configuration(parts: &SpecInputs<'_>) -> Result<Value, RuntimeErro
         "annotations": parts.container.labels,
         "linux": linux,
     }))
+}
+
+fn set_label(object: &mut Value, name: &str, label: &str) {
+    if !label.is_empty() {
+        object[name] = json!(label);
+    }
+}
+
+/// The labels in a configuration.
+pub(super) fn security(configuration: &Value) -> SecurityLabels {
+    let label = |object: &str, name: &str| configuration[object][name].as_str().unwrap_or_default().to_owned();
+    SecurityLabels {
+        apparmor: label("process", "apparmorProfile"),
+        process: label("process", "selinuxLabel"),
+        mount: label("linux", "mountLabel"),
+    }
 }
 
 /// Defaults to the short container id, as in Docker.

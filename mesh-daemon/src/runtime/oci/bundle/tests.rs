@@ -43,6 +43,11 @@ fn made(container: &Container, image: &ImageConfig) -> Result<Value, String> {
         binds: &[],
         init: None,
         host: &host,
+        security: &SecurityLabels {
+            process: "u:r:t:s0".to_owned(),
+            mount: "u:o:f:s0".to_owned(),
+            ..Default::default()
+        },
     };
     let made = configuration(&parts).map_err(|error| error.to_string())?;
     serde_json::from_value::<oci_spec::runtime::Spec>(made.clone()).map_err(|error| format!("not a spec: {error}"))?;
@@ -125,6 +130,8 @@ fn capabilities_are_dockers_with_changes() {
 fn an_ordinary_container_is_one_that_the_specification_knows() {
     let made = made(&container(ContainerSpec::default()), &image()).unwrap();
     assert_eq!(made["process"]["args"], json!(["/run"]));
+    assert_eq!([&made["process"]["selinuxLabel"], &made["linux"]["mountLabel"]], ["u:r:t:s0", "u:o:f:s0"]);
+    assert_eq!(made["process"].get("apparmorProfile"), None);
     assert_eq!(made["hostname"], "0123456789ab");
     assert_eq!(made["process"]["cwd"], "/");
     assert_eq!(made["linux"]["cgroupsPath"], "/mesh/0123456789abcdef");
