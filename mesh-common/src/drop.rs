@@ -7,7 +7,8 @@ numbered_enum! {
         Truncated = 0,
         /// A header contradicts itself: impossible length, version or flags.
         Malformed = 1,
-        /// VXLAN of one of our networks from an address that is not a member node.
+        /// VXLAN of one of our networks from an address that is not a member node, or from a node without a task in that
+        /// encrypted network.
         UnknownVtep = 2,
         /// VXLAN for a network that is not present on this node, or that no tunnel carries.
         UnknownVni = 3,
@@ -72,8 +73,8 @@ numbered_enum! {
         PortsExhausted = 33,
         /// A task sent to an address in another overlay network. The packet was rejected.
         OtherNetwork = 34,
-        /// VXLAN of an encrypted network arrived unencrypted, or would have left unencrypted because this node has no
-        /// keys.
+        /// VXLAN of an encrypted network or published port arrived unencrypted, or would have left unencrypted because this node
+        /// has no keys.
         NotEncrypted = 35,
     }
 }

@@ -310,6 +310,8 @@ pub mod proto {
     pub const UDP: u8 = 17;
     /// IPv6 fragment header.
     pub const IPV6_FRAGMENT: u8 = 44;
+    /// Encapsulating Security Payload.
+    pub const ESP: u8 = 50;
     /// ICMPv6.
     pub const ICMPV6: u8 = 58;
 }

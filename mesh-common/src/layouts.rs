@@ -3,7 +3,7 @@
 //! The types of [`crate::header`] are not listed: RFCs define them.
 
 use crate::abi::Layout;
-use crate::{addr, endpoint, event, flow, limits, node, route, service, stats};
+use crate::{addr, endpoint, esp, event, flow, limits, node, route, service, stats};
 
 /// Every shared type.
 pub const LAYOUTS: &[Layout] = &[
@@ -14,6 +14,7 @@ pub const LAYOUTS: &[Layout] = &[
     node::Node::LAYOUT,
     node::VtepKey::LAYOUT,
     node::Network::LAYOUT,
+    esp::SenderKey::LAYOUT,
     route::Prefix::LAYOUT,
     route::Route::LAYOUT,
     endpoint::EndpointKey::LAYOUT,
@@ -57,6 +58,7 @@ pub const LIMITS: &[Limit] = limits![
     NEIGHBOURS,
     NODES,
     NETWORKS,
+    ESP_SENDERS,
     LINKS,
     LOCALS,
     ROUTES,

@@ -9,6 +9,8 @@ pub const NEIGHBOURS: u32 = 2 * ENDPOINTS;
 pub const NODES: u32 = 16_384;
 /// Networks present on this node.
 pub const NETWORKS: u32 = 16_384;
+/// Pairs of an encrypted network and a node with a task in it, and two more entries for each node. Never reached.
+pub const ESP_SENDERS: u32 = ENDPOINTS + 2 * NODES;
 /// Interfaces of local tasks.
 pub const LINKS: u32 = 8_192;
 /// Local addresses on all interfaces. Further ones are treated as remote.

@@ -149,6 +149,8 @@ pub mod node_flag {
     pub const SOLE_UPLINK: u16 = 2;
     /// ACL 0 in `GUESTS` applies to all published ports.
     pub const FIREWALL: u16 = 4;
+    /// ESP travels in UDP (RFC 3948).
+    pub const ESP_IN_UDP: u16 = 0x100;
 }
 
 /// Optional flags of BPF helpers. The loader sets these bits in the constant `HELPERS`, and the verifier prunes the

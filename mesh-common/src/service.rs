@@ -119,6 +119,8 @@ pub mod service_flag {
     /// Strong host model: packets must arrive on the interface that has their destination address (RFC 1122 section
     /// 3.3.4.2).
     pub const STRONG_HOST: u16 = 16;
+    /// A published port whose packets cross between nodes only in ESP.
+    pub const ENCRYPTED: u16 = 0x100;
     /// The algorithms for which the ingress node stores its selection.
     pub const STATEFUL: u16 = CLIENT_AFFINITY | ROUND_ROBIN | LEAST_CONNECTIONS;
 }

@@ -3,6 +3,7 @@
 
 use core::arch::asm;
 
+use aya_ebpf::bindings::BPF_F_INGRESS;
 use aya_ebpf::helpers::generated::{
     bpf_get_prandom_u32, bpf_jiffies64, bpf_ktime_get_coarse_ns, bpf_ktime_get_ns, bpf_redirect, bpf_redirect_neigh,
 };
@@ -66,6 +67,13 @@ pub(crate) fn random() -> u32 {
 pub(crate) fn redirect(ifindex: u32) -> u32 {
     // SAFETY: the helper has no precondition.
     unsafe { bpf_redirect(ifindex, 0) as u32 }
+}
+
+/// Makes an interface receive the frame, without the skb's route and IPsec state. TC only.
+#[inline(always)]
+pub(crate) fn redirect_ingress(ifindex: u32) -> u32 {
+    // SAFETY: the helper has no precondition.
+    unsafe { bpf_redirect(ifindex, BPF_F_INGRESS.into()) as u32 }
 }
 
 /// As [`redirect`], with the Ethernet header of the next hop that the kernel's routes name. TC only.

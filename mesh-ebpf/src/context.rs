@@ -17,14 +17,14 @@ use mesh_common::addr::{Addr, Mac};
 use mesh_common::cache::Dependency;
 use mesh_common::endpoint::Link;
 use mesh_common::flow::state;
-use mesh_common::service::Service;
+use mesh_common::service::{Service, service_flag};
 
 use crate::decision::Decision;
 use crate::flow_cache::Miss;
 use crate::flow_set::FlowEntry;
 use crate::headers::Headers;
 use crate::lookup_cache::LookupCache;
-use crate::maps;
+use crate::{maps, vxlan};
 
 #[btf_map]
 static PACKET_CTX: PerCpuArray<PacketContext, 1> = PerCpuArray::new();
@@ -90,6 +90,13 @@ impl Frontend {
     #[inline(always)]
     pub(crate) fn has(&self, flags: u16) -> bool {
         self.service.flags & flags != 0
+    }
+
+    /// The node number for a tunnel that carries this frontend's packets.
+    #[inline(always)]
+    pub(crate) fn tunnel_to(&self, node: u32) -> u32 {
+        const FLAG: u32 = service_flag::ENCRYPTED as u32;
+        node | ((u32::from(self.service.flags) & FLAG) * (vxlan::ENCRYPT / FLAG))
     }
 
     /// Whether `backend` is its own client (RFC 4787 section 6). An external client may have a task's address by chance.

@@ -108,7 +108,7 @@ pub(crate) struct Decision {
     /// Bits of [`flag`].
     pub(crate) flags: u8,
     pub(crate) reject_via: RejectVia,
-    pub(crate) reject_node: u16,
+    pub(crate) reject_node: u32,
     /// A SYN has its MSS clamped to the tunnel to this node, unless that is the local one.
     pub(crate) mss_node: u32,
     /// The configuration that the action was derived from.

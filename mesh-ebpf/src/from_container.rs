@@ -10,9 +10,9 @@ use mesh_common::endpoint::Endpoint;
 use mesh_common::event::hook;
 use mesh_common::flow::{self, state};
 use mesh_common::header::EthHeader;
-use mesh_common::node::{LOOPBACK, network_flag};
+use mesh_common::node::{LOOPBACK, NodeConfig, network_flag};
 use mesh_common::parse::Bytes as _;
-use mesh_common::service::ServiceKey;
+use mesh_common::service::{ServiceKey, service_flag};
 
 use crate::conntrack::{self, Direction};
 use crate::context::{Next, PacketContext};
@@ -182,7 +182,7 @@ fn along_flow(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReas
 /// Sends a translated packet to a client of a published port, or to the peer of an egress flow.
 #[inline(always)]
 fn to_external(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReason> {
-    let PacketContext { headers, flow, decision, .. } = ctx;
+    let PacketContext { flow, decision, .. } = ctx;
     decision.depends_on(Dependency::NODE, Dependency::NODE);
     if flow.is(state::LOCAL_INGRESS) {
         if flow.reply_to == LOOPBACK {
@@ -194,16 +194,29 @@ fn to_external(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropRea
         return Ok(());
     }
     // The client's packets come through a tunnel, also with DSR.
-    decision.mss_node = flow.reply_to;
     let config = maps::node_config()?;
-    if flow.is(state::DSR) {
+    select_reply_tunnel(config, ctx);
+    let PacketContext { headers, flow, decision, .. } = ctx;
+    if flow.is(state::DSR) && decision.mss_node & vxlan::ENCRYPT == 0 {
         let ifindex = maps::reply_interface(&flow.orig_dst, &headers.ip.dst);
         decision.send(output::ROUTE, if ifindex == 0 { config.uplink } else { ifindex });
         decision.depends_on(Dependency::ROUTES, Dependency::NODE);
         return Ok(());
     }
     decision.set_mac(Mac::ROUTER);
-    vxlan::decide(packet, headers.ip.frame_len(), decision, flow.reply_to, config.ingress_vni)
+    vxlan::decide(packet, headers.ip.frame_len(), decision, decision.mss_node, config.ingress_vni)
+}
+
+/// Sets `mss_node` to the ingress node of `ctx.flow`, with encryption if its port has it now. For a port that is no longer published,
+/// a node that can encrypt assumes so.
+#[inline(never)]
+fn select_reply_tunnel(config: &NodeConfig, ctx: &mut PacketContext) {
+    let PacketContext { headers, flow, decision, lookups, .. } = ctx;
+    let key = ServiceKey::forwarded(config.ingress_vni, &flow.orig_dst, headers.ip.proto, flow.orig_port);
+    decision.depends_on(Dependency::service(&key), Dependency::NODE);
+    let is_encrypted =
+        lookups.service(&key).map_or(config.esp != 0, |service| service.flags & service_flag::ENCRYPTED != 0);
+    decision.mss_node = if is_encrypted { flow.reply_to | vxlan::ENCRYPT } else { flow.reply_to };
 }
 
 /// Sends the frame to the task that has its destination MAC.

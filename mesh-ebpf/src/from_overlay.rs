@@ -41,7 +41,8 @@ fn vni<P: Packet>(packet: &P, outer: &Headers) -> Result<u32, DropReason> {
 
 #[inline(always)]
 fn outer_len(outer: &Headers) -> usize {
-    opaque(outer.ip.payload_at + size_of::<UdpHeader>() + size_of::<VxlanHeader>())
+    // The mask changes nothing. It is a bound that the verifier of Linux 6.1 keeps when the value passes through the stack.
+    opaque(outer.ip.payload_at + size_of::<UdpHeader>() + size_of::<VxlanHeader>()) & 0x3ff
 }
 
 /// Whether the frame is for another VXLAN device on the same port. Docker's Swarm uses the same VNIs, so the inner destination decides.
@@ -49,7 +50,7 @@ fn outer_len(outer: &Headers) -> usize {
 pub(crate) fn is_foreign<P: Packet>(packet: &P, config: &NodeConfig, outer: &Headers) -> bool {
     let Ok(vni) = vni(packet, outer) else { return false };
     let Some(to) = packet.view::<Mac>(outer_len(outer)) else { return true };
-    if vni == config.ingress_vni {
+    if vni == config.ingress_vni || vni == esp::encrypted_ingress(config.ingress_vni) {
         return maps::vtep(outer.ip.src).is_none();
     }
     // A probe of `meshctl doctor` has no destination.
@@ -63,15 +64,10 @@ pub(crate) fn decide<P: Packet>(
     config: &NodeConfig,
     ctx: &mut PacketContext,
 ) -> Result<(), DropReason> {
-    let (vni, outer_len) = (vni(packet, &ctx.headers)?, outer_len(&ctx.headers));
-    if ctx.lookups.network_flags(vni).is_none_or(|flags| flags & network_flag::LOCAL != 0) {
-        return Err(DropReason::UnknownVni);
-    }
-    if esp::is_encrypted(vni) && !packet.is_decrypted() {
-        return Err(DropReason::NotEncrypted);
-    }
+    ctx.headers.vni = vni(packet, &ctx.headers)?;
+    check_network(packet, config, ctx)?;
     ctx.decision.operands.node = ctx.lookups.vtep(ctx.headers.ip.src).ok_or(DropReason::UnknownVtep)? as u16;
-    ctx.headers.vni = vni;
+    let (vni, outer_len) = (ctx.headers.vni, outer_len(&ctx.headers));
     let is_ingress = vni == config.ingress_vni;
     match ctx.headers.parse(packet, outer_len) {
         Err(DropReason::UnknownProtocol) => {
@@ -104,6 +100,30 @@ pub(crate) fn decide<P: Packet>(
         return Ok(());
     }
     to_service(packet, config, ctx)
+}
+
+/// Checks that the network of `ctx.headers.vni` is here, and that the sender may send into an encrypted one. The encrypted VNI of the
+/// ingress network becomes the plain one.
+#[inline(never)]
+fn check_network<P: Packet>(packet: &P, config: &NodeConfig, ctx: &mut PacketContext) -> Result<(), DropReason> {
+    let vni = ctx.headers.vni;
+    if ctx.lookups.network_flags(vni).is_none_or(|flags| flags & network_flag::LOCAL != 0) {
+        if vni != esp::encrypted_ingress(config.ingress_vni) {
+            return Err(DropReason::UnknownVni);
+        }
+        ctx.headers.vni = config.ingress_vni;
+    }
+    if !esp::is_encrypted(vni) {
+        return Ok(());
+    }
+    if !packet.is_decrypted() {
+        return Err(DropReason::NotEncrypted);
+    }
+    if maps::is_esp_sender(&esp::SenderKey::of_network(ctx.headers.ip.src, vni)) {
+        Ok(())
+    } else {
+        Err(DropReason::UnknownVtep)
+    }
 }
 
 /// Looks up the inner destination into `ctx.task`, and decides to deliver the frame as it is.
@@ -142,6 +162,9 @@ fn to_service<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCo
         let is_gone = ctx.task.addr == Addr::ZERO && reason != DropReason::Truncated;
         return Err(if is_gone { DropReason::UnknownEndpoint } else { reason });
     }
+    if ctx.frontend.has(service_flag::ENCRYPTED) && !packet.is_decrypted() {
+        return Err(DropReason::NotEncrypted);
+    }
     let (mut ingress, mut node) = (0, ctx.decision.operands.node.into());
     let backend = maps::backend(ctx.task.backend);
     ctx.task.stats_id = backend.map_or(0, |backend| backend.stats_id);
@@ -157,7 +180,7 @@ fn to_service<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCo
         node = ctx.lookups.vtep(ctx.headers.ip.dst).unwrap_or(node);
     }
     (ctx.frontend.ingress, ctx.frontend.reply_to) = (ingress, node);
-    (ctx.decision.reject_via, ctx.decision.reject_node) = (RejectVia::Tunnel, node as u16);
+    (ctx.decision.reject_via, ctx.decision.reject_node) = (RejectVia::Tunnel, ctx.frontend.tunnel_to(node));
     lb::accept(ctx)
 }
 
@@ -180,8 +203,12 @@ fn to_client<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCon
             return resolved;
         }
         let key = ServiceKey::published(ip.src, ip.proto, headers.transport.ports.src);
-        if resolved.is_err() || headers.is_third_party_error() || lookups.service(&key).is_none() {
+        if resolved.is_err() || headers.is_third_party_error() {
             return Err(DropReason::SpoofedReply);
+        }
+        let service = lookups.service(&key).ok_or(DropReason::SpoofedReply)?;
+        if service.flags & service_flag::ENCRYPTED != 0 && !packet.is_decrypted() {
+            return Err(DropReason::NotEncrypted);
         }
         if config.is_vxlan_port(ip.proto, headers.transport.ports.dst) {
             return Err(DropReason::Nested);

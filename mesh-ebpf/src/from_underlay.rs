@@ -72,6 +72,11 @@ fn from_outside<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut Packet
         pass::<P>(ctx, ctx.frontend.dependency);
         return Ok(());
     }
+    // Only TC can send to the XFRM interface.
+    if P::IS_XDP && ctx.frontend.has(service_flag::ENCRYPTED) {
+        pass::<P>(ctx, ctx.frontend.dependency);
+        return Ok(());
+    }
     ctx.headers.vni = config.ingress_vni;
     (ctx.frontend.ingress, ctx.frontend.reply_to) = (state::PUBLISHED | state::LOCAL_INGRESS, ifindex);
     ctx.decision.reject_via = RejectVia::Ingress;

@@ -87,7 +87,7 @@ pub(crate) fn balance<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<
 #[inline(always)]
 pub(crate) fn accept(ctx: &mut PacketContext) -> Result<(), DropReason> {
     if ctx.frontend.ingress & state::DSR == 0 {
-        ctx.decision.mss_node = ctx.frontend.reply_to;
+        ctx.decision.mss_node = ctx.frontend.tunnel_to(ctx.frontend.reply_to);
     }
     deliver(ctx, Selection::new(ctx.task.backend, Basis::Slot))
 }
@@ -175,7 +175,7 @@ fn send_to<P: Packet>(packet: &P, ctx: &mut PacketContext, selection: Selection)
     if frontend.is_published() {
         decision.action.ops |= op::FROM_ROUTER;
     }
-    vxlan::decide(packet, headers.ip.frame_len(), decision, backend.node, headers.vni)?;
+    vxlan::decide(packet, headers.ip.frame_len(), decision, frontend.tunnel_to(backend.node), headers.vni)?;
     decision.count_departure(Counter::Forwarded);
     Ok(())
 }

@@ -23,6 +23,7 @@ mod flow_cache;
 mod flow_set;
 mod frame;
 mod from_container;
+mod from_esp;
 mod from_host;
 mod from_overlay;
 mod from_underlay;
@@ -72,6 +73,7 @@ fn underlay(ctx: XdpContext) -> u32 {
 #[inline(always)]
 fn underlay_bulk(ctx: TcContext) -> i32 {
     let packet = TcPacket::new(&ctx);
+    from_esp::prepare(packet);
     fast_path::from_underlay(packet)
         .or_else(
             #[inline(always)]

@@ -14,6 +14,7 @@ use mesh_common::addr::{Addr, Mac, PackedAddr};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
+use mesh_common::esp::SenderKey;
 use mesh_common::flow::FlowSet;
 use mesh_common::limits;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey, network_flag};
@@ -39,6 +40,10 @@ static VTEPS: HashMap<VtepKey, u32, { limits::NODES as usize }, NO_PREALLOC> = H
 static NETWORKS: HashMap<u32, Network, { limits::NETWORKS as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
 static ENDPOINTS: HashMap<EndpointKey, Endpoint, { limits::ENDPOINTS as usize }, NO_PREALLOC> = HashMap::new();
+#[btf_map]
+static ESP_PEERS: HashMap<u32, Addr, { limits::NODES as usize }, NO_PREALLOC> = HashMap::new();
+#[btf_map]
+static ESP_SENDERS: HashMap<SenderKey, u32, { limits::ESP_SENDERS as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
 static NEIGHBOURS: HashMap<NeighbourKey, Neighbour, { limits::NEIGHBOURS as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
@@ -98,6 +103,19 @@ pub(crate) fn vtep(addr: Addr) -> Option<&'static u32> {
     // SAFETY: plain bytes that stay mapped for the program run. A concurrently removed element may be reused for another key; at worst
     // one packet sees that key's value.
     unsafe { VTEPS.get(VtepKey { addr }) }
+}
+
+/// The VTEP of the node whose SAs set this mark.
+#[inline(always)]
+pub(crate) fn esp_peer(mark: u32) -> Option<&'static Addr> {
+    // SAFETY: as in `vtep`.
+    unsafe { ESP_PEERS.get(mark) }
+}
+
+/// Whether the node may send into the network, or to the port.
+#[inline(always)]
+pub(crate) fn is_esp_sender(key: &SenderKey) -> bool {
+    ESP_SENDERS.get_ptr(key).is_some()
 }
 
 /// A network that is present on this node.

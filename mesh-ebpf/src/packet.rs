@@ -8,7 +8,7 @@ use core::ffi::c_void;
 use core::mem::offset_of;
 
 use aya_ebpf::Global;
-use aya_ebpf::bindings::bpf_adj_room_mode::BPF_ADJ_ROOM_MAC;
+use aya_ebpf::bindings::bpf_adj_room_mode::{BPF_ADJ_ROOM_MAC, BPF_ADJ_ROOM_NET};
 use aya_ebpf::bindings::{
     __sk_buff, BPF_F_ADJ_ROOM_DECAP_L3_IPV4, BPF_F_ADJ_ROOM_DECAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L2_ETH,
     BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L4_UDP, BPF_F_ADJ_ROOM_FIXED_GSO,
@@ -388,11 +388,28 @@ impl TcPacket {
         Ok(())
     }
 
+    /// Removes `len` bytes behind an IP header without options; false if the kernel refuses.
+    #[inline(always)]
+    pub(crate) fn remove_after_ip_header(&mut self, len: u16) -> bool {
+        self.tc().adjust_room(-i32::from(len), BPF_ADJ_ROOM_NET, 0).is_ok()
+    }
+
+    #[inline(always)]
+    pub(crate) fn current_mark(&self) -> u32 {
+        // SAFETY: a field of the valid context.
+        unsafe { (*self.skb).mark }
+    }
+
+    #[inline(always)]
+    pub(crate) fn set_mark(&mut self, mark: u32) {
+        // SAFETY: a field of the valid context, writable at TC.
+        unsafe { (*self.skb).mark = mark };
+    }
+
     /// Sets the mark, and makes the host accept the packet.
     #[inline(always)]
     pub(crate) fn mark(&mut self, mark: u32) {
-        // SAFETY: a field of the valid context, writable at TC.
-        unsafe { (*self.skb).mark = mark };
+        self.set_mark(mark);
         // A frame to the router's MAC was classified as `PACKET_OTHERHOST`.
         // SAFETY: the helper takes the valid context; 0 is `PACKET_HOST`.
         unsafe { bpf_skb_change_type(self.skb, 0) };

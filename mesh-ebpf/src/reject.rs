@@ -55,7 +55,7 @@ pub(crate) fn reply<P: Packet>(
         }
         RejectVia::Tunnel => {
             set_eth_addrs(packet, &headers.eth.src, &Mac::ROUTER)?;
-            vxlan::decide(packet, 0, decision, decision.reject_node.into(), headers.vni)?;
+            vxlan::decide(packet, 0, decision, decision.reject_node, headers.vni)?;
         }
     }
     maps::count_drop(reason as u32);

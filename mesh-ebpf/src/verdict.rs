@@ -81,11 +81,13 @@ impl Finish for TcPacket {
             verdict::REDIRECTED => bpf::redirect(argument),
             verdict::ROUTED => bpf::redirect_neigh(argument),
             verdict::TO_HOST => {
+                let is_decrypted = self.is_decrypted();
                 self.mark(argument);
                 // Not routed: with an interface given, the kernel finds no local route. It looks again when `lo` receives the
                 // frame, where the daemon accepts local source addresses.
                 let _has_header = self.write(0, &EthAddrs::ZERO);
-                bpf::redirect(LOOPBACK)
+                // The host drops a packet that has IPsec state and matches no inbound policy.
+                if is_decrypted { bpf::redirect_ingress(LOOPBACK) } else { bpf::redirect(LOOPBACK) }
             }
             _ => {
                 maps::count_drop(argument);

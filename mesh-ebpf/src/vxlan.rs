@@ -4,7 +4,7 @@ use mesh_common::drop::DropReason;
 use mesh_common::header::{
     EthHeader, Ipv4Header, Ipv6Header, OuterV4, OuterV6, UdpHeader, VxlanHeader, ether_type, proto,
 };
-use mesh_common::node::Node;
+use mesh_common::node::{Node, node_flag};
 use mesh_common::parse::ETH_LEN;
 use mesh_common::{checksum, esp};
 
@@ -14,6 +14,9 @@ use crate::{ecn, maps};
 
 /// TTL of generated packets (RFC 1700).
 pub(crate) const TTL: u8 = 64;
+
+/// Or'ed with a node number: the tunnel is encrypted although its network is not. It is the same bit in a VNI.
+pub(crate) const ENCRYPT: u32 = esp::FIRST_VNI;
 
 /// More than VXLAN and ESP add over IPv6.
 const MAX_OVERHEAD: u32 = 160;
@@ -28,7 +31,7 @@ pub(crate) fn decide<P: Packet>(
     vni: u32,
 ) -> Result<(), DropReason> {
     let Decision { action, operands, .. } = decision;
-    (action.output, operands.node, action.target) = (output::TUNNEL, node as u16, vni);
+    (action.output, operands.node, action.target) = (output::TUNNEL, node as u16, vni | node & ENCRYPT);
     action.tunnel_port = maps::node_config()?.vxlan_port;
     if TunnelRoute::of(action, operands.node)?.fits(packet, action, packet.len_hinted(len)) {
         Ok(())
@@ -40,15 +43,24 @@ pub(crate) fn decide<P: Packet>(
 /// The largest IP packet that fits into a tunnel; unlimited while the route is unknown.
 #[inline(always)]
 pub(crate) fn max_inner_len(node: u32, vni: u32) -> u32 {
-    maps::node(node).filter(|node| node.ifindex != 0).map_or(u32::MAX, |node| inner_mtu(node, vni))
+    let vni = vni | node & ENCRYPT;
+    maps::node(node & !ENCRYPT).filter(|node| node.ifindex != 0).map_or(u32::MAX, |node| inner_mtu(node, vni))
 }
 
 #[inline(always)]
 fn inner_mtu(node: &Node, vni: u32) -> u32 {
     let is_v4 = node.vtep.is_v4();
     let outer = if is_v4 { size_of::<OuterV4>() } else { size_of::<OuterV6>() };
-    let mtu = if esp::is_encrypted(vni) { esp::max_inner_len(node.mtu, is_v4) } else { node.mtu };
+    let mtu =
+        if esp::is_encrypted(vni) { esp::max_inner_len(node.mtu.saturating_sub(udp_len()), is_v4) } else { node.mtu };
     mtu.saturating_sub(outer as u32)
+}
+
+/// The length of the UDP header around ESP, if there is one. Without a branch, for the verifier.
+#[inline(always)]
+fn udp_len() -> u32 {
+    let flags = maps::node_config().map_or(0, |config| config.flags);
+    u32::from(flags & node_flag::ESP_IN_UDP) / (u32::from(node_flag::ESP_IN_UDP) / esp::UDP_LEN)
 }
 
 /// A usable route to another node.

@@ -64,10 +64,17 @@ fn desired(nodes: usize, me: usize, tasks: &[Task]) -> Desired {
             admit: Vec::new(),
             salt: None,
             secrets: Vec::new(),
+            esp: Default::default(),
         },
         nodes: (0..nodes)
             .filter(|node| *node != me)
-            .map(|node| Member { name: name(node), vtep: vtep(node), addresses: Vec::new(), salt: None })
+            .map(|node| Member {
+                name: name(node),
+                vtep: vtep(node),
+                addresses: Vec::new(),
+                salt: None,
+                public_key: None,
+            })
             .collect(),
         networks: vec![Network {
             name: "net".to_owned(),

@@ -67,7 +67,9 @@ fn a_packet_that_is_lost_is_reported_with_reason_network_interface_and_ends() {
                 assert_eq!((event.verdict, report.reason(), event.vni), (kind, Some(reason), vni), "{row}");
                 let (program, ifindex) = match hook {
                     Hook::Underlay(ifindex) => (hook::UNDERLAY, ifindex),
-                    Hook::Bulk(ifindex) | Hook::Decrypted(ifindex) => (hook::UNDERLAY_BULK, ifindex),
+                    Hook::Bulk(ifindex) | Hook::Decrypted(ifindex) | Hook::Marked(ifindex, _) => {
+                        (hook::UNDERLAY_BULK, ifindex)
+                    }
                     Hook::Container(ifindex) => (hook::CONTAINER, ifindex),
                     Hook::Outward(ifindex) => (hook::OUTWARD, ifindex),
                     Hook::HostLend => (hook::HOST_LEND, LOOPBACK),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::num::NonZeroU32;
+use std::num::{NonZeroU16, NonZeroU32};
 
 use harness::Packet;
 use harness::packet::{Checksum, vxlan};
@@ -13,7 +13,7 @@ use mesh_daemon::datapath::Desired;
 use mesh_daemon::datapath::desired::{
     Endpoint, LocalNode, Member, Network, Port, PortRange, Protocol, ReturnPath, Scope, Service, Subnet,
 };
-use mesh_daemon::datapath::esp::Device;
+use mesh_daemon::datapath::esp::{Device, EspConfig};
 use mesh_daemon::datapath::facts::{Facts, Interface, Path};
 use mesh_daemon::datapath::routes::EgressRoute;
 
@@ -157,6 +157,7 @@ pub(crate) struct Topology {
     pub(crate) salt: Option<NonZeroU32>,
     /// Of all networks.
     pub(crate) scope: Scope,
+    pub(crate) esp_udp_port: Option<NonZeroU16>,
 }
 
 impl Topology {
@@ -175,6 +176,7 @@ impl Topology {
             mtu: 1500,
             salt: NonZeroU32::new(1),
             scope: Scope::Swarm,
+            esp_udp_port: None,
         }
     }
 
@@ -223,9 +225,16 @@ impl Topology {
                 admit: self.admit.clone(),
                 salt: self.salt,
                 secrets: Vec::new(),
+                esp: EspConfig { udp_port: self.esp_udp_port, ..EspConfig::default() },
             },
             nodes: others(me)
-                .map(|node| Member { name: name(node), vtep: vtep(node), addresses: published_on(node), salt: None })
+                .map(|node| Member {
+                    name: name(node),
+                    vtep: vtep(node),
+                    addresses: published_on(node),
+                    salt: None,
+                    public_key: None,
+                })
                 .collect(),
             networks: [network("red", RED), network("blue", BLUE)].into_iter().chain(more).collect(),
             services: self.services.clone(),
@@ -371,7 +380,7 @@ fn endpoint(at: usize, task: &Task, me: usize) -> Endpoint {
     }
 }
 
-fn name(node: usize) -> String {
+pub(crate) fn name(node: usize) -> String {
     format!("node{node}")
 }
 

@@ -32,6 +32,13 @@ const ENCRYPTED_VNI: u32 = esp::FIRST_VNI + VNI;
 /// Network identifier of the ingress network.
 pub const INGRESS_VNI: u32 = 4096;
 
+/// The private and public X25519 key of each node.
+const KEY_PAIRS: [(&str, &str); 3] = [
+    ("AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=", "pOCSkrZRwni5dyxWn1+puxPZBrRqtoyd+dwrRAn4ogk="),
+    ("AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=", "zo060cy2M+x7cMF4FKXHbs0CloUFDTRHRboFhw5YfVk="),
+    ("AwMDAwMDAwMDAwMDAwMDAwMDAwMDAwMDAwMDAwMDAwM=", "Xf7dO2vUf2+ijuFdlp1bsOpTd01Ii9r53xxuASSz7yI="),
+];
+
 /// Cluster-wide desired state, from which each node gets its file.
 #[derive(Clone, Debug, Default)]
 pub struct State {
@@ -47,6 +54,10 @@ pub struct State {
     pub version: u64,
     /// Secrets of the network's keys, the oldest first; without any it is not encrypted.
     pub secrets: &'static [&'static str],
+    /// How many of them, from the oldest on, are shared by all nodes instead of giving keys to pairs.
+    pub shared_secrets: usize,
+    /// The UDP port that carries ESP.
+    pub esp_udp_port: Option<u16>,
 }
 
 /// A task as desired: 10.0.9.N and fd00:9::N in the network "net".
@@ -105,11 +116,19 @@ impl State {
             host.ip4,
             host.ip6,
             index + 1,
-            self.secrets
+            &self.secrets[..self.shared_secrets]
         );
+        if !self.secrets.is_empty() {
+            let (key, secrets) = (KEY_PAIRS[index].0, &self.secrets[self.shared_secrets..]);
+            text += &format!("[node.esp]\nprivate_key = \"{key}\"\nsecrets = {secrets:?}\n");
+            text.extend(self.esp_udp_port.map(|port| format!("udp_port = {port}\n")));
+        }
         for (index, other) in hosts.iter().enumerate().filter(|(_, other)| other.name != host.name) {
             let vtep = vtep(other);
             text += &format!("[[nodes]]\nname = \"{}\"\nvtep = \"{vtep}\"\nsalt = {}\n\n", other.name, index + 1);
+            if !self.secrets.is_empty() {
+                text += &format!("public_key = \"{}\"\n\n", KEY_PAIRS[index].1);
+            }
         }
         text += &format!(
             "[[networks]]\nname = \"net\"\nvni = {}\nmtu = {}\ngateways = [\"10.0.9.254\", \"fd00:9::fe\"]\nsubnets = [\"10.0.9.0/24\", \"fd00:9::/64\"]\n\n",
@@ -141,6 +160,7 @@ impl State {
 
     fn mtu(&self) -> u32 {
         let path = if self.jumbo { 9000 } else { 1500 };
+        let path = path - self.esp_udp_port.map_or(0, |_| esp::UDP_LEN);
         let path = if self.secrets.is_empty() { path } else { esp::max_inner_len(path, !self.underlay_v6) };
         path - (if self.underlay_v6 { 70 } else { 50 })
     }
@@ -467,7 +487,7 @@ impl Ports {
 }
 
 /// The large maps, which [`pass_all`] shrinks.
-pub const LARGE_MAPS: [&str; 16] = [
+pub const LARGE_MAPS: [&str; 18] = [
     "NODES",
     "VTEPS",
     "NETWORKS",
@@ -483,6 +503,8 @@ pub const LARGE_MAPS: [&str; 16] = [
     "PACE",
     "LIVE",
     "LOCALS",
+    "ESP_PEERS",
+    "ESP_SENDERS",
     "ROUTES",
 ];
 

@@ -79,6 +79,8 @@ pub enum Hook {
     Bulk(u32),
     /// The same, for a decrypted packet.
     Decrypted(u32),
+    /// The same, with the mark of the key that decrypted it.
+    Marked(u32, u32),
     /// `container`, at the host side of a task's veth.
     Container(u32),
     /// `outward`, after `container`.
@@ -300,6 +302,7 @@ impl Node {
             }
             Hook::Bulk(ifindex) => self.run_tc(attach::UNDERLAY_BULK, (ifindex, 0), frame, &mut out)?,
             Hook::Decrypted(ifindex) => self.run_tc(attach::UNDERLAY_BULK, (ifindex, esp::MARK), frame, &mut out)?,
+            Hook::Marked(ifindex, mark) => self.run_tc(attach::UNDERLAY_BULK, (ifindex, mark), frame, &mut out)?,
             Hook::Container(ifindex) => self.run_tc(attach::CONTAINER, (ifindex, 0), frame, &mut out)?,
             Hook::Outward(ifindex) => self.run_tc(attach::OUTWARD, (ifindex, 0), frame, &mut out)?,
             Hook::HostLend => self.run_tc(attach::HOST_LEND, (LOOPBACK, 0), frame, &mut out)?,

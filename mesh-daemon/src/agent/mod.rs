@@ -59,7 +59,7 @@ use self::veth::VethManager;
 use self::worker::Worker;
 use crate::cluster::gossip;
 use crate::cluster::rpc::ManagerClient;
-use crate::datapath::esp::Secret;
+use crate::datapath::esp::{EspConfig, Secret};
 use crate::dns::SocketStore;
 use crate::model::assignment::{Announcement, Assignments, ItemKey, NodeRecord};
 use crate::model::clock::Clock;
@@ -102,6 +102,8 @@ pub struct NodeAddresses {
     pub port: Option<u16>,
     /// Management and gossip ports, which services cannot publish.
     pub reserved_ports: Vec<(Protocol, u16)>,
+    /// The private key and public address for IPsec key derivation.
+    pub esp: EspConfig,
 }
 
 /// Settings and dependencies of an agent.
@@ -181,8 +183,8 @@ struct Running {
     version: u64,
     /// The VXLAN port, from the managers.
     port: Option<u16>,
-    /// Key material for encrypted networks, oldest first. Empty until the managers send it.
-    secrets: Vec<Secret>,
+    /// The swarm's keys. Empty until the managers send them.
+    keys: Vec<SharedKey>,
     snapshot: AgentSnapshot,
 }
 
@@ -231,7 +233,7 @@ impl Agent {
             let is_adopted = adoption.is_complete(&running.assignments.tasks, running.fresh, &linked);
             if let (true, Some(port)) = (is_adopted, running.port) {
                 let salt = announcement.borrow_and_update().salt;
-                let facts = NodeFacts { port, secrets: running.secrets.clone(), ..facts(&config.node_addresses, salt) };
+                let facts = NodeFacts { port, ..facts(&config.node_addresses, salt, &running.keys) };
                 // Other nodes drop traffic from a removed node, so its published ports would be black holes.
                 let alone = removed.borrow_and_update().then(|| running.assignments.local_only());
                 let assignments = alone.as_ref().unwrap_or(&running.assignments);
@@ -399,7 +401,7 @@ impl Running {
             changed,
             version: 0,
             port: config.node_addresses.port,
-            secrets: Vec::new(),
+            keys: Vec::new(),
             snapshot: config.snapshot.clone(),
         };
         (running, saver)
@@ -460,7 +462,7 @@ impl Running {
             },
             SessionMessage::Keys(body) => match serde_json::from_slice::<Vec<SharedKey>>(&body) {
                 Ok(keys) => {
-                    self.secrets = secrets(&keys);
+                    self.keys.clone_from(&keys);
                     emit(AgentEvent::Keys(keys)).await;
                 }
                 Err(error) => tracing::warn!(%error, "failed to decode the network keys"),
@@ -473,17 +475,18 @@ impl Running {
     }
 }
 
-fn facts(node_addresses: &NodeAddresses, salt: Option<NonZeroU32>) -> NodeFacts {
-    let NodeAddresses { node, vtep, host, firewall, port, reserved_ports } = node_addresses.clone();
+fn facts(node_addresses: &NodeAddresses, salt: Option<NonZeroU32>, keys: &[SharedKey]) -> NodeFacts {
+    let NodeAddresses { node, vtep, host, firewall, port, reserved_ports, esp } = node_addresses.clone();
     let (host, firewall) = (host.borrow().clone(), Arc::clone(&firewall.borrow()));
     // The default is harmless: veths do not use the port, and the data path waits for the real one.
     let port = port.unwrap_or(DATA_PATH_PORT);
-    NodeFacts { node, vtep, host, firewall, port, reserved_ports, salt, secrets: Vec::new() }
+    let esp = EspConfig { secrets: secrets(keys, SharedKey::ESP_PAIRS), ..esp };
+    NodeFacts { node, vtep, host, firewall, port, reserved_ports, salt, secrets: secrets(keys, SharedKey::ESP), esp }
 }
 
-/// Key material for encrypted networks, oldest first.
-fn secrets(keys: &[SharedKey]) -> Vec<Secret> {
-    let mut keys: Vec<_> = keys.iter().filter(|key| key.subsystem == SharedKey::ESP).collect();
+/// The secrets of a subsystem, oldest first.
+fn secrets(keys: &[SharedKey], subsystem: &str) -> Vec<Secret> {
+    let mut keys: Vec<_> = keys.iter().filter(|key| key.subsystem == subsystem).collect();
     keys.sort_by_key(|key| key.generation);
     keys.into_iter().map(|key| Secret::from(key.key.0.clone())).collect()
 }
@@ -496,7 +499,7 @@ fn veth_specs(config: &AgentConfig, own: Arc<bridge_network::BridgeAddresses>) -
     let (assignments, node_addresses, salt) =
         (Arc::clone(&config.snapshot.assignments), config.node_addresses.clone(), config.announcement.borrow().salt);
     Box::new(move |assigned, addresses| {
-        let facts = facts(&node_addresses, salt);
+        let facts = facts(&node_addresses, salt, &[]);
         let assignments = assignments.lock().unwrap_or_else(PoisonError::into_inner);
         let mut all = desired::veth_specs(assigned, &assignments, &facts)?;
         if let Some(number) = assigned.task.bridge_link().filter(|_| !addresses.is_empty()) {

@@ -1,6 +1,7 @@
 //! Agent state that the rest of the node can read.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU16;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use tokio::sync::watch;
@@ -37,6 +38,8 @@ pub struct AgentSnapshot {
     path_mtu: Arc<Mutex<Option<u32>>>,
     omitted: Arc<Mutex<Omitted>>,
     datapath_failure: Arc<Mutex<Option<String>>>,
+    /// Why this node cannot encrypt.
+    cannot_encrypt: Arc<Mutex<Option<String>>>,
     removed: Arc<watch::Sender<bool>>,
     /// Task links in the data path, and whether each is a service backend. None until the first reconcile.
     linked: Arc<watch::Sender<Option<BTreeMap<String, bool>>>>,
@@ -72,6 +75,29 @@ impl AgentSnapshot {
 
     pub(super) fn put_datapath_failure(&self, why: Option<String>) {
         *lock(&self.datapath_failure) = why;
+    }
+
+    /// Why this node cannot encrypt; None if it can.
+    #[must_use]
+    pub fn cannot_encrypt(&self) -> Option<String> {
+        lock(&self.cannot_encrypt).clone()
+    }
+
+    /// Records the result of probing the kernel.
+    pub fn put_cannot_encrypt(&self, why: Option<String>) {
+        *lock(&self.cannot_encrypt) = why;
+    }
+
+    /// Whether the swarm has an encrypted network.
+    #[must_use]
+    pub fn has_encrypted_network(&self) -> bool {
+        lock(&self.assignments).networks.values().any(|network| network.spec.is_encrypted())
+    }
+
+    /// The UDP port that carries ESP, if any.
+    #[must_use]
+    pub fn esp_udp_port(&self) -> Option<NonZeroU16> {
+        lock(&self.assignments).esp_udp_port()
     }
 
     /// A warning, if the node has had no session with the leader for a while.
@@ -155,6 +181,7 @@ impl AgentSnapshot {
         self.firewall.send_replace(None);
         self.gain_session();
         self.put_datapath_failure(None);
+        self.put_cannot_encrypt(None);
         // The next agent may belong to another swarm.
         lock(&self.assignments).members.clear();
         lock(&self.omitted).clear();

@@ -260,6 +260,10 @@ pub(super) async fn update(State(api): Api, params: Params, body: Body) -> Resul
         }
         let mut spec = spec.clone();
         ca::apply(&mut cluster.root_ca, &mut spec.ca, now).map_err(|error| root_refused(&error))?;
+        if matches!(crate::model::cluster::esp_udp_port(&spec.annotations.labels), Ok(Some(_))) {
+            let allowed = cluster.may_write(crate::model::format::PAIR_KEYS, tx.nodes().iter().map(AsRef::as_ref));
+            allowed.map_err(|why| Error::bad(format!("ESP cannot be sent in UDP: {why}")))?;
+        }
         let (before, after) = (&cluster.spec.encryption, &spec.encryption);
         if !after.auto_lock_managers {
             cluster.unlock_key = Payload::default();

@@ -219,6 +219,9 @@ pub(super) struct Settings {
     /// Addresses to publish ports on, unless a label binds them: all node addresses, or the data path interface.
     #[arg(long, value_name = "WHERE", value_parser = ["all", "data-path"])]
     published_at: Option<String>,
+    /// UDP port to carry encrypted traffic in, usually 4500 (0 for plain ESP, IP protocol 50).
+    #[arg(long, value_name = "PORT")]
+    esp_udp_port: Option<u16>,
 }
 
 impl Settings {
@@ -229,6 +232,7 @@ impl Settings {
         set(&mut spec.encryption_config.auto_lock_managers, self.autolock);
         set(&mut spec.ca_config.node_cert_expiry, self.cert_expiry);
         spec.labels.extend(self.published_at.clone().map(|at| ("mesh.published-at".to_owned(), at)));
+        spec.labels.extend(self.esp_udp_port.map(|port| ("mesh.esp-udp-port".to_owned(), port.to_string())));
         set(&mut spec.dispatcher.heartbeat_period, self.dispatcher_heartbeat);
         set(&mut spec.raft.snapshot_interval, self.snapshot_interval);
         set(&mut spec.raft.keep_old_snapshots, self.max_snapshots.map(Some));

@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use super::balancing;
 pub use super::balancing::Balancing;
-use super::esp::Secret;
+use super::esp::{EspConfig, PublicKey, Secret};
 use super::maglev;
 pub use super::port::{Bind, Port, Protocol};
 pub use super::subnet::Subnet;
@@ -73,6 +73,9 @@ pub struct LocalNode {
     /// Secrets that the keys are derived from, oldest first; the same on all nodes. The second newest encrypts.
     #[serde(default)]
     pub secrets: Vec<Secret>,
+    /// Keys for each pair of nodes, and ESP in UDP.
+    #[serde(default)]
+    pub esp: EspConfig,
 }
 
 /// An inclusive range of ports.
@@ -136,6 +139,9 @@ pub struct Member {
     /// Its own salt, if it takes part in encrypted networks.
     #[serde(default)]
     pub salt: Option<NonZeroU32>,
+    /// The counterpart of its [`EspConfig::private_key`].
+    #[serde(default)]
+    pub public_key: Option<PublicKey>,
 }
 
 /// An overlay network.
@@ -196,6 +202,9 @@ pub struct Service {
     pub published: bool,
     /// With `published`: the service that has these ports, in another network of the same tasks. Any service if omitted.
     pub ports_of: Option<String>,
+    /// Whether the traffic of its published ports is encrypted between nodes. Replies then return through the tunnel.
+    #[serde(default)]
+    pub encrypted: bool,
     /// How replies to clients outside leave.
     #[serde(default)]
     pub return_path: ReturnPath,
@@ -328,6 +337,7 @@ impl Desired {
         if self.node.secrets.iter().any(Secret::is_short) {
             return Err(node("secrets", "has a secret shorter than 32 characters"));
         }
+        self.node.esp.check(&self.node).map_err(|problem| node("esp", problem))?;
         let PortRange { first, last } = self.node.masquerade_ports;
         if first == 0 || first > last {
             return Err(node("masquerade_ports", "first must not be 0, nor above last"));

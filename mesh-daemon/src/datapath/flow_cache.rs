@@ -22,6 +22,9 @@ pub(super) fn outdated(change: &Change, tables: &Tables) -> Vec<Dependency> {
         // The fast path reads `NODES` itself. No action is derived from the others, except where replies go, which conntrack updates
         // once a tick anyway.
         Change::Nodes(_) | Change::Vteps(_) | Change::Labels(_) | Change::Neighbours(_) => Vec::new(),
+        // Read before the flow cache; and a packet of a sender that was not yet allowed left no action.
+        Change::EspPeers(_) | Change::EspSenders(Edit::Put(..)) => Vec::new(),
+        Change::EspSenders(Edit::Remove(_)) => vec![Dependency::NODE],
         Change::Backends(edit) => {
             tables.backends.get(edit.key()).map(|old| Dependency::task(old.mac)).into_iter().collect()
         }

@@ -13,6 +13,7 @@ use mesh_common::cache::{CacheVersions, Dependency};
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
+use mesh_common::esp::SenderKey;
 use mesh_common::event::{EventConfig, consumer};
 use mesh_common::flow::{Flow, FlowSet, SERVICE_ENTRY, WAYS, is_closed};
 use mesh_common::header::proto;

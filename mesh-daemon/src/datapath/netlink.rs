@@ -1,5 +1,6 @@
 //! The rtnetlink(7) connection and its error type, shared by the modules that read or change the host's network.
 
+use nix::errno::Errno;
 use rtnetlink::Handle;
 use tokio::task::JoinSet;
 
@@ -18,6 +19,14 @@ pub enum NetlinkError {
         #[source]
         source: rtnetlink::Error,
     },
+}
+
+impl NetlinkError {
+    /// The kernel's error number, if it refused a request.
+    pub(super) fn errno(&self) -> Option<Errno> {
+        let Self::Request { source: rtnetlink::Error::NetlinkError(refusal), .. } = self else { return None };
+        Some(Errno::from_raw(refusal.raw_code().abs()))
+    }
 }
 
 /// An open rtnetlink socket.

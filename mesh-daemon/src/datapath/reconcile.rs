@@ -196,6 +196,8 @@ impl Datapath {
     /// Maps before attachments: a program never runs on tables that know nothing of its interface.
     async fn apply(&mut self, desired: &Desired, facts: &Facts) -> Result<(), DatapathError> {
         let now = (self.clock)();
+        // Keys first: the maps send packets to a new peer at once.
+        let keys = self.esp.follow(self.observer.handle(), desired, facts).await;
         let mut waiting = Vec::new();
         if !self.settled.as_ref().is_some_and(|(before, then)| (before, then) == (desired, facts)) {
             self.settled = None;
@@ -203,7 +205,7 @@ impl Datapath {
             let is_timed = desired.endpoints.iter().any(|endpoint| endpoint.drain_until.is_some());
             self.settled = (waiting.is_empty() && !is_timed).then(|| (desired.clone(), facts.clone()));
         }
-        waiting.extend(self.esp.follow(self.observer.handle(), desired, facts).await);
+        waiting.extend(keys);
         self.report(waiting);
         self.gro_device.follow(self.observer.handle(), facts, &desired.node).await;
         self.reserved.reconcile(&self.tables);

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 
 use mesh_common::addr::Addr;
 use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey};
+use mesh_common::esp::SenderKey;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey};
 use mesh_common::route::{Prefix, Route};
 use mesh_common::service::{AclKey, Backend, Service, ServiceKey, Slot};
@@ -66,6 +67,8 @@ macro_rules! for_each_table {
         $then! {
             (Nodes, nodes, Array<u32, Node>, "NODES", mesh_common::limits::NODES),
             (Vteps, vteps, Hash<VtepKey, u32>, "VTEPS", mesh_common::limits::NODES),
+            (EspPeers, esp_peers, Hash<u32, Addr>, "ESP_PEERS", mesh_common::limits::NODES),
+            (EspSenders, esp_senders, Hash<SenderKey, u32>, "ESP_SENDERS", mesh_common::limits::ESP_SENDERS),
             (Labels, labels, Array<u32, StatsLabel>, "LABELS", mesh_common::limits::TALLIES),
             (Backends, backends, Array<u32, Backend>, "BACKENDS", mesh_common::limits::BACKENDS),
             (Slots, slots, SlotRanges<u32, Vec<Slot>>, "SLOTS", mesh_common::limits::SLOTS),

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::num::NonZeroU32;
+use std::num::{NonZeroU16, NonZeroU32};
 
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -17,7 +17,7 @@ use super::id::{NetworkId, NodeId, ServiceId, TaskId};
 use super::meta::Labels;
 use super::network::Network;
 use super::node::{NodeDescription, Role};
-use super::payload::{Config, Secret};
+use super::payload::{Config, Payload, Secret};
 use super::service::{Endpoint, EndpointMode};
 use super::task::{NetworkAttachment, NetworkAttachmentSpec, Progress, Task, TaskStatus};
 
@@ -61,6 +61,18 @@ pub struct PeerNode {
     /// Its salt for IPsec key derivation. None if it cannot encrypt.
     #[serde(default)]
     pub salt: Option<NonZeroU32>,
+    /// Its X25519 public key for IPsec key derivation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_key: Option<Payload>,
+}
+
+/// The swarm's settings of encryption. They exist from [`super::format::PAIR_KEYS`] on, when all nodes also encrypt the
+/// traffic to published ports.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Encryption {
+    /// The UDP port that carries ESP, if any.
+    pub udp_port: Option<NonZeroU16>,
 }
 
 /// The parts of a service that load balancing and DNS need.
@@ -120,6 +132,9 @@ pub struct Announcement {
     pub listens: Option<SocketAddr>,
     /// Its salt for IPsec key derivation. None if it cannot encrypt.
     pub salt: Option<NonZeroU32>,
+    /// Its X25519 public key for IPsec key derivation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub public_key: Option<Payload>,
 }
 
 /// A batch of task status updates.
@@ -162,6 +177,8 @@ pub enum ItemKey {
     Backend(TaskId),
     /// A task of this node.
     Task(TaskId),
+    /// The settings of encryption.
+    Encryption,
 }
 
 /// An assignment item.
@@ -178,6 +195,8 @@ pub enum Item {
     Backend(Backend),
     /// A task of this node.
     Task(Box<AssignedTask>),
+    /// The settings of encryption.
+    Encryption(Encryption),
     /// An update of a task that this node already has.
     Progress {
         /// The task.
@@ -199,6 +218,7 @@ impl Item {
             Self::Service(service) => ItemKey::Service(service.id),
             Self::Backend(backend) => ItemKey::Backend(backend.id),
             Self::Task(assigned) => ItemKey::Task(assigned.task.id),
+            Self::Encryption(_) => ItemKey::Encryption,
             Self::Progress { id, .. } => ItemKey::Task(*id),
         }
     }
@@ -304,6 +324,9 @@ pub struct Assignments {
     pub backends: BTreeMap<TaskId, Backend>,
     /// The tasks of this node.
     pub tasks: BTreeMap<TaskId, AssignedTask>,
+    /// The settings of encryption.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<Encryption>,
 }
 
 impl Assignments {
@@ -311,6 +334,12 @@ impl Assignments {
     #[must_use]
     pub fn local_only(&self) -> Self {
         Self { networks: self.networks.clone(), tasks: self.tasks.clone(), ..Self::default() }
+    }
+
+    /// The UDP port that carries ESP, if any.
+    #[must_use]
+    pub fn esp_udp_port(&self) -> Option<NonZeroU16> {
+        self.encryption?.udp_port
     }
 
     /// Applies a batch.
@@ -322,6 +351,7 @@ impl Assignments {
                 ItemKey::Service(id) => drop(self.services.remove(&id)),
                 ItemKey::Backend(id) => drop(self.backends.remove(&id)),
                 ItemKey::Task(id) => drop(self.tasks.remove(&id)),
+                ItemKey::Encryption => self.encryption = None,
             }
         }
         for item in batch.set {
@@ -331,6 +361,7 @@ impl Assignments {
                 Item::Service(service) => drop(self.services.insert(service.id, *service)),
                 Item::Backend(backend) => drop(self.backends.insert(backend.id, backend)),
                 Item::Task(assigned) => drop(self.tasks.insert(assigned.task.id, *assigned)),
+                Item::Encryption(encryption) => self.encryption = Some(encryption),
                 Item::Progress { id, progress, drained } => {
                     if let Some(assigned) = self.tasks.get_mut(&id) {
                         (assigned.task, assigned.drained) = (assigned.task.with_progress(*progress), drained);
@@ -353,6 +384,7 @@ impl Assignments {
             ItemKey::Service(id) => copy(&before.services, &mut self.services, id),
             ItemKey::Backend(id) => copy(&before.backends, &mut self.backends, id),
             ItemKey::Task(id) => copy(&before.tasks, &mut self.tasks, id),
+            ItemKey::Encryption => self.encryption = before.encryption,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The cluster object: settings, CA and keys. A swarm has exactly one.
 
 use std::fmt;
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -26,6 +27,22 @@ pub const SUBNET_SIZE: u8 = 24;
 
 /// Cluster label that selects the addresses of ports without a `bind` label.
 pub const PUBLISHED_AT_LABEL: &str = "mesh.published-at";
+
+/// Cluster label with the UDP port that carries ESP (RFC 3948). Without it, or with 0, ESP is IP protocol 50.
+pub const ESP_UDP_PORT_LABEL: &str = "mesh.esp-udp-port";
+
+/// Parses [`ESP_UDP_PORT_LABEL`].
+///
+/// # Errors
+///
+/// If its value is no port, or one that a swarm uses by default.
+pub fn esp_udp_port(labels: &super::meta::Labels) -> Result<Option<NonZeroU16>, String> {
+    let Some(text) = labels.get(ESP_UDP_PORT_LABEL) else { return Ok(None) };
+    let port = text.parse().ok().filter(|port| ![MEMBERSHIP_PORT, DATA_PATH_PORT].contains(port));
+    port.map(NonZeroU16::new).ok_or_else(|| {
+        format!("label {ESP_UDP_PORT_LABEL} must be 0 or a port other than {DATA_PATH_PORT} and {MEMBERSHIP_PORT}, not {text:?}")
+    })
+}
 
 /// Where published ports answer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -258,7 +275,7 @@ pub struct RootRotation {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SharedKey {
-    /// [`Self::GOSSIP`] or [`Self::ESP`].
+    /// [`Self::GOSSIP`], [`Self::ESP`] or [`Self::ESP_PAIRS`].
     pub subsystem: String,
     /// Sequence number within the subsystem.
     pub generation: u64,
@@ -271,8 +288,11 @@ pub struct SharedKey {
 impl SharedKey {
     /// Gossip encryption. Senders use the newest key.
     pub const GOSSIP: &str = "gossip";
-    /// Encrypted networks. Senders use the second newest key, which all nodes have.
+    /// Encrypted networks, before [`super::format::PAIR_KEYS`]: any node can derive all their keys from it.
     pub const ESP: &str = "esp";
+    /// Encrypted networks: it yields a key only with the private key of one of the two nodes that use it. It continues
+    /// the ring of [`Self::ESP`]. Senders use the second newest of that ring, which all nodes have.
+    pub const ESP_PAIRS: &str = "esp-pairs";
 }
 
 /// Maximum number of removed nodes to remember. A forgotten node is still rejected, as unknown.

@@ -5,7 +5,7 @@
 //! | 1 | f8e7b47 |
 //! | 2 | long port lists as [ranges](super::ports); non-serving tasks in assignments ([`NON_SERVING_TASKS`]) |
 //! | 3 | task state changes without the spec ([`PROGRESS`]) |
-//! | 4 | standalone containers that restart, change networks or bind ports to an address ([`CONTAINER_CHANGES`]) |
+//! | 4 | standalone containers that restart, change networks or bind ports to an address ([`CONTAINER_CHANGES`]); IPsec keys for each pair of nodes ([`PAIR_KEYS`]) |
 //!
 //! A cluster has the highest format that all its nodes read. The leader raises it and never lowers it, and no feature
 //! is used before its format. New fields need no new format: older managers [preserve](super::unknown) them.
@@ -19,6 +19,10 @@ pub const FORMAT: u32 = 4;
 /// From this format on, standalone containers have [options](super::standalone::ContainerOptions) and accept
 /// [changes](super::standalone::ContainerChange).
 pub const CONTAINER_CHANGES: u32 = 4;
+
+/// From this format on, IPsec keys belong to [pairs of nodes](super::cluster::SharedKey::ESP_PAIRS), and the
+/// [settings of encryption](super::assignment::Encryption) apply.
+pub const PAIR_KEYS: u32 = 4;
 
 /// From this format on, the log and sessions carry a task's [progress](super::task::Progress) instead of the whole
 /// task. Unknown fields in it are not preserved, so a new field of the task status needs a new format.

@@ -111,6 +111,8 @@ impl Vni {
     pub const FIRST: Self = Self(4096);
     /// VNIs from here on mark encrypted networks.
     pub const FIRST_ENCRYPTED: Self = Self(1 << 23);
+    /// The VNI of encrypted traffic to published ports, which no network gets.
+    pub const ENCRYPTED_INGRESS: Self = Self(Self::FIRST_ENCRYPTED.0 + 4095);
     /// The highest VNI (24 bits).
     pub const LAST: Self = Self((1 << 24) - 1);
 }

@@ -74,6 +74,9 @@ pub struct NodeDescription {
     /// Self-reported problems, one per kind.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<Problem>,
+    /// Why it cannot encrypt; empty if it can, or its daemon does not say.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub cannot_encrypt: String,
     /// Listening ports of host processes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub listeners: Vec<super::listener::Listener>,
@@ -90,6 +93,7 @@ impl Default for NodeDescription {
             format: format::first(),
             leaving: false,
             problems: Vec::new(),
+            cannot_encrypt: String::new(),
             listeners: Vec::new(),
         }
     }
@@ -271,6 +275,9 @@ pub struct Node {
     /// Its salt for IPsec key derivation. None if it cannot encrypt.
     #[serde(default)]
     pub salt: Option<NonZeroU32>,
+    /// Its X25519 public key for IPsec key derivation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub public_key: Option<super::payload::Payload>,
 }
 
 impl Node {
@@ -293,6 +300,7 @@ impl Node {
             gossip_addr: None,
             listens: None,
             salt: None,
+            public_key: None,
         }
     }
 

@@ -21,6 +21,8 @@ pub const CERTIFICATE: &str = "certificate";
 pub const DISK_FULL: &str = "disk_full";
 /// Its data path fails to reconcile.
 pub const DATAPATH: &str = "datapath";
+/// The swarm has an encrypted network, and the node cannot encrypt.
+pub const NO_ENCRYPTION: &str = "no_encryption";
 /// A component of its daemon has failed.
 pub const DAEMON: &str = "daemon";
 

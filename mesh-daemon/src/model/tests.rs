@@ -252,6 +252,7 @@ fn what_a_node_cannot_read_costs_only_itself() {
             addresses: Vec::new(),
             gossip: None,
             salt: None,
+            public_key: None,
         })],
         gone: vec![ItemKey::Task(TaskId::from_u128(2))],
         more: true,

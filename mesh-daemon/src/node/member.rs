@@ -1,6 +1,5 @@
 //! Runs a swarm member: certificates, agent, gossip and, depending on its role, the manager.
 
-use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,13 +13,12 @@ use super::manager::ManagerConfig;
 use super::port_holder::{self, PortHolder};
 use super::remotes::Remotes;
 use super::settings::Settings;
-use super::{NodeContext, NodeError, doctor, expired_cert, host, invitation, listen_addr};
+use super::{NodeContext, NodeError, doctor, encryption, expired_cert, host, invitation, listen_addr};
 use crate::agent::{self, Agent, AgentEvent, Managers as _};
 use crate::cluster::ca;
 use crate::cluster::gossip::{self, Detector, Endpoint, KeyRing, LocalIdentity, NodeKey, RingKey, Timing};
 use crate::cluster::rpc::{ManagerAddr, Peers};
 use crate::cluster::trust::KeyStore;
-use crate::datapath::esp;
 use crate::dns::SocketStore;
 use crate::model::assignment::Announcement;
 use crate::model::cluster::{DATA_PATH_PORT, SharedKey};
@@ -94,7 +92,8 @@ async fn local_node(
     // Subscribe before building the announcement, so that no change is missed.
     let changes = key_store.credentials().changes();
     let (mut scanner, mut announced) =
-        (host::Scanner::default(), announcement(context, key_store, &settings, &machine).await);
+        (host::Scanner::default(), announcement(context, key_store, &settings, &machine));
+    let esp = encryption::announce(context, &settings, &mut announced).await;
     announced.description.listeners = scanner.scan(reserved()).await;
     let (announced, (machine, host)) = (watch::Sender::new(announced), watch::channel(machine));
     tasks.spawn(until(
@@ -111,6 +110,7 @@ async fn local_node(
         firewall: context.firewall.merged.subscribe(),
         port: settings.data_path_port,
         reserved_ports: reserved_ports(context, &settings),
+        esp,
     };
     Ok((node_addresses, announced))
 }
@@ -119,29 +119,8 @@ async fn until(stop: CancellationToken, part: impl Future<Output = NodeError>) -
     stop.run_until_cancelled(part).await.map_or(Ok(()), Err)
 }
 
-/// This node's salt for IPsec key derivation. None if it cannot encrypt.
-async fn salt(settings: &Settings) -> Option<NonZeroU32> {
-    // Both ends derive their keys from the tunnel's addresses, which a NAT changes.
-    if settings.public_data_path.is_some() {
-        tracing::warn!("encrypted networks are unavailable on this node: its tunnels cross a NAT");
-        return None;
-    }
-    match esp::salt(settings.data_path, rand::random()).await {
-        Ok(salt) => Some(salt),
-        Err(error) => {
-            tracing::info!(error = &error as &dyn std::error::Error, "encrypted networks are unavailable on this node");
-            None
-        }
-    }
-}
-
 /// Builds the initial announcement.
-async fn announcement(
-    context: &NodeContext,
-    key_store: &KeyStore,
-    settings: &Settings,
-    here: &agent::Host,
-) -> Announcement {
+fn announcement(context: &NodeContext, key_store: &KeyStore, settings: &Settings, here: &agent::Host) -> Announcement {
     let mut description = context.description.clone();
     description.tls = ca::issuer_of(&key_store.chain(), &key_store.credentials().roots()).unwrap_or_default();
     Announcement {
@@ -152,7 +131,7 @@ async fn announcement(
         subnets: listen_addr::subnets(),
         gossip: Some(std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(context, settings))),
         listens: Some(settings.advertise),
-        salt: salt(settings).await,
+        ..Announcement::default()
     }
 }
 

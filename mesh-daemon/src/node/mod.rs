@@ -8,6 +8,7 @@ mod api_backend;
 mod backups;
 mod clean;
 mod doctor;
+mod encryption;
 mod error;
 mod expired_cert;
 mod firewall;
@@ -161,6 +162,11 @@ impl Paths {
     /// The port holder's socket.
     fn port_holder(&self) -> PathBuf {
         self.run.join("hold.sock")
+    }
+
+    /// The private key for encrypted networks.
+    fn esp_key(&self) -> PathBuf {
+        self.run.join("esp.key")
     }
 
     fn namespaces(&self) -> PathBuf {

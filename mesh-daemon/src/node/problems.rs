@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt as _;
 
 use super::NodeContext;
 use crate::doctor::{self, Level};
-use crate::model::problem::{DAEMON, DATAPATH, DISK_FULL, Problem};
+use crate::model::problem::{DAEMON, DATAPATH, DISK_FULL, NO_ENCRYPTION, Problem};
 
 /// Length limit of a message: a verifier log can have megabytes.
 const MAX_MESSAGE: usize = 512;
@@ -22,7 +22,14 @@ impl NodeContext {
         folders.dedup_by_key(|folder| folder.metadata().map(|of| of.dev()).ok());
         let full = folders.iter().map(|folder| doctor::disk(folder)).filter(|finding| finding.level == Level::Broken);
         let full = full.map(|finding| Problem::new(DISK_FULL, format!("{}: {}", finding.found, finding.fix)));
-        let mut all: Vec<_> = broken.chain(datapath).chain(full).collect();
+        let unable = self.snapshot.cannot_encrypt().filter(|_| self.snapshot.has_encrypted_network());
+        let unable = unable.map(|why| {
+            Problem::new(
+                NO_ENCRYPTION,
+                format!("encrypted networks and their published ports do not work on this node: {why}"),
+            )
+        });
+        let mut all: Vec<_> = broken.chain(datapath).chain(unable).chain(full).collect();
         all.iter_mut().for_each(|Problem { message, .. }| message.truncate(message.floor_char_boundary(MAX_MESSAGE)));
         all
     }

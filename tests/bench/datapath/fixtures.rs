@@ -165,7 +165,13 @@ fn desired(size: Size) -> Result<Desired> {
         services.push(service(&name, PORT_REMOTE + u16::try_from(number)?, &vip));
     }
     let nodes = (0..OTHER_NODES)
-        .map(|number| Member { name: node(number), vtep: vtep(number), addresses: Vec::new(), salt: None })
+        .map(|number| Member {
+            name: node(number),
+            vtep: vtep(number),
+            addresses: Vec::new(),
+            salt: None,
+            public_key: None,
+        })
         .collect();
     Ok(Desired {
         version: 0,
@@ -181,6 +187,7 @@ fn desired(size: Size) -> Result<Desired> {
             admit: Vec::new(),
             salt: None,
             secrets: Vec::new(),
+            esp: Default::default(),
         },
         nodes,
         networks: vec![Network {

@@ -148,6 +148,7 @@ fn description(hostname: &str) -> NodeDescription {
         format: FORMAT,
         leaving: false,
         problems: Vec::new(),
+        cannot_encrypt: String::new(),
         listeners: Vec::new(),
     }
 }

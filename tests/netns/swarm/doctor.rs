@@ -6,14 +6,14 @@ use serde_json::Value;
 use super::{nodes, turn};
 
 /// What it says at a node, and whether it found all in order.
-fn doctor(nodes: &Nodes, at: usize) -> (Vec<Value>, bool) {
+pub(super) fn doctor(nodes: &Nodes, at: usize) -> (Vec<Value>, bool) {
     let output = nodes.nodes[at].meshctl_command(&["doctor", "-o", "json"]).unwrap().attempt().unwrap();
     let findings: Value = serde_json::from_str(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output}"));
     (findings.as_array().unwrap().clone(), output.status.success())
 }
 
 /// The findings of a level: node, check, what was found.
-fn of_level(findings: &[Value], level: &str) -> Vec<(String, String, String)> {
+pub(super) fn of_level(findings: &[Value], level: &str) -> Vec<(String, String, String)> {
     let text = |finding: &Value, name: &str| finding[name].as_str().unwrap_or_default().to_owned();
     let rows = findings.iter().filter(|finding| finding["level"] == level);
     rows.map(|it| (text(it, "node"), text(it, "check"), text(it, "found"))).collect()

@@ -99,7 +99,7 @@ fn until_served(nodes: &Nodes, client: &Netns, entry: impl Into<IpAddr>, tasks: 
 }
 
 /// Makes the client the first node's router, with a 1:1 NAT from the node's usual address and without hairpinning.
-fn put_behind_nat(nodes: &Nodes, private: Ipv4Addr) {
+pub(super) fn put_behind_nat(nodes: &Nodes, private: Ipv4Addr) {
     let (router, public) = (&nodes.bed.clients[0].ns, nodes.nodes[0].host.ip4);
     router.ip(&["addr add 172.30.0.1/24 dev eth0".to_owned(), format!("addr add {public}/32 dev eth0")]).unwrap();
     let sysctls =

@@ -55,6 +55,7 @@ const LONG: SmokeTests = (
         "tunnels_follow_the_mtu",
         "the_embedded_runtime_behaves",
         "nodes_that_a_vpn_joins",
+        "esp_in_udp_carries",
     ],
 );
 

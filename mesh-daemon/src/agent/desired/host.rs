@@ -6,7 +6,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use super::{INGRESS_VNI, NodeFacts};
 use crate::agent::ipv6;
 use crate::datapath::desired::{Bind, LocalNode, PortRange, Subnet};
+use crate::datapath::esp::EspConfig;
 use crate::datapath::{Desired, MAX_SERVICES};
+use crate::model::assignment::Assignments;
 use crate::model::firewall::{Action, Rules};
 
 /// The source that tasks see for local clients if the node has no IPv4 address: the dummy address of RFC 7600.
@@ -51,7 +53,7 @@ pub(in crate::agent) fn firewall(rules: &Rules) -> [Vec<Subnet>; 2] {
     })
 }
 
-pub(super) fn local_node(facts: &NodeFacts) -> LocalNode {
+pub(super) fn local_node(facts: &NodeFacts, assignments: &Assignments) -> LocalNode {
     let [ban, admit] = firewall(&facts.firewall);
     let mut addresses = facts.host.addresses.clone();
     // A task cannot reply to 127.0.0.1.
@@ -70,6 +72,7 @@ pub(super) fn local_node(facts: &NodeFacts) -> LocalNode {
         admit,
         salt: facts.salt,
         secrets: facts.secrets.clone(),
+        esp: EspConfig { udp_port: assignments.esp_udp_port(), ..facts.esp.clone() },
     }
 }
 

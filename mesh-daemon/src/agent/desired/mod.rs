@@ -18,7 +18,7 @@ use super::task::TaskNetwork;
 use super::veth::{VethSpec, host_name};
 use super::{bridge_network, ipv6};
 use crate::datapath::desired::{Bind, Endpoint, Member, Network, Port, Protocol, Scope, Service, Subnet};
-use crate::datapath::esp::{self, Secret};
+use crate::datapath::esp::{self, EspConfig, PublicKey, Secret};
 use crate::datapath::{Desired, MAX_SERVICES, Mac, maglev};
 use crate::model::assignment::{AssignedTask, Assignments, Backend, PeerNode as Reached, ServiceEndpoint};
 use crate::model::firewall::Rules;
@@ -34,6 +34,7 @@ pub(super) const INGRESS_VNI: u32 = 4095;
 const OVERHEAD: [u32; 2] = [50, 70];
 /// The data path recognises encrypted networks by the VNI that the allocator chose.
 const _: () = assert!(Vni::FIRST_ENCRYPTED.0 == esp::FIRST_VNI);
+const _: () = assert!(Vni::ENCRYPTED_INGRESS.0 == esp::encrypted_ingress(INGRESS_VNI));
 /// Managers keep the gateway's address from tasks.
 const _: () = assert!(matches!(Mac::ROUTER.bytes, crate::model::mac::ROUTER));
 /// Docker's driver option for a network's MTU.
@@ -59,8 +60,10 @@ pub(super) struct NodeFacts {
     pub(super) reserved_ports: Vec<(service::Protocol, u16)>,
     /// This node's salt for IPsec key derivation. None if it cannot encrypt.
     pub(super) salt: Option<NonZeroU32>,
-    /// Key material for encrypted networks, oldest first.
+    /// Secrets for encrypted networks that all nodes derive the same keys from, oldest first.
     pub(super) secrets: Vec<Secret>,
+    /// The inputs for keys of pairs. The UDP port comes with the assignments.
+    pub(super) esp: EspConfig,
 }
 
 /// Failures that gossip reports ahead of the managers.
@@ -85,9 +88,9 @@ pub(super) fn desired(
 ) -> (Desired, Omitted) {
     let mut desired = Desired {
         version,
-        node: host::local_node(facts),
+        node: host::local_node(facts, assignments),
         nodes: members(assignments, facts),
-        networks: assignments.networks.values().filter_map(|network| overlay(network, facts)).collect(),
+        networks: assignments.networks.values().filter_map(|network| overlay(network, assignments, facts)).collect(),
         services: Vec::new(),
         endpoints: Vec::new(),
     };
@@ -95,7 +98,7 @@ pub(super) fn desired(
         assignments.networks.values().filter(|network| network.vni.is_some()).map(|network| network.id).collect();
     let made = services(assignments, &networks, &mut desired.services);
     let (unreachable, mut omitted) =
-        (unreachable_members(assignments, facts), exclude_reserved_ports(&mut desired.services, facts));
+        (unreachable_members(assignments, facts), exclude_reserved_ports(&mut desired, facts));
     for backend in assignments.backends.values() {
         let local = backend.node == facts.node;
         let reached = local || assignments.members.contains_key(&backend.node);
@@ -171,6 +174,7 @@ fn services(
             *attached.entry(attachment.network_id).or_default() += usize::from(!backend.draining);
         }
     }
+    let ingress = assignments.networks.values().find(|network| network.spec.ingress);
     for service in assignments.services.values() {
         let (tasks, attached) = tasks.remove(&service.id).unwrap_or_default();
         // While an update moves tasks between networks, the service stays reachable in the old one.
@@ -182,6 +186,7 @@ fn services(
         let out =
             all.iter().copied().filter(|network| !is_internal(assignments, *network) && attached.contains_key(network));
         let ports_in = most_attached(&out.collect::<Vec<_>>(), &attached).or_else(|| most_attached(&all, &attached));
+        let is_encrypted = encrypts_ports(&all, ingress, assignments);
         for network in all {
             made.insert((service.id, network), publishes(service));
             let mut balanced = balanced(service, network, Some(network) == ports_in, tasks);
@@ -189,10 +194,17 @@ fn services(
             balanced.published = publishes(service);
             balanced.ports_of =
                 ports_in.filter(|_| balanced.published).map(|network| service_name(service.id, network));
+            balanced.encrypted = is_encrypted;
             into.push(balanced);
         }
     }
     made
+}
+
+/// Whether traffic to the published ports of a service in these networks is encrypted between nodes.
+fn encrypts_ports(networks: &[NetworkId], ingress: Option<&network::Network>, assignments: &Assignments) -> bool {
+    let own = networks.iter().filter_map(|network| assignments.networks.get(network));
+    assignments.encryption.is_some() && own.chain(ingress).any(|network| network.spec.is_encrypted())
 }
 
 fn is_internal(assignments: &Assignments, network: NetworkId) -> bool {
@@ -205,12 +217,13 @@ fn has_ipv6(assignments: &Assignments, network: NetworkId) -> bool {
 }
 
 /// Removes the swarm's own ports from services. A node that lost them could not even learn that the service was removed.
-fn exclude_reserved_ports(services: &mut [Service], facts: &NodeFacts) -> Omitted {
+fn exclude_reserved_ports(desired: &mut Desired, facts: &NodeFacts) -> Omitted {
     let mut omitted = Omitted::new();
     let reserved_ports =
         facts.reserved_ports.iter().filter_map(|(protocol, number)| Some((carried(*protocol)?, *number)));
-    let reserved_ports: Vec<_> = reserved_ports.chain([(Protocol::Udp, facts.port)]).collect();
-    for service in services {
+    let tunnels = desired.node.esp.udp_port.map(|port| port.get()).into_iter().chain([facts.port]);
+    let reserved_ports: Vec<_> = reserved_ports.chain(tunnels.map(|port| (Protocol::Udp, port))).collect();
+    for service in &mut desired.services {
         service.ports.retain(|port| {
             let is_reserved = reserved_ports.contains(&(port.protocol, port.published));
             if is_reserved {
@@ -324,12 +337,19 @@ fn members(assignments: &Assignments, facts: &NodeFacts) -> Vec<Member> {
     let others = assignments.members.values().filter(|member| member.id != facts.node);
     let reached = others.filter_map(|member| {
         let vtep = vtep(member, facts)?;
-        Some(Member { name: member.id.to_string(), vtep, addresses: member.addresses.clone(), salt: member.salt })
+        let public_key = member.public_key.as_ref().and_then(|key| key.0.as_slice().try_into().ok()).map(PublicKey);
+        Some(Member {
+            name: member.id.to_string(),
+            vtep,
+            addresses: member.addresses.clone(),
+            salt: member.salt,
+            public_key,
+        })
     });
     reached.collect()
 }
 
-fn overlay(network: &network::Network, facts: &NodeFacts) -> Option<Network> {
+fn overlay(network: &network::Network, assignments: &Assignments, facts: &NodeFacts) -> Option<Network> {
     let own =
         network.subnets.iter().map(|it| (it.gateway, Subnet { address: it.subnet.address, bits: it.subnet.prefix }));
     let derives = !network.spec.internal && network.subnets.iter().all(|subnet| subnet.gateway.is_ipv4());
@@ -337,7 +357,7 @@ fn overlay(network: &network::Network, facts: &NodeFacts) -> Option<Network> {
     Some(Network {
         name: network.id.to_string(),
         vni: network.vni?.0,
-        mtu: mtu(network, facts),
+        mtu: mtu(network, assignments, facts),
         gateways,
         subnets,
         internal: network.spec.internal,
@@ -346,11 +366,12 @@ fn overlay(network: &network::Network, facts: &NodeFacts) -> Option<Network> {
     })
 }
 
-fn mtu(network: &network::Network, facts: &NodeFacts) -> u32 {
+fn mtu(network: &network::Network, assignments: &Assignments, facts: &NodeFacts) -> u32 {
     let set = network.spec.options.get(MTU_OPTION).and_then(|text| text.parse().ok());
     let is_v4 = facts.vtep.is_ipv4();
     let overhead = if is_v4 { OVERHEAD[0] } else { OVERHEAD[1] };
-    let path = if network.spec.is_encrypted() { esp::max_inner_len(facts.host.mtu, is_v4) } else { facts.host.mtu };
+    let for_esp = facts.host.mtu.saturating_sub(assignments.esp_udp_port().map_or(0, |_| esp::UDP_LEN));
+    let path = if network.spec.is_encrypted() { esp::max_inner_len(for_esp, is_v4) } else { facts.host.mtu };
     set.unwrap_or_else(|| path.saturating_sub(overhead))
 }
 
@@ -485,7 +506,9 @@ pub(super) fn veth_specs(
         let network = assignments.networks.get(&id).ok_or_else(|| format!("network {id} is not known on this node"))?;
         if network.spec.is_encrypted() && facts.salt.is_none() {
             let name = &network.spec.annotations.name;
-            return Err(format!("network {name} is encrypted, and the kernel of this node cannot encrypt (ESP), or its tunnels cross a NAT"));
+            return Err(format!(
+                "network {name} is encrypted, and the kernel of this node cannot encrypt: see `meshctl doctor`"
+            ));
         }
         let gateways = if network.spec.internal {
             Vec::new()
@@ -494,9 +517,19 @@ pub(super) fn veth_specs(
         };
         let addresses = attachment.addresses.clone();
         let number = attachment.link.unwrap_or(index);
-        let (mac, mtu) = (assigned.task.id.mac(number), mtu(network, facts));
+        let (mac, mtu) = (assigned.task.id.mac(number), mtu(network, assignments, facts));
         let (outside_mtu, link_mtu) = (mtu.min(facts.host.outside_mtu), mtu.max(facts.host.largest_mtu));
-        Ok(Some(VethSpec { number, mac, addresses, gateways, mtu, outside_mtu, link_mtu, alias: None, is_pinned: false }))
+        Ok(Some(VethSpec {
+            number,
+            mac,
+            addresses,
+            gateways,
+            mtu,
+            outside_mtu,
+            link_mtu,
+            alias: None,
+            is_pinned: false,
+        }))
     });
     veth_spec.filter_map(Result::transpose).collect()
 }

@@ -1,5 +1,6 @@
 use super::*;
 use crate::datapath::desired::{Balancing, ReturnPath};
+use crate::model::assignment::Encryption;
 use crate::model::service::{BALANCINGS, RETURN_PATHS};
 use crate::model::task::{NetworkAttachment, NetworkAttachmentSpec, Task, TaskSpec};
 
@@ -20,6 +21,7 @@ fn facts(vtep: &str, salt: u32) -> NodeFacts {
         reserved_ports: vec![(service::Protocol::Tcp, 2377)],
         salt: NonZeroU32::new(salt),
         secrets: Vec::new(),
+        esp: EspConfig::default(),
     }
 }
 
@@ -49,6 +51,7 @@ fn member(number: u128, vteps: &[&str]) -> Reached {
         addresses: Vec::new(),
         gossip: None,
         salt: None,
+        public_key: None,
     }
 }
 
@@ -276,8 +279,37 @@ fn a_task_of_an_encrypted_network_has_smaller_packets_and_is_refused_where_the_k
         assert_eq!(veth_specs.iter().map(|veth_spec| veth_spec.mtu).collect::<Vec<_>>(), sizes);
         assert!(veth_specs.iter().all(|veth_spec| veth_spec.link_mtu == 1500), "as clients at this node send");
     }
+    let encryption = Some(Encryption { udp_port: std::num::NonZeroU16::new(4500) });
+    let in_udp = veth_specs(&assigned, &Assignments { encryption, ..assignments.clone() }, &facts("192.0.2.1", 1));
+    assert_eq!(in_udp.unwrap().iter().map(|veth_spec| veth_spec.mtu).collect::<Vec<_>>(), [1450, 1388]);
     let refused = veth_specs(&assigned, &assignments, &facts("192.0.2.1", 0)).unwrap_err();
     assert!(refused.contains("the kernel of this node cannot encrypt"), "{refused}");
+}
+
+#[test]
+fn ports_are_encrypted_with_a_network_of_their_service_or_the_ingress_network_once_all_nodes_can() {
+    // Another network: whether the service is in it, whether it is the ingress network, whether the format allows it.
+    for (is_in, ingress, is_allowed, expected) in
+        [(true, false, true, true), (false, true, true, true), (false, false, true, false), (true, false, false, false)]
+    {
+        let mut assignments = assignments(&[]);
+        let options = [("encrypted".to_owned(), String::new())].into();
+        let mut dark = network::Network::new(
+            NetworkId::from_u128(9),
+            network::NetworkSpec { options, ingress, ..Default::default() },
+        );
+        dark.vni = Some(Vni::FIRST_ENCRYPTED);
+        let mut web = service_endpoint();
+        web.endpoint.ports = vec![service::Port { published_port: 8080, target_port: 80, ..service::Port::default() }];
+        let attachment = NetworkAttachmentSpec { network_id: dark.id, ..web.networks[0].clone() };
+        web.networks.extend(is_in.then_some(attachment));
+        assignments.networks.insert(dark.id, dark);
+        assignments.services.insert(SERVICE, web);
+        assignments.encryption = is_allowed.then(Encryption::default);
+        let (desired, _) = desired(&assignments, &facts("192.0.2.1", 1), &BTreeMap::new(), &GossipState::default(), 1);
+        let with_ports = desired.services.iter().find(|service| !service.ports.is_empty()).unwrap();
+        assert_eq!(with_ports.encrypted, expected, "{is_in} {ingress} {is_allowed}");
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 pub(super) mod local;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use super::{LocalNodeState, Shared, body, convert, engine, find_object, types};
 use crate::model::id::NetworkId;
 use crate::model::local_network::LocalNetworks;
 use crate::model::network::{HOST, HOST_ID, Network, NetworkSpec};
-use crate::model::node::{Node, NodeState};
+use crate::model::node::NodeState;
 use crate::model::service::Service;
 use crate::model::task::Task;
 use crate::store::{Key, Store, Tables, Tx, WatchEvent};
@@ -238,28 +239,26 @@ fn choose_driver(request: &mut types::NetworkCreateRequest) -> Result<(), Error>
 
 /// Rejects an encrypted network unless every node supports ESP, so that its traffic is never sent in plaintext.
 fn check_encrypted(spec: &NetworkSpec, tables: &Tables) -> Result<(), Error> {
-    if spec.ingress {
-        return Err(Error::bad(
-            "the ingress network cannot be encrypted: clients of published ports send unencrypted traffic",
-        ));
+    if let Some(cluster) = tables.cluster().filter(|_| spec.ingress) {
+        let allowed = cluster.may_write(crate::model::format::PAIR_KEYS, tables.nodes().iter().map(AsRef::as_ref));
+        allowed.map_err(|why| Error::bad(format!("the ingress network cannot be encrypted: {why}")))?;
     }
-    let is_known = |node: &&Arc<Node>| node.description.is_some() && node.status.state != NodeState::Down;
-    let mut unable: Vec<_> = tables
-        .nodes()
-        .iter()
-        .filter(is_known)
-        .filter(|node| node.salt.is_none())
-        .map(|node| node.name().to_owned())
-        .collect();
+    let mut unable: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for node in tables.nodes().iter().filter(|node| node.salt.is_none() && node.status.state != NodeState::Down) {
+        let Some(description) = &node.description else { continue };
+        let why = match description.cannot_encrypt.as_str() {
+            // An older daemon does not say.
+            "" => "the kernel lacks CONFIG_INET_ESP, CONFIG_INET6_ESP or CONFIG_XFRM_INTERFACE, or tunnels cross a NAT",
+            why => why,
+        };
+        unable.entry(why).or_default().insert(node.name());
+    }
     if unable.is_empty() {
         return Ok(());
     }
-    unable.sort_unstable();
-    Err(Error::bad(format!(
-        "the network cannot be encrypted: the kernels of these nodes have no ESP (CONFIG_INET_ESP, CONFIG_INET6_ESP, \
-         CONFIG_XFRM_INTERFACE), or their tunnels cross a NAT: {}",
-        unable.join(", ")
-    )))
+    let causes: Vec<_> =
+        unable.into_iter().map(|(why, nodes)| format!("on {}, {why}", Vec::from_iter(nodes).join(", "))).collect();
+    Err(Error::bad(format!("the network cannot be encrypted: {}", causes.join("; "))))
 }
 
 /// Waits for the allocator and returns its error. None on success or timeout.

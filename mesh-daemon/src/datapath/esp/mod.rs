@@ -1,32 +1,41 @@
 //! Encrypted networks: the kernel's IPsec SAs and the XFRM interface.
 //!
 //! The programs send encapsulated frames of such networks out of [`NAME`], where the kernel encrypts them, or drops
-//! them if it has no key. Decrypted packets reach `underlay_bulk` marked and still encapsulated. `keys` plans the SAs
-//! without I/O; `xfrm` installs them.
+//! them if it has no key. Decrypted packets reach `underlay_bulk` marked and still encapsulated. `peers` finds the nodes
+//! that need SAs and `keys` plans them, without I/O; `xfrm` installs them.
 
+mod config;
 mod keys;
+mod peers;
+mod support;
 #[cfg(test)]
 mod tests;
 mod xfrm;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 
-use mesh_common::esp::is_encrypted;
-pub use mesh_common::esp::{FIRST_VNI, max_inner_len};
+pub use mesh_common::esp::{FIRST_VNI, UDP_LEN, encrypted_ingress, max_inner_len};
 use rtnetlink::{Handle, LinkMessageBuilder, LinkXfrm};
 use tracing::info;
 
 use super::desired::{Desired, LocalNode, Member};
+use super::facts::Facts;
 pub use super::facts::esp_device::{Device, NAME};
-use super::facts::{Facts, Observer};
 use super::netlink::{NetlinkError, request};
 use super::render::Unresolved;
+pub use config::{EspConfig, PrivateKey, PublicKey};
 pub use keys::Secret;
-use keys::{Association, Change, Key};
+use keys::{Agreements, Association, Change, Key};
+pub use peers::mark;
+pub(super) use peers::{Peers, has_encrypted_ports};
+pub use support::salt;
 use xfrm::Xfrm;
+
+/// How far a replaced SA skips ahead: more packets than the old one can send between being read and being removed.
+const SEQUENCE_GAP: u64 = 1 << 24;
 
 /// IPsec could not be set up on this node.
 #[derive(Debug, thiserror::Error)]
@@ -37,46 +46,26 @@ pub enum EspError {
     /// Keys.
     #[error("failed to install an IPsec security association")]
     Key(#[from] io::Error),
-}
-
-/// The node's salt for key derivation: the one in use, or else `fresh`.
-///
-/// # Errors
-/// The kernel cannot encrypt (`CONFIG_INET_ESP`, `CONFIG_INET6_ESP`, `CONFIG_XFRM_INTERFACE`, `CONFIG_CRYPTO_GCM`).
-pub async fn salt(vtep: IpAddr, fresh: NonZeroU32) -> Result<NonZeroU32, EspError> {
-    let observer = Observer::open()?;
-    let facts = observer.read_interfaces().await?;
-    let mut xfrm = Xfrm::open()?;
-    let held = xfrm.associations()?;
-    if let Some(Device { salt, .. }) = facts.esp
-        && held.iter().any(|association| association.interface == Some(salt))
-    {
-        return Ok(salt);
-    }
-    // Kernel support can only be probed.
-    let trial = Association { interface: None, from: vtep, to: vtep, spi: fresh.get().max(256), secret: 0 };
-    xfrm.add(&trial, &Key::default())?;
-    xfrm.remove(&trial)?;
-    create_device(observer.handle(), &facts, fresh).await?;
-    remove_device(observer.handle(), &observer.read_interfaces().await?).await?;
-    Ok(fresh)
+    /// The kernel was built without these options, or their modules are not installed.
+    #[error("the kernel lacks {}", .0.join(" and "))]
+    Unsupported(Vec<&'static str>),
 }
 
 /// The SAs that this node has installed.
 #[derive(Default)]
 pub(super) struct Esp {
     kernel: Option<(Xfrm, BTreeSet<Association>)>,
-    /// The state last applied.
+    /// The node and peers last applied.
     seen: Option<(LocalNode, Vec<Member>)>,
+    agreements: Agreements,
     /// The salt whose SAs another program flushed: the node needs a new one.
     pub(super) keys_flushed: Option<NonZeroU32>,
 }
 
 impl Esp {
-    /// Installs the SAs if any network is encrypted. Returns the peers for which that failed.
+    /// Installs the SAs if anything is encrypted. Returns the peers for which that failed.
     pub(super) async fn follow(&mut self, handle: &Handle, desired: &Desired, facts: &Facts) -> Vec<Unresolved> {
-        let is_used = desired.networks.iter().any(|network| is_encrypted(network.vni));
-        let (Some(salt), true) = (desired.node.salt, is_used) else { return Vec::new() };
+        let (Some(salt), true) = (desired.node.salt, peers::is_used(desired)) else { return Vec::new() };
         if facts.esp.is_none_or(|device| device.salt != salt)
             && let Err(error) = create_device(handle, facts, salt).await
         {
@@ -95,14 +84,19 @@ impl Esp {
             let problem = "another program flushed the IPsec state; this node needs a new salt".to_owned();
             return vec![Unresolved::Keys { vtep: desired.node.vtep, problem }];
         }
-        if self.seen.as_ref().is_some_and(|(node, nodes)| *node == desired.node && *nodes == desired.nodes) {
+        let peers = Peers::of(desired).by_mark;
+        if self
+            .seen
+            .as_ref()
+            .is_some_and(|(node, seen)| *node == desired.node && seen.iter().eq(peers.values().copied()))
+        {
             return Vec::new();
         }
-        let waiting = match self.apply(desired) {
+        let waiting = match self.apply(&desired.node, &peers) {
             Ok(waiting) => waiting,
             Err(error) => vec![refused(desired.node.vtep, &error)],
         };
-        self.seen = waiting.is_empty().then(|| (desired.node.clone(), desired.nodes.clone()));
+        self.seen = waiting.is_empty().then(|| (desired.node.clone(), peers.into_values().cloned().collect()));
         waiting
     }
 
@@ -114,7 +108,7 @@ impl Esp {
         xfrm.count().is_ok_and(|count| count < held.len()) || xfrm.policies().is_ok_and(|count| count < peers.len())
     }
 
-    fn apply(&mut self, desired: &Desired) -> io::Result<Vec<Unresolved>> {
+    fn apply(&mut self, node: &LocalNode, peers: &BTreeMap<u32, &Member>) -> io::Result<Vec<Unresolved>> {
         let (xfrm, held) = match &mut self.kernel {
             Some(kernel) => kernel,
             kernel => {
@@ -123,14 +117,22 @@ impl Esp {
                 kernel.insert((xfrm, held))
             }
         };
-        let changes = keys::plan(desired, held);
+        let changes = keys::plan(node, peers, &mut self.agreements, held);
         if !changes.is_empty() {
             info!(changes = changes.len(), "updating IPsec security associations");
         }
         let mut waiting = Vec::new();
         for change in changes {
             let (peer, done) = match &change {
-                Change::Add(association, key) => (association.peer(), put(xfrm, held, *association, key)),
+                Change::Add(association, key) => (association.peer(), put(xfrm, held, *association, key, 0)),
+                Change::Replace(before, association, key) => {
+                    let replaced = replace(xfrm, held, *before, *association, key);
+                    if replaced.is_err() && !held.contains(before) {
+                        // Its sequence number is lost.
+                        self.keys_flushed = node.salt;
+                    }
+                    (association.peer(), replaced)
+                }
                 Change::Remove(association) => (association.peer(), take(xfrm, held, *association)),
             };
             if let Err(error) = done {
@@ -146,10 +148,30 @@ fn refused(vtep: IpAddr, error: &dyn std::error::Error) -> Unresolved {
     Unresolved::Keys { vtep, problem: format!("{error}{source}") }
 }
 
-fn put(xfrm: &mut Xfrm, held: &mut BTreeSet<Association>, association: Association, key: &Key) -> io::Result<()> {
-    xfrm.add(&association, key)?;
+fn put(
+    xfrm: &mut Xfrm,
+    held: &mut BTreeSet<Association>,
+    association: Association,
+    key: &Key,
+    sent: u64,
+) -> io::Result<()> {
+    xfrm.add(&association, key, sent)?;
     held.insert(association);
     Ok(())
+}
+
+/// The kernel cannot change the encapsulation of an SA. The peer does not notice the replacement.
+fn replace(
+    xfrm: &mut Xfrm,
+    held: &mut BTreeSet<Association>,
+    before: Association,
+    after: Association,
+    key: &Key,
+) -> io::Result<()> {
+    let sent = xfrm.sequence_number(&before)?;
+    xfrm.remove(&before)?;
+    held.remove(&before);
+    put(xfrm, held, after, key, sent.saturating_add(SEQUENCE_GAP))
 }
 
 /// Removes an SA, and the policy with the last SA to a node.
@@ -157,7 +179,9 @@ fn take(xfrm: &mut Xfrm, held: &mut BTreeSet<Association>, association: Associat
     xfrm.remove(&association)?;
     held.remove(&association);
     let Some(interface) = association.interface else { return Ok(()) };
-    if held.iter().any(|other| (other.interface, other.to) == (association.interface, association.to)) {
+    let ends = |it: &Association| (it.interface, it.from, it.to);
+    let first = Association { interface: Some(interface), ..Association::between(association.from, association.to) };
+    if held.range(first..).next().is_some_and(|other| ends(other) == ends(&association)) {
         return Ok(());
     }
     xfrm.remove_policy(&association, interface)

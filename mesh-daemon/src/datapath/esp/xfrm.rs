@@ -5,16 +5,15 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
-use std::num::NonZeroU32;
+use std::num::{NonZeroU16, NonZeroU32};
 
-use mesh_common::esp::MARK;
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload};
 use netlink_packet_xfrm::constants::{
-    AF_INET, AF_INET6, IPPROTO_ESP, XFRM_MODE_TUNNEL, XFRM_POLICY_OUT, XFRM_STATE_ESN,
+    AF_INET, AF_INET6, IPPROTO_ESP, UDP_ENCAP_ESPINUDP, XFRM_MODE_TUNNEL, XFRM_POLICY_OUT, XFRM_STATE_ESN,
 };
 use netlink_packet_xfrm::{
-    Address, AlgAead, Id, ReplayEsn, Selector, UserPolicyId, UserPolicyInfo, UserSaId, UserSaInfo, UserTemplate,
-    XFRM_ALG_AEAD_NAME_LEN, XfrmAttrs, XfrmMessage, policy, state,
+    Address, AlgAead, EncapTmpl, Id, ReplayEsn, Selector, UserPolicyId, UserPolicyInfo, UserSaId, UserSaInfo,
+    UserTemplate, XFRM_ALG_AEAD_NAME_LEN, XfrmAttrs, XfrmMessage, policy, state,
 };
 use netlink_sys::protocols::NETLINK_XFRM;
 use netlink_sys::{Socket, SocketAddr};
@@ -74,9 +73,22 @@ impl Xfrm {
         count.ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 
-    /// Installs an SA, and for an outbound one the policy for its peer.
-    pub(super) fn add(&mut self, association: &Association, key: &Key) -> io::Result<()> {
-        let Association { interface, from, to, spi, secret } = *association;
+    /// The last sequence number that an outbound SA has sent.
+    pub(super) fn sequence_number(&mut self, association: &Association) -> io::Result<u64> {
+        let answers = self.request(XfrmMessage::GetSa(identify(association)), NLM_F_ACK)?;
+        let sent = answers.iter().find_map(|answer| match answer {
+            XfrmMessage::AddSa(state) => state.nlas.iter().find_map(|attribute| match attribute {
+                XfrmAttrs::ReplayStateEsn(replay) => Some(u64::from(replay.oseq_hi) << 32 | u64::from(replay.oseq)),
+                _ => None,
+            }),
+            _ => None,
+        });
+        sent.ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
+    /// Installs an SA. An outbound one gets the policy for its peer, and sends the sequence numbers after `sent`.
+    pub(super) fn add(&mut self, association: &Association, key: &Key, sent: u64) -> io::Result<()> {
+        let Association { interface, from, to, spi, secret, mark, udp_port } = *association;
         if let Some(interface) = interface {
             self.request(XfrmMessage::UpdatePolicy(policy_of(association, interface)), NLM_F_ACK)?;
         }
@@ -89,13 +101,13 @@ impl Xfrm {
         let window = ReplayEsn {
             bmp_len: REPLAY_WINDOW / u32::BITS,
             replay_window: REPLAY_WINDOW,
-            oseq: 0,
+            oseq: sent as u32,
             seq: 0,
-            oseq_hi: 0,
+            oseq_hi: (sent >> 32) as u32,
             seq_hi: 0,
             bmp: Vec::new(),
         };
-        let place = interface.map_or(XfrmAttrs::MarkVal(MARK), |interface| XfrmAttrs::IfId(interface.get()));
+        let place = interface.map_or(XfrmAttrs::MarkVal(mark), |interface| XfrmAttrs::IfId(interface.get()));
         let user_sa_info = UserSaInfo {
             id: Id { daddr: Address::from_ip(&to), spi, proto: IPPROTO_ESP },
             saddr: Address::from_ip(&from),
@@ -107,15 +119,20 @@ impl Xfrm {
             flags: XFRM_STATE_ESN,
             ..UserSaInfo::default()
         };
-        let nlas = vec![XfrmAttrs::EncryptionAlgAead(algorithm), XfrmAttrs::ReplayStateEsn(window), place];
+        let mut nlas = vec![XfrmAttrs::EncryptionAlgAead(algorithm), XfrmAttrs::ReplayStateEsn(window), place];
+        nlas.extend(udp_port.map(|port| {
+            XfrmAttrs::EncapsulationTemplate(EncapTmpl {
+                encap_type: UDP_ENCAP_ESPINUDP,
+                encap_sport: port.get(),
+                encap_dport: port.get(),
+                encap_oa: Address::default(),
+            })
+        }));
         self.request(XfrmMessage::AddSa(state::ModifyMessage { user_sa_info, nlas }), NLM_F_ACK).map(drop)
     }
 
     pub(super) fn remove(&mut self, association: &Association) -> io::Result<()> {
-        let Association { to, spi, .. } = *association;
-        let user_sa_id = UserSaId { daddr: Address::from_ip(&to), spi, family: family(to), proto: IPPROTO_ESP };
-        let gone = XfrmMessage::DeleteSa(state::DelGetMessage { user_sa_id, nlas: Vec::new() });
-        ignore_missing(self.request(gone, NLM_F_ACK), Errno::ESRCH)
+        ignore_missing(self.request(XfrmMessage::DeleteSa(identify(association)), NLM_F_ACK), Errno::ESRCH)
     }
 
     /// Takes the policy for a node away.
@@ -155,6 +172,12 @@ impl Xfrm {
             }
         }
     }
+}
+
+fn identify(association: &Association) -> state::DelGetMessage {
+    let Association { to, spi, .. } = *association;
+    let user_sa_id = UserSaId { daddr: Address::from_ip(&to), spi, family: family(to), proto: IPPROTO_ESP };
+    state::DelGetMessage { user_sa_id, nlas: Vec::new() }
 }
 
 /// Treats an entry that is already removed as success.
@@ -197,17 +220,17 @@ fn own_association(message: &XfrmMessage) -> Option<Association> {
     let XfrmMessage::AddSa(state::ModifyMessage { user_sa_info: info, nlas }) = message else { return None };
     let ip =
         |address: &Address| if info.family == AF_INET { address.to_ipv4().into() } else { address.to_ipv6().into() };
-    let interface = nlas.iter().find_map(|attribute| match attribute {
-        XfrmAttrs::IfId(number) => NonZeroU32::new(*number),
-        _ => None,
-    });
-    (info.reqid == REQUEST).then(|| Association {
-        interface,
-        from: ip(&info.saddr),
-        to: ip(&info.id.daddr),
-        spi: info.id.spi,
-        secret: info.seq,
-    })
+    let (spi, secret) = (info.id.spi, info.seq);
+    let mut association = Association { spi, secret, ..Association::between(ip(&info.saddr), ip(&info.id.daddr)) };
+    for attribute in nlas {
+        match attribute {
+            XfrmAttrs::IfId(number) => association.interface = NonZeroU32::new(*number),
+            XfrmAttrs::MarkVal(mark) => association.mark = *mark,
+            XfrmAttrs::EncapsulationTemplate(udp) => association.udp_port = NonZeroU16::new(udp.encap_dport),
+            _ => {}
+        }
+    }
+    (info.reqid == REQUEST).then_some(association)
 }
 
 fn family(ip: IpAddr) -> u16 {

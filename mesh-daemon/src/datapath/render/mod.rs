@@ -14,6 +14,7 @@ use super::facts::Facts;
 use super::tables::Tables;
 
 mod acl;
+mod esp;
 mod host_ports;
 mod routes;
 mod services;
@@ -71,6 +72,7 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
     let numbers = number_nodes(desired, before);
     render_nodes(desired, facts, &numbers, &mut tables, &mut waiting);
     render_endpoints(desired, facts, &numbers, before, &mut tables, &mut waiting);
+    esp::render(desired, &mut tables, &mut waiting);
     services::render(desired, facts, before, &mut tables, &mut waiting);
     routes::render(desired, facts, &mut tables, &mut waiting);
     let leaves_by = |ifindex: &u32| if facts.gateways.contains(ifindex) { *ifindex } else { 0 };
@@ -82,6 +84,7 @@ pub fn render(desired: &Desired, facts: &Facts, flow_sets: u32, before: &Tables)
     let flags = [
         (node_flag::SHARED_PORT, facts.vxlan_ports.contains(&desired.node.vxlan_port)),
         (node_flag::SOLE_UPLINK, desired.node.uplinks.len() == 1),
+        (node_flag::ESP_IN_UDP, desired.node.esp.udp_port.is_some()),
         (node_flag::FIREWALL, !desired.node.ban.is_empty()),
     ];
     tables.config.insert(

@@ -12,6 +12,7 @@ use mesh_common::service::{Backend, Service, ServiceKey, Slot, SlotRange, backen
 
 use super::super::balancing::Balancing;
 use super::super::desired::{self, Desired, Port, ReturnPath, addr};
+use super::super::esp::has_encrypted_ports;
 use super::super::facts::Facts;
 use super::super::maglev;
 use super::super::tables::Tables;
@@ -85,14 +86,7 @@ pub(super) fn render(
                 link.stats_id = member.backend.stats_id;
             }
         }
-        for member in &members {
-            tables.backends.insert(member.number, member.backend);
-            if let (true, Some(ingress)) = (service.is_published(), desired.node.ingress_vni)
-                && let Some(endpoint) = tables.endpoints.get(&EndpointKey::new(vni, member.backend.mac)).copied()
-            {
-                tables.endpoints.insert(EndpointKey::new(ingress, member.backend.mac), endpoint);
-            }
-        }
+        insert_backends(&members, vni, desired.node.ingress_vni.filter(|_| service.is_published()), tables);
         for v4 in [true, false] {
             let keys = keys(desired, facts, service, vni, v4);
             if keys.is_empty() {
@@ -107,16 +101,16 @@ pub(super) fn render(
                 waiting.push(Unresolved::Slots { service: service.name.clone() });
             }
             let mut value = found.unwrap_or(Service::ZERO);
-            value.flags = flags(service);
             value.stats_id = stats_id;
             value.new_flow_limit = service.new_flows_per_second.unwrap_or(0);
             value.affinity = service.affinity();
             for (key, port) in keys {
                 let target_port = port.map_or([0; 2], |port| port.target.to_be_bytes());
+                let flags = if port.is_some() { port_flags(service, desired) } else { flags(service) };
                 let acl = port.map_or(0, |port| acls.number(port, tables));
                 // Only the ingress node knows the interface that a client came by.
                 let port = port.filter(|_| key.vni == 0);
-                let flags = value.flags | port.map_or(0, |port| strong_host(port, key.addr, facts, tables));
+                let flags = flags | port.map_or(0, |port| strong_host(port, key.addr, facts, tables));
                 tables.services.insert(key, Service { target_port, acl, flags, ..value });
             }
         }
@@ -156,6 +150,28 @@ fn restrict_backends(
                 backend.service = *stats_id;
             }
         }
+    }
+}
+
+/// With `ingress`, each backend is an endpoint of the ingress network too.
+fn insert_backends(members: &[Member], vni: u32, ingress: Option<u32>, tables: &mut Tables) {
+    for member in members {
+        tables.backends.insert(member.number, member.backend);
+        if let Some(ingress) = ingress
+            && let Some(endpoint) = tables.endpoints.get(&EndpointKey::new(vni, member.backend.mac)).copied()
+        {
+            tables.endpoints.insert(EndpointKey::new(ingress, member.backend.mac), endpoint);
+        }
+    }
+}
+
+/// A direct reply would cross the underlay in clear, so encryption rules it out.
+fn port_flags(service: &desired::Service, desired: &Desired) -> u16 {
+    let plain = flags(service);
+    if has_encrypted_ports(service, &desired.node) {
+        plain & !service_flag::DSR | service_flag::ENCRYPTED
+    } else {
+        plain
     }
 }
 

@@ -231,21 +231,17 @@ impl Allocator {
     fn choose_vni(&self, network: &Network) -> Result<Vni, AllocateError> {
         let Some(wanted) = network.spec.options.get(VNI_OPTION) else { return self.free_vni(network) };
         let among = numbers(network);
-        let vni = wanted.trim().parse().ok().map(Vni).filter(|vni| among.contains(vni) && !self.vnis.contains(vni));
+        let vni = wanted.trim().parse().ok().map(Vni).filter(|vni| among.contains(vni) && self.is_free(*vni));
         vni.ok_or_else(|| AllocateError::Vni { wanted: wanted.clone(), among: among.into_inner() })
     }
 
     fn free_vni(&self, network: &Network) -> Result<Vni, AllocateError> {
         let (lowest, last) = numbers(network).into_inner();
-        let first = lowest.max(Vni::FIRST);
-        let mut next = first;
-        for used in self.vnis.range(first..) {
-            if *used > next {
-                break;
-            }
-            next = Vni(used.0 + 1);
-        }
-        if next <= last { Ok(next) } else { Err(AllocateError::VnisExhausted) }
+        (lowest.max(Vni::FIRST).0..=last.0).map(Vni).find(|vni| self.is_free(*vni)).ok_or(AllocateError::VnisExhausted)
+    }
+
+    fn is_free(&self, vni: Vni) -> bool {
+        vni != Vni::ENCRYPTED_INGRESS && !self.vnis.contains(&vni)
     }
 
     /// Allocates ports and VIPs. Returns the endpoint, or None if nothing changes. A service keeps its VIP in a network

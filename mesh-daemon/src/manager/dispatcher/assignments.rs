@@ -8,7 +8,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::feed::{AssignmentChanges, Feed, Topic};
-use crate::model::assignment::{AssignedTask, Backend, Item, ItemKey, PeerNode, ServiceEndpoint};
+use crate::model::assignment::{AssignedTask, Backend, Encryption, Item, ItemKey, PeerNode, ServiceEndpoint};
+use crate::model::cluster::{Cluster, esp_udp_port};
 use crate::model::format;
 use crate::model::id::{NodeId, TaskId};
 use crate::model::network::Network;
@@ -69,6 +70,7 @@ impl AssignmentSet {
     pub(super) fn rebuild(&mut self, view: &Tables) {
         let feed = Feed::starting_at(self.feed.version.max(view.version().0) + 1);
         *self = Self { feed, draining: HashMap::new() };
+        view.cluster().into_iter().for_each(|cluster| self.encryption(cluster));
         view.networks().iter().for_each(|network| self.network(network));
         view.nodes().iter().for_each(|node| self.node(view, node));
         view.services().iter().for_each(|service| self.service(view, service));
@@ -107,9 +109,16 @@ impl AssignmentSet {
                 }
                 (_, AnyObject::Service(service)) => self.service(view, service),
                 (_, AnyObject::Task(task)) => self.task(view, task),
-                (_, AnyObject::Cluster(_) | AnyObject::Secret(_) | AnyObject::Config(_)) => {}
+                (_, AnyObject::Cluster(cluster)) => self.encryption(cluster),
+                (_, AnyObject::Secret(_) | AnyObject::Config(_)) => {}
             }
         }
+    }
+
+    fn encryption(&mut self, cluster: &Cluster) {
+        let udp_port = esp_udp_port(&cluster.spec.annotations.labels).unwrap_or_default();
+        let item = (cluster.format >= format::PAIR_KEYS).then_some(Item::Encryption(Encryption { udp_port }));
+        self.feed.put(ItemKey::Encryption, &[Topic::All], item);
     }
 
     fn network(&mut self, network: &Arc<Network>) {
@@ -125,6 +134,7 @@ impl AssignmentSet {
             addresses: node.addresses.clone(),
             gossip: node.gossip_addr,
             salt: node.salt,
+            public_key: node.public_key.clone(),
         };
         // A down node's data path may still forward clients, so peers keep accepting its traffic, unless its host has
         // rejoined as another node.

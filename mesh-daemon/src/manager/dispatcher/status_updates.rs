@@ -130,6 +130,7 @@ fn record(node: &mut Node, announcement: &Announcement, verdict: &Verdict, now: 
     node.gossip_addr = announcement.gossip;
     node.listens = announcement.listens;
     node.salt = announcement.salt;
+    node.public_key.clone_from(&announcement.public_key);
     set_state(node, NodeState::Ready, now);
 }
 

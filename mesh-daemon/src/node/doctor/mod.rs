@@ -9,6 +9,7 @@ mod swarm;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,6 +83,9 @@ struct Report {
     /// The senders of received ESP probes.
     #[serde(default)]
     esp: Option<BTreeSet<IpAddr>>,
+    /// The UDP port that it sent them to; None for IP protocol 50.
+    #[serde(default)]
+    esp_udp_port: Option<NonZeroU16>,
     /// Its clock when the report was finished.
     now: Timestamp,
 }
@@ -125,7 +129,18 @@ pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) ->
     });
     let fix = "the daemon retries twice a second; until it succeeds, this node gets no new tasks that use a network";
     let failure = snapshot.datapath_failure().map(|why| Finding::broken("packet path", why, fix));
-    broken.chain(failure).chain(left_out).collect()
+    let encryption = snapshot.cannot_encrypt().map(|why| encryption(&why, snapshot));
+    broken.chain(failure).chain(left_out).chain(encryption).collect()
+}
+
+/// Reports that this node cannot encrypt: a fault only if the swarm has an encrypted network.
+fn encryption(why: &str, snapshot: &agent::AgentSnapshot) -> Finding {
+    if snapshot.has_encrypted_network() {
+        let fix = "encrypted networks and their published ports do not work here: install the modules or another kernel, and restart meshd";
+        Finding::broken("encryption", why, fix)
+    } else {
+        Finding::ok("encryption", format!("not in use, and unavailable: {why}"))
+    }
 }
 
 impl Doctor {
@@ -207,14 +222,14 @@ impl Doctor {
         let uplink = listen_addr::interface_of(settings.data_path).ok().flatten().unwrap_or_default();
         let mtu = listen_addr::mtu(&uplink).await.unwrap_or(0);
         let sent_to = self.others();
-        let own = settings.data_path;
+        let (own, esp_udp_port) = (settings.data_path, self.snapshot.esp_udp_port());
         let (card, mtu) = (mtu, self.snapshot.path_mtu().unwrap_or(mtu));
         let heard = async {
             if !listens {
                 return (None, None);
             }
             let tunnels = probe::exchange(pins, own, port, mtu, sent_to.clone());
-            tokio::join!(tunnels, probe::exchange_esp(own, sent_to.clone()))
+            tokio::join!(tunnels, probe::exchange_esp(own, esp_udp_port, sent_to.clone()))
         };
         let ports = async { tokio::join!(unbound(self.pins.clone()), self.netfilter(&uplink)) };
         let (machine, (heard, esp), links, managers, members, (unbound, netfilter)) =
@@ -225,7 +240,17 @@ impl Doctor {
         let warnings = [self.unserved_addresses(&uplink), unbound, self.moved()];
         let findings = findings.into_iter().chain(warnings.into_iter().flatten()).chain(netfilter).collect();
         let now = self.clock.now();
-        Report { hostname: self.hostname.clone(), findings, vtep: settings.vtep(), mtu, sent_to, heard, esp, now }
+        Report {
+            hostname: self.hostname.clone(),
+            findings,
+            vtep: settings.vtep(),
+            mtu,
+            sent_to,
+            heard,
+            esp,
+            esp_udp_port,
+            now,
+        }
     }
 
     /// The VTEPs of the other nodes, from the assignments.

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::num::NonZeroU16;
 use std::time::Duration;
 
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
@@ -76,15 +77,25 @@ fn send(own: IpAddr, port: u16, mtu: u32, others: &[IpAddr]) -> std::io::Result<
     last
 }
 
-/// Sends ESP probes and returns the senders of those received. None if the socket cannot be opened.
-pub(super) async fn exchange_esp(own: IpAddr, others: Vec<IpAddr>) -> Option<BTreeSet<IpAddr>> {
+/// Sends ESP probes and returns the senders of those received. None if a socket cannot be opened. The data path removes
+/// the UDP header of a probe to `udp_port`, so that it arrives as ESP too.
+pub(super) async fn exchange_esp(
+    own: IpAddr,
+    udp_port: Option<NonZeroU16>,
+    others: Vec<IpAddr>,
+) -> Option<BTreeSet<IpAddr>> {
     let socket =
         esp_socket(own).inspect_err(|error| tracing::debug!(%error, "failed to listen for ESP probes")).ok()?;
+    let udp = match udp_port {
+        Some(_) => Some(tokio::net::UdpSocket::bind(SocketAddr::new(own, 0)).await.ok()?),
+        None => None,
+    };
+    let (sender, port) = (udp.as_ref().unwrap_or(&socket), udp_port.map_or(0, NonZeroU16::get));
     let transmit = async {
         tokio::time::sleep(START_DELAY).await;
         for to in std::iter::repeat_n(&others, ROUNDS).flatten() {
             // An error may concern only one peer.
-            let _ = socket.send_to(ESP, SocketAddr::new(*to, 0)).await;
+            let _ = sender.send_to(ESP, SocketAddr::new(*to, port)).await;
         }
     };
     let mut received = BTreeSet::new();

@@ -100,19 +100,29 @@ pub(super) fn tunnels(reports: &[Report], silent: &[(String, IpAddr)]) -> Vec<Fi
 
 /// Evaluates the ESP probes. Loss is an error if an encrypted network exists, else a warning.
 pub(super) fn esp(reports: &[Report], is_used: bool) -> Vec<Finding> {
-    const CHECK: &str = "protocol 50";
     let of_one = |to: &Report| {
         let heard = to.esp.as_ref()?;
         let sends = |from: &&Report| from.esp.is_some() && from.vtep != to.vtep && from.sent_to.contains(&to.vtep);
         let (good, lost): (Vec<_>, Vec<_>) = reports.iter().filter(sends).partition(|from| heard.contains(&from.vtep));
         let lost: Vec<_> = lost.iter().map(|from| format!("{} ({})", from.hostname, from.vtep)).collect();
         let found = format!("ESP probes not received from {}", lost.join(", "));
-        let fix = "allow IP protocol 50 (ESP) between the nodes; networks with `--opt encrypted` require it";
+        let (check, fix) = match to.esp_udp_port {
+            None => (
+                "protocol 50".to_owned(),
+                "allow IP protocol 50 (ESP) between the nodes, or use UDP: `meshctl swarm update --esp-udp-port 4500`"
+                    .to_owned(),
+            ),
+            Some(port) => (
+                format!("{port}/udp"),
+                format!("allow {port}/udp between the nodes, and IP protocol 50 (ESP) in the node's own firewall"),
+            ),
+        };
+        let fix = format!("networks with `--opt encrypted` require it: {fix}");
         let finding = match (good.len(), lost.is_empty()) {
             (0, true) => return None,
-            (good, true) => Finding::ok(CHECK, format!("ESP probes received from all {good} other nodes")),
-            (_, false) if is_used => Finding::broken(CHECK, found, fix),
-            (_, false) => Finding::warning(CHECK, found, fix),
+            (good, true) => Finding::ok(&check, format!("ESP probes received from all {good} other nodes")),
+            (_, false) if is_used => Finding::broken(&check, found, fix),
+            (_, false) => Finding::warning(&check, found, fix),
         };
         Some(Finding { node: to.hostname.clone(), ..finding })
     };

@@ -14,6 +14,7 @@ fn report(number: u8, heard: Option<&[(u8, u32)]>) -> Report {
         sent_to: (1..=9).map(vtep).collect(),
         heard: heard.map(|heard| heard.iter().map(|(from, length)| (vtep(*from), *length)).collect::<BTreeMap<_, _>>()),
         esp: heard.map(|heard| heard.iter().map(|(from, _)| vtep(*from)).collect()),
+        esp_udp_port: None,
         now: jiff::Timestamp::UNIX_EPOCH,
     }
 }
@@ -63,6 +64,15 @@ fn who_does_not_get_esp_is_named_and_more_so_where_a_network_needs_it() {
         ];
         assert_eq!(found, expected.map(|(level, found)| (level, found.to_owned())));
     }
+}
+
+#[test]
+fn the_port_of_esp_in_udp_is_named() {
+    let reports = [report(1, Some(&[])), report(2, Some(&[(1, 0)]))];
+    let reports = reports.map(|report| Report { esp_udp_port: std::num::NonZeroU16::new(4501), ..report });
+    let lost = &esp(&reports, true)[0];
+    assert_eq!((lost.level, &*lost.check), (Level::Broken, "4501/udp"));
+    assert!(lost.fix.contains("allow 4501/udp between the nodes"), "{}", lost.fix);
 }
 
 #[test]

@@ -127,6 +127,23 @@ fn a_task_is_its_nodes_and_is_reached_by_all_while_it_runs() {
 }
 
 #[test]
+fn the_settings_of_encryption_reach_nodes_with_their_format() {
+    use crate::model::cluster::{Cluster, ESP_UDP_PORT_LABEL};
+    let (mut world, id) = (Fixture::new(), ClusterId::from_u128(1));
+    world.write(|tx| tx.create(Cluster { format: 3, ..Cluster::new(id) }));
+    assert_eq!(world.assignments(1).encryption, None);
+    world.write(|tx| tx.modify::<Cluster>(id, |cluster| cluster.raise(4)));
+    assert!(world.assignments(1).encryption.is_some());
+    for (text, port) in [("4500", Some(4500)), ("0", None)] {
+        let label = |cluster: &mut Cluster| {
+            drop(cluster.spec.annotations.labels.insert(ESP_UDP_PORT_LABEL.into(), text.into()))
+        };
+        world.write(|tx| tx.modify::<Cluster>(id, label));
+        assert_eq!(world.assignments(1).esp_udp_port().map(u16::from), port);
+    }
+}
+
+#[test]
 fn a_drain_waits_longer_for_a_node_that_is_slow_than_for_one_that_says_nothing() {
     let rows = [
         ("nobody is there, or none has a packet path", None, DRAIN_TIMEOUT),
