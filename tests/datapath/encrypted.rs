@@ -135,8 +135,14 @@ fn an_encrypted_port_is_encrypted_to_its_task_and_back_and_accepted_in_no_other_
             let inner = syn(&port, 1460).macs(ROUTER, mac(21));
             let outer = topology.our_tunnel((0, 1), vni, inner.clone(), &seen);
             check(entry, BULK, &row, outside, &redirects(&*outer).counting(&[Forwarded]));
-            for clear in [INGRESS, vni] {
-                check(home, BULK, &row, topology.tunnel((0, 1), clear, inner.clone()), &drops(NotEncrypted));
+            for (clear, counters) in [(INGRESS, &[DecapTc][..]), (vni, &[])] {
+                check(
+                    home,
+                    BULK,
+                    &row,
+                    topology.tunnel((0, 1), clear, inner.clone()),
+                    &drops(NotEncrypted).counting(counters),
+                );
             }
             let mss = if underlay == V4 { 1396 } else { 1356 } - headers;
             let arrives = redirects(syn(&task, mss).macs(ROUTER, mac(21))).counting(&[DecapTc, FlowNew, Local]);
