@@ -156,6 +156,9 @@ struct LogPosition {
     offset: u64,
 }
 
+/// The end for a reader that follows the log.
+const NO_END: LogPosition = LogPosition { number: u64::MAX, offset: u64::MAX };
+
 /// The position after the last byte that is written by now.
 fn end(directory: &Path) -> LogPosition {
     let Some(number) = numbers(directory).ok().and_then(|mut all| all.pop()) else { return LogPosition::default() };
@@ -164,8 +167,13 @@ fn end(directory: &Path) -> LogPosition {
     LogPosition { number, offset }
 }
 
-/// Reads a batch of lines and returns the next position, which is unchanged if there is nothing new.
-fn read(files: &mut OpenFiles, query: &LogQuery, at: LogPosition) -> Result<(Vec<LogLine>, LogPosition), RuntimeError> {
+/// Reads a batch of the lines that start before `end`, and returns the next position, which is unchanged if there is nothing new.
+fn read(
+    files: &mut OpenFiles,
+    query: &LogQuery,
+    at: LogPosition,
+    end: LogPosition,
+) -> Result<(Vec<LogLine>, LogPosition), RuntimeError> {
     let advanced = files.advance(at.number);
     let error = |error| RuntimeError::file("read", &files.directory)(error);
     advanced.map_err(error)?;
@@ -177,7 +185,7 @@ fn read(files: &mut OpenFiles, query: &LogQuery, at: LogPosition) -> Result<(Vec
     file.seek(SeekFrom::Start(position.offset)).map_err(error)?;
     let (mut reader, mut lines, begun) = (BufReader::new(file), Vec::new(), position.offset);
     let mut text = Vec::new();
-    while position.offset - begun < BATCH_BYTES {
+    while position.offset - begun < BATCH_BYTES && position < end {
         text.clear();
         let length = reader.read_until(b'\n', &mut text).map_err(error)?;
         // A line without a line feed is still being written.

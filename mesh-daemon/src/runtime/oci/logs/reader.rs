@@ -8,7 +8,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::Semaphore;
 
 use super::tail::Tail;
-use super::{LogPosition, OpenFiles, end, read};
+use super::{LogPosition, NO_END, OpenFiles, end, read};
 use crate::runtime::oci::blocking;
 use crate::runtime::oci::state_dir::{Phase, StateDir};
 use crate::runtime::{LogLine, LogQuery, LogStream, RuntimeError, State};
@@ -28,7 +28,7 @@ struct Reader {
     query: LogQuery,
     files: OpenFiles,
     position: LogPosition,
-    /// The end of the log at the time of the request. A container may write faster than a client reads.
+    /// The end of the log at the time of the request, unless it is followed. A container may write faster than a client reads.
     end: LogPosition,
     /// The container has exited, so the log is complete.
     last: bool,
@@ -62,6 +62,7 @@ impl LogReaders {
             Ok(files)
         };
         let files = self.in_turn(open).await?;
+        let end = if query.follow { NO_END } else { end };
         let reader = Reader { readers: self.clone(), directory, query, files, position, end, last: false };
         let batches = stream::try_unfold(reader, Reader::next);
         Ok(batches.map_ok(|lines| stream::iter(lines).map(Ok)).try_flatten().boxed())
@@ -88,11 +89,11 @@ impl LogReaders {
 impl Reader {
     /// The next lines; none at the end.
     async fn next(mut self) -> Result<Option<(Vec<LogLine>, Self)>, RuntimeError> {
-        while self.query.follow || self.position < self.end {
+        while self.position < self.end {
             let (at, readers) = (self.position, self.readers.clone());
             let batch = move || {
                 let mut reader = self;
-                Ok((read(&mut reader.files, &reader.query, at)?, reader))
+                Ok((read(&mut reader.files, &reader.query, at, reader.end)?, reader))
             };
             let ((lines, next), reader) = readers.in_turn(batch).await?;
             self = Self { position: next, ..reader };

@@ -85,7 +85,7 @@ fn a_reader_goes_on_over_a_change_of_files_and_over_damage() {
     written(directory.path(), limits, 0..3);
     let all = LogQuery::default();
     let mut files = OpenFiles::new(directory.path());
-    let (first, mut position) = read(&mut files, &all, LogPosition::default()).unwrap();
+    let (first, mut position) = read(&mut files, &all, LogPosition::default(), NO_END).unwrap();
     assert!(!first.is_empty());
     fs::OpenOptions::new()
         .append(true)
@@ -96,7 +96,7 @@ fn a_reader_goes_on_over_a_change_of_files_and_over_damage() {
     written(directory.path(), limits, 3..9);
     let mut rest = Vec::new();
     loop {
-        let (lines, next) = read(&mut files, &all, position).unwrap();
+        let (lines, next) = read(&mut files, &all, position, NO_END).unwrap();
         rest.extend(lines.iter().map(|line| line.at.as_second()));
         if next == position {
             break;
@@ -138,6 +138,7 @@ async fn a_request_ends_although_the_container_writes_faster_than_the_client_rea
     let directory = LogDir::new();
     written(directory.path(), Limits::default(), 0..10);
     let mut lines = directory.open(&LogReaders::default(), &LogQuery::default()).await;
+    written(directory.path(), Limits::default(), 0..2);
     let mut count = 0;
     while lines.next().await.is_some() {
         count += 1;
