@@ -48,7 +48,8 @@ fn walk(value: &mut Value) {
 
 fn field(name: &str, value: &mut Value) {
     match (name, value) {
-        ("labels", _) => {}
+        // The `path` of an OCI runtime is no container's command.
+        ("labels" | "runtimes", _) => {}
         // The keys are names of networks.
         ("networks", Value::Object(networks)) => networks.values_mut().for_each(walk),
         ("env", Value::Array(variables)) => variables.iter_mut().for_each(hide_value),
@@ -62,8 +63,8 @@ fn field(name: &str, value: &mut Value) {
         ("logconfig", Value::Object(log)) => log.get_mut("Config").into_iter().for_each(hide),
         ("args" | "cmd" | "command" | "entrypoint" | "test" | "onbuild" | "output" | "credentialspec", value)
         | ("options" | "driveropts", value @ Value::Object(_))
-        // A build step, in the engine's build cache.
-        | ("description", value @ Value::String(_)) => hide(value),
+        // The first word of a command; a build step in the engine's build cache.
+        | ("path" | "description", value @ Value::String(_)) => hide(value),
         (_, value) => walk(value),
     }
 }
@@ -126,6 +127,7 @@ mod tests {
         let with = |secret: &str, data: &str| {
             json!([{"Labels": {"Env": "a=b", "Command": "stays"}, "Description": {"Hostname": "a"}}, {
                 "Config": {"Env": [format!("KEY={secret}"), "UNSET"], "Cmd": [secret], "Entrypoint": null},
+                "Path": secret,
                 "Spec": {"Data": data, "aRGS": [secret], "Healthcheck": {"Test": [secret], "Retries": 3}},
                 "Status": {"Err": format!("exit (1): {UNHEALTHY}{secret}"), "Health": {"Log": [{"Output": secret}]}},
                 "LogConfig": {"Type": "splunk", "Config": {"splunk-token": secret}},
