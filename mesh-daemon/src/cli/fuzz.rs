@@ -1,6 +1,6 @@
 //! Fuzz targets for environment files, option values and output streams.
 
-use std::fs;
+use std::io::Write as _;
 
 use mesh_fuzz::Target;
 
@@ -15,9 +15,9 @@ fn env_file() {
         b"\xef\xbb\xbfA=\xc3\xa9",
         b"\xff\xfeA\0=\0b\0",
     ];
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let read = move |bytes: &[u8]| {
-        fs::write(&file, bytes).unwrap();
+    let read = |bytes: &[u8]| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().write_all(bytes).unwrap();
         env_file::read(file.path().to_str().unwrap(), |name| name == "SET")
     };
     Target::new(seeds).mutations(500).run(move |input| {
