@@ -42,8 +42,10 @@ pub(in crate::api) async fn load(State(api): Api, body: Body) -> Result<Response
         let stream = format!("Loaded {what}: {}\n", familiar(name));
         line(&types::Progress { stream, ..types::Progress::default() })
     });
-    let lines: String = lines.collect();
-    Ok(([(header::CONTENT_TYPE, "application/json")], lines).into_response())
+    // Chunked, because docker-py reads a body of known length as a single JSON value.
+    let lines: Vec<Result<String, io::Error>> = lines.map(Ok).collect();
+    Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(futures_util::stream::iter(lines)))
+        .into_response())
 }
 
 /// Encodes one line of a progress stream.

@@ -50,13 +50,12 @@ pub(in crate::api) async fn pull(
 /// An early failure becomes the response's status, a late one its last line.
 async fn respond(first: String, mut pulling: BoxFuture<'static, Result<String, Error>>) -> Result<Response, Error> {
     let early = tokio::time::timeout(STATUS_TIMEOUT, &mut pulling).await;
-    let body = match early {
-        Ok(outcome) => Body::from([first, outcome?].concat()),
-        Err(_) => {
-            let rest = stream::once(pulling).map(|outcome| outcome.unwrap_or_else(|error| failure(&error)));
-            Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, std::convert::Infallible>))
-        }
-    };
+    if let Ok(outcome) = early {
+        pulling = Box::pin(std::future::ready(Ok(outcome?)));
+    }
+    // Always chunked: docker-py reads a body of known length as a single JSON value.
+    let rest = stream::once(pulling).map(|outcome| outcome.unwrap_or_else(|error| failure(&error)));
+    let body = Body::from_stream(stream::iter([first]).chain(rest).map(Ok::<_, std::convert::Infallible>));
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
 }
 
@@ -115,6 +114,13 @@ mod tests {
         let late = respond(String::new(), Box::pin(fail_after(STATUS_TIMEOUT * 2))).await.unwrap();
         let body = axum::body::to_bytes(late.into_body(), 4096).await.unwrap();
         assert!(String::from_utf8_lossy(&body).contains("errorDetail"));
+    }
+
+    #[tokio::test]
+    async fn the_progress_of_a_quick_pull_is_chunked_too() {
+        let body = respond("a\n".to_owned(), Box::pin(async { Ok("b\n".to_owned()) })).await.unwrap().into_body();
+        assert_eq!(axum::body::HttpBody::size_hint(&body).exact(), None);
+        assert_eq!(axum::body::to_bytes(body, 4096).await.unwrap(), "a\nb\n");
     }
 
     #[test]
