@@ -69,12 +69,7 @@ pub(super) fn render(
     let mut stats_ids = StatsIds::of(before);
     let mut acls = AclIds::of(before);
     let mut counted = BTreeMap::new();
-    let mut tasks: BTreeMap<&str, Vec<&desired::Endpoint>> = BTreeMap::new();
-    for endpoint in &desired.endpoints {
-        if let Some(service) = &endpoint.service {
-            tasks.entry(service).or_default().push(endpoint);
-        }
-    }
+    let tasks = tasks_by_service(desired);
     for service in &desired.services {
         let Some(vni) = vnis.get(service.network.as_str()).copied() else { continue };
         let mut members = members(tasks.get(service.name.as_str()).map_or(&[], Vec::as_slice), vni, tables);
@@ -130,6 +125,16 @@ pub(super) fn render(
             waiting.push(Unresolved::Slots { service });
         }
     }
+}
+
+fn tasks_by_service(desired: &Desired) -> BTreeMap<&str, Vec<&desired::Endpoint>> {
+    let mut tasks: BTreeMap<&str, Vec<_>> = BTreeMap::new();
+    for endpoint in &desired.endpoints {
+        if let Some(service) = &endpoint.service {
+            tasks.entry(service).or_default().push(endpoint);
+        }
+    }
+    tasks
 }
 
 /// Names in each local backend the service whose published ports it serves. A forged tunnel could otherwise lead the port of one
