@@ -272,6 +272,7 @@ fn records(assignments: &Assignments, gossip_state: &GossipState) -> Records {
                 called.entry((service, attachment.network_id)).or_default().extend(&attachment.aliases);
             }
             let mut names = vec![backend.name.clone()];
+            names.extend(backend.host_names.iter().cloned());
             // Aliases of a service's task belong to the service and resolve to its VIP.
             if backend.service.is_none() {
                 names.extend(attachment.aliases.iter().cloned());
@@ -340,7 +341,8 @@ mod tests {
             };
             let (id, node) = (TaskId::from_u128(3), NodeId::from_u128(4));
             let name = "shop_web.1".to_owned();
-            (id, Backend { id, name, service, node, networks: vec![attachment], draining: false, only_speaks: false })
+            let (networks, host_names) = (vec![attachment], vec!["web-1".to_owned()]);
+            (id, Backend { id, name, service, node, networks, draining: false, only_speaks: false, host_names })
         };
         let vip = Vip { network_id, address: "10.0.1.2/24".parse().unwrap() };
         let reachable = ServiceEndpoint {
@@ -370,6 +372,8 @@ mod tests {
         let assignments =
             Assignments { services, backends: [attachment(Some(service))].into(), ..Assignments::default() };
         assert_eq!(called(&assignments), ["10.0.1.2"]);
+        let is_task = |record| matches!(record, Record::Host(host) if host.names == ["shop_web.1", "web-1"]);
+        assert!(records(&assignments, &GossipState::default()).into_values().any(is_task));
         let mut wider = assignments.clone();
         let reachable = wider.services.get_mut(&service).unwrap();
         let other = NetworkId::from_u128(9);

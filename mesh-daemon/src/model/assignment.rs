@@ -110,6 +110,9 @@ pub struct Backend {
     /// Whether it is non-serving, because it is starting or its node is down. It can still open connections and receive replies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub only_speaks: bool,
+    /// Its host name and short container id, which resolve like its name.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_names: Vec<String>,
 }
 
 /// A node's description, sent at the start of a session and on every change.

@@ -17,11 +17,14 @@ pub struct HostNames {
     pub gateway: Option<IpAddr>,
 }
 
-/// The text of /etc/hosts.
+/// The text of /etc/hosts. In the host's network it starts with the host's own file, as in Docker.
 pub(super) fn hosts(container: &Container, hostname: &str) -> String {
+    let of_host = container.is_on_node().then(|| std::fs::read("/etc/hosts").ok()).flatten();
+    let first =
+        of_host.map_or(LOCALHOST_LINES.to_owned(), |text| format!("{}\n", String::from_utf8_lossy(&text).trim_end()));
     let extra = extra_hosts(container).map(|(address, names)| format!("{address}\t{names}\n"));
     let own = container.addresses.iter().map(|address| format!("{address}\t{hostname}\n"));
-    [LOCALHOST_LINES.to_owned()].into_iter().chain(extra).chain(own).collect()
+    [first].into_iter().chain(extra).chain(own).collect()
 }
 
 /// The address and the names of each hosts line of the spec.
@@ -92,6 +95,14 @@ mod tests {
         }
         let on_node = Container { netns: Some(NODE_NETNS.into()), ..container("a.test", "") };
         assert_eq!(resolv_conf(&on_node), "nameserver fe80::1%eth0\nsearch a.test\noptions edns0\n");
+    }
+
+    #[test]
+    fn a_container_in_the_hosts_network_gets_its_hosts_file() {
+        let mut container = Container { netns: Some(NODE_NETNS.into()), ..container("", "") };
+        container.spec.hosts = vec!["10.0.0.9 db".to_owned()];
+        let of_host = std::fs::read_to_string("/etc/hosts").unwrap();
+        assert_eq!(hosts(&container, "web"), format!("{}\n10.0.0.9\tdb\n", of_host.trim_end()));
     }
 
     #[test]

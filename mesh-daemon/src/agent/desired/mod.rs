@@ -144,6 +144,7 @@ pub(super) fn desired(
                 networks: assigned.task.networks.clone(),
                 draining: false,
                 only_speaks: false,
+                host_names: Vec::new(),
             };
             endpoints(&backend, false, Some(linked), assignments, &made, &mut desired.endpoints);
         }

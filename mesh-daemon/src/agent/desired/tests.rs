@@ -74,6 +74,7 @@ fn backend(number: u8) -> Backend {
         networks: vec![attachment(number)],
         draining: false,
         only_speaks: false,
+        host_names: Vec::new(),
     }
 }
 

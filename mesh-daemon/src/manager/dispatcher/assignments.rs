@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::feed::{AssignmentChanges, Feed, Topic};
+use super::host_names::host_names;
 use crate::model::assignment::{AssignedTask, Backend, Encryption, Item, ItemKey, PeerNode, ServiceEndpoint};
 use crate::model::cluster::{Cluster, esp_udp_port};
 use crate::model::format;
@@ -172,15 +173,16 @@ impl AssignmentSet {
         let is_lost = node.is_some_and(|node| node.status.state == NodeState::Down);
         let only_speaks = is_lost || task.status.state < TaskState::Running;
         let is_known = || view.cluster().is_some_and(|cluster| cluster.format >= format::NON_SERVING_TASKS);
-        let backend = node.filter(|_| !only_speaks || is_known()).map(|node| node.id).map(|node| {
+        let backend = node.filter(|_| !only_speaks || is_known()).map(|node| {
             Item::Backend(Backend {
                 id: task.id,
                 name: task.name(),
                 service: task.service_id,
-                node,
+                node: node.id,
                 networks: task.networks.clone(),
                 draining: !wanted,
                 only_speaks,
+                host_names: if only_speaks { Vec::new() } else { host_names(task, node.description.as_ref()) },
             })
         });
         self.feed.put(ItemKey::Backend(task.id), &backend_topics(view, task), backend);

@@ -10,6 +10,7 @@ mod assignments;
 mod chunks;
 mod claims;
 mod feed;
+mod host_names;
 mod liveness;
 mod payloads;
 mod session;

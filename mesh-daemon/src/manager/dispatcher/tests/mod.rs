@@ -128,6 +128,27 @@ fn a_task_is_its_nodes_and_is_reached_by_all_while_it_runs() {
 }
 
 #[test]
+fn a_running_task_is_announced_with_its_host_name_and_short_id() {
+    let mut world = Fixture::new();
+    world.task(1, 1, TaskState::Running);
+    for (hostname, id, expected) in [
+        ("rabbit", "0123456789abcdef", &["rabbit", "0123456789ab"][..]),
+        ("", "example.com.", &[]),
+        (&"a".repeat(254), "", &[]),
+    ] {
+        world.change(1, |task| {
+            task.spec.container.hostname = hostname.to_owned();
+            task.status.container.get_or_insert_default().container_id = id.to_owned();
+        });
+        assert_eq!(world.assignments(2).backends[&TaskId::from_u128(1)].host_names, expected);
+    }
+    let mut task = attached(2, 1, TaskState::Running);
+    (task.slot, task.service_id) = (3, Some(crate::model::id::ServiceId::from_u128(1)));
+    task.spec.container.hostname = "rabbit-{{.Task.Slot}}".to_owned();
+    assert_eq!(super::host_names::host_names(&task, Some(&Default::default())), ["rabbit-3"]);
+}
+
+#[test]
 fn a_drain_waits_longer_for_a_node_that_is_slow_than_for_one_that_says_nothing() {
     let rows = [
         ("nobody is there, or none has a packet path", None, DRAIN_TIMEOUT),
