@@ -38,6 +38,18 @@ pub(super) fn query(client: &Client, id: &str, baseline: u64, expected: &Service
     Ok(decide(&service, &tasks, baseline))
 }
 
+/// A baseline for a service that this deployment leaves unchanged: the operator may have removed the cause of its failures so far.
+pub(super) fn past_failures(client: &Client, id: &str) -> Result<u64> {
+    let tasks: Vec<Task> = client.get(&format!("/tasks{}", filters(&[("service", id)])))?;
+    Ok(last_retried(&tasks))
+}
+
+/// The version of the last task that has ended, if the swarm still tries; else 0.
+fn last_retried(tasks: &[Task]) -> u64 {
+    let (ended, live): (Vec<_>, Vec<_>) = tasks.iter().partition(|task| task.desired_state == "shutdown");
+    ended.iter().map(|task| task.version.index).max().filter(|_| !live.is_empty()).unwrap_or(0)
+}
+
 /// Whether another client has replaced the container spec. A rollback is a failure of the service instead.
 fn is_superseded(service: &Service, expected: &ServiceSpec) -> bool {
     service.spec.task_template.container_spec != expected.task_template.container_spec
@@ -120,6 +132,14 @@ fn a_job_is_ready_when_complete_and_a_service_when_all_tasks_run() {
         let found = decide(&from_value(service).unwrap(), &Vec::from_iter(tasks.split_terminator(',').map(task)), 5);
         assert!(format!("{found:?}").starts_with(expected), "{mode} {update} {tasks}: {found:?}");
     }
+}
+
+#[test]
+fn earlier_failures_are_forgiven_only_while_the_swarm_retries() {
+    let tasks = [("shutdown", 7), ("shutdown", 8), ("ready", 9)].map(|(desired, version)| -> Task {
+        serde_json::from_value(serde_json::json!({"DesiredState": desired, "Version": {"Index": version}})).unwrap()
+    });
+    assert_eq!((last_retried(&tasks), last_retried(&tasks[..2])), (8, 0));
 }
 
 #[test]

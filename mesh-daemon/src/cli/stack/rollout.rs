@@ -29,7 +29,10 @@ struct Wait {
 impl Wait {
     fn start(client: &Client, mut service: Submitted) -> Result<Self> {
         let spec = match service.unchanged.take() {
-            Some(spec) => spec,
+            Some(spec) => {
+                service.baseline = service.baseline.max(readiness::past_failures(client, &service.id)?);
+                spec
+            }
             None => {
                 let stored: Service = client.get(&format!("/services/{}", service.id))?;
                 stored.spec
