@@ -10,8 +10,8 @@ use serde_json::value::RawValue;
 
 /// Stands for a removed text.
 const REDACTED: &str = "<redacted>";
-/// Precedes the output of a health check in a task's error.
-const UNHEALTHY: &str = "unhealthy container: ";
+/// In an error, these precede the output of a health check, or a command that runc or crun could not start.
+const QUOTE_MARKERS: [&str; 3] = ["unhealthy container: ", "exec: ", "executable file "];
 /// Maximum size of an event. A longer one ends the stream.
 const MAX_EVENT_BYTES: usize = 4 << 20;
 
@@ -55,9 +55,9 @@ fn field(name: &str, value: &mut Value) {
         ("env", Value::Array(variables)) => variables.iter_mut().for_each(hide_value),
         // Empty is valid base64.
         ("data", Value::String(payload)) => payload.clear(),
-        ("err", Value::String(error)) => {
-            if let Some((reason, _output)) = error.split_once(UNHEALTHY) {
-                *error = format!("{reason}{UNHEALTHY}{REDACTED}");
+        ("err" | "error", Value::String(error)) => {
+            if let Some(quote) = QUOTE_MARKERS.iter().filter_map(|marker| Some(error.find(marker)? + marker.len())).min() {
+                error.replace_range(quote.., REDACTED);
             }
         }
         ("logconfig", Value::Object(log)) => log.get_mut("Config").into_iter().for_each(hide),
@@ -129,7 +129,8 @@ mod tests {
                 "Config": {"Env": [format!("KEY={secret}"), "UNSET"], "Cmd": [secret], "Entrypoint": null},
                 "Path": secret,
                 "Spec": {"Data": data, "aRGS": [secret], "Healthcheck": {"Test": [secret], "Retries": 3}},
-                "Status": {"Err": format!("exit (1): {UNHEALTHY}{secret}"), "Health": {"Log": [{"Output": secret}]}},
+                "Status": {"Err": format!("exit (1): unhealthy container: {secret}"), "Health": {"Log": [{"Output": secret}]}},
+                "State": {"Error": format!("unable to start container process: exec: {secret}")},
                 "LogConfig": {"Type": "splunk", "Config": {"splunk-token": secret}},
                 "DriverConfig": {"Name": "local", "Options": {"o": secret}},
                 "DNSConfig": {"Options": ["ndots:1"]},
