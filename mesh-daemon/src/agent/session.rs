@@ -113,7 +113,7 @@ impl Session {
                     }
                 };
                 self.leader.send_replace(None);
-                self.snapshot.lose_session();
+                self.snapshot.lose_session(&rpc_error);
                 if self.messages.is_closed() {
                     return;
                 }

@@ -43,8 +43,8 @@ pub struct AgentSnapshot {
     removed: Arc<watch::Sender<bool>>,
     /// Task links in the data path, and whether each is a service backend. None until the first reconcile.
     linked: Arc<watch::Sender<Option<BTreeMap<String, bool>>>>,
-    /// When the node lost its session with the leader.
-    disconnected_at: Arc<Mutex<Option<Instant>>>,
+    /// When the node lost its session with the leader, and why the last attempt failed.
+    disconnected_at: Arc<Mutex<Option<(Instant, String)>>>,
     /// Services with published ports.
     pub(super) publishing: Arc<watch::Sender<BTreeSet<ServiceId>>>,
     /// The banned and admitted subnets in the data path. None until this agent's first reconcile.
@@ -103,13 +103,16 @@ impl AgentSnapshot {
     /// A warning, if the node has had no session with the leader for a while.
     #[must_use]
     pub fn disconnected_warning(&self) -> Option<String> {
-        let since =
-            lock(&self.disconnected_at).filter(|since| since.elapsed() > DISCONNECTED_TIMEOUT)?.elapsed().as_secs();
-        Some(format!("this node has not reached the leader of its swarm for {since} s: see `meshctl doctor`"))
+        let (since, reason) =
+            lock(&self.disconnected_at).clone().filter(|(since, _)| since.elapsed() > DISCONNECTED_TIMEOUT)?;
+        let seconds = since.elapsed().as_secs();
+        Some(format!(
+            "this node has not reached the leader of its swarm for {seconds} s: see `meshctl doctor` (last error: {reason})"
+        ))
     }
 
-    pub(super) fn lose_session(&self) {
-        lock(&self.disconnected_at).get_or_insert_with(Instant::now);
+    pub(super) fn lose_session(&self, reason: &str) {
+        reason.clone_into(&mut lock(&self.disconnected_at).get_or_insert_with(|| (Instant::now(), String::new())).1);
     }
 
     pub(super) fn gain_session(&self) {

@@ -65,7 +65,7 @@ pub(super) enum Command {
     /// Drain the current node for a shutdown; the drain ends when its daemon restarts.
     ///
     /// Also works on a worker. Service tasks are rescheduled in their update order (`stop-first` or `start-first`).
-    /// Standalone containers keep running.
+    /// Standalone containers keep running. To drain another node, or for longer, use `node update --availability drain`.
     Drain {
         /// Seconds to wait for all service tasks to stop.
         #[arg(long, value_name = "SECONDS", default_value_t = 60)]

@@ -47,7 +47,7 @@ pub(super) enum Command {
     Unlock,
     /// Back up the swarm state, including secrets, to a file (encrypted with the unlock key if autolock is on).
     Backup {
-        /// Path of the backup file (must not exist).
+        /// Path of the backup file (must not exist), or "-" for STDOUT.
         file: PathBuf,
     },
     /// Restore a swarm from a backup, with this node as its only manager.
@@ -458,7 +458,15 @@ fn prompt_key() -> Result<String> {
 }
 
 fn backup(client: &Client, path: &Path) -> Result<()> {
+    let to_stdout = path == Path::new("-");
+    if to_stdout && std::io::stdout().is_terminal() {
+        bail!("refusing to write a backup to a terminal: name a file, or redirect the output");
+    }
     let backup = client.get_raw("/swarm/backup")?;
+    if to_stdout {
+        let mut out = std::io::stdout().lock();
+        return out.write_all(&backup).and_then(|()| out.flush()).context("write the backup to STDOUT");
+    }
     let mut options = std::fs::OpenOptions::new();
     // The backup contains all secrets: use mode 0600 and never reuse an existing file.
     let mut file = std::os::unix::fs::OpenOptionsExt::mode(options.write(true).create_new(true), 0o600)

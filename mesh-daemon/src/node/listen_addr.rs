@@ -147,7 +147,9 @@ pub(super) fn advertise(given: &str, listen: &str, route_source: Option<IpAddr>)
     let listen = self::listen(listen, MANAGEMENT_PORT)?;
     match specific(listen.ip()).or(route_source).filter(|_| given.is_empty()) {
         Some(address) => Ok(SocketAddr::new(address, listen.port())),
-        None => choose(given, listen.port()),
+        // As in Docker, port 0 means the default.
+        None => choose(given, listen.port())
+            .map(|at| if at.port() == 0 { SocketAddr::new(at.ip(), listen.port()) } else { at }),
     }
 }
 
@@ -310,6 +312,7 @@ mod tests {
 
     #[test]
     fn the_port_of_the_listening_address_is_the_advertised_one() {
+        assert_eq!(advertise("127.0.0.1:0", "0.0.0.0:2400", None).unwrap().port(), 2400);
         for (given, listen, advertised) in [
             ("", "[::]:2377", "203.0.113.5:2377"),
             ("0.0.0.0", "[::]:2377", "203.0.113.5:2377"),

@@ -222,6 +222,7 @@ fn privileges(options: &[String]) -> Result<Privileges, Error> {
             }
             "apparmor=unconfined" | "apparmor:unconfined" => privileges.apparmor_disabled = true,
             "seccomp=unconfined" | "seccomp:unconfined" => privileges.seccomp = Seccomp::Unconfined,
+            "seccomp=builtin" | "seccomp:builtin" => privileges.seccomp = Seccomp::Default,
             "label=disable" | "label:disable" => {
                 privileges.selinux = Some(SelinuxContext { disable: true, ..SelinuxContext::default() });
             }

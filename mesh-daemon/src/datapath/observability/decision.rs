@@ -249,7 +249,7 @@ pub(super) fn program(
 
 fn describe_pass(program: &str) -> &'static str {
     if program == attach::UNDERLAY {
-        "passed to TC (tunnelled TCP after GRO)"
+        "passed to TC, which decides after GRO"
     } else if program == attach::CONTAINER {
         "passed to program `outward`: no endpoint or flow matches"
     } else if program == attach::HOST_LEND {

@@ -212,7 +212,7 @@ pub enum ImageError {
         status: String,
     },
     /// A request got no complete response.
-    #[error("Get \"{url}\"")]
+    #[error("Get \"{url}\"{}", plain_http_advice(source))]
     Unreachable {
         /// The request URL.
         url: String,
@@ -270,5 +270,14 @@ impl ImageError {
     /// Whether the cause is a missing file.
     pub(super) fn is_missing(&self) -> bool {
         matches!(self, Self::File { source, .. } if source.kind() == io::ErrorKind::NotFound)
+    }
+}
+
+/// Explains the TLS error that an HTTP response causes. rustls has no clearer one, and the client hides its type.
+fn plain_http_advice(error: &reqwest::Error) -> &'static str {
+    if format!("{error:?}").contains("InvalidContentType") {
+        ": server gave HTTP response to HTTPS client (allow that with `meshd node --insecure-registry`)"
+    } else {
+        ""
     }
 }
