@@ -380,11 +380,18 @@ pub const fn is_closed(bits: u8) -> bool {
 /// Whether a SNAT port is free again: its flow is closed or has timed out (RFC 5382 REQ-5, RFC 4787 REQ-5).
 #[inline(always)]
 pub const fn is_port_reusable(proto: u8, bits: u8, last_seen: u32, now: u32) -> bool {
-    let is_established = proto == self::proto::TCP && bits & state::SEEN_REPLY != 0;
-    is_closed(bits)
-        || now.wrapping_sub(last_seen) > if is_established { ESTABLISHED_TIMEOUT } else { TRANSITORY_TIMEOUT }
+    let timeout = if proto != self::proto::TCP {
+        TRANSITORY_TIMEOUT
+    } else if bits & state::SEEN_REPLY == 0 {
+        SYN_TIMEOUT
+    } else {
+        ESTABLISHED_TIMEOUT
+    };
+    is_closed(bits) || now.wrapping_sub(last_seen) > timeout
 }
 
+/// Four seconds at `HZ=1000`. Retries towards a silent peer must not use up the ports, and a SYN that is sent again gets another.
+const SYN_TIMEOUT: u32 = 16;
 /// Four minutes in ticks at `HZ=1000`, where they are shortest.
 const TRANSITORY_TIMEOUT: u32 = 940;
 /// 2 hours 4 minutes, likewise. Linux sends the first keepalive after 2 hours.

@@ -121,16 +121,16 @@ fn find_port(skb: *mut c_void, headers: &Headers, flow: &mut FlowEntry, peer: &A
     false
 }
 
-/// 1 if the external entry with these [`FlowKey::words`] is absent or has ended, else 0.
+/// 1 if the external entry with these [`FlowKey::words`] is absent, has ended or has lost its task, else 0.
 #[inline(never)]
 #[unsafe(no_mangle)]
 #[expect(unsafe_code, reason = "a global function, which the verifier checks once and not at each call")]
 extern "C" fn is_port_free(high: u64, low: u64, rest: u64, proto: u32) -> usize {
     let key = FlowKey::from_words([high, low, rest], proto as u8);
     let Some((set, way)) = conntrack::locate(&key) else { return 0 };
-    usize::from(
-        way == 0 || flow::is_port_reusable(key.proto, set.peek(way).state, set.peek(way).last_seen, bpf::tick()),
-    )
+    let Flow { state, last_seen, reply_to: owner, .. } = *set.peek(way);
+    let has_ended = way == 0 || flow::is_port_reusable(key.proto, state, last_seen, bpf::tick());
+    usize::from(has_ended || owner != LOOPBACK && maps::link(owner).is_none())
 }
 
 #[inline(never)]

@@ -282,6 +282,33 @@ fn when_every_snat_port_is_in_use_the_next_flow_is_refused() {
 }
 
 #[test]
+fn the_snat_ports_of_a_removed_task_are_free() {
+    let mut topology = Topology::new(V4, &[red(0, 11), red(0, 12)]);
+    topology.masquerade_ports = PortRange { first: 61_000, last: 61_000 };
+    let mut site = Site::new(topology, 1);
+    let drops_of = |site: &Site, task: usize, host| {
+        let sent = udp(&*at(&V4.host(host), 4000), "198.51.100.7:3128").macs(mac(host), ROUTER).build();
+        site.nodes[0].run(Hook::Outward(link(task)), &sent).unwrap().drops
+    };
+    assert_eq!(drops_of(&site, 1, 12), [].into());
+    assert_eq!(drops_of(&site, 0, 11), [(PortsExhausted, 1)].into());
+    site.topology.tasks.pop();
+    site.apply();
+    assert_eq!(drops_of(&site, 0, 11), [].into());
+}
+
+#[test]
+fn an_unanswered_syn_holds_its_snat_port_only_briefly() {
+    use mesh_common::flow::{is_port_reusable, state::SEEN_REPLY};
+    use mesh_common::header::proto::{TCP, UDP};
+    for (proto, bits, idle, expected) in
+        [(TCP, 0, 16, false), (TCP, 0, 17, true), (TCP, SEEN_REPLY, 941, false), (UDP, 0, 17, false)]
+    {
+        assert_eq!(is_port_reusable(proto, bits, 100, 100 + idle), expected, "{proto} {bits} {idle}");
+    }
+}
+
+#[test]
 fn a_task_that_takes_all_its_snat_ports_leaves_some_to_another() {
     let mut topology = Topology::new(V4, &[red(0, 11), red(0, 12)]);
     topology.masquerade_ports = PortRange { first: 61_000, last: 62_023 };
