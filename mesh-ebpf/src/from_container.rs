@@ -200,7 +200,7 @@ fn to_external(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropRea
     if flow.is(state::DSR) && decision.mss_node & vxlan::ENCRYPT == 0 {
         let ifindex = maps::reply_interface(&flow.orig_dst, &headers.ip.dst);
         decision.send(output::ROUTE, if ifindex == 0 { config.uplink } else { ifindex });
-        decision.depends_on(Dependency::ROUTES, Dependency::NODE);
+        decision.depends_on(decision.dependencies[0], Dependency::ROUTES);
         return Ok(());
     }
     decision.set_mac(Mac::ROUTER);

@@ -54,7 +54,7 @@ fn a_packet_that_is_lost_is_reported_with_reason_network_interface_and_ends() {
             let nowhere = if family == V4 { "203.0.113.9" } else { "2001:db8:f::9" };
             let task = from_task(0);
             let rows: [(Packet, Hook, u8, DropReason, u32); 6] = [
-                (stranger, XDP, verdict::DROPPED, UnknownVtep, 0),
+                (stranger, XDP, verdict::DROPPED, UnknownVtep, RED),
                 (unknown, XDP, verdict::DROPPED, UnknownService, RED),
                 (from(nowhere), Hook::Outward(link(0)), verdict::REFUSED, NoRoute, RED),
                 (from(empty).macs([2, 9, 9, 9, 9, 9], ROUTER), task, verdict::DROPPED, SpoofedMac, RED),

@@ -201,6 +201,9 @@ fn predict_tunnel(tables: &Tables, frame: &[u8], hook: Hook, outer: &parse::Ip) 
     let at = outer.payload_at + size_of::<UdpHeader>();
     let header: VxlanHeader = frame.read_or_truncated(at)?;
     let vni = header.valid_vni().ok_or(DropReason::Malformed)?;
+    if vni == mesh_common::esp::encrypted_ingress(INGRESS) {
+        return Err(DropReason::NotEncrypted);
+    }
     if !tables.networks.contains_key(&vni) {
         return Err(DropReason::UnknownVni);
     }
