@@ -142,6 +142,9 @@ pub(in crate::api) fn with_defaults(mut host: types::HostConfig, facts: &Runtime
     }
     host.memory_swappiness = host.memory_swappiness.filter(|swappiness| *swappiness >= 0);
     host.pids_limit = host.pids_limit.filter(|limit| *limit > 0);
+    if host.shm_size == 0 {
+        host.shm_size = 64 << 20;
+    }
     for (names, value) in [
         ("Privileged PublishAllPorts OomKillDisable", json!(false)),
         ("CpuShares CpuPeriod CpuQuota CpuRealtimePeriod CpuRealtimeRuntime CpuCount CpuPercent", json!(0)),
@@ -152,7 +155,6 @@ pub(in crate::api) fn with_defaults(mut host: types::HostConfig, facts: &Runtime
         ("BlkioDeviceReadBps BlkioDeviceWriteBps BlkioDeviceReadIOps BlkioDeviceWriteIOps", Value::Null),
         ("IpcMode", json!("private")),
         ("CgroupnsMode", json!(if facts.cgroup_version == "2" { "private" } else { "host" })),
-        ("ShmSize", json!(64 << 20)),
         ("ConsoleSize", json!([0, 0])),
         ("Runtime", json!(facts.name)),
     ] {

@@ -31,6 +31,8 @@ const IGNORED_FIELDS: &[&str] = &[
     "MaskedPaths",
     "ReadonlyPaths",
 ];
+/// Where `--shm-size` mounts a tmpfs over the default one.
+const SHM: &str = "/dev/shm";
 /// Names of the node-local bridge network, which a container uses if it joins no overlay network.
 const BRIDGE_NAMES: &[&str] = &["", "bridge", "default"];
 
@@ -148,6 +150,9 @@ fn mounts<'a>(host: &types::HostConfig, volumes: impl Iterator<Item = &'a String
             return Err(Error::bad(format!("Duplicate mount point: {}", mount.target)));
         }
         mounts.push(mount);
+    }
+    if host.shm_size > 0 && !mounts.iter().any(|mount| mount.is_at(SHM)) {
+        mounts.push(tmpfs(SHM, &format!("size={}", host.shm_size)));
     }
     for target in volumes {
         if !mounts.iter().any(|mount| mount.is_at(target)) {
@@ -419,10 +424,16 @@ mod tests {
     }
 
     #[test]
+    fn a_shm_size_mounts_a_tmpfs() {
+        let mounts = read(|request| request["HostConfig"]["ShmSize"] = 4096.into()).unwrap().container.mounts;
+        assert!(mounts.contains(&tmpfs("/dev/shm", "size=4096")), "{mounts:?}");
+    }
+
+    #[test]
     fn what_is_not_served_is_refused_by_name() {
         for (member, value) in [
             ("Privileged", Value::from(true)),
-            ("ShmSize", 7.into()),
+            ("CpuShares", 7.into()),
             ("Devices", vec!["/dev/fuse"].into()),
             ("NetworkMode", "none".into()),
             ("Binds", vec!["/srv"].into()),

@@ -78,6 +78,7 @@ wire! {
         memory_swap "MemorySwap": i64,
         memory_swappiness "MemorySwappiness": Option<i64>,
         pids_limit "PidsLimit": Option<i64>,
+        shm_size "ShmSize"?: i64,
         mounts "Mounts"?: Vec<Mount>,
     }
     HostRestartPolicy {
