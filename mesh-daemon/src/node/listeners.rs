@@ -41,11 +41,18 @@ impl Listeners {
         if self.read_only.socket.as_ref() == Some(&self.socket) {
             return Err(api::ServeError::Shared(self.socket.clone()).into());
         }
+        if let Some(folder) = self.read_only_folder().filter(|folder| self.socket.starts_with(folder)) {
+            tracing::warn!(folder = %folder.display(), "the read-only socket's directory holds the full socket too: do not mount it for readers");
+        }
         self.remote.iter().chain(&self.read_only.remote).try_for_each(Remote::check)?;
         if let (Some(full), Some(read_only)) = (&self.remote, &self.read_only.remote) {
             read_only.check_apart_from(full)?;
         }
         Ok(())
+    }
+
+    fn read_only_folder(&self) -> Option<&std::path::Path> {
+        self.read_only.socket.as_deref()?.parent()
     }
 
     /// Binds all listeners.
@@ -55,6 +62,8 @@ impl Listeners {
         let mut listeners = vec![api::listen(&self.socket, GROUP)?];
         if let Some(socket) = &self.read_only.socket {
             listeners.push(api::listen(socket, &self.read_only.group)?.with_access(read));
+            // Whoever can replace the socket configures the proxies that read it.
+            self.read_only_folder().into_iter().for_each(super::permissions::protect);
         }
         for (remote, access) in [(&self.remote, Access::Full), (&self.read_only.remote, read)] {
             let Some(remote) = remote else { continue };

@@ -16,7 +16,7 @@ const MAX_DEPTH: u32 = 3;
 /// Sets the modes. A failure is logged: a node on a damaged file system must still serve its API.
 pub(super) fn restrict(paths: &Paths) {
     for top in [&paths.root, &paths.run] {
-        warn(top, forbid_writing(top));
+        protect(top);
     }
     // The modes below these belong to images, volumes and namespaces.
     for folder in [paths.root.join("containers"), paths.namespaces()] {
@@ -27,6 +27,11 @@ pub(super) fn restrict(paths: &Paths) {
     {
         make_private(&own, MAX_DEPTH);
     }
+}
+
+/// Lets only the owner create and remove files in a directory.
+pub(super) fn protect(folder: &Path) {
+    warn(folder, forbid_writing(folder));
 }
 
 /// Others keep what they may read: the API socket's group must reach it, and the directory may hold more than the node's

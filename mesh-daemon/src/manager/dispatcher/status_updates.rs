@@ -76,6 +76,7 @@ impl Inner {
         // A heartbeat would make them ready again.
         for other in displaced {
             self.sessions().of.remove(other);
+            tracing::info!(node = %other, by = %node, "node is down: another node has its address");
         }
         let message = message(&verdict);
         if !message.is_empty() && message != there.status.message {
