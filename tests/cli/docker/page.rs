@@ -43,7 +43,7 @@ const ENDPOINTS: &[(&str, &str)] = &[
     ("POST /images/{name}/push, /build, /commit; GET /images/search", "engine; else 501"),
     (
         "GET /volumes, /volumes/{name}; POST /volumes/create, prune; DELETE",
-        "engine; else served, of this node: without drivers, labels and options",
+        "engine; else served, of this node: only the driver local",
     ),
     ("/plugins", "engine; else none"),
     ("GET /metrics", "served: mesh's own, for Prometheus (metrics.md)"),
