@@ -174,7 +174,7 @@ fn to_service<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCo
             return Err(DropReason::NotPublished);
         }
         lb::check_acl(ctx)?;
-        let is_dsr = ctx.frontend.has(service_flag::DSR) && !is_from_node(config, ctx);
+        let is_dsr = ctx.frontend.has(service_flag::DSR) && !is_from_node(ctx);
         ingress = state::PUBLISHED | if is_dsr { state::DSR } else { 0 };
         // A packet for the previous backend comes from a third node. Its destination names the ingress node.
         node = ctx.lookups.vtep(ctx.headers.ip.dst).unwrap_or(node);
@@ -186,9 +186,9 @@ fn to_service<P: Packet>(packet: &mut P, config: &NodeConfig, ctx: &mut PacketCo
 
 /// Whether the client is a process of a node. Its kernel would drop a direct reply from one of its own addresses.
 #[inline(never)]
-fn is_from_node(config: &NodeConfig, ctx: &mut PacketContext) -> bool {
+fn is_from_node(ctx: &mut PacketContext) -> bool {
     let client = ctx.headers.ip.src;
-    client == ctx.headers.ip.dst || client == config.snat_addr_for(&client) || ctx.lookups.vtep(client).is_some()
+    client == ctx.headers.ip.dst || maps::is_local(client) || ctx.lookups.vtep(client).is_some()
 }
 
 /// A remote backend's reply to a client of this node. Its source must be a port that is published here.

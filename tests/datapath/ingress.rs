@@ -110,6 +110,21 @@ fn the_scope_of_a_network_decides_who_reaches_its_tasks() {
 }
 
 #[test]
+fn a_reply_to_any_address_of_this_node_takes_the_tunnel() {
+    let mut site = Site::new(topology(Service::default()), 1);
+    site.topology.services[0].return_path = ReturnPath::Direct;
+    let mut facts = site.topology.facts(0);
+    facts.addresses.insert("198.51.100.3".parse().unwrap(), crate::fixtures::UPLINK + 2);
+    site.nodes[0].apply(&site.topology.desired(0), &facts).unwrap();
+    for (client, is_tunnelled) in [("198.51.100.3:40000", true), ("198.51.100.7:40000", false)] {
+        site.nodes[0].once(XDP, &forwarded(&site, TASK, udp(client, "192.0.2.2:5353")).build()).unwrap();
+        let reply = udp("10.0.0.21:53", client).macs(mac(TASK), ROUTER).build();
+        let sent = site.nodes[0].once(from_task(0), &reply).unwrap().1;
+        assert_eq!(sent.len() > reply.len(), is_tunnelled, "{client}");
+    }
+}
+
+#[test]
 fn no_reply_goes_to_a_vxlan_port() {
     for return_path in [ReturnPath::Tunnel, ReturnPath::Direct] {
         let mut topology = topology(Service::default());
