@@ -84,6 +84,6 @@ fn log_file() {
         assert_eq!(all.last().unwrap().text, "last\n");
         assert_eq!(read(directory.path(), Some(2)), all[all.len().saturating_sub(2)..]);
         // ext4 flushes a file that is overwritten.
-        fs::remove_file(directory.path().join("1")).unwrap();
+        fs::remove_file(directory.path().join("log/1")).unwrap();
     });
 }
