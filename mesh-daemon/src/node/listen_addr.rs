@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn the_port_of_the_listening_address_is_the_advertised_one() {
-        assert_eq!(advertise("127.0.0.1:0", "0.0.0.0:2400", None).unwrap().port(), 2400);
+        assert_eq!(super::advertise("127.0.0.1:0", "0.0.0.0:2400", None).unwrap().port(), 2400);
         for (given, listen, advertised) in [
             ("", "[::]:2377", "203.0.113.5:2377"),
             ("0.0.0.0", "[::]:2377", "203.0.113.5:2377"),

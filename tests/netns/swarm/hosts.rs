@@ -139,7 +139,10 @@ fn nodes_go_on_at_the_addresses_of_new_leases() {
     until_whole(&nodes);
     lease(&mut nodes, 0, 51);
     until_whole(&nodes);
-    nodes.docker(0, &words("node promote node2 node3")).unwrap();
+    // The ports answer at the new address before the manager has restarted there.
+    nodes
+        .until("both are promoted", |nodes| nodes.docker(0, &words("node promote node2 node3")).map(|_| true))
+        .unwrap();
     let until_managers = |nodes: &Nodes| {
         let wanted: Vec<_> = nodes.nodes.iter().map(|node| format!("{}:2377=reachable", node.host.ip4)).collect();
         let inspect =

@@ -110,7 +110,7 @@ fn a_reader_goes_on_over_a_change_of_files_and_over_damage() {
 #[tokio::test]
 async fn a_reader_gets_the_last_lines_of_a_removed_container() {
     let directory = LogDir::new();
-    let (limits, all) = (Limits { bytes: 150, files: 3 }, LogQuery::default());
+    let (limits, all) = (Limits { bytes: 150, files: 3 }, LogQuery { follow: true, ..LogQuery::default() });
     written(directory.path(), limits, 0..3);
     let reader = directory.open(&LogReaders::default(), &all).await;
     written(directory.path(), limits, 3..4);
