@@ -1,6 +1,7 @@
 mod claims;
 mod cost;
 mod encryption;
+mod host_names;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -125,27 +126,6 @@ fn a_task_is_its_nodes_and_is_reached_by_all_while_it_runs() {
     assert!(world.assignments(1).tasks.contains_key(&task), "its node keeps its output");
     world.write(|tx| tx.remove::<Task>(task));
     assert!(world.assignments(1).tasks.is_empty());
-}
-
-#[test]
-fn a_running_task_is_announced_with_its_host_name_and_short_id() {
-    let mut world = Fixture::new();
-    world.task(1, 1, TaskState::Running);
-    for (hostname, id, expected) in [
-        ("rabbit", "0123456789abcdef", &["rabbit", "0123456789ab"][..]),
-        ("", "example.com.", &[]),
-        (&"a".repeat(254), "", &[]),
-    ] {
-        world.change(1, |task| {
-            task.spec.container.hostname = hostname.to_owned();
-            task.status.container.get_or_insert_default().container_id = id.to_owned();
-        });
-        assert_eq!(world.assignments(2).backends[&TaskId::from_u128(1)].host_names, expected);
-    }
-    let mut task = attached(2, 1, TaskState::Running);
-    (task.slot, task.service_id) = (3, Some(crate::model::id::ServiceId::from_u128(1)));
-    task.spec.container.hostname = "rabbit-{{.Task.Slot}}".to_owned();
-    assert_eq!(super::host_names::host_names(&task, Some(&Default::default())), ["rabbit-3"]);
 }
 
 #[test]
