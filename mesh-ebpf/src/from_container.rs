@@ -76,6 +76,7 @@ impl Hook<TcPacket> for Outward {
     fn decide(packet: &mut TcPacket, ctx: &mut PacketContext) -> Result<(), DropReason> {
         packet.pull(HEADERS_LEN);
         load_link(packet, ctx)?;
+        ctx.flow.orig_port = [0; 2];
         let (Destination::Outside | Destination::Flow) = classify(packet, ctx)? else { return Ok(()) };
         let PacketContext { headers, flow, decision, .. } = ctx;
         // RFC 1122 section 3.2.2: no errors about multicast and similar destinations.

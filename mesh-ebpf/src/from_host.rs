@@ -112,6 +112,7 @@ fn classify_l4(ctx: &mut PacketContext) -> Class {
 #[inline(never)]
 fn lookup_flow(ctx: &mut PacketContext) -> bool {
     let PacketContext { headers, flow, .. } = ctx;
+    flow.orig_port = [0; 2];
     let key = headers.key_towards(flow.orig_dst, LOOPBACK);
     let Some(found) = conntrack::update(&key, Direction::Reply, headers.transport.tcp_flags) else { return false };
     if found.orig_dst != flow.orig_dst {

@@ -52,7 +52,8 @@ pub(crate) fn egress_route(headers: &Headers, flow: &mut FlowEntry) -> Result<()
     Ok(())
 }
 
-/// Allocates a port for a new flow from behind `ifindex` to `peer`, and creates its entries. `flow` has its address and interface.
+/// Allocates a port for a new flow from behind `ifindex` to `peer`, and creates its entries. `flow` has its address and interface,
+/// and the port of an earlier flow from the same source port, or 0.
 #[inline(always)]
 pub(crate) fn allocate_port(
     skb: *mut c_void,
@@ -90,7 +91,11 @@ fn external_key(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> FlowKey {
 fn prefer_port(headers: &Headers, flow: &mut FlowEntry, ifindex: u32) -> bool {
     let Ok(config) = maps::node_config() else { return false };
     if headers.ip.proto != proto::UDP {
-        flow.orig_port = config.snat_port(bpf::random());
+        // A peer that still has a connection to this port answers a SYN with an ACK. The task resets that connection and sends its SYN
+        // again (RFC 9293 section 3.5.1), which succeeds only from the same port.
+        if !config.is_snat_port(flow.orig_port) {
+            flow.orig_port = config.snat_port(bpf::random());
+        }
         return false;
     }
     let key = FlowKey::mapping(headers.ip.src, headers.transport.ports.src, ifindex);
@@ -178,7 +183,7 @@ fn needs_refresh(headers: &Headers, flow: &FlowEntry) -> bool {
 
 /// Records the owner's packet in the external entry; false if the flow has lost its port.
 ///
-/// A SYN on a closed flow needs a new port: the flow would stay closed, and its port free for others.
+/// A SYN on a closed flow allocates its port anew: the flow would stay closed, and its port free for others.
 #[inline(always)]
 pub(crate) fn owns_port(headers: &Headers, flow: &FlowEntry, peer: &Addr) -> bool {
     let is_reopened = headers.is_syn() && flow::is_closed(flow.state);

@@ -281,6 +281,25 @@ fn when_every_snat_port_is_in_use_the_next_flow_is_refused() {
     check(node, Hook::Outward(link(0)), "one more", ask(4002, "198.51.100.7:443"), &refused);
 }
 
+/// The peer still has a connection of the port's last user, which the task's reset ends.
+#[test]
+fn a_syn_that_is_sent_again_after_a_reset_keeps_its_snat_port() {
+    let site = site();
+    let (node, peer) = (&site.nodes[0], "198.51.100.7:443");
+    let sent = |port| tcp(&*at("10.0.0.11", port), peer).macs(mac(11), ROUTER);
+    let leaves = |port| source_port(V4, &node.run(Hook::Outward(link(0)), &sent(port).syn().build()).unwrap().frame);
+    let mut used = BTreeSet::new();
+    for port in 4000..4010 {
+        let snat = leaves(port);
+        node.run(BULK, &tcp(peer, &*at("192.0.2.1", snat)).ack(7).macs(CLIENT_MAC, uplink_mac(0)).build()).unwrap();
+        node.run(from_task(0), &sent(port).rst().seq(7).build()).unwrap();
+        check(node, from_task(0), "again", sent(port).syn(), &passes());
+        assert_eq!(leaves(port), snat);
+        used.insert(snat);
+    }
+    assert_eq!(used.len(), 10);
+}
+
 #[test]
 fn the_snat_ports_of_a_removed_task_are_free() {
     let mut topology = Topology::new(V4, &[red(0, 11), red(0, 12)]);
