@@ -46,6 +46,16 @@ pub(super) fn check(tables: &Tables, id: Option<ServiceId>, spec: &ServiceSpec) 
     files_exist(tables, spec)
 }
 
+/// Published ports reach tasks through a network with egress: their own, or else the ingress network. The message is SwarmKit's.
+pub(super) fn check_ingress(tables: &Tables, spec: &ServiceSpec) -> Result<(), Error> {
+    let publishes = spec.endpoint.ports.iter().any(|port| port.publish_mode == PublishMode::Ingress);
+    let mut own = spec.networks().iter().filter_map(|network| tables.networks().get(network.network_id));
+    if !publishes || own.any(|it| !it.spec.internal) || tables.networks().iter().any(|it| it.spec.ingress) {
+        return Ok(());
+    }
+    Err(Error::precondition("service needs ingress network, but no ingress network is present"))
+}
+
 /// Two services may publish the same port only in host mode, where the scheduler keeps their tasks apart.
 fn ports_are_free(published: &BTreeMap<(Protocol, u16), &Port>, service: &Service) -> Result<(), Error> {
     let given = service.endpoint.iter().flat_map(|endpoint| &endpoint.ports);
@@ -206,6 +216,33 @@ mod tests {
         let service = service(1, std::iter::once(8080), "");
         store.update(|tx| tx.create(service.clone())).await.unwrap();
         assert_eq!(check(&store.view(), Some(service.id), &service.spec), Ok(()));
+    }
+
+    #[tokio::test]
+    async fn a_published_port_needs_the_ingress_network_or_one_with_egress() {
+        use crate::model::id::NetworkId;
+        use crate::model::network::{Network, NetworkSpec};
+        use crate::model::task::NetworkAttachmentSpec;
+        for (ingress, internal, is_attached, is_accepted) in [
+            (false, false, false, false),
+            (false, true, true, false),
+            (false, false, true, true),
+            (true, false, false, true),
+        ] {
+            let store = crate::store::Store::local(crate::model::clock::Clock::new(|| jiff::Timestamp::UNIX_EPOCH));
+            let spec =
+                NetworkSpec { annotations: Annotations::named("n"), ingress, internal, ..NetworkSpec::default() };
+            let network_id = NetworkId::from_u128(7);
+            store.update(|tx| tx.create(Network::new(network_id, spec.clone()))).await.unwrap();
+            let mut spec = service(1, 80..81, "").spec;
+            spec.task.networks.extend(is_attached.then(|| NetworkAttachmentSpec {
+                network_id,
+                aliases: Vec::new(),
+                driver_options: BTreeMap::new(),
+                addresses: Vec::new(),
+            }));
+            assert_eq!(check_ingress(&store.view(), &spec).is_ok(), is_accepted, "{ingress} {internal} {is_attached}");
+        }
     }
 
     #[test]

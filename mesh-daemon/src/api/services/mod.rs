@@ -87,6 +87,7 @@ pub(super) async fn create(
         spec.task.registry_auth.clone_from(&auth);
         validate::health_test(&spec, None)?;
         conflicts::check(tx, None, &spec)?;
+        conflicts::check_ingress(tx, &spec)?;
         let mut service = Service::new(id, spec);
         if service.spec.mode.is_job() {
             service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });
@@ -236,6 +237,7 @@ fn replace(
     }
     validate::health_test(&spec, Some(&service))?;
     conflicts::check(tx, Some(service.id), &spec)?;
+    conflicts::check_ingress(tx, &spec)?;
     let before = std::mem::replace(&mut service.spec, spec);
     restart_job(&mut service, now);
     service.previous_spec_version = Some(service.spec_version);
@@ -258,6 +260,7 @@ fn roll_back(tx: &mut Tx, name: &str, version: Version, now: jiff::Timestamp) ->
         return Err(Error::precondition(format!("service {} does not have a previous spec", service.id)));
     };
     conflicts::check(tx, Some(service.id), &previous)?;
+    conflicts::check_ingress(tx, &previous)?;
     let before = std::mem::replace(&mut service.spec, *previous);
     restart_job(&mut service, now);
     service.previous_spec_version = Some(service.spec_version);
