@@ -83,6 +83,9 @@ pub enum RemoteError {
     /// The certificates of readers would open the API with full access.
     #[error("the read-only API needs a client CA of its own, but --tlscacert also trusts the one in {}", .0.display())]
     SharedCa(PathBuf),
+    /// Both APIs have one port.
+    #[error("the read-only API needs a port of its own, but --api also listens at tcp://{0}")]
+    SharedPort(SocketAddr),
     /// The port cannot be bound.
     #[error("listen at tcp://{address}")]
     Listen {
@@ -125,6 +128,13 @@ impl Remote {
     ///
     /// It does, or a file is missing or invalid.
     pub fn check_apart_from(&self, full: &Self) -> Result<(), RemoteError> {
+        let covers = |one: SocketAddr, other: SocketAddr| {
+            one.ip() == other.ip() || one.ip().is_unspecified() && (one.is_ipv6() || other.is_ipv4())
+        };
+        let is_same_port = self.address.port() != 0 && self.address.port() == full.address.port();
+        if is_same_port && (covers(self.address, full.address) || covers(full.address, self.address)) {
+            return Err(RemoteError::SharedPort(full.address));
+        }
         let (own, theirs) = (certificates("the client CA", &self.ca)?, certificates("the client CA", &full.ca)?);
         let (own, theirs) = (parsed(&own), parsed(&theirs));
         let is_trusted = |ca: &X509Certificate<'_>| {
