@@ -323,6 +323,7 @@ fn session(
         name: String::new(),
         version: 0,
         unknown_ca_failures: 0,
+        duplicate_refusals: 0,
     }
 }
 

@@ -21,6 +21,9 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from
 /// "Unknown CA" failures since the last session after which the node counts as removed. During a root rotation a
 /// manager may briefly reject a certificate that another one signed.
 const MAX_UNKNOWN_CA_FAILURES: u32 = 10;
+/// Refusals as a duplicate since the last session after which this host no longer competes for the session. They span more time than
+/// the leader needs to see that the session of a rebooted host is dead.
+const MAX_DUPLICATE_REFUSALS: u32 = 10;
 /// Timeout for opening a session.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Capacity of the outgoing queue.
@@ -82,6 +85,8 @@ pub(super) struct Session {
     pub(super) snapshot: AgentSnapshot,
     /// "Unknown CA" failures since the last session.
     pub(super) unknown_ca_failures: u32,
+    /// Refusals as a duplicate since the last session.
+    pub(super) duplicate_refusals: u32,
     /// The session to resume.
     pub(super) name: String,
     pub(super) version: u64,
@@ -105,10 +110,7 @@ impl Session {
                         last_error.clone()
                     }
                     Err(rpc_error) => {
-                        self.unknown_ca_failures += u32::from(rpc_error.is_unknown_ca());
-                        if rpc_error.is_node_removed() || self.unknown_ca_failures >= MAX_UNKNOWN_CA_FAILURES {
-                            self.snapshot.put_removed(true);
-                        }
+                        self.note_failure(&rpc_error);
                         chain(&rpc_error)
                     }
                 };
@@ -120,14 +122,27 @@ impl Session {
                 if began.elapsed() > BACKOFF.1 {
                     wait = BACKOFF.0;
                 }
-                // Log each distinct reason once.
-                if rpc_error != last_error {
+                // Log each distinct reason once. While the leader refuses this node, the answers of its followers are no news.
+                if rpc_error != last_error && self.snapshot.refusal().is_none() {
                     tracing::info!(%manager, reason = rpc_error, "no session with the manager");
                     last_error = rpc_error;
                 }
             }
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(BACKOFF.1);
+        }
+    }
+
+    fn note_failure(&mut self, rpc_error: &RpcError) {
+        self.unknown_ca_failures += u32::from(rpc_error.is_unknown_ca());
+        if rpc_error.is_node_removed() || self.unknown_ca_failures >= MAX_UNKNOWN_CA_FAILURES {
+            self.snapshot.put_removed(true);
+        }
+        let is_duplicate = rpc_error.code == Code::AlreadyExists;
+        self.duplicate_refusals = self.duplicate_refusals.saturating_add(is_duplicate.into());
+        if let Some(reason) = rpc_error.refusal().filter(|why| self.snapshot.refusal().as_deref() != Some(why)) {
+            tracing::warn!(reason, "the leader refuses this node");
+            self.snapshot.put_refusal(reason);
         }
     }
 
@@ -148,7 +163,8 @@ impl Session {
     async fn run_once(&mut self, manager: &str) -> Result<(), RpcError> {
         let link = self.managers.link(manager)?;
         let (up, sent) = mpsc::channel(SEND_QUEUE);
-        let description = json(&*self.announcement.borrow_and_update());
+        let is_duplicate = self.duplicate_refusals >= MAX_DUPLICATE_REFUSALS;
+        let description = json(&Announcement { is_duplicate, ..self.announcement.borrow_and_update().clone() });
         let (session, version) = (self.name.clone(), self.version);
         let hello = Hello { description, session, version, fetches_payloads: true, source: None };
         // Cannot fail: the queue is empty.
@@ -208,7 +224,7 @@ impl Session {
                 self.leader.send_replace(Some(Arc::new(link.clone())));
                 self.snapshot.put_removed(false);
                 self.snapshot.gain_session();
-                self.unknown_ca_failures = 0;
+                (self.unknown_ca_failures, self.duplicate_refusals) = (0, 0);
                 return Ok(());
             }
             ManagerMessage::Assignments { version, since, body } => {

@@ -25,6 +25,7 @@ pub(crate) async fn run(managers: Arc<dyn Managers>, announcement: Announcement,
         leader: watch::Sender::new(None),
         snapshot: AgentSnapshot::default(),
         unknown_ca_failures: 0,
+        duplicate_refusals: 0,
         name: String::new(),
         version: 0,
     };

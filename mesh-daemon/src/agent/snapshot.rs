@@ -45,6 +45,7 @@ pub struct AgentSnapshot {
     linked: Arc<watch::Sender<Option<BTreeMap<String, bool>>>>,
     /// When the node lost its session with the leader, and why the last attempt failed.
     disconnected_at: Arc<Mutex<Option<(Instant, String)>>>,
+    refusal: Arc<Mutex<Option<String>>>,
     /// Services with published ports.
     pub(super) publishing: Arc<watch::Sender<BTreeSet<ServiceId>>>,
     /// The banned and admitted subnets in the data path. None until this agent's first reconcile.
@@ -105,10 +106,23 @@ impl AgentSnapshot {
     pub fn disconnected_warning(&self) -> Option<String> {
         let (since, reason) =
             lock(&self.disconnected_at).clone().filter(|(since, _)| since.elapsed() > DISCONNECTED_TIMEOUT)?;
+        if let Some(why) = self.refusal() {
+            return Some(format!("the leader refuses this node: {why}"));
+        }
         let seconds = since.elapsed().as_secs();
         Some(format!(
             "this node has not reached the leader of its swarm for {seconds} s: see `meshctl doctor` (last error: {reason})"
         ))
+    }
+
+    /// Why the leader has refused this node since its last session.
+    #[must_use]
+    pub fn refusal(&self) -> Option<String> {
+        lock(&self.refusal).clone()
+    }
+
+    pub(super) fn put_refusal(&self, why: &str) {
+        *lock(&self.refusal) = Some(why.to_owned());
     }
 
     pub(super) fn lose_session(&self, reason: &str) {
@@ -117,6 +131,7 @@ impl AgentSnapshot {
 
     pub(super) fn gain_session(&self) {
         *lock(&self.disconnected_at) = None;
+        *lock(&self.refusal) = None;
     }
 
     /// A task of this node.

@@ -138,6 +138,11 @@ pub struct Announcement {
     /// Its X25519 public key for IPsec key derivation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub public_key: Option<Payload>,
+    /// Differs between runs of its daemon, and so between a node and a clone of it. 0 from older nodes.
+    pub boot_id: u64,
+    /// Whether another host has had the node's session for a while. This one then waits until the node is down.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_duplicate: bool,
 }
 
 /// A batch of task status updates.

@@ -26,6 +26,12 @@ pub const NO_ENCRYPTION: &str = "no_encryption";
 /// A component of its daemon has failed.
 pub const DAEMON: &str = "daemon";
 
+/// A second host has its identity.
+pub const DUPLICATE: &str = "duplicate";
+
+/// The start of a node's status message while a second host has its identity.
+pub const DUPLICATE_MESSAGE: &str = "two hosts have this node's identity";
+
 /// A problem of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -77,7 +83,15 @@ impl Node {
         // was issued.
         let soon = (life / 6).min(Duration::from_hours(7 * 24));
         let end = self.certificate.not_after.filter(|end| end.duration_since(now).as_secs_f64() < soon.as_secs_f64());
-        silent.into_iter().chain(end.map(|end| Problem::new(CERTIFICATE, format!("its certificate expires {end:.0}"))))
+        let end = end.map(|end| Problem::new(CERTIFICATE, format!("its certificate expires {end:.0}")));
+        let duplicate = self.has_duplicate().then(|| Problem::new(DUPLICATE, &self.status.message));
+        silent.into_iter().chain(end).chain(duplicate)
+    }
+
+    /// Whether the leader refuses a second host with this node's identity.
+    #[must_use]
+    pub fn has_duplicate(&self) -> bool {
+        self.status.message.starts_with(DUPLICATE_MESSAGE)
     }
 }
 

@@ -114,6 +114,12 @@ pub enum NodeError {
         /// The timeout.
         within: std::time::Duration,
     },
+    /// The leader does not accept the joining node's addresses.
+    #[error(
+        "the leader refuses this node: {0}. Join with another --advertise-addr or --data-path-addr, or remove that node \
+         first. `docker node rm` removes the entry of this attempt"
+    )]
+    Refused(String),
     /// All managers left during the join.
     #[error(
         "no manager of the swarm answers any more: this node was not admitted within {} s and is not in a swarm. Join \
@@ -180,6 +186,7 @@ impl NodeError {
             | Self::OthersAnswer(_)
             | Self::NotReached { .. }
             | Self::NoManagerLeft { .. }
+            | Self::Refused(_)
             | Self::Seal(_)
             | Self::Backup(_)
             | Self::NotManager

@@ -131,6 +131,7 @@ fn announcement(context: &NodeContext, key_store: &KeyStore, settings: &Settings
         subnets: listen_addr::subnets(),
         gossip: Some(std::net::SocketAddr::new(settings.advertise.ip(), gossip_port(context, settings))),
         listens: Some(settings.advertise),
+        boot_id: settings.life,
         ..Announcement::default()
     }
 }

@@ -155,7 +155,9 @@ impl Node {
                 Role::Manager => become_manager(&mut member, advertise).await,
                 Role::Worker => until_registered(&mut member).await,
             };
-            match is_in {
+            // By then a reinstalled host has taken over its address.
+            let refusal = context.snapshot.refusal().filter(|_| !member.role.is_known());
+            match refusal.map_or(is_in, |why| Err(NodeError::Refused(why))) {
                 Ok(()) => Ok(member),
                 // The node may have tasks already: leave, so that peers neither wait for it nor send clients to it.
                 Err(error) => {

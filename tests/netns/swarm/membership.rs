@@ -113,6 +113,32 @@ fn who_joins_a_swarm_that_ends_is_in_none_and_says_so() {
     assert_nothing_left(&nodes, 1);
 }
 
+#[test]
+fn a_clone_of_a_worker_gets_no_tasks_and_is_named() {
+    let _turn = turn();
+    let mut nodes = nodes(3);
+    let address = |nodes: &Nodes, at: usize| nodes.nodes[at].host.ip4.to_string();
+    nodes.docker(0, &["swarm", "init", "--advertise-addr", &address(&nodes, 0)]).unwrap();
+    let token = nodes.docker(0, &["swarm", "join-token", "-q", "worker"]).unwrap();
+    nodes.docker(1, &["swarm", "join", "--token", &token, &address(&nodes, 0)]).unwrap();
+    nodes.docker(0, &["service", "create", "-d", "--name", "web", "--mode", "global", super::IMAGE]).unwrap();
+    let tasks = nodes.until_running(0, "web", 2).unwrap();
+
+    nodes.nodes[2].terminate().unwrap();
+    let [from, to] = [1, 2].map(|at| nodes.nodes[at].state_dir().display().to_string());
+    nodes.nodes[2].ns().run(["cp", "-aT", &from, &to]).unwrap();
+    nodes.nodes[2].start().unwrap();
+    let warnings = |nodes: &Nodes, at| nodes.docker(at, &["info", "--format", "{{.Warnings}}"]);
+    let named = format!("{} is accepted, and {} is refused", address(&nodes, 1), address(&nodes, 2));
+    for at in [0, 2] {
+        nodes.until("the clone is named", |nodes| Ok(warnings(nodes, at)?.contains(&named))).unwrap();
+    }
+    assert_eq!(nodes.docker(2, &["ps", "-q"]).unwrap(), "");
+    nodes.docker(2, &["swarm", "leave"]).unwrap();
+    nodes.until("the warning ends", |nodes| Ok(!warnings(nodes, 0)?.contains(&named))).unwrap();
+    assert_eq!(nodes.running(0, "web").unwrap(), tasks);
+}
+
 /// A node that names an address of another joins nothing, and nothing of it stays in the list.
 #[track_caller]
 fn check_join_elsewhere(nodes: &Nodes, token: &str, manager: &str) {

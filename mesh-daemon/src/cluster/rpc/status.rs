@@ -93,11 +93,18 @@ const UNKNOWN_CA: [&str; 4] = [
 
 /// Suffix of the error that a manager returns to a removed node. Nodes match on it.
 pub const REMOVED: &str = "was removed from the swarm";
+/// Precedes the reason why a node may not have its addresses. Nodes match on it.
+pub const REFUSED: &str = "the node is refused: ";
 
 impl RpcError {
     /// Whether the manager reports that this node was removed from the swarm.
     pub fn is_node_removed(&self) -> bool {
         self.code == Code::PermissionDenied && self.text.ends_with(REMOVED)
+    }
+
+    /// Why the leader refuses a session: the node's addresses belong to another, or another host is this node.
+    pub fn refusal(&self) -> Option<&str> {
+        if self.code == Code::AlreadyExists { Some(&self.text) } else { self.text.strip_prefix(REFUSED) }
     }
 
     /// Whether this node and the manager share no root. All members renew before an old root is dropped, so a node that

@@ -9,6 +9,7 @@
 mod assignments;
 mod chunks;
 mod claims;
+mod duplicates;
 mod feed;
 mod host_names;
 mod liveness;
@@ -83,6 +84,8 @@ struct SessionState {
     connected: bool,
     /// The address that it comes from.
     source: Option<IpAddr>,
+    /// The run of the daemon that has it.
+    boot_id: u64,
     last_seen: Instant,
     applied: u64,
     invite: mpsc::Sender<ManagerMessage>,
@@ -124,6 +127,8 @@ struct Sessions {
     unreached_at: Option<Instant>,
     /// Rate limit: the earliest time for each node's next description write.
     describes_at: HashMap<NodeId, Instant>,
+    /// When a second host last tried to be each node.
+    duplicated_at: HashMap<NodeId, Instant>,
 }
 
 impl Sessions {
@@ -132,6 +137,7 @@ impl Sessions {
             self.known.retain(|node, _| view.nodes().get(*node).is_some());
             self.of.retain(|node, live| live.connected || self.known.contains_key(node));
             self.describes_at.retain(|node, _| self.known.contains_key(node));
+            self.duplicated_at.retain(|node, _| self.known.contains_key(node));
         }
         for node in view.nodes().iter() {
             self.known.entry(node.id).or_insert_with(Instant::now);
@@ -309,11 +315,12 @@ impl rpc::Dispatcher for Dispatcher {
             return Err(RpcError::new(Code::InvalidArgument, "the first message of a session must be Hello"));
         };
         let announcement = status_updates::description(&hello.description)?;
-        let format = announcement.description.format;
+        let (format, boot_id) = (announcement.description.format, announcement.boot_id);
         if inner.leader_node() == Some(from.node) {
             // A leader deposed during a partition must refuse its own agent, which then finds the new leader.
             inner.store.fresh_view().await.map_err(|_| inner.not_leading())?;
         }
+        inner.refuse_duplicate(from.node, &announcement, hello.source).await?;
         inner.announce(from.node, announcement, hello.source).await?;
         inner.assignment_set().start_term(term);
         let (invite, invitations) = mpsc::channel(MAX_INVITATIONS);
@@ -326,6 +333,7 @@ impl rpc::Dispatcher for Dispatcher {
                 number,
                 connected: true,
                 source: hello.source,
+                boot_id,
                 last_seen: Instant::now(),
                 applied: 0,
                 invite,
@@ -535,6 +543,7 @@ impl Inner {
                 evaluate(node, heartbeats)
             };
             let verdict = verdict.filter(|(state, _)| *state != NodeState::Down || !leads);
+            let verdict = verdict.or_else(|| sessions.has_lost_duplicate(node).then_some((node.status.state, "")));
             verdict.map(|(state, message)| (node.id, state, message))
         });
         verdict.collect()

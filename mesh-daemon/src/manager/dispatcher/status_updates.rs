@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::claims::{self, Claim, Grant, LiveSession};
 use super::liveness::RECENT_HEARTBEAT;
 use super::{Inner, MAX_STATUSES, session};
-use crate::cluster::rpc::{Code, RpcError};
+use crate::cluster::rpc::{Code, REFUSED, RpcError};
 use crate::model::assignment::{Announcement, Report};
 use crate::model::id::{NodeId, TaskId};
 use crate::model::node::{Node, NodeState};
@@ -85,7 +85,7 @@ impl Inner {
         outcome(&verdict)
     }
 
-    fn registered(&self, node: NodeId) -> Result<Arc<Node>, RpcError> {
+    pub(super) fn registered(&self, node: NodeId) -> Result<Arc<Node>, RpcError> {
         let unknown = || format!("node {node} is not known to this manager, or not yet");
         self.store.view().nodes().get(node).cloned().ok_or_else(|| RpcError::new(Code::Unavailable, unknown()))
     }
@@ -156,7 +156,7 @@ fn message(verdict: &Verdict) -> String {
     match verdict.as_ref().map(|grant| grant.ignored.first()) {
         Ok(None) => String::new(),
         Ok(Some((ip, holder))) => format!("its address {ip} is ignored: it belongs to node {holder}"),
-        Err(why) => format!("the node is refused: {why}"),
+        Err(why) => format!("{REFUSED}{why}"),
     }
 }
 

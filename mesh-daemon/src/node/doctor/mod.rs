@@ -111,7 +111,7 @@ pub(super) async fn check_local(pins: Pins, folder: PathBuf) -> Vec<Finding> {
     })
 }
 
-/// Reports failed daemon components and omissions from the data path.
+/// Reports failed daemon components, a refused session, and omissions from the data path.
 pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) -> Vec<Finding> {
     let broken = supervisor.broken().into_iter().map(|(part, cause)| {
         let fix = "the component restarts automatically; if this persists, see the daemon's log";
@@ -130,7 +130,10 @@ pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) ->
     let fix = "the daemon retries twice a second; until it succeeds, this node gets no new tasks that use a network";
     let failure = snapshot.datapath_failure().map(|why| Finding::broken("packet path", why, fix));
     let encryption = snapshot.cannot_encrypt().map(|why| encryption(&why, snapshot));
-    broken.chain(failure).chain(left_out).chain(encryption).collect()
+    let fix = "this node gets no tasks: run `docker swarm leave` here, and join again with addresses of its own";
+    let refusal =
+        snapshot.refusal().map(|why| Finding::broken("session", format!("refused by the leader: {why}"), fix));
+    broken.chain(refusal).chain(failure).chain(left_out).chain(encryption).collect()
 }
 
 /// Reports that this node cannot encrypt: a fault only if the swarm has an encrypted network.
@@ -296,7 +299,8 @@ impl Doctor {
 
     /// Warns about addresses without published ports, unless the user chose that.
     fn unserved_addresses(&self, uplink: &str) -> Option<Finding> {
-        let settings = self.remotes.settings();
+        // Until the first session the node does not know the swarm's setting.
+        let settings = Some(self.remotes.settings()).filter(|settings| settings.data_path_port.is_some())?;
         let at = self.published_at.or(settings.swarm_published_at).is_none().then_some(settings.published_at)?;
         let own = listen_addr::all_addresses().ok()?;
         let [now, all] = [at, PublishedAt::All].map(|at| listen_addr::published(&own, uplink, at));

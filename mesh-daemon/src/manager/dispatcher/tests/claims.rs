@@ -106,6 +106,30 @@ async fn an_address_of_a_live_node_is_refused_by_name() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_clone_is_refused_until_the_node_is_down() {
+    let run = |boot_id, host| Announcement { boot_id, ..at(host) };
+    let mut swarm = Swarm::new().await;
+    let _original = swarm.register(1, run(1, 1), 1).await.unwrap();
+    // A restart, and a move.
+    let _restarted = swarm.register(1, run(2, 1), 1).await.unwrap();
+    let _moved = swarm.register(1, run(2, 2), 2).await.unwrap();
+    assert!(!swarm.node(1).has_duplicate());
+    for (clone, source) in [(run(3, 3), 3), (run(3, 3), 2), (run(3, 2), ELSEWHERE)] {
+        let refusal = swarm.refusal(1, clone, source).await;
+        assert!(refusal.contains("192.0.2.2 is accepted"), "{refusal}");
+    }
+    let problems: Vec<_> = swarm.node(1).observed_problems(jiff::Timestamp::UNIX_EPOCH, Duration::ZERO).collect();
+    assert!(problems[0].message.contains("192.0.2.3 is refused") && swarm.members_at(2) == [1], "{problems:?}");
+    // It does not win the race to a new leader.
+    swarm.change_leader();
+    let waiting = Announcement { is_duplicate: true, ..run(3, 3) };
+    swarm.refusal(1, waiting.clone(), 3).await;
+    swarm.mark_down(1).await;
+    let _successor = swarm.register(1, waiting, 3).await.unwrap();
+    assert_eq!((swarm.members_at(3), swarm.node(1).has_duplicate()), (vec![1], false));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_change_of_leader_frees_no_address() {
     let mut swarm = Swarm::new().await;
     drop(swarm.register(1, at(1), ELSEWHERE).await.unwrap());
