@@ -21,6 +21,8 @@ pub const ROUTES: u32 = 2 * NEIGHBOURS;
 pub const COUNTED: u32 = 64;
 /// VIPs, and published ports times the addresses they are published on.
 pub const SERVICES: u32 = 131_072;
+/// Former target ports during updates: one per port, and one per port and link of an outdated local task. Further tasks get the new target.
+pub const TARGET_PORTS: u32 = 65_536;
 /// Prefixes of all ACLs. Above it the desired state is refused.
 pub const GUESTS: u32 = 65_536;
 /// Slots of all Maglev tables together, 8 bytes each.

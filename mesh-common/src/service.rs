@@ -47,6 +47,16 @@ shared! {
         pub acl: u16,
     }
 
+    /// Key of `TARGET_PORTS`, whose value is a target port in packet order: see [`service_flag::FORMER_TARGET`].
+    pub struct TargetKey {
+        /// A local task that has another target port than its service; zero for the service's previous target port.
+        pub mac: Mac,
+        /// The published port, in packet order.
+        pub port: [u8; 2],
+        /// The protocol.
+        pub proto: u32,
+    }
+
     /// Key of `GUESTS` (`struct bpf_lpm_trie_key`), whose value is 1 to allow a source and 0 to deny it. The longest
     /// prefix wins, and each ACL has a default entry.
     pub struct AclKey {
@@ -119,6 +129,8 @@ pub mod service_flag {
     /// Strong host model: packets must arrive on the interface that has their destination address (RFC 1122 section
     /// 3.3.4.2).
     pub const STRONG_HOST: u16 = 16;
+    /// An update has changed the target port, and tasks from before it keep theirs: see [`super::TargetKey`].
+    pub const FORMER_TARGET: u16 = 32;
     /// A published port whose packets cross between nodes only in ESP.
     pub const ENCRYPTED: u16 = 0x100;
     /// The algorithms for which the ingress node stores its selection.
@@ -205,6 +217,14 @@ impl ServiceKey {
     pub const fn forwarded(ingress_vni: u32, orig_dst: &Addr, proto: u8, port: [u8; 2]) -> Self {
         let addr = if orig_dst.is_v4() { Addr::v4([0; 4]) } else { Addr::ZERO };
         Self { addr, vni: ingress_vni, port, proto, pad: 0 }
+    }
+}
+
+impl TargetKey {
+    /// The key of a published port for a task.
+    #[inline(always)]
+    pub const fn new(mac: Mac, proto: u8, port: [u8; 2]) -> Self {
+        Self { mac, port, proto: proto as u32 }
     }
 }
 

@@ -48,6 +48,12 @@ pub(crate) struct PacketContext {
 }
 
 impl PacketContext {
+    /// This CPU's context, for a global function, which cannot take it as an argument.
+    #[inline(always)]
+    pub(crate) fn current() -> Option<&'static Self> {
+        PACKET_CTX.get(0)
+    }
+
     /// This CPU's context, for a new packet.
     #[inline(always)]
     pub(crate) fn get() -> Option<&'static mut Self> {
@@ -99,6 +105,15 @@ impl Frontend {
         node | ((u32::from(self.service.flags) & FLAG) * (vxlan::ENCRYPT / FLAG))
     }
 
+    /// The target port that a task keeps from before an update, in packet order; 0 if it has that of the service.
+    #[inline(always)]
+    pub(crate) fn former_target(&self, headers: &Headers, task: &Mac) -> u16 {
+        if !self.has(service_flag::FORMER_TARGET) {
+            return 0;
+        }
+        maps::former_target(task, headers.ip.proto, headers.transport.ports.dst)
+    }
+
     /// Whether `backend` is its own client (RFC 4787 section 6). An external client may have a task's address by chance.
     #[inline(always)]
     pub(crate) fn is_hairpin(&self, headers: &Headers, backend: &Addr) -> bool {
@@ -116,4 +131,6 @@ pub(crate) struct Task {
     /// Index into `BACKENDS`.
     pub(crate) backend: u32,
     pub(crate) stats_id: u16,
+    /// The port that the packet gets; set by `lb`.
+    pub(crate) port: [u8; 2],
 }

@@ -136,7 +136,7 @@ fn lookup_task<P: Packet>(ctx: &mut PacketContext) -> Result<(), DropReason> {
     let endpoint = ctx.lookups.endpoint(ctx.headers.vni, mac);
     let endpoint = endpoint.filter(|endpoint| endpoint.node == Endpoint::LOCAL).ok_or(DropReason::UnknownEndpoint)?;
     let addr = endpoint.addr_of_family(&ctx.headers.ip.dst);
-    ctx.task = Task { ifindex: endpoint.ifindex, mac, addr, backend: endpoint.backend, stats_id: 0 };
+    ctx.task = Task { ifindex: endpoint.ifindex, mac, addr, backend: endpoint.backend, stats_id: 0, port: [0; 2] };
     ctx.decision.count_arrival(if P::IS_XDP { Counter::DecapXdp } else { Counter::DecapTc });
     ctx.decision.send(output::REDIRECT, endpoint.ifindex);
     Ok(())

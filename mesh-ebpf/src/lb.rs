@@ -3,7 +3,7 @@
 //! A packet to a remote backend travels in VXLAN with its original destination; the inner destination MAC names the task. Only the
 //! backend's node translates it.
 
-use mesh_common::addr::Addr;
+use mesh_common::addr::{Addr, Mac};
 use mesh_common::cache::Dependency;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
@@ -133,10 +133,25 @@ fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selection {
         return selection;
     }
     selection = persistence::select(headers, frontend, selection.backend());
+    if selection.is(Basis::Slot) && frontend.has(service_flag::FORMER_TARGET) {
+        let backend = backend_by_former_target();
+        if backend != 0 {
+            return Selection::new(backend, Basis::Recorded);
+        }
+    }
     if is_per_flow || !selection.is(Basis::Slot) {
         return selection;
     }
     backend_selector::select(headers, frontend, selection.backend(), Scope::Flow)
+}
+
+/// The backend of a connection that was recorded before its target port changed; 0 if there is none.
+#[inline(never)]
+#[unsafe(no_mangle)]
+#[expect(unsafe_code, reason = "a global function, which the verifier checks once and not at each call")]
+extern "C" fn backend_by_former_target() -> u32 {
+    let Some(PacketContext { headers, frontend, .. }) = PacketContext::current() else { return 0 };
+    persistence::recorded_backend(headers, frontend, frontend.former_target(headers, &Mac::ZERO).to_ne_bytes())
 }
 
 /// A connection that the slot's current backend does not know may belong to the previous one.
@@ -147,6 +162,11 @@ pub(crate) fn try_previous_backend<P: Packet>(packet: &P, ctx: &mut PacketContex
     let slot = slot(ctx, slots).ok_or(DropReason::NoBackend)?;
     // Only the current backend passes a packet on, so there is no loop.
     if slot.current != ctx.task.backend || slot.previous == 0 {
+        return Err(DropReason::UnknownFlow);
+    }
+    // The ingress node has looked for the connection itself, and its rejection could not return through this node.
+    let previous_node = maps::backend(slot.previous).map_or(Endpoint::LOCAL, |backend| backend.node);
+    if previous_node != Endpoint::LOCAL && ctx.lookups.vtep(ctx.headers.ip.dst) == Some(previous_node) {
         return Err(DropReason::UnknownFlow);
     }
     maps::count(Counter::HandedOn);
@@ -165,6 +185,7 @@ fn send_to<P: Packet>(packet: &P, ctx: &mut PacketContext, selection: Selection)
             addr: backend.addr_of_family(&ctx.headers.ip.dst),
             backend: selection.backend(),
             stats_id: backend.stats_id,
+            port: [0; 2],
         };
         return deliver(ctx, selection);
     }
@@ -186,6 +207,10 @@ fn deliver(ctx: &mut PacketContext, selection: Selection) -> Result<(), DropReas
     if task.addr == Addr::ZERO {
         return Err(DropReason::NoBackend);
     }
+    task.port = match frontend.former_target(headers, &task.mac) {
+        0 => frontend.service.port_for(headers.transport.ports.dst),
+        former => former.to_ne_bytes(),
+    };
     if !selection.is(Basis::Tracked) {
         ctx.next = Next::Track;
         return Ok(());

@@ -121,7 +121,7 @@ pub(crate) fn deliver(
         }
         decision.translate_peer_addr(headers.ip.dst);
     }
-    decision.translate(op::DNAT, task.addr, frontend.service.port_for(headers.transport.ports.dst));
+    decision.translate(op::DNAT, task.addr, task.port);
     decision.route_to_task(task.ifindex, task.mac);
     decision.count_departure(Counter::Local);
     decision.depends_on(frontend.dependency, Dependency::task(task.mac));
@@ -140,7 +140,7 @@ fn key(headers: &Headers, frontend: &Frontend, task: &Task) -> FlowKey {
         client: if frontend.is_hairpin(headers, &task.addr) { ip.dst } else { ip.src },
         ifindex: task.ifindex,
         client_port: ports.src,
-        backend_port: frontend.service.port_for(ports.dst),
+        backend_port: task.port,
         proto: ip.proto,
     }
 }

@@ -19,7 +19,9 @@ use mesh_common::flow::FlowSet;
 use mesh_common::limits;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey, network_flag};
 use mesh_common::route::{Prefix, Route};
-use mesh_common::service::{AclAddr, AclKey, Backend, MIN_SLOT_RANGE, SchedulerState, Service, ServiceKey, Slot};
+use mesh_common::service::{
+    AclAddr, AclKey, Backend, MIN_SLOT_RANGE, SchedulerState, Service, ServiceKey, Slot, TargetKey,
+};
 use mesh_common::stats::{StatsLabel, TrafficStats};
 
 /// The elements of an array start on a page only if it can be mapped. Otherwise a 64-byte element straddles two cache lines.
@@ -50,6 +52,8 @@ static NEIGHBOURS: HashMap<NeighbourKey, Neighbour, { limits::NEIGHBOURS as usiz
 static LINKS: HashMap<u32, Link, { limits::LINKS as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
 static SERVICES: HashMap<ServiceKey, Service, { limits::SERVICES as usize }, NO_PREALLOC> = HashMap::new();
+#[btf_map]
+static TARGET_PORTS: HashMap<TargetKey, u16, { limits::TARGET_PORTS as usize }, NO_PREALLOC> = HashMap::new();
 #[btf_map]
 static GUESTS: LpmTrie<AclAddr, u32, { limits::GUESTS as usize }> = LpmTrie::new();
 #[btf_map]
@@ -160,6 +164,13 @@ pub(crate) fn service(key: &ServiceKey) -> Option<&'static Service> {
         let key = &*(&raw const words).cast::<ServiceKey>();
         SERVICES.get(key)
     }
+}
+
+/// The target port from before an update, in packet order; 0 if there is none.
+#[inline(never)]
+pub(crate) fn former_target(mac: &Mac, proto: u8, port: [u8; 2]) -> u16 {
+    // SAFETY: as in `vtep`.
+    unsafe { TARGET_PORTS.get(TargetKey::new(*mac, proto, port)) }.copied().unwrap_or(0)
 }
 
 /// Whether an ACL allows the address.

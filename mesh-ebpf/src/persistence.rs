@@ -73,10 +73,22 @@ pub(crate) fn record_translated(headers: &Headers, frontend: &Frontend, backend:
     }
 }
 
+/// The backend of a connection that was recorded under this target port; 0 if there is none.
+#[inline(always)]
+pub(crate) fn recorded_backend(headers: &Headers, frontend: &Frontend, backend_port: [u8; 2]) -> u32 {
+    let Some(mut set) = FlowSetRef::of(key_to(headers, backend_port).connection_hash()) else { return 0 };
+    let way = set.find(&ByOrigDst { headers, backend_port, ingress: frontend.ingress });
+    set.read(way).map_or(0, |flow| flow.backend)
+}
+
 #[inline(always)]
 fn key(headers: &Headers, frontend: &Frontend) -> FlowKey {
+    key_to(headers, frontend.service.port_for(headers.transport.ports.dst))
+}
+
+#[inline(always)]
+fn key_to(headers: &Headers, backend_port: [u8; 2]) -> FlowKey {
     let (ip, ports) = (&headers.ip, &headers.transport.ports);
-    let backend_port = frontend.service.port_for(ports.dst);
     FlowKey::service_entry(ip.src, ports.src, &ip.dst, [ports.dst, backend_port], proto::TCP, headers.vni)
 }
 
@@ -106,9 +118,11 @@ fn insert(headers: &Headers, frontend: &Frontend, backend: u32, set: FlowSetRef,
     );
 }
 
-/// Whether the backend is remote, or will not see the client's own address.
+/// Whether the backend is remote, or its flow will have another client address or target port than [`locate`] looks for.
 #[inline(always)]
 fn needs_service_entry(headers: &Headers, frontend: &Frontend, number: u32) -> bool {
     let Some(backend) = maps::backend(number) else { return false };
-    backend.node != Endpoint::LOCAL || frontend.is_hairpin(headers, &backend.addr_of_family(&headers.ip.dst))
+    backend.node != Endpoint::LOCAL
+        || frontend.is_hairpin(headers, &backend.addr_of_family(&headers.ip.dst))
+        || frontend.former_target(headers, &backend.mac) != 0
 }

@@ -26,6 +26,7 @@ mod parity;
 mod published;
 mod regressions;
 mod reject;
+mod retarget;
 mod stats;
 mod tunnel;
 mod verifier_complexity;

@@ -487,7 +487,7 @@ impl Ports {
 }
 
 /// The large maps, which [`pass_all`] shrinks.
-pub const LARGE_MAPS: [&str; 18] = [
+pub const LARGE_MAPS: [&str; 19] = [
     "NODES",
     "VTEPS",
     "NETWORKS",
@@ -505,6 +505,7 @@ pub const LARGE_MAPS: [&str; 18] = [
     "LOCALS",
     "ESP_PEERS",
     "ESP_SENDERS",
+    "TARGET_PORTS",
     "ROUTES",
 ];
 

@@ -29,6 +29,7 @@ pub(super) fn outdated(change: &Change, tables: &Tables) -> Vec<Dependency> {
             tables.backends.get(edit.key()).map(|old| Dependency::task(old.mac)).into_iter().collect()
         }
         Change::Endpoints(edit) => vec![Dependency::task(edit.key().mac)],
+        Change::TargetPorts(edit) => vec![Dependency::task(edit.key().mac)],
         Change::Slots(edit) => vec![Dependency::slots(*edit.key())],
         Change::Services(edit) => {
             let slots = tables.services.get(edit.key()).map(|old| Dependency::slots(old.ingress_slots().at));

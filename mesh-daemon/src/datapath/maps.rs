@@ -19,7 +19,9 @@ use mesh_common::flow::{Flow, FlowSet, SERVICE_ENTRY, WAYS, is_closed};
 use mesh_common::header::proto;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey};
 use mesh_common::route::{Prefix, Route};
-use mesh_common::service::{AclKey, Backend, MIN_SLOT_RANGE, SchedulerState, Service, ServiceKey, Slot, SlotRange};
+use mesh_common::service::{
+    AclKey, Backend, MIN_SLOT_RANGE, SchedulerState, Service, ServiceKey, Slot, SlotRange, TargetKey,
+};
 use mesh_common::stats::{StatsLabel, TrafficStats};
 
 use super::Pins;

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use mesh_common::addr::Mac;
 use mesh_common::header::proto;
 use serde::{Deserialize, Deserializer, de};
 
@@ -35,6 +36,9 @@ pub struct Port {
     /// none.
     #[serde(skip)]
     pub is_strong_host: bool,
+    /// Target ports from before an update: of each local task that keeps one, and, for [`Mac::ZERO`], the latest of the service.
+    #[serde(skip)]
+    pub former_targets: Vec<(Mac, u16)>,
 }
 
 /// A transport protocol.

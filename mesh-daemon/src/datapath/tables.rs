@@ -15,7 +15,7 @@ use mesh_common::endpoint::{Endpoint, EndpointKey, Link, Neighbour, NeighbourKey
 use mesh_common::esp::SenderKey;
 use mesh_common::node::{Network, Node, NodeConfig, VtepKey};
 use mesh_common::route::{Prefix, Route};
-use mesh_common::service::{AclKey, Backend, Service, ServiceKey, Slot};
+use mesh_common::service::{AclKey, Backend, Service, ServiceKey, Slot, TargetKey};
 use mesh_common::stats::StatsLabel;
 
 /// The dimensions of a map.
@@ -73,6 +73,7 @@ macro_rules! for_each_table {
             (Backends, backends, Array<u32, Backend>, "BACKENDS", mesh_common::limits::BACKENDS),
             (Slots, slots, SlotRanges<u32, Vec<Slot>>, "SLOTS", mesh_common::limits::SLOTS),
             (Acl, acl, Trie<AclKey, u32>, "GUESTS", mesh_common::limits::GUESTS),
+            (TargetPorts, target_ports, Hash<TargetKey, u16>, "TARGET_PORTS", mesh_common::limits::TARGET_PORTS),
             (Services, services, Hash<ServiceKey, Service>, "SERVICES", mesh_common::limits::SERVICES),
             (Networks, networks, Hash<u32, Network>, "NETWORKS", mesh_common::limits::NETWORKS),
             (Endpoints, endpoints, Hash<EndpointKey, Endpoint>, "ENDPOINTS", mesh_common::limits::ENDPOINTS),

@@ -220,8 +220,10 @@ impl Controllers {
             live.flat_map(|task| &task.networks).any(|attachment| attachment.network_id == network)
         };
         match allocator.allocate_service(service, has_tasks) {
-            Ok(None) => {}
-            Ok(Some(endpoint)) => pass.actions.push(Action::Endpoint { service: id, endpoint }),
+            Ok(allocated) => {
+                let next = super::former_targets::next_endpoint(view, service, allocated);
+                pass.actions.extend(next.map(|endpoint| Action::Endpoint { service: id, endpoint }));
+            }
             Err(error) => {
                 let reason = error.to_string();
                 if service.allocation_error != reason {
@@ -273,6 +275,7 @@ impl Controllers {
             return;
         }
         let mut nodes = Candidate::all(view.nodes().iter(), view.tasks().iter());
+        nodes.iter_mut().for_each(|node| node.avoid_encrypted(view.networks().iter()));
         for decision in schedule(&mut nodes, &waiting, &self.failures, now) {
             match decision {
                 Decision::Assign { task, node, resources } => {

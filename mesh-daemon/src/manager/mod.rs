@@ -18,6 +18,7 @@ pub mod allocator;
 mod controller;
 pub mod dispatcher;
 mod enforcer;
+mod former_targets;
 pub mod orchestrator;
 pub mod scheduler;
 pub mod standalone;

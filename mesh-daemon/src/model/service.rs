@@ -298,6 +298,22 @@ pub struct Endpoint {
     pub vips: Vec<Vip>,
     /// The highest replica count so far. Maglev tables never shrink, because that would remap connections.
     pub most_tasks: u64,
+    /// The target ports of tasks that an update has not replaced yet, oldest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub former_targets: Vec<FormerTarget>,
+}
+
+/// The target that an ingress port had when some tasks were last up to date.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerTarget {
+    /// The spec version of those tasks.
+    pub spec_version: Version,
+    /// The port's protocol.
+    pub protocol: Protocol,
+    /// Its published number.
+    pub published_port: u16,
+    /// The port that those tasks listen on.
+    pub target_port: u16,
 }
 
 impl Endpoint {
@@ -307,7 +323,7 @@ impl Endpoint {
         let host =
             |ports: &[Port]| ports.iter().filter(|port| port.publish_mode == PublishMode::Host).cloned().collect();
         let spec = EndpointSpec { mode: self.spec.mode, ports: host(&self.spec.ports) };
-        Self { spec, ports: host(&self.ports), vips: self.vips.clone(), most_tasks: self.most_tasks }
+        Self { spec, ports: host(&self.ports), vips: self.vips.clone(), most_tasks: self.most_tasks, ..Self::default() }
     }
 }
 

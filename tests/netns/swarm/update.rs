@@ -65,6 +65,24 @@ fn a_service_answers_while_it_cannot_have_another_network() {
     assert!(lost.is_empty(), "{lost:?} of {asked} requests");
 }
 
+#[test]
+fn an_update_that_moves_the_target_port_fails_no_request() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let create = format!("service create -d -q --name web --replicas 3 --update-order start-first -p {PORT}:{TARGET}");
+    nodes.docker(0, &[&create.split(' ').collect::<Vec<_>>()[..], &NAMED, &[IMAGE]].concat()).unwrap();
+    nodes.until("all are reached", |nodes| Ok(is_served(nodes, &[0, 1], PORT, &names(3)))).unwrap();
+    agree(&nodes, 0);
+    let entries: Vec<_> = nodes.nodes.iter().map(|node| node.host.ip4).collect();
+    let load = Load::start(&nodes.bed.clients[0].ns, &entries, PORT, 2).unwrap();
+    let update = format!("service update -d --update-monitor 200ms --publish-rm {TARGET} --publish-add {PORT}:7001");
+    nodes.docker(0, &[&update.split(' ').collect::<Vec<_>>()[..], &["--args=--port 7001", "web"]].concat()).unwrap();
+    let state = ["service", "inspect", "--format", "{{if .UpdateStatus}}{{.UpdateStatus.State}}{{end}}", "web"];
+    nodes.until("the update has ended", |nodes| Ok(nodes.docker(0, &state)? == "completed")).unwrap();
+    nodes.until("no former target is left", |nodes| Ok(nodes.nodes[1].dump("TARGET_PORTS")?.is_empty())).unwrap();
+    load.end().check(50).unwrap();
+}
+
 /// In each round, all tasks are replaced twice, by updates of both orders, and some more by scaling and draining.
 #[track_caller]
 fn check_changes(rounds: u32, requests: u64) {

@@ -2,6 +2,7 @@
 //!
 //! Pure: the same assignments and facts give the same state, and the shared parts are identical on all nodes.
 
+mod former_targets;
 mod host;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -196,6 +197,7 @@ fn services(
             balanced.ports_of =
                 ports_in.filter(|_| balanced.published).map(|network| service_name(service.id, network));
             balanced.encrypted = is_encrypted;
+            former_targets::add(&mut balanced.ports, service, assignments);
             into.push(balanced);
         }
     }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_common::addr::{Addr, Mac};
 use mesh_common::endpoint::{Endpoint, EndpointKey, Neighbour, NeighbourKey};
 use mesh_common::limits;
-use mesh_common::service::{Backend, Service, ServiceKey, Slot, SlotRange, backend_flag, service_flag};
+use mesh_common::service::{Backend, Service, ServiceKey, Slot, SlotRange, TargetKey, backend_flag, service_flag};
 
 use super::super::balancing::Balancing;
 use super::super::desired::{self, Desired, Port, ReturnPath, addr};
@@ -102,6 +102,7 @@ pub(super) fn render(
             for (key, port) in keys {
                 let target_port = port.map_or([0; 2], |port| port.target.to_be_bytes());
                 let flags = if port.is_some() { port_flags(service, desired) } else { flags(service) };
+                let flags = flags | port.map_or(0, |port| former_targets(port, tables));
                 let acl = port.map_or(0, |port| acls.number(port, tables));
                 // Only the ingress node knows the interface that a client came by.
                 let port = port.filter(|_| key.vni == 0);
@@ -168,6 +169,16 @@ fn insert_backends(members: &[Member], vni: u32, ingress: Option<u32>, tables: &
             tables.endpoints.insert(EndpointKey::new(ingress, member.backend.mac), endpoint);
         }
     }
+}
+
+/// Writes the port's former targets, and returns the flag that makes the programs look for them.
+fn former_targets(port: &Port, tables: &mut Tables) -> u16 {
+    let room = (limits::TARGET_PORTS as usize).saturating_sub(tables.target_ports.len());
+    for (mac, target) in port.former_targets.iter().take(room) {
+        let key = TargetKey::new(*mac, port.protocol.number(), port.published.to_be_bytes());
+        tables.target_ports.insert(key, target.to_be());
+    }
+    if port.former_targets.is_empty() { 0 } else { service_flag::FORMER_TARGET }
 }
 
 /// A direct reply would cross the underlay in clear, so encryption rules it out.

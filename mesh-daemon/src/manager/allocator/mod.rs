@@ -300,7 +300,7 @@ impl Allocator {
         let has: Vec<_> = vips.iter().map(|vip| (vip.network_id, vip.address)).collect();
         self.release(holder, &has);
         self.hold(holder, has);
-        Ok(Some(Endpoint { spec: service.spec.endpoint.clone(), ports, vips, most_tasks }))
+        Ok(Some(Endpoint { spec: service.spec.endpoint.clone(), ports, vips, most_tasks, ..Endpoint::default() }))
     }
 
     /// The networks in which the service needs a VIP: its own, plus ingress if it publishes ports.

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::id::ServiceId;
+use crate::model::id::{NetworkId, ServiceId};
+use crate::model::network::Network;
 use crate::model::node::Node;
+use crate::model::problem::NO_ENCRYPTION;
 use crate::model::service::{Protocol, PublishMode};
 use crate::model::state::TaskState;
 use crate::model::task::Task;
@@ -19,6 +21,8 @@ pub struct Candidate {
     pub(super) tasks: u64,
     pub(super) by_service: BTreeMap<ServiceId, u64>,
     pub(super) host_ports: BTreeSet<(Protocol, u16)>,
+    /// The encrypted networks, if the node cannot encrypt.
+    pub(super) unusable_networks: BTreeSet<NetworkId>,
 }
 
 impl Candidate {
@@ -27,7 +31,21 @@ impl Candidate {
     pub fn new(node: Arc<Node>) -> Self {
         let available =
             node.description.as_ref().map(|description| Available::new(&description.resources)).unwrap_or_default();
-        Self { node, available, tasks: 0, by_service: BTreeMap::new(), host_ports: BTreeSet::new() }
+        Self {
+            node,
+            available,
+            tasks: 0,
+            by_service: BTreeMap::new(),
+            host_ports: BTreeSet::new(),
+            unusable_networks: BTreeSet::new(),
+        }
+    }
+
+    /// Keeps tasks of encrypted networks off the node if it reports that it cannot encrypt.
+    pub fn avoid_encrypted<'a>(&mut self, networks: impl Iterator<Item = &'a Arc<Network>>) {
+        if self.node.reported_problems().any(|problem| problem.kind == NO_ENCRYPTION) {
+            self.unusable_networks = networks.filter(|it| it.spec.is_encrypted()).map(|it| it.id).collect();
+        }
     }
 
     /// One candidate per node, in order, with the assigned ones among `tasks` counted.

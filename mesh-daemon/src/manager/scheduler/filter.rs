@@ -17,6 +17,8 @@ pub(super) enum Filter {
     Ready,
     /// Its data path works, or the task needs none.
     Datapath,
+    /// It can encrypt, or the task is in no encrypted network.
+    Encryption,
     /// The node has the resources that the task reserves.
     Resources,
     /// The node meets the constraints.
@@ -30,9 +32,10 @@ pub(super) enum Filter {
 }
 
 impl Filter {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Ready,
         Self::Datapath,
+        Self::Encryption,
         Self::Resources,
         Self::Constraints,
         Self::Platform,
@@ -50,6 +53,7 @@ impl Filter {
             Self::Ready if nodes == 1 => "1 node not available for new tasks".to_owned(),
             Self::Ready => format!("{nodes} nodes not available for new tasks"),
             Self::Datapath => on_nodes("data path not working"),
+            Self::Encryption => on_nodes("encrypted networks not supported"),
             Self::Resources => on_nodes("insufficient resources"),
             Self::Constraints => on_nodes("scheduling constraints not satisfied"),
             Self::Platform => on_nodes("unsupported platform"),
@@ -86,6 +90,7 @@ impl<'a> Filters<'a> {
                 node.node.reported_problems().any(|problem| problem.kind == DATAPATH)
                     && self.task.networks.iter().any(|network| network.network_id != HOST_ID)
             }
+            Filter::Encryption => self.task.networks.iter().any(|it| node.unusable_networks.contains(&it.network_id)),
             Filter::Resources => !node.available.has(&self.task.spec.resources.reservations),
             Filter::Constraints => match &self.constraints {
                 Some(constraints) => constraints.iter().any(|constraint| !constraint.matches(&node.node)),

@@ -2,6 +2,7 @@
 
 mod history;
 mod leadership;
+mod networking;
 mod properties;
 mod rebalance;
 mod services;
