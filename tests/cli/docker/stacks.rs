@@ -102,6 +102,24 @@ fn meshctl_makes_of_a_file_what_docker_makes() {
 }
 
 #[test]
+fn services_of_a_stack_swap_their_ports() {
+    require_docker();
+    let folder = tempfile::tempdir().unwrap();
+    let served = swarm(folder.path());
+    let meshctl = harness::program("meshctl").unwrap();
+    let say = |line: &str, stdin: &str| must(&run(&meshctl, &served, folder.path(), &words(line), Some(stdin)), line);
+    for (a, b) in [(9001, 9002), (9002, 9001), (9001, 9003)] {
+        let file = format!("services: {{a: {{image: web, ports: ['{a}:80']}}, b: {{image: web, ports: ['{b}:80']}}}}");
+        say("stack deploy --resolve-image=never -c - s", &file);
+        for (service, port) in [("s_a", a), ("s_b", b)] {
+            let shown: serde_json::Value =
+                serde_json::from_str(&say(&format!("service inspect {service}"), "")).unwrap();
+            assert_eq!(shown[0]["Spec"]["EndpointSpec"]["Ports"][0]["PublishedPort"], port, "{service}");
+        }
+    }
+}
+
+#[test]
 fn a_service_that_left_the_file_goes_with_prune_only() {
     require_docker();
     let folder = tempfile::tempdir().unwrap();

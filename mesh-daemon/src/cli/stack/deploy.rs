@@ -50,7 +50,8 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     let keep: BTreeSet<_> = desired.services.keys().chain(&stack.inactive).map(|key| name.of(key)).collect();
     let (pruned, existing): (Vec<_>, Vec<_>) =
         existing.into_iter().partition(|service| args.prune && !keep.contains(&service.spec.name));
-    let existing: BTreeMap<_, _> = existing.into_iter().map(|service| (service.spec.name.clone(), service)).collect();
+    let mut existing: BTreeMap<_, _> =
+        existing.into_iter().map(|service| (service.spec.name.clone(), service)).collect();
 
     let (mut references, diagnostics) = (References::default(), &stack.diagnostics);
     references.find_networks(client, &desired, &query, diagnostics)?;
@@ -68,6 +69,7 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     }
     references.create(client, &desired)?;
     specs.iter_mut().try_for_each(|spec| references.resolve(spec))?;
+    port_conflicts::release(client, &specs, &mut existing)?;
     let is_ordered = stack.dependencies.values().flatten().any(|dependency| dependency.is_awaited);
     let planner =
         Planner { client, options: &args.registry, existing: &existing, digests: Digests::default(), is_ordered };

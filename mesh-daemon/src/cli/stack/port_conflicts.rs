@@ -1,11 +1,17 @@
-//! Detects conflicts of published ports before any object of a stack is created.
+//! Detects conflicts of published ports before any object of a stack is created, and frees the ports that move between its services.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result, ensure};
 
 use super::super::client::Client;
+use super::super::columns::line;
 use crate::api::types::{PortConfig, Service, ServiceSpec};
+
+/// Time for the leader to release ports, and the interval between looks.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Describes the first port that is in use. Ignores `leaving`, the services that are pruned first.
 pub(super) fn find(client: &Client, wanted: &[ServiceSpec], leaving: &[Service]) -> Result<Option<String>> {
@@ -15,6 +21,39 @@ pub(super) fn find(client: &Client, wanted: &[ServiceSpec], leaving: &[Service])
     let mut others: Vec<Service> = client.get("/services")?;
     others.retain(|other| !leaving.iter().any(|service| service.id == other.id));
     Ok(conflict(wanted, &others))
+}
+
+/// Unpublishes the ports of a deployed service that the file gives to another one. The API refuses a port that is in use, and no
+/// order of updates could swap two ports. Ingress ports change without a restart.
+pub(super) fn release(client: &Client, wanted: &[ServiceSpec], existing: &mut BTreeMap<String, Service>) -> Result<()> {
+    let mut takers: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (service, port) in wanted.iter().flat_map(|service| published(service).map(move |port| (service, port))) {
+        takers.entry((protocol(port), port.published_port)).or_default().push((&service.name, &port.publish_mode));
+    }
+    for (name, service) in existing.iter_mut().filter(|(name, _)| wanted.iter().any(|spec| spec.name == **name)) {
+        let moves = |port: &PortConfig| {
+            let mut takers = takers.get(&(protocol(port), port.published_port)).into_iter().flatten();
+            takers.any(|(taker, mode)| *taker != name && (*mode != "host" || port.publish_mode != "host"))
+        };
+        if !published(&service.spec).any(moves) {
+            continue;
+        }
+        line(format!("Releasing ports of service {name}"))?;
+        let (mut spec, path) = (service.spec.clone(), format!("/services/{}", service.id));
+        spec.endpoint_spec.iter_mut().for_each(|endpoint| endpoint.ports.retain(|port| !moves(port)));
+        let updated = client.post_empty(&format!("{path}/update?version={}", service.version.index), &spec);
+        updated.with_context(|| format!("failed to update service {name}"))?;
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        loop {
+            *service = client.get(&path)?;
+            if !service.endpoint.ports.iter().any(moves) {
+                break;
+            }
+            ensure!(Instant::now() < deadline, "service {name} has not released its ports");
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+    Ok(())
 }
 
 fn published(service: &ServiceSpec) -> impl Iterator<Item = &PortConfig> {
