@@ -65,6 +65,16 @@ pub(super) fn remove(folder: &Path, cluster: ClusterId) -> io::Result<()> {
     }
 }
 
+/// Removes a swarm's unencrypted backups, before its keys are locked.
+pub(super) fn remove_unencrypted(folder: &Path, cluster: ClusterId) {
+    match remove_open(&folder.join(cluster.to_string())) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            tracing::warn!(%error, "failed to remove unencrypted backups");
+        }
+        _ => {}
+    }
+}
+
 /// Identifies the running binary, to detect an upgrade.
 fn program() -> String {
     use std::os::unix::fs::MetadataExt as _;

@@ -113,10 +113,11 @@ impl Manager {
             supervisor: parts.supervisor.clone(),
         };
         tasks.spawn(leader.run());
-        let locking = store.clone();
+        let (locking, backups) = (store.clone(), paths.backups());
         tasks.spawn(async move {
             // Supervised so that the user sees a failure: the previous key is still needed then.
-            let begin = || follow_autolock(locking.clone(), Arc::clone(&parts.key_store), file.clone());
+            let begin =
+                || follow_autolock(locking.clone(), Arc::clone(&parts.key_store), file.clone(), backups.clone());
             parts
                 .supervisor
                 .supervise("the unlock key rotation (keep the previous key)", &CancellationToken::new(), begin)
@@ -249,7 +250,12 @@ impl Leader {
 const AUTOLOCK_RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Applies the cluster's autolock setting to the local keys whenever it changes.
-async fn follow_autolock(store: Store, key_store: Arc<KeyStore>, disk: Storage) -> Result<(), NodeError> {
+async fn follow_autolock(
+    store: Store,
+    key_store: Arc<KeyStore>,
+    disk: Storage,
+    backups: std::path::PathBuf,
+) -> Result<(), NodeError> {
     let (mut view, mut watch) = store.watch();
     let mut locked = None;
     loop {
@@ -266,6 +272,11 @@ async fn follow_autolock(store: Store, key_store: Arc<KeyStore>, disk: Storage) 
         if let Some(cluster) = view.cluster().filter(|_| differs(&view)) {
             let wanted = cluster.unlock_key.clone();
             let key = <[u8; 32]>::try_from(wanted.0.as_slice()).ok().map(UnlockKey::from_bytes);
+            if key.is_some() {
+                let (folder, id) = (backups.clone(), cluster.id);
+                let removes = tokio::task::spawn_blocking(move || backups::remove_unencrypted(&folder, id));
+                removes.await.map_err(|_| NodeError::Stopping)?;
+            }
             lock(&key_store, &disk, key).await?;
             locked = Some(wanted);
         }

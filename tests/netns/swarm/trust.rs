@@ -244,3 +244,20 @@ fn a_locked_manager_waits_for_its_key_and_workers_do_not_notice() {
     nodes.nodes[0].start().unwrap();
     nodes.until_running(0, "web", 2).unwrap();
 }
+
+#[test]
+fn a_manager_that_locks_its_keys_has_no_unencrypted_backup() {
+    let _turn = turn();
+    let nodes = super::swarm(1, 1);
+    let state = nodes.nodes[0].state_dir();
+    let has_plain_backup = || {
+        let folder = state.with_file_name("backups").display().to_string();
+        let search = nodes.nodes[0].ns().command(["grep", "-rq", "^mesh backup 1 plain", &folder]);
+        search.attempt().unwrap().status.success()
+    };
+    nodes.until("there is a backup", |_| Ok(has_plain_backup())).unwrap();
+    nodes.docker(0, &["swarm", "update", "--autolock=true"]).unwrap();
+    let is_locked = |_: &Nodes| Ok(!std::fs::read_to_string(state.join("node.pem"))?.contains("PRIVATE KEY"));
+    nodes.until("the keys are locked", is_locked).unwrap();
+    assert!(!has_plain_backup());
+}
