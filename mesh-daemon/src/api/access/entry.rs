@@ -44,6 +44,7 @@ const FIELDS: &[&str] = &[
     "Action",
     "Subnets",
     "AllNodes",
+    "CAConfig.ForceRotate",
 ];
 
 /// An entry that is written when it is dropped, so that a cancelled request leaves one too.
@@ -87,6 +88,8 @@ impl<'a> PendingEntry<'a> {
             let name = path.rsplit('.').next().unwrap_or(path);
             self.entry.details.insert(name.to_ascii_lowercase(), text);
         }
+        let grants = grants(&self.entry.action, &body);
+        self.entry.details.extend(grants.map(|(name, text)| (name.to_owned(), cut(&text))));
     }
 
     /// Adds the id from the response to a creation.
@@ -123,6 +126,24 @@ impl Drop for PendingEntry<'_> {
     }
 }
 
+/// The parts of a spec that decide who can read secrets. Labels of other objects than nodes may hold credentials.
+fn grants(action: &str, body: &Value) -> impl Iterator<Item = (&'static str, String)> + use<> {
+    let at = |path: &str| path.split('.').try_fold(body, member);
+    let autolock = at("EncryptionConfig.AutoLockManagers").and_then(Value::as_bool).unwrap_or(false);
+    let has_root = at("CAConfig.SigningCACert").and_then(Value::as_str).is_some_and(|pem| !pem.is_empty());
+    let secrets = at("TaskTemplate.ContainerSpec.Secrets").and_then(Value::as_array).into_iter().flatten();
+    let secrets: Vec<_> = secrets.filter_map(|secret| member(secret, "SecretName")?.as_str()).collect();
+    let labels = at("Labels").and_then(Value::as_object).filter(|_| action == "node.update").into_iter().flatten();
+    let labels: Vec<_> = labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
+    let all = [
+        (action == "swarm.update").then(|| ("autolock", autolock.to_string())),
+        has_root.then(|| ("signingcacert", "given".to_owned())),
+        Some(("secrets", secrets.join(","))),
+        Some(("labels", labels.join(","))),
+    ];
+    all.into_iter().flatten().filter(|(_, text)| !text.is_empty())
+}
+
 fn node(api: &Shared) -> String {
     api.cluster.local().node_id.map(|id| id.to_string()).unwrap_or_default()
 }
@@ -135,4 +156,21 @@ fn member<'a>(value: &'a Value, name: &str) -> Option<&'a Value> {
 /// Bounds a client's text, and removes what could control the terminal of the log's reader.
 pub(super) fn cut(text: &str) -> String {
     text[..text.floor_char_boundary(MAX_TEXT_BYTES)].replace(char::is_control, "?")
+}
+
+#[test]
+fn an_entry_names_what_decides_about_secrets() {
+    use serde_json::json;
+    let secrets = json!({"ContainerSpec": {"Secrets": [{"SecretName": "a"}, {"secretname": "b"}]}});
+    let root = json!({"SigningCACert": "PEM", "SigningCAKey": "KEY"});
+    for (action, body, expected) in [
+        ("swarm.update", json!({}), "autolock=false"),
+        ("swarm.update", json!({"EncryptionConfig": {"AutoLockManagers": true}}), "autolock=true"),
+        ("swarm.update", json!({"CAConfig": root}), "autolock=false signingcacert=given"),
+        ("node.update", json!({"Labels": {"zone": "dmz"}}), "labels=zone=dmz"),
+        ("service.update", json!({"Labels": {"basicauth": "x"}, "TaskTemplate": secrets}), "secrets=a,b"),
+    ] {
+        let shown: Vec<_> = grants(action, &body).map(|(name, text)| format!("{name}={text}")).collect();
+        assert_eq!(shown.join(" "), expected);
+    }
 }

@@ -46,7 +46,7 @@ const ROUTES: &[(&str, &str, Rule)] = &[
     ("POST /swarm/init", "swarm.init", Audited),
     ("POST /swarm/join", "swarm.join", Audited),
     ("POST /swarm/leave", "swarm.leave", Audited),
-    ("POST /swarm/update", "swarm.update", Audited),
+    ("POST /swarm/update", "swarm.update", AuditedWithBody),
     ("POST /swarm/unlock", "swarm.unlock", Audited),
     ("POST /swarm/restore", "swarm.restore", Audited),
     ("GET /nodes", "node.list", Open),
