@@ -140,7 +140,7 @@ pub struct Announcement {
     pub public_key: Option<Payload>,
     /// Differs between runs of its daemon, and so between a node and a clone of it. 0 from older nodes.
     pub boot_id: u64,
-    /// Whether another host has had the node's session for a while. This one then waits until the node is down.
+    /// Whether another host has had the node's session for a while. This one then stays refused, and tries only to keep the warning up.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_duplicate: bool,
 }

@@ -1,6 +1,7 @@
 //! Refuses a second host with a node's identity, such as a VM made from its snapshot. Both would run the node's tasks.
 //!
-//! The host that has the session keeps it. The other gets neither tasks nor gossip keys until the node is down.
+//! The host that has the session keeps it. The other gets neither tasks nor gossip keys until its daemon restarts, even if the node
+//! goes down: it would otherwise displace the original during a reboot or a short outage.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -32,10 +33,12 @@ impl Inner {
             return Ok(());
         }
         let (holder, other) = (&node.status.addr, source.map_or(announcement.addr.clone(), |ip| ip.to_string()));
+        let accepted = format!("{DUPLICATE_MESSAGE}: {holder} is accepted");
         let message = format!(
-            "{DUPLICATE_MESSAGE}: {holder} is accepted, and {other} is refused. Run `docker swarm leave` on the copy"
+            "{accepted}, and {other} is refused. Run `docker swarm leave` on the copy; if that is {holder}, then restart meshd on {other}"
         );
-        if node.status.state == NodeState::Ready && !node.has_duplicate() {
+        // Only one of several copies is named, or each attempt would be a write.
+        if node.status.state == NodeState::Ready && !node.status.message.starts_with(&accepted) {
             tracing::warn!(node = %id, "{message}");
             let note = |node: &mut Node| node.status.message.clone_from(&message);
             // The next attempt repeats a failed write.
@@ -53,7 +56,7 @@ impl Sessions {
         // A restarted daemon has the same addresses, and a daemon that moves has the same boot id.
         let is_duplicate = live
             .is_some_and(|live| live.boot_id != announcement.boot_id && (live.source != *source || claim.is_new()))
-            || announcement.is_duplicate && node.status.state != NodeState::Down;
+            || announcement.is_duplicate;
         if is_duplicate {
             self.duplicated_at.insert(node.id, Instant::now());
         }

@@ -106,7 +106,7 @@ async fn an_address_of_a_live_node_is_refused_by_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_clone_is_refused_until_the_node_is_down() {
+async fn a_clone_is_refused_until_it_restarts_without_its_original() {
     let run = |boot_id, host| Announcement { boot_id, ..at(host) };
     let mut swarm = Swarm::new().await;
     let _original = swarm.register(1, run(1, 1), 1).await.unwrap();
@@ -125,7 +125,8 @@ async fn a_clone_is_refused_until_the_node_is_down() {
     let waiting = Announcement { is_duplicate: true, ..run(3, 3) };
     swarm.refusal(1, waiting.clone(), 3).await;
     swarm.mark_down(1).await;
-    let _successor = swarm.register(1, waiting, 3).await.unwrap();
+    swarm.refusal(1, waiting, 3).await;
+    let _successor = swarm.register(1, run(4, 3), 3).await.unwrap();
     assert_eq!((swarm.members_at(3), swarm.node(1).has_duplicate()), (vec![1], false));
 }
 
