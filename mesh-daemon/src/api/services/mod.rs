@@ -111,7 +111,16 @@ fn warnings(api: &Shared, name: &str) -> Vec<String> {
     let is_idle = |number| ports.iter().all(|port| ![0, number].contains(&port.published_port));
     let idle = labels.filter(|label| number(label).is_some_and(is_idle));
     let idle = idle.map(|label| format!("WARNING: label {label} has no effect: it must name a published port"));
-    idle.chain(problems::shadowed([&service].into_iter(), &view)).chain(rejection::warning(&service, &view)).collect()
+    let misplaced = service.spec.task.container.labels.keys().filter(|label| label.starts_with(PORT_LABEL));
+    let misplaced = misplaced.map(|label| {
+        format!(
+            "WARNING: container label {label} has no effect: use a service label (--label, or deploy.labels in Compose)"
+        )
+    });
+    idle.chain(misplaced)
+        .chain(problems::shadowed([&service].into_iter(), &view))
+        .chain(rejection::warning(&service, &view))
+        .collect()
 }
 
 /// Checks a spec without storing it. The objects that it refers to need not exist, and other services may still hold its

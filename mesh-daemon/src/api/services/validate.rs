@@ -85,7 +85,8 @@ fn labels(labels: &Labels) -> Result<(), Error> {
 fn port_label(labels: &Labels, label: &str, value: &str) -> Result<(), String> {
     let about = label.trim_start_matches(PORT_LABEL).split_once('.');
     let (port, what) = about.and_then(|(port, what)| Some((port.parse::<u16>().ok()?, what))).unwrap_or_default();
-    if port == 0 || !["allow", "deny", "bind"].contains(&what) {
+    // Nodes look the label up by name, and would ignore another spelling of the number.
+    if port == 0 || !["allow", "deny", "bind"].contains(&what) || label != service::port_label(port, what) {
         return Err("is invalid: port labels look like mesh.port.8080.allow, .deny and .bind".to_owned());
     }
     if value.split(',').any(|part| part.trim().is_empty()) {
@@ -423,6 +424,11 @@ mod tests {
                 "mesh.port.80.bind",
                 "eth*",
                 "label mesh.port.80.bind must name addresses, subnets and interfaces, not \"eth*\"",
+            ),
+            (
+                "mesh.port.080.allow",
+                "10.0.0.0/8",
+                "label mesh.port.080.allow is invalid: port labels look like mesh.port.8080.allow, .deny and .bind",
             ),
             ("mesh.port.80.bind", "", "label mesh.port.80.bind must be a comma-separated list without empty items"),
         ] {
