@@ -183,12 +183,15 @@ fn along_flow(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReas
 /// Sends a translated packet to a client of a published port, or to the peer of an egress flow.
 #[inline(always)]
 fn to_external(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropReason> {
-    let PacketContext { flow, decision, .. } = ctx;
+    let PacketContext { headers, flow, decision, .. } = ctx;
     decision.depends_on(Dependency::NODE, Dependency::NODE);
     if flow.is(state::LOCAL_INGRESS) {
         if flow.reply_to == LOOPBACK {
             // Egress to this node may be for a published port, so it is not marked as final.
             decision.send(output::TO_HOST, if flow.is(state::EGRESS) { 0 } else { MARK });
+        } else if flow.is(state::EGRESS) {
+            decision.send(output::ROUTE, masquerade::egress_interface(&headers.ip.dst, flow));
+            decision.depends_on(Dependency::NODE, Dependency::ROUTES);
         } else {
             decision.send(output::ROUTE, flow.reply_to);
         }

@@ -24,7 +24,7 @@ use crate::{bpf, maps, sockets};
 /// Common ports tried for one packet.
 const COMMON_TRIES: usize = 32;
 /// Then the task's reserved ports are tried. If none is free the packet is rejected, and the next one tries others.
-const MAX_TRIES: usize = COMMON_TRIES + 8;
+const MAX_TRIES: usize = COMMON_TRIES + 24;
 
 /// Finds the source address and interface of a task's egress flow.
 #[inline(never)]
@@ -50,6 +50,13 @@ pub(crate) fn egress_route(headers: &Headers, flow: &mut FlowEntry) -> Result<()
     }
     (flow.orig_dst, flow.reply_to) = (route.source, route.ifindex);
     Ok(())
+}
+
+/// The interface of an egress flow. It follows its source address to another one, as when a VPN's device is made anew.
+#[inline(never)]
+pub(crate) fn egress_interface(peer: &Addr, flow: &FlowEntry) -> u32 {
+    let route = maps::route(*peer).filter(|route| route.source == flow.orig_dst && route.ifindex != 0);
+    route.map_or(flow.reply_to, |route| route.ifindex)
 }
 
 /// Allocates a port for a new flow from behind `ifindex` to `peer`, and creates its entries. `flow` has its address and interface,

@@ -38,6 +38,11 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selec
                 conntrack::state_bits(Direction::Original, headers.transport.tcp_flags)
             };
             conntrack::refresh(&set, way, &flow, flow.state | bits);
+            // Replies follow the client to another interface, as when a bridge takes the address or a VLAN is made anew.
+            if !is_service_entry && flow.reply_to != frontend.reply_to {
+                set.set_reply_to(way, frontend.reply_to);
+                conntrack::invalidate(set.peek(way));
+            }
             // The task may be gone or have another interface by now.
             let is_tracked =
                 is_midstream && maps::backend(flow.backend).is_some_and(|backend| backend.ifindex == ifindex);

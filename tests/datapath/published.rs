@@ -12,7 +12,8 @@ use mesh_daemon::datapath::desired::{ReturnPath, addr};
 
 use crate::check::{check, drops, left_to_the_host, passes, redirects, turns_back};
 use crate::fixtures::{
-    BOTH, BULK, CLIENT_MAC, Family, INGRESS, ROUTER, Site, Topology, V4, XDP, at, from_task, mac, uplink_mac, web,
+    BOTH, BULK, CLIENT_MAC, Family, INGRESS, ROUTER, Site, Topology, UPLINK, V4, XDP, at, from_task, link, mac,
+    uplink_mac, web,
 };
 
 const TASK: u8 = 21;
@@ -212,6 +213,21 @@ fn replies_follow_an_address_to_another_node() {
     home.run(XDP, &goes_on(CLIENT_MAC, uplink_mac(1)).build()).unwrap();
     let answer = |from: &str| tcp(from, &*client).ack(2).macs(mac(TASK), ROUTER);
     check(home, from_task(0), "at the task's node", answer(&task), &redirects(answer(&orig_dst)).counting(&[Reply]));
+}
+
+/// As when a bridge takes over the address.
+#[test]
+fn replies_follow_a_client_to_another_interface() {
+    let site = Site::new(Topology::new(V4, &[web(0, TASK), web(0, TASK + 1)]).with_web(), 1);
+    let node = &site.nodes[0];
+    let sent = from_outside(tcp(&*at(&V4.client(7), PORT), "192.0.2.1:8080"));
+    let returns_by = || node.flows().unwrap().iter().map(|flow| flow.reply_to).collect::<Vec<_>>();
+    node.run(XDP, &sent.clone().syn().build()).unwrap();
+    // Any interface of the test's namespace will do as the second uplink.
+    for uplink in [UPLINK, link(1), UPLINK] {
+        node.run(harness::prog_test_run::Hook::Bulk(uplink), &sent.clone().ack(1).build()).unwrap();
+        assert_eq!(returns_by(), [uplink]);
+    }
 }
 
 /// The task at the second node answers a client by the tunnel to this one.
