@@ -11,6 +11,7 @@ mod container;
 mod datapath;
 mod desired;
 mod dns;
+mod egress_mtu;
 mod host_names;
 mod ipv6;
 mod linger;
@@ -218,6 +219,7 @@ impl Agent {
         let (wanted, wants) = watch::channel(None);
         let ending = CancellationToken::new();
         let mut components = supervise(&config, session, packets, wants, &ending);
+        components.spawn(egress_mtu::follow(host.clone(), links.subscribe()));
         let ending = ending.drop_guard();
         let (mut running, mut saver) = Running::begin(&config, payloads);
         let mut adoption = Adoption::new(worker.running_before());

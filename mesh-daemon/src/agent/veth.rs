@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkMessage};
-use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteScope};
+use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteMetric, RouteScope};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{Handle, IpVersion, LinkUnspec, LinkVeth, RouteMessageBuilder};
 use tokio::task::JoinSet;
@@ -291,6 +291,52 @@ pub(super) async fn reroute(netns: &Path, veth_specs: &[VethSpec], additions: &[
         }
     }
     Ok(())
+}
+
+/// Sets the MTU of the default routes, in all tables, to that of their link's subnet or to `outside_mtu`, whichever is less.
+pub(super) async fn set_outside_mtu(netns: &Path, outside_mtu: u32) -> Result<(), VethError> {
+    use futures_util::TryStreamExt as _;
+    let (inside, _driver) = connect_in(netns)?;
+    let failed = |source| VethError::Netlink { what: "change the MTU of a default route".to_owned(), source };
+    let routes: Vec<_> = inside.route().get(RouteMessage::default()).execute().try_collect().await.map_err(failed)?;
+    let routes: Vec<_> = routes.iter().filter_map(RouteWithMtu::of).collect();
+    for route in routes.iter().filter(|route| route.is_default) {
+        let subnets = routes.iter().filter(|other| other.link == route.link && other.gateway.is_none());
+        let wanted = subnets.map(|subnet| subnet.mtu.min(outside_mtu)).min().filter(|mtu| *mtu != route.mtu);
+        let (Some(gateway), Some(mtu)) = (route.gateway, wanted) else { continue };
+        let mut changed = default_route(gateway, route.link, mtu);
+        changed.attributes.push(RouteAttribute::Table(route.table));
+        inside.route().add(changed).replace().execute().await.map_err(failed)?;
+    }
+    Ok(())
+}
+
+/// A route that has an MTU, as all of this module's have.
+struct RouteWithMtu {
+    is_default: bool,
+    gateway: Option<IpAddr>,
+    link: u32,
+    table: u32,
+    mtu: u32,
+}
+
+impl RouteWithMtu {
+    fn of(route: &RouteMessage) -> Option<Self> {
+        let (mut gateway, mut link, mut table, mut mtu) = (None, None, route.header.table.into(), None);
+        for attribute in &route.attributes {
+            match attribute {
+                RouteAttribute::Gateway(RouteAddress::Inet(address)) => gateway = Some(IpAddr::V4(*address)),
+                RouteAttribute::Gateway(RouteAddress::Inet6(address)) => gateway = Some(IpAddr::V6(*address)),
+                RouteAttribute::Oif(index) => link = Some(*index),
+                RouteAttribute::Table(number) => table = *number,
+                RouteAttribute::Metrics(all) => {
+                    mtu = all.iter().find_map(|it| if let RouteMetric::Mtu(mtu) = it { Some(*mtu) } else { None });
+                }
+                _ => {}
+            }
+        }
+        Some(Self { is_default: route.header.destination_prefix_length == 0, gateway, link: link?, table, mtu: mtu? })
+    }
 }
 
 async fn add_address(inside: &Handle, link: u32, cidr: Cidr) -> Result<(), rtnetlink::Error> {
