@@ -12,14 +12,14 @@ use super::listen_addr::put_behind_nat;
 use super::{ENOUGH, IMAGE, TARGET, nodes, swarm, turn, until_ready};
 
 /// Does the kernel take a key for ESP?
-fn can_encrypt(ns: &Netns) -> bool {
+pub(super) fn can_encrypt(ns: &Netns) -> bool {
     let ends = "src 192.0.2.1 dst 192.0.2.1 proto esp spi 0x100";
     let run = |what: &str| ns.command(format!("ip xfrm state {what}").split(' ')).attempt().unwrap().status.success();
     run(&format!("add {ends} aead rfc4106(gcm(aes)) 0x{} 128", "07".repeat(20))) && run(&format!("delete {ends}"))
 }
 
 /// Whether two tasks answer at an address.
-fn are_both_met(from: &Netns, to: IpAddr, port: u16) -> bool {
+pub(super) fn are_both_met(from: &Netns, to: IpAddr, port: u16) -> bool {
     let mut met = BTreeSet::new();
     (0..ENOUGH).any(|_| {
         met.extend(ask(from, Transport::Tcp, to, port).map(|answer| answer.name));

@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
-use harness::Testbed;
 use harness::load_generator::Load;
-use harness::nodes::{Node, NodeOptions};
+use harness::nodes::{Node, NodeOptions, Nodes};
+use harness::{Capture, Netns, Testbed};
 
+use super::encrypted::{are_both_met, can_encrypt};
 use super::{IMAGE, NAMED, TARGET, agree, identities, is_served, names, plan, swarm_on, turn, until_ready};
 
 const PORT: u16 = 8080;
@@ -24,6 +25,42 @@ fn from_the_leader_on() {
 #[ignore = "needs an earlier version: `cargo xtask test upgrade`"]
 fn from_the_worker_on() {
     check_upgrade([3, 2, 1, 0]);
+}
+
+/// Old and new daemons derive the same keys, and published ports are encrypted once both are new.
+#[test]
+#[ignore = "needs an earlier version: `cargo xtask test upgrade`"]
+fn an_encrypted_network_carries_traffic_between_both_versions() {
+    let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
+    assert!(released.is_some(), "cargo xtask test upgrade says which version");
+    let _turn = turn();
+    let bed = Testbed::new(&plan(2)).unwrap();
+    if !can_encrypt(&bed.nodes[0].ns) {
+        return println!("this kernel has no ESP: run the test under `cargo xtask kernel 6.12`");
+    }
+    let mut nodes = swarm_on(bed, 1, |_| NodeOptions { meshd: released.clone(), ..NodeOptions::default() });
+    nodes.docker(0, &["network", "create", "-d", "overlay", "--opt", "encrypted", "dark"]).unwrap();
+    let create = format!("service create -d -q --name web --mode global --network dark -p {PORT}:{TARGET} {IMAGE}");
+    nodes.docker(0, &create.split(' ').collect::<Vec<_>>()).unwrap();
+    // Kernels with ESP may be in qemu, where everything takes longer.
+    let until = |nodes: &Nodes, what, so: &dyn Fn() -> bool| {
+        assert!((0..4).any(|_| nodes.until(what, |_| Ok(so())).is_ok()), "never: {what}");
+    };
+    until(&nodes, "the service runs", &|| nodes.running(0, "web").is_ok_and(|tasks| tasks.len() == 2));
+    let vip = nodes.docker(0, &["service", "inspect", "web", "--format", "{{json .Endpoint.VirtualIPs}}"]).unwrap();
+    let vip = vip.split(['"', '/']).find_map(|word| word.parse().ok()).unwrap();
+    let task = Netns::at(&nodes.nodes[0].spaces().unwrap()[0]);
+    for at in [0, 1] {
+        nodes.nodes[at].install(None).unwrap();
+        let node = &nodes.nodes[at];
+        until(&nodes, "the new programs run", &|| node.dump("ESP_SENDERS").is_ok_and(|senders| !senders.is_empty()));
+        until(&nodes, "both tasks answer", &|| are_both_met(&task, vip, TARGET));
+    }
+    let is_encrypted = || {
+        let mut wire = Capture::start(&nodes.bed.wire, &nodes.bed.nodes[1].port, "udp port 4789").unwrap();
+        are_both_met(&nodes.bed.clients[0].ns, nodes.nodes[0].host.ip4.into(), PORT) && wire.stop().unwrap().is_empty()
+    };
+    until(&nodes, "the published port is encrypted", &is_encrypted);
 }
 
 /// Upgrades the nodes in this order: no request is lost, no task is touched, and changes are taken all the while.
