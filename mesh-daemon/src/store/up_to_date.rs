@@ -38,7 +38,11 @@ pub fn is_current(view: &Tables, service: &Service, task: &Task) -> bool {
     let has = task.endpoint.as_ref().map(|endpoint| host_ports(&endpoint.spec.ports));
     // Published ports need a non-internal network, or replies cannot return.
     let leads_out = |id| view.networks().get(id).is_none_or(|network| !network.spec.internal);
-    let is_reached = !service.publishes() || task.networks.iter().any(|network| leads_out(network.network_id));
+    let has_egress = task.networks.iter().any(|network| leads_out(network.network_id));
+    // Without ports, a service of internal networks loses the way out that the ingress network gave its tasks.
+    let is_internal =
+        !wanted.networks.is_empty() && !wanted.networks.iter().any(|network| leads_out(network.network_id));
+    let is_reached = if service.publishes() { has_egress } else { !(is_internal && has_egress) };
     same && placed && is_reached && has.is_none_or(|has| has == host_ports(&service.spec.endpoint.ports))
 }
 

@@ -87,6 +87,65 @@ fn a_container_reaches_the_outside_in_a_network_of_the_cluster_or_in_none() {
     assert_eq!(routes, "", "at {}", nodes.nodes[node].host.name);
 }
 
+#[test]
+fn running_tasks_follow_the_mtu_of_the_default_route() {
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    for network in ["a", "b"] {
+        nodes.docker(0, &["network", "create", "-d", "overlay", network]).unwrap();
+    }
+    let create = ["service", "create", "-d", "--name", "web", "--network", "a", "--network", "b", "-p", "80:80", IMAGE];
+    nodes.docker(0, &create).unwrap();
+    let (task, node) = (only_task(&nodes, "web").1, &nodes.nodes[0]);
+    let routes = || Ok::<_, anyhow::Error>(task.run(["ip", "route", "show", "table", "all", "default"])?.stdout);
+    let before = routes().unwrap();
+    assert!(before.matches("mtu 1450").count() > 2, "{before}");
+    for (host, expected) in [(1380, "mtu 1380"), (1500, "mtu 1450")] {
+        let route = format!("route replace default via {} mtu {host}", nodes.bed.clients[0].ip4);
+        node.ns().ip(&[route]).unwrap();
+        nodes.until(expected, |_| Ok(routes()? == before.replace("mtu 1450", expected))).unwrap();
+    }
+}
+
+/// As `wg-quick down` and `up` do.
+#[test]
+fn connections_outlive_their_interface() {
+    use std::io::{Read as _, Write as _};
+    let _turn = turn();
+    let nodes = swarm(1, 1);
+    nodes.docker(0, &["service", "create", "-d", "--name", "web", "-p", &format!("8080:{TARGET}"), IMAGE]).unwrap();
+    let (task, node, client) = (only_task(&nodes, "web").1, nodes.nodes[0].ns(), &nodes.bed.clients[0].ns);
+    let plug = || {
+        let (own, peer) = ("address 02:00:00:00:78:01", "address 02:00:00:00:78:02");
+        client.ip(&[format!("link add vp {own} type veth peer name vp {peer} netns {}", node.name())]).unwrap();
+        for (ns, host) in [(client, 1), (node, 2)] {
+            ns.ip(&[format!("addr add 10.78.0.{host}/24 dev vp"), "link set vp up".to_owned()]).unwrap();
+        }
+    };
+    plug();
+    let _outside = servers::whoami(client, "outside", OUTSIDE).unwrap();
+    let connections = [(client, [10, 78, 0, 2], 8080), (&task, [10, 78, 0, 1], OUTSIDE)].map(|(from, to, port)| {
+        nodes.until("it connects", |_| Ok(ask(from, Transport::Tcp, IpAddr::from(to), port).is_ok())).unwrap();
+        from.enter(|| std::net::TcpStream::connect((IpAddr::from(to), port))).unwrap().unwrap()
+    });
+    node.ip(&["link del vp".to_owned()]).unwrap();
+    plug();
+    for mut connection in connections {
+        connection.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+        connection.write_all(b"still there?\n").unwrap();
+        let mut heard = String::new();
+        while !heard.contains("still there?") {
+            let mut bytes = [0; 512];
+            let count = connection.read(&mut bytes).unwrap();
+            assert!(count > 0, "closed after {heard:?}");
+            heard += &String::from_utf8_lossy(&bytes[..count]);
+        }
+    }
+    nodes.docker(0, &["service", "update", "-d", "--publish-rm", &TARGET.to_string(), "web"]).unwrap();
+    let refused = nodes.nodes[0].meshctl(&["network", "rm", "ingress"]).unwrap_err();
+    assert!(format!("{refused:#}").contains("service update --force web"), "{refused:#}");
+}
+
 /// In the network `host` a task has its node's own interfaces, and listens there.
 #[track_caller]
 fn check_host(nodes: &Nodes) {

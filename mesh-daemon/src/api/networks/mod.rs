@@ -23,6 +23,7 @@ use crate::model::local_network::LocalNetworks;
 use crate::model::network::{HOST, HOST_ID, Network, NetworkSpec};
 use crate::model::node::NodeState;
 use crate::model::service::Service;
+use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Key, Store, Tables, Tx, WatchEvent};
 
@@ -325,6 +326,22 @@ fn check_unused(tables: &Tables, network: &Network) -> Result<(), Error> {
         return Err(Error::precondition(format!(
             "ingress network cannot be removed because service {} depends on it",
             service.id
+        )));
+    }
+    // Tasks stay in it when their service unpublishes its ports, and may have no other way out.
+    let is_in = |task: &&Arc<Task>| {
+        task.desired_state <= TaskState::Complete
+            && !task.status.state.is_terminal()
+            && task.service_id.is_some_and(|service| tables.services().get(service).is_some())
+            && task.networks.iter().any(|attachment| attachment.network_id == id)
+    };
+    if network.spec.ingress
+        && let Some(task) = tables.tasks().iter().find(is_in)
+    {
+        return Err(Error::precondition(format!(
+            "ingress network cannot be removed because task {} is in it: run `docker service update --force {}`",
+            task.name(),
+            task.service_name
         )));
     }
     Ok(())

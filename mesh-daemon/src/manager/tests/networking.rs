@@ -56,6 +56,23 @@ fn outdated_tasks_keep_their_target_port_until_they_are_replaced() {
 }
 
 #[test]
+fn tasks_of_an_internal_network_lose_their_way_out_with_their_last_port() {
+    let mut world = Fixture::new(1);
+    let network_id = NetworkId::from_u128(77);
+    let spec = NetworkSpec { annotations: Annotations::named("inside"), internal: true, ..NetworkSpec::default() };
+    world.write(|tx| tx.create(Network::new(network_id, spec.clone())));
+    world.with_service(|spec| {
+        let (aliases, driver_options, addresses) = Default::default();
+        spec.task.networks = vec![NetworkAttachmentSpec { network_id, aliases, driver_options, addresses }];
+        spec.endpoint.ports = vec![Port { target_port: 80, ..Port::default() }];
+    });
+    assert_eq!(world.running()[0].networks.len(), 2);
+    world.change(|spec| spec.endpoint.ports.clear());
+    world.pass_time(60.0);
+    assert_eq!(world.running()[0].networks.len(), 1);
+}
+
+#[test]
 fn tasks_of_an_encrypted_network_avoid_nodes_that_cannot_encrypt() {
     let mut world = Fixture::new(2);
     world.on_node(1, |node| node.description.get_or_insert_default().problems = vec![Problem::new(NO_ENCRYPTION, "")]);
