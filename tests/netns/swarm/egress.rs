@@ -124,12 +124,15 @@ fn connections_outlive_their_interface() {
     };
     plug();
     let _outside = servers::whoami(client, "outside", OUTSIDE).unwrap();
-    let connections = [(client, [10, 78, 0, 2], 8080), (&task, [10, 78, 0, 1], OUTSIDE)].map(|(from, to, port)| {
-        nodes.until("it connects", |_| Ok(ask(from, Transport::Tcp, IpAddr::from(to), port).is_ok())).unwrap();
-        from.enter(|| std::net::TcpStream::connect((IpAddr::from(to), port))).unwrap().unwrap()
-    });
+    let ways = [(client, IpAddr::from([10, 78, 0, 2]), 8080), (&task, IpAddr::from([10, 78, 0, 1]), OUTSIDE)];
+    let are_open = |_: &Nodes| Ok(ways.iter().all(|(from, to, port)| ask(from, Transport::Tcp, *to, *port).is_ok()));
+    nodes.until("both connect", are_open).unwrap();
+    let connections =
+        ways.map(|(from, to, port)| from.enter(|| std::net::TcpStream::connect((to, port))).unwrap().unwrap());
     node.ip(&["link del vp".to_owned()]).unwrap();
     plug();
+    // Until the programs are attached, the node's kernel would reset them.
+    nodes.until("new connections work", are_open).unwrap();
     for mut connection in connections {
         connection.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
         connection.write_all(b"still there?\n").unwrap();
