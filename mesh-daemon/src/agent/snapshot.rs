@@ -101,14 +101,14 @@ impl AgentSnapshot {
         lock(&self.assignments).esp_udp_port()
     }
 
-    /// A warning, if the node has had no session with the leader for a while.
+    /// A warning, if the leader refuses the node, or it has had no session for a while.
     #[must_use]
     pub fn disconnected_warning(&self) -> Option<String> {
-        let (since, reason) =
-            lock(&self.disconnected_at).clone().filter(|(since, _)| since.elapsed() > DISCONNECTED_TIMEOUT)?;
         if let Some(why) = self.refusal() {
             return Some(format!("the leader refuses this node: {why}"));
         }
+        let (since, reason) =
+            lock(&self.disconnected_at).clone().filter(|(since, _)| since.elapsed() > DISCONNECTED_TIMEOUT)?;
         let seconds = since.elapsed().as_secs();
         Some(format!(
             "this node has not reached the leader of its swarm for {seconds} s: see `meshctl doctor` (last error: {reason})"

@@ -19,6 +19,9 @@ use crate::model::problem::DUPLICATE_MESSAGE;
 
 /// Time without an attempt after which a duplicate counts as gone. A refused host tries again every second.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a new leader lets a host at another address wait for one at the node's own. It is above the agents' longest reconnect
+/// delay, and below their timeout for opening a session.
+const HEAD_START: Duration = Duration::from_millis(1800);
 
 impl Inner {
     /// Fails if another host is this node, and notes that in the node's status.
@@ -28,7 +31,14 @@ impl Inner {
         announcement: &Announcement,
         source: Option<IpAddr>,
     ) -> Result<(), RpcError> {
-        let node = self.registered(id)?;
+        let mut node = self.registered(id)?;
+        let is_worker_in_service =
+            node.manager.is_none() && node.description.is_some() && node.status.state == NodeState::Ready;
+        let moves = is_worker_in_service && Claim { node: &node, announcement, source }.is_new();
+        if moves && !self.sessions().of.contains_key(&id) {
+            tokio::time::sleep(HEAD_START).await;
+            node = self.registered(id)?;
+        }
         if !self.sessions().note_duplicate(&Claim { node: &node, announcement, source }) {
             return Ok(());
         }

@@ -130,7 +130,7 @@ pub(super) fn parts(supervisor: &Supervisor, snapshot: &agent::AgentSnapshot) ->
     let fix = "the daemon retries twice a second; until it succeeds, this node gets no new tasks that use a network";
     let failure = snapshot.datapath_failure().map(|why| Finding::broken("packet path", why, fix));
     let encryption = snapshot.cannot_encrypt().map(|why| encryption(&why, snapshot));
-    let fix = "this node gets no tasks: run `docker swarm leave` here, and join again with addresses of its own";
+    let fix = "this node gets no tasks until it has an identity and addresses of its own: see \"Address conflicts\" in hosts.md";
     let refusal =
         snapshot.refusal().map(|why| Finding::broken("session", format!("refused by the leader: {why}"), fix));
     broken.chain(refusal).chain(failure).chain(left_out).chain(encryption).collect()

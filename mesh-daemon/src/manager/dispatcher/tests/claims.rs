@@ -120,7 +120,13 @@ async fn a_clone_is_refused_until_it_restarts_without_its_original() {
     }
     let problems: Vec<_> = swarm.node(1).observed_problems(jiff::Timestamp::UNIX_EPOCH, Duration::ZERO).collect();
     assert!(problems[0].message.contains("192.0.2.3 is refused") && swarm.members_at(2) == [1], "{problems:?}");
-    // It does not win the race to a new leader.
+    // It does not win the race to a new leader, even if it has just started.
+    swarm.change_leader();
+    let late = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        swarm.register(1, run(2, 2), 2).await.unwrap()
+    };
+    let (_refused, _original) = tokio::join!(swarm.refusal(1, run(5, 3), 3), late);
     swarm.change_leader();
     let waiting = Announcement { is_duplicate: true, ..run(3, 3) };
     swarm.refusal(1, waiting.clone(), 3).await;
