@@ -131,6 +131,10 @@ pub(super) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, E
     let view = api.store()?.view();
     validate::spec(&spec)?;
     check_host(&spec)?;
+    // A network that does not exist yet may have egress.
+    let networks = spec.task_template.networks.iter().chain(&spec.networks);
+    let mut networks = networks.map(|attachment| find_object::find::<Network>(&view, &attachment.target));
+    let needs_ingress = networks.all(|network| network.is_ok_and(|network| network.spec.internal));
     spec.networks.clear();
     spec.task_template.networks.clear();
     if let Some(container) = &mut spec.task_template.container_spec {
@@ -140,6 +144,9 @@ pub(super) async fn dry_run(State(api): Api, body: Body) -> Result<StatusCode, E
     let spec = convert::service_spec(&spec)?;
     validate::health_test(&spec, None)?;
     spec_check::check_process(&spec.task.container).map_err(|error| Error::invalid(error.to_string()))?;
+    if needs_ingress {
+        conflicts::check_ingress(&view, &spec)?;
+    }
     let ports = spec.endpoint.ports.iter().map(|port| ((port.protocol, port.published_port), port));
     conflicts::check_reserved_ports(&ports.collect(), &view)?;
     conflicts::check_size(&Service::new(ServiceId::from_u128(1), spec))?;
