@@ -98,7 +98,9 @@ fn esp_in_udp_carries_an_encrypted_ingress_network_through_a_nat_that_drops_prot
     until_ready(&nodes, 2);
     let both_find = |level, check: &str| {
         let found = |nodes: &Nodes| of_level(&doctor(nodes, 0).0, level).iter().filter(|it| it.1 == check).count();
-        nodes.until(&format!("{check} is {level}"), |nodes| Ok(found(nodes) == 2)).unwrap();
+        // In qemu, the programs take more than a minute to load.
+        let what = format!("{check} is {level}");
+        assert!((0..4).any(|_| nodes.until(&what, |nodes| Ok(found(nodes) == 2)).is_ok()), "never: {what}");
     };
     both_find("warning", "protocol 50");
     first.meshctl(&["swarm", "update", "--esp-udp-port", "4501"]).unwrap();
