@@ -302,7 +302,8 @@ pub(super) async fn set_outside_mtu(netns: &Path, outside_mtu: u32) -> Result<()
     let routes: Vec<_> = routes.iter().filter_map(RouteWithMtu::of).collect();
     for route in routes.iter().filter(|route| route.is_default) {
         let subnets = routes.iter().filter(|other| other.link == route.link && other.gateway.is_none());
-        let wanted = subnets.map(|subnet| subnet.mtu.min(outside_mtu)).min().filter(|mtu| *mtu != route.mtu);
+        // The widest, because the dump also has the path MTUs that the task has learnt for single peers.
+        let wanted = subnets.map(|subnet| subnet.mtu.min(outside_mtu)).max().filter(|mtu| *mtu != route.mtu);
         let (Some(gateway), Some(mtu)) = (route.gateway, wanted) else { continue };
         let mut changed = default_route(gateway, route.link, mtu);
         changed.attributes.push(RouteAttribute::Table(route.table));

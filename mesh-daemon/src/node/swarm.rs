@@ -155,7 +155,7 @@ impl Node {
                 Role::Manager => become_manager(&mut member, advertise).await,
                 Role::Worker => until_registered(&mut member).await,
             };
-            // By then a reinstalled host has taken over its address.
+            // Only a refusal that outlasts the wait counts: a reinstalled host is refused until its former session times out.
             let refusal = context.snapshot.refusal().filter(|_| !member.role.is_known());
             match refusal.map_or(is_in, |why| Err(NodeError::Refused(why))) {
                 Ok(()) => Ok(member),

@@ -14,7 +14,7 @@ pub fn template(service: &Service) -> TaskSpec {
 }
 
 /// Whether a task is up to date. A placement change is ignored while the task's node still meets the constraints.
-/// Ingress ports are ignored too, since the data path changes them without a restart.
+/// Ingress ports count only if they change whether the task needs egress: the data path changes them without a restart.
 #[must_use]
 pub fn is_current(view: &Tables, service: &Service, task: &Task) -> bool {
     if task.spec_version == service.spec_version {
