@@ -29,15 +29,13 @@ fn from_the_worker_on() {
 
 /// Old and new daemons derive the same keys, and published ports are encrypted once both are new.
 #[test]
-#[ignore = "needs an earlier version: `cargo xtask test upgrade`"]
+#[ignore = "needs an earlier version and a kernel with ESP: see CONTRIBUTING.md"]
 fn an_encrypted_network_carries_traffic_between_both_versions() {
     let released = std::env::var_os("MESH_RELEASED").map(PathBuf::from);
-    assert!(released.is_some(), "cargo xtask test upgrade says which version");
+    assert!(released.is_some(), "MESH_RELEASED must name the earlier meshd");
     let _turn = turn();
     let bed = Testbed::new(&plan(2)).unwrap();
-    if !can_encrypt(&bed.nodes[0].ns) {
-        return println!("this kernel has no ESP: run the test under `cargo xtask kernel 6.12`");
-    }
+    assert!(can_encrypt(&bed.nodes[0].ns), "this kernel has no ESP");
     let mut nodes = swarm_on(bed, 1, |_| NodeOptions { meshd: released.clone(), ..NodeOptions::default() });
     nodes.docker(0, &["network", "create", "-d", "overlay", "--opt", "encrypted", "dark"]).unwrap();
     let create = format!("service create -d -q --name web --mode global --network dark -p {PORT}:{TARGET} {IMAGE}");

@@ -106,7 +106,9 @@ impl Test {
                 setup::ensure(Purpose::Test)?;
                 self.released = Some(released::meshd(revision)?);
                 self.layers = vec![Layer::Netns];
-                self.passed.splice(..0, ["--ignored", layers::UPGRADE].map(str::to_owned));
+                // The test of an encrypted network fails on a kernel without ESP, and is run by hand.
+                self.passed
+                    .splice(..0, ["--ignored", layers::UPGRADE, "--skip", "an_encrypted_network"].map(str::to_owned));
             }
             Some(ExtraSuite::Boot) => return boot::run(),
             Some(ExtraSuite::Mutants { rules }) => return mutants::run(rules),
