@@ -26,6 +26,12 @@ shared! {
 pub mod route_flag {
     /// The prefix belongs to an overlay network: packets for it must not leave the node unencapsulated.
     pub const OVERLAY: u32 = 1;
+
+    /// This other interface leads there too, so a flow may keep it. Indexes that differ by a multiple of 31 share a bit.
+    #[inline(always)]
+    pub const fn alternative(ifindex: u32) -> u32 {
+        2 << (ifindex % 31)
+    }
 }
 
 impl Prefix {

@@ -2,7 +2,7 @@
 
 use core::mem::offset_of;
 
-use mesh_common::addr::Mac;
+use mesh_common::addr::{Addr, Mac};
 use mesh_common::cache::Dependency;
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
@@ -12,11 +12,13 @@ use mesh_common::flow::{self, state};
 use mesh_common::header::EthHeader;
 use mesh_common::node::{LOOPBACK, NodeConfig, network_flag};
 use mesh_common::parse::Bytes as _;
+use mesh_common::route::{Route, route_flag};
 use mesh_common::service::{ServiceKey, service_flag};
 
 use crate::conntrack::{self, Direction};
 use crate::context::{Next, PacketContext};
 use crate::decision::{RejectVia, op, output};
+use crate::flow_set::FlowEntry;
 use crate::packet::{HEADERS_LEN, MARK, Packet as _, TcPacket};
 use crate::slow_path::Hook;
 use crate::{l4_ports, lb, maps, masquerade, neighbour, vxlan};
@@ -189,11 +191,9 @@ fn to_external(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropRea
         if flow.reply_to == LOOPBACK {
             // Egress to this node may be for a published port, so it is not marked as final.
             decision.send(output::TO_HOST, if flow.is(state::EGRESS) { 0 } else { MARK });
-        } else if flow.is(state::EGRESS) {
-            decision.send(output::ROUTE, masquerade::egress_interface(&headers.ip.dst, flow));
-            decision.depends_on(Dependency::NODE, Dependency::ROUTES);
         } else {
-            decision.send(output::ROUTE, flow.reply_to);
+            decision.send(output::ROUTE, interface_to(&headers.ip.dst, flow));
+            decision.depends_on(Dependency::NODE, Dependency::ROUTES);
         }
         return Ok(());
     }
@@ -209,6 +209,18 @@ fn to_external(packet: &TcPacket, ctx: &mut PacketContext) -> Result<(), DropRea
     }
     decision.set_mac(Mac::ROUTER);
     vxlan::decide(packet, headers.ip.frame_len(), decision, decision.mss_node, config.ingress_vni)
+}
+
+/// The flow's own interface while that has a route to the peer, else that of the host's route. An egress flow also follows its
+/// source address to another interface, as when a VPN's device is made anew.
+#[inline(never)]
+fn interface_to(peer: &Addr, flow: &FlowEntry) -> u32 {
+    let is_followed = |route: &Route| {
+        route.flags & route_flag::alternative(flow.reply_to) == 0
+            || flow.is(state::EGRESS) && route.source == flow.orig_dst
+    };
+    let route = maps::route(*peer).filter(|route| route.ifindex != 0 && is_followed(route));
+    route.map_or(flow.reply_to, |route| route.ifindex)
 }
 
 /// Sets `mss_node` to the ingress node of `ctx.flow`, with encryption if its port has it now. For a port that is no longer published,

@@ -52,13 +52,6 @@ pub(crate) fn egress_route(headers: &Headers, flow: &mut FlowEntry) -> Result<()
     Ok(())
 }
 
-/// The interface of an egress flow. It follows its source address to another one, as when a VPN's device is made anew.
-#[inline(never)]
-pub(crate) fn egress_interface(peer: &Addr, flow: &FlowEntry) -> u32 {
-    let route = maps::route(*peer).filter(|route| route.source == flow.orig_dst && route.ifindex != 0);
-    route.map_or(flow.reply_to, |route| route.ifindex)
-}
-
 /// Allocates a port for a new flow from behind `ifindex` to `peer`, and creates its entries. `flow` has its address and interface,
 /// and the port of an earlier flow from the same source port, or 0.
 #[inline(always)]

@@ -266,7 +266,7 @@ impl Topology {
         let addresses = BOTH.iter().map(|family| (ip(&family.node(me)), UPLINK)).collect();
         // Both families leave by the uplink; documentation's last network by an interface that is none.
         let source = |family| (!self.without_source.contains(&family)).then(|| ip(&family.node(me)));
-        let way = |ifindex, family: Family| EgressRoute { ifindex, source: source(family) };
+        let way = |ifindex, family: Family| EgressRoute { ifindex, source: source(family), alternatives: 0 };
         let mut routes = BTreeMap::new();
         for (subnet, ifindex, family) in [
             ("0.0.0.0/0", UPLINK, V4),

@@ -34,13 +34,30 @@ fn check_source_routing(nodes: &Nodes, (client, public): (Ipv4Addr, Ipv4Addr)) {
     outside.ip(&[format!("addr add {far}/32 dev lo")]).unwrap();
     node.ip(&[format!("route add default via {client} table 100"), format!("rule add from {public} lookup 100")])
         .unwrap();
-    let from = far.to_string();
+    until_both_answer(nodes, far, public);
+}
+
+/// Requests come by the public card, and only the private one has a route back: replies take it, as those of the host do.
+#[track_caller]
+fn check_asymmetric_route(nodes: &Nodes, public: Ipv4Addr) {
+    let (outside, node) = (&nodes.bed.clients[0], &nodes.nodes[0].host.ns);
+    let far = Ipv4Addr::new(10, 62, 0, 5);
+    // As a router, it answers ARP only for the address of that link.
+    outside.ns.sysctl("net/ipv4/conf/all/arp_ignore", "1").unwrap();
+    outside.ns.ip(&[format!("addr add {far}/32 dev lo")]).unwrap();
+    node.ip(&[format!("route add {far} via {}", outside.ip4)]).unwrap();
+    until_both_answer(nodes, far, public);
+}
+
+#[track_caller]
+fn until_both_answer(nodes: &Nodes, from: Ipv4Addr, to: Ipv4Addr) {
+    let (outside, from) = (&nodes.bed.clients[0].ns, from.to_string());
     let answers = |_: &Nodes| {
-        let asked = (0..24).map(|_| curl(outside, &url(public, PORT), &["--interface", &from, "--max-time", "1"]));
+        let asked = (0..24).map(|_| curl(outside, &url(to, PORT), &["--interface", &from, "--max-time", "1"]));
         let met: Vec<_> = asked.map(|answer| Ok(seen(&answer?.body)?.name)).collect::<anyhow::Result<_>>()?;
         Ok(met.into_iter().collect::<std::collections::BTreeSet<_>>() == names(2))
     };
-    nodes.until("both tasks answer who is behind the gateway", answers).unwrap();
+    nodes.until(&format!("both tasks answer {from}"), answers).unwrap();
 }
 
 #[test]
@@ -77,6 +94,7 @@ fn ports_answer_at_every_card_and_tasks_leave_by_it() {
     nodes.nodes[0].host.ns.ip(&[format!("addr add {routed}/32 dev lo")]).unwrap();
     nodes.until("the routed one answers too", |_| Ok(answers(routed.into()).is_ok())).unwrap();
 
+    check_asymmetric_route(&nodes, public);
     check_source_routing(&nodes, (client, public));
 
     // A task of the node reaches who is behind that card, from the node's address there.

@@ -34,7 +34,7 @@ pub(super) fn render(desired: &Desired, facts: &Facts, tables: &mut Tables, wait
         // A longer route would lead packets for an overlay network out of it.
         let is_inside =
             |bits: &u32| *bits <= prefix.bits && overlay.contains(&Prefix::of_bits(prefix.addr.addr(), *bits));
-        let flags = if lengths.iter().any(is_inside) { route_flag::OVERLAY } else { 0 };
+        let flags = if lengths.iter().any(is_inside) { route_flag::OVERLAY } else { 0 } | way.alternatives;
         let is_uplink = uplinks.contains(&way.ifindex);
         let route = if is_uplink {
             Route { ifindex: way.ifindex, source: way.source.map_or(Addr::ZERO, addr), flags: 0 }
@@ -48,8 +48,8 @@ pub(super) fn render(desired: &Desired, facts: &Facts, tables: &mut Tables, wait
         // A client outside may have such an address too: replies to it take the host's route.
         let mut wider = lengths.range(..=prefix.bits).rev();
         let outside = wider.find_map(|bits| routes.get(&(*bits, Prefix::of_bits(prefix.addr.addr(), *bits))));
-        let ifindex = outside.map_or(0, |route| route.ifindex);
-        tables.routes.insert(*prefix, Route { ifindex, flags: route_flag::OVERLAY, ..Route::ZERO });
+        let Route { ifindex, flags, .. } = outside.copied().unwrap_or(Route::ZERO);
+        tables.routes.insert(*prefix, Route { ifindex, flags: flags | route_flag::OVERLAY, ..Route::ZERO });
     }
     let room = (limits::ROUTES as usize).saturating_sub(tables.routes.len());
     if routes.len() > room {

@@ -1,5 +1,6 @@
 //! Reads the host's routes (rtnetlink(7)), which the egress of tasks follows.
 
+mod alternatives;
 mod rules;
 
 use std::collections::BTreeSet;
@@ -12,6 +13,7 @@ use netlink_packet_route::route::{
 };
 use rtnetlink::{Handle, IpVersion, RouteMessageBuilder};
 
+use self::alternatives::NextHop;
 use self::rules::{Route, RouteTables, Rule};
 use super::desired::addr;
 use super::netlink::{NetlinkError, request};
@@ -27,10 +29,12 @@ pub struct EgressRoute {
     pub ifindex: u32,
     /// The node's own address there, if it has one of the family.
     pub source: Option<IpAddr>,
+    /// The other interfaces by which the kernel finds a route if it is given one, as [`mesh_common::route::route_flag::alternative`].
+    pub alternatives: u32,
 }
 
 impl EgressRoute {
-    const NONE: Self = Self { ifindex: 0, source: None };
+    const NONE: Self = Self { ifindex: 0, source: None, alternatives: 0 };
 }
 
 /// An address of an interface, with its subnet.
@@ -56,25 +60,30 @@ pub(super) async fn read_all(handle: &Handle, own: &[InterfaceAddr]) -> Result<H
     let v4 = (IpVersion::V4, RouteMessageBuilder::<Ipv4Addr>::new().build());
     for (version, all) in [v4, (IpVersion::V6, RouteMessageBuilder::<Ipv6Addr>::new().build())] {
         let (family, mut tables) = (all.header.address_family, RouteTables::new());
-        let mut objects = BTreeMap::new();
+        let (mut objects, mut hops) = (BTreeMap::new(), Vec::new());
         let mut messages = std::pin::pin!(handle.route().get(all).execute());
         while let Some(message) = messages.try_next().await.map_err(request("list routes"))? {
             let message = with_next_hop(handle, message, &mut objects).await;
             // A kernel without IPv6 answers with the other families.
             let read = read(&message, own).filter(|_| message.header.address_family == family);
-            let Some((table, route @ (to, _, way))) = read else { continue };
+            let Some((table, route @ (to, metric, way))) = read else { continue };
             insert_cheapest(&mut tables, table, route);
             let Some(way) = way.filter(|way| way.ifindex != 0) else { continue };
             // Source-based rules lead to such a table, as is usual when each NIC has a gateway.
             host.gateways.extend((to.bits == 0 && !STANDARD_TABLES.contains(&table)).then_some(way.ifindex));
+            let interfaces = || next_hops(&message).map(|hop| hop.interface_index).chain([way.ifindex]);
+            hops.extend(interfaces().map(|ifindex| NextHop { table, to, metric, ifindex }));
             if to.address.is_unspecified() || addr(to.address).is_of_one_host() {
-                host.routed.extend(next_hops(&message).map(|hop| hop.interface_index).chain([way.ifindex]));
+                host.routed.extend(interfaces());
             }
         }
         // A kernel may have no rules.
         let rules: Vec<_> = handle.rule().get(version).execute().try_collect().await.unwrap_or_default();
         let rules: Vec<_> = rules.iter().filter(|rule| rule.header.family == family).filter_map(Rule::read).collect();
-        host.routes.extend(rules::flatten(if rules.is_empty() { &[Rule::MAIN] } else { &rules }, &tables));
+        let rules = if rules.is_empty() { &[Rule::MAIN] } else { &rules[..] };
+        let mut routes = rules::flatten(rules, &tables);
+        alternatives::mark(&mut routes, &hops, rules, &tables);
+        host.routes.extend(routes);
     }
     Ok(host)
 }
@@ -151,7 +160,7 @@ fn read(message: &RouteMessage, own: &[InterfaceAddr]) -> Option<(u32, Route)> {
     let way = match message.header.kind {
         RouteType::Unicast if is_alive => {
             let source = source.or_else(|| own_address(own, ifindex, gateway.unwrap_or(subnet.address)));
-            Some(EgressRoute { ifindex, source })
+            Some(EgressRoute { ifindex, source, alternatives: 0 })
         }
         RouteType::BlackHole | RouteType::Unreachable | RouteType::Prohibit => Some(EgressRoute::NONE),
         RouteType::Throw => None,

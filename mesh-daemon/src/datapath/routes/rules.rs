@@ -63,6 +63,10 @@ impl Rule {
 pub(super) fn flatten(rules: &[Rule], tables: &RouteTables) -> BTreeMap<Subnet, EgressRoute> {
     let routes = rules.iter().filter_map(|rule| tables.get(&rule.table)).flat_map(BTreeMap::values);
     let subnets = routes.map(|(subnet, ..)| *subnet).chain(rules.iter().filter_map(|rule| rule.to));
-    let egress = |subnet: Subnet| rules.iter().find_map(|rule| rule.egress(tables, subnet.prefix()));
-    subnets.map(|subnet| (subnet, egress(subnet).unwrap_or(EgressRoute::NONE))).collect()
+    subnets.map(|subnet| (subnet, egress(rules, tables, subnet))).collect()
+}
+
+/// What the first rule with a route gives.
+pub(super) fn egress(rules: &[Rule], tables: &RouteTables, to: Subnet) -> EgressRoute {
+    rules.iter().find_map(|rule| rule.egress(tables, to.prefix())).unwrap_or(EgressRoute::NONE)
 }
