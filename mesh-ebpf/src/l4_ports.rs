@@ -59,6 +59,10 @@ fn from_fragment<P: Packet>(packet: &P, headers: &mut Headers) -> bool {
         headers.first_fragment = key;
         return false;
     }
+    // No transport header is read that would show an IP header to be longer than its frame.
+    if packet.view::<[u8; 1]>(headers.ip.payload_at.wrapping_sub(1)).is_none() {
+        return false;
+    }
     let Some(first) = conntrack::lookup(&key) else { return false };
     let ports = Ports { src: (first.reply_to as u16).to_ne_bytes(), dst: first.orig_port };
     // Only the first fragment can open a flow.

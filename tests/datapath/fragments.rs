@@ -120,3 +120,13 @@ fn a_fragment_that_comes_before_the_first_is_counted() {
         check(node, from_task(0), "to a VIP", fragment, &drops(Fragment));
     }
 }
+
+#[test]
+fn a_later_fragment_that_ends_inside_its_ip_header_follows_no_first_one() {
+    let site = Site::new(Topology::new(V4, &[web(0, TASK)]).with_web(), 1);
+    let sent = exchange(false, &V4.client(7), &V4.node(0), 5353)[0].clone();
+    let fragments = fragments(&sent.macs(CLIENT_MAC, uplink_mac(0)), 1000);
+    assert_eq!(site.nodes[0].run(BULK, &fragments[0].build()).unwrap().action, Action::Redirect);
+    let cut = fragments[1].clone().set(14, &[0x4d]).truncate(38);
+    check(&site.nodes[0], BULK, "13 words", cut, &passes().counting(&[PiecePassed, UnderlayPassed]));
+}
