@@ -153,6 +153,30 @@ fn raft_a_change_of_votes_that_broke_off_halfway_is_ended_and_any_one_of_three_m
 }
 
 #[test]
+fn raft_a_leader_that_ended_its_own_demotion_can_be_promoted_again() {
+    simulate(1, |chance| async {
+        let sim = Simulation::with_voters(chance, 3).await;
+        let leader = sim.wait_for_leader().await;
+        let (asked, demoted) = (&sim.up[&leader].raft, leader % 3 + 1);
+        sim.disks.values().for_each(|disk| disk.slow(80));
+        tokio::select! {
+            _ = asked.demote(demoted) => panic!("the change did not break off"),
+            () = sim.wait("joint consensus", |_| asked.status().is_changing) => {}
+        }
+        sim.disks.values().for_each(|disk| disk.slow(0));
+        sim.converge().await;
+        asked.transfer_leadership(demoted).await.unwrap();
+        sim.converge().await;
+        asked.finish_joint_consensus().await.unwrap();
+        sim.converge().await;
+        assert!(sim.statuses().all(|it| it.leader == Some(demoted) && it.learners.contains_key(&demoted)));
+        asked.promote(demoted).await.unwrap();
+        sim.converge().await;
+        assert!(sim.statuses().all(|it| it.voters.len() == 3));
+    });
+}
+
+#[test]
 fn raft_the_leader_that_loses_its_vote_gives_the_lead_away_first() {
     simulate(5, |chance| async {
         let sim = Simulation::with_voters(chance, 3).await;

@@ -141,12 +141,16 @@ impl Simulation {
             raft.finish_joint_consensus().await
         };
         for id in self.disks.keys() {
+            let mut last = None;
             let given = async {
-                while once(*id).await.is_err() {
+                while let Err(error) = once(*id).await {
+                    last = Some(error);
                     sleep(Duration::from_millis(10)).await;
                 }
             };
-            assert!(timeout(Duration::from_secs(60), given).await.is_ok(), "manager {id} gets no vote in a minute");
+            let is_given = timeout(Duration::from_secs(60), given).await.is_ok();
+            let states: Vec<_> = self.up.values().map(|up| (up.raft.status(), up.raft.followers())).collect();
+            assert!(is_given, "manager {id} gets no vote in a minute: {last:?}\n{states:#?}");
         }
     }
 

@@ -158,6 +158,10 @@ impl Raft {
                 None => self.commit(ChangeMembers::AddNodes(BTreeMap::from([(id, member)])), true).await,
             },
             MemberChange::Promote(id) if is_voter(id) => Reply::Changed,
+            // A leader is a learner if it was elected during the joint consensus that demoted it. It has nothing to catch up on.
+            MemberChange::Promote(id) if id == self.id() => {
+                self.commit(ChangeMembers::AddVoterIds(one(id)), true).await
+            }
             MemberChange::Promote(id) => match known(id) {
                 None => Reply::Refused(MemberChangeError::Unknown(id)),
                 Some(member) => self.promote_known(id, *member).await,
