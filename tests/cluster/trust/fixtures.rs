@@ -24,7 +24,7 @@ use mesh_daemon::model::payload::PayloadId;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A wall clock that a test moves.

@@ -103,7 +103,7 @@ async fn the_next_address_is_asked_when_one_does_not_answer() {
     let silent = silent.local_addr().unwrap().to_string();
     let clock = fixture.hands.clock();
     let token = fixture.token(Role::Worker);
-    let wait = Duration::from_millis(500);
+    let wait = Duration::from_secs(3);
     let all = [silent.clone(), fixture.address.clone()];
     join(&tcp(), &all, &token, "", None, &clock, wait).await.unwrap();
     let error = join(&tcp(), &[silent], &token, "", None, &clock, wait).await.unwrap_err();

@@ -2,6 +2,7 @@ use mesh_daemon::cluster::ca::{begin_rotation, finish_rotation, has_renewed, iss
 use mesh_daemon::cluster::rpc::{Peers, Stream};
 use mesh_daemon::model::node::Role;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::fixtures::{Member, TestManager, WAIT_TIMEOUT};
 
@@ -77,7 +78,7 @@ async fn the_root_is_rotated_under_open_connections_and_everybody_reaches_everyb
     for _ in 0..20 {
         // The connection may be gone before its alert is read.
         strange += u32::from(fixture.link(&removed).status(WAIT_TIMEOUT).await.unwrap_err().is_unknown_ca());
-        tokio::time::sleep(WAIT_TIMEOUT / 20).await;
+        tokio::time::sleep(Duration::from_millis(250)).await;
     }
     assert!(strange > 0);
 }

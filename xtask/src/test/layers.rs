@@ -71,6 +71,9 @@ const APPARMOR: &str = "apparmor_denies";
 /// The tests that need the daemon of an earlier version.
 pub(super) const UPGRADE: &str = "swarm::upgrade";
 
+/// The tests of the layer `cluster` that use real sockets and timeouts. At a low priority, daemons of other layers would starve them.
+const REAL_TIME: &str = "trust::";
+
 impl Layer {
     /// In the order in which they run.
     pub(super) const ALL: &'static [Self] =
@@ -119,8 +122,10 @@ impl Layer {
     pub(super) fn commands(self, passed: &[String], long: bool) -> Vec<Command> {
         let mut commands = match self {
             Self::Unit => vec![test(&[NICE], self.targets(), passed), documented(passed)],
-            Self::Cluster => vec![test(&[NICE], self.targets(), passed)],
-            Self::Datapath | Self::Cli => vec![test(&[], self.targets(), passed)],
+            Self::Cluster if passed.is_empty() => {
+                vec![test(&[], self.targets(), &[REAL_TIME]), test(&[NICE], self.targets(), &["--skip", REAL_TIME])]
+            }
+            Self::Datapath | Self::Cluster | Self::Cli => vec![test(&[], self.targets(), passed)],
             // They mostly wait: for packets, for daemons, for clusters to notice.
             Self::Netns => vec![test(&["env", "RUST_TEST_THREADS=4"], self.targets(), passed)],
             Self::Kernels => {
