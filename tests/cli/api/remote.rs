@@ -176,12 +176,12 @@ fn a_reader_over_tcp_lists_and_is_logged_by_its_certificate_when_it_tries_more()
 }
 
 #[test]
-fn readers_need_a_ca_and_a_socket_of_their_own() {
+fn readers_need_a_ca_a_port_and_a_socket_of_their_own() {
     let (full, readers) = (Authority::new(), Authority::new());
     full.issue("server", &["127.0.0.1"], ExtendedKeyUsagePurpose::ServerAuth);
     let key = |name: &str, file: PathBuf| format!("{name} = \"{}\"\n", file.display());
     let common = key("root", full.file("root")) + &key("tlscert", full.file("server-cert.pem"));
-    let common = common + &key("tlskey", full.file("server-key.pem")) + "read-only-api = \"tcp://127.0.0.1:0\"\n";
+    let common = common + &key("tlskey", full.file("server-key.pem")) + "read-only-api = \"tcp://127.0.0.1:2375\"\n";
     let api = key("tlscacert", full.file("ca.pem")) + "api = \"tcp://127.0.0.1:0\"\ntlsverify = true\n";
     let [own, shared] = [&readers, &full].map(|authority| key("read-only-tlscacert", authority.file("ca.pem")));
     let one_socket = key("socket", full.file("a.sock")) + &key("read-only-socket", full.file("a.sock"));
@@ -191,6 +191,7 @@ fn readers_need_a_ca_and_a_socket_of_their_own() {
         (api.clone(), "--read-only-tlscacert"),
         (format!("{shared}{api}"), "needs a client CA of its own"),
         (format!("{own}{one_socket}"), "is the socket with full access"),
+        (format!("{own}{}", api.replace("127.0.0.1:0", "0.0.0.0:2375")), "needs a port of its own"),
     ] {
         std::fs::write(full.file("meshd.toml"), format!("{common}{more}")).unwrap();
         let mut meshd = Command::new(harness::program("meshd").unwrap());

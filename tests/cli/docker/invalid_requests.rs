@@ -133,3 +133,35 @@ fn a_file_of_ten_thousand_services_with_one_mistake_says_which_line() {
     assert_eq!((outcome.code, outcome.err.as_str()), (1, said));
     assert_eq!(swarm.objects(), before);
 }
+
+#[test]
+fn a_port_label_on_the_container_is_said_to_have_no_effect() {
+    let line = "service create -d --no-resolve-image -p 80:80 --container-label mesh.port.80.allow=10.0.0.0/8 web";
+    let created = Swarm::new().run("docker", line);
+    assert!(created.err.contains("container label mesh.port.80.allow has no effect"), "{}", created.err);
+}
+
+#[test]
+fn a_port_in_host_mode_on_internal_networks_is_said_not_to_answer() {
+    let swarm = Swarm::new();
+    swarm.must("network create -d overlay --internal back");
+    let create =
+        |more| swarm.run("docker", &format!("service create -d --no-resolve-image -p mode=host,target=80 {more}"));
+    assert!(create("--network back web").err.contains("ports in host mode will not answer"));
+    assert!(!create("web").err.contains("will not answer"));
+}
+
+#[test]
+fn a_stack_that_needs_the_removed_ingress_network_changes_nothing() {
+    let swarm = Swarm::new();
+    swarm.must("network create -d overlay --internal back");
+    let argv = ["network", "rm", "ingress"].map(str::to_owned);
+    let removed = run("docker".as_ref(), &swarm.served, swarm.folder.path(), &argv, Some("y\n"));
+    assert_eq!(removed.code, 0, "{}", removed.err);
+    let file = "networks: {back: {external: true}}\nservices:\n  a: {image: web, networks: [back]}\n  \
+        b: {image: web, networks: [back], ports: ['80:80']}\n";
+    std::fs::write(swarm.folder.path().join("stack.yml"), file).unwrap();
+    let (before, deployed) = (swarm.objects(), swarm.run("meshctl", "stack deploy -c stack.yml shop"));
+    assert!(deployed.err.contains("no ingress network is present"), "{}", deployed.err);
+    assert_eq!(swarm.objects(), before);
+}

@@ -104,6 +104,9 @@ fn running_tasks_follow_the_mtu_of_the_default_route() {
         let route = format!("route replace default via {} mtu {host}", nodes.bed.clients[0].ip4);
         node.ns().ip(&[route]).unwrap();
         nodes.until(expected, |_| Ok(routes()? == before.replace("mtu 1450", expected))).unwrap();
+        // Stands for the path MTU that the task has learnt for one peer.
+        let link = before.split_whitespace().skip_while(|word| *word != "dev").nth(1).unwrap();
+        task.ip(&[format!("route replace 203.0.113.9 dev {link} mtu 1280")]).unwrap();
     }
 }
 

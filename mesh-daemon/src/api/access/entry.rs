@@ -126,7 +126,7 @@ impl Drop for PendingEntry<'_> {
     }
 }
 
-/// The parts of a spec that decide who can read secrets. Labels of other objects than nodes may hold credentials.
+/// The parts of a spec that decide who can read secrets and reach a service. Labels of other objects than nodes may hold credentials.
 fn grants(action: &str, body: &Value) -> impl Iterator<Item = (&'static str, String)> + use<> {
     let at = |path: &str| path.split('.').try_fold(body, member);
     let autolock = at("EncryptionConfig.AutoLockManagers").and_then(Value::as_bool).unwrap_or(false);
@@ -135,13 +135,23 @@ fn grants(action: &str, body: &Value) -> impl Iterator<Item = (&'static str, Str
     let secrets: Vec<_> = secrets.filter_map(|secret| member(secret, "SecretName")?.as_str()).collect();
     let labels = at("Labels").and_then(Value::as_object).filter(|_| action == "node.update").into_iter().flatten();
     let labels: Vec<_> = labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
+    let ports = at("EndpointSpec.Ports").and_then(Value::as_array).into_iter().flatten();
+    let ports: Vec<_> = ports.map(published).collect();
     let all = [
+        Some(("ports", ports.join(","))),
         (action == "swarm.update").then(|| ("autolock", autolock.to_string())),
         has_root.then(|| ("signingcacert", "given".to_owned())),
         Some(("secrets", secrets.join(","))),
         Some(("labels", labels.join(","))),
     ];
     all.into_iter().flatten().filter(|(_, text)| !text.is_empty())
+}
+
+/// A port of a service as `PUBLISHED:TARGET/PROTOCOL`; 0 stands for one that the swarm chooses.
+fn published(port: &Value) -> String {
+    let number = |name| member(port, name).and_then(Value::as_u64).unwrap_or(0);
+    let protocol = member(port, "Protocol").and_then(Value::as_str).filter(|it| !it.is_empty()).unwrap_or("tcp");
+    format!("{}:{}/{protocol}", number("PublishedPort"), number("TargetPort"))
 }
 
 fn node(api: &Shared) -> String {
@@ -159,11 +169,13 @@ pub(super) fn cut(text: &str) -> String {
 }
 
 #[test]
-fn an_entry_names_what_decides_about_secrets() {
+fn an_entry_names_what_decides_about_secrets_and_ports() {
     use serde_json::json;
     let secrets = json!({"ContainerSpec": {"Secrets": [{"SecretName": "a"}, {"secretname": "b"}]}});
     let root = json!({"SigningCACert": "PEM", "SigningCAKey": "KEY"});
+    let ports = json!([{"PublishedPort": 8080, "TargetPort": 80}, {"TargetPort": 53, "Protocol": "udp"}]);
     for (action, body, expected) in [
+        ("service.update", json!({"EndpointSpec": {"Ports": ports}}), "ports=8080:80/tcp,0:53/udp"),
         ("swarm.update", json!({}), "autolock=false"),
         ("swarm.update", json!({"EncryptionConfig": {"AutoLockManagers": true}}), "autolock=true"),
         ("swarm.update", json!({"CAConfig": root}), "autolock=false signingcacert=given"),

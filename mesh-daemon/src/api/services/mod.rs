@@ -23,7 +23,9 @@ use super::{Shared, body, convert, find_object, json_cache, problems, types};
 use crate::model::id::ServiceId;
 use crate::model::meta::Version;
 use crate::model::network::Network;
-use crate::model::service::{JobStatus, PORT_LABEL, Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus};
+use crate::model::service::{
+    JobStatus, PORT_LABEL, PublishMode, Service, ServiceMode, ServiceSpec, UpdateState, UpdateStatus,
+};
 use crate::runtime::oci::spec_check;
 use crate::store::{self, Tx};
 
@@ -117,7 +119,15 @@ fn warnings(api: &Shared, name: &str) -> Vec<String> {
             "WARNING: container label {label} has no effect: use a service label (--label, or deploy.labels in Compose)"
         )
     });
+    let networks = service.spec.networks();
+    let is_internal = |id| view.networks().get(id).is_some_and(|network| network.spec.internal);
+    let is_closed = !networks.is_empty()
+        && networks.iter().all(|network| is_internal(network.network_id))
+        && !ports.is_empty()
+        && ports.iter().all(|port| port.publish_mode == PublishMode::Host);
+    let closed = "WARNING: ports in host mode will not answer: all networks of the service are internal";
     idle.chain(misplaced)
+        .chain(is_closed.then(|| closed.to_owned()))
         .chain(problems::shadowed([&service].into_iter(), &view))
         .chain(rejection::warning(&service, &view))
         .collect()
