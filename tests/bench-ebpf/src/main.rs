@@ -35,9 +35,9 @@ struct Script {
     next: u32,
     /// The flow's number, masked by this, is added to the destination port.
     service_mask: u32,
-    /// Offset of the client's port, which gets the low half of the flow number.
+    /// Offset of the client's port, which gets the low 15 bits of the flow number.
     port_at: u32,
-    /// Offset of the middle bytes of the client's address, which get the high half.
+    /// Offset of the middle bytes of the client's address, which get the next 16.
     addr_at: u32,
 }
 
@@ -96,9 +96,10 @@ fn make(data: usize, end: usize) -> Option<()> {
     // SAFETY: `at` checks the bounds.
     unsafe {
         let ports = at::<[u16; 2]>(data, end, port_at)?;
-        (*ports)[0] = (flow as u16).to_be();
+        // Above the VXLAN port, from which a node accepts no UDP client.
+        (*ports)[0] = (flow as u16 | 0x8000).to_be();
         (*ports)[1] = (u16::from_be((*ports)[1]) + (flow & script.service_mask) as u16).to_be();
-        at::<[u8; 2]>(data, end, addr_at)?.write(((flow >> 16) as u16).to_be_bytes());
+        at::<[u8; 2]>(data, end, addr_at)?.write(((flow >> 15) as u16).to_be_bytes());
     }
     Some(())
 }
