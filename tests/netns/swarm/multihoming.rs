@@ -45,6 +45,9 @@ fn check_asymmetric_route(nodes: &Nodes, public: Ipv4Addr) {
     // As a router, it answers ARP only for the address of that link.
     outside.ns.sysctl("net/ipv4/conf/all/arp_ignore", "1").unwrap();
     outside.ns.ip(&[format!("addr add {far}/32 dev lo")]).unwrap();
+    // A table that only marked packets reach is no way back.
+    let marked = ["route add default dev public table 102", "rule add fwmark 2 table 102"].map(str::to_owned);
+    node.ip(&marked).unwrap();
     node.ip(&[format!("route add {far} via {}", outside.ip4)]).unwrap();
     until_both_answer(nodes, far, public);
 }

@@ -61,6 +61,9 @@ pub(super) async fn read_all(handle: &Handle, own: &[InterfaceAddr]) -> Result<H
     for (version, all) in [v4, (IpVersion::V6, RouteMessageBuilder::<Ipv6Addr>::new().build())] {
         let (family, mut tables) = (all.header.address_family, RouteTables::new());
         let (mut objects, mut hops) = (BTreeMap::new(), Vec::new());
+        // A kernel may have no rules.
+        let mut rules: Vec<_> = handle.rule().get(version).execute().try_collect().await.unwrap_or_default();
+        rules.retain(|rule| rule.header.family == family);
         let mut messages = std::pin::pin!(handle.route().get(all).execute());
         while let Some(message) = messages.try_next().await.map_err(request("list routes"))? {
             let message = with_next_hop(handle, message, &mut objects).await;
@@ -69,17 +72,17 @@ pub(super) async fn read_all(handle: &Handle, own: &[InterfaceAddr]) -> Result<H
             let Some((table, route @ (to, metric, way))) = read else { continue };
             insert_cheapest(&mut tables, table, route);
             let Some(way) = way.filter(|way| way.ifindex != 0) else { continue };
-            // Source-based rules lead to such a table, as is usual when each NIC has a gateway.
-            host.gateways.extend((to.bits == 0 && !STANDARD_TABLES.contains(&table)).then_some(way.ifindex));
             let interfaces = || next_hops(&message).map(|hop| hop.interface_index).chain([way.ifindex]);
-            hops.extend(interfaces().map(|ifindex| NextHop { table, to, metric, ifindex }));
+            if STANDARD_TABLES.contains(&table) || rules.iter().any(|rule| rules::may_lead_to(rule, table)) {
+                // Source-based rules lead to such a table, as is usual when each NIC has a gateway.
+                host.gateways.extend((to.bits == 0 && !STANDARD_TABLES.contains(&table)).then_some(way.ifindex));
+                hops.extend(interfaces().map(|ifindex| NextHop { table, to, metric, ifindex }));
+            }
             if to.address.is_unspecified() || addr(to.address).is_of_one_host() {
                 host.routed.extend(interfaces());
             }
         }
-        // A kernel may have no rules.
-        let rules: Vec<_> = handle.rule().get(version).execute().try_collect().await.unwrap_or_default();
-        let rules: Vec<_> = rules.iter().filter(|rule| rule.header.family == family).filter_map(Rule::read).collect();
+        let rules: Vec<_> = rules.iter().filter_map(Rule::read).collect();
         let rules = if rules.is_empty() { &[Rule::MAIN] } else { &rules[..] };
         let mut routes = rules::flatten(rules, &tables);
         alternatives::mark(&mut routes, &hops, rules, &tables);

@@ -59,6 +59,14 @@ impl Rule {
     }
 }
 
+/// Whether a rule may have a task's reply, which has no mark, looked up in this table.
+pub(super) fn may_lead_to(rule: &RuleMessage, table: u32) -> bool {
+    let has = |wanted: &RuleAttribute| rule.attributes.contains(wanted);
+    let is_marked = rule.attributes.iter().any(|it| matches!(it, RuleAttribute::FwMark(mark) if *mark != 0));
+    has(&RuleAttribute::L3MDev(true))
+        || has(&RuleAttribute::Table(table)) && (!is_marked || rule.header.flags.contains(RuleFlags::Invert))
+}
+
 /// One table in which the longest prefix gives what the rules give in their order.
 pub(super) fn flatten(rules: &[Rule], tables: &RouteTables) -> BTreeMap<Subnet, EgressRoute> {
     let routes = rules.iter().filter_map(|rule| tables.get(&rule.table)).flat_map(BTreeMap::values);
