@@ -57,6 +57,11 @@ pub(super) async fn run(store: Store, folder: PathBuf, clock: Clock) {
     }
 }
 
+/// Whether there is a folder for the backups of a swarm.
+pub(super) fn exist(folder: &Path, cluster: ClusterId) -> bool {
+    folder.join(cluster.to_string()).exists()
+}
+
 /// Removes the backups of a swarm.
 pub(super) fn remove(folder: &Path, cluster: ClusterId) -> io::Result<()> {
     match fs::remove_dir_all(folder.join(cluster.to_string())) {

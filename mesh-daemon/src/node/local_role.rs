@@ -129,26 +129,30 @@ impl LocalRole {
         Ok(())
     }
 
-    /// Stops the manager and removes its Raft log.
+    /// Stops the manager and removes its data, also that of a demotion which was interrupted, or of an earlier membership.
     async fn step_down(&mut self) {
+        let identity = self.parts.key_store.credentials().identity();
         let fault = self.fault.take();
-        if self.manager.is_none() && fault.is_none() && self.parts.remotes.settings().raft_id.is_none() {
+        let was_manager = self.manager.is_some() || fault.is_some() || self.parts.remotes.settings().raft_id.is_some();
+        // A node that joins as a manager is a worker at first, and keeps its backups.
+        let has_backups = identity.role == Role::Worker && backups::exist(&self.paths.backups(), identity.cluster);
+        if !was_manager && !has_backups && !self.paths.log().exists() {
             return;
         }
         self.stop().await;
         self.parts.remotes.update(|settings| settings.raft_id = None);
-        let key_store = Arc::clone(&self.parts.key_store);
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || key_store.lock(None)).await {
-            // The next start would wait for an unlock key, which workers do not use.
-            tracing::error!(error = &error as &dyn std::error::Error, "failed to unlock the keys after demotion");
+        // A worker must not store the swarm's secrets. The managers have their own backups.
+        if let Err(error) = backups::remove(&self.paths.backups(), identity.cluster) {
+            tracing::warn!(%error, "failed to remove backups after demotion");
         }
         if let Err(error) = raft::remove_log(&self.paths.log()) {
             tracing::warn!(%error, "failed to remove the Raft log after demotion");
         }
-        // A worker must not store the swarm's secrets. The managers have their own backups.
-        let cluster = self.parts.key_store.credentials().identity().cluster;
-        if let Err(error) = backups::remove(&self.paths.backups(), cluster) {
-            tracing::warn!(%error, "failed to remove backups after demotion");
+        // Last, because the data key opens the log.
+        let key_store = Arc::clone(&self.parts.key_store);
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || key_store.lock(None)).await {
+            // The next start would wait for an unlock key, which workers do not use.
+            tracing::error!(error = &error as &dyn std::error::Error, "failed to unlock the keys after demotion");
         }
     }
 

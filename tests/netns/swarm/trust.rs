@@ -224,6 +224,7 @@ fn a_locked_manager_waits_for_its_key_and_workers_do_not_notice() {
         .unwrap();
     nodes.until_running(0, "web", 2).unwrap();
     traffic.assert_whole();
+    check_interrupted_demotion(&mut nodes);
     assert_eq!(identities(&nodes, 0, "web"), before, "tasks were touched");
 
     // More often than there are places for keys of data.
@@ -260,4 +261,17 @@ fn a_manager_that_locks_its_keys_has_no_unencrypted_backup() {
     let is_locked = |_: &Nodes| Ok(!std::fs::read_to_string(state.join("node.pem"))?.contains("PRIVATE KEY"));
     nodes.until("the keys are locked", is_locked).unwrap();
     assert!(!has_plain_backup());
+}
+
+/// A worker that starts with the files of a manager removes them.
+#[track_caller]
+fn check_interrupted_demotion(nodes: &mut Nodes) {
+    let cluster = nodes.docker(0, &["info", "--format", "{{.Swarm.Cluster.ID}}"]).unwrap();
+    let state = nodes.nodes[1].state_dir();
+    let (log, backups) = (state.join("raft.redb"), state.with_file_name("backups").join(cluster));
+    nodes.nodes[1].terminate().unwrap();
+    std::fs::write(&log, "secrets").unwrap();
+    std::fs::create_dir_all(&backups).unwrap();
+    nodes.nodes[1].start().unwrap();
+    nodes.until("the log and the backups are gone", |_| Ok(!log.exists() && !backups.exists())).unwrap();
 }
