@@ -152,6 +152,24 @@ fn a_port_in_host_mode_on_internal_networks_is_said_not_to_answer() {
 }
 
 #[test]
+fn a_stack_says_that_its_network_does_not_become_internal_or_encrypted() {
+    let swarm = Swarm::new();
+    let deploy = |settings: &str| {
+        let file = format!("networks: {{back: {{{settings}}}}}\nservices: {{a: {{image: web, networks: [back]}}}}\n");
+        std::fs::write(swarm.folder.path().join("stack.yml"), file).unwrap();
+        let deployed = swarm.run("meshctl", "stack deploy --detach --resolve-image never -c stack.yml shop");
+        assert_eq!(deployed.code, 0, "{}", deployed.err);
+        let named =
+            |setting: &&str| deployed.err.contains(&format!("shop_back keeps its former setting of `{setting}`"));
+        ["internal", "attachable", "encrypted"].into_iter().filter(named).collect::<Vec<_>>()
+    };
+    for _ in 0..2 {
+        assert_eq!(deploy("attachable: true"), [""; 0]);
+    }
+    assert_eq!(deploy("attachable: true, internal: true, driver_opts: {encrypted: ''}"), ["internal", "encrypted"]);
+}
+
+#[test]
 fn a_stack_that_needs_the_removed_ingress_network_changes_nothing() {
     let swarm = Swarm::new();
     swarm.must("network create -d overlay --internal back");

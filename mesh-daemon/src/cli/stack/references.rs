@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 
 use super::super::batch;
 use super::super::client::{Client, escape, is_not_found};
-use super::super::columns::line;
+use super::super::columns::{line, warn};
 use super::super::payload::PayloadKind;
 use super::compose::{ComposeError, Diagnostics};
 use super::desired::DesiredStack;
@@ -30,6 +30,13 @@ impl References {
         diagnostics: &Diagnostics,
     ) -> Result<()> {
         let own: Vec<types::Network> = client.get(&format!("/networks{query}"))?;
+        for network in &own {
+            let Some(wanted) = desired.networks.own.get(&network.name) else { continue };
+            for setting in changed_settings(network, &wanted.spec) {
+                let advice = "a network cannot be changed: give it another name, or remove the stack first";
+                warn(&format!("network {} keeps its former setting of `{setting}`, because {advice}", network.name));
+            }
+        }
         self.networks.extend(own.into_iter().map(|network| (network.name, network.id)));
         for other in client.get::<Vec<types::Network>>("/networks")? {
             if other.scope == "swarm"
@@ -142,4 +149,16 @@ impl References {
         }
         Ok(())
     }
+}
+
+/// The settings that decide who reaches a network, and in which the file differs from it.
+fn changed_settings(has: &types::Network, wanted: &types::NetworkCreateRequest) -> impl Iterator<Item = &'static str> {
+    let is_encrypted =
+        |options: Option<&BTreeMap<String, String>>| options.is_some_and(|it| it.contains_key("encrypted"));
+    let settings = [
+        ("internal", has.internal != wanted.internal),
+        ("attachable", has.attachable != wanted.attachable),
+        ("encrypted", is_encrypted(has.options.as_ref()) != is_encrypted(wanted.options.as_ref())),
+    ];
+    settings.into_iter().filter_map(|(name, differs)| differs.then_some(name))
 }
