@@ -98,10 +98,12 @@ fn esp_in_udp_carries_an_encrypted_ingress_network_through_a_nat_that_drops_prot
     until_ready(&nodes, 2);
     let both_find = |level, check: &str| {
         let found = |nodes: &Nodes| of_level(&doctor(nodes, 0).0, level).iter().filter(|it| it.1 == check).count();
-        // In qemu, the programs take more than a minute to load.
-        let what = format!("{check} is {level}");
-        assert!((0..4).any(|_| nodes.until(&what, |nodes| Ok(found(nodes) == 2)).is_ok()), "never: {what}");
+        nodes.until(&format!("{check} is {level}"), |nodes| Ok(found(nodes) == 2)).unwrap();
     };
+    // In qemu, the programs take minutes to load, and longer beside `doctor`.
+    let are_attached = |_: &Nodes| Ok(first.log()?.contains("native XDP") && second.log()?.contains("native XDP"));
+    let wait = || nodes.until("the programs are attached", are_attached);
+    (0..4).fold(wait(), |waited, _| waited.or_else(|_| wait())).unwrap();
     both_find("warning", "protocol 50");
     first.meshctl(&["swarm", "update", "--esp-udp-port", "4501"]).unwrap();
     both_find("ok", "4501/udp");
