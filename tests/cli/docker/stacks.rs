@@ -117,6 +117,11 @@ fn services_of_a_stack_swap_their_ports() {
             assert_eq!(shown[0]["Spec"]["EndpointSpec"]["Ports"][0]["PublishedPort"], port, "{service}");
         }
     }
+    let file = "services: {a: {image: web}, j: {image: web, deploy: {placement: {constraints: [node.labels.no==where]}}}, \
+        b: {image: web, ports: ['9001:80'], depends_on: {j: {condition: service_completed_successfully}}}}";
+    let deploy = words("stack deploy --resolve-image=never --wait-timeout 1 -c - s");
+    let failed = run(&meshctl, &served, folder.path(), &deploy, Some(file));
+    assert!(failed.code != 0 && failed.err.contains("has not taken them: 9001/tcp"), "{}", failed.err);
 }
 
 #[test]

@@ -69,16 +69,19 @@ pub(super) fn run(client: &Client, args: &Args) -> Result<()> {
     }
     references.create(client, &desired)?;
     specs.iter_mut().try_for_each(|spec| references.resolve(spec))?;
-    port_conflicts::release(client, &specs, &mut existing)?;
+    let released = port_conflicts::release(client, &specs, &mut existing)?;
     let is_ordered = stack.dependencies.values().flatten().any(|dependency| dependency.is_awaited);
     let planner =
         Planner { client, options: &args.registry, existing: &existing, digests: Digests::default(), is_ordered };
     let specs = desired.services.into_keys().zip(specs).collect();
-    let converging = rollout::run(planner, specs, &stack.dependencies, Duration::from_secs(args.wait_timeout))?;
-    if !args.detach {
-        converging.iter().try_for_each(|id| progress::wait(client, id, args.quiet))?;
+    let submitted = rollout::run(planner, specs, &stack.dependencies, Duration::from_secs(args.wait_timeout));
+    let wait = |id: &String| if args.detach { Ok(()) } else { progress::wait(client, id, args.quiet) };
+    let deployed = submitted.and_then(|converging| converging.iter().try_for_each(wait));
+    let taken = port_conflicts::check_taken(client, &released);
+    if let (Err(_), Err(closed)) = (&deployed, &taken) {
+        warn(&format!("{closed:#}"));
     }
-    Ok(())
+    deployed.and(taken)
 }
 
 /// The stack name: the argument, or else the file's `name`.

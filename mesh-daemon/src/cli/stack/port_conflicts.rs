@@ -1,6 +1,6 @@
 //! Detects conflicts of published ports before any object of a stack is created, and frees the ports that move between its services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
@@ -24,8 +24,13 @@ pub(super) fn find(client: &Client, wanted: &[ServiceSpec], leaving: &[Service])
 }
 
 /// Unpublishes the ports of a deployed service that the file gives to another one. The API refuses a port that is in use, and no
-/// order of updates could swap two ports. Ingress ports change without a restart.
-pub(super) fn release(client: &Client, wanted: &[ServiceSpec], existing: &mut BTreeMap<String, Service>) -> Result<()> {
+/// order of updates could swap two ports. Ingress ports change without a restart. Returns those ports.
+pub(super) fn release(
+    client: &Client,
+    wanted: &[ServiceSpec],
+    existing: &mut BTreeMap<String, Service>,
+) -> Result<Vec<PortConfig>> {
+    let mut released = Vec::new();
     let mut takers: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (service, port) in wanted.iter().flat_map(|service| published(service).map(move |port| (service, port))) {
         takers.entry((protocol(port), port.published_port)).or_default().push((&service.name, &port.publish_mode));
@@ -39,6 +44,7 @@ pub(super) fn release(client: &Client, wanted: &[ServiceSpec], existing: &mut BT
             continue;
         }
         line(format!("Releasing ports of service {name}"))?;
+        released.extend(published(&service.spec).filter(|port| moves(port)).cloned());
         let (mut spec, path) = (service.spec.clone(), format!("/services/{}", service.id));
         spec.endpoint_spec.iter_mut().for_each(|endpoint| endpoint.ports.retain(|port| !moves(port)));
         let updated = client.post_empty(&format!("{path}/update?version={}", service.version.index), &spec);
@@ -53,6 +59,23 @@ pub(super) fn release(client: &Client, wanted: &[ServiceSpec], existing: &mut BT
             std::thread::sleep(POLL_INTERVAL);
         }
     }
+    Ok(released)
+}
+
+/// Fails if no service publishes one of the `released` ports. It is not given back: the former service may have lost its allow list.
+pub(super) fn check_taken(client: &Client, released: &[PortConfig]) -> Result<()> {
+    if released.is_empty() {
+        return Ok(());
+    }
+    let services: Vec<Service> = client.get("/services")?;
+    let name = |port: &PortConfig| format!("{}/{}", port.published_port, protocol(port));
+    let taken: BTreeSet<_> = services.iter().flat_map(|service| published(&service.spec)).map(name).collect();
+    let closed: Vec<_> = released.iter().map(name).filter(|port| !taken.contains(port)).collect();
+    ensure!(
+        closed.is_empty(),
+        "these ports are closed, because their new service has not taken them: {}",
+        closed.join(", ")
+    );
     Ok(())
 }
 
