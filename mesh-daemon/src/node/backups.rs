@@ -17,8 +17,8 @@ use crate::model::format::FORMAT;
 use crate::model::id::ClusterId;
 use crate::store::{Store, View};
 
-/// Interval between checks for a due backup.
-const POLL_INTERVAL: Duration = Duration::from_mins(10);
+/// Interval between checks for a due backup. Short, because enabling autolock deletes all that there are.
+const POLL_INTERVAL: Duration = Duration::from_mins(1);
 /// Delay when there is no quorum or no cluster object yet.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Time between backups.

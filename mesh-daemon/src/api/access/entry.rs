@@ -11,6 +11,7 @@ use super::routes::Route;
 use crate::api::audit::Log;
 use crate::api::types::AuditEntry;
 use crate::api::{Shared, convert};
+use crate::model::service::PORT_LABEL;
 
 /// Longer texts are cut.
 const MAX_TEXT_BYTES: usize = 256;
@@ -126,14 +127,15 @@ impl Drop for PendingEntry<'_> {
     }
 }
 
-/// The parts of a spec that decide who can read secrets and reach a service. Labels of other objects than nodes may hold credentials.
+/// The parts of a spec that decide who can read secrets and reach a service. Other labels than these may hold credentials.
 fn grants(action: &str, body: &Value) -> impl Iterator<Item = (&'static str, String)> + use<> {
     let at = |path: &str| path.split('.').try_fold(body, member);
     let autolock = at("EncryptionConfig.AutoLockManagers").and_then(Value::as_bool).unwrap_or(false);
     let has_root = at("CAConfig.SigningCACert").and_then(Value::as_str).is_some_and(|pem| !pem.is_empty());
     let secrets = at("TaskTemplate.ContainerSpec.Secrets").and_then(Value::as_array).into_iter().flatten();
     let secrets: Vec<_> = secrets.filter_map(|secret| member(secret, "SecretName")?.as_str()).collect();
-    let labels = at("Labels").and_then(Value::as_object).filter(|_| action == "node.update").into_iter().flatten();
+    let labels = at("Labels").and_then(Value::as_object).into_iter().flatten();
+    let labels = labels.filter(|(key, _)| action == "node.update" || key.starts_with(PORT_LABEL));
     let labels: Vec<_> = labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())).collect();
     let ports = at("EndpointSpec.Ports").and_then(Value::as_array).into_iter().flatten();
     let ports: Vec<_> = ports.map(published).collect();
@@ -179,6 +181,7 @@ fn an_entry_names_what_decides_about_secrets_and_ports() {
         ("swarm.update", json!({}), "autolock=false"),
         ("swarm.update", json!({"EncryptionConfig": {"AutoLockManagers": true}}), "autolock=true"),
         ("swarm.update", json!({"CAConfig": root}), "autolock=false signingcacert=given"),
+        ("service.update", json!({"Labels": {"mesh.port.80.allow": "::1"}}), "labels=mesh.port.80.allow=::1"),
         ("node.update", json!({"Labels": {"zone": "dmz"}}), "labels=zone=dmz"),
         ("service.update", json!({"Labels": {"basicauth": "x"}, "TaskTemplate": secrets}), "secrets=a,b"),
     ] {
