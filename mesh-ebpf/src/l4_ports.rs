@@ -9,6 +9,7 @@ use mesh_common::flow::{Flow, FlowKey};
 use mesh_common::header::{Ports, proto, tcp_flag};
 use mesh_common::parse::{self, ETH_LEN, Transport};
 
+use crate::bpf::opaque;
 use crate::conntrack;
 use crate::headers::Headers;
 use crate::packet::Packet;
@@ -60,7 +61,7 @@ fn from_fragment<P: Packet>(packet: &P, headers: &mut Headers) -> bool {
         return false;
     }
     // No transport header is read that would show an IP header to be longer than its frame.
-    if packet.view::<[u8; 1]>(headers.ip.payload_at.wrapping_sub(1)).is_none() {
+    if packet.view::<[u8; 1]>(opaque(headers.ip.payload_at.wrapping_sub(1))).is_none() {
         return false;
     }
     let Some(first) = conntrack::lookup(&key) else { return false };
