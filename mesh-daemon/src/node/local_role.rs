@@ -136,7 +136,7 @@ impl LocalRole {
         let was_manager = self.manager.is_some() || fault.is_some() || self.parts.remotes.settings().raft_id.is_some();
         // A node that joins as a manager is a worker at first, and keeps its backups.
         let has_backups = identity.role == Role::Worker && backups::exist(&self.paths.backups(), identity.cluster);
-        if !was_manager && !has_backups && !self.paths.log().exists() {
+        if !was_manager && !has_backups && !self.paths.log().exists() && !self.parts.key_store.is_sealed() {
             return;
         }
         self.stop().await;

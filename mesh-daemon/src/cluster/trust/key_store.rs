@@ -227,6 +227,12 @@ impl KeyStore {
         self.state().keys.data_keys.len() > 1
     }
 
+    /// Whether the key file is sealed with an unlock key.
+    #[must_use]
+    pub fn is_sealed(&self) -> bool {
+        self.state().lock.is_some()
+    }
+
     /// Drops all data keys but the newest. Call it after re-encrypting all data.
     ///
     /// # Errors
