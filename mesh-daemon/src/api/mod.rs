@@ -132,8 +132,9 @@ pub trait Cluster: Send + Sync + 'static {
     /// Joins a swarm. When this returns, the node is a member.
     fn join(&self, join: Join) -> ApiFuture<'_, ()>;
 
-    /// Leaves the swarm. The caller has already checked membership and whether this is the last manager.
-    fn leave(&self) -> ApiFuture<'_, ()>;
+    /// Leaves the swarm after `demotion`, which keeps the node's backups. The caller has already checked membership and whether this
+    /// is the last manager.
+    fn leave<'a>(&'a self, demotion: BoxFuture<'a, ()>) -> ApiFuture<'a, ()>;
 
     /// Restores a swarm from a backup, with this node as its only manager. On return, [`Cluster::stores`] and
     /// [`Cluster::local`] reflect the change.

@@ -178,10 +178,12 @@ pub(super) async fn leave(State(api): Api, params: Params) -> Result<StatusCode,
         LocalNodeState::Worker | LocalNodeState::Error if !force => keep_containers(&api).await?,
         LocalNodeState::Manager | LocalNodeState::Locked | LocalNodeState::Worker | LocalNodeState::Error => {}
     }
-    if let (LocalNodeState::Manager, Some(node)) = (local.node_state, local.node_id) {
-        nodes::remove_voter(&api, node).await;
-    }
-    api.cluster.leave().await?;
+    let demotion = async {
+        if let (LocalNodeState::Manager, Some(node)) = (local.node_state, local.node_id) {
+            nodes::remove_voter(&api, node).await;
+        }
+    };
+    api.cluster.leave(Box::pin(demotion)).await?;
     Ok(StatusCode::OK)
 }
 

@@ -114,8 +114,12 @@ impl Cluster for ApiBackend {
         self.send_command(|answer| Command::Join(join, answer))
     }
 
-    fn leave(&self) -> ApiFuture<'_, ()> {
-        self.send_command(Command::Leave)
+    fn leave<'a>(&'a self, demotion: BoxFuture<'a, ()>) -> ApiFuture<'a, ()> {
+        Box::pin(async move {
+            let _held = self.context.swarm_leave.lock().await;
+            demotion.await;
+            self.send_command(Command::Leave).await
+        })
     }
 
     fn restore(&self, restore: Restore) -> ApiFuture<'_, NodeId> {

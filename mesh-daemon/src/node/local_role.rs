@@ -19,6 +19,8 @@ use crate::store::Store;
 pub(super) struct LocalRole {
     pub(super) manager: Option<Manager>,
     pub(super) fault: Option<StorageFault>,
+    /// The node is demoted in order to leave, which may precede a restore.
+    pub(super) keeps_backups: bool,
     /// The latest node record from the leader.
     held: Option<NodeRecord>,
     parts: ManagerConfig,
@@ -41,7 +43,7 @@ impl LocalRole {
                 .collect()
         };
         let renewal = Arc::new(Renewal::new(key_store, peers, clock, managers, rand::random::<f64>));
-        Self { manager: None, fault: None, held: None, parts, paths, renewal, stores }
+        Self { manager: None, fault: None, keeps_backups: false, held: None, parts, paths, renewal, stores }
     }
 
     /// Applies a node record from the leader.
@@ -142,7 +144,9 @@ impl LocalRole {
         self.stop().await;
         self.parts.remotes.update(|settings| settings.raft_id = None);
         // A worker must not store the swarm's secrets. The managers have their own backups.
-        if let Err(error) = backups::remove(&self.paths.backups(), identity.cluster) {
+        if !self.keeps_backups
+            && let Err(error) = backups::remove(&self.paths.backups(), identity.cluster)
+        {
             tracing::warn!(%error, "failed to remove backups after demotion");
         }
         if let Err(error) = raft::remove_log(&self.paths.log()) {

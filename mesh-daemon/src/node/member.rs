@@ -328,6 +328,7 @@ impl Member {
                     }
                     settings.swarm_published_at = own.published_at;
                 });
+                self.role.keeps_backups = self.context.swarm_leave.try_lock().is_err();
                 self.role.set_desired(own).await?;
             }
             AgentEvent::Keys(keys) => self.rotate(&keys),

@@ -191,6 +191,8 @@ struct NodeContext {
     stores: watch::Sender<Option<Store>>,
     /// Whether the machine is about to go down.
     leaving: watch::Sender<bool>,
+    /// Held during `docker swarm leave`.
+    swarm_leave: tokio::sync::Mutex<()>,
     doctor: watch::Sender<Option<Arc<doctor::Doctor>>>,
     /// The agent's state.
     snapshot: agent::AgentSnapshot,
@@ -236,6 +238,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
         engine,
         stores: watch::Sender::new(None),
         leaving: watch::Sender::new(false),
+        swarm_leave: tokio::sync::Mutex::default(),
         doctor: watch::Sender::new(None),
         snapshot: agent::AgentSnapshot::default(),
         supervisor: Supervisor::default(),
@@ -261,8 +264,7 @@ pub async fn run(config: Config, stop: CancellationToken) -> Result<(), NodeErro
         serving.spawn(serve(node.context.supervisor.clone(), Arc::clone(&api), listener, stop.clone()));
     }
     tracing::info!(socket = %config.listeners.socket.display(), "ready");
-    let is_member = matches!(node.state, State::Member(_));
-    serving.spawn(notify_ready(is_member.then(|| node.context.snapshot.clone())));
+    serving.spawn(notify_ready(matches!(node.state, State::Member(_)).then(|| node.context.snapshot.clone())));
     loop {
         local.send_replace(node.local());
         sends.send_replace(node.node_streams());

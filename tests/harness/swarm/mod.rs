@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result};
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
 use jiff::Timestamp;
@@ -262,8 +263,9 @@ impl Cluster for FakeCluster {
         .boxed()
     }
 
-    fn leave(&self) -> ApiFuture<'_, ()> {
+    fn leave<'a>(&'a self, demotion: BoxFuture<'a, ()>) -> ApiFuture<'a, ()> {
         async move {
+            demotion.await;
             self.stores.send_replace(None);
             *self.local.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = LocalNode::default();
             Ok(())

@@ -1,5 +1,6 @@
 //! Joining, role changes and leaving.
 
+use harness::meshd::files_below;
 use harness::nodes::{Node, Nodes};
 
 use super::{agree, nodes, swarm, turn};
@@ -293,7 +294,10 @@ fn managers_that_leave_by_force_stop_no_swarm() {
     let token = nodes.docker(0, &["swarm", "join-token", "-q", "manager"]).unwrap();
     for (at, to) in [(1, 0), (2, 0), (0, 1)] {
         let name = nodes.nodes[at].host.name.clone();
+        let backups = nodes.nodes[at].state_dir().with_file_name("backups");
+        nodes.until("there is a backup", |_| Ok(!files_below(&backups).is_empty())).unwrap();
         nodes.docker(at, &["swarm", "leave", "--force"]).unwrap();
+        assert!(!files_below(&backups).is_empty(), "{name} lost its backups");
         nodes.docker(to, &["network", "create", "-d", "overlay", &format!("without-{name}")]).unwrap();
         let manager = format!("{}:2377", nodes.nodes[to].host.ip4);
         nodes.docker(at, &["swarm", "join", "--token", &token, &manager]).unwrap();
