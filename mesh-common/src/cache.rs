@@ -9,7 +9,7 @@ use crate::service::ServiceKey;
 /// after few idle ticks, so it must see them in each.
 pub const MAX_AGE: u32 = 3;
 
-const VERSIONS: usize = 4096;
+const VERSIONS: usize = 8192;
 
 /// The one element of `CACHE_VERSIONS`, by [`Dependency::index`].
 #[derive(Clone, Copy)]
@@ -44,6 +44,9 @@ impl Dependency {
     /// `ROUTES`.
     pub const ROUTES: Self = Self(1);
 
+    /// Consecutive slots that have versions of their own.
+    pub const SLOTS: u32 = 4096;
+
     /// The two dependencies in the low half of a word.
     #[inline(always)]
     pub const fn unpack(word: u64) -> [Self; 2] {
@@ -68,10 +71,10 @@ impl Dependency {
         Self::among(256, ifindex)
     }
 
-    /// The range of `SLOTS` that starts here, and the services that use it.
+    /// The current backend of an element of `SLOTS`, and the services that use it.
     #[inline(always)]
-    pub const fn slots(at: u32) -> Self {
-        Self::among(512, finish(at as u64) >> 23)
+    pub const fn slot(index: u32) -> Self {
+        Self::among(Self::SLOTS, index)
     }
 
     /// An element of `SERVICES`, or its absence.

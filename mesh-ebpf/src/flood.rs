@@ -26,3 +26,9 @@ pub(crate) fn may_record() -> bool {
     rate.flows += 1;
     rate.flows <= u64::from(limits::NEW_FLOWS_PER_SECOND)
 }
+
+/// Whether the last new flow on this CPU was above the limit.
+#[inline(always)]
+pub(crate) fn is_over_limit() -> bool {
+    NEW_FLOW_RATE.get(0).is_some_and(|rate| rate.flows > u64::from(limits::NEW_FLOWS_PER_SECOND))
+}

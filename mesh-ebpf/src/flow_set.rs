@@ -11,6 +11,7 @@ use core::mem::offset_of;
 
 use mesh_common::addr::Addr;
 use mesh_common::flow::{self, Flow, FlowKey, FlowSet, WAYS, score, state};
+use mesh_common::limits;
 
 use crate::bpf::{jiffies, opaque};
 use crate::headers::Headers;
@@ -48,6 +49,12 @@ impl FlowEntry {
 pub(crate) trait Matcher: Copy {
     /// 0 if this is the flow.
     fn differs(&self, flow: &Flow) -> u64;
+
+    /// Whether the flow probably exists. If not, the tags alone decide most lookups.
+    #[inline(always)]
+    fn is_expected(&self) -> bool {
+        true
+    }
 
     /// Calls [`search`] in a function of its own.
     fn search(self, set: FlowSetRef) -> usize;
@@ -95,6 +102,11 @@ pub(crate) struct ByOrigDst<'a> {
 }
 
 impl Matcher for ByOrigDst<'_> {
+    #[inline(always)]
+    fn is_expected(&self) -> bool {
+        !self.headers.is_syn()
+    }
+
     #[inline(never)]
     fn search(self, set: FlowSetRef) -> usize {
         search(set, &self)
@@ -153,6 +165,18 @@ impl FlowSetRef {
     #[inline(always)]
     pub(crate) fn preferred_way(&self) -> usize {
         bounded(flow::preferred_way(self.hash))
+    }
+
+    /// Starts to fetch the two lines that a new flow writes. BPF has no prefetch, and a load would hold up all instructions after it;
+    /// a store does not. These write zeros over zeros: padding, and the highest byte of a backend's number.
+    #[inline(always)]
+    pub(crate) fn prefetch(&self) {
+        const { assert!(limits::BACKENDS <= 1 << 24 && cfg!(target_endian = "little")) };
+        // SAFETY: bytes of a map element.
+        unsafe {
+            (&raw mut (*self.set).pad).cast::<u8>().write_volatile(0);
+            (&raw mut (*self.line(self.preferred_way())).backend).cast::<u8>().add(3).write_volatile(0);
+        }
     }
 
     /// An empty way by these tags, the preferred one if possible; 0 for none.
@@ -229,9 +253,9 @@ impl FlowSetRef {
     /// The way of a flow. If it has overflowed, `self` becomes the sibling that holds it.
     #[inline(always)]
     pub(crate) fn find<M: Matcher>(&mut self, key: &M) -> usize {
-        // Both lines are fetched at once.
+        // For an expected flow, both lines are fetched at once.
         let (tags, preferred) = (self.tags(), self.preferred_way());
-        if key.differs(self.peek(preferred)) == 0 {
+        if key.is_expected() && key.differs(self.peek(preferred)) == 0 {
             return preferred;
         }
         let first = flow::tagged(tags, self.tag());

@@ -54,11 +54,12 @@ pub(crate) fn is_host_connection<P: Packet>(packet: &P, ctx: &PacketContext) -> 
 }
 
 /// Selects the backend of a packet that enters the cluster at this node.
-#[inline(never)]
+#[inline(always)]
 pub(crate) fn balance<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<(), DropReason> {
+    persistence::prefetch(&ctx.headers, &ctx.frontend);
     ctx.decision.action.ops |= op::COUNT_SERVICE;
     ctx.decision.action.service_stats = ctx.frontend.service.stats_id;
-    let Some(slot) = slot(ctx, ctx.frontend.service.ingress_slots()) else {
+    let Some((index, slot)) = slot(ctx, ctx.frontend.service.ingress_slots()) else {
         return if is_host_connection(packet, ctx) { Ok(()) } else { Err(DropReason::NoBackend) };
     };
     let selection = select(&ctx.headers, &ctx.frontend, slot.current);
@@ -66,7 +67,7 @@ pub(crate) fn balance<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<
         if is_host_connection(packet, ctx) {
             return Ok(());
         }
-        ctx.frontend.dependency = Dependency::slots(ctx.frontend.service.ingress_slots().at);
+        ctx.frontend.dependency = Dependency::slot(index);
     }
     if selection.is(Basis::New) || selection.is(Basis::Slot) && ctx.frontend.has(service_flag::STATEFUL) {
         ctx.decision.set_transient();
@@ -109,15 +110,16 @@ pub(crate) fn track_translated(ctx: &mut PacketContext) -> Result<(), DropReason
     Ok(())
 }
 
-/// The flow's Maglev slot, which is the same on every node.
+/// The flow's Maglev slot, which is the same on every node, and its index in `SLOTS`.
 #[inline(always)]
-fn slot(ctx: &PacketContext, slots: SlotRange) -> Option<Slot> {
+fn slot(ctx: &PacketContext, slots: SlotRange) -> Option<(u32, Slot)> {
     if slots.len == 0 {
         return None;
     }
     let tuple = ctx.headers.tuple();
     let hash = if ctx.frontend.has(service_flag::CLIENT_AFFINITY) { tuple.client_hash() } else { tuple.hash() };
-    maps::slot(slots.at + maglev::slot(hash, slots.len))
+    let index = slots.at + maglev::slot(hash, slots.len);
+    Some((index, maps::slot(index)?))
 }
 
 /// The backend that the connection got under the policy of its time, or else one by the current policy.
@@ -159,7 +161,7 @@ extern "C" fn backend_by_former_target() -> u32 {
 pub(crate) fn try_previous_backend<P: Packet>(packet: &P, ctx: &mut PacketContext) -> Result<(), DropReason> {
     let Frontend { service, ingress, .. } = &ctx.frontend;
     let slots = if ingress & state::LOCAL_INGRESS != 0 { service.ingress_slots() } else { service.cluster_slots() };
-    let slot = slot(ctx, slots).ok_or(DropReason::NoBackend)?;
+    let (_, slot) = slot(ctx, slots).ok_or(DropReason::NoBackend)?;
     // Only the current backend passes a packet on, so there is no loop.
     if slot.current != ctx.task.backend || slot.previous == 0 {
         return Err(DropReason::UnknownFlow);

@@ -6,6 +6,7 @@ use mesh_common::counter::Counter;
 use mesh_common::endpoint::Endpoint;
 use mesh_common::flow::{Flow, FlowKey, SERVICE_ENTRY, state};
 use mesh_common::header::proto;
+use mesh_common::service::service_flag;
 
 use crate::backend_selector::{self, Basis, Scope, Selection};
 use crate::bpf::{reload, tick};
@@ -14,6 +15,18 @@ use crate::context::Frontend;
 use crate::flow_set::{ByOrigDst, FlowSetRef};
 use crate::headers::Headers;
 use crate::{flood, maps};
+
+/// Lets the entry of a connection arrive from memory while its slot and backend are looked up.
+#[inline(always)]
+pub(crate) fn prefetch(headers: &Headers, frontend: &Frontend) {
+    if headers.is_tcp()
+        && !frontend.has(service_flag::ROUND_ROBIN | service_flag::LEAST_CONNECTIONS)
+        && !flood::is_over_limit()
+        && let Some(set) = FlowSetRef::of(key(headers, frontend).connection_hash())
+    {
+        set.prefetch();
+    }
+}
 
 /// The backend of a TCP segment; `slot` is the one that a new connection gets.
 #[inline(never)]

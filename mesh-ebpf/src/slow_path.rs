@@ -1,4 +1,4 @@
-//! The order of steps for a packet that is not in the flow cache. Each step is a BPF function, so that their stacks do not add up.
+//! The order of steps for a packet that is not in the flow cache. At TC each step is a BPF function, so that their stacks do not add up.
 
 use mesh_common::counter::Counter;
 use mesh_common::drop::DropReason;
@@ -34,12 +34,18 @@ pub(crate) fn run<H: Hook<P>, P: Finish>(packet: P, miss: Miss) -> u32 {
     if ctx.miss != Miss::NONE {
         cache(packet, ctx);
     }
-    carry_out::<H, P>(packet, ctx)
+    step::<P, _>(
+        #[inline(always)]
+        || carry_out::<H, P>(packet, ctx),
+    )
 }
 
 #[inline(always)]
 fn decide<H: Hook<P>, P: Packet>(packet: P, ctx: &mut PacketContext) -> Result<(), DropReason> {
-    let classified = classify::<H, P>(packet, ctx);
+    let classified = step::<P, _>(
+        #[inline(always)]
+        || classify::<H, P>(packet, ctx),
+    );
     if !P::IS_XDP && (ctx.next != Next::Apply || ctx.decision.action.ops & (op::DNAT | op::SNAT) != 0) {
         l4_ports::record_first_fragment(&ctx.headers);
     }
@@ -48,7 +54,10 @@ fn decide<H: Hook<P>, P: Packet>(packet: P, ctx: &mut PacketContext) -> Result<(
         return Ok(());
     }
     if ctx.next == Next::Balance {
-        lb::balance(&packet, ctx)?;
+        step::<P, _>(
+            #[inline(always)]
+            || lb::balance(&packet, ctx),
+        )?;
     }
     if ctx.next != Next::Track {
         return Ok(());
@@ -64,7 +73,18 @@ fn decide<H: Hook<P>, P: Packet>(packet: P, ctx: &mut PacketContext) -> Result<(
     if ctx.next == Next::Track { lb::track(ctx) } else { Ok(()) }
 }
 
+/// Runs a step that most packets take. XDP has the stack to inline these, which saves a fifth of their time.
+#[inline(always)]
+fn step<P: Packet, R>(step: impl FnOnce() -> R) -> R {
+    if P::IS_XDP { step() } else { call(step) }
+}
+
 #[inline(never)]
+fn call<R>(step: impl FnOnce() -> R) -> R {
+    step()
+}
+
+#[inline(always)]
 fn classify<H: Hook<P>, P: Packet>(mut packet: P, ctx: &mut PacketContext) -> Result<(), DropReason> {
     events::arrival(&packet, H::ID);
     H::decide(&mut packet, ctx)
@@ -81,7 +101,7 @@ fn cache<P: Packet>(packet: P, ctx: &PacketContext) {
     maps::count(if is_full { Counter::CacheFull } else { Counter::CacheMiss });
 }
 
-#[inline(never)]
+#[inline(always)]
 fn carry_out<H: Hook<P>, P: Finish>(mut packet: P, ctx: &PacketContext) -> u32 {
     let PacketContext { headers, decision, .. } = ctx;
     apply::count(&decision.action, packet.counted_len(headers.ip.frame_len()));

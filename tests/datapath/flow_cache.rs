@@ -142,6 +142,33 @@ fn a_connection_stays_cached_while_its_service_scales() {
 }
 
 #[test]
+fn a_new_task_sends_only_the_udp_flows_that_move_through_the_slow_path() {
+    let tasks: Vec<_> = (28..38).map(|host| web(1, host)).collect();
+    let mut site = Site::new(topology(BOTH[0], &tasks), 1);
+    let frames: Vec<_> = (40000..40064)
+        .map(|port| conversations(BOTH[0], Protocol::Udp, XDP, port)[0][0].frame(&site.topology, |packet| packet))
+        .collect();
+    // A tick may end during one attempt, but not during all.
+    let is_exact = (0..10).any(|_| {
+        let mut run = |tasks: Vec<Task>| {
+            site.topology.tasks = tasks;
+            site.apply();
+            frames.iter().map(|frame| site.nodes[0].once(XDP, frame).unwrap()).collect::<Vec<_>>()
+        };
+        let (before, after) = (run(tasks.clone()), run([&tasks[..], &[web(2, 38)]].concat()));
+        let moved = before.iter().zip(&after).filter(|(before, after)| before != after).count();
+        assert!((1..32).contains(&moved), "{moved} flows moved");
+        let counts = site.nodes[0].counts().unwrap();
+        site.topology.tasks = tasks.clone();
+        site.apply();
+        let again: Vec<_> = frames.iter().map(|frame| site.nodes[0].once(XDP, frame).unwrap()).collect();
+        assert!(again == before, "a flow did not return to its task");
+        site.nodes[0].counts().unwrap().since(&counts).cache_misses == moved as u64
+    });
+    assert!(is_exact);
+}
+
+#[test]
 fn a_connection_outlasts_a_tick_in_the_cache_unless_its_idle_time_matters() {
     let mut site = Site::new(topology(BOTH[0], &[web(1, 22)]), 1);
     for (port, balancing, misses) in [(40000, Balancing::default(), 0), (40001, Balancing::Client, 1)] {

@@ -1,8 +1,11 @@
 //! Which cached actions a change of the maps invalidates. See docs/design/flow-cache.md.
 
+use std::collections::BTreeSet;
+
 use aya::maps::{Array, MapData, MapError};
 use mesh_common::cache::{CacheVersions, Dependency};
 use mesh_common::node::NodeConfig;
+use mesh_common::service::{Slot, SlotRange};
 
 use super::tables::{Change, Edit, Tables};
 
@@ -16,37 +19,71 @@ pub(super) fn raise(
     map.set(0, versions, 0)
 }
 
-/// The dependencies that `change` outdates when it is applied to `tables`.
-pub(super) fn outdated(change: &Change, tables: &Tables) -> Vec<Dependency> {
-    match change {
-        // The fast path reads `NODES` itself. No action is derived from the others, except where replies go, which conntrack updates
-        // once a tick anyway.
-        Change::Nodes(_) | Change::Vteps(_) | Change::Labels(_) | Change::Neighbours(_) => Vec::new(),
-        // Read before the flow cache; and a packet of a sender that was not yet allowed left no action.
-        Change::EspPeers(_) | Change::EspSenders(Edit::Put(..)) => Vec::new(),
-        Change::EspSenders(Edit::Remove(_)) => vec![Dependency::NODE],
-        Change::Backends(edit) => {
-            tables.backends.get(edit.key()).map(|old| Dependency::task(old.mac)).into_iter().collect()
+/// The dependencies that a series of changes outdates.
+#[derive(Default)]
+pub(super) struct Outdated {
+    dependencies: BTreeSet<Dependency>,
+    /// Start and length of slot ranges that have been added. Thousands of ports may share one.
+    ranges: BTreeSet<(u32, u32)>,
+}
+
+impl Outdated {
+    /// Adds those of `change`, before it is applied to `tables`.
+    pub(super) fn add(&mut self, change: &Change, tables: &Tables) {
+        let dependency = match change {
+            // The fast path reads `NODES` itself. No action is derived from the others, except where replies go, which conntrack
+            // updates once a tick anyway.
+            Change::Nodes(_) | Change::Vteps(_) | Change::Labels(_) | Change::Neighbours(_) => None,
+            // Read before the flow cache; and a packet of a sender that was not yet allowed left no action.
+            Change::EspPeers(_) | Change::EspSenders(Edit::Put(..)) => None,
+            Change::EspSenders(Edit::Remove(_)) => Some(Dependency::NODE),
+            Change::Backends(edit) => tables.backends.get(edit.key()).map(|old| Dependency::task(old.mac)),
+            Change::Endpoints(edit) => Some(Dependency::task(edit.key().mac)),
+            Change::TargetPorts(edit) => Some(Dependency::task(edit.key().mac)),
+            Change::Slots(edit) => {
+                self.add_moved_slots(edit, tables);
+                None
+            }
+            Change::Services(edit) => {
+                if let Some(old) = tables.services.get(edit.key()) {
+                    self.add_range(old.ingress_slots());
+                }
+                Some(Dependency::service(edit.key()))
+            }
+            Change::Networks(edit) => Some(Dependency::network(*edit.key())),
+            Change::Links(edit) => Some(Dependency::link(*edit.key())),
+            Change::Routes(_) => Some(Dependency::ROUTES),
+            // Each new task moves this number, which no program reads.
+            Change::Config(Edit::Put(key, new))
+                if tables
+                    .config
+                    .get(key)
+                    .is_some_and(|old| NodeConfig { next_backend: new.next_backend, ..*old } == *new) =>
+            {
+                None
+            }
+            Change::Config(_) | Change::Locals(_) | Change::Acl(_) => Some(Dependency::NODE),
+        };
+        self.dependencies.extend(dependency);
+    }
+
+    /// A packet for a slot's previous backend is never cached, so only the current one counts.
+    fn add_moved_slots(&mut self, edit: &Edit<u32, Vec<Slot>>, tables: &Tables) {
+        let new = if let Edit::Put(_, slots) = edit { slots.as_slice() } else { &[] };
+        for (at, old) in tables.slots.get(edit.key()).into_iter().flatten().enumerate() {
+            if new.get(at).is_none_or(|new| new.current != old.current) {
+                self.dependencies.insert(Dependency::slot(edit.key() + at as u32));
+            }
         }
-        Change::Endpoints(edit) => vec![Dependency::task(edit.key().mac)],
-        Change::TargetPorts(edit) => vec![Dependency::task(edit.key().mac)],
-        Change::Slots(edit) => vec![Dependency::slots(*edit.key())],
-        Change::Services(edit) => {
-            let slots = tables.services.get(edit.key()).map(|old| Dependency::slots(old.ingress_slots().at));
-            slots.into_iter().chain([Dependency::service(edit.key())]).collect()
+    }
+
+    fn add_range(&mut self, SlotRange { at, len }: SlotRange) {
+        if self.ranges.insert((at, len)) {
+            self.dependencies.extend((at..at + len.min(Dependency::SLOTS)).map(Dependency::slot));
         }
-        Change::Networks(edit) => vec![Dependency::network(*edit.key())],
-        Change::Links(edit) => vec![Dependency::link(*edit.key())],
-        Change::Routes(_) => vec![Dependency::ROUTES],
-        // Each new task moves this number, which no program reads.
-        Change::Config(Edit::Put(key, new))
-            if tables
-                .config
-                .get(key)
-                .is_some_and(|old| NodeConfig { next_backend: new.next_backend, ..*old } == *new) =>
-        {
-            Vec::new()
-        }
-        Change::Config(_) | Change::Locals(_) | Change::Acl(_) => vec![Dependency::NODE],
+    }
+
+    pub(super) fn into_dependencies(self) -> BTreeSet<Dependency> {
+        self.dependencies
     }
 }

@@ -271,15 +271,15 @@ impl Maps {
         }
         let writing = generation | 1;
         self.set_generation(writing)?;
-        let mut outdated = BTreeSet::new();
+        let mut outdated = flow_cache::Outdated::default();
         let outcome = changes.into_iter().try_for_each(|change| {
-            outdated.extend(flow_cache::outdated(&change, tables));
+            outdated.add(&change, tables);
             self.apply(change.clone())?;
             tables.apply(change);
             Ok(())
         });
         if let Some(versions) = &mut self.cache_versions {
-            flow_cache::raise(versions, outdated).map_err(versions_error)?;
+            flow_cache::raise(versions, outdated.into_dependencies()).map_err(versions_error)?;
         }
         self.set_generation(writing.wrapping_add(1))?;
         outcome
