@@ -1,7 +1,6 @@
 //! Output and errors of `meshctl maps dump`.
 
 use harness::Output;
-use harness::meshd::LARGE_MAPS;
 use serde_json::Value;
 
 use super::{Node, RIGHT};
@@ -20,7 +19,9 @@ fn a_map_that_is_none_is_answered_with_those_that_are() {
     let (said, names) = output.stderr.trim_end().split_once("; the maps are ").unwrap();
     assert_eq!(said, "meshctl: there is no map \"nosuch\"");
     let mut names: Vec<_> = names.split(", ").collect();
-    let mut known = [&LARGE_MAPS[..], &["GUESTS", "NODE", "COUNTERS", "DROPS"]].concat();
+    let known = "NODES VTEPS NETWORKS ENDPOINTS NEIGHBOURS LINKS SERVICES SLOTS BACKENDS FLOWS LABELS TALLIES PACE LIVE LOCALS \
+        ESP_PEERS ESP_SENDERS TARGET_PORTS ROUTES GUESTS NODE COUNTERS DROPS";
+    let mut known: Vec<_> = known.split(' ').collect();
     names.sort_unstable();
     known.sort_unstable();
     assert_eq!(names, known);

@@ -1,6 +1,6 @@
 //! Hosts that the data path cannot run on: the message names the cause and the fix.
 
-use harness::meshd::{attach, pass_all};
+use harness::XdpPass;
 
 use super::{Node, RIGHT, assert_says};
 
@@ -54,8 +54,7 @@ fn an_uplink_that_is_not_there_is_named_with_those_that_are() {
 #[test]
 fn a_foreign_program_on_the_uplink_is_named_and_left_alone() {
     let node = Node::new();
-    let mut foreign = pass_all().unwrap();
-    attach(&mut foreign, &node.host().ns, "eth0").unwrap();
+    let foreign = XdpPass::on(&node.bed, [(&node.host().ns, "eth0")]).unwrap();
     let id = || {
         let shown = node.host().ns.run(["ip", "-j", "-d", "link", "show", "dev", "eth0"]).unwrap().stdout;
         let links: serde_json::Value = serde_json::from_str(&shown).unwrap();

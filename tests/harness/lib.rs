@@ -6,6 +6,7 @@
 //! namespace's links, addresses or routes, and knows nothing of the programs under test.
 
 pub mod api;
+mod bytecode;
 pub mod capture;
 pub mod cli_output;
 pub mod clients;
@@ -27,6 +28,7 @@ pub mod swarm;
 pub mod topology;
 mod vlan;
 pub mod vpn;
+mod xdp_pass;
 
 pub use capture::Capture;
 pub use netns::{Netns, Transport};
@@ -34,6 +36,7 @@ pub use packet::{Packet, assert_packet_eq, describe};
 pub use process::{Output, Proc};
 pub use registry::sweep;
 pub use topology::{Host, KernelVxlan, Plan, Task, TaskPlan, Testbed, Wire};
+pub use xdp_pass::XdpPass;
 
 use std::path::PathBuf;
 

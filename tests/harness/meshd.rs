@@ -6,13 +6,9 @@
 use std::net::IpAddr;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
-use aya::programs::xdp::{XdpLink, XdpLinkId};
-use aya::programs::{ProgramError, Xdp, XdpMode};
-use aya::{Ebpf, EbpfLoader};
+use anyhow::{Context as _, Result, ensure};
 use mesh_common::esp;
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -21,7 +17,7 @@ use tempfile::TempDir;
 use crate::clients::{Ping, ping};
 use crate::process::{Output, POLL_INTERVAL, Proc};
 use crate::topology::{Host, Plan, Task, TaskPlan, Testbed};
-use crate::{Netns, program};
+use crate::{Netns, XdpPass, program};
 
 /// Time for a daemon to start, apply a file or exit; allows for an emulated kernel on a busy host.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(180);
@@ -346,7 +342,7 @@ pub struct Cluster {
     pub state: State,
     /// The machines.
     pub bed: Testbed,
-    _ports: Ports,
+    _ports: XdpPass,
     _files: TempDir,
 }
 
@@ -366,7 +362,7 @@ impl Cluster {
     /// All of it, but no daemon is started.
     pub fn prepare(plan: &Plan, state: State, arguments: &[&str]) -> Result<Self> {
         let bed = Testbed::new(plan)?;
-        let ports = Ports::open(&bed)?;
+        let ports = XdpPass::on_wire(&bed)?;
         let pins = bed.pin_dir("meshd")?;
         let files = tempfile::tempdir()?;
         let mut tasks = Vec::new();
@@ -460,90 +456,6 @@ pub fn put_task(node: &Host, spec: &TaskSpec, mtu: u32) -> Result<Task> {
     let link = &task.host_link;
     node.ns.ip(&[format!("link set {link} down"), format!("link set {link} up")])?;
     Ok(task)
-}
-
-/// An XDP program that passes everything, on every port of the wire: without one, what an XDP
-/// program on eth0 sends back out of eth0 (`XDP_TX`) is lost.
-pub struct Ports {
-    _links: Vec<XdpLink>,
-}
-
-impl Ports {
-    /// Puts it on all ports of a testbed.
-    pub fn open(bed: &Testbed) -> Result<Self> {
-        // One for all testbeds: the verifier takes its time.
-        static LOADED: Mutex<Option<Ebpf>> = Mutex::new(None);
-        let mut loaded = LOADED.lock().unwrap_or_else(PoisonError::into_inner);
-        let program = match &mut *loaded {
-            Some(program) => program,
-            none => none.insert(pass_all()?),
-        };
-        let links = bed.hosts().map(|host| {
-            let link = attach_link(program, &bed.wire, &host.port)?;
-            Ok(xdp(program)?.take_link(link)?)
-        });
-        Ok(Self { _links: links.collect::<Result<_>>()? })
-    }
-}
-
-/// The large maps, which [`pass_all`] shrinks.
-pub const LARGE_MAPS: [&str; 19] = [
-    "NODES",
-    "VTEPS",
-    "NETWORKS",
-    "ENDPOINTS",
-    "NEIGHBOURS",
-    "LINKS",
-    "SERVICES",
-    "SLOTS",
-    "BACKENDS",
-    "FLOWS",
-    "LABELS",
-    "TALLIES",
-    "PACE",
-    "LIVE",
-    "LOCALS",
-    "ESP_PEERS",
-    "ESP_SENDERS",
-    "TARGET_PORTS",
-    "ROUTES",
-];
-
-/// The program for uplinks without any configuration: it passes what it sees. Its maps are made as
-/// small as the kernel takes them, and are pinned nowhere.
-pub fn pass_all() -> Result<Ebpf> {
-    let mut loader = EbpfLoader::new();
-    for map in LARGE_MAPS {
-        loader.map_max_entries(map, 1);
-    }
-    let mut program = loader.load(mesh_daemon::datapath::loader::OBJECT).context("loading the object")?;
-    for attempt in 1.. {
-        match xdp(&mut program)?.load() {
-            // The verifier stops for a signal, and a child that ends sends one.
-            Err(ProgramError::LoadError { io_error, .. })
-                if io_error.raw_os_error() == Some(nix::libc::EAGAIN) && attempt < 20 => {}
-            outcome => {
-                outcome.context("loading the program that passes everything")?;
-                break;
-            }
-        }
-    }
-    Ok(program)
-}
-
-/// Puts [`pass_all`] on an interface, in driver mode, for as long as it lives.
-pub fn attach(program: &mut Ebpf, ns: &Netns, interface: &str) -> Result<()> {
-    attach_link(program, ns, interface).map(drop)
-}
-
-fn attach_link(program: &mut Ebpf, ns: &Netns, interface: &str) -> Result<XdpLinkId> {
-    let attached = ns.enter(|| xdp(program).map(|xdp| xdp.attach(interface, XdpMode::Driver)))??;
-    attached.with_context(|| format!("attaching XDP to {interface} of {}", ns.name()))
-}
-
-fn xdp(program: &mut Ebpf) -> Result<&mut Xdp> {
-    let Some(found) = program.program_mut("underlay") else { bail!("the object has no program underlay") };
-    Ok(found.try_into()?)
 }
 
 /// Everything in a directory and below it; empty if it does not exist.

@@ -14,8 +14,9 @@ use nix::mount::{MsFlags, mount};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
+use crate::XdpPass;
 use crate::image::Image;
-use crate::meshd::{Ports, files_below};
+use crate::meshd::files_below;
 use crate::process::{Cmd, Output, Proc};
 use crate::registry;
 use crate::topology::{Host, Plan, Testbed};
@@ -36,7 +37,7 @@ pub struct Nodes {
     pub nodes: Vec<Node>,
     /// The machines.
     pub bed: Testbed,
-    _ports: Ports,
+    _ports: XdpPass,
 }
 
 /// A machine with a meshd: running, or to be started again.
@@ -91,7 +92,7 @@ impl Nodes {
 
     /// Starts nodes on an existing testbed; `runs` gives each node's options by index.
     pub fn start_on(bed: Testbed, image: &Image, runs: impl Fn(usize) -> NodeOptions) -> Result<Self> {
-        let ports = Ports::open(&bed)?;
+        let ports = XdpPass::on_wire(&bed)?;
         let (pins, folder) = (bed.pin_dir("nodes")?, bed.folder("nodes")?);
         let archive = folder.join("image.tar");
         image.write_tar(std::fs::File::create(&archive)?)?;
