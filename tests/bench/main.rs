@@ -1,6 +1,6 @@
 //! mesh-bench: measures the data path, the API and the cluster beside references, in one run on one machine.
 //!
-//! `mesh-bench [datapath|live|net|api|cluster|scale]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
+//! `mesh-bench [katran|datapath|live|net|api|cluster|scale]... [--quick | --page FILE]`; `cargo xtask bench` builds and runs it.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "it talks to the person who started it")]
 
 mod api;
@@ -40,8 +40,14 @@ impl Effort {
     }
 }
 
+/// Whether `MESH_CASE` selects a row: it lists ends of names, separated by `|`.
+pub(crate) fn is_wanted(name: &str) -> bool {
+    std::env::var("MESH_CASE").unwrap_or_default().split('|').any(|end| name.ends_with(end))
+}
+
 /// Every part, in the order of the page.
 const PARTS: &[Part] = &[
+    ("katran", datapath::run_against_katran),
     ("datapath", datapath::run),
     ("live", live::run),
     ("net", net::run),
@@ -74,8 +80,12 @@ fn run() -> Result<()> {
             wanted.push(*PARTS.iter().find(|(name, _)| *name == arg).with_context(|| format!("no part {arg:?}"))?);
         }
     }
+    if wanted.is_empty() {
+        wanted
+            .extend(PARTS.iter().filter(|(name, _)| *name != "katran" || std::env::var_os(datapath::KATRAN).is_some()));
+    }
     let mut failed = Vec::new();
-    for (name, part) in if wanted.is_empty() { PARTS.to_vec() } else { wanted } {
+    for (name, part) in wanted {
         let measured = match part(effort) {
             Ok(measured) => measured,
             // What one part needs and this machine has not is no loss for the others.

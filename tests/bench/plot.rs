@@ -17,6 +17,12 @@ pub(crate) struct Chart {
 
 const CHARTS: &[Chart] = &[
     Chart {
+        part: "katran",
+        name: "katran",
+        title: "Time per packet, Katran's being 1: less is better",
+        columns: &["ratio"],
+    },
+    Chart {
         part: "datapath",
         name: "packets",
         title: "Time per packet, the reference balancer's being 1: less is better",

@@ -20,6 +20,8 @@ pub(crate) struct Bench {
 /// A part of the benchmark.
 #[derive(Clone, Copy, ValueEnum)]
 enum Part {
+    /// Nanoseconds per packet beside Katran; `MESH_KATRAN` names its compiled balancer.bpf.o.
+    Katran,
     /// Nanoseconds per packet for each path through the eBPF programs.
     Datapath,
     /// Packet rate from veth to veth.
@@ -37,6 +39,7 @@ enum Part {
 impl Part {
     fn name(self) -> &'static str {
         match self {
+            Self::Katran => "katran",
             Self::Datapath => "datapath",
             Self::Live => "live",
             Self::Net => "net",

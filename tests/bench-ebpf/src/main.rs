@@ -1,7 +1,7 @@
 //! eBPF programs of the benchmark: the two drivers, and the references.
 //!
 //! With `repeat`, `BPF_PROG_TEST_RUN` does not restore the packet between runs. A driver rewrites it and tail-calls the program under
-//! test. All XDP programs are multi-buffer like mesh's, because a program array cannot mix both kinds.
+//! test. A program array cannot mix multi-buffer XDP programs, such as mesh's, with linear ones, such as Katran's, so each kind has a driver.
 #![no_std]
 #![no_main]
 
@@ -46,6 +46,8 @@ static SCRIPT: Array<Script, 1> = Array::new();
 #[btf_map]
 static XDP_UNDER_TEST: ProgramArray<1> = ProgramArray::new();
 #[btf_map]
+static LINEAR_UNDER_TEST: ProgramArray<1> = ProgramArray::new();
+#[btf_map]
 static TC_UNDER_TEST: ProgramArray<1> = ProgramArray::new();
 /// Frames that `sink` received.
 #[btf_map]
@@ -53,12 +55,22 @@ static RECEIVED: PerCpuArray<u64, 1> = PerCpuArray::new();
 
 #[xdp(frags)]
 fn drive_xdp(ctx: XdpContext) -> u32 {
+    drive(&ctx, &XDP_UNDER_TEST)
+}
+
+#[xdp]
+fn drive_linear(ctx: XdpContext) -> u32 {
+    drive(&ctx, &LINEAR_UNDER_TEST)
+}
+
+#[inline(always)]
+fn drive(ctx: &XdpContext, under_test: &ProgramArray<1>) -> u32 {
     let moved = (ctx.data_end() - ctx.data()) as i32 - FRAME as i32;
     // Called even for 0, so that the driver's cost is constant and can be subtracted.
     // SAFETY: the helper takes the valid context and checks the length itself.
     if unsafe { bpf_xdp_adjust_head(ctx.ctx, moved) } == 0 && make(ctx.data(), ctx.data_end()).is_some() {
         // SAFETY: a tail call has no precondition.
-        unsafe { XDP_UNDER_TEST.tail_call(&ctx, 0) };
+        unsafe { under_test.tail_call(ctx, 0) };
     }
     xdp_action::XDP_ABORTED
 }
@@ -109,6 +121,11 @@ fn empty_xdp(_: XdpContext) -> u32 {
     xdp_action::XDP_PASS
 }
 
+#[xdp]
+fn empty_linear(_: XdpContext) -> u32 {
+    xdp_action::XDP_PASS
+}
+
 #[classifier]
 fn empty_tc(_: TcContext) -> i32 {
     -1
@@ -124,6 +141,19 @@ fn mac_swap(ctx: XdpContext) -> u32 {
         let [a, b, c, d, e, f] = *macs;
         *macs = [d, e, f, a, b, c];
     }
+    xdp_action::XDP_TX
+}
+
+/// Forwards IPv4 between the hosts of a testbed, whose MACs end in the last byte of their addresses.
+#[xdp(frags)]
+fn relay(ctx: XdpContext) -> u32 {
+    let Some(frame) = at::<[u8; 34]>(ctx.data(), ctx.data_end(), 0) else { return xdp_action::XDP_PASS };
+    // SAFETY: `at` checked the bounds.
+    let frame = unsafe { &mut *frame };
+    if frame[12..14] != [8, 0] {
+        return xdp_action::XDP_PASS;
+    }
+    (frame[11], frame[5]) = (frame[5], frame[33]);
     xdp_action::XDP_TX
 }
 

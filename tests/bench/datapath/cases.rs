@@ -4,7 +4,7 @@ use harness::Packet;
 use harness::packet::{tcp, udp, vxlan};
 use mesh_common::counter::Counter;
 
-use super::driver::{FRAME, Script};
+use super::driver::{FRAME, Hook, Script};
 use super::fixtures::{A, B, OTHER_VTEP, PORT_A, PORT_B, PORT_REMOTE, REMOTE, Size, TARGET, VIP_B, VNI, VTEP};
 
 const XDP_PASS: u32 = 2;
@@ -39,6 +39,7 @@ pub(super) enum Mode {
 pub(super) struct Case {
     pub(super) name: &'static str,
     pub(super) program: &'static str,
+    pub(super) hook: Hook,
     pub(super) size: Size,
     pub(super) mode: Mode,
     /// The packets at `underlay` that open the flows.
@@ -60,6 +61,7 @@ impl Case {
         Self {
             name,
             program,
+            hook: if program == "underlay" { Hook::Xdp } else { Hook::Tc },
             size: ONE_SERVICE,
             mode: Mode::Driven,
             opening: None,
@@ -81,8 +83,17 @@ impl Case {
     }
 
     /// What the reference balancer gets instead: as many TCP flows to as many services.
-    pub(super) fn for_reference(&self) -> Self {
-        published(self.name, PORT_REMOTE, self.script.flows).across(self.script.services, 0).with(self.mode)
+    pub(super) fn for_reference(&self, hook: Hook) -> Self {
+        Self {
+            hook,
+            ..published(self.name, PORT_REMOTE, self.script.flows).across(self.script.services, 0).with(self.mode)
+        }
+    }
+
+    /// Whether it is TCP to a published port, in a size that Katran is given too. Two CPUs are left out: they would share its table.
+    pub(super) fn is_katrans_job(&self) -> bool {
+        let is_same_size = self.size.services <= 128 && self.size.backends == ONE_SERVICE.backends;
+        self.hook == Hook::Xdp && self.opening.is_some() && is_same_size && self.mode != Mode::Parallel
     }
 }
 

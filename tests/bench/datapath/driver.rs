@@ -18,7 +18,8 @@ static OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/be
 
 /// Bytes of every packet of the benchmark.
 pub(crate) const FRAME: usize = 128;
-const XDP_PROGRAMS: [&str; 5] = ["drive_xdp", "empty_xdp", "mac_swap", "reference_balancer", "sink"];
+const XDP_PROGRAMS: [&str; 8] =
+    ["drive_xdp", "drive_linear", "empty_xdp", "empty_linear", "mac_swap", "reference_balancer", "relay", "sink"];
 const TC_PROGRAMS: [&str; 2] = ["drive_tc", "empty_tc"];
 
 /// `Script` of bench-ebpf: the packet, then six numbers.
@@ -27,8 +28,10 @@ type Words = [u32; FRAME / 4 + 6];
 /// Where a program is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Hook {
-    /// XDP.
+    /// XDP, with multi-buffer frames.
     Xdp,
+    /// XDP, without.
+    LinearXdp,
     /// TC ingress.
     Tc,
 }
@@ -83,6 +86,7 @@ pub(crate) struct Driver {
     ebpf: Ebpf,
     script: Array<MapData, Words>,
     xdp_under_test: ProgramArray<MapData>,
+    linear_under_test: ProgramArray<MapData>,
     tc_under_test: ProgramArray<MapData>,
     received: PerCpuArray<MapData, u64>,
 }
@@ -101,9 +105,10 @@ impl Driver {
         let mut take = |name| ebpf.take_map(name).context(name);
         let script = take("SCRIPT")?.try_into()?;
         let xdp_under_test = take("XDP_UNDER_TEST")?.try_into()?;
+        let linear_under_test = take("LINEAR_UNDER_TEST")?.try_into()?;
         let tc_under_test = take("TC_UNDER_TEST")?.try_into()?;
         let received = take("RECEIVED")?.try_into()?;
-        Ok(Self { ebpf, script, xdp_under_test, tc_under_test, received })
+        Ok(Self { ebpf, script, xdp_under_test, linear_under_test, tc_under_test, received })
     }
 
     /// The object, for the maps of the references.
@@ -126,6 +131,7 @@ impl Driver {
         self.script.set(0, script.words()?, 0)?;
         let (map, driver) = match hook {
             Hook::Xdp => (&mut self.xdp_under_test, "drive_xdp"),
+            Hook::LinearXdp => (&mut self.linear_under_test, "drive_linear"),
             Hook::Tc => (&mut self.tc_under_test, "drive_tc"),
         };
         map.set(0, program, 0).context("put the program behind its driver")?;
@@ -179,6 +185,7 @@ pub(crate) fn at_once(
 pub(crate) fn empty(hook: Hook) -> &'static str {
     match hook {
         Hook::Xdp => "empty_xdp",
+        Hook::LinearXdp => "empty_linear",
         Hook::Tc => "empty_tc",
     }
 }

@@ -3,6 +3,7 @@
 mod cases;
 pub(crate) mod driver;
 pub(crate) mod fixtures;
+mod katran;
 mod reference;
 
 use std::fmt::Write as _;
@@ -16,6 +17,7 @@ use mesh_common::limits::NEW_FLOWS_PER_SECOND;
 use self::cases::{Case, ENDLESS, Mode, ONE_SERVICE};
 use self::driver::{Driver, Drivers, Hook, Run, Script};
 use self::fixtures::{Fixture, Links};
+use self::katran::Katran;
 use crate::Effort;
 use crate::stats::{median, spread};
 
@@ -26,25 +28,42 @@ const SINGLE_PACKETS: u32 = 5_000;
 /// New flows that fill the tables.
 const FILL: u32 = 7 * SLICE;
 
-/// The table, in Markdown.
+/// The variable that names Katran's object.
+pub(crate) const KATRAN: &str = "MESH_KATRAN";
+
+/// The table beside the reference balancer, in Markdown.
 pub(crate) fn run(effort: Effort) -> Result<String> {
-    let testbed = Testbed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })?;
-    // In a namespace of its own the loopback is interface 1, and nothing else of the machine is there.
-    testbed.nodes[0].ns.enter(|| table(&testbed, effort))?
+    in_namespace(effort, cases::all(), None)
 }
 
-fn table(testbed: &Testbed, effort: Effort) -> Result<String> {
+/// The rows that Katran can be compared with.
+pub(crate) fn run_against_katran(effort: Effort) -> Result<String> {
+    let object =
+        std::env::var_os(KATRAN).with_context(|| format!("set {KATRAN} to Katran's compiled balancer.bpf.o"))?;
+    let mut cases = cases::all();
+    cases.retain(Case::is_katrans_job);
+    in_namespace(effort, cases, Some(Katran::load(object.as_ref())?))
+}
+
+fn in_namespace(effort: Effort, cases: Vec<Case>, katran: Option<Katran>) -> Result<String> {
+    let testbed = Testbed::new(&Plan { nodes: 1, clients: 0, public: false, ..Plan::default() })?;
+    // In a namespace of its own the loopback is interface 1, and nothing else of the machine is there.
+    testbed.nodes[0].ns.enter(|| table(&testbed, effort, cases, katran))?
+}
+
+fn table(testbed: &Testbed, effort: Effort, cases: Vec<Case>, mut katran: Option<Katran>) -> Result<String> {
     let rounds = effort.of(9, 3);
-    let filter = std::env::var("MESH_CASE").unwrap_or_default();
-    let is_wanted = |case: &Case| {
-        filter.split('|').any(|part| case.name.ends_with(part)) && (effort == Effort::Full || case.size == ONE_SERVICE)
-    };
-    let mut text =
-        String::from("| packet | ratio | mesh, ns | reference, ns | cache misses |\n|---|---|---|---|---|\n");
-    for (number, case) in cases::all().into_iter().filter(is_wanted).enumerate() {
+    let is_wanted = |case: &Case| crate::is_wanted(case.name) && (effort == Effort::Full || case.size == ONE_SERVICE);
+    let other = if katran.is_some() { "Katran" } else { "reference" };
+    let mut text = format!("| packet | ratio | mesh, ns | {other}, ns | cache misses |\n|---|---|---|---|---|\n");
+    for (number, case) in cases.into_iter().filter(is_wanted).enumerate() {
         let fixture = Fixture::new(testbed.pin_dir(&format!("case{number}"))?, case.size, Links::NOWHERE)?;
-        let mut bench = Bench { drivers: [Driver::load()?, Driver::load()?], fixture, fresh: 0 };
-        reference::configure(bench.drivers[0].object())?;
+        let mut drivers = [Driver::load()?, Driver::load()?];
+        match &mut katran {
+            Some(katran) => katran.take_connections(drivers[0].object())?,
+            None => reference::configure(drivers[0].object())?,
+        }
+        let mut bench = Bench { drivers, fixture, katran: katran.as_mut(), fresh: 0 };
         let _ = writeln!(text, "{}", bench.row(&case, rounds).context(case.name)?);
     }
     let _ = write!(text, "\nMedians of {rounds} rounds; ± is half the distance between the quartiles.\n");
@@ -52,9 +71,11 @@ fn table(testbed: &Testbed, effort: Effort) -> Result<String> {
 }
 
 /// The programs of one row, with tables that start empty.
-struct Bench {
+struct Bench<'a> {
     drivers: Drivers,
     fixture: Fixture,
+    /// Takes the place of the reference balancer.
+    katran: Option<&'a mut Katran>,
     /// The first flow that has not been used.
     fresh: u32,
 }
@@ -67,13 +88,14 @@ enum Subject {
     Empty,
 }
 
-impl Bench {
+impl Bench<'_> {
     fn row(&mut self, case: &Case, rounds: usize) -> Result<String> {
-        let other = case.for_reference();
+        let other = case.for_reference(if self.katran.is_some() { Hook::LinearXdp } else { Hook::Xdp });
         for (subject, case) in [(Subject::Reference, &other), (Subject::Mesh, case)] {
             if let Some(script) = case.opening.clone() {
                 let flows = if script.flows == ENDLESS { FILL } else { script.flows };
-                let opening = Case { program: "underlay", mode: Mode::Driven, script, ..case.clone() };
+                let hook = if case.hook == Hook::Tc { Hook::Xdp } else { case.hook };
+                let opening = Case { program: "underlay", hook, mode: Mode::Driven, script, ..case.clone() };
                 self.drive(subject, &opening, flows.div_ceil(SLICE))?;
             }
         }
@@ -129,8 +151,10 @@ impl Bench {
     fn program(&self, subject: Subject, case: &Case) -> Result<&aya::programs::Program> {
         match subject {
             Subject::Mesh => self.fixture.program(case.program),
-            Subject::Reference => self.drivers[0].loaded(reference::PROGRAM),
-            Subject::Empty => self.drivers[0].loaded(driver::empty(hook(case))),
+            Subject::Reference => {
+                self.katran.as_deref().map_or_else(|| self.drivers[0].loaded(reference::PROGRAM), Katran::program)
+            }
+            Subject::Empty => self.drivers[0].loaded(driver::empty(case.hook)),
         }
     }
 
@@ -143,23 +167,22 @@ impl Bench {
             }
             let new_flows = if case.mode == Mode::Flood { NEW_FLOWS_PER_SECOND.into() } else { 0 };
             self.fixture.set_new_flows(new_flows)?;
-            reference::set_new_flows(self.drivers[0].object(), new_flows)?;
+            match &mut self.katran {
+                Some(katran) => katran.set_new_flows(new_flows)?,
+                None => reference::set_new_flows(self.drivers[0].object(), new_flows)?,
+            }
             self.fresh += SLICE;
             let first = if case.script.flows == ENDLESS { self.fresh } else { slice * SLICE % case.script.flows };
             let script = Script { first, ..case.script.clone() };
             let run = if case.mode == Mode::Parallel {
-                driver::at_once(&mut self.drivers, hook(case), &program, &script, SLICE)?
+                driver::at_once(&mut self.drivers, case.hook, &program, &script, SLICE)?
             } else {
-                self.drivers[0].drive(hook(case), &program, &script, SLICE)?
+                self.drivers[0].drive(case.hook, &program, &script, SLICE)?
             };
             mean = Run { ns: mean.ns + run.ns / f64::from(slices), ..run };
         }
         Ok(mean)
     }
-}
-
-fn hook(case: &Case) -> Hook {
-    if case.program == "underlay" { Hook::Xdp } else { Hook::Tc }
 }
 
 /// Slices of one subject in a round: enough for ticks and changes to occur at their natural rate.

@@ -11,8 +11,8 @@ use super::driver;
 use super::fixtures::{PORT_REMOTE, VTEP};
 
 pub(super) const PROGRAM: &str = "reference_balancer";
-const SERVICES: u16 = 128;
-const BACKENDS: u32 = 100;
+pub(super) const SERVICES: u16 = 128;
+pub(super) const BACKENDS: u32 = 100;
 
 /// Gives it the TCP ports of mesh's remote services.
 pub(super) fn configure(ebpf: &mut Ebpf) -> Result<()> {

@@ -6,14 +6,17 @@
 mod load;
 mod topologies;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
+use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
+use nix::unistd::Pid;
 
 use self::load::Figures;
-use self::topologies::{Bare, Candidate, Kernel, Mesh};
+use self::topologies::{Bare, Candidate, Kernel, Mesh, Relay};
 use crate::Effort;
 use crate::stats::{median, spread};
 
 const ROUNDS: usize = 9;
+const THIS_THREAD: Pid = Pid::from_raw(0);
 
 /// The results of a candidate, one per round.
 struct Measured {
@@ -39,12 +42,32 @@ const COLUMNS: &[Column] = &[
 
 /// The tables, in Markdown.
 pub(crate) fn run(effort: Effort) -> Result<String> {
+    let allowed = sched_getaffinity(THIS_THREAD).context("read the CPU affinity")?;
+    let cpus: Vec<_> = (0..CpuSet::count()).filter(|cpu| allowed.is_set(*cpu) == Ok(true)).collect();
+    let [client_cpu, .., server_cpu] = cpus[..] else { bail!("clients and servers need a CPU each") };
+    let tables = measure(effort, client_cpu, server_cpu);
+    sched_setaffinity(THIS_THREAD, &allowed).context("restore the CPU affinity")?;
+    tables
+}
+
+/// Threads and processes inherit it. Whether the scheduler puts client and server on one CPU would matter more than the path.
+fn keep_to(cpu: usize) -> Result<()> {
+    let mut own = CpuSet::new();
+    own.set(cpu)?;
+    sched_setaffinity(THIS_THREAD, &own).with_context(|| format!("keep to CPU {cpu}"))
+}
+
+fn measure(effort: Effort, client_cpu: usize, server_cpu: usize) -> Result<String> {
+    keep_to(server_cpu)?;
     let mesh = Mesh::start().context("the bed of mesh")?;
     let kernel = Kernel::start().context("the bed of the kernel's parts")?;
     let bare = Bare::start().context("the bare hosts")?;
-    let candidates = mesh.candidates()?.into_iter().chain(kernel.candidates()?).chain([bare.candidate()]);
+    let relay = Relay::start().context("the bed of the relay")?;
+    let candidates = [mesh.candidates()?, kernel.candidates()?, vec![relay.candidate(), bare.candidate()]];
+    let candidates = candidates.into_iter().flatten().filter(|candidate| crate::is_wanted(candidate.name));
     let mut measured: Vec<_> = candidates.map(|candidate| Measured { candidate, rounds: Vec::new() }).collect();
-    for _ in 0..effort.of(ROUNDS, 1) {
+    keep_to(client_cpu)?;
+    for _ in 0..effort.of(ROUNDS, 3) {
         for row in &mut measured {
             let figures = load::measure(&row.candidate, effort).context(row.candidate.name)?;
             row.rounds.push(figures);

@@ -1,4 +1,4 @@
-//! The testbeds: nodes with meshd, nodes with the kernel's overlay, and two bare hosts. Backends run on the second node.
+//! The testbeds: nodes with meshd, nodes with the kernel's overlay, a relay, and two bare hosts. Backends run on the second node.
 //!
 //! Unlike a NIC, a veth copies most frames for XDP. For a fair comparison the kernel's testbed has a pass-all XDP program on both ends
 //! of its links; the bare hosts have none.
@@ -7,15 +7,18 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
+use aya::programs::{Xdp, XdpMode};
 use harness::clients::{Ping, ping};
-use harness::meshd::{Cluster, Ports, State, TaskSpec, attach, pass_all};
+use harness::meshd::{Cluster, State, TaskSpec};
+use harness::netns::mac_text;
 use harness::process::Proc;
 use harness::servers::{self, Nginx};
-use harness::{Host, KernelVxlan, Netns, Plan, Task, TaskPlan, Testbed};
+use harness::{Host, KernelVxlan, Netns, Plan, Task, TaskPlan, Testbed, XdpPass};
 use tempfile::TempDir;
 
 use super::load::Echo;
+use crate::datapath::driver::Driver;
 
 /// Ports of the servers, and as they are published.
 pub(super) const IPERF: u16 = 5201;
@@ -24,6 +27,8 @@ pub(super) const ECHO: u16 = 7001;
 const PORTS: [u16; 3] = [IPERF, HTTP, ECHO];
 /// Offset of HAProxy's ports.
 const HAPROXY: u16 = 10_000;
+/// Offset of the ports with direct server return.
+const DSR: u16 = 1_000;
 
 /// A path from a client to the servers.
 pub(super) struct Candidate {
@@ -63,6 +68,9 @@ const BARE: &str = "host to host, no XDP on the veth";
 const HOST: &str = "host to host, no overlay";
 /// The baseline without an overlay: a namespace behind a veth.
 const ROUTED: &str = "host to task, by the kernel's routing alone";
+/// The bound for a task on another node: one CPU pays for both crossings of the wire.
+const RELAYED: &str = "host to host through a node that only rewrites MACs at XDP";
+const OVERLAY_NAME: &str = "kernel's parts: task to task";
 const KERNEL: &str = "kernel's parts: port of the node without the task";
 const HAPROXY_NAME: &str = "HAProxy (TCP) on the node without the task";
 
@@ -85,26 +93,59 @@ impl Bare {
     }
 }
 
-/// Three nodes with meshd; two clients on the first, "backend" on the second.
+/// A client and the second node, whose frames pass through the first.
+pub(super) struct Relay {
+    // Dropped before the testbed, as above.
+    _servers: Servers,
+    _driver: Driver,
+    _xdp: [XdpPass; 2],
+    bed: Testbed,
+}
+
+impl Relay {
+    pub(super) fn start() -> Result<Self> {
+        let bed = Testbed::new(&Plan { nodes: 2, clients: 1, public: false, gro: true, ..Plan::default() })?;
+        let (client, relay, server) = (&bed.clients[0], &bed.nodes[0], &bed.nodes[1]);
+        let xdp = [XdpPass::on_wire(&bed)?, XdpPass::on(&bed, [(&server.ns, server.uplink)])?];
+        let mut driver = Driver::load()?;
+        let program: &mut Xdp = driver.object().program_mut("relay").context("relay")?.try_into()?;
+        relay.ns.enter(|| program.attach(relay.uplink, XdpMode::Driver))??;
+        for (from, to) in [(client, server), (server, client)] {
+            from.ns.ip(&[format!("neigh replace {} lladdr {} dev {}", to.ip4, mac_text(relay.mac), from.uplink)])?;
+        }
+        Ok(Self { _servers: Servers::start(&server.ns)?, _driver: driver, _xdp: xdp, bed })
+    }
+
+    pub(super) fn candidate(&self) -> Candidate {
+        let from = self.bed.clients[0].ns.clone();
+        Candidate { name: RELAYED, from, to: self.bed.nodes[1].ip4.into(), shift: 0, beside: &[HOST] }
+    }
+}
+
+/// Three nodes with meshd; two client tasks on the first, two backends on the second.
 pub(super) struct Mesh {
     // Dropped before the cluster, as above.
-    _servers: Servers,
+    _servers: [Servers; 2],
     cluster: Cluster,
 }
 
 impl Mesh {
     pub(super) fn start() -> Result<Self> {
-        let ports = PORTS.map(|port| format!("{{ published = {port}, target = {port} }}")).join(", ");
+        let service = |name: &str, shift: u16, rest: &str| {
+            let ports = PORTS.map(|port| format!("{{ published = {}, target = {port} }}", port + shift)).join(", ");
+            format!("[[services]]\nname = \"{name}\"\nnetwork = \"net\"\nports = [{ports}]\n{rest}\n")
+        };
         let services =
-            format!("[[services]]\nname = \"web\"\nnetwork = \"net\"\nvips = [\"{VIP}\"]\nports = [{ports}]\n");
+            service("web", 0, &format!("vips = [\"{VIP}\"]")) + &service("dsr", DSR, "return_path = \"direct\"");
         let tasks = vec![
             TaskSpec::new("caller", 0, 2),
             TaskSpec::new("dialler", 0, 4),
             TaskSpec::new("backend", 1, 3).of("web"),
+            TaskSpec::new("direct", 1, 5).of("dsr"),
         ];
-        let plan = Plan { nodes: 3, clients: 2, gro: true, ..Plan::default() };
+        let plan = Plan { nodes: 3, clients: 3, gro: true, ..Plan::default() };
         let cluster = Cluster::start(&plan, State { services, tasks, ..State::default() }, &[])?;
-        let servers = Servers::start(&cluster.task("backend")?.ns)?;
+        let servers = [Servers::start(&cluster.task("backend")?.ns)?, Servers::start(&cluster.task("direct")?.ns)?];
         Ok(Self { cluster, _servers: servers })
     }
 
@@ -115,21 +156,14 @@ impl Mesh {
         let backend = TaskSpec::new("backend", 1, 3).addresses()[0];
         let nodes = &self.cluster.bed.nodes;
         let way = |name, from: &Netns, to: IpAddr, beside| Candidate { name, from: from.clone(), to, shift: 0, beside };
+        let published =
+            |name, client: usize, node: usize, beside| way(name, &clients[client].ns, nodes[node].ip4.into(), beside);
         Ok(vec![
-            way("mesh: task to task on another node", caller, backend, &[HOST, ROUTED, "kernel's parts: task to task"]),
-            way("mesh: task to VIP", dialler, VIP.into(), &[HOST, ROUTED, "kernel's parts: task to task"]),
-            way(
-                "mesh: published port, task on that node",
-                &clients[0].ns,
-                nodes[1].ip4.into(),
-                &[HOST, ROUTED, KERNEL, HAPROXY_NAME],
-            ),
-            way(
-                "mesh: published port, task on another node",
-                &clients[1].ns,
-                nodes[0].ip4.into(),
-                &[HOST, ROUTED, KERNEL, HAPROXY_NAME],
-            ),
+            way("mesh: task to task on another node", caller, backend, &[ROUTED, OVERLAY_NAME]),
+            way("mesh: task to VIP", dialler, VIP.into(), &[ROUTED, OVERLAY_NAME]),
+            published("mesh: published port, task on that node", 0, 1, &[HOST, ROUTED]),
+            published("mesh: published port, task on another node", 1, 0, &[HOST, RELAYED, KERNEL, HAPROXY_NAME]),
+            Candidate { shift: DSR, ..published("mesh: the same with direct server return", 2, 0, &[HOST, RELAYED]) },
         ])
     }
 }
@@ -146,19 +180,14 @@ pub(super) struct Kernel {
     _haproxy: Proc,
     bed: Testbed,
     tasks: Vec<Task>,
-    _ports: Ports,
-    _passes: aya::Ebpf,
+    _xdp: [XdpPass; 2],
     _files: TempDir,
 }
 
 impl Kernel {
     pub(super) fn start() -> Result<Self> {
         let bed = Testbed::new(&Plan { nodes: 2, clients: 2, public: false, gro: true, ..Plan::default() })?;
-        let ports = Ports::open(&bed)?;
-        let mut passes = pass_all()?;
-        for node in &bed.nodes {
-            attach(&mut passes, &node.ns, node.uplink)?;
-        }
+        let xdp = [XdpPass::on_wire(&bed)?, XdpPass::on(&bed, bed.nodes.iter().map(|node| (&node.ns, node.uplink)))?];
         let mut tasks = Vec::new();
         for (index, name) in ["caller", "backend"].into_iter().enumerate() {
             tasks.push(node(&bed.nodes[index], &bed.nodes[1 - index], index, name)?);
@@ -169,7 +198,7 @@ impl Kernel {
         let servers = vec![Servers::start(&tasks[1].ns)?, Servers::start(&bed.nodes[1].ns)?];
         let files = tempfile::tempdir()?;
         let haproxy = haproxy(&bed.nodes[0].ns, &files)?;
-        Ok(Self { bed, tasks, _servers: servers, _haproxy: haproxy, _ports: ports, _passes: passes, _files: files })
+        Ok(Self { bed, tasks, _servers: servers, _haproxy: haproxy, _xdp: xdp, _files: files })
     }
 
     pub(super) fn candidates(&self) -> Result<Vec<Candidate>> {
@@ -180,7 +209,7 @@ impl Kernel {
         Ok(vec![
             way(HOST, &clients[0].ns, nodes[1].ip4.into(), 0),
             way(ROUTED, &clients[1].ns, backend(), 0),
-            way("kernel's parts: task to task", &self.tasks[0].ns, backend(), 0),
+            way(OVERLAY_NAME, &self.tasks[0].ns, backend(), 0),
             way(KERNEL, &clients[0].ns, nodes[0].ip4.into(), 0),
             way(HAPROXY_NAME, &clients[1].ns, nodes[0].ip4.into(), HAPROXY),
         ])
