@@ -21,6 +21,8 @@ pub(super) struct LocalRole {
     pub(super) fault: Option<StorageFault>,
     /// The node is demoted in order to leave, which may precede a restore.
     pub(super) keeps_backups: bool,
+    /// A demotion has not yet been completed with a worker's certificate, which lets it remove the backups.
+    is_stepping_down: bool,
     /// The latest node record from the leader.
     held: Option<NodeRecord>,
     parts: ManagerConfig,
@@ -43,14 +45,24 @@ impl LocalRole {
                 .collect()
         };
         let renewal = Arc::new(Renewal::new(key_store, peers, clock, managers, rand::random::<f64>));
-        Self { manager: None, fault: None, keeps_backups: false, held: None, parts, paths, renewal, stores }
+        Self {
+            manager: None,
+            fault: None,
+            keeps_backups: false,
+            is_stepping_down: false,
+            held: None,
+            parts,
+            paths,
+            renewal,
+            stores,
+        }
     }
 
     /// Applies a node record from the leader.
     pub(super) async fn set_desired(&mut self, own: NodeRecord) -> Result<(), NodeError> {
-        let steps_down = (own.role, own.raft_id) == (Role::Worker, None);
+        self.is_stepping_down = (own.role, own.raft_id) == (Role::Worker, None);
         self.held = Some(own);
-        if steps_down {
+        if self.is_stepping_down {
             self.step_down().await;
         }
         self.follow().await
@@ -58,6 +70,11 @@ impl LocalRole {
 
     /// Retries a role change: the certificate may have arrived, or disk space been freed.
     pub(super) async fn tick(&mut self) -> Result<(), NodeError> {
+        let is_worker = self.parts.key_store.credentials().identity().role == Role::Worker;
+        if self.is_stepping_down && is_worker && !self.keeps_backups {
+            self.is_stepping_down = false;
+            self.step_down().await;
+        }
         if self.fault.is_some()
             && let Some(raft_id) = self.parts.remotes.settings().raft_id
         {

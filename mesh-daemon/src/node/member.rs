@@ -261,7 +261,7 @@ impl Member {
                 }
                 // Retry a failed save of the settings.
                 self.remotes.update(|_| {});
-                self.role.tick().await
+                self.local_role().tick().await
             }
         }
     }
@@ -328,8 +328,7 @@ impl Member {
                     }
                     settings.swarm_published_at = own.published_at;
                 });
-                self.role.keeps_backups = self.context.swarm_leave.try_lock().is_err();
-                self.role.set_desired(own).await?;
+                self.local_role().set_desired(own).await?;
             }
             AgentEvent::Keys(keys) => self.rotate(&keys),
             AgentEvent::Renew(roots, now) => self.trust(roots, now).await,
@@ -378,6 +377,12 @@ impl Member {
             })
             .collect();
         self.gossip.add_peers(&peers);
+    }
+
+    /// The role, told whether the node is about to leave.
+    fn local_role(&mut self) -> &mut LocalRole {
+        self.role.keeps_backups = self.context.swarm_leave.try_lock().is_err();
+        &mut self.role
     }
 
     /// Stops for a restart. Containers, the data path and the port holder keep running.

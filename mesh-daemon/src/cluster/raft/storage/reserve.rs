@@ -50,13 +50,19 @@ fn open(path: &Path) -> io::Result<File> {
 #[derive(Debug)]
 pub(super) struct Reserved {
     file: FileBackend,
+    log: PathBuf,
     ballast: PathBuf,
     refill_at: Mutex<Instant>,
 }
 
 impl Reserved {
     pub(super) fn open(path: &Path) -> Result<Self, DatabaseError> {
-        Ok(Self { file: FileBackend::new(open(path)?)?, ballast: ballast(path), refill_at: Mutex::new(Instant::now()) })
+        Ok(Self {
+            file: FileBackend::new(open(path)?)?,
+            log: path.to_owned(),
+            ballast: ballast(path),
+            refill_at: Mutex::new(Instant::now()),
+        })
     }
 
     /// Shrinks the ballast by `bytes`; false if it was empty.
@@ -69,6 +75,8 @@ impl Reserved {
 
     /// Refills only if as much space stays free, so that the ballast does not take the first space that an operator frees.
     fn refill(&self) -> io::Result<()> {
+        // The database may close, and sync, after `remove_log`.
+        fs::metadata(&self.log)?;
         let ballast = open(&self.ballast)?;
         let storage = fstatvfs(&ballast)?;
         let wanted = RESERVE_BYTES.min(storage.f_blocks.saturating_mul(storage.f_frsize) / MAX_SHARE_DIVISOR);
@@ -134,5 +142,22 @@ impl StorageBackend for Reserved {
         lock_range -> ();
         lock_shared_range -> ();
         unlock_range -> ();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use redb::StorageBackend as _;
+
+    use super::{Reserved, remove_log};
+
+    #[test]
+    fn a_log_that_closes_after_its_removal_leaves_no_reserve() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("raft.redb");
+        let backend = Reserved::open(&path).unwrap();
+        remove_log(&path).unwrap();
+        backend.sync_data().unwrap();
+        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
     }
 }
