@@ -165,7 +165,8 @@ impl FlowSet {
 pub const TICK_SHIFT: u32 = 8;
 
 /// Bit of [`Flow::ifindex`]: the entry records the backend that this ingress node selected. The other bits are a hash of the frontend.
-/// With client affinity, `reply_to` is the time of the last packet in seconds since boot.
+/// With client affinity, `reply_to` is the time of the last packet in seconds since boot. With [`state::CLIENT_FIN`], it is the
+/// client's last sequence number.
 pub const SERVICE_ENTRY: u32 = 1 << 31;
 
 /// Distinguishes the key of a fragment entry from that of a service entry.

@@ -71,6 +71,9 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32, scope: S
     if let Some(flow) = set.read(way)
         && flow.orig_dst == headers.ip.dst
     {
+        if conntrack::is_superseded(&flow, headers.tcp_sequence) && headers.is_midstream() {
+            return by_slot;
+        }
         if headers.is_midstream() || is_sticky(headers, frontend, &flow, scope) {
             let bits = flow.state | if scope == Scope::Client { state::SEEN_REPLY } else { state_bits(headers) };
             if bits & !flow.state & state::RESET != 0 {
@@ -79,7 +82,7 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32, scope: S
             if scope == Scope::Client && flow.last_seen != bpf::tick() {
                 set.set_reply_to(way, bpf::second());
             }
-            conntrack::refresh(&set, way, &flow, bits);
+            conntrack::refresh_service_entry(&set, way, &flow, bits, headers.tcp_sequence);
             return Selection::new(flow.backend, Basis::Recorded);
         }
         if !flow.is(state::RESET) {

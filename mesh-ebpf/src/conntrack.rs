@@ -15,6 +15,8 @@ const GROUP_FULL_BACKOFF: u32 = 16;
 const OVERFLOW_GAIN: u32 = 64;
 /// Ticks after which a closed connection expects no retransmission, so that it does not matter which one is evicted first.
 const CLOSE_TIMEOUT: u32 = 8;
+/// Bytes by which a segment of a connection may be from its FIN. Linux advances the initial sequence number by more in a second.
+const MAX_IN_FLIGHT: u32 = 1 << 23;
 
 /// Direction of a packet within its flow.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -78,6 +80,32 @@ pub(crate) fn refresh(set: &FlowSetRef, way: usize, flow: &FlowEntry, bits: u8) 
     if bits != flow.state || now != flow.last_seen {
         set.touch(way, bits, now);
     }
+}
+
+/// Records a client's packet in a service entry whose `reply_to` is free. A closed one notes the sequence number for [`is_superseded`].
+#[inline(always)]
+pub(crate) fn refresh_service_entry(set: &FlowSetRef, way: usize, flow: &FlowEntry, mut bits: u8, sequence: u32) {
+    if bits & state::RESET != 0 && sequence != 0 {
+        set.set_reply_to(way, sequence);
+        bits |= state::CLIENT_FIN;
+    }
+    refresh(set, way, flow, bits);
+}
+
+/// Whether a segment belongs to a later connection than this service entry, whose SYN took another node or policy. Time alone does not
+/// tell: a half-closed connection may be idle for long.
+#[inline(always)]
+pub(crate) fn is_superseded(flow: &FlowEntry, sequence: u32) -> bool {
+    flow.is(state::CLIENT_FIN)
+        && sequence != 0
+        && sequence.wrapping_sub(flow.reply_to).wrapping_add(MAX_IN_FLIGHT) > 2 * MAX_IN_FLIGHT
+        && has_ended(flow)
+}
+
+/// Whether a connection has closed, and expects no retransmission.
+#[inline(always)]
+pub(crate) fn has_ended(flow: &FlowEntry) -> bool {
+    flow::is_closed(flow.state) && tick().wrapping_sub(flow.last_seen).cast_signed() > CLOSE_TIMEOUT.cast_signed()
 }
 
 /// Whether the action of a packet from this tick may still be cached. The tick may have ended while it was on the slow path.

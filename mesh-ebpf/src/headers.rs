@@ -16,6 +16,8 @@ pub(crate) struct Headers {
     /// The network that the packet travels on; 0 for none.
     pub(crate) vni: u32,
     pub(crate) transport: Transport,
+    /// Sequence number of a TCP segment; 0 for other packets, and for those without their own TCP header.
+    pub(crate) tcp_sequence: u32,
     /// Source address of an ICMP error. `ip` then describes the embedded packet with its ends swapped: an error travels like a reply
     /// (RFC 5508 section 4).
     pub(crate) icmp_error_src: Addr,

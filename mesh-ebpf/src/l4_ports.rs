@@ -6,7 +6,7 @@
 
 use mesh_common::drop::DropReason;
 use mesh_common::flow::{Flow, FlowKey};
-use mesh_common::header::{Ports, proto, tcp_flag};
+use mesh_common::header::{Ports, TcpHeader, proto, tcp_flag};
 use mesh_common::parse::{self, ETH_LEN, Transport};
 
 use crate::bpf::opaque;
@@ -17,12 +17,13 @@ use crate::packet::Packet;
 /// Longest headers of an ICMP error: in VXLAN over IPv6, with those of the embedded packet.
 const ERROR_HEADERS_LEN: usize = 2 * ETH_LEN + 3 * 40 + 8 * 5;
 
-/// Fills `headers.transport`.
+/// Fills `headers.transport` and `headers.tcp_sequence`.
 ///
 /// # Errors
 /// `Truncated`; or `Fragment` and `UnsupportedTransport` for a packet without ports, which are zero then.
 #[inline(always)]
 pub(crate) fn resolve<P: Packet>(packet: &mut P, headers: &mut Headers) -> Result<(), DropReason> {
+    headers.tcp_sequence = 0;
     if !P::IS_XDP {
         headers.first_fragment.proto = 0;
         let is_icmp = headers.ip.proto == proto::ICMP || headers.ip.proto == proto::ICMPV6;
@@ -40,6 +41,11 @@ pub(crate) fn resolve<P: Packet>(packet: &mut P, headers: &mut Headers) -> Resul
         return Err(if headers.ip.fragment { DropReason::Fragment } else { DropReason::UnsupportedTransport });
     };
     headers.transport = transport;
+    if headers.is_tcp()
+        && let Some(tcp) = packet.view::<TcpHeader>(opaque(headers.ip.payload_at))
+    {
+        headers.tcp_sequence = u32::from_be_bytes(tcp.seq);
+    }
     Ok(())
 }
 

@@ -131,7 +131,13 @@ fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selection {
         selection =
             backend_selector::select(headers, frontend, slot, if is_per_flow { Scope::Flow } else { Scope::Client });
     }
-    if !headers.is_tcp() || is_per_flow && !selection.is(Basis::Slot) {
+    if !headers.is_tcp() {
+        return selection;
+    }
+    if is_per_flow && !selection.is(Basis::Slot) {
+        if selection.is(Basis::New) {
+            persistence::remove_earlier(headers, frontend, selection.backend());
+        }
         return selection;
     }
     selection = persistence::select(headers, frontend, selection.backend());

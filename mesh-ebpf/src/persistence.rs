@@ -6,7 +6,6 @@ use mesh_common::counter::Counter;
 use mesh_common::endpoint::Endpoint;
 use mesh_common::flow::{Flow, FlowKey, SERVICE_ENTRY, state};
 use mesh_common::header::proto;
-use mesh_common::service::service_flag;
 
 use crate::backend_selector::{self, Basis, Scope, Selection};
 use crate::bpf::{reload, tick};
@@ -20,7 +19,6 @@ use crate::{flood, maps};
 #[inline(always)]
 pub(crate) fn prefetch(headers: &Headers, frontend: &Frontend) {
     if headers.is_tcp()
-        && !frontend.has(service_flag::ROUND_ROBIN | service_flag::LEAST_CONNECTIONS)
         && !flood::is_over_limit()
         && let Some(set) = FlowSetRef::of(key(headers, frontend).connection_hash())
     {
@@ -44,17 +42,25 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selec
     if let Some(flow) = set.read(way) {
         let ifindex = set.peek(way).ifindex;
         let is_service_entry = ifindex & SERVICE_ENTRY != 0;
-        if is_midstream || backend_selector::is_sticky(headers, frontend, &flow, Scope::Flow) {
-            let bits = if is_service_entry {
-                backend_selector::state_bits(headers)
+        let applies = match (is_midstream, is_service_entry) {
+            (false, _) => backend_selector::is_sticky(headers, frontend, &flow, Scope::Flow),
+            (true, true) => !conntrack::is_superseded(&flow, headers.tcp_sequence),
+            (true, false) => !conntrack::has_ended(&flow),
+        };
+        if applies {
+            if is_service_entry {
+                // The entry of a VIP needs `reply_to`. Its client has no other node to go to.
+                let sequence = if frontend.is_published() { headers.tcp_sequence } else { 0 };
+                let bits = flow.state | backend_selector::state_bits(headers);
+                conntrack::refresh_service_entry(&set, way, &flow, bits, sequence);
             } else {
-                conntrack::state_bits(Direction::Original, headers.transport.tcp_flags)
-            };
-            conntrack::refresh(&set, way, &flow, flow.state | bits);
-            // Replies follow the client to another interface, as when a bridge takes the address or a VLAN is made anew.
-            if !is_service_entry && flow.reply_to != frontend.reply_to {
-                set.set_reply_to(way, frontend.reply_to);
-                conntrack::invalidate(set.peek(way));
+                let bits = flow.state | conntrack::state_bits(Direction::Original, headers.transport.tcp_flags);
+                conntrack::refresh(&set, way, &flow, bits);
+                // Replies follow the client to another interface, as when a bridge takes the address or a VLAN is made anew.
+                if flow.reply_to != frontend.reply_to {
+                    set.set_reply_to(way, frontend.reply_to);
+                    conntrack::invalidate(set.peek(way));
+                }
             }
             // The task may be gone or have another interface by now.
             let is_tracked =
@@ -62,7 +68,7 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selec
             return Selection::new(flow.backend, if is_tracked { Basis::Tracked } else { Basis::Recorded });
         }
         // The client reuses its port. The old entry could be found before the new one.
-        if is_service_entry || flow.backend != slot {
+        if !is_midstream && (is_service_entry || flow.backend != slot) {
             conntrack::remove(&set, way);
         }
     }
@@ -78,6 +84,17 @@ pub(crate) fn select(headers: &Headers, frontend: &Frontend, slot: u32) -> Selec
         insert(reload(headers), frontend, slot, set, way);
     }
     Selection::new(slot, Basis::New)
+}
+
+/// Removes what an earlier connection from the same port has left, for a SYN that round robin or least connections sent to `backend`.
+/// After a change of policy, [`select`] would find it.
+#[inline(never)]
+pub(crate) fn remove_earlier(headers: &Headers, frontend: &Frontend, backend: u32) {
+    if let Some((set, way)) = locate(headers, frontend)
+        && set.read(way).is_some_and(|flow| flow.backend != backend || set.peek(way).ifindex & SERVICE_ENTRY != 0)
+    {
+        conntrack::remove(&set, way);
+    }
 }
 
 /// Records the backend of a SYN whose client port is translated: its flow cannot be found by the original ports.

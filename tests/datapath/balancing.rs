@@ -90,6 +90,79 @@ fn round_robin_takes_one_after_the_other_and_stays() {
     assert!(datagrams.iter().all(|task| *task == datagrams[0]), "datagrams of one port: {datagrams:?}");
 }
 
+/// The sequence numbers of two connections from one port.
+const EARLIER: u32 = 1_000;
+const LATER: u32 = 200_000_000;
+const PORTS: std::ops::Range<u16> = 40000..40031;
+
+/// Opens a connection from each port, and returns their tasks.
+fn open(node: &Node, sequence: u32) -> Vec<Option<u8>> {
+    PORTS.map(|port| task(node, &request(7, port).syn().seq(sequence))).collect()
+}
+
+/// The task of the next segment from each port.
+fn go_on(node: &Node, sequence: u32) -> Vec<Option<u8>> {
+    PORTS.map(|port| task(node, &request(7, port).seq(sequence + 1).ack(2))).collect()
+}
+
+fn close(node: &Node, with: fn(Packet) -> Packet) {
+    for port in PORTS {
+        assert!(task(node, &with(request(7, port).seq(EARLIER + 1).ack(2))).is_some());
+    }
+}
+
+fn set_policy(site: &mut Site, balancing: Balancing) {
+    site.topology.services[0].balancing = balancing;
+    site.apply();
+}
+
+#[test]
+fn a_connection_from_a_reused_port_keeps_its_task_when_the_policy_changes() {
+    use Balancing::{Maglev, RoundRobin};
+    for (policies, ticks) in [
+        ([RoundRobin, RoundRobin, Maglev], 4),
+        ([Maglev, RoundRobin, Maglev], 4),
+        ([RoundRobin, Maglev, RoundRobin], 9),
+    ] {
+        let mut site = site(policies[0], &[web(0, A), web(1, B), web(0, C)]);
+        let earlier = open(&site.nodes[0], EARLIER);
+        close(&site.nodes[0], Packet::rst);
+        site.nodes[0].age_flows(ticks).unwrap();
+        set_policy(&mut site, policies[1]);
+        let later = open(&site.nodes[0], LATER);
+        assert_ne!(earlier, later);
+        set_policy(&mut site, policies[2]);
+        assert_eq!(go_on(&site.nodes[0], LATER), later, "{policies:?}");
+    }
+}
+
+#[test]
+fn a_closed_connection_does_not_capture_a_later_one_that_another_node_opened() {
+    for (first, end) in [(web(1, A), Packet::fin as fn(Packet) -> Packet), (web(0, A), Packet::rst)] {
+        let mut site = site(Balancing::Maglev, &[first]);
+        open(&site.nodes[0], EARLIER);
+        close(&site.nodes[0], end);
+        site.topology.tasks = vec![Task { draining: true, ..first }, web(1, B)];
+        site.apply();
+        assert_eq!(go_on(&site.nodes[0], EARLIER), vec![Some(A); PORTS.len()], "a late segment");
+        site.nodes[0].age_flows(9).unwrap();
+        assert_eq!(go_on(&site.nodes[0], LATER), vec![Some(B); PORTS.len()]);
+    }
+}
+
+#[test]
+fn a_half_closed_connection_keeps_its_task_however_long_it_waits() {
+    for balancing in [Balancing::Maglev, Balancing::RoundRobin] {
+        let mut site = site(balancing, &[web(1, A), web(0, B)]);
+        let tasks = open(&site.nodes[0], EARLIER);
+        close(&site.nodes[0], Packet::fin);
+        site.topology.tasks.push(web(1, C));
+        site.apply();
+        site.nodes[0].age_flows(1000).unwrap();
+        assert_eq!(go_on(&site.nodes[0], EARLIER + 1), tasks, "{balancing:?}");
+    }
+}
+
 #[test]
 fn a_vip_is_dealt_out_in_turn_too() {
     for family in BOTH {

@@ -102,6 +102,20 @@ pub(crate) fn forget(pins: &Pins) -> Result<()> {
     clear::<FlowSet>(pins, maps::FLOWS, u32::MAX)
 }
 
+/// Dates all flows back.
+pub(crate) fn age_flows(pins: &Pins, ticks: u32) -> Result<()> {
+    let mut sets: Array<MapData, FlowSet> = opened(pins, maps::FLOWS)?.try_into()?;
+    for index in 0..sets.len() {
+        let mut set = sets.get(&index, 0)?;
+        if set.tags != 0 {
+            let times = set.flows.iter_mut().map(|flow| &mut flow.last_seen).chain(&mut set.eviction_rank);
+            times.for_each(|time| *time = time.wrapping_sub(ticks));
+            sets.set(index, set, 0)?;
+        }
+    }
+    Ok(())
+}
+
 /// Clears the first elements of an array.
 fn clear<V: Pod + Default>(pins: &Pins, name: &str, count: u32) -> Result<()> {
     let mut array: Array<MapData, V> = opened(pins, name)?.try_into()?;

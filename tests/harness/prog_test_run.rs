@@ -211,6 +211,15 @@ impl Node {
         self.invalidate_cache()
     }
 
+    /// Lets ticks pass for conntrack and the flow cache.
+    ///
+    /// # Errors
+    /// The map cannot be opened or written.
+    pub fn age_flows(&self, ticks: u32) -> Result<()> {
+        loaded::age_flows(&self.pins, ticks)?;
+        self.invalidate_cache()
+    }
+
     /// Invalidates all cached actions.
     ///
     /// # Errors
