@@ -87,7 +87,8 @@ fn placeholder(text: &str, ids: &mut BTreeMap<String, usize>) -> Option<(usize, 
 
 fn is_id(word: &str) -> bool {
     word.chars().all(|c| c.is_ascii_digit() || c.is_ascii_lowercase())
-        && word.contains(|c: char| c.is_ascii_digit())
+        // One Swarm ID in 3,400 has no digit.
+        && (word.len() == 25 || word.contains(|c: char| c.is_ascii_digit()))
         && word.contains(|c: char| c.is_ascii_lowercase())
 }
 
