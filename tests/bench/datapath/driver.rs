@@ -163,11 +163,10 @@ pub(crate) fn at_once(
             .map(|(cpu, driver)| {
                 let start = &start;
                 scope.spawn(move || {
-                    let mut own = CpuSet::new();
-                    let kept = own.set(cpu).and_then(|()| sched_setaffinity(Pid::from_raw(0), &own));
+                    let kept = keep_to(cpu);
                     let script = Script { first: script.first + cpu as u32 * APART, ..script.clone() };
                     start.wait();
-                    kept.context("keep to a processor")?;
+                    kept?;
                     driver.drive(hook, program, &script, packets)
                 })
             })
@@ -179,6 +178,13 @@ pub(crate) fn at_once(
     })?;
     ensure!(runs[0].action == runs[1].action, "two processors, two answers: {runs:?}");
     Ok(Run { ns: runs.iter().map(|run| run.ns).sum::<f64>() / runs.len() as f64, ..runs[0] })
+}
+
+/// Binds this thread to a CPU. Threads and processes that it starts inherit that.
+pub(crate) fn keep_to(cpu: usize) -> Result<()> {
+    let mut own = CpuSet::new();
+    own.set(cpu)?;
+    sched_setaffinity(Pid::from_raw(0), &own).with_context(|| format!("keep to CPU {cpu}"))
 }
 
 /// The program that does nothing at a hook.

@@ -13,6 +13,7 @@ use nix::unistd::Pid;
 use self::load::Figures;
 use self::topologies::{Bare, Candidate, Kernel, Mesh, Relay};
 use crate::Effort;
+use crate::datapath::driver::keep_to;
 use crate::stats::{median, spread};
 
 const ROUNDS: usize = 9;
@@ -50,13 +51,7 @@ pub(crate) fn run(effort: Effort) -> Result<String> {
     tables
 }
 
-/// Threads and processes inherit it. Whether the scheduler puts client and server on one CPU would matter more than the path.
-fn keep_to(cpu: usize) -> Result<()> {
-    let mut own = CpuSet::new();
-    own.set(cpu)?;
-    sched_setaffinity(THIS_THREAD, &own).with_context(|| format!("keep to CPU {cpu}"))
-}
-
+/// Whether the scheduler puts client and server on one CPU would matter more than the path, so each side keeps to its own.
 fn measure(effort: Effort, client_cpu: usize, server_cpu: usize) -> Result<String> {
     keep_to(server_cpu)?;
     let mesh = Mesh::start().context("the bed of mesh")?;
