@@ -14,6 +14,7 @@ mod meshctl_parity;
 mod page;
 mod session;
 mod stacks;
+mod versions;
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -23,6 +24,17 @@ use std::io::Write as _;
 use harness::cli_output::{Case, Outcome, difference, recorded};
 use harness::swarm::Served;
 
+/// The API version of the recordings.
+const RECORDED_API: &str = "1.41";
+
+/// A command-line client.
+#[derive(Clone, Copy)]
+struct Client<'a> {
+    program: &'a Path,
+    /// Empty: the version that it negotiates.
+    api_version: &'a str,
+}
+
 /// Runs docker in a folder against a served swarm.
 fn docker(served: &Served, folder: &Path, argv: &[String], stdin: Option<&str>) -> Outcome {
     run("docker".as_ref(), served, folder, argv, stdin)
@@ -30,29 +42,35 @@ fn docker(served: &Served, folder: &Path, argv: &[String], stdin: Option<&str>) 
 
 /// Runs a client.
 fn run(program: &Path, served: &Served, folder: &Path, argv: &[String], stdin: Option<&str>) -> Outcome {
-    // Some wait for what never comes if an answer is wrong.
-    let mut child = Command::new("timeout")
-        .arg("40")
-        .arg(program)
-        .args(argv)
-        .current_dir(folder)
-        .env_clear()
-        .env("PATH", std::env::var_os("PATH").unwrap_or_default())
-        .env("HOME", folder)
-        .env("DOCKER_HOST", format!("unix://{}", served.socket.display()))
-        .env("DOCKER_API_VERSION", "1.41")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut input = child.stdin.take().unwrap();
-    // It may have ended without reading.
-    let _ = input.write_all(stdin.unwrap_or_default().as_bytes());
-    drop(input);
-    let output = child.wait_with_output().unwrap();
-    let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-    Outcome { code: output.status.code().map_or(-1, i64::from), out: text(output.stdout), err: text(output.stderr) }
+    Client { program, api_version: RECORDED_API }.run(served, folder, argv, stdin)
+}
+
+impl Client<'_> {
+    fn run(self, served: &Served, folder: &Path, argv: &[String], stdin: Option<&str>) -> Outcome {
+        // Some wait for what never comes if an answer is wrong.
+        let mut child = Command::new("timeout")
+            .arg("40")
+            .arg(self.program)
+            .args(argv)
+            .current_dir(folder)
+            .env_clear()
+            .env("PATH", std::env::var_os("PATH").unwrap_or_default())
+            .env("HOME", folder)
+            .env("DOCKER_HOST", format!("unix://{}", served.socket.display()))
+            .env("DOCKER_API_VERSION", self.api_version)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut input = child.stdin.take().unwrap();
+        // It may have ended without reading.
+        let _ = input.write_all(stdin.unwrap_or_default().as_bytes());
+        drop(input);
+        let output = child.wait_with_output().unwrap();
+        let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
+        Outcome { code: output.status.code().map_or(-1, i64::from), out: text(output.stdout), err: text(output.stderr) }
+    }
 }
 
 /// An outcome as it is compared; the swarm in memory has no real key and root.
@@ -71,7 +89,7 @@ pub(crate) fn require_docker() {
 fn the_docker_cli_sees_what_it_saw_before_the_real_swarm() {
     require_docker();
     let cases = recorded().unwrap();
-    let mut compared = session::run(&cases);
+    let mut compared = session::run(Client { program: "docker".as_ref(), api_version: RECORDED_API }, &cases);
     let mut wrong = Vec::new();
     for (name, (recorded, ours)) in &mut compared {
         let reason = known_differences::reason(name);

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use mesh_daemon::api::{LocalNodeState, LogLine, Output};
 use mesh_daemon::model::node::{Node, NodeState, Role};
 
-use super::{Case, Outcome, docker};
+use super::{Case, Client, Outcome, docker};
 
 /// By name of the recording: what was recorded, and what we do.
 pub(super) type Compared = BTreeMap<String, (Outcome, Outcome)>;
@@ -86,14 +86,15 @@ fn write_output(cluster: &Arc<FakeCluster>) {
 }
 
 /// Plays all worlds, each in a thread.
-pub(super) fn run(cases: &BTreeMap<String, Case>) -> Compared {
+pub(super) fn run(client: Client<'_>, cases: &BTreeMap<String, Case>) -> Compared {
     std::thread::scope(|scope| {
-        let scenarios: Vec<_> = SCENARIOS.iter().map(|scenario| scope.spawn(|| play(scenario, cases))).collect();
+        let scenarios: Vec<_> =
+            SCENARIOS.iter().map(|scenario| scope.spawn(move || play(client, scenario, cases))).collect();
         scenarios.into_iter().flat_map(|scenario| scenario.join().unwrap()).collect()
     })
 }
 
-fn play(scenario: &Scenario, cases: &BTreeMap<String, Case>) -> Compared {
+fn play(client: Client<'_>, scenario: &Scenario, cases: &BTreeMap<String, Case>) -> Compared {
     let folder = tempfile::tempdir().unwrap();
     for (name, text) in [
         ("seed.yml", include_str!("scenarios/seed.yml")),
@@ -113,13 +114,13 @@ fn play(scenario: &Scenario, cases: &BTreeMap<String, Case>) -> Compared {
             Some(("=", name)) => {
                 let case = cases.get(name).unwrap_or_else(|| panic!("{name} was not recorded"));
                 let argv = of_this_swarm(&served, &case.argv);
-                let ours = docker(&served, folder.path(), &argv, case.stdin.as_deref());
+                let ours = client.run(&served, folder.path(), &argv, case.stdin.as_deref());
                 compared.insert(name.to_owned(), (case.outcome.clone(), ours));
             }
             Some(("!down", node)) => set_state(&served, node, NodeState::Down),
             // As long as an update goes on.
             Some(("!sleep", seconds)) => std::thread::sleep(Duration::from_secs(seconds.parse().unwrap())),
-            _ => prepare(&served, folder.path(), step),
+            _ => prepare(client, &served, folder.path(), step),
         }
     }
     compared
@@ -141,10 +142,10 @@ fn set_state(served: &Served, name: &str, state: NodeState) {
 }
 
 /// A command that must succeed; `< text` at its end is its input.
-fn prepare(served: &Served, folder: &Path, step: &str) {
+fn prepare(client: Client<'_>, served: &Served, folder: &Path, step: &str) {
     let (command, stdin) = step.split_once(" < ").map_or((step, None), |(command, input)| (command, Some(input)));
     let argv: Vec<_> = command.split(' ').map(str::to_owned).collect();
     let stdin = stdin.map(|text| format!("{text}\n"));
-    let outcome = docker(served, folder, &argv, stdin.as_deref());
+    let outcome = client.run(served, folder, &argv, stdin.as_deref());
     assert_eq!(outcome.code, 0, "{step}: {}", outcome.err);
 }

@@ -5,6 +5,7 @@
 
 mod apt;
 mod cargo_tools;
+mod docker_cli;
 mod packages;
 mod python;
 mod services;
@@ -38,6 +39,7 @@ struct Missing {
     components: Vec<&'static str>,
     tools: Vec<&'static CargoTool>,
     environments: Vec<&'static Environment>,
+    docker_cli: bool,
 }
 
 /// Required toolchain components, each with a path that proves its presence and the first purpose that needs it.
@@ -96,11 +98,16 @@ impl Missing {
                 .collect(),
             tools: CARGO_TOOLS.iter().filter(|tool| purpose.needs(tool.purpose) && !tool.is_installed()).collect(),
             environments: environments.into_iter().filter(|(_, installed)| !installed).map(|(it, _)| it).collect(),
+            docker_cli: purpose.needs(Purpose::Test) && docker_cli::is_due(),
         })
     }
 
     fn nothing(&self) -> bool {
-        self.packages.is_empty() && self.components.is_empty() && self.tools.is_empty() && self.environments.is_empty()
+        self.packages.is_empty()
+            && self.components.is_empty()
+            && self.tools.is_empty()
+            && self.environments.is_empty()
+            && !self.docker_cli
     }
 
     fn announce(&self, toolchain: &str) {
@@ -117,6 +124,9 @@ impl Missing {
         for environment in &self.environments {
             println!("  pip     {:<18} {}", environment.name, environment.why);
         }
+        if self.docker_cli {
+            println!("  conda   {:<18} the newest CLI that tests run", format!("docker {}", docker_cli::VERSION));
+        }
     }
 
     fn install(&self, toolchain: &str) -> Result<()> {
@@ -132,6 +142,9 @@ impl Missing {
             )?;
         }
         self.tools.iter().try_for_each(|tool| tool.install())?;
+        if self.docker_cli {
+            docker_cli::install()?;
+        }
         for environment in &self.environments {
             match environment.install() {
                 Err(error) if !environment.must => println!("setup: goes on without {}: {error:#}", environment.name),

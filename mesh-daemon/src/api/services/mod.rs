@@ -220,7 +220,8 @@ pub(super) async fn update(
     let version = params.version("service")?;
     let now = api.cluster.now();
     match params.get("rollback") {
-        None => {
+        // From version 29 on, the docker CLI sends `none` with every ordinary update.
+        None | Some("none") => {
             let spec = spec.with_defaults();
             validate::spec(&spec)?;
             api.update(|tx| replace(tx, &name, version, &spec, &auth, now)).await?;

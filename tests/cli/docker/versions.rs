@@ -1,0 +1,35 @@
+//! The recorded commands with the oldest and the newest docker CLI, each at the API version that it negotiates.
+//!
+//! Versions word their output differently, so only exit codes are compared.
+
+use std::path::Path;
+
+use harness::cli_output::recorded;
+
+use super::{Client, known_differences, session};
+
+/// `own` names the commands that this CLI ends differently without asking the daemon.
+fn check(program: &Path, own: &[&str]) {
+    let compared = session::run(Client { program, api_version: "" }, &recorded().unwrap());
+    let differs = compared.iter().filter(|(name, (recorded, ours))| {
+        let is_other = (recorded.code == 0) != (ours.code == 0);
+        is_other != own.contains(&name.as_str()) && known_differences::reason(name).is_none()
+    });
+    let wrong: Vec<_> = differs.map(|(name, (_, ours))| format!("{name}: exit {}: {}", ours.code, ours.err)).collect();
+    assert!(wrong.is_empty(), "with {}:\n{}", program.display(), wrong.join("\n"));
+}
+
+#[test]
+fn each_recorded_command_ends_alike_with_the_cli_of_debian() {
+    check("/usr/bin/docker".as_ref(), &[]);
+}
+
+#[test]
+fn each_recorded_command_ends_alike_with_the_newest_cli() {
+    let program = harness::program("meshd").unwrap().with_file_name("../docker-cli/bin/docker");
+    // `cargo xtask setup` installs it where there is micromamba.
+    if program.exists() || std::env::var_os("MESH_CI").is_some() {
+        assert!(program.exists(), "there is no {}: install micromamba, and run `cargo xtask setup`", program.display());
+        check(&program, &[]);
+    }
+}
