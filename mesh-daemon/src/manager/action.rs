@@ -3,6 +3,9 @@
 //! Each action is checked against the state at the time of the write. A stale action is skipped; its controller plans
 //! again after every change.
 
+use crate::model::cluster::Cluster;
+use crate::model::history::{Monitored, Move, Rollout};
+use crate::model::home::Home;
 use crate::model::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::model::meta::Version;
 use crate::model::network::Network;
@@ -33,19 +36,58 @@ pub enum Action {
         /// The replacement.
         new: Box<Task>,
     },
+    /// Shuts down a task that has ended and gets no successor.
+    GiveUp {
+        /// The task.
+        task: TaskId,
+        /// Its error, with the reason.
+        reason: String,
+    },
     /// Deletes a task.
     Remove(TaskId),
     /// Sets a service's update status.
     Update {
         /// The service.
         service: ServiceId,
+        /// The spec version that the status is about.
+        version: Version,
         /// The new status.
         status: UpdateStatus,
+    },
+    /// Stores the counts with which an update starts.
+    Rollout {
+        /// The service.
+        service: ServiceId,
+        /// The counts.
+        rollout: Rollout,
+    },
+    /// Records what an update has seen of a task, and counts a failure.
+    Monitor {
+        /// The task.
+        task: TaskId,
+        /// What was seen.
+        seen: Monitored,
+    },
+    /// Records a move of a service that is rebalanced.
+    Move {
+        /// The service.
+        service: ServiceId,
+        /// The move.
+        last: Move,
+    },
+    /// Records the homes of some slots.
+    Homes {
+        /// The service.
+        service: ServiceId,
+        /// The slots, with their new homes.
+        homes: Vec<(u64, Home)>,
     },
     /// Rolls a service back to its previous spec.
     RollBack {
         /// The service.
         service: ServiceId,
+        /// The spec version that has failed.
+        version: Version,
         /// The reason.
         message: String,
     },
@@ -58,6 +100,8 @@ pub enum Action {
     },
     /// Stores a network's VNI and subnets.
     Network(Box<Network>),
+    /// Forgets a removed network whose last task has ended.
+    ReleaseNetwork(NetworkId),
     /// Records a network's allocation error.
     NetworkRefused {
         /// The network.
@@ -105,8 +149,10 @@ pub enum Action {
         node: NodeId,
         /// The generic resources that it claims.
         resources: Vec<GenericResource>,
+        /// The notice that its slot's data is on another node.
+        notice: Option<String>,
     },
-    /// Records why a task is pending or is not restarted.
+    /// Records why a task is pending.
     SetMessage {
         /// The task.
         task: TaskId,
@@ -134,42 +180,31 @@ impl Action {
         match self {
             Self::Create(task) => create(tx, task),
             Self::SetDesiredState { task, state } => set_desired_state(tx, *task, *state),
-            Self::Replace { old, new } => {
-                if tx.tasks().get(*old).is_none() {
-                    return Ok(());
-                }
-                set_desired_state(tx, *old, TaskState::Shutdown)?;
-                create(tx, new)
-            }
+            Self::Replace { old, new } => replace(tx, *old, new),
+            Self::GiveUp { task, reason } => give_up(tx, *task, reason),
             Self::Remove(task) => ignore_not_found(tx.remove::<Task>(*task)),
-            Self::Update { service, status } => {
-                on_service(tx, *service, |service| service.update_status = Some(status.clone()))
+            // Each new status begins or ends a rollout.
+            Self::Update { service, version, status } => on_spec(tx, *service, *version, |service| {
+                (service.update_status, service.rollout) = (Some(status.clone()), None);
+            }),
+            Self::Rollout { service, rollout } => {
+                on_spec(tx, *service, rollout.version, |service| service.rollout = Some(*rollout))
             }
-            Self::RollBack { service, message } => on_service(tx, *service, |service| roll_back(service, message, now)),
+            Self::Monitor { task, seen } => monitor(tx, *task, *seen),
+            Self::Move { service, last } => on_service(tx, *service, |service| service.last_move = Some(*last)),
+            Self::Homes { service, homes } => on_service(tx, *service, |service| service.homes.extend(homes.clone())),
+            Self::RollBack { service, version, message } => {
+                on_spec(tx, *service, *version, |service| roll_back(service, message, now))
+            }
             Self::Job { service, status } => on_service(tx, *service, |service| service.job_status = Some(*status)),
-            Self::Network(network) => match tx.networks().get(network.id) {
-                Some(there) if !there.is_numbered() => {
-                    tx.modify::<Network>(network.id, |there| copy_allocation(there, network))
-                }
-                Some(_) | None => Ok(()),
-            },
-            // Skip an unchanged error: each write would trigger another pass, which would write it again.
-            Self::NetworkRefused { network, reason } => match tx.networks().get(*network) {
-                Some(there) if there.allocation_error != *reason => {
-                    tx.modify::<Network>(*network, |network| network.allocation_error.clone_from(reason))
-                }
-                Some(_) | None => Ok(()),
-            },
+            Self::Network(network) => allocate_network(tx, network),
+            Self::ReleaseNetwork(network) => release_network(tx, *network),
+            Self::NetworkRefused { network, reason } => refuse_network(tx, *network, reason),
             Self::Endpoint { service, endpoint } => on_service(tx, *service, |service| {
                 service.endpoint = Some(endpoint.clone());
                 service.allocation_error.clear();
             }),
-            Self::ServiceRefused { service, reason } => match tx.services().get(*service) {
-                Some(there) if there.allocation_error != *reason => {
-                    on_service(tx, *service, |service| service.allocation_error.clone_from(reason))
-                }
-                Some(_) | None => Ok(()),
-            },
+            Self::ServiceRefused { service, reason } => refuse_service(tx, *service, reason),
             Self::Addresses { task, networks, endpoint } => {
                 move_task(tx, *task, Actor::Allocator, TaskState::Pending, now, |task| {
                     task.networks.clone_from(networks);
@@ -179,10 +214,11 @@ impl Action {
                 })
             }
             Self::Reattach { task, version, networks } => reattach(tx, *task, *version, networks),
-            Self::Assign { task, node, resources } => {
+            Self::Assign { task, node, resources, notice } => {
                 move_task(tx, *task, Actor::Scheduler, TaskState::Assigned, now, |task| {
                     task.node_id = Some(*node);
                     task.generic_resources.clone_from(resources);
+                    task.notice.clone_from(notice);
                     "scheduler assigned task to node".clone_into(&mut task.status.message);
                     task.status.err.clear();
                 })
@@ -222,7 +258,7 @@ impl Action {
             Self::Create(new) | Self::Replace { new, .. } => {
                 new.service_id.map(|service| Self::ServiceRefused { service, reason })
             }
-            Self::Endpoint { service, .. } | Self::RollBack { service, .. } => {
+            Self::Endpoint { service, .. } | Self::RollBack { service, .. } | Self::Homes { service, .. } => {
                 Some(Self::ServiceRefused { service: *service, reason })
             }
             Self::Network(network) => Some(Self::NetworkRefused { network: network.id, reason }),
@@ -231,7 +267,12 @@ impl Action {
                 networks.is_ok().then_some(Self::Reattach { task: *task, version: *version, networks: Err(reason) })
             }
             Self::SetDesiredState { .. }
+            | Self::GiveUp { .. }
             | Self::Remove(_)
+            | Self::Rollout { .. }
+            | Self::Monitor { .. }
+            | Self::Move { .. }
+            | Self::ReleaseNetwork(_)
             | Self::Update { .. }
             | Self::Job { .. }
             | Self::NetworkRefused { .. }
@@ -244,11 +285,75 @@ impl Action {
 }
 
 fn create(tx: &mut Tx, task: &Task) -> Result<(), Error> {
-    let service = task.service_id.filter(|service| tx.services().get(*service).is_some());
-    // Skip a task planned for an outdated spec: the next pass creates a current one.
-    let current = service
-        .is_some_and(|id| tx.services().get(id).is_some_and(|service| service.spec_version == task.spec_version));
-    if current { tx.create(task.clone()) } else { Ok(()) }
+    if is_for_current_spec(tx, task) { tx.create(task.clone()) } else { Ok(()) }
+}
+
+/// A task that was planned for an outdated spec is skipped: the next pass creates a current one.
+fn is_for_current_spec(tx: &Tx, task: &Task) -> bool {
+    task.service_id.and_then(|id| tx.services().get(id)).is_some_and(|it| it.spec_version == task.spec_version)
+}
+
+fn replace(tx: &mut Tx, old: TaskId, new: &Task) -> Result<(), Error> {
+    // Without its successor the old task would stop for nothing, and the slot would forget its restarts.
+    if tx.tasks().get(old).is_none() || !is_for_current_spec(tx, new) {
+        return Ok(());
+    }
+    set_desired_state(tx, old, TaskState::Shutdown)?;
+    create(tx, new)
+}
+
+fn give_up(tx: &mut Tx, task: TaskId, reason: &str) -> Result<(), Error> {
+    set_desired_state(tx, task, TaskState::Shutdown)?;
+    ignore_not_found(tx.modify::<Task>(task, |task| {
+        task.is_last_attempt = true;
+        reason.clone_into(&mut task.status.err);
+    }))
+}
+
+/// A task is marked in the transaction that counts it, so it counts once.
+fn monitor(tx: &mut Tx, id: TaskId, seen: Monitored) -> Result<(), Error> {
+    let Some(task) = tx.tasks().get(id).filter(|task| task.monitored != Some(seen)).cloned() else { return Ok(()) };
+    tx.modify::<Task>(id, |task| task.monitored = Some(seen))?;
+    let Some(service) = task.service_id.filter(|_| seen == Monitored::Failed) else { return Ok(()) };
+    on_spec(tx, service, task.spec_version, |service| {
+        if let Some(rollout) = &mut service.rollout {
+            (rollout.failures, rollout.last_failed) = (rollout.failures + 1, Some(id));
+        }
+    })
+}
+
+fn allocate_network(tx: &mut Tx, network: &Network) -> Result<(), Error> {
+    match tx.networks().get(network.id) {
+        Some(there) if !there.is_numbered() => {
+            tx.modify::<Network>(network.id, |there| copy_allocation(there, network))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+fn release_network(tx: &mut Tx, network: NetworkId) -> Result<(), Error> {
+    let Some(cluster) = tx.cluster().map(|cluster| cluster.id) else { return Ok(()) };
+    tx.modify::<Cluster>(cluster, |cluster| cluster.retired_networks.retain(|retired| retired.id != network))
+}
+
+/// Skips an unchanged error: each write would trigger another pass, which would write it again.
+fn refuse_network(tx: &mut Tx, network: NetworkId, reason: &str) -> Result<(), Error> {
+    match tx.networks().get(network) {
+        Some(there) if there.allocation_error != reason => {
+            tx.modify::<Network>(network, |network| reason.clone_into(&mut network.allocation_error))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Skips an unchanged error too.
+fn refuse_service(tx: &mut Tx, service: ServiceId, reason: &str) -> Result<(), Error> {
+    match tx.services().get(service) {
+        Some(there) if there.allocation_error != reason => {
+            on_service(tx, service, |service| reason.clone_into(&mut service.allocation_error))
+        }
+        Some(_) | None => Ok(()),
+    }
 }
 
 fn set_desired_state(tx: &mut Tx, task: TaskId, state: TaskState) -> Result<(), Error> {
@@ -299,11 +404,17 @@ fn on_service(tx: &mut Tx, service: ServiceId, change: impl FnOnce(&mut Service)
     ignore_not_found(tx.modify(service, change))
 }
 
+/// Changes a service unless a user has replaced this version of its spec meanwhile.
+fn on_spec(tx: &mut Tx, id: ServiceId, version: Version, change: impl FnOnce(&mut Service)) -> Result<(), Error> {
+    let is_same = tx.services().get(id).is_some_and(|service| service.spec_version == version);
+    if is_same { tx.modify(id, change) } else { Ok(()) }
+}
+
 /// The same as a manual rollback, except for the message.
 fn roll_back(service: &mut Service, message: &str, now: Timestamp) {
     let Some(previous) = service.previous_spec.take() else { return };
     service.spec = *previous;
-    service.previous_spec_version = None;
+    (service.previous_spec_version, service.rollout) = (None, None);
     service.update_status = Some(UpdateStatus {
         state: UpdateState::RollbackStarted,
         started_at: Some(now),

@@ -10,7 +10,7 @@ use super::action::Action;
 use super::allocator::Allocator;
 use super::enforcer;
 use super::orchestrator::{Orchestrator, later};
-use super::scheduler::{Candidate, Decision, Failures, schedule};
+use super::scheduler::{Candidate, Decision, Failures, schedule, schedule_homes};
 use super::standalone;
 use super::task_ids::Ids;
 use crate::model::cluster::Cluster;
@@ -39,11 +39,10 @@ struct Dirty {
     freed: bool,
 }
 
-/// The leader's controllers and their in-memory state.
+/// The leader's controllers. Their state only saves work: all of it follows from the store.
 pub struct Controllers {
     allocator: Option<Allocator>,
     orchestrator: Orchestrator,
-    failures: Failures,
     dirty: Dirty,
     wakes: std::collections::BTreeMap<ServiceId, Timestamp>,
     /// Time of the next full resync.
@@ -68,7 +67,6 @@ impl Controllers {
         Self {
             allocator: None,
             orchestrator: Orchestrator::new(ids),
-            failures: Failures::default(),
             dirty: Dirty::default(),
             wakes: std::collections::BTreeMap::new(),
             again: None,
@@ -90,7 +88,7 @@ impl Controllers {
     }
 
     /// Marks the objects affected by a store event.
-    pub fn handle_event(&mut self, view: &Tables, event: &Event, now: Timestamp) {
+    pub fn handle_event(&mut self, view: &Tables, event: &Event) {
         match event.object() {
             AnyObject::Cluster(_) if self.allocator.is_none() => self.resync(view),
             AnyObject::Cluster(_) | AnyObject::Secret(_) | AnyObject::Config(_) => {}
@@ -117,13 +115,15 @@ impl Controllers {
                 let global = view.services().iter().filter(|service| service.spec.mode.is_global());
                 self.dirty.services.extend(global.map(|service| service.id));
             }
-            AnyObject::Task(task) => self.handle_task_event(event, task, now),
+            AnyObject::Task(task) => self.handle_task_event(view, event, task),
         }
     }
 
-    fn handle_task_event(&mut self, event: &Event, task: &Arc<Task>, now: Timestamp) {
+    fn handle_task_event(&mut self, view: &Tables, event: &Event, task: &Arc<Task>) {
         self.dirty.tasks = true;
         self.dirty.services.extend(task.service_id);
+        // A new service waits for the tasks of a removed one with its name.
+        self.dirty.services.extend(view.services().named(&task.service_name).map(|service| service.id));
         self.dirty.standalone.extend(standalone::among([task]));
         let before = match event {
             Event::Changed { before: AnyObject::Task(before), .. } => Some(before),
@@ -132,15 +132,9 @@ impl Controllers {
         let ended = task.status.state.is_terminal() || matches!(event, Event::Removed(_));
         let had_ended = before.is_some_and(|before| before.status.state.is_terminal())
             || (matches!(event, Event::Removed(_)) && task.status.state.is_terminal());
-        if ended && !had_ended {
-            if let Some(allocator) = &mut self.allocator {
-                allocator.free_task(task.id);
-                self.dirty.freed = true;
-            }
-            let failed = matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
-            if let (true, Some(node), Some(service)) = (failed, task.node_id, task.service_id) {
-                self.failures.add(node, service, task.spec_version, now);
-            }
+        if let Some(allocator) = self.allocator.as_mut().filter(|_| ended && !had_ended) {
+            allocator.free_task(task.id);
+            self.dirty.freed = true;
         }
     }
 
@@ -174,6 +168,7 @@ impl Controllers {
                 pass.actions.extend(tasks.map(|task| Action::Orphan(task.id)));
             }
         }
+        release_networks(view, &mut pass);
         let given_up = orphan_tasks(view, now, &mut pass);
         for service in &services {
             self.allocate_service(view, *service, &mut pass);
@@ -198,6 +193,7 @@ impl Controllers {
 
     fn allocate_networks(&mut self, view: &Tables, pass: &mut Pass) {
         let Some(allocator) = &mut self.allocator else { return };
+        allocator.reserve(view.cluster().into_iter().flat_map(|cluster| &cluster.retired_networks));
         allocator.avoid(view.nodes().iter().flat_map(|node| &node.subnets).copied());
         for network in view.networks().iter() {
             match allocator.allocate_network(network) {
@@ -265,7 +261,7 @@ impl Controllers {
     }
 
     fn schedule(&mut self, view: &Tables, now: Timestamp, pass: &mut Pass) {
-        let waiting: Vec<_> = view
+        let mut waiting: Vec<_> = view
             .tasks()
             .iter()
             .filter(|task| task.status.state == TaskState::Pending && is_desired(task))
@@ -276,10 +272,14 @@ impl Controllers {
         }
         let mut nodes = Candidate::all(view.nodes().iter(), view.tasks().iter());
         nodes.iter_mut().for_each(|node| node.avoid_encrypted(view.networks().iter()));
-        for decision in schedule(&mut nodes, &waiting, &self.failures, now) {
+        let services: BTreeSet<_> = waiting.iter().filter_map(|task| task.service_id).collect();
+        let failures = Failures::of(services.iter().flat_map(|id| view.tasks().by_key(Key::Service(*id))), now);
+        let mut decisions = schedule_homes(view, &mut nodes, &mut waiting, &failures);
+        decisions.extend(schedule(&mut nodes, &waiting, &failures));
+        for decision in decisions {
             match decision {
                 Decision::Assign { task, node, resources } => {
-                    pass.actions.push(Action::Assign { task, node, resources })
+                    pass.actions.push(Action::Assign { task, node, resources, notice: notice(view, task, node) })
                 }
                 Decision::Wait { task, reason } => {
                     if let Some(task) = view.tasks().get(task) {
@@ -304,6 +304,22 @@ fn load(cluster: &Cluster, view: &Tables) -> Allocator {
         view.services().iter().map(Arc::as_ref),
         view.tasks().iter().map(Arc::as_ref),
     )
+}
+
+/// The notice for a task on this node, if its data is elsewhere.
+fn notice(view: &Tables, task: TaskId, node: NodeId) -> Option<String> {
+    let task = view.tasks().get(task)?;
+    let service = view.services().get(task.service_id?)?;
+    service.home(task.slot)?.0.notice(node, service.spec_version)
+}
+
+/// Forgets the removed networks in which no task can run any more.
+fn release_networks(view: &Tables, pass: &mut Pass) {
+    let is_up = |node| view.nodes().get(node).is_some_and(|node| node.status.state != NodeState::Down);
+    let may_run = |task: &Arc<Task>| task.status.state.is_on_node() && task.node_id.is_some_and(is_up);
+    let retired = view.cluster().into_iter().flat_map(|cluster| &cluster.retired_networks);
+    let unused = retired.filter(|network| !view.tasks().by_key(Key::Network(network.id)).any(may_run));
+    pass.actions.extend(unused.map(|network| Action::ReleaseNetwork(network.id)));
 }
 
 fn is_desired(task: &Task) -> bool {

@@ -73,7 +73,7 @@ pub async fn lead(store: &Store, term: u64, clock: &Clock, ids: Ids) -> Result<(
         let timeout = if idle { wait_time(pass.wake, clock.now()) } else { Some(DEBOUNCE) };
         match next(&mut watch, timeout).await {
             None => return Ok(()),
-            Some(watch_event) => follow(store, &mut controllers, &mut view, &mut watch, watch_event, now),
+            Some(watch_event) => follow(store, &mut controllers, &mut view, &mut watch, watch_event),
         }
     }
 }
@@ -151,20 +151,13 @@ async fn write_one(store: &Store, term: u64, action: &Action, now: Timestamp) ->
 }
 
 /// Handles `first` and all other pending watch events.
-fn follow(
-    store: &Store,
-    controllers: &mut Controllers,
-    view: &mut View,
-    watch: &mut Watch,
-    first: Option<WatchEvent>,
-    now: Timestamp,
-) {
+fn follow(store: &Store, controllers: &mut Controllers, view: &mut View, watch: &mut Watch, first: Option<WatchEvent>) {
     let mut watch_event = first;
     while let Some(one) = watch_event {
         match one {
             WatchEvent::Transaction(transaction) => {
                 *view = std::sync::Arc::clone(&transaction.view);
-                transaction.events.iter().for_each(|event| controllers.handle_event(view, event, now));
+                transaction.events.iter().for_each(|event| controllers.handle_event(view, event));
             }
             WatchEvent::Resync => {
                 (*view, *watch) = store.watch();

@@ -10,8 +10,10 @@ use serde::{Deserialize, Serialize};
 use super::cidr::Cidr;
 use super::firewall::Rules;
 use super::format::FORMAT;
+use super::home::FormerHomes;
 use super::id::{ClusterId, NodeId};
 use super::meta::{Annotations, Meta};
+use super::network::Network;
 use super::node::Node;
 use super::payload::Payload;
 use super::task::LogDriver;
@@ -351,6 +353,12 @@ pub struct Cluster {
     /// The swarm-wide firewall rules.
     #[serde(default, skip_serializing_if = "Rules::is_empty")]
     pub firewall: Rules,
+    /// The homes of removed services, the latest last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_homes: Vec<FormerHomes>,
+    /// Removed networks in which tasks are still stopping. Nodes keep them, and their VNIs stay reserved.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub retired_networks: Vec<Network>,
 }
 
 impl Cluster {
@@ -372,6 +380,8 @@ impl Cluster {
             last_raft_id: 0,
             format: FORMAT,
             had_first_format: false,
+            former_homes: Vec::new(),
+            retired_networks: Vec::new(),
             firewall: Rules::new(),
         }
     }

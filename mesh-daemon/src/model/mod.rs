@@ -8,6 +8,7 @@
 //! - [`id`], [`meta`], [`cidr`]: ids, metadata, addresses
 //! - [`service`], [`task`], [`container`], [`resources`]: workloads; [`state`]: task states; [`ports`]: port list encoding
 //! - [`constraint`]: placement constraints; [`signal`]: signal names; `template`: templates in specs
+//! - [`history`]: what the orchestrator remembers; [`home`]: where slots keep their data
 //! - [`standalone`]: containers from `docker run`
 //! - [`node`], [`network`], [`payload`] (secrets and configs), [`cluster`]
 //! - [`assignment`]: the state sent to nodes
@@ -23,6 +24,8 @@ pub mod firewall;
 pub mod format;
 #[cfg(test)]
 mod fuzz;
+pub mod history;
+pub mod home;
 pub mod id;
 pub mod listener;
 pub mod local_network;

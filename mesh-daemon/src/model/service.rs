@@ -1,5 +1,6 @@
 //! Services: task template, mode, update policy and endpoint.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -7,6 +8,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::cidr::Cidr;
+use super::history::{Move, Rollout};
+use super::home::Home;
 use super::id::{NetworkId, ServiceId};
 use super::meta::{Annotations, Labels, Meta, Version};
 use super::task::{NetworkAttachmentSpec, TaskSpec};
@@ -409,6 +412,15 @@ pub struct Service {
     /// The allocation error; empty if there is none.
     #[serde(default)]
     pub allocation_error: String,
+    /// The counts of the update in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollout: Option<Rollout>,
+    /// The last move, if it is rebalanced.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_move: Option<Move>,
+    /// Where its slots last ran with a local volume, by slot number.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub homes: BTreeMap<u64, Home>,
 }
 
 impl Service {
@@ -426,7 +438,17 @@ impl Service {
             update_status: None,
             job_status: None,
             allocation_error: String::new(),
+            rollout: None,
+            last_move: None,
+            homes: BTreeMap::new(),
         }
+    }
+
+    /// The policy in force: the rollback's during a rollback, else the update's.
+    #[must_use]
+    pub fn update_config(&self) -> UpdateConfig {
+        let is_rollback = self.update_status.as_ref().is_some_and(|it| it.state == UpdateState::RollbackStarted);
+        if is_rollback { self.spec.rollback() } else { self.spec.update() }
     }
 
     /// Whether it has ingress-mode ports.

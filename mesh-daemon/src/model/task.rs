@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cidr::Cidr;
 use super::container::ContainerSpec;
+use super::history::{Monitored, SlotHistory};
 use super::id::{NetworkId, NodeId, ServiceId, TaskId};
 use super::meta::{Annotations, Meta, Version};
 use super::payload::Payload;
@@ -167,6 +168,21 @@ pub struct Task {
     /// For a standalone container: its further settings.
     #[serde(default, skip_serializing_if = "is_default")]
     pub options: ContainerOptions,
+    /// Whether it may start while earlier tasks of its slot run, because its service is updated start-first.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub starts_first: bool,
+    /// The restarts and failures of its predecessors.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub history: SlotHistory,
+    /// Whether it has ended and the restart policy gave it no successor.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_last_attempt: bool,
+    /// What an update has seen of it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub monitored: Option<Monitored>,
+    /// The [notice](super::home::Home::notice) that its slot's data is on another node.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub notice: Option<String>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -196,6 +212,11 @@ impl Task {
             job_iteration: None,
             auto_remove: false,
             options: ContainerOptions::default(),
+            starts_first: false,
+            history: SlotHistory::default(),
+            is_last_attempt: false,
+            monitored: None,
+            notice: None,
         }
     }
 

@@ -29,7 +29,7 @@ pub(in crate::api) fn task(
         service_id: task.service_id.map(|id| id.to_string()).unwrap_or_default(),
         slot: task.public_slot(),
         node_id: task.node_id.map(|id| id.to_string()).unwrap_or_default(),
-        status: status(&task.status),
+        status: status(&task.status, task.notice.as_deref()),
         desired_state: task.desired_state.to_string(),
         networks_attachments: task.networks.iter().filter_map(attachment).collect(),
         generic_resources: task.generic_resources.iter().map(generic).collect(),
@@ -40,12 +40,14 @@ pub(in crate::api) fn task(
     }
 }
 
-fn status(status: &TaskStatus) -> types::TaskStatus {
+/// The notice joins the error, which is the only text that `service ps` shows.
+fn status(status: &TaskStatus, notice: Option<&str>) -> types::TaskStatus {
+    let texts = Some(status.err.as_str()).filter(|err| !err.is_empty()).into_iter().chain(notice);
     types::TaskStatus {
         timestamp: time(status.timestamp),
         state: status.state.to_string(),
         message: status.message.clone(),
-        err: status.err.clone(),
+        err: texts.collect::<Vec<_>>().join("; "),
         container_status: status.container.as_ref().map(|container| types::ContainerStatus {
             container_id: container.container_id.clone(),
             pid: container.pid.into(),

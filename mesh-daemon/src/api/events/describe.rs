@@ -24,9 +24,11 @@ pub(super) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
             changed_attributes(&mut attributes, &of_node(before), &of_node(after));
         }
         Event::Changed { before: AnyObject::Service(before), after: AnyObject::Service(after) } => {
-            if is_bookkeeping(before, after) {
+            let moved = left_behind(before, after);
+            if moved.is_none() && is_bookkeeping(before, after) {
                 return None;
             }
+            attributes.extend(moved.map(|notice| ("volumes".to_owned(), notice)));
             changed_attributes(&mut attributes, &of_service(before), &of_service(after));
         }
         Event::Created(_) | Event::Changed { .. } | Event::Removed(_) => {}
@@ -42,11 +44,21 @@ pub(super) fn event(event: &Event, now: Timestamp) -> Option<types::Event> {
     })
 }
 
-/// Whether the leader only recorded an empty endpoint or the start of a job. SwarmKit writes neither.
+/// The notices of the slots that have just moved away from their data.
+fn left_behind(before: &Service, after: &Service) -> Option<String> {
+    let moved = after.homes.iter().filter(|(slot, home)| before.homes.get(slot) != Some(home));
+    let notices = moved.filter_map(|(slot, home)| Some(format!("slot {slot}: {}", home.moved.as_ref()?.1)));
+    Some(notices.collect::<Vec<_>>().join("; ")).filter(|notices| !notices.is_empty())
+}
+
+/// Whether the leader only recorded an empty endpoint, the start of a job, or what it must remember. SwarmKit writes
+/// none of these.
 fn is_bookkeeping(before: &Service, after: &Service) -> bool {
+    let remembers = (before.rollout, before.last_move, &before.homes) != (after.rollout, after.last_move, &after.homes);
+    let is_noted = remembers && (&before.update_status, &before.endpoint) == (&after.update_status, &after.endpoint);
     let is_empty = after.endpoint.as_ref().is_some_and(|it| it.ports.is_empty() && it.vips.is_empty());
     (before.spec_version, before.previous_spec_version) == (after.spec_version, after.previous_spec_version)
-        && ((before.endpoint.is_none() && is_empty) || before.job_status != after.job_status)
+        && ((before.endpoint.is_none() && is_empty) || before.job_status != after.job_status || is_noted)
 }
 
 /// Builds a volume event.

@@ -18,6 +18,7 @@ use super::filters::PRUNE;
 use super::query::Params;
 use super::version::{NETWORKS_REPORT_IPV4, Version};
 use super::{LocalNodeState, Shared, body, convert, engine, find_object, types};
+use crate::model::cluster::Cluster;
 use crate::model::id::NetworkId;
 use crate::model::local_network::LocalNetworks;
 use crate::model::network::{HOST, HOST_ID, Network, NetworkSpec};
@@ -26,6 +27,9 @@ use crate::model::service::Service;
 use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Key, Store, Tables, Tx, WatchEvent};
+
+/// Removed networks that may have stopping tasks. They are stored in the cluster object.
+const MAX_RETIRED: usize = 256;
 
 type Api = State<Arc<Shared>>;
 
@@ -304,7 +308,24 @@ pub(super) async fn remove(State(api): Api, Path(name): Path<String>, sent: Requ
 
 fn remove_unused(tx: &mut Tx, network: &Network) -> Result<(), Error> {
     check_unused(tx, network)?;
+    if tx.tasks().by_key(Key::Network(network.id)).any(|task| task.status.state.is_on_node()) {
+        retire(tx, network)?;
+    }
     Ok(tx.remove::<Network>(network.id)?)
+}
+
+/// Leaves a removed network to the tasks that are still stopping in it. Its name and its subnets are free at once.
+fn retire(tx: &mut Tx, network: &Network) -> Result<(), Error> {
+    let Some(cluster) = tx.cluster().cloned() else { return Ok(()) };
+    if cluster.retired_networks.len() >= MAX_RETIRED {
+        let why = format!("tasks are still stopping in {MAX_RETIRED} removed networks, which is the limit");
+        return Err(Error::precondition(format!("network {} is in use: {why}", network.id)));
+    }
+    let mut retired = network.clone();
+    retired.spec.annotations.labels.clear();
+    // A new ingress network may be created meanwhile.
+    (retired.spec.docker, retired.spec.ingress) = (None, false);
+    Ok(tx.modify::<Cluster>(cluster.id, |cluster| cluster.retired_networks.push(retired))?)
 }
 
 /// As in SwarmKit, services block the removal but their terminating tasks do not.

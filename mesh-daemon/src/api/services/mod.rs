@@ -20,6 +20,7 @@ use super::error::{Code, Error};
 use super::networks::is_host;
 use super::query::Params;
 use super::{Shared, body, convert, find_object, json_cache, problems, types};
+use crate::model::cluster::Cluster;
 use crate::model::id::ServiceId;
 use crate::model::meta::Version;
 use crate::model::network::Network;
@@ -91,6 +92,7 @@ pub(super) async fn create(
         conflicts::check(tx, None, &spec)?;
         conflicts::check_ingress(tx, &spec)?;
         let mut service = Service::new(id, spec);
+        service.homes = tx.cluster().map(|cluster| cluster.former_homes(&service.spec)).unwrap_or_default();
         if service.spec.mode.is_job() {
             service.job_status = Some(JobStatus { iteration: Version::default(), last_execution: Some(now) });
         }
@@ -304,6 +306,9 @@ fn roll_back(tx: &mut Tx, name: &str, version: Version, now: jiff::Timestamp) ->
 pub(super) async fn remove(State(api): Api, Path(name): Path<String>) -> Result<StatusCode, Error> {
     api.update(|tx| {
         let service = find_object::find::<Service>(tx, &name)?;
+        if let Some(cluster) = tx.cluster().map(|cluster| cluster.id).filter(|_| !service.homes.is_empty()) {
+            tx.modify::<Cluster>(cluster, |cluster| cluster.keep_homes(&service))?;
+        }
         Ok(tx.remove::<Service>(service.id)?)
     })
     .await?;

@@ -11,6 +11,7 @@ use crate::api::types::{
     TaskSpec, rules,
 };
 use crate::model::cidr::Cidr;
+use crate::model::home::{MAX_HOMES, POLICIES, VOLUMES_LABEL};
 use crate::model::service::{
     self, AFFINITY_LABEL, BALANCING_LABEL, BALANCINGS, NEW_FLOWS_LABEL, PORT_LABEL, REBALANCE_LABEL, RETURN_LABEL,
     RETURN_PATHS,
@@ -29,7 +30,8 @@ const MAX_AFFINITY: u32 = 604_800;
 const MAX_NEW_FLOWS: u32 = 100_000_000;
 
 /// Labels with a fixed set of values; see docs/reference/labels.md.
-const ENUM_LABELS: [(&str, &[&str]); 2] = [(BALANCING_LABEL, BALANCINGS), (RETURN_LABEL, RETURN_PATHS)];
+const ENUM_LABELS: [(&str, &[&str]); 3] =
+    [(BALANCING_LABEL, BALANCINGS), (RETURN_LABEL, RETURN_PATHS), (VOLUMES_LABEL, POLICIES)];
 
 /// Minimum memory reservation or limit.
 const MIN_MEMORY: i64 = 4 << 20;
@@ -41,6 +43,7 @@ pub(super) fn spec(spec: &ServiceSpec) -> Result<(), Error> {
     name(&spec.name)?;
     labels(&spec.labels)?;
     count(&spec.mode)?;
+    homes(spec)?;
     task(&spec.task_template)?;
     if let Some(endpoint) = &spec.endpoint_spec {
         self::endpoint(endpoint)?;
@@ -57,6 +60,16 @@ fn count(mode: &ServiceMode) -> Result<(), Error> {
         Some(count) => Err(Error::invalid(format!("a service can have at most {MAX_TASKS} tasks, not {count}"))),
         None => Ok(()),
     }
+}
+
+/// Refuses to promise a wait that the higher slots could not keep.
+fn homes(spec: &ServiceSpec) -> Result<(), Error> {
+    let replicas = spec.mode.replicated.as_ref().and_then(|replicated| replicated.replicas);
+    let slots = replicas.or(spec.mode.replicated_job.as_ref().and_then(|job| job.total_completions));
+    if spec.labels.get(VOLUMES_LABEL).is_some_and(|policy| policy == "wait") && slots > Some(MAX_HOMES) {
+        return Err(Error::invalid(format!("label {VOLUMES_LABEL}=wait allows at most {MAX_HOMES} replicas")));
+    }
+    Ok(())
 }
 
 /// Rejects invalid values of `mesh.*` labels, because an ignored label would go unnoticed.

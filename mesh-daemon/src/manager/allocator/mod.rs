@@ -102,6 +102,8 @@ pub struct Allocator {
     ingress: Option<NetworkId>,
     subnets: Subnets,
     vnis: BTreeSet<Vni>,
+    /// The VNIs of removed networks that still have tasks.
+    retired: BTreeSet<Vni>,
     ports: Ports,
     addresses: BTreeMap<AddressOwner, Vec<(NetworkId, Cidr)>>,
 }
@@ -120,6 +122,7 @@ impl Allocator {
             ingress: None,
             subnets: Subnets::new(cluster.id, pools, cluster.subnet_size),
             vnis: BTreeSet::new(),
+            retired: BTreeSet::new(),
             ports: Ports::new(),
             addresses: BTreeMap::new(),
         };
@@ -140,6 +143,11 @@ impl Allocator {
     pub fn avoid(&mut self, nodes: impl Iterator<Item = Cidr>) {
         let foreign: BTreeSet<_> = nodes.collect();
         self.subnets.avoid(foreign.into_iter().collect());
+    }
+
+    /// Sets the removed networks whose VNIs are still in use. Their subnets are free, because VNIs keep networks apart.
+    pub fn reserve<'a>(&mut self, retired: impl Iterator<Item = &'a Network>) {
+        self.retired = retired.filter_map(|network| network.vni).collect();
     }
 
     fn mark(&mut self, network: &Network) {
@@ -241,7 +249,7 @@ impl Allocator {
     }
 
     fn is_free(&self, vni: Vni) -> bool {
-        vni != Vni::ENCRYPTED_INGRESS && !self.vnis.contains(&vni)
+        vni != Vni::ENCRYPTED_INGRESS && !self.vnis.contains(&vni) && !self.retired.contains(&vni)
     }
 
     /// Allocates ports and VIPs. Returns the endpoint, or None if nothing changes. A service keeps its VIP in a network

@@ -12,7 +12,7 @@ use super::host_names::host_names;
 use crate::model::assignment::{AssignedTask, Backend, Encryption, Item, ItemKey, PeerNode, ServiceEndpoint};
 use crate::model::cluster::{Cluster, esp_udp_port};
 use crate::model::format;
-use crate::model::id::{NodeId, TaskId};
+use crate::model::id::{NetworkId, NodeId, TaskId};
 use crate::model::network::Network;
 use crate::model::node::{Node, NodeState};
 use crate::model::service::{PublishMode, Service};
@@ -29,6 +29,8 @@ pub(super) struct AssignmentSet {
     feed: Feed,
     /// Draining tasks, with the version that marked them so.
     draining: HashMap<TaskId, u64>,
+    /// The removed networks that nodes still have.
+    retired: Vec<NetworkId>,
 }
 
 /// Whether `node` has taken over the VTEP of `down`. Among nodes that are down, the highest id wins.
@@ -70,7 +72,8 @@ impl AssignmentSet {
     /// Rebuilds all items.
     pub(super) fn rebuild(&mut self, view: &Tables) {
         let feed = Feed::starting_at(self.feed.version.max(view.version().0) + 1);
-        *self = Self { feed, draining: HashMap::new() };
+        *self = Self { feed, ..Self::default() };
+        self.retired_networks(view);
         view.cluster().into_iter().for_each(|cluster| self.encryption(cluster));
         view.networks().iter().for_each(|network| self.network(network));
         view.nodes().iter().for_each(|node| self.node(view, node));
@@ -114,6 +117,21 @@ impl AssignmentSet {
                 (_, AnyObject::Secret(_) | AnyObject::Config(_)) => {}
             }
         }
+        if events.iter().any(|event| matches!(event.object(), AnyObject::Cluster(_))) {
+            self.retired_networks(view);
+        }
+    }
+
+    /// Keeps a removed network on the nodes while tasks stop in it.
+    fn retired_networks(&mut self, view: &Tables) {
+        // A leader of an earlier version reserves no VNI.
+        let has_vni = |retired: &&Network| view.networks().iter().all(|network| network.vni != retired.vni);
+        let now: Vec<_> = view.cluster().into_iter().flat_map(|it| &it.retired_networks).filter(has_vni).collect();
+        let before = std::mem::replace(&mut self.retired, now.iter().map(|network| network.id).collect());
+        for gone in before.into_iter().filter(|id| !self.retired.contains(id)) {
+            self.feed.remove(ItemKey::Network(gone));
+        }
+        now.into_iter().for_each(|network| self.network(network));
     }
 
     fn encryption(&mut self, cluster: &Cluster) {
@@ -122,7 +140,7 @@ impl AssignmentSet {
         self.feed.put(ItemKey::Encryption, &[Topic::All], item);
     }
 
-    fn network(&mut self, network: &Arc<Network>) {
+    fn network(&mut self, network: &Network) {
         let item = network.vni.is_some().then(|| Item::Network(Box::new(Network::clone(network))));
         self.feed.put(ItemKey::Network(network.id), &[Topic::All], item);
     }

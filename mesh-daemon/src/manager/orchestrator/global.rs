@@ -25,7 +25,7 @@ pub(super) fn plan<'a>(
         let slot = slots.get(&slot_id).filter(|slot| context.is_filled(service, slot));
         match (eligibility(service, node), slot) {
             (NodeEligibility::Wanted, None) => {
-                plan.actions.push(Action::Create(context.task(service, slot_id, TaskState::Running)));
+                plan.actions.push(context.fill(service, slot_id));
             }
             (NodeEligibility::Wanted | NodeEligibility::Kept, Some(slot)) => staying.push(slot),
             (NodeEligibility::Ineligible, Some(slot)) => stop(slot, plan),

@@ -56,7 +56,7 @@ pub(super) fn replicated(
     }
     let room = usize::try_from(max_concurrent).unwrap_or(usize::MAX).saturating_sub(busy);
     for slot_id in free.into_iter().take(room) {
-        plan.actions.push(Action::Create(context.task(service, slot_id, TaskState::Complete)));
+        plan.actions.push(context.fill(service, slot_id));
     }
 }
 
@@ -85,7 +85,7 @@ pub(super) fn global<'a>(
         }
         let takes = node.takes_tasks();
         if !has && takes {
-            plan.actions.push(Action::Create(context.task(service, slot_id, TaskState::Complete)));
+            plan.actions.push(context.fill(service, slot_id));
         }
         staying.extend(slot);
     }

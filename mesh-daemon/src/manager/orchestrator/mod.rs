@@ -1,46 +1,44 @@
 //! The orchestrator: reconciles a service's tasks with its spec.
 //!
-//! [`Orchestrator::plan`] is level-triggered and idempotent, so it recovers from lost events and writes. It is pure
-//! except for restart history and update progress, which a new leader does without.
+//! [`Orchestrator::plan`] is level-triggered and idempotent, so it recovers from lost events and writes. It depends only
+//! on the store and the time, so every leader decides alike: what it must remember, it writes to the store
+//! ([`crate::model::history`]), ahead of the actions that follow from it.
 //!
-//! Order: duplicate tasks (`surplus`), slots (`replicated`, `global`, `job`), `restart`, `update`, `rebalance`.
+//! Order: `homes`, duplicate tasks (`surplus`), slots (`replicated`, `global`, `job`), the failures of an update
+//! (`monitor`), `restart` and `succession`, `update`, `rebalance`.
 
 mod global;
+mod homes;
 mod job;
+mod monitor;
 mod reaper;
 mod rebalance;
 mod replicated;
 mod restart;
 mod slot;
+mod succession;
 mod surplus;
 mod update;
 
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use jiff::Timestamp;
 
-use self::rebalance::Moves;
-pub(super) use self::restart::later;
-use self::restart::{Restarts, Start};
 use self::slot::{NodeFit, Slot, SlotId, node_fit};
-use self::update::Updates;
+use self::succession::Start;
+pub(super) use self::succession::later;
 use super::action::Action;
 use super::task_ids::{Ids, TaskIds};
 use crate::model::id::ServiceId;
-use crate::model::service::{Service, ServiceMode, UpdateOrder};
+use crate::model::service::{FailureAction, Service, ServiceMode, UpdateOrder};
 use crate::model::state::TaskState;
 use crate::model::task::Task;
 use crate::store::{Tables, template};
 
-/// In-memory state, lost on a change of leader.
-#[derive(Debug, Default)]
-struct LeaderState {
-    restarts: Restarts,
-    updates: Updates,
-    moves: Moves,
-}
-
 /// Decides which tasks there should be.
 pub struct Orchestrator {
-    memory: LeaderState,
     ids: TaskIds,
 }
 
@@ -62,7 +60,9 @@ impl Plan {
 /// Inputs shared by all planning steps.
 struct Context<'a> {
     view: &'a Tables,
-    memory: &'a mut LeaderState,
+    slots: &'a BTreeMap<SlotId, Slot>,
+    /// The tasks of removed services with the same name, once they are needed.
+    namesakes: OnceCell<Vec<Arc<Task>>>,
     ids: &'a mut TaskIds,
     now: Timestamp,
 }
@@ -78,11 +78,21 @@ impl Context<'_> {
         "created".clone_into(&mut task.status.message);
         task.status.timestamp = self.now;
         task.job_iteration = service.spec.mode.is_job().then_some(service.spec_version);
+        task.starts_first = starts_first(service);
+        if let Some(before) = self.slots.get(&slot_id).and_then(Slot::newest) {
+            task.history = restart::inherit(service, before, self.now);
+        }
         match slot_id {
             SlotId::Slot(number) => task.slot = number,
             SlotId::Node(node) => task.node_id = Some(node),
         }
         Box::new(task)
+    }
+
+    /// Creates the task of a slot without a live one. It waits for the tasks that are still stopping there.
+    fn fill(&mut self, service: &Service, slot_id: SlotId) -> Action {
+        let waits = !starts_first(service) && self.is_occupied(service, slot_id);
+        Action::Create(self.task(service, slot_id, if waits { TaskState::Ready } else { goal(service) }))
     }
 
     /// Whether a slot has a live task, or a terminal one that must not be restarted.
@@ -91,26 +101,23 @@ impl Context<'_> {
             task.desired_state == TaskState::Shutdown
                 && task.status.state.is_terminal()
                 && task.status.state != TaskState::Shutdown
-                && !self.memory.restarts.should_restart(service, slot.slot_id, task, self.now)
+                && restart::is_given_up(service, task)
         });
         slot.is_live() || ended
     }
 }
 
 impl Orchestrator {
-    /// Creates an orchestrator without history.
+    /// Creates an orchestrator.
     #[must_use]
     pub fn new(ids: Ids) -> Self {
-        Self { memory: LeaderState::default(), ids: TaskIds::new(ids) }
+        Self { ids: TaskIds::new(ids) }
     }
 
     /// Plans the actions for one service.
     pub fn plan(&mut self, view: &Tables, id: ServiceId, now: Timestamp) -> Plan {
         let mut plan = Plan::default();
         let Some(service) = view.services().get(id) else {
-            self.memory.restarts.forget(id);
-            self.memory.updates.forget(id);
-            self.memory.moves.forget(id);
             let tasks = slot::tasks(view, id).filter(|task| task.desired_state < TaskState::Remove);
             plan.actions.extend(tasks.map(|task| Action::SetDesiredState { task: task.id, state: TaskState::Remove }));
             reaper::plan(view, id, 0, &mut plan);
@@ -121,8 +128,9 @@ impl Orchestrator {
             return plan;
         }
         let mut slots = slot::slots(view, service);
-        surplus::plan(view, service, &self.memory.moves, &mut slots, &mut plan);
-        let mut context = Context { view, memory: &mut self.memory, ids: &mut self.ids, now };
+        homes::plan(view, service, &slots, &mut plan);
+        surplus::plan(view, service, &mut slots, &mut plan);
+        let mut context = Context { view, slots: &slots, namesakes: OnceCell::new(), ids: &mut self.ids, now };
         let staying = match service.spec.mode {
             ServiceMode::Replicated { replicas } => {
                 replicated::plan(&mut context, service, &slots, replicas, &mut plan)
@@ -138,18 +146,20 @@ impl Orchestrator {
                 job::global(&mut context, service, &slots, &mut plan)
             }
         };
+        let progress = monitor::plan(&context, service, &staying, &mut plan);
         for slot in &staying {
             replace_ended(&mut context, service, slot, &mut plan);
             let live = slot.live().filter(|task| task.desired_state == TaskState::Ready);
             for task in live {
-                match restart::start(view, slot, task, now) {
+                match context.start(service, slot, task) {
                     Start::Now => plan.actions.push(Action::SetDesiredState { task: task.id, state: goal(service) }),
                     Start::At(time) => plan.wake_at(time),
+                    Start::Later => {}
                 }
             }
         }
         if !service.spec.mode.is_job() {
-            update::plan(&mut context, service, &staying, &mut plan);
+            update::plan(&mut context, service, &staying, progress, &mut plan);
             rebalance::plan(&mut context, service, &staying, &mut plan);
         }
         let limit = view.cluster().map_or(5, |cluster| cluster.spec.orchestration.task_history_retention_limit);
@@ -161,6 +171,11 @@ impl Orchestrator {
 /// The desired state of a service's started tasks.
 fn goal(service: &Service) -> TaskState {
     if service.spec.mode.is_job() { TaskState::Complete } else { TaskState::Running }
+}
+
+/// Whether a new task of the service may run beside its predecessor.
+fn starts_first(service: &Service) -> bool {
+    service.update_config().order == UpdateOrder::StartFirst && !service.spec.mode.is_job()
 }
 
 /// Replaces tasks that are terminal, or whose node is lost or drained.
@@ -185,30 +200,41 @@ fn replace_ended(context: &mut Context<'_>, service: &Service, slot: &Slot, plan
 fn replace(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task, plan: &mut Plan) {
     // A start-first update may have created the replacement already.
     let has_other = slot.live().any(|other| other.id != task.id);
-    if has_other || !context.memory.restarts.should_restart(service, slot.slot_id, task, context.now) {
-        plan.actions.push(Action::SetDesiredState { task: task.id, state: TaskState::Shutdown });
-        if !has_other && task.status.state.is_terminal() {
+    let restarts = !has_other && restart::should_restart(service, task, context.now);
+    let has_ended = task.status.state.is_terminal();
+    // Such an update would try the slot again at once, and for ever.
+    let is_retried = service.rollout.is_some() && service.update_config().failure_action == FailureAction::Continue;
+    let retry = later(task.meta.updated_at, task.spec.restart.delay);
+    if has_other && has_ended && is_retried && task.spec_version == service.spec_version && retry > context.now {
+        plan.wake_at(retry);
+        return;
+    }
+    if !restarts {
+        plan.actions.push(if has_other || !has_ended {
+            Action::SetDesiredState { task: task.id, state: TaskState::Shutdown }
+        } else {
             let why = restart::why_not(task);
             let reason = if task.status.err.is_empty() { why } else { format!("{}; {why}", task.status.err) };
-            plan.actions.push(Action::SetMessage { task: task.id, reason });
-        }
+            Action::GiveUp { task: task.id, reason }
+        });
         return;
     }
     // The task failed before its start, e.g. on a missing image: still honour the restart delay.
-    let early = task.status.state.is_terminal() && task.desired_state == TaskState::Ready;
-    if early && let Start::At(time) = restart::start(context.view, slot, task, context.now) {
-        plan.wake_at(time);
+    let due = context.delayed(slot, task);
+    if has_ended && task.desired_state == TaskState::Ready && due > context.now {
+        plan.wake_at(due);
         return;
     }
-    context.memory.restarts.add(service, slot.slot_id, task.id, context.now);
-    plan.actions.push(Action::Replace { old: task.id, new: context.task(service, slot.slot_id, TaskState::Ready) });
+    let mut new = context.task(service, slot.slot_id, TaskState::Ready);
+    new.history = restart::count(service, task, context.now);
+    plan.actions.push(Action::Replace { old: task.id, new });
 }
 
 /// Moves a task off an ineligible node in the service's update order. With `start-first` it stays until its replacement
 /// runs or proves unschedulable.
 fn leave(context: &mut Context<'_>, service: &Service, slot: &Slot, task: &Task, plan: &mut Plan) {
     let others = || slot.live().filter(|other| other.id != task.id);
-    let starts_first = service.spec.update().order == UpdateOrder::StartFirst && !service.spec.mode.is_job();
+    let starts_first = starts_first(service);
     let has_no_node = |other: &Task| other.status.state == TaskState::Pending && !other.status.err.is_empty();
     if others().any(|other| other.status.state == TaskState::Running || has_no_node(other))
         || (others().next().is_some() && !starts_first)

@@ -1,20 +1,19 @@
-//! Rebalances services with the label `mesh.rebalance-seconds`: moves one task per interval, start-first.
+//! Rebalances services with the label `mesh.rebalance-seconds`: moves one task per interval, start-first unless
+//! it writes files. Slots with a home stay.
 //!
 //! A move starts only if the scheduler would choose a node with at least two fewer tasks of the service, so tasks never
 //! oscillate.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::Timestamp;
-
 use super::super::action::Action;
 use super::super::scheduler::{Candidate, Decision, Failures, schedule};
-use super::restart::later;
 use super::slot::{NodeFit, Slot, node_fit};
-use super::{Context, Plan};
-use crate::model::id::{NodeId, ServiceId, TaskId};
+use super::{Context, Plan, later, starts_first};
+use crate::model::history::Move;
+use crate::model::id::NodeId;
 use crate::model::meta::Labels;
 use crate::model::service::{REBALANCE_LABEL, Service, ServiceMode, UpdateState};
 use crate::model::state::TaskState;
@@ -23,31 +22,6 @@ use crate::store::{Tables, is_current};
 
 /// Limit of the exponential backoff after failed moves.
 const MAX_BACKOFF_DOUBLINGS: u32 = 6;
-
-/// The last move of each service under this leader.
-#[derive(Debug, Default)]
-pub(super) struct Moves {
-    services: HashMap<ServiceId, Move>,
-}
-
-#[derive(Debug)]
-struct Move {
-    new: TaskId,
-    begun: Timestamp,
-    /// Consecutive failures before this move.
-    failures: u32,
-}
-
-impl Moves {
-    pub(super) fn forget(&mut self, service: ServiceId) {
-        self.services.remove(&service);
-    }
-
-    /// Whether this task was created by the last move.
-    pub(super) fn is_in_progress(&self, service: ServiceId, new: TaskId) -> bool {
-        self.services.get(&service).is_some_and(|last| last.new == new)
-    }
-}
 
 /// The interval between moves; None if rebalancing is off.
 pub(super) fn wait(labels: &Labels) -> Option<Duration> {
@@ -59,12 +33,12 @@ pub(super) fn wait(labels: &Labels) -> Option<Duration> {
 pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot], plan: &mut Plan) {
     let asked = wait(&service.spec.annotations.labels);
     let (Some(wait), ServiceMode::Replicated { .. }) = (asked, service.spec.mode) else { return };
-    if !is_quiet(context.view, service, slots) {
+    if service.spec.home_policy().is_some() || !is_quiet(context.view, service, slots) {
         return;
     }
-    let failures = count_failures(context, service, slots);
+    let failures = count_failures(service, slots);
     let last_start = slots.iter().flat_map(|slot| slot.live()).map(|task| task.meta.updated_at).max();
-    let last_move = context.memory.moves.services.get(&service.id).map(|last| last.begun);
+    let last_move = service.last_move.map(|last| last.begun);
     let Some(last) = last_start.max(last_move) else { return };
     let due = later(last, wait * 2_u32.pow(failures.min(MAX_BACKOFF_DOUBLINGS)));
     if due > context.now {
@@ -73,10 +47,15 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
     }
     // Poll, because a returning node does not mark this service dirty.
     plan.wake_at(later(context.now, wait));
-    let Some(moving) = candidate(context.view, service, slots, context.now) else { return };
-    let new = context.task(service, moving.slot_id, TaskState::Running);
-    context.memory.moves.services.insert(service.id, Move { new: new.id, begun: context.now, failures });
-    plan.actions.push(Action::Create(new));
+    let Some(moving) = candidate(context.view, service, slots) else { return };
+    let alone = service.spec.task.container.writes_shared_files() && !starts_first(service);
+    let old = moving.live().next().filter(|_| alone).map(|old| old.id);
+    let new = context.task(service, moving.slot_id, if alone { TaskState::Ready } else { TaskState::Running });
+    plan.actions.push(Action::Move { service: service.id, last: Move { task: new.id, begun: context.now, failures } });
+    plan.actions.push(match old {
+        Some(old) => Action::Replace { old, new },
+        None => Action::Create(new),
+    });
 }
 
 /// Whether the service is stable: each slot has one running, current task on an eligible node.
@@ -97,24 +76,15 @@ fn is_quiet(view: &Tables, service: &Service, slots: &[&Slot]) -> bool {
     !changes && slots.iter().all(is_still)
 }
 
-/// Consecutive failed moves, including the last one.
-fn count_failures(context: &mut Context<'_>, service: &Service, slots: &[&Slot]) -> u32 {
-    let Some(last) = context.memory.moves.services.get_mut(&service.id) else { return 0 };
-    let runs = slots.iter().any(|slot| slot.live().any(|task| task.id == last.new));
-    if runs {
-        last.failures = 0;
-        return 0;
-    }
-    // Clear the id, so that this failure counts once.
-    if slots.iter().any(|slot| slot.tasks.iter().any(|task| task.id == last.new)) {
-        last.failures += 1;
-        last.new = TaskId::from_u128(0);
-    }
-    last.failures
+/// Consecutive failed moves, including the last one. It has worked if its task runs, or a later one does.
+fn count_failures(service: &Service, slots: &[&Slot]) -> u32 {
+    let Some(last) = service.last_move else { return 0 };
+    let has_worked = slots.iter().flat_map(|slot| slot.live()).any(|task| task.meta.created_at >= last.begun);
+    if has_worked { 0 } else { last.failures.saturating_add(1) }
 }
 
 /// The last slot on the fullest node, if the scheduler would move it to a node with at least two fewer tasks of the service.
-fn candidate<'a>(view: &Tables, service: &Service, slots: &[&'a Slot], now: Timestamp) -> Option<&'a Slot> {
+fn candidate<'a>(view: &Tables, service: &Service, slots: &[&'a Slot]) -> Option<&'a Slot> {
     let mut on_node: BTreeMap<NodeId, Vec<&'a Slot>> = BTreeMap::new();
     for slot in slots {
         if let Some(node) = slot.live().next().and_then(|task| task.node_id) {
@@ -124,19 +94,19 @@ fn candidate<'a>(view: &Tables, service: &Service, slots: &[&'a Slot], now: Time
     let (from, fullest) = on_node.iter().max_by_key(|(node, slots)| (slots.len(), std::cmp::Reverse(**node)))?;
     let slot = fullest.iter().max_by_key(|slot| slot.slot_id)?;
     let moving = slot.live().next()?;
-    let to = target(view, service, moving, now)?;
+    let to = target(view, service, moving)?;
     let there = on_node.get(&to).map_or(0, Vec::len);
     (to != *from && there + 2 <= fullest.len()).then_some(*slot)
 }
 
 /// The node that the scheduler would choose if the task were new.
-fn target(view: &Tables, service: &Service, moving: &Task, now: Timestamp) -> Option<NodeId> {
+fn target(view: &Tables, service: &Service, moving: &Task) -> Option<NodeId> {
     let others = view.tasks().iter().filter(|task| task.id != moving.id);
     let mut nodes = Candidate::all(view.nodes().iter(), others);
     let mut task = moving.clone();
     task.node_id = None;
     task.service_id = Some(service.id);
-    let decided = schedule(&mut nodes, &[Arc::new(task)], &Failures::default(), now);
+    let decided = schedule(&mut nodes, &[Arc::new(task)], &Failures::default());
     decided.into_iter().find_map(|decision| match decision {
         Decision::Assign { node, .. } => Some(node),
         Decision::Wait { .. } => None,

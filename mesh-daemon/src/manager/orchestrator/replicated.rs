@@ -31,7 +31,7 @@ pub(super) fn plan<'a>(
     let taken: BTreeSet<_> = filled.iter().map(|slot| slot.slot_id).collect();
     let free = (1..).map(SlotId::Slot).filter(|slot_id| !taken.contains(slot_id));
     for slot_id in free.take(wanted.saturating_sub(filled.len())) {
-        plan.actions.push(Action::Create(context.task(service, slot_id, TaskState::Running)));
+        plan.actions.push(context.fill(service, slot_id));
     }
     filled
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::job::is_of_run;
-use super::rebalance::{Moves, wait};
+use super::rebalance::wait;
 use super::slot::{NodeFit, Slot, SlotId, is_live, node_fit};
 use super::{Action, Plan};
 use crate::model::service::Service;
@@ -18,13 +18,7 @@ use crate::model::task::Task;
 use crate::store::{Tables, is_current};
 
 /// Stops surplus tasks, and updates `slots` for the later planning steps.
-pub(super) fn plan(
-    view: &Tables,
-    service: &Service,
-    moves: &Moves,
-    slots: &mut BTreeMap<SlotId, Slot>,
-    plan: &mut Plan,
-) {
+pub(super) fn plan(view: &Tables, service: &Service, slots: &mut BTreeMap<SlotId, Slot>, plan: &mut Plan) {
     for slot in slots.values_mut().filter(|slot| slot.live().nth(1).is_some()) {
         let is_of_before = |task: &Task| service.spec.mode.is_job() && !is_of_run(service, task);
         // The restart policy handles terminal tasks.
@@ -34,7 +28,7 @@ pub(super) fn plan(
         let moves_tasks = wait(&service.spec.annotations.labels).is_some();
         for (task, claim) in tasks.iter().zip(&claims) {
             let is_outdone = claims.iter().any(|other| other.supersedes(claim, moves_tasks));
-            if !is_outdone || (!claim.runs && moves.is_in_progress(service.id, task.id)) {
+            if !is_outdone || (!claim.runs && service.last_move.is_some_and(|last| last.task == task.id)) {
                 continue;
             }
             plan.actions.push(Action::SetDesiredState { task: task.id, state: TaskState::Shutdown });

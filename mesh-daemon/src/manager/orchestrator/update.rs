@@ -1,53 +1,18 @@
-//! Rolling updates and rollbacks: replaces tasks slot by slot and monitors them for failures.
-//!
-//! State that must survive a change of leader is in the update status and the tasks. The slot count and the failures
-//! are in memory.
-//!
-//! All times come from the managers, because worker clocks may be wrong.
-
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+//! Rolling updates and rollbacks: replaces tasks slot by slot, and acts on the failures that `monitor` counts.
 
 use jiff::Timestamp;
 
-use crate::model::id::{ServiceId, TaskId};
-use crate::model::meta::Version;
 use crate::model::service::{FailureAction, Service, UpdateConfig, UpdateOrder, UpdateState, UpdateStatus};
 use crate::model::state::TaskState;
-use crate::model::task::Task;
 use crate::store::{Tables, is_current};
 
 use super::super::action::Action;
-use super::restart::later;
+use super::monitor::Progress;
 use super::slot::{Slot, is_finished, is_live};
-use super::{Context, Plan};
-
-/// Progress of one update.
-#[derive(Debug, Default)]
-struct Progress {
-    version: Version,
-    slot_count: usize,
-    /// When a new task was first seen running.
-    running: BTreeMap<TaskId, Timestamp>,
-    failed: BTreeSet<TaskId>,
-    /// Tasks that ended before this update, ignored so that submitting the same spec resumes a paused update.
-    earlier: BTreeSet<TaskId>,
-    last_done: Option<Timestamp>,
-}
-
-/// The updates in progress under this leader.
-#[derive(Debug, Default)]
-pub(super) struct Updates {
-    services: HashMap<ServiceId, Progress>,
-}
-
-impl Updates {
-    pub(super) fn forget(&mut self, service: ServiceId) {
-        self.services.remove(&service);
-    }
-}
+use super::{Context, Plan, later};
 
 /// Advances the service's update, if there is one.
-pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot], plan: &mut Plan) {
+pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot], progress: Progress, plan: &mut Plan) {
     let view = context.view;
     let state = service.update_status.as_ref().map(|status| status.state);
     let dirty: Vec<_> = slots.iter().copied().filter(|slot| is_dirty(view, service, slot)).collect();
@@ -57,23 +22,14 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
         Some(UpdateState::Updating | UpdateState::RollbackStarted) => {}
         None | Some(UpdateState::Completed | UpdateState::RollbackCompleted) => {
             if !dirty.is_empty() {
-                plan.actions.push(Action::Update { service: service.id, status: begun(context.now) });
+                plan.actions.push(set_status(service, begun(context.now)));
             }
-            context.memory.updates.forget(service.id);
             return;
         }
     }
     let is_rollback = state == Some(UpdateState::RollbackStarted);
-    let config = if is_rollback { service.spec.rollback() } else { service.spec.update() };
-    let progress = context.memory.updates.services.entry(service.id).or_default();
-    if progress.version != service.spec_version {
-        let begun = service.update_status.as_ref().and_then(|status| status.started_at);
-        let ended = slots.iter().flat_map(|slot| &slot.tasks).filter(|task| task.status.state.is_terminal());
-        let earlier = ended.filter(|task| Some(task.meta.created_at) < begun).map(|task| task.id).collect();
-        *progress = Progress { version: service.spec_version, slot_count: dirty.len(), earlier, ..Progress::default() };
-    }
-    progress.observe(service, slots, &config, context.now);
-    if let Some(failed) = progress.too_many(&config) {
+    let config = service.update_config();
+    if let Some(failed) = progress.failed {
         let failed = failed.to_string();
         if act_on_failure(service, &config, is_rollback, &failed, context.now, plan) {
             return;
@@ -87,7 +43,10 @@ pub(super) fn plan(context: &mut Context<'_>, service: &Service, slots: &[&Slot]
         complete(service, progress, &config, is_rollback, context.now, plan);
         return;
     }
-    begin(context, service, &dirty, pending.len(), &config, plan);
+    match progress.last_done.map(|last| later(last, config.delay)).filter(|next| *next > context.now) {
+        Some(next) => plan.wake_at(next),
+        None => begin(context, service, &dirty, pending.len(), &config, plan),
+    }
 }
 
 fn begun(now: Timestamp) -> UpdateStatus {
@@ -99,37 +58,8 @@ fn begun(now: Timestamp) -> UpdateStatus {
     }
 }
 
-impl Progress {
-    fn observe(&mut self, service: &Service, slots: &[&Slot], config: &UpdateConfig, now: Timestamp) {
-        let new = |task: &&std::sync::Arc<Task>| task.spec_version == service.spec_version;
-        for task in slots.iter().flat_map(|slot| &slot.tasks).filter(new) {
-            let observed_at = task.meta.updated_at.min(now);
-            match task.status.state {
-                TaskState::Running => {
-                    if let std::collections::btree_map::Entry::Vacant(entry) = self.running.entry(task.id) {
-                        entry.insert(observed_at);
-                        self.last_done = self.last_done.max(Some(observed_at));
-                    }
-                }
-                TaskState::Failed | TaskState::Rejected | TaskState::Complete => {
-                    // Outside jobs, a successful exit is a failure too.
-                    let early =
-                        self.running.get(&task.id).is_none_or(|since| observed_at <= later(*since, config.monitor));
-                    if early && task.desired_state <= TaskState::Shutdown && !self.earlier.contains(&task.id) {
-                        self.failed.insert(task.id);
-                    }
-                }
-                _ => {}
-            }
-        }
-    }
-
-    /// A failed task, if the failure ratio is exceeded.
-    #[expect(clippy::cast_precision_loss, reason = "SwarmKit compares as floating-point numbers, and slots are few")]
-    fn too_many(&self, config: &UpdateConfig) -> Option<TaskId> {
-        let share = self.failed.len() as f32 / self.slot_count.max(1) as f32;
-        self.failed.last().copied().filter(|_| share > config.max_failure_ratio)
-    }
+fn set_status(service: &Service, status: UpdateStatus) -> Action {
+    Action::Update { service: service.id, version: service.spec_version, status }
 }
 
 /// Applies the failure action. Returns whether the update stops.
@@ -142,14 +72,9 @@ fn act_on_failure(
     plan: &mut Plan,
 ) -> bool {
     let why = |what: &str| format!("{what} due to failure or early termination of task {task}");
-    let pause = |state, what: &str| Action::Update {
-        service: service.id,
-        status: UpdateStatus {
-            state,
-            started_at: service.update_status.as_ref().and_then(|status| status.started_at),
-            completed_at: Some(now),
-            message: why(what),
-        },
+    let pause = |state, what: &str| {
+        let started_at = service.update_status.as_ref().and_then(|status| status.started_at);
+        set_status(service, UpdateStatus { state, started_at, completed_at: Some(now), message: why(what) })
     };
     match config.failure_action {
         FailureAction::Continue => return false,
@@ -158,7 +83,8 @@ fn act_on_failure(
             plan.actions.push(pause(UpdateState::RollbackPaused, "rollback paused"));
         }
         FailureAction::Rollback if service.previous_spec.is_some() => {
-            plan.actions.push(Action::RollBack { service: service.id, message: why("update rolled back") });
+            let (version, message) = (service.spec_version, why("update rolled back"));
+            plan.actions.push(Action::RollBack { service: service.id, version, message });
         }
         FailureAction::Pause | FailureAction::Rollback => {
             plan.actions.push(pause(UpdateState::Paused, "update paused"));
@@ -169,7 +95,7 @@ fn act_on_failure(
 
 fn complete(
     service: &Service,
-    progress: &Progress,
+    progress: Progress,
     config: &UpdateConfig,
     is_rollback: bool,
     now: Timestamp,
@@ -189,7 +115,7 @@ fn complete(
     };
     let started_at = service.update_status.as_ref().and_then(|status| status.started_at);
     let status = UpdateStatus { state, started_at, completed_at: Some(now), message: message.to_owned() };
-    plan.actions.push(Action::Update { service: service.id, status });
+    plan.actions.push(set_status(service, status));
 }
 
 /// Starts updating as many slots as the parallelism allows.
@@ -204,16 +130,11 @@ fn begin(
     let width =
         if config.parallelism == 0 { usize::MAX } else { usize::try_from(config.parallelism).unwrap_or(usize::MAX) };
     let room = width.saturating_sub(pending);
-    let last = context.memory.updates.services.get(&service.id).and_then(|progress| progress.last_done);
-    if let Some(next) = last.map(|last| later(last, config.delay)).filter(|next| *next > context.now) {
-        plan.wake_at(next);
-        return;
-    }
     for slot in dirty.iter().take(room) {
         let new = |context: &mut Context<'_>, desired| context.task(service, slot.slot_id, desired);
         let old: Vec<_> = slot.live().collect();
         match (config.order, old.split_first()) {
-            (_, None) => plan.actions.push(Action::Create(new(context, TaskState::Running))),
+            (_, None) => plan.actions.push(context.fill(service, slot.slot_id)),
             (UpdateOrder::StartFirst, Some(_)) => plan.actions.push(Action::Create(new(context, TaskState::Running))),
             (UpdateOrder::StopFirst, Some((first, others))) => {
                 plan.actions.push(Action::Replace { old: first.id, new: new(context, TaskState::Ready) });
@@ -235,7 +156,7 @@ fn finish(view: &Tables, service: &Service, slot: &Slot, plan: &mut Plan) {
 }
 
 /// Whether all live tasks of a slot are outdated, or its newest task if none is live.
-fn is_dirty(view: &Tables, service: &Service, slot: &Slot) -> bool {
+pub(super) fn is_dirty(view: &Tables, service: &Service, slot: &Slot) -> bool {
     let mut live = slot.live().peekable();
     if live.peek().is_some() {
         live.all(|task| !is_current(view, service, task))

@@ -1,52 +1,58 @@
-//! Tracks recent task failures per node and service.
+//! Counts the recent failures of services on each node, from the histories of their slots.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
 
 use crate::model::id::{NodeId, ServiceId};
 use crate::model::meta::Version;
+use crate::model::state::TaskState;
+use crate::model::task::Task;
 
 /// This many failures of a service within [`WINDOW`] rank a node last.
 const MAX_FAILURES: usize = 5;
 const WINDOW: Duration = Duration::from_mins(5);
-/// Maximum number of entries; the oldest is evicted.
-const CAPACITY: usize = 65_536;
+/// Failures that a slot remembers; the oldest is forgotten.
+const MAX_PER_SLOT: usize = 32;
 
-/// Node, service and spec version.
-type Key = (NodeId, ServiceId, Version);
-
-/// Recent task failures.
+/// The number of recent failures by node, service and spec version.
 #[derive(Debug, Default)]
-pub struct Failures {
-    times: HashMap<Key, VecDeque<Timestamp>>,
-    order: VecDeque<Key>,
-}
+pub struct Failures(BTreeMap<(NodeId, Option<ServiceId>, Version), usize>);
 
 impl Failures {
-    /// Records a failure.
-    pub fn add(&mut self, node: NodeId, service: ServiceId, version: Version, now: Timestamp) {
-        let key = (node, service, version);
-        if !self.times.contains_key(&key) {
-            if self.order.len() >= CAPACITY
-                && let Some(oldest) = self.order.pop_front()
-            {
-                self.times.remove(&oldest);
+    /// The failures that these tasks have inherited.
+    pub fn of<'a>(tasks: impl Iterator<Item = &'a Arc<Task>>, now: Timestamp) -> Self {
+        let mut newest = BTreeMap::new();
+        for task in tasks.filter(|task| task.desired_state <= TaskState::Complete) {
+            let known = newest.entry((task.service_id, task.slot)).or_insert(task);
+            *known = std::cmp::max_by_key(*known, task, |task| task.meta.created_at);
+        }
+        let mut failures = Self::default();
+        for task in newest.into_values() {
+            for (node, _) in recent(task, now) {
+                *failures.0.entry((node, task.service_id, task.spec_version)).or_default() += 1;
             }
-            self.order.push_back(key);
         }
-        let times = self.times.entry(key).or_default();
-        if times.len() >= MAX_FAILURES {
-            times.pop_front();
-        }
-        times.push_back(now);
+        failures
+    }
+
+    /// The failures that the successor of a task inherits.
+    #[must_use]
+    pub fn after(task: &Task, now: Timestamp) -> Vec<(NodeId, Timestamp)> {
+        let own = task.node_id.filter(|_| matches!(task.status.state, TaskState::Failed | TaskState::Rejected));
+        let mut all: Vec<_> = recent(task, now).chain(own.map(|node| (node, now))).collect();
+        all.drain(..all.len().saturating_sub(MAX_PER_SLOT));
+        all
     }
 
     /// Whether the node ranks last for this spec version.
-    pub(super) fn too_many(&self, node: NodeId, service: Option<ServiceId>, version: Version, now: Timestamp) -> bool {
-        let times = service.and_then(|service| self.times.get(&(node, service, version)));
-        let recent = |time: &&Timestamp| now.duration_since(**time).unsigned_abs() <= WINDOW;
-        times.is_some_and(|times| times.iter().filter(recent).count() >= MAX_FAILURES)
+    pub(super) fn too_many(&self, node: NodeId, service: Option<ServiceId>, version: Version) -> bool {
+        self.0.get(&(node, service, version)).is_some_and(|failures| *failures >= MAX_FAILURES)
     }
+}
+
+fn recent(task: &Task, now: Timestamp) -> impl Iterator<Item = (NodeId, Timestamp)> {
+    task.history.failures.iter().copied().filter(move |(_, time)| now.duration_since(*time).unsigned_abs() <= WINDOW)
 }

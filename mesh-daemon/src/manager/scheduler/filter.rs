@@ -44,7 +44,7 @@ impl Filter {
     ];
 
     /// SwarmKit's message for this filter rejecting `nodes` nodes.
-    fn explain(self, nodes: usize) -> String {
+    pub(super) fn explain(self, nodes: usize) -> String {
         let on_nodes = |what: &str| match nodes {
             1 => format!("{what} on 1 node"),
             _ => format!("{what} on {nodes} nodes"),

@@ -8,6 +8,7 @@
 mod candidate;
 mod failures;
 mod filter;
+mod homes;
 mod resources;
 mod spread;
 #[cfg(test)]
@@ -15,8 +16,6 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-
-use jiff::Timestamp;
 
 use self::filter::{FilterFailures, Filters};
 use self::spread::{Rank, Spread};
@@ -27,6 +26,7 @@ use crate::model::task::Task;
 
 pub use self::candidate::Candidate;
 pub use self::failures::Failures;
+pub use self::homes::schedule_homes;
 
 /// The scheduling decision for a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub enum Decision {
 }
 
 /// Schedules all pending tasks, updating `nodes` with each placement.
-pub fn schedule(nodes: &mut [Candidate], waiting: &[Arc<Task>], failures: &Failures, now: Timestamp) -> Vec<Decision> {
+pub fn schedule(nodes: &mut [Candidate], waiting: &[Arc<Task>], failures: &Failures) -> Vec<Decision> {
     let mut decisions = Vec::with_capacity(waiting.len());
     let indices: BTreeMap<NodeId, usize> =
         nodes.iter().enumerate().map(|(index, candidate)| (candidate.node.id, index)).collect();
@@ -63,7 +63,7 @@ pub fn schedule(nodes: &mut [Candidate], waiting: &[Arc<Task>], failures: &Failu
     }
     for group in groups.values_mut() {
         group.sort_by_key(|task| (task.slot, task.id));
-        place(nodes, group, failures, now, &mut decisions);
+        decisions.extend(place(nodes, group, failures, &[]));
     }
     decisions
 }
@@ -83,17 +83,13 @@ fn confirm(nodes: &mut [Candidate], index: Option<usize>, task: &Task) -> Decisi
     Decision::Wait { task: task.id, reason: refusals.explain() }
 }
 
-fn place(
-    nodes: &mut [Candidate],
-    group: &[&Arc<Task>],
-    failures: &Failures,
-    now: Timestamp,
-    decisions: &mut Vec<Decision>,
-) {
-    let Some(first) = group.first() else { return };
+/// Spreads a group over all nodes but the `excluded`.
+fn place(nodes: &mut [Candidate], group: &[&Arc<Task>], failures: &Failures, excluded: &[NodeId]) -> Vec<Decision> {
+    let mut decisions = Vec::with_capacity(group.len());
+    let Some(first) = group.first() else { return decisions };
     let preferences = &first.spec.placement.preferences;
     let rank = |index: usize, candidate: &Candidate| -> Rank {
-        let failed = failures.too_many(candidate.node.id, first.service_id, first.spec_version, now);
+        let failed = failures.too_many(candidate.node.id, first.service_id, first.spec_version);
         let is_full =
             candidate.node.reported_problems().any(|problem| problem.kind == crate::model::problem::DISK_FULL);
         (failed || is_full, candidate.tasks_of(first.service_id), candidate.tasks, index)
@@ -101,7 +97,7 @@ fn place(
     let filters = Filters::new(first);
     let mut spread = Spread::new();
     for (index, candidate) in nodes.iter().enumerate() {
-        if filters.failed_filter(candidate).is_none() {
+        if filters.failed_filter(candidate).is_none() && !excluded.contains(&candidate.node.id) {
             spread.add(preferences, &candidate.node, rank(index, candidate));
         }
     }
@@ -127,10 +123,11 @@ fn place(
         }
     }
     // The rest of the group fails for the same reasons.
-    let Some(first) = rest else { return };
+    let Some(first) = rest else { return decisions };
     let mut refusals = FilterFailures::default();
     nodes.iter().filter_map(|candidate| filters.failed_filter(candidate)).for_each(|filter| refusals.add(filter));
     let reason = refusals.explain();
     let waiting = std::iter::once(first).chain(left);
     decisions.extend(waiting.map(|task| Decision::Wait { task: task.id, reason: reason.clone() }));
+    decisions
 }

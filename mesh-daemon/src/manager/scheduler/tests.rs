@@ -8,7 +8,6 @@ use proptest::prelude::*;
 use super::{Candidate, Decision, Failures, schedule};
 use crate::model::constraint::{Constraint, InvalidConstraint};
 use crate::model::id::{NodeId, ServiceId, TaskId};
-use crate::model::meta::Version;
 use crate::model::node::{Availability, Node, NodeDescription, NodeState, Role};
 use crate::model::problem::{DISK_FULL, Problem};
 use crate::model::resources::{GenericResource, Platform, Preference, Resources};
@@ -59,7 +58,7 @@ fn candidates(nodes: impl IntoIterator<Item = Node>) -> Vec<Candidate> {
 }
 
 fn run(nodes: &mut [Candidate], waiting: &[Arc<Task>]) -> Vec<Decision> {
-    schedule(nodes, waiting, &Failures::default(), Timestamp::UNIX_EPOCH)
+    schedule(nodes, waiting, &Failures::default())
 }
 
 /// How many tasks each node got.
@@ -199,13 +198,10 @@ fn a_task_that_has_its_node_is_only_confirmed() {
 #[test]
 fn a_node_where_the_service_keeps_failing_comes_last_for_a_while() {
     let now = Timestamp::from_second(1_000_000).unwrap();
-    let mut failures = Failures::default();
-    for _ in 0..5 {
-        failures.add(NodeId::from_u128(1), SERVICE, Version::default(), now);
-    }
+    let waiting = tasks(3, |task| task.history.failures = vec![(NodeId::from_u128(1), now); 2]);
     let placed = |now| {
         let mut nodes = candidates([node(1), node(2)]);
-        counts(&schedule(&mut nodes, &tasks(3, |_| ()), &failures, now))
+        counts(&schedule(&mut nodes, &waiting, &Failures::of(waiting.iter(), now)))
     };
     assert_eq!(placed(now), BTreeMap::from([(2, 3)]));
     assert_eq!(placed(now + Duration::from_secs(301)), BTreeMap::from([(1, 2), (2, 1)]));

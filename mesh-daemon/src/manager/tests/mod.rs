@@ -1,16 +1,19 @@
 //! Tests of all controllers together, with a local store and simulated agents.
 
 mod history;
+mod homes;
+mod leaders;
 mod leadership;
 mod networking;
 mod properties;
 mod rebalance;
 mod services;
 mod standalone;
+mod succession;
 mod surplus;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -19,6 +22,7 @@ use jiff::Timestamp;
 use super::Controllers;
 use crate::model::clock::Clock;
 use crate::model::cluster::Cluster;
+use crate::model::container::Mount;
 use crate::model::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
 use crate::model::meta::Annotations;
 use crate::model::network::{Network, NetworkSpec};
@@ -44,7 +48,12 @@ struct Fixture {
     fails: Arc<Mutex<BTreeSet<String>>>,
     /// Every state that a task was in, in order.
     log: Vec<(TaskId, TaskState)>,
-    leaders: u128,
+    /// The number of task ids that all leaders have drawn.
+    drawn: Arc<AtomicU64>,
+    /// Whether each pass has a new leader.
+    is_forgetful: bool,
+    /// Whether running tasks ignore the order to stop.
+    stops_hang: bool,
     /// By how much the clocks of nodes are behind.
     behind: Duration,
 }
@@ -56,16 +65,19 @@ impl Fixture {
         let seen = Arc::clone(&clock);
         let store = Store::local(Clock::new(move || at(seen.load(Ordering::Relaxed))));
         let (view, watch) = store.watch();
+        let drawn = Arc::default();
         let mut world = Self {
             runtime,
             clock,
             store,
             watch,
             view,
-            controllers: controllers(1),
+            controllers: controllers(&drawn),
             fails: Arc::default(),
             log: Vec::new(),
-            leaders: 1,
+            drawn,
+            is_forgetful: false,
+            stops_hang: false,
             behind: Duration::ZERO,
         };
         world.write(|tx| {
@@ -122,7 +134,7 @@ impl Fixture {
                         {
                             self.log.push((task.id, task.status.state));
                         }
-                        self.controllers.handle_event(&self.view, event, self.now());
+                        self.controllers.handle_event(&self.view, event);
                     }
                 }
                 WatchEvent::Resync => {
@@ -137,6 +149,9 @@ impl Fixture {
     fn settle(&mut self) {
         for _ in 0..1000 {
             self.handle_events();
+            if self.is_forgetful {
+                self.replace_leader();
+            }
             let (now, pass) = (self.now(), self.controllers.pass(&self.view, self.now()));
             let written = self.store.batch(None, &pass.actions, |tx, action| action.apply(tx, now));
             self.runtime.block_on(written).unwrap();
@@ -160,7 +175,8 @@ impl Fixture {
                 return None;
             }
             if task.desired_state > TaskState::Complete {
-                return Some(TaskState::Shutdown);
+                let hangs = self.stops_hang && task.status.state == TaskState::Running;
+                return (!hangs).then_some(TaskState::Shutdown);
             }
             match task.status.state {
                 TaskState::Assigned => Some(TaskState::Accepted),
@@ -228,10 +244,13 @@ impl Fixture {
     /// Simulates a change of leader, which loses the in-memory state.
     fn new_leader(&mut self) {
         self.handle_events();
-        self.leaders += 1;
-        self.controllers = controllers(self.leaders);
-        self.controllers.resync(&self.view);
+        self.replace_leader();
         self.settle();
+    }
+
+    fn replace_leader(&mut self) {
+        self.controllers = controllers(&self.drawn);
+        self.controllers.resync(&self.view);
     }
 }
 
@@ -244,12 +263,9 @@ const fn task_id(number: u128) -> TaskId {
     TaskId::from_u128(number << 88)
 }
 
-fn controllers(first: u128) -> Controllers {
-    let mut next = first << 24;
-    Controllers::new(Box::new(move || {
-        next += 1;
-        task_id(next)
-    }))
+fn controllers(drawn: &Arc<AtomicU64>) -> Controllers {
+    let drawn = Arc::clone(drawn);
+    Controllers::new(Box::new(move || task_id((1 << 24) + 1 + u128::from(drawn.fetch_add(1, Ordering::Relaxed)))))
 }
 
 fn node(number: u128) -> Node {
@@ -269,4 +285,8 @@ fn replicas(count: u64) -> impl Fn(&mut ServiceSpec) {
 
 fn image(name: &str) -> impl Fn(&mut ServiceSpec) + '_ {
     move |spec| spec.task.container.image = name.to_owned()
+}
+
+fn volume(spec: &mut ServiceSpec) {
+    spec.task.container.mounts = vec![Mount { source: "data".into(), target: "/data".into(), ..Mount::default() }];
 }

@@ -6,6 +6,7 @@ use super::{MAX_MEMBERS, Report};
 use crate::doctor::Finding;
 use crate::model::cidr::Cidr;
 use crate::model::listener;
+use crate::model::state::TaskState;
 use crate::store::Tables;
 
 /// Published ports that shadow host processes.
@@ -13,6 +14,19 @@ pub(super) fn ports(view: &Tables) -> impl Iterator<Item = Finding> {
     let lines = listener::shadowed(view.services().iter().map(|it| &it.spec), view.nodes().iter().map(AsRef::as_ref));
     let fix = "publish another port, or bind it to other addresses with the label mesh.port.N.bind";
     lines.into_iter().map(move |line| Finding::warning("published ports", line, fix))
+}
+
+/// Tasks that had to move away from their data.
+pub(super) fn left_behind(view: &Tables) -> impl Iterator<Item = Finding> {
+    view.tasks().iter().filter(|task| task.desired_state <= TaskState::Running).filter_map(|task| {
+        let (notice, name) = (task.notice.as_ref()?, &task.service_name);
+        let fix = format!(
+            "return it to that node with a constraint, or accept the move with `meshctl service update --force {name}`; \
+             the label mesh.volumes=wait prevents such moves"
+        );
+        let node = view.nodes().get(task.node_id?)?.name().to_owned();
+        Some(Finding { node, ..Finding::warning("volumes", format!("{name}.{}: {notice}", task.slot), fix) })
+    })
 }
 
 /// Networks that overlap a route of some node. A route that covers a whole address pool, as a VPN's does, does not show

@@ -1,0 +1,35 @@
+//! Records on which node each slot with a local volume runs.
+
+use std::collections::BTreeMap;
+
+use super::slot::{Slot, SlotId};
+use super::{Action, Plan};
+use crate::model::home::{Home, MAX_HOMES};
+use crate::model::service::Service;
+use crate::model::state::TaskState;
+use crate::model::task::Task;
+use crate::store::Tables;
+
+/// Records new homes. Only a task that has served moves a home, so a slot returns to its data after a failed start on
+/// an empty volume.
+pub(super) fn plan(view: &Tables, service: &Service, slots: &BTreeMap<SlotId, Slot>, plan: &mut Plan) {
+    if service.spec.home_policy().is_none() {
+        return;
+    }
+    let changed = slots.range(..=SlotId::Slot(MAX_HOMES)).filter_map(|(_, slot)| {
+        let before = service.homes.get(&slot.newest()?.slot);
+        let counts = |task: &Task| match task.status.state {
+            TaskState::Running | TaskState::Complete => true,
+            TaskState::Starting | TaskState::Failed => before.is_none(),
+            _ => false,
+        };
+        // Of two tasks in a start-first update the older one has the data.
+        let task = slot.live().find(|task| counts(task))?;
+        let node = view.nodes().get(task.node_id?).filter(|node| before.is_none_or(|home| home.node != node.id))?;
+        Some((task.slot, Home::after(before, node.id, node.name(), service.spec_version)))
+    });
+    let homes: Vec<_> = changed.collect();
+    if !homes.is_empty() {
+        plan.actions.push(Action::Homes { service: service.id, homes });
+    }
+}

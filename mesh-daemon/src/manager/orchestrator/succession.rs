@@ -1,0 +1,99 @@
+//! When a task may follow its predecessors in a slot. The node checks this again for those that it runs itself.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+
+use super::slot::{Slot, SlotId, is_finished};
+use super::{Context, is_lost};
+use crate::model::node::NodeState;
+use crate::model::service::Service;
+use crate::model::state::TaskState;
+use crate::model::task::Task;
+use crate::store::Tables;
+
+/// The time that a node gets for a stop besides the grace period: for the drain, SIGKILL and the report.
+const STOP_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// When a task that waits in `Ready` may start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Start {
+    /// Now.
+    Now,
+    /// At this time, unless its slot changes first.
+    At(Timestamp),
+    /// Once a predecessor has ended, or its node is lost.
+    Later,
+}
+
+impl Context<'_> {
+    /// A replacement starts once its predecessors have stopped, and after the restart delay if the last one exited by
+    /// itself. There is no delay after the loss of a node.
+    pub(super) fn start(&self, service: &Service, slot: &Slot, task: &Task) -> Start {
+        let before = slot.before(task).chain(self.namesakes(service, slot.slot_id));
+        let stopped = before.filter(|before| may_run(self.view, before)).map(|before| self.given_up(before, task));
+        match stopped.chain([Start::At(self.delayed(slot, task))]).max() {
+            Some(Start::At(time)) if time <= self.now => Start::Now,
+            start => start.unwrap_or(Start::Now),
+        }
+    }
+
+    /// The end of a task's restart delay.
+    pub(super) fn delayed(&self, slot: &Slot, task: &Task) -> Timestamp {
+        let last = slot.before(task).last().map(|last| last.status.state);
+        let has_exited = matches!(last, Some(TaskState::Complete | TaskState::Failed | TaskState::Rejected));
+        // If the clock was set back, the elapsed time is unknown: skip the delay.
+        let is_due = has_exited && task.meta.created_at <= self.now;
+        if is_due { later(task.meta.created_at, task.spec.restart.delay) } else { self.now }
+    }
+
+    /// Whether a task of the slot may still have processes.
+    pub(super) fn is_occupied(&self, service: &Service, slot_id: SlotId) -> bool {
+        let own = self.slots.get(&slot_id).into_iter().flat_map(|slot| &slot.tasks);
+        own.chain(self.namesakes(service, slot_id)).any(|task| may_run(self.view, task))
+    }
+
+    /// When `task` stops waiting for a predecessor that does not end. One that may write files is never given up, and
+    /// neither is one whose daemon is away, because nobody has told it to stop.
+    fn given_up(&self, before: &Task, task: &Task) -> Start {
+        let asked = task.meta.created_at.min(self.now);
+        if task.starts_first {
+            return Start::At(later(asked, STOP_TIMEOUT));
+        }
+        let node = before.node_id.and_then(|node| self.view.nodes().get(node));
+        match node.filter(|node| node.status.state == NodeState::Ready) {
+            Some(node) if !before.spec.container.writes_shared_files() => {
+                let told = asked.max(node.status.since.unwrap_or(asked));
+                Start::At(later(later(told, before.spec.container.stop_grace()), STOP_TIMEOUT))
+            }
+            Some(_) | None => Start::Later,
+        }
+    }
+
+    /// The tasks in this slot of a removed service with the same name, as after `stack rm` and `stack deploy`. Finding
+    /// them takes a scan, so only services that write files look for them.
+    fn namesakes(&self, service: &Service, slot_id: SlotId) -> impl Iterator<Item = &Arc<Task>> {
+        let is_namesake = |task: &&Arc<Task>| {
+            task.service_name == service.spec.annotations.name && task.service_id.is_some_and(|id| id != service.id)
+        };
+        let all = self.namesakes.get_or_init(|| match service.spec.task.container.writes_shared_files() {
+            true => self.view.tasks().iter().filter(is_namesake).cloned().collect(),
+            false => Vec::new(),
+        });
+        all.iter().filter(move |task| match slot_id {
+            SlotId::Slot(number) => task.slot == number,
+            SlotId::Node(node) => task.node_id == Some(node),
+        })
+    }
+}
+
+/// Whether the task may have processes on a node that can be asked to stop them.
+fn may_run(view: &Tables, task: &Task) -> bool {
+    !is_finished(task) && !is_lost(view, task)
+}
+
+/// Saturating addition.
+pub(in crate::manager) fn later(time: Timestamp, by: Duration) -> Timestamp {
+    jiff::SignedDuration::try_from(by).ok().and_then(|by| time.checked_add(by).ok()).unwrap_or(Timestamp::MAX)
+}

@@ -1,0 +1,72 @@
+//! Returns tasks to the nodes that have their [data](crate::model::home).
+
+use std::sync::Arc;
+
+use super::filter::{Filter, Filters};
+use super::{Candidate, Decision, Failures, place};
+use crate::model::home::{Home, Policy};
+use crate::model::node::NodeState;
+use crate::model::state::TaskState;
+use crate::model::task::Task;
+use crate::store::{Key, Tables};
+
+/// Decides on the tasks whose slots have a home, and takes them out of `waiting`. They come first, so that no other
+/// task takes the room that their predecessors have left.
+pub fn schedule_homes(
+    view: &Tables,
+    nodes: &mut [Candidate],
+    waiting: &mut Vec<Arc<Task>>,
+    failures: &Failures,
+) -> Vec<Decision> {
+    let (mut decisions, mut moving) = (Vec::new(), Vec::new());
+    waiting.retain(|task| {
+        let service = task.service_id.and_then(|id| view.services().get(id));
+        let Some((home, policy)) = service.and_then(|service| service.home(task.slot)) else { return true };
+        match at_home(view, nodes, task, home, policy) {
+            Some(decision) => decisions.push(decision),
+            None => moving.push((Arc::clone(task), home)),
+        }
+        false
+    });
+    for (task, home) in moving {
+        // An older copy would pass for the data, so its node is the last resort.
+        let mut elsewhere = place(nodes, &[&task], failures, &home.older);
+        if !matches!(elsewhere[..], [Decision::Assign { .. }]) {
+            elsewhere = place(nodes, &[&task], failures, &[]);
+        }
+        decisions.extend(elsewhere);
+    }
+    decisions
+}
+
+/// Assigns the task to its home or lets it wait. None if it must move.
+fn at_home(view: &Tables, nodes: &mut [Candidate], task: &Task, home: &Home, policy: Policy) -> Option<Decision> {
+    let wait = |why: &str| Decision::Wait {
+        task: task.id,
+        reason: format!("waits for node {}, which has its data: {why}", home.hostname),
+    };
+    let Some(candidate) = nodes.iter_mut().find(|candidate| candidate.node.id == home.node) else {
+        return (policy == Policy::Wait)
+            .then(|| wait("the node was removed; set the label mesh.volumes=move to go on"));
+    };
+    let Some(filter) = Filters::new(task).failed_filter(candidate) else {
+        return Some(Decision::Assign { task: task.id, node: home.node, resources: candidate.place(task) });
+    };
+    // What ends by itself within moments is no reason to leave data behind.
+    let why = match (filter, candidate.node.status.state) {
+        (Filter::Ready, NodeState::Disconnected | NodeState::Unknown) => return Some(wait("its daemon is away")),
+        (Filter::Resources | Filter::HostPorts, _) if is_vacated(view, home) => {
+            return Some(wait("a task there is stopping"));
+        }
+        (Filter::Ready, NodeState::Down) => "the node is down".to_owned(),
+        (Filter::Ready, NodeState::Ready) => "the node is drained or paused".to_owned(),
+        (other, _) => other.explain(1),
+    };
+    (policy == Policy::Wait).then(|| wait(&why))
+}
+
+/// Whether a task on the home node is stopping, such as the slot's last one.
+fn is_vacated(view: &Tables, home: &Home) -> bool {
+    let mut tasks = view.tasks().by_key(Key::Node(home.node));
+    tasks.any(|task| task.desired_state > TaskState::Complete && task.status.state.is_on_node())
+}

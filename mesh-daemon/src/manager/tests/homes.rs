@@ -1,0 +1,155 @@
+//! Tests of slots with a local volume.
+
+use super::*;
+use crate::model::container::VolumeOptions;
+use crate::model::home::VOLUMES_LABEL;
+use crate::model::node::Availability;
+use crate::model::service::REBALANCE_LABEL;
+
+fn policy(value: &str) -> impl Fn(&mut ServiceSpec) + '_ {
+    move |spec| drop(spec.annotations.labels.insert(VOLUMES_LABEL.to_owned(), value.to_owned()))
+}
+
+/// Three nodes, and a database on the last, which the scheduler would not choose again.
+fn database(change: impl Fn(&mut ServiceSpec)) -> Fixture {
+    let mut world = Fixture::new(3);
+    [1, 2].into_iter().for_each(|number| set(&mut world, number, Availability::Pause));
+    world.with_service(|spec| {
+        volume(spec);
+        change(spec);
+    });
+    [1, 2].into_iter().for_each(|number| set(&mut world, number, Availability::Active));
+    world
+}
+
+fn set(world: &mut Fixture, number: u128, availability: Availability) {
+    world.on_node(number, |node| node.spec.availability = availability);
+}
+
+/// The node and the notice of the running task.
+fn place(world: &Fixture) -> (u128, String) {
+    let task = &world.running()[0];
+    (task.node_id.unwrap().to_u128(), task.notice.clone().unwrap_or_default())
+}
+
+fn pending(world: &Fixture) -> String {
+    world.tasks().iter().find(|task| task.status.state == TaskState::Pending).unwrap().status.err.clone()
+}
+
+#[test]
+fn a_slot_returns_to_its_node_after_an_update_a_crash_loop_and_a_scale_to_zero() {
+    // The stopping task holds the memory that its successor needs.
+    let mut world = database(|spec| spec.task.resources.reservations.memory_bytes = 6 << 30);
+    let old = world.running()[0].id;
+    world.stops_hang = true;
+    world.change(image("new"));
+    assert_eq!(pending(&world), "waits for node node3, which has its data: a task there is stopping");
+    world.stops_hang = false;
+    world.end(old, TaskState::Shutdown);
+    world.pass_time(6.0);
+    for _ in 0..7 {
+        world.end(world.running()[0].id, TaskState::Failed);
+        world.pass_time(5.1);
+    }
+    assert_eq!(place(&world), (3, String::new()));
+    world.change(replicas(0));
+    assert!(world.tasks().is_empty());
+    world.new_leader();
+    world.change(replicas(1));
+    assert_eq!(place(&world), (3, String::new()));
+}
+
+#[test]
+fn a_slot_that_must_move_says_so_and_avoids_older_copies() {
+    let mut world = database(|_| ());
+    set(&mut world, 3, Availability::Drain);
+    let moved = (1, "data stayed on node node3: the volume here started without it".to_owned());
+    assert_eq!(place(&world), moved);
+    set(&mut world, 3, Availability::Active);
+    world.end(world.running()[0].id, TaskState::Failed);
+    world.pass_time(6.0);
+    assert_eq!(place(&world), moved, "a restart neither returns nor forgets");
+    world.change(image("new"));
+    assert_eq!(place(&world), (1, String::new()), "an update acknowledges the move");
+    set(&mut world, 1, Availability::Drain);
+    set(&mut world, 1, Availability::Active);
+    world.write(|tx| tx.create(node(4)));
+    set(&mut world, 2, Availability::Drain);
+    assert_eq!(place(&world).0, 4, "1 and 3 have older copies");
+    set(&mut world, 4, Availability::Drain);
+    assert_eq!(place(&world), (1, "data stayed on node node4: the volume here has an older copy of it".to_owned()));
+}
+
+#[test]
+fn a_slot_that_never_ran_elsewhere_returns_with_its_node() {
+    let mut world = database(|_| ());
+    world.fails.lock().unwrap().insert(String::new());
+    world.on_node(3, |node| node.status.state = NodeState::Down);
+    world.pass_time(6.0);
+    world.on_node(3, |node| node.status.state = NodeState::Ready);
+    world.pass_time(6.0);
+    world.fails.lock().unwrap().clear();
+    world.pass_time(6.0);
+    assert_eq!(place(&world), (3, String::new()));
+}
+
+#[test]
+fn with_the_label_a_slot_waits_for_its_node() {
+    let mut world = database(policy("wait"));
+    world.on_node(3, |node| node.status.state = NodeState::Down);
+    world.pass_time(10.0);
+    assert_eq!(pending(&world), "waits for node node3, which has its data: the node is down");
+    world.on_node(3, |node| node.status.state = NodeState::Ready);
+    assert_eq!(place(&world), (3, String::new()));
+    set(&mut world, 3, Availability::Drain);
+    assert!(pending(&world).ends_with("the node is drained or paused"));
+    world.write(|tx| tx.remove::<Node>(NodeId::from_u128(3)));
+    world.settle();
+    assert!(pending(&world).contains("the node was removed"));
+    world.change(policy("move"));
+    assert!(place(&world).1.starts_with("data stayed on node node3"));
+}
+
+#[test]
+fn a_restart_of_the_daemon_moves_no_slot() {
+    let mut world = database(|_| ());
+    world.on_node(3, |node| node.status.state = NodeState::Disconnected);
+    world.change(image("new"));
+    world.on_node(3, |node| node.status.state = NodeState::Ready);
+    assert_eq!(place(&world), (3, String::new()));
+}
+
+#[test]
+fn only_data_on_a_node_ties_a_slot_to_it() {
+    for (source, options, label, stays) in [
+        ("data", "", "move", true),
+        ("data-{{.Task.Slot}}", "", "move", true),
+        ("data", "type=none device=/srv o=ro,bind", "move", true),
+        ("data", "", "ignore", false),
+        ("", "", "wait", false),
+        ("data-{{.Task.ID}}", "", "wait", false),
+        ("data", "type=nfs device=:/export o=addr=192.0.2.9", "wait", false),
+        ("data", "type=tmpfs device=tmpfs", "move", false),
+    ] {
+        let pairs = options.split(' ').filter_map(|option| option.split_once('='));
+        let driver_options = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+        let options = VolumeOptions { driver_options, ..VolumeOptions::default() };
+        let mut world = database(|spec| {
+            policy(label)(spec);
+            let mount = &mut spec.task.container.mounts[0];
+            (mount.source, mount.volume) = (source.to_owned(), Some(options.clone()));
+        });
+        world.change(image("new"));
+        assert_eq!(place(&world), (if stays { 3 } else { 1 }, String::new()), "{source} {options:?} {label}");
+    }
+}
+
+#[test]
+fn rebalancing_leaves_slots_with_their_data() {
+    let mut world = database(|spec| {
+        replicas(4)(spec);
+        spec.annotations.labels.insert(REBALANCE_LABEL.to_owned(), "1".to_owned());
+    });
+    world.pass_time(10.0);
+    assert_eq!(world.on_nodes(), BTreeMap::from([(3, 4)]));
+}

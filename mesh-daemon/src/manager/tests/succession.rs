@@ -1,0 +1,121 @@
+//! Tests of when a task follows its predecessor, and of what the predecessor keeps until then.
+
+use super::*;
+use crate::model::service::{FailureAction, Port, UpdateConfig, UpdateOrder};
+
+/// A cluster whose one task will not stop.
+fn hanging(change: impl Fn(&mut ServiceSpec)) -> Fixture {
+    let mut world = Fixture { stops_hang: true, ..Fixture::new(2) };
+    world.with_service(change);
+    world
+}
+
+fn processes(world: &Fixture) -> usize {
+    world.tasks().iter().filter(|task| task.status.state == TaskState::Running).count()
+}
+
+fn skip(world: &mut Fixture, seconds: i64) {
+    world.clock.fetch_add(seconds * 1000, Ordering::Relaxed);
+    world.settle();
+}
+
+#[test]
+fn a_successor_waits_for_the_grace_period_of_its_predecessor() {
+    let mut world = hanging(|spec| spec.task.container.stop_grace = Some(Duration::from_secs(300)));
+    world.change(|spec| spec.task.container.stop_grace = None);
+    skip(&mut world, 359);
+    assert_eq!(processes(&world), 1);
+    skip(&mut world, 2);
+    assert_eq!(processes(&world), 2, "it writes no files, and its node has had a minute to kill it");
+}
+
+#[test]
+fn a_task_that_writes_files_is_awaited_however_its_slot_is_refilled() {
+    let again = |world: &mut Fixture| {
+        let spec = world.store.view().services().get(SERVICE).unwrap().spec.clone();
+        world.write(|tx| tx.remove::<Service>(SERVICE));
+        world.write(|tx| tx.create(Service::new(ServiceId::from_u128(2), spec.clone())));
+    };
+    type Way<'a> = (&'a str, &'a dyn Fn(&mut Fixture));
+    let ways: [Way<'_>; 3] = [
+        ("update", &|world| world.change(image("new"))),
+        ("scale", &|world| [0, 1].into_iter().for_each(|count| world.change(replicas(count)))),
+        ("remove and create", &again),
+    ];
+    for (name, way) in ways {
+        let mut world = hanging(volume);
+        let old = world.running()[0].id;
+        way(&mut world);
+        skip(&mut world, 0);
+        skip(&mut world, 3600);
+        assert_eq!((processes(&world), world.running().len()), (1, 0), "{name}");
+        world.end(old, TaskState::Shutdown);
+        assert_eq!(world.running().len(), 1, "{name}");
+    }
+}
+
+#[test]
+fn a_global_task_waits_for_the_one_that_its_returning_node_still_runs() {
+    let mut world = hanging(|spec| spec.mode = ServiceMode::Global);
+    world.on_node(1, |node| node.status.state = NodeState::Down);
+    world.on_node(1, |node| node.status.state = NodeState::Ready);
+    assert_eq!((processes(&world), world.on_nodes()), (2, BTreeMap::from([(2, 1)])));
+    world.stops_hang = false;
+    world.settle();
+    assert_eq!(world.running().len(), 2);
+}
+
+#[test]
+fn a_task_whose_daemon_is_away_is_awaited_until_its_node_is_down() {
+    let mut world = hanging(replicas(1));
+    world.on_node(1, |node| node.status.state = NodeState::Disconnected);
+    world.change(image("new"));
+    skip(&mut world, 600);
+    assert!(world.running().is_empty());
+    world.on_node(1, |node| node.status.state = NodeState::Down);
+    assert_eq!(world.on_nodes(), BTreeMap::from([(2, 1)]));
+}
+
+#[test]
+fn a_service_that_starts_first_waits_for_no_stop() {
+    let mut world =
+        hanging(|spec| spec.update = Some(UpdateConfig { order: UpdateOrder::StartFirst, ..Default::default() }));
+    [0, 1].into_iter().for_each(|count| world.change(replicas(count)));
+    assert!(world.running()[0].starts_first);
+}
+
+#[test]
+fn a_removed_network_keeps_its_vni_until_its_last_task_has_ended() {
+    let network = |number| {
+        Network::new(
+            NetworkId::from_u128(number),
+            NetworkSpec { annotations: Annotations::named("net"), ..Default::default() },
+        )
+    };
+    let mut world = hanging(|spec| spec.endpoint.ports = vec![Port { target_port: 80, ..Port::default() }]);
+    let (task, old) = (world.running()[0].clone(), NetworkId::from_u128(1));
+    let retired = Network::clone(world.store.view().networks().get(old).unwrap());
+    assert_eq!(task.networks[0].network_id, old);
+    world.write(|tx| {
+        tx.remove::<Service>(SERVICE)?;
+        tx.remove::<Network>(old)?;
+        tx.modify::<Cluster>(ClusterId::from_u128(1), |cluster| cluster.retired_networks = vec![retired.clone()])?;
+        tx.create(network(2))
+    });
+    world.new_leader();
+    let view = world.store.view();
+    assert_ne!(view.networks().get(NetworkId::from_u128(2)).unwrap().vni, retired.vni);
+    assert_eq!(view.cluster().unwrap().retired_networks, [retired]);
+    world.end(task.id, TaskState::Shutdown);
+    assert_eq!(world.store.view().cluster().unwrap().retired_networks, []);
+}
+
+#[test]
+fn a_start_first_update_that_continues_after_failures_keeps_the_restart_delay() {
+    let mut world = Fixture::new(1);
+    let (order, failure_action) = (UpdateOrder::StartFirst, FailureAction::Continue);
+    world.with_service(|spec| spec.update = Some(UpdateConfig { order, failure_action, ..Default::default() }));
+    world.change(image(MISSING));
+    world.pass_time(12.0);
+    assert_eq!((world.running().len(), world.tasks().len()), (1, 4));
+}

@@ -1,0 +1,149 @@
+//! Where the slots of a service keep their data. A local volume is a directory of one node, so a slot has a home.
+//!
+//! The orchestrator records homes, and the scheduler returns tasks to them. A home outlives the slot's tasks, and for
+//! a while its service.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::cluster::Cluster;
+use super::container::{ContainerSpec, Mount, MountKind};
+use super::id::NodeId;
+use super::meta::Version;
+use super::service::{Service, ServiceSpec};
+
+/// Service label that selects the [`Policy`].
+pub const VOLUMES_LABEL: &str = "mesh.volumes";
+/// The values of [`VOLUMES_LABEL`].
+pub const POLICIES: &[&str] = &["move", "wait", "ignore"];
+
+/// Higher slots have no home, because homes are stored in the service. Removed services keep as many in all.
+pub const MAX_HOMES: u64 = 1024;
+/// Earlier homes that a slot remembers; the oldest is forgotten.
+const MAX_OLDER: usize = 8;
+
+/// What a slot does if its home cannot take its task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Policy {
+    /// It moves, as in Swarm, and says that its data stayed behind.
+    Move,
+    /// Its task stays pending.
+    Wait,
+}
+
+/// The node on which a slot last ran with a local volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Home {
+    /// The node.
+    pub node: NodeId,
+    /// Its host name, which outlives its removal.
+    pub hostname: String,
+    /// The earlier homes, which have older copies of the data; the latest last.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub older: Vec<NodeId>,
+    /// The notice of the move to this node, and the spec version at that time. The next spec acknowledges it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub moved: Option<(Version, String)>,
+}
+
+/// The homes of a removed service, for a new one of its name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FormerHomes {
+    service: String,
+    volumes: Vec<String>,
+    homes: BTreeMap<u64, Home>,
+}
+
+impl Home {
+    /// The home of a slot that runs on this node and had the home `before`.
+    #[must_use]
+    pub fn after(before: Option<&Self>, node: NodeId, hostname: &str, spec_version: Version) -> Self {
+        let earlier = before.iter().flat_map(|before| before.older.iter().copied().chain([before.node]));
+        let mut older: Vec<_> = earlier.filter(|earlier| *earlier != node).collect();
+        older.drain(..older.len().saturating_sub(MAX_OLDER));
+        let moved = before.and_then(|before| before.notice(node, spec_version)).map(|notice| (spec_version, notice));
+        Self { node, hostname: hostname.to_owned(), older, moved }
+    }
+
+    /// What users must know of a task of the slot on this node. None if it has the slot's data.
+    #[must_use]
+    pub fn notice(&self, node: NodeId, spec_version: Version) -> Option<String> {
+        if node == self.node {
+            return self.moved.as_ref().filter(|(at, _)| *at == spec_version).map(|(_, notice)| notice.clone());
+        }
+        let has = if self.older.contains(&node) { "has an older copy of it" } else { "started without it" };
+        Some(format!("data stayed on node {}: the volume here {has}", self.hostname))
+    }
+}
+
+impl ServiceSpec {
+    /// None if its slots have no homes: it has no local volume, the label says `ignore`, or a node is the slot.
+    #[must_use]
+    pub fn home_policy(&self) -> Option<Policy> {
+        self.task.container.local_volumes().next().filter(|_| !self.mode.is_global())?;
+        match self.annotations.labels.get(VOLUMES_LABEL).map(String::as_str) {
+            Some("ignore") => None,
+            Some("wait") => Some(Policy::Wait),
+            Some(_) | None => Some(Policy::Move),
+        }
+    }
+}
+
+impl Service {
+    /// The home of a slot, and what to do if that cannot take its task.
+    #[must_use]
+    pub fn home(&self, slot: u64) -> Option<(&Home, Policy)> {
+        Some((self.homes.get(&slot)?, self.spec.home_policy()?))
+    }
+}
+
+impl ContainerSpec {
+    /// The named volumes whose data stays on the node for the slot's next task.
+    fn local_volumes(&self) -> impl Iterator<Item = &str> {
+        let is_of_one_task = |name: &str| name.contains(".Task.ID") || name.contains(".Task.Name");
+        let local = self.mounts.iter().filter(|mount| is_local_volume(mount));
+        local.map(|mount| mount.source.as_str()).filter(move |name| !is_of_one_task(name))
+    }
+
+    /// Whether the container can write files that another task may see.
+    #[must_use]
+    pub fn writes_shared_files(&self) -> bool {
+        let is_shared =
+            |mount: &Mount| matches!(mount.kind, MountKind::Volume | MountKind::Bind) && !mount.source.is_empty();
+        self.mounts.iter().any(|mount| is_shared(mount) && !mount.read_only)
+    }
+}
+
+/// Of the volumes with a device only a bound directory is local. A share or a disk has the data on any node that can
+/// mount it, and a tmpfs keeps none.
+fn is_local_volume(mount: &Mount) -> bool {
+    let option = |name| mount.volume.as_ref().and_then(|volume| volume.driver_options.get(name));
+    let is_bound =
+        option("o").is_some_and(|flags| flags.split(',').any(|flag| matches!(flag.trim(), "bind" | "rbind")));
+    let is_local = mount.volume.as_ref().is_none_or(|volume| matches!(volume.driver.as_str(), "" | "local"));
+    mount.kind == MountKind::Volume && !mount.source.is_empty() && is_local && (option("device").is_none() || is_bound)
+}
+
+impl Cluster {
+    /// Keeps the homes of a service that is being removed. Above [`MAX_HOMES`] the oldest services are forgotten.
+    pub fn keep_homes(&mut self, removed: &Service) {
+        let service = removed.spec.annotations.name.clone();
+        let volumes = removed.spec.task.container.local_volumes().map(str::to_owned).collect();
+        self.former_homes.retain(|former| former.service != service);
+        self.former_homes.push(FormerHomes { service, volumes, homes: removed.homes.clone() });
+        while self.former_homes.iter().map(|former| former.homes.len() as u64).sum::<u64>() > MAX_HOMES {
+            self.former_homes.remove(0);
+        }
+    }
+
+    /// The homes of a removed service with this name and one of these volumes.
+    #[must_use]
+    pub fn former_homes(&self, spec: &ServiceSpec) -> BTreeMap<u64, Home> {
+        let is_same = |former: &&FormerHomes| {
+            former.service == spec.annotations.name
+                && spec.task.container.local_volumes().any(|name| former.volumes.iter().any(|had| had == name))
+        };
+        self.former_homes.iter().find(is_same).map(|former| former.homes.clone()).unwrap_or_default()
+    }
+}
