@@ -26,6 +26,7 @@ mod runners;
 mod session;
 #[cfg(test)]
 pub(crate) mod simulated;
+mod slots;
 mod snapshot;
 mod storage;
 mod task;
@@ -344,6 +345,7 @@ async fn shared(
         payloads,
         veths,
         throttle: throttle::Throttle::new(std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN)),
+        slots: slots::Slots::default(),
         snapshot: config.snapshot.clone(),
         reporter,
         clock: config.clock.clone(),

@@ -169,3 +169,21 @@ fn reports_fit_into_messages() {
     }
     assert_eq!(reported, 1000);
 }
+
+#[tokio::test]
+async fn a_task_enters_its_slot_once_the_unwanted_ones_have_left_it() {
+    use futures_util::FutureExt as _;
+    let (slots, id) = (super::slots::Slots::default(), TaskId::from_u128);
+    let enters = |number, name| slots.enter(id(number), name, |_| {}).now_or_never().is_some();
+    let mut tasks: BTreeMap<_, _> = (1..=4).map(|number| (id(number), task(number))).collect();
+    slots.follow(&tasks);
+    assert!(enters(1, "db.1.a") && enters(2, "db.1.b"), "both are wanted");
+    tasks.remove(&id(1));
+    tasks.get_mut(&id(2)).unwrap().task.desired_state = TaskState::Shutdown;
+    slots.follow(&tasks);
+    assert!(!enters(3, "db.1.c") && enters(4, "db.11.d"));
+    slots.release(id(1));
+    assert!(!enters(3, "db.1.c"));
+    slots.release(id(2));
+    assert!(enters(3, "db.1.c") && !enters(2, "db.1.b"));
+}

@@ -13,6 +13,9 @@ use crate::model::id::TaskId;
 use crate::runtime::{ContainerId, RuntimeError, State};
 use crate::supervisor::Supervisor;
 
+/// The label of a container with the name of its task.
+const TASK_NAME_LABEL: &str = "com.docker.swarm.task.name";
+
 /// The task runners of this node.
 pub(super) struct Worker {
     shared: Arc<Shared>,
@@ -27,6 +30,11 @@ impl Worker {
     /// Lists the existing containers for adoption.
     pub(super) async fn new(shared: Arc<Shared>, supervisor: Supervisor) -> Result<Self, RuntimeError> {
         let found = shared.runtime.list().await?;
+        for status in found.iter().filter(|status| !matches!(status.state, State::Exited(_))) {
+            if let (Some(task), Some(name)) = (status.task, status.labels.get(TASK_NAME_LABEL)) {
+                shared.slots.occupy(task, name);
+            }
+        }
         let found = found.into_iter().filter_map(|status| Some((status.task?, (status.id, status.state)))).collect();
         Ok(Self { shared, supervisor, runners: BTreeMap::new(), running: JoinSet::new(), found })
     }
@@ -40,6 +48,7 @@ impl Worker {
     /// Applies the assignments. If they are `complete`, containers without a task are given up. Otherwise only tasks
     /// with a container are adopted, since saved assignments lack what a new task needs.
     pub(super) fn follow(&mut self, tasks: &BTreeMap<TaskId, AssignedTask>, complete: bool) {
+        self.shared.slots.follow(tasks);
         for (id, assigned) in tasks {
             match self.runners.get(id) {
                 Some(commands) => {

@@ -5,12 +5,14 @@
 
 mod network;
 mod orphan;
+mod slot;
 mod standalone;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -19,6 +21,7 @@ use super::container::container;
 use super::payloads::Payloads;
 use super::readiness::until_listening;
 use super::reporter::StatusReporter;
+use super::slots::Slots;
 use super::snapshot::AgentSnapshot;
 use super::throttle::{Permit, Throttle};
 use super::veth::{VethManager, VethSpec};
@@ -61,6 +64,7 @@ pub(super) struct Shared {
     pub(super) payloads: Arc<Payloads>,
     pub(super) veths: VethManager,
     pub(super) throttle: Throttle,
+    pub(super) slots: Slots,
     pub(super) snapshot: AgentSnapshot,
     pub(super) reporter: StatusReporter,
     pub(super) clock: Clock,
@@ -167,10 +171,15 @@ impl TaskRunner {
             Err(end) => end,
         };
         if let TaskOutcome::State(state, text, code) = end {
+            // The report lets a successor start on another node.
+            let has_left = self.leave_slot().await;
             self.detach_networks().await;
             // Keep the container for its logs; the namespace is no longer needed.
             self.remove_namespace();
             self.report_end(state, &text, code);
+            if !has_left {
+                self.until_slot_left().await;
+            }
             self.until_gone().await;
         }
         self.clean(service).await;
@@ -206,8 +215,10 @@ impl TaskRunner {
         if !ran_before {
             // Release the permit while waiting for a restart delay or for the previous task to stop.
             let is_due = self.assigned()?.task.desired_state >= TaskState::Running;
-            let kept = permit.take().filter(|_| is_due);
+            let is_free = is_due && self.enter_slot(&assigned).now_or_never().transpose()?.is_some();
+            let kept = permit.take().filter(|_| is_free);
             self.until_desired(|command| command >= TaskState::Running).await?;
+            self.enter_slot(&assigned).await?;
             let mut permit = if let Some(permit) = kept { permit } else { self.acquire_permit(&assigned).await? };
             self.report(TaskState::Starting, "starting");
             permit.during(self.start(&assigned)).await?;
@@ -492,12 +503,17 @@ impl TaskRunner {
     }
 
     fn put(&self, state: TaskState, message: &str, err: &str, exit_code: i32) {
+        tracing::debug!(task = %self.id, %state, err, "task");
+        self.shared.reporter.put(self.id, self.status(state, message, err, exit_code));
+    }
+
+    fn status(&self, state: TaskState, message: &str, err: &str, exit_code: i32) -> TaskStatus {
         let container = self.container.as_ref().map(|id| ContainerStatus {
             container_id: id.to_string(),
             pid: if state < TaskState::Complete { self.pid } else { 0 },
             exit_code,
         });
-        let status = TaskStatus {
+        TaskStatus {
             timestamp: self.shared.clock.now(),
             state,
             message: message.to_owned(),
@@ -506,9 +522,7 @@ impl TaskRunner {
             ports: if state == TaskState::Running { self.ports.clone() } else { Vec::new() },
             applied_by: None,
             run: self.run,
-        };
-        tracing::debug!(task = %self.id, %state, err, "task");
-        self.shared.reporter.put(self.id, status);
+        }
     }
 
     async fn until_gone(&mut self) {
@@ -535,6 +549,7 @@ impl TaskRunner {
             tracing::warn!(task = %self.id, error = chain(&error), "failed to remove the container; retrying");
             tokio::time::sleep(CLEANUP_RETRY_DELAY).await;
         }
+        self.shared.slots.release(self.id);
         self.remove_namespace();
     }
 

@@ -17,7 +17,11 @@ pub(super) async fn keep(
 ) -> bool {
     let Some(id) = task.container.clone() else { return false };
     match task.shared.runtime.inspect(&id).await {
-        Ok(status) if status.labels.contains_key(SERVICE_TASK_LABEL) => return false,
+        Ok(status) if status.labels.contains_key(SERVICE_TASK_LABEL) => {
+            // Its removal would kill it without its grace period.
+            task.leave_slot().await;
+            return false;
+        }
         Err(RuntimeError::Unknown { .. }) => return false,
         Ok(status) if matches!(status.state, State::Running { .. }) => drop(task.stop(TaskOutcome::Gone).await),
         // In doubt it stays.

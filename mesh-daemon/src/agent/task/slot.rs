@@ -1,0 +1,57 @@
+//! A task's entry into its [slot](crate::agent::slots), and its exit.
+
+use std::sync::Arc;
+
+use super::{CLEANUP_RETRY_DELAY, TaskOutcome, TaskRunner};
+use crate::model::assignment::AssignedTask;
+use crate::model::state::TaskState;
+use crate::model::task::TaskStatus;
+use crate::report::chain;
+use crate::runtime::{RuntimeError, State};
+
+impl TaskRunner {
+    /// Waits until the slot's earlier tasks have no processes on this node.
+    pub(super) async fn enter_slot(&mut self, assigned: &AssignedTask) -> Result<(), TaskOutcome> {
+        let (shared, name) = (Arc::clone(&self.shared), assigned.task.name());
+        if assigned.task.starts_first {
+            shared.slots.occupy(self.id, &name);
+            return Ok(());
+        }
+        let (id, ready) = (self.id, self.status(TaskState::Ready, "prepared", "", 0));
+        let waits = |before| {
+            let err = format!("waits for task {before} to end");
+            shared.reporter.put(id, TaskStatus { err, ..ready.clone() });
+        };
+        tokio::select! {
+            () = shared.slots.enter(id, &name, waits) => Ok(()),
+            end = self.until_shutdown_desired() => Err(end),
+        }
+    }
+
+    /// Stops whatever runs of a task that has ended, as after a failed start, and releases its slot. Returns whether
+    /// that has worked.
+    pub(super) async fn leave_slot(&self) -> bool {
+        let stopped = async {
+            let Some(container) = &self.container else { return Ok(()) };
+            match self.shared.runtime.inspect(container).await?.state {
+                State::Running { .. } => self.shared.runtime.shutdown(container, None).await.map(drop),
+                State::Created | State::Exited(_) => Ok(()),
+            }
+        };
+        match stopped.await {
+            Ok(()) | Err(RuntimeError::Unknown { .. }) => self.shared.slots.release(self.id),
+            Err(error) => {
+                tracing::warn!(task = %self.id, error = chain(&error), "failed to stop the container; retrying");
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Retries [`Self::leave_slot`] until it works.
+    pub(super) async fn until_slot_left(&self) {
+        while !self.leave_slot().await {
+            tokio::time::sleep(CLEANUP_RETRY_DELAY).await;
+        }
+    }
+}

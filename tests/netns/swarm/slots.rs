@@ -1,0 +1,111 @@
+//! A slot has one writer, stays with its data, and keeps its network to the end.
+
+use std::path::Path;
+
+use harness::nodes::Nodes;
+
+use super::{IMAGE, swarm, turn};
+
+/// Logs its start, and its end two seconds after SIGTERM.
+const SLOW_TO_STOP: &str = "trap 'sleep 2; echo end >>/out/log; exit' TERM; echo start >>/out/log; sleep 999 & wait";
+
+#[track_caller]
+fn docker(nodes: &Nodes, line: &str) -> String {
+    nodes.docker(0, &line.split(' ').collect::<Vec<_>>()).unwrap()
+}
+
+/// Creates a service that runs a script and has the folder `out` at /out.
+#[track_caller]
+fn create(nodes: &Nodes, options: &str, out: &Path, script: &str) {
+    let line =
+        format!("service create -d -q --mount type=bind,src={},dst=/out --entrypoint sh {options}", out.display());
+    nodes.docker(0, &line.split(' ').chain([IMAGE, "-c", script]).collect::<Vec<_>>()).unwrap();
+}
+
+/// Waits until the log has as many lines as expected, and compares them.
+#[track_caller]
+fn assert_log(nodes: &Nodes, out: &Path, expected: &str) {
+    let read = || std::fs::read_to_string(out.join("log")).unwrap_or_default();
+    nodes.until(expected, |_| Ok(read().lines().count() >= expected.split(' ').count())).unwrap();
+    assert_eq!(read().lines().collect::<Vec<_>>().join(" "), expected);
+}
+
+#[test]
+fn a_returning_node_starts_a_successor_after_its_predecessor_has_ended() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let worker = &nodes.nodes[1];
+    let folders = ["replicated", "global"].map(|mode| (mode, nodes.bed.folder(mode).unwrap()));
+    for (mode, out) in &folders {
+        create(&nodes, &format!("--name {mode} --mode {mode} --constraint node.role==worker"), out, SLOW_TO_STOP);
+        nodes.until_running(0, mode, 1).unwrap();
+    }
+    worker.unplug(&nodes.bed).unwrap();
+    let state = format!("node inspect {} --format {{{{.Status.State}}}}", worker.host.name);
+    nodes.until("the worker is down", |nodes| Ok(docker(nodes, &state) == "down")).unwrap();
+    worker.plug(&nodes.bed).unwrap();
+    for (_, out) in &folders {
+        assert_log(&nodes, out, "start end start");
+    }
+}
+
+#[test]
+fn a_slot_stays_with_its_data_or_says_where_that_is() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let (out, [manager, worker]) = (nodes.bed.folder("out").unwrap(), [0, 1].map(|at| &nodes.nodes[at].host.name));
+    let place = || docker(&nodes, "service ps db --no-trunc -f desired-state=running --format {{.Node}}:{{.Error}}");
+    let options = "--name db --mount src=data,dst=/data";
+    // Whichever node the scheduler would prefer among equals, the worker is the busier one.
+    docker(&nodes, &format!("service create -d -q --name other --constraint node.role==worker {IMAGE}"));
+    docker(&nodes, &format!("node update --availability pause {manager}"));
+    create(&nodes, options, &out, SLOW_TO_STOP);
+    nodes.until_running(0, "db", 1).unwrap();
+    docker(&nodes, &format!("node update --availability active {manager}"));
+
+    docker(&nodes, "service update -d -q --force db");
+    assert_log(&nodes, &out, "start end start");
+    assert_eq!(place(), format!("{worker}:"));
+
+    docker(&nodes, "service rm db");
+    create(&nodes, &format!("{options} --label mesh.volumes=wait"), &out, SLOW_TO_STOP);
+    assert_log(&nodes, &out, "start end start end start");
+    assert_eq!(place(), format!("{worker}:"));
+
+    docker(&nodes, &format!("node update --availability drain {worker}"));
+    nodes.until("it waits", |_| Ok(place().contains(&format!("waits for node {worker}")))).unwrap();
+    docker(&nodes, "service update -d -q --label-rm mesh.volumes db");
+    assert_log(&nodes, &out, "start end start end start end start");
+    let notice = format!("data stayed on node {worker}");
+    assert!(place().starts_with(&format!("{manager}:\"{notice}")), "{}", place());
+    nodes.until("an event tells", |nodes| Ok(docker(nodes, "events --since 5m --until 0s").contains(&notice))).unwrap();
+    let doctor = nodes.nodes[0].meshctl_command(&["doctor"]).unwrap().attempt().unwrap();
+    assert!(doctor.stdout.contains(&format!("db.1: {notice}")), "{doctor}");
+}
+
+#[test]
+fn a_stopping_task_keeps_a_network_that_was_removed() {
+    let _turn = turn();
+    let nodes = swarm(2, 1);
+    let (old, new) = (nodes.bed.folder("old").unwrap(), nodes.bed.folder("new").unwrap());
+    // The successor takes the same name, subnet and address, on the same node.
+    let deploy = |out: &Path| {
+        docker(&nodes, "network create -d overlay --subnet 10.9.0.0/24 net");
+        let script = format!(
+            "try() {{ ping -c1 -W5 {} >/dev/null && echo reached || echo lost; }}; exec >/out/log; \
+             trap 'until [ -e /out/go ]; do sleep 0.1; done; try; exit' TERM; try; sleep 999 & wait",
+            nodes.bed.clients[0].ip4
+        );
+        let name = out.file_name().unwrap().display();
+        let options = format!("--name {name} --network net --stop-grace-period 5m --constraint node.role==worker");
+        create(&nodes, &options, out, &script);
+        assert_log(&nodes, out, "reached");
+    };
+    deploy(&old);
+    docker(&nodes, &format!("service rm {}", old.file_name().unwrap().display()));
+    docker(&nodes, "network rm net");
+    assert!(!docker(&nodes, "network ls --format {{.Name}}").lines().any(|name| name == "net"));
+    deploy(&new);
+    std::fs::write(old.join("go"), "").unwrap();
+    assert_log(&nodes, &old, "reached reached");
+}
