@@ -193,7 +193,7 @@ fn remove_namespace(path: &Path) -> Result<()> {
 }
 
 /// What is mounted below a folder, in the order of mounting.
-pub(crate) fn mounts_below(folder: &Path) -> Result<Vec<PathBuf>> {
+pub fn mounts_below(folder: &Path) -> Result<Vec<PathBuf>> {
     let table = fs::read_to_string("/proc/self/mountinfo").context("reading the table of mounts")?;
     // proc_pid_mountinfo(5): the fifth field is the mount point. None of ours has a space.
     let points = table.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);

@@ -186,6 +186,12 @@ pub struct BindOptions {
     pub propagation: String,
     /// Whether submounts are excluded.
     pub non_recursive: bool,
+    /// Whether the submounts of a read-only mount stay writable.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub read_only_non_recursive: bool,
+    /// Whether a node that cannot make submounts read-only rejects the task.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub read_only_force_recursive: bool,
     /// Whether a source that is missing is made as a directory.
     pub create_mountpoint: bool,
     /// The SELinux label that the source gets. None: it keeps its own.
@@ -207,7 +213,7 @@ pub enum Relabel {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeOptions {
-    /// Whether the files of the image at the target are not copied into a new volume.
+    /// Whether the files of the image at the target are not copied into an empty volume.
     pub no_copy: bool,
     /// Labels of a new volume.
     pub labels: Labels,

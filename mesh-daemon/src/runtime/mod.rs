@@ -91,10 +91,11 @@ pub trait Runtime: Send + Sync {
     /// When a container's network namespace is created.
     fn network_order(&self) -> NetworkOrder;
 
-    /// Creates a container without starting it. Pulls the image as [`Container::pull`] says.
+    /// Creates a container without starting it. Pulls the image as [`Container::pull`] says. After a restart of the daemon, a
+    /// container that has not started must be prepared again: only the daemon's memory had its secrets.
     fn prepare<'a>(&'a self, container: &'a Container) -> RuntimeFuture<'a, ContainerId>;
 
-    /// Starts a container that was prepared. Fails if it has exited.
+    /// Starts a container that was prepared. Fails if it has exited. After a failure it cannot start later.
     fn start<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Started>;
 
     /// Starts a container that may have exited, or been prepared before a reboot or with other addresses. It keeps its id,
@@ -108,10 +109,12 @@ pub trait Runtime: Send + Sync {
         unsupported(self, "renaming containers")
     }
 
-    /// Waits until a container exits. Also works before the start, except with an engine, to which the API proxies such requests.
+    /// Waits until a container has exited, which means that its processes are gone and its volumes and secrets unmounted. Also
+    /// works before the start, except with an engine, to which the API proxies such requests.
     fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit>;
 
-    /// Sends the stop signal, then SIGKILL after the grace period. `grace` overrides the container's own.
+    /// Sends the stop signal, then SIGKILL after the grace period. `grace` overrides the container's own. After an error the
+    /// container may still run.
     fn shutdown<'a>(&'a self, id: &'a ContainerId, grace: Option<Duration>) -> RuntimeFuture<'a, Exit>;
 
     /// Sends a signal, by name or number, to a container's init process.

@@ -13,6 +13,7 @@ use nix::unistd::Pid;
 use tempfile::TempDir;
 
 use super::testbed::{Testbed, WAIT_TIMEOUT, container, is_running, options, shell, threads};
+use super::volumes::with_secret;
 use super::{lifecycle, process, run_all};
 
 /// An engine of our own, which ends with this value.
@@ -90,8 +91,23 @@ fn a_docker_engine_behaves() {
     let (bed, engine) = bed();
     run_all(&bed, &[lifecycle::ALL, lifecycle::CHECKED, process::ALL].concat());
     what_its_client_sees_and_does(&bed, &engine);
+    bed.block_on(secrets_are_mounted_from_each_start_to_its_exit(&bed));
     it_loads_what_the_embedded_runtime_saves(&engine);
     drop((engine, bed));
+}
+
+async fn secrets_are_mounted_from_each_start_to_its_exit(bed: &Testbed) {
+    let held = || harness::mounts_below(&bed.files.path().join("files")).unwrap().len();
+    let wanted = with_secret(container("cat /run/secrets/key; echo"));
+    let id = bed.runtime.prepare(&wanted).await.unwrap();
+    assert_eq!(held(), 0);
+    bed.runtime.start(&id).await.unwrap();
+    bed.runtime.wait(&id).await.unwrap();
+    assert_eq!(held(), 0);
+    bed.runtime.relaunch(&id, &wanted).await.unwrap();
+    bed.runtime.wait(&id).await.unwrap();
+    assert_eq!((held(), bed.written(&id).await.0.as_str()), (0, "secret\nsecret\n"));
+    bed.runtime.remove(&id).await.unwrap();
 }
 
 fn it_loads_what_the_embedded_runtime_saves(engine: &Engine) {

@@ -8,7 +8,9 @@ mod images;
 mod lifecycle;
 mod oci;
 mod process;
+mod slow_start;
 mod testbed;
+mod volumes;
 
 use testbed::Testbed;
 

@@ -37,7 +37,7 @@ fn a_daemon_that_starts_adopts_what_runs_and_learns_what_ended() {
 }
 
 /// The processes of a container's shim: those that were started with its directory. What started it may still be there.
-fn shim_of(bed: &Testbed, status: &Status) -> Vec<Pid> {
+pub(super) fn shim_of(bed: &Testbed, status: &Status) -> Vec<Pid> {
     let wanted = directory(bed).join("containers").join(&status.id.0);
     let is_it = |pid: &i32| {
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -64,7 +64,7 @@ fn a_container_whose_shim_is_killed_is_ended_and_reported_as_lost() {
         let exit = bed.runtime.wait(&id).await.unwrap();
         assert_eq!(exit.code, 137);
         assert!(exit.error.unwrap().contains("container lost"));
-        bed.until("its process is gone", async || !Path::new(&format!("/proc/{pid}/ns/net")).exists()).await;
+        assert!(!Path::new(&format!("/proc/{pid}/ns/net")).exists(), "its process is gone");
     });
 }
 
@@ -149,12 +149,14 @@ fn a_part_of_a_volume_is_found_inside_it_and_stays_what_it_was() {
         let mut one_file = part("cat /one", "a/file");
         one_file.spec.mounts[0].target = "/one".to_owned();
         assert_eq!(bed.run(&one_file).await.1, "of the volume");
-        let id = bed.runtime.prepare(&part("cat /data/file", "a")).await.unwrap();
+        let id = bed.start(&part("sleep 1000", "a")).await;
+        let late = bed.runtime.prepare(&part("cat /data/file", "a")).await.unwrap();
         fs::rename(data.join("a"), data.join("b")).unwrap();
         std::os::unix::fs::symlink(&outside, data.join("a")).unwrap();
-        bed.runtime.start(&id).await.unwrap();
-        bed.runtime.wait(&id).await.unwrap();
-        assert_eq!(bed.written(&id).await.0, "of the volume");
+        assert_eq!(bed.exec(&id, "cat /data/file").await.1, "of the volume");
+        let refused = bed.runtime.start(&late).await.unwrap_err().to_string();
+        assert!(refused.ends_with("volume \"shared\" has no \"a\""), "{refused}");
+        bed.runtime.remove(&late).await.unwrap();
         let refused = bed.runtime.remove_volume("shared").await.unwrap_err().to_string();
         assert_eq!(refused, format!("remove shared: volume is in use - [{id}]"));
         bed.runtime.remove(&id).await.unwrap();
@@ -192,7 +194,9 @@ fn the_driver_local_mounts_what_its_options_say_and_nothing_is_removed_through_i
         (&[("type", "tmpfs"), ("o", "password=b"), ("device", "share")], "share: Invalid argument"),
         (&[("size", "1m")], "unknown option \"size\": valid options are type, o and device"),
     ] {
-        let refused = bed.block_on(bed.runtime.prepare(&run("true", options))).unwrap_err().to_string();
+        let refused =
+            bed.block_on(async { bed.runtime.start(&bed.runtime.prepare(&run("true", options)).await?).await });
+        let refused = refused.unwrap_err().to_string();
         assert!(refused.contains(said), "{refused}");
     }
 }
@@ -269,7 +273,7 @@ fn removed_means_gone_and_a_node_that_leaves_leaves_nothing() {
         let info = fs::read_to_string("/proc/self/mountinfo").unwrap();
         info.lines().filter(|line| line.contains(root.to_str().unwrap())).count()
     };
-    assert_eq!((mounts(), fs::read_dir(directory(&bed).join("containers")).unwrap().count()), (4, 2));
+    assert_eq!((mounts(), fs::read_dir(directory(&bed).join("containers")).unwrap().count()), (3, 2));
     // What a crash left half made is no container, and goes.
     fs::remove_file(directory(&bed).join("containers").join(made_id(&bed, &made)).join("record.json")).unwrap();
     bed.restart();

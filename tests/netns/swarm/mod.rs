@@ -21,6 +21,7 @@ mod reboot;
 mod recovery;
 mod secrets_configs;
 mod service;
+mod shared_disk;
 mod slots;
 mod standalone;
 mod standalone_lifecycle;

@@ -90,6 +90,7 @@ const PACKAGES: &[(Purpose, &[Package])] = &[
             package("nftables", "/usr/sbin/nft", "tests cut links one way; the baseline that benchmarks compare with"),
             package("iperf3", "/usr/bin/iperf3", "tests and benchmarks generate bulk traffic"),
             package("crun", "/usr/bin/crun", "a second OCI runtime for tests"),
+            package("e2fsprogs", "/sbin/mkfs.ext4", "tests put volumes on a disk"),
             package("busybox-static", "/bin/busybox", "tests build shell images without a registry"),
             package("skopeo", "/usr/bin/skopeo", "tests push images to a registry of their own"),
             package("tini", "/usr/bin/tini-static", "the init process of containers run with --init"),

@@ -211,6 +211,9 @@ impl TaskRunner {
             self.report(TaskState::Preparing, "preparing");
             permit.during(self.prepare(&assigned)).await?;
             self.report(TaskState::Ready, "prepared");
+        } else if !ran_before {
+            // Its secrets were in the previous daemon's memory, and a reboot has removed its namespace.
+            self.prepare(&assigned).await?;
         }
         if !ran_before {
             // Release the permit while waiting for a restart delay or for the previous task to stop.

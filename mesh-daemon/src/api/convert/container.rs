@@ -67,6 +67,9 @@ pub(super) fn mount(mount: &types::Mount) -> Result<Mount, Error> {
         "image" => MountKind::Image,
         other => return Err(Error::bad(format!("invalid MountType: \"{other}\""))),
     };
+    if mount.bind_options.as_ref().is_some_and(|bind| bind.read_only_non_recursive && bind.read_only_force_recursive) {
+        return Err(Error::bad("ReadOnlyNonRecursive and ReadOnlyForceRecursive of a bind mount exclude each other"));
+    }
     Ok(Mount {
         kind,
         source: mount.source.clone(),
@@ -75,6 +78,8 @@ pub(super) fn mount(mount: &types::Mount) -> Result<Mount, Error> {
         bind: mount.bind_options.as_ref().map(|bind| BindOptions {
             propagation: bind.propagation.clone(),
             non_recursive: bind.non_recursive,
+            read_only_non_recursive: bind.read_only_non_recursive,
+            read_only_force_recursive: bind.read_only_force_recursive,
             create_mountpoint: bind.create_mountpoint,
             relabel: None,
         }),

@@ -74,6 +74,8 @@ wire! {
         propagation "Propagation"?: String,
         non_recursive "NonRecursive"?: bool,
         create_mountpoint "CreateMountpoint"?: bool,
+        read_only_non_recursive "ReadOnlyNonRecursive"?: bool,
+        read_only_force_recursive "ReadOnlyForceRecursive"?: bool,
     }
     VolumeOptions {
         no_copy "NoCopy"?: bool,

@@ -479,6 +479,13 @@ fn mount(text: &str) -> Result<Mount> {
             "bind-nonrecursive" => {
                 mount.bind_options.get_or_insert_default().non_recursive = key_value::boolean(&key, &value)?
             }
+            "bind-recursive" => match value.as_str() {
+                "enabled" => {}
+                "disabled" => mount.bind_options.get_or_insert_default().non_recursive = true,
+                "writable" => mount.bind_options.get_or_insert_default().read_only_non_recursive = true,
+                "readonly" => mount.bind_options.get_or_insert_default().read_only_force_recursive = true,
+                _ => bail!("invalid bind-recursive \"{value}\": use enabled, disabled, writable or readonly"),
+            },
             "bind-propagation" => mount.bind_options.get_or_insert_default().propagation = value,
             other => bail!("invalid field \"{other}\" in mount \"{text}\""),
         }

@@ -52,6 +52,8 @@ fn mount(reader: &Reader<'_>, node: &Node, path: &str) -> Result<Mount, ComposeE
                 // Compose prints `bind: {}` for its default, true. A propagation alone is `docker stack` syntax, which creates nothing.
                 create_mountpoint: bind.some_bool("create_host_path").unwrap_or(propagation.is_empty()),
                 non_recursive: bind.text("recursive") == "disabled",
+                read_only_non_recursive: bind.text("recursive") == "writable",
+                read_only_force_recursive: bind.text("recursive") == "readonly",
                 propagation,
                 ..BindOptions::default()
             });

@@ -3,6 +3,7 @@
 //! Containers use the network `none`; the caller adds interfaces once they run. Only containers with mesh's label are
 //! listed. Images belong to the engine's operator and are never garbage-collected, only removed by name.
 
+mod files;
 mod from_engine;
 mod pull;
 pub(crate) mod to_engine;
@@ -31,7 +32,7 @@ use self::to_engine::TASK;
 use super::anonymous_volumes::ReleasedVolumes;
 use super::images::{Credentials, Described, Digest, ImageSummary};
 use super::pull_policy::TagChecks;
-use super::secret_files;
+use super::secret_files::PendingFiles;
 use super::{
     Container, ContainerId, Description, Exec, ExecSession, Exit, Health, LogQuery, LogStream, NetworkOrder, Output,
     Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats, Status, Stream,
@@ -53,6 +54,7 @@ pub struct DockerRuntime {
     version: String,
     /// Parent directory of the tmpfs mounts for secrets and configs.
     files: PathBuf,
+    pending_files: PendingFiles,
     tasks: Mutex<JoinSet<()>>,
     tag_checks: TagChecks,
     released: ReleasedVolumes,
@@ -70,14 +72,17 @@ impl DockerRuntime {
             Docker::connect_with_unix(&path, REQUEST_TIMEOUT_SECONDS, bollard::API_DEFAULT_VERSION).map_err(&failed)?;
         let docker = docker.negotiate_version().await.map_err(&failed)?;
         let version = docker.version().await.map_err(&failed)?.version.unwrap_or_default();
-        Ok(Self {
+        let runtime = Self {
             docker,
             version,
             files: root.join("files"),
             tasks: Mutex::default(),
             tag_checks: TagChecks::default(),
+            pending_files: PendingFiles::default(),
             released: ReleasedVolumes::default(),
-        })
+        };
+        runtime.conceal_unused_files().await;
+        Ok(runtime)
     }
 
     async fn inspect_raw(&self, id: &ContainerId) -> Result<ContainerInspectResponse, RuntimeError> {
@@ -100,10 +105,13 @@ impl DockerRuntime {
     async fn make(&self, container: &Container) -> Result<ContainerId, RuntimeError> {
         let task = container.task.to_string();
         if let Some(id) = self.find(Some(&task)).await?.pop() {
+            if self.status(&id).await?.state == State::Created {
+                self.pending_files.insert(&id, self.describe_files(container)?.0);
+            }
             return Ok(id);
         }
         self.ensure_image(container).await?;
-        let made = self.create(container, &self.files.join(&task)).await;
+        let made = self.create(container).await;
         if made.is_err()
             && let Err(error) = self.forget_files(&task)
         {
@@ -112,44 +120,40 @@ impl DockerRuntime {
         made
     }
 
-    async fn create(&self, container: &Container, memory: &Path) -> Result<ContainerId, RuntimeError> {
-        let placed = if container.secrets.is_empty() && container.configs.is_empty() {
-            Vec::new()
-        } else {
-            secret_files::unmount(memory)?;
-            secret_files::mount(memory, container, "")?;
-            secret_files::write_all(memory, container, numbers)?
-        };
+    async fn create(&self, container: &Container) -> Result<ContainerId, RuntimeError> {
+        let (memory, placed) = self.describe_files(container)?;
+        files::create_placeholders(placed.iter().map(|file| &file.source))?;
         let mut body = to_engine::create(container, &placed)?;
         body.image = Some(by_digest(&container.spec.image));
         let options =
             CreateContainerOptions { name: Some(container.name.clone()), ..CreateContainerOptions::default() };
         let made = self.docker.create_container(Some(options), body).await;
-        Ok(ContainerId(made.map_err(failed(format!("create container {}", container.name)))?.id))
-    }
-
-    fn forget_files(&self, task: &str) -> Result<(), RuntimeError> {
-        let memory = self.files.join(task);
-        secret_files::unmount(&memory)?;
-        match std::fs::remove_dir(&memory) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(RuntimeError::file("remove", &memory)(error))
-            }
-            _ => Ok(()),
-        }
+        let id = ContainerId(made.map_err(failed(format!("create container {}", container.name)))?.id);
+        self.pending_files.insert(&id, memory);
+        Ok(id)
     }
 
     async fn run(&self, id: &ContainerId) -> Result<Started, RuntimeError> {
         if let State::Exited(_) = self.status(id).await?.state {
             return Err(RuntimeError::State { id: id.clone(), why: "has exited and cannot be restarted" });
         }
-        self.launch(id).await
+        let started = self.launch(id).await;
+        // Without an answer, the engine may still start it.
+        if let Err(RuntimeError::Engine { source, .. }) = &started
+            && !matches!(**source, EngineError::DockerResponseServerError { .. })
+            && let Err(error) = self.remove_container(id).await
+        {
+            tracing::warn!(container = %id, %error, "failed to remove a container whose start got no answer");
+        }
+        started
     }
 
     async fn launch(&self, id: &ContainerId) -> Result<Started, RuntimeError> {
+        let status = self.status(id).await?;
+        self.mount_files(&status)?;
         // The engine answers 304 for a running container, which is no error.
         let started = self.docker.start_container(&id.0, None::<StartContainerOptions>).await;
-        started.map_err(|error| of(id, "start", error))?;
+        started.map_err(|error| of(id, "start", error)).inspect_err(|_| self.conceal_files(status.task))?;
         let pid = match self.status(id).await?.state {
             State::Running { pid, .. } => pid,
             // The container has already exited.
@@ -160,8 +164,12 @@ impl DockerRuntime {
 
     async fn ended(&self, id: &ContainerId) -> Result<Exit, RuntimeError> {
         loop {
-            match self.status(id).await?.state {
-                State::Exited(exit) => return Ok(exit),
+            let status = self.status(id).await?;
+            match status.state {
+                State::Exited(exit) => {
+                    self.conceal_files(status.task);
+                    return Ok(exit);
+                }
                 State::Created => return Err(RuntimeError::State { id: id.clone(), why: "was not started" }),
                 State::Running { .. } => {}
             }
@@ -184,8 +192,9 @@ impl DockerRuntime {
         let response = self.inspect_raw(id).await?;
         let config = response.config.clone().unwrap_or_default();
         match from_engine::status(id.clone(), response).state {
-            State::Exited(exit) => return Ok(exit),
+            State::Exited(_) => return self.ended(id).await,
             State::Created => {
+                self.pending_files.take(id);
                 let error = Some("it was stopped before it was started".to_owned());
                 return Ok(Exit { code: 0, oom_killed: false, error, at: Timestamp::UNIX_EPOCH });
             }
@@ -220,6 +229,7 @@ impl DockerRuntime {
             Err(error) if is(&error, 404) || is(&error, 409) => {}
             Err(error) => return Err(of(id, "remove", error)),
         }
+        self.pending_files.take(id);
         task.map_or(Ok(()), |task| self.forget_files(&task.to_string()))
     }
 
@@ -373,8 +383,11 @@ impl Runtime for DockerRuntime {
         Box::pin(self.run(id))
     }
 
-    fn relaunch<'a>(&'a self, id: &'a ContainerId, _: &'a Container) -> RuntimeFuture<'a, Started> {
-        Box::pin(self.launch(id))
+    fn relaunch<'a>(&'a self, id: &'a ContainerId, container: &'a Container) -> RuntimeFuture<'a, Started> {
+        Box::pin(async move {
+            self.pending_files.insert(id, self.describe_files(container)?.0);
+            self.launch(id).await
+        })
     }
 
     fn wait<'a>(&'a self, id: &'a ContainerId) -> RuntimeFuture<'a, Exit> {
@@ -567,20 +580,6 @@ fn has_tag(name: &str) -> bool {
 fn without_tag(name: &str) -> &str {
     let last = name.rfind('/').map_or(0, |slash| slash + 1);
     name[last..].find(':').map_or(name, |colon| &name[..last + colon])
-}
-
-/// Accepts only numeric owners, because the image's /etc/passwd is inside the engine.
-fn numbers(uid: &str, gid: &str) -> Result<(u32, u32), RuntimeError> {
-    let number = |text: &str| {
-        let why = || {
-            RuntimeError::spec(
-                "File.UID",
-                format!("\"{text}\" is not a number: the docker runtime cannot resolve user or group names"),
-            )
-        };
-        if text.is_empty() { Ok(0) } else { text.parse().map_err(|_| why()) }
-    };
-    Ok((number(uid)?, number(gid)?))
 }
 
 #[cfg(test)]

@@ -1,3 +1,4 @@
+use super::files::numbers;
 use super::*;
 
 #[test]

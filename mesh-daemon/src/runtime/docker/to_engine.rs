@@ -156,6 +156,12 @@ pub(crate) fn mount(mount: &Mount) -> Result<Value, RuntimeError> {
     if let Some(bind) = &mount.bind {
         value["BindOptions"] =
             json!({ "NonRecursive": bind.non_recursive, "CreateMountpoint": bind.create_mountpoint });
+        if bind.read_only_non_recursive {
+            value["BindOptions"]["ReadOnlyNonRecursive"] = json!(true);
+        }
+        if bind.read_only_force_recursive {
+            value["BindOptions"]["ReadOnlyForceRecursive"] = json!(true);
+        }
         if !bind.propagation.is_empty() {
             value["BindOptions"]["Propagation"] = json!(bind.propagation);
         }

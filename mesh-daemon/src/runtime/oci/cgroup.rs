@@ -73,6 +73,12 @@ impl Hierarchies {
         field(&events, "oom_kill").is_some_and(|count| count > 0)
     }
 
+    /// The processes in a cgroup.
+    pub(super) fn processes(&self, group: &str) -> Vec<i32> {
+        let listed = self.file("pids", group, "cgroup.procs", "cgroup.procs").unwrap_or_default();
+        listed.lines().filter_map(|pid| pid.parse().ok()).collect()
+    }
+
     /// Reads a group's counters. Interfaces belong to no cgroup: see [`links`].
     pub(super) fn stats(&self, group: &str) -> Stats {
         let text = |controller: &str, v1: &str, v2: &str| self.file(controller, group, v1, v2).unwrap_or_default();

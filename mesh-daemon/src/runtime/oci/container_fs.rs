@@ -33,10 +33,21 @@ pub struct CopyRequest {
     pub root: PathBuf,
     /// The init PID. None if the container is not running.
     pub pid: Option<u32>,
+    /// The container's volumes, which the daemon keeps mounted.
+    #[serde(default)]
+    pub volumes: Vec<VolumeSource>,
     /// The path inside the container.
     pub path: PathBuf,
     /// The operation.
     pub act: CopyAction,
+}
+
+/// Where the files of a container's volume are.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct VolumeSource {
+    pub(super) target: PathBuf,
+    pub(super) root: PathBuf,
+    pub(super) subpath: PathBuf,
 }
 
 /// The direction of a copy.
@@ -93,7 +104,7 @@ fn send_reply(out: &mut impl Write, reply: &Reply) -> io::Result<()> {
 
 /// Switches this process to the container's root.
 fn enter(request: &CopyRequest) -> io::Result<()> {
-    let Some(pid) = request.pid else { return copy_mounts::enter(&request.root, &request.act) };
+    let Some(pid) = request.pid else { return copy_mounts::enter(request) };
     let root = openat(CWD, &request.root, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
     let space = OwnedFd::from(File::open(format!("/proc/{pid}/ns/mnt"))?);
     setns(space.as_fd(), CloneFlags::CLONE_NEWNS)?;

@@ -10,9 +10,12 @@ use futures_util::stream::{self, StreamExt as _};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 
-use super::container_fs::{CopyAction, CopyRequest, Reply};
+use super::container_fs::{CopyAction, CopyRequest, Reply, VolumeSource};
+use super::mounting::{self, Holds, VolumeMount};
 use super::state_dir::{self, Phase, StateDir};
-use super::{Inner, blocking, rootfs};
+use super::{Inner, blocking, details, rootfs};
+use crate::model::container::MountKind;
+use crate::report::chain;
 use crate::runtime::{ContainerId, FileStream, PathStat, RuntimeError, State};
 
 /// Maximum size of the reply, which holds up to two paths.
@@ -23,6 +26,14 @@ const CHUNK_BYTES: usize = 64 << 10;
 struct CopyProcess {
     child: Child,
     stdout: BufReader<ChildStdout>,
+    volumes: CopyVolumes,
+}
+
+/// Keeps a container's volumes mounted for the time of a copy.
+#[derive(Default)]
+struct CopyVolumes {
+    list: Vec<VolumeMount>,
+    holds: Holds,
 }
 
 impl Inner {
@@ -32,15 +43,18 @@ impl Inner {
         id: &ContainerId,
         path: &Path,
     ) -> Result<(PathStat, FileStream), RuntimeError> {
-        let directory = self.mounted(id).await?;
-        let mut inside = self.enter(&directory, path, CopyAction::Read)?;
+        let (directory, volumes) = self.mounted(id).await?;
+        let mut inside = self.enter(&directory, volumes, path, CopyAction::Read)?;
         let found = inside.reply(id, path).await?;
         let next = |mut inside: CopyProcess| async move {
             let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
             match inside.stdout.read_buf(&mut chunk).await {
                 // The archive is complete only if the process succeeded.
                 Ok(0) => match inside.child.wait().await {
-                    Ok(status) if status.success() => None,
+                    Ok(status) if status.success() => {
+                        inside.volumes.release().await;
+                        None
+                    }
                     _ => Some((Err(io::Error::other("the archive is truncated")), inside)),
                 },
                 Ok(_) => Some((Ok(chunk.freeze()), inside)),
@@ -59,9 +73,9 @@ impl Inner {
         mut archive: FileStream,
         as_user: bool,
     ) -> Result<(), RuntimeError> {
-        let directory = self.mounted(id).await?;
+        let (directory, volumes) = self.mounted(id).await?;
         let owner = if as_user { Some(user(&directory)?) } else { None };
-        let mut inside = self.enter(&directory, path, CopyAction::Write(owner))?;
+        let mut inside = self.enter(&directory, volumes, path, CopyAction::Write(owner))?;
         if let Some(mut input) = inside.child.stdin.take() {
             while let Some(chunk) = archive.next().await {
                 let chunk = chunk.map_err(|error| failed(id, error.to_string()))?;
@@ -71,38 +85,66 @@ impl Inner {
                 }
             }
         }
-        inside.reply(id, path).await.map(drop)
+        inside.reply(id, path).await?;
+        // It has replied, so it is exiting.
+        let _ = inside.child.wait().await;
+        inside.volumes.release().await;
+        Ok(())
     }
 
-    /// The container's directory, with its root mounted again after a reboot.
-    async fn mounted(self: &Arc<Self>, id: &ContainerId) -> Result<StateDir, RuntimeError> {
+    /// The container's directory, with its volumes mounted, and its root again after a reboot.
+    async fn mounted(self: &Arc<Self>, id: &ContainerId) -> Result<(StateDir, CopyVolumes), RuntimeError> {
         let guard = self.locker.lock(&id.0).await;
         let (directory, record) = self.record(id)?;
         let (inner, lease) = (Arc::clone(self), self.images.lease().await);
         blocking(move || {
             let _guard = guard;
             if !rootfs::is_mounted(&directory) {
-                // Only a start has the options of these volumes.
-                if std::fs::read_dir(directory.mounts()).is_ok_and(|mut mounts| mounts.next().is_some()) {
-                    let why =
-                        "has volumes with a subpath or driver options, which a reboot has unmounted: start it first";
-                    return Err(RuntimeError::State { id: record.id, why });
-                }
                 let image = inner.images.by_manifest(&lease, &record.manifest)?;
                 let contexts = inner.selinux.as_ref().map_or(Ok(None), |selinux| selinux.stored(&directory))?;
                 rootfs::mount_root(&directory, &inner.images, &image, &contexts.map(|of| of.file).unwrap_or_default())?;
             }
-            Ok(directory)
+            drop(lease);
+            let volumes = inner.hold_volumes(&directory)?;
+            Ok((directory, volumes))
         })
         .await
     }
 
-    fn enter(&self, directory: &StateDir, path: &Path, act: CopyAction) -> Result<CopyProcess, RuntimeError> {
+    fn hold_volumes(&self, directory: &StateDir) -> Result<CopyVolumes, RuntimeError> {
+        let (phase, mut list) = (directory.phase()?, mounting::volumes_of(directory)?);
+        if list.is_empty() && !directory.has_mounts() {
+            // A container of an earlier version has no list.
+            let mounts = details::mounts(directory).into_iter().filter(|mount| mount.kind == MountKind::Volume);
+            list = mounts.map(|mount| self.volumes.resolve(&directory.id().0, &mount)).collect::<Result<_, _>>()?;
+        }
+        let mut volumes = CopyVolumes { list, holds: Holds::default() };
+        volumes.holds.add(&volumes.list)?;
+        if phase == Phase::Is(State::Created) {
+            // The start would find a volume that is no longer empty.
+            volumes.list.iter().try_for_each(|volume| volume.fill(directory))?;
+        }
+        Ok(volumes)
+    }
+
+    fn enter(
+        &self,
+        directory: &StateDir,
+        volumes: CopyVolumes,
+        path: &Path,
+        act: CopyAction,
+    ) -> Result<CopyProcess, RuntimeError> {
         let pid = match directory.phase()? {
             Phase::Is(State::Running { pid, .. }) => Some(pid),
             Phase::Is(State::Created | State::Exited(_)) | Phase::Lost => None,
         };
-        let request = CopyRequest { root: directory.rootfs(), pid, path: path.to_owned(), act };
+        let source = |of: &VolumeMount| VolumeSource {
+            target: of.target.clone().into(),
+            root: of.root(),
+            subpath: of.subpath.clone().into(),
+        };
+        let sources = volumes.list.iter().map(source).collect();
+        let request = CopyRequest { root: directory.rootfs(), pid, volumes: sources, path: path.to_owned(), act };
         let json = |source| RuntimeError::Json { what: "the copy request".to_owned(), source };
         let program = &self.options.shim;
         let mut command = Command::new(program);
@@ -111,7 +153,34 @@ impl Inner {
         let failed = |source| RuntimeError::Program { program: program.clone(), source };
         let mut child = command.spawn().map_err(failed)?;
         let stdout = child.stdout.take().ok_or_else(|| failed(io::ErrorKind::BrokenPipe.into()))?;
-        Ok(CopyProcess { child, stdout: BufReader::new(stdout) })
+        Ok(CopyProcess { child, stdout: BufReader::new(stdout), volumes })
+    }
+}
+
+impl CopyVolumes {
+    async fn release(&mut self) {
+        if let Some(unmount) = self.spawn_unmount() {
+            // It logs its own failure.
+            let _ = unmount.await;
+        }
+    }
+
+    fn spawn_unmount(&mut self) -> Option<tokio::task::JoinHandle<()>> {
+        self.holds = Holds::default();
+        let list = Some(std::mem::take(&mut self.list)).filter(|list| !list.is_empty())?;
+        // Without a runtime the daemon is exiting, and the next one unmounts.
+        Some(tokio::runtime::Handle::try_current().ok()?.spawn_blocking(move || {
+            if let Err(error) = mounting::unmount_unused(&list) {
+                tracing::warn!(error = chain(&error), "failed to unmount a volume after a copy");
+            }
+        }))
+    }
+}
+
+impl Drop for CopyVolumes {
+    /// The copy has failed, or its client has left.
+    fn drop(&mut self) {
+        self.spawn_unmount();
     }
 }
 

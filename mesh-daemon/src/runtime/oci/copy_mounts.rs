@@ -12,7 +12,9 @@ use nix::unistd::{chdir, chroot};
 use rustix::fs::{Mode, OFlags};
 use serde::Deserialize;
 
-use super::container_fs::CopyAction;
+use super::container_fs::{CopyAction, CopyRequest};
+use super::mounting::table;
+use super::rootfs::open_below;
 use super::state_dir::StateDir;
 
 /// The part of `config.json` that lists mounts, parents first.
@@ -30,8 +32,9 @@ struct BundleMount {
     options: Vec<String>,
 }
 
-/// Mounts the container's volumes and bind mounts, and makes `root` the root of this process.
-pub(super) fn enter(root: &Path, action: &CopyAction) -> io::Result<()> {
+/// Mounts the container's volumes and bind mounts, and makes its root that of this process.
+pub(super) fn enter(request: &CopyRequest) -> io::Result<()> {
+    let root = &request.root;
     // The root is `bundle/rootfs` in the state directory.
     let directory = StateDir { path: root.ancestors().nth(2).unwrap_or(root).to_owned() };
     let BundleMounts { mounts } = serde_json::from_slice(&fs::read(directory.configuration())?)?;
@@ -42,11 +45,15 @@ pub(super) fn enter(root: &Path, action: &CopyAction) -> io::Result<()> {
     let mut sources = Vec::new();
     // Secrets, configs and generated files belong to a running container.
     for bind in mounts.iter().filter(|it| it.kind == "bind" && !it.source.starts_with(directory.files())) {
-        match (rustix::fs::open(&bind.source, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()), action) {
+        let source = match request.volumes.iter().find(|volume| volume.target == bind.destination) {
+            Some(volume) => open_below(&volume.root, &volume.subpath, OFlags::PATH).map_err(io::Error::from),
+            None => rustix::fs::open(&bind.source, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(Into::into),
+        };
+        match (source, &request.act) {
             (Ok(source), _) => sources.push((bind, File::from(source))),
             // The other files stay readable. A write would end up hidden below the mount point.
-            (Err(rustix::io::Errno::NOENT), CopyAction::Read) => {}
-            (Err(errno), _) => return Err(bind.error(&errno.into())),
+            (Err(error), CopyAction::Read) if error.kind() == io::ErrorKind::NotFound => {}
+            (Err(error), _) => return Err(bind.error(&error)),
         }
     }
     // Until the last step, absolute paths resolve in the container and relative ones name the opened sources.
@@ -66,8 +73,20 @@ impl BundleMount {
         let has = |option: &str| self.options.iter().any(|other| other == option);
         let flags = if has("rbind") { MsFlags::MS_BIND | MsFlags::MS_REC } else { MsFlags::MS_BIND };
         mount(Some(source.as_raw_fd().to_string().as_str()), &target, None::<&str>, flags, None::<&str>)?;
+        let read_only = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
         if has("ro") {
-            set_flags(&target, MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY)?;
+            set_flags(&target, read_only)?;
+        }
+        if has("rro") {
+            // The working directory is /proc/self/fd, and the table names paths from the new root.
+            let (target, mounts) = (fs::canonicalize(&target)?, table::read("../mountinfo")?);
+            for below in mounts.iter().filter(|mount| mount.point.starts_with(&target)) {
+                match set_flags(&below.point, read_only) {
+                    // Another mount hides it.
+                    Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidInput) => {}
+                    other => other?,
+                }
+            }
         }
         Ok(())
     }

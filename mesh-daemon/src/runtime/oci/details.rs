@@ -41,13 +41,18 @@ pub(super) fn read(directory: &StateDir, volumes: &Volumes, assigned: ContainerS
         rootfs: directory.rootfs(),
         upper: directory.upper(),
         log: logs::newest(&directory.logs()).unwrap_or_default(),
-        hosts: directory.files().join("hosts"),
+        hosts: directory.hosts(),
         hostname: directory.files().join("hostname"),
         resolv_conf: directory.files().join("resolv.conf"),
     };
     let started = state_dir::read_if_valid::<Running>(&directory.running()).map(|running| running.since);
     let security = bundle::security(&state_dir::read_if_valid(&directory.configuration()).unwrap_or_default());
     Details { spec, image_volumes, mounts, started, paths, security }
+}
+
+/// The mounts of the spec; none if the file is missing or damaged.
+pub(super) fn mounts(directory: &StateDir) -> Vec<Mount> {
+    state_dir::read_if_valid::<StoredDetails>(&directory.path.join(FILE)).unwrap_or_default().spec.mounts
 }
 
 /// The groups that the spec adds.

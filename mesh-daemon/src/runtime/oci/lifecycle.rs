@@ -1,29 +1,27 @@
-//! The container lifecycle: create, start, stop, remove and adopt. The daemon may crash at any step; an incomplete container
+//! The container lifecycle: create, stop, remove and adopt. The daemon may crash at any step; an incomplete container
 //! has no record and is cleaned up at the next start.
 
 use std::fs;
 use std::io::ErrorKind;
-use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::stat::Mode;
-use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe;
-use tokio::process::Command;
 use tokio::sync::watch;
 
 use super::bundle::{self, Host, SpecInputs};
 use super::cgroup::Hierarchies;
+use super::leftovers::KILL_TIMEOUT;
 use super::logs::Limits;
 use super::lsm::Contexts;
-use super::runtime_cli::{find, is_not_running};
-use super::shim::{STARTED, ShimConfig};
+use super::runtime_cli::{find, is_not_running, knows_recursive_read_only};
+use super::shim::ShimConfig;
 use super::state_dir::{self, Phase, Record, StateDir};
 use super::volumes::Mounted;
-use super::{Inner, blocking, details, docker_layout, rootfs};
+use super::{Inner, blocking, details, docker_layout, mounting, rootfs};
 use crate::atomic_file;
 use crate::model::id::TaskId;
 use crate::model::signal;
@@ -31,14 +29,12 @@ use crate::report::chain;
 use crate::runtime::health::{self, Check};
 use crate::runtime::images::{Digest, Image};
 use crate::runtime::pull_policy::PullPolicy;
-use crate::runtime::{Container, ContainerId, Exec, Exit, Health, Probe, RuntimeError, SecurityLabels, Started, State};
+use crate::runtime::{Container, ContainerId, Exec, Exit, Health, Probe, RuntimeError, SecurityLabels, State};
 
-/// An OCI runtime starts a container in tens of milliseconds; a node may be busy.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Fallback interval for checking a shim whose exit the FIFO did not signal.
 const SHIM_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a container may take to exit after SIGKILL.
-const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between attempts to end a lost container.
+const END_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Detects the host's features.
 pub(super) fn host(hierarchies: &Hierarchies, version: &str, cgroup_parent: &str) -> Host {
@@ -81,6 +77,13 @@ impl Inner {
         let guard = self.locker.lock(&id.0).await;
         let directory = self.directory(&id);
         if directory.record().exists() {
+            if directory.phase()? == Phase::Is(State::Created)
+                && !directory.shim().exists()
+                && !self.pending_files.contains(&id)
+            {
+                // An earlier daemon has prepared it, perhaps before a reboot.
+                self.rebuild(guard, &id, container).await?;
+            }
             return Ok(id);
         }
         if container.pull == PullPolicy::Newer {
@@ -106,7 +109,7 @@ impl Inner {
         Ok(id)
     }
 
-    /// Mounts the file systems and writes the bundle and the record. Keeps what an existing container has written.
+    /// Mounts the root and writes the bundle and the record. Keeps what an existing container has written.
     pub(super) fn make(
         &self,
         directory: &StateDir,
@@ -116,7 +119,7 @@ impl Inner {
         mounted: &mut Mounted,
     ) -> Result<(), RuntimeError> {
         let spec = &container.spec;
-        check(container)?;
+        check(container, &self.version)?;
         let init = spec.init.unwrap_or(false).then(|| self.init()).transpose()?;
         make_private(&directory.path)?;
         let contexts = self.selinux_contexts(directory, container)?;
@@ -128,8 +131,8 @@ impl Inner {
         }
         let accounts = rootfs::accounts(directory)?;
         let hostname = bundle::hostname(&id.0, &spec.hostname);
-        let mut binds = rootfs::mount_files(directory, container, &hostname, &accounts, &security.mount)?;
-        self.volumes.mount(directory, &id.0, container, &image.config, mounted)?;
+        let (files, mut binds) = rootfs::files(directory, container, &hostname, &accounts, &security.mount)?;
+        self.volumes.prepare(directory, &id.0, container, &image.config, mounted)?;
         contexts.map_or(Ok(()), |contexts| contexts.relabel(&mounted.to_label))?;
         // User mounts override generated files at the same target.
         binds.retain(|bind| mounted.binds.iter().all(|other| other.target != bind.target));
@@ -174,7 +177,9 @@ impl Inner {
             volumes: mounted.anonymous.clone(),
             mounted: mounted.volumes.clone(),
         };
-        state_dir::write(&directory.record(), &record)
+        state_dir::write(&directory.record(), &record)?;
+        self.pending_files.insert(id, files);
+        Ok(())
     }
 
     fn selinux_contexts(&self, directory: &StateDir, container: &Container) -> Result<Option<Contexts>, RuntimeError> {
@@ -209,69 +214,8 @@ impl Inner {
         found.ok_or_else(|| RuntimeError::spec("Init", "no init program is installed on this node: install tini"))
     }
 
-    pub(super) async fn start(self: &Arc<Self>, id: &ContainerId) -> Result<Started, RuntimeError> {
-        let _guard = self.locker.lock(&id.0).await;
-        self.start_locked(id).await
-    }
-
-    /// The caller holds the container's lock.
-    pub(super) async fn start_locked(self: &Arc<Self>, id: &ContainerId) -> Result<Started, RuntimeError> {
-        let (directory, record) = self.record(id)?;
-        match directory.phase()? {
-            Phase::Is(State::Created) => {}
-            Phase::Is(State::Running { pid, .. }) => return Ok(started(pid, &record)),
-            Phase::Is(State::Exited(_)) | Phase::Lost => {
-                return Err(RuntimeError::State { id: id.clone(), why: "has exited and cannot be restarted" });
-            }
-        }
-        let config = directory.path.join("order.json");
-        let starting = directory.lock_for_start()?;
-        // A durable rename: a started container must not look new after a power loss.
-        atomic_file::put(&config, &directory.shim()).map_err(RuntimeError::file("rename to", &directory.shim()))?;
-        let reason = self.spawn_shim(&directory, id).await?;
-        drop(starting);
-        if reason != STARTED {
-            return Err(RuntimeError::Refused { act: "start", id: id.clone(), reason });
-        }
-        let Phase::Is(State::Running { pid, .. }) = directory.phase()? else {
-            // The container has already exited.
-            let pid =
-                state_dir::read_if_valid::<state_dir::Running>(&directory.running()).map_or(0, |running| running.pid);
-            return Ok(started(pid, &record));
-        };
-        self.watch_health(&directory, &record, Duration::ZERO);
-        Ok(started(pid, &record))
-    }
-
-    /// Spawns the container's shim and returns its status line.
-    async fn spawn_shim(&self, directory: &StateDir, id: &ContainerId) -> Result<String, RuntimeError> {
-        let program = self.options.shim.clone();
-        let mut command = Command::new(&program);
-        command.args(["shim", "--directory"]).arg(&directory.path).current_dir("/");
-        // Otherwise runc would wait for an sd_notify(3) message from the container.
-        command.env_remove("NOTIFY_SOCKET");
-        command.stdin(OwnedFd::from(self.attach_socket(directory, id)?)).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut child = command.spawn().map_err(|source| RuntimeError::Program { program, source })?;
-        let stdout = child.stdout.take();
-        // The shim may outlive the daemon, but until then the daemon must reap it.
-        self.spawn(async move {
-            let _ = child.wait().await;
-        });
-        let mut line = String::new();
-        if let Some(stdout) = stdout {
-            let mut stdout = BufReader::new(stdout.take(64 << 10));
-            let read = stdout.read_line(&mut line);
-            let late = |_| RuntimeError::Timeout { act: "start", id: id.clone(), seconds: START_TIMEOUT.as_secs() };
-            tokio::time::timeout(START_TIMEOUT, read)
-                .await
-                .map_err(late)?
-                .map_err(RuntimeError::file("read the shim's status for", &directory.path))?;
-        }
-        let line = line.trim();
-        Ok(if line.is_empty() { "the shim exited without reporting a status".to_owned() } else { line.to_owned() })
-    }
-
-    pub(super) async fn wait(&self, id: &ContainerId) -> Result<Exit, RuntimeError> {
+    /// Waits until the container's processes and mounts are gone.
+    pub(super) async fn wait(self: &Arc<Self>, id: &ContainerId) -> Result<Exit, RuntimeError> {
         let directory = self.directory(id);
         loop {
             let phase = directory.phase()?;
@@ -282,32 +226,35 @@ impl Inner {
             match phase {
                 Phase::Is(State::Exited(exit)) => return Ok(exit),
                 Phase::Is(State::Created | State::Running { .. }) => wait_for_shim(&directory).await?,
-                Phase::Lost => return self.record_exit(&directory, id).await,
+                Phase::Lost => {
+                    // No limit: a caller would take an error for the end. Those that cannot wait have a timeout.
+                    if let Err(error) = self.end_lost(&directory).await {
+                        tracing::warn!(container = %id, error = chain(&error), "failed to end the container");
+                        tokio::time::sleep(END_BACKOFF).await;
+                    }
+                }
             }
         }
     }
 
-    /// Kills the container of a lost shim and records the exit.
-    async fn record_exit(&self, directory: &StateDir, id: &ContainerId) -> Result<Exit, RuntimeError> {
-        self.control.delete(id).await?;
-        let exit = state_dir::lost((self.clock)());
-        if let Err(error) = directory.put_exit(&exit) {
-            // For example on a full disk. The next caller tries again.
-            tracing::warn!(container = %id, error = chain(&error), "failed to record the container's exit");
+    /// Ends a container if it has not run. The caller holds the container's lock.
+    async fn end_if_created(self: &Arc<Self>, directory: &StateDir) -> Result<(), RuntimeError> {
+        if directory.phase()? != Phase::Is(State::Created) {
+            return Ok(());
         }
-        Ok(exit)
+        let error = Some("it was stopped before it was started".to_owned());
+        self.cancel_start(directory, &Exit { code: 0, oom_killed: false, error, at: (self.clock)() }).await
     }
 
-    pub(super) async fn shutdown(&self, id: &ContainerId, grace: Option<Duration>) -> Result<Exit, RuntimeError> {
+    pub(super) async fn shutdown(
+        self: &Arc<Self>,
+        id: &ContainerId,
+        grace: Option<Duration>,
+    ) -> Result<Exit, RuntimeError> {
         let (directory, record) = self.record(id)?;
         if directory.phase()? == Phase::Is(State::Created) {
             let _guard = self.locker.lock(&id.0).await;
-            if directory.phase()? == Phase::Is(State::Created) {
-                let error = Some("it was stopped before it was started".to_owned());
-                directory.put_exit(&Exit { code: 0, oom_killed: false, error, at: (self.clock)() })?;
-                self.close_attach_socket(id);
-                directory.wake_waiters();
-            }
+            self.end_if_created(&directory).await?;
         }
         if let Phase::Is(State::Exited(exit)) = directory.phase()? {
             return Ok(exit);
@@ -329,8 +276,12 @@ impl Inner {
             Err(RuntimeError::Refused { reason, .. }) if is_not_running(&reason) => {}
             other => other?,
         }
-        let late = |_| RuntimeError::Timeout { act: "kill", id: id.clone(), seconds: KILL_TIMEOUT.as_secs() };
-        tokio::time::timeout(KILL_TIMEOUT, self.wait(id)).await.map_err(late)?
+        match tokio::time::timeout(KILL_TIMEOUT, self.wait(id)).await {
+            Ok(exit) => exit,
+            // The unmount takes as long as the disk needs to write what is cached.
+            Err(_) if directory.recorded_exit()?.is_some() => self.wait(id).await,
+            Err(_) => Err(RuntimeError::Timeout { act: "kill", id: id.clone(), seconds: KILL_TIMEOUT.as_secs() }),
+        }
     }
 
     pub(super) async fn remove(self: &Arc<Self>, id: &ContainerId) -> Result<(), RuntimeError> {
@@ -344,6 +295,9 @@ impl Inner {
             Err(RuntimeError::Stored(_)) => Vec::new(),
             Err(other) => return Err(other),
         };
+        if directory.shim().exists() {
+            self.end_if_created(&directory).await?;
+        }
         if !matches!(directory.phase()?, Phase::Is(State::Created | State::Exited(_))) {
             self.control.delete(id).await?;
             // Wait for the shim to record the exit.
@@ -356,6 +310,7 @@ impl Inner {
         }
         self.health_watches().remove(id);
         self.close_attach_socket(id);
+        self.pending_files.take(id);
         let (inner, id) = (Arc::clone(self), id.clone());
         blocking(move || {
             if own_volumes.iter().any(|name| inner.volumes.may_be_shared(name)) {
@@ -378,31 +333,43 @@ impl Inner {
     pub(super) async fn adopt(self: &Arc<Self>) -> Result<(), RuntimeError> {
         for directory in self.directories()? {
             let id = directory.id();
-            if let Err(error) = self.adopt_one(directory).await {
+            // An unmount can block. Whoever waits for the container continues with it.
+            let late = RuntimeError::Timeout { act: "unmount", id: id.clone(), seconds: KILL_TIMEOUT.as_secs() };
+            if let Err(error) = tokio::time::timeout(KILL_TIMEOUT, self.adopt_one(directory)).await.unwrap_or(Err(late))
+            {
                 tracing::error!(container = %id, error = chain(&error), "failed to adopt the container");
             }
+        }
+        let volumes = self.volumes.root.clone();
+        let release = tokio::task::spawn_blocking(move || mounting::release_unused(&volumes));
+        if tokio::time::timeout(KILL_TIMEOUT, release).await.is_err() {
+            tracing::warn!("unmounting unused volumes continues in the background");
         }
         Ok(())
     }
 
-    /// Cleans up an incomplete container, records the exit of a lost one, or resumes the health checks of a running one.
+    /// Cleans up an incomplete container, ends a lost one, or resumes the health checks of a running one.
     async fn adopt_one(self: &Arc<Self>, directory: StateDir) -> Result<(), RuntimeError> {
-        let Some(record) = state_dir::read::<Record>(&directory.record())? else {
+        if !directory.record().try_exists().map_err(RuntimeError::file("find", &directory.record()))? {
             self.control.delete(&directory.id()).await?;
             return blocking(move || rootfs::remove(&directory)).await;
-        };
+        }
         match directory.phase()? {
             Phase::Is(State::Running { since, .. }) => {
                 let age = Duration::try_from((self.clock)().duration_since(since)).unwrap_or_default();
-                self.watch_health(&directory, &record, age);
+                self.watch_health(&directory, &self.record(&directory.id())?.1, age);
             }
-            Phase::Lost => drop(self.record_exit(&directory, &record.id).await?),
+            Phase::Lost => self.end_lost(&directory).await?,
+            // The earlier daemon died at the beginning of a start, or was of a version that mounted at the creation.
+            Phase::Is(State::Created) if directory.has_mounts() && !directory.shim().exists() => {
+                blocking(move || mounting::release(&directory)).await?;
+            }
             Phase::Is(State::Created | State::Exited(_)) => {}
         }
         Ok(())
     }
 
-    fn watch_health(self: &Arc<Self>, directory: &StateDir, record: &Record, age: Duration) {
+    pub(super) fn watch_health(self: &Arc<Self>, directory: &StateDir, record: &Record, age: Duration) {
         let Some(check) = record.check.clone() else { return };
         let (health_file, probes_file) = (health_file(directory), probes_file(directory));
         let (sender, receiver) = watch::channel(state_dir::read_if_valid(&health_file).unwrap_or(Health::Starting));
@@ -466,18 +433,18 @@ async fn wait_for_shim(directory: &StateDir) -> Result<(), RuntimeError> {
 }
 
 /// Rejects settings that would otherwise be silently ignored.
-fn check(container: &Container) -> Result<(), RuntimeError> {
+fn check(container: &Container, version: &str) -> Result<(), RuntimeError> {
     Limits::of(container.log.as_ref())?;
+    let mut binds = container.spec.mounts.iter().filter_map(|mount| mount.bind.as_ref());
+    if binds.any(|bind| bind.read_only_force_recursive) && !knows_recursive_read_only(version) {
+        let why = "the OCI runtime of this node is too old: install runc 1.1 or crun 1.4";
+        return Err(RuntimeError::spec("Mounts.BindOptions.ReadOnlyForceRecursive", why));
+    }
     if !matches!(container.spec.isolation.as_str(), "" | "default") {
         let why = format!("\"{}\" is not supported on Linux", container.spec.isolation);
         return Err(RuntimeError::spec("Isolation", why));
     }
     Ok(())
-}
-
-fn started(pid: u32, record: &Record) -> Started {
-    let netns = record.netns.clone().unwrap_or_else(|| format!("/proc/{pid}/ns/net").into());
-    Started { pid, netns }
 }
 
 /// Creates a directory that only root may enter, to keep container data private.

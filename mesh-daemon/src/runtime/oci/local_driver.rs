@@ -1,7 +1,6 @@
 //! The options of the `local` volume driver: mounts a share, a device or a path.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -43,26 +42,23 @@ pub(super) fn check_options(options: &BTreeMap<String, String>) -> Result<(), St
     Ok(())
 }
 
-/// Where the volume for a target in the container is mounted on the host.
-pub(super) fn mount_point(directory: &StateDir, target: &str) -> PathBuf {
+/// Whether the options choose the owner or mode of the file system's root.
+pub(super) fn sets_owner(options: &BTreeMap<String, String>) -> bool {
+    options.get("o").is_some_and(|list| value_of(list, &["uid", "gid", "mode", "dir_mode"]).is_some())
+}
+
+/// Where earlier versions mounted the volume for a target in the container.
+pub(super) fn former_mount_point(directory: &StateDir, target: &str) -> PathBuf {
     directory.mounts().join(Digest::of(target.as_bytes()).hex())
 }
 
-/// Mounts a volume according to its options. Each container gets its own mount, so no reference counting is needed.
-pub(super) fn mount(
-    directory: &StateDir,
-    target: &str,
-    options: &BTreeMap<String, String>,
-) -> Result<PathBuf, RuntimeError> {
+/// Mounts a volume according to its options.
+pub(super) fn mount(at: &Path, options: &BTreeMap<String, String>) -> Result<(), RuntimeError> {
     let wrong = |why: String| RuntimeError::spec("Mounts.VolumeOptions.DriverConfig.Options", why);
-    check_options(options).map_err(wrong)?;
     let [kind, device, list] = ["type", "device", "o"].map(|name| options.get(name).map_or("", String::as_str));
-    let at = mount_point(directory, target);
-    fs::create_dir_all(&at).map_err(RuntimeError::file("create", &at))?;
     // Every local user can read the arguments of a process.
     let mount = if value_of(list, SECRET_OPTIONS).is_some() { by_system_call } else { by_program };
-    mount(kind, device, list, &at).map_err(|why| wrong(format!("{device}: {why}")))?;
-    Ok(at)
+    mount(kind, device, list, at).map_err(|why| wrong(format!("{device}: {why}")))
 }
 
 /// Runs mount(8), which knows the helpers of all file systems.

@@ -1,6 +1,6 @@
 //! The embedded runtime: runs containers through an OCI runtime's command line, without an engine.
 //!
-//! Each container is a directory: `state_dir` defines its files, `rootfs` and `volumes` its mounts, `bundle` its `config.json`. A
+//! Each container is a directory: `state_dir` defines its files, `rootfs` and `mounting` its mounts, `bundle` its `config.json`. A
 //! [`shim`] supervises it and outlives the daemon. Networking is up to the caller: a container joins an existing namespace.
 
 mod attach;
@@ -16,15 +16,19 @@ mod exec;
 mod exit_cache;
 #[cfg(test)]
 mod fuzz;
+mod leftovers;
 mod lifecycle;
 mod local_driver;
 mod logs;
 mod lsm;
+mod mounting;
 mod relaunch;
 mod rootfs;
 mod runtime_cli;
 pub mod shim;
+mod shim_session;
 pub(crate) mod spec_check;
+mod start;
 mod state_dir;
 mod stdio;
 mod terminal;
@@ -56,6 +60,7 @@ use super::images::{
     Credentials, Described, Export, ImageDetails, ImageOptions, ImageStore, ImageSummary, InUse, RegistryOptions,
 };
 use super::locker::Locker;
+use super::secret_files::PendingFiles;
 use super::{
     Attached, Container, ContainerId, Description, Details, Exec, ExecSession, Exit, FileStream, Health, LogQuery,
     LogStream, NetworkOrder, PathStat, Probes, Runtime, RuntimeError, RuntimeFuture, Size, Started, State, Stats,
@@ -87,6 +92,8 @@ pub struct OciOptions {
     pub api: Option<PathBuf>,
     /// Whether containers get SELinux labels.
     pub selinux: SelinuxLabelling,
+    /// How long the OCI runtime may take to start a container. It needs tens of milliseconds, but a node may be busy.
+    pub start_timeout: Duration,
 }
 
 impl OciOptions {
@@ -103,6 +110,7 @@ impl OciOptions {
             init: None,
             api: None,
             selinux: SelinuxLabelling::default(),
+            start_timeout: Duration::from_secs(60),
         }
     }
 }
@@ -121,6 +129,7 @@ struct Inner {
     images: ImageStore,
     volumes: Volumes,
     released: ReleasedVolumes,
+    pending_files: PendingFiles,
     locker: Locker,
     attach_sockets: AttachSockets,
     log_readers: LogReaders,
@@ -166,6 +175,7 @@ impl OciRuntime {
             images,
             volumes,
             released: ReleasedVolumes::default(),
+            pending_files: PendingFiles::default(),
             locker: Locker::default(),
             attach_sockets: AttachSockets::default(),
             log_readers: LogReaders::default(),
@@ -228,8 +238,8 @@ impl Inner {
             Ok(status) => return status,
             Err(error) => error,
         };
-        let state = match directory.phase() {
-            Ok(Phase::Is(state @ State::Running { .. })) => state,
+        let state = match directory.state() {
+            Ok(state @ State::Running { .. }) => state,
             _ => State::Exited(Exit { error: Some(chain(&error)), ..state_dir::lost(Timestamp::default()) }),
         };
         let id = directory.id();
@@ -254,10 +264,7 @@ impl Inner {
     }
 
     fn status(&self, directory: &StateDir, record: Record) -> Result<Status, RuntimeError> {
-        let state = match directory.phase()? {
-            Phase::Is(state) => state,
-            Phase::Lost => State::Exited(state_dir::lost((self.clock)())),
-        };
+        let state = directory.state()?;
         let watched = self.health_watches().get(&record.id).map(|watched| watched.borrow().clone());
         let health = match (&state, &record.check) {
             (_, None) => Health::None,

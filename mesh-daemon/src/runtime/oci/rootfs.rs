@@ -7,13 +7,14 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use nix::errno::Errno;
-use nix::mount::{MsFlags, mount};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 
 use super::bundle::{Accounts, Bind};
 use super::state_dir::StateDir;
 use crate::runtime::images::ImageStore;
+use crate::runtime::secret_files::MemoryFiles;
 use crate::runtime::{Container, RuntimeError, name_files, secret_files};
 
 /// Maximum size read from /etc/passwd and /etc/group.
@@ -138,32 +139,31 @@ pub(super) fn open_below(root: &Path, path: &Path, how: OFlags) -> Result<OwnedF
     }
 }
 
-/// Writes secrets, configs, hosts, hostname and resolv.conf to a tmpfs, and returns their bind mounts.
-pub(super) fn mount_files(
+/// The tmpfs with secrets, configs, hosts, hostname and resolv.conf, and their bind mounts.
+pub(super) fn files(
     directory: &StateDir,
     container: &Container,
     hostname: &str,
     accounts: &Accounts,
     context: &str,
-) -> Result<Vec<Bind>, RuntimeError> {
+) -> Result<(MemoryFiles, Vec<Bind>), RuntimeError> {
     let memory = directory.files();
     fs::create_dir_all(&memory).map_err(RuntimeError::file("create", &memory))?;
-    secret_files::mount(&memory, container, context)?;
+    let mut files = MemoryFiles::new(&memory, context);
     let mut binds = Vec::new();
     for (name, text) in [
         ("hosts", name_files::hosts(container, hostname)),
         ("hostname", format!("{hostname}\n")),
         ("resolv.conf", name_files::resolv_conf(container)),
     ] {
-        let source = memory.join(name);
-        secret_files::put(&source, text.as_bytes(), (0, 0), 0o644)?;
+        let source = files.add(name, text.into_bytes(), (0, 0), 0o644);
         binds.push(Bind { source, target: format!("/etc/{name}"), options: options_of(&["rbind", "rprivate"]) });
     }
-    for placed in secret_files::write_all(&memory, container, |uid, gid| accounts.owner(uid, gid))? {
+    for placed in files.add_payloads(container, |uid, gid| accounts.owner(uid, gid))? {
         let options = options_of(&["rbind", "rprivate", "ro", "nosuid", "nodev"]);
         binds.push(Bind { source: placed.source, target: placed.target, options });
     }
-    Ok(binds)
+    Ok((files, binds))
 }
 
 fn options_of(words: &[&str]) -> Vec<String> {
@@ -177,14 +177,37 @@ pub(super) fn is_mounted(directory: &StateDir) -> bool {
     matches!((device(directory.rootfs()), device(directory.bundle())), (Ok(root), Ok(parent)) if root != parent)
 }
 
-/// Unmounts the generated files and the volumes that have a mount of their own.
-pub(super) fn unmount_sources(directory: &StateDir) -> Result<(), RuntimeError> {
-    let of_volumes = fs::read_dir(directory.mounts()).into_iter().flatten().flatten().map(|entry| entry.path());
-    for mounted in of_volumes {
-        secret_files::unmount(&mounted)?;
-        // The next mount creates its mount point, and reports one that is left.
-        let _ = fs::remove_dir(&mounted).or_else(|_| fs::remove_file(&mounted));
+/// Unmounts the container's own mounts of volumes.
+pub(super) fn unmount_volumes(directory: &StateDir) -> Result<(), RuntimeError> {
+    fs::read_dir(directory.mounts()).into_iter().flatten().flatten().try_for_each(|entry| remove_mount(&entry.path()))
+}
+
+/// Unmounts a path and removes it. The removal detaches the copies of the mount in other mount namespaces, such as that of a
+/// container which mounts the host's root.
+pub(super) fn remove_mount(point: &Path) -> Result<(), RuntimeError> {
+    if umount2(point, MntFlags::empty()) == Err(Errno::EBUSY) {
+        // Otherwise the unmount of what is below a recursive bind mount would propagate to the host's originals.
+        mount(None::<&str>, point, None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>)
+            .map_err(|errno| RuntimeError::file("stop the propagation from", point)(errno.into()))?;
     }
+    secret_files::unmount(point)?;
+    // It may be gone already.
+    let _ = fs::remove_dir(point).or_else(|_| fs::remove_file(point));
+    Ok(())
+}
+
+/// Erases the secrets and ends [`StateDir::has_mounts`]. The tmpfs stays only if a full disk left the exit there.
+pub(super) fn release_files(directory: &StateDir) -> Result<(), RuntimeError> {
+    secret_files::erase(&directory.files())?;
+    if directory.exit_in_memory().exists() {
+        return fs::remove_file(directory.hosts()).map_err(RuntimeError::file("remove", &directory.hosts()));
+    }
+    secret_files::unmount(&directory.files())
+}
+
+/// Unmounts the tmpfs and the container's own mounts of volumes.
+pub(super) fn unmount_sources(directory: &StateDir) -> Result<(), RuntimeError> {
+    unmount_volumes(directory)?;
     secret_files::unmount(&directory.files())
 }
 

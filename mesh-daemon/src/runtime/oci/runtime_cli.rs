@@ -78,6 +78,18 @@ impl RuntimeCli {
     }
 }
 
+/// Whether the runtime with this output of `--version` knows the mount option `rro`. Older ones ignore it.
+pub(super) fn knows_recursive_read_only(version: &str) -> bool {
+    let first = version.lines().next().unwrap_or_default();
+    let Some((name, number)) = first.split_once(" version ") else { return true };
+    let number: Vec<u32> = number.split('.').take(2).map_while(|part| part.parse().ok()).collect();
+    match name {
+        "runc" => number[..] >= [1, 1][..],
+        "crun" => number[..] >= [1, 4][..],
+        _ => true,
+    }
+}
+
 /// Whether the message means that the container does not exist.
 pub(super) fn is_unknown(reason: &str) -> bool {
     reason.contains("does not exist")

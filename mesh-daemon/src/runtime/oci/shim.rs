@@ -1,8 +1,9 @@
 //! `meshd shim`: the process that supervises one container.
 //!
-//! The shim starts the container through the OCI runtime, reaps its init process, and writes its logs and exit code to
-//! files, so that all of them survive a daemon restart. The daemon reads those files and watches `StateDir::alive`; attached
-//! clients use a socket (see `stdio`). The shim is single-threaded and small, because there is one per container.
+//! The shim mounts the volumes, starts the container through the OCI runtime, reaps its init process, and unmounts. It writes
+//! logs and exit code to files, so that all of them survive a daemon restart. The daemon reads those files and watches
+//! `StateDir::alive`; attached clients use a socket (see `stdio`). The shim is single-threaded and small, because there is one
+//! per container.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -21,13 +22,18 @@ use serde::{Deserialize, Serialize};
 
 use super::cgroup::Hierarchies;
 use super::logs::{Limits, Lines, Writer};
+use super::mounting::{self, Holds};
 use super::runtime_cli::{code_of, error_message};
+use super::shim_session;
 use super::state_dir::{self, Running, StateDir};
 use super::stdio::{StdioFds, Streams};
 use super::terminal::{console_socket, terminal_of};
+use crate::report::chain;
 use crate::runtime::{Exit, RuntimeError, Stream};
 
-/// The shim's status line on success. Any other line is an error message.
+/// The shim's first status line. Any line other than this and [`STARTED`] is an error message.
+pub(super) const MOUNTED: &str = "mounted";
+/// The shim's last status line.
 pub(super) const STARTED: &str = "started";
 
 /// The configuration of a shim.
@@ -47,7 +53,7 @@ pub(super) struct ShimConfig {
     pub(super) log: Option<Limits>,
 }
 
-/// Runs a container until it exits. Reports the result of the start as one line on stdout. Expects the attach socket as stdin.
+/// Runs a container until it exits. Reports the steps of the start as lines on stdout. Expects the attach socket as stdin.
 ///
 /// # Errors
 /// The files of the container cannot be read or written.
@@ -85,21 +91,32 @@ impl Shim {
     fn run(&self) -> Result<(), RuntimeError> {
         // Leave the daemon's process group, to avoid its signals. Fails harmlessly for a group leader.
         let _ = nix::unistd::setsid();
+        let liveness = self.liveness_guard()?;
+        let attach_socket =
+            attach_socket().map_err(RuntimeError::file("take over the attach socket of", &self.directory.path))?;
+        let config_file = self.directory.shim();
+        let config: ShimConfig = state_dir::read(&config_file)?
+            .ok_or_else(|| RuntimeError::file("read", &config_file)(io::ErrorKind::NotFound.into()))?;
+        shim_session::record(&self.directory)?;
+        if self.directory.recorded_exit()?.is_some() {
+            // The daemon has given up on this start.
+            return Ok(());
+        }
+        // Before the signals are blocked, which the daemon of a FUSE file system would inherit.
+        let holds = match mounting::attach(&self.directory) {
+            Ok(holds) => holds,
+            Err(error) => return self.abort_start(&config, &chain(&error), Holds::default()),
+        };
+        notify(MOUNTED);
         // SIGCHLD is read from a signalfd.
         let held: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGCHLD].into_iter().collect();
         let system = |what| move |errno: nix::Error| RuntimeError::file(what, &self.directory.path)(errno.into());
         held.thread_block().map_err(system("block signals in the shim of"))?;
-        let liveness = self.liveness_guard()?;
-        let attach_socket =
-            attach_socket().map_err(RuntimeError::file("take over the attach socket of", &self.directory.path))?;
         // The container's init process is reparented to the shim when the OCI runtime exits.
         nix::sys::prctl::set_child_subreaper(true).map_err(system("become the subreaper for"))?;
-        let config_file = self.directory.shim();
-        let config: ShimConfig = state_dir::read(&config_file)?
-            .ok_or_else(|| RuntimeError::file("read", &config_file)(io::ErrorKind::NotFound.into()))?;
         match self.start(&config, attach_socket) {
-            Ok((pid, streams)) => self.supervise(&config, pid, streams, liveness),
-            Err(error) => self.abort_start(&config, &error),
+            Ok((pid, streams)) => self.supervise(&config, pid, streams, liveness, holds),
+            Err(error) => self.abort_start(&config, &error, holds),
         }
     }
 
@@ -200,6 +217,7 @@ impl Shim {
         pid: u32,
         mut streams: Streams,
         liveness: LivenessGuard,
+        holds: Holds,
     ) -> Result<(), RuntimeError> {
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
         let children = SignalFd::with_flags(&SigSet::from(Signal::SIGCHLD), flags)
@@ -222,18 +240,29 @@ impl Shim {
         streams.end();
         let exit = Exit { code, oom_killed, error: None, at: (self.clock)() };
         self.directory.put_exit(&exit)?;
+        self.release(config, holds);
         // Signal the exit now, so that slow attached clients do not delay it.
         drop(liveness);
         streams.close_clients();
         Ok(())
     }
 
-    fn abort_start(&self, config: &ShimConfig, why: &str) -> Result<(), RuntimeError> {
+    fn abort_start(&self, config: &ShimConfig, why: &str, holds: Holds) -> Result<(), RuntimeError> {
         delete(config);
         let exit = Exit { code: code_of(why), oom_killed: false, error: Some(why.to_owned()), at: (self.clock)() };
         self.directory.put_exit(&exit)?;
+        self.release(config, holds);
         notify(why);
         Ok(())
+    }
+
+    /// Unmounts after the exit. If a process or a mount remains, the container is lost, and the daemon takes over.
+    fn release(&self, config: &ShimConfig, holds: Holds) {
+        drop(holds);
+        if Hierarchies::detect().processes(&config.group).is_empty() {
+            // The daemon repeats this and logs the error.
+            let _ = mounting::release(&self.directory);
+        }
     }
 }
 

@@ -13,6 +13,7 @@ use crate::model::id::TaskId;
 use crate::model::meta::Labels;
 use crate::runtime::health::Check;
 use crate::runtime::images::Digest;
+use crate::runtime::secret_files::MemoryFiles;
 use crate::runtime::{ContainerId, Exit, RuntimeError, State};
 
 /// Only root may read these files, because they contain environment variables.
@@ -63,7 +64,8 @@ pub(super) struct Running {
 pub(super) enum Phase {
     /// The state is known.
     Is(State),
-    /// The container was started, but its shim died without recording an exit.
+    /// The container was started, and its shim is gone without having recorded the exit or released the mounts. Its processes
+    /// may still run.
     Lost,
 }
 
@@ -95,7 +97,14 @@ impl StateDir {
     pub(super) fn files(&self) -> PathBuf {
         self.path.join("files")
     }
-    /// Mount points of volumes with driver options or a subpath.
+    pub(super) fn hosts(&self) -> PathBuf {
+        self.files().join("hosts")
+    }
+    /// The list of its volumes.
+    pub(super) fn volumes(&self) -> PathBuf {
+        self.path.join("volumes.json")
+    }
+    /// Mount points of volumes with a subpath. Earlier versions mounted those with driver options here too.
     pub(super) fn mounts(&self) -> PathBuf {
         self.path.join("mounts")
     }
@@ -111,7 +120,7 @@ impl StateDir {
     pub(super) fn exit(&self) -> PathBuf {
         self.path.join("exit.json")
     }
-    /// Locked by the shim until it has recorded the exit.
+    /// Locked by the shim until it has recorded the exit and released the mounts.
     pub(super) fn lock(&self) -> PathBuf {
         self.path.join("lock")
     }
@@ -146,39 +155,64 @@ impl StateDir {
         }
     }
 
-    /// Derives the phase from the recorded exit or, without one, from the shim's lock and `running.json`.
+    /// Derives the phase from the shim's lock, the recorded exit, the mounts and `running.json`.
     fn recorded_phase(&self) -> Result<Phase, RuntimeError> {
-        let shim_lives = is_locked(&self.lock())?;
+        if is_locked(&self.lock())? {
+            // Without the file, the shim is still starting the container.
+            let running = self.read_running().map(|Running { pid, since }| State::Running { pid, since });
+            return Ok(Phase::Is(running.unwrap_or(State::Created)));
+        }
+        Ok(match self.recorded_exit()? {
+            Some(exit) if !self.has_mounts() => Phase::Is(State::Exited(exit)),
+            None if !self.shim().exists() && !self.running().exists() => Phase::Is(State::Created),
+            _ => Phase::Lost,
+        })
+    }
+
+    /// The state to report. A lost container counts as running until its processes and mounts are known to be gone.
+    pub(super) fn state(&self) -> Result<State, RuntimeError> {
+        Ok(match self.phase()? {
+            Phase::Is(state) => state,
+            Phase::Lost => State::Running { pid: 0, since: self.read_running().map(|it| it.since).unwrap_or_default() },
+        })
+    }
+
+    /// Whether volumes or secrets may be mounted. The tmpfs is mounted first and released last, so it stands for all.
+    pub(super) fn has_mounts(&self) -> bool {
+        self.hosts().exists()
+    }
+
+    /// The exit, which is recorded before the mounts are released.
+    pub(super) fn recorded_exit(&self) -> Result<Option<Exit>, RuntimeError> {
         match read(&self.exit()) {
-            Ok(Some(exit)) => return Ok(Phase::Is(State::Exited(exit))),
-            Ok(None) => {
-                if let Some(exit) = read_if_valid(&self.exit_in_memory()) {
-                    return Ok(Phase::Is(State::Exited(exit)));
-                }
-            }
+            Ok(exit) => Ok(exit.or_else(|| read_if_valid(&self.exit_in_memory()))),
             Err(RuntimeError::Stored(error @ (ReadError::Damaged { .. } | ReadError::Version { .. }))) => {
                 let at = fs::metadata(self.exit()).and_then(|of| of.modified()).ok();
                 let at = at.and_then(|at| at.try_into().ok()).unwrap_or_default();
                 let error = Some(format!("exit status unknown: {error}"));
-                return Ok(Phase::Is(State::Exited(Exit { error, ..lost(at) })));
+                Ok(Some(Exit { error, ..lost(at) }))
             }
-            Err(other) => return Err(other),
-        }
-        match (self.read_running(), shim_lives) {
-            (Some(Running { pid, since }), true) => Ok(Phase::Is(State::Running { pid, since })),
-            (None, false) if !self.shim().exists() => Ok(Phase::Is(State::Created)),
-            // The shim is still starting the container.
-            (None, true) => Ok(Phase::Is(State::Created)),
-            (_, false) => Ok(Phase::Lost),
+            Err(other) => Err(other),
         }
     }
 
     /// Records the exit. On a full disk, falls back to the container's tmpfs.
     pub(super) fn put_exit(&self, exit: &Exit) -> Result<(), RuntimeError> {
-        write(&self.exit(), exit).or_else(|error| write_volatile(&self.exit_in_memory(), exit).map_err(|_| error))
+        let in_memory = || {
+            if !self.has_mounts() {
+                MemoryFiles::new(&self.files(), "").mount()?;
+            }
+            write_volatile(&self.exit_in_memory(), exit)
+        };
+        write(&self.exit(), exit).or_else(|error| in_memory().map_err(|_| error))
     }
 
-    fn exit_in_memory(&self) -> PathBuf {
+    /// Records an exit unless there is one.
+    pub(super) fn put_first_exit(&self, exit: &Exit) -> Result<(), RuntimeError> {
+        if self.recorded_exit()?.is_some() { Ok(()) } else { self.put_exit(exit) }
+    }
+
+    pub(super) fn exit_in_memory(&self) -> PathBuf {
         self.files().join("exit.json")
     }
 

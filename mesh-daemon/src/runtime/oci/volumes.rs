@@ -1,24 +1,16 @@
-//! Volumes and bind mounts.
+//! The volumes of a node, and what a container mounts. [`super::mounting`] mounts them when it starts.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::ErrorKind;
-use std::os::fd::AsRawFd as _;
 use std::path::{Component, Path, PathBuf};
-use std::process::Command;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use nix::errno::Errno;
-use nix::mount::{MsFlags, mount as mount_at};
-use rustix::fs::OFlags;
 use serde_json::Value;
 
 use super::bundle::Bind;
 use super::local_driver;
-use super::rootfs::{open_below, open_inside};
-use super::runtime_cli::run;
+use super::mounting::{self, VolumeMount};
 use super::state_dir::{self, Record, StateDir};
-use crate::atomic_file;
 use crate::model::container::{Mount, MountKind, Relabel};
 use crate::runtime::images::{Digest, ImageConfig};
 use crate::runtime::{Container, ContainerId, RuntimeError, Volume, VolumeSpec};
@@ -34,17 +26,15 @@ pub(super) struct Volumes {
 }
 
 /// A volume's data directory, as in Docker.
-const DATA: &str = "_data";
+pub(super) const DATA: &str = "_data";
 /// Marks an anonymous volume that a container has mounted by name. Only then does a removal search all containers for its users.
 const SHARED: &str = "shared";
 /// Length of a generated volume name.
 const GENERATED_NAME_LEN: usize = 64;
-/// The staging directory while a volume is populated.
-const NEW: &str = "_new";
 /// The file with a volume's [`VolumeSpec`], unless that is empty.
 const SPEC: &str = "spec.json";
-/// Marks a data directory that no container has mounted yet, so that populating may still replace it.
-const UNUSED: &str = "_unused";
+/// Marks a spec whose options came with a container and have never been mounted. The next options replace them.
+pub(super) const UNTRIED: &str = "untried";
 
 /// The usual paths of Docker's socket.
 const DOCKER: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
@@ -53,6 +43,8 @@ const DOCKER: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 #[derive(Debug, Default)]
 pub(super) struct Mounted {
     pub(super) binds: Vec<Bind>,
+    /// What its start mounts and fills.
+    pub(super) at_start: Vec<VolumeMount>,
     /// The names of its volumes.
     pub(super) volumes: Vec<String>,
     /// Its anonymous volumes.
@@ -62,8 +54,8 @@ pub(super) struct Mounted {
 }
 
 impl Volumes {
-    /// Prepares the mounts of the spec and the image. Missing volumes are created and populated from the image.
-    pub(super) fn mount(
+    /// Prepares the mounts of the spec and the image. Missing volumes are created, and those without options filled.
+    pub(super) fn prepare(
         &self,
         directory: &StateDir,
         id: &str,
@@ -94,7 +86,7 @@ impl Volumes {
             let bind = self.volume(directory, id, &mount, mounted)?;
             mounted.binds.push(bind);
         }
-        Ok(())
+        if mounted.at_start.is_empty() { Ok(()) } else { state_dir::write(&directory.volumes(), &mounted.at_start) }
     }
 
     fn bind(&self, mount: &Mount) -> Result<Bind, RuntimeError> {
@@ -114,59 +106,55 @@ impl Volumes {
     ) -> Result<Bind, RuntimeError> {
         let options = mount.volume.clone().unwrap_or_default();
         check_driver(&options.driver)?;
-        let name = named(&name_of(id, mount))?;
-        let volume = self.root.join(&name);
+        let at_start = self.resolve(id, mount)?;
+        let (name, volume) = (name_of(id, mount), &at_start.volume);
         mounted.anonymous.extend(mount.source.is_empty().then(|| name.clone()));
         mounted.volumes.push(name);
         let mut spec = VolumeSpec { labels: options.labels, options: options.driver_options };
         if mount.source.is_empty() {
             spec.labels.insert(VolumeSpec::ANONYMOUS.to_owned(), String::new());
         }
-        // The mount's own options win, so that a service update can change them.
-        if spec.options.is_empty() {
-            spec.options = state_dir::read::<VolumeSpec>(&volume.join(SPEC))?.unwrap_or_default().options;
+        if self.register(volume, &spec)? && !spec.options.is_empty() {
+            File::create(volume.join(UNTRIED)).map_err(RuntimeError::file("mark", volume))?;
         }
-        let data = if spec.options.is_empty() {
-            self.register(&volume, &spec)?;
+        if at_start.options.is_empty() {
+            create_data(volume)?;
             mounted.to_label.push((volume.join(DATA), Relabel::Shared));
-            self.data(directory, &volume, mount)?
-        } else {
-            // Options that fail to mount are not stored.
-            let data = local_driver::mount(directory, &mount.target, &spec.options)?;
-            self.register(&volume, &spec)?;
-            data
-        };
-        if mount.source.len() == GENERATED_NAME_LEN {
-            File::create(volume.join(SHARED)).map_err(RuntimeError::file("mark", &volume))?;
+            at_start.fill(directory)?;
         }
-        let source =
-            if options.subpath.is_empty() { data } else { mount_subpath(directory, mount, &data, &options.subpath)? };
+        if mount.source.len() == GENERATED_NAME_LEN {
+            File::create(volume.join(SHARED)).map_err(RuntimeError::file("mark", volume))?;
+        }
+        let source = at_start.source(directory);
+        mounted.at_start.push(at_start);
         Ok(Bind { source, target: mount.target.clone(), options: access(mount, "rbind", "rprivate") })
     }
 
-    /// Returns a volume's data directory. A new volume is populated from the image, unless `nocopy` is set.
-    fn data(&self, directory: &StateDir, volume: &Path, mount: &Mount) -> Result<PathBuf, RuntimeError> {
-        let (data, unused) = (volume.join(DATA), volume.join(UNUSED));
-        let _alone = self.making.lock().unwrap_or_else(PoisonError::into_inner);
-        let copies = !mount.volume.as_ref().is_some_and(|options| options.no_copy);
-        let is_blank = unused.exists() && fs::read_dir(&data).is_ok_and(|mut entries| entries.next().is_none());
-        if !data.exists() || (is_blank && copies && open_inside(directory, &mount.target).is_ok()) {
-            begin(volume, |new| if copies { fill(directory, &mount.target, new) } else { Ok(false) })?;
+    /// Finds the directory and the options of a mount's volume.
+    pub(super) fn resolve(&self, id: &str, mount: &Mount) -> Result<VolumeMount, RuntimeError> {
+        let own = mount.volume.clone().unwrap_or_default();
+        let volume = self.root.join(named(&name_of(id, mount))?);
+        check_subpath(&own.subpath)?;
+        // The mount's own options win, so that a service update can change them.
+        let mut options = own.driver_options;
+        if options.is_empty() {
+            options = state_dir::read::<VolumeSpec>(&volume.join(SPEC))?.unwrap_or_default().options;
+        } else {
+            let wrong = |why| RuntimeError::spec("Mounts.VolumeOptions.DriverConfig.Options", why);
+            local_driver::check_options(&options).map_err(wrong)?;
         }
-        if unused.exists() {
-            fs::remove_file(&unused).map_err(RuntimeError::file("remove", &unused))?;
-        }
-        Ok(data)
+        Ok(VolumeMount { volume, options, target: mount.target.clone(), subpath: own.subpath, no_copy: own.no_copy })
     }
 
-    /// Creates a volume's directory and stores its spec. An existing volume keeps its own.
-    fn register(&self, volume: &Path, spec: &VolumeSpec) -> Result<(), RuntimeError> {
+    /// Creates a volume's directory and stores its spec. An existing volume keeps its own. Returns whether it was stored.
+    fn register(&self, volume: &Path, spec: &VolumeSpec) -> Result<bool, RuntimeError> {
         let _alone = self.making.lock().unwrap_or_else(PoisonError::into_inner);
         fs::create_dir_all(volume).map_err(RuntimeError::file("create", volume))?;
-        if *spec == VolumeSpec::default() || volume.join(DATA).exists() || volume.join(SPEC).exists() {
-            return Ok(());
+        let corrects = !spec.options.is_empty() && volume.join(UNTRIED).exists();
+        if !corrects && (*spec == VolumeSpec::default() || volume.join(DATA).exists() || volume.join(SPEC).exists()) {
+            return Ok(false);
         }
-        state_dir::write(&volume.join(SPEC), spec)
+        state_dir::write(&volume.join(SPEC), spec).map(|()| true)
     }
 
     /// Returns a mount with the name of its volume, and its path on the host.
@@ -175,12 +163,16 @@ impl Volumes {
             let path = PathBuf::from(&mount.source);
             return (mount, path);
         }
-        let (source, of_driver) =
-            (name_of(&directory.id().0, &mount), local_driver::mount_point(directory, &mount.target));
+        let (source, former) =
+            (name_of(&directory.id().0, &mount), local_driver::former_mount_point(directory, &mount.target));
         // Lists the parent, because a stat of the mount point blocks while a share's server is away.
-        let has_driver =
-            fs::read_dir(directory.mounts()).into_iter().flatten().flatten().any(|it| it.path() == of_driver);
-        let path = if has_driver { of_driver } else { self.root.join(&source).join(DATA) };
+        let is_former = fs::read_dir(directory.mounts()).into_iter().flatten().flatten().any(|it| it.path() == former);
+        let listed = mounting::volumes_of(directory).unwrap_or_default();
+        let path = match listed.iter().find(|volume| volume.target == mount.target) {
+            Some(volume) => volume.root(),
+            None if is_former => former,
+            None => self.root.join(&source).join(DATA),
+        };
         (Mount { source, ..mount }, path)
     }
 
@@ -217,20 +209,14 @@ impl Volumes {
         Ok(all)
     }
 
-    /// Creates a volume, which its first container populates.
+    /// Creates an empty volume.
     pub(super) fn make(&self, name: &str, spec: &VolumeSpec) -> Result<(), RuntimeError> {
         let volume = self.root.join(named(name)?);
         if !spec.options.is_empty() {
             local_driver::check_options(&spec.options).map_err(|why| RuntimeError::spec("DriverOpts", why))?;
         }
         self.register(&volume, spec)?;
-        let _alone = self.making.lock().unwrap_or_else(PoisonError::into_inner);
-        let data = volume.join(DATA);
-        if data.exists() {
-            return Ok(());
-        }
-        let made = File::create(volume.join(UNUSED)).and_then(|_| fs::create_dir(&data));
-        made.map_err(RuntimeError::file("create", &data))
+        create_data(&volume)
     }
 
     /// Removes an unused volume and returns the bytes freed.
@@ -258,6 +244,17 @@ impl Volumes {
         }
         Ok(())
     }
+}
+
+/// Creates a volume's data directory, durably: a database syncs only what is below it.
+fn create_data(volume: &Path) -> Result<(), RuntimeError> {
+    let data = volume.join(DATA);
+    if data.exists() {
+        return Ok(());
+    }
+    let sync = |path: &Path| File::open(path)?.sync_all();
+    let made = fs::create_dir_all(&data).and_then(|()| volume.ancestors().take(2).try_for_each(sync));
+    made.map_err(RuntimeError::file("create", &data))
 }
 
 /// The name of a mount's volume. That of an anonymous one derives from the container id.
@@ -304,6 +301,9 @@ fn access(mount: &Mount, bind: &str, propagation: &str) -> Vec<String> {
     let mut options = vec![bind.to_owned(), propagation.to_owned()];
     if mount.read_only {
         options.push("ro".to_owned());
+        if !mount.bind.as_ref().is_some_and(|bind| bind.read_only_non_recursive) {
+            options.push("rro".to_owned());
+        }
     }
     options
 }
@@ -354,74 +354,10 @@ fn named(name: &str) -> Result<String, RuntimeError> {
     Err(RuntimeError::spec("Mounts.Source", format!("\"{name}\" is not a valid volume name")))
 }
 
-fn inside(subpath: &str) -> Result<PathBuf, RuntimeError> {
+fn check_subpath(subpath: &str) -> Result<(), RuntimeError> {
     let path = Path::new(subpath);
     if path.components().all(|part| matches!(part, Component::Normal(_) | Component::CurDir)) {
-        return Ok(path.to_owned());
+        return Ok(());
     }
     Err(RuntimeError::spec("Mounts.VolumeOptions.Subpath", format!("\"{subpath}\" escapes the volume")))
-}
-
-/// Bind-mounts a subpath of a volume. Other containers may swap symlinks at any time, so the path is resolved inside the
-/// volume and mounted by file descriptor.
-fn mount_subpath(directory: &StateDir, mount: &Mount, data: &Path, subpath: &str) -> Result<PathBuf, RuntimeError> {
-    let found = match open_below(data, &inside(subpath)?, OFlags::PATH) {
-        Ok(found) => found,
-        Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => {
-            let why = format!("volume \"{}\" has no \"{subpath}\"", mount.source);
-            return Err(RuntimeError::spec("Mounts.VolumeOptions.Subpath", why));
-        }
-        Err(errno) => return Err(RuntimeError::file("open", &data.join(subpath))(errno.into())),
-    };
-    let fd_path = PathBuf::from(format!("/proc/self/fd/{}", found.as_raw_fd()));
-    let mount_point = directory.mounts().join(Digest::of(format!("{}:{subpath}", mount.target).as_bytes()).hex());
-    let make = || {
-        fs::create_dir_all(directory.mounts())?;
-        if fd_path.is_dir() { fs::create_dir(&mount_point) } else { File::create_new(&mount_point).map(drop) }
-    };
-    make().map_err(RuntimeError::file("create", &mount_point))?;
-    mount_at(Some(&fd_path), &mount_point, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)
-        .map_err(|errno| RuntimeError::file("mount a volume subpath on", &mount_point)(errno.into()))?;
-    Ok(mount_point)
-}
-
-/// Populates a new volume atomically. `fill` returns whether it wrote any files.
-fn begin(volume: &Path, fill: impl FnOnce(&Path) -> Result<bool, RuntimeError>) -> Result<(), RuntimeError> {
-    let (new, data) = (volume.join(NEW), volume.join(DATA));
-    match fs::remove_dir_all(&new) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(RuntimeError::file("remove", &new)(error)),
-        _ => {}
-    }
-    fs::create_dir_all(&new).map_err(RuntimeError::file("create", &new))?;
-    let put = |filled| {
-        if filled {
-            // One syncfs is cheaper than an fsync per file.
-            rustix::fs::syncfs(File::open(&new)?)?;
-        }
-        atomic_file::put(&new, &data)
-    };
-    let done = fill(&new).and_then(|filled| put(filled).map_err(RuntimeError::file("rename to", &data)));
-    done.inspect_err(|_| {
-        // Report the original error.
-        let _ = fs::remove_dir_all(&new);
-    })
-}
-
-/// Copies the image's files at `target`, with owners and modes, and returns whether there are any. `target` is resolved
-/// inside the root, and cp follows no symlinks below it.
-fn fill(directory: &StateDir, target: &str, data: &Path) -> Result<bool, RuntimeError> {
-    let from = match open_inside(directory, target) {
-        Ok(from) => from,
-        // The image has nothing there.
-        Err(Errno::ENOENT | Errno::ENOTDIR) => return Ok(false),
-        Err(errno) => return Err(RuntimeError::file("open in the image", Path::new(target))(errno.into())),
-    };
-    let from = File::from(from);
-    if !from.metadata().is_ok_and(|of| of.is_dir()) {
-        return Ok(false);
-    }
-    // cp inherits the directory, because another process needs CAP_SYS_PTRACE for the descriptors of an undumpable daemon.
-    run(Command::new("cp").args(["-a", "--", "/proc/self/fd/0/."]).arg(data).stdin(from))
-        .map_err(|why| RuntimeError::file("populate the volume", data)(std::io::Error::other(why)))?;
-    Ok(true)
 }

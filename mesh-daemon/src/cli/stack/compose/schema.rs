@@ -198,7 +198,7 @@ const VOLUME_USE: Shape = Fields(&[
         Fields(&[
             ("create_host_path", Bool),
             ("propagation", Text),
-            ("recursive", Word(&["enabled", "disabled"])),
+            ("recursive", Word(&["enabled", "disabled", "writable", "readonly"])),
             ("selinux", Ignored),
         ]),
     ),
