@@ -24,6 +24,7 @@ const ALL: &[Behaviour] = &[
     ("a container with the host's root keeps no disk mounted", |bed| Box::pin(no_namespace_pins_a_disk(bed))),
     ("an exit is reported only once the disk is free", |bed| Box::pin(a_busy_disk_delays_the_exit(bed))),
     ("a killed shim and a failed start leave no mount", |bed| Box::pin(failures_leave_no_mount(bed))),
+    ("an exit that cannot be written anew leaves no mount", |bed| Box::pin(an_exit_needs_no_space(bed))),
     ("a copy mounts the volumes for its time", |bed| Box::pin(a_copy_mounts_for_its_time(bed))),
     ("containers share a tmpfs volume until the last has ended", |bed| Box::pin(one_mount_is_shared(bed))),
     ("an empty volume is filled, whoever has it mounted", |bed| Box::pin(an_empty_volume_is_filled(bed))),
@@ -172,6 +173,14 @@ async fn failures_leave_no_mount(bed: &Testbed) {
         assert_eq!((disk.is_mounted(), held(bed)), (false, vec![]));
         assert!(matches!(bed.status(&id).await.state, State::Exited(_)));
     }
+}
+
+async fn an_exit_needs_no_space(bed: &Testbed) {
+    let id = bed.start(&with_secret(container("sleep 1000"))).await;
+    // As on a full disk, the temporary file cannot be created.
+    fs::create_dir(directory(bed).join("containers").join(&id.0).join("exit.json.new")).unwrap();
+    let exit = bed.runtime.shutdown(&id, Some(Duration::ZERO)).await.unwrap();
+    assert_eq!((exit.code, exit.error, held(bed)), (137, None, vec![]));
 }
 
 async fn a_copy_mounts_for_its_time(bed: &Testbed) {

@@ -156,6 +156,7 @@ impl Inner {
         let signals = [spec.stop_signal.as_str(), image.config.stop_signal.as_deref().unwrap_or_default(), "SIGTERM"];
         let config = self.shim_config(id, container)?;
         state_dir::write(&directory.path.join("order.json"), &config)?;
+        directory.reserve_exit()?;
         details::write(directory, spec, &image.config)?;
         docker_layout::link(directory);
         let record = Record {

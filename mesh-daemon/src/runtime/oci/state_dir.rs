@@ -1,7 +1,7 @@
 //! A container's state directory: its files, and the state derived from them.
 
 use std::fs::{self, File, TryLockError};
-use std::io;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use jiff::Timestamp;
@@ -18,6 +18,8 @@ use crate::runtime::{ContainerId, Exit, RuntimeError, State};
 
 /// Only root may read these files, because they contain environment variables.
 const MODE: u32 = 0o600;
+/// More than an exit takes, with its error message.
+const EXIT_BYTES: usize = 4096;
 
 /// The directory of a container.
 #[derive(Clone, Debug)]
@@ -196,20 +198,36 @@ impl StateDir {
         }
     }
 
-    /// Records the exit. On a full disk, falls back to the container's tmpfs.
+    /// Reserves the space for the exit, as white space that JSON may end with.
+    pub(super) fn reserve_exit(&self) -> Result<(), RuntimeError> {
+        let path = self.exit_reserve();
+        atomic_file::write_volatile(&path, &[b' '; EXIT_BYTES], MODE).map_err(RuntimeError::file("write", &path))
+    }
+
+    /// Records the exit. On a full disk, uses the reserved space, or a tmpfs where overwriting needs space too.
     pub(super) fn put_exit(&self, exit: &Exit) -> Result<(), RuntimeError> {
+        let in_reserve = || -> io::Result<()> {
+            let mut file = File::options().write(true).open(self.exit_reserve())?;
+            file.write_all(&serde_json::to_vec(exit)?)?;
+            file.sync_all()?;
+            atomic_file::put(&self.exit_reserve(), &self.exit())
+        };
         let in_memory = || {
             if !self.has_mounts() {
                 MemoryFiles::new(&self.files(), "").mount()?;
             }
             write_volatile(&self.exit_in_memory(), exit)
         };
-        write(&self.exit(), exit).or_else(|error| in_memory().map_err(|_| error))
+        write(&self.exit(), exit).or_else(|error| in_reserve().or_else(|_| in_memory()).map_err(|_| error))
     }
 
     /// Records an exit unless there is one.
     pub(super) fn put_first_exit(&self, exit: &Exit) -> Result<(), RuntimeError> {
         if self.recorded_exit()?.is_some() { Ok(()) } else { self.put_exit(exit) }
+    }
+
+    fn exit_reserve(&self) -> PathBuf {
+        self.path.join("exit.reserve")
     }
 
     pub(super) fn exit_in_memory(&self) -> PathBuf {
